@@ -140,6 +140,45 @@ def init(
     0. On several hosts they connect to ``store`` ("ip:port"). A failed call may be retried.
     """
 
+class CollectiveQueue:
+    """The collectives of a ``torch.distributed`` group, which complete in call order."""
+
+    last_number: int  # the sequence number of the last collective; the first has number 1
+    cuda_device: int  # -1 until a collective uses a GPU
+    def __init__(self, group: int, runs_inline: Callable[[], bool]) -> None:
+        """``runs_inline`` returns whether the caller should run an asynchronous allreduce."""
+    def call(
+        self,
+        method: str,
+        arguments: tuple[Any, ...],
+        original: str = ...,
+        signature: str | None = ...,
+        finish: Callable[[Gathered | None], bool] | None = ...,
+        /,
+    ) -> int | None:
+        """Starts the long form of a ``ProcessGroup`` method and returns its sequence number.
+
+        A synchronous call waits and returns 0. None means that Python must stage the call. It then
+        passes the ``original`` method, a ``signature`` that must be equal on all ranks, and
+        ``finish``, which writes the outputs and returns whether the GPU has finished too.
+        """
+    def wait(self, number: int, timeout: float | None) -> None:
+        """Waits for the collectives up to ``number``, and raises the error of the last one."""
+    def poll(self, number: int) -> bool:
+        """Returns whether the collectives up to ``number`` have completed, also on the GPU."""
+
+def configure_flight_recorder(capacity: int, dump: Callable[[], None]) -> None:
+    """Keeps the last ``capacity`` operations, and calls ``dump`` when a group times out."""
+
+def flight_records() -> list[dict[str, Any]]:
+    """Returns the recorded operations, oldest first."""
+
+def record_message(group: int, is_send: bool, number: int, peer: int, tensor: Any) -> int:
+    """Records a send or receive, and returns the record's ID."""
+
+def complete_record(record: int) -> None:
+    """Marks a recorded send or receive as completed."""
+
 def join_group(
     topology: Topology,
     rendezvous: str,
@@ -451,7 +490,7 @@ def tuning() -> dict[str, int]:
 def set_log_level(level: str) -> None:
     """Sets this rank's log level: trace, debug, info, warning, error or off."""
 
-def start_timeline(path: str, mark_cycles: bool = False) -> None:
+def start_timeline(path: str, mark_cycles: bool = False, process_set: int = 0) -> None:
     """Writes a Chrome trace of this rank's operations to ``path`` until ``stop_timeline``."""
 
 def stop_timeline() -> None:

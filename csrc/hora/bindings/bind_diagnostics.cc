@@ -102,8 +102,8 @@ void LogStackAsync(int rank) {
   }
 }
 
-void StartTimeline(const std::string& path, bool mark_cycles) {
-  const std::shared_ptr<Engine> engine = CurrentEngine();
+void StartTimeline(const std::string& path, bool mark_cycles, int process_set) {
+  const std::shared_ptr<Engine> engine = EngineOf(process_set);
   const Status status = [&] {
     const GilRelease release;
     return engine->timeline().Start(path, mark_cycles);
@@ -129,7 +129,8 @@ void BindDiagnostics(py::module_& module) {
   module.def("pending", &Pending);
   module.def("tuning", &TuningValues);
   module.def("set_log_level", &SetLevel, py::arg("level"));
-  module.def("start_timeline", &StartTimeline, py::arg("path"), py::arg("mark_cycles") = false);
+  module.def("start_timeline", &StartTimeline, py::arg("path"), py::arg("mark_cycles") = false,
+             py::arg("process_set") = 0);
   module.def("stop_timeline", &StopTimeline);
 }
 

@@ -39,6 +39,7 @@ PYBIND11_MODULE(_core, module) {
   hora::bindings::BindProcessSets(module);
   hora::bindings::BindDiagnostics(module);
   hora::bindings::BindOperations(module);
+  hora::bindings::BindC10d(module);
   hora::bindings::BindMemory(module);
   hora::bindings::BindP2p(module);
   hora::bindings::BindGradients(module);

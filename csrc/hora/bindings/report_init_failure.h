@@ -3,6 +3,7 @@
 
 #include <string>
 
+#include "hora/base/status.h"
 #include "hora/net/secure/job_key.h"
 
 namespace hora::bindings {

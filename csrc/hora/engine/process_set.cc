@@ -284,7 +284,7 @@ void ProcessSet::Progress() {
     return Fail(board_->abort_status());
   // PlanFusion, Execute, Complete
   if (Status status = SendAndExecute(); !status.ok()) return Fail(status);
-  LogStalls(options_.id, global_rank(), options_.names, options_.config, actions_.stalled);
+  LogStalls(options_.id, global_rank(), options_.names, options_.config, actions_.stalled, calls_);
   for (const auto& rejection : actions_.reject) urgent_.Reject(rejection.entry, rejection.status);
   if (peer_shut_down) shut_down_peer_.store(names().Of(negotiator_.closed_by()));
   if (negotiator_.closed() && negotiator_.closed_by() != rank()) {

@@ -13,6 +13,7 @@
 
 #include "hora/base/status.h"
 #include "hora/base/thread_annotations.h"
+#include "hora/engine/call_sequence.h"
 #include "hora/engine/control_plane.h"
 #include "hora/engine/lanes/bulk_lane.h"
 #include "hora/engine/lanes/executor.h"
@@ -50,6 +51,8 @@ class ProcessSet {
   const RankMap& names() const { return options_.names; }
   const TensorQueue& queue() const { return queue_; }
   ErrorFeedbackStore& error_feedback() const { return *error_feedback_; }
+  CallSequence& calls() { return calls_; }
+  Status status() const { return board_->aborted() ? board_->abort_status() : Status::Ok(); }
   Tuning tuning() const;  // the current tuning
 
   // Validates and enqueues the entry. The first GPU entry selects the rank's GPU. `will_wait` means
@@ -159,6 +162,7 @@ class ProcessSet {
   const bool has_spare_cores_;  // the host has more cores than ranks
   const WaitPolicy wait_policy_;
   TensorQueue queue_;
+  CallSequence calls_;
   const std::shared_ptr<ErrorFeedbackStore> error_feedback_ =
       std::make_shared<ErrorFeedbackStore>();
 

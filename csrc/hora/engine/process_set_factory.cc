@@ -8,6 +8,7 @@
 #include "hora/collectives/compressed_backend.h"
 #include "hora/collectives/shm/shm_backend.h"
 #include "hora/control/shm_link.h"
+#include "hora/engine/stall_log.h"
 #include "hora/negotiation/tree_position.h"
 
 namespace hora {
@@ -64,7 +65,7 @@ NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options) {
                            .stall_warning = options.config.stall_warning,
                            .stall_abort = options.config.stall_abort,
                            .names = options.names};
-  if (options.config.group.has_own_timeout) result.stall_advice = "give the group a longer timeout";
+  if (options.config.group.has_own_timeout) result.stall_advice = kGroupTimeoutAdvice;
   return result;
 }
 

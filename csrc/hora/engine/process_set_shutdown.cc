@@ -6,6 +6,7 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/engine/process_set.h"
+#include "hora/engine/stall_log.h"
 #include "hora/negotiation/error_format.h"
 
 namespace hora {
@@ -21,7 +22,8 @@ constexpr Duration kLaneExitTimeout = std::chrono::seconds(5);
 // Aborts the set on all ranks and unblocks every waiter.
 void ProcessSet::Fail(const Status& cause) {
   if (!is_running()) return;
-  board_->Abort(global_rank(), InProcessSet(options_.id, cause));  // the first abort wins
+  // The first abort wins.
+  board_->Abort(global_rank(), InProcessSet(options_.id, calls_.Describe(cause)));
   State expected = State::kRunning;
   // A thread that sees the new state reads the cause from the board.
   if (!state_.compare_exchange_strong(expected, State::kFailing)) return;
@@ -44,6 +46,9 @@ void ProcessSet::CloseIfFailed() {
       fmt::format("process set {} failed: {}", options_.id, cause.message()));
   state_.store(State::kFailed);
   WakeWaiters();
+  if (options_.config.group.has_own_timeout && cause.code() == StatusCode::kStalled) {
+    NotifyGroupTimeout();
+  }
   if (options_.on_failure) options_.on_failure(cause);
 }
 

@@ -58,6 +58,11 @@ std::vector<ByteStream> StreamPerRank(const Batch& batch, std::span<const Shared
   std::vector<Segments> segments(static_cast<std::size_t>(size));
   for (Segments& stream : segments) stream.reserve(buffers.size());
   for (std::size_t i = 0; i < buffers.size(); ++i) {
+    if (const auto parts = buffers[i].parts; !parts.empty()) {
+      Check(parts.size() == segments.size(), "a tensor in parts must have one part per rank");
+      for (std::size_t rank = 0; rank < parts.size(); ++rank) segments[rank].push_back(parts[rank]);
+      continue;
+    }
     const Response& response = *agreed[batch.members[i].response];
     const std::uint32_t tensor = batch.members[i].tensor;
     RowCursor cursor((buffers[i].*view).bytes(),
@@ -105,6 +110,13 @@ std::vector<ByteStream> SplitByRows(const TensorView& view, std::span<const std:
   std::vector<ByteStream> streams;
   streams.reserve(rows.size());
   for (const std::int64_t count : rows) streams.emplace_back(Segments{cursor.Next(count)});
+  return streams;
+}
+
+std::vector<ByteStream> StreamPerBuffer(std::span<const std::span<std::byte>> buffers) {
+  std::vector<ByteStream> streams;
+  streams.reserve(buffers.size());
+  for (const std::span<std::byte> buffer : buffers) streams.emplace_back(Segments{buffer});
   return streams;
 }
 

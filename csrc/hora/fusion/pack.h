@@ -14,6 +14,8 @@ namespace hora {
 struct MemberBuffers {
   TensorView input;
   TensorView output;
+  // If not empty, one buffer per rank in place of a reducescatter's input or an allgather's output.
+  std::span<const std::span<std::byte>> parts = {};
 };
 
 // Returns one stream that covers all inputs. For reducescatter, stream r covers rank r's rows of
@@ -28,5 +30,8 @@ std::vector<ByteStream> OutputStreams(const Batch& batch, std::span<const Shared
 
 // Splits an alltoall tensor into consecutive streams; stream i has rows[i] rows.
 std::vector<ByteStream> SplitByRows(const TensorView& view, std::span<const std::int64_t> rows);
+
+// Returns one stream per buffer.
+std::vector<ByteStream> StreamPerBuffer(std::span<const std::span<std::byte>> buffers);
 
 }  // namespace hora

@@ -16,10 +16,12 @@ std::string Shortened(std::string_view text, std::size_t max_bytes) {
 }
 
 std::string Quoted(std::string_view name) {
+  if (name.starts_with(kCallNamePrefix)) return Shortened(name, kMaxNameText);
   return fmt::format("'{}'", Shortened(name, kMaxNameText));
 }
 
 std::string OpText(OpKind kind, std::string_view name) {
+  if (name.starts_with(kCallNamePrefix)) return Quoted(name);
   return fmt::format("{} {}", ToString(kind), Quoted(name));
 }
 

@@ -11,6 +11,10 @@
 
 namespace hora {
 
+// The prefix of names that CallSequence generates. Quoted and OpText return such a name unchanged,
+// and CallSequence::Describe replaces it.
+inline constexpr std::string_view kCallNamePrefix = "<call ";
+
 std::string Shortened(std::string_view text, std::size_t max_bytes);  // appends "…" if cut
 std::string Quoted(std::string_view name);                            // 'grad.w'
 std::string OpText(OpKind kind, std::string_view name);               // allreduce 'grad.w'

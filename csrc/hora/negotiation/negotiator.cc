@@ -103,7 +103,7 @@ void Negotiator::Submit(const Request& request, TimePoint now, TensorEntry* entr
     return SubmitUncached(request, slot, now, entry);
   }
   // A request that equals a cached response is already valid and normalized.
-  pending_.Add(request.name, request.params.kind, slot, now, entry);
+  pending_.Add(request.name, request.params.kind, slot, now, entry, request.timeout);
   if (Status status = CollectSlot(0, slot, sequence_); !status.ok())
     FailOnViolation(position_.rank, status);
 }
@@ -123,7 +123,7 @@ void Negotiator::SubmitUncached(Request request, int slot, TimePoint now, Tensor
   Normalize(request.params);
   const bool repeats = slot >= 0 && cache_.Matches(slot, request, position_.rank);
   // Record the slot even if a mismatch with other ranks forces a full request.
-  pending_.Add(request.name, request.params.kind, slot, now, entry);
+  pending_.Add(request.name, request.params.kind, slot, now, entry, request.timeout);
   if (request.params.kind == OpKind::kJoin) AddJoined(position_.rank);
   if (repeats) {
     status = CollectSlot(0, slot, sequence_);

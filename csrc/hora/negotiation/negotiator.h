@@ -150,6 +150,9 @@ class Negotiator {
   void ReportStall(const PendingSubmissions::Record& record, std::uint32_t probe, TimePoint now);
   void HandleStallReport(StallReport report, TimePoint now);
   void AdvanceStalls(TimePoint now);
+  const PendingSubmissions::Record* FirstToTimeOut() const;  // null if nothing is pending
+  TimePoint RootAbortDeadline(const PendingSubmissions::Record& record) const;
+  TimePoint OwnReportTime(const PendingSubmissions::Record& record) const;
   TimePoint RootReplyDeadline() const;
   void WarnRootUnresponsive(TimePoint now);
   void SendStallReports();
@@ -179,6 +182,7 @@ class Negotiator {
   StallDetector stalls_;
   std::vector<StallReport> stall_reports_;  // not yet sent to the parent
   TimePoint next_reminder_ = TimePoint::max();
+  TimePoint last_tick_ = TimePoint::min();
   TimePoint root_replied_at_ = TimePoint::min();  // last stall probe or summary from the root
   std::uint64_t sequence_ = 0;                    // agreements applied
   std::uint64_t join_ended_at_ = 0;               // sequence number of the last join

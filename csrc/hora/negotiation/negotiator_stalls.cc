@@ -1,5 +1,6 @@
 // The negotiator's stall detection: timers, reports and probes. The root uses a StallDetector.
 #include <algorithm>
+#include <cstdint>
 #include <utility>
 
 #include "hora/base/format.h"
@@ -36,18 +37,20 @@ void Negotiator::On(int, StallSummary summary, TimePoint now) {
 void Negotiator::Tick(TimePoint now) {
   if (failed() || closed()) return;
   now_ = now;
-  const auto* oldest = pending_.oldest();
-  if (oldest != nullptr && !is_root() && oldest->since + limits_.abort() + limits_.grace() <= now) {
-    const double seconds = std::chrono::duration<double>(now - oldest->since).count();
+  const auto* first = FirstToTimeOut();
+  if (first != nullptr && !is_root() && RootAbortDeadline(*first) <= now) {
+    const double seconds = std::chrono::duration<double>(now - first->since).count();
     return Fail(
         Error(StatusCode::kStalled,
               "rank {} has waited {:.3g} s for {}, and rank {}, which coordinates the group, does "
               "not respond and may hang. Check its output; if ranks may be this late, {}.",
-              ToGlobalRank(position_.rank, names_), seconds, OpText(oldest->kind, oldest->name),
+              ToGlobalRank(position_.rank, names_), seconds, OpText(first->kind, first->name),
               ToGlobalRank(0, names_), stall_advice_));
   }
+  if (first != nullptr && OwnReportTime(*first) <= now) ReportStall(*first, 0, now);
+  last_tick_ = now;
   if (next_reminder_ <= now) {
-    for (const auto* record = oldest; record != pending_.oldest_unreported();
+    for (const auto* record = pending_.oldest(); record != pending_.oldest_unreported();
          record = pending_.NewerThan(*record)) {
       ReportStall(*record, 0, now);
     }
@@ -61,6 +64,32 @@ void Negotiator::Tick(TimePoint now) {
   }
   if (RootReplyDeadline() <= now) WarnRootUnresponsive(now);
   AdvanceStalls(now);
+}
+
+const PendingSubmissions::Record* Negotiator::FirstToTimeOut() const {
+  const auto* first = pending_.oldest();
+  if (!pending_.has_timeouts()) return first;
+  for (const auto* record = first; record != nullptr; record = pending_.NewerThan(*record)) {
+    if (RootAbortDeadline(*record) < RootAbortDeadline(*first)) first = record;
+  }
+  return first;
+}
+
+// Returns when the root must have aborted the group if the operation is still pending.
+TimePoint Negotiator::RootAbortDeadline(const PendingSubmissions::Record& record) const {
+  if (record.timeout == Duration::zero()) return record.since + limits_.abort() + limits_.grace();
+  const StallLimits limits = limits_.For(record.timeout);
+  return record.since + limits.abort() + limits.grace();
+}
+
+// Returns when an operation with its own timeout is reported next, in addition to the regular
+// reports, which may come too late.
+TimePoint Negotiator::OwnReportTime(const PendingSubmissions::Record& record) const {
+  if (record.timeout == Duration::zero()) return TimePoint::max();
+  const Duration interval =
+      std::max<Duration>(limits_.For(record.timeout).warning(), std::chrono::milliseconds(1));
+  const Duration waited = std::max(last_tick_, record.since) - record.since;
+  return record.since + (waited / interval + 1) * interval;
 }
 
 // Returns when the root's reply to a stall report is overdue. The root always replies, unless it or
@@ -90,19 +119,23 @@ TimePoint Negotiator::NextDeadline() const {
   const auto* unreported = pending_.oldest_unreported();
   if (unreported != nullptr) next = std::min(next, unreported->since + limits_.warning());
   if (unreported != oldest) next = std::min(next, next_reminder_);
-  if (!is_root()) next = std::min(next, oldest->since + limits_.abort() + limits_.grace());
-  return next;
+  const PendingSubmissions::Record& first = *FirstToTimeOut();
+  if (!is_root()) next = std::min(next, RootAbortDeadline(first));
+  return std::min(next, OwnReportTime(first));
 }
 
 void Negotiator::ReportStall(const PendingSubmissions::Record& record, std::uint32_t probe,
                              TimePoint now) {
   const auto waited = std::chrono::duration_cast<std::chrono::milliseconds>(now - record.since);
+  const auto timeout = std::chrono::ceil<std::chrono::milliseconds>(record.timeout);
   HandleStallReport(
       {.name = record.name,
        .kind = record.kind,
        .ranks = RankSet::Of(position_.rank),
        .waited_ms = static_cast<std::uint32_t>(std::max<std::int64_t>(waited.count(), 0)),
-       .probe = probe},
+       .probe = probe,
+       .timeout_ms =
+           static_cast<std::uint32_t>(std::min<std::int64_t>(timeout.count(), UINT32_MAX))},
       now);
 }
 
@@ -124,6 +157,7 @@ void Negotiator::HandleStallReport(StallReport report, TimePoint now) {
     return;
   }
   same->ranks.Add(report.ranks);
+  same->timeout_ms = MergeTimeouts(same->timeout_ms, report.timeout_ms);
   same->waited_ms = std::max(same->waited_ms, report.waited_ms);
 }
 

@@ -5,7 +5,7 @@
 namespace hora {
 
 void PendingSubmissions::Add(const std::string& name, OpKind kind, int slot, TimePoint now,
-                             TensorEntry* entry) {
+                             TensorEntry* entry, Duration timeout) {
   int index = static_cast<int>(records_.size());
   if (free_.empty()) {
     records_.emplace_back();
@@ -18,6 +18,8 @@ void PendingSubmissions::Add(const std::string& name, OpKind kind, int slot, Tim
   record.kind = kind;
   record.slot = slot;
   record.entry = entry;
+  record.timeout = timeout;
+  if (timeout != Duration::zero()) ++timeouts_;
   Append(index, now);
   ++size_;
   if (slot < 0) {
@@ -96,6 +98,7 @@ TensorEntry* PendingSubmissions::TakeRecord(int index) {
   Unlink(index);
   free_.push_back(index);
   --size_;
+  if (record.timeout != Duration::zero()) --timeouts_;
   return record.entry;
 }
 

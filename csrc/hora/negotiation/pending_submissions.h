@@ -22,6 +22,7 @@ class PendingSubmissions {
     std::string name;
     OpKind kind = OpKind::kAllreduce;
     TimePoint since;
+    Duration timeout{};            // zero: the stall timeout applies
     TensorEntry* entry = nullptr;  // opaque; returned by Take
 
    private:
@@ -31,8 +32,9 @@ class PendingSubmissions {
     int newer = -1;
   };
 
+  // `slot` is -1 if the name is not cached.
   void Add(const std::string& name, OpKind kind, int slot, TimePoint now,
-           TensorEntry* entry = nullptr);  // slot is -1 if the name is not cached
+           TensorEntry* entry = nullptr, Duration timeout = {});
   // TakeSlot and Take remove a record and return its entry, or null if there is no record.
   TensorEntry* TakeSlot(int slot);
   TensorEntry* Take(const std::string& name, int slot);  // slot: current cache slot, or -1
@@ -43,6 +45,7 @@ class PendingSubmissions {
   void Clear();
 
   std::size_t size() const { return size_; }
+  bool has_timeouts() const { return timeouts_ != 0; }  // some record has a timeout
   const Record* oldest() const { return At(oldest_); }
   const Record* NewerThan(const Record& record) const { return At(record.newer); }
 
@@ -64,6 +67,7 @@ class PendingSubmissions {
   std::vector<int> by_slot_;
   std::unordered_map<std::string, int> by_name_;
   std::size_t size_ = 0;
+  std::size_t timeouts_ = 0;  // the number of records with a timeout
   int oldest_ = -1;
   int newest_ = -1;
   int unreported_ = -1;

@@ -54,10 +54,13 @@ std::string RootText(const ComparedTensor& compared) {
   return fmt::format("{}", ToGlobalRank(compared.params.root_rank, compared.names));
 }
 
+std::string OperationText(const ComparedTensor& compared) {
+  const OpParams& params = compared.params;
+  return params.call.empty() ? std::string(ToString(params.kind)) : params.call;
+}
+
 // Errors list the fields in this order.
-constexpr ComparedField kOperation = {
-    "operation", [](const ComparedTensor& s) { return std::string(ToString(s.params.kind)); },
-    nullptr};
+constexpr ComparedField kOperation = {"operation", OperationText, nullptr};
 constexpr ComparedField kTensorCount = {
     "number of tensors",
     [](const ComparedTensor& s) { return fmt::format("{}", s.params.tensor_count()); }, nullptr,
@@ -306,6 +309,10 @@ Status CheckRequest(const Request& request) {
   if ((params.kind == OpKind::kJoin) != (request.name == kJoinName)) {
     return invalid(fmt::format("the name {} is reserved for join", Quoted(kJoinName)));
   }
+  if (params.call.size() > kMaxNameBytes) {
+    return invalid(
+        fmt::format("the call has {} bytes, at most {}", params.call.size(), kMaxNameBytes));
+  }
   if (!std::isfinite(params.prescale) || !std::isfinite(params.postscale)) {
     return invalid(fmt::format("prescale {} and postscale {} must be finite", params.prescale,
                                params.postscale));
@@ -338,13 +345,17 @@ Status MismatchError(const SubtreeRequest& request, const RankMap& names) {
   Comparison comparison(variants, names);
   const bool same_kind = !comparison.Differs(kOperation);
   std::string label = same_kind ? OpText(first.kind, request.name) : Quoted(request.name);
-  if (!comparison.Differs(kTensorCount)) {
+  // The arguments of different torch.distributed calls are not comparable.
+  const bool compares_arguments = same_kind || first.call.empty();
+  if (compares_arguments && !comparison.Differs(kTensorCount)) {
     const int tensor = comparison.FindDifferentTensor();
     if (tensor >= 0 && !first.rest.empty()) {
       label += fmt::format(" (tensor {} of {})", tensor + 1, first.tensor_count());
     }
   }
-  for (const ComparedField& field : kOperationFields) comparison.Differs(field);
+  for (const ComparedField& field : kOperationFields) {
+    if (compares_arguments) comparison.Differs(field);
+  }
   RankSet submitters;
   for (const RequestVariant& variant : variants) submitters.Add(variant.ranks);
   return {StatusCode::kMismatch, comparison.Text(label), comparison.reason(), names.Of(submitters)};

@@ -20,6 +20,10 @@ std::uint32_t Milliseconds(Duration waited) {
 
 }  // namespace
 
+StallLimits StallLimits::For(Duration timeout) const {
+  return timeout == Duration::zero() ? *this : StallLimits(warning_, timeout);
+}
+
 // Leaves time for the root's two probes between the first report and the abort. Otherwise a waiting
 // rank would time out first and report the root as unresponsive.
 Duration StallLimits::warning() const { return std::min(warning_, abort() - 2 * grace()); }
@@ -28,19 +32,33 @@ Duration StallLimits::grace() const {
   return std::min<Duration>(std::min(warning_, abort()) / 4, std::chrono::milliseconds(250));
 }
 
+std::uint32_t MergeTimeouts(std::uint32_t a_ms, std::uint32_t b_ms) {
+  return a_ms == 0 || b_ms == 0 ? std::max(a_ms, b_ms) : std::min(a_ms, b_ms);
+}
+
+StallLimits StallDetector::LimitsOf(const Case& stall) const {
+  return limits_.For(std::chrono::milliseconds(stall.timeout_ms));
+}
+
 std::optional<StallProbe> StallDetector::HandleReport(const StallReport& report, TimePoint now) {
   const auto known = cases_.find(report.name);
   if (known == cases_.end()) {
     // Ignore a probe reply that has no case: the reply arrived after its case was closed.
     if (report.probe != 0 || cases_.size() == kMaxCases) return std::nullopt;
-    cases_[report.name] = {
-        .kind = report.kind, .probe = ++probes_, .since = now, .due = now + limits_.grace()};
+    Case& stall = cases_[report.name] = {
+        .kind = report.kind, .probe = ++probes_, .timeout_ms = report.timeout_ms, .since = now};
+    stall.due = now + LimitsOf(stall).grace();
     return StallProbe{report.name, probes_};
   }
   Case& stall = known->second;
   if (report.probe == stall.probe) {
     stall.answered.Add(report.ranks);
     stall.since = std::min(stall.since, now - std::chrono::milliseconds(report.waited_ms));
+  }
+  if (const auto merged = MergeTimeouts(stall.timeout_ms, report.timeout_ms);
+      merged != std::exchange(stall.timeout_ms, merged) && stall.stage == Stage::kReported) {
+    const StallLimits limits = LimitsOf(stall);
+    stall.due = std::max(now, stall.since + limits.abort() - limits.grace());
   }
   return std::nullopt;
 }
@@ -62,11 +80,12 @@ std::vector<std::string> StallDetector::Due(TimePoint now) const {
 StallDetector::Verdict StallDetector::Advance(const std::string& name, const RankSet& submitted,
                                               const RankSet& all, TimePoint now) {
   Case& stall = cases_.at(name);
+  const StallLimits limits = LimitsOf(stall);
   if (stall.stage == Stage::kReported) {
     stall.stage = Stage::kConfirming;
     stall.probe = ++probes_;
     stall.answered = {};
-    stall.due = now + limits_.grace();
+    stall.due = now + limits.grace();
     return {.step = Step::kConfirm, .probe = {name, stall.probe}};
   }
   Verdict verdict{.step = stall.stage == Stage::kProbing ? Step::kSummarize : Step::kAbort,
@@ -75,12 +94,12 @@ StallDetector::Verdict StallDetector::Advance(const std::string& name, const Ran
   verdict.summary.submitted.Add(submitted);
   verdict.summary.missing = all;
   verdict.summary.missing.Remove(verdict.summary.submitted);
-  if (verdict.summary.missing.empty() || now - stall.since < limits_.warning()) {
+  if (verdict.summary.missing.empty() || now - stall.since < limits.warning()) {
     cases_.erase(name);
     return {};
   }
   stall.stage = Stage::kReported;
-  stall.due = std::max(now, stall.since + limits_.abort() - limits_.grace());
+  stall.due = std::max(now, stall.since + limits.abort() - limits.grace());
   return verdict;
 }
 

@@ -22,6 +22,9 @@ class StallLimits {
   StallLimits(Duration warning, SharedTimeout abort)
       : warning_(warning), abort_(std::move(abort)) {}
 
+  // Returns the limits of an operation with its own `timeout`, or these limits if that is zero.
+  StallLimits For(Duration timeout) const;
+
   Duration warning() const;  // at most abort() - 2 * grace()
   Duration abort() const;
   Duration grace() const;  // time to reply to a probe: at most 250 ms
@@ -69,15 +72,21 @@ class StallDetector {
     OpKind kind = OpKind::kAllreduce;
     Stage stage = Stage::kProbing;
     std::uint32_t probe = 0;
+    std::uint32_t timeout_ms = 0;  // see StallReport
     RankSet answered;
     TimePoint since;  // time of the oldest known submission
     TimePoint due;
   };
 
+  StallLimits LimitsOf(const Case& stall) const;
+
   StallLimits limits_;
   std::uint32_t probes_ = 0;
   std::map<std::string, Case> cases_;  // ordered, so that the output is deterministic
 };
+
+// Returns the timeout of two merged stall reports: the shorter one, ignoring zeros.
+std::uint32_t MergeTimeouts(std::uint32_t a_ms, std::uint32_t b_ms);
 
 // Returns "rank 2 never submitted allreduce 'x', for which ranks 0-1 have waited 300 s. …"
 std::string StallAbortText(const StallSummary& summary, std::size_t other_cases,

@@ -1,8 +1,10 @@
 // A submitted operation with its tensors and its handle.
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <span>
 #include <vector>
 
 #include "hora/base/clock.h"
@@ -29,7 +31,13 @@ struct TensorEntry {
   TensorView output;
   std::vector<TensorPair> rest;      // the remaining tensors of a group
   std::vector<std::int64_t> splits;  // alltoall: rows for each rank of the set
-  EventPool::Lease ready;            // device work waits for this event; may be null
+  // If not empty, one buffer per rank in place of the memory of `input` (alltoall, reducescatter)
+  // or `output` (allgather, alltoall), for an operation on one tensor. Outputs must not overlap the
+  // input, except that an allgather's input may be this rank's part. If a rank sends another size
+  // than its output part has, the operation fails on this rank and writes no output.
+  std::vector<std::span<std::byte>> input_parts;
+  std::vector<std::span<std::byte>> output_parts;
+  EventPool::Lease ready;  // device work waits for this event; may be null
   std::shared_ptr<Handle> handle;
   TimePoint since{};  // submission time, accurate to a few milliseconds; set by the queue
 };

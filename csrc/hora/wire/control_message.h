@@ -44,8 +44,9 @@ struct StallReport {
   std::string name;
   OpKind kind = OpKind::kAllreduce;
   RankSet ranks;
-  std::uint32_t waited_ms = 0;  // longest wait among `ranks`
-  std::uint32_t probe = 0;      // the probe that this replies to; 0: none
+  std::uint32_t waited_ms = 0;   // longest wait among `ranks`
+  std::uint32_t probe = 0;       // the probe that this replies to; 0: none
+  std::uint32_t timeout_ms = 0;  // the shortest timeout of the operation; 0: the stall timeout
 
   friend bool operator==(const StallReport&, const StallReport&) = default;
 };

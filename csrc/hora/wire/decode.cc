@@ -42,8 +42,8 @@ class Reader {
   }
 
   StallReport Read(const wire::StallReport& from) {
-    return {Name(from.name()), Kind(from.kind()), Set(from.ranks(), "ranks"), from.waited_ms(),
-            from.probe()};
+    return {Name(from.name()), Kind(from.kind()), Set(from.ranks(), "ranks"),
+            from.waited_ms(),  from.probe(),      from.timeout_ms()};
   }
 
   StallProbe Read(const wire::StallProbe& from) { return {Name(from.name()), from.probe()}; }
@@ -71,6 +71,7 @@ class Reader {
     RequestVariant to{
         .params = Params(*from.scalars(), from.shape(), from.rest(), from.compression()),
         .ranks = Set(from.ranks(), "ranks")};
+    to.params.call = Text(from.call(), "call", kMaxNameBytes);
     if (!Consume(from.first_dims(), "first_dims", kMaxRows)) return to;
     to.first_dims.reserve(from.first_dims()->size());
     for (const wire::RankRows* entry : *from.first_dims()) {
@@ -83,6 +84,7 @@ class Reader {
   Response Read(const wire::Response& from) {
     Response to{.name = Name(from.name()),
                 .params = Params(*from.scalars(), from.shape(), from.rest(), from.compression())};
+    to.params.call = Text(from.call(), "call", kMaxNameBytes);
     to.first_dims = Extents(from.first_dims(), "first_dims", kMaxRows);
     to.absent = Set(from.absent(), "absent");
     if (from.error() != nullptr) to.error = Read(*from.error());

@@ -19,6 +19,10 @@ constexpr std::size_t kInitialBytes = 1024;
 constexpr std::size_t kMaxRetainedBytes = 1u << 20;  // a larger builder is freed after use
 
 Offset<wire::TensorSpec> Write(FlatBufferBuilder& to, const TensorSpec& tensor);
+Offset<flatbuffers::String> Call(FlatBufferBuilder& to, const OpParams& params) {
+  return params.call.empty() ? 0 : to.CreateString(params.call);
+}
+
 Offset<wire::RequestVariant> Write(FlatBufferBuilder& to, const RequestVariant& variant);
 Offset<wire::SubtreeRequest> Write(FlatBufferBuilder& to, const SubtreeRequest& request);
 Offset<wire::Response> Write(FlatBufferBuilder& to, const Response& response);
@@ -86,8 +90,10 @@ Offset<wire::RequestVariant> Write(FlatBufferBuilder& to, const RequestVariant& 
       *rows++ = wire::RankRows(entry.rank, entry.rows);
   }
   const auto rest = Rest(to, variant.params);
+  const auto call = Call(to, variant.params);
   return wire::CreateRequestVariant(to, &scalars, shape, ranks, first_dims, rest,
-                                    variant.params.compression.is_on() ? &compression : nullptr);
+                                    variant.params.compression.is_on() ? &compression : nullptr,
+                                    call);
 }
 
 Offset<wire::SubtreeRequest> Write(FlatBufferBuilder& to, const SubtreeRequest& request) {
@@ -106,8 +112,9 @@ Offset<wire::Response> Write(FlatBufferBuilder& to, const Response& response) {
   if (!response.error.ok()) error = Write(to, response.error);
   const auto rest = Rest(to, response.params);
   const auto absent = Words(to, response.absent);
+  const auto call = Call(to, response.params);
   return wire::CreateResponse(to, name, &scalars, shape, first_dims, error, rest, absent,
-                              response.params.compression.is_on() ? &compression : nullptr);
+                              response.params.compression.is_on() ? &compression : nullptr, call);
 }
 
 struct BodyWriter {
@@ -139,8 +146,9 @@ struct BodyWriter {
   std::pair<wire::Body, Offset<void>> operator()(const StallReport& report) const {
     const auto name = to.CreateString(report.name);
     const auto ranks = Words(to, report.ranks);
-    const auto body = wire::CreateStallReport(to, name, static_cast<std::uint8_t>(report.kind),
-                                              ranks, report.waited_ms, report.probe);
+    const auto body =
+        wire::CreateStallReport(to, name, static_cast<std::uint8_t>(report.kind), ranks,
+                                report.waited_ms, report.probe, report.timeout_ms);
     return {wire::Body::StallReport, body.Union()};
   }
 

@@ -6,6 +6,7 @@
 #include <string_view>
 #include <vector>
 
+#include "hora/base/clock.h"
 #include "hora/base/rank_set.h"
 #include "hora/tensor/compression.h"
 #include "hora/tensor/device.h"
@@ -47,6 +48,9 @@ struct OpParams {
   Device device;
   Shape shape;
   std::vector<TensorSpec> rest;  // the remaining tensors of a group
+  // The torch.distributed call, such as "gather(root=1)", or empty. Distinguishes calls that run as
+  // the same kind of operation.
+  std::string call;
 
   std::size_t tensor_count() const { return 1 + rest.size(); }
   DType dtype_of(std::size_t tensor) const { return tensor == 0 ? dtype : rest[tensor - 1].dtype; }
@@ -63,6 +67,7 @@ struct Request {
   OpParams params;
   // allgather: rows that this rank contributes, one number per tensor; else empty.
   std::vector<std::int64_t> first_dims;
+  Duration timeout{};  // replaces the stall timeout on this rank, unless it is zero
 
   friend bool operator==(const Request&, const Request&) = default;
 };

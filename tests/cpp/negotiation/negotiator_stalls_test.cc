@@ -60,6 +60,31 @@ TEST(Stall, AbortListsAllMissingRanksForAnyWarningTime) {
   }
 }
 
+TEST(Stall, TimeoutOfAnOperationReplacesTheStallTimeout) {
+  for (const Duration timeout : {seconds(1), seconds(60)}) {
+    for (const int waiting : {0, 3}) {
+      NegotiatorTree tree(4, Limits(seconds(10), /*abort=*/seconds(5)));
+      Request request = Allreduce("x");
+      request.timeout = timeout;
+      tree.Submit(waiting, request);
+      tree.Advance(timeout - milliseconds(1));
+      EXPECT_TRUE(tree.outcome(waiting).failure.ok()) << tree.outcome(waiting).failure.ToString();
+      tree.Advance(milliseconds(2));
+      EXPECT_EQ(tree.outcome(waiting).failure.reason(), ErrorReason::kNeverSubmitted);
+    }
+  }
+}
+
+TEST(Stall, ShortTimeoutAppliesBehindAnOlderOperation) {
+  NegotiatorTree tree(2, Limits());
+  Request request = Allreduce("new");
+  request.timeout = seconds(1);
+  tree.Submit(1, Allreduce("old"));
+  tree.Submit(1, request);
+  tree.Advance(milliseconds(1001));
+  EXPECT_EQ(tree.outcome(1).failure.ranks(), RankSet::Of(0));
+}
+
 TEST(Stall, RootProbesOncePerStalledName) {
   NegotiatorTree tree(15, Limits());
   for (int rank = 0; rank < 14; ++rank) tree.Submit(rank, Allreduce("x"));

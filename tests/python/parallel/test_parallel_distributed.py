@@ -104,7 +104,7 @@ def test_inputs_may_alias_outputs(rank, size, count, shift):
 
 
 def test_results_are_written_without_a_copy(rank, size, monkeypatch):
-    monkeypatch.delattr("hora.torch.distributed.collectives.fill")
+    monkeypatch.delattr("hora.torch.distributed.staging.fill")
     whole, other = torch.full((size,), rank), torch.full((size,), -1)
     dist.all_gather_into_tensor(whole, whole[rank : rank + 1])
     dist.all_to_all_single(other, whole)

@@ -44,12 +44,11 @@ def test_outputs_are_ready_once_is_completed():
 
 def test_barrier_completes_earlier_operations(hvd):
     large, strided = torch.ones(1 << 23), torch.ones(2, 2).t()
-    for tensor in (large, strided):
-        dist.all_reduce(tensor, async_op=True)
+    works = [dist.all_reduce(tensor, async_op=True) for tensor in (large, strided)]
     outputs = start_gathering()[0]
     dist.barrier()
     assert large[-1] == strided[0, 1] == hvd.size() and all(outputs)
-    assert not dist.group.WORLD._completions.pending
+    assert all(work.is_completed() for work in works)
 
 
 def test_a_callback_may_wait_for_another_future(hvd):

@@ -59,14 +59,14 @@ bool DeviceIsDone(const Handle& handle, const StreamSync& device) {
   return !InUseUntilShutdown(handle) && device.IsPast(handle.outcome().on_device);
 }
 
+}  // namespace
+
 TimePoint DeadlineAfter(std::optional<double> seconds) {
   constexpr double kForever = 1e9;
   if (!seconds || *seconds >= kForever) return TimePoint::max();
   const std::chrono::duration<double> timeout(std::max(*seconds, 0.0));
   return SteadyClock::Instance().Now() + std::chrono::duration_cast<Duration>(timeout);
 }
-
-}  // namespace
 
 bool WaitUntilDone(ProcessSet& set, const Handle& handle, TimePoint deadline) {
   while (!handle.done()) {

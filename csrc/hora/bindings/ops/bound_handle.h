@@ -12,6 +12,8 @@
 
 namespace hora::bindings {
 
+TimePoint DeadlineAfter(std::optional<double> seconds);  // nullopt: no deadline
+
 // Blocks until the handle is done, and returns false if the deadline passes first. Requires the GIL
 // and releases it while blocking. Propagates exceptions from signal handlers.
 bool WaitUntilDone(ProcessSet& set, const Handle& handle, TimePoint deadline = TimePoint::max());

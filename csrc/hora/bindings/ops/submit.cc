@@ -7,6 +7,7 @@
 #include "hora/bindings/engine_registry.h"
 #include "hora/bindings/ops/auto_name.h"
 #include "hora/bindings/tensor/tensor_access.h"
+#include "hora/negotiation/error_format.h"
 
 namespace hora::bindings {
 namespace {
@@ -76,7 +77,7 @@ Result<std::shared_ptr<StreamSync>> BeginStreamSync(const SubmitArgs& args, Tens
 }
 
 Status InOperation(const Request& request, const Status& error) {
-  return Error(error, "{} '{}': {}", ToString(request.params.kind), request.name, error.message());
+  return Error(error, "{}: {}", OpText(request.params.kind, request.name), error.message());
 }
 
 }  // namespace

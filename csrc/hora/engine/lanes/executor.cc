@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "hora/base/check.h"
+#include "hora/base/format.h"
 #include "hora/collectives/adasum.h"
 #include "hora/engine/lanes/alltoall_splits.h"
 #include "hora/negotiation/error_format.h"
@@ -44,7 +45,8 @@ std::vector<std::int64_t> RowsByRank(const Response& response, std::size_t tenso
 // overlap it, except that an allgather's input may be this rank's slice, at byte offset `own`.
 bool CanWriteToOutput(const MemberBuffers& given, const TensorView& result, OpKind kind,
                       std::size_t own) {
-  const auto& [input, output] = given;
+  const TensorView& input = given.input;
+  const TensorView& output = given.output;
   if (output.data == nullptr || output.device.type != DeviceType::kCpu ||
       output.dtype != result.dtype || output.nbytes() != result.nbytes()) {
     return false;
@@ -202,13 +204,17 @@ Status Executor::FindBuffers(const Batch& batch) {
   for (const Batch::Member& member : batch.members) {
     const TensorEntry& entry = *in_flight_[member.response].entry;
     if (member.tensor == 0) {
-      buffers_.push_back({entry.input, entry.output});
+      buffers_.push_back({entry.input, entry.output, entry.input_parts});
     } else {
       const TensorPair& pair = entry.rest[member.tensor - 1];
       buffers_.push_back({pair.input, pair.output});
     }
     if (batch.params.kind != OpKind::kAllgather) continue;
     const Response& response = *agreed_[member.response];
+    if (FitsOutputParts(in_flight_[member.response], response.first_dims)) {
+      buffers_.back().parts = entry.output_parts;
+      continue;
+    }
     Result<std::shared_ptr<Gathered>> gathered = AllocateOutput(
         response.params, member.tensor, RowsByRank(response, member.tensor), buffers_.back());
     if (!gathered) return gathered.error();
@@ -217,6 +223,41 @@ Status Executor::FindBuffers(const Batch& batch) {
     results[member.tensor] = std::move(*gathered);
   }
   return Status::Ok();
+}
+
+// Returns true if the entry has output parts, and each holds the `rows` that its rank sends. After
+// a size error this rank still receives the data, into a buffer, because the other ranks may
+// succeed.
+bool Executor::FitsOutputParts(InFlight& in_flight, std::span<const std::int64_t> rows) const {
+  const TensorEntry& entry = *in_flight.entry;
+  const auto& parts = entry.output_parts;
+  if (parts.empty()) return false;
+  const OpParams& params = entry.request.params;
+  const auto row = static_cast<std::size_t>(params.shape.elements_per_row());
+  const auto sent = [&](std::size_t rank) { return static_cast<std::size_t>(rows[rank]) * row; };
+  const auto held = [&](std::size_t rank) { return parts[rank].size() / SizeOf(params.dtype); };
+  std::size_t wrong = 0;
+  while (wrong < parts.size() && sent(wrong) == held(wrong)) ++wrong;
+  if (wrong == parts.size()) return true;
+
+  std::size_t total_sent = 0;
+  std::size_t total_held = 0;
+  for (std::size_t rank = 0; rank < parts.size(); ++rank) {
+    total_sent += sent(rank);
+    total_held += held(rank);
+  }
+  const int sender = options_.names.Of(static_cast<int>(wrong));
+  std::string fault = fmt::format("rank {} sent {} element(s), but its part of the output holds {}",
+                                  sender, sent(wrong), held(wrong));
+  if (total_sent != total_held) {
+    fault = fmt::format("received {} elements, but the outputs hold {}: {}", total_sent, total_held,
+                        fault);
+  }
+  in_flight.status = Error(StatusCode::kInvalidArgument,
+                           "{}: {}. Pass the output sizes that the other ranks send.",
+                           OpText(params.kind, entry.request.name), fault)
+                         .WithReason(ErrorReason::kShapeMismatch, RankSet::Of(sender));
+  return false;
 }
 
 // Points `buffers.output` at memory for `rows` rows from each rank.
@@ -287,17 +328,22 @@ Status Executor::Alltoall(const Batch& batch, const Response& response) {
     return Status::Ok();
   }
 
+  CollectiveCall call{.params = batch.params,
+                      .size = options_.size,
+                      .bytes_per_rank = std::move(*bytes),
+                      .inputs = entry.input_parts.empty() ? SplitByRows(input, entry.splits)
+                                                          : StreamPerBuffer(entry.input_parts)};
+  const std::vector<std::int64_t> received = table->ReceivedBy(options_.rank);
+  if (FitsOutputParts(in_flight, received)) {
+    call.outputs = StreamPerBuffer(entry.output_parts);
+    return Run(call, batch, response);
+  }
   MemberBuffers buffers{input, entry.output};
-  std::vector<std::int64_t> received = table->ReceivedBy(options_.rank);
   Result<std::shared_ptr<Gathered>> gathered =
       AllocateOutput(response.params, 0, received, buffers);
   if (!gathered) return gathered.error();
   in_flight.gathered.push_back(std::move(*gathered));
-  CollectiveCall call{.params = batch.params,
-                      .size = options_.size,
-                      .bytes_per_rank = std::move(*bytes),
-                      .inputs = SplitByRows(input, entry.splits),
-                      .outputs = SplitByRows(buffers.output, received)};
+  call.outputs = SplitByRows(buffers.output, received);
   return Run(call, batch, response);
 }
 
@@ -343,10 +389,11 @@ void Executor::BatchDone(const Batch& batch) {
   for (std::size_t i = 0; i < done_.size(); ++i) {
     const Response& response = *agreed_[done_[i]];
     const OpKind kind = response.params.kind;
-    observer_.OnComplete({options_.process_set, kind, response.name}, Status::Ok());
-    Outcome outcome{.gathered = std::move(in_flight_[done_[i]].gathered), .on_device = mark_};
+    InFlight& in_flight = in_flight_[done_[i]];
+    observer_.OnComplete({options_.process_set, kind, response.name}, in_flight.status);
+    Outcome outcome{.gathered = std::move(in_flight.gathered), .on_device = mark_};
     if (kind == OpKind::kJoin) outcome.last_joined = options_.names.Of(response.params.root_rank);
-    handles_[i]->Complete(Status::Ok(), std::move(outcome));
+    handles_[i]->Complete(std::move(in_flight.status), std::move(outcome));
   }
   handles_.clear();
 }

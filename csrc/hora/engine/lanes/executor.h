@@ -70,6 +70,7 @@ class Executor {
     TensorEntry* entry = nullptr;  // null if this rank has joined, or after completion
     std::size_t open_tensors = 0;
     std::vector<std::shared_ptr<Gathered>> gathered;
+    Status status;  // not OK if the received sizes differ from those of the output parts
   };
 
   void Begin(std::span<ReadyOp> agreed);
@@ -80,6 +81,7 @@ class Executor {
   Status Dispatch(CollectiveCall& call);
   Status Run(CollectiveCall& call, const Batch& batch, const Response& first);
   Status FindBuffers(const Batch& batch);
+  bool FitsOutputParts(InFlight& in_flight, std::span<const std::int64_t> rows) const;
   Status MakeScratch(const Batch& batch);
   Result<std::byte*> Scratch(std::size_t bytes, const Device& device);
   // Allocates an output whose number of rows is known only after negotiation.

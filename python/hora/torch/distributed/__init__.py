@@ -17,6 +17,7 @@ if tuple(map(int, torch.__version__.split(".")[:2])) < (2, 11):
 
 from hora.torch.distributed.ddp_hooks import compress_gradients as compress_gradients
 from hora.torch.distributed.factory import join as join
+from hora.torch.distributed.flight_recorder import flight_recorder_trace as flight_recorder_trace
 from hora.torch.distributed.process_group import HoraProcessGroup as HoraProcessGroup
 
-__all__ = ["HoraProcessGroup", "compress_gradients", "join"]
+__all__ = ["HoraProcessGroup", "compress_gradients", "flight_recorder_trace", "join"]

@@ -7,16 +7,16 @@ from typing import Literal, NamedTuple
 
 import torch
 from torch._C._distributed_c10d import GradBucket
-from torch.distributed import ReduceOp as TorchOp
 from torch.nn.parallel import DistributedDataParallel
 
 from hora import _core
 from hora.codecs import Codec, CodecsByName
 from hora.errors import UsageError
+from hora.ops import ReduceOp
 from hora.torch.distributed.process_group import HoraProcessGroup
-from hora.torch.distributed.reductions import reduction_options
 from hora.torch.operations.auto_codec import fastest_codec
 from hora.torch.operations.codec_policy import CodecPolicy, LossScale
+from hora.torch.operations.submission import Options
 
 
 def compress_gradients(
@@ -41,7 +41,7 @@ def compress_gradients(
             f"codecs need a model on hora's process group, not on {type(group).__name__}. Call "
             'init_process_group("hora")'
         )
-    plain = reduction_options(_core.ALLREDUCE, TorchOp.AVG, group.number)
+    plain = Options(_core.ALLREDUCE, reduce_op=ReduceOp.AVERAGE, process_set=group.number)
     named = dict(model.module.named_parameters())
     if isinstance(codec, Mapping):
         by_name = CodecsByName(codec, named)

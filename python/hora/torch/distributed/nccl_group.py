@@ -23,8 +23,8 @@ from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.mixed_group import RoutingProcessGroup, start_p2p
 from hora.torch.distributed.p2p import GPU_IDENTITY_TAG, PointToPoint
 from hora.torch.distributed.process_group import HoraProcessGroup
-from hora.torch.distributed.reductions import bitwise_function, op_of
-from hora.torch.distributed.work import Work
+from hora.torch.distributed.reductions import BITWISE
+from hora.torch.distributed.work import CombinedWork, Work
 
 _REDUCTIONS = ("allreduce", "reduce", "_reduce")  # prefixes of method names
 _DIGEST_BYTES = 16
@@ -138,7 +138,7 @@ class NcclProcessGroup(RoutingProcessGroup):
         def finish() -> None:
             on_gpu.wait()  # blocks the host, unlike the wait for other NCCL operations
 
-        return Work.combine(self._completions, [on_cpu, Work(self._completions, [], [], finish)])
+        return CombinedWork(self._completions, [on_cpu, Work(self._completions, [], [], finish)])
 
     def _create_subgroup(self, spec: GroupSpec) -> HoraProcessGroup:
         return NcclProcessGroup(spec)
@@ -209,5 +209,6 @@ def _digest(text: str) -> bytes:
 
 
 def _is_bitwise(argument: Any) -> bool:
-    is_op = isinstance(argument, (dist.ReduceOp, dist.ReduceOp.RedOpType))
-    return (is_op or hasattr(argument, "reduceOp")) and bool(bitwise_function(op_of(argument)))
+    op = getattr(argument, "reduceOp", argument)
+    op = getattr(op, "op", op)
+    return type(op) is dist.ReduceOp.RedOpType and op in BITWISE

@@ -1,23 +1,21 @@
-"""Point-to-point operations: ``send``, ``recv``, and the ``monitored_barrier`` built on them."""
+"""Point-to-point operations: ``send`` and ``recv``."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
-from datetime import timedelta
 from typing import Any
 
 import torch
 
 from hora import _core
-from hora.errors import ShutDownError, StallError, UsageError, WaitTimeoutError
+from hora.errors import UsageError, WaitTimeoutError
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.work import CompletionThread, Work
 
 ANY_RANK = -1
 # Tags that are reserved for hora's own messages.
-_BARRIER_TAG = -(2**31)
-GPU_IDENTITY_TAG = _BARRIER_TAG + 1
+BARRIER_TAG = -(2**31)
+GPU_IDENTITY_TAG = BARRIER_TAG + 1
 
 
 class PointToPoint:
@@ -100,45 +98,3 @@ def _is_direct(tensor: torch.Tensor) -> bool:
 
 def _host_buffer(tensor: torch.Tensor) -> torch.Tensor:
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
-
-
-def monitored_barrier(
-    p2p: PointToPoint, rank: int, size: int, timeout_s: float, wait_all_ranks: bool
-) -> None:
-    """Runs a barrier in which every rank reports to rank 0, which then releases them.
-
-    Raises ``StallError`` in Gloo's wording. On rank 0 it names the first missing rank or, with
-    ``wait_all_ranks``, all of them.
-    """
-    deadline = time.monotonic() + timeout_s
-    empty = torch.empty(0)
-
-    def received_from(peer: int) -> bool:
-        remaining_s = max(deadline - time.monotonic(), 0.001)
-        try:
-            return p2p.receive(empty, peer, _BARRIER_TAG).wait(timedelta(seconds=remaining_s))
-        except (WaitTimeoutError, ShutDownError):
-            p2p.cancel_receives(peer, _BARRIER_TAG, timeout_s)
-            return False
-
-    if rank != 0:
-        p2p.send(empty, 0, _BARRIER_TAG).wait()
-        if not received_from(0):
-            raise StallError(
-                f"Rank {rank} successfully reached monitoredBarrier, but received errors while "
-                "waiting for send/recv from rank 0: it did not release the other ranks"
-            )
-        return
-    if timeout_s <= 0:
-        raise StallError("Rank 0 timed out in monitoredBarrier: its timeout is 0")
-    missing: list[int] = []
-    for peer in range(1, size):
-        if not received_from(peer):
-            missing.append(peer)
-            if not wait_all_ranks:
-                break
-    if missing:
-        ranks = f"Rank{'s' if wait_all_ranks else ''} {', '.join(map(str, missing))}"
-        raise StallError(f"{ranks} failed to pass monitoredBarrier within {timeout_s:g} s")
-    for peer in range(1, size):
-        p2p.send(empty, peer, _BARRIER_TAG).wait()

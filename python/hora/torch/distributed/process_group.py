@@ -93,9 +93,6 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
     )
     merge_remote_group = _unsupported("cannot be merged; create a new group")
     new_window = _unsupported("do not support windows")
-    _start_coalescing = _end_coalescing = _unsupported(
-        "coalesce operations of one kind only; omit device="
-    )
     register_abort_hook = _register_on_completion_hook = _unsupported("do not support hooks")
 
     def _has_hooks(self) -> bool:

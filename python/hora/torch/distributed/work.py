@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import queue
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any, Protocol
 
 import torch
+from torch._C._distributed_c10d import Reducer, _register_work
 from torch._C._distributed_c10d import Work as TorchWork
-from torch._C._distributed_c10d import _register_work
 
-from hora.errors import HoraError, WaitTimeoutError
+from hora import _core
+from hora.errors import StallError, WaitTimeoutError
+from hora.torch.distributed import flight_recorder
+from hora.torch.distributed.output_copy import OutputCopy, fill
 
-_NO_TIMEOUT = timedelta(0)
+Tensors = list[torch.Tensor]
 _INLINE_WAIT_S = 0.0003
+_BACKGROUND_WAIT_S = 60.0
 _MAX_INLINE_NUMEL = 1 << 15
 
 
@@ -27,59 +32,95 @@ class Operation(Protocol):
     def wait(self, timeout: float | None = None) -> Any:
         """Blocks until the operation completes, and raises its error, if any."""
 
-    def completed(self) -> bool:
-        """Returns whether ``wait`` would return without blocking."""
+    def done(self) -> bool:
+        """Returns whether the operation has completed, also on the GPU."""
 
     def source(self) -> int:
         """Returns the sender's rank for a receive."""
 
 
 class Work(TorchWork):
-    """One operation, or several that were started together."""
+    """Engine operations that were started together. Subclasses override ``_wait`` and ``_poll``."""
+
+    _handles: Sequence[Operation] = ()
+    _copy: OutputCopy | None = None
+    _number = 0
+    _is_registered = False
+    _is_waited = False
+    _future: torch.futures.Future[Tensors] | None = None
+    _observers: tuple[Callable[[bool], None], ...] = ()
 
     def __init__(
         self,
         completions: CompletionThread,
         handles: Sequence[Operation],
-        outputs: list[torch.Tensor],
+        outputs: Tensors,
         finish: Callable[[], None] | None = None,
-        number: int = 0,
     ) -> None:
-        """Creates the work for ``handles``. ``number`` is its sequence number in the group.
-
-        ``finish`` runs once, after the handles, to copy results into ``outputs`` where necessary.
-        """
+        """``finish`` runs once, as soon as ``handles`` have completed, to write ``outputs``."""
         super().__init__()
-        self._number = number
-        self._is_registered = False
         self._completions = completions
         self._handles = handles
         self._outputs = outputs
-        self._finish = finish
         if finish is not None:
-            self._lock = threading.Lock()
-        self._future: torch.futures.Future[list[torch.Tensor]] | None = None
-        if number and outputs and outputs[0].is_cpu:
-            completions.track(self)
+            self._copy = OutputCopy(lambda _: finish(), outputs)
+            completions.drive(self)
 
-    def wait(self, timeout: timedelta = _NO_TIMEOUT) -> bool:
-        """Blocks until the outputs are ready. Raises the operation's error, if any."""
-        self._wait_and_finish(timeout.total_seconds() if timeout > _NO_TIMEOUT else None)
+    def _wait(self, limit_s: float | None) -> None:
+        """Blocks until the outputs are written. Raises the operation's error, if any."""
+        try:
+            for handle in self._handles:
+                handle.wait(limit_s)
+        except StallError:
+            flight_recorder.dump_after_timeout()
+            raise
+        if self._copy is not None:
+            self._copy(None)
+            self._copy.raise_error()
+
+    def _poll(self) -> bool:
+        """Returns whether the operation has completed, also on the GPU. Never blocks."""
+        if not all(handle.done() for handle in self._handles):
+            return False
+        try:
+            self._wait(None)
+        except Exception:
+            return True
+        return self._copy is None or self._copy(None)
+
+    def wait(self, timeout: timedelta | float | None = None) -> bool:
+        """Blocks until the outputs are ready. Raises the operation's error, if any.
+
+        For CUDA tensors, the current stream waits instead of the host. A ``timeout`` of zero means
+        none. After ``WaitTimeoutError`` the operation is still pending.
+        """
+        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        try:
+            self._wait(seconds if seconds and seconds > 0 else None)
+        except WaitTimeoutError:
+            raise
+        except Exception:
+            self._notify(is_success=False)
+            raise
+        self._is_waited = True
+        if self._observers:
+            self._notify(is_success=True)
+        if self._future is not None and not self._future.done():
+            self._completions.complete(self)
+            self._future.wait()  # another thread may be completing it
         if self._is_registered:
             self._is_registered = False
             for output in self._outputs:
                 torch.ops._c10d_functional.wait_tensor(output)  # unregisters the work
         return True
 
-    def _wait_and_finish(self, limit: float | None) -> None:
-        for handle in self._handles:
-            handle.wait(limit)
-        self._completions.pending.pop(id(self), None)
-        if self._finish is not None:
-            with self._lock:
-                if self._finish is not None:
-                    self._finish()
-                    self._finish = None
+    def observe(self, observer: Callable[[bool], None]) -> None:
+        """Calls ``observer(is_success)`` once, when a caller first sees the work completed."""
+        self._observers += (observer,)
+
+    def _notify(self, *, is_success: bool) -> None:
+        for observer in vars(self).pop("_observers", ()):
+            observer(is_success)
 
     def register(self) -> None:
         """Registers the work, so that compiled functions wait for it before using its outputs."""
@@ -87,48 +128,30 @@ class Work(TorchWork):
         for output in self._outputs:
             _register_work(output, self)
 
-    @classmethod
-    def combine(cls, completions: CompletionThread, works: Sequence[Work]) -> Work:
-        """Returns a work that completes when all of ``works`` have completed."""
-
-        def finish() -> None:
-            for work in works:
-                work.wait()
-
-        handles = [handle for work in works for handle in work._handles]
-        outputs = [output for work in works for output in work._outputs]
-        return cls(completions, handles, outputs, finish, works[-1]._number)
-
     def into(self, output: torch.Tensor, result: torch.Tensor) -> Work:
-        """Returns a work that waits for this one and then copies ``result`` into ``output``."""
-
-        def finish() -> None:
-            self.wait()
-            fill(output, result)
-
-        return type(self)(self._completions, self._handles, [output], finish, self._number)
+        """Returns a work for the same handles that then copies ``result`` into ``output``."""
+        return Work(self._completions, self._handles, [output], lambda: fill(output, result))
 
     def synchronize(self) -> None:
         """Calls ``wait()``."""
         self.wait()
 
     def is_completed(self) -> bool:
-        """Returns whether the operation has completed. If so, the outputs are ready."""
-        is_done = all(handle.completed() for handle in self._handles)
-        if is_done:
-            with suppress(RuntimeError):  # wait() raises the error later
-                self._wait_and_finish(None)
+        """Returns whether the operation has completed, also on the GPU, or has failed."""
+        is_done = self._poll()
+        if is_done and self._observers:
+            with suppress(Exception):  # wait() raises the error again
+                self.wait()
         return is_done
 
-    def is_done_within(self, seconds: float | None) -> bool:
-        """Makes progress for up to ``seconds``; returns whether the operation completed."""
+    def is_done_within(self, seconds: float) -> bool:
+        """Makes progress for up to ``seconds``. Returns whether ``wait`` would not block."""
         try:
-            for handle in self._handles:
-                handle.wait(seconds)
+            self._wait(seconds)
         except WaitTimeoutError:
             return False
-        except HoraError:  # wait() raises the error later
-            pass
+        except Exception:  # wait() raises the error again
+            return True
         return True
 
     def is_success(self) -> bool:
@@ -139,115 +162,217 @@ class Work(TorchWork):
         """Returns the error of a completed operation, or None."""
         try:
             if self.is_completed():
-                self.wait()
-        except RuntimeError as error:
+                self._wait(None)
+        except Exception as error:
             return error
         return None
 
-    def result(self) -> list[torch.Tensor]:
+    def result(self) -> Tensors:
         """Returns the output tensors."""
         return self._outputs
 
     def source_rank(self) -> int:
-        """Returns the sender's rank for a receive."""
-        return self._handles[0].source()
+        """Returns the sender's rank for a receive, or -1."""
+        return self._handles[0].source() if self._handles else -1
 
     _source_rank = source_rank
 
     def _get_sequence_number(self) -> int:
         return self._number
 
-    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
-        """Returns a future for the outputs. A group's futures complete in order of creation."""
+    def get_future(self) -> torch.futures.Future[Tensors]:
+        """Returns a future for the outputs. Those of collectives complete in order of creation."""
         if self._future is None:
             self._future = self._completions.future_of(self)
         return self._future
 
+    def as_native(self) -> TorchWork:
+        """Returns an equivalent C++ work, for PyTorch code that keeps no Python reference."""
+        c10d: Any = torch._C._distributed_c10d
+        native: TorchWork = c10d._create_work_from_future(self.get_future())
+        return native
+
+    def boxed(self) -> torch.ScriptObject:
+        """Returns the work as a script object, which may outlive this Python object."""
+        return self.as_native().boxed()
+
+
+class CompletedWork(Work):
+    """The result of every synchronous collective, which has completed when its call returns."""
+
+    _is_waited = True
+
+    def __init__(self, completions: CompletionThread) -> None:
+        super().__init__(completions, (), [])
+
+    def wait(self, timeout: timedelta | float | None = None) -> bool:
+        """Returns True."""
+        return True
+
+
+class CollectiveWork(Work):
+    """A collective in the queue of its group. It completes after all earlier collectives."""
+
+    def __init__(
+        self,
+        completions: CompletionThread,
+        collectives: _core.CollectiveQueue,
+        number: int,
+        outputs: Tensors,
+        copy: OutputCopy | None = None,
+    ) -> None:
+        """``copy`` is the callback with which collective ``number`` was started, if any."""
+        TorchWork.__init__(self)
+        self._completions = completions
+        self._collectives = collectives
+        self._number = number
+        self._outputs = outputs
+        if copy is not None:
+            self._copy = copy
+            if number:  # a synchronous call has already run the copy
+                completions.drive(self)
+
+    def _wait(self, limit_s: float | None) -> None:
+        self._collectives.wait(self._number, limit_s)
+        if self._copy is not None:
+            self._copy.raise_error()
+
+    def _poll(self) -> bool:
+        return self._collectives.poll(self._number)
+
+
+class CombinedWork(Work):
+    """A work that completes when all of ``works`` have completed."""
+
+    def __init__(self, completions: CompletionThread, works: Sequence[Work]) -> None:
+        super().__init__(completions, (), [output for work in works for output in work.result()])
+        self._works = works
+        self._number = max((work._number for work in works), default=0)
+
+    def _wait(self, limit_s: float | None) -> None:
+        for work in self._works:
+            work._wait(limit_s)
+            work._notify(is_success=True)
+
+    def _poll(self) -> bool:
+        return all(work._poll() for work in self._works)
+
 
 class CompletionThread:
-    """Completes the futures of ``Work`` objects on a thread that starts on first use."""
+    """Completes works that no caller waits for, on a thread that starts on first use."""
 
-    def __init__(self, size: int, *, is_on_one_host: bool = False) -> None:
+    def __init__(self, size: int, *, is_on_one_host: bool = False, is_ordered: bool = True) -> None:
+        """Without ``is_ordered`` each work gets a thread, so that none delays another."""
         # On one host without a spare core, communication cannot overlap with computation.
         self.prefers_inline = is_on_one_host and len(os.sched_getaffinity(0)) <= size
-        self._tasks: queue.SimpleQueue[tuple[Work, torch.futures.Future[Any]] | None] = (
-            queue.SimpleQueue()
-        )
+        self.last_error: Exception | None = None  # the last error that was set on a future
+        self._is_ordered = is_ordered
+        self._tasks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._is_busy = False
-        self.last_error: Exception | None = None  # the last error that was set on a future
-        self.pending: dict[int, Work] = {}  # collectives not yet waited for, by id(), oldest first
+        self._promises: dict[int, torch.futures.Future[Any]] = {}  # incomplete, by id(work)
+        self._streams: dict[torch.device, torch.cuda.Stream] = {}
 
-    def track(self, work: Work) -> None:
-        """Tracks ``work`` for the next barrier, until it completes or is waited for."""
-        with suppress(RuntimeError):  # another thread changed the dict during iteration
-            while (oldest := next(iter(self.pending.values()), None)) and oldest.is_completed():
-                self.pending.pop(id(oldest), None)
-        self.pending[id(work)] = work
+    def runs_inline(self) -> bool:
+        """Returns whether the caller should run its allreduce itself, as for a bucket of DDP."""
+        return self.prefers_inline and torch._C._current_graph_task_id() != -1
 
-    def future_of(self, work: Work) -> torch.futures.Future[list[torch.Tensor]]:
+    def drive(self, work: Work) -> None:
+        """Writes the outputs of ``work`` when its operation completes, even if nobody waits."""
+
+        def task() -> None:
+            with self._side_stream(work):
+                # A wait with a limit does not start the timeout of a send or receive.
+                while not work.is_done_within(_BACKGROUND_WAIT_S):
+                    pass
+
+        self._enqueue(task)
+
+    def future_of(self, work: Work) -> torch.futures.Future[Tensors]:
         """Returns a future for ``work``. Blocks only briefly.
 
         If the other ranks are ready, the calling thread runs the operation itself: on busy cores,
         waking another thread takes longer than the operation.
         """
-        outputs = work.result()
-        devices = {str(output.device) for output in outputs if output.is_cuda}
-        future: torch.futures.Future[Any] = torch.futures.Future(devices=[*devices])
-        is_quick = (
-            self.prefers_inline or sum(output.numel() for output in outputs) <= _MAX_INLINE_NUMEL
-        )
-        is_next = self._tasks.empty() and not self._is_busy
+        devices = {str(output.device) for output in work.result() if output.is_cuda}
+        promise = self._promises[id(work)] = torch.futures.Future(devices=[*devices])
         # A callback on the completion thread may wait for this future.
         in_callback = threading.current_thread() is self._thread
-        if not (in_callback or (is_next and is_quick and work.is_done_within(_INLINE_WAIT_S))):
-            self._enqueue(work, future)
-        elif _complete(work, future):
-            return future
+        if not (work._is_waited or in_callback or self._completes_quickly(work)):
+            self._enqueue(lambda: self.complete(work))
+        elif self.complete(work):
+            return promise
         # PyTorch's C++ code treats an exception set from Python as a result, which crashes DDP. An
         # exception raised by a callback is propagated correctly.
-        return future.then(lambda done: done.value()) if is_in_backward() else future
+        return promise.then(lambda done: done.value())
 
-    def _enqueue(self, work: Work, future: torch.futures.Future[Any]) -> None:
-        if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="hora-futures", daemon=True)
-            self._thread.start()
-        self._tasks.put((work, future))
+    def complete(self, work: Work) -> bool:
+        """Waits for ``work``, completes its future, and returns whether the work succeeded."""
+        with self._side_stream(work):
+            try:
+                work._wait(None)
+            except Exception as error:
+                work._notify(is_success=False)
+                self.last_error = error
+                if (promise := self._promises.pop(id(work), None)) is not None:
+                    promise.set_exception(error)
+                return False
+            work._notify(is_success=True)
+            if (promise := self._promises.pop(id(work), None)) is not None:
+                promise.set_result(work.result())
+            return True
 
     def close(self) -> None:
         """Stops the thread. Call this after the engine has completed all operations."""
-        self.pending.clear()
         if self._thread is not None and self._thread is not threading.current_thread():
             self._tasks.put(None)
             self._thread.join()
             self._thread = None
 
+    def _completes_quickly(self, work: Work) -> bool:
+        if not self._tasks.empty() or self._is_busy:
+            return False
+        if not self.prefers_inline and sum(map(torch.numel, work.result())) > _MAX_INLINE_NUMEL:
+            return False
+        with self._side_stream(work):
+            return work.is_done_within(_INLINE_WAIT_S)
+
+    def _side_stream(self, work: Work) -> AbstractContextManager[Any]:
+        """Selects a stream that may wait for ``work`` without delaying the program's kernels."""
+        outputs = work.result()
+        if not outputs or not outputs[0].is_cuda:
+            return nullcontext()
+        device = outputs[0].device
+        if device not in self._streams:
+            self._streams[device] = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+        return torch.cuda.stream(self._streams[device])
+
+    def _enqueue(self, task: Callable[[], Any]) -> None:
+        if not self._is_ordered:
+            threading.Thread(target=task, name="hora-futures", daemon=True).start()
+            return
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="hora-futures", daemon=True)
+            self._thread.start()
+        self._tasks.put(task)
+
     def _run(self) -> None:
         while (task := self._tasks.get()) is not None:
             self._is_busy = True
-            _complete(*task)
+            task()
             self._is_busy = False
             del task
 
 
-def is_in_backward() -> bool:
-    """Returns whether the caller runs inside a backward pass, as DDP's bucket hooks do."""
-    return torch._C._current_graph_task_id() != -1
+@functools.cache
+def patch_reducer() -> None:
+    """Makes DDP's reducer keep a C++ work under ``join()``, once per process.
 
+    The reducer holds only the C++ half of a work, and the Python half would be collected.
+    """
+    original = Reducer._set_forward_pass_work_handle
 
-def _complete(work: Work, future: torch.futures.Future[Any]) -> bool:
-    """Waits for ``work``, completes ``future``, and returns whether the work succeeded."""
-    try:
-        work.wait()
-    except Exception as error:
-        work._completions.last_error = error
-        future.set_exception(error)
-        return False
-    future.set_result(work.result())
-    return True
+    def set_work(reducer: Reducer, work: Any, *args: Any) -> None:
+        original(reducer, work.as_native() if isinstance(work, Work) else work, *args)
 
-
-def fill(output: torch.Tensor, result: torch.Tensor) -> None:
-    """Copies ``result`` into ``output`` without recording the copy in autograd."""
-    with torch.inference_mode() if output.is_inference() else torch.no_grad():
-        output.copy_(result.reshape(output.shape))
+    Reducer._set_forward_pass_work_handle = set_work  # type: ignore[assignment,method-assign]

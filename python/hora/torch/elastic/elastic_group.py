@@ -84,11 +84,11 @@ class ElasticProcessGroup(NcclProcessGroup):
                 self.disconnect()
         return None
 
-    def barrier(self, opts: Any = None) -> Any:
+    def barrier(self, opts: Any = None, **named: Any) -> Any:
         """Completes once all ranks have arrived. During setup it blocks, and may be skipped."""
         if not self.is_in_setup:
-            return super().barrier(opts)
-        self.run_optional(lambda: NcclProcessGroup.barrier(self, opts).wait())
+            return super().barrier(opts, **named)
+        self.run_optional(lambda: NcclProcessGroup.barrier(self, opts, **named).wait())
         return self._done
 
     def monitored_barrier(self, *args: Any, **kwargs: Any) -> None:

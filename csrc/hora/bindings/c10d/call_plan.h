@@ -1,0 +1,45 @@
+// Translates the arguments of a ProcessGroup method into an engine operation.
+#pragma once
+
+#include <pybind11/pybind11.h>
+
+#include <vector>
+
+#include "hora/bindings/ops/options_object.h"
+#include "hora/engine/process_set.h"
+#include "hora/queue/tensor_entry.h"
+
+namespace hora::bindings::c10d {
+
+class Planner;
+
+// A method of PyTorch's ProcessGroup.
+struct Method {
+  const char* name;
+  const char* call;    // the torch.distributed function, for messages
+  const char* family;  // calls of one family match each other across ranks
+  Py_ssize_t argument_count;
+  bool (Planner::*plan)();
+};
+
+// Returns the method with this name, or null if the extension does not implement it.
+const Method* FindMethod(PyObject* name);
+
+struct CallPlan {
+  TensorEntry entry;  // all tensors are flat, so ranks may pass different shapes
+  Options options;
+  std::vector<TensorView> inputs;  // the caller's shapes
+  std::vector<TensorView> outputs;
+  pybind11::object input_tensors = pybind11::none();  // None, a tensor, or a tuple of tensors
+  pybind11::object output_tensors = pybind11::none();
+  bool is_async = true;
+};
+
+// Fills `plan` from the tuple `arguments`, which ends with PyTorch's options object. Returns false
+// if Python must stage the call: the engine cannot use a tensor in place, an output overlaps an
+// input, or the engine lacks the operation. Raises UsageError, with the name `call`, if the sizes
+// on this rank contradict each other. Requires the GIL.
+bool PlanCall(const Method& method, const char* call, PyObject* arguments, const ProcessSet& set,
+              CallPlan& plan);
+
+}  // namespace hora::bindings::c10d

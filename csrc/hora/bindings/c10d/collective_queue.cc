@@ -1,0 +1,221 @@
+#include "hora/bindings/c10d/collective_queue.h"
+
+#include <algorithm>
+#include <chrono>
+#include <string>
+#include <thread>
+#include <utility>
+
+#include "hora/base/format.h"
+#include "hora/bindings/c10d/flight_recorder.h"
+#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/submit.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/gil.h"
+
+namespace hora::bindings::c10d {
+
+namespace py = pybind11;
+
+namespace {
+
+// How long a backward pass runs the allreduce of a bucket before it continues.
+constexpr Duration kInlineWait = std::chrono::milliseconds(20);
+// The GPU wakes no thread when it finishes.
+constexpr Duration kGpuPollInterval = std::chrono::microseconds(50);
+
+// Returns true for an error of one call, which starts with the call's name. The group stays usable.
+bool IsErrorOfCall(const Status& status) {
+  return status.code() == StatusCode::kInvalidArgument || status.code() == StatusCode::kMismatch;
+}
+
+Status DescribeFailure(ProcessSet& set, const Status& status, const char* call,
+                       std::uint64_t number) {
+  const Status described = set.calls().Describe(status);
+  if (IsErrorOfCall(status)) return described;
+  return Error(described, "{} [in {} #{}]", described.message(), call, number);
+}
+
+[[noreturn]] void RaiseFailure(const Status status) {
+  if (status.code() == StatusCode::kStalled) FlightRecorder::Instance().DumpAfterTimeout();
+  Raise(status);
+}
+
+}  // namespace
+
+std::optional<std::uint64_t> CollectiveQueue::Call(const Method& method, PyObject* arguments,
+                                                   const Staging& staging) {
+  const Method& original = staging.method == nullptr ? method : *staging.method;
+  Result<std::shared_ptr<ProcessSet>> set = FindSet(group_);
+  if (!set) Raise(set.error());
+  CallPlan plan;
+  if (!PlanCall(method, original.call, arguments, **set, plan)) return std::nullopt;
+  OpParams& params = plan.entry.request.params;
+  if (staging.signature && !staging.signature.is_none()) {
+    params.call = staging.signature.cast<std::string>();
+  }
+  const bool is_inline = plan.is_async && params.kind == OpKind::kAllreduce &&
+                         plan.entry.input.device.type == DeviceType::kCpu &&
+                         runs_inline_().ptr() == Py_True;
+  if (!pending_.empty()) {
+    DropCompleted();
+    AwaitFreeName(**set);
+  }
+  const std::uint64_t number =
+      Submit(std::move(*set), original, plan, staging, is_inline || !plan.is_async);
+  if (is_inline) Advance(number, Now() + kInlineWait);
+  if (plan.is_async) return number;
+  Wait(number, std::nullopt);
+  return 0;
+}
+
+void CollectiveQueue::AwaitFreeName(ProcessSet& set) {
+  while (set.calls().last() >= CallSequence::kNames) {
+    const std::uint64_t previous = set.calls().last() + 1 - CallSequence::kNames;
+    const PendingPtr user = After(previous - 1);
+    if (user == nullptr || user->number != previous || user->bound.handle().done()) return;
+    WaitUntilDone(set, user->bound.handle());
+  }
+}
+
+std::uint64_t CollectiveQueue::Submit(std::shared_ptr<ProcessSet> set, const Method& method,
+                                      CallPlan& plan, const Staging& staging, bool will_wait) {
+  const std::uint64_t number = set->calls().Add(method.call);
+  plan.entry.request.name = CallSequence::NameOf(number);
+  plan.options.process_set = group_;
+  const Duration timeout = plan.entry.request.timeout;
+  const Device device = plan.entry.input.device;
+  const bool is_barrier = plan.entry.request.params.kind == OpKind::kBarrier;
+  const py::handle operand = plan.inputs.empty() ? plan.output_tensors : plan.input_tensors;
+  Result<Submission> submission = Fail(Status());
+  try {
+    submission =
+        SubmitOperation(*set, std::move(plan.entry),
+                        {.options = plan.options, .operand = operand, .will_wait = will_wait});
+    if (!submission) RaiseFailure(DescribeFailure(*set, submission.error(), method.call, number));
+  } catch (...) {
+    set->calls().Cancel(number);  // the other ranks never saw this call
+    throw;
+  }
+  const std::uint64_t record = FlightRecorder::Instance().Add({.group = group_,
+                                                               .operation = method.family,
+                                                               .number = number,
+                                                               .inputs = std::move(plan.inputs),
+                                                               .outputs = std::move(plan.outputs),
+                                                               .timeout = timeout,
+                                                               .handle = submission->handle});
+  const bool is_cuda = device.type == DeviceType::kCuda;
+  if (is_cuda) cuda_device_ = device.index;
+  const bool has_finish = staging.finish && !staging.finish.is_none();
+  auto pending = std::make_shared<Pending>(
+      number, method.call, set,
+      BoundHandle(set, std::move(submission->handle), std::move(plan.input_tensors),
+                  std::move(plan.output_tensors), std::move(submission->stream_sync)),
+      has_finish ? staging.finish : py::object(), record, timeout, is_cuda, is_barrier);
+  // Another thread may have added a later collective while the GIL was released.
+  const auto later = std::ranges::upper_bound(pending_, number, {}, &Pending::number);
+  pending_.insert(later, std::move(pending));
+  last_number_ = std::max(last_number_, number);
+  return number;
+}
+
+void CollectiveQueue::Wait(std::uint64_t number, std::optional<double> timeout_s) {
+  if (!Advance(number, DeadlineAfter(timeout_s))) {
+    const PendingPtr pending = After(number - 1);
+    if (pending != nullptr && pending->number == number) {
+      Raise(Error(StatusCode::kTimeout,
+                  "{} #{}: wait timed out after {:g} s. The operation is still pending; wait again",
+                  pending->call, number, *timeout_s));
+    }
+  }
+  if (failures_.empty()) return;
+  if (const auto found = failures_.find(number); found != failures_.end()) {
+    RaiseFailure(found->second);
+  }
+}
+
+bool CollectiveQueue::Advance(std::uint64_t number, TimePoint deadline) {
+  const PendingPtr last = After(number - 1);
+  if (last == nullptr || last->number != number) return true;
+  for (PendingPtr each = After(0); each != nullptr && each->number <= number;
+       each = After(each->number)) {
+    if (!WaitUntilDone(*each->set, each->bound.handle(), deadline)) return false;
+    // A CPU collective does not wait for the GPU, unless it is a barrier.
+    while (!Settle(*each, /*joins_stream=*/last->is_cuda) && last->is_barrier &&
+           each->set->status().ok()) {
+      if (Now() >= deadline) return false;
+      if (PyErr_CheckSignals() != 0) throw py::error_already_set();
+      const GilRelease release;
+      std::this_thread::sleep_for(kGpuPollInterval);
+    }
+  }
+  DropCompleted();
+  return true;
+}
+
+// Handles a collective whose handle is done. Returns true if the GPU has finished it too.
+bool CollectiveQueue::Settle(Pending& pending, bool joins_stream) {
+  const Handle& handle = pending.bound.handle();
+  const Status& status = handle.status();
+  if (!status.ok()) {
+    if (!failures_.contains(pending.number)) failures_[pending.number] = FailureOf(pending);
+    pending.finish = py::object();
+    if (joins_stream) pending.bound.FollowOnStream();
+    return pending.bound.IsDone();
+  }
+  const bool is_done = pending.bound.IsDone();
+  if (!is_done && !joins_stream) return false;
+  // Releases the tensors. DropCompleted does the same for a collective that the GPU has finished.
+  if (joins_stream || !pending.is_cuda) pending.bound.Wait(std::nullopt);
+  if (!pending.finish) return is_done;
+  const py::object finish = pending.finish;
+  const py::object output = handle.gathered().empty() ? py::none() : py::cast(handle.gathered()[0]);
+  if (finish(output).ptr() != Py_True) return false;
+  pending.finish = py::object();
+  return is_done;
+}
+
+// A timeout starts with Gloo's words, which programs search for.
+Status CollectiveQueue::FailureOf(const Pending& pending) {
+  const Status& status = pending.bound.handle().status();
+  if (status.code() != StatusCode::kStalled) {
+    return DescribeFailure(*pending.set, status, pending.call, pending.number);
+  }
+  const auto limit_ms = std::chrono::ceil<std::chrono::milliseconds>(pending.timeout).count();
+  return Error(status, "{} #{}: Timed out waiting {}for other ranks: {}", pending.call,
+               pending.number, limit_ms == 0 ? "" : fmt::format("{}ms ", limit_ms),
+               pending.set->calls().Describe(status.message()));
+}
+
+// Removes the oldest collectives, as far as they have completed and written their outputs.
+void CollectiveQueue::DropCompleted() {
+  while (!pending_.empty() && !pending_.front()->finish && pending_.front()->bound.IsDone()) {
+    const PendingPtr pending = pending_.front();  // freeing its tensors may run Python code
+    const Status& status = pending->bound.handle().status();
+    if (status.ok()) {
+      FlightRecorder::Instance().MarkCompleted(pending->record);
+    } else {
+      Settle(*pending, /*joins_stream=*/false);
+    }
+    // After a failure of the group, later errors still name this call.
+    if (status.ok() || IsErrorOfCall(status)) pending->set->calls().Release(pending->number);
+    pending_.pop_front();
+  }
+}
+
+bool CollectiveQueue::Poll(std::uint64_t number) {
+  bool is_done = true;
+  for (PendingPtr each = After(0); is_done && each != nullptr && each->number <= number;
+       each = After(each->number)) {
+    is_done = each->bound.handle().done() && Settle(*each, /*joins_stream=*/false);
+  }
+  DropCompleted();
+  return is_done;
+}
+
+CollectiveQueue::PendingPtr CollectiveQueue::After(std::uint64_t number) const {
+  const auto found = std::ranges::upper_bound(pending_, number, {}, &Pending::number);
+  return found == pending_.end() ? nullptr : *found;
+}
+
+}  // namespace hora::bindings::c10d

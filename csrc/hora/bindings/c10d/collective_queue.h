@@ -1,0 +1,80 @@
+// The collectives of one torch.distributed group, from submission to completion.
+#pragma once
+
+#include <pybind11/pybind11.h>
+
+#include <cstdint>
+#include <deque>
+#include <map>
+#include <memory>
+#include <optional>
+
+#include "hora/bindings/c10d/call_plan.h"
+#include "hora/bindings/ops/bound_handle.h"
+
+namespace hora::bindings::c10d {
+
+// Identifies a collective by its sequence number, and owns its tensors until it completes.
+// Collectives complete in call order, as on an NCCL stream: programs such as DeepSpeed wait only
+// for the last one. Every method requires the GIL, and releases it while blocking.
+class CollectiveQueue {
+ public:
+  // Describes a call that Python runs as another call, on staging buffers.
+  struct Staging {
+    const Method* method = nullptr;  // the original call
+    pybind11::object signature;      // None, or a string that must be equal on all ranks
+    // Writes the outputs after a successful operation. Takes the engine's output or None, and
+    // returns whether the GPU has finished too. May be called repeatedly, by several threads.
+    pybind11::object finish;
+  };
+
+  // `runs_inline` returns whether the calling thread should run an asynchronous allreduce.
+  CollectiveQueue(int group, pybind11::object runs_inline)
+      : group_(group), runs_inline_(std::move(runs_inline)) {}
+
+  // Starts a collective and returns its number. A synchronous call waits and returns 0. Returns
+  // nullopt if Python must stage the call; see PlanCall.
+  std::optional<std::uint64_t> Call(const Method& method, PyObject* arguments,
+                                    const Staging& staging);
+
+  // Blocks until the collectives up to `number` have written their outputs or, on a GPU, until the
+  // current stream waits for them. Raises the error of collective `number`, or WaitTimeoutError.
+  void Wait(std::uint64_t number, std::optional<double> timeout_s);
+  // Returns whether the collectives up to `number` have completed, also on the GPU. Never blocks.
+  bool Poll(std::uint64_t number);
+
+  std::uint64_t last_number() const { return last_number_; }
+  int cuda_device() const { return cuda_device_; }  // -1 until a call uses a GPU
+
+ private:
+  struct Pending {
+    std::uint64_t number;
+    const char* call;
+    std::shared_ptr<ProcessSet> set;
+    BoundHandle bound;
+    pybind11::object finish;  // null once the outputs are complete
+    std::uint64_t record;
+    Duration timeout;  // zero: the group's
+    bool is_cuda;
+    bool is_barrier;
+  };
+  using PendingPtr = std::shared_ptr<Pending>;
+
+  std::uint64_t Submit(std::shared_ptr<ProcessSet> set, const Method& method, CallPlan& plan,
+                       const Staging& staging, bool will_wait);
+  void AwaitFreeName(ProcessSet& set);
+  bool Advance(std::uint64_t number, TimePoint deadline);  // returns false at the deadline
+  bool Settle(Pending& pending, bool joins_stream);
+  static Status FailureOf(const Pending& pending);
+  void DropCompleted();
+  PendingPtr After(std::uint64_t number) const;  // null if there is no later collective
+
+  const int group_;
+  const pybind11::object runs_inline_;
+  std::deque<PendingPtr> pending_;  // in ascending order
+  std::map<std::uint64_t, Status> failures_;
+  std::uint64_t last_number_ = 0;
+  int cuda_device_ = -1;
+};
+
+}  // namespace hora::bindings::c10d

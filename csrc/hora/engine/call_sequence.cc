@@ -1,0 +1,65 @@
+#include "hora/engine/call_sequence.h"
+
+#include <charconv>
+#include <vector>
+
+#include "hora/base/format.h"
+#include "hora/negotiation/error_format.h"
+
+namespace hora {
+
+const std::string& CallSequence::NameOf(std::uint64_t number) {
+  static const auto* const names = [] {
+    auto* all = new std::vector<std::string>();
+    for (std::uint64_t i = 0; i < kNames; ++i) {
+      all->push_back(fmt::format("{}{}>", kCallNamePrefix, i));
+    }
+    return all;
+  }();
+  return (*names)[number % kNames];
+}
+
+std::uint64_t CallSequence::Add(const char* call) {
+  const std::uint64_t number = last() + 1;
+  calls_[number % kNames].store(call, std::memory_order_relaxed);
+  last_.store(number, std::memory_order_release);
+  return number;
+}
+
+void CallSequence::Cancel(std::uint64_t number) {
+  if (last() == number) last_.store(number - 1, std::memory_order_relaxed);
+}
+
+void CallSequence::Release(std::uint64_t number) {
+  if (number > released_.load(std::memory_order_relaxed)) {
+    released_.store(number, std::memory_order_relaxed);
+  }
+}
+
+std::string CallSequence::Describe(std::string_view text) const {
+  std::string described;
+  for (std::size_t at; (at = text.find(kCallNamePrefix)) != std::string_view::npos;) {
+    const std::string_view rest = text.substr(at + kCallNamePrefix.size());
+    std::uint64_t index = 0;
+    std::from_chars(rest.data(), rest.data() + rest.size(), index);
+    described += text.substr(0, at);
+    if (!text.substr(at).starts_with(NameOf(index))) {  // a user's name with the same prefix
+      described += kCallNamePrefix;
+      text = rest;
+      continue;
+    }
+    // Exactly one of the next kNames numbers has this name.
+    const std::uint64_t first = released_.load(std::memory_order_relaxed) + 1;
+    const std::uint64_t number = first + (index + kNames - first % kNames) % kNames;
+    const bool is_known = number <= last_.load(std::memory_order_acquire);
+    described += fmt::format("{} #{}", is_known ? calls_[index].load() : "collective", number);
+    text.remove_prefix(at + NameOf(index).size());
+  }
+  return described += text;
+}
+
+Status CallSequence::Describe(const Status& status) const {
+  return status.ok() ? status : status.WithMessage(Describe(status.message()));
+}
+
+}  // namespace hora

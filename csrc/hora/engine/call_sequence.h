@@ -1,0 +1,44 @@
+// The sequence numbers and generated names of the collectives of a torch.distributed group.
+#pragma once
+
+#include <array>
+#include <atomic>
+#include <cstdint>
+#include <string>
+#include <string_view>
+
+#include "hora/base/status.h"
+
+namespace hora {
+
+// The n-th call has the same name on every rank, whatever its kind, so ranks that make different
+// calls get a mismatch error at once. Names repeat, which lets calls hit the response cache. The
+// caller must keep at most kNames calls pending. Describe is thread-safe; the caller serializes the
+// other methods. Never blocks.
+class CallSequence {
+ public:
+  // A multiple of most short loop lengths, so that a name is reused for the same call of a loop.
+  static constexpr std::uint64_t kNames = 480;
+
+  static const std::string& NameOf(std::uint64_t number);
+
+  // Returns the number of a new call, starting at 1. `call` must be a string literal.
+  std::uint64_t Add(const char* call);
+  // Removes a call that was not submitted, unless a later call has been added.
+  void Cancel(std::uint64_t number);
+  // Records that the names of all calls up to `number` are free.
+  void Release(std::uint64_t number);
+  std::uint64_t last() const { return last_.load(std::memory_order_relaxed); }
+
+  // Replaces each generated name with text such as "all_reduce #17", or "collective #17" if this
+  // rank has not made that call.
+  std::string Describe(std::string_view text) const;
+  Status Describe(const Status& status) const;
+
+ private:
+  std::atomic<std::uint64_t> last_{0};
+  std::atomic<std::uint64_t> released_{0};
+  std::array<std::atomic<const char*>, kNames> calls_{};  // indexed by number % kNames
+};
+
+}  // namespace hora

@@ -1,0 +1,49 @@
+"""The events of a process group in the PyTorch profiler and in hora's timeline."""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from hora import _core
+from hora.config.parsers import marks_cycles, rank_path, timeline_path
+from hora.torch.distributed.call_forms import inputs_of
+
+# The titles that Gloo gives its events, where they differ from the method's name.
+_TITLES = {
+    "allreduce": "all_reduce",
+    "allreduce_coalesced": "all_reduce",
+    "allgather": "all_gather",
+    "allgather_coalesced": "all_gather",
+    "all_gather_single": "all_gather",
+    "all_gather_single_coalesced": "all_gather",
+    "reduce_scatter_single": "reduce_scatter",
+    "reduce_scatter_single_coalesced": "reduce_scatter",
+    "alltoall": "all_to_all",
+    "all_to_all_single": "all_to_all",
+    "gather_single": "gather",
+    "recv_anysource": "recvAnySource",
+}
+_timeline_numbers = itertools.count()
+
+
+def begin_event(backend: str, method: str, arguments: tuple[Any, ...]) -> Callable[[bool], None]:
+    """Begins a profiler event such as "hora:all_reduce". Returns the function that ends it."""
+    autograd: Any = torch.autograd
+    title = f"{backend}:{_TITLES.get(method, method)}"
+    event = autograd._record_function_with_args_enter(title, *inputs_of(method, arguments))
+    return lambda _: autograd._record_function_with_args_exit(event)
+
+
+def start_timeline(group: int, global_rank: int) -> None:
+    """Starts the timeline of the engine's ``group`` if ``HORA_TIMELINE`` names a file.
+
+    For ``trace.json``, rank 1 writes the first group that it joins to ``trace.group0.rank1.json``.
+    """
+    if (path := timeline_path(os.environ, 0)) is not None:
+        path = path.with_name(f"{path.stem}.group{next(_timeline_numbers)}{path.suffix}")
+        _core.start_timeline(str(rank_path(path, global_rank)), marks_cycles(os.environ), group)

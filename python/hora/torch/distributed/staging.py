@@ -1,0 +1,324 @@
+"""Runs the collectives that the extension cannot run on the caller's own tensors.
+
+Each becomes one or more native calls on staging buffers, followed by a copy into the outputs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch.distributed import ReduceOp
+
+from hora import _core
+from hora.errors import UsageError
+from hora.torch.distributed.call_forms import inputs_of, outputs_of, tensors_in
+from hora.torch.distributed.communicator import GroupSpec
+from hora.torch.distributed.output_copy import OutputCopy, fill, hidden_from_torch
+from hora.torch.distributed.reductions import BITWISE, combine, op_of
+from hora.torch.distributed.work import CollectiveWork, CombinedWork, CompletionThread, Work
+from hora.torch.operations.submission import gathered_tensor
+from hora.torch.operations.tensors import may_overlap
+
+Tensors = list[torch.Tensor]
+_IN_PLACE = ("allreduce", "allreduce_coalesced", "reduce", "broadcast")
+_MAX_SIGNATURE = 1000  # the sizes in a longer signature are replaced by their hash
+
+
+class StagedCall:
+    """One call of a ``ProcessGroup`` method in the long form."""
+
+    def __init__(
+        self,
+        group: tuple[GroupSpec, _core.CollectiveQueue, CompletionThread],
+        method: str,
+        arguments: tuple[Any, ...],
+        signature: str | None = None,
+    ) -> None:
+        """All ranks must pass the same ``signature``; None derives it from the call."""
+        self._group = group
+        self._spec, self._collectives, self._completions = group
+        self._method = method
+        self._arguments = arguments
+        self._opts = arguments[-1]
+        self._signature = signature
+        self._outputs = outputs_of(method, arguments)
+
+    def start(self) -> Work:
+        """Starts the call. Raises ``UsageError`` if its arguments are invalid."""
+        tensors = [*self._outputs, *inputs_of(self._method, self._arguments)]
+        for tensor in tensors:
+            if not isinstance(tensor, torch.Tensor):
+                raise TypeError(f"{self._method}: expected a tensor, not {type(tensor).__name__}")
+        with hidden_from_torch():
+            if any(tensor.layout is not torch.strided for tensor in tensors):
+                return self._sparse()
+            if self._method.endswith("_coalesced") and self._method not in _IN_PLACE:
+                return self._coalesced()
+            special: Callable[[], Work | None] | None = getattr(self, f"_{self._method}", None)
+            return (special and special()) or self._with_buffers()
+
+    # --- Calls that the engine has, on tensors that it cannot use in place -----------------------
+
+    def _with_buffers(self) -> Work:
+        first, *rest = self._arguments
+        if self._method in _IN_PLACE:
+            first = _map(_readable, first)
+        else:  # new buffers also separate the outputs from inputs that they overlap
+            first, rest[0] = _map(_empty_like, first), _map(_readable, rest[0])
+        pairs = zip(self._outputs, tensors_in(first), strict=True)
+        copies = [pair for pair in pairs if pair[0] is not pair[1] and self._writes_outputs()]
+        for output, _ in copies:
+            if may_overlap(output):
+                raise UsageError(
+                    f"{self._method}: elements of an output share memory (shape "
+                    f"{tuple(output.shape)}, strides {output.stride()}). Pass a clone()"
+                )
+
+        def write(_: Any) -> None:
+            for output, buffer in copies:
+                fill(output, buffer)
+
+        return self._call(self._method, (first, *rest), write)
+
+    def _writes_outputs(self) -> bool:
+        if self._method not in ("reduce", "broadcast"):
+            return True
+        return bool((self._opts.rootRank == self._spec.rank) == (self._method == "reduce"))
+
+    def _call(self, method: str, arguments: tuple[Any, ...], write: Callable[[Any], None]) -> Work:
+        copy = OutputCopy(write, self._outputs)
+        number = self._collectives.call(method, arguments, self._method, self._signature, copy)
+        if number is None:
+            found = {f"{t.dtype} on {t.device}" for t in tensors_in(arguments[:2]) if _is_tensor(t)}
+            raise UsageError(
+                f"{self._method}: unsupported tensors ({', '.join(sorted(found))}). Pass CPU or "
+                "CUDA tensors of an unpacked dtype"
+            )
+        return CollectiveWork(self._completions, self._collectives, number, self._outputs, copy)
+
+    # --- Calls that the engine lacks; a method returns None to use _with_buffers instead ---------
+
+    def _allreduce(self) -> Work | None:
+        """As on Gloo, several tensors of one shape are reduced together, like further ranks."""
+        tensors = self._outputs
+        if len(tensors) < 2 or len({(tensor.shape, tensor.dtype) for tensor in tensors}) > 1:
+            self._method = "allreduce" if len(tensors) == 1 else "allreduce_coalesced"
+            return self._allreduce_coalesced()
+
+        def write(result: torch.Tensor) -> None:
+            for tensor in tensors:
+                fill(tensor, result)
+
+        return self._reduce_copy("all_reduce", [combine(op_of(self._opts), tensors)], write)
+
+    def _allreduce_coalesced(self) -> Work | None:
+        if op_of(self._opts) not in BITWISE:
+            return None
+        outputs = self._outputs
+        return self._reduce_copy("all_reduce", outputs, lambda result: _spread(result, outputs))
+
+    def _reduce(self) -> Work | None:
+        if op_of(self._opts) not in BITWISE:
+            return None
+        outputs = self._outputs if self._writes_outputs() else []
+        name = f"reduce to rank {self._spec.ranks[self._opts.rootRank]}"
+        return self._reduce_copy(name, self._outputs, lambda result: _spread(result, outputs))
+
+    def _reduce_scatter_single(self) -> Work | None:
+        if op_of(self._opts) not in BITWISE:
+            return None
+        (output,), whole = self._outputs, self._arguments[1]
+        self._check_whole(whole, output)
+        return self._reduce_own_part(list(whole.reshape(self._spec.size, output.numel())))
+
+    def _reduce_scatter(self) -> Work | None:
+        (parts,) = self._arguments[1]
+        is_even = len({part.numel() for part in parts}) == 1
+        return (
+            None if is_even and op_of(self._opts) not in BITWISE else self._reduce_own_part(parts)
+        )
+
+    def _reduce_own_part(self, parts: Tensors) -> Work:
+        (output,), rank = self._outputs, self._spec.rank
+        sizes = [part.numel() for part in parts]
+        if sizes[rank] != output.numel():
+            raise UsageError(
+                f"reduce_scatter: the output has {output.numel()} elements, but the input for this "
+                f"rank has {sizes[rank]}"
+            )
+        return self._reduce_copy(
+            "reduce_scatter", parts, lambda result: fill(output, torch.split(result, sizes)[rank])
+        )
+
+    def _reduce_copy(
+        self, name: str, parts: Tensors, write: Callable[[torch.Tensor], None]
+    ) -> Work:
+        """Reduces the concatenation of ``parts`` over all ranks and passes it to ``write``."""
+        op, flat = op_of(self._opts), torch.cat([part.reshape(-1) for part in parts])
+        sizes = tuple(part.numel() for part in parts)
+        if op in BITWISE or len(parts) > 1:
+            shown = list(sizes) if len(str(sizes)) < _MAX_SIGNATURE else f"hash {hash(sizes)}"
+            self._signature = f"{name}(op={op.name}, sizes={shown})"
+        if op not in BITWISE:
+            return self._call("allreduce", ([flat], self._opts), lambda _: write(flat))
+        if flat.is_floating_point() or flat.is_complex():
+            raise UsageError(f"{name}: {op.name} needs an integer or bool dtype, not {flat.dtype}")
+        rows = flat.new_empty(self._spec.size, len(flat))
+        arguments = (rows, flat, self._opts)
+        return self._call("all_gather_single", arguments, lambda _: write(combine(op, rows)))
+
+    def _sparse(self) -> Work:
+        """Sums sparse tensors by gathering all entries and adding them on every rank."""
+        tensors, tensor = self._outputs, self._outputs[0] if self._outputs else None
+        if self._method != "allreduce" or tensor is None or not all(t.is_sparse for t in tensors):
+            raise UsageError(
+                f"{self._method}: only all_reduce supports sparse tensors, in the COO layout. "
+                "Call to_dense()"
+            )
+        if (op := op_of(self._opts)) != ReduceOp.SUM:
+            raise UsageError(f"all_reduce: sparse tensors support only SUM, not {op.name}")
+        local = combine(op, tensors).coalesce()
+        dtype, shape, dims = local.dtype, local.shape, local.sparse_dim()
+        self._signature = f"all_reduce(sparse {dtype}{list(shape)}, sparse_dim={dims})"
+        # An entry is a row of bytes: its indices, followed by its values.
+        widths = [dims * torch.int64.itemsize, shape[dims:].numel() * dtype.itemsize]
+        parts = zip((local.indices().t(), local.values()), widths, strict=True)
+        rows = torch.cat([_as(torch.uint8, part, local._nnz(), n) for part, n in parts], dim=1)
+
+        def write(received: _core.Gathered) -> None:
+            entries = gathered_tensor(received, torch.uint8, (), rows.device).view(-1, sum(widths))
+            indices, values = torch.split(entries, widths, dim=1)
+            total = torch.sparse_coo_tensor(
+                _as(torch.int64, indices, len(entries), dims).t(),
+                _as(dtype, values, len(entries), *shape[dims:]),
+                shape,
+                check_invariants=False,
+            ).coalesce()
+            for output in tensors:
+                with torch.inference_mode(output.is_inference()), torch.no_grad():
+                    output.copy_(total)
+
+        return self._call("allgather_unsized", (rows, self._opts), write)
+
+    def _broadcast(self) -> Work | None:
+        """As on Gloo, the root's tensor number ``rootTensor`` replaces all tensors."""
+        tensors, index = self._outputs, self._opts.rootTensor
+        if len(tensors) == 1:
+            return None
+        if not 0 <= index < len(tensors):
+            raise UsageError(f"broadcast: invalid root tensor {index} of {len(tensors)} tensors")
+        buffer = _empty_like(tensors[index]).copy_(tensors[index])
+
+        def write(_: Any) -> None:
+            for tensor in tensors:
+                fill(tensor, buffer)
+
+        return self._call("broadcast", ([buffer], self._opts), write)
+
+    def _allgather(self) -> Work | None:
+        """As on Gloo, with several inputs each output list receives all inputs of all ranks."""
+        lists, inputs = self._arguments[:2]
+        if len(inputs) == 1:
+            return None
+        if all(len(outputs) == self._spec.size for outputs in lists):
+            return self._each("allgather", [[outputs] for outputs in lists], [[t] for t in inputs])
+        sizes = [tensor.numel() for tensor in inputs] * self._spec.size
+        if any([output.numel() for output in outputs] != sizes for outputs in lists):
+            raise UsageError(f"all_gather: each output list needs tensors of {sizes} elements")
+        flat = torch.cat([tensor.reshape(-1) for tensor in inputs])
+        whole = flat.new_empty(sum(sizes))
+
+        def write(_: Any) -> None:
+            for outputs in lists:
+                _spread(whole, outputs)
+
+        return self._call("all_gather_single", (whole, flat, self._opts), write)
+
+    def _gather_single(self) -> Work:
+        whole, part, opts = self._arguments
+        self._method = "gather"
+        if opts.rootRank != self._spec.rank:  # the output is ignored on other ranks
+            self._outputs = []
+            return self._call("gather", ([], [_readable(part)], opts), lambda _: None)
+        self._check_whole(whole, part)
+        rows = whole.new_empty(self._spec.size, part.numel())
+        arguments = ([list(rows)], [_readable(part)], opts)
+        return self._call("gather", arguments, lambda _: fill(whole, rows))
+
+    def _coalesced(self) -> Work:
+        outputs, inputs = self._arguments[:2]
+        method = self._method.removesuffix("_coalesced")
+        if method != "allgather":
+            return self._each(method, outputs, inputs)
+        if len(outputs) != self._spec.size or {len(row) for row in outputs} != {len(inputs)}:
+            raise UsageError(
+                f"all_gather_coalesced: the outputs must be {self._spec.size} lists, one for each "
+                f"rank, of {len(inputs)} tensors each"
+            )
+        columns = [[list(column)] for column in zip(*outputs, strict=True)]
+        work = self._each(method, columns, [[tensor] for tensor in inputs])
+        work.result()[:] = self._outputs  # in the caller's order
+        return work
+
+    def _each(self, method: str, outputs: list[Any], inputs: list[Any]) -> Work:
+        """Starts ``method`` for each pair of output and input. The engine fuses the calls."""
+        if len(outputs) != len(inputs):
+            raise UsageError(f"{self._method}: got {len(outputs)} outputs for {len(inputs)} inputs")
+        reduce_op = getattr(self._opts, "reduceOp", None)
+        opts = SimpleNamespace(asyncOp=True, timeout=self._opts.timeout, reduceOp=reduce_op)
+        signature = f"{self._method}({len(inputs)} tensors)"
+        works: list[Work] = []
+        for pair in zip(outputs, inputs, strict=True):
+            arguments = (*pair, opts)
+            number = self._collectives.call(method, arguments, method, signature, None)
+            if number is None:
+                works.append(StagedCall(self._group, method, arguments, signature).start())
+            else:
+                written = tensors_in(pair[0])
+                works.append(CollectiveWork(self._completions, self._collectives, number, written))
+        return CombinedWork(self._completions, works)
+
+    def _check_whole(self, whole: torch.Tensor, part: torch.Tensor) -> None:
+        size = self._spec.size
+        if whole.numel() != part.numel() * size or whole.dtype != part.dtype:
+            raise UsageError(
+                f"{self._method}: size or dtype mismatch: the full tensor has {whole.numel()} "
+                f"elements of {whole.dtype}, but {size} ranks with {part.numel()} elements each "
+                f"need {part.numel() * size} elements of {part.dtype}"
+            )
+
+
+def _is_tensor(value: Any) -> bool:
+    return isinstance(value, torch.Tensor)
+
+
+def _map(function: Callable[[torch.Tensor], torch.Tensor], operand: Any) -> Any:
+    return function(operand) if _is_tensor(operand) else [_map(function, item) for item in operand]
+
+
+def _empty_like(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
+
+
+def _readable(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns the tensor if the engine can use it in place, else a row-major copy."""
+    return tensor if _core.can_read(tensor) else _empty_like(tensor).copy_(tensor)
+
+
+def _as(dtype: torch.dtype, tensor: torch.Tensor, *shape: int) -> torch.Tensor:
+    """Returns a copy of the tensor's bytes as ``dtype`` and ``shape``."""
+    result = torch.empty(shape, dtype=dtype, device=tensor.device)
+    if result.numel():
+        result.view(-1).view(tensor.dtype).view(tensor.shape).copy_(tensor)
+    return result
+
+
+def _spread(flat: torch.Tensor, outputs: Tensors) -> None:
+    """Copies consecutive parts of ``flat`` into the outputs."""
+    begin = 0
+    for output in outputs:
+        fill(output, flat[begin : begin + output.numel()])
+        begin += output.numel()

@@ -1,0 +1,46 @@
+#include "hora/engine/call_sequence.h"
+
+#include <gtest/gtest.h>
+
+#include "hora/negotiation/error_format.h"
+
+namespace hora {
+namespace {
+
+std::string TextOf(std::uint64_t number) {
+  return OpText(OpKind::kAlltoall, CallSequence::NameOf(number));
+}
+
+TEST(CallSequence, DescribesOwnAndFutureCalls) {
+  CallSequence calls;
+  EXPECT_EQ(calls.Add("gather"), 1u);
+  EXPECT_EQ(calls.Describe(TextOf(1) + " precedes " + TextOf(2)),
+            "gather #1 precedes collective #2");
+}
+
+TEST(CallSequence, ResolvesAReusedNameToThePendingCall) {
+  CallSequence calls;
+  for (std::uint64_t i = 0; i < 2 * CallSequence::kNames; ++i) calls.Release(calls.Add("barrier"));
+  const std::uint64_t number = calls.Add("scatter");
+  EXPECT_EQ(CallSequence::NameOf(number), CallSequence::NameOf(1));
+  EXPECT_EQ(calls.Describe(TextOf(1)), "scatter #" + std::to_string(number));
+}
+
+TEST(CallSequence, CancelsOnlyTheLastCall) {
+  CallSequence calls;
+  const std::uint64_t first = calls.Add("barrier");
+  const std::uint64_t second = calls.Add("barrier");
+  calls.Cancel(first);
+  EXPECT_EQ(calls.last(), second);
+  calls.Cancel(second);
+  EXPECT_EQ(calls.last(), first);
+}
+
+TEST(CallSequence, LeavesOtherTextUnchanged) {
+  for (const std::string text : {"", "<call ", "<call me>", "<call 99999999999999999999999>"}) {
+    EXPECT_EQ(CallSequence().Describe(text), text);
+  }
+}
+
+}  // namespace
+}  // namespace hora

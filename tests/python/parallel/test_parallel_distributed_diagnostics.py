@@ -1,0 +1,168 @@
+"""The torch.distributed backend: errors, timeouts, the flight recorder, profiler and timeline."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from hora.errors import MismatchError, StallError
+from hora.torch.distributed import flight_recorder_trace
+
+pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world")]
+SHORT, MINUTE = timedelta(seconds=0.3), timedelta(seconds=60)
+
+
+@pytest.fixture
+def rank():
+    return dist.get_rank()
+
+
+@pytest.fixture
+def pg():
+    group = dist.new_group()
+    yield group
+    dist.barrier()
+    dist.destroy_process_group(group)
+
+
+@pytest.fixture(autouse=True)
+def dumps(hvd, tmp_path, monkeypatch):
+    """The folder into which the flight recorders of all ranks write."""
+    folder = Path(hvd.broadcast_object(str(tmp_path / "dumps"), 0))
+    monkeypatch.setenv("TORCH_FR_DUMP_TEMP_FILE", str(folder / "rank_"))
+    return folder
+
+
+def entries_of(trace, group):
+    return [entry for entry in trace["entries"] if entry["process_group"][0] == group.group_name]
+
+
+def let_a_short_timeout_pass(rank):
+    """Delays rank 0 until a group with the timeout ``SHORT`` would have failed."""
+    if rank == 0:
+        time.sleep(3 * SHORT.total_seconds())
+
+
+@pytest.mark.parametrize(
+    ("name", "call"),
+    [
+        ("broadcast", lambda pg: dist.broadcast(torch.ones(1), 0, pg)),
+        ("barrier", dist.barrier),
+        (r"reduce\(root=0\)", lambda pg: dist.reduce(torch.ones(1), 0, group=pg)),
+        (r"gather\(root=0\)", lambda pg: dist.gather(torch.ones(1), None, 0, pg)),
+    ],
+)
+def test_different_collectives_fail_at_once(pg, rank, name, call):
+    values = torch.ones(1)
+    for _ in range(500):  # the failing call reuses a cached name
+        dist.all_reduce(values, dist.ReduceOp.MAX, pg)
+    expected = (
+        rf"^\w+ #501: ranks disagree on operation: rank 0: all_reduce; ranks? 1\S*: {name}\. "
+    )
+    with pytest.raises(MismatchError, match=expected):
+        call(pg) if rank else dist.all_reduce(values, group=pg)
+    dist.all_reduce(values, group=pg)
+    assert values.item() == pg.size()
+
+
+def test_timeout_of_a_call_may_exceed_that_of_its_group(pg, rank):
+    pg.set_timeout(SHORT)
+    let_a_short_timeout_pass(rank)
+    assert pg.barrier(timeout=MINUTE).wait()
+
+
+@pytest.mark.parametrize("waiting", [0, 1])
+def test_timeout_of_a_call_names_the_call_and_the_late_ranks(pg, rank, waiting):
+    dist.barrier(pg)
+    if rank == waiting:
+        expected = r"^all_reduce #2: Timed out waiting 1000ms .* never submitted \w+ #2, .*timeout="
+        with pytest.raises(StallError, match=expected) as error:
+            pg.allreduce(torch.ones(1), timeout=timedelta(seconds=1)).wait()
+        assert error.value.ranks == tuple(sorted(set(range(pg.size())) - {waiting}))
+        assert "HORA_" not in str(error.value)
+
+
+def test_monitored_barrier_waits_for_a_late_rank_0(pg, rank):
+    let_a_short_timeout_pass(rank)
+    with torch.device("meta"):
+        dist.monitored_barrier(pg, SHORT)
+
+
+def test_monitored_barrier_fails_on_all_ranks_that_arrived(pg, rank):
+    if rank != 1:
+        expected = f"Rank {rank} successfully reached" if rank else "Ranks 1.* failed to pass"
+        with pytest.raises(StallError, match=expected):
+            dist.monitored_barrier(pg, timedelta(seconds=2 if pg.size() > 2 else 0.1), True)
+
+
+def test_flight_recorder_lists_the_last_operations(pg, rank):
+    dist.all_reduce(torch.ones(2, 3), group=pg)
+    dist.all_gather([torch.ones(2).int() for _ in range(pg.size())], torch.ones(2).int(), pg)
+    right, left = (rank + 1) % pg.size(), (rank - 1) % pg.size()
+    sending = dist.isend(torch.ones(5), right, pg)
+    dist.recv(torch.ones(5), left, pg)
+    sending.wait()
+    keys = ("profiling_name", "collective_seq_id", "p2p_seq_id", "output_sizes", "state")
+    assert [tuple(map(entry.get, keys)) for entry in entries_of(flight_recorder_trace(), pg)] == [
+        ("gloo:all_reduce", 1, 0, [[2, 3]], "completed"),
+        ("gloo:all_gather", 2, 0, [[pg.size(), 2]], "completed"),
+        (f"gloo:send {rank}->{right}", 0, 1, [[5]], "completed"),
+        (f"gloo:recv {rank}<-{left}", 0, 2, [[5]], "completed"),
+    ]
+
+
+def test_every_rank_dumps_on_a_timeout_and_pytorch_finds_the_late_rank(pg, rank, dumps):
+    from torch.distributed.flight_recorder.components import builder, config_manager, loader
+
+    dist.all_reduce(torch.ones(1), group=pg)
+    path = dumps / f"rank_{rank}"
+    if rank == 1:  # never calls into the group again
+        deadline = time.monotonic() + 30
+        while not path.exists() and time.monotonic() < deadline:
+            time.sleep(0.01)
+    else:
+        with pytest.raises(StallError):
+            pg.broadcast(torch.ones(4), 0, timedelta(seconds=1)).wait()
+    last = entries_of(pickle.loads(path.read_bytes()), pg)[-1]
+    expected = ("gloo:all_reduce", "completed") if rank == 1 else ("gloo:broadcast", "scheduled")
+    assert (last["profiling_name"], last["state"]) == expected
+    dist.barrier()
+    args = config_manager.JobConfig().parse_args([str(dumps)])
+    details, version = loader.read_dir(args)
+    for dump in details.values():  # without the failures of other tests
+        entries = entries_of(dump, pg)
+        dump["entries"] = [entry | {"record_id": index} for index, entry in enumerate(entries)]
+    found = builder.build_db(details, args, version).collectives
+    assert [each.missing_ranks for each in found] == [None, {1}]
+
+
+def test_profiler_shows_each_call_once(pg, rank):
+    peers = (rank + 1) % pg.size(), (rank - 1) % pg.size()
+    with torch.autograd.profiler.profile(record_shapes=True) as profile:
+        dist.all_reduce(torch.ones(2), group=pg)
+        dist.broadcast(torch.ones(3, 2).t(), 0, pg, async_op=True).wait()
+        sending = dist.isend(torch.ones(4), peers[0], pg)
+        dist.recv(torch.ones(4), peers[1], pg)
+        sending.wait()
+    events = [event for event in profile.function_events if event.name.startswith("hora:")]
+    assert sorted((event.name, event.input_shapes) for event in events) == [
+        ("hora:all_reduce", [[2]]),
+        ("hora:broadcast", [[2, 3]]),
+        ("hora:recv", [[4]]),
+        ("hora:send", [[4]]),
+    ]
+
+
+def test_timeline_covers_process_groups(rank, tmp_path, monkeypatch):
+    monkeypatch.setenv("HORA_TIMELINE", str(tmp_path / "trace.json"))
+    group = dist.new_group()
+    dist.all_reduce(torch.ones(2), group=group)
+    dist.destroy_process_group(group)
+    (path,) = tmp_path.glob(f"trace.group*.rank{rank}.json" if rank else "trace.group?.json")
+    assert "allreduce" in json.dumps(json.loads(path.read_text())).lower()
