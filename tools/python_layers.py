@@ -49,7 +49,7 @@ TABLE = {
     "torch.optimizer": "torch.optimizer.reducer",
     "torch.algorithms": "torch.optimizer",
     "torch.compat": "torch.optimizer",
-    "torch.distributed": "torch.operations",
+    "torch.distributed": "torch.operations version",
     "replace_gloo": "torch.distributed",
     "c10d_backend": "replace_gloo",
     "torch": "data elastic introspection objects torch.algorithms",

@@ -8,6 +8,7 @@ import os
 import sys
 from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -97,6 +98,19 @@ observed["cuda:gloo"] = {"class": type(cuda_only._get_backend(torch.device("cuda
 for case, without_switch in (("rank 0 on Gloo", 0), ("rank 2 on Gloo", 2)):
     os.environ["HORA_REPLACE_GLOO"] = "0" if without_switch == RANK else "1"
     observe(case, dist.new_group(timeout=TIMEOUT))
+os.environ["HORA_REPLACE_GLOO"] = "1"
 
+with mock.patch("hora.torch.distributed.gloo_peers.__version__", f"{min(RANK, 1)}.0"):
+    observe("two versions", dist.new_group(timeout=TIMEOUT))
+if os.geteuid() == 0:
+    os.seteuid(65534 if RANK == 1 else 0)
+    observe("two users", dist.new_group(timeout=TIMEOUT))
+    os.seteuid(0)
+
+if RANK == 1:
+    try:
+        dist.new_group([1, 2], timeout=timedelta(seconds=0.2))
+    except RuntimeError as error:
+        observed["missing rank"] = str(error)
 destroy()
 (FOLDER / f"{RANK}.json").write_text(json.dumps(observed))

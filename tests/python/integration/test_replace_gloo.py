@@ -105,6 +105,26 @@ def test_group_stays_on_gloo_if_one_rank_lacks_the_switch(job, rank):
 
 
 @pytest.mark.parametrize(
+    ("case", "reason"),
+    [
+        ("two versions", "its ranks run different versions of hora (0.0, 1.0)"),
+        ("two users", "the ranks of one of its hosts belong to different users"),
+    ],
+)
+def test_group_stays_on_gloo_if_the_engine_would_reject_its_members(job, case, reason):
+    if case == "two users" and os.geteuid() != 0:
+        pytest.skip("changing the user needs root")
+    ranks, log = job
+    for observed in ranks:
+        assert (observed[case]["implementation"], observed[case]["sum"]) == ("torch", 6)
+    assert log.count(f"{STAYS} {reason}") == 1
+
+
+def test_timeout_of_the_rendezvous_names_the_missing_rank(job):
+    assert "only 1 of 2 ranks have arrived; missing ranks: [2]" in job[0][1]["missing rank"]
+
+
+@pytest.mark.parametrize(
     ("options", "environ"), [(("--backend", "hora"), {}), ((), {"HORA_BACKEND": "hora"})]
 )
 def test_horarun_points_from_backend_hora_to_the_switch(options, environ):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -12,8 +13,9 @@ from hora.errors import PeerFailedError
 from hora.membership.rendezvous.rendezvous import host_identity
 from hora.membership.rendezvous.torch_store import TorchStore, has_check
 from hora.torch.distributed.communicator import group_environ
+from hora.version import __version__
 
-_HOSTS = "host"
+_MEMBERS = "member"
 
 
 class Obstacle(NamedTuple):
@@ -35,14 +37,14 @@ def find_obstacle(options: Any) -> Obstacle | None:
     if size == 1:
         return None
     global_ranks = options.global_ranks_in_group or range(size)
-    hosts: dict[int, str] = {}  # by group rank
+    members: dict[int, dict[str, Any]] = {}  # by group rank
 
     def missing() -> list[int]:
-        return [peer for peer in range(size) if peer not in hosts]
+        return [peer for peer in range(size) if peer not in members]
 
     def poll() -> list[int] | None:
         """Returns the ranks that use Gloo, or None while that is unknown."""
-        hosts.update((record["rank"], record["host"]) for record in store.records(_HOSTS))
+        members.update((record["rank"], record) for record in store.records(_MEMBERS))
         # One key per poll bounds the load on the store. Every missing rank arrives or uses Gloo.
         first = missing()[:1]
         if first and (ignores_gloo or not _has_started_gloo(options.store, first[0])):
@@ -51,7 +53,7 @@ def find_obstacle(options: Any) -> Obstacle | None:
 
     def pending() -> str:
         absent = [global_ranks[peer] for peer in missing()]
-        return f"only {len(hosts)} of {size} ranks have arrived; missing ranks: {absent}"
+        return f"only {len(members)} of {size} ranks have arrived; missing ranks: {absent}"
 
     environ = group_environ(options.store, rank, size)
     try:
@@ -59,7 +61,8 @@ def find_obstacle(options: Any) -> Obstacle | None:
         ignores_gloo = not has_check(options.store) or _has_started_gloo(options.store, rank)
         own_keys = PrefixStore("replace_gloo", options.store)
         store = TorchStore(own_keys, environ, options.timeout.total_seconds())
-        store.add_record(_HOSTS, rank, {"rank": rank, "host": host_identity()})
+        own = {"rank": rank, "host": host_identity(), "user": os.geteuid(), "version": __version__}
+        store.add_record(_MEMBERS, rank, own)
         on_gloo = store.wait_until(poll, pending)
     except RuntimeError as error:
         raise PeerFailedError(
@@ -69,9 +72,8 @@ def find_obstacle(options: Any) -> Obstacle | None:
     if on_gloo:
         reason = f"rank {global_ranks[on_gloo[0]]} uses Gloo. Set HORA_REPLACE_GLOO=1 on all ranks"
         return Obstacle(reason, rank)
-    if not _are_consecutive([hosts[peer] for peer in range(size)]):
-        return Obstacle("the ranks of one of its hosts do not have consecutive numbers", 0)
-    return None
+    reason = _incompatibility([members[peer] for peer in range(size)])
+    return Obstacle(reason, 0) if reason else None
 
 
 def _has_started_gloo(store: Any, rank: int) -> bool:
@@ -79,5 +81,13 @@ def _has_started_gloo(store: Any, rank: int) -> bool:
     return bool(store.check([f"0/{rank}"]))
 
 
-def _are_consecutive(hosts: Sequence[str]) -> bool:
-    return sum(1 for _ in itertools.groupby(hosts)) == len(set(hosts))
+def _incompatibility(members: Sequence[dict[str, Any]]) -> str:
+    """Returns why the engine would reject these members, given in rank order, or ""."""
+    hosts = [member["host"] for member in members]
+    if sum(1 for _ in itertools.groupby(hosts)) > len(set(hosts)):
+        return "the ranks of one of its hosts do not have consecutive numbers"
+    if len({(member["host"], member["user"]) for member in members}) > len(set(hosts)):
+        return "the ranks of one of its hosts belong to different users"
+    if len(versions := sorted({member["version"] for member in members})) > 1:
+        return f"its ranks run different versions of hora ({', '.join(versions)})"
+    return ""
