@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -104,6 +105,17 @@ def test_split_group_after_uneven_subgroups():
 def test_invalid_split_is_rejected(splits):
     with pytest.raises(UsageError, match=r"split_group: invalid split_ranks \[\[0"):
         dist.split_group(split_ranks=splits)
+
+
+def test_ddp_trains_on_a_group_that_is_named_gloo():
+    group = HoraProcessGroup(replace(spec_with(store_named("named gloo")), backend="gloo"))
+    assert group.name() == group.options.backend == "gloo"
+    layer = torch.nn.Linear(1, 1, bias=False)
+    model = torch.nn.parallel.DistributedDataParallel(layer, process_group=group)
+    model(torch.tensor([float(group.rank())])).sum().backward()
+    assert layer.weight.grad.item() == (group.size() - 1) / 2
+    dist.barrier()
+    group.shutdown()
 
 
 class BasicStore(dist.Store):

@@ -324,7 +324,7 @@ class Collectives:
         return self._done if number == 0 else self._pending_work(method, arguments, number)
 
     def _start_profiled(self, method: str, arguments: tuple[Any, ...]) -> Work:
-        end_event = begin_event(self.getBackendName(), method, arguments)
+        end_event = begin_event(self._spec.backend, method, arguments)
         number = self._call(method, arguments)
         if number == 0:
             end_event(True)

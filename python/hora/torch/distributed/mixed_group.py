@@ -119,9 +119,11 @@ class MixedProcessGroup(RoutingProcessGroup):
         self._devices = (*super()._device_types, *device_group._device_types)
         self._set_default_backend(_backend_type(self._name))
 
-    def getBackendName(self) -> str:
+    def name(self) -> str:
         """Returns the name of the accelerator's backend, as PyTorch's group does."""
         return str(self._name)
+
+    getBackendName = name  # for C++
 
     @property
     def _device_types(self) -> list[torch.device]:

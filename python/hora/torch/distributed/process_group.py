@@ -42,9 +42,15 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
     def _initialize(self, membership: GroupSpec) -> None:
         self._connect(membership)
 
-    def getBackendName(self) -> str:
-        """Returns "hora", or "gloo" if the group replaces a Gloo group."""
+    def name(self) -> str:
+        """Returns "hora", or "gloo" if the group replaces a Gloo group.
+
+        PyTorch's C++ code must not see "gloo": DDP would then look for a ``ProcessGroupGloo``.
+        """
         return self._spec.backend
+
+    def _get_backend_name(self) -> str:
+        return self.name()
 
     @property
     def options(self) -> Backend.Options:
