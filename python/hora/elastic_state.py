@@ -172,6 +172,9 @@ class BaseObjectState(BaseState):
         self._broadcast_from(self.newest_rank())
         self.save()
 
+    def _before_sync(self) -> None:
+        self.save()  # a failed sync must not undo what the script has loaded since the constructor
+
     def _broadcast_from(self, root: int) -> None:
         if not self._names:
             return

@@ -124,6 +124,8 @@ class MadeProgress:
 class OrderBySlot:
     """Later generations must number the ranks of a host by slot, not with the survivors first."""
 
+    until_commit: bool = False  # the request ends with the job's first commit
+
 
 @dataclass(frozen=True)
 class PreloadModules:

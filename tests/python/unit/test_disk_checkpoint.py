@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
+import subprocess
+import sys
+import threading
 
 import pytest
 from hora.errors import UsageError
 
 torch = pytest.importorskip("torch")
 
+from hora.torch.elastic import directory_lock  # noqa: E402
 from hora.torch.elastic.disk_checkpoint import DiskCheckpoint  # noqa: E402
 
 DATA = {
@@ -152,3 +157,160 @@ def test_new_job_resumes_from_the_directory(hvd, tmp_path):
     second.epoch = {1}
     with pytest.raises(UsageError, match=r"the state\['epoch'\] is of type set"):
         second.commit()
+
+
+def checkpoints(directory):
+    return sorted(path.name.replace(".safetensors", "") for path in directory.glob("commit-*"))
+
+
+def test_rotation_keeps_what_cannot_be_loaded(tmp_path):
+    for number in (1, 3, 900, 1000):
+        (tmp_path / f"commit-{number}.safetensors").write_bytes(b"damaged %d" % number)
+    checkpoint = DiskCheckpoint(tmp_path, every=1)
+    checkpoint.resume_at(0)
+    for number in (2, 3, 4, 5):
+        write(checkpoint, number)
+    (moved,) = tmp_path.glob("commit-3.safetensors.unloadable-*")
+    assert moved.read_bytes() == b"damaged 3"
+    moved.unlink()
+    assert checkpoints(tmp_path) == [
+        "commit-1",
+        "commit-1000",
+        "commit-4",
+        "commit-5",
+        "commit-900",
+    ]
+
+
+def test_failed_write_leaves_no_partial_file(tmp_path, monkeypatch):
+    (tmp_path / "commit-7.safetensors.0123abcd").touch()  # of a writer that was killed
+    checkpoint = DiskCheckpoint(tmp_path, every=1)
+    write(checkpoint, 1)
+
+    def fail(_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fail)
+    write(checkpoint, 2)
+    assert checkpoints(tmp_path) == ["commit-1"]
+    with pytest.warns(UserWarning, match=r"commit-2\.safetensors: .*No space"):
+        checkpoint.report_errors()
+
+
+def test_file_and_directory_are_synced_before_rotation(tmp_path, monkeypatch):
+    checkpoint = DiskCheckpoint(tmp_path, every=1)
+    write(checkpoint, 1)
+    write(checkpoint, 2)
+    synced = {}
+
+    def record(fd):
+        synced[os.fstat(fd).st_ino] = checkpoints(tmp_path)
+
+    monkeypatch.setattr(os, "fsync", record)
+    write(checkpoint, 3)
+    assert "commit-3" not in synced[checkpoint.path(3).stat().st_ino]
+    assert synced[tmp_path.stat().st_ino] == ["commit-1", "commit-2", "commit-3"]
+
+
+def test_last_due_commit_is_written_although_the_writer_is_busy(tmp_path, monkeypatch):
+    started, proceed = threading.Event(), threading.Event()
+    monkeypatch.setattr(os, "fsync", lambda _: started.set() or proceed.wait())
+    checkpoint = DiskCheckpoint(tmp_path, every=1)
+    for number in (1, 2, 3):
+        checkpoint.maybe_write(number, DATA)
+        started.wait()
+    proceed.set()
+    checkpoint.wait()
+    assert checkpoints(tmp_path) == ["commit-1", "commit-3"]
+
+
+def train(hvd, directory, steps, *, strict=True, **attributes):
+    """Trains until ``steps``, and returns the step at which training began."""
+    state = hvd.elastic.TorchState(step=0, **attributes)
+    state.keep_in(directory, every=1, strict=strict)
+
+    @hvd.elastic.run
+    def run(state):
+        first = state.step
+        while state.step < steps:
+            state.step += 1
+            state.commit()
+            state._checkpoint.wait()
+        return first
+
+    return run(state)
+
+
+def test_missing_and_unexpected_attributes_are_reported(hvd, tmp_path):
+    train(hvd, tmp_path, 2, ema=torch.nn.Linear(1, 1))
+    message = r"Missing in the checkpoint: \['average'\]. Unexpected in the checkpoint: \['ema'\]"
+    with pytest.raises(UsageError, match=message):
+        train(hvd, tmp_path, 3, average=torch.nn.Linear(1, 1))
+    with pytest.warns(UserWarning, match=message):
+        assert train(hvd, tmp_path, 3, strict=False, average=torch.nn.Linear(1, 1)) == 2
+
+
+@pytest.mark.parametrize(
+    ("model", "message"),
+    [
+        (torch.nn.Linear(3, 1), "size mismatch for weight"),
+        (torch.nn.Linear(2, 1, bias=False), 'Unexpected key.* "bias"'),
+        (torch.nn.Sequential(torch.nn.Linear(2, 1)), 'Missing key.* "0.weight"'),
+    ],
+    ids=["shape", "unexpected", "missing"],
+)
+def test_checkpoint_that_does_not_fit_is_an_error_and_is_kept(hvd, tmp_path, model, message):
+    train(hvd, tmp_path, 2, model=torch.nn.Linear(2, 1))
+    state = hvd.elastic.TorchState(model, step=0)
+    state.keep_in(tmp_path, every=1)
+    with pytest.raises(
+        UsageError, match=rf"commit-2\.safetensors does not fit 'model': .*{message}"
+    ):
+        state.sync()
+    for _ in range(5):  # the script ignores the error
+        state.commit()
+        state._checkpoint.wait()
+    assert checkpoints(tmp_path) == ["commit-1", "commit-2", "commit-4", "commit-5"]
+
+
+def test_failure_while_loading_does_not_forget_the_checkpoint(hvd, tmp_path):
+    errors = []
+
+    class Fragile:
+        def state_dict(self):
+            return {}
+
+        def load_state_dict(self, _):
+            if errors:
+                raise errors.pop()
+
+    train(hvd, tmp_path, 2, fragile=Fragile())
+    errors.append(hvd.PeerFailedError("gone"))
+    assert train(hvd, tmp_path, 2, fragile=Fragile()) == 2
+    assert not errors
+
+
+@pytest.mark.filterwarnings("ignore:.* is damaged")
+def test_job_does_not_start_over_if_no_checkpoint_can_be_loaded(hvd, tmp_path):
+    train(hvd, tmp_path, 1)
+    damage(tmp_path / "commit-1.safetensors", -1)
+    with pytest.raises(UsageError, match=r"all checkpoints are damaged: .*commit-1\.safetensors"):
+        train(hvd, tmp_path, 1)
+    (tmp_path / "commit-2.safetensors").mkdir()
+    with pytest.raises(UsageError, match=r"cannot read a checkpoint: .*commit-2\.safetensors"):
+        train(hvd, tmp_path, 1)
+
+
+def test_directory_belongs_to_one_job(hvd, tmp_path):
+    text = (
+        "import sys, runpy; from pathlib import Path\n"
+        "runpy.run_path(sys.argv[1])['directory_locks'].acquire(Path(sys.argv[2]))\n"
+        "print(flush=True); sys.stdin.read()"
+    )
+    argv = [sys.executable, "-c", text, directory_lock.__file__, str(tmp_path)]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        other.stdout.readline()
+        with pytest.raises(UsageError, match=rf"in use by another job \(process {other.pid}\)"):
+            train(hvd, tmp_path, 1)
+    assert train(hvd, tmp_path, 1) == 0
+    subprocess.run(argv, input=b"", check=True)  # the training function has released the lock

@@ -20,7 +20,7 @@ from hora.torch.state import broadcast_parameters
 
 def broadcast_state(contents: Contents, root: int) -> None:
     """Copies the root's parameters, buffers, ``state_dict`` results and values. Collective."""
-    _broadcast_values(contents, root)
+    _broadcast_values(contents, root, is_initial=True)
     for entry, process_set in _entries_with_sets(contents):
         if process_set is not None:
             sender = root if root in process_set.ranks else process_set.ranks[0]
@@ -37,7 +37,7 @@ def complete_state(contents: Contents, root: int, holders: Collection[int]) -> N
 
     The other ranks copy a holder's state. Holders keep their rank-local entries.
     """
-    _broadcast_values(contents, root)
+    _broadcast_values(contents, root, is_initial=False)
     is_holder = runtime.rank() in holders
     for entry in () if is_holder else contents.entries():
         entry.before_load()
@@ -71,10 +71,10 @@ def _trains_on_all_ranks(value: Any) -> bool:
     return isinstance(value, DistributedOptimizer) and value.process_set == global_process_set
 
 
-def _broadcast_values(contents: Contents, root: int) -> None:
+def _broadcast_values(contents: Contents, root: int, *, is_initial: bool) -> None:
     values = _sharer(contents, root, global_process_set)(contents.capture_values)
     if runtime.rank() != root:
-        contents.load_values(values)
+        contents.load_values(values, is_initial=is_initial)
 
 
 def _sharer(contents: Contents, root: int, process_set: ProcessSet) -> Share:

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-import numpy
 import torch
 
 from hora.config.env_vars import get_value
@@ -23,8 +21,8 @@ from hora.torch.elastic.entries import (
     ParameterEntry,
     SamplerEntry,
     ScalerEntry,
-    can_overwrite,
 )
+from hora.torch.elastic.in_place import differ_only_in_arrays, overwrite
 from hora.torch.elastic.module_entry import ModuleEntry
 from hora.torch.elastic.optimizer_entry import DistributedOptimizerEntry, OptimizerEntry
 from hora.torch.elastic.random_state import get_random_state, make_seed_undo, set_random_state
@@ -128,12 +126,19 @@ class Contents:
             set_random_state(data[RANDOM])
         self.prepare_loaders()
 
-    def load_values(self, data: Mapping[str, Any]) -> None:
-        """Sets the values. The script may still refer to an original, so that is overwritten."""
+    def load_values(self, data: Mapping[str, Any], *, is_initial: bool = False) -> None:
+        """Sets the values. The script may still refer to an original, so that is overwritten.
+
+        With ``is_initial``, an original that describes this rank, such as its options, is kept.
+        """
         for name, original in self._originals.items():
-            if _holds(data, name):
-                is_restored = name in data.get(_ORIGINAL, ()) and _overwrite(original, data[name])
-                setattr(self._owner, name, original if is_restored else data[name])
+            if not _holds(data, name):
+                continue
+            is_target = name in data.get(_ORIGINAL, ())
+            if is_target and is_initial:
+                is_target = differ_only_in_arrays(original, data[name])
+            is_restored = is_target and overwrite(original, data[name])
+            setattr(self._owner, name, original if is_restored else data[name])
 
     def prepare_loaders(self) -> None:
         """Keeps a resumed pass from changing the random numbers that follow it."""
@@ -183,30 +188,3 @@ def _nested_objects(path: str, value: Any) -> Iterator[tuple[str, Any]]:
                 yield from _nested_objects(f"{path}[{key!r}]", item)
     elif _entry_type(value):
         yield path, value
-
-
-def _overwrite(target: Any, source: Any) -> bool:
-    """Gives ``target`` the content of ``source``. Returns False if that is impossible."""
-    if target is source or type(target) is not type(source):
-        return target is source
-    if isinstance(target, torch.Tensor):
-        if is_possible := can_overwrite(target, source):
-            target.copy_(source)
-        return is_possible
-    if type(target) is numpy.ndarray:
-        is_same_layout = (target.shape, target.dtype) == (source.shape, source.dtype)
-        if is_possible := is_same_layout and target.flags.writeable:
-            target[...] = source
-        return is_possible
-    kind: Any = type(target)
-    is_instance = kind.__new__ is object.__new__ and not hasattr(target, "__slots__")
-    if hasattr(target, "__dict__"):
-        if not (is_instance or isinstance(target, (list, deque, dict, set))):
-            return False
-        vars(target).clear()
-        vars(target).update(vars(source))
-    if isinstance(target, (list, deque, dict, set)):
-        target.clear()
-        (target.update if isinstance(target, (dict, set)) else target.extend)(source)
-        return True
-    return hasattr(target, "__dict__")

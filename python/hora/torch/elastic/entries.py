@@ -17,8 +17,8 @@ from torch.amp.grad_scaler import OptState
 from hora.data import DistributedDataLoader, DistributedSampler
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet
+from hora.torch.elastic.in_place import can_overwrite
 from hora.torch.operations.broadcasts import broadcast_
-from hora.torch.operations.tensors import may_overlap
 
 Extra = dict[str, Any]
 # Calls a function on the root rank and returns its result on all ranks of the process set.
@@ -250,11 +250,3 @@ def load_parameter(name: str, parameter: torch.Tensor, saved: Any) -> None:
     if shape != list(parameter.shape):
         raise UsageError(f"size mismatch for {name}: {shape}, expected {list(parameter.shape)}")
     parameter.detach().copy_(saved)
-
-
-def can_overwrite(target: torch.Tensor, source: torch.Tensor) -> bool:
-    """Returns whether ``target.copy_(source)`` succeeds and reproduces ``source``."""
-    if target.layout is not torch.strided or source.layout is not torch.strided:
-        return False
-    is_writable = not (target.requires_grad or target.is_inference() or may_overlap(target))
-    return is_writable and (target.shape, target.dtype) == (source.shape, source.dtype)

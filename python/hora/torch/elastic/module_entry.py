@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import torch
+from torch.nn.utils import prune
 
 from hora.errors import HoraError, UsageError
 from hora.process_sets import ProcessSet
@@ -14,10 +15,10 @@ from hora.torch.elastic.entries import (
     Extra,
     RankLocalEntry,
     Share,
-    can_overwrite,
     capture_gradients,
     load_gradients,
 )
+from hora.torch.elastic.in_place import can_overwrite
 from hora.torch.state import broadcast_parameters
 
 _EXTRA_STATE = "_extra_state"  # the end of the state_dict key for get_extra_state()
@@ -66,9 +67,23 @@ class ModuleEntry(RankLocalEntry):
         for path, module in self.value.named_modules():
             if module.training == (path in evaluating):
                 module.train(path not in evaluating)
+        self._match_pruning(state)
         self._load_buffers(state, extra["buffers"])
         self._load_state_dict(state)
         load_gradients(dict(self.value.named_parameters()), extra)
+
+    def _match_pruning(self, state: dict[str, Any]) -> None:
+        """Adds and removes pruning masks, which a script may apply during training."""
+        for path, module in self.value.named_modules():
+            prefix = f"{path}." if path else ""
+            for key in list(module._parameters):
+                name = key.removesuffix("_orig")
+                is_pruned = key != name and f"{name}_mask" in module._buffers
+                has_mask = all(f"{prefix}{name}_{end}" in state for end in ("orig", "mask"))
+                if has_mask and key == name:
+                    prune.identity(module, name)  # type: ignore[no-untyped-call]
+                elif is_pruned and prefix + name in state:
+                    prune.remove(module, name)  # type: ignore[no-untyped-call]
 
     def _load_buffers(self, state: dict[str, Any], others: dict[str, Any]) -> None:
         """Loads the buffers. A step may have replaced one with a tensor of another shape."""

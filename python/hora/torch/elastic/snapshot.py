@@ -16,6 +16,7 @@ from hora.torch.serialization import TensorSpec, decode, encode, fill
 # The file starts with two records and a byte that selects the current one. That byte is written
 # last, so a process that is killed during a write leaves the previous state intact.
 _RECORD = struct.Struct("=QQQQ")  # number, offset, bytes of the structure, total bytes
+_NUMBER = struct.Struct("=Q")  # a record is valid only while its number is not 0
 _SELECTOR = 2 * _RECORD.size
 _HEADER = 4096
 _TRUNCATE_MIN_BYTES = 1 << 20
@@ -47,14 +48,14 @@ class Snapshot:
         start = _HEADER if not length or _HEADER + size <= begin else begin + length
         self._memory.reserve(0, start + size)
         other = 1 - current
-        self._clear_record(other)
+        self._set_number(other, 0)
         self._memory.bytes[start : start + len(structure)] = structure
         position = start + aligned(len(structure))
         for tensor, tensor_size in zip(tensors, sizes, strict=True):
             copy_nontemporal(self._memory.view(position, tensor.dtype, tensor.shape), tensor)
             position += tensor_size
-        record = number, start, len(structure), size
-        _RECORD.pack_into(self._memory.bytes, other * _RECORD.size, *record)
+        _RECORD.pack_into(self._memory.bytes, other * _RECORD.size, 0, start, len(structure), size)
+        self._set_number(other, number)
         self._memory.bytes[_SELECTOR] = other
         used = max(begin + length, start + size)
         if 4 * used + _TRUNCATE_MIN_BYTES < len(self._memory.bytes):  # states have become smaller
@@ -64,7 +65,7 @@ class Snapshot:
         """Discards the last state and makes the previous one the last."""
         current = self._memory.bytes[_SELECTOR]
         self._memory.bytes[_SELECTOR] = 1 - current
-        self._clear_record(current)
+        self._set_number(current, 0)
 
     def peek(self, *, previous: bool = False) -> dict[str, Any]:
         """Returns the result of ``read`` with a ``TensorSpec`` in place of each tensor."""
@@ -87,8 +88,8 @@ class Snapshot:
             return {}, [], 0
         return *decode(self._memory.bytes[start : start + length]), start + aligned(length)
 
-    def _clear_record(self, index: int) -> None:
-        _RECORD.pack_into(self._memory.bytes, index * _RECORD.size, 0, 0, 0, 0)
+    def _set_number(self, index: int, number: int) -> None:
+        _NUMBER.pack_into(self._memory.bytes, index * _RECORD.size, number)
 
     def _record(self, index: int) -> tuple[int, int, int, int]:
         number, start, length, size = _RECORD.unpack_from(self._memory.bytes, index * _RECORD.size)

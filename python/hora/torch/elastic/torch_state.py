@@ -8,9 +8,10 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hora import _core, runtime
+from hora import runtime
 from hora.errors import UsageError
 from hora.membership import detect
+from hora.membership.launcher_protocol import OrderBySlot
 from hora.ops import SequenceCounter
 from hora.torch.elastic.broadcasts import broadcast_state, complete_state, has_subsets
 from hora.torch.elastic.commit_memory import CommitMemory
@@ -18,6 +19,7 @@ from hora.torch.elastic.contents import Contents
 from hora.torch.elastic.directory_lock import directory_locks
 from hora.torch.elastic.disk_checkpoint import DiskCheckpoint
 from hora.torch.elastic.object_state import ObjectState
+from hora.torch.elastic.replicated_tensors import ReplicatedTensors
 from hora.torch.elastic.replication import gather_states, replicate_state
 from hora.torch.elastic.resume import (
     COMMIT,
@@ -29,14 +31,10 @@ from hora.torch.elastic.resume import (
     warn_of_lost_states,
 )
 from hora.torch.elastic.resume_plan import Commit
-from hora.torch.elastic.shards import Shards
 from hora.torch.operations.barriers import barrier
-from hora.torch.optimizer import DistributedOptimizer
-from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer_state import has_rank_local_state
 
 _groups = SequenceCounter()  # only its reset_count is used, to detect a new group
-_SAMPLED_PARAMETERS = 4  # the number of parameters whose optimizer state the ranks compare
 
 
 class _Agreement(NamedTuple):
@@ -161,47 +159,17 @@ class TorchState(ObjectState):
             is_due = self._checkpoint.is_due(self._commits + new_commits)
         for entry in self._contents.entries():
             entry.before_capture()
-        digest, sample, addresses = self._replicated_tensors()
+        replicated = ReplicatedTensors(self._contents.objects() if detect.is_elastic() else {})
         present = [rank == runtime.rank() for rank in range(runtime.size())]
-        values = [self._commits, self._serial, is_due, digest + sample, -digest - sample, *present]
-        commits, serial, due, high, low, *ranks = self._allreduce_max(values, "hora.elastic.commit")
-        if not all(ranks):
+        values = [self._commits, self._serial, is_due, *present, *replicated.checksums]
+        commits, serial, due, *rest = self._allreduce_max(values, "hora.elastic.commit")
+        if not all(rest[: len(present)]):
             return None
         self._commits, self._serial = commits, serial
-        # After a sync, the previous commit may still occupy either shared buffer.
-        is_shared = high == -low and new_commits and self._group and addresses
-        return _Agreement(digest, addresses if is_shared else None, bool(due))
-
-    def _replicated_tensors(self) -> tuple[int, int, set[int]]:
-        """Returns checksums and addresses of the tensors that should be equal on all ranks.
-
-        The first checksum covers the parameters. The second covers a sample of the optimizer
-        state, which can differ although the parameters are equal, for example after a join.
-        """
-        parameters: list[torch.Tensor] = []
-        states: list[list[torch.Tensor]] = []
-        for optimizer in self._synchronous_optimizers() if detect.is_elastic() else ():
-            parameters += parameters_of(optimizer)
-            found = (optimizer.state.get(item, {}) for item in parameters_of(optimizer))
-            states += ([v for v in item.values() if isinstance(v, torch.Tensor)] for item in found)
-        states = sorted(filter(None, states), key=lambda state: sum(v.numel() for v in state))
-        sample = [tensor for state in states[:_SAMPLED_PARAMETERS] for tensor in state]
-        tensors = [*parameters, *(tensor for state in states for tensor in state)]
-        addresses = {item.data_ptr() for item in tensors if item.layout is torch.strided} - {0}
-        return _core.checksum(parameters), _core.checksum(sample), addresses
-
-    def _synchronous_optimizers(self) -> list[torch.optim.Optimizer]:
-        """Returns the optimizers that take the same steps on all ranks."""
-        if self._is_rank_local():
-            return []
-        values = self._contents.objects().values()
-        if any(isinstance(value, Shards) for value in values):
-            return [value for value in values if isinstance(value, torch.optim.Optimizer)]
-        distributed = [value for value in values if isinstance(value, DistributedOptimizer)]
-        return [item for item in distributed if item.process_set.size() == runtime.size()]
-
-    def _is_rank_local(self) -> bool:
-        return any(map(has_rank_local_state, self._contents.objects().values()))
+        # During a sync, the commit to resume from may occupy either of the shared buffers.
+        is_shared = new_commits and self._group
+        identical = replicated.addresses(rest[len(present) :]) if is_shared else None
+        return _Agreement(replicated.digest, identical, bool(due))
 
     def _digest(self) -> int:
         return self._agreement.digest if self._agreement else 0
@@ -213,7 +181,7 @@ class TorchState(ObjectState):
         data, agreement = self._contents.capture(), self._agreement
         replicas = replicate_state(data) if agreement and self._is_replicated else {}
         commit = Commit(self._group, self._serial + 1, self._commits)
-        if self._group:
+        if self._group and runtime.is_initialized():
             commit = Commit(*commit[:3], runtime.rank(), runtime.size(), tuple(replicas))
         identical = agreement.identical if agreement else None
         self._snapshot.store(commit, {**data, REPLICAS: replicas}, identical)
@@ -303,6 +271,10 @@ class TorchState(ObjectState):
             initial = Commit(0, 0, self._commits, runtime.rank(), runtime.size())
             self._snapshot.store(initial, contents.capture())
         self._resumed_in = _groups.reset_count
+        if detect.is_elastic() and type(self).sync is TorchState.sync:
+            # The initial state and the process sets depend on the rank with which a process starts.
+            # A script's own sync may instead rely on rank 0 being a survivor.
+            detect.session.send_to_launcher(OrderBySlot(until_commit=not has_subsets(contents)))
         if checkpoint is not None:
             checkpoint.wait()  # another rank may become the writer
         flags = self._is_survivor, is_resetting, checkpoint is not None, has_subsets(contents)
@@ -332,7 +304,8 @@ class TorchState(ObjectState):
                 f"group has {runtime.size()} ranks and the shards of ranks {held}. Set --min-np to "
                 "the full size, and use keep_in() or keep_on_another_host()"
             )
-        warn_of_lost_states(resumed, is_rank_local=self._is_rank_local())
+        is_rank_local = any(map(has_rank_local_state, contents.objects().values()))
+        warn_of_lost_states(resumed, is_rank_local=is_rank_local)
         is_current = is_fresh and not commit.group and not resumed.plan.moves
         if resumed.data is None or is_current:
             return

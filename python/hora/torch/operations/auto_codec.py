@@ -50,9 +50,15 @@ def fastest_codec(options: Options) -> Codec | None:
     return [None, *_CODECS][chosen]
 
 
+def codec_named(name: str) -> Codec | None:
+    """Returns the result of ``fastest_codec`` whose class has this name."""
+    return next((codec for codec in _CODECS if type(codec).__name__ == name), None)
+
+
 def _measure(candidates: Sequence[Options]) -> list[float]:
     """Returns the allreduce time in seconds for each candidate, averaged over the ranks."""
-    values = torch.randn(_PROBE_NUMEL, device="cpu")
+    generator = torch.Generator()  # the script's random numbers must not depend on the measurement
+    values = torch.randn(_PROBE_NUMEL, generator=generator, device="cpu")
     best = [math.inf] * len(candidates)
     for _ in range(_ROUNDS):
         for index, candidate in enumerate(candidates):

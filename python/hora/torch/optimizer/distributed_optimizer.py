@@ -28,7 +28,7 @@ from hora.membership import detect
 from hora.ops import ReduceOp, SequenceCounter
 from hora.process_sets import ProcessSet, global_process_set, id_of
 from hora.torch.compression import Compression
-from hora.torch.operations.auto_codec import fastest_codec
+from hora.torch.operations.auto_codec import codec_named, fastest_codec
 from hora.torch.operations.validation import resolve_op
 from hora.torch.optimizer.adasum import Adasum
 from hora.torch.optimizer.in_backward import InBackward
@@ -111,6 +111,8 @@ class DistributedOptimizer(WrappedOptimizer):
     _set_id: int  # the ID that the process set had when the reducer was built
     _initial_groups: int  # the number of parameter groups at that time
     _views_in: int  # the reset_count of the group that the gradient views belong to
+    _codec_size: int | None  # the number of ranks for which "auto" has selected the codec
+    _keeps_codec: bool  # "auto" uses the codec of a commit instead of selecting one
     _step_reduces: bool
     _was_synchronized: bool  # synchronize() was called since the last step
     _verified_in: int  # the reset_count at which the ranks' parameters were last verified
@@ -189,6 +191,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._step_reduces = True
         self._was_synchronized = False
         self._verified_in = -1
+        self._codec_size, self._keeps_codec = None, False
         process_set = settings.process_set
         op_options, encoding = settings.op_options(), settings.encoding(names)
         self._is_member = op_options.process_set == 0 or process_set.included()
@@ -291,8 +294,9 @@ class DistributedOptimizer(WrappedOptimizer):
             self._finish_timed()
         else:
             reducer.finish()
-        if is_first and self._settings.compression == "auto":  # nothing is in flight
-            reducer.set_codec(fastest_codec(self._settings.op_options()))
+        if is_first and self._settings.compression == "auto" and not self._keeps_codec:
+            reducer.set_codec(fastest_codec(self._settings.op_options()))  # nothing is in flight
+            self._codec_size = self.process_set.size()
 
     def _finish_timed(self) -> None:
         """Measures the wait for other ranks, which a data loader uses to balance batch sizes."""
@@ -550,12 +554,19 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _step_state(self) -> dict[str, Any]:
         """Returns the progress within a step, which ``state_dict`` omits."""
-        own = {"passes_per_step": self._settings.passes, "synchronized": self._was_synchronized}
-        return self._reducer.step_state() | own
+        return self._reducer.step_state() | {
+            "passes_per_step": self._settings.passes,
+            "synchronized": self._was_synchronized,
+            "codec": [type(self._reducer.codec).__name__, self._codec_size],
+        }
 
     def _load_step_state(self, saved: dict[str, Any]) -> None:
         self.set_backward_passes_per_step(saved["passes_per_step"])
         self._was_synchronized = saved["synchronized"]
+        if self._settings.compression == "auto":
+            name, self._codec_size = saved["codec"]
+            self._reducer.set_codec(codec_named(name))
+            self._keeps_codec = self._codec_size == self.process_set.size()
         self._reducer.load_step_state(saved)
 
     def _rebuild_for(self, process_set: ProcessSet, group_count: int) -> None:

@@ -266,8 +266,12 @@ class GradientReducer:
         """Returns the progress within a step that has no pending gradients, as plain data."""
         collector = self._collector
         done = [collector.passes - collector.passes_left(state.index) for state in self._states]
-        counts = {state.name: n for state, n in zip(self._states, done, strict=True) if n}
-        return {"passes": counts, "is_reduced": collector.reduced, "weight": self.weight}
+        return {
+            "passes": {state.name: n for state, n in zip(self._states, done, strict=True) if n},
+            "sparse": {state.name: state.sparse_dim for state in self._states if state.sparse_dim},
+            "is_reduced": collector.reduced,
+            "weight": self.weight,
+        }
 
     def load_step_state(self, saved: Mapping[str, Any]) -> None:
         """Loads a ``step_state`` after ``discard``, once the parameters have their gradients."""
@@ -276,6 +280,7 @@ class GradientReducer:
             self.set_weight(saved["weight"])
         self.weight = saved["weight"]
         for state in self._states:
+            state.sparse_dim = saved["sparse"].get(state.name, state.sparse_dim)
             for _ in range(saved["passes"].get(state.name, 0)):
                 self._collector.hook(state.index)(state.parameter)
         self._collector.reduced = saved["is_reduced"]
