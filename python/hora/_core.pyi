@@ -240,7 +240,7 @@ class ParameterClient:
     """A worker's client for parameter servers. Connects lazily; not thread-safe.
 
     ``membership`` is (unique id of the worker group, this worker's index, number of workers).
-    ``staleness`` may be infinite.
+    ``staleness`` may be infinite. Servers delete earlier groups whose id has the same upper half.
 
     A tensor is (name, values, push, rule, moments, updates), in float32 on the CPU. A server that
     does not have it yet initializes it from values, moments and the update count. ``rule`` defines
@@ -260,12 +260,22 @@ class ParameterClient:
         damps: bool,
         timeout: float,
     ) -> None: ...
-    def exchange(self, step: int, weight: float, tensors: Tensors, codecs: Codecs = ()) -> None:
-        """Pushes the tensors, compressed by ``codecs``, and overwrites values with the reply."""
+    def exchange(
+        self, step: int, weight: float, tensors: Tensors, codecs: Codecs = (),
+        residuals: Sequence[Any | None] = (),
+    ) -> None:  # fmt: skip
+        """Pushes the tensors, compressed by ``codecs``, and overwrites values with the reply.
+
+        ``residuals`` are the float32 tensors for error feedback, which the call updates.
+        """
+    def edit(self, revision: int, tensors: Tensors) -> None:
+        """Reports a change from values to push. Servers apply each ``revision`` (from 1) once."""
     def read(self, tensors: Tensors) -> list[int]:
         """Fetches the current values and moments, and returns their update counts."""
     def pause(self) -> None:
-        """Stops other workers from waiting for this one until its next push."""
+        """Stops other workers from waiting for this one until its next push or ``resume``."""
+    def resume(self) -> None:
+        """Ends a pause. It has taken effect when a subsequent ``read`` returns."""
     staleness: int  # the largest lead over the slowest worker so far, in steps
 
 def num_moments(rule: UpdateRule) -> int:

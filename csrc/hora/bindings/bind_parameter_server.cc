@@ -90,9 +90,18 @@ class PyParameterClient {
                  .interrupted = [] { return CheckPythonSignals({}); }}) {}
 
   void Exchange(std::uint64_t step, double weight, const std::vector<TensorTuple>& given,
-                const std::vector<py::object>& codecs) {
+                const std::vector<py::object>& codecs, const std::vector<py::object>& residuals) {
     std::vector<SharedTensor> tensors = ToSharedTensor(given);
-    if (codecs.size() > tensors.size()) throw py::value_error("exchange: more codecs than tensors");
+    if (std::max(codecs.size(), residuals.size()) > tensors.size()) {
+      throw py::value_error("exchange: more codecs or residuals than tensors");
+    }
+    for (std::size_t i = 0; i < residuals.size(); ++i) {
+      if (residuals[i].is_none()) continue;
+      tensors[i].residual = FloatsOf(residuals[i]);
+      if (tensors[i].residual.size() != tensors[i].values.size()) {
+        throw py::value_error("size mismatch: a residual must be as long as the values");
+      }
+    }
     for (std::size_t i = 0; i < codecs.size(); ++i) {
       tensors[i].compression = CompressionOf(codecs[i]);
     }
@@ -104,6 +113,17 @@ class PyParameterClient {
     std::vector<std::uint64_t> updates;
     for (const SharedTensor& tensor : tensors) updates.push_back(tensor.updates);
     return updates;
+  }
+  void Edit(std::uint64_t revision, const std::vector<TensorTuple>& given) {
+    std::vector<SharedTensor> tensors = ToSharedTensor(given);
+    for (const SharedTensor& tensor : tensors) {
+      if (tensor.push.size() != tensor.values.size()) throw py::value_error("edit: no new values");
+    }
+    Call([&] { return client_.Edit(revision, tensors); });
+  }
+  void Resume() {
+    const GilRelease release;
+    client_.Resume();
   }
   void Pause() {
     const GilRelease release;
@@ -184,9 +204,12 @@ void BindParameterServer(py::module_& module) {
            py::arg("servers"), py::arg("job_id"), py::arg("key"), py::arg("rank"),
            py::arg("membership"), py::arg("staleness"), py::arg("damps"), py::arg("timeout"))
       .def("exchange", &PyParameterClient::Exchange, py::arg("step"), py::arg("weight"),
-           py::arg("tensors"), py::arg("codecs") = std::vector<py::object>())
+           py::arg("tensors"), py::arg("codecs") = std::vector<py::object>(),
+           py::arg("residuals") = std::vector<py::object>())
+      .def("edit", &PyParameterClient::Edit, py::arg("revision"), py::arg("tensors"))
       .def("read", &PyParameterClient::Read, py::arg("tensors"))
       .def("pause", &PyParameterClient::Pause)
+      .def("resume", &PyParameterClient::Resume)
       .def_property_readonly("staleness", &PyParameterClient::staleness);
 }
 

@@ -26,7 +26,7 @@ constexpr Duration kReplyGracePeriod = std::chrono::seconds(5);
 // Retry the first handshake only briefly: a server with a different key always rejects it.
 constexpr Duration kFirstHandshakeRetry = std::chrono::seconds(2);
 constexpr Duration kReconnectDelay = std::chrono::milliseconds(50);
-constexpr Duration kPauseTimeout = std::chrono::seconds(1);
+constexpr Duration kNotifyTimeout = std::chrono::seconds(1);
 
 std::vector<std::string> NamesOf(const std::vector<SocketAddress>& addresses) {
   std::vector<std::string> names;
@@ -43,8 +43,10 @@ class ParameterClient::Impl {
     for (const SocketAddress& address : options_.servers) links_.push_back({.address = address});
   }
 
-  Status Run(const PushMessage* push, std::span<SharedTensor> tensors);
-  void Pause();
+  // Runs a push if `push` is set, an edit if `revision` is not 0, and otherwise a read.
+  Status Run(const PushMessage* push, std::uint64_t revision, std::span<SharedTensor> tensors);
+  // Sends a message that has no reply to the connected servers.
+  void Notify(const ServerMessage& message);
   std::uint64_t staleness() const { return staleness_; }
 
  private:
@@ -67,7 +69,7 @@ class ParameterClient::Impl {
   };
 
   void AssignShards(std::span<SharedTensor> tensors);
-  void EncodePush(std::uint64_t key, ShardRequest& shard);
+  void EncodePush(ShardRequest& shard) const;
   Status Connect(Link& link);
   static void Disconnect(Link& link);
   Status Advance(Link& link);
@@ -81,13 +83,15 @@ class ParameterClient::Impl {
   const Options options_;
   const KeySharding sharding_;
   std::vector<Link> links_;
-  const PushMessage* push_ = nullptr;  // the fields that all pushes share; null for a read
+  const PushMessage* push_ = nullptr;  // the fields that all pushes share; null otherwise
+  std::uint64_t revision_ = 0;         // of the edit; 0 otherwise
   std::uint64_t staleness_ = 0;
-  std::unordered_map<std::uint64_t, std::vector<float>> residuals_;  // error feedback, by shard key
 };
 
-Status ParameterClient::Impl::Run(const PushMessage* push, std::span<SharedTensor> tensors) {
+Status ParameterClient::Impl::Run(const PushMessage* push, std::uint64_t revision,
+                                  std::span<SharedTensor> tensors) {
   push_ = push;
+  revision_ = revision;
   AssignShards(tensors);
   Status status;
   while (status.ok()) {
@@ -132,13 +136,17 @@ void ParameterClient::Impl::AssignShards(std::span<SharedTensor> tensors) {
     for (std::size_t begin = 0; begin < tensor.values.size(); begin += kMaxShardElements) {
       const std::uint64_t key = CombineHashes(tensor.name, begin);
       const std::size_t length = std::min(kMaxShardElements, tensor.values.size() - begin);
+      if (revision_ != 0 && std::ranges::equal(tensor.values.subspan(begin, length),
+                                               tensor.push.subspan(begin, length))) {
+        continue;  // the edit does not affect this shard
+      }
       Link& link = links_[sharding_.ServerOf(key)];
       ShardRequest& shard =
           link.shards.emplace(key, ShardRequest{&tensor, begin, length}).first->second;
       // On the loopback interface, encoding costs more time than it saves.
       const Compression& compression = tensor.compression;
       const bool should_encode = compression.inside_hosts || !link.address.IsLoopback();
-      if (push_ != nullptr && compression.is_on() && should_encode) EncodePush(key, shard);
+      if (push_ != nullptr && compression.is_on() && should_encode) EncodePush(shard);
       link.unsent.push_back(key);
     }
   }
@@ -147,15 +155,11 @@ void ParameterClient::Impl::AssignShards(std::span<SharedTensor> tensors) {
 
 // Compresses a push once per step, even if the push is resent. A push of weight 0 is skipped
 // because it may hold infinities, which would stay in the residual.
-void ParameterClient::Impl::EncodePush(std::uint64_t key, ShardRequest& shard) {
+void ParameterClient::Impl::EncodePush(ShardRequest& shard) const {
   if (shard.tensor->push.empty() || push_->weight == 0) return;
   const Compression& compression = shard.tensor->compression;
-  std::span<float> residual;
-  if (compression.feedback) {
-    std::vector<float>& memory = residuals_[key];
-    memory.resize(shard.length);
-    residual = memory;
-  }
+  std::span<float> residual = shard.tensor->residual;
+  if (!residual.empty()) residual = residual.subspan(shard.begin, shard.length);
   shard.encoded.resize(EncodedTensorBytes(compression, shard.length));
   EncodeTensor(compression, shard.tensor->push.subspan(shard.begin, shard.length), residual,
                std::as_writable_bytes(std::span(shard.encoded)).data());
@@ -279,8 +283,15 @@ Status ParameterClient::Impl::HandleReply(Link& link, const ShardMessage& messag
 }
 
 Frame ParameterClient::Impl::EncodeRequest(const Link& link, std::uint64_t key) const {
-  if (push_ == nullptr) return EncodeServerMessage(ReadMessage{key});
   const ShardRequest& shard = link.shards.at(key);
+  if (revision_ != 0) {
+    return EncodeServerMessage(
+        EditMessage{.key = key,
+                    .revision = revision_,
+                    .before = shard.tensor->values.subspan(shard.begin, shard.length),
+                    .after = shard.tensor->push.subspan(shard.begin, shard.length)});
+  }
+  if (push_ == nullptr) return EncodeServerMessage(ReadMessage{key});
   PushMessage push = *push_;
   push.key = key;
   push.rule = shard.tensor->rule;
@@ -326,17 +337,17 @@ Status ParameterClient::Impl::Wait() {
   return count > 0 ? Status::Ok() : options_.interrupted();
 }
 
-void ParameterClient::Impl::Pause() {
-  const TimePoint deadline = Now() + kPauseTimeout;
+void ParameterClient::Impl::Notify(const ServerMessage& message) {
+  const TimePoint deadline = Now() + kNotifyTimeout;
   for (Link& link : links_) {
     if (!link.stream) continue;
-    Status status = link.stream->Send(EncodeServerMessage(PauseMessage{}));
+    Status status = link.stream->Send(EncodeServerMessage(message));
     while (status.ok() && link.stream->is_sending() &&
            AwaitSocket(link.stream->fd(), POLLOUT, deadline)) {
       const Result<bool> flushed = link.stream->Flush();
       if (!flushed) status = flushed.error();
     }
-    // If the pause was not sent, disconnect: the server then waits only briefly for this worker.
+    // If the message was not sent, disconnect: the server then waits only briefly for this worker.
     if (!status.ok() || link.stream->is_sending()) link.stream.reset();
   }
 }
@@ -351,14 +362,20 @@ Status ParameterClient::Exchange(std::uint64_t step, double weight,
   PushMessage push;
   push.step = step;
   push.weight = weight;
-  return impl_->Run(&push, tensors);
+  return impl_->Run(&push, 0, tensors);
 }
 
 Status ParameterClient::Read(std::span<SharedTensor> tensors) {
-  return impl_->Run(nullptr, tensors);
+  return impl_->Run(nullptr, 0, tensors);
 }
 
-void ParameterClient::Pause() { impl_->Pause(); }
+Status ParameterClient::Edit(std::uint64_t revision, std::span<SharedTensor> tensors) {
+  return impl_->Run(nullptr, revision, tensors);
+}
+
+void ParameterClient::Pause() { impl_->Notify(PauseMessage{}); }
+
+void ParameterClient::Resume() { impl_->Notify(ResumeMessage{}); }
 
 std::uint64_t ParameterClient::staleness() const { return impl_->staleness(); }
 

@@ -24,13 +24,14 @@ struct SharedTensor {
   std::span<const float> push{};            // the gradient or delta; empty means zeros
   UpdateRule rule{};                        // how the server applies the push
   Compression compression{};                // how the push is encoded
+  std::span<float> residual{};              // for error feedback, as long as `values`; or empty
   std::vector<std::span<float>> moments{};  // each as long as `values`; may be empty
   std::uint64_t updates = 0;                // number of updates in `values` and `moments`
 };
 
 // Owns one connection per server. If a connection closes, reconnects (the server may have
-// restarted) and resends unanswered requests; the server applies each push only once. Also owns the
-// error-feedback residuals of the codecs. Calls block. Not thread-safe. Errors name the server, or
+// restarted) and resends unanswered requests; the server applies each push only once.
+// Calls block. Not thread-safe. Errors name the server, or
 // the workers that stall the others.
 class ParameterClient {
  public:
@@ -52,8 +53,13 @@ class ParameterClient {
   Status Exchange(std::uint64_t step, double weight, std::span<SharedTensor> tensors);
   // Fetches the current values, moments and update counts.
   Status Read(std::span<SharedTensor> tensors);
-  // Lets the other workers proceed without this one until its next Exchange.
+  // Reports that the script changed each tensor from `values` to `push`; see Shard::Edit. The
+  // shards that changed receive their current values.
+  Status Edit(std::uint64_t revision, std::span<SharedTensor> tensors);
+  // Lets the other workers proceed without this one until its next Exchange or Resume.
   void Pause();
+  // Ends a pause. It has taken effect on the servers when a subsequent Read returns.
+  void Resume();
 
   // Returns the largest number of steps by which this worker has been ahead of the slowest worker.
   std::uint64_t staleness() const;

@@ -110,6 +110,8 @@ bool HasValidFields(const PushMessage& push) {
          push.weight <= 1e30 && is_codec && (push.codec != 0 || push.encoded.empty());
 }
 
+bool HasValidFields(const EditMessage& edit) { return edit.before.size() == edit.after.size(); }
+
 bool HasValidFields(const auto&) { return true; }
 
 }  // namespace

@@ -22,6 +22,10 @@ inline constexpr std::size_t kMaxWorkers = 64u << 10;
 inline constexpr std::size_t kMaxServerMessageBytes =
     (3 * kMaxShardElements * sizeof(float)) + (kMaxWorkers * sizeof(std::uint64_t)) + 256;
 
+// The upper half of a group's ID, or 0 for none. A training run keeps its lineage when it forms a
+// new group, and the new group supersedes the earlier groups of that lineage.
+constexpr std::uint64_t LineageOf(std::uint64_t group) { return group >> 32; }
+
 // A worker's first message: its index, and the settings that all workers of the group must share.
 struct JoinMessage {
   std::uint64_t group = 0;
@@ -78,7 +82,7 @@ struct ReadMessage {
   static void ForEachField(auto& self, auto&& visit) { visit(self.key); }
 };
 
-// Lets the other workers proceed without the sender until it pushes again. Has no reply.
+// Lets the other workers proceed without the sender until it pushes or resumes. Has no reply.
 struct PauseMessage {
   static void ForEachField(auto&, auto&&) {}
 };
@@ -112,9 +116,28 @@ struct SavedMessage {
   }
 };
 
+// Ends a pause: the other workers wait for the sender again. Has no reply.
+struct ResumeMessage {
+  static void ForEachField(auto&, auto&&) {}
+};
+
+// A change that the training script made to a shard; see Shard::Edit. The reply is a ShardMessage
+// without moments, or a MissingMessage.
+struct EditMessage {
+  std::uint64_t key = 0;
+  std::uint64_t revision = 0;
+  std::span<const float> before;
+  std::span<const float> after;
+
+  static void ForEachField(auto& self, auto&& visit) {
+    visit(self.key, self.revision, self.before, self.after);
+  }
+};
+
 // The order is part of the wire format: append, never reorder.
-using ServerMessage = std::variant<JoinMessage, PushMessage, ShardMessage, ReadMessage,
-                                   PauseMessage, MissingMessage, ErrorMessage, SavedMessage>;
+using ServerMessage =
+    std::variant<JoinMessage, PushMessage, ShardMessage, ReadMessage, PauseMessage, MissingMessage,
+                 ErrorMessage, SavedMessage, ResumeMessage, EditMessage>;
 
 Frame EncodeServerMessage(const ServerMessage& message);
 // Spans and strings in the result point into `frame`, which must be aligned for floats. Returns

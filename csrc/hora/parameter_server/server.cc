@@ -72,6 +72,7 @@ class ParameterServer::Impl final : public FrameServer::Handler {
     std::map<std::uint32_t, ClientId> connected{};  // by worker index
     std::map<std::uint32_t, TimePoint> absent{};    // when the others stop waiting for each worker
     TimePoint expires{};                            // applies while no worker is connected
+    bool is_superseded = false;                     // expires as soon as no worker is connected
   };
 
   Status OnMessage(ClientId id, std::span<const std::byte> message) override;
@@ -86,12 +87,15 @@ class ParameterServer::Impl final : public FrameServer::Handler {
   Status Handle(Worker& worker, Group& group, const ShardMessage& shard);
   Status Handle(Worker& worker, Group& group, const ReadMessage& read);
   Status Handle(Worker& worker, Group& group, const PauseMessage& pause);
+  Status Handle(Worker& worker, Group& group, const ResumeMessage& resume);
+  Status Handle(Worker& worker, Group& group, const EditMessage& edit);
   void Enqueue(Worker& worker, const QueuedReply& reply);
   void Deliver(const Group& group, const std::vector<WorkerGroup::Reply>& replies);
   void DropAbsentWorkers(TimePoint now);
   void ExpireTimeouts(TimePoint now);
   Status StallError(const Worker& worker) const;
   Group& GroupOf(const JoinMessage& config);
+  void SupersedeLineage(std::uint64_t lineage);
 
   void Restore();
   // Writes only one shard, so that clients never wait for a whole snapshot.
@@ -150,7 +154,7 @@ void ParameterServer::Impl::OnClose(ClientId id, const Status& cause) {
   group.connected.erase(join.worker);
   group.shards.CancelWaits(join.worker);
   group.absent[join.worker] = Now() + kRejoinTimeout;
-  group.expires = Now() + kEmptyGroupLifetime;
+  group.expires = group.is_superseded ? Now() : Now() + kEmptyGroupLifetime;
   workers_.erase(found);
 }
 
@@ -182,6 +186,7 @@ void ParameterServer::Impl::OnStop() {
 
 Status ParameterServer::Impl::Join(ClientId id, const JoinMessage& join) {
   if (workers_.contains(id)) return Status(StatusCode::kInternal, "the worker joined twice");
+  if (!groups_.contains(join.group)) SupersedeLineage(LineageOf(join.group));
   Group& group = GroupOf(join);
   if (const auto mismatch = group.shards.DescribeMismatch(join)) {
     return Error(StatusCode::kMismatch, "ranks disagree about ParameterServer: {}", *mismatch);
@@ -225,6 +230,23 @@ Status ParameterServer::Impl::Handle(Worker& worker, Group& group, const ReadMes
 
 Status ParameterServer::Impl::Handle(Worker& worker, Group& group, const PauseMessage& /*pause*/) {
   Deliver(group, group.shards.Release(worker.join.worker));
+  return Status::Ok();
+}
+
+Status ParameterServer::Impl::Handle(Worker& worker, Group& group,
+                                     const ResumeMessage& /*resume*/) {
+  group.shards.Await(worker.join.worker);
+  return Status::Ok();
+}
+
+Status ParameterServer::Impl::Handle(Worker& worker, Group& group, const EditMessage& edit) {
+  using Kind = QueuedReply::Kind;
+  const bool has_shard = group.shards.Has(edit.key);
+  if (has_shard) {
+    if (Status status = group.shards.Edit(worker.join.worker, edit); !status.ok()) return status;
+  }
+  Enqueue(worker,
+          {has_shard ? Kind::kValues : Kind::kMissing, {edit.key, {worker.join.worker, 0}}});
   return Status::Ok();
 }
 
@@ -300,6 +322,15 @@ ParameterServer::Impl::Group& ParameterServer::Impl::GroupOf(const JoinMessage& 
     group.expires = Now() + kEmptyGroupLifetime;
   }
   return group;
+}
+
+void ParameterServer::Impl::SupersedeLineage(std::uint64_t lineage) {
+  if (lineage == 0) return;
+  for (auto& [id, group] : groups_) {
+    if (LineageOf(id) != lineage) continue;
+    group.is_superseded = true;
+    group.expires = Now();
+  }
 }
 
 void ParameterServer::Impl::Restore() {

@@ -1,6 +1,7 @@
 #include "hora/parameter_server/shard.h"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
 
 namespace hora {
@@ -49,6 +50,19 @@ void Shard::AddPush(const Push& push, WorkerSet& workers) {
     Update(push.rule, ScaleOf(push, workers), push.data, state_);
   } else if (push.rule.kind != UpdateRule::Kind::kAdd) {
     Update(push.rule, ScaleOf(push, workers), std::vector<float>(state_.values.size()), state_);
+  }
+}
+
+void Shard::Edit(std::uint64_t revision, std::span<const float> before,
+                 std::span<const float> after) {
+  if (revision <= revision_) return;
+  revision_ = revision;
+  for (std::size_t i = 0; i < after.size(); ++i) {
+    float& value = state_.values[i];
+    // A restarted server may already hold the result of an edit that the worker resends.
+    if (after[i] == before[i] || after[i] == value) continue;
+    const float since = value - before[i];
+    value = std::isfinite(since) ? after[i] + since : after[i];
   }
 }
 

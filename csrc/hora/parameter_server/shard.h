@@ -60,6 +60,10 @@ class Shard {
 
   // Applies or accumulates `push`, and marks its worker as waiting.
   void AddPush(const Push& push, WorkerSet& workers);
+  // Applies a change from `before` to `after`, which must be as long as the shard, and keeps the
+  // updates made since `before`. Every worker reports the same change, so only a `revision` above
+  // all earlier ones counts. Revisions start at 1. Where `before` is NaN, `after` overwrites.
+  void Edit(std::uint64_t revision, std::span<const float> before, std::span<const float> after);
   // Removes and returns the workers that may continue. Call after a push or a change of is_awaited.
   std::vector<Waiting> TakeReady(const WorkerSet& workers);
   // Records that `worker` has received the current values.
@@ -77,6 +81,7 @@ class Shard {
   std::vector<float> sum_;  // staleness 0: weighted sum of the pushes not yet applied
   double sum_weight_ = 0;
   UpdateRule sum_rule_;
+  std::uint64_t revision_ = 0;  // of the last edit
 };
 
 }  // namespace hora

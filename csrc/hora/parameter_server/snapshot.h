@@ -10,8 +10,9 @@
 
 namespace hora {
 
-// Writes a temporary file and renames it when complete, so a reader always finds a whole snapshot.
-// Not thread-safe. Blocks on disk I/O. Errors are kResource and name the file.
+// Writes a temporary file, flushes it to the disk and renames it, so a reader finds a whole
+// snapshot even after a power failure. Not thread-safe. Blocks on disk I/O. Errors are kResource
+// and name the file.
 class SnapshotWriter {
  public:
   explicit SnapshotWriter(std::string path);
@@ -21,6 +22,7 @@ class SnapshotWriter {
   Status Finish();
 
  private:
+  Status WriteRecord(std::span<const std::byte> frame);
   Status Write(std::span<const std::byte> bytes);
   Status IoError(const char* what) const;
 
@@ -30,7 +32,8 @@ class SnapshotWriter {
 };
 
 // Calls `visit` for each shard, whose data is valid only during the call. A missing file counts as
-// empty. For a corrupted file, visits the shards before the corruption and returns kInternal.
+// empty. For a damaged or incomplete file, visits the shards before the damage and returns
+// kInternal.
 Status ReadSnapshot(const std::string& path, const std::function<void(const SavedMessage&)>& visit);
 
 }  // namespace hora

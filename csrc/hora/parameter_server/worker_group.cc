@@ -32,6 +32,14 @@ ShardMessage FullStateMessage(WorkerGroup::Key key, const RuleState& state,
           .data = buffer};
 }
 
+Status SizeMismatch(std::uint32_t worker, std::size_t count, std::string_view unit,
+                    std::size_t length) {
+  return Error(StatusCode::kMismatch,
+               "size mismatch: worker {} has {} {} where the others have {} elements. Check that "
+               "all ranks have the same parameters",
+               worker, count, unit, length);
+}
+
 }  // namespace
 
 WorkerGroup::WorkerGroup(const JoinMessage& config)
@@ -60,14 +68,10 @@ Result<std::vector<WorkerGroup::Reply>> WorkerGroup::AddPush(std::uint32_t worke
   const bool fits = encoded.empty() ? push.data.empty() || push.data.size() == length
                                     : DecodeTensor(push.compression(), encoded, decoded);
   if (!fits) {
-    return Fail(Error(StatusCode::kMismatch,
-                      "size mismatch: worker {} has {} {} where the others have {} elements. Check "
-                      "that all ranks have the "
-                      "same parameters",
-                      worker, encoded.empty() ? push.data.size() : encoded.size(),
-                      encoded.empty() ? "elements" : "encoded bytes", length));
+    return Fail(encoded.empty() ? SizeMismatch(worker, push.data.size(), "elements", length)
+                                : SizeMismatch(worker, encoded.size(), "encoded bytes", length));
   }
-  workers_.is_awaited[worker] = true;
+  Await(worker);
   shard.AddPush({.worker = worker,
                  .step = push.step,
                  .weight = push.weight,
@@ -84,6 +88,15 @@ std::vector<WorkerGroup::Reply> WorkerGroup::Release(std::uint32_t worker) {
   workers_.is_awaited[worker] = false;
   for (auto& [key, shard] : shards_) CollectReplies(key, shard, replies);
   return replies;
+}
+
+Status WorkerGroup::Edit(std::uint32_t worker, const EditMessage& edit) {
+  Shard& shard = shards_.at(edit.key);
+  const std::size_t length = shard.state().values.size();
+  if (edit.after.size() != length)
+    return SizeMismatch(worker, edit.after.size(), "elements", length);
+  shard.Edit(edit.revision, edit.before, edit.after);
+  return Status::Ok();
 }
 
 void WorkerGroup::CancelWaits(std::uint32_t worker) {

@@ -30,8 +30,12 @@ class WorkerGroup {
   // AddPush and Release return the replies that can now be sent. AddPush requires an existing shard
   // and returns kMismatch if the length of the push differs from the shard's.
   Result<std::vector<Reply>> AddPush(std::uint32_t worker, const PushMessage& push);
-  // Stops waiting for `worker` until it pushes again.
+  // Stops waiting for `worker` until it pushes again or Await is called.
   std::vector<Reply> Release(std::uint32_t worker);
+  void Await(std::uint32_t worker) { workers_.is_awaited[worker] = true; }
+  // Requires an existing shard. Returns kMismatch if the length of the edit differs from its
+  // length.
+  Status Edit(std::uint32_t worker, const EditMessage& edit);
   // Drops the pending replies to a worker that disconnected or reconnected; it resends its pushes.
   void CancelWaits(std::uint32_t worker);
 

@@ -13,16 +13,17 @@ constexpr std::array kNumbers{1.5f, -2.0f, 3.0f};
 std::vector<ServerMessage> Samples() {
   const UpdateRule rule{.kind = UpdateRule::Kind::kAdam, .lr = 0.1, .beta1 = 0.9, .beta2 = 0.99};
   const JoinMessage join{.group = 9, .worker = 1, .workers = 2, .staleness = 3, .timeout_ms = 4};
-  return {
-      join,
-      PushMessage{.key = 7, .step = 8, .weight = 2, .rule = rule, .data = kNumbers},
-      ShardMessage{.key = 7, .updates = 5, .slowest = 6, .moments = 2, .data = kNumbers},
-      ReadMessage{.key = 7},
-      PauseMessage{},
-      MissingMessage{.key = 7},
-      ErrorMessage{.code = 2, .text = "no"},
-      SavedMessage{
-          .group = join, .updated = 1, .clocks = {3, 4}, .shard = {.key = 7, .data = kNumbers}}};
+  return {join,
+          PushMessage{.key = 7, .step = 8, .weight = 2, .rule = rule, .data = kNumbers},
+          ShardMessage{.key = 7, .updates = 5, .slowest = 6, .moments = 2, .data = kNumbers},
+          ReadMessage{.key = 7},
+          PauseMessage{},
+          MissingMessage{.key = 7},
+          ErrorMessage{.code = 2, .text = "no"},
+          SavedMessage{
+              .group = join, .updated = 1, .clocks = {3, 4}, .shard = {.key = 7, .data = kNumbers}},
+          ResumeMessage{},
+          EditMessage{.key = 7, .revision = 2, .before = kNumbers, .after = kNumbers}};
 }
 
 std::span<const std::byte> BodyOf(const Frame& frame) {
@@ -67,6 +68,7 @@ TEST(ServerMessage, RejectsInvalidFields) {
       PushMessage{.encoded = "x"},
       ShardMessage{.moments = 1, .data = kNumbers},
       ShardMessage{.moments = 3},
+      EditMessage{.before = kNumbers, .after = {}},
       SavedMessage{.group = {.workers = 2}, .clocks = {1}}};
   for (const ServerMessage& message : invalid) {
     EXPECT_FALSE(DecodeServerMessage(BodyOf(EncodeServerMessage(message)))) << message.index();

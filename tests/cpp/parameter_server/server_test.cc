@@ -44,6 +44,7 @@ class ServerJob {
     addresses_[index] = servers_[index]->address();
   }
   void Stop(int index) { servers_[index].reset(); }
+  void set_group(std::uint64_t group) { config_.group = group; }  // for later connections
 
   std::unique_ptr<ParameterClient> Connect(std::uint32_t worker) const {
     return Connect(worker, config_.staleness);
@@ -124,8 +125,11 @@ TEST(ParameterServer, ErrorFeedbackBoundsTheCompressionError) {
        {Compression{.codec = Codec::kInt4, .feedback = true},
         Compression{.codec = Codec::kTopK, .feedback = true, .share = 0.25f}}) {
     Model model;
+    Model residuals;
     for (std::uint64_t step = 0; step < kSteps; ++step) {
       auto tensors = model.Tensors(pushed);
+      tensors[0].residual = residuals.large;
+      tensors[1].residual = residuals.small;
       for (SharedTensor& tensor : tensors) {
         tensor.name += static_cast<std::uint64_t>(compression.codec);
         tensor.compression = compression;
@@ -221,6 +225,50 @@ TEST(ParameterServer, PausedAndDisconnectedWorkersAreNotAwaited) {
     }
     if (worker == 1) exchange(*client, 2);
   });
+}
+
+TEST(ParameterServer, ResumedWorkerIsAwaitedAgain) {
+  ServerJob job(1, {.workers = 2, .timeout_ms = 100});
+  const auto resumed = job.Connect(1);
+  Model model;
+  auto tensors = model.Tensors(Ones());
+  ASSERT_TRUE(resumed->Read(tensors).ok());
+  resumed->Pause();
+  resumed->Resume();
+  ASSERT_TRUE(resumed->Read(tensors).ok());
+  EXPECT_EQ(job.Connect(0)->Exchange(0, 1, tensors).code(), StatusCode::kStalled);
+}
+
+TEST(ParameterServer, EditIsAppliedOnceAndKeepsLaterUpdates) {
+  ServerJob job(2, {.workers = 1});
+  const auto client = job.Connect(0);
+  Model model;
+  auto pushed = model.Tensors(Ones());
+  ASSERT_TRUE(client->Exchange(0, 1, pushed).ok());
+  const std::vector<float> fives(Ones().size(), 5);
+  for (int repetition = 0; repetition < 2; ++repetition) {
+    Model before_the_push;
+    auto edited = before_the_push.Tensors(fives);
+    ASSERT_TRUE(client->Edit(1, edited).ok());
+    EXPECT_TRUE(before_the_push.IsAll(6));
+  }
+}
+
+TEST(ParameterServer, NewGroupDeletesOnlyTheGroupsOfItsLineage) {
+  ServerJob job(1, {.workers = 1});
+  // Returns the value on the server, which is `seed` if the group did not exist.
+  const auto read = [&job](std::uint64_t lineage, std::uint64_t number, float seed) {
+    job.set_group((lineage << 32) + number);
+    std::vector<float> values{seed};
+    std::vector<SharedTensor> tensors{{.name = 1, .values = values}};
+    EXPECT_TRUE(job.Connect(0)->Read(tensors).ok());
+    return values[0];
+  };
+  EXPECT_EQ(read(1, 0, 10), 10);
+  EXPECT_EQ(read(2, 0, 20), 20);
+  EXPECT_EQ(read(1, 1, 11), 11);
+  EXPECT_EQ(read(2, 0, 0), 20);
+  EXPECT_EQ(read(1, 0, 0), 0);
 }
 
 TEST(ParameterServer, StallErrorNamesTheLateWorker) {

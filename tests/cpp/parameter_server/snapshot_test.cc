@@ -5,6 +5,7 @@
 
 #include <array>
 #include <filesystem>
+#include <vector>
 
 namespace hora {
 namespace {
@@ -57,13 +58,26 @@ TEST_F(SnapshotTest, KeepsTheOldFileUntilTheNewOneIsComplete) {
   EXPECT_FALSE(std::filesystem::exists(path_ + ".new"));
 }
 
-TEST_F(SnapshotTest, ReadsTheShardsBeforeACorruption) {
+TEST_F(SnapshotTest, ReportsEveryTruncationAndReadsTheShardsBeforeIt) {
   Write(3);
-  const auto bytes = std::filesystem::file_size(path_);
-  std::filesystem::resize_file(path_, bytes - 1);
-  EXPECT_EQ(Read(false), 2u);
-  std::filesystem::resize_file(path_, bytes / 3 + 2);
-  EXPECT_EQ(Read(false), 1u);
+  std::vector<std::uint64_t> counts;
+  for (auto bytes = std::filesystem::file_size(path_); bytes-- > 0;) {
+    std::filesystem::resize_file(path_, bytes);
+    const std::uint64_t shards = Read(false);
+    if (counts.empty() || counts.back() != shards) counts.push_back(shards);
+  }
+  EXPECT_EQ(counts, (std::vector<std::uint64_t>{3, 2, 1, 0}));
+}
+
+TEST_F(SnapshotTest, FailedWriteKeepsTheOldFileAndLeavesNoOther) {
+  Write(3);
+  std::filesystem::create_symlink("/dev/full", path_ + ".new");
+  {
+    SnapshotWriter writer(path_);
+    EXPECT_EQ(writer.Add(EncodeServerMessage(SavedMessage{})).code(), StatusCode::kResource);
+  }
+  EXPECT_EQ(Read(), 3u);
+  EXPECT_FALSE(std::filesystem::is_symlink(path_ + ".new"));
 }
 
 TEST_F(SnapshotTest, CreateErrorNamesTheFile) {
