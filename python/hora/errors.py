@@ -130,7 +130,13 @@ class InternalError(HoraError):
 
 
 class DivergenceWarning(RuntimeWarning):
-    """Ranks that should hold identical parameters have committed different ones."""
+    """Ranks that should hold identical parameters have different ones."""
+
+    issued = 0  # in this process; lets a check omit what another check has reported
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*args)
+        DivergenceWarning.issued += 1
 
 
 class HostsUpdatedInterrupt(RuntimeError):

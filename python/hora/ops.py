@@ -67,6 +67,10 @@ class SequenceCounter:
         self._next[process_set] = number + 1
         return number
 
+    def restart(self, process_set: int) -> None:
+        """Restarts the sequence of ``process_set`` at 0."""
+        self._next[process_set] = 0
+
     def save(self) -> None:
         """Makes the current values the ones that ``reset`` restores."""
         self._saved = dict(self._next)

@@ -97,6 +97,8 @@ def broadcast_optimizer_state(
             Otherwise such state raises ``UsageError`` on every rank.
     """
     del model
+    if isinstance(optimizer, DistributedOptimizer):
+        optimizer._before_gradients_are_read()  # reductions in flight still change the residuals
     if allow_pickle:
         received = broadcast_object(
             optimizer.state_dict(), root_rank, process_set=process_set, allow_pickle=True
@@ -105,7 +107,8 @@ def broadcast_optimizer_state(
         received = broadcast_plain(
             optimizer.state_dict, root_rank, "optimizer.state_dict()", process_set=process_set
         )
-    if runtime.rank() != root_rank:
+    # Loading restarts a strategy's exchanges, which the root must do together with the others.
+    if runtime.rank() != root_rank or "hvd" in received:
         load_optimizer_state(optimizer, received)
     if isinstance(optimizer, DistributedOptimizer):
         optimizer.fill_in_gradients()

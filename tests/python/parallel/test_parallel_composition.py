@@ -61,7 +61,6 @@ REJECTED = {
     ("ParameterServer", "fp16"): "ParameterServer compresses only with codecs",
     ("ParameterServer", "shared memory"): "gradient_as_bucket_view are not supported",
     ("PowerSGD", "shared memory"): "gradient_as_bucket_view are not supported",
-    ("PowerSGD", "sparse"): "PowerSGD needs dense gradients",
     ("Adasum", "Int8"): "only an allreduce by sum or average",
     ("Adasum", "TopK"): "only an allreduce by sum or average",
     ("Adasum", "by name"): "only an allreduce by sum or average",

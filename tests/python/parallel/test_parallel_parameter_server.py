@@ -176,6 +176,19 @@ def test_state_dict_includes_the_servers_state(hvd, make):
     assert (resumed.run(5) - expected).abs().max() <= 1e-6
 
 
+@pytest.mark.any_size
+def test_reloading_keeps_the_lineage_by_which_servers_free_old_groups(hvd):
+    def next_group(training):
+        training.optimizer.load_state_dict(training.optimizer.state_dict())
+        training.run(1)
+        return divmod(training.optimizer._strategy._client.group, 1 << 32)
+
+    training, other = (Training(hvd, adam, hvd.ParameterServer()) for _ in range(2))
+    first, second = next_group(training), next_group(training)
+    assert first != second
+    assert first[0] == second[0] != next_group(other)[0]
+
+
 @pytest.mark.parametrize("algorithm", ["ParameterServer", "PowerSGD"])
 def test_closure_is_called_before_gradients_are_used(hvd, algorithm):
     algorithm = getattr(hvd, algorithm)()

@@ -38,7 +38,7 @@ def train_and_prune(hvd, **options):
     model = network()
     if "pruned" in options:
         options["pruned"] = model
-    optimizer = wrapped(hvd, model, **options)
+    optimizer = wrapped(hvd, model, check_replicas=False, **options)  # checksums add bytes
     steps(hvd, model, optimizer)
     sent = [steps(hvd, model, optimizer)]
     prune.l1_unstructured(model[0], "weight", 0.5)

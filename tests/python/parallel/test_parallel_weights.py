@@ -95,7 +95,7 @@ def test_incomplete_accumulation_is_reduced_by_step(hvd):
     """Seven batches at three per step leave one for the last step. Each step sends once."""
     model, reference = Classifier(), Classifier()
     sgd = torch.optim.SGD(model.parameters(), lr=0.5)
-    optimizer = hvd.DistributedOptimizer(sgd, backward_passes_per_step=3)
+    optimizer = hvd.DistributedOptimizer(sgd, backward_passes_per_step=3, check_replicas=False)
     sent = []
     for indices in ((0, 1, 2), (3, 4, 5), (6,)):
         before = hvd.metrics()["submitted_bytes"]

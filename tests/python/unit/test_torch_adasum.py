@@ -60,7 +60,8 @@ def test_gradients_stay_local(core, pair):
     for _ in range(2):
         with optimizer.no_sync():
             backward(model)
-    optimizer.synchronize()
+    with pytest.warns(RuntimeWarning, match="Adasum does not reduce gradients"):
+        optimizer.synchronize()
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     with optimizer.skip_synchronize():
         assert core.calls == []

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 
 from hora import _core
@@ -35,6 +37,15 @@ class DeltaCodec:
         self.codec = codec
         self._uncompressed_left = 0 if codec is None else max(1, codec.warmup)
         self._buffer = torch.empty(0)  # reused, because allocation is slow
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the estimate and the remaining warmup. Requires a codec and a first message."""
+        return {"estimate": self.estimate, "uncompressed_left": self._uncompressed_left}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Loads a ``state_dict``."""
+        self.estimate = state["estimate"].to("cpu", copy=True)
+        self._uncompressed_left = state["uncompressed_left"]
 
     def encode(self, values: torch.Tensor) -> torch.Tensor:
         """Returns the message to send. The sender calls ``apply`` next."""

@@ -2,24 +2,37 @@
 
 from __future__ import annotations
 
+import weakref
+import zlib
+from contextlib import suppress
 from operator import itemgetter
 from typing import Any, NoReturn
 
 import torch
 
-from hora.errors import UsageError
+from hora import _core
+from hora.errors import UsageError, WaitTimeoutError
 from hora.ops import ReduceOp
-from hora.process_sets import rank_in_set
+from hora.process_sets import ProcessSet, rank_in_set
 from hora.torch.algorithms.delta_codec import check_delta_codec
 from hora.torch.algorithms.neighbor_exchange import NeighborExchange
+from hora.torch.algorithms.tensor_values import real_view
 from hora.torch.algorithms.topologies import Topology, resolve_topology
+from hora.torch.operations.allreduces import allreduce_
+from hora.torch.operations.barriers import during_join_hooks
+from hora.torch.operations.gather_scatter import allgather
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import start_each
-from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
+from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options, refuse_synchronize
 
 __all__ = ["Gossip"]
+
+_JOIN_POLL_S = 0.001
+
+_process_sets: list[ProcessSet] = []  # every set on which this process has attached a Gossip
+_attached: weakref.WeakKeyDictionary[Gossip, None] = weakref.WeakKeyDictionary()  # an ordered set
 
 
 class Gossip(Strategy):
@@ -29,9 +42,10 @@ class Gossip(Strategy):
     ``flush()`` to give all ranks the mean before evaluating or saving the model. Optimizer state
     such as momentum stays local.
 
-    All ranks must start from the same parameters (``broadcast_parameters``) and take the same
-    number of steps. Parameters are sent through host memory. With ``BF16``, ``FP16``, ``Int8`` or
-    ``Int4`` compression, messages to other hosts encode the change since the previous message.
+    All ranks must start from the same parameters (``broadcast_parameters``), and take the same
+    number of steps or call ``hvd.join()``. A rank that has joined keeps averaging, and the join
+    ends like ``flush()``. Parameters are sent through host memory. With ``BF16``, ``FP16``,
+    ``Int8`` or ``Int4``, messages to other hosts encode the change since the previous message.
 
     Args:
         topology: "exp2" sends to the ranks at distance 1, 2, 4, ...; "one-peer exp2" to one of them
@@ -43,6 +57,8 @@ class Gossip(Strategy):
         every: The number of steps between rounds.
         overlap: Run each round during the following steps; apply its result before the next round.
     """
+
+    own = frozenset({"exchange"})
 
     def __init__(
         self, topology: str | Topology = "exp2", every: int = 1, overlap: bool = False
@@ -69,13 +85,23 @@ class Gossip(Strategy):
         self._process_set = settings.process_set
         self._exchange = NeighborExchange(settings.process_set)
         self._steps = self._rounds = 0
-        self._mixing: list[torch.Tensor] = []  # the parameters of the round in flight
+        self._is_in_flight = False
+        self._delta: torch.Tensor | None = None  # the result of the last round, if not yet applied
+        self._is_mixing = False  # rounds since the last flush have left state in the exchange
+        self._is_loaded = False  # the ranks have not yet agreed that the loaded state is valid
         self._flat = torch.empty(0)
         self._named: list[tuple[str, torch.Tensor]] = []  # the exchanged parameters, sorted by name
+        _attached[self] = None
+        if not any(each is settings.process_set for each in _process_sets):
+            _process_sets.append(settings.process_set)
 
     def set_weight(self, weight: float) -> NoReturn:
         """Raises ``UsageError``, because the topology determines the weights."""
         raise UsageError("Gossip does not support set_weight(): the topology sets the weights")
+
+    def on_synchronize(self) -> NoReturn:
+        """Raises ``UsageError``, because gradients are never averaged."""
+        refuse_synchronize("Gossip")
 
     def before_step(self) -> bool:
         """Tracks changes to the set of trainable parameters."""
@@ -91,59 +117,160 @@ class Gossip(Strategy):
             if not self.overlap:
                 self._finish_round()
 
+    def undo_step(self) -> None:
+        """Stops taking part in ``join()`` if a round has failed, until a state is loaded."""
+        if self._is_in_flight:
+            self._is_in_flight = False
+            _attached.pop(self, None)
+
     def flush(self) -> None:
         """Sets the parameters of all ranks to their mean."""
         self._track_parameters()
         self._average()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the step and round counts. A round in flight is not saved."""
-        return {"steps": self._steps, "rounds": self._rounds} if self._steps else {}
+        """Returns the state, including the result of a round in flight, for which it waits."""
+        if not self._steps:
+            return {}
+        self._wait_for_round()
+        names = self.reducer.names_by_parameter
+        state: dict[str, Any] = {"steps": self._steps, "rounds": self._rounds}
+        state["names"] = [names[parameter] for _, parameter in self._named if parameter in names]
+        state["is_mixing"] = self._is_mixing
+        if self._is_mixing:
+            state["exchange"] = self._exchange.state_dict() | {"delta": self._delta}
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restores the counts, drops a round in flight and resets delta compression."""
-        self._mixing = []
-        self._exchange.reset()
+        """Drops a round in flight and loads ``state``."""
+        self._reset_exchange()
         self._steps, self._rounds = state["steps"], state["rounds"]
+        parameters = dict(zip(self.reducer.names, self.reducer.parameters, strict=True))
+        self._named = [(name, parameters[name]) for name in state.get("names", [])]
+        self._is_mixing = self._is_loaded = state.get("is_mixing", False)
+        if "exchange" in state:
+            self._exchange.load_state_dict(state["exchange"], self.reducer.codec)
+            delta = state["exchange"]["delta"]
+            self._delta = None if delta is None else delta.clone()
+        _attached[self] = None
+
+    def _trainable(self) -> list[tuple[str, torch.Tensor]]:
+        self.reducer.assign_names()
+        return sorted(self.replica_tensors(), key=itemgetter(0))
 
     def _track_parameters(self) -> None:
         """If the set of parameters has changed, averages the previous set over all ranks."""
-        named = sorted(self.reducer.named_parameters(), key=itemgetter(0))
+        named = self._trainable()
+        if self._is_loaded:
+            self._is_loaded = False
+            # Both ends of a channel need the same estimate, so all ranks keep their state or none.
+            if not self._holds_on_all_ranks(self._exchange.is_own(self.reducer.codec)):
+                self._reset_exchange()
         if self._named and [id(p) for _, p in named] != [id(p) for _, p in self._named]:
             self._average()
         self._named = named
 
+    def _holds_on_all_ranks(self, condition: bool) -> bool:
+        """Returns whether ``condition`` is true on all ranks and none has joined. Collective."""
+        count = torch.tensor([condition], dtype=torch.int64, device="cpu")
+        name = f"{self.reducer.prefix}gossip agreement"
+        allreduce_(count, name=name, op=ReduceOp.SUM, process_set=self._process_set)
+        return int(count) == self._process_set.size()
+
     def _average(self) -> None:
         self._finish_round()
-        parameters, values = self._flatten()
-        _add_flat(parameters, self._exchange.biased(values) - values)
+        if self._holds_on_all_ranks(True):  # a rank that has joined keeps its end of the channels
+            values = self._flatten()
+            self._add(self._exchange.biased(values) - values)
+            self._reset_exchange()
+        named = [(f"{self.reducer.prefix}{name}", parameter) for name, parameter in self._named]
+        start_each(named, lambda _: self._exact, None)()
+
+    def _reset_exchange(self) -> None:
         self._exchange.reset()
-        start_each(self._named, lambda _: self._exact, None)()
+        self._delta = None
+        self._is_in_flight = self._is_mixing = self._is_loaded = False
 
     def _start_round(self) -> None:
-        topology = resolve_topology(self.topology)
+        topology, codec = resolve_topology(self.topology), self.reducer.codec
         send, receive = topology(*rank_in_set(self._process_set), self._rounds)
-        self._mixing, values = self._flatten()
-        self._exchange.start(self._rounds, send, receive, values, self.reducer.codec)
+        self._exchange.start(self._rounds, send, receive, self._flatten(), codec)
         self._rounds += 1
+        self._is_in_flight = True
+        # With the built-in topologies, the push-sum mass is always 1.
+        self._is_mixing = self.overlap or codec is not None or callable(self.topology)
+
+    def _wait_for_round(self) -> None:
+        if self._is_in_flight:
+            self._delta = self._exchange.finish()
+            self._is_in_flight = False
 
     def _finish_round(self) -> None:
-        mixing, self._mixing = self._mixing, []
-        if mixing:
-            _add_flat(mixing, self._exchange.finish())
+        self._wait_for_round()
+        if self._delta is not None:
+            self._add(self._delta)
+            self._delta = None
 
-    def _flatten(self) -> tuple[list[torch.Tensor], torch.Tensor]:
-        """Returns the parameters and their concatenated values in host memory."""
-        parameters = [parameter.detach() for _, parameter in self._named]
-        rows = [parameter.reshape(-1) for parameter in parameters]
+    def _flatten(self) -> torch.Tensor:
+        """Returns the concatenated values of the parameters in host memory."""
+        rows = [real_view(parameter).reshape(-1) for _, parameter in self._named]
         if self._flat.numel() != sum(map(len, rows)):
             self._flat = torch.cat(rows)
-        return parameters, torch.cat(rows, out=self._flat).cpu()
+        return torch.cat(rows, out=self._flat).cpu()
+
+    def _add(self, deltas: torch.Tensor) -> None:
+        """Adds a vector in the layout of ``_flatten`` to the parameters."""
+        start = 0
+        for values in (real_view(parameter) for _, parameter in self._named):
+            values.add_(deltas[start : start + values.numel()].view_as(values).to(values.device))
+            start += values.numel()
+
+    def _begin_join(self) -> list[int]:
+        """Prepares for rounds without steps, and returns the step and round counts."""
+        if self._is_loaded:  # the other ranks cannot agree with a rank that has joined
+            self._reset_exchange()
+        self._named = self._named or self._trainable()
+        return [self._steps, self._rounds]
+
+    def _advance_while_joined(self) -> None:
+        """Starts the next round if the previous one is complete. Does not block."""
+        if not self._is_in_flight or self._exchange.is_done():
+            self._finish_round()
+            self._start_round()
+
+    def _end_join(self, started: int, steps: int, rounds: int) -> None:
+        """Completes the rounds that any rank has ``started``, averages, and adopts the counts."""
+        while self._rounds < started:
+            self._finish_round()
+            self._start_round()
+        self._average()
+        self._steps, self._rounds = steps, rounds
 
 
-def _add_flat(parameters: list[torch.Tensor], deltas: torch.Tensor) -> None:
-    start = 0
-    for parameter in parameters:
-        delta = deltas[start : start + parameter.numel()]
-        parameter.add_(delta.view_as(parameter).to(parameter.device))
-        start += parameter.numel()
+def _gossip_during_join(set_id: int, join: _core.Handle) -> None:
+    """Keeps running rounds until all ranks have joined, because neighbors wait for this rank."""
+    process_set = next((each for each in _process_sets if each.process_set_id == set_id), None)
+    if process_set is None or process_set.size() == 1:
+        return
+    by_name = {
+        zlib.crc32(each.reducer.prefix.encode()): each
+        for each in _attached
+        if each._process_set.process_set_id == set_id and each.reducer.prefix
+    }
+    counts = {name: each._begin_join() for name, each in by_name.items()}
+    while not join.completed():
+        for each in by_name.values():
+            each._advance_while_joined()
+        with suppress(WaitTimeoutError):
+            join.wait(_JOIN_POLL_S)
+    join.wait()
+    rows = [[name, each._rounds, *counts[name]] for name, each in by_name.items()]
+    local = torch.tensor(rows, dtype=torch.int64, device="cpu").reshape(-1, 4)
+    gathered = allgather(local, name="Gossip.join()", process_set=process_set)
+    for name in sorted(by_name):
+        found = gathered[gathered[:, 0] == name]
+        if len(found) == process_set.size():  # otherwise some ranks have released this optimizer
+            by_name[name]._end_join(*found[:, 1:].amax(0).tolist())
+
+
+during_join_hooks.append(_gossip_during_join)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -14,7 +14,7 @@ from hora.codecs import Codec
 from hora.config.env_vars import get_seconds
 from hora.errors import MismatchError, StallError, WaitTimeoutError
 from hora.ops import SequenceCounter
-from hora.process_sets import ProcessSet, id_of
+from hora.process_sets import ProcessSet, id_of, rank_in_set
 from hora.torch.algorithms.delta_codec import DeltaCodec
 
 # Gives each optimizer a message tag. All ranks make their first exchanges in the same order.
@@ -47,8 +47,42 @@ class NeighborExchange:
         """Resets the state. All ranks must have the same parameters."""
         self._senders: dict[int, DeltaCodec] = {}
         self._receivers: dict[int, DeltaCodec] = {}
+        self._position: list[int] = []  # rank and size in the last round
         self._mass = 1.0
         self._average: torch.Tensor | None = None  # of the last round; None if the mass is 1
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns this rank's state between two rounds."""
+        channels = [
+            [[peer, each.state_dict()] for peer, each in channels.items() if each.codec is not None]
+            for channels in (self._senders, self._receivers)
+        ]
+        state = {"mass": self._mass, "average": self._average, "channels": channels}
+        return state | {"position": self._position}
+
+    def load_state_dict(self, state: dict[str, Any], codec: Codec | None) -> None:
+        """Loads a ``state_dict``. It is valid only if ``is_own`` holds on all ranks."""
+        self.reset()
+        self._position, self._mass = list(state["position"]), state["mass"]
+        self._average = None if state["average"] is None else state["average"].cpu()
+        for channels, saved in zip(
+            (self._senders, self._receivers), state["channels"], strict=True
+        ):
+            for peer, channel in saved:
+                channels[peer] = DeltaCodec(codec)
+                channels[peer].load_state_dict(channel)
+
+    def is_own(self, codec: Codec | None) -> bool:
+        """Returns whether the state comes from a rank in this position, with the same codecs."""
+        if self._position != list(rank_in_set(self._process_set)):
+            return False
+        channels = [*self._senders.items(), *self._receivers.items()]
+        return all(each.codec == self._codec_for(codec, peer) for peer, each in channels)
+
+    def is_done(self) -> bool:
+        """Returns whether ``finish`` would not block."""
+        received = (handle for incoming in self._incoming for handle in incoming.handles)
+        return all(handle.done() for handle in [*received, *(each for _, each in self._outgoing)])
 
     def biased(self, values: torch.Tensor) -> torch.Tensor:
         """Returns the push-sum vector, not yet divided by the mass, for these parameters."""
@@ -72,6 +106,7 @@ class NeighborExchange:
         if self._reset_count != _tags.reset_count:
             self._tag, self._reset_count = _tags.next(set_id), _tags.reset_count
         self._round, self._values, self._sent = number, values, self.biased(values)
+        self._position = list(rank_in_set(self._process_set))
         self._estimates = []
         self._outgoing = []
         for to, weight in send.items():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import random
+import zlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -14,27 +15,28 @@ import torch
 from hora import _core
 from hora.config.env_vars import get_seconds
 from hora.errors import UsageError
+from hora.membership import detect
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import endpoint, resolve, split_endpoint
-from hora.ops import ReduceOp
-from hora.process_sets import ProcessSet, rank_in_set
+from hora.process_sets import ProcessSet, id_of, rank_in_set
 from hora.torch.algorithms.server_update_rules import ADD_RULE, Rule
-from hora.torch.operations.allreduces import allreduce
+from hora.torch.algorithms.tensor_values import real_view
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.replica_check import allreduce_max
 
 _SERVERS = "HORA_SERVERS"
+_PROCESS_TOKEN = os.urandom(8).hex()  # identifies the job if horarun did not start it
 
 # The server-side optimizer state by parameter name: the update count and the moments.
 ServerState = dict[str, tuple[int, list[torch.Tensor]]]
 
 
 class ParameterDelta(NamedTuple):
-    """The update of one parameter. ``before`` and ``push`` are float32 tensors on the CPU."""
+    """The update of one parameter. ``push`` is a float32 tensor on the CPU; None means zeros."""
 
     parameter: torch.Tensor
-    before: torch.Tensor
     push: torch.Tensor | None
     rule: Rule
 
@@ -43,7 +45,11 @@ class ParameterClient:
     """A rank's server connections. Construction is collective and starts a new worker group.
 
     The first rank that pushes supplies the group's initial parameters and ``server_state``.
-    ``encoding`` selects the codecs for pushes.
+    ``encoding`` selects the codecs for pushes, which update ``residuals`` (by parameter name).
+    Ranks that have called ``join()`` are not part of the group.
+
+    Attributes:
+        group: The group's ID, which is the same on all of its ranks.
     """
 
     def __init__(
@@ -56,41 +62,76 @@ class ParameterClient:
         damp: bool,
         server_state: ServerState,
         encoding: GradientEncoding,
+        residuals: dict[str, torch.Tensor],
     ) -> None:
         path = os.environ.get(SECRET_FILE)
         if not path:
             raise UsageError(f"{SECRET_FILE} is not set. Set it to the file with the servers' key")
         secret = read_secret(Path(path))
-        group = allreduce_max(random.SystemRandom().getrandbits(62), process_set)
+        reducer.assign_names()
+        self._op_name, self._process_set = f"{reducer.prefix}parameter servers", process_set
+        rank, size = rank_in_set(process_set)
+        proposal = _lineage(reducer, process_set) << 32 | random.SystemRandom().getrandbits(32)
+        self.group, *present = self._maximum(proposal, *(other == rank for other in range(size)))
         timeout_s = get_seconds("HORA_STALL_ABORT_SECONDS", os.environ)
         self._client = _core.ParameterClient(
             [endpoint(resolve(host), port) for host, port in map(split_endpoint, addresses)],
             secret.job_id, bytes.fromhex(secret.key), _core.topology().rank,
-            (group, *rank_in_set(process_set)), staleness, damp, timeout_s or math.inf,
+            (self.group, sum(present[:rank]), sum(present)), staleness, damp, timeout_s or math.inf,
         )  # fmt: skip
         self._reducer = reducer
         self._initial_state = server_state
         self._encoding = encoding
         self._encodings: dict[str, GradientEncoding] = {}  # by name
+        self._residuals = residuals
+        self._pulled: dict[torch.Tensor, torch.Tensor] = {}  # the servers' last reply
+        self._revision = 1  # counts steps and flushes, so that the servers apply each edit once
 
     @property
     def staleness(self) -> int:
         """The largest number of steps by which this rank has led the slowest one."""
         return self._client.staleness
 
+    def send_edits(self, *, overwrite: bool = False) -> None:
+        """Sends the changes that the script has made to the parameters since the last pull.
+
+        The servers add the updates of other ranks since that pull, unless ``overwrite`` is set.
+        """
+        tensors = []
+        for parameter, name in self._names().items():
+            current = as_float32(parameter)
+            if parameter not in self._pulled:
+                self._pulled[parameter] = current.clone()
+                continue
+            before = self._pulled[parameter]
+            rounded = before.to(real_view(parameter).dtype).float()
+            if not torch.equal(rounded, current):
+                is_changed = rounded != current
+                after = torch.where(is_changed, current, before)
+                if overwrite:
+                    before = before.masked_fill(is_changed, math.nan)
+                tensors.append((name, before, after, ADD_RULE, (), 0))
+        if tensors:
+            self._client.edit(self._revision, tensors)
+
     def exchange(self, step: int, weight: float, deltas: Sequence[ParameterDelta]) -> None:
-        """Pushes one step's deltas and replaces the parameters with the servers' values."""
+        """Pushes one step's deltas and pulls the parameters. Call ``send_edits`` before."""
         names = self._names()
-        tensors, codecs = [], []
+        tensors, codecs, residuals = [], [], []
         for delta in deltas:
-            name = names[delta.parameter]
+            name, values = names[delta.parameter], self._pulled[delta.parameter]
             updates, moments = self._initial_state.get(name, (0, []))
-            tensors.append((name, delta.before, delta.push, delta.rule, moments, updates))
+            tensors.append((name, values, delta.push, delta.rule, moments, updates))
             codecs.append(self._codec_of(name, delta))
-        self._client.exchange(step, weight, tensors, codecs)
+            has_feedback = codecs[-1][1]
+            if has_feedback and name not in self._residuals:
+                self._residuals[name] = torch.zeros_like(values)
+            residuals.append(self._residuals[name] if has_feedback else None)
+        self._client.exchange(step, weight, tensors, codecs, residuals)
         self._initial_state = {}
+        self._revision += 1
         for delta in deltas:
-            delta.parameter.detach().copy_(delta.before)
+            real_view(delta.parameter).copy_(self._pulled[delta.parameter])
 
     def _codec_of(self, name: str, delta: ParameterDelta) -> tuple[int, bool, bool, float]:
         """Returns the engine's compression options for this push."""
@@ -100,15 +141,30 @@ class ParameterClient:
         return self._encodings[name].options_for(name, pushed).compression
 
     def pause(self) -> None:
-        """Stops other ranks from waiting for this one until its next push."""
+        """Stops other ranks from waiting for this one until its next push or ``flush``."""
         self._client.pause()
+
+    def flush(self, steps: int) -> int:
+        """Loads the servers' final values on all ranks, and returns the largest ``steps``."""
+        self.pause()
+        # Each maximum is also a barrier: for all pushes, then all edits, then all reads.
+        most_steps, self._revision = self._maximum(steps, self._revision)
+        if steps == most_steps:  # the other ranks have changed outdated values
+            self.send_edits(overwrite=True)
+        self._revision += 1
+        self._maximum(0)
+        self._client.resume()
+        self.read()
+        self._maximum(0)
+        return most_steps
 
     def read(self) -> None:
         """Replaces the parameters with the servers' current values."""
-        values = {parameter: as_float32(parameter) for parameter in self._names()}
+        values = {parameter: as_float32(parameter).clone() for parameter in self._names()}
         self._read(values, 0)
+        self._pulled |= values
         for parameter, value in values.items():
-            parameter.detach().copy_(value)
+            real_view(parameter).copy_(value)
 
     def read_state(self, moments: int) -> ServerState:
         """Returns the servers' optimizer state, with ``moments`` tensors for each parameter."""
@@ -131,19 +187,26 @@ class ParameterClient:
         names = self._reducer.names_by_parameter
         return {parameter: name for parameter, name in names.items() if parameter.requires_grad}
 
+    def _maximum(self, *numbers: int) -> list[int]:
+        return allreduce_max(numbers, self._process_set, self._op_name)
+
+
+def _lineage(reducer: GradientReducer, process_set: ProcessSet) -> int:
+    """Returns a positive 31-bit number that identifies an optimizer across recoveries."""
+    bootstrap = detect.session.horarun_assignment()
+    job = bootstrap.job_id if bootstrap else _PROCESS_TOKEN
+    return zlib.crc32(f"{job} {id_of(process_set)} {reducer.prefix}".encode()) >> 1 or 1
+
 
 def as_float32(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns the tensor as contiguous float32 on the CPU, without a copy if possible."""
-    if not tensor.is_floating_point() or tensor.element_size() > 4:
+    """Returns the tensor as contiguous float32 on the CPU, without a copy if possible.
+
+    A complex value becomes two values, as in PyTorch's optimizers.
+    """
+    dense = real_view(tensor.to_dense() if tensor.is_sparse else tensor.resolve_conj())
+    if not dense.is_floating_point() or dense.element_size() > 4:
         raise UsageError(f"parameter servers store float32; {tensor.dtype} would lose precision")
-    dense = tensor.detach().to_dense() if tensor.is_sparse else tensor.detach()
     return dense.to(device="cpu", dtype=torch.float32).contiguous()
-
-
-def allreduce_max(number: int, process_set: ProcessSet) -> int:
-    """Returns the maximum of ``number`` over the ranks. Also serves as a barrier."""
-    numbers = torch.tensor([number], dtype=torch.int64, device="cpu")
-    return int(allreduce(numbers, op=ReduceOp.MAX, process_set=process_set))
 
 
 def server_addresses(count: int | None) -> list[str]:

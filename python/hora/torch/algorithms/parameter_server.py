@@ -2,28 +2,34 @@
 
 from __future__ import annotations
 
+import warnings
+import weakref
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Any, Literal, NoReturn
 
 import torch
 
 from hora import _core
 from hora.errors import UsageError
 from hora.ops import SequenceCounter
+from hora.torch.algorithms.catch_up import adopt_leader
 from hora.torch.algorithms.parameter_client import (
     ParameterClient,
     ParameterDelta,
     ServerState,
-    allreduce_max,
     as_float32,
     server_addresses,
 )
 from hora.torch.algorithms.server_update_rules import ADD_RULE, check_server_settings, rules_of
+from hora.torch.algorithms.tensor_values import is_finite
+from hora.torch.operations.barriers import before_join_hooks
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.reducer import GradientReducer
-from hora.torch.optimizer.strategy import Strategy
+from hora.torch.optimizer.replica_check import allreduce_max
+from hora.torch.optimizer.strategy import Strategy, refuse_synchronize
 
 _groups = SequenceCounter()  # only its reset_count is used, to detect a new group of ranks
+_attached: weakref.WeakSet[ParameterServer] = weakref.WeakSet()
 
 
 class ParameterServer(Strategy):
@@ -32,7 +38,9 @@ class ParameterServer(Strategy):
     All ranks must start from the same parameters (``broadcast_parameters``). With ``staleness``
     above 0 their parameters then differ slightly; call ``flush()`` to load the servers' values on
     all ranks before evaluating or saving the model. A rank whose gradients are not finite pushes
-    nothing in that step. A codec (``compression=``) applies to pushes; pulls are float32.
+    nothing in that step, and warns unless it uses a ``GradScaler``. Changes that the script makes
+    to the parameters are sent to the servers. A codec (``compression=``) applies to pushes; pulls
+    are float32.
 
     Args:
         servers: The number of servers to shard the parameters over; all by default.
@@ -80,70 +88,129 @@ class ParameterServer(Strategy):
         self._reset_count = -1
         self._server_state: ServerState = {}  # loaded, and not yet sent to the servers
         self._before: dict[torch.Tensor, torch.Tensor] = {}  # before this step, for push="delta"
+        self._residuals: dict[str, torch.Tensor] = {}
+        self._not_finite: torch.Tensor | None = None  # a parameter whose update is left out
+        self.trains_apart = self.push == "delta"  # each rank has its own optimizer state
+        self.own = frozenset({"errors"} if settings.is_compressed else ())
+        _attached.add(self)
 
     def parameters_exchanged(self, _: Sequence[int]) -> None:
         """Restarts the servers' state at the next step."""
-        self._client, self._server_state = None, {}
+        self._client, self._server_state, self._residuals = None, {}, {}
+
+    def on_synchronize(self) -> NoReturn:
+        """Raises ``UsageError``, because only the servers average."""
+        refuse_synchronize("ParameterServer")
 
     def before_step(self) -> bool:
         """Connects if necessary. Runs the local step only for ``push="delta"``."""
         if self._client is None or self._reset_count != _groups.reset_count:
             self._server_state = self._current_server_state()
             self._reset_count = _groups.reset_count
-            self._steps = allreduce_max(self._steps, self._process_set)
+            (self._steps,) = self._maximum(self._steps)
             self._client = ParameterClient(
                 server_addresses(self.servers), self.reducer, self._process_set,
                 staleness=self.staleness, damp=self.damp, server_state=self._server_state,
-                encoding=self._encoding,
+                encoding=self._encoding, residuals=self._residuals,
             )  # fmt: skip
+        self._client.send_edits()
+        self._not_finite = None
         if self.push == "grad":
             return False
         trained = [parameter for _, parameter in self.reducer.named_parameters()]
         self._before = {parameter: as_float32(parameter).clone() for parameter in trained}
-        return self.reducer.weight != 0
+        if self.reducer.feedback.scaler is None:  # the step would ruin the local optimizer state
+            self._not_finite = _first_not_finite([(p, p.grad) for p in trained])
+        return self.reducer.weight != 0 and self._not_finite is None
 
     def after_step(self) -> None:
         """Pushes this step's gradients or deltas and pulls the parameters."""
         assert self._client
         deltas = self._gradients() if self.push == "grad" else self._deltas()
         weight = 1.0 if self.reducer.weight is None else self.reducer.weight
-        if not all(delta.push is None or delta.push.sum().isfinite() for delta in deltas):
-            weight = 0.0
-        self._client.exchange(self._steps, weight, deltas)
+        culprit = self._not_finite
+        if culprit is None:
+            culprit = _first_not_finite([(delta.parameter, delta.push) for delta in deltas])
+        self._client.exchange(self._steps, weight if culprit is None else 0.0, deltas)
         self._steps += 1
         self._before = {}
+        is_expected = self.push == "grad" and self.reducer.feedback.scaler is not None
+        if culprit is not None and weight and not is_expected:
+            warnings.warn(
+                f"ParameterServer: rank {_core.topology().rank} skipped a step because its update "
+                f"of '{self.reducer.names_by_parameter[culprit]}' is not finite. Lower the "
+                "learning rate, or use GradScaler with float16",
+                RuntimeWarning,
+                stacklevel=4,
+            )
 
     def _deltas(self) -> list[ParameterDelta]:
-        before = self._before.items()
-        return [ParameterDelta(p, old, as_float32(p) - old, ADD_RULE) for p, old in before]
+        return [ParameterDelta(p, as_float32(p) - old, ADD_RULE) for p, old in self._before.items()]
 
     def _gradients(self) -> list[ParameterDelta]:
         rules = rules_of(self.optimizer)
         return [
-            ParameterDelta(
-                p, as_float32(p), None if p.grad is None else as_float32(p.grad), rules[p]
-            )
+            ParameterDelta(p, None if p.grad is None else as_float32(p.grad), rules[p])
             for _, p in self.reducer.named_parameters()
         ]
 
     def flush(self) -> None:
         """Loads the servers' parameters on all ranks and aligns their step counts."""
         if self._client:
-            self._client.pause()
-            self._steps = allreduce_max(self._steps, self._process_set)  # also waits for all pushes
-            self._client.read()
-            allreduce_max(0, self._process_set)  # waits for all reads
+            self._steps = self._client.flush(self._steps)
+
+    def after_join(self) -> None:
+        """Flushes, or starts a new worker group if some ranks are not part of the current one."""
+        group = self._client.group if self._client else 0
+        high, low = self._maximum(group, -group)
+        if high == -low:
+            self.flush()
+            return
+        adopt_leader(self, self._steps, self._process_set)
+        self._server_state, self._client = self._current_server_state(), None
+
+    def has_equal_replicas(self) -> bool:
+        """Returns False: ranks may be at different steps, and they all pull from one source."""
+        return False
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the step count and the servers' optimizer state."""
-        return {"steps": self._steps, "learnt": self._current_server_state()} if self._steps else {}
+        """Returns the step count, the servers' optimizer state and this rank's residuals."""
+        if not self._steps:
+            return {}
+        state = {"steps": self._steps, "learnt": self._current_server_state()}
+        return state | {"errors": self._residuals, "sent": dict(self._encoding.sent)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Reinitializes the servers at the next step, with this state and the local parameters."""
         self._steps, self._server_state, self._client = state["steps"], state["learnt"], None
+        errors = state.get("errors", {}).items()
+        self._residuals = {name: residual.to("cpu", copy=True) for name, residual in errors}
+        self._encoding.sent.clear()
+        self._encoding.sent.update(state.get("sent", {}))
+
+    def _maximum(self, *numbers: int) -> list[int]:
+        self.reducer.assign_names()
+        return allreduce_max(numbers, self._process_set, f"{self.reducer.prefix}worker group")
 
     def _current_server_state(self) -> ServerState:
         if self._client is None:
             return self._server_state
         rules = rules_of(self.optimizer).values() if self.push == "grad" else [ADD_RULE]
         return self._client.read_state(max(map(_core.num_moments, rules)))
+
+
+def _first_not_finite(
+    updates: Sequence[tuple[torch.Tensor, torch.Tensor | None]],
+) -> torch.Tensor | None:
+    """Returns the parameter of the first (parameter, update) pair with an infinity or NaN."""
+    return next((p for p, update in updates if update is not None and not is_finite(update)), None)
+
+
+def _pause_before_join(set_id: int) -> None:
+    """Tells the servers not to wait for this rank."""
+    for each in _attached:
+        if each._client and each._process_set.process_set_id == set_id:
+            each._client.pause()
+
+
+before_join_hooks.append(_pause_before_join)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
 
 from hora.errors import UsageError
-from hora.torch.operations.allreduces import Average, Sum, allreduce_
+from hora.torch.algorithms.tensor_values import is_finite, real_view
+from hora.torch.operations.allreduces import Average, Sum
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
+from hora.torch.optimizer.reducer.error_feedback import average_residuals
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import mean_weight, multiply
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
@@ -20,8 +23,8 @@ class _Factored(NamedTuple):
 
     name: str  # the name of its operations
     key: str  # its key in the saved factors and residuals
-    gradient: torch.Tensor
-    matrix: torch.Tensor  # the local gradient plus its residual
+    gradient: torch.Tensor  # a real view of the parameter's gradient
+    matrix: torch.Tensor  # the local gradient plus its residual, with at least 32 bits
     left: torch.Tensor
 
 
@@ -31,9 +34,11 @@ class PowerSGD(Strategy):
     The factors come from one power iteration, warm-started from the previous step. Each rank keeps
     the approximation error as a residual and adds it to its next gradient.
 
-    Between ``backward()`` and ``step()``, ``.grad`` is local. Parameters stay identical on all
-    ranks, bitwise if their processors are the same. Needs memory for a copy of the gradients. Call
-    ``flush()`` before a checkpoint so that all ranks can resume from the state of one rank.
+    ``.grad`` is local until ``synchronize()``, ``step()`` or a ``GradScaler`` reduces it. Sparse
+    gradients are gathered uncompressed. If a dense gradient is not finite, all ranks skip the step
+    with a warning. Parameters stay identical on all ranks, bitwise if their processors are the
+    same. Needs memory for a copy of the gradients. Call ``flush()`` before a checkpoint so that all
+    ranks can resume from the state of one rank.
 
     Args:
         rank: The rank of the approximation.
@@ -41,7 +46,7 @@ class PowerSGD(Strategy):
         warmup: The number of initial steps without compression.
     """
 
-    takes_gradients = True
+    reduces_gradients = True
     trains_apart = False
     own = frozenset({"errors"})
 
@@ -64,6 +69,8 @@ class PowerSGD(Strategy):
         self._settings, self._op_options, self._steps = settings, settings.op_options(), 0
         self._rights: dict[str, torch.Tensor] = {}  # by parameter, the same on all ranks
         self._residuals: dict[str, torch.Tensor] = {}
+        self._scale: float | None = None  # the loss scale that the residuals include, if known
+        self._not_finite = ""  # the name of the first gradient of this step that is not finite
 
     def parameters_exchanged(self, indices: Sequence[int]) -> None:
         """Drops the factors and residuals of the replaced parameters."""
@@ -71,48 +78,73 @@ class PowerSGD(Strategy):
             self._rights.pop(self.reducer.names[index], None)
             self._residuals.pop(self.reducer.names[index], None)
 
-    def before_step(self) -> bool:
-        """Reduces the gradients in place. Skips the step if any rank has a non-finite gradient."""
+    def custom_reduce(self, parameters: list[tuple[str, torch.Tensor]]) -> None:
+        """Replaces the gradients with their approximate mean."""
         self._steps += 1
+        self._follow_loss_scale()
         keys, weight = self.reducer.names_by_parameter, self.reducer.weight
         # Only new gradients are weighted; residuals count equally in every step.
         unit_weight = None if weight is None else 1.0
         scale = 1 if weight is None else weight / mean_weight("", weight, self._op_options)
         factored: list[_Factored] = []
-        plain: list[tuple[str, torch.Tensor]] = []
-        for name, parameter in self.reducer.named_parameters():
-            if parameter.grad is None:  # another rank may have a gradient
-                parameter.grad = torch.zeros_like(parameter)
-            if parameter.grad.is_sparse:
-                raise UsageError(f"PowerSGD needs dense gradients; that of '{name}' is sparse")
+        sent: dict[str, tuple[str, torch.Tensor]] = {}  # by key
+        for name, parameter in parameters:
+            assert parameter.grad is not None
+            parameter.grad = parameter.grad.resolve_conj()
             multiply(parameter.grad, scale)
+            key = keys[parameter]
             if self._steps > self.warmup and self._should_compress(parameter):
-                factored.append(self._factor(name, keys[parameter], parameter.grad))
+                factored.append(self._factor(name, key, real_view(parameter.grad)))
+                sent[key] = f"{name}.left", factored[-1].left
             else:
-                plain.append((name, parameter.grad))
-        lefts = [(f"{each.name}.left", each.left) for each in factored]
-        self.reducer.combine(plain + lefts, unit_weight)
-        sums = [each.left.sum() for each in factored] + [gradient.sum() for _, gradient in plain]
-        if not all(map(torch.isfinite, sums)):
-            return False
-        self._reconstruct(factored, unit_weight)
-        return True
+                sent[key] = name, parameter.grad
+        self.reducer.combine(sent.values(), unit_weight)
+        self._not_finite = next((key for key in sent if not is_finite(sent[key][1])), "")
+        if not self._not_finite:
+            self._reconstruct(factored, unit_weight)
+            return
+        for each in factored:  # the GradScaler of every rank must see the overflow
+            each.gradient.fill_(torch.nan)
+
+    def before_step(self) -> bool:
+        """Skips the step, with a warning, if any rank had a gradient that is not finite."""
+        self._follow_loss_scale()
+        name, self._not_finite = self._not_finite, ""
+        if name:
+            warnings.warn(
+                f"PowerSGD: skipped a step because the gradient of '{name}' is not finite on at "
+                "least one rank. Lower the learning rate, or use GradScaler with float16",
+                RuntimeWarning,
+                stacklevel=5,
+            )
+        return not name
 
     def flush(self) -> None:
         """Averages the residuals over the ranks."""
-        for _, residual in sorted(self._residuals.items()):
-            allreduce_(residual, process_set=self._settings.process_set)
+        residuals = [self._residuals[key] for key in sorted(self._residuals)]
+        average_residuals(residuals, self._settings.process_set)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the step count, the right factors and this rank's residuals."""
+        self._follow_loss_scale()
         state = {"steps": self._steps, "rights": self._rights, "errors": self._residuals}
-        return state if self._steps else {}
+        return state | {"scale": self._scale} if self._steps else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Loads a ``state_dict``. The residuals are optional."""
-        self._steps = state["steps"]
+        self._steps, self._scale, self._not_finite = state["steps"], state.get("scale", 1.0), ""
         self._rights = {name: right.clone() for name, right in state["rights"].items()}
         self._residuals = {name: value.clone() for name, value in state.get("errors", {}).items()}
+
+    def _follow_loss_scale(self) -> None:
+        """Converts the residuals to the current loss scale, once a GradScaler is known."""
+        scaler = self.reducer.feedback.scaler
+        if scaler is None:
+            return
+        before, self._scale = self._scale, scaler.get_scale()
+        if before and before != self._scale:
+            factor = self._scale / before
+            self._residuals = {key: value * factor for key, value in self._residuals.items()}
 
     def _should_compress(self, parameter: torch.Tensor) -> bool:
         if parameter.dim() < 2 or parameter.numel() == 0:
@@ -122,25 +154,41 @@ class PowerSGD(Strategy):
         return parameter.numel() >= self.min_rate * self.rank * (rows + columns)
 
     def _factor(self, name: str, key: str, gradient: torch.Tensor) -> _Factored:
-        matrix = gradient.reshape(gradient.shape[0], -1)
+        wide = torch.promote_types(gradient.dtype, torch.float32)
+        matrix = gradient.reshape(gradient.shape[0], -1).to(wide)
         if key in self._residuals:
-            matrix = matrix + self._residuals[key]
-        if key not in self._rights:
-            generator = torch.Generator().manual_seed(matrix.shape[1])  # the same on all ranks
-            start = torch.randn(matrix.shape[1], self.rank, generator=generator)
-            self._rights[key] = start.to(matrix)
-        left = (self._rights[key].T.contiguous() @ matrix.T).T
+            matrix = matrix + self._residuals[key].to(matrix)
+        left = (self._start_vectors(key, matrix).T.contiguous() @ matrix.T).T
         return _Factored(name, key, gradient, matrix, left)
+
+    def _start_vectors(self, key: str, matrix: torch.Tensor) -> torch.Tensor:
+        """Returns the previous right factor, with columns of magnitude about 1."""
+        generator = torch.Generator().manual_seed(matrix.shape[1])  # the same on all ranks
+        shape = matrix.shape[1], self.rank
+        random = torch.randn(shape, generator=generator, device="cpu").to(matrix)
+        if key not in self._rights:
+            return random
+        right = self._rights[key].to(matrix)
+        largest = right.abs().amax(0)
+        scaled = right * (largest.frexp().mantissa / largest)  # by a power of 2, which is exact
+        # The power iteration would never leave a zero vector, which a zero gradient produces.
+        return torch.where(scaled.isfinite().all(0), scaled, random)
 
     def _reconstruct(self, factored: list[_Factored], weight: float | None) -> None:
         lefts = [torch.linalg.qr(each.left.float()).Q.to(each.left) for each in factored]
         # The product is up to 30 times as fast with the thin matrix first.
         rights = [(left.T @ each.matrix).T for each, left in zip(factored, lefts, strict=True)]
+        # Each rank keeps what its own matrix has outside the basis. Subtracting the mean instead
+        # would give the same sum, but the residuals would grow with the differences between ranks.
+        residuals = [
+            each.matrix.addmm(left, right.T, alpha=-1)
+            for each, left, right in zip(factored, lefts, rights, strict=True)
+        ]
         names = [f"{each.name}.right" for each in factored]
         self.reducer.combine(zip(names, rights, strict=True), weight)
-        parts = self._settings.process_set.size() if self._settings.op == Sum else 1
-        for each, left, right in zip(factored, lefts, rights, strict=True):
-            mean = left @ right.T
-            self._residuals[each.key] = each.matrix.sub(mean, alpha=1 / (parts or 1))
-            self._rights[each.key] = right
-            each.gradient.copy_(mean.view_as(each.gradient))
+        if self.reducer.feedback.scaler is None:
+            self._scale = None  # a GradScaler may still appear, after synchronize()
+        for each, left, right, residual in zip(factored, lefts, rights, residuals, strict=True):
+            if is_finite(right):  # a compressor can overflow
+                self._residuals[each.key], self._rights[each.key] = residual, right
+            each.gradient.copy_((left @ right.T).view_as(each.gradient))

@@ -2,11 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from hora import _core
-from hora.ops import forget_names
+from hora.ops import SequenceCounter, forget_names
 from hora.process_sets import ProcessSet, global_process_set
 
 __all__ = ["barrier", "join"]
+
+# Called with the ID of the process set before this rank joins. They must not wait for other ranks.
+before_join_hooks: list[Callable[[int], None]] = []
+# Called with the ID of the process set and the pending join. They may block until it completes.
+during_join_hooks: list[Callable[[int, _core.Handle], None]] = []
+
+_joins = SequenceCounter()
+_last_join: dict[int | None, tuple[int, int]] = {}  # (reset count, number), by process set
+
+
+class JoinWatcher:
+    """Detects that ``join()`` has completed, after which ranks may be at different steps."""
+
+    def __init__(self, process_set: ProcessSet) -> None:
+        self._process_set = process_set
+        self._seen = _last_join.get(process_set.process_set_id)
+
+    def poll(self) -> bool:
+        """Returns whether the current group has completed a join since the previous call."""
+        last = _last_join.get(self._process_set.process_set_id)
+        if last is None or last is self._seen:
+            return False
+        self._seen = last
+        return last[0] == _joins.reset_count
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
@@ -31,8 +57,14 @@ def join(device: int = -1, process_set: ProcessSet = global_process_set) -> int:
     """
     del device
     options = _core.Options(_core.JOIN, process_set=process_set)
+    set_id = options.process_set
+    for before in before_join_hooks:
+        before(set_id)
     handle = _core.submit(None, None, None, options, False, True)
+    for during in during_join_hooks:
+        during(set_id, handle)
     handle.wait()
-    forget_names(options.process_set)
+    forget_names(set_id)
+    _last_join[set_id] = _joins.reset_count, _joins.next(set_id)
     last: int = handle.last_joined()
     return last

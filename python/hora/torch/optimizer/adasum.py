@@ -19,7 +19,7 @@ class Adasum(Strategy):
     2020, arXiv:2006.02924). The learning rate therefore need not grow with the number of ranks. All
     ranks have the same parameters after a step, but optimizer state such as momentum is local.
 
-    Gradients are never reduced: ``synchronize`` does nothing, clipping sees local gradients, and
+    Gradients are never reduced: ``synchronize`` only warns, clipping sees local gradients, and
     closures are local. With ``backward_passes_per_step=n``, call ``step()`` after n backward
     passes. With ``GradScaler``, a rank whose gradients overflowed contributes no update. Groups,
     ``sparse_as_dense`` and ``gradient_predivide_factor`` do not apply. A step needs memory for a
@@ -53,6 +53,10 @@ class Adasum(Strategy):
         for _, parameter, before in self._before:
             parameter.add_(before)
         self._before = []
+
+    def has_equal_replicas(self) -> bool:
+        """Returns True: only the optimizer state is local."""
+        return True
 
     def undo_step(self) -> None:
         """Restores the parameters."""

@@ -23,12 +23,13 @@ from typing import Any
 import torch
 
 from hora._internal.stopwatch import stopwatch
-from hora.errors import UsageError
+from hora.errors import HoraError, UsageError
 from hora.membership import detect
 from hora.ops import ReduceOp, SequenceCounter
 from hora.process_sets import ProcessSet, global_process_set, id_of
 from hora.torch.compression import Compression
 from hora.torch.operations.auto_codec import codec_named, fastest_codec
+from hora.torch.operations.barriers import JoinWatcher, before_join_hooks
 from hora.torch.operations.validation import resolve_op
 from hora.torch.optimizer.adasum import Adasum
 from hora.torch.optimizer.in_backward import InBackward
@@ -40,6 +41,7 @@ from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.groups import Groups, group_indices, resolve_groups
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import averaged_loss
+from hora.torch.optimizer.replica_check import ReplicaCheck
 from hora.torch.optimizer.strategy import AllReduce, Strategy
 from hora.torch.optimizer.verify_parameters import drain_on_peer_failure, verify_same_parameters
 from hora.torch.optimizer.wrapped_optimizer import WrappedOptimizer
@@ -50,6 +52,7 @@ __all__ = ["DistributedOptimizer"]
 # ranks. Two optimizers (of a GAN, for example) can therefore have parameters of the same name.
 _constructed = SequenceCounter()
 _verified = SequenceCounter()  # numbers the optimizers in the order of their first steps
+before_join_hooks.append(_verified.restart)  # a rank may join before its first step
 
 
 class DistributedOptimizer(WrappedOptimizer):
@@ -98,6 +101,8 @@ class DistributedOptimizer(WrappedOptimizer):
             ``Gossip(...)`` or a user-defined one. The default is ``AllReduce()``.
         pruned: A model that is or will be pruned with ``torch.nn.utils.prune``. Gradients of pruned
             elements are not sent. All ranks must have the same masks.
+        check_replicas: Compare checksums of the parameters across the ranks at steps 1, 2, 4, 8 and
+            so on, and issue a ``DivergenceWarning`` if they differ. Must be equal on all ranks.
 
     Raises:
         UsageError: An argument is invalid, or the options cannot be combined.
@@ -116,6 +121,8 @@ class DistributedOptimizer(WrappedOptimizer):
     _step_reduces: bool
     _was_synchronized: bool  # synchronize() was called since the last step
     _verified_in: int  # the reset_count at which the ranks' parameters were last verified
+    _replica_check: ReplicaCheck | None  # set by the verification
+    _joins: JoinWatcher
 
     def __init__(  # noqa: PLR0917 - Horovod's signature
         self,
@@ -135,6 +142,7 @@ class DistributedOptimizer(WrappedOptimizer):
         overlap: bool | None = None,
         algorithm: Strategy | None = None,
         pruned: torch.nn.Module | None = None,
+        check_replicas: bool = True,
     ) -> None:
         op = resolve_op(op)
         strategy = self._select_strategy(op, step_in_backward, algorithm)
@@ -151,6 +159,7 @@ class DistributedOptimizer(WrappedOptimizer):
             gradient_as_bucket_view,
             overlap,
             pruned,
+            check_replicas,
         )
         if named_parameters is None:
             names = default_names(optimizer)
@@ -192,13 +201,16 @@ class DistributedOptimizer(WrappedOptimizer):
         self._was_synchronized = False
         self._verified_in = -1
         self._codec_size, self._keeps_codec = None, False
+        self._replica_check = None
         process_set = settings.process_set
+        self._joins = JoinWatcher(process_set)
         op_options, encoding = settings.op_options(), settings.encoding(names)
         self._is_member = op_options.process_set == 0 or process_set.included()
         self._set_id, self._initial_groups = op_options.process_set, len(self._inner.param_groups)
         self._views_in = _verified.reset_count
         allocate = partial(allocate_gradient_views, process_set=process_set)
         has_listener = type(strategy).grad_ready is not Strategy.grad_ready
+        is_custom = type(strategy).custom_reduce is not Strategy.custom_reduce
         self._reducer = GradientReducer(
             lambda: prefix or f"DistributedOptimizer.{_constructed.next(op_options.process_set)}.",
             op_options,
@@ -209,6 +221,7 @@ class DistributedOptimizer(WrappedOptimizer):
             overlaps=settings.overlap,
             allocate=allocate if settings.views else None,
             listener=self._strategy.grad_ready if has_listener else None,
+            custom=self._strategy.custom_reduce if is_custom else None,
         )
         # SparseAdam's gradients are sparse, even on a rank that never looks up a row.
         sparse_dim = int(isinstance(self._inner, torch.optim.SparseAdam))
@@ -266,37 +279,59 @@ class DistributedOptimizer(WrappedOptimizer):
         # cannot see them. Reduced gradients thus need False, so that GradScaler unscales them.
         # Local gradients need True, so that step() runs on every rank even after an overflow.
         self._require_gradients("GradScaler")
-        if self._strategy.reduces_gradients:
-            self._reducer.feedback.find_scaler()
+        self._reducer.feedback.find_scaler(scales_residuals=self._strategy.reduces_gradients)
         return not self._strategy.reduces_gradients
 
     def _before_gradients_are_read(self) -> None:
         # Code that reads param_groups between backward() and step(), such as GradScaler or a
         # clipping loop, expects reduced gradients.
         reducer = self._attributes.get("_reducer")
-        if reducer is not None and reducer.pending and not self._strategy.frees_gradients:
+        if reducer is None:
+            return
+        if reducer.pending and not self._strategy.frees_gradients:
+            self._finish_reduction()
+        elif reducer.is_custom and reducer.feedback.find_scaler():
+            # A custom reduction cannot know that the last backward pass has run. GradScaler does.
             self._finish_reduction()
 
     def _finish_reduction(self) -> None:
         """Blocks until the gradients are reduced. The first call verifies the parameters."""
         self._sync_param_groups()
         reducer = self._reducer
-        is_new = self._verified_in != _verified.reset_count and not reducer.is_reduced
+        is_due = not reducer.is_reduced
+        if is_due:
+            self._catch_up()
+        is_new = self._verified_in != _verified.reset_count and is_due
         is_first = is_new and self._is_member and self.process_set.size() != 1
         if is_first:
             self._renew_views()
             self._verified_in = _verified.reset_count
             name = f"DistributedOptimizer.{_verified.next(self._settings.op_options().process_set)}"
             parameters = reducer.named_parameters(), reducer.all_parameters()
+            steps = self._replica_check.steps if self._replica_check else 0
             with drain_on_peer_failure(reducer):
-                verify_same_parameters(name, *parameters, self.process_set)
-        if stopwatch.is_running and not reducer.is_reduced:
+                check = verify_same_parameters(name, *parameters, self.process_set, steps)
+            self._replica_check = check
+        if stopwatch.is_running and is_due:
             self._finish_timed()
         else:
             reducer.finish()
         if is_first and self._settings.compression == "auto" and not self._keeps_codec:
             reducer.set_codec(fastest_codec(self._settings.op_options()))  # nothing is in flight
             self._codec_size = self.process_set.size()
+        if is_due and self._strategy.reduces_gradients:
+            self._check_replicas()
+
+    def _catch_up(self) -> None:
+        """Realigns the ranks if they have called ``join()`` since the last step."""
+        if self._joins.poll():
+            self._verified_in = -1  # some ranks may not have taken a step yet
+            self._strategy.after_join()
+
+    def _check_replicas(self) -> None:
+        check, strategy = self._replica_check, self._strategy
+        if check is not None and self._settings.check_replicas and strategy.has_equal_replicas():
+            check.step(strategy.replica_tensors)
 
     def _finish_timed(self) -> None:
         """Measures the wait for other ranks, which a data loader uses to balance batch sizes."""
@@ -382,8 +417,15 @@ class DistributedOptimizer(WrappedOptimizer):
         self._inner.zero_grad(set_to_none=set_to_none)
 
     def synchronize(self) -> None:
-        """Blocks until ``.grad`` holds the gradients reduced over all ranks."""
+        """Blocks until ``.grad`` holds the gradients reduced over all ranks.
+
+        Raises:
+            UsageError: The algorithm has no reduced gradients: ``LocalSGD``, ``Gossip``,
+                ``ParameterServer`` or ``step_in_backward``. Adasum only warns.
+        """
         self._require_gradients("synchronize()")
+        if not self._strategy.reduces_gradients:
+            self._strategy.on_synchronize()
         self._finish_reduction()
         self._was_synchronized = True
 
@@ -439,7 +481,7 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _reduce_for_step(self) -> None:
         already_reduced = self._was_synchronized and self._reducer.is_reduced
-        if self._step_reduces:
+        if self._step_reduces or self._reducer.is_custom:
             self._finish_reduction()
         elif self._reducer.pending:
             raise UsageError(
@@ -479,12 +521,15 @@ class DistributedOptimizer(WrappedOptimizer):
         except BaseException:
             self._strategy.undo_step()
             raise
+        if not self._strategy.reduces_gradients:
+            self._check_replicas()
         return result
 
     def _before_step(self) -> bool:
         if self._strategy.reduces_gradients:
             return self._strategy.before_step()
         self._sync_param_groups()
+        self._catch_up()
         try:
             should_step = self._strategy.before_step()
         finally:
@@ -511,9 +556,13 @@ class DistributedOptimizer(WrappedOptimizer):
         one rank can resume training on any number of ranks. Collective.
         """
         if self._is_member:
+            self._before_gradients_are_read()
             self._sync_param_groups()
+            self._catch_up()
             self._strategy.flush()
-            self._reducer.feedback.average()
+            # With step_in_backward, buckets in flight are still updating their residuals.
+            if self.compression not in (None, Compression.none) and not self._reducer.pending:
+                self._reducer.feedback.average()
 
     def fill_in_gradients(self) -> None:
         """Sets ``.grad`` to zeros for parameters that require grad and have no gradient."""
@@ -540,9 +589,15 @@ class DistributedOptimizer(WrappedOptimizer):
         super().load_state_dict(state_dict)
         if "hvd" in state_dict:
             self._strategy.load_state_dict(state_dict["hvd"])
-        elif self._strategy.state_dict():
+        elif self._strategy_has_state():
             self._strategy.begin_anew(self._strategy_spec, self._settings)
         self._reducer.feedback.load_state_dict(state_dict.get("hvd_errors", {}))
+
+    def _strategy_has_state(self) -> bool:
+        try:
+            return bool(self._strategy.state_dict())
+        except HoraError:  # an exchange in flight has failed
+            return True
 
     # --- for elastic states ----------------------------------------------------------------------
 

@@ -28,6 +28,7 @@ class OptimizerSettings(NamedTuple):
     views: bool = False  # gradient_as_bucket_view
     overlap: bool | None = None
     pruned: torch.nn.Module | None = None
+    check_replicas: bool = True
 
     def op_options(self) -> Options:
         """Returns the allreduce options for gradients. Raises ``UsageError`` if invalid."""

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import copy
+import warnings
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
@@ -12,7 +13,7 @@ from hora.errors import UsageError
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-__all__ = ["AllReduce", "Strategy", "refuse_gradient_options"]
+__all__ = ["AllReduce", "Strategy", "refuse_gradient_options", "refuse_synchronize"]
 
 
 class Strategy:
@@ -91,6 +92,22 @@ class Strategy:
         called for parameters that this rank did not use.
         """
 
+    def custom_reduce(self, parameters: list[tuple[str, torch.Tensor]]) -> None:
+        """Reduces the dense gradients of these parameters in place, instead of an allreduce.
+
+        Called only with ``reduces_gradients`` and if a subclass overrides it. The gradients still
+        include the loss scale of a ``GradScaler``.
+        """
+
+    def on_synchronize(self) -> None:
+        """Handles ``optimizer.synchronize()`` without ``reduces_gradients``. Warns by default."""
+        warnings.warn(
+            f"synchronize(): {type(self).__name__} does not reduce gradients, so .grad still holds "
+            "this rank's own gradient. Remove the call",
+            RuntimeWarning,
+            stacklevel=3,
+        )
+
     def before_step(self) -> bool:
         """Returns whether to run the wrapped step. Without a closure, the gradients are ready."""
         return True
@@ -110,6 +127,25 @@ class Strategy:
 
     def flush(self) -> None:
         """Makes the parameters identical on all ranks, if they can differ after a step."""
+
+    def after_join(self) -> None:
+        """Realigns ranks that have taken different numbers of steps.
+
+        Called in the first step or ``flush()`` after ``hvd.join()``. Other ranks may already have
+        joined again, so allreduce is the only collective that it can use.
+        """
+
+    def has_equal_replicas(self) -> bool:
+        """Returns whether the last step must leave ``replica_tensors()`` equal on all ranks.
+
+        The optimizer compares them after the first, second, fourth, ... of these steps.
+        """
+        return not self.trains_apart
+
+    def replica_tensors(self) -> list[tuple[str, torch.Tensor]]:
+        """Returns the tensors to compare, by name. The default is the trainable parameters."""
+        names = self.reducer.names_by_parameter
+        return [(name, parameter) for parameter, name in names.items() if parameter.requires_grad]
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the strategy's state, as plain data and tensors, to save with the optimizer."""
@@ -137,3 +173,11 @@ def refuse_gradient_options(settings: OptimizerSettings, why: str) -> None:
         raise UsageError(
             f"{why}; groups, sparse_as_dense and gradient_as_bucket_view are not supported"
         )
+
+
+def refuse_synchronize(algorithm: str) -> NoReturn:
+    """Raises ``UsageError`` for ``synchronize()`` with an algorithm that has no mean gradient."""
+    raise UsageError(
+        f"synchronize(): with {algorithm}, no rank holds the averaged gradients. Remove the call "
+        "to clip each rank's own gradients, or use AllReduce() or PowerSGD() to clip their average"
+    )

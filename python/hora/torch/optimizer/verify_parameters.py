@@ -18,15 +18,16 @@ from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.gather_scatter import allgather
 from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.replica_check import ReplicaCheck
 
 _MAX_FINGERPRINTS = 1 << 17  # with more parameters, comparing values would take seconds
 # A digest is split into integers so small that the sum of their squares fits in 64 bits.
 _PARTS, _PART_BYTES = 4, 3
 
 _REMEDY = (
-    "make the same optimizers from the same parameters in the same order on every rank (a Python "
-    "set has another order in each process), or name them: "
-    "named_parameters=model.named_parameters()"
+    "Create the optimizers in the same order on every rank, each with the same parameters. Pass "
+    "named_parameters=model.named_parameters() to match parameters by name instead of by position. "
+    "Do not collect parameters in a Python set, whose order differs between processes"
 )
 
 
@@ -49,7 +50,8 @@ def verify_same_parameters(
     parameters: Sequence[tuple[str, torch.Tensor]],
     all_parameters: Sequence[torch.Tensor],
     process_set: ProcessSet,
-) -> None:
+    steps: int,
+) -> ReplicaCheck:
     """Raises ``MismatchError`` on every rank unless all have the same parameters. Collective.
 
     Names, shapes and dtypes must match. Default names do not reveal reordered parameters of equal
@@ -57,6 +59,9 @@ def verify_same_parameters(
     optimizers) hold the same set of values on all ranks, as after a broadcast, each value must have
     the same name everywhere. Parameters with identical values, such as zero biases, can only be
     distinguished by name.
+
+    Returns:
+        The check that compares the values from now on, which continues after ``steps`` steps.
     """
     local = sorted((f"{name} {_shape_and_dtype(p)}", id(p)) for name, p in parameters)
     texts = [text for text, _ in local]
@@ -67,12 +72,13 @@ def verify_same_parameters(
     same_shapes, *same = _are_same(op_name, lists, process_set)
     if not same_shapes:
         difference = _describe_difference(op_name, texts, process_set)
-        raise MismatchError(f"the ranks' optimizers differ: {difference}; {_REMEDY}")
+        raise MismatchError(f"the ranks' optimizers differ: {difference}. {_REMEDY}")
     if any(values and not order for order, values in zip(same[::2], same[1::2], strict=True)):
         raise MismatchError(
             "the ranks' optimizers have the same parameters in another order, so that gradients of "
-            f"different ones would be averaged; {_REMEDY}"
+            f"different ones would be averaged. {_REMEDY}"
         )
+    return ReplicaCheck(f"{op_name}.replicas", process_set, steps)
 
 
 def _shape_and_dtype(parameter: torch.Tensor) -> str:

@@ -11,6 +11,7 @@ import torch
 
 from hora.codecs import Codec, CodecsByName
 from hora.errors import UsageError
+from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations.codec_policy import CodecPolicy
@@ -127,8 +128,12 @@ class GradientEncoding:
             payload = unpruned.select(payload)
         if self._compression is not None:
             payload, context = self._compression.compress(payload)
+        sent = payload
+        if payload.is_complex() and self._needs_real_values:
+            payload = payload.resolve_conj().contiguous()
+            sent = torch.view_as_real(torch.atleast_1d(payload)).flatten(-2)
         if payload is gradient:
-            return [payload], None
+            return [sent], None
 
         def restore() -> torch.Tensor:
             result = payload
@@ -142,7 +147,11 @@ class GradientEncoding:
             with torch.no_grad():
                 return gradient.copy_(result)
 
-        return [payload] if unpruned is None else [unpruned.fingerprint, payload], restore
+        return [sent] if unpruned is None else [unpruned.fingerprint, sent], restore
+
+    @property
+    def _needs_real_values(self) -> bool:
+        return self.codec is not None or self._op_options.reduce_op == ReduceOp.ADASUM
 
     def _unpruned(self) -> UnprunedIndices | None:
         if self._masks is None or self._parameter is None:

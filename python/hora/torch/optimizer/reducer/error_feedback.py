@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import traceback
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
 
@@ -13,10 +13,18 @@ import torch
 
 from hora import _core
 from hora.process_sets import ProcessSet, id_of
-from hora.torch.operations.allreduces import allreduce
+from hora.torch.operations.allreduces import Max, allreduce_
 from hora.torch.operations.codec_policy import LossScale, scale_residuals
 
 _MAX_STACK_DEPTH = 6  # training frameworks add wrappers between a scaler and its optimizer
+
+
+def average_residuals(residuals: Sequence[torch.Tensor], process_set: ProcessSet) -> None:
+    """Averages the tensors in place, unless a rank lacks some because it called ``join()``."""
+    counts = torch.tensor([len(residuals), -len(residuals)], device="cpu")
+    most, fewest = allreduce_(counts, op=Max, process_set=process_set).tolist()
+    for residual in residuals if most == -fewest else ():
+        allreduce_(residual, process_set=process_set)
 
 
 class ErrorFeedback:
@@ -32,6 +40,7 @@ class ErrorFeedback:
         self._prefix: str | None = None
         self._loaded: dict[str, Any] = {}
         self._has_sent = False  # whether gradients that can leave residuals were sent
+        self.scaler: torch.amp.GradScaler | None = None  # the last one that called the optimizer
         self._scale: LossScale | None = None
         self._is_relative = True  # False if loaded residuals still include the mean weight
 
@@ -47,14 +56,19 @@ class ErrorFeedback:
             for name, count in loaded.get("sent", {}).items():
                 self._sent[f"{prefix}{name}"] = count
 
-    def find_scaler(self) -> None:
-        """Finds the GradScaler on the call stack, because optimizers are not told its new scale."""
-        if self._scale is not None or not self._has_sent:
-            return
+    def find_scaler(self, *, scales_residuals: bool = True) -> bool:
+        """Returns whether a GradScaler is on the call stack, and records it in ``scaler``.
+
+        There is no other way to learn the loss scale, which a scaler does not tell its optimizer.
+        ``scales_residuals`` means that the values sent, and so the residuals, include that scale.
+        """
         for frame, _ in islice(traceback.walk_stack(sys._getframe()), _MAX_STACK_DEPTH):
             if isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):
-                self._scale = LossScale(scaler, id_of(self._process_set), str(self._prefix))
-                return
+                self.scaler = scaler
+                if scales_residuals and self._scale is None and self._has_sent:
+                    self._scale = LossScale(scaler, id_of(self._process_set), str(self._prefix))
+                return True
+        return False
 
     def rescale(self, mean_weight: float) -> None:
         """Rescales the residuals to match the gradients that are about to be sent."""
@@ -70,8 +84,10 @@ class ErrorFeedback:
 
         One rank's checkpoint can then resume training on any number of ranks.
         """
-        for name, index, residual in self._residuals():
-            self._store(name, index, allreduce(residual, process_set=self._process_set))
+        residuals = list(self._residuals())
+        average_residuals([residual for _, _, residual in residuals], self._process_set)
+        for name, index, residual in residuals:
+            self._store(name, index, residual)
 
     def clear(self, name: str) -> None:
         """Zeroes the residuals of one operation, whose parameter was replaced."""

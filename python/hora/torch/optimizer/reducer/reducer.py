@@ -48,6 +48,9 @@ from hora.torch.optimizer.reducer.weighted_average import (
 # Receives the name and parameter of a ready gradient, on one of autograd's threads.
 Listener = Callable[[str, torch.Tensor], None]
 
+# Reduces the dense gradients of these parameters in place. The names are those of the operations.
+CustomReduction = Callable[[list[tuple[str, torch.Tensor]]], None]
+
 # Allocates gradient views: allocate_gradient_views() bound to a process set.
 ViewAllocator = Callable[[Sequence[ParameterState]], list[tuple[ParameterState, torch.Tensor]]]
 
@@ -65,6 +68,7 @@ class GradientReducer:
     Python handles the rest: sparse, compressed, grouped and missing gradients, among others.
 
     A ``listener`` receives every ready gradient and submits groups itself; ``finish`` only waits.
+    With a ``custom`` reduction, gradients accumulate without limit until ``finish`` calls it.
 
     Attributes:
         matches: Returns whether some ``param_groups`` hold exactly these parameters, in order.
@@ -85,6 +89,7 @@ class GradientReducer:
         overlaps: bool | None = None,
         allocate: ViewAllocator | None = None,
         listener: Listener | None = None,
+        custom: CustomReduction | None = None,
     ) -> None:
         self._next_prefix = next_prefix
         self._prefix = ""
@@ -94,6 +99,8 @@ class GradientReducer:
         self._active = active
         self._allocate = allocate
         self._listener = None if listener is None else _weak_callback(listener)
+        self._custom = None if custom is None else _weak_callback(custom)
+        self.is_custom = custom is not None
         self._all_direct = listener is None  # the collector may submit every gradient itself
         self.weight: float | None = None
         self._without_view: list[ParameterState] = []  # gradient views not yet allocated
@@ -116,6 +123,7 @@ class GradientReducer:
             _weak_callback(self._on_foreign),
         )
         self._collector.early = listener is not None
+        self._collector.accumulates_only = self.is_custom
         self.matches = self._collector.holds
         self._hooks: dict[int, RemovableHandle] = {}  # by parameter index
         weakref.finalize(self, _remove_hooks, self._hooks).atexit = False
@@ -135,6 +143,11 @@ class GradientReducer:
     def names_by_parameter(self) -> dict[torch.Tensor, str]:
         """The name of each parameter."""
         return {state.parameter: state.name for state in self._states}
+
+    @property
+    def prefix(self) -> str:
+        """The prefix of the operation names; empty until ``assign_names``."""
+        return self._prefix
 
     @classmethod
     def all_parameters(cls) -> list[torch.Tensor]:
@@ -339,10 +352,14 @@ class GradientReducer:
         self.assign_names()
         if self._without_view:
             self.allocate_views()
-        if self._all_direct and not self._overrun and collector.reduce_all():
+        is_direct = self._all_direct and not (self._overrun or self.is_custom)
+        if is_direct and collector.reduce_all():
             return
         try:
-            self._submit_all()
+            if self._custom is None:
+                self._submit_all()
+            else:
+                self._custom(self._submit_sparse())
             if self._stale_overrun:
                 self._overrun -= self._stale_overrun
         finally:
@@ -476,6 +493,16 @@ class GradientReducer:
     def _submit_all(self) -> None:
         if self._listener is None and self._collector.submit() != len(self._states):
             self._submit_missing()
+
+    def _submit_sparse(self) -> list[tuple[str, torch.Tensor]]:
+        """Submits the sparse gradients and returns the other trainable parameters by key."""
+        dense = []
+        for state in filter(self._is_missing, self._states):
+            if state.gradient_to_reduce(None).is_sparse:
+                self._submit(state)
+            else:
+                dense.append((self._key(state), state.parameter))
+        return dense
 
     def _submit_missing(self) -> None:
         for group in self._groups:
