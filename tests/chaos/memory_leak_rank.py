@@ -17,7 +17,7 @@ import bare as hvd
 import ledger
 from hora.elastic import run
 
-WARM, MEASURED = 200, 1000  # groups
+WARMUP_GROUPS, MEASURED_GROUPS = 200, 1000
 
 
 def resident_kib(pid: int) -> int:
@@ -32,9 +32,9 @@ def train(state: ledger.State, size: int, samples_kib: list[list[int]]) -> None:
     for _ in range(3):
         state.commit()
     state.committed.clear()
-    if state.plan.place == 0 and state.done >= WARM + MEASURED * len(samples_kib):
+    if state.plan.place == 0 and state.done >= WARMUP_GROUPS + MEASURED_GROUPS * len(samples_kib):
         samples_kib.append([resident_kib(os.getpid()), resident_kib(os.getppid())])
-    if state.done >= WARM + MEASURED:
+    if state.done >= WARMUP_GROUPS + MEASURED_GROUPS:
         return
     if state.plan.place == size - 1:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -42,6 +42,6 @@ def train(state: ledger.State, size: int, samples_kib: list[list[int]]) -> None:
 
 
 if __name__ == "__main__":
-    found: list[list[int]] = []
-    train(ledger.State(ledger.Plan(sys.argv[1], {})), int(sys.argv[2]), found)
-    print(*(after - before for before, after in zip(*found, strict=True)))
+    samples_kib: list[list[int]] = []
+    train(ledger.State(ledger.Plan(sys.argv[1], {})), int(sys.argv[2]), samples_kib)
+    print(*(after - before for before, after in zip(*samples_kib, strict=True)))

@@ -1,4 +1,5 @@
-// LD_PRELOAD library that makes the n-th allocation of hora's core fail, where n is $NO_MEMORY_AT.
+// LD_PRELOAD library that makes the n-th allocation of hora's core fail.
+// The variable FAILING_ALLOCATION gives n.
 #include <dlfcn.h>
 
 #include <atomic>
@@ -10,7 +11,7 @@
 namespace {
 
 bool ShouldFail(void* caller) {
-  static std::atomic<long> remaining = std::atol(std::getenv("NO_MEMORY_AT"));
+  static std::atomic<long> remaining = std::atol(std::getenv("FAILING_ALLOCATION"));
   Dl_info from{};
   if (remaining <= 0 || dladdr(caller, &from) == 0) return false;
   return std::strstr(from.dli_fname, "/hora/_core") != nullptr && --remaining == 0;
@@ -20,7 +21,7 @@ bool ShouldFail(void* caller) {
 
 void* operator new(std::size_t bytes) {
   if (ShouldFail(__builtin_return_address(0))) {
-    std::fputs("an allocation fails\n", stderr);
+    std::fputs("injected allocation failure\n", stderr);
   } else if (void* const memory = std::malloc(bytes)) {
     return memory;
   }

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from table import Fault
+from fault_report import Fault
 
 SIGNALS = {
     "kill": signal.SIGKILL,
@@ -27,22 +27,26 @@ SIGNALS = {
     "raise": signal.SIGUSR1,
     "stop": signal.SIGSTOP,
 }
-KINDS = (*SIGNALS, "several")
-_LIMIT_S = 30.0  # for one recovery
+KINDS = (*SIGNALS, "multiple")
+_TIMEOUT_S = 30.0  # for one recovery
 _STEP_S = 0.05  # about one step plus one recovery, so a fault can hit any part of them
 
 Event = dict[str, Any]
 
 
-class Storm:
+class RepeatedFaults:
     """Owns the job. Raises AssertionError if the job violates an invariant."""
 
     def __init__(self, horarun: Sequence[str], size: int, seed: int, folder: Path) -> None:
         self._size, self._folder = size, folder
         self._rng = random.Random(seed)
-        self._spared = self._rng.randrange(size)
+        self._survivor_slot = self._rng.randrange(size)
         self._group: dict[int, Event] = {}  # by slot: events of the last complete group
-        program = [sys.executable, str(Path(__file__).with_name("storm_rank.py")), str(folder)]
+        program = [
+            sys.executable,
+            str(Path(__file__).with_name("repeated_faults_rank.py")),
+            str(folder),
+        ]
         self._log = (folder / "output").open("a", buffering=1)
         self._job = subprocess.Popen(
             [*horarun, "-np", str(size), *program], stdout=subprocess.PIPE, stderr=self._log
@@ -54,29 +58,31 @@ class Storm:
             try:
                 self._wait_for_full_group(set())
                 faults = [self._inject(kind) for kind in KINDS]
-                while self._group[self._spared]["rank"] > 0:  # rank 0 has more connections
-                    faults.append(self._inject("several"))
+                while self._group[self._survivor_slot]["rank"] > 0:  # rank 0 has more connections
+                    faults.append(self._inject("multiple"))
                 before = self._resource_usage()
                 faults += [self._inject(KINDS[n % len(KINDS)]) for n in range(count)]
                 after = self._resource_usage()
                 print(f"descriptors, threads, KiB: {before}, then {after}", file=self._log)
                 assert after[:2] == before[:2], f"descriptors, threads, KiB: {before}, {after}"
-                (self._folder / "calm").touch()
-                assert self._job.wait(_LIMIT_S) == 0
+                (self._folder / "stop").touch()
+                assert self._job.wait(_TIMEOUT_S) == 0
                 return faults
             finally:
                 self._job.kill()
 
     def _resource_usage(self) -> tuple[int, int, int]:
-        """Returns the descriptors, threads and resident KiB of the spared rank."""
-        rank = psutil.Process(self._group[self._spared]["pid"])
+        """Returns the descriptors, threads and resident KiB of the rank that is never signaled."""
+        rank = psutil.Process(self._group[self._survivor_slot]["pid"])
         return rank.num_fds(), rank.num_threads(), rank.memory_info().rss >> 10
 
     def _inject(self, kind: str) -> Fault:
-        """Injects one fault. "several" kills each victim during the previous one's recovery."""
-        exposed = [event for slot, event in sorted(self._group.items()) if slot != self._spared]
-        count = min(len(exposed), self._rng.randint(2, 3)) if kind == "several" else 1
-        victims = self._rng.sample(exposed, count)
+        """Injects one fault. "multiple" kills each victim during the previous one's recovery."""
+        candidates = [
+            event for slot, event in sorted(self._group.items()) if slot != self._survivor_slot
+        ]
+        count = min(len(candidates), self._rng.randint(2, 3)) if kind == "multiple" else 1
+        victims = self._rng.sample(candidates, count)
         survivors = {event["pid"] for event in self._group.values() if event not in victims}
         for victim in victims:
             time.sleep(self._rng.uniform(0, _STEP_S))
@@ -92,20 +98,22 @@ class Storm:
             later = (
                 event
                 for event in commits
-                if event["pid"] == error["pid"] and event["at"] > error["at"]
+                if event["pid"] == error["pid"] and event["time"] > error["time"]
             )
-            assert next(later)["begun"] >= error["committed"], "a commit was lost"
+            assert next(later)["resumed_at"] >= error["committed"], "a commit was lost"
         pause_s = max(event["pause"] for event in commits)
         if count > 1:
             return Fault(kind, pause_s)
-        naming = [event for event in errors if f"rank {victims[0]['rank']}" in event["error"]]
-        assert len(naming) == len(errors) == len(survivors), (victims, errors)
-        return Fault(kind, pause_s, max(event["at"] for event in errors) - injected_at)
+        naming_victim = [
+            event for event in errors if f"rank {victims[0]['rank']}" in event["error"]
+        ]
+        assert len(naming_victim) == len(errors) == len(survivors), (victims, errors)
+        return Fault(kind, pause_s, max(event["time"] for event in errors) - injected_at)
 
-    def _wait_for_full_group(self, gone: set[int]) -> list[Event]:
-        """Returns the events until all slots, without the pids ``gone``, commit in one group."""
+    def _wait_for_full_group(self, killed_pids: set[int]) -> list[Event]:
+        """Returns the events until all slots, without ``killed_pids``, commit in one group."""
         assert self._job.stdout
-        watchdog = threading.Timer(_LIMIT_S, self._job.kill)
+        watchdog = threading.Timer(_TIMEOUT_S, self._job.kill)
         watchdog.start()
         events = []
         try:
@@ -113,10 +121,12 @@ class Storm:
                 self._log.write(line.decode())
                 events.append(last := json.loads(line))
                 full = [event for event in events if event.get("size") == self._size]
-                group = [event for event in full if event["begun"] == last.get("begun")]
-                self._group = {event["place"]: event for event in group if event["pid"] not in gone}
+                group = [event for event in full if event["resumed_at"] == last.get("resumed_at")]
+                self._group = {
+                    event["slot"]: event for event in group if event["pid"] not in killed_pids
+                }
                 if len(self._group) == self._size:
                     return events
         finally:
             watchdog.cancel()
-        raise AssertionError(f"the job exited or did not recover within {_LIMIT_S:g} s")
+        raise AssertionError(f"the job exited or did not recover within {_TIMEOUT_S:g} s")

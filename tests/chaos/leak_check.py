@@ -17,14 +17,14 @@ _NAMESPACES = ("unshare", "--mount", "--net", "--pid", "--fork", "--mount-proc",
 # The shell stays alive as PID 1 of the namespace, which reaps orphans.
 _ENTER = """
 mkdir -p /etc/netns
-for one in /dev/shm /run /etc/netns; do mount -t tmpfs none $one || exit; done
+for folder in /dev/shm /run /etc/netns; do mount -t tmpfs none $folder || exit; done
 mkdir /run/tmp && ip link set lo up && TMPDIR=/run/tmp "$@"
 exit $?
 """
 _TIMEOUT_S = 5.0
 
 
-def why_impossible() -> str:
+def skip_reason() -> str:
     """Returns why this process cannot create the namespaces, or "" if it can."""
     try:
         result = subprocess.run(
@@ -48,18 +48,18 @@ def snapshot() -> set[str]:
     """Returns the current files, descriptors, processes and listening ports."""
     folders = "/dev/shm", tempfile.gettempdir()
     names = [path for folder in folders for path in Path(folder).iterdir()]
-    found = {f"file {path}" for path in names if not path.name.startswith("torchinductor_")}
-    found |= {f"descriptor {entry}" for entry in os.listdir("/proc/self/fd")}
+    resources = {f"file {path}" for path in names if not path.name.startswith("torchinductor_")}
+    resources |= {f"descriptor {entry}" for entry in os.listdir("/proc/self/fd")}
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         try:
             argv = Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode()
         except OSError:
             continue
-        found.add(f"process {pid} {argv}")
+        resources.add(f"process {pid} {argv}")
     for table in ("tcp", "tcp6"):
         rows = [row.split() for row in Path(f"/proc/net/{table}").read_text().splitlines()]
-        found |= {f"port {row[1]}" for row in rows if row[3] == "0A"}  # listening
-    return found
+        resources |= {f"port {row[1]}" for row in rows if row[3] == "0A"}  # listening
+    return resources
 
 
 def leaked_since(before: set[str], folder: Path) -> set[str]:

@@ -1,7 +1,7 @@
 """Worker that spends most of its time in large allreduces and checks every element.
 
 It prints a JSON line when an operation fails and at its second commit in each group. SIGUSR1
-makes it raise. The job ends once the file "calm" exists in the given folder.
+makes it raise. The job ends once the file "stop" exists in the given folder.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ COUNT = 1_250_000  # int64 elements
 
 
 def report(**fields: Any) -> None:
-    fields |= {"place": int(os.environ["RANK"]), "pid": os.getpid(), "at": time.monotonic()}
+    fields |= {"slot": int(os.environ["RANK"]), "pid": os.getpid(), "time": time.monotonic()}
     os.write(1, f"{json.dumps(fields)}\n".encode())
 
 
@@ -41,15 +41,20 @@ def step(state: ledger.State) -> None:
 
 
 @run
-def train(state: ledger.State, calm: Path) -> None:
+def train(state: ledger.State, stop_file: Path) -> None:
     """Commits each step."""
-    begun = state.done
+    resumed_at = state.done
     try:
-        while not ledger.maximum(calm.exists()):
+        while not ledger.maximum(stop_file.exists()):
             step(state)
             state.commit()
-            if state.done == begun + 2 * hvd.size():
-                report(size=hvd.size(), rank=hvd.rank(), begun=begun, pause=state.longest_pause())
+            if state.done == resumed_at + 2 * hvd.size():
+                report(
+                    size=hvd.size(),
+                    rank=hvd.rank(),
+                    resumed_at=resumed_at,
+                    pause=state.longest_pause(),
+                )
                 del state.committed[:-1]
     except HostsUpdatedInterrupt:
         raise
@@ -59,9 +64,9 @@ def train(state: ledger.State, calm: Path) -> None:
 
 
 def fail(*_: object) -> None:
-    raise RuntimeError("planned")
+    raise RuntimeError("injected failure")
 
 
 if __name__ == "__main__":
     signal.signal(signal.SIGUSR1, fail)
-    train(ledger.State(ledger.Plan(sys.argv[1], {})), Path(sys.argv[1], "calm"))
+    train(ledger.State(ledger.Plan(sys.argv[1], {})), Path(sys.argv[1], "stop"))

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import numpy
 
-_RANK = str(Path(__file__).with_name("rivals_rank.py"))
-_LIMIT_S = 180.0
-_EVERY = 10  # steps between torchrun's checkpoints
+_RANK_SCRIPT = str(Path(__file__).with_name("launcher_comparison_rank.py"))
+_TIMEOUT_S = 180.0
+_CHECKPOINT_INTERVAL = 10  # steps between torchrun's checkpoints
 # Without this variable, ranks that torchrun restarts read the stale addresses of earlier ranks.
 _ENVIRON = {"OMP_NUM_THREADS": "1", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 
@@ -28,22 +28,22 @@ class Outcome:
     """Result of one job. If the job failed or hung, only ``error`` is set."""
 
     error: str = ""
-    took_s: float = 0.0
+    duration_s: float = 0.0
     pauses_s: tuple[float, ...] = ()  # from each kill to the next step
     repeated: tuple[int, ...] = ()  # steps repeated after each kill
-    wrong: int = 0  # samples that were not counted exactly once per epoch
-    kept: bool = False  # the surviving processes were not restarted
+    miscounted: int = 0  # samples that were not counted exactly once per epoch
+    has_survivors: bool = False  # the surviving processes were not restarted
 
 
 def _horarun(size: int, folder: Path) -> list[str]:
     argv = ["-m", "hora.launch", "--no-prefix", "-np", str(size), "--min-np", "1"]
-    return [sys.executable, *argv, sys.executable, _RANK, "hora", str(folder)]
+    return [sys.executable, *argv, sys.executable, _RANK_SCRIPT, "hora", str(folder)]
 
 
 def _torchrun(size: int, folder: Path) -> list[str]:
     argv = ["--standalone", "--nproc-per-node", str(size), "--max-restarts", "20"]
     run = [sys.executable, "-m", "torch.distributed.run", *argv]
-    return [*run, _RANK, "torchrun", str(folder), str(_EVERY)]
+    return [*run, _RANK_SCRIPT, "torchrun", str(folder), str(_CHECKPOINT_INTERVAL)]
 
 
 LAUNCHERS: dict[str, Callable[[int, Path], list[str]]] = {"hora": _horarun, "torchrun": _torchrun}
@@ -59,22 +59,22 @@ def run(launcher: str, size: int, kills: list[tuple[int, int]]) -> Outcome:
         numpy.savez(folder / "digits.npz", data=digits.data, target=digits.target)
         for rank, step in kills:
             (folder / f"{rank}.{step}").touch()
-        began = time.monotonic()
+        start = time.monotonic()
         with (folder / "output").open("w") as output:
             job = subprocess.Popen(
                 LAUNCHERS[launcher](size, folder), stdout=output, stderr=output,
                 start_new_session=True, env={**os.environ, **_ENVIRON},
             )  # fmt: skip
             try:
-                code = job.wait(_LIMIT_S)
+                code = job.wait(_TIMEOUT_S)
             except subprocess.TimeoutExpired:
-                return Outcome(f"timed out after {_LIMIT_S:g} s")
+                return Outcome(f"timed out after {_TIMEOUT_S:g} s")
             finally:
                 _stop(job)
         if code != 0:
             print((folder / "output").read_text(), file=sys.stderr)
             return Outcome(f"exited with code {code}")
-        return _read(folder, time.monotonic() - began)
+        return _read_outcome(folder, time.monotonic() - start)
 
 
 def _stop(job: subprocess.Popen[bytes]) -> None:
@@ -89,42 +89,42 @@ def _stop(job: subprocess.Popen[bytes]) -> None:
         job.wait()
 
 
-def _read(folder: Path, took_s: float) -> Outcome:
+def _read_outcome(folder: Path, duration_s: float) -> Outcome:
     steps = [line.split() for line in (folder / "steps").read_text().splitlines()]
-    lines = sorted((float(when), int(step), pid) for pid, step, when in steps)
-    pauses, repeated, kept = [], [], True
+    lines = sorted((float(timestamp), int(step), pid) for pid, step, timestamp in steps)
+    pauses, repeated, has_survivors = [], [], True
     for line in (folder / "kills").read_text().splitlines():
-        killed, when = line.split()
-        before = [one for one in lines if one[0] < float(when)]
-        after = [one for one in lines if one[0] > float(when)]
-        pauses.append(after[0][0] - float(when))
+        killed, timestamp = line.split()
+        before = [step for step in lines if step[0] < float(timestamp)]
+        after = [step for step in lines if step[0] > float(timestamp)]
+        pauses.append(after[0][0] - float(timestamp))
         repeated.append(max((step for _, step, _ in before), default=0) + 1 - after[0][1])
         last = {pid for _, _, pid in before[-64:]} - {killed}
-        kept &= after[0][2] in last
-    wrong = int((folder / "wrong").read_text())
-    return Outcome("", took_s, tuple(pauses), tuple(repeated), wrong, kept)
+        has_survivors &= after[0][2] in last
+    miscounted = int((folder / "miscounted").read_text())
+    return Outcome("", duration_s, tuple(pauses), tuple(repeated), miscounted, has_survivors)
 
 
 def compare(size: int, seed: int) -> None:
     """Prints a table with a column for each launcher."""
     steps = range(55, 500, 150)
     kills = list(zip(random.Random(seed).sample(range(size), size), steps, strict=False))
-    found = {launcher: run(launcher, size, kills) for launcher in LAUNCHERS}
+    outcomes = {launcher: run(launcher, size, kills) for launcher in LAUNCHERS}
     rows: dict[str, Callable[[Outcome], str]] = {
-        "from a kill to the next step, median": lambda one: (
-            f"{statistics.median(one.pauses_s):.2f} s"
+        "from a kill to the next step, median": lambda outcome: (
+            f"{statistics.median(outcome.pauses_s):.2f} s"
         ),
-        "… longest": lambda one: f"{max(one.pauses_s):.2f} s",
-        "steps done again": lambda one: str(sum(one.repeated)),
-        "samples counted twice or never": lambda one: str(one.wrong),
-        "the other processes": lambda one: "go on" if one.kept else "start again",
-        "the whole training": lambda one: f"{one.took_s:.1f} s",
+        "from a kill to the next step, maximum": lambda outcome: f"{max(outcome.pauses_s):.2f} s",
+        "repeated steps": lambda outcome: str(sum(outcome.repeated)),
+        "lost or duplicated samples": lambda outcome: str(outcome.miscounted),
+        "other processes": lambda outcome: "continue" if outcome.has_survivors else "restart",
+        "total time": lambda outcome: f"{outcome.duration_s:.1f} s",
     }
     print(f"{size} ranks, of which {len(kills)} are killed: {kills} (seed {seed})")
-    print(f"{'':40}" + "".join(f"{launcher:>16}" for launcher in found))
+    print(f"{'':40}" + "".join(f"{launcher:>16}" for launcher in outcomes))
     for name, show in rows.items():
-        cells = ("–" if one.error else show(one) for one in found.values())
+        cells = ("–" if outcome.error else show(outcome) for outcome in outcomes.values())
         print(f"{name:40}" + "".join(f"{cell:>16}" for cell in cells))
-    for launcher, one in found.items():
-        if one.error:
-            print(f"{launcher}: {one.error}")
+    for launcher, outcome in outcomes.items():
+        if outcome.error:
+            print(f"{launcher}: {outcome.error}")

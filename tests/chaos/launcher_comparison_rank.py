@@ -19,7 +19,7 @@ import numpy
 import torch
 
 EPOCHS = 5  # or more, until all kills have happened
-BATCH = 16  # of a rank
+BATCH = 16  # per rank
 STEPS_BEFORE_KILL = 20  # steps with all ranks before the next kill
 
 
@@ -27,13 +27,13 @@ class Progress(Protocol):
     """State that must survive a failure, besides the model and the optimizer."""
 
     epoch: int
-    done: int  # samples of this epoch
+    samples_done: int  # samples of this epoch
     step: int
     counts: torch.Tensor  # how often each sample was trained on
-    left: int  # number of ranks that see pending kill files
+    pending_kills: int  # number of ranks that see pending kill files
 
 
-class Learner:
+class Trainer:
     """The launcher-independent training code of one rank."""
 
     def __init__(self, folder: Path) -> None:
@@ -62,7 +62,7 @@ class Learner:
         order = torch.randperm(
             len(self.images), generator=torch.Generator().manual_seed(progress.epoch)
         )
-        local = order[progress.done : progress.done + size * BATCH][rank::size]
+        local = order[progress.samples_done : progress.samples_done + size * BATCH][rank::size]
         self.optimizer.zero_grad()
         (self.loss(model(self.images[local]), self.labels[local]) / BATCH).backward()
         self._maybe_kill(progress.step, size)
@@ -74,18 +74,18 @@ class Learner:
     def count(self, progress: Progress, counted: torch.Tensor, size: int) -> None:
         """Records a completed step. ``counted`` is the sum of the masks of all ranks."""
         progress.counts = progress.counts + counted[:-1]
-        progress.left = int(counted[-1])
+        progress.pending_kills = int(counted[-1])
         progress.step += 1
-        progress.done += size * BATCH
-        if progress.done >= len(self.images):
-            progress.epoch, progress.done = progress.epoch + 1, 0
+        progress.samples_done += size * BATCH
+        if progress.samples_done >= len(self.images):
+            progress.epoch, progress.samples_done = progress.epoch + 1, 0
         line = f"{os.getpid()} {progress.step} {time.monotonic()}\n"
         with (self.folder / "steps").open("a") as steps:
             steps.write(line)
 
     def has_next_step(self, progress: Progress) -> bool:
         """Returns whether there is another step to run."""
-        return progress.done > 0 or progress.epoch < EPOCHS or progress.left > 0
+        return progress.samples_done > 0 or progress.epoch < EPOCHS or progress.pending_kills > 0
 
     def _maybe_kill(self, step: int, size: int) -> None:
         self.full_steps = self.full_steps + 1 if size == int(os.environ["WORLD_SIZE"]) else 0
@@ -101,63 +101,71 @@ class Learner:
 
     def finish(self, progress: Progress) -> None:
         """Writes the number of samples that were not counted once per epoch."""
-        wrong = int((progress.counts != progress.epoch).sum())
-        (self.folder / "wrong").write_text(str(wrong))
+        miscounted = int((progress.counts != progress.epoch).sum())
+        (self.folder / "miscounted").write_text(str(miscounted))
 
 
-def with_hora(learner: Learner) -> None:
+def train_with_hora(trainer: Trainer) -> None:
     """Commits each step."""
     import hora.torch as hvd
 
-    names = learner.model.named_parameters()
-    learner.optimizer = hvd.DistributedOptimizer(learner.optimizer, names)
-    counts = torch.zeros(len(learner.images), dtype=torch.int64)
+    names = trainer.model.named_parameters()
+    trainer.optimizer = hvd.DistributedOptimizer(trainer.optimizer, names)
+    counts = torch.zeros(len(trainer.images), dtype=torch.int64)
     state: Any = hvd.elastic.TorchState(
-        learner.model, learner.optimizer, epoch=0, done=0, step=0, counts=counts, left=1
+        trainer.model,
+        trainer.optimizer,
+        epoch=0,
+        samples_done=0,
+        step=0,
+        counts=counts,
+        pending_kills=1,
     )
 
     @hvd.elastic.run
     def train(state: Any) -> None:
-        while learner.has_next_step(state):
-            local = learner.step(state, learner.model, hvd.rank(), hvd.size())
-            learner.count(state, hvd.allreduce(local, op=hvd.Sum), hvd.size())
+        while trainer.has_next_step(state):
+            local = trainer.step(state, trainer.model, hvd.rank(), hvd.size())
+            trainer.count(state, hvd.allreduce(local, op=hvd.Sum), hvd.size())
             state.commit()
 
     train(state)
-    learner.finish(state)
+    trainer.finish(state)
 
 
-def with_torchrun(learner: Learner, every: int) -> None:
+def train_with_torchrun(trainer: Trainer, every: int) -> None:
     """Resumes from the last checkpoint and writes a new one every ``every`` steps."""
     from torch import distributed
 
     distributed.init_process_group("gloo")
     rank, size = distributed.get_rank(), distributed.get_world_size()
-    checkpoint = learner.folder / "checkpoint"
-    progress: Any = type("Progress", (), {"epoch": 0, "done": 0, "step": 0, "left": 1})()
-    progress.counts = torch.zeros(len(learner.images), dtype=torch.int64)
+    checkpoint = trainer.folder / "checkpoint"
+    progress: Any = type(
+        "Progress", (), {"epoch": 0, "samples_done": 0, "step": 0, "pending_kills": 1}
+    )()
+    progress.counts = torch.zeros(len(trainer.images), dtype=torch.int64)
     if checkpoint.exists():
         stored = torch.load(checkpoint)
-        learner.model.load_state_dict(stored["model"])
-        learner.optimizer.load_state_dict(stored["optimizer"])
-        vars(progress).update(stored["at"])
-    model = torch.nn.parallel.DistributedDataParallel(learner.model)
-    while learner.has_next_step(progress):
-        counted = learner.step(progress, model, rank, size)
+        trainer.model.load_state_dict(stored["model"])
+        trainer.optimizer.load_state_dict(stored["optimizer"])
+        vars(progress).update(stored["progress"])
+    model = torch.nn.parallel.DistributedDataParallel(trainer.model)
+    while trainer.has_next_step(progress):
+        counted = trainer.step(progress, model, rank, size)
         distributed.all_reduce(counted)
-        learner.count(progress, counted, size)
+        trainer.count(progress, counted, size)
         if progress.step % every == 0 and rank == 0:
-            states = {"model": learner.model.state_dict(), "at": vars(progress)}
-            torch.save({**states, "optimizer": learner.optimizer.state_dict()}, f"{checkpoint}.new")
+            states = {"model": trainer.model.state_dict(), "progress": vars(progress)}
+            torch.save({**states, "optimizer": trainer.optimizer.state_dict()}, f"{checkpoint}.new")
             os.replace(f"{checkpoint}.new", checkpoint)
-    learner.finish(progress)
+    trainer.finish(progress)
     distributed.destroy_process_group()
 
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    learner = Learner(Path(sys.argv[2]))
+    trainer = Trainer(Path(sys.argv[2]))
     if sys.argv[1] == "hora":
-        with_hora(learner)
+        train_with_hora(trainer)
     else:
-        with_torchrun(learner, int(sys.argv[3]))
+        train_with_torchrun(trainer, int(sys.argv[3]))

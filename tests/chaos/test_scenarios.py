@@ -2,39 +2,39 @@
 
 from __future__ import annotations
 
-import causes
 import pytest
-from storm import KINDS
-from table import Fault, markdown
+import scenarios
+from fault_report import Fault, markdown
+from repeated_faults import KINDS
 
 pytestmark = pytest.mark.unhurried
 
 
-def skip_without(cause: str) -> None:
-    if reason := causes.CAUSES[cause].skip_reason:
+def skip_if_unavailable(scenario: str) -> None:
+    if reason := scenarios.SCENARIOS[scenario].skip_reason:
         pytest.skip(reason)
 
 
-@pytest.mark.parametrize("transport", causes.BACKENDS)
+@pytest.mark.parametrize("transport", scenarios.BACKENDS)
 def test_job_survives_faults_during_operations_and_recoveries(tmp_path, transport):
-    skip_without(transport)
-    faults = causes.storm(0, 4, tmp_path, transport, count=3)
+    skip_if_unavailable(transport)
+    faults = scenarios.repeated_faults(0, 4, tmp_path, transport, count=3)
     print(markdown({transport: faults}))
     assert {fault.kind for fault in faults} == set(KINDS)
 
 
 # A rank connects to the store, then to the first rank of its host, then to its peers.
-POINTS = [("shm", call, 1) for call in ("recvmsg", "clone3")]
-POINTS += [("tcp", "socket", 4), ("tcp", "sendmsg", 5), ("tcp", "sendmsg", 9)]
-POINTS += [("gloo", "socket", 4), ("gloo", "sendmsg", 14)]
+KILL_POINTS = [("shm", call, 1) for call in ("recvmsg", "clone3")]
+KILL_POINTS += [("tcp", "socket", 4), ("tcp", "sendmsg", 5), ("tcp", "sendmsg", 9)]
+KILL_POINTS += [("gloo", "socket", 4), ("gloo", "sendmsg", 14)]
 
 
 @pytest.mark.parametrize("rank", [0, 2])
-@pytest.mark.parametrize(("transport", "call", "nth"), POINTS)
+@pytest.mark.parametrize(("transport", "call", "nth"), KILL_POINTS)
 def test_job_survives_rank_killed_in_system_call(tmp_path, rank, transport, call, nth):
-    skip_without("points")
-    skip_without(transport)
-    causes.run_with_strace(tmp_path, 3, rank, f"{call}:signal=KILL:when={nth}", transport)
+    skip_if_unavailable("syscall-kills")
+    skip_if_unavailable(transport)
+    scenarios.run_with_strace(tmp_path, 3, rank, f"{call}:signal=KILL:when={nth}", transport)
     assert "SIGKILL" in (tmp_path / "output").read_text()
 
 
@@ -50,17 +50,16 @@ def test_job_survives_rank_killed_in_system_call(tmp_path, rank, transport, call
 def test_failed_call_in_rendezvous_affects_only_its_rank(
     tmp_path, transport, rank, inject, message
 ):
-    skip_without("calls")
-    causes.run_with_strace(tmp_path, 3, rank, inject, transport)
+    skip_if_unavailable("syscall-errors")
+    scenarios.run_with_strace(tmp_path, 3, rank, inject, transport)
     assert message in (tmp_path / "output").read_text()
 
 
 @pytest.mark.parametrize("failure", ["recvmsg:error=ENOMEM", "sendmsg:error=ENOBUFS"])
 def test_kernel_memory_shortage_does_not_break_connections(tmp_path, failure):
-    skip_without("calls")
-    causes.run_with_strace(
-        tmp_path, 3, 1, f"{failure}:when=2", "tcp"
-    )  # in each thread of each group
+    skip_if_unavailable("syscall-errors")
+    # The second call fails in each thread of each group.
+    scenarios.run_with_strace(tmp_path, 3, 1, f"{failure}:when=2", "tcp")
     assert (tmp_path / "output").read_text().count('"groups": [3]') == 3
 
 
@@ -71,9 +70,11 @@ def test_table_shows_median_p99_and_max():
 
 @pytest.mark.parametrize("transport", ["shm", "tcp"])
 def test_failed_allocation_affects_only_its_rank(tmp_path, transport):
-    skip_without("new")
-    library = causes.build_no_memory(tmp_path)
+    skip_if_unavailable("allocation-failures")
+    library = scenarios.build_allocation_library(tmp_path)
     for nth in range(1650, 1900, 50):  # rendezvous; earlier allocations belong to the import
         (folder := tmp_path / str(nth)).mkdir()
-        causes.run_wrapped(folder, 3, 0, causes.without_memory(library, nth), transport)
-        assert "an allocation fails" in (folder / "output").read_text()
+        scenarios.run_wrapped(
+            folder, 3, 0, scenarios.failing_allocation_wrapper(library, nth), transport
+        )
+        assert "injected allocation failure" in (folder / "output").read_text()
