@@ -16,11 +16,11 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import _create_work_from_future
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parallel import distributed as torch_ddp
 
 from hora.errors import UsageError
+from hora.torch.elastic import ddp_state
 from hora.torch.elastic.elastic_group import ElasticProcessGroup
 
 
@@ -39,6 +39,7 @@ class _ReducerArguments(NamedTuple):
 
 # The models in order of creation. They are typed as Any because this module uses DDP's internals.
 _models: weakref.WeakKeyDictionary[Any, _ReducerArguments] = weakref.WeakKeyDictionary()
+_c10d: Any = torch._C._distributed_c10d
 _DDP: Any = DistributedDataParallel
 _create_reducer = _DDP._ddp_init_helper
 
@@ -74,6 +75,7 @@ def _init_reducer(
         _create_reducer(model, *arguments, static_graph)
         return
     _models[model] = arguments
+    ddp_state.outlives_attempt.setdefault(model, _is_in_setup())
     if model.find_unused_parameters and not static_graph:  # DDP never rearranges these buckets
         _create_reducer(model, *arguments, static_graph)
         return
@@ -88,17 +90,27 @@ def _init_reducer(
     model.reducer._update_process_group(model.process_group)
 
 
-class _LocalGroup(dist.ProcessGroup):
+def _is_in_setup() -> bool:
+    return bool(getattr(dist.group.WORLD, "is_in_setup", False))
+
+
+class _LocalGroup(_c10d.ProcessGroup):  # type: ignore[misc]
     """A group of this rank alone, for the reducer's broadcast of its bucket layout."""
 
-    def broadcast(self, tensors: Any, *_: Any, **__: Any) -> Any:  # type: ignore[override]
+    def broadcast(self, tensors: Any, *_: Any, **__: Any) -> Any:
         future: torch.futures.Future[Any] = torch.futures.Future()
         future.set_result(tensors)
-        return _create_work_from_future(future)
+        return _c10d._create_work_from_future(future)
+
+
+def stop_reducers() -> None:
+    """Detaches the reducers from autograd. An interrupted one would react to the next backward."""
+    for model in _models:
+        model._remove_autograd_hooks()
 
 
 def rebuild_reducers() -> None:
-    """Replaces the reducer of each model, which may have been interrupted in a backward pass."""
+    """Gives each model a new reducer, so that all ranks are in the same state."""
     for model, arguments in list(_models.items()):
         hook_name = model._get_ddp_logging_data().get("comm_hook")
         model._remove_autograd_hooks()
@@ -113,7 +125,7 @@ def rebuild_reducers() -> None:
         hooks, model._comm_hooks = model._comm_hooks, []
         for hook, state in hooks:
             model.register_comm_hook(state, hook)
-        for builtin in dist.BuiltinCommHookType.__members__.values():
+        for builtin in _c10d.BuiltinCommHookType.__members__.values():
             if str(builtin) == hook_name:
                 model._register_builtin_comm_hook(builtin)
 
@@ -129,9 +141,8 @@ def reject_unrecoverable() -> None:
             ),
         }
         for hook, state in model._comm_hooks:
-            is_stateless = isinstance(state, (type(None), dist.ProcessGroup, int, float, str))
             feature = f"the communication hook {hook.__name__}, whose state has no state_dict"
-            features[feature] = not is_stateless and not hasattr(state, "state_dict")
+            features[feature] = ddp_state.is_mutable(state) and not hasattr(state, "state_dict")
         if used := [feature for feature, is_used in features.items() if is_used]:
             raise UsageError(
                 f"hvd.elastic.run: cannot recover a DistributedDataParallel model with {used[0]}. "

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
-from torch.distributed import HashStore
+from torch._C._distributed_c10d import HashStore
 
 from hora.errors import HoraError, PeerFailedError, ShutDownError, UsageError
 from hora.torch.distributed.communicator import GroupSpec
@@ -99,7 +99,8 @@ class ElasticProcessGroup(NcclProcessGroup):
         self._communicator = None
         self._attach(dataclasses.replace(spec, store=HashStore()), _NO_GROUP)
         # Instance attributes hide the methods, so a connected group pays for no check.
-        vars(self).update({name: partial(_reject, name) for name in _operation_names()})
+        for name in _operation_names():
+            setattr(self, name, partial(_reject, name))
 
 
 def _operation_names() -> list[str]:

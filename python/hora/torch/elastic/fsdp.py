@@ -1,14 +1,20 @@
-"""Recovery of FSDP2 models and other state that consists of ``DTensor`` shards."""
+"""Recovery of FSDP2 models, and of other state that consists of ``DTensor`` shards.
+
+A commit stores each rank's own shards, and never sends them to a rank with another number.
+"""
 
 from __future__ import annotations
 
+import functools
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
 
 from hora.errors import UsageError
+
+_FIELDS = ("dim", "split_factor", "reduce_op")  # the constructor arguments of the placements
 
 
 def is_dtensor(value: object) -> bool:
@@ -17,40 +23,118 @@ def is_dtensor(value: object) -> bool:
     return module is not None and isinstance(value, module.DTensor)
 
 
-def is_sharded(value: object) -> bool:
-    """Returns whether ``value`` is a ``DTensor``, or a module or an optimizer that has one."""
-    if isinstance(value, torch.nn.Module):
-        return any(_fsdp_states([value])) or any(map(is_dtensor, value.parameters()))
-    if isinstance(value, torch.optim.Optimizer):
-        return any(is_dtensor(item) for group in value.param_groups for item in group["params"])
-    return is_dtensor(value)
+def has_shards(value: object) -> bool:
+    """Returns whether a container, module or optimizer holds a ``DTensor`` or an FSDP2 module."""
+    return any(True for _ in _meshes(value))
 
 
-def reject_unrecoverable(values: Iterable[object]) -> None:
-    """Raises ``UsageError`` if this PyTorch cannot reset the FSDP2 modules among ``values``."""
-    if not all(hasattr(state, "_reset_iter_state") for state in _fsdp_states(values)):
+def find_meshes(value: object) -> dict[str, Any]:
+    """Returns the device meshes that ``has_shards`` finds, by their description."""
+    return {_describe(mesh): mesh for mesh in _meshes(value)}
+
+
+def split_dtensor(tensor: Any) -> list[Any]:
+    """Returns this rank's shard and the plain data that describes the whole tensor."""
+    placements = [
+        [type(item).__name__, {key: getattr(item, key) for key in _FIELDS if hasattr(item, key)}]
+        for item in tensor.placements
+    ]
+    layout = [_describe(tensor.device_mesh), placements, list(tensor.shape), tensor.stride()]
+    return [tensor.detach().to_local(), *layout]
+
+
+def make_dtensor(parts: list[Any], meshes: Mapping[str, Any]) -> torch.Tensor:
+    """Reverses ``split_dtensor``, given the result of ``find_meshes``. Does not communicate."""
+    from torch.distributed.tensor import DTensor, placement_types
+
+    local, mesh, described, shape, stride = parts
+    if mesh not in meshes:
+        raise UsageError(
+            f"the stored state contains a DTensor on the device mesh {mesh}, but the model is "
+            f"sharded over {' and '.join(meshes) or 'no mesh'}. Shard it as before"
+        )
+    placements = []
+    for name, fields in described:
+        kind = getattr(placement_types, name)
+        assert issubclass(kind, placement_types.Placement)
+        placements.append(kind(**fields))
+    return DTensor.from_local(
+        local, meshes[mesh], placements, shape=torch.Size(shape), stride=stride
+    )
+
+
+def reject_unreduced_gradients(module: torch.nn.Module) -> None:
+    """Raises ``UsageError`` if FSDP2 holds gradients outside the sharded parameters."""
+    for parameter in _fsdp_parameters(module):
+        whole = getattr(parameter, "_unsharded_param", None)
+        gradients = parameter.unsharded_accumulated_grad, getattr(whole, "grad", None)
+        if any(gradient is not None for gradient in gradients):
+            raise UsageError(
+                "commit: FSDP2 holds gradients that it has not reduced. Commit after a backward "
+                "pass with set_requires_gradient_sync(True)"
+            )
+
+
+def reject_unrecoverable(value: object) -> None:
+    """Raises ``UsageError`` if this PyTorch cannot reset the FSDP2 modules in ``value``."""
+    if not all(hasattr(state, "_reset_iter_state") for state in _fsdp_states(value)):
         raise UsageError(
             f"hvd.elastic.run: FSDP2 in PyTorch {torch.__version__} cannot continue after an "
             "interrupted step. Install PyTorch 2.13 or newer, or start the job without --min-np"
         )
 
 
-def abandon_step(values: Iterable[object]) -> None:
-    """Discards the interrupted forward or backward pass of the FSDP2 modules among ``values``."""
-    states = list(_fsdp_states(values))
-    for group in (group for state in states for group in state._fsdp_param_groups):
+def abandon_step(value: object) -> None:
+    """Discards the interrupted forward or backward pass of the FSDP2 modules in ``value``."""
+    for group in _fsdp_groups(value):
         group._all_gather_result = None  # the reset would wait for it and raise its error
-        for parameter in group.fsdp_params:
-            parameter.unsharded_accumulated_grad = None
-            if hasattr(parameter, "_unsharded_param"):
-                parameter._unsharded_param.grad = None
-    for state in states:
+    for parameter in _fsdp_parameters(value):
+        parameter.unsharded_accumulated_grad = None
+        if hasattr(parameter, "_unsharded_param"):
+            parameter._unsharded_param.grad = None
+    for state in _fsdp_states(value):
         if state._is_root:
             state._reset_iter_state()
 
 
-def _fsdp_states(values: Iterable[object]) -> Iterator[Any]:
-    for value in values:
-        for module in value.modules() if isinstance(value, torch.nn.Module) else ():
-            if (get_state := getattr(type(module), "_get_fsdp_state", None)) is not None:
+@functools.lru_cache
+def _describe(mesh: Any) -> str:
+    return f"{mesh.mesh.tolist()} {mesh.mesh_dim_names or ''}".strip()
+
+
+def _leaves(value: object) -> Iterator[Any]:
+    if isinstance(value, (dict, list, tuple)):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _leaves(item)
+    else:
+        yield value
+
+
+def _meshes(value: object) -> Iterator[Any]:
+    """Yields the device mesh of each ``DTensor``. FSDP2 may have gathered a module's parameters."""
+    for leaf in _leaves(value) if "torch.distributed.tensor" in sys.modules else ():
+        tensors = [leaf]
+        if isinstance(leaf, torch.nn.Module):
+            tensors = [*leaf.parameters(), *(item.sharded_param for item in _fsdp_parameters(leaf))]
+        elif isinstance(leaf, torch.optim.Optimizer):
+            tensors = [item for group in leaf.param_groups for item in group["params"]]
+        yield from (tensor.device_mesh for tensor in tensors if is_dtensor(tensor))
+
+
+def _fsdp_states(value: object) -> Iterator[Any]:
+    for leaf in _leaves(value) if "torch.distributed.fsdp" in sys.modules else ():
+        for module in leaf.modules() if isinstance(leaf, torch.nn.Module) else ():
+            if get_state := getattr(type(module), "_get_fsdp_state", None):
                 yield get_state(module)
+
+
+def _fsdp_groups(value: object) -> Iterator[Any]:
+    for state in _fsdp_states(value):
+        if hasattr(state, "_fsdp_param_groups"):
+            yield from state._fsdp_param_groups
+        elif state._fsdp_param_group is not None:  # older versions have at most one group
+            yield state._fsdp_param_group
+
+
+def _fsdp_parameters(value: object) -> Iterator[Any]:
+    return (parameter for group in _fsdp_groups(value) for parameter in group.fsdp_params)

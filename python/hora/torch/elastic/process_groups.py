@@ -16,11 +16,12 @@ from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
+from torch._C._distributed_c10d import HashStore, PrefixStore, Store, TCPStore
 from torch.distributed.constants import default_pg_timeout
 from torch.distributed.distributed_c10d import _world
 
 from hora import _core, runtime
-from hora.elastic import attempts
+from hora.elastic import Recoverable, attempts
 from hora.errors import (
     ErrorReason,
     HoraError,
@@ -98,7 +99,7 @@ class GroupRecovery:
                 store = _open_store(arguments.get("timeout") or default_pg_timeout)
                 self._generation = _assignment().generation
         if store is None:
-            store, (rank, size) = dist.HashStore(), _initial_position()
+            store, (rank, size) = HashStore(), _initial_position()
         else:
             rank, size = runtime.rank(), runtime.size()
         self._is_initializing = True
@@ -128,14 +129,18 @@ class GroupRecovery:
             self._disconnect()
 
     @contextmanager
-    def attempt(self, state: object) -> Iterator[None]:
+    def attempt(self, state: Recoverable) -> Iterator[None]:
         """Encloses one call of the training function."""
         self._is_in_setup = False
         existing, group_count = list(_world.pg_map), _world.group_count
-        values = list(getattr(state, "__dict__", {}).values())
+        attributes = getattr(state, "__dict__", {})
+        # A script's own sync may broadcast from rank 0, which must then be a surviving process.
+        by_slot = type(state).sync.__module__.startswith("hora.")
+        if by_slot:
+            detect.session.send_to_launcher(launcher_protocol.OrderBySlot())
         try:
             if _is_default_group_elastic():
-                self._prepare(state, values)
+                self._prepare(attributes, by_slot)
             yield
         except RuntimeError as error:
             cause = _cause_of(error)
@@ -144,26 +149,23 @@ class GroupRecovery:
                 self._disconnect()
                 _destroy_groups_except(existing)
                 _world.group_count = group_count
-                fsdp.abandon_step(values)
+                ddp.stop_reducers()
+                fsdp.abandon_step(attributes)
             if cause is error:
                 raise
             raise cause from error
 
-    def _prepare(self, state: object, values: list[Any]) -> None:
+    def _prepare(self, attributes: dict[str, Any], by_slot: bool) -> None:
         """Rejects what cannot be recovered, and connects the groups if necessary. Collective."""
         _reject_other_backends()
         ddp.reject_unrecoverable()
-        fsdp.reject_unrecoverable(values)
+        fsdp.reject_unrecoverable(attributes)
         for group in _groups():
             group.is_in_setup = False
-        # A script's own sync may broadcast from rank 0, which must then be a surviving process.
-        by_slot = type(state).sync.__module__.startswith("hora.")  # type: ignore[attr-defined]
-        if by_slot:
-            detect.session.send_to_launcher(launcher_protocol.OrderBySlot())
         is_connected = all(group.is_connected for group in _groups())
         if is_connected and self._generation == _assignment().generation:
             return
-        _verify_ranks(_reason_for_fixed_ranks(values), by_slot)
+        _verify_ranks(_reason_for_fixed_ranks(attributes), by_slot)
         self._connect()
         ddp.rebuild_reducers()
 
@@ -178,7 +180,7 @@ class GroupRecovery:
                 group.spec,
                 rank=ranks.index(runtime.rank()),
                 ranks=ranks,
-                store=dist.PrefixStore(f"{group.group_name}/", store),
+                store=PrefixStore(f"{group.group_name}/", store),
                 key=derive_key(_assignment().key, f"process group {group.group_name}"),
                 check=_raise_if_rank_lost,
             )
@@ -215,7 +217,7 @@ def _initial_position() -> tuple[int, int]:
     return slot, max(slot + 1, int(os.environ["WORLD_SIZE"]))
 
 
-def _open_store(timeout: timedelta) -> dist.Store:
+def _open_store(timeout: timedelta) -> Store:
     """Starts a store on rank 0 and connects all ranks to it. Collective."""
     name, assignment = "hora.elastic.store", _assignment()
     if runtime.rank() == 0:
@@ -224,14 +226,12 @@ def _open_store(timeout: timedelta) -> dist.Store:
             address = choose_address(assignment.interfaces, split_endpoint(assignment.store)[0])
         listener = listen_on(address, runtime.size())
         port = listener.getsockname()[1]
-        store = dist.TCPStore(
-            address, port, None, True, timeout, master_listen_fd=listener.detach()
-        )
+        store = TCPStore(address, port, None, True, timeout, master_listen_fd=listener.detach())
         broadcast_object([address, port], 0, name, allow_pickle=False)
         return store
     address, port = broadcast_object(None, 0, name, allow_pickle=False)
     try:
-        store = dist.TCPStore(address, port, timeout=_STORE_CONNECT_TIMEOUT)
+        store = TCPStore(address, port, timeout=_STORE_CONNECT_TIMEOUT)
     except dist.DistError as error:
         raise PeerFailedError(
             f"cannot connect to the torch.distributed store of rank 0 at {address}, port {port}",
@@ -275,9 +275,9 @@ def _reject_other_backends() -> None:
             )
 
 
-def _reason_for_fixed_ranks(values: list[Any]) -> str:
+def _reason_for_fixed_ranks(attributes: dict[str, Any]) -> str:
     """Returns the object that depends on this process's rank and size, or "" if there is none."""
-    if any(map(fsdp.is_sharded, values)):
+    if fsdp.has_shards(attributes):
         return "a sharded model (FSDP2 or DTensor)"
     world, *others = (group.spec.ranks for group in _groups())
     return next((f"the subgroup of ranks {list(ranks)}" for ranks in others if ranks != world), "")
