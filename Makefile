@@ -86,9 +86,11 @@ test-slow: $(INSTALL) ## Test the convergence of each training algorithm (10 min
 	  -s --slow -m slow tests/python/parallel
 
 chaos: MINUTES := 15
-chaos: $(INSTALL) ## Kill and stop random ranks of elastic jobs and check recovery (MINUTES=15)
-	OMP_NUM_THREADS=1 $(BIN)/python tests/chaos/chaos.py --cause shm tcp gloo points ranks \
-	  --minutes $(MINUTES)
+chaos: CASES := 300
+chaos: $(INSTALL) ## Kill and stop random ranks of elastic jobs and check recovery (CASES=300 MINUTES=15)
+	$(BIN)/python tests/chaos/exact_recovery.py --cases $(CASES)
+	OMP_NUM_THREADS=1 $(BIN)/python tests/chaos/chaos.py --minutes $(MINUTES) \
+	  --scenario shm tcp gloo syscall-kills rank-faults
 
 soak: MINUTES := 60
 soak: $(INSTALL) ## Run chaos with every fault type, such as failing system calls and lost hosts (MINUTES=60)
