@@ -2,8 +2,9 @@
 
 # No "from __future__ import annotations": DDP checks its hook's annotations and rejects strings.
 
-from collections.abc import Mapping
-from typing import Literal, NamedTuple
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Any, Literal
 
 import torch
 from torch._C._distributed_c10d import GradBucket
@@ -41,31 +42,92 @@ def compress_gradients(
             f"codecs need a model on hora's process group, not on {type(group).__name__}. Call "
             'init_process_group("hora")'
         )
-    plain = Options(_core.ALLREDUCE, reduce_op=ReduceOp.AVERAGE, process_set=group.number)
+    if codec == "auto" and getattr(group, "is_in_setup", False):
+        raise UsageError(
+            'compress_gradients: a replacement rank cannot repeat the measurement for "auto". '
+            "Pass a codec in an elastic job"
+        )
     named = dict(model.module.named_parameters())
     if isinstance(codec, Mapping):
         by_name = CodecsByName(codec, named)
         chosen = {parameter: by_name.of(name) for name, parameter in named.items()}
     else:
-        chosen = dict.fromkeys(named.values(), fastest_codec(plain) if codec == "auto" else codec)
-    prefix = f"model.{next(group.models)}."
-    policies = {p: (f"{prefix}{name}", CodecPolicy(plain, chosen[p])) for name, p in named.items()}
-    scale = None if scaler is None else LossScale(scaler, group.number, prefix)
-    model.register_comm_hook(_HookState(group, policies, scale), _compression_hook)
+        single = fastest_codec(_plain_options(group)) if codec == "auto" else codec
+        chosen = dict.fromkeys(named.values(), single)
+    codecs = {parameter: (name, chosen[parameter]) for name, parameter in named.items()}
+    model.register_comm_hook(_HookState(group, codecs, scaler), _compression_hook)
 
 
-class _HookState(NamedTuple):
-    """The state of the hook, which DDP calls for one bucket at a time."""
+def _plain_options(group: HoraProcessGroup) -> Options:
+    return Options(_core.ALLREDUCE, reduce_op=ReduceOp.AVERAGE, process_set=group.number)
 
-    group: HoraProcessGroup
-    policies: dict[torch.Tensor, tuple[str, CodecPolicy]]  # parameter -> (operation name, policy)
-    scale: LossScale | None
+
+class _HookState:
+    """The state of the hook, which DDP calls for one bucket at a time.
+
+    The group's engine holds the residuals. An elastic group gets a new engine after a failure, so a
+    loaded state is passed to the engine only at the next backward pass.
+    """
+
+    def __init__(
+        self,
+        group: HoraProcessGroup,
+        codecs: Mapping[torch.Tensor, tuple[str, Codec | None]],
+        scaler: torch.amp.GradScaler | None,
+    ) -> None:
+        self.group = group
+        self.policies: dict[torch.Tensor, tuple[str, CodecPolicy]] = {}  # with the operation name
+        self._codecs = codecs  # with the parameter name
+        self._scaler = scaler
+        self._scale: LossScale | None = None
+        self._prefix = f"model.{next(group.models)}."
+        self._sent: Counter[str] = Counter()
+        self._engine: int | None = None  # the group ID that the policies refer to
+        self._loaded: list[tuple[str, int, torch.Tensor]] = []
+
+    def start_backward(self) -> None:
+        """Prepares the policies and the residuals for the first bucket of a backward pass."""
+        if self._engine == self.group.number:
+            if self._scale is not None:
+                self._scale.update()
+            return
+        self._engine, plain = self.group.number, _plain_options(self.group)
+        for parameter, (name, codec) in self._codecs.items():
+            self.policies[parameter] = self._prefix + name, CodecPolicy(plain, codec, self._sent)
+        if self._scaler is not None:
+            self._scale = LossScale(self._scaler, self._engine, self._prefix)
+        stale = [(name, index, torch.zeros_like(item)) for name, index, item in self._residuals()]
+        for name, index, residual in stale + self._loaded:
+            _core.set_compression_errors(self._engine, name, index, residual.numpy())
+        self._loaded = []
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns this rank's residuals and its counts of warm-up gradients."""
+        if self._engine != self.group.number:
+            return {"sent": dict(self._sent), "residuals": self._loaded}
+        if self._scale is not None:
+            self._scale.update()
+        return {"sent": dict(self._sent), "residuals": list(self._residuals())}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Loads a result of ``state_dict``."""
+        self._sent = Counter(state["sent"])
+        self._engine, self._loaded = None, list(state["residuals"])
+
+    def clear_residuals(self) -> None:
+        """Discards the residuals."""
+        self._engine, self._loaded = None, []
+
+    def _residuals(self) -> Iterator[tuple[str, int, torch.Tensor]]:
+        for name, index, values in _core.compression_errors(self.group.number, self._prefix):
+            if values:
+                yield name, index, torch.frombuffer(bytearray(values), dtype=torch.float32)
 
 
 def _compression_hook(state: _HookState, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
     """Reduces each gradient under its own name, which is stable when DDP rebuilds its buckets."""
-    if state.scale is not None and bucket.index() == 0:
-        state.scale.update()
+    if bucket.index() == 0:
+        state.start_backward()
     group, buffer = state.group, bucket.buffer()
     if buffer.is_sparse or bucket.parameters()[0].is_complex():  # no codec supports these
         work = group.allreduce([buffer.div_(group.size())])

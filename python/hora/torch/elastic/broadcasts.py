@@ -13,16 +13,20 @@ from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.elastic.contents import Contents, naming_misfit
 from hora.torch.elastic.entries import Entry, Share
+from hora.torch.elastic.fsdp import has_shards
 from hora.torch.objects import broadcast_plain
 from hora.torch.optimizer import DistributedOptimizer
 from hora.torch.state import broadcast_parameters
 
 
 def broadcast_state(contents: Contents, root: int) -> None:
-    """Copies the root's parameters, buffers, ``state_dict`` results and values. Collective."""
+    """Copies the root's parameters, buffers, ``state_dict`` results and values. Collective.
+
+    Every rank keeps its own shards.
+    """
     _broadcast_values(contents, root, is_initial=True)
     for entry, process_set in _entries_with_sets(contents):
-        if process_set is not None:
+        if process_set is not None and not entry.is_sharded:
             sender = root if root in process_set.ranks else process_set.ranks[0]
             with naming_misfit(f"the state of rank {sender}", entry):
                 entry.broadcast(sender, process_set, _sharer(contents, sender, process_set))
@@ -72,7 +76,11 @@ def _trains_on_all_ranks(value: Any) -> bool:
 
 
 def _broadcast_values(contents: Contents, root: int, *, is_initial: bool) -> None:
-    values = _sharer(contents, root, global_process_set)(contents.capture_values)
+    def capture() -> dict[str, Any]:
+        values = contents.capture_values()
+        return {name: value for name, value in values.items() if not has_shards(value)}
+
+    values = _sharer(contents, root, global_process_set)(capture)
     if runtime.rank() != root:
         contents.load_values(values, is_initial=is_initial)
 

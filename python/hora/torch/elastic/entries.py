@@ -17,6 +17,7 @@ from torch.amp.grad_scaler import OptState
 from hora.data import DistributedDataLoader, DistributedSampler
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet
+from hora.torch.elastic.fsdp import has_shards, uses_dtensors
 from hora.torch.elastic.in_place import can_overwrite
 from hora.torch.operations.broadcasts import broadcast_
 
@@ -33,11 +34,9 @@ class Entry:
         value: The object.
         objects: All objects of the state, by name.
         order: Entries are loaded in ascending order.
-        is_sharded: Each rank holds a different part, so no rank can be added or lost.
     """
 
     order: ClassVar[int] = 2
-    is_sharded = False
 
     def __init__(self, name: str, value: Any, objects: Mapping[str, Any]) -> None:
         self.name = name
@@ -48,6 +47,11 @@ class Entry:
     def accepts(cls, value: Any) -> bool:
         """Returns whether this class can save and load the object."""
         return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether each rank holds a different part, so that no rank can be added or lost."""
+        return has_shards(self.value) or (uses_dtensors() and has_shards(self.capture()))
 
     def before_capture(self) -> None:
         """Completes background work that changes any object of the state."""

@@ -14,13 +14,18 @@ import torch
 
 from hora.errors import UsageError
 
+_DTENSOR_MODULE = "torch.distributed.tensor"
 _FIELDS = ("dim", "split_factor", "reduce_op")  # the constructor arguments of the placements
 
 
+def uses_dtensors() -> bool:
+    """Returns whether the script has imported ``DTensor``, which is too slow to import here."""
+    return _DTENSOR_MODULE in sys.modules
+
+
 def is_dtensor(value: object) -> bool:
-    """Returns whether ``value`` is a ``DTensor``, without the slow import of that class."""
-    module = sys.modules.get("torch.distributed.tensor")
-    return module is not None and isinstance(value, module.DTensor)
+    """Returns whether ``value`` is a ``DTensor``."""
+    return uses_dtensors() and isinstance(value, sys.modules[_DTENSOR_MODULE].DTensor)
 
 
 def has_shards(value: object) -> bool:
@@ -112,7 +117,7 @@ def _leaves(value: object) -> Iterator[Any]:
 
 def _meshes(value: object) -> Iterator[Any]:
     """Yields the device mesh of each ``DTensor``. FSDP2 may have gathered a module's parameters."""
-    for leaf in _leaves(value) if "torch.distributed.tensor" in sys.modules else ():
+    for leaf in _leaves(value) if uses_dtensors() else ():
         tensors = [leaf]
         if isinstance(leaf, torch.nn.Module):
             tensors = [*leaf.parameters(), *(item.sharded_param for item in _fsdp_parameters(leaf))]
@@ -122,7 +127,7 @@ def _meshes(value: object) -> Iterator[Any]:
 
 
 def _fsdp_states(value: object) -> Iterator[Any]:
-    for leaf in _leaves(value) if "torch.distributed.fsdp" in sys.modules else ():
+    for leaf in _leaves(value) if uses_dtensors() else ():
         for module in leaf.modules() if isinstance(leaf, torch.nn.Module) else ():
             if get_state := getattr(type(module), "_get_fsdp_state", None):
                 yield get_state(module)

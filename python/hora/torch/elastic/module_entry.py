@@ -11,6 +11,7 @@ from torch.nn.utils import prune
 
 from hora.errors import HoraError, UsageError
 from hora.process_sets import ProcessSet
+from hora.torch.elastic import ddp_state, fsdp
 from hora.torch.elastic.entries import (
     Extra,
     RankLocalEntry,
@@ -34,6 +35,10 @@ class ModuleEntry(RankLocalEntry):
         """Accepts modules."""
         return isinstance(value, torch.nn.Module)
 
+    def before_capture(self) -> None:
+        """Rejects gradients that FSDP2 holds outside the parameters."""
+        fsdp.reject_unreduced_gradients(self.value)
+
     def capture(self) -> tuple[Any, Extra]:
         """Returns the ``state_dict`` and what it omits."""
         state = dict(self.value.state_dict())
@@ -48,6 +53,8 @@ class ModuleEntry(RankLocalEntry):
                     extra["buffers"][prefix + name] = None if buffer is None else buffer.detach()
             if prefix + _EXTRA_STATE in state:
                 self._check_extra_state(module)
+        if wrappers := ddp_state.capture_wrappers(self.value):
+            extra["ddp"] = wrappers
         return state, extra
 
     def _check_extra_state(self, module: torch.nn.Module) -> None:
@@ -71,6 +78,12 @@ class ModuleEntry(RankLocalEntry):
         self._load_buffers(state, extra["buffers"])
         self._load_state_dict(state)
         load_gradients(dict(self.value.named_parameters()), extra)
+        ddp_state.load_wrappers(self.value, extra.get("ddp", []))
+
+    def adopt(self, state: Any, extra: Extra) -> None:
+        """Loads a peer's module without the compression residuals of its DDP wrapper."""
+        self.load(state, extra)
+        ddp_state.clear_residuals(self.value)
 
     def _match_pruning(self, state: dict[str, Any]) -> None:
         """Adds and removes pruning masks, which a script may apply during training."""

@@ -7,6 +7,7 @@ imports no module and runs no stored code, except for pickles, which the caller 
 from __future__ import annotations
 
 import enum
+import functools
 import io
 import pickle
 import sys
@@ -21,6 +22,7 @@ import torch
 from numpy.lib.format import descr_to_dtype, dtype_to_descr
 
 from hora.errors import UsageError
+from hora.torch.elastic import fsdp
 from hora.torch.operations.tensors import MOVABLE, check_tensor
 
 _TAG = "\0type"  # no user key starts like this
@@ -124,7 +126,13 @@ class ValueEncoding:
         tag, parts = data[_TAG], self.decode(data["parts"])
         if tag == "reference":
             return self._objects[parts]
+        if tag == "DTensor":
+            return fsdp.make_dtensor(parts, self._meshes)
         return self._unpickle(parts) if tag == "pickle" else _DECODERS[tag](parts)
+
+    @functools.cached_property
+    def _meshes(self) -> dict[str, Any]:
+        return fsdp.find_meshes(list(self._objects.values()))
 
     def _pickle(self, value: Any, where: str) -> bytes:
         subject = f"{where} is of type {type(value).__name__}"
@@ -203,6 +211,8 @@ def _split(value: Any) -> tuple[str, Any] | None:
 
 
 def _split_tensor(tensor: torch.Tensor) -> tuple[str, Any] | None:
+    if fsdp.is_dtensor(tensor):
+        return "DTensor", fsdp.split_dtensor(tensor)
     if tensor.layout is torch.sparse_coo and not tensor.requires_grad:
         parts = [tensor._indices(), tensor._values(), tensor.shape, tensor.is_coalesced()]
         return "sparse tensor", parts
