@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-TIMEOUT_S = 90
+TIMEOUT_S = 60
 
 
 class JobResult(NamedTuple):
@@ -134,11 +134,13 @@ def _preload() -> None:
 
 def _serve() -> None:
     from hora.launch import cli
-    from hora.launch.ranks.process_tree import become_subreaper, kill_descendants
+    from hora.launch.ranks.process_tree import become_subreaper, descendants, signal_processes
 
     _preload()
     become_subreaper()
-    signal.signal(signal.SIGALRM, lambda *_: kill_descendants((), 10))
+    signal.signal(
+        signal.SIGALRM, lambda *_: signal_processes(descendants(os.getpid()), signal.SIGKILL)
+    )
     for line in sys.stdin:
         argv, log = json.loads(line)
         if (launcher := os.fork()) == 0:

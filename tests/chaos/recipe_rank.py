@@ -128,6 +128,8 @@ def optimizer_options(algorithm: str) -> dict[str, Any]:
     def outer(parameters: Any) -> torch.optim.Optimizer:
         return torch.optim.SGD(parameters, lr=0.7, momentum=0.9, nesterov=True)
 
+    if algorithm == "parameter_server":  # the constructor needs a running server
+        return {"algorithm": hvd.ParameterServer()}
     return {
         "allreduce": {},
         "fp16": {"compression": hvd.Compression.fp16},
@@ -142,7 +144,6 @@ def optimizer_options(algorithm: str) -> dict[str, Any]:
         "local_sgd_overlap": {"algorithm": hvd.LocalSGD(every=3, overlap=1, fragments=2)},
         "gossip": {"algorithm": hvd.Gossip()},
         "gossip_overlap": {"algorithm": hvd.Gossip(every=2, overlap=True)},
-        "parameter_server": {"algorithm": hvd.ParameterServer()},
     }[algorithm]
 
 
@@ -163,6 +164,8 @@ def make_state(recipe: Recipe, dataset: Any) -> Any:
     network[4].requires_grad_(recipe.frozen != "always")
     if uses_c10d:
         model = wrap_model(network, recipe.algorithm, parts.get("scaler"))
+    if recipe.ema and recipe.algorithm == "fsdp":
+        parts["averages"] = [parameter.detach().clone() for parameter in model.parameters()]
     if recipe.optimizer == "adam":
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     else:
@@ -207,6 +210,10 @@ def train_step(state: Any, recipe: Recipe, inputs: torch.Tensor, labels: torch.T
         state.scheduler.step()
     if hasattr(state, "ema"):
         state.ema.update_parameters(network)
+    for average, parameter in zip(
+        getattr(state, "averages", ()), network.parameters(), strict=False
+    ):
+        average.lerp_(parameter.detach(), 0.2)
 
 
 def evaluate(state: Any, inputs: torch.Tensor, labels: torch.Tensor) -> None:
@@ -264,7 +271,7 @@ def final_state(state: Any) -> dict[str, str]:
     values["trainable"] = [item.requires_grad for item in state.model.parameters()]
     values["training"] = [module.training for module in state.model.modules()]
     values["random"] = torch.rand(1), random.random(), numpy.random.random()
-    values["progress"] = state.epoch, state.step, state.losses
+    values["progress"] = state.epoch, state.step, state.losses, getattr(state, "averages", None)
     return dict(digests(values, "state"))
 
 

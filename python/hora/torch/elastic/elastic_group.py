@@ -16,10 +16,6 @@ from hora.torch.distributed.nccl_group import NcclProcessGroup
 
 _Result = TypeVar("_Result")
 _NO_GROUP = 2**31 - 1  # an ID that no engine group has
-_OPERATION_PREFIXES = (
-    "allreduce", "allgather", "all_gather", "alltoall", "all_to_all", "broadcast", "gather",
-    "scatter", "reduce", "send", "recv", "_allgather", "_reduce_scatter",
-)  # fmt: skip
 
 
 class ElasticProcessGroup(NcclProcessGroup):
@@ -58,8 +54,6 @@ class ElasticProcessGroup(NcclProcessGroup):
         """Blocks until the ranks of ``spec`` have joined. Raises ``HoraError`` on failure."""
         self.disconnect()
         self._connect(spec)
-        for name in _operation_names():
-            delattr(self, name)
         self.is_connected = True
 
     def disconnect(self) -> None:
@@ -98,13 +92,7 @@ class ElasticProcessGroup(NcclProcessGroup):
     def _attach_disconnected(self, spec: GroupSpec) -> None:
         self._communicator = None
         self._attach(dataclasses.replace(spec, store=HashStore()), _NO_GROUP)
-        # Instance attributes hide the methods, so a connected group pays for no check.
-        for name in _operation_names():
-            setattr(self, name, partial(_reject, name))
-
-
-def _operation_names() -> list[str]:
-    return [name for name in dir(NcclProcessGroup) if name.startswith(_OPERATION_PREFIXES)]
+        self._call = _reject  # every operation starts with this call; _attach replaces it
 
 
 def _reject(name: str, *_: Any, **__: Any) -> NoReturn:
