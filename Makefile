@@ -40,7 +40,7 @@ ROWS ?=
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help run setup build install test test-install test-slow chaos soak test-ecosystem check lint format build-gpu test-gpu \
+.PHONY: help run setup build install test test-install test-slow test-differential chaos soak test-ecosystem check lint format build-gpu test-gpu \
   bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm bench bench-codecs \
   bench-profiles bench-algorithms bench-ways docs pins clean
 
@@ -84,6 +84,11 @@ test-install: $(SETUP) ## Test `pip install` of the sdist without root, GitHub o
 test-slow: $(INSTALL) ## Test the convergence of each training algorithm (10 minutes)
 	OMP_NUM_THREADS=1 $(BIN)/horarun -np 4 $(BIN)/python -m pytest -q -p no:cacheprovider \
 	  -s --slow -m slow tests/python/parallel
+
+test-differential: PROGRAMS := 10000
+test-differential: $(INSTALL) ## Compare random torch.distributed programs with Gloo on 2 and 3 ranks (PROGRAMS=10000)
+	for ranks in 2 3; do OMP_NUM_THREADS=1 $(BIN)/horarun -np $$ranks $(BIN)/python \
+	  tests/python/parallel/random_programs.py --count $(PROGRAMS); done
 
 chaos: MINUTES := 15
 chaos: CASES := 300
