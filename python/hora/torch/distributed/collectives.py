@@ -25,11 +25,18 @@ from hora.errors import UsageError
 from hora.torch.distributed import flight_recorder
 from hora.torch.distributed.call_forms import long_form, outputs_of
 from hora.torch.distributed.communicator import Communicator, GroupSpec
+from hora.torch.distributed.dynamo import never_compile_methods
 from hora.torch.distributed.functional_ops import register_kernels
 from hora.torch.distributed.monitored_barrier import monitored_barrier
 from hora.torch.distributed.p2p import ANY_RANK, PointToPoint
 from hora.torch.distributed.profiler import begin_event, start_timeline
 from hora.torch.distributed.staging import StagedCall
+from hora.torch.distributed.tracing import (
+    call_operator,
+    can_call_operator,
+    is_traced,
+    needs_dispatcher,
+)
 from hora.torch.distributed.work import (
     CollectiveWork,
     CombinedWork,
@@ -76,6 +83,7 @@ class Collectives:
         flight_recorder.add_group(number, self)
         register_kernels()
         patch_reducer()
+        never_compile_methods(type(self), CollectiveWork, CombinedWork, CompletedWork)
 
     @property
     def last_error(self) -> Exception | None:
@@ -309,6 +317,9 @@ class Collectives:
         timeout = getattr(limit, "timeout", limit) if timeout is None else timeout
         if timeout is None or timeout < timedelta(0):  # PyTorch's options use -1 ms for "not set"
             timeout = timedelta(seconds=self._spec.timeout_s)
+        if (is_traced() or needs_dispatcher(())) and can_call_operator(self):
+            call_operator(self, "monitored_barrier", (timeout, wait_all_ranks))
+            return
         monitored_barrier(self._p2p, self._spec, timeout.total_seconds(), wait_all_ranks)
 
     # --- Shared code -----------------------------------------------------------------------------
@@ -318,12 +329,24 @@ class Collectives:
 
     def _dispatch(self, method: str, *arguments: Any) -> Work:
         """Starts a call of ``method`` in the long form."""
+        if is_traced() and can_call_operator(self):
+            return self._call_operator(method, arguments)
         if profiling():
             return self._start_profiled(method, arguments)
         number = self._call(method, arguments)
-        return self._done if number == 0 else self._pending_work(method, arguments, number)
+        if number == 0:
+            return self._done
+        if number is None and needs_dispatcher(arguments) and can_call_operator(self):
+            return self._call_operator(method, arguments)
+        return self._pending_work(method, arguments, number)
+
+    def _call_operator(self, method: str, arguments: tuple[Any, ...]) -> Work:
+        work: Work = call_operator(self, method, arguments)  # or a tracer's stand-in
+        return work
 
     def _start_profiled(self, method: str, arguments: tuple[Any, ...]) -> Work:
+        if needs_dispatcher(arguments) and can_call_operator(self):
+            return self._call_operator(method, arguments)
         end_event = begin_event(self._spec.backend, method, arguments)
         number = self._call(method, arguments)
         if number == 0:
@@ -344,10 +367,11 @@ class Collectives:
         else:
             group = (self._spec, self._queue, self._completions)
             work = StagedCall(group, method, arguments).start()
+        work.method = method
         if self._coalesced is not None:
             self._coalesced.append(work)
         if _allow_inflight_collective_as_graph_input():
-            work.register()
+            work.register(work.result())
         return work
 
     def _start_message(self, method: str, arguments: tuple[Any, ...]) -> Work:

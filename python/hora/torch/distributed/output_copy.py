@@ -17,6 +17,7 @@ def hidden_from_torch() -> Iterator[None]:
     with (
         torch.no_grad(),
         state._DisableAutocast(),
+        state._DisableFuncTorch(),
         state._DisableTorchDispatch(),
         state.DisableTorchFunction(),
     ):

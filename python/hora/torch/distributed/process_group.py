@@ -13,6 +13,7 @@ from torch.distributed import ProcessGroup
 from hora.errors import UsageError
 from hora.torch.distributed.collectives import Collectives
 from hora.torch.distributed.communicator import GroupSpec
+from hora.torch.distributed.tracing import OperatorSupport
 
 # Typed as Any because the base methods have overloads that only C++ and old scripts use.
 _Base: Any = ProcessGroup
@@ -27,7 +28,7 @@ def _unsupported(limitation: str) -> Any:
     return raise_unsupported
 
 
-class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
+class HoraProcessGroup(Collectives, OperatorSupport, _Base):  # type: ignore[misc]
     """The process group that ``init_process_group("hora")`` and ``new_group`` create."""
 
     device_group: Any = None  # PyTorch's group for the tensors that hora does not serve
@@ -91,6 +92,9 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
     def _get_backend(self, device: torch.device | str) -> Any:
         return self.get_backend(device)
 
+    def _backend_id(self, backend_type: Any) -> int:
+        return int(self._id())
+
     # --- Unsupported features --------------------------------------------------------------------
 
     supports_reconfigure = supports_window = use_pg_for_symm_mem_rendezvous = False
@@ -99,7 +103,9 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
     )
     merge_remote_group = _unsupported("cannot be merged; create a new group")
     new_window = _unsupported("do not support windows")
-    register_abort_hook = _register_on_completion_hook = _unsupported("do not support hooks")
+    _register_on_completion_hook = _unsupported("do not support hooks")
+    register_abort_hook = register_pre_hook = register_post_hook = _register_on_completion_hook
+    unregister_abort_hook = unregister_pre_hook = unregister_post_hook = register_abort_hook
 
     def _has_hooks(self) -> bool:
         return False

@@ -12,6 +12,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from hora.torch.distributed.dynamo import never_compile
 from hora.torch.distributed.mixed_group import RoutingProcessGroup
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.split import split_group
@@ -28,7 +29,7 @@ def patch_torch_distributed() -> None:
     """Installs the patches, once. They call the original function for other backends."""
     for patch in (monitored_barrier, _set_pg_timeout, split_group, batch_isend_irecv):
         if function := getattr(distributed_c10d, patch.__name__, None):
-            _patch_in_place(inspect.unwrap(function), patch)
+            _patch_in_place(inspect.unwrap(function), never_compile(patch))
 
 
 def _patch_in_place(function: Any, patch: Callable[..., Any]) -> None:
@@ -44,6 +45,7 @@ def _patch_in_place(function: Any, patch: Callable[..., Any]) -> None:
     function.__wrapped__ = original  # for inspect.signature
 
 
+@never_compile
 def _call_with_fallback(*args: Any, _patch: Any, _original: Any, **kwargs: Any) -> Any:
     """The code of a patched function. It runs with PyTorch's globals, so it must use none."""
     result = _patch(*args, **kwargs)

@@ -24,6 +24,13 @@ Tensors = list[torch.Tensor]
 _INLINE_WAIT_S = 0.0003
 _BACKGROUND_WAIT_S = 60.0
 _MAX_INLINE_NUMEL = 1 << 15
+# The members of PyTorch's OpType that are not the method's name in capitals.
+_OP_TYPES = {
+    "all_gather_single": "_ALLGATHER_BASE",
+    "all_to_all_single": "ALLTOALL_BASE",
+    "recv_anysource": "RECVANYSOURCE",
+    "reduce_scatter_single": "_REDUCE_SCATTER_BASE",
+}
 
 
 class Operation(Protocol):
@@ -42,10 +49,11 @@ class Operation(Protocol):
 class Work(TorchWork):
     """Engine operations that were started together. Subclasses override ``_wait`` and ``_poll``."""
 
+    method = ""  # the process group method that started the work
     _handles: Sequence[Operation] = ()
     _copy: OutputCopy | None = None
     _number = 0
-    _is_registered = False
+    _registered: Sequence[torch.Tensor] = ()
     _is_waited = False
     _future: torch.futures.Future[Tensors] | None = None
     _observers: tuple[Callable[[bool], None], ...] = ()
@@ -108,10 +116,10 @@ class Work(TorchWork):
         if self._future is not None and not self._future.done():
             self._completions.complete(self)
             self._future.wait()  # another thread may be completing it
-        if self._is_registered:
-            self._is_registered = False
-            for output in self._outputs:
-                torch.ops._c10d_functional.wait_tensor(output)  # unregisters the work
+        if self._registered:
+            tensors, self._registered = self._registered, ()
+            for tensor in tensors:
+                torch.ops._c10d_functional.wait_tensor(tensor)  # unregisters the work
         return True
 
     def observe(self, observer: Callable[[bool], None]) -> None:
@@ -122,11 +130,11 @@ class Work(TorchWork):
         for observer in vars(self).pop("_observers", ()):
             observer(is_success)
 
-    def register(self) -> None:
-        """Registers the work, so that compiled functions wait for it before using its outputs."""
-        self._is_registered = True
-        for output in self._outputs:
-            _register_work(output, self)
+    def register(self, tensors: Tensors) -> None:
+        """Registers the work, so that a graph waits for it before it uses one of ``tensors``."""
+        self._registered = tensors
+        for tensor in tensors:
+            _register_work(tensor, self)
 
     def into(self, output: torch.Tensor, result: torch.Tensor) -> Work:
         """Returns a work for the same handles that then copies ``result`` into ``output``."""
@@ -135,6 +143,8 @@ class Work(TorchWork):
     def synchronize(self) -> None:
         """Calls ``wait()``."""
         self.wait()
+
+    block_current_stream = synchronize
 
     def is_completed(self) -> bool:
         """Returns whether the operation has completed, also on the GPU, or has failed."""
@@ -179,6 +189,11 @@ class Work(TorchWork):
 
     def _get_sequence_number(self) -> int:
         return self._number
+
+    def _get_op_type(self) -> int:
+        op_types: Any = torch._C._distributed_c10d.OpType  # type: ignore[attr-defined]
+        name = _OP_TYPES.get(self.method, self.method.upper())
+        return int(getattr(op_types, name, op_types.UNKNOWN))
 
     def get_future(self) -> torch.futures.Future[Tensors]:
         """Returns a future for the outputs. Those of collectives complete in order of creation."""

@@ -1,0 +1,40 @@
+"""Keeps ``torch.compile`` from compiling the backend's own Python code.
+
+Dynamo compiles every Python frame that starts inside a compiled function, including the methods
+that DDP's C++ reducer calls. The marks here cost nothing per call, unlike the wrapper of
+``torch.compiler.disable``, and need no import of ``torch._dynamo``.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import torch
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+
+_eval_frame: Any = torch._C._dynamo.eval_frame
+_SKIP_WITH_CALLEES = _eval_frame._FrameExecStrategy(
+    _eval_frame._FrameAction.SKIP, _eval_frame._FrameAction.SKIP
+)
+
+
+def never_compile(function: _Function) -> _Function:
+    """Makes ``function`` and its callees run eagerly. A compiled caller breaks its graph there."""
+    _eval_frame.set_code_exec_strategy(function.__code__, _SKIP_WITH_CALLEES)
+    function._torchdynamo_disable = True  # type: ignore[attr-defined]
+    return function
+
+
+def never_compile_methods(*classes: type) -> None:
+    """Applies ``never_compile`` to the Python methods of ``classes``, including inherited ones.
+
+    Property getters are excluded, because Dynamo reads a group's name through one.
+    """
+    members = [member for cls in classes for base in cls.__mro__ for member in vars(base).values()]
+    getters = [member.fget for member in members if isinstance(member, property)]
+    for member in members:
+        if inspect.isfunction(member) and member not in getters:
+            never_compile(member)

@@ -1,0 +1,125 @@
+"""The ``torch.ops.c10d`` operators, and the conversion between their arguments and a method's."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import torch
+from torch._C import _distributed_c10d as c10d
+from torch.utils._pytree import tree_leaves
+
+_MILLISECOND = timedelta(milliseconds=1)
+# The operator arguments that a method takes as attributes of its options.
+_OPTION_NAMES = {
+    "reduce_op": "reduceOp",
+    "timeout": "timeout",
+    "async_op": "asyncOp",
+    "root_rank": "rootRank",
+    "root_tensor": "rootTensor",
+}
+# The other arguments that a method does not take. A barrier's "tensor" only selects the device.
+_OPERATOR_ONLY = ("process_group", "sparse_indices", "tensor", "device_ids")
+
+
+@dataclass(frozen=True)
+class Operator:
+    """An operator and the class of the options that its process group method takes last."""
+
+    name: str
+    options: type | None
+
+    @functools.cached_property
+    def overload(self) -> Any:
+        """The callable operator."""
+        return getattr(torch.ops.c10d, self.name).default
+
+    @functools.cached_property
+    def _names(self) -> list[str]:
+        return [argument.name for argument in self.overload._schema.arguments]
+
+    @functools.cached_property
+    def _operand_names(self) -> list[str]:
+        return [name for name in self._names if name not in (*self._option_names, *_OPERATOR_ONLY)]
+
+    @functools.cached_property
+    def _option_names(self) -> list[str]:
+        return [name for name in self._names if name in _OPTION_NAMES and self.options]
+
+    def group_in(self, arguments: Sequence[Any]) -> Any:
+        """Returns the process group among the operator's ``arguments``."""
+        return c10d.ProcessGroup.unbox(arguments[self._names.index("process_group")])
+
+    def to_operator(self, group: Any, args: Sequence[Any], box: Callable[[Any], Any]) -> list[Any]:
+        """Converts a method's ``args`` to the operator's. ``box`` converts a ``ReduceOp``."""
+        named = dict(zip(self._operand_names, args, strict=False))
+        named |= {name: getattr(args[-1], _OPTION_NAMES[name]) for name in self._option_names}
+        named |= {"process_group": group.boxed(), "sparse_indices": None, "device_ids": []}
+        if "tensor" in self._names:
+            named["tensor"] = torch.empty(1, dtype=torch.uint8, device="cpu")
+        if "reduce_op" in named:
+            named["reduce_op"] = box(named["reduce_op"])
+        if "timeout" in named:
+            named["timeout"] //= _MILLISECOND
+        return [named[name] for name in self._names]
+
+    def to_method(self, arguments: Sequence[Any], unbox: Callable[[Any], Any]) -> list[Any]:
+        """Converts the operator's ``arguments`` to a method's. ``unbox`` returns a ``ReduceOp``."""
+        named = dict(zip(self._names, arguments, strict=False))  # trailing defaults are omitted
+        if "reduce_op" in named:
+            named["reduce_op"] = unbox(named["reduce_op"])
+        if "timeout" in named:
+            named["timeout"] *= _MILLISECOND
+        operands = [named[name] for name in self._operand_names]
+        if self.options is None:
+            return operands
+        options = self.options()
+        for name in named.keys() & self._option_names:
+            setattr(options, _OPTION_NAMES[name], named[name])
+        return [*operands, options]
+
+    def result(self, arguments: Sequence[Any], work: Any) -> Any:
+        """Returns what the operator returns: the boxed ``work``, for some after the outputs."""
+        return (arguments[0], work) if len(self.overload._schema.returns) > 1 else work
+
+
+def awaited_tensors(arguments: Sequence[Any]) -> list[torch.Tensor]:
+    """Returns the tensors through which ``wait_tensor`` finds an operator's work.
+
+    These are the outputs, or the inputs on a rank that has no outputs.
+    """
+    tensors: list[torch.Tensor] = tree_leaves(arguments[0]) or tree_leaves(arguments[1])
+    return tensors
+
+
+# By the name of the process group method.
+OPERATORS = {
+    "allreduce": Operator("allreduce_", c10d.AllreduceOptions),
+    "allreduce_coalesced": Operator("allreduce_coalesced_", c10d.AllreduceCoalescedOptions),
+    "reduce": Operator("reduce_", c10d.ReduceOptions),
+    "reduce_scatter": Operator("reduce_scatter_", c10d.ReduceScatterOptions),
+    "reduce_scatter_single": Operator("_reduce_scatter_base_", c10d.ReduceScatterOptions),
+    "reduce_scatter_single_coalesced": Operator(
+        "reduce_scatter_tensor_coalesced_", c10d.ReduceScatterOptions
+    ),
+    "broadcast": Operator("broadcast_", c10d.BroadcastOptions),
+    "allgather": Operator("allgather_", c10d.AllgatherOptions),
+    "allgather_coalesced": Operator("allgather_coalesced_", c10d.AllgatherOptions),
+    "all_gather_single": Operator("_allgather_base_", c10d.AllgatherOptions),
+    "all_gather_single_coalesced": Operator(
+        "allgather_into_tensor_coalesced_", c10d.AllgatherOptions
+    ),
+    "alltoall": Operator("alltoall_", c10d.AllToAllOptions),
+    "all_to_all_single": Operator("alltoall_base_", c10d.AllToAllOptions),
+    "gather": Operator("gather_", c10d.GatherOptions),
+    "gather_single": Operator("gather_into_tensor_", c10d.GatherOptions),  # PyTorch 2.14
+    "scatter": Operator("scatter_", c10d.ScatterOptions),
+    "barrier": Operator("barrier", c10d.BarrierOptions),
+    "monitored_barrier": Operator("monitored_barrier_", None),
+    "send": Operator("send", None),
+    "recv": Operator("recv_", None),
+    "recv_anysource": Operator("recv_any_source_", None),
+}
