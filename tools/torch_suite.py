@@ -31,23 +31,27 @@ from typing import Any
 LIMIT_S = 16  # for one test
 # These tests exit or hang on purpose.
 EXCLUDED = ("test_ddp_has_finalized", "test_monitored_barrier_allreduce_hang")
+# These tests inspect Gloo's implementation. They run, but their failure on hora is expected.
+ABOUT_GLOO = {"test_ddp_logging_data_cpu": "expects DDP's log to report Gloo's two worker threads"}
 PASSED, SKIPPED, NOT_RUN = "passed", "skipped", "did not run"
 Test = Callable[[str], None]  # takes the path of a new file for the rendezvous
 
 
 def compare(ranks: int, shared: Path | None, words: list[str]) -> int:
-    """Prints the tests that pass on Gloo but not on hora, and returns their number."""
+    """Prints the tests that pass on Gloo but not on hora. Returns how many are unexpected."""
     hora = run_on("hora", ranks, shared, words)
     others = [name for name, outcome in hora.items() if outcome != PASSED]
     gloo = run_on("gloo", ranks, shared, [f"{name}$" for name in others]) if others else {}
     missing = [name for name in others if gloo.get(name, NOT_RUN) in (PASSED, NOT_RUN)]
     for name in missing:
         print(f"{name}: on Gloo: {gloo.get(name, NOT_RUN)}; on hora: {hora[name]}")
+        if name in ABOUT_GLOO:
+            print(f"  This difference is known: the test {ABOUT_GLOO[name]}.")
     print(
         f"{ranks} ranks, {len(hora)} tests: {len(hora) - len(others)} pass on hora, "
         f"{len(others) - len(missing)} are skipped or fail on Gloo too, {len(missing)} differ"
     )
-    return len(missing)
+    return sum(name not in ABOUT_GLOO for name in missing)
 
 
 def run_on(backend: str, ranks: int, shared: Path | None, words: list[str]) -> dict[str, str]:
@@ -92,11 +96,15 @@ def run_as_rank(folder: Path, tests: dict[str, Test]) -> Iterator[tuple[str, str
     address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     store = dist.TCPStore(*address, size, is_master=False)
     signal.signal(signal.SIGALRM, _raise_timeout)
+
+    def barrier(key: str) -> None:
+        """Waits through the store, which works even if a test has broken the group."""
+        if store.add(f"hora-suite/{key}", 1) == size:
+            store.set(f"hora-suite/{key}/all", "")
+        store.wait([f"hora-suite/{key}/all"])
+
     for name, run in tests.items():
-        # A barrier through the store, which works even if the previous test broke the group.
-        if store.add(f"hora-suite/{name}", 1) == size:
-            store.set(f"hora-suite/{name}/all", "")
-        store.wait([f"hora-suite/{name}/all"])
+        barrier(f"{name}/start")
         torch.manual_seed(0)
         signal.alarm(LIMIT_S)
         try:
@@ -109,6 +117,7 @@ def run_as_rank(folder: Path, tests: dict[str, Test]) -> Iterator[tuple[str, str
         finally:
             signal.alarm(0)
         yield name, outcome
+        barrier(f"{name}/end")  # as in PyTorch's harness; a test of timeouts needs its peers
         try:
             dist.destroy_process_group()
         except Exception as error:  # the group failed to initialize, but was counted
