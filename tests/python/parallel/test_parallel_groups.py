@@ -59,6 +59,7 @@ def test_destroyed_groups_leave_no_descriptor(monkeypatch, on_several_hosts):
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.any_size
 def test_failed_rendezvous_leaves_no_descriptor(monkeypatch):
     monkeypatch.setenv("HORA_WINDOW_BYTES", "invalid")  # fails after rank 0 has opened its socket
     before = descriptors()
@@ -102,11 +103,13 @@ def test_split_group_after_uneven_subgroups():
 
 
 @pytest.mark.parametrize("splits", [[[0, 0]], [[0], [0]], [[0], []], [[0, 99]]])
+@pytest.mark.any_size
 def test_invalid_split_is_rejected(splits):
     with pytest.raises(UsageError, match=r"split_group: invalid split_ranks \[\[0"):
         dist.split_group(split_ranks=splits)
 
 
+@pytest.mark.any_size
 def test_ddp_trains_on_a_group_that_is_named_gloo():
     group = HoraProcessGroup(replace(spec_with(store_named("named gloo")), backend="gloo"))
     assert group.name() == group.options.backend == "gloo"
@@ -135,6 +138,7 @@ class BasicStore(dist.Store):
         return self._store.add(key, amount)
 
 
+@pytest.mark.any_size
 def test_custom_store_needs_only_the_basic_methods():
     store = BasicStore(store_named("basic"))
     options = SimpleNamespace(
@@ -173,6 +177,7 @@ def impatient():
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("source", [0, None])
+@pytest.mark.any_size
 def test_timed_out_recv_does_not_take_the_next_message(impatient, source):
     abandoned, again = torch.zeros(1), torch.zeros(1)
     if impatient.rank() == 1:
@@ -189,6 +194,27 @@ def test_timed_out_recv_does_not_take_the_next_message(impatient, source):
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.any_size
+def test_recv_is_refused_while_a_timed_out_wait_is_unresolved():
+    first, second = torch.zeros(1), torch.zeros(1)
+    if dist.get_rank() == 1:
+        work = dist.irecv(first, 0)
+        with pytest.raises(TimeoutError):
+            work.wait(timedelta(seconds=0.01))
+        with pytest.raises(UsageError, match="an earlier irecv with tag 0 has timed out"):
+            dist.recv(second, 0)
+    dist.barrier()
+    if dist.get_rank() == 0:
+        for number in (1.0, 2.0):
+            dist.send(torch.tensor([number]), 1)
+    elif dist.get_rank() == 1:
+        work.wait()
+        dist.recv(second, 0)
+        assert (first.item(), second.item()) == (1, 2)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.any_size
 def test_timed_out_send_is_not_delivered(impatient):
     large = torch.ones(1 << 18)
     if impatient.rank() == 0:
@@ -202,6 +228,7 @@ def test_timed_out_send_is_not_delivered(impatient):
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.any_size
 def test_sparse_message_is_rejected():
     with pytest.raises(UsageError, match=r"send: the layout torch\.sparse_coo is unsupported"):
         dist.send(torch.ones(2).to_sparse(), (dist.get_rank() + 1) % dist.get_world_size())

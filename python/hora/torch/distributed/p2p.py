@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -10,6 +11,8 @@ import torch
 from hora import _core
 from hora.errors import UsageError, WaitTimeoutError
 from hora.torch.distributed.communicator import GroupSpec
+from hora.torch.distributed.dynamo import never_compile_methods
+from hora.torch.distributed.output_copy import fill
 from hora.torch.distributed.work import CompletionThread, Work
 
 ANY_RANK = -1
@@ -30,6 +33,8 @@ class PointToPoint:
         self._spec = spec
         self._group = group
         self._completions = completions
+        self._overdue: set[_Receive] = set()  # still posted after a timeout of Work.wait
+        never_compile_methods(_Receive)
 
     def send(self, tensor: torch.Tensor, to: int, tag: int) -> Work:
         """Starts a send. Sends and receives with the same tag match in call order."""
@@ -47,26 +52,68 @@ class PointToPoint:
     def receive(self, tensor: torch.Tensor, source: int, tag: int) -> Work:
         """Starts a receive. ``source`` may be ``ANY_RANK``."""
         self._check("recv", tensor, source)
+        if self._overdue and self._overdue_for(source, tag):
+            raise UsageError(
+                f"recv: an earlier irecv with tag {tag} has timed out in wait(), but is still "
+                "posted and takes the next message. Call wait() on its work again first"
+            )
         buffer = tensor if _is_direct(tensor) else _host_buffer(tensor)
         handle = _core.receive(buffer, source, tag, self._group)
 
         def cancel(seconds: float) -> None:
             self.cancel_receives(source, tag, seconds)
 
-        work = Work(self._completions, [_Message(handle, self._spec.timeout_s, cancel)], [tensor])
-        return work if buffer is tensor else work.into(tensor, buffer)
+        message = _Message(handle, self._spec.timeout_s, cancel)
+        finish = None if buffer is tensor else lambda: fill(tensor, buffer)
+        work = _Receive(self._completions, [message], [tensor], finish)
+        work.source, work.tag, work.overdue = source, tag, self._overdue
+        return work
 
     def cancel_receives(self, source: int, tag: int, waited_s: float) -> None:
         """Fails the receives for ``source`` and ``tag``, so that they take no later message."""
         sender = "any rank" if source == ANY_RANK else f"rank {self._spec.ranks[source]}"
         fault = f"no message with tag {tag} has arrived from {sender} for {waited_s:g} s"
         _core.cancel_receives(source, tag, f"recv timed out: {fault}", self._group)
+        self._overdue -= self._overdue_for(source, tag)
+
+    def _overdue_for(self, source: int, tag: int) -> set[_Receive]:
+        same_tag = [work for work in self._overdue.copy() if work.tag == tag]
+        return {
+            work for work in same_tag if source == work.source or ANY_RANK in (source, work.source)
+        }
 
     def _check(self, call: str, tensor: torch.Tensor, peer: int) -> None:
         if peer == self._spec.rank:
             raise UsageError(f"{call}: rank {peer} cannot send messages to itself")
         if tensor.layout is not torch.strided:
             raise UsageError(f"{call}: the layout {tensor.layout} is unsupported. Call to_dense()")
+
+
+class _Receive(Work):
+    """A receive that is in ``overdue`` from a timeout of ``wait`` until the caller has its result.
+
+    A caller that retries with a new receive would otherwise lose a message without an error.
+    """
+
+    source: int
+    tag: int
+    overdue: set[_Receive]
+
+    def wait(self, timeout: timedelta | float | None = None) -> bool:
+        """Blocks until the message has arrived. After ``WaitTimeoutError`` it is still expected."""
+        self.overdue.discard(self)
+        try:
+            return super().wait(timeout)
+        except WaitTimeoutError:
+            self.overdue.add(self)
+            raise
+
+    def is_completed(self) -> bool:
+        """Returns whether the message has arrived or the receive has failed."""
+        is_done = super().is_completed()
+        if is_done:
+            self.overdue.discard(self)
+        return is_done
 
 
 class _Message:
@@ -78,7 +125,7 @@ class _Message:
         self._handle = handle
         self._timeout_s = timeout_s
         self._cancel = cancel
-        self.completed = self.done = handle.completed
+        self.done = handle.completed
         self.source = handle.source
 
     def wait(self, timeout: float | None = None) -> Any:
