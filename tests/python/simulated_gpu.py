@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -284,8 +285,75 @@ def torch_class(gpu: Gpu) -> type[torch.Tensor]:
     return TorchGpuTensor
 
 
+class TorchCuda(Gpu):
+    """A ``Gpu`` with the stream API of ``torch.cuda``. Each thread starts on the default stream."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        library = self._library
+        library.simulated_record.argtypes = [ctypes.c_void_p, ctypes.c_int]
+        library.simulated_record.restype = ctypes.c_void_p
+        library.simulated_wait.argtypes = [ctypes.c_void_p, ctypes.c_void_p]
+        library.simulated_query.argtypes = [ctypes.c_void_p]
+        library.simulated_destroy_event.argtypes = [ctypes.c_void_p]
+        library.simulated_wait.restype = library.simulated_query.restype = ctypes.c_bool
+        self.default_stream = self.create_stream()
+        self._thread = threading.local()
+
+    def create_stream(self, device: object = None) -> Stream:
+        return Stream(self._library, self.new_stream())
+
+    def current_stream(self, device: object = None) -> Stream:
+        return getattr(self._thread, "stream", self.default_stream)
+
+    def current(self, device: int = 0) -> int:
+        return self.current_stream().cuda_stream
+
+    @contextlib.contextmanager
+    def stream(self, stream: Stream) -> Iterator[None]:
+        before, self._thread.stream = self.current_stream(), stream
+        try:
+            yield
+        finally:
+            self._thread.stream = before
+
+
+class Stream:
+    """Stands in for ``torch.cuda.Stream`` on device 0."""
+
+    device = torch.device("cuda", 0)
+
+    def __init__(self, library: ctypes.CDLL, cuda_stream: int) -> None:
+        self._library = library
+        self.cuda_stream = cuda_stream
+
+    def record_event(self) -> Event:
+        return Event(self._library, self.cuda_stream)
+
+    def wait_event(self, event: Event) -> None:
+        assert self._library.simulated_wait(self.cuda_stream, event.cuda_event)
+
+    def wait_stream(self, other: Stream) -> None:
+        self.wait_event(other.record_event())
+
+    def synchronize(self) -> None:
+        assert self._library.simulated_synchronize(self.cuda_stream, 0)
+
+
+class Event:
+    """Stands in for a recorded ``torch.cuda.Event``."""
+
+    def __init__(self, library: ctypes.CDLL, cuda_stream: int) -> None:
+        self._library = library
+        self.cuda_event = library.simulated_record(cuda_stream, 0)
+        weakref.finalize(self, library.simulated_destroy_event, self.cuda_event).atexit = False
+
+    def query(self) -> bool:
+        return bool(self._library.simulated_query(self.cuda_event))
+
+
 @contextlib.contextmanager
-def cuda_tensors(rank: int) -> Iterator[tuple[Gpu, type[torch.Tensor]]]:
+def cuda_tensors(rank: int) -> Iterator[tuple[TorchCuda, type[torch.Tensor]]]:
     """Gives each rank its own GPU in the process groups created meanwhile, or skips the test."""
     from hora import _core
     from hora.torch.operations.tensors import PLAIN_TYPES
@@ -298,25 +366,37 @@ def cuda_tensors(rank: int) -> Iterator[tuple[Gpu, type[torch.Tensor]]]:
         patch.setenv("HORA_NCCL_LIBRARY", str(nccl))
         patch.setenv("SIMULATED_DEVICES", "2")
         patch.setenv("SIMULATED_BOARD", f" of {rank}")
-        gpu = Gpu(folder)
+        gpu = TorchCuda(folder)
         tensor_class = torch_class(gpu)
-        empty = torch.empty
+        _patch_torch(patch, gpu, tensor_class)
 
-        def empty_anywhere(*args, device=None, **kwargs):
-            if device is None or torch.device(device).type != "cuda":
-                return empty(*args, device=device, **kwargs)
-            return tensor_class(empty(*args, **kwargs))
+        def allocate(device: int, nbytes: int, stream: int) -> torch.Tensor:
+            return torch.empty(nbytes, dtype=torch.uint8, device="cuda")
 
-        def allocate(device, nbytes, stream):
-            return tensor_class(empty(nbytes, dtype=torch.uint8))
-
-        patch.setattr(torch, "empty", empty_anywhere)
-        patch.setattr(torch.cuda, "current_stream", lambda device=None: gpu.current())
-        tensor_class.record_stream = lambda tensor, stream: None
         _core.set_cuda_callbacks(gpu.current, allocate, gpu.record)
         _core.set_tensor_types(tensor_class, *PLAIN_TYPES)
         yield gpu, tensor_class
         _core.set_tensor_types(*PLAIN_TYPES)
+
+
+def _patch_torch(patch: pytest.MonkeyPatch, gpu: TorchCuda, tensor_class: type) -> None:
+    """Replaces the functions that need a CUDA build of PyTorch."""
+    empty, create_future = torch.empty, torch.futures.Future.__init__
+
+    def empty_anywhere(*args, device=None, **kwargs):
+        if device is None or torch.device(device).type != "cuda":
+            return empty(*args, device=device, **kwargs)
+        return tensor_class(empty(*args, **kwargs))
+
+    patch.setattr(torch, "empty", empty_anywhere)
+    patch.setattr(torch.futures.Future, "__init__", lambda self, **_: create_future(self))
+    patch.setattr(torch.cuda, "Stream", gpu.create_stream)
+    patch.setattr(torch.cuda, "stream", gpu.stream)
+    patch.setattr(torch.cuda, "current_stream", gpu.current_stream)
+    patch.setattr(torch.cuda, "get_device_capability", lambda device: (8, 0))
+    patch.setattr(tensor_class, "record_stream", lambda tensor, stream: None)
+    # The tensor class computes in __torch_dispatch__.
+    patch.setattr(torch._C, "_DisableTorchDispatch", contextlib.nullcontext)
 
 
 def place_on_hosts(patch: pytest.MonkeyPatch, rank: int, size: int) -> None:

@@ -181,6 +181,21 @@ HORA_EXPORT bool simulated_synchronize(void* stream, int device) {
   devices.Destroy(*event);
   return reached;
 }
+// Returns an event that is recorded on the stream, or null. simulated_destroy_event frees it.
+HORA_EXPORT void* simulated_record(void* stream, int device) {
+  const auto event = hora::Devices().CreateEvent(device);
+  return event && hora::Devices().Record(*event, hora::DeviceStream{stream}).ok() ? event->native
+                                                                                  : nullptr;
+}
+HORA_EXPORT void simulated_destroy_event(void* event) {
+  hora::Devices().Destroy(hora::DeviceEvent{event});
+}
+HORA_EXPORT bool simulated_wait(void* stream, void* event) {
+  return hora::Devices().Wait(hora::DeviceStream{stream}, hora::DeviceEvent{event}).ok();
+}
+HORA_EXPORT bool simulated_query(void* event) {
+  return hora::Devices().IsDone(hora::DeviceEvent{event}).value_or(false);
+}
 // Get and set the calling thread's device; -1 means none.
 HORA_EXPORT int simulated_current(void) { return *hora::Devices().Current(); }
 HORA_EXPORT void simulated_make_current(int device) {

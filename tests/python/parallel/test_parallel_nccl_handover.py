@@ -10,7 +10,7 @@ import pytest
 import simulated_gpu
 import torch
 import torch.distributed as dist
-from hora.torch.distributed import nccl_group
+from hora.torch.distributed import HoraProcessGroup, nccl_group, split
 from hora.torch.distributed.factory import GlooReplacement, join
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import batch_isend_irecv
@@ -62,7 +62,19 @@ class DeviceGroup:
     def _end_coalescing(self, device):
         self.calls.append("end")
         works, self.batch = self.batch, None
-        return SimpleNamespace(wait=lambda: [work.wait() for work in works])
+
+        def wait():  # unlike Gloo's, NCCL's work can be waited for repeatedly
+            while works:
+                works.pop().wait()
+
+        return SimpleNamespace(wait=wait)
+
+    def split_group(self, ranks, timeout, opts, name, description):
+        self.calls.append("split_group")
+        if self._group.rank() not in ranks:
+            return None
+        store = dist.PrefixStore(name, self._group.get_group_store())
+        return create_device_group(store, ranks.index(self._group.rank()), len(ranks))
 
     def __getattr__(self, method):
         def call(*args, **kwargs):
@@ -74,6 +86,20 @@ class DeviceGroup:
             return self.batch.append(work)  # like NCCL, returns no work inside a batch
 
         return call
+
+
+class Backend(dist.ProcessGroupGloo):
+    """Gloo with the attributes of NCCL that decide how it is called."""
+
+    supports_coalescing = True
+    options = SimpleNamespace()
+
+
+def create_device_group(store, rank, size):
+    group = DeviceGroup(store, rank, size)
+    group.backend = Backend(dist.PrefixStore("cuda", store), rank, size, TIMEOUT)
+    group._register_backend(CUDA, dist.ProcessGroup.BackendType.NCCL, group.backend)
+    return group
 
 
 @pytest.fixture(scope="module")
@@ -92,7 +118,7 @@ def new_group(monkeypatch):
     groups = []
 
     def create(gpu=None, **options):
-        properties = SimpleNamespace(uuid=dist.get_rank() if gpu is None else gpu, major=8, minor=0)
+        properties = SimpleNamespace(uuid=dist.get_rank() if gpu is None else gpu)
         monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: properties)
         groups.append(dist.new_group(timeout=TIMEOUT, **options))
         return groups[-1]
@@ -209,18 +235,20 @@ def test_first_message_waits_for_no_third_rank(cuda, new_group, monkeypatch):
 def mixed():
     """A "cpu:gloo,cuda:nccl" group under --replace-gloo."""
     rank, size = dist.get_rank(), dist.get_world_size()
-    store = dist.PrefixStore(f"mixed {next(_numbers)}", dist.group.WORLD.get_group_store())
-    device_group = DeviceGroup(store, rank, size)
-    backend = dist.ProcessGroupGloo(dist.PrefixStore("cuda", store), rank, size, TIMEOUT)
-    device_group._register_backend(CUDA, dist.ProcessGroup.BackendType.NCCL, backend)
+    name = f"mixed {next(_numbers)}"
+    store = dist.PrefixStore(name, dist.group.WORLD.get_group_store())
+    device_group = create_device_group(store, rank, size)
+    device_group.bound_device_id = CUDA
     options = SimpleNamespace(
-        group_rank=rank, group_size=size, global_ranks_in_group=[], group_id="mixed", store=store,
+        group_rank=rank, group_size=size, global_ranks_in_group=[], group_id=name, store=store,
         timeout=TIMEOUT,
     )  # fmt: skip
     group = join(options, GlooReplacement(("cpu",), device_group))
+    group._set_group_name(name)
+    split._register(group, "cpu:gloo,cuda:nccl", range(size))
     yield group
     dist.barrier()
-    group.shutdown()
+    dist.destroy_process_group(group)
     assert device_group.calls[-1] == "shutdown"
 
 
@@ -239,3 +267,35 @@ def test_mixed_group_leaves_the_cuda_backend_untouched(cuda, mixed):
         options.device = device
         mixed.barrier(opts=options).wait()
     assert calls_of(mixed) == ["allreduce", "barrier"]
+
+
+@pytest.mark.ranks(2)
+def test_mixed_group_coalesces_a_batch_of_messages(cuda, mixed):
+    assert exchange_in_a_ring(mixed, cuda) == (mixed.rank() - 1) % mixed.size()
+    assert calls_of(mixed) == ["start", "send", "recv", "end"]
+
+
+@pytest.mark.ranks(2)
+def test_mixed_group_splits_both_halves(cuda, mixed):
+    """A device mesh splits the default group if that is bound to a device."""
+    ranks = list(range(1, mixed.size()))
+    part = dist.split_group(mixed, [ranks])
+    assert calls_of(mixed) == ["split_group"]  # also on the rank that is left out
+    if mixed.rank() == 0:
+        assert part is None
+        return
+    on_cpu, on_gpu = torch.ones(1), cuda(torch.ones(1))
+    dist.all_reduce(on_cpu, group=part)
+    dist.all_reduce(on_gpu, group=part)
+    assert on_cpu.item() == on_gpu.values.item() == len(ranks) and calls_of(part) == ["allreduce"]
+    assert (dist.get_backend(part), part.bound_device_id) == ("cpu:gloo,cuda:nccl", CUDA)
+    dist.destroy_process_group(part)
+
+
+def test_operators_of_a_traced_graph_reach_the_device_group(mixed, monkeypatch):
+    """A graph calls ``torch.ops.c10d`` with the mixed group. CPU tensors stand in for CUDA's."""
+    monkeypatch.setattr(mixed, "device_group_for", lambda *_: mixed.device_group._group)
+    values = torch.tensor([float(mixed.rank())])
+    _, work = torch.ops.c10d.broadcast_([values], mixed.boxed(), 0, 0, True, -1)
+    work.wait()
+    assert values.item() == 0 and HoraProcessGroup._get_sequence_number_for_group(mixed) == 0

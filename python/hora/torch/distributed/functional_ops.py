@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch._C._distributed_c10d import ProcessGroup, _register_work, _resolve_process_group
 
 
@@ -46,11 +47,16 @@ def batch_p2p_ops(
         raise ValueError("batch_p2p_ops: the lists must have the same length")
     if unknown := set(operations) - {"isend", "irecv"}:
         raise ValueError(f"batch_p2p_ops: invalid operations {unknown}; use 'isend' or 'irecv'")
-    results = []
-    for operation, peer, tag, tensor in zip(operations, peers, tags, tensors, strict=True):
-        is_send = operation == "isend"
-        results.append(tensor.new_empty(0) if is_send else tensor)
-        _register_work(results[-1], (group.send if is_send else group.recv)([tensor], peer, tag))
+    batch = [
+        dist.P2POp(getattr(dist, operation), tensor, group=group, tag=tag, group_peer=peer)
+        for operation, peer, tag, tensor in zip(operations, peers, tags, tensors, strict=True)
+    ]
+    results = [op.tensor.new_empty(0) if op.op is dist.isend else op.tensor for op in batch]
+    works = dist.batch_isend_irecv(batch) if batch else []
+    is_coalesced = len(works) != len(batch)
+    for index, result in enumerate(results):
+        for work in works if is_coalesced else [works[index]]:
+            _register_work(result, work)
     return results
 
 

@@ -39,11 +39,16 @@ _DEFAULT_BACKEND_METHODS = (
 class RoutingProcessGroup(HoraProcessGroup):
     """A group that forwards calls to its device group. Subclasses decide which calls."""
 
-    def _route(self, method: str, tensor: torch.Tensor, arguments: Sequence[Any]) -> Any:
-        """Returns the device group, or None if hora runs the call. ``tensor`` is not on the CPU."""
-        raise NotImplementedError
+    def device_group_for(self, method: str, arguments: Sequence[Any]) -> Any:
+        """Returns the device group if it runs this call of ``method``, or None if hora does."""
+        tensor = _first_tensor(arguments)
+        return None if tensor is None or tensor.is_cpu else self._route(method, tensor, arguments)
 
-    def _route_coalesced(self, device: torch.device) -> Any:
+    def _route(self, method: str, tensor: torch.Tensor, arguments: Sequence[Any]) -> Any:
+        """Implements ``device_group_for`` for a ``tensor`` that is not on the CPU."""
+        return self._route_device(tensor.device)
+
+    def _route_device(self, device: torch.device) -> Any:
         """Returns the device group if it serves ``device``, else None."""
         return self.device_group if self._is_forwarded(device) else None
 
@@ -65,22 +70,19 @@ class RoutingProcessGroup(HoraProcessGroup):
         return self
 
     def _start_coalescing(self, device: torch.device) -> None:
-        group: Any = self._route_coalesced(device) or super()
+        group: Any = self._route_device(device) or super()
         group._start_coalescing(device)
 
     def _end_coalescing(self, device: torch.device) -> Any:
-        group: Any = self._route_coalesced(device) or super()
+        group: Any = self._route_device(device) or super()
         return group._end_coalescing(device)
 
     def batch_isend_irecv(self, operations: Sequence[dist.P2POp]) -> list[Any]:
         """Starts the operations, in one batch if the backend needs that to avoid a deadlock."""
         device = operations[0].tensor.device
-        if not self.get_backend(device).supports_coalescing:
-            return [start_p2p(self, operation) for operation in operations]
-        self._start_coalescing(device)
-        for operation in operations:
-            start_p2p(self, operation)
-        return [self._end_coalescing(device)]
+        if self._is_forwarded(device) and self.get_backend(device).supports_coalescing:
+            return [start_batch(self.device_group, operations)]
+        return [start_p2p(self, operation) for operation in operations]
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Sets the timeout of operations started from now on. Call this on every rank."""
@@ -138,8 +140,10 @@ class MixedProcessGroup(RoutingProcessGroup):
     def use_pg_for_symm_mem_rendezvous(self, value: bool) -> None:
         self.device_group.use_pg_for_symm_mem_rendezvous = value
 
-    def _route(self, method: str, tensor: torch.Tensor, arguments: Sequence[Any]) -> Any:
-        return self._route_coalesced(tensor.device)
+    def _backend_id(self, backend_type: Any) -> int:
+        is_forwarded = backend_type == _backend_type(self._name)
+        group: Any = self.device_group if is_forwarded else super()
+        return int(group._backend_id(backend_type))
 
     def barrier(self, *args: Any, **kwargs: Any) -> Any:
         """Runs the barrier on the device of the options, or else on the default backend."""
@@ -183,6 +187,15 @@ class MixedProcessGroup(RoutingProcessGroup):
         return group
 
 
+def start_batch(device_group: Any, operations: Sequence[dist.P2POp]) -> Any:
+    """Starts the operations as one coalesced operation and returns its work."""
+    device = operations[0].tensor.device
+    device_group._start_coalescing(device)
+    for operation in operations:
+        start_p2p(device_group, operation)
+    return device_group._end_coalescing(device)
+
+
 def start_p2p(group: Any, operation: dist.P2POp) -> Any:
     """Starts one operation of a batch on ``group`` and returns its work."""
     tensor = operation.tensor
@@ -209,9 +222,8 @@ def _routed(method: str) -> Callable[..., Any]:
 
     @functools.wraps(on_hora)
     def call(self: RoutingProcessGroup, *args: Any, **kwargs: Any) -> Any:
-        arguments = (*args, *kwargs.values()) if kwargs else args
-        tensor = _first_tensor(arguments)
-        if tensor is None or tensor.is_cpu or not (group := self._route(method, tensor, arguments)):
+        group = self.device_group_for(method, (*args, *kwargs.values()) if kwargs else args)
+        if group is None:
             return on_hora(self, *args, **kwargs)
         return getattr(group, method)(*args, **kwargs)
 

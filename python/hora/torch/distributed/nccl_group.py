@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import threading
+import time
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from typing import Any
@@ -18,16 +19,17 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, ProcessGroup
 
 from hora import _core
-from hora.errors import StallError
-from hora.torch.distributed.communicator import GroupSpec
-from hora.torch.distributed.mixed_group import RoutingProcessGroup, start_p2p
+from hora.errors import StallError, WaitTimeoutError
+from hora.torch.distributed.communicator import Communicator, GroupSpec
+from hora.torch.distributed.mixed_group import RoutingProcessGroup, start_batch, start_p2p
 from hora.torch.distributed.p2p import GPU_IDENTITY_TAG, PointToPoint
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reductions import BITWISE
-from hora.torch.distributed.work import CombinedWork, Work
+from hora.torch.distributed.work import CombinedWork, CompletionThread, Work
 
 _REDUCTIONS = ("allreduce", "reduce", "_reduce")  # prefixes of method names
 _DIGEST_BYTES = 16
+_GPU_POLL_S = 0.001
 
 
 class NcclProcessGroup(RoutingProcessGroup):
@@ -37,8 +39,7 @@ class NcclProcessGroup(RoutingProcessGroup):
 
     def _attach(self, spec: GroupSpec, number: int) -> None:
         super()._attach(spec, number)
-        is_on_one_host = self._communicator is not None and self._communicator.is_on_one_host
-        self._selection = _Selection(spec, self._p2p, is_on_one_host)
+        self._selection = _Selection(spec, self._p2p, self._communicator)
         self._nccl_lock = threading.Lock()
         # This rank's GPU, once the collectives use NCCL. All ranks set it in the same call.
         self._nccl_device: torch.device | None = None
@@ -58,9 +59,9 @@ class NcclProcessGroup(RoutingProcessGroup):
             return self._nccl_group()
         if method.startswith(_REDUCTIONS) and any(map(_is_bitwise, arguments)):
             return None
-        return self._route_coalesced(tensor.device)
+        return self._route_device(tensor.device)
 
-    def _route_coalesced(self, device: torch.device) -> Any:
+    def _route_device(self, device: torch.device) -> Any:
         if device.type != "cuda":
             return None
         if self._nccl_device is None and self._selection.allows_nccl(device, range(self.size())):
@@ -99,32 +100,31 @@ class NcclProcessGroup(RoutingProcessGroup):
 
     def eager_connect_single_device(self, device: torch.device) -> None:
         """Selects the backend and connects NCCL. PyTorch calls this for ``device_id=``."""
-        if group := self._route_coalesced(device):
+        if group := self._route_device(device):
             group._get_backend(device).eager_connect_single_device(device)
 
     def _start_coalescing(self, device: torch.device) -> None:
         super()._start_coalescing(device)
-        self._is_coalescing = self._route_coalesced(device) is not None
+        self._is_coalescing = self._route_device(device) is not None
 
     def _end_coalescing(self, device: torch.device) -> Any:
         self._is_coalescing = False
         return super()._end_coalescing(device)
 
     def batch_isend_irecv(self, operations: Sequence[dist.P2POp]) -> list[Any]:
-        """Starts the untagged operations as one NCCL batch, if possible, and stages the others."""
+        """Starts the untagged operations as one NCCL batch, if possible, and stages the others.
+
+        Returns one work per operation, as on the CPU. Those of the NCCL batch share theirs.
+        """
         device = operations[0].tensor.device
         untagged = [operation for operation in operations if operation.tag == 0]
         peers = [operation.group_peer for operation in untagged]
         # Asking the peers first avoids waiting for other ranks if the answer is no anyway.
         is_possible = device.type == "cuda" and peers and self._selection.allows_nccl(device, peers)
-        works = []
-        if is_possible and self._route_coalesced(device):
-            self._start_coalescing(device)
-            for operation in untagged:
-                start_p2p(self, operation)
-            works.append(self._end_coalescing(device))
-            operations = [operation for operation in operations if operation.tag != 0]
-        return works + [start_p2p(super(RoutingProcessGroup, self), each) for each in operations]
+        group = self._route_device(device) if is_possible else None
+        on_nccl = start_batch(group, untagged) if group else None
+        on_hora = super(RoutingProcessGroup, self)
+        return [on_nccl if group and op.tag == 0 else start_p2p(on_hora, op) for op in operations]
 
     def barrier(self, *args: Any, **kwargs: Any) -> Any:
         """Completes once all ranks have arrived and all earlier collectives are done."""
@@ -134,14 +134,30 @@ class NcclProcessGroup(RoutingProcessGroup):
         options.asyncOp, options.device = True, self._nccl_device
         on_gpu = self.device_group.barrier(options)
         on_cpu = super().barrier(*args, **kwargs)
-
-        def finish() -> None:
-            on_gpu.wait()  # blocks the host, unlike the wait for other NCCL operations
-
-        return CombinedWork(self._completions, [on_cpu, Work(self._completions, [], [], finish)])
+        return CombinedWork(self._completions, [on_cpu, _NcclBarrier(self._completions, on_gpu)])
 
     def _create_subgroup(self, spec: GroupSpec) -> HoraProcessGroup:
         return NcclProcessGroup(spec)
+
+
+class _NcclBarrier(Work):
+    """The work of NCCL's barrier, whose ``wait`` blocks the host."""
+
+    def __init__(self, completions: CompletionThread, barrier: dist.Work) -> None:
+        super().__init__(completions, [], [])
+        self._barrier = barrier
+
+    def _wait(self, limit_s: float | None) -> None:
+        # NCCL's own wait with a timeout would abort the communicator.
+        deadline = time.monotonic() + (limit_s or 0)
+        while limit_s is not None and not self._poll():
+            if time.monotonic() > deadline:
+                raise WaitTimeoutError(f"barrier: wait timed out after {limit_s:g} s; wait again")
+            time.sleep(_GPU_POLL_S)
+        self._barrier.wait()
+
+    def _poll(self) -> bool:
+        return self._barrier.is_completed()
 
 
 class _Selection:
@@ -151,11 +167,15 @@ class _Selection:
     and receives only the identities that it needs. A send therefore waits for no third rank.
     """
 
-    def __init__(self, spec: GroupSpec, p2p: PointToPoint, is_on_one_host: bool) -> None:
+    def __init__(
+        self, spec: GroupSpec, p2p: PointToPoint, communicator: Communicator | None
+    ) -> None:
+        """``communicator`` is None while the group is not connected."""
         self._spec = spec
         self._p2p = p2p
-        self._is_on_one_host = is_on_one_host
-        self._requested = spec.setting("HORA_GPU_BACKEND") if dist.is_nccl_available() else "staged"
+        self._is_on_one_host = communicator is not None and communicator.is_on_one_host
+        has_nccl = communicator is not None and dist.is_nccl_available()
+        self._requested = spec.setting("HORA_GPU_BACKEND") if has_nccl else "staged"
         self._lock = threading.Lock()
         self._identities: dict[int, bytes] = {}  # by group rank: digests of the GPU and the setup
 

@@ -53,6 +53,11 @@ class Operator:
         """Returns the process group among the operator's ``arguments``."""
         return c10d.ProcessGroup.unbox(arguments[self._names.index("process_group")])
 
+    def with_group(self, arguments: Sequence[Any], group: Any) -> list[Any]:
+        """Returns the operator's ``arguments`` with another process group."""
+        index = self._names.index("process_group")
+        return [*arguments[:index], group.boxed(), *arguments[index + 1 :]]
+
     def to_operator(self, group: Any, args: Sequence[Any], box: Callable[[Any], Any]) -> list[Any]:
         """Converts a method's ``args`` to the operator's. ``box`` converts a ``ReduceOp``."""
         named = dict(zip(self._operand_names, args, strict=False))

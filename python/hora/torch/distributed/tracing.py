@@ -59,6 +59,10 @@ class OperatorSupport:
         _register_kernels()
         return _ProcessGroup.boxed(self)
 
+    def device_group_for(self, method: str, arguments: Sequence[Any]) -> Any:
+        """Returns the group of PyTorch that runs this call of ``method``, or None if hora does."""
+        return None
+
 
 def is_traced() -> int:
     """Returns whether a dispatch mode or ``torch.jit.trace`` observes this thread's operators."""
@@ -154,6 +158,9 @@ def _kernel(method: str, keys: torch._C.DispatchKeySet, *arguments: Any) -> Any:
     if not isinstance(group, OperatorSupport) or keys.has(_Key.Meta):
         return operator.overload.redispatch(keys & _BACKEND_KEYS, *arguments)
     args = operator.to_method(arguments, _unbox_reduce_op)
+    if (device_group := group.device_group_for(method, args)) is not None:
+        forwarded = operator.with_group(arguments, device_group)
+        return operator.overload.redispatch(keys & _BACKEND_KEYS, *forwarded)
     with _in_kernel():
         work = getattr(group, method)(*args)
         if work is None:  # monitored_barrier

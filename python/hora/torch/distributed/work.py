@@ -18,7 +18,7 @@ from torch._C._distributed_c10d import Work as TorchWork
 from hora import _core
 from hora.errors import StallError, WaitTimeoutError
 from hora.torch.distributed import flight_recorder
-from hora.torch.distributed.output_copy import OutputCopy, fill
+from hora.torch.distributed.output_copy import OutputCopy
 
 Tensors = list[torch.Tensor]
 _INLINE_WAIT_S = 0.0003
@@ -135,10 +135,6 @@ class Work(TorchWork):
         self._registered = tensors
         for tensor in tensors:
             _register_work(tensor, self)
-
-    def into(self, output: torch.Tensor, result: torch.Tensor) -> Work:
-        """Returns a work for the same handles that then copies ``result`` into ``output``."""
-        return Work(self._completions, self._handles, [output], lambda: fill(output, result))
 
     def synchronize(self) -> None:
         """Calls ``wait()``."""
@@ -347,10 +343,11 @@ class CompletionThread:
     def _completes_quickly(self, work: Work) -> bool:
         if not self._tasks.empty() or self._is_busy:
             return False
+        if any(output.is_cuda for output in work.result()[:1]):
+            return False  # a staged operation would block the caller until its stream is idle
         if not self.prefers_inline and sum(map(torch.numel, work.result())) > _MAX_INLINE_NUMEL:
             return False
-        with self._side_stream(work):
-            return work.is_done_within(_INLINE_WAIT_S)
+        return work.is_done_within(_INLINE_WAIT_S)
 
     def _side_stream(self, work: Work) -> AbstractContextManager[Any]:
         """Selects a stream that may wait for ``work`` without delaying the program's kernels."""
