@@ -11,11 +11,13 @@ import contextlib
 import gc
 import json
 import os
+import re
 import runpy
 import signal
 import subprocess
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -60,7 +62,7 @@ class _ForkedRank:
 
         (stdout, child_stdout), (stderr, child_stderr) = os.pipe(), os.pipe()
         launcher = os.getpid()
-        self.pid = os.fork()
+        self.pid = _fork_while_threads_sleep()
         if self.pid == 0:
             os.setsid()
             die_with_parent(launcher)
@@ -71,6 +73,36 @@ class _ForkedRank:
         os.close(child_stdout)
         os.close(child_stderr)
         self.stdout, self.stderr = os.fdopen(stdout, "rb"), os.fdopen(stderr, "rb")
+
+
+def _fork_while_threads_sleep() -> int:
+    """Forks at a moment when the launcher's store thread is blocked and therefore holds no lock."""
+    while True:
+        before = _other_threads()
+        if any("sleeping" not in state for state, *_ in before):
+            time.sleep(0.001)
+            continue
+        read_end, write_end = os.pipe()
+        if (pid := os.fork()) == 0:
+            os.close(write_end)
+            if not os.read(read_end, 1):
+                os._exit(1)
+            return 0
+        is_safe = _other_threads() == before
+        os.write(write_end, b"1" * is_safe)
+        os.close(write_end)
+        os.close(read_end)
+        if is_safe:
+            return pid
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+
+
+def _other_threads() -> list[list[str]]:
+    """Returns the state and the context switch counts of each thread but the main one."""
+    tasks = (task for task in Path("/proc/self/task").iterdir() if int(task.name) != os.getpid())
+    pattern = re.compile(r"^(?:State|\w+_ctxt_switches):.*", re.MULTILINE)
+    return [pattern.findall((task / "status").read_text()) for task in tasks]
 
 
 def _reset_as_exec_does(env: Mapping[str, str], pass_fds: Sequence[int]) -> None:

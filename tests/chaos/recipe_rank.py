@@ -133,8 +133,9 @@ def optimizer_options(algorithm: str) -> dict[str, Any]:
     return {
         "allreduce": {},
         "fp16": {"compression": hvd.Compression.fp16},
-        "int8": {"compression": hvd.Int8(min_numel=1, warmup=2)},
-        "topk": {"compression": hvd.TopK(share=0.1, min_numel=1)},
+        # A codec's rounding depends on fusion, which depends on timing unless there is one group.
+        "int8": {"compression": hvd.Int8(min_numel=1, warmup=2), "groups": 1},
+        "topk": {"compression": hvd.TopK(share=0.1, min_numel=1), "groups": 1},
         "bucket_view": {"gradient_as_bucket_view": True},
         "in_backward": {"step_in_backward": True},
         "adasum": {"op": hvd.Adasum},
