@@ -14,6 +14,7 @@ from hora.torch.distributed import HoraProcessGroup, nccl_group, split
 from hora.torch.distributed.factory import GlooReplacement, join
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import batch_isend_irecv
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map
 
 pytestmark = [pytest.mark.any_backend, pytest.mark.usefixtures("world")]
@@ -115,6 +116,7 @@ def new_group(monkeypatch):
     monkeypatch.setattr(dist, "ProcessGroupNCCL", create_backend, raising=False)
     monkeypatch.setattr(nccl_group, "ProcessGroup", DeviceGroup)
     monkeypatch.setattr(torch.cuda.nccl, "version", lambda: (2, 28, 9))
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     groups = []
 
     def create(gpu=None, **options):
@@ -159,6 +161,18 @@ def test_cuda_collectives_go_to_nccl_and_cpu_collectives_do_not(cuda, new_group)
     assert options.global_ranks_in_group == list(range(size))
     group.set_timeout(TIMEOUT)
     assert calls_of(group) == ["set_timeout"]
+
+
+def test_device_id_selects_nccl_but_tracing_does_not(cuda, new_group, monkeypatch):
+    group, values, connected = new_group(), cuda(torch.ones(1)), []
+    with TorchDispatchMode():
+        assert group.device_group_for("allreduce", [[values]]) is None
+    assert group.device_group is None
+    backend = SimpleNamespace(eager_connect_single_device=connected.append)
+    device_group = SimpleNamespace(_get_backend=lambda device: backend)
+    monkeypatch.setattr(group, "_nccl_group", lambda: device_group)
+    group.eager_connect_single_device(CUDA)
+    assert connected == [CUDA]
 
 
 def test_every_operation_of_a_process_group_is_routed():

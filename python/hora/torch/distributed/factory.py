@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import DebugLevel, get_debug_level
 
@@ -66,11 +67,18 @@ def join(options: Any, more: Any = None) -> Collectives:
     base = getattr(dist, "BackendBase", None)
     if base is not None and spec.backend == "hora" and _needs_torch_group(options.process_group):
         return backend_class(base)(spec)
-    if not dist.is_nccl_available():
+    if not _may_use_nccl(spec):
         return HoraProcessGroup(spec)
     group = NcclProcessGroup(spec)
     group.nccl_options = more
     return group
+
+
+def _may_use_nccl(spec: GroupSpec) -> bool:
+    """Returns whether the group needs routing by device, which adds overhead to each call."""
+    if spec.backend == "gloo" and spec.setting("HORA_GPU_BACKEND") == "staged":
+        return False
+    return dist.is_nccl_available() and torch.cuda.device_count() > 0  # does not initialize CUDA
 
 
 def _gloo_defaults() -> dict[str, str]:

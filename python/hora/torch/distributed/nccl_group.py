@@ -25,6 +25,7 @@ from hora.torch.distributed.mixed_group import RoutingProcessGroup, start_batch,
 from hora.torch.distributed.p2p import GPU_IDENTITY_TAG, PointToPoint
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reductions import BITWISE
+from hora.torch.distributed.tracing import is_traced
 from hora.torch.distributed.work import CombinedWork, CompletionThread, Work
 
 _REDUCTIONS = ("allreduce", "reduce", "_reduce")  # prefixes of method names
@@ -35,7 +36,7 @@ _GPU_POLL_S = 0.001
 class NcclProcessGroup(RoutingProcessGroup):
     """A "hora" group in a PyTorch build with NCCL."""
 
-    nccl_options: Any = None  # the program's ``pg_options``, if they are NCCL's
+    nccl_options: Any = None  # the program's ``pg_options``; used if they are NCCL's
 
     def _attach(self, spec: GroupSpec, number: int) -> None:
         super()._attach(spec, number)
@@ -48,7 +49,9 @@ class NcclProcessGroup(RoutingProcessGroup):
 
     def _route(self, method: str, tensor: torch.Tensor, arguments: Sequence[Any]) -> Any:
         """Keeps the calls that NCCL lacks: sparse and bitwise reductions, and tagged messages."""
-        if not tensor.is_cuda or tensor.is_sparse or method == "recv_anysource":
+        # Tracing must not communicate. The kernel of the traced operator asks again.
+        is_deferred = self.device_group is None and is_traced()
+        if is_deferred or not tensor.is_cuda or tensor.is_sparse or method == "recv_anysource":
             return None
         if self._is_coalescing:
             return self.device_group
