@@ -24,15 +24,11 @@ model = torch.nn.Sequential(
 names = model.named_parameters()
 optimizer = hvd.DistributedOptimizer(torch.optim.Adam(model.parameters()), names)
 sampler = hvd.elastic.ElasticSampler(samples, seed=2)
-state = hvd.elastic.TorchState(
-    model, optimizer, sampler=sampler, epoch=0, step=0, random=torch.get_rng_state()
-)
-loader_rng = torch.Generator()  # otherwise the loader would consume the RNG that dropout uses
+state = hvd.elastic.TorchState(model, optimizer, sampler=sampler, epoch=0, step=0)
 committed: list[float] = []
 
 
 def commit() -> None:
-    state.random = torch.get_rng_state()
     committed.append(time.monotonic())
     state.commit()
 
@@ -40,9 +36,8 @@ def commit() -> None:
 @hvd.elastic.run
 def train(state: hvd.elastic.TorchState) -> None:
     """Trains for four epochs and commits every step."""
-    torch.set_rng_state(state.random)
     while state.epoch < 4:
-        for batch in torch.utils.data.DataLoader(samples, 4, sampler=sampler, generator=loader_rng):
+        for batch in torch.utils.data.DataLoader(samples, 4, sampler=sampler):
             kill_file = f"{folder}/{slot}.{state.step}"
             if os.path.exists(kill_file):
                 os.remove(kill_file)
@@ -61,7 +56,7 @@ def train(state: hvd.elastic.TorchState) -> None:
 train(state)
 moments = [value for entry in optimizer.state_dict()["state"].values() for value in entry.values()]
 digest = hashlib.sha256()
-for value in (*model.state_dict().values(), *moments, state.random):
+for value in (*model.state_dict().values(), *moments, torch.get_rng_state()):
     digest.update(torch.as_tensor(value).numpy().tobytes())
 pause = max(later - earlier for earlier, later in pairwise(committed))
 os.write(1, f"{digest.hexdigest()} {pause}\n".encode())

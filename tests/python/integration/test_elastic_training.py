@@ -180,6 +180,89 @@ alone, _ = train(1)
 os.write(1, f"{{sizes[:3]}} {{sizes[-1]}} differing: {{differing(together, alone)}}\\n".encode())
 """
 
+# Rank 1 has one batch less in each epoch, after which the momenta differ. Each rank also trains a
+# model of its own. All initial values depend on the rank.
+UNEVEN = f"""{PREAMBLE}
+def train():
+    sets = [hvd.add_process_set([rank]) for rank in range(2)]
+    own_set = sets[hvd.rank()]
+    open(f"{{folder}}/ready.{{me}}", "w").close()
+    while not os.path.exists(f"{{folder}}/ready.1"):  # a failure in the calls above would be fatal
+        time.sleep(0.01)
+    reach("start")
+    torch.manual_seed(hvd.rank())
+    shared, own = nn.Sequential(nn.Linear(8, 300), nn.Dropout(0.1)), nn.Linear(8, 1 + hvd.rank())
+    optimizers = [
+        hvd.DistributedOptimizer(torch.optim.Adam(shared.parameters())),
+        hvd.DistributedOptimizer(torch.optim.Adam(own.parameters()), process_set=own_set),
+    ]
+    state = hvd.elastic.TorchState(shared=shared, own=own, optimizers=optimizers, epoch=0, batch=0)
+
+    @hvd.elastic.run
+    def run(state):
+        while state.epoch < 3:
+            while state.batch < 4 - hvd.rank():
+                reach(f"{{state.epoch}}.{{state.batch}}")
+                for model, optimizer in zip((shared, own), optimizers):
+                    model(torch.randn(4, 8)).square().sum().backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+                state.batch += 1
+                state.commit()
+            hvd.join()
+            hvd.broadcast_parameters(shared, 0)
+            state.epoch, state.batch = state.epoch + 1, 0
+            state.commit()
+
+    run(state)
+    return dict(shared=shared[0].weight, own=own.weight)
+
+hvd.init()
+disturbed = train()
+hvd.shutdown()
+hvd.init()
+os.write(1, f"differing: {{differing(disturbed, train())}}\\n".encode())
+"""
+
+# The learning rate follows the number of ranks. Each run adds two steps to the checkpoint.
+RESIZED = f"""{PREAMBLE}
+hvd.init()
+model = nn.Linear(1, 1, bias=False)
+nn.init.zeros_(model.weight)
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=hvd.size()))
+state = hvd.elastic.TorchState(model, optimizer)
+state.keep_in(f"{{folder}}/checkpoints", every=2)
+state.register_reset_callbacks([lambda: optimizer.param_groups[0].update(lr=hvd.size())])
+
+@hvd.elastic.run
+def run(state):
+    for _ in range(2):
+        optimizer.zero_grad()
+        model(torch.ones(1)).sum().backward()
+        optimizer.step()
+        state.commit()
+
+run(state)
+os.write(1, f"{{model.weight.item()}}\\n".encode())
+"""
+
+# Only the commits of a script's first TorchState survive its process.
+UNRECOVERABLE = f"""{PREAMBLE}
+@hvd.elastic.run
+def run(state):
+    print("starts at", state.step, flush=True)
+    state.step = 1
+    state.commit()
+    reach(1)
+
+unused = hvd.elastic.TorchState()
+for kind in (hvd.elastic.ObjectState, hvd.elastic.TorchState):
+    try:
+        run(kind(step=0))
+    except hvd.UsageError as error:
+        print(str(error).partition(",")[0])
+"""
+
 
 def run(folder, text: str, *options: str, killed: tuple[str, ...]) -> list[str]:
     """Runs the script and returns its output lines. ``killed`` holds "SLOT.STEP" kill points."""
@@ -215,3 +298,20 @@ def test_training_is_unaffected_by_kills_during_commit(tmp_path):
 def test_shards_give_same_result_for_any_group_size(tmp_path):
     found = run(tmp_path, SHARDS, "-np", "4", "--min-np", "1", killed=("3.4", "2.6"))
     assert found == ["[4, 3, 2] 4 differing: []"] * 4
+
+
+def test_uneven_epochs_and_process_sets_are_unaffected_by_kills(tmp_path):
+    """Kills rank 0 before the first sync, then while rank 1 has joined, then both ranks."""
+    killed = ("0.start", "0.0.3", "0.2.1", "1.2.1")
+    found = run(tmp_path, UNEVEN, "-np", "2", "--min-np", "2", killed=killed)
+    assert found == ["differing: []"] * 2
+
+
+def test_reset_callbacks_run_after_a_restart_with_another_size(tmp_path):
+    found = [run(tmp_path, RESIZED, "-np", size, killed=()) for size in "121"]
+    assert found == [["-2.0"], ["-6.0"] * 2, ["-8.0"]]
+
+
+def test_job_does_not_start_over_if_all_commits_are_lost(tmp_path):
+    found = run(tmp_path, UNRECOVERABLE, "-np", "1", "--min-np", "1", killed=("0.1",))
+    assert found == ["starts at 0", *["cannot resume: the job has made commits"] * 2]

@@ -275,6 +275,37 @@ def test_commit_between_backward_and_step_keeps_the_reduced_gradients(hvd):
     assert training.model.weight.item() == expected == -(1 + hvd.size()) / 2
 
 
+def test_commit_after_a_join_realigns_the_algorithm_when_it_is_restored(hvd):
+    def train(*, fails):
+        def build():
+            return Counter(hvd, algorithm=hvd.LocalSGD(every=3))
+
+        reinit(hvd)
+        training = build()
+        training.state.sync()
+        training.run(2 if hvd.rank() else 4)
+        hvd.join()
+        training.state.step = 4
+        training.state.commit()
+        if fails:
+            training = recover(hvd, training, build)
+            training.state.sync()
+        return training.run(9)
+
+    assert train(fails=True) == train(fails=False)
+
+
+def test_sync_during_training_restarts_the_exchanges_on_all_ranks(hvd):
+    training = Counter(hvd, algorithm=hvd.Gossip("ring", overlap=True))
+    training.state.sync()
+    training.run(3)
+    training.state.sync()
+    assert len(set(hvd.allgather_object(training.model.weight.item()))) == 1
+    training.run(6)
+    training.optimizer.flush()
+    assert len(set(hvd.allgather_object(training.model.weight.item()))) == 1
+
+
 def test_reset_callbacks_run_once_on_every_rank_that_loads_the_commit(hvd):
     def build():
         training = Counter(hvd)

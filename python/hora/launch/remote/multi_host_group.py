@@ -37,7 +37,7 @@ from hora.membership.detect import ELASTIC_TIMEOUT
 _KILL_TIMEOUT_S = 5.0  # between the "kill" message and closing the connection
 _NO_RANK_LEFT = (
     "no rank is left; waiting {:g} s for hosts. New ranks resume from the checkpoint of "
-    "state.keep_in, or start the script from the beginning if there is none"
+    "state.keep_in. Without one, a job that has made commits fails"
 )
 
 

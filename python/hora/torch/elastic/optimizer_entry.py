@@ -92,7 +92,8 @@ class OptimizerEntry(Entry):
         """Broadcasts the ``state_dict``."""
         del process_set
         state = share(self.value.state_dict)
-        if runtime.rank() != root:
+        # Loading restarts a strategy's exchanges, which the root must do together with the others.
+        if runtime.rank() != root or "hvd" in state:
             self.load(state, None)
 
     def align(self, share: Share) -> None:

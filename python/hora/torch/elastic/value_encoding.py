@@ -178,6 +178,9 @@ class ValueEncoding:
 
 
 def _is_plain_tensor(value: Any) -> bool:
+    if type(value) is torch.Tensor and value.layout is torch.strided and not value.requires_grad:
+        # The common case, checked quickly. Quantized dtypes are not movable.
+        return value.dtype in MOVABLE and (value.is_cpu or value.is_cuda) and not value.is_nested
     if not isinstance(value, torch.Tensor) or isinstance(value, torch.nn.Parameter):
         return False
     return not (value.requires_grad and value.is_leaf) and _is_dense(value)

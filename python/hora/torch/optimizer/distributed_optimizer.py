@@ -123,6 +123,7 @@ class DistributedOptimizer(WrappedOptimizer):
     _verified_in: int  # the reset_count at which the ranks' parameters were last verified
     _replica_check: ReplicaCheck | None  # set by the verification
     _joins: JoinWatcher
+    _follows_join: bool  # a commit has seen a join that _catch_up has not handled yet
 
     def __init__(  # noqa: PLR0917 - Horovod's signature
         self,
@@ -203,7 +204,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._codec_size, self._keeps_codec = None, False
         self._replica_check = None
         process_set = settings.process_set
-        self._joins = JoinWatcher(process_set)
+        self._joins, self._follows_join = JoinWatcher(process_set), False
         op_options, encoding = settings.op_options(), settings.encoding(names)
         self._is_member = op_options.process_set == 0 or process_set.included()
         self._set_id, self._initial_groups = op_options.process_set, len(self._inner.param_groups)
@@ -324,7 +325,8 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _catch_up(self) -> None:
         """Realigns the ranks if they have called ``join()`` since the last step."""
-        if self._joins.poll():
+        if self._joins.poll() or self._follows_join:
+            self._follows_join = False
             self._verified_in = -1  # some ranks may not have taken a step yet
             self._strategy.after_join()
 
@@ -609,7 +611,9 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _step_state(self) -> dict[str, Any]:
         """Returns the progress within a step, which ``state_dict`` omits."""
+        self._follows_join |= self._joins.poll()
         return self._reducer.step_state() | {
+            "follows_join": self._follows_join,
             "passes_per_step": self._settings.passes,
             "synchronized": self._was_synchronized,
             "codec": [type(self._reducer.codec).__name__, self._codec_size],
@@ -617,7 +621,7 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _load_step_state(self, saved: dict[str, Any]) -> None:
         self.set_backward_passes_per_step(saved["passes_per_step"])
-        self._was_synchronized = saved["synchronized"]
+        self._was_synchronized, self._follows_join = saved["synchronized"], saved["follows_join"]
         if self._settings.compression == "auto":
             name, self._codec_size = saved["codec"]
             self._reducer.set_codec(codec_named(name))
