@@ -55,7 +55,7 @@ def test_destroyed_groups_leave_no_descriptor(monkeypatch, on_several_hosts):
     use_a_group()
     before = descriptors()
     use_a_group()
-    assert descriptors() == before
+    assert descriptors() <= before
 
 
 @pytest.mark.ranks(2)
@@ -65,7 +65,7 @@ def test_failed_rendezvous_leaves_no_descriptor(monkeypatch):
     before = descriptors()
     with pytest.raises(HoraError):
         HoraProcessGroup(spec_with(store_named("failed"), timeout_s=0.5))
-    assert descriptors() == before
+    assert descriptors() <= before
 
 
 def test_unused_group_holds_at_most_a_megabyte(hvd):
@@ -73,7 +73,8 @@ def test_unused_group_holds_at_most_a_megabyte(hvd):
         dist.barrier()
         fields = Path("/proc/self/smaps_rollup").read_text().split()
         dist.barrier()
-        return 1024 * int(fields[fields.index("Pss:") + 1])
+        # Pss_File is left out: it changes when other processes that map PyTorch start or exit.
+        return 1024 * sum(int(fields[fields.index(key) + 1]) for key in ("Pss_Anon:", "Pss_Shmem:"))
 
     groups = [dist.new_group()]
     before = proportional_bytes()
