@@ -337,6 +337,42 @@ def test_replacement_uses_the_automatically_selected_codec(hvd, monkeypatch):
     assert isinstance(training.optimizer.compression, hvd.Int8)
 
 
+def test_attribute_that_the_checkpoint_lacks_is_broadcast(hvd, tmp_path):
+    directory = hvd.broadcast_object(tmp_path)
+    state = hvd.elastic.TorchState(step=7)
+    state.keep_in(directory, every=1)
+    state.sync()
+    state.commit()
+    state._on_exit()
+    state = hvd.elastic.TorchState(step=0, added=hvd.rank())
+    state.keep_in(directory, strict=False)
+    with pytest.warns(UserWarning, match=r"Missing in the checkpoint: \['added'\]"):
+        state.sync()
+    assert (state.step, state.added) == (7, 0)
+
+
+def test_subclass_that_saves_more_resumes_from_the_newest_commit(hvd):
+    """The subclass cannot return to the commit before, which all ranks hold."""
+
+    class Extended(hvd.elastic.TorchState):
+        def save(self):
+            super().save()
+            self.saved_step = self.step
+
+    state = Extended(step=0)
+    state.sync()
+    state.step = 1
+    state.commit()
+    if hvd.rank() == 1:
+        state._snapshot.undo()
+    state.restore()
+    reinit(hvd)
+    with pytest.warns(UserWarning, match="ranks") if hvd.rank() == 0 else contextlib.nullcontext():
+        state.on_reset()
+    state.sync()
+    assert state.step == 1
+
+
 def test_first_sync_copies_arrays_in_place_and_keeps_the_options_of_a_rank(hvd):
     options, center, model = {"rank": hvd.rank()}, torch.full((2,), hvd.rank()), Net()
     model.calls = 5 + hvd.rank()

@@ -16,6 +16,9 @@ from hora.errors import HoraError, UsageError
 torch = pytest.importorskip("torch")
 np = pytest.importorskip("numpy")
 
+from hora.data import DistributedDataLoader  # noqa: E402
+from torch.nn.utils import prune  # noqa: E402
+
 
 class Best(NamedTuple):
     step: int
@@ -182,3 +185,47 @@ def test_interrupt_without_a_commit_keeps_the_progress(hvd):
 
     train(hvd.elastic.TorchState(step=0))
     assert seen == [0, 1, 2]
+
+
+@pytest.mark.filterwarnings("error")
+def test_commit_warns_once_if_a_module_gains_a_parameter(hvd, tmp_path):
+    model = torch.nn.Sequential(torch.nn.Linear(1, 1))
+    state = hvd.elastic.TorchState(model)
+    state.keep_in(tmp_path)
+    state.sync()
+    prune.identity(model[0], "weight")  # a new process can repeat this
+    state.commit()
+    model.append(torch.nn.Linear(1, 1, bias=False))
+    with pytest.warns(UserWarning, match=r"'model' has gained 1\.weight during") as caught:
+        state.commit()
+    assert caught[0].filename == __file__
+    state.commit()
+
+
+@pytest.mark.parametrize("has_generator", [False, True])
+@pytest.mark.parametrize("failure", [0, 1, 3, 4])
+def test_resumed_loader_does_not_shift_the_random_numbers(hvd, has_generator, failure):
+    """An epoch has three steps, and the step with the index ``failure`` fails once."""
+
+    def train(failures):
+        torch.manual_seed(0)
+        generator = torch.Generator() if has_generator else None
+        loader = DistributedDataLoader(range(5), batch_size=2, generator=generator)
+        state = hvd.elastic.TorchState(loader=loader, generator=generator, drawn=[], epoch=0)
+
+        @hvd.elastic.run
+        def run(state):
+            while state.epoch < 2:
+                for batch in loader:
+                    number = torch.rand(1, generator=generator).item()
+                    if failures == [len(state.drawn)]:
+                        raise HoraError(failures.pop())
+                    state.drawn.append((batch.tolist(), number))
+                    state.commit()
+                state.epoch += 1
+
+        run(state)
+        assert not failures
+        return state.drawn
+
+    assert train([failure]) == train([])

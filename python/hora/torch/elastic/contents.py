@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -62,6 +63,7 @@ class Contents:
                     known.add(id(item))
                     self._nested[path] = item
         self._verified: set[type] = set()
+        self._loadable_keys: dict[str, set[str]] = {}  # by module
 
     @property
     def names(self) -> list[str]:
@@ -149,6 +151,26 @@ class Contents:
         undo = make_seed_undo(generators, len(resumed))
         for sampler in samplers:
             sampler._on_next_pass = undo if sampler._is_in_pass else None
+
+    def record_keys(self) -> None:
+        """Records the keys that the modules can load in a process that has not trained yet."""
+        modules = [entry for entry in self.entries() if isinstance(entry, ModuleEntry)]
+        self._loadable_keys = {entry.name: entry.loadable_keys() for entry in modules}
+
+    def warn_of_new_keys(self, data: Mapping[str, Any]) -> None:
+        """Warns once about each key that a module has gained since ``record_keys``.
+
+        This is not an error, because the module may create the key when it is loaded.
+        """
+        for name, keys in self._loadable_keys.items():
+            if added := data[name].keys() - keys:
+                keys.update(added)
+                warnings.warn(
+                    f"commit: '{name}' has gained {', '.join(sorted(added))} during training, so "
+                    "a new process may be unable to load this commit. Create all parameters and "
+                    "buffers before the training function; a buffer may start as None",
+                    stacklevel=5,
+                )
 
     def compare_names(self, data: Mapping[str, Any]) -> tuple[list[str], list[str]]:
         """Returns the attributes that ``data`` lacks, and those that only ``data`` has."""

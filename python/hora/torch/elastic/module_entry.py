@@ -57,6 +57,13 @@ class ModuleEntry(RankLocalEntry):
             extra["ddp"] = wrappers
         return state, extra
 
+    def loadable_keys(self) -> set[str]:
+        """Returns the ``state_dict`` keys that ``load`` accepts, including those of pruning."""
+        state, extra = self.capture()
+        pruned = (f"{key}_{end}" for key in state for end in ("orig", "mask"))
+        unpruned = (key.removesuffix("_orig") for key in state)
+        return {*state, *extra["buffers"], *pruned, *unpruned}
+
     def _check_extra_state(self, module: torch.nn.Module) -> None:
         if type(module).set_extra_state is torch.nn.Module.set_extra_state:
             raise UsageError(

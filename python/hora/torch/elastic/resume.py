@@ -59,12 +59,16 @@ class _Report(NamedTuple):
     random: int
 
 
-def resume(memory: CommitMemory, checkpoint: DiskCheckpoint | None, status: Status) -> Resumed:
+def resume(
+    memory: CommitMemory, checkpoint: DiskCheckpoint | None, status: Status, depth: int
+) -> Resumed:
     """Agrees on a commit and transfers the ranks' states. Collective.
+
+    This rank offers its last ``depth`` commits.
 
     Raises ``UsageError`` on all ranks if the job has progress that it cannot resume from.
     """
-    reports = _gather_reports(memory, status)
+    reports = _gather_reports([item for item in memory.commits() if item.size][:depth], status)
     statuses = [report.status for report in reports]
     has_survivor = any(item.is_survivor for item in statuses)
     parts = select_commit([report.commits for report in reports], has_survivor=has_survivor)
@@ -96,8 +100,7 @@ def resume(memory: CommitMemory, checkpoint: DiskCheckpoint | None, status: Stat
     return Resumed(commit, plan, root if commit.group else 0, data, path, next_group, statuses)
 
 
-def _gather_reports(memory: CommitMemory, status: Status) -> list[_Report]:
-    commits = [commit for commit in memory.commits() if commit.size]
+def _gather_reports(commits: list[Commit], status: Status) -> list[_Report]:
     follows = detect.session.follows_commits()
     own = _Report(status, commits, follows, directory_locks.job, new_job_offset())
     reports = [

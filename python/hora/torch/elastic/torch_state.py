@@ -179,6 +179,8 @@ class TorchState(ObjectState):
         if self._resumed_in is None and self._has_commits():
             return  # the memory holds the commits of the process that this one replaces
         data, agreement = self._contents.capture(), self._agreement
+        if agreement:
+            self._contents.warn_of_new_keys(data)
         replicas = replicate_state(data) if agreement and self._is_replicated else {}
         commit = Commit(self._group, self._serial + 1, self._commits)
         if self._group and runtime.is_initialized():
@@ -267,6 +269,8 @@ class TorchState(ObjectState):
         """Loads this rank's part of the commit to resume from, if it has one. Collective."""
         contents, checkpoint = self._contents, self._checkpoint
         is_fresh = not self._has_commits()
+        if self._resumed_in is None:
+            contents.record_keys()
         if is_fresh:  # the script may have changed the state since the constructor saved it
             initial = Commit(0, 0, self._commits, runtime.rank(), runtime.size())
             self._snapshot.store(initial, contents.capture())
@@ -279,7 +283,9 @@ class TorchState(ObjectState):
             checkpoint.wait()  # another rank may become the writer
         flags = self._is_survivor, is_resetting, checkpoint is not None, has_subsets(contents)
         try:
-            resumed = resume(self._snapshot, checkpoint, Status(contents.names, *flags))
+            # A subclass that saves more than this class keeps only its last commit.
+            depth = 2 if type(self).save is TorchState.save else 1
+            resumed = resume(self._snapshot, checkpoint, Status(contents.names, *flags), depth)
             self._load(resumed, is_fresh=is_fresh)
         except UsageError:
             if checkpoint is not None:
@@ -306,6 +312,8 @@ class TorchState(ObjectState):
             )
         is_rank_local = any(map(has_rank_local_state, contents.objects().values()))
         warn_of_lost_states(resumed, is_rank_local=is_rank_local)
+        if resumed.path is not None and not self._is_strict:
+            broadcast_state(contents, 0)  # for the attributes that the checkpoint lacks
         is_current = is_fresh and not commit.group and not resumed.plan.moves
         if resumed.data is None or is_current:
             return
