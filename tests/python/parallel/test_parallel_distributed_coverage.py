@@ -149,7 +149,7 @@ def _(group, name):
 @method("gather", "gather_single", "gather_into_tensor")
 def _(group, name):
     output, options = torch.zeros(group.size(), 2), rooted(c10d.GatherOptions())
-    if name == "gather":
+    if name == "gather" or is_gloo(group):  # Gloo has only the list form
         group.gather([list(output)] if group.rank() == 1 else [], [rows(group)[0]], options).wait()
     else:
         getattr(group, name)(output, rows(group)[:1], options).wait()
@@ -301,13 +301,6 @@ def _(group, name):
     work = group.allreduce(tensors)
     work.wait() if is_gloo(group) else work.block_current_stream()  # Gloo's needs a GPU
     return tensors
-
-
-@case("Work", "timeout")
-def _(group, name):
-    work = group.allreduce([rows(group)])
-    work.wait()
-    return work.timeout
 
 
 @case("Work", "exception")

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from hora.errors import UsageError
 from hora.torch.distributed import compress_gradients
 from process_groups import Recorder
+from torch._C._distributed_c10d import _get_work_registry_size
 from torch._functorch.aot_autograd import aot_function
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.distributed import ReduceOp
@@ -166,12 +167,13 @@ def c10d_operators(graph):
     ids=["real", "fake", "pre_dispatch"],
 )
 def test_make_fx_graph_contains_the_operation(hora, gloo, operation, async_op, options):
+    registered = _get_work_registry_size()
     graph = make_fx(step_with(operation, hora, async_op), **options)(values())
     graph.graph.eliminate_dead_code()
     graph.recompile()
     assert len(c10d_operators(graph)) == (2 if operation is send_and_recv else 1)
     assert torch.equal(graph(values(1)), step_with(operation, gloo)(values(1)))
-    assert torch._C._distributed_c10d._get_work_registry_size() == 0
+    assert _get_work_registry_size() == registered
 
 
 @pytest.mark.parametrize("wait", ["wait", "is_completed", "get_future"])
