@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_loader
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 from hora.launch.options.horovod_variables import ALIAS_FOLDER
@@ -21,13 +21,15 @@ from hora.launch.options.horovod_variables import ALIAS_FOLDER
 HOROVOD_VERSION = "0.28.1"  # The release whose API hora provides.
 
 _SHIMS = "hora.horovod.shims"
+_INIT = "hora.horovod.torch_shims"
+_TENSORFLOW_SHIMS = "hora.horovod.tensorflow_shims"
 _OPTIMIZER = "hora.horovod.optimizer"
 _ELASTIC = "hora.torch.elastic"
 
 # The hora modules in which each module's names are looked up. The first match wins.
 MODULES: Mapping[str, Sequence[str]] = {
-    "horovod.torch": ("hora.horovod.torch_shims", _OPTIMIZER, "hora.torch"),
-    "horovod.torch.mpi_ops": ("hora.horovod.torch_shims", "hora.torch"),
+    "horovod.torch": (_INIT, _OPTIMIZER, "hora.torch"),
+    "horovod.torch.mpi_ops": (_INIT, "hora.torch"),
     "horovod.torch.compression": ("hora.torch",),
     "horovod.torch.functions": ("hora.torch",),
     "horovod.torch.optimizer": (_OPTIMIZER, "hora.torch"),
@@ -35,11 +37,25 @@ MODULES: Mapping[str, Sequence[str]] = {
     "horovod.torch.elastic": (_ELASTIC,),
     "horovod.torch.elastic.sampler": (_ELASTIC,),
     "horovod.torch.elastic.state": (_ELASTIC,),
-    "horovod.tensorflow": ("hora.tensorflow",),
-    "horovod.tensorflow.keras": ("hora.tensorflow.keras",),
-    "horovod.tensorflow.keras.callbacks": ("hora.tensorflow.keras.callbacks",),
-    "horovod.keras": ("hora.keras",),
-    "horovod.keras.callbacks": ("hora.keras.callbacks",),
+    "horovod.tensorflow": (_INIT, _TENSORFLOW_SHIMS, "hora.tensorflow"),
+    "horovod.tensorflow.mpi_ops": (_INIT, _TENSORFLOW_SHIMS, "hora.tensorflow"),
+    "horovod.tensorflow.compression": ("hora.compression",),
+    "horovod.tensorflow.data": ("hora.tensorflow.data",),
+    "horovod.tensorflow.data.compute_service": ("hora.tensorflow.data.compute_service",),
+    "horovod.tensorflow.data.compute_worker": ("hora.tensorflow.data.compute_worker",),
+    "horovod.tensorflow.elastic": ("hora.tensorflow.elastic",),
+    "horovod.tensorflow.functions": ("hora.tensorflow",),
+    "horovod.tensorflow.sync_batch_norm": ("hora.tensorflow",),
+    "horovod.tensorflow.util": (_TENSORFLOW_SHIMS,),
+    "horovod.tensorflow.keras": (_INIT, "hora.tensorflow.keras"),
+    "horovod.tensorflow.keras.callbacks": (
+        "hora.horovod.tf_keras_callbacks",
+        "hora.tensorflow.keras.callbacks",
+    ),
+    "horovod.tensorflow.keras.elastic": ("hora.tensorflow.keras.elastic",),
+    "horovod.keras": (_INIT, "hora.keras"),
+    "horovod.keras.callbacks": ("hora.horovod.keras_callbacks", "hora.keras.callbacks"),
+    "horovod.keras.elastic": ("hora.keras.elastic",),
     "horovod.ray": ("hora.ray",),
     "horovod.ray.elastic": ("hora.ray.discovery", "hora.ray"),
     "horovod.ray.elastic_v2": ("hora.ray.discovery",),
@@ -50,12 +66,15 @@ MODULES: Mapping[str, Sequence[str]] = {
     "horovod.data": ("hora.data",),
     "horovod.data.data_loader_base": ("hora.data",),
     "horovod.runner": (_SHIMS,),
+    "horovod.runner.common": (_SHIMS,),
+    "horovod.runner.common.util": (_SHIMS,),
+    "horovod.runner.common.util.env": (_SHIMS,),
     "horovod.runner.util": (_SHIMS,),
     "horovod.runner.util.threads": (_SHIMS,),
     "horovod.common": (_SHIMS,),
     "horovod.common.elastic": (_ELASTIC,),
     "horovod.common.exceptions": ("hora.errors", _SHIMS),
-    "horovod.common.process_sets": ("hora.torch",),
+    "horovod.common.process_sets": ("hora.process_sets",),
     "horovod.common.util": (_SHIMS,),
 }
 
@@ -84,6 +103,11 @@ class _ViewLoader(Loader):
     def exec_module(self, module: ModuleType) -> None:
         assert isinstance(module, _View)
         module.set_targets(MODULES[module.__name__])
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Returns the code for ``python -m``, which runs the module's target."""
+        run = f"import runpy; runpy.run_module({MODULES[fullname][-1]!r}, run_name='__main__')"
+        return compile(run, fullname, "exec")
 
 
 class _View(ModuleType):

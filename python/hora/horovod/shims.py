@@ -5,9 +5,11 @@ from __future__ import annotations
 import functools
 import itertools
 import os
+import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from importlib.util import find_spec
 from typing import Any, TypeVar
 
 from hora.errors import HoraError
@@ -21,10 +23,12 @@ __all__ = [
     "ddl_built",
     "env",
     "extension_available",
+    "get_env_rank_and_size",
     "get_version_mismatch_message",
     "gloo_built",
     "gpu_available",
     "in_thread",
+    "is_version_greater_equal_than",
     "mpi_built",
     "nccl_built",
     "num_rank_is_power_2",
@@ -83,9 +87,28 @@ def check_installed_version(*_args: Any, **_kwargs: Any) -> None:
 
 
 def extension_available(name: str, verbose: bool = False) -> bool:
-    """Returns whether ``name`` is "torch"."""
+    """Returns whether ``name`` is "torch" or "tensorflow", and that package is installed."""
     del verbose
-    return name == "torch"
+    return name in ("torch", "tensorflow") and find_spec(name) is not None
+
+
+def get_env_rank_and_size() -> tuple[int, int]:
+    """Returns the rank and size from the launcher's variables, without ``init``; else (0, 1)."""
+    for prefix in ("HOROVOD", "HORA", "OMPI_COMM_WORLD", "PMI"):
+        rank, size = (os.environ.get(f"{prefix}_{name}") for name in ("RANK", "SIZE"))
+        if rank is not None and size is not None:
+            return int(rank), int(size)
+    return 0, 1
+
+
+def is_version_greater_equal_than(ver: str, target: str) -> bool:
+    """Compares the leading numbers of two versions, such as "2.22.0rc1" and "2.6"."""
+
+    def numbers(version: str) -> list[int]:
+        leading = re.split(r"[^\d.]", version)[0].split(".")
+        return [int(part or 0) for part in (*leading, "0", "0")][:3]
+
+    return numbers(ver) >= numbers(target)
 
 
 def gpu_available(name: str, verbose: bool = False) -> bool:

@@ -9,15 +9,27 @@ model.fit(…, callbacks=[hvd.callbacks.BroadcastGlobalVariablesCallback(0)])
 
 from __future__ import annotations
 
-from hora import runtime
-from hora.arrays import allgather, allreduce, barrier, broadcast
-from hora.keras import callbacks
-from hora.keras.optimizer import DistributedOptimizer, load_model
-from hora.ops import Average, Sum
-from hora.runtime import *  # noqa: F403
+from hora import basics
+from hora.basics import *  # noqa: F403
+from hora.compression import Compression, Compressor
+from hora.keras import callbacks, elastic
+from hora.keras.operations import (
+    allgather,
+    allreduce,
+    barrier,
+    broadcast,
+    broadcast_global_variables,
+    join,
+    reducescatter,
+)
+from hora.keras.optimizer import DistributedOptimizer, PartialDistributedOptimizer, load_model
+from hora.objects import allgather_object, broadcast_object
+from hora.ops import Adasum, Average, Max, Min, Product, Sum
 
 __all__ = [
-    "Average", "DistributedOptimizer", "Sum", "allgather", "allreduce", "barrier", "broadcast",
-    "callbacks", "load_model",
+    "Adasum", "Average", "Compression", "Compressor", "DistributedOptimizer", "Max", "Min",
+    "PartialDistributedOptimizer", "Product", "Sum", "allgather", "allgather_object", "allreduce",
+    "barrier", "broadcast", "broadcast_global_variables", "broadcast_object", "callbacks",
+    "elastic", "join", "load_model", "reducescatter",
 ]  # fmt: skip
-__all__ += runtime.__all__
+__all__ += basics.__all__

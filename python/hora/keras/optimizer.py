@@ -1,95 +1,114 @@
-"""Gradient averaging for Keras 3 optimizers."""
+"""Gradient averaging for Keras optimizers."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import dataclasses
+from collections.abc import Callable
 from typing import Any
 
 import keras
 
-import hora
-from hora.errors import UsageError
+from hora.compression import Compression
+from hora.gradients import GradientOptions, check_groups, trainable_weights_of
+from hora.keras import patches
+from hora.keras.distribution import Distribution, distribution_of, innermost
 from hora.ops import Average
+from hora.process_sets import ProcessSet, global_process_set
 
-__all__ = ["DistributedOptimizer", "load_model"]
+__all__ = ["DistributedOptimizer", "PartialDistributedOptimizer", "load_model"]
 
 
-def DistributedOptimizer(
+def DistributedOptimizer(  # noqa: PLR0917 - Horovod's signature
     optimizer: Any,
-    *,
+    name: str | None = None,
+    device_dense: str = "",
+    device_sparse: str = "",
+    compression: Any = Compression.none,
+    sparse_as_dense: bool = False,
+    gradient_predivide_factor: float = 1.0,
     op: int = Average,
     backward_passes_per_step: int = 1,
     average_aggregated_gradients: bool = False,
+    num_groups: int = 0,
+    groups: Any = None,
+    process_set: ProcessSet = global_process_set,
+    scale_local_gradients: bool = True,
 ) -> Any:
     """Returns ``optimizer``, patched to reduce gradients over all ranks before applying them.
 
-    The optimizer keeps its class, so saved models load without hora. Under "mixed_float16" it is
-    wrapped in a ``LossScaleOptimizer``, so a custom training loop must call ``scale_loss``; an
-    overflow on one rank makes all ranks skip that step. The gradients of
-    ``backward_passes_per_step`` passes are summed, or averaged if ``average_aggregated_gradients``.
+    The optimizer keeps its class, and stays distributed when it is saved, copied or wrapped. A
+    second call changes only the options that are not at their defaults. Under "mixed_float16" the
+    result is a ``LossScaleOptimizer``, so a custom training loop must scale the loss; an overflow
+    on one rank makes all ranks skip that step.
+
+    Args:
+        optimizer: A Keras 3 or Keras 2 optimizer.
+        name: A prefix for the name of the reduction.
+        device_dense: Has no effect.
+        device_sparse: Has no effect.
+        compression: The compressor for dense gradients, such as ``Compression.fp16``.
+        sparse_as_dense: Whether to convert ``IndexedSlices`` to dense tensors.
+        gradient_predivide_factor: Divides gradients before the average and multiplies them after.
+        op: The reduction, usually ``Average`` or ``Sum``.
+        backward_passes_per_step: The number of gradients to accumulate for one update.
+        average_aggregated_gradients: Whether to average accumulated gradients instead of summing.
+        num_groups: Has no effect.
+        groups: Has no effect, because all gradients are reduced in one operation.
+        process_set: The ranks that take part. Other ranks apply their own gradients.
+        scale_local_gradients: Whether to divide the gradients of local variables by the number of
+            ranks. ``optimizer.register_local_var(variable)`` makes a variable local.
     """
-    if not hasattr(optimizer, "apply"):
-        raise UsageError(f"DistributedOptimizer needs a Keras 3 optimizer, not {optimizer!r}")
-    scaled = keras.optimizers.LossScaleOptimizer
-    factor = 1
-    if backward_passes_per_step > 1:
-        inner = optimizer.inner_optimizer if isinstance(optimizer, scaled) else optimizer
-        inner.gradient_accumulation_steps = backward_passes_per_step  # Keras averages them.
-        factor = 1 if average_aggregated_gradients else backward_passes_per_step
-    if keras.config.dtype_policy().name == "mixed_float16" and not isinstance(optimizer, scaled):
-        # Otherwise compile() wraps it, and a rank with an overflow would skip the allreduce.
-        optimizer = scaled(optimizer)
-    apply, stateless_apply = optimizer.apply, optimizer.stateless_apply
+    del device_dense, device_sparse
+    check_groups(groups, num_groups)
+    options = GradientOptions(
+        name, compression, sparse_as_dense, op, gradient_predivide_factor, backward_passes_per_step,
+        average_aggregated_gradients, process_set, scale_local_gradients,
+    )  # fmt: skip
+    patches.patch_loaded_versions()
+    distribution = distribution_of(optimizer) or Distribution(options)
+    distribution.options = dataclasses.replace(distribution.options, **options.non_defaults())
+    inner = innermost(optimizer)
+    patches.attach(inner, distribution)
+    is_scaled = inner is not optimizer
+    return optimizer if is_scaled else patches.scale_loss_if_mixed(optimizer)
 
-    def reduce_gradients(grads: Sequence[Any]) -> list[Any]:
-        # An empty tensor stands in for a missing gradient, so that a mismatch is detected.
-        results = _allreduce(
-            [keras.ops.zeros((0,)) if grad is None else grad for grad in grads], op
-        )
-        results = results if factor == 1 else [grad * factor for grad in results]
-        return [None if local is None else grad for local, grad in zip(grads, results, strict=True)]
 
-    def apply_reduced(grads: Sequence[Any], trainable_variables: Any = None) -> None:
-        apply(reduce_gradients(grads), trainable_variables)
-
-    def apply_without_state(optimizer_variables: Any, grads: Any, trainable_variables: Any) -> Any:
-        return stateless_apply(optimizer_variables, reduce_gradients(grads), trainable_variables)
-
-    optimizer.apply = apply_reduced
-    if isinstance(optimizer, scaled):  # On JAX, only this class bypasses apply.
-        optimizer.stateless_apply = apply_without_state
+def PartialDistributedOptimizer(
+    optimizer: Any, name: str | None = None, *, local_layers: Any = None, **options: Any
+) -> Any:
+    """Returns a ``DistributedOptimizer`` that does not reduce the weights of ``local_layers``."""
+    weights = trainable_weights_of(local_layers)
+    optimizer = DistributedOptimizer(optimizer, name, **options)
+    for weight in weights:
+        optimizer.register_local_var(weight)
     return optimizer
 
 
-def load_model(filepath: Any, custom_objects: Any = None, **options: Any) -> Any:
+def load_model(filepath: Any, custom_objects: Any = None, *args: Any, **options: Any) -> Any:
     """Loads a model and passes its optimizer to ``DistributedOptimizer`` with ``options``.
 
-    A model that Keras' own ``load_model`` returns does not reduce its gradients.
+    Also accepts Horovod's arguments: ``(filepath, custom_optimizers, custom_objects, compression,
+    legacy_opts)``. ``custom_optimizers`` is a list of classes, and ``legacy_opts`` has no effect.
     """
-    model = keras.saving.load_model(filepath, custom_objects)
-    if getattr(model, "optimizer", None) is not None:
-        model.optimizer = DistributedOptimizer(model.optimizer, **options)
+    return load_with(keras.saving.load_model, filepath, custom_objects, *args, **options)
+
+
+def load_with(load: Callable[..., Any], filepath: Any, *args: Any, **options: Any) -> Any:
+    """Implements ``load_model`` with the loading function of a Keras version."""
+    if args[2:]:
+        options["compression"] = args[2]
+    options.pop("legacy_opts", None)
+    objects = {}
+    for given in (options.pop("custom_optimizers", None), *args[:2]):
+        is_list = isinstance(given, (list, tuple))
+        objects.update({each.__name__: each for each in given} if is_list else given or {})
+    patches.patch_loaded_versions()
+    model = load(filepath, objects)
+    optimizer = getattr(model, "optimizer", None)
+    if optimizer is None:
+        return model
+    if getattr(optimizer, "built", False) and not optimizer._trainable_variables:
+        # Keras 3 builds the optimizer of an HDF5 file for no variables, so that it cannot train.
+        optimizer = type(optimizer).from_config(optimizer.get_config())
+    model.optimizer = DistributedOptimizer(optimizer, **options)
     return model
-
-
-def _allreduce(gradients: list[Any], op: int) -> Sequence[Any]:
-    """Reduces the gradients. Also works inside a function that Keras compiles."""
-    if not gradients:
-        return []
-
-    def reduce(*arrays: Any) -> list[Any]:
-        return hora.grouped_allreduce(arrays, name="gradients", op=op)
-
-    if keras.backend.backend() == "tensorflow":
-        from hora.tensorflow.operations import grouped_allreduce
-
-        return grouped_allreduce(gradients, op=op, name="gradients")
-    if keras.backend.backend() == "jax":
-        import jax
-
-        shapes = [jax.ShapeDtypeStruct(gradient.shape, gradient.dtype) for gradient in gradients]
-        results: Sequence[Any] = jax.experimental.io_callback(
-            reduce, shapes, *gradients, ordered=True
-        )
-        return results
-    return reduce(*gradients)

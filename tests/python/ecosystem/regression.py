@@ -94,3 +94,17 @@ def check_ranks(folder: Path) -> None:
     for rank in range(2):
         trained = torch.load(folder / f"{rank}.pt")
         torch.testing.assert_close(trained, single_process_weights(), rtol=0, atol=1e-6)
+
+
+def run_cases(name: str, folder: Path) -> None:
+    """Runs the tests of a file in this folder on two ranks, with the Horovod alias enabled."""
+    launcher = (*HORARUN[:-1], "--horovod", sys.executable)
+    arguments = [
+        "--noconftest",
+        "-x",
+        "-p",
+        "no:cacheprovider",
+        str(Path(__file__).with_name(name)),
+    ]
+    (folder / "cases.py").write_text(f"import pytest, sys\nsys.exit(pytest.main({arguments}))")
+    run(launcher, str(folder / "cases.py"), folder)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import sys
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from regression import ALONE, HORARUN, needs, run
+from regression import ALONE, HORARUN, needs, run, run_cases
 
 PROGRAM = str(Path(__file__).with_name("keras_program.py"))
 PLAIN = """
@@ -36,6 +37,37 @@ for steps in (False, True):
     model.train_on_batch(inputs, targets * hvd.rank())
     assert (model.get_weights()[0] != before).all() == steps
 numpy.testing.assert_array_equal(*hvd.allgather(model.get_weights()[0][None]))
+"""
+# Rank 1 dies in the middle of the second epoch, once. Its gradient is 3, and that of rank 0 is 1.
+ELASTIC = """
+import os, signal, sys
+import hora.keras as hvd, keras, numpy
+hvd.init()
+model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=False)])
+model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(1.0, momentum=0.5)), "mae")
+marker = sys.argv[1] + "/killed"
+model.set_weights([numpy.full((1, 1), 100 * os.path.exists(marker))])
+state = hvd.elastic.KerasState(model, epoch=0)
+
+def die(batch, logs):
+    if (hvd.rank(), state.epoch, batch) == (1, 1, 1) and not os.path.exists(marker):
+        open(marker, "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+@hvd.elastic.run
+def train(state):
+    callbacks = [
+        keras.callbacks.LambdaCallback(on_train_batch_begin=die),
+        hvd.elastic.UpdateEpochStateCallback(state),
+        hvd.elastic.CommitStateCallback(state, batches_per_commit=100),
+    ]
+    inputs, targets = numpy.full((2, 1), 1 + 2 * hvd.rank()), numpy.full((2, 1), -1000)
+    model.fit(inputs, targets, 1, 3, 0, callbacks, initial_epoch=state.epoch)
+
+train(state)
+expected = -sum(4 * (1 - 0.5**step) for step in range(1, 7))
+assert os.path.exists(marker)
+assert hvd.allgather(model.get_weights()[0][0]).tolist() == [expected] * 2
 """
 RESUMED = """
 import hora.keras as hvd, keras, numpy
@@ -99,3 +131,31 @@ def test_ranks_match_single_process(tmp_path, monkeypatch, backend):
         assert trained["loss"] == pytest.approx(single["loss"], rel=1e-5)
     (tmp_path / "plain.py").write_text(PLAIN)
     run(ALONE, str(tmp_path / "plain.py"), tmp_path)  # the saved model loads without hora
+
+
+@needs("keras")
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    "backend", [pytest.param(name, marks=needs(name)) for name in ("tensorflow", "jax", "torch")]
+)
+def test_api_on_two_ranks(tmp_path, monkeypatch, backend):
+    monkeypatch.setenv("KERAS_BACKEND", backend)
+    run_cases("keras_cases.py", tmp_path)
+
+
+@needs("tensorflow", "tf_keras")
+@pytest.mark.timeout(400)
+def test_api_on_two_ranks_with_keras_2(tmp_path, monkeypatch):
+    monkeypatch.setenv("TF_USE_LEGACY_KERAS", "1")
+    run_cases("keras_cases.py", tmp_path)
+
+
+@needs("keras")
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    "backend", [pytest.param(name, marks=needs(name)) for name in ("tensorflow", "jax")]
+)
+def test_elastic_fit_matches_an_uninterrupted_run(tmp_path, monkeypatch, backend):
+    monkeypatch.setenv("KERAS_BACKEND", backend)
+    (tmp_path / "elastic.py").write_text(ELASTIC)
+    run((*HORARUN[:-1], "--min-np", "2", sys.executable), str(tmp_path / "elastic.py"), tmp_path)

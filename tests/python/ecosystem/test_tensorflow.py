@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from regression import HORARUN, needs, run
+from regression import HORARUN, needs, run, run_cases
 
 pytestmark = needs("tensorflow")
 
@@ -83,6 +85,27 @@ numpy.testing.assert_array_equal(model.get_weights()[0], before)
 model.train_on_batch(inputs, targets)
 assert (model.get_weights()[0] != before).all()
 """
+DATA_SERVICE = """
+import sys
+import hora.tensorflow as hvd
+import tensorflow as tf
+from hora.tensorflow.data.compute_service import TfDataServiceConfig, tf_data_service
+
+hvd.init()
+config = TfDataServiceConfig.read(sys.argv[1] + "/service.json", wait_for_file_creation=True)
+squares = tf.data.Dataset.range(20).map(tf.square)
+if config.dispatcher_side == "compute":
+    own = squares.send_to_data_service(config, hvd.rank(), hvd.size(), reuse_dataset=True)
+    values = sum(hvd.allgather_object([int(each) for each in own]), [])
+else:
+    with tf_data_service(config, hvd.rank()) as address:
+        own = squares.apply(tf.data.experimental.service.distribute("distributed_epoch", address))
+        values = [int(each) for each in own]
+        hvd.barrier()
+assert sorted(values) == [each**2 for each in range(20)], values
+if hvd.rank() == 0:
+    config.compute_client().shutdown()
+"""
 CHECK_SAME_WEIGHTS = """
 for weights in model.get_weights():
     numpy.testing.assert_array_equal(*hvd.allgather(weights[None]))
@@ -109,3 +132,28 @@ def test_horovod_programs_need_only_a_new_import(tmp_path, monkeypatch, keras):
         program = program.replace("    experimental_run_tf_function=False,\n", "")
     (tmp_path / "program.py").write_text(program)
     run(HORARUN, str(tmp_path / "program.py"), tmp_path)
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("keras", [pytest.param(2, marks=needs("tf_keras")), 3])
+def test_api_on_two_ranks(tmp_path, monkeypatch, keras):
+    monkeypatch.setenv("TF_USE_LEGACY_KERAS", str(int(keras == 2)))
+    run_cases("tensorflow_cases.py", tmp_path)
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("side", ["compute", "training"])
+def test_data_service_delivers_each_element_once(tmp_path, monkeypatch, side):
+    monkeypatch.setenv("HORA_NETWORK_INTERFACES", "lo")
+    (tmp_path / "program.py").write_text(DATA_SERVICE)
+    command = [
+        sys.executable, "-m", "hora.launch", "--horovod", "-np", "1", sys.executable,
+        "-m", "horovod.tensorflow.data.compute_worker", str(tmp_path / "service.json"),
+        "--dispatcher-side", side, "--timeout", "300",
+    ]  # fmt: skip
+    with subprocess.Popen(command) as service:
+        try:
+            run(HORARUN, str(tmp_path / "program.py"), tmp_path)
+            assert service.wait(60) == 0
+        finally:
+            service.terminate()

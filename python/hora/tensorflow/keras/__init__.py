@@ -5,14 +5,36 @@ It also supports Keras 2, which TensorFlow uses if ``TF_USE_LEGACY_KERAS=1`` is 
 
 from __future__ import annotations
 
-from hora import runtime
-from hora.keras import Average, Sum, allgather, allreduce, barrier, broadcast
-from hora.runtime import *  # noqa: F403
-from hora.tensorflow.keras import callbacks
-from hora.tensorflow.keras.optimizer import DistributedOptimizer, load_model
+from hora import basics
+from hora.basics import *  # noqa: F403
+from hora.keras import (
+    Adasum,
+    Average,
+    Compression,
+    Compressor,
+    DistributedOptimizer,
+    Max,
+    Min,
+    PartialDistributedOptimizer,
+    Product,
+    Sum,
+    allgather,
+    allgather_object,
+    allreduce,
+    barrier,
+    broadcast,
+    broadcast_global_variables,
+    broadcast_object,
+    join,
+    reducescatter,
+)
+from hora.tensorflow.keras import callbacks, elastic
+from hora.tensorflow.keras.optimizer import load_model
 
 __all__ = [
-    "Average", "DistributedOptimizer", "Sum", "allgather", "allreduce", "barrier", "broadcast",
-    "callbacks", "load_model",
+    "Adasum", "Average", "Compression", "Compressor", "DistributedOptimizer", "Max", "Min",
+    "PartialDistributedOptimizer", "Product", "Sum", "allgather", "allgather_object", "allreduce",
+    "barrier", "broadcast", "broadcast_global_variables", "broadcast_object", "callbacks",
+    "elastic", "join", "load_model", "reducescatter",
 ]  # fmt: skip
-__all__ += runtime.__all__
+__all__ += basics.__all__

@@ -1,0 +1,258 @@
+"""Runs a collective on NumPy arrays as a TensorFlow operation, eagerly or in a graph.
+
+In a graph, a collective has three steps: a Python operation submits it, an asynchronous kernel
+waits for it, and a second Python operation returns the results. No thread of TensorFlow's executor
+blocks, so ranks may start their collectives in different orders.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import functools
+import itertools
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy
+import tensorflow as tf
+
+from hora import _core
+from hora.errors import HoraError, MismatchError, StallError
+from hora.ops import SequenceCounter
+from hora.process_sets import ProcessSet, id_of
+from hora.tensorflow import ordering
+from hora.tensorflow.errors import as_tensorflow_errors, check_not_compiled, usage_error
+
+_FORWARD = -1  # the execution number of a collective that is not a gradient
+
+
+class Name(NamedTuple):
+    """The name of a collective.
+
+    TensorFlow may run the gradients of several calls of a function in any order. In a graph, the
+    name of a gradient therefore ends with ``execution``, which counts the runs of its collective.
+    """
+
+    text: str | None
+    execution: Any = None
+
+    def with_suffix(self, suffix: str) -> Name:
+        """Returns the name of a related collective."""
+        return Name(self.text and f"{self.text}.{suffix}", self.execution)
+
+
+class Submitted(NamedTuple):
+    """A collective in flight. ``finish`` waits for it and returns the output arrays."""
+
+    handles: Sequence[_core.Handle]
+    finish: Callable[[], list[Any]]
+
+
+@dataclass
+class Collective:
+    """The description of a collective.
+
+    Attributes:
+        kind: The operation, such as "allreduce".
+        process_set: The ranks that take part.
+        outputs: A ``tf.TensorSpec`` for each output.
+        submit: Takes the name, the input arrays, and whether the caller waits next.
+        gradient: Takes a name, the outputs and their gradients, and returns the inputs' gradients.
+    """
+
+    kind: str
+    process_set: ProcessSet
+    outputs: list[Any]
+    submit: Callable[[str | None, list[Any], bool], Submitted]
+    gradient: Callable[[Name, list[Any], Sequence[Any]], list[Any]] | None = None
+
+
+class _InFlight:
+    """The collectives that graphs have submitted in the current group. The GIL guards it."""
+
+    def __init__(self) -> None:
+        self._submitted: dict[int, Submitted] = {}
+        self._stall: tuple[int, StallError] | None = None  # with the number of its group
+        self._tokens = itertools.count()
+        self._executions: dict[int, collections.Counter[str]] = {}
+        self._groups = SequenceCounter()
+        self._group = self._groups.reset_count
+
+    def add(self, submitted: Submitted) -> int:
+        if self._group != self._groups.reset_count:
+            # A failed graph leaves entries behind, and new ranks count their executions from 0.
+            self._group = self._groups.reset_count
+            self._submitted.clear()
+            self._executions.clear()
+        token = next(self._tokens)
+        self._submitted[token] = submitted
+        return token
+
+    def count_execution(self, name: str, process_set: ProcessSet) -> int:
+        counts = self._executions.setdefault(id_of(process_set), collections.Counter())
+        counts[name] += 1
+        return counts[name]
+
+    def forget_executions(self, process_set: ProcessSet) -> None:
+        self._executions.pop(id_of(process_set), None)
+
+    def finish(self, token: Any) -> list[Any]:
+        try:
+            return self._submitted.pop(int(token)).finish()
+        except StallError as error:
+            self._stall = self._groups.reset_count, error
+            raise
+
+    def stall_error(self) -> StallError | None:
+        """Returns the error of a stall in a graph, if it has stopped the current group."""
+        group, error = self._stall or (None, None)
+        return error if group == self._groups.reset_count else None
+
+    def wait(self, token: Any) -> Any:
+        wait_quietly(self._submitted[int(token)].handles)
+        return token
+
+
+_in_flight = _InFlight()
+forget_executions = _in_flight.forget_executions
+stall_error = _in_flight.stall_error
+
+
+def run(collective: Collective, name: Name | str | None, tensors: Sequence[Any]) -> list[Any]:
+    """Runs the collective, or adds it to the graph that is being traced. Returns its outputs."""
+    text, execution = name if isinstance(name, Name) else (name, None)
+    gradient = collective.gradient
+    with as_tensorflow_errors():
+        if tf.executing_eagerly():
+            if gradient is None:
+                return _run_eagerly(collective, text, tensors)
+
+            def eager(*inputs: Any) -> Any:
+                outputs = _run_eagerly(collective, text, inputs)
+                gradient_name = Name(text).with_suffix("grad")
+                return outputs, lambda *upstream: gradient(gradient_name, outputs, upstream)
+
+            return list(tf.custom_gradient(eager)(*tensors))
+
+        check_not_compiled(collective.kind)
+        _check_process_set(collective)
+        stable = text or ordering.generate_name(collective.kind, collective.process_set)
+    number = tf.constant(_FORWARD, tf.int64) if execution is None else execution
+    if gradient is None:
+        return _add_to_graph(collective, stable, number, tensors)[1]
+
+    def traced(number: Any, *inputs: Any) -> Any:
+        number, outputs = _add_to_graph(collective, stable, number, inputs)
+        gradient_name = Name(stable, number).with_suffix("grad")
+        return outputs, lambda *upstream: [None, *gradient(gradient_name, outputs, upstream)]
+
+    return list(tf.custom_gradient(traced)(number, *tensors))
+
+
+def wait_quietly(handles: Sequence[_core.Handle]) -> None:
+    """Waits for all handles. Another ``wait`` of a failed handle raises its error."""
+    for handle in handles:
+        with contextlib.suppress(HoraError):
+            handle.wait()
+
+
+def query(kind: str, value: Callable[[], int], name: str | None = None) -> Any:
+    """Returns ``value()`` as an int32 tensor. A graph calls ``value`` each time that it runs."""
+    if tf.executing_eagerly():
+        with as_tensorflow_errors():
+            return tf.constant(value(), tf.int32)
+    check_not_compiled(kind)
+    result = tf.numpy_function(lambda: numpy.int32(value()), [], tf.int32, name=name)
+    result.set_shape([])
+    return result
+
+
+def _run_eagerly(collective: Collective, name: str | None, tensors: Sequence[Any]) -> list[Any]:
+    # Unlike numpy(), _numpy() does not copy.
+    arrays = [numpy.asarray(tensor._numpy(), order="C") for tensor in tensors]
+    return [tf.convert_to_tensor(array) for array in collective.submit(name, arrays, True).finish()]
+
+
+def _check_process_set(collective: Collective) -> None:
+    process_set = collective.process_set
+    if _core.is_initialized() and id_of(process_set) not in _core.process_sets():
+        raise usage_error(
+            f"{collective.kind}: {process_set!r} does not exist. Create it with hvd.add_process_set"
+        )
+
+
+def _add_to_graph(
+    collective: Collective, name: str, execution: Any, tensors: Sequence[Any]
+) -> tuple[Any, list[Any]]:
+    """Adds the operations of a collective. Returns the execution number and the outputs."""
+    process_set, specs = collective.process_set, collective.outputs
+
+    def submit(number: Any, *arrays: Any) -> list[Any]:
+        full_name = name if number == _FORWARD else f"{name}.{number}"
+        inputs = [numpy.asarray(array, order="C") for array in arrays]
+        token = _in_flight.add(collective.submit(full_name, inputs, False))
+        if number == _FORWARD:
+            number = _in_flight.count_execution(name, process_set)
+        return [numpy.int64(token), numpy.int64(number)]
+
+    def collect(token: Any, number: Any) -> list[Any]:
+        try:
+            return [b"", number, *_in_flight.finish(token)]
+        except MismatchError as error:
+            message = f"\n\nMismatchError: {error}\n\n".encode()
+            return [message, number, *(numpy.empty(0, each.dtype.as_numpy_dtype) for each in specs)]
+
+    scope = (
+        ordering.ordered_by_name(name, process_set)
+        if tensors
+        else ordering.ordered_with_side_effects()
+    )
+    with scope, tf.device("/CPU:0"):
+        token, number = tf.numpy_function(submit, [execution, *tensors], [tf.int64] * 2)
+        dtypes = [tf.string, tf.int64, *(spec.dtype for spec in specs)]
+        mismatch, *results = tf.numpy_function(collect, [_wait(token), number], dtypes)
+        with tf.control_dependencies([_fail_precondition(mismatch)]):
+            number, *outputs = tf.identity_n(results)
+    number.set_shape([])
+    for output, spec in zip(outputs, specs, strict=True):
+        output.set_shape(spec.shape)
+    return number, outputs
+
+
+def _wait(token: Any) -> Any:
+    """Returns ``token`` when its collective has completed, without blocking an executor thread.
+
+    ``DatasetToSingleElement`` has a thread of its own, which also runs the dataset's function.
+    """
+    token.set_shape([])
+    function = _wait_function()
+    function.add_to_graph(tf.compat.v1.get_default_graph())
+    element = {"output_types": [tf.int64], "output_shapes": [[]]}
+    dataset = tf.raw_ops.MapDataset(
+        input_dataset=tf.raw_ops.TensorDataset(components=[token], output_shapes=[[]]),
+        other_arguments=[], f=function, use_inter_op_parallelism=False, **element,
+    )  # fmt: skip
+    return tf.raw_ops.DatasetToSingleElement(dataset=dataset, **element)[0]
+
+
+@functools.cache
+def _wait_function() -> Any:
+    def hora_wait(token: Any) -> Any:
+        return tf.numpy_function(_in_flight.wait, [token], tf.int64)
+
+    with tf.init_scope():
+        function = tf.function(hora_wait, autograph=False)
+        return function.get_concrete_function(tf.TensorSpec([], tf.int64))
+
+
+def _fail_precondition(message: Any) -> Any:
+    """Returns an operation that raises ``FailedPreconditionError`` unless ``message`` is empty.
+
+    A Python operation cannot raise that class, which Horovod uses for mismatches. A hash table
+    raises it, and quotes the key, if one key has two values.
+    """
+    table = tf.raw_ops.AnonymousHashTable(key_dtype=tf.string, value_dtype=tf.int32)
+    keys, values = tf.stack([message, message]), tf.stack([0, tf.strings.length(message)])
+    return tf.raw_ops.LookupTableImportV2(table_handle=table, keys=keys, values=values)
