@@ -173,12 +173,6 @@ def configure_flight_recorder(capacity: int, dump: Callable[[], None]) -> None:
 def flight_records() -> list[dict[str, Any]]:
     """Returns the recorded operations, oldest first."""
 
-def record_message(group: int, is_send: bool, number: int, peer: int, tensor: Any) -> int:
-    """Records a send or receive, and returns the record's ID."""
-
-def complete_record(record: int) -> None:
-    """Marks a recorded send or receive as completed."""
-
 def join_group(
     topology: Topology,
     rendezvous: str,

@@ -13,7 +13,6 @@
 #include "hora/bindings/c10d/flight_recorder.h"
 #include "hora/bindings/python/fastcall.h"
 #include "hora/bindings/python/gil.h"
-#include "hora/bindings/tensor/tensor_access.h"
 #include "hora/engine/stall_log.h"
 
 namespace hora::bindings {
@@ -30,13 +29,13 @@ PyObject* CallCollective(PyObject* self, PyObject* const* args, Py_ssize_t count
   return Guarded([&]() -> PyObject* {
     if (count != 2 && count != 5) throw py::type_error("call() takes 2 or 5 arguments");
     const c10d::Method* method = c10d::FindMethod(args[0]);
+    CollectiveQueue& queue = **static_cast<QueuePtr*>(PyCapsule_GetPointer(self, nullptr));
     if (method == nullptr) Py_RETURN_NONE;
     CollectiveQueue::Staging staging;
     if (count == 5) {
       staging = {c10d::FindMethod(args[2]), py::reinterpret_borrow<py::object>(args[3]),
                  py::reinterpret_borrow<py::object>(args[4])};
     }
-    CollectiveQueue& queue = **static_cast<QueuePtr*>(PyCapsule_GetPointer(self, nullptr));
     const std::optional<std::uint64_t> number = queue.Call(*method, args[1], staging);
     if (!number) Py_RETURN_NONE;
     return PyLong_FromUnsignedLongLong(*number);
@@ -51,14 +50,6 @@ py::object CallFunctionOf(QueuePtr queue) {
   PyObject* function = PyCFunction_New(&definition, self.ptr());
   if (function == nullptr) throw py::error_already_set();
   return py::reinterpret_steal<py::object>(function);
-}
-
-std::uint64_t RecordMessage(int group, bool is_send, std::uint64_t number, int peer,
-                            py::handle tensor) {
-  FlightRecorder::Record record{
-      .group = group, .operation = is_send ? "send" : "recv", .number = number, .peer = peer};
-  if (TensorView view; ReadTensor(tensor, view)) record.inputs = record.outputs = {view};
-  return FlightRecorder::Instance().Add(std::move(record));
 }
 
 // Dumps from a new thread, because a late rank may never call into the group again.
@@ -90,11 +81,6 @@ void BindC10d(py::module_& module) {
       },
       py::arg("capacity"), py::arg("dump"));
   module.def("flight_records", [] { return FlightRecorder::Instance().Records(); });
-  module.def("record_message", &RecordMessage, py::arg("group"), py::arg("is_send"),
-             py::arg("number"), py::arg("peer"), py::arg("tensor"));
-  module.def(
-      "complete_record", [](std::uint64_t id) { FlightRecorder::Instance().MarkCompleted(id); },
-      py::arg("record"));
 }
 
 }  // namespace hora::bindings

@@ -4,15 +4,12 @@
 #include <cstdint>
 #include <memory>
 #include <string>
-#include <string_view>
 #include <utility>
 
-#include "hora/base/format.h"
 #include "hora/bindings/bind.h"
+#include "hora/bindings/c10d/messages.h"
 #include "hora/bindings/engine_registry.h"
-#include "hora/bindings/ops/handle_object.h"
 #include "hora/bindings/python/exceptions.h"
-#include "hora/bindings/tensor/tensor_access.h"
 #include "hora/engine/lanes/gpu_backend_selection.h"
 
 namespace hora::bindings {
@@ -26,32 +23,13 @@ std::shared_ptr<ProcessSet> SetOrRaise(int process_set) {
   return std::move(*set);
 }
 
-template <class Submit>
-py::object SubmitP2p(std::string_view label, const py::object& tensor, int peer, std::int32_t tag,
-                     int process_set, const Submit& submit) {
-  TensorView view;
-  if (!ReadTensor(tensor, view) || view.device.type != DeviceType::kCpu) {
-    throw py::type_error("send and receive require a dense CPU tensor");
-  }
-  std::shared_ptr<ProcessSet> set = SetOrRaise(process_set);
-  auto handle = std::make_shared<Handle>(fmt::format("{} {}, tag {}", label, peer, tag));
-  RaiseIfError(submit(*set, view, handle));
-  return MakeHandle(BoundHandle(std::move(set), std::move(handle), tensor, py::none()), py::none(),
-                    /*is_profiled=*/false);
+py::object Send(py::handle tensor, int to, std::int32_t tag, int process_set) {
+  return c10d::StartMessage({.is_send = true, .tensor = tensor, .peer = to, .tag = tag},
+                            process_set);
 }
 
-py::object Send(const py::object& tensor, int to, std::int32_t tag, int process_set) {
-  return SubmitP2p("send to rank", tensor, to, tag, process_set,
-                   [&](ProcessSet& set, const TensorView& view, const auto& handle) {
-                     return set.Send(to, tag, {view.data, view.nbytes()}, handle);
-                   });
-}
-
-py::object Receive(const py::object& tensor, int from, std::int32_t tag, int process_set) {
-  return SubmitP2p("receive from rank", tensor, from, tag, process_set,
-                   [&](ProcessSet& set, const TensorView& view, const auto& handle) {
-                     return set.Receive(from, tag, {view.data, view.nbytes()}, handle);
-                   });
+py::object Receive(py::handle tensor, int from, std::int32_t tag, int process_set) {
+  return c10d::StartMessage({.tensor = tensor, .peer = from, .tag = tag}, process_set);
 }
 
 void CancelSend(int to, const std::string& message, int process_set) {

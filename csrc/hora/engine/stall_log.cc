@@ -41,9 +41,10 @@ void LogStalls(int process_set, int rank, const RankMap& names, const Config& co
   if (const Duration abort = config.stall_abort; !stalls.empty() && abort < kNever) {
     Log(LogLevel::kWarning, rank,
         fmt::format(
-            "the job aborts when an operation has waited {:g} s. If a rank runs alone for "
+            "the job aborts when an operation has waited {:g} s{}. If a rank runs alone for "
             "longer, for example in an evaluation, {}",
             std::chrono::duration<double>(abort).count(),
+            config.group.has_own_timeout ? ", or for the timeout of its call" : "",
             config.group.has_own_timeout ? kGroupTimeoutAdvice : "set HORA_STALL_ABORT_SECONDS=0"));
   }
   const auto misses = [&](const StallSummary& one) { return names.Of(one.missing).Contains(rank); };

@@ -54,6 +54,12 @@ bool NeverFuses(OpKind kind) {
   return kind == OpKind::kBarrier || kind == OpKind::kJoin || kind == OpKind::kAlltoall;
 }
 
+// Unnamed operations repeat under different names, which do not affect the plan.
+bool PlansEqually(const SharedResponse& a, const SharedResponse& b) {
+  return a == b || (a->params == b->params && a->first_dims == b->first_dims &&
+                    a->absent == b->absent && a->error.ok() == b->error.ok());
+}
+
 // Plans the responses of one agreement.
 class Planner {
  public:
@@ -189,7 +195,7 @@ std::vector<Batch> PlanFusion(std::span<const SharedResponse> agreed, int size,
 std::span<const Batch> FusionPlan::For(std::span<const SharedResponse> agreed,
                                        std::size_t threshold_bytes) {
   const bool repeats =
-      threshold_bytes == threshold_bytes_ && std::ranges::equal(agreed, responses_);
+      threshold_bytes == threshold_bytes_ && std::ranges::equal(agreed, responses_, PlansEqually);
   if (repeats) return batches_;
   batches_ = PlanFusion(agreed, size_, threshold_bytes);
   threshold_bytes_ = threshold_bytes;

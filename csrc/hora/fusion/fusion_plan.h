@@ -44,7 +44,7 @@ std::vector<Batch> PlanFusion(std::span<const SharedResponse> agreed, int size,
                               std::size_t threshold_bytes);
 
 // Caches the last plan, because every training step agrees on the same operations. Responses are
-// shared and immutable, so comparing pointers detects a repeat. Not thread-safe.
+// shared and immutable, so comparing pointers usually detects a repeat. Not thread-safe.
 class FusionPlan {
  public:
   explicit FusionPlan(int size) : size_(size) {}

@@ -336,6 +336,10 @@ TEST(FusionPlan, ReplansOnlyWhenTheInputChanges) {
   const Batch* const first = batches(agreed, 1024);
   const std::vector<SharedResponse> again = agreed;  // the same responses
   EXPECT_EQ(batches(again, 1024), first);
+  std::vector<Response> renamed{Reduction(4), Barrier(), Reduction(5),
+                                Reduction(6, DType::kFloat64)};
+  renamed[0].name = "another name";
+  EXPECT_EQ(batches(Share(renamed), 1024), first);
   batches(std::span(agreed).first(3), 1024);
   batches(agreed, 1024);
   batches(agreed, 16);

@@ -179,6 +179,19 @@ TEST(Serialization, BoundsNamesRanksAndStatus) {
             "malformed frame: variants is empty");
 }
 
+TEST(Serialization, KeepsTheCallAndTheTimeout) {
+  const OpParams params{.kind = OpKind::kAlltoall, .shape = Shape{0}, .call = "gather(root=1)"};
+  const RequestVariant variant{.params = params, .ranks = RankSet::Of(1)};
+  const std::vector<ControlMessage> messages = {
+      Readiness{.requests = {{.name = "x", .variants = {variant}}}},
+      Agreement{.sequence = 1, .responses = {{.name = "x", .params = params}}},
+      StallReport{.name = "x", .ranks = RankSet::Of(1), .timeout_ms = 1500}};
+  for (const ControlMessage& message : messages) {
+    const auto decoded = Decode(Encoded(message));
+    EXPECT_TRUE(decoded && *decoded == message) << message.index();
+  }
+}
+
 TEST(Serialization, TruncatesALongErrorMessage) {
   const Abort abort{.origin = 0, .status = Status(StatusCode::kInternal, std::string(100000, 'e'))};
   const auto decoded = Decode(Encoded(abort));

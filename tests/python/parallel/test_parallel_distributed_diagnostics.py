@@ -151,6 +151,7 @@ def test_profiler_shows_each_call_once(pg, rank):
         dist.recv(torch.ones(4), peers[1], pg)
         sending.wait()
     events = [event for event in profile.function_events if event.name.startswith("hora:")]
+    assert all(event.is_async for event in events)
     assert sorted((event.name, event.input_shapes) for event in events) == [
         ("hora:all_reduce", [[2]]),
         ("hora:broadcast", [[2, 3]]),

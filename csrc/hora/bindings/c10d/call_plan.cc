@@ -261,7 +261,7 @@ class Planner {
     plan_.input_tensors = plan_.output_tensors = py::tuple(Argument(0));
     if (!ReadViews(plan_.input_tensors, plan_.inputs)) return false;
     if (plan_.inputs.empty()) Reject("the list of tensors is empty");
-    plan_.outputs = plan_.inputs;
+    plan_.is_in_place = true;
     params_.kind = kind;
     entry_.input = entry_.output = Flat(plan_.inputs[0]);
     return true;
@@ -408,7 +408,7 @@ const Method* FindMethod(PyObject* name) {
   }();
   // Python interns string literals, so the first search usually succeeds.
   auto found = std::ranges::find(kNames, name);
-  if (found == kNames.end()) {
+  if (found == kNames.end() && !(PyUnicode_Check(name) && PyUnicode_CHECK_INTERNED(name))) {
     found = std::ranges::find_if(kNames,
                                  [&](py::handle known) { return known.equal(py::handle(name)); });
   }

@@ -22,7 +22,7 @@ struct Method {
   bool (Planner::*plan)();
 };
 
-// Returns the method with this name, or null if the extension does not implement it.
+// Returns the collective with this name, or null if the extension does not implement it.
 const Method* FindMethod(PyObject* name);
 
 struct CallPlan {
@@ -32,6 +32,7 @@ struct CallPlan {
   std::vector<TensorView> outputs;
   pybind11::object input_tensors = pybind11::none();  // None, a tensor, or a tuple of tensors
   pybind11::object output_tensors = pybind11::none();
+  bool is_in_place = false;  // if true, `outputs` is empty
   bool is_async = true;
 };
 

@@ -97,13 +97,9 @@ std::uint64_t CollectiveQueue::Submit(std::shared_ptr<ProcessSet> set, const Met
     set->calls().Cancel(number);  // the other ranks never saw this call
     throw;
   }
-  const std::uint64_t record = FlightRecorder::Instance().Add({.group = group_,
-                                                               .operation = method.family,
-                                                               .number = number,
-                                                               .inputs = std::move(plan.inputs),
-                                                               .outputs = std::move(plan.outputs),
-                                                               .timeout = timeout,
-                                                               .handle = submission->handle});
+  const std::uint64_t record = FlightRecorder::Instance().Add(
+      {.group = group_, .name = method.family, .number = number, .timeout = timeout}, plan.inputs,
+      plan.is_in_place ? plan.inputs : plan.outputs);
   const bool is_cuda = device.type == DeviceType::kCuda;
   if (is_cuda) cuda_device_ = device.index;
   const bool has_finish = staging.finish && !staging.finish.is_none();
@@ -113,8 +109,12 @@ std::uint64_t CollectiveQueue::Submit(std::shared_ptr<ProcessSet> set, const Met
                   std::move(plan.output_tensors), std::move(submission->stream_sync)),
       has_finish ? staging.finish : py::object(), record, timeout, is_cuda, is_barrier);
   // Another thread may have added a later collective while the GIL was released.
-  const auto later = std::ranges::upper_bound(pending_, number, {}, &Pending::number);
-  pending_.insert(later, std::move(pending));
+  if (number > last_number_) {
+    pending_.push_back(std::move(pending));
+  } else {
+    const auto later = std::ranges::upper_bound(pending_, number, {}, &Pending::number);
+    pending_.insert(later, std::move(pending));
+  }
   last_number_ = std::max(last_number_, number);
   return number;
 }
@@ -214,6 +214,8 @@ bool CollectiveQueue::Poll(std::uint64_t number) {
 }
 
 CollectiveQueue::PendingPtr CollectiveQueue::After(std::uint64_t number) const {
+  if (pending_.empty() || number >= last_number_) return nullptr;
+  if (pending_.front()->number > number) return pending_.front();
   const auto found = std::ranges::upper_bound(pending_, number, {}, &Pending::number);
   return found == pending_.end() ? nullptr : *found;
 }

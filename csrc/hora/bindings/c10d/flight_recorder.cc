@@ -11,11 +11,14 @@ namespace py = pybind11;
 
 namespace {
 
-py::list ShapesAndDtypes(const std::vector<TensorView>& views) {
+// Returns (shape, dtype) for each tensor of Record::tensors.
+py::list ShapesAndDtypes(std::span<const std::int64_t> encoded) {
   py::list all;
-  for (const TensorView& view : views) {
-    const auto dims = view.shape.dims();
-    all.append(py::make_tuple(std::vector(dims.begin(), dims.end()), ToString(view.dtype)));
+  while (!encoded.empty()) {
+    const auto dims = encoded.subspan(2, static_cast<std::size_t>(encoded[1]));
+    const auto dtype = static_cast<DType>(encoded[0]);
+    all.append(py::make_tuple(std::vector(dims.begin(), dims.end()), ToString(dtype)));
+    encoded = encoded.subspan(2 + dims.size());
   }
   return all;
 }
@@ -33,15 +36,24 @@ void FlightRecorder::Configure(std::size_t capacity, py::object dump) {
   dump_ = std::move(dump);
 }
 
-std::uint64_t FlightRecorder::Add(Record&& record) {
+std::uint64_t FlightRecorder::Add(Operation&& operation, std::span<const TensorView> inputs,
+                                  std::span<const TensorView> outputs) {
   if (capacity_ == 0) return 0;
+  const std::size_t index = next_id_ % capacity_;
+  Record& record = index < records_.size() ? records_[index] : records_.emplace_back();
+  record.operation = std::move(operation);
+  record.tensors.clear();
+  for (const std::span<const TensorView> views : {inputs, outputs}) {
+    for (const TensorView& view : views) {
+      record.tensors.push_back(static_cast<std::int64_t>(view.dtype));
+      record.tensors.push_back(view.shape.rank());
+      for (const std::int64_t size : view.shape.dims()) record.tensors.push_back(size);
+    }
+  }
+  record.input_count = inputs.size();
   record.created = Now();
   record.thread = PyThread_get_thread_ident();
-  if (records_.size() < capacity_) {
-    records_.push_back(std::move(record));
-  } else {
-    records_[next_id_ % capacity_] = std::move(record);
-  }
+  record.is_completed = false;
   return next_id_++;
 }
 
@@ -58,15 +70,14 @@ py::list FlightRecorder::Records() const {
   py::list all;
   for (std::uint64_t id = end - records.size(); id < end; ++id) {
     const Record& record = records[id % records.size()];
-    const std::shared_ptr<Handle> handle = record.handle.lock();
-    const bool has_succeeded = handle != nullptr && handle->done() && handle->status().ok();
+    const auto& [group, name, number, timeout, peer, message] = record.operation;
+    const bool is_delivered = message != nullptr && message->done() && message->status().ok();
     all.append(py::dict(
-        "id"_a = id, "group"_a = record.group, "operation"_a = record.operation,
-        "number"_a = record.number, "peer"_a = record.peer,
-        "inputs"_a = ShapesAndDtypes(record.inputs), "outputs"_a = ShapesAndDtypes(record.outputs),
-        "timeout_s"_a = std::chrono::duration<double>(record.timeout).count(),
+        "id"_a = id, "group"_a = group, "operation"_a = name, "number"_a = number, "peer"_a = peer,
+        "tensors"_a = ShapesAndDtypes(record.tensors), "input_count"_a = record.input_count,
+        "timeout_s"_a = std::chrono::duration<double>(timeout).count(),
         "age_s"_a = std::chrono::duration<double>(now - record.created).count(),
-        "thread"_a = record.thread, "is_completed"_a = record.is_completed || has_succeeded));
+        "thread"_a = record.thread, "is_completed"_a = record.is_completed || is_delivered));
   }
   return all;
 }

@@ -4,7 +4,9 @@
 #include <pybind11/pybind11.h>
 
 #include <cstdint>
+#include <map>
 #include <memory>
+#include <span>
 #include <vector>
 
 #include "hora/base/clock.h"
@@ -13,21 +15,17 @@
 
 namespace hora::bindings::c10d {
 
-// A ring buffer that all groups share. Every method requires the GIL.
+// A ring buffer that all groups share. It does not allocate in the steady state. Every method
+// requires the GIL.
 class FlightRecorder {
  public:
-  struct Record {
+  struct Operation {
     int group = 0;
-    const char* operation = "";  // a string literal
-    std::uint64_t number = 0;    // among the group's collectives, or among its sends and receives
-    int peer = -1;               // of a send or receive
-    std::vector<TensorView> inputs;  // only the shapes and dtypes remain valid
-    std::vector<TensorView> outputs;
-    Duration timeout{};            // zero: the group's
-    std::weak_ptr<Handle> handle;  // tells whether an operation without a waiter has completed
-    TimePoint created{};
-    unsigned long thread = 0;
-    bool is_completed = false;
+    const char* name = "";     // a string literal
+    std::uint64_t number = 0;  // among the group's collectives, or among its sends and receives
+    Duration timeout{};        // zero: the group's
+    int peer = -1;             // of a send or receive
+    std::shared_ptr<const Handle> message = nullptr;  // of a send or receive
   };
 
   static FlightRecorder& Instance();  // never destroyed
@@ -35,16 +33,30 @@ class FlightRecorder {
   // Sets the capacity, and the function that DumpAfterTimeout calls. Discards all records.
   void Configure(std::size_t capacity, pybind11::object dump);
 
-  std::uint64_t Add(Record&& record);  // sets the time and thread, and returns the record's id
-  void MarkCompleted(std::uint64_t id);
-  pybind11::list Records() const;  // a dictionary per record, oldest first
+  // Records the operation with the shapes and dtypes of its tensors, and returns the record's id.
+  std::uint64_t Add(Operation&& operation, std::span<const TensorView> inputs,
+                    std::span<const TensorView> outputs);
+  void MarkCompleted(std::uint64_t id);  // for a collective
+  std::uint64_t NextMessageNumber(int group) { return ++message_numbers_[group]; }
 
-  void DumpAfterTimeout() const;  // never raises
+  pybind11::list Records() const;  // a dictionary per record, oldest first
+  void DumpAfterTimeout() const;   // never raises
 
  private:
+  struct Record {
+    Operation operation;
+    // For each input and then each output: its dtype, its number of dimensions, and its sizes.
+    std::vector<std::int64_t> tensors;
+    std::size_t input_count = 0;
+    TimePoint created{};
+    unsigned long thread = 0;
+    bool is_completed = false;
+  };
+
   std::vector<Record> records_;  // indexed by id % capacity_
   std::size_t capacity_ = 0;
   std::uint64_t next_id_ = 0;
+  std::map<int, std::uint64_t> message_numbers_;
   pybind11::object dump_;
 };
 

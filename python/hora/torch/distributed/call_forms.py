@@ -42,6 +42,7 @@ _FORMS = {
     "scatter": _Form(c10d.ScatterOptions, _SCATTERED, _ROOT),
     "barrier": _Form(c10d.BarrierOptions, {}),
 }
+_SEQUENCES = (list, tuple)
 _FIELDS = {"op": "reduceOp", "root": "rootRank", "timeout": "timeout"}
 # PyTorch's overloads use several keywords for the same operand.
 _SUFFIXES = ("s", "_tensor", "_tensors", "Tensor", "Tensors", "_list", "_lists")
@@ -75,10 +76,12 @@ def long_form(method: str, given: tuple[Any, ...], named: dict[str, Any]) -> tup
 
 
 def tensors_in(operand: Any) -> list[torch.Tensor]:
-    """Returns the tensors of an operand of any depth."""
-    if not isinstance(operand, list | tuple):
+    """Returns the tensors of a tensor, a list, or a list of lists."""
+    if not isinstance(operand, _SEQUENCES):
         return [operand]
-    return [tensor for item in operand for tensor in tensors_in(item)]
+    if operand and isinstance(operand[0], _SEQUENCES):
+        return [tensor for item in operand for tensor in item]
+    return list(operand)
 
 
 def outputs_of(method: str, arguments: tuple[Any, ...]) -> list[torch.Tensor]:

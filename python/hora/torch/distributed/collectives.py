@@ -78,7 +78,6 @@ class Collectives:
         self._queue = _core.CollectiveQueue(number, self._completions.runs_inline)
         self._call = self._queue.call
         self._done = CompletedWork(self._completions)
-        self._message_numbers = itertools.count(1)
         self._coalesced: list[Work] | None = None  # the works since _start_coalescing
         flight_recorder.add_group(number, self)
         register_kernels()
@@ -350,10 +349,10 @@ class Collectives:
         end_event = begin_event(self._spec.backend, method, arguments)
         number = self._call(method, arguments)
         if number == 0:
-            end_event(True)
+            end_event()
             return self._done
         work = self._pending_work(method, arguments, number)
-        work.observe(end_event)
+        work.observer = end_event
         return work
 
     def _pending_work(self, method: str, arguments: tuple[Any, ...], number: int | None) -> Work:
@@ -378,13 +377,9 @@ class Collectives:
         tensors, tag = arguments[0], arguments[-1]
         if len(tensors) != 1:
             raise UsageError(f"{method}: got a list of {len(tensors)} tensors; pass a list of one")
-        tensor = tensors[0].detach() if tensors[0].requires_grad else tensors[0]
-        is_send, peer = method == "send", arguments[1] if len(arguments) == 3 else ANY_RANK
-        work = (self._p2p.send if is_send else self._p2p.receive)(tensor, peer, tag)
-        number = next(self._message_numbers)
-        record = _core.record_message(self._group, is_send, number, peer, tensor)
-        work.observe(lambda is_success: _core.complete_record(record) if is_success else None)
-        return work
+        if method == "send":
+            return self._p2p.send(tensors[0], arguments[1], tag)
+        return self._p2p.receive(tensors[0], arguments[1] if method == "recv" else ANY_RANK, tag)
 
 
 def _peer(method: str, peer: int, named: dict[str, int], keyword: str) -> int:

@@ -25,6 +25,7 @@ class RecordedGroup(Protocol):
     """A process group. It may also have ``group_name`` and ``group_desc``."""
 
     _spec: GroupSpec
+    _queue: _core.CollectiveQueue
 
 
 _groups: weakref.WeakValueDictionary[int, RecordedGroup] = weakref.WeakValueDictionary()
@@ -39,13 +40,15 @@ def add_group(number: int, group: RecordedGroup) -> None:
 
 
 @functools.cache
-def _start_recording() -> None:
+def _start_recording() -> bool:
+    """Configures the recorder, once. Returns whether it is enabled."""
     text = os.environ.get("TORCH_FR_BUFFER_SIZE") or str(_DEFAULT_CAPACITY)
     if not text.isdecimal():
         raise UsageError(
             f"TORCH_FR_BUFFER_SIZE={text} is not a number of operations; 0 disables it"
         )
     _core.configure_flight_recorder(int(text), dump_after_timeout)
+    return int(text) != 0
 
 
 def flight_recorder_trace() -> dict[str, Any]:
@@ -55,6 +58,8 @@ def flight_recorder_trace() -> dict[str, Any]:
     oldest first. ``torchfrtrace`` analyzes a folder with one pickle of it per rank.
     """
     groups = dict(_groups)
+    for group in groups.values():
+        group._queue.poll(group._queue.last_number)  # marks collectives that nobody has waited for
     labels = {number: _labels(group) for number, group in groups.items()}
     now_ns = int(datetime.now().timestamp() * _NS_PER_S)
     entries = [
@@ -73,7 +78,7 @@ def dump_after_timeout() -> None:
     """Writes the trace to this rank's file, unless it has no new operation, and logs the path."""
     with _dump_lock:
         trace, groups = flight_recorder_trace(), list(_groups.values())
-        if not groups or not _is_enabled():
+        if not groups or not _start_recording():
             return
         entries = trace["entries"]
         last_id = entries[-1]["record_id"] if entries else -1
@@ -94,10 +99,6 @@ def dump_after_timeout() -> None:
         last = f". Last operation: {_describe(entries[-1])}" if entries else ""
         sys.stderr.write(f"hora: rank {rank}: the flight recorder {outcome}{last}\n")
         sys.stderr.flush()
-
-
-def _is_enabled() -> bool:
-    return os.environ.get("TORCH_FR_BUFFER_SIZE") != "0"
 
 
 def _dump_path(rank: int) -> Path:
@@ -143,11 +144,20 @@ def _entry(
         "thread_name": "",
         "frames": [],
     }
-    for side in ("input", "output"):
-        tensors = record[f"{side}s"]
-        is_list = operation in ("all_gather", "reduce_scatter") and len(tensors) > 1
-        if is_list and tensors.count(tensors[0]) == len(tensors):  # the format expects one tensor
-            tensors = [([len(tensors), *tensors[0][0]], tensors[0][1])]
-        entry[f"{side}_sizes"] = [shape for shape, _ in tensors]
-        entry[f"{side}_dtypes"] = [dtype for _, dtype in tensors]
+    inputs, outputs = (
+        record["tensors"][: record["input_count"]],
+        record["tensors"][record["input_count"] :],
+    )
+    for side, tensors in (("input", inputs), ("output", outputs)):
+        listed = _stacked(tensors) if operation in ("all_gather", "reduce_scatter") else tensors
+        entry[f"{side}_sizes"] = [shape for shape, _ in listed]
+        entry[f"{side}_dtypes"] = [dtype for _, dtype in listed]
     return entry
+
+
+def _stacked(tensors: list[tuple[list[int], str]]) -> list[tuple[list[int], str]]:
+    """Describes several equal (shape, dtype) pairs as one tensor, as the format expects."""
+    if len(tensors) < 2 or tensors.count(tensors[0]) != len(tensors):
+        return tensors
+    shape, dtype = tensors[0]
+    return [([len(tensors), *shape], dtype)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
 
 import torch
 
@@ -34,40 +33,39 @@ class PointToPoint:
         self._group = group
         self._completions = completions
         self._overdue: set[_Receive] = set()  # still posted after a timeout of Work.wait
-        never_compile_methods(_Receive)
+        never_compile_methods(_Send, _Receive)
 
     def send(self, tensor: torch.Tensor, to: int, tag: int) -> Work:
         """Starts a send. Sends and receives with the same tag match in call order."""
-        self._check("send", tensor, to)
-        # The copy from a GPU waits for the current stream.
-        dense = tensor if _is_direct(tensor) else _host_buffer(tensor).copy_(tensor)
-        handle = _core.send(dense, to, tag, self._group)
-
-        def cancel(seconds: float) -> None:
-            fault = f"rank {self._spec.ranks[to]} has not received a message with tag {tag}"
-            _core.cancel_send(to, f"send timed out: {fault} for {seconds:g} s", self._group)
-
-        return Work(self._completions, [_Message(handle, self._spec.timeout_s, cancel)], [tensor])
+        self._check_peer("send", to)
+        try:
+            handle = _core.send(tensor, to, tag, self._group)
+        except TypeError:  # the engine cannot use the tensor in place
+            # The copy from a GPU waits for the current stream.
+            buffer = _host_buffer("send", tensor).copy_(tensor.detach())
+            handle = _core.send(buffer, to, tag, self._group)
+        return _Send(self, handle, tensor, (to, tag))
 
     def receive(self, tensor: torch.Tensor, source: int, tag: int) -> Work:
         """Starts a receive. ``source`` may be ``ANY_RANK``."""
-        self._check("recv", tensor, source)
+        self._check_peer("recv", source)
         if self._overdue and self._overdue_for(source, tag):
             raise UsageError(
                 f"recv: an earlier irecv with tag {tag} has timed out in wait(), but is still "
                 "posted and takes the next message. Call wait() on its work again first"
             )
-        buffer = tensor if _is_direct(tensor) else _host_buffer(tensor)
-        handle = _core.receive(buffer, source, tag, self._group)
+        try:
+            handle = _core.receive(tensor, source, tag, self._group)
+        except TypeError:  # the engine cannot use the tensor in place
+            buffer = _host_buffer("recv", tensor)
+            handle = _core.receive(buffer, source, tag, self._group)
+            return _Receive(self, handle, tensor, (source, tag), lambda: fill(tensor, buffer))
+        return _Receive(self, handle, tensor, (source, tag))
 
-        def cancel(seconds: float) -> None:
-            self.cancel_receives(source, tag, seconds)
-
-        message = _Message(handle, self._spec.timeout_s, cancel)
-        finish = None if buffer is tensor else lambda: fill(tensor, buffer)
-        work = _Receive(self._completions, [message], [tensor], finish)
-        work.source, work.tag, work.overdue = source, tag, self._overdue
-        return work
+    def cancel_send(self, to: int, tag: int, waited_s: float) -> None:
+        """Fails the sends to rank ``to``, of which the one with ``tag`` has timed out."""
+        fault = f"rank {self._spec.ranks[to]} has not received a message with tag {tag}"
+        _core.cancel_send(to, f"send timed out: {fault} for {waited_s:g} s", self._group)
 
     def cancel_receives(self, source: int, tag: int, waited_s: float) -> None:
         """Fails the receives for ``source`` and ``tag``, so that they take no later message."""
@@ -78,70 +76,76 @@ class PointToPoint:
 
     def _overdue_for(self, source: int, tag: int) -> set[_Receive]:
         same_tag = [work for work in self._overdue.copy() if work.tag == tag]
-        return {
-            work for work in same_tag if source == work.source or ANY_RANK in (source, work.source)
-        }
+        return {work for work in same_tag if source == work.peer or ANY_RANK in (source, work.peer)}
 
-    def _check(self, call: str, tensor: torch.Tensor, peer: int) -> None:
+    def _check_peer(self, call: str, peer: int) -> None:
         if peer == self._spec.rank:
             raise UsageError(f"{call}: rank {peer} cannot send messages to itself")
-        if tensor.layout is not torch.strided:
-            raise UsageError(f"{call}: the layout {tensor.layout} is unsupported. Call to_dense()")
 
 
-class _Receive(Work):
-    """A receive that is in ``overdue`` from a timeout of ``wait`` until the caller has its result.
+class _Message(Work):
+    """A send or receive that is canceled after the group's timeout."""
+
+    def __init__(
+        self,
+        p2p: PointToPoint,
+        handle: _core.Handle,
+        tensor: torch.Tensor,
+        address: tuple[int, int],
+        finish: Callable[[], None] | None = None,
+    ) -> None:
+        """``address`` is the peer and the tag."""
+        self._p2p = p2p
+        self._timeout_s = p2p._spec.timeout_s
+        self.peer, self.tag = address
+        super().__init__(p2p._completions, (handle,), [tensor], finish)
+
+    def _wait(self, limit_s: float | None) -> None:
+        try:
+            super()._wait(self._timeout_s if limit_s is None else limit_s)
+            return
+        except WaitTimeoutError:
+            if limit_s is not None:
+                raise
+        self._cancel()
+        super()._wait(None)  # raises StallError, unless the message has just arrived
+
+    def _cancel(self) -> None:
+        raise NotImplementedError
+
+
+class _Send(_Message):
+    def _cancel(self) -> None:
+        self._p2p.cancel_send(self.peer, self.tag, self._timeout_s)
+
+
+class _Receive(_Message):
+    """A receive that is overdue from a timeout of ``wait`` until the caller has its result.
 
     A caller that retries with a new receive would otherwise lose a message without an error.
     """
 
-    source: int
-    tag: int
-    overdue: set[_Receive]
+    def _cancel(self) -> None:
+        self._p2p.cancel_receives(self.peer, self.tag, self._timeout_s)
 
     def wait(self, timeout: timedelta | float | None = None) -> bool:
         """Blocks until the message has arrived. After ``WaitTimeoutError`` it is still expected."""
-        self.overdue.discard(self)
+        self._p2p._overdue.discard(self)
         try:
             return super().wait(timeout)
         except WaitTimeoutError:
-            self.overdue.add(self)
+            self._p2p._overdue.add(self)
             raise
 
     def is_completed(self) -> bool:
         """Returns whether the message has arrived or the receive has failed."""
         is_done = super().is_completed()
         if is_done:
-            self.overdue.discard(self)
+            self._p2p._overdue.discard(self)
         return is_done
 
 
-class _Message:
-    """A send or receive that is canceled after the group's timeout."""
-
-    def __init__(
-        self, handle: _core.Handle, timeout_s: float, cancel: Callable[[float], None]
-    ) -> None:
-        self._handle = handle
-        self._timeout_s = timeout_s
-        self._cancel = cancel
-        self.done = handle.completed
-        self.source = handle.source
-
-    def wait(self, timeout: float | None = None) -> Any:
-        """Waits for ``timeout`` seconds. If None, raises ``StallError`` at the group's timeout."""
-        try:
-            return self._handle.wait(self._timeout_s if timeout is None else timeout)
-        except WaitTimeoutError:
-            if timeout is not None:
-                raise
-        self._cancel(self._timeout_s)
-        return self._handle.wait()
-
-
-def _is_direct(tensor: torch.Tensor) -> bool:
-    return tensor.is_cpu and _core.can_read(tensor)
-
-
-def _host_buffer(tensor: torch.Tensor) -> torch.Tensor:
+def _host_buffer(call: str, tensor: torch.Tensor) -> torch.Tensor:
+    if tensor.layout is not torch.strided:
+        raise UsageError(f"{call}: the layout {tensor.layout} is unsupported. Call to_dense()")
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import os
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import torch
@@ -31,12 +33,23 @@ _TITLES = {
 _timeline_numbers = itertools.count()
 
 
-def begin_event(backend: str, method: str, arguments: tuple[Any, ...]) -> Callable[[bool], None]:
+def begin_event(backend: str, method: str, arguments: tuple[Any, ...]) -> Callable[[], None]:
     """Begins a profiler event such as "hora:all_reduce". Returns the function that ends it."""
     autograd: Any = torch.autograd
     title = f"{backend}:{_TITLES.get(method, method)}"
     event = autograd._record_function_with_args_enter(title, *inputs_of(method, arguments))
-    return lambda _: autograd._record_function_with_args_exit(event)
+    ended: torch.futures.Future[None] = torch.futures.Future()
+    torch.ops.profiler._call_end_callbacks_on_jit_fut._RecordFunction(event, ended)
+    return lambda: _end_thread(os.getpid()).submit(ended.set_result, None).result()
+
+
+@functools.cache
+def _end_thread(pid: int) -> ThreadPoolExecutor:
+    """Returns the thread that ends the events of process ``pid``.
+
+    The profiler shows an event as asynchronous, like Gloo's, only if another thread ends it.
+    """
+    return ThreadPoolExecutor(1, "hora-profiler")
 
 
 def start_timeline(group: int, global_rank: int) -> None:

@@ -92,7 +92,8 @@ class StagedCall:
         copy = OutputCopy(write, self._outputs)
         number = self._collectives.call(method, arguments, self._method, self._signature, copy)
         if number is None:
-            found = {f"{t.dtype} on {t.device}" for t in tensors_in(arguments[:2]) if _is_tensor(t)}
+            tensors = [*self._outputs, *inputs_of(self._method, self._arguments)]
+            found = {f"{tensor.dtype} on {tensor.device}" for tensor in tensors}
             raise UsageError(
                 f"{self._method}: unsupported tensors ({', '.join(sorted(found))}). Pass CPU or "
                 "CUDA tensors of an unpacked dtype"
@@ -291,12 +292,10 @@ class StagedCall:
             )
 
 
-def _is_tensor(value: Any) -> bool:
-    return isinstance(value, torch.Tensor)
-
-
 def _map(function: Callable[[torch.Tensor], torch.Tensor], operand: Any) -> Any:
-    return function(operand) if _is_tensor(operand) else [_map(function, item) for item in operand]
+    if isinstance(operand, torch.Tensor):
+        return function(operand)
+    return [_map(function, item) for item in operand]
 
 
 def _empty_like(tensor: torch.Tensor) -> torch.Tensor:

@@ -7,9 +7,9 @@ import os
 import queue
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch._C._distributed_c10d import Reducer, _register_work
@@ -33,35 +33,22 @@ _OP_TYPES = {
 }
 
 
-class Operation(Protocol):
-    """The part of an engine handle's interface that ``Work`` uses."""
-
-    def wait(self, timeout: float | None = None) -> Any:
-        """Blocks until the operation completes, and raises its error, if any."""
-
-    def done(self) -> bool:
-        """Returns whether the operation has completed, also on the GPU."""
-
-    def source(self) -> int:
-        """Returns the sender's rank for a receive."""
-
-
 class Work(TorchWork):
     """Engine operations that were started together. Subclasses override ``_wait`` and ``_poll``."""
 
     method = ""  # the process group method that started the work
-    _handles: Sequence[Operation] = ()
+    _handles: Sequence[_core.Handle] = ()
     _copy: OutputCopy | None = None
     _number = 0
     _registered: Sequence[torch.Tensor] = ()
     _is_waited = False
     _future: torch.futures.Future[Tensors] | None = None
-    _observers: tuple[Callable[[bool], None], ...] = ()
+    observer: Callable[[], None] | None = None  # called once, when a caller sees the completion
 
     def __init__(
         self,
         completions: CompletionThread,
-        handles: Sequence[Operation],
+        handles: Sequence[_core.Handle],
         outputs: Tensors,
         finish: Callable[[], None] | None = None,
     ) -> None:
@@ -108,11 +95,11 @@ class Work(TorchWork):
         except WaitTimeoutError:
             raise
         except Exception:
-            self._notify(is_success=False)
+            self._notify()
             raise
         self._is_waited = True
-        if self._observers:
-            self._notify(is_success=True)
+        if self.observer is not None:
+            self._notify()
         if self._future is not None and not self._future.done():
             self._completions.complete(self)
             self._future.wait()  # another thread may be completing it
@@ -122,13 +109,9 @@ class Work(TorchWork):
                 torch.ops._c10d_functional.wait_tensor(tensor)  # unregisters the work
         return True
 
-    def observe(self, observer: Callable[[bool], None]) -> None:
-        """Calls ``observer(is_success)`` once, when a caller first sees the work completed."""
-        self._observers += (observer,)
-
-    def _notify(self, *, is_success: bool) -> None:
-        for observer in vars(self).pop("_observers", ()):
-            observer(is_success)
+    def _notify(self) -> None:
+        if self.observer is not None and (observer := vars(self).pop("observer", None)):
+            observer()
 
     def register(self, tensors: Tensors) -> None:
         """Registers the work, so that a graph waits for it before it uses one of ``tensors``."""
@@ -145,9 +128,8 @@ class Work(TorchWork):
     def is_completed(self) -> bool:
         """Returns whether the operation has completed, also on the GPU, or has failed."""
         is_done = self._poll()
-        if is_done and self._observers:
-            with suppress(Exception):  # wait() raises the error again
-                self.wait()
+        if is_done:
+            self._notify()
         return is_done
 
     def is_done_within(self, seconds: float) -> bool:
@@ -263,7 +245,7 @@ class CombinedWork(Work):
     def _wait(self, limit_s: float | None) -> None:
         for work in self._works:
             work._wait(limit_s)
-            work._notify(is_success=True)
+            work._notify()
 
     def _poll(self) -> bool:
         return all(work._poll() for work in self._works)
@@ -323,12 +305,12 @@ class CompletionThread:
             try:
                 work._wait(None)
             except Exception as error:
-                work._notify(is_success=False)
+                work._notify()
                 self.last_error = error
                 if (promise := self._promises.pop(id(work), None)) is not None:
                     promise.set_exception(error)
                 return False
-            work._notify(is_success=True)
+            work._notify()
             if (promise := self._promises.pop(id(work), None)) is not None:
                 promise.set_result(work.result())
             return True
