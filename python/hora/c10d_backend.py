@@ -11,6 +11,7 @@ import functools
 import importlib
 import os
 import sys
+import warnings
 from typing import Any
 
 NAME = "hora"
@@ -44,6 +45,11 @@ def _patch_init_process_group() -> None:
     def init_process_group(backend: Any = None, *args: Any, **kwargs: Any) -> Any:
         switch = sys.modules.get("hora.replace_gloo")
         if str(backend).lower() != NAME and not (switch and switch.replaces_all_of(backend)):
+            warnings.warn(
+                f"init_process_group: this elastic job cannot recover a group on backend "
+                f'{backend!r} after a failure. Use backend "hora", or horarun --replace-gloo',
+                stacklevel=2,
+            )
             return original(backend, *args, **kwargs)
         groups = importlib.import_module("hora.torch.elastic.process_groups")
         return groups.init_process_group(original, backend, *args, **kwargs)

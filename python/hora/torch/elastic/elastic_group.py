@@ -10,7 +10,7 @@ from typing import Any, NoReturn, TypeVar
 
 from torch._C._distributed_c10d import HashStore
 
-from hora.errors import HoraError, PeerFailedError, ShutDownError, UsageError
+from hora.errors import ErrorReason, HoraError, PeerFailedError, ShutDownError, UsageError
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.nccl_group import NcclProcessGroup
 
@@ -53,7 +53,12 @@ class ElasticProcessGroup(NcclProcessGroup):
     def connect(self, spec: GroupSpec) -> None:
         """Blocks until the ranks of ``spec`` have joined. Raises ``HoraError`` on failure."""
         self.disconnect()
-        self._connect(spec)
+        try:
+            self._connect(spec)
+        except UsageError as error:  # outside an elastic job, a peer's early exit is a misuse
+            if error.reason is ErrorReason.PEER_EXITED:
+                raise PeerFailedError(str(error), reason=error.reason, ranks=error.ranks) from error
+            raise
         self.is_connected = True
 
     def disconnect(self) -> None:

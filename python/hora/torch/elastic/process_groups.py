@@ -28,6 +28,7 @@ from hora.errors import (
     HostsUpdatedInterrupt,
     MismatchError,
     PeerFailedError,
+    ResourceError,
     ShutDownError,
     StallError,
     UsageError,
@@ -42,7 +43,7 @@ from hora.torch.elastic.elastic_group import ElasticProcessGroup
 from hora.torch.objects import allgather_object, broadcast_object
 
 _RANK_LOST = (PeerFailedError, ShutDownError, StallError)
-# Rank 0 listens before it sends the address, so a connection fails only if rank 0 has failed.
+# Rank 0 listens before it sends the address. PyTorch would retry a refused connection for minutes.
 _STORE_CONNECT_TIMEOUT = timedelta(seconds=5)
 
 
@@ -112,11 +113,14 @@ class GroupRecovery:
         """Creates a group, or returns None if the default group is not elastic."""
         if not self._is_initializing and not _is_default_group_elastic():
             return None
+        # hora cannot wake a rank that waits for a lost peer in PyTorch's NCCL backend.
+        defaults = {"HORA_GPU_BACKEND": "staged", **spec.defaults}
+        spec = dataclasses.replace(spec, defaults=defaults, check=_raise_if_rank_lost)
         group = ElasticProcessGroup(spec)
         group.is_in_setup = self._is_in_setup
         if self._generation is not None:
             with self._tolerating_failure_in_setup():
-                group.connect(dataclasses.replace(spec, check=_raise_if_rank_lost))
+                group.connect(spec)
         return group
 
     @contextmanager
@@ -135,7 +139,7 @@ class GroupRecovery:
         existing, group_count = list(_world.pg_map), _world.group_count
         attributes = getattr(state, "__dict__", {})
         # A script's own sync may broadcast from rank 0, which must then be a surviving process.
-        by_slot = type(state).sync.__module__.startswith("hora.")
+        by_slot = state.sync.__module__.startswith("hora.")
         if by_slot:
             detect.session.send_to_launcher(launcher_protocol.OrderBySlot())
         try:
@@ -174,15 +178,14 @@ class GroupRecovery:
         world = _groups()[0].spec
         store = _open_store(timedelta(seconds=world.timeout_s))
         for group in _groups():
-            ranks = tuple(range(runtime.size())) if group.spec.ranks == world.ranks else None
-            ranks = ranks or group.spec.ranks
+            is_subgroup = group.spec.ranks != world.ranks
+            ranks = group.spec.ranks if is_subgroup else tuple(range(runtime.size()))
             spec = dataclasses.replace(
                 group.spec,
                 rank=ranks.index(runtime.rank()),
                 ranks=ranks,
                 store=PrefixStore(f"{group.group_name}/", store),
                 key=derive_key(_assignment().key, f"process group {group.group_name}"),
-                check=_raise_if_rank_lost,
             )
             group.connect(spec)
             _world.pg_map[group] = _world.pg_map[group][0], spec.store
@@ -233,8 +236,10 @@ def _open_store(timeout: timedelta) -> Store:
     try:
         store = TCPStore(address, port, timeout=_STORE_CONNECT_TIMEOUT)
     except dist.DistError as error:
-        raise PeerFailedError(
-            f"cannot connect to the torch.distributed store of rank 0 at {address}, port {port}",
+        _raise_if_rank_lost()
+        raise ResourceError(
+            f"cannot connect to the torch.distributed store of rank 0 at {address}, port {port}. "
+            "Allow connections between the ranks on all ports",
             reason=ErrorReason.UNREACHABLE,
             ranks=[0],
         ) from error
