@@ -49,6 +49,7 @@ class ErrorFeedback:
         self._prefix = prefix
         loaded, self._loaded = self._loaded, {}
         if loaded:
+            self._has_sent |= bool(loaded["errors"])  # they must follow the next change of scale
             fraction = loaded["ranks"] / self._process_set.size()
             for name, residuals in loaded["errors"].items():
                 for index, residual in enumerate(residuals):
