@@ -13,6 +13,7 @@ from datetime import timedelta
 from typing import Any
 
 import torch
+from torch._C import _are_functorch_transforms_active
 from torch._C._distributed_c10d import (
     AllreduceOptions,
     Backend,
@@ -150,8 +151,14 @@ class Collectives:
 
     def allreduce(self, tensors: Any = None, opts: Any = None, *more: Any, **named: Any) -> Work:
         """Reduces a tensor in place."""
-        if type(opts) is AllreduceOptions and type(tensors) is list and not (more or named):
-            return self._dispatch("allreduce", tensors, opts)
+        is_long_form = type(opts) is AllreduceOptions and type(tensors) is list
+        if is_long_form and not (more or named or is_traced() or profiling()):
+            # Bypasses _dispatch, whose frames are measurable in a small allreduce.
+            number = self._call("allreduce", (tensors, opts))
+            if number == 0:
+                return self._done
+            if number is not None:
+                return self._pending_work("allreduce", (tensors, opts), number)
         return self._dispatch_any("allreduce", (tensors, opts, *more), named)
 
     allreduce_sparse = allreduce
@@ -296,10 +303,14 @@ class Collectives:
 
     def send(self, tensors: Tensors, to: int = ANY_RANK, tag: int = 0, **named: int) -> Work:
         """Sends a tensor. Sends and receives with the same tag match in call order."""
+        if not named and self._is_plain_message(tensors):
+            return self._p2p.send(tensors[0], to, tag)
         return self._dispatch("send", tensors, _peer("send", to, named, "dstRank"), tag)
 
     def recv(self, tensors: Tensors, source: int = ANY_RANK, tag: int = 0, **named: int) -> Work:
         """Receives a tensor. Sends and receives with the same tag match in call order."""
+        if not named and self._is_plain_message(tensors):
+            return self._p2p.receive(tensors[0], source, tag)
         return self._dispatch("recv", tensors, _peer("recv", source, named, "srcRank"), tag)
 
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:
@@ -372,6 +383,17 @@ class Collectives:
         if _allow_inflight_collective_as_graph_input():
             work.register(work.result())
         return work
+
+    def _is_plain_message(self, tensors: Tensors) -> bool:
+        """Returns whether ``_dispatch`` would only pass a send or receive on to ``_p2p``."""
+        return (
+            len(tensors) == 1
+            and type(tensors[0]) is torch.Tensor
+            and tensors[0].is_cpu
+            and self._coalesced is None
+            and not (is_traced() or profiling() or _are_functorch_transforms_active())
+            and not _allow_inflight_collective_as_graph_input()
+        )
 
     def _start_message(self, method: str, arguments: tuple[Any, ...]) -> Work:
         tensors, tag = arguments[0], arguments[-1]

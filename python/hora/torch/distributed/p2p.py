@@ -98,23 +98,25 @@ class _Message(Work):
         self._p2p = p2p
         self._timeout_s = p2p._spec.timeout_s
         self.peer, self.tag = address
-        super().__init__(p2p._completions, (handle,), [tensor], finish)
+        Work.__init__(self, p2p._completions, (handle,), [tensor], finish)
 
     def _wait(self, limit_s: float | None) -> None:
         try:
-            super()._wait(self._timeout_s if limit_s is None else limit_s)
+            Work._wait(self, self._timeout_s if limit_s is None else limit_s)
             return
         except WaitTimeoutError:
             if limit_s is not None:
                 raise
         self._cancel()
-        super()._wait(None)  # raises StallError, unless the message has just arrived
+        Work._wait(self, None)  # raises StallError, unless the message has just arrived
 
     def _cancel(self) -> None:
         raise NotImplementedError
 
 
 class _Send(_Message):
+    method = "send"
+
     def _cancel(self) -> None:
         self._p2p.cancel_send(self.peer, self.tag, self._timeout_s)
 
@@ -125,6 +127,8 @@ class _Receive(_Message):
     A caller that retries with a new receive would otherwise lose a message without an error.
     """
 
+    method = "recv"
+
     def _cancel(self) -> None:
         self._p2p.cancel_receives(self.peer, self.tag, self._timeout_s)
 
@@ -132,7 +136,7 @@ class _Receive(_Message):
         """Blocks until the message has arrived. After ``WaitTimeoutError`` it is still expected."""
         self._p2p._overdue.discard(self)
         try:
-            return super().wait(timeout)
+            return Work.wait(self, timeout)
         except WaitTimeoutError:
             self._p2p._overdue.add(self)
             raise

@@ -53,7 +53,7 @@ class Work(TorchWork):
         finish: Callable[[], None] | None = None,
     ) -> None:
         """``finish`` runs once, as soon as ``handles`` have completed, to write ``outputs``."""
-        super().__init__()
+        TorchWork.__init__(self)
         self._completions = completions
         self._handles = handles
         self._outputs = outputs
@@ -89,9 +89,8 @@ class Work(TorchWork):
         For CUDA tensors, the current stream waits instead of the host. A ``timeout`` of zero means
         none. After ``WaitTimeoutError`` the operation is still pending.
         """
-        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         try:
-            self._wait(seconds if seconds and seconds > 0 else None)
+            self._wait(_limit_of(timeout) if timeout else None)
         except WaitTimeoutError:
             raise
         except Exception:
@@ -356,6 +355,11 @@ class CompletionThread:
             task()
             self._is_busy = False
             del task
+
+
+def _limit_of(timeout: timedelta | float) -> float | None:
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    return seconds if seconds > 0 else None
 
 
 @functools.cache
