@@ -67,6 +67,7 @@ nav:
       - Mixed precision: concepts/mixed-precision.md
       - Imbalanced data: concepts/imbalanced-data.md
       - Compression: concepts/compression.md
+      - Sharded update: concepts/sharded-update.md
       - Local SGD and DiLoCo: concepts/local-sgd.md
       - Gossip: concepts/gossip.md
       - Parameter servers: concepts/parameter-server.md

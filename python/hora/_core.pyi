@@ -537,8 +537,8 @@ class GradientCollector:
     def holds(self, groups: Any) -> bool: ...  # whether the param_groups match ours, in order
     def set_key(self, index: int, key: str) -> None: ...
     def set_direct(self, index: int, direct: bool) -> None: ...
-    def set_view(self, index: int, view: Any) -> None:
-        """Stores this parameter's gradients in ``view`` from now on."""
+    def set_view(self, index: int, view: Any | None) -> None:
+        """Stores this parameter's gradients in ``view`` from now on; None removes the view."""
     def view(self, index: int) -> Any | None: ...
     def set_passes(self, passes: int) -> None: ...
     def submit(self) -> int:
@@ -549,6 +549,8 @@ class GradientCollector:
         """Submits, waits and resets. Returns False early if the caller must handle a gradient."""
     def failures(self) -> list[tuple[int, HoraError | None]]:
         """Returns (index, error) per failed gradient; None if it was modified in flight."""
+    def has_modified(self) -> bool:
+        """Returns whether a gradient that is ready, but not submitted, has been modified."""
     def mark_changed(self) -> None: ...  # bumps the versions of the submitted gradients
     def expect(self, index: int, gradient: Any, reduction: Any) -> None:
         """Records that the caller is reducing this gradient and needs ``reduction`` to finish."""

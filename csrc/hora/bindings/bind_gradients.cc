@@ -101,6 +101,7 @@ void BindGradients(py::module_& module) {
       .def("wait", &Collector::Wait)
       .def("reduce_all", &Collector::ReduceAll)
       .def("failures", &Collector::Failures)
+      .def("has_modified", &Collector::HasModified)
       .def("mark_changed", &Collector::MarkReduced)
       .def("expect", &Collector::Expect)
       .def("reclaim", &Collector::Reclaim, py::arg("indices") = py::none())

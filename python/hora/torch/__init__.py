@@ -122,6 +122,7 @@ if TYPE_CHECKING:
     from hora.torch.algorithms.local_sgd import LocalSGD
     from hora.torch.algorithms.parameter_server import ParameterServer
     from hora.torch.algorithms.power_sgd import PowerSGD
+    from hora.torch.algorithms.sharded_update import ShardedUpdate
     from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
     from hora.torch.optimizer.learning_rate import scale_lr, warmup
     from hora.torch.optimizer.strategy import AllReduce, Strategy
@@ -172,6 +173,7 @@ __all__ = [
     "ProcessSet",
     "Product",
     "ResourceError",
+    "ShardedUpdate",
     "ShutDownError",
     "StallError",
     "Strategy",
@@ -265,6 +267,7 @@ _MODULES = {
     "hora.torch.algorithms.local_sgd": ("LocalSGD",),
     "hora.torch.algorithms.parameter_server": ("ParameterServer",),
     "hora.torch.algorithms.power_sgd": ("PowerSGD",),
+    "hora.torch.algorithms.sharded_update": ("ShardedUpdate",),
     "hora.torch.optimizer.distributed_optimizer": ("DistributedOptimizer",),
     "hora.torch.optimizer.learning_rate": ("scale_lr", "warmup"),
     "hora.torch.optimizer.strategy": ("AllReduce", "Strategy"),

@@ -110,15 +110,20 @@ def train():
     model = nn.Sequential(nn.Linear(8, 300), nn.Linear(300, 50))
     adam = torch.optim.Adam(model.parameters())
     optimizer = hvd.DistributedOptimizer(adam, model.named_parameters())
-    state = hvd.elastic.TorchState(model, optimizer, step=0)
+    head = nn.Linear(50, 30)
+    sharded = torch.optim.Adam(head.parameters())
+    sharded = hvd.DistributedOptimizer(sharded, algorithm=hvd.ShardedUpdate())
+    state = hvd.elastic.TorchState(model, optimizer, head=head, sharded=sharded, step=0)
 
     @hvd.elastic.run
     def run(state):
         while state.step < 20:
             data = torch.Generator().manual_seed(100 * state.step + hvd.rank())
             optimizer.zero_grad()
-            model(torch.randn(4, 8, generator=data)).square().sum().backward()
+            sharded.zero_grad()
+            head(model(torch.randn(4, 8, generator=data))).square().sum().backward()
             optimizer.step()
+            sharded.step()
             state.step += 1
             steps.append(state.step)
             state.commit()
@@ -126,7 +131,7 @@ def train():
     run(state)
     moments = {{f"{{index}}.{{name}}": value for index, one in adam.state_dict()["state"].items()
                for name, value in one.items()}}
-    return model.state_dict() | moments
+    return model.state_dict() | head.state_dict() | moments
 
 steps = [0]
 kill_before_write(SharedSnapshot)

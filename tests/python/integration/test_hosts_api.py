@@ -16,7 +16,7 @@ DEADLINE_S = 300  # the tests use every core
 pytestmark = pytest.mark.unhurried
 PARALLEL = Path(__file__).parents[1] / "parallel"
 FLAT_TESTS = ("operations", "gather_scatter")
-LAYERED_TESTS = ("process_sets", "optimizer", "adasum")
+LAYERED_TESTS = ("process_sets", "optimizer", "adasum", "sharded_update")
 
 
 @pytest.mark.timeout(330)

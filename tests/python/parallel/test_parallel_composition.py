@@ -23,6 +23,7 @@ def algorithms(hvd):
         "Gossip": {"algorithm": hvd.Gossip()},
         "ParameterServer": {"algorithm": hvd.ParameterServer()},
         "PowerSGD": {"algorithm": hvd.PowerSGD(rank=1, min_rate=1)},
+        "ShardedUpdate": {"algorithm": hvd.ShardedUpdate()},
         "Adasum": {"op": hvd.Adasum},
         "step_in_backward": {"step_in_backward": True},
     }

@@ -58,6 +58,10 @@ CASES = {
     "overlap": Case(lambda: {"overlap": True}, "averages", is_exact=True),
     "bucket views": Case(lambda: {"gradient_as_bucket_view": True}, "averages", is_exact=True),
     "step_in_backward": Case(lambda: {"step_in_backward": True}, "raises", is_exact=True),
+    "ShardedUpdate": Case(lambda: {"algorithm": hvd.ShardedUpdate()}, "averages", is_exact=True),
+    "ShardedUpdate, Int8": Case(
+        lambda: {"algorithm": hvd.ShardedUpdate(), "compression": hvd.Int8(**ALWAYS)}, "averages"
+    ),
     "Adasum": Case(lambda: {"op": hvd.Adasum}, "warns"),
     "Compression.fp16": compressed(hvd.Compression.fp16),
     "Compression.bf16": compressed(hvd.Compression.bf16),

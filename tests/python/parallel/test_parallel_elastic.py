@@ -22,6 +22,7 @@ OPTIONS = {
     "LocalSGD": lambda hvd: {"algorithm": hvd.LocalSGD(every=4, outer=nesterov, fragments=2)},
     "Gossip": lambda hvd: {"algorithm": hvd.Gossip("exp2")},
     "Gossip, every=3": lambda hvd: {"algorithm": hvd.Gossip("ring", every=3)},
+    "ShardedUpdate": lambda hvd: {"algorithm": hvd.ShardedUpdate()},
     "ParameterServer": lambda hvd: {"algorithm": hvd.ParameterServer()},
 }
 

@@ -156,6 +156,7 @@ ALGORITHMS = {
     "LocalSGD": lambda hvd: {"algorithm": hvd.LocalSGD(every=1)},
     "Gossip": lambda hvd: {"algorithm": hvd.Gossip("full")},
     "PowerSGD": lambda hvd: {"algorithm": hvd.PowerSGD(rank=1, min_rate=1)},
+    "ShardedUpdate": lambda hvd: {"algorithm": hvd.ShardedUpdate()},
     "TopK": lambda hvd: {"compression": hvd.TopK(share=0.1, min_numel=1, inside_hosts=True)},
 }
 

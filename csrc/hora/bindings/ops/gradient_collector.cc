@@ -78,8 +78,7 @@ void GradientCollector::Exchange(std::size_t index, py::object parameter) {
   exchanged.passes_left = passes_;
   exchanged.handle.reset();
   exchanged.reduction = {};
-  if (exchanged.view) viewed_bytes_ -= exchanged.view_memory.nbytes();
-  exchanged.view = {};
+  SetView(index, py::none());
   exchanged.parameter = std::move(parameter);
 }
 
@@ -99,6 +98,9 @@ bool GradientCollector::Holds(py::handle groups) const {
 
 void GradientCollector::SetView(std::size_t index, py::object view) {
   Slot& target = slot(index);
+  if (target.view) viewed_bytes_ -= target.view_memory.nbytes();
+  target.view = {};
+  if (view.is_none()) return;
   if (!ReadTensor(view, target.view_memory)) throw py::type_error("a view must be a dense tensor");
   target.view = std::move(view);
   viewed_bytes_ += target.view_memory.nbytes();
@@ -234,6 +236,11 @@ bool GradientCollector::ReduceAll() {
 
 bool GradientCollector::IsUnmodified(const Slot& slot) {
   return GradientOf(slot.parameter).is(slot.gradient) && VersionOf(slot.gradient) == slot.version;
+}
+
+bool GradientCollector::HasModified() const {
+  return std::ranges::any_of(
+      slots_, [](const Slot& slot) { return slot.state == State::kReady && !IsUnmodified(slot); });
 }
 
 py::list GradientCollector::Failures() const {

@@ -48,6 +48,7 @@ class GradientCollector {
   void SetKey(std::size_t index, std::string key) { slot(index).key = std::move(key); }
   void SetDirect(std::size_t index, bool direct) { slot(index).direct = direct; }
   // Stores the parameter's gradient in `view`, a dense tensor of the same shape and dtype.
+  // None removes the view.
   void SetView(std::size_t index, pybind11::object view);
   pybind11::object ViewOf(std::size_t index) const;  // None if there is no view
   void SetPasses(int passes);
@@ -67,6 +68,8 @@ class GradientCollector {
   // Returns (index, error) for each failed reduction, and (index, None) for each gradient that was
   // modified or replaced while in flight.
   pybind11::list Failures() const;
+  // Returns whether a gradient that is ready, but not submitted, was modified or replaced.
+  bool HasModified() const;
   void MarkReduced() const;  // bumps the version counters of the submitted gradients
 
   // Records that the caller is reducing this gradient. Stores `reduction` for Reclaim to return.

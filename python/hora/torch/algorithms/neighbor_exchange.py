@@ -16,6 +16,7 @@ from hora.errors import MismatchError, StallError, WaitTimeoutError
 from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, id_of, rank_in_set
 from hora.torch.algorithms.delta_codec import DeltaCodec
+from hora.torch.algorithms.host_group import is_on_this_host
 
 # Gives each optimizer a message tag. All ranks make their first exchanges in the same order.
 _tags = SequenceCounter()
@@ -160,9 +161,7 @@ class NeighborExchange:
 
     def _codec_for(self, codec: Codec | None, peer: int) -> Codec | None:
         """Returns the codec for messages to a rank; None within a host unless ``inside_hosts``."""
-        topology = _core.topology()  # ranks are numbered host by host
-        first = topology.rank - topology.local_rank
-        is_local = first <= self._process_set.ranks[peer] < first + topology.local_size
+        is_local = is_on_this_host(self._process_set.ranks[peer])
         return None if codec is None or (is_local and not codec.inside_hosts) else codec
 
     def _wait(self, handle: _core.Handle, peer: int, action: str) -> None:

@@ -124,7 +124,8 @@ class DistributedOptimizerEntry(OptimizerEntry):
 
     def capture(self) -> tuple[Any, Extra]:
         """Adds the process set and the count of backward passes."""
-        state, extra = super().capture()
+        with self.value._strategy.aliasing_state():
+            state, extra = super().capture()
         process_set = self.value.process_set
         extra["ranks"] = None if process_set.process_set_id == 0 else process_set.ranks
         extra["step"] = self.value._step_state()

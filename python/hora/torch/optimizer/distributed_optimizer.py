@@ -97,8 +97,8 @@ class DistributedOptimizer(WrappedOptimizer):
         overlap: True reduces gradients on a background thread during the backward pass; False
             reduces them in ``step`` or ``synchronize``. The default is True for CUDA parameters and
             on hosts with more cores than ranks and their threads. May differ between ranks.
-        algorithm: The ``Strategy`` that synchronizes the ranks, such as ``LocalSGD(...)``,
-            ``Gossip(...)`` or a user-defined one. The default is ``AllReduce()``.
+        algorithm: The ``Strategy`` that synchronizes the ranks, such as ``ShardedUpdate()``,
+            ``LocalSGD(...)`` or a user-defined one. The default is ``AllReduce()``.
         pruned: A model that is or will be pruned with ``torch.nn.utils.prune``. Gradients of pruned
             elements are not sent. All ranks must have the same masks.
         check_replicas: Compare checksums of the parameters across the ranks at steps 1, 2, 4, 8 and
@@ -295,8 +295,11 @@ class DistributedOptimizer(WrappedOptimizer):
             # A custom reduction cannot know that the last backward pass has run. GradScaler does.
             self._finish_reduction()
 
-    def _finish_reduction(self) -> None:
-        """Blocks until the gradients are reduced. The first call verifies the parameters."""
+    def _finish_reduction(self, *, for_step: bool = False) -> None:
+        """Blocks until the gradients are reduced. The first call verifies the parameters.
+
+        With ``for_step``, the step follows at once, so a strategy may reduce them as part of it.
+        """
         self._sync_param_groups()
         reducer = self._reducer
         is_due = not reducer.is_reduced
@@ -313,7 +316,10 @@ class DistributedOptimizer(WrappedOptimizer):
             with drain_on_peer_failure(reducer):
                 check = verify_same_parameters(name, *parameters, self.process_set, steps)
             self._replica_check = check
-        if stopwatch.is_running and is_due:
+        may_defer = is_due and self._strategy.updates_parameters and self._is_member
+        if may_defer and self._strategy.defer_reduction(for_step and not stopwatch.is_running):
+            reducer.skip()
+        elif stopwatch.is_running and is_due:
             self._finish_timed()
         else:
             reducer.finish()
@@ -463,7 +469,13 @@ class DistributedOptimizer(WrappedOptimizer):
         if closure is not None:
             self._require_gradients("step(closure)")
         if more or options:
-            self._require_gradients(f"step({', '.join([*map(repr, more), *options])})")
+            call = f"step({', '.join([*map(repr, more), *options])})"
+            self._require_gradients(call)
+            if self._strategy.updates_parameters:
+                raise UsageError(
+                    f"{call}: {type(self._strategy).__name__} passes no arguments to the wrapped "
+                    "optimizer's step. Remove them, or use AllReduce()"
+                )
         step = partial(self._step_wrapped, more, options)
         if not self._strategy.reduces_gradients:
             self._unscale()  # each rank has its own loss scale
@@ -477,6 +489,10 @@ class DistributedOptimizer(WrappedOptimizer):
             return self._step_with_strategy(step, None)
         self._before_gradients_are_read()  # some optimizers read them before the closure runs
         try:
+            if self._strategy.updates_parameters:
+                loss = torch.enable_grad()(self._run_closure)(closure)
+                self._step_with_strategy(step, None)
+                return loss
             return self._step_with_strategy(step, partial(self._run_closure, closure))
         finally:
             self._reducer.start_next_step()
@@ -484,7 +500,7 @@ class DistributedOptimizer(WrappedOptimizer):
     def _reduce_for_step(self) -> None:
         already_reduced = self._was_synchronized and self._reducer.is_reduced
         if self._step_reduces or self._reducer.is_custom:
-            self._finish_reduction()
+            self._finish_reduction(for_step=True)
         elif self._reducer.pending:
             raise UsageError(
                 "step() inside skip_synchronize(), but the gradients are still being reduced: call "
@@ -506,7 +522,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._reducer.start_next_step()
         loss = closure()
         if self._step_reduces:
-            self._finish_reduction()
+            self._finish_reduction(for_step=True)
         if not self._is_member:
             return loss
         return averaged_loss(loss, self._reducer.weight, self.process_set)

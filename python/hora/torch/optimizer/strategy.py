@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NoReturn
 
 import torch
@@ -52,6 +53,8 @@ class Strategy:
             closure is called before them. Ignored with ``reduces_gradients``.
         frees_gradients: If not empty, the strategy frees gradients before ``step()``. Features that
             need all gradients then raise an error that quotes this string as the cause.
+        updates_parameters: If True, ``before_step`` updates the parameters from the reduced
+            gradients, so a closure is called before it. Requires ``reduces_gradients``.
         trains_apart: If True, parameters or optimizer state differ between ranks after a step, so
             each surviving rank of an elastic job keeps its own values.
         own: The rank-local keys of ``state_dict``. A joining rank starts without them.
@@ -63,6 +66,7 @@ class Strategy:
     reduces_gradients = False
     takes_gradients = False
     frees_gradients = ""
+    updates_parameters = False
     trains_apart = True
     own: frozenset[str] = frozenset()
     optimizer: torch.optim.Optimizer
@@ -98,6 +102,15 @@ class Strategy:
         Called only with ``reduces_gradients`` and if a subclass overrides it. The gradients still
         include the loss scale of a ``GradScaler``.
         """
+
+    def defer_reduction(self, is_allowed: bool) -> bool:
+        """Returns whether ``before_step`` will reduce the gradients itself, so that none is sent.
+
+        With ``updates_parameters``, it is called on all ranks before each reduction. ``is_allowed``
+        is False if this rank needs the reduced gradients before the step.
+        """
+        del is_allowed
+        return False
 
     def on_synchronize(self) -> None:
         """Handles ``optimizer.synchronize()`` without ``reduces_gradients``. Warns by default."""
@@ -154,6 +167,10 @@ class Strategy:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Replaces the strategy's state with a result of ``state_dict``."""
 
+    def aliasing_state(self) -> AbstractContextManager[None]:
+        """Returns a context in which ``state_dict`` need not protect shared state by copying it."""
+        return nullcontext()
+
     def begin_anew(self, description: Strategy, settings: OptimizerSettings) -> None:
         """Resets the strategy to ``description``, the original instance, and attaches it again."""
         vars(self).update(vars(copy.copy(description)))
@@ -179,5 +196,5 @@ def refuse_synchronize(algorithm: str) -> NoReturn:
     """Raises ``UsageError`` for ``synchronize()`` with an algorithm that has no mean gradient."""
     raise UsageError(
         f"synchronize(): with {algorithm}, no rank holds the averaged gradients. Remove the call "
-        "to clip each rank's own gradients, or use AllReduce() or PowerSGD() to clip their average"
+        "to clip each rank's own gradients, or use an algorithm such as AllReduce()"
     )

@@ -131,7 +131,7 @@ class GradientEncoding:
         sent = payload
         if payload.is_complex() and self._needs_real_values:
             payload = payload.resolve_conj().contiguous()
-            sent = torch.view_as_real(torch.atleast_1d(payload)).flatten(-2)
+            sent = torch.view_as_real(payload).flatten(max(0, payload.dim() - 1))
         if payload is gradient:
             return [sent], None
 

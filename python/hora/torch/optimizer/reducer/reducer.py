@@ -262,6 +262,11 @@ class GradientReducer:
             self._without_view.remove(state)
             self._with_view.append(state)
 
+    def set_views(self, views: Mapping[torch.Tensor, torch.Tensor]) -> None:
+        """Stores the gradients of these parameters in the given tensors, and no others in views."""
+        for state in self._states:
+            self._collector.set_view(state.index, views.get(state.parameter))
+
     def renew_views(self) -> None:
         """Makes ``allocate_views`` replace all views; symmetric memory belongs to one group."""
         states = {state.index: state for state in self._with_view + self._without_view}
@@ -365,6 +370,30 @@ class GradientReducer:
         finally:
             self._wait()
         collector.reduced = True
+
+    def has_plain_gradients(self) -> bool:
+        """Returns whether ``finish`` would only allreduce dense gradients that are still local.
+
+        Sets missing gradients to zeros.
+        """
+        collector = self._collector
+        if not self._all_direct or collector.early or self._overrun or collector.has_modified():
+            return False
+        return not any(
+            state.gradient_to_reduce(collector.view(state.index)).is_sparse
+            for state in self._states
+            if state.parameter.requires_grad
+        )
+
+    def skip(self) -> None:
+        """Ends the reduction like ``finish``, but leaves the gradients local."""
+        self.register_hooks()
+        self._reset()
+        self._collector.reduced = True
+
+    def disable_overlap(self) -> None:
+        """Keeps the hooks from submitting gradients. Call it before ``assign_names``."""
+        self._send_policy.overlaps = False
 
     def named_parameters(self) -> list[tuple[str, torch.Tensor]]:
         """Returns the parameters that require grad, each with the name of its operation."""
@@ -588,7 +617,7 @@ class SendPolicy:
         self._states = states  # shared with the reducer, which may append
         self.op_options = op_options
         self._feedback = feedback
-        self._overlaps = overlaps
+        self.overlaps = overlaps
         self._step_factor: list[float | None] = []
 
     def should_overlap(self, weight: float | None) -> bool:
@@ -599,8 +628,8 @@ class SendPolicy:
         """
         if weight is not None and self._needs_normalization():
             return False  # a hook must not wait for the other ranks' weights
-        if self._overlaps is not None or not _core.is_initialized():
-            return bool(self._overlaps)
+        if self.overlaps is not None or not _core.is_initialized():
+            return bool(self.overlaps)
         if any(state.parameter.is_cuda for state in self._states):
             return True  # the backward pass leaves the CPU cores idle
         ranks = _core.topology().local_size

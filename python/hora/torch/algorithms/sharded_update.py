@@ -1,0 +1,322 @@
+"""The strategy that splits the optimizer step among the ranks of a host."""
+
+from __future__ import annotations
+
+import warnings
+import zlib
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import optim
+from torch.optim.optimizer import _global_optimizer_pre_hooks
+
+from hora import _core
+from hora.errors import DivergenceWarning, MismatchError, UsageError
+from hora.ops import ReduceOp, SequenceCounter
+from hora.torch.algorithms.host_group import HostGroup, is_on_this_host
+from hora.torch.algorithms.shard_layout import Piece, ShardLayout
+from hora.torch.algorithms.shared_state import SharedState, State, has_other_values
+from hora.torch.operations.allreduces import allreduce_
+from hora.torch.optimizer.optimizer_settings import OptimizerSettings
+from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.replica_check import allreduce_max, checksum
+from hora.torch.optimizer.strategy import Strategy
+
+__all__ = ["ShardedUpdate"]
+
+# Subclasses are not included, because they may compute something from a whole parameter.
+_ELEMENTWISE = frozenset({
+    optim.Adadelta, optim.Adagrad, optim.Adam, optim.Adamax, optim.AdamW, optim.ASGD, optim.NAdam,
+    optim.RAdam, optim.RMSprop, optim.Rprop, optim.SGD,
+})  # fmt: skip
+
+_groups = SequenceCounter()  # only its reset_count is used, to detect a new group of ranks
+
+_Batch = list[tuple[Piece, State]]
+
+
+class ShardedUpdate(Strategy):
+    """Splits the optimizer's step and state among the ranks of each host.
+
+    Each rank averages one share of the gradients, updates that share of the parameters while it is
+    in the cache, and publishes the result through shared memory. The results match ``AllReduce()``
+    up to rounding, and are identical on all ranks. Parameters must be on the CPU.
+
+    The element-wise optimizers of ``torch.optim`` are sharded by slices, and all others by whole
+    parameters, which they must update independently. LBFGS, optimizers that wrap another one, and
+    parameters with sparse gradients are updated on every rank.
+
+    The ranks of a host share one copy of ``optimizer.state``. ``state_dict()`` returns a complete
+    copy without communication, in the format of the wrapped optimizer.
+
+    With several hosts, ``synchronize()``, ``GradScaler``, compression or weights, an allreduce
+    precedes the sharded step. Otherwise no rank holds all averaged gradients, so ``step()`` sets
+    ``.grad`` to None.
+    """
+
+    reduces_gradients = True
+    trains_apart = False
+
+    def attach(
+        self,
+        optimizer: torch.optim.Optimizer,
+        reducer: GradientReducer,
+        settings: OptimizerSettings,
+    ) -> None:
+        """Validates the parameters. The first step allocates the shared memory."""
+        super().attach(optimizer, reducer, settings)
+        self._check_devices(parameters_of(optimizer))
+        self._process_set, self._op = settings.process_set, settings.op
+        is_nested = any(isinstance(each, optim.Optimizer) for each in vars(optimizer).values())
+        self.updates_parameters = not (is_nested or isinstance(optimizer, optim.LBFGS))
+        self._may_reduce = self._op in (ReduceOp.AVERAGE, ReduceOp.SUM) and not (
+            settings.is_compressed or settings.views or settings.overlap
+        )
+        self._state = SharedState(optimizer)
+        self._layout: ShardLayout | None = None
+        self._reset_count = -1
+        self._is_deferred = False  # the gradients of this step are still local
+        if self.updates_parameters and _core.is_initialized() and self._reduces_in_update():
+            reducer.disable_overlap()
+
+    def defer_reduction(self, is_allowed: bool) -> bool:
+        """Returns whether all ranks can leave the reduction to the update."""
+        self._is_deferred = False
+        if self._is_sharded() and self._is_one_host():
+            is_allowed &= self._may_reduce and not _has_step_pre_hooks(self.optimizer)
+            (count,) = self._sum(is_allowed and self.reducer.has_plain_gradients())
+            self._is_deferred = count == self._process_set.size()
+        return self._is_deferred
+
+    def before_step(self) -> bool:
+        """Runs the sharded update, inside one call of the optimizer's step hooks."""
+        if not self._is_sharded():
+            return True
+        with self.aliasing_state():
+            optim.Optimizer.profile_hook_step(lambda _: self._update())(self.optimizer)
+        self.optimizer._opt_called = True  # type: ignore[attr-defined]  # schedulers check this
+        return False
+
+    def discard_step(self) -> None:
+        """Forgets that the reduction was left to the update."""
+        self._is_deferred = False
+
+    def after_join(self) -> None:
+        """Drops a layout that was made without some of the ranks."""
+        if self._layout is not None and self._layout.host.total != self._process_set.size():
+            self._layout = None
+
+    @contextmanager
+    def aliasing_state(self) -> Iterator[None]:
+        """Returns a context in which the optimizer uses the shared state without copying it."""
+        before, self._state.is_owner_active = self._state.is_owner_active, True
+        try:
+            yield
+        finally:
+            self._state.is_owner_active = before
+
+    def _is_sharded(self) -> bool:
+        if not self.updates_parameters or self._process_set.size() == 1:
+            return False
+        topology = _core.topology()
+        return topology.cross_size != topology.size  # otherwise every host has a single rank
+
+    def _is_one_host(self) -> bool:
+        ranks = self._process_set.ranks
+        return is_on_this_host(ranks[0]) and is_on_this_host(ranks[-1])
+
+    def _reduces_in_update(self) -> bool:
+        return self._may_reduce and self._is_one_host()
+
+    @torch.no_grad()
+    def _update(self) -> None:
+        is_deferred, self._is_deferred = self._is_deferred, False
+        layout, batches = self._begin(is_deferred)
+        failure: Exception | None = None
+        fits = self._state.covers(layout)
+        try:
+            fits &= self._update_own_pieces(layout, batches, is_deferred)
+        except Exception as error:  # the other ranks must not wait for this one
+            failure = error
+        updated = [pair for batch in batches for pair in batch]
+        has_values = any(has_other_values(state) for _, state in updated)
+        digest = _digest_of_options(self.optimizer)
+        failures, misfits, with_values, total, squares = self._sum(
+            failure is not None, not fits, has_values, digest, digest * digest
+        )
+        if failures:
+            raise failure or UsageError(
+                "ShardedUpdate: the optimizer's step raised an exception on another rank, so the "
+                "parameters are partly updated. See that rank's error"
+            )
+        layout.fetch()
+        if misfits or with_values:
+            self._state.exchange(self.optimizer, layout, updated, reallocates=misfits > 0)
+            self._sum(0)  # no rank may read the state before all have written it
+        else:
+            self._state.expose(self.optimizer)
+        for parameter in layout.parameters if is_deferred else ():
+            parameter.grad = None
+        if layout.host.total * squares != total * total:  # n Σ x² = (Σ x)² only if all x are equal
+            raise MismatchError(
+                "ShardedUpdate: the options in param_groups, such as lr, differ between the ranks. "
+                "Step schedulers on all ranks. If the optimizer computes options from all of its "
+                "parameters, it cannot be sharded: use AllReduce()"
+            )
+
+    def _begin(self, is_deferred: bool) -> tuple[ShardLayout, list[_Batch]]:
+        """Waits until all ranks are ready to update, and returns this rank's work."""
+        named = sorted(self.replica_tensors(), key=lambda pair: pair[0])
+        parameters = [p for _, p in named if p.grad is None or not p.grad.is_sparse]
+        layout = self._layout
+        if not (layout and self._reset_count == _groups.reset_count and layout.matches(parameters)):
+            layout = None
+        while True:
+            batches = []
+            if layout is not None:
+                if is_deferred:
+                    layout.stage_gradients()
+                batches = [
+                    [(piece, self._state.state_of(self.optimizer, piece)) for piece in batch]
+                    for batch in layout.batches
+                ]
+            present, stale, modified = self._sum(1, layout is None, self._state.poll_modified())
+            if modified > 1:
+                warnings.warn(
+                    "ShardedUpdate: several ranks modified optimizer.state in place. The ranks of "
+                    "a host share these tensors, so each rank's change was applied to all. Assign "
+                    "new tensors instead, as in state[key] = state[key] * 0.5",
+                    RuntimeWarning,
+                    stacklevel=2,
+                )
+            if layout is not None and not stale and present == layout.host.total:
+                return layout, batches
+            layout = self._make_layout(parameters)
+
+    def _make_layout(self, parameters: list[torch.Tensor]) -> ShardLayout:
+        self._check_devices(parameters)
+        self._layout, self._reset_count = None, _groups.reset_count
+        self._compare_states(parameters)
+        self._state.forget(self.optimizer, kept=parameters)
+        self._layout = ShardLayout(
+            HostGroup(self._process_set, self._op_name()),
+            parameters,
+            splits=type(self.optimizer) in _ELEMENTWISE,
+            reduces=self._reduces_in_update(),
+            is_fused=bool(self.optimizer.defaults.get("fused")),
+        )
+        if self._reduces_in_update():
+            buffers = self._layout.gradients.items()
+            self.reducer.set_views({p: buffer for p, buffer in buffers if buffer.is_contiguous()})
+        return self._layout
+
+    def _update_own_pieces(
+        self, layout: ShardLayout, batches: list[_Batch], is_deferred: bool
+    ) -> bool:
+        """Updates and publishes the pieces. Returns whether their state fits the shared memory."""
+        optimizer = self.optimizer
+        group_of = {p: group for group in optimizer.param_groups for p in group["params"]}
+        sharded = set(layout.parameters)
+        replicated = [p for p in group_of if p not in sharded and p.grad is not None]
+        divisor = layout.host.size if self._op == ReduceOp.AVERAGE else 1
+        fits = True
+        for batch in batches:
+            work = []
+            for piece, state in batch:
+                if is_deferred:
+                    layout.reduce(piece, divisor)
+                work.append((_tensor_of(piece), group_of[piece.parameter], state))
+            if batch is batches[-1]:
+                work += [(p, group_of[p], optimizer.state[p]) for p in replicated]
+            _step_on(optimizer, work)
+            for piece, state in batch:
+                layout.publish(piece)
+                fits &= self._state.store(piece, state)
+        return fits
+
+    def _compare_states(self, parameters: list[torch.Tensor]) -> None:
+        """Warns if the optimizer state differs between ranks, judging by the smallest parameter."""
+        state = self.optimizer.state.get(min(parameters, key=torch.numel), {}) if parameters else {}
+        digest = sum(checksum(each) for each in state.values() if isinstance(each, torch.Tensor))
+        high, low = allreduce_max([digest, -digest], self._process_set, self._op_name())
+        if high != -low:
+            warnings.warn(
+                "ShardedUpdate: the ranks have different optimizer states. Call "
+                "hvd.broadcast_optimizer_state(optimizer, root_rank) after loading a checkpoint "
+                "on one rank, and after join()",
+                DivergenceWarning,
+                stacklevel=2,
+            )
+
+    def _check_devices(self, parameters: Sequence[torch.Tensor]) -> None:
+        for parameter in parameters:
+            if not parameter.is_cpu:
+                raise UsageError(
+                    f"ShardedUpdate: parameter '{self.reducer.names_by_parameter[parameter]}' is "
+                    f"on {parameter.device}, but ranks can share only CPU memory. Use AllReduce(), "
+                    'or PyTorch\'s FSDP2 or ZeroRedundancyOptimizer with the backend "hora"'
+                )
+
+    def _op_name(self) -> str:
+        return f"{self.reducer.prefix}sharded update"
+
+    def _sum(self, *numbers: int) -> list[int]:
+        """Returns the sums over the ranks that have not joined. Also a barrier."""
+        self.reducer.assign_names()
+        tensor = torch.tensor(numbers, dtype=torch.int64, device="cpu")
+        # A name that keeps its shape is negotiated from the cache.
+        name, process_set = f"{self._op_name()}.{len(numbers)}", self._process_set
+        return allreduce_(tensor, name=name, op=ReduceOp.SUM, process_set=process_set).tolist()
+
+
+def _has_step_pre_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether the script has hooks that could read the gradients before the update."""
+    hooks = *optimizer._optimizer_step_pre_hooks.values(), *_global_optimizer_pre_hooks.values()
+    return not all(isinstance(getattr(hook, "__self__", None), SharedState) for hook in hooks)
+
+
+def _tensor_of(piece: Piece) -> torch.Tensor:
+    """Returns a tensor that an optimizer can treat as a parameter, with its gradient."""
+    parameter = piece.parameter
+    if piece.is_whole:
+        return parameter
+    tensor = piece.of(parameter.detach())
+    tensor.grad = None if parameter.grad is None else piece.of(parameter.grad)
+    return tensor
+
+
+def _step_on(
+    optimizer: torch.optim.Optimizer, work: Sequence[tuple[torch.Tensor, dict[str, Any], State]]
+) -> None:
+    """Runs the optimizer's step, without hooks, on (tensor, parameter group, state) triples."""
+    groups, all_states = optimizer.param_groups, optimizer.state
+    all_parameters = [group["params"] for group in groups]
+    step: Any = type(optimizer).step
+    optimizer.state = defaultdict(dict, {tensor: state for tensor, _, state in work})
+    try:
+        for group in groups:
+            group["params"] = [tensor for tensor, own, _ in work if own is group]
+        (step.__wrapped__ if getattr(step, "hooked", False) else step)(optimizer)
+        for tensor, _, state in work:
+            if (replacement := optimizer.state[tensor]) is not state:
+                state.clear()
+                state.update(replacement)
+    finally:
+        optimizer.state = all_states
+        for group, parameters in zip(groups, all_parameters, strict=True):
+            group["params"] = parameters
+
+
+def _digest_of_options(optimizer: torch.optim.Optimizer) -> int:
+    """Returns 20 bits that depend on the numbers in ``param_groups``."""
+    numbers = [
+        float(value)
+        for group in optimizer.param_groups
+        for value in group.values()
+        if isinstance(value, (int, float)) or (isinstance(value, torch.Tensor) and not value.dim())
+    ]
+    return zlib.crc32(repr(sorted(numbers)).encode()) >> 12

@@ -1,0 +1,443 @@
+"""Tests of ShardedUpdate against a plain optimizer that trains on the data of all ranks.
+
+test_parallel_conformance.py covers what ShardedUpdate has in common with the other algorithms.
+"""
+
+from __future__ import annotations
+
+import copy
+import errno
+import os
+import pickle
+import re
+from functools import partial
+from pathlib import Path
+
+import hora.torch as hvd
+import pytest
+import torch
+from hora.errors import DivergenceWarning
+from rank_values import same_bits
+from torch import nn, optim
+
+pytestmark = [
+    pytest.mark.any_backend,
+    pytest.mark.cpu_only("ShardedUpdate rejects CUDA parameters"),
+    pytest.mark.filterwarnings("error::RuntimeWarning"),
+]
+
+
+class CountingLars(optim.Optimizer):
+    """Uses norms of whole parameters, keeps a Python number, and replaces its state tensor."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.01})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                if parameter.grad is None:
+                    continue
+                state = self.state[parameter]
+                state["count"] = state.get("count", 0) + 1
+                state["sum"] = state.get("sum", 0) + parameter.grad
+                trust = (1 + parameter.norm()) / (1 + state["sum"].norm())
+                parameter.sub_(state["sum"] * trust, alpha=group["lr"] / state["count"])
+
+
+# A large epsilon keeps optimizers from amplifying the rounding of gradients that are almost zero.
+ADAMW = partial(optim.AdamW, lr=0.01, eps=1e-3)
+OPTIMIZERS = {
+    "Adadelta": optim.Adadelta,
+    "Adafactor": optim.Adafactor,
+    "Adagrad": partial(optim.Adagrad, initial_accumulator_value=0.1, lr_decay=0.1),
+    "Adam, amsgrad": partial(optim.Adam, lr=0.01, eps=1e-3, amsgrad=True, foreach=True),
+    "Adamax": partial(optim.Adamax, eps=1e-3),
+    "AdamW": ADAMW,
+    "AdamW, fused": partial(ADAMW, fused=True),
+    "ASGD": partial(optim.ASGD, t0=1),
+    "NAdam": partial(optim.NAdam, eps=1e-3),
+    "RAdam": optim.RAdam,
+    "RMSprop": partial(optim.RMSprop, lr=1e-3, eps=1e-3, momentum=0.5, centered=True),
+    "Rprop": optim.Rprop,
+    "SGD": partial(optim.SGD, lr=0.1),
+    "SGD, momentum": partial(optim.SGD, lr=0.1, momentum=0.9, dampening=0.1, weight_decay=0.1),
+    "CountingLars": CountingLars,
+}
+
+
+@pytest.fixture(autouse=True)
+def small_chunks(monkeypatch):
+    monkeypatch.setattr("hora.torch.algorithms.shard_layout._CHUNK", 192)
+
+
+class Network(nn.Module):
+    """Has tied, scalar and non-contiguous parameters, and one that only rank 0 uses."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.second, self.tied = nn.Linear(7, 30), nn.Linear(30, 30), nn.Linear(30, 30)
+        self.tied.weight = self.second.weight
+        self.transposed = nn.Parameter(torch.randn(5, 30).T / 5)
+        self.gain, self.rare = nn.Parameter(torch.tensor(1.0)), nn.Parameter(torch.ones(5))
+
+    def forward(self, rank, step):
+        inputs = torch.randn(4, 7, generator=torch.Generator().manual_seed(100 * step + rank))
+        hidden = self.tied(self.second(self.first(inputs).tanh()).tanh())
+        outputs = hidden @ self.transposed * self.gain + (self.rare if rank == 0 else 0)
+        return (outputs - inputs[:, :5]).square().mean()
+
+
+class Training:
+    """A network with two parameter groups and a scheduler; sharded, or plain on all the data."""
+
+    def __init__(self, make=ADAMW, *, is_sharded=True, ranks=None, **options):
+        self.model, self.steps = Network(), 0
+        parameters = list(self.model.parameters())
+        self.inner = make([{"params": parameters[:4]}, {"params": parameters[4:], "lr": 0.005}])
+        self.optimizer, self.ranks = self.inner, ranks or range(hvd.size())
+        if is_sharded:
+            named, algorithm = self.model.named_parameters(), hvd.ShardedUpdate()
+            self.optimizer = hvd.DistributedOptimizer(
+                self.inner, named, algorithm=algorithm, **options
+            )
+            self.ranks = [hvd.rank()]
+        self.scheduler = optim.lr_scheduler.ExponentialLR(self.optimizer, 0.9)
+
+    def backward(self):
+        loss = sum(self.model(rank, self.steps) for rank in self.ranks) / len(self.ranks)
+        loss.backward()
+        self.steps += 1
+        return loss
+
+    def run(self, steps, passes=1):
+        for _ in range(steps):
+            self.optimizer.zero_grad()
+            for _ in range(passes):
+                self.backward()
+            self.optimizer.step()
+            self.scheduler.step()
+        return self
+
+    def continue_from(self, other):
+        self.model.load_state_dict(other.model.state_dict())
+        self.optimizer.load_state_dict(other.optimizer.state_dict())
+        self.steps = other.steps
+        return self
+
+
+def pair(*args, **options):
+    """Returns a sharded training and its reference."""
+    return Training(*args, **options), Training(*args, is_sharded=False)
+
+
+def assert_matches(training, reference):
+    close = partial(torch.testing.assert_close, rtol=0, atol=1e-6)
+    close(training.model.state_dict(), reference.model.state_dict())
+    close(training.optimizer.state_dict(), reference.optimizer.state_dict(), rtol=1e-4)
+    values = torch.cat([each.detach().flatten() for each in training.model.parameters()])
+    assert same_bits(hvd.broadcast(values, 0), values)
+
+
+@pytest.mark.parametrize("make", OPTIMIZERS.values(), ids=OPTIMIZERS)
+def test_optimizer_matches_one_process(make):
+    training, reference = pair(make)
+    assert_matches(training.run(4), reference.run(4))
+
+
+@pytest.mark.skipif(not hasattr(optim, "Muon"), reason="this PyTorch has no Muon")
+def test_muon_updates_whole_matrices():
+    def train(algorithm):
+        torch.manual_seed(0)
+        model = nn.Sequential(*(nn.Linear(16, 16, bias=False) for _ in range(3)))
+        optimizer = hvd.DistributedOptimizer(optim.Muon(model.parameters()), algorithm=algorithm)
+        for step in range(3):
+            for parameter in model.parameters():  # sums of these are exact
+                values = torch.arange(256.0) * (3 + step + hvd.rank()) % 17 - 8
+                parameter.grad = values.view(16, 16)
+            optimizer.step()
+        return model.state_dict(), optimizer.state_dict()
+
+    actual, expected = train(hvd.ShardedUpdate()), train(hvd.AllReduce())
+    torch.testing.assert_close(actual[0], expected[0], rtol=0, atol=1e-6)
+    torch.testing.assert_close(actual[1]["state"], expected[1]["state"])
+
+
+@pytest.mark.any_size
+@pytest.mark.parametrize("make", [optim.SparseAdam, optim.Adagrad, optim.LBFGS])
+def test_sparse_gradients_and_lbfgs_match_allreduce(make):
+    def train(algorithm):
+        torch.manual_seed(0)
+        table = nn.Embedding(40, 5, sparse=make is not optim.LBFGS)
+        dense = [nn.Parameter(torch.ones(200))] if make is not optim.SparseAdam else []
+        inner = make([table.weight, *dense], lr=0.1)
+        optimizer = hvd.DistributedOptimizer(inner, algorithm=algorithm)
+
+        def closure():
+            optimizer.zero_grad()
+            rows = table(torch.tensor([0, 1 + hvd.rank()]))
+            loss = sum(each.square().sum() for each in (rows, *dense))
+            loss.backward()
+            return loss
+
+        return [optimizer.step(closure) for _ in range(3)], table.weight, dense
+
+    with torch.sparse.check_sparse_tensor_invariants():
+        torch.testing.assert_close(train(hvd.ShardedUpdate()), train(hvd.AllReduce()))
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("name", ["AdamW", "Adafactor"])
+def test_each_element_is_updated_by_one_rank_of_each_host(name, monkeypatch):
+    training, counts = Training(OPTIMIZERS[name]).run(1), []
+    step = type(training.inner).step.__wrapped__
+
+    def counting_step(optimizer):
+        counts.extend(p.numel() for group in optimizer.param_groups for p in group["params"])
+        step(optimizer)
+
+    if hvd.local_size() > 1:
+        monkeypatch.setattr(type(training.inner), "step", counting_step)
+        training.run(1)
+        total = sum(parameter.numel() for parameter in training.model.parameters())
+        assert sum(hvd.allgather_object(sum(counts))) == total * hvd.cross_size()
+        assert sum(counts) <= (total / hvd.local_size() + 150 if name == "AdamW" else 900)
+
+
+def proportional_bytes(tensor):
+    """Returns this process's share of the physical memory of the mapping that holds a tensor."""
+    text = Path("/proc/self/smaps").read_text()
+    for start, end, kib in re.findall(r"^(\w+)-(\w+) .*?^Pss: +(\d+)", text, re.M | re.S):
+        if int(start, 16) <= tensor.data_ptr() < int(end, 16):
+            return 1024 * int(kib)
+    raise AssertionError("the tensor is not mapped")
+
+
+@pytest.mark.ranks(2)
+def test_state_takes_one_share_of_memory_per_rank(monkeypatch):
+    monkeypatch.undo()
+    weight = nn.Parameter(torch.zeros(1 << 22))
+    optimizer = hvd.DistributedOptimizer(ADAMW([weight]), algorithm=hvd.ShardedUpdate())
+    for _ in range(2):
+        weight.grad = torch.ones_like(weight)
+        optimizer.step()
+    hvd.barrier()
+    share = proportional_bytes(optimizer.state[weight]["exp_avg"])
+    assert share <= 1.05 * 2 * weight.nbytes / hvd.local_size()
+    assert optimizer.state_dict()["state"][0]["exp_avg"].min() == pytest.approx(0.19)
+
+
+@pytest.mark.ranks(2)
+def test_one_host_sends_no_gradients_and_several_send_them_once():
+    training = Training().run(2)
+    before = hvd.metrics()["submitted_bytes"]
+    training.run(1)
+    sent = hvd.metrics()["submitted_bytes"] - before
+    gradients = sum(parameter.nbytes for parameter in training.model.parameters())
+    assert 0 < sent - (gradients if hvd.cross_size() > 1 else 0) < 100
+
+
+def test_accumulation_matches_one_process():
+    training, reference = pair(backward_passes_per_step=3)
+    for passes in (3, 2, 3):  # step() also reduces an incomplete accumulation
+        assert_matches(training.run(1, passes), reference.run(1, passes))
+
+
+def test_frozen_unused_and_added_parameters_match_one_process():
+    trainings = pair()
+    for training in trainings:
+        training.model.first.requires_grad_(False)
+        training.run(2).model.first.requires_grad_(True)
+        training.run(2).model.second.requires_grad_(False)
+        training.run(2).model.second.requires_grad_(True)
+        training.model.extra = nn.Parameter(torch.ones(100))
+        training.optimizer.add_param_group({"params": [training.model.extra]})
+        for _ in range(2):
+            training.optimizer.zero_grad()
+            training.backward()
+            if training is trainings[1]:  # DistributedOptimizer fills in missing gradients
+                training.model.extra.grad = torch.zeros(100)
+            training.optimizer.step()
+    assert_matches(*trainings)
+
+
+def test_clipping_with_grad_scaler_matches_one_process():
+    trainings = pair(OPTIMIZERS["AdamW, fused"])
+    for training in trainings:
+        optimizer, scaler = training.optimizer, torch.amp.GradScaler("cpu", growth_interval=2)
+        for step in range(5):
+            optimizer.zero_grad()
+            losses = [training.model(rank, step) for rank in training.ranks]
+            factor = torch.inf if step == 2 and 0 in training.ranks else 1 / len(losses)
+            scaler.scale(sum(losses) * factor).backward()
+            scaler.unscale_(optimizer)
+            nn.utils.clip_grad_norm_(training.model.parameters(), 0.1)
+            scaler.step(optimizer)
+            scaler.update()
+    assert_matches(*trainings)
+
+
+@pytest.mark.any_size
+def test_closure_and_step_hooks_run_once_and_see_averaged_gradients():
+    trainings, seen = pair(), ([], [])
+    for training, norms in zip(trainings, seen, strict=True):
+        weight = training.model.first.weight
+
+        def closure(training=training):
+            training.optimizer.zero_grad()
+            return training.backward()
+
+        norms.append(training.optimizer.step(closure))
+        training.inner.register_step_pre_hook(lambda *_, w=weight, n=norms: n.append(w.grad.norm()))
+        training.inner.register_step_post_hook(lambda *_, w=weight, n=norms: n.append(w.norm()))
+        training.run(1)
+    torch.testing.assert_close(*seen)
+    assert_matches(*trainings)
+
+
+@pytest.mark.any_size
+def test_one_rank_may_read_param_groups_before_the_step():
+    training, reference = pair()
+    for _ in range(2):
+        training.optimizer.zero_grad()
+        training.backward()
+        if hvd.rank() == 0:
+            assert training.optimizer.param_groups
+        training.optimizer.step()
+        training.scheduler.step()
+    assert_matches(training, reference.run(2))
+
+
+@pytest.mark.parametrize("name", ["AdamW", "Adafactor", "CountingLars"])
+def test_state_dict_moves_between_plain_and_sharded_optimizers(name):
+    training, reference = pair(OPTIMIZERS[name])
+    plain = Training(OPTIMIZERS[name], is_sharded=False).continue_from(training.run(2))
+    assert_matches(plain.run(2), reference.run(4))
+    assert_matches(training.continue_from(plain).run(2), reference.run(2))
+
+
+@pytest.mark.ranks(3)
+def test_state_dict_loads_with_another_number_of_ranks():
+    training, reference = pair()
+    process_set = hvd.add_process_set([0, 2])
+    smaller = Training(process_set=process_set).continue_from(training.run(2))
+    reference.run(2).ranks = [0, 2] if process_set.included() else [hvd.rank()]
+    actual, expected = (each.run(2).model.state_dict() for each in (smaller, reference))
+    torch.testing.assert_close(actual, expected, rtol=0, atol=1e-6)
+    hvd.remove_process_set(process_set)
+
+
+@pytest.mark.any_size
+@pytest.mark.parametrize("copied", [copy.deepcopy, lambda each: pickle.loads(pickle.dumps(each))])
+def test_copy_has_its_own_state(copied):
+    training, reference = pair()
+    other = copied(training.run(2))
+    assert_matches(other.run(2), reference.run(4))
+    assert_matches(training.run(2), reference)
+
+
+@pytest.mark.any_size
+def test_wrapped_optimizer_can_continue_by_itself():
+    training, reference = pair()
+    training.run(2).ranks = reference.ranks
+    training.optimizer = training.scheduler.optimizer = training.inner
+    assert_matches(training.run(2), reference.run(4))
+
+
+@pytest.mark.any_size
+def test_script_can_reset_and_replace_the_state():
+    trainings = pair()
+    for training in trainings:
+        training.run(2).optimizer.state.clear()
+        for state in training.run(2).optimizer.state.values():
+            state["exp_avg"] = state["exp_avg"] * 0.5
+        training.run(2)
+    assert_matches(*trainings)
+
+
+@pytest.mark.ranks(2)
+def test_remaining_ranks_take_over_the_shares_of_ranks_that_join():
+    training, reference = pair()
+    training.run(2 + hvd.rank())
+    reference.run(2)
+    for first in range(1, hvd.size()):
+        reference.ranks = range(first, hvd.size())
+        reference.optimizer.zero_grad()
+        reference.backward()
+        reference.model.rare.grad = torch.zeros(5)  # only rank 0 uses it
+        reference.optimizer.step()
+        reference.scheduler.step()
+    last = hvd.join()
+    hvd.broadcast_parameters(training.model, last)
+    hvd.broadcast_optimizer_state(training.optimizer, last)
+    training.steps, reference.ranks = reference.steps, range(hvd.size())
+    assert_matches(training.run(2), reference.run(2))
+
+
+# --- errors ---
+
+
+@pytest.mark.any_size
+def test_parameters_on_another_device_and_step_arguments_are_rejected():
+    model = nn.Linear(2, 2, device="meta")
+    with pytest.raises(hvd.UsageError, match="'weight' is on meta, but ranks can share only CPU"):
+        hvd.DistributedOptimizer(
+            ADAMW(model.parameters()), model.named_parameters(), algorithm=hvd.ShardedUpdate()
+        )
+    training = Training()
+    with pytest.raises(hvd.UsageError, match=r"step\(scale\): ShardedUpdate passes no arguments"):
+        training.optimizer.step(scale=2)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.any_size
+class TestMisuse:
+    def test_clipping_without_synchronize_is_rejected(self):
+        training = Training().run(2)
+        training.optimizer.zero_grad()
+        training.backward()
+        nn.utils.clip_grad_norm_(training.model.parameters(), 0.1)
+        with pytest.raises(hvd.UsageError, match=r"synchronize\(\)"):
+            training.optimizer.step()
+
+    def test_different_learning_rates_are_rejected(self):
+        training = Training().run(1)
+        training.optimizer.param_groups[0]["lr"] *= 1 + hvd.rank()
+        with pytest.raises(hvd.MismatchError, match="such as lr, differ between the ranks"):
+            training.run(1)
+
+    def test_modifying_the_state_in_place_warns(self):
+        training = Training().run(2)
+        training.optimizer.state[training.model.gain]["exp_avg"].mul_(0.5)
+        with pytest.warns(RuntimeWarning, match="several ranks modified optimizer.state"):
+            training.run(1)
+
+    def test_state_that_one_rank_loaded_warns(self):
+        training, other = Training(), Training().run(1)
+        if hvd.rank() == 0:
+            saved = other.optimizer.state_dict()["state"]
+            training.optimizer.load_state_dict(training.optimizer.state_dict() | {"state": saved})
+        with pytest.warns(DivergenceWarning, match="broadcast_optimizer_state"):
+            training.run(1)
+
+    def test_exception_in_one_step_reaches_all_ranks(self, monkeypatch):
+        training = Training(CountingLars).run(1)
+        if hvd.rank() == 1:
+            monkeypatch.setattr(CountingLars, "step", lambda _: 1 / 0)
+        with pytest.raises(ZeroDivisionError if hvd.rank() == 1 else hvd.UsageError):
+            training.run(1)
+
+    def test_lack_of_memory_reaches_all_ranks(self, monkeypatch):
+        def fail(*_):
+            raise OSError(errno.ENOMEM, "")
+
+        training = Training()
+        with monkeypatch.context() as patch:
+            if hvd.rank() == 1:
+                patch.setattr(os, "posix_fallocate", fail)
+            with pytest.raises(hvd.ResourceError, match=r"rank 1 cannot map \d+ bytes"):
+                training.run(1)
+        training.steps = 0
+        assert_matches(training.run(2), Training(is_sharded=False).run(2))
