@@ -6,12 +6,14 @@ import os
 from datetime import timedelta
 from unittest import mock
 
+import torch
 import torch.distributed as dist
 from hora import replace_gloo
 from hora.torch.distributed import HoraProcessGroup
 from torch.utils._python_dispatch import TorchDispatchMode
 
 TIMEOUT = timedelta(seconds=60)
+GLOO_HAS_ALL_TO_ALL = torch.__version__ >= "2.13"  # the form with lists
 
 
 def new_gloo_group(ranks=None):

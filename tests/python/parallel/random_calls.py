@@ -17,6 +17,7 @@ from datetime import timedelta
 
 import torch
 import torch.distributed as dist
+from process_groups import GLOO_HAS_ALL_TO_ALL
 from torch.distributed import ReduceOp
 from torch.distributed import _functional_collectives as functional
 
@@ -222,13 +223,16 @@ def scatter(call):
     return [dist.scatter(call.output(shape), inputs, src, **call.options)]
 
 
-@operation
 def all_to_all(call):
     call.draw_dtype()
     shape = call.draw_shape()
     outputs = [call.output(shape) for _ in range(call.size)]
     inputs = [call.input(shape) for _ in range(call.size)]
     return [dist.all_to_all(outputs, inputs, **call.options)]
+
+
+if GLOO_HAS_ALL_TO_ALL:
+    operation(all_to_all)
 
 
 def _draw_splits(call):
@@ -317,7 +321,9 @@ def functional_collective(call):
     )
 
     def inputs(count=1):
-        return [call.input(stacked(shape, count)).detach() for shape in shapes]
+        tensors = [call.input(stacked(shape, count)).detach() for shape in shapes]
+        takes_strides = torch.__version__ >= "2.13"  # PyTorch's own check in older versions
+        return tensors if takes_strides else [tensor.contiguous() for tensor in tensors]
 
     starts = {
         "all_reduce": lambda: [functional.all_reduce(one, op, group) for one in inputs()],

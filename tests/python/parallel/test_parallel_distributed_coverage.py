@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from process_groups import TIMEOUT, Recorder, new_gloo_group
+from process_groups import GLOO_HAS_ALL_TO_ALL, TIMEOUT, Recorder, new_gloo_group
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ProcessGroup, Work
 
@@ -134,9 +134,12 @@ def _(group, name):
 
 @method("alltoall")
 def _(group, name):
-    outputs = blanks(group, 2)
-    group.alltoall(outputs, list(rows(group))).wait()
-    return outputs
+    output = torch.zeros(group.size(), 2)
+    if is_gloo(group) and not GLOO_HAS_ALL_TO_ALL:
+        group.alltoall_base(output, rows(group), [], []).wait()
+    else:
+        group.alltoall(list(output), list(rows(group))).wait()
+    return output
 
 
 @method("all_to_all_single", "alltoall_base")

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from hora.errors import UsageError
 from hora.torch.distributed import compress_gradients
-from process_groups import Recorder
+from process_groups import GLOO_HAS_ALL_TO_ALL, Recorder
 from torch._C._distributed_c10d import _get_work_registry_size
 from torch._functorch.aot_autograd import aot_function
 from torch._subclasses.fake_tensor import FakeTensorMode
@@ -127,6 +127,8 @@ OPERATIONS = [
     reduce_scatter_tensor, gather, scatter, all_to_all, all_to_all_single, barrier,
     monitored_barrier, send_and_recv,
 ]  # fmt: skip
+if not GLOO_HAS_ALL_TO_ALL:
+    OPERATIONS.remove(all_to_all)
 # PyTorch's compilers replace these with functional collectives.
 TRACEABLE = [
     all_reduce,
@@ -144,7 +146,7 @@ def step_with(operation, group, async_op=False):
 
     def step(x):
         work, outputs = operation(x * 2, group=group, async_op=async_op)
-        if work is not None:
+        if isinstance(work, dist.Work):  # PyTorch 2.11's compilers return the output instead
             work.wait()
         return torch.stack(outputs) + 1
 

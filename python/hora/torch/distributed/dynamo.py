@@ -1,4 +1,4 @@
-"""Keeps ``torch.compile`` from compiling the backend's own Python code.
+"""Makes ``torch.compile`` treat a hora group like a C++ group, whose code it does not compile.
 
 Dynamo compiles every Python frame that starts inside a compiled function, including the methods
 that DDP's C++ reducer calls. The marks here cost nothing per call, unlike the wrapper of
@@ -7,6 +7,7 @@ that DDP's C++ reducer calls. The marks here cost nothing per call, unlike the w
 
 from __future__ import annotations
 
+import importlib
 import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -38,3 +39,15 @@ def never_compile_methods(*classes: type) -> None:
     for member in members:
         if inspect.isfunction(member) and member not in getters:
             never_compile(member)
+
+
+def register_group_class(cls: type) -> None:
+    """Makes Dynamo recognize instances of ``cls`` as process groups.
+
+    PyTorch 2.11 compares the exact type. Later versions accept subclasses.
+    """
+    if torch.__version__ >= "2.12":
+        return
+    variable = importlib.import_module("torch._dynamo.variables.distributed").ProcessGroupVariable
+    is_builtin = variable.is_process_group
+    variable.is_process_group = staticmethod(lambda one: isinstance(one, cls) or is_builtin(one))

@@ -12,7 +12,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from hora.torch.distributed.dynamo import never_compile
+from hora.torch.distributed.dynamo import never_compile, register_group_class
 from hora.torch.distributed.mixed_group import RoutingProcessGroup
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.split import split_group
@@ -27,6 +27,7 @@ def _hora_group(group: Any) -> HoraProcessGroup | None:
 @functools.cache
 def patch_torch_distributed() -> None:
     """Installs the patches, once. They call the original function for other backends."""
+    register_group_class(HoraProcessGroup)
     for patch in (monitored_barrier, _set_pg_timeout, split_group, batch_isend_irecv):
         if function := getattr(distributed_c10d, patch.__name__, None):
             _patch_in_place(inspect.unwrap(function), never_compile(patch))
