@@ -25,6 +25,7 @@ from fork_server import ForkServer
 from recipes import Kill, Recipe, random_kills, random_recipe
 
 CASES_PER_RECIPE = 3  # consecutive seeds share the uninterrupted run
+_PROGRESS_INTERVAL = 10  # cases
 _RANK_SCRIPT = str(Path(__file__).with_name("recipe_rank.py"))
 
 
@@ -101,7 +102,9 @@ def main() -> int:
     passed: Counter[str] = Counter()
     with contextlib.closing(ForkServer()) as server:
         checker = RecoveryChecker(server)
-        for seed in range(args.seed, args.seed + args.cases):
+        for done, seed in enumerate(range(args.seed, args.seed + args.cases)):
+            if done and done % _PROGRESS_INTERVAL == 0:
+                print(f"exact recovery: {passed.total()} of {done} so far", flush=True)
             try:
                 recipe, kills = checker.random_case(seed)
                 checker.check(recipe, kills)

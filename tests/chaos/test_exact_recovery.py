@@ -1,0 +1,123 @@
+"""Recovery of whole trainings: a few cases of ``exact_recovery.py``, and DDP and FSDP2."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sys
+from pathlib import Path
+
+import pytest
+from exact_recovery import CASES_PER_RECIPE, RecoveryChecker
+from fork_server import ForkServer
+from recipes import ALGORITHMS, Kill, Recipe
+from scenarios import run_job
+
+pytestmark = pytest.mark.unhurried
+RESIZED_DDP = str(Path(__file__).with_name("resized_ddp_rank.py"))
+EXAMPLE = str(Path(__file__).parents[2] / "examples" / "15_elastic_ddp.py")
+
+
+@pytest.fixture(scope="module")
+def server():
+    with contextlib.closing(ForkServer()) as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def checker(server):
+    return RecoveryChecker(server)
+
+
+@pytest.mark.parametrize(
+    "algorithm",
+    ["allreduce", "local_sgd_overlap", "ddp_codec"],
+)
+def test_random_kill_does_not_change_the_result(checker, algorithm):
+    checker.check(*checker.random_case(ALGORITHMS.index(algorithm) * CASES_PER_RECIPE))
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "slot", "phase", "fraction", "victims"),
+    [
+        ("ddp", 0, "startup", 0.3, "one"),
+        ("ddp", 0, "step 5", 0.5, "one"),
+        ("fsdp", 0, "step 5", 0.5, "one"),
+        ("fsdp", 2, "step 6", 0.2, "job"),
+    ],
+)
+def test_ddp_and_fsdp_resume_exactly(checker, algorithm, slot, phase, fraction, victims):
+    recipe = Recipe(algorithm, 3, True, "adam", dropout=True, batch_norm=True, zero_grad="after")
+    calls = int(fraction * checker.calls(recipe)[phase])
+    checker.check(recipe, [Kill(slot, phase, calls, victims)])
+
+
+def test_residuals_of_a_replacement_follow_the_first_change_of_the_loss_scale(checker):
+    recipe = Recipe("topk", uses_tcp=True, scaler=True, frozen="always")
+    checker.check(recipe, [Kill(0, "step 4", 0)])  # the scale grows after this step
+
+
+def run_resized(server, folder, variant):
+    options = ["-np", "3", "--min-np", "2", "--elastic-timeout", "20"]
+    options += ["--replace-gloo"] * (variant == "replace_gloo")
+    return server.horarun(options, [RESIZED_DDP, str(folder), variant], folder / "output")
+
+
+@pytest.mark.parametrize(
+    "variant",
+    [
+        "plain", "replace_gloo", "hvd_init_first", "second_group", "builtin_hook", "own_state",
+        "group_in_function", "init_in_function",
+    ],
+)  # fmt: skip
+def test_ddp_continues_with_fewer_ranks_and_admits_a_replacement(server, tmp_path, variant):
+    job = run_resized(server, tmp_path, variant)
+    assert job.exit_code == 0, job.output
+    groups = dict(re.findall(r"slot (\d) has trained in groups of (.*)", job.output))
+    assert groups == {"0": "[3]", "1": "[3, 2, 3]", "2": "[3, 2, 3]"}, job.output
+    assert ("uses hora in place of Gloo" in job.output) == (variant == "replace_gloo")
+
+
+@pytest.mark.parametrize(
+    ("variant", "message", "has_trained"),
+    [
+        ("fsdp", r"sharded model \(FSDP2 or DTensor\) needs the 3 ranks .* --min-np 3", True),
+        ("subgroup", r"subgroup of ranks \[1, 2\] needs the 3 ranks .* --min-np 3", True),
+        ("gloo_subgroup", "cannot recover the process group on backend 'gloo'", False),
+        ("stateful_hook", "hook powerSGD_hook, whose state has no state_dict", False),
+        ("script_error", "RuntimeError: an error of the script", False),
+    ],
+)
+def test_job_that_cannot_continue_names_the_cause(server, tmp_path, variant, message, has_trained):
+    job = run_resized(server, tmp_path, variant)
+    assert job.exit_code != 0, job.output
+    assert re.search(message, job.output), job.output
+    assert "timeout" not in job.output
+    assert (tmp_path / "killed").exists() == has_trained
+
+
+def test_group_on_gloo_is_reported_as_unrecoverable(server, tmp_path):
+    script = tmp_path / "gloo.py"
+    script.write_text("import torch\ntorch.distributed.init_process_group('gloo')\n")
+    job = server.horarun(["-np", "1", "--min-np", "1"], [str(script)], tmp_path / "output")
+    assert job.exit_code == 0, job.output
+    assert "cannot recover a group on backend 'gloo'" in job.output
+
+
+def test_replacement_rejects_a_collective_outside_the_training_function(server, tmp_path):
+    (tmp_path / "has_shrunk").touch()
+    script = [RESIZED_DDP, str(tmp_path), "collective_in_setup"]
+    job = server.horarun(["-np", "3", "--min-np", "3"], script, tmp_path / "output")
+    assert job.exit_code != 0, job.output
+    assert re.search("UsageError: allreduce: .* Move the call into the function", job.output)
+
+
+def test_example_ends_with_the_loss_of_an_uninterrupted_run(server, tmp_path):
+    options = ["-np", "2", "--min-np", "2"]
+    reference = server.horarun(options, [EXAMPLE, "--no-failure"], tmp_path / "reference").output
+    # These ranks are not forked, so ``import torch`` has to load hora.
+    command = [sys.executable, "-m", "hora.launch", *options, "--spares", "0", EXAMPLE]
+    output = run_job(tmp_path, command)
+    assert "training from step 30 on 2 ranks" in output
+    losses = [float(re.findall(r"final loss (\S+)", text)[0]) for text in (output, reference)]
+    assert losses[0] == losses[1] < 0.5
