@@ -152,20 +152,20 @@ def test_rank_named_by_the_others_is_the_root_cause(tmp_path: Path, end: str, th
 def test_failure_is_reported_before_user_threads_exit(
     tmp_path: Path, end: str, message: str
 ) -> None:
-    os.mkfifo(tmp_path / "told")
+    os.mkfifo(tmp_path / "fifo")
     code, output = run(
         BARE + "import os, threading\n"
         "from concurrent.futures import ThreadPoolExecutor\n"
         "from sys import exit as imported_exit\n"
         "os.environ['HORA_STALL_ABORT_SECONDS'] = '15'\n"
         "hvd.init()\n"
-        f"told = {str(tmp_path / 'message')!r}\n"
+        f"fifo = {str(tmp_path / 'fifo')!r}\n"
         "if hvd.rank() == 1:\n"
-        "    reading = ThreadPoolExecutor().submit(lambda: open(told).read())\n"
+        "    reading = ThreadPoolExecutor().submit(lambda: open(fifo).read())\n"
         "    threading.Thread(target=reading.result).start()\n"
         f"    {end}\n"
         "try: hvd.allreduce_(ones(1), name='x')\n"
-        "finally: open(told, 'w').close()\n",
+        "finally: open(fifo, 'w').close()\n",
         2,
     )
     assert code == (75 if "75" in end else 1)
