@@ -14,7 +14,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "integration"))
 
 import bare as hvd
-import ledger
+import checksum_job
 from hora.elastic import run
 
 WARMUP_GROUPS, MEASURED_GROUPS = 200, 1000
@@ -26,22 +26,22 @@ def resident_kib(pid: int) -> int:
 
 
 @run
-def train(state: ledger.State, size: int, samples_kib: list[list[int]]) -> None:
+def train(state: checksum_job.State, size: int, samples_kib: list[list[int]]) -> None:
     """``state.done`` counts the groups."""
     state.done += 1
     for _ in range(3):
         state.commit()
     state.committed.clear()
-    if state.plan.place == 0 and state.done >= WARMUP_GROUPS + MEASURED_GROUPS * len(samples_kib):
+    if state.plan.slot == 0 and state.done >= WARMUP_GROUPS + MEASURED_GROUPS * len(samples_kib):
         samples_kib.append([resident_kib(os.getpid()), resident_kib(os.getppid())])
     if state.done >= WARMUP_GROUPS + MEASURED_GROUPS:
         return
-    if state.plan.place == size - 1:
+    if state.plan.slot == size - 1:
         os.kill(os.getpid(), signal.SIGKILL)
-    hvd.allreduce_(ledger.whole(0), "never")
+    hvd.allreduce_(checksum_job.int64_tensor(0), "never")
 
 
 if __name__ == "__main__":
     samples_kib: list[list[int]] = []
-    train(ledger.State(ledger.Plan(sys.argv[1], {})), int(sys.argv[2]), samples_kib)
+    train(checksum_job.State(checksum_job.Plan(sys.argv[1], {})), int(sys.argv[2]), samples_kib)
     print(*(after - before for before, after in zip(*samples_kib, strict=True)))

@@ -18,7 +18,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "integration"))
 
 import bare as hvd
-import ledger
+import checksum_job
 from hora.elastic import run
 from hora.errors import HostsUpdatedInterrupt
 
@@ -30,8 +30,8 @@ def report(**fields: Any) -> None:
     os.write(1, f"{json.dumps(fields)}\n".encode())
 
 
-def step(state: ledger.State) -> None:
-    """Runs a step of the ``ledger`` job with 10 MB of gradients."""
+def step(state: checksum_job.State) -> None:
+    """Runs a step of the ``checksum_job`` job with 10 MB of gradients."""
     gradients = hvd.Tensor(array("q", [state.done + hvd.rank() + 1]) * COUNT)
     sums = hvd.allreduce_(gradients, "gradients").values
     assert sums == sums[:1] * COUNT, "the sums differ"
@@ -41,11 +41,11 @@ def step(state: ledger.State) -> None:
 
 
 @run
-def train(state: ledger.State, stop_file: Path) -> None:
+def train(state: checksum_job.State, stop_file: Path) -> None:
     """Commits each step."""
     resumed_at = state.done
     try:
-        while not ledger.maximum(stop_file.exists()):
+        while not checksum_job.maximum(stop_file.exists()):
             step(state)
             state.commit()
             if state.done == resumed_at + 2 * hvd.size():
@@ -69,4 +69,4 @@ def fail(*_: object) -> None:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGUSR1, fail)
-    train(ledger.State(ledger.Plan(sys.argv[1], {})), Path(sys.argv[1], "stop"))
+    train(checksum_job.State(checksum_job.Plan(sys.argv[1], {})), Path(sys.argv[1], "stop"))

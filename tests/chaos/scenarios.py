@@ -22,8 +22,8 @@ from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "integration"))
 
+import checksum_job
 import hora
-import ledger
 from fault_report import Fault
 from hosts import LOSE_WAY, Hosts
 from hosts import why_impossible as hosts_skip_reason
@@ -74,7 +74,9 @@ def horarun(*argv: str) -> list[str]:
 
 def longest_pause(output: str, size: int) -> float:
     """Checks that every sample was counted once and returns the longest pause of any rank."""
-    return max(float(report["pause"]) for report in ledger.check(output, list(range(size)), size))
+    return max(
+        float(report["pause"]) for report in checksum_job.check(output, list(range(size)), size)
+    )
 
 
 # --- ranks --------------------------------------------------------------------------------------
@@ -105,7 +107,7 @@ def label(faults: Mapping[str, str]) -> str:
 def rank_faults(seed: int, size: int, folder: Path) -> list[Fault]:
     """Kills or stops ranks, or makes them exit or raise."""
     faults = random_faults(seed, size)
-    command = horarun("-np", str(size), *ledger.program(folder, size, faults))
+    command = horarun("-np", str(size), *checksum_job.program(folder, size, faults))
     return [Fault(label(faults), longest_pause(run_job(folder, command), size))]
 
 
@@ -140,7 +142,7 @@ _FILL_SHM = 'mount -t tmpfs -o size=64k none /dev/shm && exec "$@"'
 def full_shm(seed: int, size: int, folder: Path) -> list[Fault]:
     """Injects rank faults while /dev/shm is full."""
     faults = random_faults(seed, size)
-    command = horarun("-np", str(size), *ledger.program(folder, size, faults))
+    command = horarun("-np", str(size), *checksum_job.program(folder, size, faults))
     output = run_job(folder, ["unshare", "--mount", "sh", "-c", _FILL_SHM, "sh", *command])
     return [Fault(label(faults), longest_pause(output, size))]
 
@@ -187,14 +189,14 @@ def run_wrapped(
     folder: Path, size: int, rank: int, wrapper: Sequence[str], transport: str
 ) -> float:
     """Starts one rank under ``wrapper`` and returns the longest pause. No other rank may fail."""
-    argv = (*wrapper, "--", *ledger.program(folder, size, {}))
+    argv = (*wrapper, "--", *checksum_job.program(folder, size, {}))
     slot = ("sh", "-c", _WRAP_FIRST_PROCESS, "sh", str(rank), str(folder / "traced"))
     command = horarun("-np", str(size), "--backend", BACKENDS[transport], *slot, *argv)
     try:
         pause = longest_pause(run_job(folder, command, allow_late_fault=True), size)
     except FaultAfterLastStepError as error:
-        lines = [text for text in str(error).splitlines() if json.loads(text)["me"] != rank]
-        others = ledger.check("\n".join(lines), sorted({*range(size)} - {rank}), size)
+        lines = [text for text in str(error).splitlines() if json.loads(text)["slot"] != rank]
+        others = checksum_job.check("\n".join(lines), sorted({*range(size)} - {rank}), size)
         pause = max(report["pause"] for report in others)
     failed = re.findall(r"^hora: rank (\d+) \(pid", (folder / "output").read_text(), re.MULTILINE)
     assert set(failed) <= {str(rank)}, f"ranks {failed} have failed"
@@ -222,7 +224,7 @@ def syscall_kills(seed: int, size: int, folder: Path) -> list[Fault]:
 
 # --- allocations --------------------------------------------------------------------------------
 
-ALLOCATIONS = 3200  # about the number that the core makes in a ``ledger`` job
+ALLOCATIONS = 3200  # about the number that the core makes in a ``checksum_job`` job
 
 
 def build_allocation_library(folder: Path) -> Path:
@@ -267,7 +269,7 @@ def host_loss(seed: int, size: int, folder: Path) -> list[Fault]:
     action, survivors = _NETWORK_FAULTS[kind]
     faults = {f"{rng.choice([2, 3])} {rng.randrange(1, 18)}": action}
     with tempfile.TemporaryDirectory() as keys, Hosts(2, Path(keys)) as cluster:
-        argv = ("-H", "h1:2,h2:2", *ledger.program(folder, survivors, faults))
+        argv = ("-H", "h1:2,h2:2", *checksum_job.program(folder, survivors, faults))
         command = cluster.horarun(*_OPTIONS, *argv)
         try:
             pause = longest_pause(run_job(folder, cluster.command("h1", *command)), survivors)

@@ -20,10 +20,11 @@ hvd.allreduce_(hvd.ones(1), name="again", op=hvd.Sum)
 report = {{
     "rank": hvd.rank(), "size": hvd.size(), "local": [hvd.local_rank(), hvd.local_size()],
     "cross": [hvd.cross_rank(), hvd.cross_size()], "launcher": bootstrap.launcher,
-    "total": total.tolist(), "meeting": [bootstrap.rendezvous, bootstrap.store, bootstrap.job_id],
+    "total": total.tolist(),
+    "rendezvous": [bootstrap.rendezvous, bootstrap.store, bootstrap.job_id],
     "key": hashlib.sha256(bootstrap.key).hexdigest(),
 }}
-with open(os.path.join(sys.argv[1], f"said.{{hvd.rank()}}"), "w") as file:
+with open(os.path.join(sys.argv[1], f"report.{{hvd.rank()}}"), "w") as file:
     json.dump(report, file)
 """
 
@@ -39,8 +40,8 @@ def check_ranks(folder: Path, sizes: list[int], launcher: str, is_flat: bool = F
     ``is_flat`` means that the backend spans all ranks, so even a single host has a store.
     """
     size = sum(sizes)
-    reports = [json.loads((folder / f"said.{rank}").read_text()) for rank in range(size)]
-    assert len(list(folder.glob("said.*"))) == size
+    reports = [json.loads((folder / f"report.{rank}").read_text()) for rank in range(size)]
+    assert len(list(folder.glob("report.*"))) == size
     layout = [(host, local) for host, count in enumerate(sizes) for local in range(count)]
     for rank, (report, (host, local)) in enumerate(zip(reports, layout, strict=True)):
         assert (report["rank"], report["size"], report["launcher"]) == (rank, size, launcher)
@@ -48,8 +49,11 @@ def check_ranks(folder: Path, sizes: list[int], launcher: str, is_flat: bool = F
         cross_hosts = [index for index, count in enumerate(sizes) if count > local]
         assert report["cross"] == [cross_hosts.index(host), len(cross_hosts)]
         assert report["total"] == [size * (size + 1) / 2] * 3
-        assert (report["meeting"], report["key"]) == (reports[0]["meeting"], reports[0]["key"])
-    name, store, job_id = reports[0]["meeting"]
+        assert (report["rendezvous"], report["key"]) == (
+            reports[0]["rendezvous"],
+            reports[0]["key"],
+        )
+    name, store, job_id = reports[0]["rendezvous"]
     has_store = is_flat or len(sizes) > 1
     assert (bool(store), bool(name)) == (has_store, not has_store)
     assert job_id

@@ -16,7 +16,7 @@ from hora import elastic, runtime
 
 pytest.importorskip("hora._core")
 
-import ledger
+import checksum_job
 
 DEADLINE_S = 300
 
@@ -51,10 +51,10 @@ def horarun(*argv: str) -> tuple[int, str, str]:
 def test_every_sample_counts_once_despite_failures(tmp_path, faults):
     limits = ("--start-timeout", "4", "--heartbeat", "0.5")
     code, out, err = horarun(
-        "-np", "3", "--min-np", "1", *limits, *ledger.program(tmp_path, 3, faults)
+        "-np", "3", "--min-np", "1", *limits, *checksum_job.program(tmp_path, 3, faults)
     )
     assert code == 0, err
-    ledger.check(out, [0, 1, 2], 3)
+    checksum_job.check(out, [0, 1, 2], 3)
 
 
 def test_replacement_of_only_rank_reads_its_checkpoint_memory():
@@ -101,8 +101,8 @@ if not committed:
 
 def test_init_survives_rank_killed_before_init(tmp_path):
     text = f"""{BARE}
-import ledger
-ledger.Plan(sys.argv[1], {{"1 starts": "kill"}}).once("starts")
+import checksum_job
+checksum_job.Plan(sys.argv[1], {{"1 starts": "kill"}}).once("starts")
 hvd.init()
 print(hvd.allreduce_(ones(1), "x").tolist())
 """
@@ -159,11 +159,11 @@ while True:
     ids=str,
 )
 def test_two_hosts(two, tmp_path, hosts, faults, slots):
-    argv = ledger.program(tmp_path, len(slots), faults)
+    argv = checksum_job.program(tmp_path, len(slots), faults)
     line = two.horarun("--no-prefix", "-H", hosts, "--min-np", "1", *argv)
     code, out, err = two.run("h1", line, DEADLINE_S, {"OMP_NUM_THREADS": "1"})
     assert code == 0, err
-    ledger.check(out, slots, len(slots))
+    checksum_job.check(out, slots, len(slots))
 
 
 def run_with_discovery(two, folder, hosts, *argv):
@@ -178,10 +178,10 @@ def run_with_discovery(two, folder, hosts, *argv):
 
 
 def test_lost_host_rejoins_if_still_discovered(two, tmp_path):
-    argv = ledger.program(tmp_path, 3, {"2 5": "lose host"})
+    argv = checksum_job.program(tmp_path, 3, {"2 5": "lose host"})
     code, out, err = run_with_discovery(two, tmp_path, "h1:2\nh2:1", *argv)
     assert code == 0, err
-    assert ledger.check(out, [0, 1, 3], 3)[0]["groups"] == [3, 2, 3]
+    assert checksum_job.check(out, [0, 1, 3], 3)[0]["groups"] == [3, 2, 3]
 
 
 _DISK_CHECKPOINT = """
@@ -211,17 +211,17 @@ def test_training_resumes_from_disk_after_all_hosts_are_lost(two, tmp_path):
 
 
 def test_waiting_for_hosts_times_out(two, tmp_path):
-    argv = ledger.program(tmp_path, 1, {"0 1": "hosts", "0 5": "lose host"})
+    argv = checksum_job.program(tmp_path, 1, {"0 1": "hosts", "0 5": "lose host"})
     code, _, err = run_with_discovery(two, tmp_path, "h2:1", "--elastic-timeout", "2", *argv)
     assert code == 69, err
     assert "timed out after 2 s waiting for hosts (--elastic-timeout)" in err
 
 
 def test_terminated_agent_counts_as_lost_host(two, tmp_path):
-    argv = ledger.program(tmp_path, 1, {"0 5": "end host"})
+    argv = checksum_job.program(tmp_path, 1, {"0 5": "end host"})
     code, out, err = run_with_discovery(two, tmp_path, "h2:1", *argv)
     assert code == 0, err
-    ledger.check(out, [1], 1)
+    checksum_job.check(out, [1], 1)
 
 
 @pytest.mark.parametrize(
@@ -240,10 +240,10 @@ def test_repeatedly_failing_host_ends_the_job(two, tmp_path, later, message):
 def test_group_size_follows_host_discovery(two, tmp_path):
     changes = {"0 5": "hosts h1:2 h2:1", "0 regroups": "hosts h1:2"}
     code, out, err = run_with_discovery(
-        two, tmp_path, "h1:2", *ledger.program(tmp_path, 2, changes)
+        two, tmp_path, "h1:2", *checksum_job.program(tmp_path, 2, changes)
     )
     assert code == 0, err
-    ledger.check(out, [0, 1], 2)
+    checksum_job.check(out, [0, 1], 2)
     assert json.loads(out.splitlines()[0])["groups"] == [2, 3, 2]
 
 
@@ -261,7 +261,7 @@ def test_run_returns_results_of_surviving_ranks():
 
 def test_results_are_in_the_order_of_the_last_group(tmp_path):
     def train():
-        ledger.train(ledger.State(ledger.Plan(str(tmp_path), {"0 5": "kill"})), 2)
+        checksum_job.train(checksum_job.State(checksum_job.Plan(str(tmp_path), {"0 5": "kill"})), 2)
         return runtime.rank()
 
     assert hora.run(train, np=2, min_np=1) == [0, 1]

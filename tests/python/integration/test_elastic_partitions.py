@@ -10,7 +10,7 @@ from hosts import LOSE_WAY, Hosts, why_impossible
 
 pytest.importorskip("hora._core")
 
-import ledger
+import checksum_job
 
 DEADLINE_S = 60
 Run = Callable[..., tuple[int, str, str]]
@@ -30,7 +30,7 @@ def cut_off(three: Hosts, tmp_path: Path) -> Iterator[Run]:
 
     def run(hosts: str, program: str, ranks: int, heartbeat: str = "0.5") -> tuple[int, str, str]:
         limits = ("--min-np", "2", "--heartbeat", heartbeat, "--start-timeout", "3")
-        argv = ledger.program(tmp_path, ranks, {"2 5": f"run {program}"})
+        argv = checksum_job.program(tmp_path, ranks, {"2 5": f"run {program}"})
         launcher = three.horarun("--no-prefix", "-H", hosts, *limits, *argv)
         return three.run("h1", launcher, DEADLINE_S, {"OMP_NUM_THREADS": "1"})
 
@@ -43,18 +43,18 @@ def cut_off(three: Hosts, tmp_path: Path) -> Iterator[Run]:
 def test_job_continues_without_a_partitioned_host(cut_off):
     code, out, err = cut_off("h1:2,h2:2", LOSE_WAY.format(1), 2)
     assert code == 0, err
-    ledger.check(out, [0, 1], 2)
+    checksum_job.check(out, [0, 1], 2)
 
 
 def test_brief_link_outage_loses_no_rank(cut_off):
     flap = "sh -c 'ip link set eth0 down; sleep 0.3; ip link set eth0 up'"
     code, out, err = cut_off("h1:2,h2:2", flap, 4, heartbeat="3")
     assert code == 0, err
-    ledger.check(out, [0, 1, 2, 3], 4)
+    checksum_job.check(out, [0, 1, 2, 3], 4)
 
 
 def test_one_of_two_mutually_unreachable_hosts_continues(cut_off):
     code, out, err = cut_off("h2:2,h3:2", LOSE_WAY.format(2), 2)
     assert code == 0, err
-    ledger.check(out, [0, 1], 2)
+    checksum_job.check(out, [0, 1], 2)
     assert "h3 is lost with ranks 2, 3: it and h2 cannot reach each other" in err

@@ -13,7 +13,7 @@ from bare import BARE
 
 pytest.importorskip("hora._core")
 
-import ledger
+import checksum_job
 
 DEADLINE_S = 100
 ELASTIC = ("--no-prefix", "--min-np", "1")
@@ -71,11 +71,11 @@ def test_host_lost_during_rendezvous_fails_it_immediately(two):
 
 @pytest.mark.parametrize(("failing", "staying"), [("0", [2, 3]), ("2", [0, 1])])
 def test_host_with_too_many_failures_is_evicted(two, tmp_path, failing, staying):
-    argv = ledger.program(tmp_path, 2, {f"{failing} 5": "kill"})
+    argv = checksum_job.program(tmp_path, 2, {f"{failing} 5": "kill"})
     command = two.horarun(*ELASTIC, "-H", "h1:2,h2:2", "--host-failures", "1", *argv)
     code, out, err = two.run("h1", command, DEADLINE_S)
     assert code == 0, err
-    ledger.check(out, staying, 2)
+    checksum_job.check(out, staying, 2)
 
 
 def test_recovery_does_not_use_pickle(tmp_path, monkeypatch):
@@ -86,10 +86,10 @@ def test_recovery_does_not_use_pickle(tmp_path, monkeypatch):
     )
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     monkeypatch.setenv("PYTHONPATH", path)
-    argv = ledger.program(tmp_path, 2, {"1 5": "kill"})
+    argv = checksum_job.program(tmp_path, 2, {"1 5": "kill"})
     code, out, err = horarun("-np", "2", *argv)
     assert code == 0, err
-    ledger.check(out, [0, 1], 2)
+    checksum_job.check(out, [0, 1], 2)
 
 
 _DIES_WHILE_IT_CONNECTS = f"""{BARE}

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import packets
 import pytest
-import stranger
+import unauthenticated_client
 from bare import BARE
 from hora.introspection import gloo_built
 from hosts import Hosts, why_impossible
@@ -212,7 +212,7 @@ def test_unauthenticated_traffic_does_not_affect_the_job(
     targets = job.listeners()
     assert len(targets) >= 1 + RANKS, targets  # the store's, and each rank's
     streams = [content for (_, to), content in job.recorded().items() if to in targets]
-    hellos = [content for content in streams if len(content) > stranger.HELLO_BYTES]
+    hellos = [content for content in streams if len(content) > unauthenticated_client.HELLO_BYTES]
     assert len(hellos) >= RANKS
     plan = tmp_path / "plan"
     recorded = [content.hex() for content in sorted(hellos, key=len)[:: len(hellos) // 4 or 1]]
@@ -227,7 +227,7 @@ def test_unauthenticated_traffic_does_not_affect_the_job(
         )
     )
     before, steps = memory_kib(three), job.steps()
-    argv = [sys.executable, stranger.__file__, str(plan)]
+    argv = [sys.executable, unauthenticated_client.__file__, str(plan)]
     code, out, err = three.run("h3", argv, limit_s=DEADLINE_S)
     assert code == 0, err
     attacks = json.loads(out)

@@ -8,7 +8,7 @@ import subprocess
 import manual
 import pytest
 from bare import BARE
-from followed import check, prepare, shell
+from manual_commands import check, prepare, shell
 
 pytest.importorskip("hora._core")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import hosts
 import manual
 import pytest
-from followed import check, prepare, shell
+from manual_commands import check, prepare, shell
 
 core = pytest.importorskip("hora._core")
 if reason := hosts.why_impossible():

@@ -7,11 +7,11 @@ import re
 import sys
 from pathlib import Path
 
-import ledger
+import checksum_job
 import manual
 import pytest
 from bare import BARE
-from followed import check, prepare, shell
+from manual_commands import check, prepare, shell
 from ranks import check_ranks, rank_words
 from slurm import Slurm, why_impossible
 
@@ -160,10 +160,10 @@ _CANCEL = "run sh -c 'scancel --signal={} $SLURM_JOB_ID.$SLURM_STEP_ID'"
 )
 def test_elastic_job_survives_failures(slurm, tmp_path, fault, slots):
     launcher = (sys.executable, "-m", "hora.launch", "--slurm", "--min-np", "2", "--no-prefix")
-    argv = ledger.program(tmp_path, len(slots), {"0 5": fault})
+    argv = checksum_job.program(tmp_path, len(slots), {"0 5": fault})
     code, out, err = slurm.run("salloc", "-N2", "--ntasks-per-node=2", *launcher, *argv)
     assert code == 0, err
-    assert ledger.check(out, slots, len(slots))[-1]["groups"][0] == 4
+    assert checksum_job.check(out, slots, len(slots))[-1]["groups"][0] == 4
 
 
 def test_nodes_of_a_cancelled_job_are_not_reported_as_lost(slurm):

@@ -1,8 +1,8 @@
 """An unauthenticated client that sends invalid traffic to the ports of a test job.
 
-``python stranger.py PLAN`` reads ``{"source": address, "targets": ["ip:port", …], "seconds": s,
-"recorded": [hex, …]}`` from the file PLAN. It sends each kind of traffic to each target at least
-once and until the time is over, then prints the counts as JSON.
+``python unauthenticated_client.py PLAN`` reads ``{"source": address, "targets": ["ip:port", …],
+"seconds": s, "recorded": [hex, …]}`` from the file PLAN. It sends each kind of traffic to each
+target at least once and until the time is over, then prints the counts as JSON.
 """
 
 from __future__ import annotations
@@ -174,9 +174,7 @@ def _syn(source: str, port: int, target: Target) -> bytes:
 
 def main() -> None:
     plan = json.loads(Path(sys.argv[1]).read_text())
-    stranger = UnauthenticatedClient(
-        plan["source"], [bytes.fromhex(one) for one in plan["recorded"]]
-    )
+    client = UnauthenticatedClient(plan["source"], [bytes.fromhex(one) for one in plan["recorded"]])
     targets = [(host, int(port)) for host, port in (one.split(":") for one in plan["targets"])]
     end = time.monotonic() + plan["seconds"]
     rounds = 0
@@ -184,19 +182,19 @@ def main() -> None:
         rounds += 1
         for target in targets:
             for attack in (
-                stranger.silences,
-                stranger.scans,
-                stranger.half_opens,
-                stranger.random_bytes,
-                stranger.http,
-                stranger.client_hellos,
-                stranger.truncated,
-                stranger.replays,
-                stranger.gigabytes,
+                client.silences,
+                client.scans,
+                client.half_opens,
+                client.random_bytes,
+                client.http,
+                client.client_hellos,
+                client.truncated,
+                client.replays,
+                client.gigabytes,
             ):
                 attack(target)
-                stranger.drip()
-    print(json.dumps(stranger.count))
+                client.drip()
+    print(json.dumps(client.count))
     sys.stdout.flush()
     os._exit(0)  # the kernel closes what is still open
 

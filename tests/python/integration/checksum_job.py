@@ -24,7 +24,7 @@ from hora.elastic import run
 from hora.errors import HostsUpdatedInterrupt
 from hora.membership import detect
 
-MIN_SAMPLES = 60  # samples
+MIN_SAMPLES = 60
 
 
 def program(folder: Path, final_size: int, faults: Mapping[str, str]) -> list[str]:
@@ -34,8 +34,8 @@ def program(folder: Path, final_size: int, faults: Mapping[str, str]) -> list[st
 
 def check(output: str, slots: list[int], size: int) -> list[dict[str, Any]]:
     """Asserts that ``slots`` finished with every sample counted once. Returns their reports."""
-    reports = sorted(map(json.loads, output.splitlines()), key=lambda one: one["me"])
-    assert [one["me"] for one in reports] == slots, reports
+    reports = sorted(map(json.loads, output.splitlines()), key=lambda one: one["slot"])
+    assert [one["slot"] for one in reports] == slots, reports
     for one in reports:
         assert one["done"] == reports[0]["done"] >= MIN_SAMPLES, reports
         assert one["total"] == one["done"] * (one["done"] + 1) // 2, reports
@@ -48,7 +48,7 @@ class Plan:
 
     def __init__(self, folder: str, faults: Mapping[str, str]) -> None:
         self.folder = folder
-        self.place = int(os.environ["RANK"])
+        self.slot = int(os.environ["RANK"])
         self.faults = faults
 
     @property
@@ -59,7 +59,7 @@ class Plan:
     @property
     def is_first(self) -> bool:
         """Whether this is the first process in its slot."""
-        return not any(name.startswith(f"{self.place}.") for name in os.listdir(self.folder))
+        return not any(name.startswith(f"{self.slot}.") for name in os.listdir(self.folder))
 
     def reach(self, samples: int) -> None:
         """Fires the faults whose point, in units of three samples, has been reached."""
@@ -70,8 +70,8 @@ class Plan:
 
     def once(self, point: object) -> None:
         """Fires the fault planned for this point, unless it has already fired in this slot."""
-        action = self.faults.get(f"{self.place} {point}")
-        mark = self._mark(self.place, point)
+        action = self.faults.get(f"{self.slot} {point}")
+        mark = self._mark(self.slot, point)
         if action is None or os.path.exists(mark):
             return
         Path(mark).touch()
@@ -93,18 +93,18 @@ class Plan:
         else:  # "hosts h1:2 h2:1"
             Path(self.folder, "hosts").write_text("\n".join(action.split()[1:]))
 
-    def _mark(self, place: object, point: object) -> str:
-        return f"{self.folder}/{place}.{point}"
+    def _mark(self, slot: object, point: object) -> str:
+        return f"{self.folder}/{slot}.{point}"
 
 
-def whole(*numbers: int) -> hvd.Tensor:
+def int64_tensor(*numbers: int) -> hvd.Tensor:
     """Returns an int64 tensor, whose sums stay exact for any number of samples."""
     return hvd.Tensor(array("q", numbers))
 
 
 def maximum(value: int) -> int:
     """Returns the maximum of ``value`` over all ranks."""
-    return hvd.allreduce_(whole(value), "maximum", hvd.Max).tolist()[0]
+    return hvd.allreduce_(int64_tensor(value), "maximum", hvd.Max).tolist()[0]
 
 
 class State:
@@ -138,7 +138,7 @@ class State:
         """Copies the state of the rank that has completed the most samples."""
         newest = maximum(self.done)
         root = -maximum(-hvd.rank() if self.done == newest else -hvd.size())
-        found = hvd.broadcast_(whole(self.done, self.total), root, "state")
+        found = hvd.broadcast_(int64_tensor(self.done, self.total), root, "state")
         self.done, self.total = found.tolist()
         self.saved = self.done, self.total
 
@@ -155,7 +155,7 @@ def train(state: State, final_size: int) -> None:
     state.groups.append(hvd.size())
     while maximum(state.done < MIN_SAMPLES or not plan.all_fired or hvd.size() != final_size):
         plan.reach(state.done)
-        sample = whole(state.done + hvd.rank() + 1)
+        sample = int64_tensor(state.done + hvd.rank() + 1)
         state.total += hvd.allreduce_(sample, "sample").tolist()[0]
         state.done += hvd.size()
         state.commit()
@@ -170,7 +170,7 @@ def main() -> None:
     state = State(plan)
     train(state, int(sys.argv[2]))
     report = {
-        "me": plan.place, "done": state.done, "total": state.total, "groups": state.groups,
+        "slot": plan.slot, "done": state.done, "total": state.total, "groups": state.groups,
         "pause": state.longest_pause(),
     }  # fmt: skip
     os.write(1, f"{json.dumps(report)}\n".encode())
