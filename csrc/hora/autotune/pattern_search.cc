@@ -10,7 +10,8 @@ namespace {
 
 constexpr std::size_t kStartScores = 3;
 constexpr std::size_t kDuelScores = 5;
-constexpr std::size_t kDuelLosses = 5;  // pairs that a winner may lose: one outlier
+// The most pairs a candidate may lose; tolerates one outlier.
+constexpr std::size_t kDuelLosses = 5;
 
 std::array<std::uint64_t, 4> AsArray(const Tuning& tuning) {
   return {tuning.chunk_bytes, tuning.small_allreduce_bytes, tuning.fusion_threshold_bytes,

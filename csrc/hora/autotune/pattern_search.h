@@ -14,11 +14,12 @@ namespace hora {
 // Hooke and Jeeves' pattern search (J. ACM 8, 1961) on a grid of powers of two. It varies one
 // parameter at a time, first by factors of four and then of two, and keeps a direction that helped.
 //
-// Scores are noisy, so a candidate must pass two tests. In the screen, its first score must beat
-// the median of the best tuning's recent scores. In the duel, both tunings are measured five times,
-// alternately to cancel drift, and the candidate must win 20 of the 25 pairs (1 in 13 by chance;
-// Mann and Whitney, Ann. Math. Stat. 18, 1947). The duel needs no noise estimate and tolerates one
-// outlier. Finally, the initial tuning is kept unless the best tuning beats it in another duel.
+// Scores are noisy, so a candidate must pass two tests. First, its score must beat the median of
+// the best tuning's recent scores. Second, it must win a direct comparison, called a duel: both
+// tunings are measured five times, alternating to cancel drift, and the candidate must have the
+// better score in 20 of the 25 pairs. This is a Mann-Whitney test (Ann. Math. Stat. 18, 1947) that
+// passes by chance 1 time in 13. It needs no noise estimate and tolerates one outlier. Finally, the
+// initial tuning is kept unless the best tuning beats it in another duel.
 //
 // Performs no I/O. Not thread-safe.
 class PatternSearch {

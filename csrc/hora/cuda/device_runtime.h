@@ -34,7 +34,7 @@ enum class CaptureMode : std::int32_t {
 
 struct DeviceProperties {
   std::string name;  // "NVIDIA H200"
-  std::string uuid;  // of the device or its MIG slice; the same in every process
+  std::string uuid;  // identifies the device or its MIG slice; the same in every process
   int compute_major = 0, compute_minor = 0;
   std::uint64_t memory_bytes = 0;
 };

@@ -17,7 +17,7 @@ namespace hora {
 // other methods. Never blocks.
 class CallSequence {
  public:
-  // A multiple of most short loop lengths, so that a name is reused for the same call of a loop.
+  // A multiple of most short loop lengths, so that a call in a loop reuses the same names.
   static constexpr std::uint64_t kNames = 480;
 
   static const std::string& NameOf(std::uint64_t number);

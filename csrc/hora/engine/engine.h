@@ -27,7 +27,8 @@
 
 namespace hora {
 
-// Owns all state of one rank; N engines in one process are N ranks. Thread-safe unless noted.
+// Owns all state of one rank, so a process with N engines acts as N ranks. Thread-safe unless
+// noted.
 class Engine {
  public:
   // Shuts the engine down and deletes it, or leaks it if a thread stays stuck in it for a minute.

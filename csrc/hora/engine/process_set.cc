@@ -381,8 +381,8 @@ Status ProcessSet::ExecuteLanes(std::span<ReadyOp> agreed) {
 
 // Sends the whole agreement to the children before its collectives start. Otherwise a collective
 // would wait for a child whose copy of the agreement is still queued here. Blocking cannot
-// deadlock, because all ranks were already sent every collective that a child is running. Messages
-// to the parent may stay queued.
+// deadlock, because every rank has already been sent the agreement that a child is executing.
+// Messages to the parent may stay queued.
 Status ProcessSet::FlushResponsesToChildren() {
   if (control_.FlushToChildren()) return Status::Ok();
   const TimePoint began = Now();

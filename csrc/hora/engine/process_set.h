@@ -129,7 +129,7 @@ class ProcessSet {
   Status YieldToUrgent();  // called between the chunks of a bulk collective
   Status ScheduleP2pProgress(Status submitted);
   void Arm();
-  // Progress and the methods down to Adopt require progress_mutex_.
+  // The methods from Progress through Adopt require progress_mutex_.
   void Progress();
   bool PeerShutDown() const;
   bool AbortArrivesSoon() const;

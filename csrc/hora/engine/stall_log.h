@@ -16,7 +16,7 @@ inline constexpr std::string_view kGroupTimeoutAdvice =
     "give the group a longer timeout (timeout= of init_process_group or new_group)";
 
 // Logs the stalls on global rank `rank`. Lists only the first few, because a rank that skips a step
-// stalls hundreds of operations. `calls` describes the names that it has generated.
+// stalls hundreds of operations. `calls` translates generated names into call descriptions.
 void LogStalls(int process_set, int rank, const RankMap& names, const Config& config,
                std::span<const StallSummary> stalls, const CallSequence& calls = {});
 
@@ -25,7 +25,7 @@ void LogStalls(int process_set, int rank, const RankMap& names, const Config& co
 void SetStallCallback(void (*callback)(int rank));
 
 // Sets the process-wide callback for a torch.distributed group that has timed out; null removes it.
-// Every rank of the group calls it once, also a late rank. The callback must not block.
+// Every rank of the group calls it once, including the late ranks. The callback must not block.
 void SetGroupTimeoutCallback(void (*callback)());
 void NotifyGroupTimeout();
 

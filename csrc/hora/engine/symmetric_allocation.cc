@@ -58,12 +58,10 @@ Status SymmetricAllocator::CheckSameRequest(const std::string& name, std::size_t
                            set_->names().Of(static_cast<int>(rank)), (*requests)[rank]);
   }
   if (!differ) return Status::Ok();
-  return InProcessSet(
-      set_->id(),
-      Error(StatusCode::kMismatch,
-            "ranks ask for different symmetric memory: {}. Every rank must ask for the same, in "
-            "the same order",
-            details));
+  return InProcessSet(set_->id(), Error(StatusCode::kMismatch,
+                                        "ranks ask for different symmetric memory: {}. Every rank "
+                                        "must make the same allocations in the same order",
+                                        details));
 }
 
 Status SymmetricAllocator::CreateHeap() {

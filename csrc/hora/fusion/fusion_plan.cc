@@ -83,7 +83,7 @@ class Planner {
  private:
   // A batch that may still grow.
   struct OpenBatch {
-    std::size_t index;  // in the plan
+    std::size_t index;  // position in the plan
     std::uint64_t bytes;
   };
 

@@ -75,15 +75,15 @@ const PendingSubmissions::Record* Negotiator::FirstToTimeOut() const {
   return first;
 }
 
-// Returns when the root must have aborted the group if the operation is still pending.
+// Returns the time by which the root must abort the group if the operation is still pending.
 TimePoint Negotiator::RootAbortDeadline(const PendingSubmissions::Record& record) const {
   if (record.timeout == Duration::zero()) return record.since + limits_.abort() + limits_.grace();
   const StallLimits limits = limits_.For(record.timeout);
   return record.since + limits.abort() + limits.grace();
 }
 
-// Returns when an operation with its own timeout is reported next, in addition to the regular
-// reports, which may come too late.
+// Returns the time of the next extra stall report for an operation with its own timeout. The
+// regular reports may come too late for that timeout.
 TimePoint Negotiator::OwnReportTime(const PendingSubmissions::Record& record) const {
   if (record.timeout == Duration::zero()) return TimePoint::max();
   const Duration interval =

@@ -339,7 +339,7 @@ bool ReadinessTable::AgreeName(const std::string& name, int slot, const RankSet&
   if (!Without(absent_here, joined_).empty()) return false;
   const bool all_absent = absent_here.count() == subtree_.count();
   if (const auto found = named_.find(name); found != named_.end()) {
-    // These contributions missed the agreement, whether or not the parent has received them.
+    // These contributions are not part of the agreement, even if the parent has received them.
     if (all_absent) return true;
     const Collected& collected = found->second;
     if (collected.stage != Stage::kTaken) return false;

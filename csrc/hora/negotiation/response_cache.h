@@ -40,7 +40,8 @@ class ResponseCache {
 
   void Touch(int slot);  // marks the slot as the most recently used
 
-  // Stores the response in its name's slot, else the lowest free slot, else the LRU slot.
+  // Stores the response in its name's slot. A new name gets the lowest free slot, or the LRU slot
+  // if the cache is full.
   Insertion Insert(SharedResponse response);
   void Erase(int slot);
 

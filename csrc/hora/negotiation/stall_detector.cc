@@ -43,7 +43,7 @@ StallLimits StallDetector::LimitsOf(const Case& stall) const {
 std::optional<StallProbe> StallDetector::HandleReport(const StallReport& report, TimePoint now) {
   const auto known = cases_.find(report.name);
   if (known == cases_.end()) {
-    // Ignore a probe reply that has no case: the reply arrived after its case was closed.
+    // Ignore a probe reply that arrives after the record of its stall has been closed.
     if (report.probe != 0 || cases_.size() == kMaxCases) return std::nullopt;
     Case& stall = cases_[report.name] = {
         .kind = report.kind, .probe = ++probes_, .timeout_ms = report.timeout_ms, .since = now};

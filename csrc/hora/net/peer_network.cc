@@ -352,10 +352,11 @@ Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const Chan
         Error(StatusCode::kPeerFailed, "{}: rank {} listens there instead", name, remote.rank));
   }
   if (remote.generation > group.generation) {
-    return Fail(Error(StatusCode::kPeerFailed,
-                      "{}: the peer is in generation {}, this process still in {}: the other ranks "
-                      "have completed a new rendezvous without this process",
-                      name, remote.generation, group.generation));
+    return Fail(
+        Error(StatusCode::kPeerFailed,
+              "{}: the peer is in generation {}, but this process is still in {}: the other ranks "
+              "have completed a new rendezvous without this process",
+              name, remote.generation, group.generation));
   }
   const Result<AcceptReply> reply = AwaitAcceptReply(*channel, attempt_deadline);
   if (!reply) return retry(reply.error().message());

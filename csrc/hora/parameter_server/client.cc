@@ -83,8 +83,8 @@ class ParameterClient::Impl {
   const Options options_;
   const KeySharding sharding_;
   std::vector<Link> links_;
-  const PushMessage* push_ = nullptr;  // the fields that all pushes share; null otherwise
-  std::uint64_t revision_ = 0;         // of the edit; 0 otherwise
+  const PushMessage* push_ = nullptr;  // fields shared by all shards; null unless pushing
+  std::uint64_t revision_ = 0;         // the edit's revision; 0 unless editing
   std::uint64_t staleness_ = 0;
 };
 

@@ -19,13 +19,13 @@ namespace hora {
 
 // A worker's view of one parameter. The caller owns the memory.
 struct SharedTensor {
-  std::uint64_t name = 0;                   // HashOf the parameter's name; equal on all workers
+  std::uint64_t name = 0;                   // HashOf(parameter name); equal on all workers
   std::span<float> values{};                // initializes missing shards; receives the result
   std::span<const float> push{};            // the gradient or delta; empty means zeros
   UpdateRule rule{};                        // how the server applies the push
   Compression compression{};                // how the push is encoded
-  std::span<float> residual{};              // for error feedback, as long as `values`; or empty
-  std::vector<std::span<float>> moments{};  // each as long as `values`; may be empty
+  std::span<float> residual{};              // error feedback; empty or the size of `values`
+  std::vector<std::span<float>> moments{};  // each the size of `values`; may be empty
   std::uint64_t updates = 0;                // number of updates in `values` and `moments`
 };
 
@@ -53,8 +53,8 @@ class ParameterClient {
   Status Exchange(std::uint64_t step, double weight, std::span<SharedTensor> tensors);
   // Fetches the current values, moments and update counts.
   Status Read(std::span<SharedTensor> tensors);
-  // Reports that the script changed each tensor from `values` to `push`; see Shard::Edit. The
-  // shards that changed receive their current values.
+  // Reports that the training script changed each tensor from `values` to `push`; see Shard::Edit.
+  // The shards that changed receive their current values.
   Status Edit(std::uint64_t revision, std::span<SharedTensor> tensors);
   // Lets the other workers proceed without this one until its next Exchange or Resume.
   void Pause();

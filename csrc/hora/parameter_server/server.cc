@@ -17,7 +17,7 @@
 namespace hora {
 namespace {
 
-// How long the others wait for a worker that has never connected, and for one that disconnected.
+// Grace periods for a worker that has never connected, and for one that has disconnected.
 constexpr Duration kJoinTimeout = std::chrono::seconds(30);
 constexpr Duration kRejoinTimeout = std::chrono::seconds(3);
 constexpr Duration kEmptyGroupLifetime = std::chrono::seconds(60);

@@ -21,7 +21,7 @@ struct WorkerSet {
   std::uint32_t staleness;       // how many steps a worker may be ahead of the slowest
   bool damps;                    // stale pushes are scaled down
   std::vector<bool> is_awaited;  // false if the worker has disconnected or paused
-  std::vector<double> weights;   // of each worker's last push; negative before the first
+  std::vector<double> weights;   // weight of each worker's last push; negative before the first
 };
 
 // One worker's gradient or delta for one step.
@@ -30,7 +30,7 @@ struct Push {
   std::uint64_t step = 0;
   double weight = 1;  // weight in the average; 0 if the worker had no data
   UpdateRule rule;
-  std::span<const float> data;  // as long as the shard, or empty for zeros
+  std::span<const float> data;  // the size of the shard, or empty for zeros
 };
 
 // Steps count from 0, and a worker's clock is the number of its next step. A repeated push is
@@ -60,9 +60,10 @@ class Shard {
 
   // Applies or accumulates `push`, and marks its worker as waiting.
   void AddPush(const Push& push, WorkerSet& workers);
-  // Applies a change from `before` to `after`, which must be as long as the shard, and keeps the
-  // updates made since `before`. Every worker reports the same change, so only a `revision` above
-  // all earlier ones counts. Revisions start at 1. Where `before` is NaN, `after` overwrites.
+  // Applies a change from `before` to `after`, which must both have the shard's length, and keeps
+  // the updates made since `before`. Every worker reports the same change, so an edit is ignored
+  // unless its `revision` exceeds all earlier ones. Revisions start at 1. Where `before` is NaN,
+  // `after` overwrites.
   void Edit(std::uint64_t revision, std::span<const float> before, std::span<const float> after);
   // Removes and returns the workers that may continue. Call after a push or a change of is_awaited.
   std::vector<Waiting> TakeReady(const WorkerSet& workers);
@@ -81,7 +82,7 @@ class Shard {
   std::vector<float> sum_;  // staleness 0: weighted sum of the pushes not yet applied
   double sum_weight_ = 0;
   UpdateRule sum_rule_;
-  std::uint64_t revision_ = 0;  // of the last edit
+  std::uint64_t revision_ = 0;  // the revision of the last edit
 };
 
 }  // namespace hora

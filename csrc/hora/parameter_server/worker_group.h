@@ -33,8 +33,7 @@ class WorkerGroup {
   // Stops waiting for `worker` until it pushes again or Await is called.
   std::vector<Reply> Release(std::uint32_t worker);
   void Await(std::uint32_t worker) { workers_.is_awaited[worker] = true; }
-  // Requires an existing shard. Returns kMismatch if the length of the edit differs from its
-  // length.
+  // Requires an existing shard. Returns kMismatch if the edit and the shard differ in length.
   Status Edit(std::uint32_t worker, const EditMessage& edit);
   // Drops the pending replies to a worker that disconnected or reconnected; it resends its pushes.
   void CancelWaits(std::uint32_t worker);

@@ -34,7 +34,7 @@ class EntryTable {
  private:
   struct Node : TensorEntry {
     std::size_t hash = 0;
-    Node* next = nullptr;  // in the bucket or in the free list
+    Node* next = nullptr;  // the next node in the bucket or in the free list
   };
 
   Node*& BucketOf(std::size_t hash) { return buckets_[hash & (buckets_.size() - 1)]; }

@@ -33,8 +33,8 @@ struct TensorEntry {
   std::vector<std::int64_t> splits;  // alltoall: rows for each rank of the set
   // If not empty, one buffer per rank in place of the memory of `input` (alltoall, reducescatter)
   // or `output` (allgather, alltoall), for an operation on one tensor. Outputs must not overlap the
-  // input, except that an allgather's input may be this rank's part. If a rank sends another size
-  // than its output part has, the operation fails on this rank and writes no output.
+  // input, except that an allgather's input may be this rank's part. If the data from a rank does
+  // not match the size of its output part, the operation fails on this rank and writes no output.
   std::vector<std::span<std::byte>> input_parts;
   std::vector<std::span<std::byte>> output_parts;
   EventPool::Lease ready;  // device work waits for this event; may be null

@@ -137,7 +137,7 @@ class Board {
   ByteRingState* ring_states_;  // up and down ring of each rank, then the p2p rings
   std::byte* ring_bytes_;
   std::byte* message_bytes_;        // by sender, then by receiver
-  std::byte* windows_[kLaneCount];  // of each lane, by rank
+  std::byte* windows_[kLaneCount];  // each lane's windows, ordered by rank
 };
 
 }  // namespace hora

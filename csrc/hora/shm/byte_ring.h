@@ -12,7 +12,7 @@ namespace hora {
 // The shared state, initially all zeros. The 64-bit positions only increase and never wrap.
 struct ByteRingState {
   alignas(64) std::atomic<std::uint64_t> written;
-  std::atomic<std::uint32_t> closed;  // by the writer
+  std::atomic<std::uint32_t> closed;  // set by the writer
   alignas(64) std::atomic<std::uint64_t> read;
 };
 

@@ -29,7 +29,8 @@ class alignas(64) Doorbell {
                       (urgent && sleepers(Sleep::kIdle) != 0);
     if (!wake) return;
     // A woken thread counts as a sleeper until it runs, possibly hundreds of rings later, so skip
-    // repeated wakes. Record the wake only after Wake(), since this rank may be stopped before it.
+    // repeated wakes. Record the wake only after Wake() returns, because this rank may be stopped
+    // before the call.
     const std::uint64_t sleeps = sleeps_.load();
     if (sleeps == sleeps_ended_.load()) return;
     Wake();

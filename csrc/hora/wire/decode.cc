@@ -256,8 +256,8 @@ Result<ControlMessage> ReadBody(Reader& reader, const wire::Frame& frame) {
 
 Result<ControlMessage> Decode(std::span<const std::byte> frame) {
   if (frame.size() > kMaxFrameBytes) {
-    return Fail(Error(StatusCode::kInternal, "malformed frame: {} bytes, at most {}", frame.size(),
-                      kMaxFrameBytes));
+    return Fail(Error(StatusCode::kInternal, "malformed frame: {} bytes exceed the limit of {}",
+                      frame.size(), kMaxFrameBytes));
   }
   // FlatBuffers reads in place, which needs the alignment that the encoder assumed.
   if (reinterpret_cast<std::uintptr_t>(frame.data()) % alignof(std::uint64_t) != 0) {

@@ -135,8 +135,7 @@ TEST(HostGroup, RejectsInvalidOptions) {
   ExpectError(FormHostGroup(options), StatusCode::kInvalidArgument, "not the listening socket");
   options = endpoint.OptionsOf(1);
   options.rendezvous = std::string(200, 'x');
-  ExpectError(FormHostGroup(options), StatusCode::kInvalidArgument,
-              "200 bytes; allowed are 1 to 107");
+  ExpectError(FormHostGroup(options), StatusCode::kInvalidArgument, "200 bytes; expected 1 to 107");
 }
 
 TEST(HostGroup, WaitsForLateRanks) {
@@ -204,8 +203,8 @@ TEST(HostGroup, InvalidHelloIsReportedToBothEnds) {
     std::int32_t rank;
     std::uint32_t version;
     std::string text;
-  } cases[] = {{-5, kRendezvousVersion, "claims rank -5; allowed are 1 to 2"},
-               {3, kRendezvousVersion, "claims rank 3; allowed are 1 to 2"},
+  } cases[] = {{-5, kRendezvousVersion, "claims rank -5; expected 1 to 2"},
+               {3, kRendezvousVersion, "claims rank 3; expected 1 to 2"},
                {0, kRendezvousVersion, "rank 0 is claimed by two processes: pid "},
                {1, 99, "uses version 99 of the rendezvous, rank 0"}};
   for (const auto& claim : cases) {

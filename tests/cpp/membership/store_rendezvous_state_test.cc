@@ -92,7 +92,7 @@ TEST_F(RendezvousStateTest, SizeMismatchFailsAll) {
 TEST_F(RendezvousStateTest, RankOutOfRangeFailsAll) {
   EXPECT_FALSE(Arrive(0, 2));
   EXPECT_EQ(ErrorOf(Arrive(2, 2)).message(),
-            "10.0.0.2:9 claims rank 2 of 2 ranks; allowed are 0 to 1");
+            "10.0.0.2:9 claims rank 2 of 2 ranks; expected 0 to 1");
 }
 
 TEST_F(RendezvousStateTest, LateRankGetsTheFailureOnceAndMayRetry) {

@@ -168,8 +168,9 @@ TEST_P(PeerNetworkTest, StaleGenerationIsRejectedByBothEnds) {
   const auto stale = networks_[1]->Connect(0, kControl, In(seconds(20)));
   ASSERT_FALSE(stale);
   EXPECT_EQ(stale.error().code(), StatusCode::kPeerFailed);
-  EXPECT_NE(stale.error().message().find("the peer is in generation 6, this process still in 5"),
-            std::string::npos)
+  EXPECT_NE(
+      stale.error().message().find("the peer is in generation 6, but this process is still in 5"),
+      std::string::npos)
       << stale.error().message();
   EXPECT_FALSE(networks_[0]->Connect(1, kControl, In(milliseconds(10))));
 }

@@ -24,10 +24,10 @@ struct NcclCommunicatorOptions {
   RankMap names;                         // global ranks, for error messages
   std::string name;                      // name of the process set, for error messages
   Duration timeout{};                    // for creation
-  std::optional<Duration> call_timeout;  // for an in-progress call; defaults to `timeout`
+  std::optional<Duration> call_timeout;  // limits an in-progress call; defaults to `timeout`
   std::function<Status()> abort_reason;  // non-OK once the group is aborted; thread-safe; optional
   std::function<void()> set_device;      // sets the device of a teardown thread; optional
-  Duration shutdown_timeout = std::chrono::seconds(5);  // for each of finalize and abort
+  Duration shutdown_timeout = std::chrono::seconds(5);  // limits finalize and abort separately
 };
 
 // Owns a non-blocking NCCL communicator, so every wait has a deadline and ends promptly when the
@@ -66,7 +66,8 @@ class NcclCommunicator {
   void BeginShutdown();
   void AwaitShutdown(TimePoint until);
   bool Shutdown(TimePoint deadline);
-  // Runs all phases. options.shutdown_timeout limits each wait; options.timeout also the first.
+  // Runs all phases. options.shutdown_timeout limits each wait, and options.timeout also limits the
+  // first wait.
   bool Shutdown();
 
   // Registers `memory` with NCCL for the lifetime of the returned object. Returns null, on all

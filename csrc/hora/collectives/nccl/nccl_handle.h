@@ -76,7 +76,7 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
 
   std::mutex call_mutex_;
   nccl::Comm comm_ HORA_GUARDED_BY(call_mutex_) = nullptr;
-  bool is_claimed_ HORA_GUARDED_BY(call_mutex_) = false;  // by a teardown thread
+  bool is_claimed_ HORA_GUARDED_BY(call_mutex_) = false;  // a teardown thread has claimed it
   std::shared_ptr<NcclInitState> init_state_ HORA_GUARDED_BY(call_mutex_);
 
   mutable std::mutex failure_mutex_;

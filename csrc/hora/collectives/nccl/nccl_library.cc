@@ -7,7 +7,7 @@
 namespace hora {
 namespace {
 
-constexpr int kMinVersion = 21800;  // for this layout of ncclConfig_t
+constexpr int kMinVersion = 21800;  // the oldest version with hora's layout of ncclConfig_t
 
 // Looks up `name` and returns whether it exists.
 template <class Function>

@@ -103,7 +103,7 @@ class Mailbox {
     Incoming incoming;
     std::deque<UnexpectedMessage> unexpected;
     bool has_left = false;
-    bool is_closed = false;   // its stream has closed
+    bool is_closed = false;   // the peer's stream has closed
     Status disconnect_cause;  // not OK after Disconnect
     // Readable without the mutex:
     std::atomic<bool> is_connected{false};

@@ -11,7 +11,7 @@ namespace hora {
 namespace {
 
 constexpr const char* kOpenMpiNames[] = {"libmpi.so.40"};
-// The first is used by the MPICH wheel, Intel MPI and other derivatives; the second by Debian.
+// The MPICH wheel, Intel MPI and other derivatives use the first name. Debian uses the second.
 constexpr const char* kMpichNames[] = {"libmpi.so.12", "libmpich.so.12"};
 
 struct Candidate {
@@ -68,7 +68,7 @@ Result<MpiChoice> ChooseMpi(const EnvironmentLookup& environment) {
       choice.library = *setting;
     } else {
       return Fail(Error(StatusCode::kInvalidArgument,
-                        "HORA_MPI is '{}'; it may be 'openmpi', 'mpich' or the path of an MPI "
+                        "HORA_MPI is '{}'; expected 'openmpi', 'mpich' or the path of an MPI "
                         "library (with a '/')",
                         *setting));
     }

@@ -11,13 +11,13 @@ namespace hora {
 Status PluginReducescatter(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call) {
   const auto size = static_cast<std::size_t>(group.size());
   const auto self = static_cast<std::size_t>(group.rank());
-  std::uint64_t sent = 0;  // by every rank
+  std::uint64_t sent = 0;  // the bytes that each rank sends
   std::uint64_t longest = 0;
   for (const std::uint64_t bytes : call.bytes_per_rank) {
     sent += bytes;
     longest = std::max(longest, bytes);
   }
-  const std::uint64_t received = longest * size;  // by the rank with the largest output
+  const std::uint64_t received = longest * size;  // the most that any rank receives
   const std::uint64_t steps = CeilDivide(std::max(sent, received), staging.chunk_bytes);
   const ReduceSpec spec = SpecOf(call);
   std::vector<EvenSplit> splits(size);

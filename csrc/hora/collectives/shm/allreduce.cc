@@ -99,8 +99,8 @@ class Allreduce {
   // and writes its own result to the output, bypassing the window.
   //
   // Chunk k + 1 is copied in before chunk k is reduced, and chunk k - 1 is copied out afterwards,
-  // so a rank that lags by less than one chunk delays no peer. Copying in step k + 1 follows
-  // reducing step k - 1, which is this rank's only access to its peers' windows.
+  // so a rank that lags by less than one chunk delays no peer. A rank copies in step k + 1 only
+  // after it has reduced step k - 1. It accesses its peers' windows only while it reduces.
   Status RunTwoShot() {
     if (total_ == 0) return Status::Ok();
     chunks_ = Chunks::Of(total_, windows_.chunk_bytes());

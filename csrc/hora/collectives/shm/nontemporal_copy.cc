@@ -54,7 +54,7 @@ std::size_t StreamSequential(std::byte* to, const std::byte* from, std::size_t c
   return at;
 }
 
-// Each copy reads the previous copy's uncached output, so it reads from memory as real copies do.
+// Each timed copy reads the uncached output of the previous one, so it loads from main memory.
 // Interleaving is chosen only if clearly faster, because on some CPUs it is several times slower.
 LineOrder MeasureFasterOrder() {
   constexpr std::size_t kBytes = 4u << 20;

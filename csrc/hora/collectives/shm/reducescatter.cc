@@ -145,7 +145,7 @@ class Reducescatter {
   ByteStream& output_;
   const ReduceSpec spec_;
   const std::size_t element_bytes_;
-  std::vector<Part> parts_;  // for the destinations of this round that receive data
+  std::vector<Part> parts_;  // one per destination that receives data in this round
   std::uint64_t steps_ = 0;
   std::uint64_t first_step_ = 0;
 };

@@ -236,7 +236,8 @@ Status DeviceLane::CreateNccl(Opening& opening) {
       .device = opening.opened->index,
       .names = options_.names,
       .name = options_.name,
-      // Half the timeout: a rank that fails early must still wait for the others' results.
+      // Use half the timeout, because a rank that fails early must still wait for the others'
+      // results.
       .timeout = options_.timeout / 2,
       .abort_reason = options_.abort_reason,
       .set_device =

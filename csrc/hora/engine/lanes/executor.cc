@@ -225,8 +225,8 @@ Status Executor::FindBuffers(const Batch& batch) {
   return Status::Ok();
 }
 
-// Returns true if the entry has output parts, and each holds the `rows` that its rank sends. After
-// a size error this rank still receives the data, into a buffer, because the other ranks may
+// Returns true if the entry has output parts and their sizes match the `rows` that the ranks send.
+// After a size error this rank still receives the data, into a buffer, because the other ranks may
 // succeed.
 bool Executor::FitsOutputParts(InFlight& in_flight, std::span<const std::int64_t> rows) const {
   const TensorEntry& entry = *in_flight.entry;

@@ -100,7 +100,7 @@ class Executor {
   TensorQueue& queue_;
   Observer& observer_;
   FusionPlan plan_;
-  std::vector<SharedResponse> agreed_;  // of the current Execute call
+  std::vector<SharedResponse> agreed_;  // the responses of the current Execute call
   std::vector<InFlight> in_flight_;     // indexed by response
   std::vector<MemberBuffers> buffers_;  // indexed by member of the current batch
   std::vector<std::byte> scratch_;      // replaces the tensors while this rank is joined

@@ -18,8 +18,8 @@ class InPlacePlanner {
  public:
   explicit InPlacePlanner(std::shared_ptr<const SymmetricHeap> heap) : heap_(std::move(heap)) {}
 
-  // Plans an allreduce. A member qualifies if it is in the heap, aligned, and its input is its
-  // output. The members' memory must be alive, and the plan is valid until the next call. The
+  // Plans an allreduce. A member qualifies if it is in the heap, is aligned, and its output aliases
+  // its input. The members' memory must be alive, and the plan is valid until the next call. The
   // plan's digest is a rank-independent hash of the qualifying members and their locations.
   InPlacePlan& Plan(std::span<const MemberBuffers> members);
 

@@ -67,7 +67,8 @@ class GapCode {
 using Magnitude = std::int32_t;
 Magnitude MagnitudeOf(float value) { return static_cast<Magnitude>(MagnitudeBits(value)); }
 
-// Returns a threshold that exactly `kept` magnitudes reach or, with ties, the `kept`th largest.
+// Returns a threshold that exactly `kept` magnitudes reach. If ties prevent that, returns the
+// `kept`th largest magnitude.
 // One counting pass per threshold bit is faster than sorting, which mispredicts branches.
 HORA_TARGET_CLONES Magnitude Threshold(std::span<const Magnitude> all, std::size_t kept) {
   Magnitude found = 0;

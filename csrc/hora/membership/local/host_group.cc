@@ -50,7 +50,7 @@ Status CheckOptions(const HostGroupOptions& options) {
   }
   if (options.rank != 0 && !IsValidName(options.rendezvous)) {
     return Error(StatusCode::kInvalidArgument,
-                 "rank {}: the rendezvous name has {} bytes; allowed are 1 to {}", options.rank,
+                 "rank {}: the rendezvous name has {} bytes; expected 1 to {}", options.rank,
                  options.rendezvous.size(), kMaxNameLength);
   }
   return Status::Ok();

@@ -22,7 +22,7 @@ struct HostGroupOptions {
   int listen_fd = -1;      // rank 0 only: the socket bound to `rendezvous`; not owned
   Tunables tunables;       // all ranks use rank 0's values
   Duration timeout = std::chrono::seconds(30);
-  Commit commit = Commit::kUpFront;  // of the board
+  Commit commit = Commit::kUpFront;  // when the board's pages are allocated
 };
 
 // A connection to another local rank. End of file without a shutdown message means the rank died.

@@ -22,7 +22,8 @@ namespace {
 
 constexpr int kMinBackoffMs = 1;
 constexpr int kMaxBackoffMs = 20;
-// The launcher listens before it starts the ranks, so refusals for this long mean rank 0 exited.
+// The launcher listens before it starts the ranks. If connections are refused for this long, rank 0
+// has exited.
 constexpr Duration kRefusedTimeout = std::chrono::seconds(1);
 
 class RendezvousClient {

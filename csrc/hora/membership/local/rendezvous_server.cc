@@ -172,7 +172,7 @@ Status RendezvousServer::CheckAdmission(const Connection& connection) const {
                  connection.rank, pid, connection.hello.size, getpid(), options_.size);
   }
   if (connection.rank < 0 || connection.rank >= options_.size) {
-    return Error(StatusCode::kInvalidArgument, "pid {} claims rank {}; allowed are 1 to {}", pid,
+    return Error(StatusCode::kInvalidArgument, "pid {} claims rank {}; expected 1 to {}", pid,
                  connection.rank, options_.size - 1);
   }
   if (connection.rank == 0) {

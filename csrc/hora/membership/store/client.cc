@@ -117,11 +117,10 @@ Result<UniqueFd> StoreClient::DialWithWarning(TimePoint deadline) {
 Result<RendezvousResult> StoreClient::Rendezvous(int rank, int size, const std::string& payload,
                                                  TimePoint deadline) {
   if (rank < 0 || rank >= size || payload.size() > kMaxStoreValueBytes) {
-    return Fail(
-        Error(StatusCode::kInvalidArgument,
-              "invalid rendezvous request: rank {} of {} with a payload of {} bytes; allowed are "
-              "ranks 0 to {} and at most {} bytes",
-              rank, size, payload.size(), size - 1, kMaxStoreValueBytes));
+    return Fail(Error(StatusCode::kInvalidArgument,
+                      "invalid rendezvous request: rank {} of {} with a payload of {} bytes; "
+                      "expected a rank from 0 to {} and at most {} bytes",
+                      rank, size, payload.size(), size - 1, kMaxStoreValueBytes));
   }
   Result<RendezvousReply> reply = Call<RendezvousReply>(
       fmt::format("rendezvous of rank {}", rank), deadline, [&](std::uint32_t timeout_ms) {
@@ -167,8 +166,9 @@ Result<Reply> StoreClient::Call(const std::string& what, TimePoint deadline, Mak
   {
     std::unique_lock lock(mutex_);
     if (!idle_.wait_until(lock, deadline, [&] { return !busy_; })) {
-      return Fail(StoreError(
-          Error(StatusCode::kTimeout, "{}: timed out behind the request of another thread", what)));
+      return Fail(
+          StoreError(Error(StatusCode::kTimeout,
+                           "{}: timed out waiting for another thread's request to finish", what)));
     }
     busy_ = true;
   }

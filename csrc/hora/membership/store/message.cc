@@ -181,8 +181,9 @@ Status EncodeStoreMessage(const StoreMessage& message, std::vector<std::byte>& f
 
 Result<StoreMessage> DecodeStoreMessage(std::span<const std::byte> frame) {
   if (frame.size() > kMaxStoreReplyBytes) {
-    return Fail(Error(StatusCode::kInternal, "malformed store message: {} bytes, at most {}",
-                      frame.size(), kMaxStoreReplyBytes));
+    return Fail(Error(StatusCode::kInternal,
+                      "malformed store message: {} bytes exceed the limit of {}", frame.size(),
+                      kMaxStoreReplyBytes));
   }
   // FlatBuffers reads in place and requires aligned data.
   if (reinterpret_cast<std::uintptr_t>(frame.data()) % alignof(std::uint64_t) != 0) {

@@ -37,11 +37,10 @@ std::optional<RendezvousState::Outcome> RendezvousState::Arrive(MemberId member,
                    now);
   }
   if (rank >= size_) {
-    return FailAll(
-        member, rank,
-        Error(StatusCode::kMismatch, "{} claims rank {} of {} ranks; allowed are 0 to {}", address,
-              rank, size_, size_ - 1),
-        now);
+    return FailAll(member, rank,
+                   Error(StatusCode::kMismatch, "{} claims rank {} of {} ranks; expected 0 to {}",
+                         address, rank, size_, size_ - 1),
+                   now);
   }
   const auto claimed = present_.find(rank);
   if (claimed != present_.end() && claimed->second.client != request.client) {
@@ -78,7 +77,7 @@ RendezvousState::Outcome RendezvousState::FailAll(MemberId member, int rank, Sta
   return outcome;
 }
 
-// The set outlasts one failure, because each rank of an incompatible host fails separately.
+// The set is kept after a failure, because each rank of an incompatible host fails separately.
 RankSet RendezvousState::NotifiedRanks(TimePoint now) const {
   return failure_ && now < failure_->until ? failure_->notified : RankSet();
 }

@@ -27,7 +27,8 @@ class RendezvousState {
 
   // The first generation is `base` + 1.
   explicit RendezvousState(std::uint64_t base) : generation_(base) {}
-  std::uint64_t generation() const { return generation_; }  // of the last completed rendezvous
+  // The generation of the last completed rendezvous.
+  std::uint64_t generation() const { return generation_; }
 
   // Adds a rank. Returns nullopt if the rendezvous is still incomplete. A retry by the same client
   // replaces the earlier member, which gets no reply.

@@ -23,7 +23,8 @@ namespace {
 
 constexpr std::size_t kMaxKeys = 65'536;
 constexpr std::size_t kMaxTotalValueBytes = 256u << 20;
-// A timeout error is sent up to this much early, so that it arrives before the client's deadline.
+// The server sends a timeout error at most this long before the client's deadline, so that the
+// error arrives in time.
 constexpr Duration kMaxReplyLead = std::chrono::milliseconds(250);
 
 static_assert(kMaxStoreKeyBytes + kMaxStoreValueBytes + 1024 <= kMaxStoreRequestBytes);
@@ -56,7 +57,7 @@ class StoreServer::Impl final : public FrameServer::Handler {
   using ClientId = FrameServer::ClientId;
   struct PendingRequest {
     TimePoint deadline;
-    std::optional<std::string> key{};  // of a Get; nullopt for a rendezvous
+    std::optional<std::string> key{};  // the key of a Get; nullopt for a rendezvous
     TimePoint received = Now();
   };
 
@@ -166,8 +167,8 @@ Status StoreServer::Impl::Handle(ClientId id, SetRequest request) {
   const std::size_t bytes = value_bytes_ - replaced + request.value.size();
   if ((found == values_.end() && values_.size() >= kMaxKeys) || bytes > kMaxTotalValueBytes) {
     return Error(StatusCode::kResource,
-                 "the store is full: {} keys of at most {}, {} bytes of at most {}", values_.size(),
-                 kMaxKeys, value_bytes_, kMaxTotalValueBytes);
+                 "the store is full: it holds {} keys (limit {}) and {} bytes (limit {})",
+                 values_.size(), kMaxKeys, value_bytes_, kMaxTotalValueBytes);
   }
   value_bytes_ = bytes;
   RendezvousState::Outcome outcome{{}, GetReply{request.value}};

@@ -43,7 +43,7 @@ class TlsSession final : public Channel::Records {
   SecretKey key_ HORA_GUARDED_BY(mutex_);      // zeroed after the handshake
   FixedBuffer out_ HORA_GUARDED_BY(mutex_);    // encrypted records not yet sent
   int fd_ HORA_GUARDED_BY(mutex_) = -1;        // the socket of the current call
-  Status read_error_ HORA_GUARDED_BY(mutex_);  // from the socket
+  Status read_error_ HORA_GUARDED_BY(mutex_);  // the socket's read error
   // True if the socket had no data and OpenSSL has not buffered a complete record.
   bool drained_ HORA_GUARDED_BY(mutex_) = true;
   std::uint64_t records_ HORA_GUARDED_BY(mutex_) = 0;  // written with the current key

@@ -33,8 +33,8 @@ bool HasClosed(int fd);
 
 // Prefixes the message of `cause` with the peer's address: "10.0.0.1:4000: connection closed ...".
 //
-// Every error of Dial, Handshake, Channel and FrameStream already starts with this prefix. So that
-// the address appears only once, their callers use WithPeerName only for errors that they create.
+// Every error of Dial, Handshake, Channel and FrameStream already starts with this prefix. To avoid
+// repeating the address, their callers use WithPeerName only for their own errors.
 Status WithPeerName(const std::string& peer, const Status& cause);
 
 }  // namespace hora

@@ -55,7 +55,8 @@ def allocated_hosts(environ: Mapping[str, str], options: Sequence[str]) -> tuple
     names = _query(environ, "scontrol", "show", "hostnames")
     # The environment still lists the nodes that have failed since the job started.
     jobs = _query(environ, "squeue", "-h", "-o%A %N", f"--jobs={environ['SLURM_JOB_ID']}")
-    node_list = jobs[jobs.index(environ["SLURM_JOB_ID"]) + 1]  # an array's id matches all its jobs
+    # For a job array, squeue also lists the other jobs.
+    node_list = jobs[jobs.index(environ["SLURM_JOB_ID"]) + 1]
     alive = _query(environ, "scontrol", "show", "hostnames", node_list)
     tasks = _counts_by_node("SLURM_TASKS_PER_NODE", environ, len(names))
     cpus = _counts_by_node("SLURM_JOB_CPUS_PER_NODE", environ, len(names))

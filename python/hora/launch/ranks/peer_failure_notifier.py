@@ -11,7 +11,7 @@ from hora.membership.launcher_protocol import PeerExited, RendezvousEndpoint
 from hora.membership.store import notify_waiting_ranks
 
 _JOIN_TIMEOUT_S = 3.0
-# Lets ranks that fail together, such as on one timeout, report their more precise errors first.
+# Ranks often fail together. The delay lets them report their own, more precise errors first.
 _DELAY_S = 1.0
 
 

@@ -114,7 +114,7 @@ class SlurmLauncher(FileLauncher):
     def _fallback_environ(self) -> Mapping[str, str]:
         environ = dict(self.environ)
         environ |= {name: environ[old] for name, old in _LEGACY_NAMES.items() if old in environ}
-        if not environ.get(_RESTART_COUNT, "0").isdecimal():  # No fallback exists; assume 0.
+        if not environ.get(_RESTART_COUNT, "0").isdecimal():  # Treat an invalid count as 0.
             del environ[_RESTART_COUNT]
         return environ
 
