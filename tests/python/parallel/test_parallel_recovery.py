@@ -135,6 +135,8 @@ class Training:
 
 @pytest.fixture(autouse=True)
 def elastic(hvd, monkeypatch):
+    if hvd.size() != 2:
+        pytest.skip("the failure points assume two ranks")
     reinit(hvd)  # resets the optimizers' sequence numbers
     monkeypatch.setattr("hora.membership.detect.is_elastic", lambda: True)
 
@@ -197,6 +199,25 @@ def test_restart_from_disk_does_not_change_the_result(hvd, tmp_path, options):
         training.state._on_exit()
     assert training.state._commits == 14
     assert_same(training.result(), expected)
+
+
+@pytest.mark.filterwarnings("ignore:resuming from commit")
+@pytest.mark.parametrize("options", ["views", "step_in_backward"])
+def test_rank_without_a_commit_copies_a_peer_in_the_middle_of_a_step(hvd, options):
+    training = Training(hvd, **OPTIONS[options](hvd))
+    with pytest.raises(Failure):
+        training.run((9, "backward"))
+    training.state.restore()
+    reinit(hvd)
+    if hvd.rank() == 0:
+        training = Training(hvd, **OPTIONS[options](hvd))
+    else:
+        training.state.on_reset()
+    training.run()
+    assert training.model.calls == 12
+    named = dict(training.model.named_parameters(), gain=training.gain, mean=training.average[0])
+    values = {name: item.tolist() for name, item in named.items()}
+    assert all(other == values for other in hvd.allgather_object(values))
 
 
 class Counter:
