@@ -3,8 +3,8 @@
     python benchmarks/training/commits.py -np 2
 
 An elastic job trains 2.5 million parameters with Adam (30 MB of state) and commits every second
-step. The benchmark reports the commit time and the slowdown of the step after a commit, both as
-medians on rank 0. With --directory, the state is also written to disk.
+step. The benchmark reports the commit time, its CPU time and the slowdown of the step after a
+commit, all as medians on rank 0. With --directory, the state is also written to disk.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, default=100, help="training steps (%(default)s)")
     parser.add_argument("--batch", type=int, default=384, help="batch size (%(default)s)")
     parser.add_argument("--directory", help="also write every tenth commit to this directory")
+    parser.add_argument("--zero-grad", action="store_true", help="clear gradients before a commit")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
@@ -45,6 +46,7 @@ def run_worker(args: argparse.Namespace) -> None:
         state.keep_in(args.directory, every=10)
     inputs = torch.randn(args.batch, 500)
     commits: list[float] = []
+    cpu_times: list[float] = []
     steps: dict[bool, list[float]] = {True: [], False: []}  # key: the step follows a commit
 
     @hvd.elastic.run
@@ -54,11 +56,15 @@ def run_worker(args: argparse.Namespace) -> None:
             optimizer.zero_grad()
             model(inputs).square().mean().backward()
             optimizer.step()
+            if args.zero_grad:
+                optimizer.zero_grad()
             end = time.perf_counter()
             steps[state.step % 2 == 1].append(end - begin)
             state.step += 1
             if state.step % 2:
+                cpu_begin = time.thread_time()
                 state.commit()
+                cpu_times.append(time.thread_time() - cpu_begin)
                 commits.append(time.perf_counter() - end)
 
     train(state)
@@ -68,6 +74,7 @@ def run_worker(args: argparse.Namespace) -> None:
         print(
             f"step {baseline * 1e3:.1f} ms, commit {commit * 1e3:.2f} ms ({commit / baseline:.2%})"
         )
+        print(f"CPU time of a commit: {statistics.median(cpu_times[1:]) * 1e3:.2f} ms")
         print(f"the step after a commit: {(after / baseline - 1):+.2%}", flush=True)
 
 
