@@ -67,7 +67,7 @@ def _accepts_any_array(
 
 
 def _traced_collectives(*arrays: Any) -> TracedCollectives | None:
-    """Returns the collectives for JAX tracers if one of the arrays is a tracer, and else None."""
+    """Returns the JAX collectives if any of the arrays is a JAX tracer, or else None."""
     jax = sys.modules.get("jax")
     if jax is None or not any(isinstance(array, jax.core.Tracer) for array in arrays):
         return None

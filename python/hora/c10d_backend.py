@@ -38,7 +38,7 @@ def register() -> None:
 
 @functools.cache
 def _patch_init_process_group() -> None:
-    """Lets hora run the rendezvous, in which a replacement rank would wait for all other ranks."""
+    """Lets hora run the rendezvous. In PyTorch's, a replacement rank would wait for all others."""
     original = sys.modules["torch.distributed"].init_process_group
 
     @functools.wraps(original)

@@ -173,7 +173,7 @@ class BaseObjectState(BaseState):
         self.save()
 
     def _before_sync(self) -> None:
-        self.save()  # a failed sync must not undo what the script has loaded since the constructor
+        self.save()  # a failed sync must not undo values that the script loaded after construction
 
     def _broadcast_from(self, root: int) -> None:
         if not self._names:

@@ -132,7 +132,7 @@ class InternalError(HoraError):
 class DivergenceWarning(RuntimeWarning):
     """Ranks that should hold identical parameters have different ones."""
 
-    issued = 0  # in this process; lets a check omit what another check has reported
+    issued = 0  # counts this process's warnings, so that checks do not repeat them
 
     def __init__(self, *args: object) -> None:
         super().__init__(*args)

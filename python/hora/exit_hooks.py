@@ -40,7 +40,7 @@ class _Exit(NamedTuple):
     secondary: SecondaryFailure | None
 
 
-_rank = _NO_RANK  # in the most recent group
+_rank = _NO_RANK  # this process's rank in its most recent group
 _is_installed = False
 # The last sys.exit() call, whose SystemExit may yet be caught, and the script's outermost frame.
 _exit: tuple[_Exit, FrameType] | None = None

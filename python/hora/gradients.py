@@ -13,7 +13,8 @@ from hora.errors import UsageError
 from hora.ops import Average, ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
 
-_compressors: dict[str, Any] = {}  # by name; includes classes that are defined in functions
+# Compressor classes by name, including those defined in functions.
+_compressors: dict[str, Any] = {}
 
 
 @dataclasses.dataclass(frozen=True)

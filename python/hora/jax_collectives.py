@@ -30,8 +30,8 @@ class _Collective:
     """The parameter of the primitive. ``transpose`` is None if the collective is not linear."""
 
     label: str
-    run: _Function  # on NumPy arrays
-    shapes: Sequence[tuple[int, ...]]  # of the results
+    run: _Function  # runs the collective on NumPy arrays
+    shapes: Sequence[tuple[int, ...]]  # the shapes of the results
     transpose: _Function | None
 
     def __call__(self, *arrays: Any) -> list[Any]:

@@ -50,7 +50,7 @@ class SequenceCounter:
     """Numbers objects, such as optimizers, in creation order, so their names match on all ranks.
 
     Each process set has its own sequence. When the process leaves its group, every counter is reset
-    to its saved value (initially 0), which is where a new rank of the next group starts.
+    to its saved value (initially 0). A new rank of the next group starts from the same value.
     """
 
     _all: ClassVar[weakref.WeakSet[SequenceCounter]] = weakref.WeakSet()

@@ -39,7 +39,8 @@ def check_types(data: Any, where: str, tensor_types: tuple[type, ...] = ()) -> A
     if type(data) not in _EXACT and not isinstance(data, tensor_types):
         raise UsageError(
             f"{where} is of type {type(data).__name__}, which needs pickle: with HORA_NO_PICKLE=1, "
-            "objects and elastic states hold numbers, strings, lists, tuples, dicts and tensors"
+            "objects and elastic states may hold only numbers, strings, lists, tuples, dicts and "
+            "tensors"
         )
     if isinstance(data, (dict, list, tuple)):
         for key, value in data.items() if isinstance(data, dict) else enumerate(data):

@@ -153,7 +153,7 @@ def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
 
 
 def add_process_sets(process_sets: Iterable[ProcessSet]) -> list[ProcessSet]:
-    """Registers several sets with one exchange between the ranks: all of them, or none."""
+    """Registers several sets atomically, with one exchange between the ranks."""
     requested = list(process_sets)
     for item in requested:
         if not isinstance(item, ProcessSet):

@@ -187,7 +187,7 @@ def _check_comm(comm: Iterable[int] | Any, size: int) -> None:
         given = str(ranks)
     raise UsageError(
         f"comm is {given}, but the group is always made of all {size} ranks that were started: "
-        "start fewer, or call init() and make a process set with hvd.add_process_set(ranks)"
+        "start fewer ranks, or call init() and then hvd.add_process_set(ranks)"
     )
 
 

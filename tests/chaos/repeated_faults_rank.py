@@ -31,7 +31,7 @@ def report(**fields: Any) -> None:
 
 
 def step(state: checksum_job.State) -> None:
-    """Runs a step of the ``checksum_job`` job with 10 MB of gradients."""
+    """Runs a step of ``checksum_job`` with 10 MB of gradients."""
     gradients = hvd.Tensor(array("q", [state.done + hvd.rank() + 1]) * COUNT)
     sums = hvd.allreduce_(gradients, "gradients").values
     assert sums == sums[:1] * COUNT, "the sums differ"

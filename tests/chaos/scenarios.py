@@ -224,7 +224,7 @@ def syscall_kills(seed: int, size: int, folder: Path) -> list[Fault]:
 
 # --- allocations --------------------------------------------------------------------------------
 
-ALLOCATIONS = 3200  # about the number that the core makes in a ``checksum_job`` job
+ALLOCATIONS = 3200  # about the number that the core makes in a run of ``checksum_job``
 
 
 def build_allocation_library(folder: Path) -> Path:

@@ -69,7 +69,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _to_yaml(manifests: list[Manifest]) -> str:
-    """Returns ASCII YAML in which every string stays a string, also for kubectl's parser."""
+    """Returns ASCII YAML in which every string stays a string, even for kubectl's parser."""
     yaml: Any = importlib.import_module("yaml")
 
     def represent(dumper: Any, text: str) -> Any:

@@ -31,7 +31,7 @@ class _Pass:
     """The state of one iterator, so that peeking at a batch does not affect other iterators."""
 
     next_speeds: tuple[int, Sequence[float]]  # (first batch that they apply to, speed by rank)
-    sizes: deque[int]  # of the local batches that the training loop has not received yet
+    sizes: deque[int]  # sizes of the local batches not yet passed to the training loop
 
 
 class BalancedBatches(Sampler[list[int]]):

@@ -138,7 +138,7 @@ class _View(ModuleType):
 
 
 def _import_view(name: str) -> ModuleType:
-    """Imports a module of the alias, also in a Ray or Spark worker that lacks its PYTHONPATH."""
+    """Imports an aliased module, even in a Ray or Spark worker that lacks its PYTHONPATH."""
     if str(ALIAS_FOLDER) not in sys.path:
         sys.path.insert(0, str(ALIAS_FOLDER))
     return importlib.import_module(name)

@@ -82,7 +82,7 @@ def job_environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def rank_session(key: str, rank: int, size: int, variables: Mapping[str, str]) -> Iterator[None]:
-    """Makes ``hora.init()`` join as ``rank``, at the ``variables`` of a ``RendezvousHost``."""
+    """Makes ``hora.init()`` join as ``rank``. ``variables`` come from a ``RendezvousHost``."""
     with tempfile.NamedTemporaryFile("w", prefix="hora-") as file:  # mode 0600
         file.write(key)
         file.flush()

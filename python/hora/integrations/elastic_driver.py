@@ -59,7 +59,7 @@ class _Worker(Rank):
     """The driver's record of one worker."""
 
     remote: RemoteWorker = field(kw_only=True)
-    result: Future[Any] = field(default_factory=Future)  # of ``call``
+    result: Future[Any] = field(default_factory=Future)  # the result of ``call``
     group_rank: int = 0  # the rank in its latest generation
     is_released: bool = False  # the job continues without it
 
@@ -91,7 +91,7 @@ class ElasticDriver:
         self._hosts: dict[int, str | None] = {}  # the wanted host of each slot
         self._new_slots = itertools.count()
         self._next_discovery = 0.0
-        self._starting: dict[Future[str], _Worker] = {}  # by the future of ``open_channel``
+        self._starting: dict[Future[str], _Worker] = {}  # keyed by the future of ``open_channel``
         self._callbacks: dict[Future[Any], Callable[[Future[Any]], None]] = {}
         self._controller = ElasticController(HostLayout(()), self, spec)
 

@@ -306,6 +306,6 @@ class Job:
                 self._terminal.line(STDERR, f"[{self._root_cause_slot}]! ".encode() + line)
         if self._group.ranks:
             self._terminal.note(summarize(self._group.ranks, self._group.expected_slots))
-        # The traceback is all that the launcher sees of a failed import in another process.
+        # The launcher can detect a rank's failed import only from its traceback.
         if b"No module named 'horovod" in b"".join(stderr_tail) and not self._spec.horovod:
             self._terminal.note("horarun --horovod runs scripts that import horovod")

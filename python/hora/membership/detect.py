@@ -52,7 +52,8 @@ class Session:
     """The membership of this process in its job, across ``init`` and ``shutdown``. Thread-safe."""
 
     def __init__(self) -> None:
-        self._launchers: dict[tuple[object, ...], Launcher] = {}  # Connected; keyed by _job_key().
+        # Connected launchers, keyed by _job_key().
+        self._launchers: dict[tuple[object, ...], Launcher] = {}
         self._lock = threading.RLock()  # Reentrant: a signal handler may run during a wait.
 
     def bootstrap(self, environ: Mapping[str, str], timeout: float) -> Bootstrap:
@@ -108,7 +109,7 @@ class Session:
                 launcher.on_rank_replaced()
 
     def report_init_failure(self, cause: str, bootstrap: Bootstrap | None = None) -> None:
-        """Tells the peers why this process will not join. Blocks for a few seconds; never raises.
+        """Reports why this process will not join. Blocks for a few seconds; never raises.
 
         ``bootstrap`` is the result of ``detect``, if that has succeeded.
         """
@@ -146,7 +147,7 @@ class Session:
         """Returns whether processes wait to join or leave the group. Never blocks."""
         try:
             return any(launcher.has_membership_changed() for launcher in self._horarun())
-        except HoraError:  # horarun has exited; so will this process.
+        except HoraError:  # horarun has exited, which also ends this process.
             return False
 
     def raise_if_peer_lost(self) -> None:
@@ -172,7 +173,7 @@ class Session:
             launcher.follows_commits = False
 
     def report_preload_modules(self) -> None:
-        """Tells horarun that a spare can replace this process, and which modules to preload."""
+        """Notifies horarun that a spare can replace this process, with the modules to preload."""
         if is_elastic() and (modules := preloadable_modules()) is not None:
             with contextlib.suppress(HoraError):
                 self.send_to_launcher(protocol.PreloadModules(modules, os.getpid()))

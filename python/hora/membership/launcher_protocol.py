@@ -122,7 +122,7 @@ class MadeProgress:
 
 @dataclass(frozen=True)
 class OrderBySlot:
-    """Later generations must number the ranks of a host by slot, not with the survivors first."""
+    """Requests that later generations order a host's ranks by slot instead of survivors first."""
 
     until_commit: bool = False  # the request ends with the job's first commit
 
@@ -222,7 +222,7 @@ Message = (
 )  # fmt: skip
 
 _CLASSES = {cls.__name__: cls for cls in Message.__args__}
-_VALIDATORS: dict[object, Callable[[Any], bool]] = {  # by the annotation of a field
+_VALIDATORS: dict[object, Callable[[Any], bool]] = {  # keyed by field annotation
     "int": lambda value: isinstance(value, int) and not isinstance(value, bool),
     "bool": lambda value: type(value) is bool,
     "str": lambda value: type(value) is str,

@@ -29,8 +29,8 @@ class FailureInfo:
     is_secondary: bool = False
     reason: ErrorReason = ErrorReason.UNSPECIFIED
     ranks: tuple[int, ...] = ()
-    timed_out: bool = False  # while waiting for its peers
-    was_killed: bool = False  # by a signal
+    timed_out: bool = False  # the rank timed out while waiting for its peers
+    was_killed: bool = False  # a signal killed the process
 
 
 def classify_error(error: BaseException | None, rank: int) -> FailureInfo:

@@ -58,7 +58,7 @@ def start_store(
 def notify_waiting_ranks(
     point: RendezvousEndpoint, settings: Mapping[str, str], rank: int, message: str
 ) -> None:
-    """Tells the ranks waiting at ``point`` that ``rank`` has exited. No-op after the rendezvous.
+    """Notifies the ranks waiting at ``point`` that ``rank`` has exited. No-op after rendezvous.
 
     Blocks for a second or two. ``settings`` is the ranks' environment.
     """

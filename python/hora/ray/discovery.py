@@ -11,7 +11,7 @@ __all__ = ["RayHostDiscovery", "TestDiscovery"]
 
 
 class RayHostDiscovery:
-    """Offers all live nodes of the cluster. A slot is the place of one rank."""
+    """Offers all live nodes of the cluster. A slot is the capacity for one rank."""
 
     def __init__(
         self, use_gpu: bool = False, cpus_per_slot: float = 1, gpus_per_slot: float = 1
@@ -41,7 +41,7 @@ class TestDiscovery(RayHostDiscovery):
     Horovod's ``_graceful=False`` is rejected.
     """
 
-    __test__ = False  # not a class of tests, although pytest would collect it
+    __test__ = False  # keeps pytest from collecting this class
 
     def __init__(  # noqa: PLR0917 - Horovod's signature
         self,

@@ -91,7 +91,7 @@ class ElasticGroup:
         wait_for_resources(partial(self._driver.await_workers, minimum), minimum, spec)
 
     def execute(self, function: Callable[[Any], Any]) -> list[Any]:
-        """Calls the function with a new executable on every rank, also on those that join later."""
+        """Calls the function with a new executable on every rank, including late joiners."""
         assert self._driver
         make_executable, size = self._make_executable, self._limits.max_size or 1
         return self._driver.run(

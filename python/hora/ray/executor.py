@@ -64,7 +64,7 @@ class RayExecutor:
             limits = ElasticSpec(min_workers, max_size=num_workers)
             self._group = _elastic_group(limits, lambda: {None: num_workers})
 
-    @wraps(__init__, assigned=())  # for the signature in help()
+    @wraps(__init__, assigned=())  # makes help() show the signature
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         """Selects the class by the arguments."""
         has_settings = "settings" in kwargs or any(isinstance(arg, Settings) for arg in args[:1])
@@ -83,7 +83,7 @@ class RayExecutor:
         Args:
             timeout_s: The timeout of the rendezvous in ``hvd.init()``.
             ssh_identity_file: Ignored, because Ray starts the processes.
-            ssh_str: Ignored likewise.
+            ssh_str: Ignored, because Ray starts the processes.
             placement_group_timeout_s: The time that ``start`` waits for resources.
             nics: The network interfaces that the ranks may use.
         """

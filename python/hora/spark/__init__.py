@@ -17,7 +17,7 @@ from hora.spark.output import OutputWriter
 __all__ = ["run", "run_elastic"]
 
 _START_TIMEOUT = "HOROVOD_SPARK_START_TIMEOUT"
-_DEFAULT_START_TIMEOUT_S = 600.0  # of an elastic job
+_DEFAULT_START_TIMEOUT_S = 600.0  # the default of an elastic job
 
 
 def run(  # noqa: PLR0917 - Horovod's signature
@@ -53,7 +53,7 @@ def run(  # noqa: PLR0917 - Horovod's signature
         start_timeout: The seconds to wait for Spark to start the tasks. The default is
             ``HOROVOD_SPARK_START_TIMEOUT``, or else no limit.
         use_mpi: Ignored, because hora needs neither MPI nor Gloo.
-        use_gloo: Ignored likewise.
+        use_gloo: Ignored, like ``use_mpi``.
         extra_mpi_args: Ignored with a warning.
         env: Additional environment variables of the ranks.
         stdout: A stream in the driver that receives the ranks' standard output.
@@ -103,7 +103,7 @@ def run_elastic(  # noqa: PLR0917 - Horovod's signature
     """Like ``run``, but training inside ``hvd.elastic.run`` survives lost tasks and executors.
 
     The job starts with at least ``num_proc`` ranks, within ``start_timeout`` (600 s by default),
-    and grows to ``max_num_proc`` as Spark finds room. Lost ranks are replaced. While fewer than
+    and grows to ``max_num_proc`` as resources allow. Lost ranks are replaced. While fewer than
     ``min_num_proc`` ranks are left, they wait for up to ``elastic_timeout`` seconds. Both limits
     default to ``num_proc``; ``min_np`` and ``max_np`` are their older names. The job fails after
     ``reset_limit`` changes of its ranks, or if the function raises an exception.

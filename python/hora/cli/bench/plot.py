@@ -73,7 +73,7 @@ def _rows(text: str) -> Iterator[tuple[str, ...]]:
 
 def _sample(row: tuple[str, ...]) -> Sample:
     marks = re.findall("[.,]", row[2]) or re.findall("[.,]", row[5]) or ["."]
-    decimal_mark = marks[-1]  # of the seconds, or else of the relative speed
+    decimal_mark = marks[-1]  # decimal mark of the seconds, or else of the relative speed
     number, *parameters = (_parse_int(text, decimal_mark) for text in (row[0], *row[6:]))
     return Sample(number, row[1], float(row[5].replace(",", ".")), tuple(parameters))
 

@@ -42,7 +42,7 @@ _FORMAT = 1
 _SECONDS = "30"
 _MAX_DEFAULT_RANKS = 4
 _FAILURE_TEST_SHARE = 0.2  # The share of the progress bar for the failure test.
-# Time beyond --seconds before a job is terminated, for startup and the part in progress.
+# A job may exceed --seconds by this much, to start up and to finish its current part.
 _GRACE_S = 60.0
 _KILL_AFTER_S = 20.0
 _STALL_ABORT_S = "20"

@@ -151,7 +151,7 @@ IGNORED_FLAGS = (
     IgnoredFlag(("--log-with-timestamp", "--no-log-hide-timestamp"),
                 "the engine's log has no timestamps; --prefix-timestamp adds one to every line"),
 )  # fmt: skip
-# These flags ask for what hora always does, so they get no warning.
+# These flags request hora's fixed behavior, so they cause no warning.
 _SILENT = ("--log-without-timestamp", "--log-hide-timestamp")
 _OPPOSITES = {"--log-with-timestamp": "--log-without-timestamp"}
 

@@ -17,8 +17,8 @@ HOROVOD_DEFAULTS: Mapping[str, str] = {
     "HORA_STALL_ABORT_SECONDS": "0",  # a rank may work without its peers for any length of time
 }
 
-# The launcher sets the topology variables (PLACE). The other two in FULFILLED ask for what hora
-# always does: process sets can be added at any time, and log lines have no timestamp.
+# The launcher sets the topology variables (PLACE). The other two variables in FULFILLED request
+# hora's fixed behavior: process sets can be added at any time, and log lines have no timestamp.
 PLACE = ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE", "CROSS_RANK", "CROSS_SIZE", "HOSTNAME")
 FULFILLED = ("DYNAMIC_PROCESS_SETS", "LOG_HIDE_TIME", *PLACE)
 

@@ -159,7 +159,7 @@ def _table_lines(header: Row, rows: Sequence[Row]) -> Iterator[Line]:
         elif cells[slots] not in ("", str(total)):
             raise UsageError(
                 f"{location}: {' '.join(filter(None, cells))!r} looks like a sum, but the hosts "
-                f"above have {total} slots: put # before it if it is no host"
+                f"above have {total} slots: put # before it if it is not a host"
             )
 
 

@@ -87,7 +87,7 @@ def job_environment(
     local_size = host.layout.sizes[host.index]
     env = {name: value for name, value in inherited.items() if name not in _OUTER_LAUNCHER}
     env.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // local_size)))
-    # Lines must arrive when they are printed, also from a rank that is about to be killed.
+    # Lines must arrive when they are printed, even from a rank that is about to be killed.
     env.setdefault("PYTHONUNBUFFERED", "1")
     env.update(settings)
     env.update(

@@ -55,7 +55,7 @@ class HorarunLauncher(Launcher):
         super().__init__(environ)
         self._membership_changed = False
         self._exited_peer: protocol.PeerExited | None = None
-        self._commits = 0  # In the current generation.
+        self._commits = 0  # The count for the current generation.
         self.follows_commits = False  # The job has commits that this process has not loaded.
 
     @classmethod
@@ -82,9 +82,10 @@ class HorarunLauncher(Launcher):
         return bootstrap
 
     def on_rendezvous_complete(self) -> None:
-        """Tells horarun that no peer waits for this rank any longer."""
+        """Notifies horarun that no peer waits for this rank any longer."""
         if not self.has_joined:
-            with contextlib.suppress(HoraError):  # horarun has exited; so will this process.
+            # Horarun has exited, which also ends this process.
+            with contextlib.suppress(HoraError):
                 self.send(protocol.RendezvousComplete())
         super().on_rendezvous_complete()
 
@@ -99,7 +100,7 @@ class HorarunLauncher(Launcher):
         return self._exited_peer
 
     def count_commit(self) -> None:
-        """Counts a commit, and reports the first and the second one of a generation."""
+        """Counts a commit. Reports only the first two commits of a generation."""
         self._commits += 1
         if self._commits == 1:
             self.send(protocol.Committed())

@@ -60,7 +60,7 @@ class Launcher(ABC):
         """Records that a new process may replace a lost rank."""
 
     def report_init_failure(self, cause: object) -> None:
-        """Tells the peers that can be reached why this rank will not join. Never raises."""
+        """Reports to the reachable peers why this rank will not join. Never raises."""
         with contextlib.suppress(OSError, RuntimeError, ImportError):
             if self.bootstrap is None:
                 self._publish_error(init_failure_message(cause))

@@ -48,7 +48,7 @@ class TorchrunLauncher(Launcher):
         return any(name in environ for name in TOPOLOGY_VARIABLES)
 
     def on_rank_replaced(self) -> None:
-        """Requires a new rendezvous, because nothing else gives the endpoint to the new process."""
+        """Forces a new rendezvous, the only way for the new process to get the endpoint."""
         self.is_stale = self.bootstrap is not None and self.bootstrap.launcher == self.name
 
     def local_error_store(self) -> LocalErrorStore:

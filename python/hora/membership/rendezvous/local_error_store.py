@@ -1,9 +1,9 @@
 """Shares init errors among the ranks that one launcher process has started on this host.
 
 A rank with wrong variables looks for the wrong job, store or directory and cannot reach the ranks
-that wait for it. All still have one parent: slurmstepd, an mpirun daemon or torchrun. This store
-is named after that parent and kept in a local directory. It is disabled if the parent may have
-started several jobs, because a long wait is better than failing a healthy job.
+that wait for it. All ranks of a host still have the same parent: slurmstepd, an mpirun daemon or
+torchrun. This store is named after that parent and kept in a local directory. It is disabled if the
+parent may have started several jobs, because a long wait is better than failing a healthy job.
 """
 
 from __future__ import annotations

@@ -130,7 +130,7 @@ class Rendezvous:
         self.close()
 
     def _may_drop_key(self, topology: RankTopology, key: bytes | None) -> bool:
-        """Returns whether ranks of different jobs can use a key that rank 0 publishes instead.
+        """Returns whether ranks whose job keys differ can instead use a key from rank 0.
 
         That is safe on one host, whose Unix socket admits only processes of the same user.
         """

@@ -85,7 +85,7 @@ def allreduce_(  # noqa: PLR0917 - Horovod's signature
         op: ``Average`` (the default), ``Sum``, ``Min``, ``Max``, ``Product``, or, for
             floating-point tensors, ``Adasum``. Integer averages are truncated toward zero.
         prescale_factor: Multiplies the inputs. Scaled integers are truncated toward zero.
-        postscale_factor: Multiplies the result, likewise.
+        postscale_factor: Multiplies the result, with the same truncation.
         process_set: The ranks that take part.
         priority: Operations that become ready together run in descending priority. A positive
             priority also preempts large operations in flight. Must be equal on all ranks. Ignored

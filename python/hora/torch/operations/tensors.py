@@ -20,7 +20,7 @@ def _dtypes(*names: str) -> frozenset[torch.dtype]:
     return frozenset(dtype for dtype in found if isinstance(dtype, torch.dtype))
 
 
-# Not every operator applies to every dtype: booleans have no average, complex numbers no order.
+# Some operators reject some dtypes: booleans have no average, and complex numbers have no order.
 REDUCIBLE = _dtypes(
     "uint8", "int8", "uint16", "int16", "uint32", "int32", "uint64", "int64",
     "float16", "bfloat16", "float32", "float64",
