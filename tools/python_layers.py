@@ -42,7 +42,8 @@ TABLE = {
     "elastic": "elastic_state",
     # The API of a training script.
     "codecs": "errors",
-    "torch.compression": "",
+    "compression": "",
+    "torch.compression": "compression",
     "torch.operations": "codecs runtime torch.compression",
     "data": "torch.operations",
     "torch.optimizer.reducer": "torch.operations",
@@ -69,7 +70,6 @@ TABLE = {
     "hora": "arrays launch",
     # Frameworks that reach the engine through NumPy.
     "basics": "introspection runtime",
-    "compression": "",
     "gradients": "compression process_sets",
     "tensorflow.errors": "errors",
     "tensorflow.ordering": "process_sets",

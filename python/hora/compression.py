@@ -1,6 +1,7 @@
 """Horovod's compressors for TensorFlow and Keras, which cast tensors to 16 bits for the transfer.
 
-They accept the tensors of every Keras backend, and NumPy arrays.
+They accept the tensors of every Keras backend, and NumPy arrays. ``hora.torch`` shares the
+interface, and has casts of its own that ``torch.compile`` can trace.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-__all__ = ["Compression", "Compressor"]
+__all__ = ["Compression", "Compressor", "NoneCompressor"]
 
 
 class Compressor:

@@ -6,35 +6,9 @@ from typing import Any
 
 import torch
 
+from hora.compression import Compressor, NoneCompressor
+
 __all__ = ["Compression", "Compressor"]
-
-
-class Compressor:
-    """Interface for ``compression=``. Override both static methods and pass the subclass."""
-
-    @staticmethod
-    def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
-        """Returns the tensor to send and a context to pass to ``decompress``."""
-        raise NotImplementedError
-
-    @staticmethod
-    def decompress(tensor: torch.Tensor, ctx: Any) -> torch.Tensor:
-        """Restores the reduced tensor to the original form, given the context from ``compress``."""
-        raise NotImplementedError
-
-
-class NoneCompressor(Compressor):
-    """A compressor that leaves tensors unchanged."""
-
-    @staticmethod
-    def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
-        """Returns the tensor."""
-        return tensor, None
-
-    @staticmethod
-    def decompress(tensor: torch.Tensor, ctx: Any) -> torch.Tensor:
-        """Returns the tensor."""
-        return tensor
 
 
 def _downcast(tensor: torch.Tensor, dtype: torch.dtype) -> tuple[torch.Tensor, Any]:

@@ -17,7 +17,8 @@ from numpy.testing import assert_allclose, assert_array_equal
 tf.config.threading.set_inter_op_parallelism_threads(4 if "tf_keras" in sys.modules else 1)
 hvd.init()
 RANK = hvd.rank()
-OWN_SET = [hvd.add_process_set([rank]) for rank in range(2)][RANK]
+_SETS = [hvd.add_process_set([rank]) for rank in range(2)]
+OWN_SET, OTHER_SET = _SETS[RANK], _SETS[1 - RANK]
 in_both_modes = pytest.mark.parametrize("mode", [lambda f: f, tf.function], ids=["eager", "graph"])
 
 
@@ -221,8 +222,8 @@ def test_options_of_allreduce(mode):
 def test_topology_operations_are_evaluated_in_the_graph():
     @tf.function
     def topology():
-        own = OWN_SET.process_set_id
-        sets = [hvd.size_op(own), *map(hvd.process_set_included_op, [own, 3 - own, 99])]
+        own, other = OWN_SET.process_set_id, OTHER_SET.process_set_id
+        sets = [hvd.size_op(own), *map(hvd.process_set_included_op, [own, other, 99])]
         return [hvd.rank_op(), hvd.size_op(), hvd.local_rank_op(), hvd.local_size_op(), *sets]
 
     assert_array_equal(topology(), [RANK, 2, RANK, 2, 1, 1, 0, -2])
