@@ -56,7 +56,7 @@ def install() -> None:
 
 
 def replaces_all_of(backend: str | None) -> bool:
-    """Returns whether the switch is on, and a group with ``backend`` would use nothing but Gloo."""
+    """Returns whether ``HORA_REPLACE_GLOO`` is on and ``backend`` would use only Gloo."""
     config = _c10d.BackendConfig(_c10d.Backend(backend or "undefined"))
     backends = config.get_device_backend_map()
     return _is_enabled() and "cpu" in backends and set(backends.values()) == {"gloo"}
@@ -75,7 +75,7 @@ class _GroupRequest:
         self._group: Any = None
 
     def serve(self) -> Any:
-        """Returns PyTorch's result, the group and its store. The group is hora's if possible."""
+        """Returns (group, store), as PyTorch's helper does. The group is hora's if possible."""
         if not _is_enabled() or not self._gloo_devices:
             return self._create_in_torch()
         changes = {"backend": f"cpu:{_PLUGIN}", "backend_options": self}
@@ -87,7 +87,7 @@ class _GroupRequest:
             if error.is_logged_here:
                 _log_once(f"a process group stays on Gloo because {error}")
         else:
-            if group is self._group:  # not on non-members, or if PyTorch reuses a group
+            if group is self._group:  # false on non-members, and if PyTorch reuses a group
                 _c10d._world.pg_map[group] = (self._arguments["backend"], store)
                 _c10d._world.pg_backend_config[group] = str(self._config)
             is_world = not _c10d.is_initialized()

@@ -130,7 +130,7 @@ def _active_context() -> Any:
     from pyspark import SparkContext
 
     if SparkContext._active_spark_context is None:
-        raise UsageError("hora.spark needs a session: SparkSession.builder.getOrCreate()")
+        raise UsageError("hora.spark needs a session. Call SparkSession.builder.getOrCreate()")
     return SparkContext._active_spark_context
 
 
