@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial, wraps
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import Self
@@ -64,11 +64,12 @@ class RayExecutor:
             limits = ElasticSpec(min_workers, max_size=num_workers)
             self._group = _elastic_group(limits, lambda: {None: num_workers})
 
-    @wraps(__init__, assigned=())  # makes help() show the signature
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         """Selects the class by the arguments."""
         has_settings = "settings" in kwargs or any(isinstance(arg, Settings) for arg in args[:1])
         return object.__new__(HorovodRayExecutor if has_settings and cls is RayExecutor else cls)
+
+    __new__.__wrapped__ = __init__  # type: ignore[attr-defined]  # for the signature in help()
 
     @staticmethod
     def create_settings(
@@ -195,6 +196,9 @@ class HorovodRayExecutor(RayExecutor):
         cooldown_range: Ignored. A slot stays empty after three early failures in a row.
         elastic_timeout: The seconds that ranks wait while fewer than ``min_workers`` are left.
         override_discovery: If False, ``settings.discovery`` finds the nodes.
+        num_slots: The older name of ``num_workers_per_host``.
+        cpus_per_slot: The older name of ``cpus_per_worker``.
+        gpus_per_slot: The older name of ``gpus_per_worker``.
     """
 
     def __init__(  # noqa: PLR0917 - Horovod's signature
@@ -213,7 +217,14 @@ class HorovodRayExecutor(RayExecutor):
         cooldown_range: Sequence[int] | None = None,
         elastic_timeout: float = 600,
         override_discovery: bool = True,
+        *,
+        num_slots: int | None = None,
+        cpus_per_slot: int | None = None,
+        gpus_per_slot: int | None = None,
     ) -> None:
+        num_workers_per_host = num_slots or num_workers_per_host
+        cpus_per_worker = cpus_per_worker if cpus_per_slot is None else cpus_per_slot
+        gpus_per_worker = gpus_per_worker if gpus_per_slot is None else gpus_per_slot
         sizes = {"num_workers": num_workers, "num_hosts": num_hosts, "min_workers": min_workers}
         given = {name: size for name, size in sizes.items() if size is not None}
         if len(given) != 1 or min(given.values()) < 1:

@@ -78,7 +78,7 @@ def check_horovod_executor() -> None:
     assert executor.run(work, kwargs={"scale": 1}) == [(rank, 2, [3.0] * 2) for rank in range(2)]
     executor.shutdown()
 
-    with RayExecutor(settings=settings, num_hosts=1, num_workers_per_host=2) as executor:
+    with RayExecutor(settings=settings, num_hosts=1, num_slots=2, cpus_per_slot=1) as executor:
         assert [size for _, size, _ in executor.run(work, [1])] == [2, 2]
     impatient = RayExecutor.create_settings(placement_group_timeout_s=0.2)
     with pytest.raises(TimeoutError, match=r"3 ranks need 3 CPU \(the cluster has 2"):
