@@ -57,6 +57,11 @@ def test_residuals_of_a_replacement_follow_the_first_change_of_the_loss_scale(ch
     checker.check(recipe, [Kill(0, "step 4", 0)])  # the scale grows after this step
 
 
+def test_loss_scale_of_an_interrupted_step_is_not_applied_again(checker):
+    recipe = Recipe("gossip", scaler=True)
+    checker.check(recipe, [Kill(0, "step 5", 200)])  # rank 1 fails inside scaler.step()
+
+
 def run_resized(server, folder, variant):
     options = ["-np", "3", "--min-np", "2", "--elastic-timeout", "20"]
     options += ["--replace-gloo"] * (variant == "replace_gloo")

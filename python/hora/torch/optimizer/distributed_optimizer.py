@@ -623,6 +623,9 @@ class DistributedOptimizer(WrappedOptimizer):
         """Forgets the step in progress, except for the gradients. Works after a rank has failed."""
         self._reducer.discard()
         self._strategy.discard_step()
+        # GradScaler removes these only if step() returns, and would multiply by a leftover scale.
+        for name in ("grad_scale", "found_inf"):
+            self._attributes.pop(name, None)
         self._was_synchronized = False
 
     def _step_state(self) -> dict[str, Any]:
