@@ -233,7 +233,7 @@ class SavesBestModel:
             raise UsageError(
                 "BestModelCheckpoint: no file is set. Pass filepath=, or assign callback.filepath"
             )
-        super().on_train_begin(logs)  # type: ignore[misc]
+        super().on_train_begin(logs)
 
 
 class BestModelCheckpoint(SavesBestModel, keras.callbacks.ModelCheckpoint):

@@ -24,7 +24,7 @@ __all__ = [
 ]  # fmt: skip
 
 
-class _Result(numpy.ndarray):  # type: ignore[type-arg]
+class _Result(numpy.ndarray):
     """An array with the ``numpy`` method that scripts call on Horovod's results."""
 
     def numpy(self) -> Any:

@@ -98,7 +98,7 @@ def load_with(load: Callable[..., Any], filepath: Any, *args: Any, **options: An
     if args[2:]:
         options["compression"] = args[2]
     options.pop("legacy_opts", None)
-    objects = {}
+    objects: dict[str, Any] = {}
     for given in (options.pop("custom_optimizers", None), *args[:2]):
         is_list = isinstance(given, (list, tuple))
         objects.update({each.__name__: each for each in given} if is_list else given or {})

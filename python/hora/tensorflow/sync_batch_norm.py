@@ -18,7 +18,7 @@ _BatchNormalization = tf.keras.layers.BatchNormalization
 _IS_KERAS_2 = hasattr(_BatchNormalization, "_calculate_mean_and_var")
 
 
-class SyncBatchNormalization(_BatchNormalization):  # type: ignore[valid-type]
+class SyncBatchNormalization(_BatchNormalization):  # type: ignore[misc, valid-type]
     """A ``BatchNormalization`` layer that trains on the mean and variance of the global batch.
 
     Ranks may have different batch sizes. Inference does not communicate.

@@ -231,7 +231,8 @@ def _allreduce_slow_path(
     if compression is not _no_compression:
         payload, context = compression.compress(tensor)
         reduced = _allreduce_slow_path(payload, name, _no_compression, options, process_set)
-        return compression.decompress(reduced, context)
+        result: torch.Tensor = compression.decompress(reduced, context)
+        return result
     if not needs_grad(tensor):
         return start(name, tensor, options, blocking=True).wait()
 

@@ -65,7 +65,8 @@ def allreduce(  # noqa: PLR0917 - Horovod's signature
         float(postscale_factor),
         _id_of(process_set),
     )
-    return compression.decompress(reduced, context)
+    result: torch.Tensor = compression.decompress(reduced, context)
+    return result
 
 
 def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
@@ -146,7 +147,8 @@ def reducescatter(  # noqa: PLR0917 - Horovod's signature
         float(postscale_factor),
         set_id,
     )
-    return compression.decompress(block, context)
+    result: torch.Tensor = compression.decompress(block, context)
+    return result
 
 
 def alltoall(
