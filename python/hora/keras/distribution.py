@@ -33,10 +33,11 @@ class Distribution:
         self.reduced: frozenset[int] = frozenset()
         self.accumulator: Any = None
         self._local_variables: dict[int, Any] = {}
-        self._saved_paths = list(local_paths)  # of the local variables of a loaded optimizer
+        self._saved_paths = list(local_paths)  # the local variables of a loaded optimizer
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # A copy of the optimizer updates copies of the variables, which only have the same paths.
+        # A copied optimizer updates copied variables, which share only their paths with the
+        # originals.
         return Distribution, (self.options, self._local_paths())
 
     def register_local_var(self, variable: Any) -> None:

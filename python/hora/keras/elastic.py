@@ -129,7 +129,7 @@ class KerasState(VariableState):
     def restore(self) -> None:
         """Restores the variables and attributes to their saved values."""
         self._sync_with_jax()
-        for total in self._accumulated():  # The commit lacks those that were created after it.
+        for total in self._accumulated():  # The commit lacks variables created after it.
             total.assign(numpy.zeros_like(value_of(total)))
         super().restore()
 

@@ -74,7 +74,7 @@ class _InFlight:
 
     def __init__(self) -> None:
         self._submitted: dict[int, Submitted] = {}
-        self._stall: tuple[int, StallError] | None = None  # with the number of its group
+        self._stall: tuple[int, StallError] | None = None  # (group number, error)
         self._tokens = itertools.count()
         self._executions: dict[int, collections.Counter[str]] = {}
         self._groups = SequenceCounter()

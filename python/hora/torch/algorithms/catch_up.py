@@ -16,7 +16,7 @@ from hora.torch.optimizer.strategy import Strategy
 def adopt_leader(strategy: Strategy, steps: int, process_set: ProcessSet) -> None:
     """Loads the parameters and the strategy's state of the rank with the most ``steps``.
 
-    Does nothing if all ranks have taken the same number. Collective. The data travels in an
+    Does nothing if all ranks have the same step count. Collective. The data is sent in an
     allreduce, because a broadcast fails if a rank has called ``join()``.
     """
     name = f"{strategy.reducer.prefix}after join()"

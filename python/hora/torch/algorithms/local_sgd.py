@@ -119,7 +119,7 @@ class LocalSGD(Strategy):
     def flush(self) -> None:
         """Averages the updates since the last exchange, without compression.
 
-        A codec's residuals are not sent, because later local steps have largely made up for them.
+        A codec's residuals are not sent, because later local steps have mostly compensated.
         """
         self._synced.detect_overwrites()
         while self._in_flight:

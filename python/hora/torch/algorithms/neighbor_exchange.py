@@ -50,7 +50,7 @@ class NeighborExchange:
         self._receivers: dict[int, DeltaCodec] = {}
         self._position: list[int] = []  # rank and size in the last round
         self._mass = 1.0
-        self._average: torch.Tensor | None = None  # of the last round; None if the mass is 1
+        self._average: torch.Tensor | None = None  # last round's average; None if the mass is 1
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's state between two rounds."""

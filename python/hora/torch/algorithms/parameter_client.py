@@ -115,7 +115,7 @@ class ParameterClient:
             self._client.edit(self._revision, tensors)
 
     def exchange(self, step: int, weight: float, deltas: Sequence[ParameterDelta]) -> None:
-        """Pushes one step's deltas and pulls the parameters. Call ``send_edits`` before."""
+        """Pushes one step's deltas and pulls the parameters. Call ``send_edits`` first."""
         names = self._names()
         tensors, codecs, residuals = [], [], []
         for delta in deltas:
@@ -205,7 +205,10 @@ def as_float32(tensor: torch.Tensor) -> torch.Tensor:
     """
     dense = real_view(tensor.to_dense() if tensor.is_sparse else tensor.resolve_conj())
     if not dense.is_floating_point() or dense.element_size() > 4:
-        raise UsageError(f"parameter servers store float32; {tensor.dtype} would lose precision")
+        raise UsageError(
+            f"parameter servers store float32; {tensor.dtype} would lose precision. Use a "
+            "model with float32 parameters"
+        )
     return dense.to(device="cpu", dtype=torch.float32).contiguous()
 
 

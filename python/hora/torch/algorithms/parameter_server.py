@@ -119,7 +119,7 @@ class ParameterServer(Strategy):
             return False
         trained = [parameter for _, parameter in self.reducer.named_parameters()]
         self._before = {parameter: as_float32(parameter).clone() for parameter in trained}
-        if self.reducer.feedback.scaler is None:  # the step would ruin the local optimizer state
+        if self.reducer.feedback.scaler is None:  # the step would corrupt the local optimizer state
             self._not_finite = _first_not_finite([(p, p.grad) for p in trained])
         return self.reducer.weight != 0 and self._not_finite is None
 
@@ -207,7 +207,7 @@ def _first_not_finite(
 
 
 def _pause_before_join(set_id: int) -> None:
-    """Tells the servers not to wait for this rank."""
+    """Notifies the servers that they must not wait for this rank."""
     for each in _attached:
         if each._client and each._process_set.process_set_id == set_id:
             each._client.pause()

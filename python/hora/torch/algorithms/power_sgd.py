@@ -178,8 +178,9 @@ class PowerSGD(Strategy):
         lefts = [torch.linalg.qr(each.left.float()).Q.to(each.left) for each in factored]
         # The product is up to 30 times as fast with the thin matrix first.
         rights = [(left.T @ each.matrix).T for each, left in zip(factored, lefts, strict=True)]
-        # Each rank keeps what its own matrix has outside the basis. Subtracting the mean instead
-        # would give the same sum, but the residuals would grow with the differences between ranks.
+        # Each rank keeps the part of its own matrix that is outside the basis. Subtracting the mean
+        # instead would give the same sum, but the residuals would grow with the differences between
+        # ranks.
         residuals = [
             each.matrix.addmm(left, right.T, alpha=-1)
             for each, left, right in zip(factored, lefts, rights, strict=True)

@@ -50,7 +50,7 @@ class SyncedParameters:
         self._outer: torch.optim.Optimizer | None = None
         self._copies: dict[torch.Tensor, torch.Tensor] = {}
         self._deltas: dict[torch.Tensor, torch.Tensor] = {}  # in flight; the mean after waiting
-        self._waits: dict[torch.Tensor, Callable[[], None]] = {}  # for the deltas; idempotent
+        self._waits: dict[torch.Tensor, Callable[[], None]] = {}  # idempotent waits for the deltas
         self._before: dict[torch.Tensor, torch.Tensor] = {}  # xᵢ when an overlapped exchange began
         self._distances: dict[torch.Tensor, float] = {}  # max |xᵢ − x̄| after the last step
         self._overwritten: dict[torch.Tensor, int] = {}

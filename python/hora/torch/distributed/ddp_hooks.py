@@ -76,8 +76,8 @@ class _HookState:
         scaler: torch.amp.GradScaler | None,
     ) -> None:
         self.group = group
-        self.policies: dict[torch.Tensor, tuple[str, CodecPolicy]] = {}  # with the operation name
-        self._codecs = codecs  # with the parameter name
+        self.policies: dict[torch.Tensor, tuple[str, CodecPolicy]] = {}  # (operation name, policy)
+        self._codecs = codecs  # (parameter name, codec)
         self._scaler = scaler
         self._scale: LossScale | None = None
         self._prefix = f"model.{next(group.models)}."

@@ -59,7 +59,8 @@ def flight_recorder_trace() -> dict[str, Any]:
     """
     groups = dict(_groups)
     for group in groups.values():
-        group._queue.poll(group._queue.last_number)  # marks collectives that nobody has waited for
+        # Marks collectives that no caller has waited for.
+        group._queue.poll(group._queue.last_number)
     labels = {number: _labels(group) for number, group in groups.items()}
     now_ns = int(datetime.now().timestamp() * _NS_PER_S)
     entries = [

@@ -1,4 +1,4 @@
-"""The members of a "gloo" group find out whether hora can serve all of them."""
+"""The check that decides whether hora can serve all members of a "gloo" group."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MEMBERS = "member"
 
 
 class Obstacle(NamedTuple):
-    """Why a group needs Gloo, and the group rank that logs it."""
+    """The reason why a group needs Gloo, and the group rank that logs it."""
 
     reason: str
     reporting_rank: int
@@ -57,7 +57,7 @@ def find_obstacle(options: Any) -> Obstacle | None:
 
     environ = group_environ(options.store, rank, size)
     try:
-        # Gloo's keys prove nothing if an earlier group has left them.
+        # Gloo's keys may be left over from an earlier group.
         ignores_gloo = not has_check(options.store) or _has_started_gloo(options.store, rank)
         own_keys = PrefixStore("replace_gloo", options.store)
         store = TorchStore(own_keys, environ, options.timeout.total_seconds())

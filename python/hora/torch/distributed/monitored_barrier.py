@@ -14,7 +14,7 @@ from hora.torch.distributed import flight_recorder
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.p2p import BARRIER_TAG, PointToPoint
 
-_MIN_WAIT_S = 0.001  # for a rank whose message may already have arrived
+_MIN_WAIT_S = 0.001  # the shortest wait; the rank's message may already have arrived
 
 
 def monitored_barrier(

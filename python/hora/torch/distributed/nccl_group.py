@@ -117,12 +117,13 @@ class NcclProcessGroup(RoutingProcessGroup):
     def batch_isend_irecv(self, operations: Sequence[dist.P2POp]) -> list[Any]:
         """Starts the untagged operations as one NCCL batch, if possible, and stages the others.
 
-        Returns one work per operation, as on the CPU. Those of the NCCL batch share theirs.
+        Returns one work per operation, as on the CPU. The operations of the NCCL batch share one
+        work.
         """
         device = operations[0].tensor.device
         untagged = [operation for operation in operations if operation.tag == 0]
         peers = [operation.group_peer for operation in untagged]
-        # Asking the peers first avoids waiting for other ranks if the answer is no anyway.
+        # Check the peers first, to avoid waiting for other ranks if NCCL is already ruled out.
         is_possible = device.type == "cuda" and peers and self._selection.allows_nccl(device, peers)
         group = self._route_device(device) if is_possible else None
         on_nccl = start_batch(group, untagged) if group else None

@@ -25,7 +25,7 @@ def hidden_from_torch() -> Iterator[None]:
 
 
 def fill(output: torch.Tensor, result: torch.Tensor) -> None:
-    """Copies ``result`` into ``output``. As in other backends, the version stays the same."""
+    """Copies ``result`` into ``output``. As in other backends, its version is unchanged."""
     if result.is_cuda:
         result.record_stream(torch.cuda.current_stream(result.device))
     with torch.inference_mode(output.is_inference()):
@@ -45,9 +45,9 @@ class OutputCopy:
         self._event: Any = None  # recorded after the copy
 
     def __call__(self, received: Any) -> bool:
-        """Writes the outputs, unless that is done. Returns whether the GPU has finished too.
+        """Writes the outputs, at most once. Returns whether the GPU has finished too.
 
-        The current stream must already wait for the operation, and afterwards waits for the copy.
+        Requires that the current stream waits for the operation. Makes it wait for the copy too.
         """
         with self._lock:
             if self._write is not None:

@@ -122,7 +122,7 @@ class _Send(_Message):
 
 
 class _Receive(_Message):
-    """A receive that is overdue from a timeout of ``wait`` until the caller has its result.
+    """A receive that counts as overdue after ``wait`` times out, until the caller gets its result.
 
     A caller that retries with a new receive would otherwise lose a message without an error.
     """

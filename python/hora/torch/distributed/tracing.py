@@ -44,7 +44,7 @@ class _ThreadState(threading.local):
     """The data that a call and its kernel cannot pass through the operator."""
 
     is_in_kernel = False
-    args: Sequence[Any] | None = None  # of the method that is calling its operator
+    args: Sequence[Any] | None = None  # the arguments of the method that calls its operator
     started: tuple[Any, Any] | None = None  # the holder that the kernel returned, and its work
 
 

@@ -270,7 +270,7 @@ class CompletionThread:
         return self.prefers_inline and torch._C._current_graph_task_id() != -1
 
     def drive(self, work: Work) -> None:
-        """Writes the outputs of ``work`` when its operation completes, even if nobody waits."""
+        """Writes the outputs of ``work`` when its operation completes, even without a waiter."""
 
         def task() -> None:
             with self._side_stream(work):

@@ -1,6 +1,6 @@
 """Copies an elastic state from one rank to the others, within the process set of each entry.
 
-Models that train on different process sets are different, so their entries stay within their sets.
+Each process set trains its own model, so an entry is never copied outside its set.
 """
 
 from __future__ import annotations

@@ -129,7 +129,7 @@ class Contents:
         self.prepare_loaders()
 
     def load_values(self, data: Mapping[str, Any], *, is_initial: bool = False) -> None:
-        """Sets the values. The script may still refer to an original, so that is overwritten.
+        """Sets the values. Overwrites the original objects, to which the script may still refer.
 
         With ``is_initial``, an original that describes this rank, such as its options, is kept.
         """

@@ -31,7 +31,7 @@ class DirectoryLocks:
         self._descriptors: dict[Path, int | None] = {}  # None if locking is impossible
 
     def acquire(self, directory: Path) -> None:
-        """Locks a directory unless this process has. Raises ``UsageError`` if another job has."""
+        """Locks a directory. Idempotent. Raises ``UsageError`` if another job holds the lock."""
         if directory in self._descriptors:
             return
         self.job = self.job or new_job_offset()

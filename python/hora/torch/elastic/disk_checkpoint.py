@@ -53,7 +53,7 @@ class DiskCheckpoint:
         self.damaged: list[Path] = []
         self._every = every
         self._last = max(self._numbers(), default=0)
-        self._is_loadable: dict[int, bool] = {}  # for the files that were written or checked
+        self._is_loadable: dict[int, bool] = {}  # covers the files written or checked so far
         self._lock = threading.Lock()  # guards _pending and _writer
         self._pending: _Content | None = None
         self._writer: threading.Thread | None = None
@@ -132,7 +132,7 @@ class DiskCheckpoint:
                 self._errors.append(f"{self.path(content.number)}: {error}")
 
     def _write(self, content: _Content) -> None:
-        for partial in self.directory.glob(_TEMPORARY_FILES):  # of writers that were killed
+        for partial in self.directory.glob(_TEMPORARY_FILES):  # left by writers that were killed
             partial.unlink(missing_ok=True)
         path = self.path(content.number)
         temporary = Path(f"{path}.{os.urandom(4).hex()}")

@@ -1,4 +1,4 @@
-"""How a commit saves and loads each kind of object that is restored in place.
+"""Adapters that save and load each kind of object that a commit restores in place.
 
 A saved object has two parts: its *state*, which is its ``state_dict``, and the *extra* values that
 a training step also depends on, such as gradients. Checkpoints of release 0.1 have no extra values.

@@ -86,7 +86,7 @@ class GroupRecovery:
     """
 
     def __init__(self) -> None:
-        self._generation: int | None = None  # the one in which the groups are connected
+        self._generation: int | None = None  # the generation in which the groups are connected
         self._is_in_setup = True  # the training function has not been entered yet
         self._is_initializing = False
 

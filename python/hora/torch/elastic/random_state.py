@@ -36,10 +36,11 @@ def set_random_state(state: dict[str, Any]) -> None:
 
 
 def make_seed_undo(generators: Sequence[torch.Generator], loaders: int) -> Callable[[], None]:
-    """Returns a function that undoes the seeds that up to ``loaders`` data loaders draw next.
+    """Returns a function that rewinds the generators if data loaders have drawn seeds from them.
 
     A ``DataLoader`` draws a seed whenever a pass starts. A resumed pass starts a second time, which
-    would shift all later random numbers. A generator that was used otherwise is left unchanged.
+    would shift all later random numbers. The function undoes up to ``loaders`` such draws, and does
+    not change a generator that was used in any other way.
     """
     return partial(_undo_seeds, [(item, item.get_state()) for item in generators], loaders)
 

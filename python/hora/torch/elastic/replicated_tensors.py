@@ -22,7 +22,7 @@ class ReplicatedTensors:
 
     Attributes:
         digest: The checksum of the parameters.
-        checksums: Numbers whose maxima over all ranks tell which tensors are equal.
+        checksums: Numbers whose maxima over all ranks show which tensors are equal.
     """
 
     def __init__(self, objects: Mapping[str, Any]) -> None:

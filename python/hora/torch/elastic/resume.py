@@ -23,16 +23,16 @@ from hora.torch.elastic.resume_plan import (
 )
 from hora.torch.objects import allgather_object, broadcast_plain
 
-REPLICAS = "_replicas"  # in memory: the differences of the ranks on the previous host
-RANKS = "_ranks"  # on disk: the differences of the ranks other than 0
+REPLICAS = "_replicas"  # in memory: the state differences of the ranks on the previous host
+RANKS = "_ranks"  # on disk: the state differences of the ranks other than 0
 COMMIT = "_commit"  # on disk: rank 0's Commit; absent in checkpoints of release 0.1
 _GROUP_RANDOM_BITS = 30
 
 
 class Status(NamedTuple):
-    """What a rank tells the others before they resume."""
+    """The status that each rank sends to the others before they resume."""
 
-    names: list[str]  # of the state's attributes
+    names: list[str]  # the names of the state's attributes
     is_survivor: bool  # the rank has completed a sync
     is_resetting: bool  # the rank is about to run the reset callbacks
     has_checkpoint: bool
@@ -44,9 +44,9 @@ class Resumed(NamedTuple):
 
     commit: Commit  # the root's part; its group is 0 if the ranks start from their initial states
     plan: Plan
-    root: int  # a rank that gets a state
+    root: int  # a rank that receives a saved state
     data: dict[str, Any] | None  # the state for this rank
-    path: Path | None  # the checkpoint that it comes from
+    path: Path | None  # the checkpoint file that ``data`` comes from
     next_group: int
     statuses: list[Status]
 
@@ -132,7 +132,7 @@ def _read_memory(
     own_difference = difference(own, root)
     if part:
         stored[part.rank] = own_difference
-    # A rank without a state of its own needs the root's, to complete a difference.
+    # A rank without its own state needs the root's state to rebuild one from a difference.
     if any(parts[destination] is None for _, _, destination in plan.moves):
         base = broadcast_plain(lambda: own, root, "the state", "hora.elastic.base")
         own = own or base
@@ -140,7 +140,7 @@ def _read_memory(
 
 
 def _distribute(plan: Plan, stored: dict[int, Any], base: Any) -> dict[str, Any] | None:
-    """Sends the stored differences to their new owners and completes this rank's. Collective."""
+    """Sends stored differences to their new owners and rebuilds this rank's state. Collective."""
     rank = runtime.rank()
     received = exchange({to: stored[state] for state, source, to in plan.moves if source == rank})
     state = plan.assigned[rank]

@@ -46,7 +46,7 @@ def select_commit(held: Sequence[Sequence[Commit]], *, has_survivor: bool) -> li
     """Returns each rank's part of the commit to resume from, or None for a rank without one.
 
     ``held`` lists the commits that each rank can restore. The result is the newest commit, unless a
-    failure interrupted it and more ranks hold the commit before it. ``has_survivor`` tells whether
+    failure interrupted it and more ranks hold the commit before it. ``has_survivor`` is whether
     any rank has completed a sync, which rules out a return to the unsynchronized initial states.
     """
 

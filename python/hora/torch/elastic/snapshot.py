@@ -58,11 +58,11 @@ class Snapshot:
         self._set_number(other, number)
         self._memory.bytes[_SELECTOR] = other
         used = max(begin + length, start + size)
-        if 4 * used + _TRUNCATE_MIN_BYTES < len(self._memory.bytes):  # states have become smaller
+        if 4 * used + _TRUNCATE_MIN_BYTES < len(self._memory.bytes):  # the state has shrunk
             self._memory.truncate(used)
 
     def undo(self) -> None:
-        """Discards the last state and makes the previous one the last."""
+        """Discards the last state, so that the previous state becomes current."""
         current = self._memory.bytes[_SELECTOR]
         self._memory.bytes[_SELECTOR] = 1 - current
         self._set_number(current, 0)

@@ -38,7 +38,7 @@ _groups = SequenceCounter()  # only its reset_count is used, to detect a new gro
 
 
 class _Agreement(NamedTuple):
-    """What the ranks have agreed on before they all save the same commit."""
+    """The values that the ranks agree on before they all save the same commit."""
 
     digest: int  # this rank's checksum of the parameters
     identical: set[int] | None  # the addresses of the tensors that are equal on all ranks

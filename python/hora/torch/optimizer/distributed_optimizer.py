@@ -410,15 +410,15 @@ class DistributedOptimizer(WrappedOptimizer):
             if self._reducer.is_shared:
                 raise UsageError(
                     "zero_grad() was called while gradients wait to be reduced: their parameters "
-                    "belong to two distributed optimizers, and every backward pass feeds both. Use "
+                    "belong to two distributed optimizers, and both reduce every gradient. Use "
                     "one optimizer with two parameter groups"
                 )
             raise UsageError(
                 "zero_grad() was called after backward() but before step() or synchronize(), while "
                 "the gradients are being reduced over the ranks; call synchronize() first. After "
                 "an exception in backward() or in a closure call synchronize() alone: step() would "
-                "apply gradients that are only half computed. In a GAN, freeze the other network's "
-                "parameters (requires_grad_(False)) meanwhile"
+                "apply gradients that are incomplete. In a GAN, freeze the other network's "
+                "parameters (requires_grad_(False)) during the backward pass"
             )
         self._sync_param_groups()
         self._reducer.register_hooks()
@@ -504,7 +504,7 @@ class DistributedOptimizer(WrappedOptimizer):
         elif self._reducer.pending:
             raise UsageError(
                 "step() inside skip_synchronize(), but the gradients are still being reduced: call "
-                "optimizer.synchronize() before"
+                "optimizer.synchronize() first"
             )
         self._was_synchronized = False
         self._reducer.check_overrun()

@@ -54,7 +54,7 @@ class InBackward(Strategy):
             raise UsageError("step_in_backward=True does not work with LBFGS, which needs closures")
         super().attach(optimizer, reducer, settings)
         self._buckets: list[GradientGroup] = []
-        self._bucket_of: dict[str, int] = {}  # by the parameter's name
+        self._bucket_of: dict[str, int] = {}  # keyed by parameter name
         self._options_before: list[dict[str, Any]] | None = None
         self._complete: set[int] = set()  # buckets that have all their gradients
         self._next = 0  # the first bucket that has not been submitted

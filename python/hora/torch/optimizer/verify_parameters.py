@@ -76,7 +76,7 @@ def verify_same_parameters(
     if any(values and not order for order, values in zip(same[::2], same[1::2], strict=True)):
         raise MismatchError(
             "the ranks' optimizers have the same parameters in another order, so that gradients of "
-            f"different ones would be averaged. {_REMEDY}"
+            f"different parameters would be averaged. {_REMEDY}"
         )
     return ReplicaCheck(f"{op_name}.replicas", process_set, steps)
 

@@ -38,7 +38,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
 
     def _wrap(self, optimizer: torch.optim.Optimizer) -> None:
         # Optimizer.__init__ is skipped because it would create a second state. __getattr__ finds
-        # what it sets up (hooks, profiler names) on the wrapped optimizer.
+        # the attributes that it would set (hooks, profiler names) on the wrapped optimizer.
         if isinstance(optimizer, WrappedOptimizer):
             raise UsageError("the optimizer is already distributed; wrap it only once")
         if not isinstance(optimizer, torch.optim.Optimizer):

@@ -60,7 +60,7 @@ class ErrorFeedback:
     def find_scaler(self, *, scales_residuals: bool = True) -> bool:
         """Returns whether a GradScaler is on the call stack, and records it in ``scaler``.
 
-        There is no other way to learn the loss scale, which a scaler does not tell its optimizer.
+        There is no other way to learn the loss scale, which a scaler hides from its optimizer.
         ``scales_residuals`` means that the values sent, and so the residuals, include that scale.
         """
         for frame, _ in islice(traceback.walk_stack(sys._getframe()), _MAX_STACK_DEPTH):

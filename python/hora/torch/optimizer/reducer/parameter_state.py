@@ -27,7 +27,7 @@ class ParameterState:
         self.index = index
         self.name = name
         self.parameter = parameter
-        self.sparse_dim = sparse_dim  # of its gradients; 0 if dense or not yet known
+        self.sparse_dim = sparse_dim  # sparse dimensions of the gradient; 0 if dense or unknown
         self.encoding = encoding
         self.group: GradientGroup | None = None
 
@@ -53,9 +53,9 @@ class ParameterState:
         if gradient.requires_grad:
             raise UsageError(
                 f"the gradient of '{self.name}' has an autograd graph from "
-                "backward(create_graph=True), but only values can be reduced. Compute gradients "
-                "that are to be differentiated by torch.autograd.grad(loss, parameters, "
-                "create_graph=True), and call backward() on the final loss without create_graph"
+                "backward(create_graph=True), but only values can be reduced. For higher "
+                "derivatives, use torch.autograd.grad(loss, parameters, create_graph=True), and "
+                "then call backward() on the final loss without create_graph"
             )
         self.sparse_dim = gradient.sparse_dim() if gradient.is_sparse else 0
         return gradient

@@ -11,7 +11,7 @@ from torch.utils.hooks import RemovableHandle
 from hora.errors import UsageError
 
 _SHARED_CAUSE = (
-    "it belongs to two distributed optimizers, and every backward pass feeds both. Use one "
+    "it belongs to two distributed optimizers, and both reduce its gradient. Use one "
     "optimizer with two parameter groups, or delete the first before creating the second"
 )
 
