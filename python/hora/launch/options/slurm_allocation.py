@@ -51,7 +51,10 @@ def allocated_hosts(environ: Mapping[str, str], options: Sequence[str]) -> tuple
     srun = slurm_program("srun", environ)
     one_task = (srun, "--nodes=1", "--ntasks=1", "--ntasks-per-node=1", "--overlap", "--mpi=none")
     if "SLURM_LABELIO" in environ or {"-l", "--label"} & set(options):
-        raise UsageError("--slurm --min-np labels the output itself: drop SLURM_LABELIO, --label")
+        raise UsageError(
+            "--slurm --min-np: horarun labels the output itself. Unset SLURM_LABELIO, and remove "
+            "--label from --slurm-options"
+        )
     names = _query(environ, "scontrol", "show", "hostnames")
     # The environment still lists the nodes that have failed since the job started.
     jobs = _query(environ, "squeue", "-h", "-o%A %N", f"--jobs={environ['SLURM_JOB_ID']}")

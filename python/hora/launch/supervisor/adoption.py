@@ -77,7 +77,9 @@ def _request_adoption(connection: socket.socket, command: Sequence[str]) -> None
     try:
         connection.connect(_socket_name(command))
         if not is_same_user(connection):
-            raise UsageError(f"{job}, apparently as another user; start it from another directory")
+            raise UsageError(
+                f"{job}, but another user owns its socket. Start this job from another directory"
+            )
         socket.send_fds(connection, [b"adopt"], [STDOUT, STDERR])
         if connection.recv(len(ACCEPTED)) != ACCEPTED:
             raise UsageError(f"{job}, and its horarun is alive; leave out --adopt for a second job")

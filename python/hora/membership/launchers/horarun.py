@@ -84,7 +84,7 @@ class HorarunLauncher(Launcher):
     def on_rendezvous_complete(self) -> None:
         """Notifies horarun that no peer waits for this rank any longer."""
         if not self.has_joined:
-            # Horarun has exited, which also ends this process.
+            # horarun has exited, which also ends this process.
             with contextlib.suppress(HoraError):
                 self.send(protocol.RendezvousComplete())
         super().on_rendezvous_complete()

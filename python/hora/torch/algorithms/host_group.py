@@ -72,7 +72,8 @@ class HostGroup:
         offsets = [0, *accumulate(sizes)]
         memory = self._map(max(offsets[-1], _ALIGNMENT_BYTES))
         tensors = []
-        for template, offset in zip(templates, offsets, strict=False):  # the last is the end
+        # The last offset is the total size.
+        for template, offset in zip(templates, offsets, strict=False):
             flat = torch.empty(0, dtype=template.dtype, device="cpu")
             if count := template.numel():  # each tensor gets its own storage and version counter
                 flat = torch.frombuffer(memory, dtype=template.dtype, count=count, offset=offset)

@@ -14,7 +14,7 @@ from hora.torch.algorithms.host_group import HostGroup
 _ALIGNMENT = 64
 # The elements that one thread updates at a time. Their gradients and state should fit in the cache.
 _CHUNK = 1 << 18
-_FUSED_FACTOR = 4  # a fused optimizer makes one pass, so fewer calls save more than the cache does
+_FUSED_FACTOR = 4  # a fused optimizer makes one pass, so fewer calls matter more than cache use
 
 
 class Piece(NamedTuple):

@@ -42,7 +42,7 @@ class SharedState:
         """Returns the state for updating a piece. Call it before any rank starts to update."""
         state = dict(optimizer.state.get(piece.parameter, ()))
         for key, value in _tensors_of(state).items():
-            # All pieces of a parameter advance scalars, such as the step count, from one value.
+            # All pieces of a parameter must start from the same scalars, such as the step count.
             is_scalar = value.dim() == 0 and not piece.is_whole
             state[key] = value.clone() if is_scalar else piece.of(value.data)
         return state

@@ -30,7 +30,7 @@ class RecordedGroup(Protocol):
 
 _groups: weakref.WeakValueDictionary[int, RecordedGroup] = weakref.WeakValueDictionary()
 _dump_lock = threading.Lock()
-_dumped_ids: set[int] = set()  # the last record of each dump
+_dumped_ids: set[int] = set()  # the ID of the last record in each dump
 
 
 def add_group(number: int, group: RecordedGroup) -> None:
@@ -55,7 +55,7 @@ def flight_recorder_trace() -> dict[str, Any]:
     """Returns the last operations of this process on hora's process groups.
 
     The result has the format of PyTorch's flight recorder; ``"entries"`` lists the operations,
-    oldest first. ``torchfrtrace`` analyzes a folder with one pickle of it per rank.
+    oldest first. ``torchfrtrace`` analyzes a folder with one pickled result per rank.
     """
     groups = dict(_groups)
     for group in groups.values():

@@ -25,7 +25,7 @@ from hora.torch.elastic.elastic_group import ElasticProcessGroup
 
 
 class _ReducerArguments(NamedTuple):
-    """The parameters that were trainable when the model was wrapped, and facts about them."""
+    """The parameters that were trainable when the model was wrapped, and their metadata."""
 
     parameters: list[torch.Tensor]
     expect_sparse: list[bool]
@@ -104,7 +104,7 @@ class _LocalGroup(_c10d.ProcessGroup):  # type: ignore[misc]
 
 
 def stop_reducers() -> None:
-    """Detaches the reducers from autograd. An interrupted one would react to the next backward."""
+    """Detaches the reducers from autograd, so that an interrupted reducer stays inactive."""
     for model in _models:
         model._remove_autograd_hooks()
 

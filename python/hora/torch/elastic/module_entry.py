@@ -40,7 +40,7 @@ class ModuleEntry(RankLocalEntry):
         fsdp.reject_unreduced_gradients(self.value)
 
     def capture(self) -> tuple[Any, Extra]:
-        """Returns the ``state_dict`` and what it omits."""
+        """Returns the ``state_dict`` and the extra values that it omits."""
         state = dict(self.value.state_dict())
         extra = capture_gradients(dict(self.value.named_parameters()))
         extra["eval"], extra["buffers"] = [], {}
@@ -49,7 +49,7 @@ class ModuleEntry(RankLocalEntry):
             if not module.training:
                 extra["eval"].append(path)
             for name, buffer in module._buffers.items():
-                if prefix + name not in state:  # not persistent, or None
+                if prefix + name not in state:  # the buffer is non-persistent or None
                     extra["buffers"][prefix + name] = None if buffer is None else buffer.detach()
             if prefix + _EXTRA_STATE in state:
                 self._check_extra_state(module)

@@ -263,7 +263,7 @@ class GradientReducer:
             self._with_view.append(state)
 
     def set_views(self, views: Mapping[torch.Tensor, torch.Tensor]) -> None:
-        """Stores the gradients of these parameters in the given tensors, and no others in views."""
+        """Stores the gradients of these parameters in the given tensors. Others get no views."""
         for state in self._states:
             self._collector.set_view(state.index, views.get(state.parameter))
 

@@ -19,7 +19,7 @@ _SHARED_CAUSE = (
 def extra_backward_error(name: str, passes: int, is_shared: bool) -> UsageError:
     """Returns the error for an extra backward pass, with its likely cause.
 
-    ``is_shared`` says whether another distributed optimizer has the same parameter.
+    ``is_shared`` is True if another distributed optimizer has the same parameter.
     """
     return UsageError(
         f"the gradient of '{name}' was computed more than backward_passes_per_step={passes} times "
