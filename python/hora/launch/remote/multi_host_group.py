@@ -34,7 +34,7 @@ from hora.launch.remote.ssh import agent_argv
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 
-_KILL_TIMEOUT_S = 5.0  # between the "kill" message and closing the connection
+_KILL_TIMEOUT_S = 5.0  # delay from the "kill" message to closing the connection
 _NO_RANK_LEFT = (
     "no rank is left; waiting {:g} s for hosts. New ranks resume from the checkpoint of "
     "state.keep_in. Without one, a job that has made commits fails"
@@ -432,7 +432,8 @@ class MultiHostGroup:
             self._stop_discovery()
         if self._has_started:
             for agent in self._agents:
-                # scancel also signals srun, which may kill the agent before it can report that.
+                # scancel also signals srun, which may kill the agent before the agent reports its
+                # signal.
                 agent.is_cancelled |= signum == signal.SIGTERM and bool(agent.host.srun)
                 agent.send("signal", number=signum)
         elif signum not in FORWARDED_SIGNALS:

@@ -24,7 +24,7 @@ class Launcher(ABC):
     def __init__(self, environ: Mapping[str, str]) -> None:
         self.environ = environ
         self.bootstrap: Bootstrap | None = None
-        self.rendezvous: Rendezvous | None = None  # Only if the ranks agreed through a store.
+        self.rendezvous: Rendezvous | None = None  # Set only if the rendezvous used a store.
         self.has_joined = False  # All ranks of the current generation have connected.
         self.has_left = False  # This rank has left that generation or failed to join it.
         self.is_stale = False  # The ranks must repeat their rendezvous.

@@ -48,6 +48,7 @@ def resolve_topology(topology: str | Topology) -> Topology:
         names = ", ".join(map(repr, _TOPOLOGIES))
         raise UsageError(
             f"Gossip(topology={topology!r}): expected one of {names}, or a function of (rank, "
-            "size, round) that returns {rank: weight} to send to and {rank: weight} to receive from"
+            "size, round) that returns two {rank: weight} dicts: the ranks to send to and "
+            "to receive from"
         )
     return _TOPOLOGIES[topology]
