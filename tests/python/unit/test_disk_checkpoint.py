@@ -301,6 +301,28 @@ def test_job_does_not_start_over_if_no_checkpoint_can_be_loaded(hvd, tmp_path):
         train(hvd, tmp_path, 1)
 
 
+@pytest.mark.parametrize("mistake", ["no decorator", "keep_in inside the function"])
+def test_job_does_not_start_over_if_it_never_loads_the_checkpoint(hvd, tmp_path, mistake):
+    def run(state):
+        state.keep_in(tmp_path, every=1)
+        for _ in range(5):
+            state.commit()
+
+    train(hvd, tmp_path, 2)
+    function = run if mistake == "no decorator" else hvd.elastic.run(run)
+    with pytest.raises(UsageError, match="has checkpoints that this job has not loaded"):
+        function(hvd.elastic.TorchState(step=0))
+    assert checkpoints(tmp_path) == ["commit-1", "commit-2"]
+
+
+def test_commit_before_the_training_function_does_not_prevent_resuming(hvd, tmp_path):
+    train(hvd, tmp_path, 2)
+    state = hvd.elastic.TorchState(step=0)
+    state.keep_in(tmp_path, every=1)
+    state.commit()
+    assert hvd.elastic.run(lambda state: state.step)(state) == 2
+
+
 def test_directory_belongs_to_one_job(hvd, tmp_path):
     text = (
         "import sys, runpy; from pathlib import Path\n"

@@ -82,6 +82,10 @@ class DiskCheckpoint:
         self._last = after
         return None
 
+    def is_empty(self) -> bool:
+        """Returns whether the directory has no checkpoint, intact or damaged."""
+        return not self._numbers()
+
     def resume_at(self, number: int) -> None:
         """Schedules the next checkpoint for a job that continues from commit ``number``."""
         self._last = max((item for item in self._numbers() if item <= number), default=0)

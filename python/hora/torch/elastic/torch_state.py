@@ -78,6 +78,7 @@ class TorchState(ObjectState):
         self._snapshot = CommitMemory(descriptors)
         self._checkpoint: DiskCheckpoint | None = None
         self._is_strict = True
+        self._must_resume = False  # keep_in has found checkpoints, and _resume has not run since
         self._any_checkpoint = False  # some rank has called keep_in
         self._is_replicated = False
         self._group = self._serial = 0  # identify the last commit
@@ -116,6 +117,7 @@ class TorchState(ObjectState):
         finally:
             self._contents.is_on_disk = self._checkpoint is not None
         self._is_strict = strict
+        self._must_resume = self._commits == 0 and not self._checkpoint.is_empty()
 
     def keep_on_another_host(self) -> None:
         """Replicates each rank's local state to the next host at every commit.
@@ -135,8 +137,15 @@ class TorchState(ObjectState):
 
         Raises:
             HostsUpdatedInterrupt: A process is waiting to join. ``run`` handles this exception.
-            UsageError: A value could not be restored.
+            UsageError: A value could not be restored, or the job has not loaded its checkpoint.
         """
+        # A script may commit once before it calls the training function.
+        if self._checkpoint is not None and self._must_resume and self._commits:
+            raise UsageError(
+                f"commit: {self._checkpoint.directory} has checkpoints that this job has not "
+                "loaded. Call keep_in() before the training function, and decorate that function "
+                "with hvd.elastic.run. Use an empty directory to start over"
+            )
         self._agreement = self._agree(new_commits=1)
         if self._agreement is None and detect.is_elastic():
             return
@@ -274,7 +283,7 @@ class TorchState(ObjectState):
         if is_fresh:  # the script may have changed the state since the constructor saved it
             initial = Commit(0, 0, self._commits, runtime.rank(), runtime.size())
             self._snapshot.store(initial, contents.capture())
-        self._resumed_in = _groups.reset_count
+        self._resumed_in, self._must_resume = _groups.reset_count, False
         if detect.is_elastic() and type(self).sync is TorchState.sync:
             # The initial state and the process sets depend on the rank with which a process starts.
             # A script's own sync may instead rely on rank 0 being a survivor.
