@@ -50,8 +50,10 @@ def main(argv: Sequence[str]) -> int:
         parser.error(f"--name {args.name}: use at most 52 lowercase letters, digits and hyphens")
     if args.num_proc < 1 or args.per_pod < 1 or args.num_proc % args.per_pod:
         parser.error(f"-np {args.num_proc} must be a positive multiple of --per-pod {args.per_pod}")
+    if min(args.gpus, args.restarts) < 0:
+        parser.error(f"--gpus {args.gpus}, --restarts {args.restarts}: neither may be negative")
     for setting in args.env:
-        if "=" not in setting:
+        if setting.find("=") < 1:
             parser.error(f"--env {setting}: expected NAME=VALUE")
     if message := _volume_error(args):
         parser.error(f"--volume {message}")
