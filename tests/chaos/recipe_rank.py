@@ -138,6 +138,7 @@ def optimizer_options(algorithm: str) -> dict[str, Any]:
         "topk": {"compression": hvd.TopK(share=0.1, min_numel=1), "groups": 1},
         "bucket_view": {"gradient_as_bucket_view": True},
         "in_backward": {"step_in_backward": True},
+        "sharded_update": {"algorithm": hvd.ShardedUpdate()},
         "adasum": {"op": hvd.Adasum},
         "power_sgd": {"algorithm": hvd.PowerSGD(rank=1, min_rate=1, warmup=1)},
         "local_sgd": {"algorithm": hvd.LocalSGD(every=3, warmup=1)},

@@ -14,7 +14,7 @@ DDP_VARIANTS = (
 ALGORITHMS = (
     "allreduce", "fp16", "int8", "topk", "bucket_view", "in_backward", "adasum", "power_sgd",
     "local_sgd", "local_sgd_outer", "local_sgd_overlap", "gossip", "gossip_overlap",
-    "parameter_server", "fsdp", *DDP_VARIANTS,
+    "parameter_server", "fsdp", *DDP_VARIANTS, "sharded_update",
 )  # fmt: skip
 PHASE_KINDS = ("startup", "step", "evaluation", "commit", "recovery")
 
