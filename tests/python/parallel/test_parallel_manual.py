@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import re
 from types import SimpleNamespace
 
@@ -43,6 +44,9 @@ def run_block(hvd, servers, tmp_path, monkeypatch):
     def run_block(block):
         hvd.shutdown()
         hvd.init()
+        if "mesh" in block.text:
+            # DTensor caches by mesh, and the mesh of a destroyed group compares equal.
+            importlib.import_module("torch.distributed.tensor.debug")._clear_sharding_prop_cache()
         with torch.device("cpu"):
             env = ExampleEnv(hvd, block.text, tmp_path)
         if block.needs == "gpu":
