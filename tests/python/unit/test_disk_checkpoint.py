@@ -241,6 +241,24 @@ def train(hvd, directory, steps, *, strict=True, **attributes):
     return run(state)
 
 
+@pytest.mark.parametrize("is_distributed", [False, True])
+def test_another_optimizer_or_scheduler_class_is_reported(hvd, tmp_path, is_distributed):
+    def objects(optimizer_class, scheduler_class):
+        model = torch.nn.Linear(1, 1)
+        optimizer = optimizer_class(model.parameters(), lr=0.1)
+        if is_distributed:
+            optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
+        return {"model": model, "optimizer": optimizer, "scheduler": scheduler_class(optimizer, 5)}
+
+    schedulers = torch.optim.lr_scheduler
+    train(hvd, tmp_path, 2, **objects(torch.optim.Adam, schedulers.StepLR))
+    with pytest.raises(UsageError, match="saved by Adam, but the script uses SGD"):
+        train(hvd, tmp_path, 3, **objects(torch.optim.SGD, schedulers.StepLR))
+    with pytest.raises(UsageError, match="saved by StepLR, but the script uses CosineAnnealingLR"):
+        train(hvd, tmp_path, 3, **objects(torch.optim.Adam, schedulers.CosineAnnealingLR))
+    assert train(hvd, tmp_path, 3, **objects(torch.optim.Adam, schedulers.StepLR)) == 2
+
+
 def test_missing_and_unexpected_attributes_are_reported(hvd, tmp_path):
     train(hvd, tmp_path, 2, ema=torch.nn.Linear(1, 1))
     message = r"Missing in the checkpoint: \['average'\]. Unexpected in the checkpoint: \['ema'\]"

@@ -25,7 +25,11 @@ from hora.torch.elastic.entries import (
 )
 from hora.torch.elastic.in_place import differ_only_in_arrays, overwrite
 from hora.torch.elastic.module_entry import ModuleEntry
-from hora.torch.elastic.optimizer_entry import DistributedOptimizerEntry, OptimizerEntry
+from hora.torch.elastic.optimizer_entry import (
+    DistributedOptimizerEntry,
+    OptimizerEntry,
+    SchedulerEntry,
+)
 from hora.torch.elastic.random_state import get_random_state, make_seed_undo, set_random_state
 from hora.torch.elastic.value_encoding import ValueEncoding
 
@@ -35,8 +39,8 @@ _ORIGINAL = "_original"  # the values that are still the objects passed to the c
 
 # The first class that accepts an object saves it.
 _ENTRY_TYPES: tuple[type[Entry], ...] = (
-    ModuleEntry, DistributedOptimizerEntry, OptimizerEntry, ScalerEntry, SamplerEntry,
-    GeneratorEntry, ParameterEntry, Entry,
+    ModuleEntry, DistributedOptimizerEntry, OptimizerEntry, SchedulerEntry, ScalerEntry,
+    SamplerEntry, GeneratorEntry, ParameterEntry, Entry,
 )  # fmt: skip
 
 

@@ -1,4 +1,4 @@
-"""Saving and loading of an optimizer in an elastic state."""
+"""Saving and loading of optimizers and their schedulers in an elastic state."""
 
 from __future__ import annotations
 
@@ -24,6 +24,40 @@ from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer_state import load_optimizer_state
 
 
+def _torch_class_name(value: Any) -> str:
+    """Returns the name of the object's nearest class in ``torch.optim``."""
+    classes = value.__class__.__mro__
+    return str(next(cls.__name__ for cls in classes if cls.__module__.startswith("torch.optim")))
+
+
+def _check_class(value: Any, extra: Extra | None) -> None:
+    """Rejects the state of another class, which ``load_state_dict`` would accept."""
+    current = _torch_class_name(value)
+    if extra is not None and extra.get("class", current) != current:
+        raise UsageError(
+            f"the state was saved by {extra['class']}, but the script uses {current}. Use the "
+            "same class, or a new directory to start over"
+        )
+
+
+class SchedulerEntry(Entry):
+    """A learning rate scheduler."""
+
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Accepts PyTorch's schedulers and their subclasses."""
+        return isinstance(value, torch.optim.lr_scheduler.LRScheduler)
+
+    def capture(self) -> tuple[Any, Extra]:
+        """Returns the ``state_dict`` and the class."""
+        return self.value.state_dict(), {"class": _torch_class_name(self.value)}
+
+    def load(self, state: Any, extra: Extra | None) -> None:
+        """Loads the state of a scheduler of the same class."""
+        _check_class(self.value, extra)
+        super().load(state, extra)
+
+
 class OptimizerEntry(Entry):
     """An optimizer with its parameter groups, and the parameters that no other entry saves."""
 
@@ -39,6 +73,7 @@ class OptimizerEntry(Entry):
         own, known = self._named_parameters()
         names = {id(parameter): name for name, parameter in (own | known).items()}
         extra = capture_gradients(own)
+        extra["class"] = _torch_class_name(self.value)
         extra["parameters"] = {name: parameter.detach() for name, parameter in own.items()}
         extra["groups"] = [
             [names[id(parameter)] for parameter in group["params"]]
@@ -60,6 +95,7 @@ class OptimizerEntry(Entry):
 
     def load(self, state: Any, extra: Extra | None) -> None:
         """Loads the optimizer, and undoes or repeats calls of ``add_param_group``."""
+        _check_class(self.value, extra)
         if extra is not None:
             own, known = self._named_parameters()
             parameters = own | known
