@@ -144,7 +144,9 @@ TEST_F(MpiRanks, DISABLED_RejectMpiWithoutThreadMultiple) {
 }
 
 TEST_F(MpiRanks, DISABLED_TimeOutOnMissingRank) {
-  MpiRank group(plugin_, "unpunctual", std::chrono::seconds(1));
+  // The ranks start at different times, which the short timeout below must not include.
+  { const MpiRank started(plugin_, "started", std::chrono::seconds(60)); }
+  MpiRank group(plugin_, "missing_rank", std::chrono::seconds(1));
   std::vector<float> values(1000);
   const ByteStream stream({std::as_writable_bytes(std::span(values))});
   CollectiveCall call =
