@@ -41,6 +41,7 @@ try:
 except hvd.MismatchError:
     hvd.allreduce_(x)
 model = torch.nn.Linear(2, 1)
+hvd.broadcast_parameters(model, 0)
 optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters()), model.named_parameters())
 with warnings.catch_warnings(record=True) as caught:
     model(torch.tensor([4.0, torch.inf] if hvd.rank() else [2.0, 0.0])).backward()
