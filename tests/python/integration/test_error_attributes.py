@@ -32,7 +32,7 @@ assert stall.value.late_rank == 1
 """
 
 _SUBGROUP = """
-import os, pytest, torch
+import posix, pytest, torch
 import torch.distributed as dist
 from datetime import timedelta
 from hora.errors import ErrorReason, PeerFailedError, StallError
@@ -49,7 +49,7 @@ if rank == 1:
 dist.barrier()
 
 if rank == 2:
-    os._exit(0)
+    posix._exit(0)  # os._exit(0) would leave the groups in order
 if rank == 1:
     with pytest.raises(PeerFailedError, match=r"rank 2 \\(pid \\d+\\) died") as death:
         dist.all_reduce(torch.ones(1), group=dying)
