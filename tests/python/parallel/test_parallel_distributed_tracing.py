@@ -191,7 +191,7 @@ def test_make_fx_graph_waits_where_the_function_waits(either, wait):
     assert names.index("aten.ones.default") < position < names.index("aten.add.Tensor")
 
 
-def test_make_fx_refuses_what_a_graph_cannot_represent(hora):
+def test_make_fx_rejects_what_a_graph_cannot_represent(hora):
     def premultiplied(x):
         dist.all_reduce(x, dist._make_nccl_premul_sum(2.0))
         return x
@@ -454,7 +454,7 @@ def test_operation_inside_func_functionalize_matches_gloo(hora, gloo, operation)
     assert torch.equal(result, step_with(operation, gloo)(values()))
 
 
-def test_vmap_reduces_unbatched_tensors_and_refuses_batched_ones(hora):
+def test_vmap_reduces_unbatched_tensors_and_rejects_batched_ones(hora):
     def scaled(row):
         count = torch.ones(())
         dist.all_reduce(count)

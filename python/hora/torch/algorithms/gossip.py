@@ -25,7 +25,7 @@ from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import start_each
-from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options, refuse_synchronize
+from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options, reject_synchronize
 
 __all__ = ["Gossip"]
 
@@ -101,7 +101,7 @@ class Gossip(Strategy):
 
     def on_synchronize(self) -> NoReturn:
         """Raises ``UsageError``, because gradients are never averaged."""
-        refuse_synchronize("Gossip")
+        reject_synchronize("Gossip")
 
     def before_step(self) -> bool:
         """Tracks changes to the set of trainable parameters."""

@@ -13,7 +13,7 @@ from hora.torch.algorithms.catch_up import adopt_leader
 from hora.torch.algorithms.synced_parameters import MakeOptimizer, SyncedParameters
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.reducer import GradientReducer
-from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options, refuse_synchronize
+from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options, reject_synchronize
 
 __all__ = ["LocalSGD"]
 
@@ -92,7 +92,7 @@ class LocalSGD(Strategy):
 
     def on_synchronize(self) -> NoReturn:
         """Raises ``UsageError``, because gradients are never averaged."""
-        refuse_synchronize("LocalSGD")
+        reject_synchronize("LocalSGD")
 
     def before_step(self) -> bool:
         """Tracks new and changed parameters. Skips the step on a rank whose weight is 0."""

@@ -26,7 +26,7 @@ from hora.torch.operations.barriers import before_join_hooks
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
-from hora.torch.optimizer.strategy import Strategy, refuse_synchronize
+from hora.torch.optimizer.strategy import Strategy, reject_synchronize
 
 _groups = SequenceCounter()  # only its reset_count is used, to detect a new group of ranks
 _attached: weakref.WeakSet[ParameterServer] = weakref.WeakSet()
@@ -100,7 +100,7 @@ class ParameterServer(Strategy):
 
     def on_synchronize(self) -> NoReturn:
         """Raises ``UsageError``, because only the servers average."""
-        refuse_synchronize("ParameterServer")
+        reject_synchronize("ParameterServer")
 
     def before_step(self) -> bool:
         """Connects if necessary. Runs the local step only for ``push="delta"``."""

@@ -14,7 +14,7 @@ from hora.errors import UsageError
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-__all__ = ["AllReduce", "Strategy", "refuse_gradient_options", "refuse_synchronize"]
+__all__ = ["AllReduce", "Strategy", "refuse_gradient_options", "reject_synchronize"]
 
 
 class Strategy:
@@ -192,7 +192,7 @@ def refuse_gradient_options(settings: OptimizerSettings, why: str) -> None:
         )
 
 
-def refuse_synchronize(algorithm: str) -> NoReturn:
+def reject_synchronize(algorithm: str) -> NoReturn:
     """Raises ``UsageError`` for ``synchronize()`` with an algorithm that has no mean gradient."""
     raise UsageError(
         f"synchronize(): with {algorithm}, no rank holds the averaged gradients. Remove the call "
