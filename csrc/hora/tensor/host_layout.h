@@ -3,7 +3,6 @@
 
 #include <algorithm>
 #include <numeric>
-#include <utility>
 #include <vector>
 
 namespace hora {
@@ -13,17 +12,18 @@ namespace hora {
 class HostLayout {
  public:
   HostLayout() : HostLayout({1}) {}
-  explicit HostLayout(std::vector<int> sizes) : sizes_(std::move(sizes)) {}
+  explicit HostLayout(const std::vector<int>& sizes) : firsts_(sizes.size() + 1) {
+    std::partial_sum(sizes.begin(), sizes.end(), firsts_.begin() + 1);
+    columns_ = sizes.empty() ? 0 : std::ranges::min(sizes);
+  }
 
-  int hosts() const { return static_cast<int>(sizes_.size()); }
-  int size() const { return std::accumulate(sizes_.begin(), sizes_.end(), 0); }
-  int size_of(int host) const { return sizes_[static_cast<std::size_t>(host)]; }
+  int hosts() const { return static_cast<int>(firsts_.size()) - 1; }
+  int size() const { return firsts_.back(); }
+  int size_of(int host) const { return first_of(host + 1) - first_of(host); }
   // Returns the first rank of a host, which is the host's leader.
-  int first_of(int host) const { return std::accumulate(sizes_.begin(), sizes_.begin() + host, 0); }
+  int first_of(int host) const { return firsts_[static_cast<std::size_t>(host)]; }
   int host_of(int rank) const {
-    int host = 0;
-    for (; rank >= size_of(host); ++host) rank -= size_of(host);
-    return host;
+    return static_cast<int>(std::ranges::upper_bound(firsts_, rank) - firsts_.begin()) - 1;
   }
   int local_of(int rank) const { return rank - first_of(host_of(rank)); }
   std::vector<int> ranks_of(int host) const {
@@ -38,12 +38,13 @@ class HostLayout {
     return column;
   }
   // Returns the smallest host's rank count. Each column can transfer between hosts in parallel.
-  int columns() const { return *std::min_element(sizes_.begin(), sizes_.end()); }
+  int columns() const { return columns_; }
 
   friend bool operator==(const HostLayout&, const HostLayout&) = default;
 
  private:
-  std::vector<int> sizes_;  // by host
+  std::vector<int> firsts_;  // the first rank of each host, followed by the number of ranks
+  int columns_ = 0;
 };
 
 }  // namespace hora
