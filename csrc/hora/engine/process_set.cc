@@ -104,8 +104,19 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
             /*timed=*/options_.autotune != nullptr),
       p2p_(options_),
       tuning_(options_.tunables.tuning),
-      next_tick_(TimePoint::max().time_since_epoch().count()),
-      background_([this](std::stop_token stop) { RunInBackground(std::move(stop)); }) {}
+      next_tick_(TimePoint::max().time_since_epoch().count()) {
+  if (!options_.on_lazy_start) Start();
+}
+
+void ProcessSet::StartOnce() {
+  {
+    const std::lock_guard lock(start_mutex_);
+    if (is_started_.load() || state_.load() == State::kLeft) return;
+    background_ = std::jthread([this](std::stop_token stop) { RunInBackground(std::move(stop)); });
+    is_started_.store(true);
+  }
+  if (options_.on_lazy_start) options_.on_lazy_start();
+}
 
 std::shared_ptr<ProcessSet> ProcessSet::Make(ProcessSetOptions options) {
   return {new ProcessSet(std::move(options)), [](ProcessSet* set) {
@@ -126,6 +137,7 @@ Tuning ProcessSet::tuning() const {
 }
 
 Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
+  Start();
   Status status = CheckSubmission(entry, options_.rank, size(), options_.names);
   const Request& request = entry.request;
   if (status.ok() && IsOnDevice(request.params)) {
@@ -160,6 +172,7 @@ Status ProcessSet::Receive(int from, std::int32_t tag, std::span<std::byte> into
 // wake a thread in Sleep::kIdle, so wake the background thread to make it sleep in Sleep::kBackup.
 Status ProcessSet::ScheduleP2pProgress(Status submitted) {
   if (!submitted.ok()) return InProcessSet(options_.id, std::move(submitted));
+  Start();
   WakeWaiters();  // the call may have completed other threads' transfers
   if (p2p_.is_pending() && bell().sleepers(Sleep::kIdle) != 0) bell().Wake();
   return Status::Ok();

@@ -57,6 +57,12 @@ class ProcessSet {
   Status status() const { return board_->aborted() ? board_->abort_status() : Status::Ok(); }
   Tuning tuning() const;  // the current tuning
 
+  // Starts the background thread, unless it has started or the set has left. Only a set with
+  // options.on_lazy_start needs this call. Its first operation or abort makes the call too.
+  void Start() {
+    if (!is_started_.load()) StartOnce();
+  }
+
   // Validates and enqueues the entry. The first GPU entry selects the rank's GPU. `will_wait` means
   // that the caller calls Wait next, so no thread is woken. A broadcast's root is a group rank.
   Status Submit(TensorEntry&& entry, bool will_wait);
@@ -127,6 +133,7 @@ class ProcessSet {
   bool is_running() const { return state_.load() == State::kRunning; }
   bool has_open_handles() const { return state_.load() < State::kFailed; }
 
+  void StartOnce();
   bool HasWork() const;  // true if Progress has work to do
   bool NeedsBulkRunner() const;
   bool IsBusy() const;
@@ -210,7 +217,9 @@ class ProcessSet {
   std::atomic<bool> backed_up_{false};    // the control plane has unsent data
   std::atomic<Duration::rep> next_tick_;  // since the clock's epoch
   TimePoint next_device_poll_{};          // background thread only
-  std::jthread background_;               // declared last: uses all fields above
+  std::mutex start_mutex_;                // guards background_
+  std::atomic<bool> is_started_{false};
+  std::jthread background_;  // declared last: uses all fields above
 };
 
 }  // namespace hora

@@ -40,6 +40,8 @@ struct ProcessSetOptions {
   RankResources resources;
   Observer* observer = nullptr;  // outlives the set
   Autotune* autotune = nullptr;  // only on rank 0 of the global set; outlives the set
+  // If set, the set has no thread and no connection until Start, which calls this function once.
+  std::function<void()> on_lazy_start;
   // Called at most once, from any thread and with the progress lock held, after the set has failed
   // and completed all handles.
   std::function<void(const Status&)> on_failure;

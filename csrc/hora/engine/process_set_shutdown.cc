@@ -64,6 +64,7 @@ void ProcessSet::Abort(const Status& cause) {
   board_->Abort(global_rank(), cause);
   if (options_.network != nullptr) options_.network->Abort();
   bulk_.device().Abort(cause);
+  Start();
   bell().Wake();
 }
 
@@ -78,8 +79,9 @@ Status ProcessSet::Leave(Duration timeout) {
   if (state_.load() == State::kLeft) return Status::Ok();
   if (Status status = LeaveGroup(timeout); !status.ok()) return status;
   state_.store(State::kLeft);
-  background_.request_stop();
-  background_.join();
+  std::unique_lock lock(start_mutex_);
+  const std::jthread stopped = std::move(background_);
+  lock.unlock();  // the thread may call Start before it stops
   return Status::Ok();
 }
 
