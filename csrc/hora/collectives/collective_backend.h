@@ -57,6 +57,10 @@ class CollectiveBackend {
   virtual std::string_view name() const = 0;
   virtual bool Supports(const OpParams& params) const = 0;
 
+  // Returns whether an alltoall needs the sizes of all pairs of ranks in bytes_per_rank. If not,
+  // the caller leaves that table empty, because it grows with the square of the group size.
+  virtual bool NeedsAlltoallTable() const { return true; }
+
   // Applies `tuning` from the next call on. All ranks must pass the same values.
   virtual void Retune(const Tuning& tuning) = 0;
 
