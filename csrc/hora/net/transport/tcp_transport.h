@@ -1,0 +1,80 @@
+// The Transport over authenticated TCP connections.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <span>
+#include <vector>
+
+#include "hora/base/clock.h"
+#include "hora/base/result.h"
+#include "hora/base/thread_pool.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/job_key.h"
+#include "hora/net/socket/address.h"
+#include "hora/net/transport/transport.h"
+
+namespace hora {
+
+struct TcpTransportOptions {
+  int rank = 0;
+  std::vector<SocketAddress> bind;  // one address per interface, with port 0
+  JobCredentials credentials;
+  SecurityMode control = SecurityMode::kTls;  // or kMac
+  SecurityMode data = SecurityMode::kTls;     // or kChecksum
+  // A watched peer fails after this much silence. Zero disables heartbeats.
+  Duration heartbeat = std::chrono::seconds(30);
+  Duration connect_timeout = std::chrono::seconds(60);
+};
+
+// Shared memory through which the ranks of one host pass large payloads.
+struct SharedOutboxes {
+  int first_rank = 0;  // the ranks of the host are consecutive
+  // TcpTransport::kOutboxBytes per rank, zero-initialized and aligned to 64 bytes.
+  std::vector<std::span<std::byte>> by_local_rank;
+  std::shared_ptr<void> owner;  // keeps the memory mapped
+};
+
+// Owns the listeners, the connections and one thread, which connects, sends heartbeats, and moves
+// data while no caller polls. Thread-safe. Only Close and the destructor block. A peer that fails
+// stays failed, but the messages that arrived from it before can still be received.
+class TcpTransport final : public Transport, public std::enable_shared_from_this<TcpTransport> {
+ public:
+  static constexpr std::size_t kOutboxBytes = (4u << 20) + 4096;
+
+  static Result<std::shared_ptr<TcpTransport>> Listen(TcpTransportOptions options);
+  ~TcpTransport() override;  // calls Close with a short timeout
+
+  const std::vector<SocketAddress>& addresses() const;  // of the listeners
+
+  // Sets the addresses of all ranks. Call once, with a nonzero generation, before any message.
+  // Connections from other generations are rejected.
+  void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank);
+  // Lets the pool's available threads read and write different connections at the same time.
+  void UseThreads(std::shared_ptr<ThreadPool> pool);
+  // Call on all ranks of the host before any of them sends a message to another.
+  void UseSharedMemory(SharedOutboxes outboxes);
+
+  // Delivers the messages that have been sent, and waits until the peers have read them, for at
+  // most `timeout`. Pending and later operations then fail with kShutDown, here and at the peers.
+  void Close(Duration timeout);
+  // Closes the descriptors that a forked child shares with its parent. Async-signal-safe. The child
+  // must neither use nor destroy the transport.
+  void CloseInForkedChild() noexcept;
+
+  std::unique_ptr<Endpoint> Open(EndpointOptions options) override;
+  bool Progress() override;
+
+ private:
+  class Loop;
+  class TcpEndpoint;
+
+  explicit TcpTransport(std::unique_ptr<Loop> loop);
+  void BeginPolling() override;
+  void EndPolling() override;
+
+  const std::unique_ptr<Loop> loop_;
+};
+
+}  // namespace hora
