@@ -38,7 +38,8 @@ struct CollectiveCall {
   // Compressed allreduce with error feedback: one float per element, which the compressing backend
   // reads and updates. Otherwise empty.
   ByteStream residuals;
-  // Adasum: size of each tensor in the batch, in order. Dot products are computed per tensor.
+  // Adasum and compressed allreduce: size of each tensor in the batch, in order. Dot products and
+  // the blocks of a codec are per tensor, so that fusion does not change them.
   std::vector<std::uint64_t> tensor_bytes;
   // allreduce without absent ranks: the memory that could be reduced in place, where input and
   // output alias. Set on all ranks or on none. A backend may ignore the plan.

@@ -153,9 +153,10 @@ Status Executor::RunFused(const Batch& batch) {
                       .divisor = DivisorOf(first),
                       .fused = batch.members.size() > 1};
   if (!is_absent) call.residuals = ResidualsOf(batch);
-  if (IsAdasum(batch.params)) {
+  if (IsAdasum(batch.params) || batch.params.compression.is_on()) {
     for (const MemberBuffers& each : buffers_) call.tensor_bytes.push_back(each.input.nbytes());
-  } else if (in_place_planner_ && ShouldPlanInPlace(call)) {
+  }
+  if (!IsAdasum(batch.params) && in_place_planner_ && ShouldPlanInPlace(call)) {
     call.in_place = &in_place_planner_->Plan(buffers_);
   }
   return Run(call, batch, first);
