@@ -89,9 +89,7 @@ Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
                                               config.device.pinned_bytes, std::move(open))),
       threads_(MakeThreadPool(config, *board_, board_rank_)),
       timeline_(topology.rank),
-      observers_({&metrics_, &timeline_}),
-      next_offset_(
-          Board::BytesFor({.size = board_->size(), .window_bytes = board_->window_bytes()})) {
+      observers_({&metrics_, &timeline_}) {
   if (config.autotune.enabled && topology.rank == 0) {
     autotune_ = std::make_unique<Autotune>(config, tunables_, topology.size);
   }
@@ -186,40 +184,20 @@ Status Engine::CheckRanks(const std::vector<int>& ranks) const {
       StrJoin(ranks), topology_.size - 1);
 }
 
-// The generation includes the id, so that each board of a job is distinguishable.
-BoardOptions Engine::BoardOf(int id, std::size_t size) const {
-  return {.size = static_cast<int>(size),
-          .window_bytes = board_->window_bytes(),
-          .generation = board_->generation() ^ (static_cast<std::uint64_t>(id) << 32)};
-}
-
 Result<int> Engine::AddProcessSet(const std::vector<int>& ranks) {
   if (Status status = CheckRanks(ranks); !status.ok()) return Fail(std::move(status));
   const std::lock_guard change_lock(change_mutex_);
-  // The offset is never reused, even after a failure, because a slow rank may still access it.
+  // The id is never reused, even after a failure, because a slow rank may still access its board.
   const int id = next_id_++;
   Entry entry{.ranks = ranks,
-              .local_ranks = network_ == nullptr ? ranks : network_->OnThisHost(ranks),
-              .offset = next_offset_};
-  const BoardOptions options = BoardOf(id, std::max<std::size_t>(entry.local_ranks.size(), 1));
-  if (!entry.local_ranks.empty()) next_offset_ += Board::BytesFor(options);
-
-  Result<std::shared_ptr<Board>> created{nullptr};
-  const bool creator = !entry.local_ranks.empty() && topology_.rank == entry.local_ranks.front();
-  if (creator) created = Board::CreateWithin(*board_, entry.offset, options);
-  Status status = SyncStatus("hora.process_set.created", created ? Status::Ok() : created.error());
-  if (status.ok()) {
-    Result<std::shared_ptr<ProcessSet>> set = AttachSet(id, entry);
-    if (set && *set != nullptr) {
-      entry.set = *set;
-      entry.symmetric = MakeAllocator(*set);
-    }
-    status = SyncStatus("hora.process_set.entered", set ? Status::Ok() : set.error());
+              .local_ranks = network_ == nullptr ? ranks : network_->OnThisHost(ranks)};
+  Result<std::shared_ptr<ProcessSet>> set = AttachSet(id, entry);
+  if (set && *set != nullptr) {
+    entry.set = *set;
+    entry.symmetric = MakeAllocator(*set);
   }
+  const Status status = SyncStatus("hora.process_set.entered", set ? Status::Ok() : set.error());
   if (!status.ok()) {
-    entry.symmetric = nullptr;
-    entry.set = nullptr;
-    if (creator && created) Board::FreeWithin(*board_, entry.offset, options);
     return Fail(Error(status, "a process set of {} cannot be made: {}", RanksText(ranks),
                       status.message()));
   }
@@ -238,8 +216,8 @@ Result<std::shared_ptr<ProcessSet>> Engine::AttachSet(int id, const Entry& entry
   const RankMap names(entry.ranks);
   const int rank = names.GroupRankOf(topology_.rank);
   if (rank < 0) return nullptr;
-  Result<std::shared_ptr<Board>> board =
-      Board::AttachWithin(*board_, entry.offset, BoardOf(id, entry.local_ranks.size()));
+  Result<std::shared_ptr<Board>> board = Board::OpenWithin(
+      *board_, static_cast<std::uint64_t>(id), static_cast<int>(entry.local_ranks.size()));
   if (!board) return Fail(std::move(board.error()));
   SetTopology set_topology{.layout = HostLayout({static_cast<int>(entry.ranks.size())}),
                            .network = nullptr};
@@ -274,9 +252,6 @@ Status Engine::RemoveProcessSet(int id) {
   const Status left = entry.set != nullptr ? entry.set->Leave(config_.stall_abort) : Status::Ok();
   Status status = SyncStatus("hora.process_set.left", left);
   if (!status.ok()) return status;
-  if (!entry.local_ranks.empty() && topology_.rank == entry.local_ranks.front()) {
-    Board::FreeWithin(*board_, entry.offset, BoardOf(id, entry.local_ranks.size()));
-  }
   const std::lock_guard lock(sets_mutex_);
   sets_.erase(id);
   return Status::Ok();

@@ -94,7 +94,6 @@ class Engine {
   struct Entry {
     std::vector<int> ranks;
     std::vector<int> local_ranks;     // the members on this host
-    std::size_t offset = 0;           // segment offset of the local members' board
     std::shared_ptr<ProcessSet> set;  // null, like `symmetric`, on a non-member
     std::shared_ptr<SymmetricAllocator> symmetric;
   };
@@ -112,7 +111,6 @@ class Engine {
                                       SetTopology set_topology);
   std::shared_ptr<SymmetricAllocator> MakeAllocator(std::shared_ptr<ProcessSet> set) const;
   Status CheckRanks(const std::vector<int>& ranks) const;
-  BoardOptions BoardOf(int id, std::size_t size) const;
   Result<std::shared_ptr<ProcessSet>> AttachSet(int id, const Entry& entry);
   Status SyncStatus(const std::string& name, const Status& local);
   Result<Entry> EntryOf(int id) const;  // fails like Find
@@ -133,10 +131,9 @@ class Engine {
   ObserverList observers_;              // metrics_ and timeline_
   std::unique_ptr<Autotune> autotune_;  // only on rank 0, if enabled
 
-  // Serializes adding and removing sets. The two fields below are equal on all ranks.
+  // Serializes adding and removing sets. The next id is equal on all ranks.
   std::mutex change_mutex_;
   int next_id_ HORA_GUARDED_BY(change_mutex_) = 1;
-  std::size_t next_offset_ HORA_GUARDED_BY(change_mutex_) = 0;  // the next set's board offset
 
   mutable std::mutex sets_mutex_;
   std::map<int, Entry> sets_ HORA_GUARDED_BY(sets_mutex_);

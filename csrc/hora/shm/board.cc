@@ -15,7 +15,7 @@ namespace hora {
 namespace {
 
 constexpr std::uint64_t kMagic = 0x64'72'61'6f'62'61'72'6f;  // "oraboard" in memory
-constexpr std::uint32_t kLayoutVersion = 8;
+constexpr std::uint32_t kLayoutVersion = 9;
 constexpr std::size_t kPage = 4096;
 constexpr int kMaxSize = 1 << 16;
 constexpr std::size_t kMaxWindowBytes = std::size_t{1} << 40;
@@ -100,10 +100,14 @@ static_assert(alignof(RankFlags) == 64 && sizeof(RankFlags) == (3 + 4 * kLaneCou
 static_assert(sizeof(InlineLine) == 64);
 static_assert(kControlRingBytes % kPage == 0 && (kControlRingBytes & (kControlRingBytes - 1)) == 0);
 
-Board::Board(Segment segment, const BoardOptions& options)
-    : segment_(std::move(segment)), options_(options) {
+Board::Board(std::optional<Segment> segment, std::shared_ptr<SharedRegion> region,
+             const BoardOptions& options)
+    : segment_(std::move(segment)),
+      region_(std::move(region)),
+      bytes_(segment_ ? segment_->bytes() : region_->bytes()),
+      options_(options) {
   const Layout layout(options);
-  std::byte* const start = segment_.bytes().data();
+  std::byte* const start = bytes_.data();
   header_ = reinterpret_cast<Header*>(start);
   flags_ = reinterpret_cast<RankFlags*>(start + layout.flags);
   cores_ = reinterpret_cast<CoreSet*>(start + layout.cores);
@@ -117,19 +121,7 @@ Result<std::shared_ptr<Board>> Board::Create(const BoardOptions& options) {
   if (Status status = CheckOptions(options); !status.ok()) return Fail(std::move(status));
   Result<Segment> segment = Segment::Create(Layout(options).total, options.commit);
   if (!segment) return Fail(std::move(segment.error()));
-  return Initialize(std::move(*segment), options);
-}
-
-Result<std::shared_ptr<Board>> Board::CreateWithin(const Board& host, std::size_t offset,
-                                                   const BoardOptions& options) {
-  if (Status status = CheckOptions(options); !status.ok()) return Fail(std::move(status));
-  Result<Segment> part = Segment::CreatePart(host.fd(), offset, Layout(options).total);
-  if (!part) return Fail(std::move(part.error()));
-  return Initialize(std::move(*part), options);
-}
-
-std::shared_ptr<Board> Board::Initialize(Segment segment, const BoardOptions& options) {
-  std::shared_ptr<Board> board(new Board(std::move(segment), options));
+  std::shared_ptr<Board> board(new Board(std::move(*segment), nullptr, options));
   // All other state starts out as zeros.
   Header& header = *board->header_;
   header.magic = kMagic;
@@ -139,6 +131,7 @@ std::shared_ptr<Board> Board::Initialize(Segment segment, const BoardOptions& op
   header.total_bytes = Layout(options).total;
   header.generation = options.generation;
   header.cores = static_cast<std::int32_t>(sysconf(_SC_NPROCESSORS_ONLN));
+  board->online_cores_ = header.cores;
   return board;
 }
 
@@ -148,12 +141,30 @@ Result<std::shared_ptr<Board>> Board::Attach(int fd, const BoardOptions& expecte
   return Validate(std::move(*segment), expected);
 }
 
-Result<std::shared_ptr<Board>> Board::AttachWithin(const Board& host, std::size_t offset,
-                                                   const BoardOptions& expected) {
-  if (Status status = CheckOptions(expected); !status.ok()) return Fail(std::move(status));
-  Result<Segment> part = Segment::AttachPart(host.fd(), offset, Layout(expected).total);
-  if (!part) return Fail(std::move(part.error()));
-  return Validate(std::move(*part), expected);
+// The directory checks the size, so the header's description of the board stays unused.
+Result<std::shared_ptr<Board>> Board::OpenWithin(const Board& host, std::uint64_t key, int size) {
+  const BoardOptions options{.size = size,
+                             .window_bytes = host.window_bytes(),
+                             .generation = host.generation(),
+                             .commit = Commit::kOnAccess};
+  if (Status status = CheckOptions(options); !status.ok()) return Fail(std::move(status));
+  const Result<std::shared_ptr<RegionDirectory>> directory = host.regions();
+  if (!directory) return Fail(directory.error());
+  auto region = (*directory)->Open(key, Layout(options).total, size);
+  if (!region) return Fail(std::move(region.error()));
+  std::shared_ptr<Board> board(new Board(std::nullopt, std::move(*region), options));
+  board->online_cores_ = host.online_cores_;
+  return board;
+}
+
+Result<std::shared_ptr<RegionDirectory>> Board::regions() const {
+  Check(segment_.has_value(), "only the board of a host has regions");
+  const std::lock_guard lock(regions_mutex_);
+  if (regions_ != nullptr) return regions_;
+  const auto page = static_cast<std::size_t>(sysconf(_SC_PAGESIZE));
+  auto directory = RegionDirectory::Attach(fd(), RoundUp(Layout(options_).total, page));
+  if (directory) regions_ = *directory;
+  return directory;
 }
 
 Result<std::shared_ptr<Board>> Board::Validate(Segment segment, const BoardOptions& expected) {
@@ -171,7 +182,7 @@ Result<std::shared_ptr<Board>> Board::Validate(Segment segment, const BoardOptio
               "ranks use the same hora version",
               kLayoutVersion, header.magic, header.layout_version));
   }
-  // The mapping may be larger: the boards of process sets follow this one.
+  // The mapping may be larger: the regions follow the board.
   if (header.size != expected.size || header.window_bytes != expected.window_bytes ||
       header.generation != expected.generation || header.total_bytes != total || mapped < total) {
     return Fail(Error(
@@ -181,15 +192,9 @@ Result<std::shared_ptr<Board>> Board::Validate(Segment segment, const BoardOptio
         header.size, header.window_bytes, header.generation, header.total_bytes, mapped,
         expected.size, expected.window_bytes, expected.generation, total));
   }
-  return std::shared_ptr<Board>(new Board(std::move(segment), expected));
-}
-
-void Board::FreeWithin(const Board& host, std::size_t offset, const BoardOptions& options) {
-  Segment::FreePart(host.fd(), offset, Layout(options).total);
-}
-
-std::size_t Board::BytesFor(const BoardOptions& options) {
-  return RoundUp(Layout(options).total, static_cast<std::size_t>(sysconf(_SC_PAGESIZE)));
+  std::shared_ptr<Board> board(new Board(std::move(segment), nullptr, expected));
+  board->online_cores_ = header.cores;
+  return board;
 }
 
 std::size_t Board::window_bytes(Lane lane) const { return WindowBytes(options_, lane); }
@@ -227,12 +232,11 @@ void Board::PlaceWindows(int rank, std::span<const int> nodes) const {
   if (nodes.empty()) return;
   const auto page = static_cast<std::size_t>(sysconf(_SC_PAGESIZE));
   for (const Lane lane : {Lane::kUrgent, Lane::kBulk}) {
-    const auto first =
-        static_cast<std::size_t>(window(lane, rank, 0).data() - segment_.bytes().data());
+    const auto first = static_cast<std::size_t>(window(lane, rank, 0).data() - bytes_.data());
     const std::size_t begin = RoundUp(first, page);
     const std::size_t end = (first + kWindowsPerRank * WindowStride(options_, lane)) / page * page;
     if (begin >= end) continue;
-    const std::span<std::byte> pages = segment_.bytes().subspan(begin, end - begin);
+    const std::span<std::byte> pages = bytes_.subspan(begin, end - begin);
     if (nodes.size() == 1) PreferNumaNode(pages, nodes.front());
     if (fd() < 0 || options_.commit != Commit::kUpFront) continue;
     Segment::FreePart(fd(), begin, pages.size());
@@ -270,7 +274,7 @@ void Board::Abort(int origin, const Status& cause) {
   for (int rank = 0; rank < options_.size; ++rank) flags_[rank].doorbell.Wake();
 }
 
-bool Board::is_oversubscribed() const { return options_.size > header_->cores; }
+bool Board::is_oversubscribed() const { return options_.size > online_cores_; }
 
 bool Board::aborted() const { return PhaseOf(header_->abort_word.load()) != kRunning; }
 

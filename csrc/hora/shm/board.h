@@ -5,6 +5,8 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <mutex>
+#include <optional>
 #include <span>
 
 #include "hora/base/check.h"
@@ -12,6 +14,7 @@
 #include "hora/base/result.h"
 #include "hora/shm/byte_ring.h"
 #include "hora/shm/doorbell.h"
+#include "hora/shm/region_directory.h"
 #include "hora/shm/segment.h"
 
 namespace hora {
@@ -56,7 +59,7 @@ struct BoardOptions {
   int size = 1;                           // ranks on this host
   std::size_t window_bytes = 256u << 10;  // the urgent lane's windows may be smaller
   std::uint64_t generation = 0;           // membership generation; each has its own board
-  Commit commit = Commit::kUpFront;       // ignored by CreateWithin and AttachWithin
+  Commit commit = Commit::kUpFront;
 };
 
 // Owns the segment, whose layout depends only on size and window_bytes. Const methods and Abort are
@@ -69,23 +72,22 @@ class Board {
   // Takes ownership of `fd`. Checks magic, version, sizes and generation before anything else.
   static Result<std::shared_ptr<Board>> Attach(int fd, const BoardOptions& expected);
 
-  // Both functions place a process set's board at the page-aligned `offset` of `host`'s segment.
-  // One rank creates the board, and the others attach afterwards. The memory is freed when the last
-  // process exits, or earlier by FreeWithin once no rank uses the board. Such a board may outlive
-  // `host` and has no descriptor.
-  static Result<std::shared_ptr<Board>> CreateWithin(const Board& host, std::size_t offset,
-                                                     const BoardOptions& options);
-  static Result<std::shared_ptr<Board>> AttachWithin(const Board& host, std::size_t offset,
-                                                     const BoardOptions& expected);
-  static void FreeWithin(const Board& host, std::size_t offset, const BoardOptions& options);
-  static std::size_t BytesFor(const BoardOptions& options);  // a multiple of the page size
+  // Returns the board in the region `key` of `host`; see RegionDirectory::Open. Each of the `size`
+  // ranks calls it once, in any order. Such a board may outlive `host` and has no descriptor.
+  static Result<std::shared_ptr<Board>> OpenWithin(const Board& host, std::uint64_t key, int size);
+
+  // Returns the directory of the regions that follow this board in its segment. Only a board from
+  // Create or Attach has one. Fails with kResource if the first call cannot map the directory.
+  Result<std::shared_ptr<RegionDirectory>> regions() const;
+  // Returns SharedRegion::number for a board from OpenWithin, and otherwise 0.
+  int region_number() const { return region_ == nullptr ? 0 : region_->number(); }
 
   int size() const { return options_.size; }
   std::size_t window_bytes() const { return options_.window_bytes; }
   std::uint64_t generation() const { return options_.generation; }
   // Returns whether the host has more ranks than cores. The result is the same on all ranks.
   bool is_oversubscribed() const;
-  int fd() const { return segment_.fd(); }
+  int fd() const { return segment_ ? segment_->fd() : -1; }
 
   // Each rank records its affinity mask during the rendezvous, before any rank reads the masks.
   void RecordCores(int rank, const CoreSet& cores);
@@ -140,12 +142,18 @@ class Board {
  private:
   struct Header;
   struct Layout;
-  Board(Segment segment, const BoardOptions& options);
-  static std::shared_ptr<Board> Initialize(Segment segment, const BoardOptions& options);
+  Board(std::optional<Segment> segment, std::shared_ptr<SharedRegion> region,
+        const BoardOptions& options);
   static Result<std::shared_ptr<Board>> Validate(Segment segment, const BoardOptions& expected);
   ByteRing Ring(std::size_t index) const;
 
-  Segment segment_;
+  // Exactly one of segment_ and region_ holds the memory.
+  std::optional<Segment> segment_;
+  std::shared_ptr<SharedRegion> region_;
+  std::span<std::byte> bytes_;
+  mutable std::mutex regions_mutex_;
+  mutable std::shared_ptr<RegionDirectory> regions_;  // mapped on first use
+  int online_cores_ = 0;                              // see Header::cores
   BoardOptions options_;
   Header* header_;
   RankFlags* flags_;            // by rank

@@ -35,6 +35,16 @@ std::size_t MaxFileSize() {
   return limit.rlim_cur;
 }
 
+Status CheckFileSize(std::size_t offset, std::size_t bytes) {
+  if (const std::size_t limit = MaxFileSize(); bytes > limit || offset > limit - bytes) {
+    return Error(
+        StatusCode::kResource,
+        "shared memory: need {} bytes, but the file size limit is {}; raise it (ulimit -f)",
+        offset + bytes, limit);
+  }
+  return Status::Ok();
+}
+
 Status Allocate(int fd, std::size_t offset, std::size_t bytes) {
   for (std::size_t done = 0; done < bytes;) {
     const std::size_t chunk = std::min(kReserveChunkBytes, bytes - done);
@@ -55,9 +65,14 @@ Status Allocate(int fd, std::size_t offset, std::size_t bytes) {
 
 // Grows the memfd to at least `end` bytes without reserving memory.
 Status Extend(int fd, std::size_t end) {
-  struct stat info {};
-  const bool large_enough = fstat(fd, &info) == 0 && info.st_size >= static_cast<off_t>(end);
-  if (large_enough || ftruncate(fd, static_cast<off_t>(end)) == 0) return Status::Ok();
+  const auto is_large_enough = [&] {
+    struct stat info {};
+    return fstat(fd, &info) == 0 && info.st_size >= static_cast<off_t>(end);
+  };
+  // The seal makes ftruncate fail if another process has grown the memfd further meanwhile.
+  if (is_large_enough() || ftruncate(fd, static_cast<off_t>(end)) == 0 || is_large_enough()) {
+    return Status::Ok();
+  }
   return Error(StatusCode::kResource, "shared memory: cannot grow to {} bytes: {}", end,
                std::strerror(errno));
 }
@@ -150,7 +165,12 @@ Result<Segment> Segment::CreatePart(int fd, std::size_t offset, std::size_t byte
     return Fail(Error(StatusCode::kInvalidArgument,
                       "shared memory: invalid range of {} bytes at offset {}", bytes, offset));
   }
-  Status status = CheckCapacity(offset, bytes);
+  if (Status status = CheckCapacity(offset, bytes); !status.ok()) return Fail(std::move(status));
+  return CreateSparsePart(fd, offset, bytes);
+}
+
+Result<Segment> Segment::CreateSparsePart(int fd, std::size_t offset, std::size_t bytes) {
+  Status status = CheckFileSize(offset, bytes);
   if (status.ok()) status = Extend(fd, offset + bytes);
   if (!status.ok()) return Fail(std::move(status));
   return AttachPart(fd, offset, bytes);
@@ -177,13 +197,7 @@ Status Segment::CheckCapacity(std::size_t offset, std::size_t bytes) {
         "container's limit, or lower HORA_WINDOW_BYTES",
         static_cast<double>(bytes) / kMiB, static_cast<double>(available) / kMiB);
   }
-  if (const std::size_t limit = MaxFileSize(); bytes > limit || offset > limit - bytes) {
-    return Error(
-        StatusCode::kResource,
-        "shared memory: need {} bytes, but the file size limit is {}; raise it (ulimit -f)",
-        offset + bytes, limit);
-  }
-  return Status::Ok();
+  return CheckFileSize(offset, bytes);
 }
 
 Result<Segment> Segment::MapPart(int fd, std::size_t offset, std::size_t bytes) {

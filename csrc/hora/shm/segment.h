@@ -31,6 +31,8 @@ class Segment {
   // range beyond the end of the memfd.
   static Result<Segment> CreatePart(int fd, std::size_t offset, std::size_t bytes);
   static Result<Segment> AttachPart(int fd, std::size_t offset, std::size_t bytes);
+  // Like CreatePart, but skips the memory check, for a part of which few pages are ever accessed.
+  static Result<Segment> CreateSparsePart(int fd, std::size_t offset, std::size_t bytes);
   // Returns kResource unless `bytes` of memory can be reserved at `offset`.
   static Status CheckCapacity(std::size_t offset, std::size_t bytes);
   // Reserves a range and grows the memfd if needed. Existing contents are preserved.

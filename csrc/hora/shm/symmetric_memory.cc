@@ -10,6 +10,7 @@
 
 #include "hora/base/format.h"
 #include "hora/base/int_math.h"
+#include "hora/shm/region_directory.h"
 
 namespace hora {
 namespace {
@@ -18,6 +19,8 @@ namespace {
 // the last rank has released a region. The memfd is sparse, so unused offsets cost nothing.
 constexpr std::size_t kOffsetsPerSet = std::size_t{1} << 42;
 constexpr int kMaxSet = (1 << 20) - 2;
+static_assert(kOffsetsPerSet >= RegionDirectory::kEndOffset &&
+              kMaxSet >= RegionDirectory::kMaxRegions);
 
 std::size_t PageBytes() {
   static const auto page = static_cast<std::size_t>(sysconf(_SC_PAGESIZE));

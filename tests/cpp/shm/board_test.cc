@@ -111,19 +111,15 @@ TEST(Board, AttachRejectsMismatchedOptions) {
   EXPECT_FALSE(Board::Attach(dup(tiny->fd()), kOptions));
 }
 
-TEST(Board, ProcessSetBoardFollowsTheHostBoard) {
+TEST(Board, BoardInARegionIsSharedAndIndependentOfTheHostBoard) {
   auto host = NewBoard();
-  const BoardOptions options{.size = 2, .window_bytes = 5000, .generation = 12};
-  const std::size_t offset = Board::BytesFor(kOptions);
-  EXPECT_EQ(offset % static_cast<std::size_t>(sysconf(_SC_PAGESIZE)), 0u);
-  EXPECT_FALSE(Board::AttachWithin(*host, offset, options)) << "not created yet";
-  auto created = Board::CreateWithin(*host, offset, options);
-  ASSERT_TRUE(created) << created.error().ToString();
   auto other_host = *Board::Attach(dup(host->fd()), kOptions);
-  auto seen = Board::AttachWithin(*other_host, offset, options);
+  auto created = Board::OpenWithin(*host, 12, 2);
+  ASSERT_TRUE(created) << created.error().ToString();
+  auto seen = Board::OpenWithin(*other_host, 12, 2);
   ASSERT_TRUE(seen) << seen.error().ToString();
-  EXPECT_FALSE(Board::AttachWithin(*host, offset, {.size = 2, .window_bytes = 5000}))
-      << "the generation differs";
+  EXPECT_EQ(Board::OpenWithin(*host, 12, 3).error().code(), StatusCode::kMismatch);
+  EXPECT_EQ(Board::OpenWithin(*host, 13, 0).error().code(), StatusCode::kInvalidArgument);
 
   host.reset();
   (*created)->window(Lane::kBulk, 1, 3)[4999] = std::byte{5};
@@ -131,26 +127,6 @@ TEST(Board, ProcessSetBoardFollowsTheHostBoard) {
   (*created)->Abort(1, Status(StatusCode::kPeerFailed, "gone"));
   EXPECT_TRUE((*seen)->aborted());
   EXPECT_FALSE(other_host->aborted()) << "boards abort independently";
-}
-
-TEST(Board, FreeWithinReleasesTheMemory) {
-  auto host = NewBoard();
-  const BoardOptions options{.size = 3, .window_bytes = 1u << 20, .generation = 1};
-  const auto blocks = [&] {
-    struct stat info {};
-    EXPECT_EQ(fstat(host->fd(), &info), 0);
-    return info.st_blocks;
-  };
-  const auto before = blocks();
-  std::size_t offset = Board::BytesFor(kOptions);
-  for (int i = 0; i < 20; ++i, offset += Board::BytesFor(options)) {
-    ASSERT_TRUE(Board::CreateWithin(*host, offset, options));
-    EXPECT_GT(blocks(), before);
-    Board::FreeWithin(*host, offset, options);
-    EXPECT_EQ(blocks(), before);
-  }
-  EXPECT_EQ(Board::CreateWithin(*host, offset, {.size = 0}).error().code(),
-            StatusCode::kInvalidArgument);
 }
 
 TEST(Board, RejectsInvalidSizes) {

@@ -1,0 +1,137 @@
+#include "hora/shm/region_directory.h"
+
+#include <fcntl.h>
+#include <unistd.h>
+
+#include <atomic>
+#include <cerrno>
+#include <cstring>
+#include <utility>
+
+#include "hora/base/format.h"
+#include "hora/base/int_math.h"
+
+namespace hora {
+namespace {
+
+constexpr std::size_t kRegionBuckets = 509;  // a prime, because keys need not be hashes
+
+std::size_t WholePages(std::size_t bytes) {
+  return RoundUp(bytes, static_cast<std::size_t>(sysconf(_SC_PAGESIZE)));
+}
+
+}  // namespace
+
+// The creator writes the non-atomic fields before it links the entry into its bucket.
+struct RegionDirectory::Entry {
+  std::uint64_t key;
+  std::uint64_t offset;
+  std::uint64_t bytes;
+  std::int32_t next;  // the number of the bucket's next entry; 0: none
+  std::int32_t members;
+  std::atomic<std::int32_t> releases;
+};
+
+// Starts out as zeros. Only the pages of used entries are allocated.
+struct RegionDirectory::Table {
+  std::atomic<std::uint64_t> used_entries;
+  std::atomic<std::uint64_t> used_bytes;
+  std::atomic<std::int32_t> buckets[kRegionBuckets];  // the number of the newest entry; 0: none
+  Entry entries[kMaxRegions + 1];                     // indexed by number
+};
+
+SharedRegion::SharedRegion(std::shared_ptr<const RegionDirectory> directory, int number,
+                           Segment segment)
+    : directory_(std::move(directory)),
+      number_(number),
+      segment_(std::move(segment)),
+      owner_(getpid()) {}
+
+SharedRegion::~SharedRegion() {
+  if (getpid() == owner_) directory_->Release(number_);
+}
+
+RegionDirectory::RegionDirectory(int fd, std::size_t first_offset, Segment table)
+    : fd_(fd), first_offset_(first_offset), table_(std::move(table)) {}
+
+RegionDirectory::~RegionDirectory() { close(fd_); }
+
+Result<std::shared_ptr<RegionDirectory>> RegionDirectory::Attach(int fd, std::size_t offset) {
+  const std::size_t bytes = WholePages(sizeof(Table));
+  Result<Segment> table = Segment::CreateSparsePart(fd, offset, bytes);
+  if (!table) return Fail(std::move(table.error()));
+  const int duplicate = fcntl(fd, F_DUPFD_CLOEXEC, 0);
+  if (duplicate < 0) {
+    return Fail(Error(StatusCode::kResource, "shared memory: cannot duplicate a descriptor: {}",
+                      std::strerror(errno)));
+  }
+  return std::shared_ptr<RegionDirectory>(
+      new RegionDirectory(duplicate, offset + bytes, std::move(*table)));
+}
+
+RegionDirectory::Table& RegionDirectory::table() const {
+  return *reinterpret_cast<Table*>(table_.bytes().data());
+}
+
+Result<std::shared_ptr<SharedRegion>> RegionDirectory::Open(std::uint64_t key, std::size_t bytes,
+                                                            int members) const {
+  if (bytes == 0 || bytes > kEndOffset || members < 1) {
+    return Fail(Error(StatusCode::kInvalidArgument,
+                      "shared memory: invalid region of {} bytes for {} ranks", bytes, members));
+  }
+  const Result<int> number = FindOrInsert(key, bytes, members);
+  if (!number) return Fail(number.error());
+  const Entry& entry = table().entries[*number];
+  if (entry.bytes != bytes || entry.members != members) {
+    return Fail(Error(StatusCode::kMismatch,
+                      "shared memory: region {:#x} has {} bytes for {} ranks, but this rank "
+                      "expects {} bytes for {} ranks",
+                      key, entry.bytes, entry.members, bytes, members));
+  }
+  Result<Segment> part = Segment::CreatePart(fd_, entry.offset, bytes);
+  if (!part) {
+    Release(*number);
+    return Fail(std::move(part.error()));
+  }
+  return std::shared_ptr<SharedRegion>(
+      new SharedRegion(shared_from_this(), *number, std::move(*part)));
+}
+
+// A rank that loses the race for a key leaves an unused entry and range, which cost no memory.
+Result<int> RegionDirectory::FindOrInsert(std::uint64_t key, std::size_t bytes, int members) const {
+  Table& shared = table();
+  std::atomic<std::int32_t>& bucket = shared.buckets[key % kRegionBuckets];
+  std::int32_t newest = bucket.load();
+  std::int32_t created = 0;
+  do {
+    for (std::int32_t number = newest; number != 0; number = shared.entries[number].next) {
+      if (shared.entries[number].key == key) return number;
+    }
+    if (created == 0) {
+      const std::uint64_t number = shared.used_entries.fetch_add(1) + 1;
+      const std::uint64_t offset = first_offset_ + shared.used_bytes.fetch_add(WholePages(bytes));
+      if (number > kMaxRegions || offset > kEndOffset - bytes) {
+        return Fail(Error(StatusCode::kResource,
+                          "shared memory: this job has used up its address space with {} groups "
+                          "and process sets. Reuse groups instead of creating them repeatedly",
+                          number - 1));
+      }
+      created = static_cast<std::int32_t>(number);
+      Entry& entry = shared.entries[created];
+      entry.key = key;
+      entry.offset = offset;
+      entry.bytes = bytes;
+      entry.members = members;
+    }
+    shared.entries[created].next = newest;
+  } while (!bucket.compare_exchange_strong(newest, created));
+  return created;
+}
+
+void RegionDirectory::Release(int number) const {
+  Entry& entry = table().entries[number];
+  if (entry.releases.fetch_add(1) + 1 != entry.members) return;
+  Segment::FreePart(fd_, entry.offset, WholePages(entry.bytes));
+}
+
+}  // namespace hora

@@ -1,0 +1,77 @@
+// Shared regions that the ranks of a host find by key, without communication.
+#pragma once
+
+#include <sys/types.h>
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <span>
+
+#include "hora/base/result.h"
+#include "hora/shm/segment.h"
+
+namespace hora {
+
+class RegionDirectory;
+
+// One member's mapping of a region. The destructor releases the region, except in a forked child.
+// The last member's release frees the memory. Thread-safe.
+class SharedRegion {
+ public:
+  ~SharedRegion();
+  SharedRegion(const SharedRegion&) = delete;
+  SharedRegion& operator=(const SharedRegion&) = delete;
+
+  std::span<std::byte> bytes() const { return segment_.bytes(); }  // page-aligned
+  // Positive, equal on all members, and unique within the directory.
+  int number() const { return number_; }
+
+ private:
+  friend class RegionDirectory;
+  SharedRegion(std::shared_ptr<const RegionDirectory> directory, int number, Segment segment);
+
+  const std::shared_ptr<const RegionDirectory> directory_;
+  const int number_;
+  const Segment segment_;
+  const pid_t owner_;
+};
+
+// A hash table in a host's memfd that maps keys to later ranges of that memfd. The table is
+// lock-free and append-only, so a rank that dies or is stopped blocks no other rank. The regions of
+// a dead rank are freed with the memfd. Owns a duplicate of the descriptor. Thread-safe; no method
+// blocks.
+class RegionDirectory : public std::enable_shared_from_this<RegionDirectory> {
+ public:
+  static constexpr int kMaxRegions = 1'000'000;  // over the life of the memfd
+  // All regions end before this offset. Symmetric memory uses the offsets after it.
+  static constexpr std::size_t kEndOffset = std::size_t{1} << 42;
+
+  // Maps the directory at the page-aligned `offset` of `fd`. The caller keeps ownership of `fd`.
+  static Result<std::shared_ptr<RegionDirectory>> Attach(int fd, std::size_t offset);
+  ~RegionDirectory();
+  RegionDirectory(const RegionDirectory&) = delete;
+  RegionDirectory& operator=(const RegionDirectory&) = delete;
+
+  // Finds or creates the region with `key`. A new region holds zeros, and its pages are allocated
+  // on first access. Each of the `members` opens the region once, with the same arguments, and a
+  // key is never reused. Returns kResource if out of memory, and kMismatch if the arguments differ.
+  Result<std::shared_ptr<SharedRegion>> Open(std::uint64_t key, std::size_t bytes,
+                                             int members) const;
+
+ private:
+  friend class SharedRegion;
+  struct Entry;
+  struct Table;
+
+  RegionDirectory(int fd, std::size_t first_offset, Segment table);
+  Table& table() const;
+  Result<int> FindOrInsert(std::uint64_t key, std::size_t bytes, int members) const;
+  void Release(int number) const;
+
+  const int fd_;
+  const std::size_t first_offset_;  // of the first region
+  const Segment table_;
+};
+
+}  // namespace hora
