@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the Python tests against the installed package: unit tests, tests on 1, 2 and 4 ranks, and
-# whole jobs. Prints one line per part. If a part fails, also prints the end of its output, for
-# every rank. The full output is in build/test-logs.
+# whole jobs. Prints one line per part. If a part fails, also prints the failures of every rank.
+# The full output is in build/test-logs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -32,7 +32,7 @@ run_here() {
     return
   fi
   echo "run_python_tests: $name exited with status $code, log in $output" >&2
-  tail -n 200 "$output" >&2
+  tools/print_failures.sh "$output" >&2
   return "$code"
 }
 
@@ -61,8 +61,8 @@ run_on_ranks() {
   echo "run_python_tests: $name exited with status $code, logs in $output" >&2
   tail -n 20 "$output/starter.log" >&2
   for ((rank = 0; rank < ranks; rank++)); do
-    echo "--- end of rank $rank's output" >&2
-    tail -n 40 "$output/rank.$rank/stdout" >&2 || true
+    echo "--- rank $rank" >&2
+    tools/print_failures.sh "$output/rank.$rank/stdout" >&2 || true
   done
   return "$code"
 }
