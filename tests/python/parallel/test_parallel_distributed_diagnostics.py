@@ -12,7 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from hora.errors import MismatchError, StallError
-from hora.torch.distributed import flight_recorder_trace
+from hora.torch.distributed import flight_recorder, flight_recorder_trace
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world")]
 SHORT, MINUTE = timedelta(seconds=0.3), timedelta(seconds=60)
@@ -140,6 +140,25 @@ def test_every_rank_dumps_on_a_timeout_and_pytorch_finds_the_late_rank(pg, rank,
         dump["entries"] = [entry | {"record_id": index} for index, entry in enumerate(entries)]
     found = builder.build_db(details, args, version).collectives
     assert [each.missing_ranks for each in found] == [None, {1}]
+
+
+def test_pytorch_reads_the_dumps_while_a_rank_rewrites_its_own(pg, rank, dumps, monkeypatch):
+    """The thread that dumps after a timeout may run later than the call that has timed out."""
+    from torch.distributed.flight_recorder.components import config_manager, loader
+
+    args = config_manager.JobConfig().parse_args([str(dumps)])
+    rename, listings = Path.replace, []
+
+    def read_then_rename(source, target):
+        listings.append(set(loader.read_dir(args)[0]))
+        return rename(source, target)
+
+    dist.barrier(pg)
+    flight_recorder.dump_after_timeout()
+    dist.barrier(pg)
+    monkeypatch.setattr(Path, "replace", read_then_rename)
+    flight_recorder.dump_after_timeout()
+    assert listings == [{f"rank_{each}" for each in range(pg.size())}]
 
 
 def test_sends_that_fail_after_a_timeout_do_not_rewrite_the_dump(pg, rank, dumps):

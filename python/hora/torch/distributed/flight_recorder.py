@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import pickle
+import secrets
 import sys
 import threading
 import weakref
@@ -90,7 +91,8 @@ def dump_after_timeout() -> None:
         path = _dump_path(rank)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            partial = path.with_name(f"{path.name}.partial")
+            # torchfrtrace reads every file whose name contains the common prefix of the dumps.
+            partial = path.with_name(f".{secrets.token_hex(8)}.tmp")
             partial.write_bytes(pickle.dumps(trace))
             partial.replace(path)
             outcome = f"wrote its last {len(entries)} operation(s) to {path}"
