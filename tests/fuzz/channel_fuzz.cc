@@ -8,13 +8,16 @@
 namespace {
 
 // Requires that the valid data arrives unchanged and that nothing else is delivered, except with
-// kChecksum, whose records can be forged.
+// kChecksum, whose records can be forged. Requires that HasUnread is true only if Read makes
+// progress.
 void ReadToTheEnd(hora::Channel& channel, std::span<const std::byte> sent, std::size_t read_bytes) {
   std::vector<std::byte> got(1u << 16);
   std::size_t delivered = 0;
   for (;;) {
     const auto into = std::span(got).subspan(0, std::min(read_bytes, got.size()));
+    const bool had_unread = channel.HasUnread();
     const auto count = channel.Read(into);
+    if (count && *count == 0) hora::fuzz::Require(!had_unread && !channel.HasUnread());
     if (!count || *count == 0) break;
     for (std::size_t i = 0; i < *count && delivered + i < sent.size(); ++i) {
       hora::fuzz::Require(got[i] == sent[delivered + i]);

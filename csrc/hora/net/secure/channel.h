@@ -44,7 +44,8 @@ class Channel {
 
   // Sends accepted bytes that are still buffered. Returns true when none remain.
   Result<bool> Flush();
-  // Returns true if Read would return buffered data even though the socket is not readable.
+  // Returns true if Read would return buffered data, or an error that follows such data, even
+  // though the socket is not readable.
   bool HasUnread() const;
 
   // Makes all later calls fail at both ends and wakes threads that poll the socket. Thread-safe.
@@ -54,7 +55,7 @@ class Channel {
   template <class T>
   Result<T> CheckResult(Result<T> result) const;
 
-  UniqueFd socket_;
+  UniqueFd socket_;  // outlives records_, whose destructor may send a last record
   std::string peer_name_;
   SecurityMode security_mode_;
   std::unique_ptr<Records> records_;

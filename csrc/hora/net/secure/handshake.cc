@@ -9,7 +9,6 @@
 #include "hora/base/format.h"
 #include "hora/net/secure/hello.h"
 #include "hora/net/secure/records.h"
-#include "hora/net/secure/tls_records.h"
 #include "hora/net/secure/tls_session.h"
 #include "hora/net/socket/io.h"
 #include "hora/net/socket/tcp_socket.h"
@@ -69,7 +68,7 @@ class Handshake::State {
     return DeriveKey(options_.credentials.key.bytes(), transcript_, channel_id);
   }
 
-  UniqueFd socket_;
+  UniqueFd socket_;  // outlives records_
   Options options_;
   std::string peer_name_;
   Step step_ = Step::kStart;
@@ -213,10 +212,7 @@ Status Handshake::State::StartAuthentication() {
 }
 
 Status Handshake::State::FinishTls() {
-  Result<std::unique_ptr<Channel::Records>> records = MakeTlsRecords(tls_->TakeTrafficSecrets());
-  tls_.reset();
-  if (!records) return std::move(records.error());
-  records_ = std::move(*records);
+  records_ = std::move(tls_);
   step_ = Step::kProof;
   return is_dialer() ? QueueProof() : Status::Ok();
 }

@@ -11,8 +11,8 @@
 namespace hora {
 
 // Each method behaves like the Channel method of the same name, but errors do not name the peer.
-// One thread may write while another reads. Buffers have a fixed size, so a received length never
-// causes an allocation.
+// One thread may write while another reads. Buffers have a bounded size, which does not depend on
+// a received length.
 class Channel::Records {
  public:
   virtual ~Records() = default;

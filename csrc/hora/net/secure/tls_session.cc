@@ -1,18 +1,32 @@
 #include "hora/net/secure/tls_session.h"
 
 #include <openssl/bio.h>
-#include <openssl/crypto.h>
 #include <openssl/err.h>
+#include <sys/socket.h>
+#include <unistd.h>
 
 #include <algorithm>
+#include <bit>
+#include <cstring>
 #include <string_view>
 #include <utility>
+
+#include "hora/base/int_math.h"
 
 namespace hora {
 namespace {
 
 constexpr std::string_view kIdentity = "hora";  // a fixed name for the pre-shared key
-constexpr std::size_t kTlsHandshakeBufferBytes = 16u << 10;
+
+constexpr std::size_t kTlsMinBufferBytes = 4u << 10;
+constexpr std::size_t kTlsMaxBufferBytes = 256u << 10;
+// Bytes per send: as many full records as fit into the largest buffer. The kernel transmits one
+// batch while the next one is encrypted.
+constexpr std::size_t kTlsBatchBytes = std::size_t{15} * SSL3_RT_MAX_PLAIN_LENGTH;
+
+Status TlsFailed(std::string_view what) {
+  return Status(StatusCode::kPeerFailed, CryptoFailed(what).message());
+}
 
 struct FreeContext {
   void operator()(SSL_CTX* context) const { SSL_CTX_free(context); }
@@ -60,49 +74,31 @@ struct TlsSession::Callbacks {
     return offered == kIdentity && *session == nullptr ? 0 : 1;
   }
 
-  // The key log is OpenSSL's only interface to the traffic secrets. A line has the form
-  // "LABEL CLIENT_RANDOM SECRET", with hexadecimal values.
-  static void SaveSecret(const SSL* ssl, const char* text) {
-    const std::string_view line(text);
-    const bool of_server = line.starts_with("SERVER_TRAFFIC_SECRET_0 ");
-    if (!of_server && !line.starts_with("CLIENT_TRAFFIC_SECRET_0 ")) return;
-    TlsSession& session = Of(ssl);
-    const bool sends = of_server == (SSL_is_server(ssl) == 1);
-    const auto secret =
-        (sends ? session.traffic_secrets_.send : session.traffic_secrets_.receive).bytes();
-    std::size_t bytes = 0;
-    (sends ? session.has_send_secret_ : session.has_receive_secret_) =
-        OPENSSL_hexstr2buf_ex(reinterpret_cast<unsigned char*>(secret.data()), secret.size(),
-                              &bytes, text + line.rfind(' ') + 1, '\0') == 1 &&
-        bytes == secret.size();
-  }
-
-  // Replaces OpenSSL's socket BIO, which would raise SIGPIPE and send one record at a time.
-  static int Send(BIO* bio, const char* bytes, std::size_t count, std::size_t* taken) {
-    BIO_clear_retry_flags(bio);
-    TlsSession& session = *static_cast<TlsSession*>(BIO_get_data(bio));
-    *taken = std::min(count, session.out_.room());
-    if (*taken == 0) {
-      BIO_set_retry_write(bio);
-      return 0;
+  // The BIO only accesses the buffers. OpenSSL's socket BIO would raise SIGPIPE, and its buffering
+  // BIO cannot grow with the transfers.
+  static int WriteToBuffer(BIO* bio, const char* bytes, std::size_t count, std::size_t* taken) {
+    FixedBuffer& out = static_cast<TlsSession*>(BIO_get_data(bio))->out_;
+    if (out.room() < count) {
+      FixedBuffer larger(std::bit_ceil(out.held().size() + count));
+      larger.Append(out.held());
+      out = std::move(larger);
     }
-    session.out_.Append(std::as_bytes(std::span(bytes, *taken)));
+    out.Append(std::as_bytes(std::span(bytes, count)));
+    *taken = count;
     return 1;
   }
 
-  static int Receive(BIO* bio, char* into, std::size_t count, std::size_t* got) {
+  static int ReadFromBuffer(BIO* bio, char* into, std::size_t count, std::size_t* got) {
     BIO_clear_retry_flags(bio);
-    TlsSession& session = *static_cast<TlsSession*>(BIO_get_data(bio));
-    *got = 0;
-    Result<std::size_t> received =
-        ReceiveSome(session.fd_, std::as_writable_bytes(std::span(into, count)));
-    if (!received) {
-      session.read_error_ = std::move(received.error());
+    FixedBuffer& in = static_cast<TlsSession*>(BIO_get_data(bio))->in_;
+    *got = std::min(count, in.held().size());
+    if (*got == 0) {
+      BIO_set_retry_read(bio);
       return 0;
     }
-    *got = *received;
-    if (*got == 0) BIO_set_retry_read(bio);
-    return *got == 0 ? 0 : 1;
+    std::memcpy(into, in.held().data(), *got);
+    in.Drop(*got);
+    return 1;
   }
 
   static long Control(BIO* /*bio*/, int command, long /*number*/, void* /*pointer*/) {
@@ -112,8 +108,8 @@ struct TlsSession::Callbacks {
   static BIO_METHOD* MakeMethod() {
     BIO_METHOD* const method = BIO_meth_new(BIO_get_new_index() | BIO_TYPE_SOURCE_SINK, "hora");
     if (method == nullptr) return nullptr;
-    BIO_meth_set_write_ex(method, &Send);
-    BIO_meth_set_read_ex(method, &Receive);
+    BIO_meth_set_write_ex(method, &WriteToBuffer);
+    BIO_meth_set_read_ex(method, &ReadFromBuffer);
     BIO_meth_set_ctrl(method, &Control);
     return method;
   }
@@ -129,7 +125,8 @@ struct TlsSession::Callbacks {
     SSL_CTX_set_session_cache_mode(context.get(), SSL_SESS_CACHE_OFF);
     SSL_CTX_set_psk_use_session_callback(context.get(), &UseSession);
     SSL_CTX_set_psk_find_session_callback(context.get(), &FindSession);
-    SSL_CTX_set_keylog_callback(context.get(), &SaveSecret);
+    SSL_CTX_set_mode(context.get(), SSL_MODE_RELEASE_BUFFERS);  // most connections are idle
+    // `in_` reads ahead instead. OpenSSL would move its whole buffer after every record.
     SSL_CTX_set_read_ahead(context.get(), 0);
     return context.release();
   }
@@ -145,13 +142,31 @@ struct TlsSession::Callbacks {
   }
 };
 
-TlsSession::TlsSession(SecretKey key) : key_(std::move(key)), out_(kTlsHandshakeBufferBytes) {}
+TlsSession::TlsSession(SecretKey key, std::uint64_t records_per_key)
+    : process_(getpid()),
+      records_per_key_(records_per_key),
+      key_(std::move(key)),
+      in_(kTlsMinBufferBytes),
+      out_(kTlsMinBufferBytes) {}
 
-Result<std::unique_ptr<TlsSession>> TlsSession::Open(Handshake::Role role, SecretKey key) {
-  std::unique_ptr<TlsSession> session(new TlsSession(std::move(key)));
+TlsSession::~TlsSession() {
+  // In a forked child, the connection belongs to the parent. Even SSL_free is unsafe there, because
+  // another thread may have been inside OpenSSL during the fork.
+  if (getpid() != process_) return;
+  if (connected_fd_ >= 0 && write_failure_.ok()) {
+    SSL_shutdown(ssl_);
+    ERR_clear_error();
+    (void)Send(connected_fd_);
+  }
+  SSL_free(ssl_);
+}
+
+Result<std::unique_ptr<TlsSession>> TlsSession::Open(Handshake::Role role, SecretKey key,
+                                                     std::uint64_t records_per_key) {
+  std::unique_ptr<TlsSession> session(new TlsSession(std::move(key), records_per_key));
   SSL_CTX* const context = Callbacks::Context();
   BIO_METHOD* const method = Callbacks::Method();
-  session->ssl_.reset(context != nullptr ? SSL_new(context) : nullptr);
+  session->ssl_ = context != nullptr ? SSL_new(context) : nullptr;
   BIO* const bio = method != nullptr ? BIO_new(method) : nullptr;
   if (session->ssl_ == nullptr || bio == nullptr) {
     BIO_free(bio);
@@ -159,7 +174,7 @@ Result<std::unique_ptr<TlsSession>> TlsSession::Open(Handshake::Role role, Secre
   }
   BIO_set_data(bio, session.get());
   BIO_set_init(bio, 1);
-  SSL* const ssl = session->ssl_.get();
+  SSL* const ssl = session->ssl_;
   SSL_set_bio(ssl, bio, bio);
   SSL_set_app_data(ssl, session.get());
   if (role == Handshake::Role::kDialer) {
@@ -173,27 +188,121 @@ Result<std::unique_ptr<TlsSession>> TlsSession::Open(Handshake::Role role, Secre
 }
 
 Result<Handshake::Progress> TlsSession::Advance(int fd) {
-  fd_ = fd;
-  ERR_clear_error();
-  const int rc = SSL_do_handshake(ssl_.get());
-  const int reason = SSL_get_error(ssl_.get(), rc);
-  // Send before checking for failure, so that a TLS alert reaches the peer.
-  Result<bool> sent = out_.SendTo(fd);
-  if (rc != 1 && reason != SSL_ERROR_WANT_READ && reason != SSL_ERROR_WANT_WRITE) {
-    if (!read_error_.ok()) return Fail(read_error_);
-    return Fail(
-        Status(StatusCode::kPeerFailed, CryptoFailed("the TLS handshake failed").message()));
+  const std::lock_guard lock(mutex_);
+  for (;;) {
+    ERR_clear_error();
+    const int reason = SSL_get_error(ssl_, SSL_do_handshake(ssl_));
+    // Send before checking for failure, so that a TLS alert reaches the peer.
+    Result<bool> sent = Send(fd);
+    if (reason != SSL_ERROR_NONE && reason != SSL_ERROR_WANT_READ) {
+      return Fail(TlsFailed("the TLS handshake failed"));
+    }
+    if (!sent) return Fail(std::move(sent.error()));
+    if (!*sent) return Handshake::Progress::kWantsWrite;
+    if (reason == SSL_ERROR_NONE) break;
+    Result<std::size_t> got = Receive(fd);
+    if (!got) return Fail(std::move(got.error()));
+    if (*got == 0) return Handshake::Progress::kWantsRead;
   }
-  if (!sent) return Fail(std::move(sent.error()));
-  if (!*sent) return Handshake::Progress::kWantsWrite;
-  if (rc != 1) return Handshake::Progress::kWantsRead;
-  if (SSL_session_reused(ssl_.get()) != 1) {
+  if (SSL_session_reused(ssl_) != 1) {
     return Fail(Status(StatusCode::kPeerFailed, "the TLS handshake did not use the job key"));
   }
-  if (!has_send_secret_ || !has_receive_secret_) {
-    return Fail(CryptoFailed("the traffic secrets of the TLS handshake are unavailable"));
-  }
+  connected_fd_ = fd;
   return Handshake::Progress::kDone;
+}
+
+Result<std::size_t> TlsSession::Write(int fd, std::span<const std::byte> bytes) {
+  const std::lock_guard lock(mutex_);
+  std::size_t taken = 0;
+  // A batch starts only in an empty buffer, which bounds the size of the buffer.
+  Result<bool> sent = Send(fd);
+  while (sent && *sent && taken < bytes.size()) {
+    const auto batch = bytes.subspan(taken, std::min(bytes.size() - taken, kTlsBatchBytes));
+    write_failure_ = Encrypt(batch);
+    if (write_failure_.ok()) taken += batch.size();
+    sent = Send(fd);
+  }
+  // Report the accepted bytes first; the next call gets the same error.
+  if (!sent && taken == 0) return Fail(std::move(sent.error()));
+  return taken;
+}
+
+Result<bool> TlsSession::Flush(int fd) {
+  const std::lock_guard lock(mutex_);
+  return Send(fd);
+}
+
+Result<std::size_t> TlsSession::Read(int fd, std::span<std::byte> into) {
+  const std::lock_guard lock(mutex_);
+  std::span<std::byte> rest = into;
+  bool drained = false;  // the socket had less data than the buffer could take
+  while (!rest.empty() && read_failure_.ok()) {
+    if (!in_.empty() || SSL_pending(ssl_) > 0) {
+      rest = rest.subspan(Decrypt(fd, rest));
+    } else if (drained) {
+      break;
+    } else {
+      Result<std::size_t> got = Receive(fd);
+      if (!got) read_failure_ = std::move(got.error());
+      drained = in_.room() > 0;
+    }
+  }
+  // Only OpenSSL can tell whether the buffer holds a complete record with data.
+  if (read_failure_.ok() && !in_.empty() && SSL_pending(ssl_) == 0) Decrypt(fd, {});
+  // The data that precedes a failure is returned first, and the error then counts as unread.
+  const bool fails = rest.size() == into.size() && !read_failure_.ok();
+  has_unread_.store(read_failure_.ok() ? SSL_pending(ssl_) > 0 : !fails, std::memory_order_relaxed);
+  if (fails) return Fail(read_failure_);
+  return into.size() - rest.size();
+}
+
+Result<bool> TlsSession::Send(int fd) {
+  if (!write_failure_.ok()) return Fail(write_failure_);
+  return out_.SendTo(fd);
+}
+
+// Fills `in_`, which must be empty. Enlarges it first if the previous call filled it completely.
+Result<std::size_t> TlsSession::Receive(int fd) {
+  if (in_was_full_ && in_.room() < kTlsMaxBufferBytes) in_ = FixedBuffer(4 * in_.room());
+  Result<std::size_t> got = ReceiveSome(fd, in_.Room());
+  in_.Add(got.value_or(0));
+  in_was_full_ = in_.room() == 0;
+  return got;
+}
+
+Status TlsSession::Encrypt(std::span<const std::byte> bytes) {
+  ERR_clear_error();
+  if (records_with_key_ >= records_per_key_) {  // OpenSSL does not update keys by itself
+    if (SSL_key_update(ssl_, SSL_KEY_UPDATE_NOT_REQUESTED) != 1) {
+      return TlsFailed("cannot update the TLS key");
+    }
+    records_with_key_ = 0;
+  }
+  records_with_key_ += CeilDivide(bytes.size(), SSL3_RT_MAX_PLAIN_LENGTH);
+  std::size_t written = 0;
+  if (SSL_write_ex(ssl_, bytes.data(), bytes.size(), &written) == 1) return Status::Ok();
+  return TlsFailed("cannot write a TLS record");
+}
+
+// Returns the number of bytes that it stored in `into`. If `into` is empty, decrypts the next
+// record and leaves its data in OpenSSL. Sets read_failure_ if the stream has ended.
+std::size_t TlsSession::Decrypt(int fd, std::span<std::byte> into) {
+  ERR_clear_error();
+  std::byte next{};
+  std::size_t count = 0;
+  const int result = into.empty() ? SSL_peek_ex(ssl_, &next, 1, &count)
+                                  : SSL_read_ex(ssl_, into.data(), into.size(), &count);
+  if (result == 1) return std::min(count, into.size());
+  const int reason = SSL_get_error(ssl_, result);
+  if (reason == SSL_ERROR_ZERO_RETURN) {
+    read_failure_ = Status(StatusCode::kPeerFailed, "connection closed by peer");
+  } else if (reason != SSL_ERROR_WANT_READ) {
+    read_failure_ = TlsFailed("cannot read a TLS record");
+    (void)Send(fd);  // OpenSSL's alert
+    write_failure_ = read_failure_;
+    shutdown(fd, SHUT_RDWR);
+  }
+  return 0;
 }
 
 }  // namespace hora

@@ -1,9 +1,13 @@
-// The TLS 1.3 handshake with a pre-shared key, over a non-blocking socket.
+// SecurityMode::kTls: a TLS 1.3 connection with a pre-shared key, over a non-blocking socket.
 #pragma once
 
 #include <openssl/ssl.h>
+#include <sys/types.h>
 
+#include <atomic>
+#include <cstdint>
 #include <memory>
+#include <mutex>
 
 #include "hora/net/secure/handshake.h"
 #include "hora/net/secure/records.h"
@@ -11,34 +15,56 @@
 
 namespace hora {
 
-// Runs OpenSSL's handshake and keeps the traffic secrets for MakeTlsRecords. No certificates are
-// configured, so a completed handshake proves that both ends have the key. Reads no byte beyond the
-// handshake from the socket. Never blocks. Not thread-safe.
-class TlsSession {
- public:
-  static Result<std::unique_ptr<TlsSession>> Open(Handshake::Role role, SecretKey key);
+// AES-GCM is safe for 2^24.5 full records under one key (RFC 8446, 5.5).
+inline constexpr std::uint64_t kTlsRecordsPerKey = 1u << 22;
 
+// OpenSSL runs the handshake and the record layer. No certificates are configured, so a completed
+// handshake proves that both ends have the key.
+//
+// OpenSSL reads from and writes to two buffers, so that one system call transfers many records.
+// Each buffer grows with the transfers, up to 256 KiB. A mutex protects the connection, because
+// OpenSSL does not allow a read and a write at the same time. No call waits for the peer.
+class TlsSession final : public Channel::Records {
+ public:
+  // Updates the sending key once it has protected `records_per_key` records.
+  static Result<std::unique_ptr<TlsSession>> Open(
+      Handshake::Role role, SecretKey key, std::uint64_t records_per_key = kTlsRecordsPerKey);
+  // Sends close_notify if the socket has room for it, so the socket must still be open. Sends
+  // nothing in a forked child.
+  ~TlsSession() override;
+
+  // Continues the handshake. The other methods may be called once it has returned kDone.
   Result<Handshake::Progress> Advance(int fd);
 
-  // Call once, after Advance has returned kDone.
-  RecordKeys TakeTrafficSecrets() { return std::move(traffic_secrets_); }
+  Result<std::size_t> Write(int fd, std::span<const std::byte> bytes) override;
+  Result<std::size_t> Read(int fd, std::span<std::byte> into) override;
+  Result<bool> Flush(int fd) override;
+  bool HasUnread() const override { return has_unread_.load(std::memory_order_relaxed); }
 
  private:
   struct Callbacks;  // called by OpenSSL
-  struct Free {
-    void operator()(SSL* ssl) const { SSL_free(ssl); }
-  };
 
-  explicit TlsSession(SecretKey key);
+  TlsSession(SecretKey key, std::uint64_t records_per_key);
 
-  std::unique_ptr<SSL, Free> ssl_;
+  Result<bool> Send(int fd);
+  Result<std::size_t> Receive(int fd);
+  Status Encrypt(std::span<const std::byte> bytes);
+  std::size_t Decrypt(int fd, std::span<std::byte> into);
+
+  const pid_t process_;
+  const std::uint64_t records_per_key_;
   SecretKey key_;
-  FixedBuffer out_;    // handshake records not yet sent
-  int fd_ = -1;        // the socket of the current call
-  Status read_error_;  // the socket's read error
-  RecordKeys traffic_secrets_;
-  bool has_send_secret_ = false;
-  bool has_receive_secret_ = false;
+  int connected_fd_ = -1;  // set when the handshake is complete
+  std::atomic<bool> has_unread_{false};
+
+  std::mutex mutex_;    // protects the members below
+  SSL* ssl_ = nullptr;  // owned
+  FixedBuffer in_;      // received records that OpenSSL has not read yet
+  FixedBuffer out_;     // records that are not sent yet
+  bool in_was_full_ = false;
+  std::uint64_t records_with_key_ = 0;
+  Status read_failure_;
+  Status write_failure_;
 };
 
 }  // namespace hora

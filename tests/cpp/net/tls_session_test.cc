@@ -1,19 +1,20 @@
-// The reference is OpenSSL's own record layer: SSL_read and SSL_write at the other end.
-#include "hora/net/secure/tls_records.h"
+// The other end is OpenSSL on a plain socket.
+#include "hora/net/secure/tls_session.h"
 
+#include <malloc.h>
+#include <openssl/err.h>
 #include <openssl/ssl.h>
+#include <poll.h>
 #include <sys/socket.h>
+#include <sys/wait.h>
 
 #include <algorithm>
-#include <array>
 #include <cstring>
-#include <string>
+#include <string_view>
 #include <vector>
 
 #include "gtest/gtest.h"
 
-#include "hora/net/secure/tls_cipher.h"
-#include "hora/net/secure/tls_session.h"
 #include "hora/net/socket/io.h"
 #include "net/connection.h"
 
@@ -61,7 +62,7 @@ class TlsWithOpenSslTest : public testing::TestWithParam<Handshake::Role> {
     SSL_set_msg_callback(peer(), &CountKeyUpdates);
     SSL_set_msg_callback_arg(peer(), &key_updates_);
     (GetParam() == Handshake::Role::kDialer ? SSL_set_accept_state : SSL_set_connect_state)(peer());
-    auto session = TlsSession::Open(GetParam(), KeyOfByte(kPreSharedByte));
+    auto session = TlsSession::Open(GetParam(), KeyOfByte(kPreSharedByte), records_per_key);
     ASSERT_TRUE(session);
     for (int round = 0; round < 3; ++round) {
       ASSERT_TRUE((*session)->Advance(fd()));
@@ -70,7 +71,7 @@ class TlsWithOpenSslTest : public testing::TestWithParam<Handshake::Role> {
     ASSERT_EQ((*session)->Advance(fd()), Handshake::Progress::kDone);
     ASSERT_EQ(SSL_do_handshake(peer()), 1);
     ASSERT_EQ(SSL_version(peer()), TLS1_3_VERSION);
-    records_ = MakeTlsRecords((*session)->TakeTrafficSecrets(), records_per_key).value();
+    records_ = std::move(*session);
   }
 
   void ExpectPeerReceives(const TlsBytes& sent) {
@@ -94,6 +95,26 @@ class TlsWithOpenSslTest : public testing::TestWithParam<Handshake::Role> {
     }
     EXPECT_EQ(got, sent);
     EXPECT_FALSE(records_->HasUnread());
+  }
+
+  // Returns the bytes that the peer would send for `messages`, one record each.
+  TlsBytes PeerRecords(std::initializer_list<std::string_view> messages) {
+    for (const std::string_view message : messages) {
+      EXPECT_GT(SSL_write(peer(), message.data(), static_cast<int>(message.size())), 0);
+    }
+    TlsBytes wire(1000);
+    wire.resize(ReceiveSome(fd(), std::span(wire)).value());
+    return wire;
+  }
+
+  void Deliver(std::span<const std::byte> wire) {
+    ASSERT_EQ(SendSome(sockets_.second.get(), wire), wire.size());
+  }
+
+  int ErrorOfPeerRead() {
+    char byte = 0;
+    ERR_clear_error();
+    return SSL_get_error(peer(), SSL_read(peer(), &byte, 1));
   }
 
   int fd() const { return sockets_.first.get(); }
@@ -122,14 +143,6 @@ TEST_P(TlsWithOpenSslTest, ExchangesEverySize) {
   EXPECT_EQ(key_updates_, 0);
 }
 
-TEST_P(TlsWithOpenSslTest, CountsRecordsBeyondOneByte) {
-  ASSERT_NO_FATAL_FAILURE(Connect());
-  for (int i = 0; i < 300; ++i) {
-    ExpectPeerReceives(RandomBytes(3));
-    ExpectHoraReceives(RandomBytes(3), 3);
-  }
-}
-
 TEST_P(TlsWithOpenSslTest, UpdatesItsKeyAtTheRecordLimit) {
   ASSERT_NO_FATAL_FAILURE(Connect(/*records_per_key=*/3));
   for (int i = 0; i < 10; ++i) ExpectPeerReceives(RandomBytes(100));
@@ -149,65 +162,93 @@ TEST_P(TlsWithOpenSslTest, FollowsKeyUpdatesAndAnswersRequests) {
   }
 }
 
-TEST_P(TlsWithOpenSslTest, RemovesPaddingButNotTrailingZeros) {
-  ASSERT_NO_FATAL_FAILURE(Connect());
-  ASSERT_EQ(SSL_set_block_padding(peer(), 512), 1);
-  TlsBytes sent = RandomBytes(90);
-  sent.resize(100);
-  for (const std::size_t read_bytes : {7u, 100u, 1000u}) ExpectHoraReceives(sent, read_bytes);
-}
-
-TEST_P(TlsWithOpenSslTest, DeliversTheDataBeforeAnAlert) {
+TEST_P(TlsWithOpenSslTest, DeliversTheDataBeforeCloseNotify) {
   ASSERT_NO_FATAL_FAILURE(Connect());
   ASSERT_EQ(SSL_write(peer(), "last", 4), 4);
   SSL_shutdown(peer());
-  TlsBytes got(100);
+  TlsBytes got(4);
   EXPECT_EQ(records_->Read(fd(), got), 4u);
+  EXPECT_FALSE(IsReady(fd(), POLLIN));
+  EXPECT_TRUE(records_->HasUnread()) << "the caller would wait for the socket";
   const Result<std::size_t> after = records_->Read(fd(), got);
   ASSERT_FALSE(after);
   EXPECT_EQ(after.error().code(), StatusCode::kPeerFailed);
+  EXPECT_FALSE(records_->HasUnread());
 }
 
-std::unique_ptr<Channel::Records> TlsRecordsWithFixedKeys() {
-  return MakeTlsRecords({.send = KeyOfByte(1), .receive = KeyOfByte(1)}).value();
+TEST_P(TlsWithOpenSslTest, SendsCloseNotifyWhenDestroyed) {
+  ASSERT_NO_FATAL_FAILURE(Connect());
+  records_.reset();
+  EXPECT_EQ(ErrorOfPeerRead(), SSL_ERROR_ZERO_RETURN);
 }
 
-TEST(TlsRecords, RejectsAuthenticRecordsWithInvalidContent) {
-  const std::pair<TlsContentType, std::string> invalid[] = {
-      {TlsContentType::kPadding, ""},
-      {TlsContentType::kPadding, std::string(9, '\0')},
-      {TlsContentType::kAlert, ""},
-      {TlsContentType::kHandshake, ""},
-      {TlsContentType::kHandshake, std::string("\x18\0\0\1\2", 5)},  // an invalid KeyUpdate
-      {TlsContentType::kHandshake, std::string("\4\0\0\1\0", 5)},    // a session ticket
-      {TlsContentType{20}, std::string("\x18\0\0\1\0", 5)},
-      {TlsContentType::kApplicationData, std::string(kTlsMaxContentBytes + 1, 'x')}};
-  for (const auto& [type, content] : invalid) {
-    const auto [from, to] = SocketPair();
-    TlsBytes record(content.size() + kTlsOverheadBytes);
-    Result<TlsCipher> cipher = TlsCipher::Open(TlsCipher::Direction::kSend, KeyOfByte(1));
-    ASSERT_TRUE(cipher->Encrypt(type, std::as_bytes(std::span(content)), record).ok());
-    ASSERT_EQ(SendSome(from.get(), std::span<const std::byte>(record)), record.size());
-    TlsBytes got(100);
-    const Result<std::size_t> read = TlsRecordsWithFixedKeys()->Read(to.get(), got);
-    ASSERT_FALSE(read) << static_cast<int>(type) << ' ' << content.size();
-    EXPECT_EQ(read.error().code(), StatusCode::kPeerFailed);
+TEST_P(TlsWithOpenSslTest, SendsNothingWhenDestroyedInAForkedChild) {
+  ASSERT_NO_FATAL_FAILURE(Connect());
+  const pid_t child = fork();
+  if (child == 0) {
+    records_.reset();
+    _exit(0);
+  }
+  int status = -1;
+  ASSERT_EQ(waitpid(child, &status, 0), child);
+  EXPECT_EQ(status, 0);
+  EXPECT_FALSE(IsReady(sockets_.second.get(), POLLIN));
+  ExpectPeerReceives(RandomBytes(100));
+}
+
+TEST_P(TlsWithOpenSslTest, AnswersAModifiedRecordWithAnAlert) {
+  ASSERT_NO_FATAL_FAILURE(Connect());
+  TlsBytes wire = PeerRecords({"modified"});
+  wire.back() ^= std::byte{1};
+  Deliver(wire);
+  TlsBytes got(100);
+  EXPECT_EQ(records_->Read(fd(), got).error().code(), StatusCode::kPeerFailed);
+  EXPECT_EQ(records_->Write(fd(), got).error().code(), StatusCode::kPeerFailed);
+  ASSERT_EQ(ErrorOfPeerRead(), SSL_ERROR_SSL);
+  EXPECT_EQ(ERR_GET_REASON(ERR_get_error()), SSL_R_SSLV3_ALERT_BAD_RECORD_MAC);
+}
+
+TEST_P(TlsWithOpenSslTest, HasUnreadOnlyIfACompleteRecordIsBuffered) {
+  ASSERT_NO_FATAL_FAILURE(Connect());
+  const std::size_t record_bytes = 26;
+  for (std::size_t arrived = record_bytes; arrived <= 2 * record_bytes; ++arrived) {
+    const TlsBytes wire = PeerRecords({"abcd", "efgh"});
+    ASSERT_EQ(wire.size(), 2 * record_bytes);
+    Deliver(std::span(wire).first(arrived));
+    TlsBytes got(4);
+    ASSERT_EQ(records_->Read(fd(), got), 4u);
+    EXPECT_EQ(records_->HasUnread(), arrived == wire.size()) << arrived;
+    if (arrived < wire.size()) Deliver(std::span(wire).subspan(arrived));
+    ASSERT_EQ(records_->Read(fd(), got), 4u);
+    EXPECT_EQ(std::memcmp(got.data(), "efgh", 4), 0);
+    EXPECT_FALSE(records_->HasUnread());
   }
 }
 
-// A packet socket keeps the boundaries of sends, and drops the part that a receive does not take.
-TEST(TlsRecords, TransfersManyRecordsPerSystemCall) {
+// A packet socket keeps the boundaries of sends.
+TEST(TlsSession, SendsManyRecordsPerSystemCall) {
   int ends[2] = {-1, -1};
   ASSERT_EQ(socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, ends), 0);
-  const UniqueFd from(ends[0]), to(ends[1]);
-  constexpr std::size_t kRecords = 6;
-  const TlsBytes sent = RandomBytes(kRecords * kTlsMaxContentBytes);
-  ASSERT_EQ(TlsRecordsWithFixedKeys()->Write(from.get(), sent), sent.size());
-  EXPECT_EQ(recv(to.get(), nullptr, 0, MSG_PEEK | MSG_TRUNC | MSG_DONTWAIT),
-            static_cast<ssize_t>(sent.size() + kRecords * kTlsOverheadBytes));
-  TlsBytes got(sent.size());
-  EXPECT_EQ(TlsRecordsWithFixedKeys()->Read(to.get(), got), sent.size());
-  EXPECT_EQ(got, sent);
+  auto [from, to] = ConnectChannels({UniqueFd(ends[0]), UniqueFd(ends[1])}, SecurityMode::kTls);
+  const TlsBytes sent = RandomBytes(6 * SSL3_RT_MAX_PLAIN_LENGTH);
+  ASSERT_EQ(from.Write(sent), sent.size());
+  EXPECT_GT(recv(to.fd(), nullptr, 0, MSG_PEEK | MSG_TRUNC | MSG_DONTWAIT),
+            static_cast<ssize_t>(sent.size()));
+}
+
+TEST(TlsSession, UsesLittleMemoryForSmallMessages) {
+  const auto allocated = [] { return mallinfo2().uordblks + mallinfo2().hblkhd; };
+  constexpr std::size_t kPairs = 50;
+  std::vector<std::pair<Channel, Channel>> pairs;
+  pairs.push_back(ConnectChannels(SocketPair(), SecurityMode::kTls));  // initializes OpenSSL
+  const std::size_t before = allocated();
+  TlsBytes message = RandomBytes(1000);
+  for (std::size_t i = 0; i < kPairs; ++i) {
+    auto& [from, to] = pairs.emplace_back(ConnectChannels(SocketPair(), SecurityMode::kTls));
+    ASSERT_EQ(from.Write(message), message.size());
+    ASSERT_EQ(to.Read(message), message.size());
+  }
+  EXPECT_LE(allocated(), before + 2 * kPairs * (48u << 10));
 }
 
 }  // namespace
