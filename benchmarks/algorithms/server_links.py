@@ -18,7 +18,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from two_hosts import Network, Record, parameter_servers, report, why_impossible
+from two_hosts import Record, TwoHosts, parameter_servers, report, why_impossible
 
 RANKS, SERVERS = 2, 2
 TENSORS, ELEMENTS = 128, 16_384
@@ -67,7 +67,7 @@ def run_worker(turns: int) -> None:
 def measure(mbit: int, turns: int) -> Record:
     """Runs the servers and ranks and returns the step times."""
     with ExitStack() as stack:
-        network = stack.enter_context(Network(links=SERVERS))
+        network = stack.enter_context(TwoHosts(interfaces=SERVERS))
         stack.enter_context(network.limited(mbit))
         endpoints = [(1, link) for link in range(SERVERS)]
         variables = stack.enter_context(parameter_servers(network, endpoints))
@@ -75,7 +75,7 @@ def measure(mbit: int, turns: int) -> Record:
         argv = (sys.executable, __file__, "--worker", "--turns", str(turns))
         environment = os.environ | variables | {"OMP_NUM_THREADS": "1"}
         result = subprocess.run(
-            [*network.enter("0"), *launch, *argv],
+            [*network.enter(0), *launch, *argv],
             env=environment, stdout=subprocess.PIPE, text=True, check=True, timeout=TIMEOUT_S,
         )  # fmt: skip
     return json.loads(result.stdout)

@@ -18,7 +18,8 @@ GLOO_HAS_ALL_TO_ALL = torch.__version__ >= "2.13"  # the form with lists
 
 def new_gloo_group(ranks=None):
     """Returns a group of PyTorch's own Gloo backend, also under ``--replace-gloo``."""
-    with mock.patch.dict(os.environ, HORA_REPLACE_GLOO="0", GLOO_SOCKET_IFNAME="lo"):
+    interface = os.environ.get("GLOO_SOCKET_IFNAME", "lo")
+    with mock.patch.dict(os.environ, HORA_REPLACE_GLOO="0", GLOO_SOCKET_IFNAME=interface):
         group = dist.new_group(ranks, TIMEOUT, "gloo")
     assert not isinstance(group, HoraProcessGroup)
     return group

@@ -1,0 +1,1 @@
+"""Many hosts on one machine, for tests and benchmarks. Requires root."""

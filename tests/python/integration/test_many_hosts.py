@@ -1,0 +1,113 @@
+"""Jobs on up to 16 emulated hosts. No test has an upper limit on a time."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import torch.distributed as dist
+
+ROOT = Path(__file__).resolve().parents[3]
+sys.path.insert(0, str(ROOT))
+
+import many_hosts_ranks as on_rank  # noqa: E402
+
+from benchmarks.cluster.network import Network, sent_bytes, why_impossible  # noqa: E402
+from benchmarks.cluster.ranks import fork_ranks  # noqa: E402
+
+REASON = why_impossible("ss")
+pytestmark = [pytest.mark.unhurried, pytest.mark.skipif(bool(REASON), reason=REASON)]
+
+
+@contextmanager
+def job(hosts, backend="hora", variables=None, **options):
+    """Yields one rank per host, with a default process group."""
+    with Network(hosts, **options) as network, fork_ranks(network, [1] * hosts, variables) as ranks:
+        ranks.call(dist.init_process_group, backend)
+        yield ranks
+
+
+def run_cluster(*arguments):
+    command = [sys.executable, "-m", "benchmarks.cluster", *map(str, arguments)]
+    return subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False
+    )
+
+
+def test_all_collectives_are_right_on_16_hosts():
+    counts = (1, 67, 2_001, 33_000)  # tensors of 64 B to 2 MB
+    with job(16) as ranks:
+        for count in counts:
+            ranks.call(on_rank.check_torch_collectives, count)
+        ranks.call(on_rank.check_subgroup_and_asynchronous_calls)
+        ranks.call(on_rank.initialize_arrays)
+        for count in counts:
+            ranks.call(on_rank.check_array_collectives, count)
+        ranks.call(on_rank.check_process_set)
+        ranks.call(dist.destroy_process_group)
+
+
+@pytest.mark.parametrize(("layout", "size"), [("2+1+1", 4), ("3x1", 3)])
+def test_random_programs_agree_with_gloo_across_hosts(layout, size):
+    result = run_cluster(layout, "tests/python/parallel/random_programs.py", "--count=25")
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.stdout.count("25 of 25 programs agree with Gloo") == size
+
+
+def test_script_that_fails_on_one_rank_fails_the_job(tmp_path):
+    script = tmp_path / "script.py"
+    script.write_text("import socket, sys; sys.exit(3 * (socket.gethostname() == 'h2'))")
+    result = run_cluster("2+1", script)
+    assert result.returncode == 1 and f"on rank 2: {script} called exit(3)" in result.stderr
+
+
+def test_delay_applies_in_both_directions():
+    with job(2, "gloo", delay_ms=100) as ranks:
+        start = time.monotonic()
+        ranks.call(on_rank.exchange_in_turn)
+        assert time.monotonic() - start >= 0.2
+
+
+@pytest.mark.parametrize(
+    ("backend", "variables"),
+    [
+        ("gloo", {"HORA_REPLACE_GLOO": "1", "GLOO_SOCKET_IFNAME": "eth0,eth1"}),
+        ("hora", {"HORA_NETWORK_INTERFACES": "eth0,eth1"}),
+    ],
+)
+def test_every_listed_interface_carries_data(backend, variables):
+    with job(2, backend, variables, interfaces=2) as ranks:
+        ranks.call(on_rank.allreduce_buckets, 8, 1 << 20)  # each host sends 32 MiB
+        for sent in ranks.call(sent_bytes):
+            assert min(sent["eth0"], sent["eth1"]) > 8 << 20, sent
+
+
+def test_new_groups_open_no_connections():
+    with job(12) as ranks:
+        ranks.call(on_rank.use_new_groups, 1)
+        ranks.call(on_rank.check_torch_collectives, 1)  # connects every pair of ranks
+        before = ranks.call(on_rank.opened_connections)
+        ranks.call(on_rank.use_new_groups, 3)
+        assert ranks.call(on_rank.opened_connections) == before
+
+
+def test_medium_broadcast_does_not_pass_through_a_chain_of_hosts():
+    with job(12) as ranks:
+        ranks.call(on_rank.broadcast, 20_000)  # opens the connections
+        (before,) = ranks.call_on([0], on_rank.bytes_sent_by_address)
+        ranks.call(on_rank.broadcast, 20_000)
+        (after,) = ranks.call_on([0], on_rank.bytes_sent_by_address)
+    sent = after - before
+    assert sum(count > 4_000 for count in sent.values()) > 1, sent
+
+
+def test_small_broadcasts_do_not_wait_for_a_late_receiver():
+    with Network(12) as network, fork_ranks(network, [1] * 12, timeout_s=30) as ranks:
+        ranks.call(dist.init_process_group, "hora")
+        ranks.call(on_rank.broadcast, 1)
+        ranks.call_on(range(11), on_rank.broadcast, 1, 20)
+        ranks.call_on([11], on_rank.broadcast, 1, 20)
