@@ -25,7 +25,7 @@ TABLE = {
     "config.parsers": "errors",
     # Rank discovery and rendezvous.
     "membership": "_internal errors",
-    "membership.rendezvous": "membership",
+    "membership.rendezvous": "membership version",
     "membership.launchers": "membership.rendezvous",
     "membership.detect": "membership.launchers",
     "config": "config.parsers membership.detect",

@@ -110,15 +110,24 @@ class _GroupRequest:
             raise _StayOnGloo(f"hora cannot be loaded: {error}", is_logged_here=True) from error
         is_elastic = factory.group_override is not None
         is_formed_later = is_elastic or self._arguments.get("enable_reconfigure", False)
-        if not is_formed_later and (obstacle := peers.find_obstacle(options)):
-            raise _StayOnGloo(obstacle.reason, obstacle.reporting_rank == options.group_rank)
-        others = self._create_other_backends() if self._others else None
-        self._group = factory.join(options, factory.GlooReplacement(self._gloo_devices, others))
+        if is_formed_later:
+            replacement = factory.GlooReplacement(self._gloo_devices, self._create_other_backends())
+            self._group = factory.join(options, replacement)
+        else:
+            try:
+                self._group = factory.join_in_place_of_gloo(
+                    options, self._gloo_devices, self._create_other_backends
+                )
+            except peers.Declined as error:
+                is_logged_here = options.group_rank == 0 or isinstance(error, peers.MemberUsesGloo)
+                raise _StayOnGloo(str(error), is_logged_here) from None
         self._group.bound_device_id = self._arguments.get("device_id")
         return self._group
 
     def _create_other_backends(self) -> Any:
         """Returns PyTorch's own group for the devices that do not use Gloo, unregistered."""
+        if not self._others:
+            return None
         group, _ = self._create_in_torch(backend=self._others)
         world = _c10d._world
         _c10d._unregister_process_group(world.pg_names.pop(group))

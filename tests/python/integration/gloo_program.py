@@ -100,7 +100,7 @@ for case, without_switch in (("rank 0 on Gloo", 0), ("rank 2 on Gloo", 2)):
     observe(case, dist.new_group(timeout=TIMEOUT))
 os.environ["HORA_REPLACE_GLOO"] = "1"
 
-with mock.patch("hora.torch.distributed.gloo_peers.__version__", f"{min(RANK, 1)}.0"):
+with mock.patch("hora.membership.rendezvous.rendezvous.__version__", f"{min(RANK, 1)}.0"):
     observe("two versions", dist.new_group(timeout=TIMEOUT))
 if os.geteuid() == 0:
     os.seteuid(65534 if RANK == 1 else 0)

@@ -19,13 +19,7 @@ from hora.membership.launchers.slurm import SlurmLauncher, tasks_per_node
 from hora.membership.launchers.torchrun import TorchrunLauncher
 from hora.membership.processes import Ancestor
 from hora.membership.rendezvous import file_store, local_error_store
-from hora.membership.rendezvous.bootstrap_store import (
-    ENDPOINT,
-    HostEntry,
-    PeerReportedError,
-    gather_hosts,
-    publish_host,
-)
+from hora.membership.rendezvous.bootstrap_store import PeerReportedError, RankRecord
 from hora.membership.rendezvous.file_store import FileStore
 from hora.membership.rendezvous.local_error_store import LocalErrorStore
 from hora.membership.topology import Bootstrap
@@ -167,36 +161,38 @@ def test_ranks_of_one_host_agree(tmp_path):
     os.close(first.listen_fd or 0)
 
 
+FIRST, SECOND = RankRecord(0, 0, 2, host_name="h1"), RankRecord(1, 1, 2)
+
+
 def open_store(folder, timeout=5.0):
     return FileStore("job", {"HORA_RENDEZVOUS_DIR": str(folder)}, timeout)
 
 
 def test_wait_for_rank_0_times_out(tmp_path):
     with pytest.raises(HoraError, match=r"rank 0 has not published .*must share the directory"):
-        open_store(tmp_path / "jobs", 0.05).wait(ENDPOINT)
+        open_store(tmp_path / "jobs", 0.05).request(SECOND, 4)
 
 
 def test_long_wait_prints_one_warning(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr(file_store, "_WARN_AFTER_S", 0.0)
     with pytest.raises(HoraError):
-        open_store(tmp_path / "jobs", 0.1).wait(ENDPOINT)
+        open_store(tmp_path / "jobs", 0.1).request(SECOND, 4)
     (line,) = capfd.readouterr().err.splitlines()
     assert line.startswith("hora: still waiting: rank 0 has not published ")
 
 
 def test_timeout_lists_the_hosts_that_arrived(tmp_path):
     store = open_store(tmp_path / "jobs", 0.05)
-    publish_host(store, HostEntry(0, 2, "h1"))
     with pytest.raises(HoraError, match=r"only 2 of 4 ranks have arrived \(2 on h1\)"):
-        gather_hosts(store, 4)
+        store.gather(FIRST, 4)
     store.clear()
 
 
 def test_wait_returns_a_value_that_is_set_later(tmp_path):
     reader, writer = open_store(tmp_path / "jobs"), open_store(tmp_path / "jobs")
-    timer = threading.Timer(0.1, writer.set, [ENDPOINT, "hello"])
+    timer = threading.Timer(0.1, writer.reply, ["hello"])
     timer.start()
-    assert reader.wait(ENDPOINT) == "hello"
+    assert reader.request(SECOND, 4) == "hello"
     timer.join()
     writer.clear()
     assert list((tmp_path / "jobs").iterdir()) == []
@@ -206,13 +202,13 @@ def test_value_of_a_dead_process_is_replaced(tmp_path, monkeypatch):
     dead = open_store(tmp_path / "jobs")
     here = file_store._process_identity()
     monkeypatch.setattr(file_store, "_process_identity", lambda: [here[0], here[1], here[2] - 1])
-    dead.set(ENDPOINT, "old")
+    dead.reply("old")
     monkeypatch.undo()
     with pytest.raises(HoraError, match="rank 0 has not published"):
-        open_store(tmp_path / "jobs", 0.01).wait(ENDPOINT)
+        open_store(tmp_path / "jobs", 0.01).request(SECOND, 4)
     new = open_store(tmp_path / "jobs")
-    new.set(ENDPOINT, "new")
-    assert open_store(tmp_path / "jobs").wait(ENDPOINT) == "new"
+    new.reply("new")
+    assert open_store(tmp_path / "jobs").request(SECOND, 4) == "new"
     new.clear()
 
 
@@ -222,9 +218,9 @@ def test_published_error_ends_every_wait(tmp_path):
     timer = threading.Timer(0.1, writer.publish_error, ["no disk"])
     timer.start()
     with pytest.raises(PeerReportedError, match="no disk"):
-        waiting[0].wait(ENDPOINT)
+        waiting[0].request(SECOND, 4)
     with pytest.raises(PeerReportedError, match="no disk"):
-        gather_hosts(waiting[1], 4)
+        waiting[1].gather(FIRST, 4)
     timer.join()
     writer.clear()
     assert open_store(tmp_path / "jobs").error() == "no disk", "late ranks must see the error"
@@ -304,7 +300,7 @@ def test_siblings_share_errors_across_job_names(tmp_path):
     siblings[1].publish_error("no disk")
     common = {"HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}
     with pytest.raises(PeerReportedError, match="no disk"):
-        FileStore("job", common, 20, siblings[0].error).wait(ENDPOINT)
+        FileStore("job", common, 20, siblings[0].error).request(SECOND, 4)
     assert open_store(tmp_path / "jobs").error() == "no disk", "the error must reach other hosts"
     assert LocalErrorStore(os.getppid(), "again").error() == ""
     siblings[0].clear()
@@ -488,9 +484,9 @@ def test_error_is_read_from_the_store_if_rank_0_exits_first(tmp_path, monkeypatc
 
 def test_duplicate_job_id_is_rejected(tmp_path):
     store = open_store(tmp_path / "jobs")
-    store.set(ENDPOINT, "one")
+    store.reply("one")
     with pytest.raises(UsageError, match="set HORA_JOB_ID differently"):
-        open_store(tmp_path / "jobs").set(ENDPOINT, "two")
+        open_store(tmp_path / "jobs").reply("two")
     assert json.loads((tmp_path / "jobs" / "job.meet").read_text())["words"] == "one"
     store.clear()
 
@@ -504,11 +500,11 @@ def test_directory_or_file_open_to_other_users_is_rejected(tmp_path):
     (folder / "job.meet").write_text("{}")
     (folder / "job.meet").chmod(0o644)
     with pytest.raises(UsageError, match="has mode 0644"):
-        open_store(folder).wait(ENDPOINT)
+        open_store(folder).request(SECOND, 4)
     (folder / "job.meet").chmod(0o600)
     with pytest.raises(UsageError, match="was not written by this version"):
-        open_store(folder).wait(ENDPOINT)
+        open_store(folder).request(SECOND, 4)
     (folder / "job.meet").unlink()
     (folder / "job.meet").symlink_to("/etc/passwd")
     with pytest.raises(UsageError, match=r"job\.meet"):
-        open_store(folder).wait(ENDPOINT)
+        open_store(folder).request(SECOND, 4)

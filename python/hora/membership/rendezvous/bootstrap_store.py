@@ -1,20 +1,19 @@
-"""The key-value store through which ranks agree on an endpoint and exchange host information."""
+"""The store in which the ranks describe themselves to rank 0 and receive its reply."""
 
 from __future__ import annotations
 
+import json
+import os
 import socket
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
-from typing import Any, TypeVar
+from dataclasses import asdict, dataclass, fields
 
 from hora.errors import ErrorReason, UsageError
+from hora.membership.processes import machine_id
 
-_T = TypeVar("_T")
-
-# The store's keys. RANKS is used only if the launcher does not say which ranks share a host.
-ENDPOINT, HOSTS, RANKS = "meet", "host", "rank"
+NO_REPLY = "rank 0 has not published an address"
 
 
 class PeerReportedError(UsageError):
@@ -30,17 +29,51 @@ def init_failure_message(cause: object, rank: int | None = None) -> str:
     return f"{subject} on {socket.gethostname()} cannot join: {cause}"
 
 
+def host_identity() -> str:
+    """Returns an id that is equal for ranks that can share Unix sockets and memory."""
+    return f"{machine_id()}/{os.stat('/proc/self/ns/net').st_ino}"
+
+
+@dataclass(frozen=True)
+class RankRecord:
+    """A rank's description of itself.
+
+    Attributes:
+        local_size: 0 if the launcher does not say which ranks share a host.
+        host: The result of ``host_identity``.
+        address: The host's address, for rank 0, which may be unable to resolve ``host_name``.
+        key_check: The fingerprint of the rank's job key, if it has one.
+    """
+
+    rank: int
+    local_rank: int = 0
+    local_size: int = 0
+    host: str = ""
+    host_name: str = ""
+    address: str = ""
+    key_check: str = ""
+    user: int = 0
+    version: str = ""
+
+    def to_json(self) -> str:
+        """Returns the record as one line."""
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def from_json(cls, text: str) -> RankRecord:
+        """Parses the result of ``to_json``. Ignores the fields that other versions have added."""
+        values = json.loads(text)
+        return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values})
+
+
 class BootstrapStore(ABC):
     """A store that the ranks of one job share until their rendezvous completes.
 
-    A key holds either one value (``set``, ``get``, ``wait``) or a list of records (``add_record``,
-    ``records``). Only the ``wait`` methods block. They all time out ``timeout`` seconds after
-    construction, and raise PeerReportedError as soon as any rank publishes an error. ``error`` and
-    ``clear`` may be called from any thread, the other methods from one thread.
+    Rank 0 calls ``gather`` and then ``reply``; every other rank calls ``request``. ``gather`` and
+    ``request`` block. They time out ``timeout`` seconds after construction, and raise
+    PeerReportedError as soon as any rank publishes an error. ``error`` and ``clear`` may be called
+    from any thread, the other methods from one thread.
     """
-
-    _FIRST_POLL_S: float
-    _MAX_POLL_S: float
 
     def __init__(self, timeout: float, local_error: Callable[[], str]) -> None:
         """``local_error`` returns an error that only this host knows of, or ""."""
@@ -49,20 +82,19 @@ class BootstrapStore(ABC):
         self._local_error = local_error
 
     @abstractmethod
-    def set(self, key: str, value: str) -> None:
-        """Sets the value of ``key``. Only one rank may set each key."""
+    def gather(self, own: RankRecord, size: int) -> list[RankRecord]:
+        """Returns the records in rank order.
+
+        A store may omit the records that have a ``local_rank`` above 0.
+        """
 
     @abstractmethod
-    def get(self, key: str) -> str | None:
-        """Returns the value of ``key``, or None if it is unset or left over from an earlier run."""
+    def reply(self, text: str) -> None:
+        """Publishes the result of every ``request``."""
 
     @abstractmethod
-    def add_record(self, key: str, rank: int, record: dict[str, Any]) -> None:
-        """Adds the record of ``rank`` to the list under ``key``."""
-
-    @abstractmethod
-    def records(self, key: str) -> list[dict[str, Any]]:
-        """Returns the records added so far. A rank's later record supersedes its earlier one."""
+    def request(self, own: RankRecord, size: int) -> str:
+        """Publishes this rank's record and returns the reply of rank 0."""
 
     @abstractmethod
     def publish_error(self, message: str) -> None:
@@ -70,18 +102,11 @@ class BootstrapStore(ABC):
 
     @abstractmethod
     def clear(self) -> None:
-        """Removes the values and records, but not the errors."""
+        """Removes the reply and the records, but not the errors."""
 
     @abstractmethod
     def _published_error(self) -> str:
         """Returns an error that any rank has published, or ""."""
-
-    @abstractmethod
-    def _timeout_error(self, pending: str) -> Exception:
-        """Returns the exception for a timed-out wait. ``pending`` describes what is missing."""
-
-    def _on_waiting(self, pending: Callable[[], str], remaining_s: float) -> None:  # noqa: B027
-        """Called after each unsuccessful poll."""
 
     def local_address(self) -> str:
         """Returns the address at which rank 0 can reach this host, or "" to use the host name."""
@@ -89,59 +114,9 @@ class BootstrapStore(ABC):
 
     def error(self) -> str:
         """Returns a published error, or "". Forwards a local error to the other hosts."""
-        if message := self._published_error():
-            return message
+        return self._published_error() or self._forward_local_error()
+
+    def _forward_local_error(self) -> str:
         if message := self._local_error():
             self.publish_error(message)
         return message
-
-    def wait(self, key: str) -> str:
-        """Waits until rank 0 has set ``key`` and returns the value."""
-        return self.wait_until(lambda: self.get(key), lambda: "rank 0 has not published an address")
-
-    def wait_until(self, poll: Callable[[], _T | None], pending: Callable[[], str]) -> _T:
-        """Returns the first result of ``poll`` that is not None. ``pending`` describes the wait."""
-        interval_s = self._FIRST_POLL_S
-        while (result := poll()) is None:
-            if message := self.error():
-                raise PeerReportedError(message)
-            remaining_s = self._deadline - time.monotonic()
-            if remaining_s <= 0:
-                raise self._timeout_error(pending())
-            self._on_waiting(pending, remaining_s)
-            time.sleep(min(interval_s, remaining_s))
-            interval_s = min(2 * interval_s, self._MAX_POLL_S)
-        return result
-
-
-@dataclass(frozen=True)
-class HostEntry:
-    """A host, as its first rank describes it. Under the key RANKS, there is one entry per rank."""
-
-    rank: int
-    size: int
-    name: str
-    address: str = ""  # For rank 0, which may be unable to resolve the name.
-    key_check: str = ""  # Under RANKS: the fingerprint of the rank's job key, if it has one.
-
-
-def publish_host(store: BootstrapStore, entry: HostEntry, key: str = HOSTS) -> None:
-    """Adds ``entry`` to the store, with this host's address."""
-    store.add_record(key, entry.rank, asdict(replace(entry, address=store.local_address())))
-
-
-def gather_hosts(store: BootstrapStore, size: int, key: str = HOSTS) -> list[HostEntry]:
-    """Waits until the published entries cover ``size`` ranks and returns them in rank order."""
-    hosts: list[HostEntry] = []
-
-    def poll() -> list[HostEntry] | None:
-        by_rank = {record["rank"]: HostEntry(**record) for record in store.records(key)}
-        hosts[:] = [by_rank[rank] for rank in sorted(by_rank)]
-        return hosts if sum(host.size for host in hosts) >= size else None
-
-    def pending() -> str:
-        arrived = f"only {sum(host.size for host in hosts)} of {size} ranks have arrived"
-        names = ", ".join(f"{host.size} on {host.name}" for host in hosts)
-        return f"{arrived} ({names})" if names and key == HOSTS else arrived
-
-    return store.wait_until(poll, pending)

@@ -16,14 +16,24 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from hora.errors import HoraError, UsageError
 from hora.membership.processes import machine_id, start_ticks
-from hora.membership.rendezvous.bootstrap_store import BootstrapStore
+from hora.membership.rendezvous.bootstrap_store import (
+    NO_REPLY,
+    BootstrapStore,
+    PeerReportedError,
+    RankRecord,
+)
+
+_T = TypeVar("_T")
 
 RENDEZVOUS_DIR = "HORA_RENDEZVOUS_DIR"
 _USE_ANOTHER = f"set {RENDEZVOUS_DIR} to use another directory"
+_REPLY, _RECORD = "meet", "rank"
+_FIRST_POLL_S = 0.02
+_MAX_POLL_S = 0.25
 _WARN_AFTER_S = 3.0
 _MAX_FILE_BYTES = 1 << 20
 _ERROR_LIFETIME_S = 60.0  # An error file outlives its writer, so that late ranks see it.
@@ -36,10 +46,10 @@ class FileStore(BootstrapStore):
     Each file names its writer, and files of dead processes are ignored. The files of this process
     are removed by ``clear`` or at exit. Raises UsageError for a directory or file that other users
     could have written, and HoraError when a wait times out.
-    """
 
-    _FIRST_POLL_S = 0.02
-    _MAX_POLL_S = 0.25
+    A shared file system has no notifications, so the waits poll. Only rank 0 reads the records. If
+    the launcher says which ranks share a host, only the first rank of each host writes one.
+    """
 
     def __init__(
         self,
@@ -52,15 +62,50 @@ class FileStore(BootstrapStore):
         super().__init__(timeout, local_error)
         self._job = job
         self._written: list[Path] = []
-        self._records: dict[str, dict[Path, dict[str, Any]]] = {}
         self._has_warned = False
         self._owner_pid = os.getpid()
         atexit.register(self.clear)
         self._remove_stale_files()
 
+    def gather(self, own: RankRecord, size: int) -> list[RankRecord]:
+        """Waits until the records cover ``size`` ranks."""
+        records = {own.rank: own}  # A record counts even if its file has been removed since.
+
+        def arrived() -> int:
+            return sum(record.local_size or 1 for record in records.values())
+
+        def poll() -> list[RankRecord] | None:
+            for path in self._directory.glob(f"{self._job}.{_RECORD}-*"):
+                if (fields := _read(path)) is not None:
+                    record = RankRecord.from_json(fields["words"])
+                    records[record.rank] = record
+            return [records[rank] for rank in sorted(records)] if arrived() >= size else None
+
+        def pending() -> str:
+            text = f"only {arrived()} of {size} ranks have arrived"
+            hosts = (records[rank] for rank in sorted(records))
+            names = ", ".join(f"{host.local_size} on {host.host_name}" for host in hosts)
+            return f"{text} ({names})" if own.local_size else text
+
+        return [own] if own.local_size == size else self._wait_until(poll, pending)
+
+    def reply(self, text: str) -> None:
+        """Writes the file of the reply."""
+        self.set(_REPLY, text)
+
+    def request(self, own: RankRecord, size: int) -> str:
+        """Writes the record if rank 0 needs it, and waits for the file of the reply."""
+        if own.local_rank == 0 and own.local_size != size:
+            self.set(f"{_RECORD}-{own.rank}", own.to_json())
+        text = self._wait_until(lambda: self.get(_REPLY), lambda: NO_REPLY)
+        if message := self.error():  # Rank 0 may have closed the endpoint again.
+            raise PeerReportedError(message)
+        return text
+
     def set(self, key: str, value: str) -> None:
         """Writes the file. Raises UsageError if a live process on this host has written it."""
-        self._write_until_clear(self._path(key), {"words": value})
+        _write(self._path(key), {"words": value})
+        self._written.append(self._path(key))
 
     def get(self, key: str) -> str | None:
         """Reads the file."""
@@ -77,19 +122,6 @@ class FileStore(BootstrapStore):
                 self.set(key, value)
                 break
         return value
-
-    def add_record(self, key: str, rank: int, record: dict[str, Any]) -> None:
-        """Writes one file for the record."""
-        self._write_until_clear(self._path(f"{key}-{rank}"), record)
-
-    def records(self, key: str) -> list[dict[str, Any]]:
-        """Returns all records seen so far, even if their files have been removed since."""
-        records = self._records.setdefault(key, {})
-        for path in self._directory.glob(f"{self._job}.{key}-*"):
-            if (fields := _read(path)) is not None:
-                del fields["writer"]
-                records[path] = fields
-        return list(records.values())
 
     def publish_error(self, message: str) -> None:
         """Writes a file that is valid for a minute. Later jobs on this host ignore it."""
@@ -111,17 +143,25 @@ class FileStore(BootstrapStore):
                 return str(fields["words"])
         return ""
 
-    def _timeout_error(self, pending: str) -> Exception:
-        return HoraError(
-            f"rendezvous timed out after {self._timeout:g} s: {pending}. All hosts must share the "
-            f"directory {self._directory}; {_USE_ANOTHER}"
-        )
-
-    def _on_waiting(self, pending: Callable[[], str], remaining_s: float) -> None:
-        if self._timeout - remaining_s > _WARN_AFTER_S and not self._has_warned:
-            self._has_warned = True
-            message = f"hora: still waiting: {pending()}; timing out in {remaining_s:.0f} s"
-            print(message, file=sys.stderr, flush=True)
+    def _wait_until(self, poll: Callable[[], _T | None], pending: Callable[[], str]) -> _T:
+        """Returns the first result of ``poll`` that is not None. ``pending`` describes the wait."""
+        interval_s = _FIRST_POLL_S
+        while (result := poll()) is None:
+            if message := self.error():
+                raise PeerReportedError(message)
+            remaining_s = self._deadline - time.monotonic()
+            if remaining_s <= 0:
+                raise HoraError(
+                    f"rendezvous timed out after {self._timeout:g} s: {pending()}. All hosts must "
+                    f"share the directory {self._directory}; {_USE_ANOTHER}"
+                )
+            if self._timeout - remaining_s > _WARN_AFTER_S and not self._has_warned:
+                self._has_warned = True
+                message = f"hora: still waiting: {pending()}; timing out in {remaining_s:.0f} s"
+                print(message, file=sys.stderr, flush=True)
+            time.sleep(min(interval_s, remaining_s))
+            interval_s = min(2 * interval_s, _MAX_POLL_S)
+        return result
 
     def _remove_stale_files(self) -> None:
         """Removes expired errors and the files of killed ranks, for all jobs."""
@@ -144,10 +184,6 @@ class FileStore(BootstrapStore):
 
     def _path(self, key: str) -> Path:
         return self._directory / f"{self._job}.{key}"
-
-    def _write_until_clear(self, path: Path, fields: Mapping[str, Any]) -> None:
-        _write(path, fields)
-        self._written.append(path)
 
 
 def _write(path: Path, fields: Mapping[str, Any]) -> None:

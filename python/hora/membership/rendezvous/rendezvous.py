@@ -1,36 +1,35 @@
 """Rendezvous for launchers that provide no endpoint: rank 0 opens one and publishes it.
 
 On one host, the endpoint is a Unix socket of rank 0. On several hosts, it is a store server in
-rank 0's process. A ``BootstrapStore`` carries the address and the job key to the other ranks.
+rank 0's process. A ``BootstrapStore`` carries one record from each rank to rank 0, and one reply
+with the address, the host layout and the job key to the other ranks.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import hashlib
 import hmac
+import itertools
 import json
 import os
 import secrets
 import socket
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from hora.errors import HoraError, UsageError
-from hora.membership.processes import machine_id
 from hora.membership.rendezvous.bootstrap_store import (
-    ENDPOINT,
-    RANKS,
     BootstrapStore,
-    HostEntry,
     PeerReportedError,
-    gather_hosts,
+    RankRecord,
+    host_identity,
     init_failure_message,
-    publish_host,
 )
 from hora.membership.rendezvous.error_watcher import ErrorWatcher
 from hora.membership.rendezvous.local_error_store import LocalErrorStore
@@ -46,8 +45,13 @@ from hora.membership.store import (
     resolve,
 )
 from hora.membership.topology import Bootstrap, HostLayout, RankTopology, open_listener, protect_key
+from hora.version import __version__
 
 _LINGER_S = 1.0
+
+
+class Declined(Exception):
+    """Rank 0 has declined to form the group. The message gives the reason."""
 
 
 @dataclass
@@ -59,6 +63,8 @@ class Rendezvous:
     Attributes:
         launcher: The value for ``Bootstrap.launcher``.
         numbering_hint: The remedy to suggest if the ranks are not numbered host by host.
+        reason_to_decline: Called on rank 0 with the records. If it returns a reason, ``run`` raises
+            Declined on all ranks.
     """
 
     store: BootstrapStore
@@ -66,6 +72,7 @@ class Rendezvous:
     launcher: str
     numbering_hint: str
     local_errors: LocalErrorStore = field(default_factory=lambda: LocalErrorStore(0))
+    reason_to_decline: Callable[[Sequence[RankRecord]], str] = lambda records: ""
     _server: StoreHost | None = field(default=None, init=False)
     _listen_fd: int | None = field(default=None, init=False)
     _watcher: ErrorWatcher | None = field(default=None, init=False)
@@ -79,22 +86,19 @@ class Rendezvous:
         Raises UsageError on every rank if the ranks are not numbered host by host or one of them
         cannot join, and the store's timeout error if a rank does not arrive.
         """
-        topology = find_local_ranks(topology, self.store, key)
-        if self._may_drop_key(topology, key):
-            key = None
         with self.publishing_errors(topology.rank):
             if path := self.environ.get(SECRET_FILE):
                 key = bytes.fromhex(read_secret(Path(path)).key)
-        if not topology.is_single_host and topology.local_rank == 0:
-            entry = HostEntry(topology.rank, topology.local_size, socket.gethostname())
-            publish_host(self.store, entry)
+        own = self._own_record(topology, key)
         if topology.rank == 0:
-            job = self._open_endpoint(topology, key)
-            self.store.set(ENDPOINT, json.dumps(job))
+            records = self.store.gather(own, topology.size)
+            reason = self.reason_to_decline(records)
+            job = {"declined": reason} if reason else self._open_endpoint(topology, records, key)
+            self.store.reply(json.dumps(job))
         else:
-            job = _parse_job(self.store.wait(ENDPOINT))
-            if message := self.store.error():  # Rank 0 may have closed the endpoint again.
-                raise PeerReportedError(message)
+            job = _parse_job(self.store.request(own, topology.size))
+        if "declined" in job:
+            raise Declined(job["declined"])
         with self.publishing_errors(topology.rank):
             bootstrap = self._make_bootstrap(topology, job, key)
         # The ranks now wait in the engine and no longer read the store. Rank 0 watches it for all
@@ -129,14 +133,22 @@ class Rendezvous:
         self.close_listener()
         self.close()
 
-    def _may_drop_key(self, topology: RankTopology, key: bytes | None) -> bool:
-        """Returns whether ranks whose job keys differ can instead use a key from rank 0.
+    def _own_record(self, topology: RankTopology, key: bytes | None) -> RankRecord:
+        is_first = topology.local_rank == 0 and not topology.is_single_host
+        return RankRecord(
+            topology.rank, topology.local_rank, topology.local_size, host_identity(),
+            socket.gethostname(), self.store.local_address() if is_first else "",
+            "" if key is None else _fingerprint(key), os.geteuid(), __version__,
+        )  # fmt: skip
 
-        That is safe on one host, whose Unix socket admits only processes of the same user.
+    def _may_replace_key(self, records: Sequence[RankRecord]) -> bool:
+        """Returns whether the ranks of a single host have different job keys and may use a new one.
+
+        That is safe because the Unix socket admits only processes of the same user.
         """
-        if key is None or not topology.is_single_host or needs_store(self.environ):
+        if needs_store(self.environ) or self.environ.get(SECRET_FILE):
             return False
-        return any(entry["key_check"] != _fingerprint(key) for entry in self.store.records(RANKS))
+        return len({record.key_check for record in records}) > 1
 
     @contextlib.contextmanager
     def publishing_errors(self, rank: int) -> Iterator[None]:
@@ -148,35 +160,29 @@ class Rendezvous:
                 self.store.publish_error(init_failure_message(error, rank))
             raise
 
-    def _open_endpoint(self, topology: RankTopology, key: bytes | None) -> dict[str, Any]:
+    def _open_endpoint(
+        self, topology: RankTopology, records: Sequence[RankRecord], key: bytes | None
+    ) -> dict[str, Any]:
         """Opens the listener or the store server on rank 0. Returns the job description."""
+        hosts = self._find_hosts(topology, records)
         job: dict[str, Any] = {"job_id": secrets.token_hex(8), "name": "", "store": ""}
-        if key is None:
+        job["sizes"] = [host.local_size for host in hosts]
+        job["replaces_keys"] = len(hosts) == 1 and self._may_replace_key(records)
+        if key is None or job["replaces_keys"]:
             key = secrets.token_bytes(32)
             job["key"] = key.hex()
         job["check"] = _fingerprint(key)
-        hosts = [HostEntry(0, topology.size, LOOPBACK)]
-        if not topology.is_single_host:
-            hosts = gather_hosts(self.store, topology.size)
-        job["sizes"] = [host.size for host in hosts]
-        if topology.is_single_host and not needs_store(self.environ):
+        if len(hosts) == 1 and not needs_store(self.environ):
             job["name"], listener = open_listener(topology.size)
             self._listen_fd = listener.detach()
             return job
-        if any(host.rank != sum(job["sizes"][:index]) for index, host in enumerate(hosts)):
-            layout = ", ".join(
-                f"{host.name} has {host.size} from rank {host.rank}" for host in hosts
-            )
-            raise self._abort(
-                f"ranks must be numbered host by host ({layout}): {self.numbering_hint}"
-            )
         try:
-            peer = hosts[-1].address or hosts[-1].name
+            peer = LOOPBACK if len(hosts) == 1 else hosts[-1].address or hosts[-1].host_name
             self._server = open_store(peer, job["job_id"], key, self.environ)
         except HoraError as error:
             raise self._abort(f"rank 0 cannot open the job's store: {error}") from None
         job["store"] = self._server.address
-        if "key" in job and self.launcher == "torchrun" and not topology.is_single_host:
+        if "key" in job and self.launcher == "torchrun" and len(hosts) > 1:
             print(
                 "hora: the job key is sent through torchrun's store, where anyone who can reach "
                 f"MASTER_PORT can read it; set {SECRET_FILE} on all hosts to use your own key",
@@ -189,10 +195,33 @@ class Rendezvous:
             )
         return job
 
+    def _find_hosts(
+        self, topology: RankTopology, records: Sequence[RankRecord]
+    ) -> list[RankRecord]:
+        """Returns the record of each host's first rank, with ``local_size`` filled in."""
+        if topology.is_single_host:
+            return [records[0]]
+        counts = collections.Counter(record.host for record in records)
+        hosts, seen = [], set()
+        for record in records:
+            is_first = record.local_rank == 0 if record.local_size else record.host not in seen
+            seen.add(record.host)
+            if is_first:
+                hosts.append(replace(record, local_size=record.local_size or counts[record.host]))
+        starts = list(itertools.accumulate((host.local_size for host in hosts), initial=0))
+        if starts != [*(host.rank for host in hosts), topology.size]:
+            layout = ", ".join(
+                f"{host.host_name} has {host.local_size} from rank {host.rank}" for host in hosts
+            )
+            raise self._abort(
+                f"ranks must be numbered host by host ({layout}): {self.numbering_hint}"
+            )
+        return hosts
+
     def _abort(self, message: str) -> PeerReportedError:
         """Publishes an error of the whole job and returns the exception to raise."""
         self.store.publish_error(message)
-        time.sleep(_LINGER_S)  # The store may exit with this process, before the others poll it.
+        time.sleep(_LINGER_S)  # The store may exit with this process, before the others read it.
         return PeerReportedError(message)
 
     def _make_bootstrap(
@@ -207,7 +236,8 @@ class Rendezvous:
                 f"ranks, rank 0 as one of {layout.size}. All ranks must use the same size"
             )
         expected = layout.place(topology.rank)
-        if (expected.local_rank, expected.local_size) != (topology.local_rank, topology.local_size):
+        given = (topology.local_rank, topology.local_size)
+        if topology.local_size and given != (expected.local_rank, expected.local_size):
             raise UsageError(
                 f"ranks must be numbered host by host: rank {topology.rank} is local rank "
                 f"{topology.local_rank} of {topology.local_size}, but should be "
@@ -221,7 +251,7 @@ class Rendezvous:
         )  # fmt: skip
 
     def _verified_key(self, job: Mapping[str, Any], key: bytes | None) -> bytes:
-        if key is None:
+        if key is None or (job.get("replaces_keys") and not self.environ.get(SECRET_FILE)):
             try:
                 key = bytes.fromhex(job["key"])
             except (KeyError, ValueError, TypeError):
@@ -241,25 +271,6 @@ class Rendezvous:
         return key
 
 
-def host_identity() -> str:
-    """Returns an id that is equal for ranks that can share Unix sockets and memory."""
-    return f"{machine_id()}/{os.stat('/proc/self/ns/net').st_ino}"
-
-
-def find_local_ranks(
-    topology: RankTopology, store: BootstrapStore, key: bytes | None = None
-) -> RankTopology:
-    """Fills in ``local_rank`` and ``local_size`` if the launcher has not provided them."""
-    if topology.local_size:
-        return topology
-    identity = host_identity()
-    key_check = "" if key is None else _fingerprint(key)
-    publish_host(store, HostEntry(topology.rank, 1, identity, key_check=key_check), RANKS)
-    entries = gather_hosts(store, topology.size, RANKS)
-    local = [entry.rank for entry in entries if entry.name == identity]
-    return replace(topology, local_rank=local.index(topology.rank), local_size=len(local))
-
-
 def open_store(peer: str, job_id: str, key: bytes, environ: Mapping[str, str]) -> StoreHost:
     """Starts the store server on the configured interface, or else on the route to ``peer``."""
     interfaces = configured_interfaces(environ)
@@ -275,9 +286,10 @@ def _fingerprint(key: bytes) -> str:
 def _parse_job(text: str) -> dict[str, Any]:
     try:
         job = json.loads(text)
-        is_valid = all(
-            isinstance(job[name], str) for name in ("job_id", "name", "store", "check")
-        ) and all(type(size) is int and size > 0 for size in job["sizes"])
+        is_valid = "declined" in job or (
+            all(isinstance(job[name], str) for name in ("job_id", "name", "store", "check"))
+            and all(type(size) is int and size > 0 for size in job["sizes"])
+        )
     except (ValueError, KeyError, TypeError, RecursionError):
         is_valid = False
     if not is_valid:

@@ -3,35 +3,43 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
-import json
 import socket
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from hora.membership.rendezvous.bootstrap_store import BootstrapStore
+from hora.errors import UsageError
+from hora.membership.rendezvous.bootstrap_store import (
+    NO_REPLY,
+    BootstrapStore,
+    PeerReportedError,
+    RankRecord,
+    init_failure_message,
+)
+from hora.membership.rendezvous.torch_keys import open_keys
+from hora.membership.topology import MAX_SIZE
 
 RUN_ID = "TORCHELASTIC_RUN_ID"
 NUM_NODES = "GROUP_WORLD_SIZE"
+_MAX_LISTED_RANKS = 32
 
 
 class TorchStore(BootstrapStore):
     """A ``BootstrapStore`` in torch's store. A wait that times out raises RuntimeError.
 
     torchrun may keep its store when it restarts the ranks, and its nodes disagree on the number of
-    restarts. Two mechanisms therefore hide stale data:
+    restarts. All data therefore belongs to a *round*. Each rank counts its own rounds in the store,
+    and ends a round when it enters the next one. Ranks that find their round ended move on.
 
-    - Records and errors belong to a *round*. A rank that arrives for the second time in one round
-      starts the next round.
-    - A reader of a value takes a *ticket* from a counter and accepts only a value that was written
-      after it took the ticket. The writer rewrites its values whenever ``error`` finds new tickets.
+    In a round, every rank appends its record, and three events follow:
 
-    A custom store needs only ``set``, ``get`` and ``add``. If it has no ``check``, a counter beside
-    each key records that the key exists, because ``get`` blocks on a missing key.
+    - ``opened``: rank 0 has arrived. Only then do the other ranks confirm their records, so rank 0
+      never accepts the record of a process that died before rank 0 started.
+    - ``confirmed``: the last rank has confirmed its record.
+    - ``replied``: rank 0 has written its reply.
+
+    An error or the end of the round triggers all three events.
     """
-
-    _FIRST_POLL_S = 0.005
-    _MAX_POLL_S = 0.1
 
     def __init__(
         self,
@@ -39,64 +47,72 @@ class TorchStore(BootstrapStore):
         environ: Mapping[str, str],
         timeout: float,
         local_error: Callable[[], str] = str,
+        global_ranks: Sequence[int] = (),
     ) -> None:
-        self._store = store
-        size = f"{environ.get('WORLD_SIZE')}-{environ.get(NUM_NODES, '1')}"
-        self._prefix = f"hora/{environ.get(RUN_ID, 'none')}/{size}"
-        self._ticket_counter = f"{self._prefix}/knocks"
-        self._master_addr = environ.get("MASTER_ADDR", "")
-        self._values: dict[str, str] = {}  # Set by this rank.
-        self._served_ticket = -1  # The last ticket when `_values` were written.
-        self._tickets: dict[str, int] = {}  # Taken by this rank, by key.
-        self._own_records: list[tuple[str, dict[str, Any]]] = []
-        self._read_records: dict[str, list[dict[str, Any]]] = {}  # By "prefix/round/key".
-        self._has_check = has_check(store)
-        self._round = self._enter_round(environ.get("RANK", ""))
+        """``global_ranks`` are the numbers by which a timeout names the ranks of a subgroup."""
         super().__init__(timeout, local_error)
+        self._keys = open_keys(store)
+        size = environ.get("WORLD_SIZE", "")
+        self._prefix = f"hora/{environ.get(RUN_ID, 'none')}/{size}-{environ.get(NUM_NODES, '1')}"
+        # The variables may be invalid in a process that only publishes an error.
+        self._ranks = range(min(int(size[:10]), MAX_SIZE) if size.isdecimal() else 0)
+        self._global_ranks = global_ranks or self._ranks
+        self._rank = environ.get("RANK", "")
+        self._master_addr = environ.get("MASTER_ADDR", "")
+        self._round = 0  # Before this rank has entered one.
+        self._has_replied = False
 
-    def set(self, key: str, value: str) -> None:
-        """Writes the value. Later readers see it only while this rank keeps calling ``error``."""
-        self._values[key] = value
-        self._served_ticket = -1
-        self._serve_values()
+    def gather(self, own: RankRecord, size: int) -> list[RankRecord]:
+        """Waits until all other ranks have confirmed their records."""
+        with contextlib.closing(self._keys):
+            while True:
+                self._arrive(own)
+                self._keys.notify(self._key("opened"), self._ranks)
+                self._wait("confirmed", own.rank)
+                if not self._is_round_over():
+                    return sorted(self._records(), key=lambda record: record.rank)
 
-    def get(self, key: str) -> str | None:
-        """Returns the value if it was written after the first ``get`` of this key."""
-        if key not in self._tickets:
-            self._tickets[key] = int(self._store.add(self._ticket_counter, 1))
-        served, _, value = self._read(f"{self._prefix}/{key}").partition(" ")
-        return value if served and int(served) >= self._tickets[key] else None
+    def reply(self, text: str) -> None:
+        """Writes the reply and wakes the other ranks."""
+        self._has_replied = True
+        self._keys.write(self._key("reply"), text)
+        self._keys.notify(self._key("replied"), self._ranks)
 
-    def add_record(self, key: str, rank: int, record: dict[str, Any]) -> None:
-        """Appends the record, and appends it again in every later round."""
-        self._own_records.append((key, record))
-        self._append(key, record)
+    def request(self, own: RankRecord, size: int) -> str:
+        """Confirms the record once rank 0 has arrived, and waits for the reply."""
+        with contextlib.closing(self._keys):
+            while True:
+                self._arrive(own)
+                self._wait("opened", own.rank)
+                if self._keys.add(self._key("confirmations"), 1) == size - 1:
+                    self._keys.notify(self._key("confirmed"), [0])
+                self._wait("replied", own.rank)
+                if text := self._keys.read(self._key("reply")):
+                    return text
+                if not self._is_round_over():
+                    raise RuntimeError("rank 0 has left the rendezvous")
 
-    def records(self, key: str) -> list[dict[str, Any]]:
-        """Returns the records of the current round, in the order of arrival."""
-        path = f"{self._prefix}/{self._round}/{key}"
-        records = self._read_records.setdefault(path, [])
-        while text := self._read(f"{path}/{len(records) + 1}"):
-            records.append(json.loads(text))
-        return records
+    def missing_ranks(self) -> list[int]:
+        """Returns the ranks that have not arrived in this round."""
+        arrived = {record.rank for record in self._records()}
+        return [rank for rank in self._ranks if rank not in arrived]
 
     def publish_error(self, message: str) -> None:
         """Publishes the error for the current round."""
-        self._write(f"{self._prefix}/{self._round}/problem", message)
+        if self._round == 0:
+            self._enter_next_round()
+            while self._has_round_ended():
+                self._enter_next_round()
+        self._keys.write(self._key("error"), message)
+        self._interrupt(self._round)
 
     def clear(self) -> None:
-        """On rank 0, removes the data of all ranks, because the values may contain the job key."""
-        values, self._values = self._values, {}
-        if not values:
-            return
-        paths = [f"{self._prefix}/{key}" for key in values]
-        for path, records in self._read_records.items():
-            paths += [f"{path}s", *(f"{path}/{index + 1}" for index in range(len(records)))]
-        with contextlib.suppress(RuntimeError):  # The store has shut down, or has no delete_key.
-            for key in values:
-                self._write(f"{self._prefix}/{key}", "")
-            for path in paths if self._has_check else ():
-                self._store.delete_key(path)
+        """On rank 0, removes the records and the reply, which may contain the job key."""
+        has_replied, self._has_replied = self._has_replied, False
+        if has_replied:
+            with contextlib.suppress(RuntimeError):  # The store has shut down.
+                self._keys.erase(self._key("reply"))
+                self._keys.erase_list(self._key("records"))
 
     def local_address(self) -> str:
         """Returns this host's address on the route to MASTER_ADDR, or "" if there is no route."""
@@ -109,68 +125,60 @@ class TorchStore(BootstrapStore):
         return ""
 
     def _published_error(self) -> str:
-        self._follow_round()
-        self._serve_values()
-        return self._read(f"{self._prefix}/{self._round}/problem")
+        return self._keys.read(self._key("error"))
 
-    def _timeout_error(self, pending: str) -> Exception:
-        return RuntimeError(pending)  # Callers treat it like an error of torch's store.
+    def _key(self, name: str, round_number: int = 0) -> str:
+        return f"{self._prefix}/{round_number or self._round}/{name}"
 
-    def _enter_round(self, rank: str) -> int:
-        """Returns the round that this rank takes part in."""
-        path = f"{self._prefix}/came/{rank}"
-        last = self._read(path)
-        current = self._first_open_round(int(last or 0))
-        if last == str(current):  # Several ranks may race here; they write the same key.
-            self._write(f"{self._prefix}/{current}/ended", "1")
-            current += 1
-        self._write(path, str(current))
-        return current
+    def _records(self) -> list[RankRecord]:
+        return [RankRecord.from_json(line) for line in self._keys.read_list(self._key("records"))]
 
-    def _first_open_round(self, first: int) -> int:
-        return next(
-            n for n in itertools.count(first) if not self._exists(f"{self._prefix}/{n}/ended")
-        )
+    def _arrive(self, own: RankRecord) -> None:
+        previous = self._round
+        self._enter_next_round()
+        if previous and self._round != previous + 1:  # Each would end the other's rounds forever.
+            cause = f"two processes have rank {own.rank}. Give each process its own rank"
+            self.publish_error(init_failure_message(cause))
+            raise UsageError(cause)
+        self._keys.append(self._key("records"), own.to_json())
 
-    def _follow_round(self) -> None:
-        """Moves to a newer round. Needed if this rank arrived first or missed the last round."""
-        if (current := self._first_open_round(self._round)) != self._round:
-            self._round = current
-            for key, record in self._own_records:
-                self._append(key, record)
+    def _enter_next_round(self) -> None:
+        self._round = self._keys.add(f"{self._prefix}/rounds/{self._rank}", 1)
+        if self._round > 1 and self._keys.add(self._key("ended", self._round - 1), 1) == 1:
+            self._interrupt(self._round - 1)
 
-    def _append(self, key: str, record: dict[str, Any]) -> None:
-        path = f"{self._prefix}/{self._round}/{key}"
-        self._write(f"{path}/{self._store.add(f'{path}s', 1)}", json.dumps(record))
+    def _interrupt(self, round_number: int) -> None:
+        """Withdraws the reply of a round and ends all of its waits."""
+        self._keys.write(self._key("reply", round_number), "")
+        for event, ranks in (("replied", self._ranks), ("opened", self._ranks), ("confirmed", [0])):
+            self._keys.notify(self._key(event, round_number), ranks)
 
-    def _serve_values(self) -> None:
-        """Rewrites this rank's values if readers have taken tickets since the last write."""
-        if (
-            self._values
-            and (ticket := self._store.add(self._ticket_counter, 0)) != self._served_ticket
-        ):
-            self._served_ticket = ticket
-            for key, value in self._values.items():
-                self._write(f"{self._prefix}/{key}", f"{ticket} {value}")
+    def _has_round_ended(self) -> bool:
+        return self._keys.add(self._key("ended"), 0) > 0
 
-    def _write(self, path: str, value: str) -> None:
-        self._store.set(path, value)
-        if not self._has_check:
-            self._store.add(f"{path}/exists", 1)
-
-    def _exists(self, path: str) -> bool:
-        if self._has_check:
-            return bool(self._store.check([path]))
-        return bool(self._store.add(f"{path}/exists", 0))
-
-    def _read(self, path: str) -> str:
-        return bytes(self._store.get(path)).decode() if self._exists(path) else ""
-
-
-def has_check(store: Any) -> bool:
-    """Returns whether torch's ``store`` implements ``check``, which a Python subclass may omit."""
-    try:
-        store.check(["hora"])
-    except RuntimeError:  # A lost connection fails the next call too.
+    def _is_round_over(self) -> bool:
+        """Returns whether the round has ended. Otherwise raises its error, if it has one."""
+        if self._has_round_ended():
+            return True
+        if message := self.error():
+            raise PeerReportedError(message)
         return False
-    return True
+
+    def _wait(self, event: str, rank: int) -> None:
+        self._keys.wait(self._key(event), rank, self._check_wait)
+
+    def _check_wait(self) -> None:
+        """Raises if the wait must end for a reason that the store does not know of."""
+        if message := self._forward_local_error():
+            raise PeerReportedError(message)
+        if time.monotonic() >= self._deadline:
+            # Callers treat it like an error of torch's store.
+            raise RuntimeError(self._describe_missing_ranks())
+
+    def _describe_missing_ranks(self) -> str:
+        if not (missing := self.missing_ranks()):
+            return NO_REPLY
+        size, unlisted = len(self._ranks), len(missing) - _MAX_LISTED_RANKS
+        listed = [self._global_ranks[rank] for rank in missing[:_MAX_LISTED_RANKS]]
+        text = f"only {size - len(missing)} of {size} ranks have arrived; missing ranks: {listed}"
+        return f"{text} and {unlisted} more" if unlisted > 0 else text

@@ -19,9 +19,11 @@ from hora import _core
 from hora.config.env_vars import get_value
 from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError, UsageError
 from hora.exit_hooks import describe_exception, uncaught_exception, when_main_thread_ends
-from hora.membership.rendezvous.rendezvous import Rendezvous
+from hora.membership.rendezvous.rendezvous import Declined, Rendezvous
+from hora.membership.rendezvous.torch_keys import innermost_store
 from hora.membership.rendezvous.torch_store import NUM_NODES, RUN_ID, TorchStore
 from hora.membership.topology import Bootstrap, RankTopology, protect_key, single_rank_bootstrap
+from hora.torch.distributed.gloo_peers import GlooDetector, incompatibility
 
 _RANK_ORDER_HINT = "give the ranks of each host consecutive numbers"
 _SIGNAL_CHECK_S = 0.1
@@ -40,6 +42,8 @@ class GroupSpec:
     devices: tuple[str, ...] = ("cpu", "cuda")  # the device types that the program gave to hora
     defaults: Mapping[str, str] = field(default_factory=dict)  # for unset HORA_ variables
     check: Callable[[], None] | None = None  # polled during the rendezvous; raises to cancel it
+    # Holds the result of ``rendezvous_in_place_of_gloo`` until this spec or a copy uses it.
+    unused_rendezvous: list[tuple[Bootstrap, Rendezvous | None]] = field(default_factory=list)
 
     @property
     def size(self) -> int:
@@ -143,19 +147,41 @@ class Communicator:
         self.leave()
 
 
-def _rendezvous(spec: GroupSpec) -> tuple[Bootstrap, Rendezvous | None]:
+@contextlib.contextmanager
+def rendezvous_in_place_of_gloo(spec: GroupSpec) -> Iterator[None]:
+    """Runs the rendezvous for the ``Communicator`` that the enclosed block creates from ``spec``.
+
+    Raises ``Declined`` on all members, before the block, if the group needs Gloo.
+    """
+    spec.unused_rendezvous.append(_rendezvous(spec, may_use_gloo=True))
+    try:
+        yield
+    finally:
+        if spec.unused_rendezvous and (rendezvous := spec.unused_rendezvous.pop()[1]):
+            rendezvous.abandon()
+
+
+def _rendezvous(spec: GroupSpec, may_use_gloo: bool = False) -> tuple[Bootstrap, Rendezvous | None]:
+    if spec.unused_rendezvous:
+        return spec.unused_rendezvous.pop()
     if spec.size == 1:
         return single_rank_bootstrap("c10d"), None
     environ = group_environ(spec.store, spec.rank, spec.size)
+    detectors: list[GlooDetector] = []
 
     def local_error() -> str:
         if spec.check is not None:
             spec.check()
+        for detector in detectors:
+            detector.check()
         return ""
 
     try:
-        store = TorchStore(spec.store, environ, spec.timeout_s, local_error)
+        store = TorchStore(spec.store, environ, spec.timeout_s, local_error, spec.ranks)
         rendezvous = Rendezvous(store, environ, "c10d", _RANK_ORDER_HINT)
+        if may_use_gloo:
+            rendezvous.reason_to_decline = incompatibility
+            detectors.append(GlooDetector(spec.store, spec.rank, spec.ranks, store.missing_ranks))
         key = None if spec.key is None else bytes(spec.key)
         with _abandoning_on_error(rendezvous):
             return rendezvous.run(RankTopology.partial(spec.rank, spec.size), key), rendezvous
@@ -166,12 +192,16 @@ def _rendezvous(spec: GroupSpec) -> tuple[Bootstrap, Rendezvous | None]:
             f"rank {spec.rank} of {spec.size}: rendezvous through the "
             f"torch.distributed store failed: {str(error).splitlines()[0]}"
         ) from error
+    finally:
+        detectors.clear()  # the detector refers to the store, and a cycle would keep both alive
 
 
 @contextlib.contextmanager
 def _abandoning_on_error(rendezvous: Rendezvous | None) -> Iterator[None]:
     try:
         yield
+    except Declined:  # nothing is open, and the other ranks still need the reply
+        raise
     except BaseException:
         if rendezvous is not None:
             rendezvous.abandon()
@@ -183,9 +213,7 @@ def group_environ(store: Any, rank: int, size: int) -> Mapping[str, str]:
     environ = dict(os.environ, RANK=str(rank), WORLD_SIZE=str(size))
     for name in (RUN_ID, NUM_NODES):  # the members may come from different launchers
         environ.pop(name, None)
-    while hasattr(store, "underlying_store"):
-        store = store.underlying_store
-    environ["MASTER_ADDR"] = getattr(store, "host", "")
+    environ["MASTER_ADDR"] = getattr(innermost_store(store), "host", "")
     if interfaces := environ.get("GLOO_SOCKET_IFNAME"):
         environ.setdefault("HORA_NETWORK_INTERFACES", interfaces)
     return environ

@@ -14,7 +14,7 @@ from torch._C._distributed_c10d import DebugLevel, get_debug_level
 from hora.membership.detect import session
 from hora.torch.distributed.backend import backend_class
 from hora.torch.distributed.collectives import Collectives
-from hora.torch.distributed.communicator import GroupSpec, derive_key
+from hora.torch.distributed.communicator import GroupSpec, derive_key, rendezvous_in_place_of_gloo
 from hora.torch.distributed.mixed_group import MixedProcessGroup
 from hora.torch.distributed.nccl_group import NcclProcessGroup
 from hora.torch.distributed.process_group import HoraProcessGroup
@@ -48,6 +48,23 @@ def join(options: Any, more: Any = None) -> Collectives:
     Raises:
         HoraError: The rendezvous failed. The message names any missing ranks.
     """
+    return _create_group(_group_spec(options, more), options, more)
+
+
+def join_in_place_of_gloo(
+    options: Any, devices: tuple[str, ...], create_other_devices: Callable[[], Any]
+) -> Collectives:
+    """Like ``join``, but raises ``Declined`` on all members if hora cannot serve one of them.
+
+    ``create_other_devices`` returns ``GlooReplacement.other_devices``. It is called only if hora
+    serves the group.
+    """
+    spec = _group_spec(options, GlooReplacement(devices))
+    with rendezvous_in_place_of_gloo(spec):
+        return _create_group(spec, options, GlooReplacement(devices, create_other_devices()))
+
+
+def _group_spec(options: Any, more: Any) -> GroupSpec:
     spec = GroupSpec(
         rank=options.group_rank,
         ranks=tuple(options.global_ranks_in_group) or tuple(range(options.group_size)),
@@ -55,11 +72,15 @@ def join(options: Any, more: Any = None) -> Collectives:
         timeout_s=options.timeout.total_seconds(),
         key=_group_key(options),
     )
-    patch_torch_distributed()
     if isinstance(more, GlooReplacement):
-        spec = replace(spec, backend="gloo", devices=more.devices, defaults=_gloo_defaults())
-        if more.other_devices is not None:
-            return MixedProcessGroup(spec, more.other_devices)
+        return replace(spec, backend="gloo", devices=more.devices, defaults=_gloo_defaults())
+    return spec
+
+
+def _create_group(spec: GroupSpec, options: Any, more: Any) -> Collectives:
+    patch_torch_distributed()
+    if isinstance(more, GlooReplacement) and more.other_devices is not None:
+        return MixedProcessGroup(spec, more.other_devices)
     if group_override is not None and (elastic_group := group_override(spec)) is not None:
         return elastic_group
     if any(getattr(source, "enable_reconfigure", False) for source in (options, more)):

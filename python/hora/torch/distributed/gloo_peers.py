@@ -2,92 +2,77 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
-import os
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
 
-from torch._C._distributed_c10d import PrefixStore
+from hora.membership.rendezvous.bootstrap_store import RankRecord
+from hora.membership.rendezvous.rendezvous import Declined
+from hora.membership.rendezvous.torch_keys import has_check
 
-from hora.errors import PeerFailedError
-from hora.membership.rendezvous.rendezvous import host_identity
-from hora.membership.rendezvous.torch_store import TorchStore, has_check
-from hora.torch.distributed.communicator import group_environ
-from hora.version import __version__
-
-_MEMBERS = "member"
+_FIRST_CHECK_S = 0.3  # longer than most rendezvous, which then need no check
+_MAX_CHECK_INTERVAL_S = 2.0
 
 
-class Obstacle(NamedTuple):
-    """The reason why a group needs Gloo, and the group rank that logs it."""
-
-    reason: str
-    reporting_rank: int
+class MemberUsesGloo(Declined):
+    """A member has started Gloo's rendezvous and will not join hora's."""
 
 
-def find_obstacle(options: Any) -> Obstacle | None:
-    """Blocks until every member has called this or one has started Gloo's rendezvous.
+class GlooDetector:
+    """Looks for members that use Gloo while this rank waits in the rendezvous.
 
-    All callers get an obstacle, or none does. ``options`` is ``_DistributedBackendOptions``.
-
-    Raises:
-        PeerFailedError: A rank did not arrive within the group's timeout, or the store failed.
+    Such a member notifies nobody, and a store cannot wait for one of two keys. The detector
+    therefore polls, at growing intervals.
     """
-    rank, size = options.group_rank, options.group_size
-    if size == 1:
-        return None
-    global_ranks = options.global_ranks_in_group or range(size)
-    members: dict[int, dict[str, Any]] = {}  # by group rank
 
-    def missing() -> list[int]:
-        return [peer for peer in range(size) if peer not in members]
+    def __init__(
+        self,
+        store: Any,
+        rank: int,
+        global_ranks: Sequence[int],
+        missing_ranks: Callable[[], list[int]],
+    ) -> None:
+        self._store = store
+        self._rank = rank
+        self._global_ranks = global_ranks
+        self._missing_ranks = missing_ranks
+        self._interval_s = _FIRST_CHECK_S
+        self._next_check = time.monotonic() + self._interval_s
 
-    def poll() -> list[int] | None:
-        """Returns the ranks that use Gloo, or None while that is unknown."""
-        members.update((record["rank"], record) for record in store.records(_MEMBERS))
-        # One key per poll bounds the load on the store. Every missing rank arrives or uses Gloo.
-        first = missing()[:1]
-        if first and (ignores_gloo or not _has_started_gloo(options.store, first[0])):
-            return None
-        return first
+    def check(self) -> None:
+        """Raises MemberUsesGloo if a check is due and the first missing rank has started Gloo."""
+        if time.monotonic() < self._next_check or not self._can_detect:
+            return
+        # The other ranks follow rank 0. Every missing rank eventually arrives or uses Gloo.
+        if self._rank == 0 or self._has_started_gloo(0):
+            for peer in self._missing_ranks()[:1]:
+                if self._has_started_gloo(peer):
+                    raise MemberUsesGloo(
+                        f"rank {self._global_ranks[peer]} uses Gloo. "
+                        "Set HORA_REPLACE_GLOO=1 on all ranks"
+                    )
+        self._interval_s = min(1.5 * self._interval_s, _MAX_CHECK_INTERVAL_S)
+        self._next_check = time.monotonic() + self._interval_s
 
-    def pending() -> str:
-        absent = [global_ranks[peer] for peer in missing()]
-        return f"only {len(members)} of {size} ranks have arrived; missing ranks: {absent}"
+    @functools.cached_property
+    def _can_detect(self) -> bool:
+        """False if Gloo's keys are left over from an earlier group."""
+        return has_check(self._store) and not self._has_started_gloo(self._rank)
 
-    environ = group_environ(options.store, rank, size)
-    try:
-        # Gloo's keys may be left over from an earlier group.
-        ignores_gloo = not has_check(options.store) or _has_started_gloo(options.store, rank)
-        own_keys = PrefixStore("replace_gloo", options.store)
-        store = TorchStore(own_keys, environ, options.timeout.total_seconds())
-        own = {"rank": rank, "host": host_identity(), "user": os.geteuid(), "version": __version__}
-        store.add_record(_MEMBERS, rank, own)
-        on_gloo = store.wait_until(poll, pending)
-    except RuntimeError as error:
-        raise PeerFailedError(
-            f"rank {rank} of {size}: rendezvous through the torch.distributed store failed: "
-            f"{str(error).splitlines()[0]}"
-        ) from error
-    if on_gloo:
-        reason = f"rank {global_ranks[on_gloo[0]]} uses Gloo. Set HORA_REPLACE_GLOO=1 on all ranks"
-        return Obstacle(reason, rank)
-    reason = _incompatibility([members[peer] for peer in range(size)])
-    return Obstacle(reason, 0) if reason else None
+    def _has_started_gloo(self, rank: int) -> bool:
+        """Returns whether ``rank`` has published the address of its first Gloo device."""
+        return bool(self._store.check([f"0/{rank}"]))
 
 
-def _has_started_gloo(store: Any, rank: int) -> bool:
-    """Returns whether ``rank`` has published the address of its first Gloo device."""
-    return bool(store.check([f"0/{rank}"]))
-
-
-def _incompatibility(members: Sequence[dict[str, Any]]) -> str:
+def incompatibility(members: Sequence[RankRecord]) -> str:
     """Returns why the engine would reject these members, given in rank order, or ""."""
-    hosts = [member["host"] for member in members]
+    hosts = [member.host for member in members]
     if sum(1 for _ in itertools.groupby(hosts)) > len(set(hosts)):
         return "the ranks of one of its hosts do not have consecutive numbers"
-    if len({(member["host"], member["user"]) for member in members}) > len(set(hosts)):
+    if len({(member.host, member.user) for member in members}) > len(set(hosts)):
         return "the ranks of one of its hosts belong to different users"
-    if len(versions := sorted({member["version"] for member in members})) > 1:
+    if len(versions := sorted({member.version for member in members})) > 1:
         return f"its ranks run different versions of hora ({', '.join(versions)})"
     return ""
