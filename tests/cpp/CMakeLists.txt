@@ -111,6 +111,7 @@ if(TARGET cuda_plugin_test)
 endif()
 
 if(TARGET collectives_test)
+  target_sources(collectives_test PRIVATE support/simulated_network.cc)
   add_dependencies(collectives_test fake_nccl partial_nccl)
   set_target_properties(collectives_test PROPERTIES ENABLE_EXPORTS ON
                         BUILD_RPATH "${CMAKE_CURRENT_BINARY_DIR}")

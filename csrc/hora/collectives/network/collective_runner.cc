@@ -1,0 +1,295 @@
+#include "hora/collectives/network/collective_runner.h"
+
+#include <algorithm>
+#include <atomic>
+#include <deque>
+#include <list>
+#include <string>
+#include <utility>
+
+#include "hora/base/check.h"
+#include "hora/collectives/network/call_planner.h"
+
+namespace hora {
+namespace {
+
+// No chunk starts while the running chunks hold this many bytes. The window bounds the scratch
+// memory, and limits the throughput to one window per round trip.
+constexpr std::uint64_t kRunnerWindowBytes = 16 * kMiB;
+// The oldest call may run this many chunks regardless of the window. The oldest chunk of the group
+// therefore runs on every rank, which prevents deadlocks.
+constexpr std::size_t kGuaranteedChunks = 3;
+// Progress returns after it has reduced or copied this many bytes.
+constexpr std::size_t kProgressBytes = 2 * kMiB;
+
+// A completion's id consists of the generation of a slot, the slot and the transfer.
+constexpr int kIdFieldBits = 22;
+constexpr std::uint64_t kIdFieldMask = (std::uint64_t{1} << kIdFieldBits) - 1;
+
+}  // namespace
+
+class CollectiveRunner::State {
+ public:
+  State(Endpoint& endpoint, NetworkGroup group)
+      : endpoint_(endpoint), group_(std::move(group)), planner_(group_.layout, group_.rank) {
+    Check(group_.layout.size() >= 2, "a network group has at least two ranks");
+  }
+
+  ~State() {
+    for (const Call& call : calls_) endpoint_.Cancel(call.request.operation);
+  }
+
+  void Start(NetworkCall request) {
+    if (spare_calls_.empty()) spare_calls_.emplace_back();
+    const auto call = spare_calls_.begin();
+    call->request = std::move(request);
+    call->parts.clear();
+    planner_.Split(call->request, call->parts);
+    call->next_part = call->next_chunk = call->started_chunks = 0;
+    calls_.splice(calls_.end(), spare_calls_, call);
+    unstarted_.push_back(call);
+    has_work_.store(true, std::memory_order_relaxed);
+  }
+
+  void Progress(std::vector<FinishedCall>& finished) {
+    if (endpoint_.has_completions()) TakeCompletions(finished);
+    std::size_t work = 0;
+    do {
+      StartChunks(finished);
+      // Messages leave before the next reduction, and the endpoint may complete sends at once.
+      endpoint_.Flush();
+      if (endpoint_.has_completions()) TakeCompletions(finished);
+      if (ready_.empty()) break;
+      AdvanceReadyChunks(work, finished);
+    } while (work < kProgressBytes);
+    if (work >= kProgressBytes) endpoint_.Flush();
+    has_work_.store(!ready_.empty() || (may_start_ && !waiting_.empty()),
+                    std::memory_order_relaxed);
+  }
+
+  bool NeedsAttention() const {
+    return has_work_.load(std::memory_order_relaxed) || endpoint_.has_completions();
+  }
+
+  void Cancel(std::uint64_t operation) {
+    const auto call = std::ranges::find(calls_, operation, OperationOf);
+    if (call == calls_.end()) return;
+    Abort(call);
+    if (!waiting_.empty()) has_work_.store(true, std::memory_order_relaxed);
+  }
+
+  RankSet AwaitedRanks(std::uint64_t operation) const {
+    RankSet ranks;
+    const auto call = std::ranges::find(calls_, operation, OperationOf);
+    if (call == calls_.end()) return ranks;
+    // A call that waits for the window waits for the ranks of the oldest call.
+    for (const Slot* slot : (call->running.empty() ? calls_.front() : *call).running) {
+      slot->schedule.AddAwaitedRanks(ranks);
+    }
+    return ranks;
+  }
+
+  std::uint64_t completed_transfers() const { return completed_transfers_; }
+
+ private:
+  struct Slot;
+  struct Call {
+    NetworkCall request;
+    std::vector<CallPart> parts;
+    std::size_t next_part = 0;
+    std::uint64_t next_chunk = 0;  // of that part
+    std::uint64_t started_chunks = 0;
+    std::vector<Slot*> running;
+
+    bool is_fully_started() const { return next_part == parts.size(); }
+  };
+  using CallIterator = std::list<Call>::iterator;
+  // A running chunk. Slots are reused, so that small calls allocate little.
+  struct Slot {
+    ChunkSchedule schedule;
+    std::uint64_t first_id = 0;  // changes on release, which invalidates late completions
+    CallIterator call;
+    std::uint64_t window_bytes = 0;
+    bool is_ready = false;
+  };
+
+  static std::uint64_t OperationOf(const Call& call) { return call.request.operation; }
+
+  void TakeCompletions(std::vector<FinishedCall>& finished) {
+    completions_.clear();
+    endpoint_.TakeCompletions(completions_);
+    completed_transfers_ += completions_.size();
+    for (Completion& completion : completions_) {
+      Slot& slot = *slots_[(completion.id >> kIdFieldBits) & kIdFieldMask];
+      const std::size_t transfer = completion.id & kIdFieldMask;
+      if (completion.id - transfer != slot.first_id) continue;
+      if (Status status = slot.schedule.Complete(transfer, completion); !status.ok()) {
+        Fail(slot.call, std::move(status), slot.schedule.peer_of(transfer), finished);
+      } else {
+        Update(slot, finished);
+      }
+    }
+  }
+
+  // Small calls start at once. The chunks of the other calls start in order, as the window allows.
+  void StartChunks(std::vector<FinishedCall>& finished) {
+    for (const CallIterator call : unstarted_) {
+      if (call->parts.empty()) {
+        finished.push_back({.operation = call->request.operation});
+        Remove(call);
+      } else if (call->parts.size() == 1 && call->parts[0].bytes <= kMinChunkMessageBytes) {
+        StartChunk(call);
+      } else {
+        waiting_.push_back(call);
+      }
+    }
+    unstarted_.clear();
+    while (!waiting_.empty()) {
+      const CallIterator call = waiting_.front();
+      const bool is_guaranteed = call == calls_.begin() && call->running.size() < kGuaranteedChunks;
+      if (window_bytes_ >= kRunnerWindowBytes && !is_guaranteed) break;
+      StartChunk(call);
+      if (call->is_fully_started()) waiting_.pop_front();
+    }
+    may_start_ = false;
+  }
+
+  void StartChunk(CallIterator call) {
+    if (free_slots_.empty()) {
+      Check(slots_.size() <= kIdFieldMask, "the number of running chunks fits in an id");
+      slots_.push_back(
+          std::make_unique<Slot>(Slot{ChunkSchedule(pool_), slots_.size() << kIdFieldBits}));
+      free_slots_.push_back(slots_.back().get());
+    }
+    Slot& slot = *free_slots_.back();
+    free_slots_.pop_back();
+    slot.call = call;
+    call->running.push_back(&slot);
+
+    const CallPart& part = call->parts[call->next_part];
+    planner_.Schedule(call->request, part, call->next_chunk, slot.schedule);
+    slot.window_bytes = std::max(part.bytes / part.chunks, slot.schedule.scratch_bytes() / 2);
+    window_bytes_ += slot.window_bytes;
+    if (++call->next_chunk == part.chunks) {
+      ++call->next_part;
+      call->next_chunk = 0;
+    }
+    const MessageTag tag{call->request.operation, call->request.signature,
+                         call->started_chunks++ << ChunkSchedule::kStageBits};
+    slot.schedule.Start({&endpoint_, &group_.peers, tag, slot.first_id});
+    if (slot.schedule.CanAdvance()) MarkReady(slot);
+  }
+
+  // Returns early after a large reduction, so that its result leaves before the next one starts.
+  void AdvanceReadyChunks(std::size_t& work, std::vector<FinishedCall>& finished) {
+    const std::size_t limit = work + kMinChunkMessageBytes;
+    while (!ready_.empty() && work < limit) {
+      Slot& slot = *ready_.front();
+      ready_.pop_front();
+      slot.is_ready = false;
+      Status status;
+      while (status.ok() && work < limit && slot.schedule.CanAdvance()) {
+        status = slot.schedule.Advance(work);
+      }
+      if (status.ok()) {
+        Update(slot, finished);
+      } else {
+        Fail(slot.call, std::move(status), -1, finished);
+      }
+    }
+  }
+
+  void MarkReady(Slot& slot) {
+    if (!std::exchange(slot.is_ready, true)) ready_.push_back(&slot);
+  }
+
+  void Update(Slot& slot, std::vector<FinishedCall>& finished) {
+    if (slot.schedule.CanAdvance()) return MarkReady(slot);
+    if (!slot.schedule.finished()) return;
+    const CallIterator call = slot.call;
+    // Only an alltoall has mismatches and abandoned receives, and it has one chunk.
+    const ChunkSchedule::Mismatch mismatch = slot.schedule.mismatch();
+    if (slot.schedule.has_abandoned_receives()) endpoint_.Cancel(call->request.operation);
+    Release(slot);
+    if (!call->running.empty() || !call->is_fully_started()) return;
+    FinishedCall& result = finished.emplace_back();
+    result.operation = call->request.operation;
+    if (mismatch.peer >= 0) {
+      result.status = {StatusCode::kMismatch, "the peer sent " + std::to_string(mismatch.bytes) +
+                                                  " bytes, but their output has another size"};
+      result.peer = mismatch.peer;
+      result.peer_bytes = mismatch.bytes;
+    }
+    Remove(call);
+  }
+
+  void Fail(CallIterator call, Status status, int peer, std::vector<FinishedCall>& finished) {
+    finished.push_back({call->request.operation, std::move(status), peer});
+    Abort(call);
+  }
+
+  void Abort(CallIterator call) {
+    endpoint_.Cancel(call->request.operation);
+    while (!call->running.empty()) Release(*call->running.back());
+    std::erase(unstarted_, call);
+    std::erase(waiting_, call);
+    Remove(call);
+  }
+
+  void Release(Slot& slot) {
+    std::erase(slot.call->running, &slot);
+    if (std::exchange(slot.is_ready, false)) std::erase(ready_, &slot);
+    window_bytes_ -= std::exchange(slot.window_bytes, 0);
+    slot.schedule.Clear();
+    slot.first_id += std::uint64_t{1} << (2 * kIdFieldBits);
+    free_slots_.push_back(&slot);
+    may_start_ = true;
+  }
+
+  void Remove(CallIterator call) {
+    spare_calls_.splice(spare_calls_.begin(), calls_, call);
+    may_start_ = true;
+  }
+
+  Endpoint& endpoint_;
+  const NetworkGroup group_;
+  CallPlanner planner_;
+  ScratchPool pool_;
+
+  std::list<Call> calls_;  // oldest first
+  std::list<Call> spare_calls_;
+  std::vector<CallIterator> unstarted_;  // since the last Progress
+  std::deque<CallIterator> waiting_;     // have chunks that wait for the window
+  std::vector<std::unique_ptr<Slot>> slots_;
+  std::vector<Slot*> free_slots_;
+  std::deque<Slot*> ready_;  // can advance
+  std::uint64_t window_bytes_ = 0;
+  bool may_start_ = false;  // whether a chunk or call has ended since StartChunks
+
+  std::vector<Completion> completions_;
+  std::uint64_t completed_transfers_ = 0;
+  std::atomic<bool> has_work_ = false;
+};
+
+CollectiveRunner::CollectiveRunner(Endpoint& endpoint, NetworkGroup group)
+    : state_(std::make_unique<State>(endpoint, std::move(group))) {}
+
+CollectiveRunner::~CollectiveRunner() = default;
+
+void CollectiveRunner::Start(NetworkCall call) { state_->Start(std::move(call)); }
+
+void CollectiveRunner::Progress(std::vector<FinishedCall>& finished) { state_->Progress(finished); }
+
+bool CollectiveRunner::NeedsAttention() const { return state_->NeedsAttention(); }
+
+void CollectiveRunner::Cancel(std::uint64_t operation) { state_->Cancel(operation); }
+
+RankSet CollectiveRunner::AwaitedRanks(std::uint64_t operation) const {
+  return state_->AwaitedRanks(operation);
+}
+
+std::uint64_t CollectiveRunner::completed_transfers() const {
+  return state_->completed_transfers();
+}
+
+}  // namespace hora

@@ -1,0 +1,283 @@
+#include "hora/collectives/network/tree_algorithms.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "hora/base/int_math.h"
+#include "hora/collectives/single_rank.h"
+
+namespace hora {
+namespace {
+
+// Slices begin at multiples of this size, which every element size divides.
+constexpr std::size_t kSliceUnitBytes = 64;
+
+// Returns the reduction at one level. The first level applies the prescale factor, and the last
+// level the postscale factor and the divisor. A float16 sum applies all at the first level, because
+// its partial sums could otherwise overflow.
+ReduceSpec SpecOfLevel(const CollectiveCall& call, std::size_t level, std::size_t levels) {
+  ReduceSpec spec = SpecOf(call);
+  const bool sums = spec.op == ReduceOp::kSum || spec.op == ReduceOp::kAverage;
+  const std::size_t scaling_level = sums && spec.dtype == DType::kFloat16 ? 0 : levels - 1;
+  if (level != 0) spec.prescale = 1.0;
+  if (level != scaling_level) {
+    spec.postscale = 1.0;
+    if (sums) spec.op = ReduceOp::kSum;
+  }
+  return spec;
+}
+
+bool KeepsSingleOperand(const ReduceSpec& spec) {
+  return spec.op != ReduceOp::kAverage && spec.prescale == 1.0 && spec.postscale == 1.0;
+}
+
+// Addresses the slices of a buffer, of which `memory` holds the slice `held`.
+class SlicedMemory {
+ public:
+  explicit SlicedMemory(MemoryRange whole) : memory_(whole), total_(whole.size()) {}
+
+  std::size_t BytesOf(BufferSlice slice) const {
+    return slice.empty() ? 0 : OffsetOf(slice.end) - OffsetOf(slice.begin);
+  }
+  MemoryRange operator[](BufferSlice slice) const {
+    if (slice.empty()) return {};
+    return memory_.Sub(OffsetOf(slice.begin) - first_, BytesOf(slice));
+  }
+  // Returns a view of another buffer of the same size, of which `memory` holds the slice `held`.
+  SlicedMemory With(MemoryRange memory, BufferSlice held) const {
+    SlicedMemory other = *this;
+    other.memory_ = memory;
+    other.first_ = OffsetOf(held.begin);
+    return other;
+  }
+  // Returns whether a link needs a message. A call without bytes still synchronizes the ranks.
+  bool IsSent(BufferSlice slice) const { return total_ == 0 || BytesOf(slice) > 0; }
+
+ private:
+  std::size_t OffsetOf(std::uint32_t position) const {
+    const std::uint64_t units = CeilDivide(total_, kSliceUnitBytes);
+    return std::min(total_, (units * position >> BufferSlice::kBits) * kSliceUnitBytes);
+  }
+
+  MemoryRange memory_;
+  std::size_t total_;
+  std::size_t first_ = 0;
+};
+
+// Receives the operands of one level, and adds them to the next reduction.
+void ReceiveSliceOperands(const ScheduleContext& context, const SliceLevel& level,
+                          const SlicedMemory& held) {
+  ChunkSchedule& schedule = context.schedule;
+  const RankSet& absent = context.call.absent;
+  const std::size_t bytes = held.BytesOf(level.after);
+  const std::size_t stride = RoundUp(bytes, kSliceUnitBytes);
+  const BufferSlice kept = level.before.Intersect(level.after);
+  // Unless slices nest, other ranks of the rank's own child hold a part of that child's operand.
+  const bool nests = held.BytesOf(kept) == bytes;
+  const MemoryRange scratch =
+      schedule.Allocate(stride * static_cast<std::size_t>(level.children - (nests ? 1 : 0)));
+  const auto operand_of = [&](int child) {
+    const int slot = nests && child > level.own_child ? child - 1 : child;
+    return held.With(scratch.Sub(stride * static_cast<std::size_t>(slot), bytes), level.after);
+  };
+  for (const SliceLevel::Link& link : level.receives) {
+    if (!held.IsSent(link.slice) || absent.Contains(link.peer)) continue;
+    schedule.Receive(link.peer, operand_of(link.child)[link.slice].ToStream());
+  }
+  if (bytes == 0) return;
+  if (!nests) schedule.Copy(held[kept], operand_of(level.own_child)[kept]);
+  for (int child = 0; child < level.children; ++child) {
+    if (absent.Contains(child)) continue;  // the children of the only level are the ranks
+    const bool is_held = nests && child == level.own_child;
+    schedule.AddOperand(is_held ? held[level.after] : operand_of(child)[level.after]);
+  }
+}
+
+// Leaves the result for the rank's last slice in `output`. Partial sums go to scratch memory.
+void ReduceSlices(const ScheduleContext& context, const SlicePlan& plan, MemoryRange input,
+                  const SlicedMemory& output) {
+  ChunkSchedule& schedule = context.schedule;
+  const bool contributes = !context.call.absent.Contains(context.rank);
+  SlicedMemory held = output.With(input, BufferSlice::Whole());
+  for (std::size_t k = 0; k < plan.size(); ++k) {
+    const SliceLevel& level = plan[k];
+    const bool is_last = k + 1 == plan.size();
+    const ReduceSpec spec = SpecOfLevel(context.call, k, plan.size());
+    if (level.children > 1 || !KeepsSingleOperand(spec)) {
+      for (const SliceLevel::Link& link : level.sends) {
+        if (!contributes || !held.IsSent(link.slice)) continue;
+        schedule.Send(link.peer, held[link.slice].ToStream());
+      }
+      ReceiveSliceOperands(context, level, held);
+      const std::size_t bytes = held.BytesOf(level.after);
+      held = is_last ? output : held.With(schedule.Allocate(bytes), level.after);
+      if (bytes > 0) schedule.Reduce(spec, held[level.after]);
+      // The output may be the input. Without replication, the result for a range proves that the
+      // operand for that range has arrived.
+      if (is_last && level.replicated && bytes > 0) schedule.AwaitSends();
+    }
+    schedule.EndStage();
+  }
+}
+
+// Runs a level in reverse, for the receiving ranks that `needs` accepts.
+template <class Needs>
+void GatherSlices(const ScheduleContext& context, const SliceLevel& level,
+                  const SlicedMemory& memory, Needs needs) {
+  for (const SliceLevel::Link& link : level.receives) {
+    if (!needs(link.peer) || !memory.IsSent(link.slice)) continue;
+    context.schedule.Send(link.peer, memory[link.slice].ToStream());
+  }
+  for (const SliceLevel::Link& link : level.sends) {
+    if (!needs(context.rank) || !memory.IsSent(link.slice)) continue;
+    context.schedule.Receive(link.peer, memory[link.slice].ToStream());
+  }
+  context.schedule.EndStage();
+}
+
+template <class RangeOf>
+ByteStream JoinBlocks(const RouteLevel::Link& link, RangeOf range_of) {
+  std::vector<std::span<std::byte>> segments;
+  for (const int block : link.blocks) range_of(static_cast<std::size_t>(block)).AppendTo(segments);
+  return ByteStream(std::move(segments));
+}
+
+// Replaces the kept blocks by their sums over the level's children. The last level has `output`.
+void ReduceBlocks(const ScheduleContext& context, const RouteLevel& level, const ReduceSpec& spec,
+                  std::vector<MemoryRange>& blocks, const MemoryRange* output) {
+  ChunkSchedule& schedule = context.schedule;
+  const RankSet& absent = context.call.absent;
+  for (const RouteLevel::Link& link : level.sends) {
+    if (absent.Contains(context.rank)) break;
+    schedule.Send(link.peer, JoinBlocks(link, [&](std::size_t block) { return blocks[block]; }));
+  }
+  if (level.kept.empty()) return;
+
+  std::vector<std::size_t> offsets(blocks.size());
+  std::size_t bytes = 0;
+  for (const int block : level.kept) {
+    offsets[static_cast<std::size_t>(block)] = bytes;
+    bytes += blocks[static_cast<std::size_t>(block)].size();
+  }
+  const std::size_t stride = RoundUp(bytes, kSliceUnitBytes);
+  const MemoryRange scratch = schedule.Allocate(stride * static_cast<std::size_t>(level.children));
+  const auto slot_of = [&](int child, std::size_t block) {
+    return scratch.Sub(stride * static_cast<std::size_t>(child) + offsets[block],
+                       blocks[block].size());
+  };
+  for (const RouteLevel::Link& link : level.receives) {
+    if (absent.Contains(link.peer)) continue;
+    const auto slot = [&](std::size_t block) { return slot_of(link.child, block); };
+    schedule.Receive(link.peer, JoinBlocks(link, slot));
+  }
+  for (const int kept : level.kept) {
+    const auto block = static_cast<std::size_t>(kept);
+    if (blocks[block].size() == 0) continue;
+    for (int child = 0; child < level.children; ++child) {
+      if (absent.Contains(child)) continue;  // the children of the only level are the ranks
+      schedule.AddOperand(child == level.own_child ? blocks[block] : slot_of(child, block));
+    }
+    blocks[block] = output != nullptr ? *output : slot_of(level.own_child, block);
+    schedule.Reduce(spec, blocks[block]);
+  }
+}
+
+}  // namespace
+
+void ScheduleAllreduce(const ScheduleContext& context, const SlicePlan& plan, MemoryRange input,
+                       MemoryRange output) {
+  const SlicedMemory result(output);
+  ReduceSlices(context, plan, input, result);
+  for (auto level = plan.rbegin(); level != plan.rend(); ++level) {
+    if (!level->replicated) GatherSlices(context, *level, result, [](int) { return true; });
+  }
+}
+
+void ScheduleReduce(const ScheduleContext& context, const SlicePlan& plan, int root,
+                    MemoryRange input, MemoryRange output) {
+  const SlicedMemory result(context.rank == root ? output
+                                                 : context.schedule.Allocate(input.size()));
+  ReduceSlices(context, plan, input, result);
+  for (int k = context.tree.levels() - 1; k >= 0; --k) {
+    const IndexRange subtree = context.tree.SubtreeOf(k, root);
+    GatherSlices(context, plan[static_cast<std::size_t>(k)], result,
+                 [&](int rank) { return subtree.Contains(rank); });
+  }
+}
+
+void ScheduleBroadcast(const ScheduleContext& context, const SlicePlan& plan, int root,
+                       MemoryRange input, MemoryRange output) {
+  ChunkSchedule& schedule = context.schedule;
+  const SlicedMemory memory(context.rank == root ? input : output);
+  for (int k = 0; k < context.tree.levels(); ++k) {
+    const SliceLevel& level = plan[static_cast<std::size_t>(k)];
+    const IndexRange subtree = context.tree.SubtreeOf(k, root);
+    for (const SliceLevel::Link& link : level.sends) {
+      if (!subtree.Contains(context.rank)) continue;
+      if (memory.IsSent(link.slice)) schedule.Send(link.peer, memory[link.slice].ToStream());
+    }
+    for (const SliceLevel::Link& link : level.receives) {
+      if (!subtree.Contains(link.peer)) continue;
+      if (memory.IsSent(link.slice)) schedule.Receive(link.peer, memory[link.slice].ToStream());
+    }
+    schedule.EndStage();
+  }
+  for (int k = context.tree.levels() - 1; k >= 0; --k) {
+    const IndexRange subtree = context.tree.SubtreeOf(k, root);
+    GatherSlices(context, plan[static_cast<std::size_t>(k)], memory,
+                 [&](int rank) { return !subtree.Contains(rank); });
+  }
+  if (context.rank == root) schedule.Copy(input, output);
+  schedule.EndStage();
+}
+
+void ScheduleReducescatter(const ScheduleContext& context, const RoutePlan& plan,
+                           std::vector<MemoryRange> blocks, MemoryRange output) {
+  for (std::size_t k = 0; k < plan.size(); ++k) {
+    const ReduceSpec spec = SpecOfLevel(context.call, k, plan.size());
+    if (plan[k].children > 1 || !KeepsSingleOperand(spec)) {
+      ReduceBlocks(context, plan[k], spec, blocks, k + 1 == plan.size() ? &output : nullptr);
+    }
+    context.schedule.EndStage();
+  }
+}
+
+void ScheduleAllgather(const ScheduleContext& context, const RoutePlan& plan, MemoryRange input,
+                       std::span<const MemoryRange> blocks) {
+  ChunkSchedule& schedule = context.schedule;
+  const std::vector<int>& owned = plan.back().kept;  // at most one block
+  const std::size_t own = owned.empty() ? blocks.size() : static_cast<std::size_t>(owned[0]);
+  const auto range_of = [&](std::size_t block) { return block == own ? input : blocks[block]; };
+  for (auto level = plan.rbegin(); level != plan.rend(); ++level) {
+    for (const RouteLevel::Link& link : level->receives) {
+      schedule.Send(link.peer, JoinBlocks(link, range_of));
+    }
+    for (const RouteLevel::Link& link : level->sends) {
+      schedule.Receive(link.peer, JoinBlocks(link, range_of));
+    }
+    schedule.EndStage();
+  }
+  if (!owned.empty()) schedule.Copy(input, blocks[own]);
+  schedule.EndStage();
+}
+
+void ScheduleGatheredAllreduce(const ScheduleContext& context, const RoutePlan& plan,
+                               MemoryRange input, MemoryRange output) {
+  ChunkSchedule& schedule = context.schedule;
+  const RankSet& absent = context.call.absent;
+  const std::size_t bytes = output.size();
+  std::vector<MemoryRange> operands(static_cast<std::size_t>(context.tree.size()));
+  const MemoryRange scratch = schedule.Allocate(bytes * operands.size());
+  for (std::size_t rank = 0; rank < operands.size(); ++rank) {
+    if (!absent.Contains(static_cast<int>(rank))) operands[rank] = scratch.Sub(rank * bytes, bytes);
+  }
+  ScheduleAllgather(context, plan, absent.Contains(context.rank) ? MemoryRange() : input, operands);
+  for (const MemoryRange& operand : operands) {
+    if (operand.size() > 0) schedule.AddOperand(operand);
+  }
+  schedule.Reduce(SpecOf(context.call), output);
+  schedule.AwaitSends();
+  schedule.EndStage();
+}
+
+}  // namespace hora
