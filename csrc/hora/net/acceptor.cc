@@ -13,6 +13,7 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/net/secure/hello.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 namespace {
@@ -27,6 +28,8 @@ constexpr Duration kPauseWithoutDescriptors = std::chrono::milliseconds(100);
 // Members of the job send their hello immediately.
 constexpr Duration kEvictSilentAfter = std::chrono::milliseconds(100);
 constexpr Duration kEvictSlowAfter = std::chrono::seconds(1);
+// On an overloaded host, the handshake of a job member can take many seconds.
+constexpr Duration kMemberHandshakeTimeout = std::chrono::minutes(2);
 constexpr Duration kPauseWhenFull = std::chrono::milliseconds(10);
 constexpr Duration kLogInterval = std::chrono::seconds(10);
 
@@ -69,15 +72,22 @@ void Acceptor::SetJobSize(int members) {
   max_pending_ = std::min(kExtraPending + static_cast<std::size_t>(members), kMaxPending);
 }
 
+TimePoint Acceptor::PendingConnection::deadline() const {
+  return since + (has_valid_hello() ? kMemberHandshakeTimeout : kHandshakeTimeout);
+}
+
 TimePoint Acceptor::deadline() const {
-  const TimePoint resumes = paused_until_ == TimePoint() ? TimePoint::max() : paused_until_;
-  // All pending connections have the same timeout, so the oldest expires first.
-  return pending_.empty() ? resumes : std::min(resumes, pending_.begin()->second.deadline());
+  TimePoint earliest = paused_until_ == TimePoint() ? TimePoint::max() : paused_until_;
+  for (const auto& [id, connection] : pending_)
+    earliest = std::min(earliest, connection.deadline());
+  return earliest;
 }
 
 std::vector<AcceptedConnection> Acceptor::Poll() {
   std::vector<AcceptedConnection> completed;
-  std::array<epoll_event, 64> events;
+  // Every connection that has sent something by now advances before its timeout is checked.
+  const TimePoint now = Now();
+  std::vector<epoll_event> events(pending_.size() + 1);
   const int count = epoll_wait(epoll_.get(), events.data(), static_cast<int>(events.size()), 0);
   bool listener_ready = false;
   for (int i = 0; i < count; ++i) {
@@ -85,10 +95,10 @@ std::vector<AcceptedConnection> Acceptor::Poll() {
     if (id == kListenerId) listener_ready = true;
     if (id != kListenerId) Advance(id, completed);
   }
-  const TimePoint now = Now();
-  while (!pending_.empty() && pending_.begin()->second.deadline() <= now) {
-    const auto oldest = pending_.begin();
-    Reject(oldest, oldest->second.MakeError(StatusCode::kTimeout, "the handshake timed out"));
+  for (auto next = pending_.begin(); next != pending_.end();) {
+    const auto entry = next++;
+    if (entry->second.deadline() > now) continue;
+    Reject(entry, entry->second.MakeError(StatusCode::kTimeout, "the handshake timed out"));
   }
   if (paused_until_ != TimePoint() && paused_until_ <= now) {
     paused_until_ = {};
@@ -203,7 +213,9 @@ void Acceptor::Advance(std::uint64_t id, std::vector<AcceptedConnection>& comple
       return;
     }
     case Handshake::Progress::kFailed:
-      return Reject(found, connection.handshake->failure());
+      // Not logged: a member abandons its dial when it accepts a connection from this process.
+      return Reject(found, connection.handshake->failure(),
+                    /*is_logged=*/!connection.has_valid_hello() || !HasClosed(connection.fd));
     case Handshake::Progress::kDone:
       break;
   }

@@ -26,11 +26,11 @@ struct AcceptedConnection {
   std::uint64_t generation;  // the generation that this end sent in the handshake
 };
 
-// Owns the listener and the pending (not yet authenticated) connections, each of which times out
-// after kHandshakeTimeout. The number of pending connections is limited. At the limit, a new
-// connection evicts a silent or slow one, or else waits in the kernel's backlog, so that no other
-// process can lock a job member out. Not thread-safe. No call blocks, and only std::bad_alloc is
-// thrown. CloseInForkedChild is async-signal-safe.
+// Owns the listener and the pending (not yet authenticated) connections, each of which must send
+// a valid hello within kHandshakeTimeout and may then take much longer. The number of pending
+// connections is limited. At the limit, a new connection evicts a silent or slow one, or else waits
+// in the kernel's backlog, so that no other process can lock a job member out. Not thread-safe. No
+// call blocks, and only std::bad_alloc is thrown. CloseInForkedChild is async-signal-safe.
 class Acceptor {
  public:
   struct Options {
@@ -75,7 +75,8 @@ class Acceptor {
     bool wants_write = false;  // epoll waits for EPOLLOUT instead of EPOLLIN
     bool has_sent = false;     // the peer has sent data
 
-    TimePoint deadline() const { return since + kHandshakeTimeout; }
+    bool has_valid_hello() const { return handshake != nullptr && handshake->has_valid_hello(); }
+    TimePoint deadline() const;
     Status MakeError(StatusCode code, const char* text) const {
       return {code, address + ": " + text};
     }

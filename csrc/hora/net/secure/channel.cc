@@ -43,6 +43,8 @@ Result<bool> Channel::Flush() { return CheckResult(records_->Flush(socket_.get()
 
 bool Channel::HasUnread() const { return records_->HasUnread(); }
 
+std::size_t Channel::UnverifiedBytes() const { return records_->UnverifiedBytes(); }
+
 void Channel::Abort() const noexcept {
   records_->aborted_.store(true, std::memory_order_relaxed);
   shutdown(socket_.get(), SHUT_RDWR);

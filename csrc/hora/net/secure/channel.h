@@ -47,6 +47,9 @@ class Channel {
   // Returns true if Read would return buffered data, or an error that follows such data, even
   // though the socket is not readable.
   bool HasUnread() const;
+  // Returns how many of the last bytes that Read returned belong to a record that is not verified
+  // yet.
+  std::size_t UnverifiedBytes() const;
 
   // Makes all later calls fail at both ends and wakes threads that poll the socket. Thread-safe.
   void Abort() const noexcept;

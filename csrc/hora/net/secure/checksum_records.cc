@@ -82,9 +82,9 @@ class ChecksumReader {
       const auto payload = into.first(std::min(into.size(), payload_left_));
       // Read the next header in the same system call as the end of the payload.
       const bool reads_header = payload.size() == payload_left_;
-      const std::array<iovec, 2> buffers{
-          iovec{payload.data(), payload.size()},
-          iovec{header_.data() + header_received_, header_.size() - header_received_}};
+      const std::size_t header_missing = header_.size() - header_received_;
+      const std::array<iovec, 2> buffers{iovec{payload.data(), payload.size()},
+                                         iovec{header_.data() + header_received_, header_missing}};
       Result<std::size_t> got = ReceiveSome(
           fd, std::span(buffers).subspan(payload.empty() ? 1 : 0,
                                          (payload.empty() ? 0 : 1) + (reads_header ? 1 : 0)));
@@ -96,11 +96,15 @@ class ChecksumReader {
         into = into.subspan(payload_bytes);
       }
       if (!failure_.ok()) shutdown(fd, SHUT_RDWR);
+      // After a short read the socket is empty.
+      if (*got < payload.size() + (reads_header ? header_missing : 0)) break;
     }
     // Return the data that precedes a corrupted record before reporting the error.
     if (delivered == 0 && !failure_.ok()) return Fail(failure_);
     return delivered;
   }
+
+  std::size_t unverified() const { return unverified_; }
 
  private:
   // Returns true if `payload` may be delivered. The header that follows may still set failure_.
@@ -114,6 +118,7 @@ class ChecksumReader {
                          record_.number, crc_, record_.checksum);
         return false;
       }
+      unverified_ = payload_left_ == 0 ? 0 : unverified_ + payload.size();
     }
     header_received_ += header_bytes;
     if (header_received_ == header_.size()) BeginRecord();
@@ -142,6 +147,7 @@ class ChecksumReader {
   std::size_t header_received_ = 0;
   RecordHeader record_;
   std::size_t payload_left_ = 0;
+  std::size_t unverified_ = 0;  // delivered bytes of the current record
   std::uint32_t crc_ = 0;
   std::uint32_t number_ = 0;  // sequence number of the next record
   Status failure_;
@@ -158,6 +164,7 @@ class ChecksumRecords final : public Channel::Records {
   // Write buffers nothing.
   Result<bool> Flush(int /*fd*/) override { return true; }
   bool HasUnread() const override { return false; }
+  std::size_t UnverifiedBytes() const override { return reader_.unverified(); }
 
  private:
   ChecksumWriter writer_;

@@ -42,6 +42,7 @@ class Handshake::State {
   Progress Advance();
   int fd() const { return socket_.get(); }
   const Status& failure() const { return failure_; }
+  bool has_valid_hello() const { return has_valid_hello_; }
   bool is_authenticated() const { return is_authenticated_; }
   const PeerInfo& peer() const { return peer_; }
   const std::string& peer_name() const { return peer_name_; }
@@ -81,6 +82,7 @@ class Handshake::State {
   std::unique_ptr<Channel::Records> records_;
 
   PeerInfo peer_;
+  bool has_valid_hello_ = false;
   bool is_authenticated_ = false;
   Status rejection_;  // reported once the outbox is flushed
   Status failure_;
@@ -196,6 +198,7 @@ Status Handshake::State::HandleHello() {
     if (!hello) return std::move(hello.error());
     transcript_.insert(transcript_.end(), received.begin(), received.end());
   }
+  has_valid_hello_ = true;
   return StartAuthentication();
 }
 
@@ -296,6 +299,7 @@ Handshake::Handshake(Handshake&&) noexcept = default;
 Progress Handshake::Advance() { return state_->Advance(); }
 int Handshake::fd() const { return state_->fd(); }
 const Status& Handshake::failure() const { return state_->failure(); }
+bool Handshake::has_valid_hello() const { return state_->has_valid_hello(); }
 bool Handshake::is_authenticated() const { return state_->is_authenticated(); }
 const PeerInfo& Handshake::peer() const { return state_->peer(); }
 Channel Handshake::Take() { return state_->Take(); }

@@ -13,7 +13,8 @@
 
 namespace hora {
 
-inline constexpr std::uint32_t kNetworkVersion = 4;
+inline constexpr std::uint32_t kNetworkVersion = 5;
+// The time in which a new connection must send its hello.
 inline constexpr Duration kHandshakeTimeout = std::chrono::seconds(2);
 
 // Identifies the use of a channel. Two ranks have at most one channel per id.
@@ -70,6 +71,7 @@ class Handshake {
   // Valid after kFailed. kInvalidArgument: the peer is in this job but has a different version or
   // security mode, so retrying is useless. kPeerFailed: the peer is not in the job or disconnected.
   const Status& failure() const;
+  bool has_valid_hello() const;   // the peer is probably in the job, but a hello can be replayed
   bool is_authenticated() const;  // the peer has proved that it has the key
   const PeerInfo& peer() const;   // after kDone
   Channel Take();                 // after kDone, once

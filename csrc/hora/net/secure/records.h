@@ -20,6 +20,7 @@ class Channel::Records {
   virtual Result<std::size_t> Read(int fd, std::span<std::byte> into) = 0;
   virtual Result<bool> Flush(int fd) = 0;
   virtual bool HasUnread() const = 0;
+  virtual std::size_t UnverifiedBytes() const { return 0; }
 
  private:
   friend class Channel;

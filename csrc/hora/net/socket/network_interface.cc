@@ -209,4 +209,18 @@ Result<SocketAddress> ChooseAddress(const std::vector<std::string>& wanted,
                     StrJoin(wanted, ","), FormatInterfaces(*interfaces)));
 }
 
+Result<std::vector<SocketAddress>> ChooseAddresses(const std::vector<std::string>& wanted,
+                                                   const SocketAddress& destination) {
+  const Result<SocketAddress> first = ChooseAddress(wanted, destination);
+  if (!first) return Fail(first.error());
+  std::vector<SocketAddress> addresses{*first};
+  for (const std::string& name : wanted) {
+    const Result<SocketAddress> address = ChooseAddress({name}, destination);
+    if (address && !address->IsLoopback() && std::ranges::count(addresses, *address) == 0) {
+      addresses.push_back(*address);
+    }
+  }
+  return addresses;
+}
+
 }  // namespace hora

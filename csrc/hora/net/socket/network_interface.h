@@ -26,6 +26,11 @@ Result<std::vector<NetworkInterface>> NetworkInterfaces();
 Result<SocketAddress> ChooseAddress(const std::vector<std::string>& wanted,
                                     const SocketAddress& destination);
 
+// Returns the address of every entry of `wanted` that exists and is up, each once. The first is
+// that of ChooseAddress, and so are the errors. Later loopback addresses are left out.
+Result<std::vector<SocketAddress>> ChooseAddresses(const std::vector<std::string>& wanted,
+                                                   const SocketAddress& destination);
+
 // A link-local address (fe80::...) needs a zone, which names an interface and differs between
 // hosts. A rank publishes its address without the zone, and each peer adds the zone of `local`.
 std::string WithoutZone(const SocketAddress& address);

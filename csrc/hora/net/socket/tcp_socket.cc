@@ -48,21 +48,33 @@ bool IsConnectedToItself(int fd) {
   return own && other && *own == *other;
 }
 
-// Tries to connect once. On failure, sets errno (ETIMEDOUT if the deadline has passed).
-UniqueFd TryToConnect(const SocketAddress& to, TimePoint deadline) {
+// On failure, returns an invalid descriptor and sets errno.
+UniqueFd BeginConnect(const SocketAddress& to, const SocketAddress& from) {
   UniqueFd fd = OpenSocket(to.family());
   if (!fd.valid()) return {};
   SetOption(fd.get(), IPPROTO_TCP, TCP_NODELAY);
-  int error = connect(fd.get(), to.data(), to.bytes()) == 0 ? 0 : errno;
-  if (error == EINPROGRESS || error == EINTR) {
-    socklen_t bytes = sizeof(error);
-    if (!AwaitSocket(fd.get(), POLLOUT, deadline)) {
-      error = ETIMEDOUT;
-    } else if (getsockopt(fd.get(), SOL_SOCKET, SO_ERROR, &error, &bytes) != 0) {
-      error = errno;
-    }
+  if (from.IsSet()) {
+    SetOption(fd.get(), IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT);
+    if (bind(fd.get(), from.WithPort(0).data(), from.bytes()) != 0) return {};
   }
-  if (error == 0 && IsConnectedToItself(fd.get())) error = ECONNREFUSED;
+  const bool has_begun =
+      connect(fd.get(), to.data(), to.bytes()) == 0 || errno == EINPROGRESS || errno == EINTR;
+  return has_begun ? std::move(fd) : UniqueFd();
+}
+
+// Returns the errno value of an attempt whose socket has become writable, or 0.
+int ConnectError(int fd) {
+  int error = 0;
+  socklen_t bytes = sizeof(error);
+  if (getsockopt(fd, SOL_SOCKET, SO_ERROR, &error, &bytes) != 0) return errno;
+  return error == 0 && IsConnectedToItself(fd) ? ECONNREFUSED : error;
+}
+
+// Tries to connect once. On failure, sets errno (ETIMEDOUT if the deadline has passed).
+UniqueFd TryToConnect(const SocketAddress& to, TimePoint deadline) {
+  UniqueFd fd = BeginConnect(to, SocketAddress());
+  if (!fd.valid()) return {};
+  const int error = AwaitSocket(fd.get(), POLLOUT, deadline) ? ConnectError(fd.get()) : ETIMEDOUT;
   errno = error;
   return error == 0 ? std::move(fd) : UniqueFd();
 }
@@ -80,29 +92,6 @@ bool IsRetryable(int error) {
       return true;
     default:
       return false;
-  }
-}
-
-Status DialError(const SocketAddress& to, int error) {
-  switch (error) {
-    case ECONNREFUSED:
-      return Error(StatusCode::kPeerFailed,
-                   "{}: connection refused; no process listens there, or a firewall rejects it",
-                   to.ToString());
-    case ETIMEDOUT:
-      return Error(
-          StatusCode::kTimeout,
-          "{}: connection timed out; the host is down or unreachable, or a firewall drops packets",
-          to.ToString());
-    case EMFILE:
-    case ENFILE:
-    case ENOBUFS:
-    case ENOMEM:
-      return Error(StatusCode::kResource, "{}: cannot open a socket: {} (see `ulimit -n`)",
-                   to.ToString(), std::strerror(error));
-    default:
-      return Error(IsRetryable(error) ? StatusCode::kTimeout : StatusCode::kPeerFailed,
-                   "{}: cannot connect: {}", to.ToString(), std::strerror(error));
   }
 }
 
@@ -187,6 +176,40 @@ Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_re
     }
     SleepUninterrupted(std::min(backoff, left));
     backoff = std::min(2 * backoff, kMaxDialBackoff);
+  }
+}
+
+Result<UniqueFd> BeginDial(const SocketAddress& to, const SocketAddress& from) {
+  UniqueFd fd = BeginConnect(to, from);
+  if (!fd.valid()) return Fail(DialError(to, errno));
+  return fd;
+}
+
+Status EndDial(int fd, const SocketAddress& to) {
+  const int error = ConnectError(fd);
+  return error == 0 ? Status::Ok() : DialError(to, error);
+}
+
+Status DialError(const SocketAddress& to, int error) {
+  switch (error) {
+    case ECONNREFUSED:
+      return Error(StatusCode::kPeerFailed,
+                   "{}: connection refused; no process listens there, or a firewall rejects it",
+                   to.ToString());
+    case ETIMEDOUT:
+      return Error(
+          StatusCode::kTimeout,
+          "{}: connection timed out; the host is down or unreachable, or a firewall drops packets",
+          to.ToString());
+    case EMFILE:
+    case ENFILE:
+    case ENOBUFS:
+    case ENOMEM:
+      return Error(StatusCode::kResource, "{}: cannot open a socket: {} (see `ulimit -n`)",
+                   to.ToString(), std::strerror(error));
+    default:
+      return Error(IsRetryable(error) ? StatusCode::kTimeout : StatusCode::kPeerFailed,
+                   "{}: cannot connect: {}", to.ToString(), std::strerror(error));
   }
 }
 

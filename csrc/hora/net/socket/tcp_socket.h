@@ -32,6 +32,13 @@ class TcpListener {
 // Errors start with the address and give the reason of the last attempt.
 Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_refused = true);
 
+// The two halves of one attempt that does not block: call EndDial once the socket is writable. The
+// socket is bound to `from` if that is set. Errors are those of DialError.
+Result<UniqueFd> BeginDial(const SocketAddress& to, const SocketAddress& from);
+Status EndDial(int fd, const SocketAddress& to);
+// Describes the errno value of a failed attempt. The code is kTimeout if a retry may succeed.
+Status DialError(const SocketAddress& to, int error);
+
 // Returns the peer's address for messages, or "?" if the socket is not connected.
 std::string PeerName(int fd);
 

@@ -1,0 +1,127 @@
+// Dials and accepts the connections of a TcpTransport.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "hora/base/clock.h"
+#include "hora/base/result.h"
+#include "hora/base/unique_fd.h"
+#include "hora/net/acceptor.h"
+#include "hora/net/socket/close_on_fork.h"
+#include "hora/net/transport/context_table.h"
+#include "hora/net/transport/tcp_transport.h"
+
+namespace hora {
+
+// Two ranks have at most one connection per plane and stripe. Stripe 0 is the primary connection.
+struct ConnectionKey {
+  int peer = -1;
+  Plane plane = Plane::kData;
+  std::uint16_t stripe = 0;
+
+  friend auto operator<=>(const ConnectionKey&, const ConnectionKey&) = default;
+};
+
+// The first byte that the listener sends on a new channel.
+enum class Admission : std::uint8_t {
+  kAccepted = 'W',
+  kDuplicate = 'D',  // the listener's own dial takes precedence
+  kOtherGeneration = 'G',
+  kAtCapacity = 'F',
+  kInvalidChannel = 'P',
+  kClosed = 'C',
+  kFailed = 'X',  // the listener has declared the dialer failed
+};
+
+// Owns the listeners and the connections that are not established yet. Runs all dials and
+// handshakes in parallel. No call blocks. Not thread-safe, except for CloseInForkedChild.
+class Connector {
+ public:
+  struct Dialed {
+    ConnectionKey key;
+    Result<Channel> channel;  // an error is final, and starts with the peer's address
+  };
+  struct Accepted {
+    ConnectionKey key;
+    Channel channel;  // the caller must pass it to Reply
+  };
+  struct Results {
+    std::vector<Dialed> dialed;
+    std::vector<Accepted> accepted;
+  };
+
+  static Result<std::unique_ptr<Connector>> Listen(const TcpTransportOptions& options);
+  std::vector<SocketAddress> addresses() const;
+
+  // Call once, before the methods below. Until then, dialers wait in the kernel's backlog.
+  void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank);
+
+  void StartDial(const ConnectionKey& key);
+  void CancelDial(const ConnectionKey& key);
+
+  // Call Poll when fd() (an epoll descriptor) is readable and when deadline() has passed.
+  int fd() const { return epoll_.get(); }
+  TimePoint deadline() const;
+  Results Poll();
+
+  static bool Reply(Channel& channel, Admission admission);  // false if the dialer is gone
+
+  void CloseInForkedChild() const noexcept;
+
+ private:
+  // At most one of `socket`, `handshake` and `channel` is set; none between two attempts.
+  struct PendingDial {
+    std::size_t interface = 0;
+    TimePoint deadline;
+    TimePoint timer{};  // the start of the next attempt, or the end of the wait for `socket`
+    Duration backoff{};
+    std::string last_error{};
+    int fd = -1;
+    UniqueFd socket{};
+    std::optional<Handshake> handshake{};
+    std::optional<Channel> channel{};  // waits for the admission
+  };
+
+  Connector(TcpTransportOptions options, UniqueFd epoll);
+
+  // These return true once the channel is admitted. An error with the code kTimeout is retried.
+  Result<bool> Connect(const ConnectionKey& key, PendingDial& dial);
+  Result<bool> Continue(const ConnectionKey& key, PendingDial& dial);
+  Result<bool> ReadAdmission(const ConnectionKey& key, PendingDial& dial);
+  Status CheckListener(const ConnectionKey& key, const PendingDial& dial) const;
+  Status TimeoutError(const ConnectionKey& key, const PendingDial& dial) const;
+  void Settle(const ConnectionKey& key, Result<bool> outcome, Results& results);
+  void Await(const ConnectionKey& key, const PendingDial& dial, std::uint32_t events) const;
+  void EndAttempt(PendingDial& dial);
+  void PollAcceptor(Acceptor& acceptor, Results& results);
+  SocketAddress AddressOf(const ConnectionKey& key, const PendingDial& dial) const;
+  std::size_t SharedInterfaces(int peer) const;
+  SecurityMode ModeOf(Plane plane) const;
+
+  const TcpTransportOptions options_;
+  const UniqueFd epoll_;
+  std::vector<std::unique_ptr<Acceptor>> acceptors_;
+  std::uint64_t generation_ = 0;
+  std::vector<std::vector<SocketAddress>> addresses_;
+  std::map<ConnectionKey, PendingDial> dials_;
+  CloseOnForkSet close_on_fork_{1024};
+};
+
+// Converts between a key and the user data of an epoll event.
+constexpr std::uint64_t ToEventData(const ConnectionKey& key) {
+  return static_cast<std::uint64_t>(key.peer) << 32 | static_cast<std::uint64_t>(key.plane) << 16 |
+         key.stripe;
+}
+constexpr ConnectionKey FromEventData(std::uint64_t data) {
+  return {.peer = static_cast<int>(data >> 32),
+          .plane = static_cast<Plane>(data >> 16 & 1),
+          .stripe = static_cast<std::uint16_t>(data)};
+}
+
+}  // namespace hora

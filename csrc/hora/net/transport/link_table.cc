@@ -1,0 +1,303 @@
+#include "hora/net/transport/link_table.h"
+
+#include <sys/epoll.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "hora/base/check.h"
+#include "hora/base/format.h"
+
+namespace hora {
+namespace {
+
+// These limit one call of Transfer, and thus the time for which other threads wait for the lock.
+constexpr int kMaxTransferRounds = 8;
+constexpr std::size_t kMaxTransferBytes = 512u << 10;
+constexpr int kMaxDrainRounds = 4096;  // a peer that has failed may still be sending
+constexpr int kHeartbeatsPerTimeout = 4;
+constexpr Duration kMinHeartbeatPeriod = std::chrono::milliseconds(1);
+
+Status ClosedTransportError() {
+  return {StatusCode::kShutDown, "this process has shut down its network"};
+}
+
+}  // namespace
+
+LinkTable::LinkTable(const TcpTransportOptions& options, UniqueFd epoll)
+    : control_plane_(options.control == options.data ? Plane::kData : Plane::kControl),
+      interfaces_(options.bind.size()),
+      heartbeat_timeout_(options.heartbeat),
+      resources_{.rank = options.rank, .epoll = std::move(epoll)} {}
+
+void LinkTable::SetAddresses(const std::vector<std::vector<SocketAddress>>& addresses_by_rank) {
+  for (const std::vector<SocketAddress>& addresses : addresses_by_rank) {
+    Check(!addresses.empty(), "every rank must have an address");
+    addresses_.push_back({addresses.front(), std::min(interfaces_, addresses.size())});
+  }
+  entries_.resize(2 * addresses_.size());
+}
+
+Status LinkTable::CheckPeer(int peer) const {
+  if (peer >= 0 && peer != resources_.rank && static_cast<std::size_t>(peer) < addresses_.size()) {
+    return Status::Ok();
+  }
+  return Error(StatusCode::kInternal, "rank {} has no peer {} among {} ranks", resources_.rank,
+               peer, addresses_.size());
+}
+
+LinkTable::Entry& LinkTable::EntryOf(int peer, Plane plane) {
+  return entries_[2 * static_cast<std::size_t>(peer) + static_cast<std::size_t>(plane)];
+}
+
+PeerLink* LinkTable::SiblingOf(const PeerLink& link) {
+  const Plane other = link.plane() == Plane::kData ? Plane::kControl : Plane::kData;
+  return EntryOf(link.peer(), other).link.get();
+}
+
+PeerLink& LinkTable::LinkTo(int peer, Plane plane) {
+  std::unique_ptr<PeerLink>& link = EntryOf(peer, plane).link;
+  if (link != nullptr) return *link;
+  const PeerAddress& address = addresses_[static_cast<std::size_t>(peer)];
+  link = std::make_unique<PeerLink>(peer, plane, address.first.ToString(), address.interfaces,
+                                    resources_);
+  links_.push_back(link.get());
+  const PeerLink* const sibling = SiblingOf(*link);
+  if (sibling != nullptr && sibling->has_ended()) link->End(sibling->outcome());
+  return *link;
+}
+
+PeerLink& LinkTable::Connect(int peer, Plane plane) {
+  PeerLink& link = LinkTo(peer, plane);
+  if (!link.is_unused()) return link;
+  if (is_closing_) {
+    link.End(ClosedTransportError());
+  } else {
+    link.Dial();
+  }
+  return link;
+}
+
+void LinkTable::Activate(PeerLink& link) {
+  if (!std::exchange(EntryOf(link.peer(), link.plane()).is_active, true)) active_.push_back(&link);
+}
+
+TransportContext& LinkTable::OpenContext(EndpointOptions options) {
+  TransportContext* const context =
+      resources_.contexts.Find(options.is_control ? control_plane_ : Plane::kData, options.context);
+  Check(context != nullptr && !context->is_open, "a context must be opened only once");
+  context->is_open = true;
+  context->options = std::move(options);
+  return *context;
+}
+
+std::unique_ptr<TransportContext> LinkTable::CloseContext(TransportContext& context) {
+  for (PeerLink* const link : links_) {
+    link->CloseContext(context);
+    if (link->has_frames()) Activate(*link);
+  }
+  return resources_.contexts.Close(context);
+}
+
+void LinkTable::Send(int peer, OutgoingMessage message) {
+  if (Status status = is_closing_ ? ClosedTransportError() : CheckPeer(peer); !status.ok()) {
+    return resources_.contexts.Complete(
+        *message.context, {.id = message.id, .peer = peer, .status = std::move(status)});
+  }
+  PeerLink& link = Connect(peer, message.context->plane);
+  link.sender().Post(std::move(message));
+  Activate(link);
+}
+
+void LinkTable::Receive(TransportContext& context, int peer, const MessageTag& tag,
+                        PostedReceive receive) {
+  if (Status status = CheckPeer(peer); !status.ok()) {
+    return resources_.contexts.Complete(
+        context, {.id = receive.id, .peer = peer, .status = std::move(status)});
+  }
+  PeerLink& link = Connect(peer, context.plane);
+  link.receiver().Post(context, tag, std::move(receive));
+  if (link.has_frames()) Activate(link);
+}
+
+void LinkTable::Cancel(TransportContext& context, std::uint64_t operation) {
+  for (PeerLink* const link : links_) {
+    if (link->plane() == context.plane) link->Cancel(context, operation);
+    if (link->has_frames()) Activate(*link);
+  }
+}
+
+void LinkTable::Retire(TransportContext& context, std::uint64_t operation) {
+  context.retired_below = std::max(context.retired_below, operation);
+  for (PeerLink* const link : links_) {
+    if (context.unmatched_messages == 0) return;
+    if (link->plane() == context.plane) link->receiver().DropRetired(context);
+    if (link->has_frames()) Activate(*link);
+  }
+}
+
+void LinkTable::Watch(TransportContext& context, int peer) {
+  if (Status status = CheckPeer(peer); !status.ok()) {
+    return resources_.contexts.ReportFailure(context, peer, status);
+  }
+  PeerLink& link = Connect(peer, control_plane_);
+  link.Watch(context, OwnHeartbeatPeriod());
+  Activate(link);
+}
+
+void LinkTable::HandleConnections(Connector::Results results) {
+  for (auto& [key, channel] : results.accepted) {
+    PeerLink& link = LinkTo(key.peer, key.plane);
+    link.HandleAccepted(key.stripe, std::move(channel));
+    Activate(link);
+  }
+  for (auto& [key, channel] : results.dialed) {
+    PeerLink& link = LinkTo(key.peer, key.plane);
+    link.HandleDialed(key.stripe, std::move(channel));
+    Activate(link);
+  }
+}
+
+void LinkTable::HandleEvents(const ConnectionKey& key, std::uint32_t epoll_events) {
+  PeerLink& link = LinkTo(key.peer, key.plane);
+  link.HandleEvents(key.stripe, epoll_events);
+  Activate(link);
+}
+
+bool LinkTable::Transfer() {
+  const int threads = pool_ == nullptr ? 1 : pool_->available();
+  std::size_t bytes = 0;
+  for (int round = 0; round < kMaxTransferRounds && bytes < kMaxTransferBytes; ++round) {
+    ready_.clear();
+    std::erase_if(active_, [&](PeerLink* link) {
+      const std::size_t before = ready_.size();
+      link->Prepare(threads, ready_);
+      const bool must_end = !link->outcome().ok() && !link->has_ended();
+      const bool is_active = ready_.size() > before || must_end;
+      EntryOf(link->peer(), link->plane()).is_active = is_active;
+      return !is_active;
+    });
+    if (active_.empty()) break;
+    bytes += TransferReady(threads);
+    for (PeerLink* const link : active_) link->Finish();
+    for (PeerLink* const link : active_) Settle(*link);
+  }
+  return bytes > 0;
+}
+
+std::size_t LinkTable::TransferReady(int threads) {
+  // Waking a helper costs more than a short transfer.
+  const auto large = threads == 1 ? 0 : std::ranges::count_if(ready_, &FrameConnection::is_bulk);
+  const int tasks = std::min(threads, static_cast<int>(large));
+  if (tasks > 1) {
+    std::ranges::stable_partition(ready_, &FrameConnection::is_bulk);
+    pool_->Run(tasks, [&](int task) {
+      for (auto i = static_cast<std::size_t>(task); i < ready_.size(); i += tasks) {
+        ready_[i]->Transfer();
+      }
+    });
+  } else {
+    for (FrameConnection* const connection : ready_) connection->Transfer();
+  }
+  std::size_t bytes = 0;
+  for (const FrameConnection* const connection : ready_) bytes += connection->transferred();
+  return bytes;
+}
+
+void LinkTable::Settle(PeerLink& link) {
+  if (link.outcome().ok() || link.has_ended()) return;
+  // After a goodbye the link of the other plane ends on its own, once it has delivered its
+  // messages.
+  if (link.is_leaving()) return link.End(ClosedTransportError());
+  if (link.outcome().code() == StatusCode::kShutDown) return link.End(Status(link.outcome()));
+  FailPeer(link, link.outcome());
+}
+
+// Reads what has already arrived on any connection of the link.
+void LinkTable::Drain(PeerLink& link) {
+  link.HandleEvents(EPOLLIN);
+  for (int round = 0; round < kMaxDrainRounds; ++round) {
+    ready_.clear();
+    link.Prepare(/*threads=*/1, ready_);
+    if (ready_.empty()) return;
+    TransferReady(/*threads=*/1);
+    link.Finish();
+  }
+}
+
+void LinkTable::FailPeer(PeerLink& link, Status cause) {
+  PeerLink* const sibling = SiblingOf(link);
+  Drain(link);
+  if (sibling != nullptr) Drain(*sibling);
+  if (link.has_heard_goodbye() || (sibling != nullptr && sibling->has_heard_goodbye())) {
+    cause = link.ShutDownError();
+  }
+  link.End(cause);
+  if (sibling != nullptr) sibling->End(cause);
+}
+
+Duration LinkTable::OwnHeartbeatPeriod() const {
+  if (heartbeat_timeout_ <= Duration::zero()) return Duration::zero();
+  const Duration period = heartbeat_timeout_ / kHeartbeatsPerTimeout + Duration(1);
+  return std::min<Duration>(period, std::chrono::hours(1));
+}
+
+Duration LinkTable::HeartbeatPeriod() const {
+  Duration shortest = Duration::max();
+  for (const PeerLink* const link : links_) {
+    const Duration own = link->is_watched() ? OwnHeartbeatPeriod() : Duration::zero();
+    for (const Duration period : {own, link->requested_period()}) {
+      if (period > Duration::zero()) shortest = std::min(shortest, period);
+    }
+  }
+  return shortest == Duration::max() ? Duration::zero() : std::max(shortest, kMinHeartbeatPeriod);
+}
+
+void LinkTable::Tick(Duration elapsed) {
+  for (PeerLink* const link : links_) {
+    if (link->plane() != control_plane_) continue;
+    link->SendHeartbeat();
+    if (link->has_frames()) Activate(*link);
+    if (!link->is_watched() || link->has_ended() || OwnHeartbeatPeriod() == Duration::zero()) {
+      continue;
+    }
+    PeerLink* const sibling = SiblingOf(*link);
+    bool has_received = link->TakeHasReceived();
+    if (sibling != nullptr) has_received |= sibling->TakeHasReceived();
+    if (!has_received) {
+      // A thread that has promised to poll may not have read the socket yet.
+      Drain(*link);
+      Activate(*link);
+      has_received = link->TakeHasReceived();
+    }
+    if (link->CountSilence(elapsed, has_received) < heartbeat_timeout_) continue;
+    FailPeer(*link, Status(StatusCode::kPeerFailed,
+                           fmt::format("has been silent for {:.1f} s (at {})",
+                                       std::chrono::duration<double>(heartbeat_timeout_).count(),
+                                       link->address()),
+                           ErrorReason::kPeerExited, RankSet::Of(link->peer())));
+  }
+}
+
+bool LinkTable::AdvanceClose() {
+  bool have_all_ended = true;
+  for (PeerLink* const link : links_) {
+    if (link->is_unused()) link->End(ClosedTransportError());
+    if (link->has_ended()) continue;
+    have_all_ended = false;
+    // A peer that hears a goodbye no longer accepts a connection on the other plane.
+    const PeerLink* const sibling = SiblingOf(*link);
+    if (!link->is_leaving() && link->is_flushed() &&
+        (sibling == nullptr || sibling->is_flushed())) {
+      link->SayGoodbye();
+      Activate(*link);
+    }
+  }
+  return have_all_ended;
+}
+
+void LinkTable::EndClose() {
+  for (PeerLink* const link : links_) link->End(ClosedTransportError());
+}
+
+}  // namespace hora

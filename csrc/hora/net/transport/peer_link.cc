@@ -1,0 +1,436 @@
+#include "hora/net/transport/peer_link.h"
+
+#include <netinet/in.h>
+#include <netinet/tcp.h>
+#include <sys/epoll.h>
+#include <sys/socket.h>
+
+#include <algorithm>
+#include <cerrno>
+#include <cstring>
+#include <utility>
+
+#include "hora/base/format.h"
+#include "hora/base/logging.h"
+#include "hora/net/socket/io.h"
+
+namespace hora {
+namespace {
+
+using FrameKind = TransportFrame::Kind;
+
+constexpr std::size_t kMinStripes = 4;
+constexpr std::size_t kBacklogForStripes = 512u << 10;
+// Limits the unsent bytes in the kernel. They delay later frames, and cannot move to a faster
+// stripe.
+constexpr int kMaxUnsentBytes = 256 << 10;
+// Two copies through an outbox cost less than encryption, except for short payloads.
+constexpr std::size_t kMaxLocalInlineBytes = 16u << 10;
+constexpr int kChunksPerProbe = 4;
+
+}  // namespace
+
+PeerLink::PeerLink(int peer, Plane plane, std::string address, std::size_t interfaces,
+                   LinkResources& resources)
+    : peer_(peer),
+      plane_(plane),
+      address_(std::move(address)),
+      interfaces_(interfaces),
+      resources_(resources),
+      sender_(peer, resources.contexts, frames_),
+      receiver_(peer, plane, resources.contexts, frames_),
+      stripes_(plane == Plane::kControl ? 1 : 1 + std::max(kMinStripes, interfaces)) {}
+
+void PeerLink::Cancel(TransportContext& context, std::uint64_t operation) {
+  sender_.Cancel(context, operation);
+  receiver_.Cancel(context, operation);
+  for (Stripe& stripe : stripes_) {
+    if (stripe.connection != nullptr) stripe.connection->DetachCanceledChunk();
+  }
+}
+
+void PeerLink::CloseContext(TransportContext& context) {
+  if (std::erase(watchers_, &context) > 0 && watchers_.empty()) {
+    frames_.push_back({.kind = FrameKind::kWatch});
+    resources_.needs_thread = true;
+  }
+  if (context.plane != plane_) return;
+  sender_.CloseContext(context);
+  receiver_.CloseContext(context);
+  for (Stripe& stripe : stripes_) {
+    if (stripe.connection != nullptr) stripe.connection->DetachCanceledChunk();
+  }
+}
+
+ConnectionKey PeerLink::KeyOf(const Stripe& stripe) const {
+  return {peer_, plane_, static_cast<std::uint16_t>(&stripe - stripes_.data())};
+}
+
+void PeerLink::Dial(std::size_t index) {
+  Stripe& stripe = stripes_[index];
+  if (stripe.is_dialing || stripe.connection != nullptr) return;
+  if (index > 0 && resources_.free_stripes == 0) return;
+  if (index > 0) --resources_.free_stripes;
+  stripe.is_dialing = true;
+  resources_.dial_requests.push_back({.key = KeyOf(stripe)});
+  resources_.needs_thread = true;
+}
+
+void PeerLink::StopDialing(Stripe& stripe) {
+  if (!std::exchange(stripe.is_dialing, false)) return;
+  if (KeyOf(stripe).stripe > 0) ++resources_.free_stripes;
+  resources_.dial_requests.push_back({.key = KeyOf(stripe), .cancels = true});
+  resources_.needs_thread = true;
+}
+
+void PeerLink::HandleDialed(std::uint16_t index, Result<Channel> channel) {
+  Stripe& stripe = stripes_[index];
+  if (!stripe.is_dialing) return;
+  StopDialing(stripe);
+  if (channel) {
+    Attach(stripe, std::move(*channel));
+    stripe.is_confirmed = true;
+    if (index > 0) stripe.connection->Append({.kind = FrameKind::kHeartbeat});
+  } else if (index == 0) {
+    SetOutcome(std::move(channel.error()));
+  } else {
+    const bool is_expected = channel.error().code() == StatusCode::kShutDown;
+    Log(is_expected ? LogLevel::kDebug : LogLevel::kInfo, resources_.rank,
+        fmt::format("continuing without stripe {} to rank {} at {}", index, peer_,
+                    channel.error().message()));
+  }
+}
+
+Admission PeerLink::Admit(std::size_t index) const {
+  if (index >= stripes_.size()) return Admission::kInvalidChannel;
+  if (!outcome_.ok()) {
+    return outcome_.code() == StatusCode::kShutDown ? Admission::kClosed : Admission::kFailed;
+  }
+  const Stripe& stripe = stripes_[index];
+  // If both ends dial, the connection of the higher rank is used.
+  if (stripe.connection != nullptr || (stripe.is_dialing && resources_.rank > peer_)) {
+    return Admission::kDuplicate;
+  }
+  const bool has_room = stripe.is_dialing || resources_.free_stripes > 0;
+  return index == 0 || (has_room && !is_leaving_) ? Admission::kAccepted : Admission::kAtCapacity;
+}
+
+void PeerLink::HandleAccepted(std::uint16_t index, Channel channel) {
+  const Admission admission = Admit(index);
+  if (!Connector::Reply(channel, admission) || admission != Admission::kAccepted) return;
+  Stripe& stripe = stripes_[index];
+  StopDialing(stripe);
+  Attach(stripe, std::move(channel));
+  stripe.is_confirmed = index == 0;
+}
+
+void PeerLink::Attach(Stripe& stripe, Channel channel) {
+  setsockopt(channel.fd(), IPPROTO_TCP, TCP_NOTSENT_LOWAT, &kMaxUnsentBytes,
+             sizeof(kMaxUnsentBytes));
+  resources_.close_on_fork.Add(channel.fd());
+  stripe.connection = std::make_unique<FrameConnection>(std::move(channel));
+  if (KeyOf(stripe).stripe > 0) --resources_.free_stripes;
+  UpdateEvents(stripe, EPOLLIN);
+}
+
+void PeerLink::Disconnect(Stripe& stripe) {
+  if (stripe.connection == nullptr) return;
+  UpdateEvents(stripe, 0);
+  const int fd = stripe.connection->channel().fd();
+  resources_.close_on_fork.Remove(fd);
+  shutdown(fd, SHUT_WR);  // a child process may hold a copy of the descriptor
+  if (KeyOf(stripe).stripe > 0) ++resources_.free_stripes;
+  stripe = Stripe();
+}
+
+// A socket without events leaves the epoll set, which would otherwise keep reporting its errors.
+void PeerLink::UpdateEvents(Stripe& stripe, std::uint32_t events) {
+  if (events == stripe.events) return;
+  const int operation = events == 0          ? EPOLL_CTL_DEL
+                        : stripe.events == 0 ? EPOLL_CTL_ADD
+                                             : EPOLL_CTL_MOD;
+  stripe.events = events;
+  epoll_event event{.events = events, .data = {.u64 = ToEventData(KeyOf(stripe))}};
+  if (epoll_ctl(resources_.epoll.get(), operation, stripe.connection->channel().fd(), &event) !=
+      0) {
+    SetOutcome(Error(StatusCode::kPeerFailed, "{}: cannot watch the connection: {}", address_,
+                     std::strerror(errno)));
+  }
+}
+
+void PeerLink::HandleEvents(std::uint16_t index, std::uint32_t epoll_events) {
+  const auto& connection = stripes_[index].connection;
+  if (connection != nullptr) connection->HandleEvents(epoll_events);
+}
+
+void PeerLink::HandleEvents(std::uint32_t epoll_events) {
+  for (const Stripe& stripe : stripes_) HandleEvents(KeyOf(stripe).stripe, epoll_events);
+}
+
+void PeerLink::Prepare(int threads, std::vector<FrameConnection*>& ready) {
+  if (has_ended_) frames_.clear();
+  if (!is_leaving_ && is_connected() && outcome_.ok()) AssignChunks(threads);
+  for (Stripe& stripe : stripes_) {
+    FrameConnection* const connection = stripe.connection.get();
+    if (connection == nullptr) continue;
+    AdvanceChunk(*connection);
+    if (is_leaving_ && connection->is_idle() && !std::exchange(stripe.has_said_goodbye, true)) {
+      connection->Append({.kind = FrameKind::kGoodbye});
+    }
+    if (connection->PrepareTransfer()) ready.push_back(connection);
+    UpdateEvents(stripe, connection->WantedEvents());
+  }
+}
+
+void PeerLink::AppendFrames(FrameConnection& primary) {
+  for (; !frames_.empty(); frames_.pop_front()) {
+    if (primary.out().room() < 3 * kFrameHeaderBytes) return;
+    primary.Append(frames_.front());
+  }
+  sender_.Announce(primary.out(), is_local() ? kMaxLocalInlineBytes : kMaxInlineBytes);
+}
+
+// Also appends the other frames, so that they share a write with the header of a chunk.
+void PeerLink::AssignChunks(int threads) {
+  FrameConnection& primary = *stripes_[0].connection;
+  const bool is_primary_idle = primary.is_idle();
+  if (is_primary_idle) AppendFrames(primary);
+  if (sender_.backlog() == 0) return;
+  if (is_local()) {
+    if (is_primary_idle && !AssignSharedChunk(primary)) primary.AppendChunk(sender_.NextChunk());
+    return;
+  }
+  if (sender_.backlog() >= kBacklogForStripes && !std::exchange(has_dialed_stripes_, true)) {
+    for (std::size_t index = 1; index < stripes_.size(); ++index) Dial(index);
+  }
+  // Once all stripes are up, announcements and small messages no longer wait behind chunks.
+  const bool has_all = stripes_.size() > 1 && std::ranges::all_of(stripes_, &Stripe::is_confirmed);
+  const std::span<Stripe> carriers = std::span(stripes_).subspan(has_all ? 1 : 0);
+  // Chunks rotate over one connection per interface or thread. The other connections take over only
+  // while those are full, because fewer sockets make better use of the cache.
+  const std::size_t width =
+      std::min(carriers.size(), std::max(interfaces_, static_cast<std::size_t>(threads)));
+  const std::size_t first = assigned_chunks_;
+  std::size_t writing = 0;
+  for (std::size_t i = 0; i < carriers.size() && writing < width && sender_.backlog() > 0; ++i) {
+    const Stripe& stripe = carriers[i < width ? (first + i) % width : i];
+    if (!stripe.is_confirmed || !stripe.connection->is_writable()) continue;
+    ++writing;
+    FrameConnection& connection = *stripe.connection;
+    if (&connection == &primary ? !is_primary_idle : !connection.is_idle()) continue;
+    connection.AppendChunk(sender_.NextChunk());
+    ++assigned_chunks_;
+  }
+}
+
+// Returns false if other peers hold all slots. Waiting for them could block this link indefinitely.
+bool PeerLink::AssignSharedChunk(FrameConnection& primary) {
+  const Outboxes& outboxes = resources_.outboxes;
+  const std::optional<std::uint16_t> slot = outboxes.FindFreeSlot(resources_.rank);
+  if (slot) {
+    const OutgoingChunk chunk = sender_.NextChunk();
+    chunk.message->bytes.Gather(chunk.offset,
+                                outboxes.Slot(resources_.rank, *slot).first(chunk.bytes));
+    outboxes.SetFull(resources_.rank, *slot, true);
+    primary.Append({.kind = FrameKind::kSharedChunk,
+                    .slot = *slot,
+                    .length = static_cast<std::uint32_t>(chunk.bytes),
+                    .message = chunk.message->number,
+                    .value = chunk.offset});
+    sender_.EndChunk(chunk);
+    ++unprobed_chunks_;
+  }
+  if (unprobed_chunks_ >= (slot ? kChunksPerProbe : 1)) {
+    primary.Append({.kind = FrameKind::kProbe});
+    unprobed_chunks_ = 0;
+    ++pending_probes_;
+  }
+  return slot || pending_probes_ > 0;
+}
+
+void PeerLink::AdvanceChunk(FrameConnection& connection) {
+  if (const auto chunk = connection.AdvanceChunk()) sender_.EndChunk(*chunk);
+}
+
+void PeerLink::Finish() {
+  // Any frame can redirect a message, so the bytes that were read directly are counted first.
+  for (Stripe& stripe : stripes_) {
+    if (stripe.connection == nullptr) continue;
+    stripe.connection->AdvancePayload(receiver_);
+    if (!stripe.connection->has_output()) AdvanceChunk(*stripe.connection);
+  }
+  bool is_open = !is_connected();  // the primary connection is yet to come
+  for (Stripe& stripe : stripes_) {
+    if (stripe.connection != nullptr) ReadFrames(stripe);
+    if (stripe.connection == nullptr) continue;
+    UpdateEvents(stripe, stripe.connection->WantedEvents());
+    is_open |= !stripe.has_heard_goodbye;
+  }
+  if (!is_open) SetOutcome(ShutDownError());
+}
+
+void PeerLink::ReadFrames(Stripe& stripe) {
+  FrameConnection& connection = *stripe.connection;
+  if (std::exchange(stripe.is_paused, false)) connection.SetReading(true);
+  while (connection.is_reading()) {
+    const auto header = connection.PeekHeader();
+    if (!header) {
+      if (!connection.read_error().ok()) HandleBroken(stripe, connection.read_error());
+      return;
+    }
+    stripe.is_confirmed = true;
+    const Result<TransportFrame> frame = DecodeTransportFrame(*header);
+    if (!frame) return HandleBroken(stripe, WithPeerName(address_, frame.error()));
+    const bool is_chunk = frame->kind == FrameKind::kChunk;
+    if (is_chunk && frame->message > receiver_.last_announced() && &stripe != stripes_.data() &&
+        !stripes_[0].has_heard_goodbye) {
+      stripe.is_paused = true;
+      return connection.SetReading(false);
+    }
+    connection.DropHeader(/*expects_chunk=*/is_chunk || &stripe != stripes_.data());
+    const Status status = HandleFrame(stripe, *frame);
+    if (!status.ok()) return HandleBroken(stripe, WithPeerName(address_, status));
+    connection.AdvancePayload(receiver_);
+  }
+}
+
+Status PeerLink::HandleFrame(Stripe& stripe, const TransportFrame& frame) {
+  using enum TransportFrame::Kind;
+  if (&stripe != stripes_.data() && frame.kind != kChunk && frame.kind < kHeartbeat) {
+    return InvalidFrame(frame, "a kind that only the primary connection carries");
+  }
+  switch (frame.kind) {
+    case kInline:
+      if (Status status = receiver_.Announce(frame); !status.ok() || frame.value == 0)
+        return status;
+      return HandleChunk(*stripe.connection, {.kind = kChunk,
+                                              .length = static_cast<std::uint32_t>(frame.value),
+                                              .message = frame.message});
+    case kEager:
+    case kOffer:
+      return receiver_.Announce(frame);
+    case kChunk:
+    case kSharedChunk:
+      return HandleChunk(*stripe.connection, frame);
+    case kWithdraw:
+      return receiver_.Withdraw(frame);
+    case kReady:
+    case kDecline:
+      return sender_.HandleReply(frame);
+    case kCredit:
+      return sender_.HandleCredit(frame);
+    case kProbe:
+      frames_.push_back({.kind = kProbeReply});
+      break;
+    case kProbeReply:
+      if (pending_probes_ == 0) return InvalidFrame(frame, "a reply to no probe");
+      --pending_probes_;
+      break;
+    case kWatch:
+      requested_period_ = Duration(frame.value);
+      resources_.needs_thread = true;
+      break;
+    case kHeartbeat:
+      break;
+    case kGoodbye:
+      has_heard_goodbye_ = stripe.has_heard_goodbye = true;
+      stripe.connection->SetReading(false);
+      break;
+  }
+  return Status::Ok();
+}
+
+Status PeerLink::HandleChunk(FrameConnection& connection, const TransportFrame& frame) {
+  Result<std::shared_ptr<IncomingMessage>> message = receiver_.BeginChunk(frame);
+  if (!message) return std::move(message.error());
+  if (frame.kind == FrameKind::kChunk) {
+    connection.ExpectPayload(std::move(*message), frame.value, frame.length);
+    return Status::Ok();
+  }
+  const Outboxes& outboxes = resources_.outboxes;
+  if (!is_local() || !outboxes.IsFull(peer_, frame.slot)) {
+    return InvalidFrame(frame, "a slot that holds no chunk");
+  }
+  if (IncomingMessage* const wanted = message->get()) {
+    wanted->into.Scatter(frame.value, outboxes.Slot(peer_, frame.slot).first(frame.length));
+    wanted->extent = std::max<std::size_t>(wanted->extent, frame.value + frame.length);
+    receiver_.EndChunk(*wanted, frame.length);
+  }
+  outboxes.SetFull(peer_, frame.slot, false);
+  return Status::Ok();
+}
+
+void PeerLink::HandleBroken(Stripe& stripe, const Status& cause) {
+  if (!stripe.is_confirmed) return Disconnect(stripe);
+  stripe.connection->SetReading(false);
+  SetOutcome(Status(StatusCode::kPeerFailed, "disconnected: " + cause.message(),
+                    ErrorReason::kPeerExited, RankSet::Of(peer_)));
+}
+
+void PeerLink::SetOutcome(Status outcome) {
+  if (outcome_.ok()) outcome_ = std::move(outcome);
+}
+
+void PeerLink::Watch(TransportContext& context, Duration period) {
+  if (std::ranges::find(watchers_, &context) != watchers_.end()) return;
+  watchers_.push_back(&context);
+  if (has_ended_ && outcome_.code() != StatusCode::kShutDown) {
+    resources_.contexts.ReportFailure(context, peer_, outcome_);
+  }
+  if (watchers_.size() > 1) return;
+  // The peer's first heartbeat takes a round trip longer than the others.
+  silence_ = -period;
+  frames_.push_back(
+      {.kind = FrameKind::kWatch, .value = static_cast<std::uint64_t>(period.count())});
+  resources_.needs_thread = true;
+}
+
+void PeerLink::SendHeartbeat() {
+  for (TransportContext* const context : watchers_) resources_.contexts.Wake(*context);
+  if (is_connected() && requested_period_ > Duration::zero() && frames_.empty()) {
+    frames_.push_back({.kind = FrameKind::kHeartbeat});
+  }
+}
+
+bool PeerLink::TakeHasReceived() {
+  bool has_received = false;
+  for (const Stripe& stripe : stripes_) {
+    if (stripe.connection != nullptr) has_received |= stripe.connection->TakeHasReceived();
+  }
+  return has_received;
+}
+
+Duration PeerLink::CountSilence(Duration elapsed, bool has_received) {
+  if (has_received) return silence_ = Duration::zero();
+  if (is_connected()) silence_ += elapsed;
+  return silence_;
+}
+
+void PeerLink::SayGoodbye() {
+  is_leaving_ = true;
+  for (Stripe& stripe : std::span(stripes_).subspan(1)) StopDialing(stripe);
+}
+
+Status PeerLink::ShutDownError() const {
+  return Error(StatusCode::kShutDown, "{}: the peer has shut down", address_);
+}
+
+void PeerLink::End(const Status& cause) {
+  if (std::exchange(has_ended_, true)) return;
+  for (Stripe& stripe : stripes_) {
+    StopDialing(stripe);
+    Disconnect(stripe);
+  }
+  outcome_ = cause;
+  requested_period_ = Duration::zero();
+  resources_.needs_thread = true;
+  if (cause.code() != StatusCode::kShutDown) {
+    for (TransportContext* const context : watchers_) {
+      resources_.contexts.ReportFailure(*context, peer_, cause);
+    }
+  }
+  sender_.End(cause);
+  receiver_.End(cause);
+}
+
+}  // namespace hora

@@ -1,0 +1,149 @@
+// The connections to one peer on one plane, and the protocol that runs over them.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <deque>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "hora/base/clock.h"
+#include "hora/base/unique_fd.h"
+#include "hora/net/socket/close_on_fork.h"
+#include "hora/net/transport/connector.h"
+#include "hora/net/transport/context_table.h"
+#include "hora/net/transport/frame_connection.h"
+#include "hora/net/transport/message_receiver.h"
+#include "hora/net/transport/message_sender.h"
+#include "hora/net/transport/outboxes.h"
+
+namespace hora {
+
+struct DialRequest {
+  ConnectionKey key;
+  bool cancels = false;
+};
+
+// The state that all links of a transport share.
+struct LinkResources {
+  int rank = 0;
+  UniqueFd epoll;  // of the established connections
+  CloseOnForkSet close_on_fork{8192};
+  ContextTable contexts{};
+  Outboxes outboxes{};
+  int free_stripes = 24;  // limits the descriptors of a process with many peers
+  // These are for the transport's thread, which is woken if `needs_thread` is set.
+  std::vector<DialRequest> dial_requests{};
+  bool needs_thread = false;
+};
+
+// Owns a primary connection, which carries all announcements in order, and the stripes, which carry
+// only chunks. One round of I/O is Prepare, Transfer on the selected connections, and Finish. No
+// call blocks. The transport's lock guards the link.
+class PeerLink {
+ public:
+  // `interfaces` is the number of interfaces that both ends have.
+  PeerLink(int peer, Plane plane, std::string address, std::size_t interfaces,
+           LinkResources& resources);
+
+  int peer() const { return peer_; }
+  Plane plane() const { return plane_; }
+  MessageSender& sender() { return sender_; }
+  MessageReceiver& receiver() { return receiver_; }
+  void Cancel(TransportContext& context, std::uint64_t operation);
+  void CloseContext(TransportContext& context);
+
+  bool is_unused() const { return !has_ended() && !is_connected() && !stripes_[0].is_dialing; }
+  bool is_connected() const { return stripes_[0].connection != nullptr; }
+  void Dial() { Dial(0); }
+  void HandleDialed(std::uint16_t stripe, Result<Channel> channel);
+  void HandleAccepted(std::uint16_t stripe, Channel channel);
+
+  void HandleEvents(std::uint16_t stripe, std::uint32_t epoll_events);
+  void HandleEvents(std::uint32_t epoll_events);  // for all connections
+  bool has_frames() const { return !frames_.empty() || sender_.has_announcements(); }
+  // Appends the connections that can transfer, of which `threads` can run at the same time.
+  void Prepare(int threads, std::vector<FrameConnection*>& ready);
+  void Finish();
+
+  // A heartbeat period of zero means none.
+  void Watch(TransportContext& context, Duration period);
+  bool is_watched() const { return !watchers_.empty(); }
+  Duration requested_period() const { return requested_period_; }
+  void SendHeartbeat();
+  bool TakeHasReceived();
+  // Adds to the time for which the peer has been silent, or resets it, and returns the sum.
+  Duration CountSilence(Duration elapsed, bool has_received);
+
+  // Returns whether every message that needs no reply from the peer has been given to a connection.
+  bool is_flushed() const { return !sender_.has_announcements() && sender_.backlog() == 0; }
+  void SayGoodbye();
+  bool is_leaving() const { return is_leaving_; }
+  bool has_heard_goodbye() const { return has_heard_goodbye_; }
+
+  // Once this is an error, the owner must call End. It may first read what has already arrived.
+  const Status& outcome() const { return outcome_; }
+  void End(const Status& cause);
+  bool has_ended() const { return has_ended_; }
+  const std::string& address() const { return address_; }
+  Status ShutDownError() const;
+
+ private:
+  struct Stripe {
+    std::unique_ptr<FrameConnection> connection;
+    std::uint32_t events = 0;  // registered with epoll
+    bool is_dialing = false;
+    // The dialer may still abandon an accepted stripe, until it has sent a frame on it.
+    bool is_confirmed = false;
+    bool is_paused = false;  // its next chunk has overtaken the announcement
+    bool has_said_goodbye = false;
+    bool has_heard_goodbye = false;
+  };
+
+  bool is_local() const { return resources_.outboxes.Contains(peer_); }
+  ConnectionKey KeyOf(const Stripe& stripe) const;
+  void Dial(std::size_t index);
+  void StopDialing(Stripe& stripe);
+  Admission Admit(std::size_t index) const;
+  void Attach(Stripe& stripe, Channel channel);
+  void Disconnect(Stripe& stripe);
+  void UpdateEvents(Stripe& stripe, std::uint32_t events);
+
+  void AppendFrames(FrameConnection& primary);
+  void AssignChunks(int threads);
+  bool AssignSharedChunk(FrameConnection& primary);
+  void AdvanceChunk(FrameConnection& connection);
+
+  void ReadFrames(Stripe& stripe);
+  Status HandleFrame(Stripe& stripe, const TransportFrame& frame);
+  Status HandleChunk(FrameConnection& connection, const TransportFrame& frame);
+  void HandleBroken(Stripe& stripe, const Status& cause);
+  void SetOutcome(Status outcome);
+
+  const int peer_;
+  const Plane plane_;
+  const std::string address_;
+  const std::size_t interfaces_;
+  LinkResources& resources_;
+  std::deque<TransportFrame> frames_;  // for the primary connection
+  MessageSender sender_;
+  MessageReceiver receiver_;
+
+  std::vector<Stripe> stripes_;  // the primary connection is the first
+  bool has_dialed_stripes_ = false;
+  std::size_t assigned_chunks_ = 0;
+  int unprobed_chunks_ = 0;  // shared chunks since the last probe
+  int pending_probes_ = 0;
+
+  std::vector<TransportContext*> watchers_;
+  Duration requested_period_{};
+  Duration silence_{};
+
+  bool is_leaving_ = false;
+  bool has_heard_goodbye_ = false;
+  bool has_ended_ = false;
+  Status outcome_;
+};
+
+}  // namespace hora

@@ -1,0 +1,392 @@
+#include "hora/net/transport/tcp_transport.h"
+
+#include <poll.h>
+#include <sys/epoll.h>
+
+#include <algorithm>
+#include <array>
+#include <atomic>
+#include <cerrno>
+#include <condition_variable>
+#include <cstring>
+#include <mutex>
+#include <utility>
+
+#include "hora/base/check.h"
+#include "hora/base/format.h"
+#include "hora/base/thread_annotations.h"
+#include "hora/base/wait.h"
+#include "hora/net/network_thread.h"
+#include "hora/net/socket/io.h"
+#include "hora/net/transport/connector.h"
+#include "hora/net/transport/link_table.h"
+
+namespace hora {
+namespace {
+
+constexpr Duration kDestructorCloseTimeout = std::chrono::seconds(2);
+
+// The descriptors for which the transport's thread waits.
+enum class LoopEvent : std::uint32_t { kWake, kConnector, kData };
+
+}  // namespace
+
+// The transport's thread, and the lock under which any thread uses the links. Handshakes run on the
+// transport's thread without the lock.
+class TcpTransport::Loop {
+ public:
+  Loop(const TcpTransportOptions& options, std::unique_ptr<Connector> connector, UniqueFd epoll,
+       UniqueFd data_epoll)
+      : addresses_(connector->addresses()),
+        epoll_(std::move(epoll)),
+        data_epoll_(data_epoll.get()),
+        connector_(std::move(connector)),
+        links_(options, std::move(data_epoll)) {}
+
+  Status Start();
+  const std::vector<SocketAddress>& addresses() const { return addresses_; }
+  void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank);
+  void Close(Duration timeout);
+  void CloseInForkedChild() noexcept;
+
+  // Calls use(links) under the lock, and then runs the callbacks that have become due.
+  template <class Use>
+  void WithLinks(const Use& use) {
+    std::unique_lock lock = Lock();
+    use(links_);
+    Unlock(std::move(lock));
+  }
+  // The same, and then starts the transfers.
+  template <class Use>
+  void WithLinksAndFlush(const Use& use) {
+    WithLinks([&](LinkTable& links) {
+      use(links);
+      links.Transfer();
+    });
+    HandOverWork();
+  }
+  void Flush() {
+    if (has_work_.load()) WithLinksAndFlush([](LinkTable&) {});
+  }
+  bool Progress(bool waits_for_lock);
+  void HandOverWork();
+  void ChangePollers(int change);
+
+ private:
+  std::unique_lock<std::mutex> Lock();
+  void Unlock(std::unique_lock<std::mutex> lock);
+  bool Listen(int operation, int fd, LoopEvent event, std::uint32_t events = EPOLLIN) const;
+
+  // These methods run on the transport's thread.
+  void Run();
+  void TakeRequests();
+  void TickIfDue();
+
+  const std::vector<SocketAddress> addresses_;
+  const UniqueFd epoll_;
+  const int data_epoll_;                  // owned by links_
+  std::unique_ptr<Connector> connector_;  // between Begin and Close, only the thread uses it
+  std::atomic<bool> has_begun_{false};
+
+  // A thread that waits for mutex_ holds this, so that a thread that unlocks and locks in a loop
+  // cannot starve it.
+  std::mutex turnstile_;
+  std::mutex mutex_;
+  LinkTable links_ HORA_GUARDED_BY(mutex_);
+  bool is_closing_ HORA_GUARDED_BY(mutex_) = false;
+  bool have_links_ended_ HORA_GUARDED_BY(mutex_) = false;
+  std::condition_variable links_ended_;
+  std::atomic<bool> has_work_{false};
+  std::atomic<bool> has_requests_{false};
+
+  std::mutex polling_mutex_;
+  int pollers_ HORA_GUARDED_BY(polling_mutex_) = 0;
+  bool ignores_pollers_ HORA_GUARDED_BY(polling_mutex_) = false;
+  std::atomic<bool> does_thread_transfer_{true};
+
+  std::mutex close_mutex_;  // held during Close; acquired first
+
+  Duration tick_period_{};  // only the thread uses these
+  TimePoint next_tick_ = TimePoint::max();
+
+  NetworkThread thread_;  // declared last because it uses all other members
+};
+
+bool TcpTransport::Loop::Listen(int operation, int fd, LoopEvent event,
+                                std::uint32_t events) const {
+  epoll_event entry{.events = events, .data = {.u32 = static_cast<std::uint32_t>(event)}};
+  return epoll_ctl(epoll_.get(), operation, fd, &entry) == 0;
+}
+
+Status TcpTransport::Loop::Start() {
+  if (Status status = thread_.Start("hora-network", [this] { Run(); }); !status.ok()) return status;
+  if (Listen(EPOLL_CTL_ADD, thread_.wake_fd(), LoopEvent::kWake) &&
+      Listen(EPOLL_CTL_ADD, data_epoll_, LoopEvent::kData) &&
+      Listen(EPOLL_CTL_ADD, connector_->fd(), LoopEvent::kConnector)) {
+    return Status::Ok();
+  }
+  return Error(StatusCode::kResource, "cannot watch the network: {} (see `ulimit -n`)",
+               std::strerror(errno));
+}
+
+void TcpTransport::Loop::Begin(std::uint64_t generation,
+                               std::vector<std::vector<SocketAddress>> addresses_by_rank) {
+  WithLinks([&](LinkTable& links) {
+    Check(generation != 0 && !has_begun_.load() && !is_closing_,
+          "Begin must be called once, with a nonzero generation");
+    links.SetAddresses(addresses_by_rank);
+    connector_->Begin(generation, std::move(addresses_by_rank));
+    has_begun_.store(true);
+  });
+  thread_.Wake();
+}
+
+std::unique_lock<std::mutex> TcpTransport::Loop::Lock() {
+  const std::lock_guard turn(turnstile_);
+  return std::unique_lock(mutex_);
+}
+
+void TcpTransport::Loop::Unlock(std::unique_lock<std::mutex> lock) {
+  if (is_closing_ && links_.AdvanceClose()) {
+    have_links_ended_ = true;
+    links_ended_.notify_all();
+  }
+  if (has_work_.load() != links_.has_work()) has_work_.store(links_.has_work());
+  const bool needs_thread = std::exchange(links_.resources().needs_thread, false);
+  const auto callbacks = links_.resources().contexts.TakeCallbacks();
+  lock.unlock();
+  if (needs_thread && !has_requests_.exchange(true)) thread_.Wake();
+  ContextTable::Run(callbacks);
+}
+
+bool TcpTransport::Loop::Progress(bool waits_for_lock) {
+  // An event that another thread has handled in the meantime only costs a system call.
+  std::array<epoll_event, 32> events;
+  const int count = epoll_wait(data_epoll_, events.data(), static_cast<int>(events.size()), 0);
+  if (count <= 0 && !has_work_.load()) return false;
+  std::unique_lock<std::mutex> lock;
+  if (waits_for_lock) {
+    lock = Lock();
+  } else if (const std::unique_lock turn(turnstile_, std::try_to_lock); turn) {
+    lock = std::unique_lock(mutex_, std::try_to_lock);
+  }
+  if (!lock) return false;
+  for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
+    links_.HandleEvents(FromEventData(event.data.u64), event.events);
+  }
+  const bool has_moved = links_.Transfer();
+  Unlock(std::move(lock));
+  return has_moved;
+}
+
+// Lets the thread continue what a caller has left unfinished, unless a caller is polling.
+void TcpTransport::Loop::HandOverWork() {
+  if (has_work_.load() && does_thread_transfer_.load()) thread_.Wake();
+}
+
+void TcpTransport::Loop::ChangePollers(int change) {
+  const std::lock_guard lock(polling_mutex_);
+  pollers_ += change;
+  const bool transfers = pollers_ == 0 || ignores_pollers_;
+  if (does_thread_transfer_.exchange(transfers) == transfers) return;
+  Listen(EPOLL_CTL_MOD, data_epoll_, LoopEvent::kData, transfers ? std::uint32_t{EPOLLIN} : 0);
+  HandOverWork();
+}
+
+void TcpTransport::Loop::Run() {
+  while (!thread_.stopping() && !has_begun_.load()) {
+    if (AwaitSocket(thread_.wake_fd(), POLLIN, TimePoint::max())) thread_.ClearWake();
+  }
+  TimePoint connector_deadline = TimePoint::max();
+  while (!thread_.stopping()) {
+    const bool is_busy = has_requests_.load() || (has_work_.load() && does_thread_transfer_.load());
+    std::array<epoll_event, 3> events;
+    const int count =
+        epoll_wait(epoll_.get(), events.data(), static_cast<int>(events.size()),
+                   is_busy ? 0 : PollTimeoutMs(std::min(next_tick_, connector_deadline)));
+    bool polls_connector = connector_deadline <= Now();
+    for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
+      const auto source = static_cast<LoopEvent>(event.data.u32);
+      if (source == LoopEvent::kWake) thread_.ClearWake();
+      if (source == LoopEvent::kConnector) polls_connector = true;
+    }
+    if (has_requests_.exchange(false)) {
+      TakeRequests();
+      polls_connector = true;
+    }
+    if (polls_connector) {
+      Connector::Results results = connector_->Poll();
+      connector_deadline = connector_->deadline();
+      if (!results.dialed.empty() || !results.accepted.empty()) {
+        WithLinksAndFlush([&](LinkTable& links) { links.HandleConnections(std::move(results)); });
+      }
+    }
+    if (does_thread_transfer_.load()) Progress(/*waits_for_lock=*/true);
+    TickIfDue();
+  }
+}
+
+void TcpTransport::Loop::TakeRequests() {
+  std::vector<DialRequest> requests;
+  WithLinks([&](LinkTable& links) {
+    requests.swap(links.resources().dial_requests);
+    tick_period_ = links.HeartbeatPeriod();
+  });
+  next_tick_ = tick_period_ == Duration::zero() ? TimePoint::max()
+                                                : std::min(next_tick_, Now() + tick_period_);
+  for (const auto& [key, cancels] : requests) {
+    if (cancels) {
+      connector_->CancelDial(key);
+    } else {
+      connector_->StartDial(key);
+    }
+  }
+}
+
+// A late tick counts as one period, because this process may itself have been stopped or starved.
+void TcpTransport::Loop::TickIfDue() {
+  if (next_tick_ == TimePoint::max() || Now() < next_tick_) return;
+  WithLinksAndFlush([&](LinkTable& links) { links.Tick(tick_period_); });
+  next_tick_ = Now() + tick_period_;
+}
+
+void TcpTransport::Loop::Close(Duration timeout) {
+  const std::lock_guard closing(close_mutex_);
+  if (connector_ == nullptr) return;
+  const TimePoint deadline = Now() + std::min<Duration>(timeout, std::chrono::hours(24));
+  {
+    const std::lock_guard lock(polling_mutex_);
+    ignores_pollers_ = true;  // the caller may be one of them
+  }
+  ChangePollers(0);
+  WithLinksAndFlush([&](LinkTable& links) {
+    is_closing_ = true;
+    links.BeginClose();
+    links.AdvanceClose();
+  });
+  {
+    std::unique_lock lock = Lock();
+    links_ended_.wait_until(lock, deadline, [&] { return have_links_ended_; });
+  }
+  thread_.Stop();
+  WithLinks([](LinkTable& links) { links.EndClose(); });
+  const std::unique_ptr<Connector> closed = std::move(connector_);
+}
+
+void TcpTransport::Loop::CloseInForkedChild() noexcept {
+  if (connector_ != nullptr) connector_->CloseInForkedChild();
+  links_.resources().close_on_fork.CloseAll();
+  close(data_epoll_);
+  close(epoll_.get());
+  thread_.CloseInForkedChild();
+}
+
+class TcpTransport::TcpEndpoint final : public Endpoint {
+ public:
+  TcpEndpoint(std::shared_ptr<TcpTransport> transport, EndpointOptions options)
+      : transport_(std::move(transport)), loop_(*transport_->loop_) {
+    loop_.WithLinks([&](LinkTable& links) { context_ = &links.OpenContext(std::move(options)); });
+  }
+
+  ~TcpEndpoint() override {
+    std::unique_ptr<TransportContext> context;
+    loop_.WithLinksAndFlush([&](LinkTable& links) { context = links.CloseContext(*context_); });
+    while (context->running_callbacks.load() > 0) YieldCore();  // callbacks do not block
+  }
+
+  void Send(int peer, const MessageTag& tag, ByteStream bytes, std::uint64_t id) override {
+    loop_.WithLinks([&](LinkTable& links) {
+      links.Send(peer, {.context = context_, .id = id, .tag = tag, .bytes = std::move(bytes)});
+    });
+  }
+  void Receive(int peer, const MessageTag& tag, ByteStream into, std::uint64_t id) override {
+    loop_.WithLinks([&](LinkTable& links) {
+      links.Receive(*context_, peer, tag, {.id = id, .into = std::move(into)});
+    });
+  }
+  void ReceiveAnySize(int peer, const MessageTag& tag, std::uint64_t id) override {
+    loop_.WithLinks([&](LinkTable& links) {
+      links.Receive(*context_, peer, tag, {.id = id, .is_any_size = true});
+    });
+  }
+  void Flush() override { loop_.Flush(); }
+
+  void Cancel(std::uint64_t operation) override {
+    loop_.WithLinksAndFlush([&](LinkTable& links) { links.Cancel(*context_, operation); });
+  }
+  void Retire(std::uint64_t operation) override {
+    loop_.WithLinksAndFlush([&](LinkTable& links) { links.Retire(*context_, operation); });
+  }
+
+  bool has_completions() const override { return context_->completions.has_completions(); }
+  void TakeCompletions(std::vector<Completion>& completions) override {
+    context_->completions.Take(completions);
+  }
+
+  void Watch(int peer) override {
+    loop_.WithLinksAndFlush([&](LinkTable& links) { links.Watch(*context_, peer); });
+  }
+
+ private:
+  const std::shared_ptr<TcpTransport> transport_;
+  Loop& loop_;
+  TransportContext* context_ = nullptr;
+};
+
+Result<std::shared_ptr<TcpTransport>> TcpTransport::Listen(TcpTransportOptions options) {
+  Result<std::unique_ptr<Connector>> connector = Connector::Listen(options);
+  if (!connector) return Fail(std::move(connector.error()));
+  UniqueFd epoll(epoll_create1(EPOLL_CLOEXEC));
+  UniqueFd data_epoll(epoll_create1(EPOLL_CLOEXEC));
+  if (!epoll.valid() || !data_epoll.valid()) {
+    return Fail(Error(StatusCode::kResource, "cannot watch the network: {} (see `ulimit -n`)",
+                      std::strerror(errno)));
+  }
+  auto loop = std::make_unique<Loop>(options, std::move(*connector), std::move(epoll),
+                                     std::move(data_epoll));
+  if (Status status = loop->Start(); !status.ok()) return Fail(std::move(status));
+  return std::shared_ptr<TcpTransport>(new TcpTransport(std::move(loop)));
+}
+
+TcpTransport::TcpTransport(std::unique_ptr<Loop> loop) : loop_(std::move(loop)) {}
+TcpTransport::~TcpTransport() { Close(kDestructorCloseTimeout); }
+
+const std::vector<SocketAddress>& TcpTransport::addresses() const { return loop_->addresses(); }
+
+void TcpTransport::Begin(std::uint64_t generation,
+                         std::vector<std::vector<SocketAddress>> addresses_by_rank) {
+  loop_->Begin(generation, std::move(addresses_by_rank));
+}
+
+void TcpTransport::UseThreads(std::shared_ptr<ThreadPool> pool) {
+  loop_->WithLinks([&](LinkTable& links) { links.UseThreads(std::move(pool)); });
+}
+
+void TcpTransport::UseSharedMemory(SharedOutboxes outboxes) {
+  for (const std::span<std::byte> outbox : outboxes.by_local_rank) {
+    Check(outbox.size() >= kOutboxBytes, "an outbox must have kOutboxBytes bytes");
+  }
+  loop_->WithLinks([&](LinkTable& links) {
+    Outboxes shared(std::move(outboxes));
+    Check(shared.Contains(links.resources().rank), "this rank must have an outbox");
+    links.resources().outboxes = std::move(shared);
+  });
+}
+
+void TcpTransport::Close(Duration timeout) { loop_->Close(timeout); }
+void TcpTransport::CloseInForkedChild() noexcept { loop_->CloseInForkedChild(); }
+
+std::unique_ptr<Endpoint> TcpTransport::Open(EndpointOptions options) {
+  return std::make_unique<TcpEndpoint>(shared_from_this(), std::move(options));
+}
+
+bool TcpTransport::Progress() {
+  const bool has_moved = loop_->Progress(/*waits_for_lock=*/false);
+  loop_->HandOverWork();
+  return has_moved;
+}
+
+void TcpTransport::BeginPolling() { loop_->ChangePollers(1); }
+void TcpTransport::EndPolling() { loop_->ChangePollers(-1); }
+
+}  // namespace hora

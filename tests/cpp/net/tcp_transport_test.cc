@@ -1,0 +1,726 @@
+#include "hora/net/transport/tcp_transport.h"
+
+#include <gtest/gtest.h>
+#include <poll.h>
+#include <sys/socket.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <condition_variable>
+#include <deque>
+#include <filesystem>
+#include <map>
+#include <mutex>
+#include <optional>
+
+#include "hora/base/format.h"
+#include "hora/base/wait.h"
+#include "hora/net/secure/handshake.h"
+#include "hora/net/socket/io.h"
+#include "hora/net/socket/tcp_socket.h"
+#include "hora/net/transport/frame.h"
+#include "support/loopback.h"
+#include "support/random_bytes.h"
+
+namespace hora {
+namespace tcp_transport_test {
+
+using std::chrono::milliseconds;
+using std::chrono::seconds;
+using Bytes = std::vector<std::byte>;
+using Kind = TransportFrame::Kind;
+
+constexpr std::size_t kMiB = 1u << 20;
+constexpr MessageTag kTag{.operation = 1};
+constexpr MessageTag kOtherTag{.operation = 2};
+
+ByteStream Over(Bytes& bytes) { return ByteStream({std::span(bytes)}); }
+
+ByteStream InSegments(Bytes& bytes, Random& random, std::size_t longest) {
+  std::vector<std::span<std::byte>> segments;
+  for (std::span<std::byte> rest(bytes); !rest.empty();) {
+    segments.push_back(rest.first(std::min<std::size_t>(rest.size(), random() % (longest + 1))));
+    rest = rest.subspan(segments.back().size());
+  }
+  return ByteStream(std::move(segments));
+}
+
+std::ptrdiff_t CountDescriptors() {
+  return std::distance(std::filesystem::directory_iterator("/proc/self/fd"), {});
+}
+
+// An endpoint whose completions and failures a test can wait for.
+class Port {
+ public:
+  Port(TcpTransport& transport, std::uint64_t context, bool is_control = false)
+      : endpoint_(transport.Open({.context = context,
+                                  .is_control = is_control,
+                                  .wake = [this] { Record([&] { ++wakes_; }); },
+                                  .on_peer_failure =
+                                      [this](int peer, const Status& cause) {
+                                        Record([&] { failures_.emplace_back(peer, cause); });
+                                      }})) {}
+
+  Endpoint* operator->() { return endpoint_.get(); }
+
+  // These methods return the id to wait for.
+  std::uint64_t Send(int peer, const MessageTag& tag, ByteStream bytes) {
+    endpoint_->Send(peer, tag, std::move(bytes), ++last_id_);
+    endpoint_->Flush();
+    return last_id_;
+  }
+  std::uint64_t Receive(int peer, const MessageTag& tag, ByteStream into) {
+    endpoint_->Receive(peer, tag, std::move(into), ++last_id_);
+    endpoint_->Flush();
+    return last_id_;
+  }
+  std::uint64_t Receive(int peer, const MessageTag& tag) {
+    endpoint_->ReceiveAnySize(peer, tag, ++last_id_);
+    endpoint_->Flush();
+    return last_id_;
+  }
+
+  bool IsDone(std::uint64_t id) {
+    std::vector<Completion> taken;
+    endpoint_->TakeCompletions(taken);
+    for (Completion& each : taken) EXPECT_TRUE(done_.emplace(each.id, std::move(each)).second);
+    return done_.contains(id);
+  }
+  Completion Await(std::uint64_t id) {
+    if (AwaitTrue([&] { return IsDone(id); })) return std::move(done_[id]);
+    return {.status = {StatusCode::kTimeout, "the test got no completion"}};
+  }
+  void ExpectOk(std::uint64_t id) { EXPECT_EQ(Await(id).status.ToString(), Status().ToString()); }
+  Bytes AwaitPayload(int peer, const MessageTag& tag) {
+    Completion completion = Await(Receive(peer, tag));
+    EXPECT_TRUE(completion.status.ok()) << completion.status.ToString();
+    return std::move(completion.payload);
+  }
+  bool AwaitWakes(int count) {
+    return AwaitTrue([&] { return wakes_ >= count; });
+  }
+  std::vector<std::pair<int, Status>> AwaitFailures(std::size_t count) {
+    EXPECT_TRUE(AwaitTrue([&] { return failures_.size() >= count; }));
+    const std::lock_guard lock(mutex_);
+    return failures_;
+  }
+
+ private:
+  void Record(const std::function<void()>& change) {
+    const std::lock_guard lock(mutex_);
+    change();
+    changed_.notify_all();
+  }
+  bool AwaitTrue(const std::function<bool()>& condition) {
+    std::unique_lock lock(mutex_);
+    return changed_.wait_until(lock, In(seconds(60)), condition);
+  }
+
+  std::mutex mutex_;
+  std::condition_variable changed_;
+  int wakes_ = 0;
+  std::vector<std::pair<int, Status>> failures_;
+  std::map<std::uint64_t, Completion> done_;
+  std::uint64_t last_id_ = 0;
+  std::unique_ptr<Endpoint> endpoint_;
+};
+
+// Returns once the rank of `to` has read all announcements that the rank of `from` has made.
+void Synchronize(Port& from, int from_rank, Port& to, int to_rank) {
+  constexpr MessageTag kMarker{.operation = ~std::uint64_t{0}};
+  const std::uint64_t received = to.Receive(from_rank, kMarker);
+  from.ExpectOk(from.Send(to_rank, kMarker, {}));
+  to.ExpectOk(received);
+}
+
+struct Setting {
+  const char* name;
+  SecurityMode control;
+  SecurityMode data;
+  bool shares_memory = false;
+  bool is_wide = false;  // two interfaces and two threads
+};
+
+// One transport per rank, all in this process.
+class TcpTransportTest : public ::testing::TestWithParam<Setting> {
+ protected:
+  TcpTransportTest() {
+    options_ = {.bind = {Loopback()},
+                .credentials = SampleCredentials(),
+                .control = GetParam().control,
+                .data = GetParam().data};
+    if (GetParam().is_wide) options_.bind.push_back(*SocketAddress::Parse("127.0.0.2:0"));
+  }
+
+  void Listen(int count) {
+    for (int i = 0; i < count; ++i) {
+      options_.rank = static_cast<int>(transports_.size());
+      transports_.push_back(TcpTransport::Listen(options_).value());
+      addresses_.push_back(transports_.back()->addresses());
+      if (GetParam().is_wide) transports_.back()->UseThreads(pool_);
+    }
+  }
+  void Start(int size) {
+    Listen(size);
+    struct alignas(64) Outbox {
+      std::byte bytes[TcpTransport::kOutboxBytes];
+    };
+    const auto memory = std::make_shared<std::vector<Outbox>>(GetParam().shares_memory ? size : 0);
+    SharedOutboxes outboxes{.owner = memory};
+    for (Outbox& outbox : *memory) outboxes.by_local_rank.emplace_back(outbox.bytes);
+    for (const auto& transport : transports_) {
+      transport->Begin(5, addresses_);
+      if (GetParam().shares_memory) transport->UseSharedMemory(outboxes);
+    }
+  }
+  TcpTransport& Rank(int rank) { return *transports_[static_cast<std::size_t>(rank)]; }
+
+  // Connects to rank 0 as rank 1 without a transport, and returns the channel and the reply.
+  std::pair<Channel, char> DialAsRank1(SecurityMode mode, const ChannelId& channel_id) {
+    const Handshake::Options options{
+        .security_mode = mode,
+        .credentials = SampleCredentials(),
+        .self = {.rank = 1, .generation = 5, .channel_id = channel_id}};
+    Channel channel =
+        Handshake::Run(Dial(addresses_[0][0], In(seconds(20))).value(), options, In(seconds(20)))
+            .value();
+    char reply = 0;
+    while (channel.Read(std::as_writable_bytes(std::span(&reply, 1))).value() == 0) {
+      if (!AwaitSocket(channel.fd(), POLLIN, In(seconds(20)))) break;
+    }
+    return {std::move(channel), reply};
+  }
+  Channel ConnectAsRank1(bool is_control = false, std::uint16_t stripe = 0) {
+    const bool is_separate = is_control && GetParam().control != GetParam().data;
+    auto [channel, reply] =
+        DialAsRank1(is_control ? GetParam().control : GetParam().data,
+                    {.kind = is_separate ? ChannelId::Kind::kControl : ChannelId::Kind::kData,
+                     .stripe = stripe});
+    EXPECT_EQ(reply, 'W');
+    return std::move(channel);
+  }
+
+  TcpTransportOptions options_;
+  const std::shared_ptr<ThreadPool> pool_ = std::make_shared<ThreadPool>(2);
+  const ThreadPool::IdleScope idle_{pool_.get()};
+  std::vector<std::shared_ptr<TcpTransport>> transports_;
+  std::vector<std::vector<SocketAddress>> addresses_;
+};
+
+void WriteFrame(Channel& channel, const TransportFrame& frame, const Bytes& payload = {}) {
+  const FrameHeader header = EncodeTransportFrame(frame);
+  Bytes bytes(header.size() + payload.size());
+  std::ranges::copy(payload, std::ranges::copy(header, bytes.begin()).out);
+  ASSERT_EQ(channel.Write(bytes).value(), bytes.size());
+  ASSERT_TRUE(channel.Flush().value());
+}
+
+INSTANTIATE_TEST_SUITE_P(
+    Settings, TcpTransportTest,
+    ::testing::Values(Setting{"Tls", SecurityMode::kTls, SecurityMode::kTls},
+                      Setting{"MacAndChecksum", SecurityMode::kMac, SecurityMode::kChecksum},
+                      Setting{"SharedMemory", SecurityMode::kTls, SecurityMode::kChecksum, true},
+                      Setting{"Wide", SecurityMode::kTls, SecurityMode::kTls, false, true}),
+    [](const auto& tested) { return std::string(tested.param.name); });
+
+TEST_P(TcpTransportTest, MessagesOfEverySizeArrive) {
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  for (const std::size_t size :
+       {std::size_t{0}, std::size_t{1}, kMaxInlineBytes, kMaxInlineBytes + 1, kChunkBytes,
+        kChunkBytes + 1, 3 * kMiB, std::size_t{kEagerCredit + 1}}) {
+    Bytes sent = RandomBytes(size, size), got(size);
+    const std::uint64_t receive = b.Receive(0, kTag, Over(got));
+    a.ExpectOk(a.Send(1, kTag, Over(sent)));
+    const Completion completion = b.Await(receive);
+    EXPECT_TRUE(completion.status.ok()) << completion.status.ToString();
+    EXPECT_EQ(completion.peer, 0);
+    EXPECT_EQ(completion.message_bytes, size);
+    EXPECT_TRUE(got == sent) << size;
+  }
+}
+
+TEST_P(TcpTransportTest, MessagesWaitForTheirContextAndMatchInOrder) {
+  Start(2);
+  Port a(Rank(0), 1, /*is_control=*/true);
+  std::vector<Bytes> sent{RandomBytes(kMiB, 1), RandomBytes(5, 2), RandomBytes(9, 3)};
+  a.ExpectOk(a.Send(1, kTag, Over(sent[0])));
+  a.ExpectOk(a.Send(1, kOtherTag, Over(sent[1])));
+  a.ExpectOk(a.Send(1, kTag, Over(sent[2])));
+  Port b(Rank(1), 1, /*is_control=*/true);
+  EXPECT_TRUE(b.AwaitPayload(0, kOtherTag) == sent[1]);
+  EXPECT_TRUE(b.AwaitPayload(0, kTag) == sent[0]);
+  EXPECT_TRUE(b.AwaitPayload(0, kTag) == sent[2]);
+}
+
+TEST_P(TcpTransportTest, WrongSizeIsAMismatchThatLeavesTheBufferUnchanged) {
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  for (const std::size_t size : {std::size_t{8}, kMiB, std::size_t{kEagerCredit + 1}}) {
+    Bytes sent(size, std::byte{1}), got(16);
+    const std::uint64_t send = a.Send(1, kTag, Over(sent));
+    const Completion completion = b.Await(b.Receive(0, kTag, Over(got)));
+    EXPECT_EQ(completion.status.code(), StatusCode::kMismatch);
+    EXPECT_EQ(completion.message_bytes, size);
+    EXPECT_EQ(got, Bytes(16));
+    a.ExpectOk(send);
+  }
+}
+
+TEST_P(TcpTransportTest, UnreadMessagesHoldUpOnlyTheirOwnContext) {
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1), other_a(Rank(0), 2), other_b(Rank(1), 2);
+  Bytes sent = RandomBytes(5 * kMiB);
+  std::vector<std::uint64_t> sends;
+  for (int i = 0; i < 5; ++i) sends.push_back(a.Send(1, kTag, Over(sent)));
+  a.ExpectOk(sends[2]);
+  other_a.ExpectOk(other_a.Send(1, kTag, Over(sent)));
+  EXPECT_TRUE(other_b.AwaitPayload(0, kTag) == sent);
+  Synchronize(other_b, 1, other_a, 0);
+  EXPECT_FALSE(a.IsDone(sends[3]));
+  for (int i = 0; i < 5; ++i) EXPECT_TRUE(b.AwaitPayload(0, kTag) == sent);
+  a.ExpectOk(sends[4]);
+  a.ExpectOk(a.Send(1, kTag, Over(sent)));  // the credit is back
+}
+
+TEST_P(TcpTransportTest, SmallMessageOvertakesALargeTransferOfAnotherContext) {
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1), other_a(Rank(0), 2), other_b(Rank(1), 2);
+  Synchronize(a, 0, b, 1);
+  const Transport::PollingScope polls_0(&Rank(0)), polls_1(&Rank(1));
+  Bytes large(15 * kMiB), large_got(large.size()), small(kChunkBytes);
+  const std::uint64_t large_receive = b.Receive(0, kTag, Over(large_got));
+  const std::uint64_t small_receive = other_b.Receive(0, kTag);
+  a.Send(1, kTag, Over(large));
+  other_a.Send(1, kTag, Over(small));
+  const auto poll_until = [&](Port& port, std::uint64_t id) {
+    for (const TimePoint deadline = In(seconds(60)); !port.IsDone(id) && Now() < deadline;) {
+      if (!(Rank(0).Progress() | Rank(1).Progress())) YieldCore();
+    }
+    port.ExpectOk(id);
+  };
+  poll_until(other_b, small_receive);
+  EXPECT_FALSE(b.IsDone(large_receive));
+  poll_until(b, large_receive);
+}
+
+TEST_P(TcpTransportTest, CanceledSendIsNeverDeliveredInPart) {
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  Synchronize(a, 0, b, 1);
+  Bytes got(12 * kMiB), second = RandomBytes(got.size());
+  const std::uint64_t receive = b.Receive(0, kTag, Over(got));
+  {
+    // Rank 1 does not read, so the socket fills in the middle of a chunk.
+    const Transport::PollingScope polls_0(&Rank(0)), polls_1(&Rank(1));
+    Bytes first(got.size(), std::byte{1});
+    const std::uint64_t send = a.Send(1, kTag, Over(first));
+    for (int i = 0; i < 8; ++i) Rank(0).Progress();
+    ASSERT_FALSE(a.IsDone(send));
+    a->Cancel(kTag.operation);
+    std::ranges::fill(first, std::byte{2});
+  }
+  a.ExpectOk(a.Send(1, kTag, Over(second)));
+  b.ExpectOk(receive);
+  EXPECT_TRUE(got == second);
+}
+
+TEST_P(TcpTransportTest, CanceledReceiveFreesItsMemoryAndLosesNoMessage) {
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  Synchronize(a, 0, b, 1);
+  Bytes sent = RandomBytes(12 * kMiB), got(sent.size());
+  const std::uint64_t receive = b.Receive(0, kTag, Over(got));
+  {
+    const Transport::PollingScope polls_1(&Rank(1));
+    a.Send(1, kTag, Over(sent));
+    for (const TimePoint deadline = In(seconds(60)); got[0] != sent[0] && Now() < deadline;) {
+      Rank(1).Progress();
+    }
+    ASSERT_FALSE(b.IsDone(receive));
+    b->Cancel(kTag.operation);
+    std::ranges::fill(got, std::byte{0});
+  }
+  EXPECT_TRUE(b.AwaitPayload(0, kTag) == sent);
+  EXPECT_TRUE(got == Bytes(got.size()));
+}
+
+TEST_P(TcpTransportTest, RetiredOperationsAndClosedContextsDropTheirMessages) {
+  Start(2);
+  Port a(Rank(0), 1);
+  std::optional<Port> b(std::in_place, Rank(1), 1);
+  Bytes large(kEagerCredit + 1), medium(6 * kMiB);
+  const std::uint64_t present = a.Send(1, kTag, Over(large));
+  Synchronize(a, 0, *b, 1);
+  (*b)->Retire(kTag.operation + 1);
+  a.ExpectOk(present);
+  for (int i = 0; i < 4; ++i) a.ExpectOk(a.Send(1, kTag, Over(medium)));
+  const std::uint64_t kept = a.Send(1, kOtherTag, Over(large));
+  Synchronize(a, 0, *b, 1);
+  Synchronize(*b, 1, a, 0);
+  EXPECT_FALSE(a.IsDone(kept));
+  b.reset();
+  a.ExpectOk(kept);
+  for (int i = 0; i < 4; ++i) a.ExpectOk(a.Send(1, kOtherTag, Over(medium)));
+}
+
+TEST_P(TcpTransportTest, ContextsShareOneConnectionPerPeerAndSecurityMode) {
+  constexpr int kRanks = 6;
+  Start(kRanks);
+  const std::ptrdiff_t before = CountDescriptors();
+  OnThreads(kRanks, [&](int rank) {
+    for (std::uint64_t context = 0; context < 10; ++context) {
+      Port port(Rank(rank), context, /*is_control=*/context % 2 == 0);
+      std::vector<std::uint64_t> ids;
+      for (int step = 1; step < kRanks; ++step) {  // both ends of every pair dial
+        ids.push_back(port.Send((rank + step) % kRanks, kTag, {}));
+        ids.push_back(port.Receive((rank + step) % kRanks, kTag));
+      }
+      for (const std::uint64_t id : ids) port.ExpectOk(id);
+    }
+  });
+  const int expected = kRanks * (kRanks - 1) * (GetParam().control == GetParam().data ? 1 : 2);
+  // The dials that have lost may still be closing.
+  for (const TimePoint deadline = In(seconds(20));
+       CountDescriptors() - before > expected && Now() < deadline;) {
+    YieldCore();
+  }
+  EXPECT_EQ(CountDescriptors() - before, expected);
+}
+
+TEST_P(TcpTransportTest, BacklogOpensStripesWithinTheBudget) {
+  constexpr int kRanks = 9;
+  Start(kRanks);
+  const std::ptrdiff_t before = CountDescriptors();
+  const int expected = 2 * (kRanks - 1 + (GetParam().shares_memory ? 0 : 24));
+  Port root(Rank(0), 1);
+  Bytes sent = RandomBytes(kMiB);
+  for (int rank = 1; rank < kRanks; ++rank) {
+    Port port(Rank(rank), 1);
+    const std::uint64_t send = root.Send(rank, kTag, Over(sent));
+    EXPECT_TRUE(port.AwaitPayload(0, kTag) == sent);
+    root.ExpectOk(send);
+  }
+  for (const TimePoint deadline = In(seconds(20));
+       CountDescriptors() - before != expected && Now() < deadline;) {
+    YieldCore();
+  }
+  EXPECT_EQ(CountDescriptors() - before, expected);
+}
+
+TEST_P(TcpTransportTest, ChunkThatOvertakesItsAnnouncementWaits) {
+  Start(2);
+  Port port(Rank(0), 1);
+  Channel primary = ConnectAsRank1(), stripe = ConnectAsRank1(false, 1);
+  const Bytes sent = RandomBytes(100);
+  WriteFrame(stripe, {.kind = Kind::kChunk, .length = 100, .message = 2}, sent);
+  WriteFrame(primary, {.kind = Kind::kInline, .context = 1, .message = 1, .tag = kOtherTag});
+  port.ExpectOk(port.Receive(1, kOtherTag));
+  WriteFrame(primary,
+             {.kind = Kind::kEager, .context = 1, .message = 2, .value = 100, .tag = kTag});
+  EXPECT_EQ(port.AwaitPayload(1, kTag), sent);
+}
+
+TEST_P(TcpTransportTest, CloseDeliversSentMessagesAndThenReportsShutDown) {
+  Start(2);
+  Port b(Rank(1), 1), control_b(Rank(1), 2, /*is_control=*/true);
+  Bytes sent = RandomBytes(10 * kMiB);
+  {
+    Port a(Rank(0), 1), control_a(Rank(0), 2, /*is_control=*/true);
+    control_b->Watch(0);
+    Synchronize(control_a, 0, control_b, 1);
+    const std::uint64_t send = a.Send(1, kTag, Over(sent));
+    const std::uint64_t receive = a.Receive(1, kTag);
+    Rank(0).Close(seconds(60));
+    a.ExpectOk(send);
+    EXPECT_EQ(a.Await(receive).status.code(), StatusCode::kShutDown);
+    EXPECT_EQ(a.Await(a.Send(1, kTag, {})).status.code(), StatusCode::kShutDown);
+  }
+  EXPECT_EQ(b.Await(b.Receive(0, kOtherTag)).status.code(), StatusCode::kShutDown);
+  EXPECT_EQ(control_b.Await(control_b.Receive(0, kTag)).status.code(), StatusCode::kShutDown);
+  EXPECT_TRUE(b.AwaitPayload(0, kTag) == sent);
+  EXPECT_EQ(b.Await(b.Send(0, kTag, {})).status.code(), StatusCode::kShutDown);
+  EXPECT_TRUE(control_b.AwaitFailures(0).empty());
+}
+
+TEST_P(TcpTransportTest, DisconnectedPeerFailsButItsMessagesRemain) {
+  Start(2);
+  Port port(Rank(0), 1);
+  std::optional<Channel> control = ConnectAsRank1(/*is_control=*/true), data;
+  if (GetParam().control != GetParam().data) data = ConnectAsRank1();
+  port->Watch(1);
+  const Bytes sent = RandomBytes(10);
+  WriteFrame(data ? *data : *control,
+             {.kind = Kind::kInline, .context = 1, .message = 1, .value = 10, .tag = kTag}, sent);
+  const std::uint64_t pending = port.Receive(1, kOtherTag);
+  control.reset();
+  const Status status = port.Await(pending).status;
+  EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
+  EXPECT_TRUE(status.message().starts_with("disconnected: 127.0.0.")) << status.message();
+  EXPECT_EQ(port.AwaitPayload(1, kTag), sent);
+  EXPECT_EQ(port.AwaitFailures(1), (std::vector{std::pair(1, status)}));
+  Port late(Rank(0), 2);
+  late->Watch(1);
+  EXPECT_EQ(late.AwaitFailures(1), (std::vector{std::pair(1, status)}));
+}
+
+TEST_P(TcpTransportTest, OnlyASilentPeerFailsItsWatcher) {
+  options_.heartbeat = milliseconds(500);
+  Start(3);
+  const Channel silent = ConnectAsRank1(/*is_control=*/true);
+  Port port(Rank(0), 1);
+  port->Watch(2);  // rank 2 has no endpoint
+  port->Watch(1);
+  EXPECT_TRUE(port.AwaitWakes(8));
+  const auto failures = port.AwaitFailures(1);
+  ASSERT_EQ(failures.size(), 1u);
+  EXPECT_EQ(failures[0].first, 1);
+  EXPECT_TRUE(failures[0].second.message().starts_with("has been silent for 0.5 s"))
+      << failures[0].second.message();
+}
+
+TEST_P(TcpTransportTest, InvalidFrameFailsThePeer) {
+  const std::vector<std::pair<TransportFrame, std::string>> cases{
+      {{.kind = static_cast<Kind>(99)}, "an unknown kind"},
+      {{.kind = Kind::kHeartbeat, .context = 1}, "a nonzero unused field"},
+      {{.kind = Kind::kInline, .message = 2, .value = kMiB}, "a size that is out of range"},
+      {{.kind = Kind::kOffer, .message = 7}, "a number out of sequence"},
+      {{.kind = Kind::kEager, .message = 2, .value = 9 * kMiB}, "more bytes than its credit"},
+      {{.kind = Kind::kChunk, .length = 1, .message = 2}, "an unknown message"},
+      {{.kind = Kind::kChunk, .length = 2, .message = 1, .value = 9 * kMiB - 1}, "bytes that its"},
+      {{.kind = Kind::kSharedChunk, .length = 1, .message = 1}, "a slot that holds no chunk"},
+      {{.kind = Kind::kReady, .message = 1}, "an unknown message"}};
+  for (const auto& [frame, fault] : cases) {
+    transports_.clear();
+    addresses_.clear();
+    Start(2);
+    Channel channel = ConnectAsRank1();
+    WriteFrame(channel, {.kind = Kind::kEager, .message = 1, .value = 9 * kMiB});
+    WriteFrame(channel, frame);
+    Port port(Rank(0), 1);
+    const Status status = port.Await(port.Receive(1, kTag)).status;
+    EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
+    EXPECT_NE(status.message().find("received a frame with " + fault), std::string::npos)
+        << status.message();
+  }
+}
+
+TEST_P(TcpTransportTest, DialWaitsForAPeerThatHasNotBegun) {
+  Listen(2);
+  Rank(1).Begin(5, addresses_);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  const std::uint64_t send = b.Send(0, kTag, {});
+  Rank(0).Begin(5, addresses_);
+  b.ExpectOk(send);
+  a.ExpectOk(a.Receive(1, kTag));
+}
+
+class TcpTransportDialTest : public TcpTransportTest {
+ protected:
+  // Returns the message with which the send of the last rank to rank 0 fails.
+  std::string DialError() {
+    transports_.back()->Begin(5, addresses_);
+    Port port(*transports_.back(), 1);
+    const Status status = port.Await(port.Send(0, kTag, {})).status;
+    EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
+    EXPECT_EQ(status.reason(), ErrorReason::kUnreachable);
+    const std::string prefix = addresses_[0][0].ToString() + ": ";
+    EXPECT_TRUE(status.message().starts_with(prefix)) << status.message();
+    return status.message().substr(prefix.size());
+  }
+};
+
+INSTANTIATE_TEST_SUITE_P(Settings, TcpTransportDialTest,
+                         ::testing::Values(Setting{"Tls", SecurityMode::kTls, SecurityMode::kTls},
+                                           Setting{"MacAndChecksum", SecurityMode::kMac,
+                                                   SecurityMode::kChecksum}),
+                         [](const auto& tested) { return std::string(tested.param.name); });
+
+TEST_P(TcpTransportDialTest, PeerThatNeverBeginsTimesOut) {
+  options_.connect_timeout = milliseconds(100);
+  Listen(2);
+  EXPECT_TRUE(DialError().starts_with("the handshake timed out; the peer has not completed"));
+}
+
+TEST_P(TcpTransportDialTest, StaleGenerationIsRejected) {
+  Listen(2);
+  Rank(0).Begin(6, addresses_);
+  EXPECT_TRUE(
+      DialError().starts_with("the peer is in generation 6, but this process is still in 5"));
+}
+
+TEST_P(TcpTransportDialTest, DeadPeerFailsImmediately) {
+  options_.connect_timeout = seconds(600);
+  Listen(2);
+  transports_[0].reset();
+  EXPECT_TRUE(DialError().starts_with("connection refused"));
+}
+
+TEST_P(TcpTransportDialTest, WrongRankAtTheAddressIsAnError) {
+  Listen(3);
+  std::swap(addresses_[0], addresses_[1]);
+  Rank(1).Begin(5, addresses_);
+  EXPECT_EQ(DialError(), "rank 1 listens there instead");
+}
+
+TEST_P(TcpTransportDialTest, WrongKeyIsAnError) {
+  options_.connect_timeout = seconds(1);
+  Listen(1);
+  options_.credentials = SampleCredentials(9);
+  Listen(1);
+  Rank(0).Begin(5, addresses_);
+  EXPECT_TRUE(DialError().starts_with("the peer claims job 'a-job' but does not have its key"));
+}
+
+TEST_P(TcpTransportDialTest, UnreachableSecondInterfaceFallsBackToTheFirst) {
+  options_.bind.push_back(*SocketAddress::Parse("127.0.0.2:0"));
+  Listen(2);
+  for (auto& addresses : addresses_) {
+    addresses[1] = TcpListener::Open(options_.bind[1])->address();  // which is closed again
+  }
+  for (const auto& transport : transports_) transport->Begin(5, addresses_);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  Bytes sent = RandomBytes(2 * kMiB);
+  a.ExpectOk(a.Send(1, kTag, Over(sent)));
+  EXPECT_TRUE(b.AwaitPayload(0, kTag) == sent);
+}
+
+TEST_P(TcpTransportDialTest, UnauthenticatedConnectionsDoNotDelayRanks) {
+  Start(2);
+  std::vector<UniqueFd> unauthenticated;
+  for (int i = 0; i < 100; ++i) {
+    unauthenticated.push_back(Dial(addresses_[0][0], In(seconds(20))).value());
+    const std::string_view request = i % 2 == 0 ? "GET / HTTP/1.1\r\n\r\n" : "";
+    send(unauthenticated.back().get(), request.data(), request.size(), MSG_NOSIGNAL);
+  }
+  const TimePoint began = Now();
+  Port port(Rank(1), 1);
+  port.ExpectOk(port.Send(0, kTag, {}));
+  EXPECT_LT(Now() - began, kHandshakeTimeout);
+}
+
+TEST_P(TcpTransportDialTest, SlowHandshakeOfAMemberOutlastsASilentConnection) {
+  Start(2);
+  Handshake slow(Dial(addresses_[0][0], In(seconds(20))).value(),
+                 {.security_mode = GetParam().data,
+                  .credentials = SampleCredentials(),
+                  .self = {.rank = 1, .generation = 5, .channel_id = {ChannelId::Kind::kData}}});
+  Handshake::Progress progress = slow.Advance();
+  const UniqueFd silent = Dial(addresses_[0][0], In(seconds(20))).value();
+  ASSERT_TRUE(AwaitSocket(silent.get(), POLLRDHUP, In(seconds(20))));
+  while (progress == Handshake::Progress::kWantsRead) {
+    ASSERT_TRUE(AwaitSocket(slow.fd(), POLLIN, In(seconds(20))));
+    progress = slow.Advance();
+  }
+  EXPECT_EQ(progress, Handshake::Progress::kDone) << slow.failure().ToString();
+}
+
+TEST_P(TcpTransportDialTest, ForkedChildClosesTheListener) {
+  Start(2);
+  int ready[2];
+  ASSERT_EQ(pipe(ready), 0);
+  const UniqueFd read_end(ready[0]), write_end(ready[1]);
+  char byte = 0;
+  const pid_t child = fork();
+  if (child == 0) {
+    Rank(0).CloseInForkedChild();
+    if (write(write_end.get(), &byte, 1) == 1) pause();
+    _exit(0);
+  }
+  EXPECT_EQ(read(read_end.get(), &byte, 1), 1);
+  transports_[0].reset();
+  // The connection would succeed if the child still held the listener.
+  EXPECT_FALSE(Dial(addresses_[0][0], In(seconds(20)), /*retry_refused=*/false));
+  kill(child, SIGKILL);
+  EXPECT_EQ(waitpid(child, nullptr, 0), child);
+}
+
+using TcpTransportChecksumTest = TcpTransportTest;
+INSTANTIATE_TEST_SUITE_P(Settings, TcpTransportChecksumTest,
+                         ::testing::Values(Setting{"", SecurityMode::kTls,
+                                                   SecurityMode::kChecksum}),
+                         [](const auto&) { return "TlsAndChecksum"; });
+
+TEST_P(TcpTransportChecksumTest, ControlMessagesCannotUseTheWeakerMode) {
+  Start(2);
+  EXPECT_EQ(DialAsRank1(SecurityMode::kChecksum, {ChannelId::Kind::kControl}).second, 'P');
+  Channel data = ConnectAsRank1(), control = ConnectAsRank1(/*is_control=*/true);
+  Port control_port(Rank(0), 1, /*is_control=*/true), data_port(Rank(0), 2);
+  const std::uint64_t receive = control_port.Receive(1, kTag);
+  WriteFrame(data, {.kind = Kind::kInline, .context = 1, .message = 1, .tag = kTag});
+  WriteFrame(data, {.kind = Kind::kInline, .context = 2, .message = 2, .tag = kTag});
+  data_port.ExpectOk(data_port.Receive(1, kTag));
+  EXPECT_FALSE(control_port.IsDone(receive));
+}
+
+TEST_P(TcpTransportChecksumTest, MessageIsNotDeliveredBeforeItsRecordIsVerified) {
+  Start(2);
+  Channel channel = ConnectAsRank1();
+  Port port(Rank(0), 1);
+  const std::uint64_t receive = port.Receive(1, kTag);
+  // Writes one record to another socket, and sends all of it but the last byte.
+  int ends[2];
+  ASSERT_EQ(socketpair(AF_UNIX, SOCK_STREAM, 0, ends), 0);
+  const UniqueFd write_end(ends[0]), read_end(ends[1]), socket(dup(channel.fd()));
+  ASSERT_EQ(dup2(write_end.get(), channel.fd()), channel.fd());
+  WriteFrame(channel, {.kind = Kind::kInline, .context = 1, .message = 1, .value = 4, .tag = kTag},
+             Bytes(4 + kFrameHeaderBytes));
+  Bytes record(1000);
+  record.resize(ReceiveSome(read_end.get(), record).value() - 1);
+  ASSERT_EQ(SendSome(socket.get(), record).value(), record.size());
+  shutdown(socket.get(), SHUT_WR);
+  EXPECT_EQ(port.Await(receive).status.code(), StatusCode::kPeerFailed);
+}
+
+// All ranks derive the same messages from the seed, and post them in their own order and layout.
+void ExchangeRandomMessages(TcpTransport& transport, int rank, int size, std::uint64_t seed) {
+  Port port(transport, seed, /*is_control=*/seed % 3 == 0);
+  Random plan(seed), own(seed * 100 + static_cast<std::uint64_t>(rank));
+  for (std::uint64_t operation = 0; operation < 24; operation += 2) {
+    std::deque<Bytes> buffers;
+    std::vector<std::function<std::uint64_t()>> posts;
+    std::vector<std::pair<Bytes*, Bytes>> expected;
+    for (std::uint64_t step = 0; step < 12; ++step) {
+      const int from = static_cast<int>(plan() % size);
+      const int to = (from + 1 + static_cast<int>(plan() % (size - 1))) % size;
+      const std::size_t bytes = plan() % (std::size_t{1} << plan() % 22);
+      const MessageTag tag{.operation = operation + (plan() % 4 == 0), .step = step};
+      if (rank != from && rank != to) continue;
+      Bytes content = RandomBytes(bytes, seed + operation * 100 + step);
+      Bytes& buffer = buffers.emplace_back(rank == from ? content : Bytes(bytes));
+      const ByteStream stream = InSegments(buffer, own, std::size_t{64} << own() % 16);
+      if (rank == to && tag.operation == operation) expected.emplace_back(&buffer, content);
+      posts.emplace_back([=, &port] {
+        const auto id = rank == from ? port.Send(to, tag, stream) : port.Receive(from, tag, stream);
+        return tag.operation == operation ? id : 0;
+      });
+    }
+    std::ranges::shuffle(posts, own);
+    std::vector<std::uint64_t> ids;
+    for (const auto& post : posts) ids.push_back(post());
+    port->Cancel(operation + 1);
+    std::erase(ids, 0);
+    if (own() % 2 == 0) {
+      const Transport::PollingScope polls(&transport);
+      for (int i = 0; i < 20; ++i) transport.Progress();
+    }
+    for (const std::uint64_t id : ids) port.ExpectOk(id);
+    for (const auto& [got, content] : expected) ASSERT_TRUE(*got == content);
+    port->Retire(operation + 2);
+  }
+}
+
+TEST_P(TcpTransportTest, RandomTrafficWithCancellationsArrivesIntact) {
+  constexpr int kRanks = 3, kContexts = 3;
+  const std::uint64_t seed = 1000 * static_cast<std::uint64_t>(GTEST_FLAG_GET(random_seed) + 1);
+  Start(kRanks);
+  OnThreads(kRanks * kContexts, [&](int thread) {
+    SCOPED_TRACE(fmt::format("--gtest_random_seed={}", GTEST_FLAG_GET(random_seed)));
+    ExchangeRandomMessages(Rank(thread % kRanks), thread % kRanks, kRanks, seed + thread / kRanks);
+  });
+  OnThreads(kRanks, [&](int rank) { transports_[static_cast<std::size_t>(rank)].reset(); });
+}
+
+}  // namespace tcp_transport_test
+}  // namespace hora
