@@ -13,6 +13,8 @@ namespace {
 
 constexpr Duration kHandshakeRetryInterval = std::chrono::milliseconds(50);
 constexpr Duration kMaxHandshakeBackoff = std::chrono::seconds(4);
+// An Acceptor may close a connection whose handshake has taken this long.
+constexpr Duration kSlowHandshake = std::chrono::seconds(1);
 
 // Randomized, because ranks that all retry at once would overload the peer again.
 Duration RandomBackoff(TimePoint deadline) {
@@ -24,7 +26,7 @@ Duration RandomBackoff(TimePoint deadline) {
 
 Result<Channel> ConnectAuthenticated(const std::function<Result<UniqueFd>()>& dial,
                                      const Handshake::Options& options, TimePoint deadline,
-                                     Duration retry_for) {
+                                     Duration retry_for, Duration handshake_timeout) {
   TimePoint last_attempt = deadline;
   for (;;) {
     Result<UniqueFd> socket = dial();
@@ -32,10 +34,10 @@ Result<Channel> ConnectAuthenticated(const std::function<Result<UniqueFd>()>& di
     const TimePoint began = Now();
     last_attempt = std::min(last_attempt, began + retry_for);
     Result<Channel> channel =
-        Handshake::Run(std::move(*socket), options, std::min(deadline, began + kHandshakeTimeout));
+        Handshake::Run(std::move(*socket), options, std::min(deadline, began + handshake_timeout));
     if (channel || channel.error().code() == StatusCode::kInvalidArgument) return channel;
     const bool is_busy = channel.error().code() == StatusCode::kTimeout;
-    if (is_busy) last_attempt = deadline;
+    if (is_busy || Now() - began >= kSlowHandshake) last_attempt = deadline;
     if (Now() + kHandshakeRetryInterval >= last_attempt) return channel;
     const TimePoint retry_at =
         Now() + (is_busy ? RandomBackoff(deadline) : kHandshakeRetryInterval);

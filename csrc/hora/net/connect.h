@@ -11,12 +11,16 @@
 
 namespace hora {
 
+inline constexpr Duration kRetryAfterCloseFor = std::chrono::seconds(2);
+
 // Connects with `dial` and runs the handshake. Blocks. Requires options.peer_name. Errors of `dial`
 // are not retried. If the peer closes the connection during the handshake, retries only for
 // `retry_for`: the peer may be at capacity or restarting, but may also have a different key. If the
-// handshake times out, retries until the deadline, because the peer may be busy with many ranks.
+// handshake takes longer than `handshake_timeout`, or fails after a second or more, retries until
+// the deadline, because one of the hosts may be overloaded.
 Result<Channel> ConnectAuthenticated(const std::function<Result<UniqueFd>()>& dial,
                                      const Handshake::Options& options, TimePoint deadline,
-                                     Duration retry_for = std::chrono::seconds(2));
+                                     Duration retry_for = kRetryAfterCloseFor,
+                                     Duration handshake_timeout = kHandshakeTimeout);
 
 }  // namespace hora

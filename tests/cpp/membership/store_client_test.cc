@@ -23,10 +23,12 @@ namespace {
 using std::chrono::milliseconds;
 using std::chrono::seconds;
 
-// Accepts one client and passes its stream to `serve`.
-std::jthread ServeOne(TcpListener& listener, const std::function<void(StoreStream&)>& serve) {
-  return std::jthread([&listener, serve] {
+// Accepts one client, `delay` after it has connected, and passes its stream to `serve`.
+std::jthread ServeOne(TcpListener& listener, const std::function<void(StoreStream&)>& serve,
+                      Duration delay = {}) {
+  return std::jthread([&listener, serve, delay] {
     ASSERT_TRUE(AwaitSocket(listener.fd(), POLLIN, In(seconds(20))));
+    std::this_thread::sleep_for(delay);
     auto socket = listener.Accept();
     ASSERT_TRUE(socket && socket->valid());
     auto channel = Handshake::Run(std::move(*socket),
@@ -69,6 +71,16 @@ TEST(StoreClient, ErrorReplyShortlyAfterTheDeadlineIsReceived) {
   const auto value = (*store)->Get("key", In(milliseconds(50)));
   ASSERT_FALSE(value);
   EXPECT_EQ(value.error().message(), "the key was not set");
+}
+
+TEST(StoreClient, KeepsItsConnectionToAnOverloadedStore) {
+  auto listener = TcpListener::Open(Loopback());
+  ASSERT_TRUE(listener) << listener.error().ToString();
+  const std::jthread server = ServeOne(
+      *listener, [](StoreStream&) {}, kHandshakeTimeout + milliseconds(100));
+  const auto store = ConnectToStore(listener->address(), 0, SampleCredentials(), SecurityMode::kMac,
+                                    In(seconds(20)));
+  EXPECT_TRUE(store) << store.error().ToString();
 }
 
 // The server thread exits when the client closes the connection.

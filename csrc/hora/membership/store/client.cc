@@ -27,6 +27,8 @@ namespace hora {
 namespace {
 
 constexpr Duration kSetTimeout = std::chrono::seconds(30);
+// All ranks connect at once. A rank that gave up early would only add to the load of the store.
+constexpr Duration kStoreHandshakeTimeout = std::chrono::minutes(1);
 // The store replies at the deadline, naming the missing ranks. The client waits this much longer.
 constexpr Duration kReplyGracePeriod = std::chrono::seconds(1);
 // Launchers may be started by hand, one by one. A rank warns after waiting this long for the store.
@@ -92,7 +94,8 @@ Status StoreClient::Connect(TimePoint deadline, bool wait_for_server) {
     return wait_for_server ? DialWithWarning(deadline)
                            : Dial(address_, deadline, /*retry_refused=*/false);
   };
-  Result<Channel> channel = ConnectAuthenticated(dial, handshake_, deadline);
+  Result<Channel> channel =
+      ConnectAuthenticated(dial, handshake_, deadline, kRetryAfterCloseFor, kStoreHandshakeTimeout);
   if (!channel) return WithStorePrefix(channel.error());
   stream_.emplace(std::move(*channel), kMaxStoreReplyBytes);
   return Status::Ok();
