@@ -38,6 +38,8 @@ SECONDS ?= 60
 # The goals of `make bench`, and the rows of `make bench-algorithms`. Empty means all.
 GOALS ?=
 ROWS ?=
+# An interpreter with the earlier version that `make bench` compares with. Empty means build it.
+REFERENCE_PYTHON ?=
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
@@ -173,10 +175,10 @@ wheels-arm: $(RUN_SETUP) ## Build aarch64 wheels and test them under qemu (insta
 	tools/gather_arm_packages.sh
 	tools/make_wheels.sh aarch64 "$(VENV)" "$(TORCH)" $(PYTHONS)
 
-bench: $(INSTALL) ## Measure and publish the performance goals (10 minutes); GOALS="G1 G5" selects some
+bench: $(INSTALL) ## Measure and publish the performance goals (12 minutes); GOALS="C1 H3" selects some
 	cmake build/release -DHORA_BUILD_BENCHMARKS=ON
-	cmake --build build/release --target coordinator
-	$(BIN)/python -m benchmarks.goals --publish $(GOALS)
+	cmake --build build/release --target cache_lines
+	$(BIN)/python -m benchmarks.goals --publish --reference-python="$(REFERENCE_PYTHON)" $(GOALS)
 
 bench-codecs: $(INSTALL) ## Measure codecs between two hosts on a slow network link (needs root)
 	$(BIN)/python benchmarks/algorithms/slow_links.py

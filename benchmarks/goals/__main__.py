@@ -2,8 +2,8 @@
 
     python -m benchmarks.goals [GOAL...] [--publish | --quick | --seconds S] [--output FILE]
 
-goals.py defines the goals, measure.py times them, jobs.py starts the ranks, and report.py publishes
-the saved results. The exit status is 1 if a measurement failed. A missed goal is not a failure.
+cluster_goals.py and host_goals.py define the goals, and report.py publishes the saved figures.
+The exit status is 1 if a measurement failed. A missed goal is not a failure.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ import sys
 import time
 from pathlib import Path
 
-from benchmarks.goals import report, results
-from benchmarks.goals.goals import GOALS
-from benchmarks.goals.jobs import JobPool
+from benchmarks.goals import cluster_goals, host_goals, report, results
 from benchmarks.goals.measure import Bench
+
+GOALS = {f"C{n}": getattr(cluster_goals, f"c{n}") for n in range(1, 11)}
+GOALS |= {f"H{n}": getattr(host_goals, f"h{n}") for n in range(1, 6)}
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -27,15 +28,25 @@ def parse_arguments() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("goals", nargs="*", metavar="GOAL", help="G1 to G19 (default: all)")
+    parser.add_argument(
+        "goals", nargs="*", metavar="GOAL", help="C1 to C10, H1 to H5 (default: all)"
+    )
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--publish", action="store_true", help="update the saved results and pages")
-    mode.add_argument("--quick", action="store_true", help="only test that each row runs")
+    mode.add_argument("--publish", action="store_true", help="update the saved figures and pages")
+    mode.add_argument("--quick", action="store_true", help="only test that each measurement runs")
     mode.add_argument("--seconds", type=float, metavar="S", help="time each row for S seconds")
     parser.add_argument("--output", type=Path, metavar="FILE", help="also update this JSON file")
+    parser.add_argument(
+        "--reference-python",
+        metavar="PYTHON",
+        default="",
+        help="an interpreter with the version of hora that H5 compares with (default: build it)",
+    )
     args = parser.parse_args()
     if unknown := [name for name in args.goals if name not in GOALS]:
         parser.error(f"unknown goal {unknown[0]!r}. Choose from {', '.join(GOALS)}")
+    if args.reference_python and not os.access(args.reference_python, os.X_OK):
+        parser.error(f"--reference-python: {args.reference_python} is not an executable file")
     return args
 
 
@@ -45,23 +56,20 @@ def main() -> int:
     if args.publish:  # published results use default settings
         for variable in [name for name in os.environ if name.startswith(("HORA_", "OMP_"))]:
             del os.environ[variable]
-    environment, start = results.environment(), time.monotonic()
-    with JobPool() as jobs:
-        bench = Bench(jobs, args.quick, args.seconds)
-        for name in args.goals or GOALS:
-            title, rows = GOALS[name].__doc__.removesuffix("."), []
-            print(f"{name} at {time.monotonic() - start:.0f} s: {title}", flush=True)
-            for row in GOALS[name](bench):
-                print("   ", " | ".join(report.cells(row)), flush=True)
-                rows.append(row)
-            result = results.GoalResult(title, rows, environment)
-            if args.output:
-                results.save(args.output, name, result)
-            if args.publish:
-                results.save(results.RESULTS, name, result)
-                report.publish()
-            jobs.stop_unused()
-    print(f"Finished after {time.monotonic() - start:.0f} s")
+    bench = Bench(args.quick, args.seconds, args.reference_python)
+    run, summary, first_start = results.describe_run(), [], time.monotonic()
+    for name in args.goals or GOALS:
+        print(f"{name}: {GOALS[name].__doc__}", flush=True)
+        start = time.monotonic()
+        outcome = bench.measure(GOALS[name])
+        if args.output:
+            results.save(args.output, outcome.tables, run)
+        if args.publish:
+            results.save(results.RESULTS, outcome.tables, run)
+            report.publish()
+        summary.append(f"{name} {outcome.status} ({time.monotonic() - start:.0f} s)")
+        print(summary[-1], end="\n\n", flush=True)
+    print(*summary, f"Finished after {time.monotonic() - first_start:.0f} s", sep="\n")
     return int(bench.has_failed)
 
 

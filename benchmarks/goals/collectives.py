@@ -6,12 +6,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
 
 import hora.torch as hvd
 import torch
 import torch.distributed as dist
-import torch.distributed._functional_collectives as functional
 
 from benchmarks.goals import peers, worker
 from benchmarks.goals.process_groups import process_group
@@ -19,85 +17,56 @@ from benchmarks.goals.worker import Call
 
 
 def input_of(rank: int, count: int) -> torch.Tensor:
-    """Returns the known input of a rank: integers whose sums are exact in 16-bit floats."""
+    """Returns the known input of a rank: integers whose sums are exact."""
     return torch.arange(rank + 1.0, rank + 14.0).repeat(count // 13 + 1)[:count]
 
 
 def expected_output(op: str, count: int) -> torch.Tensor:
     """Returns this rank's result of a collective on known inputs of ``count`` elements."""
     inputs = [input_of(rank, count) for rank in range(worker.size)]
-    if op in ("alltoall", "reducescatter"):
+    if op in ("alltoall", "reducescatter", "scatter"):
         inputs = [each.chunk(worker.size)[worker.rank] for each in inputs]
-    if op in ("allreduce", "reducescatter"):
+    if op in ("allreduce", "reduce", "reducescatter"):
         return sum(inputs[1:], inputs[0])
-    return inputs[0] if op == "broadcast" else torch.cat(inputs)
+    return inputs[0] if op in ("broadcast", "scatter") else torch.cat(inputs)
+
+
+def check(op: str, source: torch.Tensor, output: torch.Tensor) -> None:
+    """Raises unless ``output`` is the result of ``op`` on known inputs. The root is rank 0."""
+    has_result = worker.rank == 0 or op not in ("gather", "reduce")
+    if has_result and not torch.equal(output, expected_output(op, source.numel())):
+        raise AssertionError(f"{op} of {source.nbytes} bytes returned a wrong result")
 
 
 def checked(op: str, call: Call, source: torch.Tensor, output: torch.Tensor) -> Call:
     """Runs ``call`` on known inputs, and returns it if its result or ``output`` is right."""
     source.copy_(input_of(worker.rank, source.numel()))
     result = call()
-    actual = result if isinstance(result, torch.Tensor) else output
-    if not torch.equal(actual.float(), expected_output(op, source.numel())):
-        raise AssertionError(f"{op} of {source.nbytes} bytes returned a wrong result")
+    check(op, source, result if isinstance(result, torch.Tensor) else output)
     source.zero_()  # repeated sums of other values would overflow
     return call
 
 
 def buffers(op: str, nbytes: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Returns a float32 input and output. Allreduce and broadcast work in place."""
-    count = nbytes // 4
-    source = torch.zeros(count // worker.size if op == "allgather" else count)
-    if op in ("allreduce", "broadcast"):
-        return source, source
-    return source, torch.zeros(count // worker.size if op == "reducescatter" else count)
-
-
-def hvd_allreduce(nbytes: int, zero_copy: bool = False, dtype: torch.dtype = torch.float32) -> Call:
-    allocate = hvd.symmetric_empty if zero_copy else torch.empty
-    tensor = allocate(nbytes // dtype.itemsize, dtype=dtype)
-    return checked("allreduce", lambda: hvd.allreduce_(tensor, op=hvd.Sum), tensor, tensor)
+    """Returns a float32 input and output, which are one tensor if ``op`` works in place."""
+    if op in ("allreduce", "broadcast", "reduce"):
+        tensor = torch.zeros(nbytes // 4)
+        return tensor, tensor
+    part = max(1, nbytes // 4 // worker.size)
+    source = torch.zeros(part if op in ("allgather", "gather") else part * worker.size)
+    return source, torch.zeros(part if op in ("reducescatter", "scatter") else part * worker.size)
 
 
 def hvd_collective(op: str, nbytes: int) -> Call:
     source, output = buffers(op, nbytes)
     call = {
+        "allreduce": lambda: hvd.allreduce_(source, op=hvd.Sum),
         "allgather": lambda: hvd.allgather(source),
         "broadcast": lambda: hvd.broadcast_(source, 0),
         "reducescatter": lambda: hvd.reducescatter(source, op=hvd.Sum),
         "alltoall": lambda: hvd.alltoall(source),
     }[op]
     return checked(op, call, source, output)
-
-
-def hvd_many_allreduces(sizes: Sequence[int], is_grouped: bool = False) -> Call:
-    """Reduces many tensors, by default with one named operation each, as gradient hooks do."""
-    tensors = [input_of(worker.rank, size).clone() for size in sizes]
-    named = [(tensor, f"grad.{index}") for index, tensor in enumerate(tensors)]
-
-    def one_by_one() -> None:
-        handles = [hvd.allreduce_async_(tensor, name=name, op=hvd.Sum) for tensor, name in named]
-        for handle in handles:
-            hvd.synchronize(handle)
-
-    call = (lambda: hvd.grouped_allreduce_(tensors, op=hvd.Sum)) if is_grouped else one_by_one
-    call()
-    for tensor, name in named:
-        if not torch.equal(tensor, expected_output("allreduce", tensor.numel())):
-            raise AssertionError(f"allreduce of {name} returned a wrong result")
-        tensor.zero_()
-    return call
-
-
-def local_pass(sizes: Sequence[int]) -> Call:
-    """Reads and writes each tensor once without communication, as any allreduce must."""
-    tensors = [torch.ones(size) for size in sizes]
-
-    def call() -> None:
-        for tensor in tensors:
-            tensor.neg_()
-
-    return call
 
 
 def deepspeed_allreduce(nbytes: int) -> Call:
@@ -128,21 +97,31 @@ DIST_FUNCTIONS = {
     "all_gather_single": "allgather",
     "reduce_scatter": "reducescatter",
     "reduce_scatter_single": "reducescatter",
-    "barrier": "barrier",
+    "all_to_all_single": "alltoall",
+    **{name: name for name in ("reduce", "gather", "scatter", "barrier")},
 }
 
 
-def dist_collective(backend: str, function: str, nbytes: int, form: str = "blocking") -> Call:
-    """Returns a ``torch.distributed`` call. ``form`` is "blocking", "async" or "functional"."""
+def dist_collective(backend: str, function: str, nbytes: int) -> Call:
+    """Returns a blocking ``torch.distributed`` call."""
     op, group = DIST_FUNCTIONS[function], process_group(backend)
     source, output = buffers(op, nbytes)
-    if form == "functional":
-        call = _functional_call(function, source, group)
-    else:
-        call = _dist_call(function, source, output, group, async_op=form == "async")
+    call = dist_call(function, source, output, group)
     if backend == "empty":
         return call
     return _checked_barrier(call) if op == "barrier" else checked(op, call, source, output)
+
+
+def new_group_seconds(count: int) -> float:
+    """Returns the mean time to create a group of all ranks with the backend "gloo"."""
+    dist.barrier(process_group("gloo"))
+    start = time.perf_counter()
+    groups = [dist.new_group() for _ in range(count)]
+    seconds = (time.perf_counter() - start) / count
+    dist.barrier()
+    for group in groups:
+        dist.destroy_process_group(group)
+    return seconds
 
 
 def _checked_barrier(barrier: Call) -> Call:
@@ -155,16 +134,17 @@ def _checked_barrier(barrier: Call) -> Call:
     return barrier
 
 
-def _dist_call(
+def dist_call(
     function: str,
     source: torch.Tensor,
     output: torch.Tensor,
-    group: dist.ProcessGroup,
-    async_op: bool,
+    group: dist.ProcessGroup | None,
+    async_op: bool = False,
 ) -> Call:
+    """Returns a call of ``function`` on the given buffers. The root is rank 0."""
     sources, outputs = list(source.chunk(worker.size)), list(output.chunk(worker.size))
-    total = dist.ReduceOp.SUM
-    start: Callable[[], dist.Work] = {
+    total, is_root = dist.ReduceOp.SUM, worker.rank == 0
+    return {
         "all_reduce": lambda: dist.all_reduce(source, total, group, async_op),
         "broadcast": lambda: dist.broadcast(source, 0, group, async_op),
         "all_gather": lambda: dist.all_gather(outputs, source, group, async_op),
@@ -173,17 +153,11 @@ def _dist_call(
         "reduce_scatter_single": lambda: dist.reduce_scatter_single(
             output, source, total, group, async_op
         ),
+        "all_to_all_single": lambda: dist.all_to_all_single(
+            output, source, None, None, group, async_op
+        ),
+        "reduce": lambda: dist.reduce(source, 0, total, group, async_op),
+        "gather": lambda: dist.gather(source, outputs if is_root else None, 0, group, async_op),
+        "scatter": lambda: dist.scatter(output, sources if is_root else None, 0, group, async_op),
         "barrier": lambda: dist.barrier(group, async_op),
-    }[function]
-    return (lambda: start().wait()) if async_op else start
-
-
-def _functional_call(function: str, source: torch.Tensor, group: dist.ProcessGroup) -> Call:
-    return {
-        "all_reduce": lambda: functional.all_reduce(source, "sum", group).wait(),
-        "broadcast": lambda: functional.broadcast(source, 0, group).wait(),
-        "all_gather_single": lambda: functional.all_gather_single(source, 0, group).wait(),
-        "reduce_scatter_single": lambda: functional.reduce_scatter_single(
-            source, "sum", 0, group
-        ).wait(),
     }[function]

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from benchmarks.cluster.ranks import JobError, Ranks
 from benchmarks.goals import worker
-from benchmarks.goals.jobs import Job, JobError, JobPool, JobSpec
+from benchmarks.goals.jobs import JobPool, JobSpec
 from benchmarks.goals.peers import UnavailableError
-from benchmarks.goals.report import format_value
-from benchmarks.goals.results import Row, Target
+from benchmarks.goals.results import KIB, Row, Tables, format_value
 
-KIB, MIB = 1 << 10, 1 << 20
 TURN_S = 0.02  # approximate length of a turn, unless MIN_CALLS take longer
 MIN_CALLS = 2
 MIN_ROUNDS = 5
@@ -31,53 +31,116 @@ class Variant:
 
 
 class Timer:
-    """Collects the samples of one variant, always from the rank that was slowest in the turn.
+    """Collects the samples of one variant: the mean time per call of each turn's slowest rank."""
 
-    A sample is the mean time of the calls of a turn or, with ``per_call``, the time of one call.
-    """
-
-    def __init__(self, job: Job, variant: Variant, per_call: bool) -> None:
+    def __init__(self, job: Ranks, variant: Variant) -> None:
         self.samples: list[float] = []
-        self._job, self._per_call = job, per_call
+        self._job = job
         self._index = job.call(worker.prepare, variant.make_call, *variant.args)[0]
         self._calls = MIN_CALLS
 
     def take_turn(self) -> None:
-        shape = (self._calls, 1) if self._per_call else (1, self._calls)
-        samples = max(self._job.call(worker.time_calls, self._index, *shape), key=sum)
-        self.samples += samples
+        self.samples.append(max(self._job.call(worker.time_calls, self._index, self._calls)))
         self._calls = max(MIN_CALLS, int(TURN_S / statistics.median(self.samples[-5:])))
 
 
+@dataclass
+class Outcome:
+    """The figures that a goal has recorded, and the states of its checks and parts."""
+
+    tables: Tables = field(default_factory=dict)
+    states: set[str] = field(default_factory=set)
+
+    @property
+    def status(self) -> str:
+        return next((x for x in ("FAILED", "MISSED", "incomplete") if x in self.states), "holds")
+
+
 class Bench:
-    """Measures rows.
+    """Measures goals, one at a time, and prints their figures and checks.
 
     Attributes:
-        is_quick: A row gets one turn per variant, which is only enough to test it.
+        is_quick: Sizes and repetitions are only large enough to test a measurement.
+        reference_python: An interpreter with the earlier version of hora, or "" to build it.
+        jobs: The jobs of the current goal.
+        shared: Figures that several goals use.
         has_failed: A job failed or computed a wrong result.
     """
 
-    def __init__(self, jobs: JobPool, is_quick: bool = False, seconds: float | None = None) -> None:
-        self.jobs = jobs
+    def __init__(
+        self, is_quick: bool = False, seconds: float | None = None, reference_python: str = ""
+    ) -> None:
         self.is_quick = is_quick
-        self._seconds = seconds  # overrides the duration of every row
+        self.reference_python = reference_python
+        self.jobs = JobPool()
+        self.shared: dict[Any, Any] = {}
         self.has_failed = False
+        self._seconds = seconds  # overrides the duration of every row
+        self._outcome = Outcome()
 
-    def samples(
-        self, variants: Sequence[Variant], seconds: float, per_call: bool = False
-    ) -> list[list[float]]:
-        """Interleaves the variants for about ``seconds`` and returns the samples of each."""
+    def measure(self, goal: Callable[[Bench], None]) -> Outcome:
+        """Runs a goal and stops its jobs."""
+        self._outcome, self.jobs = Outcome(), JobPool()
+        with self.part(), self.jobs:
+            goal(self)
+        return self._outcome
+
+    @contextmanager
+    def part(self) -> Iterator[None]:
+        """Reports a block that fails or cannot run here, and lets the goal continue after it."""
+        try:
+            yield
+        except UnavailableError as error:
+            self._note("incomplete", str(error))
+        except JobError as error:
+            self.has_failed = True
+            self._note("FAILED", str(error))
+
+    def record(self, table: str, case: str, values: dict[str, float], unit: str = "s") -> None:
+        """Adds a row to a published table."""
+        self._outcome.tables.setdefault(table, {})[case] = Row(values, unit)
+        figures = ", ".join(f"{name} {format_value(x, unit)}" for name, x in values.items())
+        print(f"{'':14}{table}, {case}: {figures}".replace("`", ""), flush=True)
+
+    def at_most(self, case: str, value: float, limit: float, unit: str = "×") -> None:
+        self._check(value <= limit, case, value, f"≤ {format_value(limit, unit)}", unit)
+
+    def at_least(self, case: str, value: float, limit: float, unit: str = "×") -> None:
+        self._check(value >= limit, case, value, f"≥ {format_value(limit, unit)}", unit)
+
+    def _check(self, holds: bool, case: str, value: float, target: str, unit: str) -> None:
+        text = f"{case}: {format_value(value, unit)} (target {target})".replace("`", "")
+        self._note("holds" if holds else "MISSED", text)
+
+    def _note(self, state: str, text: str) -> None:
+        self._outcome.states.add(state)
+        print(f"  {state:12}{text}", flush=True)
+
+    def size(self, nbytes: int) -> int:
+        """Returns the size at which a row of ``nbytes`` is measured in this run."""
+        return min(nbytes, 64 * KIB) if self.is_quick else nbytes
+
+    def times(self, variants: Sequence[Variant], seconds: float) -> dict[str, float]:
+        """Interleaves the variants for about ``seconds``, and returns the median time of each.
+
+        Of several variants with the same name, the fastest counts.
+        """
         jobs = [self.jobs.get(variant.job) for variant in variants]
         try:
-            timers = [Timer(*each, per_call) for each in zip(jobs, variants, strict=True)]
+            timers = [Timer(*each) for each in zip(jobs, variants, strict=True)]
             for timer in timers:  # the first turn only calibrates
                 timer.take_turn()
             if not self.is_quick:
                 self._interleave(timers, self._seconds or seconds)
-            return [timer.samples for timer in timers]
         finally:
             for job in set(jobs):
-                job.call(worker.release)
+                if job.connections:
+                    job.call(worker.release)
+        times: dict[str, float] = {}
+        for variant, timer in zip(variants, timers, strict=True):
+            median = statistics.median(timer.samples)
+            times[variant.name] = min(median, times.get(variant.name, median))
+        return times
 
     @staticmethod
     def _interleave(timers: list[Timer], seconds: float) -> None:
@@ -88,65 +151,3 @@ class Bench:
             for timer in timers[:: -1 if rounds % 2 else 1]:
                 timer.take_turn()
             rounds += 1
-
-    def medians(self, variants: Sequence[Variant], seconds: float) -> list[float]:
-        """Returns the median seconds per call of each variant."""
-        return [statistics.median(each) for each in self.samples(variants, seconds)]
-
-    def row(self, case: str, target: Target, measure: Callable[[], dict[str, Any]]) -> Row:
-        """Returns the row with the fields from ``measure``, or with the reason that it failed."""
-        try:
-            return Row(**{"case": case, "target": target} | measure())
-        except UnavailableError as error:
-            return Row(case, target, note=str(error))
-        except JobError as error:
-            self.has_failed = True
-            return Row(case, target, note=f"failed: {error}")
-
-    def compare(
-        self,
-        case: str,
-        target: Target,
-        hora: Variant,
-        *baselines: Variant,
-        context: Sequence[Variant] = (),
-        seconds: float = 2,
-    ) -> Row:
-        """Compares hora with the fastest baseline. The times of ``context`` go into the note."""
-
-        def measure() -> dict[str, Any]:
-            available, reasons = self._available(baselines)
-            others = [*available, *context]
-            own, *times = self.medians([hora, *others], seconds)
-            best = min(range(len(available)), key=times.__getitem__)
-            notes = [
-                f"{variant.name}: {format_value(times[index], 's')}"
-                for index, variant in enumerate(others)
-                if index != best
-            ]
-            fields = {"baseline_name": others[best].name, "baseline": times[best]}
-            return {"value": own, "note": "; ".join(notes + reasons), **fields}
-
-        return self.row(case, target, measure)
-
-    def _available(self, baselines: Sequence[Variant]) -> tuple[list[Variant], list[str]]:
-        """Returns the baselines that can run here, and the reasons that the others cannot."""
-        available, reasons = [], []
-        for variant in baselines:
-            try:
-                self.jobs.get(variant.job)
-                available.append(variant)
-            except UnavailableError as error:
-                reasons.append(str(error))
-        reasons = list(dict.fromkeys(reasons))
-        if not available:
-            raise UnavailableError("; ".join(reasons))
-        return available, reasons
-
-
-def format_size(nbytes: int) -> str:
-    """Formats a size in the largest binary or decimal unit that represents it exactly."""
-    for unit, factor in (("MiB", MIB), ("MB", 10**6), ("KB", 1000), ("KiB", KIB)):
-        if nbytes >= factor and 10 * nbytes % factor == 0:
-            return f"{nbytes / factor:g} {unit}"
-    return f"{nbytes} B"

@@ -78,9 +78,9 @@ def small_mlp() -> nn.Module:
     )
 
 
-def wide_mlp() -> nn.Module:
-    """Returns 12 layers of width 768: 28 MB of parameters, which exceed most caches."""
-    return nn.Sequential(*(each for _ in range(12) for each in (nn.Linear(768, 768), nn.ReLU())))
+def wide_mlp(width: int = 768) -> nn.Module:
+    """Returns 12 layers. At the default width they have 28 MB, which exceed most caches."""
+    return nn.Sequential(*(x for _ in range(12) for x in (nn.Linear(width, width), nn.ReLU())))
 
 
 def digits_batch() -> Batch:
@@ -92,8 +92,8 @@ def text_batch() -> Batch:
     return text[:, :-1], text[:, 1:]
 
 
-def vector_batch(size: int) -> Batch:
-    return torch.rand(size, 768), torch.rand(size, 768)
+def vector_batch(size: int, width: int = 768) -> Batch:
+    return torch.rand(size, width), torch.rand(size, width)
 
 
 def next_byte_loss(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -112,17 +112,10 @@ WIDE_ADAMW = replace(
 WIDE_FUSED = replace(
     WIDE_ADAMW, name="28 MB MLP, fused AdamW", make_optimizer=partial(ADAMW, fused=True)
 )
-
-
-def resnet50_sizes() -> list[int]:
-    """Returns the element counts of ResNet-50's 161 parameters, in backward order."""
-    sizes = [64 * 3 * 49, 64, 64]
-    width_in = 64
-    for width, blocks in ((64, 3), (128, 4), (256, 6), (512, 3)):
-        for block in range(blocks):
-            sizes += [width_in * width, width, width, width * width * 9, width, width]
-            sizes += [width * width * 4, width * 4, width * 4]
-            if block == 0:
-                sizes += [width_in * width * 4, width * 4, width * 4]
-            width_in = width * 4
-    return [*sizes, 2048 * 1000, 1000][::-1]
+LARGE_ADAMW = Workload(
+    "192 MiB MLP",
+    partial(wide_mlp, 2048),
+    partial(vector_batch, 8, 2048),
+    functional.mse_loss,
+    ADAMW,
+)

@@ -1,4 +1,4 @@
-"""Installs the third-party libraries that hora is compared with, once, under build/peers."""
+"""Installs the libraries that hora is compared with, once, under build/peers."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import os
 import subprocess
 import sys
 import sysconfig
+import tempfile
+import venv
 from collections.abc import Callable
 from pathlib import Path
 
@@ -16,6 +18,7 @@ import torch
 from benchmarks.goals.results import ROOT
 
 FOLDER = (ROOT / "build" / "peers").resolve()
+REFERENCE_COMMIT = "b0ea8637"  # the earlier version of hora
 PINS = [f"--constraint={ROOT}/tools/{name}" for name in ("pins.txt", "pins_ecosystem.txt")]
 # The pip arguments of each package. None of them installs PyTorch.
 PACKAGES = {
@@ -51,12 +54,41 @@ def install(name: str) -> Path:
         print(f"Installing {requirement} into {prefix}", flush=True)
         pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
         pip += ["--ignore-installed", "--use-pep517", f"--prefix={prefix}", *options, requirement]
-        result = subprocess.run(pip, capture_output=True, text=True, check=False)
-        if result.returncode:
-            reason = result.stderr.strip().rpartition("\n")[2]
-            raise UnavailableError(f"cannot install {name}: {reason}")
+        _run_installer(name, *pip)
         (prefix / ".installed").touch()
     return prefix
+
+
+def build_reference() -> str:
+    """Builds the earlier version of hora, if necessary, and returns an interpreter that has it."""
+    folder = FOLDER / f"hora-{REFERENCE_COMMIT}-torch-{torch.__version__}"
+    python, name = folder / "bin" / "python", f"hora {REFERENCE_COMMIT}"
+    if not (folder / ".installed").exists():
+        print(f"Building {name} into {folder}", flush=True)
+        venv.create(folder, clear=True, symlinks=True)
+        # All packages except hora come from this environment.
+        shared = "".join(f"{path}\n" for path in sys.path if path.endswith("-packages"))
+        own = Path(sysconfig.get_path("platlib", vars={"platbase": folder}))
+        (own / "shared.pth").write_text(shared)
+        with tempfile.TemporaryDirectory(dir=FOLDER) as source:
+            archive = f"{source}/source.tar"
+            _run_installer(name, "git", "-C", ROOT, "archive", "-o", archive, REFERENCE_COMMIT)
+            _run_installer(name, "tar", "-C", source, "-xf", archive)
+            pip = [python, "-m", "pip", "install", "--ignore-installed", "--no-build-isolation"]
+            options = [f"-Ccmake.define.{x}=OFF" for x in ("HORA_PLUGINS", "HORA_CUDA")]
+            _run_installer(name, *pip, "--no-deps", *options, source)
+        (folder / ".installed").touch()
+    return str(python)
+
+
+def _run_installer(name: str, *command: str | Path) -> None:
+    try:
+        subprocess.run(command, capture_output=True, text=True, check=True)
+    except FileNotFoundError as error:
+        raise UnavailableError(f"cannot install {name}: {error}") from error
+    except subprocess.CalledProcessError as error:
+        reason = error.stderr.strip().rpartition("\n")[2]
+        raise UnavailableError(f"cannot install {name}: {reason}") from error
 
 
 def site_packages(name: str) -> Path:
@@ -71,12 +103,12 @@ def python_path(*names: str) -> str:
 
 
 def mpiexec(name: str) -> list[str]:
-    """Returns the launcher of an MPI implementation. Its ranks can use it with mpi4py or hora."""
+    """Returns the launcher of an MPI implementation. Its ranks can import mpi4py."""
     prefix, (library, variables) = install(name), MPI[name]
     return [
         "env",
         *(variable.format(prefix=prefix) for variable in variables),
-        *(f"{variable}={prefix}/lib/{library}" for variable in ("MPI4PY_LIBMPI", "HORA_MPI")),
+        f"MPI4PY_LIBMPI={prefix}/lib/{library}",
         f"LD_LIBRARY_PATH={prefix}/lib",
         f"PYTHONPATH={python_path('mpi4py')}",
         "OMP_NUM_THREADS=1",

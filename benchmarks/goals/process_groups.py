@@ -5,22 +5,14 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 
 class CompletedWork(dist.Work):
     """Work that is always complete."""
 
-    tensors: Any = None  # DDP reads the reduced bucket from the future
-
     def wait(self, timeout: Any = None) -> bool:
         return True
-
-    def get_future(self) -> torch.futures.Future[Any]:
-        future: torch.futures.Future[Any] = torch.futures.Future()
-        future.set_result(self.tensors)
-        return future
 
 
 class EmptyGroup(dist.ProcessGroup):
@@ -31,16 +23,11 @@ class EmptyGroup(dist.ProcessGroup):
         self._work = CompletedWork()
         self._name = ""
 
-    def allreduce(self, tensors: Any, opts: Any = None) -> dist.Work:
-        self._work.tensors = tensors
-        return self._work
-
     def _do_nothing(self, first: Any = None, second: Any = None, opts: Any = None) -> dist.Work:
         return self._work
 
-    barrier = broadcast = allgather = reduce_scatter = _do_nothing
-    all_gather_single = all_gather_single_coalesced = _do_nothing
-    reduce_scatter_single = reduce_scatter_single_coalesced = _do_nothing
+    allreduce = barrier = broadcast = allgather = reduce_scatter = _do_nothing
+    all_gather_single = reduce_scatter_single = _do_nothing
 
     def getBackendName(self) -> str:
         return "empty"

@@ -1,70 +1,47 @@
-"""Writes the saved results into the benchmarks page and the README.
+"""Writes the saved figures into the benchmarks page, its plot and the README.
 
     python -m benchmarks.goals.report
 
-Each generated block of a page is between two marker comments.
+Each generated block of a page is between two marker comments. A table without rows is left out.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.algorithms import tables as algorithm_tables
-from benchmarks.goals.results import RESULTS, ROOT, GoalResult, Row, load
+from benchmarks.goals import plot
+from benchmarks.goals.results import RESULTS, ROOT, Row, Tables, format_value, load
 
 BEGIN, END = "<!-- {}: written by benchmarks/goals/report.py -->", "<!-- end -->"
-Results = dict[str, GoalResult]
+PAGE, README = ROOT / "docs" / "guides" / "benchmarks.md", ROOT / "README.md"
+PLOT = PAGE.with_suffix(".svg")
+PEERS = ("Gloo", "MPI", "DeepSpeed")
 
-# The goal numbers in each block of the benchmarks page.
-SECTIONS = {
-    "training-steps": (1, 2, 3),
-    "inference": (4,),
-    "torch-distributed": (5, 6),
-    "one-host": (7, 8, 9, 10, 11, 16, 17),
-    "several-hosts": (12, 13, 14, 15),
-    "startup-and-scale": (18, 19),
+# The heading of the first column of each table that has a column for each library.
+TABLES = {
+    "two-hosts": "Allreduce",
+    "one-host": "Collective",
+    "small-calls": "Call",
+    "steps": "Training step",
+    "memory": "Memory of the host",
+    "inference": "Generation",
 }
-# The label, goal and case of each row of the README's table.
+LAYOUTS = {"8x1": "8 hosts", "16x1": "16 hosts", "4x4": "4 hosts of 4 ranks"}
+# The label, table and case of each row of the README's table.
 HEADLINES = (
-    ("Training step with `ShardedUpdate`, 28 MB MLP, AdamW", "G1", "28 MB MLP, AdamW"),
-    ("DDP step, small MLP", "G3", "DDP, digits MLP"),
-    ("Tensor-parallel generation, SmolLM2-135M", "G4", "SmolLM2-135M-Instruct"),
-    ("Allreduce of 4 B", "G7", "4 B"),
-    ("Allreduce of 1 MiB", "G8", "copying"),
-    ("Allreduce of 64 MiB", "G9", "2 ranks, copying"),
-    ("Allreduce of 12 KB between hosts, with TLS", "G12", "TLS, 12 KB"),
-    ("Allreduce of 25 MB between hosts, with TLS", "G12", "TLS, 25 MB"),
+    ("16 hosts: `init_process_group`", "16x1", "`init_process_group`"),
+    ("16 hosts: allreduce of 128 KiB", "16x1", "`all_reduce`, 128 KiB"),
+    ("16 hosts: DDP step, 3 MB", "16x1", "DDP step, 3 MB"),
+    ("2 hosts: allreduce of 12 KB, with TLS", "two-hosts", "12 KB, unlimited link, TLS"),
+    ("2 hosts: allreduce of 25 MB, with TLS", "two-hosts", "25 MB, unlimited link, TLS"),
+    ("1 host: allreduce of 4 B", "one-host", "allreduce, 4 B"),
+    ("1 host: allreduce of 1 MiB", "one-host", "allreduce, 1 MiB"),
+    ("1 host: allgather of 1 MiB", "one-host", "allgather, 1 MiB"),
+    ("1 host: DDP step, 28 MB MLP", "steps", "DDP, 28 MB MLP"),
+    ("1 host: tensor-parallel generation", "inference", "SmolLM2-135M-Instruct, one token"),
 )
-
-
-def format_value(value: float, unit: str) -> str:
-    """Formats three significant digits, with a prefix for seconds ("s") and bytes ("B")."""
-    if unit == "s":
-        value, unit = (1e6 * value, "µs") if value < 1e-3 else (1e3 * value, "ms")
-    elif unit == "B":
-        value, unit = value / (1 << 20), "MiB"
-    number = f"{value:,.0f}" if value >= 100 else f"{round(value, 3):.3g}"
-    return f"{number} {unit}".strip()
-
-
-def cells(row: Row) -> list[str]:
-    """Returns the case, hora's value, the baseline, the ratio, the target and the status."""
-    relation, limit = row.target
-    note = " ".join(row.note.replace("|", "/").split())
-    if row.value is None:
-        return [row.case, "–", "–", "–", "–", f"not measured: {note}"]
-    status = "**missed**" if row.status == "missed" else row.status
-    value = format_value(row.value, row.unit)
-    if row.baseline is None:
-        return [row.case, value, "–", "–", f"{relation} {format_value(limit, row.unit)}", status]
-    baseline = f"{row.baseline_name}: {format_value(row.baseline, row.unit)}"
-    meaning = "as fast" if relation == "≥" else "as long" if row.unit == "s" else "as much"
-    ratio = f"{row.result:.{1 if row.result >= 10 else 2}f}× {meaning}"
-    baseline += f" ({note})" if note else ""
-    return [row.case, value, baseline, ratio, f"{relation} {limit:.3g}×", status]
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -72,57 +49,58 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in [header, ["---"] * len(header), *rows])
 
 
-def section(results: Results, numbers: Sequence[int]) -> str:
-    """Returns a heading and a table for each goal."""
-    parts = []
-    for name in (f"G{number}" for number in numbers):
-        if name not in results:
-            parts.append(f'### {name}\n\nNot measured. Run `make bench GOALS="{name}"`.')
-            continue
-        header = ["Case", "hora", "Baseline", "Ratio", "Target", "Status"]
-        rows = table(header, map(cells, results[name].rows))
-        parts.append(f"### {name}: {results[name].title}\n\n{rows}")
-    return "\n\n".join(parts)
+def ratio(row: Row) -> str:
+    """Returns the best other library's figure divided by hora's, in bold if hora loses."""
+    value = min(row.values[name] for name in PEERS if name in row.values) / row.values["hora"]
+    text = f"{value:.{0 if value >= 10 else 1 if value >= 1.1 else 2}f}×"
+    return f"**{text}**" if round(value, 2) < 1 else text
 
 
-def summary(results: Results) -> str:
-    """Returns the number of rows with each status, and the goals that have such rows."""
-    counts = Counter(row.status for goal in results.values() for row in goal.rows)
-    text = f"hora meets {counts['met']} of {counts.total()} targets."
-    for status in ("missed", "not measured"):
-        names = [n for n, goal in results.items() if any(r.status == status for r in goal.rows)]
-        if names:
-            text += f" {status.capitalize()}: {counts[status]}, in {', '.join(names)}."
-    return text
+def comparison(heading: str, rows: dict[str, Row]) -> str:
+    """Returns a table with a column for each library that has a figure in it."""
+    names = [x for x in ("hora", *PEERS) if any(x in row.values for row in rows.values())]
+    lines = []
+    for case, row in rows.items():
+        cells = [format_value(row.values[x], row.unit) if x in row.values else "–" for x in names]
+        lines.append([case, *cells, ratio(row)])
+    return table([heading, *names, "Ratio"], lines) if lines else ""
 
 
-def machines(results: Results) -> str:
-    """Returns the date, commit and machine of each run that the results come from."""
-    runs = defaultdict(list)
-    for name, goal in results.items():
-        text = "{date} at commit `{commit}`, on {cores} cores ({cpu}) with PyTorch {torch}"
-        runs[f"{text} and Python {{python}}".format(**goal.environment)].append(name)
-    return "\n\n".join(
-        f"`make bench` measured {'the goals' if len(runs) == 1 else ', '.join(names)} on {run}."
-        for run, names in runs.items()
-    )
+def round_trips(tables: Tables) -> str:
+    """Returns a table with a column for each layout of hosts."""
+
+    def cell(row: Row | None) -> str:
+        return f"{row.values['hora']:.1f} / {row.values['Gloo']:.1f} ({ratio(row)})" if row else "–"
+
+    layouts = [name for name in LAYOUTS if name in tables]
+    cases = dict.fromkeys(case for name in layouts for case in tables[name])
+    lines = [[case, *(cell(tables[name].get(case)) for name in layouts)] for case in cases]
+    return table(["Round trips, hora / Gloo", *map(LAYOUTS.get, layouts)], lines) if lines else ""
 
 
-def headlines(results: Results) -> str:
+def idle(tables: Tables) -> str:
+    values = (format_value(row.values["hora"], row.unit) for row in tables.get("idle", {}).values())
+    return "".join(f"An idle rank uses {value}." for value in values)
+
+
+def runs(tables: Tables) -> str:
+    """Returns the date, commit and machine of each run that the figures come from."""
+    texts = sorted({row.run for rows in tables.values() for row in rows.values()})
+    items = "\n".join(f"- {text}" for text in texts)
+    return f"`make bench` measured the figures on:\n\n{items}" if texts else ""
+
+
+def picture(tables: Tables, page: Path) -> str:
+    path = PLOT.relative_to(page.parent)
+    return f"![Times of hora and of other libraries]({path})" if plot.panels(tables) else ""
+
+
+def headlines(tables: Tables) -> str:
     """Returns the README's table and the machine that measured it."""
-    lines, processors = [], set()
-    for label, name, case in HEADLINES:
-        for row in results[name].rows if name in results else ():
-            if row.case == case:
-                note = (
-                    row.note if row.target[0] == "≤" else ""
-                )  # a speedup shows only the best peer
-                lines.append([label, *cells(replace(row, note=note))[1:4]])
-                processors.add("{cores} cores ({cpu})".format(**results[name].environment))
-    if not lines:
-        return "Not measured. Run `make bench`."
-    rows = table(["2 ranks, default settings", "hora", "Baseline", "Ratio"], lines)
-    return f"{rows}\n\nMedians on {' and '.join(sorted(processors))}. {summary(results)}"
+    rows = {label: tables[name][x] for label, name, x in HEADLINES if x in tables.get(name, {})}
+    machines = {row.run.partition(", on ")[2].partition(" with ")[0] for row in rows.values()}
+    parts = [picture(tables, README), comparison("Case", rows)]
+    return "\n\n".join([*parts, f"Measured on {' and '.join(sorted(machines))}."]) if rows else ""
 
 
 def replace_block(page: str, name: str, content: str) -> str:
@@ -131,19 +109,17 @@ def replace_block(page: str, name: str, content: str) -> str:
     _, end, after = rest.partition(END)
     if not end:
         raise ValueError(f"report: the page has no block from {BEGIN.format(name)!r} to {END!r}")
-    return f"{before}{begin}\n\n{content}\n\n{END}{after}"
+    return before + "\n\n".join(filter(None, (begin, content, END))) + after
 
 
-def render(results: Results) -> dict[Path, str]:
+def render(tables: Tables) -> dict[Path, str]:
     """Returns the new text of each page."""
-    blocks = {name: section(results, numbers) for name, numbers in SECTIONS.items()}
-    blocks |= {"summary": summary(results), "machines": machines(results)}
+    blocks = {name: comparison(heading, tables.get(name, {})) for name, heading in TABLES.items()}
+    blocks |= {"round-trips": round_trips(tables), "idle": idle(tables), "runs": runs(tables)}
+    blocks |= {"plot": picture(tables, PAGE)}
     blocks |= {name: table(*content) for name, content in algorithm_tables.tables().items()}
     pages = {}
-    for path, contents in (
-        (ROOT / "docs" / "guides" / "benchmarks.md", blocks),
-        (ROOT / "README.md", {"results": headlines(results)}),
-    ):
+    for path, contents in ((PAGE, blocks), (README, {"results": headlines(tables)})):
         pages[path] = path.read_text(encoding="utf-8")
         for name, content in contents.items():
             pages[path] = replace_block(pages[path], name, content)
@@ -151,9 +127,12 @@ def render(results: Results) -> dict[Path, str]:
 
 
 def publish() -> None:
-    """Updates the pages from the saved results."""
-    for path, text in render(load(RESULTS)).items():
+    """Updates the pages and the plot from the saved figures."""
+    tables = load(RESULTS)
+    for path, text in render(tables).items():
         path.write_text(text, encoding="utf-8")
+    if plot.panels(tables):
+        plot.draw(tables, PLOT)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The rows of a goal, and the file that stores them with the machine that measured them."""
+"""The measured figures, their formatting, and the file that stores them."""
 
 from __future__ import annotations
 
@@ -7,111 +7,80 @@ import json
 import os
 import platform
 import subprocess
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from importlib import metadata
 from pathlib import Path
-from typing import Any, NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
-RESULTS = ROOT / "benchmarks" / "results" / "goals.json"
-
-
-class Target(NamedTuple):
-    """A limit on a row's result. ``relation`` is "≥" or "≤"."""
-
-    relation: str
-    limit: float
-
-
-def at_least(speedup: float) -> Target:
-    """Returns the target that hora is at least ``speedup`` times as fast as the baseline."""
-    return Target("≥", speedup)
-
-
-def at_most(limit: float) -> Target:
-    """Returns the target that hora's value, divided by any baseline, is at most ``limit``."""
-    return Target("≤", limit)
+RESULTS = ROOT / "benchmarks" / "results" / "comparisons.json"
+KIB, MIB = 1 << 10, 1 << 20
+TRIPS = "round trips"
 
 
 @dataclass(frozen=True)
 class Row:
-    """One measurement of a goal. Without a ``value``, ``note`` says why it was not measured."""
+    """The figures of one case, by library. Lower is better."""
 
-    case: str
-    target: Target
-    value: float | None = None
+    values: dict[str, float]
     unit: str = "s"
-    baseline_name: str = ""
-    baseline: float | None = None
-    note: str = ""
-
-    @property
-    def result(self) -> float | None:
-        """The number that the target limits: a ratio, or the value if there is no baseline."""
-        if self.value is None or self.baseline is None:
-            return self.value
-        is_speedup_of_times = self.target.relation == "≥" and self.unit == "s"
-        return self.baseline / self.value if is_speedup_of_times else self.value / self.baseline
-
-    @property
-    def status(self) -> str:
-        """One of "met", "missed" and "not measured"."""
-        if self.result is None:
-            return "not measured"
-        relation, limit = self.target
-        is_met = self.result >= limit if relation == "≥" else self.result <= limit
-        return "met" if is_met else "missed"
+    run: str = ""  # the date, commit and machine
 
 
-@dataclass(frozen=True)
-class GoalResult:
-    """The rows of one goal, and the conditions under which they were measured."""
-
-    title: str
-    rows: list[Row]
-    environment: dict[str, Any]
+Tables = dict[str, dict[str, Row]]  # by table and case
 
 
-def load(path: Path) -> dict[str, GoalResult]:
-    """Returns the saved results by goal, or nothing if the file does not exist."""
+def format_size(nbytes: int) -> str:
+    """Formats a size in the largest binary or decimal unit that represents it exactly."""
+    for unit, factor in (("MiB", MIB), ("MB", 10**6), ("KB", 1000), ("KiB", KIB)):
+        if nbytes >= factor and 10 * nbytes % factor == 0:
+            return f"{nbytes / factor:g} {unit}"
+    return f"{nbytes} B"
+
+
+def format_value(value: float, unit: str) -> str:
+    """Formats three significant digits, with a prefix for seconds ("s") and bytes ("B")."""
+    if unit == TRIPS:
+        return f"{value:.1f} {unit}"
+    if unit == "s":
+        value, unit = (1e6 * value, "µs") if value < 1e-3 else (1e3 * value, "ms")
+    elif unit == "B":
+        value, unit = value / MIB, "MiB"
+    number = f"{value:,.0f}" if value >= 100 else f"{round(value, 3):.3g}"
+    return f"{number}{unit}" if unit[:1] in ("", "×", "%") else f"{number} {unit}"
+
+
+def load(path: Path) -> Tables:
+    """Returns the saved tables, or none if the file does not exist."""
     saved = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
-    return {
-        name: GoalResult(
-            goal["title"],
-            [Row(**row | {"target": Target(*row["target"])}) for row in goal["rows"]],
-            goal["environment"],
-        )
-        for name, goal in saved.items()
-    }
+    return {name: {case: Row(**row) for case, row in rows.items()} for name, rows in saved.items()}
 
 
-def save(path: Path, name: str, result: GoalResult) -> None:
-    """Replaces the saved result of one goal atomically."""
-    results = load(path) | {name: result}
-    ordered = {each: asdict(results[each]) for each in sorted(results, key=lambda n: int(n[1:]))}
+def save(path: Path, tables: Tables, run: str) -> None:
+    """Adds or replaces the given rows atomically, and keeps all other saved rows."""
+    merged = load(path)
+    for name, rows in tables.items():
+        merged.setdefault(name, {}).update({x: replace(row, run=run) for x, row in rows.items()})
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_suffix(".tmp")
-    temporary.write_text(json.dumps(ordered, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
+    text = json.dumps(merged, indent=1, ensure_ascii=False, default=asdict)
+    temporary.write_text(text + "\n", encoding="utf-8")
     temporary.replace(path)
 
 
-def environment() -> dict[str, Any]:
+def describe_run() -> str:
     """Returns the date, commit, machine and versions of this run."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     models = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
-    return {
-        "date": datetime.date.today().isoformat(),
-        "commit": commit(),
-        "cpu": next(models, platform.machine()),
-        "cores": len(os.sched_getaffinity(0)),
-        "python": platform.python_version(),
-        "torch": metadata.version("torch"),
-    }
+    return (
+        f"{datetime.date.today()} at commit `{commit()}`, on {len(os.sched_getaffinity(0))} cores "
+        f"({next(models, platform.machine())}) with PyTorch {metadata.version('torch')} "
+        f"and Python {platform.python_version()}"
+    )
 
 
 def commit() -> str:
     """Returns the checked-out commit, with "+" if a source is modified, or "unknown"."""
-    status = ["status", "--porcelain", "-uno", "--", ":!*.md", ":!benchmarks/results"]
+    status = ["status", "--porcelain", "-uno", "--", ":!*.md", ":!*.svg", ":!benchmarks/results"]
     try:
         head, modified = (
             subprocess.check_output(["git", "-C", ROOT, *arguments], text=True).strip()

@@ -1,12 +1,15 @@
-"""The training steps that are timed. Each factory runs on a rank and checks the parameters."""
+"""The training and generation steps that are timed. Each factory runs on a rank and checks them."""
 
 from __future__ import annotations
 
+import runpy
 from collections.abc import Iterable, Sequence
-from pathlib import Path
+from functools import partial
 
 import hora.torch as hvd
+import psutil
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
@@ -16,8 +19,10 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.goals import worker
 from benchmarks.goals.models import Batch, Workload
 from benchmarks.goals.process_groups import process_group
+from benchmarks.goals.results import ROOT
 from benchmarks.goals.worker import Call
 
+GENERATED_TOKENS = 4
 CHECKED_STEPS = 2
 TOLERANCE = 0.01  # of the distance that the parameters move in those steps
 
@@ -67,13 +72,6 @@ def checked(step: Call, workload: Workload, model: nn.Module, ranks: Sequence[in
     return step
 
 
-def local_step(workload: Workload) -> Call:
-    """Returns the step of a rank that trains its own model without communication."""
-    model = new_model(workload)
-    step = make_step(workload, model, workload.make_optimizer(model.parameters()))
-    return checked(step, workload, model, [worker.rank])
-
-
 def distributed_optimizer(
     workload: Workload, model: nn.Module, is_sharded: bool
 ) -> torch.optim.Optimizer:
@@ -91,38 +89,47 @@ def hvd_step(workload: Workload, is_sharded: bool) -> Call:
 def torch_step(workload: Workload, wrapper: str, backend: str) -> Call:
     """Returns a step of "DDP" or "FSDP2"."""
     model, group = new_model(workload), process_group(backend)
-    if wrapper == "DDP":  # the models are equal, and the empty group cannot verify that
-        model = DistributedDataParallel(model, process_group=group, init_sync=False)
+    if wrapper == "DDP":
+        model = DistributedDataParallel(model, process_group=group)
     else:
         fully_shard(model, mesh=DeviceMesh.from_group(group, "cpu"))
     step = make_step(workload, model, workload.make_optimizer(model.parameters()))
-    return step if backend == "empty" else checked(step, workload, model, range(worker.size))
+    return checked(step, workload, model, range(worker.size))
 
 
-def state_bytes(workload: Workload, is_sharded: bool) -> int:
-    """Returns this rank's part of the physical memory that holds the optimizer's state."""
+def training_memory(workload: Workload, uses_hora: bool) -> int:
+    """Returns this rank's proportional set size (PSS) after 3 steps with a sharded optimizer."""
     model = new_model(workload)
-    optimizer = distributed_optimizer(workload, model, is_sharded)
-    checked(make_step(workload, model, optimizer), workload, model, range(worker.size))
-    tensors = [each for state in optimizer.state.values() for each in state.values()]
-    for tensor in tensors:
-        tensor.sum()  # maps every page, so that all ranks that share a page are charged for it
+    if uses_hora:
+        optimizer = distributed_optimizer(workload, model, is_sharded=True)
+    else:
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
+        process_group("gloo")
+        model = DistributedDataParallel(model, gradient_as_bucket_view=True)
+        optimizer = ZeroRedundancyOptimizer(
+            model.parameters(), torch.optim.AdamW, parameters_as_bucket_view=True
+        )
+    step = make_step(workload, model, optimizer)
+    for _ in range(3):
+        step()
+    hvd.barrier()  # PSS divides a shared page among the ranks that map it at this time
+    used = psutil.Process().memory_full_info().pss
     hvd.barrier()
-    total = 0
-    for addresses, proportional_bytes in _shared_mappings():
-        if any(tensor.data_ptr() in addresses for tensor in tensors):
-            tensors = [tensor for tensor in tensors if tensor.data_ptr() not in addresses]
-            total += proportional_bytes
-    hvd.barrier()
-    return total + sum(tensor.nbytes for tensor in tensors)
+    return used
 
 
-def _shared_mappings() -> Iterable[tuple[range, int]]:
-    """Yields the addresses and the proportional set size (PSS) of each shared mapping."""
-    for line in Path("/proc/self/smaps").read_text().splitlines():
-        key, value, *_ = *line.split(), ""
-        if not key.endswith(":"):
-            addresses = range(*(int(address, 16) for address in key.split("-")))
-            is_shared = value.endswith("s")
-        elif key == "Pss:" and is_shared:
-            yield addresses, 1024 * int(value)
+def generation(backend: str) -> Call:
+    """Returns greedy generation with the model and plan of the tensor-parallel example."""
+    import transformers
+
+    transformers.logging.disable_progress_bar()
+    dist.init_process_group(backend)
+    example = runpy.run_path(str(ROOT / "examples" / "16_tensor_parallel.py"))
+    tokenizer = transformers.AutoTokenizer.from_pretrained(example["MODEL"])
+    inputs = tokenizer("The capital of France is", return_tensors="pt")
+    lengths = {"min_new_tokens": GENERATED_TOKENS, "max_new_tokens": GENERATED_TOKENS}
+    call = partial(example["load_model"]().generate, **inputs, **lengths, do_sample=False)
+    if "Paris" not in (text := tokenizer.decode(call()[0])):
+        raise AssertionError(f"the model generated {text!r}")
+    return call

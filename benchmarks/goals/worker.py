@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import gc
-import itertools
 import sys
 import time
-import traceback
 from collections.abc import Callable
 from multiprocessing.connection import Client
 from typing import Any
+
+from benchmarks.cluster.ranks import serve
 
 Call = Callable[[], object]
 
@@ -38,18 +38,24 @@ def prepare(make_call: Callable[..., Call], *args: Any) -> int:
     return len(prepared) - 1
 
 
-def time_calls(index: int, samples: int, batch: int) -> list[float]:
-    """Returns the seconds per call of each sample, a batch of consecutive calls, after a warmup."""
+def time_calls(index: int, count: int) -> float:
+    """Returns the seconds per call of ``count`` consecutive calls, after a warmup."""
     call = prepared[index]
     barrier()
-    for _ in range(1 + samples * batch // 5):
+    for _ in range(1 + count // 5):
         call()
-    stamps = [time.perf_counter()]
-    for _ in range(samples):
-        for _ in range(batch):
-            call()
-        stamps.append(time.perf_counter())
-    return [(end - start) / batch for start, end in itertools.pairwise(stamps)]
+    start = time.perf_counter()
+    for _ in range(count):
+        call()
+    return (time.perf_counter() - start) / count
+
+
+def idle_percent(seconds: float) -> float:
+    """Returns the percentage of a core that this process uses while its main thread sleeps."""
+    barrier()
+    start = time.process_time()
+    time.sleep(seconds)
+    return 100 * (time.process_time() - start) / seconds
 
 
 def release() -> None:
@@ -59,15 +65,5 @@ def release() -> None:
 
 
 def main() -> None:
-    """Replies to each request with a result and an error text, until the driver disconnects."""
     with Client(sys.argv[1]) as driver:
-        while True:
-            try:
-                function, args = driver.recv()
-            except (EOFError, ConnectionError):
-                return
-            try:
-                driver.send((function(*args), ""))
-            except Exception as error:
-                traceback.print_exc()
-                driver.send((None, f"{type(error).__name__} on rank {rank}: {error}"))
+        serve(driver)

@@ -15,6 +15,11 @@ import psutil
 import pytest
 
 pytest.importorskip("torch")
+sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
+
+from benchmarks.cluster.network import why_impossible
+from benchmarks.goals import collectives, models, training_steps
+from benchmarks.goals.measure import Bench, Variant
 
 TIMEOUT_S = 300
 pytestmark = pytest.mark.unhurried
@@ -49,13 +54,14 @@ def test_bench_reports_times_and_correct_results(tmp_path, args):
 
 
 def test_interrupted_run_keeps_finished_goals_and_stops_all_ranks(tmp_path):
-    target = tmp_path / "goals.json"
-    earlier = {"title": "Earlier", "rows": [], "environment": {}}
-    target.write_text(json.dumps({"G1": earlier, "G5": earlier}))
-    command = [*GOALS, "G5", "G1", "--quick", "--output", str(target)]
+    target = tmp_path / "comparisons.json"
+    earlier = {"case": {"values": {"hora": 1.0}, "unit": "s", "run": "earlier"}}
+    target.write_text(json.dumps({"steps": earlier}))
+    command = [*GOALS, "H3", "H3", "H1", "--quick", "--output", str(target)]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as run:
         try:
-            assert any(line.startswith("G1 at") for line in run.stdout)
+            assert any(line.startswith(("H3 holds", "H3 MISSED")) for line in run.stdout)
+            assert any("time ratio" in line for line in run.stdout)  # the next job is running
             children = psutil.Process(run.pid).children(recursive=True)
             run.send_signal(signal.SIGINT)
             assert run.wait(timeout=60) == 130
@@ -64,30 +70,29 @@ def test_interrupted_run_keeps_finished_goals_and_stops_all_ranks(tmp_path):
     assert len(children) >= 3  # the launcher and two ranks
     assert not psutil.wait_procs(children, timeout=10)[1]
     saved = json.loads(target.read_text())
-    assert saved["G1"] == earlier and len(saved["G5"]["rows"]) == 13
-    assert all(row["value"] > 0 and row["baseline"] > 0 for row in saved["G5"]["rows"])
+    assert saved["steps"] == earlier and len(saved["small-calls"]) == 5
+    assert all(min(row["values"].values()) > 0 for row in saved["small-calls"].values())
 
 
-def test_timed_calls_pass_their_checks_and_a_failure_is_reported(monkeypatch):
-    monkeypatch.syspath_prepend(str(ROOT))
-    from benchmarks.goals import collectives, models, training_steps
-    from benchmarks.goals.jobs import JobPool
-    from benchmarks.goals.measure import Bench, Variant
-    from benchmarks.goals.results import at_most
-
-    calls = [(training_steps.local_step, models.DIGITS)]
-    calls += [(training_steps.hvd_step, models.DIGITS, is_sharded) for is_sharded in (False, True)]
-    for backend in ("hora", "empty"):
-        calls += [(training_steps.torch_step, models.DIGITS, x, backend) for x in ("DDP", "FSDP2")]
-        for form in ("async", "functional"):
-            calls += [(collectives.dist_collective, backend, "all_gather_single", 64, form)]
-    calls += [(collectives.hvd_collective, op, 64) for op in ("reducescatter", "alltoall")]
-    calls += [(collectives.hvd_allreduce, 64, True), (collectives.hvd_many_allreduces, [3, 5])]
+def test_timed_calls_pass_their_checks_and_a_failure_is_reported(capsys):
+    calls = [(training_steps.hvd_step, models.DIGITS, is_sharded) for is_sharded in (False, True)]
+    calls += [(training_steps.torch_step, models.DIGITS, x, "hora") for x in ("DDP", "FSDP2")]
+    calls += [(collectives.hvd_collective, op, 64) for op in ("allreduce", "alltoall")]
     variants = [Variant("call", function, tuple(args)) for function, *args in calls]
-    invalid = Variant("invalid", collectives.hvd_collective, ("sort", 64))
-    with JobPool() as jobs:
-        bench = Bench(jobs, is_quick=True)
-        assert min(bench.medians(variants, seconds=0)) > 0
-        row = bench.compare("invalid", at_most(1), invalid, variants[0])
-    assert bench.has_failed and row.value is None
-    assert row.note.startswith("failed: KeyError on rank")
+
+    def goal(bench):
+        assert bench.times(variants, seconds=0)["call"] > 0
+        bench.times([Variant("invalid", collectives.hvd_collective, ("sort", 64))], seconds=0)
+
+    assert Bench(is_quick=True).measure(goal).status == "FAILED"
+    assert "FAILED      KeyError on rank" in capsys.readouterr().out
+
+
+def test_cluster_goals_run_on_a_few_hosts():
+    if reason := why_impossible():
+        pytest.skip(reason)
+    command = [*GOALS, "C2", "C5", "C7", "C10", "--quick"]
+    result = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+    )
+    assert result.returncode == 0 and "incomplete" not in result.stdout, result.stdout

@@ -1,57 +1,37 @@
-"""benchmarks/goals: rows, the timing method and the published pages. No job is started."""
+"""benchmarks/goals: the checks, the timing method and the published pages. No job is started."""
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
+from benchmarks.cluster import network
+from benchmarks.cluster.ranks import JobError
 from benchmarks.goals import (
+    cluster_calls,
+    cluster_goals,
     collectives,
-    goals,
     jobs,
     models,
     peers,
+    plot,
     report,
     results,
     training_steps,
     worker,
 )
-from benchmarks.goals.measure import Bench, Variant, format_size
-from benchmarks.goals.network import cores_of
-from benchmarks.goals.results import GoalResult, Row, at_least, at_most
+from benchmarks.goals.__main__ import GOALS
+from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.results import TRIPS, Row, format_size
 
-MACHINE = {
-    "date": "2026-01-02", "commit": "abc1234", "cpu": "Chip", "cores": 2, "python": "3.11.7",
-    "torch": "2.13.0",
-}  # fmt: skip
-
-
-@pytest.mark.parametrize(
-    ("row", "cells"),
-    [
-        (
-            Row("a", at_least(4), 2e-6, "s", "Gloo", 9e-6),
-            "a | 2 µs | Gloo: 9 µs | 4.50× as fast | ≥ 4× | met",
-        ),
-        (
-            Row("b", at_most(0.85), 0.045, "s", "local", 0.05, "Gloo: 80 ms"),
-            "b | 45 ms | local: 50 ms (Gloo: 80 ms) | 0.90× as long | ≤ 0.85× | **missed**",
-        ),
-        (
-            Row("c", at_least(2), 30, "tokens/s", "Gloo", 20),
-            "c | 30 tokens/s | Gloo: 20 tokens/s | 1.50× as fast | ≥ 2× | **missed**",
-        ),
-        (Row("d", at_most(20 << 20), 14 << 20, "B"), "d | 14 MiB | – | – | ≤ 20 MiB | met"),
-        (Row("e", at_least(2), note="needs\nroot"), "e | – | – | – | – | not measured: needs root"),
-    ],
-)
-def test_row_shows_its_ratio_and_status(row, cells):
-    assert " | ".join(report.cells(row)) == cells
+RUN = "2026-01-02 at commit `{}`, on 2 cores (Chip) with PyTorch 2.13.0 and Python 3.11.7"
 
 
 def test_sizes_use_the_unit_that_is_exact():
@@ -59,18 +39,29 @@ def test_sizes_use_the_unit_that_is_exact():
     assert sizes == ["4 B", "8 KiB", "12 KB", "1.5 MB", "64 MiB"]
 
 
-def test_pages_show_saved_results_with_misses_and_each_run(tmp_path):
-    path = tmp_path / "goals.json"
-    step = Row("28 MB MLP, AdamW", at_most(0.85), 0.045, "s", "no communication", 0.05)
-    results.save(path, "G12", GoalResult("TLS", [Row("x", at_least(4), note="no root")], MACHINE))
-    results.save(path, "G1", GoalResult("Step", [], MACHINE))
-    results.save(path, "G1", GoalResult("Step", [step], MACHINE | {"commit": "def5678"}))
+def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
+    path = tmp_path / "comparisons.json"
+    win, loss = Row({"hora": 2e-6, "Gloo": 9e-3, "MPI": 8e-6}), Row({"hora": 2e-3, "MPI": 1e-3})
+    one_host = {"allreduce, 4 B": win, "allgather, 1 MiB": win}
+    results.save(path, {"one-host": one_host}, RUN.format("abc1234"))
+    later = {"one-host": {"allgather, 1 MiB": loss}}
+    later["16x1"] = {"`barrier`": Row({"hora": 1.0, "Gloo": 4.3}, TRIPS)}
+    results.save(path, later, RUN.format("def5678"))
     page, readme = report.render(results.load(path)).values()
-    assert "hora meets 0 of 2 targets. Missed: 1, in G1. Not measured: 1, in G12." in page
-    assert "| 45 ms | no communication: 50 ms | 0.90× as long | ≤ 0.85× | **missed** |" in page
-    assert "not measured: no root" in page and 'Run `make bench GOALS="G2"`' in page
-    assert "measured G1 on 2026-01-02 at commit `def5678`, on 2 cores (Chip)" in page
-    assert "AdamW | 45 ms | no communication: 50 ms | 0.90× as long |\n" in readme
+    assert "| allreduce, 4 B | 2 µs | 9 ms | 8 µs | 4.0× |\n" in page
+    assert "| allgather, 1 MiB | 2 ms | – | 1 ms | **0.50×** |\n" in page
+    assert "| Round trips, hora / Gloo | 16 hosts |" in page
+    assert "| `barrier` | 1.0 / 4.3 (4.3×) |" in page
+    assert "`abc1234`" in page and "`def5678`" in page and "| Generation |" not in page
+    assert "| 1 host: allgather of 1 MiB | 2 ms | – | 1 ms | **0.50×** |" in readme
+    assert "Measured on 2 cores (Chip)." in readme
+    plot.draw(results.load(path), tmp_path / "plot.svg")
+    assert all(x in (tmp_path / "plot.svg").read_text() for x in (">barrier<", ">MPI<"))
+
+
+def test_pages_name_no_goals():
+    for page in report.render(results.load(results.RESULTS)).values():
+        assert not re.findall(r"\b[CGH]\d+\b|\b(?:goals?|missed)\b(?!/)", page)
 
 
 def test_published_pages_match_the_saved_results():
@@ -83,21 +74,50 @@ def test_page_without_markers_is_rejected():
         report.replace_block("# Title", "results", "table")
 
 
-def test_unavailable_goals_give_the_reason_in_every_row_that_the_pages_show(monkeypatch, tmp_path):
+@pytest.mark.parametrize("name", [name for name in GOALS if name != "H4"])
+def test_goal_that_cannot_run_gives_the_reason(monkeypatch, capsys, name):
     def unavailable(*_):
         raise peers.UnavailableError("not here")
 
     monkeypatch.setattr(jobs.JobPool, "get", unavailable)
-    monkeypatch.setattr(jobs.JobPool, "network", unavailable)
+    monkeypatch.setattr(jobs, "why_impossible", lambda: "not here")
     monkeypatch.setattr(peers, "install", unavailable)
-    monkeypatch.setattr(goals, "run_program", unavailable)
-    bench = Bench(jobs.JobPool())
-    rows = {name: list(measure(bench)) for name, measure in goals.GOALS.items()}
-    assert all(row.value is None and row.note for each in rows.values() for row in each)
+    monkeypatch.setattr(peers, "build_reference", unavailable)
+    bench = Bench()
+    outcome = bench.measure(GOALS[name])
+    assert (outcome.status, outcome.tables, bench.has_failed) == ("incomplete", {}, False)
+    assert "incomplete  not here" in capsys.readouterr().out
+
+
+def test_goal_reports_each_check_and_continues_after_a_failed_part(capsys):
+    def goal(bench):
+        with bench.part():
+            raise JobError("rank 1 exited")
+        bench.at_least("speedup", 3.9, 4)
+
+    bench = Bench()
+    assert bench.measure(lambda b: b.at_most("ratio", 1.1, 1.1)).status == "holds"
+    assert bench.measure(lambda b: b.at_most("ratio", 1.2, 1.1)).status == "MISSED"
     assert not bench.has_failed
-    assert sorted(f"G{n}" for numbers in report.SECTIONS.values() for n in numbers) == sorted(rows)
-    for _, name, case in report.HEADLINES:
-        assert case in [row.case for row in rows[name]]
+    assert bench.measure(goal).status == "FAILED" and bench.has_failed
+    assert capsys.readouterr().out.splitlines()[-2:] == [
+        "  FAILED      rank 1 exited",
+        "  MISSED      speedup: 3.9× (target ≥ 4×)",
+    ]
+
+
+def test_goals_record_every_row_of_the_readme(monkeypatch):
+    monkeypatch.setattr(Bench, "times", lambda _, each, seconds: {x.name: 1.0 for x in each})
+    monkeypatch.setattr(cluster_goals, "round_trips", lambda *args: dict.fromkeys(args[-1], 1.0))
+    monkeypatch.setattr(jobs.JobPool, "get", lambda *_: mock.Mock(call=lambda *_: [1.0]))
+    monkeypatch.setattr(peers, "mpiexec", lambda name: [])
+    monkeypatch.setattr(peers, "build_deepspeed", Path)
+    bench, recorded = Bench(reference_python="python"), set()
+    for name in ("C1", "C10", "H5"):
+        tables = bench.measure(GOALS[name]).tables
+        recorded |= {(table, case) for table, rows in tables.items() for case in rows}
+    assert {(table, case) for _, table, case in report.HEADLINES} <= recorded
+    assert len(cluster_calls.COMPARED_CALLS) == 21
 
 
 class FakeJobs:
@@ -105,10 +125,9 @@ class FakeJobs:
 
     def __init__(self):
         self.seconds, self.turns = [], []
+        self.connections = [None, None]
 
     def get(self, spec):
-        if spec.mpi:
-            raise peers.UnavailableError(f"cannot install {spec.mpi}")
         return self
 
     def call(self, function, *args):
@@ -117,19 +136,25 @@ class FakeJobs:
             return [len(self.seconds) - 1] * 2
         if function is worker.time_calls:
             self.turns.append(args[0])
-            return [[self.seconds[args[0]] / 2], [self.seconds[args[0]]]]
+            return [self.seconds[args[0]] / 2, self.seconds[args[0]]]
         return []
 
 
-def test_compare_interleaves_and_uses_the_slowest_rank_and_the_fastest_baseline():
-    fake = FakeJobs()
-    hora, slow, fast = (Variant(*each) for each in [(f"v{s}", id, (s / 1e3,)) for s in (2, 8, 6)])
-    missing = Variant("MPI", id, (), jobs.JobSpec(mpi="MPICH"))
-    row = Bench(fake).compare("case", at_least(3), hora, slow, missing, fast, seconds=0)
-    assert row == Row(
-        "case", at_least(3), 0.002, "s", "v6", 0.006, "v8: 8 ms; cannot install MPICH"
-    )
-    assert fake.turns[3:9] == [0, 1, 2, 2, 1, 0]
+def test_times_are_interleaved_and_use_the_slowest_rank_and_the_fastest_variant_of_a_name():
+    bench = Bench()
+    bench.jobs = FakeJobs()
+    variants = [Variant(name, id, (s,)) for name, s in (("hora", 0.2), ("MPI", 0.6), ("MPI", 0.8))]
+    assert bench.times(variants, seconds=0) == {"hora": 0.2, "MPI": 0.6}
+    assert bench.jobs.turns[3:9] == [0, 1, 2, 2, 1, 0]
+
+
+def test_delayed_call_is_repeated_until_two_times_agree():
+    times = iter([9.0, 2.0, 3.0, 3.1, 1.0])
+
+    def call(function, *_):  # the second rank starts late and ends first
+        return [(0.0, 1 + next(times)), (1.0, 1.5)] if function is cluster_calls.run_at else []
+
+    assert cluster_goals.time_call(mock.Mock(call=call, connections=[]), "name", 5) == 2.0
 
 
 def test_allreduce_that_does_nothing_fails_its_check(monkeypatch):
@@ -146,11 +171,7 @@ def test_step_that_does_not_average_gradients_fails_its_check():
         training_steps.checked(step, models.DIGITS, model, ranks=[0, 1])
 
 
-def test_tensor_sizes_match_resnet50():
-    sizes = models.resnet50_sizes()
-    assert (len(sizes), sum(sizes)) == (161, 25_557_032)
-
-
-def test_cores_are_divided_between_hosts():
-    assert [cores_of(host, [0, 1, 2, 3]) for host in (0, 1)] == [[0, 2], [1, 3]]
-    assert cores_of(1, [5]) == [5]
+def test_cores_are_divided_between_hosts(monkeypatch):
+    monkeypatch.setattr(network.os, "sched_getaffinity", lambda pid: {0, 1, 2, 3})
+    assert [network.Network(2).cores(name) for name in ("h1", "h2")] == [[0, 2], [1, 3]]
+    assert network.Network(5).cores("h5") == [0, 1, 2, 3]

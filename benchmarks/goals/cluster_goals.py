@@ -1,0 +1,209 @@
+"""The goals for several hosts. Function ``cN`` measures goal CN, and its docstring is the title.
+
+With a delay between the hosts, waiting dominates, so a time in round trips hardly depends on the
+machine. In those measurements, hora runs with ``HORA_REPLACE_GLOO=1``.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+
+from benchmarks.cluster.network import Network
+from benchmarks.cluster.ranks import Ranks, fork_ranks
+from benchmarks.goals import cluster_calls
+from benchmarks.goals.cluster_calls import ARRAY_CALLS, COMPARED_CALLS, DDP_STEP, INIT, NEW_GROUP
+from benchmarks.goals.collectives import dist_collective, new_group_seconds
+from benchmarks.goals.jobs import QUIET, JobSpec, Link, require_hosts
+from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.results import MIB, TRIPS, format_size
+
+Layout = tuple[int, int]  # hosts, and ranks per host
+
+ROUND_TRIP_S = 0.05
+MAX_REPETITIONS = 5
+REPLACE_GLOO = (("HORA_REPLACE_GLOO", "1"),)
+
+
+@contextmanager
+def cluster_job(bench: Bench, layout: Layout, library: str, delay_ms: float = 0) -> Iterator[Ranks]:
+    """Yields ranks on which the backend "gloo" is ``library``: "Gloo" or "hora"."""
+    require_hosts()
+    hosts, ranks = (3, min(layout[1], 2)) if bench.is_quick else layout
+    variables = QUIET | {"HORA_REPLACE_GLOO": str(int(library == "hora"))}
+    with (
+        Network(hosts, delay_ms=delay_ms) as network,
+        fork_ranks(network, [ranks] * hosts, variables) as job,
+    ):
+        yield job
+
+
+def time_call(job: Ranks, name: str, repetitions: int) -> float:
+    """Returns the shortest time from the last rank's start to the last rank's end.
+
+    The repetitions end early if the last two agree. The first one also checks the result.
+    """
+    job.call(cluster_calls.prepare, name)
+    times: list[float] = []
+    while len(times) < repetitions:
+        start = time.monotonic() + 0.01 + 0.0005 * len(job.connections)
+        starts, ends = zip(*job.call(cluster_calls.run_at, start), strict=True)
+        times.append(max(ends) - max(starts))
+        if len(times) == 1:
+            job.call(cluster_calls.check_result)
+        elif max(times[-2:]) < 1.05 * min(times[-2:]):
+            break
+    return min(times)
+
+
+def round_trips(
+    bench: Bench, layout: Layout, library: str, names: Sequence[str]
+) -> dict[str, float]:
+    """Returns the round trips of each call. A run measures each figure only once."""
+    known = bench.shared.setdefault((layout, library), {})
+    if missing := [name for name in names if name not in known]:
+        round_trip_s = 0.004 if bench.is_quick else ROUND_TRIP_S
+        with cluster_job(bench, layout, library, delay_ms=1e3 * round_trip_s / 2) as job:
+            for name in dict.fromkeys([INIT, *missing]):
+                repetitions = 1 if name == INIT or bench.is_quick else MAX_REPETITIONS
+                known.setdefault(name, time_call(job, name, repetitions) / round_trip_s)
+    return {name: known[name] for name in names}
+
+
+def c1(bench: Bench) -> None:
+    """Calls of torch.distributed against Gloo, on hosts with a delay."""
+    for layout in ((8, 1), (16, 1), (4, 4)):
+        with bench.part():
+            table = "{}x{}".format(*layout)
+            own, gloo = (round_trips(bench, layout, x, COMPARED_CALLS) for x in ("hora", "Gloo"))
+            for name in COMPARED_CALLS:
+                bench.record(table, name, {"hora": own[name], "Gloo": gloo[name]}, TRIPS)
+            ratios = {name: own[name] / gloo[name] for name in COMPARED_CALLS}
+            worst = max(ratios, key=ratios.__getitem__)
+            bench.at_most(f"{table}, largest time over Gloo's ({worst})", ratios[worst], 1.1)
+            speedup = 1 / statistics.geometric_mean(ratios.values())
+            bench.at_least(f"{table}, geometric mean of the speedups", speedup, 4)
+
+
+def c2(bench: Bench) -> None:
+    """Round trips of the smallest collectives."""
+    calls = [*cluster_calls.SMALLEST_CALLS, *ARRAY_CALLS]
+    for hosts, limit in ((16, 1.5), (64, 2.5)):
+        with bench.part():
+            # C3 reuses the figures of this job.
+            names = [NEW_GROUP, *calls, cluster_calls.ADD_PROCESS_SET]
+            trips = round_trips(bench, (hosts, 1), "hora", names)
+            for name in calls:
+                extra = 2 if name in ARRAY_CALLS else 0
+                bench.at_most(f"{hosts} hosts, {name}", trips[name], limit + extra, TRIPS)
+
+
+def c3(bench: Bench) -> None:
+    """Round trips to start a job and to create a group."""
+    limits = {INIT: 30, NEW_GROUP: 4, cluster_calls.ADD_PROCESS_SET: 4}
+    for hosts in (16, 64):
+        with bench.part():
+            for name, trips in round_trips(bench, (hosts, 1), "hora", list(limits)).items():
+                bench.at_most(f"{hosts} hosts, {name}", trips, limits[name], TRIPS)
+
+
+def c4(bench: Bench) -> None:
+    """new_group on one host against Gloo."""
+    jobs = {"hora": bench.jobs.get(JobSpec(variables=REPLACE_GLOO))}
+    jobs["Gloo"] = bench.jobs.get(JobSpec())
+    samples: dict[str, list[float]] = {name: [] for name in jobs}
+    for _ in range(1 if bench.is_quick else 7):
+        for name, job in jobs.items():
+            samples[name].append(max(job.call(new_group_seconds, 4)))
+    times = {name: statistics.median(each) for name, each in samples.items()}
+    bench.record("small-calls", NEW_GROUP, times)
+    bench.at_most("time over Gloo's", times["hora"] / times["Gloo"], 1)
+
+
+def c5(bench: Bench) -> None:
+    """DDP step on 16 hosts against Gloo."""
+    own, gloo = (round_trips(bench, (16, 1), x, [DDP_STEP])[DDP_STEP] for x in ("hora", "Gloo"))
+    bench.at_least("speedup", gloo / own, 2.5)
+
+
+def c6(bench: Bench) -> None:
+    """A job of 128 hosts gives right results with few file descriptors."""
+    with cluster_job(bench, (128, 1), "hora") as job:
+        before = job.call(cluster_calls.resources)
+        time_call(job, INIT, 1)
+        for name in COMPARED_CALLS:
+            if name.startswith(("`all_reduce`", "`broadcast`")) and "MiB" not in name:
+                time_call(job, name, 1)
+        time.sleep(0 if bench.is_quick else 4)  # longer than the heartbeat timeout
+        time_call(job, "`barrier`", 1)
+        after = job.call(cluster_calls.resources)
+    added = [
+        new["descriptors"] - old["descriptors"] for old, new in zip(before, after, strict=True)
+    ]
+    bench.at_most("descriptors that the median rank opened", statistics.median(added), 64, "")
+
+
+def c7(bench: Bench) -> None:
+    """Cost of a group that is not used."""
+    groups = 2 if bench.is_quick else 20
+    with cluster_job(bench, (4, 1), "hora") as job:
+        for name in (INIT, NEW_GROUP, "`barrier`"):
+            time_call(job, name, 1)
+        before = job.call(cluster_calls.resources)
+        job.call(cluster_calls.create_groups, groups)
+        after = job.call(cluster_calls.resources)
+    for key, limit in (("threads", 0), ("sockets", 0), ("KB", 100)):
+        added = max(new[key] - old[key] for old, new in zip(before, after, strict=True))
+        bench.at_most(f"{key} per group", added / groups, limit, "")
+
+
+def compare_on_link(
+    bench: Bench, label: str, nbytes: int, link: Link, *, has_tls: bool = False
+) -> dict[str, float]:
+    """Records an allreduce between two hosts, and returns the times of hora and Gloo."""
+    job, size = JobSpec(link=link), bench.size(nbytes)
+    own_job = job if has_tls else replace(job, variables=REPLACE_GLOO)
+    gloo_args = ("gloo", "all_reduce", size)
+    variants = [
+        Variant("hora", dist_collective, ("hora" if has_tls else "gloo", *gloo_args[1:]), own_job),
+        Variant("Gloo", dist_collective, gloo_args, job),
+    ]
+    if link == Link():  # the threads of Gloo can be faster if they may use the other host's cores
+        variants += [Variant("Gloo", dist_collective, gloo_args, replace(job, shares_cores=True))]
+    times = bench.times(variants, seconds=4)
+    bench.record("two-hosts", f"{format_size(nbytes)}, {label}", times)
+    return times
+
+
+def check_speedup(bench: Bench, label: str, times: dict[str, float], limit: float) -> None:
+    bench.at_least(f"{label}, speedup", times["Gloo"] / times["hora"], limit)
+
+
+def c8(bench: Bench) -> None:
+    """Allreduce between two hosts fills two interfaces, and a link with a long delay."""
+    with bench.part():
+        one = compare_on_link(bench, "1 Gbit/s", 16 * MIB, Link(mbit=1000))
+        two = compare_on_link(bench, "two interfaces of 1 Gbit/s", 16 * MIB, Link(2, mbit=1000))
+        bench.at_least("two interfaces against one, speedup", one["hora"] / two["hora"], 1.8)
+    with bench.part():
+        label, link = "round trip of 50 ms", Link(delay_ms=25)
+        check_speedup(bench, label, compare_on_link(bench, label, 16 * MIB, link), 2)
+
+
+def c9(bench: Bench) -> None:
+    """Allreduce between two hosts without a delay, against Gloo."""
+    for nbytes, limit in ((12_000, 5), (1_500_000, 3), (25_000_000, 2)):
+        times = compare_on_link(bench, "unlimited link", nbytes, Link())
+        check_speedup(bench, format_size(nbytes), times, limit)
+
+
+def c10(bench: Bench) -> None:
+    """Allreduce between two hosts with TLS, against Gloo without encryption."""
+    times = compare_on_link(bench, "unlimited link, TLS", 12_000, Link(), has_tls=True)
+    check_speedup(bench, "12 KB", times, 4)
+    compare_on_link(bench, "unlimited link, TLS", 25_000_000, Link(), has_tls=True)
+    times = compare_on_link(bench, "3 Gbit/s, TLS", 25_000_000, Link(mbit=3000), has_tls=True)
+    check_speedup(bench, "25 MB at 3 Gbit/s", times, 0.97)

@@ -1,0 +1,167 @@
+"""The goals for one host. Function ``hN`` measures goal HN, and its docstring is the title.
+
+The timed calls are in collectives.py and training_steps.py. A job has 2 ranks.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+
+from benchmarks.goals import models, peers, training_steps, worker
+from benchmarks.goals.collectives import (
+    deepspeed_allreduce,
+    dist_collective,
+    hvd_collective,
+    mpi_collective,
+)
+from benchmarks.goals.jobs import JobPool, JobSpec, run_program
+from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.results import KIB, MIB, ROOT, format_size
+from benchmarks.goals.training_steps import hvd_step, torch_step
+
+REFERENCE = "earlier hora"
+MAX_SLOWDOWN = 1.1
+
+
+def h1(bench: Bench) -> None:
+    """Training step with ShardedUpdate against AllReduce."""
+    for workload, limit in ((models.WIDE_ADAMW, 0.78), (models.WIDE_FUSED, 0.9)):
+        variants = [
+            Variant("hora", hvd_step, (workload, True)),
+            Variant("AllReduce", hvd_step, (workload, False)),
+            Variant("Gloo", torch_step, (workload, "DDP", "gloo")),
+        ]
+        times = bench.times(variants, seconds=14)
+        bench.record("steps", f"`ShardedUpdate`, {workload.name}", times)
+        bench.at_most(f"{workload.name}, time ratio", times["hora"] / times["AllReduce"], limit)
+
+
+def h2(bench: Bench) -> None:
+    """Memory of a host with ShardedUpdate against ZeroRedundancyOptimizer."""
+    workload, used = models.DIGITS if bench.is_quick else models.LARGE_ADAMW, {}
+    for name in ("hora", "Gloo"):
+        with JobPool() as jobs:  # one job at a time, because they would share the libraries' pages
+            job = jobs.get(JobSpec())
+            used[name] = sum(job.call(training_steps.training_memory, workload, name == "hora"))
+    bench.record("memory", "192 MiB MLP, AdamW", used, "B")
+    bench.at_most("memory ratio", used["hora"] / used["Gloo"], 1)
+
+
+def h3(bench: Bench) -> None:
+    """Small calls of torch.distributed against a group that does nothing."""
+    functions = ["all_reduce", "broadcast", "all_gather", "all_gather_single"]
+    functions += ["reduce_scatter", "reduce_scatter_single"]
+    cases = [(f"`{x}`, {format_size(size)}", x, size) for x in functions for size in (8, 8 * KIB)]
+    for case, function, nbytes in [*cases, ("`barrier`", "barrier", 0)]:
+        backends = {"hora": "hora", "empty group": "empty", "Gloo": "gloo"}
+        variants = [
+            Variant(name, dist_collective, (backend, function, nbytes))
+            for name, backend in backends.items()
+        ]
+        times = bench.times(variants, seconds=1.2)
+        if nbytes < KIB and not function.endswith("_single"):
+            bench.record("small-calls", case, times)
+        bench.at_most(f"{case}, time ratio", times["hora"] / times["empty group"], 3)
+
+
+def h4(bench: Bench) -> None:
+    """Cache lines that a small allreduce moves between many ranks (simulated)."""
+    simulator = ROOT / "build" / "release" / "benchmarks" / "cache_lines"
+    if not simulator.exists():
+        raise peers.UnavailableError("the simulator is not built; `make bench` builds it")
+    record = json.loads(run_program(simulator))
+    case = f"{format_size(record['bytes'])} on {record['ranks']} ranks, lines per rank"
+    bench.at_most(case, record["lines_per_rank"], 600, "")
+
+
+def h5(bench: Bench) -> None:
+    """The other published figures against an earlier version of hora."""
+    python = ""
+    with bench.part():
+        python = bench.reference_python or peers.build_reference()
+    for measure in (idle_rank, one_host_collectives, training_step_times, generation):
+        with bench.part():
+            measure(bench, python)
+
+
+def compare(
+    bench: Bench, python: str, case: str, variants: Sequence[Variant], seconds: float
+) -> dict[str, float]:
+    """Returns the times of the variants, and checks the first against itself under ``python``."""
+    hora, *others = variants
+    earlier = replace(hora, name=REFERENCE, job=replace(hora.job, python=python))
+    times = bench.times([hora, earlier, *others] if python else variants, seconds)
+    if python:
+        bench.at_most(f"{case}, new over old", times["hora"] / times.pop(REFERENCE), MAX_SLOWDOWN)
+    return times
+
+
+def idle_rank(bench: Bench, python: str) -> None:
+    def measure(job: JobSpec) -> float:
+        return max(bench.jobs.get(job).call(worker.idle_percent, 0.1 if bench.is_quick else 3))
+
+    used = measure(JobSpec())
+    bench.record("idle", "CPU use of an idle rank", {"hora": used}, "% of a core")
+    if python:
+        resolution = 0.01  # one wakeup in the measured time
+        limit = MAX_SLOWDOWN * measure(JobSpec(python=python)) + resolution
+        bench.at_most("CPU use of an idle rank", used, limit, "% of a core")
+
+
+def one_host_collectives(bench: Bench, python: str) -> None:
+    mpi_jobs, has_deepspeed = [], False
+    for name in peers.MPI:
+        with bench.part():
+            peers.mpiexec(name)
+            mpi_jobs.append(JobSpec(mpi=name))
+    with bench.part():
+        has_deepspeed = bool(peers.build_deepspeed())
+    for op, function in {
+        "allreduce": "all_reduce",
+        "allgather": "all_gather_single",
+        "broadcast": "broadcast",
+        "reducescatter": "reduce_scatter_single",
+        "alltoall": "all_to_all_single",
+    }.items():
+        for nbytes in (4, 64 * KIB, MIB, 64 * MIB) if op == "allreduce" else (MIB, 64 * MIB):
+            case, size = f"{op}, {format_size(nbytes)}", bench.size(nbytes)
+            variants = [Variant("hora", hvd_collective, (op, size))]
+            variants += [Variant("Gloo", dist_collective, ("gloo", function, size))]
+            variants += [Variant("MPI", mpi_collective, (op, size), job) for job in mpi_jobs]
+            if op == "allreduce" and has_deepspeed:
+                variants += [Variant("DeepSpeed", deepspeed_allreduce, (size,))]
+            seconds = 3 if nbytes <= MIB else 6
+            bench.record("one-host", case, compare(bench, python, case, variants, seconds))
+
+
+def training_step_times(bench: Bench, python: str) -> None:
+    for wrapper, workload, seconds in (
+        ("`DistributedOptimizer`", models.DIGITS, 4),
+        ("DDP", models.DIGITS, 4),
+        ("DDP", models.GPT, 8),
+        ("DDP", models.WIDE, 10),
+        ("FSDP2", models.WIDE, 10),
+    ):
+        case = f"{wrapper}, {workload.name}"
+        if wrapper in ("DDP", "FSDP2"):
+            hora = Variant("hora", torch_step, (workload, wrapper, "hora"))
+            gloo = Variant("Gloo", torch_step, (workload, wrapper, "gloo"))
+        else:
+            hora = Variant("hora", hvd_step, (workload, False))
+            gloo = Variant("Gloo", torch_step, (workload, "DDP", "gloo"))
+        bench.record("steps", case, compare(bench, python, case, [hora, gloo], seconds))
+
+
+def generation(bench: Bench, python: str) -> None:
+    # Transformers shards a model over the default group, so each backend needs a job of its own.
+    job, case = JobSpec(packages=("Transformers", "Accelerate")), "SmolLM2-135M-Instruct, one token"
+    gloo_job = replace(job, variables=(("HORA_REPLACE_GLOO", "0"),))
+    variants = [
+        Variant("hora", training_steps.generation, ("hora",), job),
+        Variant("Gloo", training_steps.generation, ("gloo",), gloo_job),
+    ]
+    times = compare(bench, python, case, variants, seconds=20)
+    tokens = training_steps.GENERATED_TOKENS
+    bench.record("inference", case, {name: each / tokens for name, each in times.items()})
