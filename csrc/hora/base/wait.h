@@ -14,7 +14,7 @@
 namespace hora {
 
 struct WaitPolicy {
-  int spins = 2000;                                     // most rounds of `pause` before yielding
+  int spins = 2000;                                     // most calls of CpuRelax before yielding
   Duration yield_for = std::chrono::microseconds(100);  // duration of the yield phase
 
   // A rank that sleeps is late for the next step, which makes its peers sleep too. Yielding for
@@ -26,12 +26,13 @@ struct WaitPolicy {
 
 int UsableCores();  // cores this process may run on (affinity mask)
 
-// Executes one `pause` (x86) or `yield` (Arm) instruction.
+// Pauses for some tens of cycles. Arm's `yield` does not pause on cores without hardware threads,
+// whereas `isb` takes about as long as `pause` on x86, so both use the same spin counts.
 inline void CpuRelax() {
 #if defined(__x86_64__)
   __builtin_ia32_pause();
 #elif defined(__aarch64__)
-  asm volatile("yield");
+  asm volatile("isb" ::: "memory");
 #endif
 }
 

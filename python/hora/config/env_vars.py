@@ -406,7 +406,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
         _engine(_bytes("HORA_WINDOW_BYTES", 256 << 10, "the size of one window, a rank's staging "
                        "buffer in shared memory, for each thread", 64 << 20, step=4096)),
         _engine(_bytes("HORA_SMALL_ALLREDUCE_BYTES", 4 << 10,
-                       "up to this size, every rank reduces the whole tensor itself", 64 << 20)),
+                       "up to this size, every rank reduces the whole tensor itself; with "
+                       "n > 4 ranks on a host, up to 4/n of it", 64 << 20)),
         _engine(_bytes("HORA_URGENT_BYTES", 64 << 10,
                        "up to this size, an operation preempts larger ones")),
         _engine(_bytes("HORA_RESULT_MEMORY_BYTES", 256 << 20,

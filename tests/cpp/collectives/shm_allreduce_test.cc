@@ -85,6 +85,22 @@ TEST_P(ShmAllreduce, MatchesReferenceAroundSmallThreshold) {
   }
 }
 
+TEST(ShmSmallAllreduce, LimitFallsWithTheNumberOfRanks) {
+  // Only the sliced algorithm publishes `reduced`.
+  const auto is_sliced = [](int ranks, std::size_t bytes, std::uint64_t limit) {
+    ShmGroup group(ranks, 64u << 10);
+    group.Retune({.small_allreduce_bytes = limit});
+    ExpectAllreduce(group, Params(DType::kFloat32, ReduceOp::kSum), bytes / 4, Buffers::kWhole, 1);
+    return group.board().flags(0).lane(Lane::kBulk).reduced.load() > 0;
+  };
+  for (const auto& [ranks, largest] : {std::pair{2, 4096u}, {4, 4096u}, {8, 2048u}, {128, 128u}}) {
+    EXPECT_FALSE(is_sliced(ranks, largest, kDefaultSmallBytes)) << ranks;
+    EXPECT_TRUE(is_sliced(ranks, largest + 4, kDefaultSmallBytes)) << ranks;
+  }
+  EXPECT_FALSE(is_sliced(8, 4096, 8192));
+  EXPECT_TRUE(is_sliced(2, 64, 0));
+}
+
 TEST_P(ShmAllreduce, SupportsEveryDtypeAndOp) {
   ShmGroup group(GetParam(), 1024);
   std::uint64_t seed = 500;

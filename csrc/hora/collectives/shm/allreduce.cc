@@ -49,13 +49,23 @@ class Allreduce {
   Status Run() {
     if (windows_.size() == 1) return ShmReduceSingleRank(windows_.ranges(), call_);
     if (total_ <= kLineBytes && !some_absent_) return RunInline();
-    if (total_ <= state_.small_bytes && total_ <= windows_.window_bytes()) return RunOneShot();
-    return RunTwoShot();
+    return IsSmall() ? RunOneShot() : RunTwoShot();
   }
 
  private:
   // Distance in chunks from the chunk being copied out to the next chunk to be copied in.
   static constexpr std::uint64_t kPrefetchDistance = 3;
+
+  // With more ranks than this, the limit for RunOneShot applies to ranks × bytes.
+  static constexpr std::uint64_t kRanksAtFullLimit = 4;
+
+  // RunOneShot saves one synchronization, but each rank reads ranks × bytes, whereas RunTwoShot
+  // transfers about 4 × bytes per rank for any number of ranks.
+  bool IsSmall() const {
+    return total_ <= state_.small_bytes && total_ <= windows_.window_bytes() &&
+           total_ * static_cast<std::uint64_t>(windows_.size()) <=
+               state_.small_bytes * kRanksAtFullLimit;
+  }
 
   // Every rank reduces the inline cache lines of all ranks.
   Status RunInline() {
