@@ -68,8 +68,6 @@ class RecoveryChecker:
         options += ["--backend", "flat-tcp"] * recipe.uses_tcp
         options += ["--servers", "1"] * (recipe.algorithm == "parameter_server")
         options += ["--replace-gloo"] * (recipe.algorithm == "ddp_replace_gloo")
-        # Otherwise timing decides which gradients are fused, which changes a codec's rounding.
-        options += ["--fusion-threshold-mb", "0"] * (recipe.algorithm == "ddp_codec")
         with tempfile.TemporaryDirectory(prefix="hora-recovery-") as name:
             folder = Path(name)
             script = [_RANK_SCRIPT, name, json.dumps(recipe), json.dumps(kills)]

@@ -133,9 +133,8 @@ def optimizer_options(algorithm: str) -> dict[str, Any]:
     return {
         "allreduce": {},
         "fp16": {"compression": hvd.Compression.fp16},
-        # A codec's rounding depends on fusion, which depends on timing unless there is one group.
-        "int8": {"compression": hvd.Int8(min_numel=1, warmup=2), "groups": 1},
-        "topk": {"compression": hvd.TopK(share=0.1, min_numel=1), "groups": 1},
+        "int8": {"compression": hvd.Int8(min_numel=1, warmup=2)},
+        "topk": {"compression": hvd.TopK(share=0.1, min_numel=1)},
         "bucket_view": {"gradient_as_bucket_view": True},
         "in_backward": {"step_in_backward": True},
         "sharded_update": {"algorithm": hvd.ShardedUpdate()},

@@ -16,7 +16,7 @@ namespace {
 
 using adasum::Dots;
 
-// The elements [begin, end) of a slice that belong to one tensor.
+// A range of elements.
 struct Extent {
   std::size_t begin = 0;
   std::size_t end = 0;
@@ -29,13 +29,11 @@ class Adasum {
 
  public:
   Adasum(CollectiveBackend& backend, int rank, CollectiveCall& call)
-      : backend_(backend),
-        call_(call),
-        rank_(rank),
-        slice_(SliceOf(rank)),
-        memory_(std::make_unique_for_overwrite<Value[]>(
-            slice_.elements() * static_cast<std::size_t>(call.size - call.absent.count()))) {
+      : backend_(backend), call_(call), rank_(rank) {
     FindTensors();
+    for (int r = 0; r < call.size; ++r) results_.push_back(SliceOf(call.outputs[0], r));
+    const auto present = static_cast<std::size_t>(call.size - call.absent.count());
+    memory_ = std::make_unique_for_overwrite<Value[]>(slice_elements_ * present);
   }
 
   Status Run() {
@@ -47,38 +45,28 @@ class Adasum {
   }
 
  private:
-  struct Slice {
-    std::uint64_t begin = 0;  // element index in the batch
-    std::uint64_t end = 0;
-
-    std::size_t elements() const { return static_cast<std::size_t>(end - begin); }
-    std::uint64_t bytes() const { return (end - begin) * Element::kBytes; }
-  };
-
-  Slice SliceOf(int rank) const {
-    const std::uint64_t elements = call_.bytes_per_rank[0] / Element::kBytes;
-    const auto size = static_cast<std::uint64_t>(call_.size);
-    const auto boundary = [&](std::uint64_t r) {  // elements · r / size, without overflow
+  // Returns the part of a tensor that belongs to the slice of `rank`. Each tensor is split
+  // separately, so that the order of the additions in its dot products does not depend on fusion.
+  Extent PartOfTensor(std::uint64_t bytes, int rank) const {
+    const std::size_t elements = bytes / Element::kBytes;
+    const auto size = static_cast<std::size_t>(call_.size);
+    const auto boundary = [&](std::size_t r) {  // elements · r / size, without overflow
       return elements / size * r + elements % size * r / size;
     };
-    return {boundary(static_cast<std::uint64_t>(rank)),
-            boundary(static_cast<std::uint64_t>(rank) + 1)};
+    return {boundary(static_cast<std::size_t>(rank)), boundary(static_cast<std::size_t>(rank) + 1)};
   }
 
-  // Computes the part of each tensor that falls into this rank's slice.
+  // Computes the position of each tensor's part in this rank's slice.
   void FindTensors() {
-    std::uint64_t begin = 0;
+    std::uint64_t total = 0;
     for (const std::uint64_t bytes : call_.tensor_bytes) {
       Check(bytes % Element::kBytes == 0, "tensor size is a multiple of the element size");
-      const std::uint64_t end = begin + bytes / Element::kBytes;
-      const auto index_in_slice = [&](std::uint64_t element) {
-        return static_cast<std::size_t>(std::clamp(element, slice_.begin, slice_.end) -
-                                        slice_.begin);
-      };
-      tensors_.push_back({index_in_slice(begin), index_in_slice(end)});
-      begin = end;
+      const Extent part = PartOfTensor(bytes, rank_);
+      tensors_.push_back({slice_elements_, slice_elements_ + part.end - part.begin});
+      slice_elements_ = tensors_.back().end;
+      total += bytes;
     }
-    Check(begin * Element::kBytes == call_.bytes_per_rank[0], "tensor sizes sum to the batch size");
+    Check(total == call_.bytes_per_rank[0], "tensor sizes sum to the batch size");
   }
 
   CollectiveCall MakeCall(OpKind kind) const {
@@ -95,7 +83,7 @@ class Adasum {
     CollectiveCall call = MakeCall(OpKind::kAlltoall);
     const bool contributes = !call_.absent.Contains(rank_);
     for (int r = 0; r < call_.size; ++r) {
-      call.inputs.push_back(contributes ? PartOf(call_.inputs[0], SliceOf(r)) : ByteStream());
+      call.inputs.push_back(contributes ? SliceOf(call_.inputs[0], r) : ByteStream());
       AddReceiveFrom(r, call);
     }
     if (Status status = backend_.Execute(call); !status.ok()) return status;
@@ -106,14 +94,17 @@ class Adasum {
   }
 
   void AddReceiveFrom(int rank, CollectiveCall& call) {
-    if (call_.absent.Contains(rank)) {
-      call.bytes_per_rank.insert(call.bytes_per_rank.end(), static_cast<std::size_t>(call.size), 0);
+    const bool is_absent = call_.absent.Contains(rank);
+    if (backend_.NeedsAlltoallTable()) {
+      for (const ByteStream& slice : results_) {
+        call.bytes_per_rank.push_back(is_absent ? 0 : slice.size());
+      }
+    }
+    if (is_absent) {
       call.outputs.emplace_back();
       return;
     }
-    for (int to = 0; to < call.size; ++to) call.bytes_per_rank.push_back(SliceOf(to).bytes());
-    const std::size_t elements = slice_.elements();
-    vectors_.emplace_back(memory_.get() + vectors_.size() * elements, elements);
+    vectors_.emplace_back(memory_.get() + vectors_.size() * slice_elements_, slice_elements_);
     call.outputs.push_back(ByteStream({adasum::StoredAtEnd<Element>(vectors_.back())}));
   }
 
@@ -166,26 +157,31 @@ class Adasum {
     CollectiveCall call = MakeCall(OpKind::kAllgather);
     const auto postscale = static_cast<Value>(call_.params.postscale);
     call.inputs.push_back(ByteStream({adasum::Narrow<Element>(vectors_[0], postscale)}));
-    for (int r = 0; r < call_.size; ++r) {
-      call.bytes_per_rank.push_back(SliceOf(r).bytes());
-      call.outputs.push_back(PartOf(call_.outputs[0], SliceOf(r)));
-    }
+    for (const ByteStream& slice : results_) call.bytes_per_rank.push_back(slice.size());
+    call.outputs = std::move(results_);
     return backend_.Execute(call);
   }
 
-  static ByteStream PartOf(ByteStream& batch, const Slice& slice) {
+  ByteStream SliceOf(ByteStream& batch, int rank) const {
     std::vector<std::span<std::byte>> segments;
-    batch.ForEachSegment(slice.begin * Element::kBytes, slice.bytes(),
-                         [&](std::span<std::byte> segment) { segments.push_back(segment); });
+    std::uint64_t offset = 0;
+    for (const std::uint64_t bytes : call_.tensor_bytes) {
+      const Extent part = PartOfTensor(bytes, rank);
+      batch.ForEachSegment(offset + part.begin * Element::kBytes,
+                           (part.end - part.begin) * Element::kBytes,
+                           [&](std::span<std::byte> segment) { segments.push_back(segment); });
+      offset += bytes;
+    }
     return ByteStream(std::move(segments));
   }
 
   CollectiveBackend& backend_;
   CollectiveCall& call_;
   const int rank_;
-  const Slice slice_;
+  std::size_t slice_elements_ = 0;
   std::vector<Extent> tensors_;            // within the slice, including empty ones
-  const std::unique_ptr<Value[]> memory_;  // one slice per present rank
+  std::vector<ByteStream> results_;        // the slices of the output, by rank
+  std::unique_ptr<Value[]> memory_;        // one slice per present rank
   std::vector<std::span<Value>> vectors_;  // the current tree level, in memory_
 };
 

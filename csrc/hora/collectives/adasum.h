@@ -15,7 +15,7 @@ namespace hora {
 // an unpaired gradient moves up unchanged. Absent ranks are not part of the tree, and a zero
 // gradient does not change the result. The divisor is ignored.
 //
-// An alltoall sends slice r of every batch to rank r. Each of the ceil(log2 size) tree levels
+// An alltoall sends part r of every tensor to rank r. Each of the ceil(log2 size) tree levels
 // allgathers the dot products (24 bytes per pair and tensor). A last allgather returns the results.
 //
 // Supports fp16, bf16, fp32 and fp64, and throws InvariantError for other dtypes. Computes in fp32

@@ -9,6 +9,7 @@
 #include "hora/base/check.h"
 #include "hora/collectives/check_call.h"
 #include "hora/collectives/chunks.h"
+#include "hora/collectives/tensor_sections.h"
 #include "hora/kernels/codec/codec.h"
 
 namespace hora {
@@ -29,7 +30,8 @@ Compression CompressionForSum(Compression compression, int ranks) {
 
 }  // namespace
 
-// Runs one call in steps. A step has one slice per rank; a slice has chunks, each within a tensor.
+// Runs one call in steps. A step has one slice per rank, which consists of that rank's part of each
+// section. A part is encoded in chunks.
 class CompressedBackend::Exchange {
  public:
   Exchange(CollectiveBackend& backend, int rank, Memory& memory, CollectiveCall& call)
@@ -47,15 +49,12 @@ class CompressedBackend::Exchange {
         slices_(static_cast<std::size_t>(call.size)) {}
 
   Status Run() {
-    const std::uint64_t elements = call_.bytes_per_rank[0] / element_bytes_;
-    const std::uint64_t steps = CeilDivide(elements, kStepElements);
-    const EvenSplit split(elements, steps);
-    for (std::uint64_t step = 0; step < steps; ++step) {
-      Partition(split.OffsetAt(step), split.BytesAt(step));
+    for (const SectionGroup& step : GroupSections(call_, kStepElements * element_bytes_)) {
+      Partition(step);
       if (Status status = ExchangeOperands(); !status.ok()) return status;
       SumOwnSlice();
       if (Status status = GatherSums(); !status.ok()) return status;
-      DecodeResults();
+      DecodeResults(step.section_bytes.size());
     }
     return Status::Ok();
   }
@@ -72,7 +71,8 @@ class CompressedBackend::Exchange {
     std::byte* output;
     float* residual;  // null without error feedback
     std::size_t elements;
-    Extent begin = {};  // offset within the step
+    std::size_t section = 0;  // index within the step
+    Extent begin = {};        // offset within the step's slices
 
     std::span<float> residuals() const { return {residual, residual == nullptr ? 0 : elements}; }
   };
@@ -85,22 +85,27 @@ class CompressedBackend::Exchange {
   Slice& own() { return slices_[static_cast<std::size_t>(rank_)]; }
   bool is_own(const Slice& slice) const { return &slice == &slices_[static_cast<size_t>(rank_)]; }
 
-  // Splits elements [begin, begin + count) of the batch evenly into one slice per rank.
-  void Partition(std::uint64_t begin, std::uint64_t count) {
-    const EvenSplit split(count, slices_.size());
+  // Splits each section of `step` among the ranks.
+  void Partition(const SectionGroup& step) {
     Extent at;
-    for (std::size_t rank = 0; rank < slices_.size(); ++rank) {
-      Slice& slice = slices_[rank];
+    for (int rank = 0; rank < call_.size; ++rank) {
+      Slice& slice = slices_[static_cast<std::size_t>(rank)];
       slice.chunks.clear();
       slice.begin = at;
-      for (std::uint64_t remaining = split.BytesAt(rank); remaining > 0;) {
-        Chunk chunk = ChunkAt(begin + at.elements, std::min(remaining, kChunkElements));
-        chunk.begin = at;
-        slice.chunks.push_back(chunk);
-        remaining -= chunk.elements;
-        at.elements += chunk.elements;
-        at.operands += EncodedBytes(operand_compression_, chunk.elements);
-        at.sums += EncodedBytes(sum_compression_, chunk.elements);
+      std::uint64_t section_begin = step.offset / element_bytes_;
+      for (std::size_t section = 0; section < step.section_bytes.size(); ++section) {
+        const std::uint64_t elements = step.section_bytes[section] / element_bytes_;
+        const SectionPart part = PartOfSection(elements, rank, call_.size);
+        for (std::uint64_t done = 0; done < part.elements; done += kChunkElements) {
+          Chunk& chunk = slice.chunks.emplace_back(ChunkAt(
+              section_begin + part.begin + done, std::min(part.elements - done, kChunkElements)));
+          chunk.section = section;
+          chunk.begin = at;
+          at.elements += chunk.elements;
+          at.operands += EncodedBytes(operand_compression_, chunk.elements);
+          at.sums += EncodedBytes(sum_compression_, chunk.elements);
+        }
+        section_begin += elements;
       }
       slice.size = {at.elements - slice.begin.elements, at.operands - slice.begin.operands,
                     at.sums - slice.begin.sums};
@@ -109,19 +114,16 @@ class CompressedBackend::Exchange {
     EnsureCapacity(memory_.results, at.sums);
   }
 
-  // Returns the range, cut off at the next tensor boundary. All ranks cut at the same element.
   Chunk ChunkAt(std::uint64_t at, std::uint64_t count) {
-    const std::size_t begin = at * element_bytes_;
-    const std::span input = call_.inputs[0].FirstSegment(begin, count * element_bytes_);
-    const std::span output = call_.outputs[0].FirstSegment(begin, input.size());
-    Chunk chunk{input.data(), output.data(), nullptr, output.size() / element_bytes_};
-    if (!call_.residuals.empty()) {
-      const std::span residual =
-          call_.residuals.FirstSegment(at * sizeof(float), chunk.elements * sizeof(float));
-      chunk.residual = reinterpret_cast<float*>(residual.data());
-      chunk.elements = residual.size() / sizeof(float);
-    }
-    return chunk;
+    const auto memory_in = [&](ByteStream& stream, std::size_t element_bytes) {
+      const std::span memory = stream.FirstSegment(at * element_bytes, count * element_bytes);
+      Check(memory.size() == count * element_bytes, "a compressed tensor is contiguous");
+      return memory.data();
+    };
+    std::byte* const residual =
+        call_.residuals.empty() ? nullptr : memory_in(call_.residuals, sizeof(float));
+    return {memory_in(call_.inputs[0], element_bytes_), memory_in(call_.outputs[0], element_bytes_),
+            reinterpret_cast<float*>(residual), count};
   }
 
   // Returns this rank's scaled operand for `chunk`, plus its residual.
@@ -156,8 +158,10 @@ class CompressedBackend::Exchange {
     std::byte* next =
         EnsureCapacity(memory_.received, own().size.operands * (slices_.size() - 1)).data();
     for (const Slice& from : slices_) {
-      for (const Slice& to : slices_) {
-        alltoall.bytes_per_rank.push_back(&from == &to ? 0 : to.size.operands);
+      if (backend_.NeedsAlltoallTable()) {
+        for (const Slice& to : slices_) {
+          alltoall.bytes_per_rank.push_back(&from == &to ? 0 : to.size.operands);
+        }
       }
       if (is_own(from)) {
         alltoall.inputs.emplace_back();
@@ -209,10 +213,12 @@ class CompressedBackend::Exchange {
     return backend_.Execute(gather);
   }
 
-  void DecodeResults() {
-    const bool has_feedback = !call_.residuals.empty() && ResultIsFinite();
+  void DecodeResults(std::size_t sections) {
+    const std::vector<bool> updates_residuals =
+        call_.residuals.empty() ? std::vector<bool>(sections) : FiniteSections(sections);
     for (const Slice& slice : slices_) {
       for (const Chunk& chunk : slice.chunks) {
+        const bool has_feedback = updates_residuals[chunk.section];
         if (has_feedback && !is_own(slice)) {
           const std::span operand = LoadOperand(chunk);
           const std::byte* const sent = memory_.sent.data() + chunk.begin.operands;
@@ -227,13 +233,18 @@ class CompressedBackend::Exchange {
     }
   }
 
-  bool ResultIsFinite() const {
-    return std::ranges::all_of(slices_, [&](const Slice& slice) {
-      return std::ranges::all_of(slice.chunks, [&](const Chunk& chunk) {
-        return IsFinite(sum_compression_, memory_.results.data() + chunk.begin.sums,
-                        chunk.elements);
-      });
-    });
+  // Returns for each section whether its result has no infinity or NaN.
+  std::vector<bool> FiniteSections(std::size_t sections) const {
+    std::vector<bool> finite(sections, true);
+    for (const Slice& slice : slices_) {
+      for (const Chunk& chunk : slice.chunks) {
+        if (!IsFinite(sum_compression_, memory_.results.data() + chunk.begin.sums,
+                      chunk.elements)) {
+          finite[chunk.section] = false;
+        }
+      }
+    }
+    return finite;
   }
 
   CollectiveBackend& backend_;

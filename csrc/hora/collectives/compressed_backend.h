@@ -16,7 +16,11 @@ namespace hora {
 //
 // With error feedback, the encoding error is stored in call.residuals, in units of the result, and
 // added to the next call. The residuals of all ranks sum to the total error, regardless of which
-// rank owns a slice. An Inf or NaN result leaves them unchanged, as optimizers skip that step.
+// rank owns a slice. An Inf or NaN result leaves the residuals of its section unchanged, as
+// optimizers skip that step.
+//
+// The result and the residuals of a tensor do not depend on the other tensors of the batch (see
+// tensor_sections.h). Each tensor must be contiguous.
 //
 // Owns the wrapped backend and forwards all other calls to it, including allreduces with absent
 // ranks. Threading, blocking and failure behavior are those of the wrapped backend.
@@ -28,6 +32,7 @@ class CompressedBackend final : public CollectiveBackend {
 
   std::string_view name() const override { return backend_->name(); }
   bool Supports(const OpParams& params) const override { return backend_->Supports(params); }
+  bool NeedsAlltoallTable() const override { return backend_->NeedsAlltoallTable(); }
   void Retune(const Tuning& tuning) override { backend_->Retune(tuning); }
   Status Execute(CollectiveCall& call) override;
 

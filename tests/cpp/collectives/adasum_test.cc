@@ -169,6 +169,21 @@ TEST_P(Adasum, MatchesReferenceTreePerTensor) {
   }
 }
 
+TEST_P(Adasum, ResultDoesNotDependOnFusion) {
+  ShmGroup group(GetParam(), 1024);
+  Options options;
+  options.params.dtype = DType::kFloat64;
+  const Batch batch = RandomBatch(GetParam(), {700, 3, 2049, 400}, DType::kFloat64, 9);
+  Bytes separate;
+  for (std::size_t tensor = 0; tensor < batch[0].size(); ++tensor) {
+    Batch alone;
+    for (const auto& tensors : batch) alone.push_back({tensors[tensor]});
+    const Bytes result = Combine(group, alone, options);
+    separate.insert(separate.end(), result.begin(), result.end());
+  }
+  EXPECT_TRUE(Combine(group, batch, options) == separate);
+}
+
 TEST_P(Adasum, AppliesPrescaleAndPostscale) {
   ShmGroup group(GetParam(), 1024);
   Options options;

@@ -154,7 +154,7 @@ TEST(CompressedBackend, TopKSumKeepsEveryRanksLargestElements) {
   Ranks ranks(4, {80});
   ByRank operands(4, Floats(80));
   for (std::size_t rank = 0; rank < 4; ++rank) operands[rank][rank] = 1;
-  const Floats average = ranks.Average(kTop, operands);  // each rank selects one element per slice
+  const Floats average = ranks.Average(kTop, operands);  // each rank selects four elements
   for (std::size_t i = 0; i < 80; ++i) EXPECT_EQ(average[i], i < 4 ? 0.25f : 0.0f) << i;
 }
 
@@ -233,7 +233,7 @@ TEST(CompressedBackend, ResidualsDecayToZeroWithZeroGradients) {
 
 TEST(CompressedBackend, OverflowReachesResultAndLeavesResidualsUnchanged) {
   for (const Compression& compression : kCodecs) {
-    Ranks overflowed(3, {900, 40}), control(3, {900, 40});
+    Ranks overflowed(3, {940}), control(3, {940});
     const ByRank first = Operands(3, overflowed.elements(), 1);
     ByRank second = Operands(3, overflowed.elements(), 2);
     const ByRank third = Operands(3, overflowed.elements(), 3);

@@ -275,7 +275,6 @@ def test_resumed_training_is_bitwise_identical(hvd):
             torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
             model.named_parameters(),
             compression=hvd.Int4(inside_hosts=True),
-            groups=1,  # so that the same tensors are fused in both runs
         )
 
     model, optimizer, _ = train(hvd, 5, optimizer_of)

@@ -1,7 +1,11 @@
 // The allreduce algorithms of HierarchicalBackend. hierarchical_backend.h defines "column".
+#include <array>
+#include <vector>
+
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/hierarchical/partition.h"
 #include "hora/collectives/single_rank.h"
+#include "hora/collectives/tensor_sections.h"
 
 namespace hora {
 namespace {
@@ -12,50 +16,91 @@ constexpr std::uint64_t kInlineBytes = 56;
 // A chunk of this size per column stays cached from the local reduction to the local allgather.
 constexpr std::uint64_t kCachedChunkBytes = 1u << 20;
 
-// With more than two hosts or with a codec, chunk boundaries affect the bits of the result.
+// With more than two hosts, chunk boundaries may affect the order in which a library adds.
 bool IsIndependentOfChunking(const CollectiveCall& call, int hosts) {
-  return hosts == 2 && !call.params.compression.is_on() &&
-         call.params.device.type == DeviceType::kCpu;
+  return hosts == 2 && call.params.device.type == DeviceType::kCpu;
+}
+
+// Returns the ranges of the batch that `column` carries: its part of each section.
+std::vector<ByteRange> SectionRangesOfColumn(const SectionGroup& step, DType dtype, int column,
+                                             int columns) {
+  std::vector<ByteRange> ranges;
+  if (column >= columns) return ranges;
+  const std::uint64_t element = SizeOf(dtype);
+  std::uint64_t offset = step.offset;
+  for (const std::uint64_t bytes : step.section_bytes) {
+    const SectionPart part = PartOfSection(bytes / element, column, columns);
+    const std::uint64_t begin = offset + part.begin * element;
+    if (part.elements > 0) ranges.push_back({begin, begin + part.elements * element});
+    offset += bytes;
+  }
+  return ranges;
 }
 
 }  // namespace
+
+// Reduces the ranges of the batch that ranges_of(l) returns through local rank l.
+template <class RangesOf>
+Status HierarchicalBackend::AllreduceStep(CollectiveCall& call, const RangesOf& ranges_of) {
+  CollectiveCall scatter = MakeSubCall(call, OpKind::kReducescatter, local_size());
+  CollectiveCall across = MakeSubCall(call, OpKind::kAllreduce, layout_.hosts());
+  CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, local_size());
+  DistributeScaling(call, scatter, across);
+  for (int l = 0; l < local_size(); ++l) {
+    ByteStreamBuilder input, output;
+    for (const ByteRange range : ranges_of(l)) {
+      input.Add(call.inputs[0], range);
+      output.Add(call.outputs[0], range);
+    }
+    scatter.inputs.push_back(input.Take());
+    scatter.bytes_per_rank.push_back(scatter.inputs.back().size());
+    gather.outputs.push_back(output.Take());
+  }
+  gather.bytes_per_rank = scatter.bytes_per_rank;
+  scatter.outputs = {gather.outputs[static_cast<std::size_t>(local_)]};
+  gather.inputs = across.inputs = across.outputs = scatter.outputs;
+  across.bytes_per_rank = {scatter.outputs[0].size()};
+  if (call.params.compression.is_on()) {
+    across.params.compression = call.params.compression;
+    ByteStreamBuilder residuals;
+    for (const ByteRange range : ranges_of(local_)) {
+      across.tensor_bytes.push_back(range.bytes());
+      if (call.residuals.empty()) continue;
+      residuals.Add(call.residuals, ResidualRangeOf(range, call.params.dtype));
+    }
+    across.residuals = residuals.Take();
+  }
+  Status status = inside_->Execute(scatter);
+  if (status.ok() && has_column()) status = across_->Execute(across);
+  if (status.ok()) status = inside_->Execute(gather);
+  return status;
+}
 
 Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
   const std::uint64_t total = call.bytes_per_rank[0];
   if (total == 0) return Status::Ok();
   if (NeedsExactReduction(call)) return ExactAllreduce(call);
+  const auto columns = static_cast<std::uint64_t>(columns_);
+  if (call.params.compression.is_on()) {
+    for (const SectionGroup& step : GroupSections(call, column_chunk_bytes_ * columns)) {
+      const auto ranges_of = [&](int column) {
+        return SectionRangesOfColumn(step, call.params.dtype, column, columns_);
+      };
+      if (Status status = AllreduceStep(call, ranges_of); !status.ok()) return status;
+    }
+    return Status::Ok();
+  }
   if (total <= std::max(small_bytes_, kInlineBytes)) return SmallAllreduce(call);
-  ByteStream& input = call.inputs[0];
-  ByteStream& output = call.outputs[0];
   const std::uint64_t chunk_bytes = IsIndependentOfChunking(call, layout_.hosts())
                                         ? std::min(column_chunk_bytes_, kCachedChunkBytes)
                                         : column_chunk_bytes_;
-  const std::uint64_t steps = CeilDivide(total, chunk_bytes * static_cast<std::uint64_t>(columns_));
+  const std::uint64_t steps = CeilDivide(total, chunk_bytes * columns);
   const EvenSplit split(total, steps);
   for (std::uint64_t step = 0; step < steps; ++step) {
-    const ByteRange range = StepRange(split, step);
-    const ByteRange own = ColumnRange(range, local_, columns_);
-    CollectiveCall scatter = MakeSubCall(call, OpKind::kReducescatter, local_size());
-    CollectiveCall across = MakeSubCall(call, OpKind::kAllreduce, layout_.hosts());
-    CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, local_size());
-    DistributeScaling(call, scatter, across);
-    for (int l = 0; l < local_size(); ++l) {
-      const ByteRange part = ColumnRange(range, l, columns_);
-      scatter.bytes_per_rank.push_back(part.bytes());
-      scatter.inputs.push_back(PartOf(input, part));
-      gather.outputs.push_back(PartOf(output, part));
-    }
-    gather.bytes_per_rank = scatter.bytes_per_rank;
-    scatter.outputs = {PartOf(output, own)};
-    gather.inputs = across.inputs = across.outputs = scatter.outputs;
-    across.bytes_per_rank = {own.bytes()};
-    across.params.compression = call.params.compression;
-    if (!call.residuals.empty())
-      across.residuals = PartOf(call.residuals, ResidualRangeOf(own, call.params.dtype));
-    Status status = inside_->Execute(scatter);
-    if (status.ok() && has_column()) status = across_->Execute(across);
-    if (status.ok()) status = inside_->Execute(gather);
-    if (!status.ok()) return status;
+    const auto ranges_of = [&](int column) {
+      return std::array{ColumnRange(StepRange(split, step), column, columns_)};
+    };
+    if (Status status = AllreduceStep(call, ranges_of); !status.ok()) return status;
   }
   return Status::Ok();
 }

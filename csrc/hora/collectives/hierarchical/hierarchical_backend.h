@@ -18,6 +18,8 @@ namespace hora {
 // allgather, so each of the H hosts sends 2(H−1)/H of the bytes. A small allreduce is reduced
 // locally, exchanged by column 0 and broadcast locally. The other operations also have three stages
 // and send no byte between two hosts twice. Large messages are chunked to bound scratch memory.
+// A compressed allreduce of any size runs like a large one, but splits each tensor among the
+// columns separately (see tensor_sections.h).
 //
 // Floating-point results are sums of per-host sums, each rounded to the dtype. An exact reduction
 // instead exchanges the operands and reduces them in rank order. It is used with absent ranks, for
@@ -47,6 +49,8 @@ class HierarchicalBackend final : public CollectiveBackend {
  private:
   Status Run(CollectiveCall& call);
   Status Allreduce(CollectiveCall& call);
+  template <class RangesOf>
+  Status AllreduceStep(CollectiveCall& call, const RangesOf& ranges_of);
   Status SmallAllreduce(CollectiveCall& call);
   Status ExactAllreduce(CollectiveCall& call);
   Status ExactReducescatter(CollectiveCall& call);

@@ -12,6 +12,7 @@
 #include "hora/collectives/chunks.h"
 #include "hora/collectives/hierarchical/partition.h"
 #include "hora/collectives/staged/transfers.h"
+#include "hora/collectives/tensor_sections.h"
 
 namespace hora {
 namespace {
@@ -71,16 +72,6 @@ bool IsSameMemory(ByteStream& a, ByteStream& b) {
   });
 }
 
-// Splits `copy` at the tensor boundaries of `tensors`, so that no codec block spans two tensors.
-ByteStream SplitLike(ByteStream& tensors, std::size_t offset, std::span<std::byte> copy) {
-  std::vector<std::span<std::byte>> parts;
-  tensors.ForEachSegment(offset, copy.size(), [&](std::span<std::byte> segment) {
-    parts.push_back(copy.first(segment.size()));
-    copy = copy.subspan(segment.size());
-  });
-  return ByteStream(std::move(parts));
-}
-
 // Returns a host call with the parameters of `call`, but without its streams and sizes.
 CollectiveCall MakeHostCall(const CollectiveCall& call) {
   CollectiveCall host;
@@ -89,7 +80,6 @@ CollectiveCall MakeHostCall(const CollectiveCall& call) {
   host.size = call.size;
   host.absent = call.absent;
   host.divisor = call.divisor;
-  host.tensor_bytes = call.tensor_bytes;
   return host;
 }
 
@@ -136,26 +126,39 @@ class StagedBackend::State {
     return !call.absent.Contains(options_.rank);
   }
 
-  Status RunPipelined(CollectiveCall& call) {
+  // Returns at least one chunk. Only the chunks of a compressed allreduce list their sections.
+  std::vector<SectionGroup> ChunksOf(CollectiveCall& call) const {
     const std::uint64_t total = call.bytes_per_rank[0];
-    const std::uint64_t chunks = std::max<std::uint64_t>(1, CeilDivide(total, chunk_bytes_));
-    const EvenSplit split(total, chunks);
+    if (call.params.compression.is_on() && total > 0) return GroupSections(call, chunk_bytes_);
+    std::vector<SectionGroup> chunks(std::max<std::uint64_t>(1, CeilDivide(total, chunk_bytes_)));
+    const EvenSplit split(total, chunks.size());
+    for (std::size_t i = 0; i < chunks.size(); ++i) {
+      chunks[i] = {.offset = split.OffsetAt(i), .bytes = split.BytesAt(i)};
+    }
+    return chunks;
+  }
+
+  Status RunPipelined(CollectiveCall& call) {
+    const std::vector<SectionGroup> split = ChunksOf(call);
+    const std::uint64_t chunks = split.size();
+    const std::uint64_t area_bytes =
+        std::ranges::max_element(split, {}, &SectionGroup::bytes)->bytes;
     const bool contributes = Contributes(call);
     const bool is_in_place_root = contributes && call.params.kind == OpKind::kBroadcast &&
                                   IsSameMemory(call.inputs[0], call.outputs[0]);
     std::array<StagingArea*, kAreas> areas{};
     for (std::size_t i = 0; i < std::min<std::uint64_t>(kAreas, chunks); ++i) {
-      const Result<StagingArea*> area = transfers_.Take(split.BytesAt(0));
+      const Result<StagingArea*> area = transfers_.Take(area_bytes);
       if (!area) return area.error();
       areas[i] = *area;
     }
     const auto memory_of = [&](std::uint64_t chunk) {
-      return std::span(areas[chunk % kAreas]->memory.get(), split.BytesAt(chunk));
+      return std::span(areas[chunk % kAreas]->memory.get(), split[chunk].bytes);
     };
     const auto copy_to_host = [&](std::uint64_t chunk) {
       if (!contributes || chunk >= chunks) return Status::Ok();
       copies_.clear();
-      AddCopiesToHost(call.inputs[0], split.OffsetAt(chunk), memory_of(chunk), copies_);
+      AddCopiesToHost(call.inputs[0], split[chunk].offset, memory_of(chunk), copies_);
       return transfers_.CopyToHost(copies_, *areas[chunk % kAreas]);
     };
     if (Status status = copy_to_host(0); !status.ok()) return status;
@@ -164,26 +167,26 @@ class StagedBackend::State {
       if (Status status = copy_to_host(chunk + 1); !status.ok()) return status;
       StagingArea& area = *areas[chunk % kAreas];
       if (Status status = transfers_.Await(area); !status.ok()) return status;
-      if (Status status = ExecuteChunk(memory_of(chunk), split.OffsetAt(chunk), call); !status.ok())
+      if (Status status = ExecuteChunk(memory_of(chunk), split[chunk], call); !status.ok())
         return status;
       if (is_in_place_root) continue;
       copies_.clear();
-      AddCopiesToDevice(memory_of(chunk), call.outputs[0], split.OffsetAt(chunk), copies_);
+      AddCopiesToDevice(memory_of(chunk), call.outputs[0], split[chunk].offset, copies_);
       if (Status status = transfers_.CopyToDevice(copies_, area); !status.ok()) return status;
     }
     return Status::Ok();
   }
 
-  Status ExecuteChunk(std::span<std::byte> chunk, std::uint64_t offset, CollectiveCall& call) {
+  Status ExecuteChunk(std::span<std::byte> memory, const SectionGroup& chunk,
+                      CollectiveCall& call) {
     CollectiveCall host = MakeHostCall(call);
-    host.bytes_per_rank = {chunk.size()};
-    const bool is_compressed = call.params.compression.is_on();
-    host.outputs = {is_compressed ? SplitLike(call.outputs[0], offset, chunk)
-                                  : ByteStream({chunk})};
+    host.bytes_per_rank = {chunk.bytes};
+    host.tensor_bytes = chunk.section_bytes;
+    host.outputs = {ByteStream({memory})};
     if (Contributes(call)) host.inputs = host.outputs;
     if (!call.residuals.empty()) {
-      host.residuals = PartOf(call.residuals,
-                              ResidualRangeOf({offset, offset + chunk.size()}, call.params.dtype));
+      const ByteRange range{chunk.offset, chunk.offset + chunk.bytes};
+      host.residuals = PartOf(call.residuals, ResidualRangeOf(range, call.params.dtype));
     }
     return inner_.Execute(host);
   }
@@ -199,6 +202,7 @@ class StagedBackend::State {
 
     CollectiveCall host = MakeHostCall(call);
     host.bytes_per_rank = call.bytes_per_rank;
+    host.tensor_bytes = call.tensor_bytes;
     std::byte* next = (*area)->memory.get();
     copies_.clear();
     for (ByteStream& input : call.inputs) {
