@@ -1,4 +1,4 @@
-// The size limit and the send buffer of control frames, shared by ShmLink and TcpLink.
+// The size limit and the send buffer of control frames.
 #pragma once
 
 #include <cstddef>

@@ -19,8 +19,10 @@ class Link {
   // Flush. If `urgent`, wakes the neighbor even when it is idle.
   virtual Status Send(std::span<const std::byte> frame, bool urgent) = 0;
 
-  // Sends buffered bytes. Returns true when none remain.
+  // Sends buffered bytes. Returns true when no further call is needed to deliver them.
   virtual bool Flush() = 0;
+  // Like Flush, but returns true only when the bytes would arrive even if the link were destroyed.
+  virtual bool IsDrained() { return Flush(); }
 
   // Replaces `frame` with the next complete frame. Returns false if there is none.
   virtual bool Receive(std::vector<std::byte>& frame) = 0;
@@ -28,10 +30,6 @@ class Link {
   // Returns true if Receive or Flush may make progress. Cheap and thread-safe: waiting threads poll
   // it while another thread uses the link.
   virtual bool NeedsAttention() const = 0;
-
-  // Requests one wake-up when the neighbor next sends. Call before sleeping. A no-op for links
-  // whose neighbor rings the doorbell itself.
-  virtual void Arm() {}
 
   // Returns an error once the neighbor has sent an invalid frame. Nothing is received after that.
   virtual const Status& status() const = 0;

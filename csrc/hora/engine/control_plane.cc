@@ -14,10 +14,6 @@ bool ControlPlane::NeedsAttention() const {
                      [](const Edge& edge) { return edge.link->NeedsAttention(); });
 }
 
-void ControlPlane::Arm() {
-  for (Edge& edge : edges_) edge.link->Arm();
-}
-
 Status ControlPlane::Receive(Negotiator& negotiator, TimePoint now) {
   for (Edge& edge : edges_) {
     while (edge.link->Receive(frame_)) {
@@ -56,6 +52,12 @@ RankSet ControlPlane::BlockedChildren() {
     if (edge.to_child && !edge.link->Flush()) blocked.Add(names_.Of(edge.neighbor));
   }
   return blocked;
+}
+
+bool ControlPlane::IsDrained() {
+  bool drained = true;
+  for (Edge& edge : edges_) drained = edge.link->IsDrained() && drained;
+  return drained;
 }
 
 bool ControlPlane::Flush() {

@@ -31,13 +31,12 @@ class ControlPlane {
 
   // Returns true if Receive or Flush has work to do. Thread-safe.
   bool NeedsAttention() const;
-  // Makes the next message from another host wake the caller; call before sleeping. Thread-safe.
-  void Arm();
 
   // Passes all received messages to the negotiator. Fails on an invalid message or a broken link.
   Status Receive(Negotiator& negotiator, TimePoint now);
   Status Send(std::span<const NegotiatorActions::Outgoing> outgoing);
-  bool Flush();  // returns true if nothing is left to send
+  bool Flush();      // returns true if nothing is left to send
+  bool IsDrained();  // see Link
   bool FlushToChildren();
   RankSet BlockedChildren();  // global ranks of the children whose links are full
 

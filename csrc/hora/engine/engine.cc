@@ -55,8 +55,8 @@ Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& conf
   try {
     HostGroup host = group.host;
     SetTopology set_topology{.layout = group.layout, .network = nullptr};
-    std::unique_ptr<JobNetwork> network;
-    if (group.network != nullptr) {
+    std::shared_ptr<JobNetwork> network;
+    if (group.transport != nullptr) {
       auto opened = JobNetwork::Open(topology.rank, config, std::move(group));
       if (!opened) {
         for (const PeerSocket& peer : host.peers) close(peer.fd);
@@ -74,7 +74,7 @@ Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& conf
 }
 
 Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
-               std::unique_ptr<JobNetwork> network, SetTopology set_topology,
+               std::shared_ptr<JobNetwork> network, SetTopology set_topology,
                DeviceContext::Open open)
     : topology_(topology),
       config_(config),
@@ -90,6 +90,7 @@ Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
       threads_(MakeThreadPool(config, *board_, board_rank_)),
       timeline_(topology.rank),
       observers_({&metrics_, &timeline_}) {
+  if (network_ != nullptr) network_->UseThreads(threads_);
   if (config.autotune.enabled && topology.rank == 0) {
     autotune_ = std::make_unique<Autotune>(config, tunables_, topology.size);
   }
@@ -223,7 +224,14 @@ Result<std::shared_ptr<ProcessSet>> Engine::AttachSet(int id, const Entry& entry
                            .network = nullptr};
   if (network_ != nullptr) {
     set_topology.layout = network_->LayoutOf(entry.ranks);
-    auto connected = network_->Connect(id, rank, names, set_topology.layout);
+    auto connected = network_->Connect({.key = static_cast<std::uint64_t>(id),
+                                        .id = id,
+                                        .rank = rank,
+                                        .peer_ranks = names,
+                                        .names = names,
+                                        .layout = set_topology.layout,
+                                        .board = *board,
+                                        .timeout = config_.stall_abort});
     if (!connected) return Fail(std::move(connected.error()));
     set_topology.network = std::move(*connected);
   }
@@ -273,7 +281,6 @@ Result<std::shared_ptr<SymmetricMemory>> Engine::AllocateSymmetric(int id, std::
 void Engine::FailAll(const Status& cause) {
   board_->Abort(topology_.rank, cause);
   for (const auto& set : Sets()) set->Abort(cause);
-  if (network_ != nullptr) network_->BroadcastAbort();
 }
 
 void Engine::Abort(const Status& cause) { FailAll(cause); }
@@ -300,7 +307,7 @@ Status Engine::Shutdown() {
   }
   leave(*global_);
   liveness_.SendShutdown();
-  if (network_ != nullptr) network_->SendShutdown();
+  if (network_ != nullptr) network_->Close();
   is_shut_down_ = all.ok();
   return all;
 }

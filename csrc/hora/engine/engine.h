@@ -105,7 +105,7 @@ class Engine {
   };
 
   Engine(const Topology& topology, const Config& config, HostGroup group,
-         std::unique_ptr<JobNetwork> network, SetTopology set_topology, DeviceContext::Open open);
+         std::shared_ptr<JobNetwork> network, SetTopology set_topology, DeviceContext::Open open);
 
   std::shared_ptr<ProcessSet> MakeSet(int id, RankMap names, int rank, std::shared_ptr<Board> board,
                                       SetTopology set_topology);
@@ -120,7 +120,7 @@ class Engine {
   const Config config_;
   const std::shared_ptr<Board> board_;         // the global set's board
   const int board_rank_;                       // this rank's index on that board
-  const std::unique_ptr<JobNetwork> network_;  // null on a single host
+  const std::shared_ptr<JobNetwork> network_;  // null on a single host
   Liveness liveness_;
   const Tunables tunables_;
   const std::shared_ptr<OutputPool> result_memory_;

@@ -37,7 +37,7 @@ JobGroupOptions JobGroupOptionsOf(const Topology& topology, const Config& config
           .data = DataSecurityMode(config),
           .backend = config.network.backend,
           .tunables = TunablesOf(config),
-          .timeout = config.start_timeout};
+          .timeouts = {.start = config.start_timeout, .heartbeat = config.network.heartbeat}};
 }
 
 }  // namespace hora

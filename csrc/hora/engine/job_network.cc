@@ -1,15 +1,23 @@
 #include "hora/engine/job_network.h"
 
+#include <algorithm>
 #include <utility>
 
 #include "hora/base/cancellation.h"
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
+#include "hora/base/hash.h"
 #include "hora/base/logging.h"
 #include "hora/negotiation/tree_position.h"
 
 namespace hora {
 namespace {
+
+constexpr Duration kTransportCloseTimeout = std::chrono::seconds(5);
+// The interval at which a rank that waits for a neighbor looks for the errors of other ranks.
+constexpr Duration kFailureCheckInterval = std::chrono::seconds(1);
+constexpr std::uint64_t kGreetingContext = 0;
+constexpr std::uint64_t kOutboxRegion = HashCombine(0, "outboxes");
 
 // The first byte of a rank's rendezvous payload.
 constexpr char kOkPrefix = '=', kErrorPrefix = '!';
@@ -23,9 +31,9 @@ std::string_view LibraryOf(std::string_view id) { return id.substr(id.find('\n')
 
 }  // namespace
 
-Result<std::unique_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& config,
+Result<std::shared_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& config,
                                                      JobGroup group) {
-  std::unique_ptr<JobNetwork> network(new JobNetwork(rank, config, std::move(group)));
+  const std::shared_ptr<JobNetwork> network(new JobNetwork(rank, config, std::move(group)));
   Status status;
   if (config.network.library() != "tcp") {
     // Compare plugins first: ranks would wait forever for a peer that lacks the same plugin.
@@ -38,24 +46,25 @@ Result<std::unique_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& con
   return network;
 }
 
-// A rank that fails publishes its error in the store. The other ranks poll the store as they wait.
+void JobNetwork::Close() { group_.transport->Close(kTransportCloseTimeout); }
+
+// A rank that fails publishes its error in the store, where the waiting ranks find it.
 Status JobNetwork::ConnectAll() {
   bool peer_failed = false;
-  group_.network->SetAbortCheck([&] {
-    if (Status status = CheckCancelled(); !status.ok()) return status;
-    const Result<std::string> error = group_.store->Get(FailureKey(), Now());
-    peer_failed = error.has_value();
-    return peer_failed ? Status(StatusCode::kPeerFailed, *error) : Status::Ok();
-  });
-  Status status = StartHeartbeats();
-  if (status.ok()) status = ConnectGlobalSet();
-  group_.network->SetAbortCheck([board = group_.host.board] {  // for later process sets
-    return board->abort_status();
-  });
+  Status status = ShareOutboxes();
+  if (status.ok()) status = GreetNeighbors(peer_failed);
+  if (status.ok()) {
+    auto connected = Connect({.rank = rank_,
+                              .names = RankMap(config_.group.global_ranks),
+                              .layout = group_.layout,
+                              .board = group_.host.board,
+                              .timeout = config_.stall_abort});
+    if (connected) global_set_ = std::move(*connected);
+    if (!connected) status = connected.error();
+  }
   if (status.ok() || peer_failed) return status;
-  const std::string& host =
-      group_.host_names[static_cast<std::size_t>(group_.layout.host_of(rank_))];
-  const std::string text = fmt::format("rank {} on {}: {}", rank_, host, status.message());
+  const std::string text =
+      fmt::format("rank {} on {}: {}", rank_, group_.HostOf(rank_), status.message());
   // If the store is unreachable, the other ranks time out instead.
   [[maybe_unused]] const Status ignored =
       group_.store->Set(FailureKey(), text.substr(0, kMaxStoreValueBytes));
@@ -66,10 +75,67 @@ std::string JobNetwork::FailureKey() const {
   return fmt::format("hora/unconnected/{}", group_.generation);
 }
 
-Status JobNetwork::ConnectGlobalSet() {
-  auto connected = Connect(0, rank_, {}, group_.layout);
-  if (!connected) return connected.error();
-  global_set_ = std::move(*connected);
+// The algorithms reach the ranks of this host through the transport too.
+Status JobNetwork::ShareOutboxes() {
+  const Board& board = *group_.host.board;
+  if (board.size() == 1 || plugin_ || config_.network.flat()) return Status::Ok();
+  const auto ranks = static_cast<std::size_t>(board.size());
+  const auto directory = board.regions();
+  if (!directory) return directory.error();
+  const auto region =
+      (*directory)->Open(kOutboxRegion, ranks * TcpTransport::kOutboxBytes, board.size());
+  if (!region) return region.error();
+  SharedOutboxes outboxes{.first_rank = rank_ - group_.layout.local_of(rank_), .owner = *region};
+  for (std::size_t local = 0; local < ranks; ++local) {
+    outboxes.by_local_rank.push_back(
+        (*region)->bytes().subspan(local * TcpTransport::kOutboxBytes, TcpTransport::kOutboxBytes));
+  }
+  group_.transport->UseSharedMemory(std::move(outboxes));
+  return Status::Ok();
+}
+
+// Exchanges a message with each neighboring host, so that a wrong address or a firewall fails the
+// start of the job instead of its first operation.
+Status JobNetwork::GreetNeighbors(bool& peer_failed) {
+  const HostLayout& layout = group_.layout;
+  if (layout.local_of(rank_) != 0) return Status::Ok();
+  const TreePosition position =
+      TreePosition::Of(layout.host_of(rank_), layout.hosts(), group_.host.tunables.tree_fan_out);
+  Doorbell bell;
+  const auto endpoint = group_.transport->Open(
+      {.context = kGreetingContext, .is_control = true, .wake = [&bell] { bell.Wake(); }});
+  std::vector<int> pending;  // one entry per send and per receive
+  for (const int host : position.neighbors()) {
+    const int peer = layout.first_of(host);
+    endpoint->Send(peer, {}, {}, 0);
+    endpoint->Receive(peer, {}, {}, 0);
+    pending.insert(pending.end(), 2, peer);
+  }
+  endpoint->Flush();
+  const auto unreachable = [&](int peer, const Status& cause) {
+    return Error(cause, "rank {} cannot connect to rank {} on {}: {}", rank_, peer,
+                 group_.HostOf(peer), cause.message())
+        .WithReason(ErrorReason::kUnreachable, RankSet::Of(peer));
+  };
+  // The transport gives up slightly earlier, and its error has the cause.
+  const TimePoint deadline = Now() + config_.start_timeout + kFailureCheckInterval;
+  while (!pending.empty()) {
+    const TimePoint check_at = Now() + kFailureCheckInterval;
+    bell.SleepUnless([&] { return endpoint->has_completions(); }, Sleep::kWaiting, check_at);
+    std::vector<Completion> completions;
+    endpoint->TakeCompletions(completions);
+    for (const Completion& done : completions) {
+      if (!done.status.ok()) return unreachable(done.peer, done.status);
+      pending.erase(std::ranges::find(pending, done.peer));
+    }
+    if (!completions.empty()) continue;
+    if (Status status = CheckCancelled(); !status.ok()) return status;
+    const Result<std::string> error = group_.store->Get(FailureKey(), Now());
+    if ((peer_failed = error.has_value())) return Status(StatusCode::kPeerFailed, *error);
+    if (Now() < deadline) continue;
+    return unreachable(pending.front(),
+                       Status(StatusCode::kTimeout, "timed out; check that it is running"));
+  }
   return Status::Ok();
 }
 
@@ -84,8 +150,7 @@ Status JobNetwork::SyncStatus(const Status& local, const std::string& library) {
   const std::string& first = result->payloads.front();
   for (std::size_t rank = 0; rank < result->payloads.size(); ++rank) {
     const std::string& received = result->payloads[rank];
-    const std::string& host =
-        group_.host_names[static_cast<std::size_t>(group_.layout.host_of(static_cast<int>(rank)))];
+    const std::string& host = group_.HostOf(static_cast<int>(rank));
     if (received.starts_with(kErrorPrefix)) {
       return Error(StatusCode::kPeerFailed, "rank {} on {} cannot join: {}", rank, host,
                    received.substr(1))
@@ -116,29 +181,6 @@ Status JobNetwork::OpenLibrary() {
   return Status::Ok();
 }
 
-Status JobNetwork::StartHeartbeats() {
-  const HostLayout& layout = group_.layout;
-  const int host = layout.host_of(rank_);
-  if (layout.local_of(rank_) != 0) return Status::Ok();
-  const TreePosition position =
-      TreePosition::Of(host, layout.hosts(), group_.host.tunables.tree_fan_out);
-  std::vector<int> hosts = position.children;
-  if (!position.is_root()) hosts.push_back(position.parent);
-  std::vector<Heartbeats::Neighbor> neighbors;
-  const TimePoint deadline = Now() + config_.start_timeout;
-  for (const int other : hosts) {
-    const int rank = layout.first_of(other);
-    auto channel = group_.network->Connect(rank, {.kind = ChannelId::Kind::kHeartbeat}, deadline);
-    if (!channel) return channel.error();
-    neighbors.push_back(
-        {rank, group_.host_names[static_cast<std::size_t>(other)], std::move(*channel)});
-  }
-  heartbeats_ = std::make_unique<Heartbeats>(config_.network.heartbeat, std::move(neighbors),
-                                             group_.host.board, *group_.network,
-                                             RankMap(config_.group.global_ranks));
-  return Status::Ok();
-}
-
 HostLayout JobNetwork::LayoutOf(const std::vector<int>& ranks) const {
   std::vector<int> sizes;
   int last_host = -1;
@@ -160,31 +202,10 @@ std::vector<int> JobNetwork::OnThisHost(const std::vector<int>& ranks) const {
   return local_ranks;
 }
 
-Result<std::shared_ptr<ProcessSetNetwork>> JobNetwork::Connect(int set, int rank,
-                                                               const RankMap& names,
-                                                               const HostLayout& layout) const {
-  auto network =
-      ProcessSetNetwork::Connect(group_,
-                                 {.id = set,
-                                  .rank = rank,
-                                  .peer_ranks = names,
-                                  .names = set == 0 ? RankMap(config_.group.global_ranks) : names,
-                                  .layout = layout,
-                                  .tree_fan_out = group_.host.tunables.tree_fan_out,
-                                  .config = config_.network,
-                                  .plugin = plugin_ ? &*plugin_ : nullptr,
-                                  .timeout = config_.stall_abort},
-                                 Now() + config_.start_timeout);
-  if (!network) return Fail(std::move(network.error()));
-  return std::shared_ptr<ProcessSetNetwork>(std::move(*network));
-}
-
-void JobNetwork::BroadcastAbort() {
-  if (heartbeats_ != nullptr) heartbeats_->BroadcastAbort();
-}
-
-void JobNetwork::SendShutdown() {
-  if (heartbeats_ != nullptr) heartbeats_->SendShutdown();
+Result<std::shared_ptr<ProcessSetNetwork>> JobNetwork::Connect(
+    ProcessSetNetworkOptions options) const {
+  return ProcessSetNetwork::Make(group_, config_.network, plugin_ ? &*plugin_ : nullptr,
+                                 std::move(options));
 }
 
 }  // namespace hora

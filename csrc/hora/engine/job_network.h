@@ -10,7 +10,6 @@
 #include "hora/base/result.h"
 #include "hora/collectives/plugin/plugin_backend.h"
 #include "hora/engine/process_set_network.h"
-#include "hora/membership/health/heartbeats.h"
 #include "hora/membership/job_group.h"
 #include "hora/tensor/host_layout.h"
 #include "hora/tensor/rank_map.h"
@@ -18,31 +17,34 @@
 
 namespace hora {
 
-// Owns the plugin handle and, on local rank 0, the heartbeats. Shares the peer network and the
-// store. Thread-safe unless noted.
+// Owns the plugin handle, and shares the transport and the store. All groups that a rank derives
+// from one rendezvous share this object. Thread-safe.
 class JobNetwork {
  public:
-  // Opens the configured plugin, and connects the heartbeats and the global set. Collective over
-  // the job: returns once all ranks have connected, and one rank's error is reported on all ranks.
-  // Blocks for at most start_timeout.
-  static Result<std::unique_ptr<JobNetwork>> Open(int rank, const Config& config, JobGroup group);
+  // Opens the configured plugin, and connects neighboring hosts. Collective over the job: returns
+  // once all ranks are ready, and one rank's error is reported on all ranks. Blocks for at most
+  // start_timeout.
+  static Result<std::shared_ptr<JobNetwork>> Open(int rank, const Config& config, JobGroup group);
+  ~JobNetwork() { Close(); }
+
+  // Closes the transport, which tells the peers that this rank has not failed. Idempotent.
+  void Close();
 
   const std::shared_ptr<ProcessSetNetwork>& global_set() const { return global_set_; }
+  void UseThreads(std::shared_ptr<ThreadPool> threads) const {
+    group_.transport->UseThreads(std::move(threads));
+  }
 
   // Returns the layout of a set with these global ranks, omitting hosts without a member.
   HostLayout LayoutOf(const std::vector<int>& ranks) const;
   // Returns the subset of `ranks` that is on this host.
   std::vector<int> OnThisHost(const std::vector<int>& ranks) const;
 
-  // Connects this rank to the set's members on other hosts. Collective over the set.
-  Result<std::shared_ptr<ProcessSetNetwork>> Connect(int set, int rank, const RankMap& names,
-                                                     const HostLayout& layout) const;
-
-  void BroadcastAbort();  // sends the board's abort reason to the other hosts
-  void SendShutdown();    // announces a clean shutdown
+  // Returns a set's view of the network. Sends nothing, unless a plugin has to form its groups.
+  Result<std::shared_ptr<ProcessSetNetwork>> Connect(ProcessSetNetworkOptions options) const;
 
   // Called in a forked child. Async-signal-safe.
-  void CloseInForkedChild() noexcept { group_.network->CloseInForkedChild(); }
+  void CloseInForkedChild() noexcept { group_.transport->CloseInForkedChild(); }
 
  private:
   JobNetwork(int rank, const Config& config, JobGroup group)
@@ -50,8 +52,8 @@ class JobNetwork {
 
   Status OpenLibrary();
   Status ConnectAll();
-  Status StartHeartbeats();
-  Status ConnectGlobalSet();
+  Status ShareOutboxes();
+  Status GreetNeighbors(bool& peer_failed);
   std::string FailureKey() const;  // the store key for a rank's connection error
   Status SyncStatus(const Status& local, const std::string& library = "");
 
@@ -59,7 +61,6 @@ class JobNetwork {
   const Config config_;
   JobGroup group_;
   std::optional<Plugin> plugin_;
-  std::unique_ptr<Heartbeats> heartbeats_;
   std::shared_ptr<ProcessSetNetwork> global_set_;
 };
 

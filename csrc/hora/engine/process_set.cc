@@ -18,6 +18,7 @@
 #include "hora/engine/stall_log.h"
 #include "hora/engine/validate_submission.h"
 #include "hora/negotiation/error_format.h"
+#include "hora/net/transport/thread_polling.h"
 #include "hora/shm/core_spreading.h"
 
 namespace hora {
@@ -91,12 +92,15 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
       board_(options_.board),
       has_spare_cores_(UsableCores() > options_.ranks_sharing_cores),
       wait_policy_(PolicyOf(options_)),
+      transport_(options_.network == nullptr ? nullptr : options_.network->transport()),
       control_(Connect(options_)),
       negotiator_(MakeNegotiatorOptions(options_)),
       urgent_(MakeExecutorOptions(options_, Lane::kUrgent, error_feedback_),
               ListOf(MakeBackend(options_, Lane::kUrgent, wait_policy_)), nullptr, queue_,
               *options_.observer),
       fast_agreement_(FastAgreementOf(options_)),
+      direct_(MakeDirectCalls(options_, queue_)),
+      early_sends_(queue_, options_.rank, size_),
       bulk_(MakeExecutor(options_, Lane::kBulk, wait_policy_,
                          {.requested = [this] { return HasWork() || urgent_waiters_ != 0; },
                           .yield = [this] { return YieldToUrgent(); }},
@@ -105,7 +109,10 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
       p2p_(options_),
       tuning_(options_.tunables.tuning),
       next_tick_(TimePoint::max().time_since_epoch().count()) {
-  if (!options_.on_lazy_start) Start();
+  if (options_.on_lazy_start && options_.network != nullptr) {
+    options_.network->OnFirstMessage([this] { Start(); });
+  }
+  if (!options_.on_lazy_start || HasWork()) Start();
 }
 
 void ProcessSet::StartOnce() {
@@ -115,6 +122,7 @@ void ProcessSet::StartOnce() {
     background_ = std::jthread([this](std::stop_token stop) { RunInBackground(std::move(stop)); });
     is_started_.store(true);
   }
+  if (options_.network != nullptr) options_.network->Start();
   if (options_.on_lazy_start) options_.on_lazy_start();
 }
 
@@ -146,7 +154,8 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   if (!status.ok()) return InProcessSet(options_.id, std::move(status));
   const std::uint64_t bytes = BytesOf(entry);
   options_.observer->OnSubmit({options_.id, request.params.kind, request.name}, bytes);
-  entry.handle->set_bulk(WillBeBulk(request.params, bytes, options_.tunables.tuning));
+  entry.handle->set_bulk(!IsDirect(entry) &&
+                         WillBeBulk(request.params, bytes, options_.tunables.tuning));
   status = queue_.Push(std::move(entry));
   // The error of a closed queue already names its process set.
   if (status.code() == StatusCode::kInvalidArgument) return InProcessSet(options_.id, status);
@@ -178,11 +187,6 @@ Status ProcessSet::ScheduleP2pProgress(Status submitted) {
   return Status::Ok();
 }
 
-void ProcessSet::Arm() {
-  control_.Arm();
-  p2p_.Arm();
-}
-
 void ProcessSet::Flush() {
   if (!has_spare_cores_ || !queue_.has_fresh()) return;
   flushed_.store(true);
@@ -196,6 +200,7 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline) {
     return handle.done() || (HasWork() && !progressing_.load()) ||
            (handle.is_bulk() && bulk_.needs_runner() && is_running());
   };
+  const auto poll = [&] { return PollNetwork() || can_proceed(); };
   const Waiter waiter{handle, deadline};
   const ThreadPool::IdleScope idle(options_.resources.threads.get());
   waiters.fetch_add(1);
@@ -203,14 +208,14 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline) {
   while (!handle.done()) {
     if (wait_policy_.spins > 0) SpreadAcrossCores(*board_, local_);
     bell().BeginPolling();
-    while (!handle.done() && SpinUntil(wait_policy_, can_proceed, deadline)) {
+    for (const ThreadPolling polling(transport_);
+         !handle.done() && SpinUntil(wait_policy_, poll, deadline);) {
       if (!handle.done()) Work(waiter);
       if (!handle.done() && Now() >= deadline) break;  // new work may never stop arriving
     }
     bell().EndPolling();
     if (handle.done()) break;
     const TimePoint tick{Duration(next_tick_.load())};
-    Arm();
     reason = bell().SleepUnless(can_proceed, Sleep::kWaiting, std::min(deadline, tick));
     if (reason == WakeReason::kInterrupted) break;
     if (Now() >= tick) Work(waiter);
@@ -236,8 +241,10 @@ void ProcessSet::Work(const Waiter& waiter) {
 
 // Hands the remaining work to the background thread when a waiter leaves.
 void ProcessSet::WakeBackgroundThread() {
-  if (queue_.pending() == 0 && !p2p_.is_pending()) return;
-  const bool has_work = HasWork() || unarmed_.load() || bell().sleepers(Sleep::kIdle) != 0;
+  if (queue_.pending() == 0 && !p2p_.is_pending() && transport_ == nullptr) return;
+  const bool is_pending = queue_.pending() != 0 || p2p_.is_pending();
+  const bool has_work = HasWork() || next_tick_.load() < background_wakes_at_.load() ||
+                        (is_pending && bell().sleepers(Sleep::kIdle) != 0);
   // A thread that polls for an urgent operation does not run the bulk lane.
   if (NeedsBulkRunner() || (has_work && !bell().is_polled())) bell().Wake();
 }
@@ -245,7 +252,7 @@ void ProcessSet::WakeBackgroundThread() {
 bool ProcessSet::HasWork() const {
   if (!has_open_handles()) return false;
   return queue_.has_fresh() || control_.NeedsAttention() || p2p_.NeedsAttention() ||
-         board_->aborted();
+         board_->aborted() || (direct_ != nullptr && direct_->NeedsAttention());
 }
 
 // Returns true if the bulk lane has work that no waiting thread will run.
@@ -274,6 +281,7 @@ void ProcessSet::WakeWaiters() const {
 
 void ProcessSet::RunBulk(const std::function<bool()>& should_stop) {
   if (!bulk_.needs_runner() || !is_running()) return;
+  const ThreadPolling::Pause pause;
   try {
     const Status status = bulk_.Run(should_stop, [this] { WakeWaiters(); });
     if (!status.ok()) Fail(status);
@@ -303,13 +311,13 @@ void ProcessSet::Progress(const Waiter* waiter) {
     return;
   }
   const TimePoint now = Now();
-  for (TensorEntry* entry : fresh_) negotiator_.Submit(entry->request, now, entry);
-  fresh_.clear();
+  if (Status status = Admit(now); !status.ok()) return Fail(status);
   // Negotiate
   if (Status status = control_.Receive(negotiator_, now); !status.ok()) return Fail(status);
-  if (now.time_since_epoch().count() >= next_tick_.load()) negotiator_.Tick(now);
+  const bool is_tick = now.time_since_epoch().count() >= next_tick_.load();
+  if (is_tick && negotiator_.NextDeadline() <= now) negotiator_.Tick(now);
   negotiator_.Take(actions_);
-  next_tick_.store(negotiator_.NextDeadline().time_since_epoch().count());
+  next_tick_.store(NextDeadline().time_since_epoch().count());
   const bool peer_shut_down = PeerShutDown();
   if (peer_shut_down && shut_down_peer() < 0 && AbortArrivesSoon())
     return Fail(board_->abort_status());
@@ -317,13 +325,78 @@ void ProcessSet::Progress(const Waiter* waiter) {
   if (Status status = SendAndExecute(); !status.ok()) return Fail(status);
   CloseFastAgreement();
   LogStalls(options_.id, global_rank(), options_.names, options_.config, actions_.stalled, calls_);
-  for (const auto& rejection : actions_.reject) urgent_.Reject(rejection.entry, rejection.status);
+  RejectAll();
   if (peer_shut_down) shut_down_peer_.store(names().Of(negotiator_.closed_by()));
   if (negotiator_.closed() && negotiator_.closed_by() != rank()) {
     p2p_.Leave(negotiator_.closed_by());
+    next_tick_.store(NextDeadline().time_since_epoch().count());
+  }
+  if (is_tick) {
+    early_sends_.Tick(now);
+    p2p_.Tick(now);
+    next_tick_.store(NextDeadline().time_since_epoch().count());
   }
   for (const auto& [bytes, began, ended] : bulk_.TakeTimings()) FeedAutotune(bytes, began, ended);
   if (!actions_.failure.ok()) Fail(actions_.failure);
+}
+
+// Starts the direct calls among the fresh entries, and passes the others to the negotiator.
+Status ProcessSet::Admit(TimePoint now) {
+  for (TensorEntry* entry : fresh_) {
+    if (IsDirect(*entry)) {
+      direct_->Add(entry, now);
+    } else {
+      negotiator_.Submit(entry->request, now, entry);
+      early_sends_.Add(entry, now);
+    }
+  }
+  fresh_.clear();
+  if (direct_ == nullptr) return Status::Ok();
+  if (Status status = direct_->Progress(now); !status.ok()) return status;
+  direct_->TakeUnchecked(now, fresh_);
+  for (TensorEntry* entry : fresh_) negotiator_.Submit(entry->request, now, entry);
+  fresh_.clear();
+  return Status::Ok();
+}
+
+void ProcessSet::RejectAll() {
+  for (const auto& [name, status, entry] : actions_.reject) {
+    if (entry != nullptr && IsDirect(*entry)) {
+      LogLateError(*entry, status);
+      direct_->Reject(*entry, status);
+    } else {
+      early_sends_.Remove(entry);
+      urgent_.Reject(entry, status);
+    }
+  }
+}
+
+// The program may make no later call that could raise the error.
+void ProcessSet::LogLateError(const TensorEntry& entry, const Status& error) const {
+  if (!entry.call.is_early || error.ok()) return;
+  Log(LogLevel::kWarning, global_rank(),
+      "a call has failed after it returned on this rank: " + calls_.Describe(error.message()));
+}
+
+TimePoint ProcessSet::NextDeadline() const {
+  const TimePoint next =
+      std::min({negotiator_.NextDeadline(), early_sends_.NextDeadline(), p2p_.NextDeadline()});
+  return direct_ == nullptr ? next : std::min(next, direct_->NextDeadline());
+}
+
+// Returns the operations that remain to be executed.
+std::span<ReadyOp> ProcessSet::ConfirmDirectCalls(std::span<ReadyOp> agreed) {
+  std::size_t kept = 0;
+  for (ReadyOp& each : agreed) {
+    if (each.entry != nullptr) LogLateError(*each.entry, each->error);
+    if (each.entry != nullptr && IsDirect(*each.entry)) {
+      direct_->Confirm(*each.entry, *each.response);
+    } else {
+      early_sends_.Remove(each.entry);
+      std::swap(agreed[kept++], each);
+    }
+  }
+  return agreed.first(kept);
 }
 
 // Returns the cached response of the only fresh entry if all ranks wait for that operation and have
@@ -334,6 +407,7 @@ SharedResponse ProcessSet::TryFastAgreement(const Waiter& waiter) {
   if (!fast_agreement_ || fresh_.size() != 1 || fresh_.front()->handle.get() != &waiter.handle) {
     return nullptr;
   }
+  if (IsDirect(*fresh_.front())) return nullptr;
   // Tunings and the start of symmetric memory take effect with the negotiator's agreements.
   if (options_.autotune != nullptr || symmetric_is_new_.load()) return nullptr;
   const int slot = negotiator_.FindSlotIfIdle(fresh_.front()->request);
@@ -364,6 +438,7 @@ bool ProcessSet::PeerShutDown() const {
 // A peer may have left because it learned of a third rank's failure slightly before this rank.
 // Waits briefly for that abort, which is the root cause.
 bool ProcessSet::AbortArrivesSoon() const {
+  const ThreadPolling::Pause pause;
   const Status status =
       board_->Await(local_, wait_policy_, Now() + kAbortGracePeriod, [] { return false; });
   return status.code() != StatusCode::kTimeout;
@@ -396,7 +471,8 @@ Status ProcessSet::SendAndExecute() {
     }
     if (Status status = FlushResponsesToChildren(); !status.ok()) return status;
     apply_up_to(begin);
-    const auto agreed = std::span(actions_.execute).subspan(begin, end.execute - begin);
+    const auto agreed =
+        ConfirmDirectCalls(std::span(actions_.execute).subspan(begin, end.execute - begin));
     if (symmetric_is_new_.load()) AnnounceSymmetricMemory(agreed);
     if (Status status = ExecuteLanes(agreed); !status.ok()) return status;
     begin = end.execute;
@@ -433,6 +509,12 @@ Status ProcessSet::ExecuteLanes(std::span<ReadyOp> agreed) {
     agreed = agreed.first(agreed.size() - bulk.size());
   }
   if (agreed.empty()) return Status::Ok();
+  // Only the transport's own backend polls the network while it blocks.
+  const auto is_compressed = [](const ReadyOp& each) { return each->params.compression.is_on(); };
+  std::optional<ThreadPolling::Pause> pause;
+  if (transport_ != nullptr && (direct_ == nullptr || std::ranges::any_of(agreed, is_compressed))) {
+    pause.emplace();
+  }
   const bool timed = options_.autotune != nullptr;
   const TimePoint began = timed ? Now() : TimePoint{};
   const std::uint64_t before = urgent_.moved_bytes();
@@ -447,6 +529,7 @@ Status ProcessSet::ExecuteLanes(std::span<ReadyOp> agreed) {
 // Messages to the parent may stay queued.
 Status ProcessSet::FlushResponsesToChildren() {
   if (control_.FlushToChildren()) return Status::Ok();
+  const ThreadPolling::Pause pause;
   const TimePoint began = Now();
   const auto format_message = [&](std::string_view advice) {
     return fmt::format("rank {} has tried for {:.3g} s to send responses to {}: {}", global_rank(),
@@ -456,7 +539,6 @@ Status ProcessSet::FlushResponsesToChildren() {
   TimePoint warning = began + options_.config.stall_warning;
   const TimePoint deadline = began + Duration(options_.config.stall_abort);
   while (Now() < deadline) {
-    // Poll, because free space on a network link does not ring the doorbell.
     Status status = board_->Await(local_, wait_policy_, std::min(deadline, Now() + kPollInterval),
                                   [&] { return control_.FlushToChildren(); });
     if (status.code() != StatusCode::kTimeout) return status;
@@ -496,7 +578,8 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
   const auto must_wake = [&] {
     if (stop.stop_requested() || NeedsBulkRunner() || NeedsDeviceWatch()) return true;
     if (depth == Sleep::kIdle && p2p_.is_pending()) return true;
-    return !bell().is_polled() && (unarmed_.load() || (HasWork() && !progressing_.load()));
+    return !bell().is_polled() &&
+           ((HasWork() && !progressing_.load()) || next_tick_.load() < background_wakes_at_.load());
   };
   const auto should_stop = [&] { return bulk_waiters_.load() != 0; };
   while (!stop.stop_requested()) {
@@ -512,17 +595,14 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
     if (worked || runs) continue;
     const bool is_pending = queue_.pending() != 0 || p2p_.is_pending();
     depth = is_pending ? Sleep::kBackup : Sleep::kIdle;
-    // A polling waiter reads the network itself, so do not wake this thread for each message.
-    unarmed_.store(options_.network != nullptr);
-    if (!bell().is_polled()) {
-      Arm();
-      unarmed_.store(false);
-    }
-    const bool must_poll = backed_up_.load() || unarmed_.load();
-    const Duration longest = must_poll   ? kPollInterval
+    const Duration longest = backed_up_  ? kPollInterval
                              : watching_ ? kDevicePollInterval
                                          : kMaxSleep;
-    bell().SleepUnless(must_wake, depth, std::min(tick, Now() + longest));
+    // A tick that has passed belongs to the polling thread, which wakes this one when it leaves.
+    const TimePoint now = Now();
+    const TimePoint until = std::min(tick > now ? tick : now + kPollInterval, now + longest);
+    background_wakes_at_.store(until.time_since_epoch().count());
+    bell().SleepUnless(must_wake, depth, until);
   }
 }
 

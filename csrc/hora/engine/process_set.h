@@ -17,6 +17,8 @@
 #include "hora/engine/call_sequence.h"
 #include "hora/engine/control_plane.h"
 #include "hora/engine/lanes/bulk_lane.h"
+#include "hora/engine/lanes/direct_calls.h"
+#include "hora/engine/lanes/early_sends.h"
 #include "hora/engine/lanes/executor.h"
 #include "hora/engine/lanes/p2p_lane.h"
 #include "hora/engine/process_set_options.h"
@@ -130,6 +132,9 @@ class ProcessSet {
     TimePoint deadline;
   };
 
+  bool IsDirect(const TensorEntry& entry) const {
+    return direct_ != nullptr && DirectCalls::Accepts(entry);
+  }
   bool is_running() const { return state_.load() == State::kRunning; }
   bool has_open_handles() const { return state_.load() < State::kFailed; }
 
@@ -144,9 +149,14 @@ class ProcessSet {
   void RunBulk(const std::function<bool()>& should_stop);
   Status YieldToUrgent();  // called between the chunks of a bulk collective
   Status ScheduleP2pProgress(Status submitted);
-  void Arm();
+  bool PollNetwork() const { return transport_ != nullptr && transport_->Progress(); }
   // The methods from Progress through ApplyTuning require progress_mutex_.
   void Progress(const Waiter* waiter);
+  Status Admit(TimePoint now);
+  void RejectAll();
+  void LogLateError(const TensorEntry& entry, const Status& error) const;
+  TimePoint NextDeadline() const;
+  std::span<ReadyOp> ConfirmDirectCalls(std::span<ReadyOp> agreed);
   SharedResponse TryFastAgreement(const Waiter& waiter);
   void CloseFastAgreement();
   std::uint64_t round() const { return negotiator_.agreement_count() + fast_agreements_; }
@@ -180,13 +190,14 @@ class ProcessSet {
   const std::shared_ptr<Board> board_;
   const bool has_spare_cores_;  // this rank has more than one core for itself
   const WaitPolicy wait_policy_;
+  Transport* const transport_;  // null if the set sends no message over the network
   TensorQueue queue_;
   CallSequence calls_;
   const std::shared_ptr<ErrorFeedbackStore> error_feedback_ =
       std::make_shared<ErrorFeedbackStore>();
 
   std::mutex progress_mutex_;
-  ControlPlane control_;  // guarded by progress_mutex_, except for NeedsAttention and Arm
+  ControlPlane control_;  // guarded by progress_mutex_, except for NeedsAttention
   Negotiator negotiator_ HORA_GUARDED_BY(progress_mutex_);
   Executor urgent_ HORA_GUARDED_BY(progress_mutex_);
   std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(progress_mutex_);
@@ -194,6 +205,9 @@ class ProcessSet {
   std::optional<FastAgreement> fast_agreement_;  // set if all ranks are on one small board
   std::uint64_t fast_agreements_ HORA_GUARDED_BY(progress_mutex_) = 0;
   std::uint64_t closed_round_ HORA_GUARDED_BY(progress_mutex_) = 0;
+
+  const std::unique_ptr<DirectCalls> direct_;  // null if all calls are negotiated first
+  EarlySends early_sends_ HORA_GUARDED_BY(progress_mutex_);
 
   BulkLane bulk_;
 
@@ -211,13 +225,13 @@ class ProcessSet {
   std::atomic<int> bulk_waiters_{0};
   std::atomic<bool> collecting_{false};  // the background thread is in the batching delay
   std::atomic<bool> flushed_{false};     // Flush has ended the batching delay
-  std::atomic<bool> unarmed_{false};     // network messages do not wake the background thread
   std::atomic<bool> watching_{false};    // the background thread polls the device
   std::atomic<int> shut_down_peer_{-1};
-  std::atomic<bool> backed_up_{false};    // the control plane has unsent data
-  std::atomic<Duration::rep> next_tick_;  // since the clock's epoch
-  TimePoint next_device_poll_{};          // background thread only
-  std::mutex start_mutex_;                // guards background_
+  std::atomic<bool> backed_up_{false};                 // the control plane has unsent data
+  std::atomic<Duration::rep> next_tick_;               // since the clock's epoch
+  std::atomic<Duration::rep> background_wakes_at_{0};  // the tick that its sleep lasts until
+  TimePoint next_device_poll_{};                       // background thread only
+  std::mutex start_mutex_;                             // guards background_
   std::atomic<bool> is_started_{false};
   std::jthread background_;  // declared last: uses all fields above
 };

@@ -30,16 +30,13 @@ std::function<Status()> AbortReasonOf(const ProcessSetOptions& options) {
       [board = options.board] { return board->aborted() ? board->abort_status() : Status::Ok(); };
 }
 
-// Returns a shared-memory link to a neighbor on this host, or else a TCP link.
+// Returns a shared-memory link to a neighbor on this host, or else a network link.
 std::unique_ptr<Link> LinkTo(int neighbor, bool to_child, const ProcessSetOptions& options) {
   const HostLayout& layout = options.layout;
   const int host = layout.host_of(options.rank);
   const std::shared_ptr<Board>& board = options.board;
   const int self = layout.local_of(options.rank);
-  if (layout.host_of(neighbor) != host) {
-    return options.network->TakeLink(neighbor,
-                                     [board, self] { board->flags(self).doorbell.Wake(); });
-  }
+  if (layout.host_of(neighbor) != host) return options.network->MakeLink(neighbor);
   const int other = neighbor - layout.first_of(host);
   return to_child ? ShmLink::ToChild(board, self, other, NamesOnBoard(options))
                   : ShmLink::ToParent(board, self, other, NamesOnBoard(options));
@@ -107,25 +104,36 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
                                        .preemption = std::move(preemption)});
 }
 
+std::unique_ptr<DirectCalls> MakeDirectCalls(const ProcessSetOptions& options, TensorQueue& queue) {
+  ProcessSetNetwork* const network = options.network.get();
+  if (network == nullptr || !network->runs_collectives()) return nullptr;
+  return std::make_unique<DirectCalls>(
+      *network,
+      EndpointWaiterOptions{.rank = options.rank,
+                            .names = options.names,
+                            .timeout = options.config.stall_abort,
+                            .abort_reason = AbortReasonOf(options)},
+      queue, *options.observer);
+}
+
 std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lane lane,
                                            CollectiveBackend& host, PreemptionHooks preemption) {
   const bool single_host = options.network == nullptr;
-  const std::uint64_t generation = single_host ? 0 : options.network->generation();
+  const std::string name = single_host ? fmt::format("0.{}", options.id) : options.network->name();
   return std::make_unique<DeviceLane>(
       host, options.resources.device,
-      DeviceLaneOptions{
-          .rank = options.rank,
-          .names = options.names,
-          .layout = options.layout,
-          .name = fmt::format("process set {}", options.id),
-          .key = fmt::format("{}.{}.{}", generation, options.id, static_cast<int>(lane)),
-          .config = options.config.device,
-          .timeout = options.config.stall_abort,
-          .abort_reason = AbortReasonOf(options),
-          .preemption = std::move(preemption),
-          .store = single_host ? nullptr : options.network->store(),
-          .flat = !single_host && options.network->flat(),
-          .across = single_host ? nullptr : options.network->across(lane)});
+      DeviceLaneOptions{.rank = options.rank,
+                        .names = options.names,
+                        .layout = options.layout,
+                        .name = fmt::format("process set {}", options.id),
+                        .key = fmt::format("{}.{}", name, static_cast<int>(lane)),
+                        .config = options.config.device,
+                        .timeout = options.config.stall_abort,
+                        .abort_reason = AbortReasonOf(options),
+                        .preemption = std::move(preemption),
+                        .store = single_host ? nullptr : options.network->store(),
+                        .flat = !single_host && options.network->flat(),
+                        .across = single_host ? nullptr : options.network->across(lane)});
 }
 
 }  // namespace hora

@@ -8,6 +8,7 @@
 #include "hora/collectives/preemption.h"
 #include "hora/engine/control_plane.h"
 #include "hora/engine/lanes/device_lane.h"
+#include "hora/engine/lanes/direct_calls.h"
 #include "hora/engine/lanes/executor.h"
 #include "hora/engine/process_set_options.h"
 #include "hora/negotiation/negotiator.h"
@@ -15,18 +16,20 @@
 
 namespace hora {
 
-// Creates the links to this rank's control tree neighbors. Takes ownership of the control channels
-// of options.network.
+// Creates the links to this rank's control tree neighbors.
 ControlPlane Connect(const ProcessSetOptions& options);
 
 NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options);
 ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
                                     std::shared_ptr<ErrorFeedbackStore> residuals);
 
-// Creates a lane's host-memory backend for the set. Takes the lane's channels from options.network.
+// Creates a lane's host-memory backend for the set.
 std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options, Lane lane,
                                                const WaitPolicy& wait,
                                                PreemptionHooks preemption = {});
+
+// Returns null unless the set's collectives run over the transport.
+std::unique_ptr<DirectCalls> MakeDirectCalls(const ProcessSetOptions& options, TensorQueue& queue);
 
 // Creates the GPU side of the same lane. `host` is the result of MakeBackend.
 std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lane lane,

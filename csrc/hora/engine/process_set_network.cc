@@ -1,25 +1,20 @@
 #include "hora/engine/process_set_network.h"
 
 #include <algorithm>
-#include <numeric>
 #include <string_view>
 #include <utility>
 
-#include "hora/base/check.h"
 #include "hora/base/format.h"
+#include "hora/base/hash.h"
 #include "hora/collectives/abort_reason.h"
 #include "hora/collectives/compressed_backend.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
-#include "hora/collectives/p2p/tcp_stream.h"
-#include "hora/control/tcp_link.h"
+#include "hora/collectives/network/network_backend.h"
+#include "hora/control/network_link.h"
 #include "hora/negotiation/tree_position.h"
 
 namespace hora {
 namespace {
-
-// The lane number in the channel id of point-to-point connections. Part of the wire format.
-constexpr auto kP2pLane = static_cast<Lane>(3);
-static_assert(static_cast<int>(kP2pLane) >= kLaneCount);
 
 // A plugin backend that ProcessSetNetwork::Abort also references. A plugin library reports only a
 // broken connection, so Execute returns the abort reason instead, which names the failed rank.
@@ -43,149 +38,192 @@ class SharedBackend final : public CollectiveBackend {
   std::function<Status()> lost_;
 };
 
-std::unique_ptr<CollectiveBackend> BackendOver(std::vector<std::optional<Channel>> channels,
-                                               const std::shared_ptr<PluginBackend>& library,
-                                               TcpBackendOptions options) {
-  if (library == nullptr) {
-    return std::make_unique<TcpBackend>(std::move(channels), std::move(options));
-  }
-  if (PluginLinks* const links = library->links()) {
-    links->Connect(std::move(channels), std::move(options));
-    return std::make_unique<SharedBackend>(library, nullptr);  // link errors name the rank
-  }
-  return std::make_unique<SharedBackend>(library, std::move(options.abort_reason));
-}
+// Codecs apply only between hosts, so a compressed call needs a backend with separate stages.
+class BackendByCompression final : public CollectiveBackend {
+ public:
+  BackendByCompression(std::unique_ptr<CollectiveBackend> plain,
+                       std::unique_ptr<CollectiveBackend> compressing)
+      : plain_(std::move(plain)), compressing_(std::move(compressing)) {}
 
-ChannelId DataChannelId(int set, Lane lane) {
-  return {
-      .kind = ChannelId::Kind::kData, .lane = static_cast<std::uint8_t>(lane), .process_set = set};
-}
+  std::string_view name() const override { return plain_->name(); }
+  bool Supports(const OpParams& params) const override { return plain_->Supports(params); }
+  bool NeedsAlltoallTable() const override { return plain_->NeedsAlltoallTable(); }
+  void Retune(const Tuning& tuning) override { compressing_->Retune(tuning); }
+  Status Execute(CollectiveCall& call) override {
+    const bool compresses = call.params.compression.is_on() && call.absent.empty();
+    return (compresses ? compressing_ : plain_)->Execute(call);
+  }
+
+ private:
+  const std::unique_ptr<CollectiveBackend> plain_;
+  const std::unique_ptr<CollectiveBackend> compressing_;
+};
+
+HostLayout OneRankPerHost(std::size_t hosts) { return HostLayout(std::vector<int>(hosts, 1)); }
 
 }  // namespace
 
-Result<std::unique_ptr<ProcessSetNetwork>> ProcessSetNetwork::Connect(
-    const JobGroup& job, const ProcessSetNetworkOptions& options, TimePoint deadline) {
-  std::unique_ptr<ProcessSetNetwork> network(new ProcessSetNetwork(job, options));
-  Status status = network->ConnectControl(deadline);
-  for (int lane = 0; status.ok() && lane < kLaneCount; ++lane) {
-    status = network->ConnectLane(static_cast<Lane>(lane), deadline);
+Result<std::shared_ptr<ProcessSetNetwork>> ProcessSetNetwork::Make(
+    const JobGroup& job, const NetworkConfig& config, const Plugin* plugin,
+    ProcessSetNetworkOptions options) {
+  const std::shared_ptr<ProcessSetNetwork> network(
+      new ProcessSetNetwork(job, config, plugin, std::move(options)));
+  for (int lane = 0; plugin != nullptr && lane < kLaneCount; ++lane) {
+    Status status = network->CreateLibraryGroup(static_cast<Lane>(lane));
+    if (!status.ok()) return Fail(std::move(status));
   }
-  if (!status.ok()) return Fail(std::move(status));
+  // The failure of any other process set aborts the global set too.
+  if (network->options_.id == 0) network->MakeRelay(job);
   return network;
 }
 
-Status ProcessSetNetwork::ConnectControl(TimePoint deadline) {
-  const HostLayout& layout = options_.layout;
-  const int host = layout.host_of(options_.rank);
-  const TreePosition position = TreePosition::Of(options_.rank, layout, options_.tree_fan_out);
-  std::vector<int> neighbors = position.children;
-  if (!position.is_root()) neighbors.push_back(position.parent);
-  for (const int neighbor : neighbors) {
-    if (layout.host_of(neighbor) == host) continue;
-    const ChannelId id{.kind = ChannelId::Kind::kControl, .process_set = options_.id};
-    Result<Channel> channel = peers_->Connect(options_.peer_ranks.Of(neighbor), id, deadline);
-    if (!channel) return channel.error();
-    control_.emplace_back(neighbor, std::move(*channel));
+ProcessSetNetwork::ProcessSetNetwork(const JobGroup& job, const NetworkConfig& config,
+                                     const Plugin* plugin, ProcessSetNetworkOptions options)
+    : transport_(job.transport),
+      store_(job.store),
+      generation_(job.generation),
+      flat_(config.flat()),
+      plugin_(plugin),
+      options_(std::move(options)),
+      bell_(options_.board, &options_.board->flags(layout().local_of(options_.rank)).doorbell) {}
+
+void ProcessSetNetwork::MakeRelay(const JobGroup& job) {
+  if (layout().hosts() == 1 || layout().local_of(options_.rank) != 0) return;
+  std::vector<AbortRelay::Neighbor> neighbors;
+  const TreePosition position = TreePosition::Of(layout().host_of(options_.rank), layout().hosts(),
+                                                 job.host.tunables.tree_fan_out);
+  for (const int host : position.neighbors()) {
+    const int rank = layout().first_of(host);
+    const int peer = options_.peer_ranks.Of(rank);
+    neighbors.push_back({.peer = peer, .name = options_.names.Of(rank), .host = job.HostOf(peer)});
   }
-  return Status::Ok();
+  relay_ = std::make_unique<AbortRelay>(*transport_, ContextOf(Purpose::kAborts),
+                                        std::move(neighbors), options_.board, [this] { Wake(); });
 }
 
-std::vector<int> ProcessSetNetwork::Group() const {
-  const HostLayout& layout = options_.layout;
-  if (options_.config.flat()) {
-    std::vector<int> all(static_cast<std::size_t>(layout.size()));
-    std::iota(all.begin(), all.end(), 0);
-    return all;
-  }
-  const int column = layout.local_of(options_.rank);
-  if (layout.hosts() == 1 || column >= layout.columns()) return {};
-  return layout.column_of(column);
+void ProcessSetNetwork::Start() {
+  if (relay_ != nullptr) relay_->Watch();
 }
 
-int ProcessSetNetwork::IndexInGroup() const {
-  return options_.config.flat() ? options_.rank : options_.layout.host_of(options_.rank);
+void ProcessSetNetwork::OnFirstMessage(std::function<void()> start) {
+  const std::lock_guard lock(start_mutex_);
+  start_ = std::move(start);
+  has_start_.store(start_ != nullptr);
 }
 
-Status ProcessSetNetwork::ConnectLane(Lane lane, TimePoint deadline) {
-  LaneState& state = lanes_[static_cast<std::size_t>(lane)];
-  const std::vector<int> group = Group();
-  if (group.size() < 2) return Status::Ok();
-  if (options_.plugin != nullptr) {
-    const Status status = CreateGroup(state, lane);
-    if (!status.ok() || state.library->links() == nullptr) return status;
+// A polling thread finds the work itself, so the background thread may then stay asleep.
+void ProcessSetNetwork::Wake() {
+  if (has_start_.load() && has_start_.exchange(false)) {
+    const std::lock_guard lock(start_mutex_);
+    if (start_ != nullptr) start_();
   }
-  for (const int rank : group) {
-    std::optional<Channel>& end = state.channels.emplace_back();
-    if (rank == options_.rank) continue;
-    auto channel =
-        peers_->Connect(options_.peer_ranks.Of(rank), DataChannelId(options_.id, lane), deadline);
-    if (!channel) return channel.error();
-    end = std::move(*channel);
-  }
-  return Status::Ok();
+  bell_->Ring(/*urgent=*/!bell_->is_polled());
 }
 
-Status ProcessSetNetwork::CreateGroup(LaneState& state, Lane lane) {
-  const std::vector<int> group = Group();
-  const RankMap names = options_.names.Subset(group);
-  auto created =
-      PluginBackend::Create(*options_.plugin, *store_,
-                            {.rank = IndexInGroup(),
-                             .size = static_cast<int>(group.size()),
-                             .names = names,
-                             .group = fmt::format("{}.{}.{}.{}", generation_, options_.id,
-                                                  static_cast<int>(lane), names.Of(0)),
-                             .timeout = options_.timeout});
+std::uint64_t ProcessSetNetwork::ContextOf(Purpose purpose, int index) const {
+  return HashCombine(HashCombine(options_.key, static_cast<std::uint64_t>(purpose)),
+                     static_cast<std::uint64_t>(index));
+}
+
+EndpointOptions ProcessSetNetwork::OptionsForPair(Purpose purpose, int peer) {
+  const auto [low, high] = std::minmax(options_.rank, peer);
+  return {.context = HashCombine(ContextOf(purpose, low), static_cast<std::uint64_t>(high)),
+          .is_control = purpose == Purpose::kControl,
+          .is_passive = purpose == Purpose::kControl,
+          .wake = [this] { Wake(); }};
+}
+
+std::unique_ptr<Link> ProcessSetNetwork::MakeLink(int neighbor) {
+  return std::make_unique<NetworkLink>(*transport_, OptionsForPair(Purpose::kControl, neighbor),
+                                       options_.peer_ranks.Of(neighbor),
+                                       options_.names.Of(neighbor));
+}
+
+std::unique_ptr<NetworkStream> ProcessSetNetwork::MakeStream(int peer) {
+  return std::make_unique<NetworkStream>(*transport_, OptionsForPair(Purpose::kMessages, peer),
+                                         options_.peer_ranks.Of(peer));
+}
+
+std::unique_ptr<Endpoint> ProcessSetNetwork::OpenForDirectCalls() {
+  return transport_->Open({.context = ContextOf(Purpose::kDirect), .wake = [this] { Wake(); }});
+}
+
+NetworkGroup ProcessSetNetwork::group() const {
+  return {.rank = options_.rank,
+          .layout = flat_ ? OneRankPerHost(static_cast<std::size_t>(layout().size())) : layout(),
+          .peers = options_.peer_ranks};
+}
+
+std::string ProcessSetNetwork::name() const {
+  return fmt::format("{}.{}", generation_, options_.key);
+}
+
+std::vector<int> ProcessSetNetwork::Column() const {
+  if (flat_) return RankSet::AllOf(layout().size()).ranks();
+  const int column = layout().local_of(options_.rank);
+  return column < layout().columns() ? layout().column_of(column) : std::vector<int>();
+}
+
+Status ProcessSetNetwork::CreateLibraryGroup(Lane lane) {
+  const std::vector<int> column = Column();
+  if (column.size() < 2) return Status::Ok();
+  const RankMap names = options_.names.Subset(column);
+  auto created = PluginBackend::Create(
+      *plugin_, *store_,
+      {.rank = IndexInColumn(),
+       .size = static_cast<int>(column.size()),
+       .names = names,
+       .group = fmt::format("{}.{}.{}", name(), static_cast<int>(lane), names.Of(0)),
+       .timeout = options_.timeout});
   if (!created) return created.error();
-  state.library = std::move(*created);
+  lanes_[static_cast<std::size_t>(lane)].library = std::move(*created);
   return Status::Ok();
 }
 
-std::unique_ptr<Link> ProcessSetNetwork::TakeLink(int neighbor, std::function<void()> wake) {
-  const auto found = std::ranges::find(control_, neighbor, &decltype(control_)::value_type::first);
-  Check(found != control_.end() && found->second, "neighbors are connected");
-  Channel channel = std::move(*found->second);
-  found->second.reset();
-  return std::make_unique<TcpLink>(std::move(channel), options_.names.Of(neighbor), peers_,
-                                   std::move(wake));
-}
-
-Result<std::unique_ptr<MessageStream>> ProcessSetNetwork::ConnectP2p(
-    int peer, TimePoint deadline, std::function<void()> wake) const {
-  const ChannelId id = DataChannelId(options_.id, kP2pLane);
-  Result<Channel> channel = peers_->Connect(options_.peer_ranks.Of(peer), id, deadline);
-  if (!channel) {
-    if (options_.names.global_ranks() == options_.peer_ranks.global_ranks())
-      return Fail(channel.error());
-    // The network's error names group ranks, so add the global rank.
-    const int global_rank = options_.names.Of(peer);
-    return Fail(Error(channel.error(), "cannot connect to global rank {}; in group ranks: {}",
-                      global_rank, channel.error().message())
-                    .WithReason(channel.error().reason(), RankSet::Of(global_rank)));
+std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeColumnBackend(
+    Lane lane, EndpointWaiterOptions options) {
+  const std::vector<int> column = Column();
+  if (column.empty()) return nullptr;
+  options.context = ContextOf(Purpose::kColumn, static_cast<int>(lane));
+  options.rank = IndexInColumn();
+  options.peers = options_.peer_ranks.Subset(column);
+  options.names = options_.names.Subset(column);
+  const std::shared_ptr<PluginBackend>& library = lanes_[static_cast<std::size_t>(lane)].library;
+  std::unique_ptr<CollectiveBackend> backend;
+  if (library == nullptr) {
+    backend = std::make_unique<NetworkBackend>(OneRankPerHost(column.size()), std::move(options));
+  } else if (PluginLinks* const links = library->links()) {
+    links->Connect(std::move(options));
+    backend = std::make_unique<SharedBackend>(library, nullptr);  // link errors name the rank
+  } else {
+    backend = std::make_unique<SharedBackend>(library, std::move(options.abort_reason));
   }
-  return std::make_unique<TcpStream>(std::move(*channel), peers_, std::move(wake));
+  return std::make_unique<CompressedBackend>(std::move(backend), IndexInColumn(),
+                                             /*inside_host=*/false);
 }
 
 std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeBackend(
-    Lane lane, std::unique_ptr<CollectiveBackend> intra_host, TcpBackendOptions options) {
-  LaneState& state = lanes_[static_cast<std::size_t>(lane)];
-  const std::vector<int> group = Group();
-  std::unique_ptr<CollectiveBackend> across;
-  if (group.size() > 1) {
-    options.rank = IndexInGroup();
-    options.names = options_.names.Subset(group);
-    across = std::make_unique<CompressedBackend>(
-        BackendOver(std::move(state.channels), state.library, std::move(options)), IndexInGroup(),
-        /*inside_host=*/false);
-  }
-  if (options_.config.flat()) return across == nullptr ? std::move(intra_host) : std::move(across);
-  if (options_.layout.hosts() == 1) return intra_host;
-  state.across = across.get();
-  return std::make_unique<HierarchicalBackend>(options_.layout, options_.rank,
-                                               std::move(intra_host), std::move(across));
+    Lane lane, std::unique_ptr<CollectiveBackend> intra_host, EndpointWaiterOptions options) {
+  if (!has_peers()) return intra_host;
+  options.transport = transport_;
+  options.bell = bell_;
+  std::unique_ptr<CollectiveBackend> across = MakeColumnBackend(lane, options);
+  if (flat_) return across;
+  lanes_[static_cast<std::size_t>(lane)].across = across.get();
+  if (layout().size() == layout().hosts()) return across;
+  auto staged = std::make_unique<HierarchicalBackend>(layout(), options_.rank,
+                                                      std::move(intra_host), std::move(across));
+  if (plugin_ != nullptr) return staged;
+  options.context = ContextOf(Purpose::kLane, static_cast<int>(lane));
+  options.rank = options_.rank;
+  options.peers = options_.peer_ranks;
+  options.names = options_.names;
+  return std::make_unique<BackendByCompression>(
+      std::make_unique<NetworkBackend>(layout(), std::move(options)), std::move(staged));
 }
 
-void ProcessSetNetwork::Abort() const noexcept {
+void ProcessSetNetwork::Abort() noexcept {
+  if (relay_ != nullptr) relay_->BroadcastAbort();
   for (const LaneState& state : lanes_) {
     if (state.library != nullptr) state.library->Abort();
   }

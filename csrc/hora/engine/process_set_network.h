@@ -1,21 +1,26 @@
-// The cross-host connections of one process set.
+// One process set's use of the job's transport.
 #pragma once
 
 #include <array>
+#include <atomic>
+#include <cstdint>
 #include <functional>
 #include <memory>
-#include <optional>
+#include <mutex>
+#include <string>
 #include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/config.h"
 #include "hora/base/result.h"
-#include "hora/collectives/p2p/message_stream.h"
+#include "hora/base/thread_annotations.h"
+#include "hora/collectives/network/collective_runner.h"
+#include "hora/collectives/network/endpoint_waiter.h"
+#include "hora/collectives/p2p/network_stream.h"
 #include "hora/collectives/plugin/plugin_backend.h"
-#include "hora/collectives/tcp/tcp_backend.h"
 #include "hora/control/link.h"
+#include "hora/membership/health/abort_relay.h"
 #include "hora/membership/job_group.h"
-#include "hora/net/secure/channel.h"
 #include "hora/shm/board.h"
 #include "hora/tensor/host_layout.h"
 #include "hora/tensor/rank_map.h"
@@ -23,76 +28,98 @@
 namespace hora {
 
 struct ProcessSetNetworkOptions {
-  int id = 0;          // process set id
-  int rank = 0;        // group rank
-  RankMap peer_ranks;  // maps group ranks to ranks in the job's PeerNetwork
-  RankMap names;       // ranks for errors; equals peer_ranks except in a torch.distributed subgroup
+  std::uint64_t key = 0;  // equal on all members, and never reused in the job
+  int id = 0;             // process set id
+  int rank = 0;           // group rank
+  RankMap peer_ranks;     // maps group ranks to ranks of the job
+  RankMap names;          // ranks for errors; equals peer_ranks except in a torch.distributed group
   HostLayout layout;
-  int tree_fan_out = 8;
-  NetworkConfig config;
-  const Plugin* plugin = nullptr;  // null selects TCP
-  Duration timeout = std::chrono::seconds(300);
+  std::shared_ptr<Board> board;                  // of the set's members on this host
+  Duration timeout = std::chrono::seconds(300);  // for a plugin library
 };
 
-// Owns the channels until links and backends take them, and shares the job's network. Used by one
-// thread, in ProcessSet's constructor, unless noted.
+// Opens the set's contexts on the transport, and owns its plugin groups and its AbortRelay. Opens
+// no connection itself before Start. Thread-safe, except for MakeBackend. Ranks are group ranks.
 class ProcessSetNetwork {
  public:
-  // Collective over the set. Blocks until this rank is connected to all its peers, or until the
-  // deadline. An error names the peer and the cause.
-  static Result<std::unique_ptr<ProcessSetNetwork>> Connect(const JobGroup& job,
-                                                            const ProcessSetNetworkOptions& options,
-                                                            TimePoint deadline);
+  // `plugin` may be null. With a plugin, the call is collective over the set and blocks.
+  static Result<std::shared_ptr<ProcessSetNetwork>> Make(const JobGroup& job,
+                                                         const NetworkConfig& config,
+                                                         const Plugin* plugin,
+                                                         ProcessSetNetworkOptions options);
 
-  // Returns the link to a control tree neighbor on another host. See TcpLink for `wake`.
-  std::unique_ptr<Link> TakeLink(int neighbor, std::function<void()> wake);
+  void Start();  // begins to watch the neighboring hosts
+  // Sets the function that starts a lazy set. The first message or abort calls it, on any thread.
+  // Null removes the function, and waits for a running call.
+  void OnFirstMessage(std::function<void()> start);
+
+  // Returns the transport, or null if the set's messages all stay in shared memory.
+  Transport* transport() const { return has_peers() ? transport_.get() : nullptr; }
+  // Returns whether hora's own algorithms run the set's collectives over the transport.
+  bool runs_collectives() const { return has_peers() && plugin_ == nullptr; }
+  int size() const { return layout().size(); }
+  bool flat() const { return flat_; }
+
+  // The endpoints of these three methods ring the rank's doorbell when they have work.
+  std::unique_ptr<Link> MakeLink(int neighbor);
+  std::unique_ptr<NetworkStream> MakeStream(int peer);
+  std::unique_ptr<Endpoint> OpenForDirectCalls();
+  NetworkGroup group() const;  // the whole set
 
   // Returns a lane's backend over the whole set. `intra_host` is the backend for this host's ranks.
+  // Fills in the fields of `options` that describe the transport and the group.
   std::unique_ptr<CollectiveBackend> MakeBackend(Lane lane,
                                                  std::unique_ptr<CollectiveBackend> intra_host,
-                                                 TcpBackendOptions options);
-
-  // Returns the cross-host part of the lane's backend. Null if the backend is not hierarchical or
-  // this rank does not use the cross-host part.
+                                                 EndpointWaiterOptions options);
+  // Returns the backend of this rank's column, which is part of the lane's backend. Null if the
+  // backend is flat or this rank has no column.
   CollectiveBackend* across(Lane lane) const {
     return lanes_[static_cast<std::size_t>(lane)].across;
   }
-  bool flat() const { return options_.config.flat(); }
-
-  // Opens a point-to-point stream to a rank on another host, which must make the same call.
-  // Thread-safe; blocks until the deadline at most. See TcpStream for `wake`.
-  Result<std::unique_ptr<MessageStream>> ConnectP2p(int peer, TimePoint deadline,
-                                                    std::function<void()> wake) const;
 
   const std::shared_ptr<Store>& store() const { return store_; }
-  std::uint64_t generation() const { return generation_; }  // the job's generation
+  // Returns a name for store keys that no other set or generation of the job has.
+  std::string name() const;
 
-  // Aborts the plugin libraries, which cannot see an abort on the board. Thread-safe.
-  void Abort() const noexcept;
+  // Passes the board's abort on to the other hosts, and to the plugin libraries.
+  void Abort() noexcept;
 
  private:
+  enum class Purpose : std::uint8_t { kAborts, kControl, kMessages, kDirect, kLane, kColumn };
   struct LaneState {
-    std::vector<std::optional<Channel>> channels;  // indexed by position in Group()
     std::shared_ptr<PluginBackend> library;
     CollectiveBackend* across = nullptr;
   };
 
-  ProcessSetNetwork(const JobGroup& job, const ProcessSetNetworkOptions& options)
-      : peers_(job.network), store_(job.store), generation_(job.generation), options_(options) {}
+  ProcessSetNetwork(const JobGroup& job, const NetworkConfig& config, const Plugin* plugin,
+                    ProcessSetNetworkOptions options);
 
-  Status ConnectControl(TimePoint deadline);
-  Status ConnectLane(Lane lane, TimePoint deadline);
-  Status CreateGroup(LaneState& state, Lane lane);
-  // Returns the group ranks that exchange data with this rank, including this rank.
-  std::vector<int> Group() const;
-  int IndexInGroup() const;
+  bool has_peers() const { return (flat_ ? layout().size() : layout().hosts()) > 1; }
+  const HostLayout& layout() const { return options_.layout; }
+  std::uint64_t ContextOf(Purpose purpose, int index = 0) const;
+  EndpointOptions OptionsForPair(Purpose purpose, int peer);
+  void Wake();
+  void MakeRelay(const JobGroup& job);
+  Status CreateLibraryGroup(Lane lane);
+  // Returns this rank's column, which is the whole set if the backend is flat. May be empty.
+  std::vector<int> Column() const;
+  int IndexInColumn() const { return flat_ ? options_.rank : layout().host_of(options_.rank); }
+  std::unique_ptr<CollectiveBackend> MakeColumnBackend(Lane lane, EndpointWaiterOptions options);
 
-  const std::shared_ptr<PeerNetwork> peers_;
+  const std::shared_ptr<Transport> transport_;
   const std::shared_ptr<Store> store_;
   const std::uint64_t generation_;
+  const bool flat_;
+  const Plugin* const plugin_;
   const ProcessSetNetworkOptions options_;
-  std::vector<std::pair<int, std::optional<Channel>>> control_;  // keyed by neighbor
+  const std::shared_ptr<Doorbell> bell_;
   std::array<LaneState, kLaneCount> lanes_;
+
+  std::mutex start_mutex_;
+  std::function<void()> start_ HORA_GUARDED_BY(start_mutex_);
+  std::atomic<bool> has_start_{false};
+
+  std::unique_ptr<AbortRelay> relay_;  // declared last: its callbacks use the fields above
 };
 
 }  // namespace hora

@@ -55,6 +55,8 @@ void ProcessSet::CloseIfFailed() {
 // Part of a failed operation may already be enqueued on the device, so each handle gets an event.
 void ProcessSet::FailAllHandles(const Status& cause) {
   bulk_.Drop();
+  if (direct_ != nullptr) direct_->Drop();
+  early_sends_.Clear();
   p2p_.Close(cause);
   const EventPool::Lease event = bulk_.device().MarkPending();
   for (const auto& handle : queue_.Close(cause)) handle->Complete(cause, {.on_device = event});
@@ -79,6 +81,7 @@ Status ProcessSet::Leave(Duration timeout) {
   if (state_.load() == State::kLeft) return Status::Ok();
   if (Status status = LeaveGroup(timeout); !status.ok()) return status;
   state_.store(State::kLeft);
+  if (options_.network != nullptr) options_.network->OnFirstMessage(nullptr);
   std::unique_lock lock(start_mutex_);
   const std::jthread stopped = std::move(background_);
   lock.unlock();  // the thread may call Start before it stops
@@ -86,6 +89,9 @@ Status ProcessSet::Leave(Duration timeout) {
 }
 
 Status ProcessSet::LeaveGroup(Duration timeout) {
+  // The program has seen these calls complete, so a late peer must still get their data. They end
+  // at the group's timeout at the latest.
+  while (queue_.unconfirmed() != 0 && has_open_handles()) FinishWork(Now() + kShutdownPollInterval);
   FinishWork(Now() + timeout);
   const Status cause = InProcessSet(
       options_.id, Error(StatusCode::kShutDown, "rank {} has {} with {} pending operation(s)",
@@ -155,7 +161,7 @@ void ProcessSet::SendShutdown() {
   negotiator_.Take(actions_);
   const Status sent = control_.Send(actions_.send);
   const TimePoint flushed_by = Now() + kShutdownTimeout;
-  while (sent.ok() && !control_.Flush() && Now() < flushed_by) YieldCore();
+  while (sent.ok() && !control_.IsDrained() && Now() < flushed_by) YieldCore();
 }
 
 }  // namespace hora

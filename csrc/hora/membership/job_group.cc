@@ -132,10 +132,30 @@ Result<std::vector<RankInfo>> DecodeRankInfos(const RendezvousResult& result) {
   return infos;
 }
 
+std::string AddressesText(const std::vector<SocketAddress>& addresses) {
+  std::vector<std::string> texts;
+  for (const SocketAddress& address : addresses) texts.push_back(WithoutZone(address));
+  return StrJoin(texts, " ");
+}
+
+// The n-th address of a peer is reached through the n-th of this rank's `own` addresses.
+Result<std::vector<SocketAddress>> ParseAddresses(std::string_view text,
+                                                  const std::vector<SocketAddress>& own) {
+  std::vector<SocketAddress> addresses;
+  do {
+    const std::string_view first = text.substr(0, text.find(' '));
+    const Result<SocketAddress> address = SocketAddress::Parse(std::string(first));
+    if (!address) return Fail(address.error());
+    addresses.push_back(WithLocalZone(own[addresses.size() % own.size()], *address));
+    text.remove_prefix(std::min(first.size() + 1, text.size()));
+  } while (!text.empty());
+  return addresses;
+}
+
 class GroupBuilder {
  public:
   GroupBuilder(const JobGroupOptions& options, Commit commit)
-      : options_(options), commit_(commit), deadline_(Now() + options.timeout) {}
+      : options_(options), commit_(commit), deadline_(Now() + options.timeouts.start) {}
 
   Result<JobGroup> Run() {
     const Result<SocketAddress> store = SocketAddress::Parse(options_.store);
@@ -158,23 +178,27 @@ class GroupBuilder {
 
  private:
   Status Listen(const SocketAddress& store) {
-    const Result<SocketAddress> own = ChooseAddress(options_.interfaces, store);
+    const Result<std::vector<SocketAddress>> own = ChooseAddresses(options_.interfaces, store);
     if (!own) return own.error();
     data_ =
         options_.data.value_or(store.IsLoopback() ? SecurityMode::kChecksum : SecurityMode::kTls);
-    auto network = PeerNetwork::Open({.rank = options_.rank,
-                                      .bind = *own,
-                                      .credentials = options_.credentials,
-                                      .control = options_.control,
-                                      .data = data_});
-    if (!network) return network.error();
-    group_.network = std::move(*network);
+    auto transport = TcpTransport::Listen({.rank = options_.rank,
+                                           .bind = *own,
+                                           .credentials = options_.credentials,
+                                           .control = options_.control,
+                                           .data = data_,
+                                           .heartbeat = options_.timeouts.heartbeat,
+                                           .connect_timeout = options_.timeouts.start});
+    if (!transport) return transport.error();
+    group_.transport = std::move(*transport);
     if (options_.local_rank == 0) {
       Result<LocalEndpoint> endpoint = LocalEndpoint::Open(options_.local_size);
       if (!endpoint) return endpoint.error();
       endpoint_ = std::move(*endpoint);
+      std::vector<std::string> hosts;
+      for (const SocketAddress& address : *own) hosts.push_back(address.HostToString());
       Log(LogLevel::kInfo, options_.rank,
-          fmt::format("host {} listens on {} only", HostName(), own->HostToString()));
+          fmt::format("host {} listens on {} only", HostName(), StrJoin(hosts)));
     }
     return Status::Ok();
   }
@@ -185,7 +209,7 @@ class GroupBuilder {
                             .local_rank = options_.local_rank,
                             .local_size = options_.local_size,
                             .host = HostName(),
-                            .address = WithoutZone(group_.network->address()),
+                            .address = AddressesText(group_.transport->addresses()),
                             .rendezvous = endpoint_.name,
                             .backend = options_.backend,
                             .data_plane = std::string(has_security_mode ? ToString(data_) : kUnset),
@@ -198,18 +222,18 @@ class GroupBuilder {
     infos_ = std::move(*infos);
     group_.generation = result->generation;
     std::vector<int> sizes;
-    std::vector<SocketAddress> addresses;
+    std::vector<std::vector<SocketAddress>> addresses;
     for (const RankInfo& info : infos_) {
       if (info.local_rank == 0) {
         sizes.push_back(info.local_size);
         group_.host_names.push_back(info.host);
       }
-      const Result<SocketAddress> address = SocketAddress::Parse(info.address);
-      if (!address) return address.error();
-      addresses.push_back(WithLocalZone(group_.network->address(), *address));
+      auto parsed = ParseAddresses(info.address, group_.transport->addresses());
+      if (!parsed) return parsed.error();
+      addresses.push_back(std::move(*parsed));
     }
     group_.layout = HostLayout(std::move(sizes));
-    group_.network->Begin(group_.generation, std::move(addresses));
+    group_.transport->Begin(group_.generation, std::move(addresses));
     return Status::Ok();
   }
 
@@ -225,9 +249,8 @@ class GroupBuilder {
                           .commit = commit_};
     Result<HostGroup> formed = FormHostGroup(host);
     if (!formed) {
-      return Error(formed.error(), "on host {}, whose first rank is {}: {}",
-                   group_.host_names[static_cast<std::size_t>(group_.layout.host_of(first))], first,
-                   formed.error().message());
+      return Error(formed.error(), "on host {}, whose first rank is {}: {}", group_.HostOf(first),
+                   first, formed.error().message());
     }
     for (PeerSocket& peer : formed->peers) peer.rank += first;
     group_.host = std::move(*formed);

@@ -10,10 +10,10 @@
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/membership/local/host_group.h"
-#include "hora/net/peer_network.h"
 #include "hora/net/secure/channel.h"
 #include "hora/net/secure/job_key.h"
 #include "hora/net/store.h"
+#include "hora/net/transport/tcp_transport.h"
 #include "hora/tensor/host_layout.h"
 
 namespace hora {
@@ -31,22 +31,29 @@ struct JobGroupOptions {
   std::optional<SecurityMode> data;
   std::string backend;  // the HORA_BACKEND value; must match on all ranks
   Tunables tunables;    // all ranks use rank 0's values
-  Duration timeout = std::chrono::seconds(30);
+  struct Timeouts {
+    Duration start = std::chrono::seconds(30);  // for the rendezvous and for each connection
+    Duration heartbeat = std::chrono::seconds(3);
+  } timeouts;
 };
 
 struct JobGroup {
-  // Returns a single-host group, which has no store and no network.
+  // Returns a single-host group, which has no store and no transport.
   static JobGroup OnOneHost(HostGroup group);
+
+  const std::string& HostOf(int rank) const {
+    return host_names[static_cast<std::size_t>(layout.host_of(rank))];
+  }
 
   HostGroup host;  // the ranks of this host; its peers have global ranks
   HostLayout layout;
   std::vector<std::string> host_names;  // indexed by host
   std::shared_ptr<Store> store;
-  std::shared_ptr<PeerNetwork> network;
+  std::shared_ptr<TcpTransport> transport;
   std::uint64_t generation = 0;
 };
 
-// Performs the rendezvous at the store, forms this host's group and opens the peer network. Blocks
+// Performs the rendezvous at the store, forms this host's group and opens the transport. Blocks
 // until all ranks have arrived or the timeout expires. May be retried after a failure. Errors name
 // the ranks involved. They are kTimeout; kMismatch if versions, backends or security modes differ,
 // or the ranks of a host are not consecutive; kInvalidArgument if the backend lacks the requested

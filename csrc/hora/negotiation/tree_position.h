@@ -30,6 +30,11 @@ struct TreePosition {
   std::vector<int> children;  // ascending
   RankRange subtree{0, 1};    // this rank and its descendants
 
+  std::vector<int> neighbors() const {  // the children and the parent
+    std::vector<int> all = children;
+    if (!is_root()) all.push_back(parent);
+    return all;
+  }
   bool is_root() const { return parent < 0; }
   RankRange SubtreeOf(int child) const;  // `child` must be in `children`
   static TreePosition Of(int rank, int size, int fan_out);

@@ -50,6 +50,8 @@ class Gathered {
   std::shared_ptr<std::byte> on_device_;
 };
 
+class Handle;
+
 // The results of a completed operation.
 struct Outcome {
   std::vector<std::shared_ptr<Gathered>> gathered;  // allgather, alltoall: one per tensor
@@ -58,6 +60,9 @@ struct Outcome {
   // Device work that reads the outputs or modifies the inputs must wait for this event, even if the
   // operation failed. Null if no work was enqueued on the device.
   EventPool::Lease on_device;
+  // Set if this rank has done its part of a torch.distributed call before all ranks have agreed on
+  // the call. This second handle completes once they have, or with their error.
+  std::shared_ptr<Handle> confirmation;
 };
 
 // The engine completes a handle, and any thread may poll it. Results are valid only once done().

@@ -23,6 +23,17 @@ struct TensorPair {
   TensorView output;
 };
 
+// The place of an entry among the calls of a torch.distributed group.
+struct GroupCall {
+  std::uint64_t number = 0;  // see CallSequence; 0 for any other operation
+  // The group rank of the root of a reduce, which runs as an allreduce, or of a gather or scatter,
+  // which run as an alltoall. Otherwise -1.
+  int root = -1;
+  bool flows_to_root = false;                          // true for a reduce and a gather
+  bool is_early = false;                               // see TensorQueue::CompleteEarly
+  std::shared_ptr<std::vector<std::byte>> input_copy;  // replaces the caller's input
+};
+
 // The submitter must keep the tensors alive until the handle is done, and device tensors until the
 // device has reached Outcome::on_device.
 struct TensorEntry {
@@ -37,6 +48,7 @@ struct TensorEntry {
   // not match the size of its output part, the operation fails on this rank and writes no output.
   std::vector<std::span<std::byte>> input_parts;
   std::vector<std::span<std::byte>> output_parts;
+  GroupCall call;
   EventPool::Lease ready;  // device work waits for this event; may be null
   std::shared_ptr<Handle> handle;
   TimePoint since{};  // submission time, accurate to a few milliseconds; set by the queue

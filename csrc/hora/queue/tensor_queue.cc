@@ -77,6 +77,8 @@ TensorEntry* TensorQueue::Find(std::string_view name) {
 
 std::shared_ptr<Handle> TensorQueue::RemoveLocked(TensorEntry* entry) {
   if (entry->request.params.kind == OpKind::kJoin) joined_ = false;
+  if (entry->call.is_early) early_count_.fetch_sub(1);
+  entry->call.input_copy.reset();
   std::shared_ptr<Handle> handle = std::move(entry->handle);
   entries_.Erase(entry);
   return handle;
@@ -97,6 +99,17 @@ void TensorQueue::Remove(std::span<TensorEntry* const> entries,
   pending_count_.store(entries_.size());
 }
 
+void TensorQueue::CompleteEarly(TensorEntry& entry, Status status) {
+  const auto confirmation = std::make_shared<Handle>(entry.request.name);
+  confirmation->set_bulk(entry.handle->is_bulk());
+  std::unique_lock lock(mutex_);
+  const std::shared_ptr<Handle> handle = std::exchange(entry.handle, confirmation);
+  entry.call.is_early = true;
+  early_count_.fetch_add(1);
+  lock.unlock();
+  handle->Complete(std::move(status), {.confirmation = confirmation});
+}
+
 void TensorQueue::RejectNew(Status status) {
   const std::lock_guard lock(mutex_);
   if (closed_.ok()) closed_ = std::move(status);
@@ -112,6 +125,7 @@ std::vector<std::shared_ptr<Handle>> TensorQueue::Close(Status status) {
   fresh_bytes_.store(0, kRelaxed);
   fresh_count_.store(0);
   pending_count_.store(0);
+  early_count_.store(0);
   return open;
 }
 

@@ -46,6 +46,10 @@ class TensorQueue {
   // Removes several entries and appends their handles in the same order.
   void Remove(std::span<TensorEntry* const> entries, std::vector<std::shared_ptr<Handle>>& handles);
 
+  // Completes the entry's handle, after which the engine must not use the caller's memory. The
+  // entry and its name stay pending, with Outcome::confirmation as their handle.
+  void CompleteEarly(TensorEntry& entry, Status status);
+
   // Makes later calls of Push fail with `status`. Pending entries are kept.
   void RejectNew(Status status);
   // Like RejectNew, but also removes all pending entries and returns their handles.
@@ -54,7 +58,8 @@ class TensorQueue {
   bool has_fresh() const { return fresh_count_.load() != 0; }
   std::size_t fresh_bytes() const { return fresh_bytes_.load(); }  // input bytes not yet drained
   std::size_t pending() const { return pending_count_.load(); }
-  std::vector<PendingOperation> Pending() const;  // in order of submission
+  std::size_t unconfirmed() const { return early_count_.load(); }  // pending, but completed early
+  std::vector<PendingOperation> Pending() const;                   // in order of submission
 
  private:
   std::shared_ptr<Handle> RemoveLocked(TensorEntry* entry);  // requires mutex_
@@ -70,6 +75,7 @@ class TensorQueue {
   std::atomic<std::size_t> fresh_count_{0};
   std::atomic<std::size_t> fresh_bytes_{0};
   std::atomic<std::size_t> pending_count_{0};
+  std::atomic<std::size_t> early_count_{0};
 };
 
 }  // namespace hora

@@ -11,11 +11,55 @@
 namespace hora {
 namespace {
 
+// Counts the bytes that its endpoints send.
+class CountingTransport final : public Transport {
+ public:
+  explicit CountingTransport(std::shared_ptr<Transport> inner) : inner_(std::move(inner)) {}
+
+  std::uint64_t sent_bytes() const { return sent_bytes_; }
+  bool Progress() override { return inner_->Progress(); }
+  std::unique_ptr<Endpoint> Open(EndpointOptions options) override {
+    return std::make_unique<Counter>(inner_->Open(std::move(options)), sent_bytes_);
+  }
+
+ private:
+  struct Counter final : Endpoint {
+    Counter(std::unique_ptr<Endpoint> endpoint, std::uint64_t& count)
+        : inner(std::move(endpoint)), sent(count) {}
+
+    void Send(int peer, const MessageTag& tag, ByteStream bytes, std::uint64_t id) override {
+      sent += bytes.size();
+      inner->Send(peer, tag, std::move(bytes), id);
+    }
+    void Receive(int peer, const MessageTag& tag, ByteStream into, std::uint64_t id) override {
+      inner->Receive(peer, tag, std::move(into), id);
+    }
+    void ReceiveAnySize(int peer, const MessageTag& tag, std::uint64_t id) override {
+      inner->ReceiveAnySize(peer, tag, id);
+    }
+    void Flush() override { inner->Flush(); }
+    void Cancel(std::uint64_t operation) override { inner->Cancel(operation); }
+    void Retire(std::uint64_t operation) override { inner->Retire(operation); }
+    bool has_completions() const override { return inner->has_completions(); }
+    void TakeCompletions(std::vector<Completion>& all) override { inner->TakeCompletions(all); }
+    void Watch(int peer) override { inner->Watch(peer); }
+
+    const std::unique_ptr<Endpoint> inner;
+    std::uint64_t& sent;
+  };
+
+  void BeginPolling() override {}
+  void EndPolling() override {}
+
+  const std::shared_ptr<Transport> inner_;
+  std::uint64_t sent_bytes_ = 0;
+};
+
 class HostRanks final : public BackendGroup {
  public:
   explicit HostRanks(const HostLayout& layout, std::size_t window_bytes = 16 * kKiB)
       : layout_(layout) {
-    std::vector<std::vector<ChannelsByRank>> columns;
+    std::vector<std::vector<EndpointWaiterOptions>> columns;
     for (int column = 0; column < layout.columns(); ++column) {
       columns.push_back(ConnectRanks(layout.hosts(), SecurityMode::kChecksum));
     }
@@ -43,29 +87,27 @@ class HostRanks final : public BackendGroup {
 
  private:
   void AddRank(const std::shared_ptr<Board>& board, int host, int local,
-               std::vector<std::vector<ChannelsByRank>>& columns) {
+               std::vector<std::vector<EndpointWaiterOptions>>& columns) {
     const WaitPolicy wait = WaitPolicy::For(layout_.size(), UsableCores());
     ShmLaneOptions inside;
     inside.rank = local;
     inside.wait = wait;
     inside.timeout = std::chrono::seconds(60);
-    TcpBackendOptions across;
-    across.rank = host;
-    across.wait = wait;
-    across.timeout = std::chrono::seconds(60);
-    std::unique_ptr<TcpBackend> column;
+    std::unique_ptr<NetworkBackend> column;
+    across_.emplace_back();
     if (local < layout_.columns()) {
-      auto& channels = columns[static_cast<std::size_t>(local)][static_cast<std::size_t>(host)];
-      column = std::make_unique<TcpBackend>(std::move(channels), std::move(across));
+      auto& across = columns[static_cast<std::size_t>(local)][static_cast<std::size_t>(host)];
+      across.wait = wait;
+      across.transport = across_.back() = std::make_shared<CountingTransport>(across.transport);
+      column = std::make_unique<NetworkBackend>(SingleRankHosts(layout_.hosts()), across);
     }
-    across_.push_back(column.get());
     backends_.push_back(std::make_unique<HierarchicalBackend>(
         layout_, layout_.first_of(host) + local,
         std::make_unique<ShmBackend>(board, std::move(inside)), std::move(column)));
   }
 
   const HostLayout layout_;
-  std::vector<TcpBackend*> across_;  // by rank; null without a column
+  std::vector<std::shared_ptr<CountingTransport>> across_;  // by rank; null without a column
   std::vector<std::unique_ptr<CollectiveBackend>> backends_;
   std::map<int, std::uint64_t> taken_;
 };

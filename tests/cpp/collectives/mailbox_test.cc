@@ -11,15 +11,15 @@
 #include <vector>
 
 #include "hora/base/format.h"
+#include "hora/collectives/p2p/network_stream.h"
 #include "hora/collectives/p2p/shm_stream.h"
-#include "hora/collectives/p2p/tcp_stream.h"
 #include "support/two_hosts.h"
 
 namespace hora {
 namespace {
 
 // Records the completion of one operation.
-struct Completion {
+struct TransferResult {
   bool is_done = false;
   Status status;
   int peer = -2;
@@ -72,7 +72,7 @@ class Mailboxes {
 TEST(Mailbox, CanceledReceivesLeaveTheirMessageToTheNextReceive) {
   Mailboxes mailboxes(2);
   std::vector<std::byte> abandoned(4), again(4), other_tag(4);
-  Completion first, from_any, unrelated, send, retry;
+  TransferResult first, from_any, unrelated, send, retry;
   mailboxes[1].Receive(0, 7, abandoned, first.Callback());
   mailboxes[1].Receive(Mailbox::kAnyRank, 7, abandoned, from_any.Callback());
   mailboxes[1].Receive(0, 8, other_tag, unrelated.Callback());
@@ -92,7 +92,7 @@ TEST(Mailbox, CancelingAPartlyReceivedMessageFailsLaterReceives) {
   Mailboxes mailboxes(2);
   const std::vector<std::byte> sent = Sample(1'000'000);
   std::vector<std::byte> into(sent.size());
-  Completion send, receive, retry;
+  TransferResult send, receive, retry;
   mailboxes[0].Send(1, 0, sent, send.Callback());
   mailboxes[1].Receive(0, 0, into, receive.Callback());
   mailboxes[1].CancelReceives(0, 0, Status(StatusCode::kStalled, "late"));
@@ -107,7 +107,7 @@ TEST(Mailbox, DisconnectFailsAPartlyWrittenMessageOnBothRanks) {
   Mailboxes mailboxes(2);
   const std::vector<std::byte> sent = Sample(1'000'000);
   std::vector<std::byte> into(sent.size());
-  Completion send, retry, receive;
+  TransferResult send, retry, receive;
   mailboxes[0].Send(1, 0, sent, send.Callback());
   mailboxes[0].Disconnect(1, Status(StatusCode::kStalled, "late"));
   mailboxes[0].Send(1, 0, sent, retry.Callback());
@@ -124,7 +124,7 @@ TEST(Mailbox, TransfersMessagesOfEverySize) {
   for (const std::size_t count : {0u, 1u, 4096u, 65'520u, 65'536u, 3'000'000u}) {
     const std::vector<std::byte> sent = Sample(count, 3);
     std::vector<std::byte> got(count);
-    Completion send, receive;
+    TransferResult send, receive;
     mailboxes[0].Send(1, 5, sent, send.Callback());
     mailboxes[1].Receive(0, 5, got, receive.Callback());
     mailboxes.ProgressUntilIdle();
@@ -139,13 +139,13 @@ TEST(Mailbox, TransfersMessagesOfEverySize) {
 TEST(Mailbox, LargeSendCompletesOnlyAfterReceiveIsPosted) {
   Mailboxes mailboxes(2);
   const std::vector<std::byte> sent = Sample(200'000);
-  Completion send;
+  TransferResult send;
   mailboxes[0].Send(1, 0, sent, send.Callback());
   mailboxes.ProgressUntilIdle();
   EXPECT_FALSE(send.is_done);
   EXPECT_EQ(mailboxes[0].unsent(), 1u);
   std::vector<std::byte> got(sent.size());
-  Completion receive;
+  TransferResult receive;
   mailboxes[1].Receive(0, 0, got, receive.Callback());
   mailboxes.ProgressUntilIdle();
   EXPECT_TRUE(send.is_done && receive.is_done);
@@ -158,7 +158,7 @@ TEST(Mailbox, TagsCanBeReceivedInAnyOrder) {
     Mailboxes mailboxes(2);
     const std::vector<std::byte> first = Sample(count, 1), second = Sample(count, 2);
     std::vector<std::byte> got_first(count), got_second(count);
-    Completion sends[2], of_second, of_first;
+    TransferResult sends[2], of_second, of_first;
     mailboxes[0].Send(1, 1, first, sends[0].Callback());
     mailboxes[0].Send(1, 2, second, sends[1].Callback());
     mailboxes[1].Receive(0, 2, got_second, of_second.Callback());
@@ -175,7 +175,7 @@ TEST(Mailbox, ReceivesFromAnyRank) {
   Mailboxes mailboxes(3);
   const std::vector<std::byte> sent = Sample(8);
   std::vector<std::byte> got(8), last(8);
-  Completion receive, send, of_other, of_last;
+  TransferResult receive, send, of_other, of_last;
   mailboxes[0].Receive(Mailbox::kAnyRank, 4, got, receive.Callback());
   mailboxes[2].Send(0, 4, sent, send.Callback());
   mailboxes.ProgressUntilIdle();
@@ -183,7 +183,7 @@ TEST(Mailbox, ReceivesFromAnyRank) {
   EXPECT_EQ(receive.peer, 2);
   EXPECT_EQ(got, sent);
   // Also matches a message that was buffered while a receive for another tag was posted.
-  Completion never;
+  TransferResult never;
   std::vector<std::byte> nothing(8);
   mailboxes[0].Receive(1, 9, nothing, never.Callback());
   mailboxes[1].Send(0, 4, sent, of_other.Callback());
@@ -199,7 +199,7 @@ TEST(Mailbox, SizeMismatchFailsOnlyThatReceive) {
   Mailboxes mailboxes(2);
   const std::vector<std::byte> sent = Sample(100'000);
   std::vector<std::byte> small(16), right(sent.size());
-  Completion sends[2], wrong, good;
+  TransferResult sends[2], wrong, good;
   mailboxes[0].Send(1, 7, sent, sends[0].Callback());
   mailboxes[0].Send(1, 7, sent, sends[1].Callback());
   mailboxes[1].Receive(0, 7, small, wrong.Callback());
@@ -218,7 +218,7 @@ TEST(Mailbox, MessageSentBeforeCloseIsDelivered) {
   Mailboxes mailboxes(2);
   const std::vector<std::byte> sent = Sample(8);
   std::vector<std::byte> got(8), nothing(8), large(200'000);
-  Completion send, receive, late, stuck;
+  TransferResult send, receive, late, stuck;
   mailboxes[0].Send(1, 1, sent, send.Callback());
   mailboxes[1].Send(0, 1, large, stuck.Callback());
   mailboxes[0].Close(Error(StatusCode::kShutDown, "over"));
@@ -234,7 +234,7 @@ TEST(Mailbox, MessageSentBeforeCloseIsDelivered) {
   ASSERT_TRUE(late.is_done);
   EXPECT_EQ(late.status.message(),
             "rank 0 has left before rank 1 could receive its message with tag 1");
-  Completion after;
+  TransferResult after;
   mailboxes[0].Send(1, 1, sent, after.Callback());
   EXPECT_EQ(after.status.message(), "over");
 }
@@ -247,7 +247,7 @@ TEST(Mailbox, DeliversRandomMessagesInRandomOrder) {
     struct Message {
       int from, to, tag;
       std::vector<std::byte> sent, got;
-      Completion send, receive;
+      TransferResult send, receive;
     };
     std::vector<Message> messages(40);
     std::vector<std::pair<Message*, bool>> calls;  // true for the receive
@@ -286,16 +286,15 @@ TEST(Mailbox, TransfersBetweenHosts) {
     const int other = 1 - self.rank;
     Doorbell& bell = self.board->flags(0).doorbell;
     Mailbox box(self.rank, 2, RankMap());
-    box.Connect(other, std::make_unique<TcpStream>(self.Connect(ChannelId::Kind::kData),
-                                                   self.network, [&] { bell.Wake(); }));
-    for (const std::size_t count : {4u, 2'000'000u}) {
+    box.Connect(other,
+                std::make_unique<NetworkStream>(*self.transport, self.WakingEndpoint(), other));
+    for (const std::size_t count : {4u, 2'000'000u, 40'000'000u}) {
       const std::vector<std::byte> sent = Sample(count, self.rank);
       std::vector<std::byte> got(count);
-      Completion send, receive;
+      TransferResult send, receive;
       box.Send(other, 0, sent, send.Callback());
       box.Receive(other, 0, got, receive.Callback());
       while (!send.is_done || !receive.is_done) {
-        box.Arm();
         bell.SleepUnless([&] { return box.NeedsAttention(); }, Sleep::kWaiting,
                          In(std::chrono::seconds(20)));
         ASSERT_TRUE(box.Progress().ok());

@@ -41,7 +41,7 @@ class PluginRanks final : public BackendGroup {
   }
 
   void AbortLinks() { is_aborted_ = true; }
-  void CloseLinksOf(int rank) { backend(rank).links()->Connect(ChannelsByRank(1), {}); }
+  void CloseLinksOf(int rank) { CloseTransport(links_[static_cast<std::size_t>(rank)]); }
 
   int size() const override { return static_cast<int>(backends_.size()); }
   PluginBackend& backend(int rank) override { return *backends_[static_cast<std::size_t>(rank)]; }
@@ -51,21 +51,19 @@ class PluginRanks final : public BackendGroup {
 
  private:
   void ConnectLinks(Duration timeout) {
-    auto channels = ConnectRanks(size(), SecurityMode::kTls);
-    for (int rank = 0; rank < size(); ++rank) {
-      TcpBackendOptions options;
-      options.rank = rank;
-      options.wait = WaitPolicy::For(size(), UsableCores());
+    links_ = ConnectRanks(size(), SecurityMode::kTls);
+    for (EndpointWaiterOptions& options : links_) {
       options.timeout = timeout;
       options.abort_reason = [this] {
         return is_aborted_ ? Status(StatusCode::kPeerFailed, "rank 2 is lost") : Status();
       };
-      backend(rank).links()->Connect(std::move(channels[static_cast<std::size_t>(rank)]), options);
+      backend(options.rank).links()->Connect(options);
     }
   }
 
   std::atomic<bool> is_aborted_ = false;
   MemoryStore store_;
+  std::vector<EndpointWaiterOptions> links_;
   std::vector<Status> statuses_;
   std::vector<std::unique_ptr<PluginBackend>> backends_;
 };

@@ -32,14 +32,9 @@ inline Backends ShmBackends(int size, std::size_t window_bytes = 1024,
 }
 
 inline Backends TcpBackends(int size) {
-  auto channels = ConnectRanks(size, SecurityMode::kChecksum);
   Backends backends;
-  for (int rank = 0; rank < size; ++rank) {
-    TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
-    options.rank = rank;
-    options.wait = WaitPolicy::For(size, UsableCores());
-    backends.push_back(std::make_unique<TcpBackend>(
-        std::move(channels[static_cast<std::size_t>(rank)]), std::move(options)));
+  for (EndpointWaiterOptions& options : ConnectRanks(size, SecurityMode::kChecksum)) {
+    backends.push_back(std::make_unique<NetworkBackend>(SingleRankHosts(size), std::move(options)));
   }
   return backends;
 }

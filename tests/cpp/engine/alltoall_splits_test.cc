@@ -9,35 +9,29 @@
 namespace hora {
 namespace {
 
-TEST(SplitTable, ReturnsTheRowsThatEachRankReceives) {
-  SplitTable table(2);
-  table.RowsFrom(0)[1] = 3;
-  table.RowsFrom(1)[1] = 4;
-  EXPECT_EQ(table.ReceivedBy(1), (std::vector<std::int64_t>{3, 4}));
-  EXPECT_EQ(table.Bytes(8).value(), (std::vector<std::uint64_t>{0, 24, 0, 32}));
-}
-
-TEST(SplitTable, RejectsNegativeAndOverflowingRows) {
-  SplitTable table(2);
-  for (const std::int64_t rows : {std::int64_t{-1}, std::numeric_limits<std::int64_t>::max() / 4}) {
-    table.RowsFrom(0)[1] = rows;
-    const auto bytes = table.Bytes(8);
-    ASSERT_FALSE(bytes);
-    EXPECT_EQ(bytes.error().code(), StatusCode::kMismatch);
-  }
-}
-
-TEST(ExchangeSplits, GivesEveryRankAllSplits) {
+TEST(ExchangeSplitTable, GivesEveryRankAllSplits) {
   ShmGroup group(3, 1024);
-  const OpParams integers{.kind = OpKind::kAllgather, .dtype = DType::kInt64, .shape = Shape{0}};
   const auto statuses = group.Run([&](int rank, ShmBackend& backend) {
     std::vector<std::int64_t> splits{rank, 10 + rank, 20 + rank};
-    const auto table = ExchangeSplits(backend, integers, splits);
-    if (!table) return table.error();
-    EXPECT_EQ(table->ReceivedBy(1), (std::vector<std::int64_t>{10, 11, 12}));
-    return Status::Ok();
+    const auto sizes = ExchangeSplitTable(backend, splits, rank, 2);
+    if (!sizes) return sizes.error();
+    EXPECT_EQ(sizes->table, (std::vector<std::uint64_t>{0, 20, 40, 2, 22, 42, 4, 24, 44}));
+    EXPECT_EQ(sizes->received_rows,
+              (std::vector<std::int64_t>{10 * rank, 10 * rank + 1, 10 * rank + 2}));
+    return sizes->rejection;
   });
   for (const Status& status : statuses) EXPECT_TRUE(status.ok()) << status.ToString();
+}
+
+TEST(ExchangeSplitTable, RejectsNegativeAndOverflowingRowsOnAllRanks) {
+  ShmGroup group(2, 1024);
+  for (const std::int64_t rows : {std::int64_t{-1}, std::numeric_limits<std::int64_t>::max() / 4}) {
+    const auto statuses = group.Run([&](int rank, ShmBackend& backend) {
+      std::vector<std::int64_t> splits{0, rank == 0 ? rows : 0};
+      return ExchangeSplitTable(backend, splits, rank, 8).value().rejection;
+    });
+    for (const Status& status : statuses) EXPECT_EQ(status.code(), StatusCode::kMismatch);
+  }
 }
 
 }  // namespace

@@ -25,7 +25,7 @@ JobGroupOptions OptionsOf(const StoreJob& job, int rank, const HostLayout& layou
           .data = SecurityMode::kChecksum,
           .backend = "tcp",
           .tunables = {.window_bytes = 4096u * static_cast<unsigned>(rank + 1), .tree_fan_out = 2},
-          .timeout = seconds(20)};
+          .timeouts = {.start = seconds(20)}};
 }
 
 void Close(const JobGroup& group) {
@@ -67,7 +67,7 @@ TEST(JobGroup, MissingInterfaceFailsAllRanks) {
   const HostLayout layout({1, 1});
   OnThreads(2, [&](int rank) {
     JobGroupOptions options = OptionsOf(job, rank, layout);
-    options.timeout = seconds(60);
+    options.timeouts.start = seconds(60);
     if (rank == 1) options.interfaces = {"no-such"};
     const TimePoint soon = In(seconds(10));
     const auto group = FormJobGroup(options);
@@ -162,7 +162,7 @@ TEST(JobGroup, TimeoutNamesMissingRanks) {
   const HostLayout layout({2, 1});
   OnThreads(2, [&](int rank) {
     JobGroupOptions options = OptionsOf(job, rank, layout);
-    options.timeout = milliseconds(300);
+    options.timeouts.start = milliseconds(300);
     const auto group = FormJobGroup(options);
     ASSERT_FALSE(group);
     EXPECT_EQ(group.error().code(), StatusCode::kTimeout);

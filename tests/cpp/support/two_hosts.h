@@ -3,44 +3,29 @@
 
 #include <functional>
 #include <memory>
-#include <stdexcept>
-#include <vector>
 
-#include "hora/net/peer_network.h"
 #include "hora/shm/board.h"
-#include "support/loopback.h"
+#include "support/loopback_transports.h"
 
 namespace hora {
 
-// One of the two ranks, with its own board and network.
+// One of the two ranks, with its own board and transport.
 struct RankOfTwo {
   int rank = 0;
   std::shared_ptr<Board> board;
-  std::shared_ptr<PeerNetwork> network;
+  std::shared_ptr<TcpTransport> transport;
 
-  Channel Connect(ChannelId::Kind kind) const {
-    auto channel = network->Connect(1 - rank, {.kind = kind}, In(std::chrono::seconds(20)));
-    if (!channel) throw std::runtime_error(channel.error().ToString());
-    return std::move(*channel);
+  Doorbell& bell() const { return board->flags(0).doorbell; }
+  EndpointOptions WakingEndpoint() const {
+    return {.context = 1, .wake = [board = board] { board->flags(0).doorbell.Wake(); }};
   }
 };
 
 inline void OnTwoHosts(const std::function<void(RankOfTwo&)>& body) {
-  std::vector<RankOfTwo> ranks;
-  std::vector<SocketAddress> addresses;
-  for (int rank = 0; rank < 2; ++rank) {
-    const PeerNetworkOptions options{.rank = rank,
-                                     .bind = Loopback(),
-                                     .credentials = SampleCredentials(),
-                                     .control = SecurityMode::kMac,
-                                     .data = SecurityMode::kChecksum};
-    ranks.push_back({rank, Board::Create({.size = 1, .window_bytes = 4096}).value(),
-                     PeerNetwork::Open(options).value()});
-    addresses.push_back(ranks.back().network->address());
-  }
-  for (const RankOfTwo& each : ranks) each.network->Begin(1, addresses);
+  auto transports = LoopbackTransports(2);
   OnThreads(2, [&](int rank) {
-    RankOfTwo self = std::move(ranks[static_cast<std::size_t>(rank)]);
+    RankOfTwo self{rank, Board::Create({.size = 1, .window_bytes = 4096}).value(),
+                   std::move(transports[static_cast<std::size_t>(rank)])};
     body(self);
   });
 }

@@ -108,12 +108,12 @@ class Planner {
     return true;
   }
 
-  // Runs as an allreduce whose result the other ranks discard.
+  // Within a host, runs as an allreduce whose result the other ranks discard.
   bool Reduce() {
     const py::object tensor = OnlyItem(0);
     const int root = ReadRoot();
     if (!ReadReduceOp() || !ReadInPlace(OpKind::kAllreduce)) return false;
-    AddRootToCall(root);
+    AddRootToCall(root, /*flows_to_root=*/true);
     if (root == set_.rank()) return true;
     plan_.output_tensors = GetTorchCallbacks().empty_like(tensor);
     if (!ReadTensor(plan_.output_tensors, entry_.output, /*is_new=*/true)) return false;
@@ -175,7 +175,7 @@ class Planner {
     const int root = ReadRoot();
     const bool is_root = root == set_.rank();
     if (!Read(is_root ? PerRank(OnlyItem(0), "output") : py::none(), OnlyItem(1))) return false;
-    AddRootToCall(root);
+    AddRootToCall(root, /*flows_to_root=*/true);
     return PlanAlltoall(is_root ? PartsOf(plan_.outputs) : Parts(size_),
                         OnlyFor(root, plan_.inputs[0]));
   }
@@ -184,7 +184,7 @@ class Planner {
     const int root = ReadRoot();
     const bool is_root = root == set_.rank();
     if (!Read(OnlyItem(0), is_root ? PerRank(OnlyItem(1), "input") : py::none())) return false;
-    AddRootToCall(root);
+    AddRootToCall(root, /*flows_to_root=*/false);
     return PlanAlltoall(OnlyFor(root, plan_.outputs[0]),
                         is_root ? PartsOf(plan_.inputs) : Parts(size_));
   }
@@ -242,7 +242,10 @@ class Planner {
     return static_cast<int>(root);
   }
 
-  void AddRootToCall(int root) { params_.call += fmt::format("(root={})", set_.names().Of(root)); }
+  void AddRootToCall(int root, bool flows_to_root) {
+    params_.call += fmt::format("(root={})", set_.names().Of(root));
+    entry_.call = {.root = root, .flows_to_root = flows_to_root};
+  }
 
   bool ReadReduceOp() {
     static PyObject* const kReduceOp = PyUnicode_InternFromString("reduceOp");

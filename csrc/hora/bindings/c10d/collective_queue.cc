@@ -47,7 +47,7 @@ std::uint64_t CollectiveQueue::Start(std::shared_ptr<ProcessSet> set, const Meth
   const bool is_inline = plan.is_async && plan.entry.request.params.kind == OpKind::kAllreduce &&
                          plan.entry.input.device.type == DeviceType::kCpu &&
                          runs_inline_().ptr() == Py_True;
-  if (!pending_.empty()) {
+  if (!pending_.empty() || !unconfirmed_.empty()) {
     DropCompleted();
     AwaitFreeName(*set);
   }
@@ -61,17 +61,29 @@ std::uint64_t CollectiveQueue::Start(std::shared_ptr<ProcessSet> set, const Meth
 
 void CollectiveQueue::AwaitFreeName(ProcessSet& set) {
   while (set.calls().last() >= CallSequence::kNames) {
-    const std::uint64_t previous = set.calls().last() + 1 - CallSequence::kNames;
-    const PendingPtr user = After(previous - 1);
-    if (user == nullptr || user->number != previous || user->bound.handle().done()) return;
-    WaitUntilDone(set, user->bound.handle());
+    const auto holder = NameHolderOf(set.calls().last() + 1 - CallSequence::kNames);
+    if (holder == nullptr || holder->done()) return;
+    WaitUntilDone(set, *holder);
+    DropCompleted();
   }
+}
+
+// Returns the handle whose completion frees the name of a collective, or null if the name is free.
+std::shared_ptr<const Handle> CollectiveQueue::NameHolderOf(std::uint64_t number) const {
+  if (const PendingPtr user = After(number - 1); user != nullptr && user->number == number) {
+    const Handle& handle = user->bound.handle();
+    if (handle.done()) return handle.outcome().confirmation;
+    return {user, &handle};
+  }
+  const auto found = std::ranges::lower_bound(unconfirmed_, number, {}, &Unconfirmed::number);
+  return found != unconfirmed_.end() && found->number == number ? found->confirmation : nullptr;
 }
 
 std::uint64_t CollectiveQueue::Submit(std::shared_ptr<ProcessSet> set, const Method& method,
                                       CallPlan& plan, const py::object& finish, bool will_wait) {
   const std::uint64_t number = set->calls().Add(method.call);
   plan.entry.request.name = CallSequence::NameOf(number);
+  plan.entry.call.number = number;
   plan.options.process_set = group_;
   const Duration timeout = plan.entry.request.timeout;
   const Device device = plan.entry.input.device;
@@ -116,6 +128,18 @@ void CollectiveQueue::Wait(std::uint64_t number, std::optional<double> timeout_s
                   "{} #{}: wait timed out after {:g} s. The operation is still pending; wait again",
                   pending->call, number, *timeout_s));
     }
+  }
+  DropConfirmed();
+  if (!late_failures_.empty() && late_failures_.begin()->first <= number &&
+      !failures_.contains(number)) {
+    const auto [failed, status] = *late_failures_.begin();
+    late_failures_.erase(late_failures_.begin());
+    failures_[number] = failed == number
+                            ? status
+                            : Error(status,
+                                    "{} That call had already returned on this rank; call #{}, "
+                                    "which reports its error, has succeeded.",
+                                    status.message(), number);
   }
   if (failures_.empty()) return;
   if (const auto found = failures_.find(number); found != failures_.end()) {
@@ -187,8 +211,31 @@ void CollectiveQueue::DropCompleted() {
       Settle(*pending, /*joins_stream=*/false);
     }
     // After a failure of the group, later errors still name this call.
-    if (status.ok() || IsErrorOfCall(status)) pending->set->calls().Release(pending->number);
+    if (status.ok() || IsErrorOfCall(status)) released_ = pending->number;
+    if (const auto& confirmation = pending->bound.handle().outcome().confirmation) {
+      unconfirmed_.push_back({pending->number, confirmation});
+      unconfirmed_set_ = pending->set;
+    }
+    if (unconfirmed_.empty()) pending->set->calls().Release(released_);
     pending_.pop_front();
+  }
+  DropConfirmed();
+}
+
+// A failure of the whole group is not kept, because every later call raises it too.
+void CollectiveQueue::DropConfirmed() {
+  while (!unconfirmed_.empty() && unconfirmed_.front().confirmation->done()) {
+    const Unconfirmed first = std::move(unconfirmed_.front());
+    unconfirmed_.pop_front();
+    CallSequence& calls = unconfirmed_set_->calls();
+    const Status& status = first.confirmation->status();
+    if (IsErrorOfCall(status) && !failures_.contains(first.number)) {
+      late_failures_[first.number] = calls.Describe(status);
+    }
+    if (status.ok() || IsErrorOfCall(status)) {
+      calls.Release(unconfirmed_.empty() ? released_ : first.number);
+    }
+    if (unconfirmed_.empty()) unconfirmed_set_.reset();
   }
 }
 

@@ -33,6 +33,8 @@ class CollectiveQueue {
 
   // Blocks until the collectives up to `number` have written their outputs or, on a GPU, until the
   // current stream waits for them. Raises the error of collective `number`, or WaitTimeoutError.
+  // If that collective has succeeded, raises a mismatch of an earlier one that had already
+  // returned.
   void Wait(std::uint64_t number, std::optional<double> timeout_s);
   // Like Wait, but returns false at the deadline, and does not raise the collective's error.
   bool Advance(std::uint64_t number, TimePoint deadline);
@@ -54,20 +56,31 @@ class CollectiveQueue {
     bool is_cuda;
     bool is_barrier;
   };
+  // A collective that has completed before all ranks had agreed on it.
+  struct Unconfirmed {
+    std::uint64_t number;
+    std::shared_ptr<Handle> confirmation;
+  };
   using PendingPtr = std::shared_ptr<Pending>;
 
   std::uint64_t Submit(std::shared_ptr<ProcessSet> set, const Method& method, CallPlan& plan,
                        const pybind11::object& finish, bool will_wait);
   void AwaitFreeName(ProcessSet& set);
+  std::shared_ptr<const Handle> NameHolderOf(std::uint64_t number) const;
   bool Settle(Pending& pending, bool joins_stream);
   static Status FailureOf(const Pending& pending);
   void DropCompleted();
+  void DropConfirmed();
   PendingPtr After(std::uint64_t number) const;  // null if there is no later collective
 
   const int group_;
   const pybind11::object runs_inline_;
-  std::deque<PendingPtr> pending_;  // in ascending order
+  std::deque<PendingPtr> pending_;               // in ascending order
+  std::deque<Unconfirmed> unconfirmed_;          // in ascending order
+  std::shared_ptr<ProcessSet> unconfirmed_set_;  // null while unconfirmed_ is empty
   std::map<std::uint64_t, Status> failures_;
+  std::map<std::uint64_t, Status> late_failures_;  // from confirmations; not raised yet
+  std::uint64_t released_ = 0;                     // the last collective that has been dropped
   std::uint64_t last_number_ = 0;
   int cuda_device_ = -1;
 };

@@ -46,7 +46,9 @@ class CollectiveRunner::State {
     call->parts.clear();
     planner_.Split(call->request, call->parts);
     call->next_part = call->next_chunk = call->started_chunks = 0;
-    calls_.splice(calls_.end(), spare_calls_, call);
+    auto next = calls_.end();  // a call that starts again keeps its place
+    while (next != calls_.begin() && OperationOf(*std::prev(next)) > OperationOf(*call)) --next;
+    calls_.splice(next, spare_calls_, call);
     unstarted_.push_back(call);
     has_work_.store(true, std::memory_order_relaxed);
   }
@@ -140,7 +142,9 @@ class CollectiveRunner::State {
       } else if (call->parts.size() == 1 && call->parts[0].bytes <= kMinChunkMessageBytes) {
         StartChunk(call);
       } else {
-        waiting_.push_back(call);
+        const auto operation_of = [](CallIterator each) { return OperationOf(*each); };
+        waiting_.insert(std::ranges::upper_bound(waiting_, OperationOf(*call), {}, operation_of),
+                        call);
       }
     }
     unstarted_.clear();

@@ -33,7 +33,7 @@ struct NetworkCall {
     kScatter,  // an alltoall in which only the root sends
   };
 
-  std::uint64_t operation = 0;  // equal on all ranks, and unique among the running calls
+  std::uint64_t operation = 0;  // equal on all ranks; a lower number has precedence
   std::uint64_t signature = 0;  // ranks with different signatures exchange no data
   CollectiveCall call;
   Rooted rooted = Rooted::kNone;

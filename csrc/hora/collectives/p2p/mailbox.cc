@@ -331,13 +331,6 @@ bool Mailbox::NeedsAttention() const {
   });
 }
 
-void Mailbox::Arm() const {
-  if (pending_.load() == 0) return;
-  for (const Peer& peer : peers_) {
-    if (peer.sends.load() || peer.receives.load()) peer.stream->Arm();
-  }
-}
-
 void Mailbox::BeginShutdown() {
   const std::lock_guard lock(mutex_);
   is_shutting_down_ = true;

@@ -50,7 +50,6 @@ class Mailbox {
   Status Progress();
   // Returns whether Progress has work to do. Cheap enough for waiters to poll.
   bool NeedsAttention() const;
-  void Arm() const;  // arms the streams; call before sleeping
 
   std::size_t pending() const { return pending_.load(); }
   std::size_t unsent() const { return unsent_.load(); }

@@ -27,8 +27,6 @@ class MessageStream {
   // Returns whether the peer has closed its end. Bytes that it already sent can still be read.
   virtual bool has_left() const = 0;
 
-  // Requests a single wakeup when the peer sends data. Call before sleeping.
-  virtual void Arm() {}
   // Closes this rank's end.
   virtual void Close() {}
 };

@@ -15,39 +15,64 @@ hora_plugin_links PluginLinks::functions() {
                                                           {static_cast<std::byte*>(memory), bytes});
           },
       .await =
-          [](void* self, hora_plugin_way direction, std::int32_t peer, std::uint64_t ticket) {
-            return static_cast<PluginLinks*>(self)->Await(direction, peer, ticket) ? 0 : 1;
+          [](void* self, hora_plugin_way, std::int32_t, std::uint64_t ticket) {
+            return static_cast<PluginLinks*>(self)->Await(ticket) ? 0 : 1;
           }};
 }
 
-void PluginLinks::Connect(std::vector<std::optional<Channel>> channels, TcpBackendOptions options) {
-  exchange_.emplace(std::move(channels), std::move(options));
-}
+void PluginLinks::Connect(EndpointWaiterOptions options) { waiter_.emplace(std::move(options)); }
 
 void PluginLinks::BeginOperation(std::string_view op_name) {
-  Check(exchange_.has_value(), "the links are connected");
-  exchange_->Begin(op_name);
+  Check(waiter_.has_value(), "the links are connected");
+  op_name_ = op_name;
 }
 
 Status PluginLinks::EndOperation(const Status& library_status) {
-  if (!failure_.ok()) return failure_;
-  return library_status.ok() ? exchange_->Finish() : library_status;
+  if (failure_.ok()) failure_ = library_status;
+  while (failure_.ok() && !pending_.empty()) Await(pending_.begin()->first);
+  if (!failure_.ok()) waiter_->endpoint().Cancel(MessageTag{}.operation);
+  return failure_;
 }
 
 std::uint64_t PluginLinks::Start(hora_plugin_way direction, int peer,
                                  std::span<std::byte> bytes) noexcept {
+  const std::uint64_t ticket = ++tickets_;
+  if (bytes.empty()) return ticket;
+  pending_[ticket] = peer;
+  Endpoint& endpoint = waiter_->endpoint();
+  const int to = waiter_->options().peers.Of(peer);
   if (direction == HORA_PLUGIN_SEND) {
-    exchange_->Send(peer, bytes);
-    return exchange_->QueuedTo(peer);
+    endpoint.Send(to, {}, ByteStream({bytes}), ticket);
+  } else {
+    endpoint.Receive(to, {}, ByteStream({bytes}), ticket);
   }
-  exchange_->Receive(peer, bytes);
-  return exchange_->QueuedFrom(peer);
+  endpoint.Flush();
+  return ticket;
 }
 
-bool PluginLinks::Await(hora_plugin_way direction, int peer, std::uint64_t ticket) noexcept {
-  failure_ = direction == HORA_PLUGIN_SEND ? exchange_->AwaitSent(peer, ticket)
-                                           : exchange_->AwaitReceived(peer, ticket);
+bool PluginLinks::Await(std::uint64_t ticket) noexcept {
+  Status status = waiter_->Await([&] { return TakeCompletions(ticket); });
+  if (status.code() == StatusCode::kTimeout) {
+    status = TransferTimeoutError(waiter_->options(), op_name_, RankSet::Of(pending_[ticket]));
+  }
+  if (failure_.ok()) failure_ = std::move(status);
+  // The library frees its own buffers as soon as it sees the error.
+  if (!failure_.ok()) waiter_->endpoint().Cancel(MessageTag{}.operation);
   return failure_.ok();
+}
+
+EndpointWaiter::Step PluginLinks::TakeCompletions(std::uint64_t ticket) {
+  using enum EndpointWaiter::Step;
+  completions_.clear();
+  if (waiter_->endpoint().has_completions()) waiter_->endpoint().TakeCompletions(completions_);
+  for (const Completion& done : completions_) {
+    const int peer = pending_[done.id];
+    pending_.erase(done.id);
+    if (done.status.ok() || !failure_.ok()) continue;
+    failure_ = ConnectionError(waiter_->options(), op_name_, peer, done.status);
+  }
+  if (!failure_.ok() || !pending_.contains(ticket)) return kDone;
+  return completions_.empty() ? kIdle : kProgress;
 }
 
 }  // namespace hora

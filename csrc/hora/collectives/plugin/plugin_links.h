@@ -1,30 +1,40 @@
-// Exposes hora's TCP channels to a plugin library that opens no connections of its own.
+// Exposes hora's transport to a plugin library that opens no connections of its own.
 #pragma once
 
+#include <cstdint>
+#include <map>
 #include <optional>
+#include <span>
+#include <string_view>
 #include <vector>
 
+#include "hora/collectives/network/endpoint_waiter.h"
 #include "hora/collectives/plugin/plugin_abi.h"
-#include "hora/collectives/tcp/exchange.h"
 
 namespace hora {
 
-// Blocks and fails like TcpExchange. Not thread-safe.
+// Each transfer of the library is one message. Blocks and fails like EndpointWaiter. Not
+// thread-safe.
 class PluginLinks {
  public:
   hora_plugin_links functions();  // valid for this object's lifetime; usable after Connect
-  void Connect(std::vector<std::optional<Channel>> channels, TcpBackendOptions options);
+  void Connect(EndpointWaiterOptions options);
 
-  // Call these before and after each operation. EndOperation flushes the remaining data. It returns
-  // a link's error in place of `library_status`, as the library does not know why a link failed.
+  // Call these before and after each operation. EndOperation completes the remaining transfers. It
+  // returns a link's error in place of `library_status`, as the library does not know its cause.
   void BeginOperation(std::string_view op_name);
   Status EndOperation(const Status& library_status);
 
  private:
   std::uint64_t Start(hora_plugin_way direction, int peer, std::span<std::byte> bytes) noexcept;
-  bool Await(hora_plugin_way direction, int peer, std::uint64_t ticket) noexcept;
+  bool Await(std::uint64_t ticket) noexcept;
+  EndpointWaiter::Step TakeCompletions(std::uint64_t ticket);
 
-  std::optional<TcpExchange> exchange_;
+  std::optional<EndpointWaiter> waiter_;
+  std::string_view op_name_;
+  std::map<std::uint64_t, int> pending_;  // the peer of each incomplete ticket
+  std::vector<Completion> completions_;
+  std::uint64_t tickets_ = 0;
   Status failure_;
 };
 

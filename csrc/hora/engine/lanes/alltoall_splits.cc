@@ -7,46 +7,67 @@
 #include "hora/base/format.h"
 
 namespace hora {
+namespace {
 
-SplitTable::SplitTable(int size) : size_(static_cast<std::size_t>(size)), rows_(size_ * size_) {}
-
-std::vector<std::int64_t> SplitTable::ReceivedBy(int rank) const {
-  std::vector<std::int64_t> received(size_);
-  for (std::size_t source = 0; source < size_; ++source) {
-    received[source] = rows(static_cast<int>(source), rank);
-  }
-  return received;
-}
-
-Result<std::vector<std::uint64_t>> SplitTable::Bytes(std::uint64_t bytes_per_row) const {
-  // The limit also keeps the sum over all ranks from overflowing.
+// The limit also keeps the sum over all pairs of ranks from overflowing.
+Status CheckRows(std::span<const std::int64_t> all, std::size_t size, std::uint64_t row_bytes) {
   const auto max_rows = static_cast<std::uint64_t>(std::numeric_limits<std::int64_t>::max()) /
-                        (size_ * size_ * std::max<std::uint64_t>(bytes_per_row, 1));
-  std::vector<std::uint64_t> bytes(rows_.size());
-  for (std::size_t i = 0; i < rows_.size(); ++i) {
-    const auto count = static_cast<std::uint64_t>(rows_[i]);
-    if (rows_[i] < 0 || count > max_rows) {
-      return Fail(Error(StatusCode::kMismatch,
-                        "an alltoall of {} rows of {} bytes from one rank to another is too large",
-                        rows_[i], bytes_per_row));
-    }
-    bytes[i] = count * bytes_per_row;
+                        (size * size * std::max<std::uint64_t>(row_bytes, 1));
+  for (const std::int64_t rows : all) {
+    if (rows >= 0 && static_cast<std::uint64_t>(rows) <= max_rows) continue;
+    return Error(StatusCode::kMismatch,
+                 "an alltoall of {} rows of {} bytes from one rank to another is too large", rows,
+                 row_bytes);
   }
-  return bytes;
+  return Status::Ok();
 }
 
-Result<SplitTable> ExchangeSplits(CollectiveBackend& backend, const OpParams& params,
-                                  std::span<std::int64_t> splits) {
-  const int size = static_cast<int>(splits.size());
-  SplitTable table(size);
-  CollectiveCall call{.params = params, .size = size};
-  call.bytes_per_rank.assign(splits.size(), splits.size_bytes());
-  call.inputs.emplace_back(std::vector{std::as_writable_bytes(splits)});
-  for (int source = 0; source < size; ++source) {
-    call.outputs.emplace_back(std::vector{std::as_writable_bytes(table.RowsFrom(source))});
+// Returns `count` streams over equal parts of `numbers`.
+std::vector<ByteStream> EqualParts(std::span<std::int64_t> numbers, std::size_t count) {
+  std::vector<ByteStream> streams;
+  streams.reserve(count);
+  const std::size_t each = numbers.size() / count;
+  for (std::size_t i = 0; i < count; ++i) {
+    streams.emplace_back(std::vector{std::as_writable_bytes(numbers.subspan(i * each, each))});
   }
+  return streams;
+}
+
+}  // namespace
+
+Result<AlltoallSizes> ExchangeSplitTable(CollectiveBackend& backend, std::span<std::int64_t> splits,
+                                         int rank, std::uint64_t row_bytes) {
+  const std::size_t size = splits.size();
+  std::vector<std::int64_t> rows(size * size);  // at source * size + destination
+  CollectiveCall call{.params = {.kind = OpKind::kAllgather, .dtype = DType::kInt64},
+                      .size = static_cast<int>(size),
+                      .bytes_per_rank = std::vector<std::uint64_t>(size, splits.size_bytes()),
+                      .inputs = EqualParts(splits, 1),
+                      .outputs = EqualParts(rows, size)};
   if (Status status = backend.Execute(call); !status.ok()) return Fail(std::move(status));
-  return table;
+  AlltoallSizes sizes{.rejection = CheckRows(rows, size, row_bytes)};
+  sizes.table.reserve(rows.size());
+  for (const std::int64_t count : rows) {
+    sizes.table.push_back(static_cast<std::uint64_t>(count) * row_bytes);
+  }
+  for (std::size_t source = 0; source < size; ++source) {
+    sizes.received_rows.push_back(rows[source * size + static_cast<std::size_t>(rank)]);
+  }
+  return sizes;
+}
+
+Result<AlltoallSizes> ExchangeOwnSplits(CollectiveBackend& backend, std::span<std::int64_t> splits,
+                                        std::uint64_t row_bytes) {
+  const std::size_t size = splits.size();
+  AlltoallSizes sizes{.received_rows = std::vector<std::int64_t>(size)};
+  CollectiveCall call{.params = {.kind = OpKind::kAlltoall, .dtype = DType::kInt64},
+                      .size = static_cast<int>(size),
+                      .inputs = EqualParts(splits, size),
+                      .outputs = EqualParts(sizes.received_rows, size)};
+  Status status = backend.Execute(call);
+  if (status.ok()) status = CheckRows(sizes.received_rows, size, row_bytes);
+  if (!status.ok()) return Fail(std::move(status));
+  return sizes;
 }
 
 }  // namespace hora

@@ -11,32 +11,21 @@
 
 namespace hora {
 
-// The number of rows that each rank sends to each rank. A value type.
-class SplitTable {
- public:
-  explicit SplitTable(int size);
-
-  std::int64_t rows(int source, int destination) const {
-    return rows_[static_cast<std::size_t>(source) * size_ + static_cast<std::size_t>(destination)];
-  }
-  // Returns the rows that `rank` receives from each rank.
-  std::vector<std::int64_t> ReceivedBy(int rank) const;
-  // Returns the table converted from rows to bytes, for CollectiveCall::bytes_per_rank. Fails with
-  // kMismatch on overflow.
-  Result<std::vector<std::uint64_t>> Bytes(std::uint64_t bytes_per_row) const;
-
-  std::span<std::int64_t> RowsFrom(int source) {
-    return std::span(rows_).subspan(static_cast<std::size_t>(source) * size_, size_);
-  }
-
- private:
-  std::size_t size_;
-  std::vector<std::int64_t> rows_;  // indexed by source * size + destination
+struct AlltoallSizes {
+  std::vector<std::int64_t> received_rows;  // by sender
+  std::vector<std::uint64_t> table;         // for CollectiveCall::bytes_per_rank; may be empty
+  Status rejection;                         // kMismatch, on all ranks, if a size is too large
 };
 
-// Allgathers every rank's `splits`, which has one entry per destination. `params` must describe an
-// int64 allgather. Collective; blocks and fails like CollectiveBackend::Execute.
-Result<SplitTable> ExchangeSplits(CollectiveBackend& backend, const OpParams& params,
-                                  std::span<std::int64_t> splits);
+// `splits` has the rows for each destination. Both functions are collective, and block and fail
+// like CollectiveBackend::Execute.
+
+// Gives every rank the sizes of all pairs of ranks, for a backend that needs them.
+Result<AlltoallSizes> ExchangeSplitTable(CollectiveBackend& backend, std::span<std::int64_t> splits,
+                                         int rank, std::uint64_t row_bytes);
+// Tells each rank only what it receives. Only the receiver knows of a size that is too large, so
+// that is an error and not a rejection.
+Result<AlltoallSizes> ExchangeOwnSplits(CollectiveBackend& backend, std::span<std::int64_t> splits,
+                                        std::uint64_t row_bytes);
 
 }  // namespace hora

@@ -8,6 +8,7 @@
 #include "hora/base/format.h"
 #include "hora/collectives/adasum.h"
 #include "hora/engine/lanes/alltoall_splits.h"
+#include "hora/engine/lanes/output_parts.h"
 #include "hora/negotiation/error_format.h"
 
 namespace hora {
@@ -229,36 +230,17 @@ Status Executor::FindBuffers(const Batch& batch) {
 // Returns true if the entry has output parts and their sizes match the `rows` that the ranks send.
 // After a size error this rank still receives the data, into a buffer, because the other ranks may
 // succeed.
-bool Executor::FitsOutputParts(InFlight& in_flight, std::span<const std::int64_t> rows) const {
+bool Executor::FitsOutputParts(InFlight& in_flight, std::span<const std::int64_t> rows) {
   const TensorEntry& entry = *in_flight.entry;
-  const auto& parts = entry.output_parts;
-  if (parts.empty()) return false;
+  if (entry.output_parts.empty()) return false;
   const OpParams& params = entry.request.params;
-  const auto row = static_cast<std::size_t>(params.shape.elements_per_row());
-  const auto sent = [&](std::size_t rank) { return static_cast<std::size_t>(rows[rank]) * row; };
-  const auto held = [&](std::size_t rank) { return parts[rank].size() / SizeOf(params.dtype); };
-  std::size_t wrong = 0;
-  while (wrong < parts.size() && sent(wrong) == held(wrong)) ++wrong;
-  if (wrong == parts.size()) return true;
-
-  std::size_t total_sent = 0;
-  std::size_t total_held = 0;
-  for (std::size_t rank = 0; rank < parts.size(); ++rank) {
-    total_sent += sent(rank);
-    total_held += held(rank);
-  }
-  const int sender = options_.names.Of(static_cast<int>(wrong));
-  std::string fault = fmt::format("rank {} sent {} element(s), but its part of the output holds {}",
-                                  sender, sent(wrong), held(wrong));
-  if (total_sent != total_held) {
-    fault = fmt::format("received {} elements, but the outputs hold {}: {}", total_sent, total_held,
-                        fault);
-  }
-  in_flight.status = Error(StatusCode::kInvalidArgument,
-                           "{}: {}. Pass the output sizes that the other ranks send.",
-                           OpText(params.kind, entry.request.name), fault)
-                         .WithReason(ErrorReason::kShapeMismatch, RankSet::Of(sender));
-  return false;
+  const auto row =
+      static_cast<std::uint64_t>(params.shape.elements_per_row()) * SizeOf(params.dtype);
+  sent_bytes_.clear();
+  for (const std::int64_t count : rows)
+    sent_bytes_.push_back(static_cast<std::uint64_t>(count) * row);
+  in_flight.status = CheckOutputParts(entry, sent_bytes_, options_.names);
+  return in_flight.status.ok();
 }
 
 // Points `buffers.output` at memory for `rows` rows from each rank.
@@ -318,23 +300,26 @@ Result<std::byte*> Executor::Scratch(std::size_t bytes, const Device& device) {
 Status Executor::Alltoall(const Batch& batch, const Response& response) {
   InFlight& in_flight = in_flight_[batch.members.front().response];
   TensorEntry& entry = *in_flight.entry;
-  const OpParams integers{.kind = OpKind::kAllgather, .dtype = DType::kInt64, .shape = Shape{0}};
-  Result<SplitTable> table = ExchangeSplits(BackendFor(integers), integers, entry.splits);
-  if (!table) return table.error();
   const TensorView& input = entry.input;
-  Result<std::vector<std::uint64_t>> bytes = table->Bytes(
-      static_cast<std::uint64_t>(input.shape.elements_per_row()) * SizeOf(input.dtype));
-  if (!bytes) {  // all ranks have the same table, so all of them fail
-    Reject(std::exchange(in_flight.entry, nullptr), bytes.error());
+  const std::uint64_t row_bytes =
+      static_cast<std::uint64_t>(input.shape.elements_per_row()) * SizeOf(input.dtype);
+  CollectiveBackend& host = BackendFor({.kind = OpKind::kAlltoall, .dtype = DType::kInt64});
+  const bool needs_table = IsOnDevice(batch.params) || host.NeedsAlltoallTable();
+  Result<AlltoallSizes> sizes =
+      needs_table ? ExchangeSplitTable(host, entry.splits, options_.rank, row_bytes)
+                  : ExchangeOwnSplits(host, entry.splits, row_bytes);
+  if (!sizes) return sizes.error();
+  if (!sizes->rejection.ok()) {
+    Reject(std::exchange(in_flight.entry, nullptr), sizes->rejection);
     return Status::Ok();
   }
 
   CollectiveCall call{.params = batch.params,
                       .size = options_.size,
-                      .bytes_per_rank = std::move(*bytes),
+                      .bytes_per_rank = std::move(sizes->table),
                       .inputs = entry.input_parts.empty() ? SplitByRows(input, entry.splits)
                                                           : StreamPerBuffer(entry.input_parts)};
-  const std::vector<std::int64_t> received = table->ReceivedBy(options_.rank);
+  const std::vector<std::int64_t>& received = sizes->received_rows;
   if (FitsOutputParts(in_flight, received)) {
     call.outputs = StreamPerBuffer(entry.output_parts);
     return Run(call, batch, response);

@@ -81,7 +81,7 @@ class Executor {
   Status Dispatch(CollectiveCall& call);
   Status Run(CollectiveCall& call, const Batch& batch, const Response& first);
   Status FindBuffers(const Batch& batch);
-  bool FitsOutputParts(InFlight& in_flight, std::span<const std::int64_t> rows) const;
+  bool FitsOutputParts(InFlight& in_flight, std::span<const std::int64_t> rows);
   Status MakeScratch(const Batch& batch);
   Result<std::byte*> Scratch(std::size_t bytes, const Device& device);
   // Allocates an output whose number of rows is known only after negotiation.
@@ -107,6 +107,7 @@ class Executor {
   EventPool::Lease mark_;               // the event after the current GPU batch
   std::optional<InPlacePlanner> in_place_planner_;  // set once the set has symmetric memory
   std::uint64_t moved_bytes_ = 0;
+  std::vector<std::uint64_t> sent_bytes_;  // used only by FitsOutputParts
   // Used only by BatchDone; members so that their capacity is reused.
   std::vector<std::uint32_t> done_;  // response indices
   std::vector<TensorEntry*> entries_;

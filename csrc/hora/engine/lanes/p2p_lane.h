@@ -2,13 +2,10 @@
 #pragma once
 
 #include <cstdint>
-#include <functional>
+#include <map>
 #include <memory>
 #include <mutex>
-#include <set>
 #include <span>
-#include <stop_token>
-#include <thread>
 
 #include "hora/base/clock.h"
 #include "hora/base/status.h"
@@ -19,9 +16,8 @@
 
 namespace hora {
 
-// Owns the mailbox. Ranks on this host are connected at construction. Ranks on other hosts are
-// connected on demand, by a thread that exits once no connection is pending. Thread-safe; only
-// Close blocks.
+// Owns the mailbox. The stream to a rank on another host opens with the first send or receive.
+// Thread-safe; never blocks.
 class P2pLane {
  public:
   explicit P2pLane(const ProcessSetOptions& options);
@@ -37,32 +33,31 @@ class P2pLane {
   Status CancelReceives(int from, std::int32_t tag, const Status& cause);
 
   Status Progress() { return mailbox_.Progress(); }
+  // Call Tick once NextDeadline has passed. Both methods and Leave require the progress lock.
+  TimePoint NextDeadline() const { return left_rank_ends_at_; }
+  void Tick(TimePoint now);
   bool NeedsAttention() const { return mailbox_.NeedsAttention(); }
-  void Arm() const { mailbox_.Arm(); }
   bool is_pending() const { return mailbox_.pending() != 0; }
   bool is_sending() const { return mailbox_.unsent() != 0; }
 
   void Leave(int rank);  // records that `rank` has left the set
-  void Close(const Status& cause);
+  void Close(const Status& cause) { mailbox_.Close(cause); }
 
  private:
   Status CheckPeer(int peer) const;
-  void EnsureConnecting(int peer);
-  void Connect(const std::stop_token& stop);
-  void TryToConnect(int peer, Duration timeout);
+  void EnsureStream(int peer);
 
   const int rank_;
   const int size_;
   const RankMap names_;
   const std::shared_ptr<ProcessSetNetwork> network_;  // null on a single host
-  const std::function<void()> wake_;
   Mailbox mailbox_;
 
   std::mutex mutex_;
-  std::set<int> pending_peers_ HORA_GUARDED_BY(mutex_);  // peers not yet connected
-  std::set<int> closed_peers_ HORA_GUARDED_BY(mutex_);   // peers that have left the set
-  bool is_connecting_ HORA_GUARDED_BY(mutex_) = false;   // the connecting thread is running
-  std::jthread connecting_ HORA_GUARDED_BY(mutex_);
+  std::map<int, NetworkStream*> streams_ HORA_GUARDED_BY(mutex_);  // the mailbox owns them
+  int left_rank_ = -1;  // the first rank that has left the set
+  TimePoint left_rank_ends_at_ = TimePoint::max();
+  bool has_left_rank_ended_ HORA_GUARDED_BY(mutex_) = false;
 };
 
 }  // namespace hora

@@ -115,7 +115,8 @@ void LinkTable::Receive(TransportContext& context, int peer, const MessageTag& t
     return resources_.contexts.Complete(
         context, {.id = receive.id, .peer = peer, .status = std::move(status)});
   }
-  PeerLink& link = Connect(peer, context.plane);
+  const bool dials = !context.options.is_passive || is_closing_;
+  PeerLink& link = dials ? Connect(peer, context.plane) : LinkTo(peer, context.plane);
   link.receiver().Post(context, tag, std::move(receive));
   if (link.has_frames()) Activate(link);
 }

@@ -75,6 +75,8 @@ struct EndpointOptions {
   std::uint64_t context = 0;  // equal on all members, and never reused in the job
   // Selects the security mode of the control plane instead of the data plane. Equal on all members.
   bool is_control = false;
+  // If set, a receive opens no connection, so it does not notice a peer that never connects.
+  bool is_passive = false;
   // The callbacks may be empty. They run on any thread that is inside the transport, without its
   // locks, so they may call this endpoint. They must not block or destroy an endpoint.
   //

@@ -1,0 +1,39 @@
+// The CollectiveBackend over a transport.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <vector>
+
+#include "hora/collectives/collective_backend.h"
+#include "hora/collectives/network/collective_runner.h"
+#include "hora/collectives/network/endpoint_waiter.h"
+#include "hora/tensor/host_layout.h"
+
+namespace hora {
+
+// Runs one call at a time on a CollectiveRunner, which it creates on first use. Not thread-safe.
+// Execute blocks like EndpointWaiter::Await. After a failure, every later call returns its status.
+class NetworkBackend final : public CollectiveBackend {
+ public:
+  NetworkBackend(HostLayout layout, EndpointWaiterOptions options)
+      : layout_(std::move(layout)), waiter_(std::move(options)) {}
+
+  std::string_view name() const override { return "tcp"; }
+  bool Supports(const OpParams& params) const override;
+  bool NeedsAlltoallTable() const override { return false; }
+  void Retune(const Tuning& /*tuning*/) override {}  // all tunables concern shared memory
+  Status Execute(CollectiveCall& call) override;
+
+ private:
+  Status Run(const CollectiveCall& call);
+
+  const HostLayout layout_;
+  EndpointWaiter waiter_;
+  std::optional<CollectiveRunner> runner_;
+  std::vector<FinishedCall> finished_;
+  std::uint64_t calls_ = 0;
+  Status failure_;
+};
+
+}  // namespace hora

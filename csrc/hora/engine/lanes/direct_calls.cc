@@ -1,0 +1,363 @@
+#include "hora/engine/lanes/direct_calls.h"
+
+#include <algorithm>
+#include <bit>
+#include <functional>
+#include <utility>
+
+#include "hora/base/check.h"
+#include "hora/base/hash.h"
+#include "hora/engine/lanes/output_parts.h"
+#include "hora/fusion/pack.h"
+
+namespace hora {
+namespace {
+
+// Calls wait this long, or until there are this many, before they are negotiated together. A
+// mismatch is reported that much later, and a loop of small calls sends few control messages.
+constexpr Duration kCheckDelay = std::chrono::milliseconds(5);
+constexpr std::size_t kMaxUncheckedCalls = 128;
+
+// Hashes the fields that the negotiator compares.
+std::uint64_t HashOfParams(const OpParams& params) {
+  std::uint64_t hash = HashCombine(0, params.call);
+  const auto add = [&hash](auto value) {
+    hash = HashCombine(hash, static_cast<std::uint64_t>(value));
+  };
+  add(params.kind);
+  add(params.reduce_op);
+  add(params.root_rank);
+  add(std::bit_cast<std::uint64_t>(params.prescale + 0.0));  // the sum turns -0 into 0
+  for (std::size_t tensor = 0; tensor < params.tensor_count(); ++tensor) {
+    add(params.dtype_of(tensor));
+    add(params.shape_of(tensor).num_elements());
+  }
+  return hash;
+}
+
+// Returns whether no rank can finish the call, or write an output, before all ranks have joined it.
+bool NeedsAllRanks(const TensorEntry& entry) {
+  const OpKind kind = entry.request.params.kind;
+  return kind == OpKind::kBarrier ||
+         (kind == OpKind::kAllreduce && entry.call.root < 0 && entry.input.nbytes() > 0);
+}
+
+ByteStream StreamOver(const TensorEntry& entry, bool outputs) {
+  std::vector<std::span<std::byte>> segments;
+  segments.reserve(1 + entry.rest.size());
+  segments.push_back((outputs ? entry.output : entry.input).bytes());
+  for (const TensorPair& pair : entry.rest) {
+    segments.push_back((outputs ? pair.output : pair.input).bytes());
+  }
+  return ByteStream(std::move(segments));
+}
+
+std::vector<std::uint64_t> SizesOf(const std::vector<ByteStream>& streams) {
+  std::vector<std::uint64_t> sizes;
+  sizes.reserve(streams.size());
+  for (const ByteStream& stream : streams) sizes.push_back(stream.size());
+  return sizes;
+}
+
+// Describes the entry's memory. The sizes of an allgather are those that this rank expects.
+NetworkCall NetworkCallOf(const TensorEntry& entry, int size) {
+  using enum NetworkCall::Rooted;
+  const OpParams& params = entry.request.params;
+  NetworkCall result{.operation = entry.call.number,
+                     .call = {.params = {.kind = params.kind,
+                                         .dtype = params.dtype,
+                                         .reduce_op = params.reduce_op,
+                                         .root_rank = params.root_rank,
+                                         .prescale = params.prescale},
+                              .size = size,
+                              .divisor = size},
+                     .root = entry.call.root};
+  CollectiveCall& call = result.call;
+  if (params.kind == OpKind::kBarrier) return result;
+  if (!entry.input_parts.empty()) {
+    call.inputs = StreamPerBuffer(entry.input_parts);
+  } else if (params.kind == OpKind::kReducescatter) {
+    const std::vector rows(static_cast<std::size_t>(size), entry.output.shape.dim(0));
+    call.inputs = SplitByRows(entry.input, rows);
+  } else {
+    call.inputs.push_back(StreamOver(entry, /*outputs=*/false));
+  }
+  if (entry.output_parts.empty()) {
+    call.outputs.push_back(StreamOver(entry, /*outputs=*/true));
+  } else {
+    call.outputs = StreamPerBuffer(entry.output_parts);
+  }
+  if (params.kind != OpKind::kAlltoall) {
+    call.bytes_per_rank =
+        SizesOf(params.kind == OpKind::kReducescatter ? call.inputs : call.outputs);
+  }
+  if (entry.call.root < 0) return result;
+  const bool reduces = params.kind == OpKind::kAllreduce;
+  result.rooted = reduces ? kReduce : entry.call.flows_to_root ? kGather : kScatter;
+  return result;
+}
+
+}  // namespace
+
+// The smallest range of addresses that contains some buffers.
+class DirectCalls::AddressRange {
+ public:
+  void Add(std::span<std::byte> buffer) {
+    if (buffer.empty()) return;
+    const auto begin = reinterpret_cast<std::uintptr_t>(buffer.data());
+    begin_ = std::min(begin_, begin);
+    end_ = std::max(end_, begin + buffer.size());
+  }
+  void Add(std::vector<ByteStream>& streams) {
+    for (ByteStream& stream : streams) {
+      stream.ForEachSegment(0, stream.size(), [this](std::span<std::byte> part) { Add(part); });
+    }
+  }
+  bool Overlaps(const AddressRange& other) const {
+    return begin_ < other.end_ && other.begin_ < end_;
+  }
+
+ private:
+  std::uintptr_t begin_ = UINTPTR_MAX;
+  std::uintptr_t end_ = 0;
+};
+
+struct DirectCalls::Call {
+  enum class Data : std::uint8_t { kUnstarted, kRunning, kDone, kFailed };
+
+  TensorEntry* entry = nullptr;  // null once the call is settled
+  NetworkCall network;
+  struct {
+    std::uint64_t params = 0;
+    // A call that needs all ranks has the earlier calls in its signature. If ranks have disagreed
+    // about a call in which they only sent, this call then waits for that verdict.
+    std::uint64_t history = 0;
+    std::uint64_t term = 0;  // this call's part of the history
+  } hashes;
+  AddressRange reads;
+  AddressRange writes;
+  Data data = Data::kUnstarted;
+  bool is_confirmed = false;
+  FinishedCall failure;  // if data is kFailed
+  Status status;         // an error of this rank's outputs, or the verdict
+  // Receives an allgather whose sizes differ from the outputs, because the peers need this rank.
+  std::vector<std::byte> discarded;
+};
+
+DirectCalls::DirectCalls(ProcessSetNetwork& network, EndpointWaiterOptions options,
+                         TensorQueue& queue, Observer& observer)
+    : network_(network), options_(std::move(options)), queue_(queue), observer_(observer) {}
+
+DirectCalls::~DirectCalls() = default;
+
+bool DirectCalls::Accepts(const TensorEntry& entry) {
+  const OpParams& params = entry.request.params;
+  if (entry.call.number == 0 || IsOnDevice(params)) return false;
+  if (params.kind == OpKind::kAllgather) return !entry.output_parts.empty();
+  return std::ranges::all_of(params.rest,
+                             [&](const TensorSpec& each) { return each.dtype == params.dtype; });
+}
+
+void DirectCalls::Add(TensorEntry* entry, TimePoint now) {
+  if (runner_ == nullptr) {
+    endpoint_ = network_.OpenForDirectCalls();
+    runner_ = std::make_unique<CollectiveRunner>(*endpoint_, network_.group());
+    published_runner_.store(runner_.get());
+  }
+  Call& call = *calls_.emplace_back(std::make_unique<Call>());
+  call.entry = entry;
+  call.network = NetworkCallOf(*entry, network_.size());
+  call.reads.Add(call.network.call.inputs);
+  call.writes.Add(call.network.call.outputs);
+  call.hashes.params = HashOfParams(entry->request.params);
+  call.hashes.history = history_;
+  call.hashes.term = HashCombine(call.hashes.params, entry->call.number);
+  history_ += call.hashes.term;
+  ++unstarted_;
+  ++unchecked_;
+  check_at_ = std::min(check_at_, now + kCheckDelay);
+}
+
+Status DirectCalls::Progress(TimePoint now) {
+  if (calls_.empty()) return Status::Ok();
+  has_news_.store(false);
+  do {
+    StartCalls();
+    finished_.clear();
+    if (runner_->NeedsAttention()) runner_->Progress(finished_);
+    for (const FinishedCall& each : finished_) Finish(each);
+  } while (!finished_.empty() && unstarted_ != 0);
+  std::uint64_t retired = 0;
+  for (; !calls_.empty() && calls_.front()->entry == nullptr; calls_.pop_front()) {
+    retired = calls_.front()->network.operation;
+  }
+  if (retired != 0) endpoint_->Retire(retired + 1);
+  return CheckOldest(now);
+}
+
+void DirectCalls::StartCalls() {
+  for (; unstarted_ != 0; --unstarted_) {
+    Call& call = *calls_[calls_.size() - unstarted_];
+    if (call.entry == nullptr) continue;
+    if (MustWait(call)) return;
+    observer_.OnAgreed({0, call.entry->request.params.kind, call.entry->request.name});
+    running_.push_back(&call);
+    Start(call);
+  }
+}
+
+bool DirectCalls::MustWait(const Call& call) const {
+  const CollectiveCall& data = call.network.call;
+  if (data.params.kind == OpKind::kAllgather && !call.is_confirmed &&
+      data.inputs[0].size() != data.bytes_per_rank[static_cast<std::size_t>(options_.rank)]) {
+    return true;  // the verdict has the true sizes
+  }
+  // Programs written for NCCL pass a tensor to a second call without waiting for the first.
+  return std::ranges::any_of(running_, [&](const Call* other) {
+    return call.writes.Overlaps(other->writes) || call.writes.Overlaps(other->reads) ||
+           call.reads.Overlaps(other->writes);
+  });
+}
+
+void DirectCalls::Start(Call& call) {
+  std::uint64_t signature = call.hashes.params;
+  if (NeedsAllRanks(*call.entry)) signature = HashCombine(signature, call.hashes.history);
+  if (call.network.call.params.kind == OpKind::kAllgather) {
+    for (const std::uint64_t bytes : call.network.call.bytes_per_rank) {
+      signature = HashCombine(signature, bytes);
+    }
+  }
+  call.network.signature = signature;
+  call.data = Call::Data::kRunning;
+  runner_->Start(call.network);
+}
+
+void DirectCalls::Restart(Call& call) {
+  if (call.data != Call::Data::kRunning) return;
+  runner_->Cancel(call.network.operation);
+  Start(call);
+}
+
+void DirectCalls::Finish(const FinishedCall& finished) {
+  const auto found = std::ranges::find(running_, finished.operation,
+                                       [](const Call* call) { return call->network.operation; });
+  Call& call = **found;
+  running_.erase(found);
+  TensorEntry& entry = *call.entry;
+  if (finished.status.code() == StatusCode::kMismatch) {
+    std::vector<std::uint64_t> sent = SizesOf(call.network.call.outputs);
+    sent[static_cast<std::size_t>(finished.peer)] = finished.peer_bytes;
+    call.status = CheckOutputParts(entry, sent, options_.names);
+  } else if (!finished.status.ok()) {
+    // A shutdown or an abort explains a lost connection better, so wait for the verdict.
+    call.data = Call::Data::kFailed;
+    call.failure = finished;
+    return;
+  }
+  call.data = Call::Data::kDone;
+  if (call.is_confirmed) return Settle(call);
+  observer_.OnComplete({0, entry.request.params.kind, entry.request.name}, call.status);
+  queue_.CompleteEarly(entry, std::exchange(call.status, Status::Ok()));
+}
+
+void DirectCalls::TakeUnchecked(TimePoint now, std::vector<TensorEntry*>& entries) {
+  if (now < check_at_ && unchecked_ < kMaxUncheckedCalls) return;
+  for (; unchecked_ != 0; --unchecked_)
+    entries.push_back(calls_[calls_.size() - unchecked_]->entry);
+  check_at_ = TimePoint::max();
+}
+
+DirectCalls::Call& DirectCalls::CallOf(const TensorEntry& entry) {
+  const auto found = std::ranges::lower_bound(
+      calls_, entry.call.number, {}, [](const auto& call) { return call->network.operation; });
+  Check(found != calls_.end() && (*found)->entry == &entry, "the verdict is for a pending call");
+  return **found;
+}
+
+void DirectCalls::Confirm(const TensorEntry& entry, const Response& response) {
+  if (!response.error.ok()) return Reject(entry, response.error);
+  Call& call = CallOf(entry);
+  call.is_confirmed = true;
+  has_news_.store(true);
+  if (call.data == Call::Data::kDone) return Settle(call);
+  if (response.params.kind != OpKind::kAllgather) return;
+  std::vector<std::uint64_t> sent;
+  std::uint64_t total = 0;
+  for (const std::int64_t rows : response.first_dims) {
+    total += sent.emplace_back(static_cast<std::uint64_t>(rows) * SizeOf(response.params.dtype));
+  }
+  call.status = CheckOutputParts(entry, sent, options_.names);
+  if (call.status.ok()) return;
+  call.discarded.resize(total);
+  CollectiveCall& data = call.network.call;
+  data.outputs =
+      SplitByRows({.data = call.discarded.data(),
+                   .dtype = response.params.dtype,
+                   .shape = {static_cast<std::int64_t>(total / SizeOf(data.params.dtype))}},
+                  response.first_dims);
+  data.bytes_per_rank = std::move(sent);
+  Restart(call);
+}
+
+void DirectCalls::Reject(const TensorEntry& entry, const Status& error) {
+  Call& call = CallOf(entry);
+  if (std::erase(running_, &call) != 0) runner_->Cancel(call.network.operation);
+  call.status = error;
+  has_news_.store(true);
+  Settle(call);
+  if (error.code() != StatusCode::kMismatch) return;
+  history_ -= call.hashes.term;
+  for (const std::unique_ptr<Call>& later : calls_) {
+    if (later->entry == nullptr || later->network.operation < call.network.operation) continue;
+    later->hashes.history -= call.hashes.term;
+    if (NeedsAllRanks(*later->entry)) Restart(*later);
+  }
+}
+
+// Completes the entry's handle, which is the confirmation if the call has completed early.
+void DirectCalls::Settle(Call& call) {
+  TensorEntry* const entry = std::exchange(call.entry, nullptr);
+  if (!entry->call.is_early) {
+    observer_.OnComplete({0, entry->request.params.kind, entry->request.name}, call.status);
+  }
+  queue_.Remove(entry)->Complete(std::move(call.status));
+}
+
+// Until its verdict, the negotiator's timeout applies to a call. Afterwards all ranks have started
+// the call, so its data must keep moving.
+Status DirectCalls::CheckOldest(TimePoint now) {
+  for (const std::unique_ptr<Call>& each : calls_) {
+    if (!each->is_confirmed && each->entry != nullptr) break;
+    if (each->entry == nullptr) continue;
+    const Request& request = each->entry->request;
+    if (each->data == Call::Data::kFailed) {
+      return ConnectionError(options_, request.name, each->failure.peer, each->failure.status);
+    }
+    const std::uint64_t transfers = runner_->completed_transfers();
+    if (std::exchange(seen_transfers_, transfers) != transfers || stalls_at_ == TimePoint::max()) {
+      const bool has_timeout = request.timeout != Duration::zero();
+      stalls_at_ = now + (has_timeout ? request.timeout : Duration(options_.timeout));
+    }
+    if (now < stalls_at_) return Status::Ok();
+    return TransferTimeoutError(options_, request.name,
+                                runner_->AwaitedRanks(each->network.operation));
+  }
+  stalls_at_ = TimePoint::max();
+  return Status::Ok();
+}
+
+bool DirectCalls::NeedsAttention() const {
+  const CollectiveRunner* const runner = published_runner_.load();
+  return runner != nullptr && (has_news_.load() || runner->NeedsAttention());
+}
+
+TimePoint DirectCalls::NextDeadline() const { return std::min(check_at_, stalls_at_); }
+
+void DirectCalls::Drop() {
+  for (const Call* call : std::exchange(running_, {})) runner_->Cancel(call->network.operation);
+  calls_.clear();
+  unstarted_ = unchecked_ = 0;
+  check_at_ = stalls_at_ = TimePoint::max();
+}
+
+}  // namespace hora

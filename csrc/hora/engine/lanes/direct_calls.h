@@ -1,0 +1,88 @@
+// Runs the collectives of a torch.distributed group without waiting for their negotiation.
+#pragma once
+
+#include <atomic>
+#include <cstdint>
+#include <deque>
+#include <memory>
+#include <span>
+#include <vector>
+
+#include "hora/base/clock.h"
+#include "hora/collectives/network/collective_runner.h"
+#include "hora/engine/process_set_network.h"
+#include "hora/observe/observer.h"
+#include "hora/queue/tensor_queue.h"
+#include "hora/wire/response.h"
+
+namespace hora {
+
+// All ranks make these calls in the same order, so the data of a call leaves at once, tagged with
+// the call's number and a hash of its arguments. Ranks that disagree exchange no data.
+//
+// The negotiator checks the calls alongside, in batches. Its *verdict* reports mismatches, late
+// ranks and shutdowns as for any other operation, and cancels a call that cannot finish. If a call
+// finishes before its verdict, its handle completes, and Outcome::confirmation gets the verdict.
+//
+// Requires the progress lock, except for NeedsAttention. Only a failure blocks, and only briefly.
+class DirectCalls {
+ public:
+  // The options describe errors. The other arguments must outlive this object.
+  DirectCalls(ProcessSetNetwork& network, EndpointWaiterOptions options, TensorQueue& queue,
+              Observer& observer);
+  ~DirectCalls();
+
+  // Returns whether the entry can run here. Ranks with equal requests get the same answer.
+  static bool Accepts(const TensorEntry& entry);
+
+  void Add(TensorEntry* entry, TimePoint now);
+  // Starts and advances calls. An error is fatal for the set; the handles are then still pending.
+  Status Progress(TimePoint now);
+  // Appends the entries that the caller must now submit to the negotiator.
+  void TakeUnchecked(TimePoint now, std::vector<TensorEntry*>& entries);
+  // Passes the negotiator's response, or its rejection, for an entry that this object has accepted.
+  void Confirm(const TensorEntry& entry, const Response& response);
+  void Reject(const TensorEntry& entry, const Status& error);
+
+  bool NeedsAttention() const;
+  TimePoint NextDeadline() const;  // Progress and TakeUnchecked must be called by then
+
+  // Cancels all calls, so that their entries may be destroyed.
+  void Drop();
+
+ private:
+  class AddressRange;
+  struct Call;
+
+  Call& CallOf(const TensorEntry& entry);
+  void StartCalls();
+  bool MustWait(const Call& call) const;
+  void Start(Call& call);
+  void Restart(Call& call);
+  void Finish(const FinishedCall& finished);
+  void Settle(Call& call);
+  Status CheckOldest(TimePoint now);
+
+  ProcessSetNetwork& network_;
+  const EndpointWaiterOptions options_;
+  TensorQueue& queue_;
+  Observer& observer_;
+  // Both are created by the first call.
+  std::unique_ptr<Endpoint> endpoint_;
+  std::unique_ptr<CollectiveRunner> runner_;
+  std::atomic<const CollectiveRunner*> published_runner_{nullptr};
+
+  std::deque<std::unique_ptr<Call>> calls_;  // ascending, from the oldest that is not settled
+  std::size_t unstarted_ = 0;                // the last calls, which have not started
+  std::size_t unchecked_ = 0;                // the last calls, which the negotiator has not seen
+  std::vector<Call*> running_;
+  std::vector<FinishedCall> finished_;
+  std::uint64_t history_ = 0;  // the sum of Call::term over all calls that have not mismatched
+  TimePoint check_at_ = TimePoint::max();
+  std::atomic<bool> has_news_{false};  // a verdict may allow a call to start or to fail the set
+
+  std::uint64_t seen_transfers_ = 0;
+  TimePoint stalls_at_ = TimePoint::max();
+};
+
+}  // namespace hora

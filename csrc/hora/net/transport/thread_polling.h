@@ -1,0 +1,53 @@
+// Tracks whether the calling thread polls a transport, so that nested code can stop polling.
+#pragma once
+
+#include <optional>
+#include <utility>
+
+#include "hora/net/transport/transport.h"
+
+namespace hora {
+
+// A Transport::PollingScope that a Pause further down the call stack can suspend. Does nothing if
+// `transport` is null or the thread is already polling.
+class ThreadPolling {
+ public:
+  // Hands the network back to the transport's thread. Code that may block needs a Pause, because no
+  // message of any group would move otherwise.
+  class Pause {
+   public:
+    Pause() : paused_(std::exchange(current_, nullptr)) {
+      if (paused_ != nullptr) paused_->scope_.reset();
+    }
+    ~Pause() {
+      if (paused_ != nullptr) paused_->Begin();
+    }
+    Pause(const Pause&) = delete;
+    Pause& operator=(const Pause&) = delete;
+
+   private:
+    ThreadPolling* const paused_;
+  };
+
+  explicit ThreadPolling(Transport* transport) : transport_(transport) {
+    if (transport_ != nullptr && current_ == nullptr) Begin();
+  }
+  ~ThreadPolling() {
+    if (scope_) current_ = nullptr;
+  }
+  ThreadPolling(const ThreadPolling&) = delete;
+  ThreadPolling& operator=(const ThreadPolling&) = delete;
+
+ private:
+  void Begin() {
+    scope_.emplace(transport_);
+    current_ = this;
+  }
+
+  static inline thread_local ThreadPolling* current_ = nullptr;
+
+  Transport* const transport_;
+  std::optional<Transport::PollingScope> scope_;
+};
+
+}  // namespace hora

@@ -1,0 +1,31 @@
+// The transports of several ranks in one process, connected over the loopback interface.
+#pragma once
+
+#include <memory>
+#include <vector>
+
+#include "hora/net/transport/tcp_transport.h"
+#include "support/loopback.h"
+
+namespace hora {
+
+inline std::vector<std::shared_ptr<TcpTransport>> LoopbackTransports(
+    int size, SecurityMode data = SecurityMode::kChecksum,
+    Duration heartbeat = std::chrono::seconds(60)) {
+  std::vector<std::shared_ptr<TcpTransport>> transports;
+  std::vector<std::vector<SocketAddress>> addresses;
+  for (int rank = 0; rank < size; ++rank) {
+    transports.push_back(TcpTransport::Listen({.rank = rank,
+                                               .bind = {Loopback()},
+                                               .credentials = SampleCredentials(),
+                                               .control = SecurityMode::kMac,
+                                               .data = data,
+                                               .heartbeat = heartbeat})
+                             .value());
+    addresses.push_back(transports.back()->addresses());
+  }
+  for (const auto& each : transports) each->Begin(1, addresses);
+  return transports;
+}
+
+}  // namespace hora
