@@ -74,7 +74,7 @@ def test_interrupted_run_keeps_finished_goals_and_stops_all_ranks(tmp_path):
     assert all(min(row["values"].values()) > 0 for row in saved["small-calls"].values())
 
 
-def test_timed_calls_pass_their_checks_and_a_failure_is_reported(capsys):
+def test_timed_calls_pass_their_checks_and_a_failure_is_reported(capfd):
     calls = [(training_steps.hvd_step, models.DIGITS, is_sharded) for is_sharded in (False, True)]
     calls += [(training_steps.torch_step, models.DIGITS, x, "hora") for x in ("DDP", "FSDP2")]
     calls += [(collectives.hvd_collective, op, 64) for op in ("allreduce", "alltoall")]
@@ -85,7 +85,7 @@ def test_timed_calls_pass_their_checks_and_a_failure_is_reported(capsys):
         bench.times([Variant("invalid", collectives.hvd_collective, ("sort", 64))], seconds=0)
 
     assert Bench(is_quick=True).measure(goal).status == "FAILED"
-    assert "FAILED      KeyError on rank" in capsys.readouterr().out
+    assert "FAILED      KeyError on rank" in capfd.readouterr().out
 
 
 def test_cluster_goals_run_on_a_few_hosts():
