@@ -285,6 +285,28 @@ TEST(AdasumOfTwo, InterleavesWithOtherCollectives) {
   });
 }
 
+TEST(AdasumBackend, GetsNoAlltoallTableUnlessItNeedsOne) {
+  struct BackendWithoutTable : CollectiveBackend {
+    std::string_view name() const override { return "without table"; }
+    bool Supports(const OpParams&) const override { return true; }
+    bool NeedsAlltoallTable() const override { return false; }
+    void Retune(const Tuning&) override {}
+    Status Execute(CollectiveCall& call) override {
+      EXPECT_EQ(call.params.kind, OpKind::kAlltoall);
+      EXPECT_TRUE(call.bytes_per_rank.empty());
+      EXPECT_EQ(call.outputs.size(), 3u);
+      return {StatusCode::kShutDown, "the test needs only the first call"};
+    }
+  } backend;
+  std::vector<float> values(100);
+  const ByteStream stream({std::as_writable_bytes(std::span(values))});
+  CollectiveCall call =
+      AllreduceCall(Params(DType::kFloat32, ReduceOp::kAdasum), 3, stream, stream);
+  call.tensor_bytes = {400};
+  call.absent = RankSet::Of(2);
+  EXPECT_EQ(RunAdasum(backend, 0, call).code(), StatusCode::kShutDown);
+}
+
 TEST(AdasumFailure, PropagatesBackendError) {
   ShmGroup group(3, 256, std::chrono::milliseconds(150));
   const auto statuses = group.Run([](int rank, ShmBackend& backend) {
