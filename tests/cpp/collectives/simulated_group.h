@@ -21,6 +21,17 @@ using Words = std::vector<std::uint32_t>;
 using Counts = std::vector<std::size_t>;  // of words
 inline constexpr std::uint32_t kUnwritten = 0xDEADBEEF;
 
+using HostSizes = std::vector<int>;
+
+inline HostSizes EqualHosts(int hosts, int ranks = 1) {
+  return HostSizes(static_cast<std::size_t>(hosts), ranks);
+}
+
+// Returns options with random delays. With an odd seed, every send waits for its receive.
+inline SimulatedNetworkOptions Jitter(int seed) {
+  return {static_cast<std::uint64_t>(seed), 5000, seed % 2 == 1};
+}
+
 // One collective on all ranks. Everything is indexed by rank. The calls refer to the buffers.
 struct GroupCall {
   std::vector<NetworkCall> calls;
@@ -200,7 +211,7 @@ inline GroupCall Scatter(int size, std::size_t count, int root) {
 // Owns the network and the runners. Runs on the calling thread.
 class Group {
  public:
-  explicit Group(const std::vector<int>& host_sizes, const SimulatedNetworkOptions& options = {})
+  explicit Group(const HostSizes& host_sizes, const SimulatedNetworkOptions& options = {})
       : layout_(host_sizes), network_(layout_, options), ranks_(Index(layout_.size())) {
     for (int rank = 0; rank < size(); ++rank) {
       Rank& state = ranks_[Index(rank)];
@@ -216,6 +227,8 @@ class Group {
   CollectiveRunner& runner(int rank) { return *ranks_[Index(rank)].runner; }
   std::vector<FinishedCall>& finished(int rank) { return ranks_[Index(rank)].finished; }
   void Wake(int rank) { awake_.push_back(rank); }
+  // Destroys a rank's runner, so that a test can use its endpoint.
+  void StopRunner(int rank) { ranks_[Index(rank)].runner.reset(); }
 
   void StartOn(int rank, GroupCall& group, std::uint64_t operation) {
     group.calls[Index(rank)].operation = operation;
@@ -235,6 +248,7 @@ class Group {
       while (!awake_.empty()) {
         const int rank = awake_.back();
         awake_.pop_back();
+        if (ranks_[Index(rank)].runner == nullptr) continue;
         while (runner(rank).NeedsAttention()) runner(rank).Progress(finished(rank));
       }
     } while (network_.Step());

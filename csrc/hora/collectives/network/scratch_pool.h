@@ -51,7 +51,7 @@ class ScratchPool {
   }
 
  private:
-  static constexpr std::size_t kMaxFreeBytes = 256 * kMiB;
+  static constexpr std::size_t kMaxFreeBytes = 128 * kMiB;
 
   std::array<std::vector<Buffer>, 64> free_;
   std::size_t free_bytes_ = 0;
