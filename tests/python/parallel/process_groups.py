@@ -6,9 +6,11 @@ import os
 from datetime import timedelta
 from unittest import mock
 
+import hora
 import torch
 import torch.distributed as dist
 from hora import replace_gloo
+from hora.errors import MismatchError
 from hora.torch.distributed import HoraProcessGroup
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -40,6 +42,23 @@ def new_switched_group():
     assert isinstance(group, HoraProcessGroup)
     assert dist.get_backend(group) == "gloo"
     return group
+
+
+def negotiates_first():
+    """Returns whether a call's data waits for its negotiation, as it does in shared memory."""
+    backend = os.environ.get("HORA_BACKEND", "tcp")
+    return not (backend == "flat-tcp" or (backend == "tcp" and hora.cross_size() > 1))
+
+
+def raise_mismatch_of(call, group=None):
+    """Makes a call that mismatches. A rank that only sends may get the error from a barrier."""
+    try:
+        call()
+    except MismatchError:
+        dist.barrier(group)
+        raise
+    assert not negotiates_first() or dist.get_world_size(group) > 2
+    dist.barrier(group)
 
 
 class Recorder(TorchDispatchMode):

@@ -13,8 +13,9 @@ from hora.errors import MismatchError, StallError, UsageError
 from hora.torch.distributed import join
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ReduceOp, _functional_collectives, distributed_c10d
+from process_groups import negotiates_first
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.usefixtures("world")]
+pytestmark = pytest.mark.usefixtures("world")
 
 
 @pytest.fixture
@@ -115,7 +116,8 @@ def test_results_are_written_without_a_copy(rank, size, monkeypatch):
 
 def test_output_of_the_wrong_size_is_left_unchanged(size):
     output = torch.zeros(size)
-    with pytest.raises(UsageError, match=f"received {2 * size} elements, but the outputs hold"):
+    total = f"received {2 * size} elements, but the outputs hold .*" if negotiates_first() else ""
+    with pytest.raises(UsageError, match=f"{total}rank 0 sent 2 element"):
         dist.all_to_all_single(output, torch.ones(2 * size))
     assert not output.any()
 

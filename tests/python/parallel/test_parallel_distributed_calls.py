@@ -11,6 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from hora.errors import ErrorReason, MismatchError, UsageError, WaitTimeoutError
+from process_groups import negotiates_first, raise_mismatch_of
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ReduceOp
 from torch.nn.parallel import DistributedDataParallel
@@ -85,7 +86,8 @@ def test_all_to_all_checks_each_part(rank, size):
         assert isinstance(work.exception(), UsageError) and not work.is_success()
     else:
         work.wait()
-    assert output.tolist() == [float(rank >= 2)] * 2 * size
+    others = float(rank >= 2 or not negotiates_first())  # between hosts, right parts are written
+    assert output.tolist() == [float(rank >= 2)] * 2 + [others] * 2 * (size - 1)
 
 
 def test_gather_and_scatter_check_each_part(rank, size):
@@ -139,7 +141,45 @@ def test_invalid_call_is_rejected_before_it_starts(pg, size, call, message):
 )
 def test_ranks_that_state_different_arguments_fail(rank, size, call):
     with pytest.raises(MismatchError):
-        call(rank, size)
+        raise_mismatch_of(lambda: call(rank, size))
+
+
+def test_ranks_that_all_send_get_their_mismatch_from_the_next_all_reduce(rank, size):
+    own, total = full(rank), full(1)
+
+    def broadcast_and_reduce():
+        try:
+            dist.broadcast(own, rank)
+        finally:
+            dist.all_reduce(total)
+
+    with pytest.raises(MismatchError, match=r"broadcast #\d+: .*root rank: rank 0: 0; rank 1: 1"):
+        broadcast_and_reduce()
+    assert firsts([own, total]) == [rank, size]
+    dist.all_reduce(total)
+    assert firsts([total]) == [size * size]
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("name", ["gather", "reduce"])
+def test_sender_does_not_wait_for_another_sender(rank, size, name):
+    values, outputs = full(rank + 1), zeros(size) if rank == 0 else None
+    if rank == 2:
+        dist.recv(full(0), 1)
+    dist.gather(values, outputs, 0) if name == "gather" else dist.reduce(values, 0)
+    if rank == 1:
+        dist.send(values.fill_(-1), 2)
+    if rank == 0 and name == "gather":
+        assert firsts(outputs) == list(range(1, size + 1))
+    elif rank == 0:
+        assert firsts([values]) == [size * (size + 1) / 2]
+
+
+def test_sender_may_run_far_ahead(rank, size):
+    for step in range(1200):  # more calls than there are names
+        values = full(step if rank == 0 else -1)
+        dist.broadcast(values, 0)
+        assert values[0] == step
 
 
 def test_shapes_may_differ_if_the_sizes_are_equal(rank, size):

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from hora.errors import MismatchError, StallError
 from hora.torch.distributed import flight_recorder, flight_recorder_trace
+from process_groups import raise_mismatch_of
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world")]
 SHORT, MINUTE = timedelta(seconds=0.3), timedelta(seconds=60)
@@ -66,7 +67,7 @@ def test_different_collectives_fail_at_once(pg, rank, name, call):
         rf"^\w+ #501: ranks disagree on operation: rank 0: all_reduce; ranks? 1\S*: {name}\. "
     )
     with pytest.raises(MismatchError, match=expected):
-        call(pg) if rank else dist.all_reduce(values, group=pg)
+        raise_mismatch_of(lambda: call(pg) if rank else dist.all_reduce(values, group=pg), pg)
     dist.all_reduce(values, group=pg)
     assert values.item() == pg.size()
 
@@ -128,7 +129,7 @@ def test_every_rank_dumps_on_a_timeout_and_pytorch_finds_the_late_rank(pg, rank,
             time.sleep(0.01)
     else:
         with pytest.raises(StallError):
-            pg.broadcast(torch.ones(4), 0, timedelta(seconds=1)).wait()
+            pg.broadcast(torch.ones(4), 1, timedelta(seconds=1)).wait()
     last = entries_of(pickle.loads(path.read_bytes()), pg)[-1]
     expected = ("gloo:all_reduce", "completed") if rank == 1 else ("gloo:broadcast", "scheduled")
     assert (last["profiling_name"], last["state"]) == expected

@@ -245,9 +245,7 @@ void DirectCalls::Finish(const FinishedCall& finished) {
   running_.erase(found);
   TensorEntry& entry = *call.entry;
   if (finished.status.code() == StatusCode::kMismatch) {
-    std::vector<std::uint64_t> sent = SizesOf(call.network.call.outputs);
-    sent[static_cast<std::size_t>(finished.peer)] = finished.peer_bytes;
-    call.status = CheckOutputParts(entry, sent, options_.names);
+    call.status = OutputPartError(entry, finished.peer, finished.peer_bytes, options_.names);
   } else if (!finished.status.ok()) {
     // A shutdown or an abort explains a lost connection better, so wait for the verdict.
     call.data = Call::Data::kFailed;
