@@ -1,7 +1,10 @@
 #include "hora/net/connect.h"
 
+#include <poll.h>
+
 #include <thread>
 
+#include "hora/net/socket/io.h"
 #include "net/connection.h"
 
 namespace hora {
@@ -28,14 +31,14 @@ TEST(ConnectAuthenticated, RetriesIfTheListenerHasDroppedASlowDialer) {
   auto answered = SocketPair();
   const TimePoint deadline = In(std::chrono::seconds(30));
   const std::jthread listener([&] {
+    EXPECT_TRUE(AwaitSocket(dropped.second.get(), POLLIN, deadline));
+    std::this_thread::sleep_for(std::chrono::seconds(1));  // the duration of a slow handshake
+    dropped.second = UniqueFd();
     EXPECT_TRUE(
         Handshake::Run(std::move(answered.second), ListenerOptions(SecurityMode::kMac), deadline));
   });
   const auto dial = [&]() -> Result<UniqueFd> {
-    if (!dropped.first.valid()) return std::move(answered.first);
-    std::this_thread::sleep_for(std::chrono::seconds(1));  // the dialer's host is overloaded
-    dropped.second = UniqueFd();
-    return std::move(dropped.first);
+    return std::move(dropped.first.valid() ? dropped.first : answered.first);
   };
   const Result<Channel> channel = ConnectAuthenticated(dial, DialerOptions(SecurityMode::kMac),
                                                        deadline, /*retry_for=*/Duration::zero());
