@@ -29,6 +29,20 @@ TEST(NetworkInterface, ChoosesTheFirstMatchingNameOrNetwork) {
   }
 }
 
+TEST(NetworkInterface, ChoosesEveryListedInterfaceOnce) {
+  std::vector<std::string> wanted{"no-such", "lo", "127.0.0.0/8"};
+  std::vector<SocketAddress> expected{kLoopback};
+  const std::vector<NetworkInterface> interfaces = NetworkInterfaces().value();
+  for (const NetworkInterface& each : interfaces) {
+    if (!each.is_up || each.address.IsLoopback() || each.address.family() != AF_INET) continue;
+    wanted.insert(wanted.end(), 2, each.address.HostToString());
+    if (std::ranges::count(expected, each.address) == 0) expected.push_back(each.address);
+  }
+  EXPECT_EQ(ChooseAddresses(wanted, kLoopback).value(), expected);
+  EXPECT_EQ(ChooseAddresses({"no-such"}, kLoopback).error(),
+            ChooseAddress({"no-such"}, kLoopback).error());
+}
+
 TEST(NetworkInterface, ErrorNamesRequestedAndAvailableInterfaces) {
   for (const char* const wanted : {"no-such", "203.0.113.0/24", "127.0.0.0/33", "127.0.0.0/x",
                                    "127.0.0.0/-1", "fd00::/129", "/", ""}) {

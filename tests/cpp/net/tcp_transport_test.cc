@@ -1,12 +1,14 @@
 #include "hora/net/transport/tcp_transport.h"
 
 #include <gtest/gtest.h>
+#include <netinet/tcp.h>
 #include <poll.h>
 #include <sys/socket.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
 #include <algorithm>
+#include <array>
 #include <condition_variable>
 #include <deque>
 #include <filesystem>
@@ -389,13 +391,13 @@ TEST_P(TcpTransportTest, ContextsShareOneConnectionPerPeerAndSecurityMode) {
   EXPECT_EQ(CountDescriptors() - before, expected);
 }
 
-TEST_P(TcpTransportTest, BacklogOpensStripesWithinTheBudget) {
-  constexpr int kRanks = 9;
+TEST_P(TcpTransportTest, LongBurstOpensStripesWithinTheBudget) {
+  constexpr int kRanks = 6;
   Start(kRanks);
   const std::ptrdiff_t before = CountDescriptors();
   const int expected = 2 * (kRanks - 1 + (GetParam().shares_memory ? 0 : 24));
   Port root(Rank(0), 1);
-  Bytes sent = RandomBytes(kMiB);
+  Bytes sent = RandomBytes(4 * kMiB);
   for (int rank = 1; rank < kRanks; ++rank) {
     Port port(Rank(rank), 1);
     const std::uint64_t send = root.Send(rank, kTag, Over(sent));
@@ -581,9 +583,40 @@ TEST_P(TcpTransportDialTest, UnreachableSecondInterfaceFallsBackToTheFirst) {
   }
   for (const auto& transport : transports_) transport->Begin(5, addresses_);
   Port a(Rank(0), 1), b(Rank(1), 1);
-  Bytes sent = RandomBytes(2 * kMiB);
+  Bytes sent = RandomBytes(4 * kMiB);
   a.ExpectOk(a.Send(1, kTag, Over(sent)));
   EXPECT_TRUE(b.AwaitPayload(0, kTag) == sent);
+}
+
+// Returns the bytes that the sockets of this process have received at the local address `host`.
+std::uint64_t BytesReceivedAt(const SocketAddress& host) {
+  std::uint64_t bytes = 0;
+  for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd")) {
+    const int fd = std::stoi(entry.path().filename());
+    sockaddr_storage own{};
+    std::array<std::uint64_t, 17> info{};  // ends with tcpi_bytes_received, which glibc omits
+    socklen_t own_size = sizeof(own), info_size = sizeof(info);
+    if (getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &info_size) != 0) continue;
+    getsockname(fd, reinterpret_cast<sockaddr*>(&own), &own_size);
+    const auto address = SocketAddress::From(reinterpret_cast<sockaddr*>(&own), own_size);
+    if (address && address->WithPort(0) == host) bytes += info.back();
+  }
+  return bytes;
+}
+
+TEST_P(TcpTransportDialTest, MediumMessagesUseBothInterfaces) {
+  options_.bind = {*SocketAddress::Parse("127.0.0.2:0"), *SocketAddress::Parse("127.0.0.3:0")};
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  Bytes sent = RandomBytes(kMiB);
+  const auto least = [&] {
+    return std::min(BytesReceivedAt(options_.bind[0]), BytesReceivedAt(options_.bind[1]));
+  };
+  for (const TimePoint deadline = In(seconds(20)); least() < 4 * kMiB && Now() < deadline;) {
+    b.ExpectOk(b.Send(0, kTag, Over(sent)));
+    ASSERT_TRUE(a.AwaitPayload(1, kTag) == sent);
+  }
+  EXPECT_GE(least(), 4 * kMiB);
 }
 
 TEST_P(TcpTransportDialTest, UnauthenticatedConnectionsDoNotDelayRanks) {
@@ -684,7 +717,7 @@ void ExchangeRandomMessages(TcpTransport& transport, int rank, int size, std::ui
     for (std::uint64_t step = 0; step < 12; ++step) {
       const int from = static_cast<int>(plan() % size);
       const int to = (from + 1 + static_cast<int>(plan() % (size - 1))) % size;
-      const std::size_t bytes = plan() % (std::size_t{1} << plan() % 22);
+      const std::size_t bytes = plan() % (std::size_t{1} << plan() % 23);
       const MessageTag tag{.operation = operation + (plan() % 4 == 0), .step = step};
       if (rank != from && rank != to) continue;
       Bytes content = RandomBytes(bytes, seed + operation * 100 + step);

@@ -19,8 +19,10 @@ namespace {
 
 using FrameKind = TransportFrame::Kind;
 
-constexpr std::size_t kMinStripes = 4;
-constexpr std::size_t kBacklogForStripes = 512u << 10;
+// By default, Linux lets one connection have about this many bytes in flight.
+constexpr std::size_t kLongBurstBytes = 3u << 20;
+constexpr std::size_t kMinStripes = 6;  // together they hold kEagerCredit
+constexpr std::size_t kMinStripedBytes = 512u << 10;
 // Limits the unsent bytes in the kernel. They delay later frames, and cannot move to a faster
 // stripe.
 constexpr int kMaxUnsentBytes = 256 << 10;
@@ -136,9 +138,7 @@ void PeerLink::Attach(Stripe& stripe, Channel channel) {
 void PeerLink::Disconnect(Stripe& stripe) {
   if (stripe.connection == nullptr) return;
   UpdateEvents(stripe, 0);
-  const int fd = stripe.connection->channel().fd();
-  resources_.close_on_fork.Remove(fd);
-  shutdown(fd, SHUT_WR);  // a child process may hold a copy of the descriptor
+  resources_.close_on_fork.Remove(stripe.connection->channel().fd());
   if (KeyOf(stripe).stripe > 0) ++resources_.free_stripes;
   stripe = Stripe();
 }
@@ -195,31 +195,41 @@ void PeerLink::AssignChunks(int threads) {
   FrameConnection& primary = *stripes_[0].connection;
   const bool is_primary_idle = primary.is_idle();
   if (is_primary_idle) AppendFrames(primary);
-  if (sender_.backlog() == 0) return;
-  if (is_local()) {
-    if (is_primary_idle && !AssignSharedChunk(primary)) primary.AppendChunk(sender_.NextChunk());
-    return;
+  if (sender_.backlog() == 0) {
+    burst_bytes_ = 0;
+  } else if (!is_local()) {
+    AssignToStripes(threads, is_primary_idle);
+  } else if (is_primary_idle && !AssignSharedChunk(primary)) {
+    primary.AppendChunk(sender_.NextChunk());
   }
-  if (sender_.backlog() >= kBacklogForStripes && !std::exchange(has_dialed_stripes_, true)) {
-    for (std::size_t index = 1; index < stripes_.size(); ++index) Dial(index);
+}
+
+// Chunks rotate over one connection per interface or thread. The other stripes take over only in a
+// long burst and while those are full, because a rarely used connection has a small window.
+void PeerLink::AssignToStripes(int threads, bool is_primary_idle) {
+  const bool is_long = burst_bytes_ + sender_.backlog() >= kLongBurstBytes;
+  const std::size_t rotating = std::max(interfaces_, static_cast<std::size_t>(threads));
+  std::span<Stripe> carriers(stripes_);
+  if (!is_long) carriers = carriers.first(std::min(rotating, carriers.size()));
+  if (burst_bytes_ + sender_.backlog() >= kMinStripedBytes) {
+    for (; next_stripe_ < carriers.size(); ++next_stripe_) Dial(next_stripe_);
   }
-  // Once all stripes are up, announcements and small messages no longer wait behind chunks.
-  const bool has_all = stripes_.size() > 1 && std::ranges::all_of(stripes_, &Stripe::is_confirmed);
-  const std::span<Stripe> carriers = std::span(stripes_).subspan(has_all ? 1 : 0);
-  // Chunks rotate over one connection per interface or thread. The other connections take over only
-  // while those are full, because fewer sockets make better use of the cache.
-  const std::size_t width =
-      std::min(carriers.size(), std::max(interfaces_, static_cast<std::size_t>(threads)));
+  // Once all stripes are up, announcements and small messages no longer wait behind a long burst.
+  if (is_long && carriers.size() > 1 && std::ranges::all_of(carriers, &Stripe::is_confirmed)) {
+    carriers = carriers.subspan(1);
+  }
+  const std::size_t width = std::min(rotating, carriers.size());
   const std::size_t first = assigned_chunks_;
   std::size_t writing = 0;
   for (std::size_t i = 0; i < carriers.size() && writing < width && sender_.backlog() > 0; ++i) {
     const Stripe& stripe = carriers[i < width ? (first + i) % width : i];
     if (!stripe.is_confirmed || !stripe.connection->is_writable()) continue;
     ++writing;
-    FrameConnection& connection = *stripe.connection;
-    if (&connection == &primary ? !is_primary_idle : !connection.is_idle()) continue;
-    connection.AppendChunk(sender_.NextChunk());
+    if (&stripe == stripes_.data() ? !is_primary_idle : !stripe.connection->is_idle()) continue;
+    OutgoingChunk chunk = sender_.NextChunk();
+    burst_bytes_ += chunk.bytes;
     ++assigned_chunks_;
+    stripe.connection->AppendChunk(std::move(chunk));
   }
 }
 

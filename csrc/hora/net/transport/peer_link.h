@@ -112,6 +112,7 @@ class PeerLink {
 
   void AppendFrames(FrameConnection& primary);
   void AssignChunks(int threads);
+  void AssignToStripes(int threads, bool is_primary_idle);
   bool AssignSharedChunk(FrameConnection& primary);
   void AdvanceChunk(FrameConnection& connection);
 
@@ -131,7 +132,8 @@ class PeerLink {
   MessageReceiver receiver_;
 
   std::vector<Stripe> stripes_;  // the primary connection is the first
-  bool has_dialed_stripes_ = false;
+  std::size_t next_stripe_ = 1;  // the first that this end has not tried to dial
+  std::size_t burst_bytes_ = 0;  // assigned since the backlog was last empty
   std::size_t assigned_chunks_ = 0;
   int unprobed_chunks_ = 0;  // shared chunks since the last probe
   int pending_probes_ = 0;
