@@ -446,6 +446,20 @@ TEST_P(TcpTransportTest, CloseDeliversSentMessagesAndThenReportsShutDown) {
   EXPECT_TRUE(control_b.AwaitFailures(0).empty());
 }
 
+TEST_P(TcpTransportTest, PassiveReceiveLearnsOfAShutDownFromTheControlPlane) {
+  Start(2);
+  const auto passive = Rank(1).Open({.context = 1, .is_passive = true});
+  passive->ReceiveAnySize(0, kTag, 1);
+  Port a(Rank(0), 2, /*is_control=*/true), b(Rank(1), 2, /*is_control=*/true);
+  Synchronize(a, 0, b, 1);
+  Rank(0).Close(seconds(60));
+  EXPECT_EQ(b.Await(b.Receive(0, kTag)).status.code(), StatusCode::kShutDown);
+  std::vector<Completion> completions;
+  passive->TakeCompletions(completions);
+  ASSERT_EQ(completions.size(), 1u);
+  EXPECT_EQ(completions[0].status.code(), StatusCode::kShutDown);
+}
+
 TEST_P(TcpTransportTest, DisconnectedPeerFailsButItsMessagesRemain) {
   Start(2);
   Port port(Rank(0), 1);

@@ -210,8 +210,11 @@ void LinkTable::Settle(PeerLink& link) {
   // After a goodbye the link of the other plane ends on its own, once it has delivered its
   // messages.
   if (link.is_leaving()) return link.End(ClosedTransportError());
-  if (link.outcome().code() == StatusCode::kShutDown) return link.End(Status(link.outcome()));
-  FailPeer(link, link.outcome());
+  const Status outcome = link.outcome();
+  if (outcome.code() != StatusCode::kShutDown) return FailPeer(link, outcome);
+  link.End(outcome);
+  PeerLink* const sibling = SiblingOf(link);
+  if (sibling != nullptr && sibling->is_unused()) sibling->End(outcome);
 }
 
 // Reads what has already arrived on any connection of the link.
