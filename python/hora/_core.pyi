@@ -234,6 +234,22 @@ def set_group_timeout(group: int, seconds: float) -> None:
     Raises ``NotInitializedError``.
     """
 
+def derive_group(
+    parent: int,
+    key: int,
+    job_ranks: Sequence[int],
+    timeout: float,
+    global_ranks: Sequence[int],
+    defaults: dict[str, str],
+) -> int:
+    """Like ``join_group``, but shares the resources of the group ``parent`` and does not block.
+
+    ``job_ranks`` are ranks of the parent's rendezvous. All members pass the same new 64-bit key.
+    """
+
+def hosts_of_job(group: int) -> list[int]:
+    """Returns the host index of each rank of the group's rendezvous."""
+
 def ranks_sharing_cores(group: int = 0) -> int:
     """Returns how many ranks of the job or group may run on this rank's CPUs, including this one.
 
@@ -423,15 +439,21 @@ def set_cuda_callbacks(
     threads call ``allocate`` and ``empty_cache``.
     """
 
-def add_process_set(ranks: list[int]) -> int:
-    """Adds a process set of ascending global ranks and returns its id, equal on all ranks.
+class ProcessSetPlan:
+    """This rank's part of a process set that has not been added yet."""
 
-    Collective over all ranks; the caller verifies that they pass the same list. Blocks until every
-    member is ready. Ids increase and are never reused.
+def plan_process_sets(sets: list[list[int]]) -> list[ProcessSetPlan]:
+    """Reserves the memory for sets of ascending global ranks, without communication.
+
+    Every rank calls this once per change. The caller then verifies with a collective that all ranks
+    request the same change and have a plan.
     """
 
+def add_process_set(plan: ProcessSetPlan) -> int:
+    """Adds a process set and returns its id, equal on all ranks. Every rank must call this."""
+
 def remove_process_set(process_set: int) -> None:
-    """Removes a set after its pending operations finish. Collective over all ranks."""
+    """Removes a set after its pending operations finish. Every rank must call this."""
 
 def process_sets() -> dict[int, list[int]]:
     """Returns the global ranks of every set by id, including sets without this rank."""

@@ -10,6 +10,7 @@ operations, which have their own namespace and may run concurrently with those o
 
 from __future__ import annotations
 
+import hashlib
 import json
 import operator
 import threading
@@ -18,7 +19,7 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from hora import _core
-from hora.errors import MismatchError, NotInitializedError, UsageError
+from hora.errors import MismatchError, NotInitializedError, ResourceError, UsageError
 from hora.numpy_ops import allgather_bytes
 from hora.ops import forget_names
 from hora.worker_topology import current_topology, has_topology
@@ -160,15 +161,10 @@ def add_process_sets(process_sets: Iterable[ProcessSet]) -> list[ProcessSet]:
             raise UsageError(f"expected a ProcessSet, got {type(item).__name__}")
         if item.process_set_id is not None:
             raise UsageError(f"{item!r} is already registered")
-    _verify_same_request([["add", list(item._ranks)] for item in requested])
-    # The checks below see the same data on every rank, so they fail on all ranks or on none.
-    taken = {tuple(ranks): set_id for set_id, ranks in _core.process_sets().items()}
-    for item in requested:
-        _check_new(item, taken)
-        taken[item._ranks] = -1  # no ID yet
+    plans = _agree_on_change([["add", list(item._ranks)] for item in requested], requested)
     batch = object()
-    for item in requested:
-        set_id = _core.add_process_set(list(item._ranks))
+    for item, each in zip(requested, plans, strict=True):
+        set_id = _core.add_process_set(each)
         with _lock:
             item.process_set_id = set_id
             _registered[set_id] = _Registration(batch, [item])
@@ -209,7 +205,7 @@ def remove_process_set(process_set: ProcessSet) -> bool:
     set_id = process_set.process_set_id
     if set_id is None or set_id == _GLOBAL:
         return False
-    _verify_same_request([["remove", list(process_set._ranks)]])
+    _agree_on_change([["remove", list(process_set._ranks)]], [])
     _core.remove_process_set(set_id)
     with _lock:
         entry = _registered.pop(set_id, None)
@@ -312,19 +308,52 @@ def _check_new(item: ProcessSet, taken: dict[tuple[int, ...], int]) -> None:
         raise UsageError(f"ranks {list(item._ranks)} already form {owner}")
 
 
-def _verify_same_request(request: list[list[Any]]) -> None:
-    """Raises ``MismatchError`` on every rank unless all ranks request the same changes."""
+def _plan(new_sets: list[ProcessSet]) -> list[_core.ProcessSetPlan]:
+    """Validates the sets and reserves their memory on this rank."""
+    taken = {tuple(ranks): set_id for set_id, ranks in _core.process_sets().items()}
+    try:
+        for item in new_sets:
+            _check_new(item, taken)
+            taken[item._ranks] = -1  # no ID yet
+    except UsageError:
+        _core.plan_process_sets([])  # the engine counts the changes, whatever other ranks request
+        raise
+    return _core.plan_process_sets([list(item._ranks) for item in new_sets])
+
+
+def _agree_on_change(
+    request: list[list[Any]], new_sets: list[ProcessSet]
+) -> list[_core.ProcessSetPlan]:
+    """Returns the plans for ``new_sets`` if all ranks request the same change and can make it.
+
+    Otherwise raises the same error on every rank. Only an error needs a second collective.
+    """
+    plans, error = [], None
+    try:
+        plans = _plan(new_sets)
+    except (UsageError, ResourceError) as caught:
+        error = caught
     text = json.dumps(request)
-    parts = allgather_bytes(text.encode(), "process_sets.agree", _core.Options(_core.ALLGATHER))
-    requests = [part.decode() for part in parts]
-    if any(other != text for other in requests):
+    summaries = _exchange(hashlib.sha256(text.encode()).hexdigest()[:16] + ("!" if error else "="))
+    if len({summary[:-1] for summary in summaries}) > 1:
         per_rank = "; ".join(
-            f"rank {rank}: {_format_request(other)}" for rank, other in enumerate(requests)
+            f"rank {rank}: {_format_request(other)}" for rank, other in enumerate(_exchange(text))
         )
         raise MismatchError(
             f"ranks disagree about process sets: {per_rank}. Every rank must add and remove the "
             "same sets in the same order"
         )
+    if isinstance(error, UsageError):  # all ranks have checked the same data
+        raise error
+    if any(summary.endswith("!") for summary in summaries):
+        raise ResourceError(next(filter(None, _exchange(str(error or "")))))
+    return plans
+
+
+def _exchange(text: str) -> list[str]:
+    """Returns the text of every rank."""
+    parts = allgather_bytes(text.encode(), "process_sets.agree", _core.Options(_core.ALLGATHER))
+    return [part.decode() for part in parts]
 
 
 def _format_request(text: str) -> str:

@@ -129,6 +129,29 @@ Engine::Owner Start(const Topology& topology, const RendezvousArgs& args, Result
   return std::move(*engine);
 }
 
+int DeriveGroup(int parent, std::uint64_t key, const std::vector<int>& job_ranks, GroupArgs args) {
+  if (args.global_ranks.size() != job_ranks.size()) {
+    throw py::value_error("derive_group: global_ranks needs one entry per rank");
+  }
+  Result<Config> config = ConfigOfGroup(std::move(args));
+  if (!config) Raise(config.error());
+  const std::shared_ptr<Engine> source = EngineOf(parent);
+  Result<Engine::Owner> engine = [&] {
+    const GilRelease release;
+    return source->Derive(key, job_ranks, std::move(*config));
+  }();
+  if (!engine) Raise(engine.error());
+  if (GetCudaCallbacks().allocate) (*engine)->device().SetAllocator(ResultAllocator(), EmptyCache);
+  return InstallGroup(std::move(*engine));
+}
+
+std::vector<int> HostsOfJob(int group) {
+  const HostLayout& layout = EngineOf(group)->job_layout();
+  std::vector<int> hosts;
+  for (int rank = 0; rank < layout.size(); ++rank) hosts.push_back(layout.host_of(rank));
+  return hosts;
+}
+
 void Init(const Topology& topology, const RendezvousArgs& args) {
   if (!HasEngine())
     InstallEngine(Start(topology, args, Config::FromEnvironment(), Commit::kUpFront));
@@ -190,6 +213,18 @@ void BindGroups(py::module_& module) {
       py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("timeout"),
       py::arg("global_ranks"), py::arg("defaults") = std::map<std::string, std::string>(),
       py::arg("check") = py::none());
+  module.def(
+      "derive_group",
+      [](int parent, std::uint64_t key, const std::vector<int>& job_ranks, double timeout,
+         std::vector<int> global_ranks, std::map<std::string, std::string> defaults) {
+        return DeriveGroup(parent, key, job_ranks,
+                           {.timeout_seconds = timeout,
+                            .global_ranks = std::move(global_ranks),
+                            .defaults = std::move(defaults)});
+      },
+      py::arg("parent"), py::arg("key"), py::arg("job_ranks"), py::arg("timeout"),
+      py::arg("global_ranks"), py::arg("defaults"));
+  module.def("hosts_of_job", &HostsOfJob, py::arg("group"));
   module.def(
       "ranks_sharing_cores", [](int group) { return EngineOf(group)->ranks_sharing_cores(); },
       py::arg("group") = 0);

@@ -18,11 +18,17 @@ namespace {
 
 namespace py = pybind11;
 
-int Add(const std::vector<int>& ranks) {
+std::vector<Engine::SetPlan> Plan(const std::vector<std::vector<int>>& sets) {
+  Result<std::vector<Engine::SetPlan>> plans = CurrentEngine()->PlanProcessSets(sets);
+  if (!plans) Raise(plans.error());
+  return std::move(*plans);
+}
+
+int Add(const Engine::SetPlan& plan) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   const Result<int> id = [&] {
     const GilRelease release;
-    return engine->AddProcessSet(ranks);
+    return engine->AddProcessSet(plan);
   }();
   if (!id) Raise(id.error());
   return *id;
@@ -66,7 +72,9 @@ void SetResidual(int id, const std::string& name, std::uint32_t tensor, const py
 }  // namespace
 
 void BindProcessSets(py::module_& module) {
-  module.def("add_process_set", &Add, py::arg("ranks"));
+  py::class_<Engine::SetPlan>(module, "ProcessSetPlan");
+  module.def("plan_process_sets", &Plan, py::arg("sets"));
+  module.def("add_process_set", &Add, py::arg("plan"));
   module.def("remove_process_set", &Remove, py::arg("process_set"));
   module.def(
       "flush", [](int id) { Find(id)->Flush(); }, py::arg("process_set") = 0);

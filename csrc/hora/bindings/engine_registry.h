@@ -17,8 +17,8 @@ const std::shared_ptr<Engine>& CurrentEngine();
 void InstallEngine(std::shared_ptr<Engine> engine);
 std::shared_ptr<Engine> RemoveEngine();  // null if there is none, or in a forked child
 
-// A standalone group is formed independently of the job and has its own engine. Python refers to it
-// by a process set id of at least kFirstGroup.
+// A standalone group has its own engine, from a rendezvous or derived from another group. Python
+// refers to it by a process set id of at least kFirstGroup.
 inline constexpr int kFirstGroup = 1 << 20;
 int InstallGroup(std::shared_ptr<Engine> engine);  // returns the group's id
 std::shared_ptr<Engine> RemoveGroup(int id);       // null if there is none, or in a forked child

@@ -4,14 +4,14 @@
 
 #include <algorithm>
 #include <exception>
+#include <optional>
+#include <set>
 #include <utility>
 
-#include "hora/base/cgroup.h"
 #include "hora/base/format.h"
+#include "hora/base/hash.h"
 #include "hora/cuda/cuda_runtime.h"
 #include "hora/engine/bounded_shutdown.h"
-#include "hora/engine/control_collectives.h"
-#include "hora/engine/thread_count.h"
 #include "hora/negotiation/error_format.h"
 #include "hora/shm/numa.h"
 
@@ -26,20 +26,41 @@ std::string RanksText(const std::vector<int>& ranks) {
 
 std::vector<int> AllRanks(int size) { return RankSet::AllOf(size).ranks(); }
 
-std::shared_ptr<ThreadPool> MakeThreadPool(const Config& config, const Board& host,
-                                           int local_rank) {
-  const int threads = ThreadCount(
-      config.data_plane,
-      {.cores = host.OwnCores(local_rank), .local_ranks = host.size(), .quota = CpuQuota()});
-  return threads > 1 ? std::make_shared<ThreadPool>(threads) : nullptr;
+// Returns a key without the top bit, which the keys of derived engines have.
+std::uint64_t KeyOfSet(std::uint64_t seed, const std::vector<int>& ranks) {
+  std::uint64_t key = HashCombine(0, seed);
+  for (const int rank : ranks) key = HashCombine(key, static_cast<std::uint64_t>(rank));
+  return key & ~Engine::kDerivedKeyBit;
 }
 
-int MinOwnCores(const Board& host) {
-  int cores = host.OwnCores(0);
-  for (int rank = 1; rank < host.size() && cores > 1; ++rank) {
-    cores = std::min(cores, host.OwnCores(rank));
+// Returns the layout of the job's `ranks`, or nullopt if the ranks of a host are not consecutive.
+std::optional<HostLayout> LayoutWithin(const HostLayout& job, const std::vector<int>& ranks) {
+  std::vector<int> sizes;
+  std::set<int> hosts;
+  int last_host = -1;
+  for (const int rank : ranks) {
+    const int host = job.host_of(rank);
+    if (host != last_host && !hosts.insert(host).second) return std::nullopt;
+    if (host != last_host) sizes.push_back(0);
+    ++sizes.back();
+    last_host = host;
   }
-  return cores;
+  return HostLayout(sizes);
+}
+
+Topology TopologyOf(int rank, const HostLayout& layout) {
+  const int host = layout.host_of(rank);
+  return {.rank = rank,
+          .size = layout.size(),
+          .local_rank = layout.local_of(rank),
+          .local_size = layout.size_of(host),
+          .cross_rank = host,
+          .cross_size = layout.hosts()};
+}
+
+DeviceContext::Open OrCudaPlugin(DeviceContext::Open open, const Config& config) {
+  if (open) return open;
+  return [directory = config.network.plugin_directory] { return OpenCuda(directory); };
 }
 
 }  // namespace
@@ -51,10 +72,9 @@ Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& conf
 
 Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& config, JobGroup group,
                                     DeviceContext::Open open) {
-  if (!open) open = [directory = config.network.plugin_directory] { return OpenCuda(directory); };
   try {
     HostGroup host = group.host;
-    SetTopology set_topology{.layout = group.layout, .network = nullptr};
+    SetPlan plan{.layout = group.layout, .rank = topology.rank, .members = {.board = host.board}};
     std::shared_ptr<JobNetwork> network;
     if (group.transport != nullptr) {
       auto opened = JobNetwork::Open(topology.rank, config, std::move(group));
@@ -63,44 +83,67 @@ Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& conf
         return Fail(std::move(opened.error()));
       }
       network = std::move(*opened);
-      set_topology.network = network->global_set();
     }
-    return Owner(new Engine(topology, config, std::move(host), std::move(network),
-                            std::move(set_topology), std::move(open)));
+    auto job = std::make_shared<JobResources>(topology.rank, plan.layout, config, std::move(host),
+                                              network);
+    return Owner(new Engine(topology, config, std::move(job), plan,
+                            network == nullptr ? nullptr : network->global_set(), std::move(open)));
   } catch (const std::exception& failure) {  // out of memory or threads
     return Fail(Error(StatusCode::kResource, "rank {}: the engine cannot start: {}", topology.rank,
                       failure.what()));
   }
 }
 
-Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
-               std::shared_ptr<JobNetwork> network, SetTopology set_topology,
+Result<Engine::Owner> Engine::Derive(std::uint64_t key, const std::vector<int>& job_ranks,
+                                     Config config, DeviceContext::Open open) const {
+  config.network = job_->network_config;
+  config.autotune.enabled = false;
+  const Result<SetPlan> plan = Plan(key | kDerivedKeyBit, job_ranks);
+  if (!plan) return Fail(plan.error());
+  if (plan->rank < 0 || !job_->TryAddEngine()) {
+    return Fail(Error(StatusCode::kInvalidArgument,
+                      "rank {} cannot create a group of {}: it is not a member, or has shut down",
+                      job_->rank, RanksText(job_ranks)));
+  }
+  Result<std::shared_ptr<ProcessSetNetwork>> network{nullptr};
+  try {
+    if (plan->layout.hosts() > 1 || (config.network.flat() && plan->layout.size() > 1)) {
+      network = Connect(0, *plan, RankMap(config.group.global_ranks), config.stall_abort);
+    }
+    if (network) {
+      return Owner(new Engine(TopologyOf(plan->rank, plan->layout), config, job_, *plan,
+                              std::move(*network), std::move(open)));
+    }
+  } catch (const std::exception& failure) {  // out of memory
+    network = Fail(Error(StatusCode::kResource, "rank {}: the engine cannot start: {}", job_->rank,
+                         failure.what()));
+  }
+  job_->RemoveEngine();
+  return Fail(std::move(network.error()));
+}
+
+Engine::Engine(const Topology& topology, const Config& config, std::shared_ptr<JobResources> job,
+               const SetPlan& plan, std::shared_ptr<ProcessSetNetwork> network,
                DeviceContext::Open open)
     : topology_(topology),
       config_(config),
-      board_(group.board),
-      board_rank_(set_topology.layout.local_of(topology.rank)),
-      network_(std::move(network)),
-      liveness_(topology.rank, std::move(group.peers), group.board,
-                RankMap(config.group.global_ranks)),
-      tunables_(group.tunables),
-      result_memory_(std::make_shared<OutputPool>(config.data_plane.result_memory_bytes)),
+      job_(std::move(job)),
+      board_(plan.members.board),
       device_(std::make_shared<DeviceContext>(topology.rank, topology.local_rank,
-                                              config.device.pinned_bytes, std::move(open))),
-      threads_(MakeThreadPool(config, *board_, board_rank_)),
+                                              config.device.pinned_bytes,
+                                              OrCudaPlugin(std::move(open), config))),
       timeline_(topology.rank),
       observers_({&metrics_, &timeline_}) {
-  if (network_ != nullptr) network_->UseThreads(threads_);
   if (config.autotune.enabled && topology.rank == 0) {
-    autotune_ = std::make_unique<Autotune>(config, tunables_, topology.size);
+    autotune_ = std::make_unique<Autotune>(config, job_->tunables, topology.size);
   }
-  global_ = MakeSet(0, RankMap(config.group.global_ranks), topology.rank, board_,
-                    std::move(set_topology));
-  const std::lock_guard lock(sets_mutex_);
-  sets_[0] = {.ranks = AllRanks(topology.size),
-              .local_ranks = {},
-              .set = global_,
-              .symmetric = MakeAllocator(global_)};
+  global_ = MakeSet(0, plan, RankMap(config.group.global_ranks), std::move(network));
+  {
+    const std::lock_guard lock(sets_mutex_);
+    sets_[0] = {
+        .ranks = AllRanks(topology.size), .set = global_, .symmetric = MakeAllocator(global_)};
+  }
+  if (is_derived()) job_->watcher.Add(global_, plan.members);
 }
 
 void Engine::Deleter::operator()(Engine* engine) const {
@@ -108,31 +151,76 @@ void Engine::Deleter::operator()(Engine* engine) const {
   if (ShutdownWithTimeout(shut_down, engine->topology_.rank, "the engine")) delete engine;
 }
 
-std::shared_ptr<ProcessSet> Engine::MakeSet(int id, RankMap names, int rank,
-                                            std::shared_ptr<Board> board,
-                                            SetTopology set_topology) {
-  board->PlaceWindows(set_topology.layout.local_of(rank), NumaNodesOf(AllowedCores()));
-  return ProcessSet::Make(
-      ProcessSetOptions{.id = id,
-                        .rank = rank,
-                        .names = std::move(names),
-                        .layout = std::move(set_topology.layout),
-                        .board = std::move(board),
-                        .network = std::move(set_topology.network),
-                        .ranks_sharing_cores = ranks_sharing_cores(),
-                        .tunables = tunables_,
-                        .config = config_,
-                        .resources = {.result_memory = result_memory_,
-                                      .device = device_,
-                                      .threads = threads_,
-                                      .min_own_cores = MinOwnCores(*board_)},
-                        .observer = &observers_,
-                        .autotune = id == 0 ? autotune_.get() : nullptr,
-                        .on_failure = [this](const Status& cause) { FailAll(cause); }});
+// Opens the board of the set's members on this host, if this rank is one of them.
+Result<Engine::SetPlan> Engine::Plan(std::uint64_t key, const std::vector<int>& job_ranks) const {
+  const HostLayout& hosts = job_->layout;
+  const std::set<int> unique(job_ranks.begin(), job_ranks.end());
+  const bool is_valid = !unique.empty() && unique.size() == job_ranks.size() &&
+                        *unique.begin() >= 0 && *unique.rbegin() < hosts.size();
+  const std::optional<HostLayout> layout = is_valid ? LayoutWithin(hosts, job_ranks) : std::nullopt;
+  if (!layout) {
+    return Fail(Error(StatusCode::kInvalidArgument,
+                      "invalid group [{}]: the ranks must be unique and between 0 and {}, and the "
+                      "ranks of each host must be adjacent",
+                      StrJoin(job_ranks), hosts.size() - 1));
+  }
+  SetPlan plan{.key = key,
+               .job_ranks = job_ranks,
+               .layout = *layout,
+               .rank = RankMap(job_ranks).GroupRankOf(job_->rank)};
+  if (plan.rank < 0) return plan;
+  const int host = layout->host_of(plan.rank);
+  Result<std::shared_ptr<Board>> board =
+      Board::OpenWithin(*job_->board, key, layout->size_of(host));
+  if (!board) return Fail(std::move(board.error()));
+  plan.members = {.board = std::move(*board), .host_ranks = {}, .first = layout->first_of(host)};
+  for (const int rank : layout->ranks_of(host)) {
+    plan.members.host_ranks.push_back(hosts.local_of(job_ranks[static_cast<std::size_t>(rank)]));
+  }
+  return plan;
+}
+
+Result<std::shared_ptr<ProcessSetNetwork>> Engine::Connect(int id, const SetPlan& plan,
+                                                           const RankMap& names,
+                                                           Duration timeout) const {
+  if (job_->network == nullptr) return nullptr;
+  return job_->network->Connect({.key = plan.key,
+                                 .id = id,
+                                 .rank = plan.rank,
+                                 .peer_ranks = RankMap(plan.job_ranks),
+                                 .names = names,
+                                 .layout = plan.layout,
+                                 .board = plan.members.board,
+                                 .timeout = timeout});
+}
+
+// Every set except that of the rendezvous starts on first use.
+std::shared_ptr<ProcessSet> Engine::MakeSet(int id, const SetPlan& plan, RankMap names,
+                                            std::shared_ptr<ProcessSetNetwork> network) {
+  const std::shared_ptr<Board>& board = plan.members.board;
+  board->PlaceWindows(plan.layout.local_of(plan.rank), NumaNodesOf(AllowedCores()));
+  return ProcessSet::Make(ProcessSetOptions{
+      .id = id,
+      .rank = plan.rank,
+      .names = std::move(names),
+      .layout = plan.layout,
+      .board = board,
+      .network = std::move(network),
+      .ranks_sharing_cores = ranks_sharing_cores(),
+      .tunables = job_->tunables,
+      .config = config_,
+      .resources = {.result_memory = job_->result_memory,
+                    .device = device_,
+                    .threads = job_->threads,
+                    .min_own_cores = job_->min_own_cores},
+      .observer = &observers_,
+      .autotune = id == 0 ? autotune_.get() : nullptr,
+      .on_lazy_start = board == job_->board ? nullptr : job_->watcher.StartNotifier(plan.members),
+      .on_failure = [this](const Status& cause) { FailAll(cause); }});
 }
 
 std::shared_ptr<SymmetricAllocator> Engine::MakeAllocator(std::shared_ptr<ProcessSet> set) const {
-  return std::make_shared<SymmetricAllocator>(board_, std::move(set), config_.stall_abort);
+  return std::make_shared<SymmetricAllocator>(job_->board, std::move(set), config_.stall_abort);
 }
 
 Result<std::shared_ptr<ProcessSet>> Engine::Find(int id) const {
@@ -185,88 +273,76 @@ Status Engine::CheckRanks(const std::vector<int>& ranks) const {
       StrJoin(ranks), topology_.size - 1);
 }
 
-Result<int> Engine::AddProcessSet(const std::vector<int>& ranks) {
-  if (Status status = CheckRanks(ranks); !status.ok()) return Fail(std::move(status));
-  const std::lock_guard change_lock(change_mutex_);
-  // The id is never reused, even after a failure, because a slow rank may still access its board.
-  const int id = next_id_++;
-  Entry entry{.ranks = ranks,
-              .local_ranks = network_ == nullptr ? ranks : network_->OnThisHost(ranks)};
-  Result<std::shared_ptr<ProcessSet>> set = AttachSet(id, entry);
-  if (set && *set != nullptr) {
-    entry.set = *set;
-    entry.symmetric = MakeAllocator(*set);
+Result<std::vector<Engine::SetPlan>> Engine::PlanProcessSets(
+    const std::vector<std::vector<int>>& sets) {
+  Check(!is_derived(), "only the engine of a rendezvous has process sets");
+  // A key is not reused after a failure either, because a slow rank may still open its board.
+  const std::uint64_t change = changes_.fetch_add(1);
+  std::vector<SetPlan> plans;
+  for (const std::vector<int>& ranks : sets) {
+    if (Status status = CheckRanks(ranks); !status.ok()) return Fail(std::move(status));
+    Result<SetPlan> plan = Plan(KeyOfSet(change << 24 | plans.size(), ranks), ranks);
+    if (!plan) {
+      return Fail(Error(plan.error(), "a process set of {} cannot be made: rank {}: {}",
+                        RanksText(ranks), topology_.rank, plan.error().message()));
+    }
+    plans.push_back(std::move(*plan));
   }
-  const Status status = SyncStatus("hora.process_set.entered", set ? Status::Ok() : set.error());
-  if (!status.ok()) {
-    return Fail(Error(status, "a process set of {} cannot be made: {}", RanksText(ranks),
-                      status.message()));
+  return plans;
+}
+
+Result<int> Engine::AddProcessSet(const SetPlan& plan) {
+  const int id = next_id_.fetch_add(1);
+  Entry entry{.ranks = plan.job_ranks};
+  if (plan.rank >= 0) {
+    const RankMap names(plan.job_ranks);
+    Result<std::shared_ptr<ProcessSetNetwork>> network{nullptr};
+    try {
+      network = Connect(id, plan, names, config_.stall_abort);
+      if (network) entry.set = MakeSet(id, plan, names, *network);
+    } catch (const std::exception& failure) {  // out of memory
+      network = Fail(Status(StatusCode::kResource, failure.what()));
+    }
+    if (!network) {
+      FailAll(Error(network.error(), "a process set of {} cannot be made: rank {}: {}",
+                    RanksText(entry.ranks), topology_.rank, network.error().message()));
+      return Fail(board_->abort_status());
+    }
+    entry.symmetric = MakeAllocator(entry.set);
   }
   const std::shared_ptr<ProcessSet> added = entry.set;
   {
     const std::lock_guard lock(sets_mutex_);
     sets_[id] = std::move(entry);
   }
+  if (added == nullptr) return id;
+  job_->watcher.Add(added, plan.members);
   // If the job was aborted before this set was added, abort the set too.
-  if (added != nullptr && board_->aborted()) added->Abort(board_->abort_status());
+  if (board_->aborted()) added->Abort(board_->abort_status());
   return id;
-}
-
-// Attaches to the set's existing board and connects to its members. Returns null on a non-member.
-Result<std::shared_ptr<ProcessSet>> Engine::AttachSet(int id, const Entry& entry) {
-  const RankMap names(entry.ranks);
-  const int rank = names.GroupRankOf(topology_.rank);
-  if (rank < 0) return nullptr;
-  Result<std::shared_ptr<Board>> board = Board::OpenWithin(
-      *board_, static_cast<std::uint64_t>(id), static_cast<int>(entry.local_ranks.size()));
-  if (!board) return Fail(std::move(board.error()));
-  SetTopology set_topology{.layout = HostLayout({static_cast<int>(entry.ranks.size())}),
-                           .network = nullptr};
-  if (network_ != nullptr) {
-    set_topology.layout = network_->LayoutOf(entry.ranks);
-    auto connected = network_->Connect({.key = static_cast<std::uint64_t>(id),
-                                        .id = id,
-                                        .rank = rank,
-                                        .peer_ranks = names,
-                                        .names = names,
-                                        .layout = set_topology.layout,
-                                        .board = *board,
-                                        .timeout = config_.stall_abort});
-    if (!connected) return Fail(std::move(connected.error()));
-    set_topology.network = std::move(*connected);
-  }
-  try {
-    return MakeSet(id, names, rank, std::move(*board), std::move(set_topology));
-  } catch (const std::exception& failure) {  // out of memory or threads
-    return Fail(Status(StatusCode::kResource, failure.what()));
-  }
 }
 
 Status Engine::RemoveProcessSet(int id) {
   if (id == 0) {
     return Error(StatusCode::kInvalidArgument, "the global process set (0) cannot be removed");
   }
-  const std::lock_guard change_lock(change_mutex_);
-  Entry entry;
+  std::shared_ptr<ProcessSet> set;
   {
     const std::lock_guard lock(sets_mutex_);
     const auto found = sets_.find(id);
     if (found == sets_.end()) {
       return Error(StatusCode::kInvalidArgument, "process set {} does not exist", id);
     }
-    entry = found->second;
+    set = found->second.set;
   }
-  // A peer may lag far behind on the pending operations, so allow the full stall timeout.
-  const Status left = entry.set != nullptr ? entry.set->Leave(config_.stall_abort) : Status::Ok();
-  Status status = SyncStatus("hora.process_set.left", left);
-  if (!status.ok()) return status;
+  if (set != nullptr) {
+    // A peer may lag far behind on the pending operations, so allow the full stall timeout.
+    if (Status status = set->Leave(config_.stall_abort); !status.ok()) return status;
+    job_->watcher.Remove(set);
+  }
   const std::lock_guard lock(sets_mutex_);
   sets_.erase(id);
-  return Status::Ok();
-}
-
-Status Engine::SyncStatus(const std::string& name, const Status& local) {
-  return AllgatherStatus(*global_, name, local, config_.stall_abort);
+  return board_->abort_status();
 }
 
 Result<std::shared_ptr<SymmetricMemory>> Engine::AllocateSymmetric(int id, std::size_t bytes,
@@ -274,7 +350,7 @@ Result<std::shared_ptr<SymmetricMemory>> Engine::AllocateSymmetric(int id, std::
   const Result<Entry> entry = EntryOf(id);
   if (!entry) return Fail(entry.error());
   // Hosts share no memory, and a flat backend would not use it.
-  if (network_ != nullptr) return nullptr;
+  if (job_->network != nullptr || is_derived()) return nullptr;
   return entry->symmetric->Allocate(bytes, description);
 }
 
@@ -298,23 +374,18 @@ int Engine::failed_rank() const {
 Status Engine::Shutdown() {
   if (is_shut_down_) return Status::Ok();
   Status all;
-  const auto leave = [&](ProcessSet& set) {
-    Status status = set.Leave();
+  const auto leave = [&](const std::shared_ptr<ProcessSet>& set) {
+    Status status = set->Leave();
+    job_->watcher.Remove(set);
     if (all.ok()) all = std::move(status);
   };
   for (const auto& set : Sets()) {
-    if (set != global_) leave(*set);
+    if (set != global_) leave(set);
   }
-  leave(*global_);
-  liveness_.SendShutdown();
-  if (network_ != nullptr) network_->Close();
+  leave(global_);
+  if (std::exchange(is_in_job_, false)) job_->RemoveEngine();
   is_shut_down_ = all.ok();
   return all;
-}
-
-void Engine::CloseInForkedChild() noexcept {
-  liveness_.CloseInForkedChild();
-  if (network_ != nullptr) network_->CloseInForkedChild();
 }
 
 }  // namespace hora

@@ -1,7 +1,9 @@
-// The engine of one rank: its process sets, liveness monitoring, metrics and timeline.
+// The engine of one rank: its process sets, metrics and timeline.
 #pragma once
 
+#include <atomic>
 #include <cstddef>
+#include <cstdint>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -13,12 +15,11 @@
 #include "hora/base/result.h"
 #include "hora/base/thread_annotations.h"
 #include "hora/engine/autotune.h"
-#include "hora/engine/job_network.h"
+#include "hora/engine/job_resources.h"
 #include "hora/engine/lanes/device_context.h"
 #include "hora/engine/process_set.h"
 #include "hora/engine/symmetric_allocation.h"
 #include "hora/engine/topology.h"
-#include "hora/membership/health/liveness.h"
 #include "hora/membership/job_group.h"
 #include "hora/membership/local/host_group.h"
 #include "hora/observe/metrics.h"
@@ -27,8 +28,8 @@
 
 namespace hora {
 
-// Owns all state of one rank, so a process with N engines acts as N ranks. Thread-safe unless
-// noted.
+// Owns the state of one rank in one group, and shares the JobResources with the engines derived
+// from it. A process with N engines from Start acts as N ranks. Thread-safe unless noted.
 class Engine {
  public:
   // Shuts the engine down and deletes it, or leaks it if a thread stays stuck in it for a minute.
@@ -37,6 +38,17 @@ class Engine {
   };
   using Owner = std::unique_ptr<Engine, Deleter>;
 
+  // This rank's part of a set that has not been created yet. Holds the set's board.
+  struct SetPlan {
+    std::uint64_t key = 0;       // identifies the set within the job; 0 for the job's global set
+    std::vector<int> job_ranks;  // indexed by group rank
+    HostLayout layout;
+    int rank = -1;  // group rank; -1 on a non-member
+    SetWatcher::Members members;
+  };
+
+  static constexpr std::uint64_t kDerivedKeyBit = std::uint64_t{1} << 63;
+
   // Takes ownership of `group`, from FormJobGroup or FormHostGroup, even on failure. Blocks until
   // this rank is connected to its peers on other hosts. `open` opens the GPU runtime; if empty, the
   // CUDA plugin is used.
@@ -44,15 +56,24 @@ class Engine {
                              DeviceContext::Open open = {});
   static Result<Owner> Start(const Topology& topology, const Config& config, HostGroup group,
                              DeviceContext::Open open = {});
+  // Returns an engine for a subgroup of this engine's job, without communication. The new engine
+  // has its own timeout, failure state and lifetime, and no thread until a member uses it. Each
+  // member calls Derive on any running engine of the job, with the same `job_ranks` and `key`. The
+  // lower 63 bits of a key are never reused. The ranks of each host must be adjacent in
+  // `job_ranks`. The job's network settings and tunables override those of `config`.
+  Result<Owner> Derive(std::uint64_t key, const std::vector<int>& job_ranks, Config config,
+                       DeviceContext::Open open = {}) const;
   Engine(const Engine&) = delete;
   Engine& operator=(const Engine&) = delete;
 
   const Topology& topology() const { return topology_; }
+  const HostLayout& job_layout() const { return job_->layout; }
   const Metrics& metrics() const { return metrics_; }
   Timeline& timeline() { return timeline_; }
   DeviceContext& device() { return *device_; }
-  int threads() const { return threads_ == nullptr ? 1 : threads_->size(); }  // see ThreadCount
-  int ranks_sharing_cores() const { return board_->RanksSharingCores(board_rank_); }
+  // See ThreadCount.
+  int threads() const { return job_->threads == nullptr ? 1 : job_->threads->size(); }
+  int ranks_sharing_cores() const { return job_->ranks_sharing_cores; }
 
   ProcessSet& global() const { return *global_; }
   // Fails with kInvalidArgument if the set does not exist or this rank is not a member.
@@ -60,23 +81,27 @@ class Engine {
   std::vector<std::shared_ptr<ProcessSet>> Sets() const;  // this rank's sets, ordered by id
   std::map<int, std::vector<int>> RanksOfSets() const;    // all sets, keyed by id
 
-  // Adds a process set and returns its id; ids are never reused. Collective over the job: all ranks
-  // must call it in the same order with the same ascending `ranks`, which the caller verifies.
-  // Blocks until every member is ready. A failure, such as out of memory, is the same on every
-  // rank, changes nothing, and may be retried.
-  Result<int> AddProcessSet(const std::vector<int>& ranks);
-  // Collective over the job. Each member first finishes its pending operations in the set.
+  // A change of the process sets needs one collective, which the caller runs. Every rank first
+  // calls PlanProcessSets with the ascending ranks of each new set, or with no sets for a removal.
+  // The collective then verifies that all ranks request the same change and have a plan. If so,
+  // every rank calls AddProcessSet for each plan, or RemoveProcessSet. Not for derived engines.
+  //
+  // A failure of PlanProcessSets, such as out of memory, changes nothing.
+  Result<std::vector<SetPlan>> PlanProcessSets(const std::vector<std::vector<int>>& sets);
+  // Returns the set's id; ids are never reused. A failure aborts the job.
+  Result<int> AddProcessSet(const SetPlan& plan);
+  // A member first finishes its pending operations in the set.
   Status RemoveProcessSet(int id);
 
-  // See SymmetricAllocator::Allocate. Returns null if the job spans several hosts. Collective over
-  // the set; fails with kInvalidArgument on other ranks.
+  // See SymmetricAllocator::Allocate. Returns null if the job spans several hosts or the engine is
+  // derived. Collective over the set; fails with kInvalidArgument on other ranks.
   Result<std::shared_ptr<SymmetricMemory>> AllocateSymmetric(int id, std::size_t bytes,
                                                              std::string_view description);
 
   // Overrides config.stall_abort, which limits how long this rank waits for other ranks.
   void SetTimeout(Duration limit) { config_.stall_abort.Set(limit); }
 
-  // Aborts the job on all ranks with `cause`.
+  // Aborts this engine's sets on all ranks with `cause`. Other engines of the job keep running.
   void Abort(const Status& cause);
   // Returns the rank whose failure or early shutdown made operations fail here, or -1.
   int failed_rank() const;
@@ -87,56 +112,48 @@ class Engine {
   Status Shutdown();
 
   // Called in a forked child; see Liveness.
-  void CloseInForkedChild() noexcept;
+  void CloseInForkedChild() noexcept { job_->CloseInForkedChild(); }
 
  private:
   // The record of a process set, kept on members and non-members.
   struct Entry {
     std::vector<int> ranks;
-    std::vector<int> local_ranks;     // the members on this host
     std::shared_ptr<ProcessSet> set;  // null, like `symmetric`, on a non-member
     std::shared_ptr<SymmetricAllocator> symmetric;
   };
 
-  // The hosts that a set spans and its network, which is null in a single-host job.
-  struct SetTopology {
-    HostLayout layout;
-    std::shared_ptr<ProcessSetNetwork> network;
-  };
+  Engine(const Topology& topology, const Config& config, std::shared_ptr<JobResources> job,
+         const SetPlan& plan, std::shared_ptr<ProcessSetNetwork> network, DeviceContext::Open open);
 
-  Engine(const Topology& topology, const Config& config, HostGroup group,
-         std::shared_ptr<JobNetwork> network, SetTopology set_topology, DeviceContext::Open open);
-
-  std::shared_ptr<ProcessSet> MakeSet(int id, RankMap names, int rank, std::shared_ptr<Board> board,
-                                      SetTopology set_topology);
+  bool is_derived() const { return board_ != job_->board; }
+  Result<SetPlan> Plan(std::uint64_t key, const std::vector<int>& job_ranks) const;
+  // Returns null in a single-host job.
+  Result<std::shared_ptr<ProcessSetNetwork>> Connect(int id, const SetPlan& plan,
+                                                     const RankMap& names, Duration timeout) const;
+  std::shared_ptr<ProcessSet> MakeSet(int id, const SetPlan& plan, RankMap names,
+                                      std::shared_ptr<ProcessSetNetwork> network);
   std::shared_ptr<SymmetricAllocator> MakeAllocator(std::shared_ptr<ProcessSet> set) const;
   Status CheckRanks(const std::vector<int>& ranks) const;
-  Result<std::shared_ptr<ProcessSet>> AttachSet(int id, const Entry& entry);
-  Status SyncStatus(const std::string& name, const Status& local);
   Result<Entry> EntryOf(int id) const;  // fails like Find
   void FailAll(const Status& cause);
 
   const Topology topology_;
   const Config config_;
-  const std::shared_ptr<Board> board_;         // the global set's board
-  const int board_rank_;                       // this rank's index on that board
-  const std::shared_ptr<JobNetwork> network_;  // null on a single host
-  Liveness liveness_;
-  const Tunables tunables_;
-  const std::shared_ptr<OutputPool> result_memory_;
+  const std::shared_ptr<JobResources> job_;
+  const std::shared_ptr<Board> board_;  // the global set's board
   const std::shared_ptr<DeviceContext> device_;
-  const std::shared_ptr<ThreadPool> threads_;  // null if this rank has one thread
   Metrics metrics_;
   Timeline timeline_;
   ObserverList observers_;              // metrics_ and timeline_
   std::unique_ptr<Autotune> autotune_;  // only on rank 0, if enabled
 
-  // Serializes adding and removing sets. The next id is equal on all ranks.
-  std::mutex change_mutex_;
-  int next_id_ HORA_GUARDED_BY(change_mutex_) = 1;
+  // Both counters are equal on all ranks.
+  std::atomic<std::uint64_t> changes_{1};  // 1 + the calls of PlanProcessSets
+  std::atomic<int> next_id_{1};
 
   mutable std::mutex sets_mutex_;
   std::map<int, Entry> sets_ HORA_GUARDED_BY(sets_mutex_);
+  bool is_in_job_ = true;  // JobResources counts this engine
   bool is_shut_down_ = false;
   std::shared_ptr<ProcessSet> global_;  // declared last: its threads use all fields above
 };

@@ -181,27 +181,6 @@ Status JobNetwork::OpenLibrary() {
   return Status::Ok();
 }
 
-HostLayout JobNetwork::LayoutOf(const std::vector<int>& ranks) const {
-  std::vector<int> sizes;
-  int last_host = -1;
-  for (const int rank : ranks) {
-    const int host = group_.layout.host_of(rank);
-    if (host != last_host) sizes.push_back(0);
-    ++sizes.back();
-    last_host = host;
-  }
-  return HostLayout(std::move(sizes));
-}
-
-std::vector<int> JobNetwork::OnThisHost(const std::vector<int>& ranks) const {
-  const int host = group_.layout.host_of(rank_);
-  std::vector<int> local_ranks;
-  for (const int rank : ranks) {
-    if (group_.layout.host_of(rank) == host) local_ranks.push_back(rank);
-  }
-  return local_ranks;
-}
-
 Result<std::shared_ptr<ProcessSetNetwork>> JobNetwork::Connect(
     ProcessSetNetworkOptions options) const {
   return ProcessSetNetwork::Make(group_, config_.network, plugin_ ? &*plugin_ : nullptr,

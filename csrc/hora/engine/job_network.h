@@ -35,11 +35,6 @@ class JobNetwork {
     group_.transport->UseThreads(std::move(threads));
   }
 
-  // Returns the layout of a set with these global ranks, omitting hosts without a member.
-  HostLayout LayoutOf(const std::vector<int>& ranks) const;
-  // Returns the subset of `ranks` that is on this host.
-  std::vector<int> OnThisHost(const std::vector<int>& ranks) const;
-
   // Returns a set's view of the network. Sends nothing, unless a plugin has to form its groups.
   Result<std::shared_ptr<ProcessSetNetwork>> Connect(ProcessSetNetworkOptions options) const;
 

@@ -71,6 +71,7 @@ struct Board::Header {
   std::uint64_t generation;
   std::int32_t cores;  // online cores of the host, regardless of any rank's affinity mask
   alignas(64) std::atomic<std::uint64_t> abort_word;
+  std::atomic<bool> started;
   StatusRecord cause;  // written in kRecording, read in kRecorded
   alignas(128) std::atomic<std::uint64_t> agreement_word;  // CPUs fetch cache lines in pairs
 };
@@ -80,7 +81,8 @@ struct Board::Layout {
   explicit Layout(const BoardOptions& options) {
     const auto ranks = static_cast<std::size_t>(options.size);
     flags = RoundUp(sizeof(Header), kPage);
-    cores = flags + ranks * sizeof(RankFlags);
+    presence = flags + ranks * sizeof(RankFlags);
+    cores = presence + ranks * sizeof(RankPresence);
     ring_states = cores + ranks * sizeof(CoreSet);
     ring_bytes = RoundUp(ring_states + (2 + ranks) * ranks * sizeof(ByteRingState), kPage);
     message_bytes = ring_bytes + 2 * ranks * kControlRingBytes;
@@ -91,7 +93,8 @@ struct Board::Layout {
     }
   }
 
-  std::size_t flags, cores, ring_states, ring_bytes, message_bytes, windows[kLaneCount], total;
+  std::size_t flags, presence, cores, ring_states, ring_bytes, message_bytes, windows[kLaneCount],
+      total;
 };
 
 static_assert(std::atomic<std::uint64_t>::is_always_lock_free);
@@ -110,6 +113,7 @@ Board::Board(std::optional<Segment> segment, std::shared_ptr<SharedRegion> regio
   std::byte* const start = bytes_.data();
   header_ = reinterpret_cast<Header*>(start);
   flags_ = reinterpret_cast<RankFlags*>(start + layout.flags);
+  presence_ = reinterpret_cast<RankPresence*>(start + layout.presence);
   cores_ = reinterpret_cast<CoreSet*>(start + layout.cores);
   ring_states_ = reinterpret_cast<ByteRingState*>(start + layout.ring_states);
   ring_bytes_ = start + layout.ring_bytes;
@@ -245,6 +249,13 @@ void Board::PlaceWindows(int rank, std::span<const int> nodes) const {
 }
 
 std::atomic<std::uint64_t>& Board::agreement_word() const { return header_->agreement_word; }
+
+std::atomic<bool>& Board::started() const { return header_->started; }
+
+RankPresence& Board::presence(int rank) const {
+  Check(rank >= 0 && rank < options_.size, "the rank must be on this board");
+  return presence_[rank];
+}
 
 ByteRing Board::UpRing(int rank) const { return Ring(2 * static_cast<std::size_t>(rank)); }
 

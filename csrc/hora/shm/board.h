@@ -1,6 +1,8 @@
 // The board: the shared-memory segment of one host, with the flags, rings and windows of its ranks.
 #pragma once
 
+#include <pthread.h>
+
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
@@ -55,6 +57,23 @@ struct RankFlags {
   LaneFlags& lane(Lane which) { return lanes[static_cast<int>(which)]; }
 };
 
+// Transitions go only to a later state in this list.
+enum class RankState : std::uint32_t { kUnknown, kAlive, kLeft, kDied };
+
+// Whether a rank is still a member. A board from OpenWithin uses only the state kLeft.
+struct alignas(64) RankPresence {
+  std::atomic<RankState> state;
+  std::atomic<std::int32_t> pid;  // for errors
+  // A futex word that changes when a local rank ends, or starts a set that this rank belongs to.
+  std::atomic<std::uint32_t> events;
+  pthread_mutex_t lifetime;  // a robust mutex that the rank holds in state kAlive; see Liveness
+
+  void Notify() {
+    events.fetch_add(1);
+    FutexWakeAll(events);
+  }
+};
+
 struct BoardOptions {
   int size = 1;                           // ranks on this host
   std::size_t window_bytes = 256u << 10;  // the urgent lane's windows may be smaller
@@ -79,8 +98,6 @@ class Board {
   // Returns the directory of the regions that follow this board in its segment. Only a board from
   // Create or Attach has one. Fails with kResource if the first call cannot map the directory.
   Result<std::shared_ptr<RegionDirectory>> regions() const;
-  // Returns SharedRegion::number for a board from OpenWithin, and otherwise 0.
-  int region_number() const { return region_ == nullptr ? 0 : region_->number(); }
 
   int size() const { return options_.size; }
   std::size_t window_bytes() const { return options_.window_bytes; }
@@ -102,6 +119,8 @@ class Board {
   void PlaceWindows(int rank, std::span<const int> nodes) const;
 
   std::atomic<std::uint64_t>& agreement_word() const;  // see FastAgreement
+  std::atomic<bool>& started() const;  // whether any rank has started the set; see SetWatcher
+  RankPresence& presence(int rank) const;
 
   RankFlags& flags(int rank) const {
     Check(rank >= 0 && rank < options_.size, "the rank must be on this board");
@@ -157,6 +176,7 @@ class Board {
   BoardOptions options_;
   Header* header_;
   RankFlags* flags_;            // by rank
+  RankPresence* presence_;      // by rank
   CoreSet* cores_;              // by rank
   ByteRingState* ring_states_;  // up and down ring of each rank, then the p2p rings
   std::byte* ring_bytes_;

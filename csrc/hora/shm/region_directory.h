@@ -24,15 +24,13 @@ class SharedRegion {
   SharedRegion& operator=(const SharedRegion&) = delete;
 
   std::span<std::byte> bytes() const { return segment_.bytes(); }  // page-aligned
-  // Positive, equal on all members, and unique within the directory.
-  int number() const { return number_; }
 
  private:
   friend class RegionDirectory;
   SharedRegion(std::shared_ptr<const RegionDirectory> directory, int number, Segment segment);
 
   const std::shared_ptr<const RegionDirectory> directory_;
-  const int number_;
+  const int number_;  // of the directory's entry
   const Segment segment_;
   const pid_t owner_;
 };

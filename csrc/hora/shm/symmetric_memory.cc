@@ -20,8 +20,7 @@ namespace {
 // the last rank has released a region. The memfd is sparse, so unused offsets cost nothing.
 constexpr std::size_t kOffsetsPerSet = std::size_t{1} << 42;
 constexpr int kMaxSet = (1 << 20) - 2;
-static_assert(kOffsetsPerSet >= RegionDirectory::kEndOffset &&
-              kMaxSet >= RegionDirectory::kMaxRegions);
+static_assert(kOffsetsPerSet >= RegionDirectory::kEndOffset);
 
 std::size_t PageBytes() {
   static const auto page = static_cast<std::size_t>(sysconf(_SC_PAGESIZE));

@@ -125,7 +125,7 @@ TEST(ProcessSet, UnknownAndForeignSetsAreNamed) {
       EXPECT_EQ(found.error().message(), "rank 2 is not in process set 1 (ranks 0-1)");
     }
     for (const std::vector<int>& ranks : {std::vector<int>{}, {1, 0}, {0, 0}, {-1, 0}, {0, 3}}) {
-      const auto rejected = self.engine().AddProcessSet(ranks);
+      const auto rejected = self.TryAddSet(ranks);
       ASSERT_FALSE(rejected);
       EXPECT_EQ(rejected.error().code(), StatusCode::kInvalidArgument);
     }
@@ -181,7 +181,7 @@ TEST(ProcessSet, OutOfMemoryAddsNoSetAndMayBeRetried) {
       ASSERT_TRUE(self.Wait(self.Barrier("after")).ok());
     };
     limit_to(1u << 20);
-    const auto rejected = self.engine().AddProcessSet({1, 2});
+    const auto rejected = self.TryAddSet({1, 2});
     limit_to(limit.rlim_cur);
     ASSERT_FALSE(rejected);
     EXPECT_EQ(rejected.error().code(), StatusCode::kResource);

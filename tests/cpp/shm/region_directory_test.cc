@@ -38,9 +38,7 @@ TEST_F(RegionDirectoryTest, MembersShareARegionOfZeros) {
   first->bytes().back() = std::byte{5};
   const auto second = Attach()->Open(7, 10'000, 2).value();
   EXPECT_EQ(second->bytes().back(), std::byte{5});
-  EXPECT_EQ(second->number(), first->number());
   EXPECT_EQ(other_key->bytes().back(), std::byte{0});
-  EXPECT_NE(other_key->number(), first->number());
 }
 
 TEST_F(RegionDirectoryTest, PagesAreAllocatedOnUseAndFreedByTheLastMember) {

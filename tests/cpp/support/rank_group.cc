@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/engine/control_collectives.h"
 #include "hora/engine/job_config.h"
 #include "hora/fusion/fusion_plan.h"
 #include "hora/membership/job_group.h"
@@ -75,16 +76,29 @@ void RunRank(int rank, const RankGroupOptions& options, const FormGroup& form,
   if (failure) std::rethrow_exception(failure);
 }
 
+Status AgreeOnChange(Engine& engine, const Status& local) {
+  return AllgatherStatus(engine.global(), "process_sets.agree", local, std::chrono::minutes(1));
+}
+
 }  // namespace
 
+Result<int> RankContext::TryAddSet(const std::vector<int>& ranks) {
+  const auto plans = engine_->PlanProcessSets({ranks});
+  const Status agreed = AgreeOnChange(*engine_, plans ? Status::Ok() : plans.error());
+  if (!agreed.ok()) return Fail(agreed);
+  return engine_->AddProcessSet(plans->front());
+}
+
 int RankContext::AddSet(const std::vector<int>& ranks) {
-  const Result<int> id = engine_->AddProcessSet(ranks);
+  const Result<int> id = TryAddSet(ranks);
   if (!id) throw std::runtime_error(id.error().ToString());
   return *id;
 }
 
 void RankContext::RemoveSet(int id) {
-  const Status status = engine_->RemoveProcessSet(id);
+  Status status = AgreeOnChange(*engine_, Status::Ok());
+  if (status.ok()) status = engine_->RemoveProcessSet(id);
+  if (status.ok()) status = AgreeOnChange(*engine_, status);  // all members have left afterwards
   if (!status.ok()) throw std::runtime_error(status.ToString());
 }
 

@@ -31,6 +31,7 @@ class RankContext {
   Engine& engine() { return *engine_; }
   ProcessSet& set() { return *set_; }
 
+  Result<int> TryAddSet(const std::vector<int>& ranks);  // collective over all ranks
   // Collective over all ranks; a failure throws.
   int AddSet(const std::vector<int>& ranks);
   void RemoveSet(int id);

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import re
+import resource
 import subprocess
 from collections import Counter
 from pathlib import Path
 
 import hora
 import numpy as np
+import pytest
 import torch
 import torch.distributed as dist
 
@@ -162,3 +165,28 @@ def bytes_sent_by_address() -> Counter[str]:
         if len(set(addresses)) == 2 and count:
             sent[addresses[1]] += int(count[1])
     return sent
+
+
+def check_many_groups_with_few_descriptors() -> None:
+    """Uses more groups than this process may open files, then creates unused ones."""
+    resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
+    use_new_groups(110)
+    before = len(os.listdir("/proc/self/task"))
+    dist.barrier()
+    for _ in range(20):
+        dist.new_group()
+    dist.barrier()
+    assert len(os.listdir("/proc/self/task")) == before
+
+
+def check_that_an_abort_fails_only_its_group() -> None:
+    aborted, other = dist.new_group(), dist.new_group()
+    if dist.get_rank() == 3:
+        aborted.abort()
+    else:
+        with pytest.raises(hora.errors.PeerFailedError, match="rank 3 has aborted"):
+            dist.all_reduce(torch.ones(1), group=aborted)
+    dist.barrier()
+    dist.group.WORLD.shutdown()
+    dist.all_reduce(tensor := torch.ones(1), group=other)
+    assert tensor.item() == other.size()

@@ -62,7 +62,7 @@ while True:
     buffer = hvd.Tensor(array("B", sent if rank == 0 else bytes(len(sent))))
     wrong += hvd.broadcast_(buffer, 0, name="pattern").values.tobytes() != sent
     if steps % 5 == 0:
-        ends = _core.add_process_set([0, size - 1])
+        ends = _core.add_process_set(*_core.plan_process_sets([[0, size - 1]]))
         if rank in (0, size - 1):
             alone = hvd.allreduce_(ones(9), name="ends", process_set=ends)
             wrong += alone.tolist() != [2.0] * 9

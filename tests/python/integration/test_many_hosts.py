@@ -95,6 +95,13 @@ def test_new_groups_open_no_connections():
         assert ranks.call(on_rank.opened_connections) == before
 
 
+def test_groups_share_descriptors_and_fail_independently():
+    with Network(3) as network, fork_ranks(network, [1, 1, 2]) as ranks:
+        ranks.call(dist.init_process_group, "hora")
+        ranks.call(on_rank.check_many_groups_with_few_descriptors)
+        ranks.call(on_rank.check_that_an_abort_fails_only_its_group)
+
+
 def test_medium_broadcast_does_not_pass_through_a_chain_of_hosts():
     with job(12) as ranks:
         ranks.call(on_rank.broadcast, 20_000)  # opens the connections

@@ -11,9 +11,9 @@ import torch
 import torch.distributed as dist
 from hora.errors import MismatchError, StallError, UsageError
 from hora.torch.distributed import join
+from process_groups import negotiates_first
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ReduceOp, _functional_collectives, distributed_c10d
-from process_groups import negotiates_first
 
 pytestmark = pytest.mark.usefixtures("world")
 

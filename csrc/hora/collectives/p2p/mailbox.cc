@@ -95,10 +95,10 @@ void Mailbox::DisconnectLocked(int rank, const Status& cause) {
 // Matches `posted` with the oldest unexpected message of its source and tag; false if none exists.
 bool Mailbox::MatchUnexpected(PostedReceive& posted) {
   int from = kAnyRank;
-  std::deque<UnexpectedMessage>::iterator first;
+  std::list<UnexpectedMessage>::iterator first;
   for (int peer = 0; peer < static_cast<int>(peers_.size()); ++peer) {
     if (posted.from != kAnyRank && posted.from != peer) continue;
-    std::deque<UnexpectedMessage>& unexpected = At(peer).unexpected;
+    std::list<UnexpectedMessage>& unexpected = At(peer).unexpected;
     const auto found = std::ranges::find_if(
         unexpected, [&](const UnexpectedMessage& entry) { return entry.header.tag == posted.tag; });
     if (found == unexpected.end() || (from != kAnyRank && first->sequence < found->sequence))

@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <deque>
 #include <functional>
+#include <list>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -96,11 +97,12 @@ class Mailbox {
     bool has_header() const { return header_bytes == sizeof(Header); }
     bool waits_in_stream() const { return has_header() && !receive && !is_buffered; }
   };
+  // Uses lists because an empty deque allocates memory, and most peers exchange no messages.
   struct Peer {
     std::unique_ptr<MessageStream> stream;
-    std::deque<Outgoing> outgoing;
+    std::list<Outgoing> outgoing;
     Incoming incoming;
-    std::deque<UnexpectedMessage> unexpected;
+    std::list<UnexpectedMessage> unexpected;
     bool has_left = false;
     bool is_closed = false;   // the peer's stream has closed
     Status disconnect_cause;  // not OK after Disconnect

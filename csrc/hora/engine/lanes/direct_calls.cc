@@ -7,6 +7,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/hash.h"
+#include "hora/engine/lanes/device_lane.h"
 #include "hora/engine/lanes/output_parts.h"
 #include "hora/fusion/pack.h"
 

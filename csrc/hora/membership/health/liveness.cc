@@ -7,46 +7,62 @@
 #include <unistd.h>
 
 #include <cerrno>
-#include <csignal>
 #include <cstdint>
 #include <exception>
 #include <system_error>
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/service_thread.h"
 
 namespace hora {
 namespace {
 
 constexpr char kShutdown = 'B';
 constexpr int kMaxSleepMs = 1000;
+constexpr int kSleepWithoutSocketMs = 20;
 constexpr Duration kOutOfMemoryBackoff = std::chrono::milliseconds(10);
+
+// Returns false if the system has no robust mutexes.
+bool InitializeAndLock(pthread_mutex_t& mutex) {
+  pthread_mutexattr_t attributes;
+  pthread_mutexattr_init(&attributes);
+  const bool is_locked = pthread_mutexattr_setpshared(&attributes, PTHREAD_PROCESS_SHARED) == 0 &&
+                         pthread_mutexattr_setrobust(&attributes, PTHREAD_MUTEX_ROBUST) == 0 &&
+                         pthread_mutex_init(&mutex, &attributes) == 0 &&
+                         pthread_mutex_trylock(&mutex) == 0;
+  pthread_mutexattr_destroy(&attributes);
+  return is_locked;
+}
 
 }  // namespace
 
 Liveness::Liveness(int rank, std::vector<PeerSocket> peers, std::shared_ptr<Board> board,
-                   RankMap names)
-    : rank_(rank), names_(std::move(names)), peers_(std::move(peers)), board_(std::move(board)) {
-  if (!peers_.empty()) Start();
-}
-
-void Liveness::Start() {
+                   RankMap names, int first_rank)
+    : rank_(rank),
+      first_rank_(first_rank),
+      names_(std::move(names)),
+      peers_(std::move(peers)),
+      board_(std::move(board)) {
+  if (peers_.empty()) return;
+  presence(rank_).pid.store(getpid());
   // If eventfd fails, stopping the thread takes up to kMaxSleepMs.
   stop_fd_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-  // Leave signals to the application's threads, which may rely on being interrupted.
-  sigset_t all;
-  sigset_t before;
-  sigfillset(&all);
-  pthread_sigmask(SIG_SETMASK, &all, &before);
   try {
-    thread_ = std::jthread([this](const std::stop_token& stop) { Watch(stop); });
-    pthread_setname_np(thread_.native_handle(), "hora-liveness");
+    thread_ =
+        StartServiceThread("hora-liveness", [this](const std::stop_token& stop) { Run(stop); });
   } catch (const std::exception&) {
-    pthread_sigmask(SIG_SETMASK, &before, nullptr);
     CloseInForkedChild();  // so that the peers see the failure
     throw;
   }
-  pthread_sigmask(SIG_SETMASK, &before, nullptr);
+}
+
+Status Liveness::DeathOf(int global_rank, int pid) {
+  return Error(StatusCode::kPeerFailed,
+               "rank {} (pid {}) died: its connection closed without a shutdown message; see "
+               "its output for the reason",
+               global_rank, pid)
+      .WithReason(ErrorReason::kPeerExited, RankSet::Of(global_rank));
 }
 
 Liveness::~Liveness() {
@@ -58,6 +74,7 @@ Liveness::~Liveness() {
 }
 
 void Liveness::SendShutdown() {
+  RecordEnd(rank_, RankState::kLeft);
   for (const PeerSocket& peer : peers_) {
     send(peer.fd, &kShutdown, sizeof(kShutdown), MSG_NOSIGNAL | MSG_DONTWAIT);
   }
@@ -68,12 +85,24 @@ void Liveness::CloseInForkedChild() noexcept {
   if (stop_fd_ >= 0) close(stop_fd_);
 }
 
+void Liveness::Run(const std::stop_token& stop) {
+  RankPresence& own = presence(rank_);
+  const bool is_locked = InitializeAndLock(own.lifetime);
+  RankState unknown = RankState::kUnknown;
+  if (is_locked) own.state.compare_exchange_strong(unknown, RankState::kAlive);
+  Watch(stop);
+  if (is_locked) pthread_mutex_unlock(&own.lifetime);
+}
+
 void Liveness::Watch(const std::stop_token& stop) try {
   std::vector<pollfd> watched;
   for (const PeerSocket& peer : peers_) watched.push_back({peer.fd, POLLIN | POLLRDHUP, 0});
   watched.push_back({stop_fd_, POLLIN, 0});
   while (!stop.stop_requested()) {
-    const int events = poll(watched.data(), watched.size(), kMaxSleepMs);
+    const bool has_live_peers = TestLifetimes();
+    const bool lacks_socket = rank_ != first_rank_ && watched.front().fd < 0;
+    const int events = poll(watched.data(), watched.size(),
+                            has_live_peers && lacks_socket ? kSleepWithoutSocketMs : kMaxSleepMs);
     if (events < 0 && errno == ENOMEM) std::this_thread::sleep_for(kOutOfMemoryBackoff);
     if (events < 0 && errno != EINTR && errno != ENOMEM) {
       throw std::system_error(errno, std::generic_category(), "poll");
@@ -96,22 +125,47 @@ bool Liveness::IsAlive(const PeerSocket& peer) {
   const ssize_t got = recv(peer.fd, &byte, sizeof(byte), MSG_DONTWAIT);
   if (got < 0 && (errno == EAGAIN || errno == EINTR)) return true;
   if (got == 1 && byte == kShutdown) return false;
-  if (got == 1) {
-    board_->Abort(
-        peer.rank,
-        Error(StatusCode::kInternal,
-              "rank {} (pid {}) sent byte {:#04x} where only a shutdown message is allowed",
-              names_.Of(peer.rank), peer.pid, static_cast<unsigned char>(byte)));
-    return false;
-  }
-  board_->Abort(
-      peer.rank,
-      Error(StatusCode::kPeerFailed,
-            "rank {} (pid {}) died: its connection closed without a shutdown message; see "
-            "its output for the reason",
-            names_.Of(peer.rank), peer.pid)
-          .WithReason(ErrorReason::kPeerExited, RankSet::Of(names_.Of(peer.rank))));
+  const int name = names_.Of(peer.rank);
+  RecordDeath(peer.rank, peer.pid,
+              got != 1 ? DeathOf(name, peer.pid)
+                       : Error(StatusCode::kInternal,
+                               "rank {} (pid {}) sent byte {:#04x} where only a shutdown message "
+                               "is allowed",
+                               name, peer.pid, static_cast<unsigned char>(byte)));
   return false;
+}
+
+// Records the deaths of the ranks to which this rank has no socket. Returns whether any of those
+// ranks may be alive.
+bool Liveness::TestLifetimes() {
+  if (rank_ == first_rank_) return false;
+  bool has_live_peers = false;
+  for (int rank = first_rank_ + 1; rank < first_rank_ + board_->size(); ++rank) {
+    RankPresence& peer = presence(rank);
+    const RankState state = peer.state.load();
+    if (rank == rank_ || state >= RankState::kLeft) continue;
+    const int result = state == RankState::kAlive ? pthread_mutex_trylock(&peer.lifetime) : EBUSY;
+    has_live_peers = has_live_peers || result == EBUSY;
+    if (result == 0 || result == EOWNERDEAD) pthread_mutex_unlock(&peer.lifetime);
+    // A rank that shuts down changes its state before it releases the mutex.
+    if (result == EBUSY || peer.state.load() != RankState::kAlive) continue;
+    RecordDeath(rank, peer.pid, DeathOf(names_.Of(rank), peer.pid));
+  }
+  return has_live_peers;
+}
+
+void Liveness::RecordDeath(int rank, int pid, const Status& cause) {
+  board_->Abort(rank, cause);
+  presence(rank).pid.store(pid);
+  RecordEnd(rank, RankState::kDied);
+}
+
+void Liveness::RecordEnd(int rank, RankState end) {
+  std::atomic<RankState>& state = presence(rank).state;
+  RankState before = state.load();
+  while (before < RankState::kLeft && !state.compare_exchange_weak(before, end)) {
+  }
+  for (int local = 0; local < board_->size(); ++local) board_->presence(local).Notify();
 }
 
 }  // namespace hora

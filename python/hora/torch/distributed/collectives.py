@@ -59,6 +59,7 @@ class Collectives:
     rank: Callable[[], int]  # both provided by the PyTorch base class
     size: Callable[[], int]
     _communicator: Communicator | None = None  # None until the group has formed
+    _job_holder: Communicator | None = None  # set while the default group is aborted
 
     def _connect(self, spec: GroupSpec) -> None:
         """Blocks until all ranks have joined. Raises ``HoraError`` on failure."""
@@ -140,6 +141,7 @@ class Collectives:
 
     def shutdown(self) -> None:
         """Leaves the group. Called by ``destroy_process_group``."""
+        self._job_holder = None
         try:
             if self._communicator is not None:
                 self._communicator.leave()
@@ -149,9 +151,14 @@ class Collectives:
 
     def abort(self) -> None:
         """Fails the pending operations on all ranks and shuts the group down."""
+        holder = self._job_holder
         if self._communicator is not None:
             self._communicator.abort("has aborted the process group")
+            # The other ranks still derive their new groups from the job of the default group.
+            if holder is None and self is torch.distributed.group.WORLD:
+                holder = self._communicator.hold_job()
         self.shutdown()
+        self._job_holder = holder
 
     # --- Collectives -----------------------------------------------------------------------------
     # ``more`` and ``named`` take the short forms, such as ``broadcast(tensor, root, timeout)``.

@@ -1,19 +1,26 @@
-"""The engine group behind a process group: rendezvous through the c10d store, and shutdown."""
+"""The engine group behind a process group: its creation and shutdown.
+
+A group is derived from the job of an existing group if possible. Otherwise its ranks rendezvous
+through the c10d store, which forms a new job.
+"""
 
 from __future__ import annotations
 
 import atexit
 import contextlib
 import functools
+import hashlib
 import hmac
+import itertools
 import os
 import sys
 import time
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Any, ClassVar, NoReturn
+from typing import Any, ClassVar, NamedTuple, NoReturn
 
 from hora import _core
 from hora.config.env_vars import get_value
@@ -23,7 +30,7 @@ from hora.membership.rendezvous.rendezvous import Declined, Rendezvous
 from hora.membership.rendezvous.torch_keys import innermost_store
 from hora.membership.rendezvous.torch_store import NUM_NODES, RUN_ID, TorchStore
 from hora.membership.topology import Bootstrap, RankTopology, protect_key, single_rank_bootstrap
-from hora.torch.distributed.gloo_peers import GlooDetector, incompatibility
+from hora.torch.distributed.gloo_peers import INTERLEAVED_HOSTS, GlooDetector, incompatibility
 
 _RANK_ORDER_HINT = "give the ranks of each host consecutive numbers"
 _SIGNAL_CHECK_S = 0.1
@@ -42,6 +49,7 @@ class GroupSpec:
     devices: tuple[str, ...] = ("cpu", "cuda")  # the device types that the program gave to hora
     defaults: Mapping[str, str] = field(default_factory=dict)  # for unset HORA_ variables
     check: Callable[[], None] | None = None  # polled during the rendezvous; raises to cancel it
+    lineage: Lineage | None = None  # None if the members may change; each rendezvous is then new
     # Holds the result of ``rendezvous_in_place_of_gloo`` until this spec or a copy uses it.
     unused_rendezvous: list[tuple[Bootstrap, Rendezvous | None]] = field(default_factory=list)
 
@@ -54,7 +62,9 @@ class GroupSpec:
         """Returns the value of a HORA_ variable for this group."""
         return get_value(name, {name: os.environ.get(name) or self.defaults.get(name, "")})
 
-    def subgroup(self, ranks: Sequence[int], store: Any, timeout: timedelta) -> GroupSpec | None:
+    def subgroup(
+        self, ranks: Sequence[int], store: Any, timeout: timedelta, name: str = ""
+    ) -> GroupSpec | None:
         """Returns the spec of the subgroup of group ranks ``ranks``, or None on a non-member."""
         if not set(ranks) <= set(range(self.size)):
             raise UsageError(f"ranks {list(ranks)} are not all in the group of size {self.size}")
@@ -66,7 +76,70 @@ class GroupSpec:
             ranks=tuple(self.ranks[rank] for rank in ranks),
             store=store,
             timeout_s=timeout.total_seconds(),
+            lineage=self.lineage and Lineage(f"{self.lineage.name}/{name}", self.lineage.job),
         )
+
+
+class Lineage(NamedTuple):
+    """The origin of a group with fixed members."""
+
+    name: str  # equal on all members; PyTorch may reuse it
+    job: Job | None  # the job to derive the group from; after its creation, the group's own job
+
+
+class Job:
+    """The result of one rendezvous, whose connections and shared memory its groups share."""
+
+    def __init__(self, number: int, spec: GroupSpec, rendezvous: Rendezvous | None) -> None:
+        """``number`` and ``spec`` describe the group that the rendezvous has formed."""
+        self._groups = {number}  # the groups that this rank has not left
+        self._rendezvous = rendezvous
+        self._job_ranks = {rank: index for index, rank in enumerate(spec.ranks)}
+        self._hosts = dict(zip(spec.ranks, _core.hosts_of_job(number), strict=True))
+        self._data_plane = spec.setting("HORA_DATA_PLANE")
+        self._uses: Counter[bytes] = Counter()  # by the digest of a group's name and ranks
+
+    def hosts_of(self, ranks: Sequence[int]) -> list[int]:
+        """Returns the host of each run of adjacent ``ranks`` that share one."""
+        return [host for host, _ in itertools.groupby(self._hosts[rank] for rank in ranks)]
+
+    def has_adjacent_hosts(self, ranks: Sequence[int]) -> bool:
+        """Returns whether the ranks of each host are adjacent in ``ranks``, as the engine needs."""
+        hosts = self.hosts_of(ranks)
+        return len(hosts) == len(set(hosts))
+
+    def includes(self, ranks: Sequence[int]) -> bool:
+        """Returns whether this rank is still in the job, and all ``ranks`` have joined it."""
+        return bool(self._groups) and all(rank in self._hosts for rank in ranks)
+
+    def can_derive(self, spec: GroupSpec) -> bool:
+        """Returns whether the group can share this job. The result is the same on all members."""
+        # A group that would encrypt its data must not use the connections of one that does not.
+        is_secure = spec.setting("HORA_DATA_PLANE") in (self._data_plane, "auth")
+        return is_secure and self.includes(spec.ranks) and self.has_adjacent_hosts(spec.ranks)
+
+    def derive(self, spec: GroupSpec, name: str) -> int:
+        """Creates the engine group without communication, and returns its ID."""
+        identity = hashlib.sha256(f"{name} {spec.ranks}".encode()).digest()
+        self._uses[identity] += 1
+        key = hashlib.sha256(identity + str(self._uses[identity]).encode()).digest()
+        number = _core.derive_group(
+            next(iter(self._groups)),
+            int.from_bytes(key[:8], "little"),
+            [self._job_ranks[rank] for rank in spec.ranks],
+            spec.timeout_s,
+            spec.ranks,
+            dict(spec.defaults),
+        )
+        self._groups.add(number)
+        return number
+
+    def leave(self, number: int) -> None:
+        """Leaves a group. The last group ends this rank's membership in the job."""
+        self._groups.remove(number)
+        _core.leave_group(number)
+        if not self._groups and self._rendezvous is not None:
+            self._rendezvous.close()
 
 
 def derive_key(key: memoryview, label: str) -> memoryview:
@@ -80,24 +153,17 @@ class Communicator:
     _active: ClassVar[weakref.WeakSet[Communicator]] = weakref.WeakSet()
 
     def __init__(self, spec: GroupSpec) -> None:
-        """Blocks until all ranks have joined. Raises a ``HoraError`` that names missing ranks."""
+        """Creates the group. A rendezvous blocks, and its ``HoraError`` names missing ranks."""
         self._pid = os.getpid()
         self._spec = spec
-        bootstrap, rendezvous = _rendezvous(spec)
-        with _abandoning_on_error(rendezvous):
-            self.number = _core.join_group(
-                _core.Topology(*bootstrap.as_tuple()),
-                *bootstrap.rendezvous_args(),
-                spec.timeout_s,
-                spec.ranks,
-                dict(spec.defaults),
-                spec.check,
-            )
-        self.is_on_one_host = bootstrap.is_single_host
-        if rendezvous is not None:
-            rendezvous.on_complete()
-            rendezvous.close_listener()
-        self._rendezvous = rendezvous
+        name, job = spec.lineage or ("", None)
+        if job is not None and job.can_derive(spec):
+            self.number = job.derive(spec, name)
+        else:
+            self.number, job = _form_job(spec)
+            spec.lineage = spec.lineage and Lineage(name, job)
+        self._job = job
+        self.is_on_one_host = len(job.hosts_of(spec.ranks)) == 1
         self._active.add(self)
         _leave_on_os_exit()
 
@@ -122,9 +188,18 @@ class Communicator:
         try:
             self._wait_for_gpu()
         finally:
-            _core.leave_group(self.number)
-            if self._rendezvous is not None:
-                self._rendezvous.close()
+            self._job.leave(self.number)
+
+    def hold_job(self) -> Communicator | None:
+        """Returns a group of only this rank, which keeps the rank in the job after ``leave``.
+
+        Returns None unless further groups may be derived from the job.
+        """
+        spec = self._spec
+        if spec.lineage is None or self not in self._active or os.getpid() != self._pid:
+            return None
+        alone = spec.subgroup([spec.rank], spec.store, timedelta(seconds=spec.timeout_s), "alone")
+        return alone and Communicator(alone)
 
     def _wait_for_gpu(self) -> None:
         deadline = time.monotonic() + self._spec.timeout_s
@@ -147,13 +222,36 @@ class Communicator:
         self.leave()
 
 
+def _form_job(spec: GroupSpec) -> tuple[int, Job]:
+    """Blocks until all ranks have joined. Returns the engine group's ID and its new job."""
+    bootstrap, rendezvous = _rendezvous(spec)
+    with _abandoning_on_error(rendezvous):
+        number = _core.join_group(
+            _core.Topology(*bootstrap.as_tuple()),
+            *bootstrap.rendezvous_args(),
+            spec.timeout_s,
+            spec.ranks,
+            dict(spec.defaults),
+            spec.check,
+        )
+    if rendezvous is not None:
+        rendezvous.on_complete()
+        rendezvous.close_listener()
+    return number, Job(number, spec, rendezvous)
+
+
 @contextlib.contextmanager
 def rendezvous_in_place_of_gloo(spec: GroupSpec) -> Iterator[None]:
     """Runs the rendezvous for the ``Communicator`` that the enclosed block creates from ``spec``.
 
-    Raises ``Declined`` on all members, before the block, if the group needs Gloo.
+    Raises ``Declined`` on all members, before the block, if the group needs Gloo. A derived
+    group needs no rendezvous.
     """
-    spec.unused_rendezvous.append(_rendezvous(spec, may_use_gloo=True))
+    job = None if spec.lineage is None else spec.lineage.job
+    if job is not None and not job.has_adjacent_hosts(spec.ranks):
+        raise Declined(INTERLEAVED_HOSTS)
+    if job is None or not job.can_derive(spec):
+        spec.unused_rendezvous.append(_rendezvous(spec, may_use_gloo=True))
     try:
         yield
     finally:

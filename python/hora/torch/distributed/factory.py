@@ -14,7 +14,13 @@ from torch._C._distributed_c10d import DebugLevel, get_debug_level
 from hora.membership.detect import session
 from hora.torch.distributed.backend import backend_class
 from hora.torch.distributed.collectives import Collectives
-from hora.torch.distributed.communicator import GroupSpec, derive_key, rendezvous_in_place_of_gloo
+from hora.torch.distributed.communicator import (
+    GroupSpec,
+    Job,
+    Lineage,
+    derive_key,
+    rendezvous_in_place_of_gloo,
+)
 from hora.torch.distributed.mixed_group import MixedProcessGroup
 from hora.torch.distributed.nccl_group import NcclProcessGroup
 from hora.torch.distributed.process_group import HoraProcessGroup
@@ -39,7 +45,7 @@ class GlooReplacement:
 
 
 def join(options: Any, more: Any = None) -> Collectives:
-    """Creates a process group. Blocks until all of its ranks have joined.
+    """Creates a process group. Blocks until all ranks have joined, unless it has a parent job.
 
     Args:
         options: PyTorch's ``_DistributedBackendOptions``.
@@ -71,6 +77,7 @@ def _group_spec(options: Any, more: Any) -> GroupSpec:
         store=options.store,
         timeout_s=options.timeout.total_seconds(),
         key=_group_key(options),
+        lineage=Lineage(options.group_id, _parent_job(options)),
     )
     if isinstance(more, GlooReplacement):
         return replace(spec, backend="gloo", devices=more.devices, defaults=_gloo_defaults())
@@ -81,10 +88,11 @@ def _create_group(spec: GroupSpec, options: Any, more: Any) -> Collectives:
     patch_torch_distributed()
     if isinstance(more, GlooReplacement) and more.other_devices is not None:
         return MixedProcessGroup(spec, more.other_devices)
-    if group_override is not None and (elastic_group := group_override(spec)) is not None:
+    changeable = replace(spec, lineage=None)
+    if group_override is not None and (elastic_group := group_override(changeable)) is not None:
         return elastic_group
     if any(getattr(source, "enable_reconfigure", False) for source in (options, more)):
-        return ReconfigurableProcessGroup(spec)
+        return ReconfigurableProcessGroup(changeable)
     base = getattr(dist, "BackendBase", None)
     if base is not None and spec.backend == "hora" and _needs_torch_group(options.process_group):
         return backend_class(base)(spec)
@@ -93,6 +101,23 @@ def _create_group(spec: GroupSpec, options: Any, more: Any) -> Collectives:
     group = NcclProcessGroup(spec)
     group.nccl_options = more
     return group
+
+
+def _parent_job(options: Any) -> Job | None:
+    """Returns the job of the default group if it includes the members of this new subgroup.
+
+    No other group is considered, because ranks may destroy other groups at different times.
+    """
+    ranks = options.global_ranks_in_group
+    if not ranks or not dist.is_initialized() or ranks[options.group_rank] != dist.get_rank():
+        return None
+    world: Any = dist.group.WORLD
+    if not isinstance(world, Collectives):  # PyTorch's group may wrap hora's backend
+        backends = (world._get_backend(device) for device in world._device_types)
+        world = next((each for each in backends if isinstance(each, Collectives)), None)
+    lineage = None if world is None else world._spec.lineage
+    job = None if lineage is None else lineage.job
+    return job if job is not None and job.includes(ranks) else None
 
 
 def _may_use_nccl(spec: GroupSpec) -> bool:

@@ -12,6 +12,7 @@ from hora.membership.rendezvous.bootstrap_store import RankRecord
 from hora.membership.rendezvous.rendezvous import Declined
 from hora.membership.rendezvous.torch_keys import has_check
 
+INTERLEAVED_HOSTS = "the ranks of one of its hosts do not have consecutive numbers"
 _FIRST_CHECK_S = 0.3  # longer than most rendezvous, which then need no check
 _MAX_CHECK_INTERVAL_S = 2.0
 
@@ -70,7 +71,7 @@ def incompatibility(members: Sequence[RankRecord]) -> str:
     """Returns why the engine would reject these members, given in rank order, or ""."""
     hosts = [member.host for member in members]
     if sum(1 for _ in itertools.groupby(hosts)) > len(set(hosts)):
-        return "the ranks of one of its hosts do not have consecutive numbers"
+        return INTERLEAVED_HOSTS
     if len({(member.host, member.user) for member in members}) > len(set(hosts)):
         return "the ranks of one of its hosts belong to different users"
     if len(versions := sorted({member.version for member in members})) > 1:

@@ -148,7 +148,7 @@ class HoraProcessGroup(Collectives, OperatorSupport, _Base):  # type: ignore[mis
     ) -> GroupSpec | None:
         # The disjoint subgroups of one split may have the same name.
         store = PrefixStore(f"{name}/{min(ranks, default=0)}/", self._spec.store)
-        return self._spec.subgroup(ranks, store, timeout or (opts or self.options)._timeout)
+        return self._spec.subgroup(ranks, store, timeout or (opts or self.options)._timeout, name)
 
     def _create_subgroup(self, spec: GroupSpec) -> HoraProcessGroup:
         return HoraProcessGroup(spec)

@@ -1,0 +1,67 @@
+#include "hora/engine/job_resources.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "hora/base/cgroup.h"
+#include "hora/engine/thread_count.h"
+
+namespace hora {
+namespace {
+
+std::shared_ptr<ThreadPool> MakeThreadPool(const Config& config, const Board& host,
+                                           int local_rank) {
+  const int threads = ThreadCount(
+      config.data_plane,
+      {.cores = host.OwnCores(local_rank), .local_ranks = host.size(), .quota = CpuQuota()});
+  return threads > 1 ? std::make_shared<ThreadPool>(threads) : nullptr;
+}
+
+int MinOwnCores(const Board& host) {
+  int cores = host.OwnCores(0);
+  for (int rank = 1; rank < host.size() && cores > 1; ++rank) {
+    cores = std::min(cores, host.OwnCores(rank));
+  }
+  return cores;
+}
+
+}  // namespace
+
+JobResources::JobResources(int job_rank, HostLayout job_layout, const Config& job_config,
+                           HostGroup group, std::shared_ptr<JobNetwork> job_network)
+    : rank(job_rank),
+      layout(std::move(job_layout)),
+      network_config(job_config.network),
+      tunables(group.tunables),
+      board(std::move(group.board)),
+      network(std::move(job_network)),
+      liveness(rank, std::move(group.peers), board, RankMap(job_config.group.global_ranks),
+               layout.first_of(layout.host_of(rank))),
+      result_memory(std::make_shared<OutputPool>(job_config.data_plane.result_memory_bytes)),
+      threads(MakeThreadPool(job_config, *board, layout.local_of(rank))),
+      ranks_sharing_cores(board->RanksSharingCores(layout.local_of(rank))),
+      min_own_cores(MinOwnCores(*board)),
+      watcher(board, layout.local_of(rank)) {
+  if (network != nullptr) network->UseThreads(threads);
+}
+
+bool JobResources::TryAddEngine() {
+  int count = engines_.load();
+  while (count > 0 && !engines_.compare_exchange_weak(count, count + 1)) {
+  }
+  return count > 0;
+}
+
+void JobResources::RemoveEngine() {
+  if (engines_.fetch_sub(1) > 1) return;
+  liveness.SendShutdown();
+  if (network != nullptr) network->Close();
+}
+
+void JobResources::CloseInForkedChild() noexcept {
+  if (is_closed_.exchange(true)) return;
+  liveness.CloseInForkedChild();
+  if (network != nullptr) network->CloseInForkedChild();
+}
+
+}  // namespace hora
