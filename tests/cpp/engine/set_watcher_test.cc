@@ -61,7 +61,8 @@ TEST(SetWatcher, StallNamesAMemberThatHasNeverUsedTheGroup) {
     if (self.rank() == 1) {
       const Status stall = SumOfOnesIn(*group).error();
       EXPECT_EQ(stall.code(), StatusCode::kStalled);
-      EXPECT_NE(stall.message().find("missing on rank 0"), std::string::npos) << stall.message();
+      EXPECT_NE(stall.message().find("rank 0 never submitted"), std::string::npos)
+          << stall.message();
     }
     EXPECT_EQ(SumOfOnesIn(self.engine()).value(), 2.0f);
   });
