@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstring>
 #include <memory>
+#include <new>
 #include <span>
 
 #include "hora/base/result.h"
@@ -15,7 +16,8 @@ namespace hora {
 class FixedBuffer {
  public:
   explicit FixedBuffer(std::size_t capacity)
-      : bytes_(std::make_unique_for_overwrite<std::byte[]>(capacity)), capacity_(capacity) {}
+      : bytes_(static_cast<std::byte*>(::operator new(capacity, kAlignment))),
+        capacity_(capacity) {}
 
   std::span<const std::byte> held() const { return {bytes_.get() + begin_, end_ - begin_}; }
   bool empty() const { return begin_ == end_; }
@@ -53,7 +55,14 @@ class FixedBuffer {
   }
 
  private:
-  std::unique_ptr<std::byte[]> bytes_;
+  // The kernel copies with `rep movsb`, which on AMD processors is several times slower if the
+  // destination is not aligned.
+  static constexpr std::align_val_t kAlignment{64};
+  struct Free {
+    void operator()(std::byte* bytes) const { ::operator delete(bytes, kAlignment); }
+  };
+
+  std::unique_ptr<std::byte, Free> bytes_;
   std::size_t capacity_;
   std::size_t begin_ = 0;
   std::size_t end_ = 0;
