@@ -138,6 +138,7 @@ def init(
     job_id: str = "",
     interfaces: list[str] = ...,
     check: Callable[[], None] | None = None,
+    is_recovery: bool = False,
 ) -> None:
     """Starts the engine; blocks until all ranks arrive, the timeout expires or ``check()`` raises.
 

@@ -132,7 +132,12 @@ def _join(comm: Iterable[int] | Any) -> None:
     topology = bootstrap.as_tuple()
     try:
         args = bootstrap.rendezvous_args()
-        _core.init(_core.Topology(*topology), *args, check=session.raise_if_peer_lost)
+        _core.init(
+            _core.Topology(*topology),
+            *args,
+            check=session.raise_if_peer_lost,
+            is_recovery=bootstrap.generation > 1 and is_elastic(),
+        )
     except HoraError as error:
         session.on_group_left()
         if isinstance(error, PeerFailedError) and (message := session.peer_init_error()):

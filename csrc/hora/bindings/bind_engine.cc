@@ -40,7 +40,8 @@ struct RendezvousArgs {
   std::string store;
   std::string job_id;
   std::vector<std::string> interfaces;
-  py::handle check;  // called while waiting; raises to cancel the rendezvous
+  py::handle check;          // called while waiting; raises to cancel the rendezvous
+  bool is_recovery = false;  // see JobGroup
 };
 
 // The parameters of a standalone group.
@@ -117,6 +118,7 @@ Engine::Owner Start(const Topology& topology, const RendezvousArgs& args, Result
   const CancellationScope cancellation([&] { return CheckPythonSignals(args.check); });
   Result<JobGroup> group = FormGroup(topology, *config, args, commit);
   if (!group) Raise(group.error());
+  group->is_recovery = args.is_recovery;
   Result<Engine::Owner> engine = Fail(Status());
   {
     const GilRelease release;
@@ -262,18 +264,20 @@ void BindEngine(py::module_& module) {
       "init",
       [](const Topology& topology, std::string rendezvous, py::bytes key, int listen_fd,
          std::string store, std::string job_id, std::vector<std::string> interfaces,
-         py::handle check) {
+         py::handle check, bool is_recovery) {
         Init(topology, {.rendezvous = std::move(rendezvous),
                         .key = std::move(key),
                         .listen_fd = listen_fd,
                         .store = std::move(store),
                         .job_id = std::move(job_id),
                         .interfaces = std::move(interfaces),
-                        .check = check});
+                        .check = check,
+                        .is_recovery = is_recovery});
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store") = "", py::arg("job_id") = "",
-      py::arg("interfaces") = std::vector<std::string>(), py::arg("check") = py::none());
+      py::arg("interfaces") = std::vector<std::string>(), py::arg("check") = py::none(),
+      py::arg("is_recovery") = false);
   module.def("shutdown", [] { ShutDown(RemoveEngine()); });
   module.def(
       "abort",

@@ -94,31 +94,43 @@ Status JobNetwork::ShareOutboxes() {
   return Status::Ok();
 }
 
-// Exchanges a message with each neighboring host, so that a wrong address or a firewall fails the
-// start of the job instead of its first operation.
-Status JobNetwork::GreetNeighbors(bool& peer_failed) {
+// Returns the first ranks of the hosts that this rank connects to at the start. A job that forms
+// again may have failed because of any pair of hosts, and its launcher must find out which.
+std::vector<int> JobNetwork::PeersToGreet() const {
   const HostLayout& layout = group_.layout;
-  if (layout.local_of(rank_) != 0) return Status::Ok();
-  const TreePosition position =
-      TreePosition::Of(layout.host_of(rank_), layout.hosts(), group_.host.tunables.tree_fan_out);
+  if (layout.local_of(rank_) != 0) return {};
+  if (group_.is_recovery) {
+    std::vector<int> all = layout.column_of(0);
+    std::erase(all, rank_);
+    return all;
+  }
+  std::vector<int> peers =
+      TreePosition::Of(layout.host_of(rank_), layout.hosts(), group_.host.tunables.tree_fan_out)
+          .neighbors();
+  for (int& each : peers) each = layout.first_of(each);
+  return peers;
+}
+
+// Exchanges a message with each of them, so that a wrong address or a firewall fails the start of
+// the job instead of its first operation.
+Status JobNetwork::GreetNeighbors(bool& peer_failed) {
+  const TimePoint timeout_at = Now() + config_.start_timeout;
   Doorbell bell;
   const auto endpoint = group_.transport->Open(
       {.context = kGreetingContext, .is_control = true, .wake = [&bell] { bell.Wake(); }});
   std::vector<int> pending;  // one entry per send and per receive
-  for (const int host : position.neighbors()) {
-    const int peer = layout.first_of(host);
+  for (const int peer : PeersToGreet()) {
     endpoint->Send(peer, {}, {}, 0);
     endpoint->Receive(peer, {}, {}, 0);
     pending.insert(pending.end(), 2, peer);
   }
   endpoint->Flush();
   const auto unreachable = [&](int peer, const Status& cause) {
-    return Error(cause, "rank {} cannot connect to rank {} on {}: {}", rank_, peer,
+    const StatusCode code = Now() < timeout_at ? cause.code() : StatusCode::kTimeout;
+    return Error(code, "rank {} cannot connect to rank {} on {}: {}", rank_, peer,
                  group_.HostOf(peer), cause.message())
         .WithReason(ErrorReason::kUnreachable, RankSet::Of(peer));
   };
-  // The transport gives up slightly earlier, and its error has the cause.
-  const TimePoint deadline = Now() + config_.start_timeout + kFailureCheckInterval;
   while (!pending.empty()) {
     const TimePoint check_at = Now() + kFailureCheckInterval;
     bell.SleepUnless([&] { return endpoint->has_completions(); }, Sleep::kWaiting, check_at);
@@ -132,7 +144,8 @@ Status JobNetwork::GreetNeighbors(bool& peer_failed) {
     if (Status status = CheckCancelled(); !status.ok()) return status;
     const Result<std::string> error = group_.store->Get(FailureKey(), Now());
     if ((peer_failed = error.has_value())) return Status(StatusCode::kPeerFailed, *error);
-    if (Now() < deadline) continue;
+    // The transport gives up slightly earlier, and its error has the cause.
+    if (Now() < timeout_at + kFailureCheckInterval) continue;
     return unreachable(pending.front(),
                        Status(StatusCode::kTimeout, "timed out; check that it is running"));
   }
@@ -143,8 +156,10 @@ Status JobNetwork::GreetNeighbors(bool& peer_failed) {
 // neighbors are still connecting. `library` is a PluginId that must match on all ranks.
 Status JobNetwork::SyncStatus(const Status& local, const std::string& library) {
   const std::string payload = local.ok() ? kOkPrefix + library : kErrorPrefix + local.message();
+  // A rank that times out in GreetNeighbors must still find the others here.
+  const TimePoint deadline = Now() + config_.start_timeout + 3 * kFailureCheckInterval;
   const Result<RendezvousResult> result =
-      group_.store->Rendezvous(rank_, group_.layout.size(), payload, Now() + config_.start_timeout);
+      group_.store->Rendezvous(rank_, group_.layout.size(), payload, deadline);
   if (!local.ok()) return local;
   if (!result) return result.error();
   const std::string& first = result->payloads.front();

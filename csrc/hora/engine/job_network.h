@@ -48,6 +48,7 @@ class JobNetwork {
   Status OpenLibrary();
   Status ConnectAll();
   Status ShareOutboxes();
+  std::vector<int> PeersToGreet() const;
   Status GreetNeighbors(bool& peer_failed);
   std::string FailureKey() const;  // the store key for a rank's connection error
   Status SyncStatus(const Status& local, const std::string& library = "");

@@ -51,6 +51,7 @@ struct JobGroup {
   std::shared_ptr<Store> store;
   std::shared_ptr<TcpTransport> transport;
   std::uint64_t generation = 0;
+  bool is_recovery = false;  // set by the caller: an elastic job is forming again
 };
 
 // Performs the rendezvous at the store, forms this host's group and opens the transport. Blocks

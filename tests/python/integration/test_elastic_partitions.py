@@ -58,3 +58,12 @@ def test_one_of_two_mutually_unreachable_hosts_continues(cut_off):
     assert code == 0, err
     checksum_job.check(out, [0, 1], 2)
     assert "h3 is lost with ranks 2, 3: it and h2 cannot reach each other" in err
+
+
+def test_job_continues_if_the_first_connection_between_two_hosts_fails(three, cut_off):
+    """Both hosts reach h1, their only neighbor in the control tree, so the job starts."""
+    assert three.run("h3", LOSE_WAY.format(2).split())[0] == 0
+    code, out, err = cut_off("h1:1,h2:1,h3:1", "true", 2)
+    assert code == 0, err
+    checksum_job.check(out, [0, 1], 2)
+    assert "h3 is lost with rank 2: it and h2 cannot reach each other" in err

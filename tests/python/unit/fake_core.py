@@ -208,7 +208,16 @@ class FakeCore:
     # --- The hora._core interface ---
 
     def init(
-        self, topology, rendezvous, key, listen_fd, store="", job_id="", interfaces=(), check=None
+        self,
+        topology,
+        rendezvous,
+        key,
+        listen_fd,
+        store="",
+        job_id="",
+        interfaces=(),
+        check=None,
+        is_recovery=False,
     ):
         if self.fail_init is not None:
             raise self.fail_init

@@ -121,6 +121,9 @@ struct TlsSession::Callbacks {
         SSL_CTX_set_num_tickets(context.get(), 0) != 1) {
       return nullptr;
     }
+    // A system may prefer a curve that makes each handshake many times slower. If it forbids these
+    // two, its own list stays in effect.
+    if (SSL_CTX_set1_groups_list(context.get(), "X25519:P-256") != 1) ERR_clear_error();
     SSL_CTX_set_options(context.get(), SSL_OP_NO_TICKET | SSL_OP_NO_RENEGOTIATION);
     SSL_CTX_set_session_cache_mode(context.get(), SSL_SESS_CACHE_OFF);
     SSL_CTX_set_psk_use_session_callback(context.get(), &UseSession);
