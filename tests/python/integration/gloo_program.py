@@ -95,6 +95,11 @@ observed["direct"] = {"sum": total.item(), "is_gloo": isinstance(direct, dist.Pr
 cuda_only = dist.new_group(backend="cuda:gloo")
 observed["cuda:gloo"] = {"class": type(cuda_only._get_backend(torch.device("cuda"))).__name__}
 
+# The members of a subgroup check each other only if hora does not serve the default group.
+store = dist.PrefixStore("second", dist.distributed_c10d._get_default_store())
+destroy()
+os.environ["HORA_REPLACE_GLOO"] = "0"
+dist.init_process_group("gloo", store=store, rank=RANK, world_size=3, timeout=TIMEOUT)
 for case, without_switch in (("rank 0 on Gloo", 0), ("rank 2 on Gloo", 2)):
     os.environ["HORA_REPLACE_GLOO"] = "0" if without_switch == RANK else "1"
     observe(case, dist.new_group(timeout=TIMEOUT))

@@ -82,6 +82,7 @@ def main(rank, store):
     total()
     assert (count("task"), count("fd"), store.num_keys()) == before
     assert resident_kb() - memory < 200 * 100
+    total()  # the first use by any rank starts a thread on all ranks
     assert [total(group) for group in groups[-4:]] == [3, 3, 1 if rank == 2 else 2, 3]
 """
     run(tmp_path, main, [0, 0, 0], backend)
