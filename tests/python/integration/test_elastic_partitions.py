@@ -30,7 +30,7 @@ def cut_off(three: Hosts, tmp_path: Path) -> Iterator[Run]:
 
     def run(hosts: str, program: str, ranks: int, heartbeat: str = "0.5") -> tuple[int, str, str]:
         limits = ("--min-np", "2", "--heartbeat", heartbeat, "--start-timeout", "3")
-        argv = checksum_job.program(tmp_path, ranks, {"2 5": f"run {program}"})
+        argv = checksum_job.program(tmp_path, ranks, {"2 5": f"run {program}"} if program else {})
         launcher = three.horarun("--no-prefix", "-H", hosts, *limits, *argv)
         return three.run("h1", launcher, DEADLINE_S, {"OMP_NUM_THREADS": "1"})
 
@@ -63,7 +63,7 @@ def test_one_of_two_mutually_unreachable_hosts_continues(cut_off):
 def test_job_continues_if_the_first_connection_between_two_hosts_fails(three, cut_off):
     """Both hosts reach h1, their only neighbor in the control tree, so the job starts."""
     assert three.run("h3", LOSE_WAY.format(2).split())[0] == 0
-    code, out, err = cut_off("h1:1,h2:1,h3:1", "true", 2)
+    code, out, err = cut_off("h1:1,h2:1,h3:1", "", 2)
     assert code == 0, err
     checksum_job.check(out, [0, 1], 2)
-    assert "h3 is lost with rank 2: it and h2 cannot reach each other" in err
+    assert "h3 is lost with ranks 2: it and h2 cannot reach each other" in err
