@@ -13,8 +13,8 @@
 namespace hora {
 namespace {
 
-// No chunk starts while the running chunks hold this many bytes. The window bounds the scratch
-// memory, and limits the throughput to one window per round trip.
+// No chunk starts while the running chunks hold the endpoint's window, or at most this. The window
+// bounds the scratch memory, and limits the throughput to one window per round trip.
 constexpr std::uint64_t kRunnerWindowBytes = 16 * kMiB;
 // The oldest call may run this many chunks regardless of the window. The oldest chunk of the group
 // therefore runs on every rank, which prevents deadlocks.
@@ -148,10 +148,11 @@ class CollectiveRunner::State {
       }
     }
     unstarted_.clear();
+    const std::uint64_t window = std::min(kRunnerWindowBytes, endpoint_.window_bytes());
     while (!waiting_.empty()) {
       const CallIterator call = waiting_.front();
       const bool is_guaranteed = call == calls_.begin() && call->running.size() < kGuaranteedChunks;
-      if (window_bytes_ >= kRunnerWindowBytes && !is_guaranteed) break;
+      if (window_bytes_ >= window && !is_guaranteed) break;
       StartChunk(call);
       if (call->is_fully_started()) waiting_.pop_front();
     }

@@ -31,8 +31,8 @@ Result<T> Channel::CheckResult(Result<T> result) const {
   return result;
 }
 
-Result<std::size_t> Channel::Write(std::span<const std::byte> bytes) {
-  return CheckResult(bytes.empty() ? 0 : records_->Write(socket_.get(), bytes));
+Result<std::size_t> Channel::Write(std::span<const std::byte> bytes, bool continues) {
+  return CheckResult(bytes.empty() ? 0 : records_->Write(socket_.get(), bytes, continues));
 }
 
 Result<std::size_t> Channel::Read(std::span<std::byte> into) {

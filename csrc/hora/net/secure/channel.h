@@ -37,7 +37,8 @@ class Channel {
 
   // Returns the number of leading bytes accepted, or 0 if the call would block. The next call must
   // start with the remaining bytes, because a record header that covers them may have been sent.
-  Result<std::size_t> Write(std::span<const std::byte> bytes);
+  // `continues` promises another Write, with whose bytes these may share a packet.
+  Result<std::size_t> Write(std::span<const std::byte> bytes, bool continues = false);
   // Returns the number of bytes read, or 0 if the call would block. Data is returned only after its
   // record is verified, except with kChecksum, where a later call reports a corrupted record.
   Result<std::size_t> Read(std::span<std::byte> into);

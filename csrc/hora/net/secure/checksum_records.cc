@@ -36,7 +36,7 @@ Header EncodeHeader(const RecordHeader& record) {
 
 class ChecksumWriter {
  public:
-  Result<std::size_t> Write(int fd, std::span<const std::byte> bytes) {
+  Result<std::size_t> Write(int fd, std::span<const std::byte> bytes, bool continues) {
     std::size_t taken = 0;
     while (!bytes.empty()) {
       if (payload_left_ == 0) Begin(bytes.first(std::min(bytes.size(), kChecksumPayload)));
@@ -45,7 +45,7 @@ class ChecksumWriter {
           iovec{header_.data() + header_.size() - header_left_, header_left_},
           iovec{const_cast<std::byte*>(payload.data()), payload.size()}};
       Result<std::size_t> sent =
-          SendSome(fd, std::span(buffers).subspan(header_left_ == 0 ? 1 : 0));
+          SendSome(fd, std::span(buffers).subspan(header_left_ == 0 ? 1 : 0), continues);
       // Report the accepted bytes first; the next call gets the same error from the socket.
       if (!sent && taken == 0) return sent;
       if (!sent || *sent == 0) break;
@@ -155,8 +155,8 @@ class ChecksumReader {
 
 class ChecksumRecords final : public Channel::Records {
  public:
-  Result<std::size_t> Write(int fd, std::span<const std::byte> bytes) override {
-    return writer_.Write(fd, bytes);
+  Result<std::size_t> Write(int fd, std::span<const std::byte> bytes, bool continues) override {
+    return writer_.Write(fd, bytes, continues);
   }
   Result<std::size_t> Read(int fd, std::span<std::byte> into) override {
     return reader_.Read(fd, into);

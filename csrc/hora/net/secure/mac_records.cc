@@ -44,7 +44,7 @@ class MacRecords final : public Channel::Records {
   MacRecords(Authenticator outgoing, Authenticator incoming)
       : out_signer_(std::move(outgoing)), in_signer_(std::move(incoming)) {}
 
-  Result<std::size_t> Write(int fd, std::span<const std::byte> bytes) override {
+  Result<std::size_t> Write(int fd, std::span<const std::byte> bytes, bool /*continues*/) override {
     std::size_t taken = 0;
     while (!bytes.empty()) {
       while (!bytes.empty() && out_.room() >= kMacPayload + kOverhead) {

@@ -16,7 +16,8 @@ namespace hora {
 class Channel::Records {
  public:
   virtual ~Records() = default;
-  virtual Result<std::size_t> Write(int fd, std::span<const std::byte> bytes) = 0;
+  virtual Result<std::size_t> Write(int fd, std::span<const std::byte> bytes,
+                                    bool continues = false) = 0;
   virtual Result<std::size_t> Read(int fd, std::span<std::byte> into) = 0;
   virtual Result<bool> Flush(int fd) = 0;
   virtual bool HasUnread() const = 0;

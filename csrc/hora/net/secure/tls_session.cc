@@ -214,7 +214,7 @@ Result<Handshake::Progress> TlsSession::Advance(int fd) {
   return Handshake::Progress::kDone;
 }
 
-Result<std::size_t> TlsSession::Write(int fd, std::span<const std::byte> bytes) {
+Result<std::size_t> TlsSession::Write(int fd, std::span<const std::byte> bytes, bool continues) {
   const std::lock_guard lock(mutex_);
   std::size_t taken = 0;
   // A batch starts only in an empty buffer, which bounds the size of the buffer.
@@ -223,7 +223,7 @@ Result<std::size_t> TlsSession::Write(int fd, std::span<const std::byte> bytes) 
     const auto batch = bytes.subspan(taken, std::min(bytes.size() - taken, kTlsBatchBytes));
     write_failure_ = Encrypt(batch);
     if (write_failure_.ok()) taken += batch.size();
-    sent = Send(fd);
+    sent = Send(fd, continues || taken < bytes.size());
   }
   // Report the accepted bytes first; the next call gets the same error.
   if (!sent && taken == 0) return Fail(std::move(sent.error()));
@@ -259,9 +259,9 @@ Result<std::size_t> TlsSession::Read(int fd, std::span<std::byte> into) {
   return into.size() - rest.size();
 }
 
-Result<bool> TlsSession::Send(int fd) {
+Result<bool> TlsSession::Send(int fd, bool continues) {
   if (!write_failure_.ok()) return Fail(write_failure_);
-  return out_.SendTo(fd);
+  return out_.SendTo(fd, continues);
 }
 
 // Fills `in_`, which must be empty. Enlarges it first if the previous call filled it completely.

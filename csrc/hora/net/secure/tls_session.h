@@ -36,7 +36,8 @@ class TlsSession final : public Channel::Records {
   // Continues the handshake. The other methods may be called once it has returned kDone.
   Result<Handshake::Progress> Advance(int fd);
 
-  Result<std::size_t> Write(int fd, std::span<const std::byte> bytes) override;
+  Result<std::size_t> Write(int fd, std::span<const std::byte> bytes,
+                            bool continues = false) override;
   Result<std::size_t> Read(int fd, std::span<std::byte> into) override;
   Result<bool> Flush(int fd) override;
   bool HasUnread() const override { return has_unread_.load(std::memory_order_relaxed); }
@@ -46,7 +47,7 @@ class TlsSession final : public Channel::Records {
 
   TlsSession(SecretKey key, std::uint64_t records_per_key);
 
-  Result<bool> Send(int fd);
+  Result<bool> Send(int fd, bool continues = false);
   Result<std::size_t> Receive(int fd);
   Status Encrypt(std::span<const std::byte> bytes);
   std::size_t Decrypt(int fd, std::span<std::byte> into);

@@ -44,9 +44,9 @@ class FixedBuffer {
   }
 
   // Sends the buffered bytes. Returns true if all were sent, false if the socket is full.
-  Result<bool> SendTo(int fd) {
+  Result<bool> SendTo(int fd, bool continues = false) {
     while (!empty()) {
-      Result<std::size_t> sent = SendSome(fd, held());
+      Result<std::size_t> sent = SendSome(fd, held(), continues);
       if (!sent) return Fail(std::move(sent.error()));
       if (*sent == 0) return false;
       Drop(*sent);

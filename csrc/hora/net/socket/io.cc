@@ -34,19 +34,18 @@ Result<std::size_t> Transfer(Call call, std::span<const iovec> buffers) {
 
 }  // namespace
 
-Result<std::size_t> SendSome(int fd, std::span<const iovec> buffers) {
-  return Transfer(
-      [fd](const msghdr& message) { return sendmsg(fd, &message, MSG_NOSIGNAL | MSG_DONTWAIT); },
-      buffers);
+Result<std::size_t> SendSome(int fd, std::span<const iovec> buffers, bool continues) {
+  const int flags = MSG_NOSIGNAL | MSG_DONTWAIT | (continues ? MSG_MORE : 0);
+  return Transfer([=](const msghdr& message) { return sendmsg(fd, &message, flags); }, buffers);
 }
 
 Result<std::size_t> ReceiveSome(int fd, std::span<const iovec> buffers) {
   return Transfer([fd](msghdr& message) { return recvmsg(fd, &message, MSG_DONTWAIT); }, buffers);
 }
 
-Result<std::size_t> SendSome(int fd, std::span<const std::byte> bytes) {
+Result<std::size_t> SendSome(int fd, std::span<const std::byte> bytes, bool continues) {
   const iovec buffer{const_cast<std::byte*>(bytes.data()), bytes.size()};
-  return SendSome(fd, std::span(&buffer, 1));
+  return SendSome(fd, std::span(&buffer, 1), continues);
 }
 
 Result<std::size_t> ReceiveSome(int fd, std::span<std::byte> into) {

@@ -15,9 +15,10 @@ namespace hora {
 // These functions return the number of bytes transferred, or 0 if the call would block, and never
 // raise SIGPIPE. End of stream and all errors are kPeerFailed and do not name the peer. The buffers
 // must hold at least one byte.
-Result<std::size_t> SendSome(int fd, std::span<const iovec> buffers);
+// With `continues`, the kernel holds a partial packet back for the next send.
+Result<std::size_t> SendSome(int fd, std::span<const iovec> buffers, bool continues = false);
 Result<std::size_t> ReceiveSome(int fd, std::span<const iovec> buffers);
-Result<std::size_t> SendSome(int fd, std::span<const std::byte> bytes);
+Result<std::size_t> SendSome(int fd, std::span<const std::byte> bytes, bool continues = false);
 Result<std::size_t> ReceiveSome(int fd, std::span<std::byte> into);
 
 // Returns the poll(2) timeout for `deadline`: rounded up, not negative and at most one hour.

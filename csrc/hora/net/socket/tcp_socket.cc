@@ -4,6 +4,7 @@
 #include <poll.h>
 
 #include <algorithm>
+#include <array>
 #include <cerrno>
 #include <cstring>
 #include <ctime>
@@ -183,6 +184,16 @@ Result<UniqueFd> BeginDial(const SocketAddress& to, const SocketAddress& from) {
   UniqueFd fd = BeginConnect(to, from);
   if (!fd.valid()) return Fail(DialError(to, errno));
   return fd;
+}
+
+Duration MinRoundTrip(int fd) {
+  // The kernel's tcp_info has more fields than that of the C library.
+  constexpr std::size_t kMinRttIndex = 37;
+  std::array<std::uint32_t, kMinRttIndex + 1> info{};
+  socklen_t bytes = sizeof(info);
+  const bool is_known = getsockopt(fd, IPPROTO_TCP, TCP_INFO, info.data(), &bytes) == 0 &&
+                        info[kMinRttIndex] != UINT32_MAX;
+  return std::chrono::microseconds(is_known ? info[kMinRttIndex] : 0);
 }
 
 Status EndDial(int fd, const SocketAddress& to) {

@@ -32,6 +32,9 @@ class TcpListener {
 // Errors start with the address and give the reason of the last attempt.
 Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_refused = true);
 
+// Returns the shortest round trip that the kernel has measured on a connection; zero if unknown.
+Duration MinRoundTrip(int fd);
+
 // The two halves of one attempt that does not block: call EndDial once the socket is writable. The
 // socket is bound to `from` if that is set. Errors are those of DialError.
 Result<UniqueFd> BeginDial(const SocketAddress& to, const SocketAddress& from);

@@ -51,7 +51,9 @@ void FrameConnection::Transfer() {
 Result<bool> FrameConnection::Write() {
   while (has_output()) {
     const bool is_direct = out_.empty();
-    const Result<std::size_t> taken = channel_.Write(is_direct ? direct_out_ : out_.held());
+    const Result<std::size_t> taken =
+        is_direct ? channel_.Write(direct_out_)
+                  : channel_.Write(out_.held(), /*continues=*/!direct_out_.empty());
     if (!taken) return Fail(taken.error());
     if (*taken == 0) return false;
     transferred_ += *taken;

@@ -146,6 +146,16 @@ void LinkTable::Watch(TransportContext& context, int peer) {
   Activate(link);
 }
 
+// A few chunks keep an interface or a thread busy. A long round trip needs its bandwidth-delay
+// product, here twice that of 100 Gbit/s.
+std::uint64_t LinkTable::WindowBytes() const {
+  constexpr std::uint64_t kChunksInFlight = 3, kBytesPerNanosecond = 25;
+  const auto threads = static_cast<std::size_t>(pool_ == nullptr ? 1 : pool_->size());
+  const auto round_trip_ns = static_cast<std::uint64_t>(resources_.round_trip.count());
+  return std::max(kChunksInFlight * kChunkBytes * std::max(threads, interfaces_),
+                  round_trip_ns * kBytesPerNanosecond);
+}
+
 void LinkTable::HandleConnections(Connector::Results results) {
   for (auto& [key, channel] : results.accepted) {
     PeerLink& link = LinkTo(key.peer, key.plane);

@@ -31,6 +31,7 @@ class LinkTable {
   void Cancel(TransportContext& context, std::uint64_t operation);
   void Retire(TransportContext& context, std::uint64_t operation);
   void Watch(TransportContext& context, int peer);
+  std::uint64_t WindowBytes() const;
 
   void HandleConnections(Connector::Results results);
   void HandleEvents(const ConnectionKey& key, std::uint32_t epoll_events);

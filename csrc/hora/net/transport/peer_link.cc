@@ -13,6 +13,7 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/net/socket/io.h"
+#include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
 namespace {
@@ -129,6 +130,7 @@ void PeerLink::HandleAccepted(std::uint16_t index, Channel channel) {
 void PeerLink::Attach(Stripe& stripe, Channel channel) {
   setsockopt(channel.fd(), IPPROTO_TCP, TCP_NOTSENT_LOWAT, &kMaxUnsentBytes,
              sizeof(kMaxUnsentBytes));
+  resources_.round_trip = std::max(resources_.round_trip, MinRoundTrip(channel.fd()));
   resources_.close_on_fork.Add(channel.fd());
   stripe.connection = std::make_unique<FrameConnection>(std::move(channel));
   if (KeyOf(stripe).stripe > 0) --resources_.free_stripes;

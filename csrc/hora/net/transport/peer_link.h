@@ -33,6 +33,7 @@ struct LinkResources {
   ContextTable contexts{};
   Outboxes outboxes{};
   int free_stripes = 24;  // limits the descriptors of a process with many peers
+  Duration round_trip{};  // the longest of all connections, without queueing
   // These are for the transport's thread, which is woken if `needs_thread` is set.
   std::vector<DialRequest> dial_requests{};
   bool needs_thread = false;

@@ -68,6 +68,7 @@ class TcpTransport::Loop {
   void Flush() {
     if (has_work_.load()) WithLinksAndFlush([](LinkTable&) {});
   }
+  std::uint64_t window_bytes() const { return window_bytes_.load(std::memory_order_relaxed); }
   bool Progress(bool waits_for_lock);
   void HandOverWork();
   void ChangePollers(int change);
@@ -98,6 +99,7 @@ class TcpTransport::Loop {
   std::condition_variable links_ended_;
   std::atomic<bool> has_work_{false};
   std::atomic<bool> has_requests_{false};
+  std::atomic<std::uint64_t> window_bytes_{0};
 
   std::mutex polling_mutex_;
   int pollers_ HORA_GUARDED_BY(polling_mutex_) = 0;
@@ -152,6 +154,7 @@ void TcpTransport::Loop::Unlock(std::unique_lock<std::mutex> lock) {
     links_ended_.notify_all();
   }
   if (has_work_.load() != links_.has_work()) has_work_.store(links_.has_work());
+  window_bytes_.store(links_.WindowBytes(), std::memory_order_relaxed);
   const bool needs_thread = std::exchange(links_.resources().needs_thread, false);
   const auto callbacks = links_.resources().contexts.TakeCallbacks();
   lock.unlock();
@@ -322,6 +325,8 @@ class TcpTransport::TcpEndpoint final : public Endpoint {
   void TakeCompletions(std::vector<Completion>& completions) override {
     context_->completions.Take(completions);
   }
+
+  std::uint64_t window_bytes() const override { return loop_.window_bytes(); }
 
   void Watch(int peer) override {
     loop_.WithLinksAndFlush([&](LinkTable& links) { links.Watch(*context_, peer); });

@@ -66,6 +66,11 @@ class Endpoint {
   // Appends the completions since the last call.
   virtual void TakeCompletions(std::vector<Completion>& completions) = 0;
 
+  // Returns how many bytes a caller must keep in flight to fill the links. More than that only
+  // makes its buffers leave the processor's cache. The estimate grows as connections open. One
+  // load.
+  virtual std::uint64_t window_bytes() const { return UINT64_MAX; }
+
   // Connects to `peer` and exchanges heartbeats with it while this endpoint is open. The transport
   // fails a watched peer that stays silent for the heartbeat timeout.
   virtual void Watch(int peer) = 0;
