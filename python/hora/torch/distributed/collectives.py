@@ -155,7 +155,8 @@ class Collectives:
         if self._communicator is not None:
             self._communicator.abort("has aborted the process group")
             # The other ranks still derive their new groups from the job of the default group.
-            if holder is None and self is torch.distributed.group.WORLD:
+            world: Any = torch.distributed.group.WORLD
+            if holder is None and self is world:
                 holder = self._communicator.hold_job()
         self.shutdown()
         self._job_holder = holder

@@ -199,7 +199,7 @@ class Communicator:
         if spec.lineage is None or self not in self._active or os.getpid() != self._pid:
             return None
         alone = spec.subgroup([spec.rank], spec.store, timedelta(seconds=spec.timeout_s), "alone")
-        return alone and Communicator(alone)
+        return None if alone is None else Communicator(alone)
 
     def _wait_for_gpu(self) -> None:
         deadline = time.monotonic() + self._spec.timeout_s
