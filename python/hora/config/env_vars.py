@@ -346,7 +346,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
     "Several hosts": (
         Variable("HORA_NETWORK_INTERFACES", "the interface that routes to the other hosts",
                  "names or networks, as in `eth0,10.0.0.0/8`",
-                 "the job uses the first interface that is up", parse_interfaces,
+                 "the job uses every such interface that is up", parse_interfaces,
                  _check_interfaces),
         _engine(_choice("HORA_BACKEND", "tcp", _BACKENDS,
                         "the backend between hosts; with `flat-`, between all ranks")

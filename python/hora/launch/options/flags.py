@@ -80,8 +80,8 @@ NETWORK = (
             "security of negotiation messages and heartbeats: tls encrypts them; mac only "
             "authenticates them", "MODE"),
     Setting(("--network-interfaces", "--network-interface"), "HORA_NETWORK_INTERFACES",
-            "interfaces or networks to listen on, as in eth0,10.0.0.0/8; each host uses the first "
-            "one that is up (default: the route to the other hosts)", "LIST"),
+            "interfaces or networks to listen on, as in eth0,10.0.0.0/8; each host uses every one "
+            "that is up (default: the route to the other hosts)", "LIST"),
 )  # fmt: skip
 CPUS = (
     Setting(("--bind-to",), "HORA_BIND_TO",
