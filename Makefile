@@ -142,7 +142,7 @@ asan: $(SETUP) ## Run the C++ tests under AddressSanitizer and UndefinedBehavior
 asan-ci: DEVICES := Nccl|Staged|Device|Gpu
 asan-ci: build-asan-ci ## Run only the network and device tests of asan
 	ctest --preset asan \
-	  -R '^(wire|net|control|membership|cuda|parameter_server)/|^collectives/.*(Tcp|$(DEVICES))|^engine/.*(Hosts|Unauthenticated|$(DEVICES))'
+	  -R '^(wire|net|control|membership|cuda|parameter_server)/|^collectives/.*(Tcp|NetworkBackend|$(DEVICES))|^engine/.*(Hosts|DirectCalls|Unauthenticated|$(DEVICES))'
 
 build-asan-ci: $(SETUP)
 	tools/configure_asan.sh

@@ -293,7 +293,7 @@ ELSEWHERE = {
         test_hosts_failures.py::test_killed_agent_fails_the_ranks_of_the_other_host""",
     "B21 a rank that is stopped for too long": """
         test_elastic.py::test_every_sample_counts_once_despite_failures
-        PeerNetworkTest.StaleGenerationIsRejectedByBothEnds""",
+        TcpTransportDialTest.StaleGenerationIsRejected""",
     "B25 a slow rank": """
         test_failures.py::test_stall_is_reported_by_every_rank_and_ends""",
     "B26 a port that is taken": """
@@ -308,7 +308,7 @@ ELSEWHERE = {
         RendezvousStateTest.RankOutOfRangeFailsAll
         HostGroup.TimeoutNamesMissingRanks""",
     "B30 a process of an earlier job": """
-        PeerNetworkTest.UnauthenticatedConnectionsDoNotDelayRanks""",
+        TcpTransportDialTest.UnauthenticatedConnectionsDoNotDelayRanks""",
     "B31 invalid environment variables": """
         test_hosts_failures.py::test_invalid_setting_is_named_on_all_ranks
         test_bootstrap.py::test_invalid_torchrun_variable_is_named""",
