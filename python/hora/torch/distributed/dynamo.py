@@ -7,6 +7,7 @@ that DDP's C++ reducer calls. The marks here cost nothing per call, unlike the w
 
 from __future__ import annotations
 
+import functools
 import importlib
 import inspect
 from collections.abc import Callable
@@ -29,6 +30,7 @@ def never_compile(function: _Function) -> _Function:
     return function
 
 
+@functools.cache
 def never_compile_methods(*classes: type) -> None:
     """Applies ``never_compile`` to the Python methods of ``classes``, including inherited ones.
 
