@@ -327,6 +327,7 @@ void Negotiator::ReportReadiness() {
 
 Status Negotiator::Apply(Agreement agreement) {
   sequence_ = agreement.sequence;
+  const std::size_t first = actions_.execute.size();
   if (!table_.AgreeSlots(agreement.cached)) {
     return Violation("it agrees on a cache slot that was not reported ready");
   }
@@ -345,6 +346,7 @@ Status Negotiator::Apply(Agreement agreement) {
   }
   actions_.agreement_ends.push_back({actions_.execute.size(), actions_.send.size()});
   if (!table_.joined().empty()) RenewJoin();
+  RenewCalls(std::span(actions_.execute).subspan(first));
   return Status::Ok();
 }
 

@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <optional>
+#include <span>
 #include <string>
 #include <vector>
 
@@ -152,6 +153,7 @@ class Negotiator {
   void EndJoin();
   void RenewJoin();
 
+  void RenewCalls(std::span<const ReadyOp> agreed);
   void ReportStall(const PendingSubmissions::Record& record, std::uint32_t probe, TimePoint now);
   void HandleStallReport(StallReport report, TimePoint now);
   void AdvanceStalls(TimePoint now);

@@ -34,6 +34,16 @@ void Negotiator::On(int, StallSummary summary, TimePoint now) {
   actions_.stalled.push_back(std::move(summary));
 }
 
+// The calls of a torch.distributed group run in order, so the timer of a call starts when the
+// previous call is agreed. Otherwise a rank that runs ahead would add up the delays of its peers.
+void Negotiator::RenewCalls(std::span<const ReadyOp> agreed) {
+  if (pending_.size() == 0 && stalls_.size() == 0) return;
+  const auto is_call = [](const ReadyOp& each) { return each->name.starts_with(kCallNamePrefix); };
+  if (std::ranges::none_of(agreed, is_call)) return;
+  pending_.RenewWithPrefix(kCallNamePrefix, now_);
+  stalls_.CloseCasesWithPrefix(kCallNamePrefix);
+}
+
 void Negotiator::Tick(TimePoint now) {
   if (failed() || closed()) return;
   now_ = now;

@@ -1,6 +1,7 @@
 #include "hora/negotiation/pending_submissions.h"
 
 #include <algorithm>
+#include <utility>
 
 namespace hora {
 
@@ -53,6 +54,17 @@ void PendingSubmissions::Renew(const std::string& name, TimePoint now) {
   if (index < 0) return;
   Unlink(index);
   Append(index, now);
+}
+
+// Skipping the recent records keeps a burst of agreements from taking quadratic time.
+void PendingSubmissions::RenewWithPrefix(std::string_view prefix, TimePoint now) {
+  const TimePoint recent = now - std::chrono::milliseconds(1);
+  for (int next = oldest_; next >= 0 && records_[Index(next)].since < recent;) {
+    const int index = std::exchange(next, records_[Index(next)].newer);
+    if (!records_[Index(index)].name.starts_with(prefix)) continue;
+    Unlink(index);
+    Append(index, now);
+  }
 }
 
 TensorEntry* PendingSubmissions::TakeSlot(int slot) { return TakeRecord(InSlot(slot)); }

@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <string>
+#include <string_view>
 #include <unordered_map>
 #include <vector>
 
@@ -41,6 +42,8 @@ class PendingSubmissions {
   void SlotEvicted(int slot);                            // indexes the record by name instead
   // Resets the submission time of an uncached operation to `now`, if it is pending.
   void Renew(const std::string& name, TimePoint now);
+  // Does the same for all operations whose name has the prefix, except for very recent ones.
+  void RenewWithPrefix(std::string_view prefix, TimePoint now);
   const Record* Find(const std::string& name, int slot) const;
   void Clear();
 

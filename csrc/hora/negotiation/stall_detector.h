@@ -5,6 +5,7 @@
 #include <map>
 #include <optional>
 #include <string>
+#include <string_view>
 #include <utility>
 #include <vector>
 
@@ -49,6 +50,9 @@ class StallDetector {
 
   void CloseCase(const std::string& name) {
     if (!cases_.empty()) cases_.erase(name);
+  }
+  void CloseCasesWithPrefix(std::string_view prefix) {
+    std::erase_if(cases_, [prefix](const auto& each) { return each.first.starts_with(prefix); });
   }
   void Clear() { cases_.clear(); }
   std::size_t size() const { return cases_.size(); }

@@ -1,5 +1,6 @@
 #include <gtest/gtest.h>
 
+#include "hora/negotiation/error_format.h"
 #include "hora/negotiation/negotiator.h"
 #include "negotiation/negotiator_tree.h"
 
@@ -82,6 +83,40 @@ TEST(Stall, ShortTimeoutAppliesBehindAnOlderOperation) {
   tree.Submit(1, Allreduce("old"));
   tree.Submit(1, request);
   tree.Advance(milliseconds(1001));
+  EXPECT_EQ(tree.outcome(1).failure.ranks(), RankSet::Of(0));
+}
+
+Request NumberedCall(int number) {
+  return Allreduce(std::string(kCallNamePrefix) + std::to_string(number) + ">");
+}
+
+TEST(Stall, TimerOfACallStartsWhenThePreviousCallIsAgreed) {
+  for (const int ahead : {0, 1}) {
+    for (const Duration step : {seconds(4), seconds(20)}) {
+      NegotiatorTree tree(2, Limits(seconds(10), /*abort=*/seconds(30)));
+      for (int call = 0; call <= 10; ++call) tree.Submit(ahead, NumberedCall(call));
+      for (int call = 0; call < 10; ++call) {
+        tree.Advance(step);
+        tree.Submit(1 - ahead, NumberedCall(call));
+        tree.Settle();
+      }
+      EXPECT_EQ(tree.outcome(ahead).executed.size(), 10u);
+      EXPECT_EQ(tree.outcome(ahead).stalled.empty(), step < seconds(10));
+      tree.Advance(seconds(29));
+      EXPECT_EQ(tree.outcome(ahead).failure, Status::Ok());
+      tree.Advance(seconds(2));
+      EXPECT_EQ(tree.outcome(ahead).failure.ranks(), RankSet::Of(1 - ahead));
+    }
+  }
+}
+
+TEST(Stall, AgreedCallsDoNotExtendTheTimeoutOfANamedTensor) {
+  NegotiatorTree tree(2, Limits(seconds(10), /*abort=*/seconds(30)));
+  tree.Submit(1, Allreduce("x"));
+  for (int call = 0; call < 8; ++call) {
+    tree.SubmitEverywhere(NumberedCall(call));
+    tree.Advance(seconds(4));
+  }
   EXPECT_EQ(tree.outcome(1).failure.ranks(), RankSet::Of(0));
 }
 
