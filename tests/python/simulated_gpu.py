@@ -404,4 +404,6 @@ def place_on_hosts(patch: pytest.MonkeyPatch, rank: int, size: int) -> None:
     patch.setattr(
         "hora.membership.rendezvous.rendezvous.host_identity", lambda: f"{2 * rank // size}"
     )
+    # A derived group would keep the hosts of its parent.
+    patch.setattr("hora.torch.distributed.communicator.Job.can_derive", lambda job, spec: False)
     patch.setenv("HORA_NETWORK_INTERFACES", "lo")

@@ -96,6 +96,7 @@ Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& conf
 
 Result<Engine::Owner> Engine::Derive(std::uint64_t key, const std::vector<int>& job_ranks,
                                      Config config, DeviceContext::Open open) const {
+  open = OrCudaPlugin(std::move(open), config);  // the group opens its own device runtime
   config.network = job_->network_config;
   config.autotune.enabled = false;
   const Result<SetPlan> plan = Plan(key | kDerivedKeyBit, job_ranks);
