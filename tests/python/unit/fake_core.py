@@ -247,6 +247,9 @@ class FakeCore:
     def ranks_sharing_cores(self):
         return self.topology().local_size
 
+    def plan_process_sets(self, sets):
+        return sets
+
     def add_process_set(self, ranks):
         assert ranks == sorted(ranks) and ranks not in self.sets.values()
         self._next_set += 1
@@ -421,6 +424,7 @@ class FakeCore:
             "add_process_set", "remove_process_set", "process_sets", "metrics", "pending", "tuning",
             "set_log_level", "start_timeline", "stop_timeline", "compression_errors",
             "set_cuda_callbacks", "choose_device", "chosen_device", "ranks_sharing_cores",
+            "plan_process_sets",
         ):  # fmt: skip
             setattr(module, name, getattr(self, name))
         module.GradientCollector = functools.partial(GradientCollector, self)

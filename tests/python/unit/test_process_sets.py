@@ -93,7 +93,10 @@ def test_a_registered_set_is_not_added_twice(four):
 
 def test_mismatched_registration_raises(four, core):
     def gather(rows, size):
-        other = torch.tensor(list(json.dumps([["add", [0, 3]]]).encode()), dtype=torch.uint8)
+        # The first exchange carries a digest of the request, and the second one the request.
+        is_request = bytes(rows.tolist()).startswith(b"[")
+        text = json.dumps([["add", [0, 3]]]) if is_request else "0" * 16 + "="
+        other = torch.tensor(list(text.encode()), dtype=torch.uint8)
         return [rows, rows, rows, other]
 
     core.gather = gather
