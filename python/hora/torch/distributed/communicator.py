@@ -266,10 +266,11 @@ def _rendezvous(spec: GroupSpec, may_use_gloo: bool = False) -> tuple[Bootstrap,
         return single_rank_bootstrap("c10d"), None
     environ = group_environ(spec.store, spec.rank, spec.size)
     detectors: list[GlooDetector] = []
+    check = spec.check  # the spec will refer to the store, and a cycle would keep both alive
 
     def local_error() -> str:
-        if spec.check is not None:
-            spec.check()
+        if check is not None:
+            check()
         for detector in detectors:
             detector.check()
         return ""
@@ -291,7 +292,7 @@ def _rendezvous(spec: GroupSpec, may_use_gloo: bool = False) -> tuple[Bootstrap,
             f"torch.distributed store failed: {str(error).splitlines()[0]}"
         ) from error
     finally:
-        detectors.clear()  # the detector refers to the store, and a cycle would keep both alive
+        detectors.clear()  # the detector refers to the store too
 
 
 @contextlib.contextmanager
