@@ -196,6 +196,8 @@ class GroupCalls:
         """
     def poll(self) -> None:
         """Releases the tensors of the collectives that have completed."""
+    def raise_late_failure(self) -> None:
+        """Raises the mismatch of a collective that had returned, unless a later call has."""
     def set_p2p_timeout(self, seconds: float) -> None:
         """Sets the timeout of the sends and receives that start from now on."""
     def cancel_receives(self, source: int, tag: int, waited_s: float) -> None:

@@ -81,6 +81,7 @@ void BindC10d(py::module_& module) {
                              [](GroupCalls& calls) { return calls.collectives().cuda_device(); })
       .def("poll",
            [](GroupCalls& calls) { calls.collectives().Poll(calls.collectives().last_number()); })
+      .def("raise_late_failure", [](GroupCalls& calls) { calls.collectives().RaiseLateFailure(); })
       .def(
           "set_p2p_timeout",
           [](GroupCalls& calls, double seconds) { calls.p2p().set_timeout(seconds); },

@@ -190,3 +190,15 @@ def check_that_an_abort_fails_only_its_group() -> None:
     dist.group.WORLD.shutdown()
     dist.all_reduce(tensor := torch.ones(1), group=other)
     assert tensor.item() == other.size()
+
+
+def check_mismatch_of_the_last_call() -> None:
+    """Each rank takes itself for the root, so it only sends, and may return at once."""
+    with pytest.raises(hora.errors.MismatchError, match="broadcast #1"):  # noqa: PT012
+        dist.broadcast(torch.ones(2), dist.get_rank())
+        dist.destroy_process_group()
+    dist.destroy_process_group()
+
+
+def count_descriptors() -> int:
+    return len(os.listdir("/proc/self/fd"))

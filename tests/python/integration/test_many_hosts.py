@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import subprocess
 import sys
 import time
@@ -118,3 +119,21 @@ def test_small_broadcasts_do_not_wait_for_a_late_receiver():
         ranks.call(on_rank.broadcast, 1)
         ranks.call_on(range(11), on_rank.broadcast, 1, 20)
         ranks.call_on([11], on_rank.broadcast, 1, 20)
+
+
+def test_destroying_a_group_raises_the_mismatch_of_its_last_call():
+    with job(2) as ranks:
+        ranks.call(on_rank.check_mismatch_of_the_last_call)
+
+
+@pytest.mark.parametrize("backend", ["hora", "gloo"])
+def test_destroyed_group_releases_its_store_without_garbage_collection(backend):
+    with Network(2) as network, fork_ranks(network, [1, 1], {"HORA_REPLACE_GLOO": "1"}) as ranks:
+        ranks.call(gc.disable)
+        descriptors = []
+        for _ in range(3):
+            ranks.call(dist.init_process_group, backend)
+            ranks.call(on_rank.use_new_groups, 1)
+            ranks.call(dist.destroy_process_group)
+            descriptors.append(ranks.call(on_rank.count_descriptors))
+    assert descriptors[2] == descriptors[0]

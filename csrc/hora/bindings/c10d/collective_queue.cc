@@ -147,6 +147,12 @@ void CollectiveQueue::Wait(std::uint64_t number, std::optional<double> timeout_s
   }
 }
 
+void CollectiveQueue::RaiseLateFailure() {
+  if (late_failures_.empty()) return;
+  const Status status = std::exchange(late_failures_, {}).begin()->second;
+  Raise(Error(status, "{} That call had already returned on this rank.", status.message()));
+}
+
 bool CollectiveQueue::Advance(std::uint64_t number, TimePoint deadline) {
   const PendingPtr last = After(number - 1);
   if (last == nullptr || last->number != number) return true;

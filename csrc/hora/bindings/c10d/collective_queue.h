@@ -40,6 +40,8 @@ class CollectiveQueue {
   bool Advance(std::uint64_t number, TimePoint deadline);
   // Returns whether the collectives up to `number` have completed, also on the GPU. Never blocks.
   bool Poll(std::uint64_t number);
+  // Raises the oldest mismatch of a returned collective that no later Wait has raised, if any.
+  void RaiseLateFailure();
 
   std::uint64_t last_number() const { return last_number_; }
   int cuda_device() const { return cuda_device_; }  // -1 until a call uses a GPU

@@ -8,6 +8,7 @@ Methods that PyTorch 2.13 renamed exist under both names.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -21,7 +22,7 @@ from torch._C._distributed_c10d import (
 )
 
 from hora import _core
-from hora.errors import UsageError
+from hora.errors import MismatchError, UsageError
 from hora.torch.distributed import flight_recorder
 from hora.torch.distributed.call_forms import long_form
 from hora.torch.distributed.communicator import Communicator, GroupSpec
@@ -140,7 +141,10 @@ class Collectives:
             self._communicator.apply_timeout()
 
     def shutdown(self) -> None:
-        """Leaves the group. Called by ``destroy_process_group``."""
+        """Leaves the group. Called by ``destroy_process_group``.
+
+        Raises ``MismatchError`` if the ranks disagree on a call that has already returned.
+        """
         self._job_holder = None
         try:
             if self._communicator is not None:
@@ -148,6 +152,7 @@ class Collectives:
         finally:
             self._completions.close()
             self._calls.poll()  # releases the tensors
+        self._calls.raise_late_failure()
 
     def abort(self) -> None:
         """Fails the pending operations on all ranks and shuts the group down."""
@@ -158,7 +163,8 @@ class Collectives:
             world: Any = torch.distributed.group.WORLD
             if holder is None and self is world:
                 holder = self._communicator.hold_job()
-        self.shutdown()
+        with contextlib.suppress(MismatchError):  # the engine has logged it
+            self.shutdown()
         self._job_holder = holder
 
     # --- Collectives -----------------------------------------------------------------------------
