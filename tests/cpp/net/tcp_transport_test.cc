@@ -298,7 +298,8 @@ TEST_P(TcpTransportTest, SmallMessageOvertakesALargeTransferOfAnotherContext) {
   other_a.Send(1, kTag, Over(small));
   const auto poll_until = [&](Port& port, std::uint64_t id) {
     for (const TimePoint deadline = In(seconds(60)); !port.IsDone(id) && Now() < deadline;) {
-      if (!(Rank(0).Progress() | Rank(1).Progress())) YieldCore();
+      const bool has_progressed = Rank(0).Progress();
+      if (!Rank(1).Progress() && !has_progressed) YieldCore();
     }
     port.ExpectOk(id);
   };
