@@ -93,15 +93,18 @@ def test_recovery_does_not_use_pickle(tmp_path, monkeypatch):
 
 
 _DIES_WHILE_IT_CONNECTS = f"""{BARE}
-import os, subprocess
-from hora import add_process_set
+import hora, os, subprocess
 hvd.init()
 if hvd.rank() == 1:
-    argv = ["strace", "-o/dev/null", "-einject=socket:signal=KILL", f"-p{{os.getpid()}}"]
+    fault = "-einject=socket,accept4:signal=KILL"  # either rank may open the connection
+    argv = ["strace", "-f", "-o/dev/null", fault, f"-p{{os.getpid()}}"]
     tracer = subprocess.Popen(argv, stderr=subprocess.PIPE)
     assert b"attached" in tracer.stderr.readline()
 try:
-    add_process_set([0, 1])
+    pair = hora.add_process_set([1, 2])  # these ranks are not connected yet
+    if pair.included():
+        hora.barrier(process_set=pair)
+    hora.barrier()
 except hvd.HoraError as error:
     os.write(1, f"{{type(error).__name__}} {{error}}\\n".encode())
 """
