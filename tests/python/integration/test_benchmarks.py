@@ -58,6 +58,7 @@ def test_interrupted_run_keeps_finished_goals_and_stops_all_ranks(tmp_path):
     earlier = {"case": {"values": {"hora": 1.0}, "unit": "s", "run": "earlier"}}
     target.write_text(json.dumps({"steps": earlier}))
     command = [*GOALS, "H3", "H3", "H1", "--quick", "--output", str(target)]
+    command = ["env", "--default-signal=INT", *command]  # a shell's background job ignores SIGINT
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as run:
         try:
             assert any(line.startswith(("H3 holds", "H3 MISSED")) for line in run.stdout)
