@@ -70,7 +70,11 @@ def round_trips(tables: Tables) -> str:
     """Returns a table with a column for each layout of hosts."""
 
     def cell(row: Row | None) -> str:
-        return f"{row.values['hora']:.1f} / {row.values['Gloo']:.1f} ({ratio(row)})" if row else "–"
+        if row is None:
+            return "–"
+        figures = f"{row.values['hora']:.1f} / {row.values['Gloo']:.1f}"
+        # A call that does not use the network has no meaningful ratio of round trips.
+        return figures if figures.startswith("0.0 ") else f"{figures} ({ratio(row)})"
 
     layouts = [name for name in LAYOUTS if name in tables]
     cases = dict.fromkeys(case for name in layouts for case in tables[name])
