@@ -91,7 +91,8 @@ class Collectives:
         flight_recorder.add_group(number, self)
         register_kernels()
         patch_reducer()
-        never_compile_methods(type(self), EngineWork, CombinedWork, CompletedWork, HandleWork)
+        group_class: type = type(self)
+        never_compile_methods(group_class, EngineWork, CombinedWork, CompletedWork, HandleWork)
 
     @property
     def last_error(self) -> Exception | None:
