@@ -28,6 +28,7 @@ SIGNALS = {
     "stop": signal.SIGSTOP,
 }
 KINDS = (*SIGNALS, "multiple")
+_STRIPES = 6  # extra connections per peer, which open once a backlog happens to be long
 _TIMEOUT_S = 30.0  # for one recovery
 _STEP_S = 0.05  # about one step plus one recovery, so a fault can hit any part of them
 
@@ -63,18 +64,28 @@ class RepeatedFaults:
                 before = self._resource_usage()
                 faults += [self._inject(KINDS[n % len(KINDS)]) for n in range(count)]
                 after = self._resource_usage()
-                print(f"descriptors, threads, KiB: {before}, then {after}", file=self._log)
-                assert after[:2] == before[:2], f"descriptors, threads, KiB: {before}, {after}"
+                usage = f"other descriptors, threads, connections, KiB: {before}, then {after}"
+                print(usage, file=self._log)
+                assert after[:2] == before[:2], usage
+                assert after[2] <= before[2] + _STRIPES * (self._size - 1), usage
                 (self._folder / "stop").touch()
                 assert self._job.wait(_TIMEOUT_S) == 0
                 return faults
             finally:
                 self._job.kill()
 
-    def _resource_usage(self) -> tuple[int, int, int]:
-        """Returns the descriptors, threads and resident KiB of the rank that is never signaled."""
+    def _resource_usage(self) -> tuple[int, int, int, int]:
+        """Measures the rank that is never signaled.
+
+        Returns its descriptors other than established TCP connections, its threads, those
+        connections, and its resident KiB. A leaked connection to a closed peer is not established.
+        """
         rank = psutil.Process(self._group[self._survivor_slot]["pid"])
-        return rank.num_fds(), rank.num_threads(), rank.memory_info().rss >> 10
+        descriptors = set(map(int, os.listdir(f"/proc/{rank.pid}/fd")))
+        sockets = rank.net_connections("tcp")
+        connections = {each.fd for each in sockets if each.status == psutil.CONN_ESTABLISHED}
+        others = descriptors - connections
+        return len(others), rank.num_threads(), len(connections), rank.memory_info().rss >> 10
 
     def _inject(self, kind: str) -> Fault:
         """Injects one fault. "multiple" kills each victim during the previous one's recovery."""
