@@ -4,7 +4,7 @@
         ranks.call(dist.init_process_group, "hora")
         assert ranks.call(dist.get_rank) == [0, 1, 2, 3]
 
-Requests and replies travel over Unix sockets, so they add no traffic to the network under test.
+The ranks receive requests and reply on Unix sockets, which adds no traffic to the tested network.
 """
 
 from __future__ import annotations

@@ -299,7 +299,7 @@ bool LinkTable::AdvanceClose() {
     if (link->is_unused()) link->End(ClosedTransportError());
     if (link->has_ended()) continue;
     have_all_ended = false;
-    // A peer that hears a goodbye no longer accepts a connection on the other plane.
+    // After it has received kGoodbye, a peer refuses new connections on the other plane.
     const PeerLink* const sibling = SiblingOf(*link);
     if (!link->is_leaving() && link->is_flushed() &&
         (sibling == nullptr || sibling->is_flushed())) {

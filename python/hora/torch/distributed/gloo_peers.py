@@ -24,8 +24,8 @@ class MemberUsesGloo(Declined):
 class GlooDetector:
     """Looks for members that use Gloo while this rank waits in the rendezvous.
 
-    Such a member notifies nobody, and a store cannot wait for one of two keys. The detector
-    therefore polls, at growing intervals.
+    The detector polls at growing intervals, because such a member sends no notification and a store
+    cannot wait for either of two keys.
     """
 
     def __init__(
