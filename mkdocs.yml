@@ -80,6 +80,7 @@ nav:
       - Process sets: concepts/process-sets.md
       - Threading: concepts/threading.md
       - Security: concepts/security.md
+      - Patches: concepts/patches.md
       - Gloo and MPI: concepts/plugins.md
       - GPU internals: concepts/gpus.md
       - Host staging: concepts/host-staging.md

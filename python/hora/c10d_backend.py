@@ -7,12 +7,12 @@ therefore runs in every PyTorch program, and imports the engine only when a grou
 from __future__ import annotations
 
 import contextlib
-import functools
 import importlib
 import os
-import sys
-import warnings
 from typing import Any
+
+from hora.torch_patches.elastic_init import patch_init_process_group
+from hora.torch_patches.plugin_table import patch_plugin_table
 
 NAME = "hora"
 
@@ -25,49 +25,14 @@ def register() -> None:
     with contextlib.suppress(Exception):  # PyTorch may be built without torch.distributed
         backends: Any = importlib.import_module("torch.distributed").Backend
         if not hasattr(backends, NAME.upper()):
-            if not hasattr(backends, "_ensure_backend_registered"):  # before PyTorch 2.14
-                backends._plugins = _PluginTable(backends._plugins)
+            patch_plugin_table(backends)
             backends.register_backend(
                 NAME, _create_group, extended_api=True, devices=["cpu", "cuda"]
             )
         if os.environ.get("HORA_REPLACE_GLOO") or os.environ.get("HORA_BACKEND") == NAME:
-            importlib.import_module("hora.replace_gloo").install()
+            importlib.import_module("hora.torch_patches.replace_gloo").install()
         if "HORA_ELASTIC_TIMEOUT_SECONDS" in os.environ:  # set by horarun --min-np
-            _patch_init_process_group()
-
-
-@functools.cache
-def _patch_init_process_group() -> None:
-    """Lets hora run the rendezvous. In PyTorch's, a replacement rank would wait for all others."""
-    original = sys.modules["torch.distributed"].init_process_group
-
-    @functools.wraps(original)
-    def init_process_group(backend: Any = None, *args: Any, **kwargs: Any) -> Any:
-        switch = sys.modules.get("hora.replace_gloo")
-        if str(backend).lower() != NAME and not (switch and switch.replaces_all_of(backend)):
-            warnings.warn(
-                f"init_process_group: this elastic job cannot recover a group on backend "
-                f'{backend!r} after a failure. Use backend "hora", or horarun --replace-gloo',
-                stacklevel=2,
-            )
-            return original(backend, *args, **kwargs)
-        groups = importlib.import_module("hora.torch.elastic.process_groups")
-        return groups.init_process_group(original, backend, *args, **kwargs)
-
-    for name in ("", ".distributed_c10d", ".device_mesh"):
-        module = importlib.import_module(f"torch.distributed{name}")
-        vars(module)["init_process_group"] = init_process_group
-
-
-class _PluginTable(dict[str, Any]):
-    """PyTorch's table of third-party backends, whose ``keys`` leaves out hora's entries.
-
-    If ``keys`` is not empty, PyTorch gives a group such as "cpu:gloo" no default backend.
-    """
-
-    def keys(self) -> Any:
-        """Returns the names of the other plugins."""
-        return {name: None for name in self if not name.startswith(NAME.upper())}.keys()
+            patch_init_process_group()
 
 
 def _create_group(options: Any, backend_options: Any) -> Any:

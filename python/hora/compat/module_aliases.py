@@ -81,6 +81,9 @@ _OLD_PATHS = {
     "hora.torch.compat.optimizers_0_1": (
         "torch.adasum_optimizer torch.in_backward_optimizer torch.optimizer.by_strategy"
     ),
+    "hora.torch.distributed.c10d_functions": (
+        "torch.distributed.offered torch.distributed.torch_patches"
+    ),
     "hora.torch.distributed.communicator": "torch.distributed.members",
     "hora.torch.distributed.ddp_hooks": "torch.distributed.compressed_gradients",
     "hora.torch.distributed.factory": "torch.distributed.joining",
@@ -89,7 +92,6 @@ _OLD_PATHS = {
         "torch.distributed.p2p_cuda"
     ),
     "hora.torch.distributed.reconfigurable_group": "torch.distributed.reconfiguring",
-    "hora.torch.distributed.torch_patches": "torch.distributed.offered",
     "hora.torch.elastic.disk_checkpoint": "torch.state_files",
     "hora.torch.elastic.mapped_memory": "torch.mapped_memory",
     "hora.torch.elastic.replication": "torch.mirrors",
@@ -135,6 +137,9 @@ _OLD_PATHS = {
     "hora.torch.optimizer.verify_parameters": "torch.optimizer.same_parameters",
     "hora.torch.optimizer.wrapped_optimizer": "torch.wrapped_optimizer",
     "hora.torch.serialization": "torch.plain_data",
+    "hora.torch_patches.dynamo": "torch.distributed.dynamo",
+    "hora.torch_patches.functional_ops": "torch.distributed.functional_ops",
+    "hora.torch_patches.replace_gloo": "replace_gloo",
     # Everything else.
     "hora._internal.lazy_import": "on_demand",
     "hora._internal.pickling": "pickling",

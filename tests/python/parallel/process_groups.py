@@ -9,9 +9,9 @@ from unittest import mock
 import hora
 import torch
 import torch.distributed as dist
-from hora import replace_gloo
 from hora.errors import MismatchError
 from hora.torch.distributed import HoraProcessGroup
+from hora.torch_patches import replace_gloo
 from torch.utils._python_dispatch import TorchDispatchMode
 
 TIMEOUT = timedelta(seconds=60)

@@ -8,7 +8,7 @@ import sys
 import pytest
 from hora.compat.module_aliases import MOVED
 
-TORCH_FREE = sorted(old for old in MOVED if not old.startswith("hora.torch"))
+TORCH_FREE = sorted(old for old in MOVED if not MOVED[old].startswith("hora.torch"))
 
 
 @pytest.mark.parametrize("old", TORCH_FREE)
@@ -29,7 +29,7 @@ def test_class_that_was_pickled_under_its_old_name_loads():
 
 
 def test_torch_aliases_import_in_a_fresh_process():
-    old = [name for name in MOVED if name.startswith("hora.torch")]
+    old = [name for name in MOVED if name not in TORCH_FREE]
     code = f"import importlib\nfor name in {old}: importlib.import_module(name)"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 

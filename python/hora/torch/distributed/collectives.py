@@ -26,8 +26,6 @@ from hora.errors import MismatchError, UsageError
 from hora.torch.distributed import flight_recorder
 from hora.torch.distributed.call_forms import long_form
 from hora.torch.distributed.communicator import Communicator, GroupSpec
-from hora.torch.distributed.dynamo import never_compile_methods
-from hora.torch.distributed.functional_ops import register_kernels
 from hora.torch.distributed.monitored_barrier import monitored_barrier
 from hora.torch.distributed.p2p import ANY_RANK, PointToPoint
 from hora.torch.distributed.profiler import begin_event, start_timeline
@@ -45,10 +43,12 @@ from hora.torch.distributed.work import (
     EngineWork,
     HandleWork,
     Work,
-    patch_reducer,
 )
 from hora.torch.operations.profiling import profiling
 from hora.torch.operations.submission import Options, start_group_in_place
+from hora.torch_patches.ddp_reducer import patch_reducer
+from hora.torch_patches.dynamo import never_compile_methods
+from hora.torch_patches.functional_ops import register_kernels
 
 Tensors = list[torch.Tensor]
 _MESSAGES = frozenset(("send", "recv", "recv_anysource"))
@@ -90,7 +90,7 @@ class Collectives:
         self._coalesced: list[Work] | None = None  # the works since _start_coalescing
         flight_recorder.add_group(number, self)
         register_kernels()
-        patch_reducer()
+        patch_reducer(Work)
         group_class: type = type(self)
         never_compile_methods(group_class, EngineWork, CombinedWork, CompletedWork, HandleWork)
 

@@ -13,6 +13,7 @@ from torch._C._distributed_c10d import DebugLevel, get_debug_level
 
 from hora.membership.detect import session
 from hora.torch.distributed.backend import backend_class
+from hora.torch.distributed.c10d_functions import patch_torch_distributed
 from hora.torch.distributed.collectives import Collectives
 from hora.torch.distributed.communicator import (
     GroupSpec,
@@ -25,7 +26,6 @@ from hora.torch.distributed.mixed_group import MixedProcessGroup
 from hora.torch.distributed.nccl_group import NcclProcessGroup
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
-from hora.torch.distributed.torch_patches import patch_torch_distributed
 
 # Creates the groups of an elastic job, or returns None for a group that cannot be recovered.
 group_override: Callable[[GroupSpec], HoraProcessGroup | None] | None = None

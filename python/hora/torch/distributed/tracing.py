@@ -23,14 +23,14 @@ from torch._C import _distributed_c10d as c10d
 from torch._C import _is_tracing, _len_torch_dispatch_stack
 from torch.distributed import ReduceOp
 from torch.fx.experimental.proxy_tensor import get_proxy_mode
-from torch.fx.node import has_side_effect
 from torch.utils import _python_dispatch
 
 from hora.errors import UsageError
-from hora.torch.distributed.dynamo import never_compile
 from hora.torch.distributed.operators import OPERATORS, awaited_tensors
 from hora.torch.distributed.output_copy import hidden_from_torch
 from hora.torch.operations.tensors import PLAIN_TYPES
+from hora.torch_patches.c10d_operators import register_operator_kernels
+from hora.torch_patches.dynamo import never_compile
 
 # Typed as Any because PyTorch's stubs omit their overloads and ``boxed``.
 _ProcessGroup: Any = c10d.ProcessGroup
@@ -138,13 +138,9 @@ def _is_async(args: Sequence[Any]) -> bool:
 @functools.cache
 def _register_kernels() -> object:
     """Registers the kernels, once. They stay registered while the cache holds the library."""
-    library: Any = torch.library.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
-    for method, operator in OPERATORS.items():
-        if hasattr(torch.ops.c10d, operator.name):
-            kernel = functools.partial(_kernel, method)
-            library.impl(operator.name, kernel, "BackendSelect", with_keyset=True)
-            has_side_effect(operator.overload)  # protects it from dead code elimination
-    return library
+    return register_operator_kernels(
+        {each.name: functools.partial(_kernel, method) for method, each in OPERATORS.items()}
+    )
 
 
 @never_compile

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import queue
 import threading
 from collections.abc import Callable, Sequence
@@ -11,8 +10,8 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import Reducer, _register_work
 from torch._C._distributed_c10d import Work as TorchWork
+from torch._C._distributed_c10d import _register_work
 
 from hora import _core
 from hora.errors import StallError, WaitTimeoutError
@@ -363,17 +362,3 @@ class CompletionThread:
 def _limit_of(timeout: timedelta | float) -> float | None:
     seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
     return seconds if seconds > 0 else None
-
-
-@functools.cache
-def patch_reducer() -> None:
-    """Makes DDP's reducer keep a C++ work under ``join()``, once per process.
-
-    The reducer holds only the C++ half of a work, and the Python half would be collected.
-    """
-    original = Reducer._set_forward_pass_work_handle
-
-    def set_work(reducer: Reducer, work: Any, *args: Any) -> None:
-        original(reducer, work.as_native() if isinstance(work, Work) else work, *args)
-
-    Reducer._set_forward_pass_work_handle = set_work  # type: ignore[assignment,method-assign]

@@ -17,11 +17,11 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.parallel import distributed as torch_ddp
 
 from hora.errors import UsageError
 from hora.torch.elastic import ddp_state
 from hora.torch.elastic.elastic_group import ElasticProcessGroup
+from hora.torch_patches.elastic_ddp import patch_ddp_constructor
 
 
 class _ReducerArguments(NamedTuple):
@@ -40,15 +40,12 @@ class _ReducerArguments(NamedTuple):
 # The models in order of creation. They are typed as Any because this module uses DDP's internals.
 _models: weakref.WeakKeyDictionary[Any, _ReducerArguments] = weakref.WeakKeyDictionary()
 _c10d: Any = torch._C._distributed_c10d
-_DDP: Any = DistributedDataParallel
-_create_reducer = _DDP._ddp_init_helper
+_create_reducer: Any = DistributedDataParallel._ddp_init_helper
 
 
 def patch_constructor() -> None:
     """Makes DDP's constructor work in a replacement rank. Other process groups are unaffected."""
-    for name in ("_verify_param_shape_across_processes", "_sync_module_states"):
-        setattr(torch_ddp, name, _optional_in_setup(getattr(torch_ddp, name)))
-    _DDP._ddp_init_helper = _init_reducer
+    patch_ddp_constructor(_optional_in_setup, _init_reducer)
 
 
 def _optional_in_setup(collective: Callable[..., Any]) -> Callable[..., Any]:

@@ -1,21 +1,19 @@
-"""Patches the ``torch.distributed`` functions that accept only PyTorch's built-in backends."""
+"""Replaces the ``torch.distributed`` functions that accept only PyTorch's built-in backends."""
 
 from __future__ import annotations
 
 import functools
-import inspect
-import types
-from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from hora.torch.distributed.dynamo import never_compile, register_group_class
 from hora.torch.distributed.mixed_group import RoutingProcessGroup
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.split import split_group
+from hora.torch_patches.c10d_functions import patch_functions
+from hora.torch_patches.dynamo import register_group_class
 
 
 def _hora_group(group: Any) -> HoraProcessGroup | None:
@@ -28,29 +26,7 @@ def _hora_group(group: Any) -> HoraProcessGroup | None:
 def patch_torch_distributed() -> None:
     """Installs the patches, once. They call the original function for other backends."""
     register_group_class(HoraProcessGroup)
-    for patch in (monitored_barrier, _set_pg_timeout, split_group, batch_isend_irecv):
-        if function := getattr(distributed_c10d, patch.__name__, None):
-            _patch_in_place(inspect.unwrap(function), never_compile(patch))
-
-
-def _patch_in_place(function: Any, patch: Callable[..., Any]) -> None:
-    """Makes ``function`` call ``patch``, and its own code if that returns ``NotImplemented``.
-
-    The function keeps its identity, so the patch also reaches modules that imported it by name.
-    """
-    original = types.FunctionType(function.__code__, function.__globals__)
-    original.__defaults__, original.__kwdefaults__ = function.__defaults__, function.__kwdefaults__
-    function.__code__ = _call_with_fallback.__code__
-    function.__defaults__ = None
-    function.__kwdefaults__ = {"_patch": patch, "_original": original}
-    function.__wrapped__ = original  # for inspect.signature
-
-
-@never_compile
-def _call_with_fallback(*args: Any, _patch: Any, _original: Any, **kwargs: Any) -> Any:
-    """The code of a patched function. It runs with PyTorch's globals, so it must use none."""
-    result = _patch(*args, **kwargs)
-    return _original(*args, **kwargs) if result is NotImplemented else result
+    patch_functions(monitored_barrier, _set_pg_timeout, split_group, batch_isend_irecv)
 
 
 def monitored_barrier(

@@ -1,4 +1,8 @@
-"""Kernels for the functional collectives whose C++ code cannot call a Python process group."""
+"""Registers Python kernels for two operators of ``torch.ops._c10d_functional``.
+
+Reason: their C++ kernels cannot call a Python process group.
+PyTorch versions: all that have the operator.
+"""
 
 from __future__ import annotations
 

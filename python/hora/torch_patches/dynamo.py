@@ -3,6 +3,9 @@
 Dynamo compiles every Python frame that starts inside a compiled function, including the methods
 that DDP's C++ reducer calls. The marks here cost nothing per call, unlike the wrapper of
 ``torch.compiler.disable``, and need no import of ``torch._dynamo``.
+
+Reason for the patch in ``register_group_class``: Dynamo compares the exact type of a group.
+PyTorch versions: 2.11.
 """
 
 from __future__ import annotations
@@ -44,10 +47,7 @@ def never_compile_methods(*classes: type) -> None:
 
 
 def register_group_class(cls: type) -> None:
-    """Makes Dynamo recognize instances of ``cls`` as process groups.
-
-    PyTorch 2.11 compares the exact type. Later versions accept subclasses.
-    """
+    """Makes Dynamo recognize instances of ``cls`` as process groups."""
     if torch.__version__ >= "2.12":
         return
     variable = importlib.import_module("torch._dynamo.variables.distributed").ProcessGroupVariable

@@ -2,6 +2,9 @@
 
 PyTorch creates every group in ``_new_process_group_helper``. A wrapper passes that function a
 plugin in place of "gloo", and afterwards restores the backend names that the program asked for.
+
+Reason: libraries hard-code "gloo", and a plugin of that name cannot replace half of a mixed group.
+PyTorch versions: all.
 """
 
 from __future__ import annotations

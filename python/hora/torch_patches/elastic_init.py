@@ -1,0 +1,36 @@
+"""Wraps ``init_process_group`` in an elastic job, so that hora runs the rendezvous.
+
+Reason: in PyTorch's rendezvous, a replacement rank would wait for all other ranks.
+PyTorch versions: all.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import sys
+import warnings
+from typing import Any
+
+
+@functools.cache
+def patch_init_process_group() -> None:
+    """Installs the wrapper, once."""
+    original = sys.modules["torch.distributed"].init_process_group
+
+    @functools.wraps(original)
+    def init_process_group(backend: Any = None, *args: Any, **kwargs: Any) -> Any:
+        switch = sys.modules.get("hora.torch_patches.replace_gloo")
+        if str(backend).lower() != "hora" and not (switch and switch.replaces_all_of(backend)):
+            warnings.warn(
+                f"init_process_group: this elastic job cannot recover a group on backend "
+                f'{backend!r} after a failure. Use backend "hora", or horarun --replace-gloo',
+                stacklevel=2,
+            )
+            return original(backend, *args, **kwargs)
+        groups = importlib.import_module("hora.torch.elastic.process_groups")
+        return groups.init_process_group(original, backend, *args, **kwargs)
+
+    for name in ("", ".distributed_c10d", ".device_mesh"):
+        module = importlib.import_module(f"torch.distributed{name}")
+        vars(module)["init_process_group"] = init_process_group
