@@ -3,6 +3,7 @@
 
 #include <pybind11/pybind11.h>
 
+#include <atomic>
 #include <cstdint>
 #include <deque>
 #include <map>
@@ -65,6 +66,7 @@ class CollectiveQueue {
   };
   using PendingPtr = std::shared_ptr<Pending>;
 
+  // Returns 0 if the collective has run immediately.
   std::uint64_t Submit(std::shared_ptr<ProcessSet> set, const Method& method, CallPlan& plan,
                        const pybind11::object& finish, bool will_wait);
   void AwaitFreeName(ProcessSet& set);
@@ -85,6 +87,7 @@ class CollectiveQueue {
   std::uint64_t released_ = 0;                     // the last collective that has been dropped
   std::uint64_t last_number_ = 0;
   int cuda_device_ = -1;
+  std::atomic<bool> is_submitting_{false};  // a collective may be running immediately
 };
 
 }  // namespace hora::bindings::c10d

@@ -6,6 +6,7 @@
 #include "hora/base/format.h"
 #include "hora/bindings/engine_registry.h"
 #include "hora/bindings/ops/auto_name.h"
+#include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/negotiation/error_format.h"
 
@@ -95,6 +96,10 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
     return Fail(InOperation(request, status));
   }
   Submission submission;
+  if (args.may_run_immediately && set.MayRunImmediately(entry)) {
+    const GilRelease release;
+    if (set.TryRunImmediately(entry)) return submission;
+  }
   if (request.params.device.type == DeviceType::kCuda) [[unlikely]] {
     Result<std::shared_ptr<StreamSync>> stream_sync = BeginStreamSync(args, entry);
     if (!stream_sync) return Fail(InOperation(request, stream_sync.error()));

@@ -21,21 +21,23 @@ struct SubmitArgs {
   // A tensor or tuple of tensors, whose class is used to query the current CUDA stream. If
   // `operand` is null, torch.Tensor is used.
   pybind11::handle operand;
-  bool has_input = true;           // if false, the output defines dtype, device and shape
-  bool will_wait = false;          // see ProcessSet::Submit
-  std::string_view auto_name_tag;  // if not empty, the name is generated from this tag
+  bool has_input = true;             // if false, the output defines dtype, device and shape
+  bool will_wait = false;            // see ProcessSet::Submit
+  bool may_run_immediately = false;  // see ProcessSet::TryRunImmediately
+  std::string_view auto_name_tag;    // if not empty, the name is generated from this tag
   std::optional<ProfilerRange>* range = nullptr;  // if not null, opened while the profiler records
 };
 
 struct Submission {
-  std::shared_ptr<Handle> handle;
+  std::shared_ptr<Handle> handle;           // null if the operation has run immediately
   std::shared_ptr<StreamSync> stream_sync;  // null for CPU tensors
 };
 
 // Fills in the request in `entry`, orders it after the current CUDA stream, and submits it to
 // `set`. `entry` must hold the tensors, the parameters from the options, and any explicit name.
 // Nothing is submitted on failure. Requires the GIL, and releases it while waiting for a generated
-// name to become free. Propagates exceptions from signal handlers and PyTorch.
+// name to become free or while the operation runs immediately. Propagates exceptions from signal
+// handlers and PyTorch.
 Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const SubmitArgs& args);
 
 }  // namespace hora::bindings

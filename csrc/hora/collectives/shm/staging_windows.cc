@@ -8,6 +8,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/cpu_affinity.h"
 #include "hora/base/format.h"
+#include "hora/base/prefetch.h"
 
 namespace hora {
 namespace {
@@ -18,15 +19,6 @@ constexpr std::size_t kSharedChunkBytes = 64u << 10;
 
 // Number of polls before a wait reads the clock.
 constexpr int kSpinPolls = 64;
-
-inline void PrefetchForWriting(const std::byte* line) {
-#if defined(__x86_64__)
-  // The builtin emits a read prefetch unless the target has PREFETCHW, a no-op on older CPUs.
-  asm volatile("prefetchw %0" ::"m"(*line));
-#else
-  __builtin_prefetch(line, 1);
-#endif
-}
 
 }  // namespace
 
@@ -110,8 +102,7 @@ Status StagingWindows::Acquire(std::uint64_t step) {
 }
 
 void StagingWindows::PrefetchWindow(std::uint64_t step, std::size_t bytes) const {
-  const std::byte* const window = Window(self(), step);
-  for (std::size_t at = 0; at < bytes; at += 64) PrefetchForWriting(window + at);
+  PrefetchForWriting({Window(self(), step), bytes});
 }
 
 void StagingWindows::PublishCopied(std::uint64_t step) {
@@ -156,7 +147,7 @@ Status StagingWindows::ExchangeLines(std::string_view op_name) {
     return Line(rank, count - 1).sequence.load() == count;
   });
   // No peer reads the other line any longer, so prefetch it for the next exchange.
-  PrefetchForWriting(reinterpret_cast<const std::byte*>(&Line(self(), count)));
+  PrefetchForWriting(Line(self(), count).payload);
   return status;
 }
 
