@@ -137,7 +137,7 @@ def c6(bench: Bench) -> None:
         for name in COMPARED_CALLS:
             if name.startswith(("`all_reduce`", "`broadcast`")) and "MiB" not in name:
                 time_call(job, name, 1)
-        time.sleep(0 if bench.is_quick else 4)  # longer than the heartbeat timeout
+        time.sleep(0 if bench.is_quick else 4)  # long enough for several heartbeats
         time_call(job, "`barrier`", 1)
         after = job.call(cluster_calls.resources)
     added = [

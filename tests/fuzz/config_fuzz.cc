@@ -20,6 +20,7 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
     return 0;
   }
   fuzz::Require(config->tree_fan_out >= 1 && config->start_timeout > Duration::zero());
-  fuzz::Require(Duration(config->stall_abort) <= kNever && config->network.heartbeat <= kNever);
+  fuzz::Require(Duration(config->stall_abort) <= kNever);
+  fuzz::Require(config->network.heartbeat > Duration::zero());
   return 0;
 }

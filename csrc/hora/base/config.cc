@@ -77,6 +77,11 @@ class EnvReader {
   Status status_;
 };
 
+// The launcher of an elastic job sets both variables. See is_elastic in membership/detect.py.
+bool IsElastic(const Config::Lookup& lookup) {
+  return lookup("HORA_BOOTSTRAP_FD") && lookup("HORA_ELASTIC_TIMEOUT_SECONDS");
+}
+
 }  // namespace
 
 Result<Config> Config::From(const Lookup& lookup) {
@@ -104,6 +109,7 @@ Result<Config> Config::From(const Lookup& lookup) {
   reader.Read(env::kControlPlane, config.network.control_plane);
   reader.Read(env::kDataPlane, config.network.data_plane);
   reader.Read(env::kPluginDirectory, config.network.plugin_directory);
+  if (IsElastic(lookup)) config.network.heartbeat = env::kHeartbeatSeconds.default_value();
   reader.Read(env::kHeartbeatSeconds, config.network.heartbeat);
   reader.Read(env::kGpuBackend, config.device.backend);
   reader.Read(env::kNcclLibrary, config.device.nccl_library);

@@ -49,7 +49,8 @@ struct NetworkConfig {
   // Empty: "auth" if all traffic stays on the loopback interface, otherwise "tls".
   std::string data_plane = env::kDataPlane.default_value;
   std::string plugin_directory;  // holds hora_gloo.so and the other plugins
-  Duration heartbeat = env::kHeartbeatSeconds.default_value();  // heartbeat timeout
+  // A silent host fails after this time. The default of the variable applies only to elastic jobs.
+  Duration heartbeat = Duration::max();
 
   bool flat() const { return backend.starts_with("flat-"); }
   std::string library() const { return flat() ? backend.substr(5) : backend; }

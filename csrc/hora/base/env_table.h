@@ -14,7 +14,7 @@ inline constexpr SecondsSpec kStallWarningSeconds{
 inline constexpr SecondsSpec kStallAbortSeconds{
     "HORA_STALL_ABORT_SECONDS", 300, 0.01, 604800, true};
 inline constexpr SecondsSpec kHeartbeatSeconds{
-    "HORA_HEARTBEAT_SECONDS", 3, 0.2, 3600, false};
+    "HORA_HEARTBEAT_SECONDS", 15, 0.2, 3600, false};
 inline constexpr IntegerSpec kJoinDividesBySize{
     "HORA_JOIN_DIVIDES_BY_SIZE", 0, 0, 1, 1};
 inline constexpr std::string_view kBackendChoices[] = {

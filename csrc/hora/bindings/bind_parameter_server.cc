@@ -39,6 +39,13 @@ std::optional<SecurityMode> ConfiguredSecurityMode() {
   return DataSecurityMode(*config);
 }
 
+// The time that servers and workers wait for each other's first connection.
+Duration ConfiguredConnectTimeout() {
+  const Result<Config> config = Config::FromEnvironment();
+  if (!config) Raise(config.error());
+  return std::max<Duration>(config->start_timeout, env::kStartTimeoutSeconds.default_value());
+}
+
 SocketAddress ServerAddress(const std::string& text) {
   Result<SocketAddress> address = SocketAddress::Parse(text);
   if (!address) Raise(address.error());
@@ -87,6 +94,7 @@ class PyParameterClient {
                            .staleness = SaturateToUint32(staleness),
                            .damps = damps ? 1u : 0u,
                            .timeout_ms = SaturateToUint32(timeout_s * 1000)},
+                 .reconnect_timeout = ConfiguredConnectTimeout(),
                  .interrupted = [] { return CheckPythonSignals({}); }}) {}
 
   void Exchange(std::uint64_t step, double weight, const std::vector<TensorTuple>& given,
@@ -165,7 +173,8 @@ class PyParameterServer {
         .credentials = {.job_id = std::move(job_id), .key = KeyFrom(key)},
         .snapshot = std::move(snapshot),
         .save_every =
-            std::chrono::duration_cast<Duration>(std::chrono::duration<double>(save_every_s))};
+            std::chrono::duration_cast<Duration>(std::chrono::duration<double>(save_every_s)),
+        .join_timeout = ConfiguredConnectTimeout()};
     options.security_mode = ConfiguredSecurityMode().value_or(DefaultSecurityMode(options.address));
     auto server = ParameterServer::Start(options);
     if (!server) Raise(server.error());

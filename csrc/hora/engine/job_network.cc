@@ -14,6 +14,7 @@ namespace hora {
 namespace {
 
 constexpr Duration kTransportCloseTimeout = std::chrono::seconds(5);
+constexpr Duration kMaxTransportLinger = std::chrono::minutes(1);
 // The interval at which a rank that waits for a neighbor looks for the errors of other ranks.
 constexpr Duration kFailureCheckInterval = std::chrono::seconds(1);
 constexpr std::uint64_t kGreetingContext = 0;
@@ -43,10 +44,17 @@ Result<std::shared_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& con
   }
   status = network->SyncStatus(network->ConnectAll());
   if (!status.ok()) return Fail(std::move(status));
+  network->group_.transport->EndStartup();
+  network->has_started_ = true;
   return network;
 }
 
-void JobNetwork::Close() { group_.transport->Close(kTransportCloseTimeout); }
+// The peers of a healthy job may still need this rank's last messages, which an outage delays.
+void JobNetwork::Close() {
+  const bool is_healthy = has_started_ && !group_.host.board->aborted();
+  const Duration linger = std::min<Duration>(config_.stall_abort, kMaxTransportLinger);
+  group_.transport->Close(kTransportCloseTimeout, is_healthy ? linger : Duration::zero());
+}
 
 // A rank that fails publishes its error in the store, where the waiting ranks find it.
 Status JobNetwork::ConnectAll() {

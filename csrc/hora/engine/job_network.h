@@ -58,6 +58,7 @@ class JobNetwork {
   JobGroup group_;
   std::optional<Plugin> plugin_;
   std::shared_ptr<ProcessSetNetwork> global_set_;
+  bool has_started_ = false;  // set before the object is shared
 };
 
 }  // namespace hora

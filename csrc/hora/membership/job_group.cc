@@ -223,7 +223,9 @@ class GroupBuilder {
     group_.generation = result->generation;
     std::vector<int> sizes;
     std::vector<std::vector<SocketAddress>> addresses;
+    std::vector<std::string> hosts;
     for (const RankInfo& info : infos_) {
+      hosts.push_back(info.host);
       if (info.local_rank == 0) {
         sizes.push_back(info.local_size);
         group_.host_names.push_back(info.host);
@@ -233,7 +235,7 @@ class GroupBuilder {
       addresses.push_back(std::move(*parsed));
     }
     group_.layout = HostLayout(std::move(sizes));
-    group_.transport->Begin(group_.generation, std::move(addresses));
+    group_.transport->Begin(group_.generation, std::move(addresses), std::move(hosts));
     return Status::Ok();
   }
 

@@ -33,7 +33,7 @@ struct JobGroupOptions {
   Tunables tunables;    // all ranks use rank 0's values
   struct Timeouts {
     Duration start = std::chrono::seconds(30);  // for the rendezvous and for each connection
-    Duration heartbeat = std::chrono::seconds(3);
+    Duration heartbeat = Duration::max();       // see TcpTransportOptions
   } timeouts;
 };
 

@@ -17,8 +17,7 @@
 namespace hora {
 namespace {
 
-// Grace periods for a worker that has never connected, and for one that has disconnected.
-constexpr Duration kJoinTimeout = std::chrono::seconds(30);
+// The grace period for a worker that has disconnected.
 constexpr Duration kRejoinTimeout = std::chrono::seconds(3);
 constexpr Duration kEmptyGroupLifetime = std::chrono::seconds(60);
 
@@ -30,6 +29,7 @@ class ParameterServer::Impl final : public FrameServer::Handler {
   Impl(std::unique_ptr<Acceptor> acceptor, const Options& options)
       : snapshot_(options.snapshot),
         save_every_(options.save_every),
+        join_timeout_(options.join_timeout),
         next_save_(snapshot_.empty() ? TimePoint::max() : Now() + save_every_),
         server_(std::move(acceptor),
                 {.name = "the parameter server",
@@ -103,6 +103,7 @@ class ParameterServer::Impl final : public FrameServer::Handler {
 
   const std::string snapshot_;
   const Duration save_every_;
+  const Duration join_timeout_;
   std::map<ClientId, Worker> workers_;
   std::map<std::uint64_t, Group> groups_;
   std::optional<SnapshotWriter> writer_;                // set while a snapshot is being written
@@ -317,7 +318,7 @@ ParameterServer::Impl::Group& ParameterServer::Impl::GroupOf(const JoinMessage& 
   Group& group = entry->second;
   if (is_new) {
     for (std::uint32_t worker = 0; worker < config.workers; ++worker) {
-      group.absent[worker] = Now() + kJoinTimeout;
+      group.absent[worker] = Now() + join_timeout_;
     }
     group.expires = Now() + kEmptyGroupLifetime;
   }

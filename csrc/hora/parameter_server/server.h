@@ -27,6 +27,7 @@ class ParameterServer {
     SecurityMode security_mode = SecurityMode::kTls;
     std::string snapshot;  // the file to restore from and save to; empty disables snapshots
     Duration save_every = std::chrono::seconds(10);
+    Duration join_timeout = std::chrono::seconds(30);  // for a worker that has never connected
   };
 
   // Fails as TcpListener::Open does.

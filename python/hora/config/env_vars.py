@@ -330,8 +330,9 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
         _engine(_seconds("HORA_STALL_ABORT_SECONDS",
                          SecondsSpec(300, 0.01, 604800, zero_is_never=True),
                          "fail a stalled operation on all ranks after this long")),
-        _engine(_seconds("HORA_HEARTBEAT_SECONDS", SecondsSpec(3, 0.2, 3600),
-                         "heartbeat timeout of a host; that of a launcher is ten times as long")),
+        _engine(_seconds("HORA_HEARTBEAT_SECONDS", SecondsSpec(15, 0.2, 3600),
+                         "fail a host after this much silence. The default applies only to "
+                         "elastic jobs; other jobs warn and wait")),
         _engine(_switch("HORA_JOIN_DIVIDES_BY_SIZE",
                         "averages also count ranks that have called `join`, as in Horovod")),
     ),

@@ -38,7 +38,19 @@ TEST(Config, LooksUpEveryVariableOfTheTable) {
     return std::nullopt;
   });
   ASSERT_TRUE(config.has_value());
+  names.erase("HORA_BOOTSTRAP_FD");  // shows whether the job may be elastic
   EXPECT_EQ(names, std::set<std::string>(std::begin(env::kAllNames), std::end(env::kAllNames)));
+}
+
+TEST(Config, OnlyAnElasticJobHasAHeartbeatTimeoutByDefault) {
+  const std::pair launcher("HORA_BOOTSTRAP_FD", "3");
+  const std::pair elastic("HORA_ELASTIC_TIMEOUT_SECONDS", "600");
+  const std::pair heartbeat("HORA_HEARTBEAT_SECONDS", "2");
+  EXPECT_EQ(ConfigOf({launcher})->network.heartbeat, Duration::max());
+  EXPECT_EQ(ConfigOf({elastic})->network.heartbeat, Duration::max());
+  EXPECT_EQ(ConfigOf({launcher, elastic})->network.heartbeat, std::chrono::seconds(15));
+  EXPECT_EQ(ConfigOf({launcher, elastic, heartbeat})->network.heartbeat, std::chrono::seconds(2));
+  EXPECT_EQ(ConfigOf({heartbeat})->network.heartbeat, std::chrono::seconds(2));
 }
 
 TEST(Config, ReadsEverySetting) {

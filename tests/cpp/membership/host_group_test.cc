@@ -1,5 +1,6 @@
 #include "hora/membership/local/host_group.h"
 
+#include <poll.h>
 #include <sys/prctl.h>
 #include <sys/resource.h>
 #include <sys/socket.h>
@@ -265,6 +266,18 @@ TEST(HostGroup, UnauthenticatedConnectionsNeitherJoinNorDelay) {
   for (const UniqueFd* connection : {&silent, &web, &wrong_key}) {
     EXPECT_EQ(NextMessage(connection->get()).error.code, 0u) << "rank 0 replied";
   }
+}
+
+TEST(HostGroup, RankMayPauseBeforeItsHello) {
+  const LocalEndpoint endpoint(2);
+  auto root = std::async([options = endpoint.OptionsOf(0)] { return FormHostGroup(options); });
+  {
+    const UniqueFd slow = endpoint.Connect();
+    EXPECT_FALSE(AwaitSocket(slow.get(), POLLIN, Now() + std::chrono::milliseconds(2300)));
+    ASSERT_TRUE(SendMessage(slow.get(), HelloOf(endpoint.OptionsOf(1))).ok());
+    EXPECT_EQ(NextMessage(slow.get()).kind, LocalMessageKind::kWelcome);
+  }
+  EXPECT_TRUE(FormHostGroup(endpoint.OptionsOf(1)).has_value());
 }
 
 TEST(HostGroup, WrongKeyFailsOnlyItsSender) {

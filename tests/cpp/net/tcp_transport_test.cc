@@ -485,7 +485,8 @@ TEST_P(TcpTransportTest, DisconnectedPeerFailsButItsMessagesRemain) {
 TEST_P(TcpTransportTest, OnlyASilentPeerFailsItsWatcher) {
   options_.heartbeat = milliseconds(500);
   Start(3);
-  const Channel silent = ConnectAsRank1(/*is_control=*/true);
+  Channel silent = ConnectAsRank1(/*is_control=*/true);
+  WriteFrame(silent, {.kind = Kind::kWatch, .value = 1'000'000'000});  // ends its startup
   Port port(Rank(0), 1);
   port->Watch(2);  // rank 2 has no endpoint
   port->Watch(1);
@@ -495,6 +496,22 @@ TEST_P(TcpTransportTest, OnlyASilentPeerFailsItsWatcher) {
   EXPECT_EQ(failures[0].first, 1);
   EXPECT_TRUE(failures[0].second.message().starts_with("has been silent for 0.5 s"))
       << failures[0].second.message();
+}
+
+TEST_P(TcpTransportTest, SilenceWithoutATimeoutOnlyCausesAWarning) {
+  options_.silence_warning = milliseconds(20);
+  Listen(2);
+  Rank(0).Begin(5, addresses_, {"first", "second"});
+  Channel silent = ConnectAsRank1(/*is_control=*/true);
+  Port port(Rank(0), 1, /*is_control=*/true);
+  ::testing::internal::CaptureStderr();
+  port->Watch(1);
+  EXPECT_TRUE(port.AwaitWakes(20));
+  const std::string log = ::testing::internal::GetCapturedStderr();
+  EXPECT_NE(log.find("warning: host second has been silent for"), std::string::npos) << log;
+  WriteFrame(silent, {.kind = Kind::kInline, .context = 1, .message = 1, .tag = kTag});
+  port.ExpectOk(port.Receive(1, kTag));
+  EXPECT_TRUE(port.AwaitFailures(0).empty());
 }
 
 TEST_P(TcpTransportTest, InvalidFrameFailsThePeer) {
@@ -558,6 +575,20 @@ TEST_P(TcpTransportDialTest, PeerThatNeverBeginsTimesOut) {
   options_.connect_timeout = milliseconds(100);
   Listen(2);
   EXPECT_TRUE(DialError().starts_with("the handshake timed out; the peer has not completed"));
+}
+
+TEST_P(TcpTransportDialTest, DialOutlastsTheConnectTimeoutAfterStartup) {
+  options_.connect_timeout = milliseconds(100);
+  options_.silence_warning = milliseconds(200);  // a heartbeat every 50 ms
+  Listen(2);
+  Rank(1).Begin(5, addresses_);
+  Rank(1).EndStartup();
+  Port early(Rank(1), 1);
+  early->Watch(0);
+  const std::uint64_t send = early.Send(0, kTag, {});
+  EXPECT_TRUE(early.AwaitWakes(6));
+  Rank(0).Begin(5, addresses_);
+  early.ExpectOk(send);
 }
 
 TEST_P(TcpTransportDialTest, StaleGenerationIsRejected) {

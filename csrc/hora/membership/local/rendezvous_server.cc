@@ -17,6 +17,7 @@
 namespace hora {
 namespace {
 
+// Applies only while the connections are at their limit, because a rank may be slow to start.
 constexpr auto kHelloTimeout = std::chrono::seconds(2);
 constexpr std::size_t kExtraConnections = 16;  // in addition to one per rank
 
@@ -59,15 +60,18 @@ Status RendezvousServer::Serve(TimePoint deadline) {
   return Status::Ok();
 }
 
+bool RendezvousServer::HasCapacity() const {
+  return connections_.size() < static_cast<std::size_t>(options_.size) + kExtraConnections;
+}
+
 // Sleeps until a connection is readable, a new one arrives or a timeout expires.
 bool RendezvousServer::Wait(TimePoint deadline) {
-  const bool has_capacity =
-      connections_.size() < static_cast<std::size_t>(options_.size) + kExtraConnections;
+  const bool has_capacity = HasCapacity();
   std::vector<pollfd> watched;
   watched.push_back({has_capacity ? options_.listen_fd : -1, POLLIN, 0});
   for (const auto& connection : connections_) {
     watched.push_back({connection->fd.get(), POLLIN | POLLRDHUP, 0});
-    if (connection->stage == Stage::kUnauthenticated) {
+    if (!has_capacity && connection->stage == Stage::kUnauthenticated) {
       deadline = std::min(deadline, connection->hello_deadline);
     }
   }
@@ -107,7 +111,7 @@ Status RendezvousServer::Advance(Connection& connection) {
   const Progress progress = connection.reader.Read(connection.fd.get(), into);
   if (progress == Progress::kIncomplete) {
     const bool late = Now() >= connection.hello_deadline;
-    if (awaits_hello && late) connection.stage = Stage::kClosed;
+    if (awaits_hello && late && !HasCapacity()) connection.stage = Stage::kClosed;
     return Status::Ok();
   }
   const bool complete = progress == Progress::kComplete;

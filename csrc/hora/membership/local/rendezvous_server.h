@@ -16,7 +16,7 @@
 namespace hora {
 
 // Owns the accepted connections and the board until the group is complete. Call Form once, on one
-// thread. Connections that have not yet sent the key are limited in number and lifetime, and can
+// thread. Connections that have not yet sent the key are limited in number, and can
 // neither fail nor delay the group. An authenticated peer with a different size or version, or with
 // a duplicate rank, fails the group at once on all ranks, since waiting cannot fix that. The group
 // also fails if an error reporter (a peer that has the key but no rank) sends an error.
@@ -44,6 +44,7 @@ class RendezvousServer {
 
   Status Serve(TimePoint deadline);  // until all ranks are ready
   bool Wait(TimePoint deadline);     // returns true if the listener is readable
+  bool HasCapacity() const;
   Status Accept();
   Status Advance(Connection& connection);
   Status HandleHello(Connection& connection);

@@ -26,7 +26,7 @@
 namespace hora {
 namespace {
 
-constexpr Duration kSetTimeout = std::chrono::seconds(30);
+constexpr Duration kMinSetTimeout = std::chrono::seconds(30);
 // All ranks connect at once. A rank that gave up early would only add to the load of the store.
 constexpr Duration kStoreHandshakeTimeout = std::chrono::minutes(1);
 // The store replies at the deadline, naming the missing ranks. The client waits this much longer.
@@ -49,8 +49,9 @@ Status WithStorePrefix(const Status& cause) {
 class StoreClient final : public Store {
  public:
   StoreClient(const SocketAddress& address, int rank, const JobCredentials& credentials,
-              SecurityMode security_mode)
+              SecurityMode security_mode, Duration start_timeout)
       : address_(address),
+        set_timeout_(std::max(kMinSetTimeout, start_timeout)),
         handshake_{.role = Handshake::Role::kDialer,
                    .security_mode = security_mode,
                    .credentials = {.job_id = JobAttempt::Of(credentials.job_id).job,
@@ -79,6 +80,7 @@ class StoreClient final : public Store {
   }
 
   const SocketAddress address_;
+  const Duration set_timeout_;
   const Handshake::Options handshake_;
   const std::uint64_t client_ = SecureRandom();
   std::mutex mutex_;
@@ -145,7 +147,7 @@ Status StoreClient::Set(const std::string& key, const std::string& value) {
         key.size(), kMaxStoreKeyBytes, value.size(), kMaxStoreValueBytes);
   }
   const Result<SetReply> reply =
-      Call<SetReply>(fmt::format("setting '{}'", key), Now() + kSetTimeout, [&](std::uint32_t) {
+      Call<SetReply>(fmt::format("setting '{}'", key), Now() + set_timeout_, [&](std::uint32_t) {
         return SetRequest{key, value};
       });
   return reply ? Status::Ok() : reply.error();
@@ -228,7 +230,8 @@ Result<StoreMessage> StoreClient::AwaitReply(TimePoint deadline) {
 Result<std::unique_ptr<Store>> ConnectToStore(const SocketAddress& address, int rank,
                                               const JobCredentials& credentials,
                                               SecurityMode security_mode, TimePoint deadline) {
-  auto client = std::make_unique<StoreClient>(address, rank, credentials, security_mode);
+  auto client =
+      std::make_unique<StoreClient>(address, rank, credentials, security_mode, deadline - Now());
   if (Status status = client->Connect(deadline, /*wait_for_server=*/true); !status.ok()) {
     return Fail(std::move(status));
   }

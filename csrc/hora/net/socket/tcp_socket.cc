@@ -2,6 +2,7 @@
 
 #include <netinet/tcp.h>
 #include <poll.h>
+#include <sys/ioctl.h>
 
 #include <algorithm>
 #include <array>
@@ -25,6 +26,17 @@ constexpr Duration kMaxDialBackoff = std::chrono::milliseconds(200);
 void SetOption(int fd, int level, int option) {
   const int on = 1;
   setsockopt(fd, level, option, &on, sizeof(on));
+}
+
+// By default, Linux closes a connection after 15 minutes of retransmissions, and waits up to two
+// minutes between them even if the outage is over. Kernels before 6.15 ignore the second option.
+void ConfigureConnection(int fd) {
+  constexpr int kUserTimeoutMs = 24 * 3600 * 1000;
+  constexpr int kTcpRtoMaxMs = 44, kMaxRetransmissionIntervalMs = 2000;
+  setsockopt(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, &kUserTimeoutMs, sizeof(kUserTimeoutMs));
+  setsockopt(fd, IPPROTO_TCP, kTcpRtoMaxMs, &kMaxRetransmissionIntervalMs,
+             sizeof(kMaxRetransmissionIntervalMs));
+  SetOption(fd, IPPROTO_TCP, TCP_NODELAY);
 }
 
 UniqueFd OpenSocket(int family) {
@@ -53,7 +65,7 @@ bool IsConnectedToItself(int fd) {
 UniqueFd BeginConnect(const SocketAddress& to, const SocketAddress& from) {
   UniqueFd fd = OpenSocket(to.family());
   if (!fd.valid()) return {};
-  SetOption(fd.get(), IPPROTO_TCP, TCP_NODELAY);
+  ConfigureConnection(fd.get());
   if (from.IsSet()) {
     SetOption(fd.get(), IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT);
     if (bind(fd.get(), from.WithPort(0).data(), from.bytes()) != 0) return {};
@@ -136,7 +148,7 @@ Result<UniqueFd> TcpListener::Accept() {
   for (;;) {
     UniqueFd accepted(accept4(fd_.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
     if (accepted.valid()) {
-      SetOption(accepted.get(), IPPROTO_TCP, TCP_NODELAY);
+      ConfigureConnection(accepted.get());
       return accepted;
     }
     switch (errno) {
@@ -194,6 +206,20 @@ Duration MinRoundTrip(int fd) {
   const bool is_known = getsockopt(fd, IPPROTO_TCP, TCP_INFO, info.data(), &bytes) == 0 &&
                         info[kMinRttIndex] != UINT32_MAX;
   return std::chrono::microseconds(is_known ? info[kMinRttIndex] : 0);
+}
+
+Duration UnacknowledgedTime(int fd) {
+  tcp_info info{};
+  socklen_t bytes = sizeof(info);
+  // The kernel counts probes instead of retransmissions if it has no route or the window is closed.
+  const bool is_waiting = getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &bytes) == 0 &&
+                          (info.tcpi_retransmits > 0 || info.tcpi_probes > 0);
+  return std::chrono::milliseconds(is_waiting ? info.tcpi_last_ack_recv : 0);
+}
+
+int UnacknowledgedBytes(int fd) {
+  int bytes = 0;
+  return ioctl(fd, TIOCOUTQ, &bytes) == 0 ? bytes : 0;
 }
 
 Status EndDial(int fd, const SocketAddress& to) {

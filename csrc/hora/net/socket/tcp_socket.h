@@ -1,4 +1,5 @@
 // TCP listeners and connections. All sockets are non-blocking, close-on-exec and TCP_NODELAY.
+// A connection survives an outage of up to a day, so that the timeouts of its user decide.
 #pragma once
 
 #include "hora/base/clock.h"
@@ -34,6 +35,10 @@ Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_re
 
 // Returns the shortest round trip that the kernel has measured on a connection; zero if unknown.
 Duration MinRoundTrip(int fd);
+// Returns the time since the last acknowledgment if the kernel is retransmitting, otherwise zero.
+// The host of a stopped process still acknowledges, so only the network or the host can cause this.
+Duration UnacknowledgedTime(int fd);
+int UnacknowledgedBytes(int fd);  // includes the bytes that the kernel has not sent yet
 
 // The two halves of one attempt that does not block: call EndDial once the socket is writable. The
 // socket is bound to `from` if that is set. Errors are those of DialError.

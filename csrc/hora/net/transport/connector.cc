@@ -262,11 +262,7 @@ void Connector::Settle(const ConnectionKey& key, Result<bool> outcome, Results& 
     dial.backoff = std::min(2 * dial.backoff, kMaxDialPause);
     return;
   }
-  const bool has_closed = error.code() == StatusCode::kShutDown;
-  results.dialed.push_back(
-      {key, Fail(has_closed ? error
-                            : Status(StatusCode::kPeerFailed, error.message(),
-                                     ErrorReason::kUnreachable, RankSet::Of(key.peer)))});
+  results.dialed.push_back({key, Fail(error)});
   CancelDial(key);
 }
 

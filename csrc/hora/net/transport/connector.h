@@ -45,7 +45,7 @@ class Connector {
  public:
   struct Dialed {
     ConnectionKey key;
-    Result<Channel> channel;  // an error is final, and starts with the peer's address
+    Result<Channel> channel;  // an error ends the dial, and starts with the peer's address
   };
   struct Accepted {
     ConnectionKey key;

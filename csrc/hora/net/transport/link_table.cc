@@ -7,6 +7,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
+#include "hora/base/logging.h"
 
 namespace hora {
 namespace {
@@ -15,11 +16,15 @@ namespace {
 constexpr int kMaxTransferRounds = 8;
 constexpr std::size_t kMaxTransferBytes = 512u << 10;
 constexpr int kMaxDrainRounds = 4096;  // a peer that has failed may still be sending
-constexpr int kHeartbeatsPerTimeout = 4;
 constexpr Duration kMinHeartbeatPeriod = std::chrono::milliseconds(1);
 
 Status ClosedTransportError() {
   return {StatusCode::kShutDown, "this process has shut down its network"};
+}
+
+std::string SilenceText(Duration silence, const std::string& address) {
+  return fmt::format("has been silent for {:.1f} s (at {})",
+                     std::chrono::duration<double>(silence).count(), address);
 }
 
 }  // namespace
@@ -27,10 +32,14 @@ Status ClosedTransportError() {
 LinkTable::LinkTable(const TcpTransportOptions& options, UniqueFd epoll)
     : control_plane_(options.control == options.data ? Plane::kData : Plane::kControl),
       interfaces_(options.bind.size()),
-      heartbeat_timeout_(options.heartbeat),
+      limits_{.warning = options.silence_warning,
+              .timeout = options.heartbeat,
+              .start_timeout = options.connect_timeout},
       resources_{.rank = options.rank, .epoll = std::move(epoll)} {}
 
-void LinkTable::SetAddresses(const std::vector<std::vector<SocketAddress>>& addresses_by_rank) {
+void LinkTable::SetAddresses(const std::vector<std::vector<SocketAddress>>& addresses_by_rank,
+                             std::vector<std::string> hosts_by_rank) {
+  hosts_ = std::move(hosts_by_rank);
   for (const std::vector<SocketAddress>& addresses : addresses_by_rank) {
     Check(!addresses.empty(), "every rank must have an address");
     addresses_.push_back({addresses.front(), std::min(interfaces_, addresses.size())});
@@ -62,6 +71,8 @@ PeerLink& LinkTable::LinkTo(int peer, Plane plane) {
   link = std::make_unique<PeerLink>(peer, plane, address.first.ToString(), address.interfaces,
                                     resources_);
   links_.push_back(link.get());
+  EntryOf(peer, plane).silence =
+      std::make_unique<SilenceDetector>(limits_, SteadyClock::Instance());
   const PeerLink* const sibling = SiblingOf(*link);
   if (sibling != nullptr && sibling->has_ended()) link->End(sibling->outcome());
   return *link;
@@ -142,7 +153,13 @@ void LinkTable::Watch(TransportContext& context, int peer) {
     return resources_.contexts.ReportFailure(context, peer, status);
   }
   PeerLink& link = Connect(peer, control_plane_);
-  link.Watch(context, OwnHeartbeatPeriod());
+  if (!link.is_watched()) {
+    // Earlier messages do not show that the peer has completed its startup.
+    link.TakeHasReceived();
+    if (PeerLink* const sibling = SiblingOf(link)) sibling->TakeHasReceived();
+    *EntryOf(peer, control_plane_).silence = SilenceDetector(limits_, SteadyClock::Instance());
+  }
+  link.Watch(context, limits_.period());
   Activate(link);
 }
 
@@ -164,6 +181,13 @@ void LinkTable::HandleConnections(Connector::Results results) {
   }
   for (auto& [key, channel] : results.dialed) {
     PeerLink& link = LinkTo(key.peer, key.plane);
+    const bool has_timed_out = !channel && channel.error().code() == StatusCode::kTimeout;
+    if (has_timed_out && redials_ && key.stripe == 0 && link.Redial()) {
+      Log(LogLevel::kWarning, resources_.rank,
+          fmt::format("still trying to connect to {}: {}", HostOf(key.peer),
+                      channel.error().message()));
+      continue;
+    }
     link.HandleDialed(key.stripe, std::move(channel));
     Activate(link);
   }
@@ -250,16 +274,11 @@ void LinkTable::FailPeer(PeerLink& link, Status cause) {
   if (sibling != nullptr) sibling->End(cause);
 }
 
-Duration LinkTable::OwnHeartbeatPeriod() const {
-  if (heartbeat_timeout_ <= Duration::zero()) return Duration::zero();
-  const Duration period = heartbeat_timeout_ / kHeartbeatsPerTimeout + Duration(1);
-  return std::min<Duration>(period, std::chrono::hours(1));
-}
-
 Duration LinkTable::HeartbeatPeriod() const {
   Duration shortest = Duration::max();
   for (const PeerLink* const link : links_) {
-    const Duration own = link->is_watched() ? OwnHeartbeatPeriod() : Duration::zero();
+    const bool is_checked = link->is_watched() || (limits_.has_timeout() && link->is_connected());
+    const Duration own = is_checked ? limits_.period() : Duration::zero();
     for (const Duration period : {own, link->requested_period()}) {
       if (period > Duration::zero()) shortest = std::min(shortest, period);
     }
@@ -267,30 +286,58 @@ Duration LinkTable::HeartbeatPeriod() const {
   return shortest == Duration::max() ? Duration::zero() : std::max(shortest, kMinHeartbeatPeriod);
 }
 
-void LinkTable::Tick(Duration elapsed) {
+void LinkTable::Tick() {
   for (PeerLink* const link : links_) {
-    if (link->plane() != control_plane_) continue;
     link->SendHeartbeat();
     if (link->has_frames()) Activate(*link);
-    if (!link->is_watched() || link->has_ended() || OwnHeartbeatPeriod() == Duration::zero()) {
-      continue;
-    }
-    PeerLink* const sibling = SiblingOf(*link);
-    bool has_received = link->TakeHasReceived();
-    if (sibling != nullptr) has_received |= sibling->TakeHasReceived();
-    if (!has_received) {
-      // A thread that has promised to poll may not have read the socket yet.
-      Drain(*link);
-      Activate(*link);
-      has_received = link->TakeHasReceived();
-    }
-    if (link->CountSilence(elapsed, has_received) < heartbeat_timeout_) continue;
-    FailPeer(*link, Status(StatusCode::kPeerFailed,
-                           fmt::format("has been silent for {:.1f} s (at {})",
-                                       std::chrono::duration<double>(heartbeat_timeout_).count(),
-                                       link->address()),
-                           ErrorReason::kPeerExited, RankSet::Of(link->peer())));
+    if (link->is_connected()) CheckSilence(*link);
   }
+}
+
+// Only a few links carry heartbeats. On the others, missing acknowledgments reveal a partition.
+bool LinkTable::HasResponded(PeerLink& link) {
+  bool has_received = true;
+  if (link.is_watched()) {
+    PeerLink* const sibling = SiblingOf(link);
+    has_received = link.TakeHasReceived();
+    if (sibling != nullptr) has_received |= sibling->TakeHasReceived();
+  }
+  if (!has_received) {
+    // A thread that has promised to poll may not have read the socket yet.
+    Drain(link);
+    Activate(link);
+    has_received = link.TakeHasReceived();
+  }
+  return has_received && !link.IsUnacknowledgedFor(limits_.period());
+}
+
+void LinkTable::CheckSilence(PeerLink& link) {
+  SilenceDetector& detector = *EntryOf(link.peer(), link.plane()).silence;
+  if (!link.is_watched() || link.requested_period() > Duration::zero()) detector.EndStartup();
+  const SilenceDetector::Event event = detector.Tick(HasResponded(link));
+  if (event == SilenceDetector::Event::kNone) return;
+  if (event == SilenceDetector::Event::kTimedOut) {
+    return FailPeer(link,
+                    Status(StatusCode::kPeerFailed, SilenceText(detector.timeout(), link.address()),
+                           ErrorReason::kPeerExited, RankSet::Of(link.peer())));
+  }
+  const PeerLink* const sibling = SiblingOf(link);
+  if (sibling != nullptr && EntryOf(link.peer(), sibling->plane()).silence->is_silent()) return;
+  std::string text = "responds again";
+  if (event == SilenceDetector::Event::kSilent) {
+    text = SilenceText(limits_.warning, link.address()) +
+           "; it is stopped, overloaded or unreachable. ";
+    text += limits_.has_timeout()
+                ? fmt::format("It counts as failed after {:g} s (HORA_HEARTBEAT_SECONDS)",
+                              std::chrono::duration<double>(detector.timeout()).count())
+                : "Operations wait for it until their timeout";
+  }
+  Log(LogLevel::kWarning, resources_.rank, HostOf(link.peer()) + " " + text);
+}
+
+std::string LinkTable::HostOf(int peer) const {
+  return hosts_.empty() ? fmt::format("the host of rank {}", peer)
+                        : "host " + hosts_[static_cast<std::size_t>(peer)];
 }
 
 bool LinkTable::AdvanceClose() {
@@ -308,6 +355,10 @@ bool LinkTable::AdvanceClose() {
     }
   }
   return have_all_ended;
+}
+
+bool LinkTable::HasUndeliveredData() const {
+  return std::ranges::any_of(links_, &PeerLink::HasUndeliveredData);
 }
 
 void LinkTable::EndClose() {

@@ -4,11 +4,13 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <string>
 #include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/thread_pool.h"
 #include "hora/net/transport/peer_link.h"
+#include "hora/net/transport/silence_detector.h"
 #include "hora/net/transport/tcp_transport.h"
 
 namespace hora {
@@ -20,7 +22,9 @@ class LinkTable {
   LinkTable(const TcpTransportOptions& options, UniqueFd epoll);
 
   LinkResources& resources() { return resources_; }
-  void SetAddresses(const std::vector<std::vector<SocketAddress>>& addresses_by_rank);
+  void SetAddresses(const std::vector<std::vector<SocketAddress>>& addresses_by_rank,
+                    std::vector<std::string> hosts_by_rank);
+  void EndStartup() { redials_ = !limits_.has_timeout(); }
   void UseThreads(std::shared_ptr<ThreadPool> pool) { pool_ = std::move(pool); }
 
   // These methods implement those of Endpoint.
@@ -41,18 +45,20 @@ class LinkTable {
   bool Transfer();
 
   Duration HeartbeatPeriod() const;  // zero if no heartbeats are needed
-  // Sends the heartbeats and fails silent peers. `elapsed` counts as silence.
-  void Tick(Duration elapsed);
+  // Sends the heartbeats, and warns about or fails silent peers.
+  void Tick();
 
   void BeginClose() { is_closing_ = true; }
   // Says goodbye to the peers whose messages have left. Returns true once all links have ended.
   bool AdvanceClose();
+  bool HasUndeliveredData() const;
   void EndClose();
 
  private:
   struct Entry {
     std::unique_ptr<PeerLink> link;
     bool is_active = false;
+    std::unique_ptr<SilenceDetector> silence;  // set together with `link`
   };
   struct PeerAddress {
     SocketAddress first;
@@ -69,18 +75,22 @@ class LinkTable {
   void Settle(PeerLink& link);
   void Drain(PeerLink& link);
   void FailPeer(PeerLink& link, Status cause);
-  Duration OwnHeartbeatPeriod() const;
+  bool HasResponded(PeerLink& link);
+  void CheckSilence(PeerLink& link);
+  std::string HostOf(int peer) const;
 
   const Plane control_plane_;
   const std::size_t interfaces_;
-  const Duration heartbeat_timeout_;
+  const SilenceLimits limits_;
   LinkResources resources_;
   std::shared_ptr<ThreadPool> pool_;
   std::vector<PeerAddress> addresses_;
-  std::vector<Entry> entries_;     // by peer and plane
-  std::vector<PeerLink*> links_;   // those that exist
-  std::vector<PeerLink*> active_;  // those that may be able to transfer
+  std::vector<std::string> hosts_;  // by rank; may be empty
+  std::vector<Entry> entries_;      // by peer and plane
+  std::vector<PeerLink*> links_;    // those that exist
+  std::vector<PeerLink*> active_;   // those that may be able to transfer
   std::vector<FrameConnection*> ready_;
+  bool redials_ = false;  // a dial that times out starts again
   bool is_closing_ = false;
 };
 

@@ -79,6 +79,12 @@ void PeerLink::Dial(std::size_t index) {
   resources_.needs_thread = true;
 }
 
+bool PeerLink::Redial() {
+  if (!std::exchange(stripes_[0].is_dialing, false)) return false;
+  Dial(0);
+  return true;
+}
+
 void PeerLink::StopDialing(Stripe& stripe) {
   if (!std::exchange(stripe.is_dialing, false)) return;
   if (KeyOf(stripe).stripe > 0) ++resources_.free_stripes;
@@ -95,7 +101,11 @@ void PeerLink::HandleDialed(std::uint16_t index, Result<Channel> channel) {
     stripe.is_confirmed = true;
     if (index > 0) stripe.connection->Append({.kind = FrameKind::kHeartbeat});
   } else if (index == 0) {
-    SetOutcome(std::move(channel.error()));
+    const Status& error = channel.error();
+    SetOutcome(error.code() == StatusCode::kShutDown
+                   ? error
+                   : Status(StatusCode::kPeerFailed, error.message(), ErrorReason::kUnreachable,
+                            RankSet::Of(peer_)));
   } else {
     const bool is_expected = channel.error().code() == StatusCode::kShutDown;
     Log(is_expected ? LogLevel::kDebug : LogLevel::kInfo, resources_.rank,
@@ -132,6 +142,7 @@ void PeerLink::Attach(Stripe& stripe, Channel channel) {
              sizeof(kMaxUnsentBytes));
   resources_.round_trip = std::max(resources_.round_trip, MinRoundTrip(channel.fd()));
   resources_.close_on_fork.Add(channel.fd());
+  resources_.needs_thread = true;  // the heartbeat period may change
   stripe.connection = std::make_unique<FrameConnection>(std::move(channel));
   if (KeyOf(stripe).stripe > 0) --resources_.free_stripes;
   UpdateEvents(stripe, EPOLLIN);
@@ -390,8 +401,6 @@ void PeerLink::Watch(TransportContext& context, Duration period) {
     resources_.contexts.ReportFailure(context, peer_, outcome_);
   }
   if (watchers_.size() > 1) return;
-  // The peer's first heartbeat takes a round trip longer than the others.
-  silence_ = -period;
   frames_.push_back(
       {.kind = FrameKind::kWatch, .value = static_cast<std::uint64_t>(period.count())});
   resources_.needs_thread = true;
@@ -412,10 +421,18 @@ bool PeerLink::TakeHasReceived() {
   return has_received;
 }
 
-Duration PeerLink::CountSilence(Duration elapsed, bool has_received) {
-  if (has_received) return silence_ = Duration::zero();
-  if (is_connected()) silence_ += elapsed;
-  return silence_;
+bool PeerLink::IsUnacknowledgedFor(Duration duration) const {
+  return std::ranges::any_of(stripes_, [&](const Stripe& stripe) {
+    return stripe.is_confirmed && UnacknowledgedTime(stripe.connection->channel().fd()) >= duration;
+  });
+}
+
+bool PeerLink::HasUndeliveredData() const {
+  const auto is_sending = [](const Stripe& stripe) {
+    return stripe.is_confirmed && (stripe.connection->has_output() ||
+                                   UnacknowledgedBytes(stripe.connection->channel().fd()) > 0);
+  };
+  return !has_ended_ && (!is_flushed() || std::ranges::any_of(stripes_, is_sending));
 }
 
 void PeerLink::SayGoodbye() {

@@ -58,6 +58,8 @@ class PeerLink {
   bool is_unused() const { return !has_ended() && !is_connected() && !stripes_[0].is_dialing; }
   bool is_connected() const { return stripes_[0].connection != nullptr; }
   void Dial() { Dial(0); }
+  // Repeats the failed dial of the primary connection. Returns false if it is no longer needed.
+  bool Redial();
   void HandleDialed(std::uint16_t stripe, Result<Channel> channel);
   void HandleAccepted(std::uint16_t stripe, Channel channel);
 
@@ -74,11 +76,12 @@ class PeerLink {
   Duration requested_period() const { return requested_period_; }
   void SendHeartbeat();
   bool TakeHasReceived();
-  // Adds to the time for which the peer has been silent, or resets it, and returns the sum.
-  Duration CountSilence(Duration elapsed, bool has_received);
+  // Returns whether a connection waits for an acknowledgment and has had none for `duration`.
+  bool IsUnacknowledgedFor(Duration duration) const;
 
   // Returns whether every message that needs no reply from the peer has been given to a connection.
   bool is_flushed() const { return !sender_.has_announcements() && sender_.backlog() == 0; }
+  bool HasUndeliveredData() const;  // also counts what the kernel has yet to deliver
   void SayGoodbye();
   bool is_leaving() const { return is_leaving_; }
   bool has_heard_goodbye() const { return has_heard_goodbye_; }
@@ -141,7 +144,6 @@ class PeerLink {
 
   std::vector<TransportContext*> watchers_;
   Duration requested_period_{};
-  Duration silence_{};
 
   bool is_leaving_ = false;
   bool has_heard_goodbye_ = false;

@@ -25,6 +25,7 @@ namespace hora {
 namespace {
 
 constexpr Duration kDestructorCloseTimeout = std::chrono::seconds(2);
+constexpr Duration kLingerPollInterval = std::chrono::milliseconds(100);
 
 // The descriptors for which the transport's thread waits.
 enum class LoopEvent : std::uint32_t { kWake, kConnector, kData };
@@ -45,8 +46,9 @@ class TcpTransport::Loop {
 
   Status Start();
   const std::vector<SocketAddress>& addresses() const { return addresses_; }
-  void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank);
-  void Close(Duration timeout);
+  void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank,
+             std::vector<std::string> hosts_by_rank);
+  void Close(Duration timeout, Duration linger);
   void CloseInForkedChild() noexcept;
 
   // Calls use(links) under the lock, and then runs the callbacks that have become due.
@@ -132,11 +134,12 @@ Status TcpTransport::Loop::Start() {
 }
 
 void TcpTransport::Loop::Begin(std::uint64_t generation,
-                               std::vector<std::vector<SocketAddress>> addresses_by_rank) {
+                               std::vector<std::vector<SocketAddress>> addresses_by_rank,
+                               std::vector<std::string> hosts_by_rank) {
   WithLinks([&](LinkTable& links) {
     Check(generation != 0 && !has_begun_.load() && !is_closing_,
           "Begin must be called once, with a nonzero generation");
-    links.SetAddresses(addresses_by_rank);
+    links.SetAddresses(addresses_by_rank, std::move(hosts_by_rank));
     connector_->Begin(generation, std::move(addresses_by_rank));
     has_begun_.store(true);
   });
@@ -246,14 +249,13 @@ void TcpTransport::Loop::TakeRequests() {
   }
 }
 
-// A late tick counts as one period, because this process may itself have been stopped or starved.
 void TcpTransport::Loop::TickIfDue() {
   if (next_tick_ == TimePoint::max() || Now() < next_tick_) return;
-  WithLinksAndFlush([&](LinkTable& links) { links.Tick(tick_period_); });
+  WithLinksAndFlush([&](LinkTable& links) { links.Tick(); });
   next_tick_ = Now() + tick_period_;
 }
 
-void TcpTransport::Loop::Close(Duration timeout) {
+void TcpTransport::Loop::Close(Duration timeout, Duration linger) {
   const std::lock_guard closing(close_mutex_);
   if (connector_ == nullptr) return;
   const TimePoint deadline = Now() + std::min<Duration>(timeout, std::chrono::hours(24));
@@ -270,6 +272,10 @@ void TcpTransport::Loop::Close(Duration timeout) {
   {
     std::unique_lock lock = Lock();
     links_ended_.wait_until(lock, deadline, [&] { return have_links_ended_; });
+    // No event signals an acknowledgment.
+    while (!have_links_ended_ && Now() < deadline + linger && links_.HasUndeliveredData()) {
+      links_ended_.wait_for(lock, kLingerPollInterval);
+    }
   }
   thread_.Stop();
   WithLinks([](LinkTable& links) { links.EndClose(); });
@@ -359,8 +365,13 @@ TcpTransport::~TcpTransport() { Close(kDestructorCloseTimeout); }
 const std::vector<SocketAddress>& TcpTransport::addresses() const { return loop_->addresses(); }
 
 void TcpTransport::Begin(std::uint64_t generation,
-                         std::vector<std::vector<SocketAddress>> addresses_by_rank) {
-  loop_->Begin(generation, std::move(addresses_by_rank));
+                         std::vector<std::vector<SocketAddress>> addresses_by_rank,
+                         std::vector<std::string> hosts_by_rank) {
+  loop_->Begin(generation, std::move(addresses_by_rank), std::move(hosts_by_rank));
+}
+
+void TcpTransport::EndStartup() {
+  loop_->WithLinks([](LinkTable& links) { links.EndStartup(); });
 }
 
 void TcpTransport::UseThreads(std::shared_ptr<ThreadPool> pool) {
@@ -378,7 +389,7 @@ void TcpTransport::UseSharedMemory(SharedOutboxes outboxes) {
   });
 }
 
-void TcpTransport::Close(Duration timeout) { loop_->Close(timeout); }
+void TcpTransport::Close(Duration timeout, Duration linger) { loop_->Close(timeout, linger); }
 void TcpTransport::CloseInForkedChild() noexcept { loop_->CloseInForkedChild(); }
 
 std::unique_ptr<Endpoint> TcpTransport::Open(EndpointOptions options) {

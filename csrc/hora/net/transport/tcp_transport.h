@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <memory>
 #include <span>
+#include <string>
 #include <vector>
 
 #include "hora/base/clock.h"
@@ -23,8 +24,9 @@ struct TcpTransportOptions {
   JobCredentials credentials;
   SecurityMode control = SecurityMode::kTls;  // or kMac
   SecurityMode data = SecurityMode::kTls;     // or kChecksum
-  // A watched peer fails after this much silence. Zero disables heartbeats.
-  Duration heartbeat = std::chrono::seconds(30);
+  // A peer is silent if it is watched and sends nothing, or if its host acknowledges no data.
+  Duration silence_warning = std::chrono::seconds(3);
+  Duration heartbeat = Duration::max();  // a peer fails after this much silence
   Duration connect_timeout = std::chrono::seconds(60);
 };
 
@@ -49,8 +51,12 @@ class TcpTransport final : public Transport, public std::enable_shared_from_this
   const std::vector<SocketAddress>& addresses() const;  // of the listeners
 
   // Sets the addresses of all ranks. Call once, with a nonzero generation, before any message.
-  // Connections from other generations are rejected.
-  void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank);
+  // Connections from other generations are rejected. The host names are for warnings.
+  void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank,
+             std::vector<std::string> hosts_by_rank = {});
+  // Call once the job has started. Without a heartbeat timeout, a dial that reaches the connect
+  // timeout then logs a warning and continues, so that each operation waits for its own timeout.
+  void EndStartup();
   // Lets the pool's available threads read and write different connections at the same time.
   void UseThreads(std::shared_ptr<ThreadPool> pool);
   // Call on all ranks of the host before any of them sends a message to another.
@@ -58,7 +64,8 @@ class TcpTransport final : public Transport, public std::enable_shared_from_this
 
   // Delivers the messages that have been sent, and waits until the peers have read them, for at
   // most `timeout`. Pending and later operations then fail with kShutDown, here and at the peers.
-  void Close(Duration timeout);
+  // Waits up to `linger` longer while data has not reached the host of its peer, as in an outage.
+  void Close(Duration timeout, Duration linger = {});
   // Closes the descriptors that a forked child shares with its parent. Async-signal-safe. The child
   // must neither use nor destroy the transport.
   void CloseInForkedChild() noexcept;
