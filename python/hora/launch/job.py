@@ -23,6 +23,7 @@ from hora.launch.ranks.exit_status import (
     signal_name,
     summarize,
 )
+from hora.launch.ranks.running_clock import RunningClock
 from hora.launch.ranks.shutdown_schedule import ShutdownSchedule, Step
 from hora.launch.ranks.signals import FORWARDED_SIGNALS, JOB_CONTROL, SignalPipe
 from hora.launch.ranks.worker_group import Rank, WorkerGroup
@@ -67,6 +68,8 @@ class Job:
         group = MultiHostGroup(*args) if is_multi_host else SingleHostGroup(*args, memory=memory)
         self._group: WorkerGroup = group
         self._controller = group.controller
+        self._clock = RunningClock()
+        self._controller.generations.clock = self._clock.now
         self._schedule = ShutdownSchedule()
         self._exit_code: int | None = None  # None until an event ends the job
         self._failed: list[Rank] = []  # exited ranks whose root cause is not reported yet
@@ -109,8 +112,9 @@ class Job:
 
     def _poll_once(self) -> None:
         generations = self._controller.generations
-        timers = (self._schedule, self._group, generations, self._parent)
-        handle_ready(self._selector, min_timeout(*(timer.seconds_left() for timer in timers)))
+        timeouts = [timer.seconds_left() for timer in (self._schedule, self._group, self._parent)]
+        timeouts.append(self._clock.limit(generations.seconds_left()))
+        handle_ready(self._selector, min_timeout(*timeouts))
         self._parent.tick()
         generations.advance()
         self._group.tick()
@@ -245,6 +249,7 @@ class Job:
             elif signum in FORWARDED_SIGNALS:
                 self._group.signal(signum)
             elif signum in JOB_CONTROL:
+                self._clock.set_paused(signum == signal.SIGTSTP)
                 self._group.signal(JOB_CONTROL[signal.Signals(signum)])
             else:
                 self._interrupt(signum)

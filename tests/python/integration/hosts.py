@@ -41,8 +41,9 @@ class Hosts(Network):
         folder: Path,
         names_resolve: bool = True,
         environment: Mapping[str, str] | None = None,
+        interfaces: int = 1,
     ) -> None:
-        super().__init__(size, names_resolve=names_resolve)
+        super().__init__(size, interfaces=interfaces, names_resolve=names_resolve)
         self._environment = environment or {}  # for the commands that sshd runs
         self._folder = folder
 

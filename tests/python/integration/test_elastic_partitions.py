@@ -67,3 +67,41 @@ def test_job_continues_if_the_first_connection_between_two_hosts_fails(three, cu
     assert code == 0, err
     checksum_job.check(out, [0, 1], 2)
     assert "h3 is lost with ranks 2: it and h2 cannot reach each other" in err
+
+
+@pytest.fixture
+def with_management_network(tmp_path: Path) -> Iterator[Callable[..., tuple[str, str]]]:
+    """Returns a function that runs a job whose data uses eth1, while ssh uses eth0."""
+    if why_impossible():
+        pytest.skip(why_impossible())
+    (tmp_path / "job").mkdir()
+    with Hosts(3, tmp_path, interfaces=2) as hosts:
+
+        def run(slot: int, command: str) -> tuple[str, str]:
+            options = ("--min-np", "2", "--heartbeat", "1.5", "--start-timeout", "3")
+            options += ("--no-prefix", "--network-interfaces", "eth1", "-H", "h1:1,h2:1,h3:1")
+            argv = checksum_job.program(tmp_path / "job", 2, {f"{slot} 5": f"run {command}"})
+            code, out, err = hosts.run("h1", hosts.horarun(*options, *argv), DEADLINE_S)
+            assert code == 0, err
+            return out, err
+
+        yield run
+
+
+def test_job_and_its_store_leave_the_launchers_host_if_it_loses_the_data_network(
+    with_management_network,
+):
+    out, err = with_management_network(0, "ip link set eth1 down")
+    checksum_job.check(out, [1, 2], 2)
+    assert "h1 is lost with ranks 0: it and h2, h3 cannot reach each other" in err
+    assert "cannot be reached; moving it to h2" in err
+
+
+def test_job_continues_after_a_one_way_loss_between_hosts_without_heartbeats(
+    with_management_network,
+):
+    """h2 and h3 are not neighbors in the control tree."""
+    drop_packets_to_h3 = "ip neigh replace 10.77.1.3 lladdr 02:00:00:00:00:01 dev eth1"
+    out, err = with_management_network(1, drop_packets_to_h3)
+    checksum_job.check(out, [0, 1], 2)
+    assert "h3 is lost with ranks 2: it and h2 cannot reach each other" in err

@@ -11,11 +11,10 @@ import pytest
 from hora.launch.ranks.event_loop import handle_ready
 from hora.launch.remote.agent_link import AgentLink
 from hora.launch.remote.agent_protocol import (
+    HeartbeatTimeouts,
     MessageReader,
     ProtocolError,
     encode,
-    heartbeat_interval,
-    heartbeat_timeout,
 )
 from launched import DEADLINE_S, wait_until_gone
 
@@ -55,12 +54,10 @@ def connect():
     links = []
 
     def connect(
-        code: str, heartbeat_timeout_s: float = 30
+        code: str, interval_s: float = 1
     ) -> tuple[AgentLink, list[dict], selectors.BaseSelector]:
         received: list[dict] = []
-        link = AgentLink(
-            [sys.executable, "-c", code], selector, received.append, heartbeat_timeout_s
-        )
+        link = AgentLink([sys.executable, "-c", code], selector, received.append, interval_s)
         links.append(link)
         return link, received, selector
 
@@ -80,16 +77,23 @@ def poll_until(selector, condition) -> None:
 
 
 @pytest.mark.parametrize(
-    ("heartbeat", "timeout_s"), [(None, 30), ("1", 10), ("0.2", 2), ("soon", 30), ("-1", 30)]
+    ("heartbeat", "is_elastic", "expected"),
+    [
+        (None, False, HeartbeatTimeouts()),
+        ("soon", False, HeartbeatTimeouts()),
+        (None, True, HeartbeatTimeouts(15, 30, 15, 150)),
+        ("-1", True, HeartbeatTimeouts(15, 30, 15, 150)),
+        ("1", False, HeartbeatTimeouts(10, 10, 2, 10)),
+        ("0.2", True, HeartbeatTimeouts(2, 2, 0.4, 2)),
+    ],
 )
-def test_timeout_is_derived_from_the_heartbeat_setting(heartbeat, timeout_s):
+def test_only_an_elastic_job_or_a_setting_limits_silence(heartbeat, is_elastic, expected):
     environ = {} if heartbeat is None else {"HORA_HEARTBEAT_SECONDS": heartbeat}
-    assert heartbeat_timeout(environ) == timeout_s
-    assert 0 < heartbeat_interval(timeout_s) <= timeout_s / 6
+    assert HeartbeatTimeouts.of_job(environ, is_elastic) == expected
+    assert 0 < expected.interval_s <= min(1.5, expected.awaited_agent_s / 4)
 
 
-@pytest.mark.parametrize(("timeout_s", "is_awaited"), [(0.5, False), (2.5, True)])
-def test_link_sends_heartbeats_and_times_out(connect, timeout_s, is_awaited):
+def test_link_sends_heartbeats_and_times_out(connect):
     code = """
 import sys
 print('{"kind": "hello"}', flush=True)
@@ -97,10 +101,11 @@ line = sys.stdin.readline()
 print('{"kind": "got", "line": ' + line.strip() + '}', flush=True)
 sys.stdin.read()
 """
-    link, received, selector = connect(code, heartbeat_timeout_s=timeout_s)
+    link, received, selector = connect(code, interval_s=0.05)
+    poll_until(selector, lambda: received)
 
     def has_timed_out() -> bool:
-        link.tick(is_awaited)
+        link.tick(0.5)
         return bool(link.error)
 
     poll_until(selector, has_timed_out)
@@ -129,6 +134,6 @@ def test_reading_can_be_paused(connect):
     poll_until(selector, lambda: received)
     link.set_reading(False)
     link.set_reading(False)
-    link.tick()
+    link.tick(0)
     link.set_reading(True)
     assert not link.error

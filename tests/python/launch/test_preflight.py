@@ -73,8 +73,10 @@ def test_unresponsive_hosts_time_out(ssh, launch):
 
 def test_default_connect_and_login_timeouts(ssh, launch):
     assert launch("-H", "one", "true")[0] == 0
-    assert "ConnectTimeout=4" in ssh.calls()[0]
-    assert SshOptions().hello_timeout_s == 10
+    assert "ConnectTimeout=30" in ssh.calls()[0]
+    assert SshOptions().hello_timeout_s == 36
+    assert launch("-H", "one", "--start-timeout", "90", "true")[0] == 0
+    assert "ConnectTimeout=90" in ssh.calls()[1]
 
 
 def test_two_names_of_one_host_are_rejected(ssh, launch, tmp_path):

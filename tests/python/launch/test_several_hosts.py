@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -76,7 +77,7 @@ def test_ssh_gets_an_argument_vector(ssh, launch):
     first, second = sorted(ssh.calls(), reverse=True)
     assert first[:15] == [
         "-T", "-o", "BatchMode=yes", "-o", "ProxyJump=a b", "-p", "2222", "-i", "/keys/my key",
-        "-o", "ConnectTimeout=7", "-o", "ServerAliveInterval=5", "-o", "ServerAliveCountMax=3",
+        "-o", "ConnectTimeout=7", "-o", "ClearAllForwardings=yes", "-o", "ForwardX11=no",
     ]  # fmt: skip
     end = first.index("--")
     assert first[end + 1 : end + 3] == ["me@one", sys.executable]
@@ -360,3 +361,39 @@ def test_hostfile_determines_the_layout(ssh, launch, tmp_path):
 def test_nproc_per_node_overrides_the_slots(ssh):
     spec = parse(["-H", "one,two:7", "--nproc_per_node", "3", "true"])
     assert spec.layout.sizes == (3, 3)
+
+
+def stop_for(pids: list[int], seconds: float) -> None:
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    time.sleep(seconds)
+    for pid in pids:
+        os.kill(pid, signal.SIGCONT)
+        time.sleep(0.1)  # the earlier processes run while the later ones are still silent
+
+
+def agent_of(rank_pid: int) -> int:
+    return int(Path(f"/proc/{rank_pid}/stat").read_text().rpartition(")")[2].split()[1])
+
+
+def test_silent_agent_only_causes_a_warning(ssh, start):
+    job = start("-H", "one,two", sys.executable, "-c", PAUSE)
+    agent = agent_of(job.rank_pids(2)[1])
+    os.kill(agent, signal.SIGSTOP)
+    try:
+        lines = iter(job.process.stderr.readline, b"")
+        assert any(b"the agent on two has been silent for 5 s" in line for line in lines)
+    finally:
+        os.kill(agent, signal.SIGCONT)
+    assert b"the agent on two responds again" in next(lines)
+    job.process.terminate()
+    assert job.end()[0] == 128 + signal.SIGTERM
+
+
+def test_time_during_which_the_launcher_and_an_agent_were_stopped_does_not_count(ssh, start):
+    job = start("-H", "one,two", "--heartbeat", "0.2", sys.executable, "-c", PAUSE)
+    first, second = map(agent_of, job.rank_pids(2))
+    stop_for([first, launcher_processes(job.process.pid)[-1], second], 2.5)
+    job.process.terminate()
+    code, err = job.end()
+    assert code == 128 + signal.SIGTERM and "lost" not in err, err

@@ -27,7 +27,7 @@ def rank():
 
 def test_stopped_rank_is_due_after_the_timeout_unless_it_resumes(rank, monkeypatch):
     clock = SimpleNamespace(now=100.0)
-    monkeypatch.setattr("hora.launch.ranks.stopped_ranks.time.monotonic", lambda: clock.now)
+    monkeypatch.setattr("time.monotonic", lambda: clock.now)
     ranks = [rank, Rank(pid=os.getpid(), is_running=True)]
     detector = StoppedRankDetector(3.0)
     detector.update(ranks)
@@ -38,16 +38,22 @@ def test_stopped_rank_is_due_after_the_timeout_unless_it_resumes(rank, monkeypat
         os.waitid(os.P_PID, rank.pid, os.WSTOPPED)
         detector.update(ranks)
 
+    def run_for(seconds):
+        for _ in range(int(seconds / 0.25)):
+            assert 0 < detector.seconds_left() < 0.5
+            clock.now += 0.25
+
     stop()
-    assert detector.seconds_left() == 3.0
-    clock.now += 2
+    run_for(2)
     assert detector.pop_due() == []
-    clock.now += 1
+    clock.now += 1000  # the launcher itself was stopped, which counts as 0.75 s
+    assert detector.pop_due() == []
+    run_for(0.25)
     assert detector.pop_due() == ranks[:1]
     assert detector.seconds_left() is None
 
     detector.update(ranks)
-    clock.now += 3
+    run_for(3)
     os.kill(rank.pid, signal.SIGCONT)
     os.waitid(os.P_PID, rank.pid, os.WCONTINUED)
     assert detector.pop_due() == []  # it has resumed just in time

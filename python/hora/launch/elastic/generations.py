@@ -9,7 +9,7 @@ that starts later is a *pending join* until the members re-rendezvous.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -101,6 +101,7 @@ class Generations:
         self.members = set(self._host_of)  # the running slots of the current generation
         self.has_ended = False  # a member has left the current generation
         self.orders_by_slot = False  # a replacement gets the rank of the process that it replaces
+        self.clock: Callable[[], float] = time.monotonic  # may be replaced before the first request
         self._waiting: set[int] = set()  # members that asked to join the next generation
         self._retrying: set[int] = set()  # members that retry the current rendezvous
         self._pending_joins: set[int] = set()  # non-members that asked to join
@@ -116,7 +117,7 @@ class Generations:
         """Handles a request for a rank in the next generation."""
         if slot not in self.members:
             if not self._pending_joins:
-                self._pending_since = time.monotonic()
+                self._pending_since = self.clock()
             self._pending_joins.add(slot)
             self.advance()
             return
@@ -128,7 +129,7 @@ class Generations:
                 self._transport.send(member, notification)
         if self.has_ended:  # also after a failed rendezvous, which the peers will not retry
             if self._min_size is not None and not self._waiting:
-                self._waiting_since = time.monotonic()
+                self._waiting_since = self.clock()
             self._waiting.add(slot)
             self.advance()
         elif is_current:
@@ -245,7 +246,7 @@ class Generations:
         return None if self._waiting == self.members else self._until_timeout(self._waiting_since)
 
     def _until_timeout(self, since: float | None) -> float | None:
-        return None if since is None else max(0.0, since + self._timeout_s - time.monotonic())
+        return None if since is None else max(0.0, since + self._timeout_s - self.clock())
 
     def _notify_members(self) -> None:
         """Asks the members to re-rendezvous at their next commit."""

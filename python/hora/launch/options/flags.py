@@ -66,8 +66,9 @@ TIMEOUTS = (
     Setting(("--stall-abort",), "HORA_STALL_ABORT_SECONDS",
             "fail such an operation on all ranks after this time; 0 disables", "SEC"),
     Setting(("--heartbeat",), "HORA_HEARTBEAT_SECONDS",
-            "consider a host lost after this much silence; horarun and its agents wait ten times "
-            "as long for each other", "SEC"),
+            "consider a host lost after this much silence; horarun and its agents then wait ten "
+            "times as long for each other. Unless it is set, only an elastic job has a limit",
+            "SEC"),
 )  # fmt: skip
 NETWORK = (
     Setting(("--backend",), "HORA_BACKEND",

@@ -89,8 +89,9 @@ def _add_ssh_options(group: argparse._ArgumentGroup) -> None:
         help="Python interpreter on the other hosts (default: the same path as here)",
     )  # fmt: skip
     group.add_argument(
-        "--connect-timeout", type=argparse_type(seconds(3600, low=0.1)), default="4", metavar="SEC",
-        help="time for a host's sshd to answer; the login may take 6 s more (default: 4)",
+        "--connect-timeout", type=argparse_type(seconds(3600, low=0.1)), metavar="SEC",
+        help="time for a host's sshd to answer; the login may take 6 s more "
+        "(default: the start timeout)",
     )  # fmt: skip
 
 
@@ -138,12 +139,13 @@ def place_ranks(
     used = hosts[: len(layout.sizes)]
     if not args.script and (not used or (len(used) == 1 and used[0].is_local)):
         return layout, None
+    environ = {**os.environ, **settings_from_args(args)}
     ssh = SshOptions(
         int(args.ssh_port) if args.ssh_port else None,
         args.ssh_identity_file,
         tuple(args.ssh_options),
         args.remote_python,
-        float(args.connect_timeout),
+        float(args.connect_timeout or get_seconds("HORA_START_TIMEOUT_SECONDS", environ)),
         float(args.wait_for_hosts or 0),
     )
     return layout, MultiHostSpec(used, ssh)

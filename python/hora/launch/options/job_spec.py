@@ -29,7 +29,7 @@ class SshOptions:
     identity_file: str | None = None
     options: tuple[str, ...] = ()
     python: str = ""
-    connect_timeout_s: float = 4.0
+    connect_timeout_s: float = 30.0
     wait_s: float = 0.0
 
     @property

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable
 from pathlib import Path
 
 from hora.launch.ranks.rank_process import RankProcess
+from hora.launch.ranks.running_clock import RunningClock
 
 
 class StoppedRankDetector:
@@ -15,23 +15,24 @@ class StoppedRankDetector:
     def __init__(self, timeout_s: float) -> None:
         self.timeout_s = timeout_s
         self.is_job_suspended = False  # the user stopped the whole job, as with Ctrl-Z
+        self._clock = RunningClock(timeout_s / 8)
         self._since: dict[RankProcess, float] = {}
 
     def update(self, ranks: Iterable[RankProcess]) -> None:
         """Rescans the ranks. Call it on SIGCHLD, which is also sent when a child stops."""
         candidates = () if self.is_job_suspended else ranks
         stopped = {rank for rank in candidates if rank.is_running and _is_stopped(rank.pid)}
-        now = time.monotonic()
+        now = self._clock.now()
         self._since = {rank: self._since.get(rank, now) for rank in stopped}
 
     def seconds_left(self) -> float | None:
-        """Returns the time until the next timeout, or None if no rank is stopped."""
-        left = [since + self.timeout_s - time.monotonic() for since in self._since.values()]
-        return max(0.0, min(left)) if left else None
+        """Returns the time until the next check, or None if no rank is stopped."""
+        left = [since + self.timeout_s - self._clock.now() for since in self._since.values()]
+        return self._clock.limit(min(left, default=None))
 
     def pop_due(self) -> list[RankProcess]:
         """Removes and returns the ranks that are still stopped after the timeout."""
-        due = time.monotonic() - self.timeout_s
+        due = self._clock.now() - self.timeout_s
         expired = [rank for rank, since in self._since.items() if since <= due]
         for rank in expired:
             del self._since[rank]

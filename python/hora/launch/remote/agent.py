@@ -14,8 +14,10 @@ import socket
 import sys
 import time
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
+from hora.errors import HoraError
 from hora.launch.elastic.generations import Generation
 from hora.launch.output.pipes import BACKLOG_LIMIT_BYTES, OutputPipes
 from hora.launch.output.terminal import STDOUT, DescriptorWriter
@@ -26,25 +28,27 @@ from hora.launch.ranks.event_loop import handle_ready, min_timeout
 from hora.launch.ranks.exit_status import count_oom_kills
 from hora.launch.ranks.local_ranks import LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
+from hora.launch.ranks.running_clock import RunningClock
 from hora.launch.ranks.shutdown_schedule import ShutdownSchedule, Step
 from hora.launch.ranks.signals import FORWARDED_SIGNALS, JOB_CONTROL, SignalPipe
 from hora.launch.remote.agent_protocol import (
-    DEFAULT_HEARTBEAT_TIMEOUT_S,
     SERVERS_FLAG,
     SRUN_FLAG,
+    HeartbeatTimeouts,
     MessageReader,
     ProtocolError,
     encode,
-    heartbeat_interval,
 )
+from hora.launch.remote.connectivity_probe import ConnectivityProbe, answer_probe
 from hora.launch.remote.function_transfer import CALL, FunctionTransfer, append_chunk
-from hora.launch.remote.host_checks import HostCheckResult, check_host, host_identity
+from hora.launch.remote.host_checks import HostCheckResult, address_of, check_host, host_identity
 from hora.launch.supervisor.supervisor import run_supervised
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import RendezvousEndpoint
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import write_secret_to_memfd
+from hora.membership.store import StoreHost, split_endpoint, start_store
 from hora.membership.topology import HostLayout
 from hora.version import __version__
 
@@ -96,13 +100,17 @@ class Agent:
         self._function: FunctionTransfer | None = None  # only under hora.run
         self._grace_s = 0.0
         self._host_index = 0
-        self._heartbeat_timeout_s = DEFAULT_HEARTBEAT_TIMEOUT_S  # until "check" sets it
+        self._heartbeats = HeartbeatTimeouts()  # until "check" sets them
+        self._clock = RunningClock(self._heartbeats.interval_s)
+        self._probe: ConnectivityProbe | None = None
+        self._store: StoreHost | None = None  # only if the launcher has moved the store here
         self._oom_kills_at_start = count_oom_kills()
         self._has_started = self._has_terminated = False
         self._is_launcher_lost = self._is_abandoned = False
         self._is_shutting_down = False  # no more ranks will be started
         self._cancel_signal = 0  # the signal that removes this host from an elastic job
-        self._last_received = self._last_sent = time.monotonic()
+        self._last_sent = time.monotonic()
+        self._last_received = self._clock.now()
         os.set_blocking(_STDIN, False)
         self._selector.register(_STDIN, selectors.EVENT_READ, self._read)
         self._selector.register(self._signals, selectors.EVENT_READ, self._handle_signals)
@@ -117,6 +125,7 @@ class Agent:
             if self._is_abandoned:
                 break
         self._ranks.close()
+        self._close_store()
         self._pipes.finish()
         if self._function:
             self._function.close()
@@ -129,16 +138,17 @@ class Agent:
         return _EXIT_LAUNCHER_LOST if self._is_launcher_lost else 0
 
     def _poll_once(self) -> None:
-        interval_s = heartbeat_interval(self._heartbeat_timeout_s)
-        due = min(self._last_sent + interval_s, self._last_received + self._heartbeat_timeout_s)
-        timeouts = (self._schedule.seconds_left(), self._ranks.seconds_left())
-        handle_ready(self._selector, min_timeout(max(0.0, due - time.monotonic()), *timeouts))
-        now = time.monotonic()
-        if now - self._last_sent >= interval_s:
+        interval_s = self._heartbeats.interval_s
+        heartbeat_s = max(0.0, self._last_sent + interval_s - time.monotonic())
+        timers = (self._schedule, self._ranks, self._probe)
+        timeouts = (timer.seconds_left() for timer in timers if timer)
+        handle_ready(self._selector, min_timeout(heartbeat_s, *timeouts))
+        if time.monotonic() - self._last_sent >= interval_s:
             self._send("heartbeat")
-        if now - self._last_received >= self._heartbeat_timeout_s:
-            self._last_received = now
+        if self._clock.now() - self._last_received >= self._heartbeats.launcher_s:
             self._on_launcher_lost()
+        if self._probe:
+            self._probe.tick()
         self._ranks.tick()
         step = self._schedule.pop_due()
         if step is Step.TERMINATE:
@@ -182,7 +192,7 @@ class Agent:
             return
         except (OSError, ProtocolError):
             data, messages = b"", []
-        self._last_received = time.monotonic()
+        self._last_received = self._clock.now()
         for message in messages:
             self._handle_message(message)
         if not data:
@@ -206,6 +216,14 @@ class Agent:
                 peer = protocol.decode(message["message"].encode())
                 assert isinstance(peer, protocol.PeerExited)
                 self._ranks.abort_rendezvous(peer)
+            case "probe":
+                self._start_probe(message)
+            case _:
+                self._handle_command(message)
+
+    def _handle_command(self, message: dict[str, Any]) -> None:
+        """Handles the messages that restart, signal or end processes."""
+        match message["kind"]:
             case "restart":
                 self._restart(message["slot"])
             case "evict":
@@ -221,12 +239,26 @@ class Agent:
 
     def _check(self, config: dict[str, Any]) -> None:
         self._config = config
-        self._heartbeat_timeout_s = float(config["heartbeat_timeout_s"])
+        self._heartbeats = HeartbeatTimeouts(**config["heartbeats"])
+        self._clock.period_s = self._heartbeats.interval_s
         self._checks = checks = check_host(config)
+        if listener := checks.probe_listener:
+            self._selector.register(listener, selectors.EVENT_READ, partial(answer_probe, listener))
         self._send(
             "checked", errors=checks.errors, address=checks.address, port=checks.port_number,
-            servers=checks.server_addresses,
+            servers=checks.server_addresses, probe_address=address_of(checks.probe_listener),
+            store_address=address_of(checks.store_port),
         )  # fmt: skip
+
+    def _start_probe(self, message: Mapping[str, Any]) -> None:
+        def report(unreachable: list[str]) -> None:
+            self._send("probed", number=message["number"], unreachable=unreachable)
+
+        if self._probe:
+            self._probe.close()
+        self._probe = ConnectivityProbe(
+            self._selector, message["targets"], message["timeout_s"], report
+        )
 
     def _start(self, message: dict[str, Any]) -> None:
         config = self._config
@@ -267,14 +299,31 @@ class Agent:
 
     def _start_generation(self, message: Mapping[str, Any]) -> None:
         generation = Generation(message["number"], tuple(map(tuple, message["hosts"])))
+        self._config["store"] = message["store"]
+        self._close_store()
+        if message["hosts_store"]:
+            self._open_store(message)
         if self._has_started:  # otherwise this host's ranks will join a later generation
             endpoint = self._open_endpoint(message, generation.size, generation.number)
             self._ranks.assign(generation.topologies(self._host_index), endpoint)
 
+    def _open_store(self, message: Mapping[str, Any]) -> None:
+        address, port = split_endpoint(message["store"])
+        settings = {**self._config["env"], **self._config["settings"]}
+        try:
+            self._store = start_store(address, port, message["job_id"], message["key"], settings)
+        except HoraError as error:
+            self._send("start_failed", reason=str(error))
+
+    def _close_store(self) -> None:
+        if self._store:
+            self._store.close()
+        self._store = None
+
     def _open_endpoint(
         self, message: Mapping[str, Any], size: int, generation: int
     ) -> RendezvousEndpoint:
-        """Returns the endpoint of a generation. The store stays the same; only the key changes."""
+        """Returns the endpoint of a generation, each of which has its own key."""
         job_id, key, store = message["job_id"], message["key"], self._config["store"]
         if not store:
             return RendezvousEndpoint.on_this_host(size, job_id, key, generation)

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import signal
-import time
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Any
 
 from hora.launch.options.hosts import Host
+from hora.launch.ranks.running_clock import RunningClock
 from hora.launch.ranks.worker_group import Rank
 from hora.launch.remote.agent_link import AgentLink
+from hora.launch.remote.agent_protocol import HeartbeatTimeouts
+
+_SILENCE_WARNING_S = 5.0
 
 
 class Stage(IntEnum):
@@ -44,6 +49,11 @@ class AgentHost:
         self.address = ""  # the address that ssh reached; after the checks, the job's address
         self.port = 0  # reserved for MASTER_PORT
         self.servers: list[str] = []  # addresses reserved for parameter servers
+        self.probe_address = ""  # where the agent answers connectivity probes
+        self.store_address = ""  # reserved in case the store moves to this host
+        self.has_joined = False  # one of its ranks has completed a rendezvous
+        self._is_silent = False
+        self._clock = RunningClock()
         self._deadline: float | None = None
 
     @property
@@ -101,13 +111,35 @@ class AgentHost:
         if self.link:
             self.link.kill()
 
+    def check_silence(
+        self, timeouts: HeartbeatTimeouts, is_awaited: bool, warn: Callable[[str], None]
+    ) -> None:
+        """Sends a heartbeat if one is due, and warns about or disconnects a silent agent."""
+        assert self.link
+        if self.stage < Stage.RUNNING:  # each stage has its own timeout
+            self.link.reset_silence()
+        timeout_s = timeouts.agent_s if self.has_joined else timeouts.starting_agent_s
+        timeout_s = timeouts.awaited_agent_s if is_awaited else timeout_s
+        self.link.tick(timeout_s)
+        was_silent, self._is_silent = self._is_silent, self.link.silence_s >= _SILENCE_WARNING_S
+        if self._is_silent and not was_silent:
+            limit = f"for up to {timeout_s:g} s (--heartbeat)"
+            warn(
+                f"the agent on {self.name} has been silent for {_SILENCE_WARNING_S:g} s; waiting "
+                + (limit if math.isfinite(timeout_s) else "until its connection closes")
+            )
+        elif was_silent and not self._is_silent and not self.link.error:
+            warn(f"the agent on {self.name} responds again")
+
     def set_timeout(self, timeout_s: float | None) -> None:
         """Sets the time limit for reaching the next stage. None clears it."""
-        self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        self._deadline = None if timeout_s is None else self._clock.now() + timeout_s
 
     def seconds_left(self) -> float | None:
-        """Returns the time until the limit expires, or None if there is none."""
-        return None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+        """Returns the time until the next check of the limit: 0 once it has expired."""
+        if self._deadline is None:
+            return None
+        return self._clock.limit(self._deadline - self._clock.now())
 
     def mark_signaled(self, signum: signal.Signals) -> None:
         """Records that the launcher terminates the remaining ranks with ``signum``."""

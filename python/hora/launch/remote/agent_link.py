@@ -14,13 +14,8 @@ from typing import Any
 from hora.launch.output.terminal import DescriptorWriter
 from hora.launch.ranks.exit_status import signal_name
 from hora.launch.ranks.process_tree import die_with_parent
-from hora.launch.remote.agent_protocol import (
-    MessageReader,
-    ProtocolError,
-    encode,
-    heartbeat_interval,
-    short_heartbeat_timeout,
-)
+from hora.launch.ranks.running_clock import RunningClock
+from hora.launch.remote.agent_protocol import MessageReader, ProtocolError, encode
 
 _READ_BYTES = 256 << 10
 _STDERR_BYTES = 4096
@@ -44,11 +39,11 @@ class AgentLink:
         argv: Sequence[str],
         selector: selectors.BaseSelector,
         on_message: Callable[[dict[str, Any]], None],
-        heartbeat_timeout_s: float,
+        heartbeat_interval_s: float,
     ) -> None:
         """Starts the process. Raises OSError."""
-        self._heartbeat_timeout_s = heartbeat_timeout_s
-        self._heartbeat_interval_s = heartbeat_interval(heartbeat_timeout_s)
+        self._heartbeat_interval_s = heartbeat_interval_s
+        self._clock = RunningClock(heartbeat_interval_s)
         self._process = subprocess.Popen(
             argv,
             stdin=subprocess.PIPE,
@@ -71,7 +66,8 @@ class AgentLink:
         self._stderr = self._process.stderr.fileno()
         self._stderr_tail = b""
         self._is_reading = self._stdout_ended = self._stderr_ended = False
-        self._last_received = self._last_sent = time.monotonic()
+        self._last_sent = time.monotonic()
+        self._last_received = self._clock.now()
         for fd in (self._stdout, self._stderr):
             os.set_blocking(fd, False)
         selector.register(self._stderr, selectors.EVENT_READ, self._read_stderr)
@@ -89,27 +85,27 @@ class AgentLink:
             return
         self._is_reading = enabled
         if enabled:
-            self._last_received = time.monotonic()
+            self.reset_silence()
             self._selector.register(self._stdout, selectors.EVENT_READ, self._read)
         else:
             self._selector.unregister(self._stdout)
 
-    def tick(self, is_awaited: bool = False) -> None:
-        """Sends a heartbeat if one is due, and fails the connection after a heartbeat timeout.
+    @property
+    def silence_s(self) -> float:
+        """The time for which the launcher has run and listened without hearing from the agent."""
+        return self._clock.now() - self._last_received if self._is_reading else 0.0
 
-        The timeout is shorter if other ranks already wait for this host (``is_awaited``).
-        """
+    def reset_silence(self) -> None:
+        """Discards the silence so far."""
+        self._last_received = self._clock.now()
+
+    def tick(self, timeout_s: float) -> None:
+        """Sends a heartbeat if one is due. Fails the connection after ``timeout_s`` of silence."""
         if not self.is_running:
             return
-        now = time.monotonic()
-        if now - self._last_sent >= self._heartbeat_interval_s:
+        if time.monotonic() - self._last_sent >= self._heartbeat_interval_s:
             self.send("heartbeat")
-        timeout_s = (
-            short_heartbeat_timeout(self._heartbeat_timeout_s)
-            if is_awaited
-            else self._heartbeat_timeout_s
-        )
-        if self._is_reading and now - self._last_received > timeout_s:
+        if self.silence_s > timeout_s:
             self.fail(f"no heartbeat for {timeout_s:g} s")
 
     def seconds_left(self) -> float:
@@ -173,7 +169,7 @@ class AgentLink:
             self._end_stdout()
             self.fail(f"the agent's output is garbled: {detail}")
             return False
-        self._last_received = time.monotonic()
+        self.reset_silence()
         if not data:
             self._end_stdout()  # the process is about to exit
         return bool(data)

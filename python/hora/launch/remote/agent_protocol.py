@@ -2,7 +2,9 @@
 
 From the agent:
     hello: hora version, python, host, identity, address
-    checked: errors, address, port, servers (addresses reserved for parameter servers)
+    checked: errors, address, port, servers (addresses reserved for parameter servers), and in an
+        elastic job probe_address and store_address (reserved in case the store moves there)
+    probed: number, unreachable (names of targets)
     started: slot, pid
     start_failed: reason
     output: slot, fd, data (base64); output_closed: slot, fd
@@ -16,7 +18,8 @@ From the launcher:
     check: the inputs of the host checks
     call: one chunk of the function of ``hora.run``
     start: the job key and the ranks' configuration
-    generation: number, hosts (the slots on each), job_id, key
+    generation: number, hosts (the slots on each), job_id, key, store, hosts_store
+    probe: number, targets (the address for each name), timeout_s
     abort_rendezvous: message (an encoded ``PeerExited``)
     restart: slot; evict: slot, reason
     signal: number; terminate; kill
@@ -30,41 +33,55 @@ In both directions:
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
-from hora.config.env_vars import get_seconds
+from hora.config.env_vars import VARIABLES, get_seconds
 
 SERVERS_FLAG = "--servers"  # the agent will run parameter servers
 SRUN_FLAG = "--by-srun"  # the agent is a Slurm task
-DEFAULT_HEARTBEAT_TIMEOUT_S = 30.0
+_HEARTBEAT = "HORA_HEARTBEAT_SECONDS"
 _LINE_LIMIT_BYTES = 4 << 20
 _NOISE_LIMIT_BYTES = 64 << 10
 _HEARTBEATS_PER_TIMEOUT = 20.0
-_MAX_HEARTBEAT_INTERVAL_S = 5.0
+_MAX_HEARTBEAT_INTERVAL_S = 1.5
 
 
 class ProtocolError(Exception):
     """The stream contains something other than a message."""
 
 
-def heartbeat_timeout(environ: Mapping[str, str]) -> float:
-    """Returns the seconds without a message after which the launcher or an agent counts as lost.
+@dataclass(frozen=True)
+class HeartbeatTimeouts:
+    """The seconds of silence after which an agent or the launcher counts as lost.
 
-    It is ten times the ranks' heartbeat timeout, because ssh and a busy launcher are slower than
-    the ranks' own connections. An invalid setting counts as the default; the ranks reject it.
+    By default there is no limit, so only a closed connection ends the job.
     """
-    return 10.0 * get_seconds("HORA_HEARTBEAT_SECONDS", environ)
 
+    agent_s: float = math.inf
+    starting_agent_s: float = math.inf  # none of its ranks has completed a rendezvous
+    awaited_agent_s: float = math.inf  # the ranks of other hosts wait for it to rejoin
+    launcher_s: float = math.inf
 
-def short_heartbeat_timeout(timeout_s: float) -> float:
-    """Returns the timeout for a host that the ranks of other hosts are already waiting for."""
-    return timeout_s / 5.0
+    @classmethod
+    def of_job(cls, environ: Mapping[str, str], is_elastic: bool) -> HeartbeatTimeouts:
+        """Returns the timeouts of a job. An invalid setting is ignored; the ranks reject it."""
+        rank_s = get_seconds(_HEARTBEAT, environ)
+        try:
+            VARIABLES[_HEARTBEAT].read(environ.get(_HEARTBEAT, ""))
+        except ValueError:
+            start_s = max(rank_s, get_seconds("HORA_START_TIMEOUT_SECONDS", environ))
+            # The job can continue without a host, but not without its launcher.
+            return cls(rank_s, start_s, rank_s, max(10 * rank_s, start_s)) if is_elastic else cls()
+        # An explicit timeout may be too short for ssh and a busy launcher.
+        return cls(10 * rank_s, 10 * rank_s, 2 * rank_s, 10 * rank_s)
 
-
-def heartbeat_interval(timeout_s: float) -> float:
-    """Returns the time between two heartbeats."""
-    return min(timeout_s / _HEARTBEATS_PER_TIMEOUT, _MAX_HEARTBEAT_INTERVAL_S)
+    @property
+    def interval_s(self) -> float:
+        """The time between two heartbeats."""
+        return min(self.agent_s / _HEARTBEATS_PER_TIMEOUT, _MAX_HEARTBEAT_INTERVAL_S)
 
 
 def encode(kind: str, **fields: Any) -> bytes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import socket
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,9 +13,10 @@ from typing import Any
 
 from hora.errors import HoraError
 from hora.launch.ranks.environment import reserve_port
-from hora.membership.store import choose_address, endpoint, split_endpoint
+from hora.membership.store import choose_address, endpoint, listen_on, split_endpoint
 
-_CONNECT_TIMEOUT_S = 3.0
+_RETRY_INTERVAL_S = 0.2
+_PROBE_BACKLOG = 256
 
 
 @dataclass
@@ -22,12 +24,16 @@ class HostCheckResult:
     """The errors of a host, the ``address`` that the job uses on it, and its reserved ports.
 
     ``port`` reserves MASTER_PORT on the first host. ``servers`` reserve parameter server ports.
+    In an elastic job, ``probe_listener`` answers the connectivity probes of other agents, and
+    ``store_port`` is reserved in case the store moves to this host.
     """
 
     errors: list[str] = field(default_factory=list)
     address: str = "127.0.0.1"
     port: socket.socket | None = None
     servers: list[socket.socket] = field(default_factory=list)
+    probe_listener: socket.socket | None = None
+    store_port: socket.socket | None = None
 
     @property
     def port_number(self) -> int:
@@ -37,7 +43,12 @@ class HostCheckResult:
     @property
     def server_addresses(self) -> list[str]:
         """The addresses on which this host's parameter servers will listen."""
-        return [endpoint(*reserved.getsockname()[:2]) for reserved in self.servers]
+        return [address_of(reserved) for reserved in self.servers]
+
+
+def address_of(bound: socket.socket | None) -> str:
+    """Returns the "ip:port" of a socket, or "" for None."""
+    return endpoint(*bound.getsockname()[:2]) if bound else ""
 
 
 def host_identity() -> str:
@@ -55,18 +66,22 @@ def host_identity() -> str:
 
 
 def check_host(fields: Mapping[str, Any]) -> HostCheckResult:
-    """Changes to the job's directory and runs all checks. May block for a few seconds."""
+    """Changes to the job's directory and runs all checks. May block for the start timeout."""
     result = HostCheckResult()
     _check_command(fields, result.errors)
     if fields["store"]:
         try:
-            _check_network(fields["interfaces"], fields["store"], result)
+            _check_network(fields["interfaces"], fields["store"], fields["timeout_s"], result)
         except HoraError as error:
             result.errors.append(str(error))
     if not result.errors:
         try:
             result.port = reserve_port(result.address) if fields["is_first"] else None
             result.servers = [reserve_port(result.address) for _ in range(fields["servers"])]
+            if fields["store"] and fields["is_elastic"]:
+                result.probe_listener = listen_on(result.address, _PROBE_BACKLOG)
+                result.probe_listener.setblocking(False)
+                result.store_port = reserve_port(result.address)
         except OSError as error:
             result.errors.append(f"no port is free on {result.address}: {error.strerror}")
     return result
@@ -92,15 +107,28 @@ def _check_command(fields: Mapping[str, Any], errors: list[str]) -> None:
     ]
 
 
-def _check_network(interfaces: list[str], store: str, result: HostCheckResult) -> None:
+def _check_network(
+    interfaces: list[str], store: str, timeout_s: float, result: HostCheckResult
+) -> None:
     """Selects the local address and connects to the store. Raises HoraError if no address fits."""
     address, port = split_endpoint(store)
     result.address = choose_address(interfaces, address)
-    try:
-        socket.create_connection((address, port), _CONNECT_TIMEOUT_S, (result.address, 0)).close()
-    except OSError as error:
-        reason = error.strerror or f"no answer within {_CONNECT_TIMEOUT_S:g} s"
+    if reason := _connect((address, port), result.address, timeout_s):
         result.errors.append(
             f"the store at {store} cannot be reached from {result.address}: {reason} "
             "(check the firewall, or choose another network with --network-interfaces)"
         )
+
+
+def _connect(target: tuple[str, int], source: str, timeout_s: float) -> str:
+    """Returns why ``target`` accepts no connection, or "". Retries while it is unreachable."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            attempt_s = max(_RETRY_INTERVAL_S, deadline - time.monotonic())
+            socket.create_connection(target, attempt_s, (source, 0)).close()
+            return ""
+        except OSError as error:
+            if isinstance(error, ConnectionRefusedError) or time.monotonic() >= deadline:
+                return error.strerror or f"no answer within {timeout_s:g} s"
+        time.sleep(_RETRY_INTERVAL_S)

@@ -27,8 +27,9 @@ from hora.launch.ranks.signals import FORWARDED_SIGNALS, JOB_CONTROL
 from hora.launch.ranks.worker_group import Rank, WorkerGroupListener
 from hora.launch.remote.agent_host import AgentHost, Stage
 from hora.launch.remote.agent_link import AgentLink
-from hora.launch.remote.agent_protocol import SERVERS_FLAG, heartbeat_timeout
+from hora.launch.remote.agent_protocol import SERVERS_FLAG, HeartbeatTimeouts
 from hora.launch.remote.function_transfer import CALL, append_chunk, file_chunks, result_file_name
+from hora.launch.remote.partitions import PartitionDetector
 from hora.launch.remote.preflight import Preflight
 from hora.launch.remote.ssh import agent_argv
 from hora.membership import launcher_protocol as protocol
@@ -72,14 +73,15 @@ class MultiHostGroup:
             AgentHost(host, index, spec.layout.ranks_of(index))
             for index, host in enumerate(spec.cluster.hosts)
         ]
-        self._heartbeat_timeout_s = heartbeat_timeout(environ)
-        self._preflight = Preflight(spec, self._agents, self._heartbeat_timeout_s)
+        self._heartbeats = HeartbeatTimeouts.of_job(environ, elastic is not None)
+        self._preflight = Preflight(spec, self._agents, self._heartbeats)
+        self._partitions = PartitionDetector(spec.start_timeout_s)
         self._discovery: Discovery | None = None
         if elastic and elastic.script:
             self._discovery = Discovery(elastic.script, selector, self._update_hosts, terminal.note)
         max_failures = elastic.host_failures if elastic else None
         self._backoff = HostBackoff(get_seconds(ELASTIC_TIMEOUT, environ), max_failures)
-        self._notifier: PeerFailureNotifier | None = None  # None without a store
+        self._notifier: PeerFailureNotifier | None = None  # None unless the store is here
         self._has_started = self._is_killing = False
 
     @property
@@ -121,7 +123,7 @@ class MultiHostGroup:
         argv = agent_argv(agent.host, self._ssh, *flags)
         on_message = partial(self._handle_message, agent)
         try:
-            agent.link = AgentLink(argv, self._selector, on_message, self._heartbeat_timeout_s)
+            agent.link = AgentLink(argv, self._selector, on_message, self._heartbeats.interval_s)
         except OSError as error:
             agent.fail(f"{argv[0]} cannot be started: {error.strerror}")
         agent.set_timeout(self._ssh.hello_timeout_s)
@@ -239,6 +241,8 @@ class MultiHostGroup:
         elif kind == "log":
             for line in str(message["text"]).splitlines():
                 self._terminal.note(line.removeprefix("hora: "))
+        elif kind == "probed":
+            self._on_probed(agent, int(message["number"]), message["unreachable"])
         elif kind == "cancelled":
             agent.is_cancelled = True
         elif kind == "done" and self._has_started:
@@ -257,9 +261,8 @@ class MultiHostGroup:
             append_chunk(self._spec.function_dir / result_file_name(rank.slot), data)
         elif kind == "rank_message":
             message = protocol.decode(str(data["message"]).encode())
-            if isinstance(message, protocol.PeerUnreachable):
-                self._on_partition(agent, self._generations.process_of(message.rank))
             self.controller.handle_message(rank, message)
+            self._watch_rendezvous(agent, message)
         else:
             raise ValueError(kind)
 
@@ -290,13 +293,39 @@ class MultiHostGroup:
         if not agent.unfinished_ranks:  # no rank was restarted
             agent.send("shut_down")
 
-    def _on_partition(self, agent: AgentHost, peer: Rank | None) -> None:
-        """Handles two hosts that cannot reach each other by excluding the higher-indexed host."""
-        pair = [
-            host for host in self._agents if host is agent or (peer and peer.slot in host.ranks)
-        ]
-        if self._spec.elastic and len(pair) > 1:
-            self._exclude(pair[1], f"it and {pair[0].name} cannot reach each other")
+    # --- network partitions ----------------------------------------------------------------------
+
+    def _watch_rendezvous(self, agent: AgentHost, message: protocol.Message) -> None:
+        """Tests the network once ranks have left their group, and after each failed rendezvous."""
+        partitions = self._partitions
+        match message:
+            case protocol.RendezvousComplete():
+                agent.has_joined = True
+                partitions.on_rendezvous_complete()
+            case protocol.PeerUnreachable(rank) if peer := self._generations.process_of(rank):
+                partitions.on_rank_report(agent, self._agent_of(peer.slot))
+            case protocol.JoinRequest(_, joined) if not partitions.is_running:
+                if not (joined and partitions.has_probed):
+                    self._start_probe()
+
+    def _start_probe(self) -> None:
+        running = [a for a in self._agents if a.stage is Stage.RUNNING and a.is_running]
+        hosts = [a for a in running if a.probe_address and a.link and not a.link.error]
+        self._partitions.start(hosts, self._preflight.store_address)
+
+    def _on_probed(self, agent: AgentHost, number: int, unreachable: Sequence[str]) -> None:
+        verdict = self._partitions.on_result(agent, number, unreachable, self._generations.members)
+        if verdict is None or self._is_killing:
+            return
+        for host, reason in verdict.excluded.items():
+            self._exclude(host, reason)
+        if verdict.store_host and verdict.store_host is not self._preflight.store_host:
+            self._terminal.note(
+                f"the store at {self._preflight.store_address} cannot be reached; moving it to "
+                f"{verdict.store_host.name}"
+            )
+            self._preflight.store_host = verdict.store_host
+            self._generations.has_ended = True  # the ranks must not retry at the old address
 
     # --- RankTransport ---------------------------------------------------------------------------
 
@@ -316,30 +345,37 @@ class MultiHostGroup:
         agent.send("restart", slot=slot)
 
     def abort_rendezvous(self, peer: protocol.PeerExited) -> None:
-        """Reports an exited rank at the store, or to the only agent of a job without a store."""
+        """Reports an exited rank at the store, or to the agent that owns the endpoint."""
         if self._notifier:
             self._notifier.notify(peer)
         else:
-            self._agents[0].send("abort_rendezvous", message=protocol.encode(peer).decode())
+            owner = self._preflight.store_host or self._agents[0]
+            owner.send("abort_rendezvous", message=protocol.encode(peer).decode())
 
     def start_generation(self, generation: Generation) -> None:
         """Restarts the store with a new key and sends the generation to all agents."""
         self._backoff.stop_waiting()
         self._listener.on_new_generation(generation.size)
+        hosts = [self._agents[index] for index, slots in enumerate(generation.hosts) if slots]
         try:
-            secret = self._preflight.renew_key()
+            store = self._preflight.renew_store(hosts)
         except HoraError as error:
             self._listener.on_start_failed([str(error)])
             return
         self._reset_notifier(generation.size)
         for agent in self._agents:
-            agent.send("generation", number=generation.number, hosts=generation.hosts, **secret)
+            agent.send(
+                "generation", number=generation.number, hosts=generation.hosts,
+                hosts_store=agent is self._preflight.store_host, **store,
+            )  # fmt: skip
 
     def _reset_notifier(self, size: int) -> None:
         if self._notifier:
             self._notifier.cancel()
-        if endpoint := self._preflight.store_endpoint:
-            self._notifier = PeerFailureNotifier(endpoint, size, self._spec.settings)
+        endpoint = self._preflight.store_endpoint
+        self._notifier = (
+            PeerFailureNotifier(endpoint, size, self._spec.settings) if endpoint else None
+        )
 
     def _agent_of(self, slot: int) -> AgentHost:
         return next(agent for agent in self._agents if slot in agent.slots)
@@ -354,6 +390,9 @@ class MultiHostGroup:
         for agent in self._agents:
             if agent.link and agent.link.is_running and agent.link.pid in statuses:
                 agent.link.on_reaped(statuses[agent.link.pid])
+                self._preflight.on_agent_exited()
+                if self._partitions.is_running and agent.stage >= Stage.RUNNING:
+                    self._start_probe()  # this agent will not report, and is no longer a target
                 for rank in agent.unfinished_ranks:
                     rank.is_lost, rank.is_cancelled = True, agent.is_cancelled
                 if self._is_killing or agent.has_finished:
@@ -417,7 +456,8 @@ class MultiHostGroup:
             if agent.is_late and not agent.is_checked and not self._accepts_hosts:
                 agent.link.kill()  # the job has finished without this host
             agent.link.set_reading(self._outputs.is_reading or self._is_killing)
-            agent.link.tick(self._generations.is_waiting_for(agent.slots))
+            is_awaited = self._generations.is_waiting_for(agent.slots)
+            agent.check_silence(self._heartbeats, is_awaited, self._terminal.note)
             if agent.seconds_left() == 0:
                 agent.set_timeout(None)
                 if self._is_killing or self._has_started:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import itertools
 import os
 import socket
@@ -14,6 +16,7 @@ from hora.errors import HoraError
 from hora.launch.options.job_spec import LOGIN_TIMEOUT_S, JobSpec, MultiHostSpec
 from hora.launch.ranks.environment import forwarded_environment, terminal_variables
 from hora.launch.remote.agent_host import AgentHost, Stage
+from hora.launch.remote.agent_protocol import HeartbeatTimeouts
 from hora.membership.launcher_protocol import RendezvousEndpoint, new_job_id, new_job_key
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
@@ -31,7 +34,7 @@ from hora.membership.store import (
 )
 from hora.version import __version__
 
-_CHECK_TIMEOUT_S = 5.0
+_CHECK_MARGIN_S = 5.0  # lets an agent report that its own connection has timed out
 
 
 class Preflight:
@@ -39,25 +42,29 @@ class Preflight:
 
     The store's address is chosen when the first remote host replies, but the store opens only after
     all checks. Until then a placeholder socket listens there, for agents to test their connection.
+    An elastic job moves the store to an agent if the ranks can no longer reach this host.
     """
 
     def __init__(
-        self, spec: JobSpec, agents: Sequence[AgentHost], heartbeat_timeout_s: float
+        self, spec: JobSpec, agents: Sequence[AgentHost], heartbeats: HeartbeatTimeouts
     ) -> None:
         assert isinstance(spec.cluster, MultiHostSpec)
         self._spec = spec
         self._ssh = spec.cluster.ssh
-        self._check_timeout_s = max(_CHECK_TIMEOUT_S, spec.cluster.ssh.connect_timeout_s)
+        self._check_timeout_s = max(
+            spec.start_timeout_s + _CHECK_MARGIN_S, self._ssh.connect_timeout_s
+        )
         self._agents = agents
         self._job_id = spec.job_id
         self._key = new_job_key()
-        self._heartbeat_timeout_s = heartbeat_timeout_s
+        self._heartbeats = heartbeats
         self._interfaces = configured_interfaces({**os.environ, **spec.settings})
         self._env = {**terminal_variables(spec.size), **forwarded_environment(os.environ)}
         self._store_address = ""  # empty until it is chosen
         self._placeholder: socket.socket | None = None
         self._store: StoreHost | None = None
         self._store_error = ""
+        self.store_host: AgentHost | None = None  # None: the launcher runs the store
 
     def handle_message(self, agent: AgentHost, message: dict[str, Any]) -> None:
         """Handles a "hello" or "checked" message."""
@@ -75,6 +82,8 @@ class Preflight:
         agent.errors += [f"{agent.name}: {error}" for error in message["errors"]]
         agent.address, agent.port = str(message["address"]), int(message["port"])
         agent.servers = [str(server) for server in message["servers"]]
+        agent.probe_address = str(message["probe_address"])
+        agent.store_address = str(message["store_address"])
         agent.stage = Stage.CHECKED
         agent.set_timeout(None)
 
@@ -161,19 +170,44 @@ class Preflight:
         return []
 
     @property
+    def store_address(self) -> str:
+        """The "ip:port" of the store, or "" if the job has none."""
+        return self.store_host.store_address if self.store_host else self._store_address
+
+    @property
     def store_endpoint(self) -> RendezvousEndpoint | None:
-        """The endpoint of the current generation, or None if the job has no store."""
+        """The endpoint of the current generation, or None if the launcher runs no store."""
         if self._store is None:
             return None
         return RendezvousEndpoint(self._job_id, self._key, store=self._store_address)
 
-    def renew_key(self) -> dict[str, str]:
-        """Returns a new job id and key, and restarts the store with them. Raises HoraError."""
+    def renew_store(self, hosts: Sequence[AgentHost]) -> dict[str, str]:
+        """Prepares the store for a generation on ``hosts``, with a new job id and key.
+
+        Returns them and the store's address. Raises HoraError.
+        """
         self._job_id, self._key = new_job_id(), new_job_key()
         if self._store:
             self._store.close()
-            self._store = self._start_store()
-        return {"job_id": self._job_id, "key": self._key}
+            self._store = None
+        if self.store_host and self.store_host not in hosts:
+            self.store_host = hosts[0]
+        if self._store_address and not self.store_host:
+            try:
+                self._store = self._start_store()
+            except HoraError:  # this host may have lost its address
+                remote = [host for host in hosts if host.store_address and not host.host.is_local]
+                if not remote:
+                    raise
+                self.store_host = remote[0]
+        return {"job_id": self._job_id, "key": self._key, "store": self.store_address}
+
+    def on_agent_exited(self) -> None:
+        """Takes the store back once no agent is left, because new hosts check against it."""
+        if self.store_host and not any(a.is_used and a.store_address for a in self._agents):
+            self.store_host = None
+            with contextlib.suppress(HoraError):  # the checks then report the unreachable store
+                self._store = self._store or self._start_store()
 
     def _start_store(self) -> StoreHost:
         address, port = split_endpoint(self._store_address)
@@ -217,6 +251,11 @@ class Preflight:
                 raise
             return LOOPBACK  # this machine has no network
 
+    def _address_to_check(self) -> str:
+        """Returns where a new host must connect. A moved store is open only during a generation."""
+        probes = (a.probe_address for a in self._agents if a.is_used and a.probe_address)
+        return next(probes, self._store_address) if self.store_host else self._store_address
+
     def _check_fields(self, agent: AgentHost) -> dict[str, Any]:
         command = list(self._spec.command)
         is_python = command[0] == sys.executable
@@ -229,9 +268,11 @@ class Preflight:
             "folder": os.getcwd(),
             "env": self._env,
             "settings": dict(self._spec.settings),
-            "store": self._store_address,
+            "store": self._address_to_check(),
+            "timeout_s": self._spec.start_timeout_s,
+            "is_elastic": self._spec.elastic is not None,
             "interfaces": self._interfaces,
             "is_first": agent.index == 0,
             "servers": self._spec.servers_on_host(agent.index),
-            "heartbeat_timeout_s": self._heartbeat_timeout_s,
+            "heartbeats": dataclasses.asdict(self._heartbeats),
         }

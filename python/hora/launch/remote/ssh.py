@@ -96,9 +96,7 @@ def _login_argv(host: str, ssh: SshOptions) -> list[str]:
         argv += ["-p", str(ssh.port)]
     if ssh.identity_file:
         argv += ["-i", ssh.identity_file]
-    for option in (
-        f"ConnectTimeout={timeout_s}", "ServerAliveInterval=5", "ServerAliveCountMax=3",
-        "ClearAllForwardings=yes", "ForwardX11=no",
-    ):  # fmt: skip
+    # ServerAliveInterval stays unset: the launcher's heartbeats decide when a silent host is lost.
+    for option in (f"ConnectTimeout={timeout_s}", "ClearAllForwardings=yes", "ForwardX11=no"):
         argv += ["-o", option]
     return [*argv, "--", host.replace("[", "").replace("]", "")]
