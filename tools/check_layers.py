@@ -4,7 +4,7 @@
 csrc/hora/CMakeLists.txt defines the C++ dependencies: a folder may include itself, its DEPENDS and
 their dependencies. This script also validates that table (no stage depends on another stage, no
 layer on a higher layer) and restricts third-party headers to certain folders. The Python table is
-in python_layers.py.
+in python_layers.py. torch_private_names.py checks the uses of PyTorch's private names.
 
 Usage: tools/check_layers.py [ROOT]
 """
@@ -16,6 +16,7 @@ from pathlib import Path
 
 from python_layers import check_python
 from source_tree import Problem, SourceFile, read_tree, run_check
+from torch_private_names import check_private_names
 
 TABLE = Path("csrc/hora/CMakeLists.txt")
 TABLE_LINE = re.compile(
@@ -118,6 +119,7 @@ def check(root: Path) -> tuple[int, list[Problem]]:
         problems += check_file(source, table)
     package = [f for f in files if f.path.is_relative_to("python/hora")]
     problems += check_python(package)
+    problems += check_private_names(root, package)
     return len(core) + len(package), problems
 
 

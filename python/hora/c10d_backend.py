@@ -1,12 +1,11 @@
-"""Entry point that connects hora to ``torch.distributed`` without an import in the script.
+"""Connects hora to ``torch.distributed`` without an import in the script.
 
-PyTorch calls ``register`` on ``import torch``, or when the backend name is first used. This module
-therefore runs in every PyTorch program, and imports the engine only when a group needs it.
+``_hora_autoload`` calls ``register`` on ``import torch``, or when the backend name is first used.
+This module therefore runs in every PyTorch program, and imports the engine only for a group.
 """
 
 from __future__ import annotations
 
-import contextlib
 import importlib
 import os
 from typing import Any
@@ -18,23 +17,47 @@ NAME = "hora"
 
 
 def register() -> None:
-    """Registers the backend, and replaces Gloo if ``HORA_REPLACE_GLOO`` is set.
+    """Registers the backend, and replaces Gloo if ``HORA_REPLACE_GLOO`` is set. Idempotent."""
+    dist: Any = importlib.import_module("torch.distributed")
+    if not dist.is_available():
+        return
+    if not hasattr(dist.Backend, NAME.upper()):
+        _register_backend(dist.Backend)
+    is_elastic = "HORA_ELASTIC_TIMEOUT_SECONDS" in os.environ  # set by horarun --min-np
+    stays_on_gloo = False
+    if os.environ.get("HORA_REPLACE_GLOO") or os.environ.get("HORA_BACKEND") == NAME:
+        stays_on_gloo = _replace_gloo_or_warn(is_elastic)
+    if is_elastic:
+        patch_init_process_group(warns_about_gloo=not stays_on_gloo)
 
-    Idempotent. Never raises, so that ``import torch`` cannot fail.
-    """
-    with contextlib.suppress(Exception):  # PyTorch may be built without torch.distributed
-        backends: Any = importlib.import_module("torch.distributed").Backend
-        if not hasattr(backends, NAME.upper()):
-            patch_plugin_table(backends)
-            backends.register_backend(
-                NAME, _create_group, extended_api=True, devices=["cpu", "cuda"]
-            )
-        if os.environ.get("HORA_REPLACE_GLOO") or os.environ.get("HORA_BACKEND") == NAME:
-            importlib.import_module("hora.torch_patches.replace_gloo").install()
-        if "HORA_ELASTIC_TIMEOUT_SECONDS" in os.environ:  # set by horarun --min-np
-            patch_init_process_group()
+
+def _register_backend(backends: Any) -> None:
+    try:
+        patch_plugin_table(backends)
+        backends.register_backend(NAME, _create_group, extended_api=True, devices=["cpu", "cuda"])
+    except Exception as error:
+        from hora.torch_patches.private_names import incompatibility
+        from hora.torch_patches.unsupported_torch import reject_backend_name
+
+        reason = incompatibility("backend", "replace_gloo")
+        reject_backend_name(reason or f'PyTorch cannot register the backend "hora": {error!r}')
+
+
+def _replace_gloo_or_warn(is_elastic: bool) -> bool:
+    """Installs the replacement if PyTorch supports it. Returns whether Gloo groups will warn."""
+    from hora.torch_patches import private_names, unsupported_torch
+
+    features = ["backend", "replace_gloo", *(["elastic"] if is_elastic else [])]
+    if reason := private_names.incompatibility(*features):
+        unsupported_torch.warn_on_first_gloo_group(reason)
+        return unsupported_torch.asks_to_replace_gloo()
+    importlib.import_module("hora.torch_patches.replace_gloo").install()
+    return False
 
 
 def _create_group(options: Any, backend_options: Any) -> Any:
     """Creates the process group. PyTorch calls this on each member of a new group."""
+    from hora.torch_patches.private_names import require
+
+    require("backend")  # before the import, which uses some of the names
     return importlib.import_module("hora.torch.distributed").join(options, backend_options)

@@ -14,6 +14,7 @@ import contextlib
 import os
 import sys
 import threading
+import traceback
 from _sitebuiltins import Quitter  # the type of exit() and quit()
 from collections.abc import Callable
 from functools import partial, wraps
@@ -30,6 +31,7 @@ from hora.worker_topology import current_topology
 
 _MESSAGE_LIMIT = 300  # characters of an exception's message that are sent to the peers
 _NO_RANK = -1
+_FORKING_MODULES = frozenset(("multiprocessing.popen_fork", "multiprocessing.forkserver"))
 
 
 class _Exit(NamedTuple):
@@ -81,6 +83,37 @@ def when_main_thread_ends(call: Callable[[], None]) -> None:
     """Calls ``call`` at exit, before Python joins other threads. Ignored once exit has begun."""
     with contextlib.suppress(RuntimeError):
         threading._register_atexit(call)  # type: ignore[attr-defined]
+
+
+def when_forked_child_returns(call: Callable[[], None]) -> None:
+    """Calls ``call`` after the last thread of a successful forked child of ``multiprocessing``.
+
+    Such a child runs none of the ``atexit`` hooks that it has inherited, but joins its threads.
+    """
+
+    def call_after_other_threads() -> None:
+        excluded = (threading.main_thread(), threading.current_thread())
+        while others := [t for t in threading.enumerate() if not t.daemon and t not in excluded]:
+            others[0].join()
+        call()
+
+    def start_in_forked_child() -> None:
+        if _forked_child_exit_code() == 0:
+            threading.Thread(target=call_after_other_threads, daemon=False).start()
+
+    when_main_thread_ends(start_in_forked_child)
+
+
+def _forked_child_exit_code() -> int | None:
+    """Returns the status with which a forked child of ``multiprocessing`` is exiting, or None.
+
+    ``multiprocessing`` keeps the status only in a local variable.
+    """
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+    modules = [frame.f_globals.get("__name__") for frame in frames]
+    if "multiprocessing.process" not in modules or not _FORKING_MODULES.intersection(modules):
+        return None
+    return frames[modules.index("multiprocessing.process")].f_locals.get("exitcode")
 
 
 def uncaught_exception() -> BaseException | None:

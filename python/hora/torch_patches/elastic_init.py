@@ -14,20 +14,22 @@ from typing import Any
 
 
 @functools.cache
-def patch_init_process_group() -> None:
-    """Installs the wrapper, once."""
+def patch_init_process_group(warns_about_gloo: bool) -> None:
+    """Installs the wrapper, once. It warns about a group that the job cannot recover."""
     original = sys.modules["torch.distributed"].init_process_group
 
     @functools.wraps(original)
     def init_process_group(backend: Any = None, *args: Any, **kwargs: Any) -> Any:
         switch = sys.modules.get("hora.torch_patches.replace_gloo")
         if str(backend).lower() != "hora" and not (switch and switch.replaces_all_of(backend)):
-            warnings.warn(
-                f"init_process_group: this elastic job cannot recover a group on backend "
-                f'{backend!r} after a failure. Use backend "hora", or horarun --replace-gloo',
-                stacklevel=2,
-            )
+            if warns_about_gloo or "gloo" not in str(backend or "gloo").lower():
+                warnings.warn(
+                    f"init_process_group: this elastic job cannot recover a group on backend "
+                    f'{backend!r} after a failure. Use backend "hora", or horarun --replace-gloo',
+                    stacklevel=2,
+                )
             return original(backend, *args, **kwargs)
+        importlib.import_module("hora.torch_patches.private_names").require("backend", "elastic")
         groups = importlib.import_module("hora.torch.elastic.process_groups")
         return groups.init_process_group(original, backend, *args, **kwargs)
 

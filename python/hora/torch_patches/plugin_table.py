@@ -6,6 +6,7 @@ PyTorch versions: up to 2.13.
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 
@@ -19,5 +20,5 @@ class _PluginTable(dict[str, Any]):
 
 def patch_plugin_table(backends: Any) -> None:
     """Replaces the table of ``backends``, which is ``torch.distributed.Backend``."""
-    if not hasattr(backends, "_ensure_backend_registered"):  # before PyTorch 2.14
+    if sys.modules["torch"].__version__ < "2.14":
         backends._plugins = _PluginTable(backends._plugins)

@@ -128,7 +128,7 @@ def test_allreduce_across_two_hosts(tmp_path):
 
 
 _FORKS = """
-import multiprocessing, os, sys
+import multiprocessing, sys, threading
 import torch
 import torch.distributed as dist
 import hora.torch.distributed
@@ -143,8 +143,13 @@ def run_rank(rank, name, exit_code):
     where = f"file://{sys.argv[1]}/{name}"
     dist.init_process_group("hora", init_method=where, rank=rank, world_size=2)
     if rank == 0:
-        dist.send(torch.ones(1), 1)
-        return None if exit_code is None else os._exit(exit_code)
+        def send():
+            if name == "thread":  # outlives the function
+                threading.main_thread().join()
+            dist.send(torch.ones(1), 1)
+
+        threading.Thread(target=send).start() if name == "thread" else send()
+        return None if exit_code is None else sys.exit(exit_code)
     sender_has_exited.wait()
     message = torch.zeros(1)
     try:
@@ -157,7 +162,7 @@ def run_rank(rank, name, exit_code):
 
 dist.init_process_group("hora", store=dist.HashStore(), rank=0, world_size=1)
 fork = multiprocessing.get_context("fork")
-for case in (("returns", None), ("exits", 0), ("fails", 3)):
+for case in (("returns", None), ("exits", 0), ("thread", None), ("fails", 3)):
     sender_has_exited = fork.Event()
     sender, receiver = (fork.Process(target=run_rank, args=(rank, *case)) for rank in range(2))
     sender.start(), receiver.start()
@@ -174,7 +179,7 @@ def test_forked_ranks_form_a_group_and_leave_it_when_they_return(tmp_path):
         [sys.executable, "-c", _FORKS, str(tmp_path)],
         capture_output=True, text=True, timeout=DEADLINE_S, check=False,
     )  # fmt: skip
-    assert done.stdout == "returns 1.0\nexits 1.0\nfails peer failed\n", done.stderr
+    assert done.stdout == "returns 1.0\nexits 1.0\nthread 1.0\nfails peer failed\n", done.stderr
     assert done.returncode == 0, done.stderr
 
 

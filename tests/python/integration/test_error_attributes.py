@@ -32,7 +32,7 @@ assert stall.value.late_rank == 1
 """
 
 _SUBGROUP = """
-import posix, pytest, torch
+import os, pytest, torch
 import torch.distributed as dist
 from datetime import timedelta
 from hora.errors import ErrorReason, PeerFailedError, StallError
@@ -49,7 +49,10 @@ if rank == 1:
 dist.barrier()
 
 if rank == 2:
-    posix._exit(0)  # os._exit(0) would leave the groups in order
+    for peer in (0, 1):  # an earlier exit could fail their barrier
+        dist.recv(torch.ones(1), peer)
+    os._exit(0)
+dist.send(torch.ones(1), 2)
 if rank == 1:
     with pytest.raises(PeerFailedError, match=r"rank 2 \\(pid \\d+\\) died") as death:
         dist.all_reduce(torch.ones(1), group=dying)

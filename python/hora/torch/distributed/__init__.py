@@ -5,16 +5,11 @@ Scripts do not need to import this package. Each process group is a separate gro
 whose ranks rendezvous through the store that PyTorch provides.
 """
 
-import torch
+from hora.torch_patches.private_names import require
 
-from hora.errors import UsageError
+require("backend")
 
-if tuple(map(int, torch.__version__.split(".")[:2])) < (2, 11):
-    raise UsageError(
-        "hora's torch.distributed backend needs PyTorch 2.11 or newer, but this is PyTorch "
-        f"{torch.__version__}. Upgrade it with: pip install --upgrade torch"
-    )
-
+# ruff: noqa: E402 - the modules below use the names that have been checked
 from hora.torch.distributed.ddp_hooks import compress_gradients as compress_gradients
 from hora.torch.distributed.factory import join as join
 from hora.torch.distributed.flight_recorder import flight_recorder_trace as flight_recorder_trace

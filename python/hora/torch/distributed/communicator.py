@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import functools
 import hashlib
 import hmac
 import itertools
@@ -20,12 +19,17 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Any, ClassVar, NamedTuple, NoReturn
+from typing import Any, ClassVar, NamedTuple
 
 from hora import _core
 from hora.config.env_vars import get_value
 from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError, UsageError
-from hora.exit_hooks import describe_exception, uncaught_exception, when_main_thread_ends
+from hora.exit_hooks import (
+    describe_exception,
+    uncaught_exception,
+    when_forked_child_returns,
+    when_main_thread_ends,
+)
 from hora.membership.rendezvous.rendezvous import Declined, Rendezvous
 from hora.membership.rendezvous.torch_keys import innermost_store
 from hora.membership.rendezvous.torch_store import NUM_NODES, RUN_ID, TorchStore
@@ -165,7 +169,6 @@ class Communicator:
         self._job = job
         self.is_on_one_host = len(job.hosts_of(spec.ranks)) == 1
         self._active.add(self)
-        _leave_on_os_exit()
 
     def can_overlap(self) -> bool:
         """Returns whether communication can overlap with computation: on a network or idle core."""
@@ -336,24 +339,6 @@ def _leave_all() -> None:
             print(f"hora: while leaving a process group: {error}", file=sys.stderr)
 
 
-@functools.cache
-def _leave_on_os_exit() -> None:
-    """Makes ``os._exit(0)`` leave the groups. Otherwise the peers would report this rank as dead.
-
-    A forked child of ``multiprocessing`` ends with that call, which runs no ``atexit`` hook.
-    """
-    exit_at_once = os._exit
-
-    @functools.wraps(exit_at_once)
-    def leave_and_exit(status: int) -> NoReturn:
-        try:
-            if status == 0:
-                _leave_all()
-        finally:
-            exit_at_once(status)
-
-    os._exit = leave_and_exit
-
-
 when_main_thread_ends(_abort_on_uncaught_exception)
+when_forked_child_returns(_leave_all)
 atexit.register(_leave_all)

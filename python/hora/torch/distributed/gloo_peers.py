@@ -52,7 +52,7 @@ class GlooDetector:
                 if self._has_started_gloo(peer):
                     raise MemberUsesGloo(
                         f"rank {self._global_ranks[peer]} uses Gloo. "
-                        "Set HORA_REPLACE_GLOO=1 on all ranks"
+                        "Set HORA_REPLACE_GLOO=1 on all ranks, and use one version of PyTorch"
                     )
         self._interval_s = min(1.5 * self._interval_s, _MAX_CHECK_INTERVAL_S)
         self._next_check = time.monotonic() + self._interval_s

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from hora.errors import UsageError
+from hora.torch_patches.private_names import require
 
 _DTENSOR_MODULE = "torch.distributed.tensor"
 _FIELDS = ("dim", "split_factor", "reduce_op")  # the constructor arguments of the placements
@@ -82,11 +83,14 @@ def reject_unreduced_gradients(module: torch.nn.Module) -> None:
 
 def reject_unrecoverable(value: object) -> None:
     """Raises ``UsageError`` if this PyTorch cannot reset the FSDP2 modules in ``value``."""
-    if not all(hasattr(state, "_reset_iter_state") for state in _fsdp_states(value)):
+    if not any(_fsdp_states(value)):
+        return
+    if torch.__version__ < "2.13":
         raise UsageError(
             f"hvd.elastic.run: FSDP2 in PyTorch {torch.__version__} cannot continue after an "
             "interrupted step. Install PyTorch 2.13 or newer, or start the job without --min-np"
         )
+    require("elastic_fsdp")
 
 
 def abandon_step(value: object) -> None:

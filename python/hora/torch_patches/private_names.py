@@ -1,0 +1,169 @@
+"""The private names of PyTorch that hora uses, and the check that the installed version has them.
+
+tools/check_layers.py fails if the sources use a private name that ``NAMES`` lacks. It runs this
+file without the package, so its top level imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+_C10D = "torch._C._distributed_c10d"
+_DIST = "torch.distributed.distributed_c10d"
+_DDP = "torch.nn.parallel.distributed"
+_FSDP = "torch.distributed.fsdp._fully_shard"
+
+# The names by feature and owner. An owner that ends with "()" lists the parameters of a function,
+# or the attributes that a class sets on its instances.
+NAMES = {
+    # Every process group needs these.
+    "backend": {
+        "torch._C": """
+            DisableTorchFunction DisableTorchFunctionSubclass DispatchKeySet _DisableAutocast
+            _DisableFuncTorch _DisableTorchDispatch _TorchDispatchModeKey.FUNCTIONAL
+            _are_functorch_transforms_active _autograd._profiler_enabled _current_graph_task_id
+            _dispatch_keyset_full_after _dispatch_tls_is_dispatch_key_excluded
+            _dispatch_tls_is_dispatch_key_included _get_dispatch_mode _increment_version
+            _is_tracing _len_torch_dispatch_stack""",
+        "torch._C.DispatchKey": "BackendSelect CompositeExplicitAutograd Meta PreDispatch Python",
+        "torch._C._dynamo.eval_frame": """
+            _FrameAction.SKIP _FrameExecStrategy set_code_exec_strategy""",
+        _C10D: """
+            AllToAllOptions AllgatherOptions AllreduceCoalescedOptions AllreduceOptions
+            Backend.Options._timeout BarrierOptions BroadcastOptions DebugLevel ErrorType
+            GatherOptions GradBucket OpType PrefixStore ReduceOptions ReduceScatterOptions
+            Reducer._set_forward_pass_work_handle ScatterOptions Work
+            _allow_inflight_collective_as_graph_input _create_work_from_future _register_work
+            _resolve_process_group get_debug_level""",
+        f"{_C10D}.ProcessGroup": """
+            _backend_id _device_types _end_coalescing _get_backend _get_backend_name _id
+            _register_backend _set_default_backend _set_group_desc _set_group_name
+            _start_coalescing barrier boxed unbox""",
+        f"{_C10D}._DistributedBackendOptions": """
+            global_ranks_in_group group_id group_rank group_size store timeout""",
+        _DIST: "_check_p2p_op_list _get_default_timeout _register_process_group",
+        f"{_DIST}._world": """
+            pg_backend_config pg_group_ranks pg_map pg_names pg_to_tag tags_to_pg""",
+        "torch.Tensor": "_indices _nnz _values _version",
+        "torch.autograd": "_record_function_with_args_enter",
+        "torch.ops": """
+            _c10d_functional.wait_tensor c10d.barrier.default._op_dk c10d.barrier.default._schema
+            profiler._call_end_callbacks_on_jit_fut._RecordFunction""",
+        "torch.utils._python_dispatch": "_is_in_torch_dispatch_mode is_traceable_wrapper_subclass",
+        "torch.utils._pytree": "tree_leaves",
+    },
+    "replace_gloo": {
+        _DIST: "Backend._BackendPlugin Backend._plugins _unregister_process_group",
+        f"{_DIST}._new_process_group_helper()": "backend backend_options device_id group_rank",
+    },
+    # The recovery of process groups and DDP models.
+    "elastic": {
+        _C10D: "BuiltinCommHookType HashStore Store TCPStore",
+        f"{_C10D}.Reducer": """
+            _push_all_rebuilt_params _rebuild_buckets _set_static_graph _update_process_group""",
+        _DIST: "_world.group_count",
+        _DDP: "_sync_module_states _verify_param_shape_across_processes",
+        f"{_DDP}.DistributedDataParallel": """
+            _ddp_init_helper _get_ddp_logging_data _register_builtin_comm_hook
+            _remove_autograd_hooks""",
+        f"{_DDP}.DistributedDataParallel()": """
+            _comm_hooks _delay_all_reduce_params _static_graph_delay_allreduce_enqueued""",
+    },
+    # The recovery of FSDP2 models, from PyTorch 2.13.
+    "elastic_fsdp": {
+        _FSDP: "FSDPModule._get_fsdp_state _fsdp_state.FSDPState._reset_iter_state",
+        f"{_FSDP}._fsdp_param.FSDPParam()": "_unsharded_param",
+        f"{_FSDP}._fsdp_param_group.FSDPParamGroup()": "_all_gather_result",
+        f"{_FSDP}._fsdp_state.FSDPState()": "_is_root",
+    },
+    # The optimizer, modules and state of hora.torch. Only the tests check these.
+    "training": {
+        "torch.Tensor": "_post_accumulate_grad_hooks",
+        "torch.amp.GradScaler()": "_lazy_init_scale_growth_tracker _per_optimizer_states _scale",
+        "torch.nn.Module()": "_buffers _compiled_call_impl _metadata _modules _parameters",
+        "torch.nn.modules.batchnorm": "_BatchNorm _NormBase",
+        "torch.optim.Optimizer()": "_optimizer_step_pre_hooks",
+        "torch.optim.lr_scheduler.LRScheduler()": "_opt_called",
+        "torch.optim.optimizer": "_global_optimizer_pre_hooks",
+    },
+    # hora works without these: it tests for them, only sets them, or uses them in old versions.
+    "optional": {
+        "torch": "_dynamo.variables.distributed.ProcessGroupVariable",
+        "torch.Tensor()": "_in_backward_optimizers",
+        "torch._dynamo.eval_frame.DisableContext()": "_torchdynamo_disable",
+        "torch.ops._c10d_functional": "all_gather_into_tensor_out batch_p2p_ops.default._op_dk",
+        f"{_C10D}.ProcessGroup": "_allgather_base",
+        _DIST: "_set_pg_timeout _use_torchcomms_enabled",
+        f"{_FSDP}._fsdp_state.FSDPState()": "_fsdp_param_group _fsdp_param_groups",
+    },
+}
+
+
+def names_of(*features: str) -> list[str]:
+    """Returns the full paths of the names that ``features`` need."""
+    owners = (item for feature in features for item in NAMES[feature].items())
+    return [f"{owner}.{name}" for owner, names in owners for name in names.split()]
+
+
+def missing_names(*features: str) -> list[str]:
+    """Returns the names that ``features`` need and the installed PyTorch lacks."""
+    return [name for name in names_of(*features) if not _exists(name)]
+
+
+def incompatibility(*features: str) -> str:
+    """Returns why the installed PyTorch cannot support ``features``, with the fix, or ""."""
+    version = sys.modules["torch"].__version__
+    if tuple(map(int, version.split(".")[:2])) < (2, 11):
+        return (
+            "hora's torch.distributed backend needs PyTorch 2.11 or newer, but this is PyTorch "
+            f"{version}. Upgrade it with: pip install --upgrade torch"
+        )
+    if not (missing := missing_names(*features)):
+        return ""
+    others = f" and {len(missing) - 1} more private name(s)" if missing[1:] else ""
+    return (
+        f"PyTorch {version} lacks {missing[0]}{others}, which this version of hora needs. "
+        "Upgrade hora, or install a PyTorch from 2.11 to 2.14"
+    )
+
+
+def require(*features: str) -> None:
+    """Raises ``UsageError`` if the installed PyTorch cannot support ``features``."""
+    if reason := incompatibility(*features):
+        from hora.errors import UsageError
+
+        raise UsageError(reason)
+
+
+def _exists(name: str) -> bool:
+    path, _, member = name.partition("().")
+    try:
+        owner = _resolve(path)
+        if not member:
+            return True
+        if inspect.isclass(owner):
+            return hasattr(owner, member) or member in _names_in_methods(owner)
+        return member in inspect.signature(owner).parameters
+    except Exception:  # torch.ops and imports raise errors of several types
+        return False
+
+
+def _resolve(path: str) -> Any:
+    """Returns the object at a dotted path, and imports the modules on the path."""
+    parent, _, name = path.rpartition(".")
+    if not parent:
+        return importlib.import_module(path)
+    owner = _resolve(parent)
+    return getattr(owner, name) if hasattr(owner, name) else importlib.import_module(path)
+
+
+def _names_in_methods(cls: type) -> Iterator[object]:
+    """Yields the attribute names and constants in the code of the methods of ``cls``."""
+    for base in cls.__mro__:
+        for method in filter(inspect.isfunction, vars(base).values()):
+            code = inspect.unwrap(method).__code__
+            yield from (*code.co_names, *code.co_consts)
