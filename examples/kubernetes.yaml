@@ -48,6 +48,8 @@ spec:
         - python
         - examples/02_mnist_mlp.py
         env:
+        - name: OMP_NUM_THREADS
+          value: "1"
         - name: HORA_START_TIMEOUT_SECONDS
           value: "600"
         - name: WORLD_SIZE

@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
+from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.config.env_vars import first_invalid_variable, normalize_env, unknown_variable_warnings
 from hora.config.parsers import marks_cycles, timeline_path
 from hora.errors import (
@@ -127,6 +128,7 @@ def _join(comm: Iterable[int] | Any) -> None:
         raise UsageError(message)
     bootstrap = detect(os.environ, timeout=float(os.environ.get(_START_TIMEOUT, "30")))
     _check_comm(comm, bootstrap.size)
+    raise_descriptor_limit(bootstrap.size)
     if bootstrap.store and (message := _core.config_error()):
         session.report_init_failure(message, bootstrap)  # _core.init raises the error.
     topology = bootstrap.as_tuple()

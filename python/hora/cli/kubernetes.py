@@ -64,10 +64,18 @@ def main(argv: Sequence[str]) -> int:
     if args.min_np is not None and not 1 <= args.min_np <= args.num_proc:
         parser.error(f"--min-np {args.min_np}: must be from 1 to {args.num_proc} (-np)")
 
-    if args.per_pod == 1 and args.kind in ("job", "pytorchjob"):
-        args.env = [f"HORA_START_TIMEOUT_SECONDS={_START_TIMEOUT_S}", *args.env]
+    args.env = [*_default_variables(args), *args.env]
     print(_to_yaml(_WRITERS[args.kind](args, command)), end="")
     return 0
+
+
+def _default_variables(args: argparse.Namespace) -> list[str]:
+    settings = []
+    if args.kind != "mpijob":  # there horarun reads the quota and the topology in each pod
+        settings.append(f"OMP_NUM_THREADS={max(1, args.cpus // 1000)}")
+    if args.per_pod == 1 and args.kind in ("job", "pytorchjob"):
+        settings.append(f"HORA_START_TIMEOUT_SECONDS={_START_TIMEOUT_S}")
+    return settings
 
 
 def _to_yaml(manifests: list[Manifest]) -> str:
@@ -114,7 +122,7 @@ def _parser() -> argparse.ArgumentParser:
         "--cpus",
         type=_parse_millicores,
         default="1",
-        help="CPUs per rank, e.g. 2 or 500m" + default,
+        help="CPUs and threads per rank, e.g. 2 or 500m" + default,
     )
     add("--memory", type=_parse_memory, default="2Gi", help="memory per pod" + default)
     add("--gpus", type=int, default=0, help="GPUs per rank" + default)

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.errors import HoraError, core_import_message
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
@@ -38,6 +39,7 @@ def main(argv: Sequence[str]) -> int:
     args = parser.parse_args(argv)
     if args.secret_file is None:
         parser.error(f"--secret-file (or {SECRET_FILE}) is needed")
+    raise_descriptor_limit(None)
     # Block the signals before the server's thread starts, so that it inherits the mask.
     stop_signals = {signal.SIGINT, signal.SIGTERM}
     signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)

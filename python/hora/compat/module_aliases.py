@@ -158,6 +158,7 @@ _OLD_PATHS = {
     "hora.horovod.torch_shims": "horovod.torch_names",
     "hora.integrations.cluster_task": "integrations.called_ranks",
     "hora.integrations.lightning_base": "integrations.launched_ranks",
+    "hora.probes.cgroup": "cli.check.cgroup",
     "hora.probes.gpu_probe": "gpu_probe",
     "hora.probes.gpus": "gpus",
     "hora.probes.plugins": "plugins",

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from hora import _core, runtime
+from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.errors import HoraError
 from hora.exit_hooks import describe_exception
 from hora.launch.options.horovod_variables import enable_alias
@@ -128,6 +129,7 @@ class RendezvousHost:
         sizes = Counter(hosts)
         names = list(sizes)
         secret = Secret.of(bytes.fromhex(key))
+        raise_descriptor_limit(len(hosts))
         self._port = reserve_port("0.0.0.0")
         self._store = open_store(names[-1], secret.job_id, bytes.fromhex(key), os.environ)
         self.variables = {

@@ -8,6 +8,7 @@ import socket
 from collections.abc import Sequence
 from typing import Any
 
+from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.integrations.cluster_task import ClusterTask, call_or_abort, job_environment
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
@@ -75,6 +76,7 @@ class ElasticRank:
         self.close()
         interfaces = configured_interfaces(os.environ)
         address = choose_address(interfaces, self._address) if interfaces else self._address
+        raise_descriptor_limit(None)
         self._store = StoreHost(endpoint(address, 0), job_id, generation_key(self._key, job_id))
         return self._store.address
 

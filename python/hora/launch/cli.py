@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.config.env_vars import (
     REPLACE_GLOO,
     first_invalid_variable,
@@ -150,6 +151,8 @@ def main(
         return 0
     if isinstance(spec, ExecCommand):
         return spec.run()
+    can_grow = spec.elastic is not None and spec.elastic.script
+    raise_descriptor_limit(None if can_grow else spec.size)
     if isinstance(spec.cluster, MultiHostSpec):
         wait_for_hosts(spec.cluster)
     try:

@@ -9,15 +9,19 @@ from pathlib import Path
 
 Core = tuple[int, ...]  # the CPUs (hardware threads) of one physical core
 Node = list[Core]  # the cores of one NUMA node
+Socket = list[Node]
 
 _SYSFS = Path("/sys/devices/system")
 
 
-def numa_nodes(allowed: Collection[int] | None = None, sysfs: Path = _SYSFS) -> list[Node]:
-    """Returns the ``allowed`` CPUs, grouped by NUMA node and physical core, in ascending order.
+def cpu_sockets(
+    allowed: Collection[int] | None = None, sysfs: Path = _SYSFS, split_nodes: bool = True
+) -> list[Socket]:
+    """Returns the ``allowed`` CPUs, grouped by socket, NUMA node and physical core.
 
-    The default is this process's affinity mask. Nodes without such a CPU are left out. If sysfs is
-    not readable, all CPUs are on one node and each CPU is a core.
+    The default is this process's affinity mask. Nodes without such a CPU are left out. A node that
+    spans several sockets is divided among them if ``split_nodes``, and otherwise counts for the
+    first. If sysfs is not readable, all CPUs are on one node and each CPU is a core.
     """
     cpus = set(os.sched_getaffinity(0) if allowed is None else allowed)
     node_of = {
@@ -25,12 +29,17 @@ def numa_nodes(allowed: Collection[int] | None = None, sysfs: Path = _SYSFS) -> 
         for node in _read_ranges(sysfs / "node/online")
         for cpu in _read_ranges(sysfs / f"node/node{node}/cpulist")
     }
-    nodes: dict[int, dict[int, Core]] = {}
-    for cpu in sorted(cpus):
-        siblings = _read_ranges(sysfs / f"cpu/cpu{cpu}/topology/thread_siblings_list")
-        cores, first = nodes.setdefault(node_of.get(cpu, 0), {}), min(siblings, default=cpu)
+    sockets: dict[int, dict[int, dict[int, Core]]] = {}
+    first_socket_of: dict[int, int] = {}
+    for cpu in sorted(cpus, key=lambda cpu: (node_of.get(cpu, 0), cpu)):
+        topology, node = sysfs / f"cpu/cpu{cpu}/topology", node_of.get(cpu, 0)
+        socket = min(_read_ranges(topology / "physical_package_id"), default=0)
+        if not split_nodes:
+            socket = first_socket_of.setdefault(node, socket)
+        first = min(_read_ranges(topology / "thread_siblings_list"), default=cpu)
+        cores = sockets.setdefault(socket, {}).setdefault(node, {})
         cores[first] = (*cores.get(first, ()), cpu)
-    return [list(cores.values()) for _, cores in sorted(nodes.items())]
+    return [[list(cores.values()) for cores in nodes.values()] for nodes in sockets.values()]
 
 
 def format_cpus(cpus: Iterable[int]) -> str:

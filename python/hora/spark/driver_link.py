@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.errors import HoraError
 from hora.membership.store import listen_on, resolve
 
@@ -94,6 +95,7 @@ class LinkServer:
     """Listens in the driver, and calls ``serve`` on a new thread for each task that connects."""
 
     def __init__(self, spark_context: Any, key: str, serve: Callable[[Link], None]) -> None:
+        raise_descriptor_limit(None)
         conf = spark_context.getConf()
         host = conf.get("spark.driver.host")
         self._listener = listen_on(resolve(conf.get("spark.driver.bindAddress", host)), _BACKLOG)

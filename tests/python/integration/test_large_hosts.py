@@ -150,7 +150,7 @@ def test_helpers_give_the_same_bits_and_survive_fork_and_shutdown():
 
 
 def test_rank_uses_its_own_cores_within_omp_num_threads():
-    from hora.cli.check.cgroup import core_limit
+    from hora.probes.cgroup import core_limit
 
     if (core_limit() or 2) < 2:
         pytest.skip("the cgroup's CPU quota is less than two cores")

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 from hora.errors import UsageError
 from hora.launch.cli import parse, parse_command_line
+from hora.launch.options import cpu_binding
 from hora.launch.options.cpu_binding import assign_cpus, threads_per_rank
-from hora.probes.cpus import format_cpus, numa_nodes
+from hora.probes.cpus import cpu_sockets, format_cpus
 
 REPORT = (
     "--", sys.executable, "-S", "-c",
@@ -28,10 +30,26 @@ def two_sockets(tmp_path_factory) -> Path:
     files |= {"node/node0/cpulist": "0-3,8-11", "node/node1/cpulist": "4-7,12-15"}
     for cpu in range(16):
         files[f"cpu/cpu{cpu}/topology/thread_siblings_list"] = f"{cpu % 8},{cpu % 8 + 8}"
+        files[f"cpu/cpu{cpu}/topology/physical_package_id"] = str(cpu % 8 // 4)
+    return write_files(sysfs, files)
+
+
+def write_files(sysfs: Path, files: dict[str, str]) -> Path:
     for name, text in files.items():
         (sysfs / name).parent.mkdir(parents=True, exist_ok=True)
         (sysfs / name).write_text(text + "\n")
     return sysfs
+
+
+def fake_host(monkeypatch, sysfs, cpus, node_of, socket_of):
+    """Makes the launcher see a host with these CPUs, each of which is a core."""
+    nodes = {node_of(cpu) for cpu in cpus}
+    files = {"node/online": format_cpus(nodes)}
+    for node in nodes:
+        files[f"node/node{node}/cpulist"] = format_cpus(c for c in cpus if node_of(c) == node)
+    files |= {f"cpu/cpu{cpu}/topology/physical_package_id": str(socket_of(cpu)) for cpu in cpus}
+    write_files(sysfs, files)
+    monkeypatch.setattr(cpu_binding, "cpu_sockets", partial(cpu_sockets, cpus, sysfs))
 
 
 @pytest.fixture
@@ -46,7 +64,7 @@ def on_two_cpus():
 @pytest.mark.parametrize(
     ("mode", "allowed", "expected", "threads"),
     [
-        ("numa", range(16), ["0-15"], 8),
+        ("numa", range(16), ["0-3,8-11"], 4),
         ("numa", range(16), ["0-3,8-11", "4-7,12-15"], 4),
         ("numa", range(16), ["0-3,8-11", "0-3,8-11", "4-7,12-15"], 2),
         ("numa", [3, 4], ["3", "3", "4", "4"], 1),
@@ -59,15 +77,15 @@ def on_two_cpus():
     ],
 )
 def test_assignment_on_two_sockets(two_sockets, mode, allowed, expected, threads):
-    nodes = numa_nodes(allowed, two_sockets)
-    assert [format_cpus(cpus) for cpus in assign_cpus(mode, nodes, len(expected))] == expected
-    assert threads_per_rank(nodes, len(expected)) == threads
+    sockets = cpu_sockets(allowed, two_sockets)
+    assert [format_cpus(cpus) for cpus in assign_cpus(mode, sockets, len(expected))] == expected
+    assert threads_per_rank(sockets, len(expected)) == threads
 
 
 @pytest.mark.parametrize("allowed", [range(16), range(1, 14), [0, 5, 6, 7, 13], range(3, 9)])
 def test_core_gives_every_rank_its_own_allowed_cpus(two_sockets, allowed):
     for ranks in range(1, len(allowed) + 1):
-        assigned = assign_cpus("core", numa_nodes(allowed, two_sockets), ranks)
+        assigned = assign_cpus("core", cpu_sockets(allowed, two_sockets), ranks)
         cpus = [cpu for each in assigned for cpu in each]
         assert len(assigned) == ranks
         assert all(assigned)
@@ -76,7 +94,50 @@ def test_core_gives_every_rank_its_own_allowed_cpus(two_sockets, allowed):
 
 
 def test_host_without_sysfs_has_one_node(tmp_path):
-    assert numa_nodes([5, 2], tmp_path) == [[(2,), (5,)]]
+    assert cpu_sockets([5, 2], tmp_path) == [[[(2,), (5,)]]]
+
+
+@pytest.mark.parametrize("mode", ["numa", "core"])
+@pytest.mark.parametrize("is_alternating", [False, True])
+@pytest.mark.parametrize(("sockets", "nodes"), [(2, 2), (2, 4), (2, 6), (2, 8), (4, 8)])
+def test_ranks_stay_within_a_socket_and_are_spread_evenly(
+    monkeypatch, tmp_path, mode, is_alternating, sockets, nodes
+):
+    def socket_of(cpu):
+        return cpu % sockets if is_alternating else cpu % nodes * sockets // nodes
+
+    fake_host(monkeypatch, tmp_path, range(24), lambda cpu: cpu % nodes, socket_of)
+    for ranks in range(1, 14):
+        assigned = cpu_binding.rank_cpus({"HORA_BIND_TO": mode}, ranks)
+        (own,) = zip(*({socket_of(cpu) for cpu in cpus} for cpus in assigned), strict=True)
+        counts = [own.count(socket) for socket in range(sockets)]
+        assert sum(counts) == ranks and max(counts) - min(counts) <= 1
+        assert list(own) == sorted(own)
+        if ranks >= sockets:
+            assert set().union(*assigned) == set(range(24))
+        if ranks >= nodes:
+            assert all(len({cpu % nodes for cpu in cpus}) == 1 for cpus in assigned)
+
+
+@pytest.mark.parametrize(
+    ("cores_per_socket", "expected"), [(4, ["0-3", "4-7"]), (4, ["0-7"]), (1, ["0-7", "0-7"])]
+)
+def test_node_is_divided_among_its_sockets_only_if_that_wastes_no_cores(
+    monkeypatch, tmp_path, cores_per_socket, expected
+):
+    fake_host(monkeypatch, tmp_path, range(8), lambda _: 0, lambda cpu: cpu // cores_per_socket)
+    assigned = cpu_binding.rank_cpus({"HORA_BIND_TO": "numa"}, len(expected))
+    assert [format_cpus(cpus) for cpus in assigned] == expected
+
+
+@pytest.mark.parametrize("mode", ["none", "numa", "core"])
+@pytest.mark.parametrize(("quota", "threads"), [(None, 4), (64, 4), (6, 3), (5.5, 2), (0.5, 1)])
+def test_default_threads_are_physical_cores_within_the_quota(
+    monkeypatch, two_sockets, mode, quota, threads
+):
+    monkeypatch.setattr(cpu_binding, "cpu_sockets", partial(cpu_sockets, range(16), two_sockets))
+    monkeypatch.setattr(cpu_binding, "core_limit", lambda: quota)
+    assert cpu_binding.default_threads({"HORA_BIND_TO": mode}, 2) == threads
 
 
 @needs_two_cpus

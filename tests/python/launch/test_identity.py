@@ -8,6 +8,7 @@ import re
 import sys
 from pathlib import Path
 
+from hora.launch.options.cpu_binding import default_threads
 from launched import launcher_processes
 
 REPORT = """
@@ -57,8 +58,7 @@ def test_ranks_get_torchrun_variables(launch):
         assert env["MASTER_ADDR"] == "127.0.0.1"
         assert 1024 <= int(env["MASTER_PORT"]) <= 65535
         assert env["TORCHELASTIC_USE_AGENT_STORE"] is None
-        cores = len(os.sched_getaffinity(0))
-        assert env["OMP_NUM_THREADS"] == str(max(1, cores // 2))
+        assert env["OMP_NUM_THREADS"] == str(default_threads({}, 2))
 
 
 def test_omp_num_threads_of_the_user_wins(launch):

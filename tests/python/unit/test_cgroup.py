@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hora.cli.check.cgroup import core_limit, memory_limit
+from hora.probes.cgroup import core_limit, memory_limit
 
 
 def write(root, files):

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -30,7 +31,7 @@ def test_indexed_job_uses_pod_0_for_rendezvous(capsys):
     variables = {item["name"]: item.get("value") for item in container["env"]}
     assert variables == {
         "A": "b=c", "WORLD_SIZE": "4", "RANK": None, "MASTER_PORT": "29500",
-        "HORA_START_TIMEOUT_SECONDS": "600",
+        "HORA_START_TIMEOUT_SECONDS": "600", "OMP_NUM_THREADS": "1",
         "MASTER_ADDR": f"{job['metadata']['name']}-0.{pod['subdomain']}",
     }  # fmt: skip
     assert service["metadata"]["name"] == pod["subdomain"]
@@ -44,6 +45,21 @@ def test_several_ranks_in_a_pod_are_started_by_torchrun(capsys):
     assert {"name": "PET_NNODES", "value": "2"} in container["env"]
     limits = container["resources"]["limits"]
     assert (limits["cpu"], limits["nvidia.com/gpu"]) == ("1000m", 2)
+
+
+@pytest.mark.parametrize("kind", ["job", "trainjob", "pytorchjob"])
+@pytest.mark.parametrize(
+    ("options", "threads"),
+    [
+        ("--cpus 4", "4"),
+        ("--cpus 2500m --per-pod 2", "2"),
+        ("--cpus 500m", "1"),
+        ("--cpus 4 --env OMP_NUM_THREADS=3", "3"),
+    ],
+)
+def test_ranks_get_one_thread_per_cpu_of_their_limit(capsys, kind, options, threads):
+    text = json.dumps(manifests(capsys, "-np", "2", "--kind", kind, *options.split()))
+    assert set(re.findall(r'"OMP_NUM_THREADS", "value": "(\d+)"', text)) == {threads}
 
 
 def test_volumes_are_mounted(capsys):

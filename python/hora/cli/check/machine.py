@@ -12,11 +12,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from hora.cli.check.cgroup import core_limit, memory_limit
 from hora.cli.check.components import Finding
 from hora.cli.environment import cpu_flags
 from hora.errors import HoraError, UsageError
 from hora.membership.store import DEFAULT_ROUTE_TARGET, choose_address, configured_interfaces
+from hora.probes.cgroup import core_limit, memory_limit
 
 _PROBE_BYTES = 1 << 20
 _AVX2 = {"avx2", "fma", "f16c"}

@@ -1,8 +1,8 @@
 """``--bind-to``: assignment of CPUs to the ranks of a host.
 
-Both modes spread the ranks over the NUMA nodes and keep consecutive ranks together. With "numa",
-the ranks of a node share its cores. With "core", they divide the cores among themselves. Only the
-CPUs in the launcher's own affinity mask are assigned.
+Both modes spread the ranks over the sockets, then over the NUMA nodes of each socket, and keep
+consecutive ranks together. With "numa", the ranks of a node share its cores. With "core", they
+divide the cores among themselves. Only the CPUs in the launcher's own affinity mask are assigned.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from typing import TypeVar
 
 from hora.config.env_vars import first_invalid_variable, get_value
 from hora.errors import UsageError
-from hora.probes.cpus import Core, Node, format_cpus, numa_nodes
+from hora.probes.cgroup import core_limit
+from hora.probes.cpus import Core, Socket, cpu_sockets, format_cpus
 
 VARIABLE = "HORA_BIND_TO"
 
@@ -28,50 +29,76 @@ def rank_cpus(environ: Mapping[str, str], local_size: int) -> Sequence[set[int] 
     if error := first_invalid_variable({VARIABLE: environ.get(VARIABLE) or "none"}):
         raise UsageError(error)
     mode = get_value(VARIABLE, environ)
-    return [None] * local_size if mode == "none" else assign_cpus(mode, numa_nodes(), local_size)
+    if mode == "none":
+        return [None] * local_size
+    return assign_cpus(mode, _sockets_for(local_size), local_size)
 
 
 def default_threads(environ: Mapping[str, str], local_size: int) -> int:
-    """Returns the default of OMP_NUM_THREADS for the ranks of this host."""
+    """Returns the default of OMP_NUM_THREADS: a rank's physical cores, within the CPU quota."""
     if get_value(VARIABLE, environ) == "none":
-        return max(1, len(os.sched_getaffinity(0)) // local_size)
-    return threads_per_rank(numa_nodes(), local_size)
+        threads = sum(map(len, map(_cores, cpu_sockets()))) // local_size
+    else:
+        threads = threads_per_rank(_sockets_for(local_size), local_size)
+    if (quota := core_limit()) is not None:
+        threads = min(threads, int(quota / local_size))
+    return max(1, threads)
 
 
-def assign_cpus(mode: str, nodes: Sequence[Node], local_size: int) -> list[set[int]]:
+def assign_cpus(mode: str, sockets: Sequence[Socket], local_size: int) -> list[set[int]]:
     """Returns each rank's CPUs for "numa" or "core". Raises UsageError if there are too few."""
     if mode == "numa":
-        return [_cpus(cores) for cores, ranks in _spread(nodes, local_size) for _ in range(ranks)]
-    if local_size > sum(map(len, nodes)):  # too few physical cores: assign hardware threads
-        nodes = [[(cpu,) for core in node for cpu in core] for node in nodes]
-    if local_size > (count := sum(map(len, nodes))):
-        allowed = format_cpus(cpu for node in nodes for cpu in _cpus(node))
+        return [_cpus(cores) for cores, ranks in _spread(sockets, local_size) for _ in range(ranks)]
+    all_cores = [core for socket in sockets for core in _cores(socket)]
+    if local_size > len(allowed := _cpus(all_cores)):
         raise UsageError(
             f"--bind-to core: {local_size} ranks on {os.uname().nodename} need a CPU each, but "
-            f"horarun may use only {count} there ({allowed}). Start fewer ranks, allow more CPUs, "
-            "or use --bind-to numa, which lets ranks share cores"
+            f"horarun may use only {len(allowed)} there ({format_cpus(allowed)}). Start fewer "
+            "ranks, allow more CPUs, or use --bind-to numa, which lets ranks share cores"
         )
-    return [
-        _cpus(part) for cores, ranks in _spread(nodes, local_size) for part in _split(cores, ranks)
-    ]
+    if local_size > len(all_cores):  # assign hardware threads
+        sockets = [[[(cpu,) for core in node for cpu in core] for node in each] for each in sockets]
+    groups = _spread(sockets, local_size)
+    return [_cpus(part) for cores, ranks in groups for part in _split(cores, ranks)]
 
 
-def threads_per_rank(nodes: Sequence[Node], local_size: int) -> int:
+def threads_per_rank(sockets: Sequence[Socket], local_size: int) -> int:
     """Returns the physical cores of the bound rank that has the fewest, and at least 1.
 
     All ranks get this number, because PyTorch's sums depend on the number of threads.
     """
-    return max(1, min(len(cores) // ranks for cores, ranks in _spread(nodes, local_size)))
+    return max(1, min(len(cores) // ranks for cores, ranks in _spread(sockets, local_size)))
 
 
-def _spread(nodes: Sequence[Node], local_size: int) -> list[tuple[list[Core], int]]:
-    """Returns disjoint groups of cores, each with the number of ranks that it serves."""
-    if local_size < len(nodes):  # a rank gets several nodes, so that no core is left unused
-        nodes = [[core for node in part for core in node] for part in _split(nodes, local_size)]
-    counts = [0] * len(nodes)
-    for _ in range(local_size):  # each rank goes where it gets the most cores
-        counts[max(range(len(nodes)), key=lambda i: len(nodes[i]) / (counts[i] + 1))] += 1
-    return [(cores, count) for cores, count in zip(nodes, counts, strict=True) if count]
+def _sockets_for(local_size: int) -> list[Socket]:
+    """Returns this host's sockets. Divides a node among sockets only if that wastes no cores.
+
+    Many virtual machines have one node, and present every CPU as a socket.
+    """
+    sockets = cpu_sockets()
+    return sockets if local_size % len(sockets) == 0 else cpu_sockets(split_nodes=False)
+
+
+def _spread(sockets: Sequence[Socket], local_size: int) -> list[tuple[list[Core], int]]:
+    """Returns disjoint groups of cores, each within a socket, with the number of their ranks."""
+    groups = []
+    for socket, ranks in _apportion(sockets, [len(_cores(each)) for each in sockets], local_size):
+        # With fewer ranks than nodes, a rank gets several, so that it can use the whole socket.
+        nodes = [_cores(part) for part in _split(socket, min(ranks, len(socket)))]
+        groups += _apportion(nodes, [len(node) for node in nodes], ranks)
+    return groups
+
+
+def _apportion(items: Sequence[_Item], cores: Sequence[int], ranks: int) -> list[tuple[_Item, int]]:
+    """Puts each rank where it gets the most cores. Returns the used items with their ranks."""
+    counts = [0] * len(items)
+    for _ in range(ranks):
+        counts[max(range(len(items)), key=lambda i: cores[i] / (counts[i] + 1))] += 1
+    return [(item, count) for item, count in zip(items, counts, strict=True) if count]
+
+
+def _cores(nodes: Sequence[list[Core]]) -> list[Core]:
+    return [core for node in nodes for core in node]
 
 
 def _split(items: Sequence[_Item], parts: int) -> list[Sequence[_Item]]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import resource
 import selectors
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.config.env_vars import get_seconds
 from hora.errors import HoraError
 from hora.launch.options.cpu_binding import rank_cpus
@@ -90,7 +90,7 @@ class LocalRanks:
         if ELASTIC_TIMEOUT in env:
             self._stopped_ranks = StoppedRankDetector(get_seconds("HORA_HEARTBEAT_SECONDS", env))
         self._notifier = PeerFailureNotifier(endpoint, layout.size, env)
-        _raise_open_file_limit(64 + 7 * len(slots))
+        raise_descriptor_limit(layout.size)  # also for the store that PyTorch starts in rank 0
         with endpoint.closing():
             try:
                 cpus = rank_cpus(env, len(slots))
@@ -243,11 +243,3 @@ class LocalRanks:
     def describe_survivors(self) -> str:
         """Describes the processes that could not be killed. Returns "" if there are none."""
         return f"could not kill processes {descendants(os.getpid())}" if self._has_children else ""
-
-
-def _raise_open_file_limit(count: int) -> None:
-    """Raises the soft limit to ``count`` descriptors, as far as the hard limit allows."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft < count:
-        limit = count if hard == resource.RLIM_INFINITY else min(count, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))

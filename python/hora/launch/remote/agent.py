@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.errors import HoraError
 from hora.launch.elastic.generations import Generation
 from hora.launch.output.pipes import BACKLOG_LIMIT_BYTES, OutputPipes
@@ -310,6 +311,7 @@ class Agent:
     def _open_store(self, message: Mapping[str, Any]) -> None:
         address, port = split_endpoint(message["store"])
         settings = {**self._config["env"], **self._config["settings"]}
+        raise_descriptor_limit(None)
         try:
             self._store = start_store(address, port, message["job_id"], message["key"], settings)
         except HoraError as error:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any
 
+from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.errors import HoraError, PeerFailedError, UsageError
 from hora.membership.launchers.launcher import Launcher, parse_int, read_topology, require_all
 from hora.membership.rendezvous.bootstrap_store import PeerReportedError, init_failure_message
@@ -94,6 +95,7 @@ class TorchrunLauncher(Launcher):
         except UsageError as error:
             self.report_init_failure(error)
             raise
+        raise_descriptor_limit(topology.size)  # rank 0 may host the store
         try:
             return self._rendezvous(topology, timeout, local_errors)
         except ImportError as error:

@@ -23,6 +23,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.errors import HoraError, UsageError
 from hora.membership.rendezvous.bootstrap_store import (
     BootstrapStore,
@@ -86,6 +87,7 @@ class Rendezvous:
         Raises UsageError on every rank if the ranks are not numbered host by host or one of them
         cannot join, and the store's timeout error if a rank does not arrive.
         """
+        raise_descriptor_limit(topology.size)
         with self.publishing_errors(topology.rank):
             if path := self.environ.get(SECRET_FILE):
                 key = bytes.fromhex(read_secret(Path(path)).key)
