@@ -7,6 +7,7 @@ import os
 import socket
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from hora import runtime
@@ -304,6 +305,44 @@ def test_siblings_share_errors_across_job_names(tmp_path):
     assert open_store(tmp_path / "jobs").error() == "no disk", "the error must reach other hosts"
     assert LocalErrorStore(os.getppid(), "again").error() == ""
     siblings[0].clear()
+
+
+@pytest.mark.parametrize("error", ["no disk", ""], ids=["published", "cancelled"])
+def test_waiting_siblings_wake_without_polling(tmp_path, monkeypatch, error):
+    siblings = [LocalErrorStore(os.getppid()) for _ in range(3)]
+    read, reads = LocalErrorStore.error, threading.Semaphore(0)
+
+    def counted_read(store):
+        message = read(store)
+        reads.release()
+        return message
+
+    monkeypatch.setattr(LocalErrorStore, "error", counted_read)
+    with ThreadPoolExecutor() as pool:
+        waits = [pool.submit(sibling.wait_for_error) for sibling in siblings]
+        try:
+            assert all(reads.acquire(timeout=30) for _ in siblings)
+            if error:
+                LocalErrorStore(os.getppid()).publish_error(error)
+                assert [wait.result(30) for wait in waits] == [error] * 3
+                assert LocalErrorStore(os.getppid()).wait_for_error() == error
+        finally:
+            for sibling in siblings:
+                sibling.cancel_wait()
+        assert [wait.result() for wait in waits] == [error] * 3
+    assert not list(tmp_path.glob("hora-*/*.fifo"))
+
+
+def test_only_old_fifos_without_a_reader_are_removed(tmp_path):
+    folder = tmp_path / f"hora-{os.geteuid()}"
+    folder.mkdir(0o700)
+    for name in ("killed", "waiting", "new"):
+        os.mkfifo(path := folder / f"local-{name}.fifo", 0o600)
+        if name != "new":
+            os.utime(path, (0, 0))
+    with open(folder / "local-waiting.fifo", "r+b", buffering=0):
+        LocalErrorStore(os.getppid())
+    assert {path.name for path in folder.iterdir()} == {"local-waiting.fifo", "local-new.fifo"}
 
 
 def assert_disabled(store):

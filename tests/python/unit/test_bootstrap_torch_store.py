@@ -228,3 +228,39 @@ def test_lost_store_ends_the_wait(start):
 def test_prefix_store_on_a_tcp_store_blocks_instead_of_polling():
     store = dist.PrefixStore("a", dist.PrefixStore("b", tcp_store()))
     assert isinstance(torch_keys.open_keys(store), torch_keys.TcpKeys)
+
+
+@pytest.fixture
+def forbid_sleep(monkeypatch):
+    monkeypatch.setattr(torch_keys.time, "sleep", lambda _: pytest.fail("the wait polls"))
+
+
+def test_hash_store_blocks_instead_of_polling(start, forbid_sleep):
+    store = dist.PrefixStore("a", dist.HashStore())
+    ranks = [Rank(store, rank) for rank in range(3)]
+    assert run_one_after_another(start, ranks) == ["new new new"] * 3
+
+
+@pytest.mark.parametrize("error", ["no disk", ""], ids=["published", "cancelled"])
+@pytest.mark.parametrize("is_early", [False, True], ids=["during", "before"])
+def test_rank_0_waits_for_an_error_after_its_reply(store, start, error, is_early):
+    ranks = [Rank(store, rank) for rank in range(3)]
+    run_all(start, ranks)
+    waiting = None if is_early else start(ranks[0].store.wait_for_error)
+    if error:
+        ranks[2].store.publish_error(error)
+    else:
+        ranks[0].store.cancel_wait()
+    assert (waiting or start(ranks[0].store.wait_for_error)).result(TIMEOUT_S) == error
+
+
+@pytest.mark.skipif(not hasattr(dist.Store, "clone"), reason="needs Store.clone")
+def test_wait_for_an_error_is_one_call_on_the_existing_connection(start):
+    server, calls = tcp_store(), collections.Counter()
+    ranks = [Rank(CountingStore(server, calls), 0), Rank(server, 1), Rank(server, 2)]
+    run_all(start, ranks)
+    calls.clear()
+    waiting = start(ranks[0].store.wait_for_error)
+    ranks[0].store.cancel_wait()
+    assert waiting.result(TIMEOUT_S) == ""
+    assert calls == {"wait": 1, "multi_set": 1}

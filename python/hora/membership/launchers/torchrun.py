@@ -194,4 +194,4 @@ def _wait_for_listener(
                 f"({cause}); timing out in {timeout - waited_s:.0f} s",
                 file=sys.stderr, flush=True,
             )  # fmt: skip
-        time.sleep(min(_RETRY_S, timeout - waited_s))
+        time.sleep(min(_RETRY_S, timeout - waited_s))  # No event signals a new listener.

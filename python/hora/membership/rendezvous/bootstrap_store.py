@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import socket
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -14,6 +16,7 @@ from hora.errors import ErrorReason, UsageError
 from hora.membership.processes import machine_id
 
 NO_REPLY = "rank 0 has not published an address"
+_ERROR_POLL_S = 0.2
 
 
 class PeerReportedError(UsageError):
@@ -71,8 +74,8 @@ class BootstrapStore(ABC):
 
     Rank 0 calls ``gather`` and then ``reply``; every other rank calls ``request``. ``gather`` and
     ``request`` block. They time out ``timeout`` seconds after construction, and raise
-    PeerReportedError as soon as any rank publishes an error. ``error`` and ``clear`` may be called
-    from any thread, the other methods from one thread.
+    PeerReportedError as soon as any rank publishes an error. One thread calls these three
+    methods; any thread may call the others.
     """
 
     def __init__(self, timeout: float, local_error: Callable[[], str]) -> None:
@@ -80,6 +83,7 @@ class BootstrapStore(ABC):
         self._timeout = timeout
         self._deadline = time.monotonic() + timeout
         self._local_error = local_error
+        self._is_cancelled = threading.Event()
 
     @abstractmethod
     def gather(self, own: RankRecord, size: int) -> list[RankRecord]:
@@ -115,6 +119,26 @@ class BootstrapStore(ABC):
     def error(self) -> str:
         """Returns a published error, or "". Forwards a local error to the other hosts."""
         return self._published_error() or self._forward_local_error()
+
+    def wait_for_error(self) -> str:
+        """Blocks rank 0 until an error is published, and returns it. Returns "" if cancelled.
+
+        This version polls, for stores without notifications, such as a shared file system.
+        """
+        while not self._is_cancelled.wait(_ERROR_POLL_S):
+            if message := self._published_error():
+                return message
+        return ""
+
+    def cancel_wait(self) -> None:
+        """Ends the present or next ``wait_for_error``."""
+        self._is_cancelled.set()
+
+    def withdraw_reply(self) -> None:
+        """Makes late ranks find an error instead of the reply, even if that error is local."""
+        with contextlib.suppress(OSError, RuntimeError):  # Then late ranks fail too.
+            self.error()
+        self.clear()
 
     def _forward_local_error(self) -> str:
         if message := self._local_error():

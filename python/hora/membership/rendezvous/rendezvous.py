@@ -32,7 +32,7 @@ from hora.membership.rendezvous.bootstrap_store import (
     host_identity,
     init_failure_message,
 )
-from hora.membership.rendezvous.error_watcher import ErrorWatcher
+from hora.membership.rendezvous.error_watcher import ErrorSource, ErrorWatcher
 from hora.membership.rendezvous.local_error_store import LocalErrorStore
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
@@ -105,8 +105,10 @@ class Rendezvous:
             bootstrap = self._make_bootstrap(topology, job, key)
         # The ranks now wait in the engine and no longer read the store. Rank 0 watches it for all
         # of them; the others watch only the errors of their own host.
-        read_error = self.store.error if topology.rank == 0 else self.local_errors.error
-        self._watcher = ErrorWatcher(bootstrap, read_error, self.store.clear)
+        sources: list[ErrorSource] = [self.local_errors] if self.local_errors.is_enabled else []
+        if topology.rank == 0:
+            sources.append(self.store)
+        self._watcher = ErrorWatcher(bootstrap, sources, self.store.withdraw_reply)
         return bootstrap
 
     def on_complete(self) -> None:

@@ -20,9 +20,10 @@ _STORE_TIMEOUT = timedelta(days=14)
 class Keys:
     """The keys of any store that has ``set``, ``get`` and ``add``.
 
-    ``wait`` polls, because nothing could interrupt a blocking call of an unknown store. If the
-    store has no ``check``, a counter beside each key records that the key exists, because ``get``
-    blocks on a missing key. Errors of the store are RuntimeError.
+    ``wait`` polls. This class serves ``FileStore``, because a shared file system has no
+    notifications, and stores from outside PyTorch, whose ``wait`` is optional and may be impossible
+    to interrupt. If the store has no ``check``, a counter beside each key records that the key
+    exists, because ``get`` blocks on a missing key. Errors of the store are RuntimeError.
     """
 
     def __init__(self, store: Any) -> None:
@@ -81,14 +82,39 @@ class Keys:
 
     def _can_check(self) -> bool:
         if self._has_check is None:
-            self._has_check = has_check(self._store)
+            try:
+                self._store.check(["hora"])
+                self._has_check = True
+            except RuntimeError:  # A lost connection fails the next call too.
+                self._has_check = False
         return self._has_check
 
     def _exists(self, key: str) -> bool:
         return bool(self._store.check([key]) if self._can_check() else self.add(f"{key}/exists", 0))
 
 
-class TcpKeys(Keys):
+class BlockingKeys(Keys):
+    """The keys of a store that notifies its waiters, such as ``HashStore``."""
+
+    def __init__(self, store: Any) -> None:
+        super().__init__(store)
+        self._has_check = True
+
+    def wait(self, event: str, rank: int, check: Callable[[], None]) -> None:
+        """Blocks in the store. Short timeouts let ``check`` and signal handlers run."""
+        while not self._exists(event):
+            check()
+            # HashStore and EtcdStore report a timeout by these errors. After any other error of
+            # the store, ``_exists`` fails too.
+            with contextlib.suppress(RuntimeError, LookupError):
+                self._store.wait([event], timedelta(seconds=_CHECK_INTERVAL_S))
+
+    def block(self, event: str, rank: int) -> None:
+        """Blocks until ``rank`` is notified of ``event``. Nothing else interrupts the call."""
+        self._store.wait([event], _STORE_TIMEOUT)
+
+
+class TcpKeys(BlockingKeys):
     """The keys of a ``TCPStore``. Every method but ``wait`` takes at most one round trip.
 
     ``TCPStore.wait`` ignores signals and locks its connection. It therefore runs on another thread
@@ -97,7 +123,6 @@ class TcpKeys(Keys):
 
     def __init__(self, store: Any) -> None:
         super().__init__(store)
-        self._has_check = True
         self._second_connection: Any = None
 
     def read(self, key: str) -> str:
@@ -122,13 +147,9 @@ class TcpKeys(Keys):
 
     def wait(self, event: str, rank: int, check: Callable[[], None]) -> None:
         """Blocks in the store."""
-        key = f"{event}/{rank}"
-        if not hasattr(self._store, "clone"):  # Older versions of PyTorch.
-            super().wait(key, rank, check)
-            return
         done: futures.Future[None] = futures.Future()
         thread = threading.Thread(
-            target=self._block, args=(key, done), name="hora-rendezvous", daemon=True
+            target=self._run_wait, args=(event, rank, done), name="hora-rendezvous", daemon=True
         )
         thread.start()
         try:
@@ -137,19 +158,24 @@ class TcpKeys(Keys):
         finally:
             if not done.done():  # A thread that leaves PyTorch during exit aborts the process.
                 with contextlib.suppress(RuntimeError):  # Then the thread fails too.
-                    self.write(key, "")
+                    self.notify(event, [rank])
             thread.join(_JOIN_TIMEOUT_S)
         done.result()
+
+    def block(self, event: str, rank: int) -> None:
+        """Blocks on the second connection."""
+        connection = self._second_connection
+        if connection is None:
+            connection = self._second_connection = self._store.clone()
+        connection.wait([f"{event}/{rank}"], _STORE_TIMEOUT)
 
     def close(self) -> None:
         """Closes the second connection."""
         self._second_connection = None
 
-    def _block(self, key: str, done: futures.Future[None]) -> None:
+    def _run_wait(self, event: str, rank: int, done: futures.Future[None]) -> None:
         try:
-            if self._second_connection is None:
-                self._second_connection = self._store.clone()
-            self._second_connection.wait([key], _STORE_TIMEOUT)
+            self.block(event, rank)
         except Exception as error:
             done.set_exception(error)
         else:
@@ -159,8 +185,10 @@ class TcpKeys(Keys):
 def open_keys(store: Any) -> Keys:
     """Returns the fastest access to ``store``."""
     kind = type(innermost_store(store))
-    is_tcp = kind.__name__ == "TCPStore" and kind.__module__.startswith("torch.")
-    return TcpKeys(store) if is_tcp else Keys(store)
+    name = kind.__name__ if kind.__module__.startswith("torch.") else ""
+    if name == "TCPStore" and hasattr(store, "clone"):  # Older versions of PyTorch have no clone.
+        return TcpKeys(store)
+    return BlockingKeys(store) if name in ("HashStore", "EtcdStore") else Keys(store)
 
 
 def innermost_store(store: Any) -> Any:
@@ -168,12 +196,3 @@ def innermost_store(store: Any) -> Any:
     while hasattr(store, "underlying_store"):
         store = store.underlying_store
     return store
-
-
-def has_check(store: Any) -> bool:
-    """Returns whether ``store`` implements ``check``, which a Python subclass may omit."""
-    try:
-        store.check(["hora"])
-    except RuntimeError:  # A lost connection fails the next call too.
-        return False
-    return True

@@ -16,7 +16,7 @@ from hora.membership.rendezvous.bootstrap_store import (
     RankRecord,
     init_failure_message,
 )
-from hora.membership.rendezvous.torch_keys import open_keys
+from hora.membership.rendezvous.torch_keys import BlockingKeys, open_keys
 from hora.membership.topology import MAX_SIZE
 
 RUN_ID = "TORCHELASTIC_RUN_ID"
@@ -38,7 +38,8 @@ class TorchStore(BootstrapStore):
     - ``confirmed``: the last rank has confirmed its record.
     - ``replied``: rank 0 has written its reply.
 
-    An error or the end of the round triggers all three events.
+    An error or the end of the round triggers all three events. An error also triggers ``failed``,
+    for which rank 0 waits after its reply.
     """
 
     def __init__(
@@ -64,13 +65,12 @@ class TorchStore(BootstrapStore):
 
     def gather(self, own: RankRecord, size: int) -> list[RankRecord]:
         """Waits until all other ranks have confirmed their records."""
-        with contextlib.closing(self._keys):
-            while True:
-                self._arrive(own)
-                self._keys.notify(self._key("opened"), self._ranks)
-                self._wait("confirmed", own.rank)
-                if not self._is_round_over():
-                    return sorted(self._records(), key=lambda record: record.rank)
+        while True:
+            self._arrive(own)
+            self._keys.notify(self._key("opened"), self._ranks)
+            self._wait("confirmed", own.rank)
+            if not self._is_round_over():
+                return sorted(self._records(), key=lambda record: record.rank)
 
     def reply(self, text: str) -> None:
         """Writes the reply and wakes the other ranks."""
@@ -105,9 +105,24 @@ class TorchStore(BootstrapStore):
                 self._enter_next_round()
         self._keys.write(self._key("error"), message)
         self._interrupt(self._round)
+        self._keys.notify(self._key("failed"), [0])
+
+    def wait_for_error(self) -> str:
+        """Blocks in the store if the store can block."""
+        if not isinstance(self._keys, BlockingKeys):
+            return super().wait_for_error()
+        self._keys.block(self._key("failed"), 0)
+        return "" if self._is_cancelled.is_set() else self._published_error()
+
+    def cancel_wait(self) -> None:
+        """Triggers ``failed`` without an error."""
+        super().cancel_wait()
+        if isinstance(self._keys, BlockingKeys):
+            self._keys.notify(self._key("failed"), [0])
 
     def clear(self) -> None:
         """On rank 0, removes the records and the reply, which may contain the job key."""
+        self._keys.close()
         has_replied, self._has_replied = self._has_replied, False
         if has_replied:
             with contextlib.suppress(RuntimeError):  # The store has shut down.

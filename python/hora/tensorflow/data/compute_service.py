@@ -82,7 +82,7 @@ class TfDataServiceConfig:
         while wait_for_file_creation and not os.path.exists(filename):
             if time.monotonic() > deadline:
                 raise WaitTimeoutError(f"{filename} does not exist. Start the compute workers")
-            time.sleep(0.2)
+            time.sleep(0.2)  # a shared file system has no notifications
         return TfDataServiceConfig.from_dict(json.loads(Path(filename).read_text()))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import itertools
 import time
 from collections.abc import Callable, Sequence
@@ -10,7 +9,6 @@ from typing import Any
 
 from hora.membership.rendezvous.bootstrap_store import RankRecord
 from hora.membership.rendezvous.rendezvous import Declined
-from hora.membership.rendezvous.torch_keys import has_check
 
 INTERLEAVED_HOSTS = "the ranks of one of its hosts do not have consecutive numbers"
 _FIRST_CHECK_S = 0.3  # longer than most rendezvous, which then need no check
@@ -24,8 +22,8 @@ class MemberUsesGloo(Declined):
 class GlooDetector:
     """Looks for members that use Gloo while this rank waits in the rendezvous.
 
-    The detector polls at growing intervals, because such a member sends no notification and a store
-    cannot wait for either of two keys.
+    The detector polls at growing intervals. Such a member sets only Gloo's key, a store cannot wait
+    for either of two keys, and cancelling a separate wait would require setting Gloo's key.
     """
 
     def __init__(
@@ -44,12 +42,13 @@ class GlooDetector:
 
     def check(self) -> None:
         """Raises MemberUsesGloo if a check is due and the first missing rank has started Gloo."""
-        if time.monotonic() < self._next_check or not self._can_detect:
+        if time.monotonic() < self._next_check:
             return
         # The other ranks follow rank 0. Every missing rank eventually arrives or uses Gloo.
         if self._rank == 0 or self._has_started_gloo(0):
             for peer in self._missing_ranks()[:1]:
-                if self._has_started_gloo(peer):
+                # This rank has a key only if Gloo's keys are left over from an earlier group.
+                if self._has_started_gloo(peer) and not self._has_started_gloo(self._rank):
                     raise MemberUsesGloo(
                         f"rank {self._global_ranks[peer]} uses Gloo. "
                         "Set HORA_REPLACE_GLOO=1 on all ranks, and use one version of PyTorch"
@@ -57,14 +56,12 @@ class GlooDetector:
         self._interval_s = min(1.5 * self._interval_s, _MAX_CHECK_INTERVAL_S)
         self._next_check = time.monotonic() + self._interval_s
 
-    @functools.cached_property
-    def _can_detect(self) -> bool:
-        """False if Gloo's keys are left over from an earlier group."""
-        return has_check(self._store) and not self._has_started_gloo(self._rank)
-
     def _has_started_gloo(self, rank: int) -> bool:
         """Returns whether ``rank`` has published the address of its first Gloo device."""
-        return bool(self._store.check([f"0/{rank}"]))
+        try:
+            return bool(self._store.check([f"0/{rank}"]))
+        except RuntimeError:  # A custom store may omit check. The rendezvous reports a lost store.
+            return False
 
 
 def incompatibility(members: Sequence[RankRecord]) -> str:
