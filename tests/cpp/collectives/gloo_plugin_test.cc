@@ -25,7 +25,8 @@ class GlooPlugin : public testing::TestWithParam<int> {
 TEST_P(GlooPlugin, Conforms) {
   PluginRanks group(plugin_, GetParam(), kGlooChunkBytes);
   ASSERT_TRUE(group.complete());
-  ExpectConformance(group, {.in_rank_order = false, .edges = {kGlooChunkBytes}});
+  // With two ranks, the library adds and hora scales separately, which rounds differently.
+  ExpectConformance(group, {.in_rank_order = GetParam() != 2, .edges = {kGlooChunkBytes}});
 }
 
 INSTANTIATE_TEST_SUITE_P(Ranks, GlooPlugin, testing::Values(1, 2, 3, 4),

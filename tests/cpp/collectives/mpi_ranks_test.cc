@@ -122,7 +122,7 @@ class MpiRanks : public testing::Test {
 
 TEST_F(MpiRanks, DISABLED_Conform) {
   MpiRank group(plugin_, "all", std::chrono::seconds(30));
-  ExpectConformance(group, {.in_rank_order = false, .edges = {kMpiChunkBytes}});
+  ExpectConformance(group, {.in_rank_order = Size() != 2, .edges = {kMpiChunkBytes}});
 }
 
 TEST_F(MpiRanks, DISABLED_HaveIndependentGroups) { ExpectIndependentGroups(); }

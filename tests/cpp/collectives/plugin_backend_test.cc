@@ -32,8 +32,8 @@ OpParams Sum() { return Params(DType::kFloat32, ReduceOp::kSum); }
 
 TEST_P(PluginBackendTest, ConformsWhenTheLibraryReduces) {
   PluginRanks group(plugin_, GetParam(), kPluginChunkBytes);
-  // The fake adds in rank order, but hora scales separately, which rounds differently.
-  ExpectConformance(group, {.in_rank_order = false, .edges = {kPluginChunkBytes}});
+  // With two ranks, the library adds floats and hora scales separately, which rounds differently.
+  ExpectConformance(group, {.in_rank_order = GetParam() != 2, .edges = {kPluginChunkBytes}});
   EXPECT_EQ(FakeBehavior().allreduces > 0, GetParam() > 1);
 }
 
@@ -54,8 +54,10 @@ INSTANTIATE_TEST_SUITE_P(Ranks, PluginBackendLogic, testing::Values(3),
 TEST_P(PluginBackendLogic, BoundsStepSize) {
   PluginRanks group(plugin_, GetParam(), kPluginChunkBytes);
   group.RunOk([&](int, CollectiveBackend& backend) {
-    Floats values(100'000, 1);
-    CollectiveCall call = AllreduceCall(Sum(), group.size(), Stream(values), Stream(values));
+    std::vector<std::int32_t> values(100'000, 1);
+    const ByteStream stream({std::as_writable_bytes(std::span(values))});
+    CollectiveCall call =
+        AllreduceCall(Params(DType::kInt32, ReduceOp::kSum), group.size(), stream, stream);
     return backend.Execute(call);
   });
   EXPECT_EQ(FakeBehavior().largest, kPluginChunkBytes);
@@ -68,15 +70,26 @@ TEST_P(PluginBackendLogic, BoundsStepSize) {
 
 // Each rank contributes a NaN with a different payload.
 TEST_P(PluginBackendLogic, CanonicalizesNans) {
-  PluginRanks group(plugin_, GetParam(), kPluginChunkBytes);
+  PluginRanks group(plugin_, 2, kPluginChunkBytes);  // the library adds floats of two ranks only
   group.RunOk([&](int rank, CollectiveBackend& backend) {
     Floats values = {std::bit_cast<float>(0x7FC00001u + static_cast<unsigned>(rank)), 1};
     CollectiveCall call = AllreduceCall(Sum(), group.size(), Stream(values), Stream(values));
     Status status = backend.Execute(call);
     EXPECT_EQ(std::bit_cast<std::uint32_t>(values[0]), 0x7FC00000u);
-    EXPECT_EQ(values[1], 3);
+    EXPECT_EQ(values[1], static_cast<float>(group.size()));
     return status;
   });
+}
+
+// A library may order the operands of an element by its position in the fused buffer.
+TEST_P(PluginBackendLogic, ReducesFloatsOfThreeRanksWithOwnKernels) {
+  PluginRanks group(plugin_, GetParam(), kPluginChunkBytes);
+  group.RunOk([&](int, CollectiveBackend& backend) {
+    Floats values(100'000, 1);
+    CollectiveCall call = AllreduceCall(Sum(), group.size(), Stream(values), Stream(values));
+    return backend.Execute(call);
+  });
+  EXPECT_EQ(FakeBehavior().allreduces, 0);
 }
 
 TEST_P(PluginBackendLogic, ReducesScaledAndAveragedIntegersWithOwnKernels) {
@@ -116,7 +129,7 @@ TEST_P(PluginBackendLogic, FailureIsPermanent) {
   for (const Status& status : statuses) {
     EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
     EXPECT_NE(status.message().find("in group 'group"), std::string::npos) << status.message();
-    EXPECT_NE(status.message().find("fake: allreduce failed: "), std::string::npos);
+    EXPECT_NE(status.message().find("fake: allgather failed: "), std::string::npos);
   }
   EXPECT_EQ(injected_failures, 1);
 }

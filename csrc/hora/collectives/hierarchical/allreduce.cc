@@ -16,8 +16,8 @@ constexpr std::uint64_t kInlineBytes = 56;
 // A chunk of this size per column stays cached from the local reduction to the local allgather.
 constexpr std::uint64_t kCachedChunkBytes = 1u << 20;
 
-// With more than two hosts, chunk boundaries may affect the order in which a library adds.
-bool IsIndependentOfChunking(const CollectiveCall& call, int hosts) {
+// With more than two hosts, a chunk takes several steps between hosts, so it must be larger.
+bool UsesCachedChunks(const CollectiveCall& call, int hosts) {
   return hosts == 2 && call.params.device.type == DeviceType::kCpu;
 }
 
@@ -91,7 +91,7 @@ Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
     return Status::Ok();
   }
   if (total <= std::max(small_bytes_, kInlineBytes)) return SmallAllreduce(call);
-  const std::uint64_t chunk_bytes = IsIndependentOfChunking(call, layout_.hosts())
+  const std::uint64_t chunk_bytes = UsesCachedChunks(call, layout_.hosts())
                                         ? std::min(column_chunk_bytes_, kCachedChunkBytes)
                                         : column_chunk_bytes_;
   const std::uint64_t steps = CeilDivide(total, chunk_bytes * columns);

@@ -65,10 +65,14 @@ class ChunkedAllreduce {
 
   bool HasScales() const { return spec_.prescale != 1.0 || spec_.postscale != 1.0; }
 
-  // Scaled or averaged integers need exact sums, and 16-bit floats a single final rounding.
+  // Scaled or averaged integers need exact sums, and 16-bit floats a single final rounding. A
+  // library orders the operands of an element by its position in the buffer, which depends on
+  // fusion. That order affects the rounding of floats unless there are only two operands.
   bool LibraryReduces() const {
     if (!call_.absent.empty() || !group_.Reduces(LibraryType(), LibraryOp())) return false;
-    if (LibraryType() == DType::kFloat32 || LibraryType() == DType::kFloat64) return true;
+    if (LibraryType() == DType::kFloat32 || LibraryType() == DType::kFloat64) {
+      return group_.size() == 2;
+    }
     return !IsFloatingPoint(spec_.dtype) && spec_.op != ReduceOp::kAverage && !HasScales();
   }
 

@@ -37,9 +37,9 @@ struct PluginBackendOptions {
 
 // Owns one group of the library. Contiguous streams are passed directly; others are copied through
 // bounded staging buffers. Reductions that the library cannot do (16-bit and 8-bit floats, integer
-// averages, absent ranks) use its alltoall and allgather together with hora's kernels, in chunks.
-// Threading, blocking and failure follow CollectiveBackend. The group is aborted by Abort, or by
-// the abort reason of its links.
+// averages, absent ranks, floats of three or more ranks in a fixed order) use its alltoall and
+// allgather together with hora's kernels, in chunks. Threading, blocking and failure follow
+// CollectiveBackend. The group is aborted by Abort, or by the abort reason of its links.
 class PluginBackend final : public CollectiveBackend {
  public:
   // Collective: blocks until all ranks of the group have joined.
