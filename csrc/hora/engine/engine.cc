@@ -48,16 +48,6 @@ std::optional<HostLayout> LayoutWithin(const HostLayout& job, const std::vector<
   return HostLayout(sizes);
 }
 
-Topology TopologyOf(int rank, const HostLayout& layout) {
-  const int host = layout.host_of(rank);
-  return {.rank = rank,
-          .size = layout.size(),
-          .local_rank = layout.local_of(rank),
-          .local_size = layout.size_of(host),
-          .cross_rank = host,
-          .cross_size = layout.hosts()};
-}
-
 DeviceContext::Open OrCudaPlugin(DeviceContext::Open open, const Config& config) {
   if (open) return open;
   return [directory = config.network.plugin_directory] { return OpenCuda(directory); };

@@ -46,8 +46,17 @@ RequestVariant VariantOf(Request& request, int rank) {
   return variant;
 }
 
+// Returns whether first_dims has at most one entry per rank, in ascending rank order.
+bool HasValidSplits(const RequestVariant& variant) {
+  int previous = -1;
+  return std::ranges::all_of(variant.first_dims, [&](const RankRows& split) {
+    return std::exchange(previous, split.rank) < split.rank && variant.ranks.Contains(split.rank);
+  });
+}
+
 // Returns whether first_dims has one entry per rank and tensor, in ascending rank order.
 bool HasRowsOf(const RequestVariant& variant) {
+  if (variant.params.kind == OpKind::kAlltoall) return HasValidSplits(variant);
   const bool gathers = variant.params.kind == OpKind::kAllgather;
   const std::size_t tensors = gathers ? variant.params.tensor_count() : 0;
   const auto& rows = variant.first_dims;
@@ -351,12 +360,15 @@ Status Negotiator::Apply(Agreement agreement) {
 }
 
 Status Negotiator::Apply(Response response) {
-  const bool gathers = response.params.kind == OpKind::kAllgather && response.error.ok();
+  const OpKind kind = response.params.kind;
+  const bool has_rows =
+      response.error.ok() &&
+      (kind == OpKind::kAllgather || (kind == OpKind::kAlltoall && !response.first_dims.empty()));
   const auto size = static_cast<std::size_t>(position_.size);
-  if (response.first_dims.size() != (gathers ? size * response.params.tensor_count() : 0)) {
+  if (response.first_dims.size() != (has_rows ? size * response.params.tensor_count() : 0)) {
     return Violation(fmt::format("invalid first dimensions of {}", Quoted(response.name)));
   }
-  const bool joins = response.params.kind == OpKind::kJoin;
+  const bool joins = kind == OpKind::kJoin;
   const bool has_valid_root =
       response.params.root_rank >= 0 && response.params.root_rank < position_.size;
   RankSet unknown_ranks = response.absent;

@@ -246,7 +246,7 @@ RankSet ReadinessTable::RanksOf(const Collected& collected) const {
 SubtreeRequest ReadinessTable::Repeat(int contributor, const Response& cached) const {
   RequestVariant variant{.params = cached.params,
                          .ranks = contributors_[static_cast<std::size_t>(contributor)].ToSet()};
-  if (cached.params.kind == OpKind::kAllgather) {
+  if (!cached.first_dims.empty()) {
     const std::size_t tensors = cached.params.tensor_count();
     for (const int rank : variant.ranks.ranks()) {
       const auto first = static_cast<std::size_t>(rank) * tensors;

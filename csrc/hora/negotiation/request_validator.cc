@@ -271,7 +271,9 @@ Status CheckTensors(const Request& request) {
                    fault);
     }
   }
-  const std::size_t rows = params.kind == OpKind::kAllgather ? params.tensor_count() : 0;
+  const bool has_split = params.kind == OpKind::kAlltoall && !request.first_dims.empty();
+  const bool has_rows = params.kind == OpKind::kAllgather || has_split;
+  const std::size_t rows = has_rows ? params.tensor_count() : 0;
   if (request.first_dims.size() != rows) {
     return invalid(fmt::format("{} first dimensions, not {}", request.first_dims.size(), rows));
   }
@@ -338,7 +340,9 @@ Response Decide(SubtreeRequest request, int size, const RankMap& names) {
   if (response.error.ok()) {
     response.error = CheckAbsentRanks(request.name, agreed.params.kind, response.absent, names);
   }
-  if (response.error.ok() && agreed.params.kind == OpKind::kAllgather) {
+  const bool has_all_splits =
+      agreed.params.kind == OpKind::kAlltoall && std::cmp_equal(agreed.first_dims.size(), size);
+  if (response.error.ok() && (agreed.params.kind == OpKind::kAllgather || has_all_splits)) {
     response.error = FillFirstDims(agreed, size, response);
   }
   return response;

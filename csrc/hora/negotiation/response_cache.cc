@@ -42,7 +42,7 @@ bool ResponseCache::ContainsAll(const SlotSet& slots) const {
 bool ResponseCache::Matches(int slot, const Request& request, int rank) const {
   const Response& response = at(slot);
   if (!(response.params == request.params)) return false;
-  if (request.params.kind != OpKind::kAllgather) return true;
+  if (response.first_dims.empty()) return request.first_dims.empty();
   if (request.first_dims.size() != request.params.tensor_count()) return false;
   const auto own = static_cast<std::ptrdiff_t>(rank) *
                    static_cast<std::ptrdiff_t>(request.params.tensor_count());

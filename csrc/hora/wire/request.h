@@ -28,8 +28,8 @@ struct TensorSpec {
 inline constexpr std::string_view kJoinName = "join.noname";
 
 // The parameters that must match on all ranks. The first dimension of an allgather or alltoall may
-// differ, so their shapes store 0 there. Allgather rows are negotiated (Request::first_dims);
-// alltoall splits change with every call and are exchanged at execution.
+// differ, so their shapes store 0 there. Allgather rows and equal alltoall splits are negotiated
+// (Request::first_dims); unequal splits are exchanged at execution.
 //
 // A grouped allreduce, allgather or reducescatter is one request for several tensors, which are
 // negotiated, cached and completed together.
@@ -65,7 +65,7 @@ struct OpParams {
 struct Request {
   std::string name;
   OpParams params;
-  // allgather: rows that this rank contributes, one number per tensor; else empty.
+  // allgather: this rank's rows, one number per tensor. alltoall: its split, if all are equal.
   std::vector<std::int64_t> first_dims;
   Duration timeout{};  // replaces the stall timeout on this rank, unless it is zero
 
@@ -83,7 +83,7 @@ struct RankRows {
 struct RequestVariant {
   OpParams params;
   RankSet ranks;
-  // allgather: for each rank in `ranks`, ascending, one entry per tensor; else empty.
+  // The Request::first_dims of each rank in `ranks`, by ascending rank.
   std::vector<RankRows> first_dims;
 
   friend bool operator==(const RequestVariant&, const RequestVariant&) = default;

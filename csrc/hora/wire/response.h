@@ -17,7 +17,7 @@ namespace hora {
 struct Response {
   std::string name;
   OpParams params;
-  // Allgather: the row counts, indexed by rank * tensor_count + tensor.
+  // Request::first_dims, indexed by rank * tensor_count + tensor. Empty unless all ranks have them.
   std::vector<std::int64_t> first_dims;
   // Ranks that have joined and did not submit the operation. They contribute nothing to an
   // allreduce; any other kind of operation fails, and they ignore that error. A pending request of

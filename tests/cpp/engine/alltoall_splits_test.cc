@@ -9,6 +9,25 @@
 namespace hora {
 namespace {
 
+TEST(NegotiatedSplit, IsEmptyUnlessAllSplitsAreEqual) {
+  using Rows = std::vector<std::int64_t>;
+  EXPECT_EQ(NegotiatedSplit(Rows{3, 3, 3}), Rows{3});
+  EXPECT_EQ(NegotiatedSplit(Rows{0}), Rows{0});
+  EXPECT_EQ(NegotiatedSplit(Rows{3, 3, 2}), Rows{});
+  EXPECT_EQ(NegotiatedSplit({}), Rows{});
+}
+
+TEST(SizesOfEqualSplits, BuildsTheTableOnlyOnRequest) {
+  const std::vector<std::int64_t> splits{1, 0, 3};
+  const AlltoallSizes sizes = SizesOfEqualSplits(splits, 2, /*needs_table=*/true);
+  EXPECT_EQ(sizes.received_rows, splits);
+  EXPECT_EQ(sizes.table, (std::vector<std::uint64_t>{2, 2, 2, 0, 0, 0, 6, 6, 6}));
+  EXPECT_TRUE(sizes.rejection.ok());
+  EXPECT_TRUE(SizesOfEqualSplits(splits, 2, /*needs_table=*/false).table.empty());
+  EXPECT_EQ(SizesOfEqualSplits(splits, std::uint64_t{1} << 62, false).rejection.code(),
+            StatusCode::kMismatch);
+}
+
 TEST(ExchangeSplitTable, GivesEveryRankAllSplits) {
   ShmGroup group(3, 1024);
   const auto statuses = group.Run([&](int rank, ShmBackend& backend) {

@@ -190,6 +190,36 @@ TEST(Negotiator, AlltoallIgnoresFirstDimension) {
   }
 }
 
+// Every change between two rounds replaces a cached response, which some ranks still repeat.
+TEST(Negotiator, AlltoallHasSplitsOnlyIfEveryRankHasOne) {
+  using Splits = std::vector<std::int64_t>;
+  constexpr std::int64_t kUnequal = -1;
+  const std::vector<Splits> rounds = {{1, 2, 0, 4},
+                                      {1, 2, 0, 4},
+                                      {1, 2, 0, 5},
+                                      {1, 2, 0, kUnequal},
+                                      {1, 2, 0, kUnequal},
+                                      {kUnequal, kUnequal, kUnequal, kUnequal},
+                                      {kUnequal, 2, kUnequal, kUnequal},
+                                      {3, 2, 3, 3}};
+  NegotiatorTree tree(4);
+  for (const Splits& splits : rounds) {
+    for (int rank = 0; rank < 4; ++rank) {
+      Request request{.name = "a", .params = {.kind = OpKind::kAlltoall, .shape = {0, 3}}};
+      const std::int64_t split = splits[static_cast<std::size_t>(rank)];
+      if (split != kUnequal) request.first_dims = {split};
+      tree.Submit(rank, request);
+    }
+    tree.Settle();
+    for (int rank = 0; rank < 4; ++rank) {
+      ASSERT_EQ(tree.outcome(rank).executed.size(), 1u);
+      const Response response = std::exchange(tree.outcome(rank).executed, {}).front();
+      EXPECT_TRUE(response.error.ok());
+      EXPECT_EQ(response.first_dims, std::ranges::count(splits, kUnequal) == 0 ? splits : Splits());
+    }
+  }
+}
+
 TEST(Negotiator, TuningAppliesAtSameResponseOnAllRanks) {
   NegotiatorTree tree(3);
   tree[0].Retune({.chunk_bytes = 1});

@@ -10,6 +10,7 @@
 #include "hora/base/format.h"
 #include "hora/engine/control_collectives.h"
 #include "hora/engine/job_config.h"
+#include "hora/engine/lanes/alltoall_splits.h"
 #include "hora/fusion/fusion_plan.h"
 #include "hora/membership/job_group.h"
 #include "hora/membership/store/server.h"
@@ -33,20 +34,6 @@ std::span<std::byte> BytesOf(std::vector<float>& values) {
   return std::as_writable_bytes(std::span(values));
 }
 
-Topology TopologyOf(int rank, const RankGroupOptions& options) {
-  if (options.hosts.empty()) {
-    return {.rank = rank, .size = options.size, .local_rank = rank, .local_size = options.size};
-  }
-  const HostLayout layout(options.hosts);
-  const int host = layout.host_of(rank);
-  return {.rank = rank,
-          .size = layout.size(),
-          .local_rank = layout.local_of(rank),
-          .local_size = layout.size_of(host),
-          .cross_rank = host,
-          .cross_size = layout.hosts()};
-}
-
 // Forms one rank's group.
 using FormGroup = std::function<Result<JobGroup>(const Topology& topology)>;
 
@@ -59,7 +46,8 @@ DeviceContext::Open Opener(int rank, const RankGroupOptions& options) {
 
 void RunRank(int rank, const RankGroupOptions& options, const FormGroup& form,
              const std::function<void(RankContext&)>& body) {
-  const Topology topology = TopologyOf(rank, options);
+  const Topology topology = TopologyOf(
+      rank, HostLayout(options.hosts.empty() ? std::vector{options.size} : options.hosts));
   Result<JobGroup> group = form(topology);
   if (!group) throw std::runtime_error(group.error().ToString());
   auto engine = Engine::Start(topology, options.config, std::move(*group), Opener(rank, options));
@@ -134,6 +122,7 @@ std::shared_ptr<Handle> RankContext::SubmitGroup(Request request, const std::vec
     Shape in = params.shape_of(i);
     if (params.kind == OpKind::kAllgather) in = in.WithFirstDim(request.first_dims[i]);
     if (params.kind == OpKind::kAlltoall) {
+      request.first_dims = NegotiatedSplit(splits);
       in = in.WithFirstDim(
           static_cast<std::int64_t>(group[i].input.size() / SizeOf(params.dtype_of(i))));
     }

@@ -8,6 +8,7 @@
 #include "hora/bindings/ops/auto_name.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/tensor_access.h"
+#include "hora/engine/lanes/alltoall_splits.h"
 #include "hora/negotiation/error_format.h"
 
 namespace hora::bindings {
@@ -64,6 +65,7 @@ Status FillRequest(const Options& options, const ProcessSet& set, const TensorVi
     if (!splits) return std::move(splits.error());
     entry.splits = std::move(*splits);
     ClearFirstDims(entry.request, /*negotiated=*/false);
+    entry.request.first_dims = NegotiatedSplit(entry.splits);
   }
   return Status::Ok();
 }

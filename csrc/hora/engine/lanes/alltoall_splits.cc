@@ -1,6 +1,7 @@
 #include "hora/engine/lanes/alltoall_splits.h"
 
 #include <algorithm>
+#include <functional>
 #include <limits>
 #include <utility>
 
@@ -34,6 +35,25 @@ std::vector<ByteStream> EqualParts(std::span<std::int64_t> numbers, std::size_t 
 }
 
 }  // namespace
+
+std::vector<std::int64_t> NegotiatedSplit(std::span<const std::int64_t> splits) {
+  const bool are_equal = std::ranges::adjacent_find(splits, std::not_equal_to()) == splits.end();
+  if (splits.empty() || !are_equal) return {};
+  return {splits.front()};
+}
+
+AlltoallSizes SizesOfEqualSplits(std::span<const std::int64_t> split_by_rank,
+                                 std::uint64_t row_bytes, bool needs_table) {
+  const std::size_t size = split_by_rank.size();
+  AlltoallSizes sizes{.received_rows = {split_by_rank.begin(), split_by_rank.end()},
+                      .rejection = CheckRows(split_by_rank, size, row_bytes)};
+  if (!needs_table) return sizes;
+  sizes.table.reserve(size * size);
+  for (const std::int64_t rows : split_by_rank) {
+    sizes.table.insert(sizes.table.end(), size, static_cast<std::uint64_t>(rows) * row_bytes);
+  }
+  return sizes;
+}
 
 Result<AlltoallSizes> ExchangeSplitTable(CollectiveBackend& backend, std::span<std::int64_t> splits,
                                          int rank, std::uint64_t row_bytes) {

@@ -1,5 +1,5 @@
-// Exchange of alltoall splits. They change with every call, so they are sent before the data
-// instead of being negotiated.
+// The sizes of an alltoall. A rank whose splits are all equal negotiates that one number. If a rank
+// has unequal splits, all ranks exchange their splits before the data.
 #pragma once
 
 #include <cstdint>
@@ -17,8 +17,13 @@ struct AlltoallSizes {
   Status rejection;                         // kMismatch, on all ranks, if a size is too large
 };
 
-// `splits` has the rows for each destination. Both functions are collective, and block and fail
-// like CollectiveBackend::Execute.
+// Returns the Request::first_dims of an alltoall. `splits` has the rows for each destination.
+std::vector<std::int64_t> NegotiatedSplit(std::span<const std::int64_t> splits);
+// Returns the sizes of an alltoall in which rank s sends split_by_rank[s] rows to every rank.
+AlltoallSizes SizesOfEqualSplits(std::span<const std::int64_t> split_by_rank,
+                                 std::uint64_t row_bytes, bool needs_table);
+
+// The next two functions are collective, and block and fail like CollectiveBackend::Execute.
 
 // Gives every rank the sizes of all pairs of ranks, for a backend that needs them.
 Result<AlltoallSizes> ExchangeSplitTable(CollectiveBackend& backend, std::span<std::int64_t> splits,

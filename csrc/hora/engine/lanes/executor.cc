@@ -306,8 +306,9 @@ Status Executor::Alltoall(const Batch& batch, const Response& response) {
   CollectiveBackend& host = BackendFor({.kind = OpKind::kAlltoall, .dtype = DType::kInt64});
   const bool needs_table = IsOnDevice(batch.params) || host.NeedsAlltoallTable();
   Result<AlltoallSizes> sizes =
-      needs_table ? ExchangeSplitTable(host, entry.splits, options_.rank, row_bytes)
-                  : ExchangeOwnSplits(host, entry.splits, row_bytes);
+      !response.first_dims.empty() ? SizesOfEqualSplits(response.first_dims, row_bytes, needs_table)
+      : needs_table ? ExchangeSplitTable(host, entry.splits, options_.rank, row_bytes)
+                    : ExchangeOwnSplits(host, entry.splits, row_bytes);
   if (!sizes) return sizes.error();
   if (!sizes->rejection.ok()) {
     Reject(std::exchange(in_flight.entry, nullptr), sizes->rejection);
