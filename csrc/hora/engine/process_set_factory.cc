@@ -133,7 +133,8 @@ std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lan
                         .preemption = std::move(preemption),
                         .store = single_host ? nullptr : options.network->store(),
                         .flat = !single_host && options.network->flat(),
-                        .across = single_host ? nullptr : options.network->across(lane)});
+                        .across = single_host ? std::vector<CollectiveBackend*>()
+                                              : options.network->across(lane)});
 }
 
 }  // namespace hora

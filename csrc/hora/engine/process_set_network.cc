@@ -8,6 +8,7 @@
 #include "hora/base/hash.h"
 #include "hora/collectives/abort_reason.h"
 #include "hora/collectives/compressed_backend.h"
+#include "hora/collectives/hierarchical/columns.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/network/network_backend.h"
 #include "hora/control/network_link.h"
@@ -69,8 +70,10 @@ Result<std::shared_ptr<ProcessSetNetwork>> ProcessSetNetwork::Make(
   const std::shared_ptr<ProcessSetNetwork> network(
       new ProcessSetNetwork(job, config, plugin, std::move(options)));
   for (int lane = 0; plugin != nullptr && lane < kLaneCount; ++lane) {
-    Status status = network->CreateLibraryGroup(static_cast<Lane>(lane));
-    if (!status.ok()) return Fail(std::move(status));
+    for (const int column : network->OwnColumns()) {
+      Status status = network->CreateLibraryGroup(static_cast<Lane>(lane), column);
+      if (!status.ok()) return Fail(std::move(status));
+    }
   }
   // The failure of any other process set aborts the global set too.
   if (network->options_.id == 0) network->MakeRelay(job);
@@ -158,40 +161,43 @@ std::string ProcessSetNetwork::name() const {
   return fmt::format("{}.{}", generation_, options_.key);
 }
 
-std::vector<int> ProcessSetNetwork::Column() const {
-  if (flat_) return RankSet::AllOf(layout().size()).ranks();
-  const int column = layout().local_of(options_.rank);
-  return column < layout().columns() ? layout().column_of(column) : std::vector<int>();
+std::vector<int> ProcessSetNetwork::OwnColumns() const {
+  return flat_ ? std::vector{0} : ColumnsOfRank(layout(), options_.rank);
 }
 
-Status ProcessSetNetwork::CreateLibraryGroup(Lane lane) {
-  const std::vector<int> column = Column();
-  if (column.size() < 2) return Status::Ok();
-  const RankMap names = options_.names.Subset(column);
+std::vector<int> ProcessSetNetwork::RanksOf(int column) const {
+  return flat_ ? RankSet::AllOf(layout().size()).ranks() : RanksOfColumn(layout(), column);
+}
+
+Status ProcessSetNetwork::CreateLibraryGroup(Lane lane, int column) {
+  const std::vector<int> ranks = RanksOf(column);
+  if (ranks.size() < 2) return Status::Ok();
   auto created = PluginBackend::Create(
       *plugin_, *store_,
       {.rank = IndexInColumn(),
-       .size = static_cast<int>(column.size()),
-       .names = names,
-       .group = fmt::format("{}.{}.{}", name(), static_cast<int>(lane), names.Of(0)),
+       .size = static_cast<int>(ranks.size()),
+       .names = options_.names.Subset(ranks),
+       .group = fmt::format("{}.{}.{}", name(), static_cast<int>(lane), column),
        .timeout = options_.timeout});
   if (!created) return created.error();
-  lanes_[static_cast<std::size_t>(lane)].library = std::move(*created);
+  lanes_[static_cast<std::size_t>(lane)].libraries.push_back(std::move(*created));
   return Status::Ok();
 }
 
+// `index` is a position in OwnColumns.
 std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeColumnBackend(
-    Lane lane, EndpointWaiterOptions options) {
-  const std::vector<int> column = Column();
-  if (column.empty()) return nullptr;
-  options.context = ContextOf(Purpose::kColumn, static_cast<int>(lane));
+    Lane lane, std::size_t index, EndpointWaiterOptions options) {
+  const int column = OwnColumns()[index];
+  const std::vector<int> ranks = RanksOf(column);
+  options.context = ContextOf(Purpose::kColumn, column * kLaneCount + static_cast<int>(lane));
   options.rank = IndexInColumn();
-  options.peers = options_.peer_ranks.Subset(column);
-  options.names = options_.names.Subset(column);
-  const std::shared_ptr<PluginBackend>& library = lanes_[static_cast<std::size_t>(lane)].library;
+  options.peers = options_.peer_ranks.Subset(ranks);
+  options.names = options_.names.Subset(ranks);
+  const auto& libraries = lanes_[static_cast<std::size_t>(lane)].libraries;
+  const std::shared_ptr<PluginBackend> library = libraries.empty() ? nullptr : libraries[index];
   std::unique_ptr<CollectiveBackend> backend;
   if (library == nullptr) {
-    backend = std::make_unique<NetworkBackend>(OneRankPerHost(column.size()), std::move(options));
+    backend = std::make_unique<NetworkBackend>(OneRankPerHost(ranks.size()), std::move(options));
   } else if (PluginLinks* const links = library->links()) {
     links->Connect(std::move(options));
     backend = std::make_unique<SharedBackend>(library, nullptr);  // link errors name the rank
@@ -207,10 +213,13 @@ std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeBackend(
   if (!has_peers()) return intra_host;
   options.transport = transport_;
   options.bell = bell_;
-  std::unique_ptr<CollectiveBackend> across = MakeColumnBackend(lane, options);
-  if (flat_) return across;
-  lanes_[static_cast<std::size_t>(lane)].across = across.get();
-  if (layout().size() == layout().hosts()) return across;
+  if (flat_) return MakeColumnBackend(lane, 0, std::move(options));
+  HierarchicalBackend::Backends across(OwnColumns().size());
+  for (std::size_t i = 0; i < across.size(); ++i) {
+    across[i] = MakeColumnBackend(lane, i, options);
+    lanes_[static_cast<std::size_t>(lane)].across.push_back(across[i].get());
+  }
+  if (layout().size() == layout().hosts()) return std::move(across[0]);
   auto staged = std::make_unique<HierarchicalBackend>(layout(), options_.rank,
                                                       std::move(intra_host), std::move(across));
   if (plugin_ != nullptr) return staged;
@@ -225,7 +234,7 @@ std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeBackend(
 void ProcessSetNetwork::Abort() noexcept {
   if (relay_ != nullptr) relay_->BroadcastAbort();
   for (const LaneState& state : lanes_) {
-    if (state.library != nullptr) state.library->Abort();
+    for (const auto& library : state.libraries) library->Abort();
   }
 }
 

@@ -71,9 +71,9 @@ class ProcessSetNetwork {
   std::unique_ptr<CollectiveBackend> MakeBackend(Lane lane,
                                                  std::unique_ptr<CollectiveBackend> intra_host,
                                                  EndpointWaiterOptions options);
-  // Returns the backend of this rank's column, which is part of the lane's backend. Null if the
-  // backend is flat or this rank has no column.
-  CollectiveBackend* across(Lane lane) const {
+  // Returns the backends of this rank's columns, which are part of the lane's backend. Empty if the
+  // backend is flat.
+  const std::vector<CollectiveBackend*>& across(Lane lane) const {
     return lanes_[static_cast<std::size_t>(lane)].across;
   }
 
@@ -87,8 +87,8 @@ class ProcessSetNetwork {
  private:
   enum class Purpose : std::uint8_t { kAborts, kControl, kMessages, kDirect, kLane, kColumn };
   struct LaneState {
-    std::shared_ptr<PluginBackend> library;
-    CollectiveBackend* across = nullptr;
+    std::vector<std::shared_ptr<PluginBackend>> libraries;  // by index in OwnColumns
+    std::vector<CollectiveBackend*> across;
   };
 
   ProcessSetNetwork(const JobGroup& job, const NetworkConfig& config, const Plugin* plugin,
@@ -100,11 +100,13 @@ class ProcessSetNetwork {
   EndpointOptions OptionsForPair(Purpose purpose, int peer);
   void Wake();
   void MakeRelay(const JobGroup& job);
-  Status CreateLibraryGroup(Lane lane);
-  // Returns this rank's column, which is the whole set if the backend is flat. May be empty.
-  std::vector<int> Column() const;
+  Status CreateLibraryGroup(Lane lane, int column);
+  // A flat backend has one column, which is the whole set.
+  std::vector<int> OwnColumns() const;
+  std::vector<int> RanksOf(int column) const;
   int IndexInColumn() const { return flat_ ? options_.rank : layout().host_of(options_.rank); }
-  std::unique_ptr<CollectiveBackend> MakeColumnBackend(Lane lane, EndpointWaiterOptions options);
+  std::unique_ptr<CollectiveBackend> MakeColumnBackend(Lane lane, std::size_t index,
+                                                       EndpointWaiterOptions options);
 
   const std::shared_ptr<Transport> transport_;
   const std::shared_ptr<Store> store_;

@@ -6,6 +6,7 @@
 
 #include "collectives/nccl_ranks.h"
 #include "collectives/staged_ranks.h"
+#include "hora/collectives/hierarchical/columns.h"
 
 namespace hora {
 namespace {
@@ -32,7 +33,7 @@ class CallCountingBackend final : public CollectiveBackend {
 class RankOfHost final : public CollectiveBackend {
  public:
   RankOfHost(const HostLayout& layout, int rank, std::shared_ptr<SimulatedDevice> device,
-             std::unique_ptr<NcclCommunicator> inside, std::unique_ptr<CollectiveBackend> across,
+             std::unique_ptr<NcclCommunicator> inside, Backends across,
              std::unique_ptr<CollectiveBackend> whole, std::atomic<int>& whole_calls)
       : device_(std::move(device)),
         pinned_(std::make_shared<PinnedPool>(device_, std::size_t{64} << 20)),
@@ -42,11 +43,7 @@ class RankOfHost final : public CollectiveBackend {
         staged_(device_, 0, pinned_, *whole_, OptionsOf(rank)),
         counted_(staged_, whole_calls),
         hierarchy_(layout, rank, std::make_unique<NcclBackend>(device_, 0, std::move(inside)),
-                   across_ == nullptr
-                       ? nullptr
-                       : std::make_unique<StagedBackend>(device_, 0, pinned_, *across_,
-                                                         OptionsOf(layout.host_of(rank))),
-                   counted_) {}
+                   StageColumns(layout.host_of(rank)), counted_) {}
 
   std::string_view name() const override { return hierarchy_.name(); }
   bool Supports(const OpParams& params) const override {
@@ -57,7 +54,7 @@ class RankOfHost final : public CollectiveBackend {
   void Retune(const Tuning& tuning) override {
     hierarchy_.Retune(tuning);
     whole_->Retune(tuning);
-    if (across_ != nullptr) across_->Retune(tuning);
+    for (const auto& column : across_) column->Retune(tuning);
   }
   Status Execute(CollectiveCall& call) override {
     DeviceMirror mirror(*device_, stream_.get());
@@ -79,10 +76,19 @@ class RankOfHost final : public CollectiveBackend {
     return options;
   }
 
+  Backends StageColumns(int host) const {
+    Backends staged;
+    for (const auto& column : across_) {
+      staged.push_back(
+          std::make_unique<StagedBackend>(device_, 0, pinned_, *column, OptionsOf(host)));
+    }
+    return staged;
+  }
+
   const std::shared_ptr<SimulatedDevice> device_;
   const std::shared_ptr<PinnedPool> pinned_;
   OwnedStream stream_;
-  const std::unique_ptr<CollectiveBackend> across_;
+  const Backends across_;
   const std::unique_ptr<CollectiveBackend> whole_;
   StagedBackend staged_;
   CallCountingBackend counted_;
@@ -93,7 +99,7 @@ class GpuHosts final : public BackendGroup {
  public:
   explicit GpuHosts(const HostLayout& layout) : size_(layout.size()) {
     std::vector<Backends> columns;
-    for (int column = 0; column < layout.columns(); ++column)
+    for (int column = 0; column < ColumnCount(layout); ++column)
       columns.push_back(TcpBackends(layout.hosts()));
     Backends whole = TcpBackends(size_);
     ranks_.resize(static_cast<std::size_t>(size_));
@@ -109,10 +115,10 @@ class GpuHosts final : public BackendGroup {
                                       .names = {},
                                       .timeout = kNcclTimeout,
                                       .abort_reason = {}});
-        std::unique_ptr<CollectiveBackend> across;
-        if (local < layout.columns()) {
-          across =
-              std::move(columns[static_cast<std::size_t>(local)][static_cast<std::size_t>(host)]);
+        Backends across;
+        for (const int column : ColumnsOfRank(layout, rank)) {
+          across.push_back(
+              std::move(columns[static_cast<std::size_t>(column)][static_cast<std::size_t>(host)]));
         }
         const auto at = static_cast<std::size_t>(rank);
         ranks_[at] =
@@ -148,6 +154,13 @@ TEST_P(GpuLayouts, Conforms) {
 INSTANTIATE_TEST_SUITE_P(Hosts, GpuLayouts,
                          testing::Values(std::vector{2, 2}, std::vector{2, 1}, std::vector{1, 1},
                                          std::vector{3}));
+
+TEST(DeviceHierarchy, StagesSeveralColumnsOnOneRank) {
+  GpuHosts group{HostLayout({3, 1})};
+  const Conformance conformance{.in_rank_order = false,
+                                .edges = {4 * HierarchicalBackend::kMinColumnBytes}};
+  ExpectMixedOps(group, conformance, 30);
+}
 
 TEST(DeviceHierarchy, FallsBackToFlatBackendOnlyWhenRequired) {
   GpuHosts group{HostLayout({2, 2})};

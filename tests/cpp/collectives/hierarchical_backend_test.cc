@@ -6,6 +6,7 @@
 
 #include "collectives/tcp_ranks.h"
 #include "hora/base/int_math.h"
+#include "hora/collectives/hierarchical/columns.h"
 #include "hora/collectives/shm/shm_backend.h"
 
 namespace hora {
@@ -60,7 +61,7 @@ class HostRanks final : public BackendGroup {
   explicit HostRanks(const HostLayout& layout, std::size_t window_bytes = 16 * kKiB)
       : layout_(layout) {
     std::vector<std::vector<EndpointWaiterOptions>> columns;
-    for (int column = 0; column < layout.columns(); ++column) {
+    for (int column = 0; column < ColumnCount(layout); ++column) {
       columns.push_back(ConnectRanks(layout.hosts(), SecurityMode::kChecksum));
     }
     for (int host = 0; host < layout.hosts(); ++host) {
@@ -75,13 +76,16 @@ class HostRanks final : public BackendGroup {
     return *backends_[static_cast<std::size_t>(rank)];
   }
 
+  std::uint64_t SentBytesOf(int rank) const {
+    std::uint64_t sent = 0;
+    for (const auto& column : across_[static_cast<std::size_t>(rank)]) sent += column->sent_bytes();
+    return sent;
+  }
+
   // Returns the bytes that `host` has sent since the previous call.
   std::uint64_t TakeSentBytes(int host) {
     std::uint64_t sent = 0;
-    for (int local = 0; local < layout_.size_of(host); ++local) {
-      const auto rank = static_cast<std::size_t>(layout_.first_of(host) + local);
-      if (across_[rank] != nullptr) sent += across_[rank]->sent_bytes();
-    }
+    for (const int rank : layout_.ranks_of(host)) sent += SentBytesOf(rank);
     return sent - std::exchange(taken_[host], sent);
   }
 
@@ -93,21 +97,22 @@ class HostRanks final : public BackendGroup {
     inside.rank = local;
     inside.wait = wait;
     inside.timeout = std::chrono::seconds(60);
-    std::unique_ptr<NetworkBackend> column;
-    across_.emplace_back();
-    if (local < layout_.columns()) {
-      auto& across = columns[static_cast<std::size_t>(local)][static_cast<std::size_t>(host)];
+    HierarchicalBackend::Backends own;
+    auto& transports = across_.emplace_back();
+    for (const int column : ColumnsOfRank(layout_, layout_.first_of(host) + local)) {
+      auto& across = columns[static_cast<std::size_t>(column)][static_cast<std::size_t>(host)];
       across.wait = wait;
-      across.transport = across_.back() = std::make_shared<CountingTransport>(across.transport);
-      column = std::make_unique<NetworkBackend>(SingleRankHosts(layout_.hosts()), across);
+      across.transport =
+          transports.emplace_back(std::make_shared<CountingTransport>(across.transport));
+      own.push_back(std::make_unique<NetworkBackend>(SingleRankHosts(layout_.hosts()), across));
     }
     backends_.push_back(std::make_unique<HierarchicalBackend>(
         layout_, layout_.first_of(host) + local,
-        std::make_unique<ShmBackend>(board, std::move(inside)), std::move(column)));
+        std::make_unique<ShmBackend>(board, std::move(inside)), std::move(own)));
   }
 
   const HostLayout layout_;
-  std::vector<std::shared_ptr<CountingTransport>> across_;  // by rank; null without a column
+  std::vector<std::vector<std::shared_ptr<CountingTransport>>> across_;  // by rank and column
   std::vector<std::unique_ptr<CollectiveBackend>> backends_;
   std::map<int, std::uint64_t> taken_;
 };
@@ -152,6 +157,47 @@ INSTANTIATE_TEST_SUITE_P(Hosts, Layouts,
                          testing::Values(std::vector{2, 2}, std::vector{2, 1}, std::vector{3, 2, 1},
                                          std::vector{4}, std::vector{1, 1, 1, 1},
                                          std::vector{1, 3}));
+
+TEST(Columns, FollowTheLargestHostInMultiplesOfTheSmallest) {
+  EXPECT_EQ(ColumnCount(HostLayout({4, 4})), 4);
+  EXPECT_EQ(ColumnCount(HostLayout({8, 8, 1})), 8);
+  EXPECT_EQ(ColumnCount(HostLayout({8, 3})), 6);
+  EXPECT_EQ(ColumnCount(HostLayout({8, 7})), 7);
+  EXPECT_EQ(ColumnCount(HostLayout({64, 1})), kMaxColumnsPerRank);
+  const HostLayout layout({5, 2, 3});
+  EXPECT_EQ(RanksOfColumn(layout, 3), (std::vector{3, 6, 7}));
+  EXPECT_EQ(ColumnsOfRank(layout, 6), (std::vector{1, 3}));
+  EXPECT_TRUE(ColumnsOfRank(layout, 4).empty());
+}
+
+// Rank 4 has all four columns. On the last host, rank 5 has two and the others have one.
+TEST(NearlyEmptyHost, LeavesAllColumnsToTheOtherHosts) {
+  const Conformance conformance{.in_rank_order = false,
+                                .edges = {5 * HierarchicalBackend::kMinColumnBytes}};
+  for (const auto expect :
+       {ExpectReducescatters, ExpectAllgathers, ExpectBroadcasts, ExpectAlltoalls}) {
+    HostRanks group(HostLayout({4, 1, 3}), 256 * kKiB);
+    expect(group, conformance);
+    for (int rank = 0; rank < 4; ++rank) EXPECT_GT(group.SentBytesOf(rank), 0u) << rank;
+  }
+}
+
+TEST(NearlyEmptyHost, SplitsALargeAllreduceEquallyOnTheOtherHosts) {
+  HostRanks group(HostLayout({4, 1, 3}), 256 * kKiB);
+  group.RunOk([&](int, CollectiveBackend& backend) {
+    std::vector<float> values(3 * kMiB / sizeof(float), 1);
+    const ByteStream stream({std::as_writable_bytes(std::span(values))});
+    CollectiveCall call =
+        AllreduceCall(Params(DType::kFloat32, ReduceOp::kSum), group.size(), stream, stream);
+    Status status = backend.Execute(call);
+    EXPECT_TRUE(values == std::vector<float>(values.size(), 8));
+    return status;
+  });
+  const double columns[] = {1, 1, 1, 1, 4, 2, 1, 1};
+  for (int rank = 0; rank < group.size(); ++rank) {
+    EXPECT_NEAR(static_cast<double>(group.SentBytesOf(rank)) / kMiB, columns[rank], 0.05) << rank;
+  }
+}
 
 // Checks that each host sends at most 5% more than the theoretical minimum.
 class Traffic : public testing::Test {

@@ -7,6 +7,7 @@
 
 #include "collectives/operands.h"
 #include "hora/collectives/compressed_backend.h"
+#include "hora/collectives/hierarchical/columns.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 
 namespace hora {
@@ -54,17 +55,17 @@ class CodecHosts {
       return ShmLaneOptions{.rank = rank, .wait = {.spins = 0}};
     };
     std::vector<std::shared_ptr<Board>> columns;
-    for (int column = 0; column < layout.columns(); ++column) {
+    for (int column = 0; column < ColumnCount(layout); ++column) {
       columns.push_back(board_of(layout.hosts()));
     }
     for (int host = 0; host < layout.hosts(); ++host) {
       const std::shared_ptr<Board> board = board_of(layout.size_of(host));
       for (int local = 0; local < layout.size_of(host); ++local) {
-        std::unique_ptr<CollectiveBackend> across;
-        if (local < layout.columns()) {
-          across = std::make_unique<CompressedBackend>(
-              std::make_unique<BackendWithoutTable>(columns[local], options_of(host)), host,
-              /*inside_host=*/false);
+        HierarchicalBackend::Backends across;
+        for (const int column : ColumnsOfRank(layout, layout.first_of(host) + local)) {
+          across.push_back(std::make_unique<CompressedBackend>(
+              std::make_unique<BackendWithoutTable>(columns[column], options_of(host)), host,
+              /*inside_host=*/false));
         }
         backends_.push_back(std::make_unique<HierarchicalBackend>(
             layout, layout.first_of(host) + local,
@@ -86,12 +87,16 @@ class CodecHosts {
   }
 
   void Average(DType dtype, const Compression& compression, const Batches& batches) {
-    OpParams params = Params(dtype, ReduceOp::kAverage);
+    Reduce(ReduceOp::kAverage, dtype, compression, batches);
+  }
+
+  void Reduce(ReduceOp op, DType dtype, const Compression& compression, const Batches& batches) {
+    OpParams params = Params(dtype, op);
     params.compression = compression;
     std::vector<std::jthread> threads;
     for (std::size_t rank = 0; rank < backends_.size(); ++rank) {
       threads.emplace_back([&, rank] {
-        for (const auto& batch : batches) AverageBatch(rank, params, batch);
+        for (const auto& batch : batches) ReduceBatch(rank, params, batch);
       });
     }
   }
@@ -100,8 +105,8 @@ class CodecHosts {
   std::vector<Tensors> residuals;
 
  private:
-  void AverageBatch(std::size_t rank, const OpParams& params,
-                    const std::vector<std::size_t>& batch) {
+  void ReduceBatch(std::size_t rank, const OpParams& params,
+                   const std::vector<std::size_t>& batch) {
     const auto stream_of = [&](Tensors& tensors) {
       std::vector<std::span<std::byte>> segments;
       for (const std::size_t tensor : batch) segments.emplace_back(tensors[tensor]);
@@ -127,7 +132,7 @@ class FusionAcrossHosts : public testing::TestWithParam<std::vector<int>> {
 };
 INSTANTIATE_TEST_SUITE_P(Layouts, FusionAcrossHosts,
                          testing::Values(std::vector{1, 1, 1, 1, 1}, std::vector{2, 2},
-                                         std::vector{3, 2, 2}));
+                                         std::vector{3, 2, 2}, std::vector{3, 1}));
 
 TEST_P(FusionAcrossHosts, ChangesNeitherResultsNorResiduals) {
   const std::vector<std::size_t> sizes = {20'000, 5, 0, 700, 9001};
@@ -169,6 +174,21 @@ TEST_P(FusionAcrossHosts, DoesNotSpreadAnOverflowToOtherResiduals) {
   EXPECT_TRUE(fused.residuals == separate.residuals);
   for (const CodecHosts::Tensors& of_rank : fused.residuals) EXPECT_TRUE(of_rank[0] == zeros[0]);
   EXPECT_FALSE(fused.residuals[0][1] == zeros[1]);
+}
+
+// Both layouts have three columns, and the additional ranks contribute zeros.
+TEST(TensorSections, NearlyEmptyHostKeepsTheBlocksOfFullHosts) {
+  const std::vector<std::size_t> sizes = {20'000, 700};
+  CodecHosts uneven(HostLayout({3, 1}), sizes, {}), even(HostLayout({3, 3}), sizes, {});
+  uneven.Fill(DType::kFloat32, 1);
+  even.values = uneven.values;
+  even.values.resize(6, even.residuals[0]);
+  uneven.Reduce(ReduceOp::kSum, DType::kFloat32, kSectionInt8, {{0, 1}});
+  even.Reduce(ReduceOp::kSum, DType::kFloat32, kSectionInt8, {{0, 1}});
+  for (std::size_t rank = 0; rank < 4; ++rank) EXPECT_TRUE(uneven.values[rank] == even.values[0]);
+  for (std::size_t rank = 0; rank < 3; ++rank) {
+    EXPECT_TRUE(uneven.residuals[rank] == even.residuals[rank]);
+  }
 }
 
 TEST(TensorSections, StepsDoNotChangeResultsOrResiduals) {

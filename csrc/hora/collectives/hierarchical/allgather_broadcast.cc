@@ -1,4 +1,6 @@
 // The allgather and broadcast of HierarchicalBackend.
+#include <numeric>
+
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/hierarchical/partition.h"
 
@@ -16,22 +18,25 @@ Status HierarchicalBackend::Allgather(CollectiveCall& call) {
   }
   if (Status status = inside_->Execute(own); !status.ok()) return status;
 
-  CollectiveCall across = MakeSubCall(call, OpKind::kAllgather, layout_.hosts());
+  const int columns = ColumnsFor(
+      std::accumulate(call.bytes_per_rank.begin(), call.bytes_per_rank.end(), std::uint64_t{0}));
+  std::vector<CollectiveCall> column_calls(ColumnsOf(local_, columns).size(),
+                                           MakeSubCall(call, OpKind::kAllgather, layout_.hosts()));
   std::vector<ByteStreamBuilder> remote(static_cast<std::size_t>(local_size()));
   for (int host = 0; host < layout_.hosts(); ++host) {
     const HostBlocks blocks(layout_, host, call.bytes_per_rank);
-    for (int i = 0; i < local_size(); ++i) {
-      const ByteRange part = ColumnRange({0, blocks.bytes()}, i, columns_);
-      if (host != host_) blocks.Add(call.outputs, part, remote[static_cast<std::size_t>(i)]);
-      if (i != local_) continue;
+    for (int column = 0; column < columns; ++column) {
+      const int local = column % local_size();
+      const ByteRange part = ColumnRange({0, blocks.bytes()}, column, columns);
+      if (host != host_) blocks.Add(call.outputs, part, remote[static_cast<std::size_t>(local)]);
+      if (local != local_) continue;
+      CollectiveCall& across = column_calls[static_cast<std::size_t>(column / local_size())];
       across.bytes_per_rank.push_back(part.bytes());
       across.outputs.push_back(blocks.StreamOf(call.outputs, part));
+      if (host == host_) across.inputs = {across.outputs.back()};
     }
   }
-  across.inputs = {across.outputs[static_cast<std::size_t>(host_)]};
-  if (has_column()) {
-    if (Status status = across_->Execute(across); !status.ok()) return status;
-  }
+  if (Status status = RunAcross(column_calls); !status.ok()) return status;
   CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, local_size());
   for (ByteStreamBuilder& parts : remote) {
     gather.outputs.push_back(parts.Take());
@@ -47,8 +52,9 @@ Status HierarchicalBackend::Broadcast(CollectiveCall& call) {
   const std::uint64_t total = call.bytes_per_rank[0];
   const int root_host = layout_.host_of(call.params.root_rank);
   ByteStream& output = call.outputs[0];
+  const int columns = ColumnsFor(total);
   const std::uint64_t steps =
-      CeilDivide(total, column_chunk_bytes_ * static_cast<std::uint64_t>(columns_));
+      CeilDivide(total, column_chunk_bytes_ * static_cast<std::uint64_t>(columns));
   const EvenSplit split(total, steps);
   for (std::uint64_t step = 0; step < steps; ++step) {
     const ByteRange range = StepRange(split, step);
@@ -61,21 +67,25 @@ Status HierarchicalBackend::Broadcast(CollectiveCall& call) {
       first.outputs = {PartOf(output, range)};
       status = inside_->Execute(first);
     }
-    const ByteRange own = ColumnRange(range, local_, columns_);
-    if (status.ok() && has_column()) {
-      CollectiveCall across = MakeSubCall(call, OpKind::kBroadcast, layout_.hosts());
+    std::vector<CollectiveCall> column_calls;
+    for (const int column : ColumnsOf(local_, columns)) {
+      const ByteRange part = ColumnRange(range, column, columns);
+      CollectiveCall& across =
+          column_calls.emplace_back(MakeSubCall(call, OpKind::kBroadcast, layout_.hosts()));
       across.params.root_rank = root_host;
-      across.bytes_per_rank = {own.bytes()};
-      across.inputs = {PartOf(output, own)};
-      across.outputs = across.inputs;
-      status = across_->Execute(across);
+      across.bytes_per_rank = {part.bytes()};
+      across.inputs = across.outputs = {PartOf(output, part)};
     }
+    if (status.ok()) status = RunAcross(column_calls);
     if (status.ok() && host_ != root_host && local_size() > 1) {
       CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, local_size());
       for (int i = 0; i < local_size(); ++i) {
-        const ByteRange part = ColumnRange(range, i, columns_);
-        gather.bytes_per_rank.push_back(part.bytes());
-        gather.outputs.push_back(PartOf(output, part));
+        ByteStreamBuilder parts;
+        for (const int column : ColumnsOf(i, columns)) {
+          parts.Add(output, ColumnRange(range, column, columns));
+        }
+        gather.outputs.push_back(parts.Take());
+        gather.bytes_per_rank.push_back(gather.outputs.back().size());
       }
       gather.inputs = {gather.outputs[static_cast<std::size_t>(local_)]};
       status = inside_->Execute(gather);

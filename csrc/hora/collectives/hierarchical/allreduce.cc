@@ -1,4 +1,4 @@
-// The allreduce algorithms of HierarchicalBackend. hierarchical_backend.h defines "column".
+// The allreduce algorithms of HierarchicalBackend. columns.h defines "column".
 #include <array>
 #include <vector>
 
@@ -25,7 +25,6 @@ bool UsesCachedChunks(const CollectiveCall& call, int hosts) {
 std::vector<ByteRange> SectionRangesOfColumn(const SectionGroup& step, DType dtype, int column,
                                              int columns) {
   std::vector<ByteRange> ranges;
-  if (column >= columns) return ranges;
   const std::uint64_t element = SizeOf(dtype);
   std::uint64_t offset = step.offset;
   for (const std::uint64_t bytes : step.section_bytes) {
@@ -39,39 +38,45 @@ std::vector<ByteRange> SectionRangesOfColumn(const SectionGroup& step, DType dty
 
 }  // namespace
 
-// Reduces the ranges of the batch that ranges_of(l) returns through local rank l.
+// Reduces the ranges of the batch that ranges_of(k) returns through column k.
 template <class RangesOf>
-Status HierarchicalBackend::AllreduceStep(CollectiveCall& call, const RangesOf& ranges_of) {
+Status HierarchicalBackend::AllreduceStep(CollectiveCall& call, int columns,
+                                          const RangesOf& ranges_of) {
   CollectiveCall scatter = MakeSubCall(call, OpKind::kReducescatter, local_size());
-  CollectiveCall across = MakeSubCall(call, OpKind::kAllreduce, layout_.hosts());
+  CollectiveCall blank = MakeSubCall(call, OpKind::kAllreduce, layout_.hosts());
   CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, local_size());
-  DistributeScaling(call, scatter, across);
+  DistributeScaling(call, scatter, blank);
+  blank.params.compression = call.params.compression;
   for (int l = 0; l < local_size(); ++l) {
     ByteStreamBuilder input, output;
-    for (const ByteRange range : ranges_of(l)) {
-      input.Add(call.inputs[0], range);
-      output.Add(call.outputs[0], range);
+    for (const int column : ColumnsOf(l, columns)) {
+      for (const ByteRange range : ranges_of(column)) {
+        input.Add(call.inputs[0], range);
+        output.Add(call.outputs[0], range);
+      }
     }
     scatter.inputs.push_back(input.Take());
     scatter.bytes_per_rank.push_back(scatter.inputs.back().size());
     gather.outputs.push_back(output.Take());
   }
   gather.bytes_per_rank = scatter.bytes_per_rank;
-  scatter.outputs = {gather.outputs[static_cast<std::size_t>(local_)]};
-  gather.inputs = across.inputs = across.outputs = scatter.outputs;
-  across.bytes_per_rank = {scatter.outputs[0].size()};
-  if (call.params.compression.is_on()) {
-    across.params.compression = call.params.compression;
-    ByteStreamBuilder residuals;
-    for (const ByteRange range : ranges_of(local_)) {
-      across.tensor_bytes.push_back(range.bytes());
+  gather.inputs = scatter.outputs = {gather.outputs[static_cast<std::size_t>(local_)]};
+  std::vector<CollectiveCall> column_calls;
+  for (const int column : ColumnsOf(local_, columns)) {
+    CollectiveCall& across = column_calls.emplace_back(blank);
+    ByteStreamBuilder sums, residuals;
+    for (const ByteRange range : ranges_of(column)) {
+      sums.Add(call.outputs[0], range);
+      if (call.params.compression.is_on()) across.tensor_bytes.push_back(range.bytes());
       if (call.residuals.empty()) continue;
       residuals.Add(call.residuals, ResidualRangeOf(range, call.params.dtype));
     }
+    across.inputs = across.outputs = {sums.Take()};
+    across.bytes_per_rank = {across.outputs[0].size()};
     across.residuals = residuals.Take();
   }
   Status status = inside_->Execute(scatter);
-  if (status.ok() && has_column()) status = across_->Execute(across);
+  if (status.ok()) status = RunAcross(column_calls);
   if (status.ok()) status = inside_->Execute(gather);
   return status;
 }
@@ -80,13 +85,15 @@ Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
   const std::uint64_t total = call.bytes_per_rank[0];
   if (total == 0) return Status::Ok();
   if (NeedsExactReduction(call)) return ExactAllreduce(call);
-  const auto columns = static_cast<std::uint64_t>(columns_);
+  // The blocks of a codec follow the columns, so their number must not depend on the batch.
+  const int columns = call.params.compression.is_on() ? columns_ : ColumnsFor(total);
+  const auto width = static_cast<std::uint64_t>(columns);
   if (call.params.compression.is_on()) {
-    for (const SectionGroup& step : GroupSections(call, column_chunk_bytes_ * columns)) {
+    for (const SectionGroup& step : GroupSections(call, column_chunk_bytes_ * width)) {
       const auto ranges_of = [&](int column) {
-        return SectionRangesOfColumn(step, call.params.dtype, column, columns_);
+        return SectionRangesOfColumn(step, call.params.dtype, column, columns);
       };
-      if (Status status = AllreduceStep(call, ranges_of); !status.ok()) return status;
+      if (Status status = AllreduceStep(call, columns, ranges_of); !status.ok()) return status;
     }
     return Status::Ok();
   }
@@ -94,13 +101,13 @@ Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
   const std::uint64_t chunk_bytes = UsesCachedChunks(call, layout_.hosts())
                                         ? std::min(column_chunk_bytes_, kCachedChunkBytes)
                                         : column_chunk_bytes_;
-  const std::uint64_t steps = CeilDivide(total, chunk_bytes * columns);
+  const std::uint64_t steps = CeilDivide(total, chunk_bytes * width);
   const EvenSplit split(total, steps);
   for (std::uint64_t step = 0; step < steps; ++step) {
     const auto ranges_of = [&](int column) {
-      return std::array{ColumnRange(StepRange(split, step), column, columns_)};
+      return std::array{ColumnRange(StepRange(split, step), column, columns)};
     };
-    if (Status status = AllreduceStep(call, ranges_of); !status.ok()) return status;
+    if (Status status = AllreduceStep(call, columns, ranges_of); !status.ok()) return status;
   }
   return Status::Ok();
 }
@@ -113,7 +120,7 @@ Status HierarchicalBackend::SmallAllreduce(CollectiveCall& call) {
   inside.inputs = call.inputs;
   inside.outputs = across.inputs = across.outputs = call.outputs;
   Status status = inside_->Execute(inside);
-  if (status.ok() && local_ == 0) status = across_->Execute(across);
+  if (status.ok() && local_ == 0) status = across_[0]->Execute(across);
   if (!status.ok() || local_size() == 1) return status;
   CollectiveCall result = MakeSubCall(call, OpKind::kBroadcast, local_size());
   result.params.root_rank = 0;

@@ -1,6 +1,8 @@
 // The alltoall of HierarchicalBackend.
 #include <algorithm>
+#include <utility>
 
+#include "hora/collectives/hierarchical/columns.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/hierarchical/partition.h"
 
@@ -12,7 +14,9 @@ namespace {
 // part locally and sends it to the same column of the other host, which distributes it.
 class AlltoallPlan {
  public:
-  AlltoallPlan(const HostLayout& layout, const CollectiveCall& call)
+  // columns_for(bytes) returns the number of columns for the traffic of the busiest host.
+  template <class ColumnsFor>
+  AlltoallPlan(const HostLayout& layout, const CollectiveCall& call, ColumnsFor columns_for)
       : layout_(layout),
         bytes_(call.bytes_per_rank),
         hosts_(static_cast<std::size_t>(layout.hosts())),
@@ -31,17 +35,19 @@ class AlltoallPlan {
     }
     const std::uint64_t max_bytes =
         std::max(*std::ranges::max_element(sent), *std::ranges::max_element(received));
-    steps_ = CeilDivide(max_bytes, HierarchicalBackend::kColumnChunkBytes *
-                                       static_cast<std::uint64_t>(layout.columns()));
+    columns_ = columns_for(max_bytes);
+    steps_ = CeilDivide(
+        max_bytes, HierarchicalBackend::kColumnChunkBytes * static_cast<std::uint64_t>(columns_));
   }
 
+  int columns() const { return columns_; }
   std::uint64_t steps() const { return steps_; }
 
   // Returns a column's part of the traffic from host `from` to host `to`; empty if they are equal.
   ByteRange PartOfHost(int from, int to, std::uint64_t step, int column) const {
     const std::uint64_t total =
         between_[static_cast<std::size_t>(from) * hosts_ + static_cast<std::size_t>(to)];
-    return ColumnRange(StepRange(EvenSplit(total, steps_), step), column, layout_.columns());
+    return ColumnRange(StepRange(EvenSplit(total, steps_), step), column, columns_);
   }
 
   // Calls visit(sender, receiver, range within their block, offset within the part), in order, for
@@ -71,21 +77,16 @@ class AlltoallPlan {
   const std::vector<std::uint64_t>& bytes_;
   const std::size_t hosts_;
   std::vector<std::uint64_t> between_;  // bytes at [from * hosts_ + to]; 0 within a host
+  int columns_ = 0;
   std::uint64_t steps_ = 0;
 };
 
-// The three alltoall calls of one step.
+// The alltoall calls of one step.
 struct AlltoallStep {
   CollectiveCall collect;
-  CollectiveCall across;
+  std::vector<CollectiveCall> across;  // one for each column of the rank
   CollectiveCall distribute;
 };
-
-std::vector<ByteStream> BuildStreams(std::vector<ByteStreamBuilder>& parts) {
-  std::vector<ByteStream> streams;
-  for (ByteStreamBuilder& part : parts) streams.push_back(part.Take());
-  return streams;
-}
 
 // Builds the calls of one step for one rank.
 class StepBuilder {
@@ -100,57 +101,60 @@ class StepBuilder {
 
   AlltoallStep Make(CollectiveCall& call, std::vector<std::byte>& scratch) const {
     const int hosts = layout_.hosts();
-    AlltoallStep calls{MakeSubCall(call, OpKind::kAlltoall, static_cast<int>(ranks_)),
-                       MakeSubCall(call, OpKind::kAlltoall, hosts),
-                       MakeSubCall(call, OpKind::kAlltoall, static_cast<int>(ranks_))};
+    const std::vector<int> columns =
+        ColumnsOfLocalRank(local_, static_cast<int>(ranks_), plan_.columns());
+    const CollectiveCall inside = MakeSubCall(call, OpKind::kAlltoall, static_cast<int>(ranks_));
+    AlltoallStep calls{.collect = inside, .distribute = inside};
     std::size_t scratch_bytes = 0;
-    for (int h = 0; h < hosts; ++h) scratch_bytes += PartBytes(host_, h) + PartBytes(h, host_);
-    std::span<std::byte> memory = EnsureCapacity(scratch, scratch_bytes);
-    const auto take = [&](std::size_t bytes) {
-      const std::span<std::byte> taken = memory.first(bytes);
-      memory = memory.subspan(bytes);
-      return taken;
-    };
-    std::vector<std::span<std::byte>> outgoing;
-    std::vector<std::span<std::byte>> incoming;
-    for (int h = 0; h < hosts; ++h) {
-      outgoing.push_back(take(PartBytes(host_, h)));
-      incoming.push_back(take(PartBytes(h, host_)));
-      calls.across.inputs.push_back(ByteStreamBuilder().Add(outgoing.back()).Take());
-      calls.across.outputs.push_back(ByteStreamBuilder().Add(incoming.back()).Take());
-      for (int to = 0; to < hosts; ++to) {
-        calls.across.bytes_per_rank.push_back(PartBytes(h, to));
+    for (const int column : columns) {
+      for (int h = 0; h < hosts; ++h) {
+        scratch_bytes += PartBytes(host_, h, column) + PartBytes(h, host_, column);
       }
     }
-    Collect(call, outgoing, calls.collect);
-    Distribute(call, incoming, calls.distribute);
+    std::span<std::byte> memory = EnsureCapacity(scratch, scratch_bytes);
+    const auto take = [&](std::size_t bytes) {
+      return ByteStreamBuilder().Add(TakeFront(memory, bytes)).Take();
+    };
+    for (const int column : columns) {
+      CollectiveCall& across =
+          calls.across.emplace_back(MakeSubCall(call, OpKind::kAlltoall, hosts));
+      for (int h = 0; h < hosts; ++h) {
+        across.inputs.push_back(take(PartBytes(host_, h, column)));
+        across.outputs.push_back(take(PartBytes(h, host_, column)));
+        for (int to = 0; to < hosts; ++to)
+          across.bytes_per_rank.push_back(PartBytes(h, to, column));
+      }
+    }
+    Collect(call, calls.across, calls.collect);
+    Distribute(call, calls.across, calls.distribute);
     return calls;
   }
 
  private:
-  using Memory = std::vector<std::span<std::byte>>;  // by host
-
-  std::size_t PartBytes(int from, int to) const {
-    return static_cast<std::size_t>(plan_.PartOfHost(from, to, step_, local_).bytes());
+  std::size_t PartBytes(int from, int to, int column) const {
+    return static_cast<std::size_t>(plan_.PartOfHost(from, to, step_, column).bytes());
   }
   std::size_t LocalOf(int rank) const {
     return static_cast<std::size_t>(rank - layout_.first_of(host_));
   }
 
-  void Collect(CollectiveCall& call, const Memory& outgoing, CollectiveCall& collect) const {
+  void Collect(CollectiveCall& call, std::span<CollectiveCall> across,
+               CollectiveCall& collect) const {
     std::vector<ByteStreamBuilder> inputs(ranks_);
     std::vector<ByteStreamBuilder> outputs(ranks_);
     collect.bytes_per_rank.resize(ranks_ * ranks_);
     for (int to = 0; to < layout_.hosts(); ++to) {
-      for (std::size_t column = 0; column < ranks_; ++column) {
+      for (std::size_t column = 0; std::cmp_less(column, plan_.columns()); ++column) {
+        const std::size_t member = column % ranks_;
         const auto visit = [&](int s, int d, ByteRange range, std::size_t at) {
           const std::size_t sender = LocalOf(s);
-          collect.bytes_per_rank[sender * ranks_ + column] += range.bytes();
+          collect.bytes_per_rank[sender * ranks_ + member] += range.bytes();
           if (sender == static_cast<std::size_t>(local_)) {
-            inputs[column].Add(call.inputs[static_cast<std::size_t>(d)], range);
+            inputs[member].Add(call.inputs[static_cast<std::size_t>(d)], range);
           }
-          if (column == static_cast<std::size_t>(local_)) {
-            outputs[sender].Add(outgoing[static_cast<std::size_t>(to)].subspan(at, range.bytes()));
+          if (member == static_cast<std::size_t>(local_)) {
+            outputs[sender].Add(across[column / ranks_].inputs[static_cast<std::size_t>(to)],
+                                {at, at + range.bytes()});
           }
         };
         plan_.ForEachBlock(host_, to, step_, static_cast<int>(column), visit);
@@ -160,21 +164,23 @@ class StepBuilder {
     collect.outputs = BuildStreams(outputs);
   }
 
-  void Distribute(CollectiveCall& call, const Memory& incoming, CollectiveCall& distribute) const {
+  void Distribute(CollectiveCall& call, std::span<CollectiveCall> across,
+                  CollectiveCall& distribute) const {
     std::vector<ByteStreamBuilder> inputs(ranks_);
     std::vector<ByteStreamBuilder> outputs(ranks_);
     distribute.bytes_per_rank.resize(ranks_ * ranks_);
     for (int from = 0; from < layout_.hosts(); ++from) {
-      for (std::size_t column = 0; column < ranks_; ++column) {
+      for (std::size_t column = 0; std::cmp_less(column, plan_.columns()); ++column) {
+        const std::size_t member = column % ranks_;
         const auto visit = [&](int s, int d, ByteRange range, std::size_t at) {
           const std::size_t receiver = LocalOf(d);
-          distribute.bytes_per_rank[column * ranks_ + receiver] += range.bytes();
+          distribute.bytes_per_rank[member * ranks_ + receiver] += range.bytes();
           if (receiver == static_cast<std::size_t>(local_)) {
-            outputs[column].Add(call.outputs[static_cast<std::size_t>(s)], range);
+            outputs[member].Add(call.outputs[static_cast<std::size_t>(s)], range);
           }
-          if (column == static_cast<std::size_t>(local_)) {
-            inputs[receiver].Add(
-                incoming[static_cast<std::size_t>(from)].subspan(at, range.bytes()));
+          if (member == static_cast<std::size_t>(local_)) {
+            inputs[receiver].Add(across[column / ranks_].outputs[static_cast<std::size_t>(from)],
+                                 {at, at + range.bytes()});
           }
         };
         plan_.ForEachBlock(from, host_, step_, static_cast<int>(column), visit);
@@ -196,11 +202,11 @@ class StepBuilder {
 
 Status HierarchicalBackend::Alltoall(CollectiveCall& call) {
   if (Status status = AlltoallInside(call); !status.ok()) return status;
-  const AlltoallPlan plan(layout_, call);
+  const AlltoallPlan plan(layout_, call, [this](std::uint64_t bytes) { return ColumnsFor(bytes); });
   for (std::uint64_t step = 0; step < plan.steps(); ++step) {
     AlltoallStep calls = StepBuilder(layout_, rank_, plan, step).Make(call, scratch_);
     Status status = inside_->Execute(calls.collect);
-    if (status.ok() && has_column()) status = across_->Execute(calls.across);
+    if (status.ok()) status = RunAcross(calls.across);
     if (status.ok()) status = inside_->Execute(calls.distribute);
     if (!status.ok()) return status;
   }

@@ -14,8 +14,7 @@ constexpr std::uint64_t kDeviceChunkBytes = 1u << 30;
 
 DeviceHierarchy::DeviceHierarchy(HostLayout layout, int rank,
                                  std::unique_ptr<CollectiveBackend> inside,
-                                 std::unique_ptr<CollectiveBackend> across,
-                                 CollectiveBackend& whole)
+                                 HierarchicalBackend::Backends across, CollectiveBackend& whole)
     : is_multi_host_(layout.hosts() > 1),
       inside_(*inside),
       hierarchical_(std::move(layout), rank, std::move(inside), std::move(across),

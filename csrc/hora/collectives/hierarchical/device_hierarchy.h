@@ -10,7 +10,7 @@
 
 namespace hora {
 
-// Runs allreduce, allgather and broadcast like HierarchicalBackend, which defines "column". Each
+// Runs allreduce, allgather and broadcast like HierarchicalBackend, in the same columns. Each
 // byte crosses between hosts once, and a column stages only its own part. Exact reductions, absent
 // ranks, reducescatter, alltoall and Adasum use `whole`. All ranks make the same choice.
 //
@@ -19,10 +19,10 @@ namespace hora {
 class DeviceHierarchy final : public CollectiveBackend {
  public:
   // All three backends take device memory. `inside` (NCCL) spans this host by local rank and only
-  // enqueues work on call.stream. `across` has one rank per host and is null on a rank without a
-  // column. `whole` spans all ranks.
+  // enqueues work on call.stream. `across` has one backend for each column of the rank.
+  // `whole` spans all ranks.
   DeviceHierarchy(HostLayout layout, int rank, std::unique_ptr<CollectiveBackend> inside,
-                  std::unique_ptr<CollectiveBackend> across, CollectiveBackend& whole);
+                  HierarchicalBackend::Backends across, CollectiveBackend& whole);
 
   std::string_view name() const override { return "hierarchical-device"; }
   bool Supports(const OpParams& params) const override { return whole_.Supports(params); }

@@ -1,12 +1,34 @@
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 
+#include <algorithm>
+#include <exception>
+#include <thread>
 #include <utility>
 
 #include "hora/base/check.h"
+#include "hora/base/service_thread.h"
 #include "hora/collectives/check_call.h"
+#include "hora/collectives/hierarchical/columns.h"
 #include "hora/collectives/hierarchical/partition.h"
+#include "hora/net/transport/thread_polling.h"
 
 namespace hora {
+namespace {
+
+// The result is the same on all ranks of the call.
+bool HasNoData(const CollectiveCall& call) {
+  return std::ranges::all_of(call.bytes_per_rank, [](std::uint64_t bytes) { return bytes == 0; });
+}
+
+Status ExecuteWithoutThrowing(CollectiveBackend& backend, CollectiveCall& call) {
+  try {
+    return backend.Execute(call);
+  } catch (const std::exception& failure) {
+    return {StatusCode::kInternal, failure.what()};
+  }
+}
+
+}  // namespace
 
 bool NeedsExactReduction(const CollectiveCall& call) {
   if (!call.absent.empty()) return true;
@@ -40,30 +62,59 @@ bool NeedsExactReduction(const CollectiveCall& call) {
 }
 
 HierarchicalBackend::HierarchicalBackend(HostLayout layout, int rank,
-                                         std::unique_ptr<CollectiveBackend> inside,
-                                         std::unique_ptr<CollectiveBackend> across,
+                                         std::unique_ptr<CollectiveBackend> inside, Backends across,
                                          std::uint64_t column_chunk_bytes)
     : layout_(std::move(layout)),
       rank_(rank),
       host_(layout_.host_of(rank)),
       local_(layout_.local_of(rank)),
-      columns_(layout_.columns()),
+      columns_(ColumnCount(layout_)),
       column_chunk_bytes_(column_chunk_bytes),
       inside_(std::move(inside)),
       across_(std::move(across)),
       small_bytes_(kDefaultSmallBytes) {
   Check(inside_ != nullptr, "the intra-host backend is set");
-  Check(layout_.hosts() == 1 || (across_ != nullptr) == has_column(),
-        "the inter-host backend is set exactly on the ranks with a column");
+  Check(layout_.hosts() == 1 || across_.size() == ColumnsOf(local_, columns_).size(),
+        "each column of the rank has an inter-host backend");
+}
+
+int HierarchicalBackend::ColumnsFor(std::uint64_t bytes) const {
+  const bool is_large = bytes >= kMinColumnBytes * static_cast<std::uint64_t>(columns_);
+  return is_large ? columns_ : layout_.columns();
+}
+
+std::vector<int> HierarchicalBackend::ColumnsOf(int local, int columns) const {
+  return ColumnsOfLocalRank(local, local_size(), columns);
+}
+
+// A column does not depend on the others, so its thread ends even if another column has failed.
+Status HierarchicalBackend::RunAcross(std::span<CollectiveCall> calls) {
+  std::vector<std::size_t> used;
+  for (std::size_t i = 0; i < calls.size(); ++i) {
+    if (!HasNoData(calls[i])) used.push_back(i);
+  }
+  if (used.empty()) return Status::Ok();
+  if (used.size() == 1) return across_[used[0]]->Execute(calls[used[0]]);
+  const ThreadPolling::Pause pause;  // this thread does not poll while it joins the others
+  std::vector<Status> statuses(calls.size());
+  std::vector<std::jthread> threads;
+  for (const std::size_t i : std::span(used).subspan(1)) {
+    threads.push_back(StartServiceThread(
+        "hora-column", [&, i] { statuses[i] = ExecuteWithoutThrowing(*across_[i], calls[i]); }));
+  }
+  statuses[used[0]] = across_[used[0]]->Execute(calls[used[0]]);
+  threads.clear();
+  const auto failed = std::ranges::find_if_not(statuses, &Status::ok);
+  return failed == statuses.end() ? Status::Ok() : *failed;
 }
 
 bool HierarchicalBackend::Supports(const OpParams& params) const {
-  return inside_->Supports(params) && (across_ == nullptr || across_->Supports(params));
+  return inside_->Supports(params) && (across_.empty() || across_[0]->Supports(params));
 }
 
 void HierarchicalBackend::Retune(const Tuning& tuning) {
   inside_->Retune(tuning);
-  if (across_ != nullptr) across_->Retune(tuning);
+  for (const auto& column : across_) column->Retune(tuning);
   small_bytes_ = tuning.small_allreduce_bytes;
 }
 
@@ -71,7 +122,7 @@ Status HierarchicalBackend::Execute(CollectiveCall& call) {
   if (!failure_.ok()) return failure_;
   // A backend that runs the whole call also validates it.
   if (layout_.hosts() == 1) return failure_ = inside_->Execute(call);
-  if (layout_.size() == layout_.hosts()) return failure_ = across_->Execute(call);
+  if (layout_.size() == layout_.hosts()) return failure_ = across_[0]->Execute(call);
   CheckCall(call, rank_, layout_.size());
   return failure_ = Run(call);
 }

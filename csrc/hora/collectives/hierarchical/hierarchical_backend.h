@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <span>
 #include <vector>
 
 #include "hora/collectives/collective_backend.h"
@@ -11,8 +12,10 @@
 
 namespace hora {
 
-// Column k is the set of ranks with local rank k. There are HostLayout::columns() columns, so each
-// column spans all hosts; ranks with a higher local rank take part only in the intra-host stages.
+// columns.h defines the columns. A rank without a column takes part only in the intra-host stages.
+// A rank with several columns runs each further one on a temporary thread, which also uses the idle
+// cores of its host. Small uncompressed calls need no thread: they use one column per rank of the
+// smallest host.
 //
 // A large allreduce is a local reducescatter, an allreduce within each column and a local
 // allgather, so each of the H hosts sends 2(H−1)/H of the bytes. A small allreduce is reduced
@@ -34,12 +37,16 @@ class HierarchicalBackend final : public CollectiveBackend {
  public:
   // Bytes that one column has in flight.
   static constexpr std::uint64_t kColumnChunkBytes = 4u << 20;
+  // A call uses all columns if each gets at least this many bytes.
+  static constexpr std::uint64_t kMinColumnBytes = 64u << 10;
+
+  using Backends = std::vector<std::unique_ptr<CollectiveBackend>>;
 
   // `inside` spans this host by local rank and must be able to reduce its own slice in place (as
-  // ShmBackend does). `across` has one rank per host and is null on a rank without a column.
+  // ShmBackend does). `across` has one backend for each of ColumnsOfRank, or none on a single
+  // host. These backends must be able to run at the same time.
   HierarchicalBackend(HostLayout layout, int rank, std::unique_ptr<CollectiveBackend> inside,
-                      std::unique_ptr<CollectiveBackend> across,
-                      std::uint64_t column_chunk_bytes = kColumnChunkBytes);
+                      Backends across, std::uint64_t column_chunk_bytes = kColumnChunkBytes);
 
   std::string_view name() const override { return "hierarchical"; }
   bool Supports(const OpParams& params) const override;
@@ -50,7 +57,7 @@ class HierarchicalBackend final : public CollectiveBackend {
   Status Run(CollectiveCall& call);
   Status Allreduce(CollectiveCall& call);
   template <class RangesOf>
-  Status AllreduceStep(CollectiveCall& call, const RangesOf& ranges_of);
+  Status AllreduceStep(CollectiveCall& call, int columns, const RangesOf& ranges_of);
   Status SmallAllreduce(CollectiveCall& call);
   Status ExactAllreduce(CollectiveCall& call);
   Status ExactReducescatter(CollectiveCall& call);
@@ -61,7 +68,10 @@ class HierarchicalBackend final : public CollectiveBackend {
   Status AlltoallInside(CollectiveCall& call);
 
   int local_size() const { return layout_.size_of(host_); }
-  bool has_column() const { return local_ < columns_; }
+  int ColumnsFor(std::uint64_t bytes) const;  // the number of columns that a call uses
+  std::vector<int> ColumnsOf(int local, int columns) const;
+  // Runs calls[i] in this rank's i-th column. Runs all calls at once, and skips the empty ones.
+  Status RunAcross(std::span<CollectiveCall> calls);
 
   const HostLayout layout_;
   const int rank_;
@@ -70,7 +80,7 @@ class HierarchicalBackend final : public CollectiveBackend {
   const int columns_;
   const std::uint64_t column_chunk_bytes_;
   std::unique_ptr<CollectiveBackend> inside_;
-  std::unique_ptr<CollectiveBackend> across_;
+  Backends across_;
   std::uint64_t small_bytes_ = 0;
   std::vector<std::byte> scratch_;   // for one chunk; reused across calls
   std::vector<std::byte> operands_;  // for exact reductions; reused across calls

@@ -60,6 +60,17 @@ class ByteStreamBuilder {
   std::vector<std::span<std::byte>> segments_;
 };
 
+inline std::vector<ByteStream> BuildStreams(std::vector<ByteStreamBuilder>& parts) {
+  std::vector<ByteStream> streams;
+  for (ByteStreamBuilder& part : parts) streams.push_back(part.Take());
+  return streams;
+}
+
+// Removes the first `bytes` bytes from `memory` and returns them.
+inline std::span<std::byte> TakeFront(std::span<std::byte>& memory, std::size_t bytes) {
+  return std::exchange(memory, memory.subspan(bytes)).first(bytes);
+}
+
 inline ByteStream PartOf(ByteStream& stream, ByteRange range) {
   return ByteStreamBuilder().Add(stream, range).Take();
 }

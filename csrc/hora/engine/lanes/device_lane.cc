@@ -9,6 +9,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
+#include "hora/collectives/hierarchical/columns.h"
 #include "hora/collectives/hierarchical/device_hierarchy.h"
 #include "hora/cuda/capture_mode_guard.h"
 #include "hora/cuda/device_guard.h"
@@ -173,11 +174,11 @@ void DeviceLane::MakeBackends(Opening& opening) {
     return;
   }
   const HostLayout& layout = options_.layout;
-  std::unique_ptr<CollectiveBackend> across;
-  if (options_.across != nullptr) {
-    across =
-        MakeStagedBackend(opened, *options_.across, layout.host_of(options_.rank),
-                          options_.names.Subset(layout.column_of(layout.local_of(options_.rank))));
+  const std::vector<int> columns = ColumnsOfRank(layout, options_.rank);
+  HierarchicalBackend::Backends across;
+  for (std::size_t i = 0; i < options_.across.size(); ++i) {
+    across.push_back(MakeStagedBackend(opened, *options_.across[i], layout.host_of(options_.rank),
+                                       options_.names.Subset(RanksOfColumn(layout, columns[i]))));
   }
   opened.direct = std::make_unique<DeviceHierarchy>(layout, options_.rank, std::move(nccl),
                                                     std::move(across), *opened.staged);

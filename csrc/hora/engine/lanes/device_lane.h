@@ -49,8 +49,7 @@ struct DeviceLaneOptions {
   PreemptionHooks preemption;
   std::shared_ptr<Store> store;  // null on one host, where NCCL's id is sent through `host`
   bool flat = false;             // HORA_BACKEND disables hierarchical collectives
-  // The cross-host backend for host memory. Null if this rank does not use that backend.
-  CollectiveBackend* across = nullptr;
+  std::vector<CollectiveBackend*> across;  // for host memory, one for each column of this rank
 };
 
 // Owns a stream and the GPU backends: NCCL, within each host or across all ranks, and the staged
