@@ -8,6 +8,7 @@
 #include <cstring>
 #include <utility>
 
+#include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/int_math.h"
 
@@ -21,6 +22,28 @@ std::size_t WholePages(std::size_t bytes) {
 }
 
 }  // namespace
+
+// The last successful check of the available memory, which takes longer than all the rest of
+// creating a group. A new region has no pages yet, so a check also serves the next second's
+// regions.
+class RecentMemoryCheck {
+ public:
+  Result<Segment> CreatePart(int fd, std::size_t offset, std::size_t bytes) {
+    const Duration now = Now().time_since_epoch();
+    const Duration age = now - Duration(time_.load());
+    if (bytes <= bytes_.load() && std::chrono::abs(age) < std::chrono::seconds(1)) {
+      return Segment::CreateSparsePart(fd, offset, bytes);
+    }
+    Result<Segment> part = Segment::CreatePart(fd, offset, bytes);
+    bytes_.store(part ? bytes : 0);
+    time_.store(now.count());
+    return part;
+  }
+
+ private:
+  std::atomic<std::uint64_t> bytes_;
+  std::atomic<Duration::rep> time_;
+};
 
 // The creator writes the non-atomic fields before it links the entry into its bucket.
 struct RegionDirectory::Entry {
@@ -36,6 +59,7 @@ struct RegionDirectory::Entry {
 struct RegionDirectory::Table {
   std::atomic<std::uint64_t> used_entries;
   std::atomic<std::uint64_t> used_bytes;
+  RecentMemoryCheck memory_check;
   std::atomic<std::int32_t> buckets[kRegionBuckets];  // the number of the newest entry; 0: none
   Entry entries[kMaxRegions + 1];                     // indexed by number
 };
@@ -88,7 +112,7 @@ Result<std::shared_ptr<SharedRegion>> RegionDirectory::Open(std::uint64_t key, s
                       "expects {} bytes for {} ranks",
                       key, entry.bytes, entry.members, bytes, members));
   }
-  Result<Segment> part = Segment::CreatePart(fd_, entry.offset, bytes);
+  Result<Segment> part = table().memory_check.CreatePart(fd_, entry.offset, bytes);
   if (!part) {
     Release(*number);
     return Fail(std::move(part.error()));

@@ -40,13 +40,14 @@ class _StayOnGloo(Exception):
 def install() -> None:
     """Patches PyTorch, once. Each new group reads ``HORA_REPLACE_GLOO`` again."""
     create_in_torch = _c10d._new_process_group_helper
-    signature = inspect.signature(create_in_torch)
+    names = list(inspect.signature(create_in_torch).parameters)
 
     @functools.wraps(create_in_torch)
     def create(*args: Any, **kwargs: Any) -> Any:
         token = _is_in_torch.set(True)
         try:
-            return _GroupRequest(create_in_torch, signature.bind(*args, **kwargs).arguments).serve()
+            arguments = dict(zip(names, args, strict=False), **kwargs)
+            return _GroupRequest(create_in_torch, arguments).serve()
         finally:
             _is_in_torch.reset(token)
 

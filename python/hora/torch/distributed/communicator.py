@@ -33,7 +33,7 @@ from hora.exit_hooks import (
 from hora.membership.rendezvous.rendezvous import Declined, Rendezvous
 from hora.membership.rendezvous.torch_keys import innermost_store
 from hora.membership.rendezvous.torch_store import NUM_NODES, RUN_ID, TorchStore
-from hora.membership.topology import Bootstrap, RankTopology, protect_key, single_rank_bootstrap
+from hora.membership.topology import Bootstrap, RankTopology, single_rank_bootstrap
 from hora.torch.distributed.gloo_peers import INTERLEAVED_HOSTS, GlooDetector, incompatibility
 
 _RANK_ORDER_HINT = "give the ranks of each host consecutive numbers"
@@ -49,6 +49,7 @@ class GroupSpec:
     store: Any
     timeout_s: float  # for the rendezvous and for operations; may change
     key: memoryview | None = field(default=None, repr=False)  # None: rank 0 creates the key
+    key_label: str = ""  # a rendezvous derives the group's key from ``key`` and this label
     backend: str = "hora"  # the name that the group reports
     devices: tuple[str, ...] = ("cpu", "cuda")  # the device types that the program gave to hora
     defaults: Mapping[str, str] = field(default_factory=dict)  # for unset HORA_ variables
@@ -144,11 +145,6 @@ class Job:
         _core.leave_group(number)
         if not self._groups and self._rendezvous is not None:
             self._rendezvous.close()
-
-
-def derive_key(key: memoryview, label: str) -> memoryview:
-    """Derives a key from ``key`` and ``label`` with HMAC-SHA256."""
-    return protect_key(hmac.digest(bytes(key), label.encode(), "sha256"))
 
 
 class Communicator:
@@ -251,9 +247,9 @@ def rendezvous_in_place_of_gloo(spec: GroupSpec) -> Iterator[None]:
     group needs no rendezvous.
     """
     job = None if spec.lineage is None else spec.lineage.job
-    if job is not None and not job.has_adjacent_hosts(spec.ranks):
-        raise Declined(INTERLEAVED_HOSTS)
     if job is None or not job.can_derive(spec):
+        if job is not None and not job.has_adjacent_hosts(spec.ranks):
+            raise Declined(INTERLEAVED_HOSTS)
         spec.unused_rendezvous.append(_rendezvous(spec, may_use_gloo=True))
     try:
         yield
@@ -284,7 +280,8 @@ def _rendezvous(spec: GroupSpec, may_use_gloo: bool = False) -> tuple[Bootstrap,
         if may_use_gloo:
             rendezvous.reason_to_decline = incompatibility
             detectors.append(GlooDetector(spec.store, spec.rank, spec.ranks, store.missing_ranks))
-        key = None if spec.key is None else bytes(spec.key)
+        label = spec.key_label.encode()
+        key = None if spec.key is None else hmac.digest(bytes(spec.key), label, "sha256")
         with _abandoning_on_error(rendezvous):
             return rendezvous.run(RankTopology.partial(spec.rank, spec.size), key), rendezvous
     except HoraError:

@@ -19,7 +19,6 @@ from hora.torch.distributed.communicator import (
     GroupSpec,
     Job,
     Lineage,
-    derive_key,
     rendezvous_in_place_of_gloo,
 )
 from hora.torch.distributed.mixed_group import MixedProcessGroup
@@ -76,11 +75,12 @@ def _group_spec(options: Any, more: Any) -> GroupSpec:
         ranks=tuple(options.global_ranks_in_group) or tuple(range(options.group_size)),
         store=options.store,
         timeout_s=options.timeout.total_seconds(),
-        key=_group_key(options),
+        key=_job_key(options),
+        key_label=f"process group {options.group_id}",
         lineage=Lineage(options.group_id, _parent_job(options)),
     )
     if isinstance(more, GlooReplacement):
-        return replace(spec, backend="gloo", devices=more.devices, defaults=_gloo_defaults())
+        spec.backend, spec.devices, spec.defaults = "gloo", more.devices, _gloo_defaults()
     return spec
 
 
@@ -88,11 +88,11 @@ def _create_group(spec: GroupSpec, options: Any, more: Any) -> Collectives:
     patch_torch_distributed()
     if isinstance(more, GlooReplacement) and more.other_devices is not None:
         return MixedProcessGroup(spec, more.other_devices)
-    changeable = replace(spec, lineage=None)
-    if group_override is not None and (elastic_group := group_override(changeable)) is not None:
+    elastic_group = None if group_override is None else group_override(replace(spec, lineage=None))
+    if elastic_group is not None:
         return elastic_group
     if any(getattr(source, "enable_reconfigure", False) for source in (options, more)):
-        return ReconfigurableProcessGroup(changeable)
+        return ReconfigurableProcessGroup(replace(spec, lineage=None))
     base = getattr(dist, "BackendBase", None)
     if base is not None and spec.backend == "hora" and _needs_torch_group(options.process_group):
         return backend_class(base)(spec)
@@ -142,11 +142,11 @@ def _needs_torch_group(group: Any) -> bool:
     return bool(has_others or has_hooks or get_debug_level() == DebugLevel.DETAIL)
 
 
-def _group_key(options: Any) -> memoryview | None:
-    """Derives the group's key from the job key; None unless one horarun started all ranks."""
+def _job_key(options: Any) -> memoryview | None:
+    """Returns the job key, or None unless one horarun started all ranks."""
     launcher_info = session.horarun_assignment()
     is_subgroup = options.global_ranks_in_group and dist.is_initialized()
     size = dist.get_world_size() if is_subgroup else options.group_size
     if launcher_info is None or launcher_info.size != size:  # the world may include other processes
         return None
-    return derive_key(launcher_info.key, f"process group {options.group_id}")
+    return launcher_info.key

@@ -15,7 +15,7 @@ from typing import Any
 from torch._C._distributed_c10d import PrefixStore
 
 from hora.errors import PeerFailedError, UsageError
-from hora.torch.distributed.communicator import GroupSpec, derive_key
+from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.nccl_group import NcclProcessGroup
 from hora.torch.distributed.work import Work
 
@@ -63,14 +63,14 @@ class ReconfigurableProcessGroup(NcclProcessGroup):
             self.device_group.abort()  # a shutdown would wait for lost ranks
             self.device_group = None
         self.shutdown()
-        key, timeout_s = self._initial_spec.key, self._spec.timeout_s
+        timeout_s = self._spec.timeout_s
         spec = replace(
             self._initial_spec,
             rank=handles.index(self._handle),
             ranks=tuple(range(len(handles))),
             store=store,
             timeout_s=opts.timeout.total_seconds() if opts.timeout else timeout_s,
-            key=None if key is None else derive_key(key, f"reconfigured {opts.uuid}"),
+            key_label=f"{self._initial_spec.key_label}, reconfigured {opts.uuid}",
         )
         self._connect(spec)
         self.set_timeout(timedelta(seconds=timeout_s))

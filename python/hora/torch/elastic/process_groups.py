@@ -37,7 +37,7 @@ from hora.membership import detect, launcher_protocol
 from hora.membership.store import LOOPBACK, choose_address, listen_on, split_endpoint
 from hora.membership.topology import Bootstrap
 from hora.torch.distributed import factory
-from hora.torch.distributed.communicator import GroupSpec, derive_key
+from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.elastic import ddp, fsdp
 from hora.torch.elastic.elastic_group import ElasticProcessGroup
 from hora.torch.objects import allgather_object, broadcast_object
@@ -185,7 +185,8 @@ class GroupRecovery:
                 rank=ranks.index(runtime.rank()),
                 ranks=ranks,
                 store=PrefixStore(f"{group.group_name}/", store),
-                key=derive_key(_assignment().key, f"process group {group.group_name}"),
+                key=_assignment().key,
+                key_label=f"process group {group.group_name}",
             )
             group.connect(spec)
             _world.pg_map[group] = _world.pg_map[group][0], spec.store
