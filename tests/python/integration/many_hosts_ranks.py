@@ -10,6 +10,7 @@ from collections import Counter
 from pathlib import Path
 
 import hora
+import hora.torch as hvd
 import numpy as np
 import pytest
 import torch
@@ -106,7 +107,34 @@ def check_array_collectives(count: int) -> None:
     sent, received = uneven_blocks(rank, size, count)
     output, _ = hora.alltoall(torch.cat(sent).numpy(), splits=[*map(len, sent)])
     check("alltoall", output, torch.cat(received))
+    output = hora.alltoall(values(rank, whole * (rank % 3)).numpy())
+    parts = [
+        values(peer, whole * (peer % 3)).view(size, count * (peer % 3)) for peer in range(size)
+    ]
+    check("alltoall with equal splits", output, torch.cat([part[rank] for part in parts]))
     hora.barrier()
+
+
+def check_that_fusion_keeps_the_bits() -> None:
+    """Compares each tensor's own allreduce with that of a group, with and without a codec."""
+    generator = torch.Generator().manual_seed(hora.rank())
+    tensors = [torch.randn(count, generator=generator) for count in (5, 3_000, 300_000)]
+    exact = [hvd.allreduce(tensor.double(), op=hvd.Sum).float() for tensor in tensors]
+    for codec, tolerance in ((None, 1e-5), (hvd.Int8(feedback=False), 0.2)):
+        options = {"op": hvd.Sum} | ({"compression": codec} if codec else {})
+        fused = hvd.grouped_allreduce(tensors, **options)
+        for tensor, result, expected in zip(tensors, fused, exact, strict=True):
+            assert torch.equal(hvd.allreduce(tensor, **options), result)
+            torch.testing.assert_close(result, expected, rtol=0, atol=tolerance)
+
+
+def bytes_sent_by_alltoalls(are_splits_equal: bool) -> Counter[str]:
+    """Runs alltoalls that send one element to every other rank."""
+    splits = [1 if are_splits_equal or peer != hora.rank() else 2 for peer in range(hora.size())]
+    before = bytes_sent_by_address()
+    for _ in range(100):
+        hora.alltoall(np.ones(sum(splits), np.float32), splits=splits, name="blocks")
+    return bytes_sent_by_address() - before
 
 
 def check_process_set() -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch.distributed as dist
+from hora.introspection import gloo_built
 
 ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT))
@@ -50,6 +51,28 @@ def test_all_collectives_are_right_on_16_hosts():
             ranks.call(on_rank.check_array_collectives, count)
         ranks.call(on_rank.check_process_set)
         ranks.call(dist.destroy_process_group)
+
+
+@pytest.mark.parametrize("backend", ["tcp", "gloo"])
+def test_results_are_right_and_independent_of_fusion_with_nearly_empty_hosts(backend):
+    if backend == "gloo" and not gloo_built():
+        pytest.skip("hora was built without Gloo")
+    with Network(3) as network, fork_ranks(network, [3, 1, 1], {"HORA_BACKEND": backend}) as ranks:
+        ranks.call(on_rank.initialize_arrays)
+        for count in (1, 33_000):
+            ranks.call(on_rank.check_array_collectives, count)
+        ranks.call(on_rank.check_that_fusion_keeps_the_bits)
+
+
+def test_alltoall_with_equal_splits_does_not_exchange_them():
+    with Network(3) as network, fork_ranks(network, [1] * 3) as ranks:
+        ranks.call(on_rank.initialize_arrays)
+        # Ranks 1 and 2 exchange no negotiation messages.
+        unequal, equal = (
+            ranks.call(on_rank.bytes_sent_by_alltoalls, each)[1][network.address("h3")]
+            for each in (False, True)
+        )
+    assert 0 < equal < 0.75 * unequal
 
 
 @pytest.mark.parametrize(("layout", "size"), [("2+1+1", 4), ("3x1", 3)])
