@@ -333,16 +333,14 @@ def test_waiting_siblings_wake_without_polling(tmp_path, monkeypatch, error):
     assert not list(tmp_path.glob("hora-*/*.fifo"))
 
 
-def test_only_old_fifos_without_a_reader_are_removed(tmp_path):
+def test_only_fifos_without_a_reader_are_removed(tmp_path):
     folder = tmp_path / f"hora-{os.geteuid()}"
     folder.mkdir(0o700)
-    for name in ("killed", "waiting", "new"):
-        os.mkfifo(path := folder / f"local-{name}.fifo", 0o600)
-        if name != "new":
-            os.utime(path, (0, 0))
+    for name in ("killed", "waiting"):
+        os.mkfifo(folder / f"local-{name}.fifo", 0o600)
     with open(folder / "local-waiting.fifo", "r+b", buffering=0):
         LocalErrorStore(os.getppid())
-    assert {path.name for path in folder.iterdir()} == {"local-waiting.fifo", "local-new.fifo"}
+    assert {path.name for path in folder.iterdir()} == {"local-waiting.fifo"}
 
 
 def assert_disabled(store):

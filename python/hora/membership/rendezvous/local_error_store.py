@@ -14,7 +14,6 @@ import hashlib
 import os
 import select
 import threading
-import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -23,7 +22,6 @@ from hora.membership.processes import ancestors, machine_id, start_ticks
 from hora.membership.rendezvous.file_store import RENDEZVOUS_DIR, FileStore
 
 _ROOT = "/tmp"  # Local to the host, unlike home directories.
-_NEW_FIFO_S = 60.0  # The creator of a younger FIFO may be about to open it.
 # A process with one of these names runs the ranks of exactly one job or job step.
 _SINGLE_JOB_DAEMONS = (
     "slurmstepd", "orted", "mpirun", "mpiexec", "mpirun.openmpi", "mpiexec.openmpi", "orterun",
@@ -55,7 +53,7 @@ class LocalErrorStore:
             directory = Path(_ROOT, f"hora-{os.geteuid()}")
             self._fifo = directory / f"{name}.fifo"
             self._files = FileStore(name, {RENDEZVOUS_DIR: str(directory)}, 0)
-            _remove_unused_fifos(directory)
+            _remove_unused_fifos(self._fifo)
 
     @property
     def is_enabled(self) -> bool:
@@ -154,12 +152,11 @@ def _open_descriptor(path: Path, flags: int) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _remove_unused_fifos(directory: Path) -> None:
-    """Removes the FIFOs that killed ranks have left, for all jobs."""
-    for path in directory.glob("local-*.fifo"):
-        with contextlib.suppress(OSError):
-            if time.time() - path.lstat().st_mtime > _NEW_FIFO_S and not _has_reader(path):
-                path.unlink()
+def _remove_unused_fifos(own: Path) -> None:
+    """Removes the FIFOs that killed ranks of other jobs have left."""
+    for path in own.parent.glob("local-*.fifo"):
+        if path != own and not _has_reader(path):  # A sibling may be about to open ``own``.
+            path.unlink(missing_ok=True)
 
 
 def _has_reader(fifo: Path) -> bool:
