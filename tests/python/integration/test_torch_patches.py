@@ -91,9 +91,11 @@ def test_manual_names_every_function_and_class_that_changes():
 
 
 _WITHOUT_NAMES = """
+plugin_class = dist.Backend._BackendPlugin
 del torch._C._dynamo.eval_frame._FrameExecStrategy, dist.Backend._BackendPlugin
 os.environ["HORA_REPLACE_GLOO"] = "1"
 autoload()
+dist.Backend._BackendPlugin = plugin_class  # PyTorch 2.14 needs it to register Gloo
 for backend in ("hora", "cpu:hora"):
     try:
         dist.init_process_group(backend)
