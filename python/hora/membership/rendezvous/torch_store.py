@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -132,7 +133,8 @@ class TorchStore(BootstrapStore):
     def local_address(self) -> str:
         """Returns this host's address on the route to MASTER_ADDR, or "" if there is no route."""
         with contextlib.suppress(OSError):
-            routes = socket.getaddrinfo(self._master_addr, 9, type=socket.SOCK_DGRAM)
+            # For a str, Python would import its IDNA codec, which takes several milliseconds.
+            routes = socket.getaddrinfo(os.fsencode(self._master_addr), 9, type=socket.SOCK_DGRAM)
             family, kind, _, _, address = routes[0]
             with socket.socket(family, kind) as probe:
                 probe.connect(address)  # Sends nothing.
