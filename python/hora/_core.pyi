@@ -348,6 +348,9 @@ def decode(codec: CodecParams, message: Any, values: Any) -> None:
 def copy_nontemporal(to: Any, source: Any) -> bool:
     """Copies without caching. Returns False unless both are same-size dense CPU tensors."""
 
+def memory_fence() -> None:
+    """Orders this thread's earlier loads and stores before its later ones, for all processes."""
+
 def accumulate(total: Any, addends: Sequence[Any], scale: float) -> bool:
     """Sets ``total`` to ``(total + addends[0] + ...) * scale`` in one pass.
 

@@ -1,4 +1,5 @@
-// Bindings for non-temporal copies, sums and checksums of CPU tensors.
+// Bindings for non-temporal copies, sums and checksums of CPU tensors, and for a memory fence.
+#include <atomic>
 #include <optional>
 #include <span>
 #include <vector>
@@ -59,6 +60,7 @@ std::uint32_t ChecksumOf(const py::iterable& tensors) {
 
 void BindMemory(py::module_& module) {
   module.def("copy_nontemporal", &CopyTensor, py::arg("to"), py::arg("source"));
+  module.def("memory_fence", [] { std::atomic_thread_fence(std::memory_order_seq_cst); });
   module.def("accumulate", &Accumulate, py::arg("total"), py::arg("addends"), py::arg("scale"));
   module.def("checksum", &ChecksumOf, py::arg("tensors"));
 }

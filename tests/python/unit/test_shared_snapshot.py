@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+from unittest.mock import Mock
 
 import pytest
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
+from hora.torch.elastic import shared_snapshot  # noqa: E402
 from hora.torch.elastic.shared_snapshot import (  # noqa: E402
     SharedSnapshot,
     StateKey,
@@ -99,3 +101,31 @@ def test_partially_written_state_is_not_read(open_snapshot):
     with pytest.raises(KeyboardInterrupt):
         snapshot.write(StateKey(1, 3, 1), 0, broken)
     assert restore_tensors(own, key, snapshot) is None
+
+
+def test_fences_separate_the_entries_from_the_tensors(open_snapshot, monkeypatch):
+    snapshot, old, new = open_snapshot(), StateKey(1, 1, 1), StateKey(1, 3, 1)
+    specs = {"x": (torch.float32, (1,))}
+    snapshot.write(old, 0, {"x": torch.ones(1)})
+    steps = []
+
+    def record(owner: object, name: str, step: str) -> None:
+        original = getattr(owner, name)
+
+        def recorded(*args):
+            steps.append(step)
+            return original(*args)
+
+        monkeypatch.setattr(owner, name, recorded)
+
+    monkeypatch.setattr(shared_snapshot, "_ENTRY", Mock(wraps=shared_snapshot._ENTRY, size=32))
+    record(shared_snapshot._ENTRY, "pack_into", "store entry")
+    record(shared_snapshot._ENTRY, "iter_unpack", "load entries")
+    record(shared_snapshot, "copy_nontemporal", "copy")
+    record(torch.Tensor, "clone", "copy")
+    record(shared_snapshot._core, "memory_fence", "fence")
+    snapshot.write(new, 0, {"x": torch.full((1,), 2.0)})
+    assert steps == ["store entry", "fence", "copy", "fence", "store entry"]
+    steps.clear()
+    assert snapshot.read(new, specs)["x"].item() == 2
+    assert steps == ["load entries", "fence", "copy", "fence", "load entries"]

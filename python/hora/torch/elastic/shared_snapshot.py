@@ -2,6 +2,10 @@
 
 Each rank copies a part of the tensors and then records the ``StateKey``. A state is complete when
 all records agree. There are two buffers, so one state stays complete while the next is written.
+
+The entries are a sequence lock. A writer invalidates its entry, copies, and then sets the entry; a
+reader checks the entries before and after its copy. Fences separate these steps, because Arm
+reorders ordinary loads and stores, and x86 reorders non-temporal stores.
 """
 
 from __future__ import annotations
@@ -13,6 +17,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from hora import _core
 from hora.torch.elastic.mapped_memory import MappedMemory, aligned, copy_nontemporal
 
 _PLACEHOLDER = "\0hora: with the host's copies"  # no user string starts like this
@@ -51,8 +56,10 @@ class SharedSnapshot:
             plan = self._plans[id(memory)] = _make_plan(memory, specs, rank, key.ranks)
         entry = rank * _ENTRY.size
         _ENTRY.pack_into(memory.bytes, entry, *_INVALID_ENTRY)
+        _core.memory_fence()
         for name, rows, destination in plan.parts:
             copy_nontemporal(destination, tensors[name] if rows is None else tensors[name][rows])
+        _core.memory_fence()
         _ENTRY.pack_into(memory.bytes, entry, *key, plan.layout)
 
     def read(self, key: StateKey, specs: _Specs) -> dict[str, torch.Tensor] | None:
@@ -61,7 +68,9 @@ class SharedSnapshot:
         layout, offsets, size = _compute_layout(specs)
         if not self._is_complete(key, layout) or not memory.has_size(size):
             return None
+        _core.memory_fence()
         found = {name: memory.view(at, *specs[name]).clone() for name, at in offsets.items()}
+        _core.memory_fence()
         return found if self._is_complete(key, layout) else None
 
     def has(self, key: StateKey, specs: _Specs) -> bool:
