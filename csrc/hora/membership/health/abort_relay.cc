@@ -46,7 +46,8 @@ void AbortRelay::OnWake() {
       FailNeighbor(done.peer, message.error().message());
     }
   }
-  if (board_->aborted()) BroadcastAbort();
+  // Sending may call this method again.
+  if (board_->aborted() && !has_begun_sending_.load()) BroadcastAbort();
 }
 
 // After an abort this may be a secondary failure; the board keeps the first cause.
@@ -66,12 +67,18 @@ void AbortRelay::AbortBoard(int origin, const Status& cause) {
   on_abort_();
 }
 
+// A caller does not rely on another thread that has only begun to send, because the caller may
+// close the transport next. The neighbors ignore a second message.
 void AbortRelay::BroadcastAbort() {
-  if (abort_sent_.exchange(true)) return;
-  message_ = Encode(AbortMessage{board_->abort_origin(), board_->abort_status()});
+  if (has_sent_.load()) return;
+  has_begun_sending_.store(true);
+  if (const std::lock_guard lock(message_mutex_); message_.empty()) {
+    message_ = Encode(AbortMessage{board_->abort_origin(), board_->abort_status()});
+  }
   for (const Neighbor& each : neighbors_) {
     endpoint_->Send(each.peer, {}, ByteStream({std::span(message_)}), kAbortSendId);
   }
+  has_sent_.store(true);
   endpoint_->Flush();
 }
 

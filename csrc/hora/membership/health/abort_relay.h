@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <mutex>
 #include <string>
 #include <vector>
 
@@ -34,7 +35,8 @@ class AbortRelay {
 
   // Connects to the neighbors and starts the heartbeats. Aborts are received before that too.
   void Watch();
-  // Sends the board's abort status to the neighbors. Only the first call has an effect.
+  // Sends the board's abort status to the neighbors, unless that has been done. On return, the
+  // transport has the messages, so closing it delivers them.
   void BroadcastAbort();
 
  private:
@@ -45,8 +47,10 @@ class AbortRelay {
   const std::vector<Neighbor> neighbors_;
   const std::shared_ptr<Board> board_;
   const std::function<void()> on_abort_;
-  std::atomic<bool> abort_sent_{false};
-  std::vector<std::byte> message_;  // written once, by the thread that sets abort_sent_
+  std::atomic<bool> has_begun_sending_{false};
+  std::atomic<bool> has_sent_{false};
+  std::mutex message_mutex_;
+  std::vector<std::byte> message_;  // written once, under message_mutex_
   // The callbacks use this pointer, because they may run until the owner's destructor returns.
   Endpoint* endpoint_ = nullptr;
   std::unique_ptr<Endpoint> owner_;
