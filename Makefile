@@ -43,7 +43,7 @@ REFERENCE_PYTHON ?=
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help run setup build install test test-install test-slow test-differential chaos soak test-ecosystem check lint format build-gpu test-gpu \
+.PHONY: help run setup build install test test-install test-slow test-differential test-simulations chaos soak test-ecosystem check lint format build-gpu test-gpu \
   bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm bench bench-codecs \
   bench-algorithms bench-ways docs pins clean
 
@@ -95,6 +95,13 @@ test-differential: $(INSTALL) ## Compare random torch.distributed programs with 
 	  tests/python/parallel/random_programs.py --count $(PROGRAMS); done
 	for layout in 2+1+1 3x1; do $(BIN)/python -m benchmarks.cluster --optional $$layout \
 	  tests/python/parallel/random_programs.py --count $(HOST_PROGRAMS); done
+
+test-simulations: SIM_SEEDS := 5000
+test-simulations: $(INSTALL) ## Run the deterministic simulations with more seeds and with planted bugs (SIM_SEEDS=5000)
+	cmake --build build/release --target shm_sim_test cluster_sim_test
+	HORA_SIM_SEEDS=$(SIM_SEEDS) build/release/tests/cpp/shm_sim_test
+	HORA_SIM_SEEDS=$(SIM_SEEDS) build/release/tests/cpp/cluster_sim_test
+	$(BIN)/python tools/planted_bugs.py
 
 chaos: MINUTES := 15
 chaos: CASES := 300

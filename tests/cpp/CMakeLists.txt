@@ -8,6 +8,8 @@ set(links_sim negotiation)
 set(links_engine engine support simulated_device)
 set(links_collectives collectives simulated_device)
 set(links_cuda cuda simulated_device)
+set(links_shm_sim scheduler instrumented collectives)
+set(links_cluster_sim scheduler engine)
 
 # If the CUDA headers are installed, the plugin's code is tested against a fake CUDA runtime.
 find_path(HORA_CUDA_RUNTIME_INCLUDE cuda_runtime.h HINTS "$ENV{CUDA_HOME}/include"
@@ -59,14 +61,57 @@ if(HORA_SANITIZE)
   set(test_optimization -O0)
 endif()
 
+# Passes --wrap to the linker for each HORA_WRAP in the sources; see scheduler/wrap.h.
+function(hora_wrap_functions target)
+  foreach(source IN LISTS ARGN)
+    file(STRINGS "${source}" lines REGEX "^HORA_WRAP\\(")
+    string(REGEX MATCHALL "HORA_WRAP\\([A-Za-z0-9_]+" names "${lines}")
+    list(TRANSFORM names REPLACE "HORA_WRAP\\(" "LINKER:--wrap=")
+    if(names)
+      target_link_options(${target} PUBLIC ${names})
+      set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS "${source}")
+    endif()
+  endforeach()
+endfunction()
+
+if(NOT HORA_SANITIZE)
+  # The seeded scheduler of shm_sim and cluster_sim.
+  file(GLOB scheduler_sources CONFIGURE_DEPENDS scheduler/*.cc)
+  add_library(hora_scheduler OBJECT ${scheduler_sources})
+  target_link_libraries(hora_scheduler PUBLIC hora_base GTest::gtest)
+  target_include_directories(hora_scheduler PUBLIC "${CMAKE_CURRENT_SOURCE_DIR}")
+  target_compile_options(hora_scheduler PRIVATE ${test_optimization})
+  hora_compile_together(hora_scheduler)
+  hora_wrap_functions(hora_scheduler ${scheduler_sources})
+
+  # The code that shm_sim checks, compiled again so that it reports its memory accesses. The linker
+  # takes these definitions instead of those in the libraries, because object files come first.
+  set(core "${PROJECT_SOURCE_DIR}/csrc/hora")
+  file(GLOB instrumented_sources CONFIGURE_DEPENDS "${core}/collectives/shm/*.cc")
+  list(FILTER instrumented_sources EXCLUDE REGEX "/nontemporal_copy\\.cc$")
+  add_library(hora_instrumented OBJECT ${instrumented_sources} "${core}/shm/board.cc"
+              "${core}/shm/call_exchange.cc" "${core}/shm/core_spreading.cc"
+              "${core}/tensor/byte_stream.cc")
+  # A library passes these options, so that they follow those of hora_options.
+  add_library(hora_instrumentation INTERFACE)
+  target_compile_options(hora_instrumentation INTERFACE -O1 -fsanitize=thread -fno-builtin
+                         -U_FORTIFY_SOURCE -w)
+  target_link_libraries(hora_instrumented PRIVATE hora_options hora_collectives hora_instrumentation)
+  target_link_options(hora_instrumented INTERFACE LINKER:--allow-multiple-definition)
+  hora_compile_together(hora_instrumented)
+endif()
+
 function(hora_test_folder folder)
   file(GLOB sources CONFIGURE_DEPENDS "${CMAKE_CURRENT_SOURCE_DIR}/${folder}/*.cc")
   set(links ${links_${folder}})
   if(NOT links)
     set(links ${folder})
   endif()
-  if(NOT sources OR folder MATCHES "^(support|simulated_device|fake_nccl)$")
+  if(NOT sources OR folder MATCHES "^(support|simulated_device|fake_nccl|scheduler)$")
     return()
+  endif()
+  if(HORA_SANITIZE AND "scheduler" IN_LIST links)
+    return() # the sanitizers do not follow the scheduler's fibers
   endif()
   if(folder STREQUAL "cuda_plugin" AND cuda_version LESS 12080)
     hora_leave_out("the CUDA plugin is not tested without a GPU: no cuda_runtime.h of CUDA 12.8 or later")
@@ -76,6 +121,9 @@ function(hora_test_folder folder)
   target_include_directories(${folder}_test PRIVATE "${CMAKE_CURRENT_SOURCE_DIR}")
   target_link_libraries(${folder}_test PRIVATE hora_options GTest::gtest_main)
   hora_compile_together(${folder}_test)
+  if("scheduler" IN_LIST links)
+    hora_wrap_functions(${folder}_test ${sources})
+  endif()
   # Compiling the tests takes longer than running them, and most run time is spent in the library.
   target_compile_options(${folder}_test PRIVATE ${test_optimization})
   foreach(link IN LISTS links)

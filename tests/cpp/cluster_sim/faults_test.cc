@@ -1,0 +1,209 @@
+// Pauses, partitions and crashes in simulated jobs.
+#include <gtest/gtest.h>
+
+#include <algorithm>
+
+#include "cluster_sim/simulated_job.h"
+#include "scheduler/seeds.h"
+
+namespace hora::sim {
+namespace {
+
+using std::chrono::seconds;
+using Worker = SimulatedJob::Worker;
+using Workers = SimulatedJob::Workers;
+
+constexpr int kSteps = 5;
+constexpr Duration kForever = std::chrono::minutes(30);
+constexpr Duration kMaxDisturbance = seconds(20);
+constexpr Duration kStartTimeout = env::kStartTimeoutSeconds.default_value();
+// A failure must reach all ranks within this time after some rank can know of it.
+constexpr Duration kSpreadTime = seconds(1);
+
+void DisturbAtRandom(Scheduler& scheduler, SimulatedJob& job) {
+  Random& random = scheduler.random();
+  const Duration duration = scheduler.RandomDuration({}, kMaxDisturbance);
+  const int host = random.Below(job.hosts() + 1);
+  switch (random.Below(5)) {
+    case 0:
+      return job.Pause(random.Pick(job.Select())->process, duration);
+    case 1:
+      for (Worker* const worker : job.Select()) {
+        if (worker->process.host == host) job.Pause(worker->process, duration);
+      }
+      if (host == job.hosts()) job.Pause(job.launcher(), duration);
+      return;
+    case 2:
+      return job.Isolate(host, duration);
+    default:
+      return job.Cut(host, (host + random.Between(1, job.hosts())) % (job.hosts() + 1), duration);
+  }
+}
+
+// Expects that each worker fails between the two times, and blames only `suspects`.
+void ExpectFailure(Scheduler& scheduler, SimulatedJob& job, const Workers& workers,
+                   TimePoint earliest, TimePoint latest, const Workers& suspects) {
+  job.AwaitOutcomes(workers, /*generation=*/0, latest);
+  const Workers all = job.Select();
+  for (const Worker* const worker : workers) {
+    const auto& [status, time] = worker->outcomes.at(0);
+    const std::string& name = worker->process.name;
+    scheduler.Expect(time >= earliest, "{} has failed {:.3f} s too early: {}", name,
+                     Seconds(earliest - time), status.message());
+    const std::vector<int> blamed = status.ranks().ranks();
+    const auto is_suspect = [&](int rank) { return std::ranges::count(suspects, all[rank]) > 0; };
+    scheduler.Expect(!blamed.empty() && std::ranges::all_of(blamed, is_suspect),
+                     "{} blames the wrong ranks ({}): {}", name, StrJoin(blamed), status.message());
+  }
+}
+
+// Starts a generation that runs until a fault, and returns once all ranks are training.
+void StartEndlessTraining(Scheduler& scheduler, SimulatedJob& job) {
+  job.StartGeneration(job.Select(), job.Training(SimulatedJob::kUnlimitedSteps), /*is_last=*/false);
+  for (const Worker* const worker : job.Select()) job.AwaitSteps(*worker, 0);
+  job.AwaitSteps(*scheduler.random().Pick(job.Select()), scheduler.random().Below(kSteps));
+}
+
+void ExpectRecovery(SimulatedJob& job, const Workers& members) {
+  const int generation = job.StartGeneration(members, job.Training(2), /*is_last=*/true);
+  job.ExpectSuccess(members, generation, seconds(30));
+}
+
+void SurviveDisturbances(Scheduler& scheduler) {
+  SimulatedJob job(scheduler, {{"HORA_START_TIMEOUT_SECONDS", "300"}}, /*min_hosts=*/1);
+  job.StartGeneration(job.Select(), job.Training(kSteps), /*is_last=*/true);
+  Random& random = scheduler.random();
+  for (int step = random.Between(-2, kSteps); step <= kSteps; step += random.Below(kSteps)) {
+    job.AwaitSteps(*random.Pick(job.Select()), step);
+    DisturbAtRandom(scheduler, job);
+  }
+  job.ExpectSuccess(job.Select(), /*generation=*/0, seconds(200));
+}
+
+// The disturbances also hit the startup and the shutdown.
+TEST(ClusterSimulation, JobSurvivesPausesAndOutages) { RunSeeds(100, SurviveDisturbances); }
+
+TEST(ClusterSimulation, SameSeedGivesTheSameRun) {
+  for (std::uint64_t seed = 1; seed <= 5; ++seed) {
+    const std::string first = RunSeed(seed, SurviveDisturbances).transcript;
+    EXPECT_EQ(first, RunSeed(seed, SurviveDisturbances).transcript);
+    EXPECT_NE(first.find("context switches"), std::string::npos) << first;
+  }
+}
+
+// Ctrl-Z stops all processes at almost the same time.
+TEST(ClusterSimulation, TimeOfAStoppedObserverDoesNotCount) {
+  RunSeeds(30, [](Scheduler& scheduler) {
+    SimulatedJob job(scheduler, {{"HORA_HEARTBEAT_SECONDS", "2"}}, /*min_hosts=*/2);
+    job.StartGeneration(job.Select(), job.Training(2 * kSteps), /*is_last=*/true);
+    job.AwaitSteps(*job.Select().back(), scheduler.random().Between(1, kSteps));
+    for (Worker* const worker : job.Select()) {
+      job.Pause(worker->process, seconds(20) + scheduler.RandomDuration({}, seconds(1)) / 4);
+    }
+    job.ExpectSuccess(job.Select(), /*generation=*/0, seconds(30));
+  });
+}
+
+TEST(ClusterSimulation, HeartbeatsContinueWhileRanksCompute) {
+  RunSeeds(10, [](Scheduler& scheduler) {
+    SimulatedJob job(scheduler, {{"HORA_HEARTBEAT_SECONDS", "2"}}, /*min_hosts=*/2);
+    const auto body = [&](Worker& worker, Engine& engine) {
+      if (Status status = job.Train(worker, engine, 1); !status.ok()) return status;
+      scheduler.Sleep(scheduler.RandomDuration(seconds(4), seconds(8)));
+      return job.Train(worker, engine, 1);
+    };
+    job.StartGeneration(job.Select(), body, /*is_last=*/true);
+    job.ExpectSuccess(job.Select(), /*generation=*/0, seconds(30));
+    scheduler.Expect(job.log().empty(), "a healthy job logs: {}", job.log());
+  });
+}
+
+TEST(ClusterSimulation, SilentHostCausesAWarningAndOperationsFailAtTheirTimeout) {
+  RunSeeds(20, [](Scheduler& scheduler) {
+    constexpr Duration kTimeout = seconds(30);
+    SimulatedJob job(scheduler, {{"HORA_STALL_ABORT_SECONDS", "30"}}, /*min_hosts=*/2);
+    StartEndlessTraining(scheduler, job);
+    const int host = scheduler.random().Below(job.hosts());
+    job.Isolate(host, kForever);
+    const TimePoint now = scheduler.now();
+    job.AwaitOutcomes(job.Select(), /*generation=*/0, now + kTimeout + seconds(10));
+    for (const Worker* const worker : job.Select()) {
+      scheduler.Expect(worker->outcomes.at(0).time > now + kTimeout - seconds(1),
+                       "{} has failed before its timeout", worker->process.name);
+    }
+    const std::string warning = fmt::format("host host{} has been silent", host);
+    scheduler.Expect(job.log().find(warning) != std::string::npos, "no warning names the host");
+  });
+}
+
+// The job may not use the link, or may connect over it only later.
+TEST(ClusterSimulation, LinkThatLosesOneDirectionHangsNoRank) {
+  RunSeeds(40, [](Scheduler& scheduler) {
+    SimulatedJob job(scheduler, {{"HORA_HEARTBEAT_SECONDS", "4"}}, /*min_hosts=*/2);
+    job.StartGeneration(job.Select(), job.Training(2 * kSteps), /*is_last=*/true);
+    Random& random = scheduler.random();
+    job.AwaitSteps(*random.Pick(job.Select()), random.Between(-1, kSteps));
+    const int from = random.Below(job.hosts());
+    job.Cut(from, (from + random.Between(1, job.hosts() - 1)) % job.hosts(), kForever);
+    job.AwaitOutcomes(job.Select(), /*generation=*/0,
+                      scheduler.now() + kStartTimeout + seconds(10));
+  });
+}
+
+// The real launcher also reports the exit to the ranks. Without that, the start timeout applies.
+TEST(ClusterSimulation, OthersRecoverFromACrashDuringStartup) {
+  RunSeeds(40, [](Scheduler& scheduler) {
+    SimulatedJob job(scheduler, {}, /*min_hosts=*/1);
+    job.StartGeneration(job.Select(), job.Training(SimulatedJob::kUnlimitedSteps), false);
+    Worker* const victim = scheduler.random().Pick(job.Select());
+    const Workers others = job.Select([&](const Worker& each) { return &each != victim; });
+    job.AwaitSteps(*victim, -1);
+    job.Kill(victim->process);
+    job.AwaitOutcomes(others, /*generation=*/0, scheduler.now() + kStartTimeout + seconds(10));
+    ExpectRecovery(job, others);
+  });
+}
+
+TEST(ClusterSimulation, KilledRankIsNamedWithinASecondAndTheOthersRecover) {
+  RunSeeds(60, [](Scheduler& scheduler) {
+    SimulatedJob job(scheduler, {}, /*min_hosts=*/1);
+    StartEndlessTraining(scheduler, job);
+    Worker* const victim = scheduler.random().Pick(job.Select());
+    const Workers others = job.Select([&](const Worker& each) { return &each != victim; });
+    job.Kill(victim->process);
+    const TimePoint now = scheduler.now();
+    ExpectFailure(scheduler, job, others, now, now + kSpreadTime, {victim});
+    ExpectRecovery(job, others);
+  });
+}
+
+// The host loses power, loses its network or is stopped. In the last two cases it returns while
+// the next generation forms or runs.
+TEST(ClusterSimulation, SilentHostFailsAtTheHeartbeatTimeoutAndTheOthersRecover) {
+  RunSeeds(60, [](Scheduler& scheduler) {
+    constexpr Duration kTimeout = seconds(4);
+    SimulatedJob job(scheduler, {{"HORA_HEARTBEAT_SECONDS", "4"}}, /*min_hosts=*/2);
+    StartEndlessTraining(scheduler, job);
+    const int host = scheduler.random().Below(job.hosts());
+    const Workers lost = job.Select([&](const Worker& each) { return each.process.host == host; });
+    const Workers others =
+        job.Select([&](const Worker& each) { return each.process.host != host; });
+    const Duration detection = kTimeout * 3 / 2 + kSpreadTime;
+    const Duration absence = detection + scheduler.RandomDuration({}, seconds(1));
+    const int fault = scheduler.random().Below(3);
+    const bool loses_power = fault == 0, is_stopped = fault == 1;
+    if (!is_stopped) job.Isolate(host, loses_power ? kForever : absence);
+    for (Worker* const worker : lost) {
+      if (loses_power) job.Kill(worker->process);
+      if (is_stopped) job.Pause(worker->process, absence);
+    }
+    const TimePoint now = scheduler.now();
+    ExpectFailure(scheduler, job, others, now + kTimeout / 2, now + detection, lost);
+    scheduler.Sleep(now + detection - scheduler.now());
+    ExpectRecovery(job, others);
+    if (!loses_power) job.AwaitOutcomes(lost, /*generation=*/0, now + absence + detection);
+  });
+}
+
+}  // namespace
+}  // namespace hora::sim
