@@ -288,7 +288,8 @@ Duration LinkTable::HeartbeatPeriod() const {
 
 void LinkTable::Tick() {
   for (PeerLink* const link : links_) {
-    link->SendHeartbeat();
+    // A receiver has nothing to be acknowledged, and the sender's operation may have completed.
+    link->SendHeartbeat(/*probes=*/limits_.has_timeout());
     if (link->has_frames()) Activate(*link);
     if (link->is_connected()) CheckSilence(*link);
   }

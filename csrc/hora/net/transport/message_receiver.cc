@@ -136,6 +136,11 @@ void MessageReceiver::Drop(IncomingMessage& message) {
   incomplete_.erase(number);
 }
 
+bool MessageReceiver::is_waiting() const {
+  const auto has_receives = [](const auto& entry) { return !entry.second.posted.empty(); };
+  return !incomplete_.empty() || std::ranges::any_of(queues_, has_receives);
+}
+
 Status MessageReceiver::Announce(const TransportFrame& frame) {
   if (frame.message != last_announced_ + 1) return InvalidFrame(frame, "a number out of sequence");
   ++last_announced_;

@@ -56,6 +56,7 @@ class MessageReceiver {
   void DropRetired(TransportContext& context);
   void CloseContext(TransportContext& context);
 
+  bool is_waiting() const;  // whether a receive is posted or a message is incomplete
   std::uint64_t last_announced() const { return last_announced_; }
   Status Announce(const TransportFrame& frame);
   // Returns the message to which a chunk or an inline payload belongs, or null if it was dropped.

@@ -406,9 +406,10 @@ void PeerLink::Watch(TransportContext& context, Duration period) {
   resources_.needs_thread = true;
 }
 
-void PeerLink::SendHeartbeat() {
+void PeerLink::SendHeartbeat(bool probes) {
   for (TransportContext* const context : watchers_) resources_.contexts.Wake(*context);
-  if (is_connected() && requested_period_ > Duration::zero() && frames_.empty()) {
+  const bool is_due = requested_period_ > Duration::zero() || (probes && receiver_.is_waiting());
+  if (is_connected() && is_due && frames_.empty()) {
     frames_.push_back({.kind = FrameKind::kHeartbeat});
   }
 }

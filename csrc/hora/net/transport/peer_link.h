@@ -74,7 +74,8 @@ class PeerLink {
   void Watch(TransportContext& context, Duration period);
   bool is_watched() const { return !watchers_.empty(); }
   Duration requested_period() const { return requested_period_; }
-  void SendHeartbeat();
+  // Sends a heartbeat if the peer has requested them, or if `probes` is set and a receive waits.
+  void SendHeartbeat(bool probes);
   bool TakeHasReceived();
   // Returns whether a connection waits for an acknowledgment and has had none for `duration`.
   bool IsUnacknowledgedFor(Duration duration) const;
