@@ -65,6 +65,12 @@ BUGS = {
         "frames_.push_back({.kind = FrameKind::kHeartbeat});",
         "",
     ),
+    "waiting-receiver-does-not-probe": Bug(
+        "cluster_sim_test",
+        "net/transport/link_table.cc",
+        "/*probes=*/limits_.has_timeout()",
+        "false",
+    ),
     "abort-left-to-another-thread": Bug(
         "cluster_sim_test",
         "membership/health/abort_relay.cc",

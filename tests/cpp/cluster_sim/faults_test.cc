@@ -16,7 +16,8 @@ using Workers = SimulatedJob::Workers;
 constexpr int kSteps = 5;
 constexpr Duration kForever = std::chrono::minutes(30);
 constexpr Duration kMaxDisturbance = seconds(20);
-constexpr Duration kStartTimeout = env::kStartTimeoutSeconds.default_value();
+// Connecting and the rendezvous after it each get the start timeout.
+constexpr Duration kFailedStartTime = 2 * env::kStartTimeoutSeconds.default_value() + seconds(10);
 // A failure must reach all ranks within this time after some rank can know of it.
 constexpr Duration kSpreadTime = seconds(1);
 
@@ -61,6 +62,8 @@ void ExpectFailure(Scheduler& scheduler, SimulatedJob& job, const Workers& worke
 void StartEndlessTraining(Scheduler& scheduler, SimulatedJob& job) {
   job.StartGeneration(job.Select(), job.Training(SimulatedJob::kUnlimitedSteps), /*is_last=*/false);
   for (const Worker* const worker : job.Select()) job.AwaitSteps(*worker, 0);
+  // The start timeout applies to a neighbor until its first heartbeat has arrived.
+  scheduler.Sleep(std::chrono::milliseconds(50));
   job.AwaitSteps(*scheduler.random().Pick(job.Select()), scheduler.random().Below(kSteps));
 }
 
@@ -145,8 +148,7 @@ TEST(ClusterSimulation, LinkThatLosesOneDirectionHangsNoRank) {
     job.AwaitSteps(*random.Pick(job.Select()), random.Between(-1, kSteps));
     const int from = random.Below(job.hosts());
     job.Cut(from, (from + random.Between(1, job.hosts() - 1)) % job.hosts(), kForever);
-    job.AwaitOutcomes(job.Select(), /*generation=*/0,
-                      scheduler.now() + kStartTimeout + seconds(10));
+    job.AwaitOutcomes(job.Select(), /*generation=*/0, scheduler.now() + kFailedStartTime);
   });
 }
 
@@ -159,7 +161,7 @@ TEST(ClusterSimulation, OthersRecoverFromACrashDuringStartup) {
     const Workers others = job.Select([&](const Worker& each) { return &each != victim; });
     job.AwaitSteps(*victim, -1);
     job.Kill(victim->process);
-    job.AwaitOutcomes(others, /*generation=*/0, scheduler.now() + kStartTimeout + seconds(10));
+    job.AwaitOutcomes(others, /*generation=*/0, scheduler.now() + kFailedStartTime);
     ExpectRecovery(job, others);
   });
 }
