@@ -105,7 +105,9 @@ test-simulations: $(INSTALL) ## Run the deterministic simulations with more seed
 
 chaos: MINUTES := 15
 chaos: CASES := 300
-chaos: $(INSTALL) ## Kill and stop random ranks of elastic jobs and check recovery (CASES=300 MINUTES=15)
+chaos: GLOO_CASES := 30
+chaos: $(INSTALL) ## Disturb, kill and stop random ranks and check the results (CASES=300 GLOO_CASES=30 MINUTES=15)
+	$(BIN)/python tests/chaos/gloo_comparison.py --cases $(GLOO_CASES)
 	$(BIN)/python tests/chaos/exact_recovery.py --cases $(CASES)
 	OMP_NUM_THREADS=1 $(BIN)/python tests/chaos/chaos.py --minutes $(MINUTES) \
 	  --scenario shm tcp gloo syscall-kills rank-faults
