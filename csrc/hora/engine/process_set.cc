@@ -12,6 +12,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
+#include "hora/base/stop_detection.h"
 #include "hora/engine/bounded_shutdown.h"
 #include "hora/engine/control_collectives.h"
 #include "hora/engine/process_set_factory.h"
@@ -327,6 +328,7 @@ void ProcessSet::Progress(const Waiter* waiter) {
     return;
   }
   const TimePoint now = Now();
+  if (WasStopped(TimePoint(Duration(next_tick_.load())), now)) negotiator_.SkipTimeUntil(now);
   if (Status status = Admit(now); !status.ok()) return Fail(status);
   // Negotiate
   if (Status status = control_.Receive(negotiator_, now); !status.ok()) return Fail(status);

@@ -102,6 +102,8 @@ class Negotiator {
 
   // Runs the stall timers. Call it when NextDeadline() has passed.
   void Tick(TimePoint now);
+  // Excludes the time since the last event from the stall timers, because the process was stopped.
+  void SkipTimeUntil(TimePoint now);
   TimePoint NextDeadline() const;  // TimePoint::max() if no timer is running
 
   // Starts the shutdown of this rank. With nothing pending, the negotiator closes immediately.

@@ -44,6 +44,15 @@ void Negotiator::RenewCalls(std::span<const ReadyOp> agreed) {
   stalls_.CloseCasesWithPrefix(kCallNamePrefix);
 }
 
+void Negotiator::SkipTimeUntil(TimePoint now) {
+  const Duration skipped = now - std::exchange(now_, now);
+  pending_.Postpone(skipped);
+  stalls_.Postpone(skipped);
+  for (TimePoint* const time : {&next_reminder_, &last_tick_, &root_replied_at_}) {
+    if (*time != TimePoint::min() && *time != TimePoint::max()) *time += skipped;
+  }
+}
+
 void Negotiator::Tick(TimePoint now) {
   if (failed() || closed()) return;
   now_ = now;

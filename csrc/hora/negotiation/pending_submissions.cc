@@ -67,6 +67,12 @@ void PendingSubmissions::RenewWithPrefix(std::string_view prefix, TimePoint now)
   }
 }
 
+void PendingSubmissions::Postpone(Duration delay) {
+  for (int index = oldest_; index >= 0; index = records_[Index(index)].newer) {
+    records_[Index(index)].since += delay;
+  }
+}
+
 TensorEntry* PendingSubmissions::TakeSlot(int slot) { return TakeRecord(InSlot(slot)); }
 
 TensorEntry* PendingSubmissions::Take(const std::string& name, int slot) {

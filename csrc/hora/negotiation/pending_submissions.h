@@ -44,6 +44,7 @@ class PendingSubmissions {
   void Renew(const std::string& name, TimePoint now);
   // Does the same for all operations whose name has the prefix, except for very recent ones.
   void RenewWithPrefix(std::string_view prefix, TimePoint now);
+  void Postpone(Duration delay);  // adds to all submission times
   const Record* Find(const std::string& name, int slot) const;
   void Clear();
 

@@ -63,6 +63,13 @@ std::optional<StallProbe> StallDetector::HandleReport(const StallReport& report,
   return std::nullopt;
 }
 
+void StallDetector::Postpone(Duration delay) {
+  for (auto& [name, stall] : cases_) {
+    stall.since += delay;
+    stall.due += delay;
+  }
+}
+
 TimePoint StallDetector::NextDeadline() const {
   TimePoint next = TimePoint::max();
   for (const auto& [name, stall] : cases_) next = std::min(next, stall.due);

@@ -54,6 +54,7 @@ class StallDetector {
   void CloseCasesWithPrefix(std::string_view prefix) {
     std::erase_if(cases_, [prefix](const auto& each) { return each.first.starts_with(prefix); });
   }
+  void Postpone(Duration delay);  // moves the times of all cases
   void Clear() { cases_.clear(); }
   std::size_t size() const { return cases_.size(); }
 

@@ -9,6 +9,7 @@ import socket
 from collections.abc import Sequence
 from dataclasses import replace
 
+from hora._internal.running_clock import RunningClock
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import STDERR, Terminal
@@ -23,7 +24,6 @@ from hora.launch.ranks.exit_status import (
     signal_name,
     summarize,
 )
-from hora.launch.ranks.running_clock import RunningClock
 from hora.launch.ranks.shutdown_schedule import ShutdownSchedule, Step
 from hora.launch.ranks.signals import FORWARDED_SIGNALS, JOB_CONTROL, SignalPipe
 from hora.launch.ranks.worker_group import Rank, WorkerGroup

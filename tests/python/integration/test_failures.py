@@ -375,3 +375,30 @@ def test_idle_ranks_use_almost_no_cpu() -> None:
     used = [float(seconds) for seconds in re.findall(r"used ([0-9.e-]+)", output)]
     assert len(used) == 2
     assert max(used) <= 0.005 * 2, used
+
+
+def test_time_during_which_the_job_was_suspended_does_not_count_as_a_stall(tmp_path):
+    script = f"""
+import os, time
+hvd.init()
+hvd.allreduce_(ones(1), "first")
+if hvd.rank() == 2:
+    while not os.path.exists("{tmp_path}/resumed"):
+        time.sleep(0.01)
+handle = hvd.allreduce_async_(ones(1), name="second", op=hvd.Max)
+open(f"{tmp_path}/submitted.{{hvd.rank()}}", "w").close()
+hvd.synchronize(handle)
+"""
+    job = start(BARE + script, 3, "--stall-abort", "2")
+    try:
+        for rank in (0, 1):
+            wait_for(tmp_path / f"submitted.{rank}", job)
+        job.send_signal(signal.SIGTSTP)
+        time.sleep(3.5)
+        job.send_signal(signal.SIGCONT)
+        time.sleep(0.5)  # rank 2 is still late, but within the timeout
+        (tmp_path / "resumed").touch()
+        output, _ = job.communicate(timeout=DEADLINE_S)
+    finally:
+        job.kill()
+    assert job.returncode == 0, output

@@ -6,6 +6,7 @@ import base64
 import json
 import os
 import re
+import select
 import signal
 import sys
 import time
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from hora.launch.cli import parse
-from launched import PACKAGE_ROOT, launcher_processes, wait_until_gone
+from launched import DEADLINE_S, PACKAGE_ROOT, Launch, launcher_processes, wait_until_gone
 
 REPORT = """
 import json, os, socket, sys
@@ -376,16 +377,24 @@ def agent_of(rank_pid: int) -> int:
     return int(Path(f"/proc/{rank_pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
+def wait_for_note(job: Launch, text: bytes) -> None:
+    seen = b""
+    while text not in seen:
+        assert select.select([job.process.stderr], [], [], DEADLINE_S)[0], seen
+        line = job.process.stderr.readline()
+        assert line, seen
+        seen += line
+
+
 def test_silent_agent_only_causes_a_warning(ssh, start):
     job = start("-H", "one,two", sys.executable, "-c", PAUSE)
     agent = agent_of(job.rank_pids(2)[1])
     os.kill(agent, signal.SIGSTOP)
     try:
-        lines = iter(job.process.stderr.readline, b"")
-        assert any(b"the agent on two has been silent for 5 s" in line for line in lines)
+        wait_for_note(job, b"the agent on two has been silent for 5 s")
     finally:
         os.kill(agent, signal.SIGCONT)
-    assert b"the agent on two responds again" in next(lines)
+    wait_for_note(job, b"the agent on two responds again")
     job.process.terminate()
     assert job.end()[0] == 128 + signal.SIGTERM
 

@@ -1,10 +1,10 @@
-"""The launcher's clock, which ignores stops."""
+"""The clock that ignores the time during which the process was stopped."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 
-from hora.launch.ranks.running_clock import RunningClock
+from hora._internal.running_clock import RunningClock
 
 
 def test_clock_counts_neither_a_stop_nor_a_pause(monkeypatch):

@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/stop_detection.h"
 #include "hora/collectives/abort_reason.h"
 #include "hora/net/transport/thread_polling.h"
 
@@ -65,6 +66,7 @@ Status EndpointWaiter::Await(const std::function<Step()>& step) {
       continue;
     } else {
       const TimePoint now = Now();
+      if (WasStopped(deadline, now)) deadline = TimePoint::max();
       deadline = std::min(deadline, now + Duration(options_.timeout));
       if (now >= deadline) return Status(StatusCode::kTimeout, "");
       if (!is_active) {

@@ -9,6 +9,7 @@
 #include "hora/base/cpu_affinity.h"
 #include "hora/base/format.h"
 #include "hora/base/prefetch.h"
+#include "hora/base/stop_detection.h"
 
 namespace hora {
 namespace {
@@ -167,11 +168,16 @@ Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, in
   }
   // Ranks spin only if each has its own core. Move off this core if a lagging rank is using it.
   if (options_.wait.spins > 0 && cores_.IsTaken(CurrentCore(), next, last)) cores_.MoveToFreeCore();
-  const TimePoint deadline = SteadyClock::Instance().Now() + Duration(options_.timeout);
+  TimePoint deadline = Now() + Duration(options_.timeout);
   Status status;
   while (status.ok()) {
     status = board_->Await(self(), options_.wait, deadline,
                            [&] { return all_ready() || ShouldYield(); });
+    if (status.code() == StatusCode::kTimeout && WasStopped(deadline, Now())) {
+      deadline = Now() + Duration(options_.timeout);
+      status = Status::Ok();
+      continue;
+    }
     if (!status.ok() || all_ready()) break;
     status = options_.preemption.yield();
   }

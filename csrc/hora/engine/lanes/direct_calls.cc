@@ -6,6 +6,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/hash.h"
+#include "hora/base/stop_detection.h"
 #include "hora/engine/lanes/call_signature.h"
 #include "hora/engine/lanes/device_lane.h"
 #include "hora/engine/lanes/output_parts.h"
@@ -316,7 +317,8 @@ Status DirectCalls::CheckOldest(TimePoint now) {
       return ConnectionError(options_, request.name, each->failure.peer, each->failure.status);
     }
     const std::uint64_t transfers = runner_->completed_transfers();
-    if (std::exchange(seen_transfers_, transfers) != transfers || stalls_at_ == TimePoint::max()) {
+    if (std::exchange(seen_transfers_, transfers) != transfers || stalls_at_ == TimePoint::max() ||
+        WasStopped(stalls_at_, now)) {
       const bool has_timeout = request.timeout != Duration::zero();
       stalls_at_ = now + (has_timeout ? request.timeout : Duration(options_.timeout));
     }

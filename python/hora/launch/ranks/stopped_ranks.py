@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
+from hora._internal.running_clock import RunningClock
 from hora.launch.ranks.rank_process import RankProcess
-from hora.launch.ranks.running_clock import RunningClock
 
 
 class StoppedRankDetector:

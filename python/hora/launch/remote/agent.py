@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any
 
 from hora._internal.descriptor_limit import raise_descriptor_limit
+from hora._internal.running_clock import RunningClock
 from hora.errors import HoraError
 from hora.launch.elastic.generations import Generation
 from hora.launch.output.pipes import BACKLOG_LIMIT_BYTES, OutputPipes
@@ -29,7 +30,6 @@ from hora.launch.ranks.event_loop import handle_ready, min_timeout
 from hora.launch.ranks.exit_status import count_oom_kills
 from hora.launch.ranks.local_ranks import LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
-from hora.launch.ranks.running_clock import RunningClock
 from hora.launch.ranks.shutdown_schedule import ShutdownSchedule, Step
 from hora.launch.ranks.signals import FORWARDED_SIGNALS, JOB_CONTROL, SignalPipe
 from hora.launch.remote.agent_protocol import (

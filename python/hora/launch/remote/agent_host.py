@@ -8,8 +8,8 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Any
 
+from hora._internal.running_clock import RunningClock
 from hora.launch.options.hosts import Host
-from hora.launch.ranks.running_clock import RunningClock
 from hora.launch.ranks.worker_group import Rank
 from hora.launch.remote.agent_link import AgentLink
 from hora.launch.remote.agent_protocol import HeartbeatTimeouts

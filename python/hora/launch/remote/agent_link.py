@@ -11,10 +11,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from hora._internal.running_clock import RunningClock
 from hora.launch.output.terminal import DescriptorWriter
 from hora.launch.ranks.exit_status import signal_name
 from hora.launch.ranks.process_tree import die_with_parent
-from hora.launch.ranks.running_clock import RunningClock
 from hora.launch.remote.agent_protocol import MessageReader, ProtocolError, encode
 
 _READ_BYTES = 256 << 10

@@ -9,7 +9,7 @@ import socket
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from hora.launch.ranks.running_clock import RunningClock
+from hora._internal.running_clock import RunningClock
 from hora.membership.store import split_endpoint
 
 _RETRY_INTERVAL_S = 1.0

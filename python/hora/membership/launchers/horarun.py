@@ -10,10 +10,10 @@ import os
 import select
 import socket
 import stat
-import time
 from collections.abc import Mapping
 from pathlib import Path
 
+from hora._internal.running_clock import RunningClock
 from hora.errors import HoraError, PeerFailedError, UsageError, WaitTimeoutError
 from hora.membership import launcher_protocol as protocol
 from hora.membership.launchers.cluster_task import ClusterTaskLauncher
@@ -183,24 +183,25 @@ class HorarunLauncher(Launcher):
         return assignment.bootstrap
 
     def _wait_for_reply(self, timeout: float) -> protocol.Message:
-        deadline = time.monotonic() + timeout
+        clock = RunningClock()
+        deadline = clock.now() + timeout
         cancelled = False
         while True:
             if message := self._receive():
                 if not self._handle_notification(message):
                     return message
                 continue
-            remaining_s = deadline - time.monotonic()
+            remaining_s = deadline - clock.now()
             if remaining_s > 0:
                 poller = select.poll()
                 poller.register(self._socket, select.POLLIN)
-                poller.poll(remaining_s * 1000)
+                poller.poll(min(remaining_s, clock.period_s) * 1000)
             elif cancelled:
                 raise HoraError(f"timed out after {_REPLY_TIMEOUT_S:g} s: horarun does not answer")
             else:
                 cancelled = True
                 self.send(protocol.CancelJoin())
-                deadline = time.monotonic() + _REPLY_TIMEOUT_S
+                deadline = clock.now() + _REPLY_TIMEOUT_S
 
     def _poll_notifications(self) -> None:
         while message := self._receive():

@@ -6,7 +6,7 @@ import time
 
 
 class RunningClock:
-    """Counts at most two periods between two readings. Main thread only.
+    """Counts at most two periods between two readings. Not thread-safe.
 
     While a timeout is pending, the owner must read the clock once per period; ``limit`` shortens
     its waits accordingly. A longer gap means that the process was stopped or starved.
