@@ -9,6 +9,7 @@ The ranks receive requests and reply on Unix sockets, which adds no traffic to t
 
 from __future__ import annotations
 
+import functools
 import gc
 import itertools
 import multiprocessing
@@ -109,6 +110,16 @@ def run_script(path: str, *arguments: str) -> None:
         sys.stdout.flush()
 
 
+@functools.cache  # only the first call changes the environment, which other threads may be reading
+def _fork_server() -> multiprocessing.context.ForkServerContext:
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(_PRELOADED)
+    # PyTorch reads these on import. c10d would warn that mapped addresses have no host names.
+    with mock.patch.dict(os.environ, OMP_NUM_THREADS="1", TORCH_CPP_LOG_LEVEL="ERROR"):
+        forkserver.ensure_running()
+    return context
+
+
 @contextmanager
 def fork_ranks(
     network: Network,
@@ -127,11 +138,7 @@ def fork_ranks(
         divides_cores: Whether each host is bound to its share of the cores.
         timeout_s: How long a call waits for the next reply.
     """
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(_PRELOADED)
-    # PyTorch reads these on import. c10d would warn that mapped addresses have no host names.
-    with mock.patch.dict(os.environ, OMP_NUM_THREADS="1", TORCH_CPP_LOG_LEVEL="ERROR"):
-        forkserver.ensure_running()
+    context = _fork_server()
     shared = os.environ | {
         "WORLD_SIZE": str(sum(ranks_per_host)),
         "MASTER_ADDR": network.address("h1"),
