@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import json
 import os
 import socket
@@ -113,7 +114,15 @@ class BootstrapStore(ABC):
         """Returns an error that any rank has published, or ""."""
 
     def local_address(self) -> str:
-        """Returns the address at which rank 0 can reach this host, or "" to use the host name."""
+        """Returns the address at which rank 0 can reach this host, or "" to use the host name.
+
+        As in Gloo, this host resolves its own name, which in a container only it can do.
+        """
+        with contextlib.suppress(OSError):
+            for *_, address in socket.getaddrinfo(socket.gethostname(), None):
+                found = ipaddress.ip_address(address[0])
+                if not (found.is_loopback or found.is_link_local):
+                    return str(found)
         return ""
 
     def error(self) -> str:

@@ -131,7 +131,7 @@ class TorchStore(BootstrapStore):
                 self._keys.erase_list(self._key("records"))
 
     def local_address(self) -> str:
-        """Returns this host's address on the route to MASTER_ADDR, or "" if there is no route."""
+        """Returns this host's address on the route to MASTER_ADDR, if the store has one."""
         with contextlib.suppress(OSError):
             # For a str, Python would import its IDNA codec, which takes several milliseconds.
             routes = socket.getaddrinfo(os.fsencode(self._master_addr), 9, type=socket.SOCK_DGRAM)
@@ -139,7 +139,7 @@ class TorchStore(BootstrapStore):
             with socket.socket(family, kind) as probe:
                 probe.connect(address)  # Sends nothing.
                 return str(probe.getsockname()[0])
-        return ""
+        return super().local_address()
 
     def _published_error(self) -> str:
         return self._keys.read(self._key("error"))
