@@ -34,18 +34,20 @@ NAMES = {
             _FrameAction.SKIP _FrameExecStrategy set_code_exec_strategy""",
         _C10D: """
             AllToAllOptions AllgatherOptions AllreduceCoalescedOptions AllreduceOptions
-            Backend.Options._timeout BarrierOptions BroadcastOptions DebugLevel ErrorType
-            GatherOptions GradBucket OpType PrefixStore ReduceOptions ReduceScatterOptions
+            Backend.Options._timeout BarrierOptions BroadcastOptions BuiltinCommHookType DebugLevel
+            ErrorType GatherOptions GradBucket OpType PrefixStore ReduceOptions ReduceScatterOptions
             Reducer._set_forward_pass_work_handle ScatterOptions Work
             _allow_inflight_collective_as_graph_input _create_work_from_future _register_work
             _resolve_process_group get_debug_level""",
         f"{_C10D}.ProcessGroup": """
             _backend_id _device_types _end_coalescing _get_backend _get_backend_name _id
             _register_backend _set_default_backend _set_group_desc _set_group_name
-            _start_coalescing barrier boxed unbox""",
+            _start_coalescing BackendType barrier boxed unbox""",
         f"{_C10D}._DistributedBackendOptions": """
             global_ranks_in_group group_id group_rank group_size store timeout""",
         _DIST: "_check_p2p_op_list _get_default_timeout _register_process_group",
+        f"{_C10D}.Logger": "_set_comm_hook_name",
+        "torch.nn.parallel.DistributedDataParallel": "_register_builtin_comm_hook",
         f"{_DIST}._world": """
             pg_backend_config pg_group_ranks pg_map pg_names pg_to_tag tags_to_pg""",
         "torch.Tensor": "_indices _nnz _values _version",
@@ -59,10 +61,12 @@ NAMES = {
     "replace_gloo": {
         _DIST: "Backend._BackendPlugin Backend._plugins _unregister_process_group",
         f"{_DIST}._new_process_group_helper()": "backend backend_options device_id group_rank",
+        "torch.distributed.ProcessGroupGloo": "_Options _Options._devices create_device",
+        f"{_DIST}.ProcessGroup": "_register_backend",
     },
     # The recovery of process groups and DDP models.
     "elastic": {
-        _C10D: "BuiltinCommHookType HashStore Store TCPStore",
+        _C10D: "HashStore Store TCPStore",
         f"{_C10D}.Reducer": """
             _push_all_rebuilt_params _rebuild_buckets _set_static_graph _update_process_group""",
         _DIST: "_world.group_count",

@@ -9,22 +9,26 @@ PyTorch versions: all.
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import functools
 import importlib
 import inspect
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from hora.config.env_vars import REPLACE_GLOO, first_invalid_variable, get_value
 from hora.errors import UsageError
+from hora.torch_patches.gloo_constructor import Construction, patch_gloo_constructor
+from hora.torch_patches.group_methods import patch_register_backend
 
 # This module is imported while ``import torch`` is still running.
 _c10d: Any = importlib.import_module("torch.distributed.distributed_c10d")
 
 _PLUGIN = "hora_for_gloo"
+_IN_USE = f"torch.distributed uses hora in place of Gloo ({REPLACE_GLOO}=1)"
 _is_in_torch = contextvars.ContextVar("is_in_torch", default=False)  # PyTorch is creating a group
 
 
@@ -33,7 +37,12 @@ class _StayOnGloo(Exception):
 
     def __init__(self, reason: str, is_logged_here: bool) -> None:
         super().__init__(reason)
-        self.is_logged_here = is_logged_here
+        self._is_logged_here = is_logged_here
+
+    def log(self) -> None:
+        """Logs the reason, unless another rank does."""
+        if self._is_logged_here:
+            _log_once(f"a process group stays on Gloo because {self}")
 
 
 @functools.cache
@@ -56,7 +65,8 @@ def install() -> None:
     )
     _c10d._new_process_group_helper = create
     if _c10d.is_gloo_available():
-        _log_direct_construction(_c10d.ProcessGroupGloo)
+        patch_gloo_constructor(_c10d, _serve_construction)
+        patch_register_backend()
 
 
 def replaces_all_of(backend: str | None) -> bool:
@@ -88,15 +98,14 @@ class _GroupRequest:
         try:
             group, store = self._create_in_torch(**changes)
         except _StayOnGloo as error:
-            if error.is_logged_here:
-                _log_once(f"a process group stays on Gloo because {error}")
+            error.log()
         else:
             if group is self._group:  # false on non-members, and if PyTorch reuses a group
                 _c10d._world.pg_map[group] = (self._arguments["backend"], store)
                 _c10d._world.pg_backend_config[group] = str(self._config)
             is_world = not _c10d.is_initialized()
             if (self._arguments["group_rank"] if is_world else _c10d.get_rank()) == 0:
-                _log_once(f"torch.distributed uses hora in place of Gloo ({REPLACE_GLOO}=1)")
+                _log_once(_IN_USE)
             return group, store
         return self._create_in_torch()
 
@@ -107,24 +116,16 @@ class _GroupRequest:
         """
         if reason := self._unsupported_feature():
             raise _StayOnGloo(reason, is_logged_here=options.group_rank == 0)
-        try:
-            factory = importlib.import_module("hora.torch.distributed.factory")
-            peers = importlib.import_module("hora.torch.distributed.gloo_peers")
-        except (ImportError, UsageError) as error:
-            raise _StayOnGloo(f"hora cannot be loaded: {error}", is_logged_here=True) from error
-        is_elastic = factory.group_override is not None
-        is_formed_later = is_elastic or self._arguments.get("enable_reconfigure", False)
-        if is_formed_later:
-            replacement = factory.GlooReplacement(self._gloo_devices, self._create_other_backends())
-            self._group = factory.join(options, replacement)
-        else:
-            try:
+        with _joining(options.group_rank) as factory:
+            is_elastic = factory.group_override is not None
+            if is_elastic or self._arguments.get("enable_reconfigure", False):  # formed later
+                others = self._create_other_backends()
+                replacement = factory.GlooReplacement(self._gloo_devices, others)
+                self._group = factory.join(options, replacement)
+            else:
                 self._group = factory.join_in_place_of_gloo(
                     options, self._gloo_devices, self._create_other_backends
                 )
-            except peers.Declined as error:
-                is_logged_here = options.group_rank == 0 or isinstance(error, peers.MemberUsesGloo)
-                raise _StayOnGloo(str(error), is_logged_here) from None
         self._group.bound_device_id = self._arguments.get("device_id")
         return self._group
 
@@ -168,19 +169,37 @@ def _is_enabled() -> bool:
     return is_enabled
 
 
-def _log_direct_construction(gloo_class: Any) -> None:
-    """Logs when the program calls ``ProcessGroupGloo`` itself, as RPC and vLLM do.
+def _serve_construction(construction: Construction) -> Any:
+    """Returns hora's backend for a program's call of ``ProcessGroupGloo``, or None for Gloo."""
+    if _is_in_torch.get() or not _is_enabled():
+        return None
+    try:
+        if getattr(construction.options, "enable_reconfigure", False):
+            reason = "hora cannot reconfigure a group that was created as ProcessGroupGloo(…)"
+            raise _StayOnGloo(reason, is_logged_here=construction.rank == 0)
+        with _joining(construction.rank) as factory:
+            backend = factory.construct_in_place_of_gloo(construction)
+    except _StayOnGloo as error:
+        error.log()
+        return None
+    if construction.rank == 0:
+        _log_once(_IN_USE)
+    return backend
 
-    Such a program needs a C++ backend object, which hora does not have.
-    """
-    initialize = gloo_class.__init__
 
-    def initialize_and_log(self: Any, *args: Any, **kwargs: Any) -> None:
-        initialize(self, *args, **kwargs)
-        if not _is_in_torch.get() and self.rank() == 0 and _is_enabled():
-            _log_once("a process group stays on Gloo because it was created as ProcessGroupGloo(…)")
-
-    gloo_class.__init__ = initialize_and_log
+@contextlib.contextmanager
+def _joining(rank: int) -> Iterator[Any]:
+    """Yields hora's factory of groups. Raises ``_StayOnGloo`` if it cannot serve the group."""
+    try:
+        factory = importlib.import_module("hora.torch.distributed.factory")
+        peers = importlib.import_module("hora.torch.distributed.gloo_peers")
+    except (ImportError, UsageError) as error:
+        raise _StayOnGloo(f"hora cannot be loaded: {error}", is_logged_here=True) from error
+    try:
+        yield factory
+    except peers.Declined as error:
+        is_logged_here = rank == 0 or isinstance(error, peers.MemberUsesGloo)
+        raise _StayOnGloo(str(error), is_logged_here) from None
 
 
 @functools.cache

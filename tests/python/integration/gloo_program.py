@@ -90,7 +90,7 @@ if RANK < 2:
 direct = dist.ProcessGroupGloo(dist.FileStore(str(FOLDER / "direct")), RANK, 3, TIMEOUT)
 total = torch.tensor([RANK + 1.0])
 direct.allreduce([total]).wait()
-observed["direct"] = {"sum": total.item(), "is_gloo": isinstance(direct, dist.ProcessGroupGloo)}
+observed["direct"] = {"sum": total.item(), "class": type(direct).__name__}
 
 cuda_only = dist.new_group(backend="cuda:gloo")
 observed["cuda:gloo"] = {"class": type(cuda_only._get_backend(torch.device("cuda"))).__name__}
@@ -103,6 +103,9 @@ dist.init_process_group("gloo", store=store, rank=RANK, world_size=3, timeout=TI
 for case, without_switch in (("rank 0 on Gloo", 0), ("rank 2 on Gloo", 2)):
     os.environ["HORA_REPLACE_GLOO"] = "0" if without_switch == RANK else "1"
     observe(case, dist.new_group(timeout=TIMEOUT))
+direct = dist.ProcessGroupGloo(dist.PrefixStore("direct", store), RANK, 3, TIMEOUT)
+direct.allreduce([total]).wait()
+observed["direct, rank 2 on Gloo"] = {"sum": total.item(), "class": type(direct).__name__}
 os.environ["HORA_REPLACE_GLOO"] = "1"
 
 with mock.patch("hora.membership.rendezvous.rendezvous.__version__", f"{min(RANK, 1)}.0"):

@@ -81,6 +81,11 @@ def test_hora_serves_the_cpu_half_and_leaves_the_cuda_backend_untouched(job):
     assert "mixed" not in job[0][2]
 
 
+def test_hora_serves_a_backend_that_the_program_constructs(job):
+    for observed in job[0]:
+        assert observed["direct"] == {"sum": 6, "class": "GlooBackend"}
+
+
 def test_rank_0_logs_one_line(job):
     (line,) = (line for line in job[1].splitlines() if IN_USE in line)
     assert line.startswith("[0]")
@@ -89,9 +94,8 @@ def test_rank_0_logs_one_line(job):
 def test_groups_that_hora_cannot_serve_stay_on_gloo_with_a_reason(job):
     ranks, log = job
     for observed in ranks:
-        assert observed["direct"] == {"sum": 6, "is_gloo": True}
+        assert observed["direct, rank 2 on Gloo"] == {"sum": 18, "class": "ProcessGroupGloo"}
         assert observed["cuda:gloo"] == {"class": "ProcessGroupGloo"}
-    assert log.count(f"{STAYS} it was created as ProcessGroupGloo") == 1
     assert log.count(f'{STAYS} its backend "cuda:gloo" does not use Gloo for CPU tensors') == 1
 
 
@@ -194,6 +198,48 @@ def test_data_plane_defaults_to_auth_only_in_groups_that_replace_gloo(on_two_hos
     assert "HORA_DATA_PLANE=auth, rank 0 on h1 with tls" in named_hora
 
 
+_IN_A_CONTAINER = """
+import datetime, os, socket, sys, torch, torch.distributed as dist
+
+folder, rank, address = sys.argv[1], int(sys.argv[2]), sys.argv[3]
+resolve = socket.getaddrinfo
+
+
+def resolve_own_name(host, *args, **kwargs):
+    return resolve(address if host == f"container{rank}" else host, *args, **kwargs)
+
+
+def add_up(group):
+    total = torch.ones(100_000)
+    group.allreduce([total]).wait()
+    print(type(group).__name__, int(total.min()))
+
+
+timeout = datetime.timedelta(seconds=60)
+socket.gethostname = lambda: f"container{rank}"
+# No name resolves, so the devices must select the interface.
+for name, device in (("interface", "eth0"), ("hostname", address)):
+    options = dist.ProcessGroupGloo._Options()
+    options._timeout = timeout
+    options._devices = [dist.ProcessGroupGloo.create_device(**{name: device})]
+    add_up(dist.ProcessGroupGloo(dist.FileStore(f"{folder}/{name}"), rank, 2, options))
+socket.getaddrinfo = resolve_own_name
+dist.init_process_group("gloo", f"file://{folder}/world", timeout, 2, rank)
+add_up(dist.group.WORLD)
+"""
+
+
+def test_hosts_that_cannot_resolve_each_other_meet_through_a_file(two, tmp_path):
+    environ = {"HORA_REPLACE_GLOO": "1", "GLOO_SOCKET_IFNAME": "", "OMP_NUM_THREADS": "1"}
+    command = [sys.executable, "-c", _IN_A_CONTAINER, str(tmp_path)]
+    ranks = [
+        two.start(host, [*command, str(rank), two.address(host)], environ)
+        for rank, host in enumerate(("h1", "h2"))
+    ]
+    for printed, log in [rank.communicate(timeout=DEADLINE_S) for rank in ranks]:
+        assert printed.splitlines() == ["GlooBackend 2", "GlooBackend 2", "HoraProcessGroup 2"], log
+
+
 _ONE_RANK = """
 import os, sys, torch, torch.distributed as dist
 
@@ -222,7 +268,8 @@ print(dist.group.WORLD.name(), dist.group.WORLD._get_sequence_number_for_group()
 c10d = dist.distributed_c10d
 for function in (c10d._new_process_group_helper, c10d.monitored_barrier, c10d.batch_isend_irecv):
     print(function.__code__.co_filename)
-print(dist.ProcessGroupGloo.__init__.__name__, "hora._core" in sys.modules)
+print(type(dist.ProcessGroupGloo.__new__), type(dist.ProcessGroup._register_backend))
+print("hora._core" in sys.modules)
 """
     installed, log = run_one_rank(text, HORA_REPLACE_GLOO="")
     assert installed == run_one_rank(text, TORCH_DEVICE_BACKEND_AUTOLOAD="0")[0]

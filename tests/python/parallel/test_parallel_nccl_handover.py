@@ -268,7 +268,7 @@ def mixed():
 
 def test_mixed_group_leaves_the_cuda_backend_untouched(cuda, mixed):
     backend = mixed.device_group._get_backend(CUDA)
-    assert mixed._get_backend(CUDA) is backend and mixed._get_backend(CPU) is mixed
+    assert mixed._get_backend(CUDA) is backend and mixed._get_backend(CPU).name() == "gloo"
     assert dist.ProcessGroup._get_backend(mixed, CUDA) is backend  # as PyTorch's C++ sees it
     assert [device.type for device in mixed._device_types] == ["cpu", "cuda"]
     assert mixed.name() == "nccl"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import torch
@@ -42,6 +44,15 @@ _FORMS = {
     "scatter": _Form(c10d.ScatterOptions, _SCATTERED, _ROOT),
     "barrier": _Form(c10d.BarrierOptions, {}),
 }
+# The methods that take tensors, under the names of all supported PyTorch versions.
+TENSOR_METHODS = (
+    "allreduce", "allreduce_coalesced", "reduce", "broadcast", "gather", "gather_single",
+    "gather_into_tensor", "scatter", "allgather", "allgather_coalesced", "all_gather_single",
+    "_allgather_base", "all_gather_single_coalesced", "allgather_into_tensor_coalesced",
+    "reduce_scatter", "reduce_scatter_single", "_reduce_scatter_base",
+    "reduce_scatter_single_coalesced", "reduce_scatter_tensor_coalesced", "alltoall",
+    "all_to_all_single", "alltoall_base", "send", "recv", "recv_anysource",
+)  # fmt: skip
 _SEQUENCES = (list, tuple)
 _FIELDS = {"op": "reduceOp", "root": "rootRank", "timeout": "timeout"}
 # PyTorch's overloads use several keywords for the same operand.
@@ -84,6 +95,15 @@ def tensors_in(operand: Any) -> list[torch.Tensor]:
     return list(operand)
 
 
+def first_tensor(arguments: Iterable[Any]) -> torch.Tensor | None:
+    """Returns the first tensor in the arguments of any overload, or None."""
+    for argument in arguments:
+        found = first_tensor(argument) if isinstance(argument, _SEQUENCES) else argument
+        if isinstance(found, torch.Tensor):
+            return found
+    return None
+
+
 def outputs_of(method: str, arguments: tuple[Any, ...]) -> list[torch.Tensor]:
     """Returns the tensors that a call in the long form writes."""
     return [] if method == "barrier" else tensors_in(arguments[0])
@@ -93,6 +113,23 @@ def inputs_of(method: str, arguments: tuple[Any, ...]) -> list[torch.Tensor]:
     """Returns the tensors that a call in the long form reads."""
     has_input = method in _FORMS and "input" in _FORMS[method].operands
     return tensors_in(arguments[1]) if has_input else outputs_of(method, arguments)
+
+
+def gloo_value(method: str, outputs: list[torch.Tensor], size: int) -> list[Any]:
+    """Arranges the ``outputs`` of a call on ``size`` ranks like the value of Gloo's future."""
+    if method == "all_gather_single" and outputs[0].dim() > 0:
+        return list(outputs[0].detach().chunk(size))
+    if method == "all_gather_single_coalesced" and all(output.dim() > 0 for output in outputs):
+        chunks = [output.detach().chunk(size) for output in outputs]
+        lists = [list(of_rank) for of_rank in zip(*chunks, strict=False)]
+    elif method in ("allgather", "allgather_coalesced") and outputs:
+        # An allgather of n inputs has n lists of n * size outputs.
+        count = math.isqrt(len(outputs) // size) if method == "allgather" else size
+        length = len(outputs) // count
+        lists = [outputs[begin : begin + length] for begin in range(0, len(outputs), length)]
+    else:
+        return outputs
+    return lists[0] if len(lists) == 1 else lists
 
 
 def _nested(operand: Any, depth: int) -> Any:

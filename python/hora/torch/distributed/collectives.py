@@ -9,8 +9,11 @@ Methods that PyTorch 2.13 renamed exist under both names.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
+import weakref
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -18,11 +21,12 @@ import torch
 from torch._C._distributed_c10d import (
     Backend,
     ErrorType,
+    PrefixStore,
     _allow_inflight_collective_as_graph_input,
 )
 
 from hora import _core
-from hora.errors import MismatchError, UsageError
+from hora.errors import HoraError, MismatchError, ShutDownError, UsageError
 from hora.torch.distributed import flight_recorder
 from hora.torch.distributed.call_forms import long_form
 from hora.torch.distributed.communicator import Communicator, GroupSpec
@@ -46,12 +50,15 @@ from hora.torch.distributed.work import (
 )
 from hora.torch.operations.profiling import profiling
 from hora.torch.operations.submission import Options, start_group_in_place
+from hora.torch_patches.ddp_builtin_hook import patch_builtin_hook
 from hora.torch_patches.ddp_reducer import patch_reducer
 from hora.torch_patches.dynamo import never_compile_methods
 from hora.torch_patches.functional_ops import register_kernels
 
 Tensors = list[torch.Tensor]
 _MESSAGES = frozenset(("send", "recv", "recv_anysource"))
+# Nothing tells a rank that the others have exited instead of using a destroyed group.
+_RECONNECT_TIMEOUT_S = 60.0
 
 
 class Collectives:
@@ -61,6 +68,7 @@ class Collectives:
     size: Callable[[], int]
     _communicator: Communicator | None = None  # None until the group has formed
     _job_holder: Communicator | None = None  # set while the default group is aborted
+    _reconnects = False  # the group is shut down, and its next operation connects it again
 
     def _connect(self, spec: GroupSpec) -> None:
         """Blocks until all ranks have joined. Raises ``HoraError`` on failure."""
@@ -74,7 +82,10 @@ class Collectives:
         self._spec = spec
         self.number = number
         prefers_inline = self._communicator is not None and not self._communicator.can_overlap()
-        self._completions = CompletionThread(prefers_inline=prefers_inline)
+        self._completions = CompletionThread(
+            prefers_inline=prefers_inline, gloo_size=spec.size if spec.backend == "gloo" else None
+        )
+        weakref.finalize(self, self._completions.stop).atexit = False
         self._done = CompletedWork(self._completions, [])
         self._calls = _core.GroupCalls(
             number,
@@ -91,6 +102,7 @@ class Collectives:
         flight_recorder.add_group(number, self)
         register_kernels()
         patch_reducer(Work)
+        patch_builtin_hook()
         group_class: type = type(self)
         never_compile_methods(group_class, EngineWork, CombinedWork, CompletedWork, HandleWork)
 
@@ -107,8 +119,21 @@ class Collectives:
 
     @property
     def options(self) -> Backend.Options:
-        """The options for creating another group like this one."""
-        return Backend.Options("hora", timedelta(seconds=self._spec.timeout_s))
+        """The default options of a split. As on Gloo, a change does not affect this group."""
+        options: Backend.Options = self._options
+        return options
+
+    @functools.cached_property
+    def _options(self) -> Any:
+        spec = self._spec
+        dist: Any = torch.distributed
+        is_gloo = spec.backend == "gloo"
+        options: Any = dist.ProcessGroupGloo._Options() if is_gloo else Backend.Options("hora")
+        options._timeout = timedelta(seconds=spec.timeout_s)
+        options.group_name = getattr(self, "group_name", "")
+        if self is not dist.group.WORLD:
+            options.global_ranks_in_group = list(spec.ranks)
+        return options
 
     supports_splitting = True
     # Features that only NCCL has.
@@ -137,15 +162,45 @@ class Collectives:
     def set_timeout(self, timeout: timedelta) -> None:
         """Sets the timeout of operations started from now on. Call this on every rank."""
         self._spec.timeout_s = timeout.total_seconds()
+        self._options._timeout = timeout
         self._calls.set_p2p_timeout(self._spec.timeout_s)
-        if self._communicator is not None:
+        if self._communicator is not None and not self._reconnects:
             self._communicator.apply_timeout()
+
+    def _set_default_timeout(self, timeout: timedelta) -> None:
+        self.set_timeout(timeout)
 
     def shutdown(self) -> None:
         """Leaves the group. Called by ``destroy_process_group``.
 
         Raises ``MismatchError`` if the ranks disagree on a call that has already returned.
+        Gloo's groups work for as long as the program holds them, so the next operation of a group
+        that replaces one connects it again.
         """
+        if self._spec.backend == "gloo" and self._spec.lineage is not None:
+            self._reconnects, self._call = True, lambda *_: None  # calls take the Python path
+        self._leave()
+
+    def _reconnect(self) -> None:
+        """Forms the group again through its store, which the group has kept open."""
+        old = self._spec
+        timeout_s = min(old.timeout_s, _RECONNECT_TIMEOUT_S)
+        lineage = old.lineage and old.lineage._replace(job=None)
+        spec = replace(
+            old, store=PrefixStore("reconnected", old.store), timeout_s=timeout_s, lineage=lineage
+        )
+        try:
+            self._connect(spec)
+        except HoraError as error:
+            raise ShutDownError(
+                f"rank {old.ranks[old.rank]} uses a process group after destroy_process_group, "
+                f"which works only if all its ranks do so within {timeout_s:g} s. Destroy the "
+                f"group later, or evaluate the module of a DDP model directly. Cause: {error}"
+            ) from error
+        self._reconnects = False
+        self.set_timeout(timedelta(seconds=old.timeout_s))
+
+    def _leave(self) -> None:
         self._job_holder = None
         try:
             if self._communicator is not None:
@@ -165,7 +220,8 @@ class Collectives:
             if holder is None and self is world:
                 holder = self._communicator.hold_job()
         with contextlib.suppress(MismatchError):  # the engine has logged it
-            self.shutdown()
+            self._leave()
+        self._reconnects, self._call = False, self._calls.call
         self._job_holder = holder
 
     # --- Collectives -----------------------------------------------------------------------------
@@ -342,6 +398,8 @@ class Collectives:
         if (is_traced() or needs_dispatcher(())) and can_call_operator(self):
             call_operator(self, "monitored_barrier", (timeout, wait_all_ranks))
             return
+        if self._reconnects:
+            self._reconnect()
         monitored_barrier(self._p2p, self._spec, timeout.total_seconds(), wait_all_ranks)
 
     # --- Shared code -----------------------------------------------------------------------------
@@ -362,6 +420,8 @@ class Collectives:
         if (is_traced() or needs_dispatcher(arguments)) and can_call_operator(self):
             traced: Work = call_operator(self, method, arguments)  # or a tracer's stand-in
             return traced
+        if self._reconnects:
+            self._reconnect()
         end_event = begin_event(self._spec.backend, method, arguments) if profiling() else None
         work = self._call(method, arguments) or self._stage(method, arguments)
         if work is self._done:
@@ -388,7 +448,7 @@ class Collectives:
         if self._coalesced is not None:
             self._coalesced.append(work)
         if _allow_inflight_collective_as_graph_input():
-            work.register(work.result())
+            work.register(work._outputs)
         return work
 
 

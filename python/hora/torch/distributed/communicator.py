@@ -55,6 +55,7 @@ class GroupSpec:
     defaults: Mapping[str, str] = field(default_factory=dict)  # for unset HORA_ variables
     check: Callable[[], None] | None = None  # polled during the rendezvous; raises to cancel it
     lineage: Lineage | None = None  # None if the members may change; each rendezvous is then new
+    interfaces: tuple[str, ...] = ()  # names or addresses; they replace GLOO_SOCKET_IFNAME
     # Holds the result of ``rendezvous_in_place_of_gloo`` until this spec or a copy uses it.
     unused_rendezvous: list[tuple[Bootstrap, Rendezvous | None]] = field(default_factory=list)
 
@@ -263,7 +264,7 @@ def _rendezvous(spec: GroupSpec, may_use_gloo: bool = False) -> tuple[Bootstrap,
         return spec.unused_rendezvous.pop()
     if spec.size == 1:
         return single_rank_bootstrap("c10d"), None
-    environ = group_environ(spec.store, spec.rank, spec.size)
+    environ = group_environ(spec.store, spec.rank, spec.size, spec.interfaces)
     detectors: list[GlooDetector] = []
     check = spec.check  # the spec will refer to the store, and a cycle would keep both alive
 
@@ -307,14 +308,16 @@ def _abandoning_on_error(rendezvous: Rendezvous | None) -> Iterator[None]:
         raise
 
 
-def group_environ(store: Any, rank: int, size: int) -> Mapping[str, str]:
+def group_environ(
+    store: Any, rank: int, size: int, interfaces: Sequence[str] = ()
+) -> Mapping[str, str]:
     """Returns torchrun's variables for a group, and Gloo's choice of network interface."""
     environ = dict(os.environ, RANK=str(rank), WORLD_SIZE=str(size))
     for name in (RUN_ID, NUM_NODES):  # the members may come from different launchers
         environ.pop(name, None)
     environ["MASTER_ADDR"] = getattr(innermost_store(store), "host", "")
-    if interfaces := environ.get("GLOO_SOCKET_IFNAME"):
-        environ.setdefault("HORA_NETWORK_INTERFACES", interfaces)
+    if chosen := ",".join(interfaces) or environ.get("GLOO_SOCKET_IFNAME"):
+        environ.setdefault("HORA_NETWORK_INTERFACES", chosen)
     return environ
 
 

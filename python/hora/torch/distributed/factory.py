@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import DebugLevel, get_debug_level
 
 from hora.membership.detect import session
+from hora.membership.store import resolve
 from hora.torch.distributed.backend import backend_class
 from hora.torch.distributed.c10d_functions import patch_torch_distributed
 from hora.torch.distributed.collectives import Collectives
@@ -21,10 +22,12 @@ from hora.torch.distributed.communicator import (
     Lineage,
     rendezvous_in_place_of_gloo,
 )
+from hora.torch.distributed.gloo_backend import GlooBackend
 from hora.torch.distributed.mixed_group import MixedProcessGroup
 from hora.torch.distributed.nccl_group import NcclProcessGroup
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
+from hora.torch_patches.gloo_constructor import Construction
 
 # Creates the groups of an elastic job, or returns None for a group that cannot be recovered.
 group_override: Callable[[GroupSpec], HoraProcessGroup | None] | None = None
@@ -67,6 +70,29 @@ def join_in_place_of_gloo(
     spec = _group_spec(options, GlooReplacement(devices))
     with rendezvous_in_place_of_gloo(spec):
         return _create_group(spec, options, GlooReplacement(devices, create_other_devices()))
+
+
+def construct_in_place_of_gloo(construction: Construction) -> Any:
+    """Returns the backend for a program's own call of ``ProcessGroupGloo``.
+
+    Blocks until all ranks have joined. Raises ``Declined`` like ``join_in_place_of_gloo``.
+    """
+    interfaces = (each.interface or resolve(each.hostname) for each in construction.devices)
+    spec = GroupSpec(  # has no key, because the members may belong to several horarun jobs
+        rank=construction.rank,
+        ranks=tuple(range(construction.size)),
+        store=construction.store,
+        timeout_s=construction.options._timeout.total_seconds(),
+        backend="gloo",
+        defaults=_gloo_defaults(),
+        lineage=Lineage("ProcessGroupGloo", None),
+        interfaces=tuple(dict.fromkeys(interfaces)),
+    )
+    patch_torch_distributed()
+    with rendezvous_in_place_of_gloo(spec):
+        group = HoraProcessGroup(spec)
+    group._options = construction.options
+    return GlooBackend(group)
 
 
 def _group_spec(options: Any, more: Any) -> GroupSpec:

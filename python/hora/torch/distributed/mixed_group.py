@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -17,18 +17,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from hora.torch.distributed.call_forms import TENSOR_METHODS, first_tensor
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.process_group import HoraProcessGroup
 
-# The methods that take tensors, under the names of all supported PyTorch versions.
-_OPERATIONS = (
-    "allreduce", "allreduce_coalesced", "reduce", "broadcast", "gather", "gather_single",
-    "gather_into_tensor", "scatter", "allgather", "allgather_coalesced", "all_gather_single",
-    "_allgather_base", "all_gather_single_coalesced", "allgather_into_tensor_coalesced",
-    "reduce_scatter", "reduce_scatter_single", "_reduce_scatter_base",
-    "reduce_scatter_single_coalesced", "reduce_scatter_tensor_coalesced", "alltoall",
-    "all_to_all_single", "alltoall_base", "send", "recv", "recv_anysource",
-)  # fmt: skip
 # The methods that PyTorch's group forwards to its default backend, which is the accelerator's.
 _DEFAULT_BACKEND_METHODS = (
     "_has_hooks", "_register_on_completion_hook", "_wait_for_pending_works",
@@ -41,7 +33,7 @@ class RoutingProcessGroup(HoraProcessGroup):
 
     def device_group_for(self, method: str, arguments: Sequence[Any]) -> Any:
         """Returns the device group if it runs this call of ``method``, or None if hora does."""
-        tensor = _first_tensor(arguments)
+        tensor = first_tensor(arguments)
         return None if tensor is None or tensor.is_cpu else self._route(method, tensor, arguments)
 
     def _route(self, method: str, tensor: torch.Tensor, arguments: Sequence[Any]) -> Any:
@@ -64,10 +56,10 @@ class RoutingProcessGroup(HoraProcessGroup):
             self._register_backend(device, _backend_type(backend.name()), backend)
 
     def get_backend(self, device: torch.device | str) -> Any:
-        """Returns the backend for ``device``: the device group's, or this group itself."""
+        """Returns the backend for ``device``: the device group's, or hora's."""
         if self._is_forwarded(device):
             return self.device_group._get_backend(torch.device(device))
-        return self
+        return super().get_backend(device)
 
     def _start_coalescing(self, device: torch.device) -> None:
         group: Any = self._route_device(device) or super()
@@ -208,14 +200,6 @@ def _backend_type(name: str) -> Any:
     return dist.Backend.backend_type_map.get(name, dist.ProcessGroup.BackendType.CUSTOM)
 
 
-def _first_tensor(arguments: Iterable[Any]) -> torch.Tensor | None:
-    for argument in arguments:
-        found = _first_tensor(argument) if isinstance(argument, (list, tuple)) else argument
-        if isinstance(found, torch.Tensor):
-            return found
-    return None
-
-
 def _routed(method: str) -> Callable[..., Any]:
     """Returns a method that calls hora or the device group, depending on its tensors."""
     on_hora = getattr(HoraProcessGroup, method)
@@ -237,7 +221,7 @@ def _forwarded(method: str) -> Callable[..., Any]:
     return call
 
 
-for _method in _OPERATIONS:
+for _method in TENSOR_METHODS:
     setattr(RoutingProcessGroup, _method, _routed(_method))
 for _method in _DEFAULT_BACKEND_METHODS:
     setattr(MixedProcessGroup, _method, _forwarded(_method))

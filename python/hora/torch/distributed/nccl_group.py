@@ -96,10 +96,12 @@ class NcclProcessGroup(RoutingProcessGroup):
         return group
 
     def get_backend(self, device: torch.device | str) -> Any:
-        """Returns NCCL's backend once the group has selected it for ``device``, else the group."""
+        """Returns NCCL's backend once the group has selected it for ``device``, else hora's."""
         # PyTorch would split the NCCL communicator of a bound group on the non-members of each new
         # group, and these would wait for the members, which create a communicator of their own.
-        return super().get_backend(device) if self.bound_device_id is None else self
+        if self.bound_device_id is None:
+            return super().get_backend(device)
+        return HoraProcessGroup.get_backend(self, device)
 
     def eager_connect_single_device(self, device: torch.device) -> None:
         """Selects the backend and connects NCCL. PyTorch calls this for ``device_id=``."""

@@ -34,7 +34,7 @@ class PointToPoint:
             # The copy from a GPU waits for the current stream.
             buffer = _host_buffer("send", tensor).copy_(tensor.detach())
             work = _checked("send", tensor, self._call("send", ([buffer], to, tag)))
-            work.result()[:] = [tensor]
+            work._outputs = [tensor]
         return work
 
     def receive(self, tensor: torch.Tensor, source: int, tag: int) -> Work:

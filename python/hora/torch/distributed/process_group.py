@@ -7,12 +7,13 @@ from datetime import timedelta
 from typing import Any, NoReturn
 
 import torch
-from torch._C._distributed_c10d import Backend, PrefixStore
+from torch._C._distributed_c10d import PrefixStore
 from torch.distributed import ProcessGroup
 
 from hora.errors import UsageError
 from hora.torch.distributed.collectives import Collectives
 from hora.torch.distributed.communicator import GroupSpec
+from hora.torch.distributed.gloo_backend import GlooBackend
 from hora.torch.distributed.tracing import OperatorSupport
 
 # Typed as Any because the base methods have overloads that only C++ and old scripts use.
@@ -54,11 +55,6 @@ class HoraProcessGroup(Collectives, OperatorSupport, _Base):  # type: ignore[mis
         return self.name()
 
     @property
-    def options(self) -> Backend.Options:
-        """The options for creating another group like this one."""
-        return Backend.Options(self._spec.backend, timedelta(seconds=self._spec.timeout_s))
-
-    @property
     def _device_types(self) -> list[torch.device]:
         return [torch.device(device) for device in self._spec.devices]
 
@@ -86,8 +82,10 @@ class HoraProcessGroup(Collectives, OperatorSupport, _Base):  # type: ignore[mis
         return self._spec.store
 
     def get_backend(self, device: torch.device | str) -> Any:
-        """Returns the backend for ``device``, which is the group itself."""
-        return self
+        """Returns the backend for ``device``: the group itself, or a stand-in for Gloo's."""
+        if (kind := torch.device(device).type) not in self._spec.devices:
+            raise RuntimeError(f"No backend type associated with device type {kind}")  # as PyTorch
+        return GlooBackend.of(self) if self._spec.backend == "gloo" else self
 
     def _get_backend(self, device: torch.device | str) -> Any:
         return self.get_backend(device)

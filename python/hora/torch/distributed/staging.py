@@ -196,6 +196,7 @@ class StagedCall:
             )
         if (op := op_of(self._opts)) != ReduceOp.SUM:
             raise UsageError(f"all_reduce: sparse tensors support only SUM, not {op.name}")
+        self._check_alike(tensors)
         local = combine(op, tensors).coalesce()
         dtype, shape, dims = local.dtype, local.shape, local.sparse_dim()
         self._signature = f"all_reduce(sparse {dtype}{list(shape)}, sparse_dim={dims})"
@@ -224,6 +225,7 @@ class StagedCall:
         tensors, index = self._outputs, self._opts.rootTensor
         if len(tensors) == 1:
             return None
+        self._check_alike(tensors)
         if not 0 <= index < len(tensors):
             raise UsageError(f"broadcast: invalid root tensor {index} of {len(tensors)} tensors")
         buffer = _empty_like(tensors[index]).copy_(tensors[index])
@@ -239,8 +241,11 @@ class StagedCall:
         lists, inputs = self._arguments[:2]
         if len(inputs) == 1:
             return None
+        if not inputs:
+            raise UsageError("all_gather: the list of inputs is empty")
         if all(len(outputs) == self._spec.size for outputs in lists):
             return self._each("allgather", [[outputs] for outputs in lists], [[t] for t in inputs])
+        self._check_alike([*inputs, *self._outputs], compares_shapes=False)
         sizes = [tensor.numel() for tensor in inputs] * self._spec.size
         if any([output.numel() for output in outputs] != sizes for outputs in lists):
             raise UsageError(f"all_gather: each output list needs tensors of {sizes} elements")
@@ -276,7 +281,7 @@ class StagedCall:
             )
         columns = [[list(column)] for column in zip(*outputs, strict=True)]
         work = self._each(method, columns, [[tensor] for tensor in inputs])
-        work.result()[:] = self._outputs  # in the caller's order
+        work._outputs = self._outputs  # in the caller's order
         return work
 
     def _each(self, method: str, outputs: list[Any], inputs: list[Any]) -> Work:
@@ -292,6 +297,15 @@ class StagedCall:
             work = self._calls.call(method, arguments, method, signature, None)
             works.append(work or StagedCall(self._group, method, arguments, signature).start())
         return CombinedWork(self._completions, works)
+
+    def _check_alike(self, tensors: Tensors, compares_shapes: bool = True) -> None:
+        """Rejects tensors that a copy between them would convert silently."""
+        kinds = {f"{each.dtype}{list(each.shape) if compares_shapes else ''}" for each in tensors}
+        if len(kinds) > 1:
+            raise UsageError(
+                f"{self._name}: the tensors of one call differ ({', '.join(sorted(kinds))}). "
+                "Make a separate call for each kind"
+            )
 
     def _check_whole(self, whole: torch.Tensor, part: torch.Tensor) -> None:
         size = self._spec.size

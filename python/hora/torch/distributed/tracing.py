@@ -31,6 +31,7 @@ from hora.torch.distributed.output_copy import hidden_from_torch
 from hora.torch.operations.tensors import PLAIN_TYPES
 from hora.torch_patches.c10d_operators import register_operator_kernels
 from hora.torch_patches.dynamo import never_compile
+from hora.torch_patches.group_methods import router_of
 
 # Typed as Any because PyTorch's stubs omit their overloads and ``boxed``.
 _ProcessGroup: Any = c10d.ProcessGroup
@@ -56,7 +57,7 @@ class OperatorSupport:
 
     def boxed(self) -> Any:
         """Returns the group as an argument for the operators."""
-        _register_kernels()
+        install_operator_kernels()
         return _ProcessGroup.boxed(self)
 
     def device_group_for(self, method: str, arguments: Sequence[Any]) -> Any:
@@ -136,7 +137,7 @@ def _is_async(args: Sequence[Any]) -> bool:
 
 
 @functools.cache
-def _register_kernels() -> object:
+def install_operator_kernels() -> object:
     """Registers the kernels, once. They stay registered while the cache holds the library."""
     return register_operator_kernels(
         {each.name: functools.partial(_kernel, method) for method, each in OPERATORS.items()}
@@ -151,6 +152,8 @@ def _kernel(method: str, keys: torch._C.DispatchKeySet, *arguments: Any) -> Any:
     if isinstance(group, _Converter):
         group.value = arguments[2]
         return _Work().boxed()
+    if (router := router_of(group)) is not None:
+        group = router.group_for(arguments)
     if not isinstance(group, OperatorSupport) or keys.has(_Key.Meta):
         return operator.overload.redispatch(keys & _BACKEND_KEYS, *arguments)
     args = operator.to_method(arguments, _unbox_reduce_op)
@@ -166,7 +169,7 @@ def _kernel(method: str, keys: torch._C.DispatchKeySet, *arguments: Any) -> Any:
         holder = _hold(work)
     if _state.args is not None:
         _state.started = holder, work
-    elif _is_async(args):  # a graph waits with wait_tensor
+    elif _is_async(args) and router is None:  # a graph waits with wait_tensor, unlike C++ code
         work.register(awaited_tensors(arguments))
     return operator.result(arguments, holder.boxed())
 

@@ -16,6 +16,7 @@ from torch._C._distributed_c10d import _register_work
 from hora import _core
 from hora.errors import StallError, WaitTimeoutError
 from hora.torch.distributed import flight_recorder
+from hora.torch.distributed.call_forms import gloo_value, tensors_in
 from hora.torch.distributed.output_copy import OutputCopy
 
 Tensors = list[torch.Tensor]
@@ -127,7 +128,11 @@ class Work(TorchWork):
 
     def result(self) -> Tensors:
         """Returns the output tensors."""
-        return self._outputs
+        return tensors_in(self._future_value())
+
+    def _future_value(self) -> list[Any]:
+        size = self._completions.gloo_size
+        return self._outputs if size is None else gloo_value(self.method, self._outputs, size)
 
     def source_rank(self) -> int:
         """Returns the sender's rank for a receive, or -1."""
@@ -236,7 +241,7 @@ class CombinedWork(Work):
     """A work that completes when all of ``works`` have completed."""
 
     def __init__(self, completions: CompletionThread, works: Sequence[Work]) -> None:
-        super().__init__(completions, [output for work in works for output in work.result()])
+        super().__init__(completions, [output for work in works for output in work._outputs])
         self._works = works
         self._number = max((work._number for work in works), default=0)
 
@@ -256,8 +261,11 @@ class CombinedWork(Work):
 class CompletionThread:
     """Completes works that no caller waits for, on a thread that starts on first use."""
 
-    def __init__(self, *, prefers_inline: bool = False, is_ordered: bool = True) -> None:
+    def __init__(
+        self, *, prefers_inline: bool = False, is_ordered: bool = True, gloo_size: int | None = None
+    ) -> None:
         """Without ``is_ordered`` each work gets a thread, so that none delays another."""
+        self.gloo_size = gloo_size  # the size of a group whose futures have the values of Gloo's
         self.prefers_inline = prefers_inline  # communication cannot overlap with computation
         self.last_error: Exception | None = None  # the last error that was set on a future
         self._is_ordered = is_ordered
@@ -288,7 +296,7 @@ class CompletionThread:
         If the other ranks are ready, the calling thread runs the operation itself: on busy cores,
         waking another thread takes longer than the operation.
         """
-        devices = {str(output.device) for output in work.result() if output.is_cuda}
+        devices = {str(output.device) for output in work._outputs if output.is_cuda}
         promise = self._promises[id(work)] = torch.futures.Future(devices=[*devices])
         # A callback on the completion thread may wait for this future.
         in_callback = threading.current_thread() is self._thread
@@ -313,7 +321,7 @@ class CompletionThread:
                 return False
             work._notify()
             if (promise := self._promises.pop(id(work), None)) is not None:
-                promise.set_result(work.result())
+                promise.set_result(work._future_value())
             return True
 
     def close(self) -> None:
@@ -323,18 +331,24 @@ class CompletionThread:
             self._thread.join()
             self._thread = None
 
+    def stop(self) -> None:
+        """Like ``close``, but does not wait. For a group that is freed without a shutdown."""
+        if self._thread is not None:
+            self._thread = None
+            self._tasks.put(None)
+
     def _completes_quickly(self, work: Work) -> bool:
         if not self._tasks.empty() or self._is_busy:
             return False
-        if any(output.is_cuda for output in work.result()[:1]):
+        if any(output.is_cuda for output in work._outputs[:1]):
             return False  # a staged operation would block the caller until its stream is idle
-        if not self.prefers_inline and sum(map(torch.numel, work.result())) > _MAX_INLINE_NUMEL:
+        if not self.prefers_inline and sum(map(torch.numel, work._outputs)) > _MAX_INLINE_NUMEL:
             return False
         return work.is_done_within(_INLINE_WAIT_S)
 
     def _side_stream(self, work: Work) -> AbstractContextManager[Any]:
         """Selects a stream that may wait for ``work`` without delaying the program's kernels."""
-        outputs = work.result()
+        outputs = work._outputs
         if not outputs or not outputs[0].is_cuda:
             return nullcontext()
         device = outputs[0].device
