@@ -94,16 +94,25 @@ TEST(ClusterSimulation, SameSeedGivesTheSameRun) {
   }
 }
 
-// Ctrl-Z stops all processes at almost the same time.
+// Ctrl-Z stops all processes for longer than the timeouts. It reaches one host late.
 TEST(ClusterSimulation, TimeOfAStoppedObserverDoesNotCount) {
   RunSeeds(30, [](Scheduler& scheduler) {
-    SimulatedJob job(scheduler, {{"HORA_HEARTBEAT_SECONDS", "2"}}, /*min_hosts=*/2);
+    SimulatedJob job(scheduler,
+                     {{"HORA_HEARTBEAT_SECONDS", "5"}, {"HORA_STALL_ABORT_SECONDS", "10"}},
+                     /*min_hosts=*/2);
     job.StartGeneration(job.Select(), job.Training(2 * kSteps), /*is_last=*/true);
     job.AwaitSteps(*job.Select().back(), scheduler.random().Between(1, kSteps));
-    for (Worker* const worker : job.Select()) {
-      job.Pause(worker->process, seconds(20) + scheduler.RandomDuration({}, seconds(1)) / 4);
+    const int late_host = scheduler.random().Below(job.hosts());
+    const TimePoint end = scheduler.now() + seconds(30);
+    for (const bool is_late : {false, true}) {
+      for (Worker* const worker : job.Select()) {
+        if ((worker->process.host == late_host) != is_late) continue;
+        const Duration jitter = scheduler.RandomDuration({}, std::chrono::milliseconds(250));
+        job.Pause(worker->process, end + jitter - scheduler.now());
+      }
+      scheduler.Sleep(scheduler.RandomDuration({}, seconds(2)));
     }
-    job.ExpectSuccess(job.Select(), /*generation=*/0, seconds(30));
+    job.ExpectSuccess(job.Select(), /*generation=*/0, seconds(40));
   });
 }
 

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/stop_detection.h"
 #include "hora/net/socket/network_interface.h"
 #include "hora/net/socket/tcp_socket.h"
 
@@ -18,6 +19,7 @@ namespace {
 constexpr Duration kMinDialPause = std::chrono::milliseconds(2);  // between two attempts
 constexpr Duration kMaxDialPause = std::chrono::seconds(1);
 constexpr Duration kSynTimeout = std::chrono::seconds(3);  // long enough to retransmit a lost SYN
+constexpr Duration kStopCheckInterval = std::chrono::seconds(1);
 constexpr std::uint64_t kAcceptorEvent = ~std::uint64_t{0};
 
 tl::unexpected<Status> Retry(std::string reason) {
@@ -97,7 +99,9 @@ void Connector::CancelDial(const ConnectionKey& key) {
 TimePoint Connector::deadline() const {
   TimePoint earliest = TimePoint::max();
   for (const auto& acceptor : acceptors_) earliest = std::min(earliest, acceptor->deadline());
-  for (const auto& [key, dial] : dials_) earliest = std::min({earliest, dial.timer, dial.deadline});
+  for (const auto& [key, dial] : dials_) {
+    earliest = std::min({earliest, dial.timer, dial.deadline, dial.check_at});
+  }
   return earliest;
 }
 
@@ -105,6 +109,10 @@ Connector::Results Connector::Poll() {
   Results results;
   // Timers are compared with the time before the events, so that a slow round causes no timeout.
   const TimePoint now = Now();
+  for (auto& [key, dial] : dials_) {
+    if (WasStopped(dial.check_at, now)) dial.deadline += now - dial.check_at;
+    dial.check_at = now + kStopCheckInterval;
+  }
   std::vector<epoll_event> events(dials_.size() + acceptors_.size());
   const int count = epoll_wait(epoll_.get(), events.data(), static_cast<int>(events.size()), 0);
   bool has_connections = false;

@@ -86,6 +86,7 @@ class Connector {
     UniqueFd socket{};
     std::optional<Handshake> handshake{};
     std::optional<Channel> channel{};  // waits for the admission
+    TimePoint check_at = Now();        // a much later Poll shows that this process was stopped
   };
 
   Connector(TcpTransportOptions options, UniqueFd epoll);
