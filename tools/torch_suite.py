@@ -36,7 +36,7 @@ from pathlib import Path
 from typing import Any
 
 LIMIT_S = 16  # for one test
-FILE_LIMIT_S = 120  # for one test of --file, which may start new interpreters
+FILE_LIMIT_S = 120  # for one test of --file, which starts its own ranks
 # These tests exit or hang on purpose.
 EXCLUDED = ("test_ddp_has_finalized", "test_monitored_barrier_allreduce_hang")
 _EXPECTS_EARLY_ERROR = "expects the call to reject a wrong size, which hora reports from wait()"
@@ -210,8 +210,11 @@ def _tests_of_file(path: Path) -> Iterator[tuple[str, Any]]:
         parts, folder = [folder.name, *parts], folder.parent
     sys.path.insert(0, str(folder))
     module = importlib.import_module(".".join(parts))
+    # A new interpreter for each rank would take most of the time, and exceed some tests' timeouts.
+    multiprocessing.set_forkserver_preload([module.__name__])
+    server = multiprocessing.get_context("forkserver")
+    vars(importlib.import_module("torch.multiprocessing"))["get_context"] = lambda *_: server
     if harness := sys.modules.get("torch.testing._internal.common_distributed"):
-        # A new interpreter for each rank would take most of the time.
         importlib.import_module("torch._dynamo")
         fork = multiprocessing.get_context("fork").Process
         harness.MultiProcessTestCase._spawn_processes = lambda test: test._start_processes(fork)
