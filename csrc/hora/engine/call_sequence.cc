@@ -1,5 +1,6 @@
 #include "hora/engine/call_sequence.h"
 
+#include <algorithm>
 #include <charconv>
 #include <vector>
 
@@ -21,6 +22,11 @@ const std::string& CallSequence::NameOf(std::uint64_t number) {
 
 std::uint64_t CallSequence::Add(const char* call) {
   const std::uint64_t number = last() + 1;
+  if (number > released_.load(std::memory_order_relaxed) + kNames) {
+    const std::lock_guard lock(mutex_);
+    // Keeps an existing element, which a canceled call with this number has added.
+    displaced_.emplace(number - kNames, calls_[number % kNames].load());
+  }
   calls_[number % kNames].store(call, std::memory_order_relaxed);
   last_.store(number, std::memory_order_release);
   return number;
@@ -31,12 +37,26 @@ void CallSequence::Cancel(std::uint64_t number) {
 }
 
 void CallSequence::Release(std::uint64_t number) {
-  if (number > released_.load(std::memory_order_relaxed)) {
-    released_.store(number, std::memory_order_relaxed);
-  }
+  const std::uint64_t before = released_.load(std::memory_order_relaxed);
+  if (number <= before) return;
+  released_.store(number, std::memory_order_relaxed);
+  if (last() < before + kNames) return;
+  const std::lock_guard lock(mutex_);
+  displaced_.erase(displaced_.begin(), displaced_.upper_bound(number));
 }
 
-std::string CallSequence::Describe(std::string_view text) const {
+const char* CallSequence::CallOf(std::uint64_t number) const {
+  if (number > last_.load(std::memory_order_acquire)) return "collective";
+  const std::lock_guard lock(mutex_);
+  const auto found = displaced_.find(number);
+  return found == displaced_.end() ? calls_[number % kNames].load() : found->second;
+}
+
+std::string CallSequence::Describe(std::string_view text, std::uint64_t first) const {
+  if (first == 0) {
+    const std::uint64_t named = last_named_ == nullptr ? 0 : last_named_->load();
+    first = std::max(released_.load(), std::max(named, kNames) - kNames) + 1;
+  }
   std::string described;
   for (std::size_t at; (at = text.find(kCallNamePrefix)) != std::string_view::npos;) {
     const std::string_view rest = text.substr(at + kCallNamePrefix.size());
@@ -49,17 +69,15 @@ std::string CallSequence::Describe(std::string_view text) const {
       continue;
     }
     // Exactly one of the next kNames numbers has this name.
-    const std::uint64_t first = released_.load(std::memory_order_relaxed) + 1;
     const std::uint64_t number = first + (index + kNames - first % kNames) % kNames;
-    const bool is_known = number <= last_.load(std::memory_order_acquire);
-    described += fmt::format("{} #{}", is_known ? calls_[index].load() : "collective", number);
+    described += fmt::format("{} #{}", CallOf(number), number);
     text.remove_prefix(at + NameOf(index).size());
   }
   return described += text;
 }
 
-Status CallSequence::Describe(const Status& status) const {
-  return status.ok() ? status : status.WithMessage(Describe(status.message()));
+Status CallSequence::Describe(const Status& status, std::uint64_t first) const {
+  return status.ok() ? status : status.WithMessage(Describe(status.message(), first));
 }
 
 }  // namespace hora

@@ -30,7 +30,6 @@ TimePoint CoarseNow() {
 }  // namespace
 
 Status TensorQueue::Push(TensorEntry&& entry) {
-  const std::size_t bytes = BytesOf(entry);
   const TimePoint now = CoarseNow();
   const std::lock_guard lock(mutex_);
   if (!closed_.ok()) return closed_;
@@ -42,19 +41,28 @@ Status TensorQueue::Push(TensorEntry&& entry) {
                  ToString(request.params.kind), request.name);
   }
   entry.since = newest_ = std::max(now, newest_ + Duration(1));
-  TensorEntry* const pending = entries_.Insert(std::move(entry));
-  if (pending == nullptr) {
+  const bool is_call = entry.call.number != 0;
+  if ((!is_call || deferred_.empty()) && TryInsert(entry)) return Status::Ok();
+  if (!is_call) {
     return Error(StatusCode::kInvalidArgument,
                  "{} '{}': an operation of this name is still running on this rank; wait for its "
                  "handle first, or give this one another name",
                  ToString(request.params.kind), request.name);
   }
+  deferred_.push_back(std::move(entry));
+  return Status::Ok();
+}
+
+bool TensorQueue::TryInsert(TensorEntry& entry) {
+  TensorEntry* const pending = entries_.Insert(std::move(entry));
+  if (pending == nullptr) return false;
   joined_ = pending->request.params.kind == OpKind::kJoin;
+  if (pending->call.number != 0) last_named_call_.store(pending->call.number, kRelaxed);
   fresh_.push_back(pending);
-  fresh_bytes_.store(fresh_bytes_.load(kRelaxed) + bytes, kRelaxed);
+  fresh_bytes_.store(fresh_bytes_.load(kRelaxed) + BytesOf(*pending), kRelaxed);
   pending_count_.store(entries_.size(), kRelaxed);
   fresh_count_.store(fresh_.size());
-  return Status::Ok();
+  return true;
 }
 
 void TensorQueue::Drain(std::vector<TensorEntry*>& fresh) {
@@ -81,6 +89,7 @@ std::shared_ptr<Handle> TensorQueue::RemoveLocked(TensorEntry* entry) {
   entry->call.input_copy.reset();
   std::shared_ptr<Handle> handle = std::move(entry->handle);
   entries_.Erase(entry);
+  while (!deferred_.empty() && TryInsert(deferred_.front())) deferred_.pop_front();
   return handle;
 }
 
@@ -120,7 +129,9 @@ std::vector<std::shared_ptr<Handle>> TensorQueue::Close(Status status) {
   const std::lock_guard lock(mutex_);
   if (closed_.ok()) closed_ = std::move(status);
   entries_.ForEach([&](const TensorEntry& entry) { open.push_back(entry.handle); });
+  for (const TensorEntry& entry : deferred_) open.push_back(entry.handle);
   entries_.Clear();
+  deferred_.clear();
   fresh_.clear();
   fresh_bytes_.store(0, kRelaxed);
   fresh_count_.store(0);

@@ -3,6 +3,8 @@
 
 #include <atomic>
 #include <cstddef>
+#include <cstdint>
+#include <deque>
 #include <memory>
 #include <mutex>
 #include <span>
@@ -32,6 +34,9 @@ class TensorQueue {
  public:
   // Returns kInvalidArgument if the name is in use or this rank has a pending join. After Close,
   // returns the status given to Close.
+  //
+  // The calls of a torch.distributed group reuse their names. Such a call is deferred until its
+  // name is free, and so are all later calls, which keeps their order.
   Status Push(TensorEntry&& entry);
 
   // Appends the entries pushed since the last call to `fresh`. They stay valid and unchanged until
@@ -41,7 +46,8 @@ class TensorQueue {
   // Returns the pending entry with that name, or null.
   TensorEntry* Find(std::string_view name);
 
-  // Removes the entry and returns its handle. The entry's name and memory may then be reused.
+  // Removes the entry and returns its handle. The entry's name and memory may then be reused, so
+  // deferred calls may become fresh.
   std::shared_ptr<Handle> Remove(TensorEntry* entry);
   // Removes several entries and appends their handles in the same order.
   void Remove(std::span<TensorEntry* const> entries, std::vector<std::shared_ptr<Handle>>& handles);
@@ -60,14 +66,19 @@ class TensorQueue {
   std::size_t pending() const { return pending_count_.load(); }
   std::size_t unconfirmed() const { return early_count_.load(); }  // pending, but completed early
   std::vector<PendingOperation> Pending() const;                   // in order of submission
+  // Returns the number of the last call that has taken its name.
+  const std::atomic<std::uint64_t>& last_named_call() const { return last_named_call_; }
 
  private:
-  std::shared_ptr<Handle> RemoveLocked(TensorEntry* entry);  // requires mutex_
+  // These methods require mutex_. TryInsert leaves `entry` unchanged if its name is in use.
+  bool TryInsert(TensorEntry& entry);
+  std::shared_ptr<Handle> RemoveLocked(TensorEntry* entry);
 
   mutable std::mutex mutex_;
   EntryTable entries_ HORA_GUARDED_BY(mutex_);
   std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(mutex_);
-  bool joined_ HORA_GUARDED_BY(mutex_) = false;    // a join is pending
+  std::deque<TensorEntry> deferred_ HORA_GUARDED_BY(mutex_);  // empty if entries_ is
+  bool joined_ HORA_GUARDED_BY(mutex_) = false;               // a join is pending
   TimePoint newest_ HORA_GUARDED_BY(mutex_) = {};  // last submission time; strictly increasing
   Status closed_ HORA_GUARDED_BY(mutex_);
 
@@ -76,6 +87,7 @@ class TensorQueue {
   std::atomic<std::size_t> fresh_bytes_{0};
   std::atomic<std::size_t> pending_count_{0};
   std::atomic<std::size_t> early_count_{0};
+  std::atomic<std::uint64_t> last_named_call_{0};
 };
 
 }  // namespace hora

@@ -26,6 +26,20 @@ TEST(CallSequence, ResolvesAReusedNameToThePendingCall) {
   EXPECT_EQ(calls.Describe(TextOf(1)), "scatter #" + std::to_string(number));
 }
 
+TEST(CallSequence, ResolvesANameThatSeveralUnreleasedCallsShare) {
+  std::atomic<std::uint64_t> last_named{480};
+  CallSequence calls(last_named);
+  for (const char* call : {"gather", "scatter", "barrier"}) {
+    for (std::uint64_t i = 0; i < CallSequence::kNames; ++i) calls.Add(call);
+  }
+  EXPECT_EQ(calls.Describe(TextOf(1)), "gather #1");
+  last_named = 481;
+  EXPECT_EQ(calls.Describe(TextOf(1) + ", " + TextOf(2)), "scatter #481, gather #2");
+  EXPECT_EQ(calls.Describe(TextOf(1), /*first=*/1), "gather #1");
+  calls.Release(481);
+  EXPECT_EQ(calls.Describe(TextOf(1) + ", " + TextOf(2)), "barrier #961, scatter #482");
+}
+
 TEST(CallSequence, CancelsOnlyTheLastCall) {
   CallSequence calls;
   const std::uint64_t first = calls.Add("barrier");

@@ -45,6 +45,26 @@ TEST(TensorQueue, DrainsInOrderOfSubmissionOnce) {
   EXPECT_EQ(NamesOf(fresh), (std::vector<std::string>{"b", "a", "c"}));
 }
 
+TEST(TensorQueue, DefersCallsInOrderUntilTheirNamesAreFree) {
+  TensorQueue queue;
+  std::uint64_t number = 0;
+  for (const char* name : {"a", "b", "a", "b", "a"}) {
+    TensorEntry entry = Entry(name);
+    entry.call.number = ++number;
+    ASSERT_TRUE(queue.Push(std::move(entry)).ok());
+  }
+  std::vector<TensorEntry*> first, second;
+  queue.Drain(first);
+  ASSERT_EQ(first.size(), 2u);
+  queue.Remove(first[1]);
+  EXPECT_FALSE(queue.has_fresh());
+  queue.Remove(first[0]);
+  queue.Drain(second);
+  EXPECT_EQ(NamesOf(second), (std::vector<std::string>{"a", "b"}));
+  EXPECT_EQ(queue.last_named_call().load(), 4u);
+  EXPECT_EQ(queue.Close(Status(StatusCode::kShutDown, "over")).size(), 3u);
+}
+
 TEST(TensorQueue, ANameIsFreeAgainOnceRemoved) {
   TensorQueue queue;
   ASSERT_TRUE(queue.Push(Entry("x")).ok());

@@ -48,8 +48,8 @@ bool IsErrorOfCall(const Status& status) {
 
 Status DescribeFailure(ProcessSet& set, const Status& status, const char* call,
                        std::uint64_t number) {
+  if (IsErrorOfCall(status)) return set.calls().Describe(status, number);
   const Status described = set.calls().Describe(status);
-  if (IsErrorOfCall(status)) return described;
   return Error(described, "{} [in {} #{}]", described.message(), call, number);
 }
 
@@ -69,10 +69,7 @@ std::uint64_t CollectiveQueue::Start(std::shared_ptr<ProcessSet> set, const Meth
     const GilRelease release;
     is_submitting_.wait(true);
   }
-  if (!pending_.empty() || !unconfirmed_.empty()) {
-    DropCompleted();
-    AwaitFreeName(*set);
-  }
+  if (!pending_.empty() || !unconfirmed_.empty()) DropCompleted();
   const std::uint64_t number =
       Submit(std::move(set), method, plan, finish, is_inline || !plan.is_async);
   if (number == 0) return 0;
@@ -80,26 +77,6 @@ std::uint64_t CollectiveQueue::Start(std::shared_ptr<ProcessSet> set, const Meth
   if (plan.is_async) return number;
   Wait(number, std::nullopt);
   return 0;
-}
-
-void CollectiveQueue::AwaitFreeName(ProcessSet& set) {
-  while (set.calls().last() >= CallSequence::kNames) {
-    const auto holder = NameHolderOf(set.calls().last() + 1 - CallSequence::kNames);
-    if (holder == nullptr || holder->done()) return;
-    WaitUntilDone(set, *holder);
-    DropCompleted();
-  }
-}
-
-// Returns the handle whose completion frees the name of a collective, or null if the name is free.
-std::shared_ptr<const Handle> CollectiveQueue::NameHolderOf(std::uint64_t number) const {
-  if (const PendingPtr user = After(number - 1); user != nullptr && user->number == number) {
-    const Handle& handle = user->bound.handle();
-    if (handle.done()) return handle.outcome().confirmation;
-    return {user, &handle};
-  }
-  const auto found = std::ranges::lower_bound(unconfirmed_, number, {}, &Unconfirmed::number);
-  return found != unconfirmed_.end() && found->number == number ? found->confirmation : nullptr;
 }
 
 std::uint64_t CollectiveQueue::Submit(std::shared_ptr<ProcessSet> set, const Method& method,
@@ -269,7 +246,7 @@ void CollectiveQueue::DropConfirmed() {
     CallSequence& calls = unconfirmed_set_->calls();
     const Status& status = first.confirmation->status();
     if (IsErrorOfCall(status) && !failures_.contains(first.number)) {
-      late_failures_[first.number] = calls.Describe(status);
+      late_failures_[first.number] = calls.Describe(status, first.number);
     }
     if (status.ok() || IsErrorOfCall(status)) {
       calls.Release(unconfirmed_.empty() ? released_ : first.number);

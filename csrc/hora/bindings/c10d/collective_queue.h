@@ -69,8 +69,6 @@ class CollectiveQueue {
   // Returns 0 if the collective has run immediately.
   std::uint64_t Submit(std::shared_ptr<ProcessSet> set, const Method& method, CallPlan& plan,
                        const pybind11::object& finish, bool will_wait);
-  void AwaitFreeName(ProcessSet& set);
-  std::shared_ptr<const Handle> NameHolderOf(std::uint64_t number) const;
   bool Settle(Pending& pending, bool joins_stream);
   static Status FailureOf(const Pending& pending);
   void DropCompleted();
