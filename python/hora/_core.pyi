@@ -268,8 +268,14 @@ def wait_for_gpu(group: int, seconds: float) -> bool:
 def leave_group(group: int) -> None:
     """Shuts down a standalone group, like ``shutdown``."""
 
-def abort_group(group: int, message: str) -> None:
-    """Aborts a standalone group, like ``abort``. Raises ``NotInitializedError``."""
+def abort_group(group: int, message: str, is_exit: bool = False) -> None:
+    """Aborts a standalone group on all ranks. Raises ``NotInitializedError``.
+
+    With ``is_exit``, the other ranks can still send to each other, as after this rank's death.
+    """
+
+def disable_containment(group: int = 0) -> None:
+    """Makes the loss of any rank fail all process sets and messages of the job or group."""
 
 class StoreServer:
     """The rendezvous store of a multi-host job, listening on ``address`` ("ip:port", 0 for any)."""
@@ -411,7 +417,7 @@ def shutdown() -> None:
     """Leaves the job; pending handles get ``ShutDownError``. Does nothing if not initialized."""
 
 def abort(message: str) -> None:
-    """Aborts the job on all ranks with ``PeerFailedError(message)``."""
+    """Reports this rank's exit: its process sets fail with ``PeerFailedError(message)``."""
 
 def failed_rank() -> int:
     """Returns the rank whose failure or early shutdown made operations fail here, or -1."""

@@ -140,6 +140,8 @@ def _join(comm: Iterable[int] | Any) -> None:
             check=session.raise_if_peer_lost,
             is_recovery=bootstrap.generation > 1 and is_elastic(),
         )
+        if is_elastic():
+            _core.disable_containment()
     except HoraError as error:
         session.on_group_left()
         if isinstance(error, PeerFailedError) and (message := session.peer_init_error()):

@@ -170,9 +170,11 @@ void ShutDown(std::shared_ptr<Engine> engine) {
   ReleaseFinishedOrphans();
 }
 
-void Abort(std::shared_ptr<Engine> engine, const std::string& message) {
+void Abort(std::shared_ptr<Engine> engine, const std::string& message, bool is_exit) {
   const GilRelease release;
-  engine->Abort(Status(StatusCode::kPeerFailed, message));
+  const Status cause(StatusCode::kPeerFailed, message);
+  const RankSet self = RankSet::Of(engine->global().names().Of(engine->topology().rank));
+  engine->Abort(is_exit ? cause.WithReason(ErrorReason::kPeerExited, self) : cause);
 }
 
 // Returns false if operations are still pending after `seconds`.
@@ -243,8 +245,14 @@ void BindGroups(py::module_& module) {
       },
       py::arg("group"));
   module.def(
-      "abort_group", [](int group, const std::string& message) { Abort(EngineOf(group), message); },
-      py::arg("group"), py::arg("message"));
+      "abort_group",
+      [](int group, const std::string& message, bool is_exit) {
+        Abort(EngineOf(group), message, is_exit);
+      },
+      py::arg("group"), py::arg("message"), py::arg("is_exit") = false);
+  module.def(
+      "disable_containment", [](int group) { EngineOf(group)->DisableContainment(); },
+      py::arg("group") = 0);
 }
 
 }  // namespace
@@ -282,7 +290,7 @@ void BindEngine(py::module_& module) {
   module.def(
       "abort",
       [](const std::string& message) {
-        if (HasEngine()) Abort(CurrentEngine(), message);
+        if (HasEngine()) Abort(CurrentEngine(), message, /*is_exit=*/true);
       },
       py::arg("message"));
   BindGroups(module);

@@ -18,7 +18,8 @@ Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<H
   const TimePoint deadline = SteadyClock::Instance().Now() + 2 * timeout;
   while (!handle->done()) {
     if (set.Wait(*handle, deadline) != WakeReason::kDeadline) continue;
-    set.Abort(Error(StatusCode::kStalled,
+    set.Abort(set.names().Of(set.rank()),
+              Error(StatusCode::kStalled,
                     "rank {} timed out waiting for the other ranks in '{}'. Make the same calls in "
                     "the same order on every rank",
                     set.names().Of(set.rank()), handle->name()));

@@ -12,6 +12,7 @@
 #include "hora/base/hash.h"
 #include "hora/cuda/cuda_runtime.h"
 #include "hora/engine/bounded_shutdown.h"
+#include "hora/engine/rank_loss.h"
 #include "hora/negotiation/error_format.h"
 #include "hora/shm/numa.h"
 
@@ -64,7 +65,11 @@ Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& conf
                                     DeviceContext::Open open) {
   try {
     HostGroup host = group.host;
-    SetPlan plan{.layout = group.layout, .rank = topology.rank, .members = {.board = host.board}};
+    const SetPlan plan{.layout = group.layout,
+                       .rank = topology.rank,
+                       .members = {.board = host.board,
+                                   .host_ranks = AllRanks(host.board->size()),
+                                   .first = topology.rank - group.layout.local_of(topology.rank)}};
     std::shared_ptr<JobNetwork> network;
     if (group.transport != nullptr) {
       auto opened = JobNetwork::Open(topology.rank, config, std::move(group));
@@ -134,7 +139,7 @@ Engine::Engine(const Topology& topology, const Config& config, std::shared_ptr<J
     sets_[0] = {
         .ranks = AllRanks(topology.size), .set = global_, .symmetric = MakeAllocator(global_)};
   }
-  if (is_derived()) job_->watcher.Add(global_, plan.members);
+  job_->watcher.Add(global_, plan.members);
 }
 
 void Engine::Deleter::operator()(Engine* engine) const {
@@ -194,20 +199,25 @@ std::shared_ptr<ProcessSet> Engine::MakeSet(int id, const SetPlan& plan, RankMap
       .id = id,
       .rank = plan.rank,
       .names = std::move(names),
+      .job_ranks = RankMap(plan.job_ranks),
       .layout = plan.layout,
       .board = board,
       .network = std::move(network),
-      .ranks_sharing_cores = ranks_sharing_cores(),
       .tunables = job_->tunables,
       .config = config_,
       .resources = {.result_memory = job_->result_memory,
                     .device = device_,
                     .threads = job_->threads,
-                    .min_own_cores = job_->min_own_cores},
+                    .ranks_sharing_cores = ranks_sharing_cores(),
+                    .min_own_cores = job_->min_own_cores,
+                    .receipts = config_.group.has_own_timeout ? job_->receipts : nullptr,
+                    .job_status = [global = board_] { return global->abort_status(); }},
       .observer = &observers_,
       .autotune = id == 0 ? autotune_.get() : nullptr,
       .on_lazy_start = board == job_->board ? nullptr : job_->watcher.StartNotifier(plan.members),
-      .on_failure = [this](const Status& cause) { FailAll(cause); }});
+      .on_failure = [this, board](const Status& cause) {
+        FailSets(board->abort_origin(), cause);
+      }});
 }
 
 std::shared_ptr<SymmetricAllocator> Engine::MakeAllocator(std::shared_ptr<ProcessSet> set) const {
@@ -295,8 +305,8 @@ Result<int> Engine::AddProcessSet(const SetPlan& plan) {
       network = Fail(Status(StatusCode::kResource, failure.what()));
     }
     if (!network) {
-      FailAll(Error(network.error(), "a process set of {} cannot be made: rank {}: {}",
-                    RanksText(entry.ranks), topology_.rank, network.error().message()));
+      Abort(Error(network.error(), "a process set of {} cannot be made: rank {}: {}",
+                  RanksText(entry.ranks), topology_.rank, network.error().message()));
       return Fail(board_->abort_status());
     }
     entry.symmetric = MakeAllocator(entry.set);
@@ -308,8 +318,8 @@ Result<int> Engine::AddProcessSet(const SetPlan& plan) {
   }
   if (added == nullptr) return id;
   job_->watcher.Add(added, plan.members);
-  // If the job was aborted before this set was added, abort the set too.
-  if (board_->aborted()) added->Abort(board_->abort_status());
+  // A failure of the job before this set was added applies to the set too.
+  if (board_->aborted()) FailSets(board_->abort_origin(), board_->abort_status());
   return id;
 }
 
@@ -345,12 +355,21 @@ Result<std::shared_ptr<SymmetricMemory>> Engine::AllocateSymmetric(int id, std::
   return entry->symmetric->Allocate(bytes, description);
 }
 
-void Engine::FailAll(const Status& cause) {
-  board_->Abort(topology_.rank, cause);
-  for (const auto& set : Sets()) set->Abort(cause);
+// The loss of ranks aborts the sets that contain one of them. Any other failure aborts all sets.
+void Engine::FailSets(int origin, const Status& cause) {
+  board_->Abort(origin, cause);
+  const int self = RankMap(config_.group.global_ranks).Of(topology_.rank);
+  const bool is_contained = contains_failures_.load() && IsLossOfOtherRanks(cause, self);
+  for (const auto& set : Sets()) {
+    RankSet others = cause.ranks();
+    others.Remove(set->names().Of(RankSet::AllOf(set->size())));
+    if (is_contained && others == cause.ranks()) continue;
+    set->Abort(origin, cause);
+    if (!is_contained) set->FailTransfers(set->status());
+  }
 }
 
-void Engine::Abort(const Status& cause) { FailAll(cause); }
+void Engine::Abort(const Status& cause) { FailSets(topology_.rank, cause); }
 
 int Engine::failed_rank() const {
   const StatusCode cause = board_->abort_status().code();

@@ -102,7 +102,12 @@ class Engine {
   void SetTimeout(Duration limit) { config_.stall_abort.Set(limit); }
 
   // Aborts this engine's sets on all ranks with `cause`. Other engines of the job keep running.
+  // If `cause` reports the exit of this rank (see IsLossOfOtherRanks), the other ranks treat it
+  // like a death: their sets without this rank, and their transfers with each other, keep working.
   void Abort(const Status& cause);
+  // Makes the loss of a rank fail all sets and transfers of this engine on this rank. An elastic
+  // job needs that, because its remaining ranks must all go to the next rendezvous.
+  void DisableContainment() { contains_failures_.store(false); }
   // Returns the rank whose failure or early shutdown made operations fail here, or -1.
   int failed_rank() const;
 
@@ -135,7 +140,7 @@ class Engine {
   std::shared_ptr<SymmetricAllocator> MakeAllocator(std::shared_ptr<ProcessSet> set) const;
   Status CheckRanks(const std::vector<int>& ranks) const;
   Result<Entry> EntryOf(int id) const;  // fails like Find
-  void FailAll(const Status& cause);
+  void FailSets(int origin, const Status& cause);
 
   const Topology topology_;
   const Config config_;
@@ -150,6 +155,8 @@ class Engine {
   // Both counters are equal on all ranks.
   std::atomic<std::uint64_t> changes_{1};  // 1 + the calls of PlanProcessSets
   std::atomic<int> next_id_{1};
+
+  std::atomic<bool> contains_failures_{true};
 
   mutable std::mutex sets_mutex_;
   std::map<int, Entry> sets_ HORA_GUARDED_BY(sets_mutex_);

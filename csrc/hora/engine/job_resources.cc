@@ -41,6 +41,8 @@ JobResources::JobResources(int job_rank, HostLayout job_layout, const Config& jo
       threads(MakeThreadPool(job_config, *board, layout.local_of(rank))),
       ranks_sharing_cores(board->RanksSharingCores(layout.local_of(rank))),
       min_own_cores(MinOwnCores(*board)),
+      receipts(std::make_shared<SendReceipts>(
+          rank, layout, board, network == nullptr ? nullptr : network->global_set()->transport())),
       watcher(board, layout.local_of(rank)) {
   if (network != nullptr) network->UseThreads(threads);
 }

@@ -7,6 +7,7 @@
 #include "hora/base/config.h"
 #include "hora/base/thread_pool.h"
 #include "hora/engine/job_network.h"
+#include "hora/engine/send_receipts.h"
 #include "hora/engine/set_watcher.h"
 #include "hora/membership/health/liveness.h"
 #include "hora/membership/local/host_group.h"
@@ -42,6 +43,7 @@ class JobResources {
   const std::shared_ptr<ThreadPool> threads;  // null if this rank has one thread
   const int ranks_sharing_cores;              // see Board::RanksSharingCores
   const int min_own_cores;                    // see RankResources
+  const std::shared_ptr<SendReceipts> receipts;
   SetWatcher watcher;
 
  private:

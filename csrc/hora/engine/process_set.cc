@@ -47,7 +47,7 @@ constexpr Duration kAbortGracePeriod = std::chrono::milliseconds(200);
 constexpr std::string_view kSymmetricMemoryName = "hora.symmetric_memory";
 
 WaitPolicy PolicyOf(const ProcessSetOptions& options) {
-  WaitPolicy policy = WaitPolicy::For(options.ranks_sharing_cores, UsableCores());
+  WaitPolicy policy = WaitPolicy::For(options.resources.ranks_sharing_cores, UsableCores());
   if (options.network != nullptr) policy.yield_for = WaitPolicy::kLongYield;
   return policy;
 }
@@ -91,7 +91,7 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
       size_(options_.layout.size()),
       local_(options_.layout.local_of(options_.rank)),
       board_(options_.board),
-      has_spare_cores_(UsableCores() > options_.ranks_sharing_cores),
+      has_spare_cores_(UsableCores() > options_.resources.ranks_sharing_cores),
       wait_policy_(PolicyOf(options_)),
       transport_(options_.network == nullptr ? nullptr : options_.network->transport()),
       control_(Connect(options_)),
@@ -190,8 +190,8 @@ Status ProcessSet::Send(int to, std::int32_t tag, std::span<const std::byte> byt
 }
 
 Status ProcessSet::Receive(int from, std::int32_t tag, std::span<std::byte> into,
-                           std::shared_ptr<Handle> handle) {
-  return ScheduleP2pProgress(p2p_.Receive(from, tag, into, std::move(handle)));
+                           std::shared_ptr<Handle> handle, Mailbox::Fit fit) {
+  return ScheduleP2pProgress(p2p_.Receive(from, tag, into, std::move(handle), fit));
 }
 
 // Leaves an unfinished transfer to the next waiter or to the background thread. A transfer does not
@@ -267,7 +267,7 @@ void ProcessSet::WakeBackgroundThread() {
 }
 
 bool ProcessSet::HasWork() const {
-  if (!has_open_handles()) return false;
+  if (!has_open_handles()) return p2p_.NeedsAttention();
   return queue_.has_fresh() || control_.NeedsAttention() || p2p_.NeedsAttention() ||
          board_->aborted() || (direct_ != nullptr && direct_->NeedsAttention());
 }
@@ -282,6 +282,7 @@ bool ProcessSet::TryProgress(const Waiter* waiter) {
   progressing_.store(true);
   try {
     if (is_running()) Progress(waiter);
+    if (!has_open_handles()) ProgressAfterFailure();
   } catch (const std::exception& failure) {
     Fail(Error(StatusCode::kInternal, "rank {}: {}", global_rank(), failure.what()));
   }
@@ -330,6 +331,7 @@ void ProcessSet::Progress(const Waiter* waiter) {
   const TimePoint now = Now();
   if (WasStopped(TimePoint(Duration(next_tick_.load())), now)) negotiator_.SkipTimeUntil(now);
   if (Status status = Admit(now); !status.ok()) return Fail(status);
+  negotiator_.RestartCallTimers([this](TimePoint began) { return StartOfTimeout(began); });
   // Negotiate
   if (Status status = control_.Receive(negotiator_, now); !status.ok()) return Fail(status);
   const bool is_tick = now.time_since_epoch().count() >= next_tick_.load();
@@ -384,7 +386,7 @@ void ProcessSet::RejectAll() {
       direct_->Reject(*entry, status);
     } else {
       early_sends_.Remove(entry);
-      urgent_.Reject(entry, status);
+      urgent_.Reject(entry, JobFailureOr(status));
     }
   }
 }

@@ -89,7 +89,12 @@ class ProcessSet {
   Status Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
               std::shared_ptr<Handle> handle);
   Status Receive(int from, std::int32_t tag, std::span<std::byte> into,
-                 std::shared_ptr<Handle> handle);
+                 std::shared_ptr<Handle> handle, Mailbox::Fit fit = Mailbox::Fit::kExact);
+  // See SendReceipts::StartOfTimeout.
+  TimePoint StartOfTimeout(TimePoint began) const {
+    const std::shared_ptr<SendReceipts>& receipts = options_.resources.receipts;
+    return receipts == nullptr ? began : receipts->StartOfTimeout(began);
+  }
   // Both methods fail pending transfers with `cause`, which releases their memory. CancelSend also
   // closes the connection to `to`; see Mailbox for the details.
   Status CancelSend(int to, const Status& cause) {
@@ -103,8 +108,13 @@ class ProcessSet {
   // Collective; must be called only once. Blocks and fails like SubmitAndWait.
   Status EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap, Duration timeout);
 
-  // Aborts the set on all of its ranks.
-  void Abort(const Status& cause);
+  // Aborts the set on all of its ranks because of the global rank `origin`. Point-to-point
+  // transfers may outlive the abort; see P2pLane::Fail.
+  void Abort(int origin, const Status& cause);
+  // Both methods fail pending and future point-to-point transfers of this rank: those with a peer
+  // that has ended, or all of them.
+  void FailTransfersWith(int peer, const Status& cause);
+  void FailTransfers(const Status& cause);
   // Returns the global rank that shut down while this rank waited for it, or -1.
   int shut_down_peer() const { return shut_down_peer_.load(); }
 
@@ -128,7 +138,7 @@ class ProcessSet {
   enum class State {
     kRunning,
     kFailing,  // aborted, and the other ranks are notified
-    kFailed,   // aborted, and all handles are completed
+    kFailed,   // aborted, and the handles of all collectives are completed
     kLeaving,  // all handles are completed, and the GPU resources are being freed
     kLeft
   };
@@ -175,9 +185,11 @@ class ProcessSet {
   void ApplyTuning(const Tuning& tuning);
   void WatchDevice();  // background thread only
   void FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint ended);
-  void Fail(const Status& cause);            // thread-safe
-  void CloseIfFailed();                      // the caller must hold no lock
-  void FailAllHandles(const Status& cause);  // requires the progress and bulk locks
+  void Fail(const Status& cause);             // thread-safe
+  void CloseIfFailed();                       // the caller must hold no lock
+  void FailCollectives(const Status& cause);  // requires the progress and bulk locks
+  void ProgressAfterFailure();                // requires progress_mutex_
+  Status JobFailureOr(const Status& shutdown) const;
   void WakeWaiters() const;
   void WakeBackgroundThread();
   void RunInBackground(std::stop_token stop);
@@ -198,7 +210,7 @@ class ProcessSet {
   const WaitPolicy wait_policy_;
   Transport* const transport_;  // null if the set sends no message over the network
   TensorQueue queue_;
-  CallSequence calls_;
+  CallSequence calls_{queue_.last_named_call()};
   const std::shared_ptr<ErrorFeedbackStore> error_feedback_ =
       std::make_shared<ErrorFeedbackStore>();
 

@@ -75,8 +75,7 @@ Result<std::shared_ptr<ProcessSetNetwork>> ProcessSetNetwork::Make(
       if (!status.ok()) return Fail(std::move(status));
     }
   }
-  // The failure of any other process set aborts the global set too.
-  if (network->options_.id == 0) network->MakeRelay(job);
+  network->MakeRelay(job);
   return network;
 }
 

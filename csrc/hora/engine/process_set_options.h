@@ -10,6 +10,7 @@
 #include "hora/engine/autotune.h"
 #include "hora/engine/lanes/device_context.h"
 #include "hora/engine/process_set_network.h"
+#include "hora/engine/send_receipts.h"
 #include "hora/observe/observer.h"
 #include "hora/shm/board.h"
 #include "hora/tensor/host_layout.h"
@@ -23,18 +24,22 @@ namespace hora {
 struct RankResources {
   std::shared_ptr<OutputPool> result_memory;  // if null, each output gets new memory
   std::shared_ptr<DeviceContext> device;
-  std::shared_ptr<ThreadPool> threads;  // null if the rank has one thread
-  int min_own_cores = 1;                // the minimum of Board::OwnCores over the host's ranks
+  std::shared_ptr<ThreadPool> threads;     // null if the rank has one thread
+  int ranks_sharing_cores = 1;             // see Board::RanksSharingCores; counts all sets
+  int min_own_cores = 1;                   // the minimum of Board::OwnCores over the host's ranks
+  std::shared_ptr<SendReceipts> receipts;  // null unless the set is a torch.distributed group
+  // Returns the failure of the engine's global set, which another set may outlive. May be empty.
+  std::function<Status()> job_status;
 };
 
 struct ProcessSetOptions {
   int id = 0;    // 0 is the global set
   int rank = 0;  // group rank
   RankMap names;
+  RankMap job_ranks;  // maps group ranks to ranks of the job
   HostLayout layout;
   std::shared_ptr<Board> board;                // shared by this set's ranks on this host
   std::shared_ptr<ProcessSetNetwork> network;  // null on a single host
-  int ranks_sharing_cores = 1;                 // see Board::RanksSharingCores; counts all sets
   Tunables tunables;
   Config config;
   RankResources resources;
@@ -43,7 +48,7 @@ struct ProcessSetOptions {
   // If set, the set has no thread and no connection until Start, which calls this function once.
   std::function<void()> on_lazy_start;
   // Called at most once, from any thread and with the progress lock held, after the set has failed
-  // and completed all handles.
+  // and completed the handles of all collectives.
   std::function<void(const Status&)> on_failure;
 };
 

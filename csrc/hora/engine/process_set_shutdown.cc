@@ -41,7 +41,8 @@ void ProcessSet::CloseIfFailed() {
   const std::unique_lock bulk = bulk_.TryLock();
   if (!bulk.owns_lock() || state_.load() != State::kFailing) return;
   const Status cause = board_->abort_status();
-  FailAllHandles(cause);
+  p2p_.Fail(cause);
+  FailCollectives(cause);
   Log(LogLevel::kDebug, global_rank(),
       fmt::format("process set {} failed: {}", options_.id, cause.message()));
   state_.store(State::kFailed);
@@ -53,17 +54,37 @@ void ProcessSet::CloseIfFailed() {
 }
 
 // Part of a failed operation may already be enqueued on the device, so each handle gets an event.
-void ProcessSet::FailAllHandles(const Status& cause) {
+void ProcessSet::FailCollectives(const Status& cause) {
   bulk_.Drop();
   if (direct_ != nullptr) direct_->Drop();
   early_sends_.Clear();
-  p2p_.Close(cause);
   const EventPool::Lease event = bulk_.device().MarkPending();
   for (const auto& handle : queue_.Close(cause)) handle->Complete(cause, {.on_device = event});
 }
 
-void ProcessSet::Abort(const Status& cause) {
-  board_->Abort(global_rank(), cause);
+void ProcessSet::ProgressAfterFailure() {
+  if (Status status = p2p_.Progress(); !status.ok()) p2p_.Close(status);
+}
+
+void ProcessSet::FailTransfersWith(int peer, const Status& cause) {
+  p2p_.FailPeer(peer, cause);
+  WakeWaiters();
+}
+
+void ProcessSet::FailTransfers(const Status& cause) {
+  p2p_.Close(cause);
+  WakeWaiters();
+}
+
+// A rank that shuts down after the job has lost another rank is not the root cause.
+Status ProcessSet::JobFailureOr(const Status& shutdown) const {
+  if (shutdown.code() != StatusCode::kShutDown || !options_.resources.job_status) return shutdown;
+  const Status failure = options_.resources.job_status();
+  return failure.ok() ? shutdown : failure;
+}
+
+void ProcessSet::Abort(int origin, const Status& cause) {
+  board_->Abort(origin, cause);
   if (options_.network != nullptr) options_.network->Abort();
   bulk_.device().Abort(cause);
   Start();
@@ -96,7 +117,10 @@ Status ProcessSet::LeaveGroup(Duration timeout) {
   const Status cause = InProcessSet(
       options_.id, Error(StatusCode::kShutDown, "rank {} has {} with {} pending operation(s)",
                          global_rank(), options_.id == 0 ? "shut down" : "left", queue_.pending()));
-  if (IsBusy()) Abort(cause);
+  if (IsBusy()) {
+    const Status loss = cause.WithReason(ErrorReason::kPeerExited, RankSet::Of(global_rank()));
+    Abort(global_rank(), JobFailureOr(loss));
+  }
   // The abort releases the threads that hold these locks, unless they are stuck in CUDA or NCCL.
   const TimePoint deadline = Now() + kLaneExitTimeout;
   const auto acquire = [&](const auto& try_lock) {
@@ -112,7 +136,8 @@ Status ProcessSet::LeaveGroup(Duration timeout) {
                         acquire([&] { return (bulk = bulk_.TryLock()).owns_lock(); });
   if (!acquired) return ReportStuckThread(cause);
   if (is_running() && !board_->aborted()) SendShutdown();
-  FailAllHandles(cause);
+  p2p_.Close(cause);
+  FailCollectives(cause);
   state_.store(State::kLeaving);
   bulk_.CloseDevice();
   return Status::Ok();
@@ -124,11 +149,11 @@ bool ProcessSet::IsBusy() const {
 
 // Finishes this rank's submissions, which peers may already be executing.
 void ProcessSet::FinishWork(TimePoint deadline) {
+  const auto can_finish = [&] { return has_open_handles() ? IsBusy() : p2p_.is_sending(); };
   const auto can_proceed = [&] {
-    return !IsBusy() || !has_open_handles() || (HasWork() && !progressing_.load()) ||
-           NeedsBulkRunner();
+    return !can_finish() || (HasWork() && !progressing_.load()) || NeedsBulkRunner();
   };
-  while (IsBusy() && has_open_handles() && Now() < deadline) {
+  while (can_finish() && Now() < deadline) {
     if (Status status = bulk_.device().Check(); !status.ok()) Fail(status);
     if (SpinUntil(wait_policy_, can_proceed)) {
       if (!HasWork() || !TryProgress()) YieldCore();

@@ -33,6 +33,7 @@ void SetWatcher::Remove(const std::shared_ptr<ProcessSet>& set) {
   const auto removed = sets_.extract(set);
   if (removed.empty()) return;
   const Members& members = removed.mapped();
+  if (members.board == host_) return;  // Liveness keeps the states of that board
   members.board->presence(set->rank() - members.first).state.store(RankState::kLeft);
 }
 
@@ -52,19 +53,21 @@ void SetWatcher::Run(const std::stop_token& stop) {
 
 void SetWatcher::Update(ProcessSet& set, const Members& members) const try {
   Board& board = *members.board;
-  for (int local = 0; local < board.size() && !board.aborted(); ++local) {
+  for (int local = 0; local < board.size(); ++local) {
     const RankPresence& in_job =
         host_->presence(members.host_ranks[static_cast<std::size_t>(local)]);
     const RankState state = in_job.state.load();
     if (state < RankState::kLeft || board.presence(local).state == RankState::kLeft) continue;
     const int rank = set.names().Of(members.first + local);
-    board.Abort(rank, state == RankState::kDied
-                          ? Liveness::DeathOf(rank, in_job.pid.load())
-                          : Error(StatusCode::kShutDown,
-                                  "rank {} has shut down without creating this group. Create the "
-                                  "group on all of its ranks",
-                                  rank)
-                                .WithReason(ErrorReason::kPeerExited, RankSet::Of(rank)));
+    const Status cause = state == RankState::kDied
+                             ? Liveness::DeathOf(rank, in_job.pid.load())
+                             : Error(StatusCode::kShutDown,
+                                     "rank {} has shut down without creating this group. Create "
+                                     "the group on all of its ranks",
+                                     rank)
+                                   .WithReason(ErrorReason::kPeerExited, RankSet::Of(rank));
+    if (!board.aborted()) board.Abort(rank, cause);
+    set.FailTransfersWith(members.first + local, cause);
   }
   if (board.started().load() || board.aborted()) set.Start();
 } catch (const std::exception& failure) {  // out of memory or threads

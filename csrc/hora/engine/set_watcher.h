@@ -17,8 +17,9 @@ namespace hora {
 
 // An unused set has no thread, so one thread per job watches all sets of this rank. The thread
 // starts a set when another local member has started it, because stall reports and aborts need the
-// negotiator of every member. It aborts a set when a local member has ended without leaving that
-// set. The thread sleeps on RankPresence::events. Thread-safe.
+// negotiator of every member. When a local member has ended without leaving a set, the thread
+// aborts the set and fails the transfers with that member. The thread sleeps on
+// RankPresence::events. Thread-safe.
 class SetWatcher {
  public:
   // The members of a set on this host.

@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <optional>
 #include <span>
 #include <string>
@@ -99,6 +100,10 @@ class Negotiator {
 
   // Handles a message from the parent or a child.
   void Receive(int neighbor, ControlMessage message, TimePoint now);
+
+  // Lets the timers of the pending torch.distributed calls start later. `start_of` gets the start
+  // of the oldest timer, and returns that time or a later one that is not in the future.
+  void RestartCallTimers(const std::function<TimePoint(TimePoint)>& start_of);
 
   // Runs the stall timers. Call it when NextDeadline() has passed.
   void Tick(TimePoint now);

@@ -53,6 +53,12 @@ void Negotiator::SkipTimeUntil(TimePoint now) {
   }
 }
 
+// The root learns of the new start from the replies to its next probe.
+void Negotiator::RestartCallTimers(const std::function<TimePoint(TimePoint)>& start_of) {
+  const auto* oldest = pending_.oldest();
+  if (oldest != nullptr) pending_.RenewWithPrefix(kCallNamePrefix, start_of(oldest->since));
+}
+
 void Negotiator::Tick(TimePoint now) {
   if (failed() || closed()) return;
   now_ = now;

@@ -53,7 +53,9 @@ std::optional<StallProbe> StallDetector::HandleReport(const StallReport& report,
   Case& stall = known->second;
   if (report.probe == stall.probe) {
     stall.answered.Add(report.ranks);
-    stall.since = std::min(stall.since, now - std::chrono::milliseconds(report.waited_ms));
+    const TimePoint since = now - std::chrono::milliseconds(report.waited_ms);
+    stall.answered_since = std::min(stall.answered_since, since);
+    stall.since = std::min(stall.since, since);
   }
   if (const auto merged = MergeTimeouts(stall.timeout_ms, report.timeout_ms);
       merged != std::exchange(stall.timeout_ms, merged) && stall.stage == Stage::kReported) {
@@ -92,6 +94,7 @@ StallDetector::Verdict StallDetector::Advance(const std::string& name, const Ran
     stall.stage = Stage::kConfirming;
     stall.probe = ++probes_;
     stall.answered = {};
+    stall.answered_since = TimePoint::max();
     stall.due = now + limits.grace();
     return {.step = Step::kConfirm, .probe = {name, stall.probe}};
   }
@@ -104,6 +107,11 @@ StallDetector::Verdict StallDetector::Advance(const std::string& name, const Ran
   if (verdict.summary.missing.empty() || now - stall.since < limits.warning()) {
     cases_.erase(name);
     return {};
+  }
+  if (stall.stage == Stage::kConfirming && !stall.answered.empty() &&
+      stall.answered_since > stall.since + limits.grace()) {
+    stall.since = stall.answered_since;
+    verdict = {};
   }
   stall.stage = Stage::kReported;
   stall.due = std::max(now, stall.since + limits.abort() - limits.grace());

@@ -63,6 +63,8 @@ class StallDetector {
 
   // Advance moves a due case to its next stage, given the ranks known to have submitted the name.
   // kNothing means that the case was closed: no rank is missing, or none has waited long enough.
+  // It also means that the abort is postponed, because the waiting ranks have restarted their
+  // timers.
   struct Verdict {
     Step step = Step::kNothing;
     StallProbe probe;      // kConfirm: the probe to send
@@ -79,7 +81,8 @@ class StallDetector {
     std::uint32_t probe = 0;
     std::uint32_t timeout_ms = 0;  // see StallReport
     RankSet answered;
-    TimePoint since;  // time of the oldest known submission
+    TimePoint since;                              // time of the oldest known submission
+    TimePoint answered_since = TimePoint::max();  // the same, among the replies to `probe`
     TimePoint due;
   };
 

@@ -69,6 +69,7 @@ struct alignas(64) RankPresence {
   // A futex word that changes when a local rank ends, or starts a set that this rank belongs to.
   std::atomic<std::uint32_t> events;
   pthread_mutex_t lifetime;  // a robust mutex that the rank holds in state kAlive; see Liveness
+  std::atomic<TimePoint> last_receipt;  // see SendReceipts
 
   void Notify() {
     events.fetch_add(1);

@@ -75,9 +75,9 @@ class Lanes : public ::testing::Test {
           ProcessSetOptions{.rank = rank,
                             .layout = HostLayout({size}),
                             .board = board,
-                            .ranks_sharing_cores = size,
                             .tunables = tunables,
                             .config = config,
+                            .resources = {.ranks_sharing_cores = size},
                             .observer = observers[static_cast<std::size_t>(rank)]}));
     }
   }
@@ -211,7 +211,7 @@ TEST_F(Lanes, AbortFailsEveryHandleOfBothLanes) {
   std::jthread other([&] {
     const auto slow = Allreduce(1, "large", large[1]);
     held.AwaitReached();
-    set(1).Abort(Error(StatusCode::kPeerFailed, "rank 1 was stopped"));
+    set(1).Abort(1, Error(StatusCode::kPeerFailed, "rank 1 was stopped"));
     held.Open();
     EXPECT_EQ(Wait(1, *slow).message(), "rank 1 was stopped");
   });

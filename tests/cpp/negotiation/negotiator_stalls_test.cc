@@ -110,6 +110,22 @@ TEST(Stall, TimerOfACallStartsWhenThePreviousCallIsAgreed) {
   }
 }
 
+TEST(Stall, RestartedTimerPostponesTheAbortUnlessAnotherRankWaits) {
+  for (const int restarts : {0, 1}) {
+    for (const bool other_waits : {false, true}) {
+      NegotiatorTree tree(3, Limits(seconds(10), /*abort=*/seconds(30)));
+      tree.Submit(restarts, NumberedCall(1));
+      if (other_waits) tree.Submit(1 - restarts, NumberedCall(1));
+      tree.Advance(seconds(20));  // the root has opened the case
+      tree[restarts].RestartCallTimers([&](TimePoint) { return tree.now(); });
+      tree.Advance(seconds(29));
+      EXPECT_EQ(tree.outcome(restarts).failure.ok(), !other_waits);
+      tree.Advance(seconds(2));
+      EXPECT_TRUE(tree.outcome(restarts).failure.ranks().Contains(2));
+    }
+  }
+}
+
 TEST(Stall, AgreedCallsDoNotExtendTheTimeoutOfANamedTensor) {
   NegotiatorTree tree(2, Limits(seconds(10), /*abort=*/seconds(30)));
   tree.Submit(1, Allreduce("x"));

@@ -133,6 +133,36 @@ def test_process_sets_survive_recovery_and_retries_without_commit_are_limited():
     assert (code, out) == (1, "a bad sample\n" * 3), err
 
 
+_BUSY_SURVIVORS = """
+import os, sys, hora.torch as hvd, torch, torch.distributed as dist
+dist.init_process_group("hora")
+hvd.init()
+pair, value = hvd.add_process_set([0, 1]), torch.ones(1)
+@hvd.elastic.run
+def train(state):
+    if os.path.exists(sys.argv[2]):
+        return print("recovered", flush=True)
+    dist.barrier()
+    if hvd.rank() == 2:
+        os.mkdir(sys.argv[2])
+        os.kill(os.getpid(), 9)
+    while True:
+        if sys.argv[1] == "process set":
+            hvd.allreduce(value, process_set=pair)
+        else:
+            (dist.recv if hvd.rank() else dist.send)(value, 1 - hvd.rank())
+train(hvd.elastic.TorchState())
+"""
+
+
+@pytest.mark.unhurried
+@pytest.mark.parametrize("activity", ["process set", "messages"])
+def test_loss_of_a_rank_interrupts_the_ranks_that_do_not_need_it(tmp_path, activity):
+    command = (sys.executable, "-c", _BUSY_SURVIVORS, activity, str(tmp_path / "has_failed"))
+    code, out, err = horarun("-np", "3", "--min-np", "3", *command)
+    assert (code, set(out.split())) == (0, {"recovered"}), err
+
+
 def test_non_elastic_script_fails_with_root_cause(tmp_path):
     text = f"""{BARE}
 import os

@@ -209,11 +209,12 @@ def test_strided_large_and_any_source_messages(rank, size):
 
 def test_message_of_the_wrong_size_is_rejected(rank, size):
     if rank == 0 and size > 1:
-        dist.send(torch.zeros(3), 1)
-        dist.send(torch.ones(3), 1)
+        for value in (0.0, 0.0, 1.0):
+            dist.send(torch.full((3,), value), 1)
     elif rank == 1:
-        with pytest.raises(MismatchError, match="rank 0 sent 12 bytes with tag 0"):
-            dist.recv(torch.zeros(5), 0)
+        for too_short_or_staged in (torch.zeros(2), torch.zeros(10)[::2]):
+            with pytest.raises(MismatchError, match="rank 0 sent 12 bytes with tag 0"):
+                dist.recv(too_short_or_staged, 0)
         values = torch.zeros(3)
         dist.recv(values, 0)
         assert values.tolist() == [1, 1, 1]

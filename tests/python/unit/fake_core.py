@@ -233,6 +233,9 @@ class FakeCore:
     def abort(self, message):
         self.aborted.append(message)
 
+    def disable_containment(self):
+        pass
+
     def failed_rank(self):
         return -1
 
@@ -424,7 +427,7 @@ class FakeCore:
             "add_process_set", "remove_process_set", "process_sets", "metrics", "pending", "tuning",
             "set_log_level", "start_timeline", "stop_timeline", "compression_errors",
             "set_cuda_callbacks", "choose_device", "chosen_device", "ranks_sharing_cores",
-            "plan_process_sets",
+            "plan_process_sets", "disable_containment",
         ):  # fmt: skip
             setattr(module, name, getattr(self, name))
         module.GradientCollector = functools.partial(GradientCollector, self)

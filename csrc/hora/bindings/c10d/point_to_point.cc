@@ -29,14 +29,15 @@ bool ReadHostTensor(py::handle tensor, TensorView& view) {
   return ReadTensor(tensor, view) && view.device.type == DeviceType::kCpu;
 }
 
-std::shared_ptr<Handle> StartTransfer(ProcessSet& set, const Route& route, const TensorView& view) {
+std::shared_ptr<Handle> StartTransfer(ProcessSet& set, const Route& route, const TensorView& view,
+                                      Mailbox::Fit fit) {
   const auto& [is_send, peer, tag] = route;
   auto handle = std::make_shared<Handle>(
       !is_send && peer < 0
           ? fmt::format("receive from any rank, tag {}", tag)
           : fmt::format("{} rank {}, tag {}", is_send ? "send to" : "receive from", peer, tag));
   RaiseIfError(is_send ? set.Send(peer, tag, view.bytes(), handle)
-                       : set.Receive(peer, tag, view.bytes(), handle));
+                       : set.Receive(peer, tag, view.bytes(), handle, fit));
   return handle;
 }
 
@@ -54,9 +55,7 @@ class PointToPoint::Transfer final : public Operation {
 
   void Wait(std::optional<double> timeout_s) override {
     owner_->overdue_.erase(handle_);
-    const bool has_timed_out =
-        !handle_->done() &&
-        !WaitUntilDone(*set_, *handle_, DeadlineAfter(timeout_s.value_or(timeout_s_)));
+    const bool has_timed_out = !handle_->done() && !Await(timeout_s);
     if (has_timed_out && timeout_s) {
       if (!route_.is_send) owner_->overdue_.emplace(handle_, route_);
       Raise(Error(StatusCode::kTimeout,
@@ -91,6 +90,18 @@ class PointToPoint::Transfer final : public Operation {
   int source() const override { return handle_->done() ? handle_->outcome().source : -1; }
 
  private:
+  // Returns false after a timeout. Receipts restart any timeout except that of the program's
+  // wait().
+  bool Await(std::optional<double> timeout_s) const {
+    TimePoint began = Now(), deadline = DeadlineAfter(timeout_s.value_or(timeout_s_));
+    while (!WaitUntilDone(*set_, *handle_, deadline)) {
+      const TimePoint restarted = set_->StartOfTimeout(began);
+      if (restarted == began || (timeout_s && route_.tag >= 0)) return false;
+      deadline += restarted - std::exchange(began, restarted);
+    }
+    return true;
+  }
+
   // Writes the output of a staged receive. Returns whether the GPU has finished too.
   bool Finish() const {
     return !finish_ || !handle_->status().ok() || finish_(py::none()).ptr() == Py_True;
@@ -122,7 +133,9 @@ std::unique_ptr<Operation> PointToPoint::Start(const Route& route, py::handle te
   }
   TensorView view;
   if (!ReadHostTensor(tensor, view)) return nullptr;
-  std::shared_ptr<Handle> handle = StartTransfer(*set, route, view);
+  // A staged receive copies its whole buffer to the output.
+  std::shared_ptr<Handle> handle =
+      StartTransfer(*set, route, view, finish ? Mailbox::Fit::kExact : Mailbox::Fit::kPrefix);
   if (route.tag >= 0) {  // hora's own messages have negative tags
     FlightRecorder& recorder = FlightRecorder::Instance();
     const std::span tensors(&view, 1);

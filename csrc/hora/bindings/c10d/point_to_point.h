@@ -22,7 +22,8 @@ struct Route {
 bool ReadHostTensor(pybind11::handle tensor, TensorView& view);
 
 // Starts a transfer, which uses the memory of `view` until its handle is done.
-std::shared_ptr<Handle> StartTransfer(ProcessSet& set, const Route& route, const TensorView& view);
+std::shared_ptr<Handle> StartTransfer(ProcessSet& set, const Route& route, const TensorView& view,
+                                      Mailbox::Fit fit = Mailbox::Fit::kExact);
 
 // The sends and receives of one torch.distributed group. The group's timeout cancels a transfer,
 // whereas the timeout of Operation::Wait leaves it pending. Never blocks.

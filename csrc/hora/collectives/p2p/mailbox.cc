@@ -17,8 +17,11 @@ constexpr std::size_t kBufferGrowthBytes = 64u << 10;
 
 }  // namespace
 
-Mailbox::Mailbox(int rank, int size, RankMap names)
-    : rank_(rank), names_(std::move(names)), peers_(static_cast<std::size_t>(size)) {}
+Mailbox::Mailbox(int rank, int size, RankMap names, std::function<Status()> group_status)
+    : rank_(rank),
+      names_(std::move(names)),
+      group_status_(std::move(group_status)),
+      peers_(static_cast<std::size_t>(size)) {}
 
 void Mailbox::Connect(int peer, std::unique_ptr<MessageStream> stream) {
   const std::lock_guard lock(mutex_);
@@ -30,6 +33,12 @@ void Mailbox::Connect(int peer, std::unique_ptr<MessageStream> stream) {
 void Mailbox::Send(int to, std::int32_t tag, std::span<const std::byte> bytes, Done done) {
   const std::lock_guard lock(mutex_);
   if (!closed_.ok()) return done(closed_, to);
+  // The stream would still accept a short message.
+  const Peer& peer = At(to);
+  if ((peer.has_left && !peer.failure.ok()) ||
+      (is_shutting_down_ && peer.stream != nullptr && peer.stream->has_left())) {
+    return done(PeerLeftError("send it a message", tag, to), to);
+  }
   pending_.fetch_add(1);
   unsent_.fetch_add(1);
   At(to).outgoing.push_back({.header = {.bytes = bytes.size(), .tag = tag, .unused = 0},
@@ -41,11 +50,11 @@ void Mailbox::Send(int to, std::int32_t tag, std::span<const std::byte> bytes, D
   UpdatePollFlags(to);
 }
 
-void Mailbox::Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done) {
+void Mailbox::Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done, Fit fit) {
   const std::lock_guard lock(mutex_);
   if (!closed_.ok()) return done(closed_, from);
   pending_.fetch_add(1);
-  PostedReceive posted{.from = from, .tag = tag, .into = into, .done = std::move(done)};
+  PostedReceive posted{.from = from, .tag = tag, .into = into, .fit = fit, .done = std::move(done)};
   if (MatchUnexpected(posted)) return;
   posted_.push_back(std::move(posted));
   const int size = static_cast<int>(peers_.size());
@@ -112,7 +121,7 @@ bool Mailbox::MatchUnexpected(PostedReceive& posted) {
   const std::vector<std::byte> bytes = std::move(first->bytes);
   const Header header = first->header;
   peer.unexpected.erase(first);
-  if (header.bytes == posted.into.size()) std::ranges::copy(bytes, posted.into.begin());
+  if (posted.Accepts(header)) std::ranges::copy(bytes, posted.into.begin());
   if (is_complete) {
     Deliver(posted, header, from);
   } else {  // read the rest directly into the receive buffer
@@ -145,7 +154,8 @@ Status Mailbox::ProgressPeer(int rank) {
   Peer& peer = At(rank);
   bool is_drained = peer.is_closed;
   if (peer.stream != nullptr && !peer.is_closed) {
-    const bool has_left = peer.stream->has_left();  // must be loaded before the last bytes are read
+    // Must be loaded before the last bytes are read.
+    const bool has_left = peer.stream->has_left() || !peer.failure.ok();
     Status status = WriteOutgoing(rank);
     for (bool more = status.ok(); more;) {
       const Result<bool> received = ReadIncoming(rank);
@@ -157,6 +167,12 @@ Status Mailbox::ProgressPeer(int rank) {
       peer.is_closed = is_drained = true;
       peer.has_left = peer.has_left || is_shutting_down_;
       if (status.code() != StatusCode::kPeerFailed) return status;
+      // A peer that refuses a new connection may have left in order.
+      if (peer.failure.ok() && status.reason() == ErrorReason::kPeerExited) {
+        peer.failure = Error(status, "rank {} has lost its connection with rank {}: {}",
+                             names_.Of(rank_), names_.Of(rank), status.message())
+                           .WithReason(ErrorReason::kPeerExited, RankSet::Of(names_.Of(rank)));
+      }
     }
     peer.has_left = peer.has_left || has_left;
     is_drained =
@@ -231,8 +247,8 @@ Result<bool> Mailbox::ReadPayload(int rank) {
       std::vector<std::byte>& bytes = peer.unexpected.back().bytes;
       bytes.resize(message.arrived + std::min<std::uint64_t>(missing, kBufferGrowthBytes));
       to = std::span(bytes).subspan(message.arrived);
-    } else if (message.receive->into.size() == message.header.bytes) {
-      to = message.receive->into.subspan(message.arrived);
+    } else if (message.receive->Accepts(message.header)) {
+      to = message.receive->into.subspan(message.arrived, missing);
     } else {
       to = std::span(discarded).first(std::min<std::uint64_t>(missing, discarded.size()));
     }
@@ -253,7 +269,7 @@ Result<bool> Mailbox::ReadPayload(int rank) {
 
 void Mailbox::Deliver(const PostedReceive& receive, const Header& header, int rank) {
   Status status;
-  if (receive.into.size() != header.bytes) {
+  if (!receive.Accepts(header)) {
     status =
         Error(StatusCode::kMismatch,
               "size mismatch: rank {} sent {} bytes with tag {}, but the receive tensor on rank {} "
@@ -292,8 +308,20 @@ Status Mailbox::PeerLeftError(std::string_view action, std::int32_t tag, int ran
     return Error(cause, "{}. Rank {} has closed its connection to rank {}; create a new group",
                  cause.message(), names_.Of(rank_), names_.Of(rank));
   }
-  return Error(StatusCode::kShutDown, "rank {} has left before rank {} could {} with tag {}",
-               names_.Of(rank), names_.Of(rank_), action, tag);
+  Status own = At(rank).failure;
+  if (own.ok()) {
+    own = Error(StatusCode::kShutDown, "rank {} has left before rank {} could {} with tag {}",
+                names_.Of(rank), names_.Of(rank_), action, tag);
+  }
+  const Status first = group_status_ ? group_status_() : Status::Ok();
+  if (first.ok()) return own;
+  if (first.reason() != ErrorReason::kPeerExited || first.ranks().Contains(names_.Of(rank))) {
+    return first;
+  }
+  RankSet ranks = first.ranks();
+  ranks.Add(own.ranks());
+  return Error(first, "{}. Before that, {}", own.message(), first.message())
+      .WithReason(first.reason(), std::move(ranks));
 }
 
 void Mailbox::Complete(const Done& done, Status status, int peer,
@@ -341,11 +369,11 @@ void Mailbox::BeginShutdown() {
   }
 }
 
-void Mailbox::MarkPeerLeft(int rank) {
+void Mailbox::FailPeer(int rank, const Status& cause) {
   const std::lock_guard lock(mutex_);
   Peer& peer = At(rank);
+  if (peer.failure.ok()) peer.failure = cause;
   peer.has_left = true;
-  peer.is_closed = peer.is_closed || peer.stream == nullptr;
   static_cast<void>(ProgressPeer(rank));
   UpdatePollFlags(rank);
 }

@@ -30,7 +30,14 @@ class Mailbox {
   // Completion callback, called once with the peer's rank. Must not call the mailbox.
   using Done = std::function<void(Status status, int peer)>;
 
-  Mailbox(int rank, int size, RankMap names);
+  // The messages that a receive accepts. Any other size fails the receive with kMismatch.
+  enum class Fit : std::uint8_t {
+    kExact,
+    kPrefix,  // also a shorter message, which leaves the rest of the buffer unchanged
+  };
+
+  // `group_status` may be empty. If the group has failed, its status explains why a peer has left.
+  Mailbox(int rank, int size, RankMap names, std::function<Status()> group_status = {});
 
   // Call once per peer. Operations with a peer are queued until that peer is connected.
   void Connect(int peer, std::unique_ptr<MessageStream> stream);
@@ -38,7 +45,8 @@ class Mailbox {
 
   // The buffer must stay valid until `done` is called. Both methods start the transfer at once.
   void Send(int to, std::int32_t tag, std::span<const std::byte> bytes, Done done);
-  void Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done);
+  void Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done,
+               Fit fit = Fit::kExact);
 
   // Fails the posted receives that could match a message with `tag` from `from` (or kAnyRank), so
   // that a later receive gets that message. If the message has begun to arrive, calls Disconnect.
@@ -57,8 +65,9 @@ class Mailbox {
 
   // Called once any rank has left. From then on, a closed stream means that its peer has left.
   void BeginShutdown();
-  // Records that `peer` has left. Only data already in its stream can still be received.
-  void MarkPeerLeft(int peer);
+  // Records that `peer` has ended without closing its stream. Messages that have arrived can still
+  // be received; all other transfers with the peer fail with `cause`. The first cause is kept.
+  void FailPeer(int peer, const Status& cause);
   // Fails all pending and future operations with `cause` and closes the streams.
   void Close(const Status& cause);
 
@@ -78,7 +87,12 @@ class Mailbox {
     int from;
     std::int32_t tag;
     std::span<std::byte> into;
+    Fit fit;
     Done done;
+
+    bool Accepts(const Header& header) const {
+      return fit == Fit::kExact ? header.bytes == into.size() : header.bytes <= into.size();
+    }
   };
   // A message that was read before a matching receive was posted.
   struct UnexpectedMessage {
@@ -106,6 +120,7 @@ class Mailbox {
     bool has_left = false;
     bool is_closed = false;   // the peer's stream has closed
     Status disconnect_cause;  // not OK after Disconnect
+    Status failure;           // not OK after FailPeer, or if the connection is lost
     // Readable without the mutex:
     std::atomic<bool> is_connected{false};
     std::atomic<bool> sends{false};
@@ -134,6 +149,7 @@ class Mailbox {
 
   const int rank_;
   const RankMap names_;
+  const std::function<Status()> group_status_;
   mutable std::mutex mutex_;
   std::vector<Peer> peers_;  // the non-atomic members of Peer are guarded by mutex_
   std::deque<PostedReceive> posted_ HORA_GUARDED_BY(mutex_);  // in posting order

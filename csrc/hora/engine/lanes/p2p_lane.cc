@@ -5,6 +5,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/collectives/p2p/shm_stream.h"
+#include "hora/engine/rank_loss.h"
 
 namespace hora {
 namespace {
@@ -12,20 +13,17 @@ namespace {
 // The notice that a rank has left may overtake its last message, which takes another connection.
 constexpr Duration kLastMessageDelay = std::chrono::seconds(2);
 
-Mailbox::Done CompletionCallback(std::shared_ptr<Handle> handle) {
-  return [handle = std::move(handle)](Status status, int peer) {
-    handle->Complete(std::move(status), {.source = peer});
-  };
-}
-
 }  // namespace
 
 P2pLane::P2pLane(const ProcessSetOptions& options)
     : rank_(options.rank),
       size_(options.layout.size()),
       names_(options.names),
+      job_ranks_(options.job_ranks),
+      outlives_ranks_(options.config.group.has_own_timeout),
+      receipts_(options.resources.receipts),
       network_(options.network),
-      mailbox_(rank_, size_, names_) {
+      mailbox_(rank_, size_, names_, [board = options.board] { return board->abort_status(); }) {
   const int host = options.layout.host_of(rank_), first = options.layout.first_of(host);
   for (const int peer : options.layout.ranks_of(host)) {
     if (peer == rank_) continue;
@@ -45,19 +43,27 @@ Status P2pLane::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
                      std::shared_ptr<Handle> handle) {
   if (Status status = CheckPeer(to); !status.ok()) return status;
   EnsureStream(to);
-  mailbox_.Send(to, tag, bytes, CompletionCallback(std::move(handle)));
+  if (receipts_ != nullptr) receipts_->OnSend(job_ranks_.Of(to));
+  mailbox_.Send(to, tag, bytes, [handle = std::move(handle)](Status status, int peer) {
+    handle->Complete(std::move(status), {.source = peer});
+  });
   return Status::Ok();
 }
 
 Status P2pLane::Receive(int from, std::int32_t tag, std::span<std::byte> into,
-                        std::shared_ptr<Handle> handle) {
+                        std::shared_ptr<Handle> handle, Mailbox::Fit fit) {
   if (from == Mailbox::kAnyRank) {
     for (int peer = 0; peer < size_; ++peer) EnsureStream(peer);
   } else {
     if (Status status = CheckPeer(from); !status.ok()) return status;
     EnsureStream(from);
   }
-  mailbox_.Receive(from, tag, into, CompletionCallback(std::move(handle)));
+  const auto done = [this, handle = std::move(handle)](Status status, int peer) {
+    const bool has_arrived = status.ok();
+    handle->Complete(std::move(status), {.source = peer});
+    if (has_arrived && receipts_ != nullptr) receipts_->OnReceive(job_ranks_.Of(peer));
+  };
+  mailbox_.Receive(from, tag, into, done, fit);
   return Status::Ok();
 }
 
@@ -88,6 +94,15 @@ void P2pLane::Leave(int rank) {
   left_rank_ = rank;
   left_rank_ends_at_ = Now() + kLastMessageDelay;
   mailbox_.BeginShutdown();
+}
+
+void P2pLane::Fail(const Status& cause) {
+  if (!outlives_ranks_ || !IsLossOfOtherRanks(cause, names_.Of(rank_))) return Close(cause);
+  for (int peer = 0; peer < size_; ++peer) {
+    if (cause.ranks().Contains(names_.Of(peer))) mailbox_.FailPeer(peer, cause);
+  }
+  mailbox_.BeginShutdown();  // no further abort will report a lost connection
+  if (left_rank_ >= 0) Tick(TimePoint::max());
 }
 
 void P2pLane::Tick(TimePoint now) {

@@ -27,7 +27,7 @@ class P2pLane {
   Status Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
               std::shared_ptr<Handle> handle);
   Status Receive(int from, std::int32_t tag, std::span<std::byte> into,
-                 std::shared_ptr<Handle> handle);
+                 std::shared_ptr<Handle> handle, Mailbox::Fit fit);
 
   Status CancelSend(int to, const Status& cause);  // see Mailbox::Disconnect
   Status CancelReceives(int from, std::int32_t tag, const Status& cause);
@@ -41,6 +41,11 @@ class P2pLane {
   bool is_sending() const { return mailbox_.unsent() != 0; }
 
   void Leave(int rank);  // records that `rank` has left the set
+  void FailPeer(int rank, const Status& cause) { mailbox_.FailPeer(rank, cause); }
+  // Handles the failure of the set. If a torch.distributed group has lost ranks, only the transfers
+  // with those ranks fail, as on Gloo. Any other failure closes the lane. Requires the progress
+  // lock.
+  void Fail(const Status& cause);
   void Close(const Status& cause) { mailbox_.Close(cause); }
 
  private:
@@ -50,6 +55,9 @@ class P2pLane {
   const int rank_;
   const int size_;
   const RankMap names_;
+  const RankMap job_ranks_;
+  const bool outlives_ranks_;
+  const std::shared_ptr<SendReceipts> receipts_;      // may be null
   const std::shared_ptr<ProcessSetNetwork> network_;  // null on a single host
   Mailbox mailbox_;
 

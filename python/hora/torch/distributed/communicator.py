@@ -212,10 +212,11 @@ class Communicator:
                     "started them, or pass a longer timeout="
                 )
 
-    def abort(self, event: str) -> None:
+    def abort(self, event: str, is_exit: bool = False) -> None:
         """Fails the group on all ranks with the error "rank <global rank> <event>"."""
         if self in self._active and os.getpid() == self._pid:
-            _core.abort_group(self.number, f"rank {self._spec.ranks[self._spec.rank]} {event}")
+            rank = self._spec.ranks[self._spec.rank]
+            _core.abort_group(self.number, f"rank {rank} {event}", is_exit)
 
     def __del__(self) -> None:
         """Leaves the group when the process group is garbage collected."""
@@ -328,7 +329,7 @@ def _abort_on_uncaught_exception() -> None:
         return
     for communicator in list(Communicator._active):
         with contextlib.suppress(HoraError):
-            communicator.abort(f"ended with {describe_exception(error)}")
+            communicator.abort(f"ended with {describe_exception(error)}", is_exit=True)
 
 
 def _leave_all() -> None:

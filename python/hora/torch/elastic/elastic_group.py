@@ -10,6 +10,7 @@ from typing import Any, NoReturn, TypeVar
 
 from torch._C._distributed_c10d import HashStore
 
+from hora import _core
 from hora.errors import ErrorReason, HoraError, PeerFailedError, ShutDownError, UsageError
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.nccl_group import NcclProcessGroup
@@ -59,6 +60,8 @@ class ElasticProcessGroup(NcclProcessGroup):
             if error.reason is ErrorReason.PEER_EXITED:
                 raise PeerFailedError(str(error), reason=error.reason, ranks=error.ranks) from error
             raise
+        assert self._communicator is not None
+        _core.disable_containment(self._communicator.number)
         self.is_connected = True
 
     def disconnect(self) -> None:
