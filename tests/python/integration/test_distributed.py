@@ -73,6 +73,22 @@ if rank == 0:
     assert ('"key": "' in done.stdout) == (launcher == "torchrun")
 
 
+def test_peers_receive_the_invalid_variable_of_a_rank(tmp_path):
+    text = """
+import datetime, hora.errors
+dist.destroy_process_group()
+where = {"init_method": f"file://{sys.argv[0]}.store", "rank": rank, "world_size": 3}
+if rank == 1:
+    os.environ["HORA_THREADS"] = "x"
+try:
+    dist.init_process_group("hora", timeout=datetime.timedelta(seconds=30), **where)
+except hora.errors.HoraError as error:
+    os.write(1, f"{error}\\n".encode())
+"""
+    done = run("three ranks", tmp_path, text)
+    assert len(re.findall("rank 1 on .* cannot join: HORA_THREADS", done.stdout)) == 2, done.stdout
+
+
 def test_peers_receive_the_exception_of_a_failed_rank(tmp_path):
     text = """
 dist.barrier()

@@ -143,7 +143,7 @@ def test_waiting_ranks_accept_a_rank_that_tries_again(store, start):
 
 
 def test_timeout_names_the_missing_ranks_and_logs_nothing(store, capfd, monkeypatch):
-    with pytest.raises(RuntimeError, match=r"^only 1 of 3 ranks have arrived; .*: \[0, 2\]$"):
+    with pytest.raises(RuntimeError, match=r"^only 1 of 3 ranks .*: \[0, 2\]. The first of"):
         Rank(store, 1, timeout=SHORT_S).run()
     monkeypatch.setattr(torch_store, "_MAX_LISTED_RANKS", 2)
     with pytest.raises(RuntimeError, match=r"missing ranks: \[1, 2\] and 5 more$"):

@@ -198,4 +198,8 @@ class TorchStore(BootstrapStore):
         size, unlisted = len(self._ranks), len(missing) - _MAX_LISTED_RANKS
         listed = [self._global_ranks[rank] for rank in missing[:_MAX_LISTED_RANKS]]
         text = f"only {size - len(missing)} of {size} ranks have arrived; missing ranks: {listed}"
-        return f"{text} and {unlisted} more" if unlisted > 0 else text
+        if unlisted > 0:
+            text += f" and {unlisted} more"
+        if missing[0] == 0 and len(missing) > 1:
+            text += ". The first of them may only be waiting for the others in PyTorch's store"
+        return text

@@ -279,6 +279,9 @@ def _rendezvous(spec: GroupSpec, may_use_gloo: bool = False) -> tuple[Bootstrap,
     try:
         store = TorchStore(spec.store, environ, spec.timeout_s, local_error, spec.ranks)
         rendezvous = Rendezvous(store, environ, "c10d", _RANK_ORDER_HINT)
+        with rendezvous.publishing_errors(spec.ranks[spec.rank]):
+            if message := _core.config_error():
+                raise UsageError(message)
         if may_use_gloo:
             rendezvous.reason_to_decline = incompatibility
             detectors.append(GlooDetector(spec.store, spec.rank, spec.ranks, store.missing_ranks))
