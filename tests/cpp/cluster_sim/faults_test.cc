@@ -2,6 +2,8 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <array>
+#include <span>
 
 #include "cluster_sim/simulated_job.h"
 #include "scheduler/seeds.h"
@@ -185,6 +187,54 @@ TEST(ClusterSimulation, KilledRankIsNamedWithinASecondAndTheOthersRecover) {
     const TimePoint now = scheduler.now();
     ExpectFailure(scheduler, job, others, now, now + kSpreadTime, {victim});
     ExpectRecovery(job, others);
+  });
+}
+
+// Sends this rank's number to the next of `ranks`, and receives that of the previous one.
+Status PassAroundRing(Scheduler& scheduler, ProcessSet& set, const std::vector<int>& ranks) {
+  const auto index = static_cast<std::size_t>(std::ranges::find(ranks, set.rank()) - ranks.begin());
+  const int next = ranks[(index + 1) % ranks.size()];
+  const int previous = ranks[(index + ranks.size() - 1) % ranks.size()];
+  const std::array sent{set.rank()};
+  std::array received{-1};
+  const std::array handles{std::make_shared<Handle>("send"), std::make_shared<Handle>("recv")};
+  Status status = set.Send(next, /*tag=*/0, std::as_bytes(std::span(sent)), handles[0]);
+  if (!status.ok()) return status;
+  status =
+      set.Receive(previous, /*tag=*/0, std::as_writable_bytes(std::span(received)), handles[1]);
+  if (!status.ok()) return status;
+  for (const std::shared_ptr<Handle>& handle : handles) {
+    while (!handle->done()) set.Wait(*handle, Now() + kForever);
+    if (!handle->status().ok()) return handle->status();
+  }
+  scheduler.Expect(received[0] == previous, "wrong message from rank {}", previous);
+  return Status::Ok();
+}
+
+TEST(ClusterSimulation, GroupsAndTransfersWithoutAKilledRankKeepWorking) {
+  RunSeeds(40, [](Scheduler& scheduler) {
+    SimulatedJob job(scheduler, {}, /*min_hosts=*/1);
+    const Workers all = job.Select();
+    std::vector<int> survivors = RankSet::AllOf(static_cast<int>(all.size())).ranks();
+    const int victim = scheduler.random().Pick(survivors);
+    std::erase(survivors, victim);
+    const auto body = [&](Worker& worker, Engine& engine) {
+      if (&worker == all[victim]) return job.Train(worker, engine, SimulatedJob::kUnlimitedSteps);
+      Config config = job.config();
+      config.group.global_ranks = survivors;
+      const Result<Engine::Owner> group = engine.Derive(/*key=*/1, survivors, config);
+      if (!group) return group.error();
+      scheduler.Trace(job.Train(worker, engine, SimulatedJob::kUnlimitedSteps).ToString());
+      Status status = job.Train(worker, **group, 2);
+      // Only the transfers of a torch.distributed group outlive its failure.
+      if (!status.ok() || survivors.size() == 1 || !config.group.has_own_timeout) return status;
+      return PassAroundRing(scheduler, engine.global(), survivors);
+    };
+    job.StartGeneration(all, body, /*is_last=*/true);
+    for (const Worker* const worker : all) job.AwaitSteps(*worker, 1);
+    job.Kill(all[victim]->process);
+    const Workers others = job.Select([&](const Worker& each) { return &each != all[victim]; });
+    job.ExpectSuccess(others, /*generation=*/0, seconds(5));
   });
 }
 

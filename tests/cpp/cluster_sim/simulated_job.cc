@@ -16,14 +16,6 @@ constexpr Duration kHangTime = std::chrono::minutes(1);  // a shorter delay is r
 
 std::string StoreAddress(int host) { return fmt::format("10.0.0.{}:29500", host + 1); }
 
-Config ConfigFrom(const std::map<std::string, std::string>& environment) {
-  return Config::From([&](const char* name) -> std::optional<std::string> {
-           const auto found = environment.find(name);
-           return found == environment.end() ? std::nullopt : std::optional(found->second);
-         })
-      .value();
-}
-
 Topology TopologyOf(const SimulatedJob::Worker& worker, const SimulatedJob::Workers& members) {
   Topology topology{.size = static_cast<int>(members.size()), .local_size = 0, .cross_size = 0};
   std::map<int, int> ranks_by_host;
@@ -81,6 +73,16 @@ SimulatedJob::SimulatedJob(Scheduler& scheduler, std::map<std::string, std::stri
   StartStore();
 }
 
+Config SimulatedJob::config() const {
+  const auto lookup = [this](const char* name) -> std::optional<std::string> {
+    const auto found = environment_.find(name);
+    return found == environment_.end() ? std::nullopt : std::optional(found->second);
+  };
+  Config config = Config::From(lookup).value();
+  config.group.has_own_timeout = numbers_calls_;
+  return config;
+}
+
 void SimulatedJob::StartStore() {
   launcher_ = &scheduler_.AddProcess("launcher", hosts_);
   scheduler_.Spawn(*launcher_, [this] {
@@ -127,7 +129,7 @@ void SimulatedJob::RunWorker(Worker& worker) {
 }
 
 Result<Engine::Owner> SimulatedJob::StartEngine(const Worker& worker, int generation) {
-  const Config config = ConfigFrom(environment_);
+  const Config config = this->config();
   const Topology topology = TopologyOf(worker, generations_[generation].members);
   JobGroupOptions options = JobGroupOptionsOf(topology, config, StoreAddress(hosts_));
   options.credentials = {.job_id = generation == 0 ? "job" : fmt::format("job#{}", generation)};

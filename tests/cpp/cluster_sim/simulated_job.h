@@ -45,6 +45,7 @@ class SimulatedJob {
   Process& launcher() { return *launcher_; }
   // Returns the workers that `selects` accepts. The index among all workers is the first rank.
   Workers Select(const std::function<bool(const Worker&)>& selects = {});
+  Config config() const;
   const std::string& log() { return descriptors_.log(); }
 
   // Lets `members` form the next generation, as soon as each has left the previous one. Returns
