@@ -238,6 +238,20 @@ TEST(ClusterSimulation, GroupsAndTransfersWithoutAKilledRankKeepWorking) {
   });
 }
 
+// The rank that detects the failure shuts down while its transport's thread may still be sending.
+TEST(ClusterSimulation, AbortOutlivesTheRankThatSendsIt) {
+  RunSeeds(200, [](Scheduler& scheduler) {
+    SimulatedJob job(scheduler, {{"HORA_HEARTBEAT_SECONDS", "0.4"}}, /*min_hosts=*/3);
+    StartEndlessTraining(scheduler, job);
+    const int host = job.hosts() - 1;
+    for (Worker* const worker : job.Select()) {
+      if (worker->process.host == host) job.Pause(worker->process, kForever);
+    }
+    job.AwaitOutcomes(job.Select([&](const Worker& each) { return each.process.host != host; }),
+                      /*generation=*/0, scheduler.now() + 2 * kSpreadTime);
+  });
+}
+
 // The host loses power, loses its network or is stopped. In the last two cases it returns while
 // the next generation forms or runs.
 TEST(ClusterSimulation, SilentHostFailsAtTheHeartbeatTimeoutAndTheOthersRecover) {
