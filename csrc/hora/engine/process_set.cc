@@ -16,6 +16,7 @@
 #include "hora/engine/bounded_shutdown.h"
 #include "hora/engine/control_collectives.h"
 #include "hora/engine/process_set_factory.h"
+#include "hora/engine/rank_loss.h"
 #include "hora/engine/stall_log.h"
 #include "hora/engine/validate_submission.h"
 #include "hora/negotiation/error_format.h"
@@ -42,6 +43,8 @@ constexpr BatchingDelay BatchingDelayFor(bool spare_cores) {
 constexpr Duration kPollInterval = std::chrono::milliseconds(10);
 
 constexpr Duration kAbortGracePeriod = std::chrono::milliseconds(200);
+// How long direct calls may still run after a rank has exited.
+constexpr Duration kLastMessagesPeriod = std::chrono::milliseconds(100);
 
 // Reserved for EnableSymmetricMemory.
 constexpr std::string_view kSymmetricMemoryName = "hora.symmetric_memory";
@@ -318,7 +321,10 @@ Status ProcessSet::YieldToUrgent() {
 }
 
 void ProcessSet::Progress(const Waiter* waiter) {
-  if (board_->aborted()) return Fail(board_->abort_status());
+  if (board_->aborted()) {
+    FinishLastCalls();
+    return Fail(board_->abort_status());
+  }
   if (Status status = p2p_.Progress(); !status.ok()) return Fail(status);
   // Drain
   queue_.Drain(fresh_);
@@ -358,6 +364,26 @@ void ProcessSet::Progress(const Waiter* waiter) {
   }
   for (const auto& [bytes, began, ended] : bulk_.TakeTimings()) FeedAutotune(bytes, began, ended);
   if (!actions_.failure.ok()) Fail(actions_.failure);
+}
+
+// A rank of a torch.distributed group may exit as soon as it has finished a call. As on Gloo, the
+// other ranks then still finish that call from the messages that are on their way.
+void ProcessSet::FinishLastCalls() {
+  if (!options_.config.group.has_own_timeout || queue_.pending() == 0 ||
+      !IsLossOfOtherRanks(board_->abort_status(), global_rank())) {
+    return;
+  }
+  if (transport_ == nullptr) {
+    if (!control_.Receive(negotiator_, Now()).ok()) return;
+    negotiator_.Take(actions_);
+    (void)SendAndExecute();  // the abort is the root cause of any error
+  } else if (direct_ != nullptr) {
+    options_.network->Abort();
+    const TimePoint deadline = Now() + kLastMessagesPeriod;
+    while (direct_->Progress(Now()).ok() && direct_->is_running() && Now() < deadline) {
+      if (!PollNetwork()) YieldCore();
+    }
+  }
 }
 
 // Starts the direct calls among the fresh entries, and passes the others to the negotiator.

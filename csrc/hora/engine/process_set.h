@@ -168,6 +168,7 @@ class ProcessSet {
   bool PollNetwork() const { return transport_ != nullptr && transport_->Progress(); }
   // The methods from Progress through ApplyTuning require progress_mutex_.
   void Progress(const Waiter* waiter);
+  void FinishLastCalls();
   Status Admit(TimePoint now);
   void RejectAll();
   void LogLateError(const TensorEntry& entry, const Status& error) const;

@@ -106,6 +106,31 @@ except RuntimeError as error:
     )
 
 
+@pytest.mark.parametrize("backend", ["tcp", "flat-tcp"])
+def test_call_that_a_rank_has_finished_succeeds_after_that_rank_exits(tmp_path, backend):
+    """Rank 1 is stopped while it waits in a barrier, and continues after the exit of rank 0."""
+    text = """
+import datetime, psutil, signal, subprocess, time
+pids = [None, None]
+dist.all_gather_object(pids, os.getpid())
+if rank == 0:
+    while psutil.Process(pids[1]).status() != psutil.STATUS_STOPPED:
+        time.sleep(0.01)
+    dist.barrier()
+    resume = subprocess.Popen(["sh", "-c", f"cat; kill -CONT {pids[1]}"], stdin=subprocess.PIPE)
+    os._exit(0)
+work = dist.barrier(async_op=True)
+try:
+    work.wait(datetime.timedelta(seconds=0.1))
+except Exception:
+    os.kill(os.getpid(), signal.SIGSTOP)
+work.wait()
+print("passed the barrier")
+"""
+    done = run("torchrun", tmp_path, text, HORA_BACKEND=backend)
+    assert "passed the barrier" in done.stdout, done.stderr
+
+
 def test_dead_rank_is_reported_by_global_rank(tmp_path):
     text = """
 import signal

@@ -44,6 +44,7 @@ class DirectCalls {
   void Confirm(const TensorEntry& entry, const Response& response);
   void Reject(const TensorEntry& entry, const Status& error);
 
+  bool is_running() const { return !running_.empty(); }  // some call is transferring data
   bool NeedsAttention() const;
   TimePoint NextDeadline() const;  // Progress and TakeUnchecked must be called by then
 
