@@ -13,7 +13,7 @@
 
 namespace hora {
 
-inline constexpr std::uint32_t kNetworkVersion = 5;
+inline constexpr std::uint32_t kNetworkVersion = 6;
 // The time in which a new connection must send its hello.
 inline constexpr Duration kHandshakeTimeout = std::chrono::seconds(2);
 
