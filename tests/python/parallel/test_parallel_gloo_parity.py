@@ -157,11 +157,12 @@ def test_ddp_gives_the_gradients_of_gloo(groups, hook):
     for model in models if hook else ():
         model._register_builtin_comm_hook(getattr(dist.BuiltinCommHookType, hook))
     before = groups[0]._get_sequence_number_for_group()
+    registered = c10d._get_work_registry_size()  # other tests leave works that they never wait for
     on_hora, on_gloo = map(gradients, models)
     tolerance = 0 if dist.get_world_size() == 2 else 1e-2  # the order of additions differs
     torch.testing.assert_close(on_hora, on_gloo, rtol=tolerance, atol=tolerance)
     assert groups[0]._get_sequence_number_for_group() > before
-    assert c10d._get_work_registry_size() == 0
+    assert c10d._get_work_registry_size() == registered
     assert len({model._get_ddp_logging_data().get("comm_hook") for model in models}) == 1
 
 
