@@ -34,6 +34,26 @@ void ExpectOptions(int fd) {
   EXPECT_NE(without_delay, 0);
 }
 
+// The kernel gives up after 15 probes at this interval.
+TEST(TcpSocket, RetransmitsSoonerOnlyWithAShortTimeout) {
+  const auto listener = TcpListener::Open(kAnyLoopback);
+  const auto dialed = Dial(listener->address(), Now() + std::chrono::seconds(30), false);
+  ASSERT_TRUE(dialed);
+  const auto interval_ms = [&] {
+    constexpr int kTcpRtoMaxMs = 44;
+    int value = 0;
+    socklen_t bytes = sizeof(value);
+    getsockopt(dialed->get(), IPPROTO_TCP, kTcpRtoMaxMs, &value, &bytes);
+    return value;
+  };
+  if (interval_ms() == 0) GTEST_SKIP() << "needs Linux 6.15";
+  EXPECT_EQ(interval_ms(), 120'000);
+  RetransmitWithin(dialed->get(), std::chrono::seconds(16));
+  EXPECT_EQ(interval_ms(), 2000);
+  RetransmitWithin(dialed->get(), Duration::max());
+  EXPECT_EQ(interval_ms(), 120'000);
+}
+
 TEST(TcpSocket, ConnectsBothEndsWithTheRightOptions) {
   for (const char* const where : {"127.0.0.1:0", "[::1]:0"}) {
     auto listener = TcpListener::Open(*SocketAddress::Parse(where));

@@ -28,14 +28,10 @@ void SetOption(int fd, int level, int option) {
   setsockopt(fd, level, option, &on, sizeof(on));
 }
 
-// By default, Linux closes a connection after 15 minutes of retransmissions, and waits up to two
-// minutes between them even if the outage is over. Kernels before 6.15 ignore the second option.
+// By default, Linux closes a connection after 15 minutes of retransmissions.
 void ConfigureConnection(int fd) {
   constexpr int kUserTimeoutMs = 24 * 3600 * 1000;
-  constexpr int kTcpRtoMaxMs = 44, kMaxRetransmissionIntervalMs = 2000;
   setsockopt(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, &kUserTimeoutMs, sizeof(kUserTimeoutMs));
-  setsockopt(fd, IPPROTO_TCP, kTcpRtoMaxMs, &kMaxRetransmissionIntervalMs,
-             sizeof(kMaxRetransmissionIntervalMs));
   SetOption(fd, IPPROTO_TCP, TCP_NODELAY);
 }
 
@@ -206,6 +202,17 @@ Duration MinRoundTrip(int fd) {
   const bool is_known = getsockopt(fd, IPPROTO_TCP, TCP_INFO, info.data(), &bytes) == 0 &&
                         info[kMinRttIndex] != UINT32_MAX;
   return std::chrono::microseconds(is_known ? info[kMinRttIndex] : 0);
+}
+
+// Linux closes a connection after 15 unanswered probes, whatever its TCP_USER_TIMEOUT, and sends
+// them at the interval of retransmissions. They must therefore take longer than `timeout`.
+void RetransmitWithin(int fd, Duration timeout) {
+  using std::chrono::milliseconds;
+  constexpr int kTcpRtoMaxMs = 44;  // kernels before 6.15 ignore this option
+  const auto interval = std::chrono::ceil<milliseconds>(timeout / 8);
+  const auto interval_ms =
+      static_cast<int>(std::clamp(interval, milliseconds(1000), milliseconds(120'000)).count());
+  setsockopt(fd, IPPROTO_TCP, kTcpRtoMaxMs, &interval_ms, sizeof(interval_ms));
 }
 
 Duration UnacknowledgedTime(int fd) {

@@ -1,5 +1,6 @@
 // TCP listeners and connections. All sockets are non-blocking, close-on-exec and TCP_NODELAY.
-// A connection survives an outage of up to a day, so that the timeouts of its user decide.
+// A connection retransmits for up to a day, so that the timeouts of its user decide. If it has no
+// route or a closed window, the kernel gives up after about 15 minutes.
 #pragma once
 
 #include "hora/base/clock.h"
@@ -35,6 +36,9 @@ Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_re
 
 // Returns the shortest round trip that the kernel has measured on a connection; zero if unknown.
 Duration MinRoundTrip(int fd);
+// Shortens the pauses between retransmissions, so that the connection resumes within `timeout`
+// after a shorter outage. The connection may then fail in an outage that is longer than `timeout`.
+void RetransmitWithin(int fd, Duration timeout);
 // Returns the time since the last acknowledgment if the kernel is retransmitting, otherwise zero.
 // The host of a stopped process still acknowledges, so only the network or the host can cause this.
 Duration UnacknowledgedTime(int fd);

@@ -35,7 +35,9 @@ LinkTable::LinkTable(const TcpTransportOptions& options, UniqueFd epoll)
       limits_{.warning = options.silence_warning,
               .timeout = options.heartbeat,
               .start_timeout = options.connect_timeout},
-      resources_{.rank = options.rank, .epoll = std::move(epoll)} {}
+      resources_{
+          .rank = options.rank, .epoll = std::move(epoll), .heartbeat_timeout = options.heartbeat} {
+}
 
 void LinkTable::SetAddresses(const std::vector<std::vector<SocketAddress>>& addresses_by_rank,
                              std::vector<std::string> hosts_by_rank) {

@@ -140,6 +140,7 @@ void PeerLink::HandleAccepted(std::uint16_t index, Channel channel) {
 void PeerLink::Attach(Stripe& stripe, Channel channel) {
   setsockopt(channel.fd(), IPPROTO_TCP, TCP_NOTSENT_LOWAT, &kMaxUnsentBytes,
              sizeof(kMaxUnsentBytes));
+  RetransmitWithin(channel.fd(), resources_.heartbeat_timeout);
   resources_.round_trip = std::max(resources_.round_trip, MinRoundTrip(channel.fd()));
   resources_.close_on_fork.Add(channel.fd());
   resources_.needs_thread = true;  // the heartbeat period may change

@@ -29,6 +29,7 @@ struct DialRequest {
 struct LinkResources {
   int rank = 0;
   UniqueFd epoll;  // of the established connections
+  Duration heartbeat_timeout = Duration::max();
   CloseOnForkSet close_on_fork{8192};
   ContextTable contexts{};
   Outboxes outboxes{};
