@@ -128,9 +128,8 @@ TEST_F(RendezvousStateTest, TimeoutNamesMissingRanks) {
                 kAdvice);
   // Rank 0 did arrive, so it is reported as timed out, not as missing.
   EXPECT_EQ(rendezvous_.Expire(MemberOf(1), now_).message(),
-            "rendezvous timed out: the 4 ranks did not all join within 12 s: have 1, 3; missing 2; "
-            "already timed out 0 "
-            "(2 joined from 10.0.0.2:9 and disconnected)" +
+            "rendezvous timed out: the 4 ranks did not all join within 12 s: have 1, 3; missing 2 "
+            "(2 joined from 10.0.0.2:9 and disconnected); already timed out 0" +
                 kAdvice);
   EXPECT_EQ(rendezvous_.WaitingAs(1), std::nullopt);
   EXPECT_EQ(rendezvous_.WaitingAs(3), MemberOf(3));

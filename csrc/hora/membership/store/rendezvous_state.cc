@@ -133,14 +133,15 @@ Status RendezvousState::Expire(MemberId member, TimePoint now) {
   RankSet missing = RankSet::AllOf(size_);
   missing.Remove(have);
   missing.Remove(timed_out);
-  std::string text = fmt::format("have {}; missing {}", have.ToString(), missing.ToString());
+  std::string text = fmt::format("have {}; missing {}{}", have.ToString(), missing.ToString(),
+                                 DescribeMissing(missing));
   if (!timed_out.empty()) text += fmt::format("; already timed out {}", timed_out.ToString());
   const double waited = std::chrono::duration<double>(now - entry_it->second.since).count();
   Status status = Error(StatusCode::kTimeout,
                         "rendezvous timed out: the {} ranks did not all join within {:.3g} s: "
-                        "{}{}. If ranks may be this "
+                        "{}. If ranks may be this "
                         "late, raise HORA_START_TIMEOUT_SECONDS (horarun --start-timeout)",
-                        size_, waited, text, DescribeMissing(missing));
+                        size_, waited, text);
   left_[entry_it->first] = "";
   present_.erase(entry_it);
   return status;
