@@ -33,6 +33,15 @@ class Construction(NamedTuple):
 _devices: weakref.WeakKeyDictionary[Any, Device] = weakref.WeakKeyDictionary()
 # Options hold only the C++ half of their devices. This table keeps the Python half alive.
 _devices_of_options: weakref.WeakKeyDictionary[Any, list[Any]] = weakref.WeakKeyDictionary()
+# The options of hora's groups, which need no device of Gloo.
+_interfaces_of_options: weakref.WeakKeyDictionary[Any, tuple[str, ...]] = (
+    weakref.WeakKeyDictionary()
+)
+
+
+def record_interfaces(options: Any, interfaces: tuple[str, ...]) -> None:
+    """Makes the constructor accept ``options`` without devices, and use ``interfaces`` for them."""
+    _interfaces_of_options[options] = interfaces
 
 
 def patch_gloo_constructor(c10d: Any, create: Callable[[Construction], Any]) -> None:
@@ -63,8 +72,13 @@ def _parse(
     if len(extra) > 1 or not isinstance(store, c10d.Store) or rank not in range(size):
         return None
     options_class = c10d.ProcessGroupGloo._Options
-    if isinstance(last, options_class) and named.keys() <= {"options"} and last._devices:
-        devices = tuple(_devices[device] for device in last._devices if device in _devices)
+    if isinstance(last, options_class) and named.keys() <= {"options"}:
+        if last._devices:
+            devices = tuple(_devices[device] for device in last._devices if device in _devices)
+        elif last in _interfaces_of_options:
+            devices = tuple(Device("", interface) for interface in _interfaces_of_options[last])
+        else:
+            return None
         return Construction(store, int(rank), int(size), last, devices)
     if isinstance(last, (timedelta, float)) and named.keys() <= {"timeout"}:
         options = options_class()

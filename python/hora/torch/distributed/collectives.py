@@ -54,6 +54,7 @@ from hora.torch_patches.ddp_builtin_hook import patch_builtin_hook
 from hora.torch_patches.ddp_reducer import patch_reducer
 from hora.torch_patches.dynamo import never_compile_methods
 from hora.torch_patches.functional_ops import register_kernels
+from hora.torch_patches.gloo_constructor import record_interfaces
 
 Tensors = list[torch.Tensor]
 _MESSAGES = frozenset(("send", "recv", "recv_anysource"))
@@ -133,6 +134,7 @@ class Collectives:
         options.group_name = getattr(self, "group_name", "")
         if self is not dist.group.WORLD:
             options.global_ranks_in_group = list(spec.ranks)
+        record_interfaces(options, spec.interfaces)
         return options
 
     supports_splitting = True
