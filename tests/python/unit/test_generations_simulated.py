@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 
 import pytest
+from hora._internal import running_clock
 from hora.launch.elastic.controller import ElasticController
 from hora.launch.elastic.generations import Generation
 from hora.launch.options.job_spec import ElasticSpec
-from hora.launch.ranks import running_clock
 from hora.launch.ranks.worker_group import Rank
 from hora.membership import launcher_protocol as protocol
 from hora.membership.topology import HostLayout
