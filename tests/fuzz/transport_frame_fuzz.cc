@@ -18,7 +18,7 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
 
   const SocketAddress address = *SocketAddress::Parse("127.0.0.1:1");
   LinkTable links({.bind = {address}}, UniqueFd(epoll_create1(EPOLL_CLOEXEC)));
-  links.SetAddresses({{address}, {address}});
+  links.SetAddresses({{address}, {address}}, {});
   TransportContext& context = links.OpenContext({.context = 1});
   auto [member, own] = fuzz::ChannelPair(SecurityMode::kChecksum);
   Connector::Results connections;
