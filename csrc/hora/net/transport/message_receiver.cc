@@ -1,5 +1,6 @@
 #include "hora/net/transport/message_receiver.h"
 
+#include <algorithm>
 #include <new>
 #include <utility>
 
