@@ -77,7 +77,7 @@ bool CallExchange::TrySet(int rank, std::uint64_t word) const {
   return false;
 }
 
-bool CallExchange::Post(std::uint64_t signature, Duration patience) {
+bool CallExchange::Post(std::uint64_t signature, Duration timeout) {
   // A slow peer may read the signature of a later call together with the word of an earlier one.
   signature_ = HashCombine(signature, call_);
   SlotOf(self_, call_).signature.store(signature_, std::memory_order_relaxed);
@@ -87,7 +87,7 @@ bool CallExchange::Post(std::uint64_t signature, Duration patience) {
   if (outcome != Outcome::kOpen) WakeSleepers();  // this rank may have been the last to post
   // The next call is likely to have the same size.
   PrefetchForWriting({Payload(self_, call_ + 1), std::max<std::size_t>(payload_bytes_, 1)});
-  if (outcome == Outcome::kOpen) outcome = Await(patience);
+  if (outcome == Outcome::kOpen) outcome = Await(timeout);
   if (outcome == Outcome::kAgreed) last_agreed_ = call_;
   return outcome == Outcome::kAgreed;
 }
@@ -106,7 +106,7 @@ CallExchange::Outcome CallExchange::Poll() {
   return Outcome::kAgreed;
 }
 
-CallExchange::Outcome CallExchange::Await(Duration patience) {
+CallExchange::Outcome CallExchange::Await(Duration timeout) {
   Outcome outcome = Outcome::kOpen;
   const auto is_decided = [&] {
     if (outcome == Outcome::kOpen) outcome = Poll();
@@ -116,7 +116,7 @@ CallExchange::Outcome CallExchange::Await(Duration patience) {
   ranks_[0]->sleepers.fetch_add(1);
   const WaitPolicy sleep_at_once{.spins = 0, .yield_for = Duration::zero()};
   const bool has_waited_enough =
-      !board_->Await(self_, sleep_at_once, Now() + patience, is_decided).ok();
+      !board_->Await(self_, sleep_at_once, Now() + timeout, is_decided).ok();
   ranks_[0]->sleepers.fetch_sub(1);
   if (!has_waited_enough) return outcome;
   while (!is_decided()) TrySet(next_, ClosedWord(call_));

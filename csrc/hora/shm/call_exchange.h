@@ -30,9 +30,9 @@ class CallExchange {
   // peer may still read that buffer. `call` must exceed all earlier calls of this rank.
   std::byte* Begin(std::uint64_t call, std::size_t payload_bytes);
   // Publishes the call from Begin, and returns whether it is agreed. Waits for the other ranks for
-  // at most `patience`, or until the board is aborted. Equal signatures must imply equal
+  // at most `timeout`, or until the board is aborted. Equal signatures must imply equal
   // `payload_bytes`.
-  bool Post(std::uint64_t signature, Duration patience);
+  bool Post(std::uint64_t signature, Duration timeout);
   // Returns a rank's payload of the agreed call. Valid until this rank begins or skips a later one.
   const std::byte* PayloadOf(int rank) const;
 
@@ -48,7 +48,7 @@ class CallExchange {
   bool IsSlotFree(std::uint64_t call) const;
   bool TrySet(int rank, std::uint64_t word) const;
   Outcome Poll();
-  Outcome Await(Duration patience);
+  Outcome Await(Duration timeout);
   void WakeSleepers() const;
 
   const std::shared_ptr<Board> board_;

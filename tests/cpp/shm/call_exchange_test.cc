@@ -13,7 +13,7 @@
 namespace hora {
 namespace {
 
-constexpr Duration kLongPatience = std::chrono::seconds(60);
+constexpr Duration kLongCallTimeout = std::chrono::seconds(60);
 
 template <class Body>
 void RunExchanges(int size, Body body) {
@@ -33,10 +33,10 @@ std::byte FillerOf(int rank, std::uint64_t call) {
 
 // Posts a call, and skips it unless it is agreed. Checks the payloads of an agreed call.
 bool PostCall(CallExchange& exchange, int rank, int size, std::uint64_t call, std::size_t bytes,
-              Duration patience) {
+              Duration timeout) {
   std::byte* const payload = exchange.Begin(call, bytes);
   if (payload != nullptr) std::fill_n(payload, bytes, FillerOf(rank, call));
-  if (payload == nullptr || !exchange.Post(/*signature=*/bytes, patience)) {
+  if (payload == nullptr || !exchange.Post(/*signature=*/bytes, timeout)) {
     exchange.Skip(call);
     return false;
   }
@@ -53,7 +53,7 @@ TEST(CallExchange, EqualCallsAreAgreed) {
     for (const std::size_t bytes :
          {std::size_t{0}, std::size_t{48}, std::size_t{49}, CallExchange::kMaxPayloadBytes}) {
       for (int i = 0; i < 9; ++i)
-        EXPECT_TRUE(PostCall(exchange, rank, 3, ++call, bytes, kLongPatience));
+        EXPECT_TRUE(PostCall(exchange, rank, 3, ++call, bytes, kLongCallTimeout));
     }
   });
 }
@@ -61,21 +61,22 @@ TEST(CallExchange, EqualCallsAreAgreed) {
 TEST(CallExchange, AnotherSignatureOrASkipEndsTheWaitOfAllRanks) {
   const TimePoint start = Now();
   RunExchanges(3, [](CallExchange& exchange, int rank, Board&) {
-    EXPECT_FALSE(PostCall(exchange, rank, 3, 1, rank == 2 ? 8 : 4, kLongPatience));
+    EXPECT_FALSE(PostCall(exchange, rank, 3, 1, rank == 2 ? 8 : 4, kLongCallTimeout));
     if (rank == 1) exchange.Skip(2);
-    EXPECT_TRUE(rank == 1 || !PostCall(exchange, rank, 3, 2, 4, kLongPatience));
-    EXPECT_TRUE(PostCall(exchange, rank, 3, 3, 4, kLongPatience));
+    EXPECT_TRUE(rank == 1 || !PostCall(exchange, rank, 3, 2, 4, kLongCallTimeout));
+    EXPECT_TRUE(PostCall(exchange, rank, 3, 3, 4, kLongCallTimeout));
   });
-  EXPECT_LT(Now() - start, kLongPatience);
+  EXPECT_LT(Now() - start, kLongCallTimeout);
 }
 
 TEST(CallExchange, ALateRankLearnsThatTheOthersHaveStoppedWaiting) {
   std::latch stopped(2);
   RunExchanges(3, [&](CallExchange& exchange, int rank, Board&) {
     if (rank == 1) stopped.wait();
-    EXPECT_FALSE(PostCall(exchange, rank, 3, 1, 4, rank == 1 ? kLongPatience : Duration::zero()));
+    EXPECT_FALSE(
+        PostCall(exchange, rank, 3, 1, 4, rank == 1 ? kLongCallTimeout : Duration::zero()));
     if (rank != 1) stopped.count_down();
-    EXPECT_TRUE(PostCall(exchange, rank, 3, 2, 4, kLongPatience));
+    EXPECT_TRUE(PostCall(exchange, rank, 3, 2, 4, kLongCallTimeout));
   });
 }
 
@@ -83,15 +84,15 @@ TEST(CallExchange, AnAbortEndsTheWait) {
   const TimePoint start = Now();
   RunExchanges(2, [](CallExchange& exchange, int rank, Board& board) {
     if (rank == 1) return board.Abort(1, Status(StatusCode::kPeerFailed, "failed"));
-    EXPECT_FALSE(PostCall(exchange, rank, 2, 1, 4, kLongPatience));
+    EXPECT_FALSE(PostCall(exchange, rank, 2, 1, 4, kLongCallTimeout));
   });
-  EXPECT_LT(Now() - start, kLongPatience);
+  EXPECT_LT(Now() - start, kLongCallTimeout);
 }
 
 TEST(CallExchange, ARankDoesNotOverwriteAPayloadThatAPeerStillReads) {
   std::latch ran_ahead(1);
   RunExchanges(2, [&](CallExchange& exchange, int rank, Board&) {
-    ASSERT_TRUE(PostCall(exchange, rank, 2, 1, 100, kLongPatience));
+    ASSERT_TRUE(PostCall(exchange, rank, 2, 1, 100, kLongCallTimeout));
     if (rank == 0) {
       for (std::uint64_t call = 2; call < 20; ++call) {
         EXPECT_FALSE(PostCall(exchange, rank, 2, call, 100, Duration::zero()));
@@ -112,10 +113,10 @@ TEST(CallExchange, AllRanksSeeTheSameOutcome) {
     for (std::uint64_t call = 1; call <= kCalls; ++call) {
       const auto choice = random() % 16;
       if (choice == 0) exchange.Skip(call);
-      const Duration patience = choice < 4 ? Duration::zero() : kLongPatience;
+      const Duration timeout = choice < 4 ? Duration::zero() : kLongCallTimeout;
       const std::size_t bytes = choice == 4 ? 8 : 200;
       outcomes[static_cast<std::size_t>(rank)].push_back(
-          choice != 0 && PostCall(exchange, rank, kRanks, call, bytes, patience));
+          choice != 0 && PostCall(exchange, rank, kRanks, call, bytes, timeout));
     }
   });
   EXPECT_EQ(outcomes[0], outcomes[1]);

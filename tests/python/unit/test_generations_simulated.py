@@ -167,7 +167,7 @@ class TimedSimulation(Simulation):
         return {slot for slot, number in self.generation_of.items() if number == current}
 
     def evict(self, slot: int, reason: str) -> None:
-        assert slot in self.members - self.waiting, f"slot {slot} keeps nobody waiting"
+        assert slot in self.members - self.waiting, f"no rank waits for slot {slot}"
         assert self.left_generation == self.current.number, "no member has asked to join"
         counted_s = self.member_wait_s + self.stops * 2 * self.clock.period_s
         assert counted_s > TIMEOUT_S - 1e-6, f"slot {slot} is evicted after {counted_s} s"

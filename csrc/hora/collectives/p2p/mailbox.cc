@@ -167,7 +167,7 @@ Status Mailbox::ProgressPeer(int rank) {
       peer.is_closed = is_drained = true;
       peer.has_left = peer.has_left || is_shutting_down_;
       if (status.code() != StatusCode::kPeerFailed) return status;
-      // A peer that refuses a new connection may have left in order.
+      // A refused connection may mean that the peer has shut down normally.
       if (peer.failure.ok() && status.reason() == ErrorReason::kPeerExited) {
         peer.failure = Error(status, "rank {} has lost its connection with rank {}: {}",
                              names_.Of(rank_), names_.Of(rank), status.message())

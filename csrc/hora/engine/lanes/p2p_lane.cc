@@ -20,7 +20,7 @@ P2pLane::P2pLane(const ProcessSetOptions& options)
       size_(options.layout.size()),
       names_(options.names),
       job_ranks_(options.job_ranks),
-      outlives_ranks_(options.config.group.has_own_timeout),
+      continues_after_peer_loss_(options.config.group.has_own_timeout),
       receipts_(options.resources.receipts),
       network_(options.network),
       mailbox_(rank_, size_, names_, [board = options.board] { return board->abort_status(); }) {
@@ -97,7 +97,8 @@ void P2pLane::Leave(int rank) {
 }
 
 void P2pLane::Fail(const Status& cause) {
-  if (!outlives_ranks_ || !IsLossOfOtherRanks(cause, names_.Of(rank_))) return Close(cause);
+  if (!continues_after_peer_loss_ || !IsLossOfOtherRanks(cause, names_.Of(rank_)))
+    return Close(cause);
   for (int peer = 0; peer < size_; ++peer) {
     if (cause.ranks().Contains(names_.Of(peer))) mailbox_.FailPeer(peer, cause);
   }

@@ -56,7 +56,7 @@ class P2pLane {
   const int size_;
   const RankMap names_;
   const RankMap job_ranks_;
-  const bool outlives_ranks_;
+  const bool continues_after_peer_loss_;
   const std::shared_ptr<SendReceipts> receipts_;      // may be null
   const std::shared_ptr<ProcessSetNetwork> network_;  // null on a single host
   Mailbox mailbox_;
