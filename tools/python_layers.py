@@ -84,8 +84,9 @@ TABLE = {
     # The Horovod alias and the command line.
     "horovod": "launch tensorflow.keras torch.compat torch.elastic",
     "horovod.path.horovod": "horovod",
-    "cli.environment": "hora torch",
-    "cli.bench": "hora torch",
+    "cli.arguments": "config.parsers",
+    "cli.environment": "hora torch cli.arguments",
+    "cli.bench": "hora torch cli.arguments",
     "cli.check": "cli.environment",
     "cli.self_test": "cli.bench cli.check",
     "cli": "cli.bench cli.self_test",

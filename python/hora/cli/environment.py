@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import importlib.metadata
 import importlib.util
 import json
@@ -13,6 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import hora
+from hora.cli.arguments import ArgumentParser
 from hora.config.env_vars import TOPICS
 
 _CPU_FLAGS = (
@@ -66,7 +66,7 @@ def collect() -> dict[str, str]:
 
 def main(argv: Sequence[str]) -> int:
     """Runs ``hora env``."""
-    parser = argparse.ArgumentParser(
+    parser = ArgumentParser(
         prog="hora env",
         description="Print versions, platform, paths and variables for a bug report.",
         allow_abbrev=False,

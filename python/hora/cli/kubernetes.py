@@ -8,6 +8,8 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from hora.cli.arguments import ArgumentParser
+
 _DESCRIPTION = """\
 Print manifests that run a command on N ranks in Kubernetes:
 
@@ -107,8 +109,8 @@ def _volume_error(args: argparse.Namespace) -> str:
     return ""
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+def _parser() -> ArgumentParser:
+    parser = ArgumentParser(
         prog="hora kubernetes", description=_DESCRIPTION,
         formatter_class=argparse.RawTextHelpFormatter,
     )  # fmt: skip

@@ -36,6 +36,7 @@ examples:
 
 Run 'hora <command> --help' for the options of a command.
 """
+_EXIT_INTERRUPTED = 130  # 128 + SIGINT
 # The module of each command. It has a function main(argv) that returns the exit status.
 _COMMANDS = {
     "run": "hora.launch.cli",
@@ -63,8 +64,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         from hora.config.parsers import did_you_mean
 
         kind = "option" if name.startswith("-") else "command"
-        hint = did_you_mean(name, list(_COMMANDS))
+        hint = did_you_mean(name, [*_COMMANDS, "--help", "--version"])
         print(f"hora: unknown {kind} {name!r}{hint}\nTry 'hora --help'.", file=sys.stderr)
         return 2
     run = importlib.import_module(_COMMANDS[name]).main
-    return int(run(args, program="hora run") if name == "run" else run(args))
+    try:
+        return int(run(args, program="hora run") if name == "run" else run(args))
+    except KeyboardInterrupt:
+        return _EXIT_INTERRUPTED

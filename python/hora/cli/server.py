@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hora._internal.descriptor_limit import raise_descriptor_limit
+from hora.cli.arguments import ArgumentParser
 from hora.errors import HoraError, core_import_message
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
@@ -24,7 +25,7 @@ horarun --servers M starts M servers alongside the ranks and sets both variables
 
 def main(argv: Sequence[str]) -> int:
     """Serves until SIGINT or SIGTERM and returns the exit status."""
-    parser = argparse.ArgumentParser(
+    parser = ArgumentParser(
         prog="hora server", description=_DESCRIPTION, formatter_class=argparse.RawTextHelpFormatter
     )
     file = os.environ.get(SECRET_FILE)

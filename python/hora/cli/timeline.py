@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import sys
@@ -11,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from hora._internal.text_decoding import read_text
+from hora.cli.arguments import ArgumentParser
 
 Event = dict[str, Any]
 
@@ -120,7 +120,7 @@ def _is_complete(path: Path) -> bool:
 
 def main(argv: Sequence[str]) -> int:
     """Runs ``hora timeline``. Returns 1 if a file cannot be read or written."""
-    parser = argparse.ArgumentParser(
+    parser = ArgumentParser(
         prog="hora timeline", description="Process timeline files.", allow_abbrev=False
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="merge")

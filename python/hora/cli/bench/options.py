@@ -8,6 +8,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from hora.cli.arguments import ArgumentParser
+
 OPERATIONS = ("allreduce", "allgather", "broadcast", "reducescatter", "alltoall")
 REDUCTIONS = ("sum", "average", "min", "max", "product")
 _UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
@@ -47,9 +49,9 @@ def sizes_between(minimum: int, maximum: int, factor: int) -> list[int]:
     return sizes if sizes[-1] == maximum else [*sizes, maximum]
 
 
-def make_parser() -> argparse.ArgumentParser:
+def make_parser() -> ArgumentParser:
     """Returns the parser. Flags have the names that nccl-tests uses, where it has them."""
-    parser = argparse.ArgumentParser(
+    parser = ArgumentParser(
         prog="hora bench",
         description="Benchmark collectives on this host from Python, in the output format of "
         "nccl-tests. A size is the larger of the bytes that a rank sends and receives.",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import csv
 import importlib
 import re
@@ -12,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hora._internal.text_decoding import read_text
+from hora.cli.arguments import ArgumentParser
 
 _PARAMETERS = ("fusion_threshold_bytes", "chunk_bytes", "small_allreduce_bytes", "urgent_bytes")
 _MEASURED = ("sample", "phase", "seconds", "bytes", "gigabytes_per_second", "relative_speed")
@@ -143,7 +143,7 @@ def _best_so_far(samples: Sequence[Sample]) -> list[float]:
 
 def main(argv: Sequence[str]) -> int:
     """Runs ``hora bench plot``. Returns 1 if the log is invalid or matplotlib is missing."""
-    parser = argparse.ArgumentParser(
+    parser = ArgumentParser(
         prog="hora bench plot",
         description="Plot the autotuner's log (HORA_AUTOTUNE=1 HORA_AUTOTUNE_LOG=autotune.csv).",
         allow_abbrev=False,

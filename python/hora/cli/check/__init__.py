@@ -14,7 +14,6 @@ See ``Finding`` for the states.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import sys
@@ -23,6 +22,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import hora
+from hora.cli.arguments import ArgumentParser
 from hora.cli.check.components import (
     Finding,
     built_findings,
@@ -131,7 +131,7 @@ def print_build() -> None:
 
 def main(argv: Sequence[str]) -> int:
     """Runs ``hora check``. Returns 1 if a job cannot run on this host."""
-    parser = argparse.ArgumentParser(
+    parser = ArgumentParser(
         prog="hora check",
         description="Check the installation and this host, and suggest a fix for each problem. "
         "Components marked 'absent' are optional.",

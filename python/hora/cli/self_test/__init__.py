@@ -24,6 +24,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import hora
+from hora.cli.arguments import ArgumentParser
 from hora.cli.self_test.report import (
     FAILED,
     FAILURE_DETECTION,
@@ -37,6 +38,7 @@ from hora.config.parsers import seconds
 from hora.errors import UsageError
 from hora.launch.cli import EXIT_USAGE, parse
 from hora.launch.options.flags import argparse_type
+from hora.launch.options.parser import build_parser
 
 _FORMAT = 1
 _SECONDS = "30"
@@ -90,8 +92,8 @@ def main(argv: Sequence[str]) -> int:
     return 0 if report.passed else 1
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+def _parser() -> ArgumentParser:
+    parser = ArgumentParser(
         prog="hora test",
         usage="hora test [-np N] [-H h1:2,h2:2 | --hostfile F] [--seconds S] [--json] "
         "[horarun options]",
@@ -113,6 +115,7 @@ def _parser() -> argparse.ArgumentParser:
         help=f"approximate duration (default: {_SECONDS})",
     )  # fmt: skip
     parser.add_argument("--json", action="store_true", help="print the report as one JSON object")
+    parser.other_options = build_parser("hora test").options()
     return parser
 
 
