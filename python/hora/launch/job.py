@@ -263,6 +263,7 @@ class Job:
             self._is_abandoned = self._group.is_finished  # only unread output is left
             return
         self._is_interrupted = True
+        self._outputs.interrupts.is_active = signum == signal.SIGINT and not self._spec.verbose
         if not all(rank.is_lost for rank in self._group.ranks):
             self._terminal.note(
                 f"received {signal_name(signum)}: passed on to every rank; "
@@ -303,6 +304,8 @@ class Job:
         if self._exit_code != EXIT_OUTPUT_CLOSED:
             for ranks, exception in self._outputs.tracebacks.repeated():
                 self._terminal.note(f"{format_ranks(ranks)} showed the same traceback: {exception}")
+            for ranks, place in self._outputs.interrupts.places():
+                self._terminal.note(f"{format_ranks(ranks)}: interrupted {place}")
         if self._exit_code in (None, 0, EXIT_OUTPUT_CLOSED):
             return
         stderr_tail = self._outputs.tail(self._root_cause_slot or 0)

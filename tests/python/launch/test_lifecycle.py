@@ -176,6 +176,46 @@ signal.pause()
     assert f"received {signum.name}" in err
 
 
+INTERRUPTED = """
+import os, sys, threading, traceback
+rank = int(os.environ["RANK"])
+def with_torch_prefix(*error):
+    for line in "".join(traceback.format_exception(*error)).splitlines():
+        print(f"[rank{rank}]: {line}", file=sys.stderr)
+def train():
+    print("ready"), [*map(threading.Event().wait, [0.01] * 10**5)]
+def evaluate():
+    print("ready"), [*map(threading.Event().wait, [0.01] * 10**5)]
+if rank == 1:
+    sys.excepthook = with_torch_prefix
+try:
+    train() if rank < 2 else evaluate()
+finally:
+    if rank == 3:
+        raise OSError("cannot save")
+"""
+
+
+def test_an_interrupt_shows_places_instead_of_tracebacks(start):
+    job = start("-np", "4", *python(INTERRUPTED))
+    job.wait_for(4, "ready")
+    job.process.send_signal(signal.SIGINT)
+    code, err = job.end()
+    assert code == 128 + signal.SIGINT
+    assert "hora: ranks 0-1: interrupted in train at <string>:8\n" in err
+    assert "hora: ranks 2-3: interrupted in evaluate at <string>:10\n" in err
+    assert "KeyboardInterrupt" not in err
+    assert "[3]! OSError: cannot save" in err
+    assert len(err.splitlines()) == 7, err
+
+
+def test_verbose_shows_the_tracebacks_of_an_interrupt(start):
+    job = start("-np", "1", "--verbose", *python(INTERRUPTED))
+    job.wait_for(1, "ready")
+    job.process.send_signal(signal.SIGINT)
+    assert "[0]! KeyboardInterrupt" in job.end()[1]
+
+
 def test_second_interrupt_kills_at_once(start):
     code = """
 import signal

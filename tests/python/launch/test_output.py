@@ -12,6 +12,7 @@ import sys
 import time
 
 import pytest
+from hora.launch.output.interrupts import Interrupts
 from hora.launch.output.streams import LINE_LIMIT_BYTES, Line, LineSplitter, rank_directory
 from hora.launch.output.tracebacks import TracebackFilter, Tracebacks
 from launched import DEADLINE_S, environment, wait_until_gone
@@ -251,6 +252,17 @@ def test_chained_tracebacks_are_shown_once():
     cause = "The above exception was the direct cause of the following exception:"
     lines = [*TRACEBACK, "Error: one", "", cause, "", *TRACEBACK, "Error: two"]
     assert shown_for_second_rank(*lines) == ""
+
+
+def test_many_interrupted_places_are_summarized():
+    interrupts = Interrupts()
+    for rank in range(1000):
+        interrupts.record(rank, [b'  File "a.py", line %d, in f' % max(rank, 499)])
+    places = list(interrupts.places())
+    assert places[0] == (list(range(500)), "in f at a.py:499")
+    assert places[3:] == [
+        (list(range(502, 1000)), "in 498 other places; --verbose shows the tracebacks")
+    ]
 
 
 def test_a_traceback_that_is_cut_short_is_shown(launch):

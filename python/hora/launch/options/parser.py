@@ -159,7 +159,7 @@ def _add_output_options(group: argparse._ArgumentGroup) -> None:
 def _add_diagnostic_options(group: argparse._ArgumentGroup) -> None:
     add = partial(group.add_argument, action="store_true")
     add("--dry-run", help="print the command, hosts, ranks and variables, and start nothing")
-    add("--verbose", help="print the command and the process id of each rank")
+    add("--verbose", help="print the command, the process ids and the tracebacks of Ctrl-C")
     add_settings(group, DIAGNOSTICS)
     add("--check-build", "-cb", help="print the available frameworks and backends, and exit")
     add("--version", "-v", help="print the version and exit")

@@ -11,6 +11,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import BinaryIO
 
+from hora.launch.output.interrupts import InterruptFilter, Interrupts
 from hora.launch.output.pipes import BACKLOG_LIMIT_BYTES, OutputPipes
 from hora.launch.output.terminal import STDERR, STDOUT, Terminal
 from hora.launch.output.tracebacks import TracebackFilter, Tracebacks
@@ -77,7 +78,14 @@ class RankStream:
     """The stdout or stderr of one rank, displayed line by line and optionally saved unchanged."""
 
     def __init__(
-        self, rank: int, fd: int, style: OutputStyle, terminal: Terminal, tracebacks: Tracebacks
+        self,
+        rank: int,
+        fd: int,
+        style: OutputStyle,
+        terminal: Terminal,
+        *,
+        tracebacks: Tracebacks,
+        interrupts: Interrupts,
     ) -> None:
         self.is_open = True
         self.tail: deque[bytes] = deque(maxlen=_TAIL_LINES)
@@ -88,7 +96,8 @@ class RankStream:
         self._prefix = _prefix(rank, fd, terminal.is_tty(fd)) if style.prefix else b""
         self._lines = LineSplitter()
         self._overwritten = b""
-        self._tracebacks = TracebackFilter(rank, tracebacks) if fd == STDERR else None
+        self._interrupts = InterruptFilter(rank, interrupts)
+        self._tracebacks = TracebackFilter(rank, tracebacks)
         self._file: BinaryIO | None = None
 
     def record_to(self, path: Path, *, append: bool) -> None:
@@ -109,7 +118,7 @@ class RankStream:
         """Shows the unfinished line and closes the file."""
         for line in self._lines.flush() or [Line(b"")] * bool(self._overwritten):
             self._show(line)
-        for text in self._tracebacks.flush() if self._tracebacks else ():
+        for text in self._tracebacks.flush() + self._interrupts.flush():
             self._terminal.line(self._fd, self._decorate(text))
         self.is_open = False
         if self._file:
@@ -132,8 +141,12 @@ class RankStream:
         if line.overwritten:
             self._terminal.line(self._fd, self._decorate(text) if text else b"", b"\r")
         else:
-            for shown in self._tracebacks.feed(text) if self._tracebacks else [text]:
+            for shown in self._filter(text) if self._fd == STDERR else [text]:
                 self._terminal.line(self._fd, self._decorate(shown))
+
+    def _filter(self, text: bytes) -> list[bytes]:
+        kept = self._interrupts.feed(text)
+        return [shown for line in kept for shown in self._tracebacks.feed(line)]
 
     def _decorate(self, text: bytes) -> bytes:
         readable = text.decode(errors="replace").encode()
@@ -167,6 +180,7 @@ class RankOutputs:
         self._terminal = terminal
         self._streams: dict[tuple[int, int], RankStream] = {}
         self.tracebacks = Tracebacks()
+        self.interrupts = Interrupts()
         self._pipes = OutputPipes(selector, self.feed, self.close)
 
     def add(self, rank: int, pipes: tuple[int, int] | None = None) -> None:
@@ -179,7 +193,12 @@ class RankOutputs:
         for fd in _NAMES:
             self.close(rank, fd)
             self._streams[rank, fd] = RankStream(
-                rank, fd, self._style, self._terminal, self.tracebacks
+                rank,
+                fd,
+                self._style,
+                self._terminal,
+                tracebacks=self.tracebacks,
+                interrupts=self.interrupts,
             )
         if pipes:
             self._pipes.add(rank, *pipes)

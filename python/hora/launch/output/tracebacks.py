@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-_HEADER = b"Traceback (most recent call last):"
-_CHAIN_SEPARATORS = (
+HEADER = b"Traceback (most recent call last):"
+CHAIN_SEPARATORS = (
     b"",
     b"During handling of the above exception, another exception occurred:",
     b"The above exception was the direct cause of the following exception:",
 )
-_MAX_LINES = 5000  # Python itself shortens the traceback of a RecursionError
+MAX_LINES = 5000  # Python itself shortens the traceback of a RecursionError
 _MAX_TRACEBACKS = 200  # bounds memory, because a job may log errors for weeks
 
 
@@ -60,7 +60,7 @@ class TracebackFilter:
         """Returns the lines to show now."""
         if self._buffer:
             self._buffer.append(line)
-            if line.startswith(b" ") and len(self._buffer) < _MAX_LINES:
+            if line.startswith(b" ") and len(self._buffer) < MAX_LINES:
                 return []
             lines = self.flush()
             self._has_dropped = not self._known.is_new(self._rank, tuple(lines))
@@ -75,12 +75,12 @@ class TracebackFilter:
             if self._indent and line.startswith(self._indent):
                 return self._filter_continuation(self._continuation, line)
             self._continuation = None
-        if self._has_dropped and line in _CHAIN_SEPARATORS:
+        if self._has_dropped and line in CHAIN_SEPARATORS:
             self._separators.append(line)
             return []
         separators, self._separators = self._separators, []
         self._has_dropped = False
-        if line != _HEADER:
+        if line != HEADER:
             return [*separators, line]
         self._buffer = [line]
         return [] if any(separators) else separators
