@@ -86,17 +86,19 @@ NAMES = {
     },
     # The optimizer, modules and state of hora.torch. Only the tests check these.
     "training": {
+        "torch": "_disable_dynamo",
         "torch.Tensor": "_post_accumulate_grad_hooks",
         "torch.amp.GradScaler()": "_lazy_init_scale_growth_tracker _per_optimizer_states _scale",
         "torch.nn.Module()": "_buffers _compiled_call_impl _metadata _modules _parameters",
         "torch.nn.modules.batchnorm": "_BatchNorm _NormBase",
-        "torch.optim.Optimizer()": "_optimizer_step_pre_hooks",
+        "torch.optim.Optimizer()": "_optimizer_state_dict_post_hooks _optimizer_step_pre_hooks",
         "torch.optim.lr_scheduler.LRScheduler()": "_opt_called",
         "torch.optim.optimizer": "_global_optimizer_pre_hooks",
     },
     # hora works without these: it tests for them, only sets them, or uses them in old versions.
     "optional": {
         "torch": "_dynamo.variables.distributed.ProcessGroupVariable",
+        "torch._C._dynamo.eval_frame": "get_eval_frame_callback",
         "torch.Tensor()": "_in_backward_optimizers",
         "torch._dynamo.eval_frame.DisableContext()": "_torchdynamo_disable",
         "torch.ops._c10d_functional": "all_gather_into_tensor_out batch_p2p_ops.default._op_dk",

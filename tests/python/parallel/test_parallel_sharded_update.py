@@ -100,6 +100,7 @@ class Training:
         self.optimizer, self.ranks = self.inner, ranks or range(hvd.size())
         if is_sharded:
             named, algorithm = self.model.named_parameters(), hvd.ShardedUpdate()
+            options.setdefault("independent_parameters", make is CountingLars)
             self.optimizer = hvd.DistributedOptimizer(
                 self.inner, named, algorithm=algorithm, **options
             )
@@ -192,14 +193,14 @@ def test_sparse_gradients_and_lbfgs_match_allreduce(make):
 @pytest.mark.parametrize("name", ["AdamW", "Adafactor"])
 def test_each_element_is_updated_by_one_rank_of_each_host(name, monkeypatch):
     training, counts = Training(OPTIMIZERS[name]).run(1), []
-    step = type(training.inner).step.__wrapped__
+    init_group = training.inner._init_group
 
-    def counting_step(optimizer):
-        counts.extend(p.numel() for group in optimizer.param_groups for p in group["params"])
-        step(optimizer)
+    def counting_init_group(group, *lists):
+        counts.extend(parameter.numel() for parameter in group["params"])
+        return init_group(group, *lists)
 
     if hvd.local_size() > 1:
-        monkeypatch.setattr(type(training.inner), "step", counting_step)
+        monkeypatch.setattr(training.inner, "_init_group", counting_init_group)
         training.run(1)
         total = sum(parameter.numel() for parameter in training.model.parameters())
         assert sum(hvd.allgather_object(sum(counts))) == total * hvd.cross_size()

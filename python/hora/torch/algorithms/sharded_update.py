@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 import zlib
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -22,17 +22,12 @@ from hora.torch.algorithms.shared_state import SharedState, State, has_other_val
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer.partial_step import SplitCheck, eager, is_compiling
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max, checksum
 from hora.torch.optimizer.strategy import Strategy
 
 __all__ = ["ShardedUpdate"]
-
-# Subclasses are not included, because they may compute something from a whole parameter.
-_ELEMENTWISE = frozenset({
-    optim.Adadelta, optim.Adagrad, optim.Adam, optim.Adamax, optim.AdamW, optim.ASGD, optim.NAdam,
-    optim.RAdam, optim.RMSprop, optim.Rprop, optim.SGD,
-})  # fmt: skip
 
 _groups = SequenceCounter()  # only its reset_count is used, to detect a new group of ranks
 
@@ -46,9 +41,10 @@ class ShardedUpdate(Strategy):
     in the cache, and publishes the result through shared memory. The results match ``AllReduce()``
     up to rounding, and are identical on all ranks. Parameters must be on the CPU.
 
-    The element-wise optimizers of ``torch.optim`` are sharded by slices, and all others by whole
-    parameters, which they must update independently. LBFGS, optimizers that wrap another one, and
-    parameters with sparse gradients are updated on every rank.
+    The element-wise optimizers of ``torch.optim`` are sharded by slices, and Adafactor and Muon by
+    whole parameters. Any other class, and a patched or compiled step, falls back to ``AllReduce()``
+    with a warning, unless the optimizer is wrapped with ``independent_parameters=True``. Parameters
+    with sparse gradients are updated on every rank.
 
     The ranks of a host share one copy of ``optimizer.state``. ``state_dict()`` returns a complete
     copy without communication, in the format of the wrapped optimizer.
@@ -59,6 +55,7 @@ class ShardedUpdate(Strategy):
     """
 
     reduces_gradients = True
+    calls_closure = True
     trains_apart = False
 
     def attach(
@@ -71,12 +68,14 @@ class ShardedUpdate(Strategy):
         super().attach(optimizer, reducer, settings)
         self._check_devices(parameters_of(optimizer))
         self._process_set, self._op = settings.process_set, settings.op
-        is_nested = any(isinstance(each, optim.Optimizer) for each in vars(optimizer).values())
-        self.updates_parameters = not (is_nested or isinstance(optimizer, optim.LBFGS))
+        is_declared = settings.independent_parameters
+        self._check = SplitCheck(optimizer, "ShardedUpdate", is_declared=is_declared)
+        self.updates_parameters = self._check.accepts_class()
         self._may_reduce = self._op in (ReduceOp.AVERAGE, ReduceOp.SUM) and not (
             settings.is_compressed or settings.views or settings.overlap
         )
-        self._state = SharedState(optimizer)
+        if self.updates_parameters:  # a wrapper may not support the hooks
+            self._state = SharedState(optimizer)
         self._layout: ShardLayout | None = None
         self._reset_count = -1
         self._is_deferred = False  # the gradients of this step are still local
@@ -88,18 +87,39 @@ class ShardedUpdate(Strategy):
         self._is_deferred = False
         if self._is_sharded() and self._is_one_host():
             is_allowed &= self._may_reduce and not _has_step_pre_hooks(self.optimizer)
+            is_allowed &= self._check.accepts_step()
             (count,) = self._sum(is_allowed and self.reducer.has_plain_gradients())
             self._is_deferred = count == self._process_set.size()
         return self._is_deferred
 
-    def before_step(self) -> bool:
-        """Runs the sharded update, inside one call of the optimizer's step hooks."""
+    def run_step(self, step: Callable[[Any], Any], closure: Callable[[], Any] | None) -> Any:
+        """Runs the sharded update if it is safe on all ranks, and otherwise the ordinary step."""
+        if self._agree_to_shard(closure is not None, is_compiling()):
+            return self._run_sharded_step(closure)
+        return step(closure)
+
+    @eager
+    def _agree_to_shard(self, has_closure: bool, is_compiled: bool) -> bool:
         if not self._is_sharded():
+            return False
+        if self._is_deferred and not has_closure:  # all ranks have accepted the step
             return True
-        with self.aliasing_state():
-            optim.Optimizer.profile_hook_step(lambda _: self._update())(self.optimizer)
+        (objections,) = self._sum(not self._check.accepts_step(is_compiled=is_compiled))
+        return not objections
+
+    @eager
+    def _run_sharded_step(self, closure: Callable[[], Any] | None) -> Any:
+        """Runs the closure and the update, inside one call of the optimizer's step hooks."""
+
+        def step(_: torch.optim.Optimizer, closure: Callable[[], Any] | None = None) -> Any:
+            loss = None if closure is None else torch.enable_grad()(closure)()
+            self._update()
+            return loss
+
         self.optimizer._opt_called = True  # type: ignore[attr-defined]  # schedulers check this
-        return False
+        with self.aliasing_state():
+            args = () if closure is None else (closure,)
+            return optim.Optimizer.profile_hook_step(step)(self.optimizer, *args)
 
     def discard_step(self) -> None:
         """Forgets that the reduction was left to the update."""
@@ -113,6 +133,9 @@ class ShardedUpdate(Strategy):
     @contextmanager
     def aliasing_state(self) -> Iterator[None]:
         """Returns a context in which the optimizer uses the shared state without copying it."""
+        if not self.updates_parameters:
+            yield
+            return
         before, self._state.is_owner_active = self._state.is_owner_active, True
         try:
             yield
@@ -205,7 +228,7 @@ class ShardedUpdate(Strategy):
         self._layout = ShardLayout(
             HostGroup(self._process_set, self._op_name()),
             parameters,
-            splits=type(self.optimizer) in _ELEMENTWISE,
+            splits=self._check.is_elementwise(),
             reduces=self._reduces_in_update(),
             is_fused=bool(self.optimizer.defaults.get("fused")),
         )

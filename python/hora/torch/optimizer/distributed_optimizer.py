@@ -35,6 +35,7 @@ from hora.torch.optimizer.adasum import Adasum
 from hora.torch.optimizer.in_backward import InBackward
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings, checked_passes
 from hora.torch.optimizer.parameter_names import default_names, names_from_pairs, parameters_of
+from hora.torch.optimizer.partial_step import eager, is_compiling
 from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
 from hora.torch.optimizer.reducer.encoding import CompressionOption
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
@@ -103,6 +104,10 @@ class DistributedOptimizer(WrappedOptimizer):
             elements are not sent. All ranks must have the same masks.
         check_replicas: Compare checksums of the parameters across the ranks at steps 1, 2, 4, 8 and
             so on, and issue a ``DivergenceWarning`` if they differ. Must be equal on all ranks.
+        independent_parameters: Declares that the optimizer's step updates each parameter in
+            ``param_groups`` independently of all others. Without it, ``ShardedUpdate`` and
+            ``step_in_backward`` split only the unmodified steps of verified ``torch.optim``
+            classes, and otherwise fall back to ``AllReduce()``. Must be equal on all ranks.
 
     Raises:
         UsageError: An argument is invalid, or the options cannot be combined.
@@ -144,6 +149,7 @@ class DistributedOptimizer(WrappedOptimizer):
         algorithm: Strategy | None = None,
         pruned: torch.nn.Module | None = None,
         check_replicas: bool = True,
+        independent_parameters: bool = False,
     ) -> None:
         op = resolve_op(op)
         strategy = self._select_strategy(op, step_in_backward, algorithm)
@@ -161,6 +167,7 @@ class DistributedOptimizer(WrappedOptimizer):
             overlap,
             pruned,
             check_replicas,
+            independent_parameters,
         )
         if named_parameters is None:
             names = default_names(optimizer)
@@ -295,6 +302,7 @@ class DistributedOptimizer(WrappedOptimizer):
             # A custom reduction cannot know that the last backward pass has run. GradScaler does.
             self._finish_reduction()
 
+    @eager
     def _finish_reduction(self, *, for_step: bool = False) -> None:
         """Blocks until the gradients are reduced. The first call verifies the parameters.
 
@@ -489,7 +497,7 @@ class DistributedOptimizer(WrappedOptimizer):
             return self._step_with_strategy(step, None)
         self._before_gradients_are_read()  # some optimizers read them before the closure runs
         try:
-            if self._strategy.updates_parameters:
+            if self._strategy.updates_parameters and not self._strategy.calls_closure:
                 loss = torch.enable_grad()(self._run_closure)(closure)
                 self._step_with_strategy(step, None)
                 return loss
@@ -500,7 +508,7 @@ class DistributedOptimizer(WrappedOptimizer):
     def _reduce_for_step(self) -> None:
         already_reduced = self._was_synchronized and self._reducer.is_reduced
         if self._step_reduces or self._reducer.is_custom:
-            self._finish_reduction(for_step=True)
+            self._finish_reduction(for_step=not is_compiling())
         elif self._reducer.pending:
             raise UsageError(
                 "step() inside skip_synchronize(), but the gradients are still being reduced: call "
@@ -522,7 +530,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._reducer.start_next_step()
         loss = closure()
         if self._step_reduces:
-            self._finish_reduction(for_step=True)
+            self._finish_reduction(for_step=not is_compiling())
         if not self._is_member:
             return loss
         return averaged_loss(loss, self._reducer.weight, self.process_set)
@@ -534,7 +542,7 @@ class DistributedOptimizer(WrappedOptimizer):
             return step(closure)
         should_step = self._before_step()
         try:
-            result = step(closure) if should_step else None
+            result = self._strategy.run_step(step, closure) if should_step else None
             self._strategy.after_step()
         except BaseException:
             self._strategy.undo_step()

@@ -29,6 +29,7 @@ class OptimizerSettings(NamedTuple):
     overlap: bool | None = None
     pruned: torch.nn.Module | None = None
     check_replicas: bool = True
+    independent_parameters: bool = False
 
     def op_options(self) -> Options:
         """Returns the allreduce options for gradients. Raises ``UsageError`` if invalid."""

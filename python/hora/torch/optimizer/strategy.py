@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NoReturn
 
@@ -55,6 +55,7 @@ class Strategy:
             need all gradients then raise an error that quotes this string as the cause.
         updates_parameters: If True, ``before_step`` updates the parameters from the reduced
             gradients, so a closure is called before it. Requires ``reduces_gradients``.
+        calls_closure: If True, ``run_step`` updates the parameters instead, and calls the closure.
         trains_apart: If True, parameters or optimizer state differ between ranks after a step, so
             each surviving rank of an elastic job keeps its own values.
         own: The rank-local keys of ``state_dict``. A joining rank starts without them.
@@ -67,6 +68,7 @@ class Strategy:
     takes_gradients = False
     frees_gradients = ""
     updates_parameters = False
+    calls_closure = False
     trains_apart = True
     own: frozenset[str] = frozenset()
     optimizer: torch.optim.Optimizer
@@ -124,6 +126,10 @@ class Strategy:
     def before_step(self) -> bool:
         """Returns whether to run the wrapped step. Without a closure, the gradients are ready."""
         return True
+
+    def run_step(self, step: Callable[[Any], Any], closure: Callable[[], Any] | None) -> Any:
+        """Returns ``step(closure)``, the wrapped optimizer's step. An override can replace it."""
+        return step(closure)
 
     def after_step(self) -> None:
         """Runs after the wrapped optimizer's step, even if ``before_step`` returned False."""
