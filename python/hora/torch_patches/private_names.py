@@ -91,9 +91,11 @@ NAMES = {
         "torch.amp.GradScaler()": "_lazy_init_scale_growth_tracker _per_optimizer_states _scale",
         "torch.nn.Module()": "_buffers _compiled_call_impl _metadata _modules _parameters",
         "torch.nn.modules.batchnorm": "_BatchNorm _NormBase",
-        "torch.optim.Optimizer()": "_optimizer_state_dict_post_hooks _optimizer_step_pre_hooks",
+        "torch.optim.Optimizer()": """
+            _optimizer_state_dict_post_hooks _optimizer_step_post_hooks
+            _optimizer_step_pre_hooks""",
         "torch.optim.lr_scheduler.LRScheduler()": "_opt_called",
-        "torch.optim.optimizer": "_global_optimizer_pre_hooks",
+        "torch.optim.optimizer": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
     },
     # hora works without these: it tests for them, only sets them, or uses them in old versions.
     "optional": {

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import warnings
 import zlib
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -22,7 +21,7 @@ from hora.torch.algorithms.shared_state import SharedState, State, has_other_val
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
-from hora.torch.optimizer.partial_step import SplitCheck, eager, is_compiling
+from hora.torch.optimizer.partial_step import SplitCheck, eager, global_state, is_compiling, step_on
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max, checksum
 from hora.torch.optimizer.strategy import Strategy
@@ -68,8 +67,7 @@ class ShardedUpdate(Strategy):
         super().attach(optimizer, reducer, settings)
         self._check_devices(parameters_of(optimizer))
         self._process_set, self._op = settings.process_set, settings.op
-        is_declared = settings.independent_parameters
-        self._check = SplitCheck(optimizer, "ShardedUpdate", is_declared=is_declared)
+        self._check = SplitCheck(optimizer, settings, "ShardedUpdate falls back to AllReduce()")
         self.updates_parameters = self._check.accepts_class()
         self._may_reduce = self._op in (ReduceOp.AVERAGE, ReduceOp.SUM) and not (
             settings.is_compressed or settings.views or settings.overlap
@@ -105,7 +103,7 @@ class ShardedUpdate(Strategy):
         if self._is_deferred and not has_closure:  # all ranks have accepted the step
             return True
         (objections,) = self._sum(not self._check.accepts_step(is_compiled=is_compiled))
-        return not objections
+        return not objections or self._check.reject("another rank has a patched or compiled step")
 
     @eager
     def _run_sharded_step(self, closure: Callable[[], Any] | None) -> Any:
@@ -188,7 +186,7 @@ class ShardedUpdate(Strategy):
             raise MismatchError(
                 "ShardedUpdate: the options in param_groups, such as lr, differ between the ranks. "
                 "Step schedulers on all ranks. If the optimizer computes options from all of its "
-                "parameters, it cannot be sharded: use AllReduce()"
+                "parameters, it cannot be sharded: remove independent_parameters=True"
             )
 
     def _begin(self, is_deferred: bool) -> tuple[ShardLayout, list[_Batch]]:
@@ -242,9 +240,10 @@ class ShardedUpdate(Strategy):
     ) -> bool:
         """Updates and publishes the pieces. Returns whether their state fits the shared memory."""
         optimizer = self.optimizer
-        group_of = {p: group for group in optimizer.param_groups for p in group["params"]}
         sharded = set(layout.parameters)
-        replicated = [p for p in group_of if p not in sharded and p.grad is not None]
+        replicated = [
+            p for p in parameters_of(optimizer) if p not in sharded and p.grad is not None
+        ]
         divisor = layout.host.size if self._op == ReduceOp.AVERAGE else 1
         fits = True
         for batch in batches:
@@ -252,10 +251,10 @@ class ShardedUpdate(Strategy):
             for piece, state in batch:
                 if is_deferred:
                     layout.reduce(piece, divisor)
-                work.append((_tensor_of(piece), group_of[piece.parameter], state))
+                work.append((piece.parameter, _tensor_of(piece), state))
             if batch is batches[-1]:
-                work += [(p, group_of[p], optimizer.state[p]) for p in replicated]
-            _step_on(optimizer, work)
+                work += [(p, p, optimizer.state[p]) for p in replicated]
+            step_on(optimizer, work)
             for piece, state in batch:
                 layout.publish(piece)
                 fits &= self._state.store(piece, state)
@@ -312,34 +311,13 @@ def _tensor_of(piece: Piece) -> torch.Tensor:
     return tensor
 
 
-def _step_on(
-    optimizer: torch.optim.Optimizer, work: Sequence[tuple[torch.Tensor, dict[str, Any], State]]
-) -> None:
-    """Runs the optimizer's step, without hooks, on (tensor, parameter group, state) triples."""
-    groups, all_states = optimizer.param_groups, optimizer.state
-    all_parameters = [group["params"] for group in groups]
-    step: Any = type(optimizer).step
-    optimizer.state = defaultdict(dict, {tensor: state for tensor, _, state in work})
-    try:
-        for group in groups:
-            group["params"] = [tensor for tensor, own, _ in work if own is group]
-        (step.__wrapped__ if getattr(step, "hooked", False) else step)(optimizer)
-        for tensor, _, state in work:
-            if (replacement := optimizer.state[tensor]) is not state:
-                state.clear()
-                state.update(replacement)
-    finally:
-        optimizer.state = all_states
-        for group, parameters in zip(groups, all_parameters, strict=True):
-            group["params"] = parameters
-
-
 def _digest_of_options(optimizer: torch.optim.Optimizer) -> int:
-    """Returns 20 bits that depend on the numbers in ``param_groups``."""
+    """Returns 20 bits that depend on the numbers in ``param_groups`` and in the global state."""
     groups = [
         sorted((key, _numbers_in(group[key])) for key in group.keys() - {"params", "param_names"})
         for group in optimizer.param_groups
     ]
+    groups.append(sorted((str(key), _numbers_in(v)) for key, v in global_state(optimizer).items()))
     numbers = sorted([option for option in group if option[1]] for group in groups)
     return zlib.crc32(repr(numbers).encode()) >> 12
 
@@ -348,6 +326,6 @@ def _numbers_in(value: object) -> list[float]:
     """Returns the numbers of an option, such as ``lr`` or ``betas``."""
     if isinstance(value, (tuple, list)):
         return [number for item in value for number in _numbers_in(item)]
-    if isinstance(value, (int, float)) or (isinstance(value, torch.Tensor) and not value.dim()):
+    if isinstance(value, (int, float)) or (isinstance(value, torch.Tensor) and value.numel() == 1):
         return [float(value)]
     return []

@@ -9,11 +9,19 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import torch
 from torch import optim
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
+
+from hora import _core
+from hora.errors import UsageError
+from hora.torch.optimizer.optimizer_settings import OptimizerSettings
+from hora.torch.optimizer.parameter_names import parameters_of
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -29,10 +37,10 @@ VERIFIED = ELEMENTWISE | {optim.Adafactor} | ({optim.Muon} if hasattr(optim, "Mu
 _STEP_MODULES = ("torch.optim.", "torch.utils._contextlib")
 
 _DECLARE = (
-    "If the optimizer updates each parameter independently of all others, pass "
+    "If the step updates each parameter independently of all others, pass "
     "independent_parameters=True to DistributedOptimizer"
 )
-_CANNOT_DECLARE = "independent_parameters=True does not apply to this optimizer"
+_CANNOT_DECLARE = "The option independent_parameters=True does not change this"
 
 _dynamo_callback = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", lambda: None)
 
@@ -44,51 +52,167 @@ def is_compiling() -> bool:
 
 def eager(function: _Function) -> _Function:
     """Excludes ``function`` and its callees from ``torch.compile``."""
-    return torch._disable_dynamo(function)  # type: ignore[return-value]
+    return torch._disable_dynamo(function)
 
 
 class SplitCheck:
-    """Decides whether the step of an optimizer may be split, and warns once if it may not."""
+    """Decides whether the step of an optimizer may be split.
 
-    def __init__(self, optimizer: optim.Optimizer, feature: str, *, is_declared: bool) -> None:
-        self._optimizer, self._feature, self._is_declared = optimizer, feature, is_declared
+    After the first rejection, the first rank of the process set issues one warning.
+    """
+
+    def __init__(
+        self, optimizer: optim.Optimizer, settings: OptimizerSettings, fallback: str
+    ) -> None:
+        """``fallback`` is the start of the warning. It says what happens after a rejection."""
+        self._optimizer, self._settings, self._fallback = optimizer, settings, fallback
+        self._name = f"{type(optimizer).__module__}.{type(optimizer).__qualname__}"
         self._has_warned = False
 
     def accepts_class(self) -> bool:
-        """Returns whether the optimizer's class is safe. All ranks get the same result."""
-        optimizer = self._optimizer
-        name = f"{type(optimizer).__module__}.{type(optimizer).__qualname__}"
+        """Returns whether the classes of the optimizer and its parameters are safe."""
+        optimizer, name = self._optimizer, self._name
         if isinstance(optimizer, optim.LBFGS):
             return self.reject(f"{name} needs all parameters at once", _CANNOT_DECLARE)
-        if type(optimizer) in VERIFIED:
-            return True
         if _is_wrapper(optimizer):
             return self.reject(f"{name} wraps another optimizer", _CANNOT_DECLARE)
-        return self._is_declared or self.reject(f"{name} is not a verified class of torch.optim")
+        for parameter in filter(_has_custom_dispatch, parameters_of(optimizer)):
+            return self.reject(f"a parameter is a {type(parameter).__name__}", _CANNOT_DECLARE)
+        if type(optimizer) in VERIFIED or self._settings.independent_parameters:
+            return True
+        return self.reject(f"{name} is not one of the verified classes of torch.optim")
 
     def accepts_step(self, *, is_compiled: bool = False) -> bool:
         """Returns whether the current step is safe. The result can differ between ranks."""
-        if self._is_declared:
+        if self._settings.independent_parameters:
             return True
         if is_compiled:
             return self.reject("step() runs inside torch.compile")
-        return _has_original_step(self._optimizer) or self.reject(
-            f"the step of {type(self._optimizer).__name__} is patched or compiled"
-        )
+        if not has_original_step(self._optimizer):
+            return self.reject(f"the step of {self._name} is patched or compiled")
+        return True
+
+    def accepts_hooks(self) -> bool:
+        """Returns whether the optimizer has no step hooks, which expect one call per step."""
+        if has_step_hooks(self._optimizer):
+            return self.reject(f"{self._name} has step hooks", _CANNOT_DECLARE)
+        return True
 
     def is_elementwise(self) -> bool:
         """Returns whether the step may also be split within a parameter."""
-        return type(self._optimizer) in ELEMENTWISE and _has_original_step(self._optimizer)
+        return type(self._optimizer) in ELEMENTWISE and has_original_step(self._optimizer)
 
     def reject(self, reason: str, advice: str = _DECLARE) -> bool:
-        """Returns False. The first call warns."""
-        if not self._has_warned:
-            self._has_warned = True
-            warnings.warn(
-                f"{self._feature} falls back to AllReduce(), because {reason}. {advice}",
-                stacklevel=2,
-            )
+        """Issues the warning if it is due, and returns False."""
+        if not self._has_warned and self._is_first_rank():
+            message = f"{self._fallback}, because {reason}. {advice}"
+            warnings.warn(message, stacklevel=_stacklevel_of_script())
+        self._has_warned = True
         return False
+
+    def _is_first_rank(self) -> bool:
+        process_set = self._settings.process_set
+        return not _core.is_initialized() or _core.topology().rank == process_set.ranks[0]
+
+
+def has_original_step(optimizer: optim.Optimizer) -> bool:
+    """Returns whether ``optimizer.step`` runs only PyTorch's code for the optimizer's class."""
+    *wrappers, innermost = _layers(optimizer.step)
+    *class_wrappers, original = _layers(type(optimizer).step)
+    # functools.wraps copies __module__, but not __globals__.
+    return innermost is original and all(
+        getattr(layer, "__globals__", {}).get("__name__", "").startswith(_STEP_MODULES)
+        for layer in (*wrappers, *class_wrappers, original)
+    )
+
+
+def has_step_hooks(optimizer: optim.Optimizer) -> bool:
+    """Returns whether the optimizer's step calls any hooks, including global ones."""
+    return any(_hook_tables(optimizer))
+
+
+@contextmanager
+def restricted_to(
+    optimizer: optim.Optimizer, tensors: Sequence[tuple[torch.Tensor, torch.Tensor]]
+) -> Iterator[None]:
+    """Returns a context in which the parameter groups hold only the given tensors.
+
+    Each pair is a parameter and the tensor that takes its place: itself or a part of it. The order
+    of the parameters is kept, and "param_names" still corresponds to "params".
+    """
+    replacements = defaultdict(list)
+    for parameter, tensor in tensors:
+        replacements[id(parameter)].append(tensor)
+    groups = list(optimizer.param_groups)
+    saved = [{key: g[key] for key in ("params", "param_names") if key in g} for g in groups]
+    try:
+        for group in groups:
+            kept = [
+                (index, tensor)
+                for index, parameter in enumerate(group["params"])
+                for tensor in replacements.get(id(parameter), ())
+            ]
+            group["params"] = [tensor for _, tensor in kept]
+            if "param_names" in group:
+                group["param_names"] = [group["param_names"][index] for index, _ in kept]
+        yield
+    finally:
+        for group, lists in zip(groups, saved, strict=True):
+            group.update(lists)
+
+
+def step_on(
+    optimizer: optim.Optimizer, work: Sequence[tuple[torch.Tensor, torch.Tensor, dict[Any, Any]]]
+) -> None:
+    """Runs the optimizer's step, without hooks, on (parameter, tensor, state) triples.
+
+    The step updates each tensor in place of its parameter, and the state in place of that
+    parameter's entry in ``optimizer.state``.
+    """
+    all_states = optimizer.state
+    states = defaultdict(dict, global_state(optimizer) | {tensor: own for _, tensor, own in work})
+    optimizer.state = states
+    try:
+        with restricted_to(optimizer, [(parameter, tensor) for parameter, tensor, _ in work]):
+            _step_without_hooks(optimizer)
+        all_states.update(global_state(optimizer))
+        for _, tensor, state in work:
+            if (replacement := optimizer.state[tensor]) is not state:
+                state.clear()
+                state.update(replacement)
+            for value in filter(_has_custom_dispatch, state.values()):
+                raise UsageError(
+                    f"the state of {type(optimizer).__name__} holds a {type(value).__name__}, "
+                    "which the ranks cannot share. Remove independent_parameters=True"
+                )
+    finally:
+        optimizer.state = all_states
+
+
+def global_state(optimizer: optim.Optimizer) -> dict[Any, Any]:
+    """Returns the entries of ``optimizer.state`` that belong to no parameter, such as a counter."""
+    return {key: each for key, each in optimizer.state.items() if not isinstance(key, torch.Tensor)}
+
+
+def _step_without_hooks(optimizer: optim.Optimizer) -> None:
+    if has_original_step(optimizer):
+        step: Any = type(optimizer).step
+        (step.__wrapped__ if getattr(step, "hooked", False) else step)(optimizer)
+        return
+    # A patch or a subclass calls a step that runs the hooks.
+    saved = [(table, dict(table)) for table in _hook_tables(optimizer)]
+    try:
+        for table, _ in saved:
+            table.clear()
+        optimizer.step()
+    finally:
+        for table, hooks in saved:
+            table.update(hooks)
+
+
+def _hook_tables(optimizer: optim.Optimizer) -> list[dict[int, Any]]:
+    own = optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks
+    return [*own, _global_optimizer_pre_hooks, _global_optimizer_post_hooks]
 
 
 def _is_wrapper(optimizer: optim.Optimizer) -> bool:
@@ -101,15 +225,10 @@ def _is_wrapper(optimizer: optim.Optimizer) -> bool:
     return not hasattr(optimizer, "_optimizer_state_dict_post_hooks")  # __init__ was skipped
 
 
-def _has_original_step(optimizer: optim.Optimizer) -> bool:
-    """Returns whether ``optimizer.step`` runs only PyTorch's code for the optimizer's class."""
-    *wrappers, innermost = _layers(optimizer.step)
-    *class_wrappers, original = _layers(type(optimizer).step)
-    # functools.wraps copies __module__, but not __globals__.
-    return innermost is original and all(
-        getattr(layer, "__globals__", {}).get("__name__", "").startswith(_STEP_MODULES)
-        for layer in (*wrappers, *class_wrappers, original)
-    )
+def _has_custom_dispatch(value: object) -> bool:
+    """Returns whether a value is a tensor that implements its own operators, like a DTensor."""
+    plain = torch.Tensor.__torch_dispatch__
+    return isinstance(value, torch.Tensor) and type(value).__torch_dispatch__ is not plain
 
 
 def _layers(function: Any) -> Iterator[Any]:
@@ -118,3 +237,11 @@ def _layers(function: Any) -> Iterator[Any]:
         function = function.__func__ if inspect.ismethod(function) else function
         yield function
         function = getattr(function, "__wrapped__", None)
+
+
+def _stacklevel_of_script() -> int:
+    """Returns the ``stacklevel`` of the innermost frame outside of hora and PyTorch."""
+    frame, level = inspect.currentframe(), 0
+    while frame and frame.f_globals.get("__name__", "").startswith(("hora.", "torch.")):
+        frame, level = frame.f_back, level + 1
+    return level
