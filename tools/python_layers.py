@@ -21,6 +21,7 @@ TABLE = {
     "errors": "",
     "_core": "",
     "compat": "_core errors",
+    "diagnosis": "_core",
     "probes": "errors",
     "config.parsers": "errors",
     # Rank discovery and rendezvous.

@@ -558,6 +558,19 @@ def metrics() -> dict[str, int]:
 def processor() -> dict[str, str]:
     """Returns the ``kernels``, ``copies`` and ``gathers`` strategies selected for this CPU."""
 
+def collect_reports(
+    timeout_s: float, stacks: bool, sockets: list[str] | None = None
+) -> list[tuple[int, str, int, bytes, bytes, bytes]]:
+    """Returns each rank's fields of ``hora.diagnosis.collect.RankReport``."""
+
+def status_setdefault(
+    rank: int, key: str, value: str, ttl_s: float, timeout_s: float
+) -> str | None:
+    """Stores ``value`` at ``rank``, unless it is empty or ``key`` has an unexpired value there.
+
+    Returns the stored value, "" if there is none, or None if the rank has not answered.
+    """
+
 def pending() -> list[tuple[int, str, str, float]]:
     """Returns (process set, kind, name, age in seconds) of each pending operation."""
 

@@ -19,6 +19,7 @@ void BindMemory(pybind11::module_& module);
 void BindP2p(pybind11::module_& module);
 void BindOperations(pybind11::module_& module);
 void BindParameterServer(pybind11::module_& module);
+void BindReports(pybind11::module_& module);
 void BindSymmetricMemory(pybind11::module_& module);
 void BindTorchOps(pybind11::module_& module);
 

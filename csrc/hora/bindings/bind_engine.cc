@@ -1,6 +1,8 @@
 // Bindings that start, abort and shut down the job's engine and the engines of standalone groups.
 #include <dlfcn.h>
 #include <pybind11/stl.h>
+#include <sys/utsname.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <chrono>
@@ -15,6 +17,9 @@
 #include <vector>
 
 #include "hora/base/cancellation.h"
+#include "hora/base/format.h"
+#include "hora/base/hash.h"
+#include "hora/base/logging.h"
 #include "hora/bindings/bind.h"
 #include "hora/bindings/engine_registry.h"
 #include "hora/bindings/job_key.h"
@@ -22,10 +27,12 @@
 #include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
+#include "hora/bindings/python/main_thread_stack.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/engine/job_config.h"
 #include "hora/engine/thread_count.h"
 #include "hora/membership/job_group.h"
+#include "hora/membership/reporting/report_service.h"
 
 namespace hora::bindings {
 namespace {
@@ -102,6 +109,36 @@ Result<Config> ConfigOfGroup(GroupArgs group) {
   return config;
 }
 
+ReportingJob ReportingJobOf(const JobGroup& group, int rank, const Config& config,
+                            const RendezvousArgs& args) {
+  ReportingJob job{.rank = rank,
+                   .layout = group.layout,
+                   .names = RankMap(config.group.global_ranks),
+                   .host_names = group.host_names,
+                   .board = group.host.board,
+                   .transport = group.transport};
+  std::uint64_t id = HashCombine(group.generation, args.job_id);  // a store's generation is random
+  if (group.transport == nullptr) {
+    const std::string name = group.layout.size() > 1 ? args.rendezvous : std::to_string(getpid());
+    id = HashCombine(job.board->generation(), name);
+    utsname system{};
+    uname(&system);
+    job.host_names = {system.nodename};
+  }
+  job.id = static_cast<std::uint32_t>(id);
+  return job;
+}
+
+// A job also runs without the service.
+void StartReportService(const Engine& engine, ReportingJob job) {
+  const int rank = job.names.Of(job.rank);
+  auto service = ReportService::Start(
+      std::move(job), {.report = [] { return std::string("{}"); }, .stack = MainThreadStack});
+  if (service) return engine.job().AdoptReportService(std::move(*service));
+  Log(LogLevel::kWarning, rank,
+      fmt::format("`hora status` cannot query this rank: {}", service.error().message()));
+}
+
 // Blocks until the rendezvous completes.
 Engine::Owner Start(const Topology& topology, const RendezvousArgs& args, Result<Config> config,
                     Commit commit) {
@@ -119,6 +156,7 @@ Engine::Owner Start(const Topology& topology, const RendezvousArgs& args, Result
   Result<JobGroup> group = FormGroup(topology, *config, args, commit);
   if (!group) Raise(group.error());
   group->is_recovery = args.is_recovery;
+  ReportingJob reporting = ReportingJobOf(*group, topology.rank, *config, args);
   Result<Engine::Owner> engine = Fail(Status());
   {
     const GilRelease release;
@@ -126,6 +164,7 @@ Engine::Owner Start(const Topology& topology, const RendezvousArgs& args, Result
   }
   if (PyErr_Occurred() != nullptr) throw py::error_already_set();  // even if Start succeeded
   if (!engine) Raise(engine.error());
+  StartReportService(**engine, std::move(reporting));
   fewest_threads = std::min(fewest_threads, (*engine)->threads());
   if (GetCudaCallbacks().allocate) (*engine)->device().SetAllocator(ResultAllocator(), EmptyCache);
   return std::move(*engine);

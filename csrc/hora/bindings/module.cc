@@ -38,6 +38,7 @@ PYBIND11_MODULE(_core, module) {
   hora::bindings::BindNetwork(module);
   hora::bindings::BindProcessSets(module);
   hora::bindings::BindDiagnostics(module);
+  hora::bindings::BindReports(module);
   hora::bindings::BindOperations(module);
   hora::bindings::BindC10d(module);
   hora::bindings::BindMemory(module);

@@ -67,6 +67,7 @@ class Engine {
   Engine& operator=(const Engine&) = delete;
 
   const Topology& topology() const { return topology_; }
+  JobResources& job() const { return *job_; }
   const HostLayout& job_layout() const { return job_->layout; }
   const Metrics& metrics() const { return metrics_; }
   Timeline& timeline() { return timeline_; }

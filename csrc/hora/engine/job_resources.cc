@@ -5,6 +5,7 @@
 
 #include "hora/base/cgroup.h"
 #include "hora/engine/thread_count.h"
+#include "hora/membership/reporting/report_service.h"
 
 namespace hora {
 namespace {
@@ -47,6 +48,12 @@ JobResources::JobResources(int job_rank, HostLayout job_layout, const Config& jo
   if (network != nullptr) network->UseThreads(threads);
 }
 
+JobResources::~JobResources() = default;
+
+void JobResources::AdoptReportService(std::unique_ptr<ReportService> service) {
+  reports_ = std::move(service);
+}
+
 bool JobResources::TryAddEngine() {
   int count = engines_.load();
   while (count > 0 && !engines_.compare_exchange_weak(count, count + 1)) {
@@ -57,12 +64,14 @@ bool JobResources::TryAddEngine() {
 void JobResources::RemoveEngine() {
   if (engines_.fetch_sub(1) > 1) return;
   liveness.SendShutdown();
+  reports_.reset();
   if (network != nullptr) network->Close();
 }
 
 void JobResources::CloseInForkedChild() noexcept {
   if (is_closed_.exchange(true)) return;
   liveness.CloseInForkedChild();
+  if (reports_ != nullptr) reports_->CloseInForkedChild();
   if (network != nullptr) network->CloseInForkedChild();
 }
 

@@ -16,6 +16,8 @@
 
 namespace hora {
 
+class ReportService;
+
 // A job is the result of one rendezvous. The engine of that rendezvous and all engines derived from
 // it own this object together, so any of them may fail or shut down first. Thread-safe.
 class JobResources {
@@ -23,11 +25,15 @@ class JobResources {
   // Takes ownership of the sockets of `group`. Throws if a thread cannot start.
   JobResources(int job_rank, HostLayout job_layout, const Config& job_config, HostGroup group,
                std::shared_ptr<JobNetwork> job_network);
+  ~JobResources();
 
   // Counts another running engine; the count starts at 1. Fails once the count has reached 0.
   bool TryAddEngine();
   // The last call tells the other ranks that this rank's exit is not a failure.
   void RemoveEngine();
+
+  // Keeps the service running until the last engine is removed. Call once, before any Derive.
+  void AdoptReportService(std::unique_ptr<ReportService> service);
 
   // Called in a forked child; see Liveness. Idempotent.
   void CloseInForkedChild() noexcept;
@@ -49,6 +55,7 @@ class JobResources {
  private:
   std::atomic<int> engines_{1};
   std::atomic<bool> is_closed_{false};
+  std::unique_ptr<ReportService> reports_;  // may be null
 };
 
 }  // namespace hora

@@ -591,6 +591,19 @@ TEST_P(TcpTransportDialTest, DialOutlastsTheConnectTimeoutAfterStartup) {
   early.ExpectOk(send);
 }
 
+TEST_P(TcpTransportDialTest, TimeoutOfADialThatNothingWaitsForDoesNotFailThePeer) {
+  options_.connect_timeout = milliseconds(1500);
+  Listen(3);
+  Rank(2).Begin(5, addresses_);
+  Port early(Rank(2), 1);
+  early.Send(0, kTag, {});
+  early->Cancel(kTag.operation);
+  // The second dial starts later, so the first has timed out once the second has.
+  EXPECT_EQ(early.Await(early.Send(1, kTag, {})).status.code(), StatusCode::kPeerFailed);
+  Rank(0).Begin(5, addresses_);
+  early.ExpectOk(early.Send(0, kTag, {}));
+}
+
 TEST_P(TcpTransportDialTest, StaleGenerationIsRejected) {
   Listen(2);
   Rank(0).Begin(6, addresses_);

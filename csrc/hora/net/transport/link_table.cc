@@ -184,6 +184,8 @@ void LinkTable::HandleConnections(Connector::Results results) {
   for (auto& [key, channel] : results.dialed) {
     PeerLink& link = LinkTo(key.peer, key.plane);
     const bool has_timed_out = !channel && channel.error().code() == StatusCode::kTimeout;
+    // A canceled message, such as a status request, must not fail a peer that recovers later.
+    if (has_timed_out && key.stripe == 0 && link.AbandonDial()) continue;
     if (has_timed_out && redials_ && key.stripe == 0 && link.Redial()) {
       Log(LogLevel::kWarning, resources_.rank,
           fmt::format("still trying to connect to {}: {}", HostOf(key.peer),

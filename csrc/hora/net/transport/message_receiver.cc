@@ -168,6 +168,8 @@ Status MessageReceiver::Announce(const TransportFrame& frame) {
   const auto first = queue.posted.lower_bound(frame.tag);
   if (first != queue.posted.end() && first->first == frame.tag) {
     Match(queue, *message, std::move(queue.posted.extract(first).mapped()));
+  } else if (queue.context->options.receives_all) {
+    Match(queue, *message, {.is_any_size = true});
   } else if (frame.tag.operation < queue.context->retired_below) {
     ReturnCredit(queue, *message);
     Drop(*message);
@@ -208,7 +210,9 @@ Status MessageReceiver::Withdraw(const TransportFrame& frame) {
     PostedReceive receive = std::move(*message->receive);
     receive.into = std::move(message->into);
     Drop(*message);
-    Post(queue, tag, std::move(receive), /*is_oldest=*/true);
+    if (!queue.context->options.receives_all) {
+      Post(queue, tag, std::move(receive), /*is_oldest=*/true);
+    }
     return Status::Ok();
   }
   auto entry = queue.unmatched.lower_bound(tag);

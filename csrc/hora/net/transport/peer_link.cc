@@ -85,6 +85,12 @@ bool PeerLink::Redial() {
   return true;
 }
 
+bool PeerLink::AbandonDial() {
+  if (is_watched() || !is_flushed() || receiver_.is_waiting() || is_leaving_) return false;
+  stripes_[0].is_dialing = false;
+  return true;
+}
+
 void PeerLink::StopDialing(Stripe& stripe) {
   if (!std::exchange(stripe.is_dialing, false)) return;
   if (KeyOf(stripe).stripe > 0) ++resources_.free_stripes;

@@ -82,6 +82,9 @@ struct EndpointOptions {
   bool is_control = false;
   // If set, a receive opens no connection, so it does not notice a peer that never connects.
   bool is_passive = false;
+  // If set, the owner posts no receives. Every message that arrives after Open, from any peer,
+  // completes like a ReceiveAnySize with the id 0.
+  bool receives_all = false;
   // The callbacks may be empty. They run on any thread that is inside the transport, without its
   // locks, so they may call this endpoint. They must not block or destroy an endpoint.
   //
