@@ -49,11 +49,15 @@ Result<std::shared_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& con
   return network;
 }
 
-// The peers of a healthy job may still need this rank's last messages, which an outage delays.
 void JobNetwork::Close() {
-  const bool is_healthy = has_started_ && !group_.host.board->aborted();
-  const Duration linger = std::min<Duration>(config_.stall_abort, kMaxTransportLinger);
-  group_.transport->Close(kTransportCloseTimeout, is_healthy ? linger : Duration::zero());
+  if (has_started_ && !group_.host.board->aborted()) {
+    // The peers may still need this rank's last messages, which an outage delays.
+    const Duration linger = std::min<Duration>(config_.stall_abort, kMaxTransportLinger);
+    group_.transport->Close(kTransportCloseTimeout, linger);
+  } else {
+    // An unreachable peer never answers, and an elastic rank must rejoin within the start timeout.
+    group_.transport->Close(std::min<Duration>(kTransportCloseTimeout, config_.start_timeout / 4));
+  }
 }
 
 // A rank that fails publishes its error in the store, where the waiting ranks find it.

@@ -57,7 +57,7 @@ def test_one_of_two_mutually_unreachable_hosts_continues(cut_off):
     code, out, err = cut_off("h2:2,h3:2", LOSE_WAY.format(2), 2)
     assert code == 0, err
     checksum_job.check(out, [0, 1], 2)
-    assert "h3 is lost with ranks 2, 3: it and h2 cannot reach each other" in err
+    assert "h3 is lost with ranks 2, 3: h3 cannot exchange data with h2" in err
 
 
 def test_job_continues_if_the_first_connection_between_two_hosts_fails(three, cut_off):
@@ -66,7 +66,7 @@ def test_job_continues_if_the_first_connection_between_two_hosts_fails(three, cu
     code, out, err = cut_off("h1:1,h2:1,h3:1", "", 2)
     assert code == 0, err
     checksum_job.check(out, [0, 1], 2)
-    assert "h3 is lost with ranks 2: it and h2 cannot reach each other" in err
+    assert "h3 is lost with ranks 2: h3 cannot exchange data with h2" in err
 
 
 @pytest.fixture
@@ -93,7 +93,7 @@ def test_job_and_its_store_leave_the_launchers_host_if_it_loses_the_data_network
 ):
     out, err = with_management_network(0, "ip link set eth1 down")
     checksum_job.check(out, [1, 2], 2)
-    assert "h1 is lost with ranks 0: it and h2, h3 cannot reach each other" in err
+    assert "h1 is lost with ranks 0: h1 cannot exchange data with h2, h3" in err
     assert "cannot be reached; moving it to h2" in err
 
 
@@ -103,5 +103,6 @@ def test_job_continues_after_a_one_way_loss_between_hosts_without_heartbeats(
     """h2 and h3 are not neighbors in the control tree."""
     drop_packets_to_h3 = "ip neigh replace 10.77.1.3 lladdr 02:00:00:00:00:01 dev eth1"
     out, err = with_management_network(1, drop_packets_to_h3)
+    assert "evicted" not in err  # the rank on h2 must not wait for h3 while it leaves the group
     checksum_job.check(out, [0, 1], 2)
-    assert "h3 is lost with ranks 2: it and h2 cannot reach each other" in err
+    assert "h3 is lost with ranks 2: h3 cannot exchange data with h2" in err

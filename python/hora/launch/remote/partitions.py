@@ -107,7 +107,7 @@ class PartitionDetector:
         kept = [each for name, each in hosts.items() if name not in excluded]
         moves_store = any(STORE in self._results[each.name] for each in kept)
         reasons = {
-            hosts[name]: f"it and {', '.join(peers)} cannot reach each other"
+            hosts[name]: f"{name} cannot exchange data with {', '.join(peers)}"
             for name, peers in excluded.items()
         }
         return Verdict(reasons, kept[0] if moves_store else None)
