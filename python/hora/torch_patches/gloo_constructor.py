@@ -7,6 +7,7 @@ PyTorch versions: all.
 
 from __future__ import annotations
 
+import socket
 import weakref
 from collections.abc import Callable
 from datetime import timedelta
@@ -73,10 +74,10 @@ def _parse(
         return None
     options_class = c10d.ProcessGroupGloo._Options
     if isinstance(last, options_class) and named.keys() <= {"options"}:
-        if last._devices:
-            devices = tuple(_devices[device] for device in last._devices if device in _devices)
-        elif last in _interfaces_of_options:
+        if last in _interfaces_of_options:
             devices = tuple(Device("", interface) for interface in _interfaces_of_options[last])
+        elif last._devices:
+            devices = tuple(_devices[device] for device in last._devices if device in _devices)
         else:
             return None
         return Construction(store, int(rank), int(size), last, devices)
@@ -98,6 +99,18 @@ def _record_devices(gloo_class: Any) -> None:
     def set_devices(options: Any, devices: Any) -> None:
         devices_property.fset(options, devices)
         _devices_of_options[options] = list(devices)
+        _interfaces_of_options.pop(options, None)
+
+    def get_devices(options: Any) -> Any:
+        # A device starts a thread and resolves a name, so it is created only if a program reads it.
+        if (interfaces := _interfaces_of_options.get(options)) is not None:
+            names = [name for _, name in socket.if_nameindex()]
+            chosen = [
+                create_device(interface=each) if each in names else create_device(hostname=each)
+                for each in interfaces
+            ]
+            set_devices(options, chosen or [gloo_class.create_default_device()])
+        return devices_property.fget(options)
 
     gloo_class.create_device = staticmethod(create_device)
-    gloo_class._Options._devices = property(devices_property.fget, set_devices)
+    gloo_class._Options._devices = property(get_devices, set_devices)

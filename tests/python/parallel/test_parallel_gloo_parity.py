@@ -265,6 +265,8 @@ def test_constructor_takes_a_timeout_or_options():
 def test_constructor_takes_the_options_of_a_backend():
     options = new_switched_group()._get_backend(torch.device("cpu")).options
     assert added_up(construct(options)) == total()
+    assert [type(device) for device in options._devices] == [ProcessGroupGloo.Device]
+    assert added_up(construct(options)) == total()
 
 
 def test_constructor_rejects_what_gloo_rejects():
