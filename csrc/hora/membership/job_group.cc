@@ -247,7 +247,7 @@ class GroupBuilder {
                           .key = options_.credentials.key,
                           .listen_fd = endpoint_.fd.get(),
                           .tunables = infos_[0].tunables,
-                          .timeout = deadline_ - Now(),
+                          .timeout = options_.timeouts.start,
                           .commit = commit_};
     Result<HostGroup> formed = FormHostGroup(host);
     if (!formed) {

@@ -6,8 +6,6 @@ import os
 import random
 import re
 import signal
-import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -17,8 +15,7 @@ import pytest
 pytest.importorskip("hora._core")
 
 from bare import BARE
-
-DEADLINE_S = 60  # for a whole job
+from local_job import DEADLINE_S, start, wait_for
 
 # Follows BARE.
 TRAIN_FOREVER = """
@@ -38,35 +35,6 @@ except hvd.PeerFailedError as error:
         out.write(f"{{time.monotonic()}} {{error}}")
     sys.exit(3)
 """
-
-
-def start(script: str, ranks: int, *options: str) -> subprocess.Popen[str]:
-    command = [
-        sys.executable,
-        "-m",
-        "hora.launch",
-        "-np",
-        str(ranks),
-        *options,
-        "--",
-        sys.executable,
-        "-c",
-        script,
-    ]
-    environment = os.environ | {"OMP_NUM_THREADS": "1"}
-    return subprocess.Popen(
-        command, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=environment
-    )
-
-
-def wait_for(path: Path, job: subprocess.Popen[str]) -> str:
-    """Returns the file's text once it exists. Fails if the job exits or the wait times out."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not path.exists():
-        assert job.poll() is None, job.stdout.read() if job.stdout else ""
-        assert time.monotonic() < deadline, f"{path.name} never appeared"
-        time.sleep(0.005)
-    return path.read_text()
 
 
 def run(script: str, ranks: int, *options: str) -> tuple[int, str]:
@@ -375,30 +343,3 @@ def test_idle_ranks_use_almost_no_cpu() -> None:
     used = [float(seconds) for seconds in re.findall(r"used ([0-9.e-]+)", output)]
     assert len(used) == 2
     assert max(used) <= 0.005 * 2, used
-
-
-def test_time_during_which_the_job_was_suspended_does_not_count_as_a_stall(tmp_path):
-    script = f"""
-import os, time
-hvd.init()
-hvd.allreduce_(ones(1), "first")
-if hvd.rank() == 2:
-    while not os.path.exists("{tmp_path}/resumed"):
-        time.sleep(0.01)
-handle = hvd.allreduce_async_(ones(1), name="second", op=hvd.Max)
-open(f"{tmp_path}/submitted.{{hvd.rank()}}", "w").close()
-hvd.synchronize(handle)
-"""
-    job = start(BARE + script, 3, "--stall-abort", "2")
-    try:
-        for rank in (0, 1):
-            wait_for(tmp_path / f"submitted.{rank}", job)
-        job.send_signal(signal.SIGTSTP)
-        time.sleep(3.5)
-        job.send_signal(signal.SIGCONT)
-        time.sleep(0.5)  # rank 2 is still late, but within the timeout
-        (tmp_path / "resumed").touch()
-        output, _ = job.communicate(timeout=DEADLINE_S)
-    finally:
-        job.kill()
-    assert job.returncode == 0, output

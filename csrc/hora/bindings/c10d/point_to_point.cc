@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/stop_detection.h"
 #include "hora/bindings/c10d/flight_recorder.h"
 #include "hora/bindings/engine_registry.h"
 #include "hora/bindings/ops/bound_handle.h"
@@ -93,11 +94,13 @@ class PointToPoint::Transfer final : public Operation {
   // Returns false after a timeout. Receipts restart any timeout except that of the program's
   // wait().
   bool Await(std::optional<double> timeout_s) const {
-    TimePoint began = Now(), deadline = DeadlineAfter(timeout_s.value_or(timeout_s_));
-    while (!WaitUntilDone(*set_, *handle_, deadline)) {
+    TimePoint began = Now();
+    RunningDeadline deadline(DeadlineAfter(timeout_s.value_or(timeout_s_)), began);
+    while (!WaitUntilDone(*set_, *handle_, deadline.next_check())) {
+      if (!deadline.HasPassed()) continue;
       const TimePoint restarted = set_->StartOfTimeout(began);
       if (restarted == began || (timeout_s && route_.tag >= 0)) return false;
-      deadline += restarted - std::exchange(began, restarted);
+      deadline.Extend(restarted - std::exchange(began, restarted));
     }
     return true;
   }

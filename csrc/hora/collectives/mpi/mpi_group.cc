@@ -6,6 +6,7 @@
 #include <string>
 #include <utility>
 
+#include "hora/base/stop_detection.h"
 #include "hora/collectives/mpi/mpi_error.h"
 #include "hora/tensor/dtype.h"
 #include "hora/tensor/reduce_op.h"
@@ -148,7 +149,7 @@ void MpiGroup::CreateCommunicator(const hora_plugin_group& group) {
 }
 
 void MpiGroup::Complete(const Begin& begin) {
-  const auto deadline = std::chrono::steady_clock::now() + timeout_;
+  RunningDeadline deadline(Now() + timeout_);
   std::vector<MPI_Request> requests;
   bool begun = false;
   const auto step = [&] {
@@ -159,7 +160,7 @@ void MpiGroup::Complete(const Begin& begin) {
     Require(
         MPI_Testall(static_cast<int>(requests.size()), requests.data(), &done, MPI_STATUSES_IGNORE),
         "MPI_Testall");
-    if (done == 0 && std::chrono::steady_clock::now() > deadline) {
+    if (done == 0 && deadline.HasPassed()) {
       throw std::runtime_error("timed out after " + std::to_string(timeout_.count() / 1000.0) +
                                " s; at least one rank has not joined the operation");
     }

@@ -13,6 +13,7 @@
 
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
+#include "hora/base/stop_detection.h"
 #include "hora/base/unique_fd.h"
 #include "hora/membership/local/rendezvous_message.h"
 #include "hora/net/socket/io.h"
@@ -42,7 +43,7 @@ class RendezvousClient {
   Status TimeoutError() const;
 
   const HostGroupOptions& options_;
-  const TimePoint deadline_;
+  RunningDeadline deadline_;
   UniqueFd fd_;
   MessageReader reader_;
   int server_pid_ = 0;  // 0 until the welcome message arrives
@@ -106,7 +107,7 @@ Status RendezvousClient::Connect() {
       return Error(StatusCode::kPeerFailed, "rank {}: cannot connect to rank 0 at '{}': {}",
                    options_.rank, options_.rendezvous, std::strerror(errno));
     }
-    if (Now() >= deadline_ || !CheckCancelled().ok()) return TimeoutError();
+    if (deadline_.HasPassed() || !CheckCancelled().ok()) return TimeoutError();
     if (refused && Now() >= refused_deadline) {
       return Error(
           StatusCode::kPeerFailed,
@@ -114,7 +115,7 @@ Status RendezvousClient::Connect() {
           "rank is in a different network namespace than the other ranks of its host",
           options_.rank, options_.rendezvous);
     }
-    poll(nullptr, 0, std::min(backoff_ms, PollTimeoutMs(deadline_)));
+    poll(nullptr, 0, std::min(backoff_ms, PollTimeoutMs(deadline_.next_check())));
     backoff_ms = std::min(2 * backoff_ms, kMaxBackoffMs);
   }
   if (!IdentityOf(fd_.get()).same_user) {

@@ -12,6 +12,7 @@
 
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
+#include "hora/base/stop_detection.h"
 #include "hora/net/socket/io.h"
 
 namespace hora {
@@ -46,10 +47,10 @@ Result<HostGroup> RendezvousServer::Form(TimePoint deadline) {
 }
 
 Status RendezvousServer::Serve(TimePoint deadline) {
-  while (!AllRanksReady()) {
+  for (RunningDeadline running(deadline); !AllRanksReady();) {
     if (Status status = CheckCancelled(); !status.ok()) return status;
-    if (Now() >= deadline) return TimeoutError();
-    const bool listener_ready = Wait(deadline);
+    if (running.HasPassed()) return TimeoutError();
+    const bool listener_ready = Wait(running.next_check());
     for (const auto& connection : connections_) {
       if (Status status = Advance(*connection); !status.ok()) return status;
     }

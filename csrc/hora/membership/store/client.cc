@@ -15,6 +15,7 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/base/random.h"
+#include "hora/base/stop_detection.h"
 #include "hora/base/thread_annotations.h"
 #include "hora/membership/store/job_attempt.h"
 #include "hora/membership/store/message.h"
@@ -210,13 +211,13 @@ Result<StoreMessage> StoreClient::RoundTrip(const StoreMessage& request, TimePoi
 }
 
 Result<StoreMessage> StoreClient::AwaitReply(TimePoint deadline) {
-  for (;;) {
+  for (RunningDeadline running(deadline);;) {
     Result<std::optional<StoreMessage>> reply = stream_->Receive();
     if (!reply) return Fail(WithStorePrefix(reply.error()));
     if (reply->has_value()) return std::move(**reply);
     const Result<bool> flushed = stream_->Flush();
     const bool is_sending = flushed && !*flushed;
-    if (!AwaitSocket(stream_->fd(), is_sending ? POLLIN | POLLOUT : POLLIN, deadline)) {
+    if (!AwaitSocket(stream_->fd(), is_sending ? POLLIN | POLLOUT : POLLIN, running)) {
       if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
       return Fail(StoreError(
           Error(StatusCode::kTimeout,

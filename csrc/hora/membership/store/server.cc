@@ -11,6 +11,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/random.h"
+#include "hora/base/stop_detection.h"
 #include "hora/membership/store/job_attempt.h"
 #include "hora/membership/store/message.h"
 #include "hora/membership/store/rendezvous_state.h"
@@ -29,9 +30,9 @@ constexpr Duration kMaxReplyLead = std::chrono::milliseconds(250);
 
 static_assert(kMaxStoreKeyBytes + kMaxStoreValueBytes + 1024 <= kMaxStoreRequestBytes);
 
-TimePoint ReplyDeadline(std::uint32_t timeout_ms) {
+RunningDeadline ReplyDeadline(std::uint32_t timeout_ms) {
   const Duration timeout = std::chrono::milliseconds(timeout_ms);
-  return Now() + timeout - std::min<Duration>(timeout / 8, kMaxReplyLead);
+  return RunningDeadline(Now() + timeout - std::min<Duration>(timeout / 8, kMaxReplyLead));
 }
 
 // Random, so that a restarted store does not repeat the generations of its predecessor.
@@ -56,7 +57,7 @@ class StoreServer::Impl final : public FrameServer::Handler {
  private:
   using ClientId = FrameServer::ClientId;
   struct PendingRequest {
-    TimePoint deadline;
+    RunningDeadline deadline;
     std::optional<std::string> key{};  // the key of a Get; nullopt for a rendezvous
     TimePoint received = Now();
   };
@@ -116,7 +117,8 @@ void StoreServer::Impl::OnClose(ClientId id, const Status& /*cause*/) {
 
 TimePoint StoreServer::Impl::NextDeadline() const {
   TimePoint deadline = TimePoint::max();
-  for (const auto& [id, request] : pending_) deadline = std::min(deadline, request.deadline);
+  for (const auto& [id, request] : pending_)
+    deadline = std::min(deadline, request.deadline.next_check());
   return deadline;
 }
 
@@ -139,7 +141,7 @@ Status StoreServer::Impl::Handle(ClientId id, RendezvousRequest request) {
   // An earlier connection of this rank may have closed without the server noticing yet.
   const std::optional<ClientId> earlier = rendezvous_.WaitingAs(request.rank);
   if (earlier && HasClosed(server_.client(*earlier).stream.fd())) rendezvous_.Leave(*earlier);
-  pending_[id] = {.deadline = ReplyDeadline(request.timeout_ms)};
+  pending_.insert_or_assign(id, PendingRequest{.deadline = ReplyDeadline(request.timeout_ms)});
   server_.acceptor().SetJobSize(request.size);
   const std::string& address = server_.client(id).stream.peer_name();
   const auto outcome = rendezvous_.Arrive(id, std::move(request), address, Now());
@@ -185,7 +187,8 @@ Status StoreServer::Impl::Handle(ClientId id, GetRequest request) {
   if (const auto found = values_.find(request.key); found != values_.end()) {
     Reply(id, GetReply{found->second});
   } else {
-    pending_[id] = {.deadline = ReplyDeadline(request.timeout_ms), .key = std::move(request.key)};
+    pending_.insert_or_assign(id, PendingRequest{.deadline = ReplyDeadline(request.timeout_ms),
+                                                 .key = std::move(request.key)});
   }
   return Status::Ok();
 }
@@ -218,8 +221,8 @@ void StoreServer::Impl::ReportIncompatiblePeer() {
 
 void StoreServer::Impl::ExpireTimeouts(TimePoint now) {
   for (auto next = pending_.begin(); next != pending_.end();) {
-    const auto& [id, request] = *next++;  // Reply erases this entry
-    if (request.deadline > now) continue;
+    auto& [id, request] = *next++;  // Reply erases this entry
+    if (!request.deadline.HasPassed(now)) continue;
     Status error;
     if (request.key) {
       const double waited = std::chrono::duration<double>(now - request.received).count();

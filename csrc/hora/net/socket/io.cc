@@ -68,6 +68,14 @@ bool AwaitSocket(int fd, short events, TimePoint deadline) {
   }
 }
 
+bool AwaitSocket(int fd, short events, RunningDeadline& deadline) {
+  for (;;) {
+    const bool is_ready = AwaitSocket(fd, events, deadline.next_check());
+    const bool has_passed = deadline.HasPassed();
+    if (is_ready || has_passed || !CheckCancelled().ok()) return is_ready;
+  }
+}
+
 bool IsReady(int fd, short events) {
   pollfd entry{fd, events, 0};
   return poll(&entry, 1, 0) > 0;

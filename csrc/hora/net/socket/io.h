@@ -9,6 +9,7 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
+#include "hora/base/stop_detection.h"
 
 namespace hora {
 
@@ -27,6 +28,7 @@ int PollTimeoutMs(TimePoint deadline);
 // Waits for the poll(2) `events`, an error or a hang-up. Returns false at the deadline or if the
 // wait is cancelled (see CheckCancelled).
 bool AwaitSocket(int fd, short events, TimePoint deadline);
+bool AwaitSocket(int fd, short events, RunningDeadline& deadline);
 bool IsReady(int fd, short events);  // the same check, without waiting
 
 // Returns true if the peer has closed the connection, even if unread data remains.

@@ -9,7 +9,6 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/base/stop_detection.h"
 #include "hora/net/socket/network_interface.h"
 #include "hora/net/socket/tcp_socket.h"
 
@@ -19,7 +18,6 @@ namespace {
 constexpr Duration kMinDialPause = std::chrono::milliseconds(2);  // between two attempts
 constexpr Duration kMaxDialPause = std::chrono::seconds(1);
 constexpr Duration kSynTimeout = std::chrono::seconds(3);  // long enough to retransmit a lost SYN
-constexpr Duration kStopCheckInterval = std::chrono::seconds(1);
 constexpr std::uint64_t kAcceptorEvent = ~std::uint64_t{0};
 
 tl::unexpected<Status> Retry(std::string reason) {
@@ -85,7 +83,7 @@ SecurityMode Connector::ModeOf(Plane plane) const {
 void Connector::StartDial(const ConnectionKey& key) {
   const auto turn = static_cast<std::size_t>(options_.rank + key.peer + key.stripe);
   dials_.try_emplace(key, PendingDial{.interface = turn % SharedInterfaces(key.peer),
-                                      .deadline = Now() + options_.connect_timeout,
+                                      .deadline = RunningDeadline(Now() + options_.connect_timeout),
                                       .backoff = kMinDialPause});
 }
 
@@ -100,7 +98,7 @@ TimePoint Connector::deadline() const {
   TimePoint earliest = TimePoint::max();
   for (const auto& acceptor : acceptors_) earliest = std::min(earliest, acceptor->deadline());
   for (const auto& [key, dial] : dials_) {
-    earliest = std::min({earliest, dial.timer, dial.deadline, dial.check_at});
+    earliest = std::min({earliest, dial.timer, dial.deadline.next_check()});
   }
   return earliest;
 }
@@ -109,10 +107,7 @@ Connector::Results Connector::Poll() {
   Results results;
   // Timers are compared with the time before the events, so that a slow round causes no timeout.
   const TimePoint now = Now();
-  for (auto& [key, dial] : dials_) {
-    if (WasStopped(dial.check_at, now)) dial.deadline += now - dial.check_at;
-    dial.check_at = now + kStopCheckInterval;
-  }
+  for (auto& [key, dial] : dials_) dial.deadline.Check(now);
   std::vector<epoll_event> events(dials_.size() + acceptors_.size());
   const int count = epoll_wait(epoll_.get(), events.data(), static_cast<int>(events.size()), 0);
   bool has_connections = false;
@@ -127,8 +122,8 @@ Connector::Results Connector::Poll() {
   for (auto entry = dials_.begin(); entry != dials_.end();) {
     const ConnectionKey key = entry->first;
     PendingDial& dial = (entry++)->second;
-    if (now < std::min(dial.timer, dial.deadline)) continue;
-    const bool starts = dial.fd < 0 && (now < dial.deadline || dial.last_error.empty());
+    if (now < std::min(dial.timer, dial.deadline.time())) continue;
+    const bool starts = dial.fd < 0 && (now < dial.deadline.time() || dial.last_error.empty());
     Settle(key, starts ? Connect(key, dial) : Fail(TimeoutError(key, dial)), results);
   }
   for (const auto& acceptor : acceptors_) {
@@ -262,7 +257,7 @@ void Connector::Settle(const ConnectionKey& key, Result<bool> outcome, Results& 
   const Status& error = outcome.error();
   // The hosts may share only their first network.
   const bool falls_back = key.stripe == 0 && dial.interface != 0 && !dial.channel;
-  if ((falls_back || error.code() == StatusCode::kTimeout) && Now() < dial.deadline) {
+  if ((falls_back || error.code() == StatusCode::kTimeout) && Now() < dial.deadline.time()) {
     EndAttempt(dial);
     if (falls_back) dial.interface = 0;
     dial.last_error = error.message();

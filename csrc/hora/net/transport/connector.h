@@ -11,6 +11,7 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
+#include "hora/base/stop_detection.h"
 #include "hora/base/unique_fd.h"
 #include "hora/net/acceptor.h"
 #include "hora/net/socket/close_on_fork.h"
@@ -78,7 +79,7 @@ class Connector {
   // At most one of `socket`, `handshake` and `channel` is set; none between two attempts.
   struct PendingDial {
     std::size_t interface = 0;
-    TimePoint deadline;
+    RunningDeadline deadline;
     TimePoint timer{};  // the start of the next attempt, or the end of the wait for `socket`
     Duration backoff{};
     std::string last_error{};
@@ -86,7 +87,6 @@ class Connector {
     UniqueFd socket{};
     std::optional<Handshake> handshake{};
     std::optional<Channel> channel{};  // waits for the admission
-    TimePoint check_at = Now();        // a much later Poll shows that this process was stopped
   };
 
   Connector(TcpTransportOptions options, UniqueFd epoll);

@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import Any
 
 from hora._internal.descriptor_limit import raise_descriptor_limit
+from hora._internal.running_clock import RunningClock
 from hora.errors import HoraError, PeerFailedError, UsageError
 from hora.membership.launchers.launcher import Launcher, parse_int, read_topology, require_all
 from hora.membership.rendezvous.bootstrap_store import PeerReportedError, init_failure_message
@@ -171,16 +172,16 @@ def _wait_for_listener(
     TCPStore would wait silently and fail with a native backtrace. Raises RuntimeError on timeout,
     and PeerReportedError if ``local_error`` returns an error.
     """
-    start = time.monotonic()
+    clock = RunningClock(_CONNECT_TIMEOUT_S)
     server = "torchrun" if has_agent else "the process of RANK=0"
     has_warned = False
     while True:
-        attempt_s = min(_CONNECT_TIMEOUT_S, start + timeout - time.monotonic())
+        attempt_s = min(_CONNECT_TIMEOUT_S, timeout - clock.now())
         try:
             with socket.create_connection((address, port), timeout=max(_RETRY_S, attempt_s)):
-                return time.monotonic() - start
+                return clock.now()
         except OSError as error:
-            waited_s = time.monotonic() - start
+            waited_s = clock.now()
             cause = error.strerror or str(error)
             is_refused = isinstance(error, ConnectionRefusedError)
         if message := local_error():

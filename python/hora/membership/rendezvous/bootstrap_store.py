@@ -8,11 +8,11 @@ import json
 import os
 import socket
 import threading
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, fields
 
+from hora._internal.running_clock import RunningClock
 from hora.errors import ErrorReason, UsageError
 from hora.membership.processes import machine_id
 
@@ -82,7 +82,7 @@ class BootstrapStore(ABC):
     def __init__(self, timeout: float, local_error: Callable[[], str]) -> None:
         """``local_error`` returns an error that only this host knows of, or ""."""
         self._timeout = timeout
-        self._deadline = time.monotonic() + timeout
+        self._clock = RunningClock()
         self._local_error = local_error
         self._is_cancelled = threading.Event()
 

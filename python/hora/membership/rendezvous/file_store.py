@@ -149,7 +149,7 @@ class FileStore(BootstrapStore):
         while (result := poll()) is None:
             if message := self.error():
                 raise PeerReportedError(message)
-            remaining_s = self._deadline - time.monotonic()
+            remaining_s = self._timeout - self._clock.now()
             if remaining_s <= 0:
                 raise HoraError(
                     f"rendezvous timed out after {self._timeout:g} s: {pending()}. All hosts must "

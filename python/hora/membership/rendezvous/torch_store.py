@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -188,7 +187,7 @@ class TorchStore(BootstrapStore):
         """Raises if the wait must end for a reason that the store does not know of."""
         if message := self._forward_local_error():
             raise PeerReportedError(message)
-        if time.monotonic() >= self._deadline:
+        if self._clock.now() >= self._timeout:
             # Callers treat it like an error of torch's store.
             raise RuntimeError(self._describe_missing_ranks())
 
