@@ -555,6 +555,12 @@ def set_torch_callbacks(
 def metrics() -> dict[str, int]:
     """Returns the counters since init: submitted, agreed, completed, failed, batches, and more."""
 
+def rank_report(is_complete: bool = False) -> str:
+    """Returns this rank's report as JSON; see ``hora.diagnosis.report``. Releases the GIL."""
+
+def set_group_labels(group: int, name: str, desc: str) -> None:
+    """Sets the ``group_name`` and ``group_desc`` that reports and messages show."""
+
 def processor() -> dict[str, str]:
     """Returns the ``kernels``, ``copies`` and ``gathers`` strategies selected for this CPU."""
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import functools
-import importlib
 import os
 from pathlib import Path
 from typing import Any, Literal, overload
 
 from hora import _core
 from hora.config.parsers import rank_path
+from hora.diagnosis.metrics import Metrics, all_series, prometheus_text
+from hora.diagnosis.report import own_report
 from hora.errors import UsageError
 from hora.worker_topology import current_topology
 
@@ -84,42 +85,27 @@ def debug_state() -> DebugState:
 
 
 @overload
-def metrics(format: None = None) -> dict[str, int]: ...
+def metrics(format: None = None) -> dict[str, Any]: ...
 @overload
 def metrics(format: Literal["prometheus"]) -> str: ...
-def metrics(format: str | None = None) -> dict[str, int] | str:
-    """Returns this rank's counters since ``init``, such as operations, bytes and failures.
+def metrics(format: str | None = None) -> dict[str, Any] | str:
+    """Returns this rank's counters: operations, bytes, failures, and times of waits and transfers.
+
+    The counters cover all process sets and ``torch.distributed`` groups, and need ``init`` or one
+    such group. Each value is a number. The key of a counter for one group, rank or host has labels,
+    as in ``peer_wait_seconds{group="process set 0",peer="2"}``.
 
     With ``format="prometheus"``, returns Prometheus text with one ``hora_<name>_total{rank="…"}``
     per counter. This requires prometheus-client (``hora[metrics]``).
     """
     counters = _core.metrics()
-    if format is None:
-        return counters
-    if format != "prometheus":
+    if format not in (None, "prometheus"):
         raise UsageError(f"format={format!r} is neither None nor 'prometheus'")
-    try:
-        prometheus = importlib.import_module("prometheus_client")
-        counter_family = importlib.import_module("prometheus_client.core").CounterMetricFamily
-    except ImportError as error:
-        raise UsageError(
-            "format='prometheus' needs the package prometheus-client: pip install prometheus-client"
-        ) from error
-    rank = str(_core.topology().rank)
-
-    class Counters:
-        def collect(self) -> list[Any]:
-            families = []
-            for name, value in counters.items():
-                family = counter_family(f"hora_{name}", f"hora: {name}", labels=["rank"])
-                family.add_metric([rank], value)
-                families.append(family)
-            return families
-
-    registry = prometheus.CollectorRegistry()
-    registry.register(Counters())
-    text: str = prometheus.generate_latest(registry).decode()
-    return text
+    report = own_report(is_complete=True)
+    values = all_series(counters, report)
+    if format is None:
+        return Metrics({str(series): value for series, value in values.items()})
+    return prometheus_text(values, report["rank"])
 
 
 def start_timeline(file_path: str | os.PathLike[str], mark_cycles: bool = False) -> None:

@@ -8,6 +8,7 @@
 #include <string>
 #include <system_error>
 #include <thread>
+#include <utility>
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
@@ -17,6 +18,7 @@
 #include "hora/bindings/python/gil.h"
 #include "hora/collectives/shm/nontemporal_copy.h"
 #include "hora/collectives/shm/staging_windows.h"
+#include "hora/engine/rank_report.h"
 #include "hora/engine/stall_log.h"
 #include "hora/kernels/cpu_features.h"
 
@@ -27,10 +29,18 @@ namespace py = pybind11;
 
 py::dict MetricValues() {
   py::dict values;
-  for (const auto& [name, value] : CurrentEngine()->metrics().Values()) {
+  for (const auto& [name, value] : SumOfCounters())
     values[py::str(name.data(), name.size())] = value;
-  }
   return values;
+}
+
+std::string ReportText(bool is_complete) {
+  const GilRelease release;
+  return ReportOfThisRank(is_complete);
+}
+
+void SetGroupLabels(int group, std::string name, std::string desc) {
+  EngineOf(group)->global().SetLabels({std::move(name), std::move(desc)});
 }
 
 py::list Pending() {
@@ -125,6 +135,9 @@ void StopTimeline() {
 void BindDiagnostics(py::module_& module) {
   SetStallCallback(&LogStackAsync);
   module.def("metrics", &MetricValues);
+  module.def("rank_report", &ReportText, py::arg("is_complete") = false);
+  module.def("set_group_labels", &SetGroupLabels, py::arg("group"), py::arg("name"),
+             py::arg("desc"));
   module.def("processor", &Processor);
   module.def("pending", &Pending);
   module.def("tuning", &TuningValues);

@@ -30,6 +30,7 @@
 #include "hora/bindings/python/main_thread_stack.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/engine/job_config.h"
+#include "hora/engine/rank_report.h"
 #include "hora/engine/thread_count.h"
 #include "hora/membership/job_group.h"
 #include "hora/membership/reporting/report_service.h"
@@ -133,7 +134,7 @@ ReportingJob ReportingJobOf(const JobGroup& group, int rank, const Config& confi
 void StartReportService(const Engine& engine, ReportingJob job) {
   const int rank = job.names.Of(job.rank);
   auto service = ReportService::Start(
-      std::move(job), {.report = [] { return std::string("{}"); }, .stack = MainThreadStack});
+      std::move(job), {.report = [] { return ReportOfThisRank(); }, .stack = MainThreadStack});
   if (service) return engine.job().AdoptReportService(std::move(*service));
   Log(LogLevel::kWarning, rank,
       fmt::format("`hora status` cannot query this rank: {}", service.error().message()));

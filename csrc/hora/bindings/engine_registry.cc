@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "hora/bindings/python/exceptions.h"
+#include "hora/engine/rank_report.h"
 
 namespace hora::bindings {
 namespace {
@@ -26,6 +27,16 @@ std::atomic<bool> forked{false};  // the job's engine belongs to the parent proc
 int next_group = kFirstGroup;
 int first_own_group = kFirstGroup;  // groups with a lower id belong to the parent process
 
+Counters& CountersOfLeftGroups() {
+  static auto* counters = new Counters(Metrics().Values());
+  return *counters;
+}
+
+void AddCounters(const Engine& engine, Counters& sums) {
+  const Counters counters = engine.metrics().Values();
+  for (std::size_t i = 0; i < sums.size(); ++i) sums[i].second += counters[i].second;
+}
+
 void AfterForkInChild() {
   if (Slot() != nullptr) {
     forked.store(true);
@@ -37,8 +48,10 @@ void AfterForkInChild() {
   first_own_group = next_group;
 }
 
-void RegisterForkHandler() {
+void Register(const Engine& engine, bool is_group) {
   [[maybe_unused]] static const int registered = pthread_atfork(nullptr, nullptr, AfterForkInChild);
+  if (Slot() == nullptr && Groups().empty()) CountersOfLeftGroups() = Metrics().Values();
+  AddToReport(engine, is_group);
 }
 
 }  // namespace
@@ -57,7 +70,7 @@ const std::shared_ptr<Engine>& CurrentEngine() {
 }
 
 void InstallEngine(std::shared_ptr<Engine> engine) {
-  RegisterForkHandler();
+  Register(*engine, /*is_group=*/false);
   Slot() = std::move(engine);
 }
 
@@ -67,7 +80,7 @@ std::shared_ptr<Engine> RemoveEngine() {
 }
 
 int InstallGroup(std::shared_ptr<Engine> engine) {
-  RegisterForkHandler();
+  Register(*engine, /*is_group=*/true);
   Groups()[next_group] = std::move(engine);
   return next_group++;
 }
@@ -75,7 +88,19 @@ int InstallGroup(std::shared_ptr<Engine> engine) {
 std::shared_ptr<Engine> RemoveGroup(int id) {
   if (id < first_own_group) return nullptr;
   const auto found = Groups().extract(id);
-  return found.empty() ? nullptr : found.mapped();
+  if (found.empty()) return nullptr;
+  AddCounters(*found.mapped(), CountersOfLeftGroups());
+  return found.mapped();
+}
+
+Counters SumOfCounters() {
+  Counters sums = CountersOfLeftGroups();
+  const bool has_group = Groups().lower_bound(first_own_group) != Groups().end();
+  if (HasEngine() || !has_group) AddCounters(*CurrentEngine(), sums);
+  for (const auto& [id, engine] : Groups()) {
+    if (id >= first_own_group) AddCounters(*engine, sums);
+  }
+  return sums;
 }
 
 const std::shared_ptr<Engine>& EngineOf(int process_set) {

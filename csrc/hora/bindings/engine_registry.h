@@ -1,7 +1,11 @@
 // The engines of this process and their handling of fork(). All functions require the GIL.
 #pragma once
 
+#include <cstdint>
 #include <memory>
+#include <string_view>
+#include <utility>
+#include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/engine/engine.h"
@@ -27,5 +31,10 @@ const std::shared_ptr<Engine>& EngineOf(int process_set);
 // Returns the process set with this id. Fails like Engine::Find.
 Result<std::shared_ptr<ProcessSet>> FindSet(int process_set);
 std::shared_ptr<ProcessSet> SetOrRaise(int process_set);  // like FindSet, but raises its error
+
+// Returns the Metrics of all engines, including the groups that this rank has left meanwhile.
+// Raises like CurrentEngine if there is no engine.
+using Counters = std::vector<std::pair<std::string_view, std::uint64_t>>;
+Counters SumOfCounters();
 
 }  // namespace hora::bindings

@@ -13,6 +13,7 @@
 #include "hora/cuda/cuda_runtime.h"
 #include "hora/engine/bounded_shutdown.h"
 #include "hora/engine/rank_loss.h"
+#include "hora/engine/rank_report.h"
 #include "hora/negotiation/error_format.h"
 #include "hora/shm/numa.h"
 
@@ -143,6 +144,7 @@ Engine::Engine(const Topology& topology, const Config& config, std::shared_ptr<J
 }
 
 void Engine::Deleter::operator()(Engine* engine) const {
+  RemoveFromReport(*engine);
   const auto shut_down = [engine] { return engine->Shutdown(); };
   if (ShutdownWithTimeout(shut_down, engine->topology_.rank, "the engine")) delete engine;
 }

@@ -69,6 +69,8 @@ class Engine {
   const Topology& topology() const { return topology_; }
   JobResources& job() const { return *job_; }
   const HostLayout& job_layout() const { return job_->layout; }
+  // Returns the network of the engine's rendezvous, or null if it is derived or has none.
+  const JobNetwork* own_network() const { return is_derived() ? nullptr : job_->network.get(); }
   const Metrics& metrics() const { return metrics_; }
   Timeline& timeline() { return timeline_; }
   DeviceContext& device() { return *device_; }

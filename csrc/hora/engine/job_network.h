@@ -30,6 +30,7 @@ class JobNetwork {
   // Closes the transport, which tells the peers that this rank has not failed. Idempotent.
   void Close();
 
+  const JobGroup& group() const { return group_; }
   const std::shared_ptr<ProcessSetNetwork>& global_set() const { return global_set_; }
   void UseThreads(std::shared_ptr<ThreadPool> threads) const {
     group_.transport->UseThreads(std::move(threads));

@@ -97,24 +97,25 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
       has_spare_cores_(UsableCores() > options_.resources.ranks_sharing_cores),
       wait_policy_(PolicyOf(options_)),
       transport_(options_.network == nullptr ? nullptr : options_.network->transport()),
+      account_(options_.rank, size_),
       control_(Connect(options_)),
       negotiator_(MakeNegotiatorOptions(options_)),
       urgent_(MakeExecutorOptions(options_, Lane::kUrgent, error_feedback_),
               ListOf(MakeBackend(options_, Lane::kUrgent, wait_policy_)), nullptr, queue_,
               *options_.observer),
       fast_agreement_(FastAgreementOf(options_)),
-      direct_(MakeDirectCalls(options_, queue_)),
+      direct_(MakeDirectCalls(options_, queue_, account_)),
       early_sends_(queue_, options_.rank, size_),
       bulk_(MakeExecutor(options_, Lane::kBulk, wait_policy_,
                          {.requested = [this] { return HasWork() || urgent_waiters_ != 0; },
                           .yield = [this] { return YieldToUrgent(); }},
                          queue_, error_feedback_),
             /*timed=*/options_.autotune != nullptr),
-      p2p_(options_),
+      p2p_(options_, account_),
       tuning_(options_.tunables.tuning),
       next_tick_(TimePoint::max().time_since_epoch().count()) {
   if (size_ > 1 && options_.layout.hosts() == 1 && transport_ == nullptr) {
-    immediate_.emplace(options_, wait_policy_);
+    immediate_.emplace(options_, wait_policy_, account_);
   }
   if (options_.on_lazy_start && options_.network != nullptr) {
     options_.network->OnFirstMessage([this] { Start(); });
@@ -151,6 +152,16 @@ Tuning ProcessSet::tuning() const {
   return tuning_;
 }
 
+GroupLabels ProcessSet::labels() const {
+  const std::lock_guard lock(labels_mutex_);
+  return labels_;
+}
+
+void ProcessSet::SetLabels(GroupLabels labels) {
+  const std::lock_guard lock(labels_mutex_);
+  labels_ = std::move(labels);
+}
+
 Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   Start();
   Status status = CheckSubmission(entry, options_.rank, size(), options_.names);
@@ -161,8 +172,8 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   if (!status.ok()) return InProcessSet(options_.id, std::move(status));
   const std::uint64_t bytes = BytesOf(entry);
   options_.observer->OnSubmit({options_.id, request.params.kind, request.name}, bytes);
-  entry.handle->set_bulk(!IsDirect(entry) &&
-                         WillBeBulk(request.params, bytes, options_.tunables.tuning));
+  const bool is_direct = entry.handle->times().is_direct = IsDirect(entry);
+  entry.handle->set_bulk(!is_direct && WillBeBulk(request.params, bytes, options_.tunables.tuning));
   const std::uint64_t number = entry.call.number;
   status = queue_.Push(std::move(entry));
   // The error of a closed queue already names its process set.
@@ -182,9 +193,9 @@ bool ProcessSet::MayRunImmediately(const TensorEntry& entry) const {
          !p2p_.is_pending() && immediate_->Accepts(entry);
 }
 
-bool ProcessSet::TryRunImmediately(const TensorEntry& entry) {
+bool ProcessSet::TryRunImmediately(const TensorEntry& entry, ImmediateCalls::Times& times) {
   Start();
-  return immediate_->TryRun(entry);
+  return immediate_->TryRun(entry, times);
 }
 
 Status ProcessSet::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
@@ -213,8 +224,23 @@ void ProcessSet::Flush() {
   bell().Wake();
 }
 
-WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline) {
+WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline, TimePoint now) {
   if (handle.done()) return WakeReason::kWoken;
+  OperationTimes& times = handle.times();
+  times.awaited.Set(now);
+  BlockedTime& blocked = ProcessAccount::Instance().blocked;
+  blocked.Begin(now);
+  const WakeReason reason = WorkUntilDone(handle, deadline);
+  const TimePoint end = Now();
+  blocked.End(end);
+  // DirectCalls divides the time of a call later, when the verdict arrives.
+  if (times.started.is_set() && !times.is_direct) {
+    account_.AddTransfer(end - std::max(now, times.started.get()));
+  }
+  return reason;
+}
+
+WakeReason ProcessSet::WorkUntilDone(const Handle& handle, TimePoint deadline) {
   std::atomic<int>& waiters = handle.is_bulk() ? bulk_waiters_ : urgent_waiters_;
   const auto can_proceed = [&] {
     return handle.done() || (HasWork() && !progressing_.load()) ||
@@ -348,8 +374,9 @@ void ProcessSet::Progress(const Waiter* waiter) {
   if (peer_shut_down && shut_down_peer() < 0 && AbortArrivesSoon())
     return Fail(board_->abort_status());
   // PlanFusion, Execute, Complete
-  if (Status status = SendAndExecute(); !status.ok()) return Fail(status);
+  if (Status status = SendAndExecute(now); !status.ok()) return Fail(status);
   CloseFastAgreement();
+  for (const StallSummary& stall : actions_.stalled) queue_.SetMissing(stall.name, stall.missing);
   LogStalls(options_.id, global_rank(), options_.names, options_.config, actions_.stalled, calls_);
   RejectAll();
   if (peer_shut_down) shut_down_peer_.store(names().Of(negotiator_.closed_by()));
@@ -376,7 +403,7 @@ void ProcessSet::FinishLastCalls() {
   if (transport_ == nullptr) {
     if (!control_.Receive(negotiator_, Now()).ok()) return;
     negotiator_.Take(actions_);
-    (void)SendAndExecute();  // the abort is the root cause of any error
+    (void)SendAndExecute(Now());  // the abort is the root cause of any error
   } else if (direct_ != nullptr) {
     options_.network->Abort();
     const TimePoint deadline = Now() + kLastMessagesPeriod;
@@ -399,8 +426,8 @@ Status ProcessSet::Admit(TimePoint now) {
   fresh_.clear();
   if (direct_ == nullptr) return Status::Ok();
   if (Status status = direct_->Progress(now); !status.ok()) return status;
-  direct_->TakeUnchecked(now, fresh_);
-  for (TensorEntry* entry : fresh_) negotiator_.Submit(entry->request, now, entry);
+  const std::uint32_t call_us = direct_->TakeUnchecked(now, fresh_);
+  for (TensorEntry* entry : fresh_) negotiator_.Submit(entry->request, now, entry, call_us);
   fresh_.clear();
   return Status::Ok();
 }
@@ -428,6 +455,24 @@ TimePoint ProcessSet::NextDeadline() const {
   const TimePoint next =
       std::min({negotiator_.NextDeadline(), early_sends_.NextDeadline(), p2p_.NextDeadline()});
   return direct_ == nullptr ? next : std::min(next, direct_->NextDeadline());
+}
+
+// Threads that wait for several negotiated operations wait at the same time. Direct calls are
+// agreed in batches, after a thread has waited for one after the other.
+void ProcessSet::RecordArrivals(std::span<const ReadyOp> agreed, const LastArrival& last,
+                                TimePoint now) {
+  Duration waited{};
+  for (const ReadyOp& each : agreed) {
+    if (each.entry == nullptr) continue;
+    if (IsDirect(*each.entry)) {
+      waited += direct_->RecordArrival(*each.entry, last, now);
+    } else {
+      OperationTimes& times = each.entry->handle->times();
+      times.Agree(now);
+      waited = std::max(waited, times.AwaitedUntil(now));
+    }
+  }
+  account_.AddCollectives(last.rank, agreed.size(), waited);
 }
 
 // Returns the operations that remain to be executed.
@@ -458,13 +503,20 @@ SharedResponse ProcessSet::TryFastAgreement(const Waiter& waiter) {
   if (options_.autotune != nullptr || symmetric_is_new_.load()) return nullptr;
   const int slot = negotiator_.FindSlotIfIdle(fresh_.front()->request);
   if (slot < 0) return nullptr;
-  FastAgreement::Outcome outcome = fast_agreement_->Join(round(), slot);
+  FastAgreement::Outcome outcome = fast_agreement_->Join(round(), slot, rank());
+  const bool is_last = outcome == kAgreed;
   const auto should_stop = [&] {
     return (outcome = fast_agreement_->Poll(round())) != kOpen || HasWork();
   };
   if (outcome == kOpen) SpinUntil(wait_policy_, should_stop, waiter.deadline);
   if (outcome == kOpen) outcome = fast_agreement_->Close(round());
   if (outcome != kAgreed) return nullptr;
+  // The last rank does not read the clock, because all ranks wait for it.
+  OperationTimes& times = waiter.handle.times();
+  const TimePoint now = is_last ? times.awaited.get() : Now();
+  times.Agree(now);
+  account_.AddCollectives(is_last ? rank() : fast_agreement_->LastRankOf(round()), 1,
+                          times.AwaitedUntil(now));
   ++fast_agreements_;
   return negotiator_.cache().shared(slot);
 }
@@ -493,7 +545,7 @@ bool ProcessSet::AbortArrivesSoon() const {
 // Handles one agreement at a time, so that all ranks form the same batches with the same tuning,
 // however many agreements each receives per Progress call. Messages that follow an agreement are
 // sent after its operations have run, because children read no messages until then.
-Status ProcessSet::SendAndExecute() {
+Status ProcessSet::SendAndExecute(TimePoint now) {
   const auto& ends = actions_.agreement_ends;
   std::span<const NegotiatorActions::Outgoing> unsent = actions_.send;
   const auto send = [&](std::size_t count) {
@@ -517,8 +569,9 @@ Status ProcessSet::SendAndExecute() {
     }
     if (Status status = FlushResponsesToChildren(); !status.ok()) return status;
     apply_up_to(begin);
-    const auto agreed =
-        ConfirmDirectCalls(std::span(actions_.execute).subspan(begin, end.execute - begin));
+    const auto all = std::span(actions_.execute).subspan(begin, end.execute - begin);
+    RecordArrivals(all, end.last, now);
+    const auto agreed = ConfirmDirectCalls(all);
     if (symmetric_is_new_.load()) AnnounceSymmetricMemory(agreed);
     if (Status status = ExecuteLanes(agreed); !status.ok()) return status;
     begin = end.execute;

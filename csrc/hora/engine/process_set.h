@@ -9,6 +9,7 @@
 #include <optional>
 #include <span>
 #include <stop_token>
+#include <string>
 #include <thread>
 #include <vector>
 
@@ -24,6 +25,7 @@
 #include "hora/engine/lanes/p2p_lane.h"
 #include "hora/engine/process_set_options.h"
 #include "hora/negotiation/negotiator.h"
+#include "hora/observe/time_account.h"
 #include "hora/queue/tensor_queue.h"
 #include "hora/shm/board.h"
 #include "hora/shm/fast_agreement.h"
@@ -31,6 +33,12 @@
 #include "hora/tensor/rank_map.h"
 
 namespace hora {
+
+// The group_name and group_desc of a torch.distributed group.
+struct GroupLabels {
+  std::string name;
+  std::string desc;
+};
 
 // Owns the set's queue, negotiator, lanes and background thread, and shares its board. Each set has
 // its own locks, so overlapping sets may run their collectives in different orders on different
@@ -59,6 +67,10 @@ class ProcessSet {
   CallSequence& calls() { return calls_; }
   Status status() const { return board_->aborted() ? board_->abort_status() : Status::Ok(); }
   Tuning tuning() const;  // the current tuning
+  const GroupAccount& account() const { return account_; }
+  const P2pLane& p2p() const { return p2p_; }
+  GroupLabels labels() const;
+  void SetLabels(GroupLabels labels);
 
   // Starts the background thread, unless it has started or the set has left. Only a set with
   // options.on_lazy_start needs this call. Its first operation or abort makes the call too.
@@ -73,7 +85,7 @@ class ProcessSet {
   // Returns whether TryRunImmediately may be called for a blocking torch.distributed call.
   bool MayRunImmediately(const TensorEntry& entry) const;
   // See ImmediateCalls::TryRun. No other torch.distributed call may be submitted meanwhile.
-  bool TryRunImmediately(const TensorEntry& entry);
+  bool TryRunImmediately(const TensorEntry& entry, ImmediateCalls::Times& times);
 
   // Ends the batching delay, so that submitted operations start at once. Does nothing if no core is
   // idle, because the next waiting thread then does the work more cheaply.
@@ -81,7 +93,7 @@ class ProcessSet {
 
   // Makes progress until the handle is done (kWoken), the deadline passes (kDeadline), or a signal
   // arrives (kInterrupted). The caller may retry after a signal.
-  WakeReason Wait(const Handle& handle, TimePoint deadline);
+  WakeReason Wait(const Handle& handle, TimePoint deadline, TimePoint now = Now());
 
   // Send and Receive start a point-to-point transfer of host memory, which is in use until the
   // handle is done. The n-th send with a tag matches the n-th receive. `from` may be
@@ -159,6 +171,7 @@ class ProcessSet {
   bool NeedsBulkRunner() const;
   bool IsBusy() const;
   bool NeedsDeviceWatch() const;
+  WakeReason WorkUntilDone(const Handle& handle, TimePoint deadline);
   void Work(const Waiter& waiter);
   // Returns false if another thread holds progress_mutex_. `waiter` describes the calling thread.
   bool TryProgress(const Waiter* waiter = nullptr);
@@ -173,13 +186,14 @@ class ProcessSet {
   void RejectAll();
   void LogLateError(const TensorEntry& entry, const Status& error) const;
   TimePoint NextDeadline() const;
+  void RecordArrivals(std::span<const ReadyOp> agreed, const LastArrival& last, TimePoint now);
   std::span<ReadyOp> ConfirmDirectCalls(std::span<ReadyOp> agreed);
   SharedResponse TryFastAgreement(const Waiter& waiter);
   void CloseFastAgreement();
   std::uint64_t round() const { return negotiator_.agreement_count() + fast_agreements_; }
   bool PeerShutDown() const;
   bool AbortArrivesSoon() const;
-  Status SendAndExecute();
+  Status SendAndExecute(TimePoint now);
   Status ExecuteLanes(std::span<ReadyOp> agreed);
   void AnnounceSymmetricMemory(std::span<const ReadyOp> agreed);
   Status FlushResponsesToChildren();
@@ -210,6 +224,7 @@ class ProcessSet {
   const bool has_spare_cores_;  // this rank has more than one core for itself
   const WaitPolicy wait_policy_;
   Transport* const transport_;  // null if the set sends no message over the network
+  GroupAccount account_;
   TensorQueue queue_;
   CallSequence calls_{queue_.last_named_call()};
   const std::shared_ptr<ErrorFeedbackStore> error_feedback_ =
@@ -235,6 +250,9 @@ class ProcessSet {
 
   std::shared_ptr<const SymmetricHeap> symmetric_;  // constant while symmetric_is_new_
   std::atomic<bool> symmetric_is_new_{false};       // the lanes do not have symmetric_ yet
+
+  mutable std::mutex labels_mutex_;
+  GroupLabels labels_ HORA_GUARDED_BY(labels_mutex_);
 
   mutable std::mutex tuning_mutex_;
   Tuning tuning_;  // written with both progress_mutex_ and tuning_mutex_; read with either

@@ -104,7 +104,8 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
                                        .preemption = std::move(preemption)});
 }
 
-std::unique_ptr<DirectCalls> MakeDirectCalls(const ProcessSetOptions& options, TensorQueue& queue) {
+std::unique_ptr<DirectCalls> MakeDirectCalls(const ProcessSetOptions& options, TensorQueue& queue,
+                                             GroupAccount& account) {
   ProcessSetNetwork* const network = options.network.get();
   if (network == nullptr || !network->runs_collectives()) return nullptr;
   return std::make_unique<DirectCalls>(
@@ -113,7 +114,7 @@ std::unique_ptr<DirectCalls> MakeDirectCalls(const ProcessSetOptions& options, T
                             .names = options.names,
                             .timeout = options.config.stall_abort,
                             .abort_reason = AbortReasonOf(options)},
-      queue, *options.observer);
+      queue, *options.observer, account);
 }
 
 std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lane lane,

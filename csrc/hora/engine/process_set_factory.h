@@ -29,7 +29,8 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
                                                PreemptionHooks preemption = {});
 
 // Returns null unless the set's collectives run over the transport.
-std::unique_ptr<DirectCalls> MakeDirectCalls(const ProcessSetOptions& options, TensorQueue& queue);
+std::unique_ptr<DirectCalls> MakeDirectCalls(const ProcessSetOptions& options, TensorQueue& queue,
+                                             GroupAccount& account);
 
 // Creates the GPU side of the same lane. `host` is the result of MakeBackend.
 std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lane lane,

@@ -75,6 +75,10 @@ Status Violation(std::string_view description) {
   return Status(StatusCode::kInternal, std::string(description));
 }
 
+Status UnknownLastRank(const LastArrival& last) {
+  return Violation(fmt::format("unknown rank {} arrived last", last.rank));
+}
+
 }  // namespace
 
 bool NegotiatorActions::empty() const {
@@ -99,12 +103,15 @@ Negotiator::Negotiator(NegotiatorOptions options)
       contributors_(ContributorsOf(position_)),
       max_batch_bytes_(options.max_batch_bytes),
       seen_by_(contributors_.size()),
+      arrivals_(position_.rank, contributors_.size()),
       table_(contributors_),
       cache_(options.cache_capacity),
       stalls_(limits_) {}
 
-void Negotiator::Submit(const Request& request, TimePoint now, TensorEntry* entry) {
+void Negotiator::Submit(const Request& request, TimePoint now, TensorEntry* entry,
+                        std::uint32_t call_us) {
   now_ = now;
+  arrivals_.AddOwn(call_us);
   if (failed()) return actions_.reject.push_back({request.name, failure_, entry});
   if (closed()) return Reject(request.name, request.params.kind, entry);
   const int slot = cache_.FindNext(request.name);
@@ -185,7 +192,10 @@ void Negotiator::On(int child, Readiness readiness, TimePoint) {
                            Violation(fmt::format("it reports {} agreements seen; expected {} to {}",
                                                  readiness.agreements_seen, seen, sequence_)));
   }
+  if (readiness.last.rank >= position_.size)
+    return FailOnViolation(child, UnknownLastRank(readiness.last));
   seen = readiness.agreements_seen;
+  arrivals_.AddChild(contributor, readiness.last);
   Status status = CollectSlots(contributor, readiness.cached, seen);
   for (SubtreeRequest& request : readiness.requests) {
     if (!status.ok()) break;
@@ -202,6 +212,8 @@ void Negotiator::On(int parent, Agreement agreement, TimePoint) {
     return FailOnViolation(parent, Violation(fmt::format("agreement {} follows agreement {}",
                                                          agreement.sequence, sequence_)));
   }
+  if (agreement.last.rank >= position_.size)
+    return FailOnViolation(parent, UnknownLastRank(agreement.last));
   Broadcast(agreement, false);
   if (Status status = Apply(std::move(agreement)); !status.ok()) FailOnViolation(parent, status);
 }
@@ -319,6 +331,7 @@ void Negotiator::Decide() {
       if (response.params.kind == OpKind::kJoin) response.params.root_rank = last_joined_;
       agreement.responses.push_back(std::move(response));
     }
+    agreement.last = arrivals_.Last();
     agreement.tuning = std::exchange(next_tuning_, std::nullopt);
     Broadcast(agreement, false);
     if (Status status = Apply(std::move(agreement)); !status.ok()) {
@@ -330,7 +343,9 @@ void Negotiator::Decide() {
 void Negotiator::ReportReadiness() {
   while (table_.has_ready()) {
     SlotSet cached = table_.TakeSlots();
-    ToParent(Readiness{sequence_, std::move(cached), table_.TakeRequests(max_batch_bytes_)}, false);
+    ToParent(Readiness{sequence_, std::move(cached), table_.TakeRequests(max_batch_bytes_),
+                       arrivals_.Last()},
+             false);
   }
 }
 
@@ -353,7 +368,8 @@ Status Negotiator::Apply(Agreement agreement) {
   for (Response& response : agreement.responses) {
     if (Status status = Apply(std::move(response)); !status.ok()) return status;
   }
-  actions_.agreement_ends.push_back({actions_.execute.size(), actions_.send.size()});
+  actions_.agreement_ends.push_back(
+      {actions_.execute.size(), actions_.send.size(), agreement.last});
   if (!table_.joined().empty()) RenewJoin();
   RenewCalls(std::span(actions_.execute).subspan(first));
   return Status::Ok();
@@ -460,6 +476,7 @@ void Negotiator::Take(NegotiatorActions& actions) {
       SendStallReports();
     }
   }
+  arrivals_.EndRound();
   actions.clear();
   // Swap field by field: std::swap would construct a temporary for every operation.
   auto& [send, execute, agreement_ends, tunings, stalled, reject, failure] = actions;

@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "hora/base/clock.h"
+#include "hora/negotiation/arrival_order.h"
 #include "hora/negotiation/pending_submissions.h"
 #include "hora/negotiation/readiness_table.h"
 #include "hora/negotiation/ready_op.h"
@@ -50,6 +51,7 @@ struct NegotiatorActions {
   struct AgreementEnd {
     std::size_t execute = 0;
     std::size_t send = 0;
+    LastArrival last{};
   };
   std::vector<AgreementEnd> agreement_ends;
   // A tuning that every rank applies starting with execute[first].
@@ -87,8 +89,10 @@ class Negotiator {
 
   // Submits an operation of this rank. The name must not be pending; the queue checks that. The
   // operation later appears, with `entry`, in `execute` or `reject`, unless `failure` is set. A
-  // request that matches the cache is neither validated again nor copied.
-  void Submit(const Request& request, TimePoint now, TensorEntry* entry = nullptr);
+  // request that matches the cache is neither validated again nor copied. For `call_us`, see
+  // LastArrival.
+  void Submit(const Request& request, TimePoint now, TensorEntry* entry = nullptr,
+              std::uint32_t call_us = 0);
 
   // Returns the cache slot whose response matches `request`, or -1. Also returns -1 if this rank
   // has a pending operation or negotiation has ended. Ranks that get the same slot at the same
@@ -189,6 +193,7 @@ class Negotiator {
   std::vector<RankRange> contributors_;
   const std::size_t max_batch_bytes_;
   std::vector<std::uint64_t> seen_by_;  // per contributor: its latest agreements_seen
+  ArrivalOrder arrivals_;
   ReadinessTable table_;
   ResponseCache cache_;
   SlotHistory history_;

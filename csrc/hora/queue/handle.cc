@@ -10,6 +10,7 @@ void Handle::Complete(Status status, Outcome outcome) {
   Check(!done(), "a handle must complete only once");
   status_ = std::move(status);
   outcome_ = std::move(outcome);
+  if (times_.is_recorded) times_.completed.Set(Now());
   done_.store(true);
 }
 

@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "hora/base/operation_times.h"
 #include "hora/base/status.h"
 #include "hora/cuda/device_memory.h"
 #include "hora/tensor/device.h"
@@ -81,6 +82,8 @@ class Handle {
   bool is_bulk() const { return is_bulk_; }
   void set_bulk(bool is_bulk) { is_bulk_ = is_bulk; }
 
+  OperationTimes& times() const { return times_; }
+
   // Must be called exactly once.
   void Complete(Status status, Outcome outcome = {});
 
@@ -88,6 +91,7 @@ class Handle {
   const std::string name_;
   Status status_;
   Outcome outcome_;
+  mutable OperationTimes times_;
   bool is_bulk_ = false;
   std::atomic<bool> done_{false};
 };

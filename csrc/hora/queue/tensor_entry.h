@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "hora/base/clock.h"
+#include "hora/base/rank_set.h"
 #include "hora/cuda/device_memory.h"
 #include "hora/queue/handle.h"
 #include "hora/tensor/tensor_view.h"
@@ -52,6 +53,7 @@ struct TensorEntry {
   EventPool::Lease ready;  // device work waits for this event; may be null
   std::shared_ptr<Handle> handle;
   TimePoint since{};  // submission time, accurate to a few milliseconds; set by the queue
+  RankSet missing;    // see TensorQueue::SetMissing
 };
 
 }  // namespace hora

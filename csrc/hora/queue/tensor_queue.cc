@@ -83,6 +83,11 @@ TensorEntry* TensorQueue::Find(std::string_view name) {
   return entries_.Find(name);
 }
 
+void TensorQueue::SetMissing(std::string_view name, const RankSet& missing) {
+  const std::lock_guard lock(mutex_);
+  if (TensorEntry* const entry = entries_.Find(name)) entry->missing = missing;
+}
+
 std::shared_ptr<Handle> TensorQueue::RemoveLocked(TensorEntry* entry) {
   if (entry->request.params.kind == OpKind::kJoin) joined_ = false;
   if (entry->call.is_early) early_count_.fetch_sub(1);
@@ -146,7 +151,8 @@ std::vector<PendingOperation> TensorQueue::Pending() const {
     const std::lock_guard lock(mutex_);
     pending.reserve(entries_.size());
     entries_.ForEach([&](const TensorEntry& entry) {
-      pending.push_back({entry.request.params.kind, entry.request.name, entry.since});
+      pending.push_back({entry.request.params.kind, entry.request.name, entry.since,
+                         entry.call.number, entry.missing, entry.handle});
     });
   }
   std::sort(pending.begin(), pending.end(), [](const auto& a, const auto& b) {

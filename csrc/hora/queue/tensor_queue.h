@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "hora/base/clock.h"
+#include "hora/base/rank_set.h"
 #include "hora/base/status.h"
 #include "hora/base/thread_annotations.h"
 #include "hora/queue/entry_table.h"
@@ -24,7 +25,10 @@ namespace hora {
 struct PendingOperation {
   OpKind kind = OpKind::kAllreduce;
   std::string name;
-  TimePoint since;  // submission time, accurate to a few milliseconds
+  TimePoint since;         // submission time, accurate to a few milliseconds
+  std::uint64_t call = 0;  // see GroupCall::number
+  RankSet missing;         // see TensorQueue::SetMissing
+  std::shared_ptr<const Handle> handle;
 };
 
 // Owns the entries; the engine's stages pass them on by pointer. Any thread may call Push, Pending
@@ -45,6 +49,9 @@ class TensorQueue {
 
   // Returns the pending entry with that name, or null.
   TensorEntry* Find(std::string_view name);
+
+  // Records the group ranks that a stall warning has found missing for a pending operation.
+  void SetMissing(std::string_view name, const RankSet& missing);
 
   // Removes the entry and returns its handle. The entry's name and memory may then be reused, so
   // deferred calls may become fresh.

@@ -23,7 +23,8 @@ constexpr std::uint64_t ClosedWord(std::uint64_t call) { return call << 1 | 1; }
 struct alignas(128) CallExchange::Slot {
   std::atomic<std::uint64_t> word;  // PostedWord or ClosedWord; only increases
   std::atomic<std::uint64_t> signature;
-  std::byte short_payload[48];  // arrives with the word
+  std::atomic<Duration::rep> arrival;  // since the epoch of the host's clock
+  std::byte short_payload[40];         // arrives with the word
   std::byte payload[kMaxPayloadBytes];
 };
 
@@ -77,12 +78,14 @@ bool CallExchange::TrySet(int rank, std::uint64_t word) const {
   return false;
 }
 
-bool CallExchange::Post(std::uint64_t signature, Duration timeout) {
+bool CallExchange::Post(std::uint64_t signature, Duration timeout, TimePoint arrival) {
   // A slow peer may read the signature of a later call together with the word of an earlier one.
   signature_ = HashCombine(signature, call_);
   SlotOf(self_, call_).signature.store(signature_, std::memory_order_relaxed);
+  SlotOf(self_, call_).arrival.store(arrival.time_since_epoch().count(), std::memory_order_relaxed);
   if (!TrySet(self_, PostedWord(call_))) return false;
   next_ = 0;
+  last_arrival_ = TimePoint::min();
   Outcome outcome = Poll();
   if (outcome != Outcome::kOpen) WakeSleepers();  // this rank may have been the last to post
   // The next call is likely to have the same size.
@@ -101,6 +104,11 @@ CallExchange::Outcome CallExchange::Poll() {
     if (word < PostedWord(call_) && !has_passed) return Outcome::kOpen;
     if (word != PostedWord(call_) || slot.signature.load(std::memory_order_relaxed) != signature_) {
       return Outcome::kClosed;
+    }
+    const TimePoint arrival{Duration(slot.arrival.load(std::memory_order_relaxed))};
+    if (arrival > last_arrival_) {
+      last_arrival_ = arrival;
+      last_rank_ = next_;
     }
   }
   return Outcome::kAgreed;

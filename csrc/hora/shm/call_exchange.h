@@ -31,8 +31,11 @@ class CallExchange {
   std::byte* Begin(std::uint64_t call, std::size_t payload_bytes);
   // Publishes the call from Begin, and returns whether it is agreed. Waits for the other ranks for
   // at most `timeout`, or until the board is aborted. Equal signatures must imply equal
-  // `payload_bytes`.
-  bool Post(std::uint64_t signature, Duration timeout);
+  // `payload_bytes`. `arrival` is the time at which this rank made the call.
+  bool Post(std::uint64_t signature, Duration timeout, TimePoint arrival = {});
+  // Both methods describe the rank that arrived last for the agreed call.
+  int last_rank() const { return last_rank_; }
+  TimePoint last_arrival() const { return last_arrival_; }
   // Returns a rank's payload of the agreed call. Valid until this rank begins or skips a later one.
   const std::byte* PayloadOf(int rank) const;
 
@@ -61,7 +64,9 @@ class CallExchange {
   std::uint64_t call_ = 0;
   std::uint64_t signature_ = 0;
   std::size_t payload_bytes_ = 0;
-  int next_ = 0;  // all ranks before this one have posted the call with this rank's signature
+  int next_ = 0;       // all ranks before this one have posted the call with this rank's signature
+  int last_rank_ = 0;  // among those ranks
+  TimePoint last_arrival_{};
 };
 
 }  // namespace hora

@@ -26,13 +26,15 @@ class FastAgreement {
 
   FastAgreement(std::atomic<std::uint64_t>& word, int ranks) : word_(word), ranks_(ranks) {}
 
-  // Counts this rank, at most once per round.
-  Outcome Join(std::uint64_t round, int slot);
+  // Counts `rank`, at most once per round.
+  Outcome Join(std::uint64_t round, int slot, int rank = 0);
   // Returns the outcome of a round that this rank has joined.
   Outcome Poll(std::uint64_t round) const;
   // Closes the round unless it is agreed. Returns the final outcome to a rank that has joined. Any
   // other rank may call it too, even for a past round, so that its peers do not wait for it.
   Outcome Close(std::uint64_t round);
+  // Returns the rank that joined an agreed round last, or -1 if a later round has begun.
+  int LastRankOf(std::uint64_t round) const;
 
  private:
   Outcome OutcomeIn(std::uint64_t word, std::uint64_t round) const;

@@ -19,11 +19,26 @@ namespace hora {
 // A set of response cache slots.
 using SlotSet = RankSet;
 
+// The rank that arrived last for the recent operations. Only the accounting uses it.
+//
+// A negotiated operation is reported when it is submitted, so the last report names the last rank.
+// Direct calls are reported later and in batches. All ranks finish such a call at about the same
+// time, so the last rank is the one that has spent the least time in it.
+struct LastArrival {
+  static constexpr std::uint32_t kUnfinished = UINT32_MAX;
+
+  std::int32_t rank = 0;
+  std::uint32_t call_us = 0;  // the rank's mean time in its direct calls; 0 for other operations
+
+  friend bool operator==(const LastArrival&, const LastArrival&) = default;
+};
+
 // Up: all ranks of the sender's subtree have submitted these operations.
 struct Readiness {
   std::uint64_t agreements_seen = 0;     // how many agreements the sender had applied
   SlotSet cached;                        // operations with a cached response
   std::vector<SubtreeRequest> requests;  // all other operations
+  LastArrival last{};                    // among the ranks of the subtree
 
   friend bool operator==(const Readiness&, const Readiness&) = default;
 };
@@ -34,6 +49,7 @@ struct Agreement {
   SlotSet cached;
   std::vector<Response> responses;
   std::optional<Tuning> tuning;  // takes effect with this agreement
+  LastArrival last{};
 
   friend bool operator==(const Agreement&, const Agreement&) = default;
 };

@@ -26,6 +26,7 @@ class Reader {
   Readiness Read(const wire::Readiness& from) {
     Readiness to{.agreements_seen = from.agreements_seen(), .cached = Set(from.cached(), "cached")};
     ReadAll(from.requests(), to.requests);
+    to.last = {Rank(from.last_rank(), "last rank"), from.last_call_us()};
     return to;
   }
 
@@ -34,6 +35,7 @@ class Reader {
   Agreement Read(const wire::Agreement& from) {
     Agreement to{.sequence = from.sequence(), .cached = Set(from.cached(), "cached")};
     ReadAll(from.responses(), to.responses);
+    to.last = {Rank(from.last_rank(), "last rank"), from.last_call_us()};
     if (const wire::Tuning* tuning = from.tuning(); tuning != nullptr) {
       to.tuning = {tuning->fusion_threshold_bytes(), tuning->chunk_bytes(),
                    tuning->small_allreduce_bytes(), tuning->urgent_bytes()};

@@ -124,7 +124,8 @@ struct BodyWriter {
     const auto cached = Words(to, readiness.cached);
     Items<Offset<wire::SubtreeRequest>> requests;
     if (!readiness.requests.empty()) requests = WriteAll(to, readiness.requests);
-    const auto body = wire::CreateReadiness(to, readiness.agreements_seen, cached, requests);
+    const auto body = wire::CreateReadiness(to, readiness.agreements_seen, cached, requests,
+                                            readiness.last.rank, readiness.last.call_us);
     return {wire::Body::Readiness, body.Union()};
   }
 
@@ -139,7 +140,8 @@ struct BodyWriter {
                        agreement.tuning->small_allreduce_bytes, agreement.tuning->urgent_bytes);
     }
     const auto body = wire::CreateAgreement(to, agreement.sequence, cached, responses,
-                                            agreement.tuning ? &tuning : nullptr);
+                                            agreement.tuning ? &tuning : nullptr,
+                                            agreement.last.rank, agreement.last.call_us);
     return {wire::Body::Agreement, body.Union()};
   }
 

@@ -34,7 +34,9 @@ Topology TopologyOf(const SimulatedJob::Worker& worker, const SimulatedJob::Work
 }
 
 Status RunBlocking(ProcessSet& set, TensorEntry entry) {
-  if (entry.call.number != 0 && set.MayRunImmediately(entry) && set.TryRunImmediately(entry)) {
+  ImmediateCalls::Times times;
+  if (entry.call.number != 0 && set.MayRunImmediately(entry) &&
+      set.TryRunImmediately(entry, times)) {
     return Status::Ok();
   }
   const auto handle = entry.handle = std::make_shared<Handle>(entry.request.name);

@@ -32,7 +32,8 @@ class GroupMember {
   bool AllreduceNow(Floats& values) {
     TensorEntry entry = Numbered(InPlace(values));
     ProcessSet& set = context_.set();
-    if (set.MayRunImmediately(entry) && set.TryRunImmediately(entry)) return true;
+    ImmediateCalls::Times times;
+    if (set.MayRunImmediately(entry) && set.TryRunImmediately(entry, times)) return true;
     EXPECT_EQ(context_.Wait(SubmitNumbered(std::move(entry))), Status::Ok());
     return false;
   }

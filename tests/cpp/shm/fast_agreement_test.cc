@@ -27,6 +27,15 @@ TEST_F(FastAgreementTest, AgreesOnceAllRanksHaveJoinedWithOneSlot) {
   EXPECT_EQ(ranks_.Poll(2), kOpen);
 }
 
+TEST_F(FastAgreementTest, NamesTheLastRankUntilTheNextRound) {
+  EXPECT_EQ(ranks_.Join(1, 7, /*rank=*/2), kOpen);
+  EXPECT_EQ(ranks_.Join(1, 7, /*rank=*/0), kOpen);
+  EXPECT_EQ(ranks_.Join(1, 7, /*rank=*/1), kAgreed);
+  EXPECT_EQ(ranks_.LastRankOf(1), 1);
+  EXPECT_EQ(ranks_.Join(2, 7, /*rank=*/2), kOpen);
+  EXPECT_EQ(ranks_.LastRankOf(1), -1);
+}
+
 TEST_F(FastAgreementTest, DifferentSlotClosesTheRound) {
   EXPECT_EQ(ranks_.Join(5, 0), kOpen);
   EXPECT_EQ(ranks_.Join(5, 1), kClosed);

@@ -63,6 +63,15 @@ TEST(Serialization, AFrameDoesNotDependOnWhatWasEncodedBefore) {
   EXPECT_EQ(Encoded(small), alone);
 }
 
+TEST(Serialization, KeepsTheLastArrival) {
+  const LastArrival last{.rank = 70, .call_us = LastArrival::kUnfinished};
+  for (const ControlMessage& message :
+       {ControlMessage(Readiness{.last = last}), ControlMessage(Agreement{.last = last})}) {
+    EXPECT_EQ(Decode(Encoded(message)).value(), message);
+  }
+  EXPECT_FALSE(Decode(Encoded(Readiness{.last = {.rank = -1}})).has_value());
+}
+
 TEST(Serialization, CachedReadinessIsSmall) {
   EXPECT_LE(Encoded(SampleMessages().at("one_bit")).size(), 72u);
 }

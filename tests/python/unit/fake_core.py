@@ -11,6 +11,7 @@ import collections
 import contextlib
 import functools
 import importlib
+import json
 import sys
 import types
 from _sitebuiltins import Quitter
@@ -268,6 +269,10 @@ class FakeCore:
     def metrics(self):
         return {"submitted": len(self.calls), "failed": 0}
 
+    def rank_report(self, is_complete=False):
+        times = {"elapsed_s": 3.0, "total_wait_s": 1.0, "total_transfer_s": 0.5}
+        return json.dumps({"rank": self._topology.rank, **times, "groups": [], "links": []})
+
     def pending(self):
         return [(0, "allreduce", name, 1.5) for _, name in self._open]
 
@@ -427,7 +432,7 @@ class FakeCore:
             "add_process_set", "remove_process_set", "process_sets", "metrics", "pending", "tuning",
             "set_log_level", "start_timeline", "stop_timeline", "compression_errors",
             "set_cuda_callbacks", "choose_device", "chosen_device", "ranks_sharing_cores",
-            "plan_process_sets", "disable_containment",
+            "plan_process_sets", "disable_containment", "rank_report",
         ):  # fmt: skip
             setattr(module, name, getattr(self, name))
         module.GradientCollector = functools.partial(GradientCollector, self)
@@ -444,6 +449,7 @@ _REIMPORTED = (
     "hora.numpy_ops",
     "hora.process_sets",
     "hora.objects",
+    "hora.diagnosis",
     "hora.introspection",
     "hora.torch",
     "hora.data",

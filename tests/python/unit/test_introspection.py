@@ -41,7 +41,8 @@ def test_debug_state(core, hvd):
 
 def test_metrics(core, hvd, monkeypatch):
     hvd.allreduce_(torch.ones(1))
-    assert hvd.metrics() == {"submitted": 1, "failed": 0}
+    times = {"elapsed_seconds": 3.0, "wait_seconds": 1.0, "transfer_seconds": 0.5}
+    assert hvd.metrics() == {"submitted": 1, "failed": 0, **times}
     with pytest.raises(ValueError, match="format='xml'"):
         hvd.metrics("xml")
 

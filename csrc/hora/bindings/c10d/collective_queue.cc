@@ -105,10 +105,13 @@ std::uint64_t CollectiveQueue::Submit(std::shared_ptr<ProcessSet> set, const Met
     throw;
   }
   const std::uint64_t record = FlightRecorder::Instance().Add(
-      {.group = group_, .name = method.family, .number = number, .timeout = timeout}, plan.inputs,
-      plan.is_in_place ? plan.inputs : plan.outputs);
+      {.group = group_,
+       .name = method.family,
+       .number = number,
+       .timeout = timeout,
+       .handle = submission->handle},
+      plan.inputs, plan.is_in_place ? plan.inputs : plan.outputs, submission->immediate);
   if (submission->handle == nullptr) {
-    FlightRecorder::Instance().MarkCompleted(record);
     set->calls().Release(released_ = last_number_ = number);
     return 0;
   }

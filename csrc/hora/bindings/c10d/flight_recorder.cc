@@ -2,7 +2,10 @@
 
 #include <pybind11/stl.h>
 
+#include <algorithm>
 #include <chrono>
+#include <optional>
+#include <string_view>
 #include <utility>
 
 namespace hora::bindings::c10d {
@@ -23,6 +26,13 @@ py::list ShapesAndDtypes(std::span<const std::int64_t> encoded) {
   return all;
 }
 
+FlightRecorder::Times TimesOf(const Handle& handle) {
+  const OperationTimes& times = handle.times();
+  // A sender may complete before its call starts.
+  const TimePoint started = std::min(times.started.get(), times.completed.get());
+  return {times.created, started, times.completed.get()};
+}
+
 }  // namespace
 
 FlightRecorder& FlightRecorder::Instance() {
@@ -37,7 +47,7 @@ void FlightRecorder::Configure(std::size_t capacity, py::object dump) {
 }
 
 std::uint64_t FlightRecorder::Add(Operation&& operation, std::span<const TensorView> inputs,
-                                  std::span<const TensorView> outputs) {
+                                  std::span<const TensorView> outputs, const Times& times) {
   if (capacity_ == 0) return 0;
   const std::size_t index = next_id_ % capacity_;
   Record& record = index < records_.size() ? records_[index] : records_.emplace_back();
@@ -51,14 +61,15 @@ std::uint64_t FlightRecorder::Add(Operation&& operation, std::span<const TensorV
     }
   }
   record.input_count = inputs.size();
-  record.created = Now();
+  record.times = times;
   record.thread = PyThread_get_thread_ident();
-  record.is_completed = false;
   return next_id_++;
 }
 
 void FlightRecorder::MarkCompleted(std::uint64_t id) {
-  if (id < next_id_ && next_id_ - id <= capacity_) records_[id % capacity_].is_completed = true;
+  if (id >= next_id_ || next_id_ - id > capacity_) return;
+  Record& record = records_[id % capacity_];
+  if (const auto handle = std::move(record.operation.handle)) record.times = TimesOf(*handle);
 }
 
 py::list FlightRecorder::Records() const {
@@ -67,17 +78,27 @@ py::list FlightRecorder::Records() const {
   const std::vector<Record> records = records_;
   const std::uint64_t end = next_id_;
   const TimePoint now = Now();
+  const auto age_s = [now](TimePoint time) {
+    return std::chrono::duration<double>(now - time).count();
+  };
   py::list all;
   for (std::uint64_t id = end - records.size(); id < end; ++id) {
     const Record& record = records[id % records.size()];
-    const auto& [group, name, number, timeout, peer, message] = record.operation;
-    const bool is_delivered = message != nullptr && message->done() && message->status().ok();
+    const auto& [group, name, number, timeout, peer, handle] = record.operation;
+    // Only MarkCompleted knows that the GPU has finished a collective.
+    const bool is_message = name == std::string_view("send") || name == std::string_view("recv");
+    const bool is_completed =
+        handle == nullptr || (is_message && handle->done() && handle->status().ok());
+    const Times times = handle == nullptr ? record.times : TimesOf(*handle);
+    const bool has_started = is_completed || handle->times().started.is_set();
     all.append(py::dict(
         "id"_a = id, "group"_a = group, "operation"_a = name, "number"_a = number, "peer"_a = peer,
         "tensors"_a = ShapesAndDtypes(record.tensors), "input_count"_a = record.input_count,
         "timeout_s"_a = std::chrono::duration<double>(timeout).count(),
-        "age_s"_a = std::chrono::duration<double>(now - record.created).count(),
-        "thread"_a = record.thread, "is_completed"_a = record.is_completed || is_delivered));
+        "age_s"_a = age_s(times.created),
+        "started_age_s"_a = has_started ? std::optional(age_s(times.started)) : std::nullopt,
+        "completed_age_s"_a = is_completed ? std::optional(age_s(times.completed)) : std::nullopt,
+        "thread"_a = record.thread, "is_completed"_a = is_completed));
   }
   return all;
 }

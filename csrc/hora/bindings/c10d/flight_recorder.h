@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "hora/base/clock.h"
+#include "hora/engine/lanes/immediate_calls.h"
 #include "hora/queue/handle.h"
 #include "hora/tensor/tensor_view.h"
 
@@ -19,13 +20,15 @@ namespace hora::bindings::c10d {
 // requires the GIL.
 class FlightRecorder {
  public:
+  using Times = ImmediateCalls::Times;
+
   struct Operation {
     int group = 0;
     const char* name = "";     // a string literal
     std::uint64_t number = 0;  // among the group's collectives, or among its sends and receives
     Duration timeout{};        // zero: the group's
     int peer = -1;             // of a send or receive
-    std::shared_ptr<const Handle> message = nullptr;  // of a send or receive
+    std::shared_ptr<const Handle> handle = nullptr;  // null for a call that has run immediately
   };
 
   static FlightRecorder& Instance();  // never destroyed
@@ -34,9 +37,11 @@ class FlightRecorder {
   void Configure(std::size_t capacity, pybind11::object dump);
 
   // Records the operation with the shapes and dtypes of its tensors, and returns the record's id.
+  // `times` is for an operation without a handle.
   std::uint64_t Add(Operation&& operation, std::span<const TensorView> inputs,
-                    std::span<const TensorView> outputs);
-  void MarkCompleted(std::uint64_t id);  // for a collective
+                    std::span<const TensorView> outputs, const Times& times = {});
+  // Releases the handle of a collective, which may own its output.
+  void MarkCompleted(std::uint64_t id);
   std::uint64_t NextMessageNumber(int group) { return ++message_numbers_[group]; }
 
   pybind11::list Records() const;  // a dictionary per record, oldest first
@@ -48,9 +53,8 @@ class FlightRecorder {
     // For each input and then each output: its dtype, its number of dimensions, and its sizes.
     std::vector<std::int64_t> tensors;
     std::size_t input_count = 0;
-    TimePoint created{};
+    Times times;  // once the operation has no handle
     unsigned long thread = 0;
-    bool is_completed = false;
   };
 
   std::vector<Record> records_;  // indexed by id % capacity_

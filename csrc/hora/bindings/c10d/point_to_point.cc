@@ -146,7 +146,7 @@ std::unique_ptr<Operation> PointToPoint::Start(const Route& route, py::handle te
                   .name = call,
                   .number = recorder.NextMessageNumber(group_),
                   .peer = route.peer,
-                  .message = handle},
+                  .handle = handle},
                  tensors, tensors);
   }
   return std::make_unique<Transfer>(shared_from_this(), route, std::move(set), std::move(handle),

@@ -1,5 +1,7 @@
 #include "hora/bindings/ops/bound_handle.h"
 
+#include <unistd.h>
+
 #include <algorithm>
 #include <utility>
 #include <vector>
@@ -59,6 +61,23 @@ bool DeviceIsDone(const Handle& handle, const StreamSync& device) {
   return !InUseUntilShutdown(handle) && device.IsPast(handle.outcome().on_device);
 }
 
+// Marks an operation while the main thread waits for it.
+class MainThreadWait {
+ public:
+  explicit MainThreadWait(const Handle& handle) : times_(handle.times()) { Set(true); }
+  ~MainThreadWait() { Set(false); }
+  MainThreadWait(const MainThreadWait&) = delete;
+  MainThreadWait& operator=(const MainThreadWait&) = delete;
+
+ private:
+  void Set(bool is_waiting) const {
+    thread_local const bool is_main = gettid() == getpid();
+    if (is_main) times_.is_awaited_by_main_thread.store(is_waiting, std::memory_order_relaxed);
+  }
+
+  OperationTimes& times_;
+};
+
 }  // namespace
 
 TimePoint DeadlineAfter(std::optional<double> seconds) {
@@ -69,12 +88,13 @@ TimePoint DeadlineAfter(std::optional<double> seconds) {
 }
 
 bool WaitUntilDone(ProcessSet& set, const Handle& handle, TimePoint deadline) {
+  const MainThreadWait wait(handle);
   while (!handle.done()) {
     const TimePoint now = SteadyClock::Instance().Now();
     if (now >= deadline) return false;
     {
       const GilRelease release;
-      set.Wait(handle, std::min(deadline, now + kSignalCheckInterval));
+      set.Wait(handle, std::min(deadline, now + kSignalCheckInterval), now);
     }
     if (!handle.done() && PyErr_CheckSignals() != 0) throw py::error_already_set();
   }

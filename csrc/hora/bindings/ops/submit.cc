@@ -100,7 +100,7 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
   Submission submission;
   if (args.may_run_immediately && set.MayRunImmediately(entry)) {
     const GilRelease release;
-    if (set.TryRunImmediately(entry)) return submission;
+    if (set.TryRunImmediately(entry, submission.immediate)) return submission;
   }
   if (request.params.device.type == DeviceType::kCuda) [[unlikely]] {
     Result<std::shared_ptr<StreamSync>> stream_sync = BeginStreamSync(args, entry);
@@ -113,6 +113,13 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
   }
   submission.handle = std::make_shared<Handle>(request.name);
   entry.handle = submission.handle;
+  if (entry.call.number != 0) {
+    OperationTimes& times = entry.handle->times();
+    const bool has_waited = submission.immediate.created != TimePoint();
+    times.is_recorded = true;
+    times.created = has_waited ? submission.immediate.created : Now();
+    if (has_waited) times.awaited.Set(times.created);
+  }
   if (Status status = set.Submit(std::move(entry), args.will_wait); !status.ok()) {
     return Fail(std::move(status));
   }

@@ -31,6 +31,7 @@ struct SubmitArgs {
 struct Submission {
   std::shared_ptr<Handle> handle;           // null if the operation has run immediately
   std::shared_ptr<StreamSync> stream_sync;  // null for CPU tensors
+  ImmediateCalls::Times immediate;          // as far as an attempt to run immediately has got
 };
 
 // Fills in the request in `entry`, orders it after the current CUDA stream, and submits it to

@@ -15,6 +15,10 @@ constexpr std::uint64_t kP2pBytesPerTurn = 1u << 20;
 // Growth step of an unexpected message's buffer, so that a corrupt length cannot exhaust memory.
 constexpr std::size_t kBufferGrowthBytes = 64u << 10;
 
+void MarkAgreed(OperationTimes* times) {
+  if (times != nullptr && !times->started.is_set()) times->Agree(Now());
+}
+
 }  // namespace
 
 Mailbox::Mailbox(int rank, int size, RankMap names, std::function<Status()> group_status)
@@ -30,7 +34,8 @@ void Mailbox::Connect(int peer, std::unique_ptr<MessageStream> stream) {
   UpdatePollFlags(peer);
 }
 
-void Mailbox::Send(int to, std::int32_t tag, std::span<const std::byte> bytes, Done done) {
+void Mailbox::Send(int to, std::int32_t tag, std::span<const std::byte> bytes, Done done,
+                   OperationTimes* times) {
   const std::lock_guard lock(mutex_);
   if (!closed_.ok()) return done(closed_, to);
   // The stream would still accept a short message.
@@ -44,17 +49,20 @@ void Mailbox::Send(int to, std::int32_t tag, std::span<const std::byte> bytes, D
   At(to).outgoing.push_back({.header = {.bytes = bytes.size(), .tag = tag, .unused = 0},
                              .bytes = bytes,
                              .written = 0,
-                             .done = std::move(done)});
+                             .done = std::move(done),
+                             .times = times});
   // A stream error is reported by the next Progress.
   if (At(to).outgoing.size() == 1) static_cast<void>(ProgressPeer(to));
   UpdatePollFlags(to);
 }
 
-void Mailbox::Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done, Fit fit) {
+void Mailbox::Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done, Fit fit,
+                      OperationTimes* times) {
   const std::lock_guard lock(mutex_);
   if (!closed_.ok()) return done(closed_, from);
   pending_.fetch_add(1);
-  PostedReceive posted{.from = from, .tag = tag, .into = into, .fit = fit, .done = std::move(done)};
+  PostedReceive posted{
+      .from = from, .tag = tag, .into = into, .fit = fit, .done = std::move(done), .times = times};
   if (MatchUnexpected(posted)) return;
   posted_.push_back(std::move(posted));
   const int size = static_cast<int>(peers_.size());
@@ -116,6 +124,7 @@ bool Mailbox::MatchUnexpected(PostedReceive& posted) {
     first = found;
   }
   if (from == kAnyRank) return false;
+  MarkAgreed(posted.times);
   Peer& peer = At(from);
   const bool is_complete = !peer.incoming.is_buffered || first != std::prev(peer.unexpected.end());
   const std::vector<std::byte> bytes = std::move(first->bytes);
@@ -145,6 +154,7 @@ bool Mailbox::MatchPostedReceive(int peer) {
            entry.tag == At(peer).incoming.header.tag;
   });
   if (found == posted_.end()) return false;
+  MarkAgreed(found->times);
   At(peer).incoming.receive = std::move(*found);
   posted_.erase(found);
   return true;
@@ -198,6 +208,8 @@ Status Mailbox::WriteOutgoing(int rank) {
       const Result<std::size_t> taken = peer.stream->Write(
           header.subspan(header_offset), first.bytes.subspan(first.written - header_offset));
       if (!taken) return taken.error();
+      if (*taken != 0 && first.was_blocked) MarkAgreed(first.times);
+      first.was_blocked |= *taken == 0;
       first.written += *taken;
       turn_bytes += *taken;
       if (first.written < end) {
@@ -208,6 +220,7 @@ Status Mailbox::WriteOutgoing(int rank) {
     const Result<bool> flushed = peer.stream->Flush();
     if (!flushed) return flushed.error();
     if (!*flushed) return Status::Ok();
+    MarkAgreed(first.times);
     const Done done = std::move(first.done);
     peer.outgoing.pop_front();
     Complete(done, Status::Ok(), rank, &unsent_);
@@ -348,6 +361,21 @@ Status Mailbox::Progress() {
     UpdatePollFlags(peer);
   }
   return Status::Ok();
+}
+
+void Mailbox::ForEachPending(const Visit& visit) const {
+  if (pending_.load() == 0) return;
+  const std::lock_guard lock(mutex_);
+  for (const PostedReceive& op : posted_) {
+    if (op.times != nullptr) visit(false, op.from, op.tag, *op.times);
+  }
+  for (int peer = 0; peer < static_cast<int>(peers_.size()); ++peer) {
+    const std::optional<PostedReceive>& begun = At(peer).incoming.receive;
+    if (begun && begun->times != nullptr) visit(false, peer, begun->tag, *begun->times);
+    for (const Outgoing& op : At(peer).outgoing) {
+      if (op.times != nullptr) visit(true, peer, op.header.tag, *op.times);
+    }
+  }
 }
 
 bool Mailbox::NeedsAttention() const {

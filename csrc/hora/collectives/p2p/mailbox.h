@@ -14,6 +14,7 @@
 #include <string_view>
 #include <vector>
 
+#include "hora/base/operation_times.h"
 #include "hora/base/status.h"
 #include "hora/base/thread_annotations.h"
 #include "hora/collectives/p2p/message_stream.h"
@@ -44,9 +45,11 @@ class Mailbox {
   bool is_connected(int peer) const { return At(peer).is_connected.load(); }
 
   // The buffer must stay valid until `done` is called. Both methods start the transfer at once.
-  void Send(int to, std::int32_t tag, std::span<const std::byte> bytes, Done done);
+  // The same holds for `times`, if given, which is agreed once the peer is seen to take part.
+  void Send(int to, std::int32_t tag, std::span<const std::byte> bytes, Done done,
+            OperationTimes* times = nullptr);
   void Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done,
-               Fit fit = Fit::kExact);
+               Fit fit = Fit::kExact, OperationTimes* times = nullptr);
 
   // Fails the posted receives that could match a message with `tag` from `from` (or kAnyRank), so
   // that a later receive gets that message. If the message has begun to arrive, calls Disconnect.
@@ -59,6 +62,11 @@ class Mailbox {
   Status Progress();
   // Returns whether Progress has work to do. Cheap enough for waiters to poll.
   bool NeedsAttention() const;
+
+  // Calls `visit` for each pending transfer that has times. `visit` must not call the mailbox.
+  using Visit =
+      std::function<void(bool is_send, int peer, std::int32_t tag, const OperationTimes& times)>;
+  void ForEachPending(const Visit& visit) const;
 
   std::size_t pending() const { return pending_.load(); }
   std::size_t unsent() const { return unsent_.load(); }
@@ -82,6 +90,8 @@ class Mailbox {
     std::span<const std::byte> bytes;
     std::uint64_t written;  // bytes of header and payload written so far
     Done done;
+    OperationTimes* times;
+    bool was_blocked = false;  // the stream was full
   };
   struct PostedReceive {
     int from;
@@ -89,6 +99,7 @@ class Mailbox {
     std::span<std::byte> into;
     Fit fit;
     Done done;
+    OperationTimes* times;
 
     bool Accepts(const Header& header) const {
       return fit == Fit::kExact ? header.bytes == into.size() : header.bytes <= into.size();

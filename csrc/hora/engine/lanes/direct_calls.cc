@@ -127,11 +127,21 @@ struct DirectCalls::Call {
   Status status;         // an error of this rank's outputs, or the verdict
   // Receives an allgather whose sizes differ from the outputs, because the peers need this rank.
   std::vector<std::byte> discarded;
+  struct {
+    std::shared_ptr<const Handle> handle;  // the caller's; the entry's may be the confirmation
+    TimePoint added{};
+    TimePoint all_arrived{};  // estimated from the verdict
+    TimePoint finished = TimePoint::max();
+  } timing;
 };
 
 DirectCalls::DirectCalls(ProcessSetNetwork& network, EndpointWaiterOptions options,
-                         TensorQueue& queue, Observer& observer)
-    : network_(network), options_(std::move(options)), queue_(queue), observer_(observer) {}
+                         TensorQueue& queue, Observer& observer, GroupAccount& account)
+    : network_(network),
+      options_(std::move(options)),
+      queue_(queue),
+      observer_(observer),
+      account_(account) {}
 
 DirectCalls::~DirectCalls() = default;
 
@@ -151,6 +161,8 @@ void DirectCalls::Add(TensorEntry* entry, TimePoint now) {
   }
   Call& call = *calls_.emplace_back(std::make_unique<Call>());
   call.entry = entry;
+  call.timing.handle = entry->handle;
+  call.timing.added = now;
   call.network = NetworkCallOf(*entry, network_.size());
   call.reads.Add(call.network.call.inputs);
   call.writes.Add(call.network.call.outputs);
@@ -186,6 +198,8 @@ void DirectCalls::StartCalls() {
     if (call.entry == nullptr) continue;
     if (MustWait(call)) return;
     observer_.OnAgreed({0, call.entry->request.params.kind, call.entry->request.name});
+    if (OperationTimes& times = call.timing.handle->times(); times.is_recorded)
+      times.started.Set(Now());
     running_.push_back(&call);
     Start(call);
   }
@@ -238,16 +252,43 @@ void DirectCalls::Finish(const FinishedCall& finished) {
     return;
   }
   call.data = Call::Data::kDone;
+  call.timing.finished = Now();
+  ++recent_calls_;
+  recent_time_ += call.timing.finished - call.timing.added;
   if (call.is_confirmed) return Settle(call);
   observer_.OnComplete({0, entry.request.params.kind, entry.request.name}, call.status);
   queue_.CompleteEarly(entry, std::exchange(call.status, Status::Ok()));
 }
 
-void DirectCalls::TakeUnchecked(TimePoint now, std::vector<TensorEntry*>& entries) {
-  if (now < check_at_ && unchecked_ < kMaxUncheckedCalls) return;
+// The mean includes calls that were reported while they ran, so that a long wait always counts.
+// A sender of a reduce or gather finishes at once, however early it is.
+std::uint32_t DirectCalls::TakeUnchecked(TimePoint now, std::vector<TensorEntry*>& entries) {
+  if (unchecked_ == 0 || (now < check_at_ && unchecked_ < kMaxUncheckedCalls)) return 0;
+  const Call& oldest = *calls_[calls_.size() - unchecked_];
+  std::int64_t call_us = LastArrival::kUnfinished;
+  if (oldest.data == Call::Data::kDone && !oldest.entry->call.flows_to_root) {
+    call_us = std::min(call_us, recent_time_ / recent_calls_ / std::chrono::microseconds(1));
+  }
+  recent_calls_ = 0;
+  recent_time_ = Duration::zero();
   for (; unchecked_ != 0; --unchecked_)
     entries.push_back(calls_[calls_.size() - unchecked_]->entry);
   check_at_ = TimePoint::max();
+  return static_cast<std::uint32_t>(call_us);
+}
+
+// Without the last rank's time in the call, its report is known to follow its arrival by
+// kCheckDelay.
+Duration DirectCalls::RecordArrival(const TensorEntry& entry, const LastArrival& last,
+                                    TimePoint now) {
+  auto& [handle, added, all_arrived, finished] = CallOf(entry).timing;
+  if (finished != TimePoint::max() && last.call_us != LastArrival::kUnfinished) {
+    all_arrived = finished - std::chrono::microseconds(last.call_us);
+  } else {
+    all_arrived = std::min(finished, now - kCheckDelay);
+  }
+  handle->times().Agree(added);
+  return handle->times().AwaitedUntil(all_arrived);
 }
 
 DirectCalls::Call& DirectCalls::CallOf(const TensorEntry& entry) {
@@ -300,6 +341,11 @@ void DirectCalls::Reject(const TensorEntry& entry, const Status& error) {
 // Completes the entry's handle, which is the confirmation if the call has completed early.
 void DirectCalls::Settle(Call& call) {
   TensorEntry* const entry = std::exchange(call.entry, nullptr);
+  if (call.is_confirmed && call.data == Call::Data::kDone) {
+    const OperationTimes& times = call.timing.handle->times();
+    account_.AddTransfer(times.AwaitedUntil(call.timing.finished) -
+                         times.AwaitedUntil(call.timing.all_arrived));
+  }
   if (!entry->call.is_early) {
     observer_.OnComplete({0, entry->request.params.kind, entry->request.name}, call.status);
   }

@@ -12,7 +12,9 @@
 #include "hora/collectives/network/collective_runner.h"
 #include "hora/engine/process_set_network.h"
 #include "hora/observe/observer.h"
+#include "hora/observe/time_account.h"
 #include "hora/queue/tensor_queue.h"
+#include "hora/wire/control_message.h"
 #include "hora/wire/response.h"
 
 namespace hora {
@@ -29,7 +31,7 @@ class DirectCalls {
  public:
   // The options describe errors. The other arguments must outlive this object.
   DirectCalls(ProcessSetNetwork& network, EndpointWaiterOptions options, TensorQueue& queue,
-              Observer& observer);
+              Observer& observer, GroupAccount& account);
   ~DirectCalls();
 
   // Returns whether the entry can run here. Ranks with equal requests get the same answer.
@@ -38,8 +40,11 @@ class DirectCalls {
   void Add(TensorEntry* entry, TimePoint now);
   // Starts and advances calls. An error is fatal for the set; the handles are then still pending.
   Status Progress(TimePoint now);
-  // Appends the entries that the caller must now submit to the negotiator.
-  void TakeUnchecked(TimePoint now, std::vector<TensorEntry*>& entries);
+  // Appends the entries that the caller must now submit to the negotiator. Returns this rank's
+  // LastArrival::call_us for them.
+  std::uint32_t TakeUnchecked(TimePoint now, std::vector<TensorEntry*>& entries);
+  // Returns for how long a thread waited until the last rank made the call. Call before Confirm.
+  Duration RecordArrival(const TensorEntry& entry, const LastArrival& last, TimePoint now);
   // Passes the negotiator's response, or its rejection, for an entry that this object has accepted.
   void Confirm(const TensorEntry& entry, const Response& response);
   void Reject(const TensorEntry& entry, const Status& error);
@@ -68,6 +73,7 @@ class DirectCalls {
   const EndpointWaiterOptions options_;
   TensorQueue& queue_;
   Observer& observer_;
+  GroupAccount& account_;
   // Both are created by the first call.
   std::unique_ptr<Endpoint> endpoint_;
   std::unique_ptr<CollectiveRunner> runner_;
@@ -81,6 +87,10 @@ class DirectCalls {
   std::uint64_t history_ = 0;  // the sum of Call::term over all calls that have not mismatched
   TimePoint check_at_ = TimePoint::max();
   std::atomic<bool> has_news_{false};  // a verdict may allow a call to start or to fail the set
+
+  // The calls that have finished since the last TakeUnchecked, and the time spent in them.
+  std::int64_t recent_calls_ = 0;
+  Duration recent_time_{};
 
   std::uint64_t seen_transfers_ = 0;
   TimePoint stalls_at_ = TimePoint::max();

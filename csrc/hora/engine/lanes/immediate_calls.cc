@@ -25,8 +25,10 @@ void CopyUnlessSame(const std::byte* from, std::span<std::byte> to) {
 
 }  // namespace
 
-ImmediateCalls::ImmediateCalls(const ProcessSetOptions& options, const WaitPolicy& wait)
+ImmediateCalls::ImmediateCalls(const ProcessSetOptions& options, const WaitPolicy& wait,
+                               GroupAccount& account)
     : options_(options),
+      account_(account),
       rank_(static_cast<std::size_t>(options.rank)),
       size_(static_cast<std::size_t>(options.layout.size())),
       spreads_across_cores_(wait.spins > 0),
@@ -80,14 +82,17 @@ bool ImmediateCalls::Accepts(const TensorEntry& entry) const {
          CheckSubmission(entry, options_.rank, options_.layout.size(), options_.names).ok();
 }
 
-bool ImmediateCalls::TryRun(const TensorEntry& entry) {
+bool ImmediateCalls::TryRun(const TensorEntry& entry, Times& times) {
+  times.created = Now();
   const OpParams& params = entry.request.params;
   const Blocks blocks = BlocksOf(entry).value();
   std::byte* const payload = exchange_.Begin(entry.call.number, blocks.bytes * blocks.count);
   if (payload == nullptr) return false;
   WriteInput(entry, blocks, payload);
   if (spreads_across_cores_) SpreadAcrossCores(*options_.board, options_.rank);
-  if (!exchange_.Post(HashCombine(HashOfParams(params), blocks.bytes), kLateRankDelay)) {
+  if (!exchange_.Post(HashCombine(HashOfParams(params), blocks.bytes), kLateRankDelay,
+                      times.created)) {
+    ProcessAccount::Instance().blocked.Add(Now() - times.created);
     return false;
   }
   Observer& observer = *options_.observer;
@@ -101,6 +106,12 @@ bool ImmediateCalls::TryRun(const TensorEntry& entry) {
     observer.OnBatchEnd(label, Status::Ok());
   }
   observer.OnComplete(label, Status::Ok());
+  times.completed = Now();
+  // A rank in another time namespace has another clock.
+  times.started = std::min(exchange_.last_arrival(), times.completed);
+  account_.AddCollectives(exchange_.last_rank(), 1, times.started - times.created);
+  account_.AddTransfer(times.completed - times.started);
+  ProcessAccount::Instance().blocked.Add(times.completed - times.created);
   return true;
 }
 

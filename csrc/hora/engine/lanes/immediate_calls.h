@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "hora/engine/process_set_options.h"
+#include "hora/observe/time_account.h"
 #include "hora/queue/tensor_entry.h"
 #include "hora/shm/call_exchange.h"
 
@@ -19,16 +20,22 @@ namespace hora {
 // If a rank is late, makes another call, or cannot run the call here, all ranks submit the call to
 // the negotiator, which reports the errors. Both paths give the same bits.
 //
-// Not thread-safe. `options` must outlive this object.
+// Not thread-safe. `options` and `account` must outlive this object.
 class ImmediateCalls {
  public:
-  ImmediateCalls(const ProcessSetOptions& options, const WaitPolicy& wait);
+  struct Times {
+    TimePoint created{};
+    TimePoint started{};
+    TimePoint completed{};
+  };
+
+  ImmediateCalls(const ProcessSetOptions& options, const WaitPolicy& wait, GroupAccount& account);
 
   bool Accepts(const TensorEntry& entry) const;
   // Returns whether an accepted call has run. Otherwise its outputs are unchanged, and the caller
   // must submit it. The rank's earlier calls must have completed. Blocks for a few milliseconds at
-  // most.
-  bool TryRun(const TensorEntry& entry);
+  // most. Sets the times of the stages that the call has reached.
+  bool TryRun(const TensorEntry& entry, Times& times);
   // Tells the other ranks that this rank has submitted the call to the negotiator.
   void Skip(std::uint64_t number) { exchange_.Skip(number); }
 
@@ -46,6 +53,7 @@ class ImmediateCalls {
   void WriteOutputs(const TensorEntry& entry, const Blocks& blocks);
 
   const ProcessSetOptions& options_;
+  GroupAccount& account_;
   const std::size_t rank_;
   const std::size_t size_;
   const bool spreads_across_cores_;

@@ -13,9 +13,16 @@ namespace {
 // The notice that a rank has left may overtake its last message, which takes another connection.
 constexpr Duration kLastMessageDelay = std::chrono::seconds(2);
 
+OperationTimes* StartRecording(Handle& handle) {
+  OperationTimes& times = handle.times();
+  times.is_recorded = true;
+  times.created = Now();
+  return &times;
+}
+
 }  // namespace
 
-P2pLane::P2pLane(const ProcessSetOptions& options)
+P2pLane::P2pLane(const ProcessSetOptions& options, GroupAccount& account)
     : rank_(options.rank),
       size_(options.layout.size()),
       names_(options.names),
@@ -23,6 +30,7 @@ P2pLane::P2pLane(const ProcessSetOptions& options)
       continues_after_peer_loss_(options.config.group.has_own_timeout),
       receipts_(options.resources.receipts),
       network_(options.network),
+      account_(account),
       mailbox_(rank_, size_, names_, [board = options.board] { return board->abort_status(); }) {
   const int host = options.layout.host_of(rank_), first = options.layout.first_of(host);
   for (const int peer : options.layout.ranks_of(host)) {
@@ -44,9 +52,11 @@ Status P2pLane::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
   if (Status status = CheckPeer(to); !status.ok()) return status;
   EnsureStream(to);
   if (receipts_ != nullptr) receipts_->OnSend(job_ranks_.Of(to));
-  mailbox_.Send(to, tag, bytes, [handle = std::move(handle)](Status status, int peer) {
-    handle->Complete(std::move(status), {.source = peer});
-  });
+  OperationTimes* const times = StartRecording(*handle);
+  auto done = [this, handle = std::move(handle)](Status status, int peer) {
+    Complete(*handle, std::move(status), peer);
+  };
+  mailbox_.Send(to, tag, bytes, std::move(done), times);
   return Status::Ok();
 }
 
@@ -58,13 +68,20 @@ Status P2pLane::Receive(int from, std::int32_t tag, std::span<std::byte> into,
     if (Status status = CheckPeer(from); !status.ok()) return status;
     EnsureStream(from);
   }
+  OperationTimes* const times = StartRecording(*handle);
   const auto done = [this, handle = std::move(handle)](Status status, int peer) {
     const bool has_arrived = status.ok();
-    handle->Complete(std::move(status), {.source = peer});
+    Complete(*handle, std::move(status), peer);
     if (has_arrived && receipts_ != nullptr) receipts_->OnReceive(job_ranks_.Of(peer));
   };
-  mailbox_.Receive(from, tag, into, done, fit);
+  mailbox_.Receive(from, tag, into, done, fit, times);
   return Status::Ok();
+}
+
+void P2pLane::Complete(Handle& handle, Status status, int peer) {
+  const OperationTimes& times = handle.times();
+  if (status.ok()) account_.AddMessage(peer, times.AwaitedUntil(times.started.get()));
+  handle.Complete(std::move(status), {.source = peer});
 }
 
 Status P2pLane::CancelSend(int to, const Status& cause) {

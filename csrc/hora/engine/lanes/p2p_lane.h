@@ -12,6 +12,7 @@
 #include "hora/base/thread_annotations.h"
 #include "hora/collectives/p2p/mailbox.h"
 #include "hora/engine/process_set_options.h"
+#include "hora/observe/time_account.h"
 #include "hora/queue/handle.h"
 
 namespace hora {
@@ -20,7 +21,8 @@ namespace hora {
 // Thread-safe; never blocks.
 class P2pLane {
  public:
-  explicit P2pLane(const ProcessSetOptions& options);
+  // `account` must outlive the lane.
+  P2pLane(const ProcessSetOptions& options, GroupAccount& account);
 
   // The memory must stay valid until the handle is done. Fails with kInvalidArgument for an invalid
   // peer.
@@ -37,6 +39,7 @@ class P2pLane {
   TimePoint NextDeadline() const { return left_rank_ends_at_; }
   void Tick(TimePoint now);
   bool NeedsAttention() const { return mailbox_.NeedsAttention(); }
+  void ForEachPending(const Mailbox::Visit& visit) const { mailbox_.ForEachPending(visit); }
   bool is_pending() const { return mailbox_.pending() != 0; }
   bool is_sending() const { return mailbox_.unsent() != 0; }
 
@@ -51,6 +54,7 @@ class P2pLane {
  private:
   Status CheckPeer(int peer) const;
   void EnsureStream(int peer);
+  void Complete(Handle& handle, Status status, int peer);  // requires the mailbox's lock
 
   const int rank_;
   const int size_;
@@ -59,6 +63,7 @@ class P2pLane {
   const bool continues_after_peer_loss_;
   const std::shared_ptr<SendReceipts> receipts_;      // may be null
   const std::shared_ptr<ProcessSetNetwork> network_;  // null on a single host
+  GroupAccount& account_;
   Mailbox mailbox_;
 
   std::mutex mutex_;

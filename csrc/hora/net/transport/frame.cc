@@ -17,6 +17,7 @@ TransportFrame UsedFields(const TransportFrame& frame) {
     case kEager:
     case kOffer:
       used.tag = frame.tag;
+      used.length = frame.length;
       used.message = frame.message;
       [[fallthrough]];
     case kCredit:

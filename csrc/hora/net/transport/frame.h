@@ -30,7 +30,8 @@ constexpr std::uint64_t CreditFor(std::uint64_t message_bytes) { return message_
 // kGoodbye.
 struct TransportFrame {
   enum class Kind : std::uint8_t {
-    // These announce `message`, which has `context`, `tag` and `value` bytes.
+    // These announce `message`, which has `context`, `tag` and `value` bytes. Their `length` is
+    // the sender's LinkMeter::Timestamp.
     kInline = 1,  // the payload follows the header
     kEager,       // the payload follows in chunks
     kOffer,       // uses no credit; the payload follows in chunks after kReady

@@ -340,6 +340,15 @@ void LinkTable::CheckSilence(PeerLink& link) {
   Log(LogLevel::kWarning, resources_.rank, HostOf(link.peer()) + " " + text);
 }
 
+std::vector<LinkTotals> LinkTable::Received() const {
+  std::vector<LinkTotals> all;
+  for (PeerLink* const link : links_) {
+    const LinkTotals& totals = link->receiver().totals();
+    if (link->plane() == Plane::kData && totals.bytes != 0) all.push_back(totals);
+  }
+  return all;
+}
+
 std::string LinkTable::HostOf(int peer) const {
   return hosts_.empty() ? fmt::format("the host of rank {}", peer)
                         : "host " + hosts_[static_cast<std::size_t>(peer)];

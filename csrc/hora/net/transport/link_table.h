@@ -37,6 +37,8 @@ class LinkTable {
   void Watch(TransportContext& context, int peer);
   std::uint64_t WindowBytes() const;
 
+  std::vector<LinkTotals> Received() const;  // see TcpTransport
+
   void HandleConnections(Connector::Results results);
   void HandleEvents(const ConnectionKey& key, std::uint32_t epoll_events);
   // Returns whether Transfer has work that epoll will not report.

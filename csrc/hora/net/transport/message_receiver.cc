@@ -101,6 +101,7 @@ MessageReceiver::MessagePtr MessageReceiver::TakeUnmatched(Queue& queue, Unmatch
 
 void MessageReceiver::RequestPayload(IncomingMessage& message) {
   if (!std::exchange(message.awaits_ready, false)) return;
+  message.sent = Now();
   replies_.push_back(
       {.kind = TransportFrame::Kind::kReady, .message = message.announcement.message});
 }
@@ -150,7 +151,8 @@ Status MessageReceiver::Announce(const TransportFrame& frame) {
       IncomingMessage{.announcement = frame,
                       .context = contexts_.Find(plane_, frame.context),
                       .credit = is_offer ? 0 : CreditFor(frame.value),
-                      .awaits_ready = is_offer});
+                      .awaits_ready = is_offer,
+                      .sent = meter_.AddMessage(frame.length, Now())});
   if (message->credit > kEagerCredit) return InvalidFrame(frame, "more bytes than its credit");
   if (message->context == nullptr) {
     if (!is_offer) {
@@ -193,6 +195,7 @@ Result<std::shared_ptr<IncomingMessage>> MessageReceiver::BeginChunk(const Trans
 }
 
 void MessageReceiver::EndChunk(IncomingMessage& message, std::size_t bytes) {
+  meter_.AddBytes(bytes, message.sent, Now());
   message.received += bytes;
   if (message.received < message.size()) return;
   if (message.receive) return Finish(message, Status::Ok());

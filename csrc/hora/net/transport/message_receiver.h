@@ -13,6 +13,7 @@
 #include "hora/base/result.h"
 #include "hora/net/transport/context_table.h"
 #include "hora/net/transport/frame.h"
+#include "hora/net/transport/link_meter.h"
 #include "hora/tensor/byte_stream.h"
 
 namespace hora {
@@ -37,6 +38,7 @@ struct IncomingMessage {
   std::size_t received = 0;  // bytes of the complete chunks
   std::uint64_t credit = 0;  // not yet returned to the sender
   bool awaits_ready = false;
+  TimePoint sent{};  // since when the payload is on its way
 
   std::size_t size() const { return announcement.value; }
 };
@@ -48,7 +50,7 @@ class MessageReceiver {
  public:
   MessageReceiver(int peer, Plane plane, ContextTable& contexts,
                   std::deque<TransportFrame>& replies)
-      : peer_(peer), plane_(plane), contexts_(contexts), replies_(replies) {}
+      : peer_(peer), plane_(plane), contexts_(contexts), replies_(replies), meter_(peer) {}
 
   // These methods implement those of Endpoint.
   void Post(TransportContext& context, const MessageTag& tag, PostedReceive receive);
@@ -58,6 +60,7 @@ class MessageReceiver {
 
   bool is_waiting() const;  // whether a receive is posted or a message is incomplete
   std::uint64_t last_announced() const { return last_announced_; }
+  const LinkTotals& totals() const { return meter_.totals(); }
   Status Announce(const TransportFrame& frame);
   // Returns the message to which a chunk or an inline payload belongs, or null if it was dropped.
   Result<std::shared_ptr<IncomingMessage>> BeginChunk(const TransportFrame& frame);
@@ -95,6 +98,7 @@ class MessageReceiver {
   const Plane plane_;
   ContextTable& contexts_;
   std::deque<TransportFrame>& replies_;
+  LinkMeter meter_;
   std::unordered_map<std::uint64_t, Queue> queues_;  // by context
   std::map<std::uint64_t, MessagePtr> incomplete_;   // by number
   std::uint64_t last_announced_ = 0;

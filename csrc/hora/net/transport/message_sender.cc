@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "hora/net/transport/link_meter.h"
+
 namespace hora {
 
 void MessageSender::Post(OutgoingMessage message) {
@@ -31,6 +33,7 @@ void MessageSender::Announce(FixedBuffer& out, std::size_t max_inline_bytes) {
     message.number = ++last_announced_;
     message.awaits_ready = kind == kOffer;
     out.Append(EncodeTransportFrame({.kind = kind,
+                                     .length = LinkMeter::Timestamp(Now()),
                                      .context = message.context->id,
                                      .message = message.number,
                                      .value = size,

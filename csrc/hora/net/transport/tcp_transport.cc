@@ -378,6 +378,12 @@ void TcpTransport::UseThreads(std::shared_ptr<ThreadPool> pool) {
   loop_->WithLinks([&](LinkTable& links) { links.UseThreads(std::move(pool)); });
 }
 
+std::vector<LinkTotals> TcpTransport::Received() {
+  std::vector<LinkTotals> totals;
+  loop_->WithLinks([&](LinkTable& links) { totals = links.Received(); });
+  return totals;
+}
+
 void TcpTransport::UseSharedMemory(SharedOutboxes outboxes) {
   for (const std::span<std::byte> outbox : outboxes.by_local_rank) {
     Check(outbox.size() >= kOutboxBytes, "an outbox must have kOutboxBytes bytes");

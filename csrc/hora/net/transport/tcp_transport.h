@@ -14,6 +14,7 @@
 #include "hora/net/secure/channel.h"
 #include "hora/net/secure/job_key.h"
 #include "hora/net/socket/address.h"
+#include "hora/net/transport/link_meter.h"
 #include "hora/net/transport/transport.h"
 
 namespace hora {
@@ -61,6 +62,9 @@ class TcpTransport final : public Transport, public std::enable_shared_from_this
   void UseThreads(std::shared_ptr<ThreadPool> pool);
   // Call on all ranks of the host before any of them sends a message to another.
   void UseSharedMemory(SharedOutboxes outboxes);
+
+  // Returns what has arrived from each peer that has sent data.
+  std::vector<LinkTotals> Received();
 
   // Delivers the messages that have been sent, and waits until the peers have read them, for at
   // most `timeout`. Pending and later operations then fail with kShutDown, here and at the peers.

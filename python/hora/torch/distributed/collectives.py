@@ -26,7 +26,7 @@ from torch._C._distributed_c10d import (
 )
 
 from hora import _core
-from hora.errors import HoraError, MismatchError, ShutDownError, UsageError
+from hora.errors import HoraError, MismatchError, NotInitializedError, ShutDownError, UsageError
 from hora.torch.distributed import flight_recorder
 from hora.torch.distributed.call_forms import long_form
 from hora.torch.distributed.communicator import Communicator, GroupSpec
@@ -101,11 +101,20 @@ class Collectives:
         self.models = itertools.count()  # model numbers for the operation names of DDP hooks
         self._coalesced: list[Work] | None = None  # the works since _start_coalescing
         flight_recorder.add_group(number, self)
+        self._publish_labels()
         register_kernels()
         patch_reducer(Work)
         patch_builtin_hook()
         group_class: type = type(self)
         never_compile_methods(group_class, EngineWork, CombinedWork, CompletedWork, HandleWork)
+
+    def _publish_labels(self) -> None:
+        """Passes the group's name and description to the engine, for reports and messages."""
+        if self._communicator is not None:
+            labels = (getattr(self, name, "") for name in ("group_name", "group_desc"))
+            name, desc = (text.encode(errors="replace").decode() for text in labels)
+            with contextlib.suppress(NotInitializedError):  # this rank has left the group
+                _core.set_group_labels(self.number, name, desc)
 
     @property
     def last_error(self) -> Exception | None:

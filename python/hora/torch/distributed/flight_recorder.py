@@ -138,9 +138,9 @@ def _entry(
         "profiling_name": f"gloo:{operation}" + (f" {spec.rank}{arrow}{peer}" if arrow else ""),
         "state": "completed" if record["is_completed"] else "scheduled",
         "retired": record["is_completed"],
-        "time_created_ns": now_ns - int(record["age_s"] * _NS_PER_S),
-        "time_discovered_started_ns": None,
-        "time_discovered_completed_ns": None,
+        "time_created_ns": _time_ns(record["age_s"], now_ns),
+        "time_discovered_started_ns": _time_ns(record["started_age_s"], now_ns),
+        "time_discovered_completed_ns": _time_ns(record["completed_age_s"], now_ns),
         "timeout_ms": int((record["timeout_s"] or spec.timeout_s) * 1000),
         "thread_id": str(record["thread"]),
         "thread_name": "",
@@ -155,6 +155,10 @@ def _entry(
         entry[f"{side}_sizes"] = [shape for shape, _ in listed]
         entry[f"{side}_dtypes"] = [dtype for _, dtype in listed]
     return entry
+
+
+def _time_ns(age_s: float | None, now_ns: int) -> int | None:
+    return None if age_s is None else now_ns - int(age_s * _NS_PER_S)
 
 
 def _stacked(tensors: list[tuple[list[int], str]]) -> list[tuple[list[int], str]]:

@@ -61,6 +61,7 @@ class HoraProcessGroup(Collectives, OperatorSupport, _Base):  # type: ignore[mis
     def setGroupName(self, name: str) -> None:
         """Sets the group's name. PyTorch calls this once."""
         self._labels["name"] = name
+        self._publish_labels()
 
     def getGroupName(self) -> str:
         """Returns the name that PyTorch assigned to the group."""
@@ -69,6 +70,7 @@ class HoraProcessGroup(Collectives, OperatorSupport, _Base):  # type: ignore[mis
     def setGroupDesc(self, description: str) -> None:
         """Sets the group's description. PyTorch calls this once."""
         self._labels["desc"] = description
+        self._publish_labels()
 
     def getGroupDesc(self) -> str:
         """Returns the description that the user gave the group."""

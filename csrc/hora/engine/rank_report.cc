@@ -1,0 +1,279 @@
+#include "hora/engine/rank_report.h"
+
+#include <pthread.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <array>
+#include <chrono>
+#include <map>
+#include <mutex>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include "hora/base/format.h"
+#include "hora/base/hash.h"
+#include "hora/engine/engine.h"
+#include "hora/observe/time_account.h"
+#include "hora/observe/timeline_format.h"
+
+namespace hora {
+namespace {
+
+// These limits keep the reports of a large job small.
+constexpr std::size_t kMaxReportedOperations = 64;
+constexpr std::size_t kMaxReportedRanks = 16;
+
+struct TimeTotals {
+  TimePoint now{};
+  Duration blocked{};
+  Duration waiting{};
+  Duration transferring{};
+
+  static TimeTotals Read() {
+    const ProcessAccount& account = ProcessAccount::Instance();
+    const TimePoint time = Now();
+    return {time, account.blocked.Total(time), Duration(account.waiting.load()),
+            Duration(account.transferring.load())};
+  }
+};
+
+struct ReportedEngines {
+  struct Entry {
+    const Engine* engine;
+    bool is_group;
+  };
+
+  // Never destroyed. A forked child gets a new object, because a thread may hold the mutex.
+  static ReportedEngines& Instance() {
+    static ReportedEngines* instance = [] {
+      pthread_atfork(nullptr, nullptr, [] {
+        instance = new ReportedEngines();
+        ProcessAccount::Instance().blocked.Reset();
+      });
+      return new ReportedEngines();
+    }();
+    return *instance;
+  }
+
+  std::mutex mutex;  // held while an engine is read
+  std::vector<Entry> entries;
+  TimeTotals start;
+};
+
+double InSeconds(Duration duration) {
+  return std::chrono::duration<double>(std::max(duration, Duration::zero())).count();
+}
+
+std::string JsonString(std::string_view text) { return fmt::format("\"{}\"", JsonEscaped(text)); }
+
+std::string JsonList(const std::vector<std::string>& items) {
+  return fmt::format("[{}]", StrJoin(items));
+}
+
+// Returns the global ranks as half-open ranges, in the order of `ranks`.
+std::string JsonRanges(const RankSet& ranks, const RankMap& names) {
+  std::vector<std::pair<int, int>> ranges;
+  for (const int rank : ranks.ranks()) {
+    const int global = names.Of(rank);
+    if (ranges.empty() || ranges.back().second != global) ranges.emplace_back(global, global);
+    ++ranges.back().second;
+  }
+  std::vector<std::string> items;
+  for (const auto& [begin, end] : ranges) items.push_back(fmt::format("[{},{}]", begin, end));
+  return JsonList(items);
+}
+
+std::string LocalHostName() {
+  std::array<char, 256> name{};
+  return gethostname(name.data(), name.size() - 1) == 0 ? name.data() : "?";
+}
+
+// Writes the parts of one report.
+class ReportWriter {
+ public:
+  ReportWriter(TimePoint now, bool is_complete) : now_(now), is_complete_(is_complete) {}
+
+  void AddGroup(ProcessSet& set, bool is_group);
+  void AddLinks(const Engine& engine);
+
+  const std::vector<std::string>& groups() const { return groups_; }
+  const std::vector<std::string>& links() const { return links_; }
+  // Returns the time for which a thread has been waiting for ranks that have not arrived yet.
+  Duration present_wait() const { return present_wait_; }
+
+ private:
+  struct Operation {
+    std::string name;
+    std::string_view kind;
+    TimePoint since;
+    std::string waiting_for;
+    std::uint64_t call = 0;
+    std::string peer = "null";
+    std::string tag = "null";
+  };
+  using ByAge = std::multimap<TimePoint, std::string>;
+
+  void AddOperation(const Operation& operation, const OperationTimes& times, ByAge& pending);
+  std::size_t AddCollectives(ProcessSet& set, ByAge& pending);
+  std::size_t AddMessages(const ProcessSet& set, ByAge& pending);
+  std::string WaitsOf(const WaitTable& table, const RankMap& names, Duration& total) const;
+
+  const TimePoint now_;
+  const bool is_complete_;
+  std::vector<std::string> groups_;
+  std::vector<std::string> links_;
+  Duration present_wait_{};
+};
+
+void ReportWriter::AddOperation(const Operation& operation, const OperationTimes& times,
+                                ByAge& pending) {
+  const bool is_agreed = times.is_agreed.load();
+  const char* const waiter = times.is_awaited_by_main_thread.load() ? R"("main")"
+                             : times.awaited.is_set()               ? R"("other")"
+                                                                    : "null";
+  if (!is_agreed) present_wait_ = std::max(present_wait_, times.AwaitedUntil(now_));
+  pending.emplace(
+      operation.since,
+      fmt::format(R"({{"name":{},"kind":"{}","call":{},"age_s":{:.6f},"waiter":{},)"
+                  R"("has_started":{},"waiting_for":{},"peer":{},"tag":{}}})",
+                  JsonString(operation.name), operation.kind, operation.call,
+                  InSeconds(now_ - operation.since), waiter, is_agreed,
+                  is_agreed ? "[]" : operation.waiting_for, operation.peer, operation.tag));
+}
+
+std::size_t ReportWriter::AddCollectives(ProcessSet& set, ByAge& pending) {
+  const std::vector<PendingOperation> all = set.queue().Pending();
+  std::size_t count = 0;
+  for (const PendingOperation& each : all) {
+    const OperationTimes& times = each.handle->times();
+    const bool is_essential = each.kind == OpKind::kJoin || times.awaited.is_set();
+    if (++count > kMaxReportedOperations && !is_essential) continue;
+    AddOperation({.name = each.call == 0 ? each.name : set.calls().Describe(each.name, each.call),
+                  .kind = ToString(each.kind),
+                  .since = each.since,
+                  .waiting_for = JsonRanges(each.missing, set.names()),
+                  .call = each.call},
+                 times, pending);
+  }
+  return count;
+}
+
+std::size_t ReportWriter::AddMessages(const ProcessSet& set, ByAge& pending) {
+  std::size_t count = 0;
+  set.p2p().ForEachPending([&](bool is_send, int peer, int tag, const OperationTimes& times) {
+    if (++count > kMaxReportedOperations && !times.awaited.is_set()) return;
+    const bool is_any = peer == Mailbox::kAnyRank;
+    RankSet peers = is_any ? RankSet::AllOf(set.size()) : RankSet::Of(peer);
+    peers.Remove(set.rank());
+    const std::string global = is_any ? "null" : std::to_string(set.names().Of(peer));
+    AddOperation({.name = fmt::format("{} {}, tag {}", is_send ? "send to" : "recv from",
+                                      is_any ? "any rank" : "rank " + global, tag),
+                  .kind = is_send ? "send" : "recv",
+                  .since = times.created,
+                  .waiting_for = JsonRanges(peers, set.names()),
+                  .peer = global,
+                  .tag = std::to_string(tag)},
+                 times, pending);
+  });
+  return count;
+}
+
+std::string ReportWriter::WaitsOf(const WaitTable& table, const RankMap& names,
+                                  Duration& total) const {
+  std::vector<std::string> items;
+  for (const WaitTable::Row& row : table.Rows()) {
+    total += row.total;
+    if (items.size() == kMaxReportedRanks && !is_complete_) continue;
+    items.push_back(fmt::format(R"({{"rank":{},"count":{},"seconds":{:.6f},"longest_s":{:.6f}}})",
+                                names.Of(row.rank), row.count, InSeconds(row.total),
+                                InSeconds(row.longest)));
+  }
+  return JsonList(items);
+}
+
+void ReportWriter::AddGroup(ProcessSet& set, bool is_group) {
+  GroupLabels labels = set.labels();
+  if (!is_group) labels.name = fmt::format("process set {}", set.id());
+  std::uint64_t members = 0;
+  for (int rank = 0; rank < set.size(); ++rank) {
+    members = HashCombine(members, static_cast<std::uint64_t>(set.names().Of(rank)));
+  }
+  // A call that is issued meanwhile is then pending, and does not seem to have completed.
+  const std::uint64_t issued = set.calls().last();
+  ByAge by_age;
+  const std::size_t pending_count = AddCollectives(set, by_age) + AddMessages(set, by_age);
+  std::vector<std::string> pending;
+  for (auto& [since, text] : by_age) pending.push_back(std::move(text));
+  const GroupAccount& account = set.account();
+  Duration waiting{};
+  const std::string collectives = WaitsOf(account.collectives(), set.names(), waiting);
+  const std::string messages = WaitsOf(account.messages(), set.names(), waiting);
+  groups_.push_back(fmt::format(
+      R"({{"key":{},"name":{},"desc":{},"process_set":{},"ranks":{},"calls_issued":{},)"
+      R"("has_failed":{},"pending_count":{},"pending":{},"calls":{},"waiting_s":{:.6f},)"
+      R"("transferring_s":{:.6f},"waited_for":{},"waited_for_messages":{}}})",
+      JsonString(fmt::format("{}/{:x}", labels.name, members)), JsonString(labels.name),
+      JsonString(labels.desc), is_group ? "null" : std::to_string(set.id()),
+      JsonRanges(RankSet::AllOf(set.size()), set.names()), issued, !set.status().ok(),
+      pending_count, JsonList(pending), account.calls(), InSeconds(waiting),
+      InSeconds(account.transferring()), collectives, messages));
+}
+
+void ReportWriter::AddLinks(const Engine& engine) {
+  if (engine.own_network() == nullptr) return;
+  const JobGroup& job = engine.own_network()->group();
+  const int own_host = job.layout.host_of(engine.topology().rank);
+  for (const LinkTotals& link : job.transport->Received()) {
+    if (job.layout.host_of(link.peer) == own_host) continue;
+    links_.push_back(
+        fmt::format(R"({{"rank":{},"host":{},"messages":{},"bytes":{},"seconds":{:.6f}}})",
+                    engine.global().names().Of(link.peer), JsonString(job.HostOf(link.peer)),
+                    link.messages, link.bytes, InSeconds(link.busy)));
+  }
+}
+
+}  // namespace
+
+void AddToReport(const Engine& engine, bool is_group) {
+  ReportedEngines& engines = ReportedEngines::Instance();
+  const std::lock_guard lock(engines.mutex);
+  if (engines.entries.empty()) engines.start = TimeTotals::Read();
+  engines.entries.push_back({&engine, is_group});
+}
+
+void RemoveFromReport(const Engine& engine) {
+  ReportedEngines& engines = ReportedEngines::Instance();
+  const std::lock_guard lock(engines.mutex);
+  std::erase_if(engines.entries, [&](const auto& entry) { return entry.engine == &engine; });
+}
+
+std::string ReportOfThisRank(bool is_complete) {
+  ReportedEngines& engines = ReportedEngines::Instance();
+  const std::lock_guard lock(engines.mutex);
+  const TimeTotals end = TimeTotals::Read();
+  const TimeTotals start = engines.entries.empty() ? end : engines.start;
+  ReportWriter writer(end.now, is_complete);
+  int rank = -1, size = 0;
+  for (const auto& [engine, is_group] : engines.entries) {
+    for (const auto& set : engine->Sets()) writer.AddGroup(*set, is_group);
+    writer.AddLinks(*engine);
+    if (engine->topology().size <= size) continue;
+    size = engine->topology().size;
+    rank = engine->global().names().Of(engine->topology().rank);
+  }
+  const Duration elapsed = end.now - start.now;
+  const Duration blocked = std::min(end.blocked - start.blocked, elapsed);
+  const Duration waiting = std::min(end.waiting - start.waiting + writer.present_wait(), blocked);
+  return fmt::format(
+      R"({{"rank":{},"size":{},"host":{},"pid":{},"elapsed_s":{:.6f},"waiting_s":{:.6f},)"
+      R"("transferring_s":{:.6f},"is_blocked":{},"total_wait_s":{:.6f},"total_transfer_s":{:.6f},)"
+      R"("groups":{},"links":{}}})",
+      rank, size, JsonString(LocalHostName()), getpid(), InSeconds(elapsed), InSeconds(waiting),
+      InSeconds(blocked - waiting), ProcessAccount::Instance().blocked.is_blocked(),
+      InSeconds(end.waiting - start.waiting), InSeconds(end.transferring - start.transferring),
+      JsonList(writer.groups()), JsonList(writer.links()));
+}
+
+}  // namespace hora

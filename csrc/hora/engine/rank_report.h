@@ -1,0 +1,21 @@
+// The report of this process: its groups, their pending operations, and where its time has gone.
+#pragma once
+
+#include <string>
+
+namespace hora {
+
+class Engine;
+
+// Includes the engine's sets in the report, until the engine is deleted. `is_group` means that the
+// engine serves a torch.distributed group. The figures start from zero with the first of the
+// present engines. A forked child starts without engines.
+void AddToReport(const Engine& engine, bool is_group);
+void RemoveFromReport(const Engine& engine);  // does nothing for an engine that was not added
+
+// Returns a JSON object; hora/diagnosis/report.py describes its keys. Any thread may call this
+// function. It takes no lock that a thread holds while it waits for other ranks. Unless
+// `is_complete` is set, a group lists only the ranks for which this rank has waited longest.
+std::string ReportOfThisRank(bool is_complete = false);
+
+}  // namespace hora

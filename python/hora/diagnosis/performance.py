@@ -1,0 +1,293 @@
+"""Finds the late ranks and the slow links of a job, from the reports of its ranks.
+
+A rank that arrives last is not always the cause of a delay: it may have waited for another rank,
+or for a slow link. It has then been blocked about as long as the ranks that waited for it. The cost
+of a late rank is therefore limited by how much *less* it was blocked than those ranks.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from statistics import fmean, median, median_high, median_low
+from typing import NamedTuple
+
+from hora.diagnosis.report import Report
+
+_MIN_SHARE = 0.1  # of the run
+_MIN_COST_S = 0.5
+_MIN_CALLS = 5
+_SLOWER_BY = 3.0  # the factor by which a slow link is slower than the others
+_MIN_MESSAGE_BYTES = 2048  # the time of smaller messages depends on the CPU, not on the link
+_DOMINANT = 0.7  # a rank that has this share of its host's cost is named instead
+_MAX_SUSPECTS = 8  # limits the time of the analysis in a large job
+_MESSAGES = ""  # in place of a group's key, for sends and receives
+
+
+@dataclass(frozen=True)
+class Conclusion:
+    """What delays a job. ``findings`` has a sentence per cause, the most costly first."""
+
+    slowest_rank: int | None = None
+    slow_hosts: tuple[str, ...] = ()  # a host with a slow link, or both ends of a slow link
+    findings: tuple[str, ...] = ()
+
+    @property
+    def text(self) -> str:
+        """The findings as lines, or a sentence that says that there is none."""
+        return "\n".join(self.findings) or "No rank or link delays the job."
+
+
+def shares(report: Report) -> tuple[float, float, float]:
+    """Returns the fractions of its time that a rank has spent computing, waiting, transferring."""
+    if report["elapsed_s"] <= 0:
+        return 1.0, 0.0, 0.0
+    waiting = report["waiting_s"] / report["elapsed_s"]
+    transferring = report["transferring_s"] / report["elapsed_s"]
+    return max(0.0, 1 - waiting - transferring), waiting, transferring
+
+
+def analyze(reports: Iterable[Report]) -> Conclusion:
+    """Returns what has cost the job more than 10 % of its time. Reports may be missing."""
+    job = _Job([report for report in reports if report["rank"] >= 0])
+    if len(job.hosts) < 2:
+        return Conclusion()
+    late = sorted(_late_ranks(job), reverse=True)
+    links = _slow_link(job)
+    findings = sorted(late + links, reverse=True)
+    return Conclusion(
+        slowest_rank=late[0].rank if late else None,
+        slow_hosts=links[0].hosts if links else (),
+        findings=tuple(finding.text for finding in findings),
+    )
+
+
+class _Finding(NamedTuple):
+    cost_s: float
+    text: str
+    rank: int = -1
+    hosts: tuple[str, ...] = ()
+
+
+@dataclass
+class _Waits:
+    """The waits of one rank for some others, in one group."""
+
+    count: int = 0
+    seconds: float = 0.0
+    longest_s: float = 0.0
+
+    def add(self, other: _Waits) -> None:
+        self.count += other.count
+        self.seconds += other.seconds
+        self.longest_s = max(self.longest_s, other.longest_s)
+
+
+@dataclass
+class _Traffic:
+    """The data that one rank has received from another."""
+
+    sender: str
+    receiver: str
+    bytes: int
+    seconds: float
+
+
+@dataclass
+class _Group:
+    members: set[int] = field(default_factory=set)  # those that have reported
+    calls: dict[int, int] = field(default_factory=dict)  # by member
+
+
+class _Job:
+    """The figures of all reports, indexed for the analysis."""
+
+    def __init__(self, reports: list[Report]) -> None:
+        self.hosts = {report["rank"]: report["host"] for report in reports}
+        self.elapsed_s = median([report["elapsed_s"] for report in reports] or [0.0])
+        self.transferring_s = median([report["transferring_s"] for report in reports] or [0.0])
+        self.blocked_s: dict[int, float] = {}
+        self.recurring_s: dict[int, float] = {}  # without the longest and the present wait
+        self.groups: dict[str, _Group] = defaultdict(_Group)
+        # By the rank that was late, and then by the group and the rank that waited.
+        self.waits: dict[int, dict[tuple[str, int], _Waits]] = defaultdict(
+            lambda: defaultdict(_Waits)
+        )
+        self.traffic: list[_Traffic] = []
+        for report in reports:
+            self._add(report)
+
+    def _add(self, report: Report) -> None:
+        rank, longest_s, present_s = report["rank"], 0.0, 0.0
+        for group in report["groups"]:
+            self.groups[group["key"]].members.add(rank)
+            self.groups[group["key"]].calls[rank] = group["calls"]
+            tables = (group["key"], group["waited_for"]), (_MESSAGES, group["waited_for_messages"])
+            for key, rows in tables:
+                for row in rows:
+                    waits = _Waits(row["count"], row["seconds"], row["longest_s"])
+                    self.waits[row["rank"]][key, rank].add(waits)
+                    longest_s = max(longest_s, waits.longest_s)
+            awaited = [each["age_s"] for each in group["pending"] if each["waiter"]]
+            present_s = max([present_s, *awaited])
+        self.blocked_s[rank] = report["waiting_s"] + report["transferring_s"]
+        self.recurring_s[rank] = max(0.0, self.blocked_s[rank] - longest_s - present_s)
+        self.traffic += [
+            _Traffic(link["host"], report["host"], link["bytes"], link["seconds"])
+            for link in report["links"]
+            if link["bytes"] >= _MIN_MESSAGE_BYTES * link["messages"] and link["seconds"] > 0
+        ]
+
+    def is_significant(self, cost_s: float) -> bool:
+        return cost_s >= _MIN_COST_S and cost_s > _MIN_SHARE * self.elapsed_s
+
+    def describe_cost(self, cost_s: float) -> str:
+        seconds = f"{cost_s:.0f}" if cost_s >= 10 else f"{cost_s:.1f}"
+        return f"{seconds} s ({100 * min(1.0, cost_s / self.elapsed_s):.0f} % of the run)"
+
+
+# --- Late ranks ----------------------------------------------------------------------------------
+
+
+class _Delay(NamedTuple):
+    cost_s: float
+    share_of_calls: float | None  # None if the delay is mostly in sends and receives
+
+
+def _late_ranks(job: _Job) -> Iterator[_Finding]:
+    """Yields the late ranks. The ranks of a slow host take turns, so they count together."""
+    by_host = defaultdict(list)
+    for rank, host in sorted(job.hosts.items()):
+        by_host[host].append(rank)
+    for host, ranks in by_host.items():
+        delays = {rank: _delay(job, [rank]) for rank in ranks}
+        slowest = max(ranks, key=lambda rank: (delays[rank].cost_s, -job.blocked_s[rank]))
+        together = _delay(job, ranks) if len(ranks) > 1 else delays[slowest]
+        if delays[slowest].cost_s < _DOMINANT * together.cost_s:
+            yield _late_finding(job, f"The {len(ranks)} ranks on {host}", "have", together, slowest)
+            continue
+        for rank, delay in delays.items():
+            if delay.cost_s > 0:
+                yield _late_finding(job, f"Rank {rank} on {host}", "has", delay, rank)
+
+
+def _late_finding(job: _Job, subject: str, has: str, delay: _Delay, rank: int) -> _Finding:
+    fault = "kept other ranks waiting in send and recv"
+    if delay.share_of_calls is not None:
+        fault = f"arrived last in {100 * delay.share_of_calls:.0f} % of the calls"
+    text = f"{subject} {fault} and {has} cost {job.describe_cost(delay.cost_s)}."
+    return _Finding(delay.cost_s, text, rank)
+
+
+def _delay(job: _Job, late: list[int]) -> _Delay:
+    """Returns the delay that the ranks cause together. Its cost is zero unless it is significant.
+
+    A single long wait, as at the start or for a checkpoint, does not make a delay significant.
+    """
+    waits: dict[str, dict[int, _Waits]] = defaultdict(lambda: defaultdict(_Waits))
+    for rank in late:
+        for (key, waiter), each in job.waits.get(rank, {}).items():
+            if waiter not in late:
+                waits[key][waiter].add(each)
+    recurring_s = _cost(job, late, waits, is_recurring=True)[0]
+    if not job.is_significant(recurring_s):
+        return _Delay(0.0, None)
+    cost_s, key = max(_cost(job, late, waits, False), _cost(job, late, waits, True))
+    if key == _MESSAGES:
+        return _Delay(cost_s, None)
+    calls = job.groups[key].calls
+    return _Delay(cost_s, median(w.count / max(calls[r], w.count) for r, w in waits[key].items()))
+
+
+def _cost(
+    job: _Job, late: list[int], waits: dict[str, dict[int, _Waits]], is_recurring: bool
+) -> tuple[float, str]:
+    """Returns the time that the job has lost to ``late``, and the group that has lost most."""
+    blocked_s = job.recurring_s if is_recurring else job.blocked_s
+    own_s = fmean(blocked_s[rank] for rank in late)
+    costs, limit_s = {_MESSAGES: 0.0}, 0.0
+    for key, by_waiter in waits.items():
+        lost = [
+            min(each.seconds - (each.longest_s if is_recurring else 0), blocked_s[waiter] - own_s)
+            for waiter, each in by_waiter.items()
+            if each.count >= _MIN_CALLS
+        ]
+        if max(lost, default=0.0) <= 0:
+            continue
+        limit_s = max(limit_s, *(blocked_s[waiter] - own_s for waiter in by_waiter))
+        # The medians keep a mostly idle rank, such as a coordinator, from blaming the others.
+        if key == _MESSAGES:
+            typical_s = median_high(s for rank, s in blocked_s.items() if rank not in late)
+            costs[key] = max(0.0, min(max(lost), typical_s - own_s))
+        else:
+            others = len(job.groups[key].members.difference(late))
+            costs[key] = max(0.0, median_low(lost + [0.0] * (others - len(lost))))
+    return min(sum(costs.values()), limit_s), max(costs, key=costs.__getitem__)
+
+
+# --- Slow links ----------------------------------------------------------------------------------
+
+
+class _Direction(NamedTuple):
+    """The traffic that a host sends, or that it receives."""
+
+    host: str
+    is_outgoing: bool
+
+
+def _slow_link(job: _Job) -> list[_Finding]:
+    """Returns the most costly host or link that is much slower than the others, if there is one."""
+    directions: dict[_Direction, list[_Traffic]] = defaultdict(list)
+    for each in job.traffic:
+        directions[_Direction(each.sender, True)].append(each)
+        directions[_Direction(each.receiver, False)].append(each)
+    # A slow host also lowers the rates of its peers, but it has the most time in transfers.
+    suspects = sorted(directions, key=lambda each: -sum(t.seconds for t in directions[each]))
+    findings = (_link_finding(job, suspect, directions) for suspect in suspects[:_MAX_SUSPECTS])
+    return [finding for finding in findings if finding][:1]
+
+
+def _rate(traffic: list[_Traffic], without: str | None = None) -> float | None:
+    """Returns a host's bytes per second, as if all of its transfers had run at the same time.
+
+    The time of the transfers with the host ``without`` does not count.
+    """
+    times_s = [each.seconds for each in traffic if without not in (each.sender, each.receiver)]
+    return sum(each.bytes for each in traffic) / max(times_s) if times_s else None
+
+
+def _link_finding(
+    job: _Job, suspect: _Direction, directions: dict[_Direction, list[_Traffic]]
+) -> _Finding | None:
+    (host, is_outgoing), traffic = suspect, directions[suspect]
+    rates = [_rate(t, host) for each, t in directions.items() if each.is_outgoing == is_outgoing]
+    if len({each.host for each in directions}) == 2:  # only the two directions can be compared
+        rates = [_rate(directions.get(_Direction(host, not is_outgoing), []))]
+    rate, usual = _rate(traffic) or 0.0, median([each for each in rates if each] or [0.0])
+    if rate * _SLOWER_BY >= usual:
+        return None
+    by_peer: dict[str, float] = defaultdict(float)
+    for each in traffic:
+        by_peer[each.receiver if is_outgoing else each.sender] += each.seconds
+    # A transfer that overlaps with computation costs nothing.
+    lost_s = sum(by_peer.values()) * (1 - rate / usual)
+    cost_s = min(lost_s, job.transferring_s)
+    if not job.is_significant(cost_s):
+        return None
+    peer = max(by_peer, key=by_peer.__getitem__)
+    hosts: tuple[str, ...] = (host,)
+    subject = f"The link of {host} {'sends' if is_outgoing else 'receives'}"
+    if by_peer[peer] > 0.9 * sum(by_peer.values()):
+        hosts = (host, peer) if is_outgoing else (peer, host)
+        subject = f"The link from {hosts[0]} to {hosts[1]} carries"
+    text = (
+        f"{subject} {_describe_rate(rate)}, while other links reach {_describe_rate(usual)}, "
+        f"and has cost {job.describe_cost(cost_s)}."
+    )
+    return _Finding(cost_s, text, hosts=hosts)
+
+
+def _describe_rate(bytes_per_s: float) -> str:
+    mbit = bytes_per_s * 8e-6
+    return f"{mbit / 1000:.1f} Gbit/s" if mbit >= 1000 else f"{mbit:.3g} Mbit/s"

@@ -1,0 +1,102 @@
+"""The report of one rank: its groups, their pending operations, and where its time has gone.
+
+All ranks are global ranks. A blocked thread is *waiting* until the last rank has arrived, and
+*transferring* afterwards. The remaining time counts as *computing*.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Literal, TypedDict
+
+from hora import _core
+
+Ranges = list[list[int]]  # half-open ranges of ranks: [[0, 2], [5, 6]] means 0, 1 and 5
+
+
+class Pending(TypedDict):
+    """An operation that has not completed."""
+
+    name: str  # a tensor's name, "all_reduce #17" or "recv from rank 3, tag 0"
+    kind: str  # "allreduce", "join", "send", "recv", ...
+    call: int  # the number of a torch.distributed collective, otherwise 0
+    age_s: float
+    # "main" while the main thread waits for it, otherwise "other" once any thread has waited.
+    waiter: Literal["main", "other"] | None
+    has_started: bool  # all ranks have arrived
+    waiting_for: Ranges  # for a collective, known only after a stall warning
+    peer: int | None  # of a send or recv; None for any rank
+    tag: int | None
+
+
+class Waits(TypedDict):
+    """The operations for which one rank arrived last, and this rank's waits in them."""
+
+    rank: int
+    count: int
+    seconds: float
+    longest_s: float
+
+
+class Group(TypedDict):
+    """A process set or a ``torch.distributed`` group."""
+
+    key: str  # equal on all members
+    name: str  # group_name, or "process set 0"
+    desc: str  # group_desc
+    process_set: int | None
+    ranks: Ranges
+    calls_issued: int  # the torch.distributed collectives that this rank has called
+    has_failed: bool
+    pending_count: int
+    pending: list[Pending]  # the oldest ones, a join, and those that a thread waits for
+    calls: int  # the collectives for which all ranks have arrived
+    waiting_s: float
+    transferring_s: float
+    waited_for: list[Waits]  # collectives, the longest total first
+    waited_for_messages: list[Waits]  # sends and receives
+
+
+class Link(TypedDict):
+    """The data that this rank has received from a rank on another host."""
+
+    rank: int
+    host: str
+    messages: int
+    bytes: int
+    seconds: float  # during which at least one message was on its way
+
+
+class Report(TypedDict):
+    """The report of one rank. The times start when the first of its present groups formed."""
+
+    rank: int  # -1 if the process has no group
+    size: int
+    host: str
+    pid: int
+    elapsed_s: float
+    # These two divide the time in which any thread was blocked, including the present wait.
+    waiting_s: float
+    transferring_s: float
+    is_blocked: bool
+    # These two never decrease. They sum the finished waits of all threads.
+    total_wait_s: float
+    total_transfer_s: float
+    groups: list[Group]
+    links: list[Link]
+
+
+def own_report(*, is_complete: bool = False) -> Report:
+    """Returns this rank's report. By default, each list of ``Waits`` has at most 16 ranks."""
+    report: Report = json.loads(_core.rank_report(is_complete))
+    return report
+
+
+def expand(ranges: Ranges) -> list[int]:
+    """Returns the ranks in ``ranges``."""
+    return [rank for begin, end in ranges for rank in range(begin, end)]
+
+
+def ranks_of(group: Group) -> list[int]:
+    """Returns the group's members, in group order."""
+    return expand(group["ranks"])
