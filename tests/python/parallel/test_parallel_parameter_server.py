@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -234,6 +235,23 @@ def test_different_staleness_is_a_mismatch(hvd):
 
 
 @pytest.mark.any_size
+@pytest.mark.any_size
+@pytest.mark.filterwarnings("error:ParameterServer")
+@pytest.mark.parametrize("change", ["patch", "hook"])
+def test_patches_and_hooks_that_servers_skip_cause_a_warning(hvd, change):
+    def make(parameters):
+        optimizer = sgd(parameters)
+        if change == "patch":
+            optimizer.step = partial(optimizer.step)
+        else:
+            optimizer.register_step_post_hook(lambda *_: None)
+        return optimizer
+
+    with pytest.warns(RuntimeWarning, match='SGD is patched or has hooks.*push="delta"'):
+        Training(hvd, make, hvd.ParameterServer()).run(1)
+    Training(hvd, make, hvd.ParameterServer(push="delta")).run(1)
+
+
 def test_invalid_arguments_are_rejected(hvd, monkeypatch):
     weight = nn.Parameter(torch.zeros(2))
     for options in ({"servers": 0}, {"staleness": -1}, {"push": "all"}):

@@ -24,6 +24,7 @@ from hora.torch.algorithms.server_update_rules import ADD_RULE, check_server_set
 from hora.torch.algorithms.tensor_values import is_finite
 from hora.torch.operations.barriers import before_join_hooks
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
+from hora.torch.optimizer.partial_step import has_original_step, has_step_hooks
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
 from hora.torch.optimizer.strategy import Strategy, reject_synchronize
@@ -149,6 +150,14 @@ class ParameterServer(Strategy):
 
     def _gradients(self) -> list[ParameterDelta]:
         rules = rules_of(self.optimizer)
+        if has_step_hooks(self.optimizer) or not has_original_step(self.optimizer):
+            warnings.warn(
+                f"ParameterServer: the step of {type(self.optimizer).__name__} is patched or has "
+                "hooks, but the servers run only its original update rule. To run the step on the "
+                'ranks, use ParameterServer(push="delta")',
+                RuntimeWarning,
+                stacklevel=5,
+            )
         return [
             ParameterDelta(p, None if p.grad is None else as_float32(p.grad), rules[p])
             for _, p in self.reducer.named_parameters()

@@ -107,7 +107,7 @@ class DistributedOptimizer(WrappedOptimizer):
         independent_parameters: Declares that the optimizer's step updates each parameter in
             ``param_groups`` independently of all others. Without it, ``ShardedUpdate`` and
             ``step_in_backward`` split only the unmodified steps of verified ``torch.optim``
-            classes, and otherwise fall back to ``AllReduce()``. Must be equal on all ranks.
+            classes, and run any other step on all parameters. Must be equal on all ranks.
 
     Raises:
         UsageError: An argument is invalid, or the options cannot be combined.

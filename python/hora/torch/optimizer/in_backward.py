@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -12,11 +12,14 @@ from torch.nn.parameter import is_lazy
 from hora.errors import HoraError, UsageError
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer.partial_step import SplitCheck, eager, global_state, restricted_to
 from hora.torch.optimizer.reducer.parameter_state import GradientGroup
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy
 
 _BUCKET_BYTES = 4 << 20  # amortizes the cost of an operation, yet is small relative to a model
+
+_Saved = dict[Any, tuple[Any, torch.Tensor | None]]  # each value, and a copy if it is a tensor
 
 
 class InBackward(Strategy):
@@ -30,9 +33,11 @@ class InBackward(Strategy):
     All ranks submit the buckets in the same order and wait for a bucket only after submitting the
     next one, so waiting in a hook cannot deadlock.
 
-    The optimizer must update each parameter independently. Clipping by norm, ``GradScaler``,
-    closures and ``synchronize()`` need all gradients at once and do not work. If a backward pass
-    fails midway, some parameters have already been updated.
+    If the optimizer's step cannot be split safely, the reduced gradients are kept, and ``step()``
+    updates all parameters at once. The collectives are the same, so the ranks need not agree.
+
+    Clipping by norm, ``GradScaler``, closures and ``synchronize()`` need all gradients at once and
+    do not work. If a backward pass fails midway, some parameters have already been updated.
     """
 
     frees_gradients = "step_in_backward=True"
@@ -53,9 +58,13 @@ class InBackward(Strategy):
         if isinstance(optimizer, torch.optim.LBFGS):
             raise UsageError("step_in_backward=True does not work with LBFGS, which needs closures")
         super().attach(optimizer, reducer, settings)
+        fallback = "step_in_backward=True keeps all gradients until step()"
+        self._check = SplitCheck(optimizer, settings, fallback)
+        self._is_safe_class = self._check.accepts_class()
+        self._kept: dict[torch.Tensor, torch.Tensor] = {}  # reduced gradients for step()
         self._buckets: list[GradientGroup] = []
         self._bucket_of: dict[str, int] = {}  # keyed by parameter name
-        self._options_before: list[dict[str, Any]] | None = None
+        self._counters: _StepCounters | None = None
         self._complete: set[int] = set()  # buckets that have all their gradients
         self._next = 0  # the first bucket that has not been submitted
         self._in_flight: deque[GradientGroup] = deque()
@@ -77,8 +86,9 @@ class InBackward(Strategy):
             while self._next < len(self._buckets) and self._is_ready(self._next):
                 self._submit_next()
 
+    @eager
     def before_step(self) -> bool:
-        """Updates the parameters that the backward pass has not updated."""
+        """Finishes the remaining buckets. Returns whether gradients were kept for one step."""
         if self.reducer.is_reduced:  # a gradient was rejected, which ended the step
             return False
         try:
@@ -86,14 +96,24 @@ class InBackward(Strategy):
                 self._submit_next()
             while self._in_flight:
                 self._finish_bucket(self._in_flight.popleft())
+            for parameter, gradient in self._kept.items():
+                parameter.grad = gradient
+            return bool(self._kept)
         finally:
             self.discard_step()
-        return False
+
+    def run_step(self, step: Callable[[Any], Any], closure: Callable[[], Any] | None) -> Any:
+        """Updates the parameters whose gradients were kept, and frees the gradients."""
+        try:
+            return step(closure)
+        finally:
+            for parameter in self.reducer.parameters:
+                parameter.grad = None
 
     def discard_step(self) -> None:
         """Restarts at the first bucket."""
         self._reset()
-        self._options_before = None
+        self._counters = None
 
     def _add_buckets(self, buckets: Sequence[Sequence[int]]) -> None:
         for bucket in self.reducer.group(buckets):
@@ -119,12 +139,15 @@ class InBackward(Strategy):
 
     def _finish_bucket(self, bucket: GradientGroup) -> None:
         parameters = [p for p in self.reducer.end_group(bucket) if p.grad is not None]
-        if parameters:
+        if not (self._is_safe_class and self._check.accepts_step() and self._check.accepts_hooks()):
+            self._kept |= {p: p.grad for p in parameters if p.grad is not None}
+        elif parameters:
             self._step_on(parameters)
         for parameter in parameters:
             parameter.grad = None
 
     def _reset(self) -> None:
+        self._kept.clear()
         self._complete.clear()
         self._in_flight.clear()
         self._next = 0
@@ -133,25 +156,55 @@ class InBackward(Strategy):
         """Runs the wrapped optimizer's step on these parameters only."""
         optimizer = self.optimizer
         groups = optimizer.param_groups
-        if self._options_before is None:
-            self._options_before = [_options(group) for group in groups]
-        selected = {id(parameter) for parameter in parameters}
-        all_parameters = [group["params"] for group in groups]
-        try:
-            for group, options in zip(groups, self._options_before, strict=True):
-                # Some optimizers count steps in the group; every bucket must see the same count.
-                group.update(options)
-                group["params"] = [p for p in group["params"] if id(p) in selected]
+        self._counters = self._counters or _StepCounters(optimizer)
+        with restricted_to(optimizer, [(parameter, parameter) for parameter in parameters]):
+            self._counters.restore()
             optimizer.param_groups = [group for group in groups if group["params"]]
-            optimizer.step()
-        finally:
-            optimizer.param_groups = groups
-            for group, params in zip(groups, all_parameters, strict=True):
-                group["params"] = params
+            try:
+                optimizer.step()
+            finally:
+                optimizer.param_groups = groups
+
+
+class _StepCounters:
+    """A copy of the values that an optimizer may advance in each call of its step.
+
+    These are the options of its groups, its global state and its numeric attributes. Every bucket
+    of a step must start from the same values.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self._optimizer = optimizer
+        self._options = [_saved(_options(group)) for group in optimizer.param_groups]
+        self._state = _saved(global_state(optimizer))
+        self._numbers = {k: v for k, v in vars(optimizer).items() if type(v) in (int, float)}
+
+    def restore(self) -> None:
+        """Restores the values, except in empty groups, which the next step does not advance."""
+        optimizer = self._optimizer
+        for group, saved in zip(optimizer.param_groups, self._options, strict=True):
+            if group["params"]:
+                _restore(group, _options(group), saved)
+        _restore(optimizer.state, global_state(optimizer), self._state)
+        vars(optimizer).update(self._numbers)
 
 
 def _options(group: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in group.items() if name != "params"}
+    return {name: value for name, value in group.items() if name not in ("params", "param_names")}
+
+
+def _saved(table: dict[Any, Any]) -> _Saved:
+    return {key: (v, v.clone() if torch.is_tensor(v) else None) for key, v in table.items()}
+
+
+def _restore(table: dict[Any, Any], keys: Iterable[Any], saved: _Saved) -> None:
+    """Replaces the entries under ``keys`` with the saved ones. Tensors keep their identity."""
+    for key in keys:
+        del table[key]
+    for key, (value, contents) in saved.items():
+        table[key] = value
+        if contents is not None:
+            value.detach().copy_(contents)
 
 
 def _buckets(parameters: Sequence[torch.Tensor]) -> list[list[int]]:

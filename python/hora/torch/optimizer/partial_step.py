@@ -52,7 +52,11 @@ def is_compiling() -> bool:
 
 def eager(function: _Function) -> _Function:
     """Excludes ``function`` and its callees from ``torch.compile``."""
-    return torch._disable_dynamo(function)
+    if torch.__version__ < "2.11":
+        return torch._disable_dynamo(function)
+    from hora.torch_patches.dynamo import never_compile
+
+    return never_compile(function)  # adds no wrapper, and thus no frame or time to a call
 
 
 class SplitCheck:

@@ -42,9 +42,9 @@ class Strategy:
                 self.steps = state["steps"]
 
     In each step, the optimizer calls ``grad_ready`` during the backward pass. Its ``step()`` then
-    calls ``before_step``, the wrapped optimizer's step, and ``after_step``. These hooks run only on
-    ranks of the process set, and must name their collectives or start them in the same order. The
-    optimizer attaches a shallow copy of the strategy. A pickle holds the original and its state.
+    calls ``before_step``, ``run_step`` and ``after_step``. These hooks run only on the ranks of the
+    process set, and must name their collectives or start them in the same order. The optimizer
+    attaches a shallow copy of the strategy. A pickle holds the original and its state.
 
     Attributes:
         reduces_gradients: If True, the optimizer reduces ``.grad`` over the ranks before the step

@@ -43,6 +43,11 @@ class WrappedOptimizer(torch.optim.Optimizer):
             raise UsageError("the optimizer is already distributed; wrap it only once")
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise UsageError(f"expected a torch optimizer, not {type(optimizer).__name__}")
+        if not hasattr(optimizer, "param_groups"):
+            raise UsageError(
+                f"{type(optimizer).__name__} has no param_groups, so its gradients are unknown. "
+                "If it wraps another optimizer, pass that one to DistributedOptimizer instead"
+            )
         self._inner = optimizer
 
     @property  # type: ignore[misc]

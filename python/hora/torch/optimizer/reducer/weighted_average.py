@@ -116,9 +116,12 @@ def mean_weight(prefix: str, weight: float, op_options: Options) -> float:
 
 
 def averaged_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> Any:
-    """Returns the detached mean of the ranks' losses as a tensor, number or None, like ``loss``."""
-    if loss is None:
-        return None
+    """Returns the detached mean of the ranks' losses as a tensor or number, like ``loss``.
+
+    Any other value, such as None or a tuple of outputs, is returned unchanged.
+    """
+    if not hasattr(loss, "__float__"):
+        return loss
     if not isinstance(loss, torch.Tensor):
         number = torch.tensor(float(loss), dtype=torch.float64, device="cpu")
         return float(averaged_loss(number, weight, process_set))
