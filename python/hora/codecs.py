@@ -36,6 +36,12 @@ class Codec:
     _id: ClassVar[int] = 0
 
     def __post_init__(self) -> None:
+        for name in ("feedback", "inside_hosts"):
+            if (value := getattr(self, name)) not in (False, True, None):
+                raise UsageError(
+                    f"{type(self).__name__}({name}={value!r}): must be True or False. Pass the "
+                    "options of a codec by keyword, as in TopK(share=0.1)"
+                )
         for name in ("warmup", "min_numel"):
             value = getattr(self, name)
             if not isinstance(value, int) or value < 0:

@@ -92,6 +92,10 @@ def test_unsupported_compression_is_rejected(hvd):
     for wrong in (lambda: hvd.TopK(share=0.9), lambda: hvd.Int4(warmup=-1)):
         with pytest.raises(hvd.UsageError, match=r"0\.9|-1"):
             wrong()
+    with pytest.raises(hvd.UsageError, match=r"TopK\(feedback=0\.1\).* TopK\(share=0\.1\)"):
+        hvd.TopK(0.1)
+    with pytest.raises(hvd.UsageError, match=r"inside_hosts='no'.*must be True or False"):
+        hvd.Int8(inside_hosts="no")
 
 
 def model_and_data(rank):
