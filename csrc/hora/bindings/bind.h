@@ -15,6 +15,7 @@ void BindEngine(pybind11::module_& module);
 void BindProcessSets(pybind11::module_& module);
 void BindNetwork(pybind11::module_& module);
 void BindDiagnostics(pybind11::module_& module);
+void BindHostMemory(pybind11::module_& module);
 void BindMemory(pybind11::module_& module);
 void BindP2p(pybind11::module_& module);
 void BindOperations(pybind11::module_& module);

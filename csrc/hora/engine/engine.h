@@ -101,6 +101,9 @@ class Engine {
   Result<std::shared_ptr<SymmetricMemory>> AllocateSymmetric(int id, std::size_t bytes,
                                                              std::string_view description);
 
+  // Returns the directory in which the job's ranks on this host find shared regions.
+  Result<std::shared_ptr<RegionDirectory>> host_regions() const { return job_->board->regions(); }
+
   // Overrides config.stall_abort, which limits how long this rank waits for other ranks.
   void SetTimeout(Duration limit) { config_.stall_abort.Set(limit); }
 

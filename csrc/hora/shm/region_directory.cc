@@ -75,6 +75,10 @@ SharedRegion::~SharedRegion() {
   if (getpid() == owner_) directory_->Release(number_);
 }
 
+int SharedRegion::fd() const { return directory_->fd_; }
+
+std::size_t SharedRegion::offset() const { return directory_->table().entries[number_].offset; }
+
 RegionDirectory::RegionDirectory(int fd, std::size_t first_offset, Segment table)
     : fd_(fd), first_offset_(first_offset), table_(std::move(table)) {}
 
@@ -134,7 +138,7 @@ Result<int> RegionDirectory::FindOrInsert(std::uint64_t key, std::size_t bytes, 
     if (created == 0) {
       const std::uint64_t number = shared.used_entries.fetch_add(1) + 1;
       const std::uint64_t offset = first_offset_ + shared.used_bytes.fetch_add(WholePages(bytes));
-      if (number > kMaxRegions || offset > kEndOffset - bytes) {
+      if (number > kMaxRegions || offset > kResumeOffset - bytes) {
         return Fail(Error(StatusCode::kResource,
                           "shared memory: this job has used up its address space with {} groups "
                           "and process sets. Reuse groups instead of creating them repeatedly",
@@ -143,7 +147,7 @@ Result<int> RegionDirectory::FindOrInsert(std::uint64_t key, std::size_t bytes, 
       created = static_cast<std::int32_t>(number);
       Entry& entry = shared.entries[created];
       entry.key = key;
-      entry.offset = offset;
+      entry.offset = offset > kEndOffset - bytes ? kResumeOffset + offset : offset;
       entry.bytes = bytes;
       entry.members = members;
     }

@@ -24,6 +24,9 @@ class SharedRegion {
   SharedRegion& operator=(const SharedRegion&) = delete;
 
   std::span<std::byte> bytes() const { return segment_.bytes(); }  // page-aligned
+  // The memfd and the region's offset in it, for further mappings. Valid until the release.
+  int fd() const;
+  std::size_t offset() const;
 
  private:
   friend class RegionDirectory;
@@ -42,8 +45,9 @@ class SharedRegion {
 class RegionDirectory : public std::enable_shared_from_this<RegionDirectory> {
  public:
   static constexpr int kMaxRegions = 1'000'000;  // over the life of the memfd
-  // All regions end before this offset. Symmetric memory uses the offsets after it.
+  // Symmetric memory uses the offsets from kEndOffset to kResumeOffset. No region lies there.
   static constexpr std::size_t kEndOffset = std::size_t{1} << 42;
+  static constexpr std::size_t kResumeOffset = std::size_t{1} << 62;
 
   // Maps the directory at the page-aligned `offset` of `fd`. The caller keeps ownership of `fd`.
   static Result<std::shared_ptr<RegionDirectory>> Attach(int fd, std::size_t offset);

@@ -21,6 +21,7 @@ namespace {
 constexpr std::size_t kOffsetsPerSet = std::size_t{1} << 42;
 constexpr int kMaxSet = (1 << 20) - 2;
 static_assert(kOffsetsPerSet >= RegionDirectory::kEndOffset);
+static_assert((kMaxSet + 2) * kOffsetsPerSet <= RegionDirectory::kResumeOffset);
 
 std::size_t PageBytes() {
   static const auto page = static_cast<std::size_t>(sysconf(_SC_PAGESIZE));
