@@ -117,6 +117,33 @@ class SymmetricMemory:
         """Exports the slice as a 1-D uint8 tensor."""
     def __dlpack_device__(self) -> tuple[int, int]: ...
 
+class HostMemory:
+    """A buffer that ``members`` ranks of this host open with the same new ``key``."""
+
+    def __init__(self, key: int, nbytes: int, members: int) -> None: ...
+    def __buffer__(self, flags: int, /) -> memoryview: ...
+    def reserve(self, part: int, parts: int) -> None:
+        """Allocates the pages of one of ``parts`` equal parts, or raises ``ResourceError``."""
+
+class HostMapping:
+    """A buffer with a fixed address that maps a page-aligned range of a ``HostMemory``.
+
+    Without ``is_shared`` the mapping is copy-on-write.
+    """
+
+    address: int
+    def __init__(self, memory: HostMemory, offset: int, nbytes: int, is_shared: bool) -> None: ...
+    def __buffer__(self, flags: int, /) -> memoryview: ...
+    def remap(self, memory: HostMemory, offset: int, is_shared: bool) -> None:
+        """Replaces the mapped memory, and discards all private pages."""
+    def detach(self) -> None:
+        """Replaces the mapped memory by a private copy."""
+    def is_modified(self) -> bool:
+        """Returns whether a page is private, or the kernel does not tell."""
+
+def supports_copy_on_write() -> bool:
+    """Returns whether the kernel provides what a copy-on-write ``HostMapping`` needs."""
+
 class Topology:
     rank: int
     size: int
@@ -357,8 +384,8 @@ def copy_nontemporal(to: Any, source: Any) -> bool:
 def memory_fence() -> None:
     """Orders this thread's earlier loads and stores before its later ones, for all processes."""
 
-def accumulate(total: Any, addends: Sequence[Any], scale: float) -> bool:
-    """Sets ``total`` to ``(total + addends[0] + ...) * scale`` in one pass.
+def sum_in_place(tensors: Sequence[Any], scale: float) -> bool:
+    """Sets each of the tensors to their sum times ``scale``, in one pass.
 
     Returns False and does nothing unless all are dense CPU tensors of one shape and dtype.
     """
@@ -608,6 +635,7 @@ class GradientCollector:
     early: bool
     reduced: bool  # set by the caller; cleared by the next gradient
     accumulates_only: bool  # backward passes are not counted
+    on_gradient: Callable[[int], None] | None  # called after every pass; may replace the gradient
     has_pending: bool  # a gradient has arrived since the last reset
     passes: int  # backward passes per optimizer step
     def __init__(

@@ -30,21 +30,21 @@ bool CopyTensor(py::handle to, py::handle from) {
   return true;
 }
 
-bool Accumulate(py::handle total, const py::sequence& addends, double scale) {
-  TensorView target;
-  if (!ReadTensor(total, target) || target.device.type != DeviceType::kCpu) return false;
-  std::vector<const std::byte*> sources = {target.data};
-  for (const py::handle addend : addends) {
+bool SumInPlace(const py::sequence& tensors, double scale) {
+  TensorView first;
+  if (!ReadTensor(tensors[0], first) || first.device.type != DeviceType::kCpu) return false;
+  std::vector<std::byte*> buffers;
+  for (const py::handle tensor : tensors) {
     TensorView view;
-    if (!ReadTensor(addend, view) || view.device != target.device || view.dtype != target.dtype ||
-        view.shape != target.shape) {
+    if (!ReadTensor(tensor, view) || view.device != first.device || view.dtype != first.dtype ||
+        view.shape != first.shape) {
       return false;
     }
-    sources.push_back(view.data);
+    buffers.push_back(view.data);
   }
   const GilRelease release;
-  Reduce({.dtype = target.dtype, .postscale = scale}, sources, {&target.data, 1},
-         static_cast<std::size_t>(target.shape.num_elements()));
+  Reduce({.dtype = first.dtype, .postscale = scale}, {buffers.data(), buffers.size()}, buffers,
+         static_cast<std::size_t>(first.shape.num_elements()));
   return true;
 }
 
@@ -61,7 +61,7 @@ std::uint32_t ChecksumOf(const py::iterable& tensors) {
 void BindMemory(py::module_& module) {
   module.def("copy_nontemporal", &CopyTensor, py::arg("to"), py::arg("source"));
   module.def("memory_fence", [] { std::atomic_thread_fence(std::memory_order_seq_cst); });
-  module.def("accumulate", &Accumulate, py::arg("total"), py::arg("addends"), py::arg("scale"));
+  module.def("sum_in_place", &SumInPlace, py::arg("tensors"), py::arg("scale"));
   module.def("checksum", &ChecksumOf, py::arg("tensors"));
 }
 

@@ -6,16 +6,18 @@ test_parallel_conformance.py covers what ShardedUpdate has in common with the ot
 from __future__ import annotations
 
 import copy
-import errno
-import os
+import gc
+import multiprocessing
 import pickle
 import re
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
 import hora.torch as hvd
 import pytest
 import torch
+from hora import _core
 from hora.errors import DivergenceWarning
 from rank_values import same_bits
 from torch import nn, optim
@@ -70,6 +72,8 @@ OPTIMIZERS = {
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch):
     monkeypatch.setattr("hora.torch.algorithms.shard_layout._CHUNK", 192)
+    # The matrices of a Network are mapped, and its vectors are copied.
+    monkeypatch.setattr("hora.torch.algorithms.shared_tensor._MIN_MAPPED_BYTES", 256)
 
 
 class Network(nn.Module):
@@ -113,12 +117,18 @@ class Training:
         self.steps += 1
         return loss
 
-    def run(self, steps, passes=1):
+    def run(self, steps, passes=1, *, before_step=None, set_to_none=True):
         for _ in range(steps):
-            self.optimizer.zero_grad()
+            self.optimizer.zero_grad(set_to_none)
             for _ in range(passes):
                 self.backward()
-            self.optimizer.step()
+            with ExitStack() as stack:
+                if before_step and self.optimizer is not self.inner:
+                    self.optimizer.synchronize()
+                    stack.enter_context(self.optimizer.skip_synchronize())
+                if before_step:
+                    before_step(self)
+                self.optimizer.step()
             self.scheduler.step()
         return self
 
@@ -127,6 +137,10 @@ class Training:
         self.optimizer.load_state_dict(other.optimizer.state_dict())
         self.steps = other.steps
         return self
+
+
+def clip(training):
+    assert nn.utils.clip_grad_norm_(training.model.parameters(), 0.1) > 0.1
 
 
 def pair(*args, **options):
@@ -209,7 +223,7 @@ def test_each_element_is_updated_by_one_rank_of_each_host(name, monkeypatch):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64])
 def test_number_of_threads_does_not_change_the_result(dtype, monkeypatch):
-    monkeypatch.setattr("hora.torch.algorithms.shard_layout._NONTEMPORAL_MIN_BYTES", 0)
+    monkeypatch.setattr("hora.torch.algorithms.shared_gradients._NONTEMPORAL_MIN_BYTES", 0)
 
     def train(threads):
         monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
@@ -227,37 +241,15 @@ def test_number_of_threads_does_not_change_the_result(dtype, monkeypatch):
     assert same_bits(train(threads=1), train(threads=2))
 
 
-def proportional_bytes(tensor):
-    """Returns this process's share of the physical memory of the mapping that holds a tensor."""
-    text = Path("/proc/self/smaps").read_text()
-    for start, end, kib in re.findall(r"^(\w+)-(\w+) .*?^Pss: +(\d+)", text, re.M | re.S):
-        if int(start, 16) <= tensor.data_ptr() < int(end, 16):
-            return 1024 * int(kib)
-    raise AssertionError("the tensor is not mapped")
-
-
 @pytest.mark.ranks(2)
-def test_state_takes_one_share_of_memory_per_rank(monkeypatch):
-    monkeypatch.undo()
-    weight = nn.Parameter(torch.zeros(1 << 22))
-    optimizer = hvd.DistributedOptimizer(ADAMW([weight]), algorithm=hvd.ShardedUpdate())
-    for _ in range(2):
-        weight.grad = torch.ones_like(weight)
-        optimizer.step()
-    hvd.barrier()
-    share = proportional_bytes(optimizer.state[weight]["exp_avg"])
-    assert share <= 1.05 * 2 * weight.nbytes / hvd.local_size()
-    assert optimizer.state_dict()["state"][0]["exp_avg"].min() == pytest.approx(0.19)
-
-
-@pytest.mark.ranks(2)
-def test_one_host_sends_no_gradients_and_several_send_them_once():
+@pytest.mark.parametrize("clips", [False, True])
+def test_one_host_sends_no_gradients_and_several_send_them_once(clips):
     training = Training().run(2)
     before = hvd.metrics()["submitted_bytes"]
-    training.run(1)
+    training.run(1, before_step=clip if clips else None)
     sent = hvd.metrics()["submitted_bytes"] - before
     gradients = sum(parameter.nbytes for parameter in training.model.parameters())
-    assert 0 < sent - (gradients if hvd.cross_size() > 1 else 0) < 100
+    assert 0 < sent - (gradients if hvd.cross_size() > 1 else 0) < 200
 
 
 def test_accumulation_matches_one_process():
@@ -397,6 +389,219 @@ def test_remaining_ranks_take_over_the_shares_of_ranks_that_join():
     assert_matches(training.run(2), reference.run(2))
 
 
+# --- shared memory ---
+
+
+@pytest.fixture(params=["mapped", "copied"])
+def any_kernel(request, monkeypatch):
+    """Also runs a test as if the kernel of rank 0 had no copy-on-write mappings."""
+    if request.param == "copied" and hvd.rank() == 0:
+        monkeypatch.setattr(_core, "supports_copy_on_write", lambda: False)
+
+
+def gradients_of(training):
+    return [parameter.grad for parameter in training.model.parameters()]
+
+
+def tensors_of(training):
+    """Returns aliases of the parameters and of the state."""
+    parameters = list(training.model.parameters())
+    states = [each for p in parameters for each in training.optimizer.state[p].values()]
+    return [each.detach() for each in parameters + states]
+
+
+assert_close = partial(torch.testing.assert_close, rtol=1e-4, atol=1e-6)
+
+CHANGES = {
+    "in place": lambda tensor: tensor.detach().mul_(0.9),
+    "through data": lambda tensor: tensor.data.mul_(0.9),
+    "through NumPy": lambda tensor: tensor.detach().numpy().__imul__(0.9),
+    "last row": lambda tensor: tensor.data[-1].zero_(),
+    "new data": lambda tensor: setattr(tensor, "data", tensor.data * 0.9),
+}
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.usefixtures("any_kernel")
+@pytest.mark.parametrize("name", ["AdamW", "CountingLars"])
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+def test_change_on_every_rank_is_applied_once(change, name):
+    trainings = pair(OPTIMIZERS[name])
+    for training in trainings:
+        training.run(2)
+        for steps in (2, 1, 1, 1, 2):  # a tensor that changes in every step stays private
+            for parameter in training.model.parameters():
+                state = training.optimizer.state[parameter]
+                for tensor in (parameter, state.get("exp_avg", state.get("sum"))):
+                    if tensor.dim():
+                        change(tensor)
+            training.run(steps)
+    assert_matches(*trainings)
+
+
+@pytest.mark.ranks(2)
+def test_change_on_one_rank_is_not_visible_to_others():
+    training, reference = (each.run(2) for each in pair())
+    if hvd.rank() == 0:
+        for tensor in tensors_of(training) + gradients_of(training):
+            tensor.zero_()
+    hvd.barrier()
+    if hvd.rank() != 0:
+        assert_close(tensors_of(training), tensors_of(reference))
+        assert_close(gradients_of(training), gradients_of(reference))
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.usefixtures("any_kernel")
+def test_aliases_follow_and_replaced_tensors_keep_their_values():
+    results = []
+    for training in pair():
+        model = training.model
+        early = model.first.weight.detach().numpy()
+        training.run(2)
+        aliases = tensors_of(training)
+        model.rare.requires_grad_(False)  # the ranks move to new memory
+        training.run(2)
+        old_state = training.optimizer.state.pop(model.second.weight)
+        old_weight, model.transposed.data = model.transposed.data, model.transposed.data * 2
+        training.run(2)
+        results.append([early, aliases, old_state, old_weight, tensors_of(training)])
+    assert_close(*results)
+
+
+@pytest.mark.ranks(2)
+def test_parameters_with_the_same_memory_are_both_updated():
+    trainings = pair(OPTIMIZERS["SGD, momentum"])
+    for training in trainings:
+        training.run(2).model.tied.bias.data = training.model.second.bias.data
+        training.run(2)
+    assert_matches(*trainings)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("name", ["AdamW", "Adafactor"])
+@pytest.mark.parametrize("set_to_none", [True, False])
+@pytest.mark.parametrize("before_step", [None, clip])
+def test_gradients_are_valid_after_the_step_and_can_be_kept(before_step, set_to_none, name):
+    trainings, kept = pair(OPTIMIZERS[name], backward_passes_per_step=2), ([], [])
+    for training, history in zip(trainings, kept, strict=True):
+        for step in range(5):
+            training.run(1, 2, before_step=before_step, set_to_none=set_to_none)
+            keep = torch.Tensor.clone if step % 2 else torch.Tensor.detach
+            history.append([keep(gradient) for gradient in gradients_of(training)])
+    assert_close(*kept)
+    assert_matches(*trainings)
+
+
+@pytest.mark.ranks(2)
+def test_flat_buffer_of_the_script_keeps_receiving_the_gradients():
+    buffers = []
+    for training in pair():
+        weight, flat = training.model.second.weight, torch.zeros(1000)
+        weight.grad = flat[:900].view_as(weight)
+        training.run(3, set_to_none=False)
+        buffers.append(flat)
+    assert_close(*buffers)
+
+
+@pytest.mark.ranks(2)
+def test_loading_a_checkpoint_into_shared_tensors_repeats_the_steps():
+    training, reference = pair()
+    saved = copy.deepcopy(training.run(2))
+    expected = [each.clone() for each in tensors_of(training.run(2))]
+    assert_matches(training.continue_from(saved).run(2), reference.run(4))
+    assert all(map(same_bits, tensors_of(training), expected))
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("forking_ranks", ["first", "all"])
+def test_forked_worker_keeps_the_values_of_its_fork(forking_ranks):
+    training, reference = (each.run(2) for each in pair())
+    expected = [each.clone() for each in tensors_of(training) + gradients_of(training)]
+    context = multiprocessing.get_context("fork")
+    has_trained = context.Event()
+
+    class Comparison(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            has_trained.wait()
+            tensors = tensors_of(training) + gradients_of(training)
+            is_unchanged = all(map(torch.equal, tensors, expected))
+            for tensor in tensors:
+                tensor.zero_()
+            yield is_unchanged
+
+    options = {"batch_size": None, "num_workers": 1, "multiprocessing_context": context}
+    results = [True]
+    if forking_ranks == "all" or hvd.rank() == 0:
+        results = iter(torch.utils.data.DataLoader(Comparison(), **options))
+    try:
+        training.run(3, set_to_none=False)
+        hvd.barrier()
+    finally:
+        has_trained.set()
+    assert list(results) == [True]
+    assert_close(gradients_of(training), gradients_of(reference.run(3)))
+    assert_matches(training.run(1), reference.run(1))
+
+
+def mapped_bytes():
+    """Returns this process's share of the physical memory of hora's memory file, with copies."""
+    text = Path("/proc/self/smaps").read_text()
+    return 1024 * sum(map(int, re.findall(r"/memfd:hora .*?^Pss: +(\d+)", text, re.M | re.S)))
+
+
+def is_mapped(tensor):
+    ranges = re.findall(r"^(\w+)-(\w+) .*/memfd:hora ", Path("/proc/self/maps").read_text(), re.M)
+    return any(int(start, 16) <= tensor.data_ptr() < int(end, 16) for start, end in ranges)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.skipif(not _core.supports_copy_on_write(), reason="the kernel reports no page flags")
+def test_host_stores_parameters_and_state_once(monkeypatch):
+    monkeypatch.undo()
+    if hvd.cross_size() > 1:
+        pytest.skip("the sum covers the ranks of one host")
+
+    def total_bytes():
+        hvd.barrier()
+        return sum(hvd.allgather_object(mapped_bytes()))
+
+    gc.collect()
+    before = total_bytes()
+    model = nn.ParameterList(torch.ones(1 << 20) for _ in range(3))
+    weight, frozen, other = model[0], model[1].requires_grad_(False), model[2].requires_grad_(False)
+    inner, algorithm = ADAMW([weight, frozen]), hvd.ShardedUpdate()
+    optimizer = hvd.DistributedOptimizer(inner, model.named_parameters(), algorithm=algorithm)
+    for step in range(5):
+        optimizer.zero_grad()
+        (weight * frozen * other).sum().backward()
+        optimizer.step()
+        if step == 1:
+            model.load_state_dict({name: each * 2 for name, each in model.state_dict().items()})
+            optimizer.load_state_dict(optimizer.state_dict())
+    state = optimizer.state[weight]
+    assert all(map(is_mapped, [*model, weight.grad, state["exp_avg"], state["exp_avg_sq"]]))
+    assert total_bytes() - before <= (5.5 + hvd.size()) * weight.nbytes
+
+
+@pytest.mark.ranks(2)
+def test_frozen_parameters_keep_the_values_of_their_rank():
+    model = nn.ParameterList(
+        [torch.ones(100), torch.ones(100), torch.full([100], hvd.rank() + 1.0)]
+    )
+    weight, equal, own = model[0], model[1].requires_grad_(False), model[2].requires_grad_(False)
+    inner, algorithm = optim.SGD([weight], 0.1), hvd.ShardedUpdate()
+    optimizer = hvd.DistributedOptimizer(inner, model.named_parameters(), algorithm=algorithm)
+    for step in range(1, 6):
+        weight.grad = torch.ones(100)
+        optimizer.step()
+        equal.add_(hvd.rank())
+        hvd.barrier()
+        assert (equal == 1 + step * hvd.rank()).all()
+        assert (own == hvd.rank() + 1).all()
+
+
 # --- errors ---
 
 
@@ -433,12 +638,6 @@ class TestMisuse:
         with pytest.raises(hvd.MismatchError, match="such as lr, differ between the ranks"):
             training.run(1)
 
-    def test_modifying_the_state_in_place_warns(self):
-        training = Training().run(2)
-        training.optimizer.state[training.model.gain]["exp_avg"].mul_(0.5)
-        with pytest.warns(RuntimeWarning, match="several ranks modified optimizer.state"):
-            training.run(1)
-
     def test_state_that_one_rank_loaded_warns(self):
         training, other = Training(), Training().run(1)
         if hvd.rank() == 0:
@@ -456,12 +655,12 @@ class TestMisuse:
 
     def test_lack_of_memory_reaches_all_ranks(self, monkeypatch):
         def fail(*_):
-            raise OSError(errno.ENOMEM, "")
+            raise hvd.ResourceError("out of memory")
 
         training = Training()
         with monkeypatch.context() as patch:
             if hvd.rank() == 1:
-                patch.setattr(os, "posix_fallocate", fail)
+                patch.setattr("hora.torch.algorithms.shared_tensor.HostMemory.reserve", fail)
             with pytest.raises(hvd.ResourceError, match=r"rank 1 cannot map \d+ bytes"):
                 training.run(1)
         training.steps = 0

@@ -125,6 +125,7 @@ void GradientCollector::OnGradient(std::size_t index) {
     return;
   }
   reduced = false;
+  if (!on_gradient.is_none()) on_gradient(index);
   if (slot(index).view) CopyIntoView(index);
   Slot& ready = slot(index);  // Python may have added slots meanwhile
   if (accumulates_only || --ready.passes_left > 0) return;

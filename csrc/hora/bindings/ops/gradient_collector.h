@@ -86,6 +86,8 @@ class GradientCollector {
   bool reduced = false;  // set by the caller after a reduction; cleared by the next gradient
   bool early = false;
   bool accumulates_only = false;  // if true, backward passes are not counted
+  // Unless None, called with the index after every backward pass. It may replace the gradient.
+  pybind11::object on_gradient = pybind11::none();
 
  private:
   enum class State : std::uint8_t { kNotReady, kReady, kInFlight, kExternal };

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import errno
-import mmap
-import os
 import secrets
-import socket
-import struct
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import accumulate
 
 import torch
@@ -18,11 +13,11 @@ from hora import _core
 from hora.errors import ResourceError
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, rank_in_set
+from hora.torch.algorithms.shared_tensor import HostMemory, SharedTensor, offsets_of
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.optimizer.replica_check import allreduce_max
 
-_ALIGNMENT_BYTES = 64  # a cache line
-_CREDENTIALS = struct.Struct("3i")  # pid, uid and gid
+_KEY_BIT = 1 << 62  # not set in the keys of process sets
 
 
 def is_on_this_host(rank: int) -> bool:
@@ -60,100 +55,46 @@ class HostGroup:
         allreduce_(tensor, name=self._op_name, op=ReduceOp.MAX, process_set=self._process_set)
         return [bytes(buffer[offsets[at] : offsets[at + 1]]) for at in self._members]
 
-    def allocate(self, templates: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Returns tensors that the group shares, with the shapes and strides of dense templates.
+    def barrier(self) -> None:
+        """Waits for the ranks of all hosts."""
+        self._gather_number(0)
 
-        The memory has no name, and is freed when the last rank has released all of the tensors.
-        Each rank reserves an equal part, in rank order, which puts that part on its NUMA node.
+    def allocate(self, templates: list[torch.Tensor]) -> tuple[HostMemory, list[SharedTensor]]:
+        """Returns new memory of the group, and a tensor in it for each dense template.
+
+        The memory is a region of the engine's memory file, and is freed when the last rank has
+        released it. Each rank reserves an equal part, in rank order, on its own NUMA node.
 
         Raises:
             ResourceError: A rank could not allocate or map the memory. Raised on all ranks.
         """
-        sizes = (-(-each.nbytes // _ALIGNMENT_BYTES) * _ALIGNMENT_BYTES for each in templates)
-        offsets = [0, *accumulate(sizes)]
-        memory = self._map(max(offsets[-1], _ALIGNMENT_BYTES))
-        tensors = []
-        # The last offset is the total size.
-        for template, offset in zip(templates, offsets, strict=False):
-            flat = torch.empty(0, dtype=template.dtype, device="cpu")
-            if count := template.numel():  # each tensor gets its own storage and version counter
-                flat = torch.frombuffer(memory, dtype=template.dtype, count=count, offset=offset)
-            tensors.append(flat.as_strided(template.shape, template.stride()))
-        return tensors
-
-    def _map(self, size: int) -> mmap.mmap:
-        """Maps a memory file, which the group's first rank sends to the others over a socket.
-
-        Barriers order the socket calls, so that none blocks and the engine detects failed ranks.
-        """
-        is_first, token = self.index == 0, secrets.randbits(62)
-        with ExitStack() as stack:
-            with self._on_all_ranks(size):
-                channel = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
-                channel.setblocking(False)
-                if is_first:
-                    file = os.memfd_create("hora-sharded-update")
-                    stack.callback(os.close, file)
-                    os.ftruncate(file, size)
-                    channel.bind(f"\0hora-{token:x}")
-                    channel.listen(self.size + 16)
-            token = self._gather_number(token)[self._members[0]]
-            with self._on_all_ranks(size):
-                if not is_first:
-                    channel.connect(f"\0hora-{token:x}")
-            with self._on_all_ranks(size):
-                if is_first:
-                    _send_to_pending(channel, file)
-            with self._on_all_ranks(size):
-                if not is_first:
-                    file = _receive(channel)
-                    stack.callback(os.close, file)
-                # Reserving turns a lack of memory into an error here, instead of a later SIGBUS.
-                begin, end = (size * part // self.size for part in (self.index, self.index + 1))
-                os.posix_fallocate(file, begin, max(1, end - begin))
-                memory = mmap.mmap(file, size)
-        with suppress(OSError):  # the kernel may lack huge pages
-            memory.madvise(mmap.MADV_HUGEPAGE)
-        return memory
+        *offsets, end = offsets_of(templates)
+        size = max(end, 1)
+        key = self._gather_number(_KEY_BIT | secrets.randbits(62))[self._members[0]]
+        with self._on_all_ranks(size):  # checks the available memory before any rank takes some
+            memory = HostMemory(key, size, self.size)
+        with self._on_all_ranks(size):  # a lack of memory is an error here, not a later SIGBUS
+            memory.reserve(self.index, self.size)
+        pairs = zip(offsets, templates, strict=True)
+        return memory, [SharedTensor(memory, offset, template) for offset, template in pairs]
 
     @contextmanager
     def _on_all_ranks(self, size: int) -> Iterator[None]:
-        """Ends in a barrier. Raises ``ResourceError`` on all ranks if the body fails on any."""
-        code = 0
+        """Ends in a barrier. Raises ``ResourceError`` on all ranks if the body does on any."""
+        cause = None
         try:
             yield
-        except OSError as error:
-            code = error.errno or errno.EIO
-        codes = zip(self._process_set.ranks, self._gather_number(code), strict=True)
-        for rank, code in codes:
-            if code:
+        except ResourceError as error:
+            cause = error
+        failures = zip(self._process_set.ranks, self._gather_number(cause is not None), strict=True)
+        for rank, has_failed in failures:
+            if has_failed:
                 raise ResourceError(
-                    f"ShardedUpdate: rank {rank} cannot map {size} bytes of shared memory: "
-                    f"{os.strerror(code)}. Free memory or file descriptors, or use AllReduce()"
-                )
+                    f"ShardedUpdate: rank {rank} cannot map {size} bytes of shared memory. Free "
+                    "memory, raise the limits of the process, or use AllReduce()"
+                ) from cause
 
     def _gather_number(self, number: int) -> list[int]:
         """Returns each rank's non-negative number; 0 for a rank that has joined."""
         numbers = [number if at == self._own else 0 for at in range(self._set_size)]
         return allreduce_max(numbers, self._process_set, self._op_name)
-
-
-def _receive(channel: socket.socket) -> int:
-    """Returns the file descriptor that has arrived on a socket."""
-    _, files, _, _ = socket.recv_fds(channel, 1, 1)
-    if not files:  # the kernel drops a descriptor that exceeds the limit
-        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-    return files[0]
-
-
-def _send_to_pending(listener: socket.socket, file: int) -> None:
-    """Sends a file descriptor to every process of this user that has connected."""
-    while True:
-        try:
-            peer, _ = listener.accept()
-        except BlockingIOError:
-            return
-        with peer:
-            raw = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-            if _CREDENTIALS.unpack(raw)[1] == os.geteuid():
-                socket.send_fds(peer, [b"\0"], [file])

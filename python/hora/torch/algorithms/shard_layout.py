@@ -1,25 +1,24 @@
-"""The assignment of parameters to the ranks of a host, and the buffers for exchanging them."""
+"""The assignment of parameters to the ranks of a host, and their shared memory."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from itertools import pairwise
 from typing import NamedTuple
 
 import torch
 
-from hora import _core
 from hora.torch.algorithms.host_group import HostGroup
+from hora.torch.algorithms.shared_gradients import SharedGradients
 
 # Parameters are cut at multiples of this, so that each element takes the same vectorized code path,
 # and is rounded in the same way, as in an update of the whole parameter.
 _ALIGNMENT = 64
 # The elements that one thread updates at a time. Their gradients and state should fit in the
 # last-level cache, but each chunk costs a call of the optimizer.
-_CHUNK = 1 << 19
+_CHUNK = 1 << 18
 _FUSED_FACTOR = 4  # a fused optimizer makes one pass, so fewer calls matter more than cache use
-# Parameters of this total size leave the cache before the next step reads them.
-_NONTEMPORAL_MIN_BYTES = 16 << 20
 
 
 class Piece(NamedTuple):
@@ -64,76 +63,96 @@ def assign(parameters: Sequence[torch.Tensor], ranks: int, *, splits: bool) -> l
     return pieces
 
 
+class Share(NamedTuple):
+    """A piece that this rank updates, with its views of the shared memory."""
+
+    piece: Piece
+    values: torch.Tensor
+    gradients: list[torch.Tensor]  # of the other ranks; empty if the layout has no gradient buffers
+
+
 class ShardLayout:
-    """This rank's share of the update, and the shared buffers. Construction is collective.
+    """This rank's share of the update, and the shared memory. Construction is collective.
 
     Attributes:
         parameters: The sharded parameters, in the same order on all ranks.
-        batches: This rank's pieces, in groups that are reduced and updated together.
-        gradients: This rank's gradient buffer for each parameter; empty without ``reduces``.
+        memory: Holds the host's copy of the parameters.
+        batches: This rank's shares, in groups that are reduced and updated together.
+        gradients: The gradient buffers; None without ``reduces``.
     """
 
     def __init__(
         self, host: HostGroup, parameters: list[torch.Tensor], *, splits: bool, reduces: bool,
         is_fused: bool,
     ) -> None:  # fmt: skip
-        self.host, self.parameters = host, parameters
+        self.host, self.parameters, self._splits = host, parameters, splits
         self._signature = _signature(parameters)
-        by_rank = assign(parameters, host.size, splits=splits)
-        own = by_rank.pop(host.index)
-        limit = _CHUNK * torch.get_num_threads() * (_FUSED_FACTOR if is_fused else 1)
-        self.batches = list(_batches(own, limit)) if splits else [own]
-        # hora's kernels move less memory than PyTorch's operators, but use only one thread.
-        self._uses_kernels = torch.get_num_threads() == 1
-        is_large = sum(parameter.nbytes for parameter in parameters) >= _NONTEMPORAL_MIN_BYTES
-        self._bypasses_cache = self._uses_kernels and is_large
-        self._foreign = [piece for pieces in by_rank for piece in pieces]
         templates = [torch.empty_like(parameter, device="meta") for parameter in parameters]
-        self._published = dict(zip(parameters, host.allocate(templates), strict=True))
-        self._gradient_rows: list[dict[torch.Tensor, torch.Tensor]] = []  # of the other ranks
-        self.gradients: dict[torch.Tensor, torch.Tensor] = {}
-        if reduces:
-            tensors = iter(host.allocate(host.size * templates))
-            self._gradient_rows = [{p: next(tensors) for p in parameters} for _ in range(host.size)]
-            self.gradients = self._gradient_rows.pop(host.index)
+        self.memory, shared = host.allocate(templates)
+        self._shared = dict(zip(parameters, shared, strict=True))
+        by_rank = assign(parameters, host.size, splits=splits)
+        owners: dict[torch.Tensor, set[int]] = {parameter: set() for parameter in parameters}
+        for rank, pieces in enumerate(by_rank):
+            for piece in pieces:
+                owners[piece.parameter].add(rank)
+        self.gradients = SharedGradients(host, owners) if reduces else None
+        own = by_rank[host.index]
+        limit = _CHUNK * torch.get_num_threads() * (_FUSED_FACTOR if is_fused else 1)
+        batches = _batches(own, limit) if splits else [own]
+        self.batches = [[self._share_of(piece) for piece in batch] for batch in batches]
 
     def matches(self, parameters: Sequence[torch.Tensor]) -> bool:
         """Returns whether the layout is for these parameters in their current form."""
         return self._signature == _signature(parameters)
 
-    def stage_gradients(self) -> None:
-        """Moves the gradients that are not yet in the shared buffers into them."""
-        for parameter, buffer in self.gradients.items():
-            if (gradient := parameter.grad) is not buffer and gradient is not None:
-                parameter.grad = buffer.copy_(gradient)
+    def inspect(self) -> None:
+        """Finds the parameters that the script has modified. Call it before any rank updates."""
+        for parameter, shared in self._shared.items():
+            shared.inspect(parameter)
+        torch.autograd.graph.increment_version(self.parameters)  # a failed update changes them too
 
-    def reduce(self, piece: Piece, divisor: int) -> None:
-        """Sets a piece of this rank's gradient to the sum over the host divided by ``divisor``."""
-        own = piece.of(self.gradients[piece.parameter])
-        addends = [piece.of(row[piece.parameter]) for row in self._gradient_rows]
-        if self._uses_kernels and _core.accumulate(own, addends, 1 / divisor):
-            return
-        total = own.float() if own.element_size() < 4 else own  # as in an allreduce
-        for addend in addends:
-            total.add_(addend)
-        torch.mul(total, 1 / divisor, out=own)
+    def reduce(self, share: Share, divisor: int) -> torch.Tensor:
+        """Reduces the gradients of a share over the host, and returns the result."""
+        assert self.gradients is not None
+        own = share.piece.of(self.gradients.own(share.piece.parameter))
+        self.gradients.reduce(own, share.gradients, divisor)
+        return own
 
-    def publish(self, piece: Piece) -> None:
-        """Makes an updated piece available to the other ranks."""
-        if self.host.size > 1:
-            self._copy(piece, self._published[piece.parameter], piece.parameter.detach())
+    def open(self, share: Share, gradient: torch.Tensor | None, stack: ExitStack) -> torch.Tensor:
+        """Returns the tensor that the optimizer updates for a share.
 
-    def fetch(self) -> None:
-        """Copies the pieces that the other ranks have published into the parameters."""
-        for piece in self._foreign:
-            self._copy(piece, piece.parameter.detach(), self._published[piece.parameter])
+        The shared memory holds the result once ``stack`` is closed.
+        """
+        parameter = share.piece.parameter
+        is_current = self._shared[parameter].is_current
+        if self._splits:
+            if not is_current:
+                share.values.copy_(share.piece.of(parameter.detach()))
+            tensor = share.values.detach()
+        else:  # the optimizer may use the parameter's identity and attributes
+            tensor = parameter
+            stack.callback(setattr, parameter, "grad", parameter.grad)
+            if is_current:
+                stack.callback(setattr, parameter, "data", parameter.data)
+                parameter.data = share.values
+            stack.callback(_store, parameter, share.values)
+        tensor.grad = gradient
+        return tensor
 
-    def _copy(self, piece: Piece, target: torch.Tensor, source: torch.Tensor) -> None:
-        target, source = piece.of(target), piece.of(source)
-        if self._bypasses_cache and _core.copy_nontemporal(target, source):
-            torch.autograd.graph.increment_version(target)
-        else:
-            target.copy_(source)
+    def expose(self) -> None:
+        """Gives the new values to the parameters, once all ranks have updated their shares."""
+        for parameter, shared in self._shared.items():
+            shared.expose(parameter)
+
+    def _share_of(self, piece: Piece) -> Share:
+        buffers = self.gradients.of_others(piece.parameter) if self.gradients else []
+        values = piece.of(self._shared[piece.parameter].tensor)
+        return Share(piece, values, [piece.of(buffer) for buffer in buffers])
+
+
+def _store(parameter: torch.Tensor, values: torch.Tensor) -> None:
+    if parameter.data_ptr() != values.data_ptr():
+        values.copy_(parameter)
 
 
 def _piece(parameter: torch.Tensor, start: int, stop: int) -> Piece:

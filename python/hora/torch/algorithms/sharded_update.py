@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import warnings
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -13,11 +14,14 @@ from torch import optim
 from torch.optim.optimizer import _global_optimizer_pre_hooks
 
 from hora import _core
+from hora._internal.stopwatch import stopwatch
 from hora.errors import DivergenceWarning, MismatchError, UsageError
 from hora.ops import ReduceOp, SequenceCounter
+from hora.torch.algorithms.frozen_parameters import FrozenParameters
 from hora.torch.algorithms.host_group import HostGroup, is_on_this_host
-from hora.torch.algorithms.shard_layout import Piece, ShardLayout
+from hora.torch.algorithms.shard_layout import Piece, ShardLayout, Share
 from hora.torch.algorithms.shared_state import SharedState, State, has_other_values
+from hora.torch.algorithms.shared_tensor import HostMemory, release_exited_children, trim_heap
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
@@ -30,27 +34,25 @@ __all__ = ["ShardedUpdate"]
 
 _groups = SequenceCounter()  # only its reset_count is used, to detect a new group of ranks
 
-_Batch = list[tuple[Piece, State]]
-
 
 class ShardedUpdate(Strategy):
     """Splits the optimizer's step and state among the ranks of each host.
 
-    Each rank averages one share of the gradients, updates that share of the parameters while it is
-    in the cache, and publishes the result through shared memory. The results match ``AllReduce()``
-    up to rounding, and are identical on all ranks. Parameters must be on the CPU.
+    Each rank averages one share of the gradients, and updates that share of the parameters while it
+    is in the cache. The results match ``AllReduce()`` up to rounding, and are identical on all
+    ranks. Parameters must be on the CPU.
 
     The element-wise optimizers of ``torch.optim`` are sharded by slices, and Adafactor and Muon by
     whole parameters. Any other class, and a patched or compiled step, falls back to ``AllReduce()``
     with a warning, unless the optimizer is wrapped with ``independent_parameters=True``. Parameters
     with sparse gradients are updated on every rank.
 
-    The ranks of a host share one copy of ``optimizer.state``. ``state_dict()`` returns a complete
-    copy without communication, in the format of the wrapped optimizer.
+    A host stores one copy of the parameters and of ``optimizer.state``. Each rank sees it through a
+    copy-on-write mapping, so the script can read and change these tensors as usual.
+    ``state_dict()`` returns a complete copy without communication.
 
-    With several hosts, ``synchronize()``, ``GradScaler``, compression or weights, an allreduce
-    precedes the sharded step. Otherwise no rank holds all averaged gradients, so ``step()`` sets
-    ``.grad`` to None.
+    On one host, the ranks average the gradients in shared memory, also in ``synchronize()``. With
+    several hosts, compression or weights, an allreduce precedes the sharded step.
     """
 
     reduces_gradients = True
@@ -75,20 +77,33 @@ class ShardedUpdate(Strategy):
         if self.updates_parameters:  # a wrapper may not support the hooks
             self._state = SharedState(optimizer)
         self._layout: ShardLayout | None = None
+        self._replaced: list[HostMemory] = []  # of earlier layouts, until the next update
+        self._frozen = FrozenParameters()
+        self._steps = 0  # with the current layout
         self._reset_count = -1
         self._is_deferred = False  # the gradients of this step are still local
         if self.updates_parameters and _core.is_initialized() and self._reduces_in_update():
             reducer.disable_overlap()
+        if self.updates_parameters:
+            reducer.set_gradient_callback(self._move_gradient)
 
     def defer_reduction(self, is_allowed: bool) -> bool:
-        """Returns whether all ranks can leave the reduction to the update."""
+        """Returns whether the ranks reduce in shared memory: in the update if possible, or now."""
         self._is_deferred = False
-        if self._is_sharded() and self._is_one_host():
-            is_allowed &= self._may_reduce and not _has_step_pre_hooks(self.optimizer)
-            is_allowed &= self._check.accepts_step()
-            (count,) = self._sum(is_allowed and self.reducer.has_plain_gradients())
-            self._is_deferred = count == self._process_set.size()
-        return self._is_deferred
+        if not (self._is_sharded() and self._is_one_host()):
+            return False
+        is_plain = self._may_reduce and not stopwatch.is_running
+        is_plain = is_plain and self.reducer.has_plain_gradients()
+        is_plain = is_plain and len(self._sharded_parameters()) == len(self.replica_tensors())
+        is_allowed &= not _has_step_pre_hooks(self.optimizer) and self._check.accepts_step()
+        plain, objections = self._sum(is_plain, not is_allowed)
+        if plain != self._process_set.size():
+            return False
+        if objections:
+            with self._accessing_shared_memory():
+                self._reduce()
+        self._is_deferred = not objections
+        return True
 
     def run_step(self, step: Callable[[Any], Any], closure: Callable[[], Any] | None) -> Any:
         """Runs the sharded update if it is safe on all ranks, and otherwise the ordinary step."""
@@ -111,13 +126,13 @@ class ShardedUpdate(Strategy):
 
         def step(_: torch.optim.Optimizer, closure: Callable[[], Any] | None = None) -> Any:
             loss = None if closure is None else torch.enable_grad()(closure)()
-            self._update()
+            with self._accessing_shared_memory():
+                self._update()
             return loss
 
         self.optimizer._opt_called = True  # type: ignore[attr-defined]  # schedulers check this
-        with self.aliasing_state():
-            args = () if closure is None else (closure,)
-            return optim.Optimizer.profile_hook_step(step)(self.optimizer, *args)
+        args = () if closure is None else (closure,)
+        return optim.Optimizer.profile_hook_step(step)(self.optimizer, *args)
 
     def discard_step(self) -> None:
         """Forgets that the reduction was left to the update."""
@@ -126,19 +141,19 @@ class ShardedUpdate(Strategy):
     def after_join(self) -> None:
         """Drops a layout that was made without some of the ranks."""
         if self._layout is not None and self._layout.host.total != self._process_set.size():
-            self._layout = None
+            self._drop_layout()
 
     @contextmanager
     def aliasing_state(self) -> Iterator[None]:
-        """Returns a context in which the optimizer uses the shared state without copying it."""
+        """Returns a context in which ``state_dict`` does not copy the state."""
         if not self.updates_parameters:
             yield
             return
-        before, self._state.is_owner_active = self._state.is_owner_active, True
+        before, self._state.is_aliased = self._state.is_aliased, True
         try:
             yield
         finally:
-            self._state.is_owner_active = before
+            self._state.is_aliased = before
 
     def _is_sharded(self) -> bool:
         if not self.updates_parameters or self._process_set.size() == 1:
@@ -153,17 +168,47 @@ class ShardedUpdate(Strategy):
     def _reduces_in_update(self) -> bool:
         return self._may_reduce and self._is_one_host()
 
-    @torch.no_grad()
+    def _sharded_parameters(self) -> list[torch.Tensor]:
+        """Returns the trainable parameters that have dense gradients and their own memory."""
+        named = sorted(self.replica_tensors(), key=lambda pair: pair[0])
+        dense = [p for _, p in named if p.grad is None or not p.grad.is_sparse]
+        users = Counter(p.data_ptr() for p in dense)
+        return [p for p in dense if users[p.data_ptr()] == 1 or not p.data_ptr()]
+
+    def _move_gradient(self, parameter: torch.Tensor) -> None:
+        if self._layout is not None and self._layout.gradients is not None:
+            self._layout.gradients.move(parameter)
+
+    @contextmanager
+    def _accessing_shared_memory(self) -> Iterator[None]:
+        try:
+            with torch.no_grad():
+                yield
+        except BaseException:
+            self._drop_layout()  # another rank may still be writing this rank's gradients
+            raise
+
+    def _reduce(self) -> None:
+        layout = self._begin(reduces=True, updates=False)
+        assert layout.gradients is not None
+        for batch in layout.batches:
+            for share in batch:
+                layout.reduce(share, self._divisor(layout))
+        self._sum(0)
+        layout.gradients.fetch()
+
+    def _divisor(self, layout: ShardLayout) -> int:
+        return layout.host.size if self._op == ReduceOp.AVERAGE else 1
+
     def _update(self) -> None:
         is_deferred, self._is_deferred = self._is_deferred, False
-        layout, batches = self._begin(is_deferred)
+        layout = self._begin(reduces=is_deferred, updates=True)
         failure: Exception | None = None
-        fits = self._state.covers(layout)
+        fits, updated = False, []
         try:
-            fits &= self._update_own_pieces(layout, batches, is_deferred)
+            fits, updated = self._update_own_shares(layout, is_deferred)
         except Exception as error:  # the other ranks must not wait for this one
             failure = error
-        updated = [pair for batch in batches for pair in batch]
         has_values = any(has_other_values(state) for _, state in updated)
         digest = _digest_of_options(self.optimizer)
         failures, misfits, with_values, total, squares = self._sum(
@@ -174,14 +219,22 @@ class ShardedUpdate(Strategy):
                 "ShardedUpdate: the optimizer's step raised an exception on another rank, so the "
                 "parameters are partly updated. See that rank's error"
             )
-        layout.fetch()
+        if is_deferred and layout.gradients is not None:
+            layout.gradients.fetch()
+        layout.expose()
+        if misfits:
+            trim_heap()  # before the state needs new memory
         if misfits or with_values:
             self._state.exchange(self.optimizer, layout, updated, reallocates=misfits > 0)
-            self._sum(0)  # no rank may read the state before all have written it
         else:
             self._state.expose(self.optimizer)
-        for parameter in layout.parameters if is_deferred else ():
-            parameter.grad = None
+        if misfits:
+            trim_heap()
+        self._steps += 1
+        if self._steps & (self._steps - 1) == 0:  # in steps 1, 2, 4, 8 and so on
+            self._share_frozen_parameters(layout.host)
+        while self._replaced:
+            self._replaced.pop().detach_mappings()
         if layout.host.total * squares != total * total:  # n Σ x² = (Σ x)² only if all x are equal
             raise MismatchError(
                 "ShardedUpdate: the options in param_groups, such as lr, differ between the ranks. "
@@ -189,40 +242,30 @@ class ShardedUpdate(Strategy):
                 "parameters, it cannot be sharded: remove independent_parameters=True"
             )
 
-    def _begin(self, is_deferred: bool) -> tuple[ShardLayout, list[_Batch]]:
-        """Waits until all ranks are ready to update, and returns this rank's work."""
-        named = sorted(self.replica_tensors(), key=lambda pair: pair[0])
-        parameters = [p for _, p in named if p.grad is None or not p.grad.is_sparse]
+    def _begin(self, *, reduces: bool, updates: bool) -> ShardLayout:
+        """Waits until all ranks have the same layout, and may write its shared memory."""
+        parameters = self._sharded_parameters()
+        release_exited_children()
         layout = self._layout
-        if not (layout and self._reset_count == _groups.reset_count and layout.matches(parameters)):
+        is_usable = self._reset_count == _groups.reset_count and not self._state.is_inherited()
+        if not (layout and is_usable and layout.matches(parameters) and not layout.memory.children):
             layout = None
         while True:
-            batches = []
-            if layout is not None:
-                if is_deferred:
-                    layout.stage_gradients()
-                batches = [
-                    [(piece, self._state.state_of(self.optimizer, piece)) for piece in batch]
-                    for batch in layout.batches
-                ]
-            present, stale, modified = self._sum(1, layout is None, self._state.poll_modified())
-            if modified > 1:
-                warnings.warn(
-                    "ShardedUpdate: several ranks modified optimizer.state in place. The ranks of "
-                    "a host share these tensors, so each rank's change was applied to all. Assign "
-                    "new tensors instead, as in state[key] = state[key] * 0.5",
-                    RuntimeWarning,
-                    stacklevel=2,
-                )
+            if layout is not None and reduces and layout.gradients is not None:
+                layout.gradients.stage()
+            if layout is not None and updates:
+                layout.inspect()
+                self._state.inspect(self.optimizer)
+            present, stale = self._sum(1, layout is None)
             if layout is not None and not stale and present == layout.host.total:
-                return layout, batches
+                return layout
             layout = self._make_layout(parameters)
 
     def _make_layout(self, parameters: list[torch.Tensor]) -> ShardLayout:
         self._check_devices(parameters)
-        self._layout, self._reset_count = None, _groups.reset_count
+        self._drop_layout()
+        self._reset_count, self._steps = _groups.reset_count, 0
         self._compare_states(parameters)
-        self._state.forget(self.optimizer, kept=parameters)
         self._layout = ShardLayout(
             HostGroup(self._process_set, self._op_name()),
             parameters,
@@ -230,35 +273,57 @@ class ShardedUpdate(Strategy):
             reduces=self._reduces_in_update(),
             is_fused=bool(self.optimizer.defaults.get("fused")),
         )
-        if self._reduces_in_update():
-            buffers = self._layout.gradients.items()
-            self.reducer.set_views({p: buffer for p, buffer in buffers if buffer.is_contiguous()})
         return self._layout
 
-    def _update_own_pieces(
-        self, layout: ShardLayout, batches: list[_Batch], is_deferred: bool
-    ) -> bool:
-        """Updates and publishes the pieces. Returns whether their state fits the shared memory."""
+    def _drop_layout(self) -> None:
+        """Stops writing the shared memory. The script's tensors keep their values."""
+        layout, self._layout = self._layout, None
+        self._state.forget()
+        if layout is not None:
+            self._replaced.append(layout.memory)
+            if layout.gradients is not None:
+                layout.gradients.close()
+
+    def _update_own_shares(
+        self, layout: ShardLayout, is_deferred: bool
+    ) -> tuple[bool, list[tuple[Piece, State]]]:
+        """Returns whether the new state fits the shared memory, and the state of each piece."""
         optimizer = self.optimizer
         sharded = set(layout.parameters)
-        replicated = [
-            p for p in parameters_of(optimizer) if p not in sharded and p.grad is not None
-        ]
-        divisor = layout.host.size if self._op == ReduceOp.AVERAGE else 1
-        fits = True
-        for batch in batches:
-            work = []
-            for piece, state in batch:
-                if is_deferred:
-                    layout.reduce(piece, divisor)
-                work.append((piece.parameter, _tensor_of(piece), state))
-            if batch is batches[-1]:
-                work += [(p, p, optimizer.state[p]) for p in replicated]
-            step_on(optimizer, work)
-            for piece, state in batch:
-                layout.publish(piece)
+        replicated = [p for p in parameters_of(optimizer) if p not in sharded]
+        fits, updated = self._state.covers(layout), []
+        for batch in layout.batches:
+            states = [(each.piece, self._state.state_of(optimizer, each.piece)) for each in batch]
+            with ExitStack() as stack:
+                work = []
+                for share, (piece, state) in zip(batch, states, strict=True):
+                    tensor = layout.open(
+                        share, self._gradient_of(layout, share, is_deferred), stack
+                    )
+                    work.append((piece.parameter, tensor, state))
+                if batch is layout.batches[-1]:
+                    work += [(p, p, optimizer.state[p]) for p in replicated if p.grad is not None]
+                step_on(optimizer, work)
+            for piece, state in states:
                 fits &= self._state.store(piece, state)
-        return fits
+            updated += states
+        return fits, updated
+
+    def _gradient_of(
+        self, layout: ShardLayout, share: Share, is_deferred: bool
+    ) -> torch.Tensor | None:
+        """Returns the averaged gradient of a share."""
+        if is_deferred:
+            return layout.reduce(share, self._divisor(layout))
+        gradient = share.piece.parameter.grad
+        return None if gradient is None else share.piece.of(gradient)
+
+    def _share_frozen_parameters(self, host: HostGroup) -> None:
+        named = {name: p for p, name in self.reducer.names_by_parameter.items()}
+        named.update(self.other_parameters)
+        if self._sum(self._frozen.have_changed(named, self._reset_count)) != [0]:
+            self._frozen.share(host, named, self._reset_count)
+            trim_heap()
 
     def _compare_states(self, parameters: list[torch.Tensor]) -> None:
         """Warns if the optimizer state differs between ranks, judging by the smallest parameter."""
@@ -297,18 +362,7 @@ class ShardedUpdate(Strategy):
 
 def _has_step_pre_hooks(optimizer: torch.optim.Optimizer) -> bool:
     """Returns whether the script has hooks that could read the gradients before the update."""
-    hooks = *optimizer._optimizer_step_pre_hooks.values(), *_global_optimizer_pre_hooks.values()
-    return not all(isinstance(getattr(hook, "__self__", None), SharedState) for hook in hooks)
-
-
-def _tensor_of(piece: Piece) -> torch.Tensor:
-    """Returns a tensor that an optimizer can treat as a parameter, with its gradient."""
-    parameter = piece.parameter
-    if piece.is_whole:
-        return parameter
-    tensor = piece.of(parameter.detach())
-    tensor.grad = None if parameter.grad is None else piece.of(parameter.grad)
-    return tensor
+    return bool(optimizer._optimizer_step_pre_hooks or _global_optimizer_pre_hooks)
 
 
 def _digest_of_options(optimizer: torch.optim.Optimizer) -> int:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import io
 import pickle
-from collections.abc import Iterator, Sequence
+import weakref
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 
 from hora.errors import UsageError
 from hora.torch.algorithms.shard_layout import Piece, ShardLayout
+from hora.torch.algorithms.shared_tensor import HostMemory, SharedTensor
 
 State = dict[Any, Any]  # an entry of Optimizer.state
 
@@ -18,33 +20,42 @@ State = dict[Any, Any]  # an entry of Optimizer.state
 class SharedState:
     """Keeps the tensors of ``optimizer.state`` in the shared memory of a host.
 
-    Every rank sees the complete state, so ``state_dict`` needs no communication, but writes only
-    its own pieces. Hooks on the optimizer keep the shared tensors from being updated once per rank:
-    ``state_dict`` returns copies, and an ordinary ``step`` first makes the state private.
+    Every rank sees the complete state, so ``state_dict`` needs no communication, but updates only
+    its own pieces. A hook on the optimizer makes ``state_dict`` return copies.
 
     Attributes:
-        is_owner_active: The sharded update or an elastic commit is running, so the hooks are off.
+        is_aliased: An elastic commit is running, so ``state_dict`` copies nothing.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        self.is_owner_active = False
-        self._tensors: dict[torch.Tensor, State] = {}  # the shared part of each parameter's state
-        self._versions = 0  # the sum of their version counters, which only the script increments
-        optimizer.register_step_pre_hook(self._before_step)
-        optimizer.register_state_dict_post_hook(self._after_state_dict)
+        self.is_aliased = False
+        self._memory: HostMemory | None = None
+        self._tensors: dict[torch.Tensor, dict[Any, SharedTensor]] = {}  # by parameter and key
+        proxy = weakref.proxy(self)  # the optimizer must not keep the memory alive
+        hook = optimizer.register_state_dict_post_hook(lambda _, saved: proxy._copy_tensors(saved))
+        weakref.finalize(self, hook.remove).atexit = False
 
-    def poll_modified(self) -> bool:
-        """Returns whether the script has modified a shared tensor since the last call."""
-        before, self._versions = self._versions, sum(each._version for each in self._shared())
-        return self._versions > before
+    def inspect(self, optimizer: torch.optim.Optimizer) -> None:
+        """Finds the tensors that the script has modified. Call it before any rank updates."""
+        for parameter, tensors in self._tensors.items():
+            state = optimizer.state.get(parameter, {})
+            for key, shared in tensors.items():
+                shared.inspect(state.get(key))
 
     def state_of(self, optimizer: torch.optim.Optimizer, piece: Piece) -> State:
-        """Returns the state for updating a piece. Call it before any rank starts to update."""
+        """Returns the state for updating a piece. Its tensors are shared or are copies."""
         state = dict(optimizer.state.get(piece.parameter, ()))
+        tensors = self._tensors.get(piece.parameter, {})
         for key, value in _tensors_of(state).items():
-            # All pieces of a parameter must start from the same scalars, such as the step count.
-            is_scalar = value.dim() == 0 and not piece.is_whole
-            state[key] = value.clone() if is_scalar else piece.of(value.data)
+            shared = tensors.get(key)
+            if value.dim() == 0:  # each piece counts its own steps
+                state[key] = value.clone()
+            elif shared is None or not _is_like(value, shared.tensor):
+                state[key] = piece.of(value.detach()).clone()
+            else:
+                state[key] = piece.of(shared.tensor.detach())  # the step may set .data
+                if not shared.is_current:
+                    state[key].copy_(piece.of(value))
         return state
 
     def store(self, piece: Piece, state: State) -> bool:
@@ -55,8 +66,9 @@ class SharedState:
         for key, value in tensors.items():
             if value.dim() == 0 and piece.start > 0:  # the first piece stores the scalars
                 continue
-            target = piece.of(shared[key].data) if shared[key].dim() else shared[key].data
-            if (target.shape, target.dtype) != (value.shape, value.dtype):
+            whole = shared[key].tensor
+            target = piece.of(whole) if whole.dim() else whole
+            if not _is_like(value, target):
                 return False
             if target.data_ptr() != value.data_ptr():
                 target.copy_(value)
@@ -66,12 +78,12 @@ class SharedState:
         """Returns whether shared memory has been allocated for the state of this layout."""
         return len(self._tensors) == len(layout.parameters)
 
-    def forget(self, optimizer: torch.optim.Optimizer, kept: Sequence[torch.Tensor] = ()) -> None:
-        """Stops sharing. Copies the state to private memory, except for the ``kept`` parameters."""
-        kept_ids, shared = set(map(id, kept)), set(map(id, self._shared()))
-        for parameter, state in optimizer.state.items():
-            if id(parameter) not in kept_ids and parameter in self._tensors:
-                state.update({k: v.clone() for k, v in state.items() if id(v) in shared})
+    def is_inherited(self) -> bool:
+        """Returns whether a forked child may read the shared memory."""
+        return bool(self._tensors and self._memory and self._memory.children)
+
+    def forget(self) -> None:
+        """Stops writing the shared memory. The next ``exchange`` moves the state to new memory."""
         self._tensors = {}
 
     def exchange(
@@ -98,40 +110,41 @@ class SharedState:
         for data in layout.host.gather(file.getvalue()):
             described.update(_load_description(data, optimizer))
         entries = [described[index] for index in range(len(layout.parameters))]
+        previous = self._memory
         if reallocates:
             templates = [_template(*form) for forms, _ in entries for form in forms.values()]
-            tensors = iter(layout.host.allocate(templates))
+            self._memory, shared = layout.host.allocate(templates)
+            tensors = iter(shared)
             self._tensors = {
                 parameter: {key: next(tensors) for key in forms}
                 for parameter, (forms, _) in zip(layout.parameters, entries, strict=True)
             }
-            self.poll_modified()
             for piece, state in updated:
                 self.store(piece, state)
+                state.clear()  # frees the private tensors
+            layout.host.barrier()
         self.expose(optimizer)
+        if previous is not None and previous is not self._memory:
+            previous.detach_mappings()
         for parameter, (_, values) in zip(layout.parameters, entries, strict=True):
             if values:
                 optimizer.state[parameter].update(values)
 
     def expose(self, optimizer: torch.optim.Optimizer) -> None:
-        """Points ``optimizer.state`` at the shared tensors."""
+        """Gives the new values to ``optimizer.state``, once all ranks have stored their pieces."""
         for parameter, tensors in self._tensors.items():
-            if tensors:
-                optimizer.state[parameter].update(tensors)
+            for key, shared in tensors.items():
+                own = optimizer.state[parameter].get(key)
+                if not (shared.is_current or _is_like(own, shared.tensor)):
+                    own = optimizer.state[parameter][key] = torch.empty_like(shared.tensor)
+                # A loaded state often shares its storage with the checkpoint.
+                shared.expose(own, keeps_aliases=False)
 
-    def _shared(self) -> Iterator[torch.Tensor]:
-        return (tensor for tensors in self._tensors.values() for tensor in tensors.values())
-
-    def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if self._tensors and not self.is_owner_active:
-            self.forget(optimizer)
-
-    def _after_state_dict(self, _: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
-        if self.is_owner_active or not self._tensors:
+    def _copy_tensors(self, state_dict: dict[str, Any]) -> None:
+        if self.is_aliased or self._memory is None:
             return
-        shared = set(map(id, self._shared()))
         state_dict["state"] = {
-            index: {key: item.clone() if id(item) in shared else item for key, item in own.items()}
+            index: own | {key: value.clone() for key, value in _tensors_of(own).items()}
             if isinstance(own, dict)
             else own
             for index, own in state_dict["state"].items()
@@ -149,6 +162,12 @@ def _tensors_of(state: State) -> State:
         for key, value in state.items()
         if isinstance(value, torch.Tensor) and value.layout is torch.strided
     }
+
+
+def _is_like(value: object, tensor: torch.Tensor) -> bool:
+    if not (isinstance(value, torch.Tensor) and value.layout is torch.strided):
+        return False
+    return (value.shape, value.dtype) == (tensor.shape, tensor.dtype)
 
 
 def _describe(piece: Piece, state: State) -> tuple[State, State]:

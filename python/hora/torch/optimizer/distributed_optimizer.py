@@ -169,11 +169,12 @@ class DistributedOptimizer(WrappedOptimizer):
             check_replicas,
             independent_parameters,
         )
-        if named_parameters is None:
-            names = default_names(optimizer)
-        else:
-            names = names_from_pairs(parameters, named_parameters)
+        pairs = None if named_parameters is None else list(named_parameters)
+        names = default_names(optimizer) if pairs is None else names_from_pairs(parameters, pairs)
         self._build(names, settings, strategy)
+        if pairs and self._strategy.updates_parameters:
+            held = set(names)
+            self._strategy.other_parameters = [pair for pair in pairs if pair[0] not in held]
         self._reducer.assign_names()
         if not detect.is_elastic():  # the other ranks do not construct it again for a new rank
             self._reducer.allocate_views()
@@ -671,7 +672,9 @@ class DistributedOptimizer(WrappedOptimizer):
         settings = self._settings._replace(process_set=process_set)
         count = len(parameters_of(self._inner))
         self._reducer.feedback.load_state_dict({})
+        others = self._strategy.other_parameters
         self._build(names[:count], settings, self._strategy_spec, self._reducer.close())
+        self._strategy.other_parameters = others
         self._reducer.assign_names()
 
     def _renew_views(self) -> None:

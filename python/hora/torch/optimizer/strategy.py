@@ -59,6 +59,8 @@ class Strategy:
         trains_apart: If True, parameters or optimizer state differ between ranks after a step, so
             each surviving rank of an elastic job keeps its own values.
         own: The rank-local keys of ``state_dict``. A joining rank starts without them.
+        other_parameters: With ``updates_parameters``, the named parameters that the optimizer
+            does not hold, such as frozen ones.
         optimizer: The wrapped optimizer.
         reducer: Reduces tensors with the optimizer's op, compression and process set (``combine``),
             and knows the parameters' names (``named_parameters``).
@@ -71,6 +73,7 @@ class Strategy:
     calls_closure = False
     trains_apart = True
     own: frozenset[str] = frozenset()
+    other_parameters: Sequence[tuple[str, torch.Tensor]] = ()
     optimizer: torch.optim.Optimizer
     reducer: GradientReducer
 
@@ -106,10 +109,10 @@ class Strategy:
         """
 
     def defer_reduction(self, is_allowed: bool) -> bool:
-        """Returns whether ``before_step`` will reduce the gradients itself, so that none is sent.
+        """Returns whether the strategy reduces the gradients itself, so that none is sent.
 
         With ``updates_parameters``, it is called on all ranks before each reduction. ``is_allowed``
-        is False if this rank needs the reduced gradients before the step.
+        is False if this rank needs the reduced gradients when this method returns.
         """
         del is_allowed
         return False

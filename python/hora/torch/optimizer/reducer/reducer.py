@@ -262,10 +262,13 @@ class GradientReducer:
             self._without_view.remove(state)
             self._with_view.append(state)
 
-    def set_views(self, views: Mapping[torch.Tensor, torch.Tensor]) -> None:
-        """Stores the gradients of these parameters in the given tensors. Others get no views."""
-        for state in self._states:
-            self._collector.set_view(state.index, views.get(state.parameter))
+    def set_gradient_callback(self, method: Callable[[torch.Tensor], None]) -> None:
+        """Passes each parameter to a weakly held method after its backward pass.
+
+        The method may move the gradient to other memory, but must not change its values.
+        """
+        callback, states = _weak_callback(method), self._states
+        self._collector.on_gradient = lambda index: callback(states[index].parameter)
 
     def renew_views(self) -> None:
         """Makes ``allocate_views`` replace all views; symmetric memory belongs to one group."""
