@@ -27,26 +27,31 @@ MAX_SLOWDOWN = 1.1
 
 def h1(bench: Bench) -> None:
     """Training step with ShardedUpdate against AllReduce."""
-    for workload, limit in ((models.WIDE_ADAMW, 0.78), (models.WIDE_FUSED, 0.9)):
+    limits = {models.WIDE_ADAMW: 0.78, models.WIDE_FUSED: 0.9}
+    if not bench.is_quick:
+        limits |= {models.GPT_ADAMW: 1, models.GPT_CLIPPED: 1}
+    for workload, limit in limits.items():
         variants = [
             Variant("hora", hvd_step, (workload, True)),
             Variant("AllReduce", hvd_step, (workload, False)),
+            Variant("no communication", training_steps.local_step, (workload,)),
             Variant("Gloo", torch_step, (workload, "DDP", "gloo")),
         ]
-        times = bench.times(variants, seconds=14)
+        times = bench.times(variants, seconds=20)
         bench.record("steps", f"`ShardedUpdate`, {workload.name}", times)
         bench.at_most(f"{workload.name}, time ratio", times["hora"] / times["AllReduce"], limit)
 
 
 def h2(bench: Bench) -> None:
     """Memory of a host with ShardedUpdate against ZeroRedundancyOptimizer."""
-    workload, used = models.DIGITS if bench.is_quick else models.LARGE_ADAMW, {}
-    for name in ("hora", "Gloo"):
-        with JobPool() as jobs:  # one job at a time, because they would share the libraries' pages
-            job = jobs.get(JobSpec())
-            used[name] = sum(job.call(training_steps.training_memory, workload, name == "hora"))
-    bench.record("memory", "192 MiB MLP, AdamW", used, "B")
-    bench.at_most("memory ratio", used["hora"] / used["Gloo"], 1)
+    for workload in [models.DIGITS] if bench.is_quick else [models.LARGE_ADAMW, models.LARGE_GPT]:
+        used = {}
+        for name in ("hora", "Gloo"):
+            with JobPool() as jobs:  # one at a time, because jobs would share the libraries' pages
+                job = jobs.get(JobSpec())
+                used[name] = sum(job.call(training_steps.training_memory, workload, name == "hora"))
+        bench.record("memory", workload.name, used, "B")
+        bench.at_most(f"{workload.name}, memory ratio", used["hora"] / used["Gloo"], 1)
 
 
 def h3(bench: Bench) -> None:

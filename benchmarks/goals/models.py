@@ -64,6 +64,7 @@ class Workload:
     make_batch: Callable[[], Batch]
     loss: Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
     make_optimizer: Callable[..., torch.optim.Optimizer]
+    max_norm: float | None = None  # the step clips the gradients to this global norm
 
 
 def small_mlp() -> nn.Module:
@@ -112,8 +113,11 @@ WIDE_ADAMW = replace(
 WIDE_FUSED = replace(
     WIDE_ADAMW, name="28 MB MLP, fused AdamW", make_optimizer=partial(ADAMW, fused=True)
 )
+GPT_ADAMW = replace(GPT, name="52 MB GPT, AdamW", make_model=partial(SmallGPT, 4, 512, 8, 64))
+GPT_CLIPPED = replace(GPT_ADAMW, name="52 MB GPT, AdamW, clipping", max_norm=1.0)
+LARGE_GPT = replace(GPT, name="196 MiB GPT, AdamW", make_model=partial(SmallGPT, 4, 1024, 16, 64))
 LARGE_ADAMW = Workload(
-    "192 MiB MLP",
+    "192 MiB MLP, AdamW",
     partial(wide_mlp, 2048),
     partial(vector_batch, 8, 2048),
     functional.mse_loss,

@@ -82,6 +82,19 @@ def round_trips(tables: Tables) -> str:
     return table(["Round trips, hora / Gloo", *map(LAYOUTS.get, layouts)], lines) if lines else ""
 
 
+def sharded_update(tables: Tables) -> str:
+    """Returns the time of a step with ``ShardedUpdate`` as a fraction of two other steps."""
+    baselines = {"AllReduce": "`AllReduce()`", "no communication": "No communication"}
+    lines = []
+    for case, row in tables.get("steps", {}).items():
+        if baselines.keys() <= row.values.keys():
+            ratios = (f"{row.values['hora'] / row.values[name]:.2f}×" for name in baselines)
+            lines.append([case.removeprefix("`ShardedUpdate`, "), *ratios])
+    return (
+        table(["Time of `ShardedUpdate` relative to", *baselines.values()], lines) if lines else ""
+    )
+
+
 def idle(tables: Tables) -> str:
     values = (format_value(row.values["hora"], row.unit) for row in tables.get("idle", {}).values())
     return "".join(f"An idle rank uses {value}." for value in values)
@@ -120,7 +133,7 @@ def render(tables: Tables) -> dict[Path, str]:
     """Returns the new text of each page."""
     blocks = {name: comparison(heading, tables.get(name, {})) for name, heading in TABLES.items()}
     blocks |= {"round-trips": round_trips(tables), "idle": idle(tables), "runs": runs(tables)}
-    blocks |= {"plot": picture(tables, PAGE)}
+    blocks |= {"plot": picture(tables, PAGE), "sharded-update": sharded_update(tables)}
     blocks |= {name: table(*content) for name, content in algorithm_tables.tables().items()}
     pages = {}
     for path, contents in ((PAGE, blocks), (README, {"results": headlines(tables)})):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import runpy
 from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
 from functools import partial
 
 import hora.torch as hvd
@@ -44,9 +45,21 @@ def make_step(workload: Workload, model: nn.Module, optimizer: torch.optim.Optim
     def step() -> None:
         optimizer.zero_grad()
         workload.loss(model(inputs), targets).backward()
-        optimizer.step()
+        clip_and_step(workload, model, optimizer)
 
     return step
+
+
+def clip_and_step(workload: Workload, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    if workload.max_norm is None:
+        optimizer.step()
+        return
+    is_distributed = isinstance(optimizer, hvd.DistributedOptimizer)
+    if is_distributed:
+        optimizer.synchronize()
+    nn.utils.clip_grad_norm_(model.parameters(), workload.max_norm)
+    with optimizer.skip_synchronize() if is_distributed else nullcontext():
+        optimizer.step()
 
 
 def flatten(parameters: Iterable[torch.Tensor]) -> torch.Tensor:
@@ -64,7 +77,7 @@ def checked(step: Call, workload: Workload, model: nn.Module, ranks: Sequence[in
         optimizer.zero_grad()
         for inputs, targets in (batch_of(workload, rank) for rank in ranks):
             (workload.loss(reference(inputs), targets) / len(ranks)).backward()
-        optimizer.step()
+        clip_and_step(workload, reference, optimizer)
     expected = flatten(reference.parameters())
     error = (flatten(model.parameters()) - expected).norm() / (expected - initial).norm()
     if not error <= TOLERANCE:
@@ -84,6 +97,12 @@ def hvd_step(workload: Workload, is_sharded: bool) -> Call:
     model = new_model(workload)
     step = make_step(workload, model, distributed_optimizer(workload, model, is_sharded))
     return checked(step, workload, model, range(worker.size))
+
+
+def local_step(workload: Workload) -> Call:
+    """Returns a step in which each rank trains its own model, without communication."""
+    model = new_model(workload)
+    return make_step(workload, model, workload.make_optimizer(model.parameters()))
 
 
 def torch_step(workload: Workload, wrapper: str, backend: str) -> Call:

@@ -46,10 +46,13 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     results.save(path, {"one-host": one_host}, RUN.format("abc1234"))
     later = {"one-host": {"allgather, 1 MiB": loss}}
     later["16x1"] = {"`barrier`": Row({"hora": 1.0, "Gloo": 4.3}, TRIPS)}
+    steps = {"hora": 3.0, "AllReduce": 4.0, "no communication": 2.0, "Gloo": 6.0}
+    later["steps"] = {"`ShardedUpdate`, MLP": Row(steps)}
     results.save(path, later, RUN.format("def5678"))
     page, readme = report.render(results.load(path)).values()
     assert "| allreduce, 4 B | 2 µs | 9 ms | 8 µs | 4.0× |\n" in page
     assert "| allgather, 1 MiB | 2 ms | – | 1 ms | **0.50×** |\n" in page
+    assert "| MLP | 0.75× | 1.50× |" in page
     assert "| Round trips, hora / Gloo | 16 hosts |" in page
     assert "| `barrier` | 1.0 / 4.3 (4.3×) |" in page
     assert "`abc1234`" in page and "`def5678`" in page and "| Generation |" not in page
