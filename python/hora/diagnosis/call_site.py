@@ -1,0 +1,47 @@
+"""Finds in the stack of a rank's main thread what the rank is doing."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+_LIBRARY = re.compile(r"\A<frozen |/lib(?:64)?/python3|/(?:site|dist)-packages/")
+_GRADIENT_REDUCTION = re.compile(
+    r"/hora/(?:torch/optimizer/|torch/algorithms/|gradients\.py|tensorflow/gradients\.py)"
+    r'|/torch/(?:autograd/|nn/parallel/distributed\.py", line \d+ in _pre_forward)'
+)
+
+
+class CallSite(NamedTuple):
+    """Where a late rank is. Both fields are empty if that is unknown."""
+
+    place: str = ""  # stays the same while the rank is in one call, such as an evaluation
+    description: str = ""  # continues a sentence about the rank
+
+
+def call_site(stack: str, waiting_stack: str) -> CallSite:
+    """Returns the frame in which ``stack`` differs first from the stack of a waiting rank.
+
+    The description adds the innermost frame of the user's code.
+    """
+    frames, waiting = _frames(stack), _frames(waiting_stack)
+    gil = " and holds the GIL" if stack.startswith("GIL held") else ""
+    if not frames:
+        return CallSite("", gil)
+    shared = 0
+    while shared < len(frames) - 1 and frames[shared : shared + 1] == waiting[shared : shared + 1]:
+        shared += 1
+    inner = [frame for frame in frames[shared + 1 :] if not _LIBRARY.search(frame[0])]
+    shown = [f"{name} at {file}:{line}" for file, line, name in [*inner[-1:], frames[shared]]]
+    return CallSite(shown[-1], f"{gil}: it is in {', called from '.join(shown)}")
+
+
+def reduces_gradients(stack: str) -> bool:
+    """Returns whether the stack is in a distributed optimizer, a backward pass or DDP."""
+    return _GRADIENT_REDUCTION.search(stack) is not None
+
+
+def _frames(stack: str) -> list[tuple[str, str, str]]:
+    """Returns the file, the line and the function of each frame, outermost first."""
+    return _FRAME.findall(stack)[::-1]

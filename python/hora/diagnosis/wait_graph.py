@@ -1,0 +1,324 @@
+"""The wait-for graph of a job: which rank waits for which, up to the root or the cycle.
+
+The graph is a pure function of the ranks' reports. Each rank is sampled at a slightly different
+moment, so a cycle is a deadlock only if all of its waits began well before the first sample.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from hora.diagnosis.call_site import CallSite, call_site, reduces_gradients
+from hora.diagnosis.waits import Operation, Wait, find_waits
+
+if TYPE_CHECKING:
+    from hora.diagnosis.collect import RankReport
+
+_MIN_HANG_S = 1.0  # also covers the age of a cached report and a message in flight
+# A collective that only a background thread waits for may overlap with computation. DDP waits in
+# this way too, so such a wait is part of a deadlock once it has lasted this long.
+_MIN_BACKGROUND_HANG_S = 10.0
+_MAX_STEPS = 5
+_MAX_RANGES = 6
+_STATES = {
+    "stopped": "is stopped by a signal or a debugger",
+    "unresponsive": "does not respond",
+    "unreachable": "is unreachable: its host is silent",
+    "exited": "has exited",
+}
+
+_Node = int | Operation
+
+
+@dataclass(frozen=True)
+class Hang:
+    """A chain of waiting ranks that ends at a root or in a cycle. Names are not escaped."""
+
+    steps: tuple[str, ...]  # one sentence per wait
+    conclusion: str  # the state of the root, or the cycle, and a remedy
+    roots: list[int]  # the ranks at the end of the chain; empty for a cycle
+    deadlock: list[int]  # the ranks of the cycle, if it is certain that none of them can continue
+    waited_s: float  # the age of the first wait
+    cause: str  # equal for all chains with the same root at the same place, or the same cycle
+    is_fault: bool  # a deadlock, or a root that cannot run
+
+    @property
+    def text(self) -> str:
+        """The steps and the conclusion as one paragraph."""
+        return " ".join([*self.steps, self.conclusion])
+
+
+class _Ending(NamedTuple):
+    """The fields of ``Hang`` that all chains with the same end share."""
+
+    conclusion: str
+    roots: list[int]
+    cause: str
+    is_fault: bool
+
+
+class _Link(NamedTuple):
+    """The place of a waiting rank in its chain."""
+
+    next: int  # the rank that it waits for
+    last: int  # the last waiting rank before the root, or the first rank of the cycle
+    length: int  # the number of waits up to the root or the cycle
+
+
+class WaitGraph:
+    """Takes time and memory in proportion to the ranks and the members of their operations."""
+
+    def __init__(
+        self, reports: Iterable[RankReport], window_s: float = 0.0, *, with_timed_out: bool = False
+    ) -> None:
+        """``window_s`` is the duration of the collection.
+
+        ``with_timed_out`` includes the waits that a timeout has just ended.
+        """
+        self._reports = {each.rank: each for each in reports}
+        self._window_s = window_s
+        self.waits: dict[int, Wait] = find_waits(self._reports, with_timed_out)
+        self._waiters: dict[Operation, list[int]] = defaultdict(list)
+        for rank, wait in sorted(self.waits.items()):
+            self._waiters[wait.operation].append(rank)
+        self._awaited_in: dict[int, list[Operation]] = defaultdict(list)
+        for operation in self._waiters:
+            for rank in operation.missing:
+                self._awaited_in[rank].append(operation)
+        self._links: dict[int, _Link] = {}
+        self._cycles: dict[int, list[int]] = {}  # by their first rank
+        self._deadlocks: dict[int, list[int]] = {}  # by the first rank of their cycle
+        self._steps: dict[Operation, str] = {}
+        self._endings: dict[object, _Ending] = {}
+        # A chain leads to the most serious of its ends.
+        roots = sorted(rank for rank in self._awaited_in if rank not in self.waits)
+        self._link_cycles(self._stuck(filter(self._is_certain, self.waits)), is_certain=True)
+        self._link_waiters([rank for rank in roots if self._state(rank) != "ok"])
+        self._link_waiters([rank for rank in roots if self._state(rank) == "ok"])
+        self._link_cycles(set(self.waits) - set(self._links), is_certain=False)
+
+    @property
+    def deadlock(self) -> list[int]:
+        """The ranks of all deadlocks, without the ranks that only wait for one."""
+        return sorted({rank for ranks in self._deadlocks.values() for rank in ranks})
+
+    def main_hang(self) -> Hang | None:
+        """Returns the longest chain to a deadlock, a failed root, or else the busiest root."""
+        chains: dict[int, list[int]] = defaultdict(list)  # by their root or cycle
+        for rank, link in sorted(self._links.items()):
+            is_uncertain = link.last in self._cycles and link.last not in self._deadlocks
+            if self.waits[rank].age_s >= _MIN_HANG_S and not is_uncertain:
+                is_cycle = link.last in self._cycles
+                chains[link.last if is_cycle else self._links[link.last].next].append(rank)
+        if not chains:
+            return None
+        end = max(chains, key=lambda r: (r in self._cycles, self._state(r) != "ok", len(chains[r])))
+        if end in self._cycles:
+            return self.hang_of(end)
+        return self.hang_of(max(chains[end], key=lambda rank: self._links[rank].length))
+
+    def hang_of(self, rank: int) -> Hang | None:
+        """Returns the chain that starts at ``rank``, or None if it waits for no rank."""
+        if (link := self._links.get(rank)) is None:
+            return None
+        cycle = self._cycles.get(link.last, [])
+        # The steps of a cycle follow in a fixed order, so that its ranks get the same text.
+        is_in_deadlock = rank in self._deadlocks.get(link.last, ())
+        count = 0 if is_in_deadlock else link.length
+        shown = [rank][:count]
+        while len(shown) < min(count, _MAX_STEPS - 1):
+            shown.append(self._links[shown[-1]].next)
+        end = cycle or [link.last] * (count > len(shown))
+        total = count + len(cycle)
+        shown = [*shown, *end[: _MAX_STEPS - len(shown)]]
+        steps = list(dict.fromkeys(self._describe_wait(each) for each in shown))
+        if omitted := total - len(shown):
+            gap = f"The chain continues through {omitted} more rank{'s' * (omitted > 1)}."
+            steps.insert(len(steps) - (not cycle), gap)
+        conclusion, roots, cause, is_fault = self._ending(link.last)
+        deadlock = self._deadlocks.get(link.last, [])
+        age_s = self.waits[rank].age_s
+        return Hang(tuple(steps), conclusion, roots, deadlock, age_s, cause, is_fault)
+
+    def _state(self, rank: int) -> str:
+        return self._reports[rank].state if rank in self._reports else "unresponsive"
+
+    def _is_certain(self, rank: int) -> bool:
+        wait = self.waits[rank]
+        minimum_s = _MIN_HANG_S if wait.blocks_main_thread else _MIN_BACKGROUND_HANG_S
+        return wait.has_timed_out or wait.age_s >= self._window_s + minimum_s
+
+    def _stuck(self, waiting: Iterable[int]) -> set[int]:
+        """Returns those of ``waiting`` that stay blocked even if all other ranks continue."""
+        stuck = set(waiting)
+        needed = {each: 1 if each.needs_any else len(each.missing) for each in self._waiters}
+        released = deque(rank for rank in self._awaited_in if rank not in stuck)
+        while released:
+            for operation in self._awaited_in.get(released.popleft(), ()):
+                needed[operation] -= 1
+                if needed[operation] == 0:
+                    released += [rank for rank in self._waiters[operation] if rank in stuck]
+                    stuck.difference_update(self._waiters[operation])
+        return stuck
+
+    def _link_cycles(self, ranks: set[int], *, is_certain: bool) -> None:
+        """Finds one cycle in each component of ``ranks``, and the chains to those cycles."""
+        ends = []
+        for component in self._components(ranks):
+            path: dict[int, int] = {}  # maps each rank to the next
+            rank = min(component)
+            while rank not in path:
+                path[rank] = min(self.waits[rank].operation.missing & component)
+                rank = path[rank]
+            cycle = list(path)[list(path).index(rank) :]
+            first = min(cycle)
+            self._cycles[first] = cycle[cycle.index(first) :] + cycle[: cycle.index(first)]
+            self._links.update({rank: _Link(path[rank], first, 0) for rank in cycle})
+            if is_certain:
+                self._deadlocks[first] = sorted(component)
+            ends += cycle
+        self._link_waiters(ends)
+
+    def _components(self, ranks: set[int]) -> Iterator[set[int]]:
+        """Yields the strongly connected components that have a cycle (Kosaraju's algorithm).
+
+        Operations are nodes too, so that M ranks that wait for N ranks make M + N edges.
+        """
+
+        def awaited(node: _Node) -> Iterable[_Node]:
+            return [self.waits[node].operation] if isinstance(node, int) else node.missing & ranks
+
+        def waiting(node: _Node) -> Iterable[_Node]:
+            if isinstance(node, int):
+                return self._awaited_in.get(node, ())
+            return ranks.intersection(self._waiters[node])
+
+        visited: set[_Node] = set()
+        order = [node for rank in sorted(ranks) for node in _postorder(rank, awaited, visited)]
+        visited.clear()
+        for start in reversed(order):
+            nodes = _postorder(start, waiting, visited)
+            if len(component := {node for node in nodes if isinstance(node, int)}) > 1:
+                yield component
+
+    def _link_waiters(self, ends: Sequence[int]) -> None:
+        """Gives each rank without a chain its shortest chain to one of ``ends``."""
+        queue, visited = list(ends), set()
+        for awaited in queue:
+            link = self._links.get(awaited)
+            for operation in self._awaited_in.get(awaited, ()):
+                if operation in visited:
+                    continue
+                visited.add(operation)
+                for rank in self._waiters[operation]:
+                    if rank in self._links:
+                        continue
+                    last, length = (link.last, link.length + 1) if link else (rank, 1)
+                    self._links[rank] = _Link(awaited, last, length)
+                    queue.append(rank)
+
+    def _describe_wait(self, rank: int) -> str:
+        operation = self.waits[rank].operation
+        if operation not in self._steps:
+            waiters = self._waiters[operation]
+            awaited = "any rank" if operation.needs_any else ranks_text(operation.missing)
+            self._steps[operation] = (
+                f"{ranks_text(waiters).capitalize()} wait{'s' * (len(waiters) == 1)} for {awaited} "
+                f"in {operation.description}."
+            )
+        return self._steps[operation]
+
+    def _ending(self, last: int) -> _Ending:
+        is_cycle = last in self._cycles
+        key = last if is_cycle else self.waits[last].operation
+        if key not in self._endings:
+            self._endings[key] = self._end_in_cycle(last) if is_cycle else self._end_at_root(last)
+        return self._endings[key]
+
+    def _end_in_cycle(self, first: int) -> _Ending:
+        cycle = self._cycles[first]
+        ranks = ranks_text(self._deadlocks.get(first, cycle))
+        if first in self._deadlocks:
+            text = f"This is a deadlock: {ranks} wait for each other."
+        else:
+            text = f"{ranks.capitalize()} appear to wait for each other."
+        reducing = [rank for rank in cycle if self._reduces_gradients(rank)]
+        finished = [rank for rank in cycle if rank not in reducing]
+        has_stacks = all(self._reports[rank].stack for rank in cycle)
+        is_one_group = len({self.waits[rank].operation.group for rank in cycle}) == 1
+        if reducing and (finished or not has_stacks) and (has_stacks or is_one_group):
+            text += f" {self._uneven_batches(reducing[0], finished)}"
+        else:
+            text += " Issue the operations in the same order on every rank."
+        return _Ending(text, [], f"cycle of {ranks}", first in self._deadlocks)
+
+    def _end_at_root(self, last: int) -> _Ending:
+        root = self._links[last].next
+        state = self._state(root)
+        missing = self.waits[last].operation.missing
+        roots = sorted(r for r in missing if r not in self.waits and self._state(r) == state)
+        site, report = CallSite(), self._reports.get(root)
+        if state == "ok":
+            site = call_site(self._reports[root].stack, self._reports[last].stack)
+        host = f" on {report.host}" if report and report.host else ""
+        condition = _STATES.get(state, f"is not waiting for another rank{site.description}")
+        text = f"Rank {root}{host} {condition}."
+        if others := [rank for rank in roots if rank != root]:
+            same = "not waiting either" if state == "ok" else "in the same state"
+            text += f" {ranks_text(others).capitalize()} {'are' if others[1:] else 'is'} {same}."
+        is_late = state == "ok" and not reduces_gradients(self._reports[root].stack)
+        if (is_late or state == "exited") and self._reduces_gradients(last):
+            text += f" {self._uneven_batches(last, roots)}"
+        return _Ending(text, roots, f"rank {root} {state} {site.place}", state != "ok")
+
+    def _reduces_gradients(self, rank: int) -> bool:
+        """Without the rank's stack, assumes that an allreduce reduces gradients."""
+        stack, operation = self._reports[rank].stack, self.waits[rank].operation
+        is_likely = operation.kind == "allreduce" and (not stack or "grad" in operation.name)
+        return is_likely or reduces_gradients(stack)
+
+    def _uneven_batches(self, reducing: int, finished: Sequence[int]) -> str:
+        who = f"rank {finished[0]}" if len(finished) == 1 else "a rank"
+        return uneven_batches_advice(who, self.waits[reducing].operation.is_torch)
+
+
+def _postorder(
+    start: _Node, successors: Callable[[_Node], Iterable[_Node]], visited: set[_Node]
+) -> Iterator[_Node]:
+    """Yields the unvisited nodes that ``start`` reaches, and adds them to ``visited``."""
+    stack = [] if start in visited else [(start, iter(successors(start)))]
+    visited.add(start)
+    while stack:
+        node = next((each for each in stack[-1][1] if each not in visited), None)
+        if node is None:
+            yield stack.pop()[0]
+        else:
+            visited.add(node)
+            stack.append((node, iter(successors(node))))
+
+
+def uneven_batches_advice(who: str, is_torch: bool) -> str:
+    """Returns the remedy for a rank that has left its loop while others reduce gradients."""
+    join = "run the loop under DDP's join()" if is_torch else "call hvd.join() after the loop"
+    return (
+        f"If {who} has finished its loop, the ranks have uneven batch counts: make them equal, "
+        f"or {join}."
+    )
+
+
+def ranks_text(ranks: Iterable[int]) -> str:
+    """Returns "rank 3" or "ranks 0, 2-5", with a bounded number of ranges."""
+    ordered = sorted(ranks)
+    spans: list[list[int]] = []
+    for rank in ordered:
+        if spans and spans[-1][1] == rank - 1:
+            spans[-1][1] = rank
+        else:
+            spans.append([rank, rank])
+    text = ", ".join(str(a) if a == b else f"{a}-{b}" for a, b in spans[:_MAX_RANGES])
+    if omitted := sum(b - a + 1 for a, b in spans[_MAX_RANGES:]):
+        text += f" and {omitted} more"
+    return f"rank{'s' * (len(ordered) > 1)} {text}"
