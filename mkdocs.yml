@@ -79,6 +79,7 @@ nav:
       - Zero copy: concepts/zero-copy.md
       - Process sets: concepts/process-sets.md
       - Threading: concepts/threading.md
+      - Accounting: concepts/accounting.md
       - Security: concepts/security.md
       - Patches: concepts/patches.md
       - Gloo and MPI: concepts/plugins.md

@@ -32,6 +32,7 @@ except ImportError as error:
     raise ImportError(core_import_message(error)) from error
 
 # These modules also import _core; imported earlier, they would fail with a less helpful message.
+from hora.diagnosis.summary import start_summary
 from hora.exit_hooks import install_exit_hooks
 from hora.process_sets import (
     ProcessSet,
@@ -157,6 +158,7 @@ def _join(comm: Iterable[int] | Any) -> None:
     forget_names()
     _reset_dynamo_if_topology_changed(topology)
     install_exit_hooks()
+    start_summary(bootstrap.rank, bootstrap.size)
 
 
 def _is_peer_loss(error: HoraError, generation: int) -> bool:

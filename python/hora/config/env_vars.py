@@ -228,8 +228,8 @@ def _seconds(name: str, spec: SecondsSpec, meaning: str) -> Variable:
     return Variable(name, str(spec.default), values, meaning, parse, spec=spec)
 
 
-def _switch(name: str, meaning: str) -> Variable:
-    return Variable(name, "0", "0 or 1", meaning, switch, spec=IntegerSpec(0, 0, 1))
+def _switch(name: str, meaning: str, default: int = 0) -> Variable:
+    return Variable(name, str(default), "0 or 1", meaning, switch, spec=IntegerSpec(default, 0, 1))
 
 
 def _choice(name: str, default: str, choices: tuple[str, ...], meaning: str) -> Variable:
@@ -434,6 +434,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "rank 0 writes its timeline to this file, rank 1 to `….rank1.json`", _timeline),
         _switch("HORA_CHECK_TENSORS", "report tensors that are accessed while an operation uses "
                 "them, and NaN and infinities in reductions; slow"),
+        _switch("HORA_SUMMARY", "at exit, rank 0 names the late ranks and slow links that have "
+                "cost more than 10 % of a run of over a minute", default=1),
         _switch("HORA_TIMELINE_MARK_CYCLES", "mark each agreement in the timeline"),
     ),
     "Set by `horarun`, `hora.ray` and `hora.spark` for their ranks": (

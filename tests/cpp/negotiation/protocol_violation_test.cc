@@ -50,6 +50,10 @@ TEST(ProtocolViolation, RejectsMessageInWrongDirection) {
 
 TEST(ProtocolViolation, RejectsInvalidAgreements) {
   EXPECT_EQ(ViolationOf(1, 0, Agreement{.sequence = 3}), "agreement 3 follows agreement 1");
+  EXPECT_EQ(ViolationOf(1, 0, Agreement{.sequence = 2, .last = {.rank = 99}}),
+            "unknown rank 99 arrived last");
+  EXPECT_EQ(ViolationOf(0, 1, Readiness{.agreements_seen = 1, .last = {.rank = 99}}),
+            "unknown rank 99 arrived last");
   EXPECT_EQ(ViolationOf(1, 0, Agreement{.sequence = 2, .cached = SlotSet::Of(0)}),
             "it agrees on a cache slot that was not reported ready");
   EXPECT_EQ(ViolationOf(1, 0, Agreement{.sequence = 2, .cached = SlotSet::Of(100000)}),

@@ -51,7 +51,7 @@ TEST(CallExchange, EqualCallsAreAgreed) {
   RunExchanges(3, [](CallExchange& exchange, int rank, Board&) {
     std::uint64_t call = 0;
     for (const std::size_t bytes :
-         {std::size_t{0}, std::size_t{48}, std::size_t{49}, CallExchange::kMaxPayloadBytes}) {
+         {std::size_t{0}, std::size_t{40}, std::size_t{41}, CallExchange::kMaxPayloadBytes}) {
       for (int i = 0; i < 9; ++i)
         EXPECT_TRUE(PostCall(exchange, rank, 3, ++call, bytes, kLongCallTimeout));
     }

@@ -53,7 +53,7 @@ std::vector<ExchangedCall> RandomCalls(Random& random, int size) {
   std::vector<ExchangedCall> calls(kExchangedCalls + 1);
   const int fault_period = random.Pick(std::array{2, 3, 10});
   for (ExchangedCall& call : calls) {
-    call.bytes = random.Pick(std::array{0, 48, 48, 200});
+    call.bytes = random.Pick(std::array{0, 40, 40, 200});
     if (random.OneIn(fault_period)) call.skipping_rank = random.Below(size);
     if (random.OneIn(2 * fault_period)) call.mismatching_rank = random.Below(size);
     call.has_short_timeout = random.OneIn(fault_period);

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+import itertools
+import os
 import time
 
+import hora.torch as hvd
 import torch
 import torch.distributed as dist
+from hora.diagnosis.report import Report, own_report
 
-LATE_S = 0.03
-STEPS = 25
+LATE_S = 0.04
+STEPS = 10
+
+_generations = itertools.count()
 
 
 def restart(api: str) -> None:
     """Forms the job again, so that its figures start from zero."""
-    import hora.torch as hvd
-
     hvd.shutdown()
     if dist.is_initialized():
         dist.destroy_process_group()
+    # Rank 0 may not have closed the previous store yet. The ports are private to the hosts.
+    os.environ["MASTER_PORT"] = str(20_000 + next(_generations))
     if api == "horovod":
         hvd.init()
     else:
@@ -26,14 +32,10 @@ def restart(api: str) -> None:
 
 
 def rank() -> int:
-    import hora.torch as hvd
-
     return dist.get_rank() if dist.is_initialized() else hvd.rank()
 
 
 def allreduce(tensor: torch.Tensor, group: dist.ProcessGroup | None = None) -> None:
-    import hora.torch as hvd
-
     if dist.is_initialized():
         dist.all_reduce(tensor, group=group)
     else:
@@ -76,8 +78,6 @@ def pipeline(late: int) -> None:
 
 def train(late: int) -> None:
     """Trains with asynchronous allreduces of the gradients."""
-    import hora.torch as hvd
-
     model = torch.nn.Sequential(*(torch.nn.Linear(32, 32) for _ in range(4)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     if dist.is_initialized():
@@ -90,3 +90,38 @@ def train(late: int) -> None:
         optimizer.zero_grad()
         model(torch.ones(4, 32)).sum().backward()
         optimizer.step()
+
+
+def late_broadcast_in_process_set(late: int) -> None:
+    """Only ranks 0 and ``late`` take part."""
+    pair = hvd.add_process_set([0, late])
+    for _ in range(STEPS if pair.included() else 0):
+        if rank() == late:
+            time.sleep(LATE_S)
+        hvd.broadcast_(torch.zeros(1), late, name="x", process_set=pair)
+
+
+def settled_metrics() -> dict[str, float]:
+    """Returns the metrics once the negotiator has confirmed all calls."""
+    deadline = time.monotonic() + 60
+    while any(group["pending"] for group in own_report()["groups"]):
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+    return hvd.metrics()
+
+
+def report_of_pending_operations() -> Report:
+    """Returns the report while rank 0 waits for a collective and a message of rank 1."""
+    group = dist.new_group([0, 1], group_desc='a "pair"\n')
+    works = []
+    if rank() == 0:
+        works.append(dist.all_reduce(torch.zeros(1), group=group, async_op=True))
+        works.append(dist.irecv(torch.zeros(1), 1, group=group, tag=7))
+    report = own_report()
+    dist.barrier()
+    if rank() == 1:
+        dist.all_reduce(torch.zeros(1), group=group)
+        dist.send(torch.zeros(1), 0, group=group, tag=7)
+    for work in works:
+        work.wait()
+    return report

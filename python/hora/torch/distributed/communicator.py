@@ -23,6 +23,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from hora import _core
 from hora.config.env_vars import get_value
+from hora.diagnosis.summary import start_summary
 from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError, UsageError
 from hora.exit_hooks import (
     describe_exception,
@@ -238,6 +239,7 @@ def _form_job(spec: GroupSpec) -> tuple[int, Job]:
     if rendezvous is not None:
         rendezvous.on_complete()
         rendezvous.close_listener()
+    start_summary(spec.ranks[spec.rank], spec.size)
     return number, Job(number, spec, rendezvous)
 
 
