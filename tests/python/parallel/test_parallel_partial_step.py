@@ -333,18 +333,33 @@ def test_patched_step_receives_the_closure():
     assert_one_notice(compare(script, SHARDED), "is patched")
 
 
-@both_strategies
-def test_declared_patch_is_called(strategy):
+def test_patch_that_removes_itself_gets_averaged_gradients_from_the_closure():
     def script(options):
-        training = Training(optim.AdamW, options)
+        training = Training(optim.AdamW, options).run(2)
+
+        def step_once(closure):
+            del training.inner.step
+            training.inner.step(closure)
+
+        training.inner.step = step_once
+        training.optimizer.step(training.backward)
+        return training.run(2)
+
+    assert_one_notice(compare(script, SHARDED), "is patched")
+
+
+@both_strategies
+def test_declared_patch_is_called_with_whole_parameters(strategy):
+    def script(options):
+        training = Training(optim.AdamW, options).run(2)
         step = training.inner.step
 
-        def clamping_step():
+        def normalizing_step():
             step()
             for parameter in parameters_of(training.inner):
-                parameter.data.clamp_(-0.1, 0.1)
+                parameter.data.div_(parameter.data.norm())
 
-        training.inner.step = clamping_step
+        training.inner.step = normalizing_step
         return training.run()
 
     assert compare(script, strategy | DECLARED) == []

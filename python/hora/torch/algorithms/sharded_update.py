@@ -109,7 +109,7 @@ class ShardedUpdate(Strategy):
         """Runs the sharded update if it is safe on all ranks, and otherwise the ordinary step."""
         if self._agree_to_shard(closure is not None, is_compiling()):
             return self._run_sharded_step(closure)
-        return step(closure)
+        return self._check.run_whole(step, closure)
 
     @eager
     def _agree_to_shard(self, has_closure: bool, is_compiled: bool) -> bool:

@@ -72,6 +72,7 @@ class SplitCheck:
         self._optimizer, self._settings, self._fallback = optimizer, settings, fallback
         self._name = f"{type(optimizer).__module__}.{type(optimizer).__qualname__}"
         self._has_warned = False
+        self._is_in_whole_step = False
 
     def accepts_class(self) -> bool:
         """Returns whether the classes of the optimizer and its parameters are safe."""
@@ -88,6 +89,8 @@ class SplitCheck:
 
     def accepts_step(self, *, is_compiled: bool = False) -> bool:
         """Returns whether the current step is safe. The result can differ between ranks."""
+        if self._is_in_whole_step:
+            return False
         if self._settings.independent_parameters:
             return True
         if is_compiled:
@@ -103,8 +106,17 @@ class SplitCheck:
         return True
 
     def is_elementwise(self) -> bool:
-        """Returns whether the step may also be split within a parameter."""
-        return type(self._optimizer) in ELEMENTWISE and has_original_step(self._optimizer)
+        """Returns whether an accepted step may also be split within a parameter."""
+        may_be_patched = self._settings.independent_parameters
+        return type(self._optimizer) in ELEMENTWISE and not may_be_patched
+
+    def run_whole(self, step: Callable[[Any], Any], closure: Callable[[], Any] | None) -> Any:
+        """Runs a step that is not split. ``accepts_step`` returns False during its closure."""
+        self._is_in_whole_step = True
+        try:
+            return step(closure)
+        finally:
+            self._is_in_whole_step = False
 
     def reject(self, reason: str, advice: str = _DECLARE) -> bool:
         """Issues the warning if it is due, and returns False."""
