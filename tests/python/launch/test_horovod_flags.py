@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 
 import pytest
+from hora.cli.check import print_build
 from hora.config.parsers import STALL_CHECKS_DISABLED
 from hora.errors import UsageError
 from hora.launch.cli import parse
@@ -170,6 +172,16 @@ def test_check_build_lists_the_components(launch):
     for line in ("Available Frameworks:", "Available Controllers:", "    [ ] MPI"):
         assert line in out
     assert any("shared memory" in line for line in out)
+
+
+def test_check_build_finds_tensorflow_without_importing_it(tmp_path, monkeypatch, capsys):
+    (tmp_path / "tensorflow.py").write_text("raise ImportError")
+    monkeypatch.syspath_prepend(tmp_path)
+    print_build()
+    assert "[X] TensorFlow" in capsys.readouterr().out
+    monkeypatch.setitem(sys.modules, "tensorflow", None)
+    print_build()
+    assert "[ ] TensorFlow" in capsys.readouterr().out
 
 
 def test_every_flag_is_in_the_help():

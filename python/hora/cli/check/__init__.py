@@ -19,6 +19,7 @@ import os
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
+from importlib.util import find_spec
 from typing import Any
 
 import hora
@@ -105,12 +106,15 @@ def required_findings() -> list[Finding]:
 def print_build() -> None:
     """Prints the output of ``horarun --check-build``: Horovod's feature list, then this host."""
     has_torch = package_version("torch") is not None
+    has_tensorflow = find_spec("tensorflow") is not None  # Several distributions provide it.
     has_core = check_core().state == "ok"
     plugins = plugin_files()
     has_nccl = has_cuda_plugin() and probe_gpus().nccl_version > 0
     has_mpi = plugins["plugin_mpi_ompi"] or plugins["plugin_mpi_mpich"]
     parts = {
-        "Available Frameworks": {"TensorFlow": False, "PyTorch": has_torch, "MXNet": False},
+        "Available Frameworks": {
+            "TensorFlow": has_tensorflow, "PyTorch": has_torch, "MXNet": False,
+        },
         "Available Controllers": {"MPI": False, "Gloo": False, "hora": has_core},
         "Available Tensor Operations": {
             "NCCL": has_nccl, "DDL": False, "CCL": False, "MPI": has_mpi,
