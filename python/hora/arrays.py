@@ -8,7 +8,8 @@
 Each result has the array type of the input, and ranks may use different libraries. Names, reduction
 operators and errors are the same as in ``hora.torch``. This module runs CPU arrays through NumPy.
 It passes tensors and GPU arrays (through DLPack, without a copy) to ``hora.torch``, and imports
-PyTorch only for those. Inside ``jax.jit`` and ``jax.grad``, it uses ``hora.jax_collectives``.
+PyTorch only for those. Inside ``jax.jit`` and ``jax.grad``, it uses ``hora.jax_collectives``. If JAX
+has been imported, the operations also accept pytrees.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from __future__ import annotations
 import operator
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from functools import wraps
+from functools import partial, wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, cast
 
@@ -51,8 +52,13 @@ def _accepts_any_array(
 
     @wraps(numpy_op)
     def dispatch(array: Any, *args: P.args, **kwargs: P.kwargs) -> Any:
-        if (traced := _traced_collectives(array)) is not None:
-            return getattr(traced, op_name)(array, *args, **kwargs)
+        if (jax := sys.modules.get("jax")) and _jax_collectives().is_pytree(array):
+            if op_name == "allreduce":
+                reduce = partial(grouped_allreduce, *args, **kwargs)
+                return _jax_collectives().map_groups(reduce, array)
+            return jax.tree_util.tree_map(lambda leaf: dispatch(leaf, *args, **kwargs), array)
+        if jax and (traced := _traced_collectives(array)):
+            return getattr(traced, op_name)(jax.numpy.asarray(array), *args, **kwargs)
         if (tensor := _as_tensor(array)) is not None:
             if op_name == "broadcast" and not args:
                 kwargs.setdefault("root_rank", 0)  # hora.torch has no default
@@ -67,13 +73,17 @@ def _accepts_any_array(
 
 
 def _traced_collectives(*arrays: Any) -> TracedCollectives | None:
-    """Returns the JAX collectives if any of the arrays is a JAX tracer, or else None."""
-    jax = sys.modules.get("jax")
-    if jax is None or not any(isinstance(array, jax.core.Tracer) for array in arrays):
+    """Returns the JAX collectives if JAX is tracing an operation on ``arrays``, or else None."""
+    if sys.modules.get("jax") is None or not _jax_collectives().is_traced(arrays):
         return None
-    from hora.jax_collectives import TracedCollectives
+    traced: TracedCollectives = _jax_collectives().TracedCollectives(sys.modules[__name__])
+    return traced
 
-    return TracedCollectives(sys.modules[__name__])
+
+def _jax_collectives() -> Any:
+    from hora import jax_collectives  # It imports JAX.
+
+    return jax_collectives
 
 
 def _torch_op(op_name: str) -> Any:
@@ -176,6 +186,8 @@ def grouped_allreduce(
     *,
     name: str | None = None,
     op: int = ReduceOp.AVERAGE,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> list[Any]:
     """Runs ``allreduce`` on several arrays of the same library as one operation."""
@@ -184,21 +196,33 @@ def grouped_allreduce(
     arrays = list(arrays)
     if not arrays:
         raise UsageError("grouped_allreduce: the list of arrays is empty")
-    if (traced := _traced_collectives(*arrays)) is not None:
-        return traced.grouped_allreduce(arrays, name=name, op=op, process_set=process_set)
+    arguments: dict[str, Any] = {
+        "name": name, "op": op, "prescale_factor": prescale_factor,
+        "postscale_factor": postscale_factor, "process_set": process_set,
+    }  # fmt: skip
+    if traced := _traced_collectives(*arrays):
+        return traced.grouped_allreduce(arrays, **arguments)
     tensors = [_as_tensor(array) for array in arrays]
     if None not in tensors:
-        results = _torch_op("grouped_allreduce")(tensors, name=name, op=op, process_set=process_set)
+        results = _torch_op("grouped_allreduce")(tensors, **arguments)
         return [_to_library_of(*pair) for pair in zip(results, arrays, strict=True)]
     sources = [_as_numpy(array, "grouped_allreduce") for array in arrays]
     results = [numpy.empty_like(source) for source in sources]
-    options = _core.Options(_core.ALLREDUCE, reduce_op=op, process_set=process_set)
+    options = _core.Options(
+        _core.ALLREDUCE, reduce_op=op, prescale=prescale_factor, postscale=postscale_factor,
+        process_set=process_set,
+    )  # fmt: skip
     numpy_ops.submit("grouped_allreduce", name, options, sources, results).wait()
     return [_to_library_of(*pair) for pair in zip(results, arrays, strict=True)]
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
     """Blocks until every rank of ``process_set`` has called ``barrier``."""
+    if traced := _traced_collectives():
+        traced.barrier(process_set)
+        return
+    if jax := sys.modules.get("jax"):
+        jax.effects_barrier()  # Barriers match by order, and a compiled program may be running.
     _core.run(None, None, None, _core.Options(_core.BARRIER, process_set=process_set))
 
 

@@ -1,4 +1,4 @@
-"""Collectives on JAX tracers, so that they work in ``jax.jit`` and under ``jax.grad``.
+"""Collectives inside JAX's transformations, such as ``jax.jit`` and ``jax.grad``.
 
 A collective is a linear JAX primitive that lowers to an ordered host callback, so a compiled
 program runs its collectives in program order. As for ``jax.lax.psum`` and ``all_gather``, gradients
@@ -7,12 +7,14 @@ are those of the sum of all ranks' losses. Every rank must differentiate the sam
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import jax
 import numpy
+from jax._src import effects
 from jax.experimental import io_callback
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
@@ -98,13 +100,67 @@ ad.primitive_jvps[_primitive] = _jvp
 ad.primitive_transposes[_primitive] = _transpose
 batching.primitive_batchers[_primitive] = _reject_batching
 
+# JAX evaluates a primitive without inputs at once, unless it is building a program.
+_probe = Primitive("hora_probe")
+_probe.def_impl(lambda: False)
+_probe.def_abstract_eval(lambda: jax.core.ShapedArray((), numpy.bool_))
+mlir.register_lowering(_probe, mlir.lower_fun(lambda: False, multiple_results=False))
+
+
+def is_traced(arrays: Sequence[Any]) -> bool:
+    """Returns whether an array is a tracer, or JAX is building a program such as a jitted one."""
+    return _has_tracer(arrays) or isinstance(_probe.bind(), jax.core.Tracer)
+
+
+def is_pytree(value: Any) -> bool:
+    """Returns whether ``value`` is a container of arrays, and not one array.
+
+    As without JAX, a list or tuple that NumPy can convert is one array.
+    """
+    if isinstance(value, (list, tuple)) and not _has_tracer(jax.tree_util.tree_leaves(value)):
+        try:
+            return bool(numpy.asarray(value).dtype.hasobject)
+        except ValueError:  # The shapes differ.
+            return True
+        except (RuntimeError, TypeError):  # The operation reports this error.
+            return False
+    return value is not None and not jax.tree_util.all_leaves([value])
+
+
+def map_groups(collective: _Function, tree: Any) -> Any:
+    """Applies a grouped collective to the floating-point leaves, and then to all other leaves."""
+    leaves, structure = jax.tree_util.tree_flatten(tree)
+    kinds = [jax.numpy.issubdtype(jax.numpy.result_type(x), jax.numpy.inexact) for x in leaves]
+    for is_inexact in (True, False):  # Only the first group has a gradient.
+        if indices := [index for index, kind in enumerate(kinds) if kind == is_inexact]:
+            results = collective([leaves[index] for index in indices])
+            for index, result in zip(indices, results, strict=True):
+                leaves[index] = result
+    return structure.unflatten(leaves)
+
+
+def _has_tracer(arrays: Sequence[Any]) -> bool:
+    return any(isinstance(array, jax.core.Tracer) for array in arrays)
+
+
+@functools.cache
+def _allow_ordered_callbacks() -> None:
+    """Permits ordered callbacks in ``jax.checkpoint``, ``jax.custom_jvp`` and ``jax.custom_vjp``.
+
+    ``jax.checkpoint`` saves the result of an operation with an effect instead of recomputing it.
+    """
+    staged = jax.make_jaxpr(lambda: io_callback(lambda: None, None, ordered=True))()
+    for effect in staged.effects:
+        effects.remat_allowed_effects.add_type(type(effect))
+        effects.custom_derivatives_allowed_effects.add_type(type(effect))
+
 
 def _is_linear(op: int) -> bool:
     return op in (ReduceOp.SUM, ReduceOp.AVERAGE)
 
 
 class TracedCollectives:
-    """The functions of ``hora.arrays`` for tracers. ``eager`` runs them on NumPy arrays.
+    """The functions of ``hora.arrays`` while JAX traces. ``eager`` runs them on NumPy arrays.
 
     Unnamed collectives share one name, which keeps them apart from the unnamed eager operations
     that the main thread may run while a compiled program is still running.
@@ -112,6 +168,16 @@ class TracedCollectives:
 
     def __init__(self, eager: Any) -> None:
         self._eager = eager
+        _allow_ordered_callbacks()
+
+    def barrier(self, process_set: ProcessSet) -> None:
+        """Traces ``hora.barrier``, which is ordered with collectives and ordered callbacks."""
+
+        def run(_: list[Any]) -> list[Any]:
+            self._eager.barrier(process_set)
+            return []
+
+        _Collective("barrier", run, [], None)()
 
     def allreduce(self, array: Any, *, op: int = ReduceOp.AVERAGE, **options: Any) -> Any:
         """Traces ``hora.allreduce``."""
@@ -123,10 +189,10 @@ class TracedCollectives:
         return self._bind("allreduce", array, array.shape, linear, op=op, **options)
 
     def grouped_allreduce(
-        self, arrays: Sequence[Any], *, name: str | None, op: int, process_set: ProcessSet
+        self, arrays: Sequence[Any], *, name: str | None, op: int, **options: Any
     ) -> list[Any]:
         """Traces ``hora.grouped_allreduce``."""
-        options: dict[str, Any] = {"name": name or "jax", "op": op, "process_set": process_set}
+        options |= {"name": name or "jax", "op": op}
         arrays = [jax.numpy.asarray(array) for array in arrays]
         return _Collective(
             "grouped_allreduce",
