@@ -6,6 +6,7 @@ group has changed. ``hora.tensorflow.operations`` has the public signatures.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -13,18 +14,11 @@ import numpy
 import tensorflow as tf
 
 from hora import _core, numpy_ops, runtime
+from hora.errors import HoraError
 from hora.ops import Average, Join, ReduceOp, Sum
 from hora.process_sets import ProcessSet, rank_in_set
 from hora.tensorflow.errors import usage_error
-from hora.tensorflow.execution import (
-    Collective,
-    Name,
-    Submitted,
-    forget_executions,
-    query,
-    run,
-    wait_quietly,
-)
+from hora.tensorflow.execution import Collective, Name, Submitted, forget_executions, query, run
 
 AnyName = Name | str | None
 
@@ -195,7 +189,9 @@ def join(process_set: ProcessSet) -> Any:
 
 def _writing_to(targets: list[Any], *handles: _core.Handle) -> Submitted:
     def finish() -> list[Any]:
-        wait_quietly(handles)  # No name stays in use after an error.
+        for handle in handles:  # No name stays in use after an error.
+            with contextlib.suppress(HoraError):
+                handle.wait()
         for handle in handles:
             handle.wait()
         return targets

@@ -8,8 +8,6 @@ blocks, so ranks may start their collectives in different orders.
 from __future__ import annotations
 
 import collections
-import contextlib
-import functools
 import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -19,10 +17,10 @@ import numpy
 import tensorflow as tf
 
 from hora import _core
-from hora.errors import HoraError, MismatchError, StallError
+from hora.errors import MismatchError, StallError
 from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, id_of
-from hora.tensorflow import ordering
+from hora.tensorflow import completion, ordering
 from hora.tensorflow.errors import as_tensorflow_errors, check_not_compiled, usage_error
 
 _FORWARD = -1  # the execution number of a collective that is not a gradient
@@ -73,22 +71,24 @@ class _InFlight:
     """The collectives that graphs have submitted in the current group. The GIL guards it."""
 
     def __init__(self) -> None:
-        self._submitted: dict[int, Submitted] = {}
+        self._submitted: dict[int, tuple[Submitted, completion.Signal]] = {}
+        self._completions = completion.CompletionThread()
         self._stall: tuple[int, StallError] | None = None  # (group number, error)
         self._tokens = itertools.count()
         self._executions: dict[int, collections.Counter[str]] = {}
         self._groups = SequenceCounter()
         self._group = self._groups.reset_count
 
-    def add(self, submitted: Submitted) -> int:
+    def add(self, submitted: Submitted) -> tuple[int, bytes]:
+        """Returns the argument for ``finish``, and the serialized signal of the completion."""
         if self._group != self._groups.reset_count:
             # A failed graph leaves entries behind, and new ranks count their executions from 0.
             self._group = self._groups.reset_count
             self._submitted.clear()
             self._executions.clear()
-        token = next(self._tokens)
-        self._submitted[token] = submitted
-        return token
+        token, signal = next(self._tokens), self._completions.watch(submitted.handles)
+        self._submitted[token] = submitted, signal
+        return token, signal.serialized
 
     def count_execution(self, name: str, process_set: ProcessSet) -> int:
         counts = self._executions.setdefault(id_of(process_set), collections.Counter())
@@ -99,8 +99,10 @@ class _InFlight:
         self._executions.pop(id_of(process_set), None)
 
     def finish(self, token: Any) -> list[Any]:
+        submitted, signal = self._submitted.pop(int(token))
+        self._completions.release(signal)
         try:
-            return self._submitted.pop(int(token)).finish()
+            return submitted.finish()
         except StallError as error:
             self._stall = self._groups.reset_count, error
             raise
@@ -109,10 +111,6 @@ class _InFlight:
         """Returns the error of a stall in a graph, if it has stopped the current group."""
         group, error = self._stall or (None, None)
         return error if group == self._groups.reset_count else None
-
-    def wait(self, token: Any) -> Any:
-        wait_quietly(self._submitted[int(token)].handles)
-        return token
 
 
 _in_flight = _InFlight()
@@ -151,13 +149,6 @@ def run(collective: Collective, name: Name | str | None, tensors: Sequence[Any])
     return list(tf.custom_gradient(traced)(number, *tensors))
 
 
-def wait_quietly(handles: Sequence[_core.Handle]) -> None:
-    """Waits for all handles. Another ``wait`` of a failed handle raises its error."""
-    for handle in handles:
-        with contextlib.suppress(HoraError):
-            handle.wait()
-
-
 def query(kind: str, value: Callable[[], int], name: str | None = None) -> Any:
     """Returns ``value()`` as an int32 tensor. A graph calls ``value`` each time that it runs."""
     if tf.executing_eagerly():
@@ -192,10 +183,10 @@ def _add_to_graph(
     def submit(number: Any, *arrays: Any) -> list[Any]:
         full_name = name if number == _FORWARD else f"{name}.{number}"
         inputs = [numpy.asarray(array, order="C") for array in arrays]
-        token = _in_flight.add(collective.submit(full_name, inputs, False))
+        token, signal = _in_flight.add(collective.submit(full_name, inputs, False))
         if number == _FORWARD:
             number = _in_flight.count_execution(name, process_set)
-        return [numpy.int64(token), numpy.int64(number)]
+        return [numpy.int64(token), numpy.int64(number), signal]
 
     def collect(token: Any, number: Any) -> list[Any]:
         try:
@@ -210,41 +201,17 @@ def _add_to_graph(
         else ordering.ordered_with_side_effects()
     )
     with scope, tf.device("/CPU:0"):
-        token, number = tf.numpy_function(submit, [execution, *tensors], [tf.int64] * 2)
+        dtypes = [tf.int64, tf.int64, tf.string]
+        token, number, signal = tf.numpy_function(submit, [execution, *tensors], dtypes)
         dtypes = [tf.string, tf.int64, *(spec.dtype for spec in specs)]
-        mismatch, *results = tf.numpy_function(collect, [_wait(token), number], dtypes)
+        with tf.control_dependencies([completion.wait_for(signal)]):
+            mismatch, *results = tf.numpy_function(collect, [token, number], dtypes)
         with tf.control_dependencies([_fail_precondition(mismatch)]):
             number, *outputs = tf.identity_n(results)
     number.set_shape([])
     for output, spec in zip(outputs, specs, strict=True):
         output.set_shape(spec.shape)
     return number, outputs
-
-
-def _wait(token: Any) -> Any:
-    """Returns ``token`` when its collective has completed, without blocking an executor thread.
-
-    ``DatasetToSingleElement`` has a thread of its own, which also runs the dataset's function.
-    """
-    token.set_shape([])
-    function = _wait_function()
-    function.add_to_graph(tf.compat.v1.get_default_graph())
-    element = {"output_types": [tf.int64], "output_shapes": [[]]}
-    dataset = tf.raw_ops.MapDataset(
-        input_dataset=tf.raw_ops.TensorDataset(components=[token], output_shapes=[[]]),
-        other_arguments=[], f=function, use_inter_op_parallelism=False, **element,
-    )  # fmt: skip
-    return tf.raw_ops.DatasetToSingleElement(dataset=dataset, **element)[0]
-
-
-@functools.cache
-def _wait_function() -> Any:
-    def hora_wait(token: Any) -> Any:
-        return tf.numpy_function(_in_flight.wait, [token], tf.int64)
-
-    with tf.init_scope():
-        function = tf.function(hora_wait, autograph=False)
-        return function.get_concrete_function(tf.TensorSpec([], tf.int64))
 
 
 def _fail_precondition(message: Any) -> Any:

@@ -25,6 +25,10 @@ from hora.process_sets import ProcessSet, id_of
 _SCOPE = re.compile(r"hora\.(\d+)\.collective")
 _FENCE = 0  # the number of the scope of barrier and join
 _CALL_TYPES = frozenset(["StatefulPartitionedCall", "If", "While", "Case"])
+# The operations of a collective that TensorFlow would otherwise order with all side effects.
+_STATEFUL_TYPES = frozenset(
+    ["PyFunc", "QueueDequeueV2", "AnonymousHashTable", "LookupTableImportV2"]
+)
 
 _scope_numbers: dict[Hashable, int] = {}
 _scopes_by_function: dict[str, frozenset[int]] = {}
@@ -83,9 +87,8 @@ def _resource(key: Hashable) -> Any:
 
 def _add_hora_resources(op: Any, reads: Any, writes: Any) -> bool:
     """Adds the resources of the collectives that ``op`` is a part of, or calls."""
-    if op.type == "Const":
-        return False
-    scopes = _scopes_of(op.node_def, op.graph) if op.type in _CALL_TYPES else _parse(op.name)
+    is_call = op.type in _CALL_TYPES
+    scopes = _scopes_of(op.node_def, op.graph) if is_call else _parse(op.type, op.name)
     writes.update(_resource(("hora", number)) for number in scopes)
     if _FENCE in scopes:
         writes.add(_resource(None))  # TensorFlow's key for stateful operations such as tf.print
@@ -94,13 +97,18 @@ def _add_hora_resources(op: Any, reads: Any, writes: Any) -> bool:
     return False  # No other resolver needs to run again.
 
 
-def _parse(operation_name: str) -> frozenset[int]:
-    return frozenset(map(int, _SCOPE.findall(operation_name)))
+def _parse(op_type: str, name: str) -> frozenset[int]:
+    """Returns the numbers of the scopes of an operation that is a part of a collective.
+
+    The name alone does not suffice: for the gradient of a loop, TensorFlow adds an input to the
+    loop and names it after a tensor in the body. To order it after the loop would form a cycle.
+    """
+    return frozenset(map(int, _SCOPE.findall(name) if op_type in _STATEFUL_TYPES else ()))
 
 
 def _scopes_of(node: Any, graph: Any) -> frozenset[int]:
     """Returns the numbers of the scopes of a node and of the functions that it calls."""
-    scopes = _parse(node.name)
+    scopes = _parse(node.op, node.name)
     for name in _called_functions(node) if node.op in _CALL_TYPES else ():
         if name not in _scopes_by_function:
             function = graph._get_function(name)

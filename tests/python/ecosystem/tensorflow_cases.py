@@ -1,5 +1,6 @@
 """Tests of ``hora.tensorflow`` that run on each of two ranks, with Keras 3 or Keras 2."""
 
+import os
 import pickle
 import random
 import sys
@@ -105,6 +106,82 @@ def test_collectives_work_in_loops_and_branches():
         return result, tape.gradient(result, value)
 
     assert_array_equal(power(tf.constant(1.0), tf.constant(5)), [8, 8])
+
+
+def for_loop(step, state):
+    for _ in tf.range(3):
+        state = step(state)
+    return state
+
+
+def nested_loop(step, state):
+    return for_loop(step, tf.scan(lambda y, _: for_loop(step, y), tf.range(2), state)[-1])
+
+
+def mapped_loop(step, state):
+    return tf.reduce_sum(tf.map_fn(lambda factor: step(state * factor), tf.range(3.0)), 0)
+
+
+def called_loop(step, state):
+    return for_loop(tf.function(step), state)
+
+
+def on_both_ranks(function):
+    return lambda x: tf.stack([function(x)] * 2)
+
+
+# Each collective, and its results on both ranks given the stacked inputs, in plain TensorFlow.
+IN_LOOPS = {
+    "allreduce": (hvd.allreduce, on_both_ranks(lambda x: tf.reduce_mean(x, 0))),
+    "broadcast": (lambda x: 2 * hvd.broadcast(x, 1) - x, lambda x: 2 * x[1] - x),
+    "alltoall": (lambda x: tf.reshape(hvd.alltoall(x), [2]), tf.transpose),
+    "reducescatter and allgather": (
+        lambda x: tf.reshape(hvd.allgather(hvd.reducescatter(x, op=hvd.Sum)), [2]),
+        on_both_ranks(lambda x: tf.reduce_sum(x, 0)),
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    ("loop", "kind"),
+    [(for_loop, kind) for kind in IN_LOOPS]
+    + [(loop, "allreduce") for loop in (nested_loop, mapped_loop, called_loop)],
+)
+def test_gradient_through_a_loop_matches_eager_mode(loop, kind):
+    collective, reference = IN_LOOPS[kind]
+    inputs, factors = tf.constant([[0.1, 0.2], [0.3, 0.5]]), tf.constant([[1.0, 2.0], [3.0, 4.0]])
+
+    def differentiate(function, start, factors):
+        with tf.GradientTape() as tape:
+            tape.watch(start)
+            result = function(start)
+            loss = result * factors
+        return result, tape.gradient(loss, start)
+
+    def forward(start):
+        return loop(lambda state: tf.sin(collective(state)), start)
+
+    own = inputs[RANK], factors[RANK]
+    eager = differentiate(forward, *own)
+    alone = differentiate(lambda x: loop(lambda y: tf.sin(reference(y)), x), inputs, factors)
+    assert_allclose(eager[0], alone[0][RANK], rtol=1e-5)
+    if kind in ("allreduce", "alltoall"):  # The others have Horovod's scaling of gradients.
+        assert_allclose(eager[1], alone[1][RANK], rtol=1e-5)
+    assert_allclose(tf.function(differentiate)(forward, *own), eager, rtol=1e-5)
+    assert_allclose(differentiate(tf.function(forward), *own), eager, rtol=1e-5)
+
+
+def test_thread_count_does_not_grow_with_the_collectives_of_a_graph():
+    def threads_after(count):
+        @tf.function
+        def totals():
+            names = in_rank_order(range(count))
+            return {n: hvd.allreduce(float(n), name=f"many.{n}", op=hvd.Sum) for n in names}
+
+        assert totals() == {number: 2 * number for number in range(count)}
+        return len(os.listdir("/proc/self/task"))
+
+    assert -threads_after(1) + threads_after(64) < 8
 
 
 @pytest.mark.parametrize("wrap", [lambda f: f, tf.function], ids=["direct", "nested"])
