@@ -8,8 +8,8 @@
 Each result has the array type of the input, and ranks may use different libraries. Names, reduction
 operators and errors are the same as in ``hora.torch``. This module runs CPU arrays through NumPy.
 It passes tensors and GPU arrays (through DLPack, without a copy) to ``hora.torch``, and imports
-PyTorch only for those. Inside ``jax.jit`` and ``jax.grad``, it uses ``hora.jax_collectives``. If JAX
-has been imported, the operations also accept pytrees.
+PyTorch only for those. Inside ``jax.jit`` and ``jax.grad``, it uses ``hora.jax_collectives``. If
+JAX has been imported, the operations also accept pytrees.
 """
 
 from __future__ import annotations

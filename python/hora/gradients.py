@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import functools
 import sys
 import warnings
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 from hora.compression import Compression
-from hora.errors import UsageError
+from hora.errors import ErrorReason, MismatchError, UsageError
 from hora.ops import Average, ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
+from hora.replica_check import ArrayReplicaCheck
 
 # Compressor classes by name, including those defined in functions.
 _compressors: dict[str, Any] = {}
@@ -30,6 +33,7 @@ class GradientOptions:
     average_aggregated_gradients: bool = False
     process_set: ProcessSet = global_process_set
     scale_local_gradients: bool = True
+    check_replicas: bool = True
 
     def __post_init__(self) -> None:
         factor, passes = self.gradient_predivide_factor, self.backward_passes_per_step
@@ -90,51 +94,108 @@ class GradientOptions:
         return found
 
 
+class Replicas(NamedTuple):
+    """Variables that must be equal on all ranks, and the check that compares them."""
+
+    check: ArrayReplicaCheck
+    variables: Sequence[Any]
+
+
+# Returns a context manager that adds an explanation to the errors of a collective.
+ErrorContext = Callable[[], contextlib.AbstractContextManager[None]]
+
+
 class GradientReducer:
     """Reduces lists of gradients. A subclass supplies the tensor operations of a framework."""
 
     def __init__(self, options: GradientOptions) -> None:
         self.options = options
+        self._name = "gradients" if options.name is None else f"{options.name}.gradients"
 
     def reduce(
-        self, gradients: Sequence[Any], is_local: Sequence[bool], *, share_overflow: bool = False
+        self,
+        gradients: Sequence[Any],
+        variables: Sequence[Any],
+        is_local: Sequence[bool],
+        *,
+        share_overflow: bool = False,
+        replicas: Replicas | None = None,
     ) -> list[Any]:
         """Returns the reduced gradients. None stays None, and local gradients are only scaled.
 
         With ``share_overflow``, a local gradient that is not finite on one rank makes a result
-        non-finite on all ranks, so that loss scaling skips the same steps everywhere.
+        non-finite on all ranks, so that loss scaling skips the same steps everywhere. The ranks
+        also compare the ``replicas`` if their check is due.
         """
-        options, results = self.options, list(gradients)
-        if options.process_set != global_process_set and not options.process_set.included():
-            return results
+        results = list(gradients)
         present = [index for index, gradient in enumerate(results) if gradient is not None]
-        if not present:
+        if not present or not self._is_member():
             return results
         local = [index for index in present if is_local[index]]
         shared = [index for index in range(len(results)) if not is_local[index]]
-        operands = [results[index] for index in shared]
-        has_probe = share_overflow and any(is_local)
-        if has_probe:
-            operands.append(self._zero_or_nan([results[index] for index in local]))
-        reduced = self._reduce_shared(operands) if operands else []
-        for index, gradient in zip(shared, reduced, strict=False):
-            results[index] = gradient
-        if has_probe:
-            results[present[0]] = self.scale(results[present[0]], 1 + reduced[-1])
-        if local and options.scale_local_gradients:
+        flags = {}  # float32 scalars that are reduced with the gradients, without compression
+        if share_overflow and any(is_local):
+            flags["overflow"] = self._zero_or_nan([results[index] for index in local])
+        if replicas is not None and replicas.variables:
+            key = hash(tuple(map(variable_id, replicas.variables)))
+            flags["is_due"] = self._flag_from_host(functools.partial(replicas.check.is_due, key))
+        if shared or flags:
+            pairs = [(results[index], variables[index]) for index in shared]
+            reduced, flags = self._reduce_shared(pairs, flags)
+            for index, gradient in zip(shared, reduced, strict=True):
+                results[index] = gradient
+        if "overflow" in flags:
+            results[present[0]] = self.scale(results[present[0]], 1 + flags["overflow"])
+        if replicas is not None and "is_due" in flags:
+            compare = functools.partial(replicas.check.compare, [*map(path_of, replicas.variables)])
+            self._call_on_host_if(flags["is_due"] > 0, compare, replicas.variables)
+        if local and self.options.scale_local_gradients:
             factor = 1 / self._size()
             for index in local:
                 results[index] = self.scale(results[index], factor)
         return results
 
-    def _reduce_shared(self, gradients: list[Any]) -> list[Any]:
-        name = "gradients" if self.options.name is None else f"{self.options.name}.gradients"
-        factor = self.options.gradient_predivide_factor
-        if factor == 1:
-            return self._allreduce(gradients, name)
-        divided = [None if each is None else self.scale(each, 1 / factor) for each in gradients]
-        reduced = self._allreduce(divided, name)
-        return [None if each is None else self.scale(each, factor) for each in reduced]
+    def share_overflow(self, gradients: Sequence[Any]) -> list[Any]:
+        """Returns the gradients, of which one is not finite if any rank has such a gradient."""
+        results = list(gradients)
+        present = [index for index, gradient in enumerate(results) if gradient is not None]
+        if present and self._is_member():
+            flag = self._zero_or_nan([results[index] for index in present])
+            (flag,) = self._allreduce([flag], f"{self._name}.overflow", contextlib.nullcontext)
+            results[present[0]] = self.scale(results[present[0]], 1 + flag)
+        return results
+
+    def _is_member(self) -> bool:
+        process_set = self.options.process_set
+        return process_set == global_process_set or process_set.included()
+
+    def _reduce_shared(
+        self, pairs: list[tuple[Any, Any]], flags: dict[str, Any]
+    ) -> tuple[list[Any], dict[str, Any]]:
+        """Reduces the gradients of (gradient, variable) pairs and the flags in one operation."""
+        options, compressor = self.options, self.options.compressor()
+        factor = options.gradient_predivide_factor
+        operands, contexts = [], {}
+        for index, (gradient, variable) in enumerate(pairs):
+            # An empty tensor stands in for a missing gradient, so that a mismatch is detected.
+            operand = self._empty(variable.dtype) if gradient is None else gradient
+            if gradient is not None and factor != 1:
+                operand = self.scale(operand, 1 / factor)
+            operand = self.densify(operand) if options.sparse_as_dense else operand
+            if not self._is_sparse(operand):
+                operand, contexts[index] = compressor.compress(operand)
+            operands.append(operand)
+        missing = [path_of(variable) for gradient, variable in pairs if gradient is None]
+        explain = functools.partial(_explaining_missing_gradients, missing)
+        reduced = self._allreduce([*operands, *flags.values()], self._name, explain)
+
+        def restore(index: int) -> Any:
+            result = reduced[index]
+            result = compressor.decompress(result, contexts[index]) if index in contexts else result
+            return result if factor == 1 else self.scale(result, factor)
+
+        results = [None if pair[0] is None else restore(i) for i, pair in enumerate(pairs)]
+        return results, dict(zip(flags, reduced[len(pairs) :], strict=True))
 
     def scale(self, gradient: Any, factor: Any) -> Any:
         """Multiplies a gradient by a scalar."""
@@ -144,8 +205,15 @@ class GradientReducer:
         """Returns a sparse gradient as a dense tensor, and any other value unchanged."""
         return gradient
 
-    def _allreduce(self, gradients: list[Any], name: str) -> list[Any]:
-        """Compresses and reduces the gradients. Ranks must have None at the same positions."""
+    def _is_sparse(self, gradient: Any) -> bool:
+        return False
+
+    def _empty(self, dtype: Any) -> Any:
+        """Returns a tensor of shape [0]."""
+        raise NotImplementedError
+
+    def _allreduce(self, tensors: list[Any], name: str, error_context: ErrorContext) -> list[Any]:
+        """Reduces the tensors in one operation."""
         raise NotImplementedError
 
     def _size(self) -> Any:
@@ -155,6 +223,31 @@ class GradientReducer:
     def _zero_or_nan(self, gradients: list[Any]) -> Any:
         """Returns a float32 scalar: 0 if all gradients are finite, else NaN."""
         raise NotImplementedError
+
+    def _flag_from_host(self, function: Callable[[], bool]) -> Any:
+        """Returns ``function()`` as a float32 scalar. A compiled step calls it on every run."""
+        raise NotImplementedError
+
+    def _call_on_host_if(
+        self, condition: Any, function: Callable[[Sequence[Any]], None], variables: Sequence[Any]
+    ) -> None:
+        """Calls ``function`` with the variables as NumPy arrays, if the scalar tensor is true."""
+        raise NotImplementedError
+
+
+@contextlib.contextmanager
+def _explaining_missing_gradients(missing: Sequence[str]) -> Iterator[None]:
+    try:
+        yield
+    except MismatchError as error:
+        if error.reason is ErrorReason.SHAPE_MISMATCH:
+            own = f" Gradients that are None on this rank: {str(missing)[1:-1]}" if missing else ""
+            error.args = (
+                f"{error} The shape [0] means that the gradient is None, because that rank's loss "
+                'does not depend on the variable. Pass unconnected_gradients="zero" to '
+                f"tape.gradient, or replace None with zeros.{own}",
+            )
+        raise
 
 
 def check_groups(groups: Any, num_groups: int) -> None:
@@ -171,6 +264,12 @@ def variable_id(variable: Any) -> int:
     """Returns an identity that a Keras 3 variable shares with the ``tf.Variable`` inside it."""
     inner = getattr(variable, "_value", None)
     return id(inner if hasattr(inner, "handle") else variable)
+
+
+def path_of(variable: Any) -> str:
+    """Returns a name such as "sequential/dense/kernel". An eager tensor has none."""
+    path = getattr(variable, "path", None)
+    return str(path or getattr(variable, "name", "unnamed").partition(":")[0])
 
 
 def trainable_weights_of(local_layers: Any) -> list[Any]:

@@ -115,11 +115,15 @@ def is_traced(arrays: Sequence[Any]) -> bool:
 def is_pytree(value: Any) -> bool:
     """Returns whether ``value`` is a container of arrays, and not one array.
 
-    As without JAX, a list or tuple that NumPy can convert is one array.
+    As without JAX, a list or tuple is one array if it holds only Python values, or if NumPy can
+    convert it.
     """
-    if isinstance(value, (list, tuple)) and not _has_tracer(jax.tree_util.tree_leaves(value)):
+    if isinstance(value, (list, tuple)):
+        leaves = jax.tree_util.tree_leaves(value)
+        if not any(hasattr(leaf, "shape") for leaf in leaves):
+            return False
         try:
-            return bool(numpy.asarray(value).dtype.hasobject)
+            return _has_tracer(leaves) or bool(numpy.asarray(value).dtype.hasobject)
         except ValueError:  # The shapes differ.
             return True
         except (RuntimeError, TypeError):  # The operation reports this error.
@@ -137,6 +141,23 @@ def map_groups(collective: _Function, tree: Any) -> Any:
             for index, result in zip(indices, results, strict=True):
                 leaves[index] = result
     return structure.unflatten(leaves)
+
+
+def flag_from_host(function: Callable[[], bool]) -> Any:
+    """Returns ``function()`` as a float32 scalar. The program calls it each time that it runs."""
+    result = jax.ShapeDtypeStruct((), numpy.float32)
+    return io_callback(lambda: numpy.float32(function()), result, ordered=True)
+
+
+def call_on_host_if(
+    condition: Any, function: Callable[[Sequence[Any]], None], arrays: Sequence[Any]
+) -> None:
+    """Makes the program call ``function`` with NumPy arrays, in order with its collectives."""
+
+    def call() -> None:
+        io_callback(lambda *values: function(values), None, *arrays, ordered=True)
+
+    jax.lax.cond(condition, call, lambda: None)
 
 
 def _has_tracer(arrays: Sequence[Any]) -> bool:

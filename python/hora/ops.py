@@ -73,6 +73,7 @@ class Join:
         """Returns the last rank once all have joined, and restarts the automatic names."""
         self._handle.wait()
         forget_names(self.set_id)
+        _last_join[self.set_id] = _joins.reset_count, _joins.next(self.set_id)
         return self._handle.last_joined()
 
 
@@ -109,6 +110,26 @@ class SequenceCounter:
         """Restores the saved values."""
         self._next = dict(self._saved)
         self.reset_count += 1
+
+
+_joins = SequenceCounter()
+_last_join: dict[int | None, tuple[int, int]] = {}  # (reset count, number), by process set
+
+
+class JoinWatcher:
+    """Detects that ``join()`` has completed, after which ranks may be at different steps."""
+
+    def __init__(self, process_set: Any) -> None:
+        self._process_set = process_set
+        self._seen = _last_join.get(process_set.process_set_id)
+
+    def poll(self) -> bool:
+        """Returns whether the current group has completed a join since the previous call."""
+        last = _last_join.get(self._process_set.process_set_id)
+        if last is None or last is self._seen:
+            return False
+        self._seen = last
+        return last[0] == _joins.reset_count
 
 
 def reset_sequence_counters() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -9,10 +10,20 @@ import keras
 import numpy
 
 import hora
-from hora.errors import MismatchError, UsageError
+from hora.errors import DivergenceWarning, MismatchError, UsageError
+from hora.gradients import path_of, variable_id
 from hora.keras.distribution import distribution_of, innermost
-from hora.keras.variables import broadcast_variables, build_optimizer, split_variables, value_of
+from hora.keras.variables import (
+    broadcast_variables,
+    build_optimizer,
+    keeping_partial_sums,
+    split_variables,
+    updating_layers,
+    value_of,
+    warn_of_different_tables,
+)
 from hora.objects import allgather_object
+from hora.replica_check import find_difference
 
 __all__ = [
     "BestModelCheckpoint",
@@ -29,6 +40,9 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
     If the model is not built yet, such as a TensorFlow model without an ``Input``, the broadcast
     happens after the first step. Each rank keeps its random seeds, its ``local_variables``, and the
     local variables of the optimizer. ``device`` has no effect.
+
+    If the optimizer is not distributed, the callback compares the weights after one more step, and
+    issues a ``DivergenceWarning`` if they differ.
     """
 
     async_safe = keras.backend.backend() != "tensorflow"  # Other backends build the model first.
@@ -38,6 +52,8 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
         del device
         self._root_rank = root_rank
         self._needs_broadcast = False
+        self._needs_comparison = False
+        self._steps_since_broadcast = 0
         self._local_variables: list[Any] = []
         is_single = hasattr(local_variables, "assign")
         for variable in [local_variables] if is_single else local_variables or ():
@@ -62,19 +78,56 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
         options = distribution and distribution.options.to_config()
         ranks = allgather_object([bool(self.model.built), options], "is_built", allow_pickle=False)
         _verify_same_options([options for _, options in ranks])
+        self._needs_comparison = all(options is None for _, options in ranks)
+        self._steps_since_broadcast = 0
         if all(is_built for is_built, _ in ranks):
             build_optimizer(self.model.optimizer, self.model)
             self._broadcast()
+        elif distribution:
+            distribution.replica_check.is_paused = True
+
+    def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
+        """Compares the weights if that is due."""
+        self._compare_after_first_step()
+        self._steps_since_broadcast += not self._needs_broadcast
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         """Broadcasts if that has not happened yet."""
         if self._needs_broadcast:
             self._broadcast()
 
+    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+        """Compares the weights if that is due."""
+        self._compare_after_first_step()
+
     def _broadcast(self) -> None:
-        shared, _ = split_variables(self.model, self.model.optimizer, self._local_variables)
-        broadcast_variables(shared, self._root_rank)
+        model = self.model
+        shared, _ = split_variables(model, model.optimizer, self._local_variables)
+        with updating_layers(model), keeping_partial_sums(model.optimizer):
+            broadcast_variables(shared, self._root_rank)
+        warn_of_different_tables(model)
         self._needs_broadcast = False
+        if distribution := distribution_of(model.optimizer):
+            distribution.replica_check.is_paused = False
+
+    def _compare_after_first_step(self) -> None:
+        """Compares only once, because ranks that do not communicate may run different steps."""
+        if not self._needs_comparison or not self._steps_since_broadcast:
+            return
+        self._needs_comparison = False
+        model = self.model
+        shared, _ = split_variables(model, model.optimizer, self._local_variables)
+        # The optimizer's variables are included, because a warmup may start with a rate of 0.
+        statistics = set(map(variable_id, model.non_trainable_weights))
+        compared = [each for each in shared if variable_id(each) not in statistics]
+        names, values = list(map(path_of, compared)), list(map(value_of, compared))
+        if difference := find_difference(names, values, hora.global_process_set):
+            warnings.warn(
+                f"BroadcastGlobalVariablesCallback: the ranks train different models: {difference}."
+                " Compile the model with hvd.DistributedOptimizer(optimizer)",
+                DivergenceWarning,
+                stacklevel=2,
+            )
 
 
 class MetricAverageCallback(keras.callbacks.Callback):

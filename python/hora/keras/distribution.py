@@ -7,13 +7,15 @@ is therefore stored as a suffix of the config's name, which Keras ignores if hor
 from __future__ import annotations
 
 import base64
+import dataclasses
 import json
 import re
 from collections.abc import Sequence
 from typing import Any
 
 from hora.errors import UsageError
-from hora.gradients import GradientOptions, variable_id
+from hora.gradients import GradientOptions, Replicas, path_of, variable_id
+from hora.replica_check import ArrayReplicaCheck
 
 _ENCODED_NAME = re.compile(r"(.*)\.hora\.([\w-]+)")
 
@@ -26,12 +28,14 @@ class Distribution:
         reduced: The identities of the variables whose gradients have been reduced but not yet
             applied. In a graph, this refers to the order of tracing.
         accumulator: For Keras 2, the sums of ``backward_passes_per_step`` gradients.
+        replica_check: The comparison of the weights across the ranks.
     """
 
     def __init__(self, options: GradientOptions, local_paths: Sequence[str] = ()) -> None:
         self.options = options
         self.reduced: frozenset[int] = frozenset()
         self.accumulator: Any = None
+        self.replica_check = ArrayReplicaCheck(options.process_set)
         self._local_variables: dict[int, Any] = {}
         self._saved_paths = list(local_paths)  # the local variables of a loaded optimizer
 
@@ -60,6 +64,18 @@ class Distribution:
                 if not is_registered:
                     self.register_local_var(found[0])
         return [variable_id(variable) in self._local_variables for variable in variables]
+
+    def update_options(self, options: GradientOptions) -> None:
+        """Takes over the options that are not at their defaults."""
+        self.options = dataclasses.replace(self.options, **options.non_defaults())
+        self.replica_check = ArrayReplicaCheck(self.options.process_set)
+
+    def replicas(self, variables: Sequence[Any]) -> Replicas | None:
+        """Returns the variables that are not local with their check, unless it is disabled."""
+        if not self.options.check_replicas:
+            return None
+        flags = zip(variables, self.are_local(variables), strict=True)
+        return Replicas(self.replica_check, [each for each, is_local in flags if not is_local])
 
     def encode_name(self, name: str) -> str:
         """Returns the optimizer's name with this state as a suffix that is a valid name scope."""
@@ -90,11 +106,6 @@ def innermost(optimizer: Any) -> Any:
 def distribution_of(optimizer: Any) -> Distribution | None:
     """Returns the state of a distributed optimizer, which may be in a ``LossScaleOptimizer``."""
     return getattr(innermost(optimizer), "_hora_distribution", None)
-
-
-def path_of(variable: Any) -> str:
-    """Returns a name such as "sequential/dense/kernel"."""
-    return str(getattr(variable, "path", None) or variable.name.partition(":")[0])
 
 
 def _is_same_path(first: str, second: str) -> bool:

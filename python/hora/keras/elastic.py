@@ -22,7 +22,16 @@ from hora import _core, arrays, elastic, objects
 from hora.elastic_state import BaseObjectState, BaseState
 from hora.errors import HoraError, HostsUpdatedInterrupt, PeerFailedError, UsageError
 from hora.keras.distribution import distribution_of
-from hora.keras.variables import broadcast_variables, build_optimizer, split_variables, value_of
+from hora.keras.variables import (
+    average_partial_sums,
+    broadcast_variables,
+    build_optimizer,
+    keeping_partial_sums,
+    split_variables,
+    updating_layers,
+    value_of,
+    warn_of_different_tables,
+)
 from hora.ops import Max
 
 __all__ = [
@@ -126,12 +135,25 @@ class KerasState(VariableState):
             build_optimizer(self.optimizer, model)
         super().__init__(**kwargs)
 
+    def commit(self) -> None:
+        """Saves the state. Between two updates, first averages the accumulated gradients."""
+        self._sync_with_jax()
+        average_partial_sums(self.model, self.optimizer)
+        super().commit()
+
     def restore(self) -> None:
         """Restores the variables and attributes to their saved values."""
         self._sync_with_jax()
         for total in self._accumulated():  # The commit lacks variables created after it.
             total.assign(numpy.zeros_like(value_of(total)))
-        super().restore()
+        with updating_layers(self.model):
+            super().restore()
+
+    def _broadcast_from(self, root: int) -> None:
+        self._sync_with_jax()
+        with updating_layers(self.model), keeping_partial_sums(self.optimizer):
+            super()._broadcast_from(root)
+        warn_of_different_tables(self.model)
 
     def _shared_variables(self) -> list[Any]:
         self._sync_with_jax()

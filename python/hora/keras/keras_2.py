@@ -167,7 +167,10 @@ def _reduce(
     reducer = make_reducer(options, "tensorflow")
 
     def reduce(gradients: list[Any]) -> list[Any]:
-        reduced = reducer.reduce(gradients, is_local, share_overflow=share_overflow)
+        reduced = reducer.reduce(
+            gradients, variables, is_local, share_overflow=share_overflow,
+            replicas=distribution.replicas(variables),
+        )  # fmt: skip
         if passes == 1 or not options.average_aggregated_gradients:
             return reduced
         return [None if each is None else reducer.scale(each, 1 / passes) for each in reduced]

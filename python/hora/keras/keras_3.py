@@ -2,37 +2,54 @@
 
 from __future__ import annotations
 
+import functools
+import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import keras
 
+from hora import runtime
 from hora._internal.autograph import without_autograph
 from hora.errors import UsageError
-from hora.gradients import variable_id
+from hora.gradients import GradientReducer, variable_id
+from hora.keras import accumulation
 from hora.keras.distribution import Distribution, distribution_of, innermost
 from hora.keras.gradients import make_reducer
 
 
 def prepare(optimizer: Any, distribution: Distribution) -> dict[str, Callable[..., Any]]:
     """Enables Keras' gradient accumulation if necessary. Returns the methods to replace."""
-    passes = distribution.options.backward_passes_per_step
-    for each in getattr(optimizer, "optimizers", [optimizer]) if passes > 1 else ():
-        if each.built and not each.gradient_accumulation_steps:
-            raise UsageError(
-                f"DistributedOptimizer: backward_passes_per_step={passes} needs accumulators, but "
-                "the optimizer is already built without them. Pass a new optimizer"
-            )
-        each.gradient_accumulation_steps = passes
-    return {"apply": _apply}
+    if (passes := distribution.options.backward_passes_per_step) > 1:
+        accumulation.set_passes_per_step(optimizer, passes)
+    return {"apply": _apply, "load_own_variables": _load_own_variables}
 
 
 @without_autograph
 def _apply(optimizer: Any, grads: Sequence[Any], trainable_variables: Any = None) -> Any:
     variables = None if trainable_variables is None else list(trainable_variables)
-    if not optimizer._hora_distribution.reduced:
-        grads = _reduce(optimizer, grads, variables)
+    distribution: Distribution = optimizer._hora_distribution
+    if not distribution.reduced:
+        updated = _updated_variables(optimizer, grads, variables)
+        if updated and not optimizer.built:
+            optimizer.build(updated)
+            optimizer.built = True
+        if _accumulates(optimizer):
+            grads = _accumulate(optimizer, grads, updated)
+        else:
+            grads = _reduce(distribution, grads, updated)
     return type(optimizer).apply(optimizer, grads, variables)
+
+
+def _load_own_variables(optimizer: Any, store: Any) -> None:
+    type(optimizer).load_own_variables(optimizer, store)
+    if runtime.is_initialized() and runtime.size() > 1 and accumulation.has_partial_sums(optimizer):
+        warnings.warn(
+            "DistributedOptimizer: the optimizer was saved between two updates, so it has only the "
+            "gradients that the saving rank had accumulated. To resume exactly, save after a "
+            "multiple of backward_passes_per_step batches, or load each rank's own file",
+            stacklevel=2,
+        )
 
 
 def unwrap(wrapper: Any) -> Any:
@@ -52,10 +69,15 @@ def loss_scale_methods(base: Any) -> dict[str, Callable[..., Any]]:
     def reduce_and_apply_stateless(
         self: Any, optimizer_variables: Any, grads: Sequence[Any], trainable_variables: Any
     ) -> Any:
-        return _with_reduced(
-            self, grads, None,
-            lambda ready: stateless_apply(self, optimizer_variables, ready, trainable_variables),
-        )  # fmt: skip
+        def apply_reduced(ready: Sequence[Any]) -> Any:
+            return stateless_apply(self, optimizer_variables, ready, trainable_variables)
+
+        if distribution_of(self) is None or not self.built:  # Keras reports the latter.
+            return apply_reduced(grads)
+        # The replica check reads the variables, which have no values of their own in JAX's fit.
+        values = zip(self._trainable_variables, trainable_variables, strict=False)
+        with keras.StatelessScope(list(values)):
+            return _with_reduced(self, grads, None, apply_reduced)
 
     return {"apply": reduce_and_apply, "stateless_apply": reduce_and_apply_stateless}
 
@@ -66,8 +88,10 @@ def _with_reduced(
     distribution = distribution_of(optimizer)
     if distribution is None:
         return apply(grads)
-    variables = variables or optimizer._trainable_variables
-    grads = _reduce(innermost(optimizer), grads, variables, share_overflow=True)
+    variables = _updated_variables(optimizer, grads, variables)
+    if _accumulates(optimizer):  # All ranks must skip the same passes.
+        return apply(_reducer(distribution).share_overflow(grads))
+    grads = _reduce(distribution, grads, variables, share_overflow=True)
     distribution.reduced = frozenset(map(variable_id, variables))
     try:
         return apply(grads)
@@ -75,23 +99,62 @@ def _with_reduced(
         distribution.reduced = frozenset()
 
 
-def _reduce(
-    optimizer: Any, grads: Sequence[Any], variables: Any, share_overflow: bool = False
-) -> Sequence[Any]:
+def _updated_variables(optimizer: Any, grads: Sequence[Any], variables: Any) -> list[Any]:
     variables = optimizer._trainable_variables if variables is None else variables
     if len(variables) != len(grads):
         raise UsageError(
             f"DistributedOptimizer: {len(grads)} gradients for {len(variables)} variables. Pass "
             "one gradient for each variable"
         )
+    return list(variables)
+
+
+def _accumulates(optimizer: Any) -> bool:
+    passes = innermost(optimizer)._hora_distribution.options.backward_passes_per_step
+    parts = accumulation.parts_of(optimizer)
+    return passes > 1 or any(part.gradient_accumulation_steps for part in parts)
+
+
+def _accumulate(optimizer: Any, grads: Sequence[Any], variables: list[Any]) -> list[Any]:
+    """Returns the gradients to apply. Only the last pass of a step communicates."""
     distribution: Distribution = optimizer._hora_distribution
-    options = distribution.options
-    reducer = make_reducer(options, keras.backend.backend())
-    grads = reducer.reduce(grads, distribution.are_local(variables), share_overflow=share_overflow)
+    options, reducer = distribution.options, _reducer(distribution)
     passes = options.backward_passes_per_step
-    if passes == 1:
-        return grads
     factor = 1 if options.average_aggregated_gradients else passes  # Keras averages the passes.
-    return [
-        None if each is None else reducer.scale(reducer.densify(each), factor) for each in grads
-    ]
+    results = [reducer.densify(gradient) for gradient in grads]
+    for index, variable in enumerate(variables):
+        if factor != 1 and results[index] is not None and not accumulation.overwrites(variable):
+            results[index] = reducer.scale(results[index], factor)
+    for part in accumulation.parts_of(optimizer):
+        known = part._trainable_variables_indices
+        indices = [i for i, each in enumerate(variables) if part._var_key(each) in known]
+        own, updated = [results[i] for i in indices], [variables[i] for i in indices]
+        reduce = functools.partial(_reduce, distribution, variables=updated)
+        if part.gradient_accumulation_steps:
+            own = accumulation.reduce_on_last_pass(part, own, updated, reduce)
+        elif passes == 1:
+            own = reduce(own)
+        else:  # A function of a MultiOptimizer has returned this part after prepare().
+            raise UsageError(
+                f"DistributedOptimizer: backward_passes_per_step={passes} needs accumulators in "
+                f"the optimizer '{part.name}'. Pass it gradient_accumulation_steps={passes}"
+            )
+        for index, gradient in zip(indices, own, strict=True):
+            results[index] = gradient
+    return results
+
+
+def _reduce(
+    distribution: Distribution,
+    grads: Sequence[Any],
+    variables: list[Any],
+    share_overflow: bool = False,
+) -> list[Any]:
+    return _reducer(distribution).reduce(
+        grads, variables, distribution.are_local(variables), share_overflow=share_overflow,
+        replicas=distribution.replicas(variables),
+    )  # fmt: skip
+
+
+def _reducer(distribution: Distribution) -> GradientReducer:
+    return make_reducer(distribution.options, keras.backend.backend())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
 from typing import Any
 
@@ -10,7 +9,7 @@ import keras
 
 from hora.compression import Compression
 from hora.gradients import GradientOptions, check_groups, trainable_weights_of
-from hora.keras import patches
+from hora.keras import loading, patches
 from hora.keras.distribution import Distribution, distribution_of, innermost
 from hora.ops import Average
 from hora.process_sets import ProcessSet, global_process_set
@@ -33,6 +32,8 @@ def DistributedOptimizer(  # noqa: PLR0917 - Horovod's signature
     groups: Any = None,
     process_set: ProcessSet = global_process_set,
     scale_local_gradients: bool = True,
+    *,
+    check_replicas: bool = True,
 ) -> Any:
     """Returns ``optimizer``, patched to reduce gradients over all ranks before applying them.
 
@@ -50,23 +51,26 @@ def DistributedOptimizer(  # noqa: PLR0917 - Horovod's signature
         sparse_as_dense: Whether to convert ``IndexedSlices`` to dense tensors.
         gradient_predivide_factor: Divides gradients before the average and multiplies them after.
         op: The reduction, usually ``Average`` or ``Sum``.
-        backward_passes_per_step: The number of gradients to accumulate for one update.
+        backward_passes_per_step: The number of gradients to accumulate for one update. The ranks
+            communicate the sum once.
         average_aggregated_gradients: Whether to average accumulated gradients instead of summing.
         num_groups: Has no effect.
         groups: Has no effect, because all gradients are reduced in one operation.
         process_set: The ranks that take part. Other ranks apply their own gradients.
         scale_local_gradients: Whether to divide the gradients of local variables by the number of
             ranks. ``optimizer.register_local_var(variable)`` makes a variable local.
+        check_replicas: Whether to compare checksums of the weights across the ranks after steps 1,
+            2, 4, 8 and so on, and issue a ``DivergenceWarning`` if they differ.
     """
     del device_dense, device_sparse
     check_groups(groups, num_groups)
     options = GradientOptions(
         name, compression, sparse_as_dense, op, gradient_predivide_factor, backward_passes_per_step,
-        average_aggregated_gradients, process_set, scale_local_gradients,
+        average_aggregated_gradients, process_set, scale_local_gradients, check_replicas,
     )  # fmt: skip
     patches.patch_loaded_versions()
     distribution = distribution_of(optimizer) or Distribution(options)
-    distribution.options = dataclasses.replace(distribution.options, **options.non_defaults())
+    distribution.update_options(options)
     inner = innermost(optimizer)
     patches.attach(inner, distribution)
     is_scaled = inner is not optimizer
@@ -104,11 +108,10 @@ def load_with(load: Callable[..., Any], filepath: Any, *args: Any, **options: An
         objects.update({each.__name__: each for each in given} if is_list else given or {})
     patches.patch_loaded_versions()
     model = load(filepath, objects)
-    optimizer = getattr(model, "optimizer", None)
-    if optimizer is None:
+    if getattr(model, "optimizer", None) is None:
         return model
-    if getattr(optimizer, "built", False) and not optimizer._trainable_variables:
-        # Keras 3 builds the optimizer of an HDF5 file for no variables, so that it cannot train.
-        optimizer = type(optimizer).from_config(optimizer.get_config())
-    model.optimizer = DistributedOptimizer(optimizer, **options)
+    with keras.saving.custom_object_scope(objects):
+        needs_accumulators = options.get("backward_passes_per_step", 1) > 1
+        optimizer = loading.restore_optimizer(model, filepath, needs_accumulators)
+    loading.replace_optimizer(model, DistributedOptimizer(optimizer, **options))
     return model

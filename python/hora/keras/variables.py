@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import contextlib
+import sys
+import warnings
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy
 
 from hora import arrays, runtime
-from hora.gradients import variable_id
-from hora.keras.distribution import distribution_of, innermost, path_of
+from hora.errors import DivergenceWarning
+from hora.gradients import path_of, variable_id
+from hora.keras import accumulation
+from hora.keras.distribution import distribution_of, innermost
+from hora.ops import Average, Max, Sum
+from hora.process_sets import global_process_set
+from hora.replica_check import find_difference
 
 
 def build_optimizer(optimizer: Any, model: Any) -> None:
@@ -52,9 +60,93 @@ def broadcast_variables(variables: Sequence[Any], root_rank: int) -> None:
             variable.assign(value)
 
 
+@contextlib.contextmanager
+def keeping_partial_sums(optimizer: Any) -> Iterator[None]:
+    """Excludes accumulated gradients from a broadcast, if this rank is in the root's pass."""
+    counts = accumulation.pass_counts(optimizer)
+    own = [(each, value_of(each)) for each in accumulation.accumulators_of(optimizer)]
+    yield
+    if accumulation.pass_counts(optimizer) == counts:
+        for variable, value in own:
+            variable.assign(value)
+
+
+def average_partial_sums(model: Any, optimizer: Any) -> None:
+    """Replaces accumulated gradients with their average, which leaves the next update the same.
+
+    Afterward no gradient is lost with a rank. Collective.
+    """
+    distribution = distribution_of(optimizer)
+    identities = set(map(variable_id, accumulation.accumulators_of(optimizer)))
+    if not identities or distribution is None or distribution.options.op not in (Average, Sum):
+        return
+    process_set = distribution.options.process_set
+    sums = [v for v in split_variables(model, optimizer)[0] if variable_id(v) in identities]
+    if not sums or not process_set.included():
+        return
+    options: dict[str, Any] = {"name": "hora.partial_sums", "process_set": process_set}
+    if arrays.allreduce(int(accumulation.has_partial_sums(optimizer)), op=Max, **options):
+        averages = arrays.grouped_allreduce(map(value_of, sums), **options)
+        for variable, average in zip(sums, averages, strict=True):
+            variable.assign(average)
+
+
+@contextlib.contextmanager
+def updating_layers(model: Any) -> Iterator[None]:
+    """Updates layers such as ``Normalization``, which copy their weights into constants."""
+    layers = [
+        layer
+        for layer in model._flatten_layers()
+        if hasattr(layer, "finalize_state") and not _has_table(layer)
+    ]
+    before = [layer.get_weights() for layer in layers]
+    yield
+    changed = [
+        layer
+        for layer, weights in zip(layers, before, strict=True)
+        if not all(map(numpy.array_equal, weights, layer.get_weights()))
+    ]
+    for layer in changed:
+        layer.finalize_state()
+    if changed:
+        _discard_compiled_steps(model)
+
+
+def warn_of_different_tables(model: Any) -> None:
+    """Compares vocabularies and bin boundaries, which a broadcast of weights omits. Collective."""
+
+    def contents(layer: Any) -> Any:
+        if hasattr(layer, "get_vocabulary"):
+            return numpy.frombuffer(repr([*map(str, layer.get_vocabulary())]).encode(), numpy.uint8)
+        return numpy.array([] if layer.bin_boundaries is None else layer.bin_boundaries, "float64")
+
+    layers = [layer for layer in model._flatten_layers() if _has_table(layer)]
+    names, tables = [layer.name for layer in layers], list(map(contents, layers))
+    if layers and (difference := find_difference(names, tables, global_process_set)):
+        warnings.warn(
+            f"the ranks encode their inputs differently: {difference}. A vocabulary or a list of "
+            "bin boundaries is not a weight, so it is not broadcast. Call adapt with the same data "
+            "on all ranks, or pass the same values to the layer's constructor",
+            DivergenceWarning,
+            stacklevel=2,
+        )
+
+
 def value_of(variable: Any) -> Any:
     """Returns a copy of the variable's value as a NumPy array."""
     return numpy.array(variable.numpy())
+
+
+def _has_table(layer: Any) -> bool:
+    return hasattr(layer, "get_vocabulary") or hasattr(layer, "bin_boundaries")
+
+
+def _discard_compiled_steps(model: Any) -> None:
+    if jax := sys.modules.get("jax"):
+        jax.clear_caches()
+    for kind in ("train", "test", "predict"):
+        if getattr(model, f"{kind}_function", None) is not None:
+            getattr(model, f"make_{kind}_function")(force=True)
 
 
 def _is_slot_of(slot: Any, path: str) -> bool:

@@ -30,6 +30,7 @@ class Reduction(NamedTuple):
     op: int = Average
     prescale: float = 1.0
     postscale: float = 1.0
+    error_context: Callable[[], Any] = contextlib.nullcontext  # encloses the wait of an allreduce
 
     def options(self, kind: int) -> _core.Options:
         """Returns the parameters in the form of the engine."""
@@ -46,7 +47,13 @@ def allreduce(tensors: Sequence[Any], reduction: Reduction, name: AnyName) -> li
         targets = [numpy.empty_like(array) for array in arrays]
         options = reduction.options(_core.ALLREDUCE)
         handle = numpy_ops.submit("allreduce", name, options, arrays, targets, will_wait=will_wait)
-        return _writing_to(targets, handle)
+        handles, finish = _writing_to(targets, handle)
+
+        def finish_in_context() -> list[Any]:
+            with reduction.error_context():
+                return finish()
+
+        return Submitted(handles, finish_in_context)
 
     def gradient(name: Name, _: list[Any], upstream: Sequence[Any]) -> list[Any]:
         if reduction.op not in (Average, Sum):

@@ -14,6 +14,7 @@ from typing import Any
 
 from hora.keras.elastic import KerasState, ObjectState, State, VariableState, run
 from hora.tensorflow.errors import session_error
+from hora.tensorflow.normalization import warning_of_stale_statistics
 
 __all__ = ["ObjectState", "State", "TensorFlowKerasState", "TensorFlowState", "run"]
 
@@ -38,6 +39,10 @@ class TensorFlowState(VariableState):
             raise session_error("TensorFlowState with a session or without variables")
         self.variables = list(variables)
         super().__init__(**kwargs)
+
+    def _broadcast_from(self, root: int) -> None:
+        with warning_of_stale_statistics(self.variables):
+            super()._broadcast_from(root)
 
     def _shared_variables(self) -> list[Any]:
         return self.variables

@@ -98,11 +98,14 @@ class _InFlight:
     def forget_executions(self, process_set: ProcessSet) -> None:
         self._executions.pop(id_of(process_set), None)
 
-    def finish(self, token: Any) -> list[Any]:
+    def finish(self, token: Any) -> Any:
         submitted, signal = self._submitted.pop(int(token))
         self._completions.release(signal)
+        return self.recording_stall(submitted.finish)
+
+    def recording_stall(self, function: Callable[[], Any]) -> Any:
         try:
-            return submitted.finish()
+            return function()
         except StallError as error:
             self._stall = self._groups.reset_count, error
             raise
@@ -158,6 +161,17 @@ def query(kind: str, value: Callable[[], int], name: str | None = None) -> Any:
     result = tf.numpy_function(lambda: numpy.int32(value()), [], tf.int32, name=name)
     result.set_shape([])
     return result
+
+
+def call_on_host(function: Callable[[Sequence[Any]], None], tensors: Sequence[Any]) -> None:
+    """Calls ``function`` with the tensors as arrays. A graph calls it each time that it runs."""
+    if tf.executing_eagerly():
+        with as_tensorflow_errors():
+            function([tensor.numpy() for tensor in tensors])
+        return
+    tf.numpy_function(
+        lambda *arrays: _in_flight.recording_stall(lambda: function(arrays)), tensors, []
+    )
 
 
 def _run_eagerly(collective: Collective, name: str | None, tensors: Sequence[Any]) -> list[Any]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import tensorflow as tf
 
-from hora.gradients import GradientReducer
-from hora.tensorflow.execution import query
-from hora.tensorflow.operations import grouped_allreduce
+from hora.gradients import ErrorContext, GradientReducer
+from hora.tensorflow.collectives import Reduction
+from hora.tensorflow.execution import call_on_host, query
+from hora.tensorflow.operations import reduce_group
 
 
 class TensorFlowReducer(GradientReducer):
@@ -23,20 +25,18 @@ class TensorFlowReducer(GradientReducer):
 
     def densify(self, gradient: Any) -> Any:
         """Returns ``IndexedSlices`` as a dense tensor, and any other value unchanged."""
-        is_sparse = isinstance(gradient, tf.IndexedSlices)
-        return tf.convert_to_tensor(gradient) if is_sparse else gradient
+        return tf.convert_to_tensor(gradient) if self._is_sparse(gradient) else gradient
 
-    def _allreduce(self, gradients: list[Any], name: str) -> list[Any]:
+    def _is_sparse(self, gradient: Any) -> bool:
+        return isinstance(gradient, tf.IndexedSlices)
+
+    def _empty(self, dtype: Any) -> Any:
+        return tf.zeros([0], dtype if tf.as_dtype(dtype).is_floating else tf.float32)
+
+    def _allreduce(self, tensors: list[Any], name: str, error_context: ErrorContext) -> list[Any]:
         options = self.options
-        # An empty tensor stands in for a missing gradient, so that a mismatch is detected.
-        operands = [tf.zeros([0]) if each is None else each for each in gradients]
-        results = grouped_allreduce(
-            list(map(self.densify, operands)) if options.sparse_as_dense else operands,
-            compression=options.compressor(), op=options.op, process_set=options.process_set,
-            name=name,
-        )  # fmt: skip
-        pairs = zip(gradients, results, strict=True)
-        return [None if gradient is None else result for gradient, result in pairs]
+        reduction = Reduction(options.process_set, options.op, error_context=error_context)
+        return reduce_group(tensors, reduction, name)
 
     def _size(self) -> Any:
         return query("the scaling of local gradients", lambda: len(self.options.process_set.ranks))
@@ -45,3 +45,14 @@ class TensorFlowReducer(GradientReducer):
         values = [each.values if isinstance(each, tf.IndexedSlices) else each for each in gradients]
         sums = (tf.cast(tf.reduce_sum(each * 0), tf.float32) for each in values)
         return sum(sums, tf.zeros([]))
+
+    def _flag_from_host(self, function: Callable[[], bool]) -> Any:
+        return tf.cast(query("allreduce", lambda: int(function())), tf.float32)
+
+    def _call_on_host_if(
+        self, condition: Any, function: Callable[[Sequence[Any]], None], variables: Sequence[Any]
+    ) -> None:
+        def call() -> None:
+            call_on_host(function, [tf.convert_to_tensor(each) for each in variables])
+
+        tf.cond(condition, call, lambda: None)

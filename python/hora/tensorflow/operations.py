@@ -21,6 +21,7 @@ from hora.process_sets import ProcessSet, global_process_set
 from hora.tensorflow import collectives
 from hora.tensorflow.collectives import Reduction
 from hora.tensorflow.errors import as_tensorflow_errors
+from hora.tensorflow.normalization import warning_of_stale_statistics
 
 __all__ = [
     "allgather", "allreduce", "alltoall", "barrier", "broadcast", "broadcast_",
@@ -73,6 +74,16 @@ def grouped_allreduce(
     with as_tensorflow_errors():
         op = choose_op(op, average)
     reduction = Reduction(process_set, op, prescale_factor, postscale_factor)
+    return reduce_group(tensors, reduction, name, compression)
+
+
+def reduce_group(
+    tensors: Sequence[Any],
+    reduction: Reduction,
+    name: str | None,
+    compression: Any = Compression.none,
+) -> list[Any]:
+    """Implements ``grouped_allreduce``."""
     operands = [_allreduce_operand(tensor, reduction) for tensor in tensors]
     sparse = [each for each in operands if isinstance(each, tf.IndexedSlices)]
     # An empty tensor stands in for IndexedSlices, so that a dense tensor on another rank is a
@@ -196,9 +207,10 @@ def broadcast_(
     if not variables:
         return []
     values = collectives.broadcast(_as_tensors(variables), root_rank, process_set, name)
-    return _as_tensors(
-        variable.assign(value) for variable, value in zip(variables, values, strict=True)
-    )
+    with warning_of_stale_statistics(variables):
+        return _as_tensors(
+            variable.assign(value) for variable, value in zip(variables, values, strict=True)
+        )
 
 
 @without_autograph

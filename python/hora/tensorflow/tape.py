@@ -76,9 +76,10 @@ class DistributedGradientTape:
         """Computes the gradients like ``tf.GradientTape`` and reduces them over all ranks."""
         kwargs.pop("use_generic_names", None)  # Horovod's option; names never depend on variables.
         gradients = self._tape.gradient(target, sources, *args, **kwargs)
-        is_local = [self._is_local(source) for source in tf.nest.flatten(sources)]
+        sources = tf.nest.flatten(sources)
+        is_local = [self._is_local(source) for source in sources]
         with as_tensorflow_errors():
-            reduced = self._reducer.reduce(tf.nest.flatten(gradients), is_local)
+            reduced = self._reducer.reduce(tf.nest.flatten(gradients), sources, is_local)
         return tf.nest.pack_sequence_as(gradients, reduced)
 
     @without_autograph

@@ -107,4 +107,4 @@ def run_cases(name: str, folder: Path) -> None:
         str(Path(__file__).with_name(name)),
     ]
     (folder / "cases.py").write_text(f"import pytest, sys\nsys.exit(pytest.main({arguments}))")
-    run(launcher, str(folder / "cases.py"), folder)
+    run(launcher, str(folder / "cases.py"), folder, deadline_s=600)

@@ -10,7 +10,7 @@ import hora.tensorflow as hvd
 import numpy
 import pytest
 import tensorflow as tf
-from hora.errors import ErrorReason, MismatchError, UsageError
+from hora.errors import DivergenceWarning, ErrorReason, MismatchError, UsageError
 from numpy.testing import assert_allclose, assert_array_equal
 
 # With one thread, a collective that blocks the executor deadlocks. Keras 2 runs with several
@@ -182,6 +182,22 @@ def test_thread_count_does_not_grow_with_the_collectives_of_a_graph():
         return len(os.listdir("/proc/self/task"))
 
     assert -threads_after(1) + threads_after(64) < 8
+
+
+@in_both_modes
+def test_gradient_that_is_none_on_one_rank_is_named(mode):
+    shared, branch = tf.Variable([1.0]), tf.Variable([1.0], name="branch")
+
+    @mode
+    def gradients(**options):
+        with tf.GradientTape() as tape:
+            loss = shared + branch if RANK else shared * 1
+        return hvd.DistributedGradientTape(tape).gradient(loss, [shared, branch], **options)
+
+    message = "is None.*unconnected_gradients" + ("" if RANK else ".*this rank: 'branch'")
+    with pytest.raises(tf.errors.FailedPreconditionError, match=message):
+        gradients()
+    assert_array_equal(gradients(unconnected_gradients="zero"), [[1], [0.5]])
 
 
 @pytest.mark.parametrize("wrap", [lambda f: f, tf.function], ids=["direct", "nested"])
@@ -420,6 +436,21 @@ def test_tensorflow_state_syncs_commits_and_restores():
         state.step = value
         finish()
         assert (variable, state.step) == (5, 5)
+
+
+@pytest.mark.parametrize("way", ["eager", "graph", "state"])
+def test_broadcast_of_variables_warns_of_stale_normalization(recwarn, way):
+    layer = tf.keras.layers.Normalization()
+    layer.adapt(numpy.float32([[0], [1 + RANK]]))
+    broadcast = {
+        "eager": lambda: hvd.broadcast_variables(layer.weights),
+        "graph": tf.function(lambda: hvd.broadcast_variables(layer.weights)),
+        "state": hvd.elastic.TensorFlowState(layer.weights).sync,
+    }[way]
+    for _ in range(2):
+        broadcast()
+    messages = [str(each.message) for each in recwarn if each.category is DivergenceWarning]
+    assert ["finalize_state()" in message for message in messages] == [True] * RANK
 
 
 def test_pytorch_is_not_imported():

@@ -134,7 +134,7 @@ def test_ranks_match_single_process(tmp_path, monkeypatch, backend):
 
 
 @needs("keras")
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(700)
 @pytest.mark.parametrize(
     "backend", [pytest.param(name, marks=needs(name)) for name in ("tensorflow", "jax", "torch")]
 )
@@ -144,7 +144,7 @@ def test_api_on_two_ranks(tmp_path, monkeypatch, backend):
 
 
 @needs("tensorflow", "tf_keras")
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(700)
 def test_api_on_two_ranks_with_keras_2(tmp_path, monkeypatch):
     monkeypatch.setenv("TF_USE_LEGACY_KERAS", "1")
     run_cases("keras_cases.py", tmp_path)

@@ -134,7 +134,7 @@ def test_horovod_programs_need_only_a_new_import(tmp_path, monkeypatch, keras):
     run(HORARUN, str(tmp_path / "program.py"), tmp_path)
 
 
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(700)
 @pytest.mark.parametrize("keras", [pytest.param(2, marks=needs("tf_keras")), 3])
 def test_api_on_two_ranks(tmp_path, monkeypatch, keras):
     monkeypatch.setenv("TF_USE_LEGACY_KERAS", str(int(keras == 2)))

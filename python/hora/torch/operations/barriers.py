@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from hora import _core
-from hora.ops import Join, SequenceCounter
+from hora.ops import Join
 from hora.process_sets import ProcessSet, global_process_set
 
 __all__ = ["barrier", "join"]
@@ -14,25 +14,6 @@ __all__ = ["barrier", "join"]
 before_join_hooks: list[Callable[[int], None]] = []
 # Called with the ID of the process set and the pending join. They may block until it completes.
 during_join_hooks: list[Callable[[int, _core.Handle], None]] = []
-
-_joins = SequenceCounter()
-_last_join: dict[int | None, tuple[int, int]] = {}  # (reset count, number), by process set
-
-
-class JoinWatcher:
-    """Detects that ``join()`` has completed, after which ranks may be at different steps."""
-
-    def __init__(self, process_set: ProcessSet) -> None:
-        self._process_set = process_set
-        self._seen = _last_join.get(process_set.process_set_id)
-
-    def poll(self) -> bool:
-        """Returns whether the current group has completed a join since the previous call."""
-        last = _last_join.get(self._process_set.process_set_id)
-        if last is None or last is self._seen:
-            return False
-        self._seen = last
-        return last[0] == _joins.reset_count
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
@@ -63,6 +44,4 @@ def join(device: int = -1, process_set: ProcessSet = global_process_set) -> int:
     handle = call.submit()
     for during in during_join_hooks:
         during(set_id, handle)
-    last = call.wait()
-    _last_join[set_id] = _joins.reset_count, _joins.next(set_id)
-    return last
+    return call.wait()

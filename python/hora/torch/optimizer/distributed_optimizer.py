@@ -25,11 +25,11 @@ import torch
 from hora._internal.stopwatch import stopwatch
 from hora.errors import HoraError, UsageError
 from hora.membership import detect
-from hora.ops import ReduceOp, SequenceCounter
+from hora.ops import JoinWatcher, ReduceOp, SequenceCounter
 from hora.process_sets import ProcessSet, global_process_set, id_of
 from hora.torch.compression import Compression
 from hora.torch.operations.auto_codec import codec_named, fastest_codec
-from hora.torch.operations.barriers import JoinWatcher, before_join_hooks
+from hora.torch.operations.barriers import before_join_hooks
 from hora.torch.operations.validation import resolve_op
 from hora.torch.optimizer.adasum import Adasum
 from hora.torch.optimizer.in_backward import InBackward

@@ -11,12 +11,11 @@ from torch.nn.parameter import is_lazy
 from hora import _core
 from hora.errors import DivergenceWarning
 from hora.ops import ReduceOp
-from hora.process_sets import ProcessSet, rank_in_set
+from hora.process_sets import ProcessSet
+from hora.replica_check import describe_difference
 from hora.torch.operations.allreduces import allreduce_
 
 NamedTensors = Sequence[tuple[str, torch.Tensor]]
-
-_MAX_LISTED_RANKS = 8
 
 
 class ReplicaCheck:
@@ -47,7 +46,9 @@ class ReplicaCheck:
         self._is_aligned = True
         if high == -low:
             return
-        difference = self._describe_difference([name for name, _ in named], sums)
+        names = [name for name, _ in named]
+        order = sorted(range(len(names)), key=names.__getitem__)  # the same on all ranks
+        difference = describe_difference(names, sums, order, self._process_set, self._maximum)
         if DivergenceWarning.issued == self._warnings_before:
             warnings.warn(
                 f"DistributedOptimizer: the ranks train different models: {difference}. Call "
@@ -57,29 +58,6 @@ class ReplicaCheck:
                 DivergenceWarning,
                 stacklevel=2,
             )
-
-    def _describe_difference(self, names: list[str], sums: list[int]) -> str:
-        """Names the first tensor that differs and the ranks that are in the minority."""
-        order = sorted(range(len(names)), key=names.__getitem__)  # the same on all ranks
-        bounds = self._maximum([sign * sums[i] for i in order for sign in (1, -1)])
-        differing = [i for at, i in enumerate(order) if bounds[2 * at] != -bounds[2 * at + 1]]
-        # Ranks may list their parameters in different orders, and must select the same one.
-        (position,) = self._maximum([order.index(min(differing))])
-        index = order[position]
-        own, size = rank_in_set(self._process_set)
-        gathered = self._maximum([sums[index] if rank == own else -1 for rank in range(size)])
-        pairs = zip(self._process_set.ranks, gathered, strict=True)
-        by_rank = {rank: value for rank, value in pairs if value >= 0}
-        majority = max(by_rank.values(), key=gathered.count)
-        others = [f"rank {rank}" for rank, value in by_rank.items() if value != majority]
-        listed = ", ".join(others[:_MAX_LISTED_RANKS])
-        if len(others) > _MAX_LISTED_RANKS:
-            listed += f" and {len(others) - _MAX_LISTED_RANKS} more"
-        return (
-            f"parameter '{names[index]}' on {listed} differs from that on rank "
-            f"{self._process_set.ranks[gathered.index(majority)]} ({len(differing)} of "
-            f"{len(names)} parameters differ)"
-        )
 
     def _maximum(self, numbers: Sequence[int]) -> list[int]:
         return allreduce_max(numbers, self._process_set, self._op_name)
