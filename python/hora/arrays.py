@@ -54,7 +54,7 @@ def _accepts_any_array(
     def dispatch(array: Any, *args: P.args, **kwargs: P.kwargs) -> Any:
         if (jax := sys.modules.get("jax")) and _jax_collectives().is_pytree(array):
             if op_name == "allreduce":
-                reduce = partial(grouped_allreduce, *args, **kwargs)
+                reduce = partial(cast("Any", grouped_allreduce), *args, **kwargs)
                 return _jax_collectives().map_groups(reduce, array)
             return jax.tree_util.tree_map(lambda leaf: dispatch(leaf, *args, **kwargs), array)
         if jax and (traced := _traced_collectives(array)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from regression import HORARUN, needs, run
 
 pytestmark = needs("jax")
@@ -18,5 +19,6 @@ def test_operations(tmp_path):
     assert "skipped" not in printed
 
 
+@pytest.mark.timeout(400)
 def test_collectives_under_jit_and_grad(tmp_path):
     run(HORARUN, str(Path(__file__).with_name("jax_program.py")), tmp_path)
