@@ -23,6 +23,7 @@ import numpy
 import psutil
 import torch
 import torch.distributed as dist
+from hora.torch.algorithms import shared_tensor
 from recipes import EPOCHS, STEPS_PER_EPOCH, Kill, Recipe
 from torch import nn
 
@@ -130,6 +131,7 @@ def optimizer_options(algorithm: str) -> dict[str, Any]:
 
     if algorithm == "parameter_server":  # the constructor needs a running server
         return {"algorithm": hvd.ParameterServer()}
+    shared_tensor._MIN_MAPPED_BYTES = 128  # ShardedUpdate maps the matrices of the small model
     return {
         "allreduce": {},
         "fp16": {"compression": hvd.Compression.fp16},

@@ -71,7 +71,8 @@ OPTIMIZERS = {
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch):
-    monkeypatch.setattr("hora.torch.algorithms.shard_layout._CHUNK", 192)
+    monkeypatch.setattr("hora.torch.algorithms.shard_layout._CHUNK", 128)
+    monkeypatch.setattr("hora.torch.algorithms.shard_layout._CHUNKS_PER_BATCH", 2)
     # The matrices of a Network are mapped, and its vectors are copied.
     monkeypatch.setattr("hora.torch.algorithms.shared_tensor._MIN_MAPPED_BYTES", 256)
 
@@ -250,6 +251,12 @@ def test_one_host_sends_no_gradients_and_several_send_them_once(clips):
     sent = hvd.metrics()["submitted_bytes"] - before
     gradients = sum(parameter.nbytes for parameter in training.model.parameters())
     assert 0 < sent - (gradients if hvd.cross_size() > 1 else 0) < 200
+
+
+@pytest.mark.ranks(2)
+def test_overlap_may_differ_between_ranks():
+    training, reference = pair(overlap=hvd.rank() == 0)
+    assert_matches(training.run(3), reference.run(3))
 
 
 def test_accumulation_matches_one_process():

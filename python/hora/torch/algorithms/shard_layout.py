@@ -15,10 +15,11 @@ from hora.torch.algorithms.shared_gradients import SharedGradients
 # Parameters are cut at multiples of this, so that each element takes the same vectorized code path,
 # and is rounded in the same way, as in an update of the whole parameter.
 _ALIGNMENT = 64
-# The elements that one thread updates at a time. Their gradients and state should fit in the
-# last-level cache, but each chunk costs a call of the optimizer.
+# The elements that one thread updates at a time. The optimizer's passes over a chunk should hit the
+# cache, but each chunk costs a call of every operator. A fused optimizer makes only one pass.
 _CHUNK = 1 << 18
-_FUSED_FACTOR = 4  # a fused optimizer makes one pass, so fewer calls matter more than cache use
+# The chunks that are reduced together and then passed to one call of the optimizer.
+_CHUNKS_PER_BATCH = 16
 
 
 class Piece(NamedTuple):
@@ -97,8 +98,9 @@ class ShardLayout:
                 owners[piece.parameter].add(rank)
         self.gradients = SharedGradients(host, owners) if reduces else None
         own = by_rank[host.index]
-        limit = _CHUNK * torch.get_num_threads() * (_FUSED_FACTOR if is_fused else 1)
-        batches = _batches(own, limit) if splits else [own]
+        chunk = _CHUNK * torch.get_num_threads()
+        limit = chunk * _CHUNKS_PER_BATCH
+        batches = _batches(own, limit if is_fused else chunk, limit) if splits else [own]
         self.batches = [[self._share_of(piece) for piece in batch] for batch in batches]
 
     def matches(self, parameters: Sequence[torch.Tensor]) -> bool:
@@ -159,14 +161,14 @@ def _piece(parameter: torch.Tensor, start: int, stop: int) -> Piece:
     return Piece(parameter, start, stop, is_whole=stop - start == parameter.numel())
 
 
-def _batches(pieces: Sequence[Piece], limit: int) -> Iterator[list[Piece]]:
-    """Cuts large pieces into chunks, and yields groups of about ``limit`` elements."""
+def _batches(pieces: Sequence[Piece], size: int, limit: int) -> Iterator[list[Piece]]:
+    """Cuts large pieces into chunks of about ``size`` elements, in groups of about ``limit``."""
     batch: list[Piece] = []
     filled = 0
     for piece in pieces:
         chunks = [piece]
-        if piece.parameter.is_contiguous() and piece.stop - piece.start >= 2 * limit:
-            cuts = [*range(piece.start, piece.stop - limit + 1, limit), piece.stop]
+        if piece.parameter.is_contiguous() and piece.stop - piece.start >= 2 * size:
+            cuts = [*range(piece.start, piece.stop - size + 1, size), piece.stop]
             chunks = [_piece(piece.parameter, start, stop) for start, stop in pairwise(cuts)]
         for chunk in chunks:
             if filled >= limit:

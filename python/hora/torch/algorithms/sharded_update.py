@@ -76,6 +76,7 @@ class ShardedUpdate(Strategy):
         )
         if self.updates_parameters:  # a wrapper may not support the hooks
             self._state = SharedState(optimizer)
+            reducer.set_gradient_callback(self._move_gradient)
         self._layout: ShardLayout | None = None
         self._replaced: list[HostMemory] = []  # of earlier layouts, until the next update
         self._frozen = FrozenParameters()
@@ -84,8 +85,6 @@ class ShardedUpdate(Strategy):
         self._is_deferred = False  # the gradients of this step are still local
         if self.updates_parameters and _core.is_initialized() and self._reduces_in_update():
             reducer.disable_overlap()
-        if self.updates_parameters:
-            reducer.set_gradient_callback(self._move_gradient)
 
     def defer_reduction(self, is_allowed: bool) -> bool:
         """Returns whether the ranks reduce in shared memory: in the update if possible, or now."""
@@ -223,13 +222,13 @@ class ShardedUpdate(Strategy):
             layout.gradients.fetch()
         layout.expose()
         if misfits:
-            trim_heap()  # before the state needs new memory
+            trim_heap()  # the parameters have left the heap, and the state needs new memory
         if misfits or with_values:
             self._state.exchange(self.optimizer, layout, updated, reallocates=misfits > 0)
         else:
             self._state.expose(self.optimizer)
         if misfits:
-            trim_heap()
+            trim_heap()  # the state has left the heap
         self._steps += 1
         if self._steps & (self._steps - 1) == 0:  # in steps 1, 2, 4, 8 and so on
             self._share_frozen_parameters(layout.host)
@@ -266,11 +265,12 @@ class ShardedUpdate(Strategy):
         self._drop_layout()
         self._reset_count, self._steps = _groups.reset_count, 0
         self._compare_states(parameters)
+        (objections,) = self._sum(not self._reduces_in_update())  # overlap may differ between ranks
         self._layout = ShardLayout(
             HostGroup(self._process_set, self._op_name()),
             parameters,
             splits=self._check.is_elementwise(),
-            reduces=self._reduces_in_update(),
+            reduces=not objections,
             is_fused=bool(self.optimizer.defaults.get("fused")),
         )
         return self._layout

@@ -49,6 +49,9 @@ class SharedGradients:
                 self._of_others[parameter].append(each.tensor)
         self._unbuffered = [parameter for parameter in owners if parameter not in self._buffers]
         self._copies: dict[torch.Tensor, torch.Tensor] = {}  # of unbuffered gradients, until fetch
+        # If zero_grad() freed all unbuffered gradients at once, glibc could return their memory to
+        # the kernel, and every backward pass would fault it in again.
+        self._retained: dict[torch.Tensor, torch.UntypedStorage] = {}
 
     def of_others(self, parameter: torch.Tensor) -> list[torch.Tensor]:
         """Returns the other ranks' buffers, in rank order, for a parameter of this rank's share."""
@@ -62,6 +65,7 @@ class SharedGradients:
 
     def move(self, parameter: torch.Tensor) -> None:
         """Moves a gradient to its buffer during the backward pass, while it is in the cache."""
+        self._retained.pop(parameter, None)
         buffer = self._buffers.get(parameter)
         if buffer and not self.memory.children and parameter.grad is not None:
             buffer.move(parameter.grad)
@@ -97,6 +101,7 @@ class SharedGradients:
         while self._copies:
             parameter, average = self._copies.popitem()
             _gradient_of(parameter).copy_(average)
+        self._retained = {p: _gradient_of(p).untyped_storage() for p in self._unbuffered}
         torch.autograd.graph.increment_version(list(map(_gradient_of, self._of_others)))
 
     def close(self) -> None:
