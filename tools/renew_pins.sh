@@ -29,7 +29,8 @@ write() {
   } >"$folder/pins"
   mv "$folder/pins" "$file"
 }
-write tools/pins.txt "$folder/wanted"
+write tools/pins.txt --override "$folder/overrides" "$folder/wanted"
+sed -i "/'never'/d" tools/pins.txt
 write tools/pins_ecosystem.txt --constraint tools/pins.txt --override "$folder/overrides" "$folder/ecosystem"
 # Drop the excluded packages and those that tools/pins.txt already pins.
 grep -vE "'never'" tools/pins_ecosystem.txt | grep -vxFf <(grep = tools/pins.txt) >"$folder/pins"
