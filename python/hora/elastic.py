@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
@@ -21,6 +22,7 @@ from hora.errors import (
     UsageError,
 )
 from hora.membership import detect
+from hora.membership.launcher_protocol import KeepRanks
 from hora.membership.launchers.horarun import NoNextGroupError, ReleasedError
 from hora.ops import save_sequence_counters
 from hora.process_sets import ProcessSet, add_process_sets, registration_batches
@@ -101,6 +103,9 @@ def run(
 
     def call(state: _State, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
         _init()
+        if detect.is_elastic() and allows_new_root(state):
+            detect.session.send_to_launcher(KeepRanks())
+        first_rank, first_size = runtime.rank(), runtime.size()
         sets = registration_batches()
         detect.session.report_preload_modules()
         save_sequence_counters()
@@ -120,9 +125,26 @@ def run(
                     state.restore()
                 _form_new_group(sets)
                 is_new_group = True
+                if runtime.size() == first_size and runtime.rank() != first_rank:
+                    _warn_of_new_rank(first_rank)
 
     functools.update_wrapper(call, func)
     return cast("Callable[Concatenate[_State, _Params], _Result]", call)
+
+
+def allows_new_root(state: Recoverable) -> bool:
+    """Returns whether rank 0 may be a new process. A script's own sync may broadcast from it."""
+    return str(getattr(state.sync, "__module__", "")).startswith("hora.")
+
+
+def _warn_of_new_rank(first_rank: int) -> None:
+    warnings.warn(
+        f"hvd.elastic.run: the job has {runtime.size()} ranks again, but rank {first_rank} is now "
+        f"rank {runtime.rank()}, because the hosts have changed or the state has its own sync(). A "
+        "sampler that was created with the old rank may read the same shard as another rank. "
+        "Create it inside the training function, or use ElasticSampler",
+        stacklevel=3,
+    )
 
 
 @contextmanager
@@ -170,8 +192,8 @@ def _form_new_group(sets: list[list[ProcessSet]]) -> None:
         detect.session.invalidate_rendezvous()
         runtime.init()
         for batch in sets:
-            if all(process_set.ranks[-1] < runtime.size() for process_set in batch):
-                add_process_sets(batch)
+            if possible := [item for item in batch if item.ranks[-1] < runtime.size()]:
+                add_process_sets(possible)
 
     try:
         runtime.retry_on_peer_failure(rejoin)

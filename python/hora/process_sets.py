@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from hora import _core
 from hora.errors import MismatchError, NotInitializedError, ResourceError, UsageError
+from hora.membership import detect
 from hora.numpy_ops import allgather_bytes
 from hora.ops import forget_names
 from hora.worker_topology import current_topology, has_topology
@@ -311,6 +312,8 @@ def _check_new(item: ProcessSet, taken: dict[tuple[int, ...], int]) -> None:
 def _plan(new_sets: list[ProcessSet]) -> list[_core.ProcessSetPlan]:
     """Validates the sets and reserves their memory on this rank."""
     taken = {tuple(ranks): set_id for set_id, ranks in _core.process_sets().items()}
+    if detect.is_elastic():  # the job may have shrunk to the ranks of a set
+        taken = {ranks: set_id for ranks, set_id in taken.items() if set_id != _GLOBAL}
     try:
         for item in new_sets:
             _check_new(item, taken)

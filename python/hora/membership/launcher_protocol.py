@@ -132,10 +132,10 @@ class MadeProgress(_Message):
 
 
 @dataclass(repr=False, eq=False)
-class OrderBySlot(_Message):
-    """Requests that later generations order a host's ranks by slot instead of survivors first."""
+class KeepRanks(_Message):
+    """Requests that survivors keep their ranks, even if a new process then becomes rank 0."""
 
-    until_commit: bool = False  # the request ends with the job's first commit
+    by_slot: bool = False  # the ranks of a host must also follow the order of its slots
 
 
 @dataclass(repr=False, eq=False)
@@ -224,7 +224,7 @@ class PeerExited(_Message):
 
 
 Message = (
-    JoinRequest | CancelJoin | RendezvousComplete | MadeProgress | OrderBySlot | PreloadModules
+    JoinRequest | CancelJoin | RendezvousComplete | MadeProgress | KeepRanks | PreloadModules
     | PeerUnreachable | Failure | SecondaryFailure | Assignment | RetryRendezvous | Released
     | JobFailed | RanksMissing | TooFewRanks | MembershipChanged | PeerExited | Committed
 )  # fmt: skip

@@ -96,16 +96,57 @@ def test_ranks_are_numbered_host_by_host():
     assert topologies == {1: (0, 3, 0, 1, 0), 3: (1, 3, 0, 2, 1), 4: (2, 3, 1, 2, 0)}
 
 
-@pytest.mark.parametrize(("by_slot", "slots"), [(False, (1, 2, 0)), (True, (0, 1, 2))])
-def test_replacement_gets_its_previous_rank_only_on_request(by_slot, slots):
+@pytest.mark.parametrize(
+    ("by_slot", "slots"), [(None, (1, 2, 0)), (False, (0, 1, 2)), (True, (0, 1, 2))]
+)
+def test_replacement_becomes_rank_0_only_on_request(by_slot, slots):
     job = FakeTransport(3, min_size=3)
-    if by_slot:
-        job.receive(1, protocol.OrderBySlot())
+    if by_slot is not None:
+        job.receive(1, protocol.KeepRanks(by_slot))
     job.exit(0, code=-9)
     job.restart(0)
     job.join(0, generation=0, joined=False)
     job.join(1, 2)
     assert job.started == [Generation(2, (slots,))]
+
+
+def test_survivors_keep_their_ranks_without_a_request_if_rank_0_survives():
+    job = FakeTransport(3, min_size=2)
+    job.exit(1, code=-9)
+    job.join(0, 2)
+    job.restart(1)
+    job.join(1, generation=0, joined=False)
+    job.join(0, 2, generation=2)
+    assert [generation.slots for generation in job.started] == [[0, 2], [0, 1, 2]]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "lost", "added", "slots"),
+    [
+        ((2, 2), [0, 1], {2: [4, 5]}, [4, 5, 2, 3]),
+        ((1, 2, 1), [1, 2], {3: [4], 4: [5]}, [0, 4, 5, 3]),
+        ((1, 1, 2, 1), [0, 2, 3], {4: [5, 6], 5: [7]}, [7, 1, 5, 6, 4]),
+        ((2, 2), [0], {0: [4]}, [4, 1, 2, 3]),
+        ((2, 2), [0], {2: [4]}, [4, 1, 2, 3]),
+        ((2, 2), [3], {0: [4]}, [0, 1, 4, 2]),
+    ],
+    ids=["host", "two hosts", "two gaps", "same host", "part of a host", "impossible"],
+)
+def test_new_slots_take_the_free_ranks(sizes, lost, added, slots):
+    job = FakeTransport(*sizes, min_size=sum(sizes))
+    job.receive(1, protocol.KeepRanks())
+    for slot in lost:
+        job.exit(slot, code=-9)
+    for host, new in added.items():
+        job.generations.place(new, host)
+        job.ranks += [Rank(slot, "new", is_member=False) for slot in new]
+        job.join(*new, generation=0, joined=False)
+    job.join(*(slot for slot in range(sum(sizes)) if slot not in lost))
+    (generation,) = job.started
+    assert generation.slots == slots
+    for host in range(len(generation.hosts)):
+        for local_rank, (slot, topology) in enumerate(generation.topologies(host).items()):
+            assert (topology.rank, topology.local_rank) == (slots.index(slot), local_rank)
 
 
 def test_failed_rendezvous_is_retried_until_a_member_has_left():

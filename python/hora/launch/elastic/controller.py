@@ -39,7 +39,6 @@ class ElasticController:
         self._is_elastic = elastic is not None
         self._sees_all_ranks = sees_all_ranks
         self._has_commits = False
-        self._always_orders_by_slot = False
         self._policy = RestartPolicy(elastic) if elastic else None  # None once recovery has failed
 
     # --- events from the transport ---------------------------------------------------------------
@@ -61,16 +60,13 @@ class ElasticController:
                 self._transport.send(rank.slot, protocol.RetryRendezvous())
             case protocol.CancelJoin():
                 self.generations.cancel_join(rank.slot)
-            case protocol.OrderBySlot(until_commit):
-                self._always_orders_by_slot |= not until_commit
-                self.generations.orders_by_slot = (
-                    self._always_orders_by_slot or not self._has_commits
-                )
+            case protocol.KeepRanks(by_slot):
+                self.generations.allows_new_root = True
+                self.generations.orders_by_slot |= by_slot
             case protocol.RendezvousComplete():
                 rank.has_joined = True
             case protocol.Committed() if not self._has_commits:
                 self._has_commits = True
-                self.generations.orders_by_slot = self._always_orders_by_slot
                 for other in self._transport.ranks:
                     if other.is_running and not other.is_member:
                         self._transport.send(other.slot, protocol.Committed())

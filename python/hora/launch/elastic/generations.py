@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Protocol
 
+from hora.launch.elastic.rank_order import Hosts, order_hosts, order_slots
 from hora.launch.ranks.event_loop import min_timeout
 from hora.launch.ranks.exit_status import describe_failure
 from hora.launch.ranks.worker_group import Rank
@@ -22,15 +23,24 @@ from hora.membership.topology import HostLayout, RankTopology
 
 @dataclass(frozen=True)
 class Generation:
-    """One group of ranks. ``hosts`` lists the slots of each host's members, in rank order."""
+    """One group of ranks. ``hosts`` lists the slots of each host's members, in rank order.
+
+    ``order`` lists the indices of the hosts with members in rank order. Empty means ascending.
+    """
 
     number: int
-    hosts: tuple[tuple[int, ...], ...]
+    hosts: Hosts
+    order: tuple[int, ...] = field(default=(), compare=False)
+
+    @property
+    def host_order(self) -> list[int]:
+        """The indices of the hosts with members, in rank order."""
+        return list(self.order) or [host for host, slots in enumerate(self.hosts) if slots]
 
     @property
     def slots(self) -> list[int]:
         """The slots of all members, in rank order."""
-        return [slot for host in self.hosts for slot in host]
+        return [slot for host in self.host_order for slot in self.hosts[host]]
 
     @property
     def size(self) -> int:
@@ -39,9 +49,9 @@ class Generation:
 
     def topologies(self, host: int) -> dict[int, RankTopology]:
         """Returns the topology of each slot on ``host``. Hosts without members are not counted."""
-        layout = HostLayout(tuple(len(slots) for slots in self.hosts if slots))
-        first = sum(map(len, self.hosts[:host]))
-        return {slot: layout.place(first + index) for index, slot in enumerate(self.hosts[host])}
+        layout = HostLayout(tuple(len(self.hosts[index]) for index in self.host_order))
+        own = set(self.hosts[host])
+        return {slot: layout.place(rank) for rank, slot in enumerate(self.slots) if slot in own}
 
 
 class RankTransport(Protocol):
@@ -100,7 +110,9 @@ class Generations:
         self._host_of = {slot: host for host, slots in enumerate(hosts) for slot in slots}
         self.members = set(self._host_of)  # the running slots of the current generation
         self.has_ended = False  # a member has left the current generation
-        self.orders_by_slot = False  # a replacement gets the rank of the process that it replaces
+        self.allows_new_root = False  # rank 0 may be a process that has no state yet
+        self.orders_by_slot = False  # the ranks of a host always follow the order of its slots
+        self._slots_by_size = {self._current.size: self._current.slots}  # of the last generations
         self.clock: Callable[[], float] = time.monotonic  # may be replaced before the first request
         self._waiting: set[int] = set()  # members that asked to join the next generation
         self._retrying: set[int] = set()  # members that retry the current rendezvous
@@ -163,7 +175,7 @@ class Generations:
         """Records the host of ``slots``. A ``host`` index one past the last adds a new host."""
         self._host_of |= dict.fromkeys(slots, host)
         if host == len(self._current.hosts):
-            self._current = Generation(self._current.number, (*self._current.hosts, ()))
+            self._current = replace(self._current, hosts=(*self._current.hosts, ()))
 
     def release(self, slots: Iterable[int]) -> None:
         """Marks ``slots`` to be left out of the next generation."""
@@ -210,18 +222,30 @@ class Generations:
             if len(self._candidates) >= (self._min_size or 0):
                 self._start_next()
 
-    def _start_next(self) -> None:
-        # By default new members come last, so that local rank 0 of each host has the state.
+    def _next_generation(self) -> Generation:
+        """Numbers the candidates. At an earlier size, survivors get their ranks of that size."""
         slots = [slot for slot in self._current.slots if slot in self.members]
         slots += sorted(self._pending_joins)
-        if self.orders_by_slot:
+        if self.allows_new_root:
             slots.sort()
         hosts = tuple(
             tuple(slot for slot in slots if self._host_of[slot] == host)
             for host in range(len(self._current.hosts))
         )
-        self._current = Generation(self._current.number + 1, hosts)
-        self.members, self.has_ended = set(slots), False
+        default = Generation(self._current.number + 1, hosts)
+        if not (previous := self._slots_by_size.get(len(slots))):
+            return default
+        host_order = order_hosts(hosts, previous)
+        if not self.orders_by_slot:
+            hosts = order_slots(hosts, host_order, previous)
+        kept = Generation(default.number, hosts, host_order)
+        # A script's own sync may broadcast from rank 0, which must then be the oldest process.
+        return kept if self.allows_new_root or kept.slots[0] == default.slots[0] else default
+
+    def _start_next(self) -> None:
+        self._current = self._next_generation()
+        self._slots_by_size[self._current.size] = self._current.slots
+        self.members, self.has_ended = set(self._current.slots), False
         self._waiting, self._retrying, self._pending_joins = set(), set(), set()
         self._waiting_since = self._pending_since = None
         for rank in self._transport.ranks:

@@ -299,7 +299,8 @@ class Agent:
             self._send("start_failed", reason=f"rank {slot} could not be started: {error}")
 
     def _start_generation(self, message: Mapping[str, Any]) -> None:
-        generation = Generation(message["number"], tuple(map(tuple, message["hosts"])))
+        hosts = tuple(map(tuple, message["hosts"]))
+        generation = Generation(message["number"], hosts, tuple(message["order"]))
         self._config["store"] = message["store"]
         self._close_store()
         if message["hosts_store"]:

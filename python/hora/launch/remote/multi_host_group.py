@@ -366,7 +366,7 @@ class MultiHostGroup:
         for agent in self._agents:
             agent.send(
                 "generation", number=generation.number, hosts=generation.hosts,
-                hosts_store=agent is self._preflight.store_host, **store,
+                order=generation.order, hosts_store=agent is self._preflight.store_host, **store,
             )  # fmt: skip
 
     def _reset_notifier(self, size: int) -> None:

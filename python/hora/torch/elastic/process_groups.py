@@ -10,6 +10,7 @@ import dataclasses
 import functools
 import inspect
 import os
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -21,7 +22,7 @@ from torch.distributed.constants import default_pg_timeout
 from torch.distributed.distributed_c10d import _world
 
 from hora import _core, runtime
-from hora.elastic import Recoverable, attempts
+from hora.elastic import Recoverable, allows_new_root, attempts
 from hora.errors import (
     ErrorReason,
     HoraError,
@@ -138,10 +139,9 @@ class GroupRecovery:
         self._is_in_setup = False
         existing, group_count = list(_world.pg_map), _world.group_count
         attributes = getattr(state, "__dict__", {})
-        # A script's own sync may broadcast from rank 0, which must then be a surviving process.
-        by_slot = state.sync.__module__.startswith("hora.")
+        by_slot = allows_new_root(state)
         if by_slot:
-            detect.session.send_to_launcher(launcher_protocol.OrderBySlot())
+            detect.session.send_to_launcher(launcher_protocol.KeepRanks(by_slot=True))
         try:
             if _is_default_group_elastic():
                 self._prepare(attributes, by_slot)
@@ -164,6 +164,8 @@ class GroupRecovery:
         _reject_other_backends()
         ddp.reject_unrecoverable()
         fsdp.reject_unrecoverable(attributes)
+        if _groups()[0].is_in_setup:
+            _warn_if_rank_differs(_groups()[0])
         for group in _groups():
             group.is_in_setup = False
         is_connected = all(group.is_connected for group in _groups())
@@ -271,6 +273,18 @@ def _destroy_groups_except(kept: list[dist.ProcessGroup]) -> None:
             dist.destroy_process_group(group)
 
 
+def _warn_if_rank_differs(world: ElasticProcessGroup) -> None:
+    """Warns on a new host, whose processes do not know their ranks until they join the group."""
+    if world.rank() >= runtime.size():
+        warnings.warn(
+            f"hvd.elastic.run: this process has joined as rank {runtime.rank()} of "
+            f"{runtime.size()}, but its setup code ran as rank {world.rank()} of {world.size()}. A "
+            "sampler that was created there reads the wrong shard. Create it inside the training "
+            "function, or use ElasticSampler",
+            stacklevel=2,
+        )
+
+
 def _reject_other_backends() -> None:
     for group, (backend, _) in _world.pg_map.items():
         if not isinstance(group, ElasticProcessGroup):
@@ -294,7 +308,7 @@ def _verify_ranks(reason: str, by_slot: bool) -> None:
 
     Raises:
         HostsUpdatedInterrupt: The generation was formed before the launcher received
-            ``OrderBySlot``, so a new one is needed.
+            ``KeepRanks``, so a new one is needed.
         UsageError: Some rank has a ``reason`` to need its initial rank and size, and they changed.
     """
     slot, size = _initial_position()
