@@ -153,6 +153,7 @@ def _preload() -> None:
     import psutil  # noqa: F401
     import torch
     import torch.distributed.fsdp
+    import torchdata.stateful_dataloader  # noqa: F401
     from hora.launch.ranks import rank_process
 
     rank_process.spawn = _ForkedRank

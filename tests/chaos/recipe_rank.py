@@ -24,6 +24,7 @@ import psutil
 import torch
 import torch.distributed as dist
 from hora.torch.algorithms import shared_tensor
+from recipe_loaders import make_data
 from recipes import EPOCHS, STEPS_PER_EPOCH, Kill, Recipe
 from torch import nn
 
@@ -41,10 +42,12 @@ class Killer:
         self._phase = ""
         self._count = 0
         self._due: Kill | None = None
+        self._due_marker = self._marker(0)
+        os.register_at_fork(after_in_child=lambda: sys.setprofile(None))  # for loader workers
 
     @property
     def has_killed(self) -> bool:
-        return bool(self._kills) and self._marker(self._kills[0]).exists()
+        return bool(self._kills) and self._marker(0).exists()
 
     def enter(self, phase: str) -> None:
         """Starts a phase. A kill of the previous phase that was not reached is sent now."""
@@ -54,10 +57,10 @@ class Killer:
         if self._phase:
             self.calls[self._phase] = self._count
         self._phase, self._count = phase, 0
-        for kill in self._kills:
+        for index, kill in enumerate(self._kills):
             is_here = (kill.slot, kill.phase) == (int(os.environ["RANK"]), phase)
-            if is_here and not self._marker(kill).exists():
-                self._due = kill
+            if is_here and self._due is None and not self._marker(index).exists():
+                self._due, self._due_marker = kill, self._marker(index)
         if phase and (self._due or not self._kills):
             sys.setprofile(self._count_call)
 
@@ -67,7 +70,7 @@ class Killer:
             self._kill(self._due)
 
     def _kill(self, kill: Kill) -> None:
-        self._marker(kill).touch()
+        self._due_marker.touch()
         launcher = psutil.Process(os.getppid())
         if kill.victims == "job":  # the kernel kills the ranks with their parent
             launcher.parent().kill()
@@ -78,8 +81,8 @@ class Killer:
                     rank.kill()
         os.kill(os.getpid(), signal.SIGKILL)
 
-    def _marker(self, kill: Kill) -> Path:
-        return self._folder / f"killed.{self._kills.index(kill)}"
+    def _marker(self, index: int) -> Path:
+        return self._folder / f"killed.{index}"
 
 
 def make_model(recipe: Recipe) -> nn.Sequential:
@@ -150,15 +153,15 @@ def optimizer_options(algorithm: str) -> dict[str, Any]:
     }[algorithm]
 
 
-def make_state(recipe: Recipe, dataset: Any) -> Any:
-    """Builds the objects of the script, in the order in which a user would."""
+def make_state(recipe: Recipe, dataset: Any) -> tuple[Any, Any]:
+    """Returns the state and the loader, built in the order in which a user would."""
     uses_c10d = recipe.algorithm.startswith(("ddp", "fsdp"))
     if uses_c10d:
         dist.init_process_group("gloo" if recipe.algorithm == "ddp_replace_gloo" else "hora")
     else:
         hvd.init()
     network = model = make_model(recipe)
-    parts: dict[str, Any] = {"sampler": hvd.elastic.ElasticSampler(dataset, seed=2)}
+    loader, parts = make_data(recipe.loader, dataset, BATCH_SIZE * recipe.accumulation)
     if recipe.scaler:
         parts["scaler"] = torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=2)
     if recipe.ema and recipe.algorithm != "fsdp":  # a sharded model cannot be copied
@@ -182,7 +185,7 @@ def make_state(recipe: Recipe, dataset: Any) -> Any:
         parts["scheduler"] = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.5)
     elif recipe.scheduler == "cosine":
         parts["scheduler"] = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 10)
-    return hvd.elastic.TorchState(model, optimizer, epoch=0, step=0, losses=[], **parts)
+    return hvd.elastic.TorchState(model, optimizer, epoch=0, step=0, losses=[], **parts), loader
 
 
 def train_step(state: Any, recipe: Recipe, inputs: torch.Tensor, labels: torch.Tensor) -> None:
@@ -227,17 +230,16 @@ def evaluate(state: Any, inputs: torch.Tensor, labels: torch.Tensor) -> None:
     state.model.train()
 
 
-def train(state: Any, recipe: Recipe, dataset: Any, killer: Killer) -> None:
+def train(state: Any, recipe: Recipe, dataset: Any, loader: Any, killer: Killer) -> None:
     if state.step == 0:
         for seed in (torch.manual_seed, random.seed, numpy.random.seed):
             seed(10 + hvd.rank())
-    batch_size = BATCH_SIZE * recipe.accumulation
-    loader = torch.utils.data.DataLoader(dataset, batch_size, sampler=state.sampler)
     while state.epoch < EPOCHS:
         for inputs, labels in loader:
             killer.enter(f"step {state.step}")
             train_step(state, recipe, inputs, labels)
-            state.sampler.record_batch(0, len(inputs))
+            if hasattr(state, "sampler"):
+                state.sampler.record_batch(0, len(inputs))
             state.step += 1
             if state.step % recipe.commit_every == 0:
                 killer.enter(f"commit of step {state.step}")
@@ -246,7 +248,8 @@ def train(state: Any, recipe: Recipe, dataset: Any, killer: Killer) -> None:
             killer.enter(f"evaluation {state.epoch}")
             evaluate(state, *dataset[:8])
         state.epoch += 1
-        state.sampler.set_epoch(state.epoch)
+        if hasattr(loader.sampler, "set_epoch"):
+            loader.sampler.set_epoch(state.epoch)
         killer.enter(f"commit of epoch {state.epoch}")
         state.commit()
     killer.enter("")
@@ -288,14 +291,14 @@ def main() -> None:
     count = STEPS_PER_EPOCH * BATCH_SIZE * recipe.accumulation * recipe.size
     inputs = torch.randn(count, 8, generator=torch.Generator().manual_seed(0))
     dataset = torch.utils.data.TensorDataset(inputs, inputs[:, :3].argmax(1))
-    state = make_state(recipe, dataset)
+    state, loader = make_state(recipe, dataset)
     if any(kill.victims == "job" for kill in kills):
         state.keep_in(folder / "checkpoints", every=2)
 
     @hvd.elastic.run
     def attempt(state: Any) -> None:
         try:
-            train(state, recipe, dataset, killer)
+            train(state, recipe, dataset, loader, killer)
         except RuntimeError:
             killer.enter("recovery")
             raise

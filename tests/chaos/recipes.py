@@ -16,6 +16,10 @@ ALGORITHMS = (
     "local_sgd", "local_sgd_outer", "local_sgd_overlap", "gossip", "gossip_overlap",
     "parameter_server", "fsdp", *DDP_VARIANTS, "sharded_update",
 )  # fmt: skip
+LOADERS = (
+    "sampler", "persistent", "stateful", "stateful_workers", "stateful_persistent",
+    "stateful_shuffle", "stateful_stream", "stateful_elastic",
+)  # fmt: skip
 PHASE_KINDS = ("startup", "step", "evaluation", "commit", "recovery")
 
 
@@ -37,6 +41,7 @@ class Recipe(NamedTuple):
     frozen: str = ""  # "always", or "at_first" for a layer that is thawed during training
     zero_grad: str = "before"  # the backward pass, or "after" the step
     commit_every: int = 1
+    loader: str = "sampler"  # see recipe_loaders.py
 
 
 class Kill(NamedTuple):
@@ -68,6 +73,7 @@ def random_recipe(seed: int) -> Recipe:
         frozen=rng.choice(["", "always", "at_first"]),
         zero_grad=rng.choice(["before", "after"]),
         commit_every=rng.choice([1, 1, 2, 3]),
+        loader=rng.choice(LOADERS),
     )
     if algorithm in ("adasum", "parameter_server"):  # a server adds gradients in order of arrival
         recipe = recipe._replace(size=2)
@@ -80,7 +86,7 @@ def random_recipe(seed: int) -> Recipe:
 
 
 def random_kills(seed: int, size: int, calls: Mapping[str, int]) -> list[Kill]:
-    """Returns a kill, or two if the second interrupts the recovery from the first.
+    """Returns a kill, or two if the second comes before the job has made another commit.
 
     ``calls`` holds the number of function calls in each phase of an uninterrupted run, in order.
     """
@@ -94,6 +100,9 @@ def random_kills(seed: int, size: int, calls: Mapping[str, int]) -> list[Kill]:
     kinds = {phase.split()[0] for phase in phases} | {"recovery"}
     kind = rng.choice([name for name in PHASE_KINDS if name in kinds])
     victims = rng.choice(["one", "one", "one", "all", "all", "job"])
+    if kind == "step" and rng.random() < 0.5:
+        first = pick(kind, "one")
+        return [first, first._replace(calls=rng.randrange(calls[first.phase]), victims=victims)]
     if kind != "recovery":
         return [pick(kind, victims)]
     first = pick(rng.choice(["step", "commit"]), "one")

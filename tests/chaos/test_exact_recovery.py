@@ -15,6 +15,7 @@ from scenarios import run_job
 
 pytestmark = pytest.mark.unhurried
 RESIZED_DDP = str(Path(__file__).with_name("resized_ddp_rank.py"))
+ELASTIC_STATE = str(Path(__file__).with_name("elastic_state_rank.py"))
 EXAMPLE = str(Path(__file__).parents[2] / "examples" / "15_elastic_ddp.py")
 
 
@@ -60,6 +61,43 @@ def test_residuals_of_a_replacement_follow_the_first_change_of_the_loss_scale(ch
 def test_loss_scale_of_an_interrupted_step_is_not_applied_again(checker):
     recipe = Recipe("gossip", scaler=True)
     checker.check(recipe, [Kill(0, "step 5", 200)])  # rank 1 fails inside scaler.step()
+
+
+@pytest.mark.parametrize("loader", ["stateful_stream", "stateful_persistent"])
+def test_second_failure_before_the_next_commit_does_not_change_the_result(checker, loader):
+    recipe = Recipe(dropout=True, loader=loader)
+    checker.check(recipe, [Kill(0, "step 5", 0), Kill(0, "step 5", 1)])
+
+
+def run_state_job(server, folder, size, *arguments):
+    options = ["-np", str(size), "--min-np", "2"]
+    job = server.horarun(options, [ELASTIC_STATE, str(folder), *arguments], folder / "output")
+    assert job.exit_code == 0, job.output
+    assert job.output.count("was killed by SIGKILL") == 1, job.output
+    assert "AssertionError" not in job.output
+    return job.output
+
+
+@pytest.mark.parametrize("kind", ["TorchState", "ObjectState"])
+def test_survivor_keeps_its_shard_when_rank_0_is_replaced(server, tmp_path, kind):
+    output = run_state_job(server, tmp_path, 2, "rank_numbers", kind)
+    assert output.count("shards [0, 1] epoch 2") == 2, output
+    assert "is now rank" not in output
+
+
+def test_survivor_becomes_rank_0_with_a_warning_if_the_state_has_its_own_sync(server, tmp_path):
+    output = run_state_job(server, tmp_path, 2, "rank_numbers", "OwnSync")
+    assert output.count("epoch 2") == 2, output
+    assert "the job has 2 ranks again, but rank 1 is now rank 0" in output
+
+
+def test_job_shrinks_to_the_ranks_of_a_process_set(server, tmp_path):
+    run_state_job(server, tmp_path, 3, "process_set")
+
+
+def test_host_keeps_two_copies_of_a_ddp_model_and_one_of_its_frozen_parameters(server, tmp_path):
+    output = run_state_job(server, tmp_path, 2, "commit_memory")
+    assert output.count(f"MiB {2 * 4 + 16}") == 2, output
 
 
 def run_resized(server, folder, variant):

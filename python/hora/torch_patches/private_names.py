@@ -98,6 +98,8 @@ NAMES = {
             _optimizer_step_pre_hooks""",
         "torch.optim.lr_scheduler.LRScheduler()": "_opt_called",
         "torch.optim.optimizer": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
+        "torch.utils.data.DataLoader()": "_get_iterator _iterator",
+        "torch.utils.data.dataloader": "_BaseDataLoaderIter.__init__",
     },
     # hora works without these: it tests for them, only sets them, or uses them in old versions.
     "optional": {
@@ -105,6 +107,7 @@ NAMES = {
         "torch._C._dynamo.eval_frame": "get_eval_frame_callback",
         "torch.Tensor()": "_in_backward_optimizers",
         "torch._dynamo.eval_frame.DisableContext()": "_torchdynamo_disable",
+        "torchdata.stateful_dataloader.StatefulDataLoader()": "_initial_iter_for_state_dict",
         "torch.ops._c10d_functional": "all_gather_into_tensor_out batch_p2p_ops.default._op_dk",
         f"{_C10D}.ProcessGroup": "_allgather_base",
         _DIST: "_set_pg_timeout _use_torchcomms_enabled",

@@ -61,7 +61,7 @@ def test_replacement_of_only_rank_reads_its_checkpoint_memory():
     text = f"""{BARE}
 import os, signal
 hvd.init()
-memory = int(os.environ["HORA_MEMORY_FD"])
+memory = int(os.environ["HORA_MEMORY_FD"].split(",")[0])
 if os.pread(memory, 5, 0) != b"state":
     os.pwrite(memory, b"state", 0)
     os.kill(os.getpid(), signal.SIGKILL)
@@ -212,6 +212,23 @@ def test_lost_host_rejoins_if_still_discovered(two, tmp_path):
     code, out, err = run_with_discovery(two, tmp_path, "h1:2\nh2:1", *argv)
     assert code == 0, err
     assert checksum_job.check(out, [0, 1, 3], 3)[0]["groups"] == [3, 2, 3]
+
+
+_KEEP_RANKS = f"""{BARE}
+import checksum_job
+from hora.membership import detect, launcher_protocol
+hvd.init()
+detect.session.send_to_launcher(launcher_protocol.KeepRanks())
+plan = checksum_job.Plan(sys.argv[1], {{"0 5": "lose host"}})
+checksum_job.train(checksum_job.State(plan), 2)
+print(f"slot {{plan.slot}} is rank {{hvd.rank()}}", flush=True)
+"""
+
+
+def test_new_host_takes_the_ranks_of_the_lost_one(two, tmp_path):
+    argv = sys.executable, "-c", _KEEP_RANKS, str(tmp_path)
+    code, out, err = run_with_discovery(two, tmp_path, "h2:1\nh1:1", *argv)
+    assert (code, sorted(out.splitlines())) == (0, ["slot 1 is rank 1", "slot 2 is rank 0"]), err
 
 
 _DISK_CHECKPOINT = """

@@ -287,7 +287,7 @@ def run(folder, text: str, *options: str, killed: tuple[str, ...]) -> list[str]:
 
 
 def test_every_algorithm_is_unaffected_by_kills(tmp_path):
-    """Includes killing rank 0, which renumbers the ranks, and killing all ranks at once."""
+    """Includes killing rank 0, and killing all ranks at once."""
     killed = ("1.9", "0.14", "0.20", "1.20")
     found = run(tmp_path, ALGORITHMS, "-np", "2", "--min-np", "2", killed=killed)
     assert found == ["differing: []"] * 2

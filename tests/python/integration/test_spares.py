@@ -44,7 +44,7 @@ def spares():
 
 @run
 def train(state):
-    memory = int(os.environ["HORA_MEMORY_FD"])
+    memory = int(os.environ["HORA_MEMORY_FD"].split(",")[0])
     if os.fstat(memory).st_size:
         return
     os.pwrite(memory, b"state", 0)

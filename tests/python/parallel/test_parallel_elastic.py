@@ -5,6 +5,9 @@ No process is killed: the ranks leave their group, and some of them discard thei
 
 from __future__ import annotations
 
+import re
+import warnings
+
 import pytest
 import torch
 from hora.errors import DivergenceWarning
@@ -195,3 +198,83 @@ def test_steps_before_the_first_commit_are_rolled_back(hvd, start):
     training.state.sync()
     assert training.state.step == 0
     torch.testing.assert_close(training.run(4).values(), expected.values())
+
+
+class Stream:
+    """An iterable whose state is its position."""
+
+    def __init__(self, position):
+        self.position = position
+
+    def __iter__(self):
+        return iter([self.position])
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+def test_sync_copies_only_the_attributes_that_are_not_per_rank(hvd):
+    rank = hvd.rank()
+    own = nn.Linear(1, 1)
+    nn.init.constant_(own.weight, rank)
+    state = hvd.elastic.TorchState(
+        stream=Stream(rank),
+        generators=[torch.Generator().manual_seed(rank)],
+        sampler=torch.utils.data.DistributedSampler(range(8), hvd.size(), rank),
+        modules={"own": own},
+        marked=rank,
+        shared=rank,
+    )
+    state.keep_per_rank("modules", "marked")
+    for _ in range(2):
+        state.sync()
+        found = [state.stream.position, state.generators[0].initial_seed(), state.sampler.rank]
+        assert [*found, own.weight.item(), state.marked, state.shared] == [rank] * 5 + [0]
+
+
+@pytest.mark.filterwarnings("ignore:'set_vital'")
+def test_new_rank_copies_only_positions_that_do_not_identify_a_shard(hvd):
+    loaders = pytest.importorskip("torchdata.stateful_dataloader")
+
+    def start():
+        rank = hvd.rank()
+        sampler = loaders.sampler.StatefulDistributedSampler(range(99), hvd.size(), rank, False)
+        state = hvd.elastic.TorchState(
+            loader=loaders.StatefulDataLoader(range(99), sampler=sampler),
+            own=Stream(rank),
+            equal=Stream(0),
+            own_generator=torch.Generator().manual_seed(rank),
+            equal_generator=torch.Generator().manual_seed(0),
+            marked=0,
+        )
+        state.keep_per_rank("marked")
+        return state
+
+    reinit(hvd)
+    state = start()
+    state.sync()
+    next(iter(state.loader))
+    state.own.position += 100
+    state.equal.position = state.marked = 100
+    state.equal_generator.manual_seed(100)
+    state.commit()
+    reinit(hvd)
+    is_new = hvd.rank() == 1
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        state = start() if is_new else state
+        if not is_new:
+            state.on_reset()
+        state.sync()
+    assert next(iter(state.loader)).item() == hvd.size() + hvd.rank()
+    assert (state.equal.position, state.equal_generator.initial_seed()) == (100, 100)
+    assert state.own_generator.initial_seed() == hvd.rank()
+    assert (state.own.position, state.marked) == ((1, 0) if is_new else (100 + hvd.rank(), 100))
+    pattern = r"cannot redistribute the data of '(\w+)'.* ranks \[1\] start from (.*?)\. Samples"
+    found = dict(re.findall(pattern, "\n".join(str(item.message) for item in caught)))
+    copied = "the position of rank 0"
+    expected = {"equal": copied, "loader": copied, "own": "their initial position"}
+    assert found == (expected if hvd.rank() == 0 else {})

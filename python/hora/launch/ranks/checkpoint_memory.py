@@ -12,7 +12,8 @@ class CheckpointMemory:
     def __init__(self, ranks: Iterable[int]) -> None:
         """Creates the files for all ``ranks`` of the host. Raises OSError."""
         self._own = {rank: os.memfd_create("hora-snapshot") for rank in ranks}
-        count = 2 if len(self._own) > 1 else 0
+        # Two files hold frozen parameters, and two more the other tensors that ranks share.
+        count = 4 if len(self._own) > 1 else 2
         self._shared = [os.memfd_create("hora-copy") for _ in range(count)]
 
     def fds_for(self, rank: int) -> list[int]:

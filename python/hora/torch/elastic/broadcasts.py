@@ -5,8 +5,11 @@ Each process set trains its own model, so an entry is never copied outside its s
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
+
+import torch
 
 from hora import runtime
 from hora.errors import UsageError
@@ -14,7 +17,7 @@ from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.elastic.contents import Contents, naming_misfit
 from hora.torch.elastic.entries import Entry, Share
 from hora.torch.elastic.fsdp import has_shards
-from hora.torch.objects import broadcast_plain
+from hora.torch.objects import allgather_object, broadcast_plain
 from hora.torch.optimizer import DistributedOptimizer
 from hora.torch.state import broadcast_parameters
 
@@ -22,7 +25,7 @@ from hora.torch.state import broadcast_parameters
 def broadcast_state(contents: Contents, root: int) -> None:
     """Copies the root's parameters, buffers, ``state_dict`` results and values. Collective.
 
-    Every rank keeps its own shards.
+    Every rank keeps its own shards and its per-rank entries.
     """
     _broadcast_values(contents, root, is_initial=True)
     for entry, process_set in _entries_with_sets(contents):
@@ -32,7 +35,7 @@ def broadcast_state(contents: Contents, root: int) -> None:
                 entry.broadcast(sender, process_set, _sharer(contents, sender, process_set))
     if has_subsets(contents):  # a module may also have parameters that all ranks train
         for entry in contents.entries():
-            if _trains_on_all_ranks(entry.value):
+            if _trains_on_all_ranks(entry.value) and not entry.is_per_rank:
                 broadcast_parameters(entry.parameters(), root)
 
 
@@ -65,6 +68,40 @@ def complete_state(contents: Contents, root: int, holders: Collection[int]) -> N
             entry.align(share)
 
 
+def complete_positions(contents: Contents, root: int, holders: Collection[int], size: int) -> None:
+    """Sets the generators and data positions of new ranks, and warns of lost data. Collective.
+
+    ``size`` is the number of ranks that made the commit. A position may identify its rank's shard,
+    so a rank copies the root's only if it is a count, or if the ranks' positions never differed.
+    """
+    if not (positions := contents.positions()):
+        return
+    own = contents.initial_positions, contents.digest_positions()
+    initial, current = zip(
+        *allgather_object(own, "hora.elastic.positions", allow_pickle=False), strict=True
+    )
+    new = [rank for rank in range(runtime.size()) if rank not in holders]
+    for entry in positions:
+        is_equal = len({item.get(entry.name) for item in initial}) == 1
+        is_equal &= len({current[rank][entry.name] for rank in holders}) == 1
+        is_copied = (entry.is_count or is_equal) and not contents.is_marked(entry.name)
+        if new and is_copied:
+            state, extra = _sharer(contents, root, global_process_set)(entry.capture)
+            if runtime.rank() in new:
+                entry.adopt(state, extra)
+        if runtime.rank() == 0 and entry.has_fixed_shard:
+            start = f"the position of rank {root}" if is_copied else "their initial position"
+            others = f", and ranks {new} start from {start}" if new else ""
+            warnings.warn(
+                f"cannot redistribute the data of '{entry.name}': the commit is from {size} ranks, "
+                f"and the job has {runtime.size()}. Ranks {list(holders)} continue from their own "
+                f"positions{others}. Samples may be skipped or repeated, and no rank takes over "
+                "the shard of a missing rank. To prevent this, use ElasticSampler, or set --min-np "
+                "to the full size and use keep_on_another_host()",
+                stacklevel=2,
+            )
+
+
 def has_subsets(contents: Contents) -> bool:
     """Returns whether an optimizer of the state trains on a subset of the ranks."""
     values = contents.objects().values()
@@ -78,7 +115,11 @@ def _trains_on_all_ranks(value: Any) -> bool:
 def _broadcast_values(contents: Contents, root: int, *, is_initial: bool) -> None:
     def capture() -> dict[str, Any]:
         values = contents.capture_values()
-        return {name: value for name, value in values.items() if not has_shards(value)}
+        return {
+            name: value
+            for name, value in values.items()
+            if not (contents.is_marked(name) or has_shards(value))
+        }
 
     values = _sharer(contents, root, global_process_set)(capture)
     if runtime.rank() != root:
@@ -101,13 +142,23 @@ def _sharer(contents: Contents, root: int, process_set: ProcessSet) -> Share:
 def _entries_with_sets(contents: Contents) -> Iterator[tuple[Entry, ProcessSet | None]]:
     """Yields each entry with the ranks that share it, or None if it is this rank's own.
 
+    Omits per-rank entries, and those that only optimizers of other ranks train.
+
     An entry belongs to the smallest process set of the optimizers that it is linked to. One without
     a link, such as a moving average of a model, belongs to the smallest set of all optimizers. The
     order is the same on all ranks, whatever the order of the constructor's arguments.
     """
     entries = sorted(contents.entries(), key=lambda entry: (entry.order, entry.name))
     optimizers = [entry for entry in entries if isinstance(entry.value, DistributedOptimizer)]
+    trained_locally = {
+        id(item)
+        for entry in entries
+        if isinstance(entry.value, torch.optim.Optimizer) and entry not in optimizers
+        for item in entry.parameters()
+    }
     for entry in entries:
+        if entry.is_per_rank:
+            continue
         ids = set(map(id, entry.parameters()))
         linked = [
             other
@@ -117,4 +168,6 @@ def _entries_with_sets(contents: Contents) -> Iterator[tuple[Entry, ProcessSet |
         ]
         sets = [other.value.process_set for other in linked or optimizers] or [global_process_set]
         included = [item for item in sets if item.included()]
+        if linked and not included and ids.isdisjoint(trained_locally):
+            continue
         yield entry, min(included, key=lambda item: len(item.ranks), default=None)

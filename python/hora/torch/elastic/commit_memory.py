@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import functools
+import os
 from collections.abc import Collection, Sequence
 from typing import Any
 
 from hora import runtime
+from hora.torch.elastic.frozen_parameters import Unchanged, split_unchanged
 from hora.torch.elastic.resume_plan import Commit
 from hora.torch.elastic.shared_snapshot import (
     SharedSnapshot,
@@ -18,30 +21,69 @@ from hora.torch.elastic.snapshot import Snapshot
 
 
 class CommitMemory(Snapshot):
-    """Owns the descriptors of the private memory and, after it, of the shared memory.
+    """Owns descriptors: one private, two for frozen parameters and two for other equal tensors.
 
-    Without descriptors, the memory ends with the process. Not thread-safe.
+    The ranks of a host share all but the first; a host with one rank lacks the last two. Without
+    descriptors, the memory is private and ends with the process. Not thread-safe.
     """
 
     def __init__(self, descriptors: Sequence[int]) -> None:
         super().__init__(*descriptors[:1])
-        self._shared = SharedSnapshot(descriptors[1:]) if descriptors[1:] else None
-        self._last_key = StateKey(0, 0, 0)
+        self.is_private = not descriptors
+        self._frozen_descriptors = descriptors[1:3]
+        self._shared = SharedSnapshot(descriptors[3:]) if descriptors[3:] else None
+        self._last_key = self._frozen_key = StateKey(0, 0, 0)
+        self._frozen_content: Any = None  # identifies the tensors of _frozen_key
 
-    def store(self, commit: Commit, data: Any, identical: Collection[int] | None = None) -> None:
+    @functools.cached_property
+    def _frozen(self) -> SharedSnapshot:
+        return SharedSnapshot(
+            self._frozen_descriptors or [os.memfd_create("hora-frozen") for _ in range(2)]
+        )
+
+    def store(
+        self,
+        commit: Commit,
+        data: Any,
+        identical: Collection[int] | None = None,
+        unchanged: Unchanged | None = None,
+    ) -> None:
         """Saves a commit of plain data.
 
         ``identical`` holds the addresses of tensors that are equal on all ranks, of which each rank
         of the host copies a part. All ranks must pass it for the same commits, and only after all
-        of them have stored the previous commit.
+        of them have stored the previous commit. The same holds for ``unchanged``, unless the memory
+        is private. Those parameters are copied only if they differ from the last ones.
         """
-        key = None
+        key = frozen = None
+        if unchanged is not None and unchanged.tensors:
+            data, found = split_unchanged(data, unchanged)
+            frozen = self._store_frozen(commit.group, found, unchanged.digest)
         if identical is not None and self._shared is not None and runtime.local_size() > 1:
             count = self._last_key.number + 1 if self._last_key.group == commit.group else 0
             key = self._last_key = StateKey(commit.group, count, runtime.local_size())
             data, tensors = extract_tensors(data, identical)
             self._shared.write(key, runtime.local_rank(), tensors)
-        self.write(commit.serial + 1, {"commit": commit, "shared": key, "data": data})
+        record = {"commit": commit, "shared": key, "frozen": frozen, "data": data}
+        self.write(commit.serial + 1, record)
+
+    def _store_frozen(self, group: int, found: dict[str, Any], digest: int) -> tuple[StateKey, Any]:
+        """Returns the key and the placeholders of the tensors, which it copies if they are new."""
+        addresses = {item.data_ptr() for state in found.values() for item in state.values()}
+        placeholders, tensors = extract_tensors(found, addresses)
+        group, rank, ranks = (
+            (0, 0, 1) if self.is_private else (group, runtime.local_rank(), runtime.local_size())
+        )
+        content = group, digest, placeholders
+        if content != self._frozen_content:
+            # Every group starts with the first buffer, so the second is rarely allocated.
+            is_same_group = self._frozen_content is not None and self._frozen_key.group == group
+            key = StateKey(
+                group, self._frozen_key.number + 1 if is_same_group else group % 2, ranks
+            )
+            self._frozen.write(key, rank, tensors)
+            self._frozen_key, self._frozen_content = key, content
+        return self._frozen_key, placeholders
 
     def commits(self) -> list[Commit]:
         """Returns the commits that can be restored, newest first."""
@@ -55,6 +97,12 @@ class CommitMemory(Snapshot):
         if record["shared"] is not None:
             assert self._shared
             data = restore_tensors(data, StateKey(*record["shared"]), self._shared)
+        if data is not None and record["frozen"] is not None:
+            key, placeholders = record["frozen"]
+            if (found := restore_tensors(placeholders, StateKey(*key), self._frozen)) is None:
+                return None
+            for name, tensors in found.items():
+                data[name].update(tensors)
         return data
 
     def return_to(self, commit: Commit) -> None:
@@ -66,6 +114,10 @@ class CommitMemory(Snapshot):
         return Commit(*self.peek()["commit"]) == commit
 
     def _is_complete(self, record: dict[str, Any]) -> bool:
+        if record["frozen"] is not None:
+            key, placeholders = record["frozen"]
+            if not has_tensors(placeholders, StateKey(*key), self._frozen):
+                return False
         if record["shared"] is None:
             return True
         assert self._shared

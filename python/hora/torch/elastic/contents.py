@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from hora.config.env_vars import get_value
 from hora.errors import UsageError
@@ -20,8 +21,10 @@ from hora.torch.elastic.entries import (
     Entry,
     GeneratorEntry,
     ParameterEntry,
+    PerRankEntry,
     SamplerEntry,
     ScalerEntry,
+    ShardsEntry,
 )
 from hora.torch.elastic.in_place import differ_only_in_arrays, overwrite
 from hora.torch.elastic.module_entry import ModuleEntry
@@ -30,17 +33,23 @@ from hora.torch.elastic.optimizer_entry import (
     OptimizerEntry,
     SchedulerEntry,
 )
+from hora.torch.elastic.positions import PositionEntry, StatefulLoaderEntry
 from hora.torch.elastic.random_state import get_random_state, make_seed_undo, set_random_state
+from hora.torch.elastic.replication import digest_of
 from hora.torch.elastic.value_encoding import ValueEncoding
 
 EXTRA = "_extra"  # the extra values of each entry, by name
 RANDOM = "_random"  # the states of the global random number generators
 _ORIGINAL = "_original"  # the values that are still the objects passed to the constructor
+# Values of these types describe the shard of one rank, even without a state_dict.
+_SHARDED_DATA = DataLoader, DistributedSampler, IterableDataset
+Positions = Mapping[str, tuple[Any, Any, Any]]  # by name: object, encoded state, encoded extra
 
 # The first class that accepts an object saves it.
 _ENTRY_TYPES: tuple[type[Entry], ...] = (
     ModuleEntry, DistributedOptimizerEntry, OptimizerEntry, SchedulerEntry, ScalerEntry,
-    SamplerEntry, GeneratorEntry, ParameterEntry, Entry,
+    SamplerEntry, ShardsEntry, GeneratorEntry, ParameterEntry, StatefulLoaderEntry, PositionEntry,
+    Entry,
 )  # fmt: skip
 
 
@@ -52,13 +61,17 @@ class Contents:
 
     Attributes:
         is_on_disk: Whether the data goes to disk, which rules out pickle.
+        per_rank: The attributes that are marked as per-rank.
+        initial_positions: The result of ``digest_positions`` before the training.
     """
 
     def __init__(self, owner: object, given: Mapping[str, Any]) -> None:
         self.is_on_disk = False
+        self.initial_positions: dict[str, str] = {}
         self._owner = owner
         self._object_names = [name for name, value in given.items() if _entry_type(value)]
         self._originals = {name: given[name] for name in given if name not in self._object_names}
+        self.per_rank = {name for name in self._originals if isinstance(given[name], _SHARDED_DATA)}
         self._nested: dict[str, Any] = {}
         known = {id(given[name]) for name in self._object_names}
         for name, value in self._originals.items():
@@ -84,7 +97,33 @@ class Contents:
         entries = [
             (_entry_type(item) or Entry)(name, item, objects) for name, item in objects.items()
         ]
+        for entry in entries:
+            entry.is_per_rank |= self.is_marked(entry.name)
         return sorted(entries, key=lambda entry: entry.order)
+
+    def is_marked(self, name: str) -> bool:
+        """Returns whether an attribute, or its container, is marked as per-rank."""
+        return name in self.per_rank or name.partition("[")[0] in self.per_rank
+
+    def positions(self) -> list[PerRankEntry]:
+        """Returns the entries of generators and data positions, in the same order on all ranks."""
+        found = [entry for entry in self.entries() if isinstance(entry, PerRankEntry)]
+        return sorted(found, key=lambda entry: entry.name)
+
+    def digest_positions(self) -> dict[str, str]:
+        """Returns a digest of each entry of ``positions`` by name."""
+        encode = self.encoding().encode
+        return {
+            item.name: digest_of(encode(item.capture(), item.name)) for item in self.positions()
+        }
+
+    def select_positions(self, data: Mapping[str, Any]) -> Positions:
+        """Returns the data positions in a result of ``capture``, with their objects."""
+        return {
+            entry.name: (entry.value, data[entry.name], data[EXTRA][entry.name])
+            for entry in self.entries()
+            if isinstance(entry, PositionEntry) and entry.name in data.get(EXTRA, ())
+        }
 
     def encoding(self) -> ValueEncoding:
         """Returns the converter for the values of this state."""
@@ -95,8 +134,11 @@ class Contents:
             reason = "HORA_NO_PICKLE=1 forbids it. Convert it to plain data, arrays or tensors"
         return ValueEncoding(self.objects(), reason, self._verified)
 
-    def capture(self) -> dict[str, Any]:
+    def capture(self, loaded: Positions | None = None) -> dict[str, Any]:
         """Returns plain data that shares tensors with the state.
+
+        The positions in ``loaded`` are returned as they are, because an iterable may report a
+        loaded position only once its next pass has started.
 
         Raises ``UsageError`` for anything that could not be restored.
         """
@@ -104,9 +146,14 @@ class Contents:
         for entry in entries:
             entry.before_capture()
         data: dict[str, Any] = {**self.capture_values(), EXTRA: {}, RANDOM: get_random_state()}
+        objects = self.objects()
+        kept = {name: item for name, item in (loaded or {}).items() if item[0] is objects[name]}
         for entry in entries:
-            data[entry.name], data[EXTRA][entry.name] = entry.capture()
+            parts = (None, None) if entry.name in kept else entry.capture()
+            data[entry.name], data[EXTRA][entry.name] = parts
         encoded: dict[str, Any] = self.encoding().encode(data, "the state")
+        for name, (_, state, extra) in kept.items():
+            encoded[name], encoded[EXTRA][name] = state, extra
         return encoded
 
     def capture_values(self) -> dict[str, Any]:
@@ -156,13 +203,14 @@ class Contents:
         for sampler in samplers:
             sampler._on_next_pass = undo if sampler._is_in_pass else None
 
-    def record_keys(self) -> None:
-        """Records the keys that the modules can load in a process that has not trained yet."""
+    def record_initial_state(self) -> None:
+        """Records the positions, and the keys that the modules can load, before training."""
+        self.initial_positions = self.digest_positions()
         modules = [entry for entry in self.entries() if isinstance(entry, ModuleEntry)]
         self._loadable_keys = {entry.name: entry.loadable_keys() for entry in modules}
 
     def warn_of_new_keys(self, data: Mapping[str, Any]) -> None:
-        """Warns once about each key that a module has gained since ``record_keys``.
+        """Warns once about each key that a module has gained since ``record_initial_state``.
 
         This is not an error, because the module may create the key when it is loaded.
         """

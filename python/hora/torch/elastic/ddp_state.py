@@ -50,6 +50,22 @@ def clear_residuals(module: torch.nn.Module) -> None:
                 state.clear_residuals()
 
 
+def synchronized_parameters(module: torch.nn.Module, size: int) -> list[torch.Tensor]:
+    """Returns the parameters of the wrappers in or around ``module`` that span ``size`` ranks.
+
+    A hook may leave them different, which checksums detect only on the CPU.
+    """
+    around = [item for item in outlives_attempt if item.module is module]
+    return [
+        parameter
+        for wrapper in {*around, *_wrappers(module)}
+        if wrapper.process_group.size() == size
+        for name, parameter in wrapper.module.named_parameters()
+        if name not in wrapper.parameters_to_ignore and type(parameter) is torch.nn.Parameter
+        if not wrapper._comm_hooks or (parameter.is_cpu and parameter.is_contiguous())
+    ]
+
+
 def is_mutable(hook_state: object) -> bool:
     """Returns whether a communication hook can store values in its state object."""
     return not isinstance(hook_state, (type(None), torch.distributed.ProcessGroup, int, float, str))

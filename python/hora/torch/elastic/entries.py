@@ -19,6 +19,7 @@ from hora.errors import UsageError
 from hora.process_sets import ProcessSet
 from hora.torch.elastic.fsdp import has_shards, uses_dtensors
 from hora.torch.elastic.in_place import can_overwrite
+from hora.torch.elastic.shards import Shards
 from hora.torch.operations.broadcasts import broadcast_
 
 Extra = dict[str, Any]
@@ -34,9 +35,11 @@ class Entry:
         value: The object.
         objects: All objects of the state, by name.
         order: Entries are loaded in ascending order.
+        is_per_rank: Whether each rank keeps its own state, from the first synchronization on.
     """
 
     order: ClassVar[int] = 2
+    is_per_rank = False
 
     def __init__(self, name: str, value: Any, objects: Mapping[str, Any]) -> None:
         self.name = name
@@ -96,6 +99,22 @@ class RankLocalEntry(Entry):
         """Keeps this rank's value."""
 
 
+class PerRankEntry(Entry):
+    """A position in a sequence of samples or random numbers, of which each rank has its own."""
+
+    is_per_rank = True
+
+    @property
+    def is_count(self) -> bool:
+        """Whether the position is a number of steps, and is therefore valid for any rank."""
+        return False
+
+    @property
+    def has_fixed_shard(self) -> bool:
+        """Whether a change of the ranks may skip or repeat samples."""
+        return False
+
+
 class ParameterEntry(RankLocalEntry):
     """A trainable tensor outside a module."""
 
@@ -127,7 +146,7 @@ class ParameterEntry(RankLocalEntry):
         return [self.value]
 
 
-class GeneratorEntry(RankLocalEntry):
+class GeneratorEntry(PerRankEntry):
     """A random number generator of PyTorch, NumPy or Python."""
 
     @classmethod
@@ -221,6 +240,15 @@ class SamplerEntry(Entry):
         self.value.load_state_dict(state)
         if extra is not None:
             self.sampler._is_in_pass = extra["is_in_pass"]
+
+
+class ShardsEntry(Entry):
+    """``Shards``, an iterable whose position is equal on all ranks and valid for any size."""
+
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Accepts ``Shards``."""
+        return isinstance(value, Shards)
 
 
 def capture_gradients(parameters: Mapping[str, torch.Tensor]) -> Extra:

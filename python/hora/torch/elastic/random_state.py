@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -33,6 +34,19 @@ def set_random_state(state: dict[str, Any]) -> None:
     numpy.random.set_state(state["numpy"])
     if "cuda" in state and torch.cuda.is_available():
         torch.cuda.set_rng_state(state["cuda"])
+
+
+@contextlib.contextmanager
+def preserving_random_state(generator: torch.Generator | None) -> Iterator[None]:
+    """Undoes the enclosed block's draws from the global generators and from ``generator``."""
+    state = get_random_state()
+    own = [] if generator is None else [(generator, generator.get_state())]
+    try:
+        yield
+    finally:
+        set_random_state(state)
+        for item, saved in own:
+            item.set_state(saved)
 
 
 def make_seed_undo(generators: Sequence[torch.Generator], loaders: int) -> Callable[[], None]:

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from hora import _core, runtime
+from hora.torch.elastic.ddp_state import synchronized_parameters
 from hora.torch.elastic.shards import Shards
 from hora.torch.optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import parameters_of
@@ -25,7 +26,8 @@ class ReplicatedTensors:
         checksums: Numbers whose maxima over all ranks show which tensors are equal.
     """
 
-    def __init__(self, objects: Mapping[str, Any]) -> None:
+    def __init__(self, objects: Mapping[str, Any], known: Mapping[int, int]) -> None:
+        """``known`` holds the checksums that have been computed already, by parameter id."""
         parameters: list[torch.Tensor] = []
         states: list[list[torch.Tensor]] = []
         for optimizer in _synchronous_optimizers(list(objects.values())):
@@ -33,7 +35,8 @@ class ReplicatedTensors:
             parameters += own
             states += [_tensors(optimizer.state.get(parameter, {})) for parameter in own]
         self._weights = [*parameters, *(tensor for state in states for tensor in state)]
-        self.digest = _core.checksum(parameters)
+        self.digest = _core.checksum([item for item in parameters if id(item) not in known])
+        self.digest = (self.digest + sum(known.get(id(item), 0) for item in parameters)) % 2**32
         # Optimizer states can differ although the parameters are equal, for example after a join.
         # They then differ for all parameters, so it suffices to compare the smallest.
         by_size = sorted(zip(parameters, states, strict=True), key=lambda pair: pair[0].numel())
@@ -61,8 +64,18 @@ def _synchronous_optimizers(values: list[Any]) -> list[torch.optim.Optimizer]:
         return []
     if any(isinstance(value, Shards) for value in values):
         return [value for value in values if isinstance(value, torch.optim.Optimizer)]
-    distributed = [value for value in values if isinstance(value, DistributedOptimizer)]
-    return [item for item in distributed if item.process_set.size() == runtime.size()]
+    modules = [value for value in values if isinstance(value, torch.nn.Module)]
+    in_ddp = {
+        id(item) for module in modules for item in synchronized_parameters(module, runtime.size())
+    }
+    return [value for value in values if _is_synchronous(value, in_ddp)]
+
+
+def _is_synchronous(value: Any, in_ddp: set[int]) -> bool:
+    if isinstance(value, DistributedOptimizer):
+        return value.process_set.size() == runtime.size()
+    is_optimizer = isinstance(value, torch.optim.Optimizer)
+    return is_optimizer and in_ddp.issuperset(map(id, parameters_of(value)))
 
 
 def _tensors(state: Mapping[str, Any]) -> list[torch.Tensor]:

@@ -49,6 +49,11 @@ def complete(part: Any, other: Any) -> Any:
     return part
 
 
+def digest_of(state: Any) -> str:
+    """Returns a digest of plain data."""
+    return _digest(state, "", {})
+
+
 def _digest(node: Any, path: str, found: dict[str, str]) -> str:
     """Returns a digest of ``node``, and records those of all containers and tensors by path."""
     if isinstance(node, torch.Tensor):

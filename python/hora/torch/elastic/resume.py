@@ -11,6 +11,7 @@ from hora.elastic_state import commits_lost_error
 from hora.errors import UsageError
 from hora.membership import detect
 from hora.torch.elastic.commit_memory import CommitMemory
+from hora.torch.elastic.contents import Positions
 from hora.torch.elastic.directory_lock import directory_locks, new_job_offset
 from hora.torch.elastic.disk_checkpoint import DiskCheckpoint
 from hora.torch.elastic.replication import complete, difference, exchange
@@ -49,6 +50,7 @@ class Resumed(NamedTuple):
     path: Path | None  # the checkpoint file that ``data`` comes from
     next_group: int
     statuses: list[Status]
+    positions: Positions | None = None  # the data positions, once an exact plan has been loaded
 
 
 class _Report(NamedTuple):

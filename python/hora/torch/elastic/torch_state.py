@@ -11,13 +11,19 @@ import torch
 from hora import runtime
 from hora.errors import UsageError
 from hora.membership import detect
-from hora.membership.launcher_protocol import OrderBySlot
 from hora.ops import SequenceCounter
-from hora.torch.elastic.broadcasts import broadcast_state, complete_state, has_subsets
+from hora.torch.elastic.broadcasts import (
+    broadcast_state,
+    complete_positions,
+    complete_state,
+    has_subsets,
+)
 from hora.torch.elastic.commit_memory import CommitMemory
-from hora.torch.elastic.contents import Contents
+from hora.torch.elastic.contents import EXTRA, Contents, Positions
 from hora.torch.elastic.directory_lock import directory_locks
 from hora.torch.elastic.disk_checkpoint import DiskCheckpoint
+from hora.torch.elastic.frozen_parameters import FrozenParameters, Unchanged
+from hora.torch.elastic.loader_passes import start_pass
 from hora.torch.elastic.object_state import ObjectState
 from hora.torch.elastic.replicated_tensors import ReplicatedTensors
 from hora.torch.elastic.replication import gather_states, replicate_state
@@ -33,6 +39,7 @@ from hora.torch.elastic.resume import (
 from hora.torch.elastic.resume_plan import Commit
 from hora.torch.operations.barriers import barrier
 from hora.torch.optimizer_state import has_rank_local_state
+from hora.torch_patches.loader_iterator import patch_loader_iterator
 
 _groups = SequenceCounter()  # only its reset_count is used, to detect a new group
 
@@ -42,6 +49,7 @@ class _Agreement(NamedTuple):
 
     digest: int  # this rank's checksum of the parameters
     identical: set[int] | None  # the addresses of the tensors that are equal on all ranks
+    unchanged: Unchanged | None  # the frozen parameters, if they are equal on all ranks
     writes_checkpoint: bool
 
 
@@ -56,6 +64,9 @@ class TorchState(ObjectState):
     ``requires_grad``, all buffers and the global random number generators, for each rank. Under
     ``horarun --min-np``, the commits of the first ``TorchState`` of a process survive its death.
 
+    Training starts from the state of rank 0, except that each rank keeps its own generators and its
+    own iterables with a ``state_dict``, such as data loaders. See also ``keep_per_rank``.
+
     Raises:
         UsageError: A value could not be restored. ``commit`` raises it for later values.
     """
@@ -69,6 +80,7 @@ class TorchState(ObjectState):
         **kwargs: Any,
     ) -> None:
         super().__init__()
+        patch_loader_iterator(start_pass)
         given = {"model": model, "optimizer": optimizer, **kwargs}
         for name, value in given.items():
             setattr(self, name, value)
@@ -76,6 +88,8 @@ class TorchState(ObjectState):
         descriptors = [] if TorchState._memory_in_use else detect.session.checkpoint_memory_fds()
         TorchState._memory_in_use = True
         self._snapshot = CommitMemory(descriptors)
+        self._frozen = FrozenParameters()
+        self._positions: Positions | None = None  # set while sync saves what _resume has loaded
         self._checkpoint: DiskCheckpoint | None = None
         self._is_strict = True
         self._must_resume = False  # keep_in has found checkpoints, and _resume has not run since
@@ -127,6 +141,25 @@ class TorchState(ObjectState):
         """
         self._is_replicated = True
 
+    def keep_per_rank(self, *names: str) -> None:
+        """Marks attributes whose values belong to each rank, so that no rank copies another's.
+
+        Call it on all ranks before the training function. A rank that joins without a saved state
+        keeps the values that its script has created.
+
+        Args:
+            *names: The names of arguments of the constructor.
+
+        Raises:
+            UsageError: The state has no such attribute.
+        """
+        if unknown := [name for name in names if name not in self._contents.names]:
+            raise UsageError(
+                f"keep_per_rank: the state has no attribute {unknown[0]!r}. Pass names of the "
+                f"constructor's arguments: {', '.join(self._contents.names)}"
+            )
+        self._contents.per_rank.update(names)
+
     # --- saving ----------------------------------------------------------------------------------
 
     def commit(self) -> None:
@@ -168,17 +201,23 @@ class TorchState(ObjectState):
             is_due = self._checkpoint.is_due(self._commits + new_commits)
         for entry in self._contents.entries():
             entry.before_capture()
-        replicated = ReplicatedTensors(self._contents.objects() if detect.is_elastic() else {})
+        entries = self._contents.entries() if detect.is_elastic() else []
+        objects = {entry.name: entry.value for entry in entries if not entry.is_per_rank}
+        frozen = self._frozen.find_unchanged({} if self._snapshot.is_private else objects)
+        replicated = ReplicatedTensors(objects, frozen.checksums)
         present = [rank == runtime.rank() for rank in range(runtime.size())]
-        values = [self._commits, self._serial, is_due, *present, *replicated.checksums]
-        commits, serial, due, *rest = self._allreduce_max(values, "hora.elastic.commit")
+        values = [self._commits, self._serial, is_due, frozen.digest, -frozen.digest, *present]
+        commits, serial, due, high, low, *rest = self._allreduce_max(
+            values + replicated.checksums, "hora.elastic.commit"
+        )
         if not all(rest[: len(present)]):
             return None
         self._commits, self._serial = commits, serial
         # During a sync, the commit to resume from may occupy either of the shared buffers.
         is_shared = new_commits and self._group
         identical = replicated.addresses(rest[len(present) :]) if is_shared else None
-        return _Agreement(replicated.digest, identical, bool(due))
+        unchanged = frozen if is_shared and high == -low else None
+        return _Agreement(replicated.digest, identical, unchanged, bool(due))
 
     def _digest(self) -> int:
         return self._agreement.digest if self._agreement else 0
@@ -187,7 +226,7 @@ class TorchState(ObjectState):
         """Writes the state to memory and, during a commit, to replicas and to disk."""
         if self._resumed_in is None and self._has_commits():
             return  # the memory holds the commits of the process that this one replaces
-        data, agreement = self._contents.capture(), self._agreement
+        data, agreement = self._contents.capture(self._positions), self._agreement
         if agreement:
             self._contents.warn_of_new_keys(data)
         replicas = replicate_state(data) if agreement and self._is_replicated else {}
@@ -195,7 +234,10 @@ class TorchState(ObjectState):
         if self._group and runtime.is_initialized():
             commit = Commit(*commit[:3], runtime.rank(), runtime.size(), tuple(replicas))
         identical = agreement.identical if agreement else None
-        self._snapshot.store(commit, {**data, REPLICAS: replicas}, identical)
+        unchanged = agreement.unchanged if agreement else None
+        if self._snapshot.is_private:
+            unchanged = self._frozen.find_unchanged(self._contents.objects())
+        self._snapshot.store(commit, {**data, REPLICAS: replicas}, identical, unchanged)
         self._serial = commit.serial
         if agreement and agreement.writes_checkpoint:
             others = gather_states(data)
@@ -254,12 +296,13 @@ class TorchState(ObjectState):
             for entry in self._contents.entries():
                 entry.after_sync()
             self._contents.prepare_loaders()
+            self._positions = self._resumed.positions if self._resumed else None
             self._agreement = self._agree(new_commits=0)
             self.save()
             if detect.is_elastic():
                 barrier()  # the next commit may overwrite the shared memory of the previous group
         finally:
-            self._agreement = self._resumed = None
+            self._agreement = self._resumed = self._positions = None
         self._is_survivor = True
 
     def newest_rank(self) -> int:
@@ -273,21 +316,18 @@ class TorchState(ObjectState):
         elif not resumed.plan.is_exact:
             holders = [rank for rank, old in enumerate(resumed.plan.assigned) if old is not None]
             complete_state(self._contents, root, holders)
+            complete_positions(self._contents, root, holders, resumed.commit.size)
 
     def _resume(self, *, is_resetting: bool) -> None:
         """Loads this rank's part of the commit to resume from, if it has one. Collective."""
         contents, checkpoint = self._contents, self._checkpoint
         is_fresh = not self._has_commits()
         if self._resumed_in is None:
-            contents.record_keys()
+            contents.record_initial_state()
         if is_fresh:  # the script may have changed the state since the constructor saved it
             initial = Commit(0, 0, self._commits, runtime.rank(), runtime.size())
             self._snapshot.store(initial, contents.capture())
         self._resumed_in, self._must_resume = _groups.reset_count, False
-        if detect.is_elastic() and type(self).sync is TorchState.sync:
-            # The initial state and the process sets depend on the rank with which a process starts.
-            # A script's own sync may instead rely on rank 0 being a survivor.
-            detect.session.send_to_launcher(OrderBySlot(until_commit=not has_subsets(contents)))
         if checkpoint is not None:
             checkpoint.wait()  # another rank may become the writer
         flags = self._is_survivor, is_resetting, checkpoint is not None, has_subsets(contents)
@@ -307,7 +347,9 @@ class TorchState(ObjectState):
             checkpoint.resume_at(commit.number)
         is_changed = commit.size != runtime.size() or any(item.is_resetting for item in statuses)
         self._needs_reset = bool(commit.group) and is_changed and resumed.data is not None
-        self._resumed = resumed._replace(data=None)
+        positions = contents.select_positions(resumed.data or {}) if resumed.plan.is_exact else None
+        self._resumed = resumed._replace(data=None, positions=positions)
+        self._frozen = FrozenParameters()  # a replacement does not know which ones have changed
 
     def _load(self, resumed: Resumed, *, is_fresh: bool) -> None:
         contents, commit = self._contents, resumed.commit
@@ -320,7 +362,7 @@ class TorchState(ObjectState):
                 "the full size, and use keep_in() or keep_on_another_host()"
             )
         is_rank_local = any(map(has_rank_local_state, contents.objects().values()))
-        warn_of_lost_states(resumed, is_rank_local=is_rank_local)
+        warn_of_lost_states(resumed, is_rank_local=is_rank_local or bool(contents.per_rank))
         if resumed.path is not None and not self._is_strict:
             broadcast_state(contents, 0)  # for the attributes that the checkpoint lacks
         is_current = is_fresh and not commit.group and not resumed.plan.moves
@@ -328,7 +370,18 @@ class TorchState(ObjectState):
             return
         if resumed.path is not None:
             self._check_names(resumed.data, str(resumed.path))
+            if EXTRA not in resumed.data and runtime.rank() == 1:
+                self._warn_of_copies(resumed.path)
         contents.load(resumed.data, str(resumed.path or f"commit {commit.number}"))
+
+    def _warn_of_copies(self, path: os.PathLike[str]) -> None:
+        names = {entry.name for entry in self._contents.entries() if entry.is_per_rank}
+        if names := names | self._contents.per_rank:
+            warnings.warn(
+                f"keep_in: {path} is from release 0.1, which stored only the state of rank 0. All "
+                f"ranks load its {', '.join(sorted(names))}, so they may read the same samples",
+                stacklevel=2,
+            )
 
     def _check_names(self, data: dict[str, Any], path: str) -> None:
         missing, unexpected = self._contents.compare_names(data)
