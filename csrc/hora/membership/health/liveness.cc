@@ -44,8 +44,8 @@ Liveness::Liveness(int rank, std::vector<PeerSocket> peers, std::shared_ptr<Boar
       names_(std::move(names)),
       peers_(std::move(peers)),
       board_(std::move(board)) {
-  if (peers_.empty()) return;
   presence(rank_).pid.store(getpid());
+  if (peers_.empty()) return;
   // If eventfd fails, stopping the thread takes up to kMaxSleepMs.
   stop_fd_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
   try {
