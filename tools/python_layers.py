@@ -94,7 +94,8 @@ TABLE = {
     "cli.bench": "hora torch cli.arguments",
     "cli.check": "cli.environment",
     "cli.self_test": "cli.bench cli.check",
-    "cli": "cli.bench cli.self_test",
+    "cli.status": "cli.arguments diagnosis membership",
+    "cli": "cli.bench cli.self_test cli.status",
     # Integrations with other trainers and schedulers.
     "integrations": "launch.elastic runtime",
     "ray": "integrations",

@@ -15,6 +15,7 @@ Collective communication for distributed training.
 
 commands:
   run         launch N ranks of a command on one or more hosts (same as horarun)
+  status      show why a running job is slow or stuck
   check       check the installation and this host, and suggest fixes
   test        run a 30-second self-test on one or more hosts
   bench       benchmark collectives on this host, in the format of nccl-tests
@@ -29,6 +30,7 @@ options:
 
 examples:
   hora run -np 4 python train.py         train on 4 ranks of this host
+  hora status --watch                    watch a job that is running on this host
   hora test -H h1:2,h2:2                 test two hosts with 2 ranks each
   hora env --variables                   describe every HORA_* variable
   hora timeline merge OUT FILE...        merge timelines for Perfetto
@@ -40,6 +42,7 @@ _EXIT_INTERRUPTED = 130  # 128 + SIGINT
 # The module of each command. It has a function main(argv) that returns the exit status.
 _COMMANDS = {
     "run": "hora.launch.cli",
+    "status": "hora.cli.status",
     "env": "hora.cli.environment",
     "check": "hora.cli.check",
     "test": "hora.cli.self_test",

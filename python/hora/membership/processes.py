@@ -18,9 +18,12 @@ class Ancestor(NamedTuple):
     argv: tuple[str, ...]
 
 
-def ancestors() -> Iterator[Ancestor]:
-    """Yields the ancestors from the parent upward, until process 1 or an unreadable process."""
-    pid = os.getppid()
+def ancestors(start: int | None = None) -> Iterator[Ancestor]:
+    """Yields the process ``start``, by default the parent, and then its ancestors.
+
+    Stops before process 1 or an unreadable process.
+    """
+    pid = os.getppid() if start is None else start
     for _ in range(_MAX_ANCESTORS):
         if pid <= 1:
             return

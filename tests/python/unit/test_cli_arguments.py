@@ -13,6 +13,7 @@ from hora.cli.main import main
     ("command", "suggestion"),
     [
         ("check --jsno", "--json"),
+        ("status --wacth", "--watch"),
         ("env --varaibles", "--variables"),
         ("test --secnods 3", "--seconds"),
         ("test --bakend gloo", "--backend"),

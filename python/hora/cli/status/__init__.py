@@ -1,0 +1,151 @@
+"""``hora status``: shows why a running job is slow or stuck."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import sys
+import time
+from collections.abc import Sequence
+
+from hora.cli.arguments import ArgumentParser
+from hora.cli.status.jobs import Job, find_jobs
+from hora.cli.status.render import render, render_jobs
+from hora.cli.status.snapshot import take_snapshot
+from hora.errors import HoraError
+from hora.membership.processes import start_ticks
+
+_CLEAR_SCREEN = "\x1b[H\x1b[2J"
+_MAX_SECONDS = 3600
+
+
+def main(argv: Sequence[str]) -> int:
+    """Runs ``hora status``. Returns 1 if no job matches, and 2 if several do."""
+    args = _parse(argv)
+    jobs = [
+        job
+        for job in find_jobs()
+        if job.id.startswith(args.job) and (args.pid is None or job.belongs_to(args.pid))
+    ]
+    try:
+        if args.list:
+            _list(jobs, args.json)
+        elif len(jobs) != 1:
+            print(f"hora status: {_selection_error(jobs, args)}", file=sys.stderr)
+            return 2 if jobs else 1
+        elif args.watch:
+            _watch(jobs[0], args)
+        else:
+            _show(jobs[0], args)
+    except HoraError as error:
+        print(f"hora status: {error}", file=sys.stderr)
+        return 1
+    except KeyboardInterrupt:
+        return 130
+    except BrokenPipeError:  # Python would report the error again when it flushes at exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    return 0
+
+
+def _parse(argv: Sequence[str]) -> argparse.Namespace:
+    parser = ArgumentParser(
+        prog="hora status",
+        description="Show why a running job is slow or stuck. Run it on any host of the job, as "
+        "the user who started the job.",
+        allow_abbrev=False,
+    )
+    add = parser.add_argument
+    add("job", nargs="?", default="", metavar="JOB", help="the job's id, if several jobs run here")
+    add("--pid", type=int, help="select the job by the process of a rank or of its launcher")
+    add("--list", action="store_true", help="list the jobs without querying them")
+    add("--stacks", action="store_true", help="show the Python stacks, grouping identical ones")
+    add("--all", action="store_true", help="show every rank, stack and frame instead of a summary")
+    add("--json", action="store_true", help="print one JSON object per query")
+    add("--watch", action="store_true", help="refresh until the job ends")
+    add(
+        "--interval",
+        type=_seconds,
+        default=2.0,
+        metavar="SECONDS",
+        help="the pause between refreshes (default: 2)",
+    )
+    add(
+        "--timeout",
+        type=_seconds,
+        default=2.0,
+        metavar="SECONDS",
+        help="how long to wait for a rank that does not answer (default: 2)",
+    )
+    return parser.parse_args(argv)
+
+
+def _seconds(text: str) -> float:
+    try:
+        if 0.01 <= (seconds := float(text)) <= _MAX_SECONDS:
+            return seconds
+    except ValueError:
+        pass
+    raise argparse.ArgumentTypeError(f"expected 0.01 to {_MAX_SECONDS} seconds, got {text!r}")
+
+
+def _width() -> int:
+    return max(shutil.get_terminal_size((100, 24)).columns, 40)
+
+
+def _print(text: str) -> None:
+    encoding = sys.stdout.encoding or "utf-8"
+    print(text.encode(encoding, "backslashreplace").decode(encoding), flush=True)
+
+
+def _selection_error(jobs: Sequence[Job], args: argparse.Namespace) -> str:
+    if jobs:
+        table = render_jobs(jobs, _width())
+        return f"{len(jobs)} jobs are running. Select one: hora status JOB\n{table}"
+    if args.job or args.pid is not None:
+        conditions = [f"has the id {args.job!r}"] if args.job else []
+        conditions += [] if args.pid is None else [f"belongs to process {args.pid}"]
+        return (
+            f"no job of yours on this host {' and '.join(conditions)}. "
+            "`hora status --list` shows your jobs"
+        )
+    return (
+        "no job of yours is running on this host. Run the command on a host of the job, in its "
+        "container and as its user, after the ranks have called hvd.init() or init_process_group()"
+    )
+
+
+def _list(jobs: Sequence[Job], as_json: bool) -> None:
+    if not as_json:
+        _print(render_jobs(jobs, _width()))
+        return
+    entries = [
+        {"job": job.id, "size": job.size, "pids": sorted(job.pids), "command": job.command()}
+        for job in jobs
+    ]
+    _print(json.dumps({"format": 1, "jobs": entries}))
+
+
+def _show(job: Job, args: argparse.Namespace) -> None:
+    start = time.monotonic()
+    reports = job.collect(args.timeout)
+    window_s = time.monotonic() - start
+    snapshot = take_snapshot(job.id, job.command(), reports, window_s)
+    if args.json:
+        _print(json.dumps(snapshot.as_json(args.stacks)))
+        return
+    text = render(snapshot, _width(), with_stacks=args.stacks, shows_all=args.all)
+    if args.watch:
+        text = _CLEAR_SCREEN + text if sys.stdout.isatty() else f"{text}\n"
+    _print(text)
+
+
+def _watch(job: Job, args: argparse.Namespace) -> None:
+    """Follows the job's processes, because an elastic job changes its id when it forms again."""
+    while any(start_ticks(pid) >= 0 for pid in job.pids):
+        if current := next((each for each in find_jobs() if each.pids & job.pids), None):
+            job = current
+            _show(job, args)
+        time.sleep(args.interval)
+    print("hora status: the job's ranks on this host have exited", file=sys.stderr)

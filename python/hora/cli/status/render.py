@@ -1,0 +1,165 @@
+"""The text that ``hora status`` prints. Every line is escaped, because it may contain names."""
+
+from __future__ import annotations
+
+import statistics
+import textwrap
+from collections import defaultdict
+from collections.abc import Sequence
+
+from hora.cli.status.jobs import Job
+from hora.cli.status.snapshot import RankStatus, Snapshot, hosts_text
+from hora.diagnosis.wait_graph import ranks_text
+
+_MAX_RANK_ROWS = 16  # a larger job gets a summary
+_MAX_SUMMARY_ROWS = 9
+_MAX_NAMED_ROWS = 4  # for the ranks that the conclusion names
+_MAX_PARAGRAPHS = 4
+_MAX_STACKS = 6
+_MAX_FRAMES = 12
+_MAX_RANKS_COLUMN, _MAX_HOST_COLUMN, _MIN_LAST_COLUMN = 20, 24, 20
+_HEADINGS = ("rank", "host", "compute", "wait", "transfer", "age", "operation")
+
+
+def escape(text: str) -> str:
+    """Replaces control characters and other invisible characters with escape sequences."""
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+
+
+def render_jobs(jobs: Sequence[Job], width: int) -> str:
+    """Returns a table of jobs."""
+    rows = [(job.id, str(job.size), str(job.local_ranks[0].pid), job.command()) for job in jobs]
+    return "\n".join(_table([("job", "ranks", "pid", "command"), *rows], "<>>", width))
+
+
+def render(snapshot: Snapshot, width: int, *, with_stacks: bool, shows_all: bool) -> str:
+    """Returns the conclusion and the table. Unless ``shows_all`` is set, their size is bounded."""
+    lines = []
+    for paragraph in snapshot.conclusion[: None if shows_all else _MAX_PARAGRAPHS]:
+        lines += textwrap.wrap(escape(paragraph), width, break_on_hyphens=False)
+    lines += ["", _shortened(escape(_title(snapshot)), width)]
+    is_summary = len(snapshot.ranks) > _MAX_RANK_ROWS and not shows_all
+    groups = _summarized(snapshot) if is_summary else [[each] for each in snapshot.ranks]
+    lines += _table([_HEADINGS, *map(_row, groups)], "<<>>>>", width)
+    if is_summary:
+        lines.append(
+            "Rows of several ranks show medians and the largest age. --all lists all ranks."
+        )
+    if with_stacks:
+        lines += map(escape, _stacks(snapshot, shows_all))
+    return "\n".join(lines)
+
+
+def _title(snapshot: Snapshot) -> str:
+    size, hosts = len(snapshot.ranks), len({each.host for each in snapshot.ranks})
+    parts = [f"Job {snapshot.job}: {_count(size, 'rank')}"]
+    if all(each.host for each in snapshot.ranks):
+        parts[0] += f" on {_count(hosts, 'host')}"
+    if snapshot.elapsed_s:
+        parts.append(f"running for {_duration(snapshot.elapsed_s)}")
+    return ", ".join(filter(None, [*parts, snapshot.command]))
+
+
+def _named_ranks(snapshot: Snapshot) -> list[int]:
+    slowest = [] if snapshot.slowest_rank is None else [snapshot.slowest_rank]
+    return list(dict.fromkeys([*slowest, *snapshot.blocking_ranks, *snapshot.deadlock]))
+
+
+def _summarized(snapshot: Snapshot) -> list[list[RankStatus]]:
+    """Groups the ranks by activity. The ranks and hosts of the conclusion come first."""
+    named = _named_ranks(snapshot)[:_MAX_NAMED_ROWS]
+    groups: dict[tuple[int, str, str], list[RankStatus]] = defaultdict(list)
+    for each in snapshot.ranks:
+        if each.rank in named:
+            groups[0, str(each.rank), ""].append(each)
+        elif each.host in snapshot.slow_hosts and each.state == "ok":
+            groups[1, each.host, ""].append(each)
+        else:
+            groups[2 if each.state != "ok" else 3, "", _activity(each)].append(each)
+    ordered = [groups[key] for key in sorted(groups, key=lambda key: (key[0], -len(groups[key])))]
+    rest = [each for group in ordered[_MAX_SUMMARY_ROWS - 1 :] for each in group]
+    return [*ordered[: _MAX_SUMMARY_ROWS - 1], rest] if rest else ordered
+
+
+def _row(ranks: Sequence[RankStatus]) -> list[str]:
+    numbers = ranks_text(each.rank for each in ranks).partition(" ")[2]
+    shares = [
+        [each.computing for each in ranks],
+        [each.waiting for each in ranks],
+        [each.transferring for each in ranks],
+    ]
+    known = [[share for share in column if share is not None] for column in shares]
+    ages = [each.operation.age_s for each in ranks if each.operation]
+    activities = {_activity(each) for each in ranks}
+    return [
+        numbers if len(numbers) <= _MAX_RANKS_COLUMN else f"{len(ranks)} ranks",
+        _shortened(escape(hosts_text([each.host for each in ranks])), _MAX_HOST_COLUMN) or "-",
+        *(f"{100 * statistics.median(column):.0f} %" if column else "-" for column in known),
+        _duration(max(ages)) if ages else "-",
+        activities.pop() if len(activities) == 1 else "(various)",
+    ]
+
+
+def _activity(rank: RankStatus) -> str:
+    if rank.state != "ok":
+        return f"({rank.state})"
+    if (operation := rank.operation) is None:
+        return "(computing, holds the GIL)" if rank.holds_gil else "(computing)"
+    if operation.group.startswith("process set "):
+        is_described = operation.kind in ("send", "recv", "join")
+        name = operation.name if is_described else f"{operation.kind} '{operation.name}'"
+        return name if operation.group == "process set 0" else f"{name} in {operation.group}"
+    if operation.group_desc in ("", "undefined"):
+        return f"{operation.name} in group '{operation.group}'"
+    return f"{operation.name} in {operation.group_desc}"
+
+
+def _stacks(snapshot: Snapshot, shows_all: bool) -> list[str]:
+    """Returns each distinct stack once: those of the named ranks, then the most frequent ones."""
+    by_stack = defaultdict(list)
+    for each in snapshot.ranks:
+        if each.state == "ok":
+            by_stack[each.holds_gil, each.stack].append(each.rank)
+    named = set(_named_ranks(snapshot))
+    groups = sorted(by_stack.items(), key=lambda item: (named.isdisjoint(item[1]), -len(item[1])))
+    shown = groups if shows_all else groups[:_MAX_STACKS]
+    lines = []
+    for (holds_gil, stack), ranks in shown:
+        frames = list(stack) or ["(no Python stack is available)"]
+        if len(frames) > _MAX_FRAMES + 1 and not shows_all:
+            omitted = f"... {len(frames) - _MAX_FRAMES} more frames"
+            frames[_MAX_FRAMES // 2 : -_MAX_FRAMES // 2] = [omitted]
+        heading = ranks_text(ranks).capitalize() + (" (GIL held)" if holds_gil else "")
+        lines += ["", f"{heading}:", *(f"  {frame}" for frame in frames)]
+    if omitted_stacks := len(groups) - len(shown):
+        lines += ["", f"--all shows {_count(omitted_stacks, 'more stack')}."]
+    return lines
+
+
+def _table(rows: Sequence[Sequence[str]], alignments: str, width: int) -> list[str]:
+    """``alignments`` covers all columns but the last, which is shortened to fit ``width``."""
+    widths = [max(len(row[column]) for row in rows) for column in range(len(alignments))]
+    lines = []
+    for *cells, last in rows:
+        start = "".join(
+            f"{cell:{alignment}{size}}  "
+            for cell, alignment, size in zip(cells, alignments, widths, strict=True)
+        )
+        lines.append(start + _shortened(escape(last), max(width - len(start), _MIN_LAST_COLUMN)))
+    return lines
+
+
+def _shortened(text: str, width: int) -> str:
+    return text if len(text) <= width else f"{text[: width - 3]}..."
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
+def _duration(seconds: float) -> str:
+    if seconds < 1:
+        return f"{1000 * seconds:.0f} ms"
+    if seconds < 600:
+        return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"

@@ -1,0 +1,150 @@
+"""The state of a job at one moment: the conclusion, and one entry per rank."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, cast
+
+from hora.diagnosis.collect import RankReport
+from hora.diagnosis.performance import analyze, shares
+from hora.diagnosis.report import Report
+from hora.diagnosis.wait_graph import WaitGraph, ranks_text
+
+_GIL_HELD = "GIL held"  # the first line of the stack of a rank that holds the GIL
+
+
+@dataclass(frozen=True)
+class Operation:
+    """The operation that a rank waits for."""
+
+    name: str
+    kind: str
+    group: str
+    group_desc: str
+    age_s: float
+
+
+@dataclass(frozen=True)
+class RankStatus:
+    """One rank. The fields are the keys of ``--json``; the shares of time sum to 1."""
+
+    rank: int
+    host: str
+    pid: int
+    state: str
+    computing: float | None = None
+    waiting: float | None = None
+    transferring: float | None = None
+    operation: Operation | None = None
+    holds_gil: bool = False
+    stack: tuple[str, ...] = ()  # the frames of the main thread, outermost first
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """A job. The fields are the keys of ``--json``. No text is escaped."""
+
+    job: str
+    command: str
+    elapsed_s: float
+    conclusion: list[str]  # paragraphs, the most urgent first
+    slowest_rank: int | None
+    slow_hosts: list[str]
+    deadlock: list[int]
+    blocking_ranks: list[int]  # the roots of the main chain of waiting ranks
+    ranks: list[RankStatus]
+
+    def as_json(self, with_stacks: bool) -> dict[str, Any]:
+        """Returns the object that ``--json`` prints."""
+        fields = asdict(self)
+        if not with_stacks:
+            for rank in fields["ranks"]:
+                del rank["stack"]
+        return {"format": 1, **fields}
+
+
+def take_snapshot(
+    job: str, command: str, entries: Sequence[RankReport], window_s: float
+) -> Snapshot:
+    """Draws the conclusion from the reports, whose collection took ``window_s``."""
+    reports = [cast("Report", each.report) for each in entries if each.report is not None]
+    performance = analyze(reports)
+    graph = WaitGraph(entries, window_s)
+    hang = graph.main_hang()
+    roots = hang.roots if hang else []
+    conclusion = [hang.text] if hang else []
+    conclusion += _absences([each for each in entries if each.rank not in roots])
+    conclusion += performance.findings
+    return Snapshot(
+        job=job,
+        command=command,
+        elapsed_s=max((report["elapsed_s"] for report in reports), default=0.0),
+        conclusion=conclusion or [performance.text],
+        slowest_rank=performance.slowest_rank,
+        slow_hosts=list(performance.slow_hosts),
+        deadlock=graph.deadlock,
+        blocking_ranks=roots,
+        ranks=[_status_of(each) for each in entries],
+    )
+
+
+def hosts_text(hosts: Sequence[str]) -> str:
+    """Returns "h1", "h1, h2" or "5 hosts" for the distinct, known hosts."""
+    names = [name for name in dict.fromkeys(hosts) if name]
+    return ", ".join(names) if len(names) <= 2 else f"{len(names)} hosts"
+
+
+def _absences(entries: Sequence[RankReport]) -> list[str]:
+    """Returns one sentence for each state of the ranks without a report."""
+    by_state = defaultdict(list)
+    for each in entries:
+        if each.state != "ok":
+            by_state[each.state].append(each)
+    sentences = []
+    for state, absent in by_state.items():
+        be, have = ("is", "has") if len(absent) == 1 else ("are", "have")
+        predicate = {
+            "stopped": f"{be} stopped by a signal or a debugger",
+            "unresponsive": f"{have} not answered in time",
+            "unreachable": f"{be} unreachable: the network is down, or ranks are stopped",
+            "exited": f"{have} exited",
+        }[state]
+        subject = ranks_text(each.rank for each in absent).capitalize()
+        hosts = hosts_text([each.host for each in absent])
+        sentences.append(f"{subject}{f' on {hosts}' if hosts else ''} {predicate}.")
+    return sentences
+
+
+def _status_of(entry: RankReport) -> RankStatus:
+    if entry.report is None:
+        return RankStatus(entry.rank, entry.host, entry.pid, entry.state)
+    report = cast("Report", entry.report)
+    frames = [line.strip() for line in entry.stack.splitlines() if line != _GIL_HELD]
+    return RankStatus(
+        entry.rank,
+        entry.host,
+        entry.pid,
+        entry.state,
+        *shares(report),
+        operation=_current_operation(report),
+        holds_gil=entry.stack.startswith(_GIL_HELD),
+        stack=tuple(reversed(frames)),
+    )
+
+
+def _current_operation(report: Report) -> Operation | None:
+    """Returns the operation of the main thread, or else the oldest that any thread waits for."""
+    awaited = [
+        (pending, group)
+        for group in report["groups"]
+        for pending in group["pending"]
+        if pending["waiter"]
+    ]
+    if not awaited:
+        return None
+    pending, group = max(awaited, key=lambda each: (each[0]["waiter"] == "main", each[0]["age_s"]))
+    return Operation(
+        pending["name"], pending["kind"], group["name"], group["desc"], pending["age_s"]
+    )
