@@ -203,7 +203,8 @@ class ShardedUpdate(Strategy):
         is_deferred, self._is_deferred = self._is_deferred, False
         layout = self._begin(reduces=is_deferred, updates=True)
         failure: Exception | None = None
-        fits, updated = False, []
+        fits = False
+        updated: list[tuple[Piece, State]] = []
         try:
             fits, updated = self._update_own_shares(layout, is_deferred)
         except Exception as error:  # the other ranks must not wait for this one

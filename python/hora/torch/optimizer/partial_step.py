@@ -53,7 +53,7 @@ def is_compiling() -> bool:
 def eager(function: _Function) -> _Function:
     """Excludes ``function`` and its callees from ``torch.compile``."""
     if torch.__version__ < "2.11":
-        return torch._disable_dynamo(function)
+        return torch._disable_dynamo(function)  # type: ignore[attr-defined, return-value]
     from hora.torch_patches.dynamo import never_compile
 
     return never_compile(function)  # adds no wrapper, and thus no frame or time to a call
@@ -160,7 +160,7 @@ def restricted_to(
     for parameter, tensor in tensors:
         replacements[id(parameter)].append(tensor)
     groups = list(optimizer.param_groups)
-    saved = [{key: g[key] for key in ("params", "param_names") if key in g} for g in groups]
+    saved = [{key: g[key] for key in g if key in ("params", "param_names")} for g in groups]
     try:
         for group in groups:
             kept = [
