@@ -19,10 +19,10 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from regression import HORARUN, needs, run
+from regression import DEADLINE_S, HORARUN, needs, run
 from torch import nn
 
-pytestmark = needs("pytorch_optimizer", "torchao", "einops")
+pytestmark = [needs("pytorch_optimizer", "torchao", "einops"), pytest.mark.timeout(DEADLINE_S + 30)]
 
 STEPS = 12  # Lookahead synchronizes after 5 steps, and AdaShift starts after 10
 TOLERANCE = 1e-5  # relative to the largest change of a weight
