@@ -115,7 +115,7 @@ WIDE_FUSED = replace(
 )
 GPT_ADAMW = replace(GPT, name="52 MB GPT, AdamW", make_model=partial(SmallGPT, 4, 512, 8, 64))
 GPT_CLIPPED = replace(GPT_ADAMW, name="52 MB GPT, AdamW, clipping", max_norm=1.0)
-LARGE_GPT = replace(GPT, name="196 MiB GPT, AdamW", make_model=partial(SmallGPT, 4, 1024, 16, 64))
+LARGE_GPT = replace(GPT, name="194 MiB GPT, AdamW", make_model=partial(SmallGPT, 4, 1024, 16, 64))
 LARGE_ADAMW = Workload(
     "192 MiB MLP, AdamW",
     partial(wide_mlp, 2048),
