@@ -21,7 +21,7 @@ TABLE = {
     "errors": "",
     "_core": "",
     "compat": "_core errors",
-    "diagnosis": "_core errors",
+    "diagnosis": "_core _internal errors",
     "probes": "errors",
     "config.parsers": "errors",
     # Rank discovery and rendezvous.

@@ -1,13 +1,10 @@
 // Bindings for metrics, pending operations, logging and the timeline.
 #include <pybind11/stl.h>
 
-#include <atomic>
 #include <chrono>
 #include <memory>
 #include <optional>
 #include <string>
-#include <system_error>
-#include <thread>
 #include <utility>
 
 #include "hora/base/format.h"
@@ -15,6 +12,7 @@
 #include "hora/bindings/bind.h"
 #include "hora/bindings/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/explanations.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/collectives/shm/nontemporal_copy.h"
 #include "hora/collectives/shm/staging_windows.h"
@@ -86,32 +84,6 @@ void SetLevel(const std::string& name) {
   SetLogLevel(*level);
 }
 
-void LogStack(int rank) {
-  const GilAcquire python;
-  if (!python.ok()) return;
-  try {
-    const py::object stack =
-        py::module_::import("hora._internal.stack_trace").attr("of_main_thread")();
-    Log(LogLevel::kWarning, rank, stack.cast<std::string>());
-  } catch (const std::exception& failure) {
-    Log(LogLevel::kDebug, rank, failure.what());
-  }
-}
-
-// Logs from a new thread, because the code that delays this rank may hold the GIL.
-void LogStackAsync(int rank) {
-  static std::atomic<bool> in_progress{false};
-  if (in_progress.exchange(true)) return;
-  try {
-    std::thread([rank] {
-      LogStack(rank);
-      in_progress.store(false);
-    }).detach();
-  } catch (const std::system_error&) {
-    in_progress.store(false);
-  }
-}
-
 void StartTimeline(const std::string& path, bool mark_cycles, int process_set) {
   const std::shared_ptr<Engine> engine = EngineOf(process_set);
   const Status status = [&] {
@@ -133,7 +105,7 @@ void StopTimeline() {
 }  // namespace
 
 void BindDiagnostics(py::module_& module) {
-  SetStallCallback(&LogStackAsync);
+  SetStallCallback(&LogExplainedStall);
   module.def("metrics", &MetricValues);
   module.def("rank_report", &ReportText, py::arg("is_complete") = false);
   module.def("set_group_labels", &SetGroupLabels, py::arg("group"), py::arg("name"),

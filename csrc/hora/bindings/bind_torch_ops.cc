@@ -12,6 +12,7 @@
 #include "hora/bindings/engine_registry.h"
 #include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/ops/submit.h"
+#include "hora/bindings/python/explanations.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/bindings/tensor/stream_sync.h"
 #include "hora/torch_ops/engine_api.h"
@@ -93,12 +94,12 @@ void WaitFor(ProcessSet& set, Operation& operation) {
   const Handle& handle = *operation.handle;
   try {
     WaitUntilDone(set, handle);
+    operation.error = ExplainedMessage(handle.status());
   } catch (const py::error_already_set& raised) {
     operation.error = fmt::format("'{}' was interrupted: {}", handle.name(), raised.what());
     if (raised.matches(PyExc_KeyboardInterrupt)) PyErr_SetInterrupt();
     return;
   }
-  operation.error = handle.status().message();
   if (operation.device == nullptr) return;
   const auto followed = operation.device->Follow(handle.outcome().on_device);
   if (!followed && operation.error.empty()) operation.error = followed.error().message();

@@ -376,8 +376,7 @@ void ProcessSet::Progress(const Waiter* waiter) {
   // PlanFusion, Execute, Complete
   if (Status status = SendAndExecute(now); !status.ok()) return Fail(status);
   CloseFastAgreement();
-  for (const StallSummary& stall : actions_.stalled) queue_.SetMissing(stall.name, stall.missing);
-  LogStalls(options_.id, global_rank(), options_.names, options_.config, actions_.stalled, calls_);
+  if (!actions_.stalled.empty()) WarnAboutStalls();
   RejectAll();
   if (peer_shut_down) shut_down_peer_.store(names().Of(negotiator_.closed_by()));
   if (negotiator_.closed() && negotiator_.closed_by() != rank()) {
@@ -430,6 +429,14 @@ Status ProcessSet::Admit(TimePoint now) {
   for (TensorEntry* entry : fresh_) negotiator_.Submit(entry->request, now, entry, call_us);
   fresh_.clear();
   return Status::Ok();
+}
+
+void ProcessSet::WarnAboutStalls() {
+  for (const StallSummary& stall : actions_.stalled) queue_.SetMissing(stall.name, stall.missing);
+  for (StallWarning& warning : StallWarningsOf(id(), global_rank(), names(), config(), labels(),
+                                               actions_.stalled, calls_)) {
+    LogStall(std::move(warning));
+  }
 }
 
 void ProcessSet::RejectAll() {

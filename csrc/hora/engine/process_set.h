@@ -62,6 +62,7 @@ class ProcessSet {
   int rank() const { return options_.rank; }
   int size() const { return size_; }
   const RankMap& names() const { return options_.names; }
+  const Config& config() const { return options_.config; }
   const TensorQueue& queue() const { return queue_; }
   ErrorFeedbackStore& error_feedback() const { return *error_feedback_; }
   CallSequence& calls() { return calls_; }
@@ -183,6 +184,7 @@ class ProcessSet {
   void Progress(const Waiter* waiter);
   void FinishLastCalls();
   Status Admit(TimePoint now);
+  void WarnAboutStalls();
   void RejectAll();
   void LogLateError(const TensorEntry& entry, const Status& error) const;
   TimePoint NextDeadline() const;

@@ -24,6 +24,7 @@ namespace {
 // These limits keep the reports of a large job small.
 constexpr std::size_t kMaxReportedOperations = 64;
 constexpr std::size_t kMaxReportedRanks = 16;
+constexpr Duration kTimeoutRecordLifetime = std::chrono::seconds(3);
 
 struct TimeTotals {
   TimePoint now{};
@@ -37,6 +38,13 @@ struct TimeTotals {
     return {time, account.blocked.Total(time), Duration(account.waiting.load()),
             Duration(account.transferring.load())};
   }
+};
+
+// The operations of a set at the moment of a timeout.
+struct TimeoutRecord {
+  const ProcessSet* set;  // only compared
+  TimePoint time;
+  std::string operations;  // a JSON list
 };
 
 struct ReportedEngines {
@@ -60,6 +68,8 @@ struct ReportedEngines {
   std::mutex mutex;  // held while an engine is read
   std::vector<Entry> entries;
   TimeTotals start;
+  std::mutex timeouts_mutex;  // acquired last
+  std::vector<TimeoutRecord> timeouts;
 };
 
 double InSeconds(Duration duration) {
@@ -90,6 +100,15 @@ std::string LocalHostName() {
   return gethostname(name.data(), name.size() - 1) == 0 ? name.data() : "?";
 }
 
+std::string TimedOutOperations(const ProcessSet& set, TimePoint now) {
+  ReportedEngines& engines = ReportedEngines::Instance();
+  const std::lock_guard lock(engines.timeouts_mutex);
+  const auto found = std::ranges::find(engines.timeouts, &set, &TimeoutRecord::set);
+  const bool is_recent =
+      found != engines.timeouts.end() && now < found->time + kTimeoutRecordLifetime;
+  return is_recent ? found->operations : "[]";
+}
+
 // Writes the parts of one report.
 class ReportWriter {
  public:
@@ -97,6 +116,8 @@ class ReportWriter {
 
   void AddGroup(ProcessSet& set, bool is_group);
   void AddLinks(const Engine& engine);
+  // Returns a JSON list of the pending operations, or of only `message`, and their full count.
+  std::pair<std::string, std::size_t> PendingOf(ProcessSet& set, const Handle* message = nullptr);
 
   const std::vector<std::string>& groups() const { return groups_; }
   const std::vector<std::string>& links() const { return links_; }
@@ -117,7 +138,7 @@ class ReportWriter {
 
   void AddOperation(const Operation& operation, const OperationTimes& times, ByAge& pending);
   std::size_t AddCollectives(ProcessSet& set, ByAge& pending);
-  std::size_t AddMessages(const ProcessSet& set, ByAge& pending);
+  std::size_t AddMessages(const ProcessSet& set, const Handle* only, ByAge& pending);
   std::string WaitsOf(const WaitTable& table, const RankMap& names, Duration& total) const;
 
   const TimePoint now_;
@@ -160,9 +181,10 @@ std::size_t ReportWriter::AddCollectives(ProcessSet& set, ByAge& pending) {
   return count;
 }
 
-std::size_t ReportWriter::AddMessages(const ProcessSet& set, ByAge& pending) {
+std::size_t ReportWriter::AddMessages(const ProcessSet& set, const Handle* only, ByAge& pending) {
   std::size_t count = 0;
   set.p2p().ForEachPending([&](bool is_send, int peer, int tag, const OperationTimes& times) {
+    if (only != nullptr && &only->times() != &times) return;
     if (++count > kMaxReportedOperations && !times.awaited.is_set()) return;
     const bool is_any = peer == Mailbox::kAnyRank;
     RankSet peers = is_any ? RankSet::AllOf(set.size()) : RankSet::Of(peer);
@@ -178,6 +200,16 @@ std::size_t ReportWriter::AddMessages(const ProcessSet& set, ByAge& pending) {
                  times, pending);
   });
   return count;
+}
+
+std::pair<std::string, std::size_t> ReportWriter::PendingOf(ProcessSet& set,
+                                                            const Handle* message) {
+  ByAge by_age;
+  std::size_t count = message == nullptr ? AddCollectives(set, by_age) : 0;
+  count += AddMessages(set, message, by_age);
+  std::vector<std::string> pending;
+  for (auto& [since, text] : by_age) pending.push_back(std::move(text));
+  return {JsonList(pending), count};
 }
 
 std::string ReportWriter::WaitsOf(const WaitTable& table, const RankMap& names,
@@ -202,22 +234,19 @@ void ReportWriter::AddGroup(ProcessSet& set, bool is_group) {
   }
   // A call that is issued meanwhile is then pending, and does not seem to have completed.
   const std::uint64_t issued = set.calls().last();
-  ByAge by_age;
-  const std::size_t pending_count = AddCollectives(set, by_age) + AddMessages(set, by_age);
-  std::vector<std::string> pending;
-  for (auto& [since, text] : by_age) pending.push_back(std::move(text));
+  const auto [pending, pending_count] = PendingOf(set);
   const GroupAccount& account = set.account();
   Duration waiting{};
   const std::string collectives = WaitsOf(account.collectives(), set.names(), waiting);
   const std::string messages = WaitsOf(account.messages(), set.names(), waiting);
   groups_.push_back(fmt::format(
       R"({{"key":{},"name":{},"desc":{},"process_set":{},"ranks":{},"calls_issued":{},)"
-      R"("has_failed":{},"pending_count":{},"pending":{},"calls":{},"waiting_s":{:.6f},)"
-      R"("transferring_s":{:.6f},"waited_for":{},"waited_for_messages":{}}})",
+      R"("has_failed":{},"pending_count":{},"pending":{},"timed_out":{},"calls":{},)"
+      R"("waiting_s":{:.6f},"transferring_s":{:.6f},"waited_for":{},"waited_for_messages":{}}})",
       JsonString(fmt::format("{}/{:x}", labels.name, members)), JsonString(labels.name),
       JsonString(labels.desc), is_group ? "null" : std::to_string(set.id()),
       JsonRanges(RankSet::AllOf(set.size()), set.names()), issued, !set.status().ok(),
-      pending_count, JsonList(pending), account.calls(), InSeconds(waiting),
+      pending_count, pending, TimedOutOperations(set, now_), account.calls(), InSeconds(waiting),
       InSeconds(account.transferring()), collectives, messages));
 }
 
@@ -239,7 +268,11 @@ void ReportWriter::AddLinks(const Engine& engine) {
 void AddToReport(const Engine& engine, bool is_group) {
   ReportedEngines& engines = ReportedEngines::Instance();
   const std::lock_guard lock(engines.mutex);
-  if (engines.entries.empty()) engines.start = TimeTotals::Read();
+  if (engines.entries.empty()) {
+    engines.start = TimeTotals::Read();
+    const std::lock_guard timeouts_lock(engines.timeouts_mutex);
+    engines.timeouts.clear();
+  }
   engines.entries.push_back({&engine, is_group});
 }
 
@@ -247,6 +280,17 @@ void RemoveFromReport(const Engine& engine) {
   ReportedEngines& engines = ReportedEngines::Instance();
   const std::lock_guard lock(engines.mutex);
   std::erase_if(engines.entries, [&](const auto& entry) { return entry.engine == &engine; });
+}
+
+void RecordTimeout(ProcessSet& set, const Handle* message) {
+  const TimePoint now = Now();
+  std::string operations = ReportWriter(now, false).PendingOf(set, message).first;
+  ReportedEngines& engines = ReportedEngines::Instance();
+  const std::lock_guard lock(engines.timeouts_mutex);
+  std::erase_if(engines.timeouts, [&](const TimeoutRecord& each) {
+    return each.set == &set || each.time + kTimeoutRecordLifetime <= now;
+  });
+  engines.timeouts.push_back({&set, now, std::move(operations)});
 }
 
 std::string ReportOfThisRank(bool is_complete) {

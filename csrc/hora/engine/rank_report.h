@@ -6,12 +6,19 @@
 namespace hora {
 
 class Engine;
+class Handle;
+class ProcessSet;
 
 // Includes the engine's sets in the report, until the engine is deleted. `is_group` means that the
 // engine serves a torch.distributed group. The figures start from zero with the first of the
 // present engines. A forked child starts without engines.
 void AddToReport(const Engine& engine, bool is_group);
 void RemoveFromReport(const Engine& engine);  // does nothing for an engine that was not added
+
+// Keeps the set's pending operations, or only the send or receive `message`, in the report for a
+// few seconds. Call it before a timeout fails them, so that all ranks can still explain the
+// timeout. Replaces the set's earlier record. Thread-safe.
+void RecordTimeout(ProcessSet& set, const Handle* message = nullptr);
 
 // Returns a JSON object; hora/diagnosis/report.py describes its keys. Any thread may call this
 // function. It takes no lock that a thread holds while it waits for other ranks. Unless

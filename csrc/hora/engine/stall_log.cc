@@ -3,56 +3,76 @@
 #include <algorithm>
 #include <atomic>
 #include <string>
+#include <utility>
 
 #include "hora/base/config.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
+#include "hora/engine/process_set.h"
 #include "hora/negotiation/error_format.h"
 
 namespace hora {
 namespace {
 
-constexpr std::size_t kMaxLines = 5;
+constexpr std::size_t kMaxLabelBytes = 80;
 
-std::atomic<void (*)(int)> stall_callback{nullptr};
+std::atomic<void (*)(StallWarning)> stall_callback{nullptr};
 std::atomic<void (*)()> group_timeout_callback{nullptr};
 
-std::string Describe(int process_set, const RankMap& names, const StallSummary& stall) {
-  const std::string missing = RanksText(names.Of(stall.missing));
-  const std::string where = process_set == 0 ? "" : fmt::format(" in process set {}", process_set);
+std::string TimeoutAdvice(const Config& config) {
+  const Duration abort = config.stall_abort;
+  if (abort >= kNever) return "";
   return fmt::format(
-      "{}{} has waited {:.1f} s: submitted by {}, missing on {}. Every rank must submit the same "
-      "{}; did {} skip a step, fail, or fall behind?",
-      Quoted(stall.name), where, stall.waited_ms / 1000.0, RanksText(names.Of(stall.submitted)),
-      missing, stall.name.starts_with(kCallNamePrefix) ? "collectives" : "names", missing);
+      "The job aborts when an operation has waited {:g} s{}; to wait longer, {}.",
+      std::chrono::duration<double>(abort).count(),
+      config.group.has_own_timeout ? ", or for the timeout of its call" : "",
+      config.group.has_own_timeout ? kGroupTimeoutAdvice : "set HORA_STALL_ABORT_SECONDS=0");
 }
 
 }  // namespace
 
-void LogStalls(int process_set, int rank, const RankMap& names, const Config& config,
-               std::span<const StallSummary> stalls, const CallSequence& calls) {
-  for (const StallSummary& stall : stalls.first(std::min(stalls.size(), kMaxLines))) {
-    Log(LogLevel::kWarning, rank, calls.Describe(Describe(process_set, names, stall)));
-  }
-  if (stalls.size() > kMaxLines) {
-    Log(LogLevel::kWarning, rank,
-        fmt::format("{} more operations are stalled", stalls.size() - kMaxLines));
-  }
-  if (const Duration abort = config.stall_abort; !stalls.empty() && abort < kNever) {
-    Log(LogLevel::kWarning, rank,
-        fmt::format(
-            "the job aborts when an operation has waited {:g} s{}. If a rank runs alone for "
-            "longer, for example in an evaluation, {}",
-            std::chrono::duration<double>(abort).count(),
-            config.group.has_own_timeout ? ", or for the timeout of its call" : "",
-            config.group.has_own_timeout ? kGroupTimeoutAdvice : "set HORA_STALL_ABORT_SECONDS=0"));
-  }
-  const auto misses = [&](const StallSummary& one) { return names.Of(one.missing).Contains(rank); };
-  if (std::ranges::none_of(stalls, misses) || !LogEnabled(LogLevel::kWarning)) return;
-  if (const auto callback = stall_callback.load()) callback(rank);
+std::string StallWarning::Unexplained() const {
+  if (only_faults) return "";
+  return fmt::format("{}.{}{}", text, advice.empty() ? "" : " ", advice);
 }
 
-void SetStallCallback(void (*callback)(int rank)) { stall_callback.store(callback); }
+std::string InGroupText(const GroupLabels& labels) {
+  if (labels.name.empty()) return "";
+  const std::string name = fmt::format(" in group {}", Quoted(labels.name));
+  if (labels.desc.empty() || labels.desc == "undefined") return name;  // PyTorch's default
+  return fmt::format("{} ({})", name, Shortened(labels.desc, kMaxLabelBytes));
+}
+
+std::vector<StallWarning> StallWarningsOf(int process_set, int rank, const RankMap& names,
+                                          const Config& config, const GroupLabels& labels,
+                                          std::span<const StallSummary> stalls,
+                                          const CallSequence& calls) {
+  const std::string where =
+      process_set == 0 ? InGroupText(labels) : fmt::format(" in process set {}", process_set);
+  std::vector<StallWarning> warnings;
+  for (const StallSummary& stall : stalls) {
+    const RankSet submitted = names.Of(stall.submitted);
+    if (submitted.empty() || submitted.ranks().front() != rank) continue;
+    const std::string missing = RanksText(names.Of(stall.missing));
+    if (std::ranges::count(warnings, missing, &StallWarning::cause) != 0) continue;
+    warnings.push_back(
+        {.rank = rank,
+         .text = fmt::format("{}{} has waited {:.1f} s: submitted by {}, missing on {}",
+                             calls.Describe(Quoted(stall.name)), where, stall.waited_ms / 1000.0,
+                             RanksText(submitted), missing),
+         .advice = TimeoutAdvice(config),
+         .cause = missing});
+  }
+  return warnings;
+}
+
+void LogStall(StallWarning warning) {
+  if (!LogEnabled(LogLevel::kWarning)) return;
+  if (const auto callback = stall_callback.load()) return callback(std::move(warning));
+  if (!warning.only_faults) Log(LogLevel::kWarning, warning.rank, warning.Unexplained());
+}
+
+void SetStallCallback(void (*callback)(StallWarning)) { stall_callback.store(callback); }
 
 void SetGroupTimeoutCallback(void (*callback)()) { group_timeout_callback.store(callback); }
 

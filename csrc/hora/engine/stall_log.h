@@ -2,7 +2,9 @@
 #pragma once
 
 #include <span>
+#include <string>
 #include <string_view>
+#include <vector>
 
 #include "hora/base/config.h"
 #include "hora/engine/call_sequence.h"
@@ -11,18 +13,40 @@
 
 namespace hora {
 
+struct GroupLabels;
+
 // The remedy for a stall in a torch.distributed group.
 inline constexpr std::string_view kGroupTimeoutAdvice =
     "give the group a longer timeout (timeout= of init_process_group or new_group)";
 
-// Logs the stalls on global rank `rank`. Lists only the first few, because a rank that skips a step
-// stalls hundreds of operations. `calls` translates generated names into call descriptions.
-void LogStalls(int process_set, int rank, const RankMap& names, const Config& config,
-               std::span<const StallSummary> stalls, const CallSequence& calls = {});
+// A warning about a long wait, before its cause is known.
+struct StallWarning {
+  int rank = 0;              // the global rank that logs it
+  std::string text;          // the operation, its group, and the missing ranks
+  std::string advice;        // for a wait that may be normal
+  std::string cause;         // equal for waits for the same ranks
+  bool only_faults = false;  // warn only about a deadlock, or a rank that cannot run
 
-// Sets the process-wide callback that logs a rank's stack trace; null removes it. A rank calls the
-// callback after a stall warning lists that rank as missing. The callback must not block.
-void SetStallCallback(void (*callback)(int rank));
+  std::string Unexplained() const;  // empty if only_faults is set
+};
+
+// Returns " in group '1' (tensor_group)", or "" for labels without a name.
+std::string InGroupText(const GroupLabels& labels);
+
+// Returns the warnings that global rank `rank` logs: those for which it is the lowest waiting rank.
+// Stalls with the same missing ranks share a warning, because a late rank may stall hundreds of
+// operations. `calls` translates generated names into call descriptions.
+std::vector<StallWarning> StallWarningsOf(int process_set, int rank, const RankMap& names,
+                                          const Config& config, const GroupLabels& labels,
+                                          std::span<const StallSummary> stalls,
+                                          const CallSequence& calls = {});
+
+// Passes the warning to the stall callback, or else logs it.
+void LogStall(StallWarning warning);
+
+// Sets the process-wide callback that explains and logs stall warnings; null removes it. The
+// callback must not block.
+void SetStallCallback(void (*callback)(StallWarning));
 
 // Sets the process-wide callback for a torch.distributed group that has timed out; null removes it.
 // Every rank of the group calls it once, including the late ranks. The callback must not block.

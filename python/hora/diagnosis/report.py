@@ -50,6 +50,7 @@ class Group(TypedDict):
     has_failed: bool
     pending_count: int
     pending: list[Pending]  # the oldest ones, a join, and those that a thread waits for
+    timed_out: list[Pending]  # the operations that a timeout has ended in the last few seconds
     calls: int  # the collectives for which all ranks have arrived
     waiting_s: float
     transferring_s: float

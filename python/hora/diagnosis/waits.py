@@ -78,6 +78,7 @@ def find_waits(reports: Mapping[int, RankReport], with_timed_out: bool) -> dict[
         for rank, each in reports.items()
         if each.report is not None
     }
+    exited = {rank for rank, each in reports.items() if each.state == "exited"}
     operations: dict[object, Operation] = {}
     waits = {}
     for rank, groups in members.items():
@@ -94,6 +95,8 @@ def find_waits(reports: Mapping[int, RankReport], with_timed_out: bool) -> dict[
         )
         if identity not in operations:
             missing = _missing_ranks(members, rank, key, pending)
+            if has_timed_out:  # a rank may have exited because of the same timeout
+                missing -= exited
             operations[identity] = _operation(groups[key].group, pending, missing)
         if operations[identity].missing:
             waits[rank] = Wait(

@@ -2,27 +2,37 @@
 
 #include <gtest/gtest.h>
 
-#include <algorithm>
+#include <vector>
+
+#include "hora/engine/process_set.h"
 
 namespace hora {
 namespace {
 
-TEST(StallLog, NamesTheFirstFewAndCountsTheRest) {
-  const std::vector<StallSummary> stalls(7, {.name = "grad.w",
-                                             .submitted = RankSet::Of(0),
-                                             .missing = RankSet::Of(1),
-                                             .waited_ms = 10'250});
-  ::testing::internal::CaptureStderr();
-  LogStalls(3, 4, RankMap({4, 6}), Config{}, stalls);
-  const std::string log = ::testing::internal::GetCapturedStderr();
-  EXPECT_NE(log.find("'grad.w' in process set 3 has waited 10.2 s: submitted by rank 4, missing on "
-                     "rank 6"),
-            std::string::npos)
-      << log;
-  EXPECT_NE(log.find("2 more operations are stalled"), std::string::npos) << log;
-  EXPECT_NE(log.find("the job aborts when an operation has waited 300 s"), std::string::npos)
-      << log;
-  EXPECT_EQ(std::ranges::count(log, '\n'), 7);
+std::vector<StallSummary> StallsOfOneLateRank() {
+  return std::vector<StallSummary>(7, {.name = "grad.w",
+                                       .submitted = RankSet::Of({0, 1}),
+                                       .missing = RankSet::Of(2),
+                                       .waited_ms = 10'250});
+}
+
+TEST(StallLog, TheLowestWaitingRankWarnsOncePerCause) {
+  const RankMap names({4, 5, 6});
+  EXPECT_TRUE(StallWarningsOf(3, 5, names, Config{}, {}, StallsOfOneLateRank()).empty());
+  const auto warnings = StallWarningsOf(3, 4, names, Config{}, {}, StallsOfOneLateRank());
+  ASSERT_EQ(warnings.size(), 1u);
+  EXPECT_EQ(warnings[0].Unexplained(),
+            "'grad.w' in process set 3 has waited 10.2 s: submitted by ranks 4-5, missing on rank "
+            "6. The job aborts when an operation has waited 300 s; to wait longer, set "
+            "HORA_STALL_ABORT_SECONDS=0.");
+}
+
+TEST(StallLog, NamesTheGroupAndItsDescription) {
+  const auto warnings =
+      StallWarningsOf(0, 0, RankMap(), Config{}, {"2", "experts"}, StallsOfOneLateRank());
+  ASSERT_EQ(warnings.size(), 1u);
+  EXPECT_TRUE(warnings[0].text.starts_with("'grad.w' in group '2' (experts) has waited"));
+  EXPECT_EQ(InGroupText({"2", "undefined"}), " in group '2'");
 }
 
 }  // namespace

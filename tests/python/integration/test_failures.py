@@ -248,7 +248,7 @@ def test_missing_bootstrap_pipe_is_reported_to_all_ranks() -> None:
     assert max(float(seconds) for seconds in re.findall(r"after (\S+)", output)) < 5, output
 
 
-def test_stall_is_reported_by_every_rank_and_ends() -> None:
+def test_stall_is_reported_once_and_ends() -> None:
     code, output = run(
         BARE + "import time\n"
         "hvd.init()\n"
@@ -261,14 +261,14 @@ def test_stall_is_reported_by_every_rank_and_ends() -> None:
         "--stall-abort=1.2",
     )
     assert code != 0
-    for rank in range(3):
-        assert re.search(rf"rank {rank}\] warning.*'lost'.*missing on rank 2", output), output
-    assert set(
-        re.findall(r"rank (\d)\] warning: other ranks are waiting for this rank", output)
-    ) == {"2"}
-    assert re.search(r"\[2\].*line \d+, in evaluate", output), output
+    warnings = re.findall(r"warning: 'lost' .*", output)
+    assert len(warnings) == 1, output
+    assert re.search(r"missing on rank 2\. .* in evaluate at <string>:\d+", warnings[0]), output
     error = r".*StallError: rank 2 never submitted.*'lost'"
-    assert re.search(rf"ranks 0-1 showed the same traceback:{error}", output), output
+    # The explanations of two ranks differ if one of them exits first.
+    for rank in range(2):
+        shown = rf"(\[{rank}\]|ranks 0-[12] showed the same traceback:|ranks 1-2 showed){error}"
+        assert re.search(shown, output), output
     assert re.search(rf"\[2\]{error}", output), output
 
 

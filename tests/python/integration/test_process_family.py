@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -145,9 +146,8 @@ def test_a_stopped_rank_0_is_warned_about(tmp_path: Path) -> None:
         output, _ = job.communicate(timeout=DEADLINE_S)
     finally:
         job.kill()
-    for rank in (1, 2):
-        assert f"hora[rank {rank}] warning: 'x' has waited" in output, output
-    assert "missing on rank 0" in output
+    assert output.count("warning: 'x' has waited") == 1, output
+    assert re.search(r"warning: .* missing on rank 0\. Rank 0 on \S+ is stopped", output), output
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")

@@ -130,6 +130,11 @@ def test_a_chain_through_a_receive(root: Any, conclusion: str) -> None:
     )
 
 
+def test_a_rank_that_has_exited_after_a_timeout_is_not_its_cause() -> None:
+    reports = job("exited", group("a", range(3), timed_out=[call()]), group("a", range(3)))
+    assert getattr(WaitGraph(reports, with_timed_out=True).hang_of(1), "roots", []) == [2]
+
+
 def test_a_stopped_rank_is_the_root_of_a_transfer() -> None:
     assert "Rank 1 on h is stopped" in text_of(
         job(group("a", [0, 1], call(has_started=True)), "stopped")

@@ -11,6 +11,7 @@
 #include "hora/bindings/ops/submit.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
+#include "hora/engine/stall_log.h"
 
 namespace hora::bindings::c10d {
 
@@ -50,7 +51,8 @@ Status DescribeFailure(ProcessSet& set, const Status& status, const char* call,
                        std::uint64_t number) {
   if (IsErrorOfCall(status)) return set.calls().Describe(status, number);
   const Status described = set.calls().Describe(status);
-  return Error(described, "{} [in {} #{}]", described.message(), call, number);
+  return Error(described, "{} [in {} #{}{}]", described.message(), call, number,
+               status.code() == StatusCode::kStalled ? InGroupText(set.labels()) : "");
 }
 
 [[noreturn]] void RaiseFailure(const Status status) {
@@ -214,9 +216,9 @@ Status CollectiveQueue::FailureOf(const Pending& pending) {
     return DescribeFailure(*pending.set, status, pending.call, pending.number);
   }
   const auto limit_ms = std::chrono::ceil<std::chrono::milliseconds>(pending.timeout).count();
-  return Error(status, "{} #{}: Timed out waiting {}for other ranks: {}", pending.call,
+  return Error(status, "{} #{}: Timed out waiting {}for other ranks{}: {}", pending.call,
                pending.number, limit_ms == 0 ? "" : fmt::format("{}ms ", limit_ms),
-               pending.set->calls().Describe(status.message()));
+               InGroupText(pending.set->labels()), pending.set->calls().Describe(status.message()));
 }
 
 // Removes the oldest collectives, as far as they have completed and written their outputs.

@@ -1,6 +1,7 @@
 #include "hora/bindings/c10d/point_to_point.h"
 
 #include <algorithm>
+#include <chrono>
 #include <span>
 #include <string>
 #include <utility>
@@ -12,6 +13,8 @@
 #include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/tensor/tensor_access.h"
+#include "hora/engine/rank_report.h"
+#include "hora/engine/stall_log.h"
 
 namespace hora::bindings::c10d {
 
@@ -22,6 +25,10 @@ namespace {
 // Returns whether two receives could take the same message.
 bool Compete(const Route& a, const Route& b) {
   return a.tag == b.tag && (a.peer == b.peer || a.peer < 0 || b.peer < 0);
+}
+
+std::string PeerText(const ProcessSet& set, const Route& route) {
+  return route.peer < 0 ? "any rank" : fmt::format("rank {}", set.names().Of(route.peer));
 }
 
 }  // namespace
@@ -55,6 +62,7 @@ class PointToPoint::Transfer final : public Operation {
         finish_(std::move(finish)) {}
 
   void Wait(std::optional<double> timeout_s) override {
+    const MainThreadWait waiting(*handle_);  // includes the gaps between the waits below
     owner_->overdue_.erase(handle_);
     const bool has_timed_out = !handle_->done() && !Await(timeout_s);
     if (has_timed_out && timeout_s) {
@@ -64,6 +72,7 @@ class PointToPoint::Transfer final : public Operation {
                   handle_->name(), *timeout_s));
     }
     if (has_timed_out) {
+      RecordTimeout(*set_, handle_.get());
       owner_->Cancel(route_, timeout_s_);
       WaitUntilDone(*set_, *handle_);  // succeeds if the message has just arrived
     }
@@ -96,13 +105,32 @@ class PointToPoint::Transfer final : public Operation {
   bool Await(std::optional<double> timeout_s) const {
     TimePoint began = Now();
     RunningDeadline deadline(DeadlineAfter(timeout_s.value_or(timeout_s_)), began);
-    while (!WaitUntilDone(*set_, *handle_, deadline.next_check())) {
+    const Duration warning = set_->config().stall_warning;
+    TimePoint warn_at = timeout_s || warning >= kNever ? TimePoint::max() : began + warning;
+    while (!WaitUntilDone(*set_, *handle_, std::min(deadline.next_check(), warn_at))) {
+      if (Now() >= warn_at) {
+        warn_at = TimePoint::max();
+        WarnAboutFault(warning);
+      }
       if (!deadline.HasPassed()) continue;
       const TimePoint restarted = set_->StartOfTimeout(began);
       if (restarted == began || (timeout_s && route_.tag >= 0)) return false;
       deadline.Extend(restarted - std::exchange(began, restarted));
     }
     return true;
+  }
+
+  // A long wait for a message is normal, so the warning appears only if the wait leads to a
+  // deadlock or to a rank that cannot run.
+  void WarnAboutFault(Duration waited) const {
+    const std::string call =
+        fmt::format("{}{}", route_.is_send ? "send" : "recv", InGroupText(set_->labels()));
+    const std::string peer = PeerText(*set_, route_);
+    LogStall({.rank = set_->names().Of(set_->rank()),
+              .text = fmt::format("{} has waited {:.1f} s for {}", call,
+                                  std::chrono::duration<double>(waited).count(), peer),
+              .cause = "a message with " + peer,
+              .only_faults = true});
   }
 
   // Writes the output of a staged receive. Returns whether the GPU has finished too.
@@ -155,19 +183,19 @@ std::unique_ptr<Operation> PointToPoint::Start(const Route& route, py::handle te
 
 void PointToPoint::Cancel(const Route& route, double waited_s) {
   const std::shared_ptr<ProcessSet> set = SetOrRaise(group_);
-  const std::string peer =
-      route.peer < 0 ? "any rank" : fmt::format("rank {}", set->names().Of(route.peer));
+  const std::string peer = PeerText(*set, route);
+  const std::string where = InGroupText(set->labels());
   if (route.is_send) {
     return RaiseIfError(set->CancelSend(
         route.peer, Error(StatusCode::kStalled,
-                          "send timed out: {} has not received a message with tag {} for {:g} s",
-                          peer, route.tag, waited_s)));
+                          "send timed out: {} has not received a message with tag {} for {:g} s{}",
+                          peer, route.tag, waited_s, where)));
   }
   RaiseIfError(set->CancelReceives(
       route.peer, route.tag,
       Error(StatusCode::kStalled,
-            "recv timed out: no message with tag {} has arrived from {} for {:g} s", route.tag,
-            peer, waited_s)));
+            "recv timed out: no message with tag {} has arrived from {} for {:g} s{}", route.tag,
+            peer, waited_s, where)));
   std::erase_if(overdue_, [&](const auto& overdue) { return Compete(overdue.second, route); });
 }
 

@@ -61,22 +61,10 @@ bool DeviceIsDone(const Handle& handle, const StreamSync& device) {
   return !InUseUntilShutdown(handle) && device.IsPast(handle.outcome().on_device);
 }
 
-// Marks an operation while the main thread waits for it.
-class MainThreadWait {
- public:
-  explicit MainThreadWait(const Handle& handle) : times_(handle.times()) { Set(true); }
-  ~MainThreadWait() { Set(false); }
-  MainThreadWait(const MainThreadWait&) = delete;
-  MainThreadWait& operator=(const MainThreadWait&) = delete;
-
- private:
-  void Set(bool is_waiting) const {
-    thread_local const bool is_main = gettid() == getpid();
-    if (is_main) times_.is_awaited_by_main_thread.store(is_waiting, std::memory_order_relaxed);
-  }
-
-  OperationTimes& times_;
-};
+bool IsMainThread() {
+  thread_local const bool is_main = gettid() == getpid();
+  return is_main;
+}
 
 }  // namespace
 
@@ -85,6 +73,17 @@ TimePoint DeadlineAfter(std::optional<double> seconds) {
   if (!seconds || *seconds >= kForever) return TimePoint::max();
   const std::chrono::duration<double> timeout(std::max(*seconds, 0.0));
   return SteadyClock::Instance().Now() + std::chrono::duration_cast<Duration>(timeout);
+}
+
+MainThreadWait::MainThreadWait(const Handle& handle) {
+  std::atomic<bool>& flag = handle.times().is_awaited_by_main_thread;
+  if (!IsMainThread() || flag.load(std::memory_order_relaxed)) return;
+  flag_ = &flag;
+  flag.store(true, std::memory_order_relaxed);
+}
+
+MainThreadWait::~MainThreadWait() {
+  if (flag_ != nullptr) flag_->store(false, std::memory_order_relaxed);
 }
 
 bool WaitUntilDone(ProcessSet& set, const Handle& handle, TimePoint deadline) {

@@ -3,6 +3,7 @@
 
 #include <pybind11/pybind11.h>
 
+#include <atomic>
 #include <memory>
 #include <optional>
 
@@ -13,6 +14,19 @@
 namespace hora::bindings {
 
 TimePoint DeadlineAfter(std::optional<double> seconds);  // nullopt: no deadline
+
+// For its scope, the rank's report shows that the main thread waits for the operation. Does nothing
+// on other threads. Scopes may nest.
+class MainThreadWait {
+ public:
+  explicit MainThreadWait(const Handle& handle);
+  ~MainThreadWait();
+  MainThreadWait(const MainThreadWait&) = delete;
+  MainThreadWait& operator=(const MainThreadWait&) = delete;
+
+ private:
+  std::atomic<bool>* flag_ = nullptr;  // null unless this scope has set it
+};
 
 // Blocks until the handle is done, and returns false if the deadline passes first. Requires the GIL
 // and releases it while blocking. Propagates exceptions from signal handlers.

@@ -3,6 +3,8 @@
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
+#include "hora/bindings/python/explanations.h"
+
 namespace hora::bindings {
 namespace {
 
@@ -45,11 +47,12 @@ Status CheckPythonSignals(py::handle check) {
   return answer ? Status::Ok() : Status(StatusCode::kPeerFailed, "another rank has ended");
 }
 
-void Raise(const Status& status) {
+void Raise(const Status& cause) {
   if (PyErr_Occurred() != nullptr) throw py::error_already_set();
+  const Status status = cause;  // another thread may free `cause` while the GIL is released
   const py::object exception = py::module_::import("hora.errors").attr(ExceptionFor(status.code()));
   // A message can quote bytes from the environment or a peer that are not valid UTF-8.
-  const py::object message = py::bytes(status.message()).attr("decode")("utf-8", "replace");
+  const py::object message = py::bytes(ExplainedMessage(status)).attr("decode")("utf-8", "replace");
   const py::object error = exception(message, py::arg("reason") = static_cast<int>(status.reason()),
                                      py::arg("ranks") = status.ranks().ranks());
   PyErr_SetObject(exception.ptr(), error.ptr());

@@ -1,0 +1,167 @@
+"""Adds the chain of waiting ranks to stall warnings and timeouts. The engine calls this module.
+
+Many ranks may need an explanation at once. The first of them collects the reports, and stores the
+explanations of all ranks at the arbiter, a rank whose native thread answers without the GIL. The
+others fetch only their part, so the total work is linear in the number of ranks.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from hora import _core
+from hora._internal.stack_trace import frames_of_main_thread
+from hora.diagnosis.call_site import reduces_gradients
+from hora.diagnosis.collect import collect_reports
+from hora.diagnosis.report import Pending, own_report
+from hora.diagnosis.wait_graph import WaitGraph, uneven_batches_advice
+
+_TIMEOUT_S = 2.0  # limits the delay of an error
+_COLLECT_TIMEOUT_S = 1.0
+_ARBITER_TIMEOUT_S = 0.25
+_POLL_INTERVAL_S = 0.05
+_COLLECTION_TTL_S = 1.5  # ranks that ask within this time share one collection
+_EXPLANATION_TTL_S = _COLLECTION_TTL_S + _TIMEOUT_S
+_WARNING_TTL_S = 30 * 86400.0
+_RANKS_PER_VALUE = 16
+_MAX_RANKS_WITHOUT_ARBITER = 32
+_CALL_NUMBER = re.compile(r"\w #\d+")  # occurs in every error of a torch.distributed collective
+
+# Stores a value unless the key has one, and returns the key's value. None: no answer.
+_SetDefault = Callable[[str, str, float], str | None]
+
+
+class _Explanation(NamedTuple):
+    operation: str  # the name of the operation that the rank waits in
+    steps: list[str]
+    conclusion: str
+    cause: str
+    is_fault: bool
+
+    def after(self, message: str) -> str:
+        """Returns ``message`` and the explanation. Omits a single step that the message states."""
+        is_stated = len(self.steps) == 1 and self.operation.partition(" from ")[0] in message
+        text = " ".join([*self.steps[is_stated:], self.conclusion])
+        printable = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+        return f"{message.removesuffix('.')}. {printable}"
+
+
+class _Rank(NamedTuple):
+    """This rank, according to its own report."""
+
+    rank: int
+    size: int
+    operations: set[str]  # the names of the operations that are pending or have just timed out
+    timed_out: list[Pending]
+
+    @classmethod
+    def current(cls) -> _Rank:
+        """Reads the report."""
+        report = own_report()
+        groups = report["groups"]
+        names = {each["name"] for g in groups for each in g["pending"] + g["timed_out"]}
+        timed_out = [each for group in groups for each in group["timed_out"]]
+        return cls(report["rank"], report["size"], names, timed_out)
+
+
+# One timeout fails many operations, whose errors share the explanation.
+_last_timeout: tuple[_Rank, _Explanation | None] | None = None
+
+
+def explain_timeout(message: str) -> str:
+    """Returns the message of a ``StallError`` with its explanation, if there is one in time."""
+    global _last_timeout  # noqa: PLW0603
+    own = _Rank.current()
+    if not own.timed_out:  # this rank was late, or the timeout is long past
+        return message
+    if _last_timeout is None or _last_timeout[0].timed_out != own.timed_out:
+        _last_timeout = own, _explain(own)[0]
+    explanation = _last_timeout[1]
+    return explanation.after(message) if explanation else message
+
+
+def explain_stall(message: str, cause: str, advice: str, only_faults: bool) -> str:
+    """Returns a stall warning, or "" if the job has already warned about the cause.
+
+    ``cause`` applies if there is no explanation. ``advice`` applies unless the cause is a fault.
+    """
+    explanation, arbiter = _explain(_Rank.current())
+    is_fault = explanation is not None and explanation.is_fault
+    if only_faults and not is_fault:
+        return ""
+    if explanation:
+        message, cause = explanation.after(message), explanation.cause
+    token = secrets.token_hex(8)
+    if arbiter and arbiter(f"warned: {cause}", token, _WARNING_TTL_S) not in (token, None):
+        return ""
+    return message if is_fault else f"{message} {advice}".rstrip()
+
+
+def explain_failure(message: str, is_mismatch: bool) -> str:
+    """Names uneven batch counts if a peer has left, or made another call, during a reduction."""
+    is_torch = _CALL_NUMBER.search(message) is not None
+    if is_mismatch and not is_torch:  # the ranks have submitted the same name
+        return message
+    is_reducing = reduces_gradients(frames_of_main_thread())
+    if not is_reducing and (is_mismatch or "gradients" not in message):
+        return message
+    return f"{message.removesuffix('.')}. {uneven_batches_advice('a rank', is_torch)}"
+
+
+def _explain(own: _Rank) -> tuple[_Explanation | None, _SetDefault | None]:
+    """Returns this rank's explanation, and the arbiter that has answered."""
+    deadline = time.monotonic() + _TIMEOUT_S
+    candidates = [0, own.size - 1, own.size // 2]
+    if own.size <= _MAX_RANKS_WITHOUT_ARBITER:
+        candidates.append(own.rank)
+    for candidate in dict.fromkeys(candidates):
+        arbiter = partial(_core.status_setdefault, candidate, timeout_s=_ARBITER_TIMEOUT_S)
+        if arbiter("collection", "", 0.0) is not None:
+            return _explain_through(arbiter, own, deadline), arbiter
+    return None, None
+
+
+def _explain_through(arbiter: _SetDefault, own: _Rank, deadline: float) -> _Explanation | None:
+    collection: str | None = ""
+    for _ in range(2):  # the first collection may be older than this rank's wait
+        if deadline - time.monotonic() < _COLLECT_TIMEOUT_S:
+            break
+        token = secrets.token_hex(8)
+        collection = arbiter(f"collection {collection}", token, _COLLECTION_TTL_S)
+        if collection == token:
+            return _collect(arbiter, token, deadline).get(own.rank)
+        key = f"{collection} {own.rank // _RANKS_PER_VALUE}"
+        while (value := collection and arbiter(key, "", 0.0)) == "" and time.monotonic() < deadline:
+            time.sleep(_POLL_INTERVAL_S)
+        if not value:
+            break
+        fields = json.loads(value).get(str(own.rank))
+        if fields and (explanation := _Explanation(*fields)).operation in own.operations:
+            return explanation
+    return None
+
+
+def _collect(arbiter: _SetDefault, token: str, deadline: float) -> dict[int, _Explanation]:
+    """Computes the explanations of all ranks, and stores them at the arbiter."""
+    began = time.monotonic()
+    reports = collect_reports(_COLLECT_TIMEOUT_S, stacks=True)
+    graph = WaitGraph(reports, time.monotonic() - began, with_timed_out=True)
+    explanations = {
+        rank: _Explanation(
+            wait.operation.name, list(hang.steps), hang.conclusion, hang.cause, hang.is_fault
+        )
+        for rank, wait in graph.waits.items()
+        if (hang := graph.hang_of(rank))
+    }
+    for index, first in enumerate(range(0, len(reports), _RANKS_PER_VALUE)):
+        part = {r: explanations.get(r) for r in range(first, first + _RANKS_PER_VALUE)}
+        is_stored = arbiter(f"{token} {index}", json.dumps(part), _EXPLANATION_TTL_S)
+        if not is_stored or time.monotonic() > deadline:
+            break
+    return explanations

@@ -1,0 +1,96 @@
+"""Three ranks that hang in one way after another, and check the errors that they get."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from datetime import timedelta
+from functools import partial
+
+import hora.torch as hvd
+import pytest
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+TIMEOUT = timedelta(seconds=2)
+UNEVEN = "has finished its loop, the ranks have uneven batch counts: make them equal, or "
+
+
+@contextlib.contextmanager
+def step(name: str, idle_rank: int = -1) -> Iterator[None]:
+    """Starts on all ranks together. ``idle_rank`` then blocks outside of hora until the end."""
+    store = dist.distributed_c10d._get_default_store()
+    dist.barrier()
+    yield
+    store.set(f"{name} {dist.get_rank()}", "")
+    if dist.get_rank() == idle_rank:
+        store.wait([f"{name} {rank}" for rank in range(3)])
+    dist.barrier()
+
+
+def pair(ranks: list[int], description: str) -> dist.ProcessGroup:
+    return dist.new_group(ranks, timeout=TIMEOUT, group_desc=description)
+
+
+def cycle_across_groups(rank: int) -> None:
+    groups = [pair([0, 1], "tensor"), pair([1, 2], "pipeline"), pair([0, 2], "expert")]
+    own = f"in group '{groups[rank].group_name}' ({groups[rank].group_desc})"
+    cycle = (
+        r"Rank 0 waits for rank 1 in all_reduce #1 in group '\w+' \(tensor\)\. "
+        r"Rank 1 waits for rank 2 in recv in group '\w+' \(pipeline\)\. "
+        r"Rank 2 waits for rank 0 in all_reduce #1 in group '\w+' \(expert\)\. "
+        r".*anks 0-2 .*wait for each other"
+    )
+    call = partial(dist.recv, src=2) if rank == 1 else dist.all_reduce
+    with step("cycle"), pytest.raises(RuntimeError, match=cycle) as error:
+        call(torch.ones(1), group=groups[rank])
+    assert own in str(error.value).partition("Rank 0 waits")[0]
+
+
+def ddp_waits_for_a_rank_that_has_finished(rank: int) -> None:
+    group = dist.new_group()
+    model = DistributedDataParallel(torch.nn.Linear(1, 1), process_group=group)
+    dist.distributed_c10d._set_pg_timeout(TIMEOUT, group)
+    expected = rf"Rank 1 on \S+ is not waiting .* at \S+hang_ranks.py:\d+.*{UNEVEN}run .* join\(\)"
+    with step("idle", idle_rank=1):
+        if rank != 1:
+            with pytest.raises(RuntimeError, match=expected):
+                model(torch.ones(1)).sum().backward()
+
+
+def ddp_meets_another_call(rank: int) -> None:
+    model = DistributedDataParallel(
+        torch.nn.Linear(1, 1), process_group=(group := dist.new_group())
+    )
+    call = partial(dist.barrier, group) if rank == 2 else model(torch.ones(1)).sum().backward
+    with step("mismatch"), pytest.raises(RuntimeError, match="ranks disagree") as error:
+        call()
+    assert (UNEVEN in str(error.value)) == (rank != 2)
+
+
+def optimizer_waits_for_a_rank_that_has_shut_down(rank: int) -> None:
+    hvd.init()
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
+
+    def train() -> None:
+        optimizer.zero_grad()
+        model(torch.ones(1)).sum().backward()
+        optimizer.step()
+
+    train()
+    with step("shutdown"):
+        if rank != 2:
+            with pytest.raises(RuntimeError, match=rf"{UNEVEN}call hvd\.join\(\) after the loop"):
+                train()
+        hvd.shutdown()
+
+
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    cycle_across_groups(dist.get_rank())
+    ddp_waits_for_a_rank_that_has_finished(dist.get_rank())
+    ddp_meets_another_call(dist.get_rank())
+    optimizer_waits_for_a_rank_that_has_shut_down(dist.get_rank())
