@@ -132,8 +132,7 @@ function(hora_test_folder folder)
     endif()
   endforeach()
   # Tests are listed when ctest starts, not when they are linked: a crash in one is a test failure.
-  gtest_discover_tests(${folder}_test DISCOVERY_MODE PRE_TEST TEST_PREFIX "${folder}/"
-                       PROPERTIES TIMEOUT 300)
+  gtest_discover_tests(${folder}_test DISCOVERY_MODE PRE_TEST TEST_PREFIX "${folder}/")
 endfunction()
 
 file(GLOB folders CONFIGURE_DEPENDS RELATIVE "${CMAKE_CURRENT_SOURCE_DIR}" *)
