@@ -68,7 +68,7 @@ struct DeviceConfig {
 // Set by the caller, not by the environment, for an engine that serves a torch.distributed group.
 struct GroupConfig {
   std::vector<int> global_ranks;  // for errors and logs; empty if equal to the group ranks
-  bool has_own_timeout = false;   // the stall timeout is the group's, not HORA_STALL_ABORT_SECONDS
+  bool is_torch_group = false;    // a group of torch.distributed, which has its own stall timeout
 };
 
 struct Config {

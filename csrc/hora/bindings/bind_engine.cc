@@ -106,7 +106,7 @@ Result<Config> ConfigOfGroup(GroupArgs group) {
   config->stall_abort = config->start_timeout = FromSeconds(group.timeout_seconds);
   std::vector<int>& ranks = group.global_ranks;
   if (ranks == RankSet::AllOf(static_cast<int>(ranks.size())).ranks()) ranks.clear();
-  config->group = {.global_ranks = std::move(ranks), .has_own_timeout = true};
+  config->group = {.global_ranks = std::move(ranks), .is_torch_group = true};
   return config;
 }
 

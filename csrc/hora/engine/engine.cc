@@ -212,7 +212,7 @@ std::shared_ptr<ProcessSet> Engine::MakeSet(int id, const SetPlan& plan, RankMap
                     .threads = job_->threads,
                     .ranks_sharing_cores = ranks_sharing_cores(),
                     .min_own_cores = job_->min_own_cores,
-                    .receipts = config_.group.has_own_timeout ? job_->receipts : nullptr,
+                    .receipts = config_.group.is_torch_group ? job_->receipts : nullptr,
                     .job_status = [global = board_] { return global->abort_status(); }},
       .observer = &observers_,
       .autotune = id == 0 ? autotune_.get() : nullptr,

@@ -395,7 +395,7 @@ void ProcessSet::Progress(const Waiter* waiter) {
 // A rank of a torch.distributed group may exit as soon as it has finished a call. As on Gloo, the
 // other ranks then still finish that call from the messages that are on their way.
 void ProcessSet::FinishLastCalls() {
-  if (!options_.config.group.has_own_timeout || queue_.pending() == 0 ||
+  if (!options_.config.group.is_torch_group || queue_.pending() == 0 ||
       !IsLossOfOtherRanks(board_->abort_status(), global_rank())) {
     return;
   }

@@ -62,7 +62,7 @@ NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options) {
                            .stall_warning = options.config.stall_warning,
                            .stall_abort = options.config.stall_abort,
                            .names = options.names};
-  if (options.config.group.has_own_timeout) result.stall_advice = kGroupTimeoutAdvice;
+  if (options.config.group.is_torch_group) result.stall_advice = kGroupTimeoutAdvice;
   return result;
 }
 

@@ -49,7 +49,7 @@ void ProcessSet::CloseIfFailed() {
       fmt::format("process set {} failed: {}", options_.id, cause.message()));
   state_.store(State::kFailed);
   WakeWaiters();
-  if (options_.config.group.has_own_timeout && cause.code() == StatusCode::kStalled) {
+  if (options_.config.group.is_torch_group && cause.code() == StatusCode::kStalled) {
     NotifyGroupTimeout();
   }
   if (options_.on_failure) options_.on_failure(cause);

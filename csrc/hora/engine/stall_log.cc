@@ -25,8 +25,8 @@ std::string TimeoutAdvice(const Config& config) {
   return fmt::format(
       "The job aborts when an operation has waited {:g} s{}; to wait longer, {}.",
       std::chrono::duration<double>(abort).count(),
-      config.group.has_own_timeout ? ", or for the timeout of its call" : "",
-      config.group.has_own_timeout ? kGroupTimeoutAdvice : "set HORA_STALL_ABORT_SECONDS=0");
+      config.group.is_torch_group ? ", or for the timeout of its call" : "",
+      config.group.is_torch_group ? kGroupTimeoutAdvice : "set HORA_STALL_ABORT_SECONDS=0");
 }
 
 }  // namespace

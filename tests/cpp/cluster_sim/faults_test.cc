@@ -227,7 +227,7 @@ TEST(ClusterSimulation, GroupsAndTransfersWithoutAKilledRankKeepWorking) {
       scheduler.Trace(job.Train(worker, engine, SimulatedJob::kUnlimitedSteps).ToString());
       Status status = job.Train(worker, **group, 2);
       // Only the transfers of a torch.distributed group outlive its failure.
-      if (!status.ok() || survivors.size() == 1 || !config.group.has_own_timeout) return status;
+      if (!status.ok() || survivors.size() == 1 || !config.group.is_torch_group) return status;
       return PassAroundRing(scheduler, engine.global(), survivors);
     };
     job.StartGeneration(all, body, /*is_last=*/true);

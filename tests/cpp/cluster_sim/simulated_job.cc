@@ -81,7 +81,7 @@ Config SimulatedJob::config() const {
     return found == environment_.end() ? std::nullopt : std::optional(found->second);
   };
   Config config = Config::From(lookup).value();
-  config.group.has_own_timeout = numbers_calls_;
+  config.group.is_torch_group = numbers_calls_;
   return config;
 }
 

@@ -27,7 +27,7 @@ P2pLane::P2pLane(const ProcessSetOptions& options, GroupAccount& account)
       size_(options.layout.size()),
       names_(options.names),
       job_ranks_(options.job_ranks),
-      continues_after_peer_loss_(options.config.group.has_own_timeout),
+      continues_after_peer_loss_(options.config.group.is_torch_group),
       receipts_(options.resources.receipts),
       network_(options.network),
       account_(account),
