@@ -338,6 +338,12 @@ def test_state_dict_moves_between_plain_and_sharded_optimizers(name):
     assert_matches(training.continue_from(plain).run(2), reference.run(2))
 
 
+@pytest.mark.parametrize("name", ["AdamW", "SGD", "CountingLars"])
+def test_state_has_the_order_of_a_plain_optimizer(name):
+    training, reference = (each.run(1).optimizer.state_dict() for each in pair(OPTIMIZERS[name]))
+    assert list(training["state"]) == list(reference["state"])
+
+
 @pytest.mark.ranks(3)
 def test_state_dict_loads_with_another_number_of_ranks():
     training, reference = pair()

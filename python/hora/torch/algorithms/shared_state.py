@@ -13,6 +13,7 @@ import torch
 from hora.errors import UsageError
 from hora.torch.algorithms.shard_layout import Piece, ShardLayout
 from hora.torch.algorithms.shared_tensor import HostMemory, SharedTensor
+from hora.torch.optimizer.parameter_names import parameters_of
 
 State = dict[Any, Any]  # an entry of Optimizer.state
 
@@ -123,6 +124,9 @@ class SharedState:
                 self.store(piece, state)
                 state.clear()  # frees the private tensors
             layout.host.barrier()
+        for parameter in parameters_of(optimizer):  # a plain step creates the entries in this order
+            if parameter in positions and any(entries[positions[parameter]]):
+                optimizer.state.setdefault(parameter, {})
         self.expose(optimizer)
         if previous is not None and previous is not self._memory:
             previous.detach_mappings()
