@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 import hora.torch as hvd
+import numpy
 import pytest
 import torch
 from hora import _core
@@ -596,6 +597,57 @@ def test_host_stores_parameters_and_state_once(monkeypatch):
     state = optimizer.state[weight]
     assert all(map(is_mapped, [*model, weight.grad, state["exp_avg"], state["exp_avg_sq"]]))
     assert total_bytes() - before <= (5.5 + hvd.size()) * weight.nbytes
+
+
+def copied_bytes(path):
+    """Returns the size of this process's private copies of a mapped file's pages."""
+    pattern = rf"{re.escape(str(path))}$.*?^Anonymous: +(\d+)"
+    sizes = re.findall(pattern, Path("/proc/self/smaps").read_text(), re.M | re.S)
+    return 1024 * sum(map(int, sizes))
+
+
+def through_torch_file(tensors, path):
+    torch.save(tensors, path)
+    return torch.load(path, mmap=True)
+
+
+def through_safetensors_file(tensors, path):
+    safetensors = pytest.importorskip("safetensors.torch")
+    safetensors.save_file(tensors, path)
+    return safetensors.load_file(path)
+
+
+def step_with_ones(parameters):
+    optimizer = hvd.DistributedOptimizer(optim.SGD(parameters, 1), algorithm=hvd.ShardedUpdate())
+    for parameter in parameters:
+        parameter.grad = torch.ones_like(parameter)
+    optimizer.step()
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.skipif(not _core.supports_copy_on_write(), reason="the kernel reports no page flags")
+@pytest.mark.parametrize("reload", [through_torch_file, through_safetensors_file])
+def test_parameters_in_a_mapped_checkpoint_are_shared(reload, tmp_path):
+    if not hvd.is_homogeneous() or hvd.local_size() == 1:
+        pytest.skip("a host has a single rank")
+    path, sizes = tmp_path / "model", {"a": 10, "b": 1 << 20, "c": 10, "kept": 5000}
+    tensors = reload({name: torch.ones(size) for name, size in sizes.items()}, path)
+    for tensor in tensors.values():
+        tensor.add_(2)  # copies the pages, as a broadcast does
+    weight, aliased = nn.Parameter(tensors.pop("b")), nn.Parameter(tensors["kept"])
+    step_with_ones([weight, aliased])
+    assert is_mapped(weight)
+    assert copied_bytes(path) < weight.nbytes / 10
+    assert torch.cat([weight, tensors["kept"]]).unique().tolist() == [2]
+    assert torch.cat([tensors["a"], tensors["c"]]).unique().tolist() == [3]
+
+
+@pytest.mark.ranks(2)
+def test_mapped_array_follows_its_parameter(tmp_path):
+    numpy.save(tmp_path / "weight.npy", numpy.full(5000, 3.0))
+    array = numpy.load(tmp_path / "weight.npy", mmap_mode="c")
+    step_with_ones([nn.Parameter(torch.from_numpy(array))])
+    assert (array == 2).all()
 
 
 @pytest.mark.ranks(2)

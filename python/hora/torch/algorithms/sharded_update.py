@@ -19,6 +19,7 @@ from hora.errors import DivergenceWarning, MismatchError, UsageError
 from hora.ops import ReduceOp, SequenceCounter
 from hora.torch.algorithms.frozen_parameters import FrozenParameters
 from hora.torch.algorithms.host_group import HostGroup, is_on_this_host
+from hora.torch.algorithms.mapped_checkpoints import copy_from_mapped_checkpoints
 from hora.torch.algorithms.shard_layout import Piece, ShardLayout, Share
 from hora.torch.algorithms.shared_state import SharedState, State, has_other_values
 from hora.torch.algorithms.shared_tensor import HostMemory, release_exited_children, trim_heap
@@ -266,6 +267,7 @@ class ShardedUpdate(Strategy):
         self._drop_layout()
         self._reset_count, self._steps = _groups.reset_count, 0
         self._compare_states(parameters)
+        copy_from_mapped_checkpoints(parameters)
         (objections,) = self._sum(not self._reduces_in_update())  # overlap may differ between ranks
         self._layout = ShardLayout(
             HostGroup(self._process_set, self._op_name()),
