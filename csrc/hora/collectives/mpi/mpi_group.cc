@@ -149,7 +149,8 @@ void MpiGroup::CreateCommunicator(const hora_plugin_group& group) {
 }
 
 void MpiGroup::Complete(const Begin& begin) {
-  RunningDeadline deadline(Now() + timeout_);
+  const TimePoint start = std::chrono::steady_clock::now();  // a plugin does not link hora::Now
+  RunningDeadline deadline(start + timeout_, start);
   std::vector<MPI_Request> requests;
   bool begun = false;
   const auto step = [&] {
@@ -160,7 +161,7 @@ void MpiGroup::Complete(const Begin& begin) {
     Require(
         MPI_Testall(static_cast<int>(requests.size()), requests.data(), &done, MPI_STATUSES_IGNORE),
         "MPI_Testall");
-    if (done == 0 && deadline.HasPassed()) {
+    if (done == 0 && deadline.HasPassed(std::chrono::steady_clock::now())) {
       throw std::runtime_error("timed out after " + std::to_string(timeout_.count() / 1000.0) +
                                " s; at least one rank has not joined the operation");
     }
