@@ -70,7 +70,7 @@ TABLE = {
     "launch.parameter_servers": "launch.ranks version",
     "launch.remote": "launch.elastic launch.parameter_servers launch.supervisor",
     "launch": "launch.remote",
-    "hora": "arrays launch",
+    "hora": "arrays introspection launch",
     # Frameworks that reach the engine through NumPy.
     "basics": "introspection runtime",
     "gradients": "compression replica_check",

@@ -15,6 +15,7 @@ from hora.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from hora.arrays import *  # noqa: F403
+    from hora.introspection import metrics as metrics
     from hora.launch.function import RankError as RankError
     from hora.launch.function import run as run
     from hora.ops import Adasum as Adasum
@@ -53,6 +54,7 @@ _MODULES = {
         "allgather", "allreduce", "alltoall", "barrier", "broadcast", "grouped_allreduce",
         "reducescatter",
     ),
+    "hora.introspection": ("metrics",),
     "hora.launch.function": ("RankError", "run"),
     "hora.ops": ("Adasum", "Average", "Max", "Min", "Product", "Sum"),
     "hora.process_sets": (

@@ -129,3 +129,12 @@ def test_unsupported_arrays_are_rejected(hvd, array, reason):
 
 def test_root_rank_defaults_to_zero_for_tensors(hvd):
     assert hora.broadcast(torch.tensor([hvd.rank()]), process_set=hora.global_process_set) == 0
+
+
+@for_each_library()
+def test_metrics_count_the_collectives_of_each_library(hvd, kind):
+    before = hora.metrics()
+    hora.allreduce(make(kind, numpy.ones(4, "float32")))
+    after = hora.metrics()
+    assert after["submitted_bytes"] == before["submitted_bytes"] + 16
+    assert after["wait_seconds"] >= before["wait_seconds"]
