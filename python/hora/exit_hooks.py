@@ -211,4 +211,5 @@ def _secondary_failure(error: BaseException | None) -> SecondaryFailure | None:
 
 
 def _one_line(error: object) -> str:
-    return " ".join(str(error).split())[:_MESSAGE_LIMIT]
+    text = " ".join(str(error).split())
+    return text if len(text) <= _MESSAGE_LIMIT else f"{text[: _MESSAGE_LIMIT - 3]}..."

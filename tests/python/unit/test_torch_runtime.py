@@ -90,6 +90,10 @@ def test_peers_learn_of_an_uncaught_exception(end_with):
     assert reports == ["rank 0 ended with ValueError: first line second line", "code 1"]
 
 
+def test_long_message_for_the_peers_shows_that_it_is_truncated(end_with):
+    assert end_with(ValueError("x" * 301))[0] == f"rank 0 ended with ValueError: {'x' * 297}..."
+
+
 @pytest.mark.parametrize("second", [KeyboardInterrupt, ValueError])
 def test_failure_is_reported_even_if_formatting_it_raises(end_with, second):
     class Interrupted(RuntimeError):
