@@ -61,7 +61,7 @@ TABLE = {
     "jax_collectives": "runtime",
     "arrays": "jax_collectives torch",
     # The launcher.
-    "launch.output": "",
+    "launch.output": "_internal",
     "launch.options": "config launch.output probes",
     "launch.ranks.spare_site": "",
     "launch.ranks": "launch.options",

@@ -1,13 +1,20 @@
-"""Stack traces for stall warnings and ``hora status``. The engine calls this module."""
+"""Stack traces for stall warnings, ``hora status`` and Ctrl-C. The engine calls this module."""
 
 from __future__ import annotations
 
 import itertools
+import re
 import sys
 import threading
 import traceback
 
 _MAX_FRAMES = 100  # the limit of faulthandler
+_LIBRARY = re.compile(r"\A<frozen |/lib(?:64)?/python3|/(?:site|dist)-packages/")
+
+
+def is_library(file: str) -> bool:
+    """Returns whether a frame's file belongs to Python or to an installed package."""
+    return _LIBRARY.search(file) is not None
 
 
 def frames_of_main_thread() -> str:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from hora._internal.stack_trace import is_library
+
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
-_LIBRARY = re.compile(r"\A<frozen |/lib(?:64)?/python3|/(?:site|dist)-packages/")
 _GRADIENT_REDUCTION = re.compile(
     r"/hora/(?:torch/optimizer/|torch/algorithms/|gradients\.py|tensorflow/gradients\.py)"
     r'|/torch/(?:autograd/|nn/parallel/distributed\.py", line \d+ in _pre_forward)'
@@ -32,7 +33,7 @@ def call_site(stack: str, waiting_stack: str) -> CallSite:
     shared = 0
     while shared < len(frames) - 1 and frames[shared : shared + 1] == waiting[shared : shared + 1]:
         shared += 1
-    inner = [frame for frame in frames[shared + 1 :] if not _LIBRARY.search(frame[0])]
+    inner = [frame for frame in frames[shared + 1 :] if not is_library(frame[0])]
     shown = [f"{name} at {file}:{line}" for file, line, name in [*inner[-1:], frames[shared]]]
     return CallSite(shown[-1], f"{gil}: it is in {', called from '.join(shown)}")
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
+from hora._internal.rank_text import ranks_text
 from hora.diagnosis.call_site import CallSite, call_site, reduces_gradients
 from hora.diagnosis.waits import Operation, Wait, find_waits
 
@@ -22,7 +23,6 @@ _MIN_HANG_S = 1.0  # also covers the age of a cached report and a message in fli
 # this way too, so such a wait is part of a deadlock once it has lasted this long.
 _MIN_BACKGROUND_HANG_S = 10.0
 _MAX_STEPS = 5
-_MAX_RANGES = 6
 _STATES = {
     "stopped": "is stopped by a signal or a debugger",
     "unresponsive": "does not respond",
@@ -307,18 +307,3 @@ def uneven_batches_advice(who: str, is_torch: bool) -> str:
         f"If {who} has finished its loop, the ranks have uneven batch counts: make them equal, "
         f"or {join}."
     )
-
-
-def ranks_text(ranks: Iterable[int]) -> str:
-    """Returns "rank 3" or "ranks 0, 2-5", with a bounded number of ranges."""
-    ordered = sorted(ranks)
-    spans: list[list[int]] = []
-    for rank in ordered:
-        if spans and spans[-1][1] == rank - 1:
-            spans[-1][1] = rank
-        else:
-            spans.append([rank, rank])
-    text = ", ".join(str(a) if a == b else f"{a}-{b}" for a, b in spans[:_MAX_RANGES])
-    if omitted := sum(b - a + 1 for a, b in spans[_MAX_RANGES:]):
-        text += f" and {omitted} more"
-    return f"rank{'s' * (len(ordered) > 1)} {text}"

@@ -7,9 +7,9 @@ import textwrap
 from collections import defaultdict
 from collections.abc import Sequence
 
+from hora._internal.rank_text import ranks_text
 from hora.cli.status.jobs import Job
 from hora.cli.status.snapshot import RankStatus, Snapshot, hosts_text
-from hora.diagnosis.wait_graph import ranks_text
 
 _MAX_RANK_ROWS = 16  # a larger job gets a summary
 _MAX_SUMMARY_ROWS = 9

@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, cast
 
+from hora._internal.rank_text import ranks_text
 from hora.diagnosis.collect import RankReport
 from hora.diagnosis.performance import analyze, shares
 from hora.diagnosis.report import Report
-from hora.diagnosis.wait_graph import WaitGraph, ranks_text
+from hora.diagnosis.wait_graph import WaitGraph
 
 _GIL_HELD = "GIL held"  # the first line of the stack of a rank that holds the GIL
 

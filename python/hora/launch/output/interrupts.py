@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 
+from hora._internal.stack_trace import is_library
 from hora.launch.output.tracebacks import CHAIN_SEPARATORS, HEADER, MAX_LINES
 
 _TORCH_PREFIX = re.compile(rb"\A\[rank\d+\]:(?: |\Z)")  # added by torch.distributed's excepthook
-_FRAME = re.compile(rb'  File "(.*)", line (\d+), in (.*)')
-_LIBRARY = re.compile(rb"\A<frozen |/lib(?:64)?/python3|/(?:site|dist)-packages/")
+_FRAME = re.compile(r'  File "(.*)", line (\d+), in (.*)')
 # The errors of a rank whose peer was interrupted first.
 _CONSEQUENCE = re.compile(rb"\b(?:KeyboardInterrupt|PeerFailedError|ShutDownError)\b")
 _MAX_PLACES = 3
@@ -24,9 +24,10 @@ class Interrupts:
 
     def record(self, rank: int, traceback: Sequence[bytes]) -> None:
         """Records the innermost frame of the user's code. Keeps the first place of each rank."""
-        frames = [frame for line in traceback if (frame := _FRAME.fullmatch(line))]
-        if frames := [frame for frame in frames if not _LIBRARY.search(frame[1])] or frames:
-            file, line, function = (text.decode(errors="replace") for text in frames[-1].groups())
+        lines = (line.decode(errors="replace") for line in traceback)
+        frames = [frame for line in lines if (frame := _FRAME.fullmatch(line))]
+        if frames := [frame for frame in frames if not is_library(frame[1])] or frames:
+            file, line, function = frames[-1].groups()
             self._places.setdefault(rank, f"in {function} at {file}:{line}")
 
     def places(self) -> Iterator[tuple[list[int], str]]:

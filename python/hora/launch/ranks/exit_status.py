@@ -6,6 +6,7 @@ import signal
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from hora._internal.rank_text import ranks_text
 from hora.launch.ranks.worker_group import Rank
 
 
@@ -91,12 +92,5 @@ def _status(rank: Rank) -> str:
 
 
 def format_ranks(ranks: Iterable[int]) -> str:
-    """Returns "rank 3" or "ranks 0,2-5"."""
-    spans: list[list[int]] = []
-    for rank in ranks:
-        if spans and spans[-1][1] == rank - 1:
-            spans[-1][1] = rank
-        else:
-            spans.append([rank, rank])
-    text = ",".join(str(a) if a == b else f"{a}-{b}" for a, b in spans)
-    return f"{'ranks' if len(spans) > 1 or '-' in text else 'rank'} {text}"
+    """Returns "rank 3" or "ranks 0,2-5". The launcher lists every rank."""
+    return ranks_text(ranks, separator=",", max_ranges=None)
