@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import sys
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
+from hora.cli import status
 from hora.cli.main import main
-from hora.cli.status.jobs import find_jobs
+from hora.cli.status.jobs import Job, LocalRank, find_jobs
 from hora.cli.status.render import render
 from hora.cli.status.snapshot import Operation, RankStatus, Snapshot, take_snapshot
 from hora.diagnosis.collect import RankReport
@@ -103,6 +106,43 @@ def test_identical_stacks_are_printed_once_and_the_blocking_rank_comes_first():
         "  main",
         "  step",
     ]
+
+
+def test_shortened_stack_keeps_the_frames_of_the_script():
+    library = [f'File "/env/site-packages/trainer.py", line {n} in run' for n in range(40)]
+    outer, inner = 'File "train.py", line 9 in <module>', 'File "train.py", line 4 in step'
+    snapshot = snapshot_of([waiting(0, stack=(outer, *library[:20], inner, *library[20:]))])
+    lines = [line.strip() for line in lines_of(snapshot, with_stacks=True)]
+    assert lines[lines.index("Rank 0:") + 1 :] == [
+        outer,
+        "... 20 more frames",
+        inner,
+        "... 14 more frames",
+        *library[-6:],
+    ]
+    assert len(lines_of(snapshot, with_stacks=True, shows_all=True)) > 42
+
+
+def test_deep_recursion_in_the_script_is_shortened():
+    stack = tuple(f'File "train.py", line {n} in visit' for n in range(100))
+    lines = [line.strip() for line in lines_of(snapshot_of([waiting(0, stack=stack)]), True)]
+    assert lines[lines.index("Rank 0:") + 1 :] == [*stack[:3], "... 88 more frames", *stack[-9:]]
+
+
+def test_watch_keeps_the_conclusion_on_a_small_terminal(monkeypatch, capsys):
+    job = Job("0a1b2c3d", 16, (LocalRank(0, os.getpid(), ""),))
+    reports = [RankReport(rank, "stopped", 7, "h1", None) for rank in range(16)]
+    monkeypatch.setattr(Job, "collect", lambda *_: reports)
+    monkeypatch.setattr(status, "find_jobs", lambda: [job])
+    monkeypatch.setattr(status, "start_ticks", Mock(side_effect=[1, -1]))
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "100")
+    monkeypatch.setenv("LINES", "10")
+    assert main(["status", "--watch", "--interval", "0.01"]) == 0
+    lines = capsys.readouterr().out.split("\n")
+    assert len(lines) == 10
+    assert "Ranks 0-15 on h1 are stopped" in lines[0]
+    assert lines[-2:] == ["... 12 more lines", ""]
 
 
 def test_names_cannot_control_the_terminal():

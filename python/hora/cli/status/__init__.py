@@ -137,8 +137,20 @@ def _show(job: Job, args: argparse.Namespace) -> None:
         return
     text = render(snapshot, _width(), with_stacks=args.stacks, shows_all=args.all)
     if args.watch:
-        text = _CLEAR_SCREEN + text if sys.stdout.isatty() else f"{text}\n"
+        text = _one_screen(text) if sys.stdout.isatty() else f"{text}\n"
     _print(text)
+
+
+def _one_screen(text: str) -> str:
+    """Clears the terminal, and omits the lines that would scroll the conclusion off it."""
+    width, height = shutil.get_terminal_size()
+    height = max(height - 1, 2)  # the cursor takes the last line
+    lines = [
+        line[i : i + width] for line in text.split("\n") for i in range(0, len(line) or 1, width)
+    ]
+    if len(lines) > height:
+        lines[height - 1 :] = [f"... {len(lines) - height + 1} more lines"]
+    return _CLEAR_SCREEN + "\n".join(lines)
 
 
 def _watch(job: Job, args: argparse.Namespace) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import statistics
 import textwrap
 from collections import defaultdict
 from collections.abc import Sequence
 
 from hora._internal.rank_text import ranks_text
+from hora._internal.stack_trace import is_library
 from hora.cli.status.jobs import Job
 from hora.cli.status.snapshot import RankStatus, Snapshot, hosts_text
 
@@ -16,7 +18,9 @@ _MAX_SUMMARY_ROWS = 9
 _MAX_NAMED_ROWS = 4  # for the ranks that the conclusion names
 _MAX_PARAGRAPHS = 4
 _MAX_STACKS = 6
-_MAX_FRAMES = 12
+_INNER_FRAMES = 6
+_OWN_FRAMES = 3  # at each end of the user's code
+_MAX_FRAMES = _INNER_FRAMES + 2 * _OWN_FRAMES
 _MAX_RANKS_COLUMN, _MAX_HOST_COLUMN, _MIN_LAST_COLUMN = 20, 24, 20
 _HEADINGS = ("rank", "host", "compute", "wait", "transfer", "age", "operation")
 
@@ -127,12 +131,24 @@ def _stacks(snapshot: Snapshot, shows_all: bool) -> list[str]:
     for (holds_gil, stack), ranks in shown:
         frames = list(stack) or ["(no Python stack is available)"]
         if len(frames) > _MAX_FRAMES + 1 and not shows_all:
-            omitted = f"... {len(frames) - _MAX_FRAMES} more frames"
-            frames[_MAX_FRAMES // 2 : -_MAX_FRAMES // 2] = [omitted]
+            frames = _shortened_stack(frames)
         heading = ranks_text(ranks).capitalize() + (" (GIL held)" if holds_gil else "")
         lines += ["", f"{heading}:", *(f"  {frame}" for frame in frames)]
     if omitted_stacks := len(groups) - len(shown):
         lines += ["", f"--all shows {_count(omitted_stacks, 'more stack')}."]
+    return lines
+
+
+def _shortened_stack(frames: Sequence[str]) -> list[str]:
+    """Keeps the innermost frames, and the first and the last frames of the user's code."""
+    inner = range(len(frames))[-_INNER_FRAMES:]
+    own = [i for i in range(inner.start) if not is_library(frames[i].removeprefix('File "'))]
+    own = own or [0]  # the whole program is an installed package
+    kept = {*own[:_OWN_FRAMES], *own[-_OWN_FRAMES:], *inner}
+    lines = []
+    for is_kept, indices in itertools.groupby(range(len(frames)), kept.__contains__):
+        run = [frames[index] for index in indices]
+        lines += run if is_kept or len(run) == 1 else [f"... {len(run)} more frames"]
     return lines
 
 
