@@ -16,6 +16,7 @@ from functools import partial
 from typing import NamedTuple
 
 from hora import _core
+from hora._internal.message_text import escape
 from hora._internal.stack_trace import frames_of_main_thread
 from hora.diagnosis.call_site import reduces_gradients
 from hora.diagnosis.collect import collect_reports
@@ -48,8 +49,7 @@ class _Explanation(NamedTuple):
         """Returns ``message`` and the explanation. Omits a single step that the message states."""
         is_stated = len(self.steps) == 1 and self.operation.partition(" from ")[0] in message
         text = " ".join([*self.steps[is_stated:], self.conclusion])
-        printable = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
-        return f"{message.removesuffix('.')}. {printable}"
+        return f"{message.removesuffix('.')}. {escape(text)}"
 
 
 class _Rank(NamedTuple):
@@ -100,7 +100,7 @@ def explain_stall(message: str, cause: str, advice: str, only_faults: bool) -> s
     token = secrets.token_hex(8)
     if arbiter and arbiter(f"warned: {cause}", token, _WARNING_TTL_S) not in (token, None):
         return ""
-    return message if is_fault else f"{message} {advice}".rstrip()
+    return escape(message if is_fault else f"{message} {advice}".rstrip())
 
 
 def explain_failure(message: str, is_mismatch: bool) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from hora._internal.rank_text import ranks_text
+from hora._internal.message_text import ranks_text
 from hora.diagnosis.call_site import CallSite, call_site, reduces_gradients
 from hora.diagnosis.waits import Operation, Wait, find_waits
 

@@ -79,6 +79,11 @@ def test_a_job_warns_once_about_a_cause(pipeline: Job) -> None:
     assert not any(warnings[1:])
 
 
+def test_a_name_in_a_warning_cannot_control_the_terminal(pipeline: Job) -> None:
+    warning = explanations.explain_stall("'x\x1b[2J' has waited", "cause", "advice", False)
+    assert warning.startswith(r"'x\x1b[2J' has waited")
+
+
 def test_an_explanation_of_an_earlier_wait_is_not_used(pipeline: Job) -> None:
     pipeline.timeout_of(1)
     pipeline.reports[5].report["groups"][0]["timed_out"] = [recv(999)]

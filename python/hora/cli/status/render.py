@@ -8,7 +8,7 @@ import textwrap
 from collections import defaultdict
 from collections.abc import Sequence
 
-from hora._internal.rank_text import ranks_text
+from hora._internal.message_text import escape, ranks_text
 from hora._internal.stack_trace import is_library
 from hora.cli.status.jobs import Job
 from hora.cli.status.snapshot import RankStatus, Snapshot, hosts_text
@@ -23,11 +23,6 @@ _OWN_FRAMES = 3  # at each end of the user's code
 _MAX_FRAMES = _INNER_FRAMES + 2 * _OWN_FRAMES
 _MAX_RANKS_COLUMN, _MAX_HOST_COLUMN, _MIN_LAST_COLUMN = 20, 24, 20
 _HEADINGS = ("rank", "host", "compute", "wait", "transfer", "age", "operation")
-
-
-def escape(text: str) -> str:
-    """Replaces control characters and other invisible characters with escape sequences."""
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 def render_jobs(jobs: Sequence[Job], width: int) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, cast
 
-from hora._internal.rank_text import ranks_text
+from hora._internal.message_text import ranks_text
 from hora.diagnosis.collect import RankReport
 from hora.diagnosis.performance import analyze, shares
 from hora.diagnosis.report import Report

@@ -6,7 +6,7 @@ import signal
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from hora._internal.rank_text import ranks_text
+from hora._internal.message_text import ranks_text
 from hora.launch.ranks.worker_group import Rank
 
 

@@ -1,8 +1,13 @@
-"""Lists of ranks in messages."""
+"""Names and lists of ranks in messages."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+
+
+def escape(text: str) -> str:
+    """Replaces control characters and other invisible characters with escape sequences."""
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 def ranks_text(ranks: Iterable[int], *, separator: str = ", ", max_ranges: int | None = 6) -> str:
