@@ -107,6 +107,7 @@ NAMES = {
         "torch._C._dynamo.eval_frame": "get_eval_frame_callback",
         "torch.Tensor()": "_in_backward_optimizers",
         "torch._dynamo.eval_frame.DisableContext()": "_torchdynamo_disable",
+        "torch.utils.data.dataloader._MultiProcessingDataLoaderIter()": "_rcvd_idx _send_idx",
         "torchdata.stateful_dataloader.StatefulDataLoader()": "_initial_iter_for_state_dict",
         "torch.ops._c10d_functional": "all_gather_into_tensor_out batch_p2p_ops.default._op_dk",
         f"{_C10D}.ProcessGroup": "_allgather_base",

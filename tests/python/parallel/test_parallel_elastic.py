@@ -256,7 +256,8 @@ def test_new_rank_copies_only_positions_that_do_not_identify_a_shard(hvd):
     reinit(hvd)
     state = start()
     state.sync()
-    next(iter(state.loader))
+    batches = iter(state.loader)  # the pass is unfinished while this variable exists
+    next(batches)
     state.own.position += 100
     state.equal.position = state.marked = 100
     state.equal_generator.manual_seed(100)

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import pickle
+import warnings
+from functools import partial
+from unittest import mock
 
 import pytest
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("torchdata")
 
-from torch.utils.data import DataLoader, IterableDataset  # noqa: E402
+from hora.torch.elastic import loader_passes  # noqa: E402
+from torch.utils.data import DataLoader, Dataset, IterableDataset  # noqa: E402
 from torchdata.stateful_dataloader import StatefulDataLoader  # noqa: E402
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital'", "ignore:.*use of fork")
 DATA = range(4)
+PERSISTENT = {"persistent_workers": True, "prefetch_factor": 1}
+WORKER_WARNING = "cannot restore the random number generators of DataLoader workers"
 
 
 class Stream(IterableDataset):
@@ -59,12 +65,21 @@ class WrappingLoader(StatefulDataLoader):
         super().load_state_dict(pickle.loads(state["rank 0"]))
 
 
+class Augmented(Dataset):
+    def __len__(self):
+        return len(DATA)
+
+    def __getitem__(self, index):
+        return index + torch.rand(())
+
+
 def sharded(kind=StatefulDataLoader, batch_size=2, **options):
     return kind(DATA, batch_size, sampler=StatefulDistributedSampler(DATA, 1, 0), **options)
 
 
-def elastic(hvd, kind, **options):
-    return kind(DATA, 2, sampler=hvd.elastic.ElasticSampler(DATA), num_workers=1, **options)
+def elastic(hvd, kind, dataset=DATA, num_workers=1, **options):
+    sampler = hvd.elastic.ElasticSampler(DATA)
+    return kind(dataset, 2, sampler=sampler, num_workers=num_workers, **options)
 
 
 LOADERS = {
@@ -85,12 +100,22 @@ LOADERS = {
 }
 
 
+_loaders = []  # of all trainings since the last call of stop_workers
+
+
+def stop_workers():
+    """Stops the workers of all trainings. The garbage collector would wait 5 s for each."""
+    while _loaders:
+        _loaders.pop()._iterator = None
+
+
 @pytest.fixture
 def hvd():
     import hora.torch as hvd
 
     hvd.init()
     yield hvd
+    stop_workers()
     hvd.shutdown()
 
 
@@ -101,9 +126,11 @@ class FailureError(Exception):
 class Training:
     """Two epochs that record each batch and a random number, and commit wherever they can."""
 
-    def __init__(self, hvd, kind):
+    def __init__(self, hvd, make_loader, *, breaks=False):
         torch.manual_seed(1)
-        self.loader = LOADERS[kind](hvd)
+        self.arguments = {"make_loader": make_loader, "breaks": breaks}
+        self.loader = make_loader(hvd)
+        _loaders.append(self.loader)
         self.sampler = getattr(self.loader, "sampler", self.loader)
         candidates = self.loader, self.sampler, getattr(self.loader, "dataset", None)
         data = next(item for item in candidates if hasattr(item, "state_dict"))
@@ -121,6 +148,8 @@ class Training:
                     state.seen.append(value)
                     if hasattr(self.sampler, "record_batch"):
                         self.sampler.record_batch(0, len(batch))
+                    if self.arguments["breaks"]:
+                        break
                     state.commit()
                 state.epoch += 1
                 if hasattr(self.sampler, "set_epoch"):
@@ -129,13 +158,13 @@ class Training:
         return state.seen
 
 
-def recover(hvd, training, kind, *, is_replaced):
+def recover(hvd, training, *, is_replaced):
     """Returns the training of the same process in a new group, or that of a replacement."""
     training.state.restore()
     hvd.shutdown()
     hvd.init()
     if is_replaced:
-        memory, training = training.state._snapshot, Training(hvd, kind)
+        memory, training = training.state._snapshot, Training(hvd, **training.arguments)
         training.state._snapshot = memory
     else:
         training.state.on_reset()
@@ -143,16 +172,96 @@ def recover(hvd, training, kind, *, is_replaced):
     return training
 
 
-@pytest.mark.parametrize("kind", LOADERS)
-def test_repeated_failures_do_not_change_samples_or_random_numbers(hvd, kind):
-    expected = Training(hvd, kind).run()
-    training = Training(hvd, kind)
+def assert_exact_after_repeated_failures(hvd, make_loader, **options):
+    expected = Training(hvd, make_loader, **options).run()
+    training = Training(hvd, make_loader, **options)
     training.state.sync()
     for batches in range(len(expected)):
         for is_replaced in (False, True):
             assert training.run(batches) == expected[:batches]
-            training = recover(hvd, training, kind, is_replaced=is_replaced)
+            training = recover(hvd, training, is_replaced=is_replaced)
     assert training.run() == expected
+
+
+@pytest.mark.parametrize("kind", LOADERS)
+def test_repeated_failures_do_not_change_samples_or_random_numbers(hvd, kind):
+    assert_exact_after_repeated_failures(hvd, LOADERS[kind])
+
+
+@pytest.mark.parametrize("kind", ["sharded", "subclass", "shuffled", "stream", "persistent"])
+def test_pass_that_was_left_with_break_is_not_resumed(hvd, kind):
+    assert_exact_after_repeated_failures(hvd, LOADERS[kind], breaks=True)
+
+
+def test_commit_after_break_does_not_change_the_loader(hvd):
+    results = []
+    for is_in_state in (False, True):
+        loader = sharded()
+        state = hvd.elastic.TorchState(loader=loader if is_in_state else None)
+        next(iter(loader))
+        state.commit()
+        results.append((loader.state_dict(), torch.cat(list(loader)).tolist()))
+    assert results[0] == results[1]
+
+
+def test_pass_that_was_left_for_a_joining_rank_is_resumed(hvd):
+    """The state is saved after the exception has ended the loop."""
+    loader, seen = StatefulDataLoader(DATA), []
+
+    @hvd.elastic.run
+    def train(state):
+        for batch in loader:
+            seen.append(batch.item())
+            if len(seen) == 2:
+                raise hvd.HostsUpdatedInterrupt
+
+    train(hvd.elastic.TorchState(loader=loader))
+    assert seen == list(DATA)
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "batches", "breaks", "is_replaced"),
+    [
+        (DataLoader, {"num_workers": 0}, 1, False, False),
+        (DataLoader, {}, 1, False, True),
+        (DataLoader, {}, 2, False, False),  # the commit is between two passes
+        (DataLoader, PERSISTENT, 0, False, False),  # the workers start after the commit
+        (DataLoader, PERSISTENT, 2, False, True),
+        (StatefulDataLoader, {}, 1, False, False),
+        (StatefulDataLoader, {}, 1, True, False),
+        (StatefulDataLoader, {}, 2, False, True),
+        (StatefulDataLoader, PERSISTENT, 0, False, False),
+        (StatefulDataLoader, PERSISTENT, 2, False, False),
+    ],
+)
+def test_recovery_warns_if_and_only_if_the_random_numbers_of_workers_change(
+    hvd, kind, options, batches, breaks, is_replaced
+):
+    make_loader = partial(elastic, kind=kind, dataset=Augmented(), **options)
+    expected = Training(hvd, make_loader, breaks=breaks).run()
+    stop_workers()
+    training = Training(hvd, make_loader, breaks=breaks)
+    training.state.sync()
+    training.run(batches)
+    if is_replaced:
+        stop_workers()  # they end with their process
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        is_exact = recover(hvd, training, is_replaced=is_replaced).run() == expected
+    assert sum(WORKER_WARNING in str(item.message) for item in caught) == (0 if is_exact else 1)
+
+
+def test_recovery_warns_of_workers_that_started_before_the_state(hvd):
+    def make_started_loader(hvd):
+        loader = elastic(hvd, DataLoader, persistent_workers=True)
+        with mock.patch.object(loader_passes, "_loaders", {}):  # as without a TorchState
+            next(iter(loader))
+        return loader
+
+    training = Training(hvd, make_started_loader)
+    training.state.sync()
+    with pytest.warns(UserWarning, match=WORKER_WARNING):
+        recover(hvd, training, is_replaced=False)
 
 
 def test_state_does_not_start_the_pass_of_a_loader(hvd):
@@ -172,8 +281,9 @@ def test_commit_before_the_first_batch_of_a_later_pass_resumes_that_pass(hvd):
     loader = sharded()
     state = hvd.elastic.TorchState(loader=loader)
     expected = torch.cat(list(loader))
-    iter(loader)
+    iterator = iter(loader)
     state.commit()
+    del iterator
     state.restore()
     assert torch.equal(torch.cat(list(loader)), expected)
 

@@ -27,6 +27,7 @@ from hora.torch.elastic.entries import (
     ShardsEntry,
 )
 from hora.torch.elastic.in_place import differ_only_in_arrays, overwrite
+from hora.torch.elastic.loader_passes import has_active_workers
 from hora.torch.elastic.module_entry import ModuleEntry
 from hora.torch.elastic.optimizer_entry import (
     DistributedOptimizerEntry,
@@ -40,6 +41,7 @@ from hora.torch.elastic.value_encoding import ValueEncoding
 
 EXTRA = "_extra"  # the extra values of each entry, by name
 RANDOM = "_random"  # the states of the global random number generators
+HAS_WORKERS = "has_workers"  # in RANDOM: the generators of loader workers were in use
 _ORIGINAL = "_original"  # the values that are still the objects passed to the constructor
 # Values of these types describe the shard of one rank, even without a state_dict.
 _SHARDED_DATA = DataLoader, DistributedSampler, IterableDataset
@@ -145,7 +147,8 @@ class Contents:
         entries = self.entries()
         for entry in entries:
             entry.before_capture()
-        data: dict[str, Any] = {**self.capture_values(), EXTRA: {}, RANDOM: get_random_state()}
+        random_state = {**get_random_state(), HAS_WORKERS: has_active_workers()}
+        data: dict[str, Any] = {**self.capture_values(), EXTRA: {}, RANDOM: random_state}
         objects = self.objects()
         kept = {name: item for name, item in (loaded or {}).items() if item[0] is objects[name]}
         for entry in entries:

@@ -1,11 +1,16 @@
-"""Tracks the passes of data loaders, so that a resumed pass does not draw its seed again."""
+"""Tracks the passes of data loaders, and the workers that have their own random numbers."""
 
 from __future__ import annotations
 
 import contextlib
+import gc
+import multiprocessing
+import sys
 import weakref
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
+
+from torch.utils.data import DataLoader
 
 from hora.torch.elastic.random_state import preserving_random_state
 
@@ -17,6 +22,9 @@ class _Pass(NamedTuple):
 
 _passes: weakref.WeakKeyDictionary[Any, _Pass] = weakref.WeakKeyDictionary()  # by iterator
 _interrupted: dict[int, Any] = {}  # by id: the datasets and samplers whose next pass is resumed
+# The loaders with workers, by id, and their iterators.
+_loaders: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+_iterators: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def start_pass(iterator: Any, loader: Any) -> AbstractContextManager[None]:
@@ -30,9 +38,47 @@ def start_pass(iterator: Any, loader: Any) -> AbstractContextManager[None]:
     resumed = [_interrupted.pop(id(source), None) is not None for source in sources]
     if not hasattr(loader, "state_dict"):  # otherwise the loader resumes its own pass
         _passes[iterator] = _Pass(sources, loader.num_workers > 0)
+    if loader.num_workers:
+        _loaders[id(loader)] = loader
+        _iterators.add(iterator)
     if loader.persistent_workers or any(resumed):
         return preserving_random_state(loader.generator)
     return contextlib.nullcontext()
+
+
+def find_started_loaders() -> None:
+    """Records the loaders whose persistent workers started before passes were tracked."""
+    if multiprocessing.active_children():
+        for item in gc.get_objects():
+            if issubclass(type(item), DataLoader) and vars(item).get("_iterator") is not None:
+                _loaders[id(item)] = item
+
+
+def is_abandoned(loader: Any) -> bool:
+    """Returns whether the script has left the last pass of a ``StatefulDataLoader``.
+
+    The loader keeps its iterator, so the only sign of a ``break`` is that nothing else refers to
+    the iterator. A pass that the current exception has interrupted is not abandoned.
+    """
+    if loader._iterator is None or getattr(loader, "_initial_iter_for_state_dict", False):
+        return False
+    references = sys.getrefcount(loader._iterator) - 1  # without the argument
+    return references == 1 and sys.exc_info()[0] is None
+
+
+def has_persistent_workers() -> bool:
+    """Returns whether a loader has started workers that outlast a pass."""
+    return any(item.persistent_workers and item._iterator is not None for item in _loaders.values())
+
+
+def has_active_workers() -> bool:
+    """Returns whether running workers will load later batches, with their own generators."""
+    abandoned = {id(item._iterator) for item in _loaders.values() if is_abandoned(item)}
+    return has_persistent_workers() or any(
+        getattr(item, "_rcvd_idx", 0) < getattr(item, "_send_idx", 0)
+        for item in _iterators
+        if id(item) not in abandoned
+    )
 
 
 def is_read_by_workers(source: Any) -> bool:

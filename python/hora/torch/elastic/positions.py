@@ -119,7 +119,7 @@ class StatefulLoaderEntry(PositionEntry):
         if not self.has_fixed_shard:  # the loader's copy is from the time of prefetching
             extra["parts"]["sampler"] = sampler.state_dict()
         if loader._iterator is not None:
-            return loader.state_dict(), extra
+            return self._capture_pass(), extra
         if loader.next_iter_state is None:  # no pass has started
             for name, part in self._parts().items():
                 with contextlib.suppress(AttributeError):  # its __iter__ creates the position
@@ -130,6 +130,16 @@ class StatefulLoaderEntry(PositionEntry):
             return loader.state_dict(), extra
         finally:
             loader._iterator = None
+
+    def _capture_pass(self) -> Any:
+        """Returns the state of the last pass. An abandoned one is saved as finished."""
+        loader = self.value
+        is_finished = loader._iterator._finished
+        loader._iterator._finished = loader_passes.is_abandoned(loader) or is_finished
+        try:
+            return loader.state_dict()
+        finally:
+            loader._iterator._finished = is_finished
 
     def load(self, state: Any, extra: Extra | None) -> None:
         """Ends the current pass, and makes the next one resume at the position."""

@@ -19,11 +19,15 @@ from hora.torch.elastic.broadcasts import (
     has_subsets,
 )
 from hora.torch.elastic.commit_memory import CommitMemory
-from hora.torch.elastic.contents import EXTRA, Contents, Positions
+from hora.torch.elastic.contents import EXTRA, HAS_WORKERS, RANDOM, Contents, Positions
 from hora.torch.elastic.directory_lock import directory_locks
 from hora.torch.elastic.disk_checkpoint import DiskCheckpoint
 from hora.torch.elastic.frozen_parameters import FrozenParameters, Unchanged
-from hora.torch.elastic.loader_passes import start_pass
+from hora.torch.elastic.loader_passes import (
+    find_started_loaders,
+    has_persistent_workers,
+    start_pass,
+)
 from hora.torch.elastic.object_state import ObjectState
 from hora.torch.elastic.replicated_tensors import ReplicatedTensors
 from hora.torch.elastic.replication import gather_states, replicate_state
@@ -81,6 +85,7 @@ class TorchState(ObjectState):
     ) -> None:
         super().__init__()
         patch_loader_iterator(start_pass)
+        find_started_loaders()
         given = {"model": model, "optimizer": optimizer, **kwargs}
         for name, value in given.items():
             setattr(self, name, value)
@@ -341,6 +346,8 @@ class TorchState(ObjectState):
                 checkpoint.protect_existing()
             raise
         commit, statuses = resumed.commit, resumed.statuses
+        if commit.group:
+            self._warn_of_loader_workers(resumed.data or {})
         self._group, self._serial, self._commits = resumed.next_group, commit.serial, commit.number
         self._any_checkpoint = any(item.has_checkpoint for item in statuses)
         if checkpoint is not None:
@@ -373,6 +380,20 @@ class TorchState(ObjectState):
             if EXTRA not in resumed.data and runtime.rank() == 1:
                 self._warn_of_copies(resumed.path)
         contents.load(resumed.data, str(resumed.path or f"commit {commit.number}"))
+
+    def _warn_of_loader_workers(self, data: dict[str, Any]) -> None:
+        """Warns on rank 0 if any rank's workers continue with other random numbers. Collective."""
+        is_inexact = data.get(RANDOM, {}).get(HAS_WORKERS) or has_persistent_workers()
+        (is_any_inexact,) = self._allreduce_max([is_inexact], "hora.elastic.workers")
+        if is_any_inexact and runtime.rank() == 0:
+            warnings.warn(
+                "cannot restore the random number generators of DataLoader workers. If the dataset "
+                "draws random numbers, as in data augmentation, they now differ from those of an "
+                "uninterrupted run and may repeat earlier ones. To prevent this, seed them from "
+                "the epoch and the sample's index, use num_workers=0, or commit only between "
+                "passes with persistent_workers=False",
+                stacklevel=2,
+            )
 
     def _warn_of_copies(self, path: os.PathLike[str]) -> None:
         names = {entry.name for entry in self._contents.entries() if entry.is_per_rank}
