@@ -1,7 +1,8 @@
-"""Patches the constructor of the iterators of ``DataLoader``.
+"""Patches the constructor and ``__next__`` of the iterators of ``DataLoader``.
 
 Reason: the constructor draws a seed. After a failure it runs at other steps than in an
-uninterrupted job, which would shift all later random numbers.
+uninterrupted job, which would shift all later random numbers. An iterator from before a
+failure ignores the restored position, which only its ``__next__`` can report.
 PyTorch versions: all.
 """
 
@@ -16,13 +17,24 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 
 @functools.cache
-def patch_loader_iterator(context: Callable[[Any, Any], AbstractContextManager[None]]) -> None:
-    """Runs the constructor in ``context(iterator, loader)``. Idempotent."""
-    original = _BaseDataLoaderIter.__init__
+def patch_loader_iterator(
+    context: Callable[[Any, Any], AbstractContextManager[None]], check: Callable[[Any], None]
+) -> None:
+    """Runs the constructor in ``context(iterator, loader)``, and ``check`` before each batch.
+
+    Idempotent.
+    """
+    original, original_next = _BaseDataLoaderIter.__init__, _BaseDataLoaderIter.__next__
 
     @functools.wraps(original)
     def construct(self: Any, loader: Any) -> None:
         with context(self, loader):
             original(self, loader)
 
+    @functools.wraps(original_next)
+    def read(self: Any) -> Any:
+        check(self)
+        return original_next(self)
+
     _BaseDataLoaderIter.__init__ = construct  # type: ignore[method-assign]
+    _BaseDataLoaderIter.__next__ = read  # type: ignore[method-assign]

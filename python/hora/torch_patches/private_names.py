@@ -98,8 +98,10 @@ NAMES = {
             _optimizer_step_pre_hooks""",
         "torch.optim.lr_scheduler.LRScheduler()": "_opt_called",
         "torch.optim.optimizer": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
-        "torch.utils.data.DataLoader()": "_get_iterator _iterator",
-        "torch.utils.data.dataloader": "_BaseDataLoaderIter.__init__",
+        "torch.utils.data.DataLoader()": "_get_iterator _index_sampler _iterator",
+        "torch.utils.data.dataloader": "_BaseDataLoaderIter.__init__ _BaseDataLoaderIter.__next__",
+        "torch.utils.data.dataloader._BaseDataLoaderIter()": """
+            _dataset _index_sampler _num_yielded _persistent_workers""",
     },
     # hora works without these: it tests for them, only sets them, or uses them in old versions.
     "optional": {

@@ -216,6 +216,27 @@ class Stream:
         self.position = state["position"]
 
 
+def test_each_rank_keeps_the_loaders_inside_a_container(hvd):
+    rank = hvd.rank()
+    loaders = {"train": [torch.utils.data.DataLoader([rank])], "epoch": rank}
+    state = hvd.elastic.TorchState(loaders=loaders)
+    for _ in range(2):
+        state.sync()
+        assert (state.loaders["train"][0].dataset, state.loaders["epoch"]) == ([rank], 0)
+        state.restore()
+
+
+@pytest.mark.ranks(2)
+def test_containers_with_other_loaders_on_each_rank_must_be_marked(hvd):
+    loaders = [torch.utils.data.DataLoader([0]) for _ in range(hvd.rank() + 1)]
+    state = hvd.elastic.TorchState(loaders=loaders)
+    with pytest.raises(hvd.UsageError, match=r"only one of them has loaders\[1\]"):
+        state.sync()
+    state.keep_per_rank("loaders")
+    state.sync()
+    assert len(state.loaders) == hvd.rank() + 1
+
+
 def test_sync_copies_only_the_attributes_that_are_not_per_rank(hvd):
     rank = hvd.rank()
     own = nn.Linear(1, 1)

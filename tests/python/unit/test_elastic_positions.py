@@ -295,6 +295,49 @@ def test_commit_warns_if_workers_hide_the_position_of_a_stream(hvd):
             state.commit()
 
 
+@pytest.mark.parametrize("part", ["sampler", "dataset"])
+def test_position_inside_a_plain_loader_is_restored(hvd, part):
+    sampler = hvd.elastic.ElasticSampler(range(1, 5), shuffle=False)
+    loader = DataLoader(Stream()) if part == "dataset" else DataLoader(range(1, 5), sampler=sampler)
+    state = hvd.elastic.TorchState(loader=loader)
+    for batch in loader:
+        sampler.record_batch(0, 1)
+        if batch == 2:
+            break
+        state.commit()
+    state.restore()
+    assert getattr(state.loader, part) is getattr(loader, part)
+    assert [batch.item() for batch in state.loader] == [2, 3, 4]
+
+
+ITERATED_LOADERS = {
+    "stream": LOADERS["DataLoader of a stream"],
+    "StatefulDataLoader": LOADERS["sharded"],
+    "DistributedDataLoader": lambda hvd: hvd.DistributedDataLoader(DATA),
+    "persistent": LOADERS["persistent DataLoader"],
+}
+
+
+@pytest.mark.parametrize("make", ITERATED_LOADERS.values(), ids=ITERATED_LOADERS)
+def test_only_an_iterator_from_before_the_recovery_warns(hvd, make, recwarn):
+    def messages():
+        return [str(item.message) for item in recwarn if "this iterator" in str(item.message)]
+
+    loader, unrelated = make(hvd), iter(DataLoader([1]))
+    old = iter(loader)
+    state = hvd.elastic.TorchState(data=loader.sampler if loader.persistent_workers else loader)
+    state.sync()
+    next(old)
+    state.restore()
+    next(old)
+    (message,) = messages()
+    assert "data' has returned to a commit, but this iterator" in message
+    next(unrelated)
+    state.restore()
+    assert list(loader)
+    assert len(messages()) == 1
+
+
 def test_keep_per_rank_rejects_an_unknown_name(hvd):
     with pytest.raises(hvd.UsageError, match=r"no attribute 'steps'\. .*arguments: .*step$"):
         hvd.elastic.TorchState(step=0).keep_per_rank("steps")

@@ -6,7 +6,7 @@ Each process set trains its own model, so an entry is never copied outside its s
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -121,13 +121,15 @@ def _broadcast_values(contents: Contents, root: int, *, is_initial: bool) -> Non
             if not (contents.is_marked(name) or has_shards(value))
         }
 
-    values = _sharer(contents, root, global_process_set)(capture)
+    values = _sharer(contents, root, global_process_set, contents.nested_data())(capture)
     if runtime.rank() != root:
         contents.load_values(values, is_initial=is_initial)
 
 
-def _sharer(contents: Contents, root: int, process_set: ProcessSet) -> Share:
-    encoding = contents.encoding()
+def _sharer(
+    contents: Contents, root: int, process_set: ProcessSet, own: Mapping[str, Any] | None = None
+) -> Share:
+    encoding = contents.encoding(own)
 
     def share(make: Callable[[], Any]) -> Any:
         def encode() -> Any:

@@ -34,6 +34,7 @@ from hora.torch.elastic.optimizer_entry import (
     OptimizerEntry,
     SchedulerEntry,
 )
+from hora.torch.elastic.outdated_iterators import record_load
 from hora.torch.elastic.positions import PositionEntry, StatefulLoaderEntry
 from hora.torch.elastic.random_state import get_random_state, make_seed_undo, set_random_state
 from hora.torch.elastic.replication import digest_of
@@ -59,7 +60,8 @@ class Contents:
     """Reads and writes the attributes of ``owner``. Not thread-safe.
 
     An attribute is an *object*, which an ``Entry`` restores in place, or else a *value*. Objects
-    inside the lists, tuples and dicts that were passed to the constructor are entries too.
+    inside the lists, tuples and dicts that were passed to the constructor are entries too, and so
+    are the samplers and the dataset of a plain ``DataLoader`` if they have a position.
 
     Attributes:
         is_on_disk: Whether the data goes to disk, which rules out pickle.
@@ -81,6 +83,7 @@ class Contents:
                 if id(item) not in known:
                     known.add(id(item))
                     self._nested[path] = item
+        self._nested_data = _nested_data(self._originals)
         self._verified: set[type] = set()
         self._loadable_keys: dict[str, set[str]] = {}  # by module
 
@@ -127,14 +130,23 @@ class Contents:
             if isinstance(entry, PositionEntry) and entry.name in data.get(EXTRA, ())
         }
 
-    def encoding(self) -> ValueEncoding:
-        """Returns the converter for the values of this state."""
+    def nested_data(self) -> dict[str, Any]:
+        """Returns the plain loaders, samplers and streams in unmarked containers, by path."""
+        current = _nested_data(self.capture_values())  # a load replaces them by copies
+        return {
+            path: current.get(path, item)
+            for path, item in self._nested_data.items()
+            if not self.is_marked(path)
+        }
+
+    def encoding(self, own: Mapping[str, Any] | None = None) -> ValueEncoding:
+        """Returns the converter for this state's values. It stores only the names of ``own``."""
         reason = ""
         if self.is_on_disk:
             reason = "keep_in() stores no pickles. Convert it to plain data, arrays or tensors"
         elif get_value("HORA_NO_PICKLE", os.environ) != "0":
             reason = "HORA_NO_PICKLE=1 forbids it. Convert it to plain data, arrays or tensors"
-        return ValueEncoding(self.objects(), reason, self._verified)
+        return ValueEncoding({**self.objects(), **(own or {})}, reason, self._verified)
 
     def capture(self, loaded: Positions | None = None) -> dict[str, Any]:
         """Returns plain data that shares tensors with the state.
@@ -177,6 +189,7 @@ class Contents:
         for entry in entries:
             with naming_misfit(source, entry):
                 entry.load(data[entry.name], data.get(EXTRA, {}).get(entry.name))
+        record_load({item.name: item.value for item in entries if _has_position(item.value)})
         self.load_values(data)
         if RANDOM in data:
             set_random_state(data[RANDOM])
@@ -258,10 +271,36 @@ def _entry_type(value: Any) -> type[Entry] | None:
     return next((kind for kind in _ENTRY_TYPES if kind.accepts(value)), None)
 
 
-def _nested_objects(path: str, value: Any) -> Iterator[tuple[str, Any]]:
+def _has_position(value: Any) -> bool:
+    return _entry_type(value) in (SamplerEntry, ShardsEntry, StatefulLoaderEntry, PositionEntry)
+
+
+def _leaves(path: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yields the items of nested lists, tuples and dicts, except for numbers and strings."""
     if isinstance(value, (dict, list, tuple)):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
             if not isinstance(item, (int, float, str)):
-                yield from _nested_objects(f"{path}[{key!r}]", item)
-    elif _entry_type(value):
+                yield from _leaves(f"{path}[{key!r}]", item)
+    else:
         yield path, value
+
+
+def _nested_objects(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    for path, item in _leaves(name, value):
+        if _entry_type(item):
+            yield path, item
+        elif isinstance(item, DataLoader):
+            sampler = getattr(item.batch_sampler, "sampler", item.sampler)
+            parts = {"dataset": item.dataset, "sampler": sampler, "batches": item.batch_sampler}
+            for kind, part in parts.items():
+                if _has_position(part):  # this name does not inherit the loader's per-rank mark
+                    yield f"{kind} of {path}", part
+
+
+def _nested_data(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        path: item
+        for name, value in values.items()
+        for path, item in _leaves(name, value)
+        if path != name and isinstance(item, _SHARDED_DATA) and not _entry_type(item)
+    }

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
+from hora.torch.elastic.outdated_iterators import record_iterator
 from hora.torch.elastic.random_state import preserving_random_state
 
 
@@ -33,6 +34,7 @@ def start_pass(iterator: Any, loader: Any) -> AbstractContextManager[None]:
     A loader with persistent workers draws a seed only in the first pass of its process, which can
     be any epoch. That draw is therefore always undone.
     """
+    record_iterator(iterator)
     batches = loader.batch_sampler
     sources = loader.dataset, loader.sampler, batches, getattr(batches, "sampler", None)
     resumed = [_interrupted.pop(id(source), None) is not None for source in sources]

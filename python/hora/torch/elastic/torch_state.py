@@ -29,6 +29,7 @@ from hora.torch.elastic.loader_passes import (
     start_pass,
 )
 from hora.torch.elastic.object_state import ObjectState
+from hora.torch.elastic.outdated_iterators import check_iterator
 from hora.torch.elastic.replicated_tensors import ReplicatedTensors
 from hora.torch.elastic.replication import gather_states, replicate_state
 from hora.torch.elastic.resume import (
@@ -84,7 +85,7 @@ class TorchState(ObjectState):
         **kwargs: Any,
     ) -> None:
         super().__init__()
-        patch_loader_iterator(start_pass)
+        patch_loader_iterator(start_pass, check_iterator)
         find_started_loaders()
         given = {"model": model, "optimizer": optimizer, **kwargs}
         for name, value in given.items():
@@ -339,7 +340,8 @@ class TorchState(ObjectState):
         try:
             # A subclass that saves more than this class keeps only its last commit.
             depth = 2 if type(self).save is TorchState.save else 1
-            resumed = resume(self._snapshot, checkpoint, Status(contents.names, *flags), depth)
+            status = Status([*contents.names, *contents.nested_data()], *flags)
+            resumed = resume(self._snapshot, checkpoint, status, depth)
             self._load(resumed, is_fresh=is_fresh)
         except UsageError:
             if checkpoint is not None:
