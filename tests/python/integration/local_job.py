@@ -30,9 +30,9 @@ def start(script: str, ranks: int, *options: str) -> subprocess.Popen[str]:
     )
 
 
-def wait_for(path: Path, job: subprocess.Popen[str]) -> str:
+def wait_for(path: Path, job: subprocess.Popen[str], timeout_s: float = DEADLINE_S) -> str:
     """Returns the file's text once it exists. Fails if the job exits or the wait times out."""
-    deadline = time.monotonic() + DEADLINE_S
+    deadline = time.monotonic() + timeout_s
     while not path.exists():
         assert job.poll() is None, job.stdout.read() if job.stdout else ""
         assert time.monotonic() < deadline, f"{path.name} never appeared"

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
-import sys
-import time
 from pathlib import Path
 
 import pytest
+from local_job import start, wait_for
 
 pytest.importorskip("torch")
 
@@ -59,32 +57,11 @@ print("done", flush=True)
 """
 
 
-def start(script: str, ranks: int) -> subprocess.Popen[str]:
-    launcher = [sys.executable, "-m", "hora.launch", "-np", str(ranks), "--"]
-    return subprocess.Popen(
-        [*launcher, sys.executable, "-c", script],
-        text=True,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        env=os.environ | {"OMP_NUM_THREADS": "1"},
-    )
-
-
-def wait_for(path: Path, job: subprocess.Popen[str]) -> str:
-    """Returns the file's text once it exists. Fails if the job exits or the wait times out."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not path.exists():
-        assert job.poll() is None, job.stdout.read() if job.stdout else ""
-        assert time.monotonic() < deadline, f"{path.name} never appeared"
-        time.sleep(0.005)
-    return path.read_text()
-
-
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_rank_killed_during_in_place_reduction_is_named(ranks: int, tmp_path: Path) -> None:
     job = start(REDUCE_FOREVER.format(directory=str(tmp_path)), ranks)
     try:
-        pids = [int(wait_for(tmp_path / f"pid.{rank}", job)) for rank in range(ranks)]
+        pids = [int(wait_for(tmp_path / f"pid.{rank}", job, DEADLINE_S)) for rank in range(ranks)]
         os.kill(pids[1], signal.SIGKILL)
         output, _ = job.communicate(timeout=DEADLINE_S)
     finally:
