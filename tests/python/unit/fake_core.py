@@ -435,6 +435,7 @@ class FakeCore:
             "plan_process_sets", "disable_containment", "rank_report",
         ):  # fmt: skip
             setattr(module, name, getattr(self, name))
+        module.HostMemory = module.HostMapping = object  # base classes; no unit test creates one
         module.GradientCollector = functools.partial(GradientCollector, self)
         return module
 
