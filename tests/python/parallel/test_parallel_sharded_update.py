@@ -484,6 +484,18 @@ def test_aliases_follow_and_replaced_tensors_keep_their_values():
 
 
 @pytest.mark.ranks(2)
+def test_parameter_can_change_its_shape():
+    weight = nn.Parameter(torch.zeros(4, 100))
+    optimizer = hvd.DistributedOptimizer(optim.SGD([weight], 1), algorithm=hvd.ShardedUpdate())
+    for rows in (4, 6, 1):
+        optimizer.zero_grad()
+        weight.data = torch.zeros(rows, 100)  # as resize_token_embeddings of Transformers does
+        (weight * hvd.rank()).sum().backward()
+        optimizer.step()
+        assert_close(weight.detach(), torch.full((rows, 100), -(hvd.size() - 1) / 2))
+
+
+@pytest.mark.ranks(2)
 def test_parameters_with_the_same_memory_are_both_updated():
     trainings = pair(OPTIMIZERS["SGD, momentum"])
     for training in trainings:

@@ -149,7 +149,9 @@ class _Buffer:
             return False
         # A storage from an earlier step may be the script's, such as a flat buffer of gradients.
         is_old = self._storage is not None and self._storage() is gradient.untyped_storage()
-        return gradient.dtype == self.shared.tensor.dtype and not (is_old and has_aliases(gradient))
+        shape, _, dtype = self.shared.form  # the script may have resized or cast the parameter
+        fits = (gradient.shape, gradient.dtype) == (shape, dtype)
+        return fits and not (is_old and has_aliases(gradient))
 
     def _is_mapped_by(self, gradient: torch.Tensor) -> bool:
         if self._mapped is None or gradient.data_ptr() != self._mapped[0].address:
