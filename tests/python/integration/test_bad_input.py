@@ -280,7 +280,7 @@ ELSEWHERE = {
     "B11 ranks that submit in another order": """
         test_parallel_names.py::test_ranks_may_submit_in_any_order""",
     "B12 a rank that never submits": """
-        test_failures.py::test_stall_is_reported_by_every_rank_and_ends""",
+        test_failures.py::test_stall_is_reported_once_and_ends""",
     "B14 a rank that exits early with code 0": """
         test_failures.py::test_rank_that_exits_cleanly_is_named_by_those_that_need_it""",
     "B15 a rank that raises": """
@@ -295,7 +295,7 @@ ELSEWHERE = {
         test_elastic.py::test_every_sample_counts_once_despite_failures
         TcpTransportDialTest.StaleGenerationIsRejected""",
     "B25 a slow rank": """
-        test_failures.py::test_stall_is_reported_by_every_rank_and_ends""",
+        test_failures.py::test_stall_is_reported_once_and_ends""",
     "B26 a port that is taken": """
         test_nodes.py::test_master_port_in_use_is_reported
         TcpSocket.ErrorNamesTheOwnerOfAPortInUse""",
@@ -365,7 +365,7 @@ ELSEWHERE = {
     "B68 a flapping network link": """
         test_elastic_partitions.py::test_brief_link_outage_loses_no_rank""",
     "B76 a commit of one rank only": """
-        test_failures.py::test_stall_is_reported_by_every_rank_and_ends""",
+        test_failures.py::test_stall_is_reported_once_and_ends""",
     "B23 a rank that crashes": """
         test_elastic.py::test_every_sample_counts_once_despite_failures
         test_lifecycle.py::test_a_rank_that_ignores_sigterm_is_killed""",
