@@ -4,7 +4,6 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <array>
 #include <chrono>
 #include <map>
 #include <mutex>
@@ -15,6 +14,7 @@
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
 #include "hora/engine/engine.h"
+#include "hora/membership/job_group.h"
 #include "hora/observe/time_account.h"
 #include "hora/observe/timeline_format.h"
 
@@ -93,11 +93,6 @@ std::string JsonRanges(const RankSet& ranks, const RankMap& names) {
   std::vector<std::string> items;
   for (const auto& [begin, end] : ranges) items.push_back(fmt::format("[{},{}]", begin, end));
   return JsonList(items);
-}
-
-std::string LocalHostName() {
-  std::array<char, 256> name{};
-  return gethostname(name.data(), name.size() - 1) == 0 ? name.data() : "?";
 }
 
 std::string TimedOutOperations(const ProcessSet& set, TimePoint now) {
@@ -314,7 +309,7 @@ std::string ReportOfThisRank(bool is_complete) {
       R"({{"rank":{},"size":{},"host":{},"pid":{},"elapsed_s":{:.6f},"waiting_s":{:.6f},)"
       R"("transferring_s":{:.6f},"is_blocked":{},"total_wait_s":{:.6f},"total_transfer_s":{:.6f},)"
       R"("groups":{},"links":{}}})",
-      rank, size, JsonString(LocalHostName()), getpid(), InSeconds(elapsed), InSeconds(waiting),
+      rank, size, JsonString(HostName()), getpid(), InSeconds(elapsed), InSeconds(waiting),
       InSeconds(blocked - waiting), ProcessAccount::Instance().blocked.is_blocked(),
       InSeconds(end.waiting - start.waiting), InSeconds(end.transferring - start.transferring),
       JsonList(writer.groups()), JsonList(writer.links()));

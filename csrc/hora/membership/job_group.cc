@@ -24,12 +24,13 @@
 #include "hora/net/socket/network_interface.h"
 
 namespace hora {
-namespace {
 
 std::string HostName() {
   std::array<char, 256> name{};
   return gethostname(name.data(), name.size() - 1) == 0 ? name.data() : "?";
 }
+
+namespace {
 
 // The abstract Unix socket on which a host's first rank accepts the other local ranks.
 struct LocalEndpoint {

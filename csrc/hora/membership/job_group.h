@@ -18,6 +18,9 @@
 
 namespace hora {
 
+// Returns the name of this host, or "?" if it is unknown.
+std::string HostName();
+
 struct JobGroupOptions {
   int rank = 0;
   int size = 1;
