@@ -139,7 +139,7 @@ def compare(kind: type, **options: Any) -> dict[str, Any]:
         except (hvd.UsageError, hvd.MismatchError) as rejection:
             outcome = f"rejected: {rejection}"
     messages = [str(each.message) for each in caught]
-    return {"outcome": outcome, "notices": [each for each in messages if "ShardedUpdate" in each]}
+    return {"outcome": outcome, "warnings": [each for each in messages if "ShardedUpdate" in each]}
 
 
 def main(folder: Path) -> None:
@@ -178,14 +178,14 @@ def test_every_optimizer_equals_one_process_or_is_rejected(results):
 
 def test_job_gives_one_notice_for_each_unverified_optimizer(results):
     for name in results[0]["undeclared"].keys() - REJECTED.keys():
-        notices = [notice for own in results for notice in own["undeclared"][name]["notices"]]
-        assert len(notices) == (name not in VERIFIED), name
-        assert all("independent_parameters=True" in notice for notice in notices), name
+        messages = [message for own in results for message in own["undeclared"][name]["warnings"]]
+        assert len(messages) == (name not in VERIFIED), name
+        assert all("independent_parameters=True" in message for message in messages), name
 
 
 @pytest.mark.parametrize("name", INDEPENDENT)
 def test_declared_optimizer_is_sharded_and_equals_one_process(results, name):
-    assert [own["declared"][name] for own in results] == 2 * [{"outcome": EQUAL, "notices": []}]
+    assert [own["declared"][name] for own in results] == 2 * [{"outcome": EQUAL, "warnings": []}]
 
 
 @pytest.mark.parametrize("name", NOT_SHARDABLE)

@@ -71,7 +71,7 @@ void Collection::Advance() {
   for (auto& [rank, call] : calls_) {
     call.Advance();
     if (!call.is_done()) continue;
-    // A rank that has not started its service yet refuses connections, like one that has exited.
+    // A connection also fails if the rank has not started its service yet, so check the board.
     const bool has_ended =
         job_.board->presence(job_.layout.local_of(rank)).state >= RankState::kLeft;
     if (call.state() != ReportState::kExited || has_ended) Expect(rank, call.state());
