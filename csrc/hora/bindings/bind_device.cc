@@ -4,7 +4,7 @@
 #include <utility>
 
 #include "hora/bindings/bind.h"
-#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"

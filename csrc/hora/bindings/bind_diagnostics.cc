@@ -10,7 +10,7 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/bindings/bind.h"
-#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/explanations.h"
 #include "hora/bindings/python/gil.h"

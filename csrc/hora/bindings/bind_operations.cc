@@ -8,8 +8,8 @@
 
 #include "hora/base/format.h"
 #include "hora/bindings/bind.h"
-#include "hora/bindings/engine_registry.h"
 #include "hora/bindings/ops/auto_name.h"
+#include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/ops/handle_object.h"
 #include "hora/bindings/ops/operands.h"
 #include "hora/bindings/ops/options_object.h"

@@ -7,7 +7,7 @@
 
 #include "hora/bindings/bind.h"
 #include "hora/bindings/c10d/point_to_point.h"
-#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/ops/handle_object.h"
 #include "hora/engine/lanes/gpu_backend_selection.h"
 

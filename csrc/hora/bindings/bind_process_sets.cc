@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "hora/bindings/bind.h"
-#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
 

@@ -6,7 +6,7 @@
 #include <string>
 
 #include "hora/bindings/bind.h"
-#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/dlpack_export.h"

@@ -9,8 +9,8 @@
 
 #include "hora/base/format.h"
 #include "hora/bindings/bind.h"
-#include "hora/bindings/engine_registry.h"
 #include "hora/bindings/ops/bound_handle.h"
+#include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/ops/submit.h"
 #include "hora/bindings/python/explanations.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"

@@ -10,9 +10,9 @@
 
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
+#include "hora/base/rank_loss.h"
 #include "hora/cuda/cuda_runtime.h"
 #include "hora/engine/bounded_shutdown.h"
-#include "hora/engine/rank_loss.h"
 #include "hora/engine/rank_report.h"
 #include "hora/negotiation/error_format.h"
 #include "hora/shm/numa.h"

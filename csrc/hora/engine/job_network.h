@@ -9,7 +9,7 @@
 #include "hora/base/config.h"
 #include "hora/base/result.h"
 #include "hora/collectives/plugin/plugin_backend.h"
-#include "hora/engine/process_set_network.h"
+#include "hora/engine/resources/process_set_network.h"
 #include "hora/membership/job_group.h"
 #include "hora/tensor/host_layout.h"
 #include "hora/tensor/rank_map.h"

@@ -7,7 +7,7 @@
 #include "hora/base/config.h"
 #include "hora/base/thread_pool.h"
 #include "hora/engine/job_network.h"
-#include "hora/engine/send_receipts.h"
+#include "hora/engine/resources/send_receipts.h"
 #include "hora/engine/set_watcher.h"
 #include "hora/membership/health/liveness.h"
 #include "hora/membership/local/host_group.h"

@@ -23,7 +23,7 @@
 #include "hora/engine/lanes/executor.h"
 #include "hora/engine/lanes/immediate_calls.h"
 #include "hora/engine/lanes/p2p_lane.h"
-#include "hora/engine/process_set_options.h"
+#include "hora/engine/resources/process_set_options.h"
 #include "hora/negotiation/negotiator.h"
 #include "hora/observe/time_account.h"
 #include "hora/queue/tensor_queue.h"

@@ -10,7 +10,7 @@
 #include "hora/engine/lanes/device_lane.h"
 #include "hora/engine/lanes/direct_calls.h"
 #include "hora/engine/lanes/executor.h"
-#include "hora/engine/process_set_options.h"
+#include "hora/engine/resources/process_set_options.h"
 #include "hora/negotiation/negotiator.h"
 #include "hora/shm/board.h"
 

@@ -1,4 +1,4 @@
-#include "hora/engine/validate_submission.h"
+#include "hora/engine/lanes/validate_submission.h"
 
 #include <gtest/gtest.h>
 

@@ -5,7 +5,7 @@
 #include <vector>
 
 #include "hora/base/format.h"
-#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/engine_registry.h"
 
 namespace hora::bindings::c10d {
 

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "hora/base/format.h"
-#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"

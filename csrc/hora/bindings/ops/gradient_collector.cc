@@ -5,7 +5,7 @@
 #include <optional>
 #include <utility>
 
-#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/ops/submit.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/tensor/tensor_access.h"

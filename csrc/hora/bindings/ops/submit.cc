@@ -4,8 +4,8 @@
 #include <vector>
 
 #include "hora/base/format.h"
-#include "hora/bindings/engine_registry.h"
 #include "hora/bindings/ops/auto_name.h"
+#include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/engine/lanes/alltoall_splits.h"

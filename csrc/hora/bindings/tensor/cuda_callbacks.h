@@ -8,7 +8,7 @@
 
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/cuda/device_runtime.h"
-#include "hora/engine/lanes/device_context.h"
+#include "hora/engine/resources/device_context.h"
 
 namespace hora::bindings {
 

@@ -7,7 +7,7 @@
 #include "hora/base/result.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/cuda/device_memory.h"
-#include "hora/engine/lanes/device_context.h"
+#include "hora/engine/resources/device_context.h"
 
 namespace hora::bindings {
 

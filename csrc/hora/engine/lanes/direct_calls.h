@@ -10,7 +10,7 @@
 
 #include "hora/base/clock.h"
 #include "hora/collectives/network/collective_runner.h"
-#include "hora/engine/process_set_network.h"
+#include "hora/engine/resources/process_set_network.h"
 #include "hora/observe/observer.h"
 #include "hora/observe/time_account.h"
 #include "hora/queue/tensor_queue.h"

@@ -4,7 +4,7 @@
 #include <span>
 
 #include "hora/engine/lanes/call_signature.h"
-#include "hora/engine/validate_submission.h"
+#include "hora/engine/lanes/validate_submission.h"
 #include "hora/kernels/reduce/reduce.h"
 #include "hora/shm/core_spreading.h"
 

@@ -7,7 +7,7 @@
 #include <optional>
 #include <vector>
 
-#include "hora/engine/process_set_options.h"
+#include "hora/engine/resources/process_set_options.h"
 #include "hora/observe/time_account.h"
 #include "hora/queue/tensor_entry.h"
 #include "hora/shm/call_exchange.h"

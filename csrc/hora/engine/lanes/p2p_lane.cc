@@ -4,8 +4,8 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
+#include "hora/base/rank_loss.h"
 #include "hora/collectives/p2p/shm_stream.h"
-#include "hora/engine/rank_loss.h"
 
 namespace hora {
 namespace {

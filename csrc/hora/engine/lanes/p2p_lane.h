@@ -11,7 +11,7 @@
 #include "hora/base/status.h"
 #include "hora/base/thread_annotations.h"
 #include "hora/collectives/p2p/mailbox.h"
-#include "hora/engine/process_set_options.h"
+#include "hora/engine/resources/process_set_options.h"
 #include "hora/observe/time_account.h"
 #include "hora/queue/handle.h"
 

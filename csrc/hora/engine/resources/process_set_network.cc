@@ -1,4 +1,4 @@
-#include "hora/engine/process_set_network.h"
+#include "hora/engine/resources/process_set_network.h"
 
 #include <algorithm>
 #include <string_view>

@@ -2,7 +2,7 @@
 #pragma once
 
 #include "hora/base/status.h"
-#include "hora/engine/lanes/device_context.h"
+#include "hora/engine/resources/device_context.h"
 #include "hora/queue/tensor_entry.h"
 #include "hora/tensor/rank_map.h"
 

@@ -1,4 +1,4 @@
-#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/engine_registry.h"
 
 #include <pthread.h>
 

@@ -1,4 +1,4 @@
-#include "hora/engine/autotune.h"
+#include "hora/engine/resources/autotune.h"
 
 #include <fcntl.h>
 #include <unistd.h>

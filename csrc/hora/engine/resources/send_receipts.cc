@@ -1,4 +1,4 @@
-#include "hora/engine/send_receipts.h"
+#include "hora/engine/resources/send_receipts.h"
 
 #include <cstdint>
 #include <utility>

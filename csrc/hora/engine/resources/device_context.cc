@@ -1,4 +1,4 @@
-#include "hora/engine/lanes/device_context.h"
+#include "hora/engine/resources/device_context.h"
 
 #include <algorithm>
 #include <utility>
