@@ -15,15 +15,15 @@ from hora.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from hora.arrays import *  # noqa: F403
+    from hora.core.ops import Adasum as Adasum
+    from hora.core.ops import Average as Average
+    from hora.core.ops import Max as Max
+    from hora.core.ops import Min as Min
+    from hora.core.ops import Product as Product
+    from hora.core.ops import Sum as Sum
     from hora.introspection import metrics as metrics
     from hora.launch.function import RankError as RankError
     from hora.launch.function import run as run
-    from hora.ops import Adasum as Adasum
-    from hora.ops import Average as Average
-    from hora.ops import Max as Max
-    from hora.ops import Min as Min
-    from hora.ops import Product as Product
-    from hora.ops import Sum as Sum
     from hora.process_sets import ProcessSet as ProcessSet
     from hora.process_sets import add_process_set as add_process_set
     from hora.process_sets import global_process_set as global_process_set
@@ -56,7 +56,7 @@ _MODULES = {
     ),
     "hora.introspection": ("metrics",),
     "hora.launch.function": ("RankError", "run"),
-    "hora.ops": ("Adasum", "Average", "Max", "Min", "Product", "Sum"),
+    "hora.core.ops": ("Adasum", "Average", "Max", "Min", "Product", "Sum"),
     "hora.process_sets": (
         "ProcessSet", "add_process_set", "global_process_set", "remove_process_set",
     ),

@@ -8,8 +8,8 @@
 Each result has the array type of the input, and ranks may use different libraries. Names, reduction
 operators and errors are the same as in ``hora.torch``. This module runs CPU arrays through NumPy.
 It passes tensors and GPU arrays (through DLPack, without a copy) to ``hora.torch``, and imports
-PyTorch only for those. Inside ``jax.jit`` and ``jax.grad``, it uses ``hora.jax_collectives``. If
-JAX has been imported, the operations also accept pytrees.
+PyTorch only for those. The operations also work inside ``jax.jit`` and ``jax.grad``. If JAX has
+been imported, they accept pytrees.
 """
 
 from __future__ import annotations
@@ -21,15 +21,16 @@ from functools import partial, wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, cast
 
-from hora import _core, numpy_ops
+from hora import _core
+from hora.core import numpy_ops
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 
 if TYPE_CHECKING:
     import numpy
 
-    from hora.jax_collectives import TracedCollectives
+    from hora.frameworks.jax_collectives import TracedCollectives
 
 __all__ = [
     "allgather", "allreduce", "alltoall", "barrier", "broadcast", "grouped_allreduce",
@@ -81,7 +82,7 @@ def _traced_collectives(*arrays: Any) -> TracedCollectives | None:
 
 
 def _jax_collectives() -> Any:
-    from hora import jax_collectives  # It imports JAX.
+    from hora.frameworks import jax_collectives  # It imports JAX.
 
     return jax_collectives
 

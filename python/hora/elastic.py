@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from hora import _core, runtime
-from hora.elastic_state import BaseState
+from hora.core.ops import save_sequence_counters
 from hora.errors import (
     HoraError,
     HostsUpdatedInterrupt,
@@ -21,10 +21,10 @@ from hora.errors import (
     ShutDownError,
     UsageError,
 )
+from hora.frameworks.elastic_state import BaseState
 from hora.membership import detect
 from hora.membership.launcher_protocol import KeepRanks
 from hora.membership.launchers.horarun import NoNextGroupError, ReleasedError
-from hora.ops import save_sequence_counters
 from hora.process_sets import ProcessSet, add_process_sets, registration_batches
 
 __all__ = ["Recoverable", "run"]

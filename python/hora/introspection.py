@@ -9,10 +9,10 @@ from typing import Any, Literal, overload
 
 from hora import _core
 from hora.config.parsers import rank_path
+from hora.core.worker_topology import current_topology
 from hora.diagnosis.metrics import Metrics, all_series, prometheus_text
 from hora.diagnosis.report import own_report
 from hora.errors import UsageError
-from hora.worker_topology import current_topology
 
 __all__ = [
     "DebugState",

@@ -19,11 +19,11 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from hora import _core
+from hora.core.numpy_ops import allgather_bytes
+from hora.core.ops import forget_names
+from hora.core.worker_topology import current_topology, has_topology
 from hora.errors import MismatchError, NotInitializedError, ResourceError, UsageError
 from hora.membership import detect
-from hora.numpy_ops import allgather_bytes
-from hora.ops import forget_names
-from hora.worker_topology import current_topology, has_topology
 
 __all__ = [
     "ProcessSet",

@@ -12,6 +12,7 @@ from typing import Any, Literal
 from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.config.env_vars import first_invalid_variable, normalize_env, unknown_variable_warnings
 from hora.config.parsers import marks_cycles, timeline_path
+from hora.core.ops import forget_names, reset_sequence_counters
 from hora.errors import (
     ErrorReason,
     HoraError,
@@ -24,7 +25,6 @@ from hora.errors import (
 from hora.membership.detect import detect, is_elastic, session
 from hora.membership.launcher_protocol import PeerUnreachable
 from hora.membership.launchers.horarun import NoNextGroupError
-from hora.ops import forget_names, reset_sequence_counters
 
 try:
     from hora import _core
@@ -32,20 +32,20 @@ except ImportError as error:
     raise ImportError(core_import_message(error)) from error
 
 # These modules also import _core; imported earlier, they would fail with a less helpful message.
-from hora.diagnosis.summary import start_summary
-from hora.exit_hooks import install_exit_hooks
-from hora.process_sets import (
-    ProcessSet,
-    add_process_sets,
-    unregister_all_process_sets,
-    unregistered,
-)
-from hora.worker_topology import (
+from hora.core.exit_hooks import install_exit_hooks
+from hora.core.worker_topology import (
     clear_topology,
     current_topology,
     has_topology,
     is_worker,
     publish_topology,
+)
+from hora.diagnosis.summary import start_summary
+from hora.process_sets import (
+    ProcessSet,
+    add_process_sets,
+    unregister_all_process_sets,
+    unregistered,
 )
 
 __all__ = [

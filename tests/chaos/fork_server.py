@@ -149,7 +149,7 @@ def _exit_after(main: Callable[[], int]) -> NoReturn:
 def _preload() -> None:
     """Imports the modules that a rank needs, including those that torch loads on first use."""
     import hora.torch as hvd
-    import hora.torch.elastic.process_groups
+    import hora.torch.elastic.distributed.process_groups
     import psutil  # noqa: F401
     import torch
     import torch.distributed.fsdp

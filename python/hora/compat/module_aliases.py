@@ -92,12 +92,12 @@ _OLD_PATHS = {
         "torch.distributed.p2p_cuda"
     ),
     "hora.torch.distributed.reconfigurable_group": "torch.distributed.reconfiguring",
-    "hora.torch.elastic.disk_checkpoint": "torch.state_files",
-    "hora.torch.elastic.mapped_memory": "torch.mapped_memory",
-    "hora.torch.elastic.replication": "torch.mirrors",
-    "hora.torch.elastic.shards": "torch.shards",
-    "hora.torch.elastic.shared_snapshot": "torch.host_copies",
-    "hora.torch.elastic.snapshot": "torch.snapshot",
+    "hora.torch.elastic.storage.disk_checkpoint": "torch.state_files",
+    "hora.torch.elastic.storage.mapped_memory": "torch.mapped_memory",
+    "hora.torch.elastic.storage.replication": "torch.mirrors",
+    "hora.torch.elastic.state.shards": "torch.shards",
+    "hora.torch.elastic.storage.shared_snapshot": "torch.host_copies",
+    "hora.torch.elastic.storage.snapshot": "torch.snapshot",
     "hora.torch.operations.auto_codec": "torch.operations.fastest_codec",
     "hora.torch.operations.barriers": "torch.barriers",
     "hora.torch.operations.broadcasts": "torch.broadcasts",
@@ -153,7 +153,7 @@ _OLD_PATHS = {
     "hora.config.horovod_env_vars": "horovod_settings",
     "hora.config.parsers": "settings",
     "hora.data.weighted_sampling": "data.draws",
-    "hora.exit_hooks": "departure",
+    "hora.core.exit_hooks": "departure",
     "hora.horovod.shims": "horovod.names",
     "hora.horovod.torch_shims": "horovod.torch_names",
     "hora.integrations.cluster_task": "integrations.called_ranks",
@@ -162,10 +162,29 @@ _OLD_PATHS = {
     "hora.probes.gpu_probe": "gpu_probe",
     "hora.probes.gpus": "gpus",
     "hora.probes.plugins": "plugins",
-    "hora.worker_topology": "place",
+    "hora.core.worker_topology": "place",
 }  # fmt: skip
 
-MOVED = {f"hora.{old}": new for new, paths in _OLD_PATHS.items() for old in paths.split()}
+# Modules that moved into a subpackage and kept their names.
+_SUBPACKAGES = {
+    "hora.core": "exit_hooks numpy_ops ops plain_data worker_topology",
+    "hora.frameworks": "basics elastic_state gradients jax_collectives objects replica_check",
+    "hora.torch.elastic.distributed": "ddp ddp_state elastic_group fsdp process_groups",
+    "hora.torch.elastic.state": (
+        "broadcasts contents entries in_place loader_passes module_entry optimizer_entry "
+        "outdated_iterators positions random_state replicated_tensors shards value_encoding"
+    ),
+    "hora.torch.elastic.storage": (
+        "commit_memory directory_lock disk_checkpoint frozen_parameters mapped_memory replication "
+        "resume_plan shared_snapshot snapshot"
+    ),
+}
+
+MOVED = {f"hora.{old}": new for new, paths in _OLD_PATHS.items() for old in paths.split()} | {
+    f"{package.rpartition('.')[0]}.{name}": f"{package}.{name}"
+    for package, names in _SUBPACKAGES.items()
+    for name in names.split()
+}
 
 
 class Finder:

@@ -95,7 +95,7 @@ class NameRings(dict[int, NameRing]):
 
 
 def forget_names(process_set: int | None = None) -> None:
-    """Restarts the numbering in these rings and in the engine. See ``hora.ops.forget_names``."""
+    """Restarts the numbering in these rings and in the engine. See ``core.ops.forget_names``."""
     for rings in NameRings._all:
         for number in list(rings) if process_set is None else [process_set]:
             if number == 0:

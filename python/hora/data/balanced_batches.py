@@ -15,8 +15,8 @@ from torch.utils.data import Sampler
 
 from hora import runtime
 from hora._internal.stopwatch import stopwatch
+from hora.core.ops import SequenceCounter
 from hora.data.sampler import DistributedSampler
-from hora.ops import SequenceCounter
 from hora.torch.operations.gather_scatter import allgather
 
 _REBALANCE_INTERVAL = 20  # steps

@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from typing import cast
 
 from hora.config.env_vars import get_value
+from hora.core.exit_hooks import uncaught_exception, when_main_thread_ends
 from hora.diagnosis.collect import RankReport, collect_reports
 from hora.diagnosis.performance import analyze
 from hora.diagnosis.report import Report, own_report
 from hora.errors import HoraError
-from hora.exit_hooks import uncaught_exception, when_main_thread_ends
 
 MIN_RUN_S = 60.0
 _GROWTH = 1.1  # the last analysis covers at least 1 / 1.1 of the run

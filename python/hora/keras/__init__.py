@@ -9,9 +9,11 @@ model.fit(…, callbacks=[hvd.callbacks.BroadcastGlobalVariablesCallback(0)])
 
 from __future__ import annotations
 
-from hora import basics
-from hora.basics import *  # noqa: F403
 from hora.compression import Compression, Compressor
+from hora.core.ops import Adasum, Average, Max, Min, Product, Sum
+from hora.frameworks import basics
+from hora.frameworks.basics import *  # noqa: F403
+from hora.frameworks.objects import allgather_object, broadcast_object
 from hora.keras import callbacks, elastic
 from hora.keras.operations import (
     allgather,
@@ -23,8 +25,6 @@ from hora.keras.operations import (
     reducescatter,
 )
 from hora.keras.optimizer import DistributedOptimizer, PartialDistributedOptimizer, load_model
-from hora.objects import allgather_object, broadcast_object
-from hora.ops import Adasum, Average, Max, Min, Product, Sum
 
 __all__ = [
     "Adasum", "Average", "Compression", "Compressor", "DistributedOptimizer", "Max", "Min",

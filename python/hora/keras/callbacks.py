@@ -11,7 +11,9 @@ import numpy
 
 import hora
 from hora.errors import DivergenceWarning, MismatchError, UsageError
-from hora.gradients import path_of, variable_id
+from hora.frameworks.gradients import path_of, variable_id
+from hora.frameworks.objects import allgather_object
+from hora.frameworks.replica_check import find_difference
 from hora.keras.distribution import distribution_of, innermost
 from hora.keras.variables import (
     broadcast_variables,
@@ -22,8 +24,6 @@ from hora.keras.variables import (
     value_of,
     warn_of_different_tables,
 )
-from hora.objects import allgather_object
-from hora.replica_check import find_difference
 
 __all__ = [
     "BestModelCheckpoint",

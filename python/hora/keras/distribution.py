@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from hora.errors import UsageError
-from hora.gradients import GradientOptions, Replicas, path_of, variable_id
-from hora.replica_check import ArrayReplicaCheck
+from hora.frameworks.gradients import GradientOptions, Replicas, path_of, variable_id
+from hora.frameworks.replica_check import ArrayReplicaCheck
 
 _ENCODED_NAME = re.compile(r"(.*)\.hora\.([\w-]+)")
 

@@ -18,9 +18,11 @@ from typing import Any
 import keras
 import numpy
 
-from hora import _core, arrays, elastic, objects
-from hora.elastic_state import BaseObjectState, BaseState
+from hora import _core, arrays, elastic
+from hora.core.ops import Max
 from hora.errors import HoraError, HostsUpdatedInterrupt, PeerFailedError, UsageError
+from hora.frameworks import objects
+from hora.frameworks.elastic_state import BaseObjectState, BaseState
 from hora.keras.distribution import distribution_of
 from hora.keras.variables import (
     average_partial_sums,
@@ -32,7 +34,6 @@ from hora.keras.variables import (
     value_of,
     warn_of_different_tables,
 )
-from hora.ops import Max
 
 __all__ = [
     "CommitStateCallback", "KerasState", "ObjectState", "State", "UpdateBatchStateCallback",

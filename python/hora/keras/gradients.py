@@ -9,7 +9,7 @@ from typing import Any
 import keras
 
 from hora import arrays
-from hora.gradients import ErrorContext, GradientOptions, GradientReducer
+from hora.frameworks.gradients import ErrorContext, GradientOptions, GradientReducer
 
 
 def make_reducer(options: GradientOptions, backend: str) -> GradientReducer:
@@ -60,7 +60,7 @@ class ArrayReducer(GradientReducer):
 
 
 def _jax_while_tracing(values: Sequence[Any]) -> Any:
-    """Returns the module ``hora.jax_collectives`` if JAX is tracing, else None."""
+    """Returns the module ``hora.frameworks.jax_collectives`` if JAX is tracing, else None."""
     if keras.backend.backend() != "jax":
         return None
     from hora import jax_collectives  # Other backends need no JAX.

@@ -13,7 +13,7 @@ import tensorflow as tf
 import tf_keras
 
 from hora._internal.autograph import without_autograph
-from hora.gradients import variable_id
+from hora.frameworks.gradients import variable_id
 from hora.keras.distribution import Distribution, distribution_of
 from hora.keras.gradients import make_reducer
 

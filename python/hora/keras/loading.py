@@ -6,7 +6,7 @@ from typing import Any
 
 import keras
 
-from hora.gradients import variable_id
+from hora.frameworks.gradients import variable_id
 from hora.keras.accumulation import accumulators_of, parts_of
 
 

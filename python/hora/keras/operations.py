@@ -14,8 +14,8 @@ import numpy
 from hora import arrays
 from hora._internal.autograph import without_autograph
 from hora.compression import Compression
+from hora.core.ops import Average, Join, choose_op
 from hora.errors import UsageError
-from hora.ops import Average, Join, choose_op
 from hora.process_sets import ProcessSet, global_process_set
 
 __all__ = [

@@ -8,10 +8,10 @@ from typing import Any
 import keras
 
 from hora.compression import Compression
-from hora.gradients import GradientOptions, check_groups, trainable_weights_of
+from hora.core.ops import Average
+from hora.frameworks.gradients import GradientOptions, check_groups, trainable_weights_of
 from hora.keras import loading, patches
 from hora.keras.distribution import Distribution, distribution_of, innermost
-from hora.ops import Average
 from hora.process_sets import ProcessSet, global_process_set
 
 __all__ = ["DistributedOptimizer", "PartialDistributedOptimizer", "load_model"]

@@ -11,13 +11,13 @@ from typing import Any
 import numpy
 
 from hora import arrays, runtime
+from hora.core.ops import Average, Max, Sum
 from hora.errors import DivergenceWarning
-from hora.gradients import path_of, variable_id
+from hora.frameworks.gradients import path_of, variable_id
+from hora.frameworks.replica_check import find_difference
 from hora.keras import accumulation
 from hora.keras.distribution import distribution_of, innermost
-from hora.ops import Average, Max, Sum
 from hora.process_sets import global_process_set
-from hora.replica_check import find_difference
 
 
 def build_optimizer(optimizer: Any, model: Any) -> None:

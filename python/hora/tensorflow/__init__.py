@@ -10,10 +10,10 @@ For ``model.fit``, use ``hora.tensorflow.keras``.
 
 from __future__ import annotations
 
-from hora import basics
-from hora.basics import *  # noqa: F403
 from hora.compression import Compression, Compressor
-from hora.ops import Adasum, Average, Max, Min, Product, Sum
+from hora.core.ops import Adasum, Average, Max, Min, Product, Sum
+from hora.frameworks import basics
+from hora.frameworks.basics import *  # noqa: F403
 from hora.tensorflow import elastic
 from hora.tensorflow.objects import allgather_object, broadcast_object, broadcast_object_fn
 from hora.tensorflow.operations import (

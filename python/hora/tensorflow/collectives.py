@@ -13,9 +13,10 @@ from typing import Any, NamedTuple
 import numpy
 import tensorflow as tf
 
-from hora import _core, numpy_ops, runtime
+from hora import _core, runtime
+from hora.core import numpy_ops
+from hora.core.ops import Average, Join, ReduceOp, Sum
 from hora.errors import HoraError
-from hora.ops import Average, Join, ReduceOp, Sum
 from hora.process_sets import ProcessSet, rank_in_set
 from hora.tensorflow.errors import usage_error
 from hora.tensorflow.execution import Collective, Name, Submitted, forget_executions, query, run

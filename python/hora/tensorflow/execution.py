@@ -17,8 +17,8 @@ import numpy
 import tensorflow as tf
 
 from hora import _core
+from hora.core.ops import SequenceCounter
 from hora.errors import MismatchError, StallError
-from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, id_of
 from hora.tensorflow import completion, ordering
 from hora.tensorflow.errors import as_tensorflow_errors, check_not_compiled, usage_error

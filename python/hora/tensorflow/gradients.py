@@ -7,7 +7,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from hora.gradients import ErrorContext, GradientReducer
+from hora.frameworks.gradients import ErrorContext, GradientReducer
 from hora.tensorflow.collectives import Reduction
 from hora.tensorflow.execution import call_on_host, query
 from hora.tensorflow.operations import reduce_group

@@ -7,8 +7,8 @@ from typing import Any
 
 import tensorflow as tf
 
-from hora import objects
 from hora._internal.autograph import without_autograph
+from hora.frameworks import objects
 from hora.process_sets import ProcessSet, global_process_set
 from hora.tensorflow.errors import as_tensorflow_errors, session_error, usage_error
 

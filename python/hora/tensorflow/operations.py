@@ -16,7 +16,7 @@ import tensorflow as tf
 
 from hora._internal.autograph import without_autograph
 from hora.compression import Compression
-from hora.ops import Average, ReduceOp, Sum, choose_op
+from hora.core.ops import Average, ReduceOp, Sum, choose_op
 from hora.process_sets import ProcessSet, global_process_set
 from hora.tensorflow import collectives
 from hora.tensorflow.collectives import Reduction

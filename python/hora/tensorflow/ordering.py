@@ -19,7 +19,7 @@ from typing import Any
 import tensorflow as tf
 from tensorflow.python.framework.auto_control_deps import register_acd_resource_resolver
 
-from hora.ops import SequenceCounter
+from hora.core.ops import SequenceCounter
 from hora.process_sets import ProcessSet, id_of
 
 _SCOPE = re.compile(r"hora\.(\d+)\.collective")

@@ -8,7 +8,7 @@ from typing import Any
 import tensorflow as tf
 
 from hora._internal.autograph import without_autograph
-from hora.ops import Sum
+from hora.core.ops import Sum
 from hora.tensorflow.errors import usage_error
 from hora.tensorflow.operations import allreduce
 

@@ -8,8 +8,13 @@ import tensorflow as tf
 
 from hora._internal.autograph import without_autograph
 from hora.compression import Compression
-from hora.gradients import GradientOptions, check_groups, trainable_weights_of, variable_id
-from hora.ops import Average
+from hora.core.ops import Average
+from hora.frameworks.gradients import (
+    GradientOptions,
+    check_groups,
+    trainable_weights_of,
+    variable_id,
+)
 from hora.process_sets import ProcessSet, global_process_set
 from hora.tensorflow.errors import as_tensorflow_errors, usage_error
 from hora.tensorflow.gradients import TensorFlowReducer

@@ -13,7 +13,7 @@ import torch
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
-from hora.ops import ReduceOp
+from hora.core.ops import ReduceOp
 from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.gather_scatter import allgather

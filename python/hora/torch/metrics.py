@@ -9,8 +9,8 @@ from collections.abc import Mapping
 
 import torch
 
+from hora.core.ops import SequenceCounter
 from hora.errors import UsageError
-from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.operations.allreduces import Average, Sum, allreduce_, allreduce_async_
 from hora.torch.operations.handle import Handle

@@ -8,8 +8,9 @@ from typing import Any
 
 import torch
 
-from hora import objects, runtime
-from hora.objects import broadcast_bytes
+from hora import runtime
+from hora.frameworks import objects
+from hora.frameworks.objects import broadcast_bytes
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.broadcasts import broadcast_async_

@@ -1,4 +1,4 @@
-"""Serializes plain data (see ``hora.plain_data``) as JSON plus a list of PyTorch tensors."""
+"""Serializes plain data (see ``hora.core.plain_data``) as JSON plus a list of PyTorch tensors."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from hora import plain_data
+from hora.core import plain_data
 from hora.torch.operations.tensors import MOVABLE, check_tensor
 
 

@@ -14,8 +14,8 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
+from hora.core.ops import SequenceCounter
 from hora.errors import UsageError
-from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 from hora.torch.batch_statistics import sync_normalize
 

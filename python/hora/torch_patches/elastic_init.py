@@ -30,7 +30,7 @@ def patch_init_process_group(warns_about_gloo: bool) -> None:
                 )
             return original(backend, *args, **kwargs)
         importlib.import_module("hora.torch_patches.private_names").require("backend", "elastic")
-        groups = importlib.import_module("hora.torch.elastic.process_groups")
+        groups = importlib.import_module("hora.torch.elastic.distributed.process_groups")
         return groups.init_process_group(original, backend, *args, **kwargs)
 
     for name in ("", ".distributed_c10d", ".device_mesh"):

@@ -16,9 +16,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from hora import _core
+from hora.core.ops import ReduceOp
 from hora.errors import HoraError, NotInitializedError, PeerFailedError
 from hora.membership.secret_file import read_secret
-from hora.ops import ReduceOp
 from hora.runtime import (
     cross_rank,
     cross_size,

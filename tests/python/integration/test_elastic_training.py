@@ -95,8 +95,8 @@ os.write(1, f"differing: {{differing(disturbed, train())}}\\n".encode())
 # Two ranks train with Adam and are killed during a commit: before they copy their part of the state
 # ("SharedSnapshot"), or between that and the rest ("Snapshot").
 COMMITS = f"""{PREAMBLE}
-from hora.torch.elastic.shared_snapshot import SharedSnapshot
-from hora.torch.elastic.snapshot import Snapshot
+from hora.torch.elastic.storage.shared_snapshot import SharedSnapshot
+from hora.torch.elastic.storage.snapshot import Snapshot
 
 def kill_before_write(owner):
     write = owner.write
@@ -144,7 +144,7 @@ os.write(1, f"differing: {{differing(disturbed, train())}}\\n".encode())
 
 # The group goes from four ranks to three, two and four. Then each rank repeats the training alone.
 SHARDS = f"""{PREAMBLE}
-from hora.torch.elastic import shards as module
+from hora.torch.elastic.state import shards as module
 
 samples = torch.randn(96, 8, generator=torch.Generator().manual_seed(1))
 

@@ -33,7 +33,7 @@ last_of_all = lambda: None
 import simulated_gpu, torch
 from pathlib import Path
 from hora import _core
-from hora import exit_hooks
+from hora.core import exit_hooks
 import hora.torch as hvd
 
 gpu = simulated_gpu.Gpu(Path(sys.argv[1]))

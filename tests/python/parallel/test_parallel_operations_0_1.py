@@ -4,8 +4,8 @@ import importlib
 
 import pytest
 import torch
+from hora.core.ops import NameRing, NameRings, forget_names
 from hora.errors import UsageError
-from hora.ops import NameRing, NameRings, forget_names
 from hora.torch import autograd, handle, kinds, profiling, submission, tensors
 
 pytestmark = [pytest.mark.any_size, pytest.mark.any_backend]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from hora.errors import UsageError
-from hora.torch.elastic import shards as module
+from hora.torch.elastic.state import shards as module
 from rank_values import same_bits
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset

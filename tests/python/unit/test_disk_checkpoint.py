@@ -15,7 +15,7 @@ from hora.errors import UsageError
 torch = pytest.importorskip("torch")
 
 from hora.torch.elastic import directory_lock  # noqa: E402
-from hora.torch.elastic.disk_checkpoint import DiskCheckpoint  # noqa: E402
+from hora.torch.elastic.storage.disk_checkpoint import DiskCheckpoint  # noqa: E402
 
 DATA = {
     "model": {"w.0": torch.arange(6.0).view(2, 3).t(), "flag": torch.tensor(True)},

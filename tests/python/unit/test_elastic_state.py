@@ -9,8 +9,8 @@ from hora.errors import HoraError, UsageError
 
 torch = pytest.importorskip("torch")
 
-from hora.torch.elastic.replication import replica_rank  # noqa: E402
-from hora.torch.elastic.snapshot import Snapshot  # noqa: E402
+from hora.torch.elastic.storage.replication import replica_rank  # noqa: E402
+from hora.torch.elastic.storage.snapshot import Snapshot  # noqa: E402
 
 
 @pytest.fixture

@@ -80,6 +80,14 @@ def test_checkpoint_preserves_types(hvd, tmp_path):
     assert describe(state.values) == describe(STORABLE)
 
 
+def test_stored_value_loads_after_its_class_has_moved(hvd):
+    from hora.torch.elastic.state.value_encoding import ValueEncoding
+
+    encoding = ValueEncoding({}, "", set())
+    stored = encoding.encode(hvd.Sum, "op") | {"parts": ["hora.ops:ReduceOp", int(hvd.Sum)]}
+    assert encoding.decode(stored) is hvd.Sum
+
+
 class Unloadable:
     def __reduce__(self):
         return int, ("not a number",)

@@ -6,7 +6,12 @@ import pytest
 
 pytest.importorskip("torch")
 
-from hora.torch.elastic.resume_plan import Commit, plan_from_disk, plan_from_memory, select_commit
+from hora.torch.elastic.storage.resume_plan import (
+    Commit,
+    plan_from_disk,
+    plan_from_memory,
+    select_commit,
+)
 
 
 @pytest.mark.parametrize(

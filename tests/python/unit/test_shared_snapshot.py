@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
 from hora.torch.elastic import shared_snapshot  # noqa: E402
-from hora.torch.elastic.shared_snapshot import (  # noqa: E402
+from hora.torch.elastic.storage.shared_snapshot import (  # noqa: E402
     SharedSnapshot,
     StateKey,
     extract_tensors,

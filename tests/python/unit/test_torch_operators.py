@@ -164,7 +164,7 @@ hvd.init()
 hvd.DistributedOptimizer(torch.optim.SGD([torch.ones(1, requires_grad=True)])).step()
 hvd.join()
 assert not {"hora.compat.name_rings", "hora.torch.compat.operations_0_1"} & set(sys.modules)
-from hora.ops import NameRing, NameRings
+from hora.core.ops import NameRing, NameRings
 assert isinstance(NameRings("allreduce")[0], NameRing)
 """
     subprocess.run([sys.executable, "-c", script], check=True)

@@ -12,9 +12,9 @@ from hora.errors import ErrorReason, HoraError, PeerFailedError, StallError, Usa
 
 @pytest.fixture
 def exit_hooks(hvd):
-    import hora.exit_hooks
+    import hora.core.exit_hooks
 
-    return hora.exit_hooks
+    return hora.core.exit_hooks
 
 
 def test_init_twice_starts_once(core, hvd):
@@ -136,7 +136,7 @@ def test_forked_child_does_not_shut_down_the_group(core, exit_hooks):
 
 
 def test_worker_reports_an_unreadable_parent(hvd, monkeypatch):
-    import hora.worker_topology
+    import hora.core.worker_topology
     from hora.membership.processes import Ancestor
 
     def deny(folder):
@@ -144,10 +144,10 @@ def test_worker_reports_an_unreadable_parent(hvd, monkeypatch):
 
     rank = Ancestor(7, "python", ("python", "train.py"))
     with monkeypatch.context() as changed:
-        changed.setattr(hora.worker_topology, "ancestors", lambda: [rank])
+        changed.setattr(hora.core.worker_topology, "ancestors", lambda: [rank])
         changed.setattr(os, "listdir", deny)
         with pytest.raises(HoraError, match="cannot determine the rank of its parent process 7"):
-            hora.worker_topology._memory_of_parent()
+            hora.core.worker_topology._memory_of_parent()
 
 
 def test_operator_values_match_the_engine(hvd):

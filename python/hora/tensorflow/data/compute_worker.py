@@ -11,7 +11,8 @@ import secrets
 from collections.abc import Iterator
 from typing import Any
 
-from hora import arrays, objects, runtime
+from hora import arrays, runtime
+from hora.frameworks import objects
 from hora.tensorflow.data.compute_service import (
     TfDataServiceConfig,
     compute_worker_fn,

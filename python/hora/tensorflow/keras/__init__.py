@@ -5,8 +5,8 @@ It also supports Keras 2, which TensorFlow uses if ``TF_USE_LEGACY_KERAS=1`` is 
 
 from __future__ import annotations
 
-from hora import basics
-from hora.basics import *  # noqa: F403
+from hora.frameworks import basics
+from hora.frameworks.basics import *  # noqa: F403
 from hora.keras import (
     Adasum,
     Average,

@@ -6,7 +6,7 @@ import io
 
 import torch
 
-from hora.ops import ReduceOp
+from hora.core.ops import ReduceOp
 from hora.process_sets import ProcessSet, rank_in_set
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.optimizer.replica_check import allreduce_max

@@ -11,8 +11,8 @@ from typing import Any, NoReturn
 import torch
 
 from hora import _core
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError, WaitTimeoutError
-from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, rank_in_set
 from hora.torch.algorithms.delta_codec import check_delta_codec
 from hora.torch.algorithms.neighbor_exchange import NeighborExchange

@@ -10,8 +10,8 @@ from itertools import accumulate
 import torch
 
 from hora import _core
+from hora.core.ops import ReduceOp
 from hora.errors import ResourceError
-from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, rank_in_set
 from hora.torch.algorithms.shared_tensor import HostMemory, SharedTensor, offsets_of
 from hora.torch.operations.allreduces import allreduce_

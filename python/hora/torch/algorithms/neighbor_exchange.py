@@ -12,8 +12,8 @@ import torch
 from hora import _core
 from hora.codecs import Codec
 from hora.config.env_vars import get_seconds
+from hora.core.ops import SequenceCounter
 from hora.errors import MismatchError, StallError, WaitTimeoutError
-from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, id_of, rank_in_set
 from hora.torch.algorithms.delta_codec import DeltaCodec
 from hora.torch.algorithms.host_group import is_on_this_host

@@ -10,8 +10,8 @@ from typing import Any, Literal, NoReturn
 import torch
 
 from hora import _core
+from hora.core.ops import SequenceCounter
 from hora.errors import UsageError
-from hora.ops import SequenceCounter
 from hora.torch.algorithms.catch_up import adopt_leader
 from hora.torch.algorithms.parameter_client import (
     ParameterClient,

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 
 from hora.codecs import Codec
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.ops import ReduceOp
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.strategy import refuse_gradient_options
 

@@ -15,8 +15,8 @@ from torch.optim.optimizer import _global_optimizer_pre_hooks
 
 from hora import _core
 from hora._internal.stopwatch import stopwatch
+from hora.core.ops import ReduceOp, SequenceCounter
 from hora.errors import DivergenceWarning, MismatchError, UsageError
-from hora.ops import ReduceOp, SequenceCounter
 from hora.torch.algorithms.frozen_parameters import FrozenParameters
 from hora.torch.algorithms.host_group import HostGroup, is_on_this_host
 from hora.torch.algorithms.mapped_checkpoints import copy_from_mapped_checkpoints

@@ -15,8 +15,8 @@ import torch
 from hora._core import Handle as CoreHandle
 from hora._core import Options, can_read, run, submit
 from hora.compat.name_rings import NameRing, NameRings
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet
 from hora.torch.operations import autograd, handle, submission, tensors, validation
 from hora.torch.operations import profiling as profiler

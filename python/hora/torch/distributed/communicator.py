@@ -23,14 +23,14 @@ from typing import Any, ClassVar, NamedTuple
 
 from hora import _core
 from hora.config.env_vars import get_value
-from hora.diagnosis.summary import start_summary
-from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError, UsageError
-from hora.exit_hooks import (
+from hora.core.exit_hooks import (
     describe_exception,
     uncaught_exception,
     when_forked_child_returns,
     when_main_thread_ends,
 )
+from hora.diagnosis.summary import start_summary
+from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError, UsageError
 from hora.membership.rendezvous.rendezvous import Declined, Rendezvous
 from hora.membership.rendezvous.torch_keys import innermost_store
 from hora.membership.rendezvous.torch_store import NUM_NODES, RUN_ID, TorchStore

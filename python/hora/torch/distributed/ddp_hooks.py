@@ -12,8 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hora import _core
 from hora.codecs import Codec, CodecsByName
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.ops import ReduceOp
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.operations.auto_codec import fastest_codec
 from hora.torch.operations.codec_policy import CodecPolicy, LossScale

@@ -16,7 +16,7 @@ joins them at a later commit.
 from hora.data import ElasticSampler
 from hora.elastic import run
 from hora.torch.elastic.object_state import ObjectState, State
-from hora.torch.elastic.shards import Shards
+from hora.torch.elastic.state.shards import Shards
 from hora.torch.elastic.torch_state import TorchState
 
 __all__ = ["ElasticSampler", "ObjectState", "Shards", "State", "TorchState", "run"]

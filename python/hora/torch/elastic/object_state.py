@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from hora.elastic_state import BaseObjectState, BaseState
+from hora.frameworks.elastic_state import BaseObjectState, BaseState
 from hora.torch.objects import allgather_object, broadcast_object
 from hora.torch.operations.allreduces import Max, allreduce_
 

@@ -7,15 +7,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hora import runtime
-from hora.elastic_state import commits_lost_error
 from hora.errors import UsageError
+from hora.frameworks.elastic_state import commits_lost_error
 from hora.membership import detect
-from hora.torch.elastic.commit_memory import CommitMemory
-from hora.torch.elastic.contents import Positions
-from hora.torch.elastic.directory_lock import directory_locks, new_job_offset
-from hora.torch.elastic.disk_checkpoint import DiskCheckpoint
-from hora.torch.elastic.replication import complete, difference, exchange
-from hora.torch.elastic.resume_plan import (
+from hora.torch.elastic.state.contents import Positions
+from hora.torch.elastic.storage.commit_memory import CommitMemory
+from hora.torch.elastic.storage.directory_lock import directory_locks, new_job_offset
+from hora.torch.elastic.storage.disk_checkpoint import DiskCheckpoint
+from hora.torch.elastic.storage.replication import complete, difference, exchange
+from hora.torch.elastic.storage.resume_plan import (
     Commit,
     Plan,
     plan_from_disk,

@@ -9,29 +9,10 @@ from typing import Any, NamedTuple
 import torch
 
 from hora import runtime
+from hora.core.ops import SequenceCounter
 from hora.errors import UsageError
 from hora.membership import detect
-from hora.ops import SequenceCounter
-from hora.torch.elastic.broadcasts import (
-    broadcast_state,
-    complete_positions,
-    complete_state,
-    has_subsets,
-)
-from hora.torch.elastic.commit_memory import CommitMemory
-from hora.torch.elastic.contents import EXTRA, HAS_WORKERS, RANDOM, Contents, Positions
-from hora.torch.elastic.directory_lock import directory_locks
-from hora.torch.elastic.disk_checkpoint import DiskCheckpoint
-from hora.torch.elastic.frozen_parameters import FrozenParameters, Unchanged
-from hora.torch.elastic.loader_passes import (
-    find_started_loaders,
-    has_persistent_workers,
-    start_pass,
-)
 from hora.torch.elastic.object_state import ObjectState
-from hora.torch.elastic.outdated_iterators import check_iterator
-from hora.torch.elastic.replicated_tensors import ReplicatedTensors
-from hora.torch.elastic.replication import gather_states, replicate_state
 from hora.torch.elastic.resume import (
     COMMIT,
     RANKS,
@@ -41,7 +22,26 @@ from hora.torch.elastic.resume import (
     resume,
     warn_of_lost_states,
 )
-from hora.torch.elastic.resume_plan import Commit
+from hora.torch.elastic.state.broadcasts import (
+    broadcast_state,
+    complete_positions,
+    complete_state,
+    has_subsets,
+)
+from hora.torch.elastic.state.contents import EXTRA, HAS_WORKERS, RANDOM, Contents, Positions
+from hora.torch.elastic.state.loader_passes import (
+    find_started_loaders,
+    has_persistent_workers,
+    start_pass,
+)
+from hora.torch.elastic.state.outdated_iterators import check_iterator
+from hora.torch.elastic.state.replicated_tensors import ReplicatedTensors
+from hora.torch.elastic.storage.commit_memory import CommitMemory
+from hora.torch.elastic.storage.directory_lock import directory_locks
+from hora.torch.elastic.storage.disk_checkpoint import DiskCheckpoint
+from hora.torch.elastic.storage.frozen_parameters import FrozenParameters, Unchanged
+from hora.torch.elastic.storage.replication import gather_states, replicate_state
+from hora.torch.elastic.storage.resume_plan import Commit
 from hora.torch.operations.barriers import barrier
 from hora.torch.optimizer_state import has_rank_local_state
 from hora.torch_patches.loader_iterator import patch_loader_iterator

@@ -26,7 +26,7 @@ import torch
 from torch.compiler import is_dynamo_compiling
 
 from hora.codecs import Codec
-from hora.ops import Adasum, Average, Max, Min, Product, Sum
+from hora.core.ops import Adasum, Average, Max, Min, Product, Sum
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations import race_check

@@ -11,7 +11,7 @@ import torch
 
 from hora import _core
 from hora.codecs import Codec, Int4, Int8
-from hora.ops import ReduceOp
+from hora.core.ops import ReduceOp
 from hora.torch.operations.submission import start_in_place
 from hora.torch.operations.validation import ALLREDUCE, Options, with_codec
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.ops import ReduceOp
 from hora.torch.operations.validation import Options, op_label
 
 __all__ = ["Gradient", "differentiable", "linear_grad_or_error", "needs_grad"]

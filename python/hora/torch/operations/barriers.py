@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from hora import _core
-from hora.ops import Join
+from hora.core.ops import Join
 from hora.process_sets import ProcessSet, global_process_set
 
 __all__ = ["barrier", "join"]

@@ -21,8 +21,8 @@ import torch
 
 from hora import _core
 from hora.codecs import Codec
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations.custom_ops import unavailable_reason

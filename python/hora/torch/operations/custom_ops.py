@@ -16,8 +16,8 @@ import torch
 from torch.fx.node import has_side_effect
 
 from hora import _core
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.ops import ReduceOp
 
 _LIBRARY = Path(_core.__file__).with_name("_torch_ops.so")
 _LINEAR = (ReduceOp.AVERAGE, ReduceOp.SUM)

@@ -10,8 +10,8 @@ import torch
 from torch.compiler import is_dynamo_compiling
 
 from hora import _core
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations import race_check

@@ -12,7 +12,7 @@ import torch
 from torch.compiler import is_dynamo_compiling
 
 from hora.codecs import Codec
-from hora.ops import ReduceOp
+from hora.core.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations.autograd import (

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import torch
 
+from hora.core.ops import ReduceOp
 from hora.errors import MismatchError, UsageError
-from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.submission import GatherResult, start_gathering

@@ -8,8 +8,8 @@ import torch
 
 from hora._core import ALLGATHER, ALLREDUCE, ALLTOALL, BROADCAST, REDUCESCATTER, Options
 from hora.codecs import Codec
+from hora.core.ops import ReduceOp, choose_op
 from hora.errors import UsageError
-from hora.ops import ReduceOp, choose_op
 from hora.torch.operations.tensors import MOVABLE, REDUCIBLE, check_tensor
 
 __all__ = [

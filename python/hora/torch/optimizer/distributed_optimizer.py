@@ -23,9 +23,9 @@ from typing import Any
 import torch
 
 from hora._internal.stopwatch import stopwatch
+from hora.core.ops import JoinWatcher, ReduceOp, SequenceCounter
 from hora.errors import HoraError, UsageError
 from hora.membership import detect
-from hora.ops import JoinWatcher, ReduceOp, SequenceCounter
 from hora.process_sets import ProcessSet, global_process_set, id_of
 from hora.torch.compression import Compression
 from hora.torch.operations.auto_codec import codec_named, fastest_codec

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import torch
 
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet
 from hora.torch.compression import Compression
 from hora.torch.operations.validation import ALLREDUCE, Options

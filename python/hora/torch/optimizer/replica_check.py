@@ -9,10 +9,10 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from hora import _core
+from hora.core.ops import ReduceOp
 from hora.errors import DivergenceWarning
-from hora.ops import ReduceOp
+from hora.frameworks.replica_check import describe_difference
 from hora.process_sets import ProcessSet
-from hora.replica_check import describe_difference
 from hora.torch.operations.allreduces import allreduce_
 
 NamedTensors = Sequence[tuple[str, torch.Tensor]]

@@ -12,8 +12,8 @@ from hashlib import blake2b
 import torch
 from torch.nn.parameter import is_lazy
 
+from hora.core.ops import ReduceOp
 from hora.errors import HoraError, MismatchError, PeerFailedError
-from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.gather_scatter import allgather

@@ -10,8 +10,8 @@ from typing import Any, Literal
 import torch
 
 from hora.codecs import Codec, CodecsByName
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations.codec_policy import CodecPolicy

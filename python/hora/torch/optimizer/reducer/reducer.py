@@ -14,6 +14,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hora import _core
 from hora.codecs import Codec
+from hora.core.ops import ReduceOp
 from hora.errors import (
     HoraError,
     MismatchError,
@@ -22,7 +23,6 @@ from hora.errors import (
     ShutDownError,
     UsageError,
 )
-from hora.ops import ReduceOp
 from hora.torch.operations import race_check
 from hora.torch.operations.submission import Options
 from hora.torch.optimizer.reducer.encoding import GradientEncoding

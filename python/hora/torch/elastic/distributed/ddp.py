@@ -19,8 +19,8 @@ import torch.distributed as dist
 from torch.nn.parallel.distributed import DistributedDataParallel
 
 from hora.errors import UsageError
-from hora.torch.elastic import ddp_state
-from hora.torch.elastic.elastic_group import ElasticProcessGroup
+from hora.torch.elastic.distributed import ddp_state
+from hora.torch.elastic.distributed.elastic_group import ElasticProcessGroup
 from hora.torch_patches.elastic_ddp import patch_ddp_constructor
 
 

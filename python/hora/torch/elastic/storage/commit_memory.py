@@ -8,16 +8,16 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from hora import runtime
-from hora.torch.elastic.frozen_parameters import Unchanged, split_unchanged
-from hora.torch.elastic.resume_plan import Commit
-from hora.torch.elastic.shared_snapshot import (
+from hora.torch.elastic.storage.frozen_parameters import Unchanged, split_unchanged
+from hora.torch.elastic.storage.resume_plan import Commit
+from hora.torch.elastic.storage.shared_snapshot import (
     SharedSnapshot,
     StateKey,
     extract_tensors,
     has_tensors,
     restore_tensors,
 )
-from hora.torch.elastic.snapshot import Snapshot
+from hora.torch.elastic.storage.snapshot import Snapshot
 
 
 class CommitMemory(Snapshot):

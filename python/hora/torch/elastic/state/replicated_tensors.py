@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from hora import _core, runtime
-from hora.torch.elastic.ddp_state import synchronized_parameters
-from hora.torch.elastic.shards import Shards
+from hora.torch.elastic.distributed.ddp_state import synchronized_parameters
+from hora.torch.elastic.state.shards import Shards
 from hora.torch.optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer_state import has_rank_local_state

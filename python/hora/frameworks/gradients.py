@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from hora.compression import Compression
+from hora.core.ops import Average, ReduceOp
 from hora.errors import ErrorReason, MismatchError, UsageError
-from hora.ops import Average, ReduceOp
+from hora.frameworks.replica_check import ArrayReplicaCheck
 from hora.process_sets import ProcessSet, global_process_set
-from hora.replica_check import ArrayReplicaCheck
 
 # Compressor classes by name, including those defined in functions.
 _compressors: dict[str, Any] = {}

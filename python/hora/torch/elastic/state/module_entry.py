@@ -11,15 +11,15 @@ from torch.nn.utils import prune
 
 from hora.errors import HoraError, UsageError
 from hora.process_sets import ProcessSet
-from hora.torch.elastic import ddp_state, fsdp
-from hora.torch.elastic.entries import (
+from hora.torch.elastic.distributed import ddp_state, fsdp
+from hora.torch.elastic.state.entries import (
     Extra,
     RankLocalEntry,
     Share,
     capture_gradients,
     load_gradients,
 )
-from hora.torch.elastic.in_place import can_overwrite
+from hora.torch.elastic.state.in_place import can_overwrite
 from hora.torch.state import broadcast_parameters
 
 _EXTRA_STATE = "_extra_state"  # the end of the state_dict key for get_extra_state()

@@ -39,8 +39,8 @@ from hora.membership.store import LOOPBACK, choose_address, listen_on, split_end
 from hora.membership.topology import Bootstrap
 from hora.torch.distributed import factory
 from hora.torch.distributed.communicator import GroupSpec
-from hora.torch.elastic import ddp, fsdp
-from hora.torch.elastic.elastic_group import ElasticProcessGroup
+from hora.torch.elastic.distributed import ddp, fsdp
+from hora.torch.elastic.distributed.elastic_group import ElasticProcessGroup
 from hora.torch.objects import allgather_object, broadcast_object
 
 _RANK_LOST = (PeerFailedError, ShutDownError, StallError)

@@ -14,9 +14,9 @@ import torch
 from hora import runtime
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set
-from hora.torch.elastic.contents import Contents, naming_misfit
-from hora.torch.elastic.entries import Entry, Share
-from hora.torch.elastic.fsdp import has_shards
+from hora.torch.elastic.distributed.fsdp import has_shards
+from hora.torch.elastic.state.contents import Contents, naming_misfit
+from hora.torch.elastic.state.entries import Entry, Share
 from hora.torch.objects import allgather_object, broadcast_plain
 from hora.torch.optimizer import DistributedOptimizer
 from hora.torch.state import broadcast_parameters

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
-from hora.torch.elastic.outdated_iterators import record_iterator
-from hora.torch.elastic.random_state import preserving_random_state
+from hora.torch.elastic.state.outdated_iterators import record_iterator
+from hora.torch.elastic.state.random_state import preserving_random_state
 
 
 class _Pass(NamedTuple):

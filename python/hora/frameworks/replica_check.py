@@ -7,9 +7,10 @@ import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from hora import _core, numpy_ops
+from hora import _core
+from hora.core import numpy_ops
+from hora.core.ops import JoinWatcher, ReduceOp
 from hora.errors import DivergenceWarning
-from hora.ops import JoinWatcher, ReduceOp
 from hora.process_sets import ProcessSet, rank_in_set
 
 _MAX_LISTED_RANKS = 8

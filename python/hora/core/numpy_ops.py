@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from hora import _core
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.ops import ReduceOp
 
 
 class TensorView:

@@ -10,8 +10,9 @@ import pickle
 from collections.abc import Callable
 from typing import Any
 
-from hora import _core, numpy_ops, plain_data, runtime
+from hora import _core, runtime
 from hora.config.env_vars import get_value
+from hora.core import numpy_ops, plain_data
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 

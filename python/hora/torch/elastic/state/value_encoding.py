@@ -21,8 +21,9 @@ import numpy
 import torch
 from numpy.lib.format import descr_to_dtype, dtype_to_descr
 
+from hora.compat.module_aliases import MOVED
 from hora.errors import UsageError
-from hora.torch.elastic import fsdp
+from hora.torch.elastic.distributed import fsdp
 from hora.torch.operations.tensors import MOVABLE, check_tensor
 
 _TAG = "\0type"  # no user key starts like this
@@ -229,7 +230,7 @@ def _split_tensor(tensor: torch.Tensor) -> tuple[str, Any] | None:
 def _lookup(name: str) -> Any:
     """Returns the object "module:qualified.name" of an imported module, or None."""
     module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
+    found: Any = sys.modules.get(MOVED.get(module, module))
     for part in path.split("."):
         found = getattr(found, "__dict__", {}).get(part)
     return found

@@ -10,7 +10,7 @@ import os
 import struct
 from typing import Any
 
-from hora.torch.elastic.mapped_memory import MappedMemory, aligned, copy_nontemporal
+from hora.torch.elastic.storage.mapped_memory import MappedMemory, aligned, copy_nontemporal
 from hora.torch.serialization import TensorSpec, decode, encode, fill
 
 # The file starts with two records and a byte that selects the current one. That byte is written

@@ -23,11 +23,11 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from hora import _core
+from hora.core.worker_topology import current_topology
 from hora.errors import ErrorReason, HoraError
 from hora.membership.detect import session
 from hora.membership.launcher_protocol import Failure, SecondaryFailure
 from hora.membership.root_cause import classify_error
-from hora.worker_topology import current_topology
 
 _MESSAGE_LIMIT = 300  # characters of an exception's message that are sent to the peers
 _NO_RANK = -1

@@ -17,9 +17,9 @@ from torch.amp.grad_scaler import OptState
 from hora.data import DistributedDataLoader, DistributedSampler
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet
-from hora.torch.elastic.fsdp import has_shards, uses_dtensors
-from hora.torch.elastic.in_place import can_overwrite
-from hora.torch.elastic.shards import Shards
+from hora.torch.elastic.distributed.fsdp import has_shards, uses_dtensors
+from hora.torch.elastic.state.in_place import can_overwrite
+from hora.torch.elastic.state.shards import Shards
 from hora.torch.operations.broadcasts import broadcast_
 
 Extra = dict[str, Any]

@@ -10,7 +10,7 @@ import torch
 from hora import runtime
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet
-from hora.torch.elastic.entries import (
+from hora.torch.elastic.state.entries import (
     Entry,
     Extra,
     ParameterEntry,

@@ -20,8 +20,8 @@ from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
 from hora import runtime
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 
 _Function = Callable[[list[Any]], Sequence[Any]]

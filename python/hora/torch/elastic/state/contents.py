@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from hora.config.env_vars import get_value
 from hora.errors import UsageError
-from hora.torch.elastic.entries import (
+from hora.torch.elastic.state.entries import (
     Entry,
     GeneratorEntry,
     ParameterEntry,
@@ -26,19 +26,19 @@ from hora.torch.elastic.entries import (
     ScalerEntry,
     ShardsEntry,
 )
-from hora.torch.elastic.in_place import differ_only_in_arrays, overwrite
-from hora.torch.elastic.loader_passes import has_active_workers
-from hora.torch.elastic.module_entry import ModuleEntry
-from hora.torch.elastic.optimizer_entry import (
+from hora.torch.elastic.state.in_place import differ_only_in_arrays, overwrite
+from hora.torch.elastic.state.loader_passes import has_active_workers
+from hora.torch.elastic.state.module_entry import ModuleEntry
+from hora.torch.elastic.state.optimizer_entry import (
     DistributedOptimizerEntry,
     OptimizerEntry,
     SchedulerEntry,
 )
-from hora.torch.elastic.outdated_iterators import record_load
-from hora.torch.elastic.positions import PositionEntry, StatefulLoaderEntry
-from hora.torch.elastic.random_state import get_random_state, make_seed_undo, set_random_state
-from hora.torch.elastic.replication import digest_of
-from hora.torch.elastic.value_encoding import ValueEncoding
+from hora.torch.elastic.state.outdated_iterators import record_load
+from hora.torch.elastic.state.positions import PositionEntry, StatefulLoaderEntry
+from hora.torch.elastic.state.random_state import get_random_state, make_seed_undo, set_random_state
+from hora.torch.elastic.state.value_encoding import ValueEncoding
+from hora.torch.elastic.storage.replication import digest_of
 
 EXTRA = "_extra"  # the extra values of each entry, by name
 RANDOM = "_random"  # the states of the global random number generators

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import torch
 
 from hora import _core
-from hora.torch.elastic.mapped_memory import MappedMemory, aligned, copy_nontemporal
+from hora.torch.elastic.storage.mapped_memory import MappedMemory, aligned, copy_nontemporal
 
 _PLACEHOLDER = "\0hora: with the host's copies"  # no user string starts like this
 # The file starts with one entry per rank: its StateKey and the layout checksum.

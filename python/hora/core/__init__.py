@@ -1,0 +1,1 @@
+"""The framework-independent code below ``hora.runtime`` and ``hora.process_sets``."""

@@ -1,0 +1,1 @@
+"""The code above ``hora.runtime`` that the APIs of the frameworks share."""

@@ -1,0 +1,1 @@
+"""Recovery of ``torch.distributed`` process groups, DDP and FSDP2."""

@@ -1,0 +1,1 @@
+"""The places that keep commits: memory, other hosts and disk."""
