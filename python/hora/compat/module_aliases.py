@@ -168,7 +168,7 @@ _OLD_PATHS = {
 # Modules that moved into a subpackage and kept their names.
 _SUBPACKAGES = {
     "hora.core": "exit_hooks numpy_ops ops plain_data worker_topology",
-    "hora.frameworks": "basics elastic_state gradients jax_collectives objects replica_check",
+    "hora.frameworks": "basics elastic_state gradients objects replica_check",
     "hora.torch.elastic.distributed": "ddp ddp_state elastic_group fsdp process_groups",
     "hora.torch.elastic.state": (
         "broadcasts contents entries in_place loader_passes module_entry optimizer_entry "

@@ -63,7 +63,7 @@ def _jax_while_tracing(values: Sequence[Any]) -> Any:
     """Returns the module ``hora.frameworks.jax_collectives`` if JAX is tracing, else None."""
     if keras.backend.backend() != "jax":
         return None
-    from hora import jax_collectives  # Other backends need no JAX.
+    from hora.frameworks import jax_collectives  # Other backends need no JAX.
 
     return jax_collectives if jax_collectives.is_traced(values) else None
 

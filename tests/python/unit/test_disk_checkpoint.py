@@ -14,7 +14,7 @@ from hora.errors import UsageError
 
 torch = pytest.importorskip("torch")
 
-from hora.torch.elastic import directory_lock  # noqa: E402
+from hora.torch.elastic.storage import directory_lock  # noqa: E402
 from hora.torch.elastic.storage.disk_checkpoint import DiskCheckpoint  # noqa: E402
 
 DATA = {

@@ -8,7 +8,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from hora.torch.elastic import shared_snapshot, snapshot  # noqa: E402
+from hora.torch.elastic.storage import shared_snapshot, snapshot  # noqa: E402
 
 FROZEN_NUMEL = 4 * 3 * 11 * 11
 
