@@ -114,7 +114,7 @@ ReportingJob ReportingJobOf(const JobGroup& group, int rank, const Config& confi
                             const RendezvousArgs& args) {
   ReportingJob job{.rank = rank,
                    .layout = group.layout,
-                   .names = RankMap(config.group.global_ranks),
+                   .global_ranks = RankMap(config.group.global_ranks),
                    .host_names = group.host_names,
                    .board = group.host.board,
                    .transport = group.transport};
@@ -132,7 +132,7 @@ ReportingJob ReportingJobOf(const JobGroup& group, int rank, const Config& confi
 
 // A job also runs without the service.
 void StartReportService(const Engine& engine, ReportingJob job) {
-  const int rank = job.names.Of(job.rank);
+  const int rank = job.global_ranks.Of(job.rank);
   auto service = ReportService::Start(
       std::move(job), {.report = [] { return ReportOfThisRank(); }, .stack = MainThreadStack});
   if (service) return engine.job().AdoptReportService(std::move(*service));
@@ -213,7 +213,7 @@ void ShutDown(std::shared_ptr<Engine> engine) {
 void Abort(std::shared_ptr<Engine> engine, const std::string& message, bool is_exit) {
   const GilRelease release;
   const Status cause(StatusCode::kPeerFailed, message);
-  const RankSet self = RankSet::Of(engine->global().names().Of(engine->topology().rank));
+  const RankSet self = RankSet::Of(engine->global().global_ranks().Of(engine->topology().rank));
   engine->Abort(is_exit ? cause.WithReason(ErrorReason::kPeerExited, self) : cause);
 }
 

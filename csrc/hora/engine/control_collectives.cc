@@ -18,11 +18,11 @@ Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<H
   const TimePoint deadline = SteadyClock::Instance().Now() + 2 * timeout;
   while (!handle->done()) {
     if (set.Wait(*handle, deadline) != WakeReason::kDeadline) continue;
-    set.Abort(set.names().Of(set.rank()),
+    set.Abort(set.global_ranks().Of(set.rank()),
               Error(StatusCode::kStalled,
                     "rank {} timed out waiting for the other ranks in '{}'. Make the same calls in "
                     "the same order on every rank",
-                    set.names().Of(set.rank()), handle->name()));
+                    set.global_ranks().Of(set.rank()), handle->name()));
   }
   return handle->status();
 }
@@ -61,7 +61,7 @@ Status AllgatherStatus(ProcessSet& set, const std::string& name, const Status& l
   for (std::size_t rank = 0; rank < all->size(); ++rank) {
     const auto code = static_cast<StatusCode>((*all)[rank].front());
     if (code == StatusCode::kOk) continue;
-    return Error(code, "rank {}: {}", set.names().Of(static_cast<int>(rank)),
+    return Error(code, "rank {}: {}", set.global_ranks().Of(static_cast<int>(rank)),
                  (*all)[rank].substr(1));
   }
   return Status::Ok();

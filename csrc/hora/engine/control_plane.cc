@@ -20,7 +20,7 @@ Status ControlPlane::Receive(Negotiator& negotiator, TimePoint now) {
       Result<ControlMessage> message = Decode(frame_);
       if (!message) {
         return Error(StatusCode::kInternal, "rank {} sent an invalid control message: {}",
-                     names_.Of(edge.neighbor), message.error().message());
+                     global_ranks_.Of(edge.neighbor), message.error().message());
       }
       negotiator.Receive(edge.neighbor, std::move(*message), now);
     }
@@ -49,7 +49,7 @@ bool ControlPlane::FlushToChildren() {
 RankSet ControlPlane::BlockedChildren() {
   RankSet blocked;
   for (Edge& edge : edges_) {
-    if (edge.to_child && !edge.link->Flush()) blocked.Add(names_.Of(edge.neighbor));
+    if (edge.to_child && !edge.link->Flush()) blocked.Add(global_ranks_.Of(edge.neighbor));
   }
   return blocked;
 }

@@ -25,9 +25,9 @@ class ControlPlane {
     bool to_child = true;
   };
 
-  // `names` translates neighbors to global ranks for error messages.
-  explicit ControlPlane(std::vector<Edge> edges, RankMap names = {})
-      : edges_(std::move(edges)), names_(std::move(names)) {}
+  // `global_ranks` translates neighbors to global ranks for error messages.
+  explicit ControlPlane(std::vector<Edge> edges, RankMap global_ranks = {})
+      : edges_(std::move(edges)), global_ranks_(std::move(global_ranks)) {}
 
   // Returns true if Receive or Flush has work to do. Thread-safe.
   bool NeedsAttention() const;
@@ -42,7 +42,7 @@ class ControlPlane {
 
  private:
   std::vector<Edge> edges_;
-  RankMap names_;
+  RankMap global_ranks_;
   std::vector<std::byte> frame_;  // reused, so that the steady state does not allocate
 };
 

@@ -179,28 +179,28 @@ Result<Engine::SetPlan> Engine::Plan(std::uint64_t key, const std::vector<int>& 
 }
 
 Result<std::shared_ptr<ProcessSetNetwork>> Engine::Connect(int id, const SetPlan& plan,
-                                                           const RankMap& names,
+                                                           const RankMap& global_ranks,
                                                            Duration timeout) const {
   if (job_->network == nullptr) return nullptr;
   return job_->network->Connect({.key = plan.key,
                                  .id = id,
                                  .rank = plan.rank,
                                  .peer_ranks = RankMap(plan.job_ranks),
-                                 .names = names,
+                                 .global_ranks = global_ranks,
                                  .layout = plan.layout,
                                  .board = plan.members.board,
                                  .timeout = timeout});
 }
 
 // Every set except that of the rendezvous starts on first use.
-std::shared_ptr<ProcessSet> Engine::MakeSet(int id, const SetPlan& plan, RankMap names,
+std::shared_ptr<ProcessSet> Engine::MakeSet(int id, const SetPlan& plan, RankMap global_ranks,
                                             std::shared_ptr<ProcessSetNetwork> network) {
   const std::shared_ptr<Board>& board = plan.members.board;
   board->PlaceWindows(plan.layout.local_of(plan.rank), NumaNodesOf(AllowedCores()));
   return ProcessSet::Make(ProcessSetOptions{
       .id = id,
       .rank = plan.rank,
-      .names = std::move(names),
+      .global_ranks = std::move(global_ranks),
       .job_ranks = RankMap(plan.job_ranks),
       .layout = plan.layout,
       .board = board,
@@ -298,11 +298,11 @@ Result<int> Engine::AddProcessSet(const SetPlan& plan) {
   const int id = next_id_.fetch_add(1);
   Entry entry{.ranks = plan.job_ranks};
   if (plan.rank >= 0) {
-    const RankMap names(plan.job_ranks);
+    const RankMap global_ranks(plan.job_ranks);
     Result<std::shared_ptr<ProcessSetNetwork>> network{nullptr};
     try {
-      network = Connect(id, plan, names, config_.stall_abort);
-      if (network) entry.set = MakeSet(id, plan, names, *network);
+      network = Connect(id, plan, global_ranks, config_.stall_abort);
+      if (network) entry.set = MakeSet(id, plan, global_ranks, *network);
     } catch (const std::exception& failure) {  // out of memory
       network = Fail(Status(StatusCode::kResource, failure.what()));
     }
@@ -364,7 +364,7 @@ void Engine::FailSets(int origin, const Status& cause) {
   const bool is_contained = contains_failures_.load() && IsLossOfOtherRanks(cause, self);
   for (const auto& set : Sets()) {
     RankSet others = cause.ranks();
-    others.Remove(set->names().Of(RankSet::AllOf(set->size())));
+    others.Remove(set->global_ranks().Of(RankSet::AllOf(set->size())));
     if (is_contained && others == cause.ranks()) continue;
     set->Abort(origin, cause);
     if (!is_contained) set->FailTransfers(set->status());

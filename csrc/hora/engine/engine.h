@@ -140,8 +140,9 @@ class Engine {
   Result<SetPlan> Plan(std::uint64_t key, const std::vector<int>& job_ranks) const;
   // Returns null in a single-host job.
   Result<std::shared_ptr<ProcessSetNetwork>> Connect(int id, const SetPlan& plan,
-                                                     const RankMap& names, Duration timeout) const;
-  std::shared_ptr<ProcessSet> MakeSet(int id, const SetPlan& plan, RankMap names,
+                                                     const RankMap& global_ranks,
+                                                     Duration timeout) const;
+  std::shared_ptr<ProcessSet> MakeSet(int id, const SetPlan& plan, RankMap global_ranks,
                                       std::shared_ptr<ProcessSetNetwork> network);
   std::shared_ptr<SymmetricAllocator> MakeAllocator(std::shared_ptr<ProcessSet> set) const;
   Status CheckRanks(const std::vector<int>& ranks) const;

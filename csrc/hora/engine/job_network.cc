@@ -67,7 +67,7 @@ Status JobNetwork::ConnectAll() {
   if (status.ok()) status = GreetNeighbors(peer_failed);
   if (status.ok()) {
     auto connected = Connect({.rank = rank_,
-                              .names = RankMap(config_.group.global_ranks),
+                              .global_ranks = RankMap(config_.group.global_ranks),
                               .layout = group_.layout,
                               .board = group_.host.board,
                               .timeout = config_.stall_abort});

@@ -164,7 +164,7 @@ void ProcessSet::SetLabels(GroupLabels labels) {
 
 Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   Start();
-  Status status = CheckSubmission(entry, options_.rank, size(), options_.names);
+  Status status = CheckSubmission(entry, options_.rank, size(), options_.global_ranks);
   const Request& request = entry.request;
   if (status.ok() && IsOnDevice(request.params)) {
     status = SelectDevice(request, *options_.resources.device);
@@ -378,7 +378,7 @@ void ProcessSet::Progress(const Waiter* waiter) {
   CloseFastAgreement();
   if (!actions_.stalled.empty()) WarnAboutStalls();
   RejectAll();
-  if (peer_shut_down) shut_down_peer_.store(names().Of(negotiator_.closed_by()));
+  if (peer_shut_down) shut_down_peer_.store(global_ranks().Of(negotiator_.closed_by()));
   if (negotiator_.closed() && negotiator_.closed_by() != rank()) {
     p2p_.Leave(negotiator_.closed_by());
     next_tick_.store(NextDeadline().time_since_epoch().count());
@@ -433,8 +433,8 @@ Status ProcessSet::Admit(TimePoint now) {
 
 void ProcessSet::WarnAboutStalls() {
   for (const StallSummary& stall : actions_.stalled) queue_.SetMissing(stall.name, stall.missing);
-  for (StallWarning& warning : StallWarningsOf(id(), global_rank(), names(), config(), labels(),
-                                               actions_.stalled, calls_)) {
+  for (StallWarning& warning : StallWarningsOf(id(), global_rank(), global_ranks(), config(),
+                                               labels(), actions_.stalled, calls_)) {
     LogStall(std::move(warning));
   }
 }

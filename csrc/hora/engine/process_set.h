@@ -61,7 +61,7 @@ class ProcessSet {
   int id() const { return options_.id; }
   int rank() const { return options_.rank; }
   int size() const { return size_; }
-  const RankMap& names() const { return options_.names; }
+  const RankMap& global_ranks() const { return options_.global_ranks; }
   const Config& config() const { return options_.config; }
   const TensorQueue& queue() const { return queue_; }
   ErrorFeedbackStore& error_feedback() const { return *error_feedback_; }
@@ -215,7 +215,7 @@ class ProcessSet {
   void FinishWork(TimePoint deadline);
   Status ReportStuckThread(const Status& cause);
   void SendShutdown();
-  int global_rank() const { return options_.names.Of(options_.rank); }
+  int global_rank() const { return options_.global_ranks.Of(options_.rank); }
 
   Doorbell& bell() const { return board_->flags(local_).doorbell; }
 

@@ -19,9 +19,9 @@ TreePosition TreeOf(const ProcessSetOptions& options) {
 }
 
 // Returns the rank map of the ranks that share this host's board.
-RankMap NamesOnBoard(const ProcessSetOptions& options) {
-  if (options.layout.hosts() == 1) return options.names;
-  return options.names.Subset(options.layout.ranks_of(options.layout.host_of(options.rank)));
+RankMap GlobalRanksOnBoard(const ProcessSetOptions& options) {
+  if (options.layout.hosts() == 1) return options.global_ranks;
+  return options.global_ranks.Subset(options.layout.ranks_of(options.layout.host_of(options.rank)));
 }
 
 // Returns a function that yields the set's abort reason, or OK.
@@ -38,8 +38,8 @@ std::unique_ptr<Link> LinkTo(int neighbor, bool to_child, const ProcessSetOption
   const int self = layout.local_of(options.rank);
   if (layout.host_of(neighbor) != host) return options.network->MakeLink(neighbor);
   const int other = neighbor - layout.first_of(host);
-  return to_child ? ShmLink::ToChild(board, self, other, NamesOnBoard(options))
-                  : ShmLink::ToParent(board, self, other, NamesOnBoard(options));
+  return to_child ? ShmLink::ToChild(board, self, other, GlobalRanksOnBoard(options))
+                  : ShmLink::ToParent(board, self, other, GlobalRanksOnBoard(options));
 }
 
 }  // namespace
@@ -53,7 +53,7 @@ ControlPlane Connect(const ProcessSetOptions& options) {
   };
   if (!position.is_root()) add(position.parent, false);
   for (const int child : position.children) add(child, true);
-  return ControlPlane(std::move(edges), options.names);
+  return ControlPlane(std::move(edges), options.global_ranks);
 }
 
 NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options) {
@@ -61,7 +61,7 @@ NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options) {
                            .cache_capacity = options.tunables.cache_capacity,
                            .stall_warning = options.config.stall_warning,
                            .stall_abort = options.config.stall_abort,
-                           .names = options.names};
+                           .global_ranks = options.global_ranks};
   if (options.config.group.is_torch_group) result.stall_advice = kGroupTimeoutAdvice;
   return result;
 }
@@ -71,7 +71,7 @@ ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
   return {.process_set = options.id,
           .rank = options.rank,
           .size = options.layout.size(),
-          .names = options.names,
+          .global_ranks = options.global_ranks,
           .tuning = options.tunables.tuning,
           .join_divides_by_size = options.tunables.join_divides_by_size != 0,
           .bulk = lane == Lane::kBulk,
@@ -88,7 +88,7 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
                                     .rank = options.layout.local_of(options.rank),
                                     .wait = wait,
                                     .timeout = options.config.stall_abort,
-                                    .names = NamesOnBoard(options),
+                                    .global_ranks = GlobalRanksOnBoard(options),
                                     .preemption = preemption,
                                     .threads = options.resources.threads,
                                     .min_own_cores = options.resources.min_own_cores});
@@ -111,7 +111,7 @@ std::unique_ptr<DirectCalls> MakeDirectCalls(const ProcessSetOptions& options, T
   return std::make_unique<DirectCalls>(
       *network,
       EndpointWaiterOptions{.rank = options.rank,
-                            .names = options.names,
+                            .global_ranks = options.global_ranks,
                             .timeout = options.config.stall_abort,
                             .abort_reason = AbortReasonOf(options)},
       queue, *options.observer, account);
@@ -124,7 +124,7 @@ std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lan
   return std::make_unique<DeviceLane>(
       host, options.resources.device,
       DeviceLaneOptions{.rank = options.rank,
-                        .names = options.names,
+                        .global_ranks = options.global_ranks,
                         .layout = options.layout,
                         .name = fmt::format("process set {}", options.id),
                         .key = fmt::format("{}.{}", name, static_cast<int>(lane)),

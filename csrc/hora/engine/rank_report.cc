@@ -83,10 +83,10 @@ std::string JsonList(const std::vector<std::string>& items) {
 }
 
 // Returns the global ranks as half-open ranges, in the order of `ranks`.
-std::string JsonRanges(const RankSet& ranks, const RankMap& names) {
+std::string JsonRanges(const RankSet& ranks, const RankMap& global_ranks) {
   std::vector<std::pair<int, int>> ranges;
   for (const int rank : ranks.ranks()) {
-    const int global = names.Of(rank);
+    const int global = global_ranks.Of(rank);
     if (ranges.empty() || ranges.back().second != global) ranges.emplace_back(global, global);
     ++ranges.back().second;
   }
@@ -134,7 +134,7 @@ class ReportWriter {
   void AddOperation(const Operation& operation, const OperationTimes& times, ByAge& pending);
   std::size_t AddCollectives(ProcessSet& set, ByAge& pending);
   std::size_t AddMessages(const ProcessSet& set, const Handle* only, ByAge& pending);
-  std::string WaitsOf(const WaitTable& table, const RankMap& names, Duration& total) const;
+  std::string WaitsOf(const WaitTable& table, const RankMap& global_ranks, Duration& total) const;
 
   const TimePoint now_;
   const bool is_complete_;
@@ -169,7 +169,7 @@ std::size_t ReportWriter::AddCollectives(ProcessSet& set, ByAge& pending) {
     AddOperation({.name = each.call == 0 ? each.name : set.calls().Describe(each.name, each.call),
                   .kind = ToString(each.kind),
                   .since = each.since,
-                  .waiting_for = JsonRanges(each.missing, set.names()),
+                  .waiting_for = JsonRanges(each.missing, set.global_ranks()),
                   .call = each.call},
                  times, pending);
   }
@@ -184,12 +184,12 @@ std::size_t ReportWriter::AddMessages(const ProcessSet& set, const Handle* only,
     const bool is_any = peer == Mailbox::kAnyRank;
     RankSet peers = is_any ? RankSet::AllOf(set.size()) : RankSet::Of(peer);
     peers.Remove(set.rank());
-    const std::string global = is_any ? "null" : std::to_string(set.names().Of(peer));
+    const std::string global = is_any ? "null" : std::to_string(set.global_ranks().Of(peer));
     AddOperation({.name = fmt::format("{} {}, tag {}", is_send ? "send to" : "recv from",
                                       is_any ? "any rank" : "rank " + global, tag),
                   .kind = is_send ? "send" : "recv",
                   .since = times.created,
-                  .waiting_for = JsonRanges(peers, set.names()),
+                  .waiting_for = JsonRanges(peers, set.global_ranks()),
                   .peer = global,
                   .tag = std::to_string(tag)},
                  times, pending);
@@ -207,14 +207,14 @@ std::pair<std::string, std::size_t> ReportWriter::PendingOf(ProcessSet& set,
   return {JsonList(pending), count};
 }
 
-std::string ReportWriter::WaitsOf(const WaitTable& table, const RankMap& names,
+std::string ReportWriter::WaitsOf(const WaitTable& table, const RankMap& global_ranks,
                                   Duration& total) const {
   std::vector<std::string> items;
   for (const WaitTable::Row& row : table.Rows()) {
     total += row.total;
     if (items.size() == kMaxReportedRanks && !is_complete_) continue;
     items.push_back(fmt::format(R"({{"rank":{},"count":{},"seconds":{:.6f},"longest_s":{:.6f}}})",
-                                names.Of(row.rank), row.count, InSeconds(row.total),
+                                global_ranks.Of(row.rank), row.count, InSeconds(row.total),
                                 InSeconds(row.longest)));
   }
   return JsonList(items);
@@ -225,22 +225,22 @@ void ReportWriter::AddGroup(ProcessSet& set, bool is_group) {
   if (!is_group) labels.name = fmt::format("process set {}", set.id());
   std::uint64_t members = 0;
   for (int rank = 0; rank < set.size(); ++rank) {
-    members = HashCombine(members, static_cast<std::uint64_t>(set.names().Of(rank)));
+    members = HashCombine(members, static_cast<std::uint64_t>(set.global_ranks().Of(rank)));
   }
   // A call that is issued meanwhile is then pending, and does not seem to have completed.
   const std::uint64_t issued = set.calls().last();
   const auto [pending, pending_count] = PendingOf(set);
   const GroupAccount& account = set.account();
   Duration waiting{};
-  const std::string collectives = WaitsOf(account.collectives(), set.names(), waiting);
-  const std::string messages = WaitsOf(account.messages(), set.names(), waiting);
+  const std::string collectives = WaitsOf(account.collectives(), set.global_ranks(), waiting);
+  const std::string messages = WaitsOf(account.messages(), set.global_ranks(), waiting);
   groups_.push_back(fmt::format(
       R"({{"key":{},"name":{},"desc":{},"process_set":{},"ranks":{},"calls_issued":{},)"
       R"("has_failed":{},"pending_count":{},"pending":{},"timed_out":{},"calls":{},)"
       R"("waiting_s":{:.6f},"transferring_s":{:.6f},"waited_for":{},"waited_for_messages":{}}})",
       JsonString(fmt::format("{}/{:x}", labels.name, members)), JsonString(labels.name),
       JsonString(labels.desc), is_group ? "null" : std::to_string(set.id()),
-      JsonRanges(RankSet::AllOf(set.size()), set.names()), issued, !set.status().ok(),
+      JsonRanges(RankSet::AllOf(set.size()), set.global_ranks()), issued, !set.status().ok(),
       pending_count, pending, TimedOutOperations(set, now_), account.calls(), InSeconds(waiting),
       InSeconds(account.transferring()), collectives, messages));
 }
@@ -253,7 +253,7 @@ void ReportWriter::AddLinks(const Engine& engine) {
     if (job.layout.host_of(link.peer) == own_host) continue;
     links_.push_back(
         fmt::format(R"({{"rank":{},"host":{},"messages":{},"bytes":{},"seconds":{:.6f}}})",
-                    engine.global().names().Of(link.peer), JsonString(job.HostOf(link.peer)),
+                    engine.global().global_ranks().Of(link.peer), JsonString(job.HostOf(link.peer)),
                     link.messages, link.bytes, InSeconds(link.busy)));
   }
 }
@@ -300,7 +300,7 @@ std::string ReportOfThisRank(bool is_complete) {
     writer.AddLinks(*engine);
     if (engine->topology().size <= size) continue;
     size = engine->topology().size;
-    rank = engine->global().names().Of(engine->topology().rank);
+    rank = engine->global().global_ranks().Of(engine->topology().rank);
   }
   const Duration elapsed = end.now - start.now;
   const Duration blocked = std::min(end.blocked - start.blocked, elapsed);

@@ -58,7 +58,7 @@ void SetWatcher::Update(ProcessSet& set, const Members& members) const try {
         host_->presence(members.host_ranks[static_cast<std::size_t>(local)]);
     const RankState state = in_job.state.load();
     if (state < RankState::kLeft || board.presence(local).state == RankState::kLeft) continue;
-    const int rank = set.names().Of(members.first + local);
+    const int rank = set.global_ranks().Of(members.first + local);
     const Status cause = state == RankState::kDied
                              ? Liveness::DeathOf(rank, in_job.pid.load())
                              : Error(StatusCode::kShutDown,
@@ -71,7 +71,7 @@ void SetWatcher::Update(ProcessSet& set, const Members& members) const try {
   }
   if (board.started().load() || board.aborted()) set.Start();
 } catch (const std::exception& failure) {  // out of memory or threads
-  const int rank = set.names().Of(set.rank());
+  const int rank = set.global_ranks().Of(set.rank());
   members.board->Abort(rank, Error(StatusCode::kResource, "rank {} cannot start its thread: {}",
                                    rank, failure.what()));
 }

@@ -43,7 +43,7 @@ std::string InGroupText(const GroupLabels& labels) {
   return fmt::format("{} ({})", name, Shortened(labels.desc, kMaxLabelBytes));
 }
 
-std::vector<StallWarning> StallWarningsOf(int process_set, int rank, const RankMap& names,
+std::vector<StallWarning> StallWarningsOf(int process_set, int rank, const RankMap& global_ranks,
                                           const Config& config, const GroupLabels& labels,
                                           std::span<const StallSummary> stalls,
                                           const CallSequence& calls) {
@@ -51,9 +51,9 @@ std::vector<StallWarning> StallWarningsOf(int process_set, int rank, const RankM
       process_set == 0 ? InGroupText(labels) : fmt::format(" in process set {}", process_set);
   std::vector<StallWarning> warnings;
   for (const StallSummary& stall : stalls) {
-    const RankSet submitted = names.Of(stall.submitted);
+    const RankSet submitted = global_ranks.Of(stall.submitted);
     if (submitted.empty() || submitted.ranks().front() != rank) continue;
-    const std::string missing = RanksText(names.Of(stall.missing));
+    const std::string missing = RanksText(global_ranks.Of(stall.missing));
     if (std::ranges::count(warnings, missing, &StallWarning::cause) != 0) continue;
     warnings.push_back(
         {.rank = rank,

@@ -36,7 +36,7 @@ std::string InGroupText(const GroupLabels& labels);
 // Returns the warnings that global rank `rank` logs: those for which it is the lowest waiting rank.
 // Stalls with the same missing ranks share a warning, because a late rank may stall hundreds of
 // operations. `calls` translates generated names into call descriptions.
-std::vector<StallWarning> StallWarningsOf(int process_set, int rank, const RankMap& names,
+std::vector<StallWarning> StallWarningsOf(int process_set, int rank, const RankMap& global_ranks,
                                           const Config& config, const GroupLabels& labels,
                                           std::span<const StallSummary> stalls,
                                           const CallSequence& calls = {});

@@ -55,7 +55,7 @@ Status SymmetricAllocator::CheckSameRequest(const std::string& name, std::size_t
   for (std::size_t rank = 0; rank < requests->size(); ++rank) {
     differ = differ || (*requests)[rank] != requests->front();
     details += fmt::format("{}rank {}: {}", rank == 0 ? "" : "; ",
-                           set_->names().Of(static_cast<int>(rank)), (*requests)[rank]);
+                           set_->global_ranks().Of(static_cast<int>(rank)), (*requests)[rank]);
   }
   if (!differ) return Status::Ok();
   return InProcessSet(set_->id(), Error(StatusCode::kMismatch,

@@ -34,18 +34,19 @@ std::string RanksText(const RankSet& ranks) {
   return fmt::format("ranks {}, … ({} ranks)", text.substr(0, end), count);
 }
 
-std::string RanksText(const RankSet& group_ranks, const RankMap& names) {
-  if (names.is_global()) return RanksText(group_ranks);
-  RankSet global_ranks;
+std::string RanksText(const RankSet& group_ranks, const RankMap& global_ranks) {
+  if (global_ranks.is_global()) return RanksText(group_ranks);
+  RankSet converted;
   for (const int group_rank : group_ranks.ranks())
-    global_ranks.Add(ToGlobalRank(group_rank, names));
-  return RanksText(global_ranks);
+    converted.Add(ToGlobalRank(group_rank, global_ranks));
+  return RanksText(converted);
 }
 
-int ToGlobalRank(int group_rank, const RankMap& names) {
-  const auto count = names.global_ranks().size();
-  return group_rank >= 0 && static_cast<std::size_t>(group_rank) < count ? names.Of(group_rank)
-                                                                         : group_rank;
+int ToGlobalRank(int group_rank, const RankMap& global_ranks) {
+  const auto count = global_ranks.ranks().size();
+  return group_rank >= 0 && static_cast<std::size_t>(group_rank) < count
+             ? global_ranks.Of(group_rank)
+             : group_rank;
 }
 
 Status InProcessSet(int process_set, Status status) {

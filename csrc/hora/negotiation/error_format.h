@@ -21,8 +21,8 @@ std::string OpText(OpKind kind, std::string_view name);               // allredu
 std::string RanksText(const RankSet& ranks);                          // rank 1; ranks 0, 2-3
 
 // These functions translate group ranks to global ranks, and leave out-of-range ranks unchanged.
-std::string RanksText(const RankSet& group_ranks, const RankMap& names);
-int ToGlobalRank(int group_rank, const RankMap& names);
+std::string RanksText(const RankSet& group_ranks, const RankMap& global_ranks);
+int ToGlobalRank(int group_rank, const RankMap& global_ranks);
 
 // Prefixes an error with "process set N: ", unless N is the global set (0).
 Status InProcessSet(int process_set, Status status);

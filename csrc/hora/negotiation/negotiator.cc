@@ -98,7 +98,7 @@ void NegotiatorActions::clear() {
 Negotiator::Negotiator(NegotiatorOptions options)
     : position_(std::move(options.position)),
       limits_(options.stall_warning, options.stall_abort),
-      names_(std::move(options.names)),
+      global_ranks_(std::move(options.global_ranks)),
       stall_advice_(std::move(options.stall_advice)),
       contributors_(ContributorsOf(position_)),
       max_batch_bytes_(options.max_batch_bytes),
@@ -230,7 +230,7 @@ void Negotiator::On(int neighbor, hora::Leave leave, TimePoint) {
   if (!contributors_[contributor].Contains(leave.rank)) {
     return FailOnViolation(neighbor,
                            Violation(fmt::format("shutdown of rank {}, outside its subtree",
-                                                 ToGlobalRank(leave.rank, names_))));
+                                                 ToGlobalRank(leave.rank, global_ranks_))));
   }
   if (is_root()) return CloseBy(leave.rank);
   ReportReadiness();
@@ -310,13 +310,14 @@ Status Negotiator::CollectSubtree(int contributor, SubtreeRequest request,
       is_complete || (!ranks.empty() && count == ranks.count() && outside.empty() && may_omit);
   if (!is_valid) {
     return Violation(fmt::format("{} is requested for {}, not once for each of {}",
-                                 Quoted(request.name), RanksText(ranks, names_),
-                                 RanksText(subtree, names_)));
+                                 Quoted(request.name), RanksText(ranks, global_ranks_),
+                                 RanksText(subtree, global_ranks_)));
   }
   RankSet unannounced = subtree;
   unannounced.Remove(table_.joined());
   if (joins && !unannounced.empty()) {
-    return Violation(fmt::format("no join was announced for {}", RanksText(unannounced, names_)));
+    return Violation(
+        fmt::format("no join was announced for {}", RanksText(unannounced, global_ranks_)));
   }
   // The child will withdraw this request when it receives the end of the join.
   if (outdated) return Status::Ok();
@@ -327,7 +328,7 @@ void Negotiator::Decide() {
   while (table_.has_ready()) {
     Agreement agreement{.sequence = sequence_ + 1, .cached = table_.TakeSlots()};
     for (SubtreeRequest& request : table_.TakeRequests(max_batch_bytes_)) {
-      Response response = hora::Decide(std::move(request), position_.size, names_);
+      Response response = hora::Decide(std::move(request), position_.size, global_ranks_);
       if (response.params.kind == OpKind::kJoin) response.params.root_rank = last_joined_;
       agreement.responses.push_back(std::move(response));
     }
@@ -461,7 +462,7 @@ void Negotiator::Reject(const std::string& name, OpKind kind, TensorEntry* entry
                 StatusCode::kShutDown,
                 "rank {} has shut down while {} was waiting for it. Let every rank submit the same "
                 "operations before it shuts down.",
-                ToGlobalRank(closed_by_, names_), OpText(kind, name));
+                ToGlobalRank(closed_by_, global_ranks_), OpText(kind, name));
   actions_.reject.push_back({name, std::move(status), entry});
 }
 
@@ -499,7 +500,7 @@ void Negotiator::ToParent(ControlMessage message, bool urgent) {
 
 void Negotiator::FailOnViolation(int neighbor, const Status& cause) {
   Fail(Error(StatusCode::kInternal, "rank {}: negotiation protocol violation by rank {}: {}",
-             ToGlobalRank(position_.rank, names_), ToGlobalRank(neighbor, names_),
+             ToGlobalRank(position_.rank, global_ranks_), ToGlobalRank(neighbor, global_ranks_),
              cause.message()));
 }
 

@@ -30,7 +30,7 @@ struct NegotiatorOptions {
   std::size_t max_batch_bytes = 1u << 20;
   Duration stall_warning = std::chrono::seconds(10);
   SharedTimeout stall_abort = std::chrono::seconds(300);
-  RankMap names;                                                   // global ranks, for errors
+  RankMap global_ranks;                                            // for errors
   std::string stall_advice = "increase HORA_STALL_ABORT_SECONDS";  // the remedy in stall errors
 };
 
@@ -188,7 +188,7 @@ class Negotiator {
 
   TreePosition position_;
   StallLimits limits_;
-  RankMap names_;
+  RankMap global_ranks_;
   std::string stall_advice_;
   std::vector<RankRange> contributors_;
   const std::size_t max_batch_bytes_;

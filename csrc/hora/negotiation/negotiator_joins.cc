@@ -13,10 +13,10 @@ void Negotiator::On(int child, Joined joined, TimePoint) {
   const auto contributor = static_cast<std::size_t>(ContributorOf(child));
   const bool in_subtree = contributors_[contributor].Contains(joined.rank);
   if (!in_subtree || table_.joined().Contains(joined.rank)) {
-    return FailOnViolation(
-        child,
-        Error(StatusCode::kInternal, "join of rank {}, which {}", ToGlobalRank(joined.rank, names_),
-              in_subtree ? "has already joined" : "is outside its subtree"));
+    return FailOnViolation(child,
+                           Error(StatusCode::kInternal, "join of rank {}, which {}",
+                                 ToGlobalRank(joined.rank, global_ranks_),
+                                 in_subtree ? "has already joined" : "is outside its subtree"));
   }
   AddJoined(joined.rank);
 }

@@ -13,10 +13,10 @@ void Negotiator::On(int child, StallReport report, TimePoint now) {
   RankSet outside = report.ranks;
   outside.Remove(contributors_[static_cast<std::size_t>(ContributorOf(child))].ToSet());
   if (!outside.empty()) {
-    return FailOnViolation(child,
-                           Status(StatusCode::kInternal,
-                                  fmt::format("stall report for {} and {}, outside its subtree",
-                                              Quoted(report.name), RanksText(outside, names_))));
+    return FailOnViolation(
+        child, Status(StatusCode::kInternal,
+                      fmt::format("stall report for {} and {}, outside its subtree",
+                                  Quoted(report.name), RanksText(outside, global_ranks_))));
   }
   HandleStallReport(std::move(report), now);
 }
@@ -69,8 +69,8 @@ void Negotiator::Tick(TimePoint now) {
         Error(StatusCode::kStalled,
               "rank {} has waited {:.3g} s for {}, and rank {}, which coordinates the group, does "
               "not respond and may hang. Check its output; if ranks may be this late, {}.",
-              ToGlobalRank(position_.rank, names_), seconds, OpText(first->kind, first->name),
-              ToGlobalRank(0, names_), stall_advice_));
+              ToGlobalRank(position_.rank, global_ranks_), seconds,
+              OpText(first->kind, first->name), ToGlobalRank(0, global_ranks_), stall_advice_));
   }
   if (first != nullptr && OwnReportTime(*first) <= now) ReportStall(*first, 0, now);
   last_tick_ = now;
@@ -214,9 +214,10 @@ void Negotiator::AdvanceStalls(TimePoint now) {
         break;
       }
       case StallDetector::Step::kAbort:
-        return Fail(Status(StatusCode::kStalled,
-                           StallAbortText(summary, stalls_.size() - 1, names_, stall_advice_),
-                           ErrorReason::kNeverSubmitted, names_.Of(summary.missing)));
+        return Fail(
+            Status(StatusCode::kStalled,
+                   StallAbortText(summary, stalls_.size() - 1, global_ranks_, stall_advice_),
+                   ErrorReason::kNeverSubmitted, global_ranks_.Of(summary.missing)));
     }
   }
 }

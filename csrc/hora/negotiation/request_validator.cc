@@ -24,7 +24,7 @@ using Variants = std::span<const RequestVariant>;
 struct ComparedTensor {
   const OpParams& params;
   std::size_t tensor;  // index in the group; valid for every variant
-  const RankMap& names;
+  const RankMap& global_ranks;
 };
 
 struct ComparedField {
@@ -51,7 +51,7 @@ std::string TrailingShape(const ComparedTensor& compared) {
 }
 
 std::string RootText(const ComparedTensor& compared) {
-  return fmt::format("{}", ToGlobalRank(compared.params.root_rank, compared.names));
+  return fmt::format("{}", ToGlobalRank(compared.params.root_rank, compared.global_ranks));
 }
 
 std::string OperationText(const ComparedTensor& compared) {
@@ -107,7 +107,8 @@ struct Group {
 // Collects the differences between the variants of one name.
 class Comparison {
  public:
-  Comparison(Variants variants, const RankMap& names) : variants_(variants), names_(names) {}
+  Comparison(Variants variants, const RankMap& global_ranks)
+      : variants_(variants), global_ranks_(global_ranks) {}
 
   // Returns whether the field differs, and records it if so. `tensor` is an index in the group.
   bool Differs(const ComparedField& field, std::size_t tensor = 0) {
@@ -116,7 +117,7 @@ class Comparison {
     if (groups.size() < 2) return false;
     std::vector<std::string> values;
     for (const Group& group : groups) {
-      values.push_back(fmt::format("{}: {}", RanksText(group.ranks, names_),
+      values.push_back(fmt::format("{}: {}", RanksText(group.ranks, global_ranks_),
                                    Shortened(group.value, kMaxValueText)));
     }
     differences_.push_back(fmt::format("on {}: {}", field.name, StrJoin(values, "; ")));
@@ -157,7 +158,7 @@ class Comparison {
     std::vector<Group> groups;
     RankSet others;
     for (const RequestVariant& variant : variants_) {
-      std::string value = field.text({variant.params, tensor, names_});
+      std::string value = field.text({variant.params, tensor, global_ranks_});
       const auto same = std::find_if(groups.begin(), groups.end(),
                                      [&](const Group& group) { return group.value == value; });
       if (same != groups.end()) {
@@ -173,7 +174,7 @@ class Comparison {
   }
 
   Variants variants_;
-  const RankMap& names_;
+  const RankMap& global_ranks_;
   std::vector<std::string> differences_;
   std::vector<std::string> fields_;
   ErrorReason reason_ = ErrorReason::kUnspecified;
@@ -233,13 +234,13 @@ Status CheckAgreed(const std::string& name, const OpParams& params, int size) {
 
 // Joined ranks have no data, so only an allreduce can run without them.
 Status CheckAbsentRanks(const std::string& name, OpKind kind, const RankSet& absent,
-                        const RankMap& names) {
+                        const RankMap& global_ranks) {
   if (absent.empty() || kind == OpKind::kAllreduce) return Status::Ok();
   return Error(StatusCode::kMismatch,
                "{}: {} {} joined, and only an allreduce can run without {}. Let every rank submit "
                "its other operations before it joins.",
-               OpText(kind, name), RanksText(absent, names), absent.count() == 1 ? "has" : "have",
-               absent.count() == 1 ? "it" : "them");
+               OpText(kind, name), RanksText(absent, global_ranks),
+               absent.count() == 1 ? "has" : "have", absent.count() == 1 ? "it" : "them");
 }
 
 // Returns why the shape is invalid, or "" if it is valid.
@@ -327,18 +328,19 @@ Status CheckRequest(const Request& request) {
   return CheckTensors(request);
 }
 
-Response Decide(SubtreeRequest request, int size, const RankMap& names) {
+Response Decide(SubtreeRequest request, int size, const RankMap& global_ranks) {
   RequestVariant& agreed = request.variants.front();
   Response response{.name = request.name, .params = agreed.params};
   response.absent = RankSet::AllOf(size);
   for (const RequestVariant& variant : request.variants) response.absent.Remove(variant.ranks);
   if (request.variants.size() > 1) {
-    response.error = MismatchError(request, names);
+    response.error = MismatchError(request, global_ranks);
     return response;
   }
   response.error = CheckAgreed(request.name, agreed.params, size);
   if (response.error.ok()) {
-    response.error = CheckAbsentRanks(request.name, agreed.params.kind, response.absent, names);
+    response.error =
+        CheckAbsentRanks(request.name, agreed.params.kind, response.absent, global_ranks);
   }
   const bool has_all_splits =
       agreed.params.kind == OpKind::kAlltoall && std::cmp_equal(agreed.first_dims.size(), size);
@@ -348,10 +350,10 @@ Response Decide(SubtreeRequest request, int size, const RankMap& names) {
   return response;
 }
 
-Status MismatchError(const SubtreeRequest& request, const RankMap& names) {
+Status MismatchError(const SubtreeRequest& request, const RankMap& global_ranks) {
   const Variants variants = request.variants;
   const OpParams& first = variants.front().params;
-  Comparison comparison(variants, names);
+  Comparison comparison(variants, global_ranks);
   const bool same_kind = !comparison.Differs(kOperation);
   std::string label = same_kind ? OpText(first.kind, request.name) : Quoted(request.name);
   // The arguments of different torch.distributed calls are not comparable.
@@ -367,7 +369,8 @@ Status MismatchError(const SubtreeRequest& request, const RankMap& names) {
   }
   RankSet submitters;
   for (const RequestVariant& variant : variants) submitters.Add(variant.ranks);
-  return {StatusCode::kMismatch, comparison.Text(label), comparison.reason(), names.Of(submitters)};
+  return {StatusCode::kMismatch, comparison.Text(label), comparison.reason(),
+          global_ranks.Of(submitters)};
 }
 
 }  // namespace hora

@@ -13,10 +13,10 @@ Status CheckRequest(const Request& request);
 
 // Returns the response to a request that all `size` ranks have submitted: the operation if they
 // agree and it is valid, or else an error of bounded length. Deterministic.
-Response Decide(SubtreeRequest request, int size, const RankMap& names);
+Response Decide(SubtreeRequest request, int size, const RankMap& global_ranks);
 
 // Returns an error that lists every field in which the variants differ, for example "allreduce
 // 'grad.w': ranks disagree on shape: ranks 0, 2-3: [2, 3]; rank 1: [3, 2]. ...".
-Status MismatchError(const SubtreeRequest& request, const RankMap& names);
+Status MismatchError(const SubtreeRequest& request, const RankMap& global_ranks);
 
 }  // namespace hora

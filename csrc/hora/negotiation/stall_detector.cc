@@ -119,11 +119,12 @@ StallDetector::Verdict StallDetector::Advance(const std::string& name, const Ran
 }
 
 std::string StallAbortText(const StallSummary& summary, std::size_t other_cases,
-                           const RankMap& names, std::string_view advice) {
-  std::string text = fmt::format(
-      "{} never submitted {}, for which {} {} waited {:.3g} s", RanksText(summary.missing, names),
-      OpText(summary.kind, summary.name), RanksText(summary.submitted, names),
-      summary.submitted.count() == 1 ? "has" : "have", summary.waited_ms / 1000.0);
+                           const RankMap& global_ranks, std::string_view advice) {
+  std::string text =
+      fmt::format("{} never submitted {}, for which {} {} waited {:.3g} s",
+                  RanksText(summary.missing, global_ranks), OpText(summary.kind, summary.name),
+                  RanksText(summary.submitted, global_ranks),
+                  summary.submitted.count() == 1 ? "has" : "have", summary.waited_ms / 1000.0);
   if (other_cases > 0) {
     text += fmt::format(" ({} more {} as well)", other_cases,
                         other_cases == 1 ? "operation waits" : "operations wait");

@@ -98,6 +98,6 @@ std::uint32_t MergeTimeouts(std::uint32_t a_ms, std::uint32_t b_ms);
 
 // Returns "rank 2 never submitted allreduce 'x', for which ranks 0-1 have waited 300 s. …"
 std::string StallAbortText(const StallSummary& summary, std::size_t other_cases,
-                           const RankMap& names, std::string_view advice);
+                           const RankMap& global_ranks, std::string_view advice);
 
 }  // namespace hora

@@ -25,7 +25,7 @@ class RankMap {
   // Returns -1 if the rank is not in the set. The identity map does not check the range.
   int GroupRankOf(int global_rank) const;
   bool is_global() const { return global_.empty(); }
-  const std::vector<int>& global_ranks() const { return global_; }
+  const std::vector<int>& ranks() const { return global_; }
 
  private:
   std::vector<int> global_;

@@ -112,7 +112,7 @@ class GpuHosts final : public BackendGroup {
             NcclCommunicator::Create(FakeNccl(), ExchangeViaStore(store_, name, local == 0, {}),
                                      {.rank = local,
                                       .size = layout.size_of(host),
-                                      .names = {},
+                                      .global_ranks = {},
                                       .timeout = kNcclTimeout,
                                       .abort_reason = {}});
         Backends across;

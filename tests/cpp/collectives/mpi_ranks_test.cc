@@ -66,7 +66,7 @@ class MpiRank final : public BackendGroup {
         backend_(PluginBackend::Create(plugin, store_,
                                        {.rank = Rank(),
                                         .size = Size(),
-                                        .names = {},
+                                        .global_ranks = {},
                                         .group = name,
                                         .timeout = timeout,
                                         .chunk_bytes = kMpiChunkBytes})
@@ -133,7 +133,7 @@ TEST_F(MpiRanks, DISABLED_RejectMpiWithoutThreadMultiple) {
   const auto rejected = PluginBackend::Create(plugin_, store,
                                               {.rank = Rank(),
                                                .size = Size(),
-                                               .names = {},
+                                               .global_ranks = {},
                                                .group = "rejected",
                                                .timeout = std::chrono::seconds(30),
                                                .chunk_bytes = kMpiChunkBytes});

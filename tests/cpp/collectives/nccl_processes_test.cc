@@ -53,7 +53,7 @@ class OwnRank final : public BackendGroup {
     auto created = NcclCommunicator::Create(FakeNccl(), pipe.Of(rank),
                                             {.rank = rank,
                                              .size = kProcesses,
-                                             .names = {},
+                                             .global_ranks = {},
                                              .name = "all",
                                              .timeout = kNcclTimeout,
                                              .abort_reason = std::move(abort_reason)});

@@ -86,7 +86,7 @@ class NcclRanks final : public BackendGroup {
         auto created = NcclCommunicator::Create(FakeNccl(), exchange,
                                                 {.rank = rank,
                                                  .size = size,
-                                                 .names = {},
+                                                 .global_ranks = {},
                                                  .name = "all",
                                                  .timeout = timeout,
                                                  .abort_reason = {}});

@@ -143,9 +143,11 @@ class NcclSingleRank final : public BackendGroup {
     const UniqueIdExchange exchange = [](const std::string& message,
                                          TimePoint) -> Result<std::string> { return message; };
     const DeviceGuard current(*runtime, 0);
-    auto created = NcclCommunicator::Create(
-        std::move(library), exchange,
-        {.names = {}, .name = "alone", .timeout = std::chrono::seconds(60), .abort_reason = {}});
+    auto created = NcclCommunicator::Create(std::move(library), exchange,
+                                            {.global_ranks = {},
+                                             .name = "alone",
+                                             .timeout = std::chrono::seconds(60),
+                                             .abort_reason = {}});
     EXPECT_TRUE(created) << created.error().message();
     if (created) backend_ = std::make_unique<NcclOnDevice>(std::move(runtime), std::move(*created));
   }

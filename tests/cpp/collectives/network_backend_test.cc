@@ -152,7 +152,7 @@ TEST(NetworkBackend, AbortReasonFailsCallWithOpenSockets) {
 
 TEST(NetworkBackend, StallErrorNamesTheAwaitedRanks) {
   TcpRanks group(3, SecurityMode::kChecksum, [&](EndpointWaiterOptions& options) {
-    options.names = RankMap({4, 5, 6});
+    options.global_ranks = RankMap({4, 5, 6});
     options.timeout = std::chrono::milliseconds(50);
   });
   auto values = Ones(400);

@@ -153,7 +153,7 @@ TEST_P(PluginBackendLogic, CreateFailsIfRankIsMissing) {
   const auto created = PluginBackend::Create(plugin_, store,
                                              {.rank = 1,
                                               .size = 2,
-                                              .names = RankMap({4, 7}),
+                                              .global_ranks = RankMap({4, 7}),
                                               .group = "lonely",
                                               .timeout = std::chrono::milliseconds(50)});
   ASSERT_FALSE(created);

@@ -26,7 +26,7 @@ class PluginRanks final : public BackendGroup {
         auto created = PluginBackend::Create(plugin, store_,
                                              {.rank = rank,
                                               .size = size,
-                                              .names = {},
+                                              .global_ranks = {},
                                               .group = name,
                                               .timeout = timeout,
                                               .chunk_bytes = chunk_bytes});

@@ -326,7 +326,8 @@ TEST(ShmBackendFailure, StallErrorNamesMissingRank) {
 
 TEST(ShmBackendFailure, StallErrorUsesGlobalRanks) {
   auto board = Board::Create({.size = 2, .window_bytes = 256}).value();
-  ShmBackend backend(board, {.rank = 0, .timeout = kStallTimeout, .names = RankMap({3, 17})});
+  ShmBackend backend(board,
+                     {.rank = 0, .timeout = kStallTimeout, .global_ranks = RankMap({3, 17})});
   Words words(1);
   CollectiveCall call = AllreduceCall(SumOfWords(), 2, Stream(words), Stream(words));
   const Status status = backend.Execute(call);

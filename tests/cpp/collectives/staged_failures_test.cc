@@ -128,7 +128,7 @@ TEST(StagedOrder, WritesOutputInStreamOrder) {
 TEST(StagedFailures, HungStreamTimesOutPermanently) {
   StagingOptions options;
   options.timeout = std::chrono::milliseconds(30);
-  options.names = RankMap({7});
+  options.global_ranks = RankMap({7});
   OneRank rank(options);
   SegmentedBuffer in(SomeBytes(3 * kStagedChunk), 5, 1, 1), out(Bytes(3 * kStagedChunk), 1, 1, 1);
   rank.device().Hold(rank.stream());

@@ -188,7 +188,7 @@ TEST_P(Operations, JoinedRanksHaveNoWeightUntilAllHaveJoined) {
       }
       const auto join = self.Join();
       ASSERT_TRUE(self.Wait(join).ok()) << join->status().ToString();
-      EXPECT_EQ(join->last_joined(), self.set().names().Of(self.size() - 1));
+      EXPECT_EQ(join->last_joined(), self.set().global_ranks().Of(self.size() - 1));
       std::vector<float> values(10, 1.0f);
       ASSERT_TRUE(self.Wait(self.Allreduce("a0", values)).ok());
       EXPECT_EQ(values[0], static_cast<float>(self.size())) << "the join has been reset";

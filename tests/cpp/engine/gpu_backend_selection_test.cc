@@ -17,10 +17,10 @@ GpuCapabilities CapsOf(int gpu, const std::string& requested = "auto", int versi
 }
 
 Result<GpuBackendSelection> Select(const std::vector<GpuCapabilities>& all_caps,
-                                   std::vector<int> hosts = {}, const RankMap& names = {},
+                                   std::vector<int> hosts = {}, const RankMap& global_ranks = {},
                                    bool flat = false) {
   if (hosts.empty()) hosts = {static_cast<int>(all_caps.size())};
-  return SelectGpuBackend(all_caps, names, HostLayout(std::move(hosts)), flat);
+  return SelectGpuBackend(all_caps, global_ranks, HostLayout(std::move(hosts)), flat);
 }
 
 void ExpectStaged(const Result<GpuBackendSelection>& selection,

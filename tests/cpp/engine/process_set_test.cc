@@ -57,8 +57,8 @@ TEST(ProcessSet, OverlappingSetsRunInAnyOrder) {
       const auto two = in_second.Allreduce("x", b);
       ASSERT_TRUE(in_first.Wait(one).ok()) << one->status().ToString();
       ASSERT_TRUE(in_second.Wait(two).ok()) << two->status().ToString();
-      ASSERT_EQ(a[199'999], SumOf(in_first.set().names().global_ranks()));
-      ASSERT_EQ(b[0], SumOf(in_second.set().names().global_ranks()));
+      ASSERT_EQ(a[199'999], SumOf(in_first.set().global_ranks().ranks()));
+      ASSERT_EQ(b[0], SumOf(in_second.set().global_ranks().ranks()));
     }
   });
 }
@@ -85,7 +85,7 @@ TEST(ProcessSet, ManySetsAndRandomOrders) {
       for (std::size_t i = 0; i < handles.size(); ++i) {
         RankContext& set = sets[i / 2];
         ASSERT_TRUE(set.Wait(handles[i]).ok()) << handles[i]->status().ToString();
-        std::vector<int> ranks = set.set().names().global_ranks();
+        std::vector<int> ranks = set.set().global_ranks().ranks();
         if (ranks.empty()) ranks = {0, 1, 2, 3};
         ASSERT_EQ(values[i][0], SumOf(ranks));
       }

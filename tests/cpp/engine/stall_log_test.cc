@@ -17,9 +17,9 @@ std::vector<StallSummary> StallsOfOneLateRank() {
 }
 
 TEST(StallLog, TheLowestWaitingRankWarnsOncePerCause) {
-  const RankMap names({4, 5, 6});
-  EXPECT_TRUE(StallWarningsOf(3, 5, names, Config{}, {}, StallsOfOneLateRank()).empty());
-  const auto warnings = StallWarningsOf(3, 4, names, Config{}, {}, StallsOfOneLateRank());
+  const RankMap global_ranks({4, 5, 6});
+  EXPECT_TRUE(StallWarningsOf(3, 5, global_ranks, Config{}, {}, StallsOfOneLateRank()).empty());
+  const auto warnings = StallWarningsOf(3, 4, global_ranks, Config{}, {}, StallsOfOneLateRank());
   ASSERT_EQ(warnings.size(), 1u);
   EXPECT_EQ(warnings[0].Unexplained(),
             "'grad.w' in process set 3 has waited 10.2 s: submitted by ranks 4-5, missing on rank "

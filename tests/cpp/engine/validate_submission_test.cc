@@ -30,8 +30,8 @@ TensorEntry AlltoallOf(Shape shape, std::vector<std::int64_t> splits) {
 }
 
 void ExpectRejected(const TensorEntry& entry, std::vector<std::string> parts, int rank = 0,
-                    int size = 3, const RankMap& names = {}) {
-  const Status status = CheckSubmission(entry, rank, size, names);
+                    int size = 3, const RankMap& global_ranks = {}) {
+  const Status status = CheckSubmission(entry, rank, size, global_ranks);
   EXPECT_EQ(status.code(), StatusCode::kInvalidArgument);
   parts.push_back("'x': ");
   for (const std::string& part : parts) {

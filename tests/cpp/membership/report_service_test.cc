@@ -32,10 +32,10 @@ class ServedJob {
  public:
   // `frozen` ranks accept connections but never answer.
   explicit ServedJob(const std::vector<int>& sizes, const std::set<int>& frozen = {},
-                     RankMap names = {}) {
+                     RankMap global_ranks = {}) {
     ReportingJob job{.id = static_cast<std::uint32_t>(SecureRandom()),
                      .layout = HostLayout(sizes),
-                     .names = std::move(names)};
+                     .global_ranks = std::move(global_ranks)};
     for (int host = 0; host < job.layout.hosts(); ++host) {
       job.host_names.push_back("h" + std::to_string(host));
     }

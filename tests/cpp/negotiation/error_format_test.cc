@@ -23,12 +23,12 @@ TEST(ErrorFormat, TruncatedRankListShowsTheCount) {
 }
 
 TEST(ErrorFormat, PrintsGlobalRanks) {
-  const RankMap names({4, 7});
+  const RankMap global_ranks({4, 7});
   RankSet group_ranks = RankSet::AllOf(2);
-  EXPECT_EQ(RanksText(group_ranks, names), "ranks 4, 7");
+  EXPECT_EQ(RanksText(group_ranks, global_ranks), "ranks 4, 7");
   group_ranks.Add(9);  // not in the process set
-  EXPECT_EQ(RanksText(group_ranks, names), "ranks 4, 7, 9");
-  EXPECT_EQ(ToGlobalRank(-1, names), -1);
+  EXPECT_EQ(RanksText(group_ranks, global_ranks), "ranks 4, 7, 9");
+  EXPECT_EQ(ToGlobalRank(-1, global_ranks), -1);
 }
 
 }  // namespace

@@ -116,7 +116,7 @@ TEST(Join, GroupedAllreduceExcludesJoinedRanks) {
 }
 
 TEST(Join, OtherOperationsFailAndListJoinedRanks) {
-  NegotiatorTree tree(3, {.names = RankMap({10, 20, 30})});
+  NegotiatorTree tree(3, {.global_ranks = RankMap({10, 20, 30})});
   tree.Submit(0, Join());
   tree.Submit(2, Join());
   tree.Submit(1, Broadcast("b", 1));

@@ -255,7 +255,7 @@ TEST(Stall, RankAbortsIfTheRootIsUnresponsive) {
 
 TEST(Stall, ErrorsUseGlobalRanksAndSummariesUseGroupRanks) {
   NegotiatorOptions options = Limits();
-  options.names = RankMap({3, 5, 8});
+  options.global_ranks = RankMap({3, 5, 8});
   NegotiatorTree tree(3, options);
   tree.Submit(1, Allreduce("x"));
   tree.Advance(seconds(11));

@@ -243,7 +243,7 @@ TEST(Negotiator, TuningAppliesAtSameResponseOnAllRanks) {
 }
 
 TEST(Negotiator, ErrorsUseGlobalRanks) {
-  NegotiatorTree tree(2, {.names = RankMap({4, 9})});
+  NegotiatorTree tree(2, {.global_ranks = RankMap({4, 9})});
   tree.Submit(0, Broadcast("b", 0));
   tree.Submit(1, Broadcast("b", 1));
   tree.Settle();
@@ -255,7 +255,7 @@ TEST(Negotiator, ErrorsUseGlobalRanks) {
   tree.Settle();
   EXPECT_EQ(tree.outcome(1).failure.message(),
             "rank 9: negotiation protocol violation by rank 4: shutdown of unknown rank 9");
-  NegotiatorTree other(2, {.names = RankMap({4, 9})});
+  NegotiatorTree other(2, {.global_ranks = RankMap({4, 9})});
   other.Submit(0, Allreduce("x"));
   other[1].Leave();
   other.Settle();

@@ -21,7 +21,7 @@ TEST(RankMap, MapsBetweenGroupAndGlobalRanks) {
   EXPECT_TRUE(map.Of(RankSet()).empty());
   EXPECT_EQ(map.GroupRankOf(70), 2);
   EXPECT_EQ(map.GroupRankOf(2), -1);
-  EXPECT_EQ(map.global_ranks(), (std::vector<int>{1, 4, 70, 71}));
+  EXPECT_EQ(map.ranks(), (std::vector<int>{1, 4, 70, 71}));
 }
 
 TEST(RankMap, GlobalRanksNeedNotAscend) {

@@ -122,7 +122,7 @@ class Planner {
   }
 
   bool Broadcast() {
-    params_.root_rank = set_.names().Of(ReadRoot());
+    params_.root_rank = set_.global_ranks().Of(ReadRoot());
     return PyObject_Length(Argument(0).ptr()) == 1 && ReadInPlace(OpKind::kBroadcast);
   }
 
@@ -243,7 +243,7 @@ class Planner {
   }
 
   void AddRootToCall(int root, bool flows_to_root) {
-    params_.call += fmt::format("(root={})", set_.names().Of(root));
+    params_.call += fmt::format("(root={})", set_.global_ranks().Of(root));
     entry_.call = {.root = root, .flows_to_root = flows_to_root};
   }
 

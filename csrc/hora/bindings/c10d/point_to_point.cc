@@ -28,7 +28,7 @@ bool Compete(const Route& a, const Route& b) {
 }
 
 std::string PeerText(const ProcessSet& set, const Route& route) {
-  return route.peer < 0 ? "any rank" : fmt::format("rank {}", set.names().Of(route.peer));
+  return route.peer < 0 ? "any rank" : fmt::format("rank {}", set.global_ranks().Of(route.peer));
 }
 
 }  // namespace
@@ -126,7 +126,7 @@ class PointToPoint::Transfer final : public Operation {
     const std::string call =
         fmt::format("{}{}", route_.is_send ? "send" : "recv", InGroupText(set_->labels()));
     const std::string peer = PeerText(*set_, route_);
-    LogStall({.rank = set_->names().Of(set_->rank()),
+    LogStall({.rank = set_->global_ranks().Of(set_->rank()),
               .text = fmt::format("{} has waited {:.1f} s for {}", call,
                                   std::chrono::duration<double>(waited).count(), peer),
               .cause = "a message with " + peer,

@@ -16,11 +16,11 @@ namespace {
 
 // Converts a global root rank to a group rank. For the global set, the engine validates the rank.
 Result<int> GroupRankOfRoot(int root_rank, const ProcessSet& set) {
-  const int root = set.names().GroupRankOf(root_rank);
-  if (root >= 0 || set.names().is_global()) return root;
+  const int root = set.global_ranks().GroupRankOf(root_rank);
+  if (root >= 0 || set.global_ranks().is_global()) return root;
   return Fail(Error(StatusCode::kInvalidArgument,
                     "root_rank {} is not in process set {} (ranks {})", root_rank, set.id(),
-                    StrJoin(set.names().global_ranks())));
+                    StrJoin(set.global_ranks().ranks())));
 }
 
 // Ranks may have different numbers of rows, so the first dimension is removed from the shapes that

@@ -86,8 +86,8 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Create(
   const TimePoint deadline = SteadyClock::Instance().Now() + created->options_.timeout;
   const NcclCommunicatorOptions& own_options = created->options_;
   const nccl::Api& api = created->library_->api();
-  const Result<std::string> message =
-      exchange_id(own_options.rank == 0 ? EncodeNewId(api, own_options.names.Of(0)) : "", deadline);
+  const Result<std::string> message = exchange_id(
+      own_options.rank == 0 ? EncodeNewId(api, own_options.global_ranks.Of(0)) : "", deadline);
   const Result<nccl::UniqueId> id = message ? DecodeId(*message) : Fail(message.error());
   if (!id) {
     return Fail(Error(id.error(), "{} {}: {}", created->ErrorPrefix(), kErrorContext,
@@ -142,7 +142,7 @@ bool NcclCommunicator::Shutdown(TimePoint deadline) {
   if (is_leaked_) return false;
   if (comm_->AwaitShutdown(deadline)) return true;
   is_leaked_ = true;
-  Log(LogLevel::kWarning, options_.names.Of(options_.rank),
+  Log(LogLevel::kWarning, options_.global_ranks.Of(options_.rank),
       fmt::format("{}; NCCL did not shut down in time, so the communicator and its GPU resources "
                   "are leaked",
                   comm_->failure().message()));
@@ -151,9 +151,10 @@ bool NcclCommunicator::Shutdown(TimePoint deadline) {
 
 std::string NcclCommunicator::ErrorPrefix() const {
   RankSet ranks;
-  for (int rank = 0; rank < options_.size; ++rank) ranks.Add(options_.names.Of(rank));
-  return fmt::format("NCCL, rank {} (cuda:{}) of '{}', ranks {}:", options_.names.Of(options_.rank),
-                     options_.device, options_.name, ranks.ToString());
+  for (int rank = 0; rank < options_.size; ++rank) ranks.Add(options_.global_ranks.Of(rank));
+  return fmt::format(
+      "NCCL, rank {} (cuda:{}) of '{}', ranks {}:", options_.global_ranks.Of(options_.rank),
+      options_.device, options_.name, ranks.ToString());
 }
 
 Status NcclCommunicator::AbortWithError(std::string_view op_name, nccl::Result result) {

@@ -21,7 +21,7 @@ struct NcclCommunicatorOptions {
   int rank = 0;
   int size = 1;
   int device = 0;                        // must be the calling thread's current device
-  RankMap names;                         // global ranks, for error messages
+  RankMap global_ranks;                  // for error messages
   std::string name;                      // name of the process set, for error messages
   Duration timeout{};                    // for creation
   std::optional<Duration> call_timeout;  // limits an in-progress call; defaults to `timeout`

@@ -80,7 +80,7 @@ Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool shared) {
   const Result<std::span<std::byte>> memory = buffer.Reserve(bytes);
   if (!memory) {
     const NcclCommunicatorOptions& options = communicator_.options();
-    return Fail(Error(memory.error(), "rank {}: {}", options.names.Of(options.rank),
+    return Fail(Error(memory.error(), "rank {}: {}", options.global_ranks.Of(options.rank),
                       memory.error().message()));
   }
   if (shared) {

@@ -21,12 +21,12 @@ Status ConnectionError(const EndpointWaiterOptions& options, std::string_view op
                        const Status& cause) {
   const ThreadPolling::Pause pause;
   if (Status reason = WaitForAbortReason(options.abort_reason); !reason.ok()) return reason;
-  const int name = options.names.Of(peer);
+  const int global_peer = options.global_ranks.Of(peer);
   return Error(StatusCode::kPeerFailed,
                "{}: rank {} has lost its connection with rank {}: {}. Check the logs and the host "
                "of the second rank",
-               op_name, options.names.Of(options.rank), name, cause.message())
-      .WithReason(cause.reason(), RankSet::Of(name));
+               op_name, options.global_ranks.Of(options.rank), global_peer, cause.message())
+      .WithReason(cause.reason(), RankSet::Of(global_peer));
 }
 
 Status TransferTimeoutError(const EndpointWaiterOptions& options, std::string_view op_name,
@@ -34,8 +34,8 @@ Status TransferTimeoutError(const EndpointWaiterOptions& options, std::string_vi
   return Error(StatusCode::kStalled,
                "{}: timed out: no data was transferred for {:.3g} s between rank {} and rank{} {}. "
                "Check what those ranks are doing, and the network between their hosts",
-               op_name, options.timeout.seconds(), options.names.Of(options.rank),
-               peers.count() == 1 ? "" : "s", options.names.Of(peers).ToString());
+               op_name, options.timeout.seconds(), options.global_ranks.Of(options.rank),
+               peers.count() == 1 ? "" : "s", options.global_ranks.Of(peers).ToString());
 }
 
 EndpointWaiter::EndpointWaiter(EndpointWaiterOptions options)

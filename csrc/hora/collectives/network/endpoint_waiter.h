@@ -20,8 +20,8 @@ struct EndpointWaiterOptions {
   std::shared_ptr<Transport> transport;
   std::uint64_t context = 0;
   int rank = 0;
-  RankMap peers;  // maps group ranks to the transport's peers
-  RankMap names;  // global ranks of the group, for errors
+  RankMap peers;         // maps group ranks to the transport's peers
+  RankMap global_ranks;  // for errors
   WaitPolicy wait;
   SharedTimeout timeout = std::chrono::seconds(300);  // maximum time without any progress
   std::function<Status()> abort_reason;  // non-OK once the group is aborted; may be empty

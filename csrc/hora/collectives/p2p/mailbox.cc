@@ -21,9 +21,9 @@ void MarkAgreed(OperationTimes* times) {
 
 }  // namespace
 
-Mailbox::Mailbox(int rank, int size, RankMap names, std::function<Status()> group_status)
+Mailbox::Mailbox(int rank, int size, RankMap global_ranks, std::function<Status()> group_status)
     : rank_(rank),
-      names_(std::move(names)),
+      global_ranks_(std::move(global_ranks)),
       group_status_(std::move(group_status)),
       peers_(static_cast<std::size_t>(size)) {}
 
@@ -179,9 +179,10 @@ Status Mailbox::ProgressPeer(int rank) {
       if (status.code() != StatusCode::kPeerFailed) return status;
       // A refused connection may mean that the peer has shut down normally.
       if (peer.failure.ok() && status.reason() == ErrorReason::kPeerExited) {
-        peer.failure = Error(status, "rank {} has lost its connection with rank {}: {}",
-                             names_.Of(rank_), names_.Of(rank), status.message())
-                           .WithReason(ErrorReason::kPeerExited, RankSet::Of(names_.Of(rank)));
+        peer.failure =
+            Error(status, "rank {} has lost its connection with rank {}: {}",
+                  global_ranks_.Of(rank_), global_ranks_.Of(rank), status.message())
+                .WithReason(ErrorReason::kPeerExited, RankSet::Of(global_ranks_.Of(rank)));
       }
     }
     peer.has_left = peer.has_left || has_left;
@@ -287,7 +288,8 @@ void Mailbox::Deliver(const PostedReceive& receive, const Header& header, int ra
         Error(StatusCode::kMismatch,
               "size mismatch: rank {} sent {} bytes with tag {}, but the receive tensor on rank {} "
               "has {} bytes; both tensors must have the same shape and dtype",
-              names_.Of(rank), header.bytes, receive.tag, names_.Of(rank_), receive.into.size());
+              global_ranks_.Of(rank), header.bytes, receive.tag, global_ranks_.Of(rank_),
+              receive.into.size());
   }
   Complete(receive.done, std::move(status), rank);
 }
@@ -319,16 +321,17 @@ void Mailbox::FailReceives(int rank) {
 Status Mailbox::PeerLeftError(std::string_view action, std::int32_t tag, int rank) const {
   if (const Status& cause = At(rank).disconnect_cause; !cause.ok()) {
     return Error(cause, "{}. Rank {} has closed its connection to rank {}; create a new group",
-                 cause.message(), names_.Of(rank_), names_.Of(rank));
+                 cause.message(), global_ranks_.Of(rank_), global_ranks_.Of(rank));
   }
   Status own = At(rank).failure;
   if (own.ok()) {
     own = Error(StatusCode::kShutDown, "rank {} has left before rank {} could {} with tag {}",
-                names_.Of(rank), names_.Of(rank_), action, tag);
+                global_ranks_.Of(rank), global_ranks_.Of(rank_), action, tag);
   }
   const Status first = group_status_ ? group_status_() : Status::Ok();
   if (first.ok()) return own;
-  if (first.reason() != ErrorReason::kPeerExited || first.ranks().Contains(names_.Of(rank))) {
+  if (first.reason() != ErrorReason::kPeerExited ||
+      first.ranks().Contains(global_ranks_.Of(rank))) {
     return first;
   }
   RankSet ranks = first.ranks();

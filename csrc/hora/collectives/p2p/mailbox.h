@@ -38,7 +38,7 @@ class Mailbox {
   };
 
   // `group_status` may be empty. If the group has failed, its status explains why a peer has left.
-  Mailbox(int rank, int size, RankMap names, std::function<Status()> group_status = {});
+  Mailbox(int rank, int size, RankMap global_ranks, std::function<Status()> group_status = {});
 
   // Call once per peer. Operations with a peer are queued until that peer is connected.
   void Connect(int peer, std::unique_ptr<MessageStream> stream);
@@ -159,7 +159,7 @@ class Mailbox {
   void UpdatePollFlags(int peer);
 
   const int rank_;
-  const RankMap names_;
+  const RankMap global_ranks_;
   const std::function<Status()> group_status_;
   mutable std::mutex mutex_;
   std::vector<Peer> peers_;  // the non-atomic members of Peer are guarded by mutex_

@@ -76,7 +76,8 @@ Result<std::unique_ptr<PluginBackend>> PluginBackend::Create(const Plugin& plugi
   std::unique_ptr<PluginBackend> backend(new PluginBackend(plugin.functions, options));
   if (options.size > 1) {
     std::vector<std::int32_t> global_ranks;
-    for (int rank = 0; rank < options.size; ++rank) global_ranks.push_back(options.names.Of(rank));
+    for (int rank = 0; rank < options.size; ++rank)
+      global_ranks.push_back(options.global_ranks.Of(rank));
     BootstrapContext context{store, fmt::format("{}/{}/", plugin.functions->name, options.group),
                              SteadyClock::Instance().Now() + options.timeout};
     const hora_plugin_group group_options{
@@ -94,8 +95,8 @@ Result<std::unique_ptr<PluginBackend>> PluginBackend::Create(const Plugin& plugi
     if (plugin.functions->create(&group_options, &backend->group_, &error) != 0) {
       return Fail(Error(StatusCode::kPeerFailed,
                         "{}: rank {} cannot join group '{}' of {} ranks: {}",
-                        plugin.functions->name, options.names.Of(options.rank), options.group,
-                        options.size, error.text));
+                        plugin.functions->name, options.global_ranks.Of(options.rank),
+                        options.group, options.size, error.text));
     }
   }
   return backend;
@@ -124,7 +125,7 @@ Status PluginBackend::Execute(CollectiveCall& call) {
   const Status status = Run(PluginCommunicator(plugin_, group_, options_.rank, options_.size),
                             {input_, output_, chunk_bytes}, call);
   if (!status.ok()) {
-    failure_ = Error(status, "rank {} in group '{}': {}", options_.names.Of(options_.rank),
+    failure_ = Error(status, "rank {} in group '{}': {}", options_.global_ranks.Of(options_.rank),
                      options_.group, status.message());
   }
   if (links() != nullptr) failure_ = links_.EndOperation(failure_);

@@ -29,7 +29,7 @@ Result<Plugin> OpenPlugin(const std::string& name, const std::filesystem::path& 
 struct PluginBackendOptions {
   int rank = 0;
   int size = 1;
-  RankMap names;
+  RankMap global_ranks;
   std::string group;  // unique in the job
   Duration timeout = std::chrono::seconds(300);
   std::size_t chunk_bytes = 8u << 20;  // bytes per step and staging buffer; equal on all ranks

@@ -197,13 +197,13 @@ Status StagingWindows::StallError(std::string_view phase, std::uint64_t step,
     const std::uint64_t lines =
         std::max(flags.lines[0].sequence.load(), flags.lines[1].sequence.load());
     details += fmt::format("{}rank {} (copied {} steps, reduced {}, posted {} inline messages)",
-                           details.empty() ? "" : ", ", options_.names.Of(rank),
+                           details.empty() ? "" : ", ", options_.global_ranks.Of(rank),
                            flags.copied.load(), flags.reduced.load(), lines);
   }
   return Error(StatusCode::kStalled,
                "{}: rank {} timed out after {:.3g} s waiting for these ranks to {} {} in shared "
                "memory: {}. Check what those ranks are doing",
-               op_name_, options_.names.Of(self()), options_.timeout.seconds(), phase, step,
+               op_name_, options_.global_ranks.Of(self()), options_.timeout.seconds(), phase, step,
                details);
 }
 

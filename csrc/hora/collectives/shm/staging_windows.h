@@ -32,8 +32,8 @@ struct ShmLaneOptions {
   int rank = 0;
   WaitPolicy wait;
   SharedTimeout timeout = std::chrono::seconds(300);  // for each wait within a collective
-  RankMap names;                                      // global ranks of the board, for errors
-  PreemptionHooks preemption;                         // may be empty
+  RankMap global_ranks;        // indexed by the ranks of the board, for errors
+  PreemptionHooks preemption;  // may be empty
   std::uint64_t direct_copy_bytes = DefaultDirectCopyBytes();
   std::shared_ptr<ThreadPool> threads;  // for large collectives; may be null
   int min_own_cores = 1;                // of any rank on the host; equal on all ranks

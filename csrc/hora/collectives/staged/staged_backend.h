@@ -15,7 +15,7 @@ namespace hora {
 
 struct StagingOptions {
   int rank = 0;                                  // rank in the inner backend
-  RankMap names;                                 // for errors
+  RankMap global_ranks;                          // for errors
   std::size_t chunk_bytes = 4u << 20;            // a codec may use more; equal on all ranks
   Duration timeout = std::chrono::seconds(300);  // for copying one chunk
   std::function<Status()> abort_reason;          // non-OK once the group is aborted; may be empty

@@ -186,12 +186,12 @@ Status Transfers::Await(const StagingArea& area) {
 Status Transfers::WithContext(Status status) const {
   if (status.ok()) return status;
   const bool is_device_lost = status.code() == StatusCode::kInternal;
-  return Error(status, "rank {}: {} of {} bytes staged through host memory, device {}: {}{}",
-               options_.names.Of(options_.rank), operation_, bytes_, device_, status.message(),
-               is_device_lost
-                   ? "; this process can no longer use the device: check the kernel log for "
-                     "Xid errors, and restart the job"
-                   : "");
+  return Error(
+      status, "rank {}: {} of {} bytes staged through host memory, device {}: {}{}",
+      options_.global_ranks.Of(options_.rank), operation_, bytes_, device_, status.message(),
+      is_device_lost ? "; this process can no longer use the device: check the kernel log for "
+                       "Xid errors, and restart the job"
+                     : "");
 }
 
 }  // namespace hora

@@ -98,7 +98,7 @@ bool DeviceLane::Close() {
   marked_.store(0);
   if (is_idle && nccl_done) return true;
   // The device may still write to this memory, so it must never be reused.
-  Log(LogLevel::kWarning, options_.names.Of(options_.rank),
+  Log(LogLevel::kWarning, options_.global_ranks.Of(options_.rank),
       fmt::format("timed out waiting for cuda:{} to finish the operations of {}; their memory is "
                   "not freed",
                   opened->index, options_.name));
@@ -107,8 +107,8 @@ bool DeviceLane::Close() {
 }
 
 Status DeviceLane::ClosedError() const {
-  return Error(StatusCode::kShutDown, "rank {}: {} has shut down", options_.names.Of(options_.rank),
-               options_.name);
+  return Error(StatusCode::kShutDown, "rank {}: {} has shut down",
+               options_.global_ranks.Of(options_.rank), options_.name);
 }
 
 // Returns true if the stream is idle by `until`. A failed device counts as idle.
@@ -132,7 +132,7 @@ Status DeviceLane::Open() {
     all_caps.push_back(std::move(*caps));
   }
   Result<GpuBackendSelection> selection =
-      SelectGpuBackend(all_caps, options_.names, options_.layout, options_.flat);
+      SelectGpuBackend(all_caps, options_.global_ranks, options_.layout, options_.flat);
   if (!selection) {
     unusable_reason_ = selection.error();
     is_open_ = true;
@@ -168,7 +168,7 @@ void DeviceLane::MakeBackends(Opening& opening) {
                                          std::move(opening.communicator), std::move(options));
     opened.nccl = nccl.get();
   }
-  opened.staged = MakeStagedBackend(opened, host_, options_.rank, options_.names);
+  opened.staged = MakeStagedBackend(opened, host_, options_.rank, options_.global_ranks);
   if (opening.selection.backend != GpuBackend::kHierarchical) {
     opened.direct = std::move(nccl);
     return;
@@ -177,8 +177,9 @@ void DeviceLane::MakeBackends(Opening& opening) {
   const std::vector<int> columns = ColumnsOfRank(layout, options_.rank);
   HierarchicalBackend::Backends across;
   for (std::size_t i = 0; i < options_.across.size(); ++i) {
-    across.push_back(MakeStagedBackend(opened, *options_.across[i], layout.host_of(options_.rank),
-                                       options_.names.Subset(RanksOfColumn(layout, columns[i]))));
+    across.push_back(
+        MakeStagedBackend(opened, *options_.across[i], layout.host_of(options_.rank),
+                          options_.global_ranks.Subset(RanksOfColumn(layout, columns[i]))));
   }
   opened.direct = std::make_unique<DeviceHierarchy>(layout, options_.rank, std::move(nccl),
                                                     std::move(across), *opened.staged);
@@ -186,9 +187,9 @@ void DeviceLane::MakeBackends(Opening& opening) {
 
 std::unique_ptr<StagedBackend> DeviceLane::MakeStagedBackend(Opened& opened,
                                                              CollectiveBackend& inner, int rank,
-                                                             RankMap names) const {
+                                                             RankMap global_ranks) const {
   StagingOptions options{.rank = rank,
-                         .names = std::move(names),
+                         .global_ranks = std::move(global_ranks),
                          .timeout = options_.timeout,
                          .abort_reason = options_.abort_reason,
                          .preemption = options_.preemption};
@@ -235,7 +236,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
       .rank = options_.rank,
       .size = layout.size(),
       .device = opening.opened->index,
-      .names = options_.names,
+      .global_ranks = options_.global_ranks,
       .name = options_.name,
       // Use half the timeout, because a rank that fails early must still wait for the others'
       // results.
@@ -253,7 +254,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
     const int host = layout.host_of(options_.rank);
     group.rank = layout.local_of(options_.rank);
     group.size = layout.size_of(host);
-    group.names = options_.names.Subset(layout.ranks_of(host));
+    group.global_ranks = options_.global_ranks.Subset(layout.ranks_of(host));
     key += fmt::format(".{}", host);
   }
   UniqueIdExchange exchange = [this](const std::string& local, TimePoint) -> Result<std::string> {
@@ -294,7 +295,7 @@ Status DeviceLane::CheckNcclOnAllRanks(Opening& opening, const Status& local) {
 }
 
 void DeviceLane::LogSelection(const Opening& opening) const {
-  const int rank = options_.names.Of(options_.rank);
+  const int rank = options_.global_ranks.Of(options_.rank);
   const std::string& fallback_reason = opening.selection.fallback_reason;
   if (options_.config.backend == "auto" && options_.layout.hosts() > 1 && fallback_reason.empty()) {
     LogStagingBetweenHosts(rank);
@@ -366,7 +367,7 @@ EventPool::Lease DeviceLane::MarkPending() {
 Result<std::span<std::byte>> DeviceLane::Scratch(std::size_t bytes) {
   Result<std::span<std::byte>> memory = opened_->scratch.Reserve(bytes);
   if (memory) return memory;
-  return Fail(Error(memory.error(), "rank {}: {}", options_.names.Of(options_.rank),
+  return Fail(Error(memory.error(), "rank {}: {}", options_.global_ranks.Of(options_.rank),
                     memory.error().message()));
 }
 
@@ -411,7 +412,7 @@ Status DeviceLane::Check() {
         Error(StatusCode::kStalled,
               "rank {}: cuda:{} timed out on an operation of {} after {:.3g} s. An earlier kernel "
               "hangs, or another rank has not enqueued the operation on its device",
-              options_.names.Of(options_.rank), opened->index, options_.name,
+              options_.global_ranks.Of(options_.rank), opened->index, options_.name,
               std::chrono::duration<double>(options_.timeout).count());
   }
   if (!status.ok()) Abort(status);

@@ -39,7 +39,7 @@ void LeakUntilExit(std::shared_ptr<void> what);
 
 struct DeviceLaneOptions {
   int rank = 0;  // group rank
-  RankMap names;
+  RankMap global_ranks;
   HostLayout layout;
   std::string name;  // the set's name in messages
   std::string key;   // identifies the set and lane within the job
@@ -110,7 +110,7 @@ class DeviceLane {
   Status CreateNccl(Opening& opening);
   void MakeBackends(Opening& opening);
   std::unique_ptr<StagedBackend> MakeStagedBackend(Opened& opened, CollectiveBackend& inner,
-                                                   int rank, RankMap names) const;
+                                                   int rank, RankMap global_ranks) const;
   Status CheckNcclOnAllRanks(Opening& opening, const Status& local);
   void LogSelection(const Opening& opening) const;
   Result<std::vector<std::string>> Exchange(std::string_view local);

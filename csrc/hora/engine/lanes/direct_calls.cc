@@ -244,7 +244,7 @@ void DirectCalls::Finish(const FinishedCall& finished) {
   running_.erase(found);
   TensorEntry& entry = *call.entry;
   if (finished.status.code() == StatusCode::kMismatch) {
-    call.status = OutputPartError(entry, finished.peer, finished.peer_bytes, options_.names);
+    call.status = OutputPartError(entry, finished.peer, finished.peer_bytes, options_.global_ranks);
   } else if (!finished.status.ok()) {
     // A shutdown or an abort explains a lost connection better, so wait for the verdict.
     call.data = Call::Data::kFailed;
@@ -310,7 +310,7 @@ void DirectCalls::Confirm(const TensorEntry& entry, const Response& response) {
   for (const std::int64_t rows : response.first_dims) {
     total += sent.emplace_back(static_cast<std::uint64_t>(rows) * SizeOf(response.params.dtype));
   }
-  call.status = CheckOutputParts(entry, sent, options_.names);
+  call.status = CheckOutputParts(entry, sent, options_.global_ranks);
   if (call.status.ok()) return;
   call.discarded.resize(total);
   CollectiveCall& data = call.network.call;

@@ -239,7 +239,7 @@ bool Executor::FitsOutputParts(InFlight& in_flight, std::span<const std::int64_t
   sent_bytes_.clear();
   for (const std::int64_t count : rows)
     sent_bytes_.push_back(static_cast<std::uint64_t>(count) * row);
-  in_flight.status = CheckOutputParts(entry, sent_bytes_, options_.names);
+  in_flight.status = CheckOutputParts(entry, sent_bytes_, options_.global_ranks);
   return in_flight.status.ok();
 }
 
@@ -379,7 +379,8 @@ void Executor::BatchDone(const Batch& batch) {
     InFlight& in_flight = in_flight_[done_[i]];
     observer_.OnComplete({options_.process_set, kind, response.name}, in_flight.status);
     Outcome outcome{.gathered = std::move(in_flight.gathered), .on_device = mark_};
-    if (kind == OpKind::kJoin) outcome.last_joined = options_.names.Of(response.params.root_rank);
+    if (kind == OpKind::kJoin)
+      outcome.last_joined = options_.global_ranks.Of(response.params.root_rank);
     handles_[i]->Complete(std::move(in_flight.status), std::move(outcome));
   }
   handles_.clear();

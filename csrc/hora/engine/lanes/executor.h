@@ -28,7 +28,7 @@ struct ExecutorOptions {
   int process_set = 0;
   int rank = 0;  // group rank
   int size = 1;
-  RankMap names;
+  RankMap global_ranks;
   Tuning tuning;
   bool join_divides_by_size = false;
   bool bulk = false;                              // true on the bulk lane; for the observer

@@ -24,8 +24,8 @@ std::string ToLine(std::string text, std::size_t max_bytes) {
   return Shortened(text, max_bytes);
 }
 
-std::string RankText(int rank, const RankMap& names) {
-  return fmt::format("rank {}", names.Of(rank));
+std::string RankText(int rank, const RankMap& global_ranks) {
+  return fmt::format("rank {}", global_ranks.Of(rank));
 }
 
 // Groups the ranks by value, in order of first occurrence.
@@ -44,15 +44,16 @@ std::vector<std::pair<std::string, RankSet>> GroupRanksBy(std::span<const GpuCap
 
 // "nccl on rank 0, staged on ranks 1-2"
 std::string GroupsText(const std::vector<std::pair<std::string, RankSet>>& groups,
-                       const RankMap& names) {
+                       const RankMap& global_ranks) {
   std::string text;
   for (const auto& [value, ranks] : groups) {
-    text += fmt::format("{}{} on {}", text.empty() ? "" : ", ", value, RanksText(ranks, names));
+    text +=
+        fmt::format("{}{} on {}", text.empty() ? "" : ", ", value, RanksText(ranks, global_ranks));
   }
   return text;
 }
 
-Status CheckGpus(std::span<const GpuCapabilities> all_caps, const RankMap& names) {
+Status CheckGpus(std::span<const GpuCapabilities> all_caps, const RankMap& global_ranks) {
   RankSet without;
   for (std::size_t rank = 0; rank < all_caps.size(); ++rank) {
     if (!all_caps[rank].error.empty()) without.Add(static_cast<int>(rank));
@@ -61,28 +62,30 @@ Status CheckGpus(std::span<const GpuCapabilities> all_caps, const RankMap& names
   const int first = without.ranks().front();
   without.Remove(first);
   const std::string others =
-      without.empty() ? "" : fmt::format(" (nor can {})", RanksText(without, names));
+      without.empty() ? "" : fmt::format(" (nor can {})", RanksText(without, global_ranks));
   return Error(StatusCode::kResource,
                "{} cannot use GPU tensors{}: {}. Until that is fixed, move the tensors to the CPU "
                "on all ranks",
-               RankText(first, names), others, all_caps[static_cast<std::size_t>(first)].error);
+               RankText(first, global_ranks), others,
+               all_caps[static_cast<std::size_t>(first)].error);
 }
 
 // Returns the reason why NCCL cannot be used, or "" if it can.
-std::string WhyNcclIsUnusable(std::span<const GpuCapabilities> all_caps, const RankMap& names) {
+std::string WhyNcclIsUnusable(std::span<const GpuCapabilities> all_caps,
+                              const RankMap& global_ranks) {
   for (const auto& [uuid, ranks] :
        GroupRanksBy(all_caps, [](const auto& caps) { return caps.uuid; })) {
-    if (ranks.count() > 1) return fmt::format("{} share a GPU", RanksText(ranks, names));
+    if (ranks.count() > 1) return fmt::format("{} share a GPU", RanksText(ranks, global_ranks));
   }
   for (std::size_t rank = 0; rank < all_caps.size(); ++rank) {
     if (all_caps[rank].nccl_version != 0) continue;
-    return fmt::format("{} has no NCCL: {}", RankText(static_cast<int>(rank), names),
+    return fmt::format("{} has no NCCL: {}", RankText(static_cast<int>(rank), global_ranks),
                        all_caps[rank].nccl_error);
   }
   const auto versions = GroupRanksBy(
       all_caps, [](const auto& caps) { return "NCCL " + NcclVersionText(caps.nccl_version); });
   if (versions.size() == 1) return "";
-  return fmt::format("the ranks have different versions: {}", GroupsText(versions, names));
+  return fmt::format("the ranks have different versions: {}", GroupsText(versions, global_ranks));
 }
 
 }  // namespace
@@ -116,18 +119,19 @@ Result<GpuCapabilities> GpuCapabilities::FromText(std::string_view text) {
 }
 
 Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> all_caps,
-                                             const RankMap& names, const HostLayout& layout,
+                                             const RankMap& global_ranks, const HostLayout& layout,
                                              bool flat) {
-  if (Status status = CheckGpus(all_caps, names); !status.ok()) return Fail(std::move(status));
+  if (Status status = CheckGpus(all_caps, global_ranks); !status.ok())
+    return Fail(std::move(status));
   const auto requests = GroupRanksBy(all_caps, [](const auto& caps) { return caps.requested; });
   if (requests.size() != 1) {
     return Fail(Error(StatusCode::kMismatch,
                       "HORA_GPU_BACKEND differs between ranks: {}; set the same value on all ranks",
-                      GroupsText(requests, names)));
+                      GroupsText(requests, global_ranks)));
   }
   const std::string& requested = requests.front().first;
   if (requested == "staged") return GpuBackendSelection{};
-  std::string fallback_reason = WhyNcclIsUnusable(all_caps, names);
+  std::string fallback_reason = WhyNcclIsUnusable(all_caps, global_ranks);
   if (requested == "nccl") {
     if (fallback_reason.empty())
       return GpuBackendSelection{.backend = GpuBackend::kNccl, .fallback_reason = {}};

@@ -43,7 +43,7 @@ struct GpuBackendSelection {
 // Fails with kResource if a rank has no GPU or NCCL is requested but unusable, and with kMismatch
 // if the ranks request different backends.
 Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> all_caps,
-                                             const RankMap& names, const HostLayout& layout,
+                                             const RankMap& global_ranks, const HostLayout& layout,
                                              bool flat);
 
 // Warns that "auto" stages GPU data between hosts. Only the first call on global rank 0 logs, so

@@ -79,7 +79,7 @@ bool ImmediateCalls::Accepts(const TensorEntry& entry) const {
   if (entry.request.params.device.type != DeviceType::kCpu || !entry.rest.empty()) return false;
   const std::optional<Blocks> blocks = BlocksOf(entry);
   return blocks && blocks->bytes * blocks->count <= CallExchange::kMaxPayloadBytes &&
-         CheckSubmission(entry, options_.rank, options_.layout.size(), options_.names).ok();
+         CheckSubmission(entry, options_.rank, options_.layout.size(), options_.global_ranks).ok();
 }
 
 bool ImmediateCalls::TryRun(const TensorEntry& entry, Times& times) {

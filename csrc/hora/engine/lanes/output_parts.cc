@@ -9,9 +9,9 @@ namespace hora {
 namespace {
 
 Status PartError(const TensorEntry& entry, std::size_t rank, std::uint64_t sent_bytes,
-                 const RankMap& names, std::string_view totals) {
+                 const RankMap& global_ranks, std::string_view totals) {
   const OpParams& params = entry.request.params;
-  const int sender = names.Of(static_cast<int>(rank));
+  const int sender = global_ranks.Of(static_cast<int>(rank));
   return Error(StatusCode::kInvalidArgument,
                "{}: {}rank {} sent {} element(s), but its part of the output holds {}. Pass the "
                "output sizes that the other ranks send.",
@@ -24,12 +24,12 @@ Status PartError(const TensorEntry& entry, std::size_t rank, std::uint64_t sent_
 }  // namespace
 
 Status OutputPartError(const TensorEntry& entry, int rank, std::uint64_t sent_bytes,
-                       const RankMap& names) {
-  return PartError(entry, static_cast<std::size_t>(rank), sent_bytes, names, "");
+                       const RankMap& global_ranks) {
+  return PartError(entry, static_cast<std::size_t>(rank), sent_bytes, global_ranks, "");
 }
 
 Status CheckOutputParts(const TensorEntry& entry, std::span<const std::uint64_t> sent_bytes,
-                        const RankMap& names) {
+                        const RankMap& global_ranks) {
   const auto& parts = entry.output_parts;
   std::size_t wrong = 0;
   while (wrong < parts.size() && sent_bytes[wrong] == parts[wrong].size()) ++wrong;
@@ -45,7 +45,7 @@ Status CheckOutputParts(const TensorEntry& entry, std::span<const std::uint64_t>
   const std::string totals =
       sent == held ? ""
                    : fmt::format("received {} elements, but the outputs hold {}: ", sent, held);
-  return PartError(entry, wrong, sent_bytes[wrong], names, totals);
+  return PartError(entry, wrong, sent_bytes[wrong], global_ranks, totals);
 }
 
 }  // namespace hora

@@ -13,9 +13,9 @@ namespace hora {
 // Returns kInvalidArgument for a group rank that sends another number of bytes than its part of
 // entry.output_parts holds.
 Status OutputPartError(const TensorEntry& entry, int rank, std::uint64_t sent_bytes,
-                       const RankMap& names);
+                       const RankMap& global_ranks);
 // Returns that error for the first such rank, or OK. `sent_bytes` is indexed by rank.
 Status CheckOutputParts(const TensorEntry& entry, std::span<const std::uint64_t> sent_bytes,
-                        const RankMap& names);
+                        const RankMap& global_ranks);
 
 }  // namespace hora

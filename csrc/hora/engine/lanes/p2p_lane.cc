@@ -25,13 +25,14 @@ OperationTimes* StartRecording(Handle& handle) {
 P2pLane::P2pLane(const ProcessSetOptions& options, GroupAccount& account)
     : rank_(options.rank),
       size_(options.layout.size()),
-      names_(options.names),
+      global_ranks_(options.global_ranks),
       job_ranks_(options.job_ranks),
       continues_after_peer_loss_(options.config.group.is_torch_group),
       receipts_(options.resources.receipts),
       network_(options.network),
       account_(account),
-      mailbox_(rank_, size_, names_, [board = options.board] { return board->abort_status(); }) {
+      mailbox_(rank_, size_, global_ranks_,
+               [board = options.board] { return board->abort_status(); }) {
   const int host = options.layout.host_of(rank_), first = options.layout.first_of(host);
   for (const int peer : options.layout.ranks_of(host)) {
     if (peer == rank_) continue;
@@ -114,10 +115,10 @@ void P2pLane::Leave(int rank) {
 }
 
 void P2pLane::Fail(const Status& cause) {
-  if (!continues_after_peer_loss_ || !IsLossOfOtherRanks(cause, names_.Of(rank_)))
+  if (!continues_after_peer_loss_ || !IsLossOfOtherRanks(cause, global_ranks_.Of(rank_)))
     return Close(cause);
   for (int peer = 0; peer < size_; ++peer) {
-    if (cause.ranks().Contains(names_.Of(peer))) mailbox_.FailPeer(peer, cause);
+    if (cause.ranks().Contains(global_ranks_.Of(peer))) mailbox_.FailPeer(peer, cause);
   }
   mailbox_.BeginShutdown();  // no further abort will report a lost connection
   if (left_rank_ >= 0) Tick(TimePoint::max());

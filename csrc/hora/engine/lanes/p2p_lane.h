@@ -58,7 +58,7 @@ class P2pLane {
 
   const int rank_;
   const int size_;
-  const RankMap names_;
+  const RankMap global_ranks_;
   const RankMap job_ranks_;
   const bool continues_after_peer_loss_;
   const std::shared_ptr<SendReceipts> receipts_;      // may be null

@@ -189,12 +189,12 @@ Status CheckReducescatter(const TensorEntry& entry, int rank, int size) {
   return Status::Ok();
 }
 
-Status CheckBroadcast(const TensorEntry& entry, int size, const RankMap& names) {
+Status CheckBroadcast(const TensorEntry& entry, int size, const RankMap& global_ranks) {
   const Request& request = entry.request;
   const int root = request.params.root_rank;
   if (root < 0 || root >= size) {
     const std::string text =
-        names.is_global()
+        global_ranks.is_global()
             ? fmt::format("root_rank {} is not a rank of this job, which has 0 to {}", root,
                           size - 1)
             : fmt::format("the root has group rank {} in a process set of {} ranks", root, size);
@@ -212,7 +212,7 @@ std::string SplitsText(const std::vector<std::int64_t>& splits) {
   return text + ", …]";
 }
 
-Status CheckAlltoall(const TensorEntry& entry, int size, const RankMap& names) {
+Status CheckAlltoall(const TensorEntry& entry, int size, const RankMap& global_ranks) {
   const Request& request = entry.request;
   const Shape& shape = entry.input.shape;
   if (shape.rank() == 0) {
@@ -227,9 +227,10 @@ Status CheckAlltoall(const TensorEntry& entry, int size, const RankMap& names) {
   for (std::size_t i = 0; i < entry.splits.size(); ++i) {
     const std::int64_t rows = entry.splits[i];
     if (rows < 0) {
-      return Invalid(request,
-                     fmt::format("splits {} sends {} rows to rank {}; splits must not be negative",
-                                 SplitsText(entry.splits), rows, names.Of(static_cast<int>(i))));
+      return Invalid(
+          request,
+          fmt::format("splits {} sends {} rows to rank {}; splits must not be negative",
+                      SplitsText(entry.splits), rows, global_ranks.Of(static_cast<int>(i))));
     }
     if (__builtin_add_overflow(sum, rows, &sum)) sum = std::numeric_limits<std::int64_t>::max();
   }
@@ -242,7 +243,7 @@ Status CheckAlltoall(const TensorEntry& entry, int size, const RankMap& names) {
 
 }  // namespace
 
-Status CheckSubmission(const TensorEntry& entry, int rank, int size, const RankMap& names) {
+Status CheckSubmission(const TensorEntry& entry, int rank, int size, const RankMap& global_ranks) {
   if (Status status = CheckName(entry.request); !status.ok()) return status;
   if (Status status = CheckParts(entry); !status.ok()) return status;
   if (Status status = CheckDevices(entry); !status.ok()) return status;
@@ -252,9 +253,9 @@ Status CheckSubmission(const TensorEntry& entry, int rank, int size, const RankM
     case OpKind::kAllgather:
       return CheckAllgather(entry);
     case OpKind::kBroadcast:
-      return CheckBroadcast(entry, size, names);
+      return CheckBroadcast(entry, size, global_ranks);
     case OpKind::kAlltoall:
-      return CheckAlltoall(entry, size, names);
+      return CheckAlltoall(entry, size, global_ranks);
     case OpKind::kReducescatter:
       return CheckReducescatter(entry, rank, size);
     case OpKind::kBarrier:

@@ -97,7 +97,8 @@ void ProcessSetNetwork::MakeRelay(const JobGroup& job) {
   for (const int host : position.neighbors()) {
     const int rank = layout().first_of(host);
     const int peer = options_.peer_ranks.Of(rank);
-    neighbors.push_back({.peer = peer, .name = options_.names.Of(rank), .host = job.HostOf(peer)});
+    neighbors.push_back(
+        {.peer = peer, .name = options_.global_ranks.Of(rank), .host = job.HostOf(peer)});
   }
   relay_ = std::make_unique<AbortRelay>(*transport_, ContextOf(Purpose::kAborts),
                                         std::move(neighbors), options_.board, [this] { Wake(); });
@@ -138,7 +139,7 @@ EndpointOptions ProcessSetNetwork::OptionsForPair(Purpose purpose, int peer) {
 std::unique_ptr<Link> ProcessSetNetwork::MakeLink(int neighbor) {
   return std::make_unique<NetworkLink>(*transport_, OptionsForPair(Purpose::kControl, neighbor),
                                        options_.peer_ranks.Of(neighbor),
-                                       options_.names.Of(neighbor));
+                                       options_.global_ranks.Of(neighbor));
 }
 
 std::unique_ptr<NetworkStream> ProcessSetNetwork::MakeStream(int peer) {
@@ -175,7 +176,7 @@ Status ProcessSetNetwork::CreateLibraryGroup(Lane lane, int column) {
       *plugin_, *store_,
       {.rank = IndexInColumn(),
        .size = static_cast<int>(ranks.size()),
-       .names = options_.names.Subset(ranks),
+       .global_ranks = options_.global_ranks.Subset(ranks),
        .group = fmt::format("{}.{}.{}", name(), static_cast<int>(lane), column),
        .timeout = options_.timeout});
   if (!created) return created.error();
@@ -191,7 +192,7 @@ std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeColumnBackend(
   options.context = ContextOf(Purpose::kColumn, column * kLaneCount + static_cast<int>(lane));
   options.rank = IndexInColumn();
   options.peers = options_.peer_ranks.Subset(ranks);
-  options.names = options_.names.Subset(ranks);
+  options.global_ranks = options_.global_ranks.Subset(ranks);
   const auto& libraries = lanes_[static_cast<std::size_t>(lane)].libraries;
   const std::shared_ptr<PluginBackend> library = libraries.empty() ? nullptr : libraries[index];
   std::unique_ptr<CollectiveBackend> backend;
@@ -225,7 +226,7 @@ std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeBackend(
   options.context = ContextOf(Purpose::kLane, static_cast<int>(lane));
   options.rank = options_.rank;
   options.peers = options_.peer_ranks;
-  options.names = options_.names;
+  options.global_ranks = options_.global_ranks;
   return std::make_unique<BackendByCompression>(
       std::make_unique<NetworkBackend>(layout(), std::move(options)), std::move(staged));
 }

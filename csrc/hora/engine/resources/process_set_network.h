@@ -32,7 +32,7 @@ struct ProcessSetNetworkOptions {
   int id = 0;             // process set id
   int rank = 0;           // group rank
   RankMap peer_ranks;     // maps group ranks to ranks of the job
-  RankMap names;          // ranks for errors; equals peer_ranks except in a torch.distributed group
+  RankMap global_ranks;   // for errors; equals peer_ranks except in a torch.distributed group
   HostLayout layout;
   std::shared_ptr<Board> board;                  // of the set's members on this host
   Duration timeout = std::chrono::seconds(300);  // for a plugin library

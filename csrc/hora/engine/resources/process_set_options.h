@@ -35,7 +35,7 @@ struct RankResources {
 struct ProcessSetOptions {
   int id = 0;    // 0 is the global set
   int rank = 0;  // group rank
-  RankMap names;
+  RankMap global_ranks;
   RankMap job_ranks;  // maps group ranks to ranks of the job
   HostLayout layout;
   std::shared_ptr<Board> board;                // shared by this set's ranks on this host

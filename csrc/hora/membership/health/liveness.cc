@@ -38,10 +38,10 @@ bool InitializeAndLock(pthread_mutex_t& mutex) {
 }  // namespace
 
 Liveness::Liveness(int rank, std::vector<PeerSocket> peers, std::shared_ptr<Board> board,
-                   RankMap names, int first_rank)
+                   RankMap global_ranks, int first_rank)
     : rank_(rank),
       first_rank_(first_rank),
-      names_(std::move(names)),
+      global_ranks_(std::move(global_ranks)),
       peers_(std::move(peers)),
       board_(std::move(board)) {
   presence(rank_).pid.store(getpid());
@@ -115,7 +115,7 @@ void Liveness::Watch(const std::stop_token& stop) try {
   }
 } catch (const std::exception& failure) {
   board_->Abort(rank_, Error(StatusCode::kResource, "rank {} cannot watch its peers: {}",
-                             names_.Of(rank_), failure.what()));
+                             global_ranks_.Of(rank_), failure.what()));
 }
 
 // Reads from the peer's socket. Returns false if the peer has shut down or failed. After an abort
@@ -125,13 +125,13 @@ bool Liveness::IsAlive(const PeerSocket& peer) {
   const ssize_t got = recv(peer.fd, &byte, sizeof(byte), MSG_DONTWAIT);
   if (got < 0 && (errno == EAGAIN || errno == EINTR)) return true;
   if (got == 1 && byte == kShutdown) return false;
-  const int name = names_.Of(peer.rank);
+  const int global_rank = global_ranks_.Of(peer.rank);
   RecordDeath(peer.rank, peer.pid,
-              got != 1 ? DeathOf(name, peer.pid)
+              got != 1 ? DeathOf(global_rank, peer.pid)
                        : Error(StatusCode::kInternal,
                                "rank {} (pid {}) sent byte {:#04x} where only a shutdown message "
                                "is allowed",
-                               name, peer.pid, static_cast<unsigned char>(byte)));
+                               global_rank, peer.pid, static_cast<unsigned char>(byte)));
   return false;
 }
 
@@ -149,7 +149,7 @@ bool Liveness::TestLifetimes() {
     if (result == 0 || result == EOWNERDEAD) pthread_mutex_unlock(&peer.lifetime);
     // A rank that shuts down changes its state before it releases the mutex.
     if (result == EBUSY || peer.state.load() != RankState::kAlive) continue;
-    RecordDeath(rank, peer.pid, DeathOf(names_.Of(rank), peer.pid));
+    RecordDeath(rank, peer.pid, DeathOf(global_ranks_.Of(rank), peer.pid));
   }
   return has_live_peers;
 }

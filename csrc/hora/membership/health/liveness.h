@@ -25,7 +25,7 @@ class Liveness {
   // `first_rank` is the rank with index 0 on the board.
   // Throws std::system_error if the thread cannot start; the peers then see this rank as dead.
   Liveness(int rank, std::vector<PeerSocket> peers, std::shared_ptr<Board> board,
-           RankMap names = {}, int first_rank = 0);
+           RankMap global_ranks = {}, int first_rank = 0);
   ~Liveness();  // without SendShutdown, the peers see this rank as dead
   Liveness(const Liveness&) = delete;
   Liveness& operator=(const Liveness&) = delete;
@@ -51,7 +51,7 @@ class Liveness {
 
   const int rank_;
   const int first_rank_;
-  const RankMap names_;  // global ranks, for errors
+  const RankMap global_ranks_;  // for errors
   const std::vector<PeerSocket> peers_;
   const std::shared_ptr<Board> board_;
   int stop_fd_ = -1;  // an eventfd that wakes the thread to check the stop token

@@ -30,7 +30,7 @@ Collection::Collection(const ReportingJob& job, ReportRequest request, Send send
       round_interval_(std::min<Duration>(request_.timeout / 6, kMaxRoundInterval)) {
   const HostLayout& layout = job_.layout;
   if (request_.kind == ReportRequest::Kind::kSetDefault) {
-    const int target = job_.names.GroupRankOf(request_.target);
+    const int target = job_.global_ranks.GroupRankOf(request_.target);
     if (target < 0 || target >= layout.size()) return;
     if (layout.host_of(target) == job_.host()) {
       CallLocalRank(target);
@@ -47,12 +47,12 @@ Collection::Collection(const ReportingJob& job, ReportRequest request, Send send
 }
 
 void Collection::Expect(int rank, ReportState state) {
-  const int name = job_.names.Of(rank);
+  const int global_rank = job_.global_ranks.Of(rank);
   const bool is_local = job_.layout.host_of(rank) == job_.host();
-  reports_[name] = {.rank = name,
-                    .state = state,
-                    .pid = is_local ? job_.PidOf(rank) : 0,
-                    .host = job_.HostNameOf(rank)};
+  reports_[global_rank] = {.rank = global_rank,
+                           .state = state,
+                           .pid = is_local ? job_.PidOf(rank) : 0,
+                           .host = job_.HostNameOf(rank)};
 }
 
 void Collection::CallLocalRank(int rank) {
@@ -117,7 +117,7 @@ void Collection::Accept(int host, std::vector<CollectedReport> reports) {
   for (CollectedReport& report : reports) {
     const auto found = reports_.find(report.rank);
     if (found == reports_.end()) continue;
-    const int rank = job_.names.GroupRankOf(report.rank);
+    const int rank = job_.global_ranks.GroupRankOf(report.rank);
     if (job_.layout.host_of(rank) == host) found->second = std::move(report);
   }
 }

@@ -105,7 +105,7 @@ void ReportService::Run() {
     } catch (const std::exception& failure) {  // out of memory
       collections_.clear();
       connections_.clear();
-      Log(LogLevel::kWarning, job_.names.Of(job_.rank),
+      Log(LogLevel::kWarning, job_.global_ranks.Of(job_.rank),
           fmt::format("cannot answer a status request: {}", failure.what()));
     }
   }
@@ -197,7 +197,8 @@ void ReportService::AdvanceCollections() {
 void ReportService::Handle(ReportRequest request, Responder respond) {
   using enum ReportRequest::Kind;
   const bool is_set_default = request.kind == kSetDefault;
-  if (request.kind == kRank || (is_set_default && request.target == job_.names.Of(job_.rank))) {
+  if (request.kind == kRank ||
+      (is_set_default && request.target == job_.global_ranks.Of(job_.rank))) {
     return respond({Answer(request)});
   }
   Waiter waiter{.deadline = Now() + request.timeout, .respond = std::move(respond)};
@@ -218,7 +219,7 @@ void ReportService::Handle(ReportRequest request, Responder respond) {
 }
 
 CollectedReport ReportService::Answer(const ReportRequest& request) {
-  CollectedReport answer{.rank = job_.names.Of(job_.rank),
+  CollectedReport answer{.rank = job_.global_ranks.Of(job_.rank),
                          .state = ReportState::kOk,
                          .pid = getpid(),
                          .host = job_.HostNameOf(job_.rank)};

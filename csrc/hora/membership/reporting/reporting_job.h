@@ -15,13 +15,13 @@
 
 namespace hora {
 
-// One rank's view of a rendezvous. All ranks are ranks of that rendezvous; `names` converts them to
-// global ranks.
+// One rank's view of a rendezvous. All ranks are ranks of that rendezvous; `global_ranks` converts
+// them to global ranks.
 struct ReportingJob {
   std::uint32_t id = 0;  // equal on all ranks
   int rank = 0;
   HostLayout layout{};
-  RankMap names{};
+  RankMap global_ranks{};
   std::vector<std::string> host_names{};   // indexed by host
   std::shared_ptr<Board> board{};          // has the pids of this host's ranks
   std::shared_ptr<Transport> transport{};  // may be null on a single host
@@ -33,7 +33,7 @@ struct ReportingJob {
   // These methods require a rank of this host.
   int PidOf(int peer) const { return board->presence(layout.local_of(peer)).pid.load(); }
   std::string SocketNameOf(int peer) const {
-    return ReportSocketName(id, layout.size(), names.Of(peer), PidOf(peer));
+    return ReportSocketName(id, layout.size(), global_ranks.Of(peer), PidOf(peer));
   }
 };
 
