@@ -102,7 +102,7 @@ try_wheel() {
   else
     install "$environment" --only-binary :all: "${requirements[@]}"
     install "$environment" --no-deps "$3"
-    PATH=$PWD/$environment/bin PYTHONPATH=tests/python/integration horarun -np 2 python -c "$allreduce_script"
+    PATH=$PWD/$environment/bin PYTHONPATH=tests/python/support horarun -np 2 python -c "$allreduce_script"
   fi
   rm -rf "$environment"
 }
@@ -120,7 +120,7 @@ try_under_qemu() {
   install "$1" "${platforms[@]}" "${@:4}"
   install "$1" "${platforms[@]}" --no-deps "$3"
   PYTHONPATH=python "$venv/bin/python" -m hora.launch -np 2 \
-    -x PYTHONPATH="$packages:tests/python/integration" "${python[@]}" -c "$allreduce_script"
+    -x PYTHONPATH="$packages:tests/python/support" "${python[@]}" -c "$allreduce_script"
 }
 
 if [ "${BASH_SOURCE[0]}" = "$0" ]; then

@@ -128,5 +128,5 @@ run_over_mpi mpich brief
 # Whole jobs. Tests with timing assertions mostly wait, so three run at a time; the CPU-bound tests
 # follow. Integrations are tested only if their framework is installed.
 jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)
-run_here jobs -n 3 -m "not unhurried" "${jobs[@]}"
-run_here unhurried_jobs -n "$cores" --maxprocesses 4 --timeout 330 -m unhurried "${jobs[@]}"
+run_here jobs -n 3 -m "not cpu_bound" "${jobs[@]}"
+run_here cpu_bound_jobs -n "$cores" --maxprocesses 4 --timeout 330 -m cpu_bound "${jobs[@]}"

@@ -170,7 +170,7 @@ def main() -> None:
     if args.worker:
         return run_worker(args)
     argv = (args.case, "--worker", "--turns", str(args.turns))
-    if reason := two_hosts.why_impossible():
+    if reason := two_hosts.unavailable_reason():
         raise SystemExit(f"cannot create network namespaces: {reason}")
     # Gossip uses flat-tcp, so that traffic between ranks of one host is counted too.
     backend = "flat-tcp" if args.case == "gossip" else "tcp"

@@ -18,7 +18,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from two_hosts import Record, TwoHosts, parameter_servers, report, why_impossible
+from two_hosts import Record, TwoHosts, parameter_servers, report, unavailable_reason
 
 RANKS, SERVERS = 2, 2
 TENSORS, ELEMENTS = 128, 16_384
@@ -85,7 +85,7 @@ def main() -> None:
     args = parse_arguments()
     if args.worker:
         return run_worker(args.turns)
-    if reason := why_impossible():
+    if reason := unavailable_reason():
         raise SystemExit(f"cannot create network namespaces: {reason}")
     record = {"benchmark": "server links", "mbit": args.mbit} | measure(args.mbit, args.turns)
     report(record, args.output)

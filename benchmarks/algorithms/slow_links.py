@@ -143,7 +143,7 @@ def main() -> None:
     args = parse_arguments()
     if args.worker:
         return run_worker(args)
-    if reason := two_hosts.why_impossible():
+    if reason := two_hosts.unavailable_reason():
         raise SystemExit(f"cannot create network namespaces: {reason}")
     for mbit in args.mbit:
         rows = run(args, mbit)

@@ -20,11 +20,11 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from benchmarks.cluster.network import Network, why_impossible
+from benchmarks.cluster.network import Network, unavailable_reason
 
 __all__ = [
     "HOSTS", "RANKS_PER_HOST", "Record", "TwoHosts", "parameter_servers", "report", "run",
-    "why_impossible",
+    "unavailable_reason",
 ]  # fmt: skip
 
 Record = dict[str, Any]

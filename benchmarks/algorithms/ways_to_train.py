@@ -171,7 +171,7 @@ def main() -> None:
     args = parse_arguments()
     if args.worker:
         return run_worker(args.trainings)
-    if reason := two_hosts.why_impossible():
+    if reason := two_hosts.unavailable_reason():
         raise SystemExit(f"cannot create network namespaces: {reason}")
     argv = ("--worker", "--trainings", str(args.trainings))
     rows = two_hosts.run(__file__, argv, MBIT, has_servers=True)

@@ -11,7 +11,7 @@ import signal
 import sys
 from contextlib import ExitStack
 
-from benchmarks.cluster.network import Network, why_impossible
+from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import JobError, fork_ranks, run_script
 
 TIMEOUT_S = 86_400
@@ -40,7 +40,7 @@ def main() -> None:
     parser.add_argument("script")
     parser.add_argument("arguments", nargs=argparse.REMAINDER)
     args = parser.parse_args()
-    if reason := why_impossible():
+    if reason := unavailable_reason():
         parser.exit(int(not args.optional), f"cluster: {args.script} did not run: {reason}\n")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # also removes the hosts
     with ExitStack() as stack:

@@ -30,7 +30,7 @@ _network_ids = itertools.count(1)
 _Self = TypeVar("_Self", bound="Network")
 
 
-def why_impossible(*tools: str) -> str:
+def unavailable_reason(*tools: str) -> str:
     """Returns why this machine cannot emulate hosts or lacks one of ``tools``, or ""."""
     if os.geteuid() != 0:
         return "network namespaces need root"

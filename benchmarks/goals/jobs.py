@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 
-from benchmarks.cluster.network import Network, why_impossible
+from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import TIMEOUT_S, JobError, Ranks, fork_ranks
 from benchmarks.goals import peers, worker
 
@@ -45,7 +45,7 @@ class JobSpec:
 
 def require_hosts() -> None:
     """Raises ``peers.UnavailableError`` if this machine cannot emulate hosts."""
-    if reason := why_impossible():
+    if reason := unavailable_reason():
         raise peers.UnavailableError(reason)
 
 

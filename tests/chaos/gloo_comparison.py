@@ -27,7 +27,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import gloo_comparison_rank as on_rank
 from disturbances import KINDS, Disturbance
 
-from benchmarks.cluster.network import Network, why_impossible
+from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import JobError, fork_ranks
 
 PHASES = (on_rank.start, on_rank.train, on_rank.train, on_rank.finish)
@@ -133,7 +133,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="the first seed")
     parser.add_argument("--parallel", type=int, default=4, help="cases that run at the same time")
     args = parser.parse_args()
-    if reason := why_impossible(*TOOLS):
+    if reason := unavailable_reason(*TOOLS):
         print(f"skipping the comparison with Gloo: {reason}")
         return 0
     seeds = range(args.seed, args.seed + args.cases)

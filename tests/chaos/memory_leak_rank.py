@@ -11,7 +11,7 @@ import signal
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "integration"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "support"))
 
 import bare as hvd
 import checksum_job

@@ -15,7 +15,7 @@ from array import array
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "integration"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "support"))
 
 import bare as hvd
 import checksum_job

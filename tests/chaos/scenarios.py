@@ -20,13 +20,13 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "integration"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "support"))
 
 import checksum_job
 import hora
 from fault_report import Fault
-from hosts import LOSE_WAY, Hosts
-from hosts import why_impossible as hosts_skip_reason
+from hosts import DROP_PACKETS_TO, Hosts
+from hosts import unavailable_reason as hosts_skip_reason
 from repeated_faults import RepeatedFaults
 
 TIMEOUT_S = 120.0
@@ -257,7 +257,7 @@ def allocation_failures(seed: int, size: int, folder: Path) -> list[Fault]:
 
 _NETWORK_FAULTS = {
     "link down": ("run ip link set eth0 down", 2),
-    "one way": (f"run {LOSE_WAY.format(1)}", 2),
+    "one way": (f"run {DROP_PACKETS_TO.format(1)}", 2),
     "link flap": ("run sh -c 'ip link set eth0 down; sleep 1; ip link set eth0 up'", 4),
 }
 

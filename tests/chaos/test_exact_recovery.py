@@ -13,7 +13,7 @@ from fork_server import ForkServer
 from recipes import ALGORITHMS, Kill, Recipe
 from scenarios import run_job
 
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 RESIZED_DDP = str(Path(__file__).with_name("resized_ddp_rank.py"))
 ELASTIC_STATE = str(Path(__file__).with_name("elastic_state_rank.py"))
 EXAMPLE = str(Path(__file__).parents[2] / "examples" / "15_elastic_ddp.py")

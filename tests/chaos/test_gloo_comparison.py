@@ -7,7 +7,7 @@ import pytest
 from disturbances import KINDS, MAX_SECONDS, Disturbance
 from gloo_comparison import Case
 
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 
 
 def test_thirty_cases_cover_every_disturbance_and_size():
@@ -19,7 +19,7 @@ def test_thirty_cases_cover_every_disturbance_and_size():
 
 
 def test_job_survives_an_outage_as_on_gloo():
-    if reason := gloo_comparison.why_impossible():
+    if reason := gloo_comparison.unavailable_reason():
         pytest.skip(reason)
     case = Case((1, 1), 0, {1: Disturbance("link down", "h2", seconds=4.5)})
     assert gloo_comparison.compare(case) == (gloo_comparison.PASSED, "")

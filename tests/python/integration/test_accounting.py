@@ -10,19 +10,15 @@ import os
 import re
 import subprocess
 import sys
-from pathlib import Path
 
+import accounting_ranks as on_rank
 import pytest
 from bare import BARE
 from hora.diagnosis.report import ranks_of
 from hora.introspection import metrics
 from hora.torch.distributed.flight_recorder import flight_recorder_trace
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
-
-import accounting_ranks as on_rank
-
-from benchmarks.cluster.network import Network, why_impossible
+from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
 
 APIS = ["horovod", "torch"]
@@ -33,7 +29,7 @@ MIN_WAIT_S = on_rank.STEPS * on_rank.LATE_S / 4
 
 @pytest.fixture(scope="module", params=[[3], [1, 2, 1]], ids=["one host", "three hosts"])
 def ranks(request):
-    if reason := why_impossible():
+    if reason := unavailable_reason():
         pytest.skip(reason)
     layout, variables = request.param, {"HORA_REPLACE_GLOO": "1"}
     with Network(len(layout)) as network, fork_ranks(network, layout, variables) as ranks:

@@ -15,14 +15,13 @@ import psutil
 import pytest
 
 pytest.importorskip("torch")
-sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
-from benchmarks.cluster.network import why_impossible
+from benchmarks.cluster.network import unavailable_reason
 from benchmarks.goals import collectives, models, training_steps
 from benchmarks.goals.measure import Bench, Variant
 
 TIMEOUT_S = 300
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 ROOT = Path(__file__).resolve().parents[3]
 GOALS = [sys.executable, "-m", "benchmarks.goals"]
 ENVIRONMENT = os.environ | {"OMP_NUM_THREADS": "1"}
@@ -90,7 +89,7 @@ def test_timed_calls_pass_their_checks_and_a_failure_is_reported(capfd):
 
 
 def test_cluster_goals_run_on_a_few_hosts():
-    if reason := why_impossible():
+    if reason := unavailable_reason():
         pytest.skip(reason)
     command = [*GOALS, "C2", "C5", "C7", "C10", "--quick"]
     result = subprocess.run(

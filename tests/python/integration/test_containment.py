@@ -5,22 +5,17 @@ from __future__ import annotations
 import os
 import re
 import signal
-import sys
 from contextlib import contextmanager
-from pathlib import Path
 
+import containment_ranks as on_rank
 import pytest
 import torch.distributed as dist
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
-
-import containment_ranks as on_rank
-
-from benchmarks.cluster.network import Network, why_impossible
+from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
 
-REASON = why_impossible()
-pytestmark = [pytest.mark.unhurried, pytest.mark.skipif(bool(REASON), reason=REASON)]
+REASON = unavailable_reason()
+pytestmark = [pytest.mark.cpu_bound, pytest.mark.skipif(bool(REASON), reason=REASON)]
 
 
 @contextmanager

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from hosts import Hosts, why_impossible
+from hosts import Hosts, unavailable_reason
 
 pytest.importorskip("torch")
 pytest.importorskip("hora._core")
@@ -19,7 +19,7 @@ sys.path.insert(0, str(ROOT))
 import simulated_gpu  # noqa: E402 - needs the path above
 
 DEADLINE_S = 300
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 LAUNCHERS = {
     "torchrun": (*TORCHRUN, "--standalone", "--nproc-per-node", "2"),
@@ -148,8 +148,8 @@ except RuntimeError as error:
 
 
 def test_allreduce_across_two_hosts(tmp_path):
-    if why_impossible():
-        pytest.skip(why_impossible())
+    if unavailable_reason():
+        pytest.skip(unavailable_reason())
     script = tmp_path / "script.py"
     script.write_text(_PREAMBLE + _SUM)
     with Hosts(2, tmp_path, names_resolve=False) as two:

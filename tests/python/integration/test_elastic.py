@@ -127,7 +127,7 @@ train(hvd.elastic.TorchState())
 """
 
 
-@pytest.mark.unhurried
+@pytest.mark.cpu_bound
 def test_process_sets_survive_recovery_and_retries_without_commit_are_limited():
     code, out, err = horarun("-np", "2", "--min-np", "2", sys.executable, "-c", _POISONED)
     assert (code, out) == (1, "a bad sample\n" * 3), err
@@ -155,7 +155,7 @@ train(hvd.elastic.TorchState())
 """
 
 
-@pytest.mark.unhurried
+@pytest.mark.cpu_bound
 @pytest.mark.parametrize("activity", ["process set", "messages"])
 def test_loss_of_a_rank_interrupts_the_ranks_that_do_not_need_it(tmp_path, activity):
     command = (sys.executable, "-c", _BUSY_SURVIVORS, activity, str(tmp_path / "has_failed"))

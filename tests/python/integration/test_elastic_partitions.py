@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from hosts import LOSE_WAY, Hosts, why_impossible
+from hosts import DROP_PACKETS_TO, Hosts, unavailable_reason
 
 pytest.importorskip("hora._core")
 
@@ -18,8 +18,8 @@ Run = Callable[..., tuple[int, str, str]]
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
-    if why_impossible():
-        pytest.skip(why_impossible())
+    if unavailable_reason():
+        pytest.skip(unavailable_reason())
     with Hosts(3, tmp_path_factory.mktemp("three")) as hosts:
         yield hosts
 
@@ -41,7 +41,7 @@ def cut_off(three: Hosts, tmp_path: Path) -> Iterator[Run]:
 
 
 def test_job_continues_without_a_partitioned_host(cut_off):
-    code, out, err = cut_off("h1:2,h2:2", LOSE_WAY.format(1), 2)
+    code, out, err = cut_off("h1:2,h2:2", DROP_PACKETS_TO.format(1), 2)
     assert code == 0, err
     checksum_job.check(out, [0, 1], 2)
 
@@ -54,7 +54,7 @@ def test_brief_link_outage_loses_no_rank(cut_off):
 
 
 def test_one_of_two_mutually_unreachable_hosts_continues(cut_off):
-    code, out, err = cut_off("h2:2,h3:2", LOSE_WAY.format(2), 2)
+    code, out, err = cut_off("h2:2,h3:2", DROP_PACKETS_TO.format(2), 2)
     assert code == 0, err
     checksum_job.check(out, [0, 1], 2)
     assert "h3 is lost with ranks 2, 3: h3 cannot exchange data with h2" in err
@@ -62,7 +62,7 @@ def test_one_of_two_mutually_unreachable_hosts_continues(cut_off):
 
 def test_job_continues_if_the_first_connection_between_two_hosts_fails(three, cut_off):
     """Both hosts reach h1, their only neighbor in the control tree, so the job starts."""
-    assert three.run("h3", LOSE_WAY.format(2).split())[0] == 0
+    assert three.run("h3", DROP_PACKETS_TO.format(2).split())[0] == 0
     code, out, err = cut_off("h1:1,h2:1,h3:1", "", 2)
     assert code == 0, err
     checksum_job.check(out, [0, 1], 2)
@@ -72,8 +72,8 @@ def test_job_continues_if_the_first_connection_between_two_hosts_fails(three, cu
 @pytest.fixture
 def with_management_network(tmp_path: Path) -> Iterator[Callable[..., tuple[str, str]]]:
     """Returns a function that runs a job whose data uses eth1, while ssh uses eth0."""
-    if why_impossible():
-        pytest.skip(why_impossible())
+    if unavailable_reason():
+        pytest.skip(unavailable_reason())
     (tmp_path / "job").mkdir()
     with Hosts(3, tmp_path, interfaces=2) as hosts:
 

@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("hora._core")
 pytest.importorskip("torch")
 
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 
 DEADLINE_S = 300
 

@@ -9,7 +9,7 @@ import pytest
 from hora.errors import ErrorReason, StallError
 
 pytest.importorskip("torch")
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 
 _HOROVOD_API = """
 import os, pytest, torch

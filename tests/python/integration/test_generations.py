@@ -212,7 +212,7 @@ if slot != 1:
 """
 
 
-@pytest.mark.unhurried
+@pytest.mark.cpu_bound
 def test_training_continues_in_the_next_generation(tmp_path):
     """The model and the optimizer survive. Process sets, graphs and ranks are the new group's."""
     pytest.importorskip("torch")

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 
 _PROGRAM = """
 import os, sys

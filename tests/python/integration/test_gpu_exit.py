@@ -17,7 +17,7 @@ FOLDER = simulated_gpu.plugin_folder()
 DEADLINE_S = 300
 
 pytestmark = [
-    pytest.mark.unhurried,
+    pytest.mark.cpu_bound,
     pytest.mark.skipif(FOLDER is None, reason="no simulated hora_cuda.so (make build)"),
 ]
 

@@ -12,16 +12,15 @@ from pathlib import Path
 import pytest
 
 pytest.importorskip("hora._core")
-sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
 import hora
 import numpy
 from bare import BARE
 
-from benchmarks.cluster.network import Network, ip, why_impossible
+from benchmarks.cluster.network import Network, ip, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
 
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 
 DEADLINE_S = 120
 
@@ -41,7 +40,7 @@ def horarun(*argv: str | Path) -> Iterator[subprocess.Popen[str]]:
 def test_timeouts_name_cycles_and_uneven_batches(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     script, dumps = (
-        Path(__file__).with_name("hang_ranks.py"),
+        Path(__file__).parents[1] / "support" / "hang_ranks.py",
         f"TORCH_FR_DUMP_TEMP_FILE={tmp_path}/",
     )
     with horarun("-np", "3", "--replace-gloo", "-x", dumps, script) as job:
@@ -111,7 +110,7 @@ def stall_error() -> str:
     return str(error.value)
 
 
-@pytest.mark.skipif(bool(why_impossible()), reason=why_impossible() or "possible")
+@pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "possible")
 @pytest.mark.parametrize("silent", [0, 2])  # rank 0 is the root of the tree, and the first arbiter
 def test_a_timeout_names_a_silent_host(silent: int) -> None:
     with (

@@ -13,7 +13,7 @@ import pytest
 pytest.importorskip("torch")
 
 DEADLINE_S = 300  # for a whole job, start-up of torch included
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 
 # Horovod's MNIST tutorial, with synthetic data instead of the download.
 MNIST = """

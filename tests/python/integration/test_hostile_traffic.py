@@ -10,7 +10,6 @@ import signal
 import stat
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -19,11 +18,12 @@ import pytest
 import unauthenticated_client
 from bare import BARE
 from hora.introspection import gloo_built
-from hosts import Hosts, why_impossible
+from hosts import Hosts, unavailable_reason
+from waiting import wait_until
 
 if not hasattr(pytest.importorskip("hora._core"), "StoreServer"):
     pytest.skip("this core cannot run over several hosts", allow_module_level=True)
-if reason := why_impossible():
+if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 60.0
@@ -169,13 +169,6 @@ def start(three: Hosts, tmp_path: Path) -> Iterator[Callable[..., Job]]:
     yield start
     for job in jobs:
         job.close()
-
-
-def wait_until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"{what} did not happen"
-        time.sleep(0.02)
 
 
 def memory_kib(hosts: Hosts) -> dict[int, int]:

@@ -14,9 +14,10 @@ from pathlib import Path
 
 import pytest
 from bare import BARE
-from hosts import Hosts, why_impossible
+from hosts import Hosts, unavailable_reason
+from waiting import wait_until
 
-if reason := why_impossible():
+if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 60.0
@@ -63,13 +64,6 @@ def start(two) -> Iterator[Callable[..., subprocess.Popen[str]]]:
 
 def python(code: str, *arguments: str) -> tuple[str, ...]:
     return ("--", sys.executable, "-c", code, *arguments)
-
-
-def wait_until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"{what} did not happen"
-        time.sleep(0.02)
 
 
 def wait_for_ranks(folder: Path, count: int) -> None:

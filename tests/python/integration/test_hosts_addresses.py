@@ -7,11 +7,11 @@ import sys
 
 import pytest
 from bare import BARE
-from hosts import why_impossible
+from hosts import unavailable_reason
 
 if not hasattr(pytest.importorskip("hora._core"), "StoreServer"):
     pytest.skip("this core cannot run over several hosts", allow_module_level=True)
-if reason := why_impossible():
+if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 60.0

@@ -6,14 +6,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from hosts import Hosts, why_impossible
+from hosts import Hosts, unavailable_reason
 
 pytest.importorskip("torch")
-if reason := why_impossible():
+if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 300  # the tests use every core
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 PARALLEL = Path(__file__).parents[1] / "parallel"
 FLAT_TESTS = ("operations", "gather_scatter")
 LAYERED_TESTS = ("process_sets", "optimizer", "adasum", "sharded_update")

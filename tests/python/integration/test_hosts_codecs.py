@@ -7,10 +7,10 @@ import shutil
 import sys
 
 import pytest
-from hosts import Hosts, why_impossible
+from hosts import Hosts, unavailable_reason
 
 pytest.importorskip("torch")
-if reason := why_impossible():
+if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 110

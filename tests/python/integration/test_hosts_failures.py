@@ -13,12 +13,13 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from hosts import Hosts, why_impossible
+from hosts import Hosts, unavailable_reason
+from waiting import wait_until
 
 pytest.importorskip("torch")
 if not hasattr(pytest.importorskip("hora._core"), "StoreServer"):
     pytest.skip("this core cannot run over several hosts", allow_module_level=True)
-if reason := why_impossible():
+if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
 
 import hora
@@ -95,13 +96,6 @@ def start(two: Hosts) -> Iterator[Start]:
     for process in running:
         process.kill()
         process.communicate()
-
-
-def wait_until(condition: Callable[[], object], what: str, limit_s: float = DEADLINE_S) -> None:
-    deadline = time.monotonic() + limit_s
-    while not condition():
-        assert time.monotonic() < deadline, f"{what} did not happen within {limit_s:g} s"
-        time.sleep(0.02)
 
 
 def assert_nothing_left(hosts: Hosts) -> None:

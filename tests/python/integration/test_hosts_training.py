@@ -7,18 +7,18 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hosts import Hosts, why_impossible
+from hosts import Hosts, unavailable_reason
 
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
 pytest.importorskip("hora._core")
-if reason := why_impossible():
+if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
 
 from digits import check_training, training_words
 
 DEADLINE_S = 300
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 GLOO = Path(sys.modules["hora._core"].__file__ or "").with_name("hora_gloo.so")
 
 

@@ -13,7 +13,7 @@ from manual_commands import check, prepare, shell
 pytest.importorskip("hora._core")
 
 DEADLINE_S = 100
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 COMMANDS = manual.commands("")
 
 

@@ -13,11 +13,11 @@ import pytest
 from manual_commands import check, prepare, shell
 
 core = pytest.importorskip("hora._core")
-if reason := hosts.why_impossible():
+if reason := hosts.unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 100
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 PROGRAMS = Path(sys.executable).parent
 OVER_HOSTS, OVER_MPI = manual.commands("hosts"), manual.commands("mpi")
 # Settings that a user would keep in Open MPI's configuration file.

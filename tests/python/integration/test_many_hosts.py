@@ -9,20 +9,17 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
+import many_hosts_ranks as on_rank
 import pytest
 import torch.distributed as dist
 from hora.introspection import gloo_built
 
+from benchmarks.cluster.network import Network, sent_bytes, unavailable_reason
+from benchmarks.cluster.ranks import fork_ranks
+
 ROOT = Path(__file__).resolve().parents[3]
-sys.path.insert(0, str(ROOT))
-
-import many_hosts_ranks as on_rank  # noqa: E402
-
-from benchmarks.cluster.network import Network, sent_bytes, why_impossible  # noqa: E402
-from benchmarks.cluster.ranks import fork_ranks  # noqa: E402
-
-REASON = why_impossible("ss")
-pytestmark = [pytest.mark.unhurried, pytest.mark.skipif(bool(REASON), reason=REASON)]
+REASON = unavailable_reason("ss")
+pytestmark = [pytest.mark.cpu_bound, pytest.mark.skipif(bool(REASON), reason=REASON)]
 
 
 @contextmanager
@@ -77,7 +74,7 @@ def test_alltoall_with_equal_splits_does_not_exchange_them():
 
 @pytest.mark.parametrize(("layout", "size"), [("2+1+1", 4), ("3x1", 3)])
 def test_random_programs_agree_with_gloo_across_hosts(layout, size):
-    result = run_cluster(layout, "tests/python/parallel/random_programs.py", "--count=25")
+    result = run_cluster(layout, "tests/python/support/random_programs.py", "--count=25")
     assert result.returncode == 0, result.stdout + result.stderr
     assert result.stdout.count("25 of 25 programs agree with Gloo") == size
 

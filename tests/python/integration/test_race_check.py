@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 
 # What rank 1 does while the allreduce of x is in flight, and the expected error.
 MISTAKES = {

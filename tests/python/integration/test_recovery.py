@@ -11,7 +11,7 @@ pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
 DEADLINE_S = 300
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 _RANKS = """
 import os, signal, sys
 from datetime import timedelta

@@ -17,7 +17,7 @@ DEADLINE_S = 300
 HORARUN = (sys.executable, "-m", "hora.launch")
 IN_USE = "hora: torch.distributed uses hora in place of Gloo"
 STAYS = "hora: a process group stays on Gloo because"
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 
 
 def run(*argv, **environ):
@@ -31,7 +31,7 @@ def run(*argv, **environ):
 def job(tmp_path_factory):
     """The observations of each rank of gloo_program.py, and the job's log."""
     folder = tmp_path_factory.mktemp("replace_gloo")
-    program = Path(__file__).with_name("gloo_program.py")
+    program = Path(__file__).parents[1] / "support" / "gloo_program.py"
     done = run(
         *HORARUN, "-np", "3", "--replace-gloo", sys.executable, program, folder,
         GLOO_SOCKET_IFNAME="lo",

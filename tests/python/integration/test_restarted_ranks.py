@@ -14,7 +14,7 @@ from hora.launch.ranks.environment import reserve_port
 pytest.importorskip("hora._core")
 pytest.importorskip("torch")
 
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 
 DEADLINE_S = 120
 

@@ -10,12 +10,12 @@ import sys
 
 import psutil
 import pytest
-from hosts import Hosts, why_impossible
+from hosts import Hosts, unavailable_reason
 
 pytest.importorskip("torch")
 
 DEADLINE_S = 300
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 TEST = [sys.executable, "-m", "hora.cli", "test", "-np", "2", "--seconds", "2"]
 MEMBERS = 2
 
@@ -65,7 +65,7 @@ def test_misspelled_option_gets_a_suggestion():
     assert "did you mean --backend?" in done.stderr
 
 
-@pytest.mark.skipif(bool(why_impossible()), reason=why_impossible() or "possible")
+@pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "possible")
 def test_over_two_hosts(tmp_path):
     with Hosts(2, tmp_path) as hosts:
         flags = hosts.horarun()[3:]  # after python -m hora.launch

@@ -13,11 +13,11 @@ import pytest
 from bare import BARE
 from manual_commands import check, prepare, shell
 from ranks import check_ranks, rank_words
-from slurm import Slurm, why_impossible
+from slurm import Slurm, unavailable_reason
 
 pytest.importorskip("torch")
 pytest.importorskip("hora._core")
-if reason := why_impossible():
+if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
 
 
@@ -118,7 +118,7 @@ def test_horarun_starts_srun_in_an_allocation(slurm, tmp_path, rank_env):
     check_ranks(tmp_path, [2, 2], "slurm")
 
 
-@pytest.mark.unhurried
+@pytest.mark.cpu_bound
 def test_the_batch_script_of_the_examples(slurm, tmp_path, rank_env):
     pytest.importorskip("sklearn")
     output, root = tmp_path / "output", Path(__file__).parents[3]

@@ -12,21 +12,17 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from multiprocessing.connection import Listener
-from pathlib import Path
 
 import manual
 import psutil
 import pytest
+import status_ranks as on_rank
 from bare import BARE
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
-
-import status_ranks as on_rank
-
-from benchmarks.cluster.network import Network, find_tool, ip, why_impossible
+from benchmarks.cluster.network import Network, find_tool, ip, unavailable_reason
 from benchmarks.cluster.ranks import Ranks, fork_ranks
 
-pytestmark = [pytest.mark.unhurried, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cpu_bound, pytest.mark.timeout(600)]
 
 APIS = ["horovod", "replace-gloo"]
 DEADLINE_S = 120
@@ -185,7 +181,7 @@ def test_conclusion_names_each_cause_on_one_host(api, tmp_path_factory):
 
 @pytest.mark.parametrize("api", APIS)
 def test_conclusion_names_a_slow_a_stopped_and_an_unreachable_host_among_8(api):
-    if reason := why_impossible():
+    if reason := unavailable_reason():
         pytest.skip(reason)
     variables = {"HORA_REPLACE_GLOO": "1"} if api == "replace-gloo" else {}
     with Network(8) as network, fork_ranks(network, [1] * 7 + [2], variables) as ranks:

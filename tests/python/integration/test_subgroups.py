@@ -13,7 +13,7 @@ pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
 DEADLINE_S = 200
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 # The ranks are forked, so that they import torch once and no launcher ends them after a failure.
 _PROGRAM = """
 import datetime, multiprocessing, os, signal, sys

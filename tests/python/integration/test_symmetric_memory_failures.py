@@ -12,7 +12,7 @@ from local_job import start, wait_for
 pytest.importorskip("torch")
 
 DEADLINE_S = 300  # for a whole job, start-up of torch included
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 
 REDUCE_FOREVER = """
 import os, sys

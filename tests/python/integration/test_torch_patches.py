@@ -16,7 +16,7 @@ pytest.importorskip("hora._core")
 ROOT = Path(__file__).resolve().parents[3]
 MANUAL = ROOT / "docs/concepts/patches.md"
 HORARUN = (sys.executable, "-m", "hora.launch")
-pytestmark = pytest.mark.unhurried
+pytestmark = pytest.mark.cpu_bound
 
 # The programs load the entry point themselves, after they have changed or recorded PyTorch.
 _PRELUDE = """

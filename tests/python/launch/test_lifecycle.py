@@ -7,11 +7,11 @@ import select
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 from launched import DEADLINE_S, environment, launcher_processes, wait_until_gone
+from waiting import wait_until
 
 # Each rank starts a child and a grandchild, the latter in its own session. All of them print their
 # pids and block forever.
@@ -350,10 +350,7 @@ def state_of(pid: int) -> str:
 
 
 def wait_for_state(pids: list[int], stopped: bool) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while any((state_of(pid) == "T") != stopped for pid in pids):
-        assert time.monotonic() < deadline, [state_of(pid) for pid in pids]
-        time.sleep(0.01)
+    wait_until(lambda: all((state_of(pid) == "T") == stopped for pid in pids), f"{stopped=}")
 
 
 def test_ctrl_z_stops_the_ranks_and_fg_resumes_them(start):

@@ -13,7 +13,8 @@ import psutil
 import pytest
 from hora.launch.options.hosts import is_this_host, read_hosts
 from hora.launch.options.job_spec import SshOptions
-from launched import DEADLINE_S, launcher_processes, wait_until_gone
+from launched import launcher_processes, wait_until_gone
+from waiting import wait_until
 
 FAILURES = {
     "refused": "refused: ssh exit 255: ssh: connect to host refused port 22: Connection refused",
@@ -145,10 +146,7 @@ def test_script_missing_on_the_remote_host_is_reported(ssh, start, tmp_path):
 
 def test_interrupt_while_connecting_leaves_no_process(ssh, start):
     job = start("-H", "hangs,one", "--connect-timeout", "900", "true")
-    deadline = time.monotonic() + DEADLINE_S
-    while len(ssh.calls()) < 2:
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    wait_until(lambda: len(ssh.calls()) >= 2, "two calls of ssh")
     launcher = launcher_processes(job.process.pid)
     children = Path(f"/proc/{launcher[1]}/task/{launcher[1]}/children").read_text().split()
     job.process.send_signal(signal.SIGINT)

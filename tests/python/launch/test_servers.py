@@ -18,7 +18,7 @@ from launched import DEADLINE_S, environment, wait_until_gone
 # opened, if there is one. It avoids torch, whose import takes longer than the whole script.
 _TRAINING_SCRIPT = f"""
 import os, sys
-sys.path.insert(0, {str(Path(__file__).parents[1] / "integration")!r})
+sys.path.insert(0, {str(Path(__file__).parents[1] / "support")!r})
 import bare
 client = bare.parameter_client()
 values, ones = bare.full(300_000, 0.0), bare.ones(300_000)

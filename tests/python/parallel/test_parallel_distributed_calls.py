@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import time
 import weakref
 from datetime import timedelta
 
@@ -15,6 +14,7 @@ from process_groups import negotiates_first, raise_mismatch_of
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ReduceOp
 from torch.nn.parallel import DistributedDataParallel
+from waiting import wait_until
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world")]
 MINUTE = timedelta(seconds=60)
@@ -49,13 +49,6 @@ def zeros(size, count=2):
 
 def firsts(tensors):
     return [tensor[0].item() for tensor in tensors]
-
-
-def becomes_true(condition):
-    deadline = time.monotonic() + 30
-    while not condition() and time.monotonic() < deadline:
-        time.sleep(0.001)
-    return condition()
 
 
 def start_while_pending_on_rank_0(hvd, start):
@@ -336,7 +329,7 @@ def test_outputs_are_written_without_a_wait(hvd, rank, size):
         return [part, bits, message, *(tensor for each in lists for tensor in each)]
 
     outputs = start_while_pending_on_rank_0(hvd, start)
-    assert becomes_true(lambda: all(output.all() for output in outputs))
+    wait_until(lambda: all(output.all() for output in outputs), "the outputs", 30)
 
 
 def test_waiting_for_the_last_collective_completes_the_earlier_ones(hvd, size):

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from hora.errors import MismatchError, StallError
 from hora.torch.distributed import flight_recorder, flight_recorder_trace
 from process_groups import raise_mismatch_of
+from waiting import wait_until
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world")]
 SHORT, MINUTE = timedelta(seconds=0.3), timedelta(seconds=60)
@@ -124,9 +125,7 @@ def test_every_rank_dumps_on_a_timeout_and_pytorch_finds_the_late_rank(pg, rank,
     dist.all_reduce(torch.ones(1), group=pg)
     path = dumps / f"rank_{rank}"
     if rank == 1:  # never calls into the group again
-        deadline = time.monotonic() + 30
-        while not path.exists() and time.monotonic() < deadline:
-            time.sleep(0.01)
+        wait_until(path.exists, "the dump", 30)
     else:
         with pytest.raises(StallError):
             pg.broadcast(torch.ones(4), 1, timedelta(seconds=1)).wait()

@@ -8,11 +8,11 @@ from __future__ import annotations
 import ctypes
 import signal
 import threading
-import time
 
 import pytest
 import torch
 from hora import _core
+from waiting import wait_until
 
 pytestmark = [pytest.mark.any_size, pytest.mark.any_backend]
 
@@ -107,9 +107,7 @@ def held(gpu):
 
 
 def await_submitted(name: str) -> None:
-    deadline = time.monotonic() + 20
-    while name not in [pending[2] for pending in _core.pending()]:
-        assert time.monotonic() < deadline, f"only {_core.pending()}"
+    wait_until(lambda: name in [pending[2] for pending in _core.pending()], name, 20)
 
 
 def test_operands_are_released_after_a_successful_run(hvd, gpu):

@@ -83,7 +83,7 @@ def test_goal_that_cannot_run_gives_the_reason(monkeypatch, capsys, name):
         raise peers.UnavailableError("not here")
 
     monkeypatch.setattr(jobs.JobPool, "get", unavailable)
-    monkeypatch.setattr(jobs, "why_impossible", lambda: "not here")
+    monkeypatch.setattr(jobs, "unavailable_reason", lambda: "not here")
     monkeypatch.setattr(peers, "install", unavailable)
     monkeypatch.setattr(peers, "build_reference", unavailable)
     bench = Bench()

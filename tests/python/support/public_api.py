@@ -3,7 +3,7 @@
 public_api.txt is the output for the last release, and unit/test_public_api.py checks that the
 current tree still offers all of it. To record a release, run with that release's interpreter:
 
-    python tests/python/public_api.py > tests/python/public_api.txt
+    python tests/python/support/public_api.py > tests/python/support/public_api.txt
 """
 
 import argparse

@@ -14,18 +14,18 @@ import shutil
 import signal
 import socket
 import subprocess
-import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import TracebackType
 
+from waiting import wait_until
+
 _TOOLS = ("munged", "slurmctld", "slurmd", "srun", "scontrol")
 _READY_TIMEOUT_S = 30.0
-_POLL_S = 0.1
 
 
-def why_impossible() -> str:
+def unavailable_reason() -> str:
     """Returns why Slurm cannot run on this host, or ""."""
     if os.geteuid() != 0:
         return "Slurm's daemons need root"
@@ -145,12 +145,11 @@ class Slurm:
     def _wait_for(
         self, what: str, condition: Callable[[], bool], limit_s: float = _READY_TIMEOUT_S
     ) -> None:
-        deadline = time.monotonic() + limit_s
-        while not condition():
-            if time.monotonic() > deadline:
-                logs = [path.read_text()[-2000:] for path in self._folder.glob("*.out")]
-                raise AssertionError(f"no {what} within {limit_s:g} s: {logs}")
-            time.sleep(_POLL_S)
+        try:
+            wait_until(condition, what, limit_s)
+        except AssertionError as error:
+            logs = [path.read_text()[-2000:] for path in self._folder.glob("*.out")]
+            raise AssertionError(f"{error}: {logs}") from None
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:

@@ -10,6 +10,7 @@ import hora.torch as hvd
 import torch
 import torch.distributed as dist
 from hora.diagnosis.report import Report, own_report
+from waiting import wait_until
 
 LATE_S = 0.04
 STEPS = 10
@@ -103,10 +104,7 @@ def late_broadcast_in_process_set(late: int) -> None:
 
 def settled_metrics() -> dict[str, float]:
     """Returns the metrics once the negotiator has confirmed all calls."""
-    deadline = time.monotonic() + 60
-    while any(group["pending"] for group in own_report()["groups"]):
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
+    wait_until(lambda: not any(each["pending"] for each in own_report()["groups"]), "confirmation")
     return hvd.metrics()
 
 

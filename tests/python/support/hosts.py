@@ -11,10 +11,11 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+
+from waiting import wait_until
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
@@ -23,13 +24,13 @@ from benchmarks.cluster.network import Network, find_tool, ip
 
 SSH_PORT = 2222
 # Run on a host, this drops its packets to the host with the given number until its link is reset.
-LOSE_WAY = "ip neigh replace 10.77.0.{} lladdr 02:00:00:00:00:01 dev eth0 nud permanent"
+DROP_PACKETS_TO = "ip neigh replace 10.77.0.{} lladdr 02:00:00:00:00:01 dev eth0 nud permanent"
 _READY_TIMEOUT_S = 20.0
 
 
-def why_impossible() -> str:
+def unavailable_reason() -> str:
     """Returns the reason why this machine cannot create hosts, or "" if it can."""
-    return network.why_impossible("sshd", "ssh", "ssh-keygen")
+    return network.unavailable_reason("sshd", "ssh", "ssh-keygen")
 
 
 class Hosts(Network):
@@ -54,13 +55,11 @@ class Hosts(Network):
         return {host: self._wait_for_link_local(host) for host in self.names}[name]
 
     def _wait_for_link_local(self, name: str) -> str:
-        deadline = time.monotonic() + _READY_TIMEOUT_S
-        while time.monotonic() < deadline:
-            argv = ("-6", "-o", "addr", "show", "dev", "eth0", "scope", "link", "-tentative")
-            for line in ip("-n", self.namespace(name), *argv).splitlines():
-                return line.split()[3].partition("/")[0] + "%eth0"
-            time.sleep(0.05)
-        raise AssertionError(f"{name} has no link-local address")
+        argv = ("-n", self.namespace(name), "-6", "-o", "addr", "show", "dev", "eth0")
+        listed = wait_until(
+            lambda: ip(*argv, "scope", "link", "-tentative").split(), f"the address of {name}"
+        )
+        return listed[3].partition("/")[0] + "%eth0"
 
     def horarun(self, *argv: str) -> list[str]:
         """Returns a horarun argv whose ssh uses this network's keys and port."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from markdown_it import MarkdownIt
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 # Maps a substring of a Python block to what the block needs beyond an ordinary two-rank job.
 _NEEDS = {
     "hora.tensorflow": "framework",

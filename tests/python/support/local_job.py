@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
+
+from waiting import wait_until
 
 DEADLINE_S = 60  # for a whole job
 
@@ -32,9 +33,6 @@ def start(script: str, ranks: int, *options: str) -> subprocess.Popen[str]:
 
 def wait_for(path: Path, job: subprocess.Popen[str], timeout_s: float = DEADLINE_S) -> str:
     """Returns the file's text once it exists. Fails if the job exits or the wait times out."""
-    deadline = time.monotonic() + timeout_s
-    while not path.exists():
-        assert job.poll() is None, job.stdout.read() if job.stdout else ""
-        assert time.monotonic() < deadline, f"{path.name} never appeared"
-        time.sleep(0.005)
+    wait_until(lambda: path.exists() or job.poll() is not None, path.name, timeout_s)
+    assert path.exists(), job.stdout.read() if job.stdout else ""
     return path.read_text()

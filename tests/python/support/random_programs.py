@@ -1,7 +1,7 @@
 """Runs seeded random programs of ``torch.distributed`` calls on Gloo and hora and compares them.
 
-    horarun -np 3 python tests/python/parallel/random_programs.py --count 10000
-    python -m benchmarks.cluster 2+1+1 tests/python/parallel/random_programs.py --count 2000
+    horarun -np 3 python tests/python/support/random_programs.py --count 10000
+    python -m benchmarks.cluster 2+1+1 tests/python/support/random_programs.py --count 2000
 
 A program is a few calls on random subgroups. Each rank waits for the asynchronous ones at its own
 random points, in its own order. ``--first SEED --count 1`` replays one program.
