@@ -13,7 +13,7 @@ list(FILTER hora_headers EXCLUDE REGEX "^hora/collectives/(gloo|mpi|nccl)/")
 
 # before_<header> is the header that precedes it. Each header precedes at most one other.
 set(followed "")
-if(HORA_TOGETHER)
+if(HORA_UNITY_BUILD)
   foreach(header IN LISTS hora_headers)
     set(path "${PROJECT_SOURCE_DIR}/csrc/${header}")
     set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS "${path}") # for its includes

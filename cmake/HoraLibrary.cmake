@@ -8,14 +8,19 @@ include(BillOfMaterials)
 
 # Unity builds parse the headers once per batch of sources. A full build takes a third of the time;
 # an incremental build takes longer.
-set(together OFF)
+set(unity_default OFF)
 if(CMAKE_BUILD_TYPE STREQUAL "Release")
-  set(together ON)
+  set(unity_default ON)
 endif()
-option(HORA_TOGETHER "Use unity builds: compile the sources of each folder together" ${together})
+if(DEFINED HORA_TOGETHER) # the former name of the option
+  set(unity_default ${HORA_TOGETHER})
+  unset(HORA_TOGETHER CACHE)
+  unset(HORA_UNITY_BUILD CACHE)
+endif()
+option(HORA_UNITY_BUILD "Compile the sources of each folder together; formerly `HORA_TOGETHER`" ${unity_default})
 
 function(hora_compile_together target)
-  set_target_properties(${target} PROPERTIES UNITY_BUILD ${HORA_TOGETHER}
+  set_target_properties(${target} PROPERTIES UNITY_BUILD ${HORA_UNITY_BUILD}
                                              UNITY_BUILD_BATCH_SIZE 14)
 endfunction()
 

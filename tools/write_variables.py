@@ -94,7 +94,7 @@ DEFAULTS = {
     "": "none",
     "${SKBUILD}": "ON under pip",
     "${PROJECT_IS_TOP_LEVEL}": "ON",
-    "${together}": "ON in release builds",
+    "${unity_default}": "ON in release builds",
 }
 
 

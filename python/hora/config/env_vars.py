@@ -28,7 +28,7 @@ from hora.config.parsers import (
 from hora.errors import HoraError, UsageError
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
 from hora.membership.launcher_protocol import is_job_id
-from hora.membership.launchers.cluster_task import VARIABLE as CLUSTER_TASK
+from hora.membership.launchers import cluster_task
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
     DEFAULT_ROUTE_TARGET,
@@ -101,16 +101,19 @@ class Variable(NamedTuple):
 def normalized_env(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the canonical value of each variable that is not canonical ("" if it is empty).
 
-    Invalid values are left out; ``first_invalid_variable`` reports them.
+    The value of a synonym moves to the name that the engine reads. Invalid values are left out;
+    ``first_invalid_variable`` reports them.
     """
-    found = {}
-    for name in VARIABLES.keys() & environ.keys():
+    found: dict[str, str] = {}
+    for name in sorted(VARIABLES.keys() & environ.keys(), key=lambda name: name in _ENGINE_NAMES):
         value = environ[name].strip()
         try:
             value = VARIABLES[name].read(value) if value else ""
         except ValueError:
             continue
-        if value != environ[name] or not value:
+        if value and name in _ENGINE_NAMES:
+            found |= {name: "", _ENGINE_NAMES[name]: value}
+        elif value != environ[name] or not value:
             found[name] = value
     return found
 
@@ -312,6 +315,8 @@ def _check_secret_file(text: str) -> str:
 
 
 REPLACE_GLOO = "HORA_REPLACE_GLOO"
+# The engine reads these variables under their former names.
+_ENGINE_NAMES = {"HORA_NCCL_SINGLE_RANK": "HORA_NCCL_ALONE"}
 _MILLION = 1_000_000
 _BACKENDS = ("tcp", "gloo", "mpi", "flat-tcp", "flat-gloo", "flat-mpi")
 _LOG_LEVELS = ("trace", "debug", "info", "warning", "error", "off")
@@ -391,7 +396,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "the number of GPUs that `horarun` assigns to each rank", int_in_range(1, 64)),
         _engine(Variable("HORA_NCCL_LIBRARY", "PyTorch's, else the system's", "a file",
                          "the NCCL library to load", expanded_path)),
-        _engine(_switch("HORA_NCCL_ALONE", "call NCCL even with a single rank, to test it")),
+        _switch("HORA_NCCL_SINGLE_RANK", "call NCCL even with a single rank, to test it"),
+        _engine(_switch("HORA_NCCL_ALONE", "the former name of `HORA_NCCL_SINGLE_RANK`")),
         _engine(_bytes("HORA_PINNED_MEMORY_BYTES", 256 << 20,
                        "pinned memory that a rank caches for copies between host and GPU")),
     ),
@@ -444,9 +450,11 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
         Variable(MEMORY, "", "descriptors",
                  "checkpoint memory of an elastic job, which survives the rank", _descriptors),
         Variable("HORA_LAUNCHER", "", "horarun", "the launcher that started the rank", _accept_any),
-        Variable(CLUSTER_TASK, "", "an address, and numbers of ranks",
+        Variable(cluster_task.VARIABLE, "", "an address, and numbers of ranks",
                  "the rendezvous endpoint and the number of ranks on each host, under `hora.ray` "
                  "and `hora.spark`", _accept_any),
+        Variable(cluster_task.FORMER_VARIABLE, "", "an address, and numbers of ranks",
+                 f"the former name of `{cluster_task.VARIABLE}`", _accept_any),
         Variable("HORA_TERMINAL", "", "1", "the launcher's output goes to a terminal", _accept_any),
     ),
 }  # fmt: skip

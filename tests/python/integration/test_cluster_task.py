@@ -76,7 +76,7 @@ def test_root_cause_is_the_error_of_the_failed_rank(call):
     ("variable", "value", "reason"),
     [
         ("HORA_MEETING", "127.0.0.1:1", "expected an address followed by the number of ranks"),
-        ("HORA_MEETING", "127.0.0.1:1 0 2", "expected an address followed by the number of ranks"),
+        ("HORA_RENDEZVOUS_ENDPOINT", "127.0.0.1:1 0 2", "ENDPOINT=.* expected an address followed"),
         ("RANK", "2", "from 0 to 1"),
         ("HORA_SECRET_FILE", "/none", "secret file /none"),
     ],

@@ -40,7 +40,7 @@ def test_table_lists_exactly_the_variables_that_are_read():
         for path in (ROOT / folder).rglob(pattern):
             if path != TABLE:
                 read |= set(re.findall(r'"(HORA_[A-Z_]+)"', path.read_text()))
-    assert read == set(VARIABLES)
+    assert read | {"HORA_NCCL_SINGLE_RANK"} == set(VARIABLES)  # normalize_env renames that one
 
 
 def test_generated_page_and_header_are_current(write_variables):
@@ -145,6 +145,13 @@ def test_values_are_normalized():
         "HORA_CACHE_CAPACITY": "many", "OTHER": " yes ", "HORA_NCCL_ALONE": "0",
         "HORA_TIMELINE": str(Path.home() / "trace.json"),
     }  # fmt: skip
+
+
+@pytest.mark.parametrize("former", [{}, {"HORA_NCCL_ALONE": "no"}, {"HORA_NCCL_ALONE": ""}])
+def test_engine_receives_a_synonym_under_the_former_name(former):
+    environ = {"HORA_NCCL_SINGLE_RANK": "yes", **former}
+    normalize_env(environ)
+    assert environ == {"HORA_NCCL_ALONE": "1"}
 
 
 def test_launcher_warns_about_a_misspelled_variable(monkeypatch):

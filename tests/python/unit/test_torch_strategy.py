@@ -172,3 +172,11 @@ def test_conflicting_algorithms_are_rejected(hvd, wrapped, option):
 def test_algorithm_must_be_an_instance(hvd, wrapped):
     with pytest.raises(hvd.UsageError, match=r"AllReduce.* is not a Strategy instance"):
         wrapped(hvd.AllReduce)
+
+
+@pytest.mark.parametrize("name", ["has_local_state", "trains_apart"])
+def test_local_state_can_be_declared_under_either_name(hvd, name):
+    subclass, instance = type("Local", (hvd.AllReduce,), {name: True}), hvd.AllReduce()
+    assert instance.has_equal_replicas() and hvd.AllReduce.trains_apart is False
+    setattr(instance, name, True)
+    assert not subclass().has_equal_replicas() and not instance.has_equal_replicas()

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from hora.launch.options.cpu_binding import default_threads
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
-from hora.membership.launchers.cluster_task import VARIABLE as RENDEZVOUS
+from hora.membership.launchers.cluster_task import ClusterTaskLauncher
 from hora.membership.topology import HostLayout, RankTopology
 
 # The variables that remote ranks inherit from the launcher; any other needs -x. The list leaves out
@@ -26,7 +26,7 @@ _FORWARDED_PREFIXES = (
 # Variables of an enclosing launcher. A rank that inherited them would take the wrong rank number,
 # or wait for a store that does not belong to its job.
 _OUTER_LAUNCHER = (
-    "HORA_BOOTSTRAP_FD", "HORA_LAUNCHER", RENDEZVOUS, MEMORY, ELASTIC_TIMEOUT,
+    "HORA_BOOTSTRAP_FD", "HORA_LAUNCHER", *ClusterTaskLauncher.variables, MEMORY, ELASTIC_TIMEOUT,
     "TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_RUN_ID",
     "HOROVOD_RANK", "HOROVOD_SIZE", "HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE",
     "HOROVOD_CROSS_RANK", "HOROVOD_CROSS_SIZE", "HOROVOD_HOSTNAME",

@@ -1,4 +1,4 @@
-"""Ranks that run as Ray or Spark tasks. The driver passes the endpoint in HORA_MEETING."""
+"""Ranks that run as Ray or Spark tasks. The driver passes them the rendezvous endpoint."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from hora.membership.secret_file import read_secret
 from hora.membership.store import configured_interfaces
 from hora.membership.topology import Bootstrap, HostLayout, protect_key, single_rank_bootstrap
 
-VARIABLE = "HORA_MEETING"
+VARIABLE = "HORA_RENDEZVOUS_ENDPOINT"
+FORMER_VARIABLE = "HORA_MEETING"
 
 
 def encode_endpoint(store: str, layout: HostLayout) -> str:
-    """Returns the value of HORA_MEETING: the store's address, then the size of each host."""
+    """Returns the value of ``VARIABLE``: the store's address, then the size of each host."""
     return " ".join([store, *map(str, layout.sizes)])
 
 
@@ -26,12 +27,12 @@ class ClusterTaskLauncher(Launcher):
     """``hora.ray`` or ``hora.spark``. Connecting never blocks."""
 
     name = "caller"
-    variables = (VARIABLE,)
+    variables = (VARIABLE, FORMER_VARIABLE)
 
     @classmethod
     def matches(cls, environ: Mapping[str, str]) -> bool:
         """Returns whether this is the task itself, and not a rank of a torchrun that it started."""
-        return VARIABLE in environ and not is_under_torchrun(environ)
+        return any(name in environ for name in cls.variables) and not is_under_torchrun(environ)
 
     def report_init_failure(self, cause: object) -> None:
         """Connects and then reports ``cause``. The peers can be reached only at the endpoint."""
@@ -41,11 +42,12 @@ class ClusterTaskLauncher(Launcher):
 
     def _connect(self, timeout: float) -> Bootstrap:
         environ = self.environ
-        require_all(environ, (VARIABLE, "RANK", SECRET_FILE), "hora.ray or hora.spark")
-        store, *sizes = environ[VARIABLE].split() or [""]
+        variable = VARIABLE if VARIABLE in environ else FORMER_VARIABLE
+        require_all(environ, (variable, "RANK", SECRET_FILE), "hora.ray or hora.spark")
+        store, *sizes = environ[variable].split() or [""]
         if not sizes or not all(size.isdecimal() and int(size) for size in sizes):
             raise UsageError(
-                f"{VARIABLE}={environ[VARIABLE]!r} is invalid: expected an address followed by the "
+                f"{variable}={environ[variable]!r} is invalid: expected an address followed by the "
                 "number of ranks on each host"
             )
         layout = HostLayout(tuple(map(int, sizes)))

@@ -54,7 +54,7 @@ class ParameterServer(Strategy):
     """
 
     takes_gradients = True
-    trains_apart = False
+    has_local_state = False
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class ParameterServer(Strategy):
         self._before: dict[torch.Tensor, torch.Tensor] = {}  # before this step, for push="delta"
         self._residuals: dict[str, torch.Tensor] = {}
         self._not_finite: torch.Tensor | None = None  # a parameter whose update is left out
-        self.trains_apart = self.push == "delta"  # each rank has its own optimizer state
+        self.has_local_state = self.push == "delta"  # each rank has its own optimizer state
         self.own = frozenset({"errors"} if settings.is_compressed else ())
         _attached.add(self)
 

@@ -47,7 +47,7 @@ class PowerSGD(Strategy):
     """
 
     reduces_gradients = True
-    trains_apart = False
+    has_local_state = False
     own = frozenset({"errors"})
 
     def __init__(self, rank: int = 2, min_rate: float = 4.0, warmup: int = 0) -> None:

@@ -58,7 +58,7 @@ class ShardedUpdate(Strategy):
 
     reduces_gradients = True
     calls_closure = True
-    trains_apart = False
+    has_local_state = False
 
     def attach(
         self,

@@ -41,7 +41,7 @@ class InBackward(Strategy):
     """
 
     frees_gradients = "step_in_backward=True"
-    trains_apart = False
+    has_local_state = False
 
     def attach(
         self,

@@ -17,6 +17,13 @@ from hora.torch.optimizer.reducer.reducer import GradientReducer
 __all__ = ["AllReduce", "Strategy", "refuse_gradient_options", "reject_synchronize"]
 
 
+class _HasLocalState:
+    """Forwards to ``has_local_state``, unless a subclass or an instance sets its own value."""
+
+    def __get__(self, strategy: Strategy | None, owner: type[Strategy]) -> bool:
+        return (owner if strategy is None else strategy).has_local_state
+
+
 class Strategy:
     """Base class of synchronization algorithms. By itself, it lets each rank train independently.
 
@@ -56,8 +63,9 @@ class Strategy:
         updates_parameters: If True, ``before_step`` updates the parameters from the reduced
             gradients, so a closure is called before it. Requires ``reduces_gradients``.
         calls_closure: If True, ``run_step`` updates the parameters instead, and calls the closure.
-        trains_apart: If True, parameters or optimizer state differ between ranks after a step, so
-            each surviving rank of an elastic job keeps its own values.
+        has_local_state: If True, parameters or optimizer state differ between ranks after a step,
+            so each surviving rank of an elastic job keeps its own values.
+        trains_apart: The former name of ``has_local_state``. A subclass may set either.
         own: The rank-local keys of ``state_dict``. A joining rank starts without them.
         other_parameters: With ``updates_parameters``, the named parameters that the optimizer
             does not hold, such as frozen ones.
@@ -71,7 +79,8 @@ class Strategy:
     frees_gradients = ""
     updates_parameters = False
     calls_closure = False
-    trains_apart = True
+    has_local_state = True
+    trains_apart = _HasLocalState()  # hora reads this name, so that it sees either setting
     own: frozenset[str] = frozenset()
     other_parameters: Sequence[tuple[str, torch.Tensor]] = ()
     optimizer: torch.optim.Optimizer
@@ -190,7 +199,7 @@ class AllReduce(Strategy):
     """The default strategy: all ranks step with the same reduced gradients."""
 
     reduces_gradients = True
-    trains_apart = False
+    has_local_state = False
 
 
 def refuse_gradient_options(settings: OptimizerSettings, why: str) -> None:
