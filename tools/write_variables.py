@@ -27,7 +27,7 @@ INTRODUCTION = """\
 
 <!-- Written by tools/write_variables.py from hora.config.env_vars and the CMake files. -->
 
-`horarun` and `hvd.init()` read these environment variables. `hora env --variables` prints them, and
+hora reads these environment variables. `hora env --variables` prints them, and
 `hora check` validates those that are set. `horarun` has a flag for many of them
 ([Running a job](guides/running.md#options)); a flag overrides its variable. Write sizes in bytes:
 `HORA_WINDOW_BYTES=524288`. An empty variable counts as unset. Case and surrounding spaces are

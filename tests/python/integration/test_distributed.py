@@ -78,6 +78,7 @@ def test_peers_receive_the_invalid_variable_of_a_rank(tmp_path):
 import datetime, hora.errors
 dist.destroy_process_group()
 where = {"init_method": f"file://{sys.argv[0]}.store", "rank": rank, "world_size": 3}
+os.environ["HORA_LOG_LEVEL"] = " Warning "  # valid, although the engine needs another spelling
 if rank == 1:
     os.environ["HORA_THREADS"] = "x"
 try:

@@ -22,7 +22,7 @@ from datetime import timedelta
 from typing import Any, ClassVar, NamedTuple
 
 from hora import _core
-from hora.config.env_vars import get_value
+from hora.config.env_vars import get_value, normalize_env
 from hora.core.exit_hooks import (
     describe_exception,
     uncaught_exception,
@@ -265,6 +265,7 @@ def rendezvous_in_place_of_gloo(spec: GroupSpec) -> Iterator[None]:
 def _rendezvous(spec: GroupSpec, may_use_gloo: bool = False) -> tuple[Bootstrap, Rendezvous | None]:
     if spec.unused_rendezvous:
         return spec.unused_rendezvous.pop()
+    normalize_env(os.environ)
     if spec.size == 1:
         return single_rank_bootstrap("c10d"), None
     environ = group_environ(spec.store, spec.rank, spec.size, spec.interfaces)
