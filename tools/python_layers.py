@@ -89,7 +89,8 @@ TABLE = {
     "cli.check": "cli.environment",
     "cli.self_test": "cli.bench cli.check",
     "cli.status": "cli.arguments diagnosis membership",
-    "cli": "cli.bench cli.self_test cli.status",
+    "cli.install_horovodrun": "cli.arguments horovod",
+    "cli": "cli.bench cli.install_horovodrun cli.self_test cli.status",
     # Integrations with other trainers and schedulers.
     "integrations": "launch.elastic runtime",
     "ray": "integrations",

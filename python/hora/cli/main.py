@@ -23,6 +23,8 @@ commands:
   timeline    merge the timelines of several ranks into one trace
   server      run a parameter server for hvd.ParameterServer()
   kubernetes  print Kubernetes manifests that run a command on N ranks
+  install-horovodrun
+              install a horovodrun command, so that Horovod's job scripts need no edit
 
 options:
   -h, --help     show this help
@@ -48,6 +50,7 @@ _COMMANDS = {
     "test": "hora.cli.self_test",
     "server": "hora.cli.server",
     "kubernetes": "hora.cli.kubernetes",
+    "install-horovodrun": "hora.cli.install_horovodrun",
     "timeline": "hora.cli.timeline",
     "bench": "hora.cli.bench",
 }

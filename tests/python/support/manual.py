@@ -26,6 +26,7 @@ _NEEDS = {
 # Maps a command pattern to the environment it needs. Other commands run on the local host.
 _ENVIRONMENTS = {
     r"hora status": "running job",
+    r"horovodrun": "horovodrun",
     r"hora bench(?! plot)|benchmarks/": "benchmark",
     r"\b(srun|salloc)\b|--slurm": "slurm",
     r"\b(mpirun|mpi)\b": "mpi",
