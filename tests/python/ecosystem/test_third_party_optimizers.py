@@ -33,11 +33,11 @@ NEEDS_GRAPH = {"AdaHessian", "SophiaH"}
 NEEDS_ONE_GROUP = {"LBFGS", "SafeFP16Optimizer", "SpectralSphere"}
 STEPS_IN_BACKWARD = {"AdaLOMO", "LOMO"}
 
-# These are also trained with independent_parameters=True.
+# With independent_parameters=True, these are sharded, fall back, and are rejected.
 INDEPENDENT = ["AdEMAMix", "CAME", "Lion", "MADGRAD", "Muon", "SOAP", "ScheduleFreeAdamW"]
+DEPENDENT = ["AdaGC", "Adai", "LoRARite", "Prodigy"]
 NOT_SHARDABLE = {
     "AdamW8bit": "Remove independent_parameters=True",
-    "Prodigy": "remove independent_parameters=True",
     "ScalableShampoo": "which the ranks cannot share",
 }
 # DistributedOptimizer rejects these with any algorithm.
@@ -152,8 +152,7 @@ def main(folder: Path) -> None:
     results = {
         "undeclared": {name: compare(kind) for name, kind in classes.items()},
         "declared": {
-            name: compare(classes[name], independent_parameters=True)
-            for name in (*INDEPENDENT, *NOT_SHARDABLE)
+            name: compare(kind, independent_parameters=True) for name, kind in classes.items()
         },
     }
     (folder / f"{hvd.rank()}.json").write_text(json.dumps(results))
@@ -186,6 +185,18 @@ def test_job_gives_one_notice_for_each_unverified_optimizer(results):
 @pytest.mark.parametrize("name", INDEPENDENT)
 def test_declared_optimizer_is_sharded_and_equals_one_process(results, name):
     assert [own["declared"][name] for own in results] == 2 * [{"outcome": EQUAL, "warnings": []}]
+
+
+@pytest.mark.parametrize("name", DEPENDENT)
+def test_falsely_declared_optimizer_falls_back(results, name):
+    assert [own["declared"][name]["outcome"] for own in results] == [EQUAL, EQUAL]
+    (notice,) = results[0]["declared"][name]["warnings"]
+    assert "depended on other parameters" in notice
+
+
+def test_no_declaration_gives_wrong_weights(results):
+    outcomes = {name: each["outcome"] for own in results for name, each in own["declared"].items()}
+    assert {name: each for name, each in outcomes.items() if each.startswith("differs")} == {}
 
 
 @pytest.mark.parametrize("name", NOT_SHARDABLE)

@@ -242,6 +242,20 @@ def test_declared_class_is_split_and_its_copy_stays_declared(strategy):
         copy.deepcopy(training.optimizer)
 
 
+@both_strategies
+def test_falsely_declared_class_falls_back(strategy):
+    messages = compare(trained(Clipping), strategy | DECLARED)
+    assert_one_notice(messages, "Clipping depended on other parameters", strategy)
+
+
+@both_strategies
+def test_check_of_a_declaration_draws_no_random_numbers(strategy):
+    training = Training(Counting, strategy | DECLARED)
+    before = torch.get_rng_state()
+    training.run(1)
+    assert torch.equal(torch.get_rng_state(), before)
+
+
 def test_declared_class_whose_global_state_depends_on_the_parameters_is_rejected():
     class Summing(optim.SGD):
         def step(self):

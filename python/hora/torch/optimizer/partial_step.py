@@ -7,6 +7,7 @@ therefore split only the steps that the tests verify, or that the user declares 
 
 from __future__ import annotations
 
+import functools
 import inspect
 import warnings
 from collections import defaultdict
@@ -20,6 +21,7 @@ from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimize
 
 from hora import _core
 from hora.errors import UsageError
+from hora.torch.optimizer.independence import combines_parameters
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
 
@@ -92,6 +94,9 @@ class SplitCheck:
         if self._is_in_whole_step:
             return False
         if self._settings.independent_parameters:
+            if self._is_refuted:
+                reason = f"in a test, the step of {self._name} depended on other parameters"
+                return self.reject(reason, "Remove independent_parameters=True")
             return True
         if is_compiled:
             return self.reject("step() runs inside torch.compile")
@@ -125,6 +130,10 @@ class SplitCheck:
             warnings.warn(message, stacklevel=_stacklevel_of_script())
         self._has_warned = True
         return False
+
+    @functools.cached_property
+    def _is_refuted(self) -> bool:
+        return type(self._optimizer) not in VERIFIED and combines_parameters(self._optimizer)
 
     def _is_first_rank(self) -> bool:
         process_set = self._settings.process_set
