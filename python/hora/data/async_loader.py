@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import weakref
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -12,6 +13,7 @@ from hora.errors import UsageError
 
 _logger = logging.getLogger("hora.data")
 _END = object()
+_prefetchers: weakref.WeakSet[_Prefetcher] = weakref.WeakSet()  # of the unfinished passes
 
 
 class BaseDataLoader:
@@ -108,6 +110,11 @@ def read_ahead(batches: Iterable[Any], capacity: int) -> Iterator[Any]:
         prefetcher.close()
 
 
+def is_reading_ahead() -> bool:
+    """Returns whether a background thread loads the batches of an unfinished pass."""
+    return bool(_prefetchers)
+
+
 class _Prefetcher:
     """A thread that reads one pass of a loader into a bounded queue.
 
@@ -124,6 +131,7 @@ class _Prefetcher:
         self._stopped = False
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._read, name="hora-loader", daemon=True)
+        _prefetchers.add(self)
         self._thread.start()
 
     def take(self) -> Any:
@@ -139,6 +147,7 @@ class _Prefetcher:
         return _END
 
     def stop(self) -> None:
+        _prefetchers.discard(self)
         with self._changed:
             self._stopped = True
             self._queue.clear()

@@ -18,9 +18,9 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 @functools.cache
 def patch_loader_iterator(
-    context: Callable[[Any, Any], AbstractContextManager[None]], check: Callable[[Any], None]
+    context: Callable[[Any, Any], AbstractContextManager[None]], *checks: Callable[[Any], None]
 ) -> None:
-    """Runs the constructor in ``context(iterator, loader)``, and ``check`` before each batch.
+    """Runs the constructor in ``context(iterator, loader)``, and ``checks`` before each batch.
 
     Idempotent.
     """
@@ -33,7 +33,8 @@ def patch_loader_iterator(
 
     @functools.wraps(original_next)
     def read(self: Any) -> Any:
-        check(self)
+        for check in checks:
+            check(self)
         return original_next(self)
 
     _BaseDataLoaderIter.__init__ = construct  # type: ignore[method-assign]

@@ -13,7 +13,7 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("torchdata")
 
-from hora.torch.elastic.state import loader_passes  # noqa: E402
+from hora.torch.elastic.state import loader_passes, unfinished_passes  # noqa: E402
 from torch.utils.data import DataLoader, Dataset, IterableDataset  # noqa: E402
 from torchdata.stateful_dataloader import StatefulDataLoader  # noqa: E402
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler  # noqa: E402
@@ -262,6 +262,70 @@ def test_recovery_warns_of_workers_that_started_before_the_state(hvd):
     training.state.sync()
     with pytest.warns(UserWarning, match=WORKER_WARNING):
         recover(hvd, training, is_replaced=False)
+
+
+def warnings_of_recovery(hvd, loader, batches, **objects):
+    """Commits after some batches, or after the pass, and returns the warnings of a recovery."""
+    state = hvd.elastic.TorchState(**objects)
+    state.sync()
+    for count, _ in enumerate(loader, 1):
+        if count == batches:
+            state.commit()
+    if batches is None:
+        state.commit()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        recover(hvd, mock.Mock(state=state), is_replaced=False)
+    return [str(item.message) for item in caught]
+
+
+@pytest.mark.parametrize("batches", [2, None])
+def test_recovery_within_a_pass_warns_of_reading_ahead(hvd, batches):
+    loader = hvd.DistributedDataLoader(Augmented(), read_ahead=2)
+    messages = warnings_of_recovery(hvd, loader, batches, data=loader)
+    assert ["read_ahead=0" in message for message in messages] == [True] * (batches is not None)
+
+
+@pytest.mark.parametrize("batches", [2, len(DATA), None])
+@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
+def test_recovery_within_a_pass_warns_if_the_state_has_no_position(hvd, kind, batches):
+    sampler = torch.utils.data.DistributedSampler(DATA, 1, 0)
+    messages = warnings_of_recovery(hvd, kind(DATA, sampler=sampler), batches, sampler=sampler)
+    expected = [True] * (batches is not None)
+    assert ["position is not in the state" in message for message in messages] == expected
+
+
+def test_recovery_finds_the_position_in_a_wrapped_sampler(hvd):
+    sampler = hvd.elastic.ElasticSampler(DATA)
+    wrapper = torch.utils.data.BatchSampler(sampler, 1, False)
+    loader = DataLoader(torch.arange(4), batch_size=None, sampler=wrapper)
+    assert warnings_of_recovery(hvd, loader, 2, sampler=sampler) == []
+
+
+@pytest.mark.parametrize("commits_in_pass", [False, True])
+@pytest.mark.parametrize("ending", ["keeps", "deletes", "does not commit"])
+def test_commit_after_a_pass_warns_if_the_script_keeps_the_iterator(hvd, ending, commits_in_pass):
+    loader = StatefulDataLoader(DATA)
+    state = hvd.elastic.TorchState(loader=loader)
+    with (
+        mock.patch.object(unfinished_passes, "_known_call_sites", set()),
+        warnings.catch_warnings(record=True) as caught,
+    ):
+        warnings.simplefilter("always")
+        for _ in range(3):
+            iterator = iter(loader)
+            for _ in range(2):
+                next(iterator)
+                if commits_in_pass:
+                    state.commit()
+            if ending == "deletes":
+                del iterator
+            if ending != "does not commit":
+                state.commit()
+    found = [item for item in caught if "saved the previous pass" in str(item.message)]
+    assert [f"commit at {__file__}" in str(item.message) for item in found] == [True] * (
+        ending == "keeps"
+    )
 
 
 def test_state_does_not_start_the_pass_of_a_loader(hvd):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import warnings
 from typing import Any, NamedTuple
@@ -28,14 +29,15 @@ from hora.torch.elastic.state.broadcasts import (
     complete_state,
     has_subsets,
 )
-from hora.torch.elastic.state.contents import EXTRA, HAS_WORKERS, RANDOM, Contents, Positions
+from hora.torch.elastic.state.contents import EXTRA, RANDOM, Contents, Positions
 from hora.torch.elastic.state.loader_passes import (
     find_started_loaders,
-    has_persistent_workers,
     start_pass,
 )
 from hora.torch.elastic.state.outdated_iterators import check_iterator
+from hora.torch.elastic.state.recovery_warnings import WARNINGS, causes_at_recovery
 from hora.torch.elastic.state.replicated_tensors import ReplicatedTensors
+from hora.torch.elastic.state.unfinished_passes import check_saved_pass
 from hora.torch.elastic.storage.commit_memory import CommitMemory
 from hora.torch.elastic.storage.directory_lock import directory_locks
 from hora.torch.elastic.storage.disk_checkpoint import DiskCheckpoint
@@ -85,7 +87,7 @@ class TorchState(ObjectState):
         **kwargs: Any,
     ) -> None:
         super().__init__()
-        patch_loader_iterator(start_pass, check_iterator)
+        patch_loader_iterator(start_pass, check_iterator, check_saved_pass)
         find_started_loaders()
         given = {"model": model, "optimizer": optimizer, **kwargs}
         for name, value in given.items():
@@ -349,7 +351,7 @@ class TorchState(ObjectState):
             raise
         commit, statuses = resumed.commit, resumed.statuses
         if commit.group:
-            self._warn_of_loader_workers(resumed.data or {})
+            self._warn_of_loaders(resumed.data or {})
         self._group, self._serial, self._commits = resumed.next_group, commit.serial, commit.number
         self._any_checkpoint = any(item.has_checkpoint for item in statuses)
         if checkpoint is not None:
@@ -383,19 +385,12 @@ class TorchState(ObjectState):
                 self._warn_of_copies(resumed.path)
         contents.load(resumed.data, str(resumed.path or f"commit {commit.number}"))
 
-    def _warn_of_loader_workers(self, data: dict[str, Any]) -> None:
-        """Warns on rank 0 if any rank's workers continue with other random numbers. Collective."""
-        is_inexact = data.get(RANDOM, {}).get(HAS_WORKERS) or has_persistent_workers()
-        (is_any_inexact,) = self._allreduce_max([is_inexact], "hora.elastic.workers")
-        if is_any_inexact and runtime.rank() == 0:
-            warnings.warn(
-                "cannot restore the random number generators of DataLoader workers. If the dataset "
-                "draws random numbers, as in data augmentation, they now differ from those of an "
-                "uninterrupted run and may repeat earlier ones. To prevent this, seed them from "
-                "the epoch and the sample's index, use num_workers=0, or commit only between "
-                "passes with persistent_workers=False",
-                stacklevel=2,
-            )
+    def _warn_of_loaders(self, data: dict[str, Any]) -> None:
+        """Warns on rank 0 if any rank's data loading does not continue exactly. Collective."""
+        causes = causes_at_recovery(data.get(RANDOM, {}))
+        found = self._allreduce_max([*causes], "hora.elastic.loaders")
+        for message in itertools.compress(WARNINGS.values(), found) if runtime.rank() == 0 else ():
+            warnings.warn(message, stacklevel=2)
 
     def _warn_of_copies(self, path: os.PathLike[str]) -> None:
         names = {entry.name for entry in self._contents.entries() if entry.is_per_rank}

@@ -27,7 +27,6 @@ from hora.torch.elastic.state.entries import (
     ShardsEntry,
 )
 from hora.torch.elastic.state.in_place import differ_only_in_arrays, overwrite
-from hora.torch.elastic.state.loader_passes import has_active_workers
 from hora.torch.elastic.state.module_entry import ModuleEntry
 from hora.torch.elastic.state.optimizer_entry import (
     DistributedOptimizerEntry,
@@ -37,12 +36,12 @@ from hora.torch.elastic.state.optimizer_entry import (
 from hora.torch.elastic.state.outdated_iterators import record_load
 from hora.torch.elastic.state.positions import PositionEntry, StatefulLoaderEntry
 from hora.torch.elastic.state.random_state import get_random_state, make_seed_undo, set_random_state
+from hora.torch.elastic.state.recovery_warnings import find_causes
 from hora.torch.elastic.state.value_encoding import ValueEncoding
 from hora.torch.elastic.storage.replication import digest_of
 
 EXTRA = "_extra"  # the extra values of each entry, by name
 RANDOM = "_random"  # the states of the global random number generators
-HAS_WORKERS = "has_workers"  # in RANDOM: the generators of loader workers were in use
 _ORIGINAL = "_original"  # the values that are still the objects passed to the constructor
 # Values of these types describe the shard of one rank, even without a state_dict.
 _SHARDED_DATA = DataLoader, DistributedSampler, IterableDataset
@@ -159,7 +158,7 @@ class Contents:
         entries = self.entries()
         for entry in entries:
             entry.before_capture()
-        random_state = {**get_random_state(), HAS_WORKERS: has_active_workers()}
+        random_state = get_random_state() | find_causes(entry.value for entry in entries)
         data: dict[str, Any] = {**self.capture_values(), EXTRA: {}, RANDOM: random_state}
         objects = self.objects()
         kept = {name: item for name, item in (loaded or {}).items() if item[0] is objects[name]}

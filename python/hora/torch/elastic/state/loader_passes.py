@@ -7,6 +7,7 @@ import gc
 import multiprocessing
 import sys
 import weakref
+from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
@@ -19,6 +20,8 @@ from hora.torch.elastic.state.random_state import preserving_random_state
 class _Pass(NamedTuple):
     sources: tuple[Any, ...]  # the dataset and the samplers
     has_workers: bool
+    loader: weakref.ref[Any]
+    is_stateful: bool  # the loader has a state_dict, and resumes its own pass
 
 
 _passes: weakref.WeakKeyDictionary[Any, _Pass] = weakref.WeakKeyDictionary()  # by iterator
@@ -38,8 +41,8 @@ def start_pass(iterator: Any, loader: Any) -> AbstractContextManager[None]:
     batches = loader.batch_sampler
     sources = loader.dataset, loader.sampler, batches, getattr(batches, "sampler", None)
     resumed = [_interrupted.pop(id(source), None) is not None for source in sources]
-    if not hasattr(loader, "state_dict"):  # otherwise the loader resumes its own pass
-        _passes[iterator] = _Pass(sources, loader.num_workers > 0)
+    has_workers, is_stateful = loader.num_workers > 0, hasattr(loader, "state_dict")
+    _passes[iterator] = _Pass(sources, has_workers, weakref.ref(loader), is_stateful)
     if loader.num_workers:
         _loaders[id(loader)] = loader
         _iterators.add(iterator)
@@ -93,6 +96,20 @@ def is_in_pass(source: Any) -> bool:
     return id(source) in _interrupted or bool(_passes_over(source))
 
 
+def has_unsaved_pass(objects: Iterable[Any]) -> bool:
+    """Returns whether a loader is in a pass whose position none of ``objects`` holds."""
+    saved = set(map(id, objects))
+    loaders = (item.loader() for item in _passes.values())
+    abandoned = {id(item._iterator) for item in loaders if item is not None and is_abandoned(item)}
+    for iterator, item in _passes.items():
+        # A dataset or sampler may wrap the object that has the position.
+        wrapped = (part for each in item.sources for part in getattr(each, "__dict__", {}).values())
+        is_running = getattr(iterator, "_num_yielded", 0) and id(iterator) not in abandoned
+        if is_running and saved.isdisjoint(map(id, (item.loader(), *item.sources, *wrapped))):
+            return True
+    return False
+
+
 def set_interrupted(source: Any, is_interrupted: bool) -> None:
     """Records whether the next pass over a dataset or sampler resumes an earlier one."""
     _interrupted.pop(id(source), None)
@@ -101,4 +118,5 @@ def set_interrupted(source: Any, is_interrupted: bool) -> None:
 
 
 def _passes_over(source: Any) -> list[_Pass]:
-    return [item for item in _passes.values() if id(source) in map(id, item.sources)]
+    plain = (item for item in _passes.values() if not item.is_stateful)
+    return [item for item in plain if id(source) in map(id, item.sources)]

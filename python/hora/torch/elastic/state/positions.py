@@ -18,6 +18,7 @@ from hora.data import DistributedSampler
 from hora.torch.elastic.state import loader_passes
 from hora.torch.elastic.state.entries import Entry, Extra, PerRankEntry
 from hora.torch.elastic.state.random_state import preserving_random_state
+from hora.torch.elastic.state.unfinished_passes import record_saved_pass
 
 # In the state of a StatefulDataLoader: the sampler's state, and the number of samples read from it.
 _BATCHED_KEYS = "sampler_state", "samples_yielded"
@@ -136,6 +137,7 @@ class StatefulLoaderEntry(PositionEntry):
         loader = self.value
         is_finished = loader._iterator._finished
         loader._iterator._finished = loader_passes.is_abandoned(loader) or is_finished
+        record_saved_pass(self.name, loader, is_unfinished=not loader._iterator._finished)
         try:
             return loader.state_dict()
         finally:
@@ -145,6 +147,7 @@ class StatefulLoaderEntry(PositionEntry):
         """Ends the current pass, and makes the next one resume at the position."""
         loader, extra = self.value, extra or {}
         loader._iterator = loader.next_iter_state = None
+        record_saved_pass(self.name, loader, is_unfinished=False)
         loader._initial_iter_for_state_dict = False
         loader.load_state_dict(state)
         for name, part in self._parts().items():
