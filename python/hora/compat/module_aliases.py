@@ -185,6 +185,8 @@ MOVED = {f"hora.{old}": new for new, paths in _OLD_PATHS.items() for old in path
     for package, names in _SUBPACKAGES.items()
     for name in names.split()
 }
+_TENSORFLOW = "collectives completion errors execution gradients normalization ordering"
+MOVED |= {f"hora.tensorflow.{x}": f"hora.frameworks.tensorflow.{x}" for x in _TENSORFLOW.split()}
 
 
 class Finder:

@@ -10,14 +10,13 @@ from statistics import median
 from time import perf_counter
 from typing import TypeVar
 
-import torch
 from torch.utils.data import Sampler
 
 from hora import runtime
 from hora._internal.stopwatch import stopwatch
 from hora.core.ops import SequenceCounter
 from hora.data.sampler import DistributedSampler
-from hora.torch.operations.gather_scatter import allgather
+from hora.frameworks.objects import allgather_object
 
 _REBALANCE_INTERVAL = 20  # steps
 _MEASURED_STEPS = 5  # steps, at the start of each interval
@@ -116,10 +115,10 @@ class BalancedBatches(Sampler[list[int]]):
 
     def _exchange_speeds(self, state: _Pass, done: int, speed: float) -> None:
         """Exchanges speeds after step ``done``. New sizes start after the prefetched batches."""
-        local = torch.tensor([[speed, self._ahead]], dtype=torch.float64, device="cpu")
-        speeds, ahead = allgather(local, name="hora.data.speeds").T.tolist()
+        gathered = allgather_object((speed, self._ahead), name="hora.data.speeds")
+        speeds, ahead = zip(*gathered, strict=True)
         self._found = _groups.reset_count, speeds
-        state.next_speeds = done + int(max(ahead)), speeds
+        state.next_speeds = done + max(ahead), speeds
 
 
 def split_proportionally(count: int, speeds: Sequence[float]) -> list[int]:

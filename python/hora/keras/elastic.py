@@ -56,7 +56,7 @@ def _detecting_peer_failure() -> Iterator[None]:
     except Exception as error:
         if (rank := _core.failed_rank()) >= 0:
             raise PeerFailedError(f"rank {rank} has failed: {error}", ranks=[rank]) from error
-        execution = sys.modules.get("hora.tensorflow.execution")
+        execution = sys.modules.get("hora.frameworks.tensorflow.execution")
         if execution and (stall := execution.stall_error()):
             raise stall from error
         raise

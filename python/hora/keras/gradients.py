@@ -16,9 +16,9 @@ def make_reducer(options: GradientOptions, backend: str) -> GradientReducer:
     """Returns the reducer for the tensors of a Keras backend."""
     if backend != "tensorflow":
         return ArrayReducer(options)
-    from hora.tensorflow.gradients import TensorFlowReducer  # Other backends need no TensorFlow.
+    from hora.frameworks.tensorflow import gradients  # Other backends need no TensorFlow.
 
-    return TensorFlowReducer(options)
+    return gradients.TensorFlowReducer(options)
 
 
 class ArrayReducer(GradientReducer):

@@ -109,7 +109,7 @@ def barrier(process_set: ProcessSet = global_process_set) -> None:
 
 def join(process_set: ProcessSet = global_process_set) -> int:
     """Blocks until all ranks have joined, and returns the last rank. See ``hora.torch.join``."""
-    if "hora.tensorflow" in sys.modules:  # Graphs have counters that must restart as well.
+    if "hora.frameworks.tensorflow" in sys.modules:  # The counters of graphs must restart as well.
         return int(_tensorflow_operations().join(process_set))
     call = Join(process_set)
     call.submit()
@@ -129,7 +129,7 @@ def _is_tracing() -> bool:
 
 
 def _tensorflow_operations() -> Any:
-    from hora.tensorflow import operations  # Other backends need no TensorFlow.
+    from hora.frameworks.tensorflow import operations  # Other backends need no TensorFlow.
 
     return operations
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from hora.frameworks.tensorflow.errors import session_error
+from hora.frameworks.tensorflow.normalization import warning_of_stale_statistics
 from hora.keras.elastic import KerasState, ObjectState, State, VariableState, run
-from hora.tensorflow.errors import session_error
-from hora.tensorflow.normalization import warning_of_stale_statistics
 
 __all__ = ["ObjectState", "State", "TensorFlowKerasState", "TensorFlowState", "run"]
 

@@ -9,8 +9,8 @@ import tensorflow as tf
 
 from hora._internal.autograph import without_autograph
 from hora.frameworks import objects
+from hora.frameworks.tensorflow.errors import as_tensorflow_errors, session_error, usage_error
 from hora.process_sets import ProcessSet, global_process_set
-from hora.tensorflow.errors import as_tensorflow_errors, session_error, usage_error
 
 __all__ = ["allgather_object", "broadcast_object", "broadcast_object_fn"]
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import tensorflow as tf
 
+from hora.frameworks.tensorflow.errors import session_error
 from hora.keras import optimizer as keras_optimizer
-from hora.tensorflow.errors import session_error
 
 __all__ = ["DistributedOptimizer"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from hora.tensorflow.errors import session_error
+from hora.frameworks.tensorflow.errors import session_error
 
 __all__ = ["BroadcastGlobalVariablesHook", "broadcast_global_variables"]
 

@@ -9,8 +9,8 @@ import tensorflow as tf
 
 from hora._internal.autograph import without_autograph
 from hora.core.ops import Sum
-from hora.tensorflow.errors import usage_error
-from hora.tensorflow.operations import allreduce
+from hora.frameworks.tensorflow.errors import usage_error
+from hora.frameworks.tensorflow.operations import allreduce
 
 __all__ = ["SyncBatchNormalization"]
 

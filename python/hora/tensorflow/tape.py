@@ -15,9 +15,9 @@ from hora.frameworks.gradients import (
     trainable_weights_of,
     variable_id,
 )
+from hora.frameworks.tensorflow.errors import as_tensorflow_errors, usage_error
+from hora.frameworks.tensorflow.gradients import TensorFlowReducer
 from hora.process_sets import ProcessSet, global_process_set
-from hora.tensorflow.errors import as_tensorflow_errors, usage_error
-from hora.tensorflow.gradients import TensorFlowReducer
 
 __all__ = ["DistributedGradientTape", "PartialDistributedGradientTape"]
 

@@ -7,7 +7,7 @@ from typing import Any
 from hora import _core, runtime
 from hora._internal.autograph import without_autograph
 from hora.errors import UsageError
-from hora.tensorflow.execution import query
+from hora.frameworks.tensorflow.execution import query
 
 __all__ = ["local_rank_op", "local_size_op", "process_set_included_op", "rank_op", "size_op"]
 

@@ -8,9 +8,9 @@ from typing import Any
 import tensorflow as tf
 
 from hora.frameworks.gradients import ErrorContext, GradientReducer
-from hora.tensorflow.collectives import Reduction
-from hora.tensorflow.execution import call_on_host, query
-from hora.tensorflow.operations import reduce_group
+from hora.frameworks.tensorflow.collectives import Reduction
+from hora.frameworks.tensorflow.execution import call_on_host, query
+from hora.frameworks.tensorflow.operations import reduce_group
 
 
 class TensorFlowReducer(GradientReducer):

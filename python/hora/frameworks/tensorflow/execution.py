@@ -19,9 +19,9 @@ import tensorflow as tf
 from hora import _core
 from hora.core.ops import SequenceCounter
 from hora.errors import MismatchError, StallError
+from hora.frameworks.tensorflow import completion, ordering
+from hora.frameworks.tensorflow.errors import as_tensorflow_errors, check_not_compiled, usage_error
 from hora.process_sets import ProcessSet, id_of
-from hora.tensorflow import completion, ordering
-from hora.tensorflow.errors import as_tensorflow_errors, check_not_compiled, usage_error
 
 _FORWARD = -1  # the execution number of a collective that is not a gradient
 

@@ -14,7 +14,7 @@ import tensorflow as tf
 from hora import runtime
 from hora.errors import DivergenceWarning
 from hora.frameworks.gradients import path_of
-from hora.tensorflow.execution import call_on_host
+from hora.frameworks.tensorflow.execution import call_on_host
 
 
 @contextlib.contextmanager

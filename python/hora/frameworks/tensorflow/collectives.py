@@ -1,7 +1,7 @@
 """The collectives on dense tensors, with their gradients, which are those of ``hora.torch``.
 
 Each function resolves its process set when the collective runs, so a graph stays valid after the
-group has changed. ``hora.tensorflow.operations`` has the public signatures.
+group has changed. ``hora.frameworks.tensorflow.operations`` has the public signatures.
 """
 
 from __future__ import annotations
@@ -17,9 +17,16 @@ from hora import _core, runtime
 from hora.core import numpy_ops
 from hora.core.ops import Average, Join, ReduceOp, Sum
 from hora.errors import HoraError
+from hora.frameworks.tensorflow.errors import usage_error
+from hora.frameworks.tensorflow.execution import (
+    Collective,
+    Name,
+    Submitted,
+    forget_executions,
+    query,
+    run,
+)
 from hora.process_sets import ProcessSet, rank_in_set
-from hora.tensorflow.errors import usage_error
-from hora.tensorflow.execution import Collective, Name, Submitted, forget_executions, query, run
 
 AnyName = Name | str | None
 

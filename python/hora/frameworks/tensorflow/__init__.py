@@ -1,0 +1,1 @@
+"""Collectives in TensorFlow graphs, which ``hora.tensorflow`` and ``hora.keras`` share."""
