@@ -35,7 +35,7 @@ repos:
         name: check layers
         entry: python tools/check_layers.py
         language: system
-        files: ^csrc/
+        files: ^(csrc|python)/
         pass_filenames: false
       - id: check-tidy
         name: check sizes, names and conventions

@@ -3,21 +3,24 @@
 
 csrc/hora/CMakeLists.txt defines the C++ dependencies: a folder may include itself, its DEPENDS and
 their dependencies. This script also validates that table (no stage depends on another stage, no
-layer on a higher layer) and restricts third-party headers to certain folders. The Python table is
-in python_layers.py. torch_private_names.py checks the uses of PyTorch's private names.
+layer on a higher layer) and restricts third-party headers to certain folders. import-linter checks
+the Python imports against .importlinter, and torch_private_names.py checks the uses of PyTorch's
+private names.
 
 Usage: tools/check_layers.py [ROOT]
 """
 
+import os
 import re
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from python_layers import check_python
 from source_tree import Problem, SourceFile, read_tree, run_check
 from torch_private_names import check_private_names
 
+CONTRACTS = Path(".importlinter")
 TABLE = Path("csrc/hora/CMakeLists.txt")
 TABLE_LINE = re.compile(
     r"^hora_(?:library|python_module|torch_module)\((?:_\w+\s+)?(\w+)(?:\s+DEPENDS([\w\s]*))?\)"
@@ -110,6 +113,19 @@ def check_file(source: SourceFile, table: dict[str, set[str]]) -> Iterator[Probl
                 break
 
 
+def check_imports(root: Path) -> Iterator[Problem]:
+    """Yields import-linter's report if the Python sources break a contract."""
+    if (root / CONTRACTS).exists():
+        program = "from importlinter.cli import lint_imports_command as main; main()"
+        result = subprocess.run(
+            [sys.executable, "-c", program, "--no-cache"],
+            cwd=root, env=os.environ | {"PYTHONPATH": "python"}, text=True, check=False,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        )  # fmt: skip
+        if result.returncode:
+            yield Problem(CONTRACTS, 1, f"import-linter failed:\n{result.stdout}")
+
+
 def check(root: Path) -> tuple[int, list[Problem]]:
     """Checks csrc/hora and python/hora. Returns the number of files and the problems."""
     table, problems = read_table(root)
@@ -118,7 +134,7 @@ def check(root: Path) -> tuple[int, list[Problem]]:
     for source in core:
         problems += check_file(source, table)
     package = [f for f in files if f.path.is_relative_to("python/hora")]
-    problems += check_python(package)
+    problems += check_imports(root)
     problems += check_private_names(root, package)
     return len(core) + len(package), problems
 

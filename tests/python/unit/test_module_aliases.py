@@ -13,6 +13,8 @@ TORCH_FREE = sorted(old for old in MOVED if not MOVED[old].startswith("hora.torc
 
 @pytest.mark.parametrize("old", TORCH_FREE)
 def test_old_name_imports_the_current_module(old):
+    if old.startswith("hora.tensorflow"):
+        pytest.importorskip("tensorflow")
     current = importlib.import_module(MOVED[old])
     assert importlib.import_module(old) is current
     assert current.__name__ == current.__spec__.name == MOVED[old]

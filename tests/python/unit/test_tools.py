@@ -1,5 +1,6 @@
 """Tests that each rule of check_layers.py and check_tidy.py flags exactly its violations."""
 
+import shutil
 import sys
 from pathlib import Path
 
@@ -10,7 +11,6 @@ sys.path.insert(0, str(ROOT / "tools"))
 
 import check_layers  # noqa: E402
 import check_tidy  # noqa: E402
-import python_layers  # noqa: E402
 from cpp_blocks import find_blocks  # noqa: E402
 
 TABLE = """\
@@ -100,75 +100,22 @@ def test_layers_reject_a_table_against_the_design(tmp_path: Path, line: str, exp
     assert expected in message
 
 
-def python_layers_of(root: Path, files: dict[str, str]) -> list[str]:
-    """Returns the messages for a tree of Python modules, checked against the project's table."""
-    return layers(root, {f"../../python/hora/{name}": text for name, text in files.items()})
-
-
-@pytest.mark.parametrize(
-    ("file", "text"),
-    [
-        ("errors.py", "import os\nfrom collections.abc import Mapping\n"),
-        ("config/parsers.py", "from hora.errors import UsageError\n"),
-        ("ops.py", "from hora import _core, errors\n"),
-        ("runtime.py", "def f():\n    from hora.errors import UsageError\n"),  # through config
-        ("errors.py", "if TYPE_CHECKING:\n    from hora.config.parsers import Reader\n"),
-        ("launch/__init__.py", "from hora.launch.options.hosts import Host\n"),
-        ("torch/operations/sparse.py", "from hora.torch.compression import Compression\n"),
-    ],
-)
-def test_python_layers_allow(tmp_path: Path, file: str, text: str) -> None:
-    others = ("_core.pyi", "errors.py", "config/parsers.py", "launch/options/hosts.py",
-              "torch/compression.py")  # fmt: skip
-    assert python_layers_of(tmp_path, {**dict.fromkeys(others, ""), file: text}) == []
-
-
-@pytest.mark.parametrize(
-    ("file", "text", "expected"),
-    [
-        (
-            "errors.py",
-            "from hora.config.parsers import Reader\n",
-            "errors imports hora.config.parsers",
-        ),
-        ("errors.py", "from hora.config import parsers\n", "errors imports hora.config.parsers"),
-        ("errors.py", "import hora.config.parsers as s\n", "errors imports hora.config.parsers"),
-        (
-            "errors.py",
-            "def f():\n    import hora.config.parsers\n",
-            "errors imports hora.config.parsers",
-        ),
-        ("errors.py", "from hora import __version__\n", "errors imports hora; it may"),
-        (
-            "launch/options/a.py",
-            "from hora.launch.cli import main\n",
-            "it may use: _internal, config,",
-        ),
-        ("newcomer/a.py", "", "newcomer is missing in TABLE"),
-    ],
-)
-def test_python_layers_reject(tmp_path: Path, file: str, text: str, expected: str) -> None:
-    others = dict.fromkeys(("__init__.py", "config/parsers.py", "launch/cli.py"), "")
-    (message,) = python_layers_of(tmp_path, {**others, file: text})
-    assert expected in message
-    assert message.startswith(f"python/hora/{file}:")
-
-
-def test_import_cycles_are_reported(tmp_path: Path) -> None:
+def test_import_linter_reports_layers_cycles_and_unlisted_folders(tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "python/hora", tmp_path / "python/hora")
+    shutil.copy(ROOT / ".importlinter", tmp_path)
     files = {
-        "data/a.py": "from hora.data import b\n",
-        "data/b.py": "def f():\n    from hora.data.c import g\n",
-        "data/c.py": "from hora.data.a import f\n",
-        "data/d.py": "from hora.data.a import f\n",
+        "launch/new.py": "def f():\n    from hora import runtime\n",
+        "cli/a/__init__.py": "",
+        "cli/a/low.py": "",
+        "cli/a/high.py": "import hora.cli.b\n",
+        "cli/b/__init__.py": "import hora.cli.a.low\n",
+        "newcomer/__init__.py": "",
     }
-    (message,) = python_layers_of(tmp_path, files)
-    assert "data.a and data.b, data.c form a cycle" in message
-
-
-def test_python_table_rejects_forward_dependencies(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(python_layers, "TABLE", {"errors": "settings", "settings": "errors"})
-    (message,) = python_layers_of(tmp_path, {})
-    assert "errors uses settings, which no line above it names" in message
+    write(tmp_path / "python/hora", files)
+    (problem,) = check_layers.check_imports(tmp_path)
+    assert "hora.launch is not allowed to import hora.runtime" in problem.message
+    assert "No cycles are allowed in hora.cli." in problem.message
+    assert "- hora.newcomer" in problem.message
 
 
 def function_of(lines: int) -> str:
