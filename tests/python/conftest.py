@@ -1,9 +1,8 @@
-"""Fixtures for the tests of ``hora.torch`` in one process."""
+"""Fixtures for the tests of ``hora.torch``. parallel/conftest.py overrides ``hvd``."""
 
 from __future__ import annotations
 
 import gc
-from importlib import import_module
 
 import pytest
 
@@ -13,23 +12,37 @@ def pytest_collection_finish():
 
 
 @pytest.fixture
-def core():
-    """A fake ``hora._core`` in which every other rank submits the same values as this one."""
-    from fake_core import FakeCore
+def hvd():
+    """``hora.torch``, initialized as a group of one rank."""
+    import hora.torch as hvd
 
-    return FakeCore()
+    hvd.init()
+    yield hvd
+    hvd.shutdown()
 
 
 @pytest.fixture
-def hvd(core):
-    """``hora.torch``, freshly imported on top of the fake engine and initialized."""
-    from fake_core import hora_over
+def engine(hvd):
+    """An ``EngineSpy`` on a restarted group, which has no process sets and numbers names from 0."""
+    from engine_spy import spy_on_engine
 
-    with hora_over(core) as module:
-        module.init()
-        # Parameter verification would add an engine call. The parallel tests cover it.
-        optimizers = import_module("hora.torch.optimizer.distributed_optimizer")
-        optimizers.verify_same_parameters = lambda *_: None
-        yield module
-        core.release()
-        module.shutdown()
+    def restart():
+        hvd.barrier()
+        hvd.shutdown()
+        hvd.init()
+
+    restart()
+    with spy_on_engine() as spy:
+        yield spy
+    restart()
+
+
+@pytest.fixture
+def set_topology(hvd, monkeypatch):
+    """Returns a function that makes ``rank()`` and ``size()`` return the given values."""
+    from hora import _core
+
+    def set_topology(rank, size):
+        monkeypatch.setattr(_core, "topology", lambda: _core.Topology(rank, size, rank, size, 0, 1))
+
+    return set_topology

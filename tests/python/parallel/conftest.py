@@ -13,6 +13,13 @@ import simulated_gpu
 import torch
 import torch.distributed as dist
 
+ONCE = (
+    pytest.mark.ranks(2),
+    pytest.mark.any_size,
+    pytest.mark.any_backend,
+    pytest.mark.cpu_only("tests the Python layer"),
+)
+
 
 def pytest_addoption(parser):
     choices = ("cpu", "cuda")
@@ -149,12 +156,16 @@ def barrier_after_test(group):
     group.barrier()
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(config, items):
     if not config.getoption("--slow", False):
         slow = [item for item in items if item.get_closest_marker("slow")]
         items[:] = [item for item in items if item not in slow]
         config.hook.pytest_deselected(items=slow)
     for item in items:
+        if item.get_closest_marker("once") or "engine" in item.fixturenames:
+            for mark in ONCE:
+                item.add_marker(mark)
         only = item.get_closest_marker("cpu_only")
         if only and device_of(config) != "cpu":
             item.add_marker(pytest.mark.skip(reason=f"on the CPU only: {only.args[0]}"))
@@ -172,6 +183,7 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "ranks(n): needs at least n ranks")
     config.addinivalue_line("markers", "any_backend: does not depend on the collective backend")
     config.addinivalue_line("markers", "any_size: running with two ranks is sufficient")
+    config.addinivalue_line("markers", "once: runs on two CPU ranks only; implied by `engine`")
 
 
 @pytest.fixture

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 import torch
+from hora.errors import PeerFailedError, UsageError
 from rank_values import device_type, same_bits, seeded
 from torch import nn
 
@@ -87,3 +90,126 @@ def test_a_rank_that_overflows_contributes_nothing(hvd):
     scaler.update()
     torch.testing.assert_close(weight.detach(), torch.full((2,), -1.0))
     assert scaler.get_scale() == (2.0 if overflows else 4.0)
+
+
+# --- With the same gradients on every rank, whose Adasum is that gradient ---
+
+
+def network():
+    torch.manual_seed(3)
+    return torch.nn.Linear(4, 2)
+
+
+def adasum_adam(hvd, model, **options):
+    adam = torch.optim.Adam(model.parameters(), lr=0.1)
+    return hvd.DistributedOptimizer(adam, model.named_parameters(), op=hvd.Adasum, **options)
+
+
+def backward(model):
+    model(torch.ones(3, 4)).square().sum().backward()
+
+
+def test_step_is_local_and_updates_are_combined(engine, hvd):
+    model, reference = network(), network()
+    optimizer, plain = adasum_adam(hvd, model), torch.optim.Adam(reference.parameters(), lr=0.1)
+    assert isinstance(optimizer, hvd.DistributedOptimizer)
+    for _ in range(2):
+        for m, o in ((model, optimizer), (reference, plain)):
+            o.zero_grad()
+            backward(m)
+            o.step()
+    for actual, expected in zip(model.parameters(), reference.parameters(), strict=True):
+        torch.testing.assert_close(actual, expected)
+    assert {call.reduce_op for call in engine.calls} == {hvd.Adasum}
+    assert engine.names == ["DistributedOptimizer.0.weight", "DistributedOptimizer.0.bias"] * 2
+
+
+@pytest.mark.once
+def test_op_may_be_the_fifth_argument(hvd):
+    sgd = torch.optim.SGD(network().parameters(), lr=1.0)
+    optimizer = hvd.DistributedOptimizer(sgd, None, hvd.Compression.none, 1, hvd.Adasum)
+    assert "Adasum" in repr(optimizer)
+    assert "Adasum" in repr(copy.deepcopy(optimizer))
+
+
+def test_gradients_stay_local(engine, hvd):
+    model = network()
+    optimizer = adasum_adam(hvd, model, backward_passes_per_step=2)
+    for _ in range(2):
+        with optimizer.no_sync():
+            backward(model)
+    with pytest.warns(RuntimeWarning, match="Adasum does not reduce gradients"):
+        optimizer.synchronize()
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    with optimizer.skip_synchronize():
+        assert engine.calls == []
+        optimizer.step()
+    assert len(engine.calls) == 2
+
+
+def test_updates_are_compressed(engine, hvd):
+    model = network()
+    optimizer = adasum_adam(hvd, model, compression=hvd.Compression.bf16)
+    before = model.weight.detach().clone()
+    backward(model)
+    optimizer.step()
+    assert {call.input.dtype for call in engine.calls} == {torch.bfloat16}
+    change = model.weight - before
+    torch.testing.assert_close(change.abs(), torch.full_like(change, 0.1), rtol=0.01, atol=0)
+
+
+def test_failed_step_restores_the_parameters(engine, hvd):
+    model = network()
+    optimizer = adasum_adam(hvd, model)
+    before = copy.deepcopy(model.state_dict())
+    backward(model)
+    engine.failure = PeerFailedError("rank 1 is gone")
+    with pytest.raises(PeerFailedError):
+        optimizer.step()
+    assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
+
+
+def test_closures_are_local(engine, hvd):
+    model = network()
+    lbfgs = torch.optim.LBFGS(model.parameters(), max_iter=3)
+    optimizer = hvd.DistributedOptimizer(lbfgs, op=hvd.Adasum)
+    losses = []
+
+    def closure():
+        optimizer.zero_grad()
+        loss = model(torch.ones(3, 4)).square().sum()
+        loss.backward()
+        losses.append(loss.item())
+        return loss
+
+    assert optimizer.step(closure).item() == losses[0]
+    assert len(losses) > 1
+    assert len(engine.calls) == 2
+
+
+def test_frozen_parameters_are_not_sent(engine, hvd):
+    model = network()
+    model.bias.requires_grad_(False)
+    optimizer = adasum_adam(hvd, model)
+    backward(model)
+    optimizer.step()
+    assert engine.names == ["DistributedOptimizer.0.weight"]
+
+
+def test_single_rank_sends_nothing(engine, hvd):
+    model = network()
+    alone = [hvd.add_process_set([rank]) for rank in range(hvd.size())][hvd.rank()]
+    engine.calls.clear()
+    optimizer = adasum_adam(hvd, model, process_set=alone)
+    backward(model)
+    optimizer.step()
+    assert engine.calls == []
+
+
+@pytest.mark.once
+@pytest.mark.parametrize("options", [{"groups": 1}, {"sparse_as_dense": True}])
+def test_gradient_options_are_rejected(hvd, options):
+    with pytest.raises(UsageError, match="op=Adasum combines updates"):
+        adasum_adam(hvd, network(), **options)
+    with pytest.raises(UsageError, match="requires op=Average"):
+        adasum_adam(hvd, network(), gradient_predivide_factor=2.0)

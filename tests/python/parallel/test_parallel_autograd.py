@@ -1,10 +1,8 @@
-"""Gradients of collectives and SyncBatchNorm, compared with one process that has all data."""
+"""Gradients of collectives, compared with one process that has all data."""
 
 from __future__ import annotations
 
-import functools
 import threading
-import types
 
 import pytest
 import torch
@@ -69,7 +67,9 @@ def test_alltoall(hvd, x):
     assert torch.equal(gradient_of(hvd, hvd.alltoall, x), expected)
     splits = torch.arange(hvd.size())
     y = torch.ones(int(splits.sum()) + 1, requires_grad=True)
-    hvd.alltoall(y, splits)[0].sum().backward()
+    received, counts = hvd.alltoall(y, splits)
+    assert not counts.requires_grad
+    received.sum().backward()
     assert y.grad.tolist() == [1.0] * int(splits.sum()) + [0.0]
 
 
@@ -92,8 +92,6 @@ def test_gradients_match_by_name(hvd):
     for thread in threads:
         thread.join()
     assert [x.grad[0].item() for x in xs] == [(k + 1) * hvd.size() for k in range(6)]
-    with pytest.raises(UsageError, match="no gradient"):
-        hvd.allreduce(xs[0], op=hvd.Max).sum().backward()
 
 
 def test_second_derivatives(hvd):
@@ -104,76 +102,82 @@ def test_second_derivatives(hvd):
     assert second.item() == pytest.approx(n * 6 * (2 * n) * n)
 
 
-@pytest.mark.parametrize("uneven", [False, True])
-@pytest.mark.parametrize("affine", [False, True])
-def test_sync_batch_norm(hvd, affine, uneven):
-    torch.manual_seed(7)
-    sizes = [r + 2 if uneven else 4 for r in range(hvd.size())]
-    global_batch = (torch.randn(sum(sizes), 3, 5) * 2 + 50).requires_grad_()
-    weights = torch.randn_like(global_batch)
-    local_rows = slice(sum(sizes[: hvd.rank()]), sum(sizes[: hvd.rank() + 1]))
-    x = global_batch.detach()[local_rows].requires_grad_()
-    reference = torch.nn.BatchNorm1d(3, affine=affine)
-    model = hvd.convert_sync_batchnorm(
-        torch.nn.ModuleList([torch.nn.BatchNorm1d(3, affine=affine) for _ in range(2)])
-    )
-    for layer in model:  # two instances in one group
-        expected = reference(global_batch)
-        result = layer(x)
-        torch.testing.assert_close(result, expected[local_rows], rtol=1e-5, atol=1e-5)
-        global_batch.grad = x.grad = None
-        (expected * weights).sum().backward()
-        (result * weights[local_rows]).sum().backward()
-        torch.testing.assert_close(x.grad, global_batch.grad[local_rows], rtol=1e-5, atol=1e-5)
-        for own, whole in zip(layer.parameters(), reference.parameters(), strict=True):
-            total = hvd.allreduce(own.grad, op=hvd.Sum)
-            torch.testing.assert_close(total, whole.grad, rtol=1e-4, atol=1e-4)
-            whole.grad = None
-        for own, whole in zip(layer.buffers(), reference.buffers(), strict=True):
-            torch.testing.assert_close(own, whole, rtol=1e-5, atol=1e-5)
-        reference.reset_running_stats()
+# --- With the same values on every rank ---
 
 
-def _hooked(layer):
-    """Wraps forward as accelerate's add_hook_to_module does."""
-    layer._old_forward = layer.forward
-
-    def forward(module, *args):
-        return module._old_forward(*args)
-
-    layer.forward = functools.update_wrapper(functools.partial(forward, layer), layer._old_forward)
+def leaf(*shape):
+    return torch.ones(*shape, requires_grad=True)
 
 
-def _replaced(layer):
-    def forward(self, x):
-        return torch.nn.BatchNorm1d.forward(self, x.clone())
-
-    layer.forward = types.MethodType(forward, layer)
-
-
-@pytest.mark.parametrize("change", [_hooked, _replaced, lambda one: one.compile(backend="eager")])
-def test_sync_batch_norm_with_a_custom_forward(hvd, change):
-    layer = torch.nn.BatchNorm1d(3)
-    change(layer)
-    layer = hvd.convert_sync_batchnorm(layer)
-    global_batch = torch.arange(12.0 * hvd.size()).reshape(-1, 3).sin()
-    reference = torch.nn.BatchNorm1d(3)
-    expected = reference(global_batch)
-    local_rows = slice(4 * hvd.rank(), 4 * hvd.rank() + 4)
-    torch.testing.assert_close(
-        layer(global_batch[local_rows]), expected[local_rows], rtol=1e-5, atol=1e-5
-    )
-    torch.testing.assert_close(layer.running_mean, reference.running_mean)
-    layer.eval()
-    reference.eval()
-    torch.testing.assert_close(layer(global_batch), reference(global_batch), rtol=1e-5, atol=1e-5)
+# Each operation, and the factor by which it scales the gradient on rank r of n.
+CASES = {
+    "sum": (lambda hvd, x: hvd.allreduce(x, op=hvd.Sum), lambda r, n: n),
+    "average": (lambda hvd, x: hvd.allreduce(x), 1),
+    "scaled": (lambda hvd, x: hvd.allreduce(x, prescale_factor=0.5), 0.5),
+    "compressed": (lambda hvd, x: hvd.allreduce(x, compression=hvd.Compression.bf16), 1),
+    "group": (lambda hvd, x: hvd.grouped_allreduce([x], op=hvd.Sum)[0], lambda r, n: n),
+    "allgather": (lambda hvd, x: hvd.allgather(x), 1),
+    "broadcast": (lambda hvd, x: hvd.broadcast(x, 0), lambda r, n: r == 0),
+    "alltoall": (lambda hvd, x: hvd.alltoall(x), 1),
+    "reducescatter": (lambda hvd, x: hvd.reducescatter(x), 1),
+    "reducescatter sum": (
+        lambda hvd, x: hvd.reducescatter(x, op=hvd.Sum, postscale_factor=2.0),
+        lambda r, n: 2 * n,
+    ),
+}
 
 
-def test_sync_batch_norm_with_an_empty_batch_on_one_rank(hvd):
-    if hvd.size() < 2:
-        pytest.skip("needs 2 ranks")
-    x = torch.randn(0 if hvd.rank() == 0 else 6, 2, requires_grad=True)
-    layer = hvd.SyncBatchNorm(2)
-    layer(x).sum().backward()
-    assert x.grad.shape == x.shape
-    assert layer.num_batches_tracked.item() == 1
+@pytest.mark.parametrize("case", CASES)
+def test_first_and_second_derivatives(engine, hvd, case):
+    call, factor = CASES[case]
+    factor = factor(hvd.rank(), hvd.size()) if callable(factor) else factor
+    x = leaf(hvd.size(), 2)
+    result = call(hvd, x)
+    result += 1  # results may be changed in place
+    result.sum().backward()  # sum() passes an expanded (stride 0) gradient to backward
+    assert torch.equal(x.grad, torch.full_like(x, factor))
+    forward, backward = engine.names
+    assert backward == f"{forward}.grad"
+    # At x = 1, both derivatives of sum(op(x)^2) are 2 factor^2. Allgather and broadcast average
+    # the gradients of the ranks, of which only one contributes to the second derivative.
+    (first,) = torch.autograd.grad(call(hvd, x).square().sum(), x, create_graph=True)
+    (second,) = torch.autograd.grad(first.sum(), x)
+    assert torch.equal(first, torch.full_like(x, 2 * factor**2))
+    divisor = hvd.size() if case in ("allgather", "broadcast") else 1
+    torch.testing.assert_close(second, first / divisor)
+    assert not call(hvd, x.detach()).requires_grad
+    with torch.no_grad():
+        assert not call(hvd, x).requires_grad
+
+
+def test_groups(engine, hvd):
+    x, y = leaf(2), torch.ones(3, dtype=torch.int64)
+    out, whole = hvd.grouped_allreduce([x, y], op=hvd.Sum, name="g")
+    assert not whole.requires_grad
+    out.sum().backward()
+    assert engine.names == ["g", "g.grad"]
+    assert x.grad.tolist() == [hvd.size()] * 2
+    a, b = leaf(2, 2), leaf(())
+    first, second = hvd.grouped_allgather([a, b])
+    (first.sum() + 2 * second.sum()).backward()
+    assert torch.equal(a.grad, torch.ones(2, 2))
+    assert b.grad.item() == 2
+
+
+@pytest.mark.once
+@pytest.mark.parametrize("op", ["Min", "Max", "Product", "Adasum"])
+def test_nonlinear_reductions_raise_in_backward(hvd, op):
+    result = hvd.allreduce(leaf(2), op=getattr(hvd, op))
+    with pytest.raises(UsageError, match=f"allreduce with op={op} has no gradient.*detach"):
+        result.sum().backward()
+
+
+def test_engine_errors_propagate_from_forward_and_backward(engine, hvd):
+    engine.failure = UsageError("no")
+    with pytest.raises(UsageError, match="no"):
+        hvd.allreduce(leaf(2))
+    engine.failure = None
+    result = hvd.allreduce(leaf(2))
+    engine.failure = UsageError("no")
+    with pytest.raises(UsageError, match="no"):
+        result.sum().backward()

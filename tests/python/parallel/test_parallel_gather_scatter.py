@@ -28,7 +28,7 @@ def test_alltoall(hvd, dtype):
             assert torch.equal(as_bytes(received), expected)
             assert (received.dtype, received.shape[1:]) == (dtype, row)
             assert counts.tolist() == [splits[s][me] for s in range(n)]
-            assert len(received) == sum(counts)
+            assert len(received) == sum(counts) and counts.dtype == torch.int32
 
 
 def test_alltoall_without_splits_on_a_transposed_tensor(hvd):
@@ -37,8 +37,8 @@ def test_alltoall_without_splits_on_a_transposed_tensor(hvd):
     received = hvd.alltoall(local)
     expected = [local[2 * me :][:2] + 1000 * (source - me) for source in range(n)]
     assert torch.equal(received, torch.cat(expected))
-    with pytest.raises(ValueError, match="split evenly") if n > 1 else pytest.raises(UsageError):
-        hvd.alltoall(torch.ones(n + 1) if n > 1 else torch.tensor(1.0))
+    result, counts = hvd.synchronize(hvd.alltoall_async(local))
+    assert torch.equal(result, received) and counts.tolist() == [2] * n
 
 
 @pytest.mark.parametrize("op", ["Average", "Sum", "Min", "Max", "Product"])
@@ -125,7 +125,7 @@ def test_sparse(hvd):
     mean = hvd.sparse_allreduce_async(local, name="s", op=hvd.Average)()
     torch.testing.assert_close(mean.to_dense(), total / hvd.size())
     if hvd.size() > 1:
-        with pytest.raises(MismatchError, match=r"shapes differ.*rank 0.*rank 1"):
+        with pytest.raises(MismatchError, match=r"shapes differ.*0 has \[2, 2\].*1 has \[3, 2\]"):
             hvd.allreduce(torch.zeros(2 + hvd.rank(), 2).to_sparse())
         with pytest.raises(MismatchError, match="mixed"):
             hvd.allreduce(torch.eye(2).to_sparse() if is_last(hvd) else torch.eye(2), name="mixed")
@@ -230,3 +230,171 @@ def test_metrics_timeline_and_debug_state(hvd, tmp_path):
     else:
         hvd.barrier()
         hvd.allreduce(torch.ones(1), name="late")
+
+
+# --- The Python layer ---
+
+
+def test_alltoall_sends_only_the_rows_of_the_splits(engine, hvd):
+    n = hvd.size()
+    for splits in ([1] * n, torch.ones(n, dtype=torch.int64)):
+        received, _ = hvd.alltoall(torch.arange(n + 1), splits)
+        assert received.tolist() == [hvd.rank()] * n
+        assert (engine.calls[-1].splits, len(engine.calls[-1].input)) == ([1] * n, n)
+
+
+@pytest.mark.once
+def test_invalid_splits_are_rejected(hvd):
+    n = hvd.size()
+    for splits, message in (
+        (None, f"{n + 1} rows cannot be split evenly among {n} ranks"),
+        ([1] * (n - 1), f"{n} integers >= 0"),
+        ([-1] * n, f"{n} integers >= 0"),
+        ([2] * n, rf"\[2, .*2\] add up to more than the {n + 1} rows"),
+        (torch.ones(n), "must be integers"),
+        ([1.0] * n, "must be integers"),
+        (3, "must be integers"),
+    ):
+        with pytest.raises(ValueError, match=f"alltoall 'x': .*{message}"):
+            hvd.alltoall(torch.ones(n + 1), splits, name="x")
+    with pytest.raises(UsageError, match="0-dim"):
+        hvd.alltoall(torch.tensor(1.0))
+
+
+def test_reducescatter_options(engine, hvd):
+    rows = torch.arange(2.0 * hvd.size()).reshape(2, -1).t()
+    own = rows[hvd.rank()][None]
+    assert torch.equal(hvd.reducescatter_async(rows, op=hvd.Max, prescale_factor=2.0)(), own * 2)
+    torch.testing.assert_close(hvd.reducescatter(rows, compression=hvd.Compression.fp16), own)
+    assert engine.calls[-1].input.dtype == torch.float16
+
+
+@pytest.mark.once
+def test_reducescatter_rejects_invalid_operands(hvd):
+    with pytest.raises(UsageError, match="reducescatter 'x': a 0-dim tensor"):
+        hvd.reducescatter(torch.tensor(1.0), name="x")
+    with pytest.raises(UsageError, match="Adasum works with allreduce only"):
+        hvd.reducescatter(torch.ones(3), op=hvd.Adasum)
+    with pytest.raises(UsageError, match="no average"):
+        hvd.reducescatter(torch.ones(3, dtype=torch.bool))
+
+
+@pytest.mark.once
+def test_adasum_needs_floats(hvd):
+    assert hvd.allreduce(torch.ones(3), op=hvd.Adasum).tolist() == [1, 1, 1]
+    for call in (hvd.allreduce, hvd.allreduce_, hvd.allreduce_async):
+        with pytest.raises(UsageError, match=r"op=Adasum takes.*not torch\.int64"):
+            call(torch.arange(3), op=hvd.Adasum)
+
+
+def test_groups_are_one_operation(engine, hvd):
+    n, tensors = hvd.size(), [torch.ones(2), torch.arange(6).reshape(2, 3).t(), torch.tensor(2.0)]
+    handle = hvd.grouped_allreduce_async_(tensors, op=hvd.Sum)
+    assert all(a is b for a, b in zip(handle.wait(), tensors, strict=True))
+    assert tensors[2].item() == 2 * n
+    assert len(hvd.grouped_allreduce_async(tuple(tensors)).wait()) == 3
+    hvd.grouped_allreduce_(hvd.grouped_allreduce(tensors))
+    assert [t.shape for t in hvd.grouped_allgather(tensors)] == [(2 * n,), (3 * n, 2), (n,)]
+    assert len(hvd.synchronize(hvd.grouped_allgather_async(tensors))) == 3
+    assert len(hvd.grouped_reducescatter(tensors[:2])) == 2
+    assert len(hvd.grouped_reducescatter_async(tensors[:2]).wait()) == 2
+    assert [len(call.input) for call in engine.calls] == [3] * 6 + [2] * 2
+    assert hvd.grouped_allreduce([torch.ones(2)], op=hvd.Sum)[0].tolist() == [n, n]
+
+
+GROUPED = [
+    "grouped_allreduce",
+    "grouped_allreduce_",
+    "grouped_allreduce_async",
+    "grouped_allgather",
+    "grouped_reducescatter",
+]
+
+
+@pytest.mark.once
+@pytest.mark.parametrize("call", GROUPED)
+def test_invalid_groups_are_rejected(hvd, call):
+    with pytest.raises(ValueError, match="the list of tensors is empty"):
+        getattr(hvd, call)([])
+    with pytest.raises(UsageError, match="takes a list of tensors; for one tensor, use"):
+        getattr(hvd, call)(torch.ones(3))
+    with pytest.raises(UsageError, match="takes a list of tensors, not int"):
+        getattr(hvd, call)(3)
+
+
+@pytest.mark.parametrize("call", ["grouped_allreduce", "grouped_allreduce_"])
+def test_error_names_the_invalid_tensor_of_a_group(engine, hvd, call):
+    with pytest.raises(UsageError, match=r"grouped_allreduce 'g', tensor 1 of.*meta"):
+        getattr(hvd, call)([torch.ones(1), torch.ones(1, device="meta")], name="g")
+    assert engine.calls == []
+
+
+def test_compression(engine, hvd):
+    tensor = torch.full((3,), 1e-3, dtype=torch.float64)
+    result = hvd.allreduce(tensor, compression=hvd.Compression.bf16)
+    assert engine.calls[-1].input.dtype == torch.bfloat16
+    assert torch.equal(result, tensor.bfloat16().double())
+    hvd.grouped_allreduce([tensor, torch.arange(3)], compression=hvd.Compression.fp16)
+    assert [t.dtype for t in engine.calls[-1].input] == [torch.float16, torch.int64]
+    assert hvd.Compression.fp16.compress(tensor.half())[0].dtype == torch.float16
+    assert hvd.Compression.none.compress(tensor) == (tensor, None)
+
+
+def test_custom_compressor(engine, hvd):
+    class Halved(hvd.Compressor):
+        @staticmethod
+        def compress(tensor):
+            return tensor[::2], tensor.shape
+
+        @staticmethod
+        def decompress(tensor, ctx):
+            return tensor.repeat_interleave(2).reshape(ctx)
+
+    assert hvd.allreduce(torch.ones(4), op=hvd.Sum, compression=Halved).tolist() == [hvd.size()] * 4
+    with pytest.raises(NotImplementedError):
+        hvd.allreduce(torch.ones(4), compression=hvd.Compressor)
+
+
+def sparse(dtype=torch.float32):
+    indices = torch.tensor([[0, 2, 2], [1, 0, 0]])
+    return torch.sparse_coo_tensor(indices, torch.tensor([1, 2, 3], dtype=dtype), (4, 2))
+
+
+def test_sparse_tensors(engine, hvd):
+    tensor = sparse()
+    total = tensor.to_dense() * hvd.size()
+    handle = hvd.sparse_allreduce_async(tensor, name="s", op=hvd.Sum)
+    result = handle()
+    assert result is hvd.synchronize(handle)
+    assert result.is_coalesced()
+    assert torch.equal(result.to_dense(), total)
+    assert engine.names == ["s"]  # indices, values and shape are one operation
+    assert torch.equal(hvd.allreduce(tensor).to_dense(), total / hvd.size())
+    assert torch.equal(hvd.allreduce_async(tensor, op=hvd.Sum).wait().to_dense(), total)
+    scaled = hvd.allreduce(tensor, op=hvd.Sum, prescale_factor=0.5, postscale_factor=4.0)
+    assert torch.equal(scaled.to_dense(), total * 2)
+    assert hvd.allreduce_(tensor, op=hvd.Sum) is tensor
+    assert torch.equal(tensor.to_dense(), total)
+    hybrid = torch.sparse_coo_tensor([[1, 1]], torch.ones(2, 5), (3, 5))
+    assert torch.equal(hvd.allreduce(hybrid).to_dense(), hybrid.to_dense())
+    assert hvd.allreduce(torch.sparse_coo_tensor(size=(2, 2))).to_dense().sum() == 0
+    whole = hvd.allreduce(sparse(torch.int64))
+    assert whole.dtype == torch.int64
+    assert torch.equal(whole.to_dense(), sparse(torch.int64).to_dense())
+
+
+@pytest.mark.once
+def test_invalid_sparse_operations_are_rejected(hvd):
+    with pytest.raises(UsageError, match=r"sparse allreduce 's': op=Max needs a dense tensor"):
+        hvd.allreduce(sparse(), op=hvd.Max, name="s")
+    with pytest.raises(UsageError, match="takes a sparse COO tensor"):
+        hvd.sparse_allreduce_async(torch.ones(2), "s")
+
+
+def test_join_restarts_the_numbering(engine, hvd):
+    hvd.allreduce_(torch.ones(1))
+    hvd.allreduce_(torch.ones(1))
+    assert {hvd.join(), hvd.join(device=0)} <= set(range(hvd.size()))
+    hvd.allreduce_(torch.ones(1))
+    numbers = [name.rsplit(".", 1)[-1] for name in engine.names]
+    assert numbers == ["0", "1", "noname", "noname", "0"]

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import pickle
+
 import pytest
 import torch
-from hora.errors import MismatchError
+from hora.errors import MismatchError, UsageError
 from rank_values import same_bits, seeded
+from small_model import small_loss, small_model, wrapped
 from torch import nn
 
 STEPS = 6
@@ -153,6 +157,7 @@ def test_ranks_without_sparse_rows_take_part(hvd, as_dense):
         if hvd.rank() == 0:
             table(torch.tensor([2])).sum().backward()
         optimizer.step()
+        assert table.weight.grad.is_sparse
     changed = (table.weight != before).any(dim=1).tolist()
     assert changed == [False, False, True, False]
     assert_same_everywhere(hvd, table)
@@ -263,3 +268,303 @@ def test_compiled_module_matches_one_process(hvd):
         loss_of(compiled, local_batch(hvd.rank(), step)).backward()
         optimizer.step()
     assert_close(model, reference)
+
+
+# --- With the same gradients on every rank ---
+
+
+@pytest.fixture
+def model():
+    return small_model()
+
+
+def tensors_of(call):
+    return call.input if isinstance(call.input, list) else [call.input]
+
+
+def gradients(model):
+    return [p.grad.clone() for p in model.parameters()]
+
+
+def local_gradients():
+    model = small_model()
+    small_loss(model).backward()
+    return gradients(model)
+
+
+@pytest.mark.parametrize("groups", [None, 1])
+@pytest.mark.parametrize("kind", ["fp16", "bf16"])
+def test_compressed_gradients_keep_their_dtype(engine, hvd, model, kind, groups):
+    optimizer = wrapped(
+        hvd, model, compression=getattr(hvd.Compression, kind), op=hvd.Sum, groups=groups
+    )
+    small_loss(model).backward()
+    seen = [p.grad for p in model.parameters()]
+    optimizer.synchronize()
+    dtype = torch.float16 if kind == "fp16" else torch.bfloat16
+    sent = [t for call in engine.calls for t in tensors_of(call)]
+    assert {t.dtype for t in sent} == {dtype}
+    for parameter, before, local in zip(model.parameters(), seen, local_gradients(), strict=True):
+        assert parameter.grad is before
+        assert torch.equal(parameter.grad, (local.to(dtype) * hvd.size()).float())
+
+
+def test_user_defined_compressor_is_applied(engine, hvd, model):
+    class Halves(hvd.Compressor):
+        @staticmethod
+        def compress(tensor):
+            return tensor.reshape(-1) / 2, tensor.shape
+
+        @staticmethod
+        def decompress(tensor, ctx):
+            return tensor.reshape(ctx) * 2
+
+    optimizer = wrapped(hvd, model, compression=Halves)
+    small_loss(model).backward()
+    optimizer.synchronize()
+    assert all(call.input.dim() == 1 for call in engine.calls)
+    for actual, local in zip(gradients(model), local_gradients(), strict=True):
+        assert torch.equal(actual, local)
+
+
+@pytest.mark.once
+def test_invalid_compression_is_rejected(hvd, model):
+    with pytest.raises(UsageError, match=r"has no method compress; use Compression\.none"):
+        wrapped(hvd, model, compression="fp16")
+
+
+def test_integer_groups_split_consecutive_parameters(engine, hvd, model):
+    optimizer = wrapped(hvd, model, groups=2, gradient_predivide_factor=4.0)
+    small_loss(model).backward()
+    assert sorted(engine.names) == [
+        "DistributedOptimizer.0.0.weight and 1 more",
+        "DistributedOptimizer.0.2.weight and 1 more",
+    ]
+    assert {(c.prescale, c.postscale) for c in engine.calls} == {(0.25, 4.0)}
+    optimizer.step()
+    optimizer.zero_grad()
+    small_loss(model).backward()
+    assert len(engine.calls) == 4
+    optimizer.step()
+
+
+def test_listed_groups_are_reduced_together(engine, hvd, model):
+    optimizer = wrapped(hvd, model, groups=[[model[0].weight, model[2].bias], [model[2].weight]])
+    small_loss(model).backward()
+    assert sorted(engine.names) == [
+        "DistributedOptimizer.0.0.bias",
+        "DistributedOptimizer.0.0.weight and 1 more",
+        "DistributedOptimizer.0.2.weight",
+    ]
+    optimizer.step()
+
+
+def test_group_starts_when_its_last_gradient_is_ready(engine, hvd, model):
+    optimizer = wrapped(hvd, model, groups=1, backward_passes_per_step=2)
+    small_loss(model).backward()
+    assert engine.calls == []
+    small_loss(model).backward()
+    assert len(engine.calls) == 1
+    optimizer.step()
+
+
+def test_group_handles_missing_frozen_and_unfrozen_parameters(engine, hvd, model):
+    extra = torch.nn.Parameter(torch.ones(2))
+    frozen = torch.nn.Parameter(torch.ones(2), requires_grad=False)
+    inner = torch.optim.SGD([*model.parameters(), extra, frozen], lr=1.0)
+    optimizer = hvd.DistributedOptimizer(
+        inner, groups=[[*model.parameters(), extra, frozen]], overlap=True
+    )
+    small_loss(model).backward()
+    assert engine.calls == []  # the gradient of extra may still arrive
+    optimizer.step()
+    assert [len(tensors_of(call)) for call in engine.calls] == [5]
+    assert torch.equal(extra.grad, torch.zeros(2))
+    assert frozen.grad is None
+
+    frozen.requires_grad_(True)
+    optimizer.zero_grad()
+    engine.calls.clear()
+    (small_loss(model) + extra.sum() + frozen.sum()).backward()
+    assert [len(tensors_of(call)) for call in engine.calls] == [6]
+    optimizer.step()
+
+    frozen.requires_grad_(False)
+    extra.requires_grad_(False)
+    optimizer.zero_grad()
+    engine.calls.clear()
+    small_loss(model).backward()
+    optimizer.step()
+    assert [len(tensors_of(call)) for call in engine.calls] == [4]
+
+
+def test_groups_survive_a_copy(engine, hvd, model):
+    model, optimizer = pickle.loads(pickle.dumps((model, wrapped(hvd, model, groups=1))))
+    small_loss(model).backward()
+    optimizer.step()
+    assert len(engine.calls) == 1
+
+
+def test_num_groups_is_deprecated(engine, hvd, model):
+    with pytest.warns(DeprecationWarning, match="replaced by groups"):
+        optimizer = wrapped(hvd, model, num_groups=1)
+    small_loss(model).backward()
+    optimizer.step()
+    assert len(engine.calls) == 1
+
+
+@pytest.mark.once
+@pytest.mark.parametrize(
+    ("groups", "message"),
+    [
+        (0, "groups=0 must be a positive integer"),
+        (-1, "groups=-1 must be a positive integer"),
+        ("ab", "lists of parameters"),
+        (1.5, "groups=1.5 must be a positive integer or a list"),
+        ([1], "a positive integer or a list"),
+        ([[1]], r"groups\[0\] holds a int"),
+        ([[torch.ones(3)]], r"groups\[0\] holds a tensor of shape \(3,\)"),
+    ],
+)
+def test_invalid_groups_are_rejected(hvd, model, groups, message):
+    with pytest.raises(ValueError, match=message):
+        wrapped(hvd, model, groups=groups)
+
+
+@pytest.mark.once
+def test_parameter_in_two_groups_is_rejected(hvd, model):
+    with pytest.raises(ValueError, match="in groups twice"):
+        wrapped(hvd, model, groups=[[model[0].bias], [model[0].bias]])
+    with pytest.raises(ValueError, match="lists of parameters"):
+        wrapped(hvd, model, groups=[model[0].bias])
+
+
+def table_and_optimizer(hvd, **options):
+    table = torch.nn.Embedding.from_pretrained(torch.zeros(6, 2), freeze=False, sparse=True)
+    return table, wrapped(hvd, table, **options)
+
+
+@pytest.mark.parametrize("as_dense", [False, True])
+@pytest.mark.parametrize("op", ["Average", "Sum"])
+def test_sparse_gradients_are_reduced_and_stay_sparse(engine, hvd, as_dense, op):
+    table, optimizer = table_and_optimizer(hvd, op=getattr(hvd, op), sparse_as_dense=as_dense)
+    for _ in range(2):
+        optimizer.zero_grad()
+        table(torch.tensor([1, 4, 1])).sum().backward()
+        optimizer.synchronize()
+        assert table.weight.grad.is_sparse
+        rows = table.weight.grad.to_dense()[:, 0].tolist()
+        factor = hvd.size() if op == "Sum" else 1.0
+        assert rows == [0.0, 2.0 * factor, 0.0, 0.0, factor, 0.0]
+        with optimizer.skip_synchronize():
+            optimizer.step()
+    kinds = {call.kind for call in engine.calls}
+    assert len(kinds) == 1
+    assert len(engine.calls) == 2
+
+
+def test_missing_gradient_is_sparse_if_the_previous_one_was(engine, hvd):
+    table, optimizer = table_and_optimizer(hvd)
+    table(torch.tensor([0])).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    optimizer.step()
+    assert [call.kind for call in engine.calls] == [engine.calls[0].kind] * 2
+    assert table.weight.grad._nnz() == 0
+    assert [t.shape for t in tensors_of(engine.calls[0])][:2] == [(1, 1), (1, 2)]
+    assert [t.shape for t in tensors_of(engine.calls[1])][:2] == [(0, 1), (0, 2)]
+
+
+def test_sparse_gradient_is_reduced_outside_its_group(engine, hvd):
+    table, scale = torch.nn.Embedding(6, 2, sparse=True), torch.nn.Parameter(torch.ones(2))
+    bias = torch.nn.Parameter(torch.ones(2))
+    everything = [table.weight, scale, bias]
+    inner = torch.optim.SGD(everything, lr=1.0)
+    optimizer = hvd.DistributedOptimizer(inner, groups=[everything])
+    (table(torch.tensor([1])) * scale + bias).sum().backward()
+    optimizer.step()
+    # The two dense gradients, and the table's indices, values and shape.
+    assert sorted(len(tensors_of(call)) for call in engine.calls) == [2, 3]
+    assert table.weight.grad.is_sparse
+
+
+@pytest.mark.once
+def test_sparse_gradients_reject_max(hvd):
+    table, optimizer = table_and_optimizer(hvd, op=hvd.Max)
+    with pytest.raises(UsageError, match=r"weight.*op=Max"):
+        table(torch.tensor([1])).sum().backward()
+    del optimizer
+
+
+def test_no_sync_accumulates(engine, hvd, model):
+    optimizer = wrapped(hvd, model)
+    with optimizer.no_sync():
+        small_loss(model).backward()
+        with optimizer.no_sync():
+            small_loss(model).backward()
+        small_loss(model).backward()
+    assert engine.calls == []
+    small_loss(model).backward()
+    assert len(engine.calls) == 4
+    optimizer.synchronize()
+    for actual, local in zip(gradients(model), local_gradients(), strict=True):
+        torch.testing.assert_close(actual, 4 * local)
+
+
+def test_a_step_after_no_sync_reduces(engine, hvd, model):
+    optimizer = wrapped(hvd, model)
+    with contextlib.suppress(KeyError), optimizer.no_sync():
+        small_loss(model).backward()
+        raise KeyError
+    optimizer.step()
+    assert len(engine.calls) == 4
+    optimizer.zero_grad()
+    small_loss(model).backward()  # reduced again: the exception has ended no_sync
+    assert len(engine.calls) == 8
+    optimizer.step()
+
+
+def test_extra_backward_pass_raises_inside_no_sync(engine, hvd, model):
+    optimizer = wrapped(hvd, model)
+    small_loss(model).backward()
+    with optimizer.no_sync(), pytest.raises(UsageError, match="more than backward_passes"):
+        small_loss(model).backward()
+    optimizer.synchronize()
+
+
+@pytest.mark.filterwarnings("ignore:Using backward.. with create_graph")
+def test_gradient_with_a_graph_is_rejected(engine, hvd, model):
+    optimizer = wrapped(hvd, model)
+    with pytest.raises(UsageError, match=r"has an autograd graph.*torch\.autograd\.grad"):
+        small_loss(model).backward(create_graph=True)
+    assert engine.calls == []
+    for parameter in model.parameters():
+        parameter.grad = None
+    parameters = list(model.parameters())
+    first = torch.autograd.grad(small_loss(model), parameters, create_graph=True)
+    sum(g.square().sum() for g in first).backward()  # a gradient penalty
+    optimizer.step()
+    assert len(engine.calls) == 4
+
+
+def test_lazy_parameters_must_be_materialized_before_a_step(engine, hvd):
+    model = torch.nn.LazyLinear(2)
+    optimizer = wrapped(hvd, model)
+    with pytest.raises(UsageError, match="lazy parameter"):
+        optimizer.step()
+    model(torch.ones(1, 3)).sum().backward()
+    optimizer.step()
+    assert len(engine.calls) == 2
+
+
+def test_compiled_module_is_reduced(engine, hvd, model):
+    optimizer = wrapped(hvd, model, op=hvd.Sum)
+    compiled = torch.compile(model, backend="aot_eager")
+    for _ in range(2):
+        optimizer.zero_grad()
+        small_loss(compiled).backward()
+        assert len(engine.calls) == 4
+        optimizer.synchronize()
+        engine.calls.clear()
+    for actual, local in zip(gradients(model), local_gradients(), strict=True):
+        torch.testing.assert_close(actual, hvd.size() * local)

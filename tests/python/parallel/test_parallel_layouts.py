@@ -9,6 +9,8 @@ from rank_values import values_of
 
 # Each function returns a view of fresh, uninitialized memory.
 LAYOUTS = {
+    "contiguous": lambda: torch.empty(2, 3, 4),
+    "empty": lambda: torch.empty(0, 3),
     "transposed": lambda: torch.empty(6, 5).t(),
     "sliced": lambda: torch.empty(9, 12)[1::2, ::3],
     "channels_last": lambda: torch.empty(2, 3, 4, 5).contiguous(memory_format=torch.channels_last),
@@ -28,11 +30,15 @@ def test_any_strides(hvd, layout):
     local = tensors[hvd.rank()]
     strides = local.stride()
     assert torch.equal(hvd.allreduce(local, op=hvd.Sum), total)
+    assert torch.equal(hvd.synchronize(hvd.allreduce_async(local, op=hvd.Sum)), total)
     assert torch.equal(hvd.broadcast(local, 0), tensors[0])
     assert torch.equal(hvd.allgather(local), torch.cat(tensors))
     copy = LAYOUTS[layout]().copy_(local)
-    assert torch.equal(hvd.broadcast_(copy, 0), tensors[0])
-    hvd.allreduce_async_(local, op=hvd.Sum).wait()
+    assert hvd.broadcast_(copy, 0) is copy
+    assert torch.equal(copy, tensors[0])
+    assert hvd.allreduce_(copy, op=hvd.Sum) is copy
+    assert torch.equal(copy, tensors[0] * hvd.size())
+    assert hvd.allreduce_async_(local, op=hvd.Sum).wait() is local
     assert torch.equal(local, total)
     assert local.stride() == strides
 
@@ -61,14 +67,18 @@ def test_expanded_tensors(hvd):
 
 def test_leaves_that_require_grad(hvd):
     weight = torch.nn.Parameter(torch.full((2, 3), float(hvd.rank())))
-    hvd.allreduce_(weight, op=hvd.Sum)
+    assert hvd.allreduce_(weight, op=hvd.Sum) is weight
     assert weight.requires_grad
     assert weight.is_leaf
     assert weight[0, 0].item() == sum(range(hvd.size()))
     column = torch.nn.Parameter(torch.full((3, 2), float(hvd.rank())).t())
     hvd.broadcast_(column, hvd.size() - 1)
     assert column[0, 0].item() == hvd.size() - 1
+    hvd.broadcast_(weight.t(), 0)
     assert hvd.allreduce(weight).requires_grad
+    with torch.no_grad():
+        result = hvd.allreduce(weight)
+    assert type(result) is torch.Tensor and not result.requires_grad
     assert not hvd.allreduce_async(weight).wait().requires_grad
 
 
@@ -90,3 +100,29 @@ def test_more_than_2_to_the_31_bytes(hvd):
     tensor[-1] = hvd.rank()
     hvd.broadcast_(tensor, 1)
     assert tensor[-2:].tolist() == [hvd.size(), 1]
+
+
+@pytest.mark.once
+@pytest.mark.parametrize(
+    "view",
+    [
+        lambda: torch.ones(1, 3).expand(4, 3),
+        lambda: torch.zeros(5).as_strided((3, 3), (1, 1)),
+        lambda: torch.zeros(()).expand(2),
+    ],
+)
+def test_overlapping_memory_is_read_but_not_written(hvd, view):
+    assert hvd.allreduce(view(), op=hvd.Sum).shape == view().shape
+    with pytest.raises(UsageError, match=r"allreduce 'w'.*share memory.*clone"):
+        hvd.allreduce_(view(), name="w")
+    with pytest.raises(UsageError, match="broadcast"):
+        hvd.broadcast_async_(view(), 0)
+
+
+@pytest.mark.once
+def test_negative_and_conjugate_views_are_resolved(hvd):
+    imaginary = torch.tensor([1 + 2j]).conj().imag
+    assert hvd.allreduce(imaginary, op=hvd.Sum).item() == -2 * hvd.size()
+    conjugate = torch.tensor([1 + 2j]).conj()
+    assert hvd.broadcast(conjugate, 0).item() == 1 - 2j
+    assert hvd.allgather(conjugate)[0].item() == 1 - 2j

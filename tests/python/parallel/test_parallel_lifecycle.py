@@ -78,3 +78,24 @@ def test_failed_init_can_be_retried(hvd, store, monkeypatch, failing):
     store.wait([f"{failing}/all"])
     hvd.init()
     assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == hvd.size()
+
+
+def test_debug_state(engine, hvd):
+    rank, size = hvd.rank(), hvd.size()
+    hvd.add_process_set([1])
+    hvd.allreduce_async(torch.ones(1), name=f"only on {rank}")
+    state = hvd.debug_state()
+    assert isinstance(state, dict) and (state["rank"], state["size"]) == (rank, size)
+    assert state["process_sets"] == {0: [*range(size)], 1: [1]}
+    (pending,) = state["pending"]
+    seconds = pending["seconds"]
+    assert pending == dict(process_set=0, kind="allreduce", name=f"only on {rank}", seconds=seconds)
+    lines = str(state).splitlines()
+    assert lines[0] == f"hora: rank {rank} of {size}" and "  process set 1: ranks 1" in lines
+    assert f"{seconds:12.3f} s  allreduce 'only on {rank}'" in lines
+    assert repr(state) == str(state)
+    hvd.barrier()
+    hvd.shutdown()
+    assert hvd.debug_state() == {"initialized": False}
+    assert repr(hvd.debug_state()) == "hora: not initialized"
+    hvd.init()

@@ -78,7 +78,8 @@ def test_a_handle_waits_with_a_timeout(hvd):
     if hvd.rank() == 0:
         handle = hvd.allreduce_async(torch.ones(1), name="late")
         if hvd.size() > 1:
-            assert not hvd.poll(handle)
+            assert not hvd.poll(handle) and not handle.done()
+            assert repr(handle) == "<Handle 'late' pending>"
             with pytest.raises(WaitTimeoutError):
                 handle.wait(timeout=0.05)
         hvd.barrier()
@@ -86,7 +87,7 @@ def test_a_handle_waits_with_a_timeout(hvd):
         hvd.barrier()
         handle = hvd.allreduce_async(torch.ones(1), name="late")
     assert handle.wait(timeout=30).item() == 1
-    assert handle.wait().item() == 1
+    assert hvd.synchronize(handle) is handle.wait()
     assert hvd.poll(handle)
 
 

@@ -25,15 +25,6 @@ DATA = {
 }
 
 
-@pytest.fixture
-def hvd():
-    import hora.torch as hvd
-
-    hvd.init()
-    yield hvd
-    hvd.shutdown()
-
-
 def write(checkpoint, number, data=DATA):
     checkpoint.maybe_write(number, data)
     checkpoint.wait()

@@ -110,13 +110,9 @@ def stop_workers():
 
 
 @pytest.fixture
-def hvd():
-    import hora.torch as hvd
-
-    hvd.init()
+def hvd(hvd):
     yield hvd
     stop_workers()
-    hvd.shutdown()
 
 
 class FailureError(Exception):

@@ -13,15 +13,6 @@ from hora.torch.elastic.storage.replication import replica_rank  # noqa: E402
 from hora.torch.elastic.storage.snapshot import Snapshot  # noqa: E402
 
 
-@pytest.fixture
-def hvd():
-    import hora.torch as hvd
-
-    hvd.init()
-    yield hvd
-    hvd.shutdown()
-
-
 def test_snapshot_holds_the_last_state_as_sizes_vary():
     memory = os.memfd_create("test")
     snapshot = Snapshot(os.dup(memory))

@@ -45,15 +45,6 @@ STORABLE = [
 PICKLED = [{1, 2}, Meter(2.0), defaultdict(Meter), np.array([None, 1])]
 
 
-@pytest.fixture(scope="module")
-def hvd():
-    import hora.torch as hvd
-
-    hvd.init()
-    yield hvd
-    hvd.shutdown()
-
-
 def describe(values):
     return [(type(value), repr(value)) for value in values]
 

@@ -1,48 +1,24 @@
-"""Metrics, debug state, timeline and build queries, on the fake engine."""
+"""Metrics, timeline and build queries."""
 
 from __future__ import annotations
 
 import builtins
 import importlib
-import subprocess
-import sys
+from unittest import mock
 
 import pytest
 import torch
+from hora import _core
 from hora.errors import HoraError, UsageError
 from hora.horovod import shims
 from hora.probes import plugins as plugin_probes
 
 
-def test_debug_state(core, hvd):
-    hvd.shutdown()
-    core.size = 4
-    hvd.init()
-    hvd.add_process_set([0, 2])
-    core.hold()
-    hvd.allreduce_async(torch.ones(1), name="slow")
-    state = hvd.debug_state()
-    assert (state["rank"], state["size"]) == (0, 4)
-    assert state["process_sets"] == {0: [0, 1, 2, 3], 1: [0, 2]}
-    assert state["pending"] == [
-        {"process_set": 0, "kind": "allreduce", "name": "slow", "seconds": 1.5}
-    ]
-    assert isinstance(state, dict)
-    lines = str(state).splitlines()
-    assert lines[0] == "hora: rank 0 of 4"
-    assert "  process set 0: ranks 0 to 3" in lines
-    assert "  process set 1: ranks 0, 2" in lines
-    assert "       1.500 s  allreduce 'slow'" in lines
-    assert repr(state) == str(state)
-    hvd.shutdown()
-    assert hvd.debug_state() == {"initialized": False}
-    assert repr(hvd.debug_state()) == "hora: not initialized"
-
-
-def test_metrics(core, hvd, monkeypatch):
+def test_metrics(hvd, monkeypatch):
     hvd.allreduce_(torch.ones(1))
-    times = {"elapsed_seconds": 3.0, "wait_seconds": 1.0, "transfer_seconds": 0.5}
-    assert hvd.metrics() == {"submitted": 1, "failed": 0, **times}
+    metrics = hvd.metrics()
+    assert (metrics["submitted"], metrics["failed"]) == (1, 0)
+    assert metrics["elapsed_seconds"] > max(metrics["wait_seconds"], metrics["transfer_seconds"])
     with pytest.raises(ValueError, match="format='xml'"):
         hvd.metrics("xml")
 
@@ -63,26 +39,28 @@ def test_metrics_for_prometheus(hvd):
     assert text.endswith("\n")
 
 
-def test_timeline(core, hvd, tmp_path, monkeypatch):
-    path = tmp_path / "trace.json"
+def test_timeline(hvd, set_topology, tmp_path, monkeypatch):
+    path, start = tmp_path / "trace.json", mock.Mock(wraps=_core.start_timeline)
+    monkeypatch.setattr(_core, "start_timeline", start)
     with pytest.raises(ValueError, match="no timeline"):
         hvd.stop_timeline()
     hvd.start_timeline(path, mark_cycles=True)
-    assert core.timeline == (str(path), True)
-    hvd.stop_timeline()
-    core._topology.rank = 3
-    hvd.start_timeline(str(path))
-    assert core.timeline == (str(tmp_path / "trace.rank3.json"), False)
+    assert start.call_args.args == (str(path), True)
     hvd.stop_timeline()
     hvd.shutdown()
     monkeypatch.setenv("HORA_TIMELINE", str(path))
     hvd.init()
-    assert core.timeline == (str(path), False)
+    assert start.call_args.args == (str(path), False)
+    hvd.stop_timeline()
+    set_topology(3, 4)
+    hvd.start_timeline(str(path))
+    assert start.call_args.args == (str(tmp_path / "trace.rank3.json"), False)
 
 
-def test_log_level(core, hvd):
-    hvd.set_log_level("debug")
-    assert core.log_level == "debug"
+def test_log_level(hvd):
+    with mock.patch.object(_core, "set_log_level") as set_level:
+        hvd.set_log_level("debug")
+    set_level.assert_called_once_with("debug")
 
 
 def test_unsupported_features_report_false(hvd):
@@ -157,13 +135,6 @@ def test_cuda_and_nccl_are_built_where_the_plugin_is(hvd, plugins, monkeypatch):
     introspection.nccl_built.cache_clear()
 
 
-def test_the_plugins_of_this_build_are_found():
-    # A subprocess has the real engine and an empty cache.
-    script = "import hora.torch as hvd; print(hvd.gloo_built(), hvd.mpi_built())"
-    done = subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True
-    )
-    usable = {
-        plugin.engine for plugin in plugin_probes.PLUGINS if plugin_probes.is_usable(plugin.engine)
-    }
-    assert done.stdout.split() == [str("gloo" in usable), str("mpi" in usable)]
+def test_the_plugins_of_this_build_are_found(hvd):
+    assert hvd.gloo_built() == plugin_probes.is_usable("gloo")
+    assert hvd.mpi_built() == plugin_probes.is_usable("mpi")

@@ -124,49 +124,46 @@ def test_loader_resumes_after_the_last_yielded_batch(hvd):
     assert torch.cat(list(resumed)).tolist() == second
 
 
-def test_loader_redistributes_the_remainder_over_the_current_ranks(core, hvd):
+def test_loader_redistributes_the_remainder_over_the_current_ranks(hvd, set_topology):
     loader = hvd.DistributedDataLoader(torch.arange(24), 2, shuffle=False)
     state = {"epoch": 0, "seed": 0, "processed_num": 12}
-    core.topology().rank, core.topology().size = 1, 3
+    set_topology(1, 3)
     loader.load_state_dict(state)
     assert [batch.tolist() for batch in loader] == [[13, 16], [19, 22]]
 
 
-def test_elastic_sampler_redistributes_the_remainder(core, hvd):
+def test_elastic_sampler_redistributes_the_remainder(hvd, set_topology):
     from hora.data import ElasticSampler
-
-    def group(rank, size):
-        core.topology().rank, core.topology().size = rank, size
 
     sampler = ElasticSampler(range(24), seed=4)
     order = list(sampler)
-    group(1, 4)
+    set_topology(1, 4)
     sampler.reset()
     assert list(sampler) == order[1::4]
     sampler.record_batch(0, 2)
     sampler.record_indices(list(sampler)[2:3])
     assert list(sampler) == order[1::4]  # until the group changes
 
-    group(0, 2)
+    set_topology(0, 2)
     sampler.reset()
     assert (len(sampler), list(sampler)) == (6, order[12::2])
     saved = sampler.state_dict()
     sampler.set_epoch(0)
     assert (sampler.processed_num, list(sampler)) == (0, order[::2])
 
-    group(2, 3)
+    set_topology(2, 3)
     sampler.load_state_dict({name: saved[name] for name in ("epoch", "processed_num")})
     assert list(sampler) == order[14::3]
 
 
-def test_sampler_without_an_explicit_rank_follows_the_group(core, hvd):
+def test_sampler_without_an_explicit_rank_follows_the_group(hvd, set_topology):
     data = torch.arange(6)
     sampler, fixed = (
         hvd.DistributedSampler(data, *size_and_rank, shuffle=False)
         for size_and_rank in ((), (2, 0))
     )
     loader = hvd.DistributedDataLoader(data, 2, shuffle=False)
-    core.topology().rank, core.topology().size = 1, 3
+    set_topology(1, 3)
     assert list(sampler) == torch.cat(list(loader)).tolist() == [1, 4]
     assert list(fixed) == [0, 2, 4]
 

@@ -66,10 +66,8 @@ def test_sampler_rejects_invalid_arguments(hvd):
         hvd.DistributedSampler(range(4), 2, 1, drop_last=True, even=False)
 
 
-def test_the_loader_counts_epochs(core, hvd):
-    core.size = 2
-    hvd.shutdown()
-    hvd.init()
+def test_the_loader_counts_epochs(hvd, set_topology):
+    set_topology(0, 2)
     loader = hvd.DistributedDataLoader(torch.arange(10), batch_size=2, seed=1)
     first, second = ([batch.tolist() for batch in loader] for _ in range(2))
     assert len(loader) == len(first) == 3

@@ -6,26 +6,13 @@ import os
 
 import pytest
 import torch
-from hora.errors import PeerFailedError, UsageError
-
-
-def network():
-    torch.manual_seed(3)
-    return torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.ReLU(), torch.nn.Linear(3, 2))
-
-
-def loss_of(model):
-    return model(torch.ones(5, 4)).square().sum()
-
-
-def wrapped(hvd, model, **options):
-    sgd = torch.optim.SGD(model.parameters(), lr=1.0)
-    return hvd.DistributedOptimizer(sgd, model.named_parameters(), **options)
+from hora.errors import UsageError
+from small_model import small_loss, small_model, wrapped
 
 
 @pytest.fixture
 def model():
-    return network()
+    return small_model()
 
 
 @pytest.fixture
@@ -35,67 +22,56 @@ def deferred(hvd, model):
 
 
 @pytest.mark.parametrize(("cores", "early"), [(1, False), (2, False), (3, True)])
-def test_overlap_requires_an_idle_core(core, hvd, model, monkeypatch, cores, early):
+def test_overlap_requires_an_idle_core(engine, hvd, model, monkeypatch, cores, early):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(cores))
     monkeypatch.setattr(torch, "get_num_threads", lambda: 2)
-    optimizer = wrapped(hvd, model)  # one rank of two threads
-    loss_of(model).backward()
-    assert len(core.calls) == (4 if early else 0)
+    optimizer = wrapped(hvd, model, overlap=None)  # one rank of two threads
+    small_loss(model).backward()
+    assert len(engine.calls) == (4 if early else 0)
     optimizer.step()
-    assert len(core.calls) == 4
+    assert len(engine.calls) == 4
 
 
 @pytest.mark.parametrize("groups", [None, 2])
-def test_without_overlap_gradients_are_submitted_in_step(core, hvd, model, groups):
+def test_without_overlap_gradients_are_submitted_in_step(engine, hvd, model, groups):
     optimizer = wrapped(hvd, model, overlap=False, groups=groups)
     for step in range(2):
-        loss_of(model).backward()
-        assert len(core.calls) == step * (groups or 4)
+        small_loss(model).backward()
+        assert len(engine.calls) == step * (groups or 4)
         optimizer.step()
         optimizer.zero_grad()
-    assert len(core.calls) == 2 * (groups or 4)
+    assert len(engine.calls) == 2 * (groups or 4)
 
 
-def test_misuse_is_detected_without_overlap(core, model, deferred):
-    loss_of(model).backward()
+def test_misuse_is_detected_without_overlap(engine, model, deferred):
+    small_loss(model).backward()
     with pytest.raises(UsageError, match=r"zero_grad.*before step"):
         deferred.zero_grad()
     with pytest.raises(UsageError, match="more than backward_passes_per_step"):
-        loss_of(model).backward()
+        small_loss(model).backward()
     deferred.synchronize()
     with pytest.raises(UsageError, match="beyond backward_passes_per_step"):
         deferred.step()
     deferred.zero_grad()
-    loss_of(model).backward()
+    small_loss(model).backward()
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
     with pytest.raises(UsageError, match="changed between"):
         deferred.step()
     deferred.zero_grad()
-    loss_of(model).backward()
+    small_loss(model).backward()
     deferred.step()
-    assert len(core.calls) == 12
+    assert len(engine.calls) == 12
 
 
-def test_peer_failure_leaves_nothing_pending(core, model, deferred):
-    loss_of(model).backward()
-    core.fail_submit = PeerFailedError("rank 1 is gone")
-    with pytest.raises(PeerFailedError):
-        deferred.step()
-    core.fail_submit = None
-    deferred.zero_grad()
-    loss_of(model).backward()
-    deferred.step()
-
-
-def test_sparse_and_missing_gradients_are_submitted_in_the_same_step(core, hvd):
+def test_sparse_and_missing_gradients_are_submitted_in_the_same_step(engine, hvd):
     table = torch.nn.Embedding(6, 2, sparse=True)
     head, unused = torch.nn.Linear(2, 2), torch.nn.Parameter(torch.ones(3))
     sgd = torch.optim.SGD([*table.parameters(), *head.parameters(), unused], lr=1.0)
     optimizer = hvd.DistributedOptimizer(sgd, overlap=False)
     head(table(torch.tensor([1]))).sum().backward()
-    assert core.calls == []
+    assert engine.calls == []
     optimizer.step()
-    assert sorted(len(c.input) if isinstance(c.input, list) else 0 for c in core.calls) == [
+    assert sorted(len(c.input) if isinstance(c.input, list) else 0 for c in engine.calls) == [
         0, 0, 0, 3,  # the table's indices, values and shape
     ]  # fmt: skip
     assert unused.grad is not None
@@ -104,11 +80,11 @@ def test_sparse_and_missing_gradients_are_submitted_in_the_same_step(core, hvd):
 # --- gradient_as_bucket_view ---
 
 
-def test_gradients_move_into_their_views(core, hvd, model):
+def test_gradients_move_into_their_views(engine, hvd, model):
     optimizer = wrapped(hvd, model, gradient_as_bucket_view=True)
     addresses = set()
     for _ in range(3):
-        loss_of(model).backward()
+        small_loss(model).backward()
         addresses.add(tuple(p.grad.data_ptr() for p in model.parameters()))
         optimizer.step()
         optimizer.zero_grad()
@@ -120,7 +96,7 @@ def test_gradients_move_into_their_views(core, hvd, model):
 
 def test_views_have_separate_version_counters(hvd, model):
     optimizer = wrapped(hvd, model, gradient_as_bucket_view=True)
-    loss_of(model).backward()
+    small_loss(model).backward()
     optimizer.step()
     gradients = [p.grad for p in model.parameters()]
     before = [g._version for g in gradients]

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from fake_core import FakeCore, hora_over
 from hora.torch.operations.profiling import profiled
 
 LIBRARY = Path(importlib.util.find_spec("hora._core").origin).with_name("_torch_ops.so")
@@ -93,15 +92,11 @@ def test_ranges_have_the_kind_and_the_name():
     assert {"hora::allreduce grad.w", "hora::barrier"} <= names
 
 
-def test_operations_record_profiler_ranges():
-    with hora_over(FakeCore()) as hvd:
-        hvd.init()
-        activities = [torch.profiler.ProfilerActivity.CPU]
-        with torch.profiler.profile(activities=activities) as profile:
-            hvd.allreduce(torch.ones(2), name="grad.w")
-            hvd.broadcast_(torch.ones(2), 0)
-            hvd.allgather_async(torch.ones(2), name="rows").wait()
-        hvd.shutdown()
+def test_operations_record_profiler_ranges(hvd):
+    with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
+        hvd.allreduce(torch.ones(2), name="grad.w")
+        hvd.broadcast_(torch.ones(2), 0)
+        hvd.allgather_async(torch.ones(2), name="rows").wait()
     names = {event.key for event in profile.key_averages() if event.key.startswith("hora::")}
     assert names == {
         "hora::allreduce grad.w",

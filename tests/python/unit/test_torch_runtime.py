@@ -1,46 +1,31 @@
-"""init, shutdown and exit hooks on the fake engine."""
+"""init, shutdown and exit hooks."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
+from hora import _core
+from hora.core import exit_hooks
 from hora.errors import ErrorReason, HoraError, PeerFailedError, StallError, UsageError
 
 
-@pytest.fixture
-def exit_hooks(hvd):
-    import hora.core.exit_hooks
-
-    return hora.core.exit_hooks
-
-
-def test_init_twice_starts_once(core, hvd):
-    hvd.init()
-    assert core.starts == 1
-    assert hvd.is_initialized()
-
-
-def test_failed_init_can_be_retried(core, hvd):
-    hvd.shutdown()
-    core.fail_init = HoraError("rank 1 is missing")
-    with pytest.raises(HoraError, match="missing"):
-        hvd.init()
-    assert not hvd.is_initialized()
-    core.fail_init = None
-    hvd.init()
-    assert hvd.is_initialized()
-
-
-def test_init_and_shutdown_in_a_loop(core, hvd):
+def test_init_starts_the_engine_once_and_can_be_retried(hvd):
     end = sys.exit
-    for _ in range(100):
-        hvd.shutdown()
+    with mock.patch.object(_core, "init", wraps=_core.init) as start:
         hvd.init()
-    assert sys.exit is end
-    assert core.starts == 101
+        assert start.call_count == 0
+        hvd.shutdown()
+        start.side_effect = HoraError("rank 1 is missing"), mock.DEFAULT
+        with pytest.raises(HoraError, match="missing"):
+            hvd.init()
+        assert not hvd.is_initialized()
+        hvd.init()
+    assert hvd.is_initialized() and start.call_count == 2
+    assert sys.exit is end  # the exit hooks are installed once
 
 
 @pytest.mark.parametrize("text", ["soon", "-1", "0", "nan"])
@@ -65,7 +50,7 @@ def test_init_rejects_every_invalid_variable(hvd, monkeypatch):
 
 
 @pytest.fixture
-def end_with(core, exit_hooks, monkeypatch):
+def end_with(hvd, monkeypatch):
     """Returns a function that simulates an uncaught error and returns the resulting reports."""
     reports = []
 
@@ -76,11 +61,12 @@ def end_with(core, exit_hooks, monkeypatch):
             reports.append(f"code {message.exit_code}")
 
     monkeypatch.setattr(exit_hooks.session, "send_to_launcher", send_to_launcher)
+    monkeypatch.setattr(_core, "abort", lambda message: reports.insert(0, message))
 
     def end(error):
         monkeypatch.setattr(exit_hooks, "uncaught_exception", lambda: error)
         exit_hooks.report_failure(os.getpid())
-        return core.aborted + reports
+        return reports
 
     return end
 
@@ -130,9 +116,9 @@ def test_late_rank_reports_its_own_failure(end_with):
     assert "code 1" in end_with(stall_by(0, 1))
 
 
-def test_forked_child_does_not_shut_down_the_group(core, exit_hooks):
+def test_forked_child_does_not_shut_down_the_group(hvd):
     exit_hooks.shutdown_engine(os.getpid() + 1)
-    assert core.is_initialized()
+    assert hvd.is_initialized()
 
 
 def test_worker_reports_an_unreadable_parent(hvd, monkeypatch):
@@ -148,13 +134,6 @@ def test_worker_reports_an_unreadable_parent(hvd, monkeypatch):
         changed.setattr(os, "listdir", deny)
         with pytest.raises(HoraError, match="cannot determine the rank of its parent process 7"):
             hora.core.worker_topology._memory_of_parent()
-
-
-def test_operator_values_match_the_engine(hvd):
-    import fake_core
-
-    for op in (hvd.Average, hvd.Sum, hvd.Min, hvd.Max, hvd.Product):
-        assert int(op) == getattr(fake_core, op.name)
 
 
 def test_import_does_not_load_dynamo():
@@ -173,3 +152,28 @@ def test_object_numbering_restarts_in_a_new_group(hvd):
     assert names() == first
     hvd.init()  # objects created before init() keep their numbers
     assert names() == second
+
+
+def test_calls_before_init_raise(hvd):
+    hvd.shutdown()
+    hvd.shutdown()
+    for call in (hvd.rank, hvd.size, hvd.local_rank, hvd.cross_size, hvd.barrier):
+        with pytest.raises(ValueError, match=r"call hvd\.init\(\) first"):
+            call()
+
+
+def test_unknown_names_get_a_hint(hvd):
+    with pytest.raises(AttributeError, match="did you mean 'DistributedDataLoader'"):
+        _ = hvd.DistributedDataloader
+    with pytest.raises(AttributeError, match="did you mean 'grouped_allreduce'"):
+        _ = hvd.group_allreduce
+    with pytest.raises(AttributeError, match=r"no attribute 'xyzzy'$"):
+        _ = hvd.xyzzy
+    assert len(hvd.__all__) == len(set(hvd.__all__))
+    assert all(hasattr(hvd, name) for name in hvd.__all__)
+    assert hvd.HorovodInternalError is hvd.HoraError
+
+
+def test_operator_values_match_the_engine(hvd):
+    for op in (hvd.Average, hvd.Sum, hvd.Min, hvd.Max, hvd.Product):
+        assert int(op) == getattr(_core, op.name)

@@ -1,22 +1,92 @@
-"""SyncBatchNorm on the fake engine, where both ranks have the same batch."""
+"""SyncBatchNorm, compared with one process that has all data."""
 
 from __future__ import annotations
 
 import copy
+import functools
 import pickle
+import types
 
 import pytest
 import torch
 from hora.errors import UsageError
 
 
-@pytest.fixture
-def hvd(core, hvd):
-    hvd.shutdown()
-    core.size = 2
-    hvd.init()
-    core.calls.clear()
-    return hvd
+@pytest.mark.parametrize("uneven", [False, True])
+@pytest.mark.parametrize("affine", [False, True])
+def test_sync_batch_norm(hvd, affine, uneven):
+    torch.manual_seed(7)
+    sizes = [r + 2 if uneven else 4 for r in range(hvd.size())]
+    global_batch = (torch.randn(sum(sizes), 3, 5) * 2 + 50).requires_grad_()
+    weights = torch.randn_like(global_batch)
+    local_rows = slice(sum(sizes[: hvd.rank()]), sum(sizes[: hvd.rank() + 1]))
+    x = global_batch.detach()[local_rows].requires_grad_()
+    reference = torch.nn.BatchNorm1d(3, affine=affine)
+    model = hvd.convert_sync_batchnorm(
+        torch.nn.ModuleList([torch.nn.BatchNorm1d(3, affine=affine) for _ in range(2)])
+    )
+    for layer in model:  # two instances in one group
+        expected = reference(global_batch)
+        result = layer(x)
+        torch.testing.assert_close(result, expected[local_rows], rtol=1e-5, atol=1e-5)
+        global_batch.grad = x.grad = None
+        (expected * weights).sum().backward()
+        (result * weights[local_rows]).sum().backward()
+        torch.testing.assert_close(x.grad, global_batch.grad[local_rows], rtol=1e-5, atol=1e-5)
+        for own, whole in zip(layer.parameters(), reference.parameters(), strict=True):
+            total = hvd.allreduce(own.grad, op=hvd.Sum)
+            torch.testing.assert_close(total, whole.grad, rtol=1e-4, atol=1e-4)
+            whole.grad = None
+        for own, whole in zip(layer.buffers(), reference.buffers(), strict=True):
+            torch.testing.assert_close(own, whole, rtol=1e-5, atol=1e-5)
+        reference.reset_running_stats()
+
+
+def _hooked(layer):
+    """Wraps forward as accelerate's add_hook_to_module does."""
+    layer._old_forward = layer.forward
+
+    def forward(module, *args):
+        return module._old_forward(*args)
+
+    layer.forward = functools.update_wrapper(functools.partial(forward, layer), layer._old_forward)
+
+
+def _replaced(layer):
+    def forward(self, x):
+        return torch.nn.BatchNorm1d.forward(self, x.clone())
+
+    layer.forward = types.MethodType(forward, layer)
+
+
+@pytest.mark.parametrize("change", [_hooked, _replaced, lambda one: one.compile(backend="eager")])
+def test_sync_batch_norm_with_a_custom_forward(hvd, change):
+    layer = torch.nn.BatchNorm1d(3)
+    change(layer)
+    layer = hvd.convert_sync_batchnorm(layer)
+    global_batch = torch.arange(12.0 * hvd.size()).reshape(-1, 3).sin()
+    reference = torch.nn.BatchNorm1d(3)
+    expected = reference(global_batch)
+    local_rows = slice(4 * hvd.rank(), 4 * hvd.rank() + 4)
+    torch.testing.assert_close(
+        layer(global_batch[local_rows]), expected[local_rows], rtol=1e-5, atol=1e-5
+    )
+    torch.testing.assert_close(layer.running_mean, reference.running_mean)
+    layer.eval()
+    reference.eval()
+    torch.testing.assert_close(layer(global_batch), reference(global_batch), rtol=1e-5, atol=1e-5)
+
+
+@pytest.mark.ranks(2)
+def test_sync_batch_norm_with_an_empty_batch_on_one_rank(hvd):
+    x = torch.randn(0 if hvd.rank() == 0 else 6, 2, requires_grad=True)
+    layer = hvd.SyncBatchNorm(2)
+    layer(x).sum().backward()
+    assert x.grad.shape == x.shape
+    assert layer.num_batches_tracked.item() == 1
+
+
+# --- With the same batch on every rank ---
 
 
 VARIANTS = {
@@ -28,11 +98,12 @@ VARIANTS = {
 }
 
 
+@pytest.mark.once
 @pytest.mark.parametrize("shape", [(4, 3), (4, 3, 5), (2, 3, 4, 4), (1, 3, 2)])
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_matches_batch_norm_over_the_global_batch(hvd, variant, shape):
     torch.manual_seed(0)
-    options = VARIANTS[variant]
+    n, options = hvd.size(), VARIANTS[variant]
     synced, reference = hvd.SyncBatchNorm(3, **options), torch.nn.BatchNorm1d(3, **options)
     reference._check_input_dim = lambda _: None
     if options.get("affine", True):
@@ -41,15 +112,15 @@ def test_matches_batch_norm_over_the_global_batch(hvd, variant, shape):
                 parameter.copy_(torch.arange(1.0, 4.0))
     for _ in range(3):
         values = torch.randn(shape, dtype=options.get("dtype")) * 3 + 1000
-        x, both = values.requires_grad_(), torch.cat([values, values]).detach().requires_grad_()
+        x, both = values.requires_grad_(), torch.cat([values] * n).detach().requires_grad_()
         result, expected = synced(x), reference(both)
         torch.testing.assert_close(result, expected[: len(values)], rtol=1e-4, atol=1e-3)
         weights = torch.randn(shape, dtype=result.dtype)
         (result * weights).sum().backward()
-        (expected * torch.cat([weights, weights])).sum().backward()
+        (expected * torch.cat([weights] * n)).sum().backward()
         torch.testing.assert_close(x.grad, both.grad[: len(values)], rtol=1e-3, atol=1e-4)
     for actual, other in zip(synced.parameters(), reference.parameters(), strict=True):
-        torch.testing.assert_close(2 * actual.grad, other.grad, rtol=1e-3, atol=1e-3)
+        torch.testing.assert_close(n * actual.grad, other.grad, rtol=1e-3, atol=1e-3)
     for actual, other in zip(synced.buffers(), reference.buffers(), strict=True):
         torch.testing.assert_close(actual, other, rtol=1e-4, atol=1e-4)
     synced.eval()
@@ -57,12 +128,14 @@ def test_matches_batch_norm_over_the_global_batch(hvd, variant, shape):
     torch.testing.assert_close(synced(x), reference(x), rtol=1e-4, atol=1e-3)
 
 
+@pytest.mark.once
 def test_large_mean_keeps_its_precision(hvd):
     layer = hvd.SyncBatchNorm(1, affine=False)
     x = torch.tensor([[1e4 - 1.0], [1e4 + 1.0]])
     torch.testing.assert_close(layer(x).flatten(), torch.tensor([-1.0, 1.0]), rtol=1e-3, atol=0)
 
 
+@pytest.mark.once
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 def test_16_bit_inputs(hvd, dtype):
     layer = hvd.SyncBatchNorm(3)
@@ -73,56 +146,56 @@ def test_16_bit_inputs(hvd, dtype):
     assert layer.weight.grad.dtype == torch.float32
 
 
-def test_each_instance_has_names_of_its_own(core, hvd):
+def test_each_instance_has_names_of_its_own(engine, hvd):
     first, second = hvd.SyncBatchNorm(2), hvd.SyncBatchNorm(2)
     x = torch.randn(4, 2, requires_grad=True)
     second(first(first(x))).sum().backward()
     stem = ["SyncBatchNorm.0", "SyncBatchNorm.0", "SyncBatchNorm.1"]
-    assert core.names == [*stem, *(f"{name}.grad" for name in reversed(stem))]
+    assert engine.names == [*stem, *(f"{name}.grad" for name in reversed(stem))]
     assert copy.deepcopy(first)._name == "SyncBatchNorm.0"
 
 
-def test_only_training_mode_communicates(core, hvd):
+def test_only_training_mode_communicates(engine, hvd):
     layer = hvd.SyncBatchNorm(2, track_running_stats=False).eval()
     layer(torch.randn(4, 2))
-    assert core.calls == []
+    assert engine.calls == []
     with torch.no_grad():
         assert not layer.train()(torch.randn(4, 2)).requires_grad
-    assert len(core.calls) == 1
+    assert len(engine.calls) == 1
 
 
-def test_frozen_inputs_and_parameters(core, hvd):
+def test_frozen_inputs_and_parameters(engine, hvd):
     layer = hvd.SyncBatchNorm(2)
     layer(torch.randn(4, 2)).sum().backward()
-    assert core.names == ["SyncBatchNorm.0"]  # no input gradient, so no allreduce
+    assert engine.names == ["SyncBatchNorm.0"]  # no input gradient, so no allreduce
     assert layer.bias.grad.tolist() == [4, 4]
 
 
-def test_invalid_use_is_rejected(core, hvd):
+@pytest.mark.once
+def test_invalid_use_is_rejected(hvd):
     layer = hvd.SyncBatchNorm(3)
     with pytest.raises(UsageError, match=r"SyncBatchNorm\(3\) needs input of shape \[N, 3, …\]"):
         layer(torch.randn(4, 2))
     with pytest.raises(UsageError, match=r"not \[3\]"):
         layer(torch.randn(3))
-    core.gather = lambda rows, size: [rows * 0, rows * 0]
     with pytest.raises(ValueError, match="more than 1 value per channel over all ranks, got 0"):
         layer(torch.randn(0, 3))
     x = torch.randn(4, 3, requires_grad=True)
-    core.gather = None
     (grad,) = torch.autograd.grad(layer(x).square().sum(), x, create_graph=True)
     with pytest.raises(RuntimeError, match="once_differentiable"):
         grad.sum().backward()
 
 
-def test_a_group_of_one_is_plain_batch_norm(core, hvd):
-    single_rank = hvd.add_process_set([0])
-    core.calls.clear()
+def test_a_group_of_one_is_plain_batch_norm(engine, hvd):
+    single_rank = [hvd.add_process_set([rank]) for rank in range(hvd.size())][hvd.rank()]
+    engine.calls.clear()
     x = torch.randn(4, 3)
     expected = torch.nn.BatchNorm1d(3)(x)
     torch.testing.assert_close(hvd.SyncBatchNorm(3, process_set=single_rank)(x), expected)
-    assert core.calls == []
+    assert engine.calls == []
 
 
+@pytest.mark.once
 def test_convert(hvd):
     shared = torch.nn.BatchNorm1d(4)
     model = torch.nn.Sequential(
@@ -180,7 +253,7 @@ class NormThenSuper(torch.nn.BatchNorm2d):
 
 
 @pytest.mark.parametrize("kind", [NormAndAct, NormThenAct, NormThenSuper])
-def test_convert_keeps_the_forward_of_a_subclass(core, hvd, kind):
+def test_convert_keeps_the_forward_of_a_subclass(engine, hvd, kind):
     torch.manual_seed(0)
     x = torch.randn(4, 3, 2, 2)
     plain = kind(3)
@@ -189,14 +262,15 @@ def test_convert_keeps_the_forward_of_a_subclass(core, hvd, kind):
     assert isinstance(converted, kind)
     for one in (converted, copy.deepcopy(converted), pickle.loads(pickle.dumps(converted))):
         other = copy.deepcopy(plain)
-        core.calls.clear()
-        torch.testing.assert_close(one(x), other(torch.cat([x, x]))[:4])
-        assert len(core.calls) == 1
+        engine.calls.clear()
+        torch.testing.assert_close(one(x), other(torch.cat([x] * hvd.size()))[:4])
+        assert len(engine.calls) == 1
         for name, value in other.state_dict().items():
             torch.testing.assert_close(one.state_dict()[name], value)
         torch.testing.assert_close(one.eval()(x), other.eval()(x))
 
 
+@pytest.mark.once
 def test_convert_keeps_hooks_and_attributes(hvd):
     seen = []
     norm = torch.nn.BatchNorm1d(3)
@@ -213,6 +287,7 @@ def test_convert_keeps_hooks_and_attributes(hvd):
     assert len(seen) == 1
 
 
+@pytest.mark.once
 def test_in_a_compiled_module(hvd):
     torch.manual_seed(0)
     module = torch.nn.Sequential(torch.nn.Linear(4, 3), hvd.SyncBatchNorm(3))

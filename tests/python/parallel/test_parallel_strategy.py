@@ -9,12 +9,7 @@ import pickle
 import pytest
 import torch
 
-
-@pytest.fixture
-def core():
-    from fake_core import FakeCore
-
-    return FakeCore(size=2)
+pytestmark = pytest.mark.once
 
 
 @pytest.fixture
@@ -34,15 +29,10 @@ def wrapped(hvd, parameters):
 
 
 @pytest.fixture
-def base(hvd):
-    return hvd.Strategy
-
-
-@pytest.fixture
-def local_sgd(base):
+def local_sgd(hvd):
     """The example from the documentation of Strategy."""
 
-    class LocalSGD(base):
+    class LocalSGD(hvd.Strategy):
         def __init__(self, every):
             self.every, self.steps = every, 0
 
@@ -67,20 +57,22 @@ def backward(parameters):
     sum((parameter.sum() for parameter in parameters), torch.zeros(())).backward()
 
 
-def test_documented_local_sgd_combines_every_second_step(core, wrapped, local_sgd, parameters):
-    optimizer = wrapped(local_sgd(2), op=1)  # the fake engine's other rank has the same values
+def test_documented_local_sgd_combines_every_second_step(
+    engine, hvd, wrapped, local_sgd, parameters
+):
+    optimizer = wrapped(local_sgd(2), op=hvd.Sum)
     for step in range(4):
         backward(parameters)
-        assert not core.calls
+        assert not engine.calls
         optimizer.step()
         optimizer.zero_grad()
         names = ["group0.param0", "group0.param1", "group0.param2"] if step % 2 else []
-        assert [name.split(".", 2)[2] for name in core.names] == names
-        core.calls.clear()
-    for parameter in parameters:  # two steps of 0.5, twice the sum of both ranks
-        assert parameter.tolist() == [-2.0, -2.0]
+        assert [name.split(".", 2)[2] for name in engine.names] == names
+        engine.calls.clear()
+    for parameter in parameters:  # two steps of 0.5, twice the sum of all ranks
+        assert parameter.tolist() == [-hvd.size()] * 2
     optimizer.flush()
-    assert len(core.calls) == 3
+    assert len(engine.calls) == 3
 
 
 def test_strategy_state_is_saved_with_the_optimizer(wrapped, local_sgd, parameters):
@@ -97,10 +89,10 @@ def test_strategy_state_is_saved_with_the_optimizer(wrapped, local_sgd, paramete
     assert copy.deepcopy(other).state_dict()["hvd"] == {"steps": 1}
 
 
-def test_grad_ready_is_called_in_the_last_backward_pass(core, wrapped, base, parameters):
+def test_grad_ready_is_called_in_the_last_backward_pass(engine, hvd, wrapped, parameters):
     events = []
 
-    class Listening(base):
+    class Listening(hvd.Strategy):
         def grad_ready(self, name, parameter):
             events.append((name, parameter.grad.tolist()))
 
@@ -119,14 +111,14 @@ def test_grad_ready_is_called_in_the_last_backward_pass(core, wrapped, base, par
         assert parameters[1].tolist() == [1.0, 1.0]  # before_step skipped the wrapped step
         optimizer.zero_grad()
         events.clear()
-    assert not core.calls
+    assert not engine.calls
 
 
 @pytest.mark.parametrize("at", ["the step", "after_step"])
-def test_undo_step_is_called_after_a_failure(wrapped, base, at):
+def test_undo_step_is_called_after_a_failure(hvd, wrapped, at):
     calls = []
 
-    class FailingStrategy(base):
+    class FailingStrategy(hvd.Strategy):
         def after_step(self):
             calls.append("after_step")
             raise ZeroDivisionError

@@ -6,13 +6,23 @@ import contextlib
 
 import pytest
 import torch
+from hora import _core
 from hora.errors import UsageError
+from hora.torch.operations import devices
 
 
 @pytest.fixture
 def gpus(hvd, monkeypatch):
     """Returns a function that makes PyTorch report the given number of GPUs."""
-    chosen = []
+    chosen, of_engine = [], []
+
+    def choose_device(index):  # the engine's own function needs the CUDA plugin
+        if of_engine not in ([], [index]):
+            raise UsageError(f"this rank already uses cuda:{of_engine[0]}")
+        of_engine[:] = [index]
+
+    monkeypatch.setattr(_core, "choose_device", choose_device)
+    monkeypatch.setattr(_core, "chosen_device", lambda: next(iter(of_engine), None))
 
     def fake_gpus(count, build="13.0"):
         monkeypatch.setattr(torch.version, "cuda", build)
@@ -26,32 +36,32 @@ def gpus(hvd, monkeypatch):
 
 
 @pytest.mark.parametrize("wanted", [2, "cuda:2", torch.device("cuda", 2)])
-def test_set_device_sets_the_device_of_hora_and_pytorch(hvd, core, gpus, wanted):
+def test_set_device_sets_the_device_of_hora_and_pytorch(hvd, gpus, wanted):
     chosen = gpus(4)
     assert hvd.set_device(wanted) == torch.device("cuda", 2)
     assert hvd.set_device(wanted) == torch.device("cuda", 2)
-    assert core.device == 2
+    assert _core.chosen_device() == 2
     assert chosen == [torch.device("cuda", 2)] * 2
     assert hvd.device() == torch.device("cuda", 2)
     assert hvd.set_device() == torch.device("cuda", 2)
 
 
-def test_default_device_follows_the_local_rank(hvd, core, gpus):
+def test_default_device_follows_the_local_rank(hvd, gpus):
     gpus(4)
     assert hvd.device() == torch.device("cuda", 0)
     assert hvd.set_device() == torch.device("cuda", 0)
-    assert core.device == 0
+    assert _core.chosen_device() == 0
 
 
-def test_cuda_without_an_index_is_the_current_device(hvd, core, gpus):
+def test_cuda_without_an_index_is_the_current_device(hvd, gpus):
     gpus(2)
     assert hvd.set_device("cuda") == torch.device("cuda", 1)
 
 
-def test_selecting_the_cpu_does_nothing(hvd, core, gpus):
+def test_selecting_the_cpu_does_nothing(hvd, gpus):
     gpus(0)
     assert hvd.set_device() == hvd.set_device("cpu") == hvd.device() == torch.device("cpu")
-    assert core.device is None
+    assert _core.chosen_device() is None
 
 
 def test_second_gpu_is_rejected(hvd, gpus):
@@ -92,16 +102,7 @@ def test_tensors_on_other_devices_are_rejected(hvd):
         hvd.allreduce(torch.ones(2, device="meta"))
 
 
-def test_cuda_callbacks_are_registered(hvd, core):
-    current_stream, allocate, record, empty_cache = core.device_calls
-    assert callable(current_stream)
-    assert callable(allocate)
-    assert callable(empty_cache)
-    record(torch.ones(1))  # does nothing for a CPU tensor
-
-
-def test_empty_cache_runs_on_the_given_device(hvd, core, monkeypatch):
-    *_, empty_cache = core.device_calls
+def test_empty_cache_runs_on_the_given_device(monkeypatch):
     done = []
 
     @contextlib.contextmanager
@@ -112,11 +113,12 @@ def test_empty_cache_runs_on_the_given_device(hvd, core, monkeypatch):
 
     monkeypatch.setattr(torch.cuda, "device", device)
     monkeypatch.setattr(torch.cuda, "empty_cache", lambda: done.append("emptied"))
-    empty_cache(1)
+    devices._empty_cache(1)
     assert done == [1, "emptied", "back"]
+    devices.record_current_stream(torch.ones(1))  # does nothing for a CPU tensor
 
 
-def test_internal_tensors_ignore_the_default_device(hvd, core):
+def test_internal_tensors_ignore_the_default_device(hvd):
     with torch.device("meta"):
         assert hvd.broadcast_object([1, "two"], 0) == [1, "two"]
         assert hvd.allgather_object({"a": 1}) == [{"a": 1}]
