@@ -117,11 +117,15 @@ TEST_F(CoreContentionTest, IgnoresWaitsForASlowPeer) {
   }
 }
 
-TEST_F(CoreContentionTest, EndsIfTheStatisticsBecomeUnavailable) {
+TEST_F(CoreContentionTest, IgnoresTheTimeWithoutStatistics) {
   SampleSharedCore();
-  now_ += std::chrono::seconds(1);
-  contention_.RecordSample(now_, std::nullopt);
-  contention_.BeginYielding(now_);
+  for (const bool is_contended : {true, false}) {  // expires on time, after two samples
+    now_ += std::chrono::milliseconds(5);
+    contention_.RecordSample(now_, std::nullopt);
+    contention_.BeginYielding(now_);
+    EXPECT_EQ(contention_.is_contended(), is_contended);
+  }
+  SampleSharedCore();  // only sets the baseline
   EXPECT_FALSE(contention_.is_contended());
 }
 

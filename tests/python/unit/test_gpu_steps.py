@@ -91,7 +91,9 @@ def test_leaks_of_nccl_are_known_unless_hora_called():
 
 
 def test_other_errors_are_never_known():
-    assert not judged(with_findings(WRITE.replace("hora::CopyMany", "at::native::fill"))).is_clean
+    write = PYTORCH_LEAK.replace("Leaked 1,048,576 bytes", "Invalid __global__ write of size 4")
+    assert not judged(with_findings(write)).is_clean
+    assert not judged(with_findings(PYTORCH_LEAK.replace("libtorch_cuda", "libother"))).is_clean
 
 
 def test_output_without_a_summary_is_inconclusive():
