@@ -32,8 +32,8 @@ struct Batch {
 };
 
 // Launches `kernel` once per full table. `arguments` are the kernel arguments after the table.
-template <class Split, int capacity, class... Arguments>
-cudaError_t Launch(const Batch& batch, const void* kernel, const Arguments*... arguments) {
+template <class Split, int capacity, class Kernel, class... Arguments>
+cudaError_t Launch(const Batch& batch, Kernel* kernel, const Arguments*... arguments) {
   CopyTable<capacity> table;
   const auto flush = [&] {
     if (table.segments == 0) return cudaSuccess;
@@ -59,19 +59,16 @@ cudaError_t Launch(const Batch& batch, const void* kernel, const Arguments*... a
 
 cudaError_t CopyBytes(const Batch& batch) {
   if (batch.segments.size() <= kSmallTableCapacity) {
-    return Launch<ByteSplit, kSmallTableCapacity>(
-        batch, reinterpret_cast<const void*>(&CopyKernel<kSmallTableCapacity>));
+    return Launch<ByteSplit, kSmallTableCapacity>(batch, &CopyKernel<kSmallTableCapacity>);
   }
-  return Launch<ByteSplit, kLargeTableCapacity>(
-      batch, reinterpret_cast<const void*>(&CopyKernel<kLargeTableCapacity>));
+  return Launch<ByteSplit, kLargeTableCapacity>(batch, &CopyKernel<kLargeTableCapacity>);
 }
 
 template <class Operation>
 cudaError_t Transform(const Batch& batch, const hora_cuda_element& element) {
   const Operation operation(element.scale, element.divisor);
   return Launch<ElementSplit<Operation>, kLargeTableCapacity>(
-      batch, reinterpret_cast<const void*>(&TransformKernel<Operation, kLargeTableCapacity>),
-      &operation);
+      batch, &TransformKernel<Operation, kLargeTableCapacity>, &operation);
 }
 
 // --- Kernel selection ----------------------------------------------------------------------------

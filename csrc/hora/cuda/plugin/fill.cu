@@ -31,8 +31,7 @@ int Fill(void* to, const void* element, std::size_t element_bytes, std::uint64_t
   void* arguments[] = {const_cast<std::byte**>(&memory), const_cast<std::uint64_t*>(&bytes),
                        const_cast<FillPattern*>(&pattern)};
   const cudaError_t code =
-      cudaLaunchKernel(reinterpret_cast<const void*>(&FillKernel),
-                       dim3(static_cast<unsigned>(FillBlocks(memory, bytes))),
+      cudaLaunchKernel(&FillKernel, dim3(static_cast<unsigned>(FillBlocks(memory, bytes))),
                        dim3(kThreadsPerBlock), arguments, 0, static_cast<cudaStream_t>(stream));
   return ReportCudaError(code, "fill memory", error);
 }

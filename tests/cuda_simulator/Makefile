@@ -1,0 +1,50 @@
+# Builds the simulator, and hora's CUDA plugin for it. The script `run` calls this file.
+ROOT     := $(abspath ../..)
+OUT      ?= $(ROOT)/build/cuda/simulator
+PACKAGES ?= $(ROOT)/build/cuda/packages
+PLUGIN   ?= $(ROOT)/csrc/hora/cuda/plugin
+
+CUDA  := $(PACKAGES)/nvidia/cu13/include
+NCCL  := $(PACKAGES)/nvidia/nccl/include
+TORCH := $(PACKAGES)/torch
+CXXFLAGS := -std=c++20 -O0 -fPIC -fwrapv -MMD -MP -Wall -Wextra -Wno-missing-field-initializers \
+  -I$(ROOT)/tests -I$(ROOT)/csrc -isystem $(CUDA) -isystem $(NCCL)
+LINK = $(CXX) -shared -Wl,-soname,$(@F) -o $@ $^
+
+objects = $(addprefix $(OUT)/,$(addsuffix .o,$(1)))
+
+.DELETE_ON_ERROR:
+all: $(addprefix $(OUT)/,operators.so hora_cuda.so libnccl.so.2 cuda_simulator-0.dist-info)
+
+$(OUT)/libcuda.so.1: $(call objects,controls cuda_api doorbell memory report simulator cuda_stubs)
+	$(LINK)
+$(OUT)/libnccl.so.2: $(call objects,exchange nccl_api reductions nccl_stubs) $(OUT)/libcuda.so.1
+	$(LINK)
+$(OUT)/hora_cuda.so: $(call objects,batched_copy fill quantize \
+  $(basename $(notdir $(wildcard $(PLUGIN)/*.cc)))) $(OUT)/libcuda.so.1
+	$(LINK) -Wl,-Bsymbolic -Wl,-z,defs
+$(OUT)/operators.so: $(call objects,operators) $(OUT)/libcuda.so.1
+	$(LINK) -L$(TORCH)/lib -ltorch_cpu -lc10 -lc10_cuda
+
+$(OUT)/operators.o: CXXFLAGS += -isystem $(TORCH)/include
+$(OUT)/reductions.o: CXXFLAGS += -O2 -isystem $(TORCH)/include
+
+$(OUT)/%.o: %.cc
+	$(CXX) $(CXXFLAGS) -c $< -o $@
+$(OUT)/%.o: $(PLUGIN)/%.cc
+	$(CXX) $(CXXFLAGS) -c $< -o $@
+$(OUT)/%.o: $(PLUGIN)/%.cu
+	$(CXX) $(CXXFLAGS) -O1 -ffp-contract=off -include host_kernels.h -x c++ -c $< -o $@
+
+# The stubs return cudaErrorNotSupported and ncclInternalError.
+$(OUT)/cuda_stubs.o: stubs.sh
+	./stubs.sh 801 'cu|cuda|__cuda' $(CUDA)/cuda.h $(CUDA)/../lib/libcudart.so.13 \
+	  $(TORCH)/lib/libcaffe2_nvrtc.so | $(CC) -fPIC -x c -c - -o $@
+$(OUT)/nccl_stubs.o: stubs.sh
+	./stubs.sh 3 nccl $(NCCL)/../lib/libnccl.so.2 | $(CC) -fPIC -x c -c - -o $@
+
+# Makes `import torch` and pytest load the simulator's Python modules.
+$(OUT)/cuda_simulator-0.dist-info: entry_points.txt
+	mkdir -p $@ && cp $< $@ && printf 'Name: cuda_simulator\nVersion: 0\n' >$@/METADATA && touch $@
+
+-include $(wildcard $(OUT)/*.d)

@@ -1,0 +1,84 @@
+"""A simulated CUDA runtime and NCCL for PyTorch's CUDA build. See docs/concepts/gpus.md.
+
+This module has the functions with which a test controls the simulator of its own process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import torch
+
+_NANOSECONDS_PER_CYCLE = 20  # A slow clock keeps a sleep kernel pending on a loaded machine.
+
+
+def replace_operators() -> None:
+    """Replaces PyTorch's device code with its CPU kernels. ``import torch`` calls this."""
+    import torch
+
+    libraries = Path(os.environ["HORA_PLUGIN_DIRECTORY"])
+    ctypes.CDLL(str(libraries / "operators.so")).simulator_replace_operators()
+    torch.backends.cudnn.enabled = False
+    torch.backends.cuda.enable_cudnn_sdp(False)
+    torch.backends.cuda.enable_flash_sdp(False)
+    torch.backends.cuda.enable_mem_efficient_sdp(False)
+    torch.cuda._sleep = lambda cycles: _library().simulator_sleep(
+        _handle(torch.cuda.current_stream()), ctypes.c_int64(cycles * _NANOSECONDS_PER_CYCLE)
+    )
+
+
+def take_violations() -> list[str]:
+    """Returns the violations of this process, which then no longer fail the run."""
+    path = Path(os.environ["CUDA_SIMULATOR_DIRECTORY"], f"violations.{os.getpid()}")
+    if not path.exists():
+        return []
+    return path.rename(path.with_name(f"taken.{os.getpid()}")).read_text().splitlines()
+
+
+def hold(stream: torch.cuda.Stream) -> None:
+    """Enqueues a kernel that runs until ``release``. A PyTorch operator behind it blocks."""
+    _library().simulator_hold(_handle(stream))
+
+
+def release(stream: torch.cuda.Stream) -> None:
+    """Ends the kernel that ``hold`` has enqueued."""
+    _library().simulator_release(_handle(stream))
+
+
+@contextlib.contextmanager
+def held(stream: torch.cuda.Stream) -> Iterator[torch.cuda.Stream]:
+    """Holds ``stream`` until the block ends."""
+    hold(stream)
+    try:
+        yield stream
+    finally:
+        release(stream)
+
+
+def limit_allocations(nbytes: int | None) -> None:
+    """Makes device allocations of more than ``nbytes`` fail. None removes the limit."""
+    _library().simulator_limit_allocations(ctypes.c_size_t(-1 if nbytes is None else nbytes))
+
+
+@contextlib.contextmanager
+def lost_device() -> Iterator[None]:
+    """Makes CUDA calls fail with an uncorrectable ECC error until the block ends."""
+    _library().simulator_set_device_lost(True)
+    try:
+        yield
+    finally:
+        _library().simulator_set_device_lost(False)
+
+
+def _library() -> ctypes.CDLL:
+    return ctypes.CDLL("libcuda.so.1")
+
+
+def _handle(stream: torch.cuda.Stream) -> ctypes.c_void_p:
+    return ctypes.c_void_p(stream.cuda_stream)

@@ -1,0 +1,21 @@
+// The arithmetic of the simulated NCCL.
+#pragma once
+
+#include <nccl.h>
+
+#include <cstddef>
+#include <vector>
+
+namespace cuda_simulator {
+
+std::size_t SizeOf(ncclDataType_t type);
+
+// Reduces `count` elements of the inputs in rank order, rounding to `type` after each step. `op`
+// is a built-in operator, and `type` is not an 8-bit float.
+void Reduce(const std::vector<const char*>& inputs, void* output, std::size_t count,
+            ncclDataType_t type, ncclRedOp_t op);
+
+// Multiplies `count` elements by the element at `factor`.
+void Scale(void* elements, std::size_t count, ncclDataType_t type, const void* factor);
+
+}  // namespace cuda_simulator
