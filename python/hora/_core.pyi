@@ -236,6 +236,9 @@ class GroupCalls:
 def configure_flight_recorder(capacity: int, dump: Callable[[], None]) -> None:
     """Keeps the last ``capacity`` operations, and calls ``dump`` when a group times out."""
 
+def method_names(method: str, /) -> tuple[str, str]:
+    """Returns the ``torch.distributed`` function and the family of a process group method."""
+
 def flight_records() -> list[dict[str, Any]]:
     """Returns the recorded operations, oldest first."""
 

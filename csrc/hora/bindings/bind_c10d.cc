@@ -3,12 +3,14 @@
 
 #include <cstdint>
 #include <memory>
+#include <string>
 #include <system_error>
 #include <thread>
 #include <utility>
 
 #include "hora/base/logging.h"
 #include "hora/bindings/bind.h"
+#include "hora/bindings/c10d/call_plan.h"
 #include "hora/bindings/c10d/flight_recorder.h"
 #include "hora/bindings/c10d/group_calls.h"
 #include "hora/bindings/python/fastcall.h"
@@ -92,6 +94,11 @@ void BindC10d(py::module_& module) {
             calls.p2p().Cancel({.peer = source, .tag = tag}, waited_s);
           },
           py::arg("source"), py::arg("tag"), py::arg("waited_s"));
+  module.def("method_names", [](const py::str& name) {
+    const c10d::Method* method = c10d::FindMethod(name.ptr());
+    if (method == nullptr) throw py::key_error(name.cast<std::string>());
+    return std::pair(method->call, method->family);
+  });
   SetGroupTimeoutCallback(&DumpFlightRecorderAsync);
   module.def(
       "configure_flight_recorder",

@@ -395,13 +395,14 @@ class Planner {
 
 const Method* FindMethod(PyObject* name) {
   using enum Method::Kind;
-  static constexpr std::array<Method, 19> kMethods = {{
+  static constexpr std::array<Method, 21> kMethods = {{
       {"allreduce", "all_reduce", "all_reduce", 2, true, &Planner::Allreduce},
       {"allreduce_coalesced", "all_reduce_coalesced", "all_reduce", 2, true,
        &Planner::AllreduceCoalesced},
       {"reduce", "reduce", "reduce", 2, true, &Planner::Reduce},
       {"broadcast", "broadcast", "broadcast", 2, true, &Planner::Broadcast},
       {"allgather", "all_gather", "all_gather", 3, true, &Planner::Allgather},
+      {"allgather_coalesced", "all_gather_coalesced", "all_gather", 3, true, nullptr, kStagedOnly},
       {"all_gather_single", "all_gather_into_tensor", "all_gather", 3, false,
        &Planner::AllgatherSingle},
       {"all_gather_single_coalesced", "all_gather_into_tensor", "all_gather", 3, true,
@@ -415,6 +416,7 @@ const Method* FindMethod(PyObject* name) {
       {"alltoall", "all_to_all", "all_to_all", 3, true, &Planner::Alltoall},
       {"all_to_all_single", "all_to_all_single", "all_to_all", 5, false, &Planner::AlltoallSingle},
       {"gather", "gather", "gather", 3, true, &Planner::Gather},
+      {"gather_single", "gather_single", "gather", 3, false, nullptr, kStagedOnly},
       {"scatter", "scatter", "scatter", 3, true, &Planner::Scatter},
       {"barrier", "barrier", "barrier", 1, false, &Planner::Barrier},
       {"send", "send", "send", 3, true, nullptr, kSend},

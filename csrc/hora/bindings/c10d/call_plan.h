@@ -13,20 +13,20 @@ namespace hora::bindings::c10d {
 
 class Planner;
 
-// A method of PyTorch's ProcessGroup.
+// A method of PyTorch's ProcessGroup. methods.py describes its Python interface.
 struct Method {
-  enum class Kind { kCollective, kCoalesced, kSend, kReceive };
+  enum class Kind { kCollective, kCoalesced, kSend, kReceive, kStagedOnly };
 
   const char* name;
   const char* call;    // the torch.distributed function, for messages
   const char* family;  // calls of one family match each other across ranks
   Py_ssize_t argument_count;
   bool takes_list;          // the first argument is a list
-  bool (Planner::*plan)();  // null for a send or receive; plans one pair of a coalesced call
+  bool (Planner::*plan)();  // null for the last three kinds; plans one pair of a coalesced call
   Kind kind = Kind::kCollective;
 };
 
-// Returns the method with this name, or null if the extension does not implement it.
+// Returns the method with this name, or null if there is none.
 const Method* FindMethod(PyObject* name);
 
 // Returns whether `arguments` is a tuple with the operands of the method's long form.

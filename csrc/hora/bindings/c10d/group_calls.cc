@@ -78,6 +78,8 @@ py::object GroupCalls::Call(PyObject* name, PyObject* arguments, const Staging& 
     case Method::Kind::kReceive:
       started = StartMessage(*method, arguments, staging);
       break;
+    case Method::Kind::kStagedOnly:
+      break;
   }
   if (started.is_done) return works_.done;
   if (started.operation == nullptr) return py::none();
