@@ -87,6 +87,7 @@ _OLD_PATHS = {
     "hora.torch.distributed.communicator": "torch.distributed.members",
     "hora.torch.distributed.ddp_hooks": "torch.distributed.compressed_gradients",
     "hora.torch.distributed.factory": "torch.distributed.joining",
+    "hora.torch.distributed.methods": "torch.distributed.call_forms",
     "hora.torch.distributed.p2p": (
         "torch.distributed.device_messages torch.distributed.messages torch.distributed.monitored "
         "torch.distributed.p2p_cuda"

@@ -22,7 +22,7 @@ struct Method {
   const char* family;  // calls of one family match each other across ranks
   Py_ssize_t argument_count;
   bool takes_list;          // the first argument is a list
-  bool (Planner::*plan)();  // null for the last three kinds; plans one pair of a coalesced call
+  bool (Planner::*plan)();  // plans a collective, or one pair of a coalesced call; else null
   Kind kind = Kind::kCollective;
 };
 

@@ -3,7 +3,6 @@
 A method makes one call into the extension, which starts the operation and returns its ``Work``.
 Python handles only short forms, tensors that need staging, and calls under a tracer or profiler.
 The n-th collective of a rank matches the n-th collective of every other rank.
-Methods that PyTorch 2.13 renamed exist under both names.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ from torch._C._distributed_c10d import (
 from hora import _core
 from hora.errors import HoraError, MismatchError, NotInitializedError, ShutDownError, UsageError
 from hora.torch.distributed import flight_recorder
-from hora.torch.distributed.call_forms import long_form
 from hora.torch.distributed.communicator import Communicator, GroupSpec
+from hora.torch.distributed.methods import METHODS, Method, long_form
 from hora.torch.distributed.monitored_barrier import monitored_barrier
 from hora.torch.distributed.p2p import ANY_RANK, PointToPoint
 from hora.torch.distributed.profiler import begin_event, start_timeline
@@ -57,7 +56,6 @@ from hora.torch_patches.functional_ops import register_kernels
 from hora.torch_patches.gloo_constructor import record_interfaces
 
 Tensors = list[torch.Tensor]
-_MESSAGES = frozenset(("send", "recv", "recv_anysource"))
 # Nothing tells a rank that the others have exited instead of using a destroyed group.
 _RECONNECT_TIMEOUT_S = 60.0
 
@@ -236,81 +234,7 @@ class Collectives:
         self._job_holder = holder
 
     # --- Collectives -----------------------------------------------------------------------------
-    # ``more`` and ``named`` take the short forms, such as ``broadcast(tensor, root, timeout)``.
-
-    def allreduce(self, tensors: Any = None, opts: Any = None, *more: Any, **named: Any) -> Work:
-        """Reduces a tensor in place."""
-        return self._dispatch("allreduce", (tensors, opts, *more), named)
-
-    allreduce_sparse = allreduce
-
-    def allreduce_coalesced(
-        self, tensors: Any = None, opts: Any = None, *more: Any, **named: Any
-    ) -> Work:
-        """Reduces several tensors in place, as one operation."""
-        return self._dispatch("allreduce_coalesced", (tensors, opts, *more), named)
-
-    def reduce(self, tensors: Any = None, opts: Any = None, *more: Any, **named: Any) -> Work:
-        """Reduces into the root's tensor. The other ranks' tensors are unchanged."""
-        return self._dispatch("reduce", (tensors, opts, *more), named)
-
-    def reduce_scatter(
-        self, outputs: Any = None, operands: Any = None, opts: Any = None, *more: Any, **named: Any
-    ) -> Work:
-        """Reduces the i-th input of all ranks into the output of rank i. Sizes may differ."""
-        return self._dispatch("reduce_scatter", (outputs, operands, opts, *more), named)
-
-    def reduce_scatter_single(
-        self, output: Any = None, operand: Any = None, opts: Any = None, *more: Any, **named: Any
-    ) -> Work:
-        """Reduces ``operand`` and writes this rank's equal part of the result to ``output``."""
-        return self._dispatch("reduce_scatter_single", (output, operand, opts, *more), named)
-
-    _reduce_scatter_base = reduce_scatter_single
-
-    def reduce_scatter_single_coalesced(
-        self, outputs: Any = None, operands: Any = None, opts: Any = None, *more: Any, **named: Any
-    ) -> Work:
-        """Runs ``reduce_scatter_single`` for each pair of output and input."""
-        return self._dispatch(
-            "reduce_scatter_single_coalesced", (outputs, operands, opts, *more), named
-        )
-
-    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
-
-    def broadcast(self, tensors: Any = None, opts: Any = None, *more: Any, **named: Any) -> Work:
-        """Overwrites the tensor with the root's."""
-        return self._dispatch("broadcast", (tensors, opts, *more), named)
-
-    def allgather(
-        self, outputs: Any = None, operands: Any = None, opts: Any = None, *more: Any, **named: Any
-    ) -> Work:
-        """Gathers one tensor from every rank. Sizes may differ."""
-        return self._dispatch("allgather", (outputs, operands, opts, *more), named)
-
-    def allgather_coalesced(
-        self, outputs: Any = None, operands: Any = None, opts: Any = None, *more: Any, **named: Any
-    ) -> Work:
-        """Gathers several tensors from every rank. ``outputs`` has one list per rank."""
-        return self._dispatch("allgather_coalesced", (outputs, operands, opts, *more), named)
-
-    def all_gather_single(
-        self, output: Any = None, operand: Any = None, opts: Any = None, *more: Any, **named: Any
-    ) -> Work:
-        """Concatenates the tensors of all ranks into ``output``."""
-        return self._dispatch("all_gather_single", (output, operand, opts, *more), named)
-
-    _allgather_base = all_gather_single
-
-    def all_gather_single_coalesced(
-        self, outputs: Any = None, operands: Any = None, opts: Any = None, *more: Any, **named: Any
-    ) -> Work:
-        """Runs ``all_gather_single`` for each pair of output and input."""
-        return self._dispatch(
-            "all_gather_single_coalesced", (outputs, operands, opts, *more), named
-        )
-
-    allgather_into_tensor_coalesced = all_gather_single_coalesced
+    # The collectives without a definition here are generated at the end of this module.
 
     def all_to_all_single(
         self,
@@ -325,34 +249,6 @@ class Collectives:
         return self._dispatch(
             "all_to_all_single", (output, operand, output_splits, input_splits, opts), named
         )
-
-    alltoall_base = all_to_all_single
-
-    def alltoall(
-        self, outputs: Any = None, operands: Any = None, opts: Any = None, *more: Any, **named: Any
-    ) -> Work:
-        """Sends one tensor to each rank and receives one from each rank."""
-        return self._dispatch("alltoall", (outputs, operands, opts, *more), named)
-
-    def gather(
-        self, outputs: Any = None, operands: Any = None, opts: Any = None, *more: Any, **named: Any
-    ) -> Work:
-        """Gathers one tensor from every rank on the root."""
-        return self._dispatch("gather", (outputs, operands, opts, *more), named)
-
-    def gather_single(
-        self, output: Any = None, operand: Any = None, opts: Any = None, *more: Any, **named: Any
-    ) -> Work:
-        """Concatenates the tensors of all ranks into the root's ``output``."""
-        return self._dispatch("gather_single", (output, operand, opts, *more), named)
-
-    gather_into_tensor = gather_single
-
-    def scatter(
-        self, outputs: Any = None, operands: Any = None, opts: Any = None, *more: Any, **named: Any
-    ) -> Work:
-        """Sends one of the root's tensors to each rank."""
-        return self._dispatch("scatter", (outputs, operands, opts, *more), named)
 
     def barrier(self, opts: Any = None, **named: Any) -> Work:
         """Completes once all ranks have arrived and all earlier collectives have completed.
@@ -443,7 +339,7 @@ class Collectives:
         return self._track(work)
 
     def _stage(self, method: str, arguments: tuple[Any, ...]) -> Work:
-        if method not in _MESSAGES:
+        if METHODS[method].options is not None:
             return StagedCall(
                 (self._spec, self._calls, self._completions), method, arguments
             ).start()
@@ -469,3 +365,43 @@ def _peer(method: str, peer: int, named: dict[str, int], keyword: str) -> int:
     if named:
         raise TypeError(f"{method}() got the unexpected keywords {sorted(named)}")
     return peer
+
+
+def _collective(method: Method) -> Callable[..., Work]:
+    """Returns the function for ``method``, with parameters that are named after its operands.
+
+    ``more`` and ``named`` take the short forms, such as ``broadcast(tensor, root, timeout)``.
+    """
+    name = method.name
+
+    def in_place(
+        self: Collectives, tensors: Any = None, opts: Any = None, *more: Any, **named: Any
+    ) -> Work:
+        return self._dispatch(name, (tensors, opts, *more), named)
+
+    def on_lists(
+        self: Collectives, outputs: Any = None, operands: Any = None, opts: Any = None, *more: Any,
+        **named: Any,
+    ) -> Work:  # fmt: skip
+        return self._dispatch(name, (outputs, operands, opts, *more), named)
+
+    def on_tensors(
+        self: Collectives, output: Any = None, operand: Any = None, opts: Any = None, *more: Any,
+        **named: Any,
+    ) -> Work:  # fmt: skip
+        return self._dispatch(name, (output, operand, opts, *more), named)
+
+    function: Callable[..., Work] = (
+        in_place if method.is_in_place else on_lists if method.operands["output"] else on_tensors
+    )
+    function.__code__ = function.__code__.replace(co_name=name)  # for stack traces
+    function.__name__, function.__qualname__ = name, f"Collectives.{name}"
+    function.__doc__ = f"Implements ``ProcessGroup.{name}`` of PyTorch."
+    return function
+
+
+for _method in METHODS.values():
+    _function = vars(Collectives).get(_method.name) or _collective(_method)
+    for _name in _method.names:
+        setattr(Collectives, _name, _function)
+Collectives.allreduce_sparse = vars(Collectives)["allreduce"]  # type: ignore[attr-defined]

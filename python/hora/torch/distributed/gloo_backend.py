@@ -13,8 +13,8 @@ import torch.distributed as dist
 from torch._C import _distributed_c10d as c10d
 
 from hora.errors import HoraError, UsageError
-from hora.torch.distributed.call_forms import TENSOR_METHODS, first_tensor
 from hora.torch.distributed.collectives import Collectives
+from hora.torch.distributed.methods import METHODS, TENSOR_METHODS, first_tensor
 from hora.torch.distributed.tracing import install_operator_kernels
 from hora.torch_patches.group_methods import router_of, set_router
 
@@ -35,7 +35,7 @@ _DEFAULT_BACKEND = (
 # The members for which a plain group without a C++ backend finds no backend.
 _ONLY_BACKEND = ("split_group", "merge_remote_group", "_backend_id", "group_name")
 _BY_DEVICE = ("_get_backend", "get_backend", "_start_coalescing", "_end_coalescing")
-_OPERATIONS = frozenset((*TENSOR_METHODS, "barrier", "monitored_barrier"))
+_OPERATIONS = frozenset((*METHODS, *TENSOR_METHODS))
 _ROUTED = (
     *_OPERATIONS, *_ALL_BACKENDS, *_DEFAULT_BACKEND, *_ONLY_BACKEND, *_BY_DEVICE, "_device_types",
     "_set_default_backend",

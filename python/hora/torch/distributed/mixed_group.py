@@ -17,8 +17,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from hora.torch.distributed.call_forms import TENSOR_METHODS, first_tensor
 from hora.torch.distributed.communicator import GroupSpec
+from hora.torch.distributed.methods import TENSOR_METHODS, first_tensor
 from hora.torch.distributed.process_group import HoraProcessGroup
 
 # The methods that PyTorch's group forwards to its default backend, which is the accelerator's.

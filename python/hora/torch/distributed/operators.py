@@ -12,6 +12,8 @@ import torch
 from torch._C import _distributed_c10d as c10d
 from torch.utils._pytree import tree_leaves
 
+from hora.torch.distributed.methods import METHODS
+
 _MILLISECOND = timedelta(milliseconds=1)
 # The operator arguments that a method takes as attributes of its options.
 _OPTION_NAMES = {
@@ -102,29 +104,6 @@ def awaited_tensors(arguments: Sequence[Any]) -> list[torch.Tensor]:
 
 # By the name of the process group method.
 OPERATORS = {
-    "allreduce": Operator("allreduce_", c10d.AllreduceOptions),
-    "allreduce_coalesced": Operator("allreduce_coalesced_", c10d.AllreduceCoalescedOptions),
-    "reduce": Operator("reduce_", c10d.ReduceOptions),
-    "reduce_scatter": Operator("reduce_scatter_", c10d.ReduceScatterOptions),
-    "reduce_scatter_single": Operator("_reduce_scatter_base_", c10d.ReduceScatterOptions),
-    "reduce_scatter_single_coalesced": Operator(
-        "reduce_scatter_tensor_coalesced_", c10d.ReduceScatterOptions
-    ),
-    "broadcast": Operator("broadcast_", c10d.BroadcastOptions),
-    "allgather": Operator("allgather_", c10d.AllgatherOptions),
-    "allgather_coalesced": Operator("allgather_coalesced_", c10d.AllgatherOptions),
-    "all_gather_single": Operator("_allgather_base_", c10d.AllgatherOptions),
-    "all_gather_single_coalesced": Operator(
-        "allgather_into_tensor_coalesced_", c10d.AllgatherOptions
-    ),
-    "alltoall": Operator("alltoall_", c10d.AllToAllOptions),
-    "all_to_all_single": Operator("alltoall_base_", c10d.AllToAllOptions),
-    "gather": Operator("gather_", c10d.GatherOptions),
-    "gather_single": Operator("gather_into_tensor_", c10d.GatherOptions),  # PyTorch 2.14
-    "scatter": Operator("scatter_", c10d.ScatterOptions),
-    "barrier": Operator("barrier", c10d.BarrierOptions),
-    "monitored_barrier": Operator("monitored_barrier_", None),
-    "send": Operator("send", None),
-    "recv": Operator("recv_", None),
-    "recv_anysource": Operator("recv_any_source_", None),
+    name: Operator(method.operator or f"{method.names[0]}_", method.options)
+    for name, method in METHODS.items()
 }

@@ -13,30 +13,15 @@ import torch
 
 from hora import _core
 from hora.config.parsers import marks_cycles, rank_path, timeline_path
-from hora.torch.distributed.call_forms import inputs_of
+from hora.torch.distributed.methods import METHODS, inputs_of
 
-# The titles that Gloo gives its events, where they differ from the method's name.
-_TITLES = {
-    "allreduce": "all_reduce",
-    "allreduce_coalesced": "all_reduce",
-    "allgather": "all_gather",
-    "allgather_coalesced": "all_gather",
-    "all_gather_single": "all_gather",
-    "all_gather_single_coalesced": "all_gather",
-    "reduce_scatter_single": "reduce_scatter",
-    "reduce_scatter_single_coalesced": "reduce_scatter",
-    "alltoall": "all_to_all",
-    "all_to_all_single": "all_to_all",
-    "gather_single": "gather",
-    "recv_anysource": "recvAnySource",
-}
 _timeline_numbers = itertools.count()
 
 
 def begin_event(backend: str, method: str, arguments: tuple[Any, ...]) -> Callable[[], None]:
     """Begins a profiler event such as "hora:all_reduce". Returns the function that ends it."""
     autograd: Any = torch.autograd
-    title = f"{backend}:{_TITLES.get(method, method)}"
+    title = f"{backend}:{METHODS[method].event or _core.method_names(method)[1]}"
     event = autograd._record_function_with_args_enter(title, *inputs_of(method, arguments))
     ended: torch.futures.Future[None] = torch.futures.Future()
     torch.ops.profiler._call_end_callbacks_on_jit_fut._RecordFunction(event, ended)

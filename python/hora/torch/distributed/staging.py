@@ -14,8 +14,8 @@ from torch.distributed import ReduceOp
 
 from hora import _core
 from hora.errors import UsageError
-from hora.torch.distributed.call_forms import inputs_of, outputs_of, tensors_in
 from hora.torch.distributed.communicator import GroupSpec
+from hora.torch.distributed.methods import METHODS, inputs_of, outputs_of, tensors_in
 from hora.torch.distributed.output_copy import OutputCopy, fill, hidden_from_torch
 from hora.torch.distributed.reductions import BITWISE, combine, op_of
 from hora.torch.distributed.work import CombinedWork, CompletionThread, EngineWork, Work
@@ -23,19 +23,6 @@ from hora.torch.operations.submission import gathered_tensor
 from hora.torch.operations.tensors import may_overlap
 
 Tensors = list[torch.Tensor]
-_IN_PLACE = ("allreduce", "allreduce_coalesced", "reduce", "broadcast")
-# The torch.distributed function of each method with another name, for messages.
-_FUNCTIONS = {
-    "allreduce": "all_reduce",
-    "allreduce_coalesced": "all_reduce_coalesced",
-    "allgather": "all_gather",
-    "allgather_coalesced": "all_gather_coalesced",
-    "all_gather_single": "all_gather_into_tensor",
-    "all_gather_single_coalesced": "all_gather_into_tensor",
-    "alltoall": "all_to_all",
-    "reduce_scatter_single": "reduce_scatter_tensor",
-    "reduce_scatter_single_coalesced": "reduce_scatter_tensor",
-}
 _MAX_SIGNATURE = 1000  # the sizes in a longer signature are replaced by their hash
 
 
@@ -53,7 +40,7 @@ class StagedCall:
         self._group = group
         self._spec, self._calls, self._completions = group
         self._method = method
-        self._name = _FUNCTIONS.get(method, method)
+        self._name = _core.method_names(method)[0]  # for messages
         self._arguments = arguments
         self._opts = arguments[-1]
         self._signature = signature
@@ -68,7 +55,7 @@ class StagedCall:
         with hidden_from_torch():
             if any(tensor.layout is not torch.strided for tensor in tensors):
                 return self._sparse()
-            if self._method.endswith("_coalesced") and self._method not in _IN_PLACE:
+            if self._method.endswith("_coalesced") and not METHODS[self._method].is_in_place:
                 return self._coalesced()
             special: Callable[[], Work | None] | None = getattr(self, f"_{self._method}", None)
             return (special and special()) or self._with_buffers()
@@ -77,7 +64,7 @@ class StagedCall:
 
     def _with_buffers(self) -> Work:
         first, *rest = self._arguments
-        if self._method in _IN_PLACE:
+        if METHODS[self._method].is_in_place:
             first = _map(_readable, first)
         else:  # new buffers also separate the outputs from inputs that they overlap
             first, rest[0] = _map(_empty_like, first), _map(_readable, rest[0])

@@ -16,20 +16,13 @@ from torch._C._distributed_c10d import _register_work
 from hora import _core
 from hora.errors import StallError, WaitTimeoutError
 from hora.torch.distributed import flight_recorder
-from hora.torch.distributed.call_forms import gloo_value, tensors_in
+from hora.torch.distributed.methods import METHODS, gloo_value, tensors_in
 from hora.torch.distributed.output_copy import OutputCopy
 
 Tensors = list[torch.Tensor]
 _INLINE_WAIT_S = 0.0003
 _BACKGROUND_WAIT_S = 60.0
 _MAX_INLINE_NUMEL = 1 << 15
-# The members of PyTorch's OpType that are not the method's name in capitals.
-_OP_TYPES = {
-    "all_gather_single": "_ALLGATHER_BASE",
-    "all_to_all_single": "ALLTOALL_BASE",
-    "recv_anysource": "RECVANYSOURCE",
-    "reduce_scatter_single": "_REDUCE_SCATTER_BASE",
-}
 
 
 class Work(TorchWork):
@@ -146,7 +139,7 @@ class Work(TorchWork):
 
     def _get_op_type(self) -> int:
         op_types: Any = torch._C._distributed_c10d.OpType  # type: ignore[attr-defined]
-        name = _OP_TYPES.get(self.method, self.method.upper())
+        name = (self.method and METHODS[self.method].op_type) or self.method.upper()
         return int(getattr(op_types, name, op_types.UNKNOWN))
 
     def get_future(self) -> torch.futures.Future[Tensors]:

@@ -1,4 +1,8 @@
-"""The overloads and keyword names of the methods of PyTorch's ``ProcessGroup``."""
+"""The methods of PyTorch's ``ProcessGroup``: their names, overloads and operators.
+
+The group's methods, their routing by device and their operator kernels are derived from
+``METHODS``. call_plan.cc translates each method into an operation of the engine.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +14,27 @@ import torch
 from torch._C import _distributed_c10d as c10d
 
 
-class _Form(NamedTuple):
-    """The long form of a method: its operands, followed by an options object."""
+class Method(NamedTuple):
+    """A method in its long form, which takes the operands followed by an options object."""
 
-    options: type
+    name: str
     operands: dict[str, int]  # name -> depth: 0 for a tensor, 1 for a list, 2 for a list of lists
+    options: Any = None  # the class of the options; None if the method takes plain arguments
     short: tuple[str, ...] = ("timeout",)  # the arguments that may replace the options
+    old_name: str = ""  # before PyTorch renamed the method; a group has both names
+    operator: str = ""  # in ``torch.ops.c10d``; by default the original name followed by "_"
+    event: str = ""  # Gloo's profiler event; by default the method's family in call_plan.cc
+    op_type: str = ""  # the member of PyTorch's ``OpType``; by default the name in capitals
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of the method in all supported PyTorch versions, the original one first."""
+        return (self.old_name, self.name) if self.old_name else (self.name,)
+
+    @property
+    def is_in_place(self) -> bool:
+        """Whether the method has no input other than its output."""
+        return "input" not in self.operands
 
 
 _TENSORS = {"tensors": 1}
@@ -23,36 +42,38 @@ _SINGLE = {"output": 0, "input": 0}
 _LISTS = {"output": 1, "input": 1}
 _GATHERED = {"output": 2, "input": 1}
 _SCATTERED = {"output": 1, "input": 2}
-_SPLITS = {"output_split_sizes": 0, "input_split_sizes": 0}
+_SPLIT = _SINGLE | {"output_split_sizes": 0, "input_split_sizes": 0}
 _OP, _ROOT = ("op", "timeout"), ("root", "timeout")
-_FORMS = {
-    "allreduce": _Form(c10d.AllreduceOptions, _TENSORS, _OP),
-    "allreduce_coalesced": _Form(c10d.AllreduceCoalescedOptions, _TENSORS, _OP),
-    "reduce": _Form(c10d.ReduceOptions, _TENSORS, ("root", *_OP)),
-    "broadcast": _Form(c10d.BroadcastOptions, _TENSORS, _ROOT),
-    "allgather": _Form(c10d.AllgatherOptions, _GATHERED),
-    "allgather_coalesced": _Form(c10d.AllgatherOptions, _GATHERED),
-    "all_gather_single": _Form(c10d.AllgatherOptions, _SINGLE),
-    "all_gather_single_coalesced": _Form(c10d.AllgatherOptions, _LISTS),
-    "reduce_scatter": _Form(c10d.ReduceScatterOptions, _SCATTERED, _OP),
-    "reduce_scatter_single": _Form(c10d.ReduceScatterOptions, _SINGLE, _OP),
-    "reduce_scatter_single_coalesced": _Form(c10d.ReduceScatterOptions, _LISTS, _OP),
-    "alltoall": _Form(c10d.AllToAllOptions, _LISTS),
-    "all_to_all_single": _Form(c10d.AllToAllOptions, _SINGLE | _SPLITS),
-    "gather": _Form(c10d.GatherOptions, _GATHERED, _ROOT),
-    "gather_single": _Form(c10d.GatherOptions, _SINGLE, _ROOT),
-    "scatter": _Form(c10d.ScatterOptions, _SCATTERED, _ROOT),
-    "barrier": _Form(c10d.BarrierOptions, {}),
-}
-# The methods that take tensors, under the names of all supported PyTorch versions.
-TENSOR_METHODS = (
-    "allreduce", "allreduce_coalesced", "reduce", "broadcast", "gather", "gather_single",
-    "gather_into_tensor", "scatter", "allgather", "allgather_coalesced", "all_gather_single",
-    "_allgather_base", "all_gather_single_coalesced", "allgather_into_tensor_coalesced",
-    "reduce_scatter", "reduce_scatter_single", "_reduce_scatter_base",
-    "reduce_scatter_single_coalesced", "reduce_scatter_tensor_coalesced", "alltoall",
-    "all_to_all_single", "alltoall_base", "send", "recv", "recv_anysource",
-)  # fmt: skip
+METHODS = {method.name: method for method in (
+    Method("allreduce", _TENSORS, c10d.AllreduceOptions, _OP),
+    Method("allreduce_coalesced", _TENSORS, c10d.AllreduceCoalescedOptions, _OP),
+    Method("reduce", _TENSORS, c10d.ReduceOptions, ("root", *_OP)),
+    Method("broadcast", _TENSORS, c10d.BroadcastOptions, _ROOT),
+    Method("allgather", _GATHERED, c10d.AllgatherOptions),
+    Method("allgather_coalesced", _GATHERED, c10d.AllgatherOptions),
+    Method("all_gather_single", _SINGLE, c10d.AllgatherOptions, old_name="_allgather_base",
+           op_type="_ALLGATHER_BASE"),
+    Method("all_gather_single_coalesced", _LISTS, c10d.AllgatherOptions,
+           old_name="allgather_into_tensor_coalesced"),
+    Method("reduce_scatter", _SCATTERED, c10d.ReduceScatterOptions, _OP),
+    Method("reduce_scatter_single", _SINGLE, c10d.ReduceScatterOptions, _OP,
+           old_name="_reduce_scatter_base", op_type="_REDUCE_SCATTER_BASE"),
+    Method("reduce_scatter_single_coalesced", _LISTS, c10d.ReduceScatterOptions, _OP,
+           old_name="reduce_scatter_tensor_coalesced"),
+    Method("alltoall", _LISTS, c10d.AllToAllOptions),
+    Method("all_to_all_single", _SPLIT, c10d.AllToAllOptions, old_name="alltoall_base",
+           op_type="ALLTOALL_BASE"),
+    Method("gather", _GATHERED, c10d.GatherOptions, _ROOT),
+    Method("gather_single", _SINGLE, c10d.GatherOptions, _ROOT, old_name="gather_into_tensor"),
+    Method("scatter", _SCATTERED, c10d.ScatterOptions, _ROOT),
+    Method("barrier", {}, c10d.BarrierOptions, operator="barrier"),
+    Method("monitored_barrier", {}),
+    Method("send", _TENSORS, operator="send"),
+    Method("recv", _TENSORS),
+    Method("recv_anysource", _TENSORS, operator="recv_any_source_", event="recvAnySource",
+           op_type="RECVANYSOURCE"),
+)}  # fmt: skip
+TENSOR_METHODS = tuple(name for each in METHODS.values() if each.operands for name in each.names)
 _SEQUENCES = (list, tuple)
 _FIELDS = {"op": "reduceOp", "root": "rootRank", "timeout": "timeout"}
 # PyTorch's overloads use several keywords for the same operand.
@@ -63,7 +84,7 @@ _OPERAND_OF = {"tensor": "tensors"} | {
 # The types of the first argument of a call that is already in the long form.
 _FIRST_TYPES = {
     method: list if next(iter(form.operands.values()), 0) else object
-    for method, form in _FORMS.items()
+    for method, form in METHODS.items()
 }
 
 
@@ -72,7 +93,7 @@ def long_form(method: str, given: tuple[Any, ...], named: dict[str, Any]) -> tup
 
     ``given`` has the positional arguments, with None for those that the caller omitted.
     """
-    form = _FORMS[method]
+    form = METHODS[method]
     is_long = type(given[-1]) is form.options and isinstance(given[0], _FIRST_TYPES[method])
     if is_long and not named:
         return given
@@ -111,8 +132,8 @@ def outputs_of(method: str, arguments: tuple[Any, ...]) -> list[torch.Tensor]:
 
 def inputs_of(method: str, arguments: tuple[Any, ...]) -> list[torch.Tensor]:
     """Returns the tensors that a call in the long form reads."""
-    has_input = method in _FORMS and "input" in _FORMS[method].operands
-    return tensors_in(arguments[1]) if has_input else outputs_of(method, arguments)
+    is_in_place = METHODS[method].is_in_place
+    return outputs_of(method, arguments) if is_in_place else tensors_in(arguments[1])
 
 
 def gloo_value(method: str, outputs: list[torch.Tensor], size: int) -> list[Any]:
@@ -140,7 +161,7 @@ def _nested(operand: Any, depth: int) -> Any:
 
 
 def _options(method: str, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
-    form = _FORMS[method]
+    form = METHODS[method]
     if hasattr(given[0], "asyncOp") and len(given) == 1 and not named:
         return given[0]
     values = {k: v for k, v in zip(form.short, given, strict=False) if v is not None}
