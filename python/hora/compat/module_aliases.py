@@ -93,6 +93,7 @@ _OLD_PATHS = {
         "torch.distributed.p2p_cuda"
     ),
     "hora.torch.distributed.reconfigurable_group": "torch.distributed.reconfiguring",
+    "hora.torch.distributed.routing_group": "torch.distributed.nccl_group",
     "hora.torch.elastic.storage.disk_checkpoint": "torch.state_files",
     "hora.torch.elastic.storage.mapped_memory": "torch.mapped_memory",
     "hora.torch.elastic.storage.replication": "torch.mirrors",

@@ -10,7 +10,7 @@ import pytest
 import simulated_gpu
 import torch
 import torch.distributed as dist
-from hora.torch.distributed import HoraProcessGroup, nccl_group, split
+from hora.torch.distributed import HoraProcessGroup, routing_group, split
 from hora.torch.distributed.factory import GlooReplacement, join
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import batch_isend_irecv
@@ -114,7 +114,7 @@ def new_group(monkeypatch):
     """Returns a function that creates a "hora" group as a PyTorch build with NCCL would."""
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
     monkeypatch.setattr(dist, "ProcessGroupNCCL", create_backend, raising=False)
-    monkeypatch.setattr(nccl_group, "ProcessGroup", DeviceGroup)
+    monkeypatch.setattr(routing_group, "ProcessGroup", DeviceGroup)
     monkeypatch.setattr(torch.cuda.nccl, "version", lambda: (2, 28, 9))
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     groups = []
@@ -179,7 +179,7 @@ def test_every_operation_of_a_process_group_is_routed():
     methods = vars(dist.ProcessGroup).items()
     with_tensors = {name for name, method in methods if "Tensor" in (method.__doc__ or "")}
     assert "allreduce" in with_tensors
-    assert with_tensors <= vars(nccl_group.RoutingProcessGroup).keys()
+    assert with_tensors <= vars(routing_group.RoutingProcessGroup).keys()
 
 
 @pytest.mark.ranks(2)

@@ -9,8 +9,9 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from hora.torch.distributed.mixed_group import RoutingProcessGroup
+from hora.torch.distributed.mixed_group import MixedProcessGroup
 from hora.torch.distributed.process_group import HoraProcessGroup
+from hora.torch.distributed.routing_group import RoutingProcessGroup
 from hora.torch.distributed.split import split_group
 from hora.torch_patches.c10d_functions import patch_functions
 from hora.torch_patches.dynamo import register_group_class
@@ -51,6 +52,7 @@ def batch_isend_irecv(p2p_op_list: list[dist.P2POp]) -> Any:
     """Replaces PyTorch's function, which passes a batch to NCCL only for its own group class."""
     distributed_c10d._check_p2p_op_list(p2p_op_list)
     group = _hora_group(p2p_op_list[0].group)
-    if not isinstance(group, RoutingProcessGroup) or p2p_op_list[0].tensor.is_cpu:
+    is_on_cpu = p2p_op_list[0].tensor.is_cpu
+    if is_on_cpu or not isinstance(group, (MixedProcessGroup, RoutingProcessGroup)):
         return NotImplemented
     return group.batch_isend_irecv(p2p_op_list)

@@ -76,6 +76,13 @@ class Collectives:
         self._attach(spec, communicator.number)
         start_timeline(communicator.number, spec.ranks[spec.rank])
 
+    def _connect_within(self, spec: GroupSpec, timeout_s: float) -> None:
+        """Like ``_connect``, but the rendezvous has its own timeout."""
+        self._connect(replace(spec, timeout_s=timeout_s))
+        self._reconnects = False
+        if timeout_s != spec.timeout_s:
+            self.set_timeout(timedelta(seconds=spec.timeout_s))
+
     def _attach(self, spec: GroupSpec, number: int) -> None:
         """Sets up the state for the engine's group with ID ``number``."""
         self._spec = spec
@@ -195,19 +202,15 @@ class Collectives:
         old = self._spec
         timeout_s = min(old.timeout_s, _RECONNECT_TIMEOUT_S)
         lineage = old.lineage and old.lineage._replace(job=None)
-        spec = replace(
-            old, store=PrefixStore("reconnected", old.store), timeout_s=timeout_s, lineage=lineage
-        )
+        spec = replace(old, store=PrefixStore("reconnected", old.store), lineage=lineage)
         try:
-            self._connect(spec)
+            self._connect_within(spec, timeout_s)
         except HoraError as error:
             raise ShutDownError(
                 f"rank {old.ranks[old.rank]} uses a process group after destroy_process_group, "
                 f"which works only if all its ranks do so within {timeout_s:g} s. Destroy the "
                 f"group later, or evaluate the module of a DDP model directly. Cause: {error}"
             ) from error
-        self._reconnects = False
-        self.set_timeout(timedelta(seconds=old.timeout_s))
 
     def _leave(self) -> None:
         self._job_holder = None

@@ -24,9 +24,9 @@ from hora.torch.distributed.communicator import (
 )
 from hora.torch.distributed.gloo_backend import GlooBackend
 from hora.torch.distributed.mixed_group import MixedProcessGroup
-from hora.torch.distributed.nccl_group import NcclProcessGroup
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
+from hora.torch.distributed.routing_group import RoutingProcessGroup
 from hora.torch_patches.gloo_constructor import Construction
 
 # Creates the groups of an elastic job, or returns None for a group that cannot be recovered.
@@ -124,7 +124,7 @@ def _create_group(spec: GroupSpec, options: Any, more: Any) -> Collectives:
         return backend_class(base)(spec)
     if not _may_use_nccl(spec):
         return HoraProcessGroup(spec)
-    group = NcclProcessGroup(spec)
+    group = RoutingProcessGroup(spec)
     group.nccl_options = more
     return group
 

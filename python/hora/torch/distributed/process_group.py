@@ -1,23 +1,31 @@
-"""hora's subclass of ``torch.distributed.ProcessGroup``."""
+"""hora's subclass of ``torch.distributed.ProcessGroup``.
+
+A backend plugin that returns a ``ProcessGroup`` replaces the whole group, and PyTorch has no Python
+base class for the backend of one device. hora's group may therefore own a plain ``ProcessGroup``
+for other devices, the *device group*, and forward their calls to it unchanged.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import functools
+from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import torch
 from torch._C._distributed_c10d import PrefixStore
-from torch.distributed import ProcessGroup
+from torch.distributed import Backend, ProcessGroup
 
 from hora.errors import UsageError
 from hora.torch.distributed.collectives import Collectives
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.gloo_backend import GlooBackend
-from hora.torch.distributed.tracing import OperatorSupport
+from hora.torch.distributed.methods import TENSOR_METHODS, first_tensor
+from hora.torch.distributed.tracing import install_operator_kernels
 
 # Typed as Any because the base methods have overloads that only C++ and old scripts use.
 _Base: Any = ProcessGroup
+_GroupClass = TypeVar("_GroupClass", bound=type)
 
 
 def _unsupported(limitation: str) -> Any:
@@ -29,8 +37,11 @@ def _unsupported(limitation: str) -> Any:
     return raise_unsupported
 
 
-class HoraProcessGroup(Collectives, OperatorSupport, _Base):  # type: ignore[misc]
-    """The process group that ``init_process_group("hora")`` and ``new_group`` create."""
+class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
+    """The process group that ``init_process_group("hora")`` and ``new_group`` create.
+
+    Only subclasses with ``routes_by_device`` have a device group.
+    """
 
     device_group: Any = None  # PyTorch's group for the tensors that hora does not serve
 
@@ -84,7 +95,13 @@ class HoraProcessGroup(Collectives, OperatorSupport, _Base):  # type: ignore[mis
         return self._spec.store
 
     def get_backend(self, device: torch.device | str) -> Any:
-        """Returns the backend for ``device``: the group itself, or a stand-in for Gloo's."""
+        """Returns the backend for ``device``: the device group's, or hora's."""
+        if self._is_forwarded(device):
+            return self.device_group._get_backend(torch.device(device))
+        return self._own_backend(device)
+
+    def _own_backend(self, device: torch.device | str) -> Any:
+        """Returns the group itself, or a stand-in for Gloo's backend."""
         if (kind := torch.device(device).type) not in self._spec.devices:
             raise RuntimeError(f"No backend type associated with device type {kind}")  # as PyTorch
         return GlooBackend.of(self) if self._spec.backend == "gloo" else self
@@ -94,6 +111,70 @@ class HoraProcessGroup(Collectives, OperatorSupport, _Base):  # type: ignore[mis
 
     def _backend_id(self, backend_type: Any) -> int:
         return int(self._id())
+
+    def boxed(self) -> Any:
+        """Returns the group as an argument for the ``c10d`` operators."""
+        install_operator_kernels()
+        return _Base.boxed(self)
+
+    # --- The device group -------------------------------------------------------------------------
+
+    def device_group_for(self, method: str, arguments: Sequence[Any]) -> Any:
+        """Returns the device group if it runs this call of ``method``, or None if hora does."""
+        tensor = first_tensor(arguments)
+        return None if tensor is None or tensor.is_cpu else self._route(method, tensor, arguments)
+
+    def _route(self, method: str, tensor: torch.Tensor, arguments: Sequence[Any]) -> Any:
+        """Implements ``device_group_for`` for a ``tensor`` that is not on the CPU."""
+        return self._route_device(tensor.device)
+
+    def _route_device(self, device: torch.device) -> Any:
+        """Returns the device group if it serves ``device``, else None."""
+        return self.device_group if self._is_forwarded(device) else None
+
+    def _is_forwarded(self, device: torch.device | str) -> bool:
+        return self.device_group is not None and any(
+            torch.device(device).type == each.type for each in self.device_group._device_types
+        )
+
+    def _adopt(self, device_group: Any) -> None:
+        """Sets the device group, and shows its backends to the C++ code that looks them up."""
+        self.device_group = device_group
+        for device in device_group._device_types:
+            backend = device_group._get_backend(device)
+            self._register_backend(device, backend_type_of(backend.name()), backend)
+
+    def _start_coalescing(self, device: torch.device) -> None:
+        group: Any = self._route_device(device) or super()
+        group._start_coalescing(device)
+
+    def _end_coalescing(self, device: torch.device) -> Any:
+        group: Any = self._route_device(device) or super()
+        return group._end_coalescing(device)
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """Sets the timeout of operations started from now on. Call this on every rank."""
+        super().set_timeout(timeout)
+        if self.device_group is not None:
+            self.device_group.set_timeout(timeout)
+
+    def shutdown(self) -> None:
+        """Waits for the device group's operations, and leaves the group."""
+        try:
+            if self.device_group is not None:
+                self.device_group.shutdown()
+        finally:
+            super().shutdown()
+
+    def abort(self) -> None:
+        """Fails the pending operations of all devices and shuts the group down."""
+        device_group, self.device_group = self.device_group, None  # its shutdown could block
+        try:
+            super().abort()
+        finally:
+            self.device_group = device_group
+            if device_group is not None:
+                device_group.abort()
 
     # --- Unsupported features --------------------------------------------------------------------
 
@@ -152,3 +233,28 @@ class HoraProcessGroup(Collectives, OperatorSupport, _Base):  # type: ignore[mis
 
     def _create_subgroup(self, spec: GroupSpec) -> HoraProcessGroup:
         return HoraProcessGroup(spec)
+
+
+def routes_by_device(cls: _GroupClass) -> _GroupClass:
+    """Makes the methods of a subclass consult ``device_group_for``, which slows each call."""
+    for method in TENSOR_METHODS:
+        setattr(cls, method, _routed(method))
+    return cls
+
+
+def _routed(method: str) -> Callable[..., Any]:
+    on_hora = getattr(HoraProcessGroup, method)
+
+    @functools.wraps(on_hora)
+    def call(self: HoraProcessGroup, *args: Any, **kwargs: Any) -> Any:
+        group = self.device_group_for(method, (*args, *kwargs.values()) if kwargs else args)
+        if group is None:
+            return on_hora(self, *args, **kwargs)
+        return getattr(group, method)(*args, **kwargs)
+
+    return call
+
+
+def backend_type_of(name: str) -> Any:
+    """Returns PyTorch's ``BackendType`` for the name of a backend."""
+    return Backend.backend_type_map.get(name, ProcessGroup.BackendType.CUSTOM)

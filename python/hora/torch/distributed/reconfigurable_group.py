@@ -9,27 +9,30 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import replace
-from datetime import timedelta
 from typing import Any
 
 from torch._C._distributed_c10d import PrefixStore
 
 from hora.errors import PeerFailedError, UsageError
 from hora.torch.distributed.communicator import GroupSpec
-from hora.torch.distributed.nccl_group import NcclProcessGroup
+from hora.torch.distributed.routing_group import RoutingProcessGroup
 from hora.torch.distributed.work import Work
 
 _NO_GROUP = 2**31 - 1  # an ID that no engine group has
 
 
-class ReconfigurableProcessGroup(NcclProcessGroup):
-    """A process group that is not connected until the first ``reconfigure``."""
+class ReconfigurableProcessGroup(RoutingProcessGroup):
+    """A process group that starts disconnected, and can connect with other ranks each time."""
 
     supports_reconfigure = True
 
     def _initialize(self, spec: GroupSpec) -> None:
-        self._initial_spec = spec
+        self._attach_disconnected(spec)
+        self._initial_spec = self._spec
         self._handle = f"hora:{spec.rank:07}:{secrets.token_hex(8)}"
+
+    def _attach_disconnected(self, spec: GroupSpec) -> None:
+        self._communicator = None
         self._attach(spec, _NO_GROUP)
 
     def rank(self) -> int:
@@ -41,6 +44,31 @@ class ReconfigurableProcessGroup(NcclProcessGroup):
         return self._spec.size
 
     getRank, getSize = rank, size  # for C++
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the group has an engine."""
+        return self._communicator is not None
+
+    def connect(self, spec: GroupSpec, timeout_s: float | None = None) -> None:
+        """Leaves the current group, and blocks until the ranks of ``spec`` have joined.
+
+        ``timeout_s`` limits only the rendezvous. After a ``HoraError`` the group is disconnected.
+        """
+        self.disconnect()
+        self._connect_within(spec, timeout_s or spec.timeout_s)
+
+    def disconnect(self) -> None:
+        """Leaves the current group and releases its engine. Idempotent."""
+        if self.is_connected:
+            self._close()
+            self._attach_disconnected(self._spec)
+
+    def _close(self) -> None:
+        if self.device_group is not None:
+            self.device_group.abort()  # a shutdown would wait for lost ranks
+            self.device_group = None
+        self.shutdown()
 
     def get_reconfigure_handle(self) -> str:
         """Returns the handle that identifies this process in ``reconfigure`` on all ranks."""
@@ -59,21 +87,15 @@ class ReconfigurableProcessGroup(NcclProcessGroup):
             )
         store = PrefixStore(f"reconfigured/{opts.uuid}", self._initial_spec.store)
         self._claim_uuid(store, opts.uuid)
-        if self.device_group is not None:
-            self.device_group.abort()  # a shutdown would wait for lost ranks
-            self.device_group = None
-        self.shutdown()
-        timeout_s = self._spec.timeout_s
         spec = replace(
             self._initial_spec,
             rank=handles.index(self._handle),
             ranks=tuple(range(len(handles))),
             store=store,
-            timeout_s=opts.timeout.total_seconds() if opts.timeout else timeout_s,
+            timeout_s=self._spec.timeout_s,
             key_label=f"{self._initial_spec.key_label}, reconfigured {opts.uuid}",
         )
-        self._connect(spec)
-        self.set_timeout(timedelta(seconds=timeout_s))
+        self.connect(spec, opts.timeout.total_seconds() if opts.timeout else None)
         return self._done
 
     def _claim_uuid(self, store: Any, uuid: int) -> None:

@@ -52,19 +52,6 @@ class _ThreadState(threading.local):
 _state = _ThreadState()
 
 
-class OperatorSupport:
-    """Mixin for a ``ProcessGroup`` whose Python methods implement the ``c10d`` operators."""
-
-    def boxed(self) -> Any:
-        """Returns the group as an argument for the operators."""
-        install_operator_kernels()
-        return _ProcessGroup.boxed(self)
-
-    def device_group_for(self, method: str, arguments: Sequence[Any]) -> Any:
-        """Returns the group of PyTorch that runs this call of ``method``, or None if hora does."""
-        return None
-
-
 def is_traced() -> int:
     """Returns whether a dispatch mode or ``torch.jit.trace`` observes this thread's operators."""
     return (
@@ -91,7 +78,7 @@ def needs_dispatcher(args: Sequence[Any]) -> bool:
 
 def can_call_operator(group: Any) -> bool:
     """Returns False if the current call on ``group`` has already passed through the dispatcher."""
-    return isinstance(group, OperatorSupport) and not _state.is_in_kernel
+    return isinstance(group, _ProcessGroup) and not _state.is_in_kernel
 
 
 def call_operator(group: Any, method: str, args: Sequence[Any]) -> Any:
@@ -154,7 +141,8 @@ def _kernel(method: str, keys: torch._C.DispatchKeySet, *arguments: Any) -> Any:
         return _Work().boxed()
     if (router := router_of(group)) is not None:
         group = router.group_for(arguments)
-    if not isinstance(group, OperatorSupport) or keys.has(_Key.Meta):
+    is_hora_group = hasattr(group, "device_group_for")
+    if not is_hora_group or keys.has(_Key.Meta):
         return operator.overload.redispatch(keys & _BACKEND_KEYS, *arguments)
     args = operator.to_method(arguments, _unbox_reduce_op)
     if (device_group := group.device_group_for(method, args)) is not None:

@@ -13,64 +13,42 @@ from torch._C._distributed_c10d import HashStore
 from hora import _core
 from hora.errors import ErrorReason, HoraError, PeerFailedError, ShutDownError, UsageError
 from hora.torch.distributed.communicator import GroupSpec
-from hora.torch.distributed.nccl_group import NcclProcessGroup
+from hora.torch.distributed.process_group import HoraProcessGroup
+from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
 
 _Result = TypeVar("_Result")
-_NO_GROUP = 2**31 - 1  # an ID that no engine group has
 
 
-class ElasticProcessGroup(NcclProcessGroup):
-    """A process group that can be disconnected, and connected again with other ranks.
+class ElasticProcessGroup(ReconfigurableProcessGroup):
+    """A process group that ``hvd.elastic.run`` connects again after a failure.
 
     A replacement process runs the script's setup code while the other ranks train, so its groups
     start disconnected. A disconnected group skips barriers and rejects all other operations.
-
-    Attributes:
-        is_connected: Whether the group has an engine.
-        is_in_setup: Whether the training function has not been entered yet.
     """
 
-    is_connected = False
-    is_in_setup = True
-
-    def _initialize(self, membership: GroupSpec) -> None:
-        self._attach_disconnected(membership)
-
-    def rank(self) -> int:
-        """Returns this rank's index in the current group."""
-        return self._spec.rank
-
-    def size(self) -> int:
-        """Returns the size of the current group."""
-        return self._spec.size
-
-    getRank, getSize = rank, size  # for C++
+    is_in_setup = True  # the training function has not been entered yet
+    supports_reconfigure = False  # the launcher chooses the members, not the script
+    get_reconfigure_handle = reconfigure = HoraProcessGroup.reconfigure
 
     @property
     def spec(self) -> GroupSpec:
         """The current members, or the last ones if the group is disconnected."""
         return self._spec
 
-    def connect(self, spec: GroupSpec) -> None:
+    def connect(self, spec: GroupSpec, timeout_s: float | None = None) -> None:
         """Blocks until the ranks of ``spec`` have joined. Raises ``HoraError`` on failure."""
-        self.disconnect()
         try:
-            self._connect(spec)
+            super().connect(spec, timeout_s)
         except UsageError as error:  # outside an elastic job, a peer's early exit is a misuse
             if error.reason is ErrorReason.PEER_EXITED:
                 raise PeerFailedError(str(error), reason=error.reason, ranks=error.ranks) from error
             raise
-        assert self._communicator is not None
-        _core.disable_containment(self._communicator.number)
-        self.is_connected = True
+        _core.disable_containment(self.number)
 
-    def disconnect(self) -> None:
-        """Fails the pending operations on all ranks and releases the engine. Idempotent."""
-        if self.is_connected:
-            self.is_connected = False
-            with contextlib.suppress(HoraError):  # the engine may have failed already
-                self.abort()
-            self._attach_disconnected(self._spec)
+    def _close(self) -> None:
+        """Fails the pending operations on all ranks."""
+        with contextlib.suppress(HoraError):  # the engine may have failed already
+            self.abort()
 
     def run_optional(self, collective: Callable[[], _Result]) -> _Result | None:
         """Runs a collective that the setup code can omit, because the state is synchronized later.
@@ -90,7 +68,8 @@ class ElasticProcessGroup(NcclProcessGroup):
         """Completes once all ranks have arrived. During setup it blocks, and may be skipped."""
         if not self.is_in_setup:
             return super().barrier(opts, **named)
-        self.run_optional(lambda: NcclProcessGroup.barrier(self, opts, **named).wait())
+        start = super().barrier
+        self.run_optional(lambda: start(opts, **named).wait())
         return self._done
 
     def monitored_barrier(self, *args: Any, **kwargs: Any) -> None:
@@ -98,8 +77,7 @@ class ElasticProcessGroup(NcclProcessGroup):
         self.run_optional(partial(super().monitored_barrier, *args, **kwargs))
 
     def _attach_disconnected(self, spec: GroupSpec) -> None:
-        self._communicator = None
-        self._attach(dataclasses.replace(spec, store=HashStore()), _NO_GROUP)
+        super()._attach_disconnected(dataclasses.replace(spec, store=HashStore()))
         self._call = _reject  # every operation starts with this call; _attach replaces it
 
 

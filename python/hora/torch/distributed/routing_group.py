@@ -21,9 +21,9 @@ from torch._C._distributed_c10d import PrefixStore, ProcessGroup
 from hora import _core
 from hora.errors import StallError, WaitTimeoutError
 from hora.torch.distributed.communicator import Communicator, GroupSpec
-from hora.torch.distributed.mixed_group import RoutingProcessGroup, start_batch, start_p2p
+from hora.torch.distributed.mixed_group import start_batch, start_p2p
 from hora.torch.distributed.p2p import GPU_IDENTITY_TAG, PointToPoint
-from hora.torch.distributed.process_group import HoraProcessGroup
+from hora.torch.distributed.process_group import HoraProcessGroup, routes_by_device
 from hora.torch.distributed.reductions import BITWISE
 from hora.torch.distributed.tracing import is_traced
 from hora.torch.distributed.work import CombinedWork, CompletionThread, Work
@@ -33,8 +33,9 @@ _DIGEST_BYTES = 16
 _GPU_POLL_S = 0.001
 
 
-class NcclProcessGroup(RoutingProcessGroup):
-    """A "hora" group in a PyTorch build with NCCL."""
+@routes_by_device
+class RoutingProcessGroup(HoraProcessGroup):
+    """A group that routes each CUDA call to NCCL or to the engine. It also works without NCCL."""
 
     nccl_options: Any = None  # the program's ``pg_options``; used if they are NCCL's
 
@@ -101,7 +102,7 @@ class NcclProcessGroup(RoutingProcessGroup):
         # group, and these would wait for the members, which create a communicator of their own.
         if self.bound_device_id is None:
             return super().get_backend(device)
-        return HoraProcessGroup.get_backend(self, device)
+        return self._own_backend(device)
 
     def eager_connect_single_device(self, device: torch.device) -> None:
         """Selects the backend and connects NCCL. PyTorch calls this for ``device_id=``."""
@@ -129,7 +130,7 @@ class NcclProcessGroup(RoutingProcessGroup):
         is_possible = device.type == "cuda" and peers and self._selection.allows_nccl(device, peers)
         group = self._route_device(device) if is_possible else None
         on_nccl = start_batch(group, untagged) if group else None
-        on_hora = super(RoutingProcessGroup, self)
+        on_hora = super()
         return [on_nccl if group and op.tag == 0 else start_p2p(on_hora, op) for op in operations]
 
     def barrier(self, *args: Any, **kwargs: Any) -> Any:
@@ -143,7 +144,7 @@ class NcclProcessGroup(RoutingProcessGroup):
         return CombinedWork(self._completions, [on_cpu, _NcclBarrier(self._completions, on_gpu)])
 
     def _create_subgroup(self, spec: GroupSpec) -> HoraProcessGroup:
-        return NcclProcessGroup(spec)
+        return RoutingProcessGroup(spec)
 
 
 class _NcclBarrier(Work):
