@@ -27,7 +27,7 @@ def call_site(stack: str, waiting_stack: str) -> CallSite:
     The description adds the innermost frame of the user's code.
     """
     frames, waiting = _frames(stack), _frames(waiting_stack)
-    gil = " and holds the GIL" if stack.startswith("GIL held") else ""
+    gil = " and holds the GIL" if holds_gil(stack) else ""
     if not frames:
         return CallSite("", gil)
     shared = 0
@@ -36,6 +36,11 @@ def call_site(stack: str, waiting_stack: str) -> CallSite:
     inner = [frame for frame in frames[shared + 1 :] if not is_library(frame[0])]
     shown = [f"{name} at {file}:{line}" for file, line, name in [*inner[-1:], frames[shared]]]
     return CallSite(shown[-1], f"{gil}: it is in {', called from '.join(shown)}")
+
+
+def holds_gil(stack: str) -> bool:
+    """Returns whether the rank held the GIL, which the first line of its stack then states."""
+    return stack.startswith("GIL held")  # as main_thread_stack.cc writes it
 
 
 def reduces_gradients(stack: str) -> bool:

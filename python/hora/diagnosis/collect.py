@@ -5,9 +5,17 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from hora import _core
+from hora.diagnosis.report import Report
+
+# The states other than "ok", with the text for one rank and for several ranks.
+ABSENCES = {
+    "stopped": ("is stopped by a signal or a debugger", "are stopped by a signal or a debugger"),
+    "unresponsive": ("does not respond", "do not respond"),
+    "unreachable": ("is unreachable: its host is silent", "are unreachable: their host is silent"),
+    "exited": ("has exited", "have exited"),
+}
 
 
 @dataclass(frozen=True)
@@ -15,10 +23,10 @@ class RankReport:
     """The answer of one rank, or the reason why there is none."""
 
     rank: int
-    state: str  # "ok", "stopped", "unresponsive", "unreachable" or "exited"
+    state: str  # "ok", or a key of ABSENCES
     pid: int  # 0 if unknown
     host: str
-    report: dict[str, Any] | None  # None unless the state is "ok"
+    report: Report | None  # None unless the state is "ok"
     stack: str = ""  # see csrc/hora/bindings/python/main_thread_stack.h
 
 

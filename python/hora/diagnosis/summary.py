@@ -12,13 +12,12 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
-from typing import cast
 
 from hora.config.env_vars import get_value
 from hora.core.exit_hooks import uncaught_exception, when_main_thread_ends
 from hora.diagnosis.collect import RankReport, collect_reports
 from hora.diagnosis.performance import analyze
-from hora.diagnosis.report import Report, own_report
+from hora.diagnosis.report import own_report
 from hora.errors import HoraError
 
 MIN_RUN_S = 60.0
@@ -37,7 +36,7 @@ class Summary:
 
     def update(self, entries: Sequence[RankReport]) -> None:
         """Analyzes the reports, unless the job is ending or has formed again only recently."""
-        reports = [cast(Report, entry.report) for entry in entries if entry.report]
+        reports = [entry.report for entry in entries if entry.report]
         if not reports or any(entry.state == "exited" for entry in entries):
             return
         measured_s = max(report["elapsed_s"] for report in reports)

@@ -9,26 +9,18 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from hora._internal.message_text import ranks_text
 from hora.diagnosis.call_site import CallSite, call_site, reduces_gradients
+from hora.diagnosis.collect import ABSENCES, RankReport
 from hora.diagnosis.waits import Operation, Wait, find_waits
-
-if TYPE_CHECKING:
-    from hora.diagnosis.collect import RankReport
 
 _MIN_HANG_S = 1.0  # also covers the age of a cached report and a message in flight
 # A collective that only a background thread waits for may overlap with computation. DDP waits in
 # this way too, so such a wait is part of a deadlock once it has lasted this long.
 _MIN_BACKGROUND_HANG_S = 10.0
 _MAX_STEPS = 5
-_STATES = {
-    "stopped": "is stopped by a signal or a debugger",
-    "unresponsive": "does not respond",
-    "unreachable": "is unreachable: its host is silent",
-    "exited": "has exited",
-}
 
 _Node = int | Operation
 
@@ -264,8 +256,8 @@ class WaitGraph:
         if state == "ok":
             site = call_site(self._reports[root].stack, self._reports[last].stack)
         host = f" on {report.host}" if report and report.host else ""
-        condition = _STATES.get(state, f"is not waiting for another rank{site.description}")
-        text = f"Rank {root}{host} {condition}."
+        running = f"is not waiting for another rank{site.description}"
+        text = f"Rank {root}{host} {running if state == 'ok' else ABSENCES[state][0]}."
         if others := [rank for rank in roots if rank != root]:
             same = "not waiting either" if state == "ok" else "in the same state"
             text += f" {ranks_text(others).capitalize()} {'are' if others[1:] else 'is'} {same}."

@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from typing import Any, cast
+from typing import Any
 
 from hora._internal.message_text import ranks_text
-from hora.diagnosis.collect import RankReport
+from hora.diagnosis.call_site import holds_gil
+from hora.diagnosis.collect import ABSENCES, RankReport
 from hora.diagnosis.performance import analyze, shares
 from hora.diagnosis.report import Report
 from hora.diagnosis.wait_graph import WaitGraph
-
-_GIL_HELD = "GIL held"  # the first line of the stack of a rank that holds the GIL
 
 
 @dataclass(frozen=True)
@@ -70,7 +69,7 @@ def take_snapshot(
     job: str, command: str, entries: Sequence[RankReport], window_s: float
 ) -> Snapshot:
     """Draws the conclusion from the reports, whose collection took ``window_s``."""
-    reports = [cast("Report", each.report) for each in entries if each.report is not None]
+    reports = [each.report for each in entries if each.report is not None]
     performance = analyze(reports)
     graph = WaitGraph(entries, window_s)
     hang = graph.main_hang()
@@ -105,13 +104,7 @@ def _absences(entries: Sequence[RankReport]) -> list[str]:
             by_state[each.state].append(each)
     sentences = []
     for state, absent in by_state.items():
-        be, have = ("is", "has") if len(absent) == 1 else ("are", "have")
-        predicate = {
-            "stopped": f"{be} stopped by a signal or a debugger",
-            "unresponsive": f"{have} not answered in time",
-            "unreachable": f"{be} unreachable: the network is down, or ranks are stopped",
-            "exited": f"{have} exited",
-        }[state]
+        predicate = ABSENCES[state][len(absent) > 1]
         subject = ranks_text(each.rank for each in absent).capitalize()
         hosts = hosts_text([each.host for each in absent])
         sentences.append(f"{subject}{f' on {hosts}' if hosts else ''} {predicate}.")
@@ -121,8 +114,8 @@ def _absences(entries: Sequence[RankReport]) -> list[str]:
 def _status_of(entry: RankReport) -> RankStatus:
     if entry.report is None:
         return RankStatus(entry.rank, entry.host, entry.pid, entry.state)
-    report = cast("Report", entry.report)
-    frames = [line.strip() for line in entry.stack.splitlines() if line != _GIL_HELD]
+    report, is_held = entry.report, holds_gil(entry.stack)
+    frames = [line.strip() for line in entry.stack.splitlines()[is_held:]]
     return RankStatus(
         entry.rank,
         entry.host,
@@ -130,7 +123,7 @@ def _status_of(entry: RankReport) -> RankStatus:
         entry.state,
         *shares(report),
         operation=_current_operation(report),
-        holds_gil=entry.stack.startswith(_GIL_HELD),
+        holds_gil=is_held,
         stack=tuple(reversed(frames)),
     )
 
