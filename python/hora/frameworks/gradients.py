@@ -105,7 +105,7 @@ class Replicas(NamedTuple):
 ErrorContext = Callable[[], contextlib.AbstractContextManager[None]]
 
 
-class GradientReducer:
+class GradientListReducer:
     """Reduces lists of gradients. A subclass supplies the tensor operations of a framework."""
 
     def __init__(self, options: GradientOptions) -> None:

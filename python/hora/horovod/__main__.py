@@ -10,7 +10,7 @@ import runpy
 import sys
 from pathlib import Path
 
-from hora.launch.options.horovod_variables import ALIAS_FOLDER, enable_alias
+from hora.launch.options.horovod_variables import enable_alias, python_path_with_alias
 
 _USAGE = "usage: python -m hora.horovod SCRIPT [arguments …] (or: -m MODULE [arguments …])"
 
@@ -20,9 +20,7 @@ def main() -> None:
     argv = sys.argv[1:]
     if not argv or argv[0] in ("-h", "--help") or argv == ["-m"]:
         sys.exit(_USAGE)
-    # For child processes, such as DataLoader workers.
-    directories = [str(ALIAS_FOLDER), *filter(None, [os.environ.get("PYTHONPATH")])]
-    os.environ["PYTHONPATH"] = os.pathsep.join(directories)
+    os.environ["PYTHONPATH"] = python_path_with_alias(os.environ)  # for DataLoader workers
     enable_alias()
     __import__("horovod")  # Import it first, so that a package next to the script cannot shadow it.
     if argv[0] == "-m":

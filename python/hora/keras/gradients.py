@@ -9,10 +9,10 @@ from typing import Any
 import keras
 
 from hora import arrays
-from hora.frameworks.gradients import ErrorContext, GradientOptions, GradientReducer
+from hora.frameworks.gradients import ErrorContext, GradientListReducer, GradientOptions
 
 
-def make_reducer(options: GradientOptions, backend: str) -> GradientReducer:
+def make_reducer(options: GradientOptions, backend: str) -> GradientListReducer:
     """Returns the reducer for the tensors of a Keras backend."""
     if backend != "tensorflow":
         return ArrayReducer(options)
@@ -21,7 +21,7 @@ def make_reducer(options: GradientOptions, backend: str) -> GradientReducer:
     return gradients.TensorFlowReducer(options)
 
 
-class ArrayReducer(GradientReducer):
+class ArrayReducer(GradientListReducer):
     """Reduces dense PyTorch or JAX gradients, also inside a function that JAX compiles."""
 
     def scale(self, gradient: Any, factor: Any) -> Any:

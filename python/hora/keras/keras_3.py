@@ -12,7 +12,7 @@ import keras
 from hora import runtime
 from hora._internal.autograph import without_autograph
 from hora.errors import UsageError
-from hora.frameworks.gradients import GradientReducer, variable_id
+from hora.frameworks.gradients import GradientListReducer, variable_id
 from hora.keras import accumulation
 from hora.keras.distribution import Distribution, distribution_of, innermost
 from hora.keras.gradients import make_reducer
@@ -156,5 +156,5 @@ def _reduce(
     )  # fmt: skip
 
 
-def _reducer(distribution: Distribution) -> GradientReducer:
+def _reducer(distribution: Distribution) -> GradientListReducer:
     return make_reducer(distribution.options, keras.backend.backend())

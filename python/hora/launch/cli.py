@@ -204,15 +204,14 @@ def _settings(
             f"from loading hora. Unset {_AUTOLOAD}"
         )
     if args.horovod:
-        from hora.launch.options.horovod_variables import ALIAS_FOLDER, translate
+        from hora.launch.options.horovod_variables import python_path_with_alias, translate
 
         translation = translate(environ)
         settings.update(translation.settings)
         if translation.unmatched:
             names = ", ".join(translation.unmatched)
             warnings.append(f"these variables of Horovod have no effect in hora: {names}")
-        folders = [str(ALIAS_FOLDER), *filter(None, [environ.get("PYTHONPATH")])]
-        variables["PYTHONPATH"] = os.pathsep.join(folders)
+        variables["PYTHONPATH"] = python_path_with_alias(environ)
     return {**settings, **flags, **variables}, warnings
 
 

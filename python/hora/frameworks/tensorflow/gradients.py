@@ -7,13 +7,13 @@ from typing import Any
 
 import tensorflow as tf
 
-from hora.frameworks.gradients import ErrorContext, GradientReducer
+from hora.frameworks.gradients import ErrorContext, GradientListReducer
 from hora.frameworks.tensorflow.collectives import Reduction
 from hora.frameworks.tensorflow.execution import call_on_host, query
 from hora.frameworks.tensorflow.operations import reduce_group
 
 
-class TensorFlowReducer(GradientReducer):
+class TensorFlowReducer(GradientListReducer):
     """Reduces dense gradients and ``IndexedSlices``, eagerly or in a graph."""
 
     def scale(self, gradient: Any, factor: Any) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -33,6 +34,11 @@ _PREFIX = "HOROVOD_"
 
 # With this directory on PYTHONPATH, ``import horovod`` imports hora.
 ALIAS_FOLDER = Path(__file__).parents[2] / "horovod" / "path"
+
+
+def python_path_with_alias(environ: Mapping[str, str]) -> str:
+    """Returns the PYTHONPATH with which ``import horovod`` imports hora in a child process."""
+    return os.pathsep.join(filter(None, [str(ALIAS_FOLDER), environ.get("PYTHONPATH")]))
 
 
 def enable_alias() -> None:

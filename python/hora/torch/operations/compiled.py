@@ -21,7 +21,7 @@ import torch
 
 from hora import _core
 from hora.codecs import Codec
-from hora.core.ops import ReduceOp
+from hora.core.ops import ReduceOp, choose_op
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
@@ -37,8 +37,6 @@ __all__ = [
     "grouped_allreduce",
     "reducescatter",
 ]
-
-_AVERAGE, _SUM = int(ReduceOp.AVERAGE), int(ReduceOp.SUM)
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -60,7 +58,7 @@ def allreduce(  # noqa: PLR0917 - Horovod's signature
     reduced: torch.Tensor = torch.ops.hora.allreduce(
         payload,
         name or "",
-        _op_of(op, average),
+        int(choose_op(op, average)),
         float(prescale_factor),
         float(postscale_factor),
         _id_of(process_set),
@@ -84,7 +82,7 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
     reduced = torch.ops.hora.grouped_allreduce(
         [payload for payload, _ in pairs],
         name or "",
-        _op_of(op, average),
+        int(choose_op(op, average)),
         float(prescale_factor),
         float(postscale_factor),
         _id_of(process_set),
@@ -142,7 +140,7 @@ def reducescatter(  # noqa: PLR0917 - Horovod's signature
         rows,
         size,
         name or "",
-        _op_of(op, None),
+        int(choose_op(op, None)),
         float(prescale_factor),
         float(postscale_factor),
         set_id,
@@ -167,14 +165,6 @@ def alltoall(
         return torch.ops.hora.alltoall(tensor, even, tensor.shape[0], False, name or "", set_id)[0]
     counts = torch.as_tensor(splits, device="cpu")
     return torch.ops.hora.alltoall(tensor, counts, -1, False, name or "", set_id)
-
-
-def _op_of(op: int | None, average: bool | None) -> int:
-    if op is None:
-        return _AVERAGE if average is None or average else _SUM
-    if average is not None:
-        raise UsageError("pass op or average, not both; average=False means op=Sum")
-    return int(op)
 
 
 def _id_of(process_set: ProcessSet) -> int:
