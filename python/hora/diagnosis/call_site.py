@@ -9,7 +9,7 @@ from hora._internal.stack_trace import is_library
 
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 _GRADIENT_REDUCTION = re.compile(
-    r"/hora/(?:torch/optimizer/|torch/algorithms/|(?:frameworks|tensorflow)/gradients\.py)"
+    r"/hora/(?:torch/optimizer/|torch/algorithms/|frameworks/(?:tensorflow/)?gradients\.py)"
     r'|/torch/(?:autograd/|nn/parallel/distributed\.py", line \d+ in _pre_forward)'
 )
 

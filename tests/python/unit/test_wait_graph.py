@@ -8,8 +8,10 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from hora.diagnosis.call_site import reduces_gradients
 from hora.diagnosis.collect import RankReport
 from hora.diagnosis.wait_graph import WaitGraph
+from hora.frameworks import gradients
 
 Json = dict[str, Any]
 BACKWARD = '  File "/lib/python3/site-packages/torch/autograd/graph.py", line 8 in run\n'
@@ -215,3 +217,7 @@ def test_deadlocks_agree_with_a_transitive_closure() -> None:
                 edges[rank] |= edges[via] if via in edges[rank] else set()
         assert graph.deadlock == [rank for rank in ranks if rank in edges[rank]]
         assert all(graph.hang_of(rank) for rank in ranks if edges[rank])
+
+
+def test_stack_in_the_reducer_of_keras_counts_as_a_gradient_reduction() -> None:
+    assert reduces_gradients(f'  File "{gradients.__file__}", line 8 in reduce\n')
