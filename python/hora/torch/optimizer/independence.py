@@ -13,9 +13,9 @@ from collections.abc import Collection
 
 import torch
 from torch import optim
-from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer.step_hooks import without_step_hooks
 
 # The scale of the gradients in each step. Clipping acts only on large ones, and some optimizers
 # start to combine parameters only after a few steps.
@@ -38,11 +38,8 @@ def combines_parameters(optimizer: optim.Optimizer) -> bool:
     except (TypeError, RuntimeError, copy.Error):  # it holds a lock or a process group, for example
         return False
     gpus = {parameter.device for parameter in sample if parameter.is_cuda}
-    hooks = [(t, dict(t)) for t in (_global_optimizer_pre_hooks, _global_optimizer_post_hooks)]
     try:
-        for table, _ in hooks:
-            table.clear()
-        with torch.random.fork_rng(gpus), warnings.catch_warnings(), torch.no_grad():
+        with without_step_hooks(optimizer), torch.random.fork_rng(gpus), warnings.catch_warnings():
             warnings.simplefilter("ignore")
             whole = _train_copy(optimizer, sample, range(len(sample)))
             halves = (_train_copy(optimizer, sample, range(i, len(sample), 2)) for i in (0, 1))
@@ -53,9 +50,6 @@ def combines_parameters(optimizer: optim.Optimizer) -> bool:
             )
     except Exception:
         return True
-    finally:
-        for table, saved in hooks:
-            table.update(saved)
 
 
 def _smallest_parameters(optimizer: optim.Optimizer) -> list[torch.Tensor]:
@@ -68,6 +62,7 @@ def _smallest_parameters(optimizer: optim.Optimizer) -> list[torch.Tensor]:
     return [parameter for parameters in kinds.values() for parameter in parameters[:2]]
 
 
+@torch.no_grad()
 def _train_copy(
     optimizer: optim.Optimizer, sample: list[torch.Tensor], indices: Collection[int]
 ) -> dict[int, torch.Tensor]:

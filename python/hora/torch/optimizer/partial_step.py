@@ -17,13 +17,13 @@ from typing import Any, TypeVar
 
 import torch
 from torch import optim
-from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from hora import _core
 from hora.errors import UsageError
 from hora.torch.optimizer.independence import combines_parameters
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer.step_hooks import has_step_hooks, without_step_hooks
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -151,11 +151,6 @@ def has_original_step(optimizer: optim.Optimizer) -> bool:
     )
 
 
-def has_step_hooks(optimizer: optim.Optimizer) -> bool:
-    """Returns whether the optimizer's step calls any hooks, including global ones."""
-    return any(_hook_tables(optimizer))
-
-
 @contextmanager
 def restricted_to(
     optimizer: optim.Optimizer, tensors: Sequence[tuple[torch.Tensor, torch.Tensor]]
@@ -224,20 +219,8 @@ def _step_without_hooks(optimizer: optim.Optimizer) -> None:
         step: Any = type(optimizer).step
         (step.__wrapped__ if getattr(step, "hooked", False) else step)(optimizer)
         return
-    # A patch or a subclass calls a step that runs the hooks.
-    saved = [(table, dict(table)) for table in _hook_tables(optimizer)]
-    try:
-        for table, _ in saved:
-            table.clear()
+    with without_step_hooks(optimizer):  # a patch or a subclass calls a step that runs them
         optimizer.step()
-    finally:
-        for table, hooks in saved:
-            table.update(hooks)
-
-
-def _hook_tables(optimizer: optim.Optimizer) -> list[dict[int, Any]]:
-    own = optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks
-    return [*own, _global_optimizer_pre_hooks, _global_optimizer_post_hooks]
 
 
 def _is_wrapper(optimizer: optim.Optimizer) -> bool:

@@ -36,7 +36,7 @@ def check_saved_pass(iterator: Any) -> None:
     """Warns once per call site if the first batch after a commit starts a new pass."""
     for loader in [each for each in _saved if each._iterator is iterator]:
         saved = _saved.pop(loader)
-        is_continued = saved.iterator() is iterator and iterator._num_yielded == saved.batches
+        is_continued = iterator._num_yielded == saved.batches and saved.iterator() is iterator
         if not is_continued and saved.call_site not in _known_call_sites:
             warnings.warn(
                 f"'{saved.name}' has started a new pass, but the commit at {saved.call_site} saved "
