@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from loopback_namespace import other_interfaces, run_in_new_namespace
 
 _QUICK = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"  # speeds up the JVM's startup
 # Each executor is a separate process, as on a cluster.
@@ -21,7 +22,20 @@ _SPARK_OPTIONS = (
 
 
 @pytest.fixture
-def local_ray(tmp_path, monkeypatch):
+def loopback_only():
+    """Runs the test in a network namespace that has only loopback, or skips it."""
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem):
+    if "loopback_only" not in pyfuncitem.fixturenames or not other_interfaces():
+        return None
+    run_in_new_namespace(pyfuncitem)
+    return True
+
+
+@pytest.fixture
+def local_ray(loopback_only, tmp_path, monkeypatch):
     """Makes a Ray cluster that the test starts listen on loopback and contact no other host."""
     # Otherwise Ray replaces 127.0.0.1 with the host's address and listens on all interfaces.
     monkeypatch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
@@ -33,7 +47,7 @@ def local_ray(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def spark_submit(monkeypatch):
+def spark_submit(loopback_only, monkeypatch):
     """Returns the spark-submit command, without the script, for a cluster on loopback."""
     home = Path(pytest.importorskip("pyspark").__file__).parent
     if shutil.which("java") is None:

@@ -142,6 +142,7 @@ def test_api_on_two_ranks(tmp_path, monkeypatch, keras):
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.usefixtures("loopback_only")
 @pytest.mark.parametrize("side", ["compute", "training"])
 def test_data_service_delivers_each_element_once(tmp_path, monkeypatch, side):
     command = [
