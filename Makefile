@@ -40,10 +40,12 @@ GOALS ?=
 ROWS ?=
 # An interpreter with the earlier version that `make bench` compares with. Empty means build it.
 REFERENCE_PYTHON ?=
+# The C++ tests that `make test` omits: stress tests, and conformance on three or more ranks.
+EXTENDED_CTESTS := Stress|(Conformance|GlooPlugin)[.].*/[3-9]|Layouts[.]Conforms/. ([3-9]|2, 2|1, 3|1, 1, 1)
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help run setup build install test test-install test-slow test-differential test-simulations chaos soak test-ecosystem check lint format build-gpu test-gpu \
+.PHONY: help run setup build install test test-all test-extended test-cpp build-tests test-install test-slow test-differential test-simulations chaos soak test-ecosystem check lint format build-gpu test-gpu \
   bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm bench bench-codecs \
   bench-algorithms bench-ways docs pins clean
 
@@ -75,11 +77,23 @@ $(INSTALL): $(SETUP) $(SOURCES)
 	@tools/install.sh $(BIN)/python HORA_PLUGINS=ON HORA_CUDA=$(HORA_CUDA) HORA_WERROR=ON HORA_BUILD_TESTS=ON
 	@touch $@
 
-test: check lint $(INSTALL) ## Run every check and test
-	cmake --build build/release --target all checkheaders
-	ctest --preset release
-	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh
+test: $(SETUP) ## Run the checks, the linters and the tests of every component (10 minutes on 2 cores)
+	$(MAKE) -j 2 check lint test-cpp
+	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh basic
 	@sed 's/^/make test: not tested: /' build/release/left_out.txt
+
+test-all: test ## Run test and then test-extended
+	$(MAKE) test-extended
+
+test-extended: build-tests ## Run the tests that test omits: more rank counts and backends, and long jobs
+	ctest --preset release -R '$(EXTENDED_CTESTS)'
+	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh extended
+
+test-cpp: build-tests
+	ctest --preset release -E '$(EXTENDED_CTESTS)'
+
+build-tests: $(INSTALL)
+	cmake --build build/release --target all checkheaders
 
 test-install: $(SETUP) ## Test `pip install` of the sdist without root, GitHub or the system's -dev packages
 	tools/test_install.sh $(BIN)/python sdist --config-settings=cmake.define.HORA_PLUGINS=OFF

@@ -1,7 +1,10 @@
 #!/usr/bin/env bash
-# Runs the Python tests against the installed package: unit tests, tests on 1, 2 and 4 ranks, and
-# whole jobs. Prints one line per part. If a part fails, also prints the failures of every rank.
-# The full output is in build/test-logs.
+# Runs the Python tests against the installed package. Prints one line per part, with its duration.
+# If a part fails, also prints the failures of every rank. The full output is in build/test-logs,
+# and each log ends with its slowest tests.
+#
+# Usage: tools/run_python_tests.sh basic|extended
+# `make test` runs the basic tests, and `make test-extended` all others.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -10,17 +13,20 @@ cores=$(nproc) # nproc honors OMP_NUM_THREADS, so call it first
 export OMP_NUM_THREADS=1
 # Otherwise each of about forty processes compiles the tests again.
 unset PYTHONDONTWRITEBYTECODE
-pytest=(python -m pytest -p no:cacheprovider)
+pytest=(python -m pytest -p no:cacheprovider --durations=0 --durations-min=1)
 logs=build/test-logs
-# Test selections: all tests; those that depend on the number of ranks; those that depend on the
-# backend; and a brief subset for the plugin backends, which the C++ tests cover in detail.
+# Selections of the parallel tests: the two halves of all tests; those that depend on the number of
+# ranks; those that depend on the backend; and a brief subset for the plugin backends, which the C++
+# tests cover in detail.
 folder=tests/python/parallel
 # shellcheck disable=SC2034  # used by name
-everything=("$folder") size_dependent=(-m "not any_size" "$folder")
-# shellcheck disable=SC2034
-backend_dependent=(-m "not any_backend" "$folder")
-# shellcheck disable=SC2034
-brief=("$folder"/test_parallel_{operations,gather_scatter}.py)
+{
+  basic=(-m "not extended" "$folder") extended=(-m extended "$folder")
+  size_dependent=(-m "not any_size" "$folder") backend_dependent=(-m "not any_backend" "$folder")
+  brief=(-m "not any_backend" "$folder"/test_parallel_{operations,gather_scatter}.py)
+}
+# Integrations are tested only if their framework is installed.
+jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)
 
 # NAME ARGUMENT...: runs pytest without a launcher.
 run_here() {
@@ -67,8 +73,8 @@ run_on_ranks() {
   return "$code"
 }
 
-# RANKS TESTS: runs the tests over shared memory.
-run_over_memory() { run_on_ranks "np$1" "$1" "$2" horarun -np "$1" --output-dir "$logs/np$1"; }
+# NAME RANKS TESTS: runs the tests over shared memory.
+run_over_memory() { run_on_ranks "$@" horarun -np "$2" --output-dir "$logs/$1"; }
 
 # BACKEND TESTS: runs the tests on two ranks over BACKEND.
 run_over() {
@@ -102,31 +108,45 @@ has_plugin() {
 (pathlib.Path(hora.__file__).parent / sys.argv[1]).stat()' "$1.so" 2>/dev/null
 }
 
+run_basic() {
+  run_here unit -n "$cores" -m "not extended" tests/python/unit
+  # The launcher tests and the whole jobs spend much of their time waiting.
+  run_here launch -n "$((cores + 1))" --maxprocesses 12 -m "not extended" tests/python/launch
+  run_over_memory np2 2 basic
+  run_here smoke_jobs -n 3 --timeout 330 -m smoke "${jobs[@]}"
+}
+
+run_extended() {
+  # A single rank needs one core, so run the remaining tests of one process at the same time.
+  set -m # start a process group, so that one kill stops all of its processes
+  run_over_memory np1 1 size_dependent &
+  set +m
+  single=$!
+  trap 'kill -- "-$single" 2>/dev/null || true' EXIT
+  run_here unit_extended -m extended tests/python/unit tests/python/launch
+  run_here gpu tests/gpu # skipped without a GPU; make test-gpu runs them on ranks
+  wait "$single"
+  trap - EXIT
+  run_over_memory np2_extended 2 extended
+  run_over_memory np4 4 size_dependent
+  run_over flat-tcp backend_dependent
+  if has_plugin hora_gloo; then
+    run_over flat-gloo brief
+  else
+    echo "run_python_tests: the Gloo plugin is not built (Debian: libgloo-dev), skipped"
+  fi
+  run_over_mpi openmpi brief --oversubscribe --bind-to none
+  run_over_mpi mpich brief
+  # Tests with timing assertions mostly wait, so three run at a time; the CPU-bound tests follow.
+  run_here jobs -n 3 -m "not smoke and not cpu_bound" "${jobs[@]}"
+  run_here cpu_bound_jobs -n "$cores" --maxprocesses 4 --timeout 330 \
+    -m "not smoke and cpu_bound" "${jobs[@]}"
+}
+
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
 mkdir -p "$logs"
-run_here unit -n "$cores" tests/python/unit
-run_here gpu tests/gpu # skipped without a GPU; make test-gpu runs them on ranks
-# A single rank needs one core and the launcher tests mostly wait, so run both concurrently.
-set -m # start a process group, so that one kill stops all of its processes
-run_over_memory 1 size_dependent &
-set +m
-single=$!
-trap 'kill -- "-$single" 2>/dev/null || true' EXIT
-run_here launch -n "$cores" --maxprocesses 12 tests/python/launch
-wait "$single"
-trap - EXIT
-run_over_memory 2 everything
-run_over_memory 4 size_dependent
-run_over flat-tcp backend_dependent
-if has_plugin hora_gloo; then
-  run_over flat-gloo brief
-else
-  echo "run_python_tests: the Gloo plugin is not built (Debian: libgloo-dev), skipped"
-fi
-run_over_mpi openmpi brief --oversubscribe --bind-to none
-run_over_mpi mpich brief
-# Whole jobs. Tests with timing assertions mostly wait, so three run at a time; the CPU-bound tests
-# follow. Integrations are tested only if their framework is installed.
-jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)
-run_here jobs -n 3 -m "not cpu_bound" "${jobs[@]}"
-run_here cpu_bound_jobs -n "$cores" --maxprocesses 4 --timeout 330 -m cpu_bound "${jobs[@]}"
+case ${1:-} in
+basic | extended) "run_$1" ;;
+*) echo "usage: $0 basic|extended" >&2 && exit 2 ;;
+esac
+echo "run_python_tests: the $1 tests took $SECONDS s"

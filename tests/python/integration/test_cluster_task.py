@@ -60,6 +60,7 @@ def fail_on_rank_1():
     hora.allreduce(numpy.ones(1))
 
 
+@pytest.mark.smoke
 def test_ranks_need_no_torch(call):
     assert [future.result() for future in call(add_up_without_torch)] == [
         ("hora", [[3.0, 3.0]] * 2)

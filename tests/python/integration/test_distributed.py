@@ -50,6 +50,7 @@ def run(launcher, tmp_path, text, **environ):
 
 
 @pytest.mark.parametrize("launcher", ["torchrun", "horarun"])
+@pytest.mark.smoke
 def test_backend_works_without_importing_hora(tmp_path, launcher):
     """The script also exits without calling destroy_process_group."""
     done = run(launcher, tmp_path, _SUM)

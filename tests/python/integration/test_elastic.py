@@ -99,6 +99,7 @@ if not committed:
         assert (logs / f"rank.{rank}" / "stdout").read_text() == f"begins\nstate {rank}\n"
 
 
+@pytest.mark.smoke
 def test_init_survives_rank_killed_before_init(tmp_path):
     text = f"""{BARE}
 import checksum_job

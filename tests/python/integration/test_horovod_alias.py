@@ -193,6 +193,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
     return folder, done.stdout
 
 
+@pytest.mark.smoke
 def test_tutorial_trains_identically_on_both_ranks(trained: tuple[Path, str]) -> None:
     found = re.findall(r"rank (\d) of 2: loss (\S+) accuracy (\S+)", trained[1])
     by_rank = {rank: [line[1:] for line in found if line[0] == rank] for rank in "01"}

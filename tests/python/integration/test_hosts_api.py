@@ -30,7 +30,7 @@ def test_the_whole_api_over_hosts(tmp_path, hosts, names):
         # 16-bit sums differ, because each host's sum is rounded before the hosts are combined.
         program = (
             sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider",
-            "-k", "not 16_bit_sums", *files,
+            "-m", "not once", "-k", "not 16_bit_sums", *files,
         )  # fmt: skip
         code, out, err = network.run("h1", network.horarun(*argv, "--", *program), DEADLINE_S)
     assert code == 0, out[-4000:] + err[-4000:]

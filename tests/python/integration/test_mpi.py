@@ -43,6 +43,7 @@ def run(argv, env):
     )
 
 
+@pytest.mark.smoke
 def test_mpirun_ranks_rendezvous(family, tmp_path, rank_env):
     argv = [f"mpirun.{family}", *OPTIONS[family], "-np", "4", *rank_words(tmp_path)]
     done = run(argv, rank_env)

@@ -71,6 +71,7 @@ print([os.waitstatus_to_exitcode(os.waitpid(rank, 0)[1]) for rank in ranks])
 """
 
 
+@pytest.mark.smoke
 def test_group_reconfigures_without_killed_rank_and_admits_replacement(tmp_path):
     argv = [sys.executable, "-c", _RANKS, str(tmp_path / "store")]
     result = subprocess.run(

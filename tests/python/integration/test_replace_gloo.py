@@ -40,6 +40,7 @@ def job(tmp_path_factory):
     return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(3)], done.stderr
 
 
+@pytest.mark.smoke
 def test_hora_serves_every_way_to_ask_for_gloo(job):
     ranks, _ = job
     members = {"subgroup": [1, 2], "subgroup by name": [0, 2]}
@@ -53,6 +54,7 @@ def test_hora_serves_every_way_to_ask_for_gloo(job):
                 assert observed[case]["sum"] == sum(member + 1 for member in group), case
 
 
+@pytest.mark.smoke
 def test_hora_serves_a_group_without_a_backend_name(job):
     for observed in job[0]:
         if "no backend" not in observed:
@@ -62,6 +64,7 @@ def test_hora_serves_a_group_without_a_backend_name(job):
 
 
 @pytest.mark.parametrize("backend", ["gloo", "cpu:gloo"])
+@pytest.mark.smoke
 def test_group_reports_the_names_that_gloo_reports(job, backend):
     for observed in job[0]:
         reference = observed[f"reference {backend}"]
@@ -71,6 +74,7 @@ def test_group_reports_the_names_that_gloo_reports(job, backend):
         assert observed[backend]["names"][0] == backend
 
 
+@pytest.mark.smoke
 def test_hora_serves_the_cpu_half_and_leaves_the_cuda_backend_untouched(job):
     for observed in job[0][:2]:
         assert observed["mixed"].pop("names")[:2] == ["cpu:gloo,cuda:stand_in"] * 2
@@ -81,16 +85,19 @@ def test_hora_serves_the_cpu_half_and_leaves_the_cuda_backend_untouched(job):
     assert "mixed" not in job[0][2]
 
 
+@pytest.mark.smoke
 def test_hora_serves_a_backend_that_the_program_constructs(job):
     for observed in job[0]:
         assert observed["direct"] == {"sum": 6, "class": "GlooBackend"}
 
 
+@pytest.mark.smoke
 def test_rank_0_logs_one_line(job):
     (line,) = (line for line in job[1].splitlines() if IN_USE in line)
     assert line.startswith("[0]")
 
 
+@pytest.mark.smoke
 def test_groups_that_hora_cannot_serve_stay_on_gloo_with_a_reason(job):
     ranks, log = job
     for observed in ranks:
@@ -100,6 +107,7 @@ def test_groups_that_hora_cannot_serve_stay_on_gloo_with_a_reason(job):
 
 
 @pytest.mark.parametrize("rank", [0, 2])
+@pytest.mark.smoke
 def test_group_stays_on_gloo_if_one_rank_lacks_the_switch(job, rank):
     ranks, log = job
     for observed in ranks:
@@ -115,6 +123,7 @@ def test_group_stays_on_gloo_if_one_rank_lacks_the_switch(job, rank):
         ("two users", "the ranks of one of its hosts belong to different users"),
     ],
 )
+@pytest.mark.smoke
 def test_group_stays_on_gloo_if_the_engine_would_reject_its_members(job, case, reason):
     if case == "two users" and os.geteuid() != 0:
         pytest.skip("changing the user needs root")
@@ -124,6 +133,7 @@ def test_group_stays_on_gloo_if_the_engine_would_reject_its_members(job, case, r
     assert log.count(f"{STAYS} {reason}") == 1
 
 
+@pytest.mark.smoke
 def test_timeout_of_the_rendezvous_names_the_missing_rank(job):
     assert "only 1 of 2 ranks have arrived; missing ranks: [2]" in job[0][1]["missing rank"]
 

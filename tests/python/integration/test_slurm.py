@@ -42,6 +42,7 @@ def rank_env(tmp_path):
     ],
     ids=["one node", "two nodes", "unequal nodes"],
 )
+@pytest.mark.smoke
 def test_srun_ranks_rendezvous(slurm, tmp_path, rank_env, options, sizes):
     argv = ("srun", "--overcommit", *options, *rank_words(tmp_path))
     code, out, err = slurm.run(*argv, env=rank_env)

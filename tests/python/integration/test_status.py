@@ -226,6 +226,7 @@ def idle_job():
         yield launcher
 
 
+@pytest.mark.smoke
 def test_single_host_job_opens_no_tcp_port():
     with idle_job() as launcher:
         for each in Status(launcher.pid).json()["ranks"]:

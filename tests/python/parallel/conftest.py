@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 ONCE = (
+    pytest.mark.once,
     pytest.mark.ranks(2),
     pytest.mark.any_size,
     pytest.mark.any_backend,

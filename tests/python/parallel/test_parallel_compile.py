@@ -23,7 +23,10 @@ BACKENDS = (
     "aot_eager",
     pytest.param(
         "inductor",
-        marks=pytest.mark.skipif(_NO_COMPILER, reason="inductor needs a C++ compiler"),
+        marks=[
+            pytest.mark.extended,
+            pytest.mark.skipif(_NO_COMPILER, reason="needs a C++ compiler"),
+        ],
     ),
 )
 

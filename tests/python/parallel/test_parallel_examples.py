@@ -69,6 +69,7 @@ def test_uneven_data(run_example):
 
 
 @pytest.mark.any_size
+@pytest.mark.extended
 def test_slow_network(run_example):
     uncompressed, int8, int4, top_k = run_example("05_slow_network.py")[::3]  # skip MB and seconds
     assert uncompressed >= 0.9
@@ -91,6 +92,7 @@ def test_straggler(run_example):
 
 
 @pytest.mark.any_size
+@pytest.mark.extended
 def test_character_gpt(run_example):
     loss, bigram_loss = run_example("10_character_gpt.py")[-2:]
     assert loss <= bigram_loss - 0.1

@@ -85,6 +85,7 @@ def test_leaves_that_require_grad(hvd):
 @pytest.mark.any_size
 @pytest.mark.timeout(300)
 @pytest.mark.ranks(2)
+@pytest.mark.extended
 def test_more_than_2_to_the_31_bytes(hvd):
     import psutil
 

@@ -2,7 +2,7 @@
 
 They vary the kind, dtype, shape, layout, scale, grouping, process set and submission order. Rank 0
 generates the cases, sends them to the other ranks, and shrinks one that fails on any rank.
-HORA_PROPERTY_CASES sets their number (default 250 per run; `make test` runs 2 and 4 ranks).
+HORA_PROPERTY_CASES sets their number (default 250 per run; `make test-all` runs 2 and 4 ranks).
 """
 
 from __future__ import annotations

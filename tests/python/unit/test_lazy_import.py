@@ -12,6 +12,14 @@ import sys
 import hora.torch as hvd
 import hora
 assert not {"hora.data", "hora.torch.elastic", "hora.torch.algorithms.gossip"} & set(sys.modules)
+assert "torch._dynamo" not in sys.modules  # its import takes most of a second
+import torch
+hvd.init()
+hvd.DistributedOptimizer(torch.optim.SGD([torch.ones(1, requires_grad=True)])).step()
+hvd.join()
+assert not {"hora.compat.name_rings", "hora.torch.compat.operations_0_1"} & set(sys.modules)
+from hora.core.ops import NameRing, NameRings
+assert isinstance(NameRings("allreduce")[0], NameRing)
 assert set(hvd.__all__) <= set(dir(hvd))
 assert hvd.operations.coding and hvd.optimizer.learning_rate and not hasattr(hvd, "a.state")
 assert hvd.algorithms.gossip.Gossip is hvd.Gossip

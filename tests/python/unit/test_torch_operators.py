@@ -134,6 +134,7 @@ except Exception as error:
 """
 
 
+@pytest.mark.extended
 def test_compile_falls_back_to_eager_operations_without_the_library():
     output = subprocess.run(
         [sys.executable, "-c", WITHOUT_OPERATORS], check=True, capture_output=True, text=True
@@ -148,18 +149,5 @@ hora.init()
 x = torch.ones(2, requires_grad=True)
 hora.allreduce(x, prescale_factor=3.0).sum().backward()
 assert x.grad.tolist() == [3, 3]
-"""
-    subprocess.run([sys.executable, "-c", script], check=True)
-
-
-def test_compatibility_modules_load_on_demand():
-    script = """
-import sys, torch, hora.torch as hvd
-hvd.init()
-hvd.DistributedOptimizer(torch.optim.SGD([torch.ones(1, requires_grad=True)])).step()
-hvd.join()
-assert not {"hora.compat.name_rings", "hora.torch.compat.operations_0_1"} & set(sys.modules)
-from hora.core.ops import NameRing, NameRings
-assert isinstance(NameRings("allreduce")[0], NameRing)
 """
     subprocess.run([sys.executable, "-c", script], check=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from unittest import mock
 
@@ -134,12 +133,6 @@ def test_worker_reports_an_unreadable_parent(hvd, monkeypatch):
         changed.setattr(os, "listdir", deny)
         with pytest.raises(HoraError, match="cannot determine the rank of its parent process 7"):
             hora.core.worker_topology._memory_of_parent()
-
-
-def test_import_does_not_load_dynamo():
-    # Importing Dynamo takes most of a second.
-    script = "import sys, torch, hora.torch; sys.exit('torch._dynamo' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", script], check=False).returncode == 0
 
 
 def test_object_numbering_restarts_in_a_new_group(hvd):
