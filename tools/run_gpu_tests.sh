@@ -1,16 +1,14 @@
 #!/usr/bin/env bash
 # Runs the GPU tests: the kernels against their CPU versions, the multi-rank tests with GPU tensors
 # (1 rank over NCCL; 2 and 4 ranks sharing the GPU, staged through host memory) and
-# compute-sanitizer. Each step is recorded in benchmarks/results/gpu-tests.jsonl and .md when it
-# ends, and is not repeated once it has passed. Without nvcc and a GPU, prints a message and
+# compute-sanitizer. gpu_suite.cmake defines them. Without nvcc and a GPU, prints a message and
 # succeeds.
 #
-# Usage: tools/run_gpu_tests.sh. Reads the variables of tools/gpu_build.sh and these:
+# Usage: tools/run_gpu_tests.sh [CTEST_OPTION...], for example --rerun-failed. --list runs nothing.
+# Reads the variables of tools/gpu_build.sh and these:
 #
-#   PARTS    the parts or steps to run ("cpp np1 np2 np4 sanitizer"); --list shows them
-#   LIMIT_S  time limit in seconds, including the build; exits with status 75, and a rerun resumes
-#   FRESH    if set, also repeat the steps that have passed
-#   RESULTS  the output folder
+#   PARTS    the parts ("cpp np1 np2 np4 sanitizer") or tests to run
+#   RESULTS  the folder for the JUnit report, gpu-tests.xml; default: benchmarks/results
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=tools/gpu_build.sh
@@ -18,8 +16,11 @@ cd "$(dirname "$0")/.."
 export OMP_NUM_THREADS=1
 
 choose_python "${gpu_build_needs[@]}" "${gpu_test_needs[@]}"
-options=(--parts "${PARTS:-cpp np1 np2 np4 sanitizer}")
-if [ "${1:-}" = --list ]; then exec "$python" tools/gpu_tests.py --list "${options[@]}"; fi
+mkdir -p build/gpu/suite
+echo "include([[$PWD/tools/gpu_suite.cmake]])" >build/gpu/suite/CTestTestfile.cmake
+ctest=(env HORA_PYTHON="$python" ctest --test-dir build/gpu/suite --no-tests=error)
+if [ -n "${PARTS:-}" ]; then ctest+=(-L "^(${PARTS// /|})\$"); fi
+if [ "${1:-}" = --list ]; then exec "${ctest[@]}" --show-only; fi
 echo "test-gpu: with $("$python" --version), $python"
 if ! build_for_gpu; then
   echo "test-gpu: nothing to run: the CUDA plugin is not built (see cmake's output above)"
@@ -33,7 +34,8 @@ if ! has_gpu; then
   echo "test-gpu: NO USABLE GPU: the GPU tests were built, but not run"
   exit 0
 fi
-if [ -n "${RESULTS:-}" ]; then options+=(--results "$RESULTS"); fi
-if [ -n "${FRESH:-}" ]; then options+=(--fresh); fi
-if [ -n "${LIMIT_S:-}" ]; then options+=(--limit "$((LIMIT_S > SECONDS ? LIMIT_S - SECONDS : 1))"); fi
-exec "$python" tools/gpu_tests.py "${options[@]}"
+# The C++ tests do not import PyTorch, which would load its NCCL.
+nccl=$("$python" -c 'import nvidia.nccl as n; print(n.__path__[0])' 2>/dev/null || true)/lib/libnccl.so.2
+if [ -z "${HORA_NCCL_LIBRARY:-}" ] && [ -e "$nccl" ]; then export NCCL_OF_PYTORCH=HORA_NCCL_LIBRARY=$nccl; fi
+report=$(realpath -m "${RESULTS:-benchmarks/results}/gpu-tests.xml")
+exec "${ctest[@]}" --output-on-failure --output-junit "$report" "$@"

@@ -138,8 +138,8 @@ def test_the_steps_are_listed_without_running_any():
         "tools/run_gpu_tests.sh --list", HORA_PYTHON=sys.executable, PARTS="cpp np4"
     )
     assert code == 0
-    parts, names, _ = zip(*(line.split(": ", 2) for line in output.splitlines()), strict=True)
-    assert set(parts) == {"cpp", "np4"} and {"kernels", "pack_bench", "np4-staged"} <= set(names)
+    names = [line.split()[-1] for line in output.splitlines() if " #" in line]
+    assert names == ["kernels", "pack_bench", "nccl", "np4-staged", "np4-staged-parallel"]
 
 
 def test_make_forwards_the_python_that_the_user_set():
