@@ -5,9 +5,8 @@
     python tools/horovod_elastic_suite.py ./horovod
 
 The tests run from the checkout, including those that Horovod skips. They call internals of
-Horovod's
-launcher, which this file replaces with wrappers around horarun. They treat "localhost" and
-"127.0.0.1" as two hosts, so the second runs in its own PID namespace, which needs root.
+Horovod's launcher, which this file replaces with wrappers around horarun. They treat "localhost"
+and "127.0.0.1" as two hosts, so the second runs in its own PID namespace, which needs root.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ is_foreign() { [ "$machine" != "$(uname -m)" ]; }
 
 version_of() { "$1" -c 'import sys; print("%d.%d" % sys.version_info[:2])'; }
 
-# ENVIRONMENT ARGUMENT…
+# ENVIRONMENT ARGUMENT...: runs pip install in a virtual environment.
 install() {
   "$1/bin/python" -m pip --disable-pip-version-check install --quiet --no-compile \
     --constraint tools/pins.txt "${@:2}"
@@ -63,7 +63,7 @@ build_wheel() {
   mapfile -t requirements < <("$environment/bin/python" tools/requirements.py build)
   install "$environment" "${requirements[@]}" auditwheel==6.8.2 patchelf==0.17.2.4
   if is_foreign; then
-    defines+=(HORA_TORCH_OPS=OFF) # would need that machine's PyTorch
+    defines+=(HORA_TORCH_OPS=OFF) # the operators need the target's PyTorch
     variables=(CMAKE_TOOLCHAIN_FILE="$PWD/cmake/$machine.cmake" _PYTHON_HOST_PLATFORM="linux-$machine"
       SETUPTOOLS_EXT_SUFFIX=".cpython-${2/./}-$machine-linux-gnu.so")
   else

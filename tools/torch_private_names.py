@@ -14,7 +14,7 @@ from pathlib import Path
 from source_tree import Problem, SourceFile
 
 LIST = Path("python/hora/torch_patches/private_names.py")
-# These use objects of PyTorch without importing it. The other frameworks have private names too.
+# These paths use PyTorch's objects without importing it. Other files may use other frameworks.
 _USES_TORCH = re.compile(r"python/hora/(torch|c10d|data/|membership/rendezvous/torch)")
 _STANDARD_LIBRARY = {"_asdict", "_exit", "_fields", "_getframe", "_make", "_replace"}
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")
@@ -107,7 +107,7 @@ def _path(node: ast.AST, aliases: dict[str, str]) -> str | None:
     """Returns the dotted path of an expression that starts at torch, or None."""
     if access := _access(node):
         owner = _path(access[0], aliases)
-        is_group = access[1] == "WORLD"  # it may be one of hora's groups
+        is_group = access[1] == "WORLD"  # WORLD may be one of hora's groups
         return f"{owner}.{access[1]}" if owner and not is_group else None
     match node:
         case ast.Name(name):

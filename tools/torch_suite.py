@@ -8,7 +8,7 @@ starts new processes for each test; this script reuses the ranks and creates a n
 
 With --file, they are the unittest cases of one file, such as PyTorch's test_c10d_gloo.py or
 torchft's process_group_test.py. These start their own ranks, and run one at a time. A test that
-only expects other words in an error message is listed, but is not a failure.
+only expects a different error message is listed, but is not a failure.
 
 Usage: tools/torch_suite.py [--ranks N | --shared FOLDER | --file FILE] [WORD...]
 
@@ -52,7 +52,7 @@ KNOWN = {
     "test_broadcast_checks": _EXPECTS_ROOT_TENSOR,
     "test_reduce_checks": _EXPECTS_ROOT_TENSOR,
 }
-OTHER_WORDS = "passed, except for the words of an error message"
+OTHER_MESSAGE = "passed, except for the text of an error message"
 PASSED, SKIPPED, NOT_RUN = "passed", "skipped", "did not run"
 Test = Callable[[str], None]  # takes the path of a new file for the rendezvous
 
@@ -68,7 +68,7 @@ def compare(run: Callable[[str, list[str]], dict[str, str]], words: list[str]) -
         print(f"{name}: on Gloo: {gloo.get(name, NOT_RUN)}; on hora: {hora[name]}")
         if reason := KNOWN.get(name.rpartition(".")[2]):
             print(f"  This difference is known: the test {reason}.")
-        elif not hora[name].startswith(OTHER_WORDS):
+        elif not hora[name].startswith(OTHER_MESSAGE):
             unexpected += 1
     print(
         f"{len(hora)} tests: {len(hora) - len(others)} pass on hora, "
@@ -93,9 +93,9 @@ def run_on(args: argparse.Namespace, backend: str, words: list[str]) -> dict[str
         environ["HORA_REPLACE_GLOO"] = "1" if backend == "hora" else ""
         environ["PYTHONHASHSEED"] = "0"  # torchft numbers its tests in the order of a set
         environ["TORCH_FR_DUMP_TEMP_FILE"] = f"{folder}/flight_recorder_"
-        words = [sys.executable, *launcher, __file__, "--as-rank", folder, *words]
+        command = [sys.executable, *launcher, __file__, "--as-rank", folder, *words]
         with Path(folder, "log").open("w") as file:
-            subprocess.run(words, env=environ, stdout=file, stderr=file, check=False)
+            subprocess.run(command, env=environ, stdout=file, stderr=file, check=False)
         log = Path(folder, "log").read_text(errors="replace")
         outcomes = [json.loads(path.read_text()) for path in Path(folder).glob("outcome.*")]
         if not outcomes:
@@ -151,7 +151,7 @@ def run_as_rank(folder: Path, tests: dict[str, Test]) -> Iterator[tuple[str, str
         barrier(f"{name}/end")  # as in PyTorch's harness; a test of timeouts needs its peers
         try:
             dist.destroy_process_group()
-        except Exception as error:  # the group failed to initialize, but was counted
+        except Exception as error:  # PyTorch also counts a group that failed to initialize
             print(name, error)
             dist.distributed_c10d._world.group_count = 0
 
@@ -229,22 +229,22 @@ def run_in_children(folder: Path, tests: dict[str, Any]) -> Iterator[tuple[str, 
     """Yields each test's name and outcome. Each test has its own group of processes."""
     for name, test in tests.items():
         print(f"--- {name}", flush=True)
-        outcome, words = folder / f"{name}.outcome", folder / f"{name}.words"
+        outcome, mismatches = folder / f"{name}.outcome", folder / f"{name}.mismatches"
         outcome.write_text(f"crashed, or timed out after {FILE_LIMIT_S} s")
         if (child := os.fork()) == 0:
             try:
                 os.setpgid(0, 0)
                 signal.alarm(FILE_LIMIT_S)
-                _record_other_words(words)
+                _record_message_mismatches(mismatches)
                 outcome.write_text(_outcome_of(test))
             finally:
                 os._exit(0)
         os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)  # keeps the ID from being reused
         os.killpg(child, signal.SIGKILL)
         os.waitpid(child, 0)
-        if outcome.read_text() == PASSED and words.exists():
-            lines = sorted(set(words.read_text().splitlines()))
-            outcome.write_text("\n    ".join([f"{OTHER_WORDS}:", *lines]))
+        if outcome.read_text() == PASSED and mismatches.exists():
+            lines = sorted(set(mismatches.read_text().splitlines()))
+            outcome.write_text("\n    ".join([f"{OTHER_MESSAGE}:", *lines]))
         yield name, outcome.read_text()
 
 
@@ -258,7 +258,7 @@ def _outcome_of(test: unittest.TestCase) -> str:
     return SKIPPED if result.skipped else PASSED
 
 
-def _record_other_words(path: Path) -> None:
+def _record_message_mismatches(path: Path) -> None:
     """Makes ``assertRaisesRegex`` append a mismatch of the message to ``path``, and continue."""
 
     @contextlib.contextmanager

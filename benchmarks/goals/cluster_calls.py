@@ -158,7 +158,7 @@ def resources() -> dict[str, float]:
     """Returns the descriptors, sockets, threads and resident memory of this process."""
     targets = []
     for descriptor in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(FileNotFoundError):  # the descriptor of the listing is closed
+        with contextlib.suppress(FileNotFoundError):  # the listing's own descriptor is closed
             targets.append(os.readlink(descriptor))
     process = psutil.Process()
     return {
