@@ -47,7 +47,7 @@ FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
 .PHONY: help run setup build install test test-all test-extended test-cpp build-tests test-install test-slow test-differential test-simulations chaos soak test-ecosystem check lint format build-gpu test-gpu \
   bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm bench bench-codecs \
-  bench-algorithms bench-ways docs pins clean
+  bench-algorithms bench-curves bench-ways docs pins clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -204,17 +204,18 @@ bench: $(INSTALL) ## Measure and publish the performance goals (12 minutes); GOA
 	$(BIN)/python -m benchmarks.goals --publish --reference-python="$(REFERENCE_PYTHON)" $(GOALS)
 
 bench-codecs: $(INSTALL) ## Measure codecs between two hosts on a slow network link (needs root)
-	$(BIN)/python benchmarks/algorithms/slow_links.py
+	$(BIN)/python -m benchmarks.goals B2 S1 S2
 
 bench-algorithms: $(INSTALL) ## Measure the algorithm and codec goals; ROWS="A4 S2" selects some (needs root)
 	cmake build/release -DHORA_BUILD_BENCHMARKS=ON
 	cmake --build build/release --target codec_bench
-	$(BIN)/python benchmarks/algorithms/algorithm_goals.py $(ROWS)
+	$(BIN)/python -m benchmarks.goals $(or $(ROWS),algorithms)
 
-bench-ways: $(INSTALL) ## Plot accuracy against traffic for each algorithm and codec, in docs/ (needs root)
+bench-ways: bench-curves
+bench-curves: $(INSTALL) ## Plot accuracy against traffic for each algorithm and codec, in docs/ (needs root)
 	$(BIN)/python -m pip install --quiet matplotlib
-	$(BIN)/python benchmarks/algorithms/ways_to_train.py
-	$(BIN)/python benchmarks/algorithms/pictures_of_ways.py
+	$(BIN)/python -m benchmarks.algorithms.learning_curves
+	$(BIN)/python -m benchmarks.algorithms.plot_learning_curves
 
 docs: ## Build the documentation site into site/, with tools in build/docs
 	@build/docs/bin/python -c "import jieba, mkdocs" 2>/dev/null || { "$(PYTHON)" -m venv build/docs && \

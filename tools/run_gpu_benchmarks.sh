@@ -1,13 +1,12 @@
 #!/usr/bin/env bash
-# Runs the GPU benchmarks and writes benchmarks/results/gpu.jsonl and gpu.md. Without a GPU, prints
-# a message and writes nothing.
+# Measures the goals of benchmarks/goals/gpu_goals.py. Without a GPU, prints a message and writes
+# nothing.
 #
 # Usage: tools/run_gpu_benchmarks.sh. Reads the variables of tools/gpu_build.sh and these:
 #
 #   PARTS    a subset of "pack submit step staged"; the results of the other parts are kept
-#   LIMIT_S  time limit in seconds, including the build; lists what remains and exits with status 75
 #   COMMIT   the commit to record, if the tree is not a git clone
-#   RESULTS  the output folder
+#   RESULTS  the folder for gpu.json; default: benchmarks/results
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=tools/gpu_build.sh
@@ -23,8 +22,5 @@ if ! build_for_gpu; then
   echo "bench-gpu: nothing to measure: the CUDA plugin is not built (see cmake's output above)"
   exit 0
 fi
-options=(--pack-bench build/gpu/tests/gpu/pack_bench)
-if [ -n "${RESULTS:-}" ]; then options+=(--output "$RESULTS"); fi
-if [ -n "${PARTS:-}" ]; then options+=(--parts "$PARTS"); fi
-if [ -n "${LIMIT_S:-}" ]; then options+=(--limit "$((LIMIT_S > SECONDS ? LIMIT_S - SECONDS : 1))"); fi
-exec "$python" benchmarks/gpu/run.py "${options[@]}"
+read -ra goals < <(sed 's/pack/G1 G2/; s/submit/G3/; s/step/G4/; s/staged/G5/' <<<"${PARTS:-gpu}")
+exec "$python" -m benchmarks.goals "${goals[@]}" --output "${RESULTS:-benchmarks/results}/gpu.json"

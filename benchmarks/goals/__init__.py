@@ -1,1 +1,1 @@
-"""The measurements of `make bench`. Start reading at __main__.py."""
+"""The benchmark harness and its goals. Start reading at __main__.py."""

@@ -2,24 +2,39 @@
 
     python -m benchmarks.goals [GOAL...] [--publish | --quick | --seconds S] [--output FILE]
 
-cluster_goals.py and host_goals.py define the goals, and report.py publishes the saved figures.
-The exit status is 1 if a measurement failed. A missed goal is not a failure.
+A GOAL may also be a suite; the default is "comparisons". The files *_goals.py define the goals,
+and report.py publishes the saved figures. The exit status is 1 if a measurement failed. A missed
+goal is not a failure.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import re
 import signal
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
+from types import ModuleType
 
-from benchmarks.goals import cluster_goals, host_goals, report, results
+from benchmarks.goals import algorithm_goals, cluster_goals, gpu_goals, host_goals, report, results
 from benchmarks.goals.measure import Bench
 
-GOALS = {f"C{n}": getattr(cluster_goals, f"c{n}") for n in range(1, 11)}
-GOALS |= {f"H{n}": getattr(host_goals, f"h{n}") for n in range(1, 6)}
+
+def goals_of(module: ModuleType) -> dict[str, Callable[[Bench], None]]:
+    return {name.upper(): x for name, x in vars(module).items() if re.fullmatch(r"[a-z]\d+", name)}
+
+
+# Each suite publishes its figures to results/SUITE.json.
+SUITES = {
+    "comparisons": goals_of(cluster_goals) | goals_of(host_goals),
+    "algorithms": goals_of(algorithm_goals),
+    "gpu": goals_of(gpu_goals),
+}
+GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()}
+CHOICES = ", ".join([*SUITES, *GOALS])
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -29,7 +44,7 @@ def parse_arguments() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "goals", nargs="*", metavar="GOAL", help="C1 to C10, H1 to H5 (default: all)"
+        "goals", nargs="*", default=["comparisons"], metavar="GOAL", help=f"any of {CHOICES}"
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--publish", action="store_true", help="update the saved figures and pages")
@@ -43,8 +58,9 @@ def parse_arguments() -> argparse.Namespace:
         help="an interpreter with the version of hora that H5 compares with (default: build it)",
     )
     args = parser.parse_args()
+    args.goals = [name for each in args.goals for name in SUITES.get(each, [each])]
     if unknown := [name for name in args.goals if name not in GOALS]:
-        parser.error(f"unknown goal {unknown[0]!r}. Choose from {', '.join(GOALS)}")
+        parser.error(f"unknown goal {unknown[0]!r}. Choose from {CHOICES}")
     if args.reference_python and not os.access(args.reference_python, os.X_OK):
         parser.error(f"--reference-python: {args.reference_python} is not an executable file")
     return args
@@ -58,14 +74,15 @@ def main() -> int:
             del os.environ[variable]
     bench = Bench(args.quick, args.seconds, args.reference_python)
     run, summary, first_start = results.describe_run(), [], time.monotonic()
-    for name in args.goals or GOALS:
+    for name in args.goals:
         print(f"{name}: {GOALS[name].__doc__}", flush=True)
         start = time.monotonic()
         outcome = bench.measure(GOALS[name])
         if args.output:
             results.save(args.output, outcome.tables, run)
         if args.publish:
-            results.save(results.RESULTS, outcome.tables, run)
+            suite = next(suite for suite, goals in SUITES.items() if name in goals)
+            results.save(results.path_of(suite), outcome.tables, run)
             report.publish()
         summary.append(f"{name} {outcome.status} ({time.monotonic() - start:.0f} s)")
         print(summary[-1], end="\n\n", flush=True)

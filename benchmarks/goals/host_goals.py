@@ -16,9 +16,9 @@ from benchmarks.goals.collectives import (
     hvd_collective,
     mpi_collective,
 )
-from benchmarks.goals.jobs import JobPool, JobSpec, run_program
+from benchmarks.goals.jobs import JobPool, JobSpec, built_program, run_program
 from benchmarks.goals.measure import Bench, Variant
-from benchmarks.goals.results import KIB, MIB, ROOT, format_size
+from benchmarks.goals.results import KIB, MIB, format_size
 from benchmarks.goals.training_steps import hvd_step, torch_step
 
 REFERENCE = "earlier hora"
@@ -73,10 +73,7 @@ def h3(bench: Bench) -> None:
 
 def h4(bench: Bench) -> None:
     """Cache lines that a small allreduce moves between many ranks (simulated)."""
-    simulator = ROOT / "build" / "release" / "benchmarks" / "cache_lines"
-    if not simulator.exists():
-        raise peers.UnavailableError("the simulator is not built; `make bench` builds it")
-    record = json.loads(run_program(simulator))
+    record = json.loads(run_program(built_program("release/benchmarks/cache_lines", "bench")))
     case = f"{format_size(record['bytes'])} on {record['ranks']} ranks, lines per rank"
     bench.at_most(case, record["lines_per_rank"], 600, "")
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import secrets
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
@@ -16,8 +17,9 @@ from pathlib import Path
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import TIMEOUT_S, JobError, Ranks, fork_ranks
 from benchmarks.goals import peers, worker
+from benchmarks.goals.results import ROOT
 
-RANKS = 2
+SERVER_PORT = 29_750
 QUIET = {"HORA_LOG_LEVEL": "error"}  # every job on emulated hosts would describe its start
 WORKER = ("-c", "from benchmarks.goals.worker import main; main()")
 
@@ -33,10 +35,12 @@ class Link:
 
 @dataclass(frozen=True)
 class JobSpec:
-    """How a job of two ranks starts. Equal specifications share one running job."""
+    """How a job starts. Equal specifications share one running job."""
 
     variables: tuple[tuple[str, str], ...] = ()
-    link: Link | None = None  # if set, each rank has a host of its own, with half of the cores
+    link: Link | None = None  # if set, the ranks are on two hosts, each with half of the cores
+    ranks: tuple[int, ...] = (1, 1)  # on each host; without a link, all of them share this host
+    servers: int = 0  # parameter servers; with a link, see _start_servers
     shares_cores: bool = False  # whether each of those hosts may use all cores
     mpi: str = ""  # the MPI implementation that the ranks use in place of hora
     python: str = ""  # the interpreter, if not this one
@@ -59,7 +63,7 @@ class JobPool(ExitStack):
     def get(self, spec: JobSpec) -> Ranks:
         """Returns a running job. Raises ``JobError`` or ``peers.UnavailableError``."""
         if spec not in self._jobs or not self._jobs[spec].connections:
-            job = self._fork(spec) if spec.link else self.enter_context(_launch(_command(spec)))
+            job = self._fork(spec) if spec.link else self.enter_context(_launch(spec))
             job.call(worker.init, "mpi" if spec.mpi else "hora")
             self._jobs[spec] = job
         return self._jobs[spec]
@@ -67,38 +71,59 @@ class JobPool(ExitStack):
     def _fork(self, spec: JobSpec) -> Ranks:
         require_hosts()
         link = spec.link
-        network = Network(RANKS, interfaces=link.interfaces, delay_ms=link.delay_ms)
+        network = Network(2, interfaces=link.interfaces, delay_ms=link.delay_ms)
         self.enter_context(network)
         if link.mbit:
             self.enter_context(network.limited(link.mbit))
         variables = {"GLOO_SOCKET_IFNAME": ",".join(network.interfaces)}
         variables |= QUIET | dict(spec.variables)
-        ranks = fork_ranks(network, [1] * RANKS, variables, divides_cores=not spec.shares_cores)
+        if spec.servers:
+            variables |= self._start_servers(network, spec)
+        ranks = fork_ranks(network, spec.ranks, variables, divides_cores=not spec.shares_cores)
         return self.enter_context(ranks)
+
+    def _start_servers(self, network: Network, spec: JobSpec) -> dict[str, str]:
+        """Starts the parameter servers, and returns the variables that the ranks need.
+
+        Each host has a server. If the second host has no ranks, it has one on each interface.
+        """
+        secret = self.enter_context(tempfile.NamedTemporaryFile("w"))  # noqa: SIM115
+        print(secrets.token_hex(32), file=secret, flush=True)
+        variables, addresses = dict(spec.variables, HORA_SECRET_FILE=secret.name), []
+        for index in range(spec.servers):
+            host, interface = (network.names[index], 0) if spec.ranks[1] else ("h2", index)
+            addresses.append(f"{network.address(host, interface)}:{SERVER_PORT}")
+            program = [sys.executable, "-m", "hora.cli", "server", "--listen", addresses[-1]]
+            prefix = ["taskset", "-c", ",".join(map(str, network.cores(host)))]
+            prefix += ["env", *map("=".join, variables.items())]
+            command = network.command(host, *prefix, *program)
+            self.callback(_terminate, subprocess.Popen(command, stdout=subprocess.DEVNULL))
+        return variables | {"HORA_SERVERS": ",".join(addresses)}
 
 
 def _command(spec: JobSpec) -> list[str]:
     python = spec.python or sys.executable
     if spec.mpi:
-        return [*peers.mpiexec(spec.mpi), "-n", str(RANKS), python, *WORKER]
+        return [*peers.mpiexec(spec.mpi), "-n", str(sum(spec.ranks)), python, *WORKER]
     variables = [f"PYTHONPATH={peers.python_path(*spec.packages)}", "GLOO_SOCKET_IFNAME=lo"]
     variables += map("=".join, spec.variables)
-    horarun = [python, "-m", "hora.launch", "--no-prefix", f"-np={RANKS}"]
+    horarun = [python, "-m", "hora.launch", "--no-prefix", f"-np={sum(spec.ranks)}"]
+    horarun += [f"--servers={spec.servers}"] if spec.servers else []
     return ["env", *variables, *horarun, python, *WORKER]
 
 
 @contextmanager
-def _launch(command: Sequence[str]) -> Iterator[Ranks]:
+def _launch(spec: JobSpec) -> Iterator[Ranks]:
     """Yields the ranks of a launcher, which writes to this process's standard error."""
     ranks = Ranks()
     with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:
         listener.bind(f"{folder}/driver")
-        listener.listen(RANKS)
-        argv = [*command, f"{folder}/driver"]
+        listener.listen()
+        argv = [*_command(spec), f"{folder}/driver"]
         launcher = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=sys.stderr)
         try:
             deadline = time.monotonic() + TIMEOUT_S
-            while len(ranks.connections) < RANKS:
+            while len(ranks.connections) < sum(spec.ranks):
                 if wait([listener], timeout=0.1):
                     ranks.connections.append(Connection(listener.accept()[0].detach()))
                 elif launcher.poll() is not None:
@@ -112,6 +137,13 @@ def _launch(command: Sequence[str]) -> Iterator[Ranks]:
         finally:
             ranks.disconnect()
             _terminate(launcher)
+
+
+def built_program(path: str, target: str) -> Path:
+    """Returns a program below build/. Raises ``peers.UnavailableError`` if it is not built."""
+    if not (ROOT / "build" / path).exists():
+        raise peers.UnavailableError(f"build/{path} does not exist; `make {target}` builds it")
+    return ROOT / "build" / path
 
 
 def run_program(*command: str | Path) -> str:

@@ -16,7 +16,7 @@ from statistics import median
 from benchmarks.cluster.ranks import Ranks
 from benchmarks.goals import worker
 from benchmarks.goals.collectives import dist_collective, hvd_collective
-from benchmarks.goals.jobs import RANKS, JobSpec
+from benchmarks.goals.jobs import JobSpec
 from benchmarks.goals.measure import Bench, Variant
 
 MAX_SLOWDOWN = 1.05
@@ -31,7 +31,7 @@ TRANSPORTS = {"shared memory": (), "TCP": (("HORA_BACKEND", "flat-tcp"),)}
 def bind_to_cores(ranks: Ranks) -> None:
     """Gives each rank a core. The kernel does not separate two real-time threads that spin."""
     cores = sorted(os.sched_getaffinity(0))
-    for rank in range(RANKS):
+    for rank in range(len(ranks.connections)):
         ranks.call_on([rank], os.sched_setaffinity, 0, {cores[rank % len(cores)]})
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from benchmarks.goals.results import Tables
 
@@ -25,8 +26,7 @@ def panels(tables: Tables) -> list[str]:
 
 
 def draw(tables: Tables, target: Path) -> None:
-    """Writes the plot, in the format of the file's suffix."""
-    from matplotlib import rc_context
+    """Writes the plot of the benchmarks page."""
     from matplotlib.figure import Figure
 
     names, legend = panels(tables), {}
@@ -42,10 +42,18 @@ def draw(tables: Tables, target: Path) -> None:
         axes.set_yticks(range(len(rows)), [case.replace("`", "") for case in tables[name]])
         axes.set_ylim(len(rows) - 0.5, -0.5)
         axes.xaxis.set_major_formatter("{x:,g}")
+    figure.legend(legend.values(), legend, loc="outside upper center", ncols=4, frameon=False)
+    save(figure, target)
+
+
+def save(figure: Any, target: Path) -> None:
+    """Gives a figure the common style and writes it, in the format of the file's suffix."""
+    from matplotlib import rc_context
+
+    for axes in figure.axes:
         axes.minorticks_off()
         axes.grid(alpha=0.3)
         axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(legend.values(), legend, loc="outside upper center", ncols=4, frameon=False)
     # Text instead of glyph paths keeps the file small. A fixed salt and date make it reproducible.
     with rc_context({"svg.fonttype": "none", "svg.hashsalt": target.stem}):
         figure.savefig(target, metadata={"Date": None} if target.suffix == ".svg" else None)

@@ -7,12 +7,12 @@ Each generated block of a page is between two marker comments. A table without r
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from benchmarks.algorithms import tables as algorithm_tables
 from benchmarks.goals import plot
-from benchmarks.goals.results import RESULTS, ROOT, Row, Tables, format_value, load
+from benchmarks.goals.results import ROOT, Row, Tables, format_value, load, path_of
 
 BEGIN, END = "<!-- {}: written by benchmarks/goals/report.py -->", "<!-- end -->"
 PAGE, README = ROOT / "docs" / "guides" / "benchmarks.md", ROOT / "README.md"
@@ -42,6 +42,15 @@ HEADLINES = (
     ("1 host: DDP step, 28 MB MLP", "steps", "DDP, 28 MB MLP"),
     ("1 host: tensor-parallel generation", "inference", "SmolLM2-135M-Instruct, one token"),
 )
+# The label of each variant in the table of codecs.
+CODECS = {
+    "DDP": "DDP on Gloo",
+    "DDP fp16": "DDP on Gloo with `fp16_compress_hook`",
+    "uncompressed": "`DistributedOptimizer`, uncompressed (default)",
+    **{name: f"`compression=hvd.{name}()`" for name in ("BF16", "Int8", "Int4", "OneBit")},
+    "TopK": "`compression=hvd.TopK(share=0.01)`",
+    "PowerSGD": "`algorithm=hvd.PowerSGD(rank=2)`",
+}
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -95,16 +104,32 @@ def sharded_update(tables: Tables) -> str:
     )
 
 
+def compression(rows: dict[str, Row]) -> str:
+    """Returns the traffic and the step times of each codec, with the speedup over DDP."""
+    lines = []
+    for name, label in CODECS.items():
+        lines.append([label, f"{rows['sent per host'].values[name]:.3g} MB"])
+        for link in ("100 Mbit/s", "1000 Mbit/s"):
+            own_ms, ddp_ms = (1e3 * rows[link].values[x] for x in (name, "DDP"))
+            lines[-1].append(f"{own_ms:,.0f} ms ({ddp_ms / own_ms:.1f}×)")
+    return table(["Training step", "Sent per host", "100 Mbit/s", "1 Gbit/s"], lines)
+
+
+def stragglers(rows: dict[str, Row]) -> str:
+    lines = ([case, *(f"{x:.0f}" for x in row.values.values())] for case, row in rows.items())
+    return table(["Steps per second", "Synchronous", "`staleness=3`", "Asynchronous"], lines)
+
+
 def idle(tables: Tables) -> str:
     values = (format_value(row.values["hora"], row.unit) for row in tables.get("idle", {}).values())
     return "".join(f"An idle rank uses {value}." for value in values)
 
 
 def runs(tables: Tables) -> str:
-    """Returns the date, commit and machine of each run that the figures come from."""
-    texts = sorted({row.run for rows in tables.values() for row in rows.values()})
-    items = "\n".join(f"- {text}" for text in texts)
-    return f"`make bench` measured the figures on:\n\n{items}" if texts else ""
+    """Returns the date and machine of each run. Only the saved results name the commits."""
+    texts = {row.run for rows in tables.values() for row in rows.values()}
+    items = sorted({re.sub(r" at commit `.*?`", "", f"- {text}") for text in texts})
+    return "\n".join(["`make bench` measured the figures on:", "", *items]) if items else ""
 
 
 def picture(tables: Tables, page: Path) -> str:
@@ -134,7 +159,9 @@ def render(tables: Tables) -> dict[Path, str]:
     blocks = {name: comparison(heading, tables.get(name, {})) for name, heading in TABLES.items()}
     blocks |= {"round-trips": round_trips(tables), "idle": idle(tables), "runs": runs(tables)}
     blocks |= {"plot": picture(tables, PAGE), "sharded-update": sharded_update(tables)}
-    blocks |= {name: table(*content) for name, content in algorithm_tables.tables().items()}
+    algorithms = load(path_of("algorithms"))
+    blocks["compression"] = compression(algorithms["compression"])
+    blocks["stragglers"] = stragglers(algorithms["stragglers"])
     pages = {}
     for path, contents in ((PAGE, blocks), (README, {"results": headlines(tables)})):
         pages[path] = path.read_text(encoding="utf-8")
@@ -145,7 +172,7 @@ def render(tables: Tables) -> dict[Path, str]:
 
 def publish() -> None:
     """Updates the pages and the plot from the saved figures."""
-    tables = load(RESULTS)
+    tables = load(path_of("comparisons"))
     for path, text in render(tables).items():
         path.write_text(text, encoding="utf-8")
     if plot.panels(tables):

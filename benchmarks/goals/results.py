@@ -8,18 +8,17 @@ import os
 import platform
 import subprocess
 from dataclasses import asdict, dataclass, replace
-from importlib import metadata
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-RESULTS = ROOT / "benchmarks" / "results" / "comparisons.json"
+RESULTS = ROOT / "benchmarks" / "results"
 KIB, MIB = 1 << 10, 1 << 20
 TRIPS = "round trips"
 
 
 @dataclass(frozen=True)
 class Row:
-    """The figures of one case, by library. Lower is better."""
+    """The figures of one case, by library or variant."""
 
     values: dict[str, float]
     unit: str = "s"
@@ -49,6 +48,11 @@ def format_value(value: float, unit: str) -> str:
     return f"{number}{unit}" if unit[:1] in ("", "×", "%") else f"{number} {unit}"
 
 
+def path_of(suite: str) -> Path:
+    """Returns the file with the published figures of a suite."""
+    return RESULTS / f"{suite}.json"
+
+
 def load(path: Path) -> Tables:
     """Returns the saved tables, or none if the file does not exist."""
     saved = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
@@ -69,17 +73,24 @@ def save(path: Path, tables: Tables, run: str) -> None:
 
 def describe_run() -> str:
     """Returns the date, commit, machine and versions of this run."""
+    import torch
+    from hora.probes.gpus import driver_version
+
+    gpu = ""
+    if torch.cuda.is_available():
+        nccl = ".".join(map(str, torch.cuda.nccl.version()))
+        gpu = f" and {torch.cuda.get_device_name(0)} (driver {driver_version()}, NCCL {nccl})"
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     models = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
     return (
         f"{datetime.date.today()} at commit `{commit()}`, on {len(os.sched_getaffinity(0))} cores "
-        f"({next(models, platform.machine())}) with PyTorch {metadata.version('torch')} "
+        f"({next(models, platform.machine())}){gpu} with PyTorch {torch.__version__} "
         f"and Python {platform.python_version()}"
     )
 
 
 def commit() -> str:
-    """Returns the checked-out commit, with "+" if a source is modified, or "unknown"."""
+    """Returns the checked-out commit, with "+" if a source is modified, or else $COMMIT."""
     status = ["status", "--porcelain", "-uno", "--", ":!*.md", ":!*.svg", ":!benchmarks/results"]
     try:
         head, modified = (
@@ -87,5 +98,5 @@ def commit() -> str:
             for arguments in (["rev-parse", "--short", "HEAD"], status)
         )
     except (OSError, subprocess.CalledProcessError):
-        return "unknown"
+        return os.environ.get("COMMIT", "unknown")
     return head + ("+" if modified else "")

@@ -75,9 +75,9 @@ class Bench {
     return seconds[kRounds / 2];
   }
 
-  void Report(const char* way, std::uint64_t bytes, double seconds) {
-    fmt::print("{{\"way\": \"{}\", \"bytes\": {}, \"us\": {:.1f}, \"GB/s\": {:.1f}}}\n", way, bytes,
-               seconds * 1e6, static_cast<double>(bytes) / seconds / 1e9);
+  void Report(const char* method, std::uint64_t bytes, double seconds) {
+    fmt::print("{{\"method\": \"{}\", \"bytes\": {}, \"us\": {:.1f}, \"GB/s\": {:.1f}}}\n", method,
+               bytes, seconds * 1e6, static_cast<double>(bytes) / seconds / 1e9);
   }
 
   void Run() {

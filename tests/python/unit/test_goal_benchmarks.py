@@ -18,6 +18,7 @@ from benchmarks.goals import (
     cluster_calls,
     cluster_goals,
     collectives,
+    gpu_goals,
     jobs,
     models,
     peers,
@@ -30,6 +31,7 @@ from benchmarks.goals import (
 from benchmarks.goals.__main__ import GOALS
 from benchmarks.goals.measure import Bench, Variant
 from benchmarks.goals.results import TRIPS, Row, format_size
+from benchmarks.gpu.resnet import resnet50
 
 RUN = "2026-01-02 at commit `{}`, on 2 cores (Chip) with PyTorch 2.13.0 and Python 3.11.7"
 
@@ -55,7 +57,7 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     assert "| MLP | 0.75× | 1.50× |" in page
     assert "| Round trips, hora / Gloo | 16 hosts |" in page
     assert "| `barrier` | 1.0 / 4.3 (4.3×) |" in page
-    assert "`abc1234`" in page and "`def5678`" in page and "| Generation |" not in page
+    assert page.count("- 2026-01-02, on 2 cores (Chip)") == 1 and "| Generation |" not in page
     assert "| 1 host: allgather of 1 MiB | 2 ms | – | 1 ms | **0.50×** |" in readme
     assert "Measured on 2 cores (Chip)." in readme
     plot.draw(results.load(path), tmp_path / "plot.svg")
@@ -63,12 +65,12 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
 
 
 def test_pages_name_no_goals():
-    for page in report.render(results.load(results.RESULTS)).values():
+    for page in report.render(results.load(results.path_of("comparisons"))).values():
         assert not re.findall(r"\b[CGH]\d+\b|\b(?:goals?|missed)\b(?!/)", page)
 
 
 def test_published_pages_match_the_saved_results():
-    for path, text in report.render(results.load(results.RESULTS)).items():
+    for path, text in report.render(results.load(results.path_of("comparisons"))).items():
         assert path.read_text(encoding="utf-8") == text, "run: python -m benchmarks.goals.report"
 
 
@@ -77,19 +79,22 @@ def test_page_without_markers_is_rejected():
         report.replace_block("# Title", "results", "table")
 
 
-@pytest.mark.parametrize("name", [name for name in GOALS if name != "H4"])
+@pytest.mark.parametrize("name", GOALS)
 def test_goal_that_cannot_run_gives_the_reason(monkeypatch, capsys, name):
     def unavailable(*_):
         raise peers.UnavailableError("not here")
 
     monkeypatch.setattr(jobs.JobPool, "get", unavailable)
     monkeypatch.setattr(jobs, "unavailable_reason", lambda: "not here")
+    monkeypatch.setattr(jobs, "ROOT", Path("/not here"))
     monkeypatch.setattr(peers, "install", unavailable)
     monkeypatch.setattr(peers, "build_reference", unavailable)
     bench = Bench()
     outcome = bench.measure(GOALS[name])
     assert (outcome.status, outcome.tables, bench.has_failed) == ("incomplete", {}, False)
-    assert "incomplete  not here" in capsys.readouterr().out
+    assert re.search(
+        "incomplete  (not here|build/.* builds it|.* no usable GPU)", capsys.readouterr().out
+    )
 
 
 def test_goal_reports_each_check_and_continues_after_a_failed_part(capsys):
@@ -121,6 +126,27 @@ def test_goals_record_every_row_of_the_readme(monkeypatch):
         recorded |= {(table, case) for table, rows in tables.items() for case in rows}
     assert {(table, case) for _, table, case in report.HEADLINES} <= recorded
     assert len(cluster_calls.COMPARED_CALLS) == 21
+
+
+@pytest.mark.parametrize(("slowdown", "status"), [(1.004, "holds"), (1.0101, "MISSED")])
+def test_gpu_step_may_take_one_percent_longer(monkeypatch, slowdown, status):
+    monkeypatch.setattr(Bench, "times", lambda *_, seconds: {"hora": slowdown, "PyTorch": 1.0})
+    assert Bench(is_quick=True).measure(GOALS["G4"]).status == status
+
+
+@pytest.mark.parametrize(("speed", "status"), [(3400, "holds"), (3100, "MISSED")])
+def test_gpu_packing_must_reach_most_of_the_copy_bandwidth(monkeypatch, speed, status):
+    lines = ['{"gpu": "Chip"}', '{"method": "one large copy", "GB/s": 4000}']
+    lines += [f'{{"method": "pack and unpack", "GB/s": {speed}}}']
+    monkeypatch.setattr(gpu_goals, "built_program", lambda *_: "pack_bench")
+    monkeypatch.setattr(gpu_goals, "run_program", lambda _: "\n".join(lines))
+    assert Bench().measure(GOALS["G1"]).status == status
+
+
+def test_gpu_model_has_the_shape_of_resnet50():
+    with torch.device("meta"):
+        sizes = [parameter.numel() for parameter in resnet50().parameters()]
+    assert (len(sizes), sum(sizes)) == (161, 25_557_032)
 
 
 class FakeJobs:

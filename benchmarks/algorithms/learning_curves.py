@@ -1,11 +1,10 @@
-"""Test accuracy and bytes sent for each training algorithm and codec.
+"""Test accuracy and bytes sent for each training algorithm and codec. Needs root.
 
-    python benchmarks/algorithms/ways_to_train.py
+    python -m benchmarks.algorithms.learning_curves
 
-Two hosts with two ranks each (see two_hosts.py; requires root) train a network of 85,000
-parameters on handwritten digits. The first record holds the compute time of one step. Every other
-record holds the test accuracy and the bytes sent per host after a number of steps.
-pictures_of_ways.py plots the records.
+Two hosts with two ranks each train a network of 85,000 parameters on handwritten digits. The first
+record holds the compute time of one step. Every other record holds the test accuracy and the bytes
+sent per host after a number of steps. plot_learning_curves.py plots the records.
 """
 
 from __future__ import annotations
@@ -13,35 +12,29 @@ from __future__ import annotations
 import argparse
 import json
 import math
-import time
-from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import two_hosts
-from two_hosts import Record
+import hora.torch as hvd
+import torch
+from sklearn.datasets import load_digits
+from torch import nn
 
-RESULTS = Path(__file__).resolve().parents[1] / "results" / "ways_to_train.jsonl"
-MBIT = 1000  # Mbit/s; affects only the duration of the benchmark
+from benchmarks.algorithms.calls import bytes_sent_by, seconds_of
+from benchmarks.algorithms.plot_learning_curves import COMPUTE_ONLY, CURVES, Record
+from benchmarks.cluster.ranks import JobError
+from benchmarks.goals.algorithm_goals import two_hosts
+from benchmarks.goals.jobs import JobPool
+from benchmarks.goals.peers import UnavailableError
+
 EVAL_STEPS = 16, 32, 64, 128  # LocalSGD synchronizes at each of these steps
 BATCH, TEST_SAMPLES = 32, 450
-COMPUTE_ONLY = "a step of one rank"
-
-
-def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--trainings", type=int, default=3, help="seeds per variant (%(default)s)")
-    parser.add_argument("--output", type=Path, default=RESULTS, help="JSONL (%(default)s)")
-    parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
-    return parser.parse_args()
 
 
 def variants() -> dict[str, dict[str, Any]]:
     """Returns the ``DistributedOptimizer`` arguments of each variant."""
-    import hora.torch as hvd
-    import torch
 
     def outer(parameters: Any) -> torch.optim.Optimizer:
         return torch.optim.SGD(parameters, lr=0.9, momentum=0.3, nesterov=True)
@@ -70,15 +63,15 @@ def variants() -> dict[str, dict[str, Any]]:
     }
 
 
+def variant_names() -> list[str]:
+    """Runs on a rank, because only a rank can create the variants with parameter servers."""
+    return list(variants())
+
+
 class Training:
     """One training run on this rank; ``local`` disables communication."""
 
     def __init__(self, options: dict[str, Any], seed: int, local: bool = False) -> None:
-        import hora.torch as hvd
-        import torch
-        from sklearn.datasets import load_digits
-        from torch import nn
-
         digits = load_digits()
         self.pixels = torch.tensor(digits.data / 16).float()
         self.labels = torch.tensor(digits.target)
@@ -95,17 +88,12 @@ class Training:
         self.steps = 0
 
     def run(self, until: int) -> None:
-        """Trains up to step ``until`` and waits for all ranks."""
-        import hora.torch as hvd
-
+        """Trains up to step ``until``."""
         for _ in range(until - self.steps):
             self.step()
         self.steps = until
-        hvd.barrier()
 
     def step(self) -> None:
-        import torch
-
         indices = torch.randint(TEST_SAMPLES, len(self.labels), (BATCH,), generator=self.samples)
         self.optimizer.zero_grad()
         scores = self.model(self.pixels[indices])
@@ -114,9 +102,6 @@ class Training:
 
     def test_accuracy(self) -> float:
         """Returns the test accuracy of the model averaged over all ranks."""
-        import hora.torch as hvd
-        import torch
-
         means = {
             name: hvd.allreduce(parameter.detach(), name=name)
             for name, parameter in self.model.named_parameters()
@@ -125,60 +110,40 @@ class Training:
         return float((logits.argmax(1) == self.labels[:TEST_SAMPLES]).float().mean())
 
 
-def sent_megabytes() -> float:
-    """Returns the megabytes sent since the hosts were created, averaged over the hosts."""
-    import hora.torch as hvd
-
-    counter = Path("/sys/class/net/eth0/statistics/tx_bytes")
-    return float(hvd.metric_average(int(counter.read_text()) / 1e6))
-
-
 def compute_seconds() -> float:
     """Returns the minimum step time, which is least affected by other load on the CPU."""
-    training, times = Training({}, seed=0, local=True), []
-    for _ in range(500):
-        start = time.perf_counter()
-        training.step()
-        times.append(time.perf_counter() - start)
-    return min(times)
+    training = Training({}, seed=0, local=True)
+    return min(seconds_of(training.step) for _ in range(500))
 
 
-def learning_curve(options: dict[str, Any], seed: int) -> Iterator[Record]:
-    """Yields the cumulative bytes sent and the test accuracy at each of EVAL_STEPS."""
-    training, megabytes = Training(options, seed), 0.0
+def learning_curve(variant: str, seed: int) -> list[Record]:
+    """Returns the test accuracy, and the mean of the hosts' bytes sent, at each of EVAL_STEPS."""
+    training, megabytes, records = Training(variants()[variant], seed), 0.0, []
     for steps in EVAL_STEPS:
-        before = sent_megabytes()
-        training.run(steps)
-        megabytes += sent_megabytes() - before
-        yield {"steps": steps, "megabytes": megabytes, "right": training.test_accuracy()}
-
-
-def run_worker(trainings: int) -> None:
-    import hora.torch as hvd
-    import torch
-
-    torch.set_num_threads(1)
-    hvd.init()
-    hvd.print_rank0(json.dumps({"way": COMPUTE_ONLY, "seconds": compute_seconds()}))
-    for variant, options in variants().items():
-        for seed in range(trainings):
-            for row in learning_curve(options, seed):
-                hvd.print_rank0(json.dumps({"way": variant} | row))
-    hvd.shutdown()
+        megabytes += hvd.metric_average(bytes_sent_by(partial(training.run, steps), "eth0") / 1e6)
+        record = {"variant": variant, "steps": steps, "megabytes": megabytes}
+        records.append(record | {"accuracy": training.test_accuracy()})
+    return records
 
 
 def main() -> None:
-    args = parse_arguments()
-    if args.worker:
-        return run_worker(args.trainings)
-    if reason := two_hosts.unavailable_reason():
-        raise SystemExit(f"cannot create network namespaces: {reason}")
-    argv = ("--worker", "--trainings", str(args.trainings))
-    rows = two_hosts.run(__file__, argv, MBIT, has_servers=True)
-    lines = (json.dumps({"benchmark": "ways_to_train"} | row) + "\n" for row in rows)
-    args.output.write_text("".join(lines))
-    return None
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--trainings", type=int, default=3, help="seeds per variant (%(default)s)")
+    parser.add_argument("--output", type=Path, default=CURVES, help="JSONL (%(default)s)")
+    args = parser.parse_args()
+    with JobPool() as jobs:
+        job = jobs.get(replace(two_hosts(1000), servers=2))
+        records = [{"variant": COMPUTE_ONLY, "seconds": job.call(compute_seconds)[0]}]
+        for variant in job.call(variant_names)[0]:
+            for seed in range(args.trainings):
+                records += job.call(learning_curve, variant, seed)[0]
+    args.output.write_text("".join(json.dumps(record) + "\n" for record in records))
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except (JobError, UnavailableError) as error:
+        raise SystemExit(f"learning_curves: {error}") from None

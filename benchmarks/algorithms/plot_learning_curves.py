@@ -1,6 +1,6 @@
-"""Plots of the results of ways_to_train.py, one for the page of each algorithm.
+"""Plots of the results of learning_curves.py, one for the page of each algorithm.
 
-    python benchmarks/algorithms/pictures_of_ways.py [RESULTS.jsonl] [FOLDER]
+    python -m benchmarks.algorithms.plot_learning_curves [RESULTS.jsonl] [FOLDER]
 
 The left panel shows test accuracy against bytes sent. The right panel shows the time to reach
 TARGET_ACCURACY against link bandwidth, estimated as compute time plus transfer time.
@@ -16,18 +16,20 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from ways_to_train import COMPUTE_ONLY, RESULTS
+from benchmarks.goals import plot
+from benchmarks.goals.results import RESULTS, ROOT
 
 Record = dict[str, Any]
 Point = tuple[float, float, float]  # steps, megabytes, accuracy
-PAGES = Path(__file__).resolve().parents[2] / "docs" / "concepts"
+CURVES, PAGES = RESULTS / "learning_curves.jsonl", ROOT / "docs" / "concepts"
+COMPUTE_ONLY = "a step of one rank"
 BASELINE = "allreduce"
 # For each page, the variants to plot and their legend labels.
 VARIANTS = {
     "compression": {"Int8": "Int8", "Int4": "Int4", "PowerSGD": "PowerSGD", "TopK 1 %": "TopK 1%"},
-    "local-sgd": {way: way for way in ("every 4 steps", "every 16 steps", "every 16 steps, Int4")},
-    "gossip": {way: way for way in ("exp2", "one-peer exp2", "one-peer exp2, Int8")},
-    "parameter-server": {way: way for way in ("synchronous", "staleness 3", "asynchronous")},
+    "local-sgd": {x: x for x in ("every 4 steps", "every 16 steps", "every 16 steps, Int4")},
+    "gossip": {x: x for x in ("exp2", "one-peer exp2", "one-peer exp2, Int8")},
+    "parameter-server": {x: x for x in ("synchronous", "staleness 3", "asynchronous")},
 }
 TARGET_ACCURACY = 0.8
 BANDWIDTHS = [10 ** (1 + tenth / 10) for tenth in range(31)]  # Mbit/s
@@ -36,11 +38,11 @@ COLORS = "#0072b2", "#e69f00", "#009e73", "#cc79a7"
 
 def mean_curve(records: list[Record], variant: str) -> list[Point]:
     """Returns the learning curve of ``variant``, averaged over the seeds."""
-    rows = [record for record in records if record["way"] == variant]
+    rows = [record for record in records if record["variant"] == variant]
     curve = []
     for steps in sorted({row["steps"] for row in rows}):
         same = [row for row in rows if row["steps"] == steps]
-        means = (fmean(row[field] for row in same) for field in ("megabytes", "right"))
+        means = (fmean(row[field] for row in same) for field in ("megabytes", "accuracy"))
         curve.append((steps, *means))
     return curve
 
@@ -57,11 +59,10 @@ def cost_to_target(curve: list[Point]) -> tuple[float, float]:
 
 def draw(records: list[Record], labels: dict[str, str], target: Path) -> None:
     """Writes one plot in the format given by the suffix of ``target``. Requires matplotlib."""
-    from matplotlib import rc_context
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    step_s = next(record["seconds"] for record in records if record["way"] == COMPUTE_ONLY)
+    step_s = next(record["seconds"] for record in records if record["variant"] == COMPUTE_ONLY)
     figure = Figure(figsize=(9, 3.8), layout="constrained")
     FigureCanvasAgg(figure)
     left, right = figure.subplots(1, 2)
@@ -83,18 +84,12 @@ def draw(records: list[Record], labels: dict[str, str], target: Path) -> None:
         axis.set_major_formatter("{x:,g}")
     if left.get_xlim()[1] < 100 * left.get_xlim()[0]:  # too few decades to label the axis
         left.xaxis.get_major_locator().set_params(subs=(1, 2, 5))
-    for axes in (left, right):
-        axes.minorticks_off()
-        axes.grid(alpha=0.3)
-        axes.spines[["top", "right"]].set_visible(False)
     figure.legend(handles=left.lines, loc="outside upper center", ncols=len(styles), frameon=False)
-    # Text instead of glyph paths keeps the file small. A fixed salt and date make it reproducible.
-    with rc_context({"svg.fonttype": "none", "svg.hashsalt": target.stem}):
-        figure.savefig(target, metadata={"Date": None} if target.suffix == ".svg" else None)
+    plot.save(figure, target)
 
 
 def main(argv: list[str]) -> None:
-    source = Path(argv[0]) if argv else RESULTS
+    source = Path(argv[0]) if argv else CURVES
     folder = Path(argv[1]) if len(argv) > 1 else PAGES
     records = [json.loads(line) for line in source.read_text().splitlines()]
     for page, labels in VARIANTS.items():

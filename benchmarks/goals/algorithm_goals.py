@@ -1,0 +1,138 @@
+"""The goals for algorithms and codecs. Function ``aN`` measures goal AN, and so on.
+
+Most jobs have two hosts with two ranks each. Like Gloo, they do not encrypt tensors. The
+measurements on the ranks are in ../algorithms/calls.py.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+
+from benchmarks.algorithms import calls
+from benchmarks.goals.jobs import JobSpec, Link, built_program, run_program
+from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.results import KIB, MIB
+
+PLAINTEXT = (("HORA_DATA_PLANE", "auth"),)
+STALENESS = {"synchronous": 0, "staleness 3": 3, "asynchronous": math.inf}
+
+
+def two_hosts(mbit: int, backend: str = "tcp") -> JobSpec:
+    return JobSpec((*PLAINTEXT, ("HORA_BACKEND", backend)), Link(mbit=mbit), ranks=(2, 2))
+
+
+def a2(bench: Bench) -> None:
+    """Parameter servers with stragglers, against synchronous training."""
+    job, seconds = bench.jobs.get(JobSpec(ranks=(4,), servers=2)), 0.5 if bench.is_quick else 5
+    for case, slowdown, limits in (
+        (
+            "10% of all steps take 5 times as long",
+            (0.1, 5),
+            {"staleness 3": 1.3, "asynchronous": 1.5},
+        ),
+        ("Every step of one rank takes 4 times as long", (0, 4), {"asynchronous": 2.8}),
+    ):
+        rates = {
+            name: sum(job.call(calls.straggler_steps, staleness, *slowdown, seconds)) / seconds
+            for name, staleness in STALENESS.items()
+        }
+        bench.record("stragglers", case, rates, "steps/s")
+        for name, limit in limits.items():
+            bench.at_least(f"{name}, speedup", rates[name] / rates["synchronous"], limit)
+
+
+def a3(bench: Bench) -> None:
+    """Two parameter servers against one, each with a link of 100 Mbit/s."""
+    job = JobSpec(PLAINTEXT, Link(interfaces=2, mbit=100), ranks=(2, 0), servers=2)
+    tensor_bytes = KIB if bench.is_quick else 64 * KIB
+    variants = [
+        Variant(str(count), calls.server_step, (count, tensor_bytes), job) for count in (1, 2)
+    ]
+    times = bench.times(variants, seconds=10)
+    bench.at_least("speedup", times["1"] / times["2"], 1.7)
+
+
+def a4(bench: Bench) -> None:
+    """Wait time of LocalSGD without and with overlap, at 100 Mbit/s."""
+    job, rounds = bench.jobs.get(two_hosts(100)), 1 if bench.is_quick else 5
+    without, overlapped = (job.call(calls.local_sgd_wait, steps, rounds)[0] for steps in (0, 24))
+    bench.record("local-sgd", "wait time", {"without overlap": without, "with overlap": overlapped})
+    bench.at_least("reduction", without / max(overlapped, 1e-9), 10)
+
+
+def a5(bench: Bench) -> None:
+    """A 4 KiB allreduce while a 64 MiB allreduce is in flight, at 1 Gbit/s."""
+    job = bench.jobs.get(two_hosts(1000))
+    times = job.call(calls.concurrent_allreduces, 1 if bench.is_quick else 5)[0]
+    bench.at_least("time of the large over the small one", times["both"] / times["small"], 10)
+    bench.at_least("speed of the large one against alone", times["alone"] / times["both"], 0.95)
+
+
+def a6(bench: Bench) -> None:
+    """Traffic of gossip against allreduce, and the effect of a paused rank."""
+    job, pause_s = bench.jobs.get(two_hosts(1000, "flat-tcp")), 2  # also counts bytes within a host
+    allreduce, gossip = (job.call(calls.step_megabytes, x)[0] for x in (False, True))
+    bench.at_least("traffic reduction", allreduce / gossip, 1.49)
+    waited_s = job.call(calls.gossip_step_seconds, pause_s)[1]  # not a neighbor of the last rank
+    bench.at_least("pause over the wait of another rank", pause_s / waited_s, 2)
+
+
+def b2(bench: Bench) -> None:
+    """Bytes that a host sends in a training step, against DDP on Gloo."""
+    job = bench.jobs.get(two_hosts(1000))
+    sent = {name: job.call(calls.training_step_megabytes, name)[0] for name in calls.STEP_VARIANTS}
+    bench.record("compression", "sent per host", sent, "MB")
+    bench.at_least("traffic reduction", sent["DDP"] / sent["uncompressed"], 1.49)
+
+
+def step_times(bench: Bench, mbit: int) -> dict[str, float]:
+    """Returns the time of a training step with each codec. A run measures each link only once."""
+    case = f"{mbit} Mbit/s"
+    if case not in bench.shared:
+        job = two_hosts(mbit)
+        variants = [Variant(x, calls.training_step, (x,), job) for x in calls.STEP_VARIANTS]
+        bench.shared[case] = bench.times(variants, seconds=20)
+        bench.record("compression", case, bench.shared[case])
+    return bench.shared[case]
+
+
+def s1(bench: Bench) -> None:
+    """Training step with each codec at 100 Mbit/s, against DDP on Gloo."""
+    times = step_times(bench, 100)
+    limits = {"uncompressed": 0.97, "Int8": 3.4, "Int4": 5.5, "TopK": 11, "PowerSGD": 12}
+    for name, limit in limits.items():
+        bench.at_least(f"{name}, speedup", times["DDP"] / times[name], limit)
+
+
+def s2(bench: Bench) -> None:
+    """Allreduce of 32 MiB and training step with codecs, at 1 Gbit/s."""
+    job, size = two_hosts(1000), bench.size(32 * MIB)
+    codecs = ("uncompressed", "Int8", "Int4")
+    variants = [Variant(x, calls.compressed_allreduce, (x, size), job) for x in codecs]
+    times = bench.times(variants, seconds=5)
+    for name, limit in (("Int8", 2.8), ("Int4", 4)):
+        bench.at_least(f"allreduce, {name}, speedup", times["uncompressed"] / times[name], limit)
+    times = step_times(bench, 1000)
+    for name, limit in (("DDP", 1.5), ("DDP fp16", 1)):
+        bench.at_least(f"step, speedup of Int8 over {name}", times[name] / times["Int8"], limit)
+
+
+def s3(bench: Bench) -> None:
+    """Training step with compression="auto" against the fastest of its candidates."""
+    for mbit in (100, 1000):
+        times = step_times(bench, mbit)
+        fastest = min(times[name] for name in ("uncompressed", "Int8", "Int4"))
+        bench.at_least(f"{mbit} Mbit/s, speedup", fastest / times["auto"], 0.97)
+
+
+def s4(bench: Bench) -> None:
+    """Throughput of the codecs on one thread."""
+    options = ["format=json", "repetitions=9", "enable_random_interleaving=true"]
+    options += [f"min_time={0.001 if bench.is_quick else 0.1}"]
+    program = built_program("release/benchmarks/codec_bench", "bench-algorithms")
+    runs = json.loads(run_program(program, *(f"--benchmark_{x}" for x in options)))["benchmarks"]
+    speeds = {run["name"]: run["bytes_per_second"] / 1e9 for run in runs}
+    limits = {"Encoding/int8_with_feedback": 6, "DecodingAndAdding/int8": 20, "Encoding/topk": 5}
+    for name, limit in limits.items():
+        bench.at_least(name, speeds[f"{name}_median"], limit, "GB/s")
