@@ -1,7 +1,7 @@
 # The tests of `make test-gpu`, as a CTest file. run_gpu_tests.sh runs it and sets the variables.
 set(root "${CMAKE_CURRENT_LIST_DIR}/..")
 set(python "$ENV{HORA_PYTHON}")
-set(gpu_test build/gpu/tests/gpu/gpu_test --gtest_brief=1)
+set(gpu_test "${root}/build/gpu/tests/gpu/gpu_test" --gtest_brief=1)
 set(pytest "${python}" -m pytest -p no:cacheprovider -q --timeout=400)
 set(horarun "${python}" -m hora.launch --no-prefix)
 set(sanitizer "${python}" tools/compute_sanitizer.py)
@@ -19,7 +19,7 @@ function(gpu_step part name)
 endfunction()
 
 gpu_step(cpp kernels ${gpu_test})
-gpu_step(cpp pack_bench build/gpu/tests/gpu/pack_bench)
+gpu_step(cpp pack_bench "${root}/build/gpu/tests/gpu/pack_bench")
 gpu_step(cpp nccl env $ENV{NCCL_OF_PYTORCH} ${gpu_test}
          --gtest_filter=NcclGpuTest.SingleRankPassesConformance)
 
