@@ -92,6 +92,7 @@ nav:
       - reference/operations.md
       - reference/data.md
       - reference/elastic.md
+      - reference/torch-distributed.md
       - reference/frameworks.md
       - reference/launch.md
       - reference/errors.md

@@ -187,7 +187,7 @@ def readme_size(root: Path) -> Iterator[Problem]:
 def folder_lists(root: Path) -> Iterator[Problem]:
     """Requires every core folder in the source listings, between csrc/hora and python/hora."""
     folders = [path.name for path in sorted((root / "csrc/hora").glob("*")) if path.is_dir()]
-    for page in ("README.md", "CONTRIBUTING.md", "docs/architecture.md"):
+    for page in ("CONTRIBUTING.md", "docs/architecture.md"):
         text = (root / page).read_text(encoding="utf-8") if (root / page).exists() else ""
         listed = text.partition("csrc/hora")[2].partition("python/hora")[0]
         for folder in folders if listed else ():

@@ -60,9 +60,7 @@ EXPECTED_OUTPUT = {
 }
 
 
-@pytest.mark.parametrize(
-    "block", [one for one in manual.python("job") if "Hosts" not in one.text], ids=str
-)
+@pytest.mark.parametrize("block", manual.python("job"), ids=str)
 def test_jobs(block, tmp_path):
     (marker,) = [marker for marker in JOBS if marker in block.text]
     before, after = JOBS[marker]

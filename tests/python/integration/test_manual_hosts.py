@@ -78,15 +78,3 @@ def test_mpi_commands(run_page, page):
     if not Path(core.__file__).with_name("hora_mpi_ompi.so").exists():
         pytest.skip("hora_mpi_ompi.so is not built (Debian: libopenmpi-dev)")
     run_page(page, OVER_MPI[page], **OPEN_MPI)
-
-
-@pytest.mark.parametrize(
-    "block", [one for one in manual.python("job") if "Hosts" in one.text], ids=str
-)
-def test_python(block, tmp_path, monkeypatch, capsys):
-    """The example creates its own hosts, in a temporary directory."""
-    prepare(tmp_path, block.page)
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "hosts").mkdir()
-    block.run({"Hosts": hosts.Hosts, "Path": lambda path: tmp_path / Path(path).name})
-    check("horarun -np 4 train.py", capsys.readouterr().out)

@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.usefixtures("world"),
 ]
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/torch-distributed.md"
+REFERENCE = Path(__file__).parents[3] / "docs/reference/torch-distributed.md"
 CPU = torch.device("cpu")
 functional = torch.ops._c10d_functional
 
@@ -428,7 +428,7 @@ def interface():
 
 def documented_as_unsupported():
     """Returns the names in the guide's table, each with the behavior that its row states."""
-    section = GUIDE.read_text().split("# Unsupported calls\n")[1].split("\n#")[0]
+    section = REFERENCE.read_text().split("# Unsupported calls\n")[1].split("\n#")[0]
     return {
         f"{owner}.{name}": behavior
         for owner, names, behavior in re.findall(r"^\| `(\w+)` \|(.*)\|(.*)\|$", section, re.M)

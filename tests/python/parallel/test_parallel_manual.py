@@ -121,6 +121,10 @@ def every_class(names):
 # Maps a substring of a block to a check of the result that the manual describes.
 EXPECTATIONS = {
     "stratify=labels": every_class,
+    'print_rank0("loss:"': lambda names: (
+        round(names["hvd"].metric_average(names["loss"].item()), 4) == 0.5141
+        or 64 % names["hvd"].size()
+    ),
     "ring_allreduce": lambda names: names["values"][-1] == sum(range(1, names["hvd"].size() + 1)),
     "total = ": lambda names: torch.equal(
         names["total"], names["hvd"].allreduce(names["tensor"], op=names["hvd"].Sum)

@@ -21,7 +21,6 @@ _NEEDS = {
     "set_device": "gpu",
     "hora.run(": "job",
     "sys.exit": "job",
-    "with Hosts": "job",
 }
 # Maps a command pattern to the environment it needs. Other commands run on the local host.
 _ENVIRONMENTS = {

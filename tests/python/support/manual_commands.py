@@ -29,6 +29,7 @@ _DRY_RUN_ARGS = {
 def prepare(folder: Path, page: str) -> dict[str, str]:
     """Writes the files that the page assumes into ``folder``. Returns the environment."""
     (folder / "train.py").write_text(_TRAIN)
+    (folder / "examples").symlink_to(manual.ROOT / "examples")
     (folder / "jobs").mkdir(mode=0o700)
     for name, text in manual.files(page).items():
         (folder / name).write_text(text)
@@ -52,6 +53,9 @@ def shell(command: str, folder: Path) -> list[str]:
 
 def check(command: str, output: str) -> None:
     """Asserts that all ranks that the command requests have trained together."""
+    if "01_hello.py" in command:
+        shown = next(block.text for block in manual.ALL if block.language == "text")
+        assert set(shown.splitlines()) <= set(output.splitlines()), output
     if "train.py" not in command or "hora kubernetes" in command:
         return
     found = [(int(rank), int(size)) for rank, size in re.findall(r"rank (\d+) of (\d+)", output)]

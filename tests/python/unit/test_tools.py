@@ -291,8 +291,8 @@ def test_missing_modules_in_docs_are_reported(tmp_path: Path) -> None:
 
 def test_every_folder_of_the_core_is_listed(tmp_path: Path) -> None:
     files = {
-        "README.md": "csrc/hora/ base\npython/hora/ net\n",
+        "CONTRIBUTING.md": "csrc/hora/ base\npython/hora/ net\n",
         "csrc/hora/base/a.cc": "",
         "csrc/hora/net/a.cc": "",
     }
-    assert tidy(tmp_path, files) == ["README.md:1: csrc/hora/net is not listed"]
+    assert tidy(tmp_path, files) == ["CONTRIBUTING.md:1: csrc/hora/net is not listed"]
