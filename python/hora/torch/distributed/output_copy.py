@@ -24,6 +24,17 @@ def hidden_from_torch() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def use_stream(stream: torch.cuda.Stream) -> Iterator[None]:
+    """Makes ``stream`` and its device current.
+
+    On exit, ``torch.cuda.stream`` alone selects the thread's previous device. On a new thread, that
+    creates a context on GPU 0.
+    """
+    with torch.cuda.device(stream.device), torch.cuda.stream(stream):
+        yield
+
+
 def fill(output: torch.Tensor, result: torch.Tensor) -> None:
     """Copies ``result`` into ``output``. As in other backends, its version is unchanged."""
     if result.is_cuda:
@@ -75,7 +86,7 @@ class OutputCopy:
                     write(received)
                     return
                 self._stream.wait_stream(torch.cuda.current_stream(self._stream.device))
-                with torch.cuda.stream(self._stream):
+                with use_stream(self._stream):
                     write(received)
                 self._event = self._stream.record_event()
         except Exception as error:

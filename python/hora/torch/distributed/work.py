@@ -17,7 +17,7 @@ from hora import _core
 from hora.errors import StallError, WaitTimeoutError
 from hora.torch.distributed import flight_recorder
 from hora.torch.distributed.methods import METHODS, gloo_value, tensors_in
-from hora.torch.distributed.output_copy import OutputCopy
+from hora.torch.distributed.output_copy import OutputCopy, use_stream
 
 Tensors = list[torch.Tensor]
 _INLINE_WAIT_S = 0.0003
@@ -347,7 +347,7 @@ class CompletionThread:
         device = outputs[0].device
         if device not in self._streams:
             self._streams[device] = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-        return torch.cuda.stream(self._streams[device])
+        return use_stream(self._streams[device])
 
     def _enqueue(self, task: Callable[[], Any]) -> None:
         if not self._is_ordered:
