@@ -23,9 +23,8 @@ gpu_step(cpp pack_bench "${root}/build/gpu/tests/gpu/pack_bench")
 gpu_step(cpp nccl env $ENV{NCCL_OF_PYTORCH} ${gpu_test}
          --gtest_filter=NcclGpuTest.SingleRankPassesConformance)
 
-# The multi-rank tests, except those for simulated devices and the slow Inductor tests.
-set(parallel tests/python/parallel --device=cuda -k "not inductor"
-             --deselect tests/python/parallel/test_parallel_device.py)
+# The multi-rank tests, except the slow Inductor tests.
+set(parallel tests/python/parallel --device=cuda -k "not inductor")
 set(one_rank ${horarun} -np 1 --gpu-backend nccl ${pytest})
 gpu_step(np1 np1-nccl ${calls_nccl} ${one_rank} tests/gpu)
 gpu_step(np1 np1-nccl-parallel ${calls_nccl} ${one_rank} ${parallel})

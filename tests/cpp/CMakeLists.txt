@@ -32,17 +32,10 @@ endif()
 
 # A GPU simulated with threads and host memory. Loaded modules find it in the executable.
 file(GLOB simulated_sources CONFIGURE_DEPENDS simulated_device/*.cc)
-list(FILTER simulated_sources EXCLUDE REGEX "_plugin\\.cc$")
 add_library(hora_simulated_device STATIC ${simulated_sources})
 target_link_libraries(hora_simulated_device PUBLIC hora_cuda hora_kernels)
 hora_compile_together(hora_simulated_device)
 target_include_directories(hora_simulated_device PUBLIC "${CMAKE_CURRENT_SOURCE_DIR}")
-
-# The simulated GPU as hora_cuda.so. Python tests set HORA_PLUGIN_DIRECTORY to its folder.
-add_library(simulated_plugin MODULE simulated_device/simulated_plugin.cc)
-target_link_libraries(simulated_plugin PRIVATE hora_simulated_device)
-set_target_properties(simulated_plugin PROPERTIES PREFIX "" OUTPUT_NAME hora_cuda
-  LIBRARY_OUTPUT_DIRECTORY "${CMAKE_CURRENT_BINARY_DIR}/simulated")
 
 # A fake NCCL that tests load like the real library. It uses the executable's simulated streams.
 add_library(fake_nccl MODULE fake_nccl/fake_nccl.cc fake_nccl/communicator.cc

@@ -26,7 +26,7 @@ struct ncclComm {
   bool is_of_pytorch = false;
   bool is_destroyed = false;
   ncclResult_t error = ncclSuccess;
-  std::map<std::string, int> calls;  // by channel
+  std::map<std::pair<std::string, int>, int> calls;  // by channel and participant
   cuda_simulator::Marker last_launch;
   // Continues the call that has returned ncclInProgress. Returns true once it is complete.
   std::function<bool()> pending;
@@ -89,8 +89,8 @@ ncclResult_t Complete(Simulator& simulator, ncclComm_t comm, std::function<bool(
 
 Exchange NextExchange(ncclComm_t comm, const std::string& channel, std::string signature, int self,
                       int participants) {
-  return {Concat(comm->id, ".", channel, ".", comm->calls[channel]++), std::move(signature), self,
-          participants};
+  return {Concat(comm->id, ".", channel, ".", comm->calls[{channel, self}]++), std::move(signature),
+          self, participants};
 }
 
 // --- Launches ------------------------------------------------------------------------------------

@@ -81,7 +81,11 @@ cudaError_t Simulator::Call(const char* name, const std::function<void(Simulator
     body(simulator);
     return cudaSuccess;
   } catch (const CudaError& error) {
-    return CurrentThread().last_error = error.code;
+    // hora's real plugin has its own copy of the runtime, so PyTorch never sees its last error.
+    const bool is_injected =
+        error.code == simulator.sticky_error || error.code == cudaErrorMemoryAllocation;
+    if (!is_injected) CurrentThread().last_error = error.code;
+    return error.code;
   }
 }
 

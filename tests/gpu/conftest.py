@@ -2,8 +2,8 @@
 
 horarun -np 2 python -m pytest tests/gpu
 
-The tests are skipped without a GPU. ``make test-gpu`` runs them on 1 rank over NCCL, and on 2 and
-4 ranks that share a GPU, staged through host memory.
+The tests are skipped without a GPU. ``make test-gpu`` runs them on a real GPU, and
+``make test-cuda`` on simulated ones.
 """
 
 from __future__ import annotations
@@ -55,6 +55,21 @@ def group():
 @pytest.fixture
 def hvd(group):
     return group
+
+
+@pytest.fixture
+def simulator():
+    """The functions that control simulated GPUs. Skips the test on a real GPU."""
+    return pytest.importorskip("cuda_simulator", reason="needs simulated GPUs")
+
+
+@pytest.fixture
+def restart(group):
+    """Restarts ``hora.torch`` after a test that shuts it down or makes it fail."""
+    yield
+    group.shutdown()
+    group.init()
+    group.set_device()
 
 
 @pytest.fixture(autouse=True)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import gc
+import os
 import time
 
 import torch
 
 ELEMENTS = 1 << 20
 DELAY_CYCLES = 20_000_000
-ITERATIONS = 30
+# A race on a real GPU shows only with some timings. The simulator finds it in the first iteration.
+ITERATIONS = 4 if "CUDA_SIMULATOR_DIRECTORY" in os.environ else 30
 
 
 def poison_free_memory() -> None:
@@ -97,3 +99,18 @@ def test_memory_does_not_grow(hvd):
     hvd.allreduce(torch.ones(1, device="cuda"), name="grows.end")  # releases completed operations
     gc.collect()
     assert torch.cuda.memory_allocated() - before <= 4 * ELEMENTS
+
+
+def test_gathered_output_is_not_reused_while_its_stream_reads_it(hvd):
+    """The output is allocated on the engine's stream, which does not wait for its readers."""
+    operand, sums = torch.ones(ELEMENTS // 16, device="cuda"), []
+    torch.cuda.synchronize()
+    for _ in range(4):
+        with torch.cuda.stream(torch.cuda.Stream()):
+            gathered = hvd.allgather(operand)
+            torch.cuda._sleep(DELAY_CYCLES)
+            sums.append(gathered.sum())
+            gathered.zero_()
+            del gathered
+    torch.cuda.synchronize()
+    assert [each.item() for each in sums] == [hvd.size() * len(operand)] * 4

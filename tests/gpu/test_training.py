@@ -125,3 +125,73 @@ def test_autocast_with_a_scaler(hvd, dtype):
 def test_compressed_gradients(hvd, kind):
     model = train(hvd, "sgd", compression=getattr(hvd.Compression, kind))
     assert_close(model, train_on_cpu(hvd.size(), "sgd"), tolerance=5e-2)
+
+
+def test_scaler_skips_the_step_on_all_ranks_if_one_overflows(hvd):
+    model = network().cuda()
+    optimizer = hvd.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()))
+    scaler = torch.amp.GradScaler("cuda", init_scale=4)
+    images, labels = (tensor.cuda() for tensor in batch_of(hvd.rank(), 0))
+    loss = loss_of(model, images, labels) * (float("inf") if hvd.rank() == 0 else 1)
+    scaler.scale(loss).backward()
+    optimizer.synchronize()
+    with optimizer.skip_synchronize():
+        scaler.step(optimizer)
+    scaler.update()
+    assert scaler.get_scale() == 2
+    assert_close(model, network(), tolerance=0)
+
+
+@pytest.mark.ranks(4)
+def test_process_sets_train_independently(hvd):
+    sets = [hvd.add_process_set(range(first, hvd.size(), 2)) for first in (0, 1)]
+    model = network().cuda()
+    inner = OPTIMIZERS["sgd"](model.parameters())
+    optimizer = hvd.DistributedOptimizer(inner, process_set=sets[hvd.rank() % 2])
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        images, labels = batch_of(hvd.rank() // 2, step)
+        loss = loss_of(model, images.cuda(), labels.cuda())
+        mean = hvd.allreduce_async(loss.detach(), name="loss")  # overlaps with the gradients
+        loss.backward()
+        optimizer.step()
+        mean.wait()
+    assert_close(model, train_on_cpu(hvd.size() // 2, "sgd"))
+    for process_set in sets:
+        hvd.remove_process_set(process_set)
+
+
+VARIANTS = {
+    "Adasum": lambda hvd: {"op": hvd.Adasum},
+    "PowerSGD": lambda hvd: {"algorithm": hvd.PowerSGD()},
+    "TopK": lambda hvd: {"compression": hvd.TopK(share=0.5, inside_hosts=True)},
+    "LocalSGD": lambda hvd: {"algorithm": hvd.LocalSGD(2)},
+    "Gossip": lambda hvd: {"algorithm": hvd.Gossip()},
+    "accumulation": lambda hvd: {"backward_passes_per_step": 2},
+    "sparse": lambda hvd: {},
+    "SyncBatchNorm": lambda hvd: {},
+}
+
+
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_variant_on_a_side_stream_equals_the_same_job_on_the_cpu(hvd, variant):
+    def train_on(device: str) -> nn.Module:
+        torch.manual_seed(3)
+        norm = hvd.SyncBatchNorm(32) if variant == "SyncBatchNorm" else nn.Identity()
+        embedding = nn.Embedding(20, 32, sparse=variant == "sparse")
+        model = nn.Sequential(embedding, norm, nn.Tanh(), nn.Linear(32, 32)).to(device)
+        options = VARIANTS[variant](hvd)
+        inner = torch.optim.SGD(model.parameters(), lr=0.1)
+        optimizer = hvd.DistributedOptimizer(
+            inner, model.named_parameters(prefix=device), **options
+        )
+        for step in range(4):
+            optimizer.zero_grad()
+            for _ in range(options.get("backward_passes_per_step", 1)):
+                model(batch_of(hvd.rank(), step)[1].to(device)).square().mean().backward()
+            optimizer.step()
+        optimizer.flush()
+        return model
+
+    with torch.cuda.stream(torch.cuda.Stream()):
+        assert_close(train_on("cuda"), train_on("cpu"))

@@ -6,7 +6,6 @@ import os
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from hosts import Hosts, unavailable_reason
@@ -14,9 +13,6 @@ from hosts import Hosts, unavailable_reason
 pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
-ROOT = Path(__file__).parents[1]
-sys.path.insert(0, str(ROOT))
-import simulated_gpu  # noqa: E402 - needs the path above
 
 DEADLINE_S = 300
 pytestmark = pytest.mark.cpu_bound
@@ -224,19 +220,3 @@ def test_forked_ranks_form_a_group_and_leave_it_when_they_return(tmp_path):
     )  # fmt: skip
     assert done.stdout == "returns 1.0\nexits 1.0\nthread 1.0\nfails peer failed\n", done.stderr
     assert done.returncode == 0, done.stderr
-
-
-def test_job_with_gpus_on_several_hosts_logs_its_staging_once(tmp_path):
-    if simulated_gpu.fake_nccl() is None:
-        pytest.skip("no simulated hora_cuda.so (make build)")
-    text = """
-import pytest, simulated_gpu
-simulated_gpu.place_on_hosts(pytest.MonkeyPatch(), rank, 2)
-with simulated_gpu.cuda_tensors(rank) as (_, cuda):
-    for _ in range(2):
-        dist.all_reduce(cuda(torch.ones(1)), group=dist.new_group())
-"""
-    done = run("horarun", tmp_path, text, PYTHONPATH=str(ROOT))
-    assert done.returncode == 0, done.stderr
-    (line,) = re.findall("warning: .*", done.stderr)
-    assert "staged through host memory for encryption" in line and "--gpu-backend nccl" in line

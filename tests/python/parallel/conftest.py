@@ -9,7 +9,6 @@ import os
 from datetime import timedelta
 
 import pytest
-import simulated_gpu
 import torch
 import torch.distributed as dist
 
@@ -100,54 +99,6 @@ def servers(group, tmp_path_factory):
     for server in running:
         server.close()
     del os.environ["HORA_SERVERS"], os.environ["HORA_SECRET_FILE"]
-
-
-@pytest.fixture(scope="module", params=["staged", "nccl"])
-def devices(group, request):
-    """Restarts the group with simulated GPUs: one shared by all ranks, or one per rank."""
-    from hora import _core
-    from hora.torch.operations import profiling
-
-    folder, nccl = simulated_gpu.plugin_folder(), simulated_gpu.fake_nccl()
-    if folder is None:
-        pytest.skip("no simulated hora_cuda.so: build the C++ tests (make build)")
-    settings = {
-        "HORA_PLUGIN_DIRECTORY": str(folder),
-        "HORA_GPU_BACKEND": request.param,
-        "SIMULATED_DEVICES": "2",
-    }
-    if request.param == "nccl":
-        if nccl is None:
-            pytest.skip("no fake NCCL: build the C++ tests (make build)")
-        settings |= {
-            "HORA_NCCL_LIBRARY": str(nccl),
-            "HORA_NCCL_ALONE": "1",  # use NCCL even with one rank
-            "SIMULATED_BOARD": f" of {group.rank()}",
-        }
-    os.environ.update(settings)
-    calls = simulated_gpu.Gpu(folder)
-    calls.is_staged = request.param == "staged"
-    group.shutdown()
-    group.init()
-    _core.set_cuda_callbacks(calls.current, calls.allocate, calls.record)
-    _core.set_tensor_types(simulated_gpu.plain_class(calls), torch.Tensor, torch.nn.Parameter)
-    torch_types = group.Handle, torch.empty_like
-    profiler = profiling.profiling, profiling.profiled
-    _core.set_torch_callbacks(*torch_types, lambda tensors: None, *profiler)  # no version counters
-    yield calls
-    _core.set_tensor_types(torch.Tensor, torch.nn.Parameter)
-    _core.set_torch_callbacks(*torch_types, torch.autograd.graph.increment_version, *profiler)
-    group.shutdown()
-    for name in settings:
-        del os.environ[name]
-    group.init()
-
-
-@pytest.fixture
-def gpu(devices):
-    devices.allocated.clear()
-    devices.recorded.clear()
-    return devices
 
 
 @pytest.fixture(autouse=True)

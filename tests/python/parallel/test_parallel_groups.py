@@ -10,13 +10,13 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-import simulated_gpu
 import torch
 import torch.distributed as dist
 from hora.errors import HoraError, StallError, UsageError
 from hora.membership.topology import protect_key
 from hora.torch.distributed import HoraProcessGroup, join
 from hora.torch.distributed.communicator import GroupSpec
+from process_groups import place_on_hosts
 
 pytestmark = [pytest.mark.any_backend, pytest.mark.usefixtures("world")]
 TIMEOUT = timedelta(seconds=60)
@@ -44,7 +44,7 @@ def descriptors():
 @pytest.mark.parametrize("on_several_hosts", [False, True])
 def test_destroyed_groups_leave_no_descriptor(monkeypatch, on_several_hosts):
     if on_several_hosts:
-        simulated_gpu.place_on_hosts(monkeypatch, dist.get_rank(), dist.get_world_size())
+        place_on_hosts(monkeypatch, dist.get_rank(), dist.get_world_size())
 
     def use_a_group():
         group = dist.new_group()

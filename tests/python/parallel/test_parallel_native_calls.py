@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import pickle
 import weakref
 
 import pytest
-import simulated_gpu
 import torch
 from hora import _core
 from hora.errors import UsageError
@@ -85,10 +85,16 @@ def test_result_keeps_the_subclass(hvd):
 def test_unreadable_tensor_is_rejected(hvd):
     """Covers failures of both DLPack, which must leave no error set, and attribute access."""
 
+    # A DLPackExchangeAPI of version 1.3, whose functions all fail.
+    fail = ctypes.PYFUNCTYPE(ctypes.c_int)(lambda: -1)
+    api = (ctypes.c_void_p * 7)(3 << 32 | 1, None, *[ctypes.cast(fail, ctypes.c_void_p)] * 5)
+    new_capsule = ctypes.PYFUNCTYPE(ctypes.py_object, *[ctypes.c_void_p] * 3)(
+        ("PyCapsule_New", ctypes.pythonapi)
+    )
+    name = b"dlpack_exchange_api"
+
     class ByDLPack:
-        __dlpack_c_exchange_api__, keeps = simulated_gpu.exchange_api(
-            lambda tensor, out: -1, lambda kind, index, out: -1
-        )
+        __dlpack_c_exchange_api__ = new_capsule(api, name, None)
 
     class ByAttributes:
         data_ptr = None

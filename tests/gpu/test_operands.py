@@ -1,11 +1,13 @@
 """Lifetime of the operands of compiled operators, which are not Python objects.
 
-The tests call the C function table that the operator library uses, on simulated devices.
+The tests call the C function table that the operator library uses.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
+import os
 import signal
 import threading
 
@@ -13,8 +15,6 @@ import pytest
 import torch
 from hora import _core
 from waiting import wait_until
-
-pytestmark = [pytest.mark.any_size, pytest.mark.any_backend]
 
 
 class Tensor(ctypes.Structure):
@@ -77,8 +77,10 @@ class Operator:
         self.api = Api.from_address(_core.torch_ops_api())
         assert self.api.version == 3
         self.dims = (ctypes.c_int64 * 1)(8)
-        self.values = (ctypes.c_float * 8)(*[1.0] * 8)
-        self.tensor = Tensor(ctypes.addressof(self.values), FLOAT32, 0, 1, self.dims)
+        self.values = torch.ones(8, device="cuda")
+        self.tensor = Tensor(
+            self.values.data_ptr(), FLOAT32, self.values.device.index, 1, self.dims
+        )
         self.call = Call(
             name.encode(), int(_core.ALLREDUCE), int(_core.SUM), -1, 0, 1.0, 1.0,
             ctypes.pointer(self.tensor), ctypes.pointer(self.tensor), 1, None, 0,
@@ -95,34 +97,23 @@ class Operator:
         self.api.release(self.result)
 
 
-@pytest.fixture
-def held(gpu):
-    """Holds the current stream, so that operations have to wait for it."""
-    if not gpu.is_staged:
-        pytest.skip("operations are done once they are on the device")
-    stream = gpu.current()
-    gpu.hold(stream)
-    yield stream
-    gpu.release(stream)
-
-
 def await_submitted(name: str) -> None:
     wait_until(lambda: name in [pending[2] for pending in _core.pending()], name, 20)
 
 
-def test_operands_are_released_after_a_successful_run(hvd, gpu):
+def test_operands_are_released_after_a_successful_run(hvd):
     operator = Operator("operands.done")
     operator.run()
     assert not operator.result.error
     assert not operator.result.in_use
-    gpu.synchronize()
-    assert list(operator.values) == [float(hvd.size())] * 8
+    assert operator.values.tolist() == [float(hvd.size())] * 8
     operator.api.release(operator.result)
 
 
-def test_rejected_operation_does_not_use_its_operands(hvd, gpu):
+def test_rejected_operation_does_not_use_its_operands(hvd):
     operator = Operator("operands.captured")
-    with gpu.capture():
+    with torch.cuda.graph(torch.cuda.CUDAGraph()):
+        operator.values.zero_()
         operator.run()
     assert b"allreduce 'operands.captured': the current stream is being" in operator.result.error
     assert not operator.result.in_use
@@ -148,7 +139,7 @@ def run_interrupted(operator: Operator, name: str) -> None:
 
 
 @pytest.mark.ranks(2)
-def test_operands_stay_when_the_wait_is_interrupted(hvd, gpu):
+def test_operands_stay_when_the_wait_is_interrupted(hvd):
     operator = Operator("operands.interrupted")
     interrupted = hvd.rank() == 0
     if interrupted:
@@ -165,20 +156,20 @@ def test_operands_stay_when_the_wait_is_interrupted(hvd, gpu):
     # Each operation frees the operands that the device has finished with.
     dropped = (torch.tensor(not interrupted or operator.dropped == [77]) for _ in range(1000))
     assert any(hvd.allreduce(each, op=hvd.Min) for each in dropped)
-    gpu.synchronize()
-    assert list(operator.values) == [float(hvd.size())] * 8
+    assert operator.values.tolist() == [float(hvd.size())] * 8
 
 
-def test_operands_stay_until_shutdown_after_a_lost_device(hvd, gpu, held):
+def test_operands_stay_until_shutdown_after_a_lost_device(hvd, simulator, restart):
+    if os.environ.get("HORA_GPU_BACKEND") != "staged":
+        pytest.skip("NCCL operations are done once they are on the device")
     operator = Operator("operands.lost")
     thread = threading.Thread(target=operator.run)
-    thread.start()
-    if hvd.rank() == 0:
-        await_submitted("operands.lost")
-        gpu.lose_after(1)  # creating an event fails too
-    thread.join()
-    gpu.lose_after(0)
-    gpu.release(held)
+    with simulator.held(torch.cuda.current_stream()), contextlib.ExitStack() as stack:
+        thread.start()
+        if hvd.rank() == 0:
+            await_submitted("operands.lost")
+            stack.enter_context(simulator.lost_device())
+        thread.join()
     in_use = operator.result.in_use
     try:
         assert operator.result.error
@@ -188,6 +179,4 @@ def test_operands_stay_until_shutdown_after_a_lost_device(hvd, gpu, held):
             assert operator.dropped == []
     finally:
         hvd.shutdown()
-        hvd.init()
-        _core.set_cuda_callbacks(gpu.current, gpu.allocate, gpu.record)
     assert operator.dropped == ([77] if in_use else [])

@@ -1,0 +1,179 @@
+"""Whole jobs on simulated GPUs: logs, killed ranks, and engine threads at process exit."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+DEADLINE_S = 300
+pytestmark = pytest.mark.timeout(DEADLINE_S + 30)
+
+
+def run(script: str, *launcher: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [*launcher, sys.executable, "-c", script],
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
+
+
+def test_job_on_several_hosts_logs_its_staging_once():
+    script = f"""
+import sys; sys.path.append({str(Path(__file__).parents[1] / "python/support")!r})
+import pytest, torch, torch.distributed as dist
+from process_groups import place_on_hosts
+
+dist.init_process_group("hora")
+torch.cuda.set_device(dist.get_rank())
+place_on_hosts(pytest.MonkeyPatch(), dist.get_rank(), 2)
+for _ in range(2):
+    dist.all_reduce(torch.ones(1, device="cuda"), group=dist.new_group())
+"""
+    result = run(script, "horarun", "-np", "2")
+    assert result.returncode == 0, result.stderr
+    (line,) = re.findall("warning: .*", result.stderr)
+    assert "staged through host memory for encryption" in line and "--gpu-backend nccl" in line
+
+
+# --- Killed ranks ---
+
+# The last rank enqueues an allreduce behind a held kernel, and dies. The other ranks have enqueued
+# the allreduce too, so their streams wait until hora aborts the communicator.
+TRAINING = """
+import os, signal, sys, torch, cuda_simulator, hora.torch as hvd
+
+hvd.init()
+device = hvd.set_device()
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 4).to(device)
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9))
+state = hvd.elastic.TorchState(model, optimizer, step=0)
+inputs, marker = torch.zeros(2, 4, device=device), os.environ["MARKER"]
+
+def die_once_during_an_allreduce():
+    values = torch.ones(4, device=device)
+    dies = hvd.rank() == hvd.size() - 1 and not os.path.exists(marker)
+    if dies:
+        open(marker, "w").close()
+        cuda_simulator.hold(torch.cuda.current_stream())
+    handle = hvd.allreduce_async_(values, name="last")
+    if dies:
+        if os.environ["HORA_GPU_BACKEND"] == "nccl":
+            handle.wait()
+        os.kill(os.getpid(), signal.SIGKILL)
+    handle.wait().tolist()
+
+@hvd.elastic.run
+def train(state):
+    while state.step < 4:
+        optimizer.zero_grad()
+        model(inputs + hvd.rank() + state.step).square().mean().backward()
+        optimizer.step()
+        if state.step == 2:
+            die_once_during_an_allreduce()
+        state.step += 1
+        state.commit()
+
+train(state)
+if hvd.rank() == 0:
+    print(model.weight.tolist())
+"""
+
+
+@pytest.mark.parametrize(("ranks", "backend"), [(2, "nccl"), (4, "nccl"), (2, "staged")])
+def test_training_with_a_killed_rank_equals_an_uninterrupted_run(tmp_path, ranks, backend):
+    horarun = ("horarun", "-np", str(ranks), "--min-np", str(ranks), "--no-prefix")
+    variables = {"MARKER": str(tmp_path / "killed"), "HORA_GPU_BACKEND": backend}
+    interrupted = run(TRAINING, *horarun, **variables)
+    assert interrupted.returncode == 0 and "SIGKILL" in interrupted.stderr, interrupted.stderr
+    weights = torch.tensor(json.loads(interrupted.stdout))
+    torch.testing.assert_close(weights, train_in_one_process(ranks))
+
+
+def train_in_one_process(ranks: int) -> torch.Tensor:
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    for step in range(4):
+        optimizer.zero_grad()
+        model(
+            torch.arange(ranks)[:, None] + torch.full((1, 4), float(step))
+        ).square().mean().backward()
+        optimizer.step()
+    return model.weight.detach()
+
+
+# --- Process exit. The engine is never shut down, so its threads run until the process exits. ---
+
+PREAMBLE = """
+import atexit, sys, threading, time
+
+@atexit.register  # registered before hora is imported, so it runs after hora's exit hooks
+def after_hora():
+    last_of_all()
+
+last_of_all = lambda: None
+import torch
+from hora import _core
+from hora.core import exit_hooks
+import hora.torch as hvd
+
+hvd.init()
+atexit.unregister(exit_hooks.shutdown_engine)
+operand = torch.ones(4, device="cuda")
+
+def gather(name):
+    return _core.submit(name, operand, None, _core.Options(_core.ALLGATHER))
+"""
+
+EXIT_DURING_ALLOCATION = """
+inside, ending, empty = threading.Event(), threading.Event(), torch.empty
+
+def main_runs_python():
+    return threading.main_thread().ident in sys._current_frames()
+
+def allocate(*args, **kwargs):
+    inside.set()
+    assert ending.wait(30)
+    deadline = time.monotonic() + 30
+    while main_runs_python() and time.monotonic() < deadline:
+        time.sleep(0.001)
+    tensor = empty(*args, **kwargs)
+    print("allocated", flush=True)
+    return tensor
+
+torch.empty = allocate
+handle = gather("last")
+assert inside.wait(30)
+atexit.register(ending.set)  # last, so it runs first
+"""
+
+ALLOCATE_AFTER_EXIT_HOOKS = """
+gather("first").wait()
+
+def last_of_all():
+    try:
+        gather("late").wait()
+    except Exception as error:
+        print(f"{type(error).__name__}: {error}", flush=True)
+"""
+
+
+def test_exit_waits_for_allocation_in_progress():
+    result = run(PREAMBLE + EXIT_DURING_ALLOCATION)
+    assert (result.returncode, result.stdout) == (0, "allocated\n"), result.stderr
+
+
+def test_allocation_after_exit_hooks_fails():
+    result = run(PREAMBLE + ALLOCATE_AFTER_EXIT_HOOKS)
+    assert result.returncode == 0 and "Python is shutting down" in result.stdout, result.stderr
