@@ -45,7 +45,7 @@ EXTENDED_CTESTS := Stress|(Conformance|GlooPlugin)[.].*/[3-9]|Layouts[.]Conforms
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help run setup build install test test-all test-extended test-cpp build-tests test-install test-slow test-differential test-simulations chaos soak test-ecosystem check lint format build-gpu test-gpu \
+.PHONY: help run setup build install test test-all test-extended test-cpp build-tests test-install test-slow test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu \
   bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
@@ -129,6 +129,9 @@ chaos: $(INSTALL) ## Disturb, kill and stop random ranks and check the results (
 soak: MINUTES := 60
 soak: $(INSTALL) ## Run chaos with every fault type, such as failing system calls and lost hosts (MINUTES=60)
 	OMP_NUM_THREADS=1 $(BIN)/python tests/chaos/chaos.py --minutes $(MINUTES)
+
+test-cuda: $(INSTALL) ## Install PyTorch's CUDA build (3 GB) and test on simulated GPUs; HOROVOD=checkout adds its suite
+	tools/test_cuda.sh $(HOROVOD)
 
 test-ecosystem: $(INSTALL) ## Install and test the integrations: Lightning, Ray Train and others
 	tools/test_ecosystem.sh "$(VENV)"

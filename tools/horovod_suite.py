@@ -29,6 +29,21 @@ def _subclasses():
 
 torch.optim.Optimizer.__subclasses__ = _subclasses
 """
+# Horovod's GPU kernels round a scale factor to float16 for float16 tensors. hora scales in float32
+# on every device, which the tests expect under HOROVOD_MIXED_INSTALL. The tests of optimizers
+# and of device mismatches select no GPU, so a rank would use GPU 0 in addition to its own.
+_ON_GPUS = """
+import contextlib, os, pytest
+
+@pytest.fixture(autouse=True)
+def _on_gpus(request, monkeypatch):
+    name = request.node.name
+    if name.endswith("scale"):
+        monkeypatch.setenv("HOROVOD_MIXED_INSTALL", "1")
+    selects = torch.cuda.is_available() and ("_horovod_" not in name or "cpu_gpu" in name)
+    with torch.cuda.device(int(os.environ["LOCAL_RANK"])) if selects else contextlib.nullcontext():
+        yield
+"""
 # One test compares a float16 error with 1e-8, which NumPy 2 rounds to 0.
 _COMPARE_IN_FLOAT64 = """
 import tensorflow as tf
@@ -97,7 +112,7 @@ def _run(suite: Path, folder: Path, arguments: argparse.Namespace) -> int:
     path = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": path}
     environment.setdefault("HORA_STALL_ABORT_SECONDS", "60")
-    plugin = _WITHOUT_MUON if framework == "torch" else _COMPARE_IN_FLOAT64
+    plugin = _WITHOUT_MUON + _ON_GPUS if framework == "torch" else _COMPARE_IN_FLOAT64
     if framework == "tensorflow" and not arguments.sessions:
         plugin += _WITHOUT_SESSIONS
     (folder / "suite_plugin.py").write_text(plugin)

@@ -1,0 +1,54 @@
+#!/usr/bin/env bash
+# Tests the installed hora with PyTorch's CUDA build on simulated GPUs. The first run installs that
+# build into build/cuda/packages. Prints one line per part; the full output is in build/cuda/logs.
+#
+# Usage: tools/test_cuda.sh [HOROVOD_CHECKOUT]   (a checkout adds Horovod's PyTorch suite)
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+requirements=tests/cuda_simulator/requirements.txt
+packages=build/cuda/packages logs=build/cuda/logs
+if ! cmp --quiet "$requirements" build/cuda/requirements.txt; then
+  echo "test_cuda: installing PyTorch's CUDA build into $packages"
+  rm -rf build/cuda
+  mkdir -p build/cuda/tmp # the wheels are too large for some /tmp file systems
+  TMPDIR=$PWD/build/cuda/tmp python -m pip --disable-pip-version-check install --quiet \
+    --no-compile --no-warn-conflicts --target "$packages" --requirement "$requirements"
+  cp "$requirements" build/cuda
+fi
+
+unset PYTHONDONTWRITEBYTECODE # otherwise every rank compiles PyTorch's modules again
+rm -rf "$logs"
+mkdir -p "$logs"
+pytest=("$(command -v pytest)" -p no:cacheprovider -q --maxfail 5)
+
+# NAME COMMAND...: runs the command on simulated GPUs.
+part() {
+  local name=$1 log=$logs/$1.log start=$SECONDS
+  shift
+  if ! timeout 900 tests/cuda_simulator/run "$@" >"$log" 2>&1; then
+    echo "test_cuda: $name failed, log in $log" >&2
+    tail -n 150 "$log" >&2
+    return 1
+  fi
+  local summary
+  summary=$(grep -oE -m 1 '[0-9]+ passed(, [0-9]+ skipped)?|did not run.*' "$log" || echo passed)
+  echo "test_cuda: $name: $summary ($((SECONDS - start)) s)"
+}
+
+part simulator python "${pytest[@]}" tests/cuda_simulator
+HORA_NCCL_SINGLE_RANK=1 part np1 horarun -np 1 python "${pytest[@]}" tests/gpu
+part np2 horarun -np 2 python "${pytest[@]}" tests/gpu
+HORA_GPU_BACKEND=staged CUDA_SIMULATOR_DEVICES=1 \
+  part np2-shared-gpu horarun -np 2 python "${pytest[@]}" tests/gpu
+part np4 horarun -np 4 python "${pytest[@]}" tests/gpu
+cluster=(python -m benchmarks.cluster --optional) # needs root
+part two-hosts "${cluster[@]}" 2x2 "${pytest[@]}" tests/gpu
+HORA_GPU_BACKEND=nccl part two-hosts-nccl "${cluster[@]}" 2x1 "${pytest[@]}" tests/gpu
+if [ $# -gt 0 ]; then
+  # With one GPU per rank, the suite skips the tests in which a rank uses two, which hora rejects.
+  for ranks in 2 4; do
+    CUDA_SIMULATOR_DEVICES=$ranks \
+      part "horovod-np$ranks" python tools/horovod_suite.py "$1" -np "$ranks"
+  done
+fi
