@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import pytest
-from hosts import Hosts, unavailable_reason
+from hosts import Hosts
 
 pytest.importorskip("torch")
 pytest.importorskip("hora._core")
@@ -146,8 +146,6 @@ except RuntimeError as error:
 
 
 def test_allreduce_across_two_hosts(tmp_path):
-    if unavailable_reason():
-        pytest.skip(unavailable_reason())
     script = tmp_path / "script.py"
     script.write_text(_PREAMBLE + _SUM)
     with Hosts(2, tmp_path, names_resolve=False) as two:

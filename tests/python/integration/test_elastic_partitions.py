@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from hosts import DROP_PACKETS_TO, Hosts, unavailable_reason
+from hosts import DROP_PACKETS_TO, Hosts
 
 pytest.importorskip("hora._core")
 
@@ -18,8 +18,6 @@ Run = Callable[..., tuple[int, str, str]]
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
-    if unavailable_reason():
-        pytest.skip(unavailable_reason())
     with Hosts(3, tmp_path_factory.mktemp("three")) as hosts:
         yield hosts
 
@@ -72,8 +70,6 @@ def test_job_continues_if_the_first_connection_between_two_hosts_fails(three, cu
 @pytest.fixture
 def with_management_network(tmp_path: Path) -> Iterator[Callable[..., tuple[str, str]]]:
     """Returns a function that runs a job whose data uses eth1, while ssh uses eth0."""
-    if unavailable_reason():
-        pytest.skip(unavailable_reason())
     (tmp_path / "job").mkdir()
     with Hosts(3, tmp_path, interfaces=2) as hosts:
 

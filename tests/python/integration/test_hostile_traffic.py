@@ -18,13 +18,11 @@ import pytest
 import unauthenticated_client
 from bare import BARE
 from hora.introspection import gloo_built
-from hosts import Hosts, unavailable_reason
+from hosts import Hosts
 from waiting import wait_until
 
 if not hasattr(pytest.importorskip("hora._core"), "StoreServer"):
     pytest.skip("this core cannot run over several hosts", allow_module_level=True)
-if reason := unavailable_reason():
-    pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 60.0
 ATTACK_S = 6.0

@@ -14,11 +14,8 @@ from pathlib import Path
 
 import pytest
 from bare import BARE
-from hosts import Hosts, unavailable_reason
+from hosts import Hosts
 from waiting import wait_until
-
-if reason := unavailable_reason():
-    pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 60.0
 # The time allowed for reporting a startup failure, on a loaded machine.

@@ -7,12 +7,9 @@ import sys
 
 import pytest
 from bare import BARE
-from hosts import unavailable_reason
 
 if not hasattr(pytest.importorskip("hora._core"), "StoreServer"):
     pytest.skip("this core cannot run over several hosts", allow_module_level=True)
-if reason := unavailable_reason():
-    pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 60.0
 _SUM = (

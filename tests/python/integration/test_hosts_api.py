@@ -6,11 +6,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from hosts import Hosts, unavailable_reason
+from hosts import Hosts
 
 pytest.importorskip("torch")
-if reason := unavailable_reason():
-    pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 300  # the tests use every core
 pytestmark = pytest.mark.cpu_bound

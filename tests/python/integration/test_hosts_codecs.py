@@ -7,11 +7,9 @@ import shutil
 import sys
 
 import pytest
-from hosts import Hosts, unavailable_reason
+from hosts import Hosts
 
 pytest.importorskip("torch")
-if reason := unavailable_reason():
-    pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 110
 # The minimum compression ratio of each codec, measured on the network interface.

@@ -13,14 +13,12 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from hosts import Hosts, unavailable_reason
+from hosts import Hosts
 from waiting import wait_until
 
 pytest.importorskip("torch")
 if not hasattr(pytest.importorskip("hora._core"), "StoreServer"):
     pytest.skip("this core cannot run over several hosts", allow_module_level=True)
-if reason := unavailable_reason():
-    pytest.skip(reason, allow_module_level=True)
 
 import hora
 from bare import BARE, TORCH

@@ -7,11 +7,9 @@ import shutil
 import sys
 
 import pytest
-from hosts import Hosts, unavailable_reason
+from hosts import Hosts
 
 pytest.importorskip("hora._core")
-if reason := unavailable_reason():
-    pytest.skip(reason, allow_module_level=True)
 
 PROGRAM = """
 import os

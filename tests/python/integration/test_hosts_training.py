@@ -7,13 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hosts import Hosts, unavailable_reason
+from hosts import Hosts
 
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
 pytest.importorskip("hora._core")
-if reason := unavailable_reason():
-    pytest.skip(reason, allow_module_level=True)
 
 from digits import check_training, training_words
 

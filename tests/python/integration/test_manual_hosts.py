@@ -13,8 +13,6 @@ import pytest
 from manual_commands import check, prepare, shell
 
 core = pytest.importorskip("hora._core")
-if reason := hosts.unavailable_reason():
-    pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 100
 pytestmark = pytest.mark.cpu_bound

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from bare import BARE
-from hosts import Hosts, unavailable_reason
+from hosts import Hosts
 from ranks import check_ranks, rank_words
 
 pytest.importorskip("torch")
@@ -130,8 +130,6 @@ def test_horarun_starts_the_mpirun_that_is_found(family, tmp_path, rank_env):
 
 @pytest.fixture(scope="module")
 def four(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
-    if unavailable_reason():
-        pytest.skip(unavailable_reason())
     with Hosts(4, tmp_path_factory.mktemp("four")) as hosts:
         yield hosts
 

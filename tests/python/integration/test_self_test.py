@@ -10,7 +10,7 @@ import sys
 
 import psutil
 import pytest
-from hosts import Hosts, unavailable_reason
+from hosts import Hosts
 
 pytest.importorskip("torch")
 
@@ -65,7 +65,6 @@ def test_misspelled_option_gets_a_suggestion():
     assert "did you mean --backend?" in done.stderr
 
 
-@pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "possible")
 def test_over_two_hosts(tmp_path):
     with Hosts(2, tmp_path) as hosts:
         flags = hosts.horarun()[3:]  # after python -m hora.launch

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
-from hosts import Hosts, unavailable_reason
+from hosts import Hosts
 
 pytest.importorskip("hora._core")
 
@@ -85,7 +85,6 @@ def test_call_survives_ctrl_z(tmp_path, imports, ranks, option, before, call):
     )  # fmt: skip
 
 
-@pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason())
 def test_init_survives_the_suspension_of_all_hosts(tmp_path):
     script = tmp_path / "late.py"
     script.write_text(BARE + LATE_CALL.format(folder=str(tmp_path), before="", call="hvd.init()"))

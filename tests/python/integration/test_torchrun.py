@@ -8,7 +8,7 @@ import sys
 
 import pytest
 from bare import BARE
-from hosts import Hosts, unavailable_reason
+from hosts import Hosts
 from ranks import check_ranks, rank_words
 from torchruns import DEADLINE_S, TORCHRUN, run_on
 
@@ -83,8 +83,6 @@ def test_second_elastic_launch_is_independent_of_the_first():
 
 def test_rendezvous_without_name_resolution(tmp_path):
     """As in Kubernetes, only the first host's address is known."""
-    if unavailable_reason():
-        pytest.skip(unavailable_reason())
     (tmp_path / "results").mkdir()
     with Hosts(2, tmp_path, names_resolve=False) as pods:
         run_on(pods, rank_words(tmp_path / "results"), {"OMP_NUM_THREADS": "1"})

@@ -7,18 +7,12 @@ import copy
 import pytest
 import torch
 from hora.errors import PeerFailedError, UsageError
-from rank_values import device_type, same_bits, seeded
+from rank_values import assert_same_everywhere, device_type, seeded
 from torch import nn
 
 
 def adasum(hvd, parameters, **options):
     return hvd.DistributedOptimizer(torch.optim.SGD(parameters, lr=1.0), op=hvd.Adasum, **options)
-
-
-def assert_same_everywhere(hvd, tensor):
-    flat = tensor.detach().reshape(1, -1)
-    for row in hvd.allgather(flat):
-        assert same_bits(row, flat[0])
 
 
 def test_equal_steps_are_averaged(hvd):
@@ -75,8 +69,7 @@ def test_training_converges_and_ranks_agree(hvd, compression):
         losses.append(loss.item())
         optimizer.step()
     assert losses[-1] < 0.3 * losses[0]
-    for parameter in model.parameters():
-        assert_same_everywhere(hvd, parameter)
+    assert_same_everywhere(hvd, model)
 
 
 @pytest.mark.ranks(2)

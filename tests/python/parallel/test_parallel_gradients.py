@@ -8,7 +8,7 @@ import pickle
 import pytest
 import torch
 from hora.errors import MismatchError, UsageError
-from rank_values import same_bits, seeded
+from rank_values import assert_same_everywhere, seeded
 from small_model import small_loss, small_model, wrapped
 from torch import nn
 
@@ -62,13 +62,6 @@ def train(hvd, passes=1, steps=STEPS, **options):
 def assert_close(model, other, **tolerance):
     for actual, expected in zip(model.parameters(), other.parameters(), strict=True):
         torch.testing.assert_close(actual, expected, **tolerance)
-
-
-def assert_same_everywhere(hvd, model, process_set=None):
-    flat = torch.cat([p.detach().reshape(-1) for p in model.parameters()])
-    members = process_set or hvd.global_process_set
-    for row in hvd.allgather(flat.reshape(1, -1), process_set=members):
-        assert same_bits(row, flat)
 
 
 @pytest.mark.parametrize("groups", [None, 1, 2, "lists"])
@@ -210,7 +203,7 @@ def test_ranks_outside_the_process_set_train_locally(hvd):
     model = train(hvd, process_set=evens)
     if evens.included():
         assert_close(model, train_reference(range(0, hvd.size(), 2)))
-        assert_same_everywhere(hvd, model, evens)
+        assert_same_everywhere(hvd, model, process_set=evens)
     else:
         assert_close(model, train_reference([hvd.rank()]))
     hvd.remove_process_set(evens)

@@ -7,7 +7,7 @@ import pickle
 
 import pytest
 import torch
-from rank_values import same_bits
+from rank_values import assert_same_everywhere, same_bits
 from torch import nn
 
 pytestmark = pytest.mark.any_backend
@@ -26,10 +26,6 @@ def step(optimizer, weight, gradient):
     optimizer.zero_grad()
     (weight * gradient).sum().backward()
     optimizer.step()
-
-
-def assert_same_everywhere(hvd, tensor):
-    assert same_bits(hvd.broadcast(tensor.detach(), 0), tensor.detach())
 
 
 def test_updates_are_averaged(hvd):
@@ -106,8 +102,7 @@ def test_ranks_converge_to_identical_parameters(hvd, options, compression):
         optimizer.step()
     optimizer.flush()
     assert losses[-1] < 0.3 * losses[0]
-    for parameter in model.parameters():
-        assert_same_everywhere(hvd, parameter)
+    assert_same_everywhere(hvd, model)
 
 
 def test_checkpoint_of_one_rank_resumes_all(hvd):

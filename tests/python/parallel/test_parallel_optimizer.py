@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 import torch
 from hora.errors import PeerFailedError, UsageError
-from rank_values import same_bits, seeded
+from rank_values import assert_same_everywhere, same_bits, seeded
 from small_model import small_loss, small_model, wrapped
 from torch import nn
 
@@ -82,12 +82,6 @@ def distributed(hvd, make=sgd, **options):
     model = network(seed=hvd.rank())  # different, until the broadcast
     hvd.broadcast_parameters(model)
     return model, hvd.DistributedOptimizer(make(model), model.named_parameters(), **options)
-
-
-def assert_same_everywhere(hvd, model):
-    flat = torch.cat([p.detach().reshape(-1) for p in model.parameters()])
-    for row in hvd.allgather(flat.reshape(1, -1)):
-        assert same_bits(row, flat)
 
 
 def assert_close(model, other, tolerance=1e-5):

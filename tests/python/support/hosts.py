@@ -6,6 +6,7 @@ with Hosts(2, tmp_path) as hosts:
 
 from __future__ import annotations
 
+import functools
 import os
 import signal
 import subprocess
@@ -15,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
 from waiting import wait_until
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
@@ -28,13 +30,14 @@ DROP_PACKETS_TO = "ip neigh replace 10.77.0.{} lladdr 02:00:00:00:00:01 dev eth0
 _READY_TIMEOUT_S = 20.0
 
 
+@functools.cache
 def unavailable_reason() -> str:
     """Returns the reason why this machine cannot create hosts, or "" if it can."""
     return network.unavailable_reason("sshd", "ssh", "ssh-keygen")
 
 
 class Hosts(Network):
-    """A network that also owns the daemons and keys of ssh."""
+    """A network that also owns the daemons and keys of ssh. Skips the test if it is unavailable."""
 
     def __init__(
         self,
@@ -44,6 +47,8 @@ class Hosts(Network):
         environment: Mapping[str, str] | None = None,
         interfaces: int = 1,
     ) -> None:
+        if reason := unavailable_reason():
+            pytest.skip(reason)
         super().__init__(size, interfaces=interfaces, names_resolve=names_resolve)
         self._environment = environment or {}  # for the commands that sshd runs
         self._folder = folder

@@ -65,3 +65,11 @@ def reduced(tensors: list[torch.Tensor], op: str) -> torch.Tensor:
         "Product": lambda: stacked.prod(0),
     }[op]()
     return total.trunc().to(dtype) if not dtype.is_floating_point else total.to(dtype)
+
+
+def assert_same_everywhere(hvd, value: torch.Tensor | torch.nn.Module, **options) -> None:
+    """Asserts that all ranks have the same bits in a tensor, or in the parameters of a model."""
+    tensors = value.parameters() if isinstance(value, torch.nn.Module) else [value]
+    flat = torch.cat([tensor.detach().reshape(-1) for tensor in tensors])
+    for row in hvd.allgather(flat[None], **options):
+        assert same_bits(row, flat)
