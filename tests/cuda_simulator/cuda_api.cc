@@ -166,7 +166,8 @@ cudaError_t cudaDeviceCanAccessPeer(int* can_access, int, int) {
 }
 
 cudaError_t cudaDeviceSynchronize() {
-  return UnsafeCall(__func__, [](Simulator& simulator) {
+  return DeviceCall(__func__, [](Simulator& simulator) {
+    simulator.CheckNoCapture();
     simulator.SynchronizeDevice(simulator.UseCurrentDevice());
   });
 }

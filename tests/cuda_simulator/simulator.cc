@@ -326,6 +326,11 @@ void Simulator::CheckUnsafeCall() {
   }
 }
 
+void Simulator::CheckNoCapture() {
+  if (captures_.empty()) return;
+  FailCapture(*captures_.front(), cudaErrorStreamCaptureUnsupported, "is called during a capture");
+}
+
 void Simulator::FailCapture(Capture& capture, cudaError_t code, const char* reason) {
   capture.is_invalidated = true;
   ReportViolation("capture", Concat(CurrentThread().call, " ", reason));

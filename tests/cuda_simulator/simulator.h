@@ -128,6 +128,8 @@ class Simulator {
   void EndCapture(Stream& stream);
   // Fails if a capture forbids "potentially unsafe" calls on this thread.
   void CheckUnsafeCall();
+  // Fails during any capture, whatever its mode.
+  void CheckNoCapture();
 
   [[noreturn]] void FailUnimplemented(const std::string& feature);
 

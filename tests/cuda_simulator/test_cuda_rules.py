@@ -6,7 +6,6 @@ tests/cuda_simulator/run python -m pytest tests/cuda_simulator
 from __future__ import annotations
 
 import ctypes
-import gc
 import re
 from concurrent.futures import ThreadPoolExecutor
 
@@ -164,6 +163,7 @@ def allocate_on_another_thread(mode: int) -> None:
 
 FORBIDDEN = {
     "cudaStreamSynchronize": lambda event: torch.cuda.current_stream().synchronize(),
+    "cudaDeviceSynchronize": lambda event: torch.cuda.synchronize(),
     "cudaEventQuery": lambda event: event.query(),
     "cudaStreamWaitEvent": lambda event: event.wait(),
     "cudaMalloc": lambda event: allocate_on_another_thread(mode=0),
@@ -190,7 +190,6 @@ def test_capture_runs_nothing_and_allows_relaxed_threads():
     with torch.cuda.graph(torch.cuda.CUDAGraph()):
         tensor.add_(tensor * 2)
         allocate_on_another_thread(mode=2)
-    gc.collect()
     assert tensor.sum().item() == ELEMENTS
 
 
@@ -201,6 +200,12 @@ def test_capture_runs_nothing_and_allows_relaxed_threads():
 def test_unimplemented_function(function):
     assert getattr(ctypes.CDLL(None), function)() != 0
     assert_reported(f"unimplemented: .* {function}")
+
+
+def test_device_code():
+    with pytest.raises(RuntimeError):
+        torch._C._cuda_sleep(1)
+    assert_reported("unimplemented: .* device code")
 
 
 def test_operator_without_a_cpu_kernel():

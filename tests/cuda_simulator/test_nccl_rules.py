@@ -101,3 +101,12 @@ def test_abort_ends_an_operation_whose_peer_is_missing():
         "    api.ncclCommAbort(a)"
     )
     assert (result.returncode, result.stderr) == (0, "")
+
+
+def test_violation_fails_the_test_that_ignores_it(tmp_path):
+    test = tmp_path / "test_wrong.py"
+    test.write_text("import ctypes\ndef test_wrong(): ctypes.CDLL(None).cudaMallocManaged()")
+    result = subprocess.run(
+        [sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 1 and "CUDA simulator: unimplemented" in result.stdout
