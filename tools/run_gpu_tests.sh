@@ -38,4 +38,4 @@ fi
 nccl=$("$python" -c 'import nvidia.nccl as n; print(n.__path__[0])' 2>/dev/null || true)/lib/libnccl.so.2
 if [ -z "${HORA_NCCL_LIBRARY:-}" ] && [ -e "$nccl" ]; then export NCCL_OF_PYTORCH=HORA_NCCL_LIBRARY=$nccl; fi
 report=$(realpath -m "${RESULTS:-benchmarks/results}/gpu-tests.xml")
-exec "${ctest[@]}" --output-on-failure --output-junit "$report" "$@"
+exec "${ctest[@]}" --output-on-failure --no-label-summary --output-junit "$report" "$@"
