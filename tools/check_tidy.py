@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from fnmatch import fnmatch
 from pathlib import Path
 
-from cpp_blocks import find_blocks
 from page_references import check_links, shown_modules
 from source_tree import Problem, SourceFile, read_tree, run_check
 
@@ -28,6 +27,12 @@ LOGIC = re.compile(r"\b(?:if|for|while)\s*\(")
 
 FORBIDDEN_WORDS = {"util", "utils", "common", "helper", "helpers", "manager", "managers"}
 WORD = re.compile(r"[A-Z]?[a-z0-9]+|[A-Z]+(?![a-z])")
+
+# These rely on the indentation of clang-format.
+STRUCT = re.compile(
+    r"(?ms)^(?P<indent> *)struct (?P<name>[\w:]+)[^;\n]*\{ *$(?=(?P<body>.*?)^(?P=indent)\})"
+)
+FIELD = r"(?!(?:using|static|friend|enum|class|struct)\b)\w[^(\n]*?(?:;|\w\{| =)"
 
 WALL_CLOCK = re.compile(r"\btime\.time(_ns)?\(|\bsystem_clock\b|\bCLOCK_REALTIME\b")
 UNBOUNDED_WAIT = re.compile(
@@ -47,27 +52,13 @@ def line_length(source: SourceFile) -> Iterator[Problem]:
 
 
 def function_size(source: SourceFile) -> Iterator[Problem]:
-    """Limits a function to one screen, not counting a Python docstring."""
-    if source.is_cpp:
-        functions = [
-            (b.name, b.first_line, b.line_count)
-            for b in find_blocks(source.code)
-            if b.kind == "function"
-        ]
-    else:
-        functions = [
-            (
-                node.name,
-                node.lineno,
-                (node.end_lineno or 0) - node.lineno + 1 - _docstring_lines(node),
-            )
-            for node in ast.walk(ast.parse(source.text))
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        ]
-    for name, line, count in functions:
-        if count > MAX_FUNCTION_LINES:
-            message = f"function {name} has {count} lines, at most {MAX_FUNCTION_LINES}"
-            yield source.problem(line, message)
+    """Limits a Python function to one screen, not counting its docstring. clang-tidy checks C++."""
+    for node in () if source.is_cpp else ast.walk(ast.parse(source.text)):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            count = (node.end_lineno or 0) - node.lineno + 1 - _docstring_lines(node)
+            if count > MAX_FUNCTION_LINES:
+                message = f"function {node.name} has {count} lines, at most {MAX_FUNCTION_LINES}"
+                yield source.problem(node.lineno, message)
 
 
 def _docstring_lines(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
@@ -80,10 +71,13 @@ def struct_size(source: SourceFile) -> Iterator[Problem]:
     """Limits the number of fields in a C++ struct."""
     if not source.is_cpp:
         return
-    for block in find_blocks(source.code):
-        if block.kind == "struct" and len(block.fields) > MAX_STRUCT_FIELDS:
-            message = f"{len(block.fields)} fields, at most {MAX_STRUCT_FIELDS}: group them"
-            yield source.problem(block.first_line, f"struct {block.name} has {message}")
+    code = re.sub(r"alignas\(\S+\) ", "", source.code)
+    for struct in STRUCT.finditer(code):
+        count = len(re.findall(rf"(?m)^{struct['indent']}  {FIELD}", struct["body"]))
+        if count > MAX_STRUCT_FIELDS:
+            line = code.count("\n", 0, struct.start()) + 1
+            message = f"{count} fields, at most {MAX_STRUCT_FIELDS}: group them"
+            yield source.problem(line, f"struct {struct['name']} has {message}")
 
 
 def names(source: SourceFile) -> Iterator[Problem]:

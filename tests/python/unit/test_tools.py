@@ -11,7 +11,6 @@ sys.path.insert(0, str(ROOT / "tools"))
 
 import check_layers  # noqa: E402
 import check_tidy  # noqa: E402
-from cpp_blocks import find_blocks  # noqa: E402
 
 TABLE = """\
 hora_library(base)
@@ -118,11 +117,6 @@ def test_import_linter_reports_layers_cycles_and_unlisted_folders(tmp_path: Path
     assert "- hora.newcomer" in problem.message
 
 
-def function_of(lines: int) -> str:
-    """A C++ function that spans `lines` lines."""
-    return "void Long() {\n" + "  Step();\n" * (lines - 2) + "}\n"
-
-
 def struct_of(fields: int) -> str:
     declarations = "".join(f"  int field_{i} = 0;\n" for i in range(fields))
     return f"struct Wide {{\n{declarations}  int Sum() const {{ return 0; }}\n}};\n"
@@ -138,7 +132,6 @@ ACCEPTED = {
     "long source": ("csrc/hora/base/a.cc", "\n" * 1000),
     "long test": ("tests/cpp/base/a_test.cc", "\n" * 1000),
     "line of 100 columns": ("python/hora/a.py", "# " + "é" * 98 + "\n"),
-    "function of 70 lines": ("csrc/hora/base/a.cc", function_of(70)),
     "Python function of 70 lines": ("python/hora/a.py", python_function_of(70, docstring=20)),
     "struct of 12 fields": ("csrc/hora/base/a.h", "#pragma once\n" + struct_of(12)),
     "word inside a word": ("csrc/hora/base/commonplace.cc", "class Utility {};\n"),
@@ -154,7 +147,6 @@ ACCEPTED = {
 
 REJECTED = {
     "line of 101 columns": ("python/hora/a.py", "#" * 101 + "\n", "101 columns"),
-    "function of 71 lines": ("csrc/hora/base/a.cc", function_of(71), "function Long has 71 lines"),
     "Python function of 71 lines": ("tools/a.py", python_function_of(71), "function long has 71"),
     "struct of 13 fields": (
         "csrc/hora/base/a.h",
@@ -229,39 +221,6 @@ def test_tidy_asks_for_a_test_of_each_source_with_logic(tmp_path: Path) -> None:
     stale = listed + "queue/gone.cc cpp/queue/whole_test.cc gone\n"
     (message,) = tidy(tmp_path, {"tools/tested_elsewhere.txt": stale})
     assert "queue/gone.cc matches no untested source" in message
-
-
-def test_find_blocks_handles_initializers_lambdas_and_nested_types() -> None:
-    code = """\
-namespace hora {
-class Ring final : public Base {
- public:
-  explicit Ring(int size) : size_{size}, mask_(size - 1) {
-    auto step = [&](int x) { return x; };
-  }
- private:
-  int size_;
-};
-struct Pair {
-  struct Inner {
-    int a;
-  };
-  alignas(64) std::atomic<int> first{0};
-  std::vector<int> second = {1, 2};
-  static constexpr int kLimit = 3;
-  using Self = Pair;
-};
-}
-"""
-    blocks = [b for b in find_blocks(code) if b.kind != "inner"]
-    assert [(b.kind, b.name, b.line_count) for b in blocks] == [
-        ("scope", "namespace hora", 19),
-        ("class", "Ring", 8),
-        ("function", "Ring", 3),
-        ("struct", "Pair", 9),
-        ("struct", "Inner", 3),
-    ]
-    assert [len(b.fields) for b in blocks if b.kind == "struct"] == [2, 1]
 
 
 @pytest.mark.parametrize("check", [check_layers.check, check_tidy.check])
