@@ -76,20 +76,22 @@ function(hora_simd_variants list_name)
   set(${list_name} ${${list_name}} PARENT_SCOPE)
 endfunction()
 
-# hora_schema(<folder>): compiles its *.fbs into <build>/generated/hora/<folder>/*_generated.h.
+# hora_schema(<folder>): compiles each x.fbs below it into <build>/generated/hora/.../x_generated.h.
 function(hora_schema folder)
-  file(GLOB schemas CONFIGURE_DEPENDS "${CMAKE_CURRENT_SOURCE_DIR}/${folder}/*.fbs")
+  file(GLOB_RECURSE schemas CONFIGURE_DEPENDS "${CMAKE_CURRENT_SOURCE_DIR}/${folder}/*.fbs")
   if(NOT schemas)
     return()
   endif()
-  set(output "${PROJECT_BINARY_DIR}/generated/hora/${folder}")
   foreach(schema IN LISTS schemas)
     cmake_path(GET schema STEM stem)
+    cmake_path(GET schema PARENT_PATH directory)
+    cmake_path(RELATIVE_PATH directory)
+    set(output "${PROJECT_BINARY_DIR}/generated/hora/${directory}")
     add_custom_command(
       OUTPUT "${output}/${stem}_generated.h"
       COMMAND ${hora_flatc} --cpp --scoped-enums -o "${output}" "${schema}"
       DEPENDS "${schema}" ${hora_flatc}
-      COMMENT "Compiling schema hora/${folder}/${stem}.fbs"
+      COMMENT "Compiling schema hora/${directory}/${stem}.fbs"
       VERBATIM)
     list(APPEND headers "${output}/${stem}_generated.h")
   endforeach()

@@ -5,6 +5,7 @@
 
 namespace hora::bindings {
 
+void BindBootstrap(pybind11::module_& module);
 void BindC10d(pybind11::module_& module);
 void BindCodecs(pybind11::module_& module);
 void BindConstants(pybind11::module_& module);

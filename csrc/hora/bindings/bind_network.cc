@@ -1,5 +1,4 @@
 // Bindings for the store server, network interfaces, plugins and reports of init failures.
-#include <pthread.h>
 #include <pybind11/stl.h>
 
 #include <algorithm>
@@ -15,10 +14,8 @@
 #include "hora/bindings/job_key.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
-#include "hora/bindings/report_init_failure.h"
 #include "hora/collectives/plugin/plugin_backend.h"
-#include "hora/engine/job_config.h"
-#include "hora/membership/store/server.h"
+#include "hora/membership/bootstrap/endpoint.h"
 #include "hora/net/socket/address.h"
 #include "hora/net/socket/network_interface.h"
 
@@ -33,50 +30,27 @@ SocketAddress AddressFrom(const std::string& text) {
   return *address;
 }
 
-// Owns the job's store server. Python may close it before it is garbage collected. A forked child
-// closes its copies of the sockets and leaves the parent's server running.
+// Owns the job's store server. Python may close it before it is garbage collected.
 class Server {
  public:
   Server(const std::string& address, std::string job_id, const py::bytes& key) {
-    const Result<Config> config = Config::FromEnvironment();
-    if (!config) Raise(config.error());
-    auto server =
-        StoreServer::Start(AddressFrom(address), {.job_id = std::move(job_id), .key = KeyFrom(key)},
-                           ControlSecurityMode(*config));
+    auto server = bootstrap::HostedStore::Start(AddressFrom(address),
+                                                {.job_id = std::move(job_id), .key = KeyFrom(key)});
     if (!server) Raise(server.error());
     server_ = std::move(*server);
-    address_ = server_->address().ToString();
-    [[maybe_unused]] static const int registered =
-        pthread_atfork(nullptr, nullptr, AfterForkInChild);
-    OpenServers().push_back(this);
+    address_ = server_->address();
   }
-  ~Server() { Close(); }
-  Server(const Server&) = delete;
-  Server& operator=(const Server&) = delete;
 
   const std::string& address() const { return address_; }
+
   void Close() {
-    std::erase(OpenServers(), this);
+    std::unique_ptr<bootstrap::HostedStore> server = std::move(server_);
     const GilRelease release;
-    server_.reset();
+    server.reset();
   }
 
  private:
-  // The open servers of this process. Guarded by the GIL.
-  static std::vector<Server*>& OpenServers() {
-    static auto* servers = new std::vector<Server*>();
-    return *servers;
-  }
-
-  static void AfterForkInChild() {
-    for (Server* server : OpenServers()) {
-      // Leak the server: its destructor would join a thread that exists only in the parent.
-      server->server_.release()->CloseInForkedChild();
-    }
-    OpenServers().clear();
-  }
-
-  std::unique_ptr<StoreServer> server_;
+  std::unique_ptr<bootstrap::HostedStore> server_;
   std::string address_;
 };
 
@@ -137,12 +111,13 @@ void BindNetwork(py::module_& module) {
       "report_init_failure",
       [](const std::string& store, const std::string& rendezvous, const std::string& job_id,
          const py::bytes& key, int rank, const std::string& message, bool exited) {
-        const RendezvousEndpoint endpoint{
-            store, rendezvous, {.job_id = job_id, .key = KeyFrom(key)}};
+        const bootstrap::Endpoint endpoint{
+            rendezvous, store, {.job_id = job_id, .key = KeyFrom(key)}};
         const GilRelease release;
-        ReportInitFailure(endpoint, rank,
-                          Status(StatusCode::kInvalidArgument, message,
-                                 exited ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed));
+        bootstrap::BroadcastInitError(
+            endpoint, rank,
+            Status(StatusCode::kInvalidArgument, message,
+                   exited ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed));
       },
       py::arg("store"), py::arg("rendezvous"), py::arg("job_id"), py::arg("key"), py::arg("rank"),
       py::arg("message"), py::arg("exited") = false);

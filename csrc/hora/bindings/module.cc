@@ -36,6 +36,7 @@ PYBIND11_MODULE(_core, module) {
   hora::bindings::BindEngine(module);
   hora::bindings::BindDevice(module);
   hora::bindings::BindNetwork(module);
+  hora::bindings::BindBootstrap(module);
   hora::bindings::BindProcessSets(module);
   hora::bindings::BindDiagnostics(module);
   hora::bindings::BindReports(module);

@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include "hora/membership/bootstrap/endpoint.h"
+
 namespace hora {
 
 Tunables TunablesOf(const Config& config) {
@@ -14,10 +16,6 @@ Tunables TunablesOf(const Config& config) {
           .cache_capacity = config.cache_capacity,
           .tree_fan_out = config.tree_fan_out,
           .join_divides_by_size = config.join_divides_by_size ? 1u : 0u};
-}
-
-SecurityMode ControlSecurityMode(const Config& config) {
-  return config.network.control_plane == "tls" ? SecurityMode::kTls : SecurityMode::kMac;
 }
 
 std::optional<SecurityMode> DataSecurityMode(const Config& config) {
@@ -33,7 +31,7 @@ JobGroupOptions JobGroupOptionsOf(const Topology& topology, const Config& config
           .local_rank = topology.local_rank,
           .local_size = topology.local_size,
           .store = store,
-          .control = ControlSecurityMode(config),
+          .control = bootstrap::ControlSecurityMode(config),
           .data = DataSecurityMode(config),
           .backend = config.network.backend,
           .tunables = TunablesOf(config),

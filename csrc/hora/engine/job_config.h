@@ -18,8 +18,6 @@ Tunables TunablesOf(const Config& config);
 // Returns the options for forming a multi-host job. `store` is the rendezvous endpoint ("ip:port").
 JobGroupOptions JobGroupOptionsOf(const Topology& topology, const Config& config,
                                   const std::string& store);
-// Returns the security mode of control-plane connections.
-SecurityMode ControlSecurityMode(const Config& config);
 // Returns the security mode of data-plane connections, or nullopt if none is configured.
 std::optional<SecurityMode> DataSecurityMode(const Config& config);
 

@@ -1,22 +1,17 @@
 #include "hora/membership/job_group.h"
 
-#include <sys/random.h>
-#include <sys/socket.h>
-#include <sys/un.h>
 #include <unistd.h>
 
 #include <algorithm>
 #include <array>
-#include <cerrno>
 #include <cstddef>
 #include <cstdint>
-#include <cstring>
 #include <string_view>
 #include <utility>
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
-#include "hora/base/unique_fd.h"
+#include "hora/membership/local/local_listener.h"
 #include "hora/membership/rank_info.h"
 #include "hora/membership/store/client.h"
 #include "hora/net/secure/hello.h"
@@ -31,34 +26,6 @@ std::string HostName() {
 }
 
 namespace {
-
-// The abstract Unix socket on which a host's first rank accepts the other local ranks.
-struct LocalEndpoint {
-  std::string name;
-  UniqueFd fd;
-
-  static Result<LocalEndpoint> Open(int ranks) {
-    std::array<std::uint64_t, 2> random{};
-    if (getrandom(random.data(), sizeof(random), 0) != sizeof(random)) {
-      return Fail(Status(StatusCode::kResource, "cannot get random bytes from the system"));
-    }
-    LocalEndpoint endpoint;
-    endpoint.name = fmt::format("hora-{:016x}{:016x}", random[0], random[1]);
-    endpoint.fd = UniqueFd(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
-    sockaddr_un address{};
-    address.sun_family = AF_UNIX;
-    std::memcpy(address.sun_path + 1, endpoint.name.data(), endpoint.name.size());
-    const auto bytes = offsetof(sockaddr_un, sun_path) + 1 + endpoint.name.size();
-    if (!endpoint.fd.valid() ||
-        bind(endpoint.fd.get(), reinterpret_cast<const sockaddr*>(&address),
-             static_cast<socklen_t>(bytes)) != 0 ||
-        listen(endpoint.fd.get(), ranks + 16) != 0) {
-      return Fail(
-          Error(StatusCode::kResource, "cannot listen on a Unix socket: {}", std::strerror(errno)));
-    }
-    return endpoint;
-  }
-};
 
 constexpr std::string_view kUnset = "(unset)";  // no security mode was requested
 
@@ -193,7 +160,7 @@ class GroupBuilder {
     if (!transport) return transport.error();
     group_.transport = std::move(*transport);
     if (options_.local_rank == 0) {
-      Result<LocalEndpoint> endpoint = LocalEndpoint::Open(options_.local_size);
+      Result<LocalListener> endpoint = LocalListener::Open(options_.local_size);
       if (!endpoint) return endpoint.error();
       endpoint_ = std::move(*endpoint);
       std::vector<std::string> hosts;
@@ -264,7 +231,7 @@ class GroupBuilder {
   const Commit commit_;
   const TimePoint deadline_;
   SecurityMode data_ = SecurityMode::kTls;
-  LocalEndpoint endpoint_;
+  LocalListener endpoint_;
   std::vector<RankInfo> infos_;
   JobGroup group_;
 };

@@ -55,15 +55,21 @@ _OLD_PATHS = {
     # Rank discovery and rendezvous.
     "hora.membership.detect": "bootstrap",
     "hora.membership.launchers.horarun": "launch.bootstrap_pipe membership.horarun starters.pipe",
-    "hora.membership.launchers.mpi": "membership.mpi starters.mpi",
-    "hora.membership.launchers.slurm": "membership.slurm starters.slurm",
+    "hora.membership.launchers.launcher": (
+        "membership.launchers.file_launcher membership.launchers.mpi membership.launchers.slurm "
+        "membership.mpi membership.slurm starters.mpi starters.slurm"
+    ),
     "hora.membership.launchers.torchrun": "membership.torchrun starters.torchrun",
     "hora.membership.processes": "starters.ancestors",
-    "hora.membership.rendezvous.bootstrap_store": "membership.notices starters.board",
-    "hora.membership.rendezvous.error_watcher": "membership.problem_watch starters.problem_watch",
-    "hora.membership.rendezvous.file_store": "membership.notice_files starters.file_board",
-    "hora.membership.rendezvous.local_error_store": "membership.local_notices starters.siblings",
-    "hora.membership.rendezvous.rendezvous": "membership.meeting starters.meeting",
+    "hora.membership.rendezvous.rendezvous": (
+        "membership.local_notices membership.meeting membership.notice_files "
+        "membership.problem_watch membership.rendezvous.error_watcher "
+        "membership.rendezvous.file_store membership.rendezvous.local_error_store "
+        "starters.file_board starters.meeting starters.problem_watch starters.siblings"
+    ),
+    "hora.membership.rendezvous.torch_store": (
+        "membership.notices membership.rendezvous.bootstrap_store starters.board"
+    ),
     "hora.membership.secret_file": "launch.secret_file",
     "hora.membership.store": "launch.store",
     "hora.membership.topology": "launch.placement membership.place starters.place",

@@ -20,10 +20,9 @@ from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import new_job_key
 from hora.membership.launchers.cluster_task import VARIABLE as RENDEZVOUS
 from hora.membership.launchers.cluster_task import encode_endpoint
-from hora.membership.rendezvous.rendezvous import open_store
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import Secret
-from hora.membership.store import INTERFACES
+from hora.membership.store import INTERFACES, open_store
 from hora.membership.topology import HostLayout
 
 

@@ -1,13 +1,8 @@
 """Detects the launcher that started this process, and tracks its membership in the job.
 
-The first launcher whose variables are set is used:
-
-1. horarun (``HORA_BOOTSTRAP_FD``) sends the bootstrap over an inherited socket.
-2. Ray and Spark (``HORA_MEETING``) pass the address of a store.
-3. torchrun (``RANK``, ``WORLD_SIZE``, …): the ranks rendezvous in its TCPStore. Only this case
-   imports torch, and only with more than one rank.
-4. Open MPI, MPICH and Slurm: the ranks rendezvous in a shared directory.
-5. Without a launcher, the job has one rank.
+The core detects the launcher; csrc/hora/membership/bootstrap/launchers/detect.h gives the order. It
+also implements horarun, Open MPI, MPICH and Slurm. This package adds Ray, Spark and torchrun. Only
+torchrun imports torch, and only with more than one rank.
 
 A bootstrap is valid for one *generation*: a group from its rendezvous until a rank leaves it. Under
 horarun, the ranks then ask for the next generation, which may have a different size. Under other
@@ -19,33 +14,25 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from hora.errors import ErrorReason, HoraError, PeerFailedError
 from hora.membership import launcher_protocol as protocol
+from hora.membership import native
 from hora.membership.launchers import horarun
 from hora.membership.launchers.cluster_task import ClusterTaskLauncher
-from hora.membership.launchers.file_launcher import JOB_ID
 from hora.membership.launchers.horarun import ELASTIC_TIMEOUT, HorarunLauncher
-from hora.membership.launchers.launcher import Launcher, NoLauncher
-from hora.membership.launchers.mpi import MpichLauncher, OpenMpiLauncher
-from hora.membership.launchers.slurm import SlurmLauncher
+from hora.membership.launchers.launcher import Launcher, NativeLauncher
 from hora.membership.launchers.torchrun import TorchrunLauncher
-from hora.membership.rendezvous.file_store import RENDEZVOUS_DIR
-from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.spare_preload import preloadable_modules
 from hora.membership.topology import Bootstrap
 
 __all__ = ["ELASTIC_TIMEOUT", "MEMORY", "Bootstrap", "Session", "detect", "is_elastic", "session"]
 
 MEMORY = "HORA_MEMORY_FD"
-_LAUNCHERS: tuple[type[Launcher], ...] = (
-    HorarunLauncher, ClusterTaskLauncher, TorchrunLauncher, OpenMpiLauncher, MpichLauncher,
-    SlurmLauncher, NoLauncher,
-)  # fmt: skip
-_JOB_VARIABLES = (
-    JOB_ID, RENDEZVOUS_DIR, SECRET_FILE, *(name for kind in _LAUNCHERS for name in kind.variables)
-)  # fmt: skip
+_LAUNCHERS: dict[str, Callable[[Mapping[str, str]], Launcher]] = {
+    "horarun": HorarunLauncher, "caller": ClusterTaskLauncher, "torchrun": TorchrunLauncher,
+}  # fmt: skip
 
 
 class Session:
@@ -69,8 +56,7 @@ class Session:
                     launcher.connect(timeout)
                 # Close old launchers last: rank 0 may host the TCPStore of the previous rendezvous.
                 for other_key, other in list(self._launchers.items()):
-                    is_finished = other.has_joined and other.has_left and other_key[0] == key[0]
-                    if other is old or is_finished:
+                    if other is old or (other.is_finished() and other_key[0] == key[0]):
                         self._launchers.pop(other_key).close()
                 self._launchers[key] = launcher
             return self._launchers[key].connect(timeout)
@@ -81,14 +67,15 @@ class Session:
             return None
         with self._lock:
             key = _job_key(environ)
-            if key not in self._launchers:
+            launcher = self._launchers.get(key)
+            if not isinstance(launcher, HorarunLauncher):
                 launcher = HorarunLauncher(environ)
-                try:
-                    launcher.current_assignment()
-                except HoraError:  # For example in a DataLoader worker.
-                    return None
-                self._launchers[key] = launcher
-            return self._launchers[key].bootstrap
+            try:
+                bootstrap = launcher.current_assignment()
+            except HoraError:  # For example in a DataLoader worker.
+                return None
+            self._launchers[key] = launcher
+            return bootstrap
 
     def on_rendezvous_complete(self) -> None:
         """Records that all ranks have joined, and removes the rendezvous data."""
@@ -100,7 +87,7 @@ class Session:
         """Records that this process has left its group or failed to join it."""
         with self._lock:
             for launcher in self._launchers.values():
-                launcher.has_left = True
+                launcher.on_group_left()
 
     def invalidate_rendezvous(self) -> None:
         """Records that a new process may replace a lost rank, as a restarted pod does."""
@@ -113,11 +100,8 @@ class Session:
 
         ``bootstrap`` is the result of ``detect``, if that has succeeded.
         """
-        with contextlib.suppress(OSError, RuntimeError, ImportError):
-            if bootstrap is None and horarun.VARIABLE in os.environ:
-                if any(launcher.has_joined for launcher in self._launchers.values()):
-                    return  # The peers wait for horarun, which will report this process.
-                bootstrap = self.bootstrap(os.environ, timeout=0)
+        with self._lock, contextlib.suppress(OSError, RuntimeError, ImportError):
+            bootstrap = bootstrap or self.horarun_assignment()
             owners = (each for each in self._launchers.values() if each.bootstrap is bootstrap)
             (next(owners, None) or _find_launcher(os.environ)).report_init_failure(cause)
 
@@ -127,11 +111,8 @@ class Session:
         Rank 0 may have read that error and exited before it could forward it. Never raises.
         """
         with self._lock:
-            for launcher in self._launchers.values():
-                with contextlib.suppress(OSError, RuntimeError):
-                    if launcher.rendezvous and (message := launcher.rendezvous.store.error()):
-                        return message
-        return ""
+            errors = (launcher.peer_init_error() for launcher in self._launchers.values())
+            return next(filter(None, errors), "")
 
     def checkpoint_memory_fds(self) -> list[int]:
         """Returns new descriptors of the memory that horarun keeps after this process exits.
@@ -145,32 +126,33 @@ class Session:
 
     def has_waiting_workers(self) -> bool:
         """Returns whether processes wait to join or leave the group. Never blocks."""
-        try:
-            return any(launcher.has_membership_changed() for launcher in self._horarun())
-        except HoraError:  # horarun has exited, which also ends this process.
-            return False
+        # horarun may have exited, which also ends this process.
+        with self._lock, contextlib.suppress(HoraError):
+            return any(channel.has_membership_changed() for channel in self._horarun())
+        return False
 
     def raise_if_peer_lost(self) -> None:
         """Raises PeerFailedError if a peer in an elastic job has exited during the rendezvous."""
-        for launcher in self._horarun() if is_elastic() else ():
-            if peer := launcher.exited_peer():
-                reason = ErrorReason.PEER_EXITED
-                raise PeerFailedError(peer.description, reason=reason, ranks=[peer.rank])
+        with self._lock:
+            for channel in self._horarun() if is_elastic() else ():
+                if peer := channel.exited_peer():
+                    rank, description = peer
+                    raise PeerFailedError(description, reason=ErrorReason.PEER_EXITED, ranks=[rank])
 
     def report_commit(self) -> None:
         """Reports a commit. horarun limits the restarts of processes that make no progress."""
-        with contextlib.suppress(HoraError):
-            for launcher in self._horarun() if is_elastic() else ():
-                launcher.count_commit()
+        with self._lock, contextlib.suppress(HoraError):
+            for channel in self._horarun() if is_elastic() else ():
+                channel.count_commit()
 
     def follows_commits(self) -> bool:
         """Returns whether the job has commits that this process has not loaded yet."""
-        return any(launcher.follows_commits for launcher in self._horarun())
+        return any(channel.follows_commits for channel in self._horarun())
 
     def on_state_synchronized(self) -> None:
         """Records that this process has loaded the job's last commit, if there is one."""
-        for launcher in self._horarun():
-            launcher.follows_commits = False
+        for channel in self._horarun():
+            channel.follows_commits = False
 
     def report_preload_modules(self) -> None:
         """Notifies horarun that a spare can replace this process, with the modules to preload."""
@@ -180,14 +162,14 @@ class Session:
 
     def send_to_launcher(self, message: protocol.Message) -> None:
         """Sends ``message`` if this is a horarun rank. Raises HoraError if horarun has exited."""
-        for launcher in self._horarun():
-            launcher.send(message)
+        for channel in self._horarun():
+            channel.send(protocol.encode(message))
 
-    def _horarun(self) -> list[HorarunLauncher]:
+    def _horarun(self) -> list[native.HorarunLauncher]:
         """Returns this process's connection to horarun, as a list that may be empty."""
         with self._lock:
             own = (each for key, each in self._launchers.items() if key[0] == os.getpid())
-            return [launcher for launcher in own if isinstance(launcher, HorarunLauncher)]
+            return [launcher.channel for launcher in own if isinstance(launcher, HorarunLauncher)]
 
 
 session = Session()
@@ -209,10 +191,14 @@ def is_elastic() -> bool:
 
 
 def _find_launcher(environ: Mapping[str, str]) -> Launcher:
-    return next(kind for kind in _LAUNCHERS if kind.matches(environ))(environ)
+    if kind := _LAUNCHERS.get(native.detect_launcher(environ)):
+        return kind(environ)
+    return NativeLauncher(native.Launcher.create(environ))
 
 
 def _job_key(environ: Mapping[str, str]) -> tuple[object, ...]:
     """Returns a key of the job's variables and the pid, so a forked child gets its own key."""
-    names = (horarun.VARIABLE,) if horarun.VARIABLE in environ else _JOB_VARIABLES
-    return os.getpid(), *(environ.get(name) for name in names)
+    if horarun.VARIABLE in environ:
+        return os.getpid(), environ[horarun.VARIABLE]
+    names = [horarun.LAUNCHER, *ClusterTaskLauncher.variables, *TorchrunLauncher.variables]
+    return os.getpid(), *(environ.get(name) for name in names + native.job_variables())

@@ -2,6 +2,7 @@
 
 Each rank inherits one end of a ``SOCK_SEQPACKET`` socket pair. A packet is one JSON object: its key
 ``type`` names one of the message classes below, and the other keys are the fields of that class.
+The rank's side is in csrc/hora/membership/bootstrap/launchers/horarun_launcher.h.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from hora.errors import ErrorReason
-from hora.membership.topology import MAX_SIZE, Bootstrap, RankTopology, open_listener, protect_key
+from hora.membership.topology import Bootstrap, RankTopology, open_listener
 
 PROTOCOL_VERSION = 4
 MESSAGE_LIMIT_BYTES = 64 << 10
@@ -244,8 +245,8 @@ def encode(message: Message) -> bytes:
     return json.dumps({"type": type(message).__name__, **values}).encode()
 
 
-def decode(packet: bytes, listen_fd: int | None = None) -> Message:
-    """Returns the message in ``packet``. ``listen_fd`` is the descriptor that arrived with it.
+def decode(packet: bytes) -> Message:
+    """Returns the message in ``packet``. Only the core decodes an ``Assignment``.
 
     Raises ValueError for an invalid packet. The error never quotes the packet, which may contain
     the job key.
@@ -253,10 +254,7 @@ def decode(packet: bytes, listen_fd: int | None = None) -> Message:
     with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError, RecursionError):
         items = json.loads(packet).items()
         values = {name: tuple(value) if type(value) is list else value for name, value in items}
-        cls = _CLASSES[values.pop("type")]
-        if cls is Assignment:
-            return Assignment(_parse_bootstrap(values, listen_fd))
-        message: Message = cls(**values)
+        message: Message = _CLASSES[values.pop("type")](**values)
         if all(_VALIDATORS[item.type](getattr(message, item.name)) for item in fields(message)):
             return message
     raise ValueError(f"invalid launcher message (expected protocol version {PROTOCOL_VERSION})")
@@ -276,25 +274,3 @@ def _bootstrap_fields(message: Assignment) -> dict[str, Any]:
     values = {item.name: getattr(bootstrap, item.name) for item in fields(bootstrap)}
     del values["host"], values["launcher"], values["listen_fd"]
     return {**values, "version": PROTOCOL_VERSION, "key": bootstrap.key.hex()}
-
-
-def _parse_bootstrap(values: dict[str, Any], listen_fd: int | None) -> Bootstrap:
-    version = values.pop("version")
-    key = protect_key(bytes.fromhex(values.pop("key")))
-    bootstrap = Bootstrap(**values, key=key, listen_fd=listen_fd, launcher="horarun", host=-1)
-    pairs = (
-        (bootstrap.rank, bootstrap.size),
-        (bootstrap.local_rank, bootstrap.local_size),
-        (bootstrap.cross_rank, bootstrap.cross_size),
-    )
-    strings = (bootstrap.rendezvous, bootstrap.job_id, bootstrap.store, *bootstrap.interfaces)
-    if not (
-        version == PROTOCOL_VERSION
-        and all(type(r) is int and type(n) is int and 0 <= r < n <= MAX_SIZE for r, n in pairs)
-        and all(isinstance(string, str) for string in strings)
-        and type(bootstrap.generation) is int
-        and len(key) == 32
-        and not (bootstrap.store and bootstrap.rendezvous)
-    ):
-        raise ValueError("invalid field")
-    return bootstrap

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import socket
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from hora.errors import HoraError, UsageError, core_import_message
+from hora.errors import HoraError
+from hora.membership import native
 
 if TYPE_CHECKING:
     from hora.membership.launcher_protocol import RendezvousEndpoint
@@ -23,7 +23,7 @@ class StoreHost:
     """Owns a store server, which runs on a C++ thread. Raises HoraError if it cannot listen."""
 
     def __init__(self, address: str, job_id: str, key: str) -> None:
-        server = _native("StoreServer")
+        server = native.StoreServer
         try:
             self._server = server(address, job_id, bytes.fromhex(key))
         except (RuntimeError, OSError) as error:
@@ -55,6 +55,13 @@ def start_store(
     return StoreHost(endpoint(resolve(address), port), job_id, key)
 
 
+def open_store(peer: str, job_id: str, key: bytes, environ: Mapping[str, str]) -> StoreHost:
+    """Starts a store server on the configured interface, or else on the route to ``peer``."""
+    interfaces = configured_interfaces(environ)
+    address = choose_address(interfaces, LOOPBACK if interfaces else resolve(peer))
+    return StoreHost(endpoint(address, 0), job_id, key.hex())
+
+
 def notify_waiting_ranks(
     point: RendezvousEndpoint, settings: Mapping[str, str], rank: int, message: str
 ) -> None:
@@ -64,7 +71,7 @@ def notify_waiting_ranks(
     """
     _export_settings(settings)
     key = bytes.fromhex(point.key)
-    _native("report_init_failure")(
+    native.report_init_failure(
         point.store, point.rendezvous, point.job_id, key, rank, message, exited=True
     )
 
@@ -80,7 +87,7 @@ def choose_address(interfaces: Sequence[str], towards: str) -> str:
     Without interfaces, returns the source address of the route to the numeric address ``towards``.
     Raises HoraError with the requested and the available interfaces.
     """
-    choose = _native("choose_address")
+    choose = native.choose_address
     try:
         return str(choose(list(interfaces), endpoint(towards, 0))).rsplit(":", 1)[0].strip("[]")
     except RuntimeError as error:
@@ -128,15 +135,3 @@ def parse_interfaces(text: str) -> str:
     if not all(names) or any(part[0] == "-" or set(part) - allowed for part in names):
         raise ValueError(f"{text!r} is not a list of interfaces or networks, as in eth0,10.0.0.0/8")
     return ",".join(names)
-
-
-def _native(name: str) -> Any:
-    try:
-        return getattr(importlib.import_module("hora._core"), name)
-    except ImportError as error:
-        raise UsageError(core_import_message(error)) from None
-    except AttributeError:
-        raise UsageError(
-            f"this installation of hora cannot run over several hosts: its core has no {name}; "
-            "install it again ('pip install --force-reinstall .' in the source tree)"
-        ) from None

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import importlib
 import mmap
 import secrets
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
+from typing import Any
+
+from hora.membership import native
 
 MAX_SIZE = 1 << 20
 
@@ -108,6 +110,16 @@ class Bootstrap(RankTopology):
     interfaces: tuple[str, ...] = ()
     generation: int = 1
 
+    @staticmethod
+    def from_native(values: tuple[Any, ...]) -> Bootstrap:
+        """Converts a bootstrap that the core has returned."""
+        topology, rendezvous, key, fd, launcher, job_id, store, interfaces, generation = values
+        return Bootstrap(
+            *RankTopology(*topology).as_tuple(), rendezvous=rendezvous, key=protect_key(key),
+            listen_fd=None if fd < 0 else fd, launcher=launcher, job_id=job_id, store=store,
+            interfaces=tuple(interfaces), generation=generation,
+        )  # fmt: skip
+
     def rendezvous_args(self) -> tuple[str, bytes, int, str, str, list[str]]:
         """Returns the arguments that follow the topology in ``_core.init``."""
         listen_fd = -1 if self.listen_fd is None else self.listen_fd
@@ -121,9 +133,8 @@ class Bootstrap(RankTopology):
 
         Blocks for a second or two. Unreachable ranks are skipped.
         """
-        core = importlib.import_module("hora._core")  # Lazy: the launcher does not need the core.
         key = bytes(self.key)
-        core.report_init_failure(self.store, self.rendezvous, self.job_id, key, rank, message)
+        native.report_init_failure(self.store, self.rendezvous, self.job_id, key, rank, message)
 
 
 def single_rank_bootstrap(launcher: str) -> Bootstrap:

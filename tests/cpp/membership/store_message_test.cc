@@ -3,7 +3,7 @@
 #include <map>
 
 #include "hora/membership/store/message.h"
-#include "hora/membership/store_generated.h"
+#include "hora/membership/store/store_generated.h"
 #include "hora/wire/limits.h"
 
 namespace hora {

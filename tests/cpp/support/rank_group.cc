@@ -12,6 +12,7 @@
 #include "hora/engine/job_config.h"
 #include "hora/engine/lanes/alltoall_splits.h"
 #include "hora/fusion/fusion_plan.h"
+#include "hora/membership/bootstrap/endpoint.h"
 #include "hora/membership/job_group.h"
 #include "hora/membership/store/server.h"
 #include "hora/net/socket/address.h"
@@ -253,7 +254,7 @@ void RunRanks(const RankGroupOptions& options, const std::function<void(RankCont
     groups.assign(static_cast<std::size_t>(options.size), {board.value(), tunables, {}});
   } else {
     store = StoreServer::Start(SocketAddress::Parse("127.0.0.1:0").value(), credentials,
-                               ControlSecurityMode(options.config))
+                               bootstrap::ControlSecurityMode(options.config))
                 .value();
   }
   const FormGroup form = [&](const Topology& topology) -> Result<JobGroup> {

@@ -16,7 +16,7 @@ from hora.errors import ErrorReason, HoraError, UsageError
 from hora.membership import detect as detection
 from hora.membership.detect import Session, detect
 from hora.membership.launchers import torchrun
-from hora.membership.rendezvous.bootstrap_store import PeerReportedError
+from hora.membership.rendezvous.torch_store import PeerReportedError
 
 TIMEOUT_S = 5.0
 TORCHRUN = {
@@ -92,7 +92,8 @@ if "--group" in sys.argv:  # torch.distributed uses the same port
     dist.init_process_group("gloo")
     dist.barrier()
 if found.rank == 0:
-    listener = socket.socket(fileno=found.listen_fd)
+    listener = socket.socket(fileno=os.dup(found.listen_fd))
+    listener.setblocking(True)
     greetings = []
     for _ in range(found.size - 1):
         peer, _ = listener.accept()

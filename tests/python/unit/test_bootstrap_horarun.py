@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import functools
 import json
 import os
 import re
@@ -12,10 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from hora import _core
 from hora.errors import HoraError, PeerFailedError, UsageError, WaitTimeoutError
 from hora.membership import detect as detection
 from hora.membership.detect import Bootstrap, Session, detect
-from hora.membership.launchers import horarun
 
 KEY = "ab" * 32
 ASSIGNMENT = {
@@ -60,8 +61,8 @@ class FakeLauncher:
 def launcher(monkeypatch):
     """The launcher of a rank with a new session."""
     monkeypatch.setattr(detection, "session", Session())
-    monkeypatch.setattr(horarun, "_rank_pid", None)
-    monkeypatch.setattr(horarun, "_REPLY_TIMEOUT_S", 0.05)
+    impatient = functools.partial(_core.HorarunLauncher, reply_timeout_s=0.05)
+    monkeypatch.setattr(_core, "HorarunLauncher", impatient)
     launcher_end, rank_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     launcher_end.settimeout(10)
     with launcher_end:

@@ -2,28 +2,22 @@
 
 from __future__ import annotations
 
-import json
+import functools
 import os
+import select
+import signal
 import socket
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from hora import runtime
-from hora.errors import HoraError, UsageError
+from hora import _core, runtime
+from hora.errors import UsageError
 from hora.membership import detect as detection
 from hora.membership.detect import Session, detect
-from hora.membership.launchers import slurm
-from hora.membership.launchers.mpi import MpichLauncher
-from hora.membership.launchers.slurm import SlurmLauncher, tasks_per_node
+from hora.membership.launchers import torchrun
 from hora.membership.launchers.torchrun import TorchrunLauncher
 from hora.membership.processes import Ancestor
-from hora.membership.rendezvous import file_store, local_error_store
-from hora.membership.rendezvous.bootstrap_store import PeerReportedError, RankRecord
-from hora.membership.rendezvous.file_store import FileStore
-from hora.membership.rendezvous.local_error_store import LocalErrorStore
-from hora.membership.topology import Bootstrap
 
 OPEN_MPI = {
     "OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_RANK": "0",
@@ -48,7 +42,8 @@ def new_session(monkeypatch, tmp_path):
     monkeypatch.setattr(detection, "session", session := Session())
     monkeypatch.setattr(runtime, "session", session)
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(local_error_store, "_ROOT", str(tmp_path))
+    local_errors = functools.partial(_core.LocalErrorStore, root=str(tmp_path))
+    monkeypatch.setattr(_core, "LocalErrorStore", local_errors)
     yield
     session.on_rendezvous_complete()
 
@@ -79,38 +74,6 @@ def test_missing_variable_is_named(family, name):
 @pytest.mark.parametrize("step", ["4294967291", "-5", "-6", "batch", "interactive"])
 def test_reserved_step_gives_a_single_rank(step):
     assert detect({**SLURM, "SLURM_STEP_ID": step}, timeout=0).launcher == "none"
-
-
-def test_step_size_overrides_allocation_size():
-    """srun -E: SLURM_NTASKS is that of the allocation."""
-    environ = {**SLURM, "SLURM_NTASKS": "64", "SLURM_STEP_NUM_TASKS": "4"}
-    assert SlurmLauncher(environ).topology().size == 4
-
-
-@pytest.mark.parametrize("name", ["I_MPI_HYDRA_UUID", "FLUX_JOB_ID"])
-def test_job_id_variable_distinguishes_jobs(name):
-    jobs = {MpichLauncher.job_name({name: value}) for value in ("1", "2", "2")}
-    assert len(jobs) == 2
-
-
-def test_a_shell_in_a_step_is_a_single_process(monkeypatch, capsys):
-    def is_shell(*argv):
-        found = [Ancestor(9, "python", ("python", "driver.py")), Ancestor(8, argv[0], argv)]
-        monkeypatch.setattr(slurm, "ancestors", lambda: iter(found))
-        return SlurmLauncher({"SLURM_PTY_PORT": "4"}).is_interactive_shell()
-
-    assert is_shell("bash", "")
-    assert "srun --pty" in capsys.readouterr().err
-    assert not is_shell("bash", "train.sh")
-    assert not is_shell("slurmstepd", "")
-
-
-def test_tasks_per_node():
-    assert tasks_per_node("2(x3),1", 7) == [2, 2, 2, 1]
-    assert tasks_per_node("4", 4) == [4]
-    for text in ("2(x3", "0", "2,,2", "2(x0),4", "1(x9999999)", "5", "3", "4,"):
-        with pytest.raises(UsageError, match="SLURM_STEP_TASKS_PER_NODE="):
-            tasks_per_node(text, 4)
 
 
 def test_cyclic_distribution_is_rejected(tmp_path):
@@ -159,80 +122,28 @@ def test_ranks_of_one_host_agree(tmp_path):
     assert file.stat().st_mode & 0o777 == 0o600
     detection.session.on_rendezvous_complete()
     assert not file.exists()
-    os.close(first.listen_fd or 0)
 
 
-FIRST, SECOND = RankRecord(0, 0, 2, host_name="h1"), RankRecord(1, 1, 2)
+def test_ctrl_c_ends_the_wait_for_rank_0(tmp_path):
+    """The second host's first rank writes its record before it waits."""
+    folder = tmp_path / "jobs"
+    environ = {**SLURM, "SLURM_PROCID": "2", "SLURM_NODEID": "1"}
 
+    def interrupt():
+        while not list(folder.glob("*.rank-2")):
+            time.sleep(0.01)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
-def open_store(folder, timeout=5.0):
-    return FileStore("job", {"HORA_RENDEZVOUS_DIR": str(folder)}, timeout)
-
-
-def test_wait_for_rank_0_times_out(tmp_path):
-    with pytest.raises(HoraError, match=r"rank 0 has not published .*must share the directory"):
-        open_store(tmp_path / "jobs", 0.05).request(SECOND, 4)
-
-
-def test_long_wait_prints_one_warning(tmp_path, monkeypatch, capfd):
-    monkeypatch.setattr(file_store, "_WARN_AFTER_S", 0.0)
-    with pytest.raises(HoraError):
-        open_store(tmp_path / "jobs", 0.1).request(SECOND, 4)
-    (line,) = capfd.readouterr().err.splitlines()
-    assert line.startswith("hora: still waiting: rank 0 has not published ")
-
-
-def test_timeout_lists_the_hosts_that_arrived(tmp_path):
-    store = open_store(tmp_path / "jobs", 0.05)
-    with pytest.raises(HoraError, match=r"only 2 of 4 ranks have arrived \(2 on h1\)"):
-        store.gather(FIRST, 4)
-    store.clear()
-
-
-def test_wait_returns_a_value_that_is_set_later(tmp_path):
-    reader, writer = open_store(tmp_path / "jobs"), open_store(tmp_path / "jobs")
-    timer = threading.Timer(0.1, writer.reply, ["hello"])
-    timer.start()
-    assert reader.request(SECOND, 4) == "hello"
-    timer.join()
-    writer.clear()
-    assert list((tmp_path / "jobs").iterdir()) == []
-
-
-def test_value_of_a_dead_process_is_replaced(tmp_path, monkeypatch):
-    dead = open_store(tmp_path / "jobs")
-    here = file_store._process_identity()
-    monkeypatch.setattr(file_store, "_process_identity", lambda: [here[0], here[1], here[2] - 1])
-    dead.reply("old")
-    monkeypatch.undo()
-    with pytest.raises(HoraError, match="rank 0 has not published"):
-        open_store(tmp_path / "jobs", 0.01).request(SECOND, 4)
-    new = open_store(tmp_path / "jobs")
-    new.reply("new")
-    assert open_store(tmp_path / "jobs").request(SECOND, 4) == "new"
-    new.clear()
-
-
-def test_published_error_ends_every_wait(tmp_path):
-    waiting = [open_store(tmp_path / "jobs", 20) for _ in range(2)]
-    writer = open_store(tmp_path / "jobs")
-    timer = threading.Timer(0.1, writer.publish_error, ["no disk"])
-    timer.start()
-    with pytest.raises(PeerReportedError, match="no disk"):
-        waiting[0].request(SECOND, 4)
-    with pytest.raises(PeerReportedError, match="no disk"):
-        waiting[1].gather(FIRST, 4)
-    timer.join()
-    writer.clear()
-    assert open_store(tmp_path / "jobs").error() == "no disk", "late ranks must see the error"
-
-
-def test_expired_error_is_removed(tmp_path):
-    open_store(tmp_path / "jobs").publish_error("no disk")
-    (error_file,) = (tmp_path / "jobs").iterdir()
-    os.utime(error_file, (0, 0))
-    assert open_store(tmp_path / "jobs").error() == ""
-    assert not error_file.exists()
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    began = time.monotonic()
+    try:
+        threading.Thread(target=interrupt, daemon=True).start()
+        with pytest.raises(KeyboardInterrupt):
+            detect({**environ, "HORA_RENDEZVOUS_DIR": str(folder)}, timeout=60)
+    finally:
+        signal.signal(signal.SIGINT, handler)
+    assert time.monotonic() - began < 60
+    assert not list(folder.iterdir())
 
 
 @pytest.mark.parametrize(
@@ -292,104 +203,12 @@ def test_step_with_a_missing_id_is_rejected():
         assert detect(rest, timeout=0).launcher == "none"
 
 
-def test_siblings_share_errors_across_job_names(tmp_path):
-    siblings = [LocalErrorStore(os.getppid()) for _ in range(2)]
-    siblings[0].check_same_job("job 1")
-    siblings[1].check_same_job("job 1")
-    with pytest.raises(UsageError, match=r"this rank uses job 2, .* uses job 1"):
-        siblings[1].check_same_job("job 2")
-    siblings[1].publish_error("no disk")
-    common = {"HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}
-    with pytest.raises(PeerReportedError, match="no disk"):
-        FileStore("job", common, 20, siblings[0].error).request(SECOND, 4)
-    assert open_store(tmp_path / "jobs").error() == "no disk", "the error must reach other hosts"
-    assert LocalErrorStore(os.getppid(), "again").error() == ""
-    siblings[0].clear()
-
-
-@pytest.mark.parametrize("error", ["no disk", ""], ids=["published", "cancelled"])
-def test_waiting_siblings_wake_without_polling(tmp_path, monkeypatch, error):
-    siblings = [LocalErrorStore(os.getppid()) for _ in range(3)]
-    read, reads = LocalErrorStore.error, threading.Semaphore(0)
-
-    def counted_read(store):
-        message = read(store)
-        reads.release()
-        return message
-
-    monkeypatch.setattr(LocalErrorStore, "error", counted_read)
-    with ThreadPoolExecutor() as pool:
-        waits = [pool.submit(sibling.wait_for_error) for sibling in siblings]
-        try:
-            assert all(reads.acquire(timeout=30) for _ in siblings)
-            if error:
-                LocalErrorStore(os.getppid()).publish_error(error)
-                assert [wait.result(30) for wait in waits] == [error] * 3
-                assert LocalErrorStore(os.getppid()).wait_for_error() == error
-        finally:
-            for sibling in siblings:
-                sibling.cancel_wait()
-        assert [wait.result() for wait in waits] == [error] * 3
-    assert not list(tmp_path.glob("hora-*/*.fifo"))
-
-
-def test_only_fifos_without_a_reader_are_removed(tmp_path):
-    folder = tmp_path / f"hora-{os.geteuid()}"
-    folder.mkdir(0o700)
-    for name in ("killed", "waiting"):
-        os.mkfifo(folder / f"local-{name}.fifo", 0o600)
-    with open(folder / "local-waiting.fifo", "r+b", buffering=0):
-        LocalErrorStore(os.getppid())
-    assert {path.name for path in folder.iterdir()} == {"local-waiting.fifo"}
-
-
-def assert_disabled(store):
-    store.check_same_job("job 1")
-    store.check_same_job("job 2")
-    store.publish_error("no disk")
-    assert store.error() == ""
-    store.clear()
-
-
-def no_machine():
-    raise FileNotFoundError("boot_id")
-
-
-def test_local_store_is_disabled_without_a_parent_or_directory(tmp_path, monkeypatch):
-    assert_disabled(LocalErrorStore(0))
-    (tmp_path / "file").touch()
-    monkeypatch.setattr(local_error_store, "_ROOT", str(tmp_path / "file"))
-    assert_disabled(LocalErrorStore(os.getppid()))
-    monkeypatch.setattr(local_error_store, "_ROOT", str(tmp_path))
-    monkeypatch.setattr(local_error_store, "machine_id", no_machine)
-    assert_disabled(LocalErrorStore(os.getppid()))
-
-
 def set_ancestors(monkeypatch, *processes):
     """Replaces the ancestors with processes given by name or by command line."""
     found = [
         Ancestor(os.getppid(), line.split("/")[-1][:15], (*line.split(), "")) for line in processes
     ]
-    monkeypatch.setattr(local_error_store, "ancestors", lambda: iter(found))
-
-
-@pytest.mark.parametrize(
-    ("processes", "is_one_job"),
-    [
-        (["slurmstepd"], True),
-        (["bash", "mpirun", "slurmstepd"], True),
-        (["hydra_pmi_proxy"], True),
-        (["mpiexec.openmpi"], True),
-        (["mpirun_sweep.sh", "bash"], False),
-        (["prted"], False),
-        (["prte", "slurmstepd"], False),
-        ([], False),
-    ],
-)
-def test_local_store_needs_a_single_job_daemon(monkeypatch, processes, is_one_job):
-    set_ancestors(monkeypatch, *processes)
-    LocalErrorStore.for_daemon().publish_error("no disk")
-    assert LocalErrorStore.for_daemon().error() == "no disk" * is_one_job
+    monkeypatch.setattr(torchrun, "ancestors", lambda: iter(found))
 
 
 @pytest.mark.parametrize(
@@ -425,7 +244,7 @@ def test_siblings_may_use_different_ports_only_without_the_agent_store(monkeypat
         joined[-1].check_same_job(TorchrunLauncher(environ).describe_job())
         return joined[-1]
 
-    joined: list[LocalErrorStore] = []
+    joined = []
     join("1", "False").publish_error("no disk")
     assert join("2", "False").error() == ""
     with pytest.raises(UsageError, match=r"TORCHELASTIC_RUN_ID=b, but .*TORCHELASTIC_RUN_ID=a"):
@@ -437,77 +256,42 @@ def test_siblings_may_use_different_ports_only_without_the_agent_store(monkeypat
         store.clear()
 
 
-def test_error_from_before_the_process_started_is_ignored(tmp_path, monkeypatch):
-    open_store(tmp_path / "jobs").publish_error("no disk")
-    started, ticks = file_store.start_ticks, os.sysconf("SC_CLK_TCK")
-    now = int(time.clock_gettime(time.CLOCK_BOOTTIME) * ticks)
-    for ago_s, expected in ((0, "no disk"), (-5, "")):  # Started now, and 5 s later.
-        monkeypatch.setattr(file_store, "start_ticks", lambda _, at=now - ago_s * ticks: at)
-        assert open_store(tmp_path / "jobs").error() == expected
-    monkeypatch.setattr(file_store, "start_ticks", started)
-    monkeypatch.setattr(file_store, "machine_id", lambda: "a host with another clock")
-    assert open_store(tmp_path / "jobs").error() == "no disk"
-
-
-def test_files_of_killed_ranks_are_removed(tmp_path, monkeypatch):
-    killed = LocalErrorStore(os.getppid(), "killed")
-    here = file_store._process_identity()
-    monkeypatch.setattr(file_store, "_process_identity", lambda: [here[0], here[1], here[2] - 1])
-    killed.check_same_job("job 1")
-    monkeypatch.undo()
-    folder = tmp_path / f"hora-{os.geteuid()}"
-    assert len(list(folder.iterdir())) == 1
-    living = FileStore("local-living", {"HORA_RENDEZVOUS_DIR": str(folder)}, 0)
-    living.set_default("first", "job 2")
-    open_store(folder)
-    assert [path.name for path in folder.iterdir()] == ["local-living.first"]
-    living.clear()
-
-
-def test_key_mismatch_is_reported_to_peers(tmp_path):
+def test_key_mismatch_is_reported_to_peers(tmp_path, monkeypatch):
     keys = []
     for number in range(2):
         keys.append(tmp_path / f"key{number}")
         keys[-1].touch(0o600)
         keys[-1].write_text(f"{number}" * 64)
     common = {**OPEN_MPI, "HORA_JOB_ID": "j", "HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}
-    calls = []
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Bootstrap, "broadcast_init_error", lambda *args: calls.append(args))
-        first = detect({**common, "HORA_SECRET_FILE": str(keys[0])}, timeout=5)
-        other = {**common, **OTHER[False], "HORA_SECRET_FILE": str(keys[1])}
-        with pytest.raises(
-            UsageError, match=r"the key from HORA_SECRET_FILE=.* differs from rank 0's"
-        ):
-            detect(other, timeout=5)
-        deadline = time.monotonic() + 20
-        while not calls:  # Rank 0 has returned from detect, but its watcher sees the error.
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
-    (bootstrap, rank, message) = calls[0]
-    assert (bootstrap, rank) == (first, -1)
-    assert "rank 1 on" in message and "HORA_SECRET_FILE" in message
-    os.close(first.listen_fd or 0)
+    for name, value in {**common, "HORA_SECRET_FILE": str(keys[0])}.items():
+        monkeypatch.setenv(name, value)
+    detect(timeout=5)
+    other = {**common, **OTHER[False], "HORA_SECRET_FILE": str(keys[1])}
+    with pytest.raises(UsageError, match=r"the key from HORA_SECRET_FILE=.* differs from rank 0's"):
+        detect(other, timeout=5)
+    # Rank 0 has returned from detect, but its watcher sees the error.
+    with pytest.raises(UsageError, match=r"rank 1 on .*HORA_SECRET_FILE"):
+        runtime.init()
 
 
-def test_world_size_mismatch_is_named(tmp_path, monkeypatch):
+def test_world_size_mismatch_is_named(tmp_path):
     common = {**OPEN_MPI, "HORA_JOB_ID": "j", "HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}
-    monkeypatch.setattr(Bootstrap, "broadcast_init_error", lambda *args: None)
-    first = detect(common, timeout=5)
+    detect(common, timeout=5)
     late = {"OMPI_COMM_WORLD_RANK": "6", "OMPI_COMM_WORLD_LOCAL_RANK": "2"}
     with pytest.raises(UsageError, match=r"rank 6 .* one of 7 ranks, rank 0 as one of 4"):
         detect({**common, **late, "OMPI_COMM_WORLD_SIZE": "7"}, timeout=5)
-    os.close(first.listen_fd or 0)
 
 
 def test_error_is_read_from_the_store_if_rank_0_exits_first(tmp_path, monkeypatch):
     common = {**OPEN_MPI, "HORA_JOB_ID": "j", "HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}
-    monkeypatch.setattr(Bootstrap, "broadcast_init_error", lambda *args: None)
-    with socket.socket(fileno=detect(common, timeout=5).listen_fd) as listener:
+    rank_0 = Session()
+    with socket.socket(fileno=os.dup(rank_0.bootstrap(common, 5).listen_fd)) as listener:
 
         def end() -> None:
+            select.select([listener], [], [], 30)
             connection, _ = listener.accept()
-            FileStore("openmpi-j", common, 0).publish_error("no disk")
+            rank_0.on_rendezvous_complete()  # Stops the watcher, which would forward the error.
+            _core.Launcher.create(common).report_init_failure("no disk")
             connection.close()
 
         thread = threading.Thread(target=end)
@@ -517,31 +301,3 @@ def test_error_is_read_from_the_store_if_rank_0_exits_first(tmp_path, monkeypatc
         with pytest.raises(UsageError, match="no disk"):
             runtime.init()
         thread.join()
-
-
-def test_duplicate_job_id_is_rejected(tmp_path):
-    store = open_store(tmp_path / "jobs")
-    store.reply("one")
-    with pytest.raises(UsageError, match="set HORA_JOB_ID differently"):
-        open_store(tmp_path / "jobs").reply("two")
-    assert json.loads((tmp_path / "jobs" / "job.meet").read_text())["words"] == "one"
-    store.clear()
-
-
-def test_directory_or_file_open_to_other_users_is_rejected(tmp_path):
-    folder = tmp_path / "jobs"
-    folder.mkdir(mode=0o755)
-    with pytest.raises(UsageError, match="has mode 0755: other users can access it"):
-        open_store(folder)
-    folder.chmod(0o700)
-    (folder / "job.meet").write_text("{}")
-    (folder / "job.meet").chmod(0o644)
-    with pytest.raises(UsageError, match="has mode 0644"):
-        open_store(folder).request(SECOND, 4)
-    (folder / "job.meet").chmod(0o600)
-    with pytest.raises(UsageError, match="was not written by this version"):
-        open_store(folder).request(SECOND, 4)
-    (folder / "job.meet").unlink()
-    (folder / "job.meet").symlink_to("/etc/passwd")
-    with pytest.raises(UsageError, match=r"job\.meet"):
-        open_store(folder).request(SECOND, 4)

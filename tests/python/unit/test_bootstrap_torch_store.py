@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
+from hora._core import RankRecord
 from hora.errors import UsageError
 from hora.membership.rendezvous import torch_keys, torch_store
-from hora.membership.rendezvous.bootstrap_store import PeerReportedError, RankRecord
-from hora.membership.rendezvous.torch_store import TorchStore
+from hora.membership.rendezvous.torch_store import PeerReportedError, TorchStore
 
 dist = pytest.importorskip("torch.distributed")
 TIMEOUT_S = 30.0

@@ -4,7 +4,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/membership/store_generated.h"
+#include "hora/membership/store/store_generated.h"
 #include "hora/net/socket/io.h"
 #include "hora/wire/limits.h"
 

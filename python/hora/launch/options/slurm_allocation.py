@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from hora.errors import UsageError
 from hora.launch.options.hosts import Host
-from hora.membership.launchers.slurm import parse_slurm_counts
+from hora.membership import native
 
 _QUERY_TIMEOUT_S = 20.0
 _INCOMPATIBLE_FLAGS = {
@@ -85,7 +85,7 @@ def _query(environ: Mapping[str, str], program: str, *arguments: str) -> list[st
 
 def _counts_by_node(name: str, environ: Mapping[str, str], nodes: int) -> list[int]:
     text = environ.get(name, "")
-    counts = parse_slurm_counts(text, nodes)
+    counts = native.parse_slurm_counts(text, nodes)
     if len(counts) != nodes:
         raise UsageError(
             f"--slurm: {name}={text[:100]!r} is not a list of {nodes} numbers, as in 2(x3),1: run "

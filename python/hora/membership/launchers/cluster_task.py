@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
 from pathlib import Path
 
 from hora.errors import UsageError
-from hora.membership.launchers.launcher import Launcher, parse_int, require_all
-from hora.membership.launchers.torchrun import is_under_torchrun
+from hora.membership import native
+from hora.membership.launchers.launcher import PythonLauncher
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import configured_interfaces
@@ -23,18 +22,13 @@ def encode_endpoint(store: str, layout: HostLayout) -> str:
     return " ".join([store, *map(str, layout.sizes)])
 
 
-class ClusterTaskLauncher(Launcher):
+class ClusterTaskLauncher(PythonLauncher):
     """``hora.ray`` or ``hora.spark``. Connecting never blocks."""
 
     name = "caller"
     variables = (VARIABLE, FORMER_VARIABLE)
 
-    @classmethod
-    def matches(cls, environ: Mapping[str, str]) -> bool:
-        """Returns whether this is the task itself, and not a rank of a torchrun that it started."""
-        return any(name in environ for name in cls.variables) and not is_under_torchrun(environ)
-
-    def report_init_failure(self, cause: object) -> None:
+    def report_init_failure(self, cause: str) -> None:
         """Connects and then reports ``cause``. The peers can be reached only at the endpoint."""
         with contextlib.suppress(OSError, RuntimeError):
             self.connect(timeout=0)
@@ -43,7 +37,7 @@ class ClusterTaskLauncher(Launcher):
     def _connect(self, timeout: float) -> Bootstrap:
         environ = self.environ
         variable = VARIABLE if VARIABLE in environ else FORMER_VARIABLE
-        require_all(environ, (variable, "RANK", SECRET_FILE), "hora.ray or hora.spark")
+        native.require_variables(environ, (variable, "RANK", SECRET_FILE), "hora.ray or hora.spark")
         store, *sizes = environ[variable].split() or [""]
         if not sizes or not all(size.isdecimal() and int(size) for size in sizes):
             raise UsageError(
@@ -51,7 +45,7 @@ class ClusterTaskLauncher(Launcher):
                 "number of ranks on each host"
             )
         layout = HostLayout(tuple(map(int, sizes)))
-        topology = layout.place(parse_int("RANK", environ["RANK"], 0, layout.size - 1))
+        topology = layout.place(native.parse_variable("RANK", environ["RANK"], 0, layout.size - 1))
         if layout.size == 1:
             return single_rank_bootstrap(self.name)
         secret = read_secret(Path(environ[SECRET_FILE]))

@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import importlib
+import os
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
 from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora._internal.running_clock import RunningClock
 from hora.errors import HoraError, PeerFailedError, UsageError
-from hora.membership.launchers.launcher import Launcher, parse_int, read_topology, require_all
-from hora.membership.rendezvous.bootstrap_store import PeerReportedError, init_failure_message
-from hora.membership.rendezvous.local_error_store import LocalErrorStore
+from hora.membership import native
+from hora.membership.launchers.launcher import PythonLauncher
+from hora.membership.processes import ancestors
 from hora.membership.rendezvous.rendezvous import Rendezvous
-from hora.membership.rendezvous.torch_store import NUM_NODES, RUN_ID, TorchStore
+from hora.membership.rendezvous.torch_store import NUM_NODES, RUN_ID, PeerReportedError, TorchStore
 from hora.membership.topology import MAX_SIZE, Bootstrap, RankTopology, single_rank_bootstrap
 
 TOPOLOGY_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
@@ -25,6 +26,7 @@ _MASTER = ("MASTER_ADDR", "MASTER_PORT")
 _RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
 _AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
 _NUMBERING_HINT = "start one torchrun on each host"
+_MODULES = ("torchrun", "torch.distributed.run", "torch.distributed.launch")
 _WARN_AFTER_S = 2.0
 # torchrun opens its store before it starts the ranks, so a refused connection is final.
 _AGENT_TIMEOUT_S = 3.0
@@ -33,35 +35,30 @@ _RETRY_S = 0.1
 _PUBLISH_TIMEOUT_S = 1.0
 
 
-def is_under_torchrun(environ: Mapping[str, str]) -> bool:
-    """Returns whether torchrun itself set the variables, and not another launcher."""
-    return RUN_ID in environ
-
-
-class TorchrunLauncher(Launcher):
+class TorchrunLauncher(PythonLauncher):
     """torchrun. The ranks agree on an endpoint in the TCPStore at MASTER_ADDR:MASTER_PORT."""
 
     name = "torchrun"
     variables = (*TOPOLOGY_VARIABLES, *_MASTER, RUN_ID, _RESTART_COUNT, _AGENT_STORE, NUM_NODES)
 
-    @classmethod
-    def matches(cls, environ: Mapping[str, str]) -> bool:
-        """Returns whether any topology variable is set. MASTER_ADDR alone does not count."""
-        return any(name in environ for name in TOPOLOGY_VARIABLES)
-
     def on_rank_replaced(self) -> None:
         """Forces a new rendezvous, the only way for the new process to get the endpoint."""
         self.is_stale = self.bootstrap is not None and self.bootstrap.launcher == self.name
 
-    def local_error_store(self) -> LocalErrorStore:
-        """Returns the error store of the sibling ranks that must use the same MASTER_* values."""
-        environ = self.environ
-        if not is_under_torchrun(environ) or environ.get("WORLD_SIZE") == "1":
-            return LocalErrorStore(0)
+    def local_error_store(self) -> native.LocalErrorStore:
+        """Returns the error store of the sibling ranks that must use the same MASTER_* values.
+
+        The parent must be torchrun itself. Another caller of ``elastic_launch`` may start several
+        jobs.
+        """
+        environ, parent = self.environ, next(ancestors(), None)
+        has_siblings = RUN_ID in environ and environ.get("WORLD_SIZE") != "1"
+        if not (has_siblings and parent and _is_torchrun(parent.argv)):
+            return native.LocalErrorStore(0)
         attempt = [environ.get(_RESTART_COUNT, "0")]
         if not self._has_agent_store():  # A script may split its ranks into several groups.
             attempt += [environ.get(name, "") for name in _MASTER]
-        return LocalErrorStore.for_torchrun("/".join(attempt))
+        return native.LocalErrorStore(parent.pid, "/".join(attempt))
 
     def describe_job(self) -> str:
         """Returns the variables by which the ranks find each other."""
@@ -79,12 +76,12 @@ class TorchrunLauncher(Launcher):
         # A plain env:// launcher, such as PyTorchJob, does not set the LOCAL_* variables.
         has_local = any(name in environ for name in TOPOLOGY_VARIABLES[2:])
         names = TOPOLOGY_VARIABLES if has_local else TOPOLOGY_VARIABLES[:2]
-        require_all(environ, (*names, *_MASTER), "a launcher such as torchrun")
+        native.require_variables(environ, (*names, *_MASTER), "a launcher such as torchrun")
         local_errors = self.local_error_store()
         try:
             address, port = self._master()
-            topology = read_topology(environ, names)
-            nodes = parse_int(NUM_NODES, environ.get(NUM_NODES, "1"), 1, MAX_SIZE)
+            topology = RankTopology(*native.read_topology(environ, names))
+            nodes = native.parse_variable(NUM_NODES, environ.get(NUM_NODES, "1"), 1, MAX_SIZE)
             if nodes > topology.size:
                 raise UsageError(
                     f"WORLD_SIZE={topology.size} with {NUM_NODES}={nodes}: torchrun starts at "
@@ -94,7 +91,7 @@ class TorchrunLauncher(Launcher):
                 return single_rank_bootstrap(self.name)
             local_errors.check_same_job(self.describe_job())
         except UsageError as error:
-            self.report_init_failure(error)
+            self.report_init_failure(str(error))
             raise
         raise_descriptor_limit(topology.size)  # rank 0 may host the store
         try:
@@ -110,20 +107,27 @@ class TorchrunLauncher(Launcher):
                 f"MASTER_ADDR:MASTER_PORT={address}:{port} within {timeout:g} s: "
                 f"{str(error).splitlines()[0]}"
             )
-            local_errors.publish_error(init_failure_message(message))  # The store is unusable.
+            local_errors.publish_error(
+                native.init_failure_message(message)
+            )  # The store is unusable.
             raise PeerFailedError(message) from error
 
     def _rendezvous(
-        self, topology: RankTopology, timeout: float, local_errors: LocalErrorStore
+        self, topology: RankTopology, timeout: float, local_errors: native.LocalErrorStore
     ) -> Bootstrap:
         has_agent = self._has_agent_store()
-        tcp_store = _open_tcp_store(
-            *self._master(), topology.size, is_server=topology.rank == 0 and not has_agent,
-            timeout=timeout, has_agent=has_agent, local_error=local_errors.error,
-        )  # fmt: skip
-        store = TorchStore(tcp_store, self.environ, timeout, local_errors.error)
-        self.rendezvous = Rendezvous(store, self.environ, self.name, _NUMBERING_HINT, local_errors)
-        return self.rendezvous.run(topology)
+        try:
+            tcp_store = _open_tcp_store(
+                *self._master(), topology.size, is_server=topology.rank == 0 and not has_agent,
+                timeout=timeout, has_agent=has_agent, local_error=local_errors.error,
+            )  # fmt: skip
+            store = TorchStore(tcp_store, self.environ, timeout, local_errors.error)
+            rendezvous = Rendezvous(store, self.environ, self.name, _NUMBERING_HINT, local_errors)
+            self.rendezvous = rendezvous
+            return rendezvous.run(topology)
+        except BaseException:
+            local_errors.clear()
+            raise
 
     def _publish_error(self, message: str) -> None:
         self.local_error_store().publish_error(message)
@@ -137,10 +141,22 @@ class TorchrunLauncher(Launcher):
         return self.environ.get(_AGENT_STORE) == "True"
 
     def _master(self) -> tuple[str, int]:
-        port = parse_int("MASTER_PORT", self.environ.get("MASTER_PORT", ""), 1, 65535)
+        port = native.parse_variable("MASTER_PORT", self.environ.get("MASTER_PORT", ""), 1, 65535)
         if not (address := self.environ.get("MASTER_ADDR")):
             raise UsageError("MASTER_ADDR='' is empty; it must name the host of rank 0")
         return address, port
+
+
+def _is_torchrun(argv: Sequence[str]) -> bool:
+    """Returns whether ``argv`` runs torchrun: directly, as a Python script, or with ``-m``."""
+    for index, argument in enumerate(argv):
+        if os.path.basename(argument) == "torchrun":
+            return True
+        if argument == "-m":
+            return any(module in _MODULES for module in argv[index + 1 : index + 2])
+        if index and not argument.startswith("-"):
+            return False  # Another script.
+    return False
 
 
 def _open_tcp_store(

@@ -5,27 +5,33 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from hora.errors import UsageError
-from hora.membership.rendezvous.bootstrap_store import (
-    NO_REPLY,
-    BootstrapStore,
-    PeerReportedError,
-    RankRecord,
-    init_failure_message,
-)
+from hora._internal.running_clock import RunningClock
+from hora.errors import ErrorReason, UsageError
+from hora.membership import native
 from hora.membership.rendezvous.torch_keys import BlockingKeys, open_keys
 from hora.membership.topology import MAX_SIZE
 
 RUN_ID = "TORCHELASTIC_RUN_ID"
 NUM_NODES = "GROUP_WORLD_SIZE"
 _MAX_LISTED_RANKS = 32
+_ERROR_POLL_S = 0.2
 
 
-class TorchStore(BootstrapStore):
-    """A ``BootstrapStore`` in torch's store. A wait that times out raises RuntimeError.
+class PeerReportedError(UsageError):
+    """An init failure that was already published to all ranks and need not be reported again."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, reason=ErrorReason.PEER_INIT_FAILED)
+
+
+class TorchStore:
+    """The core's ``BootstrapStore`` in torch's store. A wait that times out raises RuntimeError.
+
+    csrc/hora/membership/bootstrap/rendezvous/bootstrap_store.h has the contract of each method.
 
     torchrun may keep its store when it restarts the ranks, and its nodes disagree on the number of
     restarts. All data therefore belongs to a *round*. Each rank counts its own rounds in the store,
@@ -50,8 +56,14 @@ class TorchStore(BootstrapStore):
         local_error: Callable[[], str] = str,
         global_ranks: Sequence[int] = (),
     ) -> None:
-        """``global_ranks`` are the numbers by which a timeout names the ranks of a subgroup."""
-        super().__init__(timeout, local_error)
+        """``local_error`` returns an error that only this host knows of, or "".
+
+        ``global_ranks`` are the numbers by which a timeout names the ranks of a subgroup.
+        """
+        self._timeout = timeout
+        self._clock = RunningClock()
+        self._local_error = local_error
+        self._is_cancelled = threading.Event()
         self._keys = open_keys(store)
         size = environ.get("WORLD_SIZE", "")
         self._prefix = f"hora/{environ.get(RUN_ID, 'none')}/{size}-{environ.get(NUM_NODES, '1')}"
@@ -63,7 +75,7 @@ class TorchStore(BootstrapStore):
         self._round = 0  # Before this rank has entered one.
         self._has_replied = False
 
-    def gather(self, own: RankRecord, size: int) -> list[RankRecord]:
+    def gather(self, own: native.RankRecord, size: int) -> list[native.RankRecord]:
         """Waits until all other ranks have confirmed their records."""
         while True:
             self._arrive(own)
@@ -78,7 +90,7 @@ class TorchStore(BootstrapStore):
         self._keys.write(self._key("reply"), text)
         self._keys.notify(self._key("replied"), self._ranks)
 
-    def request(self, own: RankRecord, size: int) -> str:
+    def request(self, own: native.RankRecord, size: int) -> str:
         """Confirms the record once rank 0 has arrived, and waits for the reply."""
         with contextlib.closing(self._keys):
             while True:
@@ -107,16 +119,23 @@ class TorchStore(BootstrapStore):
         self._interrupt(self._round)
         self._keys.notify(self._key("failed"), [0])
 
+    def error(self) -> str:
+        """Returns a published error, or "". Forwards a local error to the other hosts."""
+        return self._published_error() or self._forward_local_error()
+
     def wait_for_error(self) -> str:
-        """Blocks in the store if the store can block."""
-        if not isinstance(self._keys, BlockingKeys):
-            return super().wait_for_error()
-        self._keys.block(self._key("failed"), 0)
-        return "" if self._is_cancelled.is_set() else self._published_error()
+        """Blocks in the store if the store can block, and polls otherwise."""
+        if isinstance(self._keys, BlockingKeys):
+            self._keys.block(self._key("failed"), 0)
+            return "" if self._is_cancelled.is_set() else self._published_error()
+        while not self._is_cancelled.wait(_ERROR_POLL_S):
+            if message := self._published_error():
+                return message
+        return ""
 
     def cancel_wait(self) -> None:
         """Triggers ``failed`` without an error."""
-        super().cancel_wait()
+        self._is_cancelled.set()
         if isinstance(self._keys, BlockingKeys):
             self._keys.notify(self._key("failed"), [0])
 
@@ -130,7 +149,7 @@ class TorchStore(BootstrapStore):
                 self._keys.erase_list(self._key("records"))
 
     def local_address(self) -> str:
-        """Returns this host's address on the route to MASTER_ADDR, if the store has one."""
+        """Returns this host's address on the route to MASTER_ADDR, or "" if there is none."""
         with contextlib.suppress(OSError):
             # For a str, Python would import its IDNA codec, which takes several milliseconds.
             routes = socket.getaddrinfo(os.fsencode(self._master_addr), 9, type=socket.SOCK_DGRAM)
@@ -138,23 +157,30 @@ class TorchStore(BootstrapStore):
             with socket.socket(family, kind) as probe:
                 probe.connect(address)  # Sends nothing.
                 return str(probe.getsockname()[0])
-        return super().local_address()
+        return ""
 
     def _published_error(self) -> str:
         return self._keys.read(self._key("error"))
 
+    def _forward_local_error(self) -> str:
+        if message := self._local_error():
+            self.publish_error(message)
+        return message
+
     def _key(self, name: str, round_number: int = 0) -> str:
         return f"{self._prefix}/{round_number or self._round}/{name}"
 
-    def _records(self) -> list[RankRecord]:
-        return [RankRecord.from_json(line) for line in self._keys.read_list(self._key("records"))]
+    def _records(self) -> list[native.RankRecord]:
+        return [
+            native.RankRecord.from_json(line) for line in self._keys.read_list(self._key("records"))
+        ]
 
-    def _arrive(self, own: RankRecord) -> None:
+    def _arrive(self, own: native.RankRecord) -> None:
         previous = self._round
         self._enter_next_round()
         if previous and self._round != previous + 1:  # Each would end the other's rounds forever.
             cause = f"two processes have rank {own.rank}. Give each process its own rank"
-            self.publish_error(init_failure_message(cause))
+            self.publish_error(native.init_failure_message(cause))
             raise UsageError(cause)
         self._keys.append(self._key("records"), own.to_json())
 
@@ -193,7 +219,7 @@ class TorchStore(BootstrapStore):
 
     def _describe_missing_ranks(self) -> str:
         if not (missing := self.missing_ranks()):
-            return NO_REPLY
+            return "rank 0 has not published an address"
         size, unlisted = len(self._ranks), len(missing) - _MAX_LISTED_RANKS
         listed = [self._global_ranks[rank] for rank in missing[:_MAX_LISTED_RANKS]]
         text = f"only {size - len(missing)} of {size} ranks have arrived; missing ranks: {listed}"

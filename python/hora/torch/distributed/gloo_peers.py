@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from hora.membership.rendezvous.bootstrap_store import RankRecord
+from hora._core import RankRecord
 from hora.membership.rendezvous.rendezvous import Declined
 
 INTERLEAVED_HOSTS = "the ranks of one of its hosts do not have consecutive numbers"

@@ -1,0 +1,377 @@
+// Bindings for launcher detection and the rendezvous. See hora/membership in Python for their use.
+#include <pybind11/stl.h>
+
+#include <atomic>
+#include <chrono>
+#include <exception>
+#include <functional>
+#include <memory>
+#include <optional>
+#include <string>
+#include <thread>
+#include <utility>
+#include <vector>
+
+#include "hora/base/cancellation.h"
+#include "hora/base/config.h"
+#include "hora/bindings/bind.h"
+#include "hora/bindings/job_key.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/gil.h"
+#include "hora/membership/bootstrap/launchers/detect.h"
+#include "hora/membership/bootstrap/launchers/horarun_launcher.h"
+#include "hora/membership/bootstrap/launchers/slurm_launcher.h"
+#include "hora/membership/bootstrap/rendezvous/rendezvous.h"
+#include "hora/membership/bootstrap/secrets.h"
+
+namespace hora::bindings {
+namespace bootstrap_bindings {
+namespace {
+
+namespace py = pybind11;
+using namespace hora::bootstrap;  // NOLINT(google-build-using-namespace)
+
+// Variables, paths and the messages that quote them need not be valid UTF-8.
+std::string BytesOf(py::handle text) {
+  const auto bytes = py::reinterpret_steal<py::bytes>(PyUnicode_EncodeFSDefault(text.ptr()));
+  if (!bytes) throw py::error_already_set();
+  return bytes;
+}
+
+std::string MessageOf(const py::str& text) {
+  return py::bytes(text.attr("encode")("utf-8", "backslashreplace"));
+}
+
+py::str TextOf(const std::string& bytes) {
+  return py::bytes(bytes).attr("decode")("utf-8", "replace");
+}
+
+Environment EnvironmentOf(py::handle mapping) {
+  Environment environment;
+  for (const py::handle name : mapping) environment[BytesOf(name)] = BytesOf(mapping[name]);
+  return environment;
+}
+
+Duration DurationOf(double seconds) {
+  const std::chrono::duration<double> duration(seconds);
+  return duration < kNever ? std::chrono::duration_cast<Duration>(duration) : kNever;
+}
+
+template <class T>
+T ValueOrRaise(Result<T> result) {
+  if (!result) Raise(result.error());
+  return std::move(*result);
+}
+
+template <class Function>
+auto WithoutGil(const Function& function) {
+  const GilRelease release;
+  return function();
+}
+
+py::bytes KeyToBytes(const JobKey& key) {
+  return {reinterpret_cast<const char*>(key.bytes().data()), key.bytes().size()};
+}
+
+py::tuple TupleOf(const RankTopology& topology) {
+  return py::make_tuple(topology.rank, topology.size, topology.local_rank, topology.local_size,
+                        topology.cross_rank, topology.cross_size);
+}
+
+// Returns the arguments of Bootstrap.from_native.
+py::tuple TupleOf(const Bootstrap& from) {
+  const Endpoint& endpoint = from.endpoint;
+  return py::make_tuple(TupleOf(from.topology), endpoint.rendezvous,
+                        KeyToBytes(endpoint.credentials.key), from.listen_fd, from.launcher,
+                        endpoint.credentials.job_id, endpoint.store, from.interfaces,
+                        from.generation);
+}
+
+// Elastic jobs distinguish the ways in which a launcher's methods fail.
+void RaiseIfLauncherError(const Status& status) {
+  const bool is_released = status.code() == StatusCode::kShutDown;
+  if (PyErr_Occurred() != nullptr || !(is_released || status.code() == StatusCode::kPeerFailed)) {
+    return RaiseIfError(status);
+  }
+  const char* const name = is_released                                    ? "ReleasedError"
+                           : status.reason() == ErrorReason::kUnreachable ? "HoraError"
+                                                                          : "NoNextGroupError";
+  const py::object type = py::module_::import("hora.membership.launchers.horarun").attr(name);
+  PyErr_SetObject(type.ptr(), TextOf(status.message()).ptr());
+  throw py::error_already_set();
+}
+
+// A BootstrapStore that calls the methods of a Python object, from any thread.
+//
+// The reference is weak, because Python could not collect a cycle that passes through this object.
+class PythonStore final : public BootstrapStore {
+ public:
+  explicit PythonStore(py::handle store) : store_(py::weakref(store).release()) {}
+  ~PythonStore() override {
+    if (const GilAcquire gil; gil.ok()) store_.dec_ref();
+  }
+
+  // Runs `function` without the GIL. Throws the first exception of the store's methods.
+  template <class Function>
+  void Run(const Function& function) {
+    caller_ = std::this_thread::get_id();
+    WithoutGil(function);
+    if (exception_) std::rethrow_exception(std::exchange(exception_, nullptr));
+  }
+
+  Result<std::vector<RankRecord>> Gather(const RankRecord& own, int size) override {
+    std::vector<RankRecord> records;
+    const Status status = Call(Failure::kRaise, [&](py::handle store) {
+      records = store.attr("gather")(RankRecord(own), size).cast<std::vector<RankRecord>>();
+    });
+    if (!status.ok()) return Fail(status);
+    return records;
+  }
+
+  Status Reply(const std::string& text) override {
+    return Call(Failure::kRaise, [&](py::handle store) { store.attr("reply")(text); });
+  }
+
+  Result<std::string> Request(const RankRecord& own, int size) override {
+    std::string text;
+    const Status status = Call(Failure::kRaise, [&](py::handle store) {
+      text = MessageOf(store.attr("request")(RankRecord(own), size));
+    });
+    if (!status.ok()) return Fail(status);
+    return text;
+  }
+
+  void PublishError(const std::string& message) override {
+    (void)Call(Failure::kIgnore,
+               [&](py::handle store) { store.attr("publish_error")(TextOf(message)); });
+  }
+
+  void Clear() override { TryCall("clear"); }
+  void CancelWait() override { TryCall("cancel_wait"); }
+  std::string LocalAddress() override { return TryCall("local_address"); }
+  std::string PublishedError() override { return TryCall("error"); }
+  std::string WaitForError() override { return TryCall("wait_for_error"); }
+
+ private:
+  // What happens to an OSError or RuntimeError, by which a store reports that it is unusable.
+  enum class Failure : bool { kRaise, kIgnore };
+
+  Status Call(Failure failure, const std::function<void(py::handle)>& function) {
+    Status failed(StatusCode::kPeerFailed, "the bootstrap store has failed");
+    const GilAcquire gil;
+    if (!gil.ok()) return failed;
+    try {
+      const py::object store = store_();
+      if (store.is_none()) return failed;
+      function(store);
+      return Status::Ok();
+    } catch (py::error_already_set& error) {
+      const bool is_unusable = error.matches(PyExc_OSError) || error.matches(PyExc_RuntimeError);
+      if (is_unusable && failure == Failure::kIgnore) return failed;
+      if (std::this_thread::get_id() != caller_) {
+        error.discard_as_unraisable("hora's bootstrap store");
+      } else if (!exception_) {
+        exception_ = std::current_exception();
+      }
+      return failed;
+    }
+  }
+
+  // Returns the result of a method without arguments; "" if it is None or the store is unusable.
+  std::string TryCall(const char* method) {
+    std::string text;
+    (void)Call(Failure::kIgnore, [&](py::handle store) {
+      if (const py::object result = store.attr(method)(); !result.is_none()) {
+        text = MessageOf(result);
+      }
+    });
+    return text;
+  }
+
+  const py::handle store_;
+  std::atomic<std::thread::id> caller_;  // the thread of the last Run
+  std::exception_ptr exception_;
+};
+
+PythonStore& StoreOf(Rendezvous& rendezvous) {
+  return static_cast<PythonStore&>(rendezvous.store());
+}
+
+void BindEnvironment(py::module_& module) {
+  module.def("detect_launcher", [](py::handle variables) {
+    return std::string(DetectLauncher(EnvironmentOf(variables)));
+  });
+  module.def("job_variables", &JobVariables);
+  module.def("parse_variable",
+             [](const std::string& name, const py::str& value, int low, int high) {
+               return ValueOrRaise(ParseVariable(name, BytesOf(value), low, high));
+             });
+  module.def("require_variables",
+             [](py::handle variables, const Names& names, const char* launcher) {
+               RaiseIfError(RequireAll(EnvironmentOf(variables), names, launcher));
+             });
+  module.def("read_topology", [](py::handle variables, const Names& names) {
+    if (names.size() != 2 && names.size() != 4) throw py::value_error("expected 2 or 4 names");
+    return TupleOf(ValueOrRaise(ReadTopology(EnvironmentOf(variables), names)));
+  });
+  module.def("parse_slurm_counts",
+             [](const py::str& text, int limit) { return ParseSlurmCounts(BytesOf(text), limit); });
+  module.def("read_secret_file", [](const py::str& path) {
+    return KeyToBytes(ValueOrRaise(ReadSecretFile(BytesOf(path))));
+  });
+  module.def("job_id_of_key",
+             [](const py::bytes& key) { return ValueOrRaise(CredentialsOf(KeyFrom(key))).job_id; });
+  module.def("ancestors", [](int start) {
+    py::list processes;
+    for (const Ancestor& process : Ancestors(start)) {
+      py::list argv;
+      for (const std::string& argument : process.argv) argv.append(TextOf(argument));
+      processes.append(py::make_tuple(process.pid, TextOf(process.name), py::tuple(argv)));
+    }
+    return processes;
+  });
+  module.def("start_ticks", &StartTicks);
+  module.def("host_identity", &HostIdentity);
+  module.def(
+      "init_failure_message",
+      [](const py::str& cause, std::optional<int> rank) {
+        return TextOf(InitFailureMessage(MessageOf(cause), rank));
+      },
+      py::arg("cause"), py::arg("rank") = py::none());
+}
+
+void BindLaunchers(py::module_& module) {
+  py::class_<Launcher>(module, "Launcher")
+      .def_static("create",
+                  [](py::handle variables) { return CreateLauncher(EnvironmentOf(variables)); })
+      .def("connect",
+           [](Launcher& self, double timeout_s) {
+             const CancellationScope cancellation([] { return CheckPythonSignals({}); });
+             const auto result = WithoutGil([&] { return self.Connect(DurationOf(timeout_s)); });
+             if (!result) RaiseIfLauncherError(result.error());
+           })
+      .def("report_init_failure",
+           [](Launcher& self, const py::str& cause) {
+             const std::string message = MessageOf(cause);
+             const CancellationScope cancellation([] { return CheckPythonSignals({}); });
+             WithoutGil([&] { self.ReportInitFailure(message); });
+             if (PyErr_Occurred() != nullptr) throw py::error_already_set();
+           })
+      .def("on_rendezvous_complete", &Launcher::OnRendezvousComplete, py::call_guard<GilRelease>())
+      .def("finish_rendezvous", &Launcher::FinishRendezvous, py::call_guard<GilRelease>())
+      .def("on_group_left", &Launcher::OnGroupLeft)
+      .def("peer_init_error", [](Launcher& self) { return TextOf(self.PeerInitError()); })
+      .def("bootstrap",
+           [](const Launcher& self) -> py::object {
+             if (!self.bootstrap()) return py::none();
+             return TupleOf(*self.bootstrap());
+           })
+      .def("has_joined", &Launcher::has_joined)
+      .def("has_left", &Launcher::has_left);
+
+  using Horarun = HorarunLauncher;
+  py::class_<Horarun, Launcher>(module, "HorarunLauncher")
+      .def(py::init([](py::handle variables, std::optional<double> timeout_s) {
+             return std::make_unique<Horarun>(
+                 EnvironmentOf(variables),
+                 timeout_s ? DurationOf(*timeout_s) : Horarun::kReplyTimeout);
+           }),
+           py::arg("environ"), py::arg("reply_timeout_s") = py::none())
+      .def("read_first_assignment",
+           [](Horarun& self) { RaiseIfLauncherError(self.ReadFirstAssignment()); })
+      .def("has_membership_changed",
+           [](Horarun& self) {
+             RaiseIfLauncherError(self.PollNotifications());
+             return self.notifications().has_membership_changed;
+           })
+      .def("exited_peer",
+           [](Horarun& self) -> py::object {
+             RaiseIfLauncherError(self.PollNotifications());
+             const std::optional<HorarunMessage>& peer = self.notifications().exited_peer;
+             if (!peer) return py::none();
+             return py::make_tuple(peer->rank, TextOf(peer->description));
+           })
+      .def_property(
+          "follows_commits", [](Horarun& self) { return self.notifications().follows_commits; },
+          [](Horarun& self, bool value) { self.notifications().follows_commits = value; })
+      .def("count_commit", [](Horarun& self) { RaiseIfLauncherError(self.CountCommit()); })
+      .def("send", [](const Horarun& self, const std::string& packet) {
+        RaiseIfLauncherError(self.Send(packet));
+      });
+}
+
+void BindStores(py::module_& module) {
+  py::class_<RankRecord>(module, "RankRecord")
+      .def(py::init([](int rank, const std::string& host_name) {
+             return RankRecord{.rank = rank, .host_name = host_name};
+           }),
+           py::arg("rank"), py::arg("host_name"))
+      .def_readonly("rank", &RankRecord::rank)
+      .def_readonly("host", &RankRecord::host)
+      .def_readonly("host_name", &RankRecord::host_name)
+      .def_readonly("user", &RankRecord::user)
+      .def_readonly("version", &RankRecord::version)
+      .def("to_json", [](const RankRecord& self) { return TextOf(self.ToJson()); })
+      .def_static("from_json",
+                  [](const std::string& text) { return ValueOrRaise(RankRecord::FromJson(text)); });
+
+  using Errors = LocalErrorStore;
+  py::class_<Errors, std::shared_ptr<Errors>>(module, "LocalErrorStore")
+      .def(py::init([](int parent_pid, const py::str& attempt, const py::str& root) {
+             return std::make_shared<Errors>(parent_pid, BytesOf(attempt), BytesOf(root));
+           }),
+           py::arg("parent_pid"), py::arg("attempt") = "0", py::arg("root") = +Errors::kDefaultRoot)
+      .def(
+          "check_same_job",
+          [](Errors& self, const py::str& job) { RaiseIfError(self.CheckSameJob(MessageOf(job))); })
+      .def("publish_error",
+           [](Errors& self, const py::str& message) { self.PublishError(MessageOf(message)); })
+      .def("error", [](Errors& self) { return TextOf(self.PublishedError()); })
+      .def("clear", &Errors::Clear);
+}
+
+std::unique_ptr<Rendezvous> NewRendezvous(py::handle store,
+                                          std::shared_ptr<LocalErrorStore> local_errors,
+                                          py::handle variables, std::string launcher,
+                                          std::string numbering_hint, std::string host,
+                                          std::string version) {
+  return std::make_unique<Rendezvous>(
+      RendezvousOptions{.store = std::make_shared<PythonStore>(store),
+                        .local_errors = std::move(local_errors),
+                        .environment = EnvironmentOf(variables),
+                        .launcher = std::move(launcher),
+                        .numbering_hint = std::move(numbering_hint),
+                        .host = std::move(host),
+                        .version = std::move(version)});
+}
+
+py::tuple RunRendezvous(Rendezvous& self, int rank, int size, int local_rank, int local_size,
+                        const std::optional<py::bytes>& key) {
+  const std::optional<JobKey> job_key = key ? std::optional(KeyFrom(*key)) : std::nullopt;
+  Result<Bootstrap> result;
+  StoreOf(self).Run([&] { result = self.Run({rank, size, local_rank, local_size}, job_key); });
+  return TupleOf(ValueOrRaise(std::move(result)));
+}
+
+void BindRendezvous(py::module_& module) {
+  py::class_<Rendezvous>(module, "Rendezvous")
+      .def(py::init(&NewRendezvous))
+      .def("run", &RunRendezvous)
+      .def("stop_watching",
+           [](Rendezvous& self) { StoreOf(self).Run([&] { self.StopWatching(); }); })
+      .def("finish", [](Rendezvous& self) { StoreOf(self).Run([&] { self.Finish(); }); })
+      .def("close_listener", &Rendezvous::CloseListener)
+      .def("close_store_server", &Rendezvous::CloseStoreServer, py::call_guard<GilRelease>());
+}
+
+}  // namespace
+}  // namespace bootstrap_bindings
+
+void BindBootstrap(pybind11::module_& module) {
+  bootstrap_bindings::BindEnvironment(module);
+  bootstrap_bindings::BindLaunchers(module);
+  bootstrap_bindings::BindStores(module);
+  bootstrap_bindings::BindRendezvous(module);
+}
+
+}  // namespace hora::bindings

@@ -1,0 +1,93 @@
+#include "hora/membership/bootstrap/endpoint.h"
+
+#include <pthread.h>
+
+#include <chrono>
+#include <cstdlib>
+#include <mutex>
+#include <utility>
+#include <vector>
+
+#include "hora/base/format.h"
+#include "hora/membership/job_group.h"
+#include "hora/membership/local/host_group.h"
+#include "hora/membership/store/client.h"
+
+namespace hora::bootstrap {
+namespace {
+
+constexpr Duration kBroadcastTimeout = std::chrono::seconds(1);
+
+std::mutex hosted_stores_mutex;  // locked during a fork
+
+std::vector<HostedStore*>& HostedStores() {
+  static auto* stores = new std::vector<HostedStore*>();
+  return *stores;
+}
+
+// Reads only HORA_CONTROL_PLANE if the configuration is invalid, which may be the reported error.
+SecurityMode ControlModeFromEnvironment() {
+  if (const Result<Config> config = Config::FromEnvironment()) return ControlSecurityMode(*config);
+  const char* const value = std::getenv("HORA_CONTROL_PLANE");
+  return value != nullptr && std::string_view(value) == "mac" ? SecurityMode::kMac
+                                                              : SecurityMode::kTls;
+}
+
+}  // namespace
+
+SecurityMode ControlSecurityMode(const Config& config) {
+  return config.network.control_plane == "tls" ? SecurityMode::kTls : SecurityMode::kMac;
+}
+
+Result<std::unique_ptr<HostedStore>> HostedStore::Start(const SocketAddress& address,
+                                                        const JobCredentials& credentials) {
+  const Result<Config> config = Config::FromEnvironment();
+  if (!config) return Fail(config.error());
+  auto server = StoreServer::Start(address, credentials, ControlSecurityMode(*config));
+  if (!server) return Fail(server.error());
+  return std::unique_ptr<HostedStore>(new HostedStore(std::move(*server)));
+}
+
+HostedStore::HostedStore(std::unique_ptr<StoreServer> server)
+    : server_(std::move(server)), address_(server_->address().ToString()) {
+  [[maybe_unused]] static const int registered = pthread_atfork(
+      [] { hosted_stores_mutex.lock(); }, [] { hosted_stores_mutex.unlock(); }, AfterForkInChild);
+  const std::lock_guard lock(hosted_stores_mutex);
+  HostedStores().push_back(this);
+}
+
+HostedStore::~HostedStore() {
+  const std::lock_guard lock(hosted_stores_mutex);
+  std::erase(HostedStores(), this);
+}
+
+void HostedStore::AfterForkInChild() {
+  // Leak the servers: their destructors would join threads that exist only in the parent.
+  for (HostedStore* store : HostedStores()) store->server_.release()->CloseInForkedChild();
+  HostedStores().clear();
+  hosted_stores_mutex.unlock();
+}
+
+std::string InitFailureMessage(std::string_view cause, std::optional<int> rank) {
+  return fmt::format("{} on {} cannot join: {}", rank ? fmt::format("rank {}", *rank) : "a process",
+                     HostName(), cause);
+}
+
+Status PeerReportedError(std::string message) {
+  return Status(StatusCode::kInvalidArgument, std::move(message), ErrorReason::kPeerInitFailed);
+}
+
+void BroadcastInitError(const Endpoint& endpoint, int rank, const Status& error) {
+  const TimePoint deadline = Now() + kBroadcastTimeout;
+  if (!endpoint.store.empty()) {
+    const Result<SocketAddress> address = SocketAddress::Parse(endpoint.store);
+    if (!address) return;
+    // If the store is unreachable, no rank is waiting there.
+    (void)PublishErrorToStore(*address, rank, endpoint.credentials, ControlModeFromEnvironment(),
+                              error, deadline);
+  } else if (!endpoint.rendezvous.empty()) {
+    (void)PublishErrorToHostGroup(endpoint.rendezvous, endpoint.credentials.key, error, deadline);
+  }
+}
+
+}  // namespace hora::bootstrap

@@ -1,0 +1,387 @@
+#include "hora/membership/bootstrap/rendezvous/file_store.h"
+
+#include <fcntl.h>
+#include <pwd.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <cerrno>
+#include <chrono>
+#include <cstdint>
+#include <cstdio>
+#include <cstdlib>
+#include <cstring>
+#include <ctime>
+#include <map>
+#include <thread>
+#include <utility>
+
+#include "hora/base/cancellation.h"
+#include "hora/base/format.h"
+#include "hora/base/unique_fd.h"
+#include "hora/membership/bootstrap/endpoint.h"
+#include "hora/membership/bootstrap/files.h"
+#include "hora/membership/bootstrap/json_object.h"
+#include "hora/membership/bootstrap/processes.h"
+#include "hora/membership/bootstrap/secrets.h"
+
+namespace hora::bootstrap {
+namespace {
+
+constexpr char kUseAnother[] = "set HORA_RENDEZVOUS_DIR to use another directory";
+constexpr char kReplyKey[] = "meet";
+constexpr Duration kFirstPoll = std::chrono::milliseconds(20);
+constexpr Duration kMaxPoll = std::chrono::milliseconds(250);
+constexpr Duration kErrorPoll = std::chrono::milliseconds(200);
+constexpr std::size_t kMaxEntryBytes = 1 << 20;
+// An error file outlives its writer, so that late ranks see it.
+constexpr std::time_t kErrorLifetimeSeconds = 60;
+// The ranks of one job start within about this time on a host.
+constexpr std::int64_t kStartSkewMs = 1000;
+
+// The content of a file.
+struct FileEntry {
+  std::string words;
+  std::string machine;             // the writer's MachineId
+  int pid = 0;                     // the writer
+  std::int64_t started_ticks = 0;  // the writer's StartTicks
+  std::int64_t written_ms = 0;     // since the writer's host has booted
+
+  bool IsLocal() const { return machine == MachineId(); }
+  // A writer on another host counts as alive.
+  bool IsWriterDead() const { return IsLocal() && StartTicks(pid) != started_ticks; }
+  // Returns whether the file was written on this host before this process started.
+  bool IsFromEarlierJob() const {
+    const std::int64_t own_start_ms = StartTicks(getpid()) * 1000 / sysconf(_SC_CLK_TCK);
+    return IsLocal() && written_ms < own_start_ms - kStartSkewMs;
+  }
+};
+
+Status CheckPrivate(const std::string& path, const struct stat& status, mode_t kind) {
+  if ((status.st_mode & S_IFMT) != kind) {
+    return Error(StatusCode::kInvalidArgument, "{} is not a {}", path,
+                 kind == S_IFDIR ? "directory" : "file");
+  }
+  if (status.st_uid != geteuid()) {
+    return Error(StatusCode::kInvalidArgument, "{} belongs to user {}, not to you ({})", path,
+                 status.st_uid, geteuid());
+  }
+  if ((status.st_mode & 077) == 0) return Status::Ok();
+  return Error(StatusCode::kInvalidArgument, "{} has mode {:04o}: other users can access it{}",
+               path, status.st_mode & 07777,
+               (status.st_mode & S_ISVTX) != 0 ? "" : fmt::format(" (chmod go= {})", path));
+}
+
+Status MakePrivateDirectory(const std::string& path) {
+  for (std::size_t end = path.find('/', 1); end != path.npos; end = path.find('/', end + 1)) {
+    mkdir(path.substr(0, end).c_str(), 0777);  // the next calls report a failure
+  }
+  const int cause = mkdir(path.c_str(), 0700) == 0 ? 0 : errno;
+  struct stat status {};
+  if (lstat(path.c_str(), &status) != 0) {
+    return Error(StatusCode::kInvalidArgument,
+                 "{}: {}. The rendezvous needs a directory that all hosts share; {}", path,
+                 std::strerror(cause != 0 ? cause : errno), kUseAnother);
+  }
+  const Status checked = CheckPrivate(path, status, S_IFDIR);
+  return checked.ok() ? checked : Error(checked, "{}; {}", checked.message(), kUseAnother);
+}
+
+// Returns nullopt if the file does not exist.
+Result<std::optional<FileEntry>> ReadEntry(const std::string& path) {
+  const UniqueFd file(open(path.c_str(), O_RDONLY | O_NOFOLLOW | O_CLOEXEC | O_NONBLOCK));
+  if (!file.valid() && errno == ENOENT) return std::nullopt;
+  struct stat status {};
+  if (!file.valid() || fstat(file.get(), &status) != 0) {
+    return Fail(Error(StatusCode::kInvalidArgument, "{}: {}", path, std::strerror(errno)));
+  }
+  if (Status checked = CheckPrivate(path, status, S_IFREG); !checked.ok()) return Fail(checked);
+  const std::optional<JsonObject> json = JsonObject::Parse(ReadAtMost(file.get(), kMaxEntryBytes));
+  FileEntry entry;
+  if (json && json->Read("words", entry.words) && json->Read("machine", entry.machine) &&
+      json->Read("pid", entry.pid) && json->Read("started_ticks", entry.started_ticks) &&
+      json->Read("written_ms", entry.written_ms)) {
+    return entry;
+  }
+  return Fail(Error(StatusCode::kInvalidArgument,
+                    "{} was not written by this version of hora; remove it", path));
+}
+
+// Returns nullopt if the file does not exist or its writer is dead.
+Result<std::optional<FileEntry>> ReadLiveEntry(const std::string& path) {
+  Result<std::optional<FileEntry>> entry = ReadEntry(path);
+  if (entry && *entry && (*entry)->IsWriterDead()) return std::nullopt;
+  return entry;
+}
+
+std::string EncodeEntry(const std::string& words) {
+  timespec now{};
+  clock_gettime(CLOCK_BOOTTIME, &now);
+  JsonObject json;
+  json.Set("words", words).Set("machine", MachineId()).Set("pid", getpid());
+  json.Set("started_ticks", StartTicks(getpid()));
+  return json.Set("written_ms", now.tv_sec * 1000 + now.tv_nsec / 1'000'000).ToString();
+}
+
+Status WriteFailed(const std::string& path) {
+  return Error(StatusCode::kInvalidArgument, "{}: {}; {}", path, std::strerror(errno), kUseAnother);
+}
+
+Status CreatePrivateFile(const std::string& path, std::string_view content) {
+  UniqueFd file(open(path.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_NOFOLLOW | O_CLOEXEC, 0600));
+  if (!file.valid()) return WriteFailed(path);
+  while (!content.empty()) {
+    const ssize_t count = write(file.get(), content.data(), content.size());
+    if (count < 0 && errno != EINTR) return WriteFailed(path);
+    if (count > 0) content.remove_prefix(static_cast<std::size_t>(count));
+  }
+  return close(file.Release()) == 0 ? Status::Ok() : WriteFailed(path);
+}
+
+// Gives `temporary` the name `path`, unless a live process on this host has written that file.
+Status LinkEntry(const std::string& temporary, const std::string& path) {
+  // Unlike rename, link fails if the file exists.
+  if (link(temporary.c_str(), path.c_str()) == 0) return Status::Ok();
+  if (errno != EEXIST) return WriteFailed(temporary);
+  const Result<std::optional<FileEntry>> existing = ReadLiveEntry(path);
+  if (!existing) return existing.error();
+  if (*existing && (*existing)->IsLocal()) {
+    return Error(StatusCode::kInvalidArgument,
+                 "{} belongs to a job that is starting: two jobs have the same id; set "
+                 "HORA_JOB_ID differently for each",
+                 path);
+  }
+  return rename(temporary.c_str(), path.c_str()) == 0 ? Status::Ok() : WriteFailed(temporary);
+}
+
+// Returns a new path that matches no reader's pattern.
+std::string TemporaryPath(const std::string& directory) {
+  return fmt::format("{}/new-{}", directory, RandomName());
+}
+
+// Writes a file atomically.
+Status WriteEntry(const std::string& directory, const std::string& path, const std::string& words) {
+  const std::string temporary = TemporaryPath(directory);
+  Status status = CreatePrivateFile(temporary, EncodeEntry(words));
+  if (status.ok()) status = LinkEntry(temporary, path);
+  unlink(temporary.c_str());
+  return status;
+}
+
+std::optional<std::time_t> ModificationTime(const std::string& path) {
+  struct stat status {};
+  if (lstat(path.c_str(), &status) != 0) return std::nullopt;
+  return status.st_mtime;
+}
+
+// Removes expired errors and the files of killed ranks, for all jobs.
+void RemoveStaleFiles(const std::string& directory) {
+  for (const std::string& path : ListDirectory(directory, "local-*.first")) {
+    if (const auto entry = ReadLiveEntry(path); entry && !*entry) unlink(path.c_str());
+  }
+  const std::vector<std::string> errors = ListDirectory(directory, "*.problem-*");
+  if (errors.empty()) return;
+  // The file server has its own clock, so take the current time from a new file.
+  const std::string probe = TemporaryPath(directory);
+  if (!CreatePrivateFile(probe, "").ok()) return;
+  const std::time_t now = ModificationTime(probe).value_or(0);
+  unlink(probe.c_str());
+  for (const std::string& path : errors) {
+    if (now - ModificationTime(path).value_or(now) > kErrorLifetimeSeconds) unlink(path.c_str());
+  }
+}
+
+Status SleepUnlessCancelled(Duration duration) {
+  for (const TimePoint end = Now() + duration; Now() < end;) {
+    std::this_thread::sleep_until(NextCancellationCheck(end));
+    if (Status status = CheckCancelled(); !status.ok()) return status;
+  }
+  return Status::Ok();
+}
+
+double InSeconds(Duration duration) { return std::chrono::duration<double>(duration).count(); }
+
+}  // namespace
+
+std::string RendezvousDirectory(const Environment& environment) {
+  std::string directory = ValueOf(environment, kRendezvousDirVariable);
+  // With such an ending, lstat would follow a symbolic link.
+  while (directory.size() > 1 && (directory.ends_with('/') || directory.ends_with("/."))) {
+    directory.pop_back();
+  }
+  if (!directory.empty()) return directory;
+  std::string home = ValueOf(environment, "HOME");
+  if (home.empty()) home = ValueOf(ProcessEnvironment(), "HOME");
+  if (home.empty()) {
+    const passwd* const user = getpwuid(getuid());
+    home = user == nullptr ? "~" : user->pw_dir;
+  }
+  if (home.ends_with('/')) home.pop_back();
+  return home + "/.cache/hora/jobs";
+}
+
+Result<std::shared_ptr<FileStore>> FileStore::Open(FileStoreOptions options) {
+  if (Status status = MakePrivateDirectory(options.directory); !status.ok()) return Fail(status);
+  RemoveStaleFiles(options.directory);
+  return std::shared_ptr<FileStore>(new FileStore(std::move(options)));
+}
+
+FileStore::FileStore(FileStoreOptions options)
+    : options_(std::move(options)), owner_pid_(getpid()), deadline_(Now() + options_.timeout) {}
+
+FileStore::~FileStore() { Clear(); }
+
+Result<std::vector<RankRecord>> FileStore::Gather(const RankRecord& own, int size) {
+  if (own.local_size == size) return std::vector{own};
+  std::map<int, RankRecord> records{{own.rank, own}};  // a record outlives its file
+  const auto arrived = [&] {
+    std::int64_t count = 0;
+    for (const auto& [rank, record] : records) count += std::max(record.local_size, 1);
+    return count;
+  };
+  const auto is_done = [&]() -> Result<bool> {
+    for (const std::string& path : ListDirectory(options_.directory, options_.job + ".rank-*")) {
+      const Result<std::optional<FileEntry>> entry = ReadLiveEntry(path);
+      if (!entry) return Fail(entry.error());
+      if (!*entry) continue;
+      const Result<RankRecord> record = RankRecord::FromJson((*entry)->words);
+      if (!record) return Fail(record.error());
+      records[record->rank] = *record;
+    }
+    return arrived() >= size;
+  };
+  const auto pending = [&] {
+    std::vector<std::string> hosts;
+    for (const auto& [rank, record] : records) {
+      hosts.push_back(fmt::format("{} on {}", record.local_size, record.host_name));
+    }
+    return fmt::format("only {} of {} ranks have arrived{}", arrived(), size,
+                       own.local_size > 0 ? fmt::format(" ({})", StrJoin(hosts)) : "");
+  };
+  if (Status status = WaitUntil(is_done, pending); !status.ok()) return Fail(status);
+  std::vector<RankRecord> in_order;
+  for (const auto& [rank, record] : records) in_order.push_back(record);
+  return in_order;
+}
+
+Status FileStore::Reply(const std::string& text) { return Set(kReplyKey, text); }
+
+Result<std::string> FileStore::Request(const RankRecord& own, int size) {
+  Status status;
+  if (own.local_rank == 0 && own.local_size != size) {
+    status = Set(fmt::format("rank-{}", own.rank), own.ToJson());
+  }
+  Result<std::optional<std::string>> reply;
+  const auto is_done = [&]() -> Result<bool> {
+    reply = Get(kReplyKey);
+    if (!reply) return Fail(reply.error());
+    return reply->has_value();
+  };
+  if (status.ok())
+    status = WaitUntil(is_done, [] { return "rank 0 has not published an address"; });
+  if (status.ok()) status = CheckForError();  // rank 0 may have closed the endpoint again
+  if (!status.ok()) return Fail(status);
+  return **reply;
+}
+
+void FileStore::Clear() {
+  if (getpid() != owner_pid_) return;
+  const std::lock_guard lock(mutex_);
+  for (const std::string& path : written_) unlink(path.c_str());
+  written_.clear();
+}
+
+void FileStore::PublishError(const std::string& message) {
+  (void)WriteEntry(options_.directory, PathOf("problem-" + RandomName()), message);
+}
+
+std::string FileStore::PublishedError() { return ReadOrForwardError().value_or(""); }
+
+std::string FileStore::WaitForError() {
+  while (!cancelled_.WaitFor(kErrorPoll)) {
+    const Result<std::string> message = ReadErrorFiles();
+    if (!message || !message->empty()) return message.value_or("");
+  }
+  return "";
+}
+
+std::string FileStore::SetDefault(const std::string& key, const std::string& value) {
+  // Two processes may both find no file, but only one write succeeds.
+  for (int attempt = 0; attempt < 2; ++attempt) {
+    if (const auto existing = Get(key); existing && *existing) return **existing;
+    if (Set(key, value).ok()) break;
+  }
+  return value;
+}
+
+Status FileStore::Set(const std::string& key, const std::string& value) {
+  if (Status status = WriteEntry(options_.directory, PathOf(key), value); !status.ok()) {
+    return status;
+  }
+  const std::lock_guard lock(mutex_);
+  written_.push_back(PathOf(key));
+  return Status::Ok();
+}
+
+Result<std::optional<std::string>> FileStore::Get(const std::string& key) const {
+  ListDirectory(options_.directory, "");  // without this, NFS serves its cached lookup for 30 s
+  const Result<std::optional<FileEntry>> entry = ReadLiveEntry(PathOf(key));
+  if (!entry) return Fail(entry.error());
+  if (!*entry) return std::nullopt;
+  return (*entry)->words;
+}
+
+Result<std::string> FileStore::ReadErrorFiles() const {
+  for (const std::string& path : ListDirectory(options_.directory, options_.job + ".problem-*")) {
+    const Result<std::optional<FileEntry>> entry = ReadEntry(path);
+    if (!entry) return Fail(entry.error());
+    if (*entry && !(*entry)->IsFromEarlierJob()) return (*entry)->words;
+  }
+  return "";
+}
+
+Result<std::string> FileStore::ReadOrForwardError() {
+  Result<std::string> message = ReadErrorFiles();
+  if (!message || !message->empty() || options_.local_errors == nullptr) return message;
+  message = options_.local_errors->PublishedError();
+  if (!message->empty()) PublishError(*message);
+  return message;
+}
+
+Status FileStore::CheckForError() {
+  const Result<std::string> message = ReadOrForwardError();
+  if (!message) return message.error();
+  return message->empty() ? Status::Ok() : PeerReportedError(*message);
+}
+
+Status FileStore::WaitUntil(const std::function<Result<bool>()>& is_done,
+                            const std::function<std::string()>& pending) {
+  bool has_warned = false;
+  for (Duration interval = kFirstPoll;; interval = std::min(2 * interval, kMaxPoll)) {
+    const Result<bool> done = is_done();
+    if (!done) return done.error();
+    if (*done) return Status::Ok();
+    if (Status status = CheckForError(); !status.ok()) return status;
+    if (deadline_.HasPassed()) {
+      return Error(
+          StatusCode::kTimeout,
+          "rendezvous timed out after {:g} s: {}. All hosts must share the directory {}; {}",
+          InSeconds(options_.timeout), pending(), options_.directory, kUseAnother);
+    }
+    const Duration remaining = deadline_.time() - Now();
+    if (options_.timeout - remaining > options_.warn_after && !std::exchange(has_warned, true)) {
+      std::fprintf(stderr, "hora: still waiting: %s; timing out in %.0f s\n", pending().c_str(),
+                   InSeconds(remaining));
+    }
+    if (Status status = SleepUnlessCancelled(std::min(interval, remaining)); !status.ok()) {
+      return status;
+    }
+  }
+}
+
+std::string FileStore::PathOf(const std::string& key) const {
+  return fmt::format("{}/{}.{}", options_.directory, options_.job, key);
+}
+
+}  // namespace hora::bootstrap
