@@ -1,14 +1,8 @@
 // Bindings that start, abort and shut down the job's engine and the engines of standalone groups.
-#include <dlfcn.h>
 #include <pybind11/stl.h>
-#include <sys/utsname.h>
-#include <unistd.h>
 
-#include <algorithm>
 #include <chrono>
 #include <cstdlib>
-#include <filesystem>
-#include <limits>
 #include <map>
 #include <memory>
 #include <optional>
@@ -17,40 +11,21 @@
 #include <vector>
 
 #include "hora/base/cancellation.h"
-#include "hora/base/format.h"
-#include "hora/base/hash.h"
-#include "hora/base/logging.h"
 #include "hora/bindings/bind.h"
 #include "hora/bindings/job_key.h"
-#include "hora/bindings/ops/auto_name.h"
 #include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/ops/engine_registry.h"
+#include "hora/bindings/ops/submit.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/python/main_thread_stack.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
-#include "hora/engine/job_config.h"
-#include "hora/engine/rank_report.h"
-#include "hora/engine/thread_count.h"
-#include "hora/membership/job_group.h"
-#include "hora/membership/reporting/report_service.h"
+#include "hora/engine/start_engine.h"
 
 namespace hora::bindings {
 namespace {
 
 namespace py = pybind11;
-
-// The rendezvous endpoint and this rank's credentials.
-struct RendezvousArgs {
-  std::string rendezvous;
-  py::bytes key;
-  int listen_fd = -1;
-  std::string store;
-  std::string job_id;
-  std::vector<std::string> interfaces;
-  py::handle check;          // called while waiting; raises to cancel the rendezvous
-  bool is_recovery = false;  // see JobGroup
-};
 
 // The parameters of a standalone group.
 struct GroupArgs {
@@ -58,38 +33,6 @@ struct GroupArgs {
   std::vector<int> global_ranks;
   std::map<std::string, std::string> defaults;  // for environment variables that are not set
 };
-
-// Plugins are installed in this directory.
-std::string DirectoryOfThisModule() {
-  Dl_info info;
-  if (dladdr(reinterpret_cast<void*>(&DirectoryOfThisModule), &info) == 0) return "";
-  return std::filesystem::path(info.dli_fname).parent_path();
-}
-
-// Ranks of one host rendezvous at a Unix socket, ranks of several hosts at a store.
-Result<JobGroup> FormGroup(const Topology& topology, const Config& config,
-                           const RendezvousArgs& args, Commit commit) {
-  const JobKey key = KeyFrom(args.key);
-  if (!args.store.empty()) {
-    JobGroupOptions options = JobGroupOptionsOf(topology, config, args.store);
-    options.credentials = {.job_id = args.job_id, .key = key};
-    options.interfaces = args.interfaces;
-    const GilRelease release;
-    return FormJobGroup(options, commit);
-  }
-  const HostGroupOptions options{.rank = topology.rank,
-                                 .size = topology.size,
-                                 .rendezvous = args.rendezvous,
-                                 .key = key,
-                                 .listen_fd = args.listen_fd,
-                                 .tunables = TunablesOf(config),
-                                 .timeout = config.start_timeout,
-                                 .commit = commit};
-  const GilRelease release;
-  Result<HostGroup> group = FormHostGroup(options);
-  if (!group) return Fail(std::move(group.error()));
-  return JobGroup::OnOneHost(std::move(*group));
-}
 
 Duration FromSeconds(double seconds) {
   return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
@@ -110,63 +53,17 @@ Result<Config> ConfigOfGroup(GroupArgs group) {
   return config;
 }
 
-ReportingJob ReportingJobOf(const JobGroup& group, int rank, const Config& config,
-                            const RendezvousArgs& args) {
-  ReportingJob job{.rank = rank,
-                   .layout = group.layout,
-                   .global_ranks = RankMap(config.group.global_ranks),
-                   .host_names = group.host_names,
-                   .board = group.host.board,
-                   .transport = group.transport};
-  std::uint64_t id = HashCombine(group.generation, args.job_id);  // a store's generation is random
-  if (group.transport == nullptr) {
-    const std::string name = group.layout.size() > 1 ? args.rendezvous : std::to_string(getpid());
-    id = HashCombine(job.board->generation(), name);
-    utsname system{};
-    uname(&system);
-    job.host_names = {system.nodename};
-  }
-  job.id = static_cast<std::uint32_t>(id);
-  return job;
-}
-
-// A job also runs without the service.
-void StartReportService(const Engine& engine, ReportingJob job) {
-  const int rank = job.global_ranks.Of(job.rank);
-  auto service = ReportService::Start(
-      std::move(job), {.report = [] { return ReportOfThisRank(); }, .stack = MainThreadStack});
-  if (service) return engine.job().AdoptReportService(std::move(*service));
-  Log(LogLevel::kWarning, rank,
-      fmt::format("`hora status` cannot query this rank: {}", service.error().message()));
-}
-
-// Blocks until the rendezvous completes.
-Engine::Owner Start(const Topology& topology, const RendezvousArgs& args, Result<Config> config,
-                    Commit commit) {
+// Blocks until the rendezvous completes. `check` is called meanwhile, and raises to cancel it.
+Engine::Owner Start(StartOptions options, Result<Config> config, py::handle check) {
   if (!config) Raise(config.error());
-  if (config->network.plugin_directory.empty()) {
-    config->network.plugin_directory = DirectoryOfThisModule();
-  }
-  SetLogLevel(config->log_level);
-  // A subgroup does not see all ranks of the host, so it gets no more threads than earlier engines.
-  static int fewest_threads = std::numeric_limits<int>::max();  // guarded by the GIL
-  DataPlaneConfig& data_plane = config->data_plane;
-  data_plane.max_threads = std::min(OmpThreadLimit(), fewest_threads);
-  data_plane.window_bytes = WindowBytesForThreads(data_plane, topology.local_size);
-  const CancellationScope cancellation([&] { return CheckPythonSignals(args.check); });
-  Result<JobGroup> group = FormGroup(topology, *config, args, commit);
-  if (!group) Raise(group.error());
-  group->is_recovery = args.is_recovery;
-  ReportingJob reporting = ReportingJobOf(*group, topology.rank, *config, args);
-  Result<Engine::Owner> engine = Fail(Status());
-  {
+  options.stack = MainThreadStack;
+  const CancellationScope cancellation([&] { return CheckPythonSignals(check); });
+  Result<Engine::Owner> engine = [&] {
     const GilRelease release;
-    engine = Engine::Start(topology, *config, std::move(*group));
-  }
-  if (PyErr_Occurred() != nullptr) throw py::error_already_set();  // even if Start succeeded
+    return StartEngine(options, std::move(*config));
+  }();
+  if (PyErr_Occurred() != nullptr) throw py::error_already_set();  // even if the engine has started
   if (!engine) Raise(engine.error());
-  StartReportService(**engine, std::move(reporting));
-  fewest_threads = std::min(fewest_threads, (*engine)->threads());
   if (GetCudaCallbacks().allocate) (*engine)->device().SetAllocator(ResultAllocator(), EmptyCache);
   return std::move(*engine);
 }
@@ -192,11 +89,6 @@ std::vector<int> HostsOfJob(int group) {
   std::vector<int> hosts;
   for (int rank = 0; rank < layout.size(); ++rank) hosts.push_back(layout.host_of(rank));
   return hosts;
-}
-
-void Init(const Topology& topology, const RendezvousArgs& args) {
-  if (!HasEngine())
-    InstallEngine(Start(topology, args, Config::FromEnvironment(), Commit::kUpFront));
 }
 
 void ShutDown(std::shared_ptr<Engine> engine) {
@@ -240,18 +132,18 @@ void BindGroups(py::module_& module) {
          py::object check) {
         if (std::ssize(global_ranks) != topology.size)
           throw py::value_error("join_group: global_ranks needs one entry per rank");
-        const RendezvousArgs args{.rendezvous = std::move(rendezvous),
-                                  .key = std::move(key),
-                                  .listen_fd = listen_fd,
-                                  .store = std::move(store),
-                                  .job_id = std::move(job_id),
-                                  .interfaces = std::move(interfaces),
-                                  .check = check};
+        // Programs create many groups that carry little or no data, hence kOnAccess.
+        StartOptions options{.topology = topology,
+                             .rendezvous = std::move(rendezvous),
+                             .store = std::move(store),
+                             .credentials = {.job_id = std::move(job_id), .key = KeyFrom(key)},
+                             .listen_fd = listen_fd,
+                             .interfaces = std::move(interfaces),
+                             .commit = Commit::kOnAccess};
         Result<Config> config = ConfigOfGroup({.timeout_seconds = timeout,
                                                .global_ranks = std::move(global_ranks),
                                                .defaults = std::move(defaults)});
-        // Programs create many groups that carry little or no data.
-        return InstallGroup(Start(topology, args, std::move(config), Commit::kOnAccess));
+        return InstallGroup(Start(std::move(options), std::move(config), check));
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("timeout"),
@@ -313,14 +205,15 @@ void BindEngine(py::module_& module) {
       [](const Topology& topology, std::string rendezvous, py::bytes key, int listen_fd,
          std::string store, std::string job_id, std::vector<std::string> interfaces,
          py::handle check, bool is_recovery) {
-        Init(topology, {.rendezvous = std::move(rendezvous),
-                        .key = std::move(key),
-                        .listen_fd = listen_fd,
-                        .store = std::move(store),
-                        .job_id = std::move(job_id),
-                        .interfaces = std::move(interfaces),
-                        .check = check,
-                        .is_recovery = is_recovery});
+        if (HasEngine()) return;
+        StartOptions options{.topology = topology,
+                             .rendezvous = std::move(rendezvous),
+                             .store = std::move(store),
+                             .credentials = {.job_id = std::move(job_id), .key = KeyFrom(key)},
+                             .listen_fd = listen_fd,
+                             .interfaces = std::move(interfaces),
+                             .is_recovery = is_recovery};
+        InstallEngine(Start(std::move(options), Config::FromEnvironment(), check));
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store") = "", py::arg("job_id") = "",

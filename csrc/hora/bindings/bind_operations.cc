@@ -8,7 +8,6 @@
 
 #include "hora/base/format.h"
 #include "hora/bindings/bind.h"
-#include "hora/bindings/ops/auto_name.h"
 #include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/ops/handle_object.h"
 #include "hora/bindings/ops/operands.h"

@@ -1,73 +1,32 @@
 #include "hora/bindings/ops/submit.h"
 
+#include <map>
+#include <tuple>
 #include <utility>
-#include <vector>
 
 #include "hora/base/format.h"
-#include "hora/bindings/ops/auto_name.h"
+#include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/tensor_access.h"
-#include "hora/engine/lanes/alltoall_splits.h"
+#include "hora/engine/fill_request.h"
+#include "hora/engine/name_ring.h"
 #include "hora/negotiation/error_format.h"
 
 namespace hora::bindings {
 namespace {
 
-// Converts a global root rank to a group rank. For the global set, the engine validates the rank.
-Result<int> GroupRankOfRoot(int root_rank, const ProcessSet& set) {
-  const int root = set.global_ranks().GroupRankOf(root_rank);
-  if (root >= 0 || set.global_ranks().is_global()) return root;
-  return Fail(Error(StatusCode::kInvalidArgument,
-                    "root_rank {} is not in process set {} (ranks {})", root_rank, set.id(),
-                    StrJoin(set.global_ranks().ranks())));
+// Requires the GIL. The order among racing threads is unspecified.
+auto& NameRings() {
+  using Key = std::tuple<int, OpKind, std::string_view>;
+  static auto* rings = new std::map<Key, std::shared_ptr<NameRing>>();
+  return *rings;
 }
 
-// Ranks may have different numbers of rows, so the first dimension is removed from the shapes that
-// must match.
-void ClearFirstDims(Request& request, bool negotiated) {
-  const auto clear = [&](Shape& shape) {
-    if (shape.rank() == 0) return;  // rejected by the engine
-    if (negotiated) request.first_dims.push_back(shape.dim(0));
-    shape = shape.WithFirstDim(0);
-  };
-  clear(request.params.shape);
-  for (TensorSpec& spec : request.params.rest) clear(spec.shape);
-}
-
-// Without splits, the rows are divided evenly.
-Result<std::vector<std::int64_t>> SplitsOf(const Options& options, const Shape& shape, int size) {
-  if (options.splits) return *options.splits;
-  const std::int64_t rows = shape.rank() == 0 ? 0 : shape.dim(0);
-  if (rows % size == 0) {
-    return std::vector<std::int64_t>(static_cast<std::size_t>(size), rows / size);
-  }
-  return Fail(Error(StatusCode::kInvalidArgument,
-                    "{} rows cannot be split evenly among {} ranks; pass splits", rows, size));
-}
-
-// Sets the fields of the request that depend on the tensors: dtype, device, shapes, rows and
-// splits.
-Status FillRequest(const Options& options, const ProcessSet& set, const TensorView& first,
-                   TensorEntry& entry) {
-  OpParams& params = entry.request.params;
-  params.dtype = first.dtype;
-  params.device = first.device;
-  params.shape = first.shape;
-  if (params.kind == OpKind::kBroadcast) {
-    Result<int> root = GroupRankOfRoot(params.root_rank, set);
-    if (!root) return std::move(root.error());
-    params.root_rank = *root;
-  } else if (params.kind == OpKind::kAllgather) {
-    ClearFirstDims(entry.request, /*negotiated=*/true);
-  } else if (params.kind == OpKind::kAlltoall) {
-    Result<std::vector<std::int64_t>> splits = SplitsOf(options, entry.input.shape, set.size());
-    if (!splits) return std::move(splits.error());
-    entry.splits = std::move(*splits);
-    ClearFirstDims(entry.request, /*negotiated=*/false);
-    entry.request.first_dims = NegotiatedSplit(entry.splits);
-  }
-  return Status::Ok();
+std::shared_ptr<NameRing> NameRingOf(int process_set, OpKind kind, std::string_view tag) {
+  std::shared_ptr<NameRing>& ring = NameRings()[{process_set, kind, tag}];
+  if (ring == nullptr) ring = std::make_shared<NameRing>(ToString(kind), tag);
+  return ring;
 }
 
 // Records entry.ready on the current stream. One event covers all tensors of the operation.
@@ -91,10 +50,11 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
   std::optional<AutoName> auto_name;
   if (!args.auto_name_tag.empty()) {
     request.name =
-        auto_name.emplace(set, args.options.process_set, kind, args.auto_name_tag).text();
+        auto_name.emplace(NameRingOf(args.options.process_set, kind, args.auto_name_tag)).text();
+    if (const auto previous = auto_name->previous()) WaitUntilDone(set, *previous);
   }
   const TensorView& first = args.has_input ? entry.input : entry.output;
-  if (const Status status = FillRequest(args.options, set, first, entry); !status.ok()) {
+  if (const Status status = FillRequest(set, first, args.options.splits, entry); !status.ok()) {
     return Fail(InOperation(request, status));
   }
   Submission submission;
@@ -125,6 +85,12 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
   }
   if (auto_name) auto_name->Commit(submission.handle);
   return submission;
+}
+
+void ResetAutoNames(std::optional<int> process_set) {
+  std::erase_if(NameRings(), [&](const auto& entry) {
+    return !process_set || std::get<0>(entry.first) == *process_set;
+  });
 }
 
 }  // namespace hora::bindings

@@ -24,7 +24,7 @@ struct SubmitArgs {
   bool has_input = true;             // if false, the output defines dtype, device and shape
   bool will_wait = false;            // see ProcessSet::Submit
   bool may_run_immediately = false;  // see ProcessSet::TryRunImmediately
-  std::string_view auto_name_tag;    // if not empty, the name is generated from this tag
+  std::string_view auto_name_tag;    // if not empty, a string literal; see NameRing
   std::optional<ProfilerRange>* range = nullptr;  // if not null, opened while the profiler records
 };
 
@@ -40,5 +40,9 @@ struct Submission {
 // name to become free or while the operation runs immediately. Propagates exceptions from signal
 // handlers and PyTorch.
 Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const SubmitArgs& args);
+
+// Restarts the generated names of one process set, or of all sets. Every rank calls this at the
+// same point: when it enters a group, and after join(), when the ranks' counters may differ.
+void ResetAutoNames(std::optional<int> process_set);
 
 }  // namespace hora::bindings

@@ -1,0 +1,108 @@
+#include "hora/engine/start_engine.h"
+
+#include <dlfcn.h>
+#include <sys/utsname.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <atomic>
+#include <filesystem>
+#include <limits>
+#include <utility>
+
+#include "hora/base/format.h"
+#include "hora/base/hash.h"
+#include "hora/base/logging.h"
+#include "hora/engine/job_config.h"
+#include "hora/engine/rank_report.h"
+#include "hora/engine/thread_count.h"
+#include "hora/membership/job_group.h"
+#include "hora/membership/reporting/report_service.h"
+
+namespace hora {
+namespace {
+
+// Plugins are installed in this directory.
+std::string DirectoryOfThisLibrary() {
+  Dl_info info;
+  if (dladdr(reinterpret_cast<void*>(&DirectoryOfThisLibrary), &info) == 0) return "";
+  return std::filesystem::path(info.dli_fname).parent_path();
+}
+
+// Ranks of one host rendezvous at a Unix socket, ranks of several hosts at a store.
+Result<JobGroup> FormGroup(const StartOptions& options, const Config& config) {
+  if (!options.store.empty()) {
+    JobGroupOptions job = JobGroupOptionsOf(options.topology, config, options.store);
+    job.credentials = options.credentials;
+    job.interfaces = options.interfaces;
+    return FormJobGroup(job, options.commit);
+  }
+  Result<HostGroup> group = FormHostGroup({.rank = options.topology.rank,
+                                           .size = options.topology.size,
+                                           .rendezvous = options.rendezvous,
+                                           .key = options.credentials.key,
+                                           .listen_fd = options.listen_fd,
+                                           .tunables = TunablesOf(config),
+                                           .timeout = config.start_timeout,
+                                           .commit = options.commit});
+  if (!group) return Fail(std::move(group.error()));
+  return JobGroup::OnOneHost(std::move(*group));
+}
+
+ReportingJob ReportingJobOf(const JobGroup& group, const StartOptions& options,
+                            const Config& config) {
+  ReportingJob job{.rank = options.topology.rank,
+                   .layout = group.layout,
+                   .global_ranks = RankMap(config.group.global_ranks),
+                   .host_names = group.host_names,
+                   .board = group.host.board,
+                   .transport = group.transport};
+  // A store's generation is random.
+  std::uint64_t id = HashCombine(group.generation, options.credentials.job_id);
+  if (group.transport == nullptr) {
+    const std::string name =
+        group.layout.size() > 1 ? options.rendezvous : std::to_string(getpid());
+    id = HashCombine(job.board->generation(), name);
+    utsname system{};
+    uname(&system);
+    job.host_names = {system.nodename};
+  }
+  job.id = static_cast<std::uint32_t>(id);
+  return job;
+}
+
+// A job also runs without the service.
+void StartReportService(const Engine& engine, ReportingJob job,
+                        std::function<std::string()> stack) {
+  const int rank = job.global_ranks.Of(job.rank);
+  auto service = ReportService::Start(
+      std::move(job), {.report = [] { return ReportOfThisRank(); }, .stack = std::move(stack)});
+  if (service) return engine.job().AdoptReportService(std::move(*service));
+  Log(LogLevel::kWarning, rank,
+      fmt::format("`hora status` cannot query this rank: {}", service.error().message()));
+}
+
+}  // namespace
+
+Result<Engine::Owner> StartEngine(const StartOptions& options, Config config) {
+  if (config.network.plugin_directory.empty()) {
+    config.network.plugin_directory = DirectoryOfThisLibrary();
+  }
+  SetLogLevel(config.log_level);
+  // A subgroup does not see all ranks of the host, so it gets no more threads than earlier engines.
+  static std::atomic<int> fewest_threads{std::numeric_limits<int>::max()};
+  DataPlaneConfig& data_plane = config.data_plane;
+  data_plane.max_threads = std::min(OmpThreadLimit(), fewest_threads.load());
+  data_plane.window_bytes = WindowBytesForThreads(data_plane, options.topology.local_size);
+  Result<JobGroup> group = FormGroup(options, config);
+  if (!group) return Fail(std::move(group.error()));
+  group->is_recovery = options.is_recovery;
+  ReportingJob reporting = ReportingJobOf(*group, options, config);
+  Result<Engine::Owner> engine = Engine::Start(options.topology, config, std::move(*group));
+  if (!engine) return engine;
+  StartReportService(**engine, std::move(reporting), options.stack);
+  fewest_threads.store(std::min(fewest_threads.load(), (*engine)->threads()));
+  return engine;
+}
+
+}  // namespace hora

@@ -1,0 +1,33 @@
+// Starts a rank's engine from the endpoint of its rendezvous, for Python and for the C++ API.
+#pragma once
+
+#include <functional>
+#include <string>
+#include <vector>
+
+#include "hora/base/config.h"
+#include "hora/base/result.h"
+#include "hora/engine/engine.h"
+#include "hora/engine/topology.h"
+#include "hora/net/secure/job_key.h"
+#include "hora/shm/segment.h"
+
+namespace hora {
+
+struct StartOptions {
+  Topology topology;
+  std::string rendezvous;  // on one host: rank 0's Unix socket
+  std::string store;       // on several hosts: "ip:port"
+  JobCredentials credentials;
+  int listen_fd = -1;  // rank 0's socket for `rendezvous`
+  std::vector<std::string> interfaces;
+  Commit commit = Commit::kUpFront;
+  bool is_recovery = false;            // see JobGroup
+  std::function<std::string()> stack;  // see ReportSource
+};
+
+// Forms the group, and starts the engine and its report service. Blocks until all ranks have
+// joined, for at most config.start_timeout; a CancellationScope ends the wait. Thread-safe.
+Result<Engine::Owner> StartEngine(const StartOptions& options, Config config);
+
+}  // namespace hora
