@@ -89,5 +89,5 @@ function(hora_cuda_plugin)
       "$<$<AND:${werror},$<COMPILE_LANGUAGE:CUDA>>:-Werror=all-warnings>")
   target_link_options(hora_cuda_plugin PRIVATE LINKER:--exclude-libs,ALL LINKER:-z,relro
                       LINKER:-z,now)
-  install(TARGETS hora_cuda_plugin LIBRARY DESTINATION hora COMPONENT python)
+  install(TARGETS hora_cuda_plugin LIBRARY DESTINATION "${hora_library_folder}" COMPONENT python)
 endfunction()

@@ -5,6 +5,7 @@
 # - DEPENDS names folders. tools/check_layers.py checks #include lines against it.
 include_guard(GLOBAL)
 include(BillOfMaterials)
+include(SharedLibrary)
 
 # Unity builds parse the headers once per batch of sources. A full build takes a third of the time;
 # an incremental build takes longer.
@@ -30,14 +31,17 @@ function(hora_library folder)
     return()
   endif()
   file(GLOB_RECURSE sources CONFIGURE_DEPENDS "${CMAKE_CURRENT_SOURCE_DIR}/${folder}/*.cc")
-  list(FILTER sources EXCLUDE REGEX "_bench\\.cc$")
+  list(FILTER sources EXCLUDE REGEX "(_bench|/base/format)\\.cc$")
   list(FILTER sources EXCLUDE REGEX "/collectives/(gloo|mpi)/|/cuda/plugin/") # plugins: see Plugins.cmake
   set(target hora_${folder})
   set(public PUBLIC)
   if(sources)
     hora_simd_variants(sources)
     add_library(${target} STATIC ${sources})
-    set_target_properties(${target} PROPERTIES CXX_CLANG_TIDY "${HORA_CLANG_TIDY_COMMAND}")
+    # exports.map selects the symbols that libhora.so exports.
+    set_target_properties(${target} PROPERTIES CXX_CLANG_TIDY "${HORA_CLANG_TIDY_COMMAND}"
+                                               CXX_VISIBILITY_PRESET default)
+    target_compile_options(${target} PRIVATE -fno-semantic-interposition)
     hora_compile_together(${target})
   else()
     add_library(${target} INTERFACE)
@@ -107,9 +111,9 @@ function(hora_schema folder)
 endfunction()
 
 # hora_python_module(<name> <folder> DEPENDS <folder>...): the extension module, installed into
-# the Python package. Torch is not needed: tensors are read through DLPack.
+# the Python package. It finds its DEPENDS in libhora.so. Torch is not needed: tensors are read
+# through DLPack.
 function(hora_python_module name folder)
-  cmake_parse_arguments(PARSE_ARGV 2 arg "" "" "DEPENDS")
   file(GLOB_RECURSE sources CONFIGURE_DEPENDS "${CMAKE_CURRENT_SOURCE_DIR}/${folder}/*.cc")
   if(NOT HORA_BUILD_PYTHON)
     return()
@@ -123,18 +127,13 @@ function(hora_python_module name folder)
   find_package(pybind11 2.13 CONFIG REQUIRED)
   # NO_EXTRAS: stripping happens at install, and link-time optimization gains nothing over
   # libraries that were compiled without it.
-  pybind11_add_module(${name} MODULE NO_EXTRAS ${sources})
+  pybind11_add_module(${name} MODULE NO_EXTRAS ${sources} $<TARGET_OBJECTS:hora_fmt_code>)
   hora_compile_together(${name})
-  target_link_libraries(${name} PRIVATE hora_options)
-  foreach(dependency IN LISTS arg_DEPENDS)
-    if(TARGET hora_${dependency})
-      target_link_libraries(${name} PRIVATE hora_${dependency})
-    endif()
-  endforeach()
+  target_link_libraries(${name} PRIVATE hora_options hora)
   target_link_options(${name} PRIVATE LINKER:--exclude-libs,ALL)
-  if(HORA_SELF_CONTAINED) # --gc-sections drops unused parts of libstdc++ that need a newer glibc
-    target_link_options(${name} PRIVATE -static-libstdc++ LINKER:--gc-sections)
-  endif()
+  hora_link_standard_library(${name})
+  set_property(TARGET ${name} APPEND PROPERTY INSTALL_RPATH "$ORIGIN")
+  set_target_properties(${name} PROPERTIES BUILD_RPATH_USE_ORIGIN ON)
   install(TARGETS ${name} LIBRARY DESTINATION hora COMPONENT python)
   hora_bill_of_materials()
 endfunction()
@@ -142,7 +141,7 @@ endfunction()
 # Target `hora_python`: builds the binaries that the Python package ships, without the tests.
 function(hora_package_target)
   add_custom_target(hora_python)
-  foreach(part IN ITEMS _core _torch_ops hora_cuda_plugin hora_gloo hora_mpi_ompi hora_mpi_mpich)
+  foreach(part IN ITEMS hora _core _torch_ops hora_cuda_plugin hora_gloo hora_mpi_ompi hora_mpi_mpich)
     if(TARGET ${part})
       add_dependencies(hora_python ${part})
     endif()

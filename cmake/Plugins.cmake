@@ -18,7 +18,7 @@ function(hora_plugin name folder)
   target_compile_definitions(${name} PRIVATE ${arg_DEFINITIONS})
   target_link_libraries(${name} PRIVATE hora_options ${arg_LIBRARIES})
   target_link_options(${name} PRIVATE LINKER:--exclude-libs,ALL)
-  install(TARGETS ${name} LIBRARY DESTINATION hora COMPONENT python)
+  install(TARGETS ${name} LIBRARY DESTINATION "${hora_library_folder}" COMPONENT python)
 endfunction()
 
 # Uses the system's Gloo, because PyTorch ships its copy without headers.

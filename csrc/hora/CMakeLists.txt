@@ -27,6 +27,13 @@ hora_library(engine      DEPENDS membership queue negotiation control fusion col
 
 hora_library(parameter_server DEPENDS base net)
 
+# libhora.so does not export fmt, so the extension module links this object too.
+add_library(hora_fmt_code OBJECT base/format.cc)
+target_link_libraries(hora_fmt_code PRIVATE hora_options)
+target_sources(hora_base PRIVATE $<TARGET_OBJECTS:hora_fmt_code>)
+
+hora_shared_library()
+
 # libtorch_cpu.so exports its own copy of std::filesystem, which is not part of its stable ABI. As
 # a separate object file, this user of std::filesystem stays out of _torch_ops.
 set_source_files_properties(base/cgroup.cc PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
