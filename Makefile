@@ -30,7 +30,7 @@ RUN_SETUP   := $(if $(wildcard $(SETUP)),$(SETUP),$(VENV)/.hora-run-setup)
 RUN_INSTALL := $(if $(wildcard $(INSTALL)),$(INSTALL),$(VENV)/.hora-run-install)
 TOOLS       := pyproject.toml tools/pins.txt $(wildcard tools/setup*.sh)
 SOURCES := CMakeLists.txt pyproject.toml \
-  $(shell find cmake csrc python -type f -not -path '*/__pycache__/*' 2>/dev/null)
+  $(shell find cmake csrc include python -type f -not -path '*/__pycache__/*' 2>/dev/null)
 # Interpreters to build wheels for. Empty means all that are installed.
 PYTHONS ?=
 # Fuzzing time per target.
@@ -95,8 +95,8 @@ test-cpp: build-tests
 build-tests: $(INSTALL)
 	cmake --build build/release --target all checkheaders
 
-test-install: $(SETUP) ## Test `pip install` of the sdist without root, GitHub or the system's -dev packages
-	tools/test_install.sh $(BIN)/python sdist --config-settings=cmake.define.HORA_PLUGINS=OFF
+test-install: $(SETUP) ## Build and install a wheel without root, GitHub or -dev packages, and run the examples
+	tools/test_install.sh $(BIN)/python wheel --config-settings=cmake.define.HORA_PLUGINS=OFF
 
 test-slow: $(INSTALL) ## Test the convergence of each training algorithm (10 minutes)
 	OMP_NUM_THREADS=1 $(BIN)/horarun -np 4 $(BIN)/python -m pytest -q -p no:cacheprovider \

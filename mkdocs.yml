@@ -56,6 +56,7 @@ nav:
       - guides/gpus.md
       - guides/inference.md
       - guides/frameworks.md
+      - guides/cpp.md
       - guides/diagnosis.md
       - guides/troubleshooting.md
   - Benchmarks: guides/benchmarks.md

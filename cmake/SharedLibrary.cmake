@@ -30,7 +30,7 @@ function(hora_shared_library)
   add_library(hora SHARED ${objects})
   add_library(hora::hora ALIAS hora)
   target_link_libraries(hora PRIVATE ${libraries})
-  target_compile_features(hora INTERFACE cxx_std_17)
+  target_compile_features(hora INTERFACE cxx_std_20)
   target_include_directories(hora INTERFACE "$<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}/include>"
                                             "$<INSTALL_INTERFACE:${hora_include_folder}>")
   set(exports "${PROJECT_SOURCE_DIR}/cmake/exports.map")
@@ -39,6 +39,8 @@ function(hora_shared_library)
   hora_link_standard_library(hora)
 
   install(TARGETS hora EXPORT hora LIBRARY DESTINATION "${hora_library_folder}" COMPONENT python)
+  install(DIRECTORY "${PROJECT_SOURCE_DIR}/include/" DESTINATION "${hora_include_folder}"
+          COMPONENT python)
   install(EXPORT hora NAMESPACE hora:: FILE hora-config.cmake DESTINATION "${hora_cmake_folder}"
           COMPONENT python)
   set(version_file "${PROJECT_BINARY_DIR}/hora-config-version.cmake")

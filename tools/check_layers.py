@@ -34,7 +34,7 @@ LAYERS = (
     {"queue", "negotiation", "control", "fusion", "collectives"}
     | {"compression", "membership", "autotune"},
     {"engine", "parameter_server"},
-    {"bindings", "torch_ops"},
+    {"api", "bindings", "torch_ops"},
 )
 STAGES = LAYERS[3]
 LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
@@ -99,7 +99,8 @@ def check_file(source: SourceFile, table: dict[str, set[str]]) -> Iterator[Probl
     for line, included in source.includes():
         parts = included.split("/")
         if parts[0] == "hora":
-            if parts[1] not in allowed:
+            is_public = len(parts) == 2
+            if ("api" if is_public else parts[1]) not in allowed:
                 names = ", ".join(sorted(allowed - {folder})) or "nothing"
                 yield source.problem(line, f"{folder} includes {included}; it may use: {names}")
             continue
@@ -111,6 +112,14 @@ def check_file(source: SourceFile, table: dict[str, set[str]]) -> Iterator[Probl
             ):
                 yield source.problem(line, f"{folder} includes <{included}>: {reason}")
                 break
+
+
+def check_public_header(source: SourceFile) -> Iterator[Problem]:
+    """Yields a problem for each #include that a program cannot resolve with an installed hora."""
+    for line, included in source.includes():
+        is_libtorch = source.path.stem == "torch" and re.match(r"(torch|ATen|c10)/", included)
+        if not is_libtorch and not re.fullmatch(r"\w+|hora/\w+\.h", included):
+            yield source.problem(line, f"{included} is neither a standard nor a public header")
 
 
 def check_imports(root: Path) -> Iterator[Problem]:
@@ -133,6 +142,9 @@ def check(root: Path) -> tuple[int, list[Problem]]:
     core = [f for f in files if f.path.is_relative_to("csrc/hora")]
     for source in core:
         problems += check_file(source, table)
+    for source in files:
+        if source.path.is_relative_to("include"):
+            problems += check_public_header(source)
     package = [f for f in files if f.path.is_relative_to("python/hora")]
     problems += check_imports(root)
     problems += check_private_names(root, package)

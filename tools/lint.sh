@@ -7,7 +7,7 @@ folders=()
 for folder in python tests tools benchmarks examples; do
   if [ -d "$folder" ]; then folders+=("$folder"); fi
 done
-mapfile -t cpp < <(find csrc tests benchmarks -name third_party -prune \
+mapfile -t cpp < <(find include csrc tests benchmarks examples -name third_party -prune \
   -o \( -name '*.h' -o -name '*.cc' -o -name '*.cu' \) -print 2>/dev/null | sort)
 
 if [ "${1:-}" = --fix ]; then

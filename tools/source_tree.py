@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-FOLDERS = ("csrc", "python", "tests", "tools", "benchmarks", "examples")
+FOLDERS = ("include", "csrc", "python", "tests", "tools", "benchmarks", "examples")
 SUFFIXES = (".h", ".cc", ".cu", ".py", ".pyi")
 SKIPPED = {"third_party", "__pycache__", "build", "results"}
 

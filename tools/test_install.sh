@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Installs hora the way a user on a cluster does, and runs the demo: in a new virtual environment
-# outside the checkout, without root, without GitHub, with the system read-only and its copies of
-# fmt, expected, FlatBuffers and OpenSSL's headers hidden. The build must unpack them by itself.
-# PyTorch and the other Python dependencies are taken from PYTHON's environment.
+# Installs hora the way a user on a cluster does, and runs the demo and the C++ examples: in a new
+# virtual environment outside the checkout, without root or GitHub, with the system read-only and its
+# copies of fmt, expected, FlatBuffers and OpenSSL's headers hidden. The build must unpack them by
+# itself. PyTorch and the other Python dependencies are taken from PYTHON's environment. The wheel is
+# built from the sdist; the git URL installs the last commit.
 #
-# Usage: tools/test_install.sh PYTHON sdist|git [PIP_OPTION...]
+# Usage: tools/test_install.sh PYTHON wheel|git [PIP_OPTION...]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -47,14 +48,19 @@ else
   "$python" -c "import scikit_build_core.build as b; b.build_sdist('$work')" >/dev/null
   requirement=$(echo "$work"/hora-*.tar.gz)
 fi
-demo=$PWD/examples/00_demo.py
+checkout=$PWD
 "$python" -m venv "$work/venv"
 site_packages() { "$1" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
 site_packages "$python" >"$(site_packages "$work/venv/bin/python")/dependencies.pth"
 cd "$work"
 install() {
-  as_user venv/bin/pip install --verbose --no-cache-dir --no-deps --ignore-installed "$@" \
-    "$requirement" >pip.log 2>&1
+  local options=(--verbose --no-cache-dir --no-deps)
+  if [ "$source" = git ]; then
+    as_user venv/bin/pip install "${options[@]}" --ignore-installed "$@" "$requirement"
+  else
+    as_user venv/bin/pip wheel "${options[@]}" "$@" "$requirement" &&
+      as_user venv/bin/pip install "${options[@]}" --ignore-installed hora-*.whl
+  fi >pip.log 2>&1
 }
 
 # With no package source either, the build must fail and say what to install.
@@ -68,5 +74,6 @@ for library in openssl fmt expected flatbuffers; do
   grep -q "hora: $library: unpacked from the distribution" pip.log || fail "$library was not unpacked"
 done
 as_user venv/bin/python -c 'import hora, sys; assert hora.__file__.startswith(sys.prefix)'
-as_user venv/bin/horarun -np 2 venv/bin/python "$demo" --rounds 1
-echo "test_install: installed from $source and ran the demo"
+as_user venv/bin/horarun -np 2 venv/bin/python "$checkout/examples/00_demo.py" --rounds 1
+as_user "$checkout/tools/test_cpp_examples.sh" venv
+echo "test_install: installed from $source and ran the examples"

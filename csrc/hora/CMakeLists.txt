@@ -27,6 +27,9 @@ hora_library(engine      DEPENDS membership queue negotiation control fusion col
 
 hora_library(parameter_server DEPENDS base net)
 
+hora_library(api DEPENDS engine)
+target_include_directories(hora_api PUBLIC "${PROJECT_SOURCE_DIR}/include")
+
 # libhora.so does not export fmt, so the extension module links this object too.
 add_library(hora_fmt_code OBJECT base/format.cc)
 target_link_libraries(hora_fmt_code PRIVATE hora_options)

@@ -5,6 +5,7 @@ framework, so that the launcher and the command line start quickly. Its operatio
 any library (see ``hora.arrays``), and ``hora.run`` calls a Python function on several ranks.
 """
 
+import os
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
@@ -48,6 +49,9 @@ def _check_main_interpreter() -> None:
 _check_main_interpreter()
 sys.meta_path.append(Finder)
 
+cmake_prefix_path: Final = os.path.join(os.path.dirname(__file__), "share", "cmake")
+"""The entry of ``CMAKE_PREFIX_PATH`` with which ``find_package(hora)`` finds the C++ API."""
+
 # The public names by module. Each module is imported on first access to one of its names.
 _MODULES = {
     "hora.arrays": (
@@ -68,5 +72,5 @@ _MODULES = {
 
 _NAMES = [name for names in _MODULES.values() for name in names]
 
-__all__: Final = ["__version__", *_NAMES]  # noqa: PLE0604 - these are strings
+__all__: Final = ["__version__", "cmake_prefix_path", *_NAMES]  # noqa: PLE0604 - all strings
 __getattr__ = lazy_getattr(__name__, _MODULES)

@@ -133,13 +133,14 @@ void BindGroups(py::module_& module) {
         if (std::ssize(global_ranks) != topology.size)
           throw py::value_error("join_group: global_ranks needs one entry per rank");
         // Programs create many groups that carry little or no data, hence kOnAccess.
-        StartOptions options{.topology = topology,
-                             .rendezvous = std::move(rendezvous),
-                             .store = std::move(store),
-                             .credentials = {.job_id = std::move(job_id), .key = KeyFrom(key)},
-                             .listen_fd = listen_fd,
-                             .interfaces = std::move(interfaces),
-                             .commit = Commit::kOnAccess};
+        StartOptions options{
+            .topology = topology,
+            .endpoint = {.rendezvous = std::move(rendezvous),
+                         .store = std::move(store),
+                         .credentials = {.job_id = std::move(job_id), .key = KeyFrom(key)}},
+            .listen_fd = listen_fd,
+            .interfaces = std::move(interfaces),
+            .commit = Commit::kOnAccess};
         Result<Config> config = ConfigOfGroup({.timeout_seconds = timeout,
                                                .global_ranks = std::move(global_ranks),
                                                .defaults = std::move(defaults)});
@@ -206,13 +207,14 @@ void BindEngine(py::module_& module) {
          std::string store, std::string job_id, std::vector<std::string> interfaces,
          py::handle check, bool is_recovery) {
         if (HasEngine()) return;
-        StartOptions options{.topology = topology,
-                             .rendezvous = std::move(rendezvous),
-                             .store = std::move(store),
-                             .credentials = {.job_id = std::move(job_id), .key = KeyFrom(key)},
-                             .listen_fd = listen_fd,
-                             .interfaces = std::move(interfaces),
-                             .is_recovery = is_recovery};
+        StartOptions options{
+            .topology = topology,
+            .endpoint = {.rendezvous = std::move(rendezvous),
+                         .store = std::move(store),
+                         .credentials = {.job_id = std::move(job_id), .key = KeyFrom(key)}},
+            .listen_fd = listen_fd,
+            .interfaces = std::move(interfaces),
+            .is_recovery = is_recovery};
         InstallEngine(Start(std::move(options), Config::FromEnvironment(), check));
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),

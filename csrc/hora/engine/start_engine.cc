@@ -31,16 +31,16 @@ std::string DirectoryOfThisLibrary() {
 
 // Ranks of one host rendezvous at a Unix socket, ranks of several hosts at a store.
 Result<JobGroup> FormGroup(const StartOptions& options, const Config& config) {
-  if (!options.store.empty()) {
-    JobGroupOptions job = JobGroupOptionsOf(options.topology, config, options.store);
-    job.credentials = options.credentials;
+  if (!options.endpoint.store.empty()) {
+    JobGroupOptions job = JobGroupOptionsOf(options.topology, config, options.endpoint.store);
+    job.credentials = options.endpoint.credentials;
     job.interfaces = options.interfaces;
     return FormJobGroup(job, options.commit);
   }
   Result<HostGroup> group = FormHostGroup({.rank = options.topology.rank,
                                            .size = options.topology.size,
-                                           .rendezvous = options.rendezvous,
-                                           .key = options.credentials.key,
+                                           .rendezvous = options.endpoint.rendezvous,
+                                           .key = options.endpoint.credentials.key,
                                            .listen_fd = options.listen_fd,
                                            .tunables = TunablesOf(config),
                                            .timeout = config.start_timeout,
@@ -58,10 +58,10 @@ ReportingJob ReportingJobOf(const JobGroup& group, const StartOptions& options,
                    .board = group.host.board,
                    .transport = group.transport};
   // A store's generation is random.
-  std::uint64_t id = HashCombine(group.generation, options.credentials.job_id);
+  std::uint64_t id = HashCombine(group.generation, options.endpoint.credentials.job_id);
   if (group.transport == nullptr) {
     const std::string name =
-        group.layout.size() > 1 ? options.rendezvous : std::to_string(getpid());
+        group.layout.size() > 1 ? options.endpoint.rendezvous : std::to_string(getpid());
     id = HashCombine(job.board->generation(), name);
     utsname system{};
     uname(&system);

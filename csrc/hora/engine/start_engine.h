@@ -9,17 +9,15 @@
 #include "hora/base/result.h"
 #include "hora/engine/engine.h"
 #include "hora/engine/topology.h"
-#include "hora/net/secure/job_key.h"
+#include "hora/membership/bootstrap/bootstrap.h"
 #include "hora/shm/segment.h"
 
 namespace hora {
 
 struct StartOptions {
   Topology topology;
-  std::string rendezvous;  // on one host: rank 0's Unix socket
-  std::string store;       // on several hosts: "ip:port"
-  JobCredentials credentials;
-  int listen_fd = -1;  // rank 0's socket for `rendezvous`
+  bootstrap::Endpoint endpoint;
+  int listen_fd = -1;  // rank 0's socket for endpoint.rendezvous
   std::vector<std::string> interfaces;
   Commit commit = Commit::kUpFront;
   bool is_recovery = false;            // see JobGroup

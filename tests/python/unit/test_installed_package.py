@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 CORE = Path(pytest.importorskip("hora._core").__file__)
+LIBHORA = CORE.with_name("libhora.so")
 
 
 def elf(library: Path, *options: str) -> str:
@@ -24,8 +25,16 @@ def test_libraries_have_full_relro_and_no_executable_stack(library):
     assert re.search(r"GNU_STACK.* RW ", found)
 
 
-def test_core_has_stack_protector_and_fortify_source():
-    symbols = elf(CORE, "--dyn-syms")
+def test_libhora_exports_only_its_own_namespace():
+    rows = [line.split() for line in elf(LIBHORA, "--dyn-syms").splitlines()]
+    defined = [row[7] for row in rows if len(row) > 7 and row[6].isdigit()]
+    assert defined
+    assert [name for name in defined if not re.match(r"_Z(T.)?NK?4hora", name)] == []
+
+
+@pytest.mark.parametrize("library", [CORE, LIBHORA], ids=lambda one: one.name)
+def test_core_has_stack_protector_and_fortify_source(library):
+    symbols = elf(library, "--dyn-syms")
     assert "__stack_chk_fail" in symbols
     assert re.search(r"__\w+_chk@", symbols)
 

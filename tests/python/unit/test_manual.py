@@ -6,8 +6,8 @@ import manual
 import pytest
 
 # Python runs in parallel/test_parallel_manual.py, or in {integration,ecosystem}/test_manual*.py if
-# it has other requirements. Commands run in integration/.
-LANGUAGES = {"python", "console", "diff", "ini", "yaml", "text"}
+# it has other requirements. Commands and C++ run in integration/.
+LANGUAGES = {"python", "console", "diff", "ini", "yaml", "text", "cpp", "cmake"}
 COMMANDS = ("$ ", "horarun ", "hora ", "python ", "pip ", "make ", "import ", "torchrun ")
 
 

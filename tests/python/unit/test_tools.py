@@ -255,3 +255,18 @@ def test_every_folder_of_the_core_is_listed(tmp_path: Path) -> None:
         "csrc/hora/net/a.cc": "",
     }
     assert tidy(tmp_path, files) == ["CONTRIBUTING.md:1: csrc/hora/net is not listed"]
+
+
+def test_public_headers_include_only_standard_and_public_headers(tmp_path: Path) -> None:
+    allowed = '#include <vector>\n#include "hora/status.h"\n'
+    headers = {
+        "include/hora/torch.h": allowed + "#include <ATen/core/Tensor.h>\n#include <fmt/core.h>\n",
+        "include/hora/buffer.h": '#include "hora/base/status.h"\n#include <ATen/core/Tensor.h>\n',
+    }
+    found = layers(write(tmp_path, headers), {"engine/engine.cc": allowed})
+    assert [problem.split(": ")[0] for problem in found] == [
+        "csrc/hora/engine/engine.cc:2",
+        "include/hora/buffer.h:1",
+        "include/hora/buffer.h:2",
+        "include/hora/torch.h:4",
+    ]

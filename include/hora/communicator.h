@@ -1,0 +1,190 @@
+// The main interface of hora: start here.
+//
+//   hora::Result<hora::Communicator> world = hora::Communicator::Init();
+//   if (!world.ok()) return Report(world.status());
+//   std::vector<float> values = ...;
+//   hora::Status status = world->Allreduce(values);
+#pragma once
+
+#include <chrono>
+#include <cstdint>
+#include <memory>
+#include <string_view>
+#include <vector>
+
+#include "hora/buffer.h"
+#include "hora/status.h"
+
+namespace hora::api {
+class Group;
+class Operation;
+}  // namespace hora::api
+
+namespace hora::HORA_API_NAMESPACE {
+
+enum class ReduceOp {
+  kAverage = 0,
+  kSum = 1,
+  kAdasum = 2,  // for Allreduce and Reduce of floating-point numbers
+  kMin = 3,
+  kMax = 4,
+  kProduct = 5,
+};
+
+// An asynchronous operation, which makes progress in the background. Its outputs are valid once a
+// wait has returned success. Not thread-safe.
+class [[nodiscard]] Work {
+ public:
+  Work();  // a finished, successful operation
+  Work(Work&& other) noexcept;
+  Work& operator=(Work&& other) noexcept;  // first waits like the destructor
+  ~Work();  // waits, because the operation uses the program's memory, and ignores an error
+
+  // Returns whether Wait would return without blocking.
+  bool IsDone() const;
+  // Blocks until the operation has finished or failed. Further calls return the same status.
+  Status Wait();
+  // Like Wait, but returns kTimeout if the operation is still pending after `timeout`.
+  Status WaitFor(std::chrono::milliseconds timeout);
+
+ private:
+  friend class Communicator;
+  explicit Work(std::unique_ptr<api::Operation> operation);
+
+  std::unique_ptr<api::Operation> operation_;
+};
+
+// A group of ranks that run collective operations together. A copy refers to the same group. The
+// rank leaves the group when the last copy and the last pending Work are destroyed. Thread-safe.
+//
+// Every rank of the group must start each collective, with the same dtype, shape, root and
+// reduction; otherwise all ranks get kMismatch. Collectives without a `name` match in the order of
+// the calls, separately for each method. Collectives with a name match by that name, so the ranks
+// may start them in any order and from any thread. A name can be reused once its operation has
+// finished. Small operations that are pending at the same time are fused.
+//
+// Each operation has a blocking form, and an asynchronous form whose Work reports all errors. No
+// call waits forever: the death of a rank fails the operations of the other ranks, and so does a
+// rank that is later than the timeout.
+//
+// Ranks in arguments are ranks of this group. An output needs the dtype of the input and the stated
+// number of elements, but may have any shape. Unless noted, it must not overlap the input.
+class Communicator {
+ public:
+  // Joins the job that horarun, mpirun or srun has started, and returns the group of all its ranks.
+  // Without a launcher, the job has one rank. Blocks until all ranks have joined, for at most
+  // HORA_START_TIMEOUT_SECONDS. A process may call Init again once it has left all groups.
+  static Result<Communicator> Init();
+
+  Communicator(const Communicator&) = default;
+  Communicator& operator=(const Communicator&) = default;
+
+  int rank() const;
+  int size() const;
+  int local_rank() const;  // among the group's ranks on this host
+  int local_size() const;
+
+  // Returns the group of the ranks that pass the same `color`, in their present order. Collective.
+  // The new group inherits the timeout, and is otherwise independent of this one.
+  Result<Communicator> Split(int color) const;
+
+  // Sets how long this rank waits for another rank before an operation fails with kStalled. The
+  // default is HORA_STALL_ABORT_SECONDS. `timeout` must be positive.
+  Status SetTimeout(std::chrono::milliseconds timeout) const;
+  // Fails the group's pending and future operations on all ranks, with kPeerFailed and `reason`.
+  void Abort(std::string_view reason) const;
+  // Leaves the group now. Pending operations get a few seconds to finish, and later ones fail with
+  // kShutDown. A process that exits without leaving, as std::exit does, counts as failed.
+  Status Shutdown() const;
+
+  // Gives every rank the element-wise reduction of all inputs. `output` may be `input`.
+  Status Allreduce(const ConstBuffer& input, const Buffer& output, ReduceOp op = ReduceOp::kSum,
+                   std::string_view name = {}) const;
+  Work AllreduceAsync(const ConstBuffer& input, const Buffer& output, ReduceOp op = ReduceOp::kSum,
+                      std::string_view name = {}) const;
+  // Reduces `data` in place.
+  Status Allreduce(const Buffer& data, ReduceOp op = ReduceOp::kSum,
+                   std::string_view name = {}) const {
+    return Allreduce(data, data, op, name);
+  }
+  Work AllreduceAsync(const Buffer& data, ReduceOp op = ReduceOp::kSum,
+                      std::string_view name = {}) const {
+    return AllreduceAsync(data, data, op, name);
+  }
+
+  // Like Allreduce, but only `root` uses its output.
+  Status Reduce(const ConstBuffer& input, const Buffer& output, int root,
+                ReduceOp op = ReduceOp::kSum, std::string_view name = {}) const;
+  Work ReduceAsync(const ConstBuffer& input, const Buffer& output, int root,
+                   ReduceOp op = ReduceOp::kSum, std::string_view name = {}) const;
+
+  // Reduces the inputs, and gives each rank its consecutive share of the rows. If the rows cannot
+  // be divided evenly, the first ranks get one more.
+  Status ReduceScatter(const ConstBuffer& input, const Buffer& output, ReduceOp op = ReduceOp::kSum,
+                       std::string_view name = {}) const;
+  Work ReduceScatterAsync(const ConstBuffer& input, const Buffer& output,
+                          ReduceOp op = ReduceOp::kSum, std::string_view name = {}) const;
+
+  // Copies the `data` of `root` to the other ranks.
+  Status Broadcast(const Buffer& data, int root, std::string_view name = {}) const;
+  Work BroadcastAsync(const Buffer& data, int root, std::string_view name = {}) const;
+
+  // Gives every rank the concatenation of all inputs, in rank order. `input` may be this rank's
+  // part of `output`. If another rank sends an unexpected number of rows, this rank gets
+  // kInvalidArgument; that holds for Gather, Scatter and Alltoall too.
+  Status Allgather(const ConstBuffer& input, const Buffer& output,
+                   std::string_view name = {}) const;
+  Work AllgatherAsync(const ConstBuffer& input, const Buffer& output,
+                      std::string_view name = {}) const;
+  // Like Allgather, but the input of rank i has rows[i] rows.
+  Status Allgatherv(const ConstBuffer& input, const Buffer& output,
+                    const std::vector<std::int64_t>& rows, std::string_view name = {}) const;
+  Work AllgathervAsync(const ConstBuffer& input, const Buffer& output,
+                       const std::vector<std::int64_t>& rows, std::string_view name = {}) const;
+
+  // Gives `root` the concatenation of all inputs. Only `root` uses its output.
+  Status Gather(const ConstBuffer& input, const Buffer& output, int root,
+                std::string_view name = {}) const;
+  Work GatherAsync(const ConstBuffer& input, const Buffer& output, int root,
+                   std::string_view name = {}) const;
+
+  // Gives rank i the i-th of size() equal parts of the input of `root`. Only `root` uses its input.
+  Status Scatter(const ConstBuffer& input, const Buffer& output, int root,
+                 std::string_view name = {}) const;
+  Work ScatterAsync(const ConstBuffer& input, const Buffer& output, int root,
+                    std::string_view name = {}) const;
+
+  // Divides the rows of `input` into size() equal parts, and sends the i-th part to rank i. The
+  // output is the concatenation of the received parts, in rank order.
+  Status Alltoall(const ConstBuffer& input, const Buffer& output, std::string_view name = {}) const;
+  Work AlltoallAsync(const ConstBuffer& input, const Buffer& output,
+                     std::string_view name = {}) const;
+  // Like Alltoall, but sends send_rows[i] rows to rank i, and receives receive_rows[i] rows from
+  // it.
+  Status Alltoallv(const ConstBuffer& input, const Buffer& output,
+                   const std::vector<std::int64_t>& send_rows,
+                   const std::vector<std::int64_t>& receive_rows, std::string_view name = {}) const;
+  Work AlltoallvAsync(const ConstBuffer& input, const Buffer& output,
+                      const std::vector<std::int64_t>& send_rows,
+                      const std::vector<std::int64_t>& receive_rows,
+                      std::string_view name = {}) const;
+
+  // Finishes once every rank has started the barrier.
+  Status Barrier(std::string_view name = {}) const;
+  Work BarrierAsync(std::string_view name = {}) const;
+
+  // Transfer a message between two ranks. The n-th send with a tag matches the n-th receive with
+  // that tag, and both need the same number of bytes. Tags must not be negative. A send may block
+  // until the peer has started its receive.
+  Status Send(const ConstBuffer& data, int to, int tag = 0) const;
+  Work SendAsync(const ConstBuffer& data, int to, int tag = 0) const;
+  Status Receive(const Buffer& data, int from, int tag = 0) const;
+  Work ReceiveAsync(const Buffer& data, int from, int tag = 0) const;
+
+ private:
+  explicit Communicator(std::shared_ptr<api::Group> group);
+
+  std::shared_ptr<api::Group> group_;
+};
+
+}  // namespace hora::HORA_API_NAMESPACE

@@ -1,0 +1,317 @@
+// Scenarios for hora/communicator.h. Each rank computes the expected results itself.
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <array>
+#include <complex>
+#include <csignal>
+#include <cstdint>
+#include <numeric>
+#include <span>
+#include <thread>
+#include <type_traits>
+#include <vector>
+
+#include "scenarios.h"
+
+namespace {
+
+using hora::Buffer;
+using hora::Communicator;
+using hora::ConstBuffer;
+using hora::DType;
+using hora::ReduceOp;
+using hora::Work;
+using enum hora::StatusCode;
+using namespace std::chrono_literals;
+using Ints = std::vector<int>;
+using Rows = std::vector<std::int64_t>;
+
+static_assert(std::is_convertible_v<const Ints&, ConstBuffer>);
+static_assert(std::is_convertible_v<std::span<int>, Buffer>);
+static_assert(std::is_convertible_v<int (&)[2], Buffer>);
+static_assert(!std::is_convertible_v<const Ints&, Buffer>);
+static_assert(!std::is_convertible_v<Ints, Buffer>);
+static_assert(!std::is_convertible_v<std::span<const int>, Buffer>);
+
+// Returns `count` elements of the input of `rank`, starting at `first`.
+Ints InputOf(int rank, int count, int first = 0) {
+  Ints values(count);
+  std::iota(values.begin(), values.end(), 1000000 * rank + first);
+  return values;
+}
+
+Ints SumOfInputs(int ranks, int count, int first = 0) {
+  Ints sums(count);
+  for (int rank = 0; rank < ranks; ++rank) {
+    const Ints input = InputOf(rank, count, first);
+    for (int i = 0; i < count; ++i) sums[i] += input[i];
+  }
+  return sums;
+}
+
+Ints Concatenated(int ranks, const auto& part_of) {
+  Ints all;
+  for (int rank = 0; rank < ranks; ++rank) {
+    const Ints part = part_of(rank);
+    all.insert(all.end(), part.begin(), part.end());
+  }
+  return all;
+}
+
+// Calls the blocking and the asynchronous form of `Method`. `out` must then equal `expected`.
+#define EXPECT_OUTPUT(expected, Method, ...)                                                  \
+  for (const bool is_async : {false, true}) {                                                 \
+    const Ints wanted = expected;                                                             \
+    Ints out(wanted.size(), -1);                                                              \
+    ExpectOk(is_async ? group.Method##Async(__VA_ARGS__).Wait() : group.Method(__VA_ARGS__)); \
+    Expect(out == wanted, "wrong output of " #Method);                                        \
+  }
+
+void CollectivesOf(const Communicator& group, int n) {
+  const int rank = group.rank(), size = group.size(), root = size - 1;
+  const bool is_root = rank == root;
+  const Ints in = InputOf(rank, n), wide = InputOf(rank, n * size);
+  const Ints all = Concatenated(size, [&](int from) { return InputOf(from, n); });
+  EXPECT_OUTPUT(SumOfInputs(size, n), Allreduce, in, out);
+  EXPECT_OUTPUT(InputOf(size - 1, n), Allreduce, in, out, ReduceOp::kMax);
+  EXPECT_OUTPUT(is_root ? InputOf(0, n) : Ints{-1}, Reduce, in, out, root, ReduceOp::kMin);
+  EXPECT_OUTPUT(SumOfInputs(size, n, n * rank), ReduceScatter, wide, out);
+  EXPECT_OUTPUT(InputOf(root, n), Broadcast, is_root ? out = in : out, root);
+  EXPECT_OUTPUT(all, Allgather, in, out);
+  EXPECT_OUTPUT(is_root ? all : Ints(), Gather, in, out, root);
+  EXPECT_OUTPUT(InputOf(root, n, n * rank), Scatter, is_root ? wide : ConstBuffer(), out, root);
+  EXPECT_OUTPUT(Concatenated(size, [&](int from) { return InputOf(from, n, n * rank); }), Alltoall,
+                wide, out);
+  EXPECT_OUTPUT(Ints(), Barrier);
+
+  // In the uneven operations, rank r has r rows of n elements for every receiver.
+  Rows rows(size);
+  std::iota(rows.begin(), rows.end(), 0);
+  const Ints uneven = InputOf(rank, n * rank * size);
+  EXPECT_OUTPUT(Concatenated(size, [&](int from) { return InputOf(from, n * from); }), Allgatherv,
+                {uneven.data(), DType::kInt32, {rank, n}}, out, rows);
+  EXPECT_OUTPUT(
+      Concatenated(size, [&](int from) { return InputOf(from, n * from, n * from * rank); }),
+      Alltoallv, {uneven.data(), DType::kInt32, {rank * size, n}}, out, Rows(size, rank), rows);
+  EXPECT_OUTPUT(SumOfInputs(size, rank == 0 ? n : 0), ReduceScatter,
+                {in.data(), DType::kInt32, {1, n}}, out);
+
+  Ints in_place(all.size());
+  std::ranges::copy(in, in_place.begin() + n * rank);
+  ExpectOk(group.Allgather(std::span(in_place).subspan(n * rank, n), in_place));
+  Expect(in_place == all);
+
+  if (size == 1) return;
+  const int previous = (rank + size - 1) % size;
+  Work first = group.SendAsync(in, (rank + 1) % size, /*tag=*/7);
+  Work second = group.SendAsync(in, (rank + 1) % size, /*tag=*/7);
+  EXPECT_OUTPUT(InputOf(previous, n), Receive, out, previous, 7);
+  ExpectOk(first.Wait());
+  ExpectOk(second.Wait());
+}
+
+void Collectives(const Communicator& world) {
+  for (const int elements : {0, 3, 100000}) CollectivesOf(world, elements);
+  std::array<double, 1> mean = {2.0 * world.rank()};
+  ExpectOk(world.Allreduce(mean, ReduceOp::kAverage));
+  Expect(mean[0] == world.size() - 1);
+  std::complex<float> number(1, 2);
+  ExpectOk(world.AllreduceAsync({&number, 1}).Wait());
+  Expect(number == std::complex<float>(1, 2) * static_cast<float>(world.size()));
+}
+
+void Groups(const Communicator& world) {
+  const Communicator half = *world.Split(world.rank() % 2 - 1);
+  Expect(half.rank() == world.rank() / 2);
+  Expect(half.size() == (world.size() + 1 - world.rank() % 2) / 2);
+  CollectivesOf(half, 3);
+  // A nested group outlives its parent.
+  const Communicator nested = *half.Split(0);
+  ExpectOk(half.Shutdown());
+  ExpectError(half.Barrier(), kShutDown, "has shut down");
+  ExpectError(half.Split(0).status(), kShutDown, "has shut down");
+  Ints members(nested.size());
+  const int rank = world.rank();
+  ExpectOk(nested.Allgather({&rank, 1}, members));
+  for (int i = 0; i < nested.size(); ++i) Expect(members[i] == 2 * i + rank % 2);
+  ExpectOk(world.Barrier());
+}
+
+void Asynchronous(const Communicator& world) {
+  // More pending operations than generated names. The destructors wait.
+  Ints values = InputOf(world.rank(), 600);
+  {
+    std::vector<Work> works;
+    for (int& value : values) works.push_back(world.AllreduceAsync({&value, 1}));
+  }
+  Expect(values == SumOfInputs(world.size(), 600));
+
+  // Named operations match in any order, and from any thread.
+  values = InputOf(world.rank(), 4);
+  {
+    std::vector<std::jthread> threads;
+    for (int i = 0; i < 4; ++i) {
+      threads.emplace_back([&, own = (i + world.rank()) % 4] {
+        ExpectOk(world.Allreduce({&values[own], 1}, ReduceOp::kSum, std::to_string(own)));
+      });
+    }
+  }
+  Expect(values == SumOfInputs(world.size(), 4));
+
+  // An operation is pending until the last rank starts it, and finishes without a wait.
+  Work work;
+  Expect(work.IsDone() && work.Wait().ok());
+  if (world.rank() == 0 && world.size() > 1) {
+    work = world.BarrierAsync("late");
+    ExpectError(work.WaitFor(10ms), kTimeout, "'late' timed out");
+    ExpectInvalid(world.Barrier("late"), "still running");
+    Expect(!work.IsDone());
+  }
+  ExpectOk(world.Barrier());
+  if (world.rank() != 0) work = world.BarrierAsync("late");
+  while (!work.IsDone()) std::this_thread::yield();
+  ExpectOk(work.WaitFor(std::chrono::milliseconds::max()));
+}
+
+// Only rank 0 makes the invalid calls, which must not disturb the matching of later calls.
+void InvalidArguments(const Communicator& world) {
+  const int size = world.size();
+  Ints one(1), two(2), each(size);
+  std::vector<float> floats(2);
+  if (world.rank() == 0) {
+    ExpectInvalid(Communicator::Init().status(), "already joined");
+    ExpectInvalid(world.SetTimeout(0ms), "must be positive");
+    ExpectInvalid(world.Allreduce(two, one, ReduceOp::kSum, "w"),
+                  "allreduce 'w': the output has 1 element(s), but needs 2");
+    ExpectInvalid(world.AllreduceAsync(two, floats).Wait(), "int32, but the output is float32");
+    ExpectInvalid(world.Allreduce({nullptr, DType::kInt32, {2}}), "pointer is null");
+    ExpectInvalid(world.Allreduce({two.data(), DType::kInt32, {0, -1}}), "negative");
+    ExpectInvalid(world.Allreduce({two.data(), DType::kInt32, {INT64_MAX}}), "too large");
+    ExpectInvalid(world.Allreduce({two.data(), static_cast<DType>(256), {2}}), "dtype 256");
+    ExpectInvalid(world.Allreduce(two, static_cast<ReduceOp>(9)), "invalid reduce op 9");
+    ExpectInvalid(world.Allreduce(two, ReduceOp::kAdasum), "does not support");
+    ExpectInvalid(world.Allreduce({&each[0], 2}, {&each[1], 2}), "overlaps");
+    ExpectInvalid(world.Alltoall(each, each), "overlaps");
+    ExpectInvalid(world.Allgather({&each[1], 1}, each), "overlaps");
+    ExpectInvalid(world.Broadcast(one, size), "broadcast: invalid root");
+    ExpectInvalid(world.Gather(one, each, -1), "gather: invalid root -1");
+    ExpectInvalid(world.Gather(one, one, 0), "the output has 1 element(s)");
+    ExpectInvalid(world.Scatter(one, two, 0), "the input has 1 element(s)");
+    ExpectInvalid(world.ReduceScatter(each, two), "but needs 1");
+    ExpectInvalid(world.Allgatherv(one, each, {}), "got 0 row count(s)");
+    ExpectInvalid(world.Allgatherv(two, each, Rows(size, 1)), "rows[0] is 1");
+    ExpectInvalid(world.Alltoall(one, two), "use Alltoallv");
+    ExpectInvalid(world.Alltoallv(one, each, Rows(size, 1), Rows(size, 1)), "adds up to");
+    ExpectInvalid(world.Alltoallv(one, each, Rows(size, 1), Rows(size, -1)), "-1 rows");
+    ExpectInvalid(world.Send(one, 0), "must be another rank");
+    ExpectInvalid(world.Receive(one, -1), "must not be negative");
+    ExpectInvalid(world.Send(one, 1, -1), "must not be negative");
+  }
+  CollectivesOf(world, 1);
+}
+
+void Mismatches(const Communicator& world) {
+  const int rank = world.rank(), size = world.size();
+  Ints uneven(1 + (rank == 0)), one(1), all(uneven.size() * size);
+  ExpectError(world.Allreduce(uneven), kMismatch, "[2]");
+  ExpectError(world.Allreduce(one, rank == 0 ? ReduceOp::kMin : ReduceOp::kMax), kMismatch, "min");
+  ExpectError(world.Broadcast(one, rank), kMismatch, "root");
+  ExpectError(world.Reduce(one, one, rank), kMismatch, "reduce(root=1)");
+  ExpectError(world.Gather(uneven, all, rank), kMismatch, "gather(root=1)");
+  ExpectInvalid(world.Allgather(uneven, all), rank == 0 ? "rank 1 sent 1" : "rank 0 sent 2");
+  CollectivesOf(world, 1);
+}
+
+// Rank 1 is absent from the operations of a subgroup.
+void Timeouts(const Communicator& world) {
+  const Communicator group = *world.Split(0);
+  if (world.rank() == 0) {
+    ExpectOk(group.SetTimeout(200ms));
+    Ints one(1);
+    for (const hora::Status& status : {group.Receive(one, 1), group.Barrier()}) {
+      ExpectError(status, kStalled, "1");
+      Expect(status.ranks().front() == 1);
+    }
+  }
+  ExpectOk(world.Barrier());
+}
+
+void Aborts(const Communicator& world) {
+  const Communicator group = *world.Split(0);
+  if (world.rank() == 1) group.Abort("no data");
+  const hora::Status status = group.Barrier();
+  ExpectError(status, kPeerFailed, "rank 1 has aborted: no data");
+  Expect(status.ranks() == Ints{1});
+  ExpectOk(world.Barrier());
+}
+
+void Rejoins(const Communicator& world) {
+  ExpectOk(world.Barrier());
+  ExpectOk(world.Shutdown());
+  CollectivesOf(*Communicator::Init(), 1);
+}
+
+void Forks(const Communicator& world) {
+  const pid_t child = fork();
+  if (child == 0) {
+    ExpectError(world.Barrier(), kNotInitialized, "forked");
+    ExpectError(world.Shutdown(), kNotInitialized, "forked");
+    ExpectError(Communicator::Init().status(), kNotInitialized, "forked");
+    std::_Exit(0);
+  }
+  int status = -1;
+  Expect(waitpid(child, &status, 0) == child && status == 0);
+  CollectivesOf(world, 1);
+}
+
+// Rank 1 dies, but its child lives until the test closes the standard input.
+void RankDies(const Communicator& world) {
+  const Communicator others = *world.Split(world.rank() == 1);
+  ExpectOk(world.Barrier());
+  if (world.rank() == 1) {
+    Ints one(1);
+    for (int rank = 0; rank < world.size(); ++rank) {
+      if (rank != 1) ExpectOk(world.Receive(one, rank));
+    }
+    if (fork() == 0) std::_Exit(std::getchar());
+    std::raise(SIGKILL);
+  }
+  Work pending = world.BarrierAsync();
+  Ints one(1);
+  static_cast<void>(world.Send(one, 1));  // rank 1 may die before the send has returned
+  const hora::Status status = pending.Wait();
+  ExpectError(status, kPeerFailed, "rank 1");
+  Expect(status.ranks() == Ints{1});
+  CollectivesOf(others, 1);
+}
+
+// The counterpart of the Python rank in test_cpp_api.py.
+void BesidePython(const Communicator& world) {
+  std::array<float, 6> matrix = {1, 2, 3, 4, 5, 6};
+  ExpectOk(world.Allreduce({matrix.data(), DType::kFloat32, {2, 3}}, ReduceOp::kSum, "matrix"));
+  Expect(matrix == std::array<float, 6>{2, 3, 4, 5, 6, 7});
+  Rows numbers = {world.rank()}, all(2);
+  ExpectOk(world.Allgather(numbers, all));
+  ExpectOk(world.Broadcast(numbers, 1 - world.rank()));
+  Expect(all == Rows{0, 1} && numbers == Rows{42});
+  ExpectOk(world.Barrier());
+}
+
+}  // namespace
+
+int main(int argc, char** argv) {
+  return RunScenarios({{"collectives", Collectives},
+                       {"groups", Groups},
+                       {"asynchronous", Asynchronous},
+                       {"invalid_arguments", InvalidArguments},
+                       {"mismatches", Mismatches},
+                       {"timeouts", Timeouts},
+                       {"aborts", Aborts},
+                       {"rejoins", Rejoins},
+                       {"forks", Forks},
+                       {"rank_dies", RankDies},
+                       {"beside_python", BesidePython}},
+                      argc, argv);
+}
