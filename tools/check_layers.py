@@ -3,9 +3,9 @@
 
 csrc/hora/CMakeLists.txt defines the C++ dependencies: a folder may include itself, its DEPENDS and
 their dependencies. This script also validates that table (no stage depends on another stage, no
-layer on a higher layer) and restricts third-party headers to certain folders. import-linter checks
-the Python imports against .importlinter, and torch_private_names.py checks the uses of PyTorch's
-private names.
+layer on a higher layer), rejects cycles between folders and subfolders, and restricts third-party
+headers to certain folders. import-linter checks the Python imports against .importlinter, and
+torch_private_names.py checks the uses of PyTorch's private names.
 
 Usage: tools/check_layers.py [ROOT]
 """
@@ -122,6 +122,23 @@ def check_public_header(source: SourceFile) -> Iterator[Problem]:
             yield source.problem(line, f"{included} is neither a standard nor a public header")
 
 
+def check_cycles(core: list[SourceFile]) -> Iterator[Problem]:
+    """Yields one #include for each dependency between folders or subfolders that is in a cycle."""
+    graph: dict[str, set[str]] = {}
+    includes: dict[tuple[str, str], Problem] = {}
+    for source in core:
+        folder = source.path.parent.relative_to("csrc").as_posix()
+        for line, included in source.includes():
+            other = included.rpartition("/")[0]
+            if included.startswith("hora/") and other != folder:
+                graph.setdefault(folder, set()).add(other)
+                message = f"{folder} includes {included}, but {other} depends on {folder}"
+                includes.setdefault((folder, other), source.problem(line, message))
+    for (folder, other), problem in includes.items():
+        if folder in may_include(graph, other):
+            yield problem
+
+
 def check_imports(root: Path) -> Iterator[Problem]:
     """Yields import-linter's report if the Python sources break a contract."""
     if (root / CONTRACTS).exists():
@@ -142,6 +159,7 @@ def check(root: Path) -> tuple[int, list[Problem]]:
     core = [f for f in files if f.path.is_relative_to("csrc/hora")]
     for source in core:
         problems += check_file(source, table)
+    problems += check_cycles(core)
     for source in files:
         if source.path.is_relative_to("include"):
             problems += check_public_header(source)

@@ -270,3 +270,14 @@ def test_public_headers_include_only_standard_and_public_headers(tmp_path: Path)
         "include/hora/buffer.h:2",
         "include/hora/torch.h:4",
     ]
+
+
+def test_cycles_between_subfolders_are_reported(tmp_path: Path) -> None:
+    files = {
+        "engine/a.h": '#include "hora/engine/lanes/b.h"\n#include "hora/base/status.h"\n',
+        "engine/lanes/b.h": '#include "hora/engine/lanes/d.h"\n#include "hora/engine/sets/c.h"\n',
+    }
+    assert layers(tmp_path, files) == []
+    found = layers(tmp_path, {"engine/sets/c.h": '#include "hora/engine/a.h"\n'})
+    assert len(found) == 3
+    assert found[2].endswith("hora/engine/a.h, but hora/engine depends on hora/engine/sets")
