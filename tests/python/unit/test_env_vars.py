@@ -36,7 +36,7 @@ def write_variables(monkeypatch):
 
 def test_table_lists_exactly_the_variables_that_are_read():
     read = set(ENGINE_VARIABLES)  # config_test.cc checks that the engine reads these
-    for folder, pattern in (("csrc/hora", "*.cc"), ("python/hora", "*.py")):
+    for folder, pattern in (("csrc/hora", "*.cc"), ("csrc/hora", "*.h"), ("python/hora", "*.py")):
         for path in (ROOT / folder).rglob(pattern):
             if path != TABLE:
                 read |= set(re.findall(r'"(HORA_[A-Z_]+)"', path.read_text()))
