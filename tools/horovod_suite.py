@@ -41,7 +41,7 @@ def _on_gpus(request, monkeypatch):
     if name.endswith("scale"):
         monkeypatch.setenv("HOROVOD_MIXED_INSTALL", "1")
     if name.endswith("product") and int(os.environ["WORLD_SIZE"]) > 3:
-        pytest.skip("NCCL rounds a float16 product at each step, which exceeds the tolerance")
+        pytest.skip("a partial product overflows in float16, and a later zero makes it NaN")
     selects = "_horovod_" not in name or "_gpu" in name
     with torch.cuda.device(int(os.environ["LOCAL_RANK"])) if selects else contextlib.nullcontext():
         yield
