@@ -24,7 +24,7 @@ $(OUT)/hora_cuda.so: $(call objects,batched_copy fill quantize \
   $(basename $(notdir $(wildcard $(PLUGIN)/*.cc)))) $(OUT)/libcuda.so.1
 	$(LINK) -Wl,-Bsymbolic -Wl,-z,defs
 $(OUT)/operators.so: $(call objects,operators) $(OUT)/libcuda.so.1
-	$(LINK) -L$(TORCH)/lib -ltorch_cpu -lc10 -lc10_cuda
+	$(LINK) -L$(TORCH)/lib -ltorch_cpu -ltorch_cuda -lc10 -lc10_cuda
 
 $(OUT)/operators.o: CXXFLAGS += -isystem $(TORCH)/include
 $(OUT)/reductions.o: CXXFLAGS += -O2 -isystem $(TORCH)/include

@@ -1,7 +1,9 @@
 // Replaces the CUDA kernels of PyTorch's operators with its CPU kernels, and tells the simulator
 // which bytes each operator reads and writes on the current stream.
+#include <ATen/CPUGeneratorImpl.h>
 #include <ATen/core/Tensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
+#include <ATen/cuda/CUDAGeneratorImpl.h>
 #include <ATen/ops/_sparse_coo_tensor_unsafe.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/empty_like.h>
@@ -72,6 +74,13 @@ at::Tensor CpuAlias(const at::Tensor& tensor) {
   return alias;
 }
 
+// Returns a CPU generator whose numbers depend on the state of a CUDA generator, which it advances.
+at::Generator NextCpuGenerator(at::Generator generator) {
+  const std::uint64_t offset = generator.get_offset();
+  generator.set_offset(offset + 4);
+  return at::detail::createCPUGenerator(generator.current_seed() + offset * 0x9E3779B9);
+}
+
 at::Tensor SparseLike(const at::Tensor& sparse, const at::Tensor& indices,
                       const at::Tensor& values) {
   return at::_sparse_coo_tensor_unsafe(indices, values, sparse.sizes(),
@@ -140,7 +149,10 @@ class OperatorCall {
 
   IValue ToCpu(const c10::Argument& parameter, const IValue& argument) {
     if (argument.isDevice()) return c10::Device(at::kCPU);
-    if (argument.isGenerator()) return {};
+    if (argument.isGenerator()) return NextCpuGenerator(argument.toGenerator());
+    if (parameter.name() == "generator" && !is_captured_) {
+      return NextCpuGenerator(at::cuda::detail::getDefaultCUDAGenerator(stream_.device_index()));
+    }
     const bool is_write = parameter.alias_info() != nullptr && parameter.alias_info()->isWrite();
     return MapTensors(argument, [&](const at::Tensor& tensor) {
       const bool may_be_on_cpu = tensor.dim() == 0 || parameter.name() == "indices";

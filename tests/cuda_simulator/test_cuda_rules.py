@@ -39,6 +39,15 @@ def side():
     torch.cuda.synchronize()
 
 
+def test_random_numbers_follow_the_cuda_generators():
+    def draw(seed):
+        torch.cuda.manual_seed(seed)
+        generators = (None, None, torch.Generator("cuda").manual_seed(seed + 10))
+        return [torch.rand((), device="cuda", generator=each).item() for each in generators]
+
+    assert draw(1) == draw(1) and len({*draw(1), *draw(2)}) == 6
+
+
 # --- Races ---
 
 ORDERINGS = {
