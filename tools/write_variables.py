@@ -33,6 +33,7 @@ hora reads these environment variables. `hora env --variables` prints them, and
 `HORA_WINDOW_BYTES=524288`. An empty variable counts as unset. Case and surrounding spaces are
 ignored; `yes`, `true` and `on` mean 1, and `no`, `false` and `off` mean 0. Flags and configuration
 files accept the same values. An invalid value is an error even if the job does not use it.
+A C++ program that `horarun` has not started accepts only the spellings in the tables.
 """
 BUILDING = """\
 ## Build options
