@@ -16,7 +16,13 @@ from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.broadcasts import broadcast_async_
 from hora.torch.operations.handle import wait_all
 from hora.torch.operations.tensors import dense
-from hora.torch.serialization import check_plain_types, decode, encode, fill
+from hora.torch.serialization import (
+    check_plain_types,
+    cuda_tensors_on_current_gpu,
+    decode,
+    encode,
+    fill,
+)
 
 __all__ = [
     "allgather_object",
@@ -40,7 +46,8 @@ def broadcast_object(
 
     The object is pickled, with cloudpickle if it is installed, so the script's functions and
     classes work too. Unpickling can run arbitrary code. The sender is authenticated with the job
-    key, but pass ``allow_pickle=False`` if the object itself may contain untrusted data.
+    key, but pass ``allow_pickle=False`` if the object itself may contain untrusted data. CUDA
+    tensors arrive on the receiver's current GPU, or on the CPU if the receiver has no GPU.
 
     Args:
         obj: The object to send. Ignored on all ranks but the root.
@@ -48,9 +55,7 @@ def broadcast_object(
         name: Identifies this call across ranks. By default, calls are matched by their order.
         process_set: The ranks that take part.
         allow_pickle: Must be equal on all ranks. Defaults to True unless ``HORA_NO_PICKLE=1``. If
-            False, only None, numbers, strings, lists, tuples, dicts and tensors are accepted, and
-            CUDA tensors arrive on the receiver's current GPU instead of the GPU with the same
-            index.
+            False, only None, numbers, strings, lists, tuples, dicts and tensors are accepted.
 
     Raises:
         UsageError: The object cannot be serialized. Raised on every rank.
@@ -58,7 +63,8 @@ def broadcast_object(
     if not objects.may_pickle(allow_pickle):
         make = partial(_check_implicit_plain, obj, allow_pickle)
         return broadcast_plain(make, root_rank, "the object", name, process_set)
-    return objects.broadcast_object(obj, root_rank, name, process_set, allow_pickle=True)
+    with cuda_tensors_on_current_gpu():
+        return objects.broadcast_object(obj, root_rank, name, process_set, allow_pickle=True)
 
 
 def allgather_object(
@@ -75,7 +81,8 @@ def allgather_object(
     names the ranks concerned.
     """
     if objects.may_pickle(allow_pickle):
-        return objects.allgather_object(obj, name, process_set, allow_pickle=True)
+        with cuda_tensors_on_current_gpu():
+            return objects.allgather_object(obj, name, process_set, allow_pickle=True)
 
     def pack(value: Any) -> bytes:
         return _pack_plain(_check_implicit_plain(value, allow_pickle))

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 import torch
 
 from hora.core import plain_data
 from hora.torch.operations.tensors import MOVABLE, check_tensor
+
+_is_receiving = ContextVar("is_receiving", default=False)
 
 
 class TensorSpec:
@@ -73,3 +79,26 @@ def fill(data: Any, tensors: list[torch.Tensor]) -> Any:
 def check_plain_types(data: Any, where: str = "the object") -> Any:
     """Returns ``data``. Raises ``UsageError`` for types that need pickle, such as named tuples."""
     return plain_data.check_types(data, where, (torch.Tensor,))
+
+
+@contextmanager
+def cuda_tensors_on_current_gpu() -> Iterator[None]:
+    """Makes this thread unpickle CUDA tensors onto its current GPU instead of the sender's."""
+    _register_deserializer()
+    token = _is_receiving.set(True)
+    try:
+        yield
+    finally:
+        _is_receiving.reset(token)
+
+
+@functools.cache
+def _register_deserializer() -> None:
+    # A tensor is unpickled by torch.load. PyTorch's own CUDA deserializer has priority 20.
+    torch.serialization.register_package(19, lambda storage: None, _restore_on_current_gpu)
+
+
+def _restore_on_current_gpu(storage: Any, location: str) -> Any:
+    if not _is_receiving.get() or not location.startswith("cuda"):
+        return None
+    return storage.cuda() if torch.cuda.is_available() else storage
