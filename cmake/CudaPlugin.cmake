@@ -3,14 +3,13 @@
 # enable_language() cannot be called in a function.
 #
 #   HORA_CUDA                AUTO (build if nvcc is found), REQUIRED (fail otherwise), OFF
-#   HORA_CUDA_ARCHITECTURES  GPUs that kernels are compiled for
+#   HORA_CUDA_ARCHITECTURES  GPUs that kernels are compiled for; by default all from 7.0 on
 include_guard(GLOBAL)
 include(LeftOut)
 
 set(HORA_CUDA AUTO CACHE STRING "Build the CUDA plugin: AUTO (if nvcc is found), REQUIRED, OFF")
 set_property(CACHE HORA_CUDA PROPERTY STRINGS AUTO REQUIRED OFF)
-# Machine code for A100, H100, H200 and B200, plus PTX that other GPUs compile at first use.
-set(HORA_CUDA_ARCHITECTURES "80-real;90;100" CACHE STRING "GPUs that kernels are compiled for")
+set(HORA_CUDA_ARCHITECTURES "" CACHE STRING "GPUs that kernels are compiled for; empty for all")
 set(HORA_CUDA_SKIP_REASON "")
 if(NOT HORA_CUDA)
   set(HORA_CUDA_SKIP_REASON "HORA_CUDA is ${HORA_CUDA}")
@@ -53,6 +52,20 @@ if(NOT HORA_CUDA_SKIP_REASON)
   endif()
 endif()
 
+# Sets `result` to machine code for every architecture from 7.0 on that nvcc supports, plus PTX of
+# the last one, which newer GPUs compile at first use.
+function(hora_supported_cuda_architectures result)
+  execute_process(COMMAND "${CMAKE_CUDA_COMPILER}" --list-gpu-code OUTPUT_VARIABLE listed
+                  COMMAND_ERROR_IS_FATAL ANY)
+  string(REGEX MATCHALL "[0-9]+" numbers "${listed}")
+  list(FILTER numbers INCLUDE REGEX "^([7-9][0-9]|[0-9][0-9][0-9])$")
+  list(REMOVE_DUPLICATES numbers)
+  list(SORT numbers COMPARE NATURAL)
+  list(POP_BACK numbers newest)
+  list(TRANSFORM numbers APPEND "-real")
+  set(${result} ${numbers} ${newest} PARENT_SCOPE)
+endfunction()
+
 function(hora_cuda_plugin)
   if(HORA_CUDA_SKIP_REASON)
     if(HORA_CUDA STREQUAL "REQUIRED")
@@ -60,6 +73,9 @@ function(hora_cuda_plugin)
     endif()
     hora_leave_out("the CUDA plugin is not built: ${HORA_CUDA_SKIP_REASON}")
     return()
+  endif()
+  if(NOT HORA_CUDA_ARCHITECTURES)
+    hora_supported_cuda_architectures(HORA_CUDA_ARCHITECTURES)
   endif()
   list(JOIN HORA_CUDA_ARCHITECTURES " " architectures)
   message(STATUS "hora: CUDA plugin with nvcc ${CMAKE_CUDA_COMPILER_VERSION} for ${architectures}")
@@ -77,6 +93,8 @@ function(hora_cuda_plugin)
   target_include_directories(hora_cuda_plugin PRIVATE "${PROJECT_SOURCE_DIR}/csrc")
   target_include_directories(hora_cuda_plugin SYSTEM
                              PRIVATE ${CMAKE_CUDA_TOOLKIT_INCLUDE_DIRECTORIES})
+  target_compile_definitions(
+    hora_cuda_plugin PRIVATE "$<$<COMPILE_LANGUAGE:CXX>:HORA_CUDA_ARCHITECTURES=\"${architectures}\">")
   set(werror "$<BOOL:${HORA_WERROR}>")
   target_compile_options(
     hora_cuda_plugin

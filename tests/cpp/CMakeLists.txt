@@ -146,6 +146,7 @@ if(TARGET cuda_plugin_test)
   target_sources(cuda_plugin_test
                  PRIVATE "${PROJECT_SOURCE_DIR}/csrc/hora/cuda/plugin/runtime.cc"
                          "${PROJECT_SOURCE_DIR}/csrc/hora/cuda/plugin/device_guard.cc")
+  target_compile_definitions(cuda_plugin_test PRIVATE HORA_CUDA_ARCHITECTURES="80")
   target_include_directories(cuda_plugin_test PRIVATE "${PROJECT_SOURCE_DIR}/csrc")
   target_include_directories(cuda_plugin_test SYSTEM PRIVATE "${HORA_CUDA_RUNTIME_INCLUDE}")
 endif()

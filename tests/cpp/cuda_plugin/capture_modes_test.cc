@@ -79,7 +79,10 @@ cudaError_t cudaFreeHost(void*) { return Unsafe("cudaFreeHost"); }
 cudaError_t cudaRuntimeGetVersion(int* version) { return *version = 13000, cudaSuccess; }
 cudaError_t cudaDriverGetVersion(int* version) { return *version = 13000, cudaSuccess; }
 cudaError_t cudaGetDeviceCount(int* count) { return *count = 1, cudaSuccess; }
-cudaError_t cudaGetDeviceProperties(cudaDeviceProp*, int) { return cudaSuccess; }
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
+  constexpr int kMajors[] = {9, 9, 9, 9, 9, 9, 7, 6};  // the kernels are built for 8.0
+  return *properties = {.name = "GPU", .major = kMajors[device]}, cudaSuccess;
+}
 cudaError_t cudaGetDevice(int* device) { return *device = 0, cudaSuccess; }
 cudaError_t cudaSetDevice(int) { return cudaSuccess; }
 cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
@@ -214,6 +217,21 @@ TEST_F(CaptureModes, AStreamIsCapturedUntilItsCaptureHasEnded) {
       EXPECT_EQ(result, 0) << "the default stream is never captured";
     }
   }
+}
+
+TEST(PluginArchitectures, GpuWithoutKernelsIsRejected) {
+  void* stream = nullptr;
+  hora_cuda_error error{};
+  EXPECT_NE(hora_cuda_get()->create_stream(6, 1, &stream, &error), 0);
+  EXPECT_STREQ(
+      error.text,
+      "GPU has compute capability 7.0, but hora's kernels are built for 80. Reinstall hora "
+      "with an nvcc whose --list-gpu-code includes sm_70");
+  EXPECT_NE(hora_cuda_get()->create_stream(7, 1, &stream, &error), 0);
+  EXPECT_STREQ(
+      error.text,
+      "GPU has compute capability 6.0, but hora's kernels are built for 80. hora needs 7.0 "
+      "or newer");
 }
 
 }  // namespace

@@ -87,7 +87,7 @@ def test_this_build_has_kernels_for_every_gpu():
         pytest.skip("hora was built without nvcc")
     found = kernel_targets().targets(plugin)
     if os.environ.get("HORA_CUDA") == "REQUIRED":
-        assert found.code >= {80, 90, 100} and max(found.ptx) >= 100
+        assert found.code >= {75, 80, 86, 89, 90, 100, 120} and found.ptx == {max(found.code)}
     assert found.code, f"{plugin} has no kernels"
 
 

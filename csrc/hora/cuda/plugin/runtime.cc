@@ -7,8 +7,13 @@
 #include <vector>
 
 #include "hora/base/thread_annotations.h"
+#include "hora/cuda/plugin/architectures.h"
 #include "hora/cuda/plugin/device_guard.h"
 #include "hora/cuda/plugin/entry_points.h"
+
+#ifndef HORA_CUDA_ARCHITECTURES  // a test that has no kernels
+#define HORA_CUDA_ARCHITECTURES ""
+#endif
 
 namespace hora {
 namespace {
@@ -136,9 +141,28 @@ StreamPool& GlobalStreamPool() {
   return *streams;
 }
 
+int CheckArchitecture(std::int32_t device, hora_cuda_error* error) {
+  hora_cuda_properties gpu{};
+  if (const int code = GetProperties(device, &gpu, error); code != 0) return code;
+  if (HasKernelsFor(HORA_CUDA_ARCHITECTURES, gpu.compute_major, gpu.compute_minor)) return 0;
+  char fix[128] = "hora needs 7.0 or newer";
+  if (gpu.compute_major >= 7) {
+    std::snprintf(fix, sizeof(fix),
+                  "Reinstall hora with an nvcc whose --list-gpu-code includes sm_%d%d",
+                  gpu.compute_major, gpu.compute_minor);
+  }
+  char why[sizeof(error->text)];
+  std::snprintf(why, sizeof(why),
+                "%.60s has compute capability %d.%d, but hora's kernels are built for %.200s. %s",
+                gpu.name, gpu.compute_major, gpu.compute_minor, HORA_CUDA_ARCHITECTURES, fix);
+  return ReportInvalidArgument(why, error);
+}
+
+// A process set creates its stream before it uses a GPU, so this rejects a GPU without kernels.
 int CreateStream(std::int32_t device, std::int32_t urgent, void** stream, hora_cuda_error* error) {
   *stream = GlobalStreamPool().Take(device, urgent != 0);
   if (*stream != nullptr) return 0;
+  if (const int code = CheckArchitecture(device, error); code != 0) return code;
   const ContextGuard guard = ContextGuard::Of(device);
   auto code = static_cast<cudaError_t>(guard.error());
   int least = 0, greatest = 0;
