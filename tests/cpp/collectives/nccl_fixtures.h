@@ -27,11 +27,14 @@ inline NcclCommunicatorOptions OptionsOf(int rank, int size, Duration timeout = 
           .abort_reason = {}};
 }
 
+// Uses non-blocking communicators, as NCCL_COMM_BLOCKING=0 does, unless the test overrides that.
 class NcclCommunicatorTest : public testing::Test {
  protected:
+  NcclCommunicatorTest() { control_.non_blocking = true; }
   void TearDown() override {
     control_.faults.Clear();
     control_.polls = 0;
+    control_.non_blocking = false;
     EXPECT_TRUE(Eventually([&] { return control_.communicators == 0; }));
     EXPECT_EQ(control_.registrations, 0);
     EXPECT_EQ(control_.late, 0);
@@ -72,7 +75,7 @@ class NcclGroupTest : public NcclCommunicatorTest {
       all.back().call_timeout = call_timeout_;
       all.back().shutdown_timeout =
           rank == 0 ? rank0_shutdown_timeout_.value_or(shutdown_timeout_) : shutdown_timeout_;
-      all.back().set_device = [this] { ++teardowns_; };
+      all.back().set_device = [this] { ++threads_; };
       all.back().abort_reason = [this] {
         return peer_died_ ? Error(StatusCode::kPeerFailed, "rank 13 has died") : Status::Ok();
       };
@@ -116,7 +119,7 @@ class NcclGroupTest : public NcclCommunicatorTest {
   std::optional<Duration> call_timeout_;
   Duration shutdown_timeout_ = kNcclTimeout;
   std::optional<Duration> rank0_shutdown_timeout_;
-  std::atomic<int> teardowns_ = 0;  // number of teardown threads started
+  std::atomic<int> threads_ = 0;  // number of threads that the handles have started
   const std::shared_ptr<SimulatedDevice> device_ = std::make_shared<SimulatedDevice>();
   std::vector<OwnedStream> streams_;
   std::vector<float> values_;

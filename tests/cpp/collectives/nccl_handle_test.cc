@@ -1,6 +1,4 @@
-// Tests the shutdown of a communicator, including NCCL calls that never return.
-#include <latch>
-
+// Tests the call thread and the shutdown of a communicator, including NCCL calls that never return.
 #include "collectives/nccl_fixtures.h"
 
 namespace hora {
@@ -50,14 +48,47 @@ TEST_F(NcclGroupTest, ShutdownWithLiveGraphTimesOut) {
   EXPECT_TRUE(HaveAborted(1));
 }
 
-TEST_F(NcclGroupTest, TeardownThreadSetsDevice) {
+// --- Blocking communicators ---
+
+class NcclBlockingTest : public NcclGroupTest {
+ protected:
+  NcclBlockingTest() { control_.non_blocking = false; }
+};
+
+TEST_F(NcclBlockingTest, LaunchesNeitherPollNorStartThreads) {
+  control_.polls = 3;  // a non-blocking communicator would need that many queries per launch
   CreateGroup(1);
+  const int queries = control_.queries;
+  for (int i = 0; i < 100; ++i) EXPECT_TRUE(EnqueueSum(0).ok());
+  EXPECT_EQ(control_.queries, queries);
+  EXPECT_TRUE(AwaitStream(0).ok());
   ranks_.clear();
-  EXPECT_EQ(teardowns_, 1);
+  EXPECT_EQ(threads_, 1);
+  EXPECT_EQ(aborts(), 0);
+}
+
+TEST_F(NcclBlockingTest, DeadRankInterruptsBlockedLaunchAndUnblocksStream) {
   CreateGroup(1);
-  ranks_[0]->Abort(Error(StatusCode::kShutDown, "as it is"));
-  ranks_.clear();
-  EXPECT_EQ(teardowns_, 2);
+  control_.faults.hang_at = 1;
+  control_.faults.block_at = 2;
+  const int operations = control_.operations;
+  EXPECT_TRUE(EnqueueSum(0).ok());
+  auto call_result = std::async(std::launch::async, [&] { return EnqueueSum(0); });
+  EXPECT_TRUE(Eventually([&] { return control_.operations == operations + 2; }));
+  EXPECT_TRUE(ranks_[0]->Check().ok()) << "Check does not block";
+  peer_died_ = true;
+  ExpectError(call_result.get(), StatusCode::kPeerFailed, {"rank 13 has died"});
+  EXPECT_TRUE(AwaitStream(0).ok());
+  EXPECT_TRUE(HaveAborted(1));
+}
+
+TEST_F(NcclBlockingTest, BlockedCreationIsAbandoned) {
+  control_.faults.rank = 1;
+  control_.faults.creation = nccl::Result::kSystemError;
+  ExpectError(Create(OptionsOf(0, 2, kShort)).error(), StatusCode::kTimeout,
+              {"cannot create a communicator", "0.03 s"});
+  EXPECT_TRUE(Eventually([&] { return control_.communicators == 1; }));
+  EXPECT_EQ(aborts(), 0) << "an abort would free the memory that the creation uses";
 }
 
 // --- NCCL's teardown calls hang ---
@@ -138,28 +169,6 @@ TEST_F(NcclHungTeardownTest, CreateTimesOutDespiteHungAbort) {
   options.shutdown_timeout = kShort;
   control_.faults.end.abort_hangs = true;
   ExpectError(Create(options).error(), StatusCode::kTimeout, {"cannot create a communicator"});
-}
-
-// ncclCommAbort must not overlap another call, but the failure must be visible immediately.
-TEST_F(NcclHungTeardownTest, AbortWaitsForRunningCall) {
-  CreateGroup(1);
-  std::latch entered(1), may_return(1);
-  auto call_result = std::async(std::launch::async, [&] {
-    return ranks_[0]->Enqueue("nothing", [&](const Api&, Comm) {
-      entered.count_down();
-      may_return.wait();
-      return nccl::Result::kSuccess;
-    });
-  });
-  entered.wait();
-  EXPECT_TRUE(ranks_[0]->Check().ok()) << "Check does not block";
-  ranks_[0]->Abort(Error(StatusCode::kStalled, "it takes too long"));
-  ExpectError(ranks_[0]->Check(), StatusCode::kStalled, {"it takes too long"});
-  EXPECT_FALSE(ranks_[0]->Shutdown());
-  EXPECT_EQ(aborts(), 0);
-  may_return.count_down();
-  EXPECT_TRUE(call_result.get().ok()) << "the call was accepted before the abort";
-  EXPECT_TRUE(HaveAborted(1));
 }
 
 }  // namespace

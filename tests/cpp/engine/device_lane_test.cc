@@ -35,12 +35,8 @@ class DeviceLaneTest : public ::testing::Test {
  protected:
   // Resets the fake NCCL for the next test.
   ~DeviceLaneTest() override {
-    FakeNcclFaults& faults = FakeNccl().faults;
-    faults.rank = -1;
-    faults.hang_at = faults.fail_at = faults.fail_async_at = 0;
-    faults.failure = nccl::Result::kSystemError;
-    faults.creation = nccl::Result::kSuccess;
-    faults.creation_hangs = false;
+    FakeNccl().faults.Clear();
+    EXPECT_TRUE(Eventually([] { return FakeNccl().communicators == 0; }));
     FakeNccl().delay_us = 0;
     FakeNccl().polls = 0;
   }
@@ -161,6 +157,7 @@ TEST_F(DeviceLaneTest, FallsBackToStagingIfNcclFailsToInitialize) {
   FakeNccl().faults.creation = nccl::Result::kSystemError;
   DeviceJob job(2, 2, "auto");
   job.config().stall_abort = seconds(6);  // NCCL gets half of it
+  job.set_leaks();                        // rank 0 abandons its blocked creation
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
@@ -175,6 +172,7 @@ TEST_F(DeviceLaneTest, FailsIfRequiredNcclFailsToInitialize) {
   FakeNccl().faults.creation = nccl::Result::kSystemError;
   DeviceJob job(2, 2, "nccl");
   job.config().stall_abort = seconds(6);
+  job.set_leaks();  // rank 1 abandons its blocked creation
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);

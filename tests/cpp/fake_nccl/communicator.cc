@@ -93,6 +93,10 @@ NcclResult Communicator::Launch(std::vector<Operation> group, void* stream) {
     ++launched_;
     ++Control().operations;
     if (IsReached(Control().faults.fail_at)) return Fail(Control().faults.failure);
+    if (IsReached(Control().faults.block_at)) {
+      region_.Await([this] { return aborted_.load(); });
+      return NcclResult::kInternalError;
+    }
   }
   if (blocking_ || Control().polls == 0) {
     Enqueue(std::move(group), stream);

@@ -64,7 +64,9 @@ NcclResult Call(Comm comm, void* stream, const Operation& operation) {
   return group.depth == 0 ? LaunchGroup() : NcclResult::kSuccess;
 }
 
-bool IsBlocking(const nccl::Config* config) { return config == nullptr || config->blocking != 0; }
+bool IsBlocking(const nccl::Config* config) {
+  return !Control().non_blocking && (config == nullptr || config->blocking != 0);
+}
 
 NcclResult Accept(Comm comm) {
   while (comm->own->blocking() && comm->own->Poll() == NcclResult::kInProgress) usleep(50);
@@ -119,6 +121,11 @@ Result ncclCommInitRankConfig(Comm* comm, int ranks, UniqueId id, int rank, Conf
   *comm = new hora::nccl::CommOpaque{
       std::make_shared<Communicator>(id.internal, rank, ranks, blocking)};
   (*comm)->own->OnCreated([comm, made = *comm] { *comm = made; });
+  if (blocking && fault != Result::kSuccess) {  // waits for the faulty rank until the test ends
+    while (Control().faults.creation != Result::kSuccess) usleep(1000);
+    delete std::exchange(*comm, nullptr);
+    return Result::kRemoteError;
+  }
   return hora::fake_nccl::Accept(*comm);
 }
 
@@ -141,6 +148,7 @@ Result ncclCommAbort(Comm comm) {
 }
 
 Result ncclCommGetAsyncError(Comm comm, Result* error) {
+  ++Control().queries;
   *error = comm->own->Poll();
   return Result::kSuccess;
 }

@@ -11,6 +11,7 @@ namespace hora {
 // 1-based index on each communicator; 0 disables the fault.
 struct FakeNcclFaults {
   std::atomic<int> rank{-1};
+  std::atomic<int> block_at{0};                                   // in ncclGroupEnd, until aborted
   std::atomic<int> hang_at{0};                                    // until aborted
   std::atomic<int> fail_at{0};                                    // when it is enqueued
   std::atomic<int> fail_async_at{0};                              // on the stream, which then hangs
@@ -28,7 +29,7 @@ struct FakeNcclFaults {
 
   void Clear() {
     rank = -1;
-    hang_at = fail_at = fail_async_at = 0;
+    block_at = hang_at = fail_at = fail_async_at = 0;
     failure = nccl::Result::kSystemError;
     unique_id = creation = allocation = nccl::Result::kSuccess;
     creation_hangs = end.abort_hangs = end.finalize_hangs = registration = false;
@@ -38,6 +39,7 @@ struct FakeNcclFaults {
 // One per process, returned by the exported function `fake_nccl_control`. Thread-safe.
 struct FakeNcclControl {
   std::atomic<int> version{22809};
+  std::atomic<bool> non_blocking{false};  // like NCCL_COMM_BLOCKING=0
   std::atomic<int> polls{0};     // in-progress results before a non-blocking call completes
   std::atomic<int> delay_us{0};  // added to every operation on its stream
   FakeNcclFaults faults;         // take effect at the next call
@@ -49,7 +51,8 @@ struct FakeNcclControl {
   // Event counts.
   std::atomic<int> operations{0};
   std::atomic<int> aborts{0};
-  std::atomic<int> late{0};  // operations launched while the previous group was in progress
+  std::atomic<int> queries{0};  // calls of ncclCommGetAsyncError
+  std::atomic<int> late{0};     // operations launched while the previous group was in progress
 };
 
 using FakeNcclControlOf = FakeNcclControl* (*)();  // of "fake_nccl_control"

@@ -1,7 +1,10 @@
 #include "hora/collectives/nccl/nccl_communicator.h"
 
 #include <algorithm>
+#include <atomic>
+#include <cstdint>
 #include <cstring>
+#include <mutex>
 #include <optional>
 #include <utility>
 
@@ -12,7 +15,8 @@
 namespace hora {
 namespace {
 
-constexpr Duration kShutdownPollInterval = std::chrono::milliseconds(10);
+// How often a waiting thread checks options.abort_reason.
+constexpr Duration kAbortReasonInterval = std::chrono::milliseconds(10);
 constexpr WaitPolicy kNcclWaitPolicy{.spins = 100, .yield_for = std::chrono::microseconds(50)};
 
 bool IsAccepted(nccl::Result result) {
@@ -77,6 +81,22 @@ std::string EncodeNewId(const nccl::Api& api, int rank) {
 
 }  // namespace
 
+// The state that a call on the call thread shares with its caller, who may abandon the call.
+struct NcclCommunicator::PendingCall {
+  void Complete(const nccl::Api& api, nccl::Result call_result) {
+    result = call_result;
+    if (!IsAccepted(result)) detail = LastError(api, nullptr);
+    done.store(1);
+    FutexWakeAll(done);
+  }
+
+  std::mutex mutex;
+  const Start* start HORA_GUARDED_BY(mutex) = nullptr;  // the caller's; null once abandoned
+  nccl::Result result = nccl::Result::kSuccess;
+  std::string detail;
+  std::atomic<std::uint32_t> done{0};  // a futex; publishes the two fields above
+};
+
 Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Create(
     std::shared_ptr<const NcclLibrary> library, const UniqueIdExchange& exchange_id,
     NcclCommunicatorOptions options) {
@@ -93,15 +113,15 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Create(
     return Fail(Error(id.error(), "{} {}: {}", created->ErrorPrefix(), kErrorContext,
                       id.error().message()));
   }
-  {
-    const auto init_state = std::make_shared<NcclInitState>();
-    const NcclHandle::CallLock call_lock = created->comm_->LockForCall();
-    const nccl::Result result = api.init_rank_config(&init_state->comm, own_options.size, *id,
-                                                     own_options.rank, &init_state->config);
-    if (!IsAccepted(result)) return Fail(created->AbortWithError(kErrorContext, result));
-    created->comm_->Adopt(init_state);
+  if (Status status = created->comm_->Start(); !status.ok()) {
+    return Fail(
+        Error(status, "{} {}: {}", created->ErrorPrefix(), kErrorContext, status.message()));
   }
-  if (Status status = created->AwaitReady(kErrorContext, own_options.timeout, deadline);
+  const auto call = std::make_shared<PendingCall>();
+  created->comm_->Post(
+      [call, handle = created->comm_.get(), id = *id, size = own_options.size,
+       rank = own_options.rank] { call->Complete(handle->api(), handle->Create(size, id, rank)); });
+  if (Status status = created->AwaitCall(*call, kErrorContext, own_options.timeout, deadline);
       !status.ok()) {
     return Fail(status);
   }
@@ -128,7 +148,7 @@ void NcclCommunicator::BeginShutdown() { comm_->BeginFinalize(); }
 void NcclCommunicator::AwaitShutdown(TimePoint until) {
   const auto now = [] { return SteadyClock::Instance().Now(); };
   while (!is_leaked_ && !comm_->is_aborted() &&
-         !comm_->AwaitShutdown(std::min(until, now() + kShutdownPollInterval))) {
+         !comm_->AwaitShutdown(std::min(until, now() + kAbortReasonInterval))) {
     const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
     if (!abort_reason.ok()) {
       Abort(abort_reason);
@@ -157,11 +177,10 @@ std::string NcclCommunicator::ErrorPrefix() const {
       options_.device, options_.name, ranks.ToString());
 }
 
-Status NcclCommunicator::AbortWithError(std::string_view op_name, nccl::Result result) {
-  const nccl::Api& api = library_->api();
+Status NcclCommunicator::AbortWithError(std::string_view op_name, nccl::Result result,
+                                        std::string_view detail) {
   comm_->BeginAbort(Error(CodeOf(result), "{} {}: {}{}; {}", ErrorPrefix(), op_name,
-                          api.get_error_string(result), LastError(api, comm_->get()),
-                          HintFor(result)));
+                          library_->api().get_error_string(result), detail, HintFor(result)));
   return comm_->failure();
 }
 
@@ -170,69 +189,92 @@ void NcclCommunicator::Abort(const Status& cause) {
   comm_->BeginAbort(Error(cause, "{} aborted: {}", ErrorPrefix(), cause.message()));
 }
 
-// Polls until the pending NCCL call has completed.
-Status NcclCommunicator::AwaitReady(std::string_view op_name, Duration timeout,
-                                    TimePoint deadline) {
-  const auto poll_state = [&]() -> std::optional<Status> {
-    const NcclHandle::CallLock call_lock = comm_->LockForCall();
-    const nccl::Comm comm = comm_->get();
-    if (comm == nullptr) return comm_->failure();
-    nccl::Result state = nccl::Result::kSuccess;
-    const nccl::Result query_result = library_->api().get_async_error(comm, &state);
-    if (query_result != nccl::Result::kSuccess) state = query_result;
-    if (state == nccl::Result::kInProgress) return std::nullopt;
-    return state == nccl::Result::kSuccess ? Status::Ok() : AbortWithError(op_name, state);
-  };
-  std::optional<Status> outcome;
-  if (SpinUntil(kNcclWaitPolicy, [&] { return (outcome = poll_state()).has_value(); }))
-    return *outcome;
-  while (true) {
-    const TimePoint now = SteadyClock::Instance().Now();
-    const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
-    if (!abort_reason.ok()) {
-      Abort(abort_reason);
-    } else if (now >= deadline) {
-      Abort(Error(StatusCode::kTimeout,
-                  "{}: timed out after {} s; a rank has not joined or is unreachable "
-                  "(NCCL_DEBUG=INFO shows the interface in use, NCCL_SOCKET_IFNAME selects one)",
-                  op_name, std::chrono::duration<double>(timeout).count()));
-    }
-    if ((outcome = poll_state())) return *outcome;
-    comm_->SleepUnlessAborted(now + kNcclPollInterval);
+void NcclCommunicator::AbortIfDue(std::string_view op_name, Duration timeout, TimePoint deadline) {
+  const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
+  if (!abort_reason.ok()) {
+    Abort(abort_reason);
+  } else if (SteadyClock::Instance().Now() >= deadline) {
+    Abort(Error(StatusCode::kTimeout,
+                "{}: timed out after {} s; a rank has not joined or is unreachable "
+                "(NCCL_DEBUG=INFO shows the interface in use, NCCL_SOCKET_IFNAME selects one)",
+                op_name, std::chrono::duration<double>(timeout).count()));
   }
 }
 
-Status NcclCommunicator::Enqueue(std::string_view op_name, const Start& start) {
-  {
-    const NcclHandle::CallLock call_lock = comm_->LockForCall();
-    const nccl::Comm comm = comm_->get();
-    if (comm == nullptr) return comm_->failure();
-    const nccl::Api& api = library_->api();
-    nccl::Result result = api.group_start();
-    if (result == nccl::Result::kSuccess) {
-      result = start(api, comm);
-      // End the group even after a failure. It is thread-local and would absorb later calls.
-      const nccl::Result end_result = api.group_end();
-      if (IsAccepted(result)) result = end_result;
-    }
-    if (result == nccl::Result::kSuccess) return Status::Ok();
-    if (result != nccl::Result::kInProgress) return AbortWithError(op_name, result);
+// Returns early if the communicator is aborted; the call may then still be running.
+Status NcclCommunicator::AwaitCall(PendingCall& call, std::string_view op_name, Duration timeout,
+                                   TimePoint deadline) {
+  const auto is_done = [&] { return call.done.load() != 0; };
+  for (SpinUntil(kNcclWaitPolicy, is_done); !is_done();) {
+    AbortIfDue(op_name, timeout, deadline);
+    if (comm_->is_aborted()) return comm_->failure();
+    FutexWait(call.done, 0, SteadyClock::Instance().Now() + kAbortReasonInterval);
   }
+  if (call.result == nccl::Result::kSuccess) return Status::Ok();
+  if (call.result != nccl::Result::kInProgress) {
+    return AbortWithError(op_name, call.result, call.detail);
+  }
+  // NCCL_COMM_BLOCKING=0 has made the communicator non-blocking.
+  while (true) {
+    if (std::optional<Status> state = QueryState(op_name, comm_->LockForCall())) return *state;
+    comm_->SleepUnlessAborted(SteadyClock::Instance().Now() + kNcclPollInterval);
+    AbortIfDue(op_name, timeout, deadline);
+  }
+}
+
+std::optional<Status> NcclCommunicator::QueryState(std::string_view op_name,
+                                                   const NcclHandle::CallLock& call_lock) {
+  const nccl::Comm comm = call_lock.owns_lock() ? comm_->get() : nullptr;
+  if (comm == nullptr) return comm_->failure();
+  const nccl::Api& api = library_->api();
+  nccl::Result state = nccl::Result::kSuccess;
+  const nccl::Result query_result = api.get_async_error(comm, &state);
+  if (query_result != nccl::Result::kSuccess) state = query_result;
+  if (state == nccl::Result::kInProgress) return std::nullopt;
+  if (state == nccl::Result::kSuccess) return Status::Ok();
+  return AbortWithError(op_name, state, LastError(api, comm));
+}
+
+// Runs on the call thread.
+nccl::Result NcclCommunicator::Launch(NcclHandle& handle, PendingCall& call) {
+  const nccl::Api& api = handle.api();
+  std::unique_lock lock(call.mutex);
+  const nccl::Comm comm = handle.get();
+  if (comm == nullptr || call.start == nullptr) return nccl::Result::kInvalidUsage;  // aborted
+  nccl::Result result = api.group_start();
+  if (result != nccl::Result::kSuccess) return result;
+  result = (*call.start)(api, comm);
+  lock.unlock();  // only ncclGroupEnd can block
+  // End the group even after a failure. It is thread-local and would absorb later calls.
+  const nccl::Result end_result = api.group_end();
+  return IsAccepted(result) ? end_result : result;
+}
+
+Status NcclCommunicator::Enqueue(std::string_view op_name, const Start& start) {
+  const auto call = std::make_shared<PendingCall>();
+  std::unique_lock lock(call->mutex);
+  call->start = &start;
+  lock.unlock();
+  const bool is_posted = comm_->Post(
+      [call, handle = comm_.get()] { call->Complete(handle->api(), Launch(*handle, *call)); });
+  if (!is_posted) return comm_->failure();
   const Duration timeout = options_.call_timeout.value_or(options_.timeout);
-  return AwaitReady(op_name, timeout, SteadyClock::Instance().Now() + timeout);
+  const auto now = [] { return SteadyClock::Instance().Now(); };
+  Status status = AwaitCall(*call, op_name, timeout, now() + timeout);
+  if (status.ok()) return status;
+  // Until the abort has interrupted it, the call may still launch work on the caller's memory.
+  const TimePoint abandon_at = now() + kNcclAbortGracePeriod + options_.shutdown_timeout;
+  while (call->done.load() == 0 && now() < abandon_at) FutexWait(call->done, 0, abandon_at);
+  lock.lock();
+  call->start = nullptr;
+  return status;
 }
 
 Status NcclCommunicator::Check() {
   const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
   if (!abort_reason.ok()) Abort(abort_reason);
   if (comm_->is_aborted()) return comm_->failure();
-  const NcclHandle::CallLock call_lock = comm_->TryLockForCall();
-  const nccl::Comm comm = call_lock.owns_lock() ? comm_->get() : nullptr;
-  if (comm == nullptr) return comm_->failure();
-  nccl::Result state = nccl::Result::kSuccess;
-  const nccl::Result query_result = library_->api().get_async_error(comm, &state);
-  if (query_result != nccl::Result::kSuccess) state = query_result;
-  return IsAccepted(state) ? Status::Ok() : AbortWithError("asynchronous error", state);
+  return QueryState("asynchronous error", comm_->TryLockForCall()).value_or(Status::Ok());
 }
 
 Result<std::shared_ptr<void>> NcclCommunicator::Register(std::byte* memory, std::size_t bytes) {

@@ -24,16 +24,16 @@ struct NcclCommunicatorOptions {
   RankMap global_ranks;                  // for error messages
   std::string name;                      // name of the process set, for error messages
   Duration timeout{};                    // for creation
-  std::optional<Duration> call_timeout;  // limits an in-progress call; defaults to `timeout`
+  std::optional<Duration> call_timeout;  // limits a launch; defaults to `timeout`
   std::function<Status()> abort_reason;  // non-OK once the group is aborted; thread-safe; optional
-  std::function<void()> set_device;      // sets the device of a teardown thread; optional
+  std::function<void()> set_device;      // sets the device of NcclHandle's threads; optional
   Duration shutdown_timeout = std::chrono::seconds(5);  // limits finalize and abort separately
 };
 
-// Owns a non-blocking NCCL communicator, so every wait has a deadline and ends promptly when the
-// group is aborted. Check, Abort and releasing a registration are thread-safe; other methods need
-// external synchronization. A failure is visible to all callers immediately and starts an
-// asynchronous abort. Only Shutdown waits for that abort.
+// Owns an NCCL communicator. Every wait has a deadline and ends soon after the group is aborted.
+// Check, Abort and releasing a registration are thread-safe; other methods need external
+// synchronization. A failure is visible to all callers immediately and starts an asynchronous
+// abort. Only Shutdown waits for that abort.
 class NcclCommunicator {
  public:
   // Collective. `exchange_id` distributes the unique ID, or rank 0's error. Returns kTimeout after
@@ -48,9 +48,10 @@ class NcclCommunicator {
   const NcclCommunicatorOptions& options() const { return options_; }
   const NcclLibrary& library() const { return *library_; }
 
-  // Calls `start(api, comm)` inside an NCCL group and returns once its operations are on the
-  // stream. `op_name` is for error messages. A failure is permanent and aborts the communicator;
-  // its message names the ranks, NCCL's error and a hint.
+  // Calls `start(api, comm)` inside an NCCL group, on another thread, and returns once its
+  // operations are on the stream. `start` must not block or throw. `op_name` is for error messages.
+  // A failure is permanent and aborts the communicator; its message names the ranks, NCCL's error
+  // and a hint.
   using Start = std::function<nccl::Result(const nccl::Api&, nccl::Comm)>;
   Status Enqueue(std::string_view op_name, const Start& start);
 
@@ -60,7 +61,8 @@ class NcclCommunicator {
   void Abort(const Status& cause);
 
   // Shutdown in phases, so that several communicators can shut down concurrently. No other method
-  // may be called afterwards. BeginShutdown starts finalizing. AwaitShutdown waits until `until`,
+  // may be called afterwards. BeginShutdown starts finalizing, which an abort cannot interrupt, so
+  // first wait for the streams or call Abort. AwaitShutdown waits until `until`,
   // then starts an abort. Shutdown returns false if NCCL still hangs at `deadline`; the
   // communicator is then leaked, and NCCL may keep using the memory passed to it.
   void BeginShutdown();
@@ -76,14 +78,21 @@ class NcclCommunicator {
   Result<std::shared_ptr<void>> Register(std::byte* memory, std::size_t bytes);
 
  private:
+  struct PendingCall;
+
   NcclCommunicator(std::shared_ptr<const NcclLibrary> library, NcclCommunicatorOptions options);
-  Status AwaitReady(std::string_view op_name, Duration timeout, TimePoint deadline);
-  Status AbortWithError(std::string_view op_name, nccl::Result result);  // requires the call lock
+  static nccl::Result Launch(NcclHandle& handle, PendingCall& call);
+  Status AwaitCall(PendingCall& call, std::string_view op_name, Duration timeout,
+                   TimePoint deadline);
+  void AbortIfDue(std::string_view op_name, Duration timeout, TimePoint deadline);
+  // Returns nullopt while a non-blocking call is in progress.
+  std::optional<Status> QueryState(std::string_view op_name, const NcclHandle::CallLock& call_lock);
+  Status AbortWithError(std::string_view op_name, nccl::Result result, std::string_view detail);
   std::string ErrorPrefix() const;
 
   const std::shared_ptr<const NcclLibrary> library_;
   const NcclCommunicatorOptions options_;
-  const std::shared_ptr<NcclHandle> comm_;  // shared with registrations and teardown threads
+  const std::shared_ptr<NcclHandle> comm_;  // shared with registrations and the handle's threads
   bool is_leaked_ = false;
 };
 

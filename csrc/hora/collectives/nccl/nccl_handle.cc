@@ -1,134 +1,159 @@
 #include "hora/collectives/nccl/nccl_handle.h"
 
 #include <system_error>
-#include <thread>
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/service_thread.h"
 #include "hora/base/wait.h"
 
 namespace hora {
 
-NcclInitState::NcclInitState()
-    : config{.size = sizeof(nccl::Config),
-             .magic = nccl::kConfigMagic,
-             .version = nccl::kConfigVersion,
-             .blocking = 0,
-             .cga_cluster_size = nccl::kUndefined,
-             .min_ctas = nccl::kUndefined,
-             .max_ctas = nccl::kUndefined,
-             .net_name = nullptr,
-             .split_share = nccl::kUndefined} {}
-
-void NcclHandle::Adopt(std::shared_ptr<NcclInitState> init_state) {
-  comm_ = init_state->comm;
-  init_state_ = std::move(init_state);
-  adopted_.store(true);
+Status NcclHandle::Start() {
+  const std::lock_guard lock(mutex_);
+  if (StartThread(&NcclHandle::ServeCalls)) return Status::Ok();
+  return Status(StatusCode::kResource, "cannot start a thread; check `ulimit -u`");
 }
 
-void NcclHandle::FutexSleep(std::atomic<std::uint32_t>& word, TimePoint deadline) {
-  if (word.load() == 0) FutexWait(word, 0, deadline);
-}
-
-Status NcclHandle::failure() const {
-  const std::lock_guard lock(failure_mutex_);
-  return failure_;
-}
-
-void NcclHandle::BeginAbort(const Status& cause) {
-  {
-    const std::lock_guard lock(failure_mutex_);
-    if (!failure_.ok()) return;
-    failure_ = cause;
-  }
-  aborted_.store(1);
-  FutexWakeAll(aborted_);
-  StartTeardownThread(&NcclHandle::RunAbort);
-}
-
-void NcclHandle::BeginFinalize() {
-  if (!adopted_.load() || finalizing_.exchange(true) || is_aborted()) return;
-  StartTeardownThread(&NcclHandle::RunFinalize);
-}
-
-bool NcclHandle::AwaitShutdown(TimePoint deadline) {
-  if (!adopted_.load()) return true;
-  while (teardown_done_.load() == 0 && SteadyClock::Instance().Now() < deadline) {
-    FutexSleep(teardown_done_, deadline);
-  }
-  return teardown_done_.load() != 0;
-}
-
-// If no thread can be started, the communicator is leaked and AwaitShutdown times out.
-void NcclHandle::StartTeardownThread(void (NcclHandle::*teardown)()) {
-  if (!adopted_.load()) return;
-  {
-    const std::lock_guard lock(teardown_mutex_);
-    if (is_destroyed_) return;
-    ++teardown_threads_;
-  }
+bool NcclHandle::StartThread(void (NcclHandle::*body)()) {
   try {
-    std::thread([self = shared_from_this(), teardown] {
+    StartServiceThread("hora-nccl", [self = shared_from_this(), body] {
       if (self->set_device_) self->set_device_();
-      ((*self).*teardown)();
-      self->ExitTeardownThread();
+      ((*self).*body)();
+      self->ExitThread();
     }).detach();
   } catch (const std::system_error&) {
-    ExitTeardownThread();
+    return false;
   }
+  ++threads_;
+  return true;
 }
 
 // Releases the library and the callback before it signals completion. The thread is never joined,
 // so releasing them later could race with static destructors at process exit.
-void NcclHandle::ExitTeardownThread() {
-  std::shared_ptr<const NcclLibrary> library;
-  std::function<void()> set_device;
-  {
-    const std::lock_guard lock(teardown_mutex_);
-    if (--teardown_threads_ != 0 || !is_destroyed_) return;
-    library = std::move(library_);
-    set_device = std::move(set_device_);
-  }
-  library = nullptr;
-  set_device = nullptr;
-  teardown_done_.store(1);
-  FutexWakeAll(teardown_done_);
+void NcclHandle::ExitThread() {
+  const std::lock_guard lock(mutex_);
+  if (--threads_ != 0) return;
+  library_ = nullptr;
+  set_device_ = nullptr;
+  changed_.notify_all();
 }
 
-void NcclHandle::Destroy(nccl::Result (*destroy)(nccl::Comm)) {
-  nccl::Comm comm = nullptr;
-  {
-    const CallLock call_lock = LockForCall();  // NCCL requires that no other call is running
-    if (std::exchange(is_claimed_, true)) return;
-    comm = std::exchange(comm_, nullptr);
-  }
-  if (comm != nullptr) destroy(comm);
-  const std::lock_guard lock(teardown_mutex_);
-  is_destroyed_ = true;
+bool NcclHandle::Post(std::function<void()> call) {
+  std::unique_lock lock(mutex_);
+  changed_.wait(lock, [this] { return !call_ || is_closed(); });  // a returned call is cleared soon
+  if (is_closed()) return false;
+  call_ = std::move(call);
+  changed_.notify_all();
+  return true;
 }
 
-void NcclHandle::RunAbort() { Destroy(api().abort); }
+void NcclHandle::ServeCalls() {
+  std::unique_lock lock(mutex_);
+  while (true) {
+    changed_.wait(lock, [this] { return call_ || is_closed(); });
+    if (!call_) break;
+    const std::function<void()>& call = call_;  // only this thread changes it now
+    lock.unlock();
+    {
+      const CallLock call_lock = LockForCall();
+      call();
+    }
+    lock.lock();
+    call_ = nullptr;
+    changed_.notify_all();
+  }
+  lock.unlock();
+  Finalize();
+  const CallLock call_lock = LockForCall();
+  Destroy(is_aborted() ? api().abort : api().destroy);
+}
 
-void NcclHandle::RunFinalize() {
+nccl::Result NcclHandle::Create(int size, const nccl::UniqueId& id, int rank) {
+  config_ = {.size = sizeof(nccl::Config),
+             .magic = nccl::kConfigMagic,
+             .version = nccl::kConfigVersion,
+             .blocking = 1,
+             .cga_cluster_size = nccl::kUndefined,
+             .min_ctas = nccl::kUndefined,
+             .max_ctas = nccl::kUndefined,
+             .net_name = nullptr,
+             .split_share = nccl::kUndefined};
+  {
+    const std::lock_guard lock(mutex_);
+    is_creating_.store(true);
+    changed_.notify_all();
+  }
+  const nccl::Result result = api().init_rank_config(&created_, size, id, rank, &config_);
+  if (result == nccl::Result::kSuccess || result == nccl::Result::kInProgress)
+    comm_.store(created_);
+  is_creating_.store(false);
+  return result;
+}
+
+void NcclHandle::SleepUnlessAborted(TimePoint deadline) {
+  if (!is_aborted()) FutexWait(aborted_, 0, deadline);
+}
+
+Status NcclHandle::failure() const {
+  const std::lock_guard lock(mutex_);
+  return failure_;
+}
+
+void NcclHandle::BeginAbort(const Status& cause) {
+  const std::lock_guard lock(mutex_);
+  if (!failure_.ok()) return;
+  failure_ = cause;
+  aborted_.store(1);
+  FutexWakeAll(aborted_);
+  changed_.notify_all();
+  // If no thread can be started, a stuck call leaks the communicator and AwaitShutdown times out.
+  if (call_ && comm_.load() != nullptr) StartThread(&NcclHandle::InterruptCall);
+}
+
+void NcclHandle::InterruptCall() {
+  std::unique_lock lock(mutex_);
+  if (changed_.wait_for(lock, kNcclAbortGracePeriod, [this] { return !call_; })) return;
+  lock.unlock();
+  Destroy(api().abort);
+}
+
+void NcclHandle::BeginFinalize() {
+  const std::lock_guard lock(mutex_);
+  finalizing_.store(true);
+  changed_.notify_all();
+}
+
+bool NcclHandle::AwaitShutdown(TimePoint deadline) {
+  std::unique_lock lock(mutex_);
+  return changed_.wait_until(lock, deadline,
+                             [this] { return threads_ == 0 || is_creating_.load(); });
+}
+
+// Aborts the handle if finalization fails.
+void NcclHandle::Finalize() {
   nccl::Result state = nccl::Result::kInProgress;
   for (bool started = false; state == nccl::Result::kInProgress; started = true) {
     if (started) SleepUnlessAborted(SteadyClock::Instance().Now() + kNcclPollInterval);
     const CallLock call_lock = LockForCall();
-    if (is_aborted()) return;  // the abort takes over
+    const nccl::Comm comm = comm_.load();
+    if (is_aborted() || comm == nullptr) return;
     if (!started) {
-      state = api().finalize(comm_);
-      // finalize is asynchronous
+      state = api().finalize(comm);
+      // A non-blocking communicator may report success before it has finished.
       if (state == nccl::Result::kSuccess) state = nccl::Result::kInProgress;
-    } else if (const nccl::Result query_result = api().get_async_error(comm_, &state);
+    } else if (const nccl::Result query_result = api().get_async_error(comm, &state);
                query_result != nccl::Result::kSuccess) {
       state = query_result;
     }
   }
-  if (state != nccl::Result::kSuccess) {
-    return BeginAbort(
-        Error(StatusCode::kInternal, "ncclCommFinalize failed: {}", api().get_error_string(state)));
-  }
-  Destroy(api().destroy);
+  if (state == nccl::Result::kSuccess) return;
+  BeginAbort(
+      Error(StatusCode::kInternal, "ncclCommFinalize failed: {}", api().get_error_string(state)));
+}
+
+void NcclHandle::Destroy(nccl::Result (*destroy)(nccl::Comm)) {
+  if (const nccl::Comm comm = comm_.exchange(nullptr)) destroy(comm);
 }
 
 }  // namespace hora

@@ -1,8 +1,9 @@
-// Owns a raw ncclComm_t: serializes the calls on it and tears it down on a separate thread.
+// Owns a raw ncclComm_t and the thread that makes the blocking calls on it.
 #pragma once
 
 #include <atomic>
 #include <chrono>
+#include <condition_variable>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -15,77 +16,83 @@
 
 namespace hora {
 
+// For communicators that NCCL_COMM_BLOCKING=0 has made non-blocking.
 inline constexpr Duration kNcclPollInterval = std::chrono::microseconds(200);
+// How long an abort waits for a running call before it interrupts that call.
+inline constexpr Duration kNcclAbortGracePeriod = std::chrono::seconds(1);
 
-// Memory that NCCL reads and writes asynchronously while it creates a communicator.
-struct NcclInitState {
-  nccl::Comm comm = nullptr;
-  nccl::Config config{};  // non-blocking
-
-  NcclInitState();
-};
-
-// Every NCCL call on the communicator requires the call lock. Teardown runs on a detached thread,
-// because ncclCommFinalize, ncclCommDestroy and ncclCommAbort have no timeout and may wait forever
-// for a kernel. If AwaitShutdown times out, that thread keeps the communicator and the library
-// alive. Thread-safe. Only LockForCall and AwaitShutdown block, and no method fails.
+// The communicator is blocking, because NCCL starts a thread for every call on a non-blocking one.
+// NCCL's blocking calls have no timeout, so one *call thread* makes them: creation, launches and
+// teardown. Callers wait for that thread with a deadline. If it is stuck, it keeps the communicator
+// and the library alive.
+//
+// Every NCCL call on the communicator requires the call lock, with one exception. A launch can wait
+// forever for a dead rank, so ncclCommAbort interrupts it after kNcclAbortGracePeriod, as in
+// PyTorch's watchdog. Creation and finalization are never interrupted.
+//
+// Thread-safe. Only LockForCall and AwaitShutdown block.
 class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
  public:
-  // A teardown thread first calls `set_device`, unless it is empty.
+  // Each thread of the handle first calls `set_device`, unless it is empty.
   NcclHandle(std::shared_ptr<const NcclLibrary> library, std::function<void()> set_device)
       : library_(std::move(library)), set_device_(std::move(set_device)) {}
 
   const nccl::Api& api() const { return library_->api(); }
+
+  // Starts the call thread, which runs until the handle is closed. Fails with kResource.
+  Status Start();
+  // Runs `call` on the call thread, with the call lock. The previous call must have returned.
+  // Returns false if the handle is closed.
+  bool Post(std::function<void()> call);
 
   using CallLock = std::unique_lock<std::mutex>;
   CallLock LockForCall() { return CallLock(call_mutex_); }
   CallLock TryLockForCall() { return CallLock(call_mutex_, std::try_to_lock); }
 
   // The next two methods require the call lock.
-  nccl::Comm get() const { return is_closed() ? nullptr : comm_; }  // null once closed
-  // Takes ownership of a communicator that NCCL has started to create.
-  void Adopt(std::shared_ptr<NcclInitState> init_state);
+  nccl::Comm get() const { return is_closed() ? nullptr : comm_.load(); }  // null once closed
+  nccl::Result Create(int size, const nccl::UniqueId& id, int rank);
 
   // Closes the handle and aborts the communicator, if it still exists. Keeps the first cause.
   void BeginAbort(const Status& cause);
   Status failure() const;  // OK unless aborted
   bool is_aborted() const { return aborted_.load() != 0; }
   bool is_closed() const { return is_aborted() || finalizing_.load(); }
-  void SleepUnlessAborted(TimePoint deadline) { FutexSleep(aborted_, deadline); }
+  void SleepUnlessAborted(TimePoint deadline);
 
-  // Starts a graceful teardown, which waits for the enqueued operations.
+  // Closes the handle and starts a graceful teardown, which waits for the enqueued operations.
   void BeginFinalize();
-  bool AwaitShutdown(TimePoint deadline);  // returns false on timeout
+  // Returns false on timeout. Does not wait for a creation, which uses none of the caller's memory.
+  bool AwaitShutdown(TimePoint deadline);
 
  private:
-  static void FutexSleep(std::atomic<std::uint32_t>& word, TimePoint deadline);
-  void StartTeardownThread(void (NcclHandle::*teardown)());
-  void RunFinalize();
-  void RunAbort();
+  bool StartThread(void (NcclHandle::*body)());  // requires mutex_
+  void ExitThread();
+  void ServeCalls();
+  void InterruptCall();
+  void Finalize();
   void Destroy(nccl::Result (*destroy)(nccl::Comm));  // only the first call has an effect
-  void ExitTeardownThread();
 
-  // These two fields are released after teardown. A thread may use them only if it is a teardown
-  // thread, or if it holds the call lock and get() is not null.
+  // These two fields are released when the last thread of the handle exits. Another thread may use
+  // them only if it holds the call lock and get() is not null.
   std::shared_ptr<const NcclLibrary> library_;
   std::function<void()> set_device_;
 
-  std::mutex teardown_mutex_;
-  int teardown_threads_ HORA_GUARDED_BY(teardown_mutex_) = 0;
-  bool is_destroyed_ HORA_GUARDED_BY(teardown_mutex_) = false;
+  mutable std::mutex mutex_;
+  std::condition_variable changed_;
+  std::function<void()> call_ HORA_GUARDED_BY(mutex_);  // posted or running
+  int threads_ HORA_GUARDED_BY(mutex_) = 0;
+  Status failure_ HORA_GUARDED_BY(mutex_);
 
   std::mutex call_mutex_;
-  nccl::Comm comm_ HORA_GUARDED_BY(call_mutex_) = nullptr;
-  bool is_claimed_ HORA_GUARDED_BY(call_mutex_) = false;  // a teardown thread has claimed it
-  std::shared_ptr<NcclInitState> init_state_ HORA_GUARDED_BY(call_mutex_);
+  std::atomic<nccl::Comm> comm_{nullptr};
+  // With NCCL_COMM_BLOCKING=0, NCCL accesses these two after ncclCommInitRankConfig has returned.
+  nccl::Comm created_ = nullptr;
+  nccl::Config config_{};
 
-  mutable std::mutex failure_mutex_;
-  Status failure_ HORA_GUARDED_BY(failure_mutex_);
-
-  std::atomic<bool> adopted_{false};
+  std::atomic<bool> is_creating_{false};
   std::atomic<bool> finalizing_{false};
-  std::atomic<std::uint32_t> aborted_{0};        // a futex
-  std::atomic<std::uint32_t> teardown_done_{0};  // a futex
+  std::atomic<std::uint32_t> aborted_{0};  // a futex
 };
 
 }  // namespace hora
