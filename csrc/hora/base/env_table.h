@@ -32,7 +32,7 @@ inline constexpr ChoiceSpec kControlPlane{
 inline constexpr TextSpec kPluginDirectory{
     "HORA_PLUGIN_DIRECTORY"};
 inline constexpr std::string_view kGpuBackendChoices[] = {
-    "auto", "nccl", "staged"};
+    "auto", "prefer-nccl", "nccl", "staged"};
 inline constexpr ChoiceSpec kGpuBackend{
     "HORA_GPU_BACKEND", "auto", kGpuBackendChoices};
 inline constexpr TextSpec kNcclLibrary{

@@ -390,8 +390,9 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "`HORA_SECRET_FILE` for its ranks", _addresses),
     ),
     "GPUs": (
-        _engine(_choice("HORA_GPU_BACKEND", "auto", ("auto", "nccl", "staged"), "the backend for "
-                        "GPU tensors: NCCL, or staging in host memory; auto: NCCL where possible")),
+        _engine(_choice("HORA_GPU_BACKEND", "auto", ("auto", "prefer-nccl", "nccl", "staged"),
+                        "the backend for GPU tensors: NCCL, or staging in host memory; auto: NCCL "
+                        "within hosts where possible; prefer-nccl: also between hosts")),
         Variable("HORA_GPUS_PER_RANK", "all ranks see the same GPUs", "1 to 64",
                  "the number of GPUs that `horarun` assigns to each rank", int_in_range(1, 64)),
         _engine(Variable("HORA_NCCL_LIBRARY", "PyTorch's, else the system's", "a file",

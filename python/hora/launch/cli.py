@@ -197,7 +197,8 @@ def _settings(
     environ = {**os.environ, **variables}
     settings = {name: value for name, value in from_file.items() if name not in environ}
     warnings = unknown_variable_warnings(environ)
-    is_replaced = {**settings, **environ, **flags, **variables}.get(REPLACE_GLOO) == "1"
+    given = {**settings, **environ, **flags, **variables}
+    is_replaced = given.get(REPLACE_GLOO) == "1"
     if is_replaced and environ.get(_AUTOLOAD, "1") != "1":
         raise UsageError(
             f"--replace-gloo ({REPLACE_GLOO}): {_AUTOLOAD}={environ[_AUTOLOAD]} prevents PyTorch "
@@ -208,6 +209,9 @@ def _settings(
 
         translation = translate(environ)
         settings.update(translation.settings)
+        # Horovod uses NCCL between hosts. An explicit request for encryption has priority.
+        if not given.get("HORA_GPU_BACKEND") and given.get("HORA_DATA_PLANE") != "tls":
+            settings["HORA_GPU_BACKEND"] = "prefer-nccl"
         if translation.unmatched:
             names = ", ".join(translation.unmatched)
             warnings.append(f"these variables of Horovod have no effect in hora: {names}")

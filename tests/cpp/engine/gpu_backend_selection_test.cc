@@ -50,6 +50,12 @@ TEST(GpuBackendSelection, SelectsNcclIfEveryRankHasItsOwnGpu) {
   }
 }
 
+TEST(GpuBackendSelection, PreferredNcclSpansHostsAndFallsBackToStaging) {
+  const GpuCapabilities first = CapsOf(0, "prefer-nccl"), second = CapsOf(1, "prefer-nccl");
+  EXPECT_EQ(Select({first, second}, {1, 1}).value().backend, GpuBackend::kNccl);
+  ExpectStaged(Select({first, first, second}, {2, 1}), "ranks 0-1 share a GPU");
+}
+
 TEST(GpuBackendSelection, StagesIfRequested) {
   ExpectStaged(Select({CapsOf(0, "staged"), CapsOf(1, "staged", 0)}), "");
 }

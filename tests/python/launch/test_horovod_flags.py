@@ -219,6 +219,13 @@ def test_horovod_mode_disables_the_stall_abort_by_default(launch):
     assert launch(*show)[1] == ["[0] "]
 
 
+def test_horovod_mode_prefers_nccl_between_hosts_unless_encryption_is_requested(launch):
+    show = ("-np", "1", "sh", "-c", 'echo "$HORA_GPU_BACKEND"')
+    assert launch("--horovod", *show)[1] == ["[0] prefer-nccl"]
+    assert launch("--horovod", *show, env={"HORA_GPU_BACKEND": "auto"})[1] == ["[0] auto"]
+    assert launch("--horovod", "--data-plane", "tls", *show)[1] == ["[0] "]
+
+
 def test_horovod_mode_sets_the_topology_variables(launch):
     show = ("sh", "-c", 'echo "$HOROVOD_RANK/$HOROVOD_SIZE $HOROVOD_LOCAL_RANK $HOROVOD_HOSTNAME"')
     outer = {"HOROVOD_RANK": "7", "HOROVOD_SIZE": "8"}

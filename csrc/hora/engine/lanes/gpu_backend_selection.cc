@@ -140,6 +140,9 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> al
                       "HORA_GPU_BACKEND=auto to stage through host memory instead",
                       fallback_reason));
   }
+  if (requested == "prefer-nccl" && fallback_reason.empty()) {
+    return GpuBackendSelection{.backend = GpuBackend::kNccl, .fallback_reason = {}};
+  }
   const bool has_local_peers = layout.size() > layout.hosts();
   if (fallback_reason.empty() && layout.hosts() > 1 && has_local_peers && !flat) {
     return GpuBackendSelection{.backend = GpuBackend::kHierarchical, .fallback_reason = {}};

@@ -13,7 +13,7 @@ namespace hora {
 
 // One rank's GPU capabilities, which that rank sends to all other ranks.
 struct GpuCapabilities {
-  std::string requested;   // HORA_GPU_BACKEND: auto, nccl or staged
+  std::string requested;   // HORA_GPU_BACKEND
   std::string uuid;        // identifies the GPU or MIG instance
   int nccl_version = 0;    // 0 if NCCL is unavailable
   std::string nccl_error;  // why NCCL is unavailable
@@ -39,6 +39,7 @@ struct GpuBackendSelection {
 // A pure function of the capabilities, indexed by group rank, so all ranks select the same backend.
 // "auto" selects NCCL if every rank has its own GPU and the same NCCL version, but only within
 // hosts, because NCCL neither authenticates nor encrypts. `flat` disables kHierarchical.
+// "prefer-nccl" is the same, but also selects NCCL between hosts.
 //
 // Fails with kResource if a rank has no GPU or NCCL is requested but unusable, and with kMismatch
 // if the ranks request different backends.

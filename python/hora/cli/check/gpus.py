@@ -20,6 +20,7 @@ from hora.probes.plugins import CUDA_FILE, plugin_folder
 _OLDEST_NCCL = 21800
 _BACKENDS = {
     "auto": "NCCL if all ranks are on one host and have their own GPU, otherwise staged",
+    "prefer-nccl": "NCCL, also between hosts, if all ranks have their own GPU, otherwise staged",
     "nccl": "always NCCL; an error if it is unavailable",
     "staged": "GPU tensors are staged through pinned host memory",
 }
@@ -147,7 +148,7 @@ def _check_nccl(info: GpuInfo, has_driver: bool) -> Finding:
 def _check_backend(backend: str, info: GpuInfo) -> Finding:
     """Describes HORA_GPU_BACKEND. ``setting_findings`` validates the value."""
     key, part = "gpu_backend", "GPU backend"
-    detail = f"{backend}: {_BACKENDS.get(backend, 'not one of auto, nccl, staged')}"
+    detail = f"{backend}: {_BACKENDS.get(backend, 'not one of ' + ', '.join(_BACKENDS))}"
     if not info.gpus:
         return Finding(key, part, "absent", f"{detail} (no usable GPU on this host)")
     if backend == "nccl" and info.nccl_version < _OLDEST_NCCL:

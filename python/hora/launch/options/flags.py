@@ -94,7 +94,8 @@ GPUS = (
             "give each rank N of the visible GPUs for itself, numbered from cuda:0 (default: "
             "every rank sees all GPUs)"),
     Setting(("--gpu-backend",), "HORA_GPU_BACKEND",
-            "transport for GPU tensors: nccl, staged (through host memory) or auto", "NAME"),
+            "transport for GPU tensors: auto (NCCL within hosts), prefer-nccl (also between "
+            "hosts), nccl (or fail) or staged (through host memory)", "NAME"),
 )  # fmt: skip
 DIAGNOSTICS = (
     Setting(("--log-level",), "HORA_LOG_LEVEL",
