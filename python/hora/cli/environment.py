@@ -82,10 +82,14 @@ def main(argv: Sequence[str]) -> int:
         print(json.dumps(report, indent=2))
         return 0
     print("Copy and paste this into your report:\n")
-    width = max(map(len, report))
-    for name, value in report.items():
-        print(f"- {name + ':':{width + 1}} {value}")
+    print(format_fields(report))
     return 0
+
+
+def format_fields(fields: dict[str, str]) -> str:
+    """Returns a Markdown list with aligned values."""
+    width = max(map(len, fields))
+    return "\n".join(f"- {name + ':':{width + 1}} {value}" for name, value in fields.items())
 
 
 def _all_variables() -> str:

@@ -34,6 +34,7 @@ examples:
   hora run -np 4 python train.py         train on 4 ranks of this host
   hora status --watch                    watch a job that is running on this host
   hora test -H h1:2,h2:2                 test two hosts with 2 ranks each
+  hora test --gpu                        test the GPUs of this host
   hora env --variables                   describe every HORA_* variable
   hora timeline merge OUT FILE...        merge timelines for Perfetto
   hora bench plot LOG -o autotune.png    plot the autotuner's log

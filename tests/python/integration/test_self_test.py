@@ -59,6 +59,13 @@ def test_failed_start_shows_the_error_of_the_ranks(tmp_path):
     assert "FAILED   start" in done.stdout and "no torch for ranks" in done.stdout
 
 
+def test_gpu_test_fails_without_a_gpu():
+    done = run("--gpu", "-np", "1", CUDA_VISIBLE_DEVICES="")
+    assert done.returncode == 1
+    assert "FAILED   start" in done.stdout and "there is no cuda:0" in done.stdout
+    assert "- NVIDIA driver:" in done.stdout
+
+
 def test_misspelled_option_gets_a_suggestion():
     done = run("--bakend", "gloo")
     assert done.returncode == 2

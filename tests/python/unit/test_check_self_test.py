@@ -7,7 +7,7 @@ import json
 import pytest
 from hora.cli import self_test
 from hora.cli.main import main
-from hora.cli.self_test.report import WORK, Report
+from hora.cli.self_test.report import GPU_WORK, TORCH_NCCL, WORK, Report
 
 torch = pytest.importorskip("torch")
 cases = pytest.importorskip("hora.cli.self_test.cases", exc_type=ImportError)
@@ -108,6 +108,24 @@ def test_report_passes_if_all_parts_pass():
     assert report.verdicts[0].detail == "2 ranks on 2 hosts"
     assert report.verdicts[1].detail == "10 checks, x"
     assert report.verdicts[-1].detail == "loss of rank 1 detected within 100 ms"
+
+
+@pytest.mark.parametrize("has_torch_nccl", [True, False])
+def test_gpu_report_compares_with_torch_nccl_where_possible(has_torch_nccl):
+    report = Report(on_gpu=True)
+    feed(report, *({**message, "gpu": "NVIDIA T4"} for message in hello()))
+    for part in GPU_WORK[:-1]:
+        feed(report, *done(part))
+    if has_torch_nccl:
+        of_torch = ({**each, "name": f"torch_nccl_{each['name']}"} for each in figures())
+        feed(report, *done(TORCH_NCCL), *of_torch)
+    else:
+        feed(report, {"kind": "skipped", "rank": 0, "part": TORCH_NCCL, "text": "no NCCL"})
+    feed(report, *figures())
+    report.end_work("")
+    assert report.passed and report.verdicts[0].detail == "2 ranks, NVIDIA T4"
+    assert states(report)[TORCH_NCCL] == ("passed" if has_torch_nccl else "skipped")
+    assert (TORCH_NCCL in report.verdicts[-1].detail) is has_torch_nccl
 
 
 def test_wrong_result_fails_only_its_part():

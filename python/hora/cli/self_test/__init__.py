@@ -6,6 +6,8 @@ failure detection. ``--json`` prints one object with stable keys:
     format, hora, passed, ranks, hosts, seconds
     parts     {part: {"state": "passed", "failed" or "skipped", "detail"}}
     figures   {"allreduce_4B_us", "allreduce_64MiB_ms", "allreduce_64MiB_busbw_GBps"}
+
+``--gpu`` adds the same figures with the prefix "torch_nccl_", and "environment": {name: text}.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import hora
+from hora.cli import environment
 from hora.cli.arguments import ArgumentParser
 from hora.cli.self_test.report import (
     FAILED,
@@ -39,6 +42,7 @@ from hora.errors import UsageError
 from hora.launch.cli import EXIT_USAGE, parse
 from hora.launch.options.flags import argparse_type
 from hora.launch.options.parser import build_parser
+from hora.probes.gpus import probe_gpus
 
 _FORMAT = 1
 _SECONDS = "30"
@@ -68,7 +72,7 @@ def main(argv: Sequence[str]) -> int:
     args, flags = parser.parse_known_args(argv)
     flags = _flags(args, flags)
     try:
-        flags = _with_default_size(flags)
+        flags = _with_default_size(flags, args.gpu)
         spec = parse([*flags, "--", sys.executable], "hora test")
     except UsageError as error:
         print(f"hora test: {error}\nTry 'hora test --help'.", file=sys.stderr)
@@ -78,13 +82,16 @@ def main(argv: Sequence[str]) -> int:
     begin = time.monotonic()
     with _raise_on_signal():
         try:
-            report = _run(flags, float(args.seconds), spec.size, as_json=args.json)
+            report = _run(flags, float(args.seconds), spec.size, args.json, args.gpu)
         except _Interrupted as error:
             print("hora test: interrupted; all ranks have exited", file=sys.stderr)
             return _EXIT_STATUS[signal.Signals(error.signum)]
     if args.json:
         print(json.dumps(_to_json(report, time.monotonic() - begin), indent=2))
-    elif report.passed:
+        return 0 if report.passed else 1
+    if args.gpu:
+        print(f"\n{environment.format_fields(_gpu_environment())}\n")
+    if report.passed:
         print("All parts passed.")
     else:
         failed = [verdict.part for verdict in report.verdicts if verdict.state == FAILED]
@@ -95,7 +102,7 @@ def main(argv: Sequence[str]) -> int:
 def _parser() -> ArgumentParser:
     parser = ArgumentParser(
         prog="hora test",
-        usage="hora test [-np N] [-H h1:2,h2:2 | --hostfile F] [--seconds S] [--json] "
+        usage="hora test [-np N] [-H h1:2,h2:2 | --hostfile F] [--gpu] [--seconds S] [--json] "
         "[horarun options]",
         description="Run a self-test: every collective, process sets, join, an optimizer and "
         "failure detection. Also measures latency and bandwidth.",
@@ -114,6 +121,11 @@ def _parser() -> ArgumentParser:
         "--seconds", type=argparse_type(seconds(3600, low=1)), default=_SECONDS, metavar="S",
         help=f"approximate duration (default: {_SECONDS})",
     )  # fmt: skip
+    parser.add_argument(
+        "--gpu", action="store_true",
+        help="test CUDA tensors, side streams and PyTorch's NCCL backend, by default on one rank "
+        "per GPU, and describe the host for a bug report",
+    )  # fmt: skip
     parser.add_argument("--json", action="store_true", help="print the report as one JSON object")
     parser.other_options = build_parser("hora test").options()
     return parser
@@ -129,13 +141,15 @@ def _flags(args: argparse.Namespace, others: Sequence[str]) -> list[str]:
     return flags
 
 
-def _with_default_size(flags: list[str]) -> list[str]:
+def _with_default_size(flags: list[str], on_gpu: bool = False) -> list[str]:
     """Adds a default number of ranks if the flags do not determine one. Raises UsageError."""
     command = ["--", sys.executable]
     try:
         parse([*flags, *command], "hora test")
     except UsageError:
         size = max(2, min(_MAX_DEFAULT_RANKS, len(os.sched_getaffinity(0))))
+        if on_gpu:
+            size = max(1, len(probe_gpus().gpus))
         sized = [*flags, f"--num-proc={size}"]
         if not any(flag.startswith("--num-proc=") for flag in flags):
             parse([*sized, *command], "hora test")
@@ -144,8 +158,8 @@ def _with_default_size(flags: list[str]) -> list[str]:
     return flags
 
 
-def _run(flags: list[str], limit_s: float, size: int, as_json: bool) -> Report:
-    report = Report()
+def _run(flags: list[str], limit_s: float, size: int, as_json: bool, on_gpu: bool) -> Report:
+    report = Report(on_gpu)
     with _progress(limit_s) as show:
         printed = 0
 
@@ -167,7 +181,8 @@ def _run(flags: list[str], limit_s: float, size: int, as_json: bool) -> Report:
         if not report.passed:
             return report
         work_s = limit_s * (1 - _FAILURE_TEST_SHARE)
-        report.end_work(_run_job(flags, {"part": "work", "seconds": work_s}, limit_s, on_message))
+        task = {"part": "work", "seconds": work_s, "gpu": on_gpu}
+        report.end_work(_run_job(flags, task, limit_s, on_message))
         printed = print_new_verdicts()
         if size == 1:
             report.add(FAILURE_DETECTION, SKIPPED, "needs two ranks")
@@ -175,7 +190,8 @@ def _run(flags: list[str], limit_s: float, size: int, as_json: bool) -> Report:
             report.add(FAILURE_DETECTION, SKIPPED, "the ranks did not start")
         else:
             show(FAILURE_DETECTION, None)
-            reason = _run_job(flags, {"part": "death"}, limit_s, on_message, expects_failure=True)
+            task = {"part": "death", "gpu": on_gpu}
+            reason = _run_job(flags, task, limit_s, on_message, expects_failure=True)
             report.end_failure_test(reason)
         print_new_verdicts()
     return report
@@ -193,6 +209,18 @@ def _check_installation(report: Report) -> None:
         report.add(INSTALLATION, PASSED, f"hora {hora.__version__}")
 
 
+def _gpu_environment() -> dict[str, str]:
+    """Returns the fields of ``hora env``, this host's GPUs and NCCL's variables."""
+    from hora.cli.check.gpus import gpu_findings
+
+    fields = environment.collect()
+    for each in gpu_findings(os.environ):
+        is_problem = each.state != "ok" and each.advice
+        fields[each.part] = f"{each.detail} (fix: {each.advice})" if is_problem else each.detail
+    names = sorted(name for name in os.environ if name.startswith(("NCCL_", "TORCH_NCCL_")))
+    return fields | {f"${name}": os.environ[name] for name in names}
+
+
 def _run_job(
     flags: list[str],
     task: dict[str, Any],
@@ -207,6 +235,8 @@ def _run_job(
     worker = [sys.executable, "-m", "hora.cli.self_test.worker", json.dumps(task)]
     argv = [sys.executable, "-m", "hora.launch", *flags, "--no-prefix", "--", *worker]
     defaults = {"OMP_NUM_THREADS": "1", "HORA_STALL_ABORT_SECONDS": _STALL_ABORT_S}
+    if task["gpu"]:
+        defaults["HORA_NCCL_ALONE"] = "1"  # Even a single GPU then tests NCCL.
     with tempfile.TemporaryFile("w+") as errors:
         # In a new session, so that Ctrl-C reaches the ranks only once, through this process.
         process = subprocess.Popen(
@@ -317,4 +347,5 @@ def _to_json(report: Report, spent_s: float) -> dict[str, Any]:
             for verdict in report.verdicts
         },
         "figures": report.figures,
+        **({"environment": _gpu_environment()} if report.on_gpu else {}),
     }

@@ -1,7 +1,7 @@
 """The collective calls that ``hora test`` makes, and their bitwise expected results.
 
 All inputs are small integers, so every sum is exact in every dtype and in any order. An average is
-rounded once, as hora guarantees.
+rounded once, as hora guarantees on the CPU. NCCL may round it differently.
 """
 
 from __future__ import annotations
@@ -93,9 +93,9 @@ def _is_supported(reduction: str, dtype: torch.dtype) -> bool:
     return not (dtype.is_complex and reduction in ("min", "max", "product"))
 
 
-def perform(case: Case, rank: int, size: int) -> torch.Tensor:
+def perform(case: Case, rank: int, size: int, device: torch.device) -> torch.Tensor:
     """Runs the collective on this rank and returns the result. Raises HoraError."""
-    source = case.source(rank, size)
+    source = case.source(rank, size).to(device)
     name = f"self_test.{case.part.replace(' ', '_')}.{case.reduction}"
     if case.part == "allgather":
         return hvd.allgather(source, name=name)
@@ -157,8 +157,19 @@ def _reduced(case: Case, size: int) -> torch.Tensor:
     return total.to(case.dtype)
 
 
+def check(case: Case, rank: int, size: int, device: torch.device) -> str:
+    """Runs the collective on this rank, and describes a wrong result or returns ""."""
+    actual, reference = perform(case, rank, size, device).cpu(), expected(case, rank, size)
+    if device.type == "cuda" and case.reduction == "average" and actual.shape == reference.shape:
+        tolerance = size * torch.finfo(case.dtype).eps
+        if torch.allclose(actual, reference, rtol=tolerance, atol=0):
+            return ""
+    return difference(actual, reference)
+
+
 def difference(actual: torch.Tensor, reference: torch.Tensor) -> str:
     """Describes the first bitwise difference between two tensors, or returns ""."""
+    actual, reference = actual.cpu(), reference.cpu()
     if actual.dtype != reference.dtype or actual.shape != reference.shape:
         got, expected = (f"{tensor.dtype} {list(tensor.shape)}" for tensor in (actual, reference))
         return f"got {got} instead of {expected}"

@@ -12,8 +12,11 @@ WORK = (
     "allreduce", "grouped allreduce", "allgather", "broadcast", "alltoall", "reducescatter",
     "process sets", "join", "optimizer",
 )  # fmt: skip
+SIDE_STREAMS, TORCH_NCCL = "side streams", "PyTorch's NCCL"
+GPU_WORK = (*WORK, SIDE_STREAMS, TORCH_NCCL)
 PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
 _DETECTION_LIMIT_S = 1.0
+_GPU_DETECTION_LIMIT_S = 5.0  # Interrupting a blocked NCCL call takes a second.
 # Secondary failures, caused by an error on another rank.
 _SECONDARY_ERRORS = ("PeerFailedError", "ShutDownError")
 _MAX_ERRORS_SHOWN = 3
@@ -45,13 +48,15 @@ class Report:
     An invalid message raises LookupError, TypeError or ValueError.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_gpu: bool = False) -> None:
+        self.on_gpu = on_gpu
         self.verdicts: list[Verdict] = []
         self.figures: dict[str, float] = {}
         self.size = 0
         self.hosts = 0
         self._started_ranks: set[int] = set()
-        self._results: dict[str, _PartResults] = {part: _PartResults() for part in WORK}
+        self._gpus: set[str] = set()  # Their model names.
+        self._results = {part: _PartResults() for part in (GPU_WORK if on_gpu else WORK)}
         self._errors: list[tuple[bool, int, str]] = []  # (is secondary, rank, message)
         self._survivors: dict[int, tuple[float, str, bool]] = {}  # (latency, error, is correct)
 
@@ -72,9 +77,15 @@ class Report:
             self._started_ranks.add(rank)
             self.size = int(message["size"])
             self.hosts = max(self.hosts, int(message["hosts"]))
+            if self.on_gpu:
+                self._gpus.add(str(message["gpu"]))
             if len(self._started_ranks) == self.size:
                 hosts = f" on {self.hosts} hosts" if self.hosts > 1 else ""
-                self.add(START, PASSED, f"{self.size} ranks{hosts}")
+                self.add(
+                    START, PASSED, ", ".join([f"{self.size} ranks{hosts}", *sorted(self._gpus)])
+                )
+        elif kind == "skipped":
+            self.add(str(message["part"]), SKIPPED, str(message["text"]))
         elif kind == "wrong":
             self._results[message["part"]].texts.append(f"rank {rank}: {message['text']}")
         elif kind == "part":
@@ -104,7 +115,7 @@ class Report:
         cause = (
             min(self._errors)[2] if self._errors else reason or "the ranks exited without a result"
         )
-        for part in (START, *WORK):
+        for part in (START, *self._results):
             if part in self.decided:
                 continue
             if cause:
@@ -115,7 +126,9 @@ class Report:
             else:
                 self.add(part, SKIPPED, "not reached")
         if self.figures.keys() >= _FIGURES:
-            self.add(SPEED, PASSED, self._speed())
+            has_reference = "torch_nccl_allreduce_64MiB_busbw_GBps" in self.figures
+            reference = f"; {TORCH_NCCL}: {self._speed('torch_nccl_')}" if has_reference else ""
+            self.add(SPEED, PASSED, self._speed() + reference)
         else:
             self.add(SPEED, FAILED if cause else SKIPPED, cause or "not reached")
         if reason and self.passed:
@@ -131,7 +144,7 @@ class Report:
             seconds, text, is_correct = self._survivors[rank]
             if not is_correct:
                 failures.append(f"rank {rank} does not name rank {victim}: {text or 'no error'!r}")
-            elif seconds > _DETECTION_LIMIT_S:
+            elif seconds > (_GPU_DETECTION_LIMIT_S if self.on_gpu else _DETECTION_LIMIT_S):
                 failures.append(
                     f"rank {rank} took {seconds:.2f} s to detect the loss of rank {victim}"
                 )
@@ -153,8 +166,8 @@ class Report:
         else:
             self.add(part, PASSED, ", ".join([f"{checks} checks", *results.notes]))
 
-    def _speed(self) -> str:
-        figures = self.figures
+    def _speed(self, prefix: str = "") -> str:
+        figures = {name: self.figures[prefix + name] for name in _FIGURES}
         return (
             f"allreduce of 4 B in {figures['allreduce_4B_us']:.1f} µs, of 64 MiB in "
             f"{figures['allreduce_64MiB_ms']:.1f} ms "

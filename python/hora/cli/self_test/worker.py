@@ -1,6 +1,6 @@
 """The program that each rank of ``hora test`` runs. It reports to its parent in JSON lines.
 
-Usage: python -m hora.cli.self_test.worker '{"part": "work" or "death", "seconds": S}'
+Usage: python -m hora.cli.self_test.worker '{"part": "work" or "death", "seconds": S, "gpu": B}'
 """
 
 from __future__ import annotations
@@ -15,19 +15,25 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 import hora.torch as hvd
 from hora.cli.bench.collectives import bus_factor
-from hora.cli.self_test.cases import MAX_BYTES, PARTS, cases, difference, expected, perform
+from hora.cli.self_test import gpu_checks
+from hora.cli.self_test.cases import MAX_BYTES, PARTS, cases, check, difference
+from hora.cli.self_test.report import SIDE_STREAMS, TORCH_NCCL
 
 _COLLECTIVES_SHARE = 0.6  # The share of the time for the collectives.
 _MAX_ERRORS_PER_PART = 3
 _STEPS = 20
 _SMALL_CALLS = 500
 _LARGE_CALLS = 5
+_MEASUREMENT_LIMIT_S = 1.0
 _CALLS_BEFORE_DEATH = 50
 _DEATH_LIMIT_S = 30.0
+
+_Allreduce = Callable[[torch.Tensor], object]
 
 
 def send(**message: Any) -> None:
@@ -86,7 +92,7 @@ class Clock:
             send(kind="progress", part=part)
 
 
-def check_collectives(seconds: float) -> None:
+def check_collectives(seconds: float, device: torch.device) -> None:
     """Checks every case, repeating with new values until the time is up."""
     rank, size = hvd.rank(), hvd.size()
     counts_by_part = {part: CheckCounts(part) for part in PARTS}
@@ -97,8 +103,7 @@ def check_collectives(seconds: float) -> None:
         clock.report_progress(case.part)
         if not case.is_required and clock.is_over():
             break
-        actual = perform(case, rank, size)
-        counts_by_part[case.part].check(case, difference(actual, expected(case, rank, size)))
+        counts_by_part[case.part].check(case, check(case, rank, size, device))
         largest[case.part] = max(largest[case.part], case.count * case.dtype.itemsize)
         dtypes[case.part].add(case.dtype)
     for part, counts in counts_by_part.items():
@@ -114,7 +119,7 @@ def _endless_cases() -> Iterator[Any]:
         seed += 1
 
 
-def check_process_sets() -> None:
+def check_process_sets(device: torch.device) -> None:
     """Checks concurrent collectives of the even and the odd ranks, between global ones."""
     rank, size = hvd.rank(), hvd.size()
     counts = CheckCounts("process sets")
@@ -127,14 +132,14 @@ def check_process_sets() -> None:
         for ranks, process_set in zip(members, sets, strict=True):
             if rank not in ranks:
                 continue
-            local = torch.full((1000 + step,), rank + 1, dtype=torch.int64)
+            local = torch.full((1000 + step,), rank + 1, dtype=torch.int64, device=device)
             total = hvd.allreduce(local, name="self_test.set", op=hvd.Sum, process_set=process_set)
-            reference = torch.full_like(local, sum(ranks) + len(ranks))
+            reference = torch.full(local.shape, sum(ranks) + len(ranks))
             counts.check(f"allreduce in ranks {ranks}", difference(total, reference))
             rows = hvd.allgather(local[:2], name="self_test.set_rows", process_set=process_set)
             reference = torch.tensor([member + 1 for member in ranks for _ in range(2)])
             counts.check(f"allgather in ranks {ranks}", difference(rows, reference))
-        gathered = hvd.allreduce(torch.ones(3), name="self_test.all", op=hvd.Sum)
+        gathered = hvd.allreduce(torch.ones(3, device=device), name="self_test.all", op=hvd.Sum)
         counts.check("allreduce of all ranks", difference(gathered, torch.full((3,), float(size))))
     for process_set in sets:
         hvd.remove_process_set(process_set)
@@ -142,17 +147,19 @@ def check_process_sets() -> None:
     counts.done()
 
 
-def check_join() -> None:
+def check_join(device: torch.device) -> None:
     """Checks join: rank r has r + 1 batches, and only ranks with batches left contribute."""
     rank, size = hvd.rank(), hvd.size()
     counts = CheckCounts("join")
     for step in range(rank + 1):
         present = range(step, size)
-        local = torch.full((100,), float(rank + 1))
+        local = torch.full((100,), float(rank + 1), device=device)
         total = hvd.allreduce(local, name="self_test.joined_sum", op=hvd.Sum)
         reference = torch.full((100,), float(sum(member + 1 for member in present)))
         counts.check(f"sum after {step} ranks joined", difference(total, reference))
-        mean = hvd.allreduce(torch.full((4,), 3.0), name="self_test.joined_mean")
+        mean = hvd.allreduce(
+            torch.full((4,), 3.0, device=device), name="self_test.joined_mean"
+        ).cpu()
         close = torch.allclose(mean, torch.full((4,), 3.0))  # The division may round.
         counts.check(
             f"average after {step} ranks joined", "" if close else f"{mean.tolist()}, not 3"
@@ -162,19 +169,19 @@ def check_join() -> None:
     counts.done()
 
 
-def check_optimizer() -> None:
+def check_optimizer(device: torch.device) -> None:
     """Trains on different data per rank and checks that the parameters stay bitwise identical."""
     rank, size = hvd.rank(), hvd.size()
     counts = CheckCounts("optimizer")
     torch.manual_seed(rank)
-    model = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 8))
+    model = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 8)).to(device)
     hvd.broadcast_parameters(model, root_rank=0)
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), model.named_parameters()
     )
     losses = []
     for _ in range(_STEPS):
-        inputs = torch.randn(16, 32)
+        inputs = torch.randn(16, 32).to(device)
         loss = nn.functional.mse_loss(model(inputs), inputs[:, :8])
         optimizer.zero_grad()
         torch.autograd.backward(loss)
@@ -190,14 +197,44 @@ def check_optimizer() -> None:
     counts.done()
 
 
-def measure() -> None:
+def check_side_streams(device: torch.device) -> None:
+    """Checks that operations follow PyTorch's stream semantics."""
+    _report_checks(SIDE_STREAMS, gpu_checks.check_side_streams(device))
+
+
+def check_torch_nccl(device: torch.device) -> None:
+    """Checks hora beside PyTorch's NCCL backend, and measures that backend."""
+    if reason := gpu_checks.start_torch_nccl(device):
+        send_from_rank_0("skipped", part=TORCH_NCCL, text=reason)
+        return
+    _report_checks(TORCH_NCCL, gpu_checks.check_beside_torch_nccl(device))
+    _measure_allreduce("torch_nccl_", lambda each: dist.all_reduce(each, dist.ReduceOp.MAX), device)
+    dist.destroy_process_group()
+
+
+def _report_checks(part: str, checks: gpu_checks.Checks) -> None:
+    counts = CheckCounts(part)
+    for label, failure in checks:
+        counts.check(label, failure)
+    counts.done()
+
+
+def measure(device: torch.device) -> None:
     """Measures allreduce latency and bandwidth."""
-    small_us = _seconds_per_call(torch.ones(1), _SMALL_CALLS) * 1e6
-    send_from_rank_0("figure", name="allreduce_4B_us", value=small_us)
-    large_s = _seconds_per_call(torch.ones(MAX_BYTES // 4), _LARGE_CALLS)
+
+    def allreduce(tensor: torch.Tensor) -> None:
+        hvd.allreduce_(tensor, name=f"self_test.figure.{tensor.numel()}", op=hvd.Max)
+
+    _measure_allreduce("", allreduce, device)
+
+
+def _measure_allreduce(prefix: str, allreduce: _Allreduce, device: torch.device) -> None:
+    small_us = _seconds_per_call(allreduce, torch.ones(1, device=device), _SMALL_CALLS) * 1e6
+    send_from_rank_0("figure", name=f"{prefix}allreduce_4B_us", value=small_us)
+    large_s = _seconds_per_call(allreduce, torch.ones(MAX_BYTES // 4, device=device), _LARGE_CALLS)
     busbw = MAX_BYTES / large_s / 1e9 * bus_factor("allreduce", hvd.size())
-    send_from_rank_0("figure", name="allreduce_64MiB_ms", value=large_s * 1e3)
-    send_from_rank_0("figure", name="allreduce_64MiB_busbw_GBps", value=busbw)
+    send_from_rank_0("figure", name=f"{prefix}allreduce_64MiB_ms", value=large_s * 1e3)
+    send_from_rank_0("figure", name=f"{prefix}allreduce_64MiB_busbw_GBps", value=busbw)
 
 
 def send_from_rank_0(kind: str, **message: Any) -> None:
@@ -206,23 +243,27 @@ def send_from_rank_0(kind: str, **message: Any) -> None:
         send(kind=kind, **message)
 
 
-def _seconds_per_call(tensor: torch.Tensor, calls: int) -> float:
-    """Returns the median time of an allreduce on the slowest rank."""
-    name = f"self_test.figure.{tensor.numel()}"
+def _seconds_per_call(allreduce: _Allreduce, tensor: torch.Tensor, calls: int) -> float:
+    """Returns the median time of an allreduce on the slowest rank. A slow one gets fewer calls."""
     times = []
-    for call in range(calls + calls // 5 + 1):  # The first calls are the warmup.
+    clock = Clock(_MEASUREMENT_LIMIT_S)
+    for call in range(calls + 1):
         begin = time.perf_counter()
-        hvd.allreduce_(tensor, name=name, op=hvd.Max)
-        if call > calls // 5:
+        allreduce(tensor)
+        if tensor.is_cuda:
+            torch.cuda.synchronize()
+        if call > 0:  # The first call is the warmup.
             times.append(time.perf_counter() - begin)
+            if call.bit_count() == 1 and clock.is_over():
+                break
     spent = torch.tensor([statistics.median(times)], dtype=torch.float64)
     return float(hvd.allreduce(spent, name="self_test.spent", op=hvd.Max).item())
 
 
-def check_failure_detection() -> None:
+def check_failure_detection(device: torch.device) -> None:
     """Kills the last rank with SIGKILL. The others report their error and its latency."""
     victim = hvd.size() - 1
-    tensor = torch.ones(1000)
+    tensor = torch.ones(1000, device=device)
     for _ in range(_CALLS_BEFORE_DEATH):
         hvd.allreduce_(tensor, name="self_test.death", op=hvd.Max)
     if hvd.rank() == victim:
@@ -244,18 +285,21 @@ def _format_bytes(nbytes: int) -> str:
     return f"{nbytes >> 20} MiB" if nbytes >= 1 << 20 else f"{nbytes >> 10} KiB"
 
 
-def _work(seconds: float) -> None:
-    steps: tuple[tuple[str, Callable[[], None]], ...] = (
-        ("process sets", check_process_sets),
-        ("join", check_join),
-        ("optimizer", check_optimizer),
-        ("speed", measure),
-    )
-    send(kind="hello", size=hvd.size(), hosts=hvd.cross_size())
-    check_collectives(seconds * _COLLECTIVES_SHARE)
-    for part, step in steps:
+def _work(seconds: float, device: torch.device) -> None:
+    steps: dict[str, Callable[[torch.device], None]] = {
+        "process sets": check_process_sets,
+        "join": check_join,
+        "optimizer": check_optimizer,
+    }
+    if device.type == "cuda":
+        steps |= {SIDE_STREAMS: check_side_streams, TORCH_NCCL: check_torch_nccl}
+    steps["speed"] = measure
+    gpu = torch.cuda.get_device_name(device) if device.type == "cuda" else ""
+    send(kind="hello", size=hvd.size(), hosts=hvd.cross_size(), gpu=gpu)
+    check_collectives(seconds * _COLLECTIVES_SHARE, device)
+    for part, step in steps.items():
         send_from_rank_0("progress", part=part)
-        step()
+        step(device)
     send(kind="bye")
 
 
@@ -265,10 +309,13 @@ def main() -> int:
     torch.set_num_threads(1)
     try:
         hvd.init()
+        device = torch.device("cpu")
+        if task.get("gpu"):  # On a host without a GPU, "cuda" raises an error that says why.
+            device = hvd.set_device(None if torch.cuda.is_available() else "cuda")
         if task["part"] == "death":
-            check_failure_detection()
+            check_failure_detection(device)
         else:
-            _work(float(task["seconds"]))
+            _work(float(task["seconds"]), device)
         hvd.shutdown()
     except hvd.HoraError as error:
         rank = int(os.environ.get("RANK", "-1"))
