@@ -1,6 +1,6 @@
-"""Patches ``monitored_barrier``, ``_set_pg_timeout``, ``split_group`` and ``batch_isend_irecv``.
+"""Patches functions of ``torch.distributed``, such as ``monitored_barrier`` and ``split_group``.
 
-Reason: these functions of ``torch.distributed`` accept only PyTorch's built-in backends.
+Reason: these functions accept only PyTorch's built-in backends.
 PyTorch versions: all that have the function.
 """
 

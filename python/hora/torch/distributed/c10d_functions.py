@@ -27,7 +27,9 @@ def _hora_group(group: Any) -> HoraProcessGroup | None:
 def patch_torch_distributed() -> None:
     """Installs the patches, once. They call the original function for other backends."""
     register_group_class(HoraProcessGroup)
-    patch_functions(monitored_barrier, _set_pg_timeout, split_group, batch_isend_irecv)
+    patch_functions(
+        monitored_barrier, _set_pg_timeout, split_group, batch_isend_irecv, _get_split_source
+    )
 
 
 def monitored_barrier(
@@ -46,6 +48,15 @@ def _set_pg_timeout(timeout: timedelta, group: Any = None) -> Any:
     if (resolved := _hora_group(group)) is None:
         return NotImplemented
     return resolved.set_timeout(timeout)
+
+
+def _get_split_source(pg: Any) -> Any:
+    """Keeps PyTorch from splitting the NCCL communicator of a bound hora group for a new group.
+
+    The non-members would wait for the members, which may create a communicator of their own.
+    """
+    is_own = isinstance(pg, HoraProcessGroup) and not isinstance(pg, MixedProcessGroup)
+    return None if is_own else NotImplemented
 
 
 def batch_isend_irecv(p2p_op_list: list[dist.P2POp]) -> Any:

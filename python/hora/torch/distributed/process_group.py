@@ -90,6 +90,10 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
     group_name = property(getGroupName)
     group_desc = property(getGroupDesc)
 
+    def eager_connect_single_device(self, device: torch.device) -> None:
+        """Binds the group to ``device``. PyTorch calls this for ``device_id=``."""
+        self.bound_device_id = device
+
     def get_group_store(self) -> Any:
         """Returns the store used for rendezvous."""
         return self._spec.store

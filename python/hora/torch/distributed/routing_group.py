@@ -96,16 +96,9 @@ class RoutingProcessGroup(HoraProcessGroup):
         group._set_group_desc(self.group_desc)
         return group
 
-    def get_backend(self, device: torch.device | str) -> Any:
-        """Returns NCCL's backend once the group has selected it for ``device``, else hora's."""
-        # PyTorch would split the NCCL communicator of a bound group on the non-members of each new
-        # group, and these would wait for the members, which create a communicator of their own.
-        if self.bound_device_id is None:
-            return super().get_backend(device)
-        return self._own_backend(device)
-
     def eager_connect_single_device(self, device: torch.device) -> None:
         """Selects the backend and connects NCCL. PyTorch calls this for ``device_id=``."""
+        super().eager_connect_single_device(device)
         if group := self._route_device(device):
             group._get_backend(device).eager_connect_single_device(device)
 

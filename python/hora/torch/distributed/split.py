@@ -45,6 +45,7 @@ def split_group(  # noqa: PLR0917 - PyTorch's signature
     timeout = timeout or _c10d._get_default_timeout(backend_name)
     group = parent.split_group(ranks, timeout, pg_options, name, group_desc, devices)
     if group is not None:
+        group.bound_device_id = parent.bound_device_id
         parent_ranks = dist.get_process_group_ranks(parent)
         _register(group, backend_name, [parent_ranks[rank] for rank in ranks])
     return group

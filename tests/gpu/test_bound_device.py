@@ -1,0 +1,47 @@
+"""Tests ``init_process_group("hora", device_id=...)``."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+import torch.distributed as dist
+
+pytestmark = pytest.mark.ranks(2)
+
+
+@pytest.fixture(scope="module")
+def world(group, tmp_path_factory):
+    folder = group.broadcast_object(str(tmp_path_factory.mktemp("store")), 0)
+    options = {"rank": group.rank(), "world_size": group.size(), "device_id": group.device()}
+    dist.init_process_group("hora", init_method=f"file://{folder}/file", **options)
+    yield dist.group.WORLD
+    dist.destroy_process_group()
+
+
+def count_ranks(group) -> int:
+    ones = torch.ones(1, device="cuda")
+    dist.all_reduce(ones, group=group)
+    return int(ones.item())
+
+
+def test_device_id_binds_the_group(hvd, world):
+    assert world.bound_device_id == hvd.device()
+    assert count_ranks(world) == hvd.size()
+    dist.barrier()
+    if world.device_group is not None:
+        assert isinstance(world._get_backend(hvd.device()), dist.ProcessGroupNCCL)
+
+
+@pytest.mark.parametrize("kind", ["hora", "nccl", "split"])
+def test_subgroup_inherits_the_device(hvd, world, kind):
+    if kind == "nccl" and hvd.local_size() > torch.cuda.device_count():
+        pytest.skip("NCCL needs one GPU per rank")
+    ranks = list(range(1, hvd.size()))
+    if kind == "split":
+        subgroup = dist.split_group(split_ranks=[ranks])
+    else:
+        subgroup = dist.new_group(ranks, backend=kind)
+    if hvd.rank() in ranks:
+        assert subgroup.bound_device_id == hvd.device()
+        assert count_ranks(subgroup) == len(ranks)
+    assert count_ranks(world) == hvd.size()
