@@ -541,6 +541,18 @@ def choose_device(index: int) -> None:
 def chosen_device() -> int | None:
     """Returns this rank's GPU, or None if none is selected yet."""
 
+class ExternalLaunches:
+    """Orders the launches of PyTorch's NCCL backend on one GPU with the engine's. Thread-safe."""
+
+    def __init__(self, plugin_directory: str, device: int) -> None:
+        """Raises ``ResourceError`` if hora cannot use the GPU."""
+
+    def begin(self, stream: int) -> None:
+        """Keeps the engine from launching, and orders ``stream`` after its last operation."""
+
+    def end(self, stream: int) -> None:
+        """Lets the engine launch again once the work that is now on ``stream`` has completed."""
+
 def set_cuda_callbacks(
     current_stream: Callable[[int], int],
     allocate: Callable[[int, int, int], Any],

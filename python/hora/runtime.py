@@ -64,6 +64,7 @@ _START_TIMEOUT = "HORA_START_TIMEOUT_SECONDS"
 
 _lock = threading.RLock()  # A signal handler may call shutdown() while init() waits.
 _last_topology: tuple[int, ...] = ()  # The most recent group's topology; initially empty.
+_init_hooks: list[Callable[[], object]] = []
 
 
 def init(
@@ -159,6 +160,16 @@ def _join(comm: Iterable[int] | Any) -> None:
     _reset_dynamo_if_topology_changed(topology)
     install_exit_hooks()
     start_summary(bootstrap.rank, bootstrap.size)
+    for hook in _init_hooks:
+        hook()
+
+
+def add_init_hook(hook: Callable[[], object]) -> None:
+    """Calls ``hook`` whenever this process has joined a group, and now if it is in one."""
+    with _lock:
+        _init_hooks.append(hook)
+        if _core.is_initialized():
+            hook()
 
 
 def _is_peer_loss(error: HoraError, generation: int) -> bool:

@@ -1,6 +1,10 @@
-// Bindings that select the rank's GPU and install PyTorch's CUDA callbacks.
+// Bindings that select the rank's GPU, install PyTorch's CUDA callbacks and order its launches.
 #include <pybind11/stl.h>
 
+#include <chrono>
+#include <cstdint>
+#include <memory>
+#include <string>
 #include <utility>
 
 #include "hora/bindings/bind.h"
@@ -8,6 +12,8 @@
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
+#include "hora/cuda/cuda_runtime.h"
+#include "hora/cuda/launch_lock.h"
 
 namespace hora::bindings {
 namespace {
@@ -23,10 +29,56 @@ void Select(int index) {
   RaiseIfError(status);
 }
 
+// The launches of PyTorch's NCCL backend on one GPU. See ExternalLaunches in _core.pyi.
+class ExternalLaunches {
+ public:
+  ExternalLaunches(const std::string& plugin_directory, int device) {
+    Result<std::shared_ptr<DeviceRuntime>> runtime = OpenCuda(plugin_directory);
+    if (!runtime) Raise(runtime.error());
+    runtime_ = std::move(*runtime);
+    const Result<DeviceProperties> properties = runtime_->GetProperties(device);
+    if (!properties) Raise(properties.error());
+    lock_ = LaunchLock::Of(properties->uuid);
+    events_ = std::make_shared<EventPool>(runtime_, device);
+  }
+
+  // The wait is bounded, because every wait of the lock's holder has a deadline.
+  void Begin(std::uintptr_t stream) {
+    const auto try_begin = [this] {
+      const GilRelease release;
+      return lock_->BeginExternal(Now() + std::chrono::milliseconds(100));
+    };
+    while (!try_begin()) {
+      if (PyErr_CheckSignals() != 0) throw py::error_already_set();
+    }
+    const Status status = lock_->OrderAfterLastLaunch(*runtime_, StreamOf(stream));
+    if (!status.ok()) lock_->EndExternal(*runtime_, nullptr);
+    RaiseIfError(status);
+  }
+
+  void End(std::uintptr_t stream) {
+    Result<EventPool::Lease> done = events_->Take();
+    const Status status = done ? runtime_->Record(**done, StreamOf(stream)) : done.error();
+    lock_->EndExternal(*runtime_, status.ok() ? std::move(*done) : nullptr);
+    RaiseIfError(status);
+  }
+
+ private:
+  static DeviceStream StreamOf(std::uintptr_t stream) { return {reinterpret_cast<void*>(stream)}; }
+
+  std::shared_ptr<DeviceRuntime> runtime_;
+  std::shared_ptr<LaunchLock> lock_;
+  std::shared_ptr<EventPool> events_;
+};
+
 }  // namespace
 
 void BindDevice(py::module_& module) {
   GilAcquire::CloseAtExit();
+  py::class_<ExternalLaunches>(module, "ExternalLaunches")
+      .def(py::init<const std::string&, int>(), py::arg("plugin_directory"), py::arg("device"))
+      .def("begin", &ExternalLaunches::Begin, py::arg("stream"))
+      .def("end", &ExternalLaunches::End, py::arg("stream"));
   module.def("choose_device", &Select, py::arg("index"));
   module.def("chosen_device", [] { return CurrentEngine()->device().index(); });
   module.def(

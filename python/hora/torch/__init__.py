@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hora import introspection
+from hora import introspection, runtime
 from hora._internal.lazy_import import lazy_getattr
 from hora.codecs import BF16, FP16, Codec, Int4, Int8, OneBit, TopK
 from hora.errors import (
@@ -66,6 +66,7 @@ from hora.runtime import (
 )
 from hora.torch.compression import Compression, Compressor
 from hora.torch.metrics import DistributedLossReducer, Metric, MetricAverager
+from hora.torch.nccl_order import order_torch_launches
 from hora.torch.objects import allgather_object, broadcast_object, metric_average
 from hora.torch.operations.allreduces import (
     Adasum,
@@ -274,6 +275,8 @@ _MODULES = {
     "hora.torch.state": ("broadcast_optimizer_state", "broadcast_parameters"),
     "hora.torch.sync_batch_norm": ("SyncBatchNorm", "convert_sync_batchnorm"),
 }
+
+runtime.add_init_hook(order_torch_launches)
 
 if not TYPE_CHECKING:  # type checkers must still report unknown names
     __getattr__ = lazy_getattr(__name__, _MODULES)

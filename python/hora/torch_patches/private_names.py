@@ -26,6 +26,7 @@ NAMES = {
             DisableTorchFunction DisableTorchFunctionSubclass DispatchKeySet _DisableAutocast
             _DisableFuncTorch _DisableTorchDispatch _TorchDispatchModeKey.FUNCTIONAL
             _are_functorch_transforms_active _autograd._profiler_enabled _current_graph_task_id
+            _dispatch_get_registrations_for_dispatch_key
             _dispatch_keyset_full_after _dispatch_tls_is_dispatch_key_excluded
             _dispatch_tls_is_dispatch_key_included _get_dispatch_mode _increment_version
             _is_tracing _len_torch_dispatch_stack""",
@@ -45,7 +46,7 @@ NAMES = {
             _start_coalescing BackendType barrier boxed unbox""",
         f"{_C10D}._DistributedBackendOptions": """
             global_ranks_in_group group_id group_rank group_size store timeout""",
-        _DIST: "_check_p2p_op_list _get_default_timeout _register_process_group",
+        _DIST: "_check_p2p_op_list _get_default_timeout _get_split_source _register_process_group",
         f"{_C10D}.Logger": "_set_comm_hook_name",
         "torch.nn.parallel.DistributedDataParallel": "_register_builtin_comm_hook",
         f"{_DIST}._world": """

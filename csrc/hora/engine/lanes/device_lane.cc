@@ -8,6 +8,7 @@
 #include "hora/base/check.h"
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
+#include "hora/base/hash.h"
 #include "hora/base/logging.h"
 #include "hora/collectives/hierarchical/columns.h"
 #include "hora/collectives/hierarchical/device_hierarchy.h"
@@ -24,6 +25,21 @@ constexpr Duration kMaxShutdownTimeout = std::chrono::seconds(5);
 Result<std::shared_ptr<const NcclLibrary>> OpenNccl(const std::string& file) {
   // Do not fall back to another library if the user has configured a file.
   return file.empty() ? NcclLibrary::Open({"libnccl.so.2"}) : NcclLibrary::Open({file}, file);
+}
+
+LaunchGroup LaunchGroupOf(const DeviceLaneOptions& options) {
+  LaunchGroup group{.rank = options.rank,
+                    .size = options.layout.size(),
+                    .global_ranks = options.global_ranks,
+                    .name = options.name,
+                    .priority = HashCombine(0, options.key),
+                    .timeout = options.timeout,
+                    .preemption = options.preemption};
+  for (int rank = 0; rank < group.size; ++rank) {
+    group.priority =
+        HashCombine(group.priority, static_cast<std::uint64_t>(group.global_ranks.Of(rank)));
+  }
+  return group;
 }
 
 }  // namespace
@@ -70,7 +86,10 @@ struct DeviceLane::Opening {
 
 DeviceLane::DeviceLane(CollectiveBackend& host, std::shared_ptr<DeviceContext> device,
                        DeviceLaneOptions options)
-    : host_(host), device_(std::move(device)), options_(std::move(options)) {}
+    : host_(host),
+      device_(std::move(device)),
+      options_(std::move(options)),
+      launch_group_(LaunchGroupOf(options_)) {}
 
 DeviceLane::~DeviceLane() { Close(); }
 
@@ -80,13 +99,14 @@ Duration DeviceLane::shutdown_timeout() const {
 
 bool DeviceLane::Close() {
   is_closed_ = true;
+  launch_lock_.reset();
   std::shared_ptr<Opened> opened = this->opened();
   if (opened == nullptr) return true;
   const TimePoint deadline = Now() + shutdown_timeout();
   if (opened->nccl != nullptr) {
     const TimePoint abort_at = deadline - shutdown_timeout() / 2;
-    opened->nccl->BeginShutdown();
     if (!WaitForStream(*opened, abort_at)) opened->nccl->Abort(ClosedError());
+    opened->nccl->BeginShutdown();
     opened->nccl->AwaitShutdown(abort_at);
   }
   {
@@ -140,8 +160,13 @@ Status DeviceLane::Open() {
   }
   opening.selection = std::move(*selection);
   if (opening.selection.backend != GpuBackend::kStaged) {
-    if (Status status = CheckNcclOnAllRanks(opening, CreateNccl(opening)); !status.ok())
-      return status;
+    launch_lock_ = LaunchLock::Of(local.uuid);
+    // Creation synchronizes the device and the ranks, so it needs a place in the launch order too.
+    Result<LaunchGuard> guard = LockLaunches(*opening.opened);
+    if (!guard) return guard.error();
+    const Status created = CreateNccl(opening);
+    guard->reset();
+    if (Status status = CheckNcclOnAllRanks(opening, created); !status.ok()) return status;
   }
   is_open_ = true;
   if (!unusable_reason_.ok()) return Status::Ok();
@@ -245,7 +270,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
       .set_device =
           [runtime = opening.opened->runtime, index = opening.opened->index] {
             static_cast<void>(runtime->MakeCurrent(index));
-            // NCCL owns this thread, so the capture mode need not be restored.
+            // This thread only calls NCCL, so the capture mode need not be restored.
             runtime->ExchangeCaptureMode(CaptureMode::kRelaxed);
           },
       .shutdown_timeout = shutdown_timeout() / 2};
@@ -334,6 +359,23 @@ Status DeviceLane::StartAfter(const EventPool::Lease& ready) {
   if (opened_ == nullptr) return ClosedError();
   if (ready == nullptr) return Status::Ok();
   return opened_->runtime->Wait(stream(), *ready);
+}
+
+Result<DeviceLane::LaunchGuard> DeviceLane::LockLaunchesFor(const OpParams& params) {
+  if (&BackendFor(params) == opened_->staged.get()) return nullptr;
+  return LockLaunches(*opened_);
+}
+
+Result<DeviceLane::LaunchGuard> DeviceLane::LockLaunches(Opened& opened) {
+  if (launch_group_.size == 1) return nullptr;  // its operations wait for no other GPU
+  Status status = AcquireOnAllRanks(*launch_lock_, *opened.runtime, host_, launch_group_);
+  if (!status.ok()) return Fail(std::move(status));
+  LaunchGuard guard(launch_lock_.get(), [this, stream = opened.stream.get()](LaunchLock* lock) {
+    lock->Release(device_->Mark(stream).value_or(nullptr));  // a failed device runs nothing
+  });
+  status = launch_lock_->OrderAfterLastLaunch(*opened.runtime, opened.stream.get());
+  if (!status.ok()) return Fail(std::move(status));
+  return guard;
 }
 
 CollectiveBackend& DeviceLane::BackendFor(const OpParams& params) {

@@ -16,6 +16,7 @@
 #include "hora/base/status.h"
 #include "hora/base/thread_annotations.h"
 #include "hora/collectives/collective_backend.h"
+#include "hora/collectives/nccl/launch_order.h"
 #include "hora/collectives/nccl/nccl_backend.h"
 #include "hora/collectives/preemption.h"
 #include "hora/collectives/staged/staged_backend.h"
@@ -57,7 +58,7 @@ struct DeviceLaneOptions {
 // agreed GPU operation opens the lane, so CPU-only jobs have no overhead.
 //
 // Check, Abort and is_busy are thread-safe. All other methods are called by the thread that runs
-// the lane, and wait for the device only in staged operations and in Close.
+// the lane, and wait for the device only in staged operations, LockLaunchesFor and Close.
 class DeviceLane {
  public:
   // `host` is the same lane's backend for host memory. It and options.across must outlive this
@@ -79,6 +80,12 @@ class DeviceLane {
   // Makes the stream wait for `ready`, which may be null.
   Status StartAfter(const EventPool::Lease& ready);
   CollectiveBackend& BackendFor(const OpParams& params);  // also used for Adasum
+  // Holds the GPU's LaunchLock, unless it is null.
+  using LaunchGuard = std::unique_ptr<LaunchLock, std::function<void(LaunchLock*)>>;
+  // If the operation uses NCCL, takes the launch lock on all ranks and orders the stream after the
+  // previous holder's operations. Keep the result until the operation is enqueued. Collective. An
+  // error is fatal to the set.
+  Result<LaunchGuard> LockLaunchesFor(const OpParams& params);
   // Records an event on the stream, which Check monitors until it completes.
   Result<EventPool::Lease> Mark();
   // Returns a reusable buffer for a rank that has called join() and therefore has no tensors.
@@ -107,6 +114,7 @@ class DeviceLane {
   struct Opening;  // the state while Open runs
 
   GpuCapabilities Prepare(Opening& opening);
+  Result<LaunchGuard> LockLaunches(Opened& opened);
   Status CreateNccl(Opening& opening);
   void MakeBackends(Opening& opening);
   std::unique_ptr<StagedBackend> MakeStagedBackend(Opened& opened, CollectiveBackend& inner,
@@ -123,6 +131,8 @@ class DeviceLane {
   CollectiveBackend& host_;
   const std::shared_ptr<DeviceContext> device_;
   const DeviceLaneOptions options_;
+  const LaunchGroup launch_group_;
+  std::shared_ptr<LaunchLock> launch_lock_;  // null unless the lane is open and has selected NCCL
   bool is_open_ = false;
   Status unusable_reason_;
   bool is_closed_ = false;

@@ -120,10 +120,13 @@ Status Executor::ExecuteBatch(const Batch& batch) {
   const Response& first = *agreed_[batch.members.front().response];
   Status status;
   mark_.reset();
+  Result<DeviceLane::LaunchGuard> launch_guard;
   if (IsOnDevice(batch.params)) {
     bool rejected = false;
     status = OpenDevice(batch, rejected);
     if (!status.ok() || rejected) return status;
+    launch_guard = device_->LockLaunchesFor(batch.params);
+    if (!launch_guard) return launch_guard.error();
   }
   switch (batch.params.kind) {
     case OpKind::kBarrier:  // negotiation has already synchronized all ranks

@@ -27,6 +27,7 @@ from hora.torch.distributed.process_group import HoraProcessGroup, routes_by_dev
 from hora.torch.distributed.reductions import BITWISE
 from hora.torch.distributed.tracing import is_traced
 from hora.torch.distributed.work import CombinedWork, CompletionThread, Work
+from hora.torch.nccl_order import order_torch_launches
 
 _REDUCTIONS = ("allreduce", "reduce", "_reduce")  # prefixes of method names
 _DIGEST_BYTES = 16
@@ -176,6 +177,8 @@ class _Selection:
         self._is_on_one_host = communicator is not None and communicator.is_on_one_host
         has_nccl = communicator is not None and dist.is_nccl_available()
         self._requested = spec.setting("HORA_GPU_BACKEND") if has_nccl else "staged"
+        if self._requested == "auto" and not self._is_on_one_host:
+            order_torch_launches()  # the engine uses NCCL within each host
         self._lock = threading.Lock()
         self._identities: dict[int, bytes] = {}  # by group rank: digests of the GPU and the setup
 
@@ -184,7 +187,7 @@ class _Selection:
         if not self._is_on_one_host:
             if self._requested == "auto":
                 _core.log_staging_between_hosts(self._spec.ranks[self._spec.rank])
-            return self._requested == "nccl"
+            return self._requested in ("nccl", "prefer-nccl")
         with self._lock:
             own = self._identities.get(self._spec.rank) or self._announce(device)
         if self._requested == "staged":

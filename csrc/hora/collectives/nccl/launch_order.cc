@@ -1,0 +1,91 @@
+#include "hora/collectives/nccl/launch_order.h"
+
+#include <chrono>
+#include <span>
+#include <utility>
+#include <vector>
+
+#include "hora/base/format.h"
+#include "hora/base/logging.h"
+
+namespace hora {
+namespace {
+
+// The longest wait for a lock within one attempt.
+constexpr Duration kLockAttemptTimeout = std::chrono::milliseconds(10);
+constexpr Duration kLockWarningDelay = std::chrono::seconds(10);
+
+Result<std::int64_t> MaxOverRanks(CollectiveBackend& host, int size, std::int64_t value) {
+  const std::span<std::byte> bytes = std::as_writable_bytes(std::span(&value, 1));
+  CollectiveCall call{
+      .params = {.kind = OpKind::kAllreduce, .dtype = DType::kInt64, .shape = Shape{1}},
+      .size = size,
+      .bytes_per_rank = {bytes.size()}};
+  call.params.reduce_op = ReduceOp::kMax;
+  call.inputs.emplace_back(std::vector{bytes});
+  call.outputs.emplace_back(std::vector{bytes});
+  if (Status status = host.Execute(call); !status.ok()) return Fail(std::move(status));
+  return value;
+}
+
+// The outcome of one attempt, which is equal on all ranks.
+struct LockAttempt {
+  LaunchLock::State state;
+  int rank;  // a group rank whose lock has that state
+};
+
+// Leaves the lock held if and only if the state is kAvailable.
+Result<LockAttempt> AttemptOnAllRanks(LaunchLock& lock, DeviceRuntime& runtime,
+                                      CollectiveBackend& host, const LaunchGroup& group) {
+  if (Status status = lock.AwaitAvailable(runtime, Now() + kLockAttemptTimeout); !status.ok()) {
+    return Fail(std::move(status));
+  }
+  // A barrier. A late rank may be waiting for a launch that a held lock would block.
+  if (auto arrived = MaxOverRanks(host, group.size, 0); !arrived) return Fail(arrived.error());
+  const LaunchLock::State own = lock.Acquire(group.priority, Now() + kLockAttemptTimeout);
+  const Result<std::int64_t> worst =
+      MaxOverRanks(host, group.size, static_cast<std::int64_t>(own) * group.size + group.rank);
+  const bool succeeded = worst && *worst < group.size;
+  if (own == LaunchLock::State::kAvailable && !succeeded) lock.Release(nullptr);
+  if (!worst) return Fail(worst.error());
+  return LockAttempt{static_cast<LaunchLock::State>(*worst / group.size),
+                     static_cast<int>(*worst % group.size)};
+}
+
+std::string DescribeLockWait(const LaunchGroup& group, const LockAttempt& attempt,
+                             Duration waited) {
+  const char* const cause =
+      attempt.state == LaunchLock::State::kHeld
+          ? "another group is still launching an operation. Check the errors of that group"
+          : "an operation of PyTorch's NCCL backend has not completed. Make hora's and "
+            "torch.distributed's calls, including send and recv, in the same order on all ranks, "
+            "or set HORA_GPU_BACKEND=staged";
+  return fmt::format("{} has waited {:.3g} s to launch an NCCL operation: on rank {}, {}",
+                     group.name, std::chrono::duration<double>(waited).count(),
+                     group.global_ranks.Of(attempt.rank), cause);
+}
+
+}  // namespace
+
+Status AcquireOnAllRanks(LaunchLock& lock, DeviceRuntime& runtime, CollectiveBackend& host,
+                         const LaunchGroup& group) {
+  const TimePoint began = Now();
+  bool should_warn = group.rank == 0;
+  while (true) {
+    const Result<LockAttempt> attempt = AttemptOnAllRanks(lock, runtime, host, group);
+    if (!attempt) return attempt.error();
+    if (attempt->state == LaunchLock::State::kAvailable) return Status::Ok();
+    const Duration waited = Now() - began;
+    if (waited >= group.timeout) {
+      return Error(StatusCode::kStalled, "timed out: {}",
+                   DescribeLockWait(group, *attempt, waited));
+    }
+    if (waited >= kLockWarningDelay && std::exchange(should_warn, false)) {
+      Log(LogLevel::kWarning, group.global_ranks.Of(0), DescribeLockWait(group, *attempt, waited));
+    }
+    if (!group.preemption.yield) continue;
+    if (Status status = group.preemption.yield(); !status.ok()) return status;
+  }
+}
+
+}  // namespace hora

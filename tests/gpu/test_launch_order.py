@@ -1,0 +1,139 @@
+"""Tests the order of NCCL launches between process sets, and beside PyTorch's NCCL backend."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+import torch
+import torch.distributed as dist
+
+pytestmark = pytest.mark.ranks(2)
+STEPS = 10
+
+
+@pytest.fixture(scope="module")
+def nccl(group):
+    """A default group of PyTorch's NCCL backend."""
+    if group.local_size() > torch.cuda.device_count():
+        pytest.skip("NCCL needs one GPU per rank")
+    address = os.environ["MASTER_ADDR"]
+    is_server = group.rank() == 0
+    server = dist.TCPStore(address, 0, is_master=True) if is_server else None
+    port = group.broadcast_object(server.port if is_server else None)
+    store = server if is_server else dist.TCPStore(address, port)
+    dist.init_process_group("nccl", store=store, rank=group.rank(), world_size=group.size())
+    yield dist.group.WORLD
+    dist.destroy_process_group()
+
+
+def full(value):
+    return torch.full((8,), float(value), device="cuda")
+
+
+@pytest.mark.ranks(3)
+def test_overlapping_sets_can_be_used_in_any_order(hvd):
+    members = [[0, 1], [1, 2], [0, 2]]
+    sets = [hvd.add_process_set(ranks) for ranks in members]
+    own = [each for each in [*sets, hvd.global_process_set] if each.included()]
+    for step in range(STEPS):
+        shift = (hvd.rank() + step) % len(own)
+        order = own[shift:] + own[:shift]
+        handles = [hvd.allreduce_async(full(step), op=hvd.Sum, process_set=each) for each in order]
+        for process_set, handle in zip(order, handles, strict=True):
+            assert handle.wait().tolist() == [step * process_set.size()] * 8
+    for process_set in sets:
+        hvd.remove_process_set(process_set)
+
+
+def gather(tensor):
+    outputs = [full(0) for _ in range(dist.get_world_size())] if dist.get_rank() == 0 else None
+    return [dist.gather(tensor, outputs, dst=0, async_op=True)]
+
+
+def scatter(tensor):
+    inputs = [tensor] * dist.get_world_size() if dist.get_rank() == 0 else None
+    return [dist.scatter(full(0), inputs, src=0, async_op=True)]
+
+
+def reduce(tensor):
+    return [dist.reduce(tensor, 0, async_op=True)]
+
+
+def reduce_scatter(tensor):
+    return [dist.reduce_scatter(full(0), [tensor] * dist.get_world_size(), async_op=True)]
+
+
+def message(tensor):
+    rank = dist.get_rank()
+    return [(dist.isend, dist.irecv)[rank](tensor, 1 - rank)] if rank < 2 else []
+
+
+def ring(tensor):
+    rank, size = dist.get_rank(), dist.get_world_size()
+    send = dist.P2POp(dist.isend, tensor, (rank + 1) % size)
+    return dist.batch_isend_irecv([send, dist.P2POp(dist.irecv, full(0), (rank - 1) % size)])
+
+
+def coalesced(tensor):
+    dist.group.WORLD._start_coalescing(tensor.device)
+    dist.broadcast(tensor, 0, async_op=True)
+    reduce_scatter(full(1))
+    return [dist.group.WORLD._end_coalescing(tensor.device)]
+
+
+def barrier(tensor):
+    return [dist.barrier(async_op=True, device_ids=[tensor.device.index])]
+
+
+@pytest.mark.parametrize(
+    "start", [gather, scatter, reduce, reduce_scatter, message, ring, coalesced, barrier]
+)
+def test_other_torch_calls_between_submission_and_wait(hvd, nccl, start):
+    for _ in range(3):
+        handle = hvd.allreduce_async(full(1), op=hvd.Sum)
+        works = start(full(2))
+        reused = [full(-1) for _ in range(8)]  # must not get the memory of the operands
+        assert handle.wait().tolist() == [hvd.size()] * 8
+        assert hvd.allreduce(reused[0], op=hvd.Sum).tolist() == [-hvd.size()] * 8
+        for work in works:
+            work.wait()
+
+
+@pytest.mark.parametrize("async_op", [False, True])
+def test_torch_allreduce_between_submission_and_wait(hvd, nccl, async_op):
+    for step in range(STEPS):
+        of_torch = full(step)
+        handle = hvd.allreduce_async(full(step + 1), op=hvd.Sum)
+        work = dist.all_reduce(of_torch, async_op=async_op)
+        assert handle.wait().tolist() == [(step + 1) * hvd.size()] * 8
+        if async_op:
+            work.wait()
+        assert of_torch.tolist() == [step * hvd.size()] * 8
+
+
+def test_torch_collective_runs_after_an_operation_on_another_stream(hvd, nccl):
+    with torch.cuda.stream(torch.cuda.Stream()):
+        of_hora = hvd.allreduce(full(1), op=hvd.Sum)
+    of_torch = full(2)
+    dist.all_reduce(of_torch)
+    torch.cuda.synchronize()
+    assert (of_hora[0].item(), of_torch[0].item()) == (hvd.size(), 2 * hvd.size())
+
+
+def test_torch_collective_during_the_backward_pass(hvd, nccl):
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8)).cuda()
+    optimizer = hvd.DistributedOptimizer(
+        torch.optim.SGD(model.parameters(), lr=0.01), model.named_parameters()
+    )
+    for _ in range(3):
+        optimizer.zero_grad()
+        hidden = model[0](full(hvd.rank()))
+        hidden.register_hook(lambda gradient: dist.all_reduce(full(1)))
+        loss = model[1](hidden).sum()
+        loss.backward()
+        dist.all_reduce(loss.detach())
+        optimizer.step()
+    weights = hvd.allgather(model[0].weight.detach().reshape(1, -1)).cpu()
+    assert torch.equal(weights, weights[:1].expand_as(weights))
