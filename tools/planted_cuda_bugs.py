@@ -50,7 +50,7 @@ BUGS = {
         "test_launch_order.py",
         "auto",
         "torch/nccl_order.py",
-        "return observe_nccl_launches(_LaunchLocker())",
+        "return lock_nccl_launches(_launches_on)",
         "return None",
     ),
 }

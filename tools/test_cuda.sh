@@ -42,9 +42,10 @@ part np2 horarun -np 2 python "${pytest[@]}" tests/gpu
 HORA_GPU_BACKEND=staged CUDA_SIMULATOR_DEVICES=1 \
   part np2-shared-gpu horarun -np 2 python "${pytest[@]}" tests/gpu
 part np4 horarun -np 4 python "${pytest[@]}" tests/gpu
+part self-test hora test --gpu -np 2 --seconds 1
 cluster=(python -m benchmarks.cluster --optional) # needs root
 part two-hosts "${cluster[@]}" 2x2 "${pytest[@]}" tests/gpu
-HORA_GPU_BACKEND=nccl part two-hosts-nccl "${cluster[@]}" 2x1 "${pytest[@]}" tests/gpu
+HORA_GPU_BACKEND=prefer-nccl part two-hosts-nccl "${cluster[@]}" 2x1 "${pytest[@]}" tests/gpu
 if [ $# -gt 0 ]; then
   # With one GPU per rank, the suite skips the tests in which a rank uses two, which hora rejects.
   for ranks in 2 4; do

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 import torch
 import torch.distributed as dist
@@ -13,16 +11,13 @@ STEPS = 10
 
 
 @pytest.fixture(scope="module")
-def nccl(group):
+def nccl(group, tmp_path_factory):
     """A default group of PyTorch's NCCL backend."""
     if group.local_size() > torch.cuda.device_count():
         pytest.skip("NCCL needs one GPU per rank")
-    address = os.environ["MASTER_ADDR"]
-    is_server = group.rank() == 0
-    server = dist.TCPStore(address, 0, is_master=True) if is_server else None
-    port = group.broadcast_object(server.port if is_server else None)
-    store = server if is_server else dist.TCPStore(address, port)
-    dist.init_process_group("nccl", store=store, rank=group.rank(), world_size=group.size())
+    folder = group.broadcast_object(str(tmp_path_factory.mktemp("store")), 0)
+    options = {"rank": group.rank(), "world_size": group.size()}
+    dist.init_process_group("nccl", init_method=f"file://{folder}/file", **options)
     yield dist.group.WORLD
     dist.destroy_process_group()
 

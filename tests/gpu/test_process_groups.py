@@ -250,7 +250,7 @@ def test_route_follows_the_hosts_and_the_setting(world, hvd):
     backend = os.environ.get("HORA_GPU_BACKEND", "auto")
     gpus = hvd.allgather_object(str(torch.cuda.get_device_properties(hvd.device()).uuid))
     is_default = backend == "auto" and hvd.cross_size() == 1 and len(set(gpus)) == hvd.size()
-    assert (world.device_group is not None) == (is_default or backend == "nccl")
+    assert (world.device_group is not None) == (is_default or backend in ("nccl", "prefer-nccl"))
 
 
 def test_device_id_connects_nccl(on_nccl, hvd):

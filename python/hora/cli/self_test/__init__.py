@@ -236,7 +236,7 @@ def _run_job(
     argv = [sys.executable, "-m", "hora.launch", *flags, "--no-prefix", "--", *worker]
     defaults = {"OMP_NUM_THREADS": "1", "HORA_STALL_ABORT_SECONDS": _STALL_ABORT_S}
     if task["gpu"]:
-        defaults["HORA_NCCL_ALONE"] = "1"  # Even a single GPU then tests NCCL.
+        defaults["HORA_NCCL_SINGLE_RANK"] = "1"  # Even a single GPU then tests NCCL.
     with tempfile.TemporaryFile("w+") as errors:
         # In a new session, so that Ctrl-C reaches the ranks only once, through this process.
         process = subprocess.Popen(
