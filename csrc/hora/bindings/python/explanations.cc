@@ -26,6 +26,9 @@ constexpr auto kExplanationTimeout = std::chrono::seconds(4);
 // Returns `fallback` if the Python function fails. Passes on KeyboardInterrupt and SystemExit.
 template <class... Args>
 std::string Explain(const char* function, const std::string& fallback, const Args&... args) {
+  // Delays the interpreter's shutdown, which would abort a daemon thread that runs Python here.
+  const GilAcquire python;
+  if (!python.ok()) return fallback;
   try {
     const py::module_ module = py::module_::import("hora.diagnosis.explanations");
     return module.attr(function)(args...).template cast<std::string>();
