@@ -22,9 +22,13 @@ from hora.launch.ranks.environment import forwarded_environment
 _SUPERVISED_ONLY = {
     "directory": "--output-dir", "quiet": "--quiet", "prefix_timestamp": "--prefix-timestamp",
     "standalone": "--standalone", "nnodes": "--nnodes", "node_rank": "--node-rank",
-    "master_addr": "--master-addr", "master_port": "--master-port", "ssh_port": "--ssh-port",
-    "ssh_identity_file": "--ssh-identity-file", "ssh_options": "--ssh-option",
+    "master_addr": "--master-addr", "master_port": "--master-port",
     "remote_python": "--remote-python", "HORA_GPUS_PER_RANK": "--gpus-per-rank",
+}  # fmt: skip
+# Of the external launchers, only Open MPI passes these options to ssh.
+_SSH_OPTIONS = {
+    "ssh_port": "--ssh-port", "ssh_identity_file": "--ssh-identity-file",
+    "ssh_options": "--ssh-option",
 }  # fmt: skip
 # The ranks would mistake these variables of an enclosing horarun for their own.
 _OUTER_LAUNCHER = ("HORA_BOOTSTRAP_FD", "HORA_LAUNCHER")
@@ -116,7 +120,9 @@ def mpirun_command(
     if _is_open_mpi(mpirun):
         names = sorted({*forwarded_environment(environment), *settings})
         argv += _open_mpi_options(hosts, names, not args.no_prefix, given)
+        argv += _open_mpi_ssh_options(args)
     else:
+        _reject_options(args, _SSH_OPTIONS, "--mpi and MPICH; configure ssh in ~/.ssh/config")
         argv += _mpich_options(hosts, not args.no_prefix)
     return ExecCommand([*argv, *given, *command], environment, args.verbose)
 
@@ -140,6 +146,23 @@ def _open_mpi_options(
     for name in names:
         argv += ["-x", name]
     return argv
+
+
+def _open_mpi_ssh_options(args: argparse.Namespace) -> list[str]:
+    """Returns the options with which Open MPI passes horarun's ssh options to ssh."""
+    settings = [
+        ("--ssh-port", "-p", args.ssh_port),
+        ("--ssh-identity-file", "-i", args.ssh_identity_file),
+        *(("--ssh-option", "-o", option) for option in args.ssh_options),
+    ]
+    for name, _, value in settings:
+        if " " in str(value):
+            raise UsageError(
+                f"--mpi: {name} {str(value)!r} contains a space, which Open MPI cannot pass to "
+                "ssh; configure ssh in ~/.ssh/config"
+            )
+    ssh_args = " ".join(f"{flag} {value}" for _, flag, value in settings if value)
+    return ["--mca", "plm_rsh_args", ssh_args] if ssh_args else []
 
 
 def _mpich_options(hosts: Sequence[Host], label: bool) -> list[str]:
@@ -169,11 +192,16 @@ def _is_open_mpi(mpirun: str) -> bool:
     raise UsageError(f"--mpi: {mpirun} is neither Open MPI nor MPICH; it prints {first[0]!r}")
 
 
+def _reject_options(args: argparse.Namespace, options: Mapping[str, str], conflict: str) -> None:
+    """Raises UsageError if any of ``options``, keyed by argparse destination, is given."""
+    if given := [name for option, name in options.items() if getattr(args, option, None)]:
+        raise UsageError(f"{', '.join(given)} cannot be combined with {conflict}")
+
+
 def _reject_supervised_options(args: argparse.Namespace, flag: str) -> None:
     """Raises UsageError for options that need the ranks to be horarun's own children."""
-    given = [name for option, name in _SUPERVISED_ONLY.items() if getattr(args, option, None)]
-    if given:
-        raise UsageError(f"{', '.join(given)} cannot be combined with {flag}, which starts ranks")
+    options = _SUPERVISED_ONLY if args.mpi else _SUPERVISED_ONLY | _SSH_OPTIONS
+    _reject_options(args, options, f"{flag}, which starts ranks")
     if (mode := args.HORA_BIND_TO or os.environ.get("HORA_BIND_TO") or "none") != "none":
         example = (
             f"--mpi-args='--bind-to {mode}'" if args.mpi else "--slurm-options=--cpu-bind=MODE"

@@ -40,7 +40,7 @@ def test_ranks_are_counted_as_without_mpi(mpirun_args, options, expected):
     ("options", "message"),
     [
         (["-H", "h1:2", "-np", "8"], "-np 8, but --hosts has only 2 slots"),
-        (["-np", "2", "--ssh-port=23"], "--ssh-port cannot be combined with --mpi"),
+        (["-np", "2", "--ssh-port=23"], "--ssh-port cannot be combined with --mpi.*MPICH"),
         (["-np", "2", "--remote-python=/p"], "--remote-python cannot be combined with --mpi"),
         (["-np", "2", "--standalone"], "--standalone cannot be combined with --mpi"),
         ([], "the number of ranks is missing"),
@@ -49,6 +49,15 @@ def test_ranks_are_counted_as_without_mpi(mpirun_args, options, expected):
 def test_options_that_mpirun_cannot_honor_are_rejected(mpirun_args, options, message):
     with pytest.raises(UsageError, match=message):
         mpirun_args(*options)
+
+
+def test_open_mpi_gets_the_ssh_options_as_from_horovodrun(mpirun_args, tmp_path):
+    (tmp_path / "mpirun").write_text("#!/bin/sh\necho Open MPI\n")
+    assert "plm_rsh_args" not in mpirun_args("-np", "2")
+    argv = mpirun_args("-np", "2", "-p", "23", "-i", "/keys/id", "--ssh-option", "A=b")
+    assert argv[-3:] == ["--mca", "plm_rsh_args", "-p 23 -i /keys/id -o A=b"]
+    with pytest.raises(UsageError, match="--ssh-identity-file '/my key' contains a space"):
+        mpirun_args("-np", "2", "-i", "/my key")
 
 
 def test_min_np_with_mpirun_causes_a_warning(mpirun_args):
