@@ -243,6 +243,8 @@ class DistributedOptimizer {
       for (const at::Tensor& parameter : group.params()) {
         if (index++ < gradients_.size()) continue;
         const std::string number = std::to_string(gradients_.size());
+        // A frozen parameter may have no autograd state, which post_acc_grad_hooks requires.
+        torch::autograd::impl::materialize_autograd_meta(parameter);
         if (torch::autograd::impl::post_acc_grad_hooks(parameter) != nullptr) {
           return {StatusCode::kInvalidArgument,
                   "DistributedOptimizer: parameter " + number +

@@ -100,9 +100,18 @@ void MatchesOneProcess(const Communicator& world, int passes_per_step) {
   }
 }
 
+void BroadcastsFrozenParameter(const Communicator& world) {
+  const at::Tensor frozen = Matrix() + world.rank();
+  Descent descent({frozen});
+  DistributedOptimizer optimizer = *DistributedOptimizer::Create(world, descent);
+  ExpectOk(optimizer.Step());
+  Expect(frozen.equal(Matrix()));
+}
+
 void Optimizer(const Communicator& world) {
   MatchesOneProcess(world, 1);
   MatchesOneProcess(world, 2);
+  BroadcastsFrozenParameter(world);
 
   Tensors parameters = Parameters(0);
   Descent descent(parameters);
