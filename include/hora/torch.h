@@ -101,7 +101,7 @@ struct DistributedOptimizerOptions {
 //   }
 //
 // The ranks may use different parameters in a step. A missing gradient then counts as zero, and a
-// gradient that is missing on all ranks stays undefined. The class keeps a second copy of the
+// gradient that is missing on all ranks stays undefined. The class keeps two copies of the
 // gradients. Not thread-safe.
 class DistributedOptimizer {
  public:
@@ -170,7 +170,7 @@ class DistributedOptimizer {
  private:
   enum Flag : std::size_t { kIsDefined, kIsStarted, kHasChanged, kFlags };
 
-  // The allreduce of one parameter's gradient. It writes to a separate tensor, so that it can be
+  // The allreduce of one parameter's gradient. It reduces a copy, so that it can be
   // repeated if the program changes the gradient between the backward pass and the step.
   class Gradient {
    public:
@@ -190,12 +190,17 @@ class DistributedOptimizer {
     bool is_defined() const { return parameter_.grad().defined(); }
     bool is_started() const { return input_.defined(); }
     bool has_changed() const {
-      return is_started() && (!input_.is_same(parameter_.grad()) || input_._version() != version_);
+      // The version counter misses changes through data(), such as those of clip_grad_norm_.
+      if (!is_started()) return false;
+      if (!is_defined()) return true;
+      const at::Tensor& present = parameter_.grad();
+      return input_.layout() != at::kStrided || present.layout() != at::kStrided ||
+             !input_.equal(present);
     }
 
     void Start() {
-      input_ = is_defined() ? parameter_.grad() : at::zeros_like(parameter_.detach());
-      version_ = input_._version();
+      input_ =
+          is_defined() ? parameter_.grad().detach().clone() : at::zeros_like(parameter_.detach());
       if (!result_.defined() || result_.scalar_type() != input_.scalar_type()) {
         result_ = at::empty_like(parameter_.detach(), at::kCPU, at::MemoryFormat::Contiguous);
       }
@@ -227,7 +232,6 @@ class DistributedOptimizer {
     const std::string name_;
     int passes_ = 0;
     at::Tensor input_;  // defined from Start to Finish
-    std::int64_t version_ = 0;
     at::Tensor result_;
     Work work_;
   };

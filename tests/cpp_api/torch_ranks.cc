@@ -91,7 +91,8 @@ void MatchesOneProcess(const Communicator& world, int passes_per_step) {
       }
     }
     for (const at::Tensor& each : own) {
-      if (step == 5 && each.grad().defined()) each.grad().mul_(0.5);
+      // Like clip_grad_norm_, this call does not change the version of the gradient.
+      if (step == 5 && each.grad().defined()) each.grad().data().mul_(0.5);
     }
     ExpectOk(optimizer.Step());
     single.step();
