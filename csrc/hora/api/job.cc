@@ -3,6 +3,7 @@
 #include <pthread.h>
 
 #include <atomic>
+#include <cstdlib>
 #include <mutex>
 #include <string>
 
@@ -22,6 +23,12 @@ std::atomic<bool> is_forked{false};
 bootstrap::Launcher& ProcessLauncher() {
   static bootstrap::Launcher* const launcher = bootstrap::CreateLauncher().release();
   return *launcher;
+}
+
+// Runs at exit, and not when Init fails, because another call of Init continues the rendezvous.
+void FinishRendezvousAtExit() {
+  const std::unique_lock lock(launcher_mutex, std::try_to_lock);  // a thread may wait in Init
+  if (lock.owns_lock()) ProcessLauncher().FinishRendezvous();
 }
 
 // The other ranks detect the death of this rank only if no child keeps its sockets open.
@@ -68,7 +75,10 @@ Result<std::shared_ptr<Job>> Job::Join() {
                       "first shut down all communicators"));
   }
   Result<Engine::Owner> engine = Rendezvous(ProcessLauncher());
-  if (!engine) return Fail(std::move(engine.error()));
+  if (!engine) {
+    [[maybe_unused]] static const int at_exit = std::atexit(FinishRendezvousAtExit);
+    return Fail(std::move(engine.error()));
+  }
   [[maybe_unused]] static const int registered = pthread_atfork(nullptr, nullptr, AfterForkInChild);
   AddToReport(**engine, /*is_group=*/false);
   auto job = std::make_shared<Job>(std::move(*engine));

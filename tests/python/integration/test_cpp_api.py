@@ -126,9 +126,10 @@ def test_an_invalid_variable_fails_init_on_all_ranks(program):
         assert re.match(r"Init failed: .*HORA_CACHE_CAPACITY.*many", output_of(task))
 
 
-def test_init_names_a_missing_rank(program):
+def test_init_names_a_missing_rank_and_leaves_no_file(program, tmp_path):
     task = start_slurm_task([program], 0, 2, HORA_START_TIMEOUT_SECONDS="1")
     assert re.match(r"Init failed: .*have 0; missing 1", output_of(task))
+    assert not list((tmp_path / "jobs").iterdir())
 
 
 _PYTHON_RANK = """
