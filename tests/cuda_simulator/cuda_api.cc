@@ -90,9 +90,12 @@ const char* cudaGetErrorName(cudaError_t code) { return cudaGetErrorString(code)
 
 const char* cudaGetErrorString(cudaError_t code) {
   if (code == cudaErrorMemoryAllocation) return "out of memory";
-  thread_local std::string text;
-  text = Concat("simulated CUDA error ", code);
-  return text.c_str();
+  static auto* const texts = new std::set<std::string>();  // callers keep the pointers
+  const char* text = nullptr;
+  Simulator::Call(__func__, [&](Simulator&) {
+    text = texts->insert(Concat("simulated CUDA error ", code)).first->c_str();
+  });
+  return text;
 }
 
 // The simulated driver logs nothing.
