@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 
 import pytest
 from hora.cli import self_test
@@ -126,6 +127,31 @@ def test_gpu_report_compares_with_torch_nccl_where_possible(has_torch_nccl):
     assert report.passed and report.verdicts[0].detail == "2 ranks, NVIDIA T4"
     assert states(report)[TORCH_NCCL] == ("passed" if has_torch_nccl else "skipped")
     assert (TORCH_NCCL in report.verdicts[-1].detail) is has_torch_nccl
+
+
+@pytest.mark.parametrize("as_json", [False, True])
+def test_gpu_report_shows_the_fallback_from_nccl_and_the_options(as_json, monkeypatch, capsys):
+    warning = "GPU tensors of process set 0 use staging through host memory: rank 0 has no NCCL"
+    log = f"hora[rank 0] info: started\nhora[rank 0] warning: {warning}\n"
+    popen = self_test.subprocess.Popen
+
+    def start(argv, **options):
+        if "hora.cli.self_test.worker" in argv:
+            argv = [sys.executable, "-c", f"import sys; sys.stderr.write({log!r})"]
+        return popen(argv, **options)
+
+    monkeypatch.setattr(self_test.subprocess, "Popen", start)
+    monkeypatch.setattr(self_test, "_check_installation", lambda report: None)
+    flags = ["-np", "1", "--gpu-backend", "prefer-nccl", "-x", "NCCL_DEBUG=WARN"]
+    main(["test", "--gpu", *flags, *["--json"] * as_json])
+    output = capsys.readouterr().out
+    if as_json:
+        report = json.loads(output)
+        assert report["warnings"] == [warning]
+        assert report["environment"]["$NCCL_DEBUG"] == "WARN"
+    else:
+        assert f"warning  {warning}\n" in output
+    assert "prefer-nccl: NCCL, also between hosts" in output
 
 
 def test_wrong_result_fails_only_its_part():

@@ -203,7 +203,7 @@ def test_check_passes_with_full_gpu_support(monkeypatch):
     assert found["gpus"].detail == "1 visible; CUDA 13.0, driver 13.0"
     assert found["gpu_0"].detail == "Chip, 144384 MiB, compute 9.0, GPU-0"
     assert found["nccl"].detail == "2.28.9 (/nccl)"
-    assert found["gpu_backend"].detail.startswith("auto: NCCL if all ranks are on one host")
+    assert found["gpu_backend"].detail.startswith("auto: NCCL within each host and staging between")
 
 
 def test_check_suggests_nvcc_for_a_build_without_cuda(directory, monkeypatch):

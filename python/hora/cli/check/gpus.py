@@ -19,7 +19,7 @@ from hora.probes.plugins import CUDA_FILE, plugin_folder
 
 _OLDEST_NCCL = 21800
 _BACKENDS = {
-    "auto": "NCCL if all ranks are on one host and have their own GPU, otherwise staged",
+    "auto": "NCCL within each host and staging between hosts; only staging if ranks share a GPU",
     "prefer-nccl": "NCCL, also between hosts, if all ranks have their own GPU, otherwise staged",
     "nccl": "always NCCL; an error if it is unavailable",
     "staged": "GPU tensors are staged through pinned host memory",

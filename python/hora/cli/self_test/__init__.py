@@ -7,7 +7,8 @@ failure detection. ``--json`` prints one object with stable keys:
     parts     {part: {"state": "passed", "failed" or "skipped", "detail"}}
     figures   {"allreduce_4B_us", "allreduce_64MiB_ms", "allreduce_64MiB_busbw_GBps"}
 
-``--gpu`` adds the same figures with the prefix "torch_nccl_", and "environment": {name: text}.
+``--gpu`` adds the same figures with the prefix "torch_nccl_", "warnings": [text] and
+"environment": {name: text}.
 """
 
 from __future__ import annotations
@@ -15,13 +16,14 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -53,6 +55,7 @@ _GRACE_S = 60.0
 _KILL_AFTER_S = 20.0
 _STALL_ABORT_S = "20"
 _EXIT_STATUS = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 129}
+_LOGGED_WARNING = re.compile(r"hora(?:\[rank \d+\])? warning: (.*)")
 _COLORS = {PASSED: "\x1b[32m", FAILED: "\x1b[1;31m", SKIPPED: "\x1b[2m"}
 
 MessageHandler = Callable[[dict[str, Any]], None]
@@ -87,10 +90,12 @@ def main(argv: Sequence[str]) -> int:
             print("hora test: interrupted; all ranks have exited", file=sys.stderr)
             return _EXIT_STATUS[signal.Signals(error.signum)]
     if args.json:
-        print(json.dumps(_to_json(report, time.monotonic() - begin), indent=2))
+        print(json.dumps(_to_json(report, time.monotonic() - begin, spec.settings), indent=2))
         return 0 if report.passed else 1
     if args.gpu:
-        print(f"\n{environment.format_fields(_gpu_environment())}\n")
+        for warning in report.warnings:
+            print(f"warning  {warning}")
+        print(f"\n{environment.format_fields(_gpu_environment(spec.settings))}\n")
     if report.passed:
         print("All parts passed.")
     else:
@@ -182,7 +187,8 @@ def _run(flags: list[str], limit_s: float, size: int, as_json: bool, on_gpu: boo
             return report
         work_s = limit_s * (1 - _FAILURE_TEST_SHARE)
         task = {"part": "work", "seconds": work_s, "gpu": on_gpu}
-        report.end_work(_run_job(flags, task, limit_s, on_message))
+        reason, report.warnings = _run_job(flags, task, limit_s, on_message)
+        report.end_work(reason)
         printed = print_new_verdicts()
         if size == 1:
             report.add(FAILURE_DETECTION, SKIPPED, "needs two ranks")
@@ -191,7 +197,7 @@ def _run(flags: list[str], limit_s: float, size: int, as_json: bool, on_gpu: boo
         else:
             show(FAILURE_DETECTION, None)
             task = {"part": "death", "gpu": on_gpu}
-            reason = _run_job(flags, task, limit_s, on_message, expects_failure=True)
+            reason, _ = _run_job(flags, task, limit_s, on_message, expects_failure=True)
             report.end_failure_test(reason)
         print_new_verdicts()
     return report
@@ -209,16 +215,20 @@ def _check_installation(report: Report) -> None:
         report.add(INSTALLATION, PASSED, f"hora {hora.__version__}")
 
 
-def _gpu_environment() -> dict[str, str]:
-    """Returns the fields of ``hora env``, this host's GPUs and NCCL's variables."""
+def _gpu_environment(settings: Mapping[str, str]) -> dict[str, str]:
+    """Returns the fields of ``hora env``, this host's GPUs and NCCL's variables.
+
+    ``settings`` has the variables that the options set for the ranks.
+    """
     from hora.cli.check.gpus import gpu_findings
 
     fields = environment.collect()
-    for each in gpu_findings(os.environ):
+    environ = {**os.environ, **settings}
+    for each in gpu_findings(environ):
         is_problem = each.state != "ok" and each.advice
         fields[each.part] = f"{each.detail} (fix: {each.advice})" if is_problem else each.detail
-    names = sorted(name for name in os.environ if name.startswith(("NCCL_", "TORCH_NCCL_")))
-    return fields | {f"${name}": os.environ[name] for name in names}
+    names = sorted(name for name in environ if name.startswith(("NCCL_", "TORCH_NCCL_")))
+    return fields | {f"${name}": environ[name] for name in names}
 
 
 def _run_job(
@@ -227,8 +237,8 @@ def _run_job(
     limit_s: float,
     handle: MessageHandler,
     expects_failure: bool = False,
-) -> str:
-    """Runs a job and passes its messages to ``handle``. Returns the job's error, or "".
+) -> tuple[str, list[str]]:
+    """Runs a job and passes its messages to ``handle``. Returns its error or "", and its warnings.
 
     ``expects_failure`` means that a rank will be killed. No rank outlives this call.
     """
@@ -263,11 +273,13 @@ def _run_job(
                 timer.cancel()
         errors.seek(0)
         output = [*errors.read().splitlines(), *other_output]
+    warnings = list(dict.fromkeys(_LOGGED_WARNING.findall("\n".join(output))))
     if time.monotonic() > deadline:
-        return f"timed out after {timeout_s:g} s without a result"
+        return f"timed out after {timeout_s:g} s without a result", warnings
     if code == 0 or expects_failure:
-        return ""
-    return "; ".join(line.strip() for line in output[-5:] if line.strip()) or f"exit code {code}"
+        return "", warnings
+    last_lines = "; ".join(line.strip() for line in output[-5:] if line.strip())
+    return last_lines or f"exit code {code}", warnings
 
 
 def _read_messages(process: subprocess.Popen[str], handle: MessageHandler) -> list[str]:
@@ -334,8 +346,8 @@ def _line(verdict: Verdict) -> str:
     return f"{state} {verdict.part:17} {verdict.detail}"
 
 
-def _to_json(report: Report, spent_s: float) -> dict[str, Any]:
-    return {
+def _to_json(report: Report, spent_s: float, settings: Mapping[str, str]) -> dict[str, Any]:
+    document: dict[str, Any] = {
         "format": _FORMAT,
         "hora": hora.__version__,
         "passed": report.passed,
@@ -347,5 +359,7 @@ def _to_json(report: Report, spent_s: float) -> dict[str, Any]:
             for verdict in report.verdicts
         },
         "figures": report.figures,
-        **({"environment": _gpu_environment()} if report.on_gpu else {}),
     }
+    if report.on_gpu:
+        document |= {"warnings": report.warnings, "environment": _gpu_environment(settings)}
+    return document

@@ -52,6 +52,7 @@ class Report:
         self.on_gpu = on_gpu
         self.verdicts: list[Verdict] = []
         self.figures: dict[str, float] = {}
+        self.warnings: list[str] = []  # What the ranks logged, such as a fallback from NCCL.
         self.size = 0
         self.hosts = 0
         self._started_ranks: set[int] = set()
