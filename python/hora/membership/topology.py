@@ -36,11 +36,6 @@ class RankTopology:
         """Returns the part of a topology that a launcher's variables can provide."""
         return RankTopology(rank, size, local_rank, local_size, 0, 0)
 
-    @property
-    def is_single_host(self) -> bool:
-        """Whether all ranks run on this host."""
-        return self.local_size == self.size
-
     def as_tuple(self) -> tuple[int, int, int, int, int, int]:
         """Returns the arguments of ``_core.Topology``."""
         return (
