@@ -101,7 +101,8 @@ TEST(LaunchOrder, ExternalOperationThatNeverCompletesIsAnError) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
     ExpectError(gpu.Wait(gpu.Allreduce("sum", values)), StatusCode::kStalled,
-                {"on rank 1, an operation of PyTorch's NCCL backend", "HORA_GPU_BACKEND=staged"});
+                {"on rank 1, an operation of PyTorch's NCCL backend", "both before or both after",
+                 "HORA_GPU_BACKEND=staged"});
   });
 }
 

@@ -58,8 +58,8 @@ std::string DescribeLockWait(const LaunchGroup& group, const LockAttempt& attemp
       attempt.state == LaunchLock::State::kHeld
           ? "another group is still launching an operation. Check the errors of that group"
           : "an operation of PyTorch's NCCL backend has not completed. Make hora's and "
-            "torch.distributed's calls, including send and recv, in the same order on all ranks, "
-            "or set HORA_GPU_BACKEND=staged";
+            "torch.distributed's calls in the same order on all ranks, and start a send and its "
+            "recv both before or both after hora's operation. Or set HORA_GPU_BACKEND=staged";
   return fmt::format("{} has waited {:.3g} s to launch an NCCL operation: on rank {}, {}",
                      group.name, std::chrono::duration<double>(waited).count(),
                      group.global_ranks.Of(attempt.rank), cause);
