@@ -9,6 +9,12 @@ include(LeftOut)
 
 set(HORA_CUDA AUTO CACHE STRING "Build the CUDA plugin: AUTO (if nvcc is found), REQUIRED, OFF")
 set_property(CACHE HORA_CUDA PROPERTY STRINGS AUTO REQUIRED OFF)
+# Earlier releases cached their default list, which would keep a reused build folder from the T4.
+get_property(description CACHE HORA_CUDA_ARCHITECTURES PROPERTY HELPSTRING)
+if(description STREQUAL "GPUs that kernels are compiled for"
+   AND HORA_CUDA_ARCHITECTURES STREQUAL "80-real;90;100")
+  unset(HORA_CUDA_ARCHITECTURES CACHE)
+endif()
 set(HORA_CUDA_ARCHITECTURES "" CACHE STRING "GPUs that kernels are compiled for; empty for all")
 set(HORA_CUDA_SKIP_REASON "")
 if(NOT HORA_CUDA)
