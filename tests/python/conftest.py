@@ -25,12 +25,15 @@ def hvd():
 def engine(hvd):
     """An ``EngineSpy`` on a restarted group, which has no process sets and numbers names from 0."""
     from engine_spy import spy_on_engine
+    from hora.core.ops import SequenceCounter
 
     def restart():
         hvd.barrier()
         hvd.shutdown()
         hvd.init()
 
+    for counter in SequenceCounter._all:
+        counter._saved.clear()  # an earlier elastic run has saved its values
     restart()
     with spy_on_engine() as spy:
         yield spy

@@ -391,7 +391,9 @@ def test_invalid_sparse_operations_are_rejected(hvd):
         hvd.sparse_allreduce_async(torch.ones(2), "s")
 
 
-def test_join_restarts_the_numbering(engine, hvd):
+def test_join_restarts_the_numbering(engine, hvd, monkeypatch):
+    for hooks in ("before_join_hooks", "during_join_hooks"):  # earlier tests have used Gossip
+        monkeypatch.setattr(f"hora.torch.operations.barriers.{hooks}", [])
     hvd.allreduce_(torch.ones(1))
     hvd.allreduce_(torch.ones(1))
     assert {hvd.join(), hvd.join(device=0)} <= set(range(hvd.size()))
