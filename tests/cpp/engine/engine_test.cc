@@ -296,14 +296,14 @@ TEST(Engine, WaitTimesOutAndTheOperationContinues) {
 
 TEST(Engine, WaitTimesOutWhileOtherOperationsKeepArriving) {
   constexpr std::size_t kMany = 20'000;
-  std::atomic<bool> waits = false;
+  std::atomic<bool> waits = false, has_waited = false;
   RunRanks(2, [&](RankContext& self) {
     std::vector<std::vector<float>> values(kMany, {1.0f});
     std::vector<std::shared_ptr<Handle>> handles;
     while (self.rank() == 1 && !waits) YieldCore();
     for (std::size_t i = 0; i < kMany; ++i) {
       handles.push_back(self.Allreduce(std::to_string(i), values[i]));
-      if (self.rank() == 1) {
+      if (self.rank() == 1 && !has_waited) {
         ASSERT_TRUE(self.Wait(handles.back()).ok());
       }
     }
@@ -311,8 +311,9 @@ TEST(Engine, WaitTimesOutWhileOtherOperationsKeepArriving) {
       const TimePoint soon = Now() + std::chrono::milliseconds(2);
       waits = true;
       EXPECT_EQ(self.set().Wait(*handles.back(), soon), WakeReason::kDeadline);
+      has_waited = true;
     }
-    EXPECT_TRUE(self.Wait(handles.back()).ok());
+    for (const auto& handle : handles) ASSERT_TRUE(self.Wait(handle).ok());
   });
 }
 
