@@ -100,7 +100,7 @@ TEST_P(TcpLoss, PeerDisconnectFailsAllRanksPromptly) {
     TcpRanks group(size, security_mode, options_of);
     group_pointer = &group;
     const TimePoint start = SteadyClock::Instance().Now();
-    const auto statuses = group.Run([&](int, CollectiveBackend& backend) {
+    const auto statuses = group.Run([&](int rank, CollectiveBackend& backend) {
       auto values = Ones(4 * kMiB);
       Status status;
       for (int i = 0; status.ok() && i < 100; ++i) {
@@ -109,6 +109,9 @@ TEST_P(TcpLoss, PeerDisconnectFailsAllRanksPromptly) {
       }
       CollectiveCall call = InPlaceSum(values, size);
       EXPECT_EQ(backend.Execute(call), status) << "a failure is final";
+      // A rank that already has all data of the lost peer waits only for the other ranks. In a job,
+      // the engine of a failed rank ends that wait.
+      if (rank != size - 1) group.CloseSocketsOf(rank);
       return status;
     });
     EXPECT_LT(SteadyClock::Instance().Now() - start, 5 * kSoon);
