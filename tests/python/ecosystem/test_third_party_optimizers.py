@@ -35,7 +35,7 @@ STEPS_IN_BACKWARD = {"AdaLOMO", "LOMO"}
 
 # With independent_parameters=True, these are sharded, fall back, and are rejected.
 INDEPENDENT = ["AdEMAMix", "CAME", "Lion", "MADGRAD", "Muon", "SOAP", "ScheduleFreeAdamW"]
-DEPENDENT = ["AdaGC", "Adai", "LoRARite", "Prodigy"]
+DEPENDENT = ["AdaGC", "Adai", "DeMo", "LoRARite", "Prodigy"]
 NOT_SHARDABLE = {
     "AdamW8bit": "Remove independent_parameters=True",
     "ScalableShampoo": "which the ranks cannot share",

@@ -249,6 +249,19 @@ def test_falsely_declared_class_falls_back(strategy):
 
 
 @both_strategies
+def test_declared_class_that_communicates_falls_back(strategy, world):
+    class Communicating(optim.SGD):
+        def step(self):
+            for parameter in parameters_of(self):
+                if parameter.grad is not None:
+                    torch.distributed.all_reduce(parameter.grad, torch.distributed.ReduceOp.MAX)
+            super().step()
+
+    messages = compare(trained(Communicating), strategy | DECLARED)
+    assert_one_notice(messages, "Communicating depended on other parameters or ranks", strategy)
+
+
+@both_strategies
 def test_check_of_a_declaration_draws_no_random_numbers(strategy):
     training = Training(Counting, strategy | DECLARED)
     before = torch.get_rng_state()

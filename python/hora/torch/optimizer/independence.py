@@ -10,9 +10,11 @@ import copy
 import warnings
 from collections import defaultdict
 from collections.abc import Collection
+from typing import Any
 
 import torch
 from torch import optim
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer.step_hooks import without_step_hooks
@@ -27,8 +29,9 @@ _MAX_ELEMENTS = 1 << 22  # of a parameter in the test
 def combines_parameters(optimizer: optim.Optimizer) -> bool:
     """Returns whether the update of a parameter was found to depend on other parameters.
 
-    A step that fails without the other parameters counts as dependent. An optimizer that cannot be
-    copied is not tested. Changes neither the optimizer nor PyTorch's random numbers.
+    A step that fails without the other parameters counts as dependent, and so does one that calls
+    a collective of ``torch.distributed``. An optimizer that cannot be copied is not tested. Changes
+    neither the optimizer nor PyTorch's random numbers.
     """
     sample = _smallest_parameters(optimizer)
     if len(sample) < 2:
@@ -50,6 +53,15 @@ def combines_parameters(optimizer: optim.Optimizer) -> bool:
             )
     except Exception:
         return True
+
+
+class _WithoutCollectives(TorchDispatchMode):
+    """Raises at a collective, which would pair different parameters in a sharded step."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if "c10d" in func.namespace:
+            raise RuntimeError(f"the step calls {func}")
+        return func(*args, **(kwargs or {}))
 
 
 def _smallest_parameters(optimizer: optim.Optimizer) -> list[torch.Tensor]:
@@ -75,7 +87,8 @@ def _train_copy(
         for index, parameter in copies.items():
             torch.default_generator.manual_seed(step * len(sample) + index)
             parameter.grad = torch.randn_like(parameter, device="cpu").to(parameter.device) * scale
-        other.step()
+        with _WithoutCollectives():
+            other.step()
     return dict(copies)
 
 

@@ -95,7 +95,9 @@ class SplitCheck:
             return False
         if self._settings.independent_parameters:
             if self._is_refuted:
-                reason = f"in a test, the step of {self._name} depended on other parameters"
+                reason = (
+                    f"in a test, the step of {self._name} depended on other parameters or ranks"
+                )
                 return self.reject(reason, "Remove independent_parameters=True")
             return True
         if is_compiled:
