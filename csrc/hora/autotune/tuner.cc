@@ -53,9 +53,7 @@ void Tuner::Step(std::uint64_t bytes, TimePoint began, TimePoint ended) {
     return;
   }
   const Totals step{.bytes = static_cast<double>(bytes),
-                    .seconds = std::chrono::duration<double>(
-                                   std::max<TimePoint::duration>(ended - began, Duration(1)))
-                                   .count()};
+                    .seconds = Seconds(std::max<TimePoint::duration>(ended - began, Duration(1)))};
   Totals& size_class = by_size_[static_cast<std::size_t>(std::bit_width(bytes))];
   for (Totals* sum : {&size_class, &sample_.totals}) {
     sum->bytes += step.bytes;

@@ -9,6 +9,12 @@ namespace hora {
 using TimePoint = std::chrono::steady_clock::time_point;
 using Duration = std::chrono::nanoseconds;
 
+constexpr double Seconds(std::chrono::duration<double> duration) { return duration.count(); }
+
+constexpr Duration FromSeconds(double seconds) {
+  return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
+}
+
 class Clock {
  public:
   virtual ~Clock() = default;

@@ -1,12 +1,12 @@
 #include "hora/base/config.h"
 
 #include <algorithm>
-#include <charconv>
 #include <cstdlib>
 #include <string_view>
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/parse_number.h"
 
 namespace hora {
 namespace {
@@ -27,7 +27,7 @@ class EnvReader {
     if (spec.zero_is_never && lookup_(spec.name) == "0") {
       into = kNever;
     } else if (const auto seconds = ReadNumber(spec, "a number of seconds", note)) {
-      into = std::chrono::duration_cast<Duration>(std::chrono::duration<double>(*seconds));
+      into = FromSeconds(*seconds);
     }
   }
 
@@ -59,11 +59,8 @@ class EnvReader {
   std::optional<Value> ReadNumber(const Spec& spec, std::string_view kind, const char* note) {
     const auto text = lookup_(spec.name);
     if (!text) return std::nullopt;
-    Value value{};
-    const char* end = text->data() + text->size();
-    const auto [stop, error] = std::from_chars(text->data(), end, value);
-    if (error == std::errc{} && stop == end && value >= spec.low && value <= spec.high)
-      return value;
+    const std::optional<Value> value = ParseNumber<Value>(*text);
+    if (value && *value >= spec.low && *value <= spec.high) return value;
     Reject(Error(StatusCode::kInvalidArgument, "{}='{}' is not {} between {} and {}{}", spec.name,
                  *text, kind, spec.low, spec.high, note));
     return std::nullopt;

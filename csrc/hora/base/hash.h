@@ -6,13 +6,16 @@
 
 namespace hora {
 
+// The finalizer of SplitMix64 (Steele, Lea and Flood 2014).
+constexpr std::uint64_t MixBits(std::uint64_t bits) {
+  bits = (bits ^ (bits >> 30)) * 0xbf58476d1ce4e5b9;
+  bits = (bits ^ (bits >> 27)) * 0x94d049bb133111eb;
+  return bits ^ (bits >> 31);
+}
+
 // Returns the hash of the sequence that `seed` stands for, followed by `value`.
 constexpr std::uint64_t HashCombine(std::uint64_t seed, std::uint64_t value) {
-  std::uint64_t mixed =
-      (seed ^ value) + 0x9e3779b97f4a7c15 + (seed << 7);  // SplitMix64's finalizer
-  mixed = (mixed ^ (mixed >> 30)) * 0xbf58476d1ce4e5b9;
-  mixed = (mixed ^ (mixed >> 27)) * 0x94d049bb133111eb;
-  return mixed ^ (mixed >> 31);
+  return MixBits((seed ^ value) + 0x9e3779b97f4a7c15 + (seed << 7));
 }
 
 constexpr std::uint64_t HashCombine(std::uint64_t seed, std::string_view text) {

@@ -19,7 +19,7 @@ class SharedTimeout {
   explicit(false) operator Duration() const {
     return Duration(limit_->load(std::memory_order_relaxed));
   }
-  double seconds() const { return std::chrono::duration<double>(Duration(*this)).count(); }
+  double seconds() const { return Seconds(Duration(*this)); }
 
   void Set(Duration limit) const { limit_->store(limit.count(), std::memory_order_relaxed); }
 

@@ -42,12 +42,12 @@ void SetGroupLabels(int group, std::string name, std::string desc) {
 }
 
 py::list Pending() {
-  const TimePoint now = SteadyClock::Instance().Now();
+  const TimePoint now = Now();
   py::list operations;
   for (const auto& set : CurrentEngine()->Sets()) {
     for (const PendingOperation& each : set->queue().Pending()) {
-      const std::chrono::duration<double> waited = now - each.since;
-      operations.append(py::make_tuple(set->id(), ToString(each.kind), each.name, waited.count()));
+      const double waited = Seconds(now - each.since);
+      operations.append(py::make_tuple(set->id(), ToString(each.kind), each.name, waited));
     }
   }
   return operations;

@@ -34,10 +34,6 @@ struct GroupArgs {
   std::map<std::string, std::string> defaults;  // for environment variables that are not set
 };
 
-Duration FromSeconds(double seconds) {
-  return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
-}
-
 Result<Config> ConfigOfGroup(GroupArgs group) {
   Result<Config> config = Config::From([&](const char* name) -> std::optional<std::string> {
     if (const char* value = std::getenv(name); value != nullptr && *value != '\0') return value;

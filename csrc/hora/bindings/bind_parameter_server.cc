@@ -172,8 +172,7 @@ class PyParameterServer {
         .address = ServerAddress(address),
         .credentials = {.job_id = std::move(job_id), .key = KeyFrom(key)},
         .snapshot = std::move(snapshot),
-        .save_every =
-            std::chrono::duration_cast<Duration>(std::chrono::duration<double>(save_every_s)),
+        .save_every = FromSeconds(save_every_s),
         .join_timeout = ConfiguredConnectTimeout()};
     options.security_mode = ConfiguredSecurityMode().value_or(DefaultSecurityMode(options.address));
     auto server = ParameterServer::Start(options);

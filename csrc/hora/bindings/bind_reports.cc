@@ -18,13 +18,9 @@ namespace {
 
 namespace py = pybind11;
 
-Duration ReportDuration(double seconds) {
-  return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
-}
-
 py::list CollectReportTuples(double timeout_s, bool stacks,
                              const std::optional<std::vector<std::string>>& sockets) {
-  const CollectOptions options{.timeout = ReportDuration(timeout_s), .with_stacks = stacks};
+  const CollectOptions options{.timeout = FromSeconds(timeout_s), .with_stacks = stacks};
   const Result<std::vector<CollectedReport>> reports = [&] {
     const GilRelease release;
     return sockets ? CollectReports(*sockets, options) : CollectReports(options);
@@ -43,7 +39,7 @@ std::optional<std::string> StatusSetDefault(int rank, std::string key, std::stri
                                             double ttl_s, double timeout_s) {
   const GilRelease release;
   Result<std::string> stored = SetDefaultAt(rank, std::move(key), std::move(value),
-                                            ReportDuration(ttl_s), ReportDuration(timeout_s));
+                                            FromSeconds(ttl_s), FromSeconds(timeout_s));
   return stored ? std::optional(std::move(*stored)) : std::nullopt;
 }
 

@@ -13,11 +13,9 @@ namespace hora {
 // Polls `abort_reason` for up to one second and returns its first non-OK status. Returns OK if
 // there is none by then, or if `abort_reason` is empty.
 inline Status WaitForAbortReason(const std::function<Status()>& abort_reason) {
-  const SteadyClock& clock = SteadyClock::Instance();
-  const TimePoint deadline = clock.Now() + std::chrono::seconds(1);
+  const TimePoint deadline = Now() + std::chrono::seconds(1);
   Status status;
-  while (abort_reason && (status = abort_reason()).ok() && clock.Now() < deadline)
-    poll(nullptr, 0, 1);
+  while (abort_reason && (status = abort_reason()).ok() && Now() < deadline) poll(nullptr, 0, 1);
   return status;
 }
 

@@ -108,13 +108,12 @@ class CudaRuntime final : public DeviceRuntime {
 
   // Polls, because cudaEventSynchronize has no deadline.
   Status Await(DeviceEvent event, TimePoint deadline) override {
-    const Clock& clock = SteadyClock::Instance();
-    const TimePoint sleep_after = clock.Now() + microseconds(100);
+    const TimePoint sleep_after = Now() + microseconds(100);
     while (true) {
       const Result<bool> done = IsDone(event);
       if (!done) return done.error();
       if (*done) return Status::Ok();
-      const TimePoint now = clock.Now();
+      const TimePoint now = Now();
       if (now >= deadline) {
         return Error(
             StatusCode::kTimeout,

@@ -7,11 +7,11 @@ namespace hora {
 
 bool ShutdownWithTimeout(const std::function<Status()>& shut_down, int rank, std::string_view what,
                          Duration timeout) {
-  const TimePoint deadline = SteadyClock::Instance().Now() + timeout;
+  const TimePoint deadline = Now() + timeout;
   while (true) {
     const Status status = shut_down();
     if (status.ok()) return true;
-    if (SteadyClock::Instance().Now() < deadline) continue;
+    if (Now() < deadline) continue;
     Log(LogLevel::kError, rank,
         fmt::format("{} cannot be shut down and keeps its memory and GPU resources until the "
                     "process exits: {}",

@@ -15,7 +15,7 @@ Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<H
   Status status = set.Submit(std::move(entry), /*will_wait=*/true);
   if (!status.ok()) return status;
   // The stall detector normally fires first. The entry's memory is in use until the handle is done.
-  const TimePoint deadline = SteadyClock::Instance().Now() + 2 * timeout;
+  const TimePoint deadline = Now() + 2 * timeout;
   while (!handle->done()) {
     if (set.Wait(*handle, deadline) != WakeReason::kDeadline) continue;
     set.Abort(set.global_ranks().Of(set.rank()),

@@ -81,12 +81,6 @@ std::optional<FastAgreement> FastAgreementOf(const ProcessSetOptions& options) {
   return FastAgreement(options.board->agreement_word(), size);
 }
 
-std::uint64_t BytesOf(const TensorEntry& entry) {
-  std::uint64_t bytes = entry.input.nbytes();
-  for (const TensorPair& pair : entry.rest) bytes += pair.input.nbytes();
-  return bytes;
-}
-
 }  // namespace
 
 ProcessSet::ProcessSet(ProcessSetOptions options)
@@ -170,7 +164,7 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
     status = SelectDevice(request, *options_.resources.device);
   }
   if (!status.ok()) return InProcessSet(options_.id, std::move(status));
-  const std::uint64_t bytes = BytesOf(entry);
+  const std::uint64_t bytes = entry.input_bytes();
   options_.observer->OnSubmit({options_.id, request.params.kind, request.name}, bytes);
   const bool is_direct = entry.handle->times().is_direct = IsDirect(entry);
   entry.handle->set_bulk(!is_direct && WillBeBulk(request.params, bytes, options_.tunables.tuning));
@@ -639,8 +633,7 @@ Status ProcessSet::FlushResponsesToChildren() {
   const TimePoint began = Now();
   const auto format_message = [&](std::string_view advice) {
     return fmt::format("rank {} has tried for {:.3g} s to send responses to {}: {}", global_rank(),
-                       std::chrono::duration<double>(Now() - began).count(),
-                       RanksText(control_.BlockedChildren()), advice);
+                       Seconds(Now() - began), RanksText(control_.BlockedChildren()), advice);
   };
   TimePoint warning = began + options_.config.stall_warning;
   const TimePoint deadline = began + Duration(options_.config.stall_abort);
@@ -732,8 +725,8 @@ bool ProcessSet::NeedsDeviceWatch() const {
 // Handles complete before the device finishes, so only this poll detects asynchronous GPU errors.
 void ProcessSet::WatchDevice() {
   watching_.store(bulk_.device().is_busy() && is_running());
-  if (!watching_.load() || SteadyClock::Instance().Now() < next_device_poll_) return;
-  next_device_poll_ = SteadyClock::Instance().Now() + kDevicePollInterval;
+  if (!watching_.load() || Now() < next_device_poll_) return;
+  next_device_poll_ = Now() + kDevicePollInterval;
   if (Status status = bulk_.device().Check(); !status.ok()) Fail(status);
 }
 

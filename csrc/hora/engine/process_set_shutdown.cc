@@ -177,7 +177,7 @@ Status ProcessSet::ReportStuckThread(const Status& cause) {
       Error(StatusCode::kStalled,
             "rank {} cannot shut down: {} s after the abort, a thread is still blocked in the GPU "
             "driver, NCCL or an allocator. The memory that it uses is not freed",
-            global_rank(), std::chrono::duration<double>(kLaneExitTimeout).count()));
+            global_rank(), Seconds(kLaneExitTimeout)));
   Log(LogLevel::kError, global_rank(), stuck.message());
   return stuck;
 }

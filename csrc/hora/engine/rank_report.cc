@@ -72,9 +72,7 @@ struct ReportedEngines {
   std::vector<TimeoutRecord> timeouts;
 };
 
-double InSeconds(Duration duration) {
-  return std::chrono::duration<double>(std::max(duration, Duration::zero())).count();
-}
+double InSeconds(Duration duration) { return Seconds(std::max(duration, Duration::zero())); }
 
 std::string JsonString(std::string_view text) { return fmt::format("\"{}\"", JsonEscaped(text)); }
 

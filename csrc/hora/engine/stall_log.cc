@@ -23,8 +23,7 @@ std::string TimeoutAdvice(const Config& config) {
   const Duration abort = config.stall_abort;
   if (abort >= kNever) return "";
   return fmt::format(
-      "The job aborts when an operation has waited {:g} s{}; to wait longer, {}.",
-      std::chrono::duration<double>(abort).count(),
+      "The job aborts when an operation has waited {:g} s{}; to wait longer, {}.", Seconds(abort),
       config.group.is_torch_group ? ", or for the timeout of its call" : "",
       config.group.is_torch_group ? kGroupTimeoutAdvice : "set HORA_STALL_ABORT_SECONDS=0");
 }

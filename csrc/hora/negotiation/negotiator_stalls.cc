@@ -64,7 +64,7 @@ void Negotiator::Tick(TimePoint now) {
   now_ = now;
   const auto* first = FirstToTimeOut();
   if (first != nullptr && !is_root() && RootAbortDeadline(*first) <= now) {
-    const double seconds = std::chrono::duration<double>(now - first->since).count();
+    const double seconds = Seconds(now - first->since);
     return Fail(
         Error(StatusCode::kStalled,
               "rank {} has waited {:.3g} s for {}, and rank {}, which coordinates the group, does "

@@ -17,13 +17,15 @@ std::string Upper(std::string_view text) {
   return upper;
 }
 
+std::string WithSetPrefix(const TraceEvent& event, std::string_view label) {
+  if (event.process_set == 0) return std::string(label);
+  return fmt::format("process set {}: {}", event.process_set, label);
+}
+
 // Returns a label such as "allreduce.grad.w". Generated names already start with the kind.
 std::string TrackLabel(const TraceEvent& event, std::string_view name) {
-  const std::string kind(ToString(event.op));
-  const std::string set =
-      event.process_set == 0 ? "" : fmt::format("process set {}: ", event.process_set);
-  if (name.starts_with(kind + ".")) return fmt::format("{}{}", set, name);
-  return fmt::format("{}{}.{}", set, kind, name);
+  const std::string prefix = fmt::format("{}.", ToString(event.op));
+  return WithSetPrefix(event, fmt::format("{}{}", name.starts_with(prefix) ? "" : prefix, name));
 }
 
 std::string ErrorArgs(std::string_view error) {
@@ -50,11 +52,6 @@ std::size_t SequenceLength(std::string_view text) {
   if (lead == 0xF0 && byte(1) < 0x90) return 0;
   if (lead == 0xF4 && byte(1) > 0x8F) return 0;
   return length;
-}
-
-std::string WithSetPrefix(const TraceEvent& event, std::string_view label) {
-  if (event.process_set == 0) return std::string(label);
-  return fmt::format("process set {}: {}", event.process_set, label);
 }
 
 }  // namespace

@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include "hora/base/hash.h"
+
 namespace hora {
 
 // FNV-1a. Its high bits are weak for short strings, so CombineHashes mixes them.
@@ -11,12 +13,8 @@ std::uint64_t HashOf(std::string_view text) {
   return CombineHashes(hash, text.size());
 }
 
-// The finalizer of SplitMix64 (Steele, Lea and Flood 2014).
 std::uint64_t CombineHashes(std::uint64_t a, std::uint64_t b) {
-  std::uint64_t hash = a ^ (b * 0x9e3779b97f4a7c15);
-  hash = (hash ^ (hash >> 30)) * 0xbf58476d1ce4e5b9;
-  hash = (hash ^ (hash >> 27)) * 0x94d049bb133111eb;
-  return hash ^ (hash >> 31);
+  return MixBits(a ^ (b * 0x9e3779b97f4a7c15));
 }
 
 KeySharding::KeySharding(std::span<const std::string> names) {

@@ -54,6 +54,12 @@ struct TensorEntry {
   std::shared_ptr<Handle> handle;
   TimePoint since{};  // submission time, accurate to a few milliseconds; set by the queue
   RankSet missing;    // see TensorQueue::SetMissing
+
+  std::size_t input_bytes() const {
+    std::size_t bytes = input.nbytes();
+    for (const TensorPair& pair : rest) bytes += pair.input.nbytes();
+    return bytes;
+  }
 };
 
 }  // namespace hora

@@ -13,12 +13,6 @@ namespace {
 
 constexpr auto kRelaxed = std::memory_order_relaxed;
 
-std::size_t BytesOf(const TensorEntry& entry) {
-  std::size_t bytes = entry.input.nbytes();
-  for (const TensorPair& pair : entry.rest) bytes += pair.input.nbytes();
-  return bytes;
-}
-
 // Returns the steady clock as of the last timer interrupt. This is much cheaper than the exact
 // time, and accurate enough for diagnostics.
 TimePoint CoarseNow() {
@@ -59,7 +53,7 @@ bool TensorQueue::TryInsert(TensorEntry& entry) {
   joined_ = pending->request.params.kind == OpKind::kJoin;
   if (pending->call.number != 0) last_named_call_.store(pending->call.number, kRelaxed);
   fresh_.push_back(pending);
-  fresh_bytes_.store(fresh_bytes_.load(kRelaxed) + BytesOf(*pending), kRelaxed);
+  fresh_bytes_.store(fresh_bytes_.load(kRelaxed) + pending->input_bytes(), kRelaxed);
   pending_count_.store(entries_.size(), kRelaxed);
   fresh_count_.store(fresh_.size());
   return true;

@@ -304,8 +304,8 @@ int Board::abort_origin() const {
 Status Board::abort_status() const {
   std::uint64_t word = header_->abort_word.load();
   if (PhaseOf(word) == kRunning) return Status::Ok();
-  const TimePoint end = SteadyClock::Instance().Now() + kRecordTimeout;
-  while (PhaseOf(word) == kRecording && SteadyClock::Instance().Now() < end) {
+  const TimePoint end = Now() + kRecordTimeout;
+  while (PhaseOf(word) == kRecording && Now() < end) {
     YieldCore();
     word = header_->abort_word.load();
   }

@@ -38,4 +38,10 @@ std::string_view ToString(DType dtype);  // PyTorch's spelling: "float32", "bflo
 bool IsFloatingPoint(DType dtype);       // fp16, bf16, fp32, fp64
 bool IsReducible(DType dtype);           // integers, fp16 to fp64, bool; see also reduce_op.h
 
+// Returns the component type of complex64 or complex128, and any other dtype unchanged.
+constexpr DType ComponentOf(DType dtype) {
+  if (dtype == DType::kComplex64) return DType::kFloat32;
+  return dtype == DType::kComplex128 ? DType::kFloat64 : dtype;
+}
+
 }  // namespace hora

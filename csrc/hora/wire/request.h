@@ -52,6 +52,7 @@ struct OpParams {
   // the same kind of operation.
   std::string call;
 
+  bool is_adasum() const { return kind == OpKind::kAllreduce && reduce_op == ReduceOp::kAdasum; }
   std::size_t tensor_count() const { return 1 + rest.size(); }
   DType dtype_of(std::size_t tensor) const { return tensor == 0 ? dtype : rest[tensor - 1].dtype; }
   const Shape& shape_of(std::size_t tensor) const {

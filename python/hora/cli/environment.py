@@ -55,7 +55,7 @@ def collect() -> dict[str, str]:
         "CPU": _cpu_model(),
         "CPU features": " ".join(cpu_flags()) or "unknown",
         "cores usable": f"{len(os.sched_getaffinity(0))} of {os.cpu_count()}",
-        "memory": _mebibytes(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")),
+        "memory": mebibytes(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")),
         "/dev/shm": _shared_memory(),
     }
     for name, value in sorted(os.environ.items()):
@@ -131,7 +131,8 @@ def _cpu_model() -> str:
     return _cpu_fields().get("model name") or platform.processor() or platform.machine()
 
 
-def _mebibytes(count: int) -> str:
+def mebibytes(count: int) -> str:
+    """Formats a number of bytes."""
     return f"{count >> 20} MiB"
 
 
@@ -141,4 +142,4 @@ def _shared_memory() -> str:
     except OSError as error:
         return f"unusable: {error.strerror}"
     free, total = status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize
-    return f"{_mebibytes(free)} free of {_mebibytes(total)}"
+    return f"{mebibytes(free)} free of {mebibytes(total)}"

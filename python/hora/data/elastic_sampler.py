@@ -23,7 +23,7 @@ class ElasticSampler(DistributedSampler):
     """
 
     def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0, **options: Any) -> None:
-        super().__init__(dataset, *_size_and_rank(), shuffle=shuffle, seed=seed, **options)
+        super().__init__(dataset, *size_and_rank(), shuffle=shuffle, seed=seed, **options)
 
     def set_epoch(self, epoch: int) -> None:
         """Starts ``epoch`` from its first sample."""
@@ -43,10 +43,10 @@ class ElasticSampler(DistributedSampler):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resumes from a saved state, including one from Horovod, with the current ranks."""
-        self.num_replicas, self.rank = _size_and_rank()
+        self.num_replicas, self.rank = size_and_rank()
         super().load_state_dict(state)
 
 
-def _size_and_rank() -> tuple[int, int]:
+def size_and_rank() -> tuple[int, int]:
     """Returns (size, rank), or (1, 0) before ``init()``."""
     return (runtime.size(), runtime.rank()) if runtime.is_initialized() else (1, 0)

@@ -15,7 +15,7 @@ from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.broadcasts import broadcast_async_
 from hora.torch.operations.handle import wait_all
-from hora.torch.operations.tensors import dense
+from hora.torch.operations.tensors import bytes_of, dense
 from hora.torch.serialization import (
     check_plain_types,
     cuda_tensors_on_current_gpu,
@@ -157,7 +157,7 @@ def _check_implicit_plain(obj: Any, allowed: bool | None) -> Any:
 def _pack_plain(obj: Any) -> bytes:
     """Serializes plain data as: the JSON length (8 bytes), the JSON, and the tensors' bytes."""
     text, tensors = encode(obj, "the object")
-    memory = [_bytes_of(dense(tensor).cpu()) for tensor in tensors]
+    memory = [bytes_of(dense(tensor).cpu()).numpy().tobytes() for tensor in tensors]
     return b"".join([len(text).to_bytes(8, "little"), text, *memory])
 
 
@@ -170,18 +170,8 @@ def _unpack_plain(packed: bytes) -> Any:
         tensor = spec.allocate()
         end = start + tensor.nbytes
         if tensor.nbytes:
-            tensor.view(-1).view(torch.uint8).copy_(_as_tensor(packed[start:end]))
+            content = bytearray(packed[start:end])
+            bytes_of(tensor).copy_(torch.frombuffer(content, dtype=torch.uint8))
         tensors.append(tensor)
         start = end
     return fill(data, tensors)
-
-
-def _bytes_of(tensor: torch.Tensor) -> bytes:
-    if tensor.numel() == 0:
-        return b""
-    content: bytes = tensor.reshape(-1).view(torch.uint8).numpy().tobytes()
-    return content
-
-
-def _as_tensor(content: bytes) -> torch.Tensor:
-    return torch.frombuffer(bytearray(content), dtype=torch.uint8)

@@ -101,6 +101,4 @@ class Scheduler {
   std::uint64_t switches_ = 0;
 };
 
-inline double Seconds(Duration duration) { return std::chrono::duration<double>(duration).count(); }
-
 }  // namespace hora::sim

@@ -179,7 +179,7 @@ def train(ranks):
     return model.state_dict(), state.sizes
 
 together, sizes = train(4)
-module._size_and_rank = lambda: (1, 0)
+module.size_and_rank = lambda: (1, 0)
 hvd.elastic.TorchState.commit = lambda state: None
 alone, _ = train(1)
 os.write(1, f"{{sizes[:3]}} {{sizes[-1]}} differing: {{differing(together, alone)}}\\n".encode())

@@ -56,7 +56,7 @@ def test_result_is_bitwise_that_of_one_rank(hvd, monkeypatch, count):
     assert steps == 3 * -(-50 // (2 * count))
     again, interrupted = trained(hvd, count, interrupt_at=3)
     assert (again, same_bits(interrupted, distributed)) == (steps, True)
-    monkeypatch.setattr(module, "_size_and_rank", lambda: (1, 0))
+    monkeypatch.setattr(module, "size_and_rank", lambda: (1, 0))
     _, single = trained(hvd, count)
     assert same_bits(distributed, single)
 

@@ -78,9 +78,7 @@ py::list FlightRecorder::Records() const {
   const std::vector<Record> records = records_;
   const std::uint64_t end = next_id_;
   const TimePoint now = Now();
-  const auto age_s = [now](TimePoint time) {
-    return std::chrono::duration<double>(now - time).count();
-  };
+  const auto age_s = [now](TimePoint time) { return Seconds(now - time); };
   py::list all;
   for (std::uint64_t id = end - records.size(); id < end; ++id) {
     const Record& record = records[id % records.size()];
@@ -94,8 +92,7 @@ py::list FlightRecorder::Records() const {
     all.append(py::dict(
         "id"_a = id, "group"_a = group, "operation"_a = name, "number"_a = number, "peer"_a = peer,
         "tensors"_a = ShapesAndDtypes(record.tensors), "input_count"_a = record.input_count,
-        "timeout_s"_a = std::chrono::duration<double>(timeout).count(),
-        "age_s"_a = age_s(times.created),
+        "timeout_s"_a = Seconds(timeout), "age_s"_a = age_s(times.created),
         "started_age_s"_a = has_started ? std::optional(age_s(times.started)) : std::nullopt,
         "completed_age_s"_a = is_completed ? std::optional(age_s(times.completed)) : std::nullopt,
         "thread"_a = record.thread, "is_completed"_a = is_completed));

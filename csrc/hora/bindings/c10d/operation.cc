@@ -69,15 +69,8 @@ void AddOperationType(py::module_& module) {
   static PyType_Slot slots[] = {{Py_tp_dealloc, reinterpret_cast<void*>(DestroyOperation)},
                                 {Py_tp_methods, methods},
                                 {0, nullptr}};
-  static PyType_Spec spec{.name = "hora._core.Operation",
-                          .basicsize = sizeof(OperationObject),
-                          .itemsize = 0,
-                          .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_DISALLOW_INSTANTIATION,
-                          .slots = slots};
-  PyObject* type = PyType_FromSpec(&spec);
-  if (type == nullptr) throw py::error_already_set();
-  operation_type = reinterpret_cast<PyTypeObject*>(type);
-  module.add_object("Operation", type);
+  operation_type = MakeType<OperationObject>("hora._core.Operation", slots);
+  module.add_object("Operation", reinterpret_cast<PyObject*>(operation_type));
 }
 
 py::object MakeOperationObject(std::unique_ptr<Operation> operation) {

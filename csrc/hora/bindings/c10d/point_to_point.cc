@@ -127,8 +127,7 @@ class PointToPoint::Transfer final : public Operation {
         fmt::format("{}{}", route_.is_send ? "send" : "recv", InGroupText(set_->labels()));
     const std::string peer = PeerText(*set_, route_);
     LogStall({.rank = set_->global_ranks().Of(set_->rank()),
-              .text = fmt::format("{} has waited {:.1f} s for {}", call,
-                                  std::chrono::duration<double>(waited).count(), peer),
+              .text = fmt::format("{} has waited {:.1f} s for {}", call, Seconds(waited), peer),
               .cause = "a message with " + peer,
               .only_faults = true});
   }

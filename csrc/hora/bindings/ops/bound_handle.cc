@@ -71,8 +71,7 @@ bool IsMainThread() {
 TimePoint DeadlineAfter(std::optional<double> seconds) {
   constexpr double kForever = 1e9;
   if (!seconds || *seconds >= kForever) return TimePoint::max();
-  const std::chrono::duration<double> timeout(std::max(*seconds, 0.0));
-  return SteadyClock::Instance().Now() + std::chrono::duration_cast<Duration>(timeout);
+  return Now() + FromSeconds(std::max(*seconds, 0.0));
 }
 
 MainThreadWait::MainThreadWait(const Handle& handle) {
@@ -89,7 +88,7 @@ MainThreadWait::~MainThreadWait() {
 bool WaitUntilDone(ProcessSet& set, const Handle& handle, TimePoint deadline) {
   const MainThreadWait wait(handle);
   while (!handle.done()) {
-    const TimePoint now = SteadyClock::Instance().Now();
+    const TimePoint now = Now();
     if (now >= deadline) return false;
     {
       const GilRelease release;

@@ -173,15 +173,8 @@ void AddHandleType(py::module_& module) {
                                 {Py_tp_getset, properties},
                                 {Py_tp_members, members},
                                 {0, nullptr}};
-  static PyType_Spec spec{.name = "hora._core.Handle",
-                          .basicsize = sizeof(HandleObject),
-                          .itemsize = 0,
-                          .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE,
-                          .slots = slots};
-  PyObject* type = PyType_FromSpec(&spec);
-  if (type == nullptr) throw py::error_already_set();
-  handle_type = reinterpret_cast<PyTypeObject*>(type);
-  module.add_object("Handle", type);
+  handle_type = MakeType<HandleObject>("hora._core.Handle", slots, Py_TPFLAGS_BASETYPE);
+  module.add_object("Handle", reinterpret_cast<PyObject*>(handle_type));
 }
 
 void CheckHandleType(const py::type& type) {

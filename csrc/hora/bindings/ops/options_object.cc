@@ -211,16 +211,9 @@ void AddOptionsType(py::module_& module) {
   static PyType_Slot slots[] = {{Py_tp_dealloc, reinterpret_cast<void*>(DestroyOptions)},
                                 {Py_tp_getset, properties.data()},
                                 {0, nullptr}};
-  static PyType_Spec spec{.name = "hora._core.Options",
-                          .basicsize = sizeof(OptionsObject),
-                          .itemsize = 0,
-                          .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_DISALLOW_INSTANTIATION,
-                          .slots = slots};
-  PyObject* type = PyType_FromSpec(&spec);
-  if (type == nullptr) throw py::error_already_set();
-  options_type = reinterpret_cast<PyTypeObject*>(type);
+  options_type = MakeType<OptionsObject>("hora._core.Options", slots);
   options_type->tp_vectorcall = MakeOptions;  // avoids the argument tuple and dictionary
-  module.add_object("Options", type);
+  module.add_object("Options", reinterpret_cast<PyObject*>(options_type));
 }
 
 const Options& OptionsOf(PyObject* object) {

@@ -25,9 +25,9 @@ void Close(pid_t owner) {
   gate.fetch_or(kClosed);
   if (getpid() != owner) return;  // in a forked child, the holders do not exist
   const GilRelease release;
-  const TimePoint deadline = SteadyClock::Instance().Now() + kExitTimeout;
+  const TimePoint deadline = Now() + kExitTimeout;
   for (std::uint32_t state = gate.load(); state != kClosed; state = gate.load()) {
-    if (SteadyClock::Instance().Now() >= deadline) return;
+    if (Now() >= deadline) return;
     FutexWait(gate, state, deadline);
   }
 }

@@ -61,8 +61,7 @@ std::string DescribeLockWait(const LaunchGroup& group, const LockAttempt& attemp
             "torch.distributed's calls in the same order on all ranks, and start a send and its "
             "recv both before or both after hora's operation. Or set HORA_GPU_BACKEND=staged";
   return fmt::format("{} has waited {:.3g} s to launch an NCCL operation: on rank {}, {}",
-                     group.name, std::chrono::duration<double>(waited).count(),
-                     group.global_ranks.Of(attempt.rank), cause);
+                     group.name, Seconds(waited), group.global_ranks.Of(attempt.rank), cause);
 }
 
 }  // namespace

@@ -103,7 +103,7 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Create(
   std::unique_ptr<NcclCommunicator> created(
       new NcclCommunicator(std::move(library), std::move(options)));
   constexpr std::string_view kErrorContext = "cannot create a communicator";
-  const TimePoint deadline = SteadyClock::Instance().Now() + created->options_.timeout;
+  const TimePoint deadline = Now() + created->options_.timeout;
   const NcclCommunicatorOptions& own_options = created->options_;
   const nccl::Api& api = created->library_->api();
   const Result<std::string> message = exchange_id(
@@ -137,7 +137,7 @@ NcclCommunicator::NcclCommunicator(std::shared_ptr<const NcclLibrary> library,
 NcclCommunicator::~NcclCommunicator() { Shutdown(); }
 
 bool NcclCommunicator::Shutdown() {
-  const auto now = [] { return SteadyClock::Instance().Now(); };
+  const auto now = [] { return Now(); };
   BeginShutdown();
   AwaitShutdown(now() + std::min(options_.shutdown_timeout, options_.timeout));
   return Shutdown(now() + options_.shutdown_timeout);
@@ -146,7 +146,7 @@ bool NcclCommunicator::Shutdown() {
 void NcclCommunicator::BeginShutdown() { comm_->BeginFinalize(); }
 
 void NcclCommunicator::AwaitShutdown(TimePoint until) {
-  const auto now = [] { return SteadyClock::Instance().Now(); };
+  const auto now = [] { return Now(); };
   while (!is_leaked_ && !comm_->is_aborted() &&
          !comm_->AwaitShutdown(std::min(until, now() + kAbortReasonInterval))) {
     const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
@@ -193,11 +193,11 @@ void NcclCommunicator::AbortIfDue(std::string_view op_name, Duration timeout, Ti
   const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
   if (!abort_reason.ok()) {
     Abort(abort_reason);
-  } else if (SteadyClock::Instance().Now() >= deadline) {
+  } else if (Now() >= deadline) {
     Abort(Error(StatusCode::kTimeout,
                 "{}: timed out after {} s; a rank has not joined or is unreachable "
                 "(NCCL_DEBUG=INFO shows the interface in use, NCCL_SOCKET_IFNAME selects one)",
-                op_name, std::chrono::duration<double>(timeout).count()));
+                op_name, Seconds(timeout)));
   }
 }
 
@@ -208,7 +208,7 @@ Status NcclCommunicator::AwaitCall(PendingCall& call, std::string_view op_name, 
   for (SpinUntil(kNcclWaitPolicy, is_done); !is_done();) {
     AbortIfDue(op_name, timeout, deadline);
     if (comm_->is_aborted()) return comm_->failure();
-    FutexWait(call.done, 0, SteadyClock::Instance().Now() + kAbortReasonInterval);
+    FutexWait(call.done, 0, Now() + kAbortReasonInterval);
   }
   if (call.result == nccl::Result::kSuccess) return Status::Ok();
   if (call.result != nccl::Result::kInProgress) {
@@ -217,7 +217,7 @@ Status NcclCommunicator::AwaitCall(PendingCall& call, std::string_view op_name, 
   // NCCL_COMM_BLOCKING=0 has made the communicator non-blocking.
   while (true) {
     if (std::optional<Status> state = QueryState(op_name, comm_->LockForCall())) return *state;
-    comm_->SleepUnlessAborted(SteadyClock::Instance().Now() + kNcclPollInterval);
+    comm_->SleepUnlessAborted(Now() + kNcclPollInterval);
     AbortIfDue(op_name, timeout, deadline);
   }
 }
@@ -259,7 +259,7 @@ Status NcclCommunicator::Enqueue(std::string_view op_name, const Start& start) {
       [call, handle = comm_.get()] { call->Complete(handle->api(), Launch(*handle, *call)); });
   if (!is_posted) return comm_->failure();
   const Duration timeout = options_.call_timeout.value_or(options_.timeout);
-  const auto now = [] { return SteadyClock::Instance().Now(); };
+  const auto now = [] { return Now(); };
   Status status = AwaitCall(*call, op_name, timeout, now() + timeout);
   if (status.ok()) return status;
   // Until the abort has interrupted it, the call may still launch work on the caller's memory.

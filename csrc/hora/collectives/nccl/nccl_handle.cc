@@ -134,7 +134,7 @@ bool NcclHandle::AwaitShutdown(TimePoint deadline) {
 void NcclHandle::Finalize() {
   nccl::Result state = nccl::Result::kInProgress;
   for (bool started = false; state == nccl::Result::kInProgress; started = true) {
-    if (started) SleepUnlessAborted(SteadyClock::Instance().Now() + kNcclPollInterval);
+    if (started) SleepUnlessAborted(Now() + kNcclPollInterval);
     const CallLock call_lock = LockForCall();
     const nccl::Comm comm = comm_.load();
     if (is_aborted() || comm == nullptr) return;

@@ -129,11 +129,6 @@ std::optional<NcclReduction> NcclReductionOf(DType dtype, ReduceOp op, int versi
   return NcclReduction{*type, OpOf(dtype, op), SizeOf(dtype) / SizeOf(ComponentOf(dtype))};
 }
 
-DType ComponentOf(DType dtype) {
-  if (dtype == DType::kComplex64) return DType::kFloat32;
-  return dtype == DType::kComplex128 ? DType::kFloat64 : dtype;
-}
-
 NeutralElement::NeutralElement(DType dtype, ReduceOp op) : size_(SizeOf(ComponentOf(dtype))) {
   Check(size_ <= bytes_.size(), "a reduced component has at most 8 bytes");
   const Values values = ValuesOf(ComponentOf(dtype));

@@ -23,9 +23,6 @@ struct NcclReduction {
 std::optional<NcclReduction> NcclReductionOf(DType dtype, ReduceOp op, int version,
                                              int compute_major);
 
-// Returns the real component type of a complex dtype, or `dtype` itself.
-DType ComponentOf(DType dtype);
-
 // The identity element of a reduction, SizeOf(ComponentOf(dtype)) bytes long.
 class NeutralElement {
  public:

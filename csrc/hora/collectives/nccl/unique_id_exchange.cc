@@ -11,7 +11,7 @@ constexpr Duration kAbortCheckInterval = std::chrono::milliseconds(250);
 Result<std::string> WaitForKey(Store& store, const std::string& key,
                                const std::function<Status()>& abort_reason, TimePoint deadline) {
   while (true) {
-    const TimePoint now = SteadyClock::Instance().Now();
+    const TimePoint now = Now();
     Result<std::string> value = store.Get(key, std::min(deadline, now + kAbortCheckInterval));
     if (value) return value;
     if (Status status = abort_reason ? abort_reason() : Status::Ok(); !status.ok())

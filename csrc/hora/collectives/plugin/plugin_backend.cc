@@ -79,7 +79,7 @@ Result<std::unique_ptr<PluginBackend>> PluginBackend::Create(const Plugin& plugi
     for (int rank = 0; rank < options.size; ++rank)
       global_ranks.push_back(options.global_ranks.Of(rank));
     BootstrapContext context{store, fmt::format("{}/{}/", plugin.functions->name, options.group),
-                             SteadyClock::Instance().Now() + options.timeout};
+                             Now() + options.timeout};
     const hora_plugin_group group_options{
         .rank = options.rank,
         .size = options.size,

@@ -24,10 +24,6 @@ constexpr std::size_t kAreas = 3;
 
 std::uint64_t Aligned(std::uint64_t bytes) { return CeilDivide(bytes, kAlignment) * kAlignment; }
 
-bool IsAdasum(const OpParams& params) {
-  return params.kind == OpKind::kAllreduce && params.reduce_op == ReduceOp::kAdasum;
-}
-
 // Returns the segments of [offset, offset + count), with adjacent segments merged.
 std::vector<std::span<std::byte>> MergedSegments(ByteStream& stream, std::size_t offset,
                                                  std::size_t count) {
@@ -112,10 +108,10 @@ class StagedBackend::State {
       CollectiveCall host = MakeHostCall(call);
       return inner_.Execute(host);
     }
-    if (!IsAdasum(call.params)) CheckCall(call, options_.rank, call.size);
+    if (!call.params.is_adasum()) CheckCall(call, options_.rank, call.size);
     if (Status status = transfers_.BeginOperation(call); !status.ok()) return status;
     const bool pipelined =
-        kind == OpKind::kBroadcast || (kind == OpKind::kAllreduce && !IsAdasum(call.params));
+        kind == OpKind::kBroadcast || (kind == OpKind::kAllreduce && !call.params.is_adasum());
     if (Status status = pipelined ? RunPipelined(call) : RunWhole(call); !status.ok())
       return status;
     return transfers_.EndOperation(call.stream);
@@ -220,8 +216,8 @@ class StagedBackend::State {
       next += Aligned(output.size());
     }
     if (Status status = transfers_.Await(**area); !status.ok()) return status;
-    Status status = IsAdasum(call.params) ? RunAdasum(inner_, options_.rank, host)  //
-                                          : inner_.Execute(host);
+    Status status = call.params.is_adasum() ? RunAdasum(inner_, options_.rank, host)  //
+                                            : inner_.Execute(host);
     if (!status.ok()) return status;
     return transfers_.CopyToDevice(copies_, **area);
   }
@@ -246,7 +242,7 @@ bool StagedBackend::Supports(const OpParams& params) const {
   if (params.device.type != DeviceType::kCuda) return false;
   OpParams host = params;
   host.device = Device{};
-  if (IsAdasum(params)) {
+  if (params.is_adasum()) {
     if (!IsReducible(params.dtype, ReduceOp::kAdasum)) return false;
     host.reduce_op = ReduceOp::kSum;  // Adasum needs only data-movement collectives
   }

@@ -179,7 +179,7 @@ Status Transfers::Await(const StagingArea& area) {
         Error(StatusCode::kStalled,
               "timed out after {:.3g} s waiting for a copy; earlier work on the stream may never "
               "finish, for example a kernel that hangs or waits for another rank",
-              std::chrono::duration<double>(options_.timeout).count()));
+              Seconds(options_.timeout)));
   }
 }
 

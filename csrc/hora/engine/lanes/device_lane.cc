@@ -455,7 +455,7 @@ Status DeviceLane::Check() {
               "rank {}: cuda:{} timed out on an operation of {} after {:.3g} s. An earlier kernel "
               "hangs, or another rank has not enqueued the operation on its device",
               options_.global_ranks.Of(options_.rank), opened->index, options_.name,
-              std::chrono::duration<double>(options_.timeout).count());
+              Seconds(options_.timeout));
   }
   if (!status.ok()) Abort(status);
   return status;

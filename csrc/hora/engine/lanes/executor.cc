@@ -16,10 +16,6 @@ namespace {
 
 constexpr std::size_t kScratchAlignment = 64;
 
-bool IsAdasum(const OpParams& params) {
-  return params.kind == OpKind::kAllreduce && params.reduce_op == ReduceOp::kAdasum;
-}
-
 TensorView ViewOf(const OpParams& params, std::size_t tensor) {
   return {.data = nullptr,
           .dtype = params.dtype_of(tensor),
@@ -157,10 +153,10 @@ Status Executor::RunFused(const Batch& batch) {
                       .divisor = DivisorOf(first),
                       .fused = batch.members.size() > 1};
   if (!is_absent) call.residuals = ResidualsOf(batch);
-  if (IsAdasum(batch.params) || batch.params.compression.is_on()) {
+  if (batch.params.is_adasum() || batch.params.compression.is_on()) {
     for (const MemberBuffers& each : buffers_) call.tensor_bytes.push_back(each.input.nbytes());
   }
-  if (!IsAdasum(batch.params) && in_place_planner_ && ShouldPlanInPlace(call)) {
+  if (!batch.params.is_adasum() && in_place_planner_ && ShouldPlanInPlace(call)) {
     call.in_place = &in_place_planner_->Plan(buffers_);
   }
   return Run(call, batch, first);
@@ -353,8 +349,8 @@ Status Executor::Run(CollectiveCall& call, const Batch& batch, const Response& f
 
 Status Executor::Dispatch(CollectiveCall& call) {
   if (!IsOnDevice(call.params)) {
-    return IsAdasum(call.params) ? RunAdasum(BackendForAdasum(call.params), options_.rank, call)
-                                 : BackendFor(call.params).Execute(call);
+    return call.params.is_adasum() ? RunAdasum(BackendForAdasum(call.params), options_.rank, call)
+                                   : BackendFor(call.params).Execute(call);
   }
   call.stream = device_->stream();
   if (Status status = device_->BackendFor(call.params).Execute(call); !status.ok()) return status;

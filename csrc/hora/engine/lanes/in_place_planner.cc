@@ -2,18 +2,9 @@
 
 #include <cstdint>
 
+#include "hora/base/hash.h"
+
 namespace hora {
-namespace {
-
-// Mixes `value` into `digest`, in an order-dependent way, with the finalizer of splitmix64.
-std::uint64_t CombineHashes(std::uint64_t digest, std::uint64_t value) {
-  std::uint64_t x = digest * 0x9e3779b97f4a7c15u + value + 1;
-  x = (x ^ (x >> 30)) * 0xbf58476d1ce4e5b9u;
-  x = (x ^ (x >> 27)) * 0x94d049bb133111ebu;
-  return x ^ (x >> 31);
-}
-
-}  // namespace
 
 InPlacePlan& InPlacePlanner::Plan(std::span<const MemberBuffers> members) {
   plan_.ranges.clear();
@@ -44,7 +35,7 @@ bool InPlacePlanner::TryAdd(std::size_t member, const MemberBuffers& buffers) {
   if (offset % SizeOf(buffers.input.dtype) != 0) return false;
   for (const std::uint64_t each :
        {std::uint64_t{member}, region->number(), std::uint64_t{offset}, std::uint64_t{bytes}}) {
-    plan_.digest = CombineHashes(plan_.digest, each);
+    plan_.digest = HashCombine(plan_.digest, each);
   }
   plan_.bytes += bytes;
   std::byte* const first = region->first_slice() + offset;

@@ -47,18 +47,6 @@ bool IsFloat8(DType dtype) {
   return dtype >= DType::kFloat8E4M3FN && dtype <= DType::kFloat8E5M2FNUZ;
 }
 
-// Returns the component type of a complex dtype, and any other dtype unchanged.
-DType ComponentOf(DType dtype) {
-  switch (dtype) {
-    case DType::kComplex64:
-      return DType::kFloat32;
-    case DType::kComplex128:
-      return DType::kFloat64;
-    default:
-      return dtype;
-  }
-}
-
 void Copy(const std::byte* source, std::span<std::byte* const> destinations, std::size_t bytes) {
   for (std::byte* const destination : destinations) {
     if (destination != source) std::memcpy(destination, source, bytes);

@@ -3,10 +3,10 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <charconv>
 #include <iterator>
 
 #include "hora/base/format.h"
+#include "hora/base/parse_number.h"
 
 namespace hora::bootstrap {
 
@@ -86,11 +86,7 @@ Result<RankTopology> ReadTopology(const Environment& environment, const Names& n
 }
 
 std::optional<std::int64_t> ParseDigits(std::string_view text) {
-  std::int64_t number = 0;
-  const char* const end = text.data() + text.size();
-  const auto [stop, error] = std::from_chars(text.data(), end, number);
-  if (error != std::errc() || stop != end || text.starts_with('-')) return std::nullopt;
-  return number;
+  return text.starts_with('-') ? std::nullopt : ParseNumber<std::int64_t>(text);
 }
 
 std::vector<std::string> Split(std::string_view text, char separator) {

@@ -187,7 +187,7 @@ Result<std::shared_ptr<Board>> RendezvousClient::AttachBoard(
 
 Status RendezvousClient::TimeoutError() const {
   if (Status status = CheckCancelled(); !status.ok()) return status;
-  const double seconds = std::chrono::duration<double>(options_.timeout).count();
+  const double seconds = Seconds(options_.timeout);
   if (server_pid_ != 0) {
     return Error(StatusCode::kTimeout,
                  "rank {}: timed out while rank 0 (pid {}) still waits for other ranks after {:g} "

@@ -22,8 +22,6 @@ namespace {
 constexpr auto kHelloTimeout = std::chrono::seconds(2);
 constexpr std::size_t kExtraConnections = 16;  // in addition to one per rank
 
-double Seconds(Duration duration) { return std::chrono::duration<double>(duration).count(); }
-
 }  // namespace
 
 RendezvousServer::RendezvousServer(const HostGroupOptions& options, std::uint64_t generation)

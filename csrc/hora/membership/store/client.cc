@@ -116,7 +116,7 @@ Result<UniqueFd> StoreClient::DialWithWarning(TimePoint deadline) {
           "rank {} is still waiting for the job's store: {}; times out in {:.0f} s. Check that "
           "the launcher of the first host is running and listens at this address "
           "(--master-addr, --master-port)",
-          rank, socket.error().message(), std::chrono::duration<double>(deadline - Now()).count()));
+          rank, socket.error().message(), Seconds(deadline - Now())));
   return Dial(address_, deadline);
 }
 

@@ -136,7 +136,7 @@ Status RendezvousState::Expire(MemberId member, TimePoint now) {
   std::string text = fmt::format("have {}; missing {}{}", have.ToString(), missing.ToString(),
                                  DescribeMissing(missing));
   if (!timed_out.empty()) text += fmt::format("; already timed out {}", timed_out.ToString());
-  const double waited = std::chrono::duration<double>(now - entry_it->second.since).count();
+  const double waited = Seconds(now - entry_it->second.since);
   Status status = Error(StatusCode::kTimeout,
                         "rendezvous timed out: the {} ranks did not all join within {:.3g} s: "
                         "{}. If ranks may be this "

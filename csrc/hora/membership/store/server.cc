@@ -225,7 +225,7 @@ void StoreServer::Impl::ExpireTimeouts(TimePoint now) {
     if (!request.deadline.HasPassed(now)) continue;
     Status error;
     if (request.key) {
-      const double waited = std::chrono::duration<double>(now - request.received).count();
+      const double waited = Seconds(now - request.received);
       error = Error(StatusCode::kTimeout, "timed out: the key '{}' was not set within {:.3g} s",
                     *request.key, waited);
     } else {

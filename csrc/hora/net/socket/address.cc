@@ -4,11 +4,11 @@
 #include <net/if.h>
 
 #include <array>
-#include <charconv>
 #include <cstring>
 #include <optional>
 
 #include "hora/base/format.h"
+#include "hora/base/parse_number.h"
 
 namespace hora {
 namespace {
@@ -21,14 +21,6 @@ const sockaddr_in& AsIpv4(const sockaddr_storage& storage) {
 
 const sockaddr_in6& AsIpv6(const sockaddr_storage& storage) {
   return reinterpret_cast<const sockaddr_in6&>(storage);
-}
-
-template <class Number>
-std::optional<Number> ParseNumber(std::string_view text) {
-  Number number{};
-  const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), number);
-  if (error != std::errc() || end != text.data() + text.size()) return std::nullopt;
-  return number;
 }
 
 std::optional<sockaddr_in> ParseIpv4(std::string_view host, std::uint16_t port) {

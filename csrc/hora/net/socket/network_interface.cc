@@ -7,7 +7,6 @@
 #include <algorithm>
 #include <bit>
 #include <cerrno>
-#include <charconv>
 #include <cstring>
 #include <memory>
 #include <optional>
@@ -16,6 +15,7 @@
 #include <tuple>
 
 #include "hora/base/format.h"
+#include "hora/base/parse_number.h"
 #include "hora/base/unique_fd.h"
 
 namespace hora {
@@ -57,12 +57,9 @@ std::optional<Network> ParseNetwork(std::string_view text) {
       SocketAddress::Parse(is_ipv6 ? fmt::format("[{}]:0", host) : fmt::format("{}:0", host));
   if (!address) return std::nullopt;
   const int longest = is_ipv6 ? 128 : 32;
-  int length = longest;
-  if (slash != std::string_view::npos) {
-    const std::string_view digits = text.substr(slash + 1);
-    const auto [end, error] = std::from_chars(digits.data(), digits.data() + digits.size(), length);
-    if (error != std::errc() || end != digits.data() + digits.size()) return std::nullopt;
-  }
+  const int length = slash == std::string_view::npos
+                         ? longest
+                         : ParseNumber<int>(text.substr(slash + 1)).value_or(-1);
   if (length < 0 || length > longest) return std::nullopt;
   return Network{*address, length};
 }

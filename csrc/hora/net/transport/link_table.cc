@@ -23,8 +23,7 @@ Status ClosedTransportError() {
 }
 
 std::string SilenceText(Duration silence, const std::string& address) {
-  return fmt::format("has been silent for {:.1f} s (at {})",
-                     std::chrono::duration<double>(silence).count(), address);
+  return fmt::format("has been silent for {:.1f} s (at {})", Seconds(silence), address);
 }
 
 }  // namespace
@@ -334,7 +333,7 @@ void LinkTable::CheckSilence(PeerLink& link) {
            "; it is stopped, overloaded or unreachable. ";
     text += limits_.has_timeout()
                 ? fmt::format("It counts as failed after {:g} s (HORA_HEARTBEAT_SECONDS)",
-                              std::chrono::duration<double>(detector.timeout()).count())
+                              Seconds(detector.timeout()))
                 : "Operations wait for it until their timeout";
   }
   Log(LogLevel::kWarning, resources_.rank, HostOf(link.peer()) + " " + text);

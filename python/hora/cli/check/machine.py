@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from hora.cli.check.components import Finding
-from hora.cli.environment import cpu_flags
+from hora.cli.environment import cpu_flags, mebibytes
 from hora.errors import HoraError, UsageError
 from hora.membership.store import DEFAULT_ROUTE_TARGET, choose_address, configured_interfaces
 from hora.probes.cgroup import core_limit, memory_limit
@@ -104,10 +104,10 @@ def _check_simd() -> Finding:
 
 def _check_memory() -> Finding:
     available = _meminfo("MemAvailable")
-    detail = f"{_mebibytes(available)} available" if available is not None else "unknown"
+    detail = f"{mebibytes(available)} available" if available is not None else "unknown"
     limit = memory_limit()
     if limit is not None:
-        detail += f", cgroup limit {_mebibytes(limit)}"
+        detail += f", cgroup limit {mebibytes(limit)}"
     return Finding("memory", "memory", "ok", detail)
 
 
@@ -148,7 +148,7 @@ def _check_dev_shm() -> Finding:
     except OSError as error:
         return Finding(key, part, "warning", f"{error.strerror}; {use}", "mount a tmpfs there")
     free, total = status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize
-    detail = f"{_mebibytes(free)} free of {_mebibytes(total)}"
+    detail = f"{mebibytes(free)} free of {mebibytes(total)}"
     if total <= _SMALL_SHM_BYTES:
         return Finding(key, part, "warning", f"{detail}; {use}", "docker run --shm-size=1g")
     return Finding(key, part, "ok", detail)
@@ -180,7 +180,7 @@ def _check_open_files() -> Finding:
 def _check_locked_memory() -> Finding:
     """Reports the locked-memory limit, which matters for MPI over InfiniBand."""
     soft, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
-    sizes = [_limit(limit) if limit < 0 else _mebibytes(limit) for limit in (soft, hard)]
+    sizes = [_limit(limit) if limit < 0 else mebibytes(limit) for limit in (soft, hard)]
     return Finding(
         "memlock", "locked memory", "ok", f"soft limit {sizes[0]}, hard limit {sizes[1]}"
     )
@@ -199,7 +199,3 @@ def _meminfo(name: str) -> int | None:
 
 def _limit(value: int) -> str:
     return "none" if value == resource.RLIM_INFINITY else str(value)
-
-
-def _mebibytes(count: int) -> str:
-    return f"{count >> 20} MiB"

@@ -10,6 +10,7 @@ from torch.nn.parameter import is_lazy
 
 from hora.torch.algorithms.host_group import HostGroup
 from hora.torch.algorithms.shared_tensor import HostMemory, is_shareable
+from hora.torch.operations.tensors import bytes_of
 
 
 class FrozenParameters:
@@ -38,7 +39,7 @@ class FrozenParameters:
             each.tensor.copy_(parameter)
         host.barrier()
         for parameter, each in pairs:
-            if torch.equal(_bytes_of(parameter), _bytes_of(each.tensor)):
+            if torch.equal(bytes_of(parameter), bytes_of(each.tensor)):
                 each.map_into(parameter)
         previous, self._memory = self._memory, memory
         if previous is not None:
@@ -53,7 +54,3 @@ def _candidates(named: Mapping[str, torch.Tensor]) -> list[tuple[str, torch.Tens
 
 def _signature(candidates: list[tuple[str, torch.Tensor]], generation: int) -> list[object]:
     return [(name, p.data_ptr(), p._version, generation) for name, p in candidates]
-
-
-def _bytes_of(dense: torch.Tensor) -> torch.Tensor:
-    return dense.detach().as_strided((dense.numel(),), (1,)).view(torch.uint8)

@@ -18,6 +18,7 @@ from hora import _core, runtime
 from hora.config.env_vars import get_value
 from hora.errors import HoraError, UsageError
 from hora.torch.operations.handle import Handle
+from hora.torch.operations.tensors import bytes_of
 from hora.torch.operations.validation import ALLREDUCE, BROADCAST, REDUCESCATTER, Options, op_label
 
 ENABLED = get_value("HORA_CHECK_TENSORS", os.environ) == "1"
@@ -44,7 +45,7 @@ class _Borrow:
         tensor, advice = self._tensor, "wait for the handle first"
         if _memory_of(tensor) != self._memory or tensor.shape != self._before.shape:
             raise self._error("was resized or reallocated during the operation", advice)
-        if not any(_bytes_of(tensor).equal(_bytes_of(copy)) for copy in (self._before, self.copy)):
+        if not any(bytes_of(tensor).equal(bytes_of(copy)) for copy in (self._before, self.copy)):
             raise self._error("was modified during the operation", advice)
         if self._is_written:
             tensor.data.copy_(self.copy)
@@ -110,10 +111,6 @@ class _CheckedHandle(Handle[Any]):
 
 def _memory_of(tensor: torch.Tensor) -> range:
     return range(tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes)
-
-
-def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
 def _warn_unless_finite(tensor: torch.Tensor, operation: str) -> None:

@@ -81,6 +81,11 @@ def dense(tensor: torch.Tensor) -> torch.Tensor:
         return tensor.detach().resolve_conj().resolve_neg().contiguous()
 
 
+def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a flat view of the memory of a tensor that has neither gaps nor overlaps."""
+    return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
 def may_overlap(tensor: torch.Tensor) -> bool:
     """Returns whether two elements could share memory, as in an expanded tensor.
 

@@ -186,7 +186,7 @@ Status HorarunLauncher::JoinNextGeneration(Duration timeout) {
   Result<Received> reply = WaitForReply(timeout);
   if (!reply) return reply.error();
   const HorarunMessage& message = reply->message;
-  const double timeout_s = std::chrono::duration<double>(timeout).count();
+  const double timeout_s = Seconds(timeout);
   switch (message.type) {
     case MessageType::kRanksMissing:
       return Error(StatusCode::kTimeout,
@@ -224,8 +224,8 @@ Result<HorarunLauncher::Received> HorarunLauncher::WaitForReply(Duration timeout
       AwaitSocket(socket_, POLLIN, deadline);
       if (Status status = CheckCancelled(); !status.ok()) return Fail(status);
     } else if (std::exchange(is_cancelled, true)) {
-      return Fail(HorarunLost(fmt::format("timed out after {:g} s: horarun does not answer",
-                                          std::chrono::duration<double>(reply_timeout_).count())));
+      return Fail(HorarunLost(
+          fmt::format("timed out after {:g} s: horarun does not answer", Seconds(reply_timeout_))));
     } else {
       // horarun replies with the reason for the timeout.
       if (Status status = Send(MessageOfType("CancelJoin").ToString()); !status.ok()) {

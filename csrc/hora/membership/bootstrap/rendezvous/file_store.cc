@@ -200,8 +200,6 @@ Status SleepUnlessCancelled(Duration duration) {
   return Status::Ok();
 }
 
-double InSeconds(Duration duration) { return std::chrono::duration<double>(duration).count(); }
-
 }  // namespace
 
 std::string RendezvousDirectory(const Environment& environment) {
@@ -367,12 +365,12 @@ Status FileStore::WaitUntil(const std::function<Result<bool>()>& is_done,
       return Error(
           StatusCode::kTimeout,
           "rendezvous timed out after {:g} s: {}. All hosts must share the directory {}; {}",
-          InSeconds(options_.timeout), pending(), options_.directory, kUseAnother);
+          Seconds(options_.timeout), pending(), options_.directory, kUseAnother);
     }
     const Duration remaining = deadline_.time() - Now();
     if (options_.timeout - remaining > options_.warn_after && !std::exchange(has_warned, true)) {
       std::fprintf(stderr, "hora: still waiting: %s; timing out in %.0f s\n", pending().c_str(),
-                   InSeconds(remaining));
+                   Seconds(remaining));
     }
     if (Status status = SleepUnlessCancelled(std::min(interval, remaining)); !status.ok()) {
       return status;

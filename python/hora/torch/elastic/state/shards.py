@@ -16,8 +16,8 @@ import torch
 from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.weak import TensorWeakRef
 
-from hora import runtime
 from hora.data import DistributedSampler
+from hora.data.elastic_sampler import size_and_rank
 from hora.errors import UsageError
 from hora.torch.operations.gather_scatter import allgather, alltoall
 
@@ -79,7 +79,7 @@ class Shards:
 
     def __len__(self) -> int:
         """Returns the number of shards left for this rank in the epoch."""
-        return (self._steps - self._step) * len(_shards_of(self._count, *_size_and_rank()))
+        return (self._steps - self._step) * len(_shards_of(self._count, *size_and_rank()))
 
     def __iter__(self) -> Iterator[list[int]]:
         self._reset()
@@ -96,7 +96,7 @@ class Shards:
 
     def _reset(self) -> None:
         """Resets the step in progress, which a change of the group may have interrupted."""
-        self._size, self._rank = _size_and_rank()
+        self._size, self._rank = size_and_rank()
         self._shards = _shards_of(self._count, self._size, self._rank)
         self._done = 0  # shards completed in this step
         self._sums: _Sums[torch.Tensor] = {}
@@ -185,11 +185,6 @@ class Shards:
         found = received.view(len(sums), lengths[self._rank])
         total = _root_sum(dict(zip(sums, found, strict=True)), self._count)
         return allgather(total, name="hora.elastic.shards.total")
-
-
-def _size_and_rank() -> tuple[int, int]:
-    """Returns (size, rank), or (1, 0) before ``init()``."""
-    return (runtime.size(), runtime.rank()) if runtime.is_initialized() else (1, 0)
 
 
 def _shards_of(count: int, size: int, rank: int) -> range:

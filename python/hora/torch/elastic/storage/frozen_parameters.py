@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import torch
 
 from hora import _core
+from hora.torch.operations.tensors import bytes_of
 
 
 class Unchanged(NamedTuple):
@@ -75,4 +76,4 @@ def _checksum(parameter: torch.Tensor) -> int | None:
         parameter = parameter.permute(parameter.dim_order())
     if not parameter.is_contiguous():
         return None
-    return _core.checksum([parameter.as_strided([parameter.numel()], [1]).view(torch.uint8)])
+    return _core.checksum([bytes_of(parameter)])

@@ -16,7 +16,7 @@ from hora import _core, runtime
 from hora.torch.objects import allgather_object, broadcast_plain
 from hora.torch.operations.allreduces import Min, allreduce_
 from hora.torch.operations.gather_scatter import alltoall
-from hora.torch.operations.tensors import dense
+from hora.torch.operations.tensors import bytes_of, dense
 from hora.torch.serialization import decode, encode, fill
 
 _EMPTY = torch.empty(0, dtype=torch.uint8, device="cpu")
@@ -115,7 +115,7 @@ def _pack(state: Any) -> torch.Tensor:
     """Serializes a state as the length of its structure, the structure, and the tensors."""
     structure, tensors = encode(state, "the state")
     prefix = bytearray(len(structure).to_bytes(8, "little") + structure)
-    contents = [_bytes_of(dense(tensor).cpu()) for tensor in tensors]
+    contents = [bytes_of(dense(tensor).cpu()) for tensor in tensors]
     return torch.cat([torch.frombuffer(prefix, dtype=torch.uint8), *contents])
 
 
@@ -124,10 +124,6 @@ def _unpack(packed: torch.Tensor) -> Any:
     data, specs = decode(packed[8:end].numpy().tobytes())
     tensors = [spec.allocate() for spec in specs]
     for tensor in tensors:
-        _bytes_of(tensor).copy_(packed[end : end + tensor.nbytes])
+        bytes_of(tensor).copy_(packed[end : end + tensor.nbytes])
         end += tensor.nbytes
     return fill(data, tensors)
-
-
-def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.as_strided([tensor.numel()], [1]).view(torch.uint8)
