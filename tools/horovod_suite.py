@@ -136,7 +136,7 @@ def _run(suite: Path, folder: Path, arguments: argparse.Namespace) -> int:
         for outcome, text in sorted(found):
             if outcome != "PASSED":
                 print(f"    {outcome.lower()}: {text}")
-        if not found:
+        if not counts["PASSED"]:  # an import has failed, for example
             print(log.read_text(errors="replace")[-4000:])
     for test, reason in _EXCEPTIONS[framework].items():
         print(f"not run: {test}: {reason}")
