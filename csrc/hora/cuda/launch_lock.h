@@ -32,7 +32,7 @@ class LaunchLock {
   Status AwaitAvailable(DeviceRuntime& runtime, TimePoint deadline);
   // Takes the lock and returns kAvailable, or returns the obstacle. Waits only for a holder of
   // lower priority, so that one of several competing sets gets the locks of all its ranks. Only
-  // AwaitAvailable notices that external operations have completed.
+  // AwaitAvailable detects that external operations have completed.
   State Acquire(std::uint64_t priority, TimePoint deadline);
   // `last` follows the holder's operations on its stream; null if it has launched none.
   void Release(EventPool::Lease last);

@@ -55,7 +55,7 @@ def combines_parameters(optimizer: optim.Optimizer) -> bool:
         return True
 
 
-class _WithoutCollectives(TorchDispatchMode):
+class _WithoutCollectives(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Raises at a collective, which would pair different parameters in a sharded step."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -87,7 +87,7 @@ def _train_copy(
         for index, parameter in copies.items():
             torch.default_generator.manual_seed(step * len(sample) + index)
             parameter.grad = torch.randn_like(parameter, device="cpu").to(parameter.device) * scale
-        with _WithoutCollectives():
+        with _WithoutCollectives():  # type: ignore[no-untyped-call]
             other.step()
     return dict(copies)
 
