@@ -137,22 +137,20 @@ NcclCommunicator::NcclCommunicator(std::shared_ptr<const NcclLibrary> library,
 NcclCommunicator::~NcclCommunicator() { Shutdown(); }
 
 bool NcclCommunicator::Shutdown() {
-  const auto now = [] { return Now(); };
   BeginShutdown();
-  AwaitShutdown(now() + std::min(options_.shutdown_timeout, options_.timeout));
-  return Shutdown(now() + options_.shutdown_timeout);
+  AwaitShutdown(Now() + std::min(options_.shutdown_timeout, options_.timeout));
+  return Shutdown(Now() + options_.shutdown_timeout);
 }
 
 void NcclCommunicator::BeginShutdown() { comm_->BeginFinalize(); }
 
 void NcclCommunicator::AwaitShutdown(TimePoint until) {
-  const auto now = [] { return Now(); };
   while (!is_leaked_ && !comm_->is_aborted() &&
-         !comm_->AwaitShutdown(std::min(until, now() + kAbortReasonInterval))) {
+         !comm_->AwaitShutdown(std::min(until, Now() + kAbortReasonInterval))) {
     const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
     if (!abort_reason.ok()) {
       Abort(abort_reason);
-    } else if (now() >= until) {
+    } else if (Now() >= until) {
       Abort(Status(StatusCode::kTimeout, "shutdown timed out with operations still on a stream"));
     }
   }
@@ -259,12 +257,11 @@ Status NcclCommunicator::Enqueue(std::string_view op_name, const Start& start) {
       [call, handle = comm_.get()] { call->Complete(handle->api(), Launch(*handle, *call)); });
   if (!is_posted) return comm_->failure();
   const Duration timeout = options_.call_timeout.value_or(options_.timeout);
-  const auto now = [] { return Now(); };
-  Status status = AwaitCall(*call, op_name, timeout, now() + timeout);
+  Status status = AwaitCall(*call, op_name, timeout, Now() + timeout);
   if (status.ok()) return status;
   // Until the abort has interrupted it, the call may still launch work on the caller's memory.
-  const TimePoint abandon_at = now() + kNcclAbortGracePeriod + options_.shutdown_timeout;
-  while (call->done.load() == 0 && now() < abandon_at) FutexWait(call->done, 0, abandon_at);
+  const TimePoint abandon_at = Now() + kNcclAbortGracePeriod + options_.shutdown_timeout;
+  while (call->done.load() == 0 && Now() < abandon_at) FutexWait(call->done, 0, abandon_at);
   lock.lock();
   call->start = nullptr;
   return status;
