@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import sys
 
 import pytest
-from launched import launcher_processes, wait_until_gone
+from launched import Launch, environment, launcher_processes, wait_until_gone
 
 RANK = """
 import os, signal, sys
@@ -18,6 +19,19 @@ while signal.sigwait(signals) == signal.SIGUSR1:
     print("pid", os.getpid(), flush=True)
 print("exiting", flush=True)
 sys.exit(7)
+"""
+# A signal that another thread receives interrupts no system call of the main thread. Neither does
+# one that arrives just before the call.
+THREADED_LAUNCHER = """
+import os, signal, sys, threading
+from hora.launch.supervisor.adoption import adopt
+def signal_this_thread():
+    os.read(0, 1)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGUSR1})
+    signal.raise_signal(signal.SIGUSR1)
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
+threading.Thread(target=signal_this_thread, daemon=True).start()
+sys.exit(adopt(sys.argv[1:]))
 """
 
 
@@ -51,6 +65,24 @@ def test_ranks_survive_repeated_adoption(horarun):
     job.process.terminate()
     assert job.end()[0] == 128 + signal.SIGTERM
     wait_until_gone(pids)
+
+
+def test_signal_that_interrupts_no_system_call_is_forwarded(horarun, tmp_path):
+    first = horarun()
+    pids = first.rank_pids(2)
+    kill(first)
+    argv = [sys.executable, "-c", THREADED_LAUNCHER, sys.executable, "-c", RANK]
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(argv, cwd=tmp_path, env=environment(), bufsize=0, **pipes) as process:
+        try:
+            job = adopted(Launch(process))
+            process.send_signal(signal.SIGUSR1)  # its result shows that the handlers are installed
+            job.wait_for(2, "pid ")
+            process.stdin.write(b"\n")
+            job.wait_for(4, "pid ")
+        finally:
+            for pid in pids:
+                os.kill(pid, signal.SIGKILL)
 
 
 def test_output_and_exit_code_wait_for_the_next_launcher(horarun):

@@ -11,16 +11,16 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
+import select
 import signal
 import socket
 import struct
 import sys
 from collections.abc import Sequence
-from types import FrameType
 
 from hora.errors import UsageError
 from hora.launch.output.terminal import STDERR, STDOUT
-from hora.launch.ranks.signals import launcher_signals
+from hora.launch.ranks.signals import SignalPipe, launcher_signals
 
 ACCEPTED = b"accepted"
 _REPLY_TIMEOUT_S = 10.0
@@ -49,20 +49,17 @@ def is_same_user(connection: socket.socket) -> bool:
 
 def adopt(command: Sequence[str]) -> int:
     """Acts as the launcher of the running job and returns its exit code. Raises UsageError."""
-
-    def forward(signum: int, _: FrameType | None) -> None:
-        connection.send(bytes([signum]))
-        if signum == signal.SIGTSTP:
-            os.kill(os.getpid(), signal.SIGSTOP)  # the shell waits for this process to stop
-
     watched = launcher_signals() - {signal.SIGCHLD}
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         signal.pthread_sigmask(signal.SIG_BLOCK, watched)
         _request_adoption(connection, command)
-        for signum in watched:
-            signal.signal(signum, forward)
+        signals = SignalPipe()  # a handler would not run for a signal just before the wait
         try:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, watched)
+            while connection not in select.select([connection, signals], [], [])[0]:
+                for signum in filter(watched.__contains__, signals.read()):
+                    connection.send(bytes([signum]))
+                    if signum == signal.SIGTSTP:  # the shell waits for this process to stop
+                        os.kill(os.getpid(), signal.SIGSTOP)
             return int(connection.recv(16))
         except (OSError, ValueError):
             print("hora: the process that ran the job was killed, with its ranks", file=sys.stderr)
