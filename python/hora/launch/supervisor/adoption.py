@@ -54,8 +54,9 @@ def adopt(command: Sequence[str]) -> int:
         signal.pthread_sigmask(signal.SIG_BLOCK, watched)
         _request_adoption(connection, command)
         signals = SignalPipe()  # a handler would not run for a signal just before the wait
+        fds = [connection.fileno(), signals.fileno()]
         try:
-            while connection not in select.select([connection, signals], [], [])[0]:
+            while fds[0] not in select.select(fds, [], [])[0]:
                 for signum in filter(watched.__contains__, signals.read()):
                     connection.send(bytes([signum]))
                     if signum == signal.SIGTSTP:  # the shell waits for this process to stop
