@@ -65,7 +65,9 @@ void NcclHandle::ServeCalls() {
   }
   lock.unlock();
   Finalize();
-  const CallLock call_lock = LockForCall();
+  // Waits for a call of another thread; later ones see a closed handle. NCCL may hang in Destroy,
+  // which therefore must not hold the lock.
+  LockForCall().unlock();
   Destroy(is_aborted() ? api().abort : api().destroy);
 }
 
