@@ -119,21 +119,37 @@ def gpu_available(name: str, verbose: bool = False) -> bool:
     return "torch" in name and has_cuda_plugin()
 
 
-def _built_query(name: str | None) -> Callable[..., bool]:
-    """Returns a query of ``hora.introspection`` with Horovod's signature. None is never built."""
-
-    def is_built(verbose: bool = False) -> bool:
-        """Returns whether hora can use this library."""
-        from hora import introspection  # Imported late because it loads the core.
-
-        del verbose
-        return name is not None and bool(getattr(introspection, name)())
-
-    return is_built
+def _not_built(verbose: bool = False) -> bool:
+    """Returns False, because hora does not support this library."""
+    del verbose
+    return False
 
 
-ddl_built = ccl_built = _built_query(None)
-gloo_built, mpi_built, nccl_built = map(_built_query, ("gloo_built", "mpi_built", "nccl_built"))
+ddl_built = ccl_built = _not_built
+
+
+def nccl_built(verbose: bool = False) -> bool:
+    """Returns whether NCCL is available. See ``hora.torch.nccl_built``."""
+    from hora.introspection import nccl_built as built
+
+    del verbose
+    return built() > 0
+
+
+def mpi_built(verbose: bool = False) -> bool:
+    """Returns whether the MPI plugin is available. See ``hora.torch.mpi_built``."""
+    del verbose
+    from hora.introspection import mpi_built as built  # Imported late because it loads the core.
+
+    return built()
+
+
+def gloo_built(verbose: bool = False) -> bool:
+    """Returns whether the Gloo plugin is available. See ``hora.torch.gloo_built``."""
+    del verbose
+    from hora.introspection import gloo_built as built
+
+    return built()
 
 
 @contextmanager
