@@ -49,8 +49,12 @@ bool HasValidFields(const auto&) { return true; }
 Frame EncodeServerMessage(const ServerMessage& message) {
   FieldWriter writer{std::vector<std::byte>(kFrameLengthBytes)};
   writer(static_cast<std::uint32_t>(message.index()));
+  const auto write = [&](const auto&... fields) {
+    static_assert(((sizeof(fields) % 4 == 0) && ...), "floats must stay aligned");
+    writer(fields...);
+  };
   std::visit(
-      [&](const auto& body) { std::remove_cvref_t<decltype(body)>::ForEachField(body, writer); },
+      [&](const auto& body) { std::remove_cvref_t<decltype(body)>::ForEachField(body, write); },
       message);
   return MakeFrame(std::move(writer.bytes));
 }
