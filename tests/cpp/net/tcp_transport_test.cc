@@ -18,9 +18,11 @@
 
 #include "hora/base/format.h"
 #include "hora/base/wait.h"
+#include "hora/net/acceptor.h"
 #include "hora/net/secure/handshake.h"
 #include "hora/net/socket/io.h"
 #include "hora/net/socket/tcp_socket.h"
+#include "hora/net/transport/connector.h"
 #include "hora/net/transport/frame.h"
 #include "support/loopback.h"
 #include "support/random_bytes.h"
@@ -563,6 +565,37 @@ class TcpTransportDialTest : public TcpTransportTest {
     EXPECT_TRUE(status.message().starts_with(prefix)) << status.message();
     return status.message().substr(prefix.size());
   }
+
+  // Acts as a rank 0 that pauses between the handshake and the admission of rank 2's dial.
+  void AdmitAfterTheConnectTimeout(bool cancels_message) {
+    options_.connect_timeout = milliseconds(100);
+    options_.silence_warning = milliseconds(200);  // a heartbeat every 50 ms
+    Listen(3);
+    const auto acceptor = Acceptor::Open(Loopback(), {.credentials = SampleCredentials(),
+                                                      .rank = 0,
+                                                      .control = GetParam().control,
+                                                      .data = GetParam().data})
+                              .value();
+    acceptor->set_generation(5);
+    addresses_[0] = {acceptor->address()};
+    Rank(2).Begin(5, addresses_);
+    Rank(2).EndStartup();
+    Port port(Rank(2), 1), timer(Rank(2), 2);
+    port.Send(0, kTag, {});
+    std::vector<AcceptedConnection> accepted;
+    while (accepted.empty()) {
+      ASSERT_TRUE(AwaitSocket(acceptor->fd(), POLLIN, In(seconds(20))));
+      accepted = acceptor->Poll();
+    }
+    if (cancels_message) port->Cancel(kTag.operation);
+    timer->Watch(1);
+    EXPECT_TRUE(timer.AwaitWakes(6));
+
+    // A listener regards the end of an admitted connection as the failure of the dialer.
+    ASSERT_FALSE(HasClosed(accepted[0].channel.fd()));
+    ASSERT_TRUE(Connector::Reply(accepted[0].channel, Admission::kAccepted));
+    port.ExpectOk(port.Send(0, kOtherTag, {}));
+  }
 };
 
 INSTANTIATE_TEST_SUITE_P(Settings, TcpTransportDialTest,
@@ -602,6 +635,14 @@ TEST_P(TcpTransportDialTest, TimeoutOfADialThatNothingWaitsForDoesNotFailThePeer
   EXPECT_EQ(early.Await(early.Send(1, kTag, {})).status.code(), StatusCode::kPeerFailed);
   Rank(0).Begin(5, addresses_);
   early.ExpectOk(early.Send(0, kTag, {}));
+}
+
+TEST_P(TcpTransportDialTest, RepeatedDialKeepsAConnectionThatThePeerMayAdmit) {
+  AdmitAfterTheConnectTimeout(/*cancels_message=*/false);
+}
+
+TEST_P(TcpTransportDialTest, DialThatNothingWaitsForKeepsAConnectionThatThePeerMayAdmit) {
+  AdmitAfterTheConnectTimeout(/*cancels_message=*/true);
 }
 
 TEST_P(TcpTransportDialTest, StaleGenerationIsRejected) {

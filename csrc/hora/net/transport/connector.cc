@@ -123,6 +123,11 @@ Connector::Results Connector::Poll() {
     const ConnectionKey key = entry->first;
     PendingDial& dial = (entry++)->second;
     if (now < std::min(dial.timer, dial.deadline.time())) continue;
+    if (dial.may_be_admitted()) {
+      results.dialed.push_back({key, Fail(TimeoutError(key, dial)), /*continues=*/true});
+      dial.deadline = RunningDeadline(now + options_.connect_timeout);
+      continue;
+    }
     const bool starts = dial.fd < 0 && (now < dial.deadline.time() || dial.last_error.empty());
     Settle(key, starts ? Connect(key, dial) : Fail(TimeoutError(key, dial)), results);
   }

@@ -46,7 +46,8 @@ class Connector {
  public:
   struct Dialed {
     ConnectionKey key;
-    Result<Channel> channel;  // an error ends the dial, and starts with the peer's address
+    Result<Channel> channel;  // an error starts with the peer's address
+    bool continues = false;   // after this timeout, until the next result or CancelDial
   };
   struct Accepted {
     ConnectionKey key;
@@ -87,6 +88,9 @@ class Connector {
     UniqueFd socket{};
     std::optional<Handshake> handshake{};
     std::optional<Channel> channel{};  // waits for the admission
+
+    // Once this is true, the listener may regard the end of the connection as a failure.
+    bool may_be_admitted() const { return channel || (handshake && handshake->has_valid_hello()); }
   };
 
   Connector(TcpTransportOptions options, UniqueFd epoll);

@@ -180,11 +180,11 @@ void LinkTable::HandleConnections(Connector::Results results) {
     link.HandleAccepted(key.stripe, std::move(channel));
     Activate(link);
   }
-  for (auto& [key, channel] : results.dialed) {
+  for (auto& [key, channel, continues] : results.dialed) {
     PeerLink& link = LinkTo(key.peer, key.plane);
     const bool has_timed_out = !channel && channel.error().code() == StatusCode::kTimeout;
     // A canceled message, such as a status request, must not fail a peer that recovers later.
-    if (has_timed_out && key.stripe == 0 && link.AbandonDial()) continue;
+    if (has_timed_out && key.stripe == 0 && link.IgnoreDialTimeout(continues)) continue;
     if (has_timed_out && redials_ && key.stripe == 0 && link.Redial()) {
       Log(LogLevel::kWarning, resources_.rank,
           fmt::format("still trying to connect to {}: {}", HostOf(key.peer),

@@ -85,9 +85,9 @@ bool PeerLink::Redial() {
   return true;
 }
 
-bool PeerLink::AbandonDial() {
+bool PeerLink::IgnoreDialTimeout(bool continues) {
   if (is_watched() || !is_flushed() || receiver_.is_waiting() || is_leaving_) return false;
-  stripes_[0].is_dialing = false;
+  if (!continues) stripes_[0].is_dialing = false;
   return true;
 }
 

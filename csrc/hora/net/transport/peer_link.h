@@ -61,8 +61,8 @@ class PeerLink {
   void Dial() { Dial(0); }
   // Repeats the failed dial of the primary connection. Returns false if it is no longer needed.
   bool Redial();
-  // Forgets the failed dial of the primary connection, and returns true, if nothing waits for it.
-  bool AbandonDial();
+  // Returns true if nothing waits for the primary connection. The dial ends unless it `continues`.
+  bool IgnoreDialTimeout(bool continues);
   void HandleDialed(std::uint16_t stripe, Result<Channel> channel);
   void HandleAccepted(std::uint16_t stripe, Channel channel);
 
