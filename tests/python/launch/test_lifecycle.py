@@ -176,16 +176,18 @@ signal.pause()
     assert f"received {signum.name}" in err
 
 
+# The ranks wait in a library function that takes no lock. In Event.wait, for example, an interrupt
+# sometimes causes "RuntimeError: release unlocked lock".
 INTERRUPTED = """
-import os, sys, threading, traceback
+import os, selectors, sys, traceback
 rank = int(os.environ["RANK"])
 def with_torch_prefix(*error):
     for line in "".join(traceback.format_exception(*error)).splitlines():
         print(f"[rank{rank}]: {line}", file=sys.stderr)
 def train():
-    print("ready"), [*map(threading.Event().wait, [0.01] * 10**5)]
+    print("ready"), [*map(selectors.SelectSelector().select, [0.01] * 10**5)]
 def evaluate():
-    print("ready"), [*map(threading.Event().wait, [0.01] * 10**5)]
+    print("ready"), [*map(selectors.SelectSelector().select, [0.01] * 10**5)]
 if rank == 1:
     sys.excepthook = with_torch_prefix
 try:
