@@ -230,7 +230,9 @@ void Timeouts(const Communicator& world) {
   if (world.rank() == 0) {
     ExpectOk(group.SetTimeout(200ms));
     Ints one(1);
-    for (const hora::Status& status : {group.Receive(one, 1), group.Barrier()}) {
+    Work polled = group.ReceiveAsync(one, 1);
+    while (polled.WaitFor(10ms).code() == kTimeout) continue;
+    for (const hora::Status& status : {polled.Wait(), group.Receive(one, 1), group.Barrier()}) {
       ExpectError(status, kStalled, "1");
       Expect(status.ranks().front() == 1);
     }

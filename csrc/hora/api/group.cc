@@ -57,8 +57,11 @@ v1::Status Operation::Wait(TimePoint deadline) {
   if (const Status status = CheckNotForked(); !status.ok()) return ToPublic(status);
   ProcessSet& set = group_->set();
   if (transfer_) {
-    const TimePoint timeout = Now() + Duration(set.config().stall_abort);
-    if (timeout <= deadline && !WaitForHandle(set, *handle_, timeout)) CancelTransfer();
+    const TimePoint start = Now();
+    const TimePoint timeout = start + (Duration(set.config().stall_abort) - waited_);
+    const bool is_done = WaitForHandle(set, *handle_, std::min(timeout, deadline));
+    if (!is_done && timeout <= deadline) CancelTransfer();
+    waited_ += Now() - start;
   }
   if (!WaitForHandle(set, *handle_, deadline)) {
     return ToPublic(Error(StatusCode::kTimeout,

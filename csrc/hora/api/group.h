@@ -45,6 +45,7 @@ class Operation {
   std::shared_ptr<Handle> handle_;
   Operands operands_;
   std::optional<Transfer> transfer_;
+  Duration waited_{};  // for the transfer, in all waits together
   v1::Status status_;
 };
 
