@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import groupby
 
 
 def escape(text: str) -> str:
@@ -12,15 +13,15 @@ def escape(text: str) -> str:
 
 def ranks_text(ranks: Iterable[int], *, separator: str = ", ", max_ranges: int | None = 6) -> str:
     """Returns "rank 3" or "ranks 0, 2-5". Ranks beyond ``max_ranges`` ranges are only counted."""
-    ordered = sorted(ranks)
-    spans: list[list[int]] = []
-    for rank in ordered:
-        if spans and spans[-1][1] == rank - 1:
-            spans[-1][1] = rank
-        else:
-            spans.append([rank, rank])
-    shown = spans[:max_ranges]
-    text = separator.join(str(a) if a == b else f"{a}-{b}" for a, b in shown)
-    if omitted := sum(b - a + 1 for a, b in spans[len(shown) :]):
-        text += f" and {omitted} more"
-    return f"rank{'s' * (len(ordered) > 1)} {text}"
+    listed = list(ranks)
+    return f"rank{'s' * (len(listed) > 1)} {ranges_text(listed, separator, max_ranges)}"
+
+
+def ranges_text(numbers: Iterable[int], separator: str = ",", max_ranges: int | None = None) -> str:
+    """Returns a list such as "0-3,8", which is also taskset's format for CPUs."""
+    runs = groupby(enumerate(sorted(numbers)), lambda pair: pair[1] - pair[0])
+    ranges = [[number for _, number in run] for _, run in runs]
+    shown = ranges[:max_ranges]
+    text = separator.join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in shown)
+    omitted = sum(map(len, ranges[len(shown) :]))
+    return f"{text} and {omitted} more" if omitted else text

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable
-from itertools import groupby
+from collections.abc import Collection
 from pathlib import Path
 
 Core = tuple[int, ...]  # the CPUs (hardware threads) of one physical core
@@ -40,13 +39,6 @@ def cpu_sockets(
         cores = sockets.setdefault(socket, {}).setdefault(node, {})
         cores[first] = (*cores.get(first, ()), cpu)
     return [[list(cores.values()) for cores in nodes.values()] for nodes in sockets.values()]
-
-
-def format_cpus(cpus: Iterable[int]) -> str:
-    """Formats CPU numbers as taskset does, for example "0-3,8"."""
-    runs = groupby(enumerate(sorted(cpus)), lambda pair: pair[1] - pair[0])
-    ranges = ([cpu for _, cpu in run] for _, run in runs)
-    return ",".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in ranges)
 
 
 def _read_ranges(path: Path) -> list[int]:

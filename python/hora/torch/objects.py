@@ -15,13 +15,15 @@ from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.broadcasts import broadcast_async_
 from hora.torch.operations.handle import wait_all
-from hora.torch.operations.tensors import bytes_of, dense
+from hora.torch.operations.tensors import dense
 from hora.torch.serialization import (
     check_plain_types,
     cuda_tensors_on_current_gpu,
     decode,
     encode,
     fill,
+    pack,
+    unpack,
 )
 
 __all__ = [
@@ -84,10 +86,13 @@ def allgather_object(
         with cuda_tensors_on_current_gpu():
             return objects.allgather_object(obj, name, process_set, allow_pickle=True)
 
-    def pack(value: Any) -> bytes:
-        return _pack_plain(_check_implicit_plain(value, allow_pickle))
+    def serialize(value: Any) -> bytes:
+        return pack(_check_implicit_plain(value, allow_pickle), "the object").numpy().tobytes()
 
-    return objects.allgather_serialized(obj, pack, _unpack_plain, name, process_set)
+    def deserialize(payload: bytes) -> Any:
+        return unpack(torch.frombuffer(bytearray(payload), dtype=torch.uint8))
+
+    return objects.allgather_serialized(obj, serialize, deserialize, name, process_set)
 
 
 def broadcast_plain(
@@ -152,26 +157,3 @@ def mean_over_ranks(loss: Any, process_set: ProcessSet = global_process_set) -> 
 def _check_implicit_plain(obj: Any, allowed: bool | None) -> Any:
     """Rejects types that serialization would change, unless the caller disabled pickle itself."""
     return check_plain_types(obj) if allowed is None else obj
-
-
-def _pack_plain(obj: Any) -> bytes:
-    """Serializes plain data as: the JSON length (8 bytes), the JSON, and the tensors' bytes."""
-    text, tensors = encode(obj, "the object")
-    memory = [bytes_of(dense(tensor).cpu()).numpy().tobytes() for tensor in tensors]
-    return b"".join([len(text).to_bytes(8, "little"), text, *memory])
-
-
-def _unpack_plain(packed: bytes) -> Any:
-    length = int.from_bytes(packed[:8], "little")
-    data, specs = decode(packed[8 : 8 + length])
-    start = 8 + length
-    tensors = []
-    for spec in specs:
-        tensor = spec.allocate()
-        end = start + tensor.nbytes
-        if tensor.nbytes:
-            content = bytearray(packed[start:end])
-            bytes_of(tensor).copy_(torch.frombuffer(content, dtype=torch.uint8))
-        tensors.append(tensor)
-        start = end
-    return fill(data, tensors)

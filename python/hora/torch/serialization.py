@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from hora.core import plain_data
-from hora.torch.operations.tensors import MOVABLE, check_tensor
+from hora.torch.operations.tensors import MOVABLE, bytes_of, check_tensor, dense
 
 _is_receiving = ContextVar("is_receiving", default=False)
 
@@ -74,6 +74,25 @@ def fill(data: Any, tensors: list[torch.Tensor]) -> Any:
     if isinstance(data, (list, tuple)):
         return type(data)(fill(value, tensors) for value in data)
     return data
+
+
+def pack(data: Any, where: str) -> torch.Tensor:
+    """Serializes data as the length of its JSON text (8 bytes), the text, and the tensors."""
+    text, tensors = encode(data, where)
+    prefix = bytearray(len(text).to_bytes(8, "little") + text)
+    contents = [bytes_of(dense(tensor).cpu()) for tensor in tensors]
+    return torch.cat([torch.frombuffer(prefix, dtype=torch.uint8), *contents])
+
+
+def unpack(packed: torch.Tensor) -> Any:
+    """Returns the data that ``pack`` has serialized."""
+    end = 8 + int.from_bytes(packed[:8].tolist(), "little")
+    data, specs = decode(packed[8:end].numpy().tobytes())
+    tensors = [spec.allocate() for spec in specs]
+    for tensor in tensors:
+        bytes_of(tensor).copy_(packed[end : end + tensor.nbytes])
+        end += tensor.nbytes
+    return fill(data, tensors)
 
 
 def check_plain_types(data: Any, where: str = "the object") -> Any:

@@ -8,11 +8,12 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from hora._internal.message_text import ranges_text
 from hora.errors import UsageError
 from hora.launch.cli import parse, parse_command_line
 from hora.launch.options import cpu_binding
 from hora.launch.options.cpu_binding import assign_cpus, threads_per_rank
-from hora.probes.cpus import cpu_sockets, format_cpus
+from hora.probes.cpus import cpu_sockets
 
 REPORT = (
     "--", sys.executable, "-S", "-c",
@@ -44,9 +45,9 @@ def write_files(sysfs: Path, files: dict[str, str]) -> Path:
 def fake_host(monkeypatch, sysfs, cpus, node_of, socket_of):
     """Makes the launcher see a host with these CPUs, each of which is a core."""
     nodes = {node_of(cpu) for cpu in cpus}
-    files = {"node/online": format_cpus(nodes)}
+    files = {"node/online": ranges_text(nodes)}
     for node in nodes:
-        files[f"node/node{node}/cpulist"] = format_cpus(c for c in cpus if node_of(c) == node)
+        files[f"node/node{node}/cpulist"] = ranges_text(c for c in cpus if node_of(c) == node)
     files |= {f"cpu/cpu{cpu}/topology/physical_package_id": str(socket_of(cpu)) for cpu in cpus}
     write_files(sysfs, files)
     monkeypatch.setattr(cpu_binding, "cpu_sockets", partial(cpu_sockets, cpus, sysfs))
@@ -78,7 +79,7 @@ def on_two_cpus():
 )
 def test_assignment_on_two_sockets(two_sockets, mode, allowed, expected, threads):
     sockets = cpu_sockets(allowed, two_sockets)
-    assert [format_cpus(cpus) for cpus in assign_cpus(mode, sockets, len(expected))] == expected
+    assert [ranges_text(cpus) for cpus in assign_cpus(mode, sockets, len(expected))] == expected
     assert threads_per_rank(sockets, len(expected)) == threads
 
 
@@ -127,7 +128,7 @@ def test_node_is_divided_among_its_sockets_only_if_that_wastes_no_cores(
 ):
     fake_host(monkeypatch, tmp_path, range(8), lambda _: 0, lambda cpu: cpu // cores_per_socket)
     assigned = cpu_binding.rank_cpus({"HORA_BIND_TO": "numa"}, len(expected))
-    assert [format_cpus(cpus) for cpus in assigned] == expected
+    assert [ranges_text(cpus) for cpus in assigned] == expected
 
 
 @pytest.mark.parametrize("mode", ["none", "numa", "core"])
@@ -167,7 +168,7 @@ def test_too_many_ranks_for_the_launchers_cpus_start_nothing(launch):
     code, out, err = launch("-np", "3", "--bind-to", "core", *REPORT)
     assert (code, out) == (126, [])
     assert f"3 ranks on {os.uname().nodename} need a CPU each" in err
-    assert f"only 2 there ({format_cpus(PAIR)})" in err
+    assert f"only 2 there ({ranges_text(PAIR)})" in err
 
 
 @needs_two_cpus

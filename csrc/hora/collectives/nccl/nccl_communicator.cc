@@ -168,8 +168,7 @@ bool NcclCommunicator::Shutdown(TimePoint deadline) {
 }
 
 std::string NcclCommunicator::ErrorPrefix() const {
-  RankSet ranks;
-  for (int rank = 0; rank < options_.size; ++rank) ranks.Add(options_.global_ranks.Of(rank));
+  const RankSet ranks = options_.global_ranks.Of(RankSet::AllOf(options_.size));
   return fmt::format(
       "NCCL, rank {} (cuda:{}) of '{}', ranks {}:", options_.global_ranks.Of(options_.rank),
       options_.device, options_.name, ranks.ToString());

@@ -11,10 +11,11 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
+from hora._internal.message_text import ranges_text
 from hora.config.env_vars import first_invalid_variable, get_value
 from hora.errors import UsageError
 from hora.probes.cgroup import core_limit
-from hora.probes.cpus import Core, Socket, cpu_sockets, format_cpus
+from hora.probes.cpus import Core, Socket, cpu_sockets
 
 VARIABLE = "HORA_BIND_TO"
 
@@ -53,7 +54,7 @@ def assign_cpus(mode: str, sockets: Sequence[Socket], local_size: int) -> list[s
     if local_size > len(allowed := _cpus(all_cores)):
         raise UsageError(
             f"--bind-to core: {local_size} ranks on {os.uname().nodename} need a CPU each, but "
-            f"horarun may use only {len(allowed)} there ({format_cpus(allowed)}). Start fewer "
+            f"horarun may use only {len(allowed)} there ({ranges_text(allowed)}). Start fewer "
             "ranks, allow more CPUs, or use --bind-to numa, which lets ranks share cores"
         )
     if local_size > len(all_cores):  # assign hardware threads

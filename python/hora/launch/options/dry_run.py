@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import shlex
 
+from hora._internal.message_text import ranges_text
 from hora.config.env_vars import VARIABLES
 from hora.launch.options.cpu_binding import rank_cpus
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec, NodeSpec
-from hora.probes.cpus import format_cpus
 
 
 def format_dry_run(spec: JobSpec) -> str:
@@ -35,7 +35,7 @@ def _describe_binding(spec: JobSpec) -> list[str]:
         return []  # each agent reads the topology of its own host
     ranks = spec.layout.ranks_of(spec.cluster.node if spec.cluster else 0)
     bound = zip(ranks, rank_cpus({**os.environ, **spec.settings}, len(ranks)), strict=True)
-    return [f"CPUs of rank {rank}: {format_cpus(cpus)}" for rank, cpus in bound if cpus]
+    return [f"CPUs of rank {rank}: {ranges_text(cpus)}" for rank, cpus in bound if cpus]
 
 
 def _describe_host(spec: JobSpec, node: int) -> str:

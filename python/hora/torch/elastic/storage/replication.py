@@ -16,8 +16,8 @@ from hora import _core, runtime
 from hora.torch.objects import allgather_object, broadcast_plain
 from hora.torch.operations.allreduces import Min, allreduce_
 from hora.torch.operations.gather_scatter import alltoall
-from hora.torch.operations.tensors import bytes_of, dense
-from hora.torch.serialization import decode, encode, fill
+from hora.torch.operations.tensors import dense
+from hora.torch.serialization import pack, unpack
 
 _EMPTY = torch.empty(0, dtype=torch.uint8, device="cpu")
 _COMMON = "\0hora: equal on all ranks"  # no user string starts like this
@@ -105,25 +105,8 @@ def replica_rank(rank: int, local_ranks: list[int]) -> int | None:
 
 def exchange(sent: Mapping[int, Any]) -> dict[int, Any]:
     """Sends plain data by destination rank, and returns the data received by source. Collective."""
-    parts = [_pack(sent[rank]) if rank in sent else _EMPTY for rank in range(runtime.size())]
+    ranks = range(runtime.size())
+    parts = [pack(sent[rank], "the state") if rank in sent else _EMPTY for rank in ranks]
     data, sizes = alltoall(torch.cat(parts), [len(part) for part in parts], "hora.elastic.states")
     received = enumerate(torch.split(data, sizes.tolist()))
-    return {rank: _unpack(part) for rank, part in received if len(part)}
-
-
-def _pack(state: Any) -> torch.Tensor:
-    """Serializes a state as the length of its structure, the structure, and the tensors."""
-    structure, tensors = encode(state, "the state")
-    prefix = bytearray(len(structure).to_bytes(8, "little") + structure)
-    contents = [bytes_of(dense(tensor).cpu()) for tensor in tensors]
-    return torch.cat([torch.frombuffer(prefix, dtype=torch.uint8), *contents])
-
-
-def _unpack(packed: torch.Tensor) -> Any:
-    end = 8 + int.from_bytes(packed[:8].tolist(), "little")
-    data, specs = decode(packed[8:end].numpy().tobytes())
-    tensors = [spec.allocate() for spec in specs]
-    for tensor in tensors:
-        bytes_of(tensor).copy_(packed[end : end + tensor.nbytes])
-        end += tensor.nbytes
-    return fill(data, tensors)
+    return {rank: unpack(part) for rank, part in received if len(part)}
