@@ -128,8 +128,8 @@ def _(hvd):
 def _(hvd):
     if hvd.rank() == 0:
         handle = hvd.allreduce_async(torch.ones(1), name="interrupted", op=hvd.Sum)
-        threading.Timer(0.05, os.kill, (os.getpid(), signal.SIGINT)).start()
-        with pytest.raises(KeyboardInterrupt):
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012 - the timer may fire before the wait
+            threading.Timer(0.05, os.kill, (os.getpid(), signal.SIGINT)).start()
             handle.wait(timeout=10)
     hvd.barrier()
     if hvd.rank() != 0:
