@@ -159,6 +159,7 @@ def train_with_torchrun(trainer: Trainer, every: int) -> None:
             torch.save({**states, "optimizer": trainer.optimizer.state_dict()}, f"{checkpoint}.new")
             os.replace(f"{checkpoint}.new", checkpoint)
     trainer.finish(progress)
+    del model  # Gloo can deadlock on the GIL if the model holds the last reference to the group
     distributed.destroy_process_group()
 
 

@@ -18,6 +18,8 @@ from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader
 
 LANGUAGE_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+# Gloo can deadlock on the GIL if a group is freed soon after an operation, so its groups are kept.
+_gloo_groups: list[dist.ProcessGroup] = []
 
 
 def save(folder: Path, result: object, process: str = "rank") -> None:
@@ -30,6 +32,8 @@ def save(folder: Path, result: object, process: str = "rank") -> None:
         "collectives": sum(group._get_sequence_number_for_group() for group in groups),
         "has_gloo_threads": any("gloo" in name for name in threads),
     }
+    if record["has_gloo_threads"]:
+        _gloo_groups.extend(groups)
     torch.save(record, folder / f"{process}{dist.get_rank()}.pt")
 
 
