@@ -49,8 +49,12 @@ class RepeatedFaults:
             str(folder),
         ]
         self._log = (folder / "output").open("a", buffering=1)
+        env = os.environ | {"HORA_SUMMARY": "0"}  # its thread would change the descriptor count
         self._job = subprocess.Popen(
-            [*horarun, "-np", str(size), *program], stdout=subprocess.PIPE, stderr=self._log
+            [*horarun, "-np", str(size), *program],
+            stdout=subprocess.PIPE,
+            stderr=self._log,
+            env=env,
         )
 
     def run(self, count: int) -> list[Fault]:

@@ -127,7 +127,7 @@ for turn in range(12):
     hvd.init()
 report(turn=12, found=found)
 """
-    code, out, err = horarun("-np", "2", *program(tmp_path, text))
+    code, out, err = horarun("-np", "2", *program(tmp_path, text), HORA_SUMMARY="0")
     assert code == 0, err
     for entry in out[-2:]:
         assert entry["found"][1] == entry["found"][11], entry["found"]

@@ -148,7 +148,8 @@ def test_destroying_a_group_raises_the_mismatch_of_its_last_call():
 
 @pytest.mark.parametrize("backend", ["hora", "gloo"])
 def test_destroyed_group_releases_its_store_without_garbage_collection(backend):
-    with Network(2) as network, fork_ranks(network, [1, 1], {"HORA_REPLACE_GLOO": "1"}) as ranks:
+    variables = {"HORA_REPLACE_GLOO": "1", "HORA_SUMMARY": "0"}  # the summary opens sockets
+    with Network(2) as network, fork_ranks(network, [1, 1], variables) as ranks:
         ranks.call(gc.disable)
         descriptors = []
         for _ in range(3):

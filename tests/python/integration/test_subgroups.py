@@ -67,7 +67,10 @@ def run(tmp_path: Path, main: str, exit_codes: list[int], backend: str = "hora")
 
 
 @pytest.mark.parametrize("backend", ["hora", "gloo"])
-def test_unused_groups_cost_no_thread_descriptor_or_store_key_and_little_memory(tmp_path, backend):
+def test_unused_groups_cost_no_thread_descriptor_or_store_key_and_little_memory(
+    tmp_path, monkeypatch, backend
+):
+    monkeypatch.setenv("HORA_SUMMARY", "0")  # its thread opens sockets
     main = """
 def resident_kb():
     return int(open("/proc/self/statm").read().split()[1]) * os.sysconf("SC_PAGESIZE") // 1024

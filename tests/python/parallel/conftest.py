@@ -36,6 +36,7 @@ def group(pytestconfig):
     """``hora.torch``, initialized once for all tests."""
     # A test that fails on one rank leaves the others waiting. Shorten the default of 300 s.
     os.environ.setdefault("HORA_STALL_ABORT_SECONDS", "30")
+    os.environ["HORA_SUMMARY"] = "0"  # its thread opens sockets while tests count descriptors
     torch.set_num_threads(1)
     import hora.torch as hvd
 
