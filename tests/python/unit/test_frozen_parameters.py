@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import copy
+import gc
+import os
+from pathlib import Path
 
 import pytest
 
@@ -52,3 +55,20 @@ def test_previous_commit_survives_a_new_copy_of_the_frozen_parameters(state):
     state._snapshot.undo()
     state.restore()
     assert torch.equal(state.model[0].bias, expected)
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+@pytest.mark.parametrize("launcher_files", [0, 5])
+def test_deleted_state_closes_its_memory_files(hvd, monkeypatch, is_frozen, launcher_files):
+    def open_files():
+        return [os.memfd_create("test") for _ in range(launcher_files)]
+
+    def count_files():
+        gc.collect()
+        return sum("memfd:" in str(fd.resolve()) for fd in Path("/proc/self/fd").iterdir())
+
+    monkeypatch.setattr("hora.membership.detect.session.checkpoint_memory_fds", open_files)
+    monkeypatch.setattr(hvd.elastic.TorchState, "_memory_in_use", False)
+    before = count_files()
+    hvd.elastic.TorchState(torch.nn.Linear(64, 64).requires_grad_(not is_frozen)).commit()
+    assert count_files() == before

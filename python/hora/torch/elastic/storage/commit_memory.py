@@ -30,16 +30,15 @@ class CommitMemory(Snapshot):
     def __init__(self, descriptors: Sequence[int]) -> None:
         super().__init__(*descriptors[:1])
         self.is_private = not descriptors
-        self._frozen_descriptors = descriptors[1:3]
+        if descriptors[1:3]:
+            self._frozen = SharedSnapshot(descriptors[1:3])
         self._shared = SharedSnapshot(descriptors[3:]) if descriptors[3:] else None
         self._last_key = self._frozen_key = StateKey(0, 0, 0)
         self._frozen_content: Any = None  # identifies the tensors of _frozen_key
 
     @functools.cached_property
     def _frozen(self) -> SharedSnapshot:
-        return SharedSnapshot(
-            self._frozen_descriptors or [os.memfd_create("hora-frozen") for _ in range(2)]
-        )
+        return SharedSnapshot([os.memfd_create("hora-frozen") for _ in range(2)])
 
     def store(
         self,

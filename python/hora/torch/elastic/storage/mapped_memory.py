@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import weakref
 
 import torch
 
@@ -32,6 +33,7 @@ class MappedMemory:
     def __init__(self, fd: int, min_size: int) -> None:
         """Reserves the first ``min_size`` bytes. Existing content is kept; new bytes are zero."""
         self._fd = fd
+        weakref.finalize(self, os.close, fd).atexit = False  # exit handlers may still commit
         self._reserved: list[tuple[int, int]] = []
         self.reserve(0, min_size)
 
