@@ -221,15 +221,23 @@ void Mismatches(const Communicator& world) {
   ExpectError(world.Reduce(one, one, rank), kMismatch, "reduce(root=1)");
   ExpectError(world.Gather(uneven, all, rank), kMismatch, "gather(root=1)");
   ExpectInvalid(world.Allgather(uneven, all), rank == 0 ? "rank 1 sent 1" : "rank 0 sent 2");
+  // These errors name the call, not the allreduce or alltoall that implements it.
+  Expect(world.Reduce(uneven, uneven, 0, ReduceOp::kSum, "r").message().starts_with("reduce 'r'"));
+  const hora::Status gathered = world.Gather(uneven, all, 0, "g");
+  if (rank == 0) ExpectInvalid(gathered, "gather 'g': ");
+  const hora::Status scattered = world.Scatter(all, uneven, 0, "s");
+  if (rank != 0) ExpectInvalid(scattered, "scatter 's': ");
   CollectivesOf(world, 1);
 }
 
 // Rank 1 is absent from the operations of a subgroup.
 void Timeouts(const Communicator& world) {
-  const Communicator group = *world.Split(0);
+  const Communicator group = *world.Split(0), other = *world.Split(0);
   if (world.rank() == 0) {
     ExpectOk(group.SetTimeout(200ms));
+    ExpectOk(other.SetTimeout(200ms));
     Ints one(1);
+    ExpectError(other.Gather(one, one, 1, "g"), kStalled, "gather 'g'");
     Work polled = group.ReceiveAsync(one, 1);
     while (polled.WaitFor(10ms).code() == kTimeout) continue;
     for (const hora::Status& status : {polled.Wait(), group.Receive(one, 1), group.Barrier()}) {

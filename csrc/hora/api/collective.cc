@@ -4,11 +4,13 @@
 #include <array>
 #include <optional>
 #include <span>
+#include <string>
 #include <utility>
 
 #include "hora/base/format.h"
 #include "hora/engine/fill_request.h"
 #include "hora/fusion/fusion_plan.h"
+#include "hora/negotiation/error_format.h"
 
 namespace hora::api {
 namespace {
@@ -252,6 +254,16 @@ std::string_view ToString(Collective::Kind kind) {
       "allreduce", "reduce",  "reducescatter", "broadcast", "allgather",
       "gather",    "scatter", "alltoall",      "barrier"};
   return kNames.at(static_cast<std::size_t>(kind));
+}
+
+Status WithKindOfCall(const Status& error, Collective::Kind kind, std::string_view name) {
+  using enum Collective::Kind;
+  if (error.ok() || (kind != kReduce && kind != kGather && kind != kScatter)) return error;
+  const std::string label = OpText(kind == kReduce ? OpKind::kAllreduce : OpKind::kAlltoall, name);
+  std::string message = error.message();
+  const std::size_t position = message.find(label);
+  if (position == std::string::npos) return error;
+  return error.WithMessage(message.replace(position, label.find(' '), ToString(kind)));
 }
 
 Result<TensorView> ReadBuffer(const v1::ConstBuffer& buffer, bool is_output, Operands& operands) {

@@ -40,6 +40,10 @@ struct Collective {
 
 std::string_view ToString(Collective::Kind kind);  // "allreduce", as in Python's generated names
 
+// The engine's errors name the operation that implements a call, such as the alltoall of a gather.
+// Returns `error` with the call's own kind in front of `name`.
+Status WithKindOfCall(const Status& error, Collective::Kind kind, std::string_view name);
+
 // What an operation keeps until it has finished.
 struct Operands {
   std::vector<std::shared_ptr<void>> owners;
