@@ -3,10 +3,10 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <cstring>
 #include <span>
 #include <vector>
 
+#include "hora/base/copy_bytes.h"
 #include "hora/tensor/byte_stream.h"
 
 namespace hora {
@@ -54,7 +54,7 @@ void ForEachSegmentPair(ByteStream& from, ByteStream& to, std::size_t offset, st
 inline void CopySegments(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count) {
   ForEachSegmentPair(from, to, offset, count,
                      [](std::byte* source, std::byte* target, std::size_t bytes) {
-                       if (source != target) std::memcpy(target, source, bytes);
+                       if (source != target) CopyBytes(target, source, bytes);
                      });
 }
 

@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include "hora/base/copy_bytes.h"
+
 namespace hora {
 
 static_assert(std::atomic<std::uint64_t>::is_always_lock_free);
@@ -30,8 +32,8 @@ bool ByteRing::IsKnownToFit(std::size_t bytes) const {
 void ByteRing::CopyIn(std::uint64_t position, std::span<const std::byte> from) {
   const std::size_t offset = position & (storage_.size() - 1);
   const std::size_t first = std::min(from.size(), storage_.size() - offset);
-  std::copy_n(from.begin(), first, storage_.begin() + offset);
-  std::copy(from.begin() + first, from.end(), storage_.begin());
+  CopyBytes(storage_.data() + offset, from.data(), first);
+  CopyBytes(storage_.data(), from.data() + first, from.size() - first);
 }
 
 std::size_t ByteRing::Write(std::span<const std::byte> head, std::span<const std::byte> body) {
@@ -55,8 +57,8 @@ std::size_t ByteRing::Read(std::span<std::byte> to) {
   if (count == 0) return 0;
   const std::size_t offset = read_ & (storage_.size() - 1);
   const std::size_t first = std::min(count, storage_.size() - offset);
-  std::copy_n(storage_.begin() + offset, first, to.begin());
-  std::copy_n(storage_.begin(), count - first, to.begin() + first);
+  CopyBytes(to.data(), storage_.data() + offset, first);
+  CopyBytes(to.data() + first, storage_.data(), count - first);
   const std::uint64_t read_before = read_;
   read_ += count;
   state_->read.store(read_);

@@ -1,10 +1,10 @@
 #include "hora/tensor/byte_stream.h"
 
 #include <algorithm>
-#include <cstring>
 #include <utility>
 
 #include "hora/base/check.h"
+#include "hora/base/copy_bytes.h"
 
 namespace hora {
 
@@ -16,7 +16,7 @@ ByteStream::ByteStream(std::vector<std::span<std::byte>> segments)
 void ByteStream::Gather(std::size_t offset, std::span<std::byte> to) {
   std::byte* into = to.data();
   ForEachSegment(offset, to.size(), [&into](std::span<const std::byte> segment) {
-    std::memcpy(into, segment.data(), segment.size());
+    CopyBytes(into, segment.data(), segment.size());
     into += segment.size();
   });
 }
@@ -24,7 +24,7 @@ void ByteStream::Gather(std::size_t offset, std::span<std::byte> to) {
 void ByteStream::Scatter(std::size_t offset, std::span<const std::byte> from) {
   const std::byte* next = from.data();
   ForEachSegment(offset, from.size(), [&next](std::span<std::byte> segment) {
-    std::memcpy(segment.data(), next, segment.size());
+    CopyBytes(segment.data(), next, segment.size());
     next += segment.size();
   });
 }

@@ -1,8 +1,7 @@
 #include "hora/collectives/shm/parallel_ranges.h"
 
-#include <cstring>
-
 #include "hora/base/clock.h"
+#include "hora/base/copy_bytes.h"
 #include "hora/collectives/shm/nontemporal_copy.h"
 
 namespace hora {
@@ -21,7 +20,7 @@ std::size_t TotalBytes(const std::vector<ByteStream>& streams) {
 auto CopyFunction(Stores stores, LineOrder order) {
   return [stores, order](std::byte* to, const std::byte* from, std::size_t bytes) {
     if (stores == Stores::kNonTemporal) return CopyNonTemporal(order, to, from, bytes);
-    std::memcpy(to, from, bytes);
+    CopyBytes(to, from, bytes);
   };
 }
 
