@@ -256,14 +256,20 @@ std::string_view ToString(Collective::Kind kind) {
   return kNames.at(static_cast<std::size_t>(kind));
 }
 
-Status WithKindOfCall(const Status& error, Collective::Kind kind, std::string_view name) {
+Status WithKindOfCall(const Status& error, Collective::Kind own_kind, std::string_view name) {
   using enum Collective::Kind;
-  if (error.ok() || (kind != kReduce && kind != kGather && kind != kScatter)) return error;
-  const std::string label = OpText(kind == kReduce ? OpKind::kAllreduce : OpKind::kAlltoall, name);
+  if (error.ok()) return error;
   std::string message = error.message();
-  const std::size_t position = message.find(label);
-  if (position == std::string::npos) return error;
-  return error.WithMessage(message.replace(position, label.find(' '), ToString(kind)));
+  for (const Collective::Kind kind : {kReduce, kGather, kScatter}) {
+    const std::string_view used = ToString(kind == kReduce ? kAllreduce : kAlltoall);
+    // The error may be about another call, whose generated name shows its kind.
+    std::size_t position = message.find(fmt::format("{} '{}.noname.", used, ToString(kind)));
+    if (position == std::string::npos && kind == own_kind) {
+      position = message.find(fmt::format("{} {}", used, Quoted(name)));
+    }
+    if (position != std::string::npos) message.replace(position, used.size(), ToString(kind));
+  }
+  return error.WithMessage(std::move(message));
 }
 
 Result<TensorView> ReadBuffer(const v1::ConstBuffer& buffer, bool is_output, Operands& operands) {

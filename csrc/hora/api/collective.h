@@ -41,8 +41,9 @@ struct Collective {
 std::string_view ToString(Collective::Kind kind);  // "allreduce", as in Python's generated names
 
 // The engine's errors name the operation that implements a call, such as the alltoall of a gather.
-// Returns `error` with the call's own kind in front of `name`.
-Status WithKindOfCall(const Status& error, Collective::Kind kind, std::string_view name);
+// Returns `error` with the kind of the call instead. `own_kind` and `name` describe the failed
+// call.
+Status WithKindOfCall(const Status& error, Collective::Kind own_kind, std::string_view name);
 
 // What an operation keeps until it has finished.
 struct Operands {

@@ -43,6 +43,7 @@ Result<Engine::Owner> Rendezvous(bootstrap::Launcher& launcher) {
     launcher.ReportInitFailure(config.error().message());
     return Fail(std::move(config.error()));
   }
+  config->group.timeout_advice = "pass a longer time to Communicator::SetTimeout";
   const Result<bootstrap::Bootstrap> found = launcher.Connect(config->start_timeout);
   if (!found) return Fail(found.error());
   const auto& [rank, size, local_rank, local_size, cross_rank, cross_size] = found->topology;

@@ -69,6 +69,7 @@ struct DeviceConfig {
 struct GroupConfig {
   std::vector<int> global_ranks;  // for errors and logs; empty if equal to the group ranks
   bool is_torch_group = false;    // a group of torch.distributed, which has its own stall timeout
+  std::string timeout_advice{};   // how to wait longer, if not by HORA_STALL_ABORT_SECONDS
 };
 
 struct Config {

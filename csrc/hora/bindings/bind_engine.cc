@@ -46,6 +46,8 @@ Result<Config> ConfigOfGroup(GroupArgs group) {
   std::vector<int>& ranks = group.global_ranks;
   if (ranks == RankSet::AllOf(static_cast<int>(ranks.size())).ranks()) ranks.clear();
   config->group = {.global_ranks = std::move(ranks), .is_torch_group = true};
+  config->group.timeout_advice =
+      "give the group a longer timeout (timeout= of init_process_group or new_group)";
   return config;
 }
 

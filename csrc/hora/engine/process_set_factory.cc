@@ -8,7 +8,6 @@
 #include "hora/collectives/compressed_backend.h"
 #include "hora/collectives/shm/shm_backend.h"
 #include "hora/control/shm_link.h"
-#include "hora/engine/stall_log.h"
 #include "hora/negotiation/tree_position.h"
 
 namespace hora {
@@ -62,7 +61,8 @@ NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options) {
                            .stall_warning = options.config.stall_warning,
                            .stall_abort = options.config.stall_abort,
                            .global_ranks = options.global_ranks};
-  if (options.config.group.is_torch_group) result.stall_advice = kGroupTimeoutAdvice;
+  const std::string& advice = options.config.group.timeout_advice;
+  if (!advice.empty()) result.stall_advice = advice;
   return result;
 }
 

@@ -22,10 +22,11 @@ std::atomic<void (*)()> group_timeout_callback{nullptr};
 std::string TimeoutAdvice(const Config& config) {
   const Duration abort = config.stall_abort;
   if (abort >= kNever) return "";
-  return fmt::format(
-      "The job aborts when an operation has waited {:g} s{}; to wait longer, {}.", Seconds(abort),
-      config.group.is_torch_group ? ", or for the timeout of its call" : "",
-      config.group.is_torch_group ? kGroupTimeoutAdvice : "set HORA_STALL_ABORT_SECONDS=0");
+  const std::string& advice = config.group.timeout_advice;
+  return fmt::format("The job aborts when an operation has waited {:g} s{}; to wait longer, {}.",
+                     Seconds(abort),
+                     config.group.is_torch_group ? ", or for the timeout of its call" : "",
+                     advice.empty() ? "set HORA_STALL_ABORT_SECONDS=0" : advice);
 }
 
 }  // namespace

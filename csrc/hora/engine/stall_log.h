@@ -3,7 +3,6 @@
 
 #include <span>
 #include <string>
-#include <string_view>
 #include <vector>
 
 #include "hora/base/config.h"
@@ -14,10 +13,6 @@
 namespace hora {
 
 struct GroupLabels;
-
-// The remedy for a stall in a torch.distributed group.
-inline constexpr std::string_view kGroupTimeoutAdvice =
-    "give the group a longer timeout (timeout= of init_process_group or new_group)";
 
 // A warning about a long wait, before its cause is known.
 struct StallWarning {
