@@ -210,6 +210,7 @@ class DistributedOptimizer {
     Status Finish(bool writes_result) {
       const Status status = std::exchange(work_, {}).Wait();
       input_.reset();
+      earlier_value_.reset();
       passes_ = 0;
       if (!status.ok() || !writes_result) return status;
       if (!is_defined()) parameter_.mutable_grad() = at::empty_like(parameter_.detach());
@@ -220,11 +221,22 @@ class DistributedOptimizer {
    private:
     struct Hook : torch::autograd::PostAccumulateGradHook {
       explicit Hook(Gradient* owner) : gradient(owner) {}
-      void operator()(const at::Tensor& /*parameter*/) override {
-        if (++gradient->passes_ == gradient->options_.backward_passes_per_step) gradient->Start();
-      }
+      void operator()(const at::Tensor& /*parameter*/) override { gradient->OnBackward(); }
       Gradient* gradient;
     };
+
+    void OnBackward() {
+      const int extra_passes = ++passes_ - options_.backward_passes_per_step;
+      if (extra_passes == 0) Start();
+      // Steps do not always change the parameter's version counter, so compare the values.
+      if (extra_passes == 1) earlier_value_ = parameter_.detach().clone();
+      if (extra_passes == 2 && !std::exchange(earlier_value_, {}).equal(parameter_)) {
+        TORCH_WARN_ONCE(
+            "hora: a parameter has changed although its gradient was not reduced, so the ranks' "
+            "models diverge. Call DistributedOptimizer::Step instead of the optimizer's step(), or "
+            "call Synchronize before step()");
+      }
+    }
 
     const Communicator group_;
     const at::Tensor parameter_;
@@ -233,6 +245,7 @@ class DistributedOptimizer {
     int passes_ = 0;
     at::Tensor input_;  // defined from Start to Finish
     at::Tensor result_;
+    at::Tensor earlier_value_;  // of the parameter, between two extra backward passes
     Work work_;
   };
 

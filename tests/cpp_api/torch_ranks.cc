@@ -3,6 +3,7 @@
 #include <ATen/ops/arange.h>
 #include <hora/torch.h>
 
+#include <string>
 #include <vector>
 
 #include "scenarios.h"
@@ -109,10 +110,32 @@ void BroadcastsFrozenParameter(const Communicator& world) {
   Expect(frozen.equal(Matrix()));
 }
 
+struct Warnings : c10::WarningHandler {
+  void process(const c10::Warning& warning) override { text += warning.msg(); }
+  std::string text;
+};
+
+void WarnsAboutStepsWithoutReduction(const Communicator& world) {
+  Warnings warnings;
+  const c10::WarningUtils::WarningHandlerGuard guard(&warnings);
+  const Tensors parameters = Parameters(0);
+  Descent descent(parameters);
+  DistributedOptimizer optimizer = *DistributedOptimizer::Create(world, descent);
+  for (const bool steps : {false, true}) {  // accumulation alone is correct
+    for (int pass = 0; pass < 4; ++pass) {
+      parameters[0].sum().backward();
+      if (steps) descent.step();
+    }
+    ExpectOk(optimizer.Step());
+    Expect(steps ? warnings.text.find("diverge") != std::string::npos : warnings.text.empty());
+  }
+}
+
 void Optimizer(const Communicator& world) {
   MatchesOneProcess(world, 1);
   MatchesOneProcess(world, 2);
   BroadcastsFrozenParameter(world);
+  WarnsAboutStepsWithoutReduction(world);
 
   Tensors parameters = Parameters(0);
   Descent descent(parameters);
