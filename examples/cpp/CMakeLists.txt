@@ -1,4 +1,4 @@
-# A separate project that uses an installed hora. After `pip install hora`:
+# A separate project that uses an installed hora. After installing hora with pip:
 #
 #   prefixes=$(python -c 'import hora, torch; print(hora.cmake_prefix_path, torch.utils.cmake_prefix_path, sep=";")')
 #   cmake -S . -B build -DCMAKE_PREFIX_PATH="$prefixes"

@@ -23,7 +23,7 @@ class Operation;
 namespace hora::HORA_API_NAMESPACE {
 
 enum class ReduceOp {
-  kAverage = 0,
+  kAverage = 0,  // the mean of integers is truncated toward zero
   kSum = 1,
   kAdasum = 2,  // for Allreduce and Reduce of floating-point numbers
   kMin = 3,
@@ -85,6 +85,7 @@ class Communicator {
   int local_size() const;
 
   // Returns the group of the ranks that pass the same `color`, in their present order. Collective.
+  // A negative color forms a group too, unlike in MPI and NCCL.
   // The new group inherits the timeout, and is otherwise independent of this one.
   Result<Communicator> Split(int color) const;
 
