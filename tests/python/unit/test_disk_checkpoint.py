@@ -30,10 +30,12 @@ def write(checkpoint, number, data=DATA):
     checkpoint.wait()
 
 
-def damage(path, offset, content=b"!"):
-    with path.open("r+b") as file:
-        file.seek(offset, os.SEEK_END if offset < 0 else os.SEEK_SET)
-        file.write(content)
+def damage(path, *offsets):
+    """Inverts the bytes at the offsets. Writing a constant might leave the file unchanged."""
+    content = bytearray(path.read_bytes())
+    for offset in offsets:
+        content[offset] ^= 0xFF
+    path.write_bytes(content)
 
 
 def test_checkpoint_round_trips(tmp_path):
@@ -70,7 +72,7 @@ def test_safetensors_can_read_a_checkpoint(tmp_path):
     "corrupt",
     [
         lambda path: damage(path, -1),
-        lambda path: damage(path, 0, b"\xff" * 8),
+        lambda path: damage(path, *range(8)),
         lambda path: damage(path, 9),
         lambda path: os.truncate(path, path.stat().st_size // 2),
         lambda path: os.truncate(path, 0),
