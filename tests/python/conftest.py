@@ -3,12 +3,30 @@
 from __future__ import annotations
 
 import gc
+import random
+import sys
+import zlib
 
 import pytest
 
 
 def pytest_collection_finish():
     gc.freeze()  # later collections can skip the imported modules
+
+
+@pytest.fixture
+def global_seed(request):
+    return zlib.crc32(request.node.name.encode())
+
+
+@pytest.fixture(autouse=True)
+def seed_global_generators(global_seed):
+    """Gives a test the same random numbers in every run and in any order of the tests."""
+    random.seed(global_seed)
+    if numpy := sys.modules.get("numpy"):
+        numpy.random.seed(global_seed)
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(global_seed)
 
 
 @pytest.fixture

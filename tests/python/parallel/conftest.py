@@ -52,6 +52,12 @@ def hvd(group):
     return group
 
 
+@pytest.fixture
+def global_seed(global_seed, group):
+    """Differs between ranks, so that their models are equal only after a broadcast."""
+    return global_seed ^ group.rank()
+
+
 @pytest.fixture(scope="module")
 def world(group, tmp_path_factory):
     """Initializes the default group of ``torch.distributed`` with the same ranks."""
