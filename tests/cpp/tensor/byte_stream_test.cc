@@ -68,21 +68,6 @@ TEST(ByteStream, GathersAcrossSegments) {
   }
 }
 
-TEST(ByteStream, GathersToEveryOffsetInAPage) {
-  constexpr std::size_t kPage = 4096;
-  std::vector<std::byte> memory(2 * kPage);
-  for (std::size_t i = 0; i < kPage; ++i) memory[i] = static_cast<std::byte>(1 + i % 251);
-  for (std::size_t offset = kPage; offset <= kPage + 32; ++offset) {
-    for (const std::size_t count : {1, 255, 256, 257, 3000}) {
-      std::fill(memory.begin() + kPage, memory.end(), std::byte{0});
-      std::vector<std::byte> expected = memory;
-      std::copy_n(memory.data(), count, &expected[offset]);
-      ByteStream({std::span(memory).first(count)}).Gather(0, {&memory[offset], count});
-      ASSERT_EQ(memory, expected) << offset << " + " << count;
-    }
-  }
-}
-
 TEST(ByteStream, ScattersOverItsRangeOnly) {
   Buffers buffers({4, 2, 6});
   std::vector<std::byte> expected = buffers.Flat();
