@@ -237,8 +237,8 @@ void Timeouts(const Communicator& world) {
     ExpectOk(group.SetTimeout(200ms));
     ExpectOk(other.SetTimeout(200ms));
     Ints one(1), all(world.size());
-    ExpectError(other.Scatter(all, one, 0), kStalled, "Communicator::SetTimeout");
-    ExpectError(other.Barrier(), kStalled, "submitted scatter 'scatter.noname.0'");
+    ExpectError(other.Scatter(all, one, 0, "s"), kStalled, "Communicator::SetTimeout");
+    ExpectError(other.Barrier(), kStalled, "submitted scatter 's'");
     Work polled = group.ReceiveAsync(one, 1);
     while (polled.WaitFor(10ms).code() == kTimeout) continue;
     for (const hora::Status& status : {polled.Wait(), group.Receive(one, 1), group.Barrier()}) {

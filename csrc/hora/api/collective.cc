@@ -4,13 +4,11 @@
 #include <array>
 #include <optional>
 #include <span>
-#include <string>
 #include <utility>
 
 #include "hora/base/format.h"
 #include "hora/engine/fill_request.h"
 #include "hora/fusion/fusion_plan.h"
-#include "hora/negotiation/error_format.h"
 
 namespace hora::api {
 namespace {
@@ -254,22 +252,6 @@ std::string_view ToString(Collective::Kind kind) {
       "allreduce", "reduce",  "reducescatter", "broadcast", "allgather",
       "gather",    "scatter", "alltoall",      "barrier"};
   return kNames.at(static_cast<std::size_t>(kind));
-}
-
-Status WithKindOfCall(const Status& error, Collective::Kind own_kind, std::string_view name) {
-  using enum Collective::Kind;
-  if (error.ok()) return error;
-  std::string message = error.message();
-  for (const Collective::Kind kind : {kReduce, kGather, kScatter}) {
-    const std::string_view used = ToString(kind == kReduce ? kAllreduce : kAlltoall);
-    // The error may be about another call, whose generated name shows its kind.
-    std::size_t position = message.find(fmt::format("{} '{}.noname.", used, ToString(kind)));
-    if (position == std::string::npos && kind == own_kind) {
-      position = message.find(fmt::format("{} {}", used, Quoted(name)));
-    }
-    if (position != std::string::npos) message.replace(position, used.size(), ToString(kind));
-  }
-  return error.WithMessage(std::move(message));
 }
 
 Result<TensorView> ReadBuffer(const v1::ConstBuffer& buffer, bool is_output, Operands& operands) {

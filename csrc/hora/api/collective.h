@@ -40,11 +40,6 @@ struct Collective {
 
 std::string_view ToString(Collective::Kind kind);  // "allreduce", as in Python's generated names
 
-// The engine's errors name the operation that implements a call, such as the alltoall of a gather.
-// Returns `error` with the kind of the call instead. `own_kind` and `name` describe the failed
-// call.
-Status WithKindOfCall(const Status& error, Collective::Kind own_kind, std::string_view name);
-
 // What an operation keeps until it has finished.
 struct Operands {
   std::vector<std::shared_ptr<void>> owners;

@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <exception>
 #include <new>
-#include <optional>
 #include <string>
 #include <utility>
 
@@ -41,11 +40,11 @@ bool WaitForHandle(ProcessSet& set, const Handle& handle, TimePoint deadline) {
 }  // namespace
 
 Operation::Operation(std::shared_ptr<Group> group, std::shared_ptr<Handle> handle,
-                     Operands operands, std::variant<Collective::Kind, Transfer> call)
+                     Operands operands, std::optional<Transfer> transfer)
     : group_(std::move(group)),
       handle_(std::move(handle)),
       operands_(std::move(operands)),
-      call_(call) {}
+      transfer_(transfer) {}
 
 Operation::~Operation() { static_cast<void>(Wait()); }
 
@@ -57,11 +56,11 @@ v1::Status Operation::Wait(TimePoint deadline) {
   if (group_ == nullptr) return status_;
   if (const Status status = CheckNotForked(); !status.ok()) return ToPublic(status);
   ProcessSet& set = group_->set();
-  if (const auto* const transfer = std::get_if<Transfer>(&call_)) {
+  if (transfer_) {
     const TimePoint start = Now();
     const TimePoint timeout = start + (Duration(set.config().stall_abort) - waited_);
     const bool is_done = WaitForHandle(set, *handle_, std::min(timeout, deadline));
-    if (!is_done && timeout <= deadline) CancelTransfer(*transfer);
+    if (!is_done && timeout <= deadline) CancelTransfer();
     waited_ += Now() - start;
   }
   if (!WaitForHandle(set, *handle_, deadline)) {
@@ -69,18 +68,16 @@ v1::Status Operation::Wait(TimePoint deadline) {
                           "the wait for {} timed out; the operation is still pending, wait again",
                           Quoted(handle_->name())));
   }
-  const auto* const kind = std::get_if<Collective::Kind>(&call_);
-  status_ = ToPublic(kind ? WithKindOfCall(handle_->status(), *kind, handle_->name())
-                          : handle_->status());
+  status_ = ToPublic(handle_->status());
   if (status_.ok() && operands_.on_written) status_ = operands_.on_written();
   operands_ = {};
   group_.reset();
   return status_;
 }
 
-void Operation::CancelTransfer(const Transfer& transfer) const {
+void Operation::CancelTransfer() const {
   ProcessSet& set = group_->set();
-  const auto [is_send, peer, tag] = transfer;
+  const auto [is_send, peer, tag] = *transfer_;
   const Status cause =
       Error(StatusCode::kStalled,
             "{} timed out after {:g} s. Start the matching {} on that rank, or call SetTimeout",
@@ -149,8 +146,7 @@ std::unique_ptr<Operation> Group::Start(const Collective& call, bool will_wait) 
   Result<std::shared_ptr<Handle>> handle =
       WithoutExceptions([&] { return Submit(call, will_wait, operands); });
   if (!handle) return std::make_unique<Operation>(handle.error());
-  return std::make_unique<Operation>(shared_from_this(), std::move(*handle), std::move(operands),
-                                     call.kind);
+  return std::make_unique<Operation>(shared_from_this(), std::move(*handle), std::move(operands));
 }
 
 Result<std::shared_ptr<Handle>> Group::Submit(const Collective& call, bool will_wait,
@@ -174,7 +170,7 @@ Result<std::shared_ptr<Handle>> Group::Submit(const Collective& call, bool will_
   entry->request.name = auto_name ? auto_name->text() : call.name;
   const auto handle = entry->handle = std::make_shared<Handle>(entry->request.name);
   if (Status status = set().Submit(std::move(*entry), will_wait); !status.ok()) {
-    return Fail(WithKindOfCall(status, call.kind, handle->name()));
+    return Fail(std::move(status));
   }
   if (auto_name) auto_name->Commit(handle);
   return handle;

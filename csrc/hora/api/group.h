@@ -5,7 +5,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
-#include <variant>
+#include <optional>
 #include <vector>
 
 #include "hora/api/collective.h"
@@ -30,7 +30,7 @@ class Operation {
  public:
   explicit Operation(const Status& error) : status_(ToPublic(error)) {}  // was never submitted
   Operation(std::shared_ptr<Group> group, std::shared_ptr<Handle> handle, Operands operands,
-            std::variant<Collective::Kind, Transfer> call);
+            std::optional<Transfer> transfer = std::nullopt);
   ~Operation();
   Operation(const Operation&) = delete;
   Operation& operator=(const Operation&) = delete;
@@ -39,12 +39,12 @@ class Operation {
   v1::Status Wait(TimePoint deadline = TimePoint::max());
 
  private:
-  void CancelTransfer(const Transfer& transfer) const;
+  void CancelTransfer() const;
 
   std::shared_ptr<Group> group_;  // null once status_ is final
   std::shared_ptr<Handle> handle_;
   Operands operands_;
-  std::variant<Collective::Kind, Transfer> call_;
+  std::optional<Transfer> transfer_;
   Duration waited_{};  // for the transfer, in all waits together
   v1::Status status_;
 };

@@ -20,9 +20,13 @@ std::string Quoted(std::string_view name) {
   return fmt::format("'{}'", Shortened(name, kMaxNameText));
 }
 
-std::string OpText(OpKind kind, std::string_view name) {
+std::string OpText(const Request& request) {
+  return OpText(request.params.kind, request.name, request.params.call);
+}
+
+std::string OpText(OpKind kind, std::string_view name, std::string_view call) {
   if (name.starts_with(kCallNamePrefix)) return Quoted(name);
-  return fmt::format("{} {}", ToString(kind), Quoted(name));
+  return fmt::format("{} {}", Shortened(CalledOperation(kind, call), kMaxNameText), Quoted(name));
 }
 
 std::string RanksText(const RankSet& ranks) {

@@ -8,6 +8,7 @@
 #include "hora/base/status.h"
 #include "hora/tensor/op_kind.h"
 #include "hora/tensor/rank_map.h"
+#include "hora/wire/request.h"
 
 namespace hora {
 
@@ -17,8 +18,9 @@ inline constexpr std::string_view kCallNamePrefix = "<call ";
 
 std::string Shortened(std::string_view text, std::size_t max_bytes);  // appends "…" if cut
 std::string Quoted(std::string_view name);                            // 'grad.w'
-std::string OpText(OpKind kind, std::string_view name);               // allreduce 'grad.w'
-std::string RanksText(const RankSet& ranks);                          // rank 1; ranks 0, 2-3
+std::string OpText(const Request& request);                           // allreduce 'grad.w'
+std::string OpText(OpKind kind, std::string_view name, std::string_view call);  // see OpParams
+std::string RanksText(const RankSet& ranks);  // rank 1; ranks 0, 2-3
 
 // These functions translate group ranks to global ranks, and leave out-of-range ranks unchanged.
 std::string RanksText(const RankSet& group_ranks, const RankMap& global_ranks);

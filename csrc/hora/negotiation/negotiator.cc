@@ -113,13 +113,13 @@ void Negotiator::Submit(const Request& request, TimePoint now, TensorEntry* entr
   now_ = now;
   arrivals_.AddOwn(call_us);
   if (failed()) return actions_.reject.push_back({request.name, failure_, entry});
-  if (closed()) return Reject(request.name, request.params.kind, entry);
+  if (closed()) return Reject(request.name, OpText(request), entry);
   const int slot = cache_.FindNext(request.name);
   if (slot < 0 || !cache_.Matches(slot, request, position_.rank)) {
     return SubmitUncached(request, slot, now, entry);
   }
   // A request that equals a cached response is already valid and normalized.
-  pending_.Add(request.name, request.params.kind, slot, now, entry, request.timeout);
+  pending_.Add(request, slot, now, entry);
   if (Status status = CollectSlot(0, slot, sequence_); !status.ok())
     FailOnViolation(position_.rank, status);
 }
@@ -139,8 +139,7 @@ void Negotiator::SubmitUncached(Request request, int slot, TimePoint now, Tensor
       request.first_dims.size() * static_cast<std::size_t>(position_.size) > kMaxRows) {
     status = Error(StatusCode::kInvalidArgument,
                    "{}: {} tensors on each of {} ranks are too many for one group; split it",
-                   OpText(request.params.kind, request.name), request.params.tensor_count(),
-                   position_.size);
+                   OpText(request), request.params.tensor_count(), position_.size);
   }
   if (!status.ok()) {
     return actions_.reject.push_back({std::move(request.name), std::move(status), entry});
@@ -148,7 +147,7 @@ void Negotiator::SubmitUncached(Request request, int slot, TimePoint now, Tensor
   Normalize(request.params);
   const bool repeats = slot >= 0 && cache_.Matches(slot, request, position_.rank);
   // Record the slot even if a mismatch with other ranks forces a full request.
-  pending_.Add(request.name, request.params.kind, slot, now, entry, request.timeout);
+  pending_.Add(request, slot, now, entry);
   if (request.params.kind == OpKind::kJoin) AddJoined(position_.rank);
   if (repeats) {
     status = CollectSlot(0, slot, sequence_);
@@ -444,7 +443,7 @@ void Negotiator::CloseBy(int rank) {
   closed_by_ = rank;
   for (const auto* record = pending_.oldest(); record != nullptr;
        record = pending_.NewerThan(*record)) {
-    Reject(record->name, record->kind, record->entry);
+    Reject(record->name, OpText(record->kind, record->name, record->call), record->entry);
   }
   pending_.Clear();
   table_.Clear();
@@ -452,17 +451,16 @@ void Negotiator::CloseBy(int rank) {
   stall_reports_.clear();
 }
 
-void Negotiator::Reject(const std::string& name, OpKind kind, TensorEntry* entry) {
+void Negotiator::Reject(const std::string& name, std::string_view op_text, TensorEntry* entry) {
   Status status =
       closed_by_ == position_.rank
           ? Error(StatusCode::kShutDown,
-                  "this rank has shut down while {} was waiting for other ranks",
-                  OpText(kind, name))
+                  "this rank has shut down while {} was waiting for other ranks", op_text)
           : Error(
                 StatusCode::kShutDown,
                 "rank {} has shut down while {} was waiting for it. Let every rank submit the same "
                 "operations before it shuts down.",
-                ToGlobalRank(closed_by_, global_ranks_), OpText(kind, name));
+                ToGlobalRank(closed_by_, global_ranks_), op_text);
   actions_.reject.push_back({name, std::move(status), entry});
 }
 

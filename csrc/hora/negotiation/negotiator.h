@@ -176,7 +176,7 @@ class Negotiator {
   void SendStallReports();
 
   void CloseBy(int rank);
-  void Reject(const std::string& name, OpKind kind, TensorEntry* entry);
+  void Reject(const std::string& name, std::string_view op_text, TensorEntry* entry);
   void Broadcast(const ControlMessage& message, bool urgent);  // to the children
   void ToParent(ControlMessage message, bool urgent);
   void FailOnViolation(int neighbor, const Status& problem);

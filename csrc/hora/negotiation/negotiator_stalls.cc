@@ -70,7 +70,8 @@ void Negotiator::Tick(TimePoint now) {
               "rank {} has waited {:.3g} s for {}, and rank {}, which coordinates the group, does "
               "not respond and may hang. Check its output; if ranks may be this late, {}.",
               ToGlobalRank(position_.rank, global_ranks_), seconds,
-              OpText(first->kind, first->name), ToGlobalRank(0, global_ranks_), stall_advice_));
+              OpText(first->kind, first->name, first->call), ToGlobalRank(0, global_ranks_),
+              stall_advice_));
   }
   if (first != nullptr && OwnReportTime(*first) <= now) ReportStall(*first, 0, now);
   last_tick_ = now;
@@ -132,7 +133,8 @@ void Negotiator::WarnRootUnresponsive(TimePoint now) {
                               .kind = oldest->kind,
                               .submitted = RankSet::Of(position_.rank),
                               .missing = RankSet::Of({0, position_.parent}),
-                              .waited_ms = static_cast<std::uint32_t>(waited.count())});
+                              .waited_ms = static_cast<std::uint32_t>(waited.count()),
+                              .call = oldest->call});
   root_replied_at_ = now;  // warn only once
 }
 
@@ -160,7 +162,8 @@ void Negotiator::ReportStall(const PendingSubmissions::Record& record, std::uint
        .waited_ms = static_cast<std::uint32_t>(std::max<std::int64_t>(waited.count(), 0)),
        .probe = probe,
        .timeout_ms =
-           static_cast<std::uint32_t>(std::min<std::int64_t>(timeout.count(), UINT32_MAX))},
+           static_cast<std::uint32_t>(std::min<std::int64_t>(timeout.count(), UINT32_MAX)),
+       .call = record.call},
       now);
 }
 

@@ -5,8 +5,7 @@
 
 namespace hora {
 
-void PendingSubmissions::Add(const std::string& name, OpKind kind, int slot, TimePoint now,
-                             TensorEntry* entry, Duration timeout) {
+void PendingSubmissions::Add(const Request& request, int slot, TimePoint now, TensorEntry* entry) {
   int index = static_cast<int>(records_.size());
   if (free_.empty()) {
     records_.emplace_back();
@@ -15,12 +14,13 @@ void PendingSubmissions::Add(const std::string& name, OpKind kind, int slot, Tim
     free_.pop_back();
   }
   Record& record = records_[Index(index)];
-  record.name = name;
-  record.kind = kind;
+  record.name = request.name;
+  record.kind = request.params.kind;
+  record.call = request.params.call;
   record.slot = slot;
   record.entry = entry;
-  record.timeout = timeout;
-  if (timeout != Duration::zero()) ++timeouts_;
+  record.timeout = request.timeout;
+  if (record.timeout != Duration::zero()) ++timeouts_;
   Append(index, now);
   ++size_;
   if (slot < 0) {

@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "hora/base/clock.h"
-#include "hora/tensor/op_kind.h"
+#include "hora/wire/request.h"
 #include "hora/wire/response.h"
 
 namespace hora {
@@ -22,6 +22,7 @@ class PendingSubmissions {
   struct Record {
     std::string name;
     OpKind kind = OpKind::kAllreduce;
+    std::string call;  // see OpParams
     TimePoint since;
     Duration timeout{};            // zero: the stall timeout applies
     TensorEntry* entry = nullptr;  // opaque; returned by Take
@@ -34,8 +35,7 @@ class PendingSubmissions {
   };
 
   // `slot` is -1 if the name is not cached.
-  void Add(const std::string& name, OpKind kind, int slot, TimePoint now,
-           TensorEntry* entry = nullptr, Duration timeout = {});
+  void Add(const Request& request, int slot, TimePoint now, TensorEntry* entry = nullptr);
   // TakeSlot and Take remove a record and return its entry, or null if there is no record.
   TensorEntry* TakeSlot(int slot);
   TensorEntry* Take(const std::string& name, int slot);  // slot: current cache slot, or -1

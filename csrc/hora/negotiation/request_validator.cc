@@ -212,7 +212,7 @@ std::string UnsupportedReason(const OpParams& params, std::size_t tensor) {
 
 // "allreduce 'g'", "allreduce 'g' (tensor 3 of 5)".
 std::string TensorText(const std::string& name, const OpParams& params, std::size_t tensor) {
-  const std::string text = OpText(params.kind, name);
+  const std::string text = OpText(params.kind, name, params.call);
   if (params.rest.empty()) return text;
   return fmt::format("{} (tensor {} of {})", text, tensor + 1, params.tensor_count());
 }
@@ -227,19 +227,19 @@ Status CheckAgreed(const std::string& name, const OpParams& params, int size) {
   const bool rooted = params.kind == OpKind::kBroadcast;
   if (rooted && (params.root_rank < 0 || params.root_rank >= size)) {
     return Error(StatusCode::kInvalidArgument, "{}: root rank {} is not between 0 and {}",
-                 OpText(params.kind, name), params.root_rank, size - 1);
+                 OpText(params.kind, name, params.call), params.root_rank, size - 1);
   }
   return Status::Ok();
 }
 
 // Joined ranks have no data, so only an allreduce can run without them.
-Status CheckAbsentRanks(const std::string& name, OpKind kind, const RankSet& absent,
+Status CheckAbsentRanks(const std::string& name, const OpParams& params, const RankSet& absent,
                         const RankMap& global_ranks) {
-  if (absent.empty() || kind == OpKind::kAllreduce) return Status::Ok();
+  if (absent.empty() || params.kind == OpKind::kAllreduce) return Status::Ok();
   return Error(StatusCode::kMismatch,
                "{}: {} {} joined, and only an allreduce can run without {}. Let every rank submit "
                "its other operations before it joins.",
-               OpText(kind, name), RanksText(absent, global_ranks),
+               OpText(params.kind, name, params.call), RanksText(absent, global_ranks),
                absent.count() == 1 ? "has" : "have", absent.count() == 1 ? "it" : "them");
 }
 
@@ -259,7 +259,7 @@ std::string InvalidShapeReason(const Shape& shape) {
 Status CheckTensors(const Request& request) {
   const OpParams& params = request.params;
   const auto invalid = [&](std::string_view fault) {
-    return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(params.kind, request.name), fault);
+    return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(request), fault);
   };
   const bool groups = Reduces(params.kind) || params.kind == OpKind::kAllgather;
   if (!params.rest.empty() && !groups) return invalid("it takes one tensor");
@@ -308,7 +308,7 @@ Status FillFirstDims(const RequestVariant& agreed, int size, Response& response)
 Status CheckRequest(const Request& request) {
   const OpParams& params = request.params;
   const auto invalid = [&](std::string_view fault) {
-    return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(params.kind, request.name), fault);
+    return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(request), fault);
   };
   if (request.name.size() > kMaxNameBytes) {
     return invalid(
@@ -339,8 +339,7 @@ Response Decide(SubtreeRequest request, int size, const RankMap& global_ranks) {
   }
   response.error = CheckAgreed(request.name, agreed.params, size);
   if (response.error.ok()) {
-    response.error =
-        CheckAbsentRanks(request.name, agreed.params.kind, response.absent, global_ranks);
+    response.error = CheckAbsentRanks(request.name, agreed.params, response.absent, global_ranks);
   }
   const bool has_all_splits =
       agreed.params.kind == OpKind::kAlltoall && std::cmp_equal(agreed.first_dims.size(), size);
@@ -355,7 +354,8 @@ Status MismatchError(const SubtreeRequest& request, const RankMap& global_ranks)
   const OpParams& first = variants.front().params;
   Comparison comparison(variants, global_ranks);
   const bool same_kind = !comparison.Differs(kOperation);
-  std::string label = same_kind ? OpText(first.kind, request.name) : Quoted(request.name);
+  std::string label =
+      same_kind ? OpText(first.kind, request.name, first.call) : Quoted(request.name);
   // The arguments of different torch.distributed calls are not comparable.
   const bool compares_arguments = same_kind || first.call.empty();
   if (compares_arguments && !comparison.Differs(kTensorCount)) {

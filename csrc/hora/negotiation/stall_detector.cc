@@ -45,8 +45,11 @@ std::optional<StallProbe> StallDetector::HandleReport(const StallReport& report,
   if (known == cases_.end()) {
     // Ignore a probe reply that arrives after the record of its stall has been closed.
     if (report.probe != 0 || cases_.size() == kMaxCases) return std::nullopt;
-    Case& stall = cases_[report.name] = {
-        .kind = report.kind, .probe = ++probes_, .timeout_ms = report.timeout_ms, .since = now};
+    Case& stall = cases_[report.name] = {.kind = report.kind,
+                                         .call = report.call,
+                                         .probe = ++probes_,
+                                         .timeout_ms = report.timeout_ms,
+                                         .since = now};
     stall.due = now + LimitsOf(stall).grace();
     return StallProbe{report.name, probes_};
   }
@@ -98,8 +101,10 @@ StallDetector::Verdict StallDetector::Advance(const std::string& name, const Ran
     stall.due = now + limits.grace();
     return {.step = Step::kConfirm, .probe = {name, stall.probe}};
   }
-  Verdict verdict{.step = stall.stage == Stage::kProbing ? Step::kSummarize : Step::kAbort,
-                  .summary = {.name = name, .kind = stall.kind, .submitted = stall.answered}};
+  Verdict verdict{
+      .step = stall.stage == Stage::kProbing ? Step::kSummarize : Step::kAbort,
+      .summary = {
+          .name = name, .kind = stall.kind, .submitted = stall.answered, .call = stall.call}};
   verdict.summary.waited_ms = Milliseconds(now - stall.since);
   verdict.summary.submitted.Add(submitted);
   verdict.summary.missing = all;
@@ -120,11 +125,11 @@ StallDetector::Verdict StallDetector::Advance(const std::string& name, const Ran
 
 std::string StallAbortText(const StallSummary& summary, std::size_t other_cases,
                            const RankMap& global_ranks, std::string_view advice) {
-  std::string text =
-      fmt::format("{} never submitted {}, for which {} {} waited {:.3g} s",
-                  RanksText(summary.missing, global_ranks), OpText(summary.kind, summary.name),
-                  RanksText(summary.submitted, global_ranks),
-                  summary.submitted.count() == 1 ? "has" : "have", summary.waited_ms / 1000.0);
+  std::string text = fmt::format(
+      "{} never submitted {}, for which {} {} waited {:.3g} s",
+      RanksText(summary.missing, global_ranks), OpText(summary.kind, summary.name, summary.call),
+      RanksText(summary.submitted, global_ranks), summary.submitted.count() == 1 ? "has" : "have",
+      summary.waited_ms / 1000.0);
   if (other_cases > 0) {
     text += fmt::format(" ({} more {} as well)", other_cases,
                         other_cases == 1 ? "operation waits" : "operations wait");

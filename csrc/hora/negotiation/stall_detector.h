@@ -77,6 +77,7 @@ class StallDetector {
   enum class Stage : std::uint8_t { kProbing, kReported, kConfirming };
   struct Case {
     OpKind kind = OpKind::kAllreduce;
+    std::string call;
     Stage stage = Stage::kProbing;
     std::uint32_t probe = 0;
     std::uint32_t timeout_ms = 0;  // see StallReport

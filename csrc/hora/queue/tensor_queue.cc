@@ -32,7 +32,7 @@ Status TensorQueue::Push(TensorEntry&& entry) {
     return Error(StatusCode::kInvalidArgument,
                  "{} '{}': this rank has joined and has no more data; wait for its join to finish "
                  "first",
-                 ToString(request.params.kind), request.name);
+                 CalledOperation(request.params.kind, request.params.call), request.name);
   }
   entry.since = newest_ = std::max(now, newest_ + Duration(1));
   const bool is_call = entry.call.number != 0;
@@ -41,7 +41,7 @@ Status TensorQueue::Push(TensorEntry&& entry) {
     return Error(StatusCode::kInvalidArgument,
                  "{} '{}': an operation of this name is still running on this rank; wait for its "
                  "handle first, or give this one another name",
-                 ToString(request.params.kind), request.name);
+                 CalledOperation(request.params.kind, request.params.call), request.name);
   }
   deferred_.push_back(std::move(entry));
   return Status::Ok();

@@ -63,6 +63,7 @@ struct StallReport {
   std::uint32_t waited_ms = 0;   // longest wait among `ranks`
   std::uint32_t probe = 0;       // the probe that this replies to; 0: none
   std::uint32_t timeout_ms = 0;  // the shortest timeout of the operation; 0: the stall timeout
+  std::string call;              // see OpParams
 
   friend bool operator==(const StallReport&, const StallReport&) = default;
 };
@@ -82,6 +83,7 @@ struct StallSummary {
   RankSet submitted;
   RankSet missing;
   std::uint32_t waited_ms = 0;
+  std::string call;  // see OpParams
 
   friend bool operator==(const StallSummary&, const StallSummary&) = default;
 };

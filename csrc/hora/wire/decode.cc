@@ -44,15 +44,19 @@ class Reader {
   }
 
   StallReport Read(const wire::StallReport& from) {
-    return {Name(from.name()), Kind(from.kind()), Set(from.ranks(), "ranks"),
-            from.waited_ms(),  from.probe(),      from.timeout_ms()};
+    return {Name(from.name()), Kind(from.kind()), Set(from.ranks(), "ranks"), from.waited_ms(),
+            from.probe(),      from.timeout_ms(), Call(from.call())};
   }
 
   StallProbe Read(const wire::StallProbe& from) { return {Name(from.name()), from.probe()}; }
 
   StallSummary Read(const wire::StallSummary& from) {
-    return {Name(from.name()), Kind(from.kind()), Set(from.submitted(), "submitted"),
-            Set(from.missing(), "missing"), from.waited_ms()};
+    return {Name(from.name()),
+            Kind(from.kind()),
+            Set(from.submitted(), "submitted"),
+            Set(from.missing(), "missing"),
+            from.waited_ms(),
+            Call(from.call())};
   }
 
   Leave Read(const wire::Leave& from) { return {Rank(from.rank(), "rank")}; }
@@ -73,7 +77,7 @@ class Reader {
     RequestVariant to{
         .params = Params(*from.scalars(), from.shape(), from.rest(), from.compression()),
         .ranks = Set(from.ranks(), "ranks")};
-    to.params.call = Text(from.call(), "call", kMaxNameBytes);
+    to.params.call = Call(from.call());
     if (!Consume(from.first_dims(), "first_dims", kMaxRows)) return to;
     to.first_dims.reserve(from.first_dims()->size());
     for (const wire::RankRows* entry : *from.first_dims()) {
@@ -86,7 +90,7 @@ class Reader {
   Response Read(const wire::Response& from) {
     Response to{.name = Name(from.name()),
                 .params = Params(*from.scalars(), from.shape(), from.rest(), from.compression())};
-    to.params.call = Text(from.call(), "call", kMaxNameBytes);
+    to.params.call = Call(from.call());
     to.first_dims = Extents(from.first_dims(), "first_dims", kMaxRows);
     to.absent = Set(from.absent(), "absent");
     if (from.error() != nullptr) to.error = Read(*from.error());
@@ -196,6 +200,8 @@ class Reader {
   }
 
   std::string Name(const flatbuffers::String* from) { return Text(from, "name", kMaxNameBytes); }
+
+  std::string Call(const flatbuffers::String* from) { return Text(from, "call", kMaxNameBytes); }
 
   std::string Text(const flatbuffers::String* from, const char* field, std::size_t max_size) {
     return Consume(from, field, max_size) ? from->str() : std::string();

@@ -19,8 +19,8 @@ constexpr std::size_t kInitialBytes = 1024;
 constexpr std::size_t kMaxRetainedBytes = 1u << 20;  // a larger builder is freed after use
 
 Offset<wire::TensorSpec> Write(FlatBufferBuilder& to, const TensorSpec& tensor);
-Offset<flatbuffers::String> Call(FlatBufferBuilder& to, const OpParams& params) {
-  return params.call.empty() ? 0 : to.CreateString(params.call);
+Offset<flatbuffers::String> Call(FlatBufferBuilder& to, const std::string& call) {
+  return call.empty() ? 0 : to.CreateString(call);
 }
 
 Offset<wire::RequestVariant> Write(FlatBufferBuilder& to, const RequestVariant& variant);
@@ -90,7 +90,7 @@ Offset<wire::RequestVariant> Write(FlatBufferBuilder& to, const RequestVariant& 
       *rows++ = wire::RankRows(entry.rank, entry.rows);
   }
   const auto rest = Rest(to, variant.params);
-  const auto call = Call(to, variant.params);
+  const auto call = Call(to, variant.params.call);
   return wire::CreateRequestVariant(to, &scalars, shape, ranks, first_dims, rest,
                                     variant.params.compression.is_on() ? &compression : nullptr,
                                     call);
@@ -112,7 +112,7 @@ Offset<wire::Response> Write(FlatBufferBuilder& to, const Response& response) {
   if (!response.error.ok()) error = Write(to, response.error);
   const auto rest = Rest(to, response.params);
   const auto absent = Words(to, response.absent);
-  const auto call = Call(to, response.params);
+  const auto call = Call(to, response.params.call);
   return wire::CreateResponse(to, name, &scalars, shape, first_dims, error, rest, absent,
                               response.params.compression.is_on() ? &compression : nullptr, call);
 }
@@ -148,9 +148,9 @@ struct BodyWriter {
   std::pair<wire::Body, Offset<void>> operator()(const StallReport& report) const {
     const auto name = to.CreateString(report.name);
     const auto ranks = Words(to, report.ranks);
-    const auto body =
-        wire::CreateStallReport(to, name, static_cast<std::uint8_t>(report.kind), ranks,
-                                report.waited_ms, report.probe, report.timeout_ms);
+    const auto body = wire::CreateStallReport(to, name, static_cast<std::uint8_t>(report.kind),
+                                              ranks, report.waited_ms, report.probe,
+                                              report.timeout_ms, Call(to, report.call));
     return {wire::Body::StallReport, body.Union()};
   }
 
@@ -163,8 +163,9 @@ struct BodyWriter {
     const auto name = to.CreateString(summary.name);
     const auto submitted = Words(to, summary.submitted);
     const auto missing = Words(to, summary.missing);
-    const auto body = wire::CreateStallSummary(to, name, static_cast<std::uint8_t>(summary.kind),
-                                               submitted, missing, summary.waited_ms);
+    const auto body =
+        wire::CreateStallSummary(to, name, static_cast<std::uint8_t>(summary.kind), submitted,
+                                 missing, summary.waited_ms, Call(to, summary.call));
     return {wire::Body::StallSummary, body.Union()};
   }
 

@@ -48,8 +48,8 @@ struct OpParams {
   Device device;
   Shape shape;
   std::vector<TensorSpec> rest;  // the remaining tensors of a group
-  // The torch.distributed call, such as "gather(root=1)", or empty. Distinguishes calls that run as
-  // the same kind of operation.
+  // The call of torch.distributed or of the C++ API, such as "gather(root=1)", or empty.
+  // Distinguishes calls that run as the same kind of operation.
   std::string call;
 
   bool is_adasum() const { return kind == OpKind::kAllreduce && reduce_op == ReduceOp::kAdasum; }
@@ -61,6 +61,11 @@ struct OpParams {
 
   friend bool operator==(const OpParams&, const OpParams&) = default;
 };
+
+// Returns the operation that the program has called: "gather" for the alltoall of a gather.
+inline std::string_view CalledOperation(OpKind kind, std::string_view call) {
+  return call.empty() ? ToString(kind) : call.substr(0, call.find('('));
+}
 
 // One rank's submission.
 struct Request {

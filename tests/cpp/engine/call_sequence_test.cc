@@ -8,7 +8,7 @@ namespace hora {
 namespace {
 
 std::string TextOf(std::uint64_t number) {
-  return OpText(OpKind::kAlltoall, CallSequence::NameOf(number));
+  return OpText(OpKind::kAlltoall, CallSequence::NameOf(number), "gather(root=0)");
 }
 
 TEST(CallSequence, DescribesOwnAndFutureCalls) {

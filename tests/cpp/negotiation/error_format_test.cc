@@ -9,7 +9,8 @@ TEST(ErrorFormat, TruncatesAtCharacterBoundary) {
   EXPECT_EQ(Shortened("abc", 3), "abc");
   EXPECT_EQ(Shortened("abcd", 3), "abc…");
   EXPECT_EQ(Shortened("aäb", 2), "a…") << "ä has two bytes, of which one would fit";
-  EXPECT_EQ(OpText(OpKind::kAllreduce, "grad.w"), "allreduce 'grad.w'");
+  EXPECT_EQ(OpText({.name = "grad.w"}), "allreduce 'grad.w'");
+  EXPECT_EQ(OpText(OpKind::kAlltoall, "g", "gather(root=1)"), "gather 'g'");
 }
 
 TEST(ErrorFormat, TruncatedRankListShowsTheCount) {

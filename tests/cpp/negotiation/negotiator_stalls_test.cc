@@ -46,6 +46,18 @@ TEST(Stall, EveryRankReceivesOneSummaryOfTheMissingRanks) {
   }
 }
 
+TEST(Stall, AbortNamesACallThatTheRootHasNotMade) {
+  NegotiatorTree tree(4, Limits(seconds(1), /*abort=*/seconds(5)));
+  Request request = Allreduce("x");
+  request.params.call = "reduce(root=1)";
+  tree.Submit(3, request);
+  tree.Advance(seconds(6));
+  for (int rank = 0; rank < 4; ++rank) {
+    const std::string& message = tree.outcome(rank).failure.message();
+    EXPECT_NE(message.find("never submitted reduce 'x'"), std::string::npos) << message;
+  }
+}
+
 TEST(Stall, AbortListsAllMissingRanksForAnyWarningTime) {
   for (const Duration warning : {seconds(1), seconds(5), seconds(10)}) {
     NegotiatorTree tree(4, Limits(warning, /*abort=*/seconds(5)));

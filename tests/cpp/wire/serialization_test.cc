@@ -194,7 +194,8 @@ TEST(Serialization, KeepsTheCallAndTheTimeout) {
   const std::vector<ControlMessage> messages = {
       Readiness{.requests = {{.name = "x", .variants = {variant}}}},
       Agreement{.sequence = 1, .responses = {{.name = "x", .params = params}}},
-      StallReport{.name = "x", .ranks = RankSet::Of(1), .timeout_ms = 1500}};
+      StallReport{.name = "x", .ranks = RankSet::Of(1), .timeout_ms = 1500, .call = params.call},
+      StallSummary{.name = "x", .call = params.call}};
   for (const ControlMessage& message : messages) {
     const auto decoded = Decode(Encoded(message));
     EXPECT_TRUE(decoded && *decoded == message) << message.index();

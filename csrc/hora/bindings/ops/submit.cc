@@ -39,7 +39,7 @@ Result<std::shared_ptr<StreamSync>> BeginStreamSync(const SubmitArgs& args, Tens
 }
 
 Status InOperation(const Request& request, const Status& error) {
-  return Error(error, "{}: {}", OpText(request.params.kind, request.name), error.message());
+  return Error(error, "{}: {}", OpText(request), error.message());
 }
 
 }  // namespace

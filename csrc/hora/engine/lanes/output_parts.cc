@@ -15,8 +15,7 @@ Status PartError(const TensorEntry& entry, std::size_t rank, std::uint64_t sent_
   return Error(StatusCode::kInvalidArgument,
                "{}: {}rank {} sent {} element(s), but its part of the output holds {}. Pass the "
                "output sizes that the other ranks send.",
-               OpText(params.kind, entry.request.name), totals, sender,
-               sent_bytes / SizeOf(params.dtype),
+               OpText(entry.request), totals, sender, sent_bytes / SizeOf(params.dtype),
                entry.output_parts[rank].size() / SizeOf(params.dtype))
       .WithReason(ErrorReason::kShapeMismatch, RankSet::Of(sender));
 }

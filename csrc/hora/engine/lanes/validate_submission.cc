@@ -13,8 +13,7 @@ namespace hora {
 namespace {
 
 Status Invalid(const Request& request, std::string_view message) {
-  return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(request.params.kind, request.name),
-               message);
+  return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(request), message);
 }
 
 const TensorView& InputOf(const TensorEntry& entry, std::size_t tensor) {
@@ -40,7 +39,8 @@ Status CheckName(const Request& request) {
   if (!request.name.empty() && request.name.size() <= kMaxNameBytes) return Status::Ok();
   return Error(StatusCode::kInvalidArgument,
                "{}: a tensor's name must have 1 to {} bytes, but has {}",
-               ToString(request.params.kind), kMaxNameBytes, request.name.size());
+               CalledOperation(request.params.kind, request.params.call), kMaxNameBytes,
+               request.name.size());
 }
 
 bool MayBeGrouped(OpKind kind) {
@@ -51,8 +51,7 @@ Status CheckParts(const TensorEntry& entry) {
   const Request& request = entry.request;
   if (entry.rest.size() != request.params.rest.size()) {
     return Error(StatusCode::kInternal, "{}: the entry has {} tensors, but parameters for {}",
-                 OpText(request.params.kind, request.name), 1 + entry.rest.size(),
-                 request.params.tensor_count());
+                 OpText(request), 1 + entry.rest.size(), request.params.tensor_count());
   }
   if (request.params.rest.empty() || MayBeGrouped(request.params.kind)) return Status::Ok();
   return Invalid(request, fmt::format("got {} tensors, but this operation takes one tensor; only "
@@ -163,8 +162,7 @@ Status CheckAllgather(const TensorEntry& entry) {
   }
   if (request.first_dims.size() == request.params.tensor_count()) return Status::Ok();
   return Error(StatusCode::kInternal, "{}: the request has {} row counts for {} tensors",
-               OpText(request.params.kind, request.name), request.first_dims.size(),
-               request.params.tensor_count());
+               OpText(request), request.first_dims.size(), request.params.tensor_count());
 }
 
 Status CheckReducescatter(const TensorEntry& entry, int rank, int size) {
