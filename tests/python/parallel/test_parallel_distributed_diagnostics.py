@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import sys
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -117,6 +118,39 @@ def test_flight_recorder_lists_the_last_operations(pg, rank):
         (f"gloo:send {rank}->{right}", 0, 1, [[5]], "completed"),
         (f"gloo:recv {rank}<-{left}", 0, 2, [[5]], "completed"),
     ]
+
+
+@pytest.mark.parametrize("event", ["freed", "created"])
+def test_flight_recorder_tolerates_groups_of_another_thread(pg, event):
+    """A background thread dumps the trace, so the script may run between any two of its lines."""
+
+    class Group:
+        _spec, _calls = pg._spec, pg._calls
+
+    others = []
+
+    def create():
+        others.append(Group())
+        flight_recorder.add_group(-len(others), others[-1])
+
+    def interrupt(frame, kind, argument):
+        if event == "freed":
+            del others[-1:]
+        elif len(others) < 1000:
+            create()
+        return interrupt
+
+    dist.barrier(pg)
+    for _ in range(500):
+        create()
+    tracer = sys.gettrace()
+    sys.settrace(interrupt)
+    try:
+        trace = flight_recorder_trace()
+    finally:
+        sys.settrace(tracer)
+        others.clear()
+    assert [entry["profiling_name"] for entry in entries_of(trace, pg)] == ["gloo:barrier"]
 
 
 def test_every_rank_dumps_on_a_timeout_and_pytorch_finds_the_late_rank(pg, rank, dumps):

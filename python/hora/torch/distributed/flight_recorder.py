@@ -40,6 +40,12 @@ def add_group(number: int, group: RecordedGroup) -> None:
     _groups[number] = group
 
 
+def _live_groups() -> dict[int, RecordedGroup]:
+    """Copies ``_groups``. Iterating over it fails if another thread creates or frees a group."""
+    references: list[Any] = _groups.valuerefs()  # one atomic copy
+    return {each.key: group for each in references if (group := each()) is not None}
+
+
 @functools.cache
 def _start_recording() -> bool:
     """Configures the recorder, once. Returns whether it is enabled."""
@@ -58,7 +64,7 @@ def flight_recorder_trace() -> dict[str, Any]:
     The result has the format of PyTorch's flight recorder; ``"entries"`` lists the operations,
     oldest first. ``torchfrtrace`` analyzes a folder with one pickled result per rank.
     """
-    groups = dict(_groups)
+    groups = _live_groups()
     for group in groups.values():
         group._calls.poll()  # marks collectives that no caller has waited for
     labels = {number: _labels(group) for number, group in groups.items()}
@@ -78,7 +84,7 @@ def flight_recorder_trace() -> dict[str, Any]:
 def dump_after_timeout() -> None:
     """Writes the trace to this rank's file, unless it has no new operation, and logs the path."""
     with _dump_lock:
-        trace, groups = flight_recorder_trace(), list(_groups.values())
+        trace, groups = flight_recorder_trace(), list(_live_groups().values())
         if not groups or not _start_recording():
             return
         entries = trace["entries"]
