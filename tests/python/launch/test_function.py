@@ -167,6 +167,7 @@ def test_late_rank_is_the_root_cause_of_a_stall(late):
         assert (error.reason, error.ranks) == (ErrorReason.NEVER_SUBMITTED, late)
 
 
+@pytest.mark.extended
 def test_two_late_ranks_are_named_instead_of_a_waiting_rank(monkeypatch):
     monkeypatch.setenv("HORA_STALL_WARNING_SECONDS", "0.3")
     monkeypatch.setenv("HORA_STALL_ABORT_SECONDS", "2")

@@ -97,8 +97,13 @@ CASES = {
 
 
 def cases(condition=lambda name, case: True):
-    selected = {name: case for name, case in CASES.items() if condition(name, case)}
-    return pytest.mark.parametrize("case", selected.values(), ids=selected)
+    """Parametrizes a test. `make test` omits the variants, whose names contain a comma."""
+    selected = [
+        pytest.param(case, id=name, marks=[pytest.mark.extended] if "," in name else [])
+        for name, case in CASES.items()
+        if condition(name, case)
+    ]
+    return pytest.mark.parametrize("case", selected)
 
 
 def target(rank, step, shape=SHAPE):

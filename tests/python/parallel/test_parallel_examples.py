@@ -85,6 +85,7 @@ def test_rare_classes(run_example):
 
 @pytest.mark.any_size
 @pytest.mark.usefixtures("servers")
+@pytest.mark.extended
 def test_straggler(run_example):
     _, sync_rate, async_accuracy, async_rate = run_example("08_straggler.py")
     assert async_accuracy >= 0.85

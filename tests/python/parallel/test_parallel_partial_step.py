@@ -126,6 +126,7 @@ OPTIONS = [
 
 @both_strategies
 @pytest.mark.parametrize("kind", sorted(VERIFIED, key=str), ids=lambda kind: kind.__name__)
+@pytest.mark.extended
 def test_verified_class_matches_one_process_with_all_its_options(kind, strategy):
     known = inspect.signature(kind).parameters.keys()
     for options in (each for each in OPTIONS if each.keys() <= known):

@@ -58,6 +58,7 @@ def run_case(hvd, sets, case) -> str:
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.extended
 def test_random_operations(hvd, sets):
     torch.set_num_threads(1)
     if hvd.rank() > 0:

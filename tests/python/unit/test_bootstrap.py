@@ -127,7 +127,7 @@ def run_ranks(tmp_path: Path, *launcher: str, **variables: str) -> subprocess.Co
 
 
 @needs_torch
-@pytest.mark.parametrize("agent_store", ["True", "False"])
+@pytest.mark.parametrize("agent_store", ["True", pytest.param("False", marks=pytest.mark.extended)])
 def test_torchrun_ranks_rendezvous(tmp_path, agent_store):
     # Without the agent's store, rank 0 hosts one.
     switch = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int(agent_store == "False"))}

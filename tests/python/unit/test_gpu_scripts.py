@@ -127,6 +127,7 @@ def test_describe_python_reports_pytorch_and_missing_modules():
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
+@pytest.mark.extended
 def test_without_a_gpu_nothing_is_built_or_measured():
     assert bash("tools/run_gpu_benchmarks.sh", HORA_PYTHON=sys.executable) == (
         0, "bench-gpu: skipped: PyTorch found no usable GPU",

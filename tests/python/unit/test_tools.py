@@ -224,6 +224,7 @@ def test_tidy_asks_for_a_test_of_each_source_with_logic(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("check", [check_layers.check, check_tidy.check])
+@pytest.mark.extended
 def test_the_checks_read_the_project_itself(check) -> None:
     count, _ = check(ROOT)
     assert count > 0
