@@ -40,8 +40,8 @@ GOALS ?=
 ROWS ?=
 # An interpreter with the earlier version that `make bench` compares with. Empty means build it.
 REFERENCE_PYTHON ?=
-# The C++ tests that `make test` omits: conformance on three or more ranks, and the longest tests.
-MANY_RANKS := (Conformance|GlooPlugin)[.].*/[3-9]|Layouts[.]Conforms/. ([2-9],|[3-9]|1, 3|1, 1, 1)|MpiLaunch.*4|UnevenHosts|1024Hosts|NearlyEmptyHost
+# The C++ tests that `make test` omits: most tests on three or more ranks, and the longest tests.
+MANY_RANKS := (Conformance|GlooPlugin)[.].*/[3-9]|Layouts[.]Conforms/. ([3-9]|2, 2|1, 3|1, 1, 1)|MpiLaunch.*4|UnevenHosts|1024Hosts|NearlyEmptyHost
 LONGEST := Stress|Simulation[.](AbortOutlives|JobSurvives|OnlyJoinedRanks|BoundedLinks)|Lockstep[.].*AtAnySize|UnauthenticatedPeers.*Andauth
 EXTENDED_CTESTS := $(MANY_RANKS)|$(LONGEST)
 # ThreadSanitizer needs a fixed address layout on recent kernels.
