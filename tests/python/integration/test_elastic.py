@@ -83,7 +83,7 @@ print(committed.decode() or "begins", flush=True)
 hvd.allreduce_(ones(1), "all have written")
 if not committed:
     log = Path(sys.argv[1], f"rank.{{hvd.rank()}}", "stdout")
-    while not log.read_text():
+    while not log.read_text().endswith("\\n"):  # print writes the newline separately
         time.sleep(0.01)
     hvd.allreduce_(ones(1), "all have read")
     if hvd.rank() == 0:

@@ -65,8 +65,9 @@ if rank == bad_rank:
 try:
     hvd.init()
 except hvd.HoraError as error:
-    with open(f"{{folder}}/error.{{rank}}", "w") as out:
+    with open(f"{{folder}}/draft.{{rank}}", "w") as out:
         out.write(f"{{time.monotonic() - start}} {{error}}")
+    os.rename(out.name, f"{{folder}}/error.{{rank}}")
     # Wait for the other ranks, because mpirun kills them when one exits.
     while len([one for one in os.listdir(folder) if one[:5] == "error"]) < 4:
         time.sleep(0.02)

@@ -141,8 +141,9 @@ for start, setting in enumerate(sys.argv[2:]):
     try:
         hvd.init()
     except hvd.HoraError as error:
-        with open(f"{{sys.argv[1]}}/{{start}}.{{rank}}", "w") as out:
+        with open(f"{{sys.argv[1]}}/draft.{{rank}}", "w") as out:
             out.write(f"{{time.monotonic() - start_time}} {{error}}")
+        os.rename(out.name, f"{{sys.argv[1]}}/{{start}}.{{rank}}")
     # Wait for the other ranks, because torchrun kills them when one exits.
     while len([name for name in os.listdir(sys.argv[1]) if name[:2] == f"{{start}}."]) < 4:
         time.sleep(0.02)
