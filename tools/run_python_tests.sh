@@ -22,8 +22,9 @@ folder=tests/python/parallel
 # shellcheck disable=SC2034  # used by name
 {
   basic=(-m "not extended" "$folder") extended=(-m extended "$folder")
-  size_dependent=(-m "not any_size" "$folder") backend_dependent=(-m "not any_backend" "$folder")
-  brief=(-m "not any_backend" "$folder"/test_parallel_{operations,gather_scatter}.py)
+  size_dependent=(-m "depends_on_size and not once" "$folder")
+  backend_dependent=(-m "depends_on_backend and not once" "$folder")
+  brief=(-m "depends_on_backend and not once" "$folder"/test_parallel_{operations,gather_scatter}.py)
 }
 # Integrations are tested only if their framework is installed.
 jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)

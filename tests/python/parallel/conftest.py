@@ -1,6 +1,9 @@
 """Fixtures of the parallel tests. Every rank runs the same tests in the same order:
 
 horarun -np 2 python -m pytest tests/python/parallel
+
+Every test runs on two ranks over shared memory. ``make test-extended`` repeats only the tests that
+are marked ``depends_on_size`` or ``depends_on_backend``.
 """
 
 from __future__ import annotations
@@ -12,13 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-ONCE = (
-    pytest.mark.once,
-    pytest.mark.ranks(2),
-    pytest.mark.any_size,
-    pytest.mark.any_backend,
-    pytest.mark.cpu_only("tests the Python layer"),
-)
+ONCE = (pytest.mark.once, pytest.mark.ranks(2), pytest.mark.cpu_only("tests the Python layer"))
 
 
 def pytest_addoption(parser):
@@ -128,8 +125,10 @@ def pytest_collection_modifyitems(config, items):
         only = item.get_closest_marker("cpu_only")
         if only and device_of(config) != "cpu":
             item.add_marker(pytest.mark.skip(reason=f"on the CPU only: {only.args[0]}"))
-        if item.get_closest_marker("ranks"):
+        if ranks := item.get_closest_marker("ranks"):
             item.fixturenames.insert(0, "enough_ranks")  # before fixtures that add process sets
+            if ranks.args[0] > 2:
+                item.add_marker(pytest.mark.depends_on_size)
 
 
 def pytest_configure(config):
@@ -139,9 +138,9 @@ def pytest_configure(config):
         torch.set_default_device("cuda")  # nearly all test tensors use the default device
     config.addinivalue_line("markers", "cpu_only(reason): not with --device=cuda")
     config.addinivalue_line("markers", "slow: only with --slow")
-    config.addinivalue_line("markers", "ranks(n): needs at least n ranks")
-    config.addinivalue_line("markers", "any_backend: does not depend on the collective backend")
-    config.addinivalue_line("markers", "any_size: running with two ranks is sufficient")
+    config.addinivalue_line("markers", "ranks(n): needs n ranks; n > 2 implies depends_on_size")
+    config.addinivalue_line("markers", "depends_on_backend: also runs over the other backends")
+    config.addinivalue_line("markers", "depends_on_size: also runs on 1 and on 4 ranks")
     config.addinivalue_line("markers", "once: runs on two CPU ranks only; implied by `engine`")
 
 

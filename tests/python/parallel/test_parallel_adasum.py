@@ -15,6 +15,8 @@ def adasum(hvd, parameters, **options):
     return hvd.DistributedOptimizer(torch.optim.SGD(parameters, lr=1.0), op=hvd.Adasum, **options)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_equal_steps_are_averaged(hvd):
     weight = nn.Parameter(torch.ones(4))
     optimizer = adasum(hvd, [weight])
@@ -23,6 +25,8 @@ def test_equal_steps_are_averaged(hvd):
     torch.testing.assert_close(weight, torch.tensor([0.0, -1.0, -2.0, -3.0]))
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_orthogonal_steps_add_up(hvd):
     weight = nn.Parameter(torch.zeros(hvd.size()))
     optimizer = adasum(hvd, [weight])
@@ -31,6 +35,8 @@ def test_orthogonal_steps_add_up(hvd):
     torch.testing.assert_close(weight, -torch.ones(hvd.size()))
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(2)
 def test_two_ranks_follow_the_formula(hvd):
     pair = hvd.add_process_set([0, 1]) if hvd.size() > 2 else hvd.global_process_set
@@ -48,6 +54,7 @@ def test_two_ranks_follow_the_formula(hvd):
     hvd.remove_process_set(pair)  # does nothing for the global set
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("compression", ["none", "bf16"])
 def test_training_converges_and_ranks_agree(hvd, compression):
     torch.manual_seed(0)
@@ -72,6 +79,8 @@ def test_training_converges_and_ranks_agree(hvd, compression):
     assert_same_everywhere(hvd, model)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(2)
 def test_a_rank_that_overflows_contributes_nothing(hvd):
     weight = nn.Parameter(torch.zeros(2))

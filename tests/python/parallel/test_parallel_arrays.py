@@ -38,6 +38,7 @@ def assert_same(actual, like, expected):
     assert numpy.asarray(actual).dtype == expected.dtype
 
 
+@pytest.mark.depends_on_size
 @for_each_library()
 def test_results_have_the_array_type_of_the_input(hvd, kind):
     n, me = hora.size(), hora.rank()
@@ -83,6 +84,8 @@ def test_layouts_and_dtypes(hvd, dtype):
     assert hora.allgather(numpy.ones((), dtype)).shape == (n,)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_python_numbers_and_uneven_rows(hvd):
     n, me = hora.size(), hora.rank()
     assert hora.allreduce(me + 1.0, op=hora.Sum) == n * (n + 1) / 2

@@ -29,6 +29,7 @@ def x(hvd):
     return torch.full((hvd.size(), 3), float(hvd.rank()), requires_grad=True)
 
 
+@pytest.mark.depends_on_size
 def test_allreduce(hvd, x):
     total = summed(hvd, x.shape)
     assert torch.equal(gradient_of(hvd, lambda x: hvd.allreduce(x, op=hvd.Sum), x), total)
@@ -39,6 +40,7 @@ def test_allreduce(hvd, x):
     torch.testing.assert_close(grouped, total / hvd.size())
 
 
+@pytest.mark.depends_on_size
 def test_allgather_with_different_rows(hvd):
     me, n = hvd.rank(), hvd.size()
     x = torch.ones(me + 1, 2, requires_grad=True)
@@ -55,6 +57,7 @@ def test_broadcast_of_infinite_gradients(hvd):
     assert x.grad.tolist() == expected
 
 
+@pytest.mark.depends_on_size
 def test_broadcast(hvd, x):
     root = hvd.size() - 1
     mean = summed(hvd, x.shape) / hvd.size()
@@ -62,6 +65,7 @@ def test_broadcast(hvd, x):
     torch.testing.assert_close(gradient_of(hvd, lambda x: hvd.broadcast(x, root), x), expected)
 
 
+@pytest.mark.depends_on_size
 def test_alltoall(hvd, x):
     expected = torch.stack([weights_of(r, x.shape)[hvd.rank()] for r in range(hvd.size())])
     assert torch.equal(gradient_of(hvd, hvd.alltoall, x), expected)
@@ -73,6 +77,7 @@ def test_alltoall(hvd, x):
     assert y.grad.tolist() == [1.0] * int(splits.sum()) + [0.0]
 
 
+@pytest.mark.depends_on_size
 def test_reducescatter(hvd, x):
     shares = torch.cat([weights_of(r, (1, 3)) for r in range(hvd.size())])
     assert torch.equal(gradient_of(hvd, hvd.reducescatter, x), shares)
@@ -94,6 +99,7 @@ def test_gradients_match_by_name(hvd):
     assert [x.grad[0].item() for x in xs] == [(k + 1) * hvd.size() for k in range(6)]
 
 
+@pytest.mark.depends_on_size
 def test_second_derivatives(hvd):
     x = torch.tensor([2.0], requires_grad=True)
     (first,) = torch.autograd.grad(hvd.allreduce(x, op=hvd.Sum).pow(3), x, create_graph=True)

@@ -18,7 +18,6 @@ import pytest
 import torch
 from hora.errors import MismatchError, NotInitializedError, UsageError
 
-pytestmark = pytest.mark.any_backend
 CASES = {}
 
 
@@ -83,6 +82,7 @@ MISMATCHES = {
 }
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("label", MISMATCHES)
 def test_a_mismatch_is_an_error_on_every_rank(hvd, label):

@@ -39,7 +39,7 @@ def train_epoch(loader, optimizer, model, clock, seconds_per_sample):
     return steps
 
 
-@pytest.mark.any_backend
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("options", [{}, {"read_ahead": 3}, {"num_workers": 1}])
 def test_training_matches_a_single_process(hvd, clock, options):
     count = (BATCH * STEPS + 1) * hvd.size()
@@ -91,8 +91,6 @@ def test_unbalanced_loader_resumes_a_balanced_epoch(hvd, clock):
     assert total.total() - len(total) < 3 * hvd.size()
 
 
-@pytest.mark.any_backend
-@pytest.mark.any_size
 def test_ranks_stay_consistent_after_a_peek_and_a_replacement(hvd, clock):
     data = torch.arange(BATCH * hvd.size() * STEPS)
     loader = hvd.DistributedDataLoader(data, BATCH, shuffle=False, balance=True)
@@ -110,6 +108,7 @@ def test_ranks_stay_consistent_after_a_peek_and_a_replacement(hvd, clock):
             loader = hvd.DistributedDataLoader(data, BATCH, shuffle=False, balance=True)
 
 
+@pytest.mark.depends_on_size
 def test_last_batch_smaller_than_the_group_is_padded(hvd, clock):
     samples = torch.arange(2 * hvd.size() + 1)
     loader = hvd.DistributedDataLoader(samples, 2, balance=True)

@@ -33,6 +33,8 @@ def same_on_all_ranks(hvd, tensor):
     return all(torch.equal(gathered[0], each) for each in gathered)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 def test_allreduce_error_is_within_the_codec_tolerance(hvd, dtype):
     expected = mean(hvd.size())
@@ -47,6 +49,8 @@ def test_allreduce_error_is_within_the_codec_tolerance(hvd, dtype):
             assert error > 0, codec
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_error_feedback_carries_the_residual_forward(hvd):
     codec = hvd.Int4(inside_hosts=True)
     value = operand(hvd.rank(), seed=3)
@@ -56,6 +60,8 @@ def test_error_feedback_carries_the_residual_forward(hvd):
     assert (average - expected).norm() < 0.1 * (results[0] - expected).norm() + 1e-5
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_grouped_allreduce_with_a_codec(hvd):
     sizes = [3000, 1, 70]
     tensors = [operand(hvd.rank(), elements, seed) for seed, elements in enumerate(sizes)]
@@ -75,6 +81,8 @@ def test_codec_mismatch_names_both_codecs(hvd):
     assert hvd.allreduce(torch.ones(1)).item() == 1
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_tensor_larger_than_one_exchange(hvd):
     value = operand(hvd.rank(), elements=(4 << 20) + 17)
     reduced = hvd.allreduce(value, name="large", compression=hvd.Int4(inside_hosts=True))
@@ -141,6 +149,7 @@ def test_training_with_codecs_converges(hvd, groups):
             assert same_on_all_ranks(hvd, parameter.detach()), codec
 
 
+@pytest.mark.depends_on_size
 def test_small_and_warmup_gradients_are_uncompressed(hvd):
     def optimizer_of(**codec):
         return lambda model: hvd.DistributedOptimizer(
@@ -156,6 +165,7 @@ def test_small_and_warmup_gradients_are_uncompressed(hvd):
     assert hvd.size() == 1 or warm != exact
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize(
     "options",
     [{}, {"groups": 1}, {"backward_passes_per_step": 2}, {"algorithm": "LocalSGD"}],
@@ -199,6 +209,7 @@ def test_invalid_patterns_are_rejected(hvd, patterns, message):
         hvd.DistributedOptimizer(sgd, model.named_parameters(), compression=patterns)
 
 
+@pytest.mark.depends_on_size
 def test_checkpoint_contains_the_residuals(hvd):
     def optimizer_of(model):
         return hvd.DistributedOptimizer(
@@ -273,6 +284,8 @@ def test_residuals_update_per_step_not_per_backward_pass(hvd):
     torch.testing.assert_close(trained(2), trained(1), rtol=0, atol=0)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_resumed_training_is_bitwise_identical(hvd):
     def optimizer_of(model):
         return hvd.DistributedOptimizer(
@@ -293,6 +306,7 @@ def test_resumed_training_is_bitwise_identical(hvd):
         assert torch.equal(ours, expected)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_residuals_survive_a_change_in_group_size(hvd):
     """Resumes with half of the ranks, then with all of them."""

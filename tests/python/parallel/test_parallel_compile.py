@@ -10,13 +10,9 @@ from hora.torch.operations.custom_ops import unavailable_reason
 from rank_values import seeded
 from torch import nn
 
-pytestmark = [
-    pytest.mark.any_size,
-    pytest.mark.any_backend,
-    pytest.mark.skipif(
-        unavailable_reason is not None, reason=f"no operators: {unavailable_reason}"
-    ),
-]
+pytestmark = pytest.mark.skipif(
+    unavailable_reason is not None, reason=f"no operators: {unavailable_reason}"
+)
 
 _NO_COMPILER = shutil.which("g++") is None and shutil.which("c++") is None
 BACKENDS = (

@@ -133,7 +133,6 @@ def last_rank_set(group):
     group.remove_process_set(process_set)
 
 
-@pytest.mark.any_size
 @pytest.mark.ranks(2)
 @pytest.mark.usefixtures("servers")
 @pytest.mark.parametrize("algorithm", ["AllReduce", *dict.fromkeys(name for name, _ in REJECTED)])

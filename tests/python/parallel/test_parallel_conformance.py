@@ -21,7 +21,6 @@ from rank_values import same_bits
 from torch import nn
 
 pytestmark = [
-    pytest.mark.any_backend,
     pytest.mark.cpu_only("the expected values are computed on the CPU"),
     pytest.mark.usefixtures("servers"),
     pytest.mark.filterwarnings("error::hora.errors.DivergenceWarning"),
@@ -167,6 +166,7 @@ def assert_close(actual, expected, atol=1e-5):
 # --- synchronous settings equal plain averaging ---
 
 
+@pytest.mark.depends_on_size
 @cases(lambda name, case: case.is_exact)
 def test_every_step_equals_plain_averaging_also_around_flushes(case):
     training, reference = Training(case), Training(None)
@@ -177,7 +177,6 @@ def test_every_step_equals_plain_averaging_also_around_flushes(case):
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.any_size
 def test_synchronous_servers_wait_for_a_rank_that_pauses_after_flush(monkeypatch):
     """Rank 0 does not step, so rank 1 must not get past its own step."""
     monkeypatch.setenv("HORA_STALL_ABORT_SECONDS", "1")
@@ -206,7 +205,6 @@ def clipped_step(training, scaler, *, synchronizes):
     return norm.view(1)
 
 
-@pytest.mark.any_size
 @cases(lambda name, case: case.synchronize == "averages")
 @pytest.mark.parametrize("recipe", ["synchronize", "synchronize, GradScaler", "GradScaler"])
 def test_clipping_sees_the_averaged_gradients(case, recipe):
@@ -221,7 +219,6 @@ def test_clipping_sees_the_averaged_gradients(case, recipe):
     assert_close(training.flush().values(), reference.values(), 1e-5 if case.is_exact else 0.2)
 
 
-@pytest.mark.any_size
 @cases(lambda name, case: case.synchronize != "averages")
 def test_synchronize_reports_that_there_is_no_averaged_gradient(case):
     training = Training(case)
@@ -243,7 +240,6 @@ def load_fives(training):
     training.model.load_state_dict({name: torch.full_like(state[name], 5) for name in state})
 
 
-@pytest.mark.any_size
 @cases()
 @pytest.mark.parametrize("steps", [1, 2])
 @pytest.mark.parametrize("flushes", [False, True])
@@ -266,7 +262,6 @@ def test_flush_keeps_weights_that_were_loaded_during_training(case, steps):
     assert_close(values, torch.full_like(values, 5))
 
 
-@pytest.mark.any_size
 @cases()
 def test_clamped_parameters_stay_in_range(case):
     def clamp(training):
@@ -280,7 +275,6 @@ def test_clamped_parameters_stay_in_range(case):
     assert_close(values, torch.full_like(values, 0.5), 0.15)
 
 
-@pytest.mark.any_size
 @cases(lambda name, case: case.is_exact)
 def test_change_in_every_step_is_applied_once(case):
     def decay(training):
@@ -315,7 +309,6 @@ def test_flush_and_broadcasts_are_safe_at_every_step(case):
     training.assert_converges(6)
 
 
-@pytest.mark.any_size
 @cases()
 def test_flush_is_safe_between_backward_and_step(case):
     training = Training(case).run(3)
@@ -329,6 +322,7 @@ def test_flush_is_safe_between_backward_and_step(case):
         assert_close(training.values(), Training(None).run(4).values())
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 @cases()
 def test_join_is_safe_at_every_step(case):
@@ -354,6 +348,7 @@ def test_flush_after_join_needs_no_broadcast(case):
     training.assert_converges(12)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 @cases(lambda name, case: case.is_exact and name != "Gossip(full)")  # a joined rank keeps mixing
 def test_average_excludes_a_rank_that_has_joined(case):
@@ -370,7 +365,6 @@ def test_average_excludes_a_rank_that_has_joined(case):
 # --- kinds of gradients ---
 
 
-@pytest.mark.any_size
 @cases()
 def test_training_recovers_from_zero_gradients(case):
     """The first rows never have a gradient, like the padding rows of an embedding."""
@@ -381,14 +375,12 @@ def test_training_recovers_from_zero_gradients(case):
     assert (matrix[2:] - 1).abs().mean() < 0.2
 
 
-@pytest.mark.any_size
 @cases()
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.complex64], ids=str)
 def test_half_precision_and_complex_parameters_converge(case, dtype):
     Training(case, dtype).assert_converges()
 
 
-@pytest.mark.any_size
 @cases(lambda name, case: name != "Adasum")  # which does not compute the mean
 @pytest.mark.parametrize("shape", [(80_000,), (400, 200)], ids=str)
 def test_float16_gradients_whose_sum_overflows_are_applied(case, shape):
@@ -402,7 +394,6 @@ def test_float16_gradients_whose_sum_overflows_are_applied(case, shape):
     assert weight.float().mean().item() == pytest.approx(-0.5, abs=0.01 if case.is_exact else 0.3)
 
 
-@pytest.mark.any_size
 @cases()
 def test_sparse_gradients_converge(case):
     table = nn.Embedding.from_pretrained(torch.zeros(SHAPE), freeze=False, sparse=True)
@@ -420,7 +411,6 @@ def test_sparse_gradients_converge(case):
     assert not weight[5:].any()
 
 
-@pytest.mark.any_size
 @cases()
 def test_gradient_that_is_not_finite_is_applied_or_reported(case):
     training = Training(case).run(2)
@@ -435,7 +425,6 @@ def test_gradient_that_is_not_finite_is_applied_or_reported(case):
         training.assert_converges()
 
 
-@pytest.mark.any_size
 @pytest.mark.filterwarnings("error")
 @cases(lambda name, case: name != "step_in_backward")  # which rejects GradScaler
 def test_grad_scaler_skips_an_overflow_without_a_warning(case):
@@ -480,7 +469,6 @@ def test_resumed_run_equals_an_uninterrupted_one(case):
         assert_close(result, expected, 0 if case.is_deterministic else 1e-5)
 
 
-@pytest.mark.any_size
 @pytest.mark.parametrize("synchronizes", [False, True])
 def test_power_sgd_resumes_exactly_while_the_loss_scale_changes(synchronizes):
     def start():
@@ -523,7 +511,6 @@ def test_missing_broadcast_is_reported_once(case):
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.any_size
 def test_replicas_are_compared_at_powers_of_two():
     training = Training(CASES["AllReduce"]).run(4)
     if hvd.rank() == 1:
@@ -534,7 +521,6 @@ def test_replicas_are_compared_at_powers_of_two():
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.any_size
 def test_missing_broadcast_after_join_is_reported():
     training = Training(CASES["AllReduce"]).run(2 + 3 * hvd.rank())
     hvd.join()
@@ -544,7 +530,6 @@ def test_missing_broadcast_after_join_is_reported():
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.any_size
 def test_replica_check_adds_one_operation_per_power_of_two_and_can_be_disabled():
     def count_operations(**options):
         training = Training(CASES["AllReduce"], **options)

@@ -28,6 +28,8 @@ def size():
     return dist.get_world_size()
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize(
     "dtype", [torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.int64, torch.uint8]
 )
@@ -42,6 +44,8 @@ def test_every_reduction(rank, size, op, dtype):
     assert torch.equal(values, torch.full((2, 3), float(expected[op])).to(dtype))
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize(("op", "expected"), [("BAND", 0), ("BOR", 3), ("BXOR", 3)])
 def test_bitwise_reductions(rank, size, op, expected):
     values = torch.tensor([1 << rank % 2, 4])
@@ -50,6 +54,8 @@ def test_bitwise_reductions(rank, size, op, expected):
         assert values.tolist() == [expected, 0 if op == "BXOR" else 4]
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_premul_sum(rank, size):
     values = torch.full((size, 2), 4.0)
     dist.all_reduce(values, op=dist._make_nccl_premul_sum(0.25))
@@ -59,6 +65,8 @@ def test_premul_sum(rank, size):
     assert part.tolist() == [size * size / 2] * 2
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_sparse_sums(rank, size):
     values = torch.zeros(size + 1, 2)
     values[rank] = values[size] = 1
@@ -67,12 +75,16 @@ def test_sparse_sums(rank, size):
     assert sparse.to_dense()[:, 0].tolist() == [1.0] * size + [size]
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_reduce_changes_only_the_root(rank, size):
     values = torch.ones(3)
     dist.reduce(values, dst=size - 1)
     assert values.tolist() == [size if rank == size - 1 else 1.0] * 3
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_gathering_tensors_of_different_sizes(rank, size):
     outputs = [torch.empty(other + 1, 2) for other in range(size)]
     dist.all_gather(outputs, torch.full((rank + 1, 2), float(rank)))
@@ -80,6 +92,8 @@ def test_gathering_tensors_of_different_sizes(rank, size):
         assert torch.equal(output, torch.full((other + 1, 2), float(other)))
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_all_gather_and_reduce_scatter_tensor(rank, size):
     whole = torch.empty(2 * size)
     dist.all_gather_into_tensor(whole, torch.full((2,), float(rank)))
@@ -89,6 +103,8 @@ def test_all_gather_and_reduce_scatter_tensor(rank, size):
     assert part.tolist() == [float(rank * size)] * 2
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize("count", [2, 300_000])
 @pytest.mark.parametrize("shift", [0, 1])
 def test_inputs_may_alias_outputs(rank, size, count, shift):
@@ -104,6 +120,7 @@ def test_inputs_may_alias_outputs(rank, size, count, shift):
     assert torch.equal(whole, numbers[rank].expand(size, -1))
 
 
+@pytest.mark.depends_on_backend
 def test_results_are_written_without_a_copy(rank, size, monkeypatch):
     monkeypatch.delattr("hora.torch.distributed.staging.fill")
     whole, other = torch.full((size,), rank), torch.full((size,), -1)
@@ -114,6 +131,7 @@ def test_results_are_written_without_a_copy(rank, size, monkeypatch):
     assert other[0] == rank * size
 
 
+@pytest.mark.depends_on_backend
 def test_output_of_the_wrong_size_is_left_unchanged(size):
     output = torch.zeros(size)
     total = f"received {2 * size} elements, but the outputs hold .*" if negotiates_first() else ""
@@ -122,12 +140,16 @@ def test_output_of_the_wrong_size_is_left_unchanged(size):
     assert not output.any()
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_reduce_scatter_with_unequal_sizes(rank, size):
     output = torch.empty(rank + 1)
     dist.reduce_scatter(output, [torch.ones(other + 1) for other in range(size)])
     assert output.tolist() == [size] * (rank + 1)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_all_to_all(rank, size):
     local = torch.arange(size) + 10 * rank
     received = torch.empty(size, dtype=torch.int64)
@@ -138,6 +160,8 @@ def test_all_to_all(rank, size):
     assert [output.tolist() for output in outputs] == [[float(rank)] * (n + 1) for n in range(size)]
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_gather_and_scatter(rank, size):
     root = size - 1
     gathered = [torch.empty(2) for _ in range(size)] if rank == root else None
@@ -147,12 +171,15 @@ def test_gather_and_scatter(rank, size):
     assert part.tolist() == [float(rank)] * 2
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_gather_single(rank, size):
     whole = torch.empty(size, 2) if rank == 0 else torch.empty(0)
     dist.group.WORLD.gather_single(whole, torch.full((2,), float(rank))).wait()
     assert whole.tolist() == ([[other] * 2 for other in range(size)] if rank == 0 else [])
 
 
+@pytest.mark.depends_on_size
 def test_objects(rank, size):
     found = [None] * size
     dist.all_gather_object(found, {"rank": rank})
@@ -162,6 +189,8 @@ def test_objects(rank, size):
     assert objects == [f"from {size - 1}"]
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_messages_match_by_tag_and_order(rank, size):
     if size == 1:
         pytest.skip("needs 2 ranks")
@@ -176,6 +205,8 @@ def test_messages_match_by_tag_and_order(rank, size):
         work.wait()
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_batch_isend_irecv(rank, size):
     if size == 1:
         pytest.skip("needs 2 ranks")
@@ -189,6 +220,8 @@ def test_batch_isend_irecv(rank, size):
     assert received.tolist() == [float((rank - 1) % size)] * 2
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_strided_large_and_any_source_messages(rank, size):
     if size == 1:
         pytest.skip("needs 2 ranks")
@@ -207,6 +240,7 @@ def test_strided_large_and_any_source_messages(rank, size):
     assert other.unique().tolist() == [(rank - 1) % size]
 
 
+@pytest.mark.depends_on_backend
 def test_message_of_the_wrong_size_is_rejected(rank, size):
     if rank == 0 and size > 1:
         for value in (0.0, 0.0, 1.0):
@@ -220,6 +254,7 @@ def test_message_of_the_wrong_size_is_rejected(rank, size):
         assert values.tolist() == [1, 1, 1]
 
 
+@pytest.mark.depends_on_size
 def test_monitored_barrier_names_the_missing_rank(rank, size):
     dist.monitored_barrier()
     if rank == 0 and size > 1:
@@ -228,6 +263,8 @@ def test_monitored_barrier_names_the_missing_rank(rank, size):
     dist.barrier()
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_subgroup(rank, size):
     lower = dist.new_group([0, *range(2, size)])
     values = torch.ones(1)
@@ -237,6 +274,7 @@ def test_subgroup(rank, size):
         dist.destroy_process_group(lower)
 
 
+@pytest.mark.depends_on_size
 def test_subgroup_errors_name_global_ranks(rank, size):
     if size < 4:
         pytest.skip("needs 4 ranks")
@@ -286,6 +324,7 @@ def test_group_is_its_own_backend(rank, size):
         group.merge_remote_group(group.get_group_store(), size + 1, timedelta(seconds=1))
 
 
+@pytest.mark.depends_on_size
 def test_split_group(rank, size):
     parts = [list(range(size - size // 2)), list(range(size - size // 2, size))][: min(size, 2)]
     local = next(ranks for ranks in parts if rank in ranks)
@@ -380,6 +419,8 @@ def test_backend_inside_a_pytorch_group(rank, size, monkeypatch):
     backend.shutdown()
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_size_mismatch_is_reported(size):
     with pytest.raises(ValueError, match=r"mismatch: .* has 5 elements .* \d+ ranks with 2 elem"):
         dist.all_gather_into_tensor(torch.empty(5), torch.ones(2))
@@ -397,6 +438,7 @@ def _losses(model, inputs, steps=4):
     return torch.stack(losses)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
 def test_training_matches_a_single_process(rank, size, wrapper):
     torch.manual_seed(3)
@@ -414,6 +456,7 @@ def test_training_matches_a_single_process(rank, size, wrapper):
     torch.testing.assert_close(together, expected, rtol=1e-6, atol=1e-6)
 
 
+@pytest.mark.depends_on_backend
 def test_codecs_under_ddp(rank, size):
     from hora.codecs import Int8
     from hora.torch.distributed import compress_gradients

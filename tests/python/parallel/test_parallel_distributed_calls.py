@@ -60,6 +60,8 @@ def start_while_pending_on_rank_0(hvd, start):
 # --- Sizes ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize("make", [torch.zeros, strided])
 def test_all_gather_checks_each_part(rank, size, make):
     outputs = [make(2) for _ in range(size)]
@@ -69,6 +71,8 @@ def test_all_gather_checks_each_part(rank, size, make):
     assert not torch.cat(outputs).any()
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_all_to_all_checks_each_part(rank, size):
     sent = [1, 3, *[2] * (size - 2)] if rank == 0 else [2] * size
     output = torch.zeros(2 * size)
@@ -83,6 +87,8 @@ def test_all_to_all_checks_each_part(rank, size):
     assert output.tolist() == [float(rank >= 2)] * 2 + [others] * 2 * (size - 1)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_gather_and_scatter_check_each_part(rank, size):
     works = [
         dist.gather(full(1, 2 + (rank == 1)), zeros(size) if rank == 0 else None, 0, async_op=True),
@@ -119,6 +125,8 @@ def test_invalid_call_is_rejected_before_it_starts(pg, size, call, message):
     assert pg._get_sequence_number_for_group() == before
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize(
     "call",
     [
@@ -137,6 +145,8 @@ def test_ranks_that_state_different_arguments_fail(rank, size, call):
         raise_mismatch_of(lambda: call(rank, size))
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_ranks_that_all_send_get_their_mismatch_from_the_next_all_reduce(rank, size):
     own, total = full(rank), full(1)
 
@@ -168,6 +178,8 @@ def test_sender_does_not_wait_for_another_sender(rank, size, name):
         assert firsts([values]) == [size * (size + 1) / 2]
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_sender_may_run_far_ahead(rank, size):
     for step in range(1200):  # more calls than there are names
         values = full(step if rank == 0 else -1)
@@ -175,6 +187,7 @@ def test_sender_may_run_far_ahead(rank, size):
         assert values[0] == step
 
 
+@pytest.mark.depends_on_backend
 def test_shapes_may_differ_if_the_sizes_are_equal(rank, size):
     shape = (2, 3) if rank else (6,)
     values, total = torch.ones(shape), float(size)
@@ -187,6 +200,7 @@ def test_shapes_may_differ_if_the_sizes_are_equal(rank, size):
     assert torch.cat(outputs).unique().tolist() == whole.unique().tolist() == [total]
 
 
+@pytest.mark.depends_on_size
 def test_roots_of_a_subgroup_are_global_ranks(rank, size):
     group = dist.new_group(list(range(1, size)))
     if rank > 0:
@@ -232,6 +246,8 @@ def test_short_forms(pg, rank, size):
         assert result(pg.recv(tensors=[full(0)], srcRank=0, tag=0)) == [7]
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_lists_of_several_tensors_match_gloo(pg, rank, size):
     def results(group):
         summed, sent = [full(rank), full(10)], [full(rank), full(rank + 5)]
@@ -248,6 +264,7 @@ def test_lists_of_several_tensors_match_gloo(pg, rank, size):
     dist.destroy_process_group(gloo)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("async_ops", [False, True])
 def test_coalescing_with_a_device(pg, rank, size, async_ops):
     summed, sent = full(1), full(rank)
@@ -258,6 +275,7 @@ def test_coalescing_with_a_device(pg, rank, size, async_ops):
     assert firsts([summed, sent]) == [size, size - 1]
 
 
+@pytest.mark.depends_on_backend
 def test_coalesced_call_matches_whether_or_not_a_rank_stages_it(pg, rank, size):
     outputs = [full(0, 2 * size), strided(2 * size) if rank else full(0, 2 * size)]
     work = pg.all_gather_single_coalesced(outputs, [full(rank), full(-rank)])
@@ -279,6 +297,7 @@ def test_invalid_tag_is_rejected(pg, rank, size):
         dist.send(full(0), (rank + 1) % size, tag=1 << 32)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("backend", ["hora", "gloo"])
 def test_functional_forms(rank, size, backend):
     group, ops = dist.new_group(backend=backend), torch.ops._c10d_functional
@@ -313,6 +332,7 @@ def test_autograd_and_autocast_do_not_see_collectives(rank, size):
 # --- Work and Future objects ---------------------------------------------------------------------
 
 
+@pytest.mark.depends_on_backend
 def test_outputs_are_written_without_a_wait(hvd, rank, size):
     def start():
         lists = [zeros(size), [strided() for _ in range(size)], zeros(size), zeros(size)]
@@ -332,6 +352,8 @@ def test_outputs_are_written_without_a_wait(hvd, rank, size):
     wait_until(lambda: all(output.all() for output in outputs), "the outputs", 30)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_waiting_for_the_last_collective_completes_the_earlier_ones(hvd, size):
     """DeepSpeed ZeRO-3 waits only for its last handle."""
     large, columns = torch.zeros(size << 22), [strided() for _ in range(size)]
@@ -345,6 +367,7 @@ def test_waiting_for_the_last_collective_completes_the_earlier_ones(hvd, size):
     assert large[-1] == columns[-1][-1] == 1
 
 
+@pytest.mark.depends_on_backend
 def test_thousands_of_collectives_in_flight(size):
     tensors = [full(number, 1) for number in range(1500)]
     works = [dist.all_reduce(tensor, async_op=True) for tensor in tensors]
@@ -352,6 +375,7 @@ def test_thousands_of_collectives_in_flight(size):
     assert firsts(tensors) == [number * size for number in range(1500)]
 
 
+@pytest.mark.depends_on_backend
 def test_completed_collective_releases_its_tensors():
     tensor = full(1)
     reference = weakref.ref(tensor)
@@ -361,6 +385,7 @@ def test_completed_collective_releases_its_tensors():
     assert reference() is None
 
 
+@pytest.mark.depends_on_backend
 def test_wait_with_a_timeout_leaves_the_collective_pending(hvd, rank, size):
     values = full(1)
     work = dist.all_reduce(values, async_op=True) if rank == 0 else None
@@ -392,6 +417,7 @@ def test_cpp_code_sees_the_error_of_a_future(hvd, rank):
         torch.futures.collect_all([future]).wait()
 
 
+@pytest.mark.depends_on_size
 def test_ddp_join_divides_by_the_ranks_that_have_data(rank, size):
     layer = torch.nn.Linear(1, 1, bias=False)
     model, gradients = DistributedDataParallel(layer), []

@@ -17,8 +17,6 @@ from torch._C import _distributed_c10d as c10d
 from torch.distributed import ProcessGroup, Work
 
 pytestmark = [
-    pytest.mark.any_backend,
-    pytest.mark.any_size,
     pytest.mark.ranks(2),
     pytest.mark.cpu_only("Gloo is the reference"),
     pytest.mark.usefixtures("world"),

@@ -52,6 +52,8 @@ def let_a_short_timeout_pass(rank):
         time.sleep(3 * SHORT.total_seconds())
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize(
     ("name", "call"),
     [
@@ -80,6 +82,8 @@ def test_timeout_of_a_call_may_exceed_that_of_its_group(pg, rank):
     assert pg.barrier(timeout=MINUTE).wait()
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize("waiting", [0, 1])
 def test_timeout_of_a_call_names_the_call_and_the_late_ranks(pg, rank, waiting):
     dist.barrier(pg)
@@ -97,6 +101,7 @@ def test_monitored_barrier_waits_for_a_late_rank_0(pg, rank):
         dist.monitored_barrier(pg, SHORT)
 
 
+@pytest.mark.depends_on_size
 def test_monitored_barrier_fails_on_all_ranks_that_arrived(pg, rank):
     if rank != 1:
         expected = f"Rank {rank} successfully reached" if rank else "Ranks 1.* failed to pass"
@@ -153,6 +158,7 @@ def test_flight_recorder_tolerates_groups_of_another_thread(pg, event):
     assert [entry["profiling_name"] for entry in entries_of(trace, pg)] == ["gloo:barrier"]
 
 
+@pytest.mark.depends_on_size
 def test_every_rank_dumps_on_a_timeout_and_pytorch_finds_the_late_rank(pg, rank, dumps):
     from torch.distributed.flight_recorder.components import builder, config_manager, loader
 

@@ -9,6 +9,8 @@ from random_programs import differences, subgroups
 pytestmark = [pytest.mark.cpu_only("Gloo is the reference"), pytest.mark.usefixtures("world")]
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_random_programs_agree_with_gloo(group):
     seeds = range(1000 * group.size(), 1000 * group.size() + 60)
     with subgroups(new_gloo_group) as gloo, subgroups(new_hora_group) as hora:

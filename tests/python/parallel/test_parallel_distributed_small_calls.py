@@ -58,6 +58,8 @@ def expected(call, count):
     }[call]
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize("call", CALLS)
 def test_blocking_and_asynchronous_calls_match_each_other_and_give_the_same_bits(call):
     for count in COUNTS:
@@ -67,6 +69,8 @@ def test_blocking_and_asynchronous_calls_match_each_other_and_give_the_same_bits
         assert torch.equal(run(call, count, async_op=dist.get_rank() == 0), blocking)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_threads_may_make_blocking_calls_on_one_group():
     sums = []
 

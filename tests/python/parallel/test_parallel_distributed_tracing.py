@@ -21,12 +21,10 @@ from torch.fx.experimental.proxy_tensor import make_fx
 from torch.nn.parallel import DistributedDataParallel
 
 pytestmark = [
-    pytest.mark.any_backend,
-    pytest.mark.any_size,
     pytest.mark.ranks(2),
     pytest.mark.cpu_only("Gloo is the reference"),
     pytest.mark.usefixtures("world"),
-    pytest.mark.filterwarnings("ignore::FutureWarning"),  # names that PyTorch 2.13 deprecates
+    pytest.mark.filterwarnings("ignore::FutureWarning"),
 ]
 
 

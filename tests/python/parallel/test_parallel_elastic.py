@@ -14,7 +14,7 @@ from hora.errors import DivergenceWarning
 from rank_values import same_bits
 from torch import nn
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.any_size, pytest.mark.ranks(2)]
+pytestmark = pytest.mark.ranks(2)
 
 OPTIONS = {
     "all gradients": lambda hvd: {},

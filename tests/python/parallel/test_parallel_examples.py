@@ -13,7 +13,6 @@ import numpy
 import pytest
 
 pytestmark = [
-    pytest.mark.any_backend,
     pytest.mark.ranks(2),
     pytest.mark.cpu_only("the examples create their data on the CPU"),
 ]
@@ -47,13 +46,11 @@ def run_example(hvd, digits, capsys, monkeypatch):
     return run
 
 
-@pytest.mark.any_size
 def test_hello(hvd, run_example):
     total = sum(range(1, hvd.size() + 1))
     assert run_example("01_hello.py") == [1, 10, total, 10 * total]
 
 
-@pytest.mark.any_size
 def test_two_groups(hvd, run_example):
     diloco, baseline = run_example("03_two_groups.py")
     assert diloco <= baseline + 0.01
@@ -61,14 +58,12 @@ def test_two_groups(hvd, run_example):
         hvd.remove_process_set(hvd.ProcessSet(ranks))
 
 
-@pytest.mark.any_size
 def test_uneven_data(run_example):
     with_weights, without = run_example("04_uneven_data.py")
     assert with_weights <= 1e-6
     assert without >= 0.01
 
 
-@pytest.mark.any_size
 @pytest.mark.extended
 def test_slow_network(run_example):
     uncompressed, int8, int4, top_k = run_example("05_slow_network.py")[::3]  # skip MB and seconds
@@ -77,13 +72,11 @@ def test_slow_network(run_example):
     assert top_k >= uncompressed - 0.1
 
 
-@pytest.mark.any_size
 def test_rare_classes(run_example):
     with_weights, without = run_example("06_rare_classes.py")
     assert with_weights >= without + 0.4
 
 
-@pytest.mark.any_size
 @pytest.mark.usefixtures("servers")
 @pytest.mark.extended
 def test_straggler(run_example):
@@ -92,14 +85,12 @@ def test_straggler(run_example):
     assert async_rate >= 1.5 * sync_rate
 
 
-@pytest.mark.any_size
 @pytest.mark.extended
 def test_character_gpt(run_example):
     loss, bigram_loss = run_example("10_character_gpt.py")[-2:]
     assert loss <= bigram_loss - 0.1
 
 
-@pytest.mark.any_size
 def test_ddp_and_fsdp(hvd, run_example):
     numbers = run_example("11_ddp_and_fsdp.py")
     for expected, results in ((1, numbers[:4]), (1 / hvd.size(), numbers[4:])):

@@ -14,8 +14,6 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 pytestmark = [
-    pytest.mark.any_backend,
-    pytest.mark.any_size,
     pytest.mark.ranks(2),
     pytest.mark.cpu_only("GPU operations are ordered by streams"),
     pytest.mark.usefixtures("world"),

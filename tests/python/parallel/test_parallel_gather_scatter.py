@@ -9,6 +9,8 @@ import torch
 from hora.errors import HoraError, MismatchError, UsageError
 from rank_values import MOVABLE, REDUCIBLE, as_bytes, reduced, same_bits, values_of
 
+pytestmark = [pytest.mark.depends_on_size, pytest.mark.depends_on_backend]
+
 
 @pytest.mark.parametrize("dtype", MOVABLE, ids=str)
 def test_alltoall(hvd, dtype):

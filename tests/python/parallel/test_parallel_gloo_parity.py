@@ -22,8 +22,6 @@ from torch.distributed import ProcessGroup, ProcessGroupGloo
 from torch.nn.parallel import DistributedDataParallel
 
 pytestmark = [
-    pytest.mark.any_backend,
-    pytest.mark.any_size,
     pytest.mark.ranks(2),
     pytest.mark.cpu_only("Gloo is the reference"),
     pytest.mark.usefixtures("world"),

@@ -9,8 +9,6 @@ from rank_values import same_bits
 from ridge import Ridge
 from torch import nn
 
-pytestmark = pytest.mark.any_backend
-
 TOPOLOGIES = "ring", "exp2", "one-peer exp2", "full"
 
 
@@ -47,6 +45,7 @@ def initial_values(hvd):
     return torch.arange(1.0, hvd.size() + 1, dtype=torch.float64)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_round_applies_the_mixing_matrix(hvd, name):
     from hora.torch.algorithms.topologies import resolve_topology
@@ -98,6 +97,7 @@ def test_steps_during_an_overlapped_round_are_kept(hvd):
     )
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("topology", ["exp2", "one-peer exp2"])
 @pytest.mark.parametrize("codec", ["BF16", "FP16", "Int8", "Int4"])
 def test_delta_compression_converges_to_the_exact_mean(hvd, codec, topology):
@@ -118,6 +118,7 @@ def test_delta_compression_converges_to_the_exact_mean(hvd, codec, topology):
     assert same_bits(hvd.broadcast(weight.detach(), 0), weight.detach())
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_replacing_a_parameter_preserves_the_mean_of_the_others(hvd):
     """The push-sum weights differ between the ranks at the time of the replacement."""
@@ -176,7 +177,6 @@ def test_heterogeneous_data_converges_to_the_global_optimum(hvd):
     assert ridge.excess(uncorrected.mean(0)) >= 1e-2
 
 
-@pytest.mark.any_size
 @pytest.mark.ranks(2)
 def test_inconsistent_topology_weights_raise(hvd):
     weight = nn.Parameter(torch.zeros(2))
@@ -190,7 +190,6 @@ def test_inconsistent_topology_weights_raise(hvd):
         step(optimizer, weight)
 
 
-@pytest.mark.any_size
 def test_invalid_arguments_are_rejected(hvd):
     weight = nn.Parameter(torch.zeros(2))
     with pytest.raises(UsageError, match="expected one of 'ring', 'exp2'"):

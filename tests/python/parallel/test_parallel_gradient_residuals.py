@@ -10,7 +10,7 @@ from hora.codecs import FP16, TopK
 from hora.torch import Compression, LocalSGD, PowerSGD
 from rank_values import device_type
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.any_size, pytest.mark.ranks(2)]
+pytestmark = pytest.mark.ranks(2)
 
 QUARTER = TopK(share=0.25, inside_hosts=True)
 DRAIN_STEPS = 8  # enough steps to send a whole gradient

@@ -123,6 +123,7 @@ def assert_same(model, other):
         assert same_bits(actual.detach(), expected.detach()), name
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("loop", LOOPS, ids=lambda loop: loop.__name__)
 def test_views_match_ordinary_gradients(hvd, loop, overlap):
@@ -135,6 +136,7 @@ def test_views_match_ordinary_gradients(hvd, loop, overlap):
     assert in_place_bytes(hvd) == between
 
 
+@pytest.mark.depends_on_backend
 def test_gradients_larger_than_the_cache_are_copied_completely(hvd):
     weights = [nn.Parameter(torch.zeros(count)) for count in ((4 << 20) + 3, 5, 1001)]
     optimizer = hvd.DistributedOptimizer(
@@ -213,6 +215,7 @@ def test_views_match_with_lazy_added_and_copied_parameters(hvd):
     assert_same(run(gradient_as_bucket_view=True), run())
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_views_match_in_a_process_set(hvd):
     evens = hvd.add_process_set(range(0, hvd.size(), 2))

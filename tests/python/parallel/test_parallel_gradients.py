@@ -64,6 +64,7 @@ def assert_close(model, other, **tolerance):
         torch.testing.assert_close(actual, expected, **tolerance)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("groups", [None, 1, 2, "lists"])
 @pytest.mark.parametrize("predivide", [1.0, 2.0])
 def test_grouped_gradients_match_one_process(hvd, groups, predivide):
@@ -84,6 +85,7 @@ def test_grouped_gradients_match_one_process(hvd, groups, predivide):
     assert_same_everywhere(hvd, model)
 
 
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize("groups", [None, 1])
 @pytest.mark.parametrize(("kind", "tolerance"), [("fp16", 1e-2), ("bf16", 5e-2)])
 def test_compressed_gradients_are_close_to_one_process(hvd, kind, tolerance, groups):
@@ -92,6 +94,7 @@ def test_compressed_gradients_are_close_to_one_process(hvd, kind, tolerance, gro
     assert_close(model, train_reference(range(hvd.size())), rtol=tolerance, atol=tolerance)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_groups_work_when_ranks_use_different_parameters(hvd):
     table = nn.ParameterList([torch.zeros(2) for _ in range(hvd.size() + 1)])
@@ -105,6 +108,7 @@ def test_groups_work_when_ranks_use_different_parameters(hvd):
     assert [p.tolist() for p in table] == [[-2.0, -2.0]] * hvd.size() + [[0.0, 0.0]]
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("as_dense", [False, True])
 @pytest.mark.parametrize("op", ["Average", "Sum"])
 @pytest.mark.parametrize("kind", ["SGD", "SparseAdam"])
@@ -136,6 +140,8 @@ def test_sparse_gradients_equal_dense_ones(hvd, kind, op, as_dense):
     assert_same_everywhere(hvd, table)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("as_dense", [False, True])
 def test_ranks_without_sparse_rows_take_part(hvd, as_dense):
@@ -197,6 +203,7 @@ def test_accumulation_matches_one_process(hvd, how):
     assert_same_everywhere(hvd, model)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_ranks_outside_the_process_set_train_locally(hvd):
     evens = hvd.add_process_set(range(0, hvd.size(), 2))
@@ -209,6 +216,8 @@ def test_ranks_outside_the_process_set_train_locally(hvd):
     hvd.remove_process_set(evens)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("groups", [None, 2])
 def test_joined_ranks_are_left_out_of_the_mean(hvd, groups):

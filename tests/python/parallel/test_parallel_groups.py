@@ -18,7 +18,7 @@ from hora.torch.distributed import HoraProcessGroup, join
 from hora.torch.distributed.communicator import GroupSpec
 from process_groups import place_on_hosts
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.usefixtures("world")]
+pytestmark = pytest.mark.usefixtures("world")
 TIMEOUT = timedelta(seconds=60)
 
 
@@ -41,6 +41,7 @@ def descriptors():
     return len(os.listdir("/proc/self/fd"))
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("on_several_hosts", [False, True])
 def test_destroyed_groups_leave_no_descriptor(monkeypatch, on_several_hosts):
     if on_several_hosts:
@@ -59,7 +60,6 @@ def test_destroyed_groups_leave_no_descriptor(monkeypatch, on_several_hosts):
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.any_size
 def test_failed_rendezvous_leaves_no_descriptor(monkeypatch):
     monkeypatch.setenv("HORA_WINDOW_BYTES", "invalid")  # fails after rank 0 has opened its socket
     before = descriptors()
@@ -68,6 +68,7 @@ def test_failed_rendezvous_leaves_no_descriptor(monkeypatch):
     assert descriptors() <= before
 
 
+@pytest.mark.depends_on_size
 def test_unused_group_holds_at_most_a_megabyte(hvd):
     def proportional_bytes():
         dist.barrier()
@@ -85,6 +86,7 @@ def test_unused_group_holds_at_most_a_megabyte(hvd):
     assert of_all_ranks / 8 <= 1e6
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_split_group_after_uneven_subgroups():
     rank, size = dist.get_rank(), dist.get_world_size()
@@ -104,13 +106,11 @@ def test_split_group_after_uneven_subgroups():
 
 
 @pytest.mark.parametrize("splits", [[[0, 0]], [[0], [0]], [[0], []], [[0, 99]]])
-@pytest.mark.any_size
 def test_invalid_split_is_rejected(splits):
     with pytest.raises(UsageError, match=r"split_group: invalid split_ranks \[\[0"):
         dist.split_group(split_ranks=splits)
 
 
-@pytest.mark.any_size
 def test_ddp_trains_on_a_group_that_is_named_gloo():
     group = HoraProcessGroup(replace(spec_with(store_named("named gloo")), backend="gloo"))
     assert group.name() == group.options.backend == "gloo"
@@ -139,7 +139,6 @@ class BasicStore(dist.Store):
         return self._store.add(key, amount)
 
 
-@pytest.mark.any_size
 def test_custom_store_needs_only_the_basic_methods():
     store = BasicStore(store_named("basic"))
     options = SimpleNamespace(
@@ -153,6 +152,7 @@ def test_custom_store_needs_only_the_basic_methods():
         group.shutdown()
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("ranks_with_a_key", [[0], [1], [0, 1]])
 def test_ranks_of_different_launchers_form_a_group(monkeypatch, ranks_with_a_key):
     """Each rank has the variables of another torchrun, and some the key of another horarun."""
@@ -178,7 +178,6 @@ def impatient():
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("source", [0, None])
-@pytest.mark.any_size
 def test_timed_out_recv_does_not_take_the_next_message(impatient, source):
     abandoned, again = torch.zeros(1), torch.zeros(1)
     if impatient.rank() == 1:
@@ -195,7 +194,6 @@ def test_timed_out_recv_does_not_take_the_next_message(impatient, source):
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.any_size
 def test_recv_is_refused_while_a_timed_out_wait_is_unresolved():
     first, second = torch.zeros(1), torch.zeros(1)
     if dist.get_rank() == 1:
@@ -215,7 +213,6 @@ def test_recv_is_refused_while_a_timed_out_wait_is_unresolved():
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.any_size
 def test_timed_out_send_is_not_delivered(impatient):
     large = torch.ones(1 << 18)
     if impatient.rank() == 0:
@@ -229,7 +226,6 @@ def test_timed_out_send_is_not_delivered(impatient):
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.any_size
 def test_sparse_message_is_rejected():
     with pytest.raises(UsageError, match=r"send: the layout torch\.sparse_coo is unsupported"):
         dist.send(torch.ones(2).to_sparse(), (dist.get_rank() + 1) % dist.get_world_size())

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.ranks(4), pytest.mark.slow]
+pytestmark = [pytest.mark.ranks(4), pytest.mark.slow]
 
 STEPS, BATCH, LENGTH, WIDTH = 300, 16, 64, 64
 

@@ -20,6 +20,8 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_any_strides(hvd, layout):
     tensors = [
@@ -43,12 +45,15 @@ def test_any_strides(hvd, layout):
     assert local.stride() == strides
 
 
+@pytest.mark.depends_on_backend
 def test_memory_around_a_view_is_unchanged(hvd):
     base = torch.zeros(6, 6)
     hvd.allreduce_(base[1:5:2, 1:5:2].fill_(1.0), op=hvd.Sum)
     assert base.sum().item() == 4 * hvd.size()
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(2)
 def test_ranks_may_differ_in_layout(hvd):
     tensor = torch.arange(6.0).reshape(2, 3)
@@ -57,6 +62,7 @@ def test_ranks_may_differ_in_layout(hvd):
     assert torch.equal(hvd.allreduce(tensor), torch.arange(6.0).reshape(2, 3))
 
 
+@pytest.mark.depends_on_backend
 def test_expanded_tensors(hvd):
     expanded = torch.tensor([float(hvd.rank())]).expand(3, 4)
     total = float(sum(range(hvd.size())))
@@ -82,7 +88,7 @@ def test_leaves_that_require_grad(hvd):
     assert not hvd.allreduce_async(weight).wait().requires_grad
 
 
-@pytest.mark.any_size
+@pytest.mark.depends_on_backend
 @pytest.mark.timeout(300)
 @pytest.mark.ranks(2)
 @pytest.mark.extended

@@ -19,7 +19,7 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.ranks(4)]
+pytestmark = pytest.mark.ranks(4)
 
 SEEDS, STEPS, BATCH, TEST_SIZE = 10, 300, 32, 450
 SIZES = 64, 128, 64, 10

@@ -10,7 +10,7 @@ from hora.errors import HoraError, NotInitializedError, ShutDownError
 from torch.distributed import TCPStore
 
 
-@pytest.mark.any_size
+@pytest.mark.depends_on_backend
 @pytest.mark.cpu_only("each iteration would create a new communicator")
 def test_init_and_shutdown_100_times(hvd):
     for turn in range(100):
@@ -21,6 +21,7 @@ def test_init_and_shutdown_100_times(hvd):
         assert hvd.allreduce(torch.tensor([turn]), op=hvd.Sum).item() == turn * hvd.size()
 
 
+@pytest.mark.depends_on_size
 def test_shutdown_twice(hvd):
     hvd.shutdown()
     hvd.shutdown()
@@ -29,6 +30,8 @@ def test_shutdown_twice(hvd):
     hvd.init()
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(2)
 def test_shutdown_fails_pending_operations(hvd):
     # Rank 0 waits for what the others will never submit.
@@ -56,6 +59,8 @@ def store(group):
     return own or join(port, False)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("failing", ["first", "last"])
 def test_failed_init_can_be_retried(hvd, store, monkeypatch, failing):

@@ -10,8 +10,6 @@ import torch
 from rank_values import assert_same_everywhere, same_bits
 from torch import nn
 
-pytestmark = pytest.mark.any_backend
-
 
 def nesterov(parameters):
     return torch.optim.SGD(parameters, lr=0.9, momentum=0.3, nesterov=True)
@@ -28,6 +26,7 @@ def step(optimizer, weight, gradient):
     optimizer.step()
 
 
+@pytest.mark.depends_on_size
 def test_updates_are_averaged(hvd):
     weight = nn.Parameter(torch.zeros(3))
     optimizer = wrapped(hvd, weight, every=2)
@@ -42,6 +41,7 @@ def test_updates_are_averaged(hvd):
     assert_same_everywhere(hvd, weight)
 
 
+@pytest.mark.depends_on_size
 def test_updates_are_weighted_by_their_samples(hvd):
     """Weights add up between exchanges, and a rank with weight 0 does not step."""
     weight = nn.Parameter(torch.zeros(2))
@@ -73,6 +73,7 @@ def test_steps_during_an_overlapped_exchange_are_kept(hvd):
     assert_same_everywhere(hvd, weight)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize(
     "options",
     [{"outer": nesterov}, {"outer": nesterov, "overlap": 2, "fragments": 3}, {"warmup": 5}],
@@ -105,6 +106,7 @@ def test_ranks_converge_to_identical_parameters(hvd, options, compression):
     assert_same_everywhere(hvd, model)
 
 
+@pytest.mark.depends_on_size
 def test_checkpoint_of_one_rank_resumes_all(hvd):
     weight = nn.Parameter(torch.zeros(2))
     optimizer = wrapped(hvd, weight, lr=0.1, every=2, outer=nesterov)

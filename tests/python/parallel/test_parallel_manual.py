@@ -18,7 +18,6 @@ CPU = pytest.mark.cpu_only("the manual's tensors are on the CPU")
 
 
 NEEDS_GPU = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
-pytestmark = pytest.mark.any_backend
 
 
 def example(block):
@@ -26,8 +25,7 @@ def example(block):
     needs_four = "add_process_set([0, 1])" in block.text or "ring_allreduce" in block.text
     ranks = pytest.mark.ranks(4) if needs_four else pytest.mark.ranks(2)
     where = NEEDS_GPU if block.needs == "gpu" else CPU
-    marks = [where, ranks] + [pytest.mark.any_size] * (not needs_four)
-    return pytest.param(block, marks=marks, id=str(block))
+    return pytest.param(block, marks=[where, ranks], id=str(block))
 
 
 @pytest.fixture
@@ -145,7 +143,6 @@ EXPECTATIONS = {
 
 
 @CPU
-@pytest.mark.any_size
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize(
     "block", [block for block in manual.BEFORE if "horovod" not in block.text], ids=str

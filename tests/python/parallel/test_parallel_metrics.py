@@ -11,9 +11,8 @@ import pytest
 import torch
 from hora.errors import UsageError
 
-pytestmark = pytest.mark.any_backend
 
-
+@pytest.mark.depends_on_size
 def test_losses(hvd):
     mean = (hvd.size() - 1) / 2
     reducer = hvd.DistributedLossReducer()
@@ -27,6 +26,7 @@ def test_losses(hvd):
     assert seen == [mean, mean, mean + 1.5, mean + 1.5]
 
 
+@pytest.mark.depends_on_size
 def test_means_with_uneven_sample_counts(hvd):
     averages = hvd.MetricAverager("loss", "rank", "nothing")
     for turn in range(hvd.rank()):  # rank 0 has no data at all
@@ -40,6 +40,7 @@ def test_means_with_uneven_sample_counts(hvd):
         assert means["rank"] == pytest.approx(sum(r for _, r in turns) / len(turns))
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_metrics_in_a_process_set(hvd):
     last = hvd.add_process_set([hvd.size() - 1])

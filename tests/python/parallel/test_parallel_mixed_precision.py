@@ -7,8 +7,6 @@ import pytest
 import torch
 from rank_values import device_type
 
-pytestmark = [pytest.mark.any_size, pytest.mark.any_backend]
-
 
 def _train(
     *, fused: bool, overflow_step: int | None, steps: int = 5, codec: hvd.Codec | None = None

@@ -8,9 +8,8 @@ import pytest
 import torch
 from hora.errors import UsageError, WaitTimeoutError
 
-pytestmark = pytest.mark.any_backend
 
-
+@pytest.mark.depends_on_size
 def test_ranks_may_submit_in_any_order(hvd):
     for round_ in range(5):
         order = list(range(100))
@@ -23,6 +22,7 @@ def test_ranks_may_submit_in_any_order(hvd):
             assert torch.equal(handles[k].wait(), torch.full((k,), float(hvd.size())))
 
 
+@pytest.mark.depends_on_size
 def test_kinds_and_dtypes_mixed(hvd):
     order = list(range(40))
     random.Random(hvd.rank()).shuffle(order)
@@ -49,6 +49,7 @@ def test_kinds_and_dtypes_mixed(hvd):
             assert result.tolist() == [2 * hvd.size()] * k
 
 
+@pytest.mark.depends_on_size
 def test_unnamed_operations_match_in_order(hvd):
     handles = [hvd.allreduce_async(torch.tensor([float(k)])) for k in range(600)]
     random.Random(hvd.rank()).shuffle(handles_order := list(range(600)))
@@ -56,6 +57,7 @@ def test_unnamed_operations_match_in_order(hvd):
         assert hvd.synchronize(handles[k]).item() == k
 
 
+@pytest.mark.depends_on_size
 def test_call_rejected_on_one_rank_keeps_the_ranks_in_step(hvd):
     for bad in (3.0, torch.ones(1).expand(2), torch.eye(2).to_sparse_csr()):
         if hvd.rank() == 0:
@@ -74,6 +76,7 @@ def test_a_name_may_be_used_again_with_another_shape(hvd):
         assert len(hvd.allreduce(torch.ones(length), name="changing")) == length
 
 
+@pytest.mark.depends_on_size
 def test_a_handle_waits_with_a_timeout(hvd):
     if hvd.rank() == 0:
         handle = hvd.allreduce_async(torch.ones(1), name="late")

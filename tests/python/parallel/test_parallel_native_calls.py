@@ -12,8 +12,6 @@ import torch
 from hora import _core
 from hora.errors import UsageError
 
-pytestmark = [pytest.mark.any_size, pytest.mark.any_backend]
-
 
 class Subclass(torch.Tensor):
     """A tensor subclass, whose memory the engine must not read directly."""

@@ -10,6 +10,8 @@ import torch
 from hora.errors import MismatchError, UsageError
 from rank_values import FLOATS, MOVABLE, REDUCIBLE, reduced, same_bits, values_of
 
+pytestmark = [pytest.mark.depends_on_size, pytest.mark.depends_on_backend]
+
 SHAPES = [(), (1,), (0,), (3, 0, 2), (17,), (5, 7), (3, 1, 4, 2), (70001,)]
 
 

@@ -8,8 +8,6 @@ from hora.core.ops import NameRing, NameRings, forget_names
 from hora.errors import UsageError
 from hora.torch import autograd, handle, kinds, profiling, submission, tensors
 
-pytestmark = [pytest.mark.any_size, pytest.mark.any_backend]
-
 EXPORTED = {
     "autograd": "Gradient differentiable is_linear needs_grad no_gradient",
     "handle": "Handle PreparedHandle poll synchronize wait_all",

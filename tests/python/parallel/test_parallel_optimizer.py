@@ -89,6 +89,8 @@ def assert_close(model, other, tolerance=1e-5):
         assert (p - q).abs().max().item() <= tolerance, name
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize("with_closure", [False, True])
 def test_an_epoch_equals_one_process(hvd, with_closure):
     reference = network()
@@ -104,6 +106,7 @@ def test_an_epoch_equals_one_process(hvd, with_closure):
         assert same_bits(p.detach(), q.detach())
 
 
+@pytest.mark.depends_on_size
 def test_accumulation_matches_one_process(hvd):
     reference = network()
     train(reference, sgd(reference), batches(), passes=2)
@@ -113,6 +116,7 @@ def test_accumulation_matches_one_process(hvd):
     assert_same_everywhere(hvd, model)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("options", [{"gradient_predivide_factor": 2.0}, {"op": "Sum"}])
 def test_predivide_and_sum_match_average(hvd, options):
     options = {key: hvd.Sum if value == "Sum" else value for key, value in options.items()}
@@ -128,6 +132,7 @@ def test_predivide_and_sum_match_average(hvd, options):
     assert_close(model, reference)
 
 
+@pytest.mark.depends_on_size
 def test_clipping_matches_one_process(hvd):
     def clip_local(model, optimizer):
         nn.utils.clip_grad_norm_(model.parameters(), 0.1)
@@ -223,6 +228,7 @@ def test_zero_grad_honors_set_to_none(hvd, set_to_none):
     assert all((p.grad is None) == set_to_none for p in model.parameters())
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_parameter_used_by_one_rank_is_updated_on_all(hvd):
     table = nn.ParameterList([torch.zeros(2) for _ in range(hvd.size() + 1)])
@@ -235,6 +241,8 @@ def test_parameter_used_by_one_rank_is_updated_on_all(hvd):
     assert [p.tolist() for p in table] == expected
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_ranks_may_run_two_models_in_different_orders(hvd):
     pairs = [distributed(hvd) for _ in range(2)]
     inputs, _ = next(batches(hvd.rank(), hvd.size()))

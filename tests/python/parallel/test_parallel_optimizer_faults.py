@@ -12,8 +12,6 @@ from rank_values import same_bits, seeded
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-pytestmark = [pytest.mark.any_size, pytest.mark.any_backend]
-
 
 def network(seed=1):
     torch.manual_seed(seed)

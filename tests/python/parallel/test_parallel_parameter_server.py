@@ -12,7 +12,7 @@ from hora.errors import MismatchError, UsageError
 from rank_values import same_bits
 from torch import nn
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.usefixtures("servers")]
+pytestmark = pytest.mark.usefixtures("servers")
 
 
 def sgd(parameters):
@@ -58,6 +58,7 @@ class Training:
         return torch.cat([each.detach().flatten() for each in self.model.parameters()])
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize(
     ("make", "options"),
     [
@@ -117,6 +118,7 @@ def step(optimizer, weight, gradient=-1.0):
     optimizer.step()
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("push", ["grad", "delta"])
 @pytest.mark.parametrize("staleness", [0, 2, math.inf])
 def test_every_step_counts_once(hvd, push, staleness):
@@ -135,6 +137,7 @@ def test_every_step_counts_once(hvd, push, staleness):
     assert optimizer._strategy._client.staleness <= staleness
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_pushes_are_weighted(hvd):
     weight = nn.Parameter(torch.zeros(3))
@@ -177,7 +180,6 @@ def test_state_dict_includes_the_servers_state(hvd, make):
     assert (resumed.run(5) - expected).abs().max() <= 1e-6
 
 
-@pytest.mark.any_size
 def test_reloading_keeps_the_lineage_by_which_servers_free_old_groups(hvd):
     def next_group(training):
         training.optimizer.load_state_dict(training.optimizer.state_dict())
@@ -219,7 +221,6 @@ def test_ranks_outside_the_process_set_step_locally(hvd):
     hvd.remove_process_set(process_set)
 
 
-@pytest.mark.any_size
 @pytest.mark.ranks(2)
 def test_different_staleness_is_a_mismatch(hvd):
     """The first rank to connect sets the options."""
@@ -234,8 +235,6 @@ def test_different_staleness_is_a_mismatch(hvd):
     assert "ranks disagree about ParameterServer: worker " in messages
 
 
-@pytest.mark.any_size
-@pytest.mark.any_size
 @pytest.mark.filterwarnings("error:ParameterServer")
 @pytest.mark.parametrize("change", ["patch", "hook"])
 def test_patches_and_hooks_that_servers_skip_cause_a_warning(hvd, change):

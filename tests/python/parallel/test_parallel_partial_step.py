@@ -16,12 +16,7 @@ from torch import nn, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.testing._internal.two_tensor import TwoTensor
 
-pytestmark = [
-    pytest.mark.ranks(2),
-    pytest.mark.any_backend,
-    pytest.mark.any_size,
-    pytest.mark.cpu_only("ShardedUpdate rejects CUDA parameters"),
-]
+pytestmark = [pytest.mark.ranks(2), pytest.mark.cpu_only("ShardedUpdate rejects CUDA parameters")]
 
 SHARDED, IN_BACKWARD = {"algorithm": hvd.ShardedUpdate()}, {"step_in_backward": True}
 DECLARED = {"independent_parameters": True}

@@ -9,8 +9,6 @@ import torch
 from hora.errors import UsageError
 from torch import nn
 
-pytestmark = pytest.mark.any_backend
-
 
 def wrapped(hvd, model, **options):
     sgd = torch.optim.SGD(model.parameters(), lr=1.0)
@@ -53,6 +51,7 @@ def mean(hvd, low_rank):
     return torch.stack(each).mean(0)
 
 
+@pytest.mark.depends_on_size
 def test_low_rank_gradient_is_exact(hvd, model):
     optimizer = wrapped(hvd, model, rank=2)
     applied = steps(hvd, model, optimizer, 1, low_rank=True)
@@ -61,6 +60,7 @@ def test_low_rank_gradient_is_exact(hvd, model):
     torch.testing.assert_close(model.bias.grad, torch.full((30,), (hvd.size() - 1) / 2))
 
 
+@pytest.mark.depends_on_size
 def test_residual_is_applied_in_later_steps(hvd, model):
     optimizer = wrapped(hvd, model, rank=1)
     applied = steps(hvd, model, optimizer, 40, low_rank=False)
@@ -72,6 +72,7 @@ def test_residual_is_applied_in_later_steps(hvd, model):
     assert (applied - expected).norm() < 0.5 * expected.norm()
 
 
+@pytest.mark.depends_on_size
 def test_overflow_skips_the_step_on_all_ranks(hvd, model):
     optimizer = wrapped(hvd, model)
     steps(hvd, model, optimizer, 2, low_rank=False)

@@ -23,6 +23,8 @@ def halves(hvd):
     assert evens.process_set_id is odds.process_set_id is None
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(2)
 def test_every_operation_stays_in_its_set(hvd, halves):
     own_set = halves[2]
@@ -45,6 +47,8 @@ def test_every_operation_stays_in_its_set(hvd, halves):
     hvd.barrier(own_set)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(2)
 def test_sets_number_unnamed_operations_independently(hvd, halves):
     own_set = halves[2]
@@ -70,6 +74,7 @@ def test_overlapping_sets_in_any_order(hvd):
         hvd.remove_process_set(one)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_mismatched_registration_raises_and_the_job_continues(hvd):
     for _ in range(3):
@@ -86,6 +91,7 @@ def test_mismatched_registration_raises_and_the_job_continues(hvd):
     assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == hvd.size()
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_non_member_is_rejected(hvd):
     one = hvd.add_process_set([1])
@@ -129,6 +135,7 @@ def test_sets_are_unregistered_by_shutdown(hvd):
     hvd.init()
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_blocking_collectives_reject_a_rank_outside_the_set(hvd):
     last = hvd.add_process_set([hvd.size() - 1])

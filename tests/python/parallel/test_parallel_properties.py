@@ -57,6 +57,8 @@ def run_case(hvd, sets, case) -> str:
     return "\n".join(errors)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(2)
 @pytest.mark.extended
 def test_random_operations(hvd, sets):

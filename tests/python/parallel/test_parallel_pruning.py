@@ -55,6 +55,8 @@ def train_and_prune(hvd, **options):
     return values, sent, int(pruned.sum())
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize("algorithm", ["AllReduce", "LocalSGD"])
 def test_only_unpruned_elements_are_sent(hvd, algorithm):
     strategy = hvd.AllReduce() if algorithm == "AllReduce" else hvd.LocalSGD(every=1)

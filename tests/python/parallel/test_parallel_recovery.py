@@ -17,12 +17,7 @@ from rank_values import same_bits
 from torch import nn
 from torch.nn.utils import prune
 
-pytestmark = [
-    pytest.mark.any_backend,
-    pytest.mark.any_size,
-    pytest.mark.ranks(2),
-    pytest.mark.cpu_only("uses a CPU scaler and gradient views"),
-]
+pytestmark = [pytest.mark.ranks(2), pytest.mark.cpu_only("uses a CPU scaler and gradient views")]
 
 SAMPLES = torch.randn(24, 4, generator=torch.Generator().manual_seed(0), device="cpu")
 RATES = np.linspace(0.1, 0.01, 16, dtype=np.float32)

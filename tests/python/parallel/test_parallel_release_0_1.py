@@ -9,7 +9,7 @@ import pytest
 import torch
 from release_0_1 import make
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.cpu_only("the data was saved on the CPU")]
+pytestmark = [pytest.mark.depends_on_size, pytest.mark.cpu_only("the data was saved on the CPU")]
 
 
 @pytest.fixture(scope="module")

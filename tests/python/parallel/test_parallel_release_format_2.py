@@ -11,7 +11,7 @@ import pytest
 import torch
 from release_format_2 import make
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.cpu_only("the data was saved on the CPU")]
+pytestmark = pytest.mark.cpu_only("the data was saved on the CPU")
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ import torch
 from release_format_2.make import AFTER, BEFORE, train
 from release_format_3 import make
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.cpu_only("the data was saved on the CPU")]
+pytestmark = pytest.mark.cpu_only("the data was saved on the CPU")
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ import torch
 from ridge import Ridge
 from torch import nn
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.ranks(4)]
+pytestmark = pytest.mark.ranks(4)
 
 ALWAYS = {"inside_hosts": True, "min_numel": 1}
 

@@ -24,7 +24,6 @@ from rank_values import same_bits
 from torch import nn, optim
 
 pytestmark = [
-    pytest.mark.any_backend,
     pytest.mark.cpu_only("ShardedUpdate rejects CUDA parameters"),
     pytest.mark.filterwarnings("error::RuntimeWarning"),
 ]
@@ -158,12 +157,14 @@ def assert_matches(training, reference):
     assert same_bits(hvd.broadcast(values, 0), values)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("make", OPTIMIZERS.values(), ids=OPTIMIZERS)
 def test_optimizer_matches_one_process(make):
     training, reference = pair(make)
     assert_matches(training.run(4), reference.run(4))
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.skipif(not hasattr(optim, "Muon"), reason="this PyTorch has no Muon")
 def test_muon_updates_whole_matrices():
     def train(algorithm):
@@ -182,7 +183,6 @@ def test_muon_updates_whole_matrices():
     torch.testing.assert_close(actual[1]["state"], expected[1]["state"])
 
 
-@pytest.mark.any_size
 @pytest.mark.parametrize("make", [optim.SparseAdam, optim.Adagrad, optim.LBFGS])
 def test_sparse_gradients_and_lbfgs_match_allreduce(make):
     def train(algorithm):
@@ -205,6 +205,7 @@ def test_sparse_gradients_and_lbfgs_match_allreduce(make):
         torch.testing.assert_close(train(hvd.ShardedUpdate()), train(hvd.AllReduce()))
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("name", ["AdamW", "Adafactor"])
 def test_each_element_is_updated_by_one_rank_of_each_host(name, monkeypatch):
@@ -243,6 +244,7 @@ def test_number_of_threads_does_not_change_the_result(dtype, monkeypatch):
     assert same_bits(train(threads=1), train(threads=2))
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("clips", [False, True])
 def test_one_host_sends_no_gradients_and_several_send_them_once(clips):
@@ -266,6 +268,7 @@ def test_accumulation_matches_one_process():
         assert_matches(training.run(1, passes), reference.run(1, passes))
 
 
+@pytest.mark.depends_on_size
 def test_frozen_unused_and_added_parameters_match_one_process():
     trainings = pair()
     for training in trainings:
@@ -284,6 +287,7 @@ def test_frozen_unused_and_added_parameters_match_one_process():
     assert_matches(*trainings)
 
 
+@pytest.mark.depends_on_size
 def test_clipping_with_grad_scaler_matches_one_process():
     trainings = pair(OPTIMIZERS["AdamW, fused"])
     for training in trainings:
@@ -300,7 +304,6 @@ def test_clipping_with_grad_scaler_matches_one_process():
     assert_matches(*trainings)
 
 
-@pytest.mark.any_size
 def test_closure_and_step_hooks_run_once_and_see_averaged_gradients():
     trainings, seen = pair(), ([], [])
     for training, norms in zip(trainings, seen, strict=True):
@@ -318,7 +321,6 @@ def test_closure_and_step_hooks_run_once_and_see_averaged_gradients():
     assert_matches(*trainings)
 
 
-@pytest.mark.any_size
 def test_one_rank_may_read_param_groups_before_the_step():
     training, reference = pair()
     for _ in range(2):
@@ -331,6 +333,7 @@ def test_one_rank_may_read_param_groups_before_the_step():
     assert_matches(training, reference.run(2))
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("name", ["AdamW", "Adafactor", "CountingLars"])
 def test_state_dict_moves_between_plain_and_sharded_optimizers(name):
     training, reference = pair(OPTIMIZERS[name])
@@ -356,7 +359,6 @@ def test_state_dict_loads_with_another_number_of_ranks():
     hvd.remove_process_set(process_set)
 
 
-@pytest.mark.any_size
 @pytest.mark.parametrize("copied", [copy.deepcopy, lambda each: pickle.loads(pickle.dumps(each))])
 def test_copy_has_its_own_state(copied):
     training, reference = pair()
@@ -365,7 +367,6 @@ def test_copy_has_its_own_state(copied):
     assert_matches(training.run(2), reference)
 
 
-@pytest.mark.any_size
 def test_wrapped_optimizer_can_continue_by_itself():
     training, reference = pair()
     training.run(2).ranks = reference.ranks
@@ -373,7 +374,6 @@ def test_wrapped_optimizer_can_continue_by_itself():
     assert_matches(training.run(2), reference.run(4))
 
 
-@pytest.mark.any_size
 def test_script_can_reset_and_replace_the_state():
     trainings = pair()
     for training in trainings:
@@ -384,6 +384,7 @@ def test_script_can_reset_and_replace_the_state():
     assert_matches(*trainings)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_remaining_ranks_take_over_the_shares_of_ranks_that_join():
     training, reference = pair()
@@ -435,6 +436,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 @pytest.mark.usefixtures("any_kernel")
 @pytest.mark.parametrize("name", ["AdamW", "CountingLars"])
@@ -453,6 +455,7 @@ def test_change_on_every_rank_is_applied_once(change, name):
     assert_matches(*trainings)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_change_on_one_rank_is_not_visible_to_others():
     training, reference = (each.run(2) for each in pair())
@@ -582,6 +585,7 @@ def is_mapped(tensor):
     return any(int(start, 16) <= tensor.data_ptr() < int(end, 16) for start, end in ranges)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 @pytest.mark.skipif(not _core.supports_copy_on_write(), reason="the kernel reports no page flags")
 def test_host_stores_parameters_and_state_once(monkeypatch):
@@ -636,6 +640,7 @@ def step_with_ones(parameters):
     optimizer.step()
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 @pytest.mark.skipif(not _core.supports_copy_on_write(), reason="the kernel reports no page flags")
 @pytest.mark.parametrize("reload", [through_torch_file, through_safetensors_file])
@@ -662,6 +667,7 @@ def test_mapped_array_follows_its_parameter(tmp_path):
     assert (array == 2).all()
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_frozen_parameters_keep_the_values_of_their_rank():
     model = nn.ParameterList(
@@ -682,7 +688,6 @@ def test_frozen_parameters_keep_the_values_of_their_rank():
 # --- errors ---
 
 
-@pytest.mark.any_size
 def test_parameters_on_another_device_and_step_arguments_are_rejected():
     model = nn.Linear(2, 2, device="meta")
     with pytest.raises(hvd.UsageError, match="'weight' is on meta, but ranks can share only CPU"):
@@ -695,7 +700,6 @@ def test_parameters_on_another_device_and_step_arguments_are_rejected():
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.any_size
 class TestMisuse:
     def test_clipping_without_synchronize_is_rejected(self):
         training = Training().run(2)

@@ -10,8 +10,6 @@ from rank_values import same_bits
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-pytestmark = pytest.mark.any_backend
-
 
 def data(count):
     generator = torch.Generator().manual_seed(1)
@@ -50,6 +48,7 @@ def trained(hvd, count, epochs=3, samples=50, interrupt_at=None):
     return state.steps, torch.cat([value.flatten().double() for value in values])
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("count", [4, 5, 8])
 def test_result_is_bitwise_that_of_one_rank(hvd, monkeypatch, count):
     steps, distributed = trained(hvd, count)
@@ -61,6 +60,7 @@ def test_result_is_bitwise_that_of_one_rank(hvd, monkeypatch, count):
     assert same_bits(distributed, single)
 
 
+@pytest.mark.depends_on_size
 def test_epoch_covers_every_sample_and_pads_the_last_step(hvd):
     model = nn.Linear(1, 1)
     shards = hvd.elastic.Shards(model, range(50), 4, batch_size=3)
@@ -73,6 +73,7 @@ def test_epoch_covers_every_sample_and_pads_the_last_step(hvd):
     assert len(list(shards)) == len(shards) == len(local) // 5
 
 
+@pytest.mark.depends_on_size
 def test_misuse_is_rejected(hvd):
     model = nn.Linear(1, 1)
     with pytest.raises(UsageError, match="both must be >= 1"):

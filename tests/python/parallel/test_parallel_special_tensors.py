@@ -8,8 +8,6 @@ import pytest
 import torch
 from hora.errors import UsageError
 
-pytestmark = [pytest.mark.any_size, pytest.mark.any_backend]
-
 
 class Eighths(torch.Tensor):
     """A wrapper subclass around fixed-point integers, like those of quantization libraries."""

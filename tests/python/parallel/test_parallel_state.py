@@ -11,8 +11,6 @@ from hora.torch.objects import mean_over_ranks
 from rank_values import same_bits
 from torch import nn
 
-pytestmark = pytest.mark.any_backend
-
 
 def network(seed):
     torch.manual_seed(seed)
@@ -31,6 +29,7 @@ FORMS = {
 }
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("form", FORMS)
 def test_broadcast_parameters(hvd, form):
     root = hvd.size() - 1
@@ -102,6 +101,7 @@ def test_broadcast_optimizer_state(hvd, name, wrapped, ranks_with_state):
     assert len(optimizer.state) > 0
 
 
+@pytest.mark.depends_on_size
 def test_state_keeps_a_dtype_that_differs_from_the_parameter(hvd):
     weight = nn.Parameter(torch.zeros(2, dtype=torch.bfloat16))
     optimizer = torch.optim.SGD([weight], lr=0.1)
@@ -112,6 +112,7 @@ def test_state_keeps_a_dtype_that_differs_from_the_parameter(hvd):
     assert optimizer.state[weight]["step"] == 3
 
 
+@pytest.mark.depends_on_size
 def test_state_that_is_not_plain_is_an_error_on_every_rank(hvd):
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=0.1)
     optimizer.param_groups[0]["policy"] = {1, 2}
@@ -123,6 +124,7 @@ def test_state_that_is_not_plain_is_an_error_on_every_rank(hvd):
     assert optimizer.param_groups[0]["policy"] == {1, 2}
 
 
+@pytest.mark.depends_on_size
 def test_broadcast_object(hvd):
     for root in range(hvd.size()):
         thing = {"rank": hvd.rank(), "list": list(range(hvd.rank() * 1000)), "t": torch.ones(2)}
@@ -144,6 +146,7 @@ def test_broadcast_object_without_pickle(hvd):
         hvd.broadcast_object({1, 2}, allow_pickle=False)
 
 
+@pytest.mark.depends_on_size
 def test_an_object_that_cannot_be_pickled_is_an_error_on_every_rank(hvd):
     class Unpicklable:
         def __reduce__(self):
@@ -154,6 +157,7 @@ def test_an_object_that_cannot_be_pickled_is_an_error_on_every_rank(hvd):
     assert hvd.rank() != 0 or isinstance(caught.value.__cause__, ValueError)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.filterwarnings("error")
 def test_metric_average(hvd):
     expected = sum(range(hvd.size())) / hvd.size()
@@ -165,6 +169,7 @@ def test_metric_average(hvd):
     assert hvd.metric_average(loss) == 2.0 and not mean_over_ranks(loss).requires_grad
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.cpu_only("the sampler works on the CPU")
 @pytest.mark.parametrize("count", [1, 10, 33])
 def test_sampler_covers_every_sample(hvd, count):
@@ -180,6 +185,7 @@ def test_sampler_covers_every_sample(hvd, count):
     assert sorted(all_indices(even=False)) == list(range(count))
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.cpu_only("samples are loaded on the CPU")
 def test_loader_shards_and_reshuffles(hvd):
     loader = hvd.DistributedDataLoader(torch.arange(50), batch_size=3, seed=2, drop_last=True)

@@ -10,8 +10,6 @@ from hora.errors import UsageError
 from rank_values import device_type, same_bits, seeded
 from torch import nn
 
-pytestmark = pytest.mark.any_backend
-
 STEPS = 4
 WIDTH = 700  # a layer's weight fills half a bucket
 
@@ -56,7 +54,6 @@ OPTIMIZERS = {
 }
 
 
-@pytest.mark.any_size
 @pytest.mark.parametrize("passes", [1, 2])
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 def test_result_matches_an_ordinary_step(hvd, kind, passes):
@@ -89,6 +86,7 @@ def test_few_gradients_exist_at_a_time(hvd):
     assert gradients_at_the_end(step_in_backward=True) <= 12  # two buckets of at most six
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_result_matches_with_layers_that_some_ranks_skip(hvd):
     def run(**options):

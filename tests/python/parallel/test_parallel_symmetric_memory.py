@@ -43,6 +43,7 @@ def values(shape, dtype, seed: int) -> torch.Tensor:
     return torch.randint(0, 2 if dtype is torch.bool else 5, shape, generator=generator).to(dtype)
 
 
+@pytest.mark.depends_on_size
 def test_tensor_behaves_like_an_ordinary_one(hvd):
     tensor = hvd.symmetric_empty(3, 5)
     assert tensor.shape == (3, 5) and tensor.dtype == torch.float32
@@ -57,6 +58,7 @@ def test_tensor_behaves_like_an_ordinary_one(hvd):
     assert tensor.grad is not None and tensor.grad.eq(2).all()
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_results_are_bitwise_equal_to_ordinary_memory(hvd, dtype):
@@ -74,6 +76,7 @@ def test_results_are_bitwise_equal_to_ordinary_memory(hvd, dtype):
         assert in_place_bytes(hvd) - before == shared.nbytes
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_scales_and_averages(hvd):
     shared = hvd.symmetric_empty(50_000)
@@ -85,6 +88,7 @@ def test_scales_and_averages(hvd):
         assert torch.equal(shared, hvd.allreduce(local, **factors))
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_views_are_reduced_in_place_without_touching_the_rest(hvd):
     shared = hvd.symmetric_empty(100_000)
@@ -101,6 +105,7 @@ def test_views_are_reduced_in_place_without_touching_the_rest(hvd):
     assert torch.equal(shared, expected)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_ranks_may_pass_different_regions(hvd):
     shared = hvd.symmetric_empty(2, 20_000)
@@ -116,6 +121,7 @@ def test_ranks_may_pass_different_regions(hvd):
         assert in_place_bytes(hvd) - before == (local.nbytes if in_place else 0)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_burst_of_symmetric_and_ordinary_tensors(hvd):
     shared = hvd.symmetric_empty(64, 3_000)

@@ -12,6 +12,7 @@ import torch
 from hora.errors import UsageError
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("uneven", [False, True])
 @pytest.mark.parametrize("affine", [False, True])
 def test_sync_batch_norm(hvd, affine, uneven):
@@ -77,6 +78,7 @@ def test_sync_batch_norm_with_a_custom_forward(hvd, change):
     torch.testing.assert_close(layer(global_batch), reference(global_batch), rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_sync_batch_norm_with_an_empty_batch_on_one_rank(hvd):
     x = torch.randn(0 if hvd.rank() == 0 else 6, 2, requires_grad=True)

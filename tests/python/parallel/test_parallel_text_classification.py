@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import nn
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.ranks(4), pytest.mark.slow]
+pytestmark = [pytest.mark.ranks(4), pytest.mark.slow]
 
 PACKAGES = (
     "asyncio", "ctypes", "email", "http", "idlelib", "importlib",

@@ -9,8 +9,6 @@ from rank_values import same_bits, seeded
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-pytestmark = pytest.mark.any_backend
-
 SIZES = 5, 8, 1, 18  # of the ranks' batches
 CLASSES, WORDS = 3, 12
 
@@ -51,6 +49,7 @@ def assert_close(model, expected):
         torch.testing.assert_close(actual, target, rtol=0, atol=1e-6)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize(
     "options",
     [
@@ -113,6 +112,7 @@ def test_incomplete_accumulation_is_reduced_by_step(hvd):
     assert sent[1] == sent[2] == 4 * sum(parameter.numel() for parameter in model.parameters())
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("sparse", [False, True])
 def test_ranks_without_data_do_not_affect_the_others(hvd, sparse):
     """Ranks run out of data at different steps, and all end with the same parameters."""
@@ -139,6 +139,7 @@ def test_ranks_without_data_do_not_affect_the_others(hvd, sparse):
     assert same_bits(hvd.broadcast(flat, 0), flat)
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("groups", [None, 1])
 def test_compressed_gradients_keep_exact_weights(hvd, groups):
     """A codec for gradients would round the weights, and the average with them."""
@@ -170,7 +171,6 @@ def test_nan_gradient_with_zero_weight_is_ignored(hvd):
     assert weight.tolist() == [-2.0, -2.0]
 
 
-@pytest.mark.any_size
 @pytest.mark.parametrize(
     ("weights", "message"),
     [
@@ -196,7 +196,6 @@ def test_invalid_weights_raise_on_all_ranks(hvd, weights, message):
             assert weight.tolist() == [0.0, 0.0]
 
 
-@pytest.mark.any_size
 @pytest.mark.ranks(2)
 def test_a_rank_without_a_weight_is_an_error_on_all(hvd):
     weight = nn.Parameter(torch.zeros(2))
@@ -213,7 +212,6 @@ def test_a_rank_without_a_weight_is_an_error_on_all(hvd):
     assert weight.tolist() == [-1.0, -1.0]
 
 
-@pytest.mark.any_size
 def test_set_weight_is_rejected_with_sum_or_after_backward(hvd):
     weight = nn.Parameter(torch.zeros(2))
     summing = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0), op=hvd.Sum)
@@ -243,6 +241,7 @@ def test_closure_loss_is_weighted(hvd):
     torch.testing.assert_close(weight.detach(), torch.full((2,), -mean))
 
 
+@pytest.mark.depends_on_size
 def test_class_weighted_loss_matches_one_process(hvd):
     """A class-weighted loss divides by the batch's total weight, so ranks pass that total."""
     weight = torch.tensor([1.0, 5.0, 0.2])
