@@ -50,7 +50,7 @@ def _set_pg_timeout(timeout: timedelta, group: Any = None) -> Any:
     return resolved.set_timeout(timeout)
 
 
-def _get_split_source(pg: Any) -> Any:
+def _get_split_source(pg: Any, requested_backend: Any = None) -> Any:
     """Keeps PyTorch from splitting the NCCL communicator of a bound hora group for a new group.
 
     The non-members would wait for the members, which may create a communicator of their own.

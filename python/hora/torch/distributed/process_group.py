@@ -13,6 +13,7 @@ from datetime import timedelta
 from typing import Any, NoReturn, TypeVar
 
 import torch
+from torch._C import _distributed_c10d as c10d
 from torch._C._distributed_c10d import PrefixStore
 from torch.distributed import Backend, ProcessGroup
 
@@ -37,6 +38,13 @@ def _unsupported(limitation: str) -> Any:
     return raise_unsupported
 
 
+class _PlaceholderBackend(c10d.Backend):
+    """The default backend that PyTorch 2.15 asks for its features. It runs no operation."""
+
+    def getBackendName(self) -> str:
+        return "hora"
+
+
 class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
     """The process group that ``init_process_group("hora")`` and ``new_group`` create.
 
@@ -50,6 +58,10 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
         super().__init__(membership.rank, membership.size)
         self._labels = {"name": "", "desc": ""}
         self._splits = 0
+        if torch.__version__ >= "2.15":
+            self._placeholder = _PlaceholderBackend(membership.rank, membership.size)
+            default_type = ProcessGroup.BackendType.UNDEFINED
+            self._register_backend(torch.device("meta"), default_type, self._placeholder)
         self._initialize(membership)
 
     def _initialize(self, membership: GroupSpec) -> None:
@@ -262,3 +274,8 @@ def _routed(method: str) -> Callable[..., Any]:
 def backend_type_of(name: str) -> Any:
     """Returns PyTorch's ``BackendType`` for the name of a backend."""
     return Backend.backend_type_map.get(name, ProcessGroup.BackendType.CUSTOM)
+
+
+def in_split_order(ranks: Sequence[int]) -> list[int]:
+    """Returns the members of a split in the order of their new ranks. PyTorch 2.13 sorts them."""
+    return list(ranks) if torch.__version__ >= "2.14" else sorted(ranks)
