@@ -12,7 +12,12 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from hora.torch.distributed.communicator import GroupSpec
-from hora.torch.distributed.process_group import HoraProcessGroup, backend_type_of, routes_by_device
+from hora.torch.distributed.process_group import (
+    HoraProcessGroup,
+    backend_type_of,
+    in_split_order,
+    routes_by_device,
+)
 
 # The methods that PyTorch's group forwards to its default backend, which is the accelerator's.
 _DEFAULT_BACKEND_METHODS = (
@@ -82,7 +87,7 @@ class MixedProcessGroup(HoraProcessGroup):
         device_types: Sequence[torch.device] | None = None,
     ) -> Any:
         """Splits both halves of the group, or only the device group if the CPU is not listed."""
-        ranks = sorted(ranks)  # as the device group does
+        ranks = in_split_order(ranks)  # as the device group does
         name, description = self._labels_of_split(group_name, group_desc)
         backend = self.get_backend(self.device_group._device_types[0])
         # The split modifies its options. Non-members take part in it too.

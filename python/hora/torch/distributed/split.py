@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from hora.errors import UsageError
-from hora.torch.distributed.process_group import HoraProcessGroup
+from hora.torch.distributed.process_group import HoraProcessGroup, in_split_order
 
 _c10d: Any = distributed_c10d
 
@@ -29,12 +29,13 @@ def split_group(  # noqa: PLR0917 - PyTorch's signature
     group_desc: str | None = None,
     backend: str | None = None,
 ) -> Any:
-    """Returns this rank's subgroup or None, or ``NotImplemented`` if the parent is not hora's."""
+    """Returns this rank's subgroup, or ``NotImplemented`` if the parent is not hora's."""
     parent: Any = dist.group.WORLD if parent_pg is None else parent_pg
     if not split_ranks or not isinstance(parent, HoraProcessGroup):
         return NotImplemented
     _check_splits(split_ranks, parent.size())
-    ranks = sorted(next((each for each in split_ranks if parent.rank() in each), split_ranks[0]))
+    own = next((each for each in split_ranks if parent.rank() in each), split_ranks[0])
+    ranks = in_split_order(own)
     backend_name = _c10d._world.pg_map[parent][0]
     devices = None
     if backend is not None and parent.device_group is not None:
@@ -44,10 +45,11 @@ def split_group(  # noqa: PLR0917 - PyTorch's signature
     name = f"{parent.group_name}:split:{parent._splits + 1}:{ranks[0]}"
     timeout = timeout or _c10d._get_default_timeout(backend_name)
     group = parent.split_group(ranks, timeout, pg_options, name, group_desc, devices)
-    if group is not None:
-        group.bound_device_id = parent.bound_device_id
-        parent_ranks = dist.get_process_group_ranks(parent)
-        _register(group, backend_name, [parent_ranks[rank] for rank in ranks])
+    if group is None:
+        return dist.GroupMember.NON_GROUP_MEMBER if torch.__version__ >= "2.14" else None
+    group.bound_device_id = parent.bound_device_id
+    parent_ranks = dist.get_process_group_ranks(parent)
+    _register(group, backend_name, [parent_ranks[rank] for rank in ranks])
     return group
 
 
