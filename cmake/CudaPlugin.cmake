@@ -58,8 +58,9 @@ if(NOT HORA_CUDA_SKIP_REASON)
   endif()
 endif()
 
-# Sets `result` to machine code for every architecture from 7.0 on that nvcc supports, plus PTX of
-# the last one, which newer GPUs compile at first use.
+# Sets `result` to machine code for the first architecture of each major version from 7.0 on that
+# nvcc supports, because that code also runs on the later minor versions. The last one also gets
+# PTX, which newer GPUs compile at first use.
 function(hora_supported_cuda_architectures result)
   execute_process(COMMAND "${CMAKE_CUDA_COMPILER}" --list-gpu-code OUTPUT_VARIABLE listed
                   COMMAND_ERROR_IS_FATAL ANY)
@@ -67,9 +68,20 @@ function(hora_supported_cuda_architectures result)
   list(FILTER numbers INCLUDE REGEX "^([7-9][0-9]|[0-9][0-9][0-9])$")
   list(REMOVE_DUPLICATES numbers)
   list(SORT numbers COMPARE NATURAL)
-  list(POP_BACK numbers newest)
-  list(TRANSFORM numbers APPEND "-real")
-  set(${result} ${numbers} ${newest} PARENT_SCOPE)
+  set(selected "")
+  set(previous_major "")
+  foreach(number IN LISTS numbers)
+    math(EXPR major "${number} / 10")
+    # The integrated GPUs of Jetson boards need machine code of their own.
+    if(NOT major STREQUAL previous_major
+       OR (CMAKE_SYSTEM_PROCESSOR STREQUAL "aarch64" AND number MATCHES "^(72|87|101)$"))
+      list(APPEND selected ${number})
+    endif()
+    set(previous_major ${major})
+  endforeach()
+  list(POP_BACK selected newest)
+  list(TRANSFORM selected APPEND "-real")
+  set(${result} ${selected} ${newest} PARENT_SCOPE)
 endfunction()
 
 function(hora_cuda_plugin)

@@ -22,11 +22,11 @@ hora_cuda_plugin()
 """
 
 
-def configure(tmp_path: Path, *options: str) -> tuple[int, str, str]:
+def configure(tmp_path: Path, *options: str, lines: str = "") -> tuple[int, str, str]:
     """Runs CMake with nvcc hidden. Returns its exit status, its output and left_out.txt."""
     if shutil.which("cmake") is None:
         pytest.skip("no cmake")
-    (tmp_path / "CMakeLists.txt").write_text(PROJECT)
+    (tmp_path / "CMakeLists.txt").write_text(PROJECT + lines)
     folders = {*os.environ["PATH"].split(":"), "/usr/local/cuda/bin"}
     hidden = ";".join(folder for folder in folders if (Path(folder) / "nvcc").exists())
     environ = {
@@ -73,6 +73,31 @@ def test_unsatisfiable_or_invalid_hora_cuda_fails(tmp_path, options, reason):
     assert code != 0 and reason in output
 
 
+CUDA_12 = "50 52 60 61 70 72 75 80 86 87 89 90 100 101 120"
+CUDA_13 = "75 80 86 87 88 89 90 100 110 103 120 121"
+
+
+@pytest.mark.parametrize(
+    ("supported", "processor", "expected"),
+    [
+        (CUDA_12, "x86_64", "70-real;80-real;90-real;100-real;120"),
+        (CUDA_13, "x86_64", "75-real;80-real;90-real;100-real;110-real;120"),
+        (CUDA_13, "aarch64", "75-real;80-real;87-real;90-real;100-real;110-real;120"),
+    ],
+)
+def test_default_is_one_architecture_per_major_version(tmp_path, supported, processor, expected):
+    nvcc = tmp_path / "list_gpu_code"
+    nvcc.write_text(f"#!/bin/sh\nprintf 'sm_%s\\n' {supported}\n")
+    nvcc.chmod(0o755)
+    lines = f"""
+set(CMAKE_CUDA_COMPILER {nvcc})
+set(CMAKE_SYSTEM_PROCESSOR {processor})
+hora_supported_cuda_architectures(selected)
+message(STATUS "[${{selected}}]")
+"""
+    assert f"[{expected}]" in configure(tmp_path, lines=lines)[1]
+
+
 def kernel_targets():
     spec = importlib.util.spec_from_file_location("targets", ROOT / "tools/kernel_targets.py")
     module = importlib.util.module_from_spec(spec)
@@ -87,7 +112,19 @@ def test_this_build_has_kernels_for_every_gpu():
         pytest.skip("hora was built without nvcc")
     found = kernel_targets().targets(plugin)
     if os.environ.get("HORA_CUDA") == "REQUIRED":
-        assert found.code >= {75, 80, 86, 89, 90, 100, 120} and found.ptx == {max(found.code)}
+        for gpu in (
+            75,
+            80,
+            86,
+            89,
+            90,
+            100,
+            103,
+            120,
+            121,
+        ):  # earlier minor versions suffice
+            assert found.code & set(range(gpu - gpu % 10, gpu + 1)), gpu
+        assert found.ptx == {max(found.code)}
     assert found.code, f"{plugin} has no kernels"
 
 
