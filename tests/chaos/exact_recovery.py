@@ -11,7 +11,6 @@ Usage: tests/chaos/exact_recovery.py [--cases 300] [--seed FIRST]
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import random
 import sys
@@ -21,7 +20,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from fork_server import ForkServer
+sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "support"))
+
+from fork_server import horarun
 from recipes import Kill, Recipe, random_kills, random_recipe
 
 CASES_PER_RECIPE = 3  # consecutive seeds share the uninterrupted run
@@ -30,10 +31,9 @@ _RANK_SCRIPT = str(Path(__file__).with_name("recipe_rank.py"))
 
 
 class RecoveryChecker:
-    """Runs trainings on a fork server. Its methods raise AssertionError for a wrong result."""
+    """Runs trainings on the fork server. Its methods raise AssertionError for a wrong result."""
 
-    def __init__(self, server: ForkServer) -> None:
-        self._server = server
+    def __init__(self) -> None:
         self._references: dict[Recipe, list[dict[str, Any]]] = {}
 
     def calls(self, recipe: Recipe) -> dict[str, int]:
@@ -71,14 +71,14 @@ class RecoveryChecker:
         with tempfile.TemporaryDirectory(prefix="hora-recovery-") as name:
             folder = Path(name)
             script = [_RANK_SCRIPT, name, json.dumps(recipe), json.dumps(kills)]
-            job = self._server.horarun(options, script, folder / "output")
+            job = horarun(options, script, folder / "output")
             # A job that loses all ranks before its first commit has nothing to resume from.
             ends_job = any(
                 kill.victims == "job" or (kill.victims, kill.phase) == ("all", "startup")
                 for kill in kills
             )
             if ends_job and job.exit_code != 0:
-                job = self._server.horarun(options, script, folder / "output")
+                job = horarun(options, script, folder / "output")
             context = f"{recipe} {kills}\n{job.output}"
             assert job.exit_code == 0, f"{context}\nexit code {job.exit_code}"
             assert len(list(folder.glob("killed.*"))) == len(kills), f"{context}\na kill was missed"
@@ -98,18 +98,17 @@ def main() -> int:
     args = parser.parse_args()
     print(f"exact recovery: {args.cases} cases from seed {args.seed}", flush=True)
     passed: Counter[str] = Counter()
-    with contextlib.closing(ForkServer()) as server:
-        checker = RecoveryChecker(server)
-        for done, seed in enumerate(range(args.seed, args.seed + args.cases)):
-            if done and done % _PROGRESS_INTERVAL == 0:
-                print(f"exact recovery: {passed.total()} of {done} so far", flush=True)
-            try:
-                recipe, kills = checker.random_case(seed)
-                checker.check(recipe, kills)
-            except AssertionError as error:
-                print(f"exact recovery: FAILED: --cases 1 --seed {seed}\n{error}\n", flush=True)
-            else:
-                passed[f"{kills[-1].victims} in {kills[-1].phase.split()[0]}"] += 1
+    checker = RecoveryChecker()
+    for done, seed in enumerate(range(args.seed, args.seed + args.cases)):
+        if done and done % _PROGRESS_INTERVAL == 0:
+            print(f"exact recovery: {passed.total()} of {done} so far", flush=True)
+        try:
+            recipe, kills = checker.random_case(seed)
+            checker.check(recipe, kills)
+        except AssertionError as error:
+            print(f"exact recovery: FAILED: --cases 1 --seed {seed}\n{error}\n", flush=True)
+        else:
+            passed[f"{kills[-1].victims} in {kills[-1].phase.split()[0]}"] += 1
     print(*(f"{count:5} kills of {kind}" for kind, count in sorted(passed.items())), sep="\n")
     print(f"exact recovery: {passed.total()} of {args.cases} cases are bitwise identical")
     return int(passed.total() < args.cases)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 import sys
 from pathlib import Path
 
 import pytest
 from exact_recovery import CASES_PER_RECIPE, RecoveryChecker
-from fork_server import ForkServer
+from fork_server import horarun
 from recipes import ALGORITHMS, Kill, Recipe
 from scenarios import run_job
 
@@ -20,14 +19,8 @@ EXAMPLE = str(Path(__file__).parents[2] / "examples" / "15_elastic_ddp.py")
 
 
 @pytest.fixture(scope="module")
-def server():
-    with contextlib.closing(ForkServer()) as server:
-        yield server
-
-
-@pytest.fixture(scope="module")
-def checker(server):
-    return RecoveryChecker(server)
+def checker():
+    return RecoveryChecker()
 
 
 @pytest.mark.parametrize(
@@ -69,9 +62,9 @@ def test_second_failure_before_the_next_commit_does_not_change_the_result(checke
     checker.check(recipe, [Kill(0, "step 5", 0), Kill(0, "step 5", 1)])
 
 
-def run_state_job(server, folder, size, *arguments):
+def run_state_job(folder, size, *arguments):
     options = ["-np", str(size), "--min-np", "2"]
-    job = server.horarun(options, [ELASTIC_STATE, str(folder), *arguments], folder / "output")
+    job = horarun(options, [ELASTIC_STATE, str(folder), *arguments], folder / "output")
     assert job.exit_code == 0, job.output
     assert job.output.count("was killed by SIGKILL") == 1, job.output
     assert "AssertionError" not in job.output
@@ -79,31 +72,31 @@ def run_state_job(server, folder, size, *arguments):
 
 
 @pytest.mark.parametrize("kind", ["TorchState", "ObjectState"])
-def test_survivor_keeps_its_shard_when_rank_0_is_replaced(server, tmp_path, kind):
-    output = run_state_job(server, tmp_path, 2, "rank_numbers", kind)
+def test_survivor_keeps_its_shard_when_rank_0_is_replaced(tmp_path, kind):
+    output = run_state_job(tmp_path, 2, "rank_numbers", kind)
     assert output.count("shards [0, 1] epoch 2") == 2, output
     assert "is now rank" not in output
 
 
-def test_survivor_becomes_rank_0_with_a_warning_if_the_state_has_its_own_sync(server, tmp_path):
-    output = run_state_job(server, tmp_path, 2, "rank_numbers", "OwnSync")
+def test_survivor_becomes_rank_0_with_a_warning_if_the_state_has_its_own_sync(tmp_path):
+    output = run_state_job(tmp_path, 2, "rank_numbers", "OwnSync")
     assert output.count("epoch 2") == 2, output
     assert "the job has 2 ranks again, but rank 1 is now rank 0" in output
 
 
-def test_job_shrinks_to_the_ranks_of_a_process_set(server, tmp_path):
-    run_state_job(server, tmp_path, 3, "process_set")
+def test_job_shrinks_to_the_ranks_of_a_process_set(tmp_path):
+    run_state_job(tmp_path, 3, "process_set")
 
 
-def test_host_keeps_two_copies_of_a_ddp_model_and_one_of_its_frozen_parameters(server, tmp_path):
-    output = run_state_job(server, tmp_path, 2, "commit_memory")
+def test_host_keeps_two_copies_of_a_ddp_model_and_one_of_its_frozen_parameters(tmp_path):
+    output = run_state_job(tmp_path, 2, "commit_memory")
     assert output.count(f"MiB {2 * 4 + 16}") == 2, output
 
 
-def run_resized(server, folder, variant):
+def run_resized(folder, variant):
     options = ["-np", "3", "--min-np", "2", "--elastic-timeout", "20"]
     options += ["--replace-gloo"] * (variant == "replace_gloo")
-    return server.horarun(options, [RESIZED_DDP, str(folder), variant], folder / "output")
+    return horarun(options, [RESIZED_DDP, str(folder), variant], folder / "output")
 
 
 @pytest.mark.parametrize(
@@ -113,8 +106,8 @@ def run_resized(server, folder, variant):
         "group_in_function", "init_in_function",
     ],
 )  # fmt: skip
-def test_ddp_continues_with_fewer_ranks_and_admits_a_replacement(server, tmp_path, variant):
-    job = run_resized(server, tmp_path, variant)
+def test_ddp_continues_with_fewer_ranks_and_admits_a_replacement(tmp_path, variant):
+    job = run_resized(tmp_path, variant)
     assert job.exit_code == 0, job.output
     groups = dict(re.findall(r"slot (\d) has trained in groups of (.*)", job.output))
     assert groups == {"0": "[3]", "1": "[3, 2, 3]", "2": "[3, 2, 3]"}, job.output
@@ -131,33 +124,33 @@ def test_ddp_continues_with_fewer_ranks_and_admits_a_replacement(server, tmp_pat
         ("script_error", "RuntimeError: an error of the script", False),
     ],
 )
-def test_job_that_cannot_continue_names_the_cause(server, tmp_path, variant, message, has_trained):
-    job = run_resized(server, tmp_path, variant)
+def test_job_that_cannot_continue_names_the_cause(tmp_path, variant, message, has_trained):
+    job = run_resized(tmp_path, variant)
     assert job.exit_code != 0, job.output
     assert re.search(message, job.output), job.output
     assert "timeout" not in job.output
     assert (tmp_path / "killed").exists() == has_trained
 
 
-def test_group_on_gloo_is_reported_as_unrecoverable(server, tmp_path):
+def test_group_on_gloo_is_reported_as_unrecoverable(tmp_path):
     script = tmp_path / "gloo.py"
     script.write_text("import torch\ntorch.distributed.init_process_group('gloo')\n")
-    job = server.horarun(["-np", "1", "--min-np", "1"], [str(script)], tmp_path / "output")
+    job = horarun(["-np", "1", "--min-np", "1"], [str(script)], tmp_path / "output")
     assert job.exit_code == 0, job.output
     assert "cannot recover a group on backend 'gloo'" in job.output
 
 
-def test_replacement_rejects_a_collective_outside_the_training_function(server, tmp_path):
+def test_replacement_rejects_a_collective_outside_the_training_function(tmp_path):
     (tmp_path / "has_shrunk").touch()
     script = [RESIZED_DDP, str(tmp_path), "collective_in_setup"]
-    job = server.horarun(["-np", "3", "--min-np", "3"], script, tmp_path / "output")
+    job = horarun(["-np", "3", "--min-np", "3"], script, tmp_path / "output")
     assert job.exit_code != 0, job.output
     assert re.search("UsageError: allreduce: .* Move the call into the function", job.output)
 
 
-def test_example_ends_with_the_loss_of_an_uninterrupted_run(server, tmp_path):
+def test_example_ends_with_the_loss_of_an_uninterrupted_run(tmp_path):
     options = ["-np", "2", "--min-np", "2"]
-    reference = server.horarun(options, [EXAMPLE, "--no-failure"], tmp_path / "reference").output
+    reference = horarun(options, [EXAMPLE, "--no-failure"], tmp_path / "reference").output
     # These ranks are not forked, so ``import torch`` has to load hora.
     command = [sys.executable, "-m", "hora.launch", *options, "--spares", "0", EXAMPLE]
     output = run_job(tmp_path, command)

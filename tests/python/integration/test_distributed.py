@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+from fork_server import forked_python
 from hosts import Hosts
 
 pytest.importorskip("torch")
@@ -36,10 +37,11 @@ os.write(1, f"{rank} of {dist.get_world_size()}: {values[0]:g}\\n".encode())  # 
 """
 
 
-def run(launcher, tmp_path, text, **environ):
+def run(launcher, tmp_path, text, is_forked=False, **environ):
     (tmp_path / "script.py").write_text(_PREAMBLE + text)
+    python, *command = LAUNCHERS[launcher]
     return subprocess.run(
-        [*LAUNCHERS[launcher], str(tmp_path / "script.py")],
+        [forked_python() if is_forked else python, *command, str(tmp_path / "script.py")],
         env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
         capture_output=True, text=True, timeout=DEADLINE_S, check=False,
     )  # fmt: skip
@@ -83,7 +85,7 @@ try:
 except hora.errors.HoraError as error:
     os.write(1, f"{error}\\n".encode())
 """
-    done = run("three ranks", tmp_path, text)
+    done = run("three ranks", tmp_path, text, is_forked=True)
     assert len(re.findall("rank 1 on .* cannot join: HORA_THREADS", done.stdout)) == 2, done.stdout
 
 
@@ -140,7 +142,7 @@ try:
 except RuntimeError as error:
     print("error:", error, flush=True)
 """
-    done = run("three ranks", tmp_path, text)
+    done = run("three ranks", tmp_path, text, is_forked=True)
     assert done.returncode == 128 + 9
     assert len(re.findall(r"error: rank 2 \(pid \d+\) died", done.stdout)) == 2, done.stdout
 

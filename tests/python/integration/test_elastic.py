@@ -12,6 +12,7 @@ import bare
 import hora
 import pytest
 from bare import BARE
+from fork_server import forked_python
 from hora import elastic, runtime
 
 pytest.importorskip("hora._core")
@@ -21,10 +22,10 @@ import checksum_job
 DEADLINE_S = 300
 
 
-def horarun(*argv: str) -> tuple[int, str, str]:
+def horarun(*argv: str, python: str = sys.executable) -> tuple[int, str, str]:
     """Runs horarun and returns its exit code, stdout and stderr."""
     result = subprocess.run(
-        [sys.executable, "-m", "hora.launch", "--no-prefix", *argv],
+        [python, "-m", "hora.launch", "--no-prefix", *argv],
         env={**os.environ, "OMP_NUM_THREADS": "1"},
         capture_output=True, text=True, timeout=DEADLINE_S, check=False,
     )  # fmt: skip
@@ -130,7 +131,8 @@ train(hvd.elastic.TorchState())
 
 @pytest.mark.cpu_bound
 def test_process_sets_survive_recovery_and_retries_without_commit_are_limited():
-    code, out, err = horarun("-np", "2", "--min-np", "2", sys.executable, "-c", _POISONED)
+    command = (sys.executable, "-c", _POISONED)
+    code, out, err = horarun("-np", "2", "--min-np", "2", *command, python=forked_python())
     assert (code, out) == (1, "a bad sample\n" * 3), err
 
 
@@ -160,7 +162,7 @@ train(hvd.elastic.TorchState())
 @pytest.mark.parametrize("activity", ["process set", "messages"])
 def test_loss_of_a_rank_interrupts_the_ranks_that_do_not_need_it(tmp_path, activity):
     command = (sys.executable, "-c", _BUSY_SURVIVORS, activity, str(tmp_path / "has_failed"))
-    code, out, err = horarun("-np", "3", "--min-np", "3", *command)
+    code, out, err = horarun("-np", "3", "--min-np", "3", *command, python=forked_python())
     assert (code, set(out.split())) == (0, {"recovered"}), err
 
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from fork_server import forked_python
 
 pytest.importorskip("hora._core")
 pytest.importorskip("torch")
@@ -146,6 +147,11 @@ os.write(1, f"differing: {{differing(disturbed, train())}}\\n".encode())
 SHARDS = f"""{PREAMBLE}
 from hora.torch.elastic.state import shards as module
 
+# A replacement joins only after both kills.
+while os.path.exists(f"{{folder}}/started.{{me}}") and not os.path.exists(f"{{folder}}/size.2"):
+    time.sleep(0.01)
+open(f"{{folder}}/started.{{me}}", "w").close()
+
 samples = torch.randn(96, 8, generator=torch.Generator().manual_seed(1))
 
 def train(ranks):
@@ -158,6 +164,7 @@ def train(ranks):
 
     def run(state):
         state.sizes = [*state.sizes, hvd.size()]
+        open(f"{{folder}}/size.{{hvd.size()}}", "w").close()
         while state.epoch < 2:
             for batch in loader:
                 reach(state.steps)
@@ -269,14 +276,15 @@ for kind in (hvd.elastic.ObjectState, hvd.elastic.TorchState):
 """
 
 
-def run(folder, text: str, *options: str, killed: tuple[str, ...]) -> list[str]:
+def run(folder, text: str, *options: str, killed: tuple[str, ...], has_spares=False) -> list[str]:
     """Runs the script and returns its output lines. ``killed`` holds "SLOT.STEP" kill points."""
+    python = sys.executable if has_spares else forked_python()
     script = folder / "train.py"
     script.write_text(text)
     for point in killed:
         (folder / point).touch()
     result = subprocess.run(
-        [sys.executable, "-m", "hora.launch", "--no-prefix", *options,
+        [python, "-m", "hora.launch", "--no-prefix", *options,
          sys.executable, str(script), str(folder)],
         env={**os.environ, "OMP_NUM_THREADS": "1"},
         capture_output=True, text=True, timeout=DEADLINE_S, check=False,
@@ -296,7 +304,7 @@ def test_every_algorithm_is_unaffected_by_kills(tmp_path):
 def test_training_is_unaffected_by_kills_during_commit(tmp_path):
     """Includes killing both ranks in the same commit."""
     killed = ("1.SharedSnapshot.4", "0.SharedSnapshot.15", "1.Snapshot.15")
-    found = run(tmp_path, COMMITS, "-np", "2", "--min-np", "2", killed=killed)
+    found = run(tmp_path, COMMITS, "-np", "2", "--min-np", "2", killed=killed, has_spares=True)
     assert found == ["differing: []"] * 2
 
 

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from fork_server import forked_python
 from hora.errors import ErrorReason, StallError
 
 pytest.importorskip("torch")
@@ -63,7 +64,7 @@ if rank == 1:
 def run_on_ranks(ranks, script, **environ):
     """Runs the script and asserts that every rank passes its own assertions."""
     result = subprocess.run(
-        [sys.executable, "-m", "hora.launch", "-np", str(ranks), sys.executable, "-c", script],
+        [forked_python(), "-m", "hora.launch", "-np", str(ranks), sys.executable, "-c", script],
         env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
         capture_output=True, text=True, timeout=300, check=False,
     )  # fmt: skip

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from fork_server import forked_python
 
 pytest.importorskip("torch")
 
@@ -48,7 +49,7 @@ for case, options in {
 @pytest.fixture(scope="module")
 def differing_elements() -> dict[str, str]:
     options = ("-np", "5", "--backend", "flat-tcp", "-x", "OMP_NUM_THREADS=1")
-    argv = [sys.executable, "-m", "hora.launch", *options, "--", sys.executable, "-c", SCRIPT]
+    argv = [forked_python(), "-m", "hora.launch", *options, "--", sys.executable, "-c", SCRIPT]
     job = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert job.returncode == 0, job.stdout + job.stderr
     return dict(re.findall(r"(\w+): (\d+) elements differ", job.stdout))

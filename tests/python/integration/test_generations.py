@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from bare import BARE
+from fork_server import forked_python
 
 pytest.importorskip("hora._core")
 
@@ -35,10 +36,10 @@ def program(tmp_path: Path, text: str) -> list[str]:
     return [sys.executable, str(script)]
 
 
-def horarun(*argv: str, **env: str) -> tuple[int, list[dict], str]:
+def horarun(*argv: str, python: str = sys.executable, **env: str) -> tuple[int, list[dict], str]:
     """Returns the exit code, the ranks' reports and stderr."""
     done = subprocess.run(
-        [sys.executable, "-m", "hora.launch", "--no-prefix", *argv],
+        [python, "-m", "hora.launch", "--no-prefix", *argv],
         env={**os.environ, "OMP_NUM_THREADS": "1", **env},
         capture_output=True,
         text=True,
@@ -218,7 +219,7 @@ def test_training_continues_in_the_next_generation(tmp_path):
     pytest.importorskip("torch")
     script = tmp_path / "train.py"
     script.write_text(_TRAINING)
-    assert horarun("-np", "3", sys.executable, str(script)) == (0, [], "")
+    assert horarun("-np", "3", sys.executable, str(script), python=forked_python()) == (0, [], "")
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from fork_server import forked_python
 
 pytestmark = pytest.mark.cpu_bound
 
@@ -31,7 +32,7 @@ except hvd.PeerFailedError as error:
 
 def test_dead_neighbor_is_named(tmp_path):
     error_file = tmp_path / "error"
-    argv = [sys.executable, "-m", "hora.launch", "-np", "2", "--"]
+    argv = [forked_python(), "-m", "hora.launch", "-np", "2", "--"]
     subprocess.run(
         [*argv, sys.executable, "-c", _PROGRAM, str(error_file)],
         env=os.environ | {"OMP_NUM_THREADS": "1"},

@@ -1,11 +1,11 @@
-"""Runs the parallel API tests with ranks on two hosts."""
+"""Runs the parallel tests that depend on the size or the backend with ranks on two hosts."""
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
+from fork_server import forked_python
 from hosts import Hosts
 
 pytest.importorskip("torch")
@@ -27,8 +27,9 @@ def test_the_whole_api_over_hosts(tmp_path, hosts, names):
         argv = ("-H", hosts, "-x", "OMP_NUM_THREADS=1", "--output-dir", str(tmp_path / "out"))
         # 16-bit sums differ, because each host's sum is rounded before the hosts are combined.
         program = (
-            sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider",
-            "-m", "not once", "-k", "not 16_bit_sums", *files,
+            forked_python(), "-m", "pytest", "-q", "-p", "no:cacheprovider",
+            "-m", "(depends_on_size or depends_on_backend) and not once",
+            "-k", "not 16_bit_sums", *files,
         )  # fmt: skip
         code, out, err = network.run("h1", network.horarun(*argv, "--", *program), DEADLINE_S)
     assert code == 0, out[-4000:] + err[-4000:]

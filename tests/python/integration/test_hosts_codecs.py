@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 import shutil
-import sys
 
 import pytest
+from fork_server import forked_python
 from hosts import Hosts
 
 pytest.importorskip("torch")
@@ -56,7 +56,7 @@ print("takes", type(optimizer.compression).__name__, torch.equal(gathered[0], ga
 @pytest.mark.skipif(shutil.which("tc") is None, reason="iproute2 has tc")
 def test_fewer_bytes_leave_a_host(tmp_path):
     with Hosts(2, tmp_path) as network:
-        argv = ("-H", "h1:1,h2:1", "-x", "OMP_NUM_THREADS=1", "--", sys.executable, "-c", SCRIPT)
+        argv = ("-H", "h1:1,h2:1", "-x", "OMP_NUM_THREADS=1", "--", forked_python(), "-c", SCRIPT)
         code, out, err = network.run("h1", network.horarun(*argv), DEADLINE_S)
     assert code == 0, out + err
     saved = dict(re.findall(r"(\w+) saves ([\d.]+)", out))

@@ -6,9 +6,9 @@ import json
 import os
 import signal
 import subprocess
-import sys
 
 import pytest
+from fork_server import forked_python
 from hora.launch.ranks.environment import reserve_port
 
 pytest.importorskip("hora._core")
@@ -48,7 +48,7 @@ def test_survivors_wait_for_the_restarted_rank():
             topology = {"RANK": str(rank), "WORLD_SIZE": "2", "HORA_START_TIMEOUT_SECONDS": "100"}
             rendezvous = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port.getsockname()[1])}
             return subprocess.Popen(
-                [sys.executable, "-c", RANK],
+                [forked_python(), "-c", RANK],
                 env={**os.environ, **topology, **rendezvous, "OMP_NUM_THREADS": "1"},
                 stdout=subprocess.PIPE, text=True,
             )  # fmt: skip

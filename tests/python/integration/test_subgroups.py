@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+from fork_server import forked_python
 
 pytest.importorskip("torch")
 pytest.importorskip("hora._core")
@@ -59,7 +59,7 @@ def run(tmp_path: Path, main: str, exit_codes: list[int], backend: str = "hora")
     script = tmp_path / "script.py"
     script.write_text(_PROGRAM.format(main=main, size=len(exit_codes), backend=backend))
     done = subprocess.run(
-        [sys.executable, str(script)],
+        [forked_python(), str(script)],
         env=os.environ | {"OMP_NUM_THREADS": "1", "HORA_REPLACE_GLOO": str(int(backend == "gloo"))},
         capture_output=True, text=True, timeout=DEADLINE_S, check=False,
     )  # fmt: skip

@@ -7,11 +7,12 @@ import signal
 from pathlib import Path
 
 import pytest
+from fork_server import forked_python
 from local_job import start, wait_for
 
 pytest.importorskip("torch")
 
-DEADLINE_S = 300  # for a whole job, start-up of torch included
+DEADLINE_S = 300  # for a whole job
 pytestmark = pytest.mark.cpu_bound
 
 REDUCE_FOREVER = """
@@ -59,7 +60,7 @@ print("done", flush=True)
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_rank_killed_during_in_place_reduction_is_named(ranks: int, tmp_path: Path) -> None:
-    job = start(REDUCE_FOREVER.format(directory=str(tmp_path)), ranks)
+    job = start(REDUCE_FOREVER.format(directory=str(tmp_path)), ranks, python=forked_python())
     try:
         pids = [int(wait_for(tmp_path / f"pid.{rank}", job, DEADLINE_S)) for rank in range(ranks)]
         os.kill(pids[1], signal.SIGKILL)
@@ -73,7 +74,7 @@ def test_rank_killed_during_in_place_reduction_is_named(ranks: int, tmp_path: Pa
 
 
 def test_memory_stays_usable_after_shutdown() -> None:
-    job = start(TWO_JOBS, 2)
+    job = start(TWO_JOBS, 2, python=forked_python())
     try:
         output, _ = job.communicate(timeout=DEADLINE_S)
     finally:

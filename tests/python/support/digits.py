@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy
 import torch
+from fork_server import forked_python
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "02_mnist_mlp.py"
 TOLERANCE = 1e-5
@@ -34,9 +35,6 @@ spec = importlib.util.spec_from_file_location("digits", example)
 digits = sys.modules["digits"] = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(digits)
 del sys.modules["sklearn"], sys.modules["sklearn.datasets"]
-# Optimizers import torch._dynamo, which takes longer than the training, so stub it.
-torch._dynamo = sys.modules["torch._dynamo"] = types.SimpleNamespace(
-    disable=lambda function, *_, **__: function, graph_break=lambda: None, reset=lambda: None)
 torch.set_num_threads(1)
 for config in configs:
     os.environ["HORA_BACKEND"], _, plane = config.partition("/")
@@ -62,7 +60,7 @@ def training_words(folder: Path, *configs: str) -> list[str]:
 
     digits = load_digits()
     numpy.savez(folder / "digits.npz", data=digits.data, target=digits.target)
-    return [sys.executable, "-c", _PROGRAM, str(EXAMPLE), str(folder), *configs]
+    return [forked_python(), "-c", _PROGRAM, str(EXAMPLE), str(folder), *configs]
 
 
 def check_training(folder: Path, ranks: int, *configs: str) -> None:

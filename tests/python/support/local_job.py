@@ -12,9 +12,12 @@ from waiting import wait_until
 DEADLINE_S = 60  # for a whole job
 
 
-def start(script: str, ranks: int, *options: str) -> subprocess.Popen[str]:
+def start(
+    script: str, ranks: int, *options: str, python: str = sys.executable
+) -> subprocess.Popen[str]:
+    """Starts the job. ``python`` runs the launcher."""
     command = [
-        sys.executable,
+        python,
         "-m",
         "hora.launch",
         "-np",
