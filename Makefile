@@ -21,6 +21,8 @@ BIN := $(abspath $(VENV))/bin
 export PATH := $(BIN):$(PATH)
 # One compiler process per core, also inside pip; one thread per rank in tests.
 export CMAKE_BUILD_PARALLEL_LEVEL := $(JOBS)
+# PyTorch is installed without bytecode, so each process would compile the modules that it imports.
+unexport PYTHONDONTWRITEBYTECODE
 
 # Stamp files. They are in the virtual environment, so removing it invalidates them.
 SETUP   := $(VENV)/.hora-setup
@@ -47,7 +49,7 @@ EXTENDED_CTESTS := $(MANY_RANKS)|$(LONGEST)
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help run setup build install test test-all test-extended test-cpp build-tests test-install test-slow test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu \
+.PHONY: help run setup build install install-newest-torch test test-all test-extended test-versions test-cpp build-tests test-install test-slow test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu \
   bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
@@ -91,14 +93,24 @@ test-extended: build-tests ## Run the tests that test omits: more rank counts an
 	ctest --preset release -R '$(EXTENDED_CTESTS)'
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh extended
 
+install-newest-torch: $(SETUP)
+	tools/install_torch.sh newest
+
+test-versions: RELEASES := oldest_api oldest newest
+test-versions: $(INSTALL) ## Test with the oldest and the newest PyTorch (3 GB each); RELEASES=newest selects one
+	for release in $(RELEASES); do tools/run_python_tests.sh $$release; done
+
 test-cpp: build-tests
 	ctest --preset release -E '$(EXTENDED_CTESTS)'
 
 build-tests: $(INSTALL)
 	cmake --build build/release --target all checkheaders
 
+# Tests the packaging, so it compiles without optimization.
+test-install: SETTINGS := build-type=Debug \
+  $(addprefix define.,CMAKE_CXX_FLAGS_DEBUG=-O0 HORA_UNITY_BUILD=ON HORA_PLUGINS=OFF)
 test-install: $(SETUP) ## Build and install a wheel without root, GitHub or -dev packages, and run the examples
-	tools/test_install.sh $(BIN)/python wheel --config-settings=cmake.define.HORA_PLUGINS=OFF
+	tools/test_install.sh $(BIN)/python wheel $(addprefix --config-settings=cmake.,$(SETTINGS))
 
 test-slow: $(INSTALL) ## Test the convergence of each training algorithm (10 minutes)
 	OMP_NUM_THREADS=1 $(BIN)/horarun -np 4 $(BIN)/python -m pytest -q -p no:cacheprovider \

@@ -49,6 +49,8 @@ for command in horarun=hora.launch.cli:main hora=hora.cli:main pytest=pytest:con
   chmod +x "$venv/bin/$name"
 done
 
-# pip ran with --no-compile. One import compiles only the modules that are used.
-env -u PYTHONDONTWRITEBYTECODE "$venv/bin/python" -c 'import torch._dynamo, torch.distributed.fsdp'
+# pip ran with --no-compile. One import compiles only the modules that are used. It does not load
+# hora, which `make install` may be replacing.
+env -u PYTHONDONTWRITEBYTECODE TORCH_DEVICE_BACKEND_AUTOLOAD=0 "$venv/bin/python" -c \
+  'import torch._dynamo, torch.distributed.fsdp'
 echo "$state" >"$venv/state"

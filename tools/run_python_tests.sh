@@ -3,8 +3,9 @@
 # If a part fails, also prints the failures of every rank. The full output is in build/test-logs,
 # and each log ends with its slowest tests.
 #
-# Usage: tools/run_python_tests.sh basic|extended
-# `make test` runs the basic tests, and `make test-extended` all others.
+# Usage: tools/run_python_tests.sh basic|extended|newest|oldest|oldest_api
+# `make test` runs the basic tests, and `make test-extended` all others. `make test-versions` runs
+# those that depend on PyTorch's version with the releases of tools/torch_releases.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -28,6 +29,9 @@ folder=tests/python/parallel
 }
 # Integrations are tested only if their framework is installed.
 jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)
+# The files that depend on PyTorch's version: those of hora.torch, and those of torch.distributed.
+api_files='test_(torch_(data|operators|private_names|runtime)|resumed_data|parallel_(operations|optimizer|state))'
+backend_files='test_(.*(distributed|gloo|backend).*|torch_(patches|sources)|parallel_(compile|futures|groups|manual)|subgroups|recovery|exact_recovery|error_attributes)'
 
 # NAME ARGUMENT...: runs pytest without a launcher.
 run_here() {
@@ -144,10 +148,43 @@ run_extended() {
     -m "not smoke and cpu_bound" "${jobs[@]}"
 }
 
+# RELEASE: runs the tests that depend on PyTorch's version in the environment build/torch/RELEASE.
+run_release() {
+  local pattern=$api_files expected found
+  if [ "$1" != oldest_api ]; then pattern+="|$backend_files"; fi
+  tools/install_torch.sh "$1"
+  PATH=$PWD/build/torch/$1/bin:$PATH logs+=/$1
+  mkdir -p "$logs"
+  expected=$(sed -n 's/^torch==//p' "tools/torch_releases/$1.txt")
+  found=$(horarun -np 1 --no-prefix python -c 'import torch; print(torch.__version__)')
+  if [ "${found%+*}" != "$expected" ]; then
+    echo "run_python_tests: a rank imported PyTorch $found, not $expected. Check PYTHONPATH" >&2
+    return 1
+  fi
+  echo "run_python_tests: testing PyTorch $found"
+
+  local -a on_ranks others
+  mapfile -t on_ranks < <(test_files "$pattern" "$folder")
+  mapfile -t others < <(test_files "$pattern" tests/python/{unit,integration,ecosystem} tests/chaos)
+  on_ranks+=(-k "not test_parallel_manual or torch-distributed")
+  # shellcheck disable=SC2034  # used by name
+  local on_four_ranks=(-m "depends_on_size and not once" "${on_ranks[@]}")
+  local code=0 # run every part, to show all that a release has broken
+  run_over_memory np2 2 on_ranks || code=$?
+  run_over_memory np4 4 on_four_ranks || code=$?
+  run_here unit_and_jobs -n "$cores" --maxprocesses 4 --timeout 330 --dist loadfile \
+    "${others[@]}" || code=$?
+  return "$code"
+}
+
+# PATTERN FOLDER...: prints the test files whose names match the regular expression.
+test_files() { find "${@:2}" -name 'test_*.py' | grep -E "/($1)\.py$" | sort; }
+
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
 mkdir -p "$logs"
 case ${1:-} in
 basic | extended) "run_$1" ;;
-*) echo "usage: $0 basic|extended" >&2 && exit 2 ;;
+newest | oldest | oldest_api) run_release "$1" ;;
+*) echo "usage: $0 basic|extended|newest|oldest|oldest_api" >&2 && exit 2 ;;
 esac
 echo "run_python_tests: the $1 tests took $SECONDS s"
