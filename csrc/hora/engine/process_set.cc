@@ -400,8 +400,12 @@ void ProcessSet::FinishLastCalls() {
   } else if (direct_ != nullptr) {
     options_.network->Abort();
     const TimePoint deadline = Now() + kLastMessagesPeriod;
-    while (direct_->Progress(Now()).ok() && direct_->is_running() && Now() < deadline) {
+    // A call that finishes may release a deferred call, whose messages are on their way too.
+    const bool has_started = direct_->is_running();
+    const auto has_calls = [&] { return direct_->is_running() || queue_.has_fresh(); };
+    while (Admit(Now()).ok() && has_started && has_calls() && Now() < deadline) {
       if (!PollNetwork()) YieldCore();
+      queue_.Drain(fresh_);
     }
   }
 }

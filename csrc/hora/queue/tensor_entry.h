@@ -10,6 +10,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/rank_set.h"
 #include "hora/cuda/device_memory.h"
+#include "hora/queue/footprint.h"
 #include "hora/queue/handle.h"
 #include "hora/tensor/tensor_view.h"
 #include "hora/wire/request.h"
@@ -33,6 +34,7 @@ struct GroupCall {
   bool flows_to_root = false;                          // true for a reduce and a gather
   bool is_early = false;                               // see TensorQueue::CompleteEarly
   std::shared_ptr<std::vector<std::byte>> input_copy;  // replaces the caller's input
+  Footprint footprint;                                 // set by the queue
 };
 
 // The submitter must keep the tensors alive until the handle is done, and device tensors until the

@@ -21,10 +21,30 @@ TimePoint CoarseNow() {
   return TimePoint(std::chrono::seconds(now.tv_sec) + std::chrono::nanoseconds(now.tv_nsec));
 }
 
+Footprint FootprintOf(const TensorEntry& entry) {
+  std::vector<Footprint::Range> ranges;
+  ranges.reserve(2 * (1 + entry.rest.size()) + entry.input_parts.size() +
+                 entry.output_parts.size());
+  const auto add = [&](std::span<std::byte> bytes, bool is_written) {
+    ranges.push_back(Footprint::Range::Of(bytes, is_written));
+  };
+  if (entry.input_parts.empty()) add(entry.input.bytes(), /*is_written=*/false);
+  if (entry.output_parts.empty()) add(entry.output.bytes(), /*is_written=*/true);
+  for (const auto part : entry.input_parts) add(part, /*is_written=*/false);
+  for (const auto part : entry.output_parts) add(part, /*is_written=*/true);
+  for (const TensorPair& pair : entry.rest) {
+    add(pair.input.bytes(), /*is_written=*/false);
+    add(pair.output.bytes(), /*is_written=*/true);
+  }
+  return Footprint(std::move(ranges));
+}
+
 }  // namespace
 
 Status TensorQueue::Push(TensorEntry&& entry) {
   const TimePoint now = CoarseNow();
+  const bool is_call = entry.call.number != 0;
+  if (is_call) entry.call.footprint = FootprintOf(entry);
   const std::lock_guard lock(mutex_);
   if (!closed_.ok()) return closed_;
   const Request& request = entry.request;
@@ -35,7 +55,6 @@ Status TensorQueue::Push(TensorEntry&& entry) {
                  CalledOperation(request.params.kind, request.params.call), request.name);
   }
   entry.since = newest_ = std::max(now, newest_ + Duration(1));
-  const bool is_call = entry.call.number != 0;
   if ((!is_call || deferred_.empty()) && TryInsert(entry)) return Status::Ok();
   if (!is_call) {
     return Error(StatusCode::kInvalidArgument,
@@ -48,15 +67,32 @@ Status TensorQueue::Push(TensorEntry&& entry) {
 }
 
 bool TensorQueue::TryInsert(TensorEntry& entry) {
+  const auto conflicts = [&](const TensorEntry* earlier) {
+    return earlier->call.footprint.ConflictsWith(entry.call.footprint);
+  };
+  if (entry.call.number != 0 && std::ranges::any_of(memory_users_, conflicts)) return false;
   TensorEntry* const pending = entries_.Insert(std::move(entry));
   if (pending == nullptr) return false;
   joined_ = pending->request.params.kind == OpKind::kJoin;
-  if (pending->call.number != 0) last_named_call_.store(pending->call.number, kRelaxed);
+  if (pending->call.number != 0) {
+    last_named_call_.store(pending->call.number, kRelaxed);
+    memory_users_.push_back(pending);
+  }
   fresh_.push_back(pending);
   fresh_bytes_.store(fresh_bytes_.load(kRelaxed) + pending->input_bytes(), kRelaxed);
   pending_count_.store(entries_.size(), kRelaxed);
   fresh_count_.store(fresh_.size());
   return true;
+}
+
+void TensorQueue::InsertDeferred() {
+  while (!deferred_.empty() && TryInsert(deferred_.front())) deferred_.pop_front();
+}
+
+void TensorQueue::ReleaseMemory(const TensorEntry& entry) {
+  if (entry.call.number == 0 || entry.call.is_early) return;
+  const auto found = std::ranges::find(memory_users_, &entry);
+  if (found != memory_users_.end()) memory_users_.erase(found);
 }
 
 void TensorQueue::Drain(std::vector<TensorEntry*>& fresh) {
@@ -85,16 +121,17 @@ void TensorQueue::SetMissing(std::string_view name, const RankSet& missing) {
 std::shared_ptr<Handle> TensorQueue::RemoveLocked(TensorEntry* entry) {
   if (entry->request.params.kind == OpKind::kJoin) joined_ = false;
   if (entry->call.is_early) early_count_.fetch_sub(1);
+  ReleaseMemory(*entry);
   entry->call.input_copy.reset();
   std::shared_ptr<Handle> handle = std::move(entry->handle);
   entries_.Erase(entry);
-  while (!deferred_.empty() && TryInsert(deferred_.front())) deferred_.pop_front();
   return handle;
 }
 
 std::shared_ptr<Handle> TensorQueue::Remove(TensorEntry* entry) {
   const std::lock_guard lock(mutex_);
   std::shared_ptr<Handle> handle = RemoveLocked(entry);
+  InsertDeferred();
   pending_count_.store(entries_.size());
   return handle;
 }
@@ -104,6 +141,7 @@ void TensorQueue::Remove(std::span<TensorEntry* const> entries,
   handles.reserve(handles.size() + entries.size());  // so that bad_alloc cannot lose a handle
   const std::lock_guard lock(mutex_);
   for (TensorEntry* const entry : entries) handles.push_back(RemoveLocked(entry));
+  InsertDeferred();
   pending_count_.store(entries_.size());
 }
 
@@ -112,8 +150,10 @@ void TensorQueue::CompleteEarly(TensorEntry& entry, Status status) {
   confirmation->set_bulk(entry.handle->is_bulk());
   std::unique_lock lock(mutex_);
   const std::shared_ptr<Handle> handle = std::exchange(entry.handle, confirmation);
+  ReleaseMemory(entry);
   entry.call.is_early = true;
   early_count_.fetch_add(1);
+  InsertDeferred();
   lock.unlock();
   handle->Complete(std::move(status), {.confirmation = confirmation});
 }
@@ -130,6 +170,7 @@ std::vector<std::shared_ptr<Handle>> TensorQueue::Close(Status status) {
   entries_.ForEach([&](const TensorEntry& entry) { open.push_back(entry.handle); });
   for (const TensorEntry& entry : deferred_) open.push_back(entry.handle);
   entries_.Clear();
+  memory_users_.clear();
   deferred_.clear();
   fresh_.clear();
   fresh_bytes_.store(0, kRelaxed);

@@ -33,14 +33,17 @@ struct PendingOperation {
 
 // Owns the entries; the engine's stages pass them on by pointer. Any thread may call Push, Pending
 // and the counters. The negotiating and executing threads call the other methods, each for its own
-// entries. No call blocks for longer than a lookup, and the steady state does not allocate.
+// entries. No call blocks for longer than a lookup. In the steady state, only the footprint of a
+// torch.distributed call is allocated.
 class TensorQueue {
  public:
   // Returns kInvalidArgument if the name is in use or this rank has a pending join. After Close,
   // returns the status given to Close.
   //
-  // The calls of a torch.distributed group reuse their names. Such a call is deferred until its
-  // name is free, and so are all later calls, which keeps their order.
+  // A call of a torch.distributed group is deferred while an earlier call has its name, or has a
+  // conflicting footprint: programs written for NCCL pass a tensor to a second call without waiting
+  // for the first. All later calls are deferred too, which keeps their order. Ranks may defer
+  // different calls, because a call only ever waits for earlier ones.
   Status Push(TensorEntry&& entry);
 
   // Appends the entries pushed since the last call to `fresh`. They stay valid and unchanged until
@@ -60,7 +63,8 @@ class TensorQueue {
   void Remove(std::span<TensorEntry* const> entries, std::vector<std::shared_ptr<Handle>>& handles);
 
   // Completes the entry's handle, after which the engine must not use the caller's memory. The
-  // entry and its name stay pending, with Outcome::confirmation as their handle.
+  // entry and its name stay pending, with Outcome::confirmation as their handle. Deferred calls
+  // may become fresh.
   void CompleteEarly(TensorEntry& entry, Status status);
 
   // Makes later calls of Push fail with `status`. Pending entries are kept.
@@ -77,13 +81,18 @@ class TensorQueue {
   const std::atomic<std::uint64_t>& last_named_call() const { return last_named_call_; }
 
  private:
-  // These methods require mutex_. TryInsert leaves `entry` unchanged if its name is in use.
+  // These methods require mutex_. TryInsert leaves `entry` unchanged if its name or, for a call,
+  // its memory is in use.
   bool TryInsert(TensorEntry& entry);
+  void InsertDeferred();
+  void ReleaseMemory(const TensorEntry& entry);
   std::shared_ptr<Handle> RemoveLocked(TensorEntry* entry);
 
   mutable std::mutex mutex_;
   EntryTable entries_ HORA_GUARDED_BY(mutex_);
   std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(mutex_);
+  // The calls in entries_ that may still use the caller's memory, oldest first.
+  std::vector<const TensorEntry*> memory_users_ HORA_GUARDED_BY(mutex_);
   std::deque<TensorEntry> deferred_ HORA_GUARDED_BY(mutex_);  // empty if entries_ is
   bool joined_ HORA_GUARDED_BY(mutex_) = false;               // a join is pending
   TimePoint newest_ HORA_GUARDED_BY(mutex_) = {};  // last submission time; strictly increasing

@@ -200,12 +200,25 @@ TEST_P(DirectCallsOn, SmallBlockingCallsOfOneHostNeedNoNegotiation) {
 }
 
 TEST_P(DirectCallsOn, CallsOnOneTensorRunInOrder) {
-  if (is_one_host()) GTEST_SKIP() << "the ranks of one host fuse such calls";
   Run([&](RankContext& rank, GroupMember& member) {
     Floats values(100'000, 1);
     const std::vector handles = {member.Allreduce(values), member.Allreduce(values)};
     for (const auto& handle : handles) EXPECT_EQ(rank.Wait(handle), Status::Ok());
     EXPECT_EQ(values, Floats(values.size(), static_cast<float>(size() * size())));
+  });
+}
+
+TEST_P(DirectCallsOn, CallsMayOverlapOnOneRankOnly) {
+  Run([&](RankContext& rank, GroupMember& member) {
+    const auto ranks = static_cast<float>(size());
+    for (const std::size_t count : {3u, 900'000u}) {
+      Floats first(count, 1), other(count, 1);
+      Floats& second = rank.rank() == 1 ? first : other;
+      const std::vector handles = {member.Allreduce(first), member.Allreduce(second)};
+      EXPECT_EQ(rank.Wait(handles[1]), Status::Ok());
+      EXPECT_EQ(rank.Wait(handles[0]), Status::Ok());
+      EXPECT_EQ(second, Floats(count, 2 * ranks - 1));
+    }
   });
 }
 

@@ -3,6 +3,7 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <array>
 #include <span>
 #include <thread>
 
@@ -63,6 +64,67 @@ TEST(TensorQueue, DefersCallsInOrderUntilTheirNamesAreFree) {
   EXPECT_EQ(NamesOf(second), (std::vector<std::string>{"a", "b"}));
   EXPECT_EQ(queue.last_named_call().load(), 4u);
   EXPECT_EQ(queue.Close(Status(StatusCode::kShutDown, "over")).size(), 3u);
+}
+
+// Pushes torch.distributed calls on parts of one buffer.
+class CallsOnOneBuffer : public ::testing::Test {
+ protected:
+  using Names = std::vector<std::string>;
+
+  TensorView View(std::size_t begin, std::int64_t count) {
+    return {.data = &memory_[begin], .dtype = DType::kUInt8, .shape = {count}};
+  }
+
+  void Push(const std::string& name, TensorEntry entry) {
+    entry.request.name = name;
+    entry.handle = std::make_shared<Handle>(name);
+    entry.call.number = ++number_;
+    ASSERT_TRUE(queue_.Push(std::move(entry)).ok());
+  }
+
+  Names Drain() {
+    std::vector<TensorEntry*> fresh;
+    queue_.Drain(fresh);
+    return NamesOf(fresh);
+  }
+
+  TensorQueue queue_;
+
+ private:
+  std::array<std::byte, 64> memory_{};
+  std::uint64_t number_ = 0;
+};
+
+TEST_F(CallsOnOneBuffer, ConflictingCallAndAllLaterCallsAreDeferred) {
+  Push("first", {.input = View(0, 8), .output = View(8, 8)});
+  Push("reads the same input", {.input = View(0, 8), .output = View(16, 8)});
+  Push("reads the output", {.input = View(15, 1), .output = View(24, 8)});
+  Push("independent", {.input = View(32, 8), .output = View(32, 8)});
+  Push("writes the input", {.input = View(40, 8), .output = View(7, 1)});
+  EXPECT_EQ(Drain(), (Names{"first", "reads the same input"}));
+  queue_.Remove(queue_.Find("first"));
+  EXPECT_EQ(Drain(), (Names{"reads the output", "independent"}));
+  queue_.Remove(queue_.Find("reads the same input"));
+  EXPECT_EQ(Drain(), Names{"writes the input"});
+}
+
+TEST_F(CallsOnOneBuffer, GapsBetweenTheTensorsOfACallAreFree) {
+  Push("parts", {.input = View(0, 64),  // only the size of the parts
+                 .input_parts = {View(0, 4).bytes(), View(16, 4).bytes()},
+                 .output_parts = {View(8, 4).bytes(), View(24, 4).bytes()}});
+  Push("gaps", {.input = View(4, 4), .output = View(4, 4), .rest = {{View(12, 4), View(12, 4)}}});
+  Push("second tensor", {.input = View(15, 1), .output = View(32, 1)});
+  EXPECT_EQ(Drain(), (Names{"parts", "gaps"}));
+}
+
+TEST_F(CallsOnOneBuffer, EarlyCompletionReleasesTheMemory) {
+  for (const char* name : {"a", "b", "c"}) Push(name, {.input = View(0, 8), .output = View(0, 8)});
+  EXPECT_EQ(Drain(), Names{"a"});
+  queue_.CompleteEarly(*queue_.Find("a"), Status::Ok());
+  EXPECT_EQ(Drain(), Names{"b"});
+  queue_.Remove(queue_.Find("a"));
+  EXPECT_EQ(Drain(), Names{});
+  EXPECT_EQ(queue_.Close(Status(StatusCode::kShutDown, "closed")).size(), 2u);
 }
 
 TEST(TensorQueue, ANameIsFreeAgainOnceRemoved) {

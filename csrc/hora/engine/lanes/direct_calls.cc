@@ -84,29 +84,6 @@ NetworkCall NetworkCallOf(const TensorEntry& entry, int size) {
 
 }  // namespace
 
-// The smallest range of addresses that contains some buffers.
-class DirectCalls::AddressRange {
- public:
-  void Add(std::span<std::byte> buffer) {
-    if (buffer.empty()) return;
-    const auto begin = reinterpret_cast<std::uintptr_t>(buffer.data());
-    begin_ = std::min(begin_, begin);
-    end_ = std::max(end_, begin + buffer.size());
-  }
-  void Add(std::vector<ByteStream>& streams) {
-    for (ByteStream& stream : streams) {
-      stream.ForEachSegment(0, stream.size(), [this](std::span<std::byte> part) { Add(part); });
-    }
-  }
-  bool Overlaps(const AddressRange& other) const {
-    return begin_ < other.end_ && other.begin_ < end_;
-  }
-
- private:
-  std::uintptr_t begin_ = UINTPTR_MAX;
-  std::uintptr_t end_ = 0;
-};
-
 struct DirectCalls::Call {
   enum class Data : std::uint8_t { kUnstarted, kRunning, kDone, kFailed };
 
@@ -119,8 +96,6 @@ struct DirectCalls::Call {
     std::uint64_t history = 0;
     std::uint64_t term = 0;  // this call's part of the history
   } hashes;
-  AddressRange reads;
-  AddressRange writes;
   Data data = Data::kUnstarted;
   bool is_confirmed = false;
   FinishedCall failure;  // if data is kFailed
@@ -164,8 +139,6 @@ void DirectCalls::Add(TensorEntry* entry, TimePoint now) {
   call.timing.handle = entry->handle;
   call.timing.added = now;
   call.network = NetworkCallOf(*entry, network_.size());
-  call.reads.Add(call.network.call.inputs);
-  call.writes.Add(call.network.call.outputs);
   call.hashes.params = HashOfParams(entry->request.params);
   call.hashes.history = history_;
   call.hashes.term = HashCombine(call.hashes.params, entry->call.number);
@@ -178,12 +151,10 @@ void DirectCalls::Add(TensorEntry* entry, TimePoint now) {
 Status DirectCalls::Progress(TimePoint now) {
   if (calls_.empty()) return Status::Ok();
   has_news_.store(false);
-  do {
-    StartCalls();
-    finished_.clear();
-    if (runner_->NeedsAttention()) runner_->Progress(finished_);
-    for (const FinishedCall& each : finished_) Finish(each);
-  } while (!finished_.empty() && unstarted_ != 0);
+  StartCalls();
+  finished_.clear();
+  if (runner_->NeedsAttention()) runner_->Progress(finished_);
+  for (const FinishedCall& each : finished_) Finish(each);
   std::uint64_t retired = 0;
   for (; !calls_.empty() && calls_.front()->entry == nullptr; calls_.pop_front()) {
     retired = calls_.front()->network.operation;
@@ -196,7 +167,7 @@ void DirectCalls::StartCalls() {
   for (; unstarted_ != 0; --unstarted_) {
     Call& call = *calls_[calls_.size() - unstarted_];
     if (call.entry == nullptr) continue;
-    if (MustWait(call)) return;
+    if (NeedsVerdictToStart(call)) return;
     observer_.OnAgreed({0, call.entry->request.params.kind, call.entry->request.name});
     if (OperationTimes& times = call.timing.handle->times(); times.is_recorded)
       times.started.Set(Now());
@@ -205,17 +176,11 @@ void DirectCalls::StartCalls() {
   }
 }
 
-bool DirectCalls::MustWait(const Call& call) const {
+// An allgather whose input does not fit its own output part gets the true sizes from the verdict.
+bool DirectCalls::NeedsVerdictToStart(const Call& call) const {
   const CollectiveCall& data = call.network.call;
-  if (data.params.kind == OpKind::kAllgather && !call.is_confirmed &&
-      data.inputs[0].size() != data.bytes_per_rank[static_cast<std::size_t>(options_.rank)]) {
-    return true;  // the verdict has the true sizes
-  }
-  // Programs written for NCCL pass a tensor to a second call without waiting for the first.
-  return std::ranges::any_of(running_, [&](const Call* other) {
-    return call.writes.Overlaps(other->writes) || call.writes.Overlaps(other->reads) ||
-           call.reads.Overlaps(other->writes);
-  });
+  return data.params.kind == OpKind::kAllgather && !call.is_confirmed &&
+         data.inputs[0].size() != data.bytes_per_rank[static_cast<std::size_t>(options_.rank)];
 }
 
 void DirectCalls::Start(Call& call) {

@@ -57,12 +57,11 @@ class DirectCalls {
   void Drop();
 
  private:
-  class AddressRange;
   struct Call;
 
   Call& CallOf(const TensorEntry& entry);
   void StartCalls();
-  bool MustWait(const Call& call) const;
+  bool NeedsVerdictToStart(const Call& call) const;
   void Start(Call& call);
   void Restart(Call& call);
   void Finish(const FinishedCall& finished);
