@@ -11,6 +11,7 @@
 #include "hora/base/logging.h"
 #include "hora/bindings/bind.h"
 #include "hora/bindings/c10d/call_plan.h"
+#include "hora/bindings/c10d/dist_errors.h"
 #include "hora/bindings/c10d/flight_recorder.h"
 #include "hora/bindings/c10d/group_calls.h"
 #include "hora/bindings/python/fastcall.h"
@@ -24,6 +25,7 @@ namespace py = pybind11;
 
 using c10d::FlightRecorder;
 using c10d::GroupCalls;
+using c10d::WithDistErrors;
 using CallsPtr = std::shared_ptr<GroupCalls>;
 
 py::object NullIfNone(PyObject* value) {
@@ -37,7 +39,7 @@ PyObject* CallMethod(PyObject* self, PyObject* const* args, Py_ssize_t count) {
     GroupCalls& calls = **static_cast<CallsPtr*>(PyCapsule_GetPointer(self, nullptr));
     GroupCalls::Staging staging;
     if (count == 5) staging = {c10d::FindMethod(args[2]), NullIfNone(args[3]), NullIfNone(args[4])};
-    return calls.Call(args[0], args[1], staging).release().ptr();
+    return WithDistErrors([&] { return calls.Call(args[0], args[1], staging).release().ptr(); });
   });
 }
 
@@ -83,7 +85,10 @@ void BindC10d(py::module_& module) {
                              [](GroupCalls& calls) { return calls.collectives().cuda_device(); })
       .def("poll",
            [](GroupCalls& calls) { calls.collectives().Poll(calls.collectives().last_number()); })
-      .def("raise_late_failure", [](GroupCalls& calls) { calls.collectives().RaiseLateFailure(); })
+      .def("raise_late_failure",
+           [](GroupCalls& calls) {
+             WithDistErrors([&] { calls.collectives().RaiseLateFailure(); });
+           })
       .def(
           "set_p2p_timeout",
           [](GroupCalls& calls, double seconds) { calls.p2p().set_timeout(seconds); },
@@ -91,7 +96,7 @@ void BindC10d(py::module_& module) {
       .def(
           "cancel_receives",
           [](GroupCalls& calls, int source, std::int32_t tag, double waited_s) {
-            calls.p2p().Cancel({.peer = source, .tag = tag}, waited_s);
+            WithDistErrors([&] { calls.p2p().Cancel({.peer = source, .tag = tag}, waited_s); });
           },
           py::arg("source"), py::arg("tag"), py::arg("waited_s"));
   module.def("method_names", [](const py::str& name) {

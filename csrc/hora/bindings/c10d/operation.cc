@@ -2,6 +2,7 @@
 
 #include <utility>
 
+#include "hora/bindings/c10d/dist_errors.h"
 #include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/python/fastcall.h"
 
@@ -37,7 +38,7 @@ std::optional<double> SecondsOrNone(PyObject* value) {
 
 PyObject* WaitForOperation(PyObject* self, PyObject* timeout) {
   return Guarded([&] {
-    OperationOf(self).Wait(SecondsOrNone(timeout));
+    WithDistErrors([&] { OperationOf(self).Wait(SecondsOrNone(timeout)); });
     Py_RETURN_NONE;
   });
 }

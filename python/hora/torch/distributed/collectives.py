@@ -28,6 +28,7 @@ from hora import _core
 from hora.errors import HoraError, MismatchError, NotInitializedError, ShutDownError, UsageError
 from hora.torch.distributed import flight_recorder
 from hora.torch.distributed.communicator import Communicator, GroupSpec
+from hora.torch.distributed.dist_errors import add_dist_class
 from hora.torch.distributed.methods import METHODS, Method, long_form
 from hora.torch.distributed.monitored_barrier import monitored_barrier
 from hora.torch.distributed.p2p import ANY_RANK, PointToPoint
@@ -206,11 +207,12 @@ class Collectives:
         try:
             self._connect_within(spec, timeout_s)
         except HoraError as error:
-            raise ShutDownError(
+            failure = ShutDownError(
                 f"rank {old.ranks[old.rank]} uses a process group after destroy_process_group, "
                 f"which works only if all its ranks do so within {timeout_s:g} s. Destroy the "
                 f"group later, or evaluate the module of a DDP model directly. Cause: {error}"
-            ) from error
+            )
+            raise add_dist_class(failure) from error
 
     def _leave(self) -> None:
         self._job_holder = None

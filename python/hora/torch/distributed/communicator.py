@@ -35,6 +35,7 @@ from hora.membership.rendezvous.rendezvous import Declined, Rendezvous
 from hora.membership.rendezvous.torch_keys import innermost_store
 from hora.membership.rendezvous.torch_store import NUM_NODES, RUN_ID, TorchStore
 from hora.membership.topology import Bootstrap, RankTopology, single_rank_bootstrap
+from hora.torch.distributed.dist_errors import raising_dist_errors, store_error
 from hora.torch.distributed.gloo_peers import INTERLEAVED_HOSTS, GlooDetector, incompatibility
 
 _RANK_ORDER_HINT = "give the ranks of each host consecutive numbers"
@@ -154,6 +155,7 @@ class Communicator:
 
     _active: ClassVar[weakref.WeakSet[Communicator]] = weakref.WeakSet()
 
+    @raising_dist_errors()
     def __init__(self, spec: GroupSpec) -> None:
         """Creates the group. A rendezvous blocks, and its ``HoraError`` names missing ranks."""
         self._pid = os.getpid()
@@ -177,6 +179,7 @@ class Communicator:
         """Applies the spec's current timeout to operations submitted from now on."""
         _core.set_group_timeout(self.number, self._spec.timeout_s)
 
+    @raising_dist_errors()
     def leave(self) -> None:
         """Leaves the group, which fails pending operations on all ranks. Idempotent.
 
@@ -262,6 +265,7 @@ def rendezvous_in_place_of_gloo(spec: GroupSpec) -> Iterator[None]:
             rendezvous.abandon()
 
 
+@raising_dist_errors()
 def _rendezvous(spec: GroupSpec, may_use_gloo: bool = False) -> tuple[Bootstrap, Rendezvous | None]:
     if spec.unused_rendezvous:
         return spec.unused_rendezvous.pop()
@@ -295,9 +299,10 @@ def _rendezvous(spec: GroupSpec, may_use_gloo: bool = False) -> tuple[Bootstrap,
     except HoraError:
         raise
     except RuntimeError as error:
-        raise PeerFailedError(
+        raise store_error(
             f"rank {spec.rank} of {spec.size}: rendezvous through the "
-            f"torch.distributed store failed: {str(error).splitlines()[0]}"
+            f"torch.distributed store failed: {str(error).splitlines()[0]}",
+            error,
         ) from error
     finally:
         detectors.clear()  # the detector refers to the store too

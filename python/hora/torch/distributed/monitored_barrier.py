@@ -12,11 +12,13 @@ import torch
 from hora.errors import ErrorReason, HoraError, StallError
 from hora.torch.distributed import flight_recorder
 from hora.torch.distributed.communicator import GroupSpec
+from hora.torch.distributed.dist_errors import raising_dist_errors
 from hora.torch.distributed.p2p import BARRIER_TAG, PointToPoint
 
 _MIN_WAIT_S = 0.001  # the shortest wait; the rank's message may already have arrived
 
 
+@raising_dist_errors()
 def monitored_barrier(
     p2p: PointToPoint, spec: GroupSpec, timeout_s: float, wait_all_ranks: bool
 ) -> None:

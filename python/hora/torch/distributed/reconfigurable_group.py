@@ -13,8 +13,9 @@ from typing import Any
 
 from torch._C._distributed_c10d import PrefixStore
 
-from hora.errors import PeerFailedError, UsageError
+from hora.errors import UsageError
 from hora.torch.distributed.communicator import GroupSpec
+from hora.torch.distributed.dist_errors import store_error
 from hora.torch.distributed.routing_group import RoutingProcessGroup
 from hora.torch.distributed.work import Work
 
@@ -102,9 +103,10 @@ class ReconfigurableProcessGroup(RoutingProcessGroup):
         try:
             uses = store.add(self._handle, 1)
         except RuntimeError as error:
-            raise PeerFailedError(
+            raise store_error(
                 "reconfigure: the torch.distributed store used for rendezvous is unreachable. "
-                "Host it in a process that outlives the ranks"
+                "Host it in a process that outlives the ranks",
+                error,
             ) from error
         if uses > 1:
             raise UsageError(f"reconfigure: uuid {uuid} was already used; pass a new one")

@@ -21,6 +21,7 @@ from torch._C._distributed_c10d import PrefixStore, ProcessGroup
 from hora import _core
 from hora.errors import StallError, WaitTimeoutError
 from hora.torch.distributed.communicator import Communicator, GroupSpec
+from hora.torch.distributed.dist_errors import add_dist_class, raising_dist_errors
 from hora.torch.distributed.mixed_group import start_batch, start_p2p
 from hora.torch.distributed.p2p import GPU_IDENTITY_TAG, PointToPoint
 from hora.torch.distributed.process_group import HoraProcessGroup, routes_by_device
@@ -153,7 +154,8 @@ class _NcclBarrier(Work):
         deadline = time.monotonic() + (limit_s or 0)
         while limit_s is not None and not self._poll():
             if time.monotonic() > deadline:
-                raise WaitTimeoutError(f"barrier: wait timed out after {limit_s:g} s; wait again")
+                message = f"barrier: wait timed out after {limit_s:g} s; wait again"
+                raise add_dist_class(WaitTimeoutError(message))
             time.sleep(_GPU_POLL_S)
         self._barrier.wait()
 
@@ -211,6 +213,7 @@ class _Selection:
             self._p2p.send(message, peer, GPU_IDENTITY_TAG)
         return identity
 
+    @raising_dist_errors()
     def _receive(self, peer: int) -> bytes:
         with self._lock:
             if peer not in self._identities:

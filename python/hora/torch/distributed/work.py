@@ -14,8 +14,9 @@ from torch._C._distributed_c10d import Work as TorchWork
 from torch._C._distributed_c10d import _register_work
 
 from hora import _core
-from hora.errors import StallError, WaitTimeoutError
+from hora.errors import HoraError, StallError, WaitTimeoutError
 from hora.torch.distributed import flight_recorder
+from hora.torch.distributed.dist_errors import add_dist_class
 from hora.torch.distributed.methods import METHODS, gloo_value, tensors_in
 from hora.torch.distributed.output_copy import OutputCopy, use_stream
 
@@ -222,8 +223,9 @@ class HandleWork(Work):
         try:
             for handle in self._handles:
                 handle.wait(limit_s)
-        except StallError:
-            flight_recorder.dump_after_timeout()
+        except HoraError as error:
+            if isinstance(add_dist_class(error), StallError):
+                flight_recorder.dump_after_timeout()
             raise
 
     def _poll(self) -> bool:

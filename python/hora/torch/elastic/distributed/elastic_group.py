@@ -13,6 +13,7 @@ from torch._C._distributed_c10d import HashStore
 from hora import _core
 from hora.errors import ErrorReason, HoraError, PeerFailedError, ShutDownError, UsageError
 from hora.torch.distributed.communicator import GroupSpec
+from hora.torch.distributed.dist_errors import add_dist_class
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
 
@@ -41,7 +42,8 @@ class ElasticProcessGroup(ReconfigurableProcessGroup):
             super().connect(spec, timeout_s)
         except UsageError as error:  # outside an elastic job, a peer's early exit is a misuse
             if error.reason is ErrorReason.PEER_EXITED:
-                raise PeerFailedError(str(error), reason=error.reason, ranks=error.ranks) from error
+                failure = PeerFailedError(str(error), reason=error.reason, ranks=error.ranks)
+                raise add_dist_class(failure) from error
             raise
         _core.disable_containment(self.number)
 
