@@ -1,6 +1,6 @@
 """Type stubs for the C++ engine. Private: users call it through ``hora.torch``."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
@@ -217,14 +217,22 @@ class GroupCalls:
         """Starts a ``ProcessGroup`` method and returns its work, an instance of ``work_class``.
 
         A synchronous collective waits and returns ``done``. None means that ``arguments`` are not
-        in the long form, or that Python must stage the call. A staged call passes the ``original``
-        method, a ``signature`` that must be equal on all ranks, and ``finish``, which writes the
-        outputs and returns whether the GPU has finished too.
+        in the long form, or that Python must stage or order the call. Python then passes the
+        ``original`` method and, for a staged call, a ``signature`` that must be equal on all ranks
+        and ``finish``, which writes the outputs and returns whether the GPU has finished too.
         """
     def poll(self) -> None:
         """Releases the tensors of the collectives that have completed."""
     def raise_late_failure(self) -> None:
         """Raises the mismatch of a collective that had returned, unless a later call has."""
+    def add_staged_outputs(self, number: int, ranges: Iterable[tuple[int, int, bool]], /) -> None:
+        """Records the memory that ``finish`` writes. A range is (begin, end, is_written)."""
+    def advance_conflicting(
+        self, ranges: Iterable[tuple[int, int, bool]], seconds: float | None, /
+    ) -> bool:
+        """Waits for the collectives that conflict with ``ranges``. Returns False on a timeout."""
+    def set_has_deferred_calls(self, value: bool, /) -> None:
+        """While this is set, ``call`` returns None for a collective without ``original``."""
     def set_p2p_timeout(self, seconds: float) -> None:
         """Sets the timeout of the sends and receives that start from now on."""
     def cancel_receives(self, source: int, tag: int, waited_s: float) -> None:

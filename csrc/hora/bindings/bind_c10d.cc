@@ -1,12 +1,16 @@
 // Bindings for the operations and the flight recorder of torch.distributed groups.
 #include <pybind11/pybind11.h>
+#include <pybind11/stl.h>
 
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <string>
 #include <system_error>
 #include <thread>
+#include <tuple>
 #include <utility>
+#include <vector>
 
 #include "hora/base/logging.h"
 #include "hora/bindings/bind.h"
@@ -14,6 +18,7 @@
 #include "hora/bindings/c10d/dist_errors.h"
 #include "hora/bindings/c10d/flight_recorder.h"
 #include "hora/bindings/c10d/group_calls.h"
+#include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/python/fastcall.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/engine/stall_log.h"
@@ -30,6 +35,17 @@ using CallsPtr = std::shared_ptr<GroupCalls>;
 
 py::object NullIfNone(PyObject* value) {
   return value == Py_None ? py::object() : py::reinterpret_borrow<py::object>(value);
+}
+
+// Takes (begin, end, is_written) for each range.
+Footprint FootprintOfRanges(const py::iterable& given) {
+  std::vector<Footprint::Range> ranges;
+  for (const py::handle each : given) {
+    const auto [begin, end, is_written] =
+        each.cast<std::tuple<std::uintptr_t, std::uintptr_t, bool>>();
+    ranges.push_back({begin, end, is_written});
+  }
+  return Footprint(std::move(ranges));
 }
 
 // call(method, arguments[, original_method, signature, finish]). `self` is a capsule.
@@ -89,6 +105,17 @@ void BindC10d(py::module_& module) {
            [](GroupCalls& calls) {
              WithDistErrors([&] { calls.collectives().RaiseLateFailure(); });
            })
+      .def("add_staged_outputs",
+           [](GroupCalls& calls, std::uint64_t number, const py::iterable& ranges) {
+             calls.collectives().AddStagedOutputs(number, FootprintOfRanges(ranges));
+           })
+      .def("advance_conflicting",
+           [](GroupCalls& calls, const py::iterable& ranges, std::optional<double> seconds) {
+             return calls.collectives().AdvanceConflicting(FootprintOfRanges(ranges),
+                                                           DeadlineAfter(seconds));
+           })
+      .def("set_has_deferred_calls",
+           [](GroupCalls& calls, bool value) { calls.collectives().set_has_deferred_calls(value); })
       .def(
           "set_p2p_timeout",
           [](GroupCalls& calls, double seconds) { calls.p2p().set_timeout(seconds); },

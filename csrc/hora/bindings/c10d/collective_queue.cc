@@ -2,9 +2,11 @@
 
 #include <algorithm>
 #include <chrono>
+#include <ranges>
 #include <string>
 #include <thread>
 #include <utility>
+#include <vector>
 
 #include "hora/base/format.h"
 #include "hora/bindings/c10d/flight_recorder.h"
@@ -53,6 +55,18 @@ Status DescribeFailure(ProcessSet& set, const Status& status, const char* call,
   const Status described = set.calls().Describe(status);
   return Error(described, "{} [in {} #{}{}]", described.message(), call, number,
                status.code() == StatusCode::kStalled ? InGroupText(set.labels()) : "");
+}
+
+Footprint FootprintOf(const CallPlan& plan) {
+  std::vector<Footprint::Range> ranges;
+  ranges.reserve(plan.inputs.size() + plan.outputs.size());
+  for (const TensorView& view : plan.inputs) {
+    ranges.push_back(Footprint::Range::Of(view.bytes(), /*is_written=*/plan.is_in_place));
+  }
+  for (const TensorView& view : plan.outputs) {
+    ranges.push_back(Footprint::Range::Of(view.bytes(), /*is_written=*/true));
+  }
+  return Footprint(std::move(ranges));
 }
 
 [[noreturn]] void RaiseFailure(const Status status) {
@@ -123,7 +137,7 @@ std::uint64_t CollectiveQueue::Submit(std::shared_ptr<ProcessSet> set, const Met
       number, method.call, set,
       BoundHandle(set, std::move(submission->handle), std::move(plan.input_tensors),
                   std::move(plan.output_tensors), std::move(submission->stream_sync)),
-      finish, record, timeout, is_cuda, is_barrier);
+      finish, record, timeout, is_cuda, is_barrier, FootprintOf(plan));
   // Another thread may have added a later collective while the GIL was released.
   if (number > last_number_) {
     pending_.push_back(std::move(pending));
@@ -184,6 +198,20 @@ bool CollectiveQueue::Advance(std::uint64_t number, TimePoint deadline) {
     }
   }
   DropCompleted();
+  return true;
+}
+
+void CollectiveQueue::AddStagedOutputs(std::uint64_t number, const Footprint& outputs) {
+  const PendingPtr pending = After(number - 1);
+  if (pending == nullptr || pending->number != number) return;  // the outputs are written
+  pending->footprint.Add(outputs);
+  last_staged_ = std::max(last_staged_, number);
+}
+
+bool CollectiveQueue::AdvanceConflicting(const Footprint& footprint, TimePoint deadline) {
+  for (const PendingPtr& each : pending_ | std::views::reverse) {
+    if (each->footprint.ConflictsWith(footprint)) return Advance(each->number, deadline);
+  }
   return true;
 }
 

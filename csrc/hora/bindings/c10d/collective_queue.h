@@ -12,6 +12,7 @@
 
 #include "hora/bindings/c10d/call_plan.h"
 #include "hora/bindings/ops/bound_handle.h"
+#include "hora/queue/footprint.h"
 
 namespace hora::bindings::c10d {
 
@@ -44,6 +45,19 @@ class CollectiveQueue {
   // Raises the oldest mismatch of a returned collective that no later Wait has raised, if any.
   void RaiseLateFailure();
 
+  // The engine's queue orders the calls on the caller's own tensors. It does not see the copies of
+  // a staged call, so call_order.py orders those with the next four methods.
+  //
+  // Records that the callbacks of the collectives up to `number` write `outputs`.
+  void AddStagedOutputs(std::uint64_t number, const Footprint& outputs);
+  // Like Advance, for the collectives that conflict with `footprint`.
+  bool AdvanceConflicting(const Footprint& footprint, TimePoint deadline);
+  void set_has_deferred_calls(bool value) { has_deferred_calls_ = value; }
+  // Returns whether a new call may have to wait for a copy, or for a call that Python has deferred.
+  bool NeedsOrderingInPython() const {
+    return has_deferred_calls_ || (!pending_.empty() && pending_.front()->number <= last_staged_);
+  }
+
   std::uint64_t last_number() const { return last_number_; }
   int cuda_device() const { return cuda_device_; }  // -1 until a call uses a GPU
 
@@ -58,6 +72,7 @@ class CollectiveQueue {
     Duration timeout;  // zero: the group's
     bool is_cuda;
     bool is_barrier;
+    Footprint footprint;
   };
   // A collective that has completed before all ranks had agreed on it.
   struct Unconfirmed {
@@ -84,6 +99,8 @@ class CollectiveQueue {
   std::map<std::uint64_t, Status> late_failures_;  // from confirmations; not raised yet
   std::uint64_t released_ = 0;                     // the last collective that has been dropped
   std::uint64_t last_number_ = 0;
+  std::uint64_t last_staged_ = 0;
+  bool has_deferred_calls_ = false;
   int cuda_device_ = -1;
   std::atomic<bool> is_submitting_{false};  // a collective may be running immediately
 };

@@ -66,6 +66,10 @@ GroupCalls::GroupCalls(int group, double timeout_s, Works works)
 py::object GroupCalls::Call(PyObject* name, PyObject* arguments, const Staging& staging) {
   const Method* method = FindMethod(name);
   if (method == nullptr || !HasOperandsOf(*method, arguments)) return py::none();
+  const bool is_collective = method->plan != nullptr;
+  if (is_collective && staging.method == nullptr && collectives_->NeedsOrderingInPython()) {
+    return py::none();
+  }
   Started started;
   switch (method->kind) {
     case Method::Kind::kCollective:

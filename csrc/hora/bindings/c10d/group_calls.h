@@ -36,7 +36,9 @@ class GroupCalls {
   GroupCalls(int group, double timeout_s, Works works);
 
   // Starts the method `name` and returns its Work. A synchronous collective blocks. Returns None if
-  // `arguments` are not in the long form, or if Python must stage the call; see PlanCall.
+  // `arguments` are not in the long form, or if Python must stage the call (see PlanCall) or order
+  // it (see CollectiveQueue::NeedsOrderingInPython). A call with `staging.method` is already
+  // ordered.
   pybind11::object Call(PyObject* name, PyObject* arguments, const Staging& staging);
 
   CollectiveQueue& collectives() const { return *collectives_; }

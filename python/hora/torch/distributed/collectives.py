@@ -27,13 +27,13 @@ from torch._C._distributed_c10d import (
 from hora import _core
 from hora.errors import HoraError, MismatchError, NotInitializedError, ShutDownError, UsageError
 from hora.torch.distributed import flight_recorder
+from hora.torch.distributed.call_order import CallOrder, DeferredWork
 from hora.torch.distributed.communicator import Communicator, GroupSpec
 from hora.torch.distributed.dist_errors import add_dist_class
 from hora.torch.distributed.methods import METHODS, Method, long_form
 from hora.torch.distributed.monitored_barrier import monitored_barrier
 from hora.torch.distributed.p2p import ANY_RANK, PointToPoint
 from hora.torch.distributed.profiler import begin_event, start_timeline
-from hora.torch.distributed.staging import StagedCall
 from hora.torch.distributed.tracing import (
     call_operator,
     can_call_operator,
@@ -103,6 +103,9 @@ class Collectives:
             p2p_completions=CompletionThread(is_ordered=False),
         )
         self._call: Callable[[str, tuple[Any, ...]], Work | None] = self._calls.call
+        self._order = CallOrder(spec, self._calls, self._completions)
+        if self._communicator is not None:
+            self._communicator.before_leaving = self._order.start_deferred
         self._p2p = PointToPoint(self._calls)
         self.models = itertools.count()  # model numbers for the operation names of DDP hooks
         self._coalesced: list[Work] | None = None  # the works since _start_coalescing
@@ -113,6 +116,7 @@ class Collectives:
         patch_builtin_hook()
         group_class: type = type(self)
         never_compile_methods(group_class, EngineWork, CombinedWork, CompletedWork, HandleWork)
+        never_compile_methods(DeferredWork)
 
     def _publish_labels(self) -> None:
         """Passes the group's name and description to the engine, for reports and messages."""
@@ -345,9 +349,7 @@ class Collectives:
 
     def _stage(self, method: str, arguments: tuple[Any, ...]) -> Work:
         if METHODS[method].options is not None:
-            return StagedCall(
-                (self._spec, self._calls, self._completions), method, arguments
-            ).start()
+            return self._order.start(method, arguments)
         tensors, tag = arguments[0], arguments[-1]
         if len(tensors) != 1:
             raise UsageError(f"{method}: got a list of {len(tensors)} tensors; pass a list of one")

@@ -154,6 +154,7 @@ class Communicator:
     """This rank's membership in an engine group, whose ID for ``Options`` is ``number``."""
 
     _active: ClassVar[weakref.WeakSet[Communicator]] = weakref.WeakSet()
+    before_leaving: Callable[[], object] | None = None  # starts the calls that are still deferred
 
     @raising_dist_errors()
     def __init__(self, spec: GroupSpec) -> None:
@@ -190,6 +191,8 @@ class Communicator:
             return
         self._active.discard(self)
         try:
+            if self.before_leaving is not None:
+                self.before_leaving()
             self._wait_for_gpu()
         finally:
             self._job.leave(self.number)
