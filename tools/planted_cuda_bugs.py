@@ -65,7 +65,7 @@ def first_violation(bug: Bug) -> str | None:
         if text.count(bug.correct) != 1:
             sys.exit(f"{bug.source} must contain {bug.correct!r} exactly once. Update {__file__}")
         source.write_text(text.replace(bug.correct, bug.faulty), encoding="utf-8")
-        pytest = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-qx"]
+        pytest = ["pytest", "-p", "no:cacheprovider", "-qx"]
         run = subprocess.run(
             ["tests/cuda_simulator/run", "horarun", "-np", "2", *pytest, f"tests/gpu/{bug.test}"],
             cwd=ROOT,

@@ -1,26 +1,18 @@
 #!/usr/bin/env bash
 # Tests the installed hora with PyTorch's CUDA build on simulated GPUs. The first run installs that
-# build into build/cuda/packages. Prints one line per part; the full output is in build/cuda/logs.
+# build into build/torch/newest. Prints one line per part; the full output is in build/cuda/logs.
 #
 # Usage: tools/test_cuda.sh [HOROVOD_CHECKOUT]   (a checkout adds Horovod's PyTorch suite)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-requirements=tests/cuda_simulator/requirements.txt
-packages=build/cuda/packages logs=build/cuda/logs
-if ! cmp --quiet "$requirements" build/cuda/requirements.txt; then
-  echo "test_cuda: installing PyTorch's CUDA build into $packages"
-  rm -rf build/cuda
-  mkdir -p build/cuda/tmp # the wheels are too large for some /tmp file systems
-  TMPDIR=$PWD/build/cuda/tmp python -m pip --disable-pip-version-check install --quiet \
-    --no-compile --no-warn-conflicts --target "$packages" --requirement "$requirements"
-  cp "$requirements" build/cuda
-fi
+tools/install_torch.sh newest
+logs=build/cuda/logs
 
 unset PYTHONDONTWRITEBYTECODE # otherwise every rank compiles PyTorch's modules again
 rm -rf "$logs"
 mkdir -p "$logs"
-pytest=("$(command -v pytest)" -p no:cacheprovider -q --maxfail 5)
+pytest=("$PWD/build/torch/newest/bin/pytest" -p no:cacheprovider -q --maxfail 5)
 
 # NAME COMMAND...: runs the command on simulated GPUs.
 part() {

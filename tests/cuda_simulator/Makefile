@@ -1,7 +1,8 @@
 # Builds the simulator, and hora's CUDA plugin for it. The script `run` calls this file.
 ROOT     := $(abspath ../..)
 OUT      ?= $(ROOT)/build/cuda/simulator
-PACKAGES ?= $(ROOT)/build/cuda/packages
+VENV     := $(ROOT)/build/torch/newest
+PACKAGES := $(VENV)/packages
 PLUGIN   ?= $(ROOT)/csrc/hora/cuda/plugin
 
 CUDA  := $(PACKAGES)/nvidia/cu13/include
@@ -29,18 +30,19 @@ $(OUT)/operators.so: $(call objects,operators) $(OUT)/libcuda.so.1
 $(OUT)/operators.o: CXXFLAGS += -isystem $(TORCH)/include
 $(OUT)/reductions.o: CXXFLAGS += -O2 -isystem $(TORCH)/include
 
-$(OUT)/%.o: %.cc
+# The state changes with each installation, which may bring other headers and libraries.
+$(OUT)/%.o: %.cc $(VENV)/state
 	$(CXX) $(CXXFLAGS) -c $< -o $@
-$(OUT)/%.o: $(PLUGIN)/%.cc
+$(OUT)/%.o: $(PLUGIN)/%.cc $(VENV)/state
 	$(CXX) $(CXXFLAGS) -c $< -o $@
-$(OUT)/%.o: $(PLUGIN)/%.cu
+$(OUT)/%.o: $(PLUGIN)/%.cu $(VENV)/state
 	$(CXX) $(CXXFLAGS) -O1 -ffp-contract=off -include host_kernels.h -x c++ -c $< -o $@
 
 # The stubs return cudaErrorNotSupported and ncclInternalError.
-$(OUT)/cuda_stubs.o: stubs.sh
+$(OUT)/cuda_stubs.o: stubs.sh $(VENV)/state
 	./stubs.sh 801 'cu|cuda|__cuda' $(CUDA)/cuda.h $(CUDA)/../lib/libcudart.so.13 \
 	  $(TORCH)/lib/libcaffe2_nvrtc.so | $(CC) -fPIC -x c -c - -o $@
-$(OUT)/nccl_stubs.o: stubs.sh
+$(OUT)/nccl_stubs.o: stubs.sh $(VENV)/state
 	./stubs.sh 3 nccl $(NCCL)/../lib/libnccl.so.2 | $(CC) -fPIC -x c -c - -o $@
 
 # Makes `import torch` and pytest load the simulator's Python modules.
