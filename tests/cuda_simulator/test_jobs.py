@@ -27,15 +27,20 @@ def run(script: str, *launcher: str, **variables: str) -> subprocess.CompletedPr
     )
 
 
-def test_job_on_several_hosts_logs_its_staging_once():
+def test_job_on_several_hosts_patches_nccl_only_for_cuda_and_logs_its_staging_once():
     script = f"""
 import sys; sys.path.append({str(Path(__file__).parents[1] / "python/support")!r})
 import pytest, torch, torch.distributed as dist
 from process_groups import place_on_hosts
+from torch.nn.parallel import DistributedDataParallel
 
 dist.init_process_group("hora")
-torch.cuda.set_device(dist.get_rank())
 place_on_hosts(pytest.MonkeyPatch(), dist.get_rank(), 2)
+model = DistributedDataParallel(torch.nn.Linear(2, 2), process_group=dist.new_group())
+model(torch.ones(2)).sum().backward()
+assert "hora.torch_patches.nccl_launches" not in sys.modules
+torch.cuda.set_device(dist.get_rank())
+assert "hora.torch_patches.nccl_launches" in sys.modules
 for _ in range(2):
     dist.all_reduce(torch.ones(1, device="cuda"), group=dist.new_group())
 """

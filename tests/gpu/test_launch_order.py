@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+from importlib.metadata import entry_points
+
 import pytest
 import torch
 import torch.distributed as dist
 
 pytestmark = pytest.mark.ranks(2)
 STEPS = 10
+INSTALLED = entry_points(group="torch.distributed.backends").names  # empty before PyTorch 2.14
+BACKENDS = ["nccl", *sorted(INSTALLED & {"nccl-lazy", "nccl-legacy"})]
 
 
-@pytest.fixture(scope="module")
-def nccl(group, tmp_path_factory):
-    """A default group of PyTorch's NCCL backend."""
+@pytest.fixture(scope="module", params=[*BACKENDS, "nccl with debug checks"])
+def nccl(group, tmp_path_factory, request):
+    """A default group of each of PyTorch's NCCL backends."""
     if group.local_size() > torch.cuda.device_count():
         pytest.skip("NCCL needs one GPU per rank")
     folder = group.broadcast_object(str(tmp_path_factory.mktemp("store")), 0)
     options = {"rank": group.rank(), "world_size": group.size()}
-    dist.init_process_group("nccl", init_method=f"file://{folder}/file", **options)
+    backend, level = request.param.split()[0], dist.get_debug_level()
+    if request.param != backend:
+        dist.set_debug_level(dist.DebugLevel.DETAIL)
+    dist.init_process_group(backend, init_method=f"file://{folder}/file", **options)
+    dist.set_debug_level(level)
     yield dist.group.WORLD
     dist.destroy_process_group()
 
@@ -107,6 +115,27 @@ def test_torch_allreduce_between_submission_and_wait(hvd, nccl, async_op):
         assert of_torch.tolist() == [step * hvd.size()] * 8
 
 
+@pytest.mark.parametrize("start", [message, ring, barrier])
+def test_asynchronous_torch_call_does_not_block_the_host(nccl, simulator, start):
+    for work in start(full(1)):  # connects the ranks
+        work.wait()
+    operand, blocked = full(1), torch.cuda.Stream()
+    torch.cuda.synchronize()
+    with simulator.held(blocked):
+        with torch.cuda.stream(blocked):
+            pending = dist.all_reduce(operand, async_op=True)
+        works = start(full(2))
+    for work in (pending, *works):
+        work.wait()
+    assert operand.tolist() == [nccl.size()] * 8
+
+
+def test_rejected_torch_call_releases_the_lock(hvd, nccl):
+    with pytest.raises((RuntimeError, ValueError), match="BOR"):
+        dist.all_reduce(full(1).int(), dist.ReduceOp.BOR)
+    assert hvd.allreduce(full(1), op=hvd.Sum).tolist() == [hvd.size()] * 8
+
+
 def test_torch_collective_runs_after_an_operation_on_another_stream(hvd, nccl):
     with torch.cuda.stream(torch.cuda.Stream()):
         of_hora = hvd.allreduce(full(1), op=hvd.Sum)
@@ -132,3 +161,19 @@ def test_torch_collective_during_the_backward_pass(hvd, nccl):
         optimizer.step()
     weights = hvd.allgather(model[0].weight.detach().reshape(1, -1)).cpu()
     assert torch.equal(weights, weights[:1].expand_as(weights))
+
+
+@pytest.mark.skipif(not hasattr(dist, "BackendBase"), reason="needs a backend written in Python")
+def test_unknown_backend_gets_a_warning():
+    class Other(dist.BackendBase):
+        def getBackendName(self):
+            return "other"
+
+        def allreduce(self, tensors, opts):
+            tensors[0].mul_(2)
+
+    backend, group, values = Other(0, 1), dist.ProcessGroup(dist.HashStore(), 0, 1), full(1)
+    group._register_backend(values.device, dist.ProcessGroup.BackendType.CUSTOM, backend)
+    with pytest.warns(UserWarning, match='does not order .* backend "other"'):
+        group.allreduce([values])
+    assert values.tolist() == [2] * 8

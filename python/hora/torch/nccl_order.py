@@ -1,4 +1,4 @@
-"""Orders the operations of PyTorch's NCCL backend with those of hora's own NCCL communicators.
+"""Orders the operations of PyTorch's NCCL backends with those of hora's own NCCL communicators.
 
 The decision record "One launch order for all NCCL communicators" describes the design.
 """
@@ -6,6 +6,7 @@ The decision record "One launch order for all NCCL communicators" describes the 
 from __future__ import annotations
 
 import functools
+import warnings
 
 import torch
 import torch.distributed as dist
@@ -16,11 +17,25 @@ from hora.probes.plugins import plugin_folder
 
 
 @functools.cache
-def order_torch_launches() -> object:
-    """Makes PyTorch's NCCL backend take the engine's launch lock. The cache keeps the patch."""
-    if not (dist.is_available() and dist.is_nccl_available()):
-        return None
-    if not hasattr(torch.library, "get_kernel"):  # before PyTorch 2.9
+def order_torch_launches() -> None:
+    """Makes PyTorch's NCCL backends take the engine's launch lock once PyTorch initializes CUDA.
+
+    A process that uses no GPU therefore gets no patch.
+    """
+    if dist.is_available() and dist.is_nccl_available():
+        torch.cuda._lazy_call(_install_patch)  # type: ignore[no-untyped-call]
+
+
+@functools.cache
+def _install_patch() -> object:
+    """Returns the patch, which the cache keeps alive."""
+    if not hasattr(torch.library, "get_kernel"):
+        if dist.is_initialized():
+            warnings.warn(
+                f"hora cannot order its NCCL operations with those of torch.distributed in PyTorch "
+                f"{torch.__version__}, so the two can deadlock. Upgrade to PyTorch 2.9 or later",
+                stacklevel=1,
+            )
         return None
     from hora.torch_patches.nccl_launches import lock_nccl_launches
 

@@ -1,15 +1,17 @@
-"""Makes PyTorch's NCCL backend hold a lock during each launch.
+"""Makes PyTorch's NCCL backends hold a lock during each launch.
 
 Reason: NCCL can deadlock unless all ranks launch PyTorch's and hora's operations in one order.
+The hooks of ``ProcessGroup`` cannot hold the lock: they exist per group, no hook follows a call
+that raises, and none surrounds the launch at the end of a coalesced block.
 PyTorch versions: 2.9 and later, which have ``torch.library.get_kernel``.
 """
 
 from __future__ import annotations
 
 import functools
-import threading
 import warnings
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import torch
@@ -21,6 +23,8 @@ from hora.torch_patches.dynamo import never_compile
 # Typed as Any because PyTorch's stubs omit ``unbox``, and to allow the patches.
 _ProcessGroup: Any = c10d.ProcessGroup
 _Work: Any = c10d.Work
+# A backend of hora takes the lock in its engine, or passes the call to a group of NCCL.
+_BACKENDS_WITHOUT_NCCL = ("fake", "gloo", "hora", "mpi")
 
 
 class LaunchLock(Protocol):
@@ -49,13 +53,31 @@ def lock_nccl_launches(lock_of: Callable[[int], LaunchLock | None]) -> object:
     return library
 
 
+@dataclass
+class _Block:
+    """A coalesced block, which is one launch because NCCL launches its operations at the end."""
+
+    lock: LaunchLock
+    has_collective: bool = False
+    tensors: list[torch.Tensor] = field(default_factory=list)
+    # PyTorch 2.14's nccl2 launches a collective at once, and the block's work does not cover it.
+    futures: list[Any] = field(default_factory=list)
+
+    def add(self, work: Any, tensors: list[torch.Tensor], is_message: bool) -> None:
+        """Records a call of the block."""
+        self.has_collective |= not is_message
+        self.tensors += tensors
+        if work is not None and (future := _future_with_tensors(work)) is not None:
+            self.futures.append(future)
+
+
 class _Patches:
     """Wraps the ways in which PyTorch launches NCCL operations."""
 
     def __init__(self, lock_of: Callable[[int], LaunchLock | None]) -> None:
         self._lock_of = lock_of
         self._is_replay_patched = False
-        self._thread = threading.local()  # has_collective: in the current coalesced block
+        self._blocks: dict[Any, _Block] = {}  # the open blocks, by process group
 
     def kernel_for(self, name: str) -> Any:
         """Returns a wrapper of the operator's CUDA kernel, or None if it takes no process group."""
@@ -64,64 +86,63 @@ class _Patches:
         if "process_group" not in names:
             return None
         original = torch.library.get_kernel(operator, "CUDA")
-        lacks_future = name.startswith(("c10d::gather", "c10d::scatter"))
-        wait = _wait_on_current_stream if lacks_future else _wait_on_side_stream
-        return functools.partial(self._call_kernel, original, names.index("process_group"), wait)
+        is_message = name.startswith(("c10d::send", "c10d::recv"))
+        group_index = names.index("process_group")
+        return functools.partial(self._call_kernel, original, group_index, is_message)
 
     @never_compile
     def _call_kernel(
-        self, original: Any, group_index: int, wait: Any, keys: Any, *arguments: Any
+        self, original: Any, group_index: int, is_message: bool, keys: Any, *arguments: Any
     ) -> Any:
-        tensors = tree_leaves(arguments[:group_index])
-        device = next(tensor.device for tensor in tensors if tensor.is_cuda)
-        lock = self._lock_for(_ProcessGroup.unbox(arguments[group_index]), device)
-        if lock is None:
+        tensors = [tensor for tensor in tree_leaves(arguments[:group_index]) if tensor.is_cuda]
+        group = _ProcessGroup.unbox(arguments[group_index])
+        if block := self._blocks.get(group):
+            result = original.call_boxed(keys, *arguments)
+            block.add(_work_in(result), tensors, is_message)
+            return result
+        if not (lock := self._lock_for(group, tensors[0].device)):
             return original.call_boxed(keys, *arguments)
-        stream = torch.cuda.current_stream(device)
+        stream = torch.cuda.current_stream(tensors[0].device)
         lock.begin(stream.cuda_stream)
         try:
             result = original.call_boxed(keys, *arguments)
-            # There is no work for a synchronous call, or for a message in a coalesced block.
-            work = _Work.unbox(result[-1] if isinstance(result, tuple) else result)
-            if work is not None:
-                self._thread.has_collective = True
-                stream = wait(work, stream)
+            if (work := _work_in(result)) is not None:
+                stream = _stream_after(work, stream, tensors if is_message else None)
             return result
         finally:
             lock.end(stream.cuda_stream)
 
     def patch_coalescing(self) -> None:
-        """Makes a coalesced block one launch, because NCCL launches its operations at the end."""
+        """Holds the lock for the whole of a coalesced block."""
         start, end = _ProcessGroup._start_coalescing, _ProcessGroup._end_coalescing
 
         def start_coalescing(group: Any, device: torch.device) -> None:
             start(group, device)
-            if lock := self._lock_for(group, device):
+            if group not in self._blocks and (lock := self._lock_for(group, device)):
                 lock.begin(torch.cuda.current_stream(device).cuda_stream)
-                self._thread.has_collective = False
+                self._blocks[group] = _Block(lock)
 
         def end_coalescing(group: Any, device: torch.device) -> Any:
-            if not (lock := self._lock_for(group, device)):
+            if not (block := self._blocks.pop(group, None)):
                 return end(group, device)
             stream = torch.cuda.current_stream(device)
             try:
                 if (work := end(group, device)) is not None:
-                    # The future has no tensors, so only wait() orders a stream. That releases the
-                    # buffers of collectives to the allocator, which only the current stream may do.
-                    if not self._thread.has_collective:
-                        stream = _side_stream(stream.device)
-                    with torch.cuda.stream(stream):
-                        work.wait()
+                    messages = None if block.has_collective else block.tensors
+                    stream = _stream_after(work, stream, messages)
+                with torch.cuda.stream(stream):
+                    for future in block.futures:
+                        future.wait()
                 return work
             finally:
-                lock.end(stream.cuda_stream)
+                block.lock.end(stream.cuda_stream)
 
         _ProcessGroup._start_coalescing = start_coalescing
         _ProcessGroup._end_coalescing = end_coalescing
 
     def _lock_for(self, group: Any, device: torch.device) -> LaunchLock | None:
         """Returns the lock if a call on ``group`` now launches an NCCL operation, else None."""
-        if device.type != "cuda" or group._get_backend(device).name() != "nccl":
+        if device.type != "cuda" or not _uses_nccl(group._get_backend(device).name()):
             return None
         if not torch.cuda.is_current_stream_capturing():
             index: int | None = device.index
@@ -150,18 +171,67 @@ class _Patches:
         graph_class.replay = replay
 
 
-def _wait_on_current_stream(work: Any, current: torch.cuda.Stream) -> torch.cuda.Stream:
-    """For gather and scatter, whose future orders no stream except on the root."""
-    work.wait()
-    return current
+@functools.cache
+def _uses_nccl(backend: str) -> bool:
+    """Returns whether the backend of this name uses NCCL. Warns once if that is unknown.
+
+    The names include "nccl", "nccl2" and "nccl-lazy". The wrapper of TORCH_DISTRIBUTED_DEBUG has
+    the name of the backend that it wraps.
+    """
+    if "nccl" in backend.lower():
+        return True
+    if backend not in _BACKENDS_WITHOUT_NCCL:
+        warnings.warn(
+            f'hora does not order its NCCL operations with those of the backend "{backend}". If '
+            "that backend uses NCCL, the two can deadlock. Wait for hora's operations before you "
+            "call it, and call torch.cuda.synchronize() before and after",
+            stacklevel=1,
+        )
+    return False
 
 
-def _wait_on_side_stream(work: Any, current: torch.cuda.Stream) -> torch.cuda.Stream:
-    """Makes the side stream wait for ``work``, and returns that stream."""
+def _work_in(result: Any) -> Any:
+    """Returns the work in the result of an operator. A synchronous call has none."""
+    return _Work.unbox(result[-1] if isinstance(result, tuple) else result)
+
+
+def _stream_after(
+    work: Any, current: torch.cuda.Stream, messages: list[torch.Tensor] | None
+) -> torch.cuda.Stream:
+    """Makes a stream wait for ``work``, and returns it. Avoids delaying ``current`` if possible.
+
+    ``messages`` has the tensors of a work that only sends and receives, and is otherwise None.
+    """
     side = _side_stream(current.device)
-    with torch.cuda.stream(side):
-        work.get_future().wait()  # unlike work.wait(), this releases no buffers
-    return side
+    if (future := _future_with_tensors(work)) is not None:
+        with torch.cuda.stream(side):
+            future.wait()
+        return side
+    # Unlike the future, the work releases its buffers to the allocator, which reuses them on the
+    # current stream. Only a collective has buffers other than the caller's tensors.
+    stream = current if messages is None else side
+    for tensor in messages or ():
+        tensor.record_stream(side)
+    with torch.cuda.stream(stream):
+        _block_current_stream(work)
+    return stream
+
+
+def _future_with_tensors(work: Any) -> Any:
+    """Returns the work's future, unless it has no tensor and therefore orders no stream."""
+    try:
+        future = work.get_future()
+        values = tree_leaves(future.value())
+    except RuntimeError:  # the work has no future, or the future has undefined tensors
+        return None
+    return future if any(getattr(value, "is_cuda", False) for value in values) else None
+
+
+def _block_current_stream(work: Any) -> None:
+    if torch.__version__ >= "2.16":
+        work.block_current_stream()  # unlike wait(), never blocks the host
+    else:
+        work.wait()  # the older nccl2 implements only this
 
 
 @functools.cache

@@ -53,6 +53,7 @@ NAMES = {
             pg_backend_config pg_group_ranks pg_map pg_names pg_to_tag tags_to_pg""",
         "torch.Tensor": "_indices _nnz _values _version",
         "torch.autograd": "_record_function_with_args_enter",
+        "torch.cuda": "_lazy_call",
         "torch.ops": """
             _c10d_functional.wait_tensor c10d.barrier.default._op_dk c10d.barrier.default._schema
             profiler._call_end_callbacks_on_jit_fut._RecordFunction""",
