@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch._C._distributed_c10d import (
@@ -30,6 +30,7 @@ from hora.torch.distributed import flight_recorder
 from hora.torch.distributed.call_order import CallOrder, DeferredWork
 from hora.torch.distributed.communicator import Communicator, GroupSpec
 from hora.torch.distributed.dist_errors import add_dist_class
+from hora.torch.distributed.host_only_calls import HostOnlyCalls
 from hora.torch.distributed.methods import METHODS, Method, long_form
 from hora.torch.distributed.monitored_barrier import monitored_barrier
 from hora.torch.distributed.p2p import ANY_RANK, PointToPoint
@@ -102,6 +103,8 @@ class Collectives:
             completions=self._completions,
             p2p_completions=CompletionThread(is_ordered=False),
         )
+        if self._communicator is not None and self._communicator.is_host_only:
+            self._calls = cast(_core.GroupCalls, HostOnlyCalls(self._calls))
         self._call: Callable[[str, tuple[Any, ...]], Work | None] = self._calls.call
         self._order = CallOrder(spec, self._calls, self._completions)
         if self._communicator is not None:

@@ -37,6 +37,7 @@ from hora.membership.rendezvous.torch_store import NUM_NODES, RUN_ID, TorchStore
 from hora.membership.topology import Bootstrap, RankTopology, single_rank_bootstrap
 from hora.torch.distributed.dist_errors import raising_dist_errors, store_error
 from hora.torch.distributed.gloo_peers import INTERLEAVED_HOSTS, GlooDetector, incompatibility
+from hora.torch.distributed.host_only_calls import count_missing_plugin, is_plugin_missing
 
 _RANK_ORDER_HINT = "give the ranks of each host consecutive numbers"
 _SIGNAL_CHECK_S = 0.1
@@ -105,6 +106,7 @@ class Job:
         self._job_ranks = {rank: index for index, rank in enumerate(spec.ranks)}
         self._hosts = dict(zip(spec.ranks, _core.hosts_of_job(number), strict=True))
         self._data_plane = spec.setting("HORA_DATA_PLANE")
+        self.lacks_cuda_plugin = is_plugin_missing(spec.store)
         self._uses: Counter[bytes] = Counter()  # by the digest of a group's name and ranks
 
     def hosts_of(self, ranks: Sequence[int]) -> list[int]:
@@ -169,6 +171,7 @@ class Communicator:
             spec.lineage = spec.lineage and Lineage(name, job)
         self._job = job
         self.is_on_one_host = len(job.hosts_of(spec.ranks)) == 1
+        self.is_host_only = spec.backend == "gloo" and job.lacks_cuda_plugin
         self._active.add(self)
 
     def can_overlap(self) -> bool:
@@ -234,6 +237,7 @@ def _form_job(spec: GroupSpec) -> tuple[int, Job]:
     """Blocks until all ranks have joined. Returns the engine group's ID and its new job."""
     bootstrap, rendezvous = _rendezvous(spec)
     with _abandoning_on_error(rendezvous):
+        count_missing_plugin(spec.store)
         number = _core.join_group(
             _core.Topology(*bootstrap.as_tuple()),
             *bootstrap.rendezvous_args(),

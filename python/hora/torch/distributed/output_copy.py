@@ -40,7 +40,7 @@ def fill(output: torch.Tensor, result: torch.Tensor) -> None:
     if result.is_cuda:
         result.record_stream(torch.cuda.current_stream(result.device))
     with torch.inference_mode(output.is_inference()):
-        output.data.copy_(result.reshape(output.shape))
+        output.data.copy_(result.reshape(output.shape), non_blocking=output.is_cuda)
 
 
 class OutputCopy:

@@ -15,6 +15,7 @@ from torch.distributed import ReduceOp
 from hora import _core
 from hora.errors import UsageError
 from hora.torch.distributed.communicator import GroupSpec
+from hora.torch.distributed.host_only_calls import HostOnlyCalls
 from hora.torch.distributed.methods import METHODS, inputs_of, outputs_of, tensors_in
 from hora.torch.distributed.output_copy import OutputCopy, fill, hidden_from_torch
 from hora.torch.distributed.reductions import BITWISE, combine, op_of
@@ -65,9 +66,9 @@ class StagedCall:
     def _with_buffers(self) -> Work:
         first, *rest = self._arguments
         if METHODS[self._method].is_in_place:
-            first = _map(_readable, first)
+            first = _map(self._readable, first)
         else:  # new buffers also separate the outputs from inputs that they overlap
-            first, rest[0] = _map(_empty_like, first), _map(_readable, rest[0])
+            first, rest[0] = _map(self._empty_like, first), _map(self._readable, rest[0])
         pairs = zip(self._outputs, tensors_in(first), strict=True)
         copies = [pair for pair in pairs if pair[0] is not pair[1] and self._writes_outputs()]
         for output, _ in copies:
@@ -82,6 +83,23 @@ class StagedCall:
                 fill(output, buffer)
 
         return self._call(self._method, (first, *rest), write)
+
+    def _empty_like(self, tensor: torch.Tensor, *shape: int) -> torch.Tensor:
+        """Returns a buffer that the engine can use, by default of the tensor's shape."""
+        device = "cpu" if self._needs_host_copy(tensor) else tensor.device
+        return torch.empty(shape or tensor.shape, dtype=tensor.dtype, device=device)
+
+    def _readable(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Returns the tensor if the engine can use it in place, else a row-major copy.
+
+        A copy to the host waits for the current stream.
+        """
+        if _core.can_read(tensor) and not self._needs_host_copy(tensor):
+            return tensor
+        return self._empty_like(tensor).copy_(tensor)
+
+    def _needs_host_copy(self, tensor: torch.Tensor) -> bool:
+        return tensor.is_cuda and isinstance(self._calls, HostOnlyCalls)
 
     def _writes_outputs(self) -> bool:
         if self._method not in ("reduce", "broadcast"):
@@ -160,7 +178,7 @@ class StagedCall:
         self, name: str, parts: Tensors, write: Callable[[torch.Tensor], None]
     ) -> Work:
         """Reduces the concatenation of ``parts`` over all ranks and passes it to ``write``."""
-        op, flat = op_of(self._opts), torch.cat([part.reshape(-1) for part in parts])
+        op, flat = op_of(self._opts), self._readable(torch.cat([p.reshape(-1) for p in parts]))
         sizes = tuple(part.numel() for part in parts)
         if op in BITWISE or len(parts) > 1:
             shown = list(sizes) if len(str(sizes)) < _MAX_SIGNATURE else f"hash {hash(sizes)}"
@@ -191,6 +209,7 @@ class StagedCall:
         widths = [dims * torch.int64.itemsize, shape[dims:].numel() * dtype.itemsize]
         parts = zip((local.indices().t(), local.values()), widths, strict=True)
         rows = torch.cat([_as(torch.uint8, part, local._nnz(), n) for part, n in parts], dim=1)
+        rows = self._readable(rows)
 
         def write(received: _core.Gathered) -> None:
             entries = gathered_tensor(received, torch.uint8, (), rows.device).view(-1, sum(widths))
@@ -215,7 +234,7 @@ class StagedCall:
         self._check_alike(tensors)
         if not 0 <= index < len(tensors):
             raise UsageError(f"broadcast: invalid root tensor {index} of {len(tensors)} tensors")
-        buffer = _empty_like(tensors[index]).copy_(tensors[index])
+        buffer = self._empty_like(tensors[index]).copy_(tensors[index])
 
         def write(_: Any) -> None:
             for tensor in tensors:
@@ -236,7 +255,7 @@ class StagedCall:
         sizes = [tensor.numel() for tensor in inputs] * self._spec.size
         if any([output.numel() for output in outputs] != sizes for outputs in lists):
             raise UsageError(f"all_gather: each output list needs tensors of {sizes} elements")
-        flat = torch.cat([tensor.reshape(-1) for tensor in inputs])
+        flat = self._readable(torch.cat([tensor.reshape(-1) for tensor in inputs]))
         whole = flat.new_empty(sum(sizes))
 
         def write(_: Any) -> None:
@@ -250,10 +269,10 @@ class StagedCall:
         self._method = "gather"
         if opts.rootRank != self._spec.rank:  # the output is ignored on other ranks
             self._outputs = []
-            return self._call("gather", ([], [_readable(part)], opts), lambda _: None)
+            return self._call("gather", ([], [self._readable(part)], opts), lambda _: None)
         self._check_whole(whole, part)
-        rows = whole.new_empty(self._spec.size, part.numel())
-        arguments = ([list(rows)], [_readable(part)], opts)
+        rows = self._empty_like(whole, self._spec.size, part.numel())
+        arguments = ([list(rows)], [self._readable(part)], opts)
         return self._call("gather", arguments, lambda _: fill(whole, rows))
 
     def _coalesced(self) -> Work:
@@ -308,15 +327,6 @@ def _map(function: Callable[[torch.Tensor], torch.Tensor], operand: Any) -> Any:
     if isinstance(operand, torch.Tensor):
         return function(operand)
     return [_map(function, item) for item in operand]
-
-
-def _empty_like(tensor: torch.Tensor) -> torch.Tensor:
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
-
-
-def _readable(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns the tensor if the engine can use it in place, else a row-major copy."""
-    return tensor if _core.can_read(tensor) else _empty_like(tensor).copy_(tensor)
 
 
 def _as(dtype: torch.dtype, tensor: torch.Tensor, *shape: int) -> torch.Tensor:
