@@ -401,12 +401,11 @@ void ProcessSet::FinishLastCalls() {
     options_.network->Abort();
     const TimePoint deadline = Now() + kLastMessagesPeriod;
     // A call that finishes may release a deferred call, whose messages are on their way too.
-    const bool has_started = direct_->is_running();
-    const auto has_calls = [&] { return direct_->is_running() || queue_.has_fresh(); };
-    while (Admit(Now()).ok() && has_started && has_calls() && Now() < deadline) {
-      if (!PollNetwork()) YieldCore();
+    do {
       queue_.Drain(fresh_);
-    }
+      if (!Admit(Now()).ok() || !(direct_->is_running() || queue_.has_fresh())) return;
+      if (!PollNetwork()) YieldCore();
+    } while (Now() < deadline);
   }
 }
 

@@ -131,6 +131,31 @@ print("passed the barrier")
     assert "passed the barrier" in done.stdout, done.stderr
 
 
+def test_deferred_call_succeeds_after_its_sender_exits(tmp_path):
+    """Rank 1 is stopped with two broadcasts into one tensor, and rank 0 sends both and exits."""
+    text = """
+import datetime, psutil, signal, subprocess, time
+pids, values = [None, None], torch.zeros(1)
+dist.all_gather_object(pids, os.getpid())
+if rank == 0:
+    while psutil.Process(pids[1]).status() != psutil.STATUS_STOPPED:
+        time.sleep(0.01)
+    for _ in range(2):
+        dist.broadcast(values.add_(1), 0)
+    resume = subprocess.Popen(["sh", "-c", f"cat; kill -CONT {pids[1]}"], stdin=subprocess.PIPE)
+    os._exit(0)
+works = [dist.broadcast(values, 0, async_op=True) for _ in range(2)]
+try:
+    works[1].wait(datetime.timedelta(seconds=0.1))
+except Exception:
+    os.kill(os.getpid(), signal.SIGSTOP)
+works[1].wait()
+print("received", values.item())
+"""
+    done = run("torchrun", tmp_path, text, HORA_BACKEND="flat-tcp")
+    assert "received 2.0" in done.stdout, done.stderr
+
+
 def test_dead_rank_is_reported_by_global_rank(tmp_path):
     text = """
 import signal
