@@ -98,6 +98,17 @@ def test_waiting_for_the_last_collective_fills_all_outputs(world, is_async):
     assert read(scattered, part, sent, total) == [rank + 1, rank * size, 1, size]
 
 
+def test_collective_sees_the_results_of_earlier_ones(on_engine):
+    """The strided calls run on copies, which PyTorch's NCCL backend does not support."""
+    size, values = on_engine.size(), cuda(1, 1, 1, 1)
+    for stride in (1, 1, 2, 2, 1):
+        with torch.cuda.stream(side := torch.cuda.Stream()):
+            side.wait_stream(torch.cuda.default_stream())
+            work = dist.all_reduce(values[::stride], async_op=True)
+    work.wait()
+    assert read(values) == [size**5, size**3] * 2
+
+
 def test_wait_orders_another_stream_after_the_outputs(world):
     size, side = world.size(), torch.cuda.Stream()
     outputs = [cuda(0) for _ in range(size)]
