@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import importlib
 import os
+import sys
 from typing import Any
 
+from hora._internal.torch_releases import NEWEST, needs_legacy_backend, release_of
 from hora.torch_patches.elastic_init import patch_init_process_group
-from hora.torch_patches.plugin_table import patch_plugin_table
 
 NAME = "hora"
 
@@ -33,7 +34,10 @@ def register() -> None:
 
 def _register_backend(backends: Any) -> None:
     try:
-        patch_plugin_table(backends)
+        if needs_legacy_backend():
+            from hora.legacy_c10d.patches.plugin_table import patch_plugin_table
+
+            patch_plugin_table(backends)
         backends.register_backend(NAME, _create_group, extended_api=True, devices=["cpu", "cuda"])
     except Exception as error:
         from hora.torch_patches.private_names import incompatibility
@@ -52,6 +56,10 @@ def _replace_gloo_or_warn(is_elastic: bool) -> bool:
         unsupported_torch.warn_on_first_gloo_group(reason)
         return unsupported_torch.asks_to_replace_gloo()
     importlib.import_module("hora.torch_patches.replace_gloo").install()
+    if release_of(sys.modules["torch"].__version__) > NEWEST:
+        from hora.torch_patches.untested_torch import fall_back_on_failure
+
+        fall_back_on_failure(is_elastic)
     return False
 
 

@@ -87,9 +87,7 @@ _OLD_PATHS = {
     "hora.torch.compat.optimizers_0_1": (
         "torch.adasum_optimizer torch.in_backward_optimizer torch.optimizer.by_strategy"
     ),
-    "hora.torch.distributed.c10d_functions": (
-        "torch.distributed.offered torch.distributed.torch_patches"
-    ),
+    "hora.legacy_c10d.c10d_functions": "torch.distributed.offered torch.distributed.torch_patches",
     "hora.torch.distributed.communicator": "torch.distributed.members",
     "hora.torch.distributed.ddp_hooks": "torch.distributed.compressed_gradients",
     "hora.torch.distributed.factory": "torch.distributed.joining",
@@ -146,7 +144,7 @@ _OLD_PATHS = {
     "hora.torch.optimizer.wrapped_optimizer": "torch.wrapped_optimizer",
     "hora.torch.serialization": "torch.plain_data",
     "hora.torch_patches.dynamo": "torch.distributed.dynamo",
-    "hora.torch_patches.functional_ops": "torch.distributed.functional_ops",
+    "hora.legacy_c10d.patches.functional_ops": "torch.distributed.functional_ops",
     "hora.torch_patches.replace_gloo": "replace_gloo",
     # Everything else.
     "hora._internal.lazy_import": "on_demand",
@@ -193,6 +191,16 @@ MOVED = {f"hora.{old}": new for new, paths in _OLD_PATHS.items() for old in path
     for package, names in _SUBPACKAGES.items()
     for name in names.split()
 }
+_LEGACY = {
+    ("hora.torch.distributed", "hora.legacy_c10d"): (
+        "c10d_functions gloo_backend mixed_group operators process_group split tracing"
+    ),
+    ("hora.torch_patches", "hora.legacy_c10d.patches"): (
+        "c10d_functions c10d_operators ddp_builtin_hook ddp_reducer functional_ops group_methods "
+        "plugin_table"
+    ),
+}
+MOVED |= {f"{old}.{x}": f"{new}.{x}" for (old, new), xs in _LEGACY.items() for x in xs.split()}
 _TENSORFLOW = "collectives completion errors execution gradients normalization ordering"
 MOVED |= {f"hora.tensorflow.{x}": f"hora.frameworks.tensorflow.{x}" for x in _TENSORFLOW.split()}
 

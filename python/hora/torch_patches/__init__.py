@@ -1,4 +1,4 @@
-"""Every change that hora makes to PyTorch's functions, classes and operators.
+"""The changes that hora makes to PyTorch. Those for old releases are in ``hora.legacy_c10d``.
 
 Each module documents the reason for its patch and the PyTorch versions that need it, and has a row
 in docs/concepts/patches.md. A patch receives hora's classes and functions as arguments or imports

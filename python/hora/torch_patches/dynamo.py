@@ -2,16 +2,12 @@
 
 Dynamo compiles every Python frame that starts inside a compiled function, including the methods
 that DDP's C++ reducer calls. The marks here cost nothing per call, unlike the wrapper of
-``torch.compiler.disable``, and need no import of ``torch._dynamo``.
-
-Reason for the patch in ``register_group_class``: Dynamo compares the exact type of a group.
-PyTorch versions: 2.11.
+``torch.compiler.disable``, and need no import of ``torch._dynamo``. They do not change PyTorch.
 """
 
 from __future__ import annotations
 
 import functools
-import importlib
 import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -44,12 +40,3 @@ def never_compile_methods(*classes: type) -> None:
     for member in members:
         if inspect.isfunction(member) and member not in getters:
             never_compile(member)
-
-
-def register_group_class(cls: type) -> None:
-    """Makes Dynamo recognize instances of ``cls`` as process groups."""
-    if torch.__version__ >= "2.12":
-        return
-    variable = importlib.import_module("torch._dynamo.variables.distributed").ProcessGroupVariable
-    is_builtin = variable.is_process_group
-    variable.is_process_group = staticmethod(lambda one: isinstance(one, cls) or is_builtin(one))

@@ -20,55 +20,70 @@ _FSDP = "torch.distributed.fsdp._fully_shard"
 # The names by feature and owner. An owner that ends with "()" lists the parameters of a function,
 # or the attributes that a class sets on its instances.
 NAMES = {
-    # Every process group needs these.
+    # Every process group needs these, and those of "backend_base" or of "legacy".
     "backend": {
         "torch._C": """
-            DisableTorchFunction DisableTorchFunctionSubclass DispatchKeySet _DisableAutocast
-            _DisableFuncTorch _DisableTorchDispatch _TorchDispatchModeKey.FUNCTIONAL
-            _are_functorch_transforms_active _autograd._profiler_enabled _current_graph_task_id
-            _dispatch_get_registrations_for_dispatch_key
-            _dispatch_keyset_full_after _dispatch_tls_is_dispatch_key_excluded
-            _dispatch_tls_is_dispatch_key_included _get_dispatch_mode _increment_version
+            DisableTorchFunction DisableTorchFunctionSubclass _DisableAutocast _DisableFuncTorch
+            _DisableTorchDispatch _are_functorch_transforms_active _autograd._profiler_enabled
+            _current_graph_task_id _dispatch_get_registrations_for_dispatch_key _increment_version
             _is_tracing _len_torch_dispatch_stack""",
-        "torch._C.DispatchKey": "BackendSelect CompositeExplicitAutograd Meta PreDispatch Python",
         "torch._C._dynamo.eval_frame": """
             _FrameAction.SKIP _FrameExecStrategy set_code_exec_strategy""",
         _C10D: """
             AllToAllOptions AllgatherOptions AllreduceCoalescedOptions AllreduceOptions
-            Backend.Options._timeout BarrierOptions BroadcastOptions BuiltinCommHookType DebugLevel
-            ErrorType GatherOptions GradBucket OpType PrefixStore ReduceOptions ReduceScatterOptions
-            Reducer._set_forward_pass_work_handle ScatterOptions Work
-            _allow_inflight_collective_as_graph_input _create_work_from_future _register_work
-            _resolve_process_group get_debug_level""",
+            Backend.Options._timeout BarrierOptions BroadcastOptions ErrorType GatherOptions
+            GradBucket OpType PrefixStore ReduceOptions ReduceScatterOptions ScatterOptions Work
+            _create_work_from_future _register_work""",
         f"{_C10D}.ProcessGroup": """
-            _backend_id _device_types _end_coalescing _get_backend _get_backend_name _id
-            _register_backend _set_default_backend _set_group_desc _set_group_name
-            _start_coalescing BackendType barrier boxed unbox""",
+            _device_types _end_coalescing _get_backend _register_backend _set_default_backend
+            _set_group_desc _set_group_name _start_coalescing BackendType unbox""",
         f"{_C10D}._DistributedBackendOptions": """
             global_ranks_in_group group_id group_rank group_size store timeout""",
-        _DIST: "_check_p2p_op_list _get_default_timeout _get_split_source _register_process_group",
-        f"{_C10D}.Logger": "_set_comm_hook_name",
-        "torch.nn.parallel.DistributedDataParallel": "_register_builtin_comm_hook",
-        f"{_DIST}._world": """
-            pg_backend_config pg_group_ranks pg_map pg_names pg_to_tag tags_to_pg""",
+        f"{_DIST}._world": "pg_group_ranks pg_map",
         "torch.Tensor": "_indices _nnz _values _version",
         "torch.autograd": "_record_function_with_args_enter",
         "torch.cuda": "_lazy_call",
         "torch.ops": """
-            _c10d_functional.wait_tensor c10d.barrier.default._op_dk c10d.barrier.default._schema
+            _c10d_functional.wait_tensor c10d.barrier.default._schema
             profiler._call_end_callbacks_on_jit_fut._RecordFunction""",
-        "torch.utils._python_dispatch": "_is_in_torch_dispatch_mode is_traceable_wrapper_subclass",
+        "torch.utils._python_dispatch": "is_traceable_wrapper_subclass",
         "torch.utils._pytree": "tree_leaves",
     },
+    "backend_base": {
+        "torch._C": "fork",
+        _C10D: "Backend._set_group_uid Logger.set_construction_data_and_log Reducer",
+        f"{_C10D}.ProcessGroup": "name",
+        f"{_C10D}._DistributedBackendOptions": "enable_reconfigure process_group",
+        _DIST: "_create_gloo_process_group",
+        f"{_DIST}.Backend.register_backend()": "_backend_type",
+    },
+    "legacy": {
+        "torch._C": """
+            DispatchKeySet _TorchDispatchModeKey.FUNCTIONAL _dispatch_keyset_full_after
+            _dispatch_tls_is_dispatch_key_excluded _dispatch_tls_is_dispatch_key_included
+            _get_dispatch_mode""",
+        "torch._C.DispatchKey": "BackendSelect CompositeExplicitAutograd Meta PreDispatch Python",
+        _C10D: """
+            BuiltinCommHookType Logger._set_comm_hook_name Reducer._set_forward_pass_work_handle
+            _allow_inflight_collective_as_graph_input _resolve_process_group""",
+        f"{_C10D}.ProcessGroup": "_backend_id _get_backend_name _id barrier boxed",
+        _DIST: """
+            Backend._BackendPlugin Backend._plugins ProcessGroup._register_backend
+            _check_p2p_op_list _get_default_timeout _get_split_source
+            _register_process_group _unregister_process_group""",
+        f"{_DIST}._world": "pg_backend_config pg_names pg_to_tag tags_to_pg",
+        "torch.nn.parallel.DistributedDataParallel": "_register_builtin_comm_hook",
+        "torch.ops": "c10d.barrier.default._op_dk",
+        "torch.utils._python_dispatch": "_is_in_torch_dispatch_mode",
+    },
     "replace_gloo": {
-        _DIST: "Backend._BackendPlugin Backend._plugins _unregister_process_group",
-        f"{_DIST}._new_process_group_helper()": "backend backend_options device_id group_rank",
+        f"{_DIST}._new_process_group_helper()": """
+            backend backend_options device_id group_name group_rank group_size store""",
         "torch.distributed.ProcessGroupGloo": "_Options _Options._devices create_device",
-        f"{_DIST}.ProcessGroup": "_register_backend",
     },
     # The recovery of process groups and DDP models.
     "elastic": {
-        _C10D: "HashStore Store TCPStore",
+        _C10D: "BuiltinCommHookType HashStore Store TCPStore",
         f"{_C10D}.Reducer": """
             _push_all_rebuilt_params _rebuild_buckets _set_static_graph _update_process_group""",
         _DIST: "_world.group_count",
@@ -135,18 +150,23 @@ def missing_names(*features: str) -> list[str]:
 
 def incompatibility(*features: str) -> str:
     """Returns why the installed PyTorch cannot support ``features``, with the fix, or ""."""
+    from hora._internal import torch_releases as releases
+
     version = sys.modules["torch"].__version__
-    if tuple(map(int, version.split(".")[:2])) < (2, 11):
+    if releases.release_of(version) < releases.OLDEST:
         return (
-            "hora's torch.distributed backend needs PyTorch 2.11 or newer, but this is PyTorch "
-            f"{version}. Upgrade it with: pip install --upgrade torch"
+            "hora's torch.distributed backend needs PyTorch "
+            f"{releases.release_text(releases.OLDEST)} or newer, but this is PyTorch {version}. "
+            "Upgrade it with: pip install --upgrade torch"
         )
+    if "backend" in features:
+        features += ("legacy" if releases.needs_legacy_backend() else "backend_base",)
     if not (missing := missing_names(*features)):
         return ""
     others = f" and {len(missing) - 1} more private name(s)" if missing[1:] else ""
     return (
         f"PyTorch {version} lacks {missing[0]}{others}, which this version of hora needs. "
-        "Upgrade hora, or install a PyTorch from 2.11 to 2.14"
+        f"Upgrade hora, or install a PyTorch from {releases.tested_releases()}"
     )
 
 

@@ -1,10 +1,10 @@
-"""``HORA_REPLACE_GLOO=1``: hora serves the process groups that PyTorch would create with Gloo.
+"""``HORA_REPLACE_GLOO=1``: registers hora as the backend "gloo".
 
-PyTorch creates every group in ``_new_process_group_helper``. A wrapper passes that function a
-plugin in place of "gloo", and afterwards restores the backend names that the program asked for.
+A group that hora cannot serve gets PyTorch's own backend. A rank that decides so alone starts
+Gloo's rendezvous, which the other ranks detect.
 
-Reason: libraries hard-code "gloo", and a plugin of that name cannot replace half of a mixed group.
-PyTorch versions: all.
+Reason: libraries hard-code "gloo".
+PyTorch versions: all. Up to 2.15, a patch takes the place of the registration.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ import contextlib
 import contextvars
 import functools
 import importlib
-import inspect
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+import threading
+from collections.abc import Iterator
 from typing import Any
 
+from hora._internal.torch_releases import needs_legacy_backend
 from hora.config.env_vars import REPLACE_GLOO, first_invalid_variable, get_value
 from hora.errors import UsageError
 from hora.torch_patches.gloo_constructor import Construction, patch_gloo_constructor
-from hora.torch_patches.group_methods import patch_register_backend
 
 # This module is imported while ``import torch`` is still running.
 _c10d: Any = importlib.import_module("torch.distributed.distributed_c10d")
 
-_PLUGIN = "hora_for_gloo"
-_IN_USE = f"torch.distributed uses hora in place of Gloo ({REPLACE_GLOO}=1)"
-_is_in_torch = contextvars.ContextVar("is_in_torch", default=False)  # PyTorch is creating a group
+_is_disabled = threading.Event()
+_keeps_gloo = contextvars.ContextVar("keeps_gloo", default=False)
+_held_messages = contextvars.ContextVar[list[str] | None]("held_messages", default=None)
 
 
-class _StayOnGloo(Exception):
+class StayOnGloo(Exception):
     """hora cannot serve the group. The message gives the reason."""
 
     def __init__(self, reason: str, is_logged_here: bool) -> None:
@@ -42,164 +42,143 @@ class _StayOnGloo(Exception):
     def log(self) -> None:
         """Logs the reason, unless another rank does."""
         if self._is_logged_here:
-            _log_once(f"a process group stays on Gloo because {self}")
+            _log(f"a process group stays on Gloo because {self}")
 
 
 @functools.cache
 def install() -> None:
-    """Patches PyTorch, once. Each new group reads ``HORA_REPLACE_GLOO`` again."""
-    create_in_torch = _c10d._new_process_group_helper
-    names = list(inspect.signature(create_in_torch).parameters)
-
-    @functools.wraps(create_in_torch)
-    def create(*args: Any, **kwargs: Any) -> Any:
-        token = _is_in_torch.set(True)
-        try:
-            arguments = dict(zip(names, args, strict=False), **kwargs)
-            return _GroupRequest(create_in_torch, arguments).serve()
-        finally:
-            _is_in_torch.reset(token)
-
-    _c10d.Backend._plugins[_PLUGIN.upper()] = _c10d.Backend._BackendPlugin(
-        lambda options, request: request.join(options), True
-    )
-    _c10d._new_process_group_helper = create
+    """Replaces Gloo, once. Each new group reads ``HORA_REPLACE_GLOO`` again."""
+    if needs_legacy_backend():
+        importlib.import_module("hora.legacy_c10d.patches.group_creation").patch_group_creation()
+    else:
+        backends = _c10d.Backend
+        backends.register_backend(
+            "gloo",
+            _create_backend,
+            extended_api=True,
+            devices=backends.backend_capability["gloo"],
+            _backend_type=backends.backend_type_map["gloo"],
+        )
     if _c10d.is_gloo_available():
         patch_gloo_constructor(_c10d, _serve_construction)
-        patch_register_backend()
+
+
+def backends_of(backend: str | None) -> dict[str, str]:
+    """Returns the backend of each device type, for an argument of ``init_process_group``."""
+    return dict(_c10d.BackendConfig(_c10d.Backend(backend or "undefined")).get_device_backend_map())
 
 
 def replaces_all_of(backend: str | None) -> bool:
     """Returns whether ``HORA_REPLACE_GLOO`` is on and ``backend`` would use only Gloo."""
-    config = _c10d.BackendConfig(_c10d.Backend(backend or "undefined"))
-    backends = config.get_device_backend_map()
-    return _is_enabled() and "cpu" in backends and set(backends.values()) == {"gloo"}
+    backends = backends_of(backend)
+    return is_enabled() and "cpu" in backends and set(backends.values()) == {"gloo"}
 
 
-class _GroupRequest:
-    """One call of ``_new_process_group_helper``."""
-
-    def __init__(self, create_in_torch: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
-        self._create_in_torch = functools.partial(create_in_torch, **arguments)
-        self._arguments = arguments
-        self._config = _c10d.BackendConfig(arguments["backend"])
-        backends = self._config.get_device_backend_map().items()
-        self._gloo_devices = tuple(device for device, name in backends if name == "gloo")
-        self._others = ",".join(f"{device}:{name}" for device, name in backends if name != "gloo")
-        self._group: Any = None
-
-    def serve(self) -> Any:
-        """Returns (group, store), as PyTorch's helper does. The group is hora's if possible."""
-        if not _is_enabled() or not self._gloo_devices:
-            return self._create_in_torch()
-        changes = {"backend": f"cpu:{_PLUGIN}", "backend_options": self}
-        if self._others:
-            changes["device_id"] = None  # otherwise PyTorch would connect the other backend twice
+def _create_backend(options: Any, backend_options: Any) -> Any:
+    """Creates the backend "gloo". PyTorch calls this on each member of a new group."""
+    if is_enabled():
+        group = options.process_group
+        is_mixed = group.name() != "gloo" or bool(group._device_types)
         try:
-            group, store = self._create_in_torch(**changes)
-        except _StayOnGloo as error:
+            if is_mixed and options.enable_reconfigure:
+                reason = "hora cannot reconfigure a group that has other backends too"
+                raise StayOnGloo(reason, is_logged_here=options.group_rank == 0)
+            with joining(options.group_rank) as factory:
+                create_mixed = factory.design.Group if is_mixed else None
+                backend = factory.join_in_place_of_gloo(options, create_mixed=create_mixed)
+        except StayOnGloo as error:
             error.log()
         else:
-            if group is self._group:  # false on non-members, and if PyTorch reuses a group
-                _c10d._world.pg_map[group] = (self._arguments["backend"], store)
-                _c10d._world.pg_backend_config[group] = str(self._config)
-            is_world = not _c10d.is_initialized()
-            if (self._arguments["group_rank"] if is_world else _c10d.get_rank()) == 0:
-                _log_once(_IN_USE)
-            return group, store
-        return self._create_in_torch()
-
-    def join(self, options: Any) -> Any:
-        """Creates hora's group. PyTorch calls this on the members, after validating the arguments.
-
-        A rank that raises ``_StayOnGloo`` starts Gloo's rendezvous, which the other ranks detect.
-        """
-        if reason := self._unsupported_feature():
-            raise _StayOnGloo(reason, is_logged_here=options.group_rank == 0)
-        with _joining(options.group_rank) as factory:
-            is_elastic = factory.group_override is not None
-            if is_elastic or self._arguments.get("enable_reconfigure", False):  # formed later
-                others = self._create_other_backends()
-                replacement = factory.GlooReplacement(self._gloo_devices, others)
-                self._group = factory.join(options, replacement)
-            else:
-                self._group = factory.join_in_place_of_gloo(
-                    options, self._gloo_devices, self._create_other_backends
-                )
-        self._group.bound_device_id = self._arguments.get("device_id")
-        return self._group
-
-    def _create_other_backends(self) -> Any:
-        """Returns PyTorch's own group for the devices that do not use Gloo, unregistered."""
-        if not self._others:
-            return None
-        group, _ = self._create_in_torch(backend=self._others)
-        world = _c10d._world
-        _c10d._unregister_process_group(world.pg_names.pop(group))
-        for table in (world.pg_map, world.pg_backend_config, world.pg_to_tag):
-            del table[group]
-        for groups in world.tags_to_pg.values():
-            if group in groups:
-                groups.remove(group)
-        return group
-
-    def _unsupported_feature(self) -> str:
-        """Returns why this process needs Gloo for the group, or ""."""
-        if "cpu" not in self._gloo_devices:
-            return f'its backend "{self._config}" does not use Gloo for CPU tensors'
-        if unknown := sorted(set(self._gloo_devices) - {"cpu", "cuda"}):
-            return f"hora does not support tensors on {', '.join(unknown)}"
-        if self._others and self._arguments.get("enable_reconfigure"):
-            return f'hora cannot reconfigure a group together with "{self._others}"'
-        if getattr(_c10d, "_use_torchcomms_enabled", bool)():
-            return "the program has enabled torchcomms"
-        if os.environ.get("TORCH_DIST_NAN_CHECK") == "1" and hasattr(_c10d, "NanCheckHook"):
-            return "hora does not call the hooks that TORCH_DIST_NAN_CHECK=1 needs"
-        return ""
+            log_use(_c10d.get_rank() if _c10d.is_initialized() else options.group_rank)
+            return backend
+    with keeping_gloo():
+        return _c10d._create_gloo_process_group(options, backend_options)
 
 
-def _is_enabled() -> bool:
-    """Returns the value of the variable. Raises ``UsageError`` if it is invalid."""
+@contextlib.contextmanager
+def keeping_gloo() -> Iterator[None]:
+    """Turns the replacement off in this thread."""
+    token = _keeps_gloo.set(True)
+    try:
+        yield
+    finally:
+        _keeps_gloo.reset(token)
+
+
+def disable() -> None:
+    """Turns the replacement off for the rest of the process."""
+    _is_disabled.set()
+
+
+def is_enabled() -> bool:
+    """Returns whether hora replaces Gloo. Raises ``UsageError`` if the variable is invalid."""
+    if _keeps_gloo.get() or _is_disabled.is_set():
+        return False
     value = os.environ.get(REPLACE_GLOO) or "0"
     if message := first_invalid_variable({REPLACE_GLOO: value}):
         raise UsageError(message)
-    is_enabled = get_value(REPLACE_GLOO, os.environ) == "1"
-    if not is_enabled and os.environ.get("HORA_BACKEND") == "hora":
+    is_on = get_value(REPLACE_GLOO, os.environ) == "1"
+    if not is_on and os.environ.get("HORA_BACKEND") == "hora":
         _log_once(first_invalid_variable({"HORA_BACKEND": "hora"}))
-    return is_enabled
+    return is_on
 
 
 def _serve_construction(construction: Construction) -> Any:
     """Returns hora's backend for a program's call of ``ProcessGroupGloo``, or None for Gloo."""
-    if _is_in_torch.get() or not _is_enabled():
+    if not is_enabled():
         return None
     try:
         if getattr(construction.options, "enable_reconfigure", False):
             reason = "hora cannot reconfigure a group that was created as ProcessGroupGloo(…)"
-            raise _StayOnGloo(reason, is_logged_here=construction.rank == 0)
-        with _joining(construction.rank) as factory:
+            raise StayOnGloo(reason, is_logged_here=construction.rank == 0)
+        with joining(construction.rank) as factory:
             backend = factory.construct_in_place_of_gloo(construction)
-    except _StayOnGloo as error:
+    except StayOnGloo as error:
         error.log()
         return None
-    if construction.rank == 0:
-        _log_once(_IN_USE)
+    log_use(construction.rank)
     return backend
 
 
 @contextlib.contextmanager
-def _joining(rank: int) -> Iterator[Any]:
-    """Yields hora's factory of groups. Raises ``_StayOnGloo`` if it cannot serve the group."""
+def joining(rank: int) -> Iterator[Any]:
+    """Yields hora's factory of groups. Raises ``StayOnGloo`` if it cannot serve the group."""
     try:
         factory = importlib.import_module("hora.torch.distributed.factory")
         peers = importlib.import_module("hora.torch.distributed.gloo_peers")
     except (ImportError, UsageError) as error:
-        raise _StayOnGloo(f"hora cannot be loaded: {error}", is_logged_here=True) from error
+        raise StayOnGloo(f"hora cannot be loaded: {error}", is_logged_here=True) from error
     try:
         yield factory
     except peers.Declined as error:
         is_logged_here = rank == 0 or isinstance(error, peers.MemberUsesGloo)
-        raise _StayOnGloo(str(error), is_logged_here) from None
+        raise StayOnGloo(str(error), is_logged_here) from None
+
+
+def log_use(rank: int) -> None:
+    """Makes rank 0 confirm that hora serves a group."""
+    if rank == 0:
+        _log(f"torch.distributed uses hora in place of Gloo ({REPLACE_GLOO}=1)")
+
+
+@contextlib.contextmanager
+def holding_messages() -> Iterator[list[str]]:
+    """Collects this thread's messages in a list, and logs what it contains at the end."""
+    messages: list[str] = []
+    token = _held_messages.set(messages)
+    try:
+        yield messages
+    finally:
+        _held_messages.reset(token)
+        for message in messages:
+            _log(message)
+
+
+def _log(message: str) -> None:
+    if (messages := _held_messages.get()) is None:
+        _log_once(message)
+    else:
+        messages.append(message)
 
 
 @functools.cache

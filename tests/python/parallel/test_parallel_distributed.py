@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import copy
 from datetime import timedelta
-from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
 from hora.errors import MismatchError, StallError, UsageError
-from hora.torch.distributed import join
-from process_groups import negotiates_first
+from hora.torch.distributed.collectives import backend_of
+from process_groups import IS_LEGACY, legacy_only, needs_backend_base, negotiates_first
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ReduceOp, _functional_collectives, distributed_c10d
 
@@ -296,7 +295,9 @@ def test_collectives_are_counted(size):
     before = group._get_sequence_number_for_group()
     dist.all_reduce(torch.ones(1))
     work = dist.all_reduce(torch.ones(1), async_op=True)
-    assert work._get_sequence_number() == group._get_sequence_number_for_group() == before + 2
+    assert group._get_sequence_number_for_group() == before + 2
+    if IS_LEGACY:
+        assert work._get_sequence_number() == before + 2
     work.wait()
 
 
@@ -314,6 +315,7 @@ def test_in_flight_collective_as_graph_input(size, waiter):
     assert c10d._get_work_registry_size() == 0
 
 
+@legacy_only
 def test_group_is_its_own_backend(rank, size):
     group = dist.group.WORLD
     assert group._get_backend(torch.device("cpu")) is group
@@ -331,20 +333,34 @@ def test_split_group(rank, size):
     group = dist.split_group(split_ranks=parts, group_desc="a part")
     assert dist.get_process_group_ranks(group) == local and group.group_desc == "a part"
     child = group.split_group([group.rank()])
-    assert (child.size(), child.group_name) == (1, f"{group.group_name}:split:1")
+    suffix = 1 if IS_LEGACY else [group.rank()]
+    assert (child.size(), child.group_name) == (1, f"{group.group_name}:split:{suffix}")
     values = torch.ones(1)
     dist.all_reduce(values, group=group)
     assert values.item() == len(local)
     child.shutdown()
     dist.destroy_process_group(group)
     only_first = dist.split_group(split_ranks=[[0]])
-    assert (only_first is None) == (rank > 0)
+    non_member = dist.GroupMember.NON_GROUP_MEMBER if torch.__version__ >= "2.14" else None
+    assert (only_first == non_member) == (rank > 0)
+
+
+@pytest.mark.depends_on_size
+@pytest.mark.parametrize("parent", ["hora", "switched"])
+def test_split_group_numbers_the_members_as_pytorch_does(request, rank, size, parent):
+    ranks = list(reversed(range(size)))
+    parent_group = request.getfixturevalue("switched") if parent == "switched" else None
+    group, gathered = dist.split_group(parent_group, [ranks]), torch.empty(size)
+    dist.all_gather_into_tensor(gathered, torch.tensor([float(rank)]), group)
+    expected = ranks if torch.__version__ >= "2.14" else sorted(ranks)
+    assert gathered.tolist() == dist.get_process_group_ranks(group) == expected
+    dist.destroy_process_group(group)
 
 
 def test_changed_timeout_takes_effect(rank, size):
     group = dist.new_group()
     distributed_c10d._set_pg_timeout(timedelta(seconds=0.5), group)
-    assert group.options._timeout == timedelta(seconds=0.5)
+    assert backend_of(group).options._timeout == timedelta(seconds=0.5)
     if rank == 0 and size > 1:
         with pytest.raises(
             StallError, match=r"no message with tag 3 has arrived from rank 1 for 0.5 s"
@@ -357,26 +373,12 @@ def test_changed_timeout_takes_effect(rank, size):
     dist.destroy_process_group(group)
 
 
-class BackendBase:
-    """A stand-in for ``dist.BackendBase``, as documented for PyTorch 2.15."""
-
-    def __init__(self, rank, size):
-        self.rank, self.size = lambda: rank, lambda: size
-
-    def name(self):
-        return self.getBackendName()
-
-
-def test_backend_inside_a_pytorch_group(rank, size, monkeypatch):
-    """Calls each documented backend method with its options and expects a Work."""
-    monkeypatch.setattr(dist, "BackendBase", BackendBase, raising=False)
-    store = dist.PrefixStore("below", dist.group.WORLD.get_group_store())
-    options = SimpleNamespace(
-        group_rank=rank, group_size=size, global_ranks_in_group=[], group_id="below", store=store,
-        timeout=timedelta(seconds=30), process_group=dist.ProcessGroup(store, rank, size),
-    )  # fmt: skip
-    backend = join(options)
-    assert isinstance(backend, BackendBase) and backend.name() == "hora"
+@needs_backend_base
+def test_backend_has_every_method_of_its_base_class(rank, size):
+    """Calls each backend method with its options and expects a Work."""
+    group = dist.new_group()
+    backend, store = dist.get_backend_impl(group), group.get_group_store()
+    assert isinstance(backend, dist.BackendBase) and backend.name() == "hora"
     ones, ranks = torch.ones(size), torch.arange(size, dtype=torch.float32)
 
     def done(method, *arguments):
@@ -410,13 +412,13 @@ def test_backend_inside_a_pytorch_group(rank, size, monkeypatch):
     done("alltoall", list(whole.split(1)), list(ranks.split(1)), c10d.AllToAllOptions())
     assert torch.equal(whole, ones * rank)
     done("barrier", c10d.BarrierOptions())
-    backend.monitored_barrier(options, False)
+    backend.monitored_barrier(c10d.BarrierOptions(), False)
     if rank < 2 <= size:
         done(*(("send", [local], 1, 0) if rank == 0 else ("recv", [part], 0, 0)))
         done(*(("send", [local], 0, 0) if rank == 1 else ("recv_anysource", [part], 0)))
     child = backend.split(dist.PrefixStore("child", store), [0], backend.options)
     assert (child is None) == (rank > 0)
-    backend.shutdown()
+    dist.destroy_process_group(group)
 
 
 @pytest.mark.depends_on_size

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import weakref
 from datetime import timedelta
@@ -10,7 +11,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from hora.errors import ErrorReason, MismatchError, UsageError, WaitTimeoutError
-from process_groups import negotiates_first, raise_mismatch_of
+from hora.torch.distributed.collectives import backend_of
+from process_groups import IS_LEGACY, legacy_only, negotiates_first, raise_mismatch_of
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ReduceOp
 from torch.nn.parallel import DistributedDataParallel
@@ -60,6 +62,11 @@ def start_while_pending_on_rank_0(hvd, start):
 # --- Sizes ---------------------------------------------------------------------------------------
 
 
+def backend():
+    """Returns the default group's backend. PyTorch's own group rejects some calls before it."""
+    return backend_of(dist.group.WORLD)
+
+
 @pytest.mark.depends_on_size
 @pytest.mark.depends_on_backend
 @pytest.mark.parametrize("make", [torch.zeros, strided])
@@ -80,7 +87,8 @@ def test_all_to_all_checks_each_part(rank, size):
     if rank < 2:
         with pytest.raises(UsageError, match=f"all_to_all_single #.*rank 0 sent {1 + 2 * rank} "):
             work.wait()
-        assert isinstance(work.exception(), UsageError) and not work.is_success()
+        if IS_LEGACY:
+            assert isinstance(work.exception(), UsageError) and not work.is_success()
     else:
         work.wait()
     others = float(rank >= 2 or not negotiates_first())  # between hosts, right parts are written
@@ -97,7 +105,11 @@ def test_gather_and_scatter_check_each_part(rank, size):
         ),
     ]
     dist.barrier()
-    assert [work.is_success() for work in works] == [rank != 0, rank != 1]
+    for work, failing_rank in zip(works, (0, 1), strict=True):
+        with pytest.raises(UsageError) if rank == failing_rank else contextlib.nullcontext():
+            work.wait()
+        if IS_LEGACY:
+            assert work.is_success() == (rank != failing_rank)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +125,7 @@ def test_gather_and_scatter_check_each_part(rank, size):
         (lambda n: dist.reduce_scatter_tensor(full(0), full(0, 1)), "size mismatch"),
         (lambda n: dist.reduce_scatter_tensor(full(0, 1).int(), full(0, n)), "dtype"),
         (lambda n: dist.group.WORLD.broadcast(full(0), n), "invalid root rank"),
-        (lambda n: dist.broadcast(full(0).to_sparse(), 0), "only all_reduce supports sparse"),
+        (lambda n: backend().broadcast([full(0).to_sparse()]), "only all_reduce supports sparse"),
         (lambda n: dist.all_reduce(full(0), ReduceOp.BOR), "integer or bool"),
         (lambda n: dist.all_reduce(full(0, 1).expand(2)), "^all_reduce: .* share memory"),
     ],
@@ -292,6 +304,7 @@ def test_coalesced_call_raises_the_error_of_its_first_pair(pg, rank, size):
     assert outputs[1].tolist() == [size, size]
 
 
+@legacy_only
 def test_invalid_tag_is_rejected(pg, rank, size):
     with pytest.raises(TypeError, match="send: the tag 4294967296 is not a 32-bit integer"):
         dist.send(full(0), (rank + 1) % size, tag=1 << 32)

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from process_groups import GLOO_HAS_ALL_TO_ALL, TIMEOUT, Recorder, new_gloo_group
+from hora.torch.distributed.collectives import backend_of
+from process_groups import GLOO_HAS_ALL_TO_ALL, IS_LEGACY, TIMEOUT, Recorder, new_gloo_group
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ProcessGroup, Work
 
@@ -52,7 +53,7 @@ def blanks(group, *shape):
 
 
 def is_gloo(group):
-    return type(group) is ProcessGroup
+    return backend_of(group) is None
 
 
 def rooted(options):
@@ -210,6 +211,26 @@ def _(group, name):
     return getattr(group, name)
 
 
+@method("supports_abort_hooks")
+def _(group, name):
+    return getattr(group, name)
+
+
+if not IS_LEGACY:
+
+    @method(
+        "register_pre_hook", "unregister_pre_hook", "register_post_hook", "unregister_post_hook"
+    )
+    def _(group, name):
+        register, seen = name.removeprefix("un"), []
+        getattr(group, register)(57, lambda call: seen.append((call.name, call.async_op)))
+        group.allreduce([rows(group)]).wait()
+        getattr(group, f"un{register}")(57)
+        group.allreduce([rows(group)]).wait()
+        assert len(seen) == 1
+        return seen
+
+
 @method("_device_types")
 def _(group, name):
     return sorted(device.type for device in group._device_types)
@@ -280,16 +301,11 @@ def _(group, name):
 # --- Work ----------------------------------------------------------------------------------------
 
 
-@case(
-    "Work",
-    "wait",
-    "is_completed",
-    "is_success",
-    "result",
-    "synchronize",
-    "_get_op_type",
-    "_get_sequence_number",
-)
+# PyTorch does not pass these to the work of a backend.
+LEGACY_MEMBERS = ("is_success", "_get_op_type", "_get_sequence_number") if IS_LEGACY else ()
+
+
+@case("Work", "wait", "is_completed", "result", "synchronize", *LEGACY_MEMBERS)
 def _(group, name):
     before, work = group._get_sequence_number_for_group(), group.allreduce([rows(group)])
     work.wait()
@@ -304,7 +320,7 @@ def _(group, name):
     return tensors
 
 
-@case("Work", "exception")
+@case("Work", *(["exception"] if IS_LEGACY else []))
 def _(group, name):
     work = group.allreduce([rows(group)])
     work.wait()
@@ -314,6 +330,13 @@ def _(group, name):
 @case("Work", "get_future")
 def _(group, name):
     return group.allreduce([rows(group)]).get_future().then(lambda done: done.value()).wait()
+
+
+@case("Work", "get_future_result")
+def _(group, name):
+    if is_gloo(group) and IS_LEGACY:  # Gloo has no such future there
+        return 0
+    return group.allreduce([rows(group)]).get_future_result().wait()
 
 
 @case("Work", "source_rank", "_source_rank")
@@ -427,9 +450,11 @@ def interface():
 def documented_as_unsupported():
     """Returns the names in the guide's table, each with the behavior that its row states."""
     section = REFERENCE.read_text().split("# Unsupported calls\n")[1].split("\n#")[0]
+    table = re.findall(r"^\| `(\w+)` \|(.*)\|(.*)\| (.*) \|$", section, re.M)
     return {
         f"{owner}.{name}": behavior
-        for owner, names, behavior in re.findall(r"^\| `(\w+)` \|(.*)\|(.*)\|$", section, re.M)
+        for owner, names, behavior, releases in table
+        if releases in ("All", "Up to 2.15" if IS_LEGACY else "From 2.16")
         for name in re.findall(r"`(\w+)`", names)
     }
 
@@ -465,9 +490,16 @@ def test_calls_documented_as_unsupported_raise_an_error(switched):
     work = switched.barrier()
     work.wait()
     behaviors = documented_as_unsupported()
+    arguments = {
+        "merge_remote_group": (switched.get_group_store(), switched.size() + 1),
+        "register_abort_hook": (1, print),
+        "unregister_abort_hook": (1,),
+        "_register_on_completion_hook": (print,),
+    }
     assert behaviors.keys() & CASES.keys() == set()
     for name in sorted(behaviors.keys() & interface()):
         owner, member = name.split(".")
         if behaviors[name].startswith(" Raise"):
-            with pytest.raises(RuntimeError):
-                getattr({"ProcessGroup": switched, "Work": work}[owner], member)()
+            with pytest.raises(RuntimeError):  # noqa: PT012 - a property raises at once
+                value = getattr({"ProcessGroup": switched, "Work": work}[owner], member)
+                value(*arguments.get(member, ()))

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from hora.errors import MismatchError, StallError
 from hora.torch.distributed import flight_recorder, flight_recorder_trace
+from hora.torch.distributed.collectives import backend_of
 from process_groups import raise_mismatch_of
 from waiting import wait_until
 
@@ -130,7 +131,7 @@ def test_flight_recorder_tolerates_groups_of_another_thread(pg, event):
     """A background thread dumps the trace, so the script may run between any two of its lines."""
 
     class Group:
-        _spec, _calls = pg._spec, pg._calls
+        _spec, _calls = backend_of(pg)._spec, backend_of(pg)._calls
 
     others = []
 

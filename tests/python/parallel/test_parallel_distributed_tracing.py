@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from hora.errors import UsageError
 from hora.torch.distributed import compress_gradients
-from process_groups import GLOO_HAS_ALL_TO_ALL, Recorder
+from process_groups import GLOO_HAS_ALL_TO_ALL, IS_LEGACY, Recorder, legacy_only
 from torch._C._distributed_c10d import _get_work_registry_size
 from torch._functorch.aot_autograd import aot_function
 from torch._subclasses.fake_tensor import FakeTensorMode
@@ -167,6 +167,8 @@ def c10d_operators(graph):
     ids=["real", "fake", "pre_dispatch"],
 )
 def test_make_fx_graph_contains_the_operation(hora, gloo, operation, async_op, options):
+    if not IS_LEGACY and (async_op or operation is send_and_recv):
+        pytest.skip("PyTorch's graph does not wait for the call, on any backend")
     registered = _get_work_registry_size()
     graph = make_fx(step_with(operation, hora, async_op), **options)(values())
     graph.graph.eliminate_dead_code()
@@ -176,6 +178,7 @@ def test_make_fx_graph_contains_the_operation(hora, gloo, operation, async_op, o
     assert _get_work_registry_size() == registered
 
 
+@legacy_only
 @pytest.mark.parametrize("wait", ["wait", "is_completed", "get_future"])
 def test_make_fx_graph_waits_where_the_function_waits(either, wait):
     def step(x):
@@ -189,6 +192,7 @@ def test_make_fx_graph_waits_where_the_function_waits(either, wait):
     assert names.index("aten.ones.default") < position < names.index("aten.add.Tensor")
 
 
+@legacy_only
 def test_make_fx_rejects_what_a_graph_cannot_represent(hora):
     def premultiplied(x):
         dist.all_reduce(x, dist._make_nccl_premul_sum(2.0))
@@ -203,12 +207,14 @@ def test_make_fx_rejects_what_a_graph_cannot_represent(hora):
         make_fx(dist.recv, tracing_mode="fake", _allow_non_fake_inputs=True)(x, None, None, 0, None)
 
 
+@legacy_only
 @each_operation
 def test_jit_trace_is_refused(either, operation):
     with pytest.raises(UsageError, match=r"torch\.jit\.trace cannot record"):
         torch.jit.trace(step_with(operation, either), values(), check_trace=False)
 
 
+@legacy_only
 @each_operation
 def test_aot_autograd_is_refused(hora, operation):
     """On Gloo, its graph silently lacks the operation."""

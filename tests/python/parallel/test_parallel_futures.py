@@ -10,6 +10,7 @@ import torch.distributed as dist
 from hora.codecs import TopK
 from hora.errors import UsageError
 from hora.torch.distributed import compress_gradients
+from hora.torch.distributed.collectives import backend_of
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -90,14 +91,14 @@ def test_the_future_of_a_reduce_scatter_has_this_ranks_part(hvd):
 @pytest.mark.parametrize("inline", [False, True])
 def test_ddp_backward_raises_when_a_rank_has_left(static_graph, inline):
     group = dist.new_group()
-    group._completions.prefers_inline = inline
+    backend_of(group)._completions.prefers_inline = inline
     model = DistributedDataParallel(
         nn.Linear(300, 300), process_group=group, static_graph=static_graph
     )
     loss = model(torch.ones(300)).sum()
     dist.barrier()
     if dist.get_rank() == 1:
-        group._communicator.leave()
+        backend_of(group)._communicator.leave()
     else:
         with pytest.raises(RuntimeError, match="rank 1 "):
             loss.backward()

@@ -144,7 +144,7 @@ def test_lists_of_different_tensors_are_rejected_as_on_gloo(groups):
         ("allreduce", [[own(1).to_sparse(), own(2).to_sparse()]]),
     ]:
         with pytest.raises(UsageError, match=r"tensors of one call differ|inputs is empty"):
-            getattr(groups[0], method)(*arguments)
+            getattr(groups[0]._get_backend(CPU), method)(*arguments)
         with pytest.raises(RuntimeError):
             getattr(groups[1], method)(*arguments)
 
@@ -231,7 +231,7 @@ def test_ddp_model_works_after_its_group_is_destroyed(references):
     # Gloo can deadlock on the GIL if a group is freed right after an operation.
     references["destroyed"] = new_gloo_group()
     torch.testing.assert_close(evaluate(group), evaluate(references["destroyed"]))
-    assert group.options._timeout == TIMEOUT
+    assert group._get_backend(CPU).options._timeout == TIMEOUT
 
 
 def test_rank_that_alone_uses_a_destroyed_group_gets_an_error(monkeypatch):
@@ -299,7 +299,7 @@ def test_assembled_group_leaves_other_devices_to_their_backend():
     group, other = assemble(), construct(on_hora=False)
     group._register_backend(CUDA, ProcessGroup.BackendType.NCCL, other)
     assert group._get_backend(CUDA) is other
-    assert group._device_types == [CPU, CUDA]
+    assert sorted(group._device_types, key=str) == [CPU, CUDA]
     group.set_timeout(timedelta(seconds=77))
     for device in (CPU, CUDA):
         assert group._get_backend(device).options._timeout == timedelta(seconds=77)

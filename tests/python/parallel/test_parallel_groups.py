@@ -16,7 +16,7 @@ from hora.errors import HoraError, StallError, UsageError
 from hora.membership.topology import protect_key
 from hora.torch.distributed import HoraProcessGroup, join
 from hora.torch.distributed.communicator import GroupSpec
-from process_groups import place_on_hosts
+from process_groups import legacy_only, place_on_hosts
 
 pytestmark = pytest.mark.usefixtures("world")
 TIMEOUT = timedelta(seconds=60)
@@ -101,10 +101,11 @@ def test_split_group_after_uneven_subgroups():
     assert count_ranks(unregistered) == half.size()
     dist.barrier()
     unregistered.shutdown()
-    for group in filter(None, (first, everyone, half)):
+    for group in (everyone, half, *([first] if rank == 0 else [])):
         dist.destroy_process_group(group)
 
 
+@legacy_only
 @pytest.mark.parametrize("splits", [[[0, 0]], [[0], [0]], [[0], []], [[0, 99]]])
 def test_invalid_split_is_rejected(splits):
     with pytest.raises(UsageError, match=r"split_group: invalid split_ranks \[\[0"):
@@ -227,5 +228,7 @@ def test_timed_out_send_is_not_delivered(impatient):
 
 @pytest.mark.ranks(2)
 def test_sparse_message_is_rejected():
+    backend = dist.group.WORLD._get_backend(torch.device("cpu"))
+    peer = (dist.get_rank() + 1) % dist.get_world_size()
     with pytest.raises(UsageError, match=r"send: the layout torch\.sparse_coo is unsupported"):
-        dist.send(torch.ones(2).to_sparse(), (dist.get_rank() + 1) % dist.get_world_size())
+        backend.send([torch.ones(2).to_sparse()], peer, 0)

@@ -7,8 +7,10 @@ from datetime import timedelta
 from unittest import mock
 
 import hora
+import pytest
 import torch
 import torch.distributed as dist
+from hora._internal.torch_releases import needs_legacy_backend
 from hora.errors import MismatchError
 from hora.torch.distributed import HoraProcessGroup
 from hora.torch_patches import replace_gloo
@@ -16,6 +18,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 TIMEOUT = timedelta(seconds=60)
 GLOO_HAS_ALL_TO_ALL = torch.__version__ >= "2.13"  # the form with lists
+IS_LEGACY = needs_legacy_backend()  # hora replaces the whole ProcessGroup
+legacy_only = pytest.mark.skipif(not IS_LEGACY, reason="PyTorch's own ProcessGroup does this")
+needs_backend_base = pytest.mark.skipif(IS_LEGACY, reason="needs dist.BackendBase")
 
 
 def new_gloo_group(ranks=None):

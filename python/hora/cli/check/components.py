@@ -12,12 +12,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from hora._internal.torch_releases import NEWEST, OLDEST, release_of, release_text, tested_releases
 from hora.cli.environment import package_version
 from hora.errors import core_import_fix
 from hora.probes import plugins
 from hora.probes.plugins import PLUGINS, Plugin, first_line
 
-_OLDEST_TORCH = (2, 11)
 _APT = "apt-get install"
 
 
@@ -108,12 +108,18 @@ def check_torch() -> Finding:
     if version is None:
         advice = "pip install torch"
         return Finding("torch", "torch", "warning", "not installed; hora.torch needs it", advice)
-    number = tuple(int(part) for part in version.split("+")[0].split(".")[:2] if part.isdigit())
-    if number < _OLDEST_TORCH:
-        oldest = ".".join(map(str, _OLDEST_TORCH))
-        detail = f"{version}; the fast path for tensors needs {oldest} or newer"
+    release, tested = release_of(version), tested_releases()
+    if release < OLDEST:
+        detail = (
+            f"{version}; the torch.distributed backend and the fast path for tensors need "
+            f"{release_text(OLDEST)} or newer"
+        )
         return Finding("torch", "torch", "warning", detail, "pip install --upgrade torch")
-    return Finding("torch", "torch", "ok", version)
+    if release > NEWEST:
+        detail = f"{version} is not tested; this version of hora is tested with {tested}"
+        advice = f'upgrade hora, or pip install "torch=={release_text(NEWEST)}.*"'
+        return Finding("torch", "torch", "warning", detail, advice)
+    return Finding("torch", "torch", "ok", f"{version} (tested)")
 
 
 def _check_openssl() -> Finding:

@@ -1,30 +1,174 @@
-"""hora as one of several backends inside PyTorch's own ``ProcessGroup`` (PyTorch 2.15)."""
+"""hora as a backend inside PyTorch's own ``ProcessGroup``, from PyTorch 2.16 on."""
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Sequence
+import contextlib
+import sys
+from collections.abc import Sequence
+from types import FrameType
 from typing import Any
 
-from hora.torch.distributed.collectives import Collectives
-from hora.torch.distributed.communicator import GroupSpec
+import torch
+
+from hora.errors import HoraError
+from hora.membership.rendezvous.rendezvous import Declined
+from hora.torch.distributed.collectives import backend_of
+from hora.torch.distributed.communicator import GroupSpec, rendezvous_in_place_of_gloo
+from hora.torch.distributed.device_group import DeviceForwarding
+from hora.torch.distributed.work import Work
+from hora.torch_patches.ddp_logger import patch_ddp_logger
+from hora.torch_patches.replace_gloo import StayOnGloo, keeping_gloo
+
+dist: Any = torch.distributed  # typed as Any because older stubs lack BackendBase
+_GLOO_CLASS_MEMBERS = ("Device", "_Options", "create_device", "create_default_device")
 
 
-@functools.cache
-def backend_class(base: Any) -> Callable[[GroupSpec], Collectives]:
-    """Returns the backend class derived from ``BackendBase``, which older PyTorch lacks."""
+class HoraBackend(DeviceForwarding, dist.BackendBase):  # type: ignore[misc]
+    """The backend to which a process group dispatches its operations.
 
-    class HoraBackend(Collectives, base):  # type: ignore[misc]
-        """The backend that PyTorch's process group dispatches to."""
+    The process group provides the operators, hooks and flight recorder. ``isinstance`` takes a
+    backend that replaces Gloo for a ``ProcessGroupGloo``.
+    """
 
-        def __init__(self, spec: GroupSpec) -> None:
-            """Blocks until all ranks have joined. Raises ``HoraError`` on failure."""
-            super().__init__(spec.rank, spec.size)
-            self._connect(spec)
+    group_name = group_desc = ""
+    _replaces_gloo = False
 
-        def split(self, store: Any, ranks: Sequence[int], opts: Any) -> Collectives | None:
-            """Returns the backend of the subgroup ``ranks``, or None on a non-member."""
-            subgroup = self._spec.subgroup(ranks, store, opts._timeout)
-            return None if subgroup is None else type(self)(subgroup)
+    def __init__(self, spec: GroupSpec) -> None:
+        """Blocks until all ranks have joined. Raises ``HoraError`` on failure."""
+        super().__init__(spec.rank, spec.size)
+        if spec.backend == "gloo":
+            self._replaces_gloo = True
+            patch_ddp_logger(backend_of)
+        self._initialize(spec)
 
-    return HoraBackend
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """The class that ``isinstance`` tests in addition to the real one."""
+        is_gloo = self._replaces_gloo and dist.is_gloo_available()
+        return dist.ProcessGroupGloo if is_gloo else type(self)
+
+    def __getattr__(self, name: str) -> Any:
+        """Returns a nested class or a static method of Gloo's class."""
+        if self._replaces_gloo and name in _GLOO_CLASS_MEMBERS:
+            return getattr(dist.ProcessGroupGloo, name)
+        raise AttributeError(f"'{type(self).__name__}' object has no attribute '{name}'")
+
+    def getBackendName(self) -> str:
+        """Returns "hora", or "gloo" if the backend replaces Gloo."""
+        return self._spec.backend
+
+    def _set_group_uid(self, name: str) -> None:
+        super()._set_group_uid(name)
+        self.group_name = name
+        self._publish_labels()
+
+    def _enable_collectives_timing(self) -> None:
+        """Does nothing, as on Gloo."""
+
+    def start_coalescing(self) -> None:
+        """Starts collecting the works that ``end_coalescing`` combines."""
+        self._start_coalescing()
+
+    def end_coalescing(self) -> Any:
+        """Returns a work for all operations since ``start_coalescing``."""
+        return self._end_coalescing()
+
+    def allreduce(self, tensors: Any = None, opts: Any = None, *more: Any, **named: Any) -> Work:
+        """Reduces ``tensors`` in place. Blocks if DDP's C++ code passes a float16 tensor.
+
+        That caller may be the built-in FP16 hook, which accepts only a future of the C++ type
+        ``TensorList``. Python can create such a future only in the completed state.
+        """
+        work = self._dispatch("allreduce", (tensors, opts, *more), named)
+        if _is_float16_in_backward(work) and not _has_python_caller():
+            work.wait()
+            state: Any = torch._C
+            work._future = state.fork(lambda: work._outputs)
+        return work
+
+    def split(self, store: Any, ranks: Sequence[int], opts: Any) -> Any:
+        """Returns the backend of the subgroup ``ranks``, in that order, or None on a non-member."""
+        spec = self._spec_of_split(ranks, opts.group_name, opts._timeout)
+        if spec is None:
+            return None
+        rendezvous = rendezvous_in_place_of_gloo if self._replaces_gloo else contextlib.nullcontext
+        try:
+            with rendezvous(spec):
+                backend = self._create_subgroup(spec)
+        except Declined as error:
+            StayOnGloo(str(error), is_logged_here=spec.rank == 0).log()
+            with keeping_gloo():
+                gloo = dist.ProcessGroupGloo(spec.store, spec.rank, spec.size, opts._timeout)
+            gloo.options.global_ranks_in_group = list(spec.ranks)
+            return gloo
+        backend.group_desc, backend._options.group_name = opts.group_desc, opts.group_name
+        return backend
+
+    def _create_subgroup(self, spec: GroupSpec) -> HoraBackend:
+        return HoraBackend(spec)
+
+
+Group = HoraBackend
+
+
+def _is_float16_in_backward(work: Work) -> bool:
+    outputs = work._outputs
+    is_float16 = bool(outputs) and outputs[0].dtype is torch.float16
+    return is_float16 and torch._C._current_graph_task_id() != -1
+
+
+def _has_python_caller() -> bool:
+    """Returns False if the autograd engine has called hora without Python code in between."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_globals.get("__package__") == __package__:
+        frame = frame.f_back
+    return frame is not None and frame.f_globals.get("__name__") != "torch.autograd.graph"
+
+
+class _ResizableGroup(dist.ProcessGroup):  # type: ignore[misc]
+    """The group of a backend whose ranks change. Python cannot change a backend's rank in C++."""
+
+    def __init__(self, backend: HoraBackend, device: torch.device | None) -> None:
+        # The group would keep the store of its first rendezvous open.
+        super().__init__(dist.HashStore(), backend.rank(), backend.size())
+        self._backend = backend
+        self.bound_device_id = device
+        backend_type = dist.Backend.backend_type_map[backend.name()]
+        self._set_default_backend(backend_type)
+        for each in backend._spec.devices:
+            self._register_backend(torch.device(each), backend_type, backend)
+
+    def getRank(self) -> int:
+        return self._backend.rank()
+
+    def getSize(self) -> int:
+        return self._backend.size()
+
+    def get_group_store(self) -> Any:
+        return self._backend._spec.store
+
+
+def for_torch(backend: HoraBackend, options: Any) -> Any:
+    """Returns the result of a backend plugin that PyTorch has called with ``options``."""
+    backend.group_desc = getattr(options, "group_desc", "")
+    backend.options.group_name = options.group_id
+    backend.options.global_ranks_in_group = options.global_ranks_in_group
+    if not backend.is_resizable:
+        return backend
+    return _ResizableGroup(backend, options.process_group.bound_device_id)
+
+
+class _ConstructedBackend(HoraBackend):
+    """The result of a program's own call of ``ProcessGroupGloo``."""
+
+    def abort(self) -> None:
+        """Leaves the group. As on Gloo, the other ranks can finish what this rank has finished."""
+        with contextlib.suppress(HoraError):  # the engine has logged it
+            self._leave()
+
+
+def construct(spec: GroupSpec, options: Any) -> Any:
+    """Returns the replacement for a ``ProcessGroupGloo`` with these ``options``."""
+    backend = _ConstructedBackend(spec)
+    backend._options = options
+    return backend

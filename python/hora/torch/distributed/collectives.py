@@ -1,7 +1,7 @@
 """The operations of a ``torch.distributed`` process group, implemented on hora's engine.
 
 A method makes one call into the extension, which starts the operation and returns its ``Work``.
-Python handles only short forms, tensors that need staging, and calls under a tracer or profiler.
+Python handles only short forms, tensors that need staging, and calls under the profiler.
 The n-th collective of a rank matches the n-th collective of every other rank.
 """
 
@@ -17,12 +17,7 @@ from datetime import timedelta
 from typing import Any, cast
 
 import torch
-from torch._C._distributed_c10d import (
-    Backend,
-    ErrorType,
-    PrefixStore,
-    _allow_inflight_collective_as_graph_input,
-)
+from torch._C._distributed_c10d import Backend, ErrorType, PrefixStore
 
 from hora import _core
 from hora.errors import HoraError, MismatchError, NotInitializedError, ShutDownError, UsageError
@@ -35,12 +30,6 @@ from hora.torch.distributed.methods import METHODS, Method, long_form
 from hora.torch.distributed.monitored_barrier import monitored_barrier
 from hora.torch.distributed.p2p import ANY_RANK, PointToPoint
 from hora.torch.distributed.profiler import begin_event, start_timeline
-from hora.torch.distributed.tracing import (
-    call_operator,
-    can_call_operator,
-    is_traced,
-    needs_dispatcher,
-)
 from hora.torch.distributed.work import (
     CombinedWork,
     CompletedWork,
@@ -51,10 +40,7 @@ from hora.torch.distributed.work import (
 )
 from hora.torch.operations.profiling import profiling
 from hora.torch.operations.submission import Options, start_group_in_place
-from hora.torch_patches.ddp_builtin_hook import patch_builtin_hook
-from hora.torch_patches.ddp_reducer import patch_reducer
 from hora.torch_patches.dynamo import never_compile_methods
-from hora.torch_patches.functional_ops import register_kernels
 from hora.torch_patches.gloo_constructor import record_interfaces
 
 Tensors = list[torch.Tensor]
@@ -67,9 +53,14 @@ class Collectives:
 
     rank: Callable[[], int]  # both provided by the PyTorch base class
     size: Callable[[], int]
+    is_resizable = False  # whether the members can change
     _communicator: Communicator | None = None  # None until the group has formed
     _job_holder: Communicator | None = None  # set while the default group is aborted
     _reconnects = False  # the group is shut down, and its next operation connects it again
+
+    def _initialize(self, spec: GroupSpec) -> None:
+        """Completes the constructor."""
+        self._connect(spec)
 
     def _connect(self, spec: GroupSpec) -> None:
         """Blocks until all ranks have joined. Raises ``HoraError`` on failure."""
@@ -114,9 +105,6 @@ class Collectives:
         self._coalesced: list[Work] | None = None  # the works since _start_coalescing
         flight_recorder.add_group(number, self)
         self._publish_labels()
-        register_kernels()
-        patch_reducer(Work)
-        patch_builtin_hook()
         group_class: type = type(self)
         never_compile_methods(group_class, EngineWork, CombinedWork, CompletedWork, HandleWork)
         never_compile_methods(DeferredWork)
@@ -136,10 +124,6 @@ class Collectives:
 
     # --- Backend interface -----------------------------------------------------------------------
 
-    def getBackendName(self) -> str:
-        """Returns "hora"."""
-        return "hora"
-
     @property
     def options(self) -> Backend.Options:
         """The default options of a split. As on Gloo, a change does not affect this group."""
@@ -154,7 +138,7 @@ class Collectives:
         options: Any = dist.ProcessGroupGloo._Options() if is_gloo else Backend.Options("hora")
         options._timeout = timedelta(seconds=spec.timeout_s)
         options.group_name = getattr(self, "group_name", "")
-        if self is not dist.group.WORLD:
+        if self is not backend_of(dist.group.WORLD):
             options.global_ranks_in_group = list(spec.ranks)
         record_interfaces(options, spec.interfaces)
         return options
@@ -221,6 +205,14 @@ class Collectives:
             )
             raise add_dist_class(failure) from error
 
+    def _spec_of_split(
+        self, ranks: Sequence[int], name: str, timeout: timedelta
+    ) -> GroupSpec | None:
+        """Returns the spec of the subgroup ``ranks``, or None on a non-member."""
+        # The disjoint subgroups of one split may have the same name.
+        store = PrefixStore(f"{name}/{min(ranks, default=0)}/", self._spec.store)
+        return self._spec.subgroup(ranks, store, timeout, name)
+
     def _leave(self) -> None:
         self._job_holder = None
         try:
@@ -237,8 +229,7 @@ class Collectives:
         if self._communicator is not None:
             self._communicator.abort("has aborted the process group")
             # The other ranks still derive their new groups from the job of the default group.
-            world: Any = torch.distributed.group.WORLD
-            if holder is None and self is world:
+            if holder is None and self is backend_of(torch.distributed.group.WORLD):
                 holder = self._communicator.hold_job()
         with contextlib.suppress(MismatchError):  # the engine has logged it
             self._leave()
@@ -276,12 +267,12 @@ class Collectives:
         handles = [start_group_in_place(name, group, options) for name, group, options in parts]
         return HandleWork(self._completions, handles, outputs)
 
-    def _start_coalescing(self, device: torch.device) -> None:
+    def _start_coalescing(self, device: torch.device | None = None) -> None:
         if self._coalesced is not None:
             raise UsageError("_start_coalescing: the group is already coalescing operations")
         self._coalesced = []
 
-    def _end_coalescing(self, device: torch.device) -> Work:
+    def _end_coalescing(self, device: torch.device | None = None) -> Work:
         """Returns a work for all operations since ``_start_coalescing``, which started at once."""
         works, self._coalesced = self._coalesced, None
         if works is None:
@@ -314,9 +305,9 @@ class Collectives:
         timeout = getattr(limit, "timeout", limit) if timeout is None else timeout
         if timeout is None or timeout < timedelta(0):  # PyTorch's options use -1 ms for "not set"
             timeout = timedelta(seconds=self._spec.timeout_s)
-        if (is_traced() or needs_dispatcher(())) and can_call_operator(self):
-            call_operator(self, "monitored_barrier", (timeout, wait_all_ranks))
-            return
+        self._run_monitored_barrier(timeout, wait_all_ranks)
+
+    def _run_monitored_barrier(self, timeout: timedelta, wait_all_ranks: bool) -> None:
         if self._reconnects:
             self._reconnect()
         monitored_barrier(self._p2p, self._spec, timeout.total_seconds(), wait_all_ranks)
@@ -327,7 +318,7 @@ class Collectives:
         self, method: str, given: tuple[Any, ...], named: dict[str, Any] | None = None
     ) -> Work:
         """Starts a call of any overload of ``method``."""
-        work = None if named or is_traced() or profiling() else self._call(method, given)
+        work = None if named or profiling() else self._call(method, given)
         if work is None:
             return self._start_in_python(
                 method, given if named is None else long_form(method, given, named)
@@ -335,10 +326,7 @@ class Collectives:
         return work if work is self._done else self._track(work)
 
     def _start_in_python(self, method: str, arguments: tuple[Any, ...]) -> Work:
-        """Starts a call in the long form that may need PyTorch's operator, an event or staging."""
-        if (is_traced() or needs_dispatcher(arguments)) and can_call_operator(self):
-            traced: Work = call_operator(self, method, arguments)  # or a tracer's stand-in
-            return traced
+        """Starts a call in the long form that may need a profiler event or staging."""
         if self._reconnects:
             self._reconnect()
         end_event = begin_event(self._spec.backend, method, arguments) if profiling() else None
@@ -361,12 +349,23 @@ class Collectives:
         return self._p2p.receive(tensors[0], arguments[1] if method == "recv" else ANY_RANK, tag)
 
     def _track(self, work: Work) -> Work:
-        """Adds a pending work to the coalesced works and to PyTorch's registry, if they are on."""
+        """Adds a pending work to the coalesced works, if the group is coalescing."""
         if self._coalesced is not None:
             self._coalesced.append(work)
-        if _allow_inflight_collective_as_graph_input():
-            work.register(work._outputs)
         return work
+
+
+def backend_of(group: Any) -> Any:
+    """Returns the ``Collectives`` that serves a process group, or None for another backend."""
+    if isinstance(group, Collectives):
+        return group
+    for device in getattr(group, "_device_types", ()):
+        with contextlib.suppress(RuntimeError):  # a group may list a device without a backend
+            backend = group._get_backend(device)
+            backend = getattr(backend, "wrapped_pg", backend)  # for TORCH_DISTRIBUTED_DEBUG=DETAIL
+            if isinstance(backend, Collectives):
+                return backend
+    return None
 
 
 def _peer(method: str, peer: int, named: dict[str, int], keyword: str) -> int:

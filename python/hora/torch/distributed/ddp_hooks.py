@@ -14,7 +14,7 @@ from hora import _core
 from hora.codecs import Codec, CodecsByName
 from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.torch.distributed.process_group import HoraProcessGroup
+from hora.torch.distributed.collectives import Collectives, backend_of
 from hora.torch.operations.auto_codec import fastest_codec
 from hora.torch.operations.codec_policy import CodecPolicy, LossScale
 from hora.torch.operations.submission import Options
@@ -36,11 +36,10 @@ def compress_gradients(
             ``DistributedOptimizer``.
         scaler: The mixed-precision scaler, if any, so that the residuals follow its loss scale.
     """
-    group = model.process_group
-    if not isinstance(group, HoraProcessGroup):
+    if (group := backend_of(model.process_group)) is None:
         raise UsageError(
-            f"codecs need a model on hora's process group, not on {type(group).__name__}. Call "
-            'init_process_group("hora")'
+            f"codecs need a model on hora's process group, not on {model.process_group.name()}. "
+            'Call init_process_group("hora")'
         )
     if codec == "auto" and getattr(group, "is_in_setup", False):
         raise UsageError(
@@ -58,7 +57,7 @@ def compress_gradients(
     model.register_comm_hook(_HookState(group, codecs, scaler), _compression_hook)
 
 
-def _plain_options(group: HoraProcessGroup) -> Options:
+def _plain_options(group: Collectives) -> Options:
     return Options(_core.ALLREDUCE, reduce_op=ReduceOp.AVERAGE, process_set=group.number)
 
 
@@ -71,7 +70,7 @@ class _HookState:
 
     def __init__(
         self,
-        group: HoraProcessGroup,
+        group: Any,
         codecs: Mapping[torch.Tensor, tuple[str, Codec | None]],
         scaler: torch.amp.GradScaler | None,
     ) -> None:

@@ -4,72 +4,61 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import DebugLevel, get_debug_level
 
 from hora.membership.detect import session
 from hora.membership.store import resolve
-from hora.torch.distributed.backend import backend_class
-from hora.torch.distributed.c10d_functions import patch_torch_distributed
-from hora.torch.distributed.collectives import Collectives
+from hora.torch.distributed.collectives import backend_of
 from hora.torch.distributed.communicator import (
     GroupSpec,
     Job,
     Lineage,
     rendezvous_in_place_of_gloo,
 )
-from hora.torch.distributed.gloo_backend import GlooBackend
-from hora.torch.distributed.mixed_group import MixedProcessGroup
-from hora.torch.distributed.process_group import HoraProcessGroup
+from hora.torch.distributed.design import design
 from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
 from hora.torch.distributed.routing_group import RoutingProcessGroup
 from hora.torch_patches.gloo_constructor import Construction
 
 # Creates the groups of an elastic job, or returns None for a group that cannot be recovered.
-group_override: Callable[[GroupSpec], HoraProcessGroup | None] | None = None
+group_override: Callable[[GroupSpec], design.Group | None] | None = None
 
 
-@dataclass(frozen=True)
-class GlooReplacement:
-    """The ``pg_options`` of a group that hora serves in place of Gloo.
-
-    Attributes:
-        devices: The device types that Gloo would have served.
-        other_devices: The ``ProcessGroup`` that PyTorch has built for the other devices, or None.
-    """
-
-    devices: tuple[str, ...]
-    other_devices: Any = None
-
-
-def join(options: Any, more: Any = None) -> Collectives:
-    """Creates a process group. Blocks until all ranks have joined, unless it has a parent job.
+def join(options: Any, more: Any = None) -> Any:
+    """Creates a group's backend. Blocks until all ranks have joined, unless it has a parent job.
 
     Args:
         options: PyTorch's ``_DistributedBackendOptions``.
-        more: The user's ``pg_options``, or a ``GlooReplacement``.
+        more: The user's ``pg_options``.
 
     Raises:
         HoraError: The rendezvous failed. The message names any missing ranks.
     """
-    return _create_group(_group_spec(options, more), options, more)
+    return design.for_torch(_create_group(_group_spec(options), options, more), options)
 
 
 def join_in_place_of_gloo(
-    options: Any, devices: tuple[str, ...], create_other_devices: Callable[[], Any]
-) -> Collectives:
+    options: Any,
+    devices: tuple[str, ...] = GroupSpec.devices,
+    create_mixed: Callable[[GroupSpec], design.Group] | None = None,
+) -> Any:
     """Like ``join``, but raises ``Declined`` on all members if hora cannot serve one of them.
 
-    ``create_other_devices`` returns ``GlooReplacement.other_devices``. It is called only if hora
-    serves the group.
+    Args:
+        options: PyTorch's ``_DistributedBackendOptions``.
+        devices: The device types that Gloo would have served.
+        create_mixed: Creates hora's part of a group that has other backends too.
     """
-    spec = _group_spec(options, GlooReplacement(devices))
-    with rendezvous_in_place_of_gloo(spec):
-        return _create_group(spec, options, GlooReplacement(devices, create_other_devices()))
+    spec = replace(_group_spec(options), backend="gloo", devices=devices, defaults=_gloo_defaults())
+    may_form_later = group_override is not None or getattr(options, "enable_reconfigure", False)
+    with nullcontext() if may_form_later else rendezvous_in_place_of_gloo(spec):
+        group = create_mixed(spec) if create_mixed else _create_group(spec, options, None)
+    return design.for_torch(group, options)
 
 
 def construct_in_place_of_gloo(construction: Construction) -> Any:
@@ -88,15 +77,12 @@ def construct_in_place_of_gloo(construction: Construction) -> Any:
         lineage=Lineage("ProcessGroupGloo", None),
         interfaces=tuple(dict.fromkeys(interfaces)),
     )
-    patch_torch_distributed()
     with rendezvous_in_place_of_gloo(spec):
-        group = HoraProcessGroup(spec)
-    group._options = construction.options
-    return GlooBackend(group)
+        return design.construct(spec, construction.options)
 
 
-def _group_spec(options: Any, more: Any) -> GroupSpec:
-    spec = GroupSpec(
+def _group_spec(options: Any) -> GroupSpec:
+    return GroupSpec(
         rank=options.group_rank,
         ranks=tuple(options.global_ranks_in_group) or tuple(range(options.group_size)),
         store=options.store,
@@ -105,25 +91,16 @@ def _group_spec(options: Any, more: Any) -> GroupSpec:
         key_label=f"process group {options.group_id}",
         lineage=Lineage(options.group_id, _parent_job(options)),
     )
-    if isinstance(more, GlooReplacement):
-        spec.backend, spec.devices, spec.defaults = "gloo", more.devices, _gloo_defaults()
-    return spec
 
 
-def _create_group(spec: GroupSpec, options: Any, more: Any) -> Collectives:
-    patch_torch_distributed()
-    if isinstance(more, GlooReplacement) and more.other_devices is not None:
-        return MixedProcessGroup(spec, more.other_devices)
+def _create_group(spec: GroupSpec, options: Any, more: Any) -> design.Group:
     elastic_group = None if group_override is None else group_override(replace(spec, lineage=None))
     if elastic_group is not None:
         return elastic_group
     if any(getattr(source, "enable_reconfigure", False) for source in (options, more)):
         return ReconfigurableProcessGroup(replace(spec, lineage=None))
-    base = getattr(dist, "BackendBase", None)
-    if base is not None and spec.backend == "hora" and _needs_torch_group(options.process_group):
-        return backend_class(base)(spec)
     if not _may_use_nccl(spec):
-        return HoraProcessGroup(spec)
+        return design.Group(spec)
     group = RoutingProcessGroup(spec)
     group.nccl_options = more
     return group
@@ -137,10 +114,7 @@ def _parent_job(options: Any) -> Job | None:
     ranks = options.global_ranks_in_group
     if not ranks or not dist.is_initialized() or ranks[options.group_rank] != dist.get_rank():
         return None
-    world: Any = dist.group.WORLD
-    if not isinstance(world, Collectives):  # PyTorch's group may wrap hora's backend
-        backends = (world._get_backend(device) for device in world._device_types)
-        world = next((each for each in backends if isinstance(each, Collectives)), None)
+    world = backend_of(dist.group.WORLD)
     lineage = None if world is None else world._spec.lineage
     job = None if lineage is None else lineage.job
     return job if job is not None and job.includes(ranks) else None
@@ -159,13 +133,6 @@ def _gloo_defaults() -> dict[str, str]:
     if not os.environ.get("HORA_BACKEND", "").endswith("mpi"):  # MPI has no security mode
         defaults["HORA_DATA_PLANE"] = "auth"
     return defaults
-
-
-def _needs_torch_group(group: Any) -> bool:
-    """Returns whether other backends or debug checks need PyTorch's slower wrapper group."""
-    has_others = group._get_backend_name() != "custom" or group._device_types
-    has_hooks = os.environ.get("TORCH_DIST_NAN_CHECK") == "1"
-    return bool(has_others or has_hooks or get_debug_level() == DebugLevel.DETAIL)
 
 
 def _job_key(options: Any) -> memoryview | None:

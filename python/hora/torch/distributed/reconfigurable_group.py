@@ -25,7 +25,7 @@ _NO_GROUP = 2**31 - 1  # an ID that no engine group has
 class ReconfigurableProcessGroup(RoutingProcessGroup):
     """A process group that starts disconnected, and can connect with other ranks each time."""
 
-    supports_reconfigure = True
+    supports_reconfigure = is_resizable = True
 
     def _initialize(self, spec: GroupSpec) -> None:
         self._attach_disconnected(spec)

@@ -21,12 +21,11 @@ from torch._C._distributed_c10d import PrefixStore, ProcessGroup
 from hora import _core
 from hora.errors import StallError, WaitTimeoutError
 from hora.torch.distributed.communicator import Communicator, GroupSpec
+from hora.torch.distributed.design import design
+from hora.torch.distributed.device_group import routes_by_device, start_batch, start_p2p
 from hora.torch.distributed.dist_errors import add_dist_class, raising_dist_errors
-from hora.torch.distributed.mixed_group import start_batch, start_p2p
 from hora.torch.distributed.p2p import GPU_IDENTITY_TAG, PointToPoint
-from hora.torch.distributed.process_group import HoraProcessGroup, routes_by_device
 from hora.torch.distributed.reductions import BITWISE
-from hora.torch.distributed.tracing import is_traced
 from hora.torch.distributed.work import CombinedWork, CompletionThread, Work
 from hora.torch.nccl_order import order_torch_launches
 
@@ -36,7 +35,7 @@ _GPU_POLL_S = 0.001
 
 
 @routes_by_device
-class RoutingProcessGroup(HoraProcessGroup):
+class RoutingProcessGroup(design.Group):
     """A group that routes each CUDA call to NCCL or to the engine. It also works without NCCL."""
 
     nccl_options: Any = None  # the program's ``pg_options``; used if they are NCCL's
@@ -53,7 +52,7 @@ class RoutingProcessGroup(HoraProcessGroup):
     def _route(self, method: str, tensor: torch.Tensor, arguments: Sequence[Any]) -> Any:
         """Keeps the calls that NCCL lacks: sparse and bitwise reductions, and tagged messages."""
         # Tracing must not communicate. The kernel of the traced operator asks again.
-        is_deferred = self.device_group is None and is_traced()
+        is_deferred = self.device_group is None and self._is_traced()
         if is_deferred or not tensor.is_cuda or tensor.is_sparse or method == "recv_anysource":
             return None
         if self._is_coalescing:
@@ -104,11 +103,11 @@ class RoutingProcessGroup(HoraProcessGroup):
         if group := self._route_device(device):
             group._get_backend(device).eager_connect_single_device(device)
 
-    def _start_coalescing(self, device: torch.device) -> None:
+    def _start_coalescing(self, device: torch.device | None = None) -> None:
         super()._start_coalescing(device)
-        self._is_coalescing = self._route_device(device) is not None
+        self._is_coalescing = device is not None and self._route_device(device) is not None
 
-    def _end_coalescing(self, device: torch.device) -> Any:
+    def _end_coalescing(self, device: torch.device | None = None) -> Any:
         self._is_coalescing = False
         return super()._end_coalescing(device)
 
@@ -138,7 +137,7 @@ class RoutingProcessGroup(HoraProcessGroup):
         on_cpu = super().barrier(*args, **kwargs)
         return CombinedWork(self._completions, [on_cpu, _NcclBarrier(self._completions, on_gpu)])
 
-    def _create_subgroup(self, spec: GroupSpec) -> HoraProcessGroup:
+    def _create_subgroup(self, spec: GroupSpec) -> design.Group:
         return RoutingProcessGroup(spec)
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import queue
 import threading
+import time
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -24,6 +25,9 @@ Tensors = list[torch.Tensor]
 _INLINE_WAIT_S = 0.0003
 _BACKGROUND_WAIT_S = 60.0
 _MAX_INLINE_NUMEL = 1 << 15
+_SUCCESS = 0  # PyTorch's WorkResult.SUCCESS
+_POLL_INTERVAL_S = 0.05
+_IDLE_POLLS = 20  # a thread that still polls needs no wakeup for the next work
 
 
 class Work(TorchWork):
@@ -34,6 +38,7 @@ class Work(TorchWork):
     _registered: Sequence[torch.Tensor] = ()
     _is_waited = False
     _future: torch.futures.Future[Tensors] | None = None
+    _result_future: torch.futures.Future[int] | None = None
     observer: Callable[[], None] | None = None  # called once, when a caller sees the completion
 
     def __init__(self, completions: CompletionThread, outputs: Tensors) -> None:
@@ -148,6 +153,32 @@ class Work(TorchWork):
         if self._future is None:
             self._future = self._completions.future_of(self)
         return self._future
+
+    def get_future_result(self) -> torch.futures.Future[int]:
+        """Returns a future that succeeds or fails with the operation.
+
+        PyTorch's flight recorder calls this for every operation. As on Gloo, the future of a send
+        or receive completes only in ``wait``.
+        """
+        if self._result_future is None:
+            future = self._result_future = torch.futures.Future()
+            earlier_observer = vars(self).pop("observer", None)
+
+            def publish() -> None:
+                if earlier_observer is not None:
+                    earlier_observer()
+                self._completions.forget(self)
+                if not self._is_waited and (error := self.exception()) is not None:
+                    future.set_exception(error)
+                else:
+                    future.set_result(_SUCCESS)
+
+            if self._is_waited:
+                publish()
+            else:
+                self.observer = publish
+                self._completions.watch(self)
+        return self._result_future
 
     def as_native(self) -> TorchWork:
         """Returns an equivalent C++ work, for PyTorch code that keeps no Python reference."""
@@ -268,6 +299,8 @@ class CompletionThread:
         self._thread: threading.Thread | None = None
         self._is_busy = False
         self._promises: dict[int, torch.futures.Future[Any]] = {}  # incomplete, by id(work)
+        self._watched: dict[int, Work] = {}  # by id(work)
+        self._polls_left = 0
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
 
     def runs_inline(self) -> bool:
@@ -284,6 +317,18 @@ class CompletionThread:
                     pass
 
         self._enqueue(task)
+
+    def watch(self, work: Work) -> None:
+        """Polls a collective until ``forget``, so that its observer runs even without a waiter."""
+        if self._is_ordered:
+            self._watched[id(work)] = work
+            was_idle, self._polls_left = self._polls_left <= 0, _IDLE_POLLS
+            if was_idle or self._thread is None:
+                self._enqueue(lambda: None)
+
+    def forget(self, work: Work) -> None:
+        """Ends ``watch``."""
+        self._watched.pop(id(work), None)
 
     def future_of(self, work: Work) -> torch.futures.Future[Tensors]:
         """Returns a future for ``work``. Blocks only briefly.
@@ -361,11 +406,28 @@ class CompletionThread:
         self._tasks.put(task)
 
     def _run(self) -> None:
-        while (task := self._tasks.get()) is not None:
-            self._is_busy = True
-            task()
-            self._is_busy = False
-            del task
+        next_poll = 0.0
+        while True:
+            with suppress(queue.Empty):
+                is_polling = self._polls_left > 0 or self._watched
+                task = self._tasks.get(timeout=_POLL_INTERVAL_S if is_polling else None)
+                if task is None:
+                    break
+                self._is_busy = True
+                task()
+                self._is_busy = False
+                del task
+            if time.monotonic() >= next_poll:
+                self._poll_watched()
+                next_poll = time.monotonic() + _POLL_INTERVAL_S
+        self._poll_watched()
+
+    def _poll_watched(self) -> None:
+        self._polls_left -= 1
+        for work in list(self._watched.values()):
+            with self._side_stream(work):
+                if not work.is_completed():
+                    break  # collectives complete in order
 
 
 def _limit_of(timeout: timedelta | float) -> float | None:

@@ -20,7 +20,7 @@ from torch.nn.parallel.distributed import DistributedDataParallel
 
 from hora.errors import UsageError
 from hora.torch.elastic.distributed import ddp_state
-from hora.torch.elastic.distributed.elastic_group import ElasticProcessGroup
+from hora.torch.elastic.distributed.elastic_group import elastic_backend_of
 from hora.torch_patches.elastic_ddp import patch_ddp_constructor
 
 
@@ -52,8 +52,8 @@ def _optional_in_setup(collective: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(collective)
     def call(*args: Any, **kwargs: Any) -> Any:
         group = inspect.signature(collective).bind(*args, **kwargs).arguments["process_group"]
-        if isinstance(group, ElasticProcessGroup):
-            return group.run_optional(lambda: collective(*args, **kwargs))
+        if backend := elastic_backend_of(group):
+            return backend.run_optional(lambda: collective(*args, **kwargs))
         return collective(*args, **kwargs)
 
     return call
@@ -68,7 +68,7 @@ def _init_reducer(
 ) -> None:
     """Creates the model's reducer, with a fixed bucket layout if its process group is elastic."""
     arguments = _ReducerArguments(parameters, expect_sparse, names)
-    if not isinstance(model.process_group, ElasticProcessGroup):
+    if elastic_backend_of(model.process_group) is None:
         _create_reducer(model, *arguments, static_graph)
         return
     _models[model] = arguments
@@ -88,7 +88,7 @@ def _init_reducer(
 
 
 def _is_in_setup() -> bool:
-    return bool(getattr(dist.group.WORLD, "is_in_setup", False))
+    return bool(getattr(elastic_backend_of(dist.group.WORLD), "is_in_setup", False))
 
 
 class _LocalGroup(_c10d.ProcessGroup):  # type: ignore[misc]

@@ -12,9 +12,9 @@ from torch._C._distributed_c10d import HashStore
 
 from hora import _core
 from hora.errors import ErrorReason, HoraError, PeerFailedError, ShutDownError, UsageError
+from hora.torch.distributed.collectives import backend_of
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.dist_errors import add_dist_class
-from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
 
 _Result = TypeVar("_Result")
@@ -29,7 +29,15 @@ class ElasticProcessGroup(ReconfigurableProcessGroup):
 
     is_in_setup = True  # the training function has not been entered yet
     supports_reconfigure = False  # the launcher chooses the members, not the script
-    get_reconfigure_handle = reconfigure = HoraProcessGroup.reconfigure
+
+    def reconfigure(self, *_: Any, **__: Any) -> NoReturn:
+        """Raises ``UsageError``."""
+        raise UsageError(
+            "reconfigure: the launcher chooses the ranks of an elastic job. Create a group with "
+            "init_process_group(…, enable_reconfigure=True) to choose them in the script"
+        )
+
+    get_reconfigure_handle = reconfigure
 
     @property
     def spec(self) -> GroupSpec:
@@ -81,6 +89,12 @@ class ElasticProcessGroup(ReconfigurableProcessGroup):
     def _attach_disconnected(self, spec: GroupSpec) -> None:
         super()._attach_disconnected(dataclasses.replace(spec, store=HashStore()))
         self._call = _reject  # every operation starts with this call; _attach replaces it
+
+
+def elastic_backend_of(group: Any) -> ElasticProcessGroup | None:
+    """Returns the object that serves a process group, or None if the group is not elastic."""
+    backend = backend_of(group)
+    return backend if isinstance(backend, ElasticProcessGroup) else None
 
 
 def _reject(name: str, *_: Any, **__: Any) -> NoReturn:

@@ -40,7 +40,7 @@ from hora.membership.topology import Bootstrap
 from hora.torch.distributed import factory
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.elastic.distributed import ddp, fsdp
-from hora.torch.elastic.distributed.elastic_group import ElasticProcessGroup
+from hora.torch.elastic.distributed.elastic_group import ElasticProcessGroup, elastic_backend_of
 from hora.torch.objects import allgather_object, broadcast_object
 
 _RANK_LOST = (PeerFailedError, ShutDownError, StallError)
@@ -179,7 +179,7 @@ class GroupRecovery:
         self._disconnect()
         world = _groups()[0].spec
         store = _open_store(timedelta(seconds=world.timeout_s))
-        for group in _groups():
+        for handle, group in _groups_by_handle().items():
             is_subgroup = group.spec.ranks != world.ranks
             ranks = group.spec.ranks if is_subgroup else tuple(range(runtime.size()))
             spec = dataclasses.replace(
@@ -191,24 +191,29 @@ class GroupRecovery:
                 key_label=f"process group {group.group_name}",
             )
             group.connect(spec)
-            _world.pg_map[group] = _world.pg_map[group][0], spec.store
-            _world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(ranks)}
+            _world.pg_map[handle] = _world.pg_map[handle][0], spec.store
+            _world.pg_group_ranks[handle] = {rank: index for index, rank in enumerate(ranks)}
         self._generation = _assignment().generation
 
     def _disconnect(self) -> None:
         self._generation = None
-        for group in _groups():
+        for handle, group in _groups_by_handle().items():
             group.disconnect()
-            _world.pg_map[group] = _world.pg_map[group][0], group.spec.store
+            _world.pg_map[handle] = _world.pg_map[handle][0], group.spec.store
 
 
 def _groups() -> list[ElasticProcessGroup]:
     """Returns this rank's elastic groups in order of creation, starting with the default group."""
-    return [group for group in _world.pg_map if isinstance(group, ElasticProcessGroup)]
+    return list(_groups_by_handle().values())
+
+
+def _groups_by_handle() -> dict[dist.ProcessGroup, ElasticProcessGroup]:
+    """Like ``_groups``. The keys are the objects that PyTorch and the script hold."""
+    return {handle: group for handle in _world.pg_map if (group := elastic_backend_of(handle))}
 
 
 def _is_default_group_elastic() -> bool:
-    return isinstance(dist.group.WORLD, ElasticProcessGroup)
+    return elastic_backend_of(dist.group.WORLD) is not None
 
 
 def _assignment() -> Bootstrap:
@@ -287,7 +292,7 @@ def _warn_if_rank_differs(world: ElasticProcessGroup) -> None:
 
 def _reject_other_backends() -> None:
     for group, (backend, _) in _world.pg_map.items():
-        if not isinstance(group, ElasticProcessGroup):
+        if elastic_backend_of(group) is None:
             raise UsageError(
                 f"hvd.elastic.run: cannot recover the process group on backend {backend!r} with "
                 f"ranks {list(_world.pg_group_ranks[group])}. Create it inside the training "

@@ -1,7 +1,7 @@
 """Wraps ``Reducer._set_forward_pass_work_handle``, so that DDP keeps a C++ work under ``join()``.
 
 Reason: the reducer holds only the C++ half of a work, and the Python half would be collected.
-PyTorch versions: all.
+PyTorch versions: up to 2.15.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from hora.errors import UsageError
-from hora.torch.distributed.process_group import HoraProcessGroup, in_split_order
+from hora.legacy_c10d.process_group import HoraProcessGroup, in_split_order
 
 _c10d: Any = distributed_c10d
 

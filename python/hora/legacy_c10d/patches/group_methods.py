@@ -2,7 +2,7 @@
 
 Reason: vLLM and torchft register a ``ProcessGroupGloo`` on a plain group, which accepts and calls
 only C++ backends.
-PyTorch versions: all.
+PyTorch versions: up to 2.15.
 """
 
 from __future__ import annotations

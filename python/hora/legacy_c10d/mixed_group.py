@@ -9,15 +9,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d
 
-from hora.torch.distributed.communicator import GroupSpec
-from hora.torch.distributed.process_group import (
+from hora.legacy_c10d.process_group import (
     HoraProcessGroup,
     backend_type_of,
     in_split_order,
-    routes_by_device,
 )
+from hora.torch.distributed.communicator import GroupSpec
+from hora.torch.distributed.device_group import routes_by_device, start_batch, start_p2p
 
 # The methods that PyTorch's group forwards to its default backend, which is the accelerator's.
 _DEFAULT_BACKEND_METHODS = (
@@ -104,29 +103,12 @@ class MixedProcessGroup(HoraProcessGroup):
         if device_types and torch.device("cpu") not in device_types:
             group = part
         else:
-            spec = self._spec_of_split(ranks, name, timeout, opts)
+            spec = self._spec_of_split(ranks, name, timeout or (opts or self.options)._timeout)
             assert spec is not None
             group = MixedProcessGroup(spec, part)
         group._set_group_name(name)
         group._set_group_desc(description)
         return group
-
-
-def start_batch(device_group: Any, operations: Sequence[dist.P2POp]) -> Any:
-    """Starts the operations as one coalesced operation and returns its work."""
-    device = operations[0].tensor.device
-    device_group._start_coalescing(device)
-    for operation in operations:
-        start_p2p(device_group, operation)
-    return device_group._end_coalescing(device)
-
-
-def start_p2p(group: Any, operation: dist.P2POp) -> Any:
-    """Starts one operation of a batch on ``group`` and returns its work."""
-    tensor = operation.tensor
-    start = group.send if operation.op is distributed_c10d.isend else group.recv
-    real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-    return start([real], operation.group_peer, operation.tag)
 
 
 def _forwarded(method: str) -> Callable[..., Any]:

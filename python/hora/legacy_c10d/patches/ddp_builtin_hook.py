@@ -1,7 +1,7 @@
 """Wraps ``DistributedDataParallel._register_builtin_comm_hook``, to run the FP16 hook in Python.
 
 Reason: the C++ hook needs a future of the C++ type ``TensorList``, which Python cannot create.
-PyTorch versions: all.
+PyTorch versions: up to 2.15.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import BuiltinCommHookType
 from torch.nn.parallel import DistributedDataParallel
 
-from hora.torch_patches.group_methods import router_of
+from hora.legacy_c10d.patches.group_methods import router_of
 
 
 @functools.cache

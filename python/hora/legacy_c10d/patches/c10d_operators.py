@@ -1,7 +1,7 @@
 """Registers Python kernels for ``torch.ops.c10d``, and marks the operators as having side effects.
 
 Reason: PyTorch's kernels need a C++ backend, which hora's groups do not have.
-PyTorch versions: all.
+PyTorch versions: up to 2.15.
 """
 
 from __future__ import annotations

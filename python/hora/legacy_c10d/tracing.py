@@ -26,12 +26,12 @@ from torch.fx.experimental.proxy_tensor import get_proxy_mode
 from torch.utils import _python_dispatch
 
 from hora.errors import UsageError
-from hora.torch.distributed.operators import OPERATORS, awaited_tensors
+from hora.legacy_c10d.operators import OPERATORS, awaited_tensors
+from hora.legacy_c10d.patches.c10d_operators import register_operator_kernels
+from hora.legacy_c10d.patches.group_methods import router_of
 from hora.torch.distributed.output_copy import hidden_from_torch
 from hora.torch.operations.tensors import PLAIN_TYPES
-from hora.torch_patches.c10d_operators import register_operator_kernels
 from hora.torch_patches.dynamo import never_compile
-from hora.torch_patches.group_methods import router_of
 
 # Typed as Any because PyTorch's stubs omit their overloads and ``boxed``.
 _ProcessGroup: Any = c10d.ProcessGroup

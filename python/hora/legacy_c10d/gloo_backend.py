@@ -13,10 +13,10 @@ import torch.distributed as dist
 from torch._C import _distributed_c10d as c10d
 
 from hora.errors import HoraError, UsageError
+from hora.legacy_c10d.patches.group_methods import router_of, set_router
+from hora.legacy_c10d.tracing import install_operator_kernels
 from hora.torch.distributed.collectives import Collectives
 from hora.torch.distributed.methods import METHODS, TENSOR_METHODS, first_tensor
-from hora.torch.distributed.tracing import install_operator_kernels
-from hora.torch_patches.group_methods import router_of, set_router
 
 _ProcessGroup: Any = c10d.ProcessGroup
 # The methods that a plain group calls on all its backends, and on its default backend only.

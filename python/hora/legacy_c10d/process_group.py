@@ -1,32 +1,40 @@
 """hora's subclass of ``torch.distributed.ProcessGroup``.
 
-A backend plugin that returns a ``ProcessGroup`` replaces the whole group, and PyTorch has no Python
-base class for the backend of one device. hora's group may therefore own a plain ``ProcessGroup``
-for other devices, the *device group*, and forward their calls to it unchanged.
+A backend plugin that returns a ``ProcessGroup`` replaces the whole group, including the backends of
+other devices. hora's group therefore forwards their calls to its device group.
 """
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from datetime import timedelta
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 from torch._C import _distributed_c10d as c10d
-from torch._C._distributed_c10d import PrefixStore
 from torch.distributed import Backend, ProcessGroup
 
 from hora.errors import UsageError
-from hora.torch.distributed.collectives import Collectives
+from hora.legacy_c10d.gloo_backend import GlooBackend
+from hora.legacy_c10d.patches.ddp_builtin_hook import patch_builtin_hook
+from hora.legacy_c10d.patches.ddp_reducer import patch_reducer
+from hora.legacy_c10d.patches.functional_ops import register_kernels
+from hora.legacy_c10d.tracing import (
+    call_operator,
+    can_call_operator,
+    install_operator_kernels,
+    is_traced,
+    needs_dispatcher,
+)
+from hora.torch.distributed.collectives import backend_of
 from hora.torch.distributed.communicator import GroupSpec
-from hora.torch.distributed.gloo_backend import GlooBackend
-from hora.torch.distributed.methods import TENSOR_METHODS, first_tensor
-from hora.torch.distributed.tracing import install_operator_kernels
+from hora.torch.distributed.device_group import DeviceForwarding
+from hora.torch.distributed.methods import long_form
+from hora.torch.distributed.work import Work
+from hora.torch.operations.profiling import profiling
 
 # Typed as Any because the base methods have overloads that only C++ and old scripts use.
 _Base: Any = ProcessGroup
-_GroupClass = TypeVar("_GroupClass", bound=type)
 
 
 def _unsupported(limitation: str) -> Any:
@@ -45,13 +53,21 @@ class _PlaceholderBackend(c10d.Backend):
         return "hora"
 
 
-class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
+class _GroupType(type(ProcessGroup)):  # type: ignore[misc]
+    """Lets ``isinstance(group, HoraProcessGroup)`` test for hora on every release of PyTorch."""
+
+    def __instancecheck__(cls, instance: Any) -> bool:
+        if cls is HoraProcessGroup and isinstance(instance, ProcessGroup):
+            return backend_of(instance) is not None
+        return bool(super().__instancecheck__(instance))
+
+
+class HoraProcessGroup(DeviceForwarding, _Base, metaclass=_GroupType):  # type: ignore[misc]
     """The process group that ``init_process_group("hora")`` and ``new_group`` create.
 
-    Only subclasses with ``routes_by_device`` have a device group.
+    From PyTorch 2.16 on, they create a plain ``ProcessGroup`` with a backend of hora.
+    ``isinstance`` takes such a group for a ``HoraProcessGroup``.
     """
-
-    device_group: Any = None  # PyTorch's group for the tensors that hora does not serve
 
     def __init__(self, membership: GroupSpec) -> None:
         """Blocks until all ranks have joined. Raises ``HoraError`` on failure."""
@@ -62,10 +78,10 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
             self._placeholder = _PlaceholderBackend(membership.rank, membership.size)
             default_type = ProcessGroup.BackendType.UNDEFINED
             self._register_backend(torch.device("meta"), default_type, self._placeholder)
+        register_kernels()
+        patch_reducer(Work)
+        patch_builtin_hook()
         self._initialize(membership)
-
-    def _initialize(self, membership: GroupSpec) -> None:
-        self._connect(membership)
 
     def name(self) -> str:
         """Returns "hora", or "gloo" if the group replaces a Gloo group.
@@ -73,6 +89,10 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
         PyTorch's C++ code must not see "gloo": DDP would then look for a ``ProcessGroupGloo``.
         """
         return self._spec.backend
+
+    def getBackendName(self) -> str:
+        """Returns "hora"."""
+        return "hora"
 
     def _get_backend_name(self) -> str:
         return self.name()
@@ -133,64 +153,41 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
         install_operator_kernels()
         return _Base.boxed(self)
 
-    # --- The device group -------------------------------------------------------------------------
-
-    def device_group_for(self, method: str, arguments: Sequence[Any]) -> Any:
-        """Returns the device group if it runs this call of ``method``, or None if hora does."""
-        tensor = first_tensor(arguments)
-        return None if tensor is None or tensor.is_cpu else self._route(method, tensor, arguments)
-
-    def _route(self, method: str, tensor: torch.Tensor, arguments: Sequence[Any]) -> Any:
-        """Implements ``device_group_for`` for a ``tensor`` that is not on the CPU."""
-        return self._route_device(tensor.device)
-
-    def _route_device(self, device: torch.device) -> Any:
-        """Returns the device group if it serves ``device``, else None."""
-        return self.device_group if self._is_forwarded(device) else None
-
-    def _is_forwarded(self, device: torch.device | str) -> bool:
-        return self.device_group is not None and any(
-            torch.device(device).type == each.type for each in self.device_group._device_types
-        )
-
     def _adopt(self, device_group: Any) -> None:
         """Sets the device group, and shows its backends to the C++ code that looks them up."""
-        self.device_group = device_group
+        super()._adopt(device_group)
         for device in device_group._device_types:
             backend = device_group._get_backend(device)
             self._register_backend(device, backend_type_of(backend.name()), backend)
 
-    def _start_coalescing(self, device: torch.device) -> None:
-        group: Any = self._route_device(device) or super()
-        group._start_coalescing(device)
+    # --- What PyTorch's own group does before it calls a backend ----------------------------------
 
-    def _end_coalescing(self, device: torch.device) -> Any:
-        group: Any = self._route_device(device) or super()
-        return group._end_coalescing(device)
+    def _is_traced(self) -> bool:
+        return bool(is_traced())
 
-    def set_timeout(self, timeout: timedelta) -> None:
-        """Sets the timeout of operations started from now on. Call this on every rank."""
-        super().set_timeout(timeout)
-        if self.device_group is not None:
-            self.device_group.set_timeout(timeout)
+    def _dispatch(
+        self, method: str, given: tuple[Any, ...], named: dict[str, Any] | None = None
+    ) -> Work:
+        """Starts a call of any overload of ``method``, through its operator if that is needed."""
+        work = None if named or is_traced() or profiling() else self._call(method, given)
+        if work is not None:
+            return work if work is self._done else self._track(work)
+        arguments = given if named is None else long_form(method, given, named)
+        if (is_traced() or needs_dispatcher(arguments)) and can_call_operator(self):
+            traced: Work = call_operator(self, method, arguments)  # or a tracer's stand-in
+            return traced
+        return self._start_in_python(method, arguments)
 
-    def shutdown(self) -> None:
-        """Waits for the device group's operations, and leaves the group."""
-        try:
-            if self.device_group is not None:
-                self.device_group.shutdown()
-        finally:
-            super().shutdown()
+    def _run_monitored_barrier(self, timeout: timedelta, wait_all_ranks: bool) -> None:
+        if (is_traced() or needs_dispatcher(())) and can_call_operator(self):
+            call_operator(self, "monitored_barrier", (timeout, wait_all_ranks))
+        else:
+            super()._run_monitored_barrier(timeout, wait_all_ranks)
 
-    def abort(self) -> None:
-        """Fails the pending operations of all devices and shuts the group down."""
-        device_group, self.device_group = self.device_group, None  # its shutdown could block
-        try:
-            super().abort()
-        finally:
-            self.device_group = device_group
-            if device_group is not None:
-                device_group.abort()
+    def _track(self, work: Work) -> Work:
+        if c10d._allow_inflight_collective_as_graph_input():
+            work.register(work._outputs)
+        return super()._track(work)
 
     # --- Unsupported features --------------------------------------------------------------------
 
@@ -226,7 +223,7 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
         Every rank must call this, each with the ranks of its own subgroup.
         """
         name, description = self._labels_of_split(group_name, group_desc)
-        spec = self._spec_of_split(ranks, name, timeout, opts)
+        spec = self._spec_of_split(ranks, name, timeout or (opts or self.options)._timeout)
         if spec is None:
             return None
         group = self._create_subgroup(spec)
@@ -240,35 +237,8 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
         suffix = f":split:{self._splits}"
         return name or self.getGroupName() + suffix, description or self.getGroupDesc() + suffix
 
-    def _spec_of_split(
-        self, ranks: Sequence[int], name: str, timeout: timedelta | None, opts: Any
-    ) -> GroupSpec | None:
-        # The disjoint subgroups of one split may have the same name.
-        store = PrefixStore(f"{name}/{min(ranks, default=0)}/", self._spec.store)
-        return self._spec.subgroup(ranks, store, timeout or (opts or self.options)._timeout, name)
-
     def _create_subgroup(self, spec: GroupSpec) -> HoraProcessGroup:
         return HoraProcessGroup(spec)
-
-
-def routes_by_device(cls: _GroupClass) -> _GroupClass:
-    """Makes the methods of a subclass consult ``device_group_for``, which slows each call."""
-    for method in TENSOR_METHODS:
-        setattr(cls, method, _routed(method))
-    return cls
-
-
-def _routed(method: str) -> Callable[..., Any]:
-    on_hora = getattr(HoraProcessGroup, method)
-
-    @functools.wraps(on_hora)
-    def call(self: HoraProcessGroup, *args: Any, **kwargs: Any) -> Any:
-        group = self.device_group_for(method, (*args, *kwargs.values()) if kwargs else args)
-        if group is None:
-            return on_hora(self, *args, **kwargs)
-        return getattr(group, method)(*args, **kwargs)
-
-    return call
 
 
 def backend_type_of(name: str) -> Any:

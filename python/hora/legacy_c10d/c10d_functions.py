@@ -9,12 +9,11 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from hora.torch.distributed.mixed_group import MixedProcessGroup
-from hora.torch.distributed.process_group import HoraProcessGroup
-from hora.torch.distributed.routing_group import RoutingProcessGroup
-from hora.torch.distributed.split import split_group
-from hora.torch_patches.c10d_functions import patch_functions
-from hora.torch_patches.dynamo import register_group_class
+from hora.legacy_c10d.mixed_group import MixedProcessGroup
+from hora.legacy_c10d.patches.c10d_functions import patch_functions
+from hora.legacy_c10d.patches.dynamo_groups import register_group_class
+from hora.legacy_c10d.process_group import HoraProcessGroup
+from hora.legacy_c10d.split import split_group
 
 
 def _hora_group(group: Any) -> HoraProcessGroup | None:
@@ -64,6 +63,5 @@ def batch_isend_irecv(p2p_op_list: list[dist.P2POp]) -> Any:
     distributed_c10d._check_p2p_op_list(p2p_op_list)
     group = _hora_group(p2p_op_list[0].group)
     is_on_cpu = p2p_op_list[0].tensor.is_cpu
-    if is_on_cpu or not isinstance(group, (MixedProcessGroup, RoutingProcessGroup)):
-        return NotImplemented
-    return group.batch_isend_irecv(p2p_op_list)
+    start = getattr(group, "batch_isend_irecv", None)  # of groups that may have a device group
+    return NotImplemented if is_on_cpu or start is None else start(p2p_op_list)

@@ -1,7 +1,7 @@
 """Registers Python kernels for two operators of ``torch.ops._c10d_functional``.
 
 Reason: their C++ kernels cannot call a Python process group.
-PyTorch versions: all that have the operator.
+PyTorch versions: up to 2.15.
 """
 
 from __future__ import annotations

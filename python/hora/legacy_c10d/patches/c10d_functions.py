@@ -1,7 +1,7 @@
 """Patches functions of ``torch.distributed``, such as ``monitored_barrier`` and ``split_group``.
 
 Reason: these functions accept only PyTorch's built-in backends.
-PyTorch versions: all that have the function.
+PyTorch versions: up to 2.15.
 """
 
 from __future__ import annotations
