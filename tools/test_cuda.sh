@@ -29,15 +29,19 @@ part() {
 }
 
 part simulator python "${pytest[@]}" tests/cuda_simulator
-HORA_NCCL_SINGLE_RANK=1 part np1 horarun -np 1 python "${pytest[@]}" tests/gpu
 part np2 horarun -np 2 python "${pytest[@]}" tests/gpu
+size_dependent=("${pytest[@]}" -m depends_on_size tests/gpu)
+HORA_NCCL_SINGLE_RANK=1 part np1 horarun -np 1 python "${size_dependent[@]}"
+part np4 horarun -np 4 python "${size_dependent[@]}"
+backend_dependent=("${pytest[@]}" -m depends_on_backend tests/gpu)
 HORA_GPU_BACKEND=staged CUDA_SIMULATOR_DEVICES=1 \
-  part np2-shared-gpu horarun -np 2 python "${pytest[@]}" tests/gpu
-part np4 horarun -np 4 python "${pytest[@]}" tests/gpu
-part self-test hora test --gpu -np 2 --seconds 1
+  part np2-shared-gpu horarun -np 2 python "${backend_dependent[@]}"
 cluster=(python -m benchmarks.cluster --optional) # needs root
-part two-hosts "${cluster[@]}" 2x2 "${pytest[@]}" tests/gpu
-HORA_GPU_BACKEND=prefer-nccl part two-hosts-nccl "${cluster[@]}" 2x1 "${pytest[@]}" tests/gpu
+part two-hosts "${cluster[@]}" 2x2 "${backend_dependent[@]}"
+# NCCL between hosts differs from np2 only in the selection of the backend and in its rendezvous.
+HORA_GPU_BACKEND=prefer-nccl part two-hosts-nccl "${cluster[@]}" 2x1 "${pytest[@]}" tests/gpu \
+  -k 'results_equal or process_sets or route or messages or bound_device'
+part self-test hora test --gpu -np 2 --seconds 1
 if [ $# -gt 0 ]; then
   # With one GPU per rank, the suite skips the tests in which a rank uses two, which hora rejects.
   for ranks in 2 4; do

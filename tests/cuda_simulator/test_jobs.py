@@ -95,7 +95,7 @@ if hvd.rank() == 0:
 """
 
 
-@pytest.mark.parametrize(("ranks", "backend"), [(2, "nccl"), (4, "nccl"), (2, "staged")])
+@pytest.mark.parametrize(("ranks", "backend"), [(3, "nccl"), (2, "staged")])
 def test_training_with_a_killed_rank_equals_an_uninterrupted_run(tmp_path, ranks, backend):
     horarun = ("horarun", "-np", str(ranks), "--min-np", str(ranks), "--no-prefix")
     variables = {"MARKER": str(tmp_path / "killed"), "HORA_GPU_BACKEND": backend}

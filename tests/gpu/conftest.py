@@ -3,7 +3,8 @@
 horarun -np 2 python -m pytest tests/gpu
 
 The tests are skipped without a GPU. ``make test-gpu`` runs them on a real GPU, and
-``make test-cuda`` on simulated ones.
+``make test-cuda`` on simulated ones. The latter runs every test on two ranks with NCCL, and repeats
+only the tests that are marked ``depends_on_size`` or ``depends_on_backend``.
 """
 
 from __future__ import annotations
@@ -24,18 +25,23 @@ def skip_reason() -> str:
     return "" if has_cuda_plugin() else "hora was built without nvcc"
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m selects by the markers
 def pytest_collection_modifyitems(items):
     gpu_items = [item for item in items if HERE in item.path.parents]
     reason = skip_reason()
     for item in gpu_items:
         if reason:
             item.add_marker(pytest.mark.skip(reason=reason))
-        elif item.get_closest_marker("ranks"):
+        elif ranks := item.get_closest_marker("ranks"):
             item.fixturenames.insert(0, "require_ranks")
+            if ranks.args[0] != 2:
+                item.add_marker(pytest.mark.depends_on_size)
 
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "ranks(min, max): required number of ranks; max is optional")
+    config.addinivalue_line("markers", "depends_on_backend: also runs staged and between hosts")
+    config.addinivalue_line("markers", "depends_on_size: also runs on 1 and on 4 ranks")
 
 
 @pytest.fixture(scope="session")

@@ -6,7 +6,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-pytestmark = pytest.mark.ranks(2)
+pytestmark = [pytest.mark.ranks(2), pytest.mark.depends_on_backend, pytest.mark.depends_on_size]
 
 
 @pytest.fixture(scope="module")

@@ -52,6 +52,7 @@ def test_operation_is_rejected_before_negotiation(hvd, operation):
     OPERATIONS[operation](hvd, tensor)  # the name is free
 
 
+@pytest.mark.depends_on_backend
 def test_uncaptured_streams_keep_working(hvd):
     tensor = torch.ones(1 << 20, device="cuda")
     assert group_works(hvd)
@@ -61,6 +62,7 @@ def test_uncaptured_streams_keep_working(hvd):
     assert (tensor == hvd.size()).all()
 
 
+@pytest.mark.depends_on_backend
 def test_wait_is_rejected_during_capture_and_works_later(hvd):
     handle = hvd.allreduce_async_(torch.ones(1, device="cuda"), op=hvd.Sum)
     with capture():

@@ -53,6 +53,8 @@ def test_mixed_devices_in_grouped_allreduce_raise(hvd):
     assert_alive(hvd)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(2)
 def test_process_sets_have_their_own_lane(hvd):
     evens = hvd.add_process_set(range(0, hvd.size(), 2))
@@ -64,6 +66,7 @@ def test_process_sets_have_their_own_lane(hvd):
     assert_alive(hvd)
 
 
+@pytest.mark.depends_on_backend
 def test_init_after_shutdown(hvd):
     for iteration in range(3):
         handle = hvd.allreduce_async(torch.ones(1 << 20, device="cuda"), name="turn")
@@ -75,6 +78,7 @@ def test_init_after_shutdown(hvd):
         assert result.item() == iteration * hvd.size()
 
 
+@pytest.mark.depends_on_backend
 def test_cpu_operations_run_while_gpu_operation_is_pending(hvd):
     handle = hvd.allreduce_async(torch.ones(1000, device="cuda"), op=hvd.Sum)
     assert hvd.broadcast_object({"root": hvd.rank()}, 0) == {"root": 0}

@@ -11,7 +11,8 @@ import torch.distributed as dist
 pytestmark = pytest.mark.ranks(2)
 STEPS = 10
 INSTALLED = entry_points(group="torch.distributed.backends").names  # empty before PyTorch 2.14
-BACKENDS = ["nccl", *sorted(INSTALLED & {"nccl-lazy", "nccl-legacy"})]
+DEFAULT = pytest.param("nccl", marks=[pytest.mark.depends_on_backend, pytest.mark.depends_on_size])
+BACKENDS = [DEFAULT, *sorted(INSTALLED & {"nccl-lazy", "nccl-legacy"})]
 
 
 @pytest.fixture(scope="module", params=[*BACKENDS, "nccl with debug checks"])
@@ -34,6 +35,7 @@ def full(value):
     return torch.full((8,), float(value), device="cuda")
 
 
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(3)
 def test_overlapping_sets_can_be_used_in_any_order(hvd):
     members = [[0, 1], [1, 2], [0, 2]]

@@ -6,8 +6,10 @@ import gc
 import os
 import time
 
+import pytest
 import torch
 
+pytestmark = pytest.mark.depends_on_backend
 ELEMENTS = 1 << 20
 DELAY_CYCLES = 20_000_000
 # A race on a real GPU shows only with some timings. The simulator finds it in the first iteration.
@@ -24,6 +26,7 @@ def total(hvd) -> float:
     return float(sum(range(1, hvd.size() + 1)))
 
 
+@pytest.mark.depends_on_size
 def test_input_dropped_after_submission_stays_valid(hvd):
     for _ in range(ITERATIONS):
         torch.cuda._sleep(DELAY_CYCLES)
@@ -67,6 +70,7 @@ def test_dropped_handles_complete(hvd):
     assert all((tensor == total(hvd)).all() for tensor in tensors[::2])
 
 
+@pytest.mark.depends_on_size
 def test_outputs_allocated_after_negotiation_are_correct(hvd):
     own_rank, n = hvd.rank(), hvd.size()
     for step in range(ITERATIONS):

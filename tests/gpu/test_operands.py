@@ -16,6 +16,8 @@ import torch
 from hora import _core
 from waiting import wait_until
 
+pytestmark = pytest.mark.depends_on_backend
+
 
 class Tensor(ctypes.Structure):
     _fields_ = (

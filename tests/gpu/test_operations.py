@@ -12,6 +12,8 @@ from hora import _core
 from hora.errors import InternalError, ResourceError, UsageError
 from hora.torch.operations.tensors import PLAIN_TYPES
 
+pytestmark = pytest.mark.depends_on_backend
+
 
 class ByAttributes(torch.Tensor):
     """A tensor that the engine reads by attributes, like torch.Tensor before PyTorch 2.11."""
@@ -31,6 +33,7 @@ def submit_until(hvd, condition) -> bool:
 DTYPES = [torch.uint8, torch.int16, torch.int64, torch.bfloat16, torch.float32, torch.complex64]
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_results_equal_those_on_the_cpu(hvd, dtype):
     rank, size = hvd.rank(), hvd.size()
@@ -65,6 +68,7 @@ def test_tensor_that_is_read_by_attributes(hvd):
         assert operand.tolist() == [hvd.size()] * 4
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("codec", ["Int4", "TopK"])
 def test_codecs_match_the_cpu(hvd, codec):
@@ -132,6 +136,7 @@ def test_operands_outlive_a_dropped_handle(hvd, simulator):
     assert values.tolist() == [hvd.size()] * 4
 
 
+@pytest.mark.depends_on_size
 def test_gathered_rows_use_the_caching_allocator(hvd):
     handle = _core.submit("rows", ones(hvd.rank() + 1), None, _core.Options(_core.ALLGATHER))
     handle.wait()
@@ -190,6 +195,7 @@ def test_shutdown_with_an_operation_in_flight(hvd, restart):
     assert handle.completed()
 
 
+@pytest.mark.depends_on_size
 @pytest.mark.ranks(2)
 def test_engine_empties_the_pytorch_cache_when_out_of_memory(hvd, simulator, monkeypatch):
     """A joined rank has no tensor, so the engine must allocate device memory itself."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import pytest
 import torch
 
+pytestmark = [pytest.mark.depends_on_backend, pytest.mark.depends_on_size]
 ELEMENTS = 1 << 20
 DELAY_CYCLES = 200_000_000  # 0.1 to 0.2 s
 LONG_DELAY_CYCLES = 10 * DELAY_CYCLES

@@ -93,6 +93,8 @@ def test_training_equals_the_cpu(hvd, kind, options):
         assert torch.equal(row, flat)
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 def test_training_on_a_side_stream(hvd):
     side = torch.cuda.Stream()
     with torch.cuda.stream(side):
@@ -121,6 +123,7 @@ def test_autocast_with_a_scaler(hvd, dtype):
     assert_close(model, train_on_cpu(hvd.size(), "sgd"), tolerance=5e-2)
 
 
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize("kind", ["fp16", "bf16"])
 def test_compressed_gradients(hvd, kind):
     model = train(hvd, "sgd", compression=getattr(hvd.Compression, kind))
@@ -142,6 +145,7 @@ def test_scaler_skips_the_step_on_all_ranks_if_one_overflows(hvd):
     assert_close(model, network(), tolerance=0)
 
 
+@pytest.mark.depends_on_backend
 @pytest.mark.ranks(4)
 def test_process_sets_train_independently(hvd):
     sets = [hvd.add_process_set(range(first, hvd.size(), 2)) for first in (0, 1)]
@@ -173,6 +177,8 @@ VARIANTS = {
 }
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_variant_on_a_side_stream_equals_the_same_job_on_the_cpu(hvd, variant):
     def train_on(device: str) -> nn.Module:

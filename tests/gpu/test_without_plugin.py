@@ -79,6 +79,8 @@ def run_collectives(group, device: str, is_async: bool) -> dict[str, list[torch.
     return outputs | {"gather": gathered or [], "reduced": reduced, "wholes": wholes}
 
 
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
 @pytest.mark.parametrize("is_async", [False, True])
 def test_collectives_equal_those_of_gloo(gloo, is_async):
     with torch.cuda.stream(torch.cuda.Stream()):
