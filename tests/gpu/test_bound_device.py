@@ -28,8 +28,10 @@ def test_device_id_binds_the_group(hvd, world):
     assert world.bound_device_id == hvd.device()
     assert count_ranks(world) == hvd.size()
     dist.barrier()
-    if world.device_group is not None:
-        assert isinstance(world._get_backend(hvd.device()), dist.ProcessGroupNCCL)
+    values = torch.full((1,), hvd.rank(), device="cuda")
+    if hvd.rank() < 2:
+        (dist.send, dist.recv)[hvd.rank()](values, 1 - hvd.rank())
+        assert values.item() == 0
 
 
 @pytest.mark.parametrize("kind", ["hora", "nccl", "split"])

@@ -6,6 +6,7 @@ The job selects the route: PyTorch's NCCL backend on one host, and the engine ot
 from __future__ import annotations
 
 import os
+from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
@@ -14,10 +15,12 @@ import torch.distributed as dist
 from hora import _core
 from hora.errors import StallError
 from hora.torch.distributed import routing_group
+from hora.torch.distributed.collectives import backend_of
 from hora.torch_patches import replace_gloo
+from process_groups import Recorder
 from torch import nn
+from torch._subclasses import FakeTensorMode
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils._python_dispatch import TorchDispatchMode
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.depends_on_backend, pytest.mark.depends_on_size]
 TIMEOUT = timedelta(seconds=60)
@@ -35,20 +38,24 @@ def world(group, tmp_path_factory):
 
 @pytest.fixture
 def on_nccl(world):
-    if world.device_group is None:
+    if backend_of(world).device_group is None:
         pytest.skip("the group does not use PyTorch's NCCL backend")
     return world
 
 
 @pytest.fixture
 def on_engine(world):
-    if world.device_group is not None:
+    if backend_of(world).device_group is not None:
         pytest.skip("the group uses PyTorch's NCCL backend")
     return world
 
 
 def cuda(*values) -> torch.Tensor:
     return torch.tensor(values, dtype=torch.float32, device="cuda")
+
+
+def nccl_backend_of(group):
+    return backend_of(group).device_group._get_backend(torch.device("cuda"))
 
 
 def read(*tensors) -> list[float]:
@@ -138,6 +145,40 @@ def test_batch_of_messages(world, tag):
     assert exchange_in_a_ring(world, tag)
 
 
+def test_batch_may_mix_tagged_and_untagged_messages(world):
+    rank, size, received = world.rank(), world.size(), [cuda(-1), cuda(-1)]
+    sends = [dist.P2POp(dist.isend, cuda(rank + tag), (rank + 1) % size, tag=tag) for tag in (0, 1)]
+    receives = [dist.P2POp(dist.irecv, received[tag], (rank - 1) % size, tag=tag) for tag in (0, 1)]
+    for work in dist.batch_isend_irecv(sends + receives):
+        work.wait()
+    assert read(*received) == [(rank - 1) % size, (rank - 1) % size + 1]
+
+
+def test_batch_of_cpu_tensors(world):
+    rank, size, received = world.rank(), world.size(), torch.zeros(1)
+    send = dist.P2POp(dist.isend, received + rank, (rank + 1) % size)
+    for work in dist.batch_isend_irecv([send, dist.P2POp(dist.irecv, received, (rank - 1) % size)]):
+        work.wait()
+    assert received.item() == (rank - 1) % size
+
+
+def test_batch_can_be_the_first_call(world):
+    group = dist.new_group(timeout=TIMEOUT)
+    assert exchange_in_a_ring(group)
+    dist.destroy_process_group(group)
+
+
+@pytest.mark.parametrize("is_traced", [False, True])
+def test_messages_pass_along_a_pipeline(world, is_traced):
+    rank, values = world.rank(), cuda(1)
+    with Recorder() if is_traced and rank % 2 else nullcontext():
+        if rank > 0:
+            dist.recv(values, rank - 1)
+        if rank < world.size() - 1:
+            dist.send(values + 1, rank + 1)
+    assert values.item() == rank + 1
+
+
 def test_first_message_is_ordered_after_its_stream_and_waits_for_no_third_rank(world):
     group = dist.new_group(timeout=TIMEOUT)
     with torch.cuda.stream(torch.cuda.Stream()):
@@ -208,6 +249,13 @@ def test_ddp_on_a_side_stream(world, uses_amp):
         assert_equals_one_process(model.parameters(), world.size(), 1e-2 if uses_amp else 1e-5)
 
 
+def test_ddp_with_the_builtin_fp16_hook(world):
+    model = DistributedDataParallel(network().cuda())
+    model._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS)
+    train(model, [world.rank()], "cuda")
+    assert_equals_one_process(model.parameters(), world.size(), 1e-2)
+
+
 @pytest.mark.parametrize("variant", ["sharded", "mixed precision", "replicated and sharded"])
 def test_fsdp2(world, variant):
     from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
@@ -237,13 +285,13 @@ def test_only_cuda_collectives_select_nccl(on_nccl, hvd):
     )
     dist.all_reduce(on_cpu, group=group)
     dist.barrier(group)
-    with TorchDispatchMode():  # tracing must not communicate
-        assert group.device_group_for("allreduce", [[on_gpu]]) is None
-    assert group.device_group is None and group._get_backend(hvd.device()) is group
+    with FakeTensorMode():  # tracing must not communicate
+        dist.all_reduce(torch.ones(1, device=hvd.device()), group=group)
+    assert backend_of(group).device_group is None
     work = dist.all_reduce(on_gpu, group=group, async_op=True)
     assert type(work) is dist.Work and work.wait()  # the backend's own work, not a wrapper
     assert on_cpu.item() == on_gpu.item() == group.size()
-    backend = group._get_backend(hvd.device())
+    backend = nccl_backend_of(group)
     assert backend.options.is_high_priority_stream and backend.options._timeout == TIMEOUT
     group.set_timeout(2 * TIMEOUT)
     assert backend.options._timeout == 2 * TIMEOUT
@@ -261,12 +309,20 @@ def test_route_follows_the_hosts_and_the_setting(world, hvd):
     backend = os.environ.get("HORA_GPU_BACKEND", "auto")
     gpus = hvd.allgather_object(str(torch.cuda.get_device_properties(hvd.device()).uuid))
     is_default = backend == "auto" and hvd.cross_size() == 1 and len(set(gpus)) == hvd.size()
-    assert (world.device_group is not None) == (is_default or backend in ("nccl", "prefer-nccl"))
+    assert (backend_of(world).device_group is not None) == (
+        is_default or backend in ("nccl", "prefer-nccl")
+    )
+
+
+def test_nccl_backend_is_the_one_that_pytorch_creates(on_nccl, hvd):
+    native = dist.new_group(timeout=TIMEOUT, backend="nccl")
+    assert type(nccl_backend_of(on_nccl)) is type(native._get_backend(hvd.device()))
+    dist.destroy_process_group(native)
 
 
 def test_device_id_connects_nccl(on_nccl, hvd):
     group = dist.new_group(timeout=TIMEOUT, device_id=hvd.device())
-    assert group.device_group._get_backend(hvd.device())._is_initialized()
+    assert nccl_backend_of(group)._comm_ptr() != 0
     dist.destroy_process_group(group)
 
 
@@ -276,7 +332,7 @@ def test_mixed_group_keeps_the_programs_nccl_backend(on_nccl, hvd, monkeypatch):
     device, size = hvd.device(), hvd.size()
     mixed = dist.new_group(timeout=TIMEOUT, backend="cpu:gloo,cuda:nccl", device_id=device)
     backend = mixed._get_backend(device)
-    assert isinstance(backend, dist.ProcessGroupNCCL) and mixed.name() == "nccl"
+    assert type(backend) is type(nccl_backend_of(on_nccl)) and mixed.name() == "nccl"
     assert dist.ProcessGroup._get_backend(mixed, device) is backend  # as PyTorch's C++ sees it
     assert exchange_in_a_ring(mixed)
     values = cuda(mixed.rank())  # A traced graph calls the operator with the mixed group.
@@ -349,7 +405,9 @@ def test_destroy_waits_for_the_gpu_or_raises(
         if finishes_in_time:
             patch.setattr(_core, "wait_for_gpu", release_after_waiting)
         else:
-            group._spec.timeout_s = 0.05  # set_timeout would also limit the operation itself
+            backend_of(
+                group
+            )._spec.timeout_s = 0.05  # set_timeout would also limit the operation itself
             with pytest.raises(StallError, match="destroy_process_group: the GPU operations"):
                 dist.destroy_process_group(group)
         dist.destroy_process_group(group)

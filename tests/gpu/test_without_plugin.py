@@ -9,6 +9,7 @@ from __future__ import annotations
 import pytest
 import torch
 import torch.distributed as dist
+from hora.torch.distributed.collectives import backend_of
 from hora.torch_patches import replace_gloo
 from torch import nn
 from torch.distributed import ReduceOp
@@ -29,11 +30,10 @@ def gloo(group, tmp_path_factory, request):
         patch.setenv("HORA_REPLACE_GLOO", "1")
         patch.delenv("HORA_GPU_BACKEND", raising=False)
         dist.init_process_group("gloo", init_method=f"file://{folder}/file", **options)
-        assert type(dist.barrier(async_op=True)) is not dist.Work
         with patch.context() as unreplaced:
             unreplaced.setenv("HORA_REPLACE_GLOO", "0")
             reference = dist.new_group(backend="gloo")
-        assert type(dist.barrier(reference, async_op=True)) is dist.Work
+        assert backend_of(dist.group.WORLD) is not None and backend_of(reference) is None
         yield reference
         dist.destroy_process_group()
 

@@ -243,6 +243,7 @@ class HoraProcessGroup(DeviceForwarding, _Base, metaclass=_GroupType):  # type: 
 
 def backend_type_of(name: str) -> Any:
     """Returns PyTorch's ``BackendType`` for the name of a backend."""
+    name = "nccl" if name == "nccl2" else name  # PyTorch 2.15 creates nccl2 for "nccl"
     return Backend.backend_type_map.get(name, ProcessGroup.BackendType.CUSTOM)
 
 

@@ -29,6 +29,7 @@ from hora.errors import UsageError
 from hora.legacy_c10d.operators import OPERATORS, awaited_tensors
 from hora.legacy_c10d.patches.c10d_operators import register_operator_kernels
 from hora.legacy_c10d.patches.group_methods import router_of
+from hora.torch.distributed.nccl_groups import PairGroup
 from hora.torch.distributed.output_copy import hidden_from_torch
 from hora.torch.operations.tensors import PLAIN_TYPES
 from hora.torch_patches.dynamo import never_compile
@@ -146,6 +147,9 @@ def _kernel(method: str, keys: torch._C.DispatchKeySet, *arguments: Any) -> Any:
         return operator.overload.redispatch(keys & _BACKEND_KEYS, *arguments)
     args = operator.to_method(arguments, _unbox_reduce_op)
     if (device_group := group.device_group_for(method, args)) is not None:
+        if isinstance(device_group, PairGroup):
+            arguments = (*arguments[:2], device_group.peer, *arguments[3:])
+            device_group = device_group.group
         forwarded = operator.with_group(arguments, device_group)
         return operator.overload.redispatch(keys & _BACKEND_KEYS, *forwarded)
     with _in_kernel():

@@ -120,7 +120,8 @@ def _is_float16_in_backward(work: Work) -> bool:
 def _has_python_caller() -> bool:
     """Returns False if the autograd engine has called hora without Python code in between."""
     frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_globals.get("__package__") == __package__:
+    packages = __package__, "hora.torch_patches"  # a patch may wrap the CUDA kernel
+    while frame is not None and frame.f_globals.get("__package__") in packages:
         frame = frame.f_back
     return frame is not None and frame.f_globals.get("__name__") != "torch.autograd.graph"
 

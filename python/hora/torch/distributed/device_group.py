@@ -48,6 +48,10 @@ class DeviceForwarding(Collectives):
         """Sets the device group."""
         self.device_group = device_group
 
+    def _device_groups(self) -> list[Any]:
+        """Returns all groups of PyTorch that this group owns."""
+        return [] if self.device_group is None else [self.device_group]
+
     def _start_coalescing(self, device: torch.device | None = None) -> None:
         group: Any = (device and self._route_device(device)) or super()
         group._start_coalescing(device)
@@ -59,26 +63,27 @@ class DeviceForwarding(Collectives):
     def set_timeout(self, timeout: timedelta) -> None:
         """Sets the timeout of operations started from now on. Call this on every rank."""
         super().set_timeout(timeout)
-        if self.device_group is not None:
-            self.device_group.set_timeout(timeout)
+        for group in self._device_groups():
+            group.set_timeout(timeout)
 
     def shutdown(self) -> None:
         """Waits for the device group's operations, and leaves the group."""
         try:
-            if self.device_group is not None:
-                self.device_group.shutdown()
+            for group in self._device_groups():
+                group.shutdown()
         finally:
             super().shutdown()
 
     def abort(self) -> None:
         """Fails the pending operations of all devices and shuts the group down."""
+        groups = self._device_groups()
         device_group, self.device_group = self.device_group, None  # its shutdown could block
         try:
             super().abort()
         finally:
             self.device_group = device_group
-            if device_group is not None:
-                device_group.abort()
+            for group in groups:
+                group.abort()
 
 
 def routes_by_device(cls: _GroupClass) -> _GroupClass:

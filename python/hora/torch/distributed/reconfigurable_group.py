@@ -66,9 +66,9 @@ class ReconfigurableProcessGroup(RoutingProcessGroup):
             self._attach_disconnected(self._spec)
 
     def _close(self) -> None:
-        if self.device_group is not None:
-            self.device_group.abort()  # a shutdown would wait for lost ranks
-            self.device_group = None
+        for group in self._device_groups():
+            group.abort()  # a shutdown would wait for lost ranks
+        self.device_group, self._pairs = None, {}
         self.shutdown()
 
     def get_reconfigure_handle(self) -> str:

@@ -16,14 +16,15 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore, ProcessGroup
 
 from hora import _core
 from hora.errors import StallError, WaitTimeoutError
+from hora.torch.distributed.collectives import Collectives
 from hora.torch.distributed.communicator import Communicator, GroupSpec
 from hora.torch.distributed.design import design
 from hora.torch.distributed.device_group import routes_by_device, start_batch, start_p2p
 from hora.torch.distributed.dist_errors import add_dist_class, raising_dist_errors
+from hora.torch.distributed.nccl_groups import PairGroup, create_nccl_group
 from hora.torch.distributed.p2p import GPU_IDENTITY_TAG, PointToPoint
 from hora.torch.distributed.reductions import BITWISE
 from hora.torch.distributed.work import CombinedWork, CompletionThread, Work
@@ -46,70 +47,93 @@ class RoutingProcessGroup(design.Group):
         self._nccl_lock = threading.Lock()
         # This rank's GPU, once the collectives use NCCL. All ranks set it in the same call.
         self._nccl_device: torch.device | None = None
-        self._is_coalescing = False
+        self._is_connected_eagerly = False
+        self._batch_device: torch.device | None = None  # set while NCCL coalesces operations
+        self._pairs: dict[int, PairGroup] = {}  # by peer
         self.device_group = None
+
+    @property
+    def supports_coalescing(self) -> bool:  # type: ignore[override]
+        """Whether ``batch_isend_irecv`` should use a coalesced block, which returns one work.
+
+        Without that, two ranks that both send first would deadlock in NCCL. A subclass of
+        ``ProcessGroup`` has the method ``batch_isend_irecv`` instead.
+        """
+        is_backend = not isinstance(self, dist.ProcessGroup)
+        return is_backend and self._selection.is_nccl_possible and torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
 
     def _route(self, method: str, tensor: torch.Tensor, arguments: Sequence[Any]) -> Any:
         """Keeps the calls that NCCL lacks: sparse and bitwise reductions, and tagged messages."""
         # Tracing must not communicate. The kernel of the traced operator asks again.
-        is_deferred = self.device_group is None and self._is_traced()
+        is_message = method in ("send", "recv")
+        is_deferred = (is_message or self.device_group is None) and self._is_traced()
         if is_deferred or not tensor.is_cuda or tensor.is_sparse or method == "recv_anysource":
             return None
-        if self._is_coalescing:
-            return self.device_group
-        if method in ("send", "recv"):
+        device, is_in_block = tensor.device, self._coalesced is not None
+        if is_message:
             peer, tag = (*arguments, 0)[1:3]
-            if tag != 0 or not self._selection.allows_nccl(tensor.device, [peer]):
+            is_valid = tag == 0 and peer in range(self.size())
+            if not (is_valid and self._selection.allows_nccl(device, [peer])):
                 return None
-            return self._nccl_group()
-        if method.startswith(_REDUCTIONS) and any(map(_is_bitwise, arguments)):
+            if not (is_in_block or self._is_connected_eagerly or self.size() <= 2):
+                return self._pair_group(peer, device)
+        elif method.startswith(_REDUCTIONS) and any(map(_is_bitwise, arguments)):
             return None
-        return self._route_device(tensor.device)
+        group = self._route_device(device)
+        if is_in_block and group is not None and self._batch_device is None:
+            group._start_coalescing(device)
+            self._batch_device = device
+        return group
 
     def _route_device(self, device: torch.device) -> Any:
         if device.type != "cuda":
             return None
         if self._nccl_device is None and self._selection.allows_nccl(device, range(self.size())):
+            with self._nccl_lock:
+                if self.device_group is None:
+                    self._adopt(self._create_nccl_group(self._spec, device, self.group_name))
             self._nccl_device = device
-        return None if self._nccl_device is None else self._nccl_group()
+        return self.device_group
 
-    def _nccl_group(self) -> Any:
-        """Returns the device group. Creating it does not communicate: NCCL connects on use."""
-        with self._nccl_lock:
-            if self.device_group is None:
-                self._adopt(self._create_nccl_group())
-            return self.device_group
+    def _pair_group(self, peer: int, device: torch.device) -> PairGroup:
+        """Returns the group for single messages. The device group would need all ranks."""
+        if peer not in self._pairs:
+            ranks = sorted({self.rank(), peer})
+            name = f"{self.group_name}:pair:{ranks[0]}:{ranks[-1]}"
+            spec = self._spec_of_split(ranks, name, timedelta(seconds=self._spec.timeout_s))
+            assert spec is not None
+            self._pairs[peer] = PairGroup(self._create_nccl_group(spec, device, name))
+        return self._pairs[peer]
 
-    def _create_nccl_group(self) -> Any:
-        """Creates the group as PyTorch's ``_new_process_group_helper`` does for "nccl"."""
-        spec, nccl = self._spec, dist.ProcessGroupNCCL
-        is_given = isinstance(self.nccl_options, nccl.Options)
-        options = self.nccl_options if is_given else nccl.Options()
-        options._timeout = timedelta(seconds=spec.timeout_s)
-        options.global_ranks_in_group = list(spec.ranks)
-        options.group_name = self.group_name
-        store = PrefixStore("nccl/", spec.store)
-        backend = nccl(store, spec.rank, spec.size, options)
-        group = ProcessGroup(store, spec.rank, spec.size)
-        group._set_default_backend(dist.ProcessGroup.BackendType.NCCL)
-        group._register_backend(torch.device("cuda"), dist.ProcessGroup.BackendType.NCCL, backend)
-        group._set_group_name(self.group_name)
+    def _create_nccl_group(self, spec: GroupSpec, device: torch.device, name: str) -> Any:
+        group = create_nccl_group(spec, device, name, self.nccl_options)
         group._set_group_desc(self.group_desc)
         return group
+
+    def _device_groups(self) -> list[Any]:
+        # All ranks shut their groups down in one order.
+        pairs = [self._pairs[peer].group for peer in sorted(self._pairs)]
+        return [*super()._device_groups(), *pairs]
 
     def eager_connect_single_device(self, device: torch.device) -> None:
         """Selects the backend and connects NCCL. PyTorch calls this for ``device_id=``."""
         super().eager_connect_single_device(device)
         if group := self._route_device(device):
             group._get_backend(device).eager_connect_single_device(device)
+            self._is_connected_eagerly = True
 
     def _start_coalescing(self, device: torch.device | None = None) -> None:
-        super()._start_coalescing(device)
-        self._is_coalescing = device is not None and self._route_device(device) is not None
+        """Opens a block. NCCL joins it at its first operation, because a backend gets no device."""
+        Collectives._start_coalescing(self)
 
     def _end_coalescing(self, device: torch.device | None = None) -> Any:
-        self._is_coalescing = False
-        return super()._end_coalescing(device)
+        works = self._coalesced
+        on_hora = Collectives._end_coalescing(self)
+        device, self._batch_device = self._batch_device, None
+        on_nccl = None if device is None else self.device_group._end_coalescing(device)
+        if on_nccl is None or not works:
+            return on_hora if on_nccl is None else on_nccl
+        return CombinedWork(self._completions, [on_hora, _NcclWork(self._completions, on_nccl)])
 
     def batch_isend_irecv(self, operations: Sequence[dist.P2POp]) -> list[Any]:
         """Starts the untagged operations as one NCCL batch, if possible, and stages the others.
@@ -133,33 +157,41 @@ class RoutingProcessGroup(design.Group):
             return super().barrier(*args, **kwargs)
         options = dist.distributed_c10d.BarrierOptions()
         options.asyncOp, options.device = True, self._nccl_device
-        on_gpu = self.device_group.barrier(options)
+        on_gpu = _NcclWork(self._completions, self.device_group.barrier(options), self._nccl_device)
         on_cpu = super().barrier(*args, **kwargs)
-        return CombinedWork(self._completions, [on_cpu, _NcclBarrier(self._completions, on_gpu)])
+        return CombinedWork(self._completions, [on_cpu, on_gpu])
 
     def _create_subgroup(self, spec: GroupSpec) -> design.Group:
         return RoutingProcessGroup(spec)
 
 
-class _NcclBarrier(Work):
-    """The work of NCCL's barrier, whose ``wait`` blocks the host."""
+class _NcclWork(Work):
+    """A work of NCCL as a part of a ``CombinedWork``."""
 
-    def __init__(self, completions: CompletionThread, barrier: dist.Work) -> None:
+    def __init__(
+        self,
+        completions: CompletionThread,
+        work: dist.Work,
+        barrier_device: torch.device | None = None,
+    ) -> None:
+        """With ``barrier_device``, ``wait`` blocks the host, which nccl2's own does not."""
         super().__init__(completions, [])
-        self._barrier = barrier
+        self._work, self._barrier_device = work, barrier_device
 
     def _wait(self, limit_s: float | None) -> None:
         # NCCL's own wait with a timeout would abort the communicator.
         deadline = time.monotonic() + (limit_s or 0)
         while limit_s is not None and not self._poll():
             if time.monotonic() > deadline:
-                message = f"barrier: wait timed out after {limit_s:g} s; wait again"
+                message = f"NCCL operation: wait timed out after {limit_s:g} s; wait again"
                 raise add_dist_class(WaitTimeoutError(message))
             time.sleep(_GPU_POLL_S)
-        self._barrier.wait()
+        self._work.wait()
+        if self._barrier_device is not None:
+            torch.cuda.current_stream(self._barrier_device).synchronize()
 
     def _poll(self) -> bool:
-        return self._barrier.is_completed()
+        return self._work.is_completed()
 
 
 class _Selection:
@@ -180,6 +212,8 @@ class _Selection:
         self._requested = spec.setting("HORA_GPU_BACKEND") if has_nccl else "staged"
         if self._requested == "auto" and not self._is_on_one_host:
             order_torch_launches()  # the engine uses NCCL within each host
+        is_automatic = self._requested == "auto" and self._is_on_one_host
+        self.is_nccl_possible = is_automatic or self._requested in ("nccl", "prefer-nccl")
         self._lock = threading.Lock()
         self._identities: dict[int, bytes] = {}  # by group rank: digests of the GPU and the setup
 
@@ -188,7 +222,7 @@ class _Selection:
         if not self._is_on_one_host:
             if self._requested == "auto":
                 _core.log_staging_between_hosts(self._spec.ranks[self._spec.rank])
-            return self._requested in ("nccl", "prefer-nccl")
+            return self.is_nccl_possible
         with self._lock:
             own = self._identities.get(self._spec.rank) or self._announce(device)
         if self._requested == "staged":
