@@ -10,6 +10,7 @@ function(hora_plugin name folder)
   cmake_parse_arguments(PARSE_ARGV 2 arg "" "" "INCLUDES;LIBRARIES;DEFINITIONS")
   file(GLOB sources CONFIGURE_DEPENDS "${CMAKE_CURRENT_SOURCE_DIR}/${folder}/*.cc")
   add_library(${name} MODULE ${sources})
+  hora_compile_together(${name})
   set_target_properties(
     ${name} PROPERTIES PREFIX "" SUFFIX ".so" INTERPROCEDURAL_OPTIMIZATION OFF
                        LIBRARY_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/plugins"

@@ -134,20 +134,24 @@ HORA_DEVICE void TransformVectors(const Operation& operation, const ThreadPart& 
   using Vector = TransformVector<Operation>;
   using Input = typename Vector::Input;
   using Output = typename Vector::Output;
-  constexpr std::uint32_t kInFlight = Vector::kInFlight;
   constexpr std::uint32_t kStep = kThreadsPerBlock;
   const auto* const from = reinterpret_cast<const Input*>(
       part.from + part.split.head * sizeof(typename Operation::From));
   auto* const to =
       reinterpret_cast<Output*>(part.to + part.split.head * sizeof(typename Operation::To));
   std::uint64_t at = part.range.first + part.thread;
-  for (; at + (kInFlight - 1) * kStep < part.range.last; at += kInFlight * kStep) {
-    Input inputs[kInFlight];
-    HORA_UNROLL
-    for (std::uint32_t k = 0; k < kInFlight; ++k) inputs[k] = from[at + k * kStep];
-    HORA_UNROLL
-    for (std::uint32_t k = 0; k < kInFlight; ++k) {
-      to[at + k * kStep] = Vector::Apply(operation, inputs[k]);
+  // Scaling a vector of 8-bit elements takes hundreds of instructions, so overlapping the loads
+  // would gain little, and would add half to the kernels' compile time.
+  if constexpr (sizeof(typename Operation::From) > 1) {
+    constexpr std::uint32_t kInFlight = Vector::kInFlight;
+    for (; at + (kInFlight - 1) * kStep < part.range.last; at += kInFlight * kStep) {
+      Input inputs[kInFlight];
+      HORA_UNROLL
+      for (std::uint32_t k = 0; k < kInFlight; ++k) inputs[k] = from[at + k * kStep];
+      HORA_UNROLL
+      for (std::uint32_t k = 0; k < kInFlight; ++k) {
+        to[at + k * kStep] = Vector::Apply(operation, inputs[k]);
+      }
     }
   }
   for (; at < part.range.last; at += kStep) to[at] = Vector::Apply(operation, from[at]);
