@@ -54,7 +54,8 @@ NAMES = {
         _C10D: "Backend._set_group_uid Logger.set_construction_data_and_log Reducer",
         f"{_C10D}.ProcessGroup": "name",
         f"{_C10D}._DistributedBackendOptions": "enable_reconfigure process_group",
-        _DIST: "Backend._ensure_backend_registered Backend._plugins _create_gloo_process_group",
+        _DIST: "_create_gloo_process_group",
+        "torch.distributed.Backend": "_ensure_backend_registered _plugins",
         f"{_DIST}.Backend.register_backend()": "_backend_type",
     },
     "legacy": {

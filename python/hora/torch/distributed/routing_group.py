@@ -59,8 +59,9 @@ class RoutingProcessGroup(design.Group):
         Without that, two ranks that both send first would deadlock in NCCL. A subclass of
         ``ProcessGroup`` has the method ``batch_isend_irecv`` instead.
         """
-        is_backend = not isinstance(self, dist.ProcessGroup)
-        return is_backend and self._selection.is_nccl_possible and torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+        if isinstance(self, dist.ProcessGroup) or not self._selection.is_nccl_possible:
+            return False
+        return bool(torch.cuda.is_initialized())  # type: ignore[no-untyped-call]
 
     def _route(self, method: str, tensor: torch.Tensor, arguments: Sequence[Any]) -> Any:
         """Keeps the calls that NCCL lacks: sparse and bitwise reductions, and tagged messages."""
