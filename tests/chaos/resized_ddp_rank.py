@@ -58,11 +58,17 @@ def take_step(model: nn.Module, optimizer: torch.optim.Optimizer, step: int, row
     batch = torch.randn(6, 5, generator=torch.Generator().manual_seed(step)).double()
     optimizer.zero_grad()
     (model(batch[rows]) - batch[rows, :2]).square().mean().backward()
+    if getattr(model, "require_manual_backward_finalization", False):
+        model.finalize_backward()
     optimizer.step()
 
 
 def wrap(group: dist.ProcessGroup | None = None) -> nn.Module:
-    return DistributedDataParallel(network, process_group=group, bucket_cap_mb=0.0005)
+    options = {"lazy_bucket_allocation": True} if variant == "lazy_buckets" else {}
+    model = DistributedDataParallel(network, process_group=group, bucket_cap_mb=0.0005, **options)
+    if variant == "manual_finalization":
+        model.require_manual_backward_finalization = True
+    return model
 
 
 def set_up() -> nn.Module | None:

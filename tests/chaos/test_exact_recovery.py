@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import re
 import sys
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 from exact_recovery import CASES_PER_RECIPE, RecoveryChecker
 from fork_server import horarun
+from hora._internal.torch_releases import release_of
 from recipes import ALGORITHMS, Kill, Recipe
 from scenarios import run_job
 
@@ -93,6 +95,11 @@ def test_host_keeps_two_copies_of_a_ddp_model_and_one_of_its_frozen_parameters(t
     assert output.count(f"MiB {2 * 4 + 16}") == 2, output
 
 
+def needs_torch(release):
+    is_older = release_of(importlib.metadata.version("torch")) < release_of(release)
+    return pytest.mark.skipif(is_older, reason=f"needs PyTorch {release}")
+
+
 def run_resized(folder, variant):
     options = ["-np", "3", "--min-np", "2", "--elastic-timeout", "20"]
     options += ["--replace-gloo"] * (variant == "replace_gloo")
@@ -104,6 +111,8 @@ def run_resized(folder, variant):
     [
         "plain", "replace_gloo", "hvd_init_first", "second_group", "builtin_hook", "own_state",
         "group_in_function", "init_in_function",
+        pytest.param("lazy_buckets", marks=needs_torch("2.15")),
+        pytest.param("manual_finalization", marks=needs_torch("2.16")),
     ],
 )  # fmt: skip
 def test_ddp_continues_with_fewer_ranks_and_admits_a_replacement(tmp_path, variant):

@@ -69,6 +69,8 @@ def _parse(
     c10d: Any, /, store: Any, rank: int, size: int, *more: Any, **named: Any
 ) -> Construction | None:
     """Returns None or raises ``TypeError`` if the arguments are invalid."""
+    if named.get("enable_reconfigure") is False:
+        del named["enable_reconfigure"]
     last, *extra = *more, *named.values(), c10d.default_pg_timeout
     if len(extra) > 1 or not isinstance(store, c10d.Store) or rank not in range(size):
         return None

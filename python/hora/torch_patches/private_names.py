@@ -78,6 +78,7 @@ NAMES = {
         "torch.utils._python_dispatch": "_is_in_torch_dispatch_mode",
     },
     "replace_gloo": {
+        _DIST: "_cleanup_process_group_global_state",
         f"{_DIST}._new_process_group_helper()": """
             backend backend_options device_id group_name group_rank group_size store""",
         "torch.distributed.ProcessGroupGloo": "_Options _Options._devices create_device",

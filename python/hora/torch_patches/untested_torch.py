@@ -6,6 +6,7 @@ PyTorch versions: those after the newest tested release, with ``HORA_REPLACE_GLO
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
 import inspect
@@ -47,7 +48,7 @@ def fall_back_on_failure(is_elastic: bool) -> None:
 def _create_or_fall_back(
     attempt: Callable[[], Any], arguments: Mapping[str, Any], outcome: _Outcome
 ) -> Any:
-    is_world = not _c10d.is_initialized()
+    is_world, earlier_groups = not _c10d.is_initialized(), set(_c10d._world.pg_map)
     with replace_gloo.holding_messages() as messages:
         try:
             result = attempt()
@@ -63,9 +64,11 @@ def _create_or_fall_back(
                 return result
             if not (failure := outcome.report_success()):
                 return result
-            _c10d._world.pg_group_ranks[result[0]] = {}  # the caller would have set it
-            _c10d.destroy_process_group(result[0])
         messages.clear()
+        for group in _c10d._world.pg_map.keys() - earlier_groups:
+            with contextlib.suppress(HoraError):  # a member that has failed has left
+                group.shutdown()
+            _c10d._cleanup_process_group_global_state(group)
         with replace_gloo.keeping_gloo():
             result = attempt()  # raises again if hora was not the cause
         messages[:] = _give_up(failure, arguments, is_world)

@@ -13,6 +13,7 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
+IS_LEGACY = not hasattr(torch.distributed, "BackendBase")
 DEADLINE_S = 300
 HORARUN = (sys.executable, "-m", "hora.launch")
 IN_USE = "hora: torch.distributed uses hora in place of Gloo"
@@ -88,7 +89,7 @@ def test_hora_serves_the_cpu_half_and_leaves_the_cuda_backend_untouched(job):
 @pytest.mark.smoke
 def test_hora_serves_a_backend_that_the_program_constructs(job):
     for observed in job[0]:
-        assert observed["direct"] == {"sum": 6, "class": "GlooBackend"}
+        assert observed["direct"] == {"sum": 6, "implementation": "hora"}
 
 
 @pytest.mark.smoke
@@ -102,8 +103,9 @@ def test_groups_that_hora_cannot_serve_stay_on_gloo_with_a_reason(job):
     ranks, log = job
     for observed in ranks:
         assert observed["direct, rank 2 on Gloo"] == {"sum": 18, "class": "ProcessGroupGloo"}
-        assert observed["cuda:gloo"] == {"class": "ProcessGroupGloo"}
-    assert log.count(f'{STAYS} its backend "cuda:gloo" does not use Gloo for CPU tensors') == 1
+        assert observed["cuda:gloo"] == ("torch" if IS_LEGACY else "hora")
+    reason = f'{STAYS} its backend "cuda:gloo" does not use Gloo for CPU tensors'
+    assert log.count(reason) == IS_LEGACY
 
 
 @pytest.mark.parametrize("rank", [0, 2])
@@ -159,7 +161,8 @@ import os, torch, torch.distributed as dist
 def report(case, group):
     total = torch.ones(100_000)
     dist.all_reduce(total, group=group)
-    print(case, type(group).__module__.partition(".")[0], int(total.min()))
+    backend = group._get_backend(torch.device("cpu"))
+    print(case, type(backend).__module__.partition(".")[0], int(total.min()))
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
@@ -210,6 +213,7 @@ def test_data_plane_defaults_to_auth_only_in_groups_that_replace_gloo(on_two_hos
 
 _IN_A_CONTAINER = """
 import datetime, os, socket, sys, torch, torch.distributed as dist
+from hora.torch.distributed import HoraProcessGroup
 
 folder, rank, address = sys.argv[1], int(sys.argv[2]), sys.argv[3]
 resolve = socket.getaddrinfo
@@ -222,7 +226,10 @@ def resolve_own_name(host, *args, **kwargs):
 def add_up(group):
     total = torch.ones(100_000)
     group.allreduce([total]).wait()
-    print(type(group).__name__, int(total.min()))
+    is_gloo = type(group) is dist.ProcessGroupGloo or (
+        type(group) is dist.ProcessGroup and not isinstance(group, HoraProcessGroup)
+    )
+    print("gloo" if is_gloo else "hora", int(total.min()))
 
 
 timeout = datetime.timedelta(seconds=60)
@@ -247,7 +254,7 @@ def test_hosts_that_cannot_resolve_each_other_meet_through_a_file(two, tmp_path)
         for rank, host in enumerate(("h1", "h2"))
     ]
     for printed, log in [rank.communicate(timeout=DEADLINE_S) for rank in ranks]:
-        assert printed.splitlines() == ["GlooBackend 2", "GlooBackend 2", "HoraProcessGroup 2"], log
+        assert printed.splitlines() == ["hora 2"] * 3, log
 
 
 _ONE_RANK = """
@@ -259,7 +266,7 @@ def initialize(backend="gloo"):
     except ValueError as error:
         print(error)
         return
-    print(type(dist.group.WORLD).__module__.partition(".")[0])
+    print(type(dist.group.WORLD._get_backend(torch.device("cpu"))).__module__.partition(".")[0])
     dist.destroy_process_group()
 """
 
@@ -319,11 +326,12 @@ dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1,
                         enable_reconfigure=True)
 dist._reconfigure(1, [dist._get_reconfigure_handle()]).wait()
 dist.all_reduce(torch.ones(1))
-print(type(dist.group.WORLD).__name__, dist.get_backend())
+print(type(dist.group.WORLD).__module__.partition(".")[0], dist.get_backend())
 dist.destroy_process_group()
 os.environ["TORCH_DIST_NAN_CHECK"] = "1"
 initialize()
 """
     printed, log = run_one_rank(text, HORA_REPLACE_GLOO="1")
-    assert printed == ["ReconfigurableProcessGroup gloo", "torch"]
-    assert f"{STAYS} hora does not call the hooks that TORCH_DIST_NAN_CHECK=1 needs" in log
+    assert printed == ["hora gloo", "torch" if IS_LEGACY else "hora"]
+    reason = f"{STAYS} hora does not call the hooks that TORCH_DIST_NAN_CHECK=1 needs"
+    assert (reason in log) == IS_LEGACY

@@ -95,7 +95,9 @@ def test_groups_with_a_reused_name_are_distinct(tmp_path):
     main = """
 def main(rank, store):
     names = set()
+    count = dist.distributed_c10d._world.group_count
     for _ in range(20):
+        dist.distributed_c10d._world.group_count = count  # newer releases derive the name from it
         group = dist.new_group(use_local_synchronization=True)
         names.add(group.group_name)
         assert total(group) == 2

@@ -13,6 +13,8 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
+from process_groups import IS_LEGACY, legacy_only, needs_backend_base  # noqa: E402
+
 ROOT = Path(__file__).resolve().parents[3]
 MANUAL = ROOT / "docs/concepts/patches.md"
 HORARUN = (sys.executable, "-m", "hora.launch")
@@ -43,15 +45,26 @@ def run_program(text, *launcher, **environ):
 
 
 def test_manual_has_a_row_for_each_module_of_patches():
-    modules = {path.stem for path in (ROOT / "python/hora/torch_patches").glob("[a-z]*.py")}
-    rows = re.findall(r"^\| \[(\w+)\]\(\S+/torch_patches/", MANUAL.read_text(), re.MULTILINE)
-    assert set(rows) == modules - {"private_names"}
+    folders = "torch_patches", "legacy_c10d/patches"
+    modules = {x.stem for each in folders for x in (ROOT / "python/hora" / each).glob("[a-z]*.py")}
+    rows = re.findall(r"^\| \[(\w+)\]\(\S+patches/", MANUAL.read_text(), re.MULTILINE)
+    assert set(rows) == modules - {"private_names", "dynamo"}
 
 
 _CHANGES = """
 import pickle
-if torch.__version__ < "2.12":
-    import torch._dynamo  # hora imports it there, and it patches PyTorch too
+from torch.distributed.fsdp import fully_shard
+
+def train():
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+    for each in (model, fully_shard(torch.nn.Linear(2, 2))):
+        each(torch.ones(2)).sum().backward()
+        torch.optim.SGD(each.parameters()).step()
+    dist.barrier()
+
+def kernels():
+    names = [name for name in torch._C._dispatch_get_all_op_names() if "c10d" in name]
+    return {name: torch._C._dispatch_dump(name) for name in names}
 
 def snapshot():
     found = {}
@@ -61,38 +74,143 @@ def snapshot():
                 found[name, key] = value
                 if issubclass(type(value), type):
                     found.update({(value, each): one for each, one in vars(value).items()})
+    found[dist.ProcessGroupGloo._Options, "_devices"] = dist.ProcessGroupGloo._Options._devices
     return {
         key: (value, value.__code__ if type(value) is type(snapshot) else None)
         for key, value in found.items()
         if type(value).__name__ in ("function", "builtin_function_or_method", "instancemethod",
-                                    "type", "pybind11_type", "staticmethod", "classmethod")
+                                    "type", "pybind11_type", "staticmethod", "classmethod",
+                                    "property", "_RoutedAttribute")
     }
 
-before = snapshot()
-autoload()
+# The same job on Gloo makes PyTorch import its modules, and apply its own patches.
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-assert type(dist.group.WORLD).__module__.startswith("hora.")
+train()
+dist.destroy_process_group()
+before, kernels_before = snapshot(), kernels()
+autoload()
+dist.init_process_group(os.environ["BACKEND"], store=dist.HashStore(), rank=0, world_size=1)
+train()
+backend = dist.group.WORLD._get_backend(torch.device("cpu"))
+assert type(backend).__module__.startswith("hora.")
 assert pickle.loads(pickle.dumps(os._exit)) is before["os", "_exit"][0]
 after = snapshot()
-for (owner, name), (value, code) in before.items():
-    new_value, new_code = after.get((owner, name), (None, None))
+classes = {owner for owner, _ in before if isinstance(owner, type)}
+for owner, name in before.keys() | {key for key in after if key[0] in classes}:
+    (value, code), (new_value, new_code) = (x.get((owner, name), (0, 0)) for x in (before, after))
     if new_value is not value:
         print(f"{owner.__name__}.{name}" if isinstance(owner, type) else name)
     elif new_code is not code:
         print(code.co_name)
+if kernels() != kernels_before:
+    print("torch.ops.c10d")
+if hasattr(dist, "BackendBase"):
+    assert type(dist.group.WORLD) is dist.ProcessGroup and isinstance(backend, dist.BackendBase)
+    assert "hora.legacy_c10d" not in sys.modules
 """
 
 
+def changes_of_a_job(backend):
+    """Returns the functions that differ after a DDP and an FSDP2 step on hora."""
+    done = run_program(_CHANGES, BACKEND=backend, HORA_REPLACE_GLOO="1" * (backend == "gloo"))
+    return set(done.stdout.split()) - {"excepthook"}  # init_process_group sets that
+
+
+@legacy_only
 def test_manual_names_every_function_and_class_that_changes():
-    done = run_program(_CHANGES, HORA_REPLACE_GLOO="1")
-    changed = set(done.stdout.split()) - {"excepthook"}  # init_process_group sets that
+    changed = changes_of_a_job("gloo") - {"_Options._devices"}  # the manual has its full name
     assert {"_new_process_group_helper", "monitored_barrier"} <= changed
     assert changed <= set(re.findall(r"`([\w.]+)`", MANUAL.read_text()))
+
+
+@needs_backend_base
+def test_job_on_backend_hora_has_no_patch():
+    assert changes_of_a_job("hora") == set()
+
+
+@needs_backend_base
+def test_job_that_replaces_gloo_has_two_patches():
+    constructor = {
+        "ProcessGroupGloo.__new__",
+        "ProcessGroupGloo.create_device",
+        "_Options._devices",
+    }
+    logger = {"Reducer.__init__", "Logger.set_construction_data_and_log"}
+    assert changes_of_a_job("gloo") == constructor | logger
+
+
+_ON_A_NEW_RELEASE = """
+import hora._internal.torch_releases as releases
+releases.NEWEST = (2, 10)
+os.environ["HORA_REPLACE_GLOO"] = "1"
+autoload()
+from hora.torch.distributed import HoraProcessGroup, factory
+rank, c10d = int(os.environ["RANK"]), dist.distributed_c10d
+register, find_spec = c10d._register_process_group, factory._group_spec
+
+def serves(group):
+    total = torch.ones(1)
+    dist.all_reduce(total, group=group)
+    assert total.item() == 2
+    return "hora" if isinstance(group, HoraProcessGroup) else "gloo"
+
+def fail(*_):
+    raise TypeError("the interface has changed")
+
+def break_hora(when, ranks):
+    c10d._register_process_group, factory._group_spec = register, find_spec
+    if rank in ranks and when == "before the rendezvous":
+        factory._group_spec = fail
+    elif rank in ranks:
+        c10d._register_process_group = lambda name, group: (
+            fail if isinstance(group, HoraProcessGroup) else register
+        )(name, group)
+"""
+_FAILURES = [
+    (when, ranks) for when in ("before the rendezvous", "after it") for ranks in ([0, 1], [0], [1])
+]
+
+
+def test_all_members_of_a_subgroup_use_gloo_if_hora_fails_on_an_untested_release():
+    text = f"""
+dist.init_process_group("gloo")
+results = [serves(dist.group.WORLD)]
+for when, ranks in {[*_FAILURES, ("never", [])]}:
+    break_hora(when, ranks)
+    results.append(serves(dist.new_group()))
+try:
+    dist.new_group(timeout=3)
+except TypeError:
+    results.append("TypeError")
+print(*results)
+dist.destroy_process_group()
+"""
+    done = run_program(_ON_A_NEW_RELEASE + text, *HORARUN, "-np", "2")
+    assert done.stdout.count(f"hora {'gloo ' * len(_FAILURES)}hora TypeError") == 2
+
+
+@pytest.mark.parametrize(("when", "ranks"), [_FAILURES[2], _FAILURES[3], _FAILURES[5]])
+def test_all_ranks_stay_on_gloo_with_one_warning_if_hora_fails_on_an_untested_release(when, ranks):
+    text = f"""
+break_hora({when!r}, {ranks})
+dist.init_process_group("gloo")
+print(serves(dist.group.WORLD), serves(dist.new_group()))
+dist.destroy_process_group()
+"""
+    done = run_program(_ON_A_NEW_RELEASE + text, *HORARUN, "-np", "2")
+    assert done.stdout.count("gloo gloo") == 2
+    (warning,) = re.findall("hora: .*", done.stderr)
+    assert re.fullmatch(
+        r"hora: all process groups stay on Gloo because .* with PyTorch 2\S+ \(rank [01]: "
+        r"TypeError: the interface has changed\)\. Upgrade hora",
+        warning,
+    )
 
 
 _WITHOUT_NAMES = """
 plugin_class = dist.Backend._BackendPlugin
 del torch._C._dynamo.eval_frame._FrameExecStrategy, dist.Backend._BackendPlugin
+del dist.distributed_c10d._cleanup_process_group_global_state
 os.environ["HORA_REPLACE_GLOO"] = "1"
 autoload()
 dist.Backend._BackendPlugin = plugin_class  # PyTorch 2.14 needs it to register Gloo
@@ -113,8 +231,8 @@ dist.destroy_process_group()
 def test_all_ranks_stay_on_gloo_with_one_warning_if_pytorch_lacks_a_name():
     done = run_program(_WITHOUT_NAMES, *HORARUN, "-np", "2")
     reason = (
-        f"PyTorch {torch.__version__} lacks torch._C._dynamo.eval_frame._FrameExecStrategy and 1 "
-        "more private name(s), which this version of hora needs. Upgrade hora"
+        f"PyTorch {torch.__version__} lacks torch._C._dynamo.eval_frame._FrameExecStrategy and "
+        f"{1 + IS_LEGACY} more private name(s), which this version of hora needs. Upgrade hora"
     )
     assert done.stdout.count("ProcessGroup 2.0 False") == 2
     assert done.stdout.count(reason) == 4

@@ -396,6 +396,18 @@ def _(group, name):
     return awaited(start(operand, "min", group.size(), group.group_name, **out)), out
 
 
+@functional_case("wait_tensors")
+def _(group, name):
+    return functional.wait_tensors([functional.all_reduce(rows(group), "sum", group.group_name)])
+
+
+@functional_case("reduce", "gather", "scatter")
+def _(group, name):
+    operator = ["sum"] if name == "reduce" else []
+    results = awaited(getattr(functional, name)(rows(group), 1, *operator, group.group_name))
+    return results if group.rank() == 1 or name == "scatter" else None
+
+
 @functional_case("all_to_all_single")
 def _(group, name):
     splits = [1] * group.size()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import re
 
 import pytest
 import torch
@@ -239,6 +240,8 @@ def test_exported_program_matches_gloo(switched, gloo, operation):
 @each_operation
 def test_compiled_function_matches_gloo(switched, gloo, compiler, operation):
     """The call breaks the graph; a traceable collective does so only if it is asynchronous."""
+    if operation is monitored_barrier and not IS_LEGACY:
+        pytest.skip("Dynamo fails in this function of PyTorch, on any backend")
     compiled = compiler(step_with(operation, switched, async_op=operation in TRACEABLE))
     for seed in range(2):
         assert torch.equal(compiled(values(seed)), step_with(operation, gloo)(values(seed)))
@@ -256,14 +259,14 @@ def test_compiler_does_not_compile_the_backend(switched, compiler):
     def step(x):
         future = dist.all_reduce(x, group=switched, async_op=True).get_future()
         dist.broadcast(x, 0, switched)
-        dist.monitored_barrier(switched)
+        dist.monitored_barrier(switched) if IS_LEGACY else dist.barrier(switched)
         return future.wait()[0] * switched.size()
 
     assert compiler(step)(torch.ones(2)).tolist() == [switched.size() ** 2] * 2
     codes = [reference() for reference in torch._dynamo.convert_frame.input_codes.seen]
     compiled_files = [code.co_filename for code in codes if code is not None]
     assert __file__ in compiled_files
-    assert [name for name in compiled_files if "/hora/torch/" in name] == []
+    assert [name for name in compiled_files if re.search("/hora/(torch|legacy)", name)] == []
 
 
 def train(model, forward):

@@ -20,13 +20,17 @@ TIMEOUT = timedelta(seconds=120)
 observed = {}
 
 
+def implementation(backend):
+    return "hora" if type(backend).__module__.startswith("hora.") else "torch"
+
+
 def observe(case, group):
     if group == dist.GroupMember.NON_GROUP_MEMBER:
         return
     total = torch.tensor([RANK + 1.0])
     dist.all_reduce(total, group=group)
     observed[case] = {
-        "implementation": "hora" if type(group).__module__.startswith("hora.") else "torch",
+        "implementation": implementation(group._get_backend(torch.device("cpu"))),
         "sum": total.item(),
         "names": [dist.get_backend(group), dist.get_backend_config(group), group.name()],
         "devices": sorted(device.type for device in group._device_types),
@@ -69,7 +73,8 @@ created = []
 
 def create_stand_in(options, pg_options):
     rank, size = options.group_rank, options.group_size
-    created.append((pg_options, dist.ProcessGroupGloo(options.store, rank, size, TIMEOUT)))
+    with mock.patch.dict(os.environ, HORA_REPLACE_GLOO="0"):
+        created.append((pg_options, dist.ProcessGroupGloo(options.store, rank, size, TIMEOUT)))
     return created[-1][1]
 
 
@@ -90,10 +95,10 @@ if RANK < 2:
 direct = dist.ProcessGroupGloo(dist.FileStore(str(FOLDER / "direct")), RANK, 3, TIMEOUT)
 total = torch.tensor([RANK + 1.0])
 direct.allreduce([total]).wait()
-observed["direct"] = {"sum": total.item(), "class": type(direct).__name__}
+observed["direct"] = {"sum": total.item(), "implementation": implementation(direct)}
 
 cuda_only = dist.new_group(backend="cuda:gloo")
-observed["cuda:gloo"] = {"class": type(cuda_only._get_backend(torch.device("cuda"))).__name__}
+observed["cuda:gloo"] = implementation(cuda_only._get_backend(torch.device("cuda")))
 
 # The members of a subgroup check each other only if hora does not serve the default group.
 store = dist.PrefixStore("second", dist.distributed_c10d._get_default_store())

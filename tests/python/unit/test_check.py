@@ -50,6 +50,26 @@ def test_json_report_has_stable_keys(fake_probes, monkeypatch, capsys):
             assert part["state"] in ("ok", "absent", "warning", "failed")
 
 
+@pytest.mark.parametrize(
+    ("version", "state", "detail"),
+    [
+        ("2.10.0", "warning", "need 2.11 or newer"),
+        ("2.11.0", "ok", "2.11.0 (tested)"),
+        ("2.16.1+cu132", "ok", "2.16.1+cu132 (tested)"),
+        (
+            "2.17.0.dev20270101",
+            "warning",
+            "is not tested; this version of hora is tested with 2.",
+        ),
+        ("3.0.0a0+git1234", "warning", "is not tested"),
+    ],
+)
+def test_report_says_whether_the_release_of_pytorch_is_tested(monkeypatch, version, state, detail):
+    monkeypatch.setattr(components, "package_version", lambda name: version)
+    finding = components.check_torch()
+    assert finding.state == state and detail in finding.detail
+
+
 def test_output_is_plain_text_without_a_terminal(fake_probes, capsys):
     main(["check"])
     out = capsys.readouterr().out

@@ -74,7 +74,8 @@ def test_list_has_the_attributes_of_pytorch_whose_names_hora_also_defines():
     of_torch = {name for each in objects for name in dir(each) if name[0] == "_" != name[1]}
     used = {
         node.attr
-        for path in (ROOT / "python/hora").glob("torch*/**/*.py")
+        for folder in ("torch", "torch_patches", "legacy_c10d")
+        for path in (ROOT / "python/hora" / folder).glob("**/*.py")
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self"
     }
@@ -85,7 +86,8 @@ def test_list_has_the_attributes_of_pytorch_whose_names_hora_also_defines():
 
 @pytest.mark.parametrize("feature", sorted(private_names.NAMES.keys() - {"optional"}))
 def test_installed_pytorch_has_the_names(feature):
-    if torch.__version__ < {"training": "2.6", "elastic_fsdp": "2.13"}.get(feature, "2.11"):
+    oldest = {"training": "2.6", "elastic_fsdp": "2.13", "backend_base": "2.16"}
+    if torch.__version__ < oldest.get(feature, "2.11"):
         pytest.skip("the feature needs a newer PyTorch")
     assert private_names.missing_names(feature) == []
 

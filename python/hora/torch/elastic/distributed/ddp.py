@@ -119,6 +119,8 @@ def rebuild_reducers() -> None:
             parameter.requires_grad_(False)
         model.require_forward_param_sync = True
         model._static_graph_delay_allreduce_enqueued = False
+        if getattr(model, "require_manual_backward_finalization", False):  # from PyTorch 2.16
+            model.require_manual_backward_finalization = True  # the setter tells the new reducer
         hooks, model._comm_hooks = model._comm_hooks, []
         for hook, state in hooks:
             model.register_comm_hook(state, hook)

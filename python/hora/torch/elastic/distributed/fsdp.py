@@ -98,7 +98,8 @@ def abandon_step(value: object) -> None:
     for group in _fsdp_groups(value):
         group._all_gather_result = None  # the reset would wait for it and raise its error
     for parameter in _fsdp_parameters(value):
-        parameter.unsharded_accumulated_grad = None
+        if "unsharded_accumulated_grad" in vars(parameter):  # a property from PyTorch 2.16 on
+            parameter.unsharded_accumulated_grad = None
         if hasattr(parameter, "_unsharded_param"):
             parameter._unsharded_param.grad = None
     for state in _fsdp_states(value):
