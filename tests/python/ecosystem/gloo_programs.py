@@ -24,11 +24,12 @@ _gloo_groups: list[dist.ProcessGroup] = []
 
 def save(folder: Path, result: object, process: str = "rank") -> None:
     groups = list(dist.distributed_c10d._world.pg_map)
+    backends = [group._get_backend(torch.device("cpu")) for group in groups]
     threads = [path.read_text() for path in Path("/proc/self/task").glob("*/comm")]
     record = {
         "result": result,
         "backend": str(dist.get_backend()),
-        "packages": sorted({type(group).__module__.partition(".")[0] for group in groups}),
+        "packages": sorted({type(backend).__module__.partition(".")[0] for backend in backends}),
         "collectives": sum(group._get_sequence_number_for_group() for group in groups),
         "has_gloo_threads": any("gloo" in name for name in threads),
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import pickle
 from datetime import timedelta
 
@@ -107,6 +108,7 @@ def test_debug_wrapper_compares_the_calls(create):
         group = create()
     finally:
         dist.set_debug_level(level)
+    gc.collect()  # only C++ objects refer to the wrapped backends
     layer = torch.nn.Linear(1, 1, bias=False)
     model = DistributedDataParallel(layer, process_group=group)
     model(torch.tensor([float(group.rank())])).sum().backward()

@@ -172,4 +172,8 @@ def construct(spec: GroupSpec, options: Any) -> Any:
     """Returns the replacement for a ``ProcessGroupGloo`` with these ``options``."""
     backend = _ConstructedBackend(spec)
     backend._options = options
+    # After a registration, any reference in C++ keeps the Python object alive. The wrapper of
+    # TORCH_DISTRIBUTED_DEBUG=DETAIL holds only such a reference.
+    group = dist.ProcessGroup(spec.rank, spec.size)
+    group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.CUSTOM, backend)
     return backend
