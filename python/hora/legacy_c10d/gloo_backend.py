@@ -78,6 +78,8 @@ class GlooBackend:
         return getattr(object.__getattribute__(self, "_group"), name)
 
     allocate_tensor = memory_stats = merge = shrink = suspend = resume = _unsupported
+    _start_time_estimate = _end_time_estimate = _unsupported
+    _supports_time_estimate = False
     mem_allocator = property(_unsupported)
 
     def name(self) -> str:

@@ -52,6 +52,9 @@ class _PlaceholderBackend(c10d.Backend):
     def getBackendName(self) -> str:
         return "hora"
 
+    def _enable_collectives_timing(self) -> None:
+        pass
+
 
 class _GroupType(type(ProcessGroup)):  # type: ignore[misc]
     """Lets ``isinstance(group, HoraProcessGroup)`` test for hora on every release of PyTorch."""
@@ -192,6 +195,7 @@ class HoraProcessGroup(DeviceForwarding, _Base, metaclass=_GroupType):  # type: 
     # --- Unsupported features --------------------------------------------------------------------
 
     supports_reconfigure = supports_window = use_pg_for_symm_mem_rendezvous = False
+    supports_abort_hooks = supports_completion_hooks = False
     get_reconfigure_handle = reconfigure = _unsupported(
         "have fixed ranks unless created with init_process_group(…, enable_reconfigure=True)"
     )

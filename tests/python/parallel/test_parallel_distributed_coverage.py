@@ -211,7 +211,7 @@ def _(group, name):
     return getattr(group, name)
 
 
-@method("supports_abort_hooks")
+@method("supports_abort_hooks", "supports_completion_hooks")
 def _(group, name):
     return getattr(group, name)
 
