@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from fork_server import forked_python
 from hosts import Hosts
 
 pytest.importorskip("torch")
@@ -39,7 +40,7 @@ def test_all_ranks_end_with_identical_correct_weights(four, tmp_path, hosts, bac
     if not GLOO.exists():  # Debian: libgloo-dev
         backends = [backend for backend in backends if "gloo" not in backend]
     argv = ("-H", hosts, "-x", "OMP_NUM_THREADS=1", "--")
-    launcher = four.horarun(*argv, *training_words(tmp_path, *backends))
+    launcher = four.horarun(*argv, *training_words(tmp_path, *backends, python=forked_python()))
     code, out, err = four.run("h1", launcher, DEADLINE_S)
     assert code == 0, out + err
     check_training(tmp_path, sum(int(host.split(":")[1]) for host in hosts.split(",")), *backends)

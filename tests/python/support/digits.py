@@ -15,7 +15,6 @@ from typing import Any
 
 import numpy
 import torch
-from fork_server import forked_python
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "02_mnist_mlp.py"
 TOLERANCE = 1e-5
@@ -35,6 +34,9 @@ spec = importlib.util.spec_from_file_location("digits", example)
 digits = sys.modules["digits"] = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(digits)
 del sys.modules["sklearn"], sys.modules["sklearn.datasets"]
+# Optimizers import torch._dynamo, which takes longer than the training, so stub it.
+torch._dynamo = sys.modules.setdefault("torch._dynamo", types.SimpleNamespace(
+    disable=lambda function, *_, **__: function, graph_break=lambda: None, reset=lambda: None))
 torch.set_num_threads(1)
 for config in configs:
     os.environ["HORA_BACKEND"], _, plane = config.partition("/")
@@ -51,7 +53,7 @@ for config in configs:
 """
 
 
-def training_words(folder: Path, *configs: str) -> list[str]:
+def training_words(folder: Path, *configs: str, python: str = sys.executable) -> list[str]:
     """Returns the command of a rank, which saves its parameters in ``folder``.
 
     The rank trains once for each of ``configs``: "BACKEND" or "BACKEND/DATA_PLANE".
@@ -60,7 +62,7 @@ def training_words(folder: Path, *configs: str) -> list[str]:
 
     digits = load_digits()
     numpy.savez(folder / "digits.npz", data=digits.data, target=digits.target)
-    return [forked_python(), "-c", _PROGRAM, str(EXAMPLE), str(folder), *configs]
+    return [python, "-c", _PROGRAM, str(EXAMPLE), str(folder), *configs]
 
 
 def check_training(folder: Path, ranks: int, *configs: str) -> None:

@@ -8,8 +8,8 @@ runs horarun, the local ranks are forked too. The launcher, its ranks, their pip
 are real; only the ``exec`` of a rank is replaced. Such a job has no spares.
 
 Use a real interpreter if the subject of a test is the startup or the exit of a process, a variable
-that is read on import, or a signal to the command itself. torchrun cannot be forked, because its
-ranks recognize it by its command line in /proc.
+that is read on import, or a signal to the command itself. Do not fork torchrun or the ranks of
+mpirun, because those ranks find their launcher among their ancestors in /proc.
 """
 
 from __future__ import annotations
