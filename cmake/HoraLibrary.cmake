@@ -43,6 +43,9 @@ function(hora_library folder)
                                                CXX_VISIBILITY_PRESET default)
     target_compile_options(${target} PRIVATE -fno-semantic-interposition)
     hora_compile_together(${target})
+    # One translation unit per folder compiles fastest. The extension module keeps smaller ones,
+    # because its small calls would execute more instructions.
+    set_target_properties(${target} PROPERTIES UNITY_BUILD_BATCH_SIZE 0)
   else()
     add_library(${target} INTERFACE)
     set(public INTERFACE)

@@ -60,8 +60,6 @@ endif()
 
 if(TARGET hora_membership)
   target_compile_definitions(hora_membership PRIVATE HORA_VERSION="${PROJECT_VERSION}")
-  # One translation unit compiles faster. Hot folders keep smaller ones, in which gcc inlines more.
-  set_target_properties(hora_membership PROPERTIES UNITY_BUILD_BATCH_SIZE 0)
 endif()
 
 foreach(folder IN ITEMS wire membership)
