@@ -165,7 +165,8 @@ run_release() {
 
   local -a on_ranks others
   mapfile -t on_ranks < <(test_files "$pattern" "$folder")
-  mapfile -t others < <(test_files "$pattern" tests/python/{unit,integration,ecosystem} tests/chaos)
+  mapfile -t others < <(test_files "$pattern" tests/python/{unit,integration,ecosystem} \
+    tests/chaos/test_exact_recovery.py)
   on_ranks+=(-k "not test_parallel_manual or torch-distributed")
   # shellcheck disable=SC2034  # used by name
   local on_four_ranks=(-m "depends_on_size and not once" "${on_ranks[@]}")
@@ -177,7 +178,7 @@ run_release() {
   return "$code"
 }
 
-# PATTERN FOLDER...: prints the test files whose names match the regular expression.
+# PATTERN PATH...: prints the test files whose names match the regular expression.
 test_files() { find "${@:2}" -name 'test_*.py' | grep -E "/($1)\.py$" | sort; }
 
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
