@@ -53,6 +53,9 @@ def run_block(hvd, servers, tmp_path, monkeypatch):
         if "DistributedDataParallel" in text or "ring_allreduce" in text:
             join("hora")
         env.names["dist"] = SimpleNamespace(**{**vars(dist), "init_process_group": join})
+        if "_reconfigure" in text:  # passes a store of its own
+            store = dist.FileStore(hvd.broadcast_object(f"{tmp_path}/store", 0))
+            env.names |= {"dist": dist, "store": store, "rank": hvd.rank(), "size": hvd.size()}
         block.run(env.names, text.replace("/data/", f"{tmp_path}/").replace("< 90", "< 2"))
         if text.strip() in ('dist.init_process_group("hora")', 'dist.init_process_group("gloo")'):
             env.names["model"] = DistributedDataParallel(env.names["model"])
@@ -73,7 +76,11 @@ def test_example(hvd, run_block, block):
     for marker, holds in EXPECTATIONS.items():
         if marker in block.text:
             assert holds(names), marker
-    if "inference_mode" in block.text:
+    if "_reconfigure" in block.text:
+        names["form"](1, range(hvd.size()))
+        dist.all_reduce(total := torch.ones(1))
+        assert total == hvd.size()
+    elif "inference_mode" in block.text:
         torch.testing.assert_close(names["outputs"] + 0, names["original"](names["inputs"]))
     elif "mesh" in block.text or "PipelineStage" in block.text:
         check_as_one_process(names)
