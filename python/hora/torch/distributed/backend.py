@@ -148,6 +148,10 @@ class _ResizableGroup(dist.ProcessGroup):  # type: ignore[misc]
     def get_group_store(self) -> Any:
         return self._backend._spec.store
 
+    def reconfigure(self, opts: Any) -> Any:
+        """Also accepts the plain objects that programs pass before PyTorch 2.14."""
+        return self._backend.reconfigure(opts)
+
 
 def for_torch(backend: HoraBackend, options: Any) -> Any:
     """Returns the result of a backend plugin that PyTorch has called with ``options``."""
