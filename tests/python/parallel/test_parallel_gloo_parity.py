@@ -164,6 +164,19 @@ def test_ddp_gives_the_gradients_of_gloo(groups, hook):
     assert len({model._get_ddp_logging_data().get("comm_hook") for model in models}) == 1
 
 
+def test_builtin_fp16_hook_works_on_a_rank_that_has_joined(switched, gloo):
+    def train(group):
+        layer = torch.nn.Linear(1, 1, bias=False)
+        model = DistributedDataParallel(layer, process_group=group)
+        model._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS)
+        with model.join():
+            for _ in range(1 + (dist.get_rank() == 1)):
+                model(torch.full((1,), float(group.size()))).sum().backward()
+        return layer.weight.grad.item()
+
+    assert train(switched) == train(gloo)
+
+
 # --- The backend object --------------------------------------------------------------------------
 
 

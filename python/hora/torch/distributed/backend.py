@@ -20,6 +20,8 @@ from hora.torch_patches.ddp_logger import patch_ddp_logger
 from hora.torch_patches.replace_gloo import StayOnGloo, keeping_gloo
 
 dist: Any = torch.distributed  # typed as Any because older stubs lack BackendBase
+# The modules that call DDP's reducer: in a backward pass, and on a rank that has joined.
+_REDUCER_CALLERS = ("torch.autograd.graph", "torch.nn.parallel.distributed")
 _GLOO_CLASS_MEMBERS = ("Device", "_Options", "create_device", "create_default_device")
 
 
@@ -80,7 +82,7 @@ class HoraBackend(DeviceForwarding, dist.BackendBase):  # type: ignore[misc]
         ``TensorList``. Python can create such a future only in the completed state.
         """
         work = self._dispatch("allreduce", (tensors, opts, *more), named)
-        if _is_float16_in_backward(work) and not _has_python_caller():
+        if work._outputs and work._outputs[0].dtype is torch.float16 and _is_called_by_reducer():
             work.wait()
             state: Any = torch._C
             work._future = state.fork(lambda: work._outputs)
@@ -111,19 +113,13 @@ class HoraBackend(DeviceForwarding, dist.BackendBase):  # type: ignore[misc]
 Group = HoraBackend
 
 
-def _is_float16_in_backward(work: Work) -> bool:
-    outputs = work._outputs
-    is_float16 = bool(outputs) and outputs[0].dtype is torch.float16
-    return is_float16 and torch._C._current_graph_task_id() != -1
-
-
-def _has_python_caller() -> bool:
-    """Returns False if the autograd engine has called hora without Python code in between."""
+def _is_called_by_reducer() -> bool:
+    """Returns whether DDP's C++ code has called hora without a Python hook in between."""
     frame: FrameType | None = sys._getframe()
     packages = __package__, "hora.torch_patches"  # a patch may wrap the CUDA kernel
     while frame is not None and frame.f_globals.get("__package__") in packages:
         frame = frame.f_back
-    return frame is not None and frame.f_globals.get("__name__") != "torch.autograd.graph"
+    return frame is None or frame.f_globals.get("__name__") in _REDUCER_CALLERS  # None on a GPU
 
 
 class _ResizableGroup(dist.ProcessGroup):  # type: ignore[misc]
