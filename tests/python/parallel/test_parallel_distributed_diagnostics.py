@@ -110,6 +110,17 @@ def test_monitored_barrier_fails_on_all_ranks_that_arrived(pg, rank):
             dist.monitored_barrier(pg, timedelta(seconds=2 if pg.size() > 2 else 0.1), True)
 
 
+def test_monitored_barrier_gives_the_cause_if_a_rank_has_left(pg, rank):
+    dist.barrier(pg)
+    dist.barrier()
+    if rank == 1:
+        backend_of(pg).abort()
+    elif rank == 0:
+        expected = "Rank 1 failed to pass monitoredBarrier .* Original exception: .*rank 1"
+        with pytest.raises(StallError, match=expected):
+            dist.monitored_barrier(pg, MINUTE)
+
+
 def test_flight_recorder_lists_the_last_operations(pg, rank):
     dist.all_reduce(torch.ones(2, 3), group=pg)
     dist.all_gather([torch.ones(2).int() for _ in range(pg.size())], torch.ones(2).int(), pg)

@@ -9,7 +9,7 @@ import time
 
 import torch
 
-from hora.errors import ErrorReason, HoraError, StallError
+from hora.errors import ErrorReason, HoraError, StallError, WaitTimeoutError
 from hora.torch.distributed import flight_recorder
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.dist_errors import raising_dist_errors
@@ -33,7 +33,8 @@ def monitored_barrier(
     if timeout_s <= 0:
         raise StallError("Rank 0 timed out in monitoredBarrier: its timeout is 0")
     deadline, peers = time.monotonic() + timeout_s, range(1, spec.size)
-    missing = [peer for peer in peers if not _arrives(p2p, peer, deadline)]
+    errors = {peer: error for peer in peers if (error := _await(p2p, peer, deadline))}
+    missing = list(errors)
     verdict = torch.tensor(not missing, device="cpu")
     for peer in sorted(set(peers) - set(missing)):
         p2p.send(verdict, peer, BARRIER_TAG).wait()
@@ -41,20 +42,25 @@ def monitored_barrier(
         flight_recorder.dump_after_timeout()
         listed = ", ".join(map(str, missing))
         ranks = f"Ranks {listed}" if wait_all_ranks else f"Rank {missing[0]}"
+        is_late = (StallError, WaitTimeoutError)
+        cause = next((error for error in errors.values() if not isinstance(error, is_late)), None)
+        detail = "" if cause is None else f". Original exception: {cause}"
         raise StallError(
-            f"{ranks} failed to pass monitoredBarrier in {timeout_s * 1000:.0f} ms",
+            f"{ranks} failed to pass monitoredBarrier in {timeout_s * 1000:.0f} ms{detail}",
             reason=ErrorReason.NEVER_SUBMITTED,
             ranks=[spec.ranks[peer] for peer in missing],
-        )
+        ) from cause
 
 
-def _arrives(p2p: PointToPoint, peer: int, deadline: float) -> bool:
+def _await(p2p: PointToPoint, peer: int, deadline: float) -> HoraError | None:
+    """Waits for ``peer``. Returns the error if it does not arrive."""
     remaining_s = max(deadline - time.monotonic(), _MIN_WAIT_S)
     try:
-        return p2p.receive(torch.empty(0, device="cpu"), peer, BARRIER_TAG).wait(remaining_s)
-    except HoraError:
+        p2p.receive(torch.empty(0, device="cpu"), peer, BARRIER_TAG).wait(remaining_s)
+    except HoraError as error:
         p2p.cancel_receives(peer, BARRIER_TAG, remaining_s)
-        return False
+        return error
+    return None
 
 
 def _report(p2p: PointToPoint, rank: int) -> None:
