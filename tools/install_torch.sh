@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Creates the virtual environment build/torch/RELEASE with the packages that
-# tools/torch_releases/RELEASE.txt lists. It imports hora and the test tools from the environment of
-# the `python` on PATH. Put build/torch/RELEASE/bin first on PATH to use it, also for the ranks that
-# horarun, torchrun and ssh start. build/torch/RELEASE/packages links to its site-packages.
+# tools/torch_releases/RELEASE/requirements.txt lists. It imports hora and the test tools from the
+# environment of the `python` on PATH. Put build/torch/RELEASE/bin first on PATH to use it, also for
+# the ranks that horarun, torchrun and ssh start. build/torch/RELEASE/packages links to its
+# site-packages.
 #
 # The script installs again only after the list or the base environment has changed. Concurrent
 # calls wait for each other.
@@ -11,7 +12,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-requirements=tools/torch_releases/${1:-}.txt
+requirements=tools/torch_releases/${1:-}/requirements.txt
 if [ ! -f "$requirements" ]; then
   echo "usage: $0 newest|oldest|oldest_api" >&2
   exit 2

@@ -155,7 +155,7 @@ run_release() {
   tools/install_torch.sh "$1"
   PATH=$PWD/build/torch/$1/bin:$PATH logs+=/$1
   mkdir -p "$logs"
-  expected=$(sed -n 's/^torch==//p' "tools/torch_releases/$1.txt")
+  expected=$(sed -n 's/^torch==//p' "tools/torch_releases/$1/requirements.txt")
   found=$(horarun -np 1 --no-prefix python -c 'import torch; print(torch.__version__)')
   if [ "${found%+*}" != "$expected" ]; then
     echo "run_python_tests: a rank imported PyTorch $found, not $expected. Check PYTHONPATH" >&2

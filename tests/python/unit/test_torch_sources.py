@@ -54,5 +54,6 @@ def test_tested_releases_are_the_reviewed_ones_and_the_ones_that_make_installs()
     reviewed = {release_of(one) for each in torch_sources.read_reviews().values() for one in each}
     assert reviewed == {(2, minor) for minor in range(OLDEST[1], NEWEST[1] + 1)}
     for name, release in (("oldest", OLDEST), ("newest", NEWEST)):
-        pinned = (TOOLS / "torch_releases" / f"{name}.txt").read_text().split("\ntorch==")[1]
+        requirements = TOOLS / "torch_releases" / name / "requirements.txt"
+        pinned = requirements.read_text().split("\ntorch==")[1]
         assert release_of(pinned) == release
