@@ -180,8 +180,8 @@ asan: $(SETUP) ## Run the C++ tests under AddressSanitizer and UndefinedBehavior
 
 # Covers the code that parses network input and the code that copies between host and device.
 asan-ci: DEVICES := Nccl|Staged|Device|Gpu
-asan-ci: build-asan-ci ## Run only the network and device tests of asan
-	ctest --preset asan \
+asan-ci: build-asan-ci ## Run only the network and device tests of asan, without the repeats on more ranks
+	ctest --preset asan -E '$(MANY_RANKS)' \
 	  -R '^(wire|net|control|membership|cuda|parameter_server)/|^collectives/.*(Tcp|NetworkBackend|$(DEVICES))|^engine/.*(Hosts|DirectCalls|Unauthenticated|$(DEVICES))'
 
 build-asan-ci: $(SETUP)

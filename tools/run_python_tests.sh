@@ -31,7 +31,7 @@ folder=tests/python/parallel
 jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)
 # The files that depend on PyTorch's version: those of hora.torch, and those of torch.distributed.
 api_files='test_(torch_(data|operators|private_names|runtime)|resumed_data|parallel_(operations|optimizer|state))'
-backend_files='test_(.*(distributed|gloo|backend).*|torch_(patches|sources)|parallel_(compile|futures|groups|manual)|subgroups|recovery|exact_recovery|error_attributes)'
+backend_files='test_(.*(distributed|gloo|backend).*|torch_(patches|sources)|parallel_(compile|futures|groups|manual)|subgroups|recovery|exact_recovery|error_attributes|dist_errors)'
 
 # NAME ARGUMENT...: runs pytest without a launcher.
 run_here() {
@@ -142,6 +142,10 @@ run_extended() {
   fi
   run_over_mpi openmpi brief --oversubscribe --bind-to none
   run_over_mpi mpich brief
+  if [ -n "${HORA_JOBS_ON_NEWEST:-}" ]; then # the caller runs these files with `make test-versions`
+    local file
+    for file in $(release_jobs "$backend_files"); do jobs+=("--ignore=$file"); done
+  fi
   # Tests with timing assertions mostly wait, so three run at a time; the CPU-bound tests follow.
   run_here jobs -n 3 -m "not smoke and not cpu_bound" "${jobs[@]}"
   run_here cpu_bound_jobs -n "$cores" --maxprocesses 4 --timeout 330 \
@@ -165,8 +169,7 @@ run_release() {
 
   local -a on_ranks others
   mapfile -t on_ranks < <(test_files "$pattern" "$folder")
-  mapfile -t others < <(test_files "$pattern" tests/python/{unit,integration,ecosystem} \
-    tests/chaos/test_exact_recovery.py)
+  mapfile -t others < <(test_files "$pattern" tests/python/unit && release_jobs "$pattern")
   on_ranks+=(-k "not test_parallel_manual or torch-distributed")
   # shellcheck disable=SC2034  # used by name
   local on_four_ranks=(-m "depends_on_size and not once" "${on_ranks[@]}")
@@ -180,6 +183,11 @@ run_release() {
 
 # PATTERN PATH...: prints the test files whose names match the regular expression.
 test_files() { find "${@:2}" -name 'test_*.py' | grep -E "/($1)\.py$" | sort; }
+
+# PATTERN: prints the files of whole jobs that run_release selects.
+release_jobs() {
+  test_files "$1" tests/python/{integration,ecosystem} tests/chaos/test_exact_recovery.py || true
+}
 
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
 mkdir -p "$logs"
