@@ -11,12 +11,14 @@ from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 from typing import NamedTuple
 
+from hora._internal.ports import PORT_RANGE, parse_port_range
 from hora.config.horovod_env_vars import COUNTERPARTS, WITHOUT_COUNTERPART
 from hora.config.parsers import (
     STALL_CHECKS_DISABLED,
     ValueParser,
     did_you_mean,
     expanded_path,
+    host_address,
     int_in_range,
     modules,
     one_of,
@@ -31,6 +33,7 @@ from hora.membership.launcher_protocol import is_job_id
 from hora.membership.launchers import cluster_task
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
+    ADVERTISE_ADDRESS,
     DEFAULT_ROUTE_TARGET,
     INTERFACES,
     choose_address,
@@ -354,6 +357,11 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "names or networks, as in `eth0,10.0.0.0/8`",
                  "the job uses every such interface that is up", parse_interfaces,
                  _check_interfaces),
+        Variable(PORT_RANGE, "any free port", "`LOW-HIGH`, as in `20000-20099`",
+                 "the TCP ports that hora may listen on", parse_port_range),
+        Variable(ADVERTISE_ADDRESS, "none", "an IP address or a host name",
+                 "where other hosts reach this host if it is behind an address translation",
+                 host_address),
         _engine(_choice("HORA_BACKEND", "tcp", _BACKENDS,
                         "the backend between hosts; with `flat-`, between all ranks")
                 ._replace(read=_backend)),

@@ -5,6 +5,7 @@ A parser ignores case and surrounding spaces, and returns the canonical text tha
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -147,3 +148,16 @@ def marks_cycles(environ: Mapping[str, str]) -> bool:
         return switch(text) == "1"
     except ValueError as error:
         raise UsageError(f"HORA_TIMELINE_MARK_CYCLES={error}") from None
+
+
+def host_address(text: str) -> str:
+    """Parses the name or the IP address of one host, without a port."""
+    try:
+        address = ipaddress.ip_address(text.removeprefix("[").removesuffix("]"))
+    except ValueError:
+        if re.fullmatch(r"(?![0-9.]+$)\w[\w.-]*", text, re.ASCII):
+            return text
+        raise ValueError(f"{text!r} is not a host name or an IP address without a port") from None
+    if address.is_unspecified or address.is_multicast:
+        raise ValueError(f"{text!r} is not the address of one host")
+    return str(address)

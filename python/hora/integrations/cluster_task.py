@@ -12,10 +12,10 @@ from typing import Any
 
 from hora import _core, runtime
 from hora._internal.descriptor_limit import raise_descriptor_limit
+from hora._internal.ports import reserve_port
 from hora.core.exit_hooks import describe_exception
 from hora.errors import HoraError
 from hora.launch.options.horovod_variables import enable_alias
-from hora.launch.ranks.environment import reserve_port
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import new_job_key
 from hora.membership.launchers.cluster_task import VARIABLE as RENDEZVOUS

@@ -7,6 +7,7 @@ import selectors
 import socket
 from collections.abc import Iterable
 
+from hora._internal.ports import reserve_port
 from hora.errors import HoraError
 from hora.launch.elastic.controller import ElasticController
 from hora.launch.elastic.generations import Generation
@@ -17,7 +18,6 @@ from hora.launch.ranks.checkpoint_memory import CheckpointMemory
 from hora.launch.ranks.environment import (
     HostEnvironment,
     job_environment,
-    reserve_port,
     terminal_variables,
 )
 from hora.launch.ranks.local_ranks import LocalRanks
@@ -86,7 +86,7 @@ class SingleHostGroup(LocalRanks):
 
     def _set_up_job(self) -> tuple[HostEnvironment, RendezvousEndpoint]:
         spec = self._spec
-        self._master_port = reserve_port()
+        self._master_port = reserve_port(LOOPBACK, {**os.environ, **spec.settings})
         address, port = self._master_port.getsockname()[:2]
         host = HostEnvironment(spec.layout, 0, "localhost", address, port, horovod=spec.horovod)
         return host, self._open_endpoint(spec.size, spec.job_id, 1)

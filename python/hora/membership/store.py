@@ -1,4 +1,4 @@
-"""The store server for multi-host rendezvous, and the choice of its network address."""
+"""The store server and the choice of its address. ``hora._internal.ports`` chooses the ports."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from hora.membership.launcher_protocol import RendezvousEndpoint
 
 INTERFACES = "HORA_NETWORK_INTERFACES"
+ADVERTISE_ADDRESS = "HORA_ADVERTISE_ADDRESS"
 LOOPBACK = "127.0.0.1"
 # A reserved address (RFC 5737). Traffic to it would take the default route.
 DEFAULT_ROUTE_TARGET = "198.51.100.1"
@@ -94,10 +95,10 @@ def choose_address(interfaces: Sequence[str], towards: str) -> str:
         raise HoraError(str(error)) from None
 
 
-def listen_on(address: str, count: int) -> socket.socket:
-    """Returns a listener on a free port, with a backlog large enough for ``count`` hosts."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    return socket.create_server((address, 0), family=family, backlog=count + 16)
+def advertised_address(local: str, environ: Mapping[str, str] = os.environ) -> str:
+    """Returns the numeric address at which other hosts reach the address ``local`` of this one."""
+    name = environ.get(ADVERTISE_ADDRESS, "").strip()
+    return resolve(name) if name and local not in (LOOPBACK, "::1") else local
 
 
 def endpoint(address: str, port: int) -> str:

@@ -16,8 +16,9 @@ from collections.abc import Callable
 from typing import Any
 
 from hora._internal.descriptor_limit import raise_descriptor_limit
+from hora._internal.ports import listen_on
 from hora.errors import HoraError
-from hora.membership.store import listen_on, resolve
+from hora.membership.store import resolve
 
 _MAX_LINE_BYTES = 1 << 20
 _NONCE_BYTES = 16

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 from fork_server import forked_python
-from hora.launch.ranks.environment import reserve_port
+from hora._internal.ports import reserve_port
 
 pytest.importorskip("hora._core")
 pytest.importorskip("torch")

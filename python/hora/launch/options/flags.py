@@ -83,6 +83,11 @@ NETWORK = (
     Setting(("--network-interfaces", "--network-interface"), "HORA_NETWORK_INTERFACES",
             "interfaces or networks to listen on, as in eth0,10.0.0.0/8; each host uses every one "
             "that is up (default: the route to the other hosts)", "LIST"),
+    Setting(("--port-range",), "HORA_PORT_RANGE",
+            "listen only on these TCP ports; allow 2 per rank of a host and 8 more", "LOW-HIGH"),
+    Setting(("--advertise-address",), "HORA_ADVERTISE_ADDRESS",
+            "address at which other hosts reach this host through NAT or Docker's published "
+            "ports; for other hosts, write advertise=ADDRESS in the hostfile", "ADDRESS"),
 )  # fmt: skip
 CPUS = (
     Setting(("--bind-to",), "HORA_BIND_TO",

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
+from hora._internal.ports import reserve_port
 from hora.errors import HoraError
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec, NodeSpec
 from hora.launch.parameter_servers.monitor import ServerMonitor
-from hora.launch.ranks.environment import reserve_port
 from hora.membership.launcher_protocol import new_job_key
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import write_secret_to_memfd

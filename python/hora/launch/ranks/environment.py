@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from hora.launch.options.cpu_binding import default_threads
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
 from hora.membership.launchers.cluster_task import ClusterTaskLauncher
+from hora.membership.store import ADVERTISE_ADDRESS
 from hora.membership.topology import HostLayout, RankTopology
 
 # The variables that remote ranks inherit from the launcher; any other needs -x. The list leaves out
@@ -33,29 +33,12 @@ _OUTER_LAUNCHER = (
 )  # fmt: skip
 
 
-def reserve_port(address: str = "127.0.0.1") -> socket.socket:
-    """Binds a free port of ``address`` for MASTER_PORT, without listening on it. Raises OSError.
-
-    While the socket is open, the kernel does not hand out the port as a free one. Rank 0 can still
-    bind it, because both sockets set SO_REUSEADDR and this one never listens.
-    """
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    reserved = socket.socket(family, socket.SOCK_STREAM)
-    try:
-        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reserved.bind((address, 0))
-    except OSError:
-        reserved.close()
-        raise
-    return reserved
-
-
 def forwarded_environment(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the variables that ranks on other hosts inherit."""
     return {
         name: value
         for name, value in environ.items()
-        if name not in _OUTER_LAUNCHER
+        if name not in (*_OUTER_LAUNCHER, ADVERTISE_ADDRESS)
         and (name in _FORWARDED or name.startswith(_FORWARDED_PREFIXES))
     }
 

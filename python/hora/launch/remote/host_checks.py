@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from hora._internal.ports import listen_on, reserve_port
 from hora.errors import HoraError
-from hora.launch.ranks.environment import reserve_port
-from hora.membership.store import choose_address, endpoint, listen_on, split_endpoint
+from hora.membership.store import choose_address, endpoint, split_endpoint
 
 _RETRY_INTERVAL_S = 0.2
 _PROBE_BACKLOG = 256

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from hora._internal.ports import listen_on
 from hora.errors import HoraError
 from hora.launch.options.job_spec import LOGIN_TIMEOUT_S, JobSpec, MultiHostSpec
 from hora.launch.ranks.environment import forwarded_environment, terminal_variables
@@ -27,7 +28,6 @@ from hora.membership.store import (
     choose_address,
     configured_interfaces,
     endpoint,
-    listen_on,
     resolve,
     split_endpoint,
     start_store,

@@ -22,6 +22,7 @@ from torch.distributed.constants import default_pg_timeout
 from torch.distributed.distributed_c10d import _world
 
 from hora import _core, runtime
+from hora._internal.ports import listen_on
 from hora.elastic import Recoverable, allows_new_root, attempts
 from hora.errors import (
     ErrorReason,
@@ -35,7 +36,7 @@ from hora.errors import (
     UsageError,
 )
 from hora.membership import detect, launcher_protocol
-from hora.membership.store import LOOPBACK, choose_address, listen_on, split_endpoint
+from hora.membership.store import LOOPBACK, choose_address, split_endpoint
 from hora.membership.topology import Bootstrap
 from hora.torch.distributed import factory
 from hora.torch.distributed.communicator import GroupSpec
