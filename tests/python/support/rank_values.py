@@ -12,8 +12,10 @@ FLOATS = [torch.float16, torch.bfloat16, torch.float32, torch.float64]
 REDUCIBLE = [*INTEGERS, *FLOATS, torch.bool]
 MOVABLE = [
     *REDUCIBLE, torch.complex64, torch.complex128, torch.float8_e4m3fn, torch.float8_e5m2,
-    torch.float8_e4m3fnuz, torch.float8_e5m2fnuz, torch.float8_e8m0fnu,
+    torch.float8_e4m3fnuz, torch.float8_e5m2fnuz,
 ]  # fmt: skip
+if hasattr(torch, "float8_e8m0fnu"):  # not in PyTorch 2.6
+    MOVABLE.append(torch.float8_e8m0fnu)
 
 
 def device_type() -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import inspect
 import re
 import shutil
 import subprocess
@@ -19,6 +20,10 @@ LIBRARY = Path(importlib.util.find_spec("hora._core").origin).with_name("_torch_
 STABLE = re.compile(r"(aoti_torch|torch)_\w+")
 SYSTEM = re.compile(r"@(GLIBC|GLIBCXX|CXXABI|GCC)_")
 WEAK = {"w", "v"}
+
+needs_stable_abi = pytest.mark.skipif(
+    torch.__version__ < "2.10", reason="the operators need PyTorch 2.10"
+)
 
 
 @pytest.mark.skipif(not LIBRARY.exists(), reason="built without the PyTorch operators")
@@ -38,6 +43,7 @@ def test_the_library_uses_only_the_stable_functions_of_pytorch():
 
 
 @pytest.mark.skipif(not LIBRARY.exists(), reason="built without the PyTorch operators")
+@needs_stable_abi
 def test_operator_raises_before_init():
     from hora.torch.operations import custom_ops as operators
 
@@ -69,6 +75,7 @@ def test_old_pytorch_error_names_the_required_version():
 
 
 @pytest.mark.skipif(not LIBRARY.exists(), reason="built without the PyTorch operators")
+@needs_stable_abi
 def test_operators_are_tagged_cudagraph_unsafe():
     from hora.torch.operations import custom_ops as operators
     from torch._inductor import utils
@@ -139,7 +146,8 @@ def test_compile_falls_back_to_eager_operations_without_the_library():
     output = subprocess.run(
         [sys.executable, "-c", WITHOUT_OPERATORS], check=True, capture_output=True, text=True
     ).stdout
-    assert "hora has no PyTorch operators" in output
+    has_reason = "reason" in inspect.signature(torch.compiler.disable).parameters
+    assert ("hora has no PyTorch operators" if has_reason else "disable") in output
 
 
 def test_array_operations_accept_tensors_without_importing_hora_torch():

@@ -14,6 +14,7 @@ raised as ``RuntimeError`` with the engine's message.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -194,6 +195,8 @@ def _rank_in(process_set: int) -> int:
 def _with_graph_break(function: Callable[..., Any]) -> Callable[..., Any]:
     """Returns a wrapper that Dynamo does not trace, so ``function`` runs between two graphs."""
     disable: Callable[..., Callable[..., Any]] = torch.compiler.disable
+    if "reason" not in inspect.signature(disable).parameters:  # PyTorch 2.6
+        return disable(function)
     return disable(function, reason=f"hora has no PyTorch operators: {unavailable_reason}")
 
 
