@@ -12,7 +12,7 @@ import sys
 import time
 
 import pytest
-from hora.launch.output.interrupts import Interrupts
+from hora.launch.output.interrupts import InterruptFilter, Interrupts
 from hora.launch.output.streams import LINE_LIMIT_BYTES, Line, LineSplitter, rank_directory
 from hora.launch.output.tracebacks import TracebackFilter, Tracebacks
 from launched import DEADLINE_S, environment, wait_until_gone
@@ -252,6 +252,33 @@ def test_chained_tracebacks_are_shown_once():
     cause = "The above exception was the direct cause of the following exception:"
     lines = [*TRACEBACK, "Error: one", "", cause, "", *TRACEBACK, "Error: two"]
     assert shown_for_second_rank(*lines) == ""
+
+
+INTERRUPTED_BACKWARD = b"""\
+[rank0]: Traceback (most recent call last):
+[rank0]:   File "/lib/site-packages/torch/autograd/graph.py", line 11, in _engine_run_backward
+[rank0]: RuntimeError: Got the following error when running the callback: PeerFailedError: rank 1
+
+[rank0]: At:
+[rank0]:   /lib/site-packages/hora/torch/distributed/work.py(344): <lambda>
+
+
+[rank0]: During handling of the above exception, another exception occurred:
+
+[rank0]: Traceback (most recent call last):
+[rank0]:   File "train.py", line 4, in <module>
+[rank0]: KeyboardInterrupt
+  saved the checkpoint
+"""
+
+
+def test_interrupted_backward_pass_prints_no_part_of_its_tracebacks():
+    interrupts = Interrupts()
+    interrupts.is_active = True
+    feed = InterruptFilter(0, interrupts).feed
+    shown = [each for line in INTERRUPTED_BACKWARD.splitlines() for each in feed(line)]
+    assert shown == [b"  saved the checkpoint"]
+    assert list(interrupts.places()) == [([0], "in <module> at train.py:4")]
 
 
 def test_many_interrupted_places_are_summarized():

@@ -12,6 +12,8 @@ _TORCH_PREFIX = re.compile(rb"\A\[rank\d+\]:(?: |\Z)")  # added by torch.distrib
 _FRAME = re.compile(r'  File "(.*)", line (\d+), in (.*)')
 # The errors of a rank whose peer was interrupted first.
 _CONSEQUENCE = re.compile(rb"\b(?:KeyboardInterrupt|PeerFailedError|ShutDownError)\b")
+# An error that has passed through C++ code, as in DDP's backward pass, ends with a second stack.
+_PYBIND_STACK = re.compile(rb"At:|  \S.*\(\d+\): \S+")
 _MAX_PLACES = 3
 
 
@@ -21,14 +23,18 @@ class Interrupts:
     def __init__(self) -> None:
         self.is_active = False  # set when the launcher forwards SIGINT
         self._places: dict[int, str] = {}
+        self._in_user_code: set[int] = set()  # the ranks whose place is final
 
     def record(self, rank: int, traceback: Sequence[bytes]) -> None:
-        """Records the innermost frame of the user's code. Keeps the first place of each rank."""
+        """Records the innermost frame of the user's code. Keeps the first one of each rank."""
         lines = (line.decode(errors="replace") for line in traceback)
         frames = [frame for line in lines if (frame := _FRAME.fullmatch(line))]
-        if frames := [frame for frame in frames if not is_library(frame[1])] or frames:
-            file, line, function = frames[-1].groups()
-            self._places.setdefault(rank, f"in {function} at {file}:{line}")
+        user_frames = [frame for frame in frames if not is_library(frame[1])]
+        if frames and rank not in self._in_user_code:
+            file, line, function = (user_frames or frames)[-1].groups()
+            self._places[rank] = f"in {function} at {file}:{line}"
+        if user_frames:
+            self._in_user_code.add(rank)
 
     def places(self) -> Iterator[tuple[list[int], str]]:
         """Yields the ranks and the description of the most common places, and then of the rest."""
@@ -51,7 +57,7 @@ class InterruptFilter:
         self._rank = rank
         self._interrupts = interrupts
         self._traceback: list[bytes] = []
-        self._has_dropped = False  # only separators have followed a dropped traceback
+        self._has_dropped = False  # the previous line belonged to a dropped traceback
 
     def feed(self, line: bytes) -> list[bytes]:
         """Returns the lines to show now."""
@@ -59,7 +65,7 @@ class InterruptFilter:
             return [line]
         text = _TORCH_PREFIX.sub(b"", line)
         if not self._traceback:
-            self._has_dropped &= text in CHAIN_SEPARATORS
+            self._has_dropped &= text in CHAIN_SEPARATORS or bool(_PYBIND_STACK.fullmatch(text))
             if text != HEADER:
                 return [] if self._has_dropped else [line]
         self._traceback.append(line)
