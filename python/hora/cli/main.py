@@ -15,6 +15,7 @@ Collective communication for distributed training.
 
 commands:
   run         launch N ranks of a command on one or more hosts (same as horarun)
+  exec        run a command as a task of srun or mpirun, with torchrun's variables
   status      show why a running job is slow or stuck
   check       check the installation and this host, and suggest fixes
   test        run a 30-second self-test on one or more hosts
@@ -45,6 +46,7 @@ _EXIT_INTERRUPTED = 130  # 128 + SIGINT
 # The module of each command. It has a function main(argv) that returns the exit status.
 _COMMANDS = {
     "run": "hora.launch.cli",
+    "exec": "hora.cli.exec_task",
     "status": "hora.cli.status",
     "env": "hora.cli.environment",
     "check": "hora.cli.check",

@@ -99,7 +99,9 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
         build_command = srun_command if args.slurm else mpirun_command
         external = build_command(args, command, settings, os.environ)
         if not args.dry_run:
-            return replace(external, warnings=external_launcher_warnings(args))
+            return replace(
+                external, warnings=[*external.warnings, *external_launcher_warnings(args)]
+            )
         print(shlex.join(external.argv))
         return None
     environ = {**os.environ, **settings}
@@ -205,16 +207,11 @@ def _settings(
             f"from loading hora. Unset {_AUTOLOAD}"
         )
     if args.horovod:
-        from hora.launch.options.horovod_variables import python_path_with_alias, translate
+        from hora.launch.options.horovod_variables import horovod_settings, python_path_with_alias
 
-        translation = translate(environ)
-        settings.update(translation.settings)
-        # Horovod uses NCCL between hosts. An explicit request for encryption has priority.
-        if not given.get("HORA_GPU_BACKEND") and given.get("HORA_DATA_PLANE") != "tls":
-            settings["HORA_GPU_BACKEND"] = "prefer-nccl"
-        if translation.unmatched:
-            names = ", ".join(translation.unmatched)
-            warnings.append(f"these variables of Horovod have no effect in hora: {names}")
+        translated, unmatched = horovod_settings(environ, given)
+        settings.update(translated)
+        warnings += unmatched
         variables["PYTHONPATH"] = python_path_with_alias(environ)
     return {**settings, **flags, **variables}, warnings
 

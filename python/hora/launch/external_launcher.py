@@ -7,16 +7,18 @@ import os
 import secrets
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from hora.errors import UsageError
 from hora.launch.options.host_options import hosts_and_size, split_option_value
 from hora.launch.options.hosts import Host
 from hora.launch.options.slurm_allocation import slurm_program
-from hora.launch.ranks.environment import forwarded_environment
+from hora.launch.ranks.environment import forwarded_environment, without_outer_launcher
 
 # Options that work only if horarun supervises the ranks, keyed by argparse destination.
 _SUPERVISED_ONLY = {
@@ -30,9 +32,17 @@ _SSH_OPTIONS = {
     "ssh_port": "--ssh-port", "ssh_identity_file": "--ssh-identity-file",
     "ssh_options": "--ssh-option",
 }  # fmt: skip
-# The ranks would mistake these variables of an enclosing horarun for their own.
-_OUTER_LAUNCHER = ("HORA_BOOTSTRAP_FD", "HORA_LAUNCHER")
 _VERSION_TIMEOUT_S = 20.0
+# A process in a container cannot read the key file of a ``hora exec`` outside of it.
+_CONTAINER_RUNTIMES = (
+    "apptainer",
+    "singularity",
+    "enroot",
+    "shifter",
+    "ch-run",
+    "podman",
+    "docker",
+)
 _MPI_RANK_PREFIXES = ("OMPI_COMM_WORLD_", "PMI_", "MPI_LOCAL", "PMIX_")
 
 
@@ -50,6 +60,8 @@ class ExecCommand:
         warnings = [*self.warnings, *([shlex.join(self.argv)] if self.verbose else [])]
         for warning in warnings:
             print(f"hora: {warning}", file=sys.stderr, flush=True)
+        for ignored_by_python in (signal.SIGPIPE, signal.SIGXFSZ):  # exec would keep them ignored
+            signal.signal(ignored_by_python, signal.SIG_DFL)
         os.execvpe(self.argv[0], list(self.argv), dict(self.environment))
 
 
@@ -86,9 +98,8 @@ def srun_command(
     if not args.no_prefix:
         argv.append("--label")
     argv += split_option_value("--slurm-options", args.slurm_options)
-    inherited = {name: value for name, value in environ.items() if name not in _OUTER_LAUNCHER}
-    environment = {"PYTHONUNBUFFERED": "1", **inherited, **settings}
-    return ExecCommand([*argv, "--", *command], environment, args.verbose)
+    environment = {"PYTHONUNBUFFERED": "1", **without_outer_launcher(environ), **settings}
+    return _with_hora_exec([*argv, "--"], command, environment, args)
 
 
 def mpirun_command(
@@ -108,8 +119,8 @@ def mpirun_command(
         raise UsageError(f"--mpi: there is no mpirun on PATH ({hint})")
     hosts, size = hosts_and_size(args)
     environment = {
-        name: value for name, value in environ.items()
-        if name not in _OUTER_LAUNCHER and not name.startswith(_MPI_RANK_PREFIXES)
+        name: value for name, value in without_outer_launcher(environ).items()
+        if not name.startswith(_MPI_RANK_PREFIXES)
     }  # fmt: skip
     # The job id is not secret; the ranks use it to find each other's rendezvous files.
     environment = {
@@ -124,7 +135,52 @@ def mpirun_command(
     else:
         _reject_options(args, _SSH_OPTIONS, "--mpi and MPICH; configure ssh in ~/.ssh/config")
         argv += _mpich_options(hosts, not args.no_prefix)
-    return ExecCommand([*argv, *given, *command], environment, args.verbose)
+    if ":" in (*given, *command):  # mpirun starts several commands, and hora knows only one
+        return _without_hora_exec([*argv, *given, *command], environment, args, "':' is used")
+    return _with_hora_exec([*argv, *given], command, environment, args)
+
+
+def _with_hora_exec(
+    launcher: Sequence[str],
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    args: argparse.Namespace,
+) -> ExecCommand:
+    """Returns the command with which ``launcher`` runs ``command`` through ``hora exec``.
+
+    Either all tasks run ``hora exec`` or none, because they join one group. Unless ``command``
+    itself starts this Python, a host may lack it, so this function blocks while it checks that.
+    """
+    if (name := Path(command[0]).name) in _CONTAINER_RUNTIMES:
+        return _without_hora_exec([*launcher, *command], environment, args, f"{name} starts them")
+    python = command[0] if _is_this_python(command[0]) else sys.executable
+    wrapper = [python, "-m", "hora.cli", "exec", *["--horovod"] * args.horovod, "--"]
+    if python != command[0] and not args.dry_run:
+        # No timeout: srun waits for resources, as it does for the job itself.
+        check = subprocess.run(
+            [*launcher, python, "-c", "import hora.cli.exec_task"], env=environment,
+            stdin=subprocess.DEVNULL, capture_output=True, check=False,
+        )  # fmt: skip
+        if check.returncode:
+            cause = f"{python} could not import hora on all hosts"
+            return _without_hora_exec([*launcher, *command], environment, args, cause)
+    return ExecCommand([*launcher, *wrapper, *command], environment, args.verbose)
+
+
+def _without_hora_exec(
+    argv: Sequence[str], environment: Mapping[str, str], args: argparse.Namespace, cause: str
+) -> ExecCommand:
+    warning = (
+        f"the ranks do not get RANK and torchrun's other variables, because {cause}. If they need "
+        "them, put 'hora exec' directly before the program"
+    )
+    return ExecCommand(argv, environment, args.verbose, [warning])
+
+
+def _is_this_python(name: str) -> bool:
+    """Returns whether ``name`` starts this Python. On another host, PATH may select its own."""
+    found, own = Path(shutil.which(name) or name), Path(sys.executable)
+    return found.parent.absolute() == own.parent and found.samefile(own)
 
 
 def _open_mpi_options(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 
 import pytest
 from hora.errors import UsageError
@@ -18,7 +19,8 @@ def mpirun_args(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
 
     def mpirun_args(*options: str) -> list[str]:
-        return list(parse_command_line(["--mpi", *options, "true"], "horarun").argv)[1:-1]
+        argv = list(parse_command_line(["--mpi", *options, "true"], "horarun").argv)
+        return argv[1 : argv.index(sys.executable)]
 
     return mpirun_args
 
@@ -69,3 +71,27 @@ def test_min_np_with_mpirun_causes_a_warning(mpirun_args):
         "--min-np has no effect: mpirun ends the job when a rank fails; "
         "remove --mpi to survive that"
     ]
+
+
+@pytest.mark.parametrize("flags", [[], ["--horovod"]])
+def test_tasks_start_through_hora_exec(mpirun_args, flags):
+    argv = parse_command_line(["--mpi", "-np", "2", *flags, "true"], "horarun").argv
+    wrapper = [sys.executable, "-m", "hora.cli", "exec", *flags, "--"]
+    assert argv[argv.index(sys.executable) :] == [*wrapper, "true"]
+
+
+@pytest.mark.parametrize(
+    ("command", "cause"),
+    [
+        (["true"], f"{sys.executable} could not import hora on all hosts"),
+        (["true", ":", "-np", "1", "false"], "':' is used"),
+        (["apptainer", "exec", "image", "true"], "apptainer starts them"),
+    ],
+)
+def test_tasks_start_directly_where_hora_exec_cannot_run(mpirun_args, tmp_path, command, cause):
+    (tmp_path / "mpirun").write_text('#!/bin/sh\necho HYDRA\n[ "$1" = --version ]\n')
+    (tmp_path / "apptainer").touch(0o755)
+    external = parse_command_line(["--mpi", "-np", "2", "--no-prefix", *command], "horarun")
+    assert external.argv[1:] == ["-np", "2", *command]
+    (warning,) = external.warnings
+    assert f"do not get RANK and torchrun's other variables, because {cause}" in warning

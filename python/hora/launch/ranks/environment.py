@@ -28,6 +28,8 @@ _FORWARDED_PREFIXES = (
 _OUTER_LAUNCHER = (
     "HORA_BOOTSTRAP_FD", "HORA_LAUNCHER", *ClusterTaskLauncher.variables, MEMORY, ELASTIC_TIMEOUT,
     "TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_RUN_ID",
+    "RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE",
+    "ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT",
     "HOROVOD_RANK", "HOROVOD_SIZE", "HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE",
     "HOROVOD_CROSS_RANK", "HOROVOD_CROSS_SIZE", "HOROVOD_HOSTNAME",
 )  # fmt: skip
@@ -64,26 +66,58 @@ class HostEnvironment:
     horovod: bool = False
 
 
+def _host_variables(host: HostEnvironment, size: int) -> dict[str, str]:
+    """Returns the launcher variables that are equal on all ranks of a host."""
+    layout = host.layout
+    values = {
+        "WORLD_SIZE": size, "LOCAL_WORLD_SIZE": layout.sizes[host.index],
+        "GROUP_RANK": host.index, "GROUP_WORLD_SIZE": len(layout.sizes),
+        "ROLE_NAME": "default", "ROLE_WORLD_SIZE": size,
+        "MASTER_ADDR": host.master_address, "MASTER_PORT": host.master_port,
+    }  # fmt: skip
+    if host.horovod:
+        values["HOROVOD_HOSTNAME"] = host.host_name
+    return {name: str(value) for name, value in values.items()}
+
+
+def _rank_variables(topology: RankTopology, horovod: bool) -> dict[str, str]:
+    """Returns the launcher variables that ``_host_variables`` omits."""
+    values = {"RANK": topology.rank, "LOCAL_RANK": topology.local_rank, "ROLE_RANK": topology.rank}
+    if horovod:
+        values.update(
+            HOROVOD_RANK=topology.rank,
+            HOROVOD_SIZE=topology.size,
+            HOROVOD_LOCAL_RANK=topology.local_rank,
+            HOROVOD_LOCAL_SIZE=topology.local_size,
+            HOROVOD_CROSS_RANK=topology.cross_rank,
+            HOROVOD_CROSS_SIZE=topology.cross_size,
+        )
+    return {name: str(value) for name, value in values.items()}
+
+
+def launcher_variables(host: HostEnvironment, topology: RankTopology) -> dict[str, str]:
+    """Returns the variables that torchrun and, with ``host.horovod``, horovodrun give a rank.
+
+    TORCHELASTIC_* is omitted, because libraries infer from it that torchrun's agent is running.
+    """
+    return _host_variables(host, topology.size) | _rank_variables(topology, host.horovod)
+
+
+def without_outer_launcher(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns ``environ`` without the variables of an enclosing launcher."""
+    return {name: value for name, value in environ.items() if name not in _OUTER_LAUNCHER}
+
+
 def job_environment(
     inherited: Mapping[str, str], settings: Mapping[str, str], host: HostEnvironment
 ) -> dict[str, str]:
     """Returns the environment that the ranks of a host share. ``settings`` have priority."""
-    local_size = host.layout.sizes[host.index]
-    env = {name: value for name, value in inherited.items() if name not in _OUTER_LAUNCHER}
+    env = without_outer_launcher(inherited)
     # Lines must arrive when they are printed, even from a rank that is about to be killed.
     env.setdefault("PYTHONUNBUFFERED", "1")
     env.update(settings)
-    env.setdefault("OMP_NUM_THREADS", str(default_threads(env, local_size)))
-    env.update(
-        WORLD_SIZE=str(host.layout.size),
-        LOCAL_WORLD_SIZE=str(local_size),
-        GROUP_RANK=str(host.index),
-        MASTER_ADDR=host.master_address,
-        MASTER_PORT=str(host.master_port),
-    )
-    if host.horovod:
-        env["HOROVOD_HOSTNAME"] = host.host_name
-    return env
+    env.setdefault("OMP_NUM_THREADS", str(default_threads(env, host.layout.sizes[host.index])))
+    return env | _host_variables(host, host.layout.size)
 
 
 def rank_environment(
@@ -95,22 +129,12 @@ def rank_environment(
     """Returns the host's environment plus the variables of one rank."""
     env = {
         **job,
-        "RANK": str(topology.rank),
-        "LOCAL_RANK": str(topology.local_rank),
+        **_rank_variables(topology, horovod="HOROVOD_HOSTNAME" in job),
         "HORA_BOOTSTRAP_FD": str(bootstrap_fd),
         "HORA_LAUNCHER": "horarun",
     }
     if memory_fds:
         env[MEMORY] = ",".join(map(str, memory_fds))
-    if "HOROVOD_HOSTNAME" in job:
-        env.update(
-            HOROVOD_RANK=str(topology.rank),
-            HOROVOD_SIZE=str(topology.size),
-            HOROVOD_LOCAL_RANK=str(topology.local_rank),
-            HOROVOD_LOCAL_SIZE=str(topology.local_size),
-            HOROVOD_CROSS_RANK=str(topology.cross_rank),
-            HOROVOD_CROSS_SIZE=str(topology.cross_size),
-        )
     return env
 
 
