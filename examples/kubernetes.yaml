@@ -52,6 +52,16 @@ spec:
           value: "1"
         - name: HORA_START_TIMEOUT_SECONDS
           value: "600"
+        - name: LOCAL_RANK
+          value: "0"
+        - name: LOCAL_WORLD_SIZE
+          value: "1"
+        - name: ROLE_NAME
+          value: default
+        - name: GROUP_WORLD_SIZE
+          value: "2"
+        - name: ROLE_WORLD_SIZE
+          value: "2"
         - name: WORLD_SIZE
           value: "2"
         - name: MASTER_ADDR
@@ -59,6 +69,14 @@ spec:
         - name: MASTER_PORT
           value: "29500"
         - name: RANK
+          valueFrom:
+            fieldRef:
+              fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"
+        - name: GROUP_RANK
+          valueFrom:
+            fieldRef:
+              fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"
+        - name: ROLE_RANK
           valueFrom:
             fieldRef:
               fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"

@@ -29,6 +29,7 @@ _START_TIMEOUT_S = "600"
 # Provided by the MPI operator: a list of all pods, and a script that prints the running ones.
 _ALL_HOSTS, _HOSTS = "/etc/mpi/hostfile", "/etc/mpi/discover_hosts.sh"
 _NAME = re.compile(r"[a-z]([-a-z0-9]{0,50}[a-z0-9])?")
+_EQUAL_TO_RANK = ("GROUP_RANK", "ROLE_RANK")  # torchrun's variables, if each pod has one rank
 _JOB_LABEL = "job-name"
 # PyYAML would also leave "1e-3" and "y" unquoted, which kubectl reads as a number and a boolean.
 _PLAIN_TEXT = re.compile(r"[A-Za-z/][-\w./]*", re.ASCII)
@@ -66,6 +67,8 @@ def main(argv: Sequence[str]) -> int:
     if args.min_np is not None and not 1 <= args.min_np <= args.num_proc:
         parser.error(f"--min-np {args.min_np}: must be from 1 to {args.num_proc} (-np)")
 
+    if args.horovod and args.kind != "mpijob":
+        command = ["hora", "exec", "--horovod", "--", *command]
     args.env = [*_default_variables(args), *args.env]
     print(_to_yaml(_WRITERS[args.kind](args, command)), end="")
     return 0
@@ -77,6 +80,8 @@ def _default_variables(args: argparse.Namespace) -> list[str]:
         settings.append(f"OMP_NUM_THREADS={max(1, args.cpus // 1000)}")
     if args.per_pod == 1 and args.kind in ("job", "pytorchjob"):
         settings.append(f"HORA_START_TIMEOUT_SECONDS={_START_TIMEOUT_S}")
+        settings += ["LOCAL_RANK=0", "LOCAL_WORLD_SIZE=1", "ROLE_NAME=default"]  # as torchrun
+        settings += [f"{name}_WORLD_SIZE={args.num_proc}" for name in ("GROUP", "ROLE")]
     return settings
 
 
@@ -136,6 +141,7 @@ def _parser() -> ArgumentParser:
         help="mount a PersistentVolumeClaim in every pod; repeatable")  # fmt: skip
     add("--env", action="append", default=[], metavar="NAME=VALUE",
         help="set an environment variable; repeatable")  # fmt: skip
+    add("--horovod", action="store_true", help="as horarun --horovod")
     add("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     return parser
 
@@ -215,15 +221,15 @@ def _job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
     }
     master = {"MASTER_ADDR": f"{args.name}-0.{args.name}", "MASTER_PORT": str(_PORT)}
     if args.per_pod == 1:
-        rank, variables = "RANK", {"WORLD_SIZE": str(pods)} | master
+        ranks, variables = ["RANK", *_EQUAL_TO_RANK], {"WORLD_SIZE": str(pods)} | master
     else:  # torchrun reads the PET_* variables.
         command = ["torchrun", "--no-python", *command]
-        rank = "PET_NODE_RANK"
+        ranks = ["PET_NODE_RANK"]
         variables = {"PET_NNODES": str(pods), "PET_NPROC_PER_NODE": str(args.per_pod)}
         variables |= {f"PET_{name}": value for name, value in master.items()}
     container = _container(args, "rank", command)
     container["env"] += [{"name": name, "value": value} for name, value in variables.items()]
-    container["env"].append({"name": rank, "valueFrom": pod_index})
+    container["env"] += [{"name": rank, "valueFrom": pod_index} for rank in ranks]
     name, labels = {"name": args.name}, {_JOB_LABEL: args.name}
     service = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": labels}
     peers = {"podSelector": {"matchLabels": labels}}
@@ -267,7 +273,10 @@ def _train_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifes
 def _pytorch_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
     if args.per_pod > 1:
         command = ["torchrun", "--no-python", *command]
-    pod = _pod(args, _container(args, "pytorch", command))  # The operator requires this name.
+    container = _container(args, "pytorch", command)  # The operator requires this name.
+    if args.per_pod == 1:  # The operator appends RANK to env, so only the command can refer to it.
+        container["command"][:0] = ["env", *(f"{name}=$(RANK)" for name in _EQUAL_TO_RANK)]
+    pod = _pod(args, container)
     del pod["restartPolicy"]
     restart = "OnFailure" if args.restarts else "Never"
 
@@ -298,6 +307,7 @@ def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]
     # Use horarun: the ranks of mpirun rendezvous in a shared directory, which pods do not have.
     # A pod can be ready before its DNS record exists or its sshd listens.
     ssh = ["--wait-for-hosts", _START_TIMEOUT_S, "--ssh-option", "StrictHostKeyChecking=accept-new"]
+    forwarded += ["--horovod"] * args.horovod
     start = ["horarun", "-np", str(args.num_proc), *hosts, *ssh, *forwarded, *command]
     launcher = _container(args, "launcher", start)
     launcher["resources"] = {"limits": {"cpu": "1", "memory": "1Gi"}}

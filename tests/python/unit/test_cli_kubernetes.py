@@ -32,10 +32,28 @@ def test_indexed_job_uses_pod_0_for_rendezvous(capsys):
     assert variables == {
         "A": "b=c", "WORLD_SIZE": "4", "RANK": None, "MASTER_PORT": "29500",
         "HORA_START_TIMEOUT_SECONDS": "600", "OMP_NUM_THREADS": "1",
+        "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": None, "GROUP_WORLD_SIZE": "4",
+        "ROLE_NAME": "default", "ROLE_RANK": None, "ROLE_WORLD_SIZE": "4",
         "MASTER_ADDR": f"{job['metadata']['name']}-0.{pod['subdomain']}",
     }  # fmt: skip
     assert service["metadata"]["name"] == pod["subdomain"]
     assert service["spec"]["selector"] == policy["spec"]["podSelector"]["matchLabels"]
+
+
+def test_pytorchjob_derives_torchruns_variables_from_the_operators_rank(capsys):
+    (job,) = manifests(capsys, "-np", "4", "--kind", "pytorchjob")
+    for replicas in job["spec"]["pytorchReplicaSpecs"].values():
+        (container,) = replicas["template"]["spec"]["containers"]
+        prefix = ["env", "GROUP_RANK=$(RANK)", "ROLE_RANK=$(RANK)"]
+        assert container["command"] == [*prefix, *COMMAND[1:]]
+        assert {"name": "GROUP_WORLD_SIZE", "value": "4"} in container["env"]
+
+
+@pytest.mark.parametrize("kind", ["job", "trainjob", "pytorchjob", "mpijob"])
+def test_horovod_option_reaches_the_ranks(capsys, kind):
+    text = json.dumps(manifests(capsys, "-np", "4", "--per-pod", "2", "--kind", kind, "--horovod"))
+    wrapper = ["--horovod"] if kind == "mpijob" else ["hora", "exec", "--horovod", "--"]
+    assert json.dumps([*wrapper, *COMMAND[1:]])[1:] in text
 
 
 def test_several_ranks_in_a_pod_are_started_by_torchrun(capsys):
