@@ -16,6 +16,7 @@ from hora._internal.ports import reserve_port
 from hora.core.exit_hooks import describe_exception
 from hora.errors import HoraError
 from hora.launch.options.horovod_variables import enable_alias
+from hora.launch.ranks.environment import HostEnvironment, launcher_variables
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import new_job_key
 from hora.membership.launchers.cluster_task import VARIABLE as RENDEZVOUS
@@ -45,7 +46,7 @@ class ClusterTask:
 
     def run_as_rank(self, rank: int, variables: Mapping[str, str]) -> Any:
         """Calls the function as ``rank``, with the ``variables`` of a ``RendezvousHost``."""
-        with rank_session(self.key, rank, self.size, variables):
+        with rank_session(self.key, rank, variables):
             return call_or_abort(self.function, *self.args, **self.kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -88,12 +89,16 @@ def job_environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def rank_session(key: str, rank: int, size: int, variables: Mapping[str, str]) -> Iterator[None]:
+def rank_session(key: str, rank: int, variables: Mapping[str, str]) -> Iterator[None]:
     """Makes ``hora.init()`` join as ``rank``. ``variables`` come from a ``RendezvousHost``."""
+    layout = HostLayout(tuple(map(int, variables[RENDEZVOUS].split()[1:])))
+    topology = layout.place(rank)
+    master = variables["MASTER_ADDR"], int(variables["MASTER_PORT"])
+    host = HostEnvironment(layout, topology.host, os.uname().nodename, *master, horovod=True)
     with tempfile.NamedTemporaryFile("w", prefix="hora-") as file:  # mode 0600
         file.write(key)
         file.flush()
-        own = {"RANK": str(rank), "WORLD_SIZE": str(size), SECRET_FILE: file.name}
+        own = {**launcher_variables(host, topology), SECRET_FILE: file.name}
         with job_environment({**own, **variables}):
             yield
 

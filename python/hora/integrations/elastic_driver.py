@@ -15,16 +15,17 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Protocol
 
 from hora.errors import HoraError
-from hora.integrations.cluster_task import ClusterTask
+from hora.integrations.cluster_task import ClusterTask, assign_ranks_by_host
 from hora.integrations.elastic_rank import generation_key
 from hora.launch.elastic.controller import ElasticController
 from hora.launch.elastic.generations import Generation
 from hora.launch.options.job_spec import ElasticSpec
+from hora.launch.ranks.environment import HostEnvironment, launcher_variables
 from hora.launch.ranks.event_loop import min_timeout
 from hora.launch.ranks.peer_failure_notifier import PeerFailureNotifier
 from hora.launch.ranks.worker_group import Rank
@@ -47,8 +48,8 @@ class RemoteWorker(Protocol):
     def invoke(self, method: str, *args: Any) -> Future[Any]:
         """Calls a method other than ``call``. Calls of ``send`` and ``assign`` keep their order."""
 
-    def call(self, task: ClusterTask, slot: int) -> Future[Any]:
-        """Starts the task's function."""
+    def call(self, task: ClusterTask, variables: Mapping[str, str]) -> Future[Any]:
+        """Starts the task's function with these environment variables."""
 
     def kill(self) -> None:
         """Kills the process, or withdraws the request for it."""
@@ -59,6 +60,7 @@ class _Worker(Rank):
     """The driver's record of one worker."""
 
     remote: RemoteWorker = field(kw_only=True)
+    node: str = ""  # the address of its host, once it is scheduled
     result: Future[Any] = field(default_factory=Future)  # the result of ``call``
     group_rank: int = 0  # the rank in its latest generation
     is_released: bool = False  # the job continues without it
@@ -116,6 +118,7 @@ class ElasticDriver:
         self._task = task
         self._controller = ElasticController(HostLayout(()), self, self._spec)
         self._nodes: list[str] = []
+        self._master: tuple[str, int] | None = None  # MASTER_ADDR and MASTER_PORT
         self._results: list[tuple[int, Any]] = []  # (rank in the last generation, result)
         self._notifier: PeerFailureNotifier | None = None  # None before the first generation
         self._callbacks = {}
@@ -201,7 +204,9 @@ class ElasticDriver:
 
     def _on_scheduled(self, worker: _Worker, future: Future[str]) -> None:
         try:
-            node = future.result()
+            node = worker.node = future.result()
+            if self._master is None:  # the workers are requested in the order of their slots
+                self._master = node, worker.remote.invoke("reserve_master_port").result()
         except WorkerLostError as error:
             self._on_lost(worker, error)
             return
@@ -211,9 +216,27 @@ class ElasticDriver:
         self.ranks.append(worker)
         self._controller.generations.place([worker.slot], self._nodes.index(node))
         self._controller.on_rank_started(worker)
-        worker.result = worker.remote.call(self._task, worker.slot)
+        worker.result = worker.remote.call(self._task, self._variables_of(worker))
         self._callbacks[worker.result] = partial(self._on_call_finished, worker)
         self._receive(worker)
+
+    def _variables_of(self, worker: _Worker) -> dict[str, str]:
+        """Returns the launcher variables of ``worker`` among the workers scheduled so far.
+
+        As under horarun, its RANK is its slot, and the variables do not follow later generations.
+        """
+        assert self._master
+        nodes = {each.slot: each.node for each in self.ranks if each.is_running}
+        for future, each in self._starting.items():
+            if future.done() and not future.exception():
+                nodes[each.slot] = future.result()
+        slots = sorted(nodes)
+        hosts = [nodes[slot] for slot in slots]
+        layout = HostLayout(tuple(Counter(hosts).values()))
+        topology = layout.place(assign_ranks_by_host(hosts)[slots.index(worker.slot)])
+        host = HostEnvironment(layout, topology.host, worker.node, *self._master, horovod=True)
+        size = max(layout.size, worker.slot + 1)
+        return launcher_variables(host, replace(topology, rank=worker.slot, size=size))
 
     def _receive(self, worker: _Worker) -> None:
         self._callbacks[worker.remote.invoke("receive")] = partial(self._on_message, worker)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import hmac
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from hora._internal.descriptor_limit import raise_descriptor_limit
+from hora._internal.ports import reserve_port
 from hora.integrations.cluster_task import ClusterTask, call_or_abort, job_environment
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
@@ -38,6 +39,7 @@ class ElasticRank:
         self._key = key
         self._address = address
         self._store: StoreHost | None = None
+        self._master_port: socket.socket | None = None
 
     def open_channel(self) -> str:
         """Creates the socket pair for the next ``call``. Returns the address of this host."""
@@ -46,12 +48,19 @@ class ElasticRank:
         self._send_assignment(RendezvousEndpoint.for_late_join(), HostLayout((1,)).place(0))
         return self._address
 
-    def call(self, task: ClusterTask, slot: int) -> Any:
+    def reserve_master_port(self) -> int:
+        """Returns a port for MASTER_PORT, which stays reserved until the next call."""
+        if self._master_port:
+            self._master_port.close()
+        self._master_port = reserve_port("0.0.0.0")
+        return int(self._master_port.getsockname()[1])
+
+    def call(self, task: ClusterTask, launcher_variables: Mapping[str, str]) -> Any:
         """Returns the result of the task's function, or None if the job has released this rank."""
         variables = {
+            **launcher_variables, "HOROVOD_HOSTNAME": os.uname().nodename,
             CHANNEL: str(self._fd), LAUNCHER: "horarun",
             ELASTIC_TIMEOUT: os.environ.get(ELASTIC_TIMEOUT, _DEFAULT_ELASTIC_TIMEOUT_S),
-            "RANK": str(slot), "WORLD_SIZE": str(max(task.size, slot + 1)),
         }  # fmt: skip
         try:
             with job_environment(variables):

@@ -49,8 +49,8 @@ class _ActorHandle:
             getattr(self._actor, method).options(concurrency_group=group).remote(*args)
         )
 
-    def call(self, task: ClusterTask, slot: int) -> Future[Any]:
-        return _future_of(self._actor.call.remote(task, slot))
+    def call(self, task: ClusterTask, variables: Mapping[str, str]) -> Future[Any]:
+        return _future_of(self._actor.call.remote(task, variables))
 
     def kill(self) -> None:
         ray.kill(self._actor)

@@ -47,9 +47,9 @@ class _RankActor:
         self._rendezvous = RendezvousHost(key, hosts)
         return self._rendezvous.variables
 
-    def begin(self, key: str, rank: int, size: int, variables: Mapping[str, str]) -> None:
+    def begin(self, key: str, rank: int, variables: Mapping[str, str]) -> None:
         """Begins a session as ``rank``."""
-        self._session.enter_context(rank_session(key, rank, size, variables))
+        self._session.enter_context(rank_session(key, rank, variables))
 
     def end(self) -> None:
         """Shuts hora down and restores the environment."""
@@ -135,7 +135,7 @@ class FixedGroup:
         for rank, (actor, host) in enumerate(zip(self._actors, self._hosts, strict=True)):
             gpus = self._node_gpus.get(host)
             visible = {"CUDA_VISIBLE_DEVICES": ",".join(gpus)} if gpus else {}
-            actor.begin.remote(key, rank, self._size, {**variables, **visible})
+            actor.begin.remote(key, rank, {**variables, **visible})
         self._in_session = True
 
     def _end_session(self) -> list[Any]:

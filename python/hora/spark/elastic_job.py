@@ -96,8 +96,8 @@ class _TaskHandle:
         self._link.add_done_callback(lambda link: link.result().send(number, method, args))
         return future
 
-    def call(self, task: ClusterTask, slot: int) -> Future[Any]:
-        self.invoke("call", slot)  # the Spark job already contains the task
+    def call(self, task: ClusterTask, variables: Mapping[str, str]) -> Future[Any]:
+        self.invoke("call", variables)  # the Spark job already contains the task
         return self._result
 
     def kill(self) -> None:
@@ -167,14 +167,15 @@ def _run_task(  # noqa: PLR0917 - bound by partial
     outcome: tuple[Any, BaseException | None, str]
     with closing(Link.connect(driver, task.key)) as link, job_environment(variables):
         rank = ElasticRank(key, link.local_address)
-        slot: Future[int] = Future()
+        start: Future[dict[str, str]] = Future()  # the variables of the rank
         finished = threading.Event()
-        server = threading.Thread(target=_serve, args=[link, rank, slot, finished], daemon=True)
+        server = threading.Thread(target=_serve, args=[link, rank, start, finished], daemon=True)
         server.start()
         link.send(index)
-        with forward_output(link, slot.result()) if forwards_output else nullcontext():
+        slot = int(start.result()["RANK"])
+        with forward_output(link, slot) if forwards_output else nullcontext():
             try:
-                outcome = rank.call(task, slot.result()), None, ""
+                outcome = rank.call(task, start.result()), None, ""
             except Exception as error:
                 outcome = None, _picklable(error), traceback.format_exc()
         finished.set()
@@ -184,7 +185,9 @@ def _run_task(  # noqa: PLR0917 - bound by partial
     yield outcome
 
 
-def _serve(link: Link, rank: ElasticRank, slot: Future[int], finished: threading.Event) -> None:
+def _serve(
+    link: Link, rank: ElasticRank, start: Future[dict[str, str]], finished: threading.Event
+) -> None:
     """Answers the driver's requests. Ends the process if the driver closes the link early."""
 
     def answer(number: int, method: str, args: list[Any]) -> None:
@@ -197,7 +200,7 @@ def _serve(link: Link, rank: ElasticRank, slot: Future[int], finished: threading
     while request := link.receive():
         _, method, args = request
         if method == "call":
-            slot.set_result(args[0])
+            start.set_result(args[0])
         elif method == "receive":
             receiver.submit(answer, *request)
         else:

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 import multiprocessing
+import os
 import sys
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
 from hora.errors import ErrorReason, PeerFailedError, StallError, UsageError, WaitTimeoutError
 from hora.integrations.cluster_task import ClusterTask, RendezvousHost, assign_ranks_by_host
+from hora.integrations.elastic_driver import ElasticDriver
+from hora.launch.options.job_spec import ElasticSpec
 from hora.membership.detect import detect
 from hora.membership.root_cause import classify_error, root_cause
+from launcher_variables import check_variables
 
 HOSTS = ["127.0.0.1"] * 2
 
@@ -65,6 +70,41 @@ def test_ranks_need_no_torch(call):
     assert [future.result() for future in call(add_up_without_torch)] == [
         ("hora", [[3.0, 3.0]] * 2)
     ] * 2
+
+
+def environment():
+    return dict(os.environ)
+
+
+def test_ranks_get_the_variables_of_torchrun_and_horovod(call):
+    check_variables([future.result() for future in call(environment)], HOSTS, horovod=True)
+
+
+class ReportingWorker:
+    """A worker of an elastic job, whose function returns its variables at once."""
+
+    def __init__(self, _key, host):
+        self._answers = {"open_channel": host, "reserve_master_port": 29500}
+
+    def invoke(self, method, *_args):
+        future = Future()
+        future.set_result(self._answers.get(method, ""))
+        return future
+
+    def call(self, _task, variables):
+        self._answers["call"] = variables
+        return self.invoke("call")
+
+    def kill(self):
+        pass
+
+
+def test_elastic_ranks_get_the_variables_of_torchrun_and_horovod():
+    spec, logger = ElasticSpec(1, max_size=8), logging.getLogger(__name__)
+    driver = ElasticDriver(ReportingWorker, lambda: {"a": 1, "b": 2}, spec, logger)
+    environments = driver.run(ClusterTask.create(environment, [], {}, 8))
+    check_variables(environments, ["a", "b", "b"], horovod=True)
+    assert environments[0]["MASTER_ADDR"] == "a"
 
 
 def test_root_cause_is_the_error_of_the_failed_rank(call):
