@@ -208,7 +208,7 @@ test-arm: $(SETUP) ## Run the kernel tests for aarch64 under qemu (installs a cr
 	tools/run_arm_tests.sh
 
 wheels: $(RUN_SETUP) ## Build and test a wheel for each Python from 3.10 to 3.14, in dist/
-	tools/make_wheels.sh "$$(uname -m)" "$(VENV)" "$(TORCH)" $(PYTHONS)
+	HORA_CUDA=$(HORA_CUDA) tools/make_wheels.sh "$$(uname -m)" "$(VENV)" "$(TORCH)" $(PYTHONS)
 
 wheels-arm: $(RUN_SETUP) ## Build aarch64 wheels and test them under qemu (installs a cross compiler as root)
 	@HORA_SETUP_ARM=1 tools/setup_system.sh run "$(PYTHON)"

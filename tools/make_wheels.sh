@@ -7,7 +7,8 @@
 # MACHINE is x86_64 or aarch64; cross builds use cmake/aarch64.cmake. PYTHON defaults to all
 # installed versions from 3.10 to 3.14. The torch.compile operators are built with the PyTorch in
 # VENV. The wheel for VENV's Python is tested by training with TORCH; the others are tested without
-# PyTorch, which is a large download.
+# PyTorch, which is a large download. A native wheel includes the CUDA plugin if nvcc is found;
+# HORA_CUDA=REQUIRED or OFF overrides that.
 set -euo pipefail
 
 fail() {
@@ -57,16 +58,17 @@ install() {
 # PYTHON VERSION: builds a self-contained wheel in $work/VERSION.
 build_wheel() {
   local folder=$work/$2 log=$work/$2.log environment=$work/$2/build requirements define
-  local defines=(HORA_PLUGINS=OFF HORA_CUDA=OFF HORA_SELF_CONTAINED=ON) settings=() variables=()
+  local defines=(HORA_PLUGINS=CUDA HORA_SELF_CONTAINED=ON) settings=() variables=()
   rm -rf "$folder"/*.whl "$folder/plain"
   [ -x "$environment/bin/python" ] || "$1" -m venv "$environment"
   mapfile -t requirements < <("$environment/bin/python" tools/requirements.py build)
   install "$environment" "${requirements[@]}" auditwheel==6.8.2 patchelf==0.17.2.4
   if is_foreign; then
-    defines+=(HORA_TORCH_OPS=OFF) # the operators need the target's PyTorch
+    defines+=(HORA_TORCH_OPS=OFF HORA_CUDA=OFF) # these need the target's PyTorch and CUDA runtime
     variables=(CMAKE_TOOLCHAIN_FILE="$PWD/cmake/$machine.cmake" _PYTHON_HOST_PLATFORM="linux-$machine"
       SETUPTOOLS_EXT_SUFFIX=".cpython-${2/./}-$machine-linux-gnu.so")
   else
+    defines+=(HORA_CUDA="${HORA_CUDA:-AUTO}")
     defines+=(HORA_TORCH_DIRECTORY="$("$venv/bin/python" -c 'import torch; print(*torch.__path__)')")
   fi
   for define in "${defines[@]}"; do settings+=("--config-settings=cmake.define.$define"); done
@@ -76,6 +78,7 @@ build_wheel() {
     grep -E -A5 'error|Error' "$log" | head -n 60 >&2 || true
     fail "Python $2: build failed; the full output is in $log"
   fi
+  grep -o 'hora: .*CUDA plugin.*' "$log" | sed 's/^hora/wheels/'
   # PyTorch's libraries are already loaded when hora's are, so they are not bundled.
   PATH=$PWD/$environment/bin:$PATH auditwheel repair --exclude 'libtorch*' --exclude 'libc10*' \
     --wheel-dir "$folder" "$folder"/plain/*.whl >>"$log" 2>&1 || fail "auditwheel failed; see the end of $log"
@@ -87,6 +90,33 @@ hvd.init()
 assert hvd.allreduce_(hvd.ones(1000), "ones").tolist() == [2.0] * 1000
 if hvd.rank() == 0:
     print("allreduce of 1000 values on 2 ranks: OK")'
+
+# Without a GPU, the plugin must load and report that. Without the plugin, the error must give the
+# build's reason, which is the argument.
+no_gpu_script='
+import sys
+import hora
+from hora import _core
+from hora.errors import ResourceError
+hora.init()
+try:
+    _core.choose_device(0)
+except ResourceError as error:
+    assert (sys.argv[1] or "(CUDA ") in str(error), error
+    print("without a GPU:", error)
+else:
+    sys.exit("a GPU was selected although none is visible")'
+
+# ENVIRONMENT: checks the CUDA plugin of the installed wheel, with no GPU visible.
+try_without_gpu() {
+  local reason libraries
+  reason=$(sed -n 's/^the CUDA plugin is not built: //p' "$work/core/left_out.txt")
+  if [ -z "$reason" ]; then
+    libraries=$(readelf --dynamic "$1"/lib/python*/site-packages/hora/hora_cuda.so | grep NEEDED)
+    ! grep -E 'libcu|libnv|libnccl' <<<"$libraries" || fail "the CUDA plugin needs CUDA libraries"
+  fi
+  CUDA_VISIBLE_DEVICES="" "$1/bin/python" -c "$no_gpu_script" "$reason"
+}
 
 # PYTHON VERSION WHEEL: installs the wheel and binary dependencies only, and runs 2 ranks.
 try_wheel() {
@@ -104,6 +134,7 @@ try_wheel() {
     install "$environment" --no-deps "$3"
     PATH=$PWD/$environment/bin PYTHONPATH=tests/python/support horarun -np 2 python -c "$allreduce_script"
   fi
+  is_foreign || try_without_gpu "$environment"
   rm -rf "$environment"
 }
 

@@ -43,10 +43,8 @@ set_source_files_properties(base/cgroup.cc PROPERTIES SKIP_UNITY_BUILD_INCLUSION
 hora_torch_module(_torch_ops torch_ops DEPENDS base tensor)
 hora_python_module(_core bindings DEPENDS engine parameter_server torch_ops)
 
-option(HORA_PLUGINS "Build the plugins whose libraries are installed" ON)
-if(HORA_PLUGINS)
-  hora_plugins()
-endif()
+set(HORA_PLUGINS ON CACHE STRING "Build the plugins whose libraries are installed: ON, CUDA (only that one), OFF")
+hora_plugins()
 hora_package_target()
 target_link_libraries(hora_collectives PUBLIC ${CMAKE_DL_LIBS})
 

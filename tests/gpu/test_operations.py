@@ -169,13 +169,14 @@ def test_collector_submits_gradients_without_python(hvd, early):
 
 
 def test_missing_cuda_plugin_is_reported(hvd, restart, tmp_path, monkeypatch):
+    (tmp_path / "hora_cuda_omitted.txt").write_text("nvcc not found\n")
     with monkeypatch.context() as patch:
         patch.setenv("HORA_PLUGIN_DIRECTORY", str(tmp_path))
         hvd.shutdown()
         hvd.init()
-    with pytest.raises(ResourceError, match=r"there is no .*hora_cuda\.so: .* without nvcc"):
+    with pytest.raises(ResourceError, match=r"there is no .*hora_cuda\.so, .*: nvcc not found"):
         hvd.set_device()
-    with pytest.raises(ResourceError, match=r"allreduce 'none': .*Install CUDA"):
+    with pytest.raises(ResourceError, match=r"allreduce 'none': .*nvcc not found. Install a wheel"):
         hvd.allreduce(ones(), name="none")
     assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == hvd.size()
 

@@ -4,6 +4,7 @@
 
 #include <chrono>
 #include <filesystem>
+#include <fstream>
 #include <thread>
 #include <utility>
 
@@ -193,6 +194,24 @@ class CudaRuntime final : public DeviceRuntime {
   const int devices_;
 };
 
+// A build that omits the plugin installs a file with the reason instead (CudaPlugin.cmake).
+Status MissingPluginError(const std::filesystem::path& plugin) {
+  std::ifstream file(plugin.parent_path() / "hora_cuda_omitted.txt");
+  std::string reason;
+  if (!std::getline(file, reason)) {
+    return Error(StatusCode::kResource,
+                 "GPUs cannot be used: there is no {}. Set HORA_PLUGIN_DIRECTORY to the folder of "
+                 "the CUDA plugin, or unset it; otherwise reinstall hora",
+                 plugin.string());
+  }
+  return Error(StatusCode::kResource,
+               "GPUs cannot be used: there is no {}, because the build omitted the CUDA plugin: "
+               "{}. Install a wheel that includes it, or run 'pip install "
+               "--config-settings=cmake.define.HORA_CUDA=REQUIRED .' in the source tree, with nvcc "
+               "12.8 or newer on PATH or in CUDA_HOME",
+               plugin.string(), reason);
+}
+
 }  // namespace
 
 Result<std::shared_ptr<DeviceRuntime>> MakeCudaRuntime(const hora_cuda* functions,
@@ -222,12 +241,7 @@ Result<std::shared_ptr<DeviceRuntime>> MakeCudaRuntime(const hora_cuda* function
 Result<std::shared_ptr<DeviceRuntime>> OpenCuda(const std::string& directory) {
   const std::filesystem::path path = std::filesystem::path(directory) / "hora_cuda.so";
   std::error_code missing;
-  if (!std::filesystem::exists(path, missing)) {
-    return Fail(Error(StatusCode::kResource,
-                      "GPUs cannot be used: there is no {}: hora was built without nvcc. Install "
-                      "CUDA Toolkit 12.8 or newer, then reinstall hora",
-                      path.string()));
-  }
+  if (!std::filesystem::exists(path, missing)) return Fail(MissingPluginError(path));
   void* const library = dlopen(path.c_str(), RTLD_NOW | RTLD_LOCAL);
   if (library == nullptr) {
     return Fail(Error(StatusCode::kResource, "GPUs cannot be used: {}", dlerror()));

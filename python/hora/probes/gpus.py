@@ -21,7 +21,8 @@ from hora.probes.plugins import CUDA_FILE, first_line, plugin_folder, run_probe
 
 # The fix for a build without CUDA.
 BUILD_WITH_CUDA = (
-    "run 'pip install .' in the source tree, with nvcc 12.8 or newer on PATH or in CUDA_HOME"
+    "run 'pip install --config-settings=cmake.define.HORA_CUDA=REQUIRED .' in the source tree, "
+    "with nvcc 12.8 or newer on PATH or in CUDA_HOME"
 )
 _NCCL = "libnccl.so.2"
 _LISTED = re.compile(r"^(?P<indent>\s*)(?:GPU|MIG)\b.*\(UUID:\s*(?P<uuid>[^\s)]+)\)")
@@ -61,6 +62,15 @@ class GpuInfo:
 def has_cuda_plugin() -> bool:
     """Returns whether hora was built with nvcc."""
     return (plugin_folder() / CUDA_FILE).exists()
+
+
+def missing_plugin_reason() -> str:
+    """Returns why there is no CUDA plugin. A build that omits the plugin records its reason."""
+    try:
+        reason = (plugin_folder() / "hora_cuda_omitted.txt").read_text(encoding="utf-8")
+    except OSError:
+        return f"there is no {plugin_folder() / CUDA_FILE}"
+    return f"not built: {reason.strip()}"
 
 
 def probe_gpus() -> GpuInfo:

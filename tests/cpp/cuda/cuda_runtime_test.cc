@@ -87,7 +87,18 @@ TEST_F(CudaRuntimeTest, ReportsAMissingPlugin) {
   ASSERT_FALSE(runtime);
   EXPECT_EQ(runtime.error().code(), StatusCode::kResource);
   EXPECT_NE(runtime.error().message().find("/nowhere/at/all/hora_cuda.so"), std::string::npos);
-  EXPECT_NE(runtime.error().message().find("built without nvcc"), std::string::npos);
+  EXPECT_NE(runtime.error().message().find("HORA_PLUGIN_DIRECTORY"), std::string::npos);
+}
+
+TEST_F(CudaRuntimeTest, ReportsWhyTheBuildOmittedThePlugin) {
+  const auto directory = std::filesystem::path(testing::TempDir()) / "omitted_plugin";
+  std::filesystem::create_directories(directory);
+  std::ofstream(directory / "hora_cuda_omitted.txt") << "CUDA 11.8 is older than 12.8\n";
+  const auto runtime = OpenCuda(directory.string());
+  ASSERT_FALSE(runtime);
+  const auto message = runtime.error().message();
+  EXPECT_NE(message.find("CUDA plugin: CUDA 11.8 is older than 12.8. Install"), std::string::npos);
+  EXPECT_NE(message.find("HORA_CUDA=REQUIRED"), std::string::npos);
 }
 
 TEST_F(CudaRuntimeTest, ReportsAnInvalidPluginFile) {

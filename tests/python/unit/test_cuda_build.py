@@ -17,6 +17,7 @@ PROJECT = f"""
 cmake_minimum_required(VERSION 3.24)
 project(tiny CXX)
 list(APPEND CMAKE_MODULE_PATH "{ROOT}/cmake")
+set(hora_library_folder hora)
 include(CudaPlugin)
 hora_cuda_plugin()
 """
@@ -32,7 +33,7 @@ def configure(tmp_path: Path, *options: str, lines: str = "") -> tuple[int, str,
     environ = {
         name: value
         for name, value in os.environ.items()
-        if name not in ("CUDACXX", "CUDA_HOME", "CUDA_PATH")
+        if name not in ("CUDACXX", "CUDAHOSTCXX", "CUDA_HOME", "CUDA_PATH")
     }
     done = subprocess.run(
         ["cmake", "-S", ".", "-B", "build", f"-DCMAKE_IGNORE_PATH={hidden}", *options],
@@ -52,6 +53,11 @@ def configure(tmp_path: Path, *options: str, lines: str = "") -> tuple[int, str,
             "nvcc not found (install CUDA Toolkit 12.8 or newer, or set CUDA_HOME)",
         ),
         (("-DHORA_CUDA=OFF",), "HORA_CUDA is OFF"),
+        (("-DHORA_PLUGINS=OFF", "-DHORA_CUDA=REQUIRED"), "HORA_PLUGINS is OFF"),
+        (
+            ("-DHORA_NVCC=/bin/false", "-DCMAKE_CUDA_HOST_COMPILER=g++"),
+            "/bin/false does not work with g++",
+        ),
         (("-DHORA_SANITIZE=address",), "sanitizer builds do not support CUDA"),
     ],
 )
@@ -59,6 +65,9 @@ def test_build_without_the_plugin_reports_the_reason(tmp_path, options, reason):
     code, output, left_out = configure(tmp_path, *options)
     assert code == 0 and f"hora: the CUDA plugin is not built: {reason}" in output
     assert left_out == f"the CUDA plugin is not built: {reason}\n"
+    install = ["cmake", "--install", "build", "--component", "python", "--prefix", "wheel"]
+    subprocess.run(install, cwd=tmp_path, check=True)
+    assert (tmp_path / "wheel/hora/hora_cuda_omitted.txt").read_text() == f"{reason}\n"
 
 
 @pytest.mark.parametrize(

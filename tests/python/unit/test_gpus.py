@@ -217,6 +217,9 @@ def test_check_suggests_nvcc_for_a_build_without_cuda(directory, monkeypatch):
     monkeypatch.setenv("HORA_PLUGIN_DIRECTORY", str(directory))
     plugin = check_gpus.check_cuda_plugin()
     assert plugin.state == "absent" and "nvcc 12.8 or newer" in plugin.advice
+    assert plugin.detail == f"there is no {directory}/hora_cuda.so"
+    (directory / "hora_cuda_omitted.txt").write_text("HORA_CUDA is OFF\n")
+    assert check_gpus.check_cuda_plugin().detail == "not built: HORA_CUDA is OFF"
 
 
 def test_check_reports_absent_on_a_host_without_gpus(monkeypatch):

@@ -11,6 +11,7 @@ from hora.probes.gpus import (
     GpuInfo,
     driver_version,
     has_cuda_plugin,
+    missing_plugin_reason,
     nccl_text,
     probe_gpus,
     torch_cuda_version,
@@ -31,7 +32,7 @@ def check_cuda_plugin() -> Finding:
     key, part = "plugin_cuda", "CUDA plugin"
     if has_cuda_plugin():
         return Finding(key, part, "ok", str(plugin_folder() / CUDA_FILE))
-    return Finding(key, part, "absent", "not built: nvcc was not used", BUILD_WITH_CUDA)
+    return Finding(key, part, "absent", missing_plugin_reason(), BUILD_WITH_CUDA)
 
 
 def gpu_findings(environ: Mapping[str, str]) -> list[Finding]:
