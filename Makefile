@@ -49,7 +49,7 @@ EXTENDED_CTESTS := $(MANY_RANKS)|$(LONGEST)
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help run setup build install install-newest-torch test test-all test-extended test-versions test-cpp build-tests test-install test-slow test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu \
+.PHONY: help run setup build install install-newest-torch test test-all test-extended test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu \
   bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
@@ -115,6 +115,10 @@ test-install: $(SETUP) ## Build and install a wheel without root, GitHub or -dev
 test-slow: $(INSTALL) ## Test the convergence of each training algorithm (10 minutes)
 	OMP_NUM_THREADS=1 $(BIN)/horarun -np 4 $(BIN)/python -m pytest -q -p no:cacheprovider \
 	  -s --slow -m slow tests/python/parallel
+
+test-schedulers: $(INSTALL) ## As root, test all of Slurm's ways to end a job, and the manifests on a Kubernetes control plane
+	PATH=$(abspath $(BIN)):$$PATH TEST_SCHEDULERS=1 $(BIN)/python -m pytest -q -p no:cacheprovider \
+	  tests/python/integration/test_slurm_signals.py
 
 test-differential: PROGRAMS := 10000
 test-differential: HOST_PROGRAMS := 2000

@@ -20,6 +20,7 @@ from hora.config.env_vars import (
     unknown_variable_warnings,
 )
 from hora.errors import HoraError, UsageError
+from hora.launch.batch_step import is_batch_script
 from hora.launch.external_launcher import (
     ExecCommand,
     mpirun_command,
@@ -98,6 +99,8 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
     if args.mpi or (args.slurm and not args.min_size):
         build_command = srun_command if args.slurm else mpirun_command
         external = build_command(args, command, settings, os.environ)
+        if args.slurm and is_batch_script(os.environ):
+            external = replace(external, grace_s=float(args.grace_period))
         if not args.dry_run:
             return replace(
                 external, warnings=[*external.warnings, *external_launcher_warnings(args)]

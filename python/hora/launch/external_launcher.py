@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hora.errors import UsageError
+from hora.launch.batch_step import run_srun
 from hora.launch.options.host_options import hosts_and_size, split_option_value
 from hora.launch.options.hosts import Host
 from hora.launch.options.slurm_allocation import slurm_program
@@ -54,15 +55,18 @@ class ExecCommand:
     environment: Mapping[str, str]
     verbose: bool = False
     warnings: Sequence[str] = ()
+    grace_s: float | None = None  # set for an srun that must not receive SIGTERM directly
 
     def run(self) -> int:
-        """Replaces this process with the command. Does not return."""
+        """Replaces this process with the command, or with ``grace_s`` returns its exit status."""
         warnings = [*self.warnings, *([shlex.join(self.argv)] if self.verbose else [])]
         for warning in warnings:
             print(f"hora: {warning}", file=sys.stderr, flush=True)
+        if self.grace_s is not None:
+            return run_srun(self.argv, self.environment, self.grace_s)
         for ignored_by_python in (signal.SIGPIPE, signal.SIGXFSZ):  # exec would keep them ignored
             signal.signal(ignored_by_python, signal.SIG_DFL)
-        os.execvpe(self.argv[0], list(self.argv), dict(self.environment))
+        return os.execvpe(self.argv[0], list(self.argv), dict(self.environment))
 
 
 def unused_launcher_option_warnings(args: argparse.Namespace) -> list[str]:

@@ -25,7 +25,7 @@ from hora.launch.ranks.exit_status import (
     summarize,
 )
 from hora.launch.ranks.shutdown_schedule import ShutdownSchedule, Step
-from hora.launch.ranks.signals import FORWARDED_SIGNALS, JOB_CONTROL, SignalPipe
+from hora.launch.ranks.signals import FORWARDED_SIGNALS, JOB_CONTROL, SignalPipe, is_in_slurm_job
 from hora.launch.ranks.worker_group import Rank, WorkerGroup
 from hora.launch.remote.multi_host_group import MultiHostGroup
 from hora.launch.single_host_group import SingleHostGroup
@@ -258,6 +258,9 @@ class Job:
         self.on_ranks_exited(self._group.reap())
 
     def _interrupt(self, signum: int) -> None:
+        may_repeat = signum == signal.SIGTERM and is_in_slurm_job()
+        if self._is_interrupted and may_repeat:
+            return
         if self._is_interrupted:
             self._kill()
             self._is_abandoned = self._group.is_finished  # only unread output is left
@@ -267,12 +270,16 @@ class Job:
         if not all(rank.is_lost for rank in self._group.ranks):
             self._terminal.note(
                 f"received {signal_name(signum)}: passed on to every rank; "
-                f"SIGKILL in {self._spec.grace_s:g} s, or now if you send it again"
+                f"SIGKILL in {self._spec.grace_s:g} s"
+                + ("" if may_repeat else ", or now if you send it again")
             )
         self._group.signal(signum)
         self._shut_down(128 + signum, (self._spec.grace_s, Step.KILL))
 
     def _on_parent_lost(self) -> None:
+        if is_in_slurm_job():
+            self._interrupt(signal.SIGTERM)
+            return
         self._shut_down(128 + signal.SIGKILL)
         self._kill()
 

@@ -38,7 +38,9 @@ def unavailable_reason() -> str:
 class Slurm:
     """A context manager that owns the daemons and their files."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, proctrack: str = "pgid", settings: str = "") -> None:
+        """``proctrack`` selects how Slurm finds a job's processes. ``settings`` ends slurm.conf."""
+        self._proctrack, self._settings = proctrack, settings
         self._folder = folder / "slurm"
         self._stack = ExitStack()
 
@@ -112,7 +114,8 @@ class Slurm:
             f"StateSaveLocation={folder}/state\nSlurmdSpoolDir={folder}/spool.%n\n"
             f"SlurmctldPidFile={folder}/ctld.pid\nSlurmdPidFile={folder}/d.%n.pid\n"
             f"SlurmctldLogFile={folder}/ctld.log\nSlurmdLogFile={folder}/d.%n.log\n"
-            "ProctrackType=proctrack/pgid\nTaskPlugin=task/none\nSelectType=select/cons_tres\n"
+            f"ProctrackType=proctrack/{self._proctrack}\n"
+            "TaskPlugin=task/none\nSelectType=select/cons_tres\n"
             "SelectTypeParameters=CR_Core\nMpiDefault=none\nReturnToService=2\n"
             "SwitchType=switch/none\n"
             "JobAcctGatherType=jobacct_gather/none\nAccountingStorageType=accounting_storage/none\n"
@@ -124,6 +127,7 @@ class Slurm:
                 for node, port in zip(("n1", "n2"), ports[2:], strict=True)
             )
             + "PartitionName=debug Nodes=n1,n2 Default=YES State=UP OverSubscribe=FORCE:8\n"
+            + self._settings
         )
         (folder / "state").mkdir()
 

@@ -18,6 +18,15 @@ def launcher_signals() -> set[signal.Signals]:
     return {s for s in wanted if signal.getsignal(s) is not signal.SIG_IGN} | {signal.SIGCHLD}
 
 
+def is_in_slurm_job() -> bool:
+    """Returns whether Slurm may signal this process.
+
+    Slurm sends SIGTERM to several processes of a job, in any order and sometimes repeatedly. It
+    kills the launcher as soon as the batch script exits. Neither may shorten the grace period.
+    """
+    return "SLURM_JOB_ID" in os.environ
+
+
 class SignalPipe:
     """Owns the process's wakeup descriptor; main thread only; ``read`` never blocks."""
 

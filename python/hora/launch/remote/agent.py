@@ -1,7 +1,8 @@
 """The agent, which runs the ranks of one host on behalf of the launcher.
 
 The launcher starts it through ssh or srun, or directly on its own host, and exchanges messages with
-it over stdin and stdout. The agent kills all ranks when that connection closes or times out.
+it over stdin and stdout. The agent kills all ranks when that connection closes or times out. In
+a Slurm job, they first get SIGTERM and their grace period.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ class Agent:
         self._probe: ConnectivityProbe | None = None
         self._store: StoreHost | None = None  # only if the launcher has moved the store here
         self._oom_kills_at_start = count_oom_kills()
-        self._has_started = self._has_terminated = False
+        self._has_started = self._has_terminated = self._is_in_slurm_job = False
         self._is_launcher_lost = self._is_abandoned = False
         self._is_shutting_down = False  # no more ranks will be started
         self._cancel_signal = 0  # the signal that removes this host from an elastic job
@@ -265,6 +266,7 @@ class Agent:
         config = self._config
         self._has_started = True
         self._grace_s = float(message["grace_s"])
+        self._is_in_slurm_job = bool(message["is_in_slurm_job"])
         self._host_index = int(message["index"])
         layout = HostLayout(tuple(message["sizes"]))
         address, port = message["master"]
@@ -400,9 +402,15 @@ class Agent:
         self._on_launcher_lost()
 
     def _on_launcher_lost(self) -> None:
-        if not self._is_launcher_lost:
-            self._is_launcher_lost = True
-            self._writer.abandon()
+        if self._is_launcher_lost:
+            return
+        self._is_launcher_lost = True
+        self._writer.abandon()
+        if self._is_in_slurm_job:  # Slurm may end the launcher before its SIGTERM arrives here
+            self._shut_down()
+            self._forward_signal(signal.SIGTERM)
+            self._schedule.plan((self._grace_s, Step.KILL))
+        else:
             self._kill()
 
     def _kill(self) -> None:

@@ -16,6 +16,7 @@ from hora._internal.ports import listen_on
 from hora.errors import HoraError
 from hora.launch.options.job_spec import LOGIN_TIMEOUT_S, JobSpec, MultiHostSpec
 from hora.launch.ranks.environment import forwarded_environment, terminal_variables
+from hora.launch.ranks.signals import is_in_slurm_job
 from hora.launch.remote.agent_host import AgentHost, Stage
 from hora.launch.remote.agent_protocol import HeartbeatTimeouts
 from hora.membership.launcher_protocol import RendezvousEndpoint, new_job_id, new_job_key
@@ -143,6 +144,7 @@ class Preflight:
             "master": [master.address, master.port],
             "horovod": self._spec.horovod,
             "grace_s": self._spec.grace_s,
+            "is_in_slurm_job": is_in_slurm_job(),
             "servers": self._servers(),
             "servers_key": self._servers_key(),
         }
