@@ -9,6 +9,7 @@
 #include <chrono>
 #include <cstdint>
 #include <memory>
+#include <string>
 #include <string_view>
 #include <vector>
 
@@ -54,6 +55,19 @@ class [[nodiscard]] Work {
   std::unique_ptr<api::Operation> operation_;
 };
 
+// Describes a rank of a program that has its own launcher.
+struct InitOptions {
+  int rank = 0;
+  int size = 1;
+  // The host of rank 0 and a free port on it, as in "node1:29500". The same on all ranks.
+  std::string address{};
+  // The secret that authenticates the ranks: 64 hexadecimal digits, as from Communicator::NewKey.
+  // The same on all ranks. hora never sends it.
+  std::string key{};
+  // How long Init waits for the other ranks. Zero selects HORA_START_TIMEOUT_SECONDS.
+  std::chrono::milliseconds timeout{0};
+};
+
 // A group of ranks that run collective operations together. A copy refers to the same group. The
 // rank leaves the group when the last copy and the last pending Work are destroyed. Thread-safe.
 //
@@ -71,10 +85,18 @@ class [[nodiscard]] Work {
 // number of elements, but may have any shape. Unless noted, it must not overlap the input.
 class Communicator {
  public:
-  // Joins the job that horarun, mpirun or srun has started, and returns the group of all its ranks.
-  // Without a launcher, the job has one rank. Blocks until all ranks have joined, for at most
+  // Joins the job that horarun, torchrun, mpirun or srun has started, or that RANK, WORLD_SIZE,
+  // MASTER_ADDR and MASTER_PORT describe, and returns the group of all its ranks. Without a
+  // launcher, the job has one rank. Blocks until all ranks have joined, for at most
   // HORA_START_TIMEOUT_SECONDS. A process may call Init again once it has left all groups.
+  //
+  // After Python's hora.init(), each call returns a new group of the ranks of Python's job.
   static Result<Communicator> Init();
+  // Forms a job from `options` alone, and ignores the variables of launchers. A process may be in
+  // several such jobs, beside that of its launcher.
+  static Result<Communicator> Init(const InitOptions& options);
+  // Returns a random key for InitOptions.
+  static std::string NewKey();
 
   Communicator(const Communicator&) = default;
   Communicator& operator=(const Communicator&) = default;

@@ -66,7 +66,7 @@ def debug_state() -> DebugState:
     """
     if not _core.is_initialized():
         return DebugState(initialized=False)
-    topology = _core.topology()
+    topology = current_topology()
     pending = [
         dict(zip(("process_set", "kind", "name", "seconds"), op, strict=True))
         for op in sorted(_core.pending(), key=lambda op: -op[3])

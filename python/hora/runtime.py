@@ -125,29 +125,26 @@ def retry_on_peer_failure(join: Callable[[], None]) -> None:
 
 def _join(comm: Iterable[int] | Any) -> None:
     normalize_env(os.environ)
-    if message := first_invalid_variable(os.environ):
+    if message := first_invalid_variable(os.environ) or _core.config_error():
         session.report_init_failure(message)
         raise UsageError(message)
     bootstrap = detect(os.environ, timeout=float(os.environ.get(_START_TIMEOUT, "30")))
     _check_comm(comm, bootstrap.size)
     raise_descriptor_limit(bootstrap.size)
-    if bootstrap.store and (message := _core.config_error()):
-        session.report_init_failure(message, bootstrap)  # _core.init raises the error.
-    topology = bootstrap.as_tuple()
+    topology = bootstrap.placement()
     try:
         args = bootstrap.rendezvous_args()
         _core.init(
-            _core.Topology(*topology),
+            _core.Topology(*bootstrap.as_tuple()),
             *args,
             check=session.raise_if_peer_lost,
             is_recovery=bootstrap.generation > 1 and is_elastic(),
+            hosts=bootstrap.hosts,
         )
         if is_elastic():
             _core.disable_containment()
     except HoraError as error:
         session.on_group_left()
-        if isinstance(error, PeerFailedError) and (message := session.peer_init_error()):
-            raise UsageError(message, reason=ErrorReason.PEER_INIT_FAILED) from error
         if not _is_peer_loss(error, bootstrap.generation):
             raise
         if isinstance(error, WaitTimeoutError) and error.unreachable_rank is not None:

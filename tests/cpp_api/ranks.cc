@@ -264,6 +264,31 @@ void Rejoins(const Communicator& world) {
   CollectivesOf(*Communicator::Init(), 1);
 }
 
+// Forms a second job with the ranks in reverse order, beside the launcher's job.
+void OwnLauncher(const Communicator& world) {
+  hora::InitOptions options{.rank = world.size() - 1 - world.rank(),
+                            .size = world.size(),
+                            .address = std::getenv("ADDRESS"),
+                            .key = Communicator::NewKey()};
+  ExpectInvalid(Communicator::Init(options).status(), "job key mismatch");
+  ExpectOk(world.Broadcast({options.key.data(), DType::kUInt8, {64}}, 0));
+  for (int repeat = 0; repeat < 2; ++repeat) {
+    const hora::Result<Communicator> own = Communicator::Init(options);
+    ExpectOk(own.status());
+    Expect(own->rank() == options.rank && own->local_size() == world.size());
+    CollectivesOf(*own, 1);
+    CollectivesOf(world, 1);
+  }
+  ExpectInvalid(Communicator::Init({.rank = 2, .size = 2}).status(), "the rank is 2");
+  ExpectInvalid(Communicator::Init({.size = 2, .address = "node1"}).status(), "'node1'");
+  ExpectInvalid(Communicator::Init({.size = 2, .address = "node1:1", .key = "secret"}).status(),
+                "NewKey");
+  if (options.rank != 0) return;
+  options.timeout = std::chrono::milliseconds(50);
+  ExpectError(Communicator::Init(options).status(), hora::StatusCode::kPeerFailed,
+              "missing ranks: [1, 2]");
+}
+
 void Forks(const Communicator& world) {
   const pid_t child = fork();
   if (child == 0) {
@@ -312,6 +337,11 @@ void BesidePython(const Communicator& world) {
 
 }  // namespace
 
+// Runs scenarios in a Python process.
+extern "C" int RunInPython(int argc, char** argv) {
+  return RunScenarios({{"collectives", Collectives}, {"groups", Groups}}, argc, argv);
+}
+
 int main(int argc, char** argv) {
   return RunScenarios({{"collectives", Collectives},
                        {"groups", Groups},
@@ -321,6 +351,7 @@ int main(int argc, char** argv) {
                        {"timeouts", Timeouts},
                        {"aborts", Aborts},
                        {"rejoins", Rejoins},
+                       {"own_launcher", OwnLauncher},
                        {"forks", Forks},
                        {"rank_dies", RankDies},
                        {"beside_python", BesidePython}},

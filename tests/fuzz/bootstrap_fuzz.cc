@@ -1,12 +1,14 @@
 // Fuzzes what a rank decodes before it has a group: horarun's messages, the entries of a bootstrap
-// store, Slurm's lists and the secret file.
+// store, the requests to its server, Slurm's lists and the secret file.
 #include <optional>
+#include <string>
 #include <string_view>
 
 #include "fuzz_input.h"
 #include "hora/membership/bootstrap/json_object.h"
 #include "hora/membership/bootstrap/launchers/horarun_message.h"
-#include "hora/membership/bootstrap/launchers/slurm_launcher.h"
+#include "hora/membership/bootstrap/launchers/job_variables.h"
+#include "hora/membership/bootstrap/rendezvous/key_value.h"
 #include "hora/membership/bootstrap/rendezvous/rendezvous.h"
 #include "hora/membership/bootstrap/secrets.h"
 
@@ -22,12 +24,15 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   }
   if (const auto job = JobDescription::FromJson(text)) {
     fuzz::Require(JobDescription::FromJson(job->ToJson()) == job);
-    fuzz::Require(PlaceRank(0, HostLayout(job->sizes)).size <= kMaxSize);
+    fuzz::Require(PlaceRank(0, HostsOfRanks(job->sizes, job->hosts)).size <= kMaxSize);
   }
   if (const auto message = DecodeHorarunMessage(text)) {
     const RankTopology& topology = message->bootstrap.topology;
     fuzz::Require(0 <= topology.rank && topology.rank < topology.size);
   }
+  KeyValueTable table;
+  for (std::string input(text), output; table.Serve(input, output) && !output.empty();)
+    output.clear();
   fuzz::Require(ParseSlurmCounts(text, 100).size() <= 100);
   if (const auto key = ExtractKey(text)) {
     const std::optional<JobKey> again = ExtractKey(KeyToHex(*key));

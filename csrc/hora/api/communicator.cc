@@ -5,6 +5,7 @@
 #include "hora/api/group.h"
 #include "hora/api/public_headers.h"
 #include "hora/base/format.h"
+#include "hora/membership/bootstrap/secrets.h"
 
 namespace hora::v1 {
 namespace {
@@ -40,15 +41,23 @@ Status Work::WaitFor(std::chrono::milliseconds timeout) {
 Communicator::Communicator(std::shared_ptr<api::Group> group) : group_(std::move(group)) {}
 
 Result<Communicator> Communicator::Init() {
-  auto group = api::Group::OfAllRanks();
+  auto group = api::Group::OfAllRanks(nullptr);
   if (!group) return api::ToPublic(group.error());
   return Communicator(std::move(*group));
 }
 
+Result<Communicator> Communicator::Init(const InitOptions& options) {
+  auto group = api::Group::OfAllRanks(&options);
+  if (!group) return api::ToPublic(group.error());
+  return Communicator(std::move(*group));
+}
+
+std::string Communicator::NewKey() { return bootstrap::KeyToHex(bootstrap::NewJobKey()); }
+
 int Communicator::rank() const { return group_->engine().topology().rank; }
 int Communicator::size() const { return group_->engine().topology().size; }
-int Communicator::local_rank() const { return group_->engine().topology().local_rank; }
-int Communicator::local_size() const { return group_->engine().topology().local_size; }
+int Communicator::local_rank() const { return group_->local_rank(); }
+int Communicator::local_size() const { return group_->local_size(); }
 
 Result<Communicator> Communicator::Split(int color) const {
   auto group = group_->Split(color);

@@ -37,6 +37,17 @@ bool WaitForHandle(ProcessSet& set, const Handle& handle, TimePoint deadline) {
   return true;
 }
 
+// The engine counts each run of consecutive ranks as a host; see Bootstrap::hosts.
+bootstrap::RankTopology PlaceInGroup(const Job& job, Engine& engine) {
+  const Topology& own = engine.topology();
+  if (job.hosts().empty()) return {own.rank, own.size, own.local_rank, own.local_size};
+  std::vector<int> hosts;
+  for (int rank = 0; rank < own.size; ++rank) {
+    hosts.push_back(job.hosts()[static_cast<std::size_t>(engine.global().global_ranks().Of(rank))]);
+  }
+  return bootstrap::PlaceRank(own.rank, hosts);
+}
+
 }  // namespace
 
 Operation::Operation(std::shared_ptr<Group> group, std::shared_ptr<Handle> handle,
@@ -88,7 +99,10 @@ void Operation::CancelTransfer() const {
 }
 
 Group::Group(std::shared_ptr<Job> job, std::shared_ptr<Engine> engine, std::uint64_t key)
-    : engine_(std::move(engine)), key_(key), job_(std::move(job)) {}
+    : engine_(std::move(engine)),
+      key_(key),
+      place_(PlaceInGroup(*job, *engine_)),
+      job_(std::move(job)) {}
 
 std::shared_ptr<Group> Group::Make(std::shared_ptr<Job> job, std::shared_ptr<Engine> engine,
                                    std::uint64_t key) {
@@ -97,10 +111,10 @@ std::shared_ptr<Group> Group::Make(std::shared_ptr<Job> job, std::shared_ptr<Eng
           }};
 }
 
-Result<std::shared_ptr<Group>> Group::OfAllRanks() {
-  return WithoutExceptions([] {
-    return Job::Join().map(
-        [](const std::shared_ptr<Job>& job) { return Make(job, job->engine(), /*key=*/0); });
+Result<std::shared_ptr<Group>> Group::OfAllRanks(const v1::InitOptions* options) {
+  return WithoutExceptions([&] {
+    return (options == nullptr ? Job::Join() : Job::Join(*options))
+        .map([](const std::shared_ptr<Job>& job) { return Make(job, job->engine(), job->key()); });
   });
 }
 

@@ -52,11 +52,13 @@ class Operation {
 // A group with its own engine. Thread-safe. No method throws.
 class Group : public std::enable_shared_from_this<Group> {
  public:
-  static Result<std::shared_ptr<Group>> OfAllRanks();  // see Job::Join
+  static Result<std::shared_ptr<Group>> OfAllRanks(const v1::InitOptions* options);  // may be null
   Result<std::shared_ptr<Group>> Split(int color);
 
   Engine& engine() const { return *engine_; }
   ProcessSet& set() const { return engine_->global(); }
+  int local_rank() const { return place_.local_rank; }
+  int local_size() const { return place_.local_size; }
 
   // Both methods block only if the previous operation with a generated name is pending; see
   // AutoName. `will_wait` is that of ProcessSet::Submit.
@@ -78,6 +80,7 @@ class Group : public std::enable_shared_from_this<Group> {
 
   const std::shared_ptr<Engine> engine_;
   const std::uint64_t key_;  // see Engine::Derive
+  const bootstrap::RankTopology place_;
 
   std::mutex mutex_;
   std::shared_ptr<Job> job_ HORA_GUARDED_BY(mutex_);  // null after Shutdown

@@ -1,14 +1,12 @@
 // Bindings for launcher detection and the rendezvous. See hora/membership in Python for their use.
 #include <pybind11/stl.h>
 
-#include <atomic>
 #include <chrono>
 #include <exception>
 #include <functional>
 #include <memory>
 #include <optional>
 #include <string>
-#include <thread>
 #include <utility>
 #include <vector>
 
@@ -20,7 +18,7 @@
 #include "hora/bindings/python/gil.h"
 #include "hora/membership/bootstrap/launchers/detect.h"
 #include "hora/membership/bootstrap/launchers/horarun_launcher.h"
-#include "hora/membership/bootstrap/launchers/slurm_launcher.h"
+#include "hora/membership/bootstrap/launchers/job_variables.h"
 #include "hora/membership/bootstrap/rendezvous/rendezvous.h"
 #include "hora/membership/bootstrap/secrets.h"
 
@@ -84,7 +82,7 @@ py::tuple TupleOf(const Bootstrap& from) {
   return py::make_tuple(TupleOf(from.topology), endpoint.rendezvous,
                         KeyToBytes(endpoint.credentials.key), from.listen_fd, from.launcher,
                         endpoint.credentials.job_id, endpoint.store, from.interfaces,
-                        from.generation);
+                        from.generation, from.hosts);
 }
 
 // Elastic jobs distinguish the ways in which a launcher's methods fail.
@@ -101,7 +99,7 @@ void RaiseIfLauncherError(const Status& status) {
   throw py::error_already_set();
 }
 
-// A BootstrapStore that calls the methods of a Python object, from any thread.
+// A BootstrapStore that calls the methods of a Python object.
 //
 // The reference is weak, because Python could not collect a cycle that passes through this object.
 class PythonStore final : public BootstrapStore {
@@ -114,15 +112,14 @@ class PythonStore final : public BootstrapStore {
   // Runs `function` without the GIL. Throws the first exception of the store's methods.
   template <class Function>
   void Run(const Function& function) {
-    caller_ = std::this_thread::get_id();
     WithoutGil(function);
     if (exception_) std::rethrow_exception(std::exchange(exception_, nullptr));
   }
 
-  Result<std::vector<RankRecord>> Gather(const RankRecord& own, int size) override {
+  Result<std::vector<RankRecord>> Gather(const RankRecord& own) override {
     std::vector<RankRecord> records;
     const Status status = Call(Failure::kRaise, [&](py::handle store) {
-      records = store.attr("gather")(RankRecord(own), size).cast<std::vector<RankRecord>>();
+      records = store.attr("gather")(RankRecord(own), own.size).cast<std::vector<RankRecord>>();
     });
     if (!status.ok()) return Fail(status);
     return records;
@@ -132,10 +129,10 @@ class PythonStore final : public BootstrapStore {
     return Call(Failure::kRaise, [&](py::handle store) { store.attr("reply")(text); });
   }
 
-  Result<std::string> Request(const RankRecord& own, int size) override {
+  Result<std::string> Request(const RankRecord& own) override {
     std::string text;
     const Status status = Call(Failure::kRaise, [&](py::handle store) {
-      text = MessageOf(store.attr("request")(RankRecord(own), size));
+      text = MessageOf(store.attr("request")(RankRecord(own), own.size));
     });
     if (!status.ok()) return Fail(status);
     return text;
@@ -146,11 +143,9 @@ class PythonStore final : public BootstrapStore {
                [&](py::handle store) { store.attr("publish_error")(TextOf(message)); });
   }
 
-  void Clear() override { TryCall("clear"); }
-  void CancelWait() override { TryCall("cancel_wait"); }
-  std::string LocalAddress() override { return TryCall("local_address"); }
-  std::string PublishedError() override { return TryCall("error"); }
-  std::string WaitForError() override { return TryCall("wait_for_error"); }
+  void Clear() override {
+    (void)Call(Failure::kIgnore, [](py::handle store) { store.attr("clear")(); });
+  }
 
  private:
   // What happens to an OSError or RuntimeError, by which a store reports that it is unusable.
@@ -168,28 +163,12 @@ class PythonStore final : public BootstrapStore {
     } catch (py::error_already_set& error) {
       const bool is_unusable = error.matches(PyExc_OSError) || error.matches(PyExc_RuntimeError);
       if (is_unusable && failure == Failure::kIgnore) return failed;
-      if (std::this_thread::get_id() != caller_) {
-        error.discard_as_unraisable("hora's bootstrap store");
-      } else if (!exception_) {
-        exception_ = std::current_exception();
-      }
+      if (!exception_) exception_ = std::current_exception();
       return failed;
     }
   }
 
-  // Returns the result of a method without arguments; "" if it is None or the store is unusable.
-  std::string TryCall(const char* method) {
-    std::string text;
-    (void)Call(Failure::kIgnore, [&](py::handle store) {
-      if (const py::object result = store.attr(method)(); !result.is_none()) {
-        text = MessageOf(result);
-      }
-    });
-    return text;
-  }
-
   const py::handle store_;
-  std::atomic<std::thread::id> caller_;  // the thread of the last Run
   std::exception_ptr exception_;
 };
 
@@ -198,21 +177,10 @@ PythonStore& StoreOf(Rendezvous& rendezvous) {
 }
 
 void BindEnvironment(py::module_& module) {
-  module.def("detect_launcher", [](py::handle variables) {
-    return std::string(DetectLauncher(EnvironmentOf(variables)));
-  });
-  module.def("job_variables", &JobVariables);
-  module.def("parse_variable",
-             [](const std::string& name, const py::str& value, int low, int high) {
-               return ValueOrRaise(ParseVariable(name, BytesOf(value), low, high));
-             });
-  module.def("require_variables",
-             [](py::handle variables, const Names& names, const char* launcher) {
-               RaiseIfError(RequireAll(EnvironmentOf(variables), names, launcher));
-             });
-  module.def("read_topology", [](py::handle variables, const Names& names) {
-    if (names.size() != 2 && names.size() != 4) throw py::value_error("expected 2 or 4 names");
-    return TupleOf(ValueOrRaise(ReadTopology(EnvironmentOf(variables), names)));
+  module.def("launcher_variables", &LauncherVariables);
+  module.def("place_rank", [](int rank, const std::vector<int>& hosts) {
+    if (rank < 0 || rank >= std::ssize(hosts)) throw py::value_error("the rank has no host");
+    return TupleOf(PlaceRank(rank, hosts));
   });
   module.def("parse_slurm_counts",
              [](const py::str& text, int limit) { return ParseSlurmCounts(BytesOf(text), limit); });
@@ -248,7 +216,9 @@ void BindLaunchers(py::module_& module) {
            [](Launcher& self, double timeout_s) {
              const CancellationScope cancellation([] { return CheckPythonSignals({}); });
              const auto result = WithoutGil([&] { return self.Connect(DurationOf(timeout_s)); });
-             if (!result) RaiseIfLauncherError(result.error());
+             if (result) return;
+             const bool is_horarun = dynamic_cast<HorarunLauncher*>(&self) != nullptr;
+             is_horarun ? RaiseIfLauncherError(result.error()) : RaiseIfError(result.error());
            })
       .def("report_init_failure",
            [](Launcher& self, const py::str& cause) {
@@ -260,7 +230,6 @@ void BindLaunchers(py::module_& module) {
       .def("on_rendezvous_complete", &Launcher::OnRendezvousComplete, py::call_guard<GilRelease>())
       .def("finish_rendezvous", &Launcher::FinishRendezvous, py::call_guard<GilRelease>())
       .def("on_group_left", &Launcher::OnGroupLeft)
-      .def("peer_init_error", [](Launcher& self) { return TextOf(self.PeerInitError()); })
       .def("bootstrap",
            [](const Launcher& self) -> py::object {
              if (!self.bootstrap()) return py::none();
@@ -314,42 +283,24 @@ void BindStores(py::module_& module) {
       .def("to_json", [](const RankRecord& self) { return TextOf(self.ToJson()); })
       .def_static("from_json",
                   [](const std::string& text) { return ValueOrRaise(RankRecord::FromJson(text)); });
-
-  using Errors = LocalErrorStore;
-  py::class_<Errors, std::shared_ptr<Errors>>(module, "LocalErrorStore")
-      .def(py::init([](int parent_pid, const py::str& attempt, const py::str& root) {
-             return std::make_shared<Errors>(parent_pid, BytesOf(attempt), BytesOf(root));
-           }),
-           py::arg("parent_pid"), py::arg("attempt") = "0", py::arg("root") = +Errors::kDefaultRoot)
-      .def(
-          "check_same_job",
-          [](Errors& self, const py::str& job) { RaiseIfError(self.CheckSameJob(MessageOf(job))); })
-      .def("publish_error",
-           [](Errors& self, const py::str& message) { self.PublishError(MessageOf(message)); })
-      .def("error", [](Errors& self) { return TextOf(self.PublishedError()); })
-      .def("clear", &Errors::Clear);
 }
 
-std::unique_ptr<Rendezvous> NewRendezvous(py::handle store,
-                                          std::shared_ptr<LocalErrorStore> local_errors,
-                                          py::handle variables, std::string launcher,
-                                          std::string numbering_hint, std::string host,
-                                          std::string version) {
+std::unique_ptr<Rendezvous> NewRendezvous(py::handle store, py::handle variables,
+                                          std::string launcher, std::string host,
+                                          std::string version, std::string address) {
   return std::make_unique<Rendezvous>(
       RendezvousOptions{.store = std::make_shared<PythonStore>(store),
-                        .local_errors = std::move(local_errors),
                         .environment = EnvironmentOf(variables),
                         .launcher = std::move(launcher),
-                        .numbering_hint = std::move(numbering_hint),
                         .host = std::move(host),
-                        .version = std::move(version)});
+                        .version = std::move(version),
+                        .address = std::move(address)});
 }
 
-py::tuple RunRendezvous(Rendezvous& self, int rank, int size, int local_rank, int local_size,
-                        const std::optional<py::bytes>& key) {
+py::tuple RunRendezvous(Rendezvous& self, int rank, int size, const std::optional<py::bytes>& key) {
   const std::optional<JobKey> job_key = key ? std::optional(KeyFrom(*key)) : std::nullopt;
   Result<Bootstrap> result;
-  StoreOf(self).Run([&] { result = self.Run({rank, size, local_rank, local_size}, job_key); });
+  StoreOf(self).Run([&] { result = self.Run({.rank = rank, .size = size}, job_key); });
   return TupleOf(ValueOrRaise(std::move(result)));
 }
 
@@ -357,8 +308,6 @@ void BindRendezvous(py::module_& module) {
   py::class_<Rendezvous>(module, "Rendezvous")
       .def(py::init(&NewRendezvous))
       .def("run", &RunRendezvous)
-      .def("stop_watching",
-           [](Rendezvous& self) { StoreOf(self).Run([&] { self.StopWatching(); }); })
       .def("finish", [](Rendezvous& self) { StoreOf(self).Run([&] { self.Finish(); }); })
       .def("close_listener", &Rendezvous::CloseListener)
       .def("close_store_server", &Rendezvous::CloseStoreServer, py::call_guard<GilRelease>());

@@ -203,7 +203,7 @@ void BindEngine(py::module_& module) {
       "init",
       [](const Topology& topology, std::string rendezvous, py::bytes key, int listen_fd,
          std::string store, std::string job_id, std::vector<std::string> interfaces,
-         py::handle check, bool is_recovery) {
+         py::handle check, bool is_recovery, std::vector<int> hosts) {
         if (HasEngine()) return;
         StartOptions options{
             .topology = topology,
@@ -214,12 +214,16 @@ void BindEngine(py::module_& module) {
             .interfaces = std::move(interfaces),
             .is_recovery = is_recovery};
         InstallEngine(Start(std::move(options), Config::FromEnvironment(), check));
+        SetPythonJob({.engine = CurrentEngine(), .hosts = std::move(hosts)});
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store") = "", py::arg("job_id") = "",
       py::arg("interfaces") = std::vector<std::string>(), py::arg("check") = py::none(),
-      py::arg("is_recovery") = false);
-  module.def("shutdown", [] { ShutDown(RemoveEngine()); });
+      py::arg("is_recovery") = false, py::arg("hosts") = std::vector<int>());
+  module.def("shutdown", [] {
+    SetPythonJob({});
+    ShutDown(RemoveEngine());
+  });
   module.def(
       "abort",
       [](const std::string& message) {

@@ -8,6 +8,7 @@
 #include <atomic>
 #include <filesystem>
 #include <limits>
+#include <mutex>
 #include <utility>
 
 #include "hora/base/format.h"
@@ -21,6 +22,14 @@
 
 namespace hora {
 namespace {
+
+std::mutex python_job_mutex;
+
+// Requires python_job_mutex. Never destroyed, because Python may shut down at exit.
+PythonJob& PythonJobSlot() {
+  static PythonJob* const job = new PythonJob();
+  return *job;
+}
 
 // Plugins are installed in this directory.
 std::string DirectoryOfThisLibrary() {
@@ -103,6 +112,16 @@ Result<Engine::Owner> StartEngine(const StartOptions& options, Config config) {
   StartReportService(**engine, std::move(reporting), options.stack);
   fewest_threads.store(std::min(fewest_threads.load(), (*engine)->threads()));
   return engine;
+}
+
+void SetPythonJob(PythonJob job) {
+  const std::lock_guard lock(python_job_mutex);
+  PythonJobSlot() = std::move(job);
+}
+
+PythonJob GetPythonJob() {
+  const std::lock_guard lock(python_job_mutex);
+  return PythonJobSlot();
 }
 
 }  // namespace hora

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <functional>
+#include <memory>
 #include <string>
 #include <vector>
 
@@ -27,5 +28,16 @@ struct StartOptions {
 // Forms the group, and starts the engine and its report service. Blocks until all ranks have
 // joined, for at most config.start_timeout; a CancellationScope ends the wait. Thread-safe.
 Result<Engine::Owner> StartEngine(const StartOptions& options, Config config);
+
+// The job that hora.init() has joined. A process can join its launcher's job only once, so the C++
+// API derives its groups from this engine.
+struct PythonJob {
+  std::weak_ptr<Engine> engine;
+  std::vector<int> hosts;  // see Bootstrap
+};
+
+// Thread-safe.
+void SetPythonJob(PythonJob job);
+PythonJob GetPythonJob();
 
 }  // namespace hora

@@ -57,9 +57,9 @@ _OLD_PATHS = {
     "hora.membership.launchers.horarun": "launch.bootstrap_pipe membership.horarun starters.pipe",
     "hora.membership.launchers.launcher": (
         "membership.launchers.file_launcher membership.launchers.mpi membership.launchers.slurm "
-        "membership.mpi membership.slurm starters.mpi starters.slurm"
+        "membership.mpi membership.slurm starters.mpi starters.slurm "
+        "membership.launchers.torchrun membership.torchrun starters.torchrun"
     ),
-    "hora.membership.launchers.torchrun": "membership.torchrun starters.torchrun",
     "hora.membership.processes": "starters.ancestors",
     "hora.membership.rendezvous.rendezvous": (
         "membership.local_notices membership.meeting membership.notice_files "

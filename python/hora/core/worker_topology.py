@@ -60,7 +60,8 @@ def current_topology() -> _core.Topology:
 
     Raises ``NotInitializedError``.
     """
-    return _parent_topology() or _core.topology()
+    # Unlike the core's topology, the published one is by real hosts; see ``Bootstrap.hosts``.
+    return _parent_topology() or (_cached if _core.is_initialized() else None) or _core.topology()
 
 
 def is_worker() -> bool:

@@ -1,8 +1,6 @@
 """Detects the launcher that started this process, and tracks its membership in the job.
 
-The core detects the launcher; csrc/hora/membership/bootstrap/launchers/detect.h gives the order. It
-also implements horarun, Open MPI, MPICH and Slurm. This package adds Ray, Spark and torchrun. Only
-torchrun imports torch, and only with more than one rank.
+csrc/hora/membership/bootstrap/launchers/detect.h gives the order of the detection.
 
 A bootstrap is valid for one *generation*: a group from its rendezvous until a rank leaves it. Under
 horarun, the ranks then ask for the next generation, which may have a different size. Under other
@@ -14,25 +12,20 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from hora.errors import ErrorReason, HoraError, PeerFailedError
 from hora.membership import launcher_protocol as protocol
 from hora.membership import native
 from hora.membership.launchers import horarun
-from hora.membership.launchers.cluster_task import ClusterTaskLauncher
 from hora.membership.launchers.horarun import ELASTIC_TIMEOUT, HorarunLauncher
-from hora.membership.launchers.launcher import Launcher, NativeLauncher
-from hora.membership.launchers.torchrun import TorchrunLauncher
+from hora.membership.launchers.launcher import Launcher
 from hora.membership.spare_preload import preloadable_modules
 from hora.membership.topology import Bootstrap
 
 __all__ = ["ELASTIC_TIMEOUT", "MEMORY", "Bootstrap", "Session", "detect", "is_elastic", "session"]
 
 MEMORY = "HORA_MEMORY_FD"
-_LAUNCHERS: dict[str, Callable[[Mapping[str, str]], Launcher]] = {
-    "horarun": HorarunLauncher, "caller": ClusterTaskLauncher, "torchrun": TorchrunLauncher,
-}  # fmt: skip
 
 
 class Session:
@@ -81,38 +74,30 @@ class Session:
         """Records that all ranks have joined, and removes the rendezvous data."""
         with self._lock:
             for launcher in self._launchers.values():
-                launcher.on_rendezvous_complete()
+                launcher.native.on_rendezvous_complete()
 
     def on_group_left(self) -> None:
         """Records that this process has left its group or failed to join it."""
         with self._lock:
             for launcher in self._launchers.values():
-                launcher.on_group_left()
+                launcher.native.on_group_left()
 
     def invalidate_rendezvous(self) -> None:
         """Records that a new process may replace a lost rank, as a restarted pod does."""
         with self._lock:
             for launcher in self._launchers.values():
-                launcher.on_rank_replaced()
+                # The new process can get the endpoint only from a new rendezvous.
+                found = launcher.bootstrap
+                launcher.is_stale = found is not None and found.launcher == "torchrun"
 
-    def report_init_failure(self, cause: str, bootstrap: Bootstrap | None = None) -> None:
-        """Reports why this process will not join. Blocks for a few seconds; never raises.
-
-        ``bootstrap`` is the result of ``detect``, if that has succeeded.
-        """
-        with self._lock, contextlib.suppress(OSError, RuntimeError, ImportError):
-            bootstrap = bootstrap or self.horarun_assignment()
-            owners = (each for each in self._launchers.values() if each.bootstrap is bootstrap)
-            (next(owners, None) or _find_launcher(os.environ)).report_init_failure(cause)
-
-    def peer_init_error(self) -> str:
-        """Returns the error that a rank has published in the bootstrap store, or "".
-
-        Rank 0 may have read that error and exited before it could forward it. Never raises.
-        """
-        with self._lock:
-            errors = (launcher.peer_init_error() for launcher in self._launchers.values())
-            return next(filter(None, errors), "")
+    def report_init_failure(self, cause: str) -> None:
+        """Reports why this process will not join. Blocks for a few seconds; never raises."""
+        with self._lock, contextlib.suppress(OSError, RuntimeError):
+            self.horarun_assignment()
+            launcher = self._launchers.get(_job_key(os.environ))
+            if launcher is None or launcher.is_stale:
+                launcher = _find_launcher(os.environ)
+            launcher.native.report_init_failure(cause)
 
     def checkpoint_memory_fds(self) -> list[int]:
         """Returns new descriptors of the memory that horarun keeps after this process exits.
@@ -191,14 +176,13 @@ def is_elastic() -> bool:
 
 
 def _find_launcher(environ: Mapping[str, str]) -> Launcher:
-    if kind := _LAUNCHERS.get(native.detect_launcher(environ)):
-        return kind(environ)
-    return NativeLauncher(native.Launcher.create(environ))
+    if horarun.VARIABLE in environ:
+        return HorarunLauncher(environ)
+    return Launcher(native.Launcher.create(environ))
 
 
 def _job_key(environ: Mapping[str, str]) -> tuple[object, ...]:
     """Returns a key of the job's variables and the pid, so a forked child gets its own key."""
     if horarun.VARIABLE in environ:
         return os.getpid(), environ[horarun.VARIABLE]
-    names = [horarun.LAUNCHER, *ClusterTaskLauncher.variables, *TorchrunLauncher.variables]
-    return os.getpid(), *(environ.get(name) for name in names + native.job_variables())
+    return os.getpid(), *(environ.get(name) for name in native.launcher_variables())

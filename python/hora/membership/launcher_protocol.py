@@ -272,5 +272,5 @@ def send_message(channel: socket.socket, message: Message) -> None:
 def _bootstrap_fields(message: Assignment) -> dict[str, Any]:
     bootstrap = message.bootstrap
     values = {item.name: getattr(bootstrap, item.name) for item in fields(bootstrap)}
-    del values["host"], values["launcher"], values["listen_fd"]
+    del values["host"], values["hosts"], values["launcher"], values["listen_fd"]
     return {**values, "version": PROTOCOL_VERSION, "key": bootstrap.key.hex()}

@@ -19,8 +19,7 @@ MAX_SIZE = 1 << 20
 class RankTopology:
     """The position of one rank in the job.
 
-    ``cross_rank`` and ``cross_size`` count the hosts that have a rank with this ``local_rank``. If
-    ``local_size`` or ``cross_size`` is 0, that size and its rank are unknown until the rendezvous.
+    ``cross_rank`` and ``cross_size`` count the hosts that have a rank with this ``local_rank``.
     """
 
     rank: int
@@ -30,11 +29,6 @@ class RankTopology:
     cross_rank: int
     cross_size: int
     host: int = field(default=-1, kw_only=True)  # Index in the HostLayout; -1 if unknown.
-
-    @staticmethod
-    def partial(rank: int, size: int, local_rank: int = 0, local_size: int = 0) -> RankTopology:
-        """Returns the part of a topology that a launcher's variables can provide."""
-        return RankTopology(rank, size, local_rank, local_size, 0, 0)
 
     def as_tuple(self) -> tuple[int, int, int, int, int, int]:
         """Returns the arguments of ``_core.Topology``."""
@@ -94,6 +88,8 @@ class Bootstrap(RankTopology):
         interfaces: The interfaces or networks that a rank may listen on. If empty, the kernel
             chooses the route to the store.
         generation: The number of groups that horarun's ranks have formed, including this one.
+        hosts: The real host of each rank if the ranks of some host are not consecutive, or else
+            empty. The other attributes count each run of consecutive ranks as a host.
     """
 
     rendezvous: str
@@ -104,15 +100,16 @@ class Bootstrap(RankTopology):
     store: str = ""
     interfaces: tuple[str, ...] = ()
     generation: int = 1
+    hosts: tuple[int, ...] = field(default=(), repr=False)
 
     @staticmethod
     def from_native(values: tuple[Any, ...]) -> Bootstrap:
         """Converts a bootstrap that the core has returned."""
-        topology, rendezvous, key, fd, launcher, job_id, store, interfaces, generation = values
+        topology, name, key, fd, launcher, job_id, store, interfaces, generation, hosts = values
         return Bootstrap(
-            *RankTopology(*topology).as_tuple(), rendezvous=rendezvous, key=protect_key(key),
+            *RankTopology(*topology).as_tuple(), rendezvous=name, key=protect_key(key),
             listen_fd=None if fd < 0 else fd, launcher=launcher, job_id=job_id, store=store,
-            interfaces=tuple(interfaces), generation=generation,
+            interfaces=tuple(interfaces), generation=generation, hosts=tuple(hosts),
         )  # fmt: skip
 
     def rendezvous_args(self) -> tuple[str, bytes, int, str, str, list[str]]:
@@ -123,13 +120,9 @@ class Bootstrap(RankTopology):
             list(self.interfaces),
         )  # fmt: skip
 
-    def broadcast_init_error(self, rank: int, message: str) -> None:
-        """Notifies the ranks waiting at the endpoint that ``rank`` (-1: unknown) will not join.
-
-        Blocks for a second or two. Unreachable ranks are skipped.
-        """
-        key = bytes(self.key)
-        native.report_init_failure(self.store, self.rendezvous, self.job_id, key, rank, message)
+    def placement(self) -> tuple[int, ...]:
+        """Returns the topology by real hosts, which ``local_rank()`` and the like report."""
+        return native.place_rank(self.rank, self.hosts) if self.hosts else self.as_tuple()
 
 
 def single_rank_bootstrap(launcher: str) -> Bootstrap:

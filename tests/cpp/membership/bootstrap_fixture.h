@@ -2,7 +2,6 @@
 #pragma once
 
 #include <gtest/gtest.h>
-#include <unistd.h>
 
 #include <chrono>
 #include <cstdlib>
@@ -31,7 +30,7 @@ class BootstrapFiles : public testing::Test {
  protected:
   BootstrapFiles() : root_(testing::TempDir() + "hora-bootstrap-XXXXXX") {
     EXPECT_NE(mkdtemp(root_.data()), nullptr);
-    directory_ = root_ + "/hora-" + std::to_string(geteuid());  // that of a LocalErrorStore
+    directory_ = root_ + "/jobs";
   }
   ~BootstrapFiles() override { std::filesystem::remove_all(root_); }
 
@@ -60,8 +59,8 @@ class BootstrapFiles : public testing::Test {
     std::ofstream(path) << JsonObject::Parse(line).value().Set(field, value).ToString();
   }
 
-  const RankRecord first_{.rank = 0, .local_rank = 0, .local_size = 2, .host_name = "h1"};
-  const RankRecord second_{.rank = 1, .local_rank = 1, .local_size = 2};
+  const RankRecord first_{.rank = 0, .size = 4};
+  const RankRecord second_{.rank = 1, .size = 4};
   std::string root_;
   std::string directory_;
 };

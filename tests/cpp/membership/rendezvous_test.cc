@@ -25,7 +25,6 @@ class BootstrapRendezvousTest : public BootstrapFiles {
           RendezvousOptions{.store = OpenStore(),
                             .environment = {{"HORA_NETWORK_INTERFACES", "lo"}},
                             .launcher = "slurm",
-                            .numbering_hint = "renumber them",
                             .host = std::string(1, host)}));
       runs.push_back(std::async(std::launch::async, [side = sides_.back().get(), topology] {
         return side->Run(topology);
@@ -51,11 +50,17 @@ TEST_F(BootstrapRendezvousTest, LocalAndCrossRanksAreFoundThroughTheStore) {
   EXPECT_EQ(found, expected);
 }
 
-TEST_F(BootstrapRendezvousTest, RanksThatAreNotNumberedHostByHostAllFail) {
-  for (const Result<Bootstrap>& each : RunOn("aba")) {
-    EXPECT_TRUE(FailsWith(each, " has 2 from rank 0, "));
-    EXPECT_TRUE(FailsWith(each, " has 1 from rank 1): renumber them"));
+TEST_F(BootstrapRendezvousTest, RanksThatAreNotNumberedHostByHostLearnTheirHosts) {
+  std::vector<int> run_sizes;
+  for (const Result<Bootstrap>& each : RunOn("abba")) {
+    ASSERT_TRUE(each) << each.error().ToString();
+    EXPECT_EQ(each->hosts, (std::vector{0, 1, 1, 0}));
+    run_sizes.push_back(each->topology.local_size);
   }
+  EXPECT_EQ(run_sizes, (std::vector{1, 2, 2, 1}));
+  const RankTopology last = PlaceRank(3, {0, 1, 1, 0});
+  EXPECT_EQ((std::vector{last.local_rank, last.local_size, last.cross_rank, last.cross_size}),
+            (std::vector{1, 2, 0, 2}));
 }
 
 }  // namespace

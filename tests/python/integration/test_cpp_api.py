@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -108,6 +109,31 @@ def test_mpirun(program, launcher):
     check_passed(run(*argv, "-np", "2", program, *SCENARIOS, "rejoins"), 2)
 
 
+@pytest.fixture
+def port():
+    """A port that this test reserves, and on which a rank can listen with SO_REUSEADDR."""
+    with socket.socket() as reservation:
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        yield reservation.getsockname()[1]
+
+
+def test_init_with_options_forms_a_job_beside_that_of_the_launcher(program, port, monkeypatch):
+    monkeypatch.setenv("ADDRESS", f"localhost:{port}")
+    check_passed(run(*HORARUN, "-np", "3", program, "own_launcher"), 3)
+
+
+def test_ranks_that_alternate_between_two_hosts(program, two):
+    job = {"WORLD_SIZE": "4", "MASTER_ADDR": two.address("h1"), "MASTER_PORT": "29510"}
+    ranks = [
+        two.start(host, [program, *SCENARIOS], job | {"RANK": str(rank)})
+        for rank, host in enumerate(["h1", "h2"] * 2)
+    ]
+    assert [output_of(rank) for rank in ranks] == [
+        f"passed: {rank} of 4, local {rank // 2} of 2\n" for rank in range(4)
+    ]
+
+
 def test_slurm(program):
     tasks = [start_slurm_task([program, *SCENARIOS], rank, 2) for rank in range(2)]
     check_passed("".join(output_of(task) for task in tasks), 2)
@@ -128,7 +154,7 @@ def test_an_invalid_variable_fails_init_on_all_ranks(program):
 
 def test_init_names_a_missing_rank_and_leaves_no_file(program, tmp_path):
     task = start_slurm_task([program], 0, 2, HORA_START_TIMEOUT_SECONDS="1")
-    assert re.match(r"Init failed: .*have 0; missing 1", output_of(task))
+    assert re.match(r"Init failed: .*missing ranks: \[1\]", output_of(task))
     assert not list((tmp_path / "jobs").iterdir())
 
 
@@ -148,6 +174,43 @@ def test_a_job_mixes_cpp_and_python_ranks(program, cpp_rank):
     choose = f'[ "$RANK" = {cpp_rank} ] && exec "$0" beside_python; exec "$1" -c "$2"'
     output = run(*HORARUN, "-np", "2", "sh", "-c", choose, program, sys.executable, _PYTHON_RANK)
     assert f"passed: {cpp_rank} of 2" in output
+
+
+_PYTHON_AND_CPP = """
+import ctypes, sys
+{start}
+argv = (ctypes.c_char_p * 3)(b"", b"collectives", b"groups")
+for _ in range(2):
+    assert ctypes.CDLL(sys.argv[1]).RunInPython(3, argv) == 0
+    {collective}
+"""
+_HOROVOD = {"start": "import hora; hora.init()", "collective": "hora.barrier()"}
+_DISTRIBUTED = {
+    "start": "import torch.distributed as dist; dist.init_process_group('hora')",
+    "collective": "dist.barrier()",
+}
+_TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--no-python")
+
+
+@pytest.fixture(scope="module")
+def library(tmp_path_factory):
+    return compile_program("ranks", tmp_path_factory.mktemp("library"), "-shared", "-fPIC")
+
+
+@pytest.mark.cpu_bound
+@pytest.mark.parametrize("api", [_HOROVOD, _DISTRIBUTED], ids=["horovod", "distributed"])
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        (*HORARUN, "-np", "2"),
+        pytest.param((*_TORCHRUN, "--nproc-per-node", "2"), marks=pytest.mark.extended),
+    ],
+    ids=["horarun", "torchrun"],
+)
+def test_cpp_starts_in_a_process_in_which_python_has_initialized(library, launcher, api):
+    pytest.importorskip("torch")
+    output = run(*launcher, sys.executable, "-c", _PYTHON_AND_CPP.format(**api), library)
+    assert output.count("passed: 0 of 2, local 0 of 2") == output.count("passed: 1 of 2") == 2
 
 
 @pytest.mark.cpu_bound

@@ -81,13 +81,9 @@ sys.exit("init did not fail")
 @pytest.mark.parametrize(
     ("family", "name", "value", "bad_rank", "expected"),
     [
-        ("openmpi", "PMIX_NAMESPACE", "65537", "3", "PMIX_NAMESPACE='65537', but OMPI_MCA"),
-        ("openmpi", "PMIX_NAMESPACE", "", "3", "PMIX_NAMESPACE not set although"),
-        ("openmpi", "OMPI_COMM_WORLD_SIZE", "9", "3", "OMPI_COMM_WORLD_SIZE='9', but OMPI_MCA"),
-        ("openmpi", "HORA_JOB_ID", "a b", "0", "HORA_JOB_ID='a b' is not 1 to 64"),
-        ("openmpi", "HORA_RENDEZVOUS_DIR", "/tmp", "1", "set HORA_RENDEZVOUS_DIR"),
+        ("openmpi", "OMPI_COMM_WORLD_SIZE", "9", "3", "OMPI_COMM_WORLD_SIZE='9' contradicts OMPI"),
+        ("openmpi", "RANK", "1", "0", "RANK='1' contradicts OMPI_COMM_WORLD_RANK='0'"),
         ("mpich", "PMI_SIZE", "", "3", "PMI_SIZE not set although"),
-        ("mpich", "HORA_RENDEZVOUS_DIR", "/proc/1/none", "1", "set HORA_RENDEZVOUS_DIR"),
     ],
     indirect=["family"],
 )
@@ -227,13 +223,13 @@ def test_horarun_starts_mpirun_over_two_hosts(family, four, tmp_path, rank_env):
     check_ranks(tmp_path, [2, 2], family)
 
 
-def test_round_robin_mapping_is_rejected(four, tmp_path, rank_env):
+def test_round_robin_mapping_works(four, tmp_path, rank_env):
     if not shutil.which("mpirun.openmpi"):
         pytest.skip("mpirun.openmpi missing (apt-get install openmpi-bin)")
     argv = [*over_ssh("openmpi", four, rank_env), "--map-by", "node", *rank_words(tmp_path)]
     code, _, err = four.run("h1", argv, DEADLINE_S, rank_env)
-    assert code != 0
-    assert "use mpirun --map-by slot" in err
+    assert code == 0, err
+    check_ranks(tmp_path, [2, 2], "openmpi", is_cyclic=True)
 
 
 def test_a_rank_with_another_mpi_is_named_by_all(tmp_path, rank_env):

@@ -198,10 +198,9 @@ def on_two_hosts(two):
     return outputs[0][0].splitlines(), outputs[0][1]
 
 
-def test_group_stays_on_gloo_if_the_ranks_of_a_host_are_not_consecutive(on_two_hosts):
+def test_ranks_of_a_host_need_not_be_consecutive(on_two_hosts):
     printed, log = on_two_hosts
-    assert printed[0] == "world torch 3"
-    assert f"{STAYS} the ranks of one of its hosts do not have consecutive numbers" in log
+    assert printed[0] == "world hora 3", log
 
 
 def test_data_plane_defaults_to_auth_only_in_groups_that_replace_gloo(on_two_hosts):

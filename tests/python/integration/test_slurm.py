@@ -70,18 +70,11 @@ except hvd.HoraError as error:
 
 @pytest.mark.parametrize(
     "setting",
-    ["SLURM_STEP_NUM_TASKS=many", "SLURM_PROCID=x", "SLURM_PROCID", "SLURM_STEP_ID",
-     "SLURM_STEP_ID=9",
-     "SLURM_JOB_ID=4242", "SLURM_RESTART_COUNT=3", "HORA_RENDEZVOUS_DIR=/tmp",
-     "HORA_RENDEZVOUS_DIR=elsewhere", "HORA_HEARTBEAT_SECONDS=soon", "another key"],
+    ["SLURM_STEP_NUM_TASKS=many", "SLURM_PROCID=x", "SLURM_PROCID", "HORA_HEARTBEAT_SECONDS=soon",
+     "another key"],
 )  # fmt: skip
 def test_invalid_variable_is_reported_to_all_ranks(slurm, tmp_path, rank_env, setting):
-    """The error goes through the directory, then through the store to ranks that already wait.
-
-    A rank that uses the wrong directory publishes it in its host's local error store.
-    """
-    setting = setting.replace("elsewhere", str(tmp_path / "elsewhere"))
-    rank_env |= {"HORA_HEARTBEAT_SECONDS": "3", "SLURM_RESTART_COUNT": "0"}
+    rank_env |= {"HORA_HEARTBEAT_SECONDS": "3"}
     if setting == "another key":
         for name, digits in (("key", "7b"), ("other", "7c")):
             (tmp_path / name).touch(0o600)
@@ -96,19 +89,16 @@ def test_invalid_variable_is_reported_to_all_ranks(slurm, tmp_path, rank_env, se
     assert len(found) == 4
     assert max(float(seconds) for seconds, _, _ in found) < 5
     name, _, value = setting.partition("=")
-    expected = (
-        ("rendezvous mismatch", value)
-        if value in ("3", str(tmp_path / "elsewhere"))
-        else (name, value)
-    )
-    assert all(expected[0] in text and expected[1] in text for _, _, text in found)
+    expected = "the key of rank 3 on" if name == "HORA_SECRET_FILE" else value
+    assert all(name in text and expected in text for _, _, text in found)
 
 
-def test_cyclic_distribution_is_rejected(slurm, tmp_path, rank_env):
+def test_cyclic_distribution_works(slurm, tmp_path, rank_env):
+    """The nodes of this cluster have one address, so hora finds that the ranks share a host."""
     options = ("--overcommit", "-N", "2", "-n", "4", "-m", "cyclic")
-    code, _, err = slurm.run("srun", *options, *rank_words(tmp_path), env=rank_env)
-    assert code != 0
-    assert "use srun --distribution=block" in err
+    code, out, err = slurm.run("srun", *options, *rank_words(tmp_path), env=rank_env)
+    assert code == 0, out + err
+    check_ranks(tmp_path, [4], "slurm")
 
 
 def test_horarun_starts_srun_in_an_allocation(slurm, tmp_path, rank_env):

@@ -119,10 +119,8 @@ def test_init_error_does_not_affect_the_restart(two, tmp_path):
 # An invalid setting on one rank, and the error that all ranks then report.
 INVALID_SETTINGS = {
     "RANK=soon": "RANK='soon' is not a whole number",
-    "GROUP_WORLD_SIZE=5": "WORLD_SIZE=4 with GROUP_WORLD_SIZE=5",
-    "MASTER_ADDR=no.such.host": "MASTER_ADDR=no.such.host",
-    "MASTER_PORT=1": "MASTER_PORT=1",
-    "TORCHELASTIC_RUN_ID=other": "TORCHELASTIC_RUN_ID=other",
+    "LOCAL_RANK=2": "LOCAL_RANK='2' is not a whole number from 0 to 1",
+    "HORA_TREE_FAN_OUT=wide": "HORA_TREE_FAN_OUT",
 }
 # argv: a directory, then the invalid settings for rank 3. Each counts as one restart of the job.
 _WITH_INVALID_SETTING = f"""

@@ -34,15 +34,20 @@ def rank_words(folder: Path) -> list[str]:
     return [sys.executable, "-c", _RANK, str(folder)]
 
 
-def check_ranks(folder: Path, sizes: list[int], launcher: str, is_flat: bool = False) -> None:
+def check_ranks(
+    folder: Path, sizes: list[int], launcher: str, is_flat: bool = False, is_cyclic: bool = False
+) -> None:
     """Asserts that all ranks of hosts with these sizes reported the right topology and sum.
 
     ``is_flat`` means that the backend spans all ranks, so even a single host has a store.
+    ``is_cyclic`` means that the launcher assigns the ranks to the hosts in turn.
     """
     size = sum(sizes)
     reports = [json.loads((folder / f"report.{rank}").read_text()) for rank in range(size)]
     assert len(list(folder.glob("report.*"))) == size
     layout = [(host, local) for host, count in enumerate(sizes) for local in range(count)]
+    if is_cyclic:
+        layout.sort(key=lambda place: place[1])
     for rank, (report, (host, local)) in enumerate(zip(reports, layout, strict=True)):
         assert (report["rank"], report["size"], report["launcher"]) == (rank, size, launcher)
         assert report["local"] == [local, sizes[host]]

@@ -12,11 +12,9 @@ from pathlib import Path
 
 import hora
 import pytest
-from hora.errors import ErrorReason, HoraError, UsageError
+from hora.errors import HoraError, UsageError
 from hora.membership import detect as detection
 from hora.membership.detect import Session, detect
-from hora.membership.launchers import torchrun
-from hora.membership.rendezvous.torch_store import PeerReportedError
 
 TIMEOUT_S = 5.0
 TORCHRUN = {
@@ -66,9 +64,10 @@ def test_rank_outside_the_world_size_is_rejected():
         detect(environ, timeout=0)
 
 
-@pytest.mark.parametrize("name", TORCHRUN)
+@pytest.mark.parametrize("name", ["RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"])
 def test_missing_torchrun_variable_is_named(name):
-    environ = {key: value for key, value in TORCHRUN.items() if key != name}
+    environ = {**TORCHRUN, "WORLD_SIZE": "2"}
+    del environ[name]
     with pytest.raises(UsageError, match=f"{name} not set although"):
         detect(environ, timeout=0)
 
@@ -79,7 +78,7 @@ def test_master_addr_alone_is_not_a_launcher():
 
 def test_empty_master_addr_is_rejected():
     with pytest.raises(UsageError, match="MASTER_ADDR=''"):
-        detect({**TORCHRUN, "MASTER_ADDR": ""}, timeout=0)
+        detect({**TORCHRUN, "WORLD_SIZE": "2", "MASTER_ADDR": ""}, timeout=0)
 
 
 RANK_SCRIPT = """
@@ -147,7 +146,6 @@ def test_horarun_ranks_rendezvous(tmp_path, option):
         assert f'["met", {rank}, "horarun", null]' in done.stdout
 
 
-@needs_torch
 def test_missing_rank_0_times_out_with_its_address():
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -160,34 +158,17 @@ def test_missing_rank_0_times_out_with_its_address():
         detect(environ, timeout=1)
 
 
-@needs_torch
-def test_refused_connection_to_the_agent_store_fails_early(monkeypatch):
+def test_refused_connection_to_the_agent_store_fails_early():
     """The agent's store exists before the ranks do. A store in rank 0 may be late."""
-    monkeypatch.setattr(torchrun, "_AGENT_TIMEOUT_S", 0.1)
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         environ = {**TORCHRUN, "RANK": "1", "WORLD_SIZE": "2", "LOCAL_RANK": "1"}
         environ.update(LOCAL_WORLD_SIZE="2", MASTER_PORT=str(probe.getsockname()[1]))
         environ["TORCHELASTIC_USE_AGENT_STORE"] = "True"
         start = time.monotonic()
-        with pytest.raises(HoraError, match=r"Connection refused.*is torchrun running there"):
+        with pytest.raises(HoraError, match=r"connection refused.*is torchrun running there"):
             detect(environ, timeout=60)
     assert time.monotonic() - start < 50
-
-
-def timed_out(*_: object, **__: object) -> None:
-    raise TimeoutError("timed out")
-
-
-def test_slow_store_is_retried_until_the_timeout_or_a_local_error(monkeypatch):
-    monkeypatch.setattr(torchrun, "_AGENT_TIMEOUT_S", 0.0)
-    monkeypatch.setattr(socket, "create_connection", timed_out)
-    errors = iter(("", "", "no disk"))
-    with pytest.raises(PeerReportedError, match="no disk") as caught:
-        torchrun._wait_for_listener("h", 1, 60, True, lambda: next(errors))
-    assert caught.value.reason is ErrorReason.PEER_INIT_FAILED
-    with pytest.raises(RuntimeError, match="timed out"):
-        torchrun._wait_for_listener("h", 1, 0.2, True, str)
 
 
 @pytest.mark.parametrize("environ", [{"WORLD_SIZE": "1"}, {"RANK": "0", "WORLD_SIZE": "1"}])

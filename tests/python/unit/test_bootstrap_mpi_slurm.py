@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-import functools
-import os
-import select
 import signal
-import socket
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from hora import _core, runtime
+from hora import runtime
 from hora.errors import UsageError
 from hora.membership import detect as detection
 from hora.membership.detect import Session, detect
-from hora.membership.launchers import torchrun
-from hora.membership.launchers.torchrun import TorchrunLauncher
-from hora.membership.processes import Ancestor
 
 OPEN_MPI = {
     "OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_RANK": "0",
@@ -42,47 +36,57 @@ def new_session(monkeypatch, tmp_path):
     monkeypatch.setattr(detection, "session", session := Session())
     monkeypatch.setattr(runtime, "session", session)
     monkeypatch.setenv("HOME", str(tmp_path))
-    local_errors = functools.partial(_core.LocalErrorStore, root=str(tmp_path))
-    monkeypatch.setattr(_core, "LocalErrorStore", local_errors)
     yield
     session.on_rendezvous_complete()
+
+
+def run_ranks(tmp_path, environments):
+    """Runs one rendezvous on threads, and returns each rank's session and bootstrap or error."""
+    common = {"HORA_JOB_ID": "j", "HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}
+    sessions = [Session() for _ in environments]
+    with ThreadPoolExecutor(len(sessions)) as pool:
+        runs = [
+            pool.submit(session.bootstrap, {**common, **environ}, 60)
+            for session, environ in zip(sessions, environments, strict=True)
+        ]
+    return sessions, [run.exception() or run.result() for run in runs]
+
+
+def open_mpi_rank(rank, size, **variables):
+    return {"OMPI_COMM_WORLD_RANK": str(rank), "OMPI_COMM_WORLD_SIZE": str(size), **variables}
 
 
 @pytest.mark.parametrize("value", INVALID)
 @pytest.mark.parametrize(
     ("family", "name"),
-    [(family, name) for family in (OPEN_MPI, MPICH, SLURM) for name in family],
+    [(family, name) for family in (OPEN_MPI, MPICH) for name in family]
+    + [(SLURM, name) for name in ("SLURM_PROCID", "SLURM_NTASKS", "SLURM_LOCALID")],
 )
 def test_invalid_variable_is_named(family, name, value):
-    with pytest.raises(UsageError, match=rf"{name}={value!r} is not a (whole number from|list)"):
+    with pytest.raises(UsageError, match=rf"{name}={value!r} is not a whole number from"):
         detect({**family, name: value}, timeout=0)
 
 
 @pytest.mark.parametrize(
     ("family", "name"),
-    [(family, name) for family in (OPEN_MPI, MPICH, SLURM) for name in family],
+    [(family, name) for family in (OPEN_MPI, MPICH) for name in list(family)[:2]]
+    + [(SLURM, "SLURM_NTASKS")],
 )
-def test_missing_variable_is_named(family, name):
+def test_missing_rank_or_size_is_named(family, name):
     environ = {key: value for key, value in family.items() if key != name}
-    if name in ("SLURM_STEP_ID", "SLURM_PROCID"):  # the script of sbatch, the shell of salloc
-        assert detect(environ, timeout=0).launcher == "none"
-        return
     with pytest.raises(UsageError, match=f"{name} not set although"):
         detect(environ, timeout=0)
+
+
+@pytest.mark.parametrize("name", ["SLURM_STEP_ID", "SLURM_PROCID"])
+def test_batch_script_and_shell_of_salloc_are_single_processes(name):
+    environ = {key: value for key, value in SLURM.items() if key != name}
+    assert detect(environ, timeout=0).launcher == "none"
 
 
 @pytest.mark.parametrize("step", ["4294967291", "-5", "-6", "batch", "interactive"])
 def test_reserved_step_gives_a_single_rank(step):
     assert detect({**SLURM, "SLURM_STEP_ID": step}, timeout=0).launcher == "none"
-
-
-def test_cyclic_distribution_is_rejected(tmp_path):
-    environ = {**SLURM, "SLURM_PROCID": "1", "SLURM_NODEID": "1"}
-    environ["HORA_RENDEZVOUS_DIR"] = str(tmp_path)
-    with pytest.raises(
-        UsageError, match=r"SLURM_PROCID=1 .* would be rank 2: .*distribution=block"
-    ):
-        detect(environ, timeout=0)
 
 
 @pytest.mark.parametrize("job", ["", "../x", "a b", "a" * 65, "ä"])
@@ -106,22 +110,16 @@ def test_one_rank_needs_no_file(tmp_path, family):
     assert not (tmp_path / "jobs").exists()
 
 
-def test_ranks_of_one_host_agree(tmp_path):
-    common = {**OPEN_MPI, "HORA_JOB_ID": "j", "HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}
-    ranks = [
-        {**common, "OMPI_COMM_WORLD_RANK": str(rank), "OMPI_COMM_WORLD_LOCAL_RANK": str(rank)}
-        for rank in range(2)
-    ]
-    first = detect(ranks[0], timeout=5)
-    second = detect(ranks[1], timeout=5)
+def test_ranks_with_only_a_rank_and_a_size_agree(tmp_path):
+    sessions, (first, second) = run_ranks(tmp_path, [open_mpi_rank(rank, 2) for rank in range(2)])
     assert first.key == second.key
     assert (first.rendezvous, first.job_id) == (second.rendezvous, second.job_id)
-    assert (second.rank, second.size, second.launcher) == (1, 4, "openmpi")
-    assert second.listen_fd is None
-    (file,) = (tmp_path / "jobs").iterdir()
-    assert file.stat().st_mode & 0o777 == 0o600
-    detection.session.on_rendezvous_complete()
-    assert not file.exists()
+    assert (second.rank, second.size, second.launcher) == (1, 2, "openmpi")
+    assert (second.local_rank, second.local_size, second.listen_fd) == (1, 2, None)
+    assert {file.stat().st_mode & 0o777 for file in (tmp_path / "jobs").iterdir()} == {0o600}
+    for session in sessions:
+        session.on_rendezvous_complete()
+    assert not list((tmp_path / "jobs").iterdir())
 
 
 def test_ctrl_c_ends_the_wait_for_rank_0(tmp_path):
@@ -160,144 +158,44 @@ def test_invalid_rank_variable_is_reported_to_peers(tmp_path, family, garbage):
         detect({**common, **OTHER[family is SLURM]}, timeout=20)
 
 
-@pytest.mark.parametrize(
-    "name", ["SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_RESTART_COUNT", "HORA_JOB_ID"]
-)
-def test_invalid_job_variable_is_reported_to_peers(tmp_path, name):
-    again = {"SLURM_JOBID": "7", "SLURM_STEPID": "0"}
-    common = {**SLURM, **again, "HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}
-    with pytest.raises(UsageError, match=f"^{name}='x/'"):
-        detect({**common, name: "x/"}, timeout=0)
-    with pytest.raises(UsageError, match=f"a process on .* cannot join: {name}='x/'"):
-        detect({**common, **OTHER[True]}, timeout=20)
-
-
 def test_duplicate_job_variables_must_agree():
     for name, again in (("SLURM_JOB_ID", "SLURM_JOBID"), ("SLURM_STEP_ID", "SLURM_STEPID")):
-        with pytest.raises(UsageError, match=f"{name}='[70]', but {again}='8': srun sets both"):
+        with pytest.raises(UsageError, match=f"{name}='[70]' contradicts {again}='8'"):
             detect({**SLURM, again: "8"}, timeout=0)
-    environ = {**OPEN_MPI, "PMIX_NAMESPACE": "prterun-h-1@1"}
-    with pytest.raises(
-        UsageError, match="does not belong to the mpirun whose daemon is 'prterun-h-2@0'"
-    ):
-        detect({**environ, "PMIX_SERVER_URI2": "prterun-h-2@0.0;tcp4://127.0.0.1:1"}, timeout=0)
 
 
 @pytest.mark.parametrize("again", ["OMPI_MCA_orte_ess_num_procs", "OMPI_WORLD_SIZE"])
 def test_size_1_that_contradicts_its_duplicate_is_rejected(again):
     one = {"OMPI_COMM_WORLD_SIZE": "1", "OMPI_COMM_WORLD_LOCAL_SIZE": "1", again: "4"}
-    with pytest.raises(UsageError, match=f"OMPI_COMM_WORLD_SIZE='1', but {again}='4'"):
+    with pytest.raises(UsageError, match=f"OMPI_COMM_WORLD_SIZE='1' contradicts {again}='4'"):
         detect({**OPEN_MPI, **one}, timeout=0)
 
 
-def test_step_with_a_missing_id_is_rejected():
+def test_step_with_a_missing_rank_is_rejected():
     """Only srun sets the step's node list, so this is neither a batch script nor a shell."""
     step = {**SLURM, "SLURM_STEP_NUM_TASKS": "4", "SLURM_STEP_NODELIST": "n[1-2]"}
-    for name in ("SLURM_PROCID", "SLURM_STEP_ID"):
-        rest = {key: value for key, value in step.items() if key != name}
-        with pytest.raises(UsageError, match=f"{name} not set although") as caught:
-            detect(rest, timeout=0)
-        # Unsetting the variables that the error names must give a single process.
-        for key in str(caught.value).split(" not set although ")[1].split(" set: ")[0].split(", "):
-            del rest[key]
-        assert detect(rest, timeout=0).launcher == "none"
+    del step["SLURM_PROCID"]
+    with pytest.raises(UsageError, match="SLURM_PROCID not set although") as caught:
+        detect(step, timeout=0)
+    # Unsetting the variables that the error names must give a single process.
+    for key in str(caught.value).split(" not set although ")[1].split(" set: ")[0].split(", "):
+        del step[key]
+    assert detect(step, timeout=0).launcher == "none"
 
 
-def set_ancestors(monkeypatch, *processes):
-    """Replaces the ancestors with processes given by name or by command line."""
-    found = [
-        Ancestor(os.getppid(), line.split("/")[-1][:15], (*line.split(), "")) for line in processes
-    ]
-    monkeypatch.setattr(torchrun, "ancestors", lambda: iter(found))
+def test_key_mismatch_is_reported_to_all_ranks(tmp_path):
+    ranks = []
+    for rank in range(2):
+        key = tmp_path / f"key{rank}"
+        key.touch(0o600)
+        key.write_text(f"{rank}" * 64)
+        ranks.append(open_mpi_rank(rank, 2, HORA_SECRET_FILE=str(key)))
+    for error in run_ranks(tmp_path, ranks)[1]:
+        assert isinstance(error, UsageError)
+        assert error.args[0].startswith("job key mismatch: the key of rank 1 on ")
 
 
-@pytest.mark.parametrize(
-    ("line", "is_torchrun"),
-    [
-        ("/bin/python3 /venv/bin/torchrun --nproc-per-node 4 train.py", True),
-        ("torchrun train.py", True),
-        ("python -u -m torch.distributed.run train.py", True),
-        ("python -m torch.distributed.launch train.py", True),
-        ("python -m pytest tests/torchrun", False),
-        ("python -m ipykernel_launcher -f torchrun", False),
-        ("python tune.py torchrun", False),
-        ("python -m", False),
-        ("bash torch.distributed.run", False),
-    ],
-)
-def test_local_store_needs_torchrun_as_the_parent(monkeypatch, line, is_torchrun):
-    """Other programs may call ``elastic_launch`` twice in a row, or twice at once."""
-    set_ancestors(monkeypatch, line)
-    job = {"TORCHELASTIC_RUN_ID": "a", "TORCHELASTIC_USE_AGENT_STORE": "True"}
-    TorchrunLauncher(job).local_error_store().publish_error("no disk")
-    assert TorchrunLauncher(job).local_error_store().error() == "no disk" * is_torchrun
-    assert TorchrunLauncher({**job, "WORLD_SIZE": "1"}).local_error_store().error() == ""
-
-
-def test_siblings_may_use_different_ports_only_without_the_agent_store(monkeypatch):
-    set_ancestors(monkeypatch, "torchrun train.py")
-
-    def join(port, store, run="a"):
-        environ = {"MASTER_ADDR": "h", "MASTER_PORT": port, "TORCHELASTIC_RUN_ID": run}
-        environ["TORCHELASTIC_USE_AGENT_STORE"] = store
-        joined.append(TorchrunLauncher(environ).local_error_store())
-        joined[-1].check_same_job(TorchrunLauncher(environ).describe_job())
-        return joined[-1]
-
-    joined = []
-    join("1", "False").publish_error("no disk")
-    assert join("2", "False").error() == ""
-    with pytest.raises(UsageError, match=r"TORCHELASTIC_RUN_ID=b, but .*TORCHELASTIC_RUN_ID=a"):
-        join("2", "False", "b")
-    join("3", "True")
-    with pytest.raises(UsageError, match=r"MASTER_PORT=4, .*MASTER_PORT=3"):
-        join("4", "True")
-    for store in joined:
-        store.clear()
-
-
-def test_key_mismatch_is_reported_to_peers(tmp_path, monkeypatch):
-    keys = []
-    for number in range(2):
-        keys.append(tmp_path / f"key{number}")
-        keys[-1].touch(0o600)
-        keys[-1].write_text(f"{number}" * 64)
-    common = {**OPEN_MPI, "HORA_JOB_ID": "j", "HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}
-    for name, value in {**common, "HORA_SECRET_FILE": str(keys[0])}.items():
-        monkeypatch.setenv(name, value)
-    detect(timeout=5)
-    other = {**common, **OTHER[False], "HORA_SECRET_FILE": str(keys[1])}
-    with pytest.raises(UsageError, match=r"the key from HORA_SECRET_FILE=.* differs from rank 0's"):
-        detect(other, timeout=5)
-    # Rank 0 has returned from detect, but its watcher sees the error.
-    with pytest.raises(UsageError, match=r"rank 1 on .*HORA_SECRET_FILE"):
-        runtime.init()
-
-
-def test_world_size_mismatch_is_named(tmp_path):
-    common = {**OPEN_MPI, "HORA_JOB_ID": "j", "HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}
-    detect(common, timeout=5)
-    late = {"OMPI_COMM_WORLD_RANK": "6", "OMPI_COMM_WORLD_LOCAL_RANK": "2"}
-    with pytest.raises(UsageError, match=r"rank 6 .* one of 7 ranks, rank 0 as one of 4"):
-        detect({**common, **late, "OMPI_COMM_WORLD_SIZE": "7"}, timeout=5)
-
-
-def test_error_is_read_from_the_store_if_rank_0_exits_first(tmp_path, monkeypatch):
-    common = {**OPEN_MPI, "HORA_JOB_ID": "j", "HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}
-    rank_0 = Session()
-    with socket.socket(fileno=os.dup(rank_0.bootstrap(common, 5).listen_fd)) as listener:
-
-        def end() -> None:
-            select.select([listener], [], [], 30)
-            connection, _ = listener.accept()
-            rank_0.on_rendezvous_complete()  # Stops the watcher, which would forward the error.
-            _core.Launcher.create(common).report_init_failure("no disk")
-            connection.close()
-
-        thread = threading.Thread(target=end)
-        thread.start()
-        for name, value in {**common, **OTHER[False]}.items():
-            monkeypatch.setenv(name, value)
-        with pytest.raises(UsageError, match="no disk"):
-            runtime.init()
-        thread.join()
+def test_world_size_mismatch_is_reported_to_all_ranks(tmp_path):
+    for error in run_ranks(tmp_path, [open_mpi_rank(0, 4), open_mpi_rank(6, 7)])[1]:
+        assert isinstance(error, UsageError)
+        assert "was started as one of 7 ranks, rank 0 as one of 4" in str(error)

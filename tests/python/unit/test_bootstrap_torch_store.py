@@ -68,16 +68,10 @@ def start():
 class Rank:
     """One process. Rank 0 replies with the names of all processes."""
 
-    def __init__(self, store, rank, name="new", size=3, timeout=TIMEOUT_S, local_error=str):
+    def __init__(self, store, rank, name="new", size=3, timeout=TIMEOUT_S):
         self._record, self._size = RankRecord(rank, host_name=name), size
         self.is_waiting = threading.Event()
-
-        def on_waiting():
-            self.is_waiting.set()
-            return local_error()
-
-        environ = {"RANK": str(rank), "WORLD_SIZE": str(size)}
-        self.store = TorchStore(store, environ, timeout, on_waiting)
+        self.store = TorchStore(store, rank, size, timeout, self.is_waiting.set)
 
     def run(self):
         if self._record.rank:
@@ -170,13 +164,6 @@ def test_error_of_a_rank_that_missed_rounds_is_published_in_the_current_one(stor
         Rank(store, 2).run()
 
 
-def test_local_error_reaches_the_other_hosts(store, start):
-    waiting = start(Rank(store, 0).run)
-    for result in (Rank(store, 1, local_error=lambda: "no disk").run, waiting.result):
-        with pytest.raises(PeerReportedError, match="no disk"):
-            result()
-
-
 def test_two_processes_with_one_rank_fail_all_ranks(store, start):
     for future in [start(Rank(store, rank).run) for rank in (0, 1, 1)]:
         with pytest.raises(UsageError, match="two processes have rank 1"):
@@ -239,28 +226,3 @@ def test_hash_store_blocks_instead_of_polling(start, forbid_sleep):
     store = dist.PrefixStore("a", dist.HashStore())
     ranks = [Rank(store, rank) for rank in range(3)]
     assert run_one_after_another(start, ranks) == ["new new new"] * 3
-
-
-@pytest.mark.parametrize("error", ["no disk", ""], ids=["published", "cancelled"])
-@pytest.mark.parametrize("is_early", [False, True], ids=["during", "before"])
-def test_rank_0_waits_for_an_error_after_its_reply(store, start, error, is_early):
-    ranks = [Rank(store, rank) for rank in range(3)]
-    run_all(start, ranks)
-    waiting = None if is_early else start(ranks[0].store.wait_for_error)
-    if error:
-        ranks[2].store.publish_error(error)
-    else:
-        ranks[0].store.cancel_wait()
-    assert (waiting or start(ranks[0].store.wait_for_error)).result(TIMEOUT_S) == error
-
-
-@pytest.mark.skipif(not hasattr(dist.Store, "clone"), reason="needs Store.clone")
-def test_wait_for_an_error_is_one_call_on_the_existing_connection(start):
-    server, calls = tcp_store(), collections.Counter()
-    ranks = [Rank(CountingStore(server, calls), 0), Rank(server, 1), Rank(server, 2)]
-    run_all(start, ranks)
-    calls.clear()
-    waiting = start(ranks[0].store.wait_for_error)
-    ranks[0].store.cancel_wait()
-    assert waiting.result(TIMEOUT_S) == ""
-    assert calls == {"wait": 1, "multi_set": 1}

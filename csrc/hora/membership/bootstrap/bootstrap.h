@@ -5,7 +5,6 @@
 #include <vector>
 
 #include "hora/net/secure/job_key.h"
-#include "hora/tensor/host_layout.h"
 
 namespace hora::bootstrap {
 
@@ -39,10 +38,16 @@ struct Bootstrap {
   std::vector<std::string> interfaces;  // see ChooseAddress
   std::string launcher;                 // "horarun", "openmpi", "mpich", "slurm", "none", ...
   int generation = 1;  // the number of groups that horarun's ranks have formed, including this one
+  // Only ranks with consecutive numbers share memory, so `topology` counts each such run as a host.
+  // If a host has several runs, this is the real host of each rank; otherwise it is empty.
+  std::vector<int> hosts;
 };
 
-// Returns the complete topology of `rank`.
-RankTopology PlaceRank(int rank, const HostLayout& layout);
+// Returns the host of each rank, given the size of each run. Run i is on `hosts[i]`, or on host i.
+std::vector<int> HostsOfRanks(const std::vector<int>& sizes, const std::vector<int>& hosts = {});
+
+// Returns the complete topology of `rank`, given the host of each rank.
+RankTopology PlaceRank(int rank, const std::vector<int>& hosts);
 
 // Returns the bootstrap of a job with one rank.
 Bootstrap SingleRankBootstrap(std::string launcher);

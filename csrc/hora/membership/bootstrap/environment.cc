@@ -3,6 +3,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <cstring>
 #include <iterator>
 
 #include "hora/base/format.h"
@@ -48,15 +49,6 @@ Status RequireAll(const Environment& environment, const Names& names, std::strin
                StrJoin(missing), StrJoin(Present(environment, names)), launcher);
 }
 
-Status RequireEqual(const Environment& environment, std::string_view name, std::string_view other,
-                    std::string_view launcher) {
-  const std::string value = ValueOf(environment, name);
-  const std::string other_value = ValueOf(environment, other, value);
-  if (!environment.contains(name) || value == other_value) return Status::Ok();
-  return Error(StatusCode::kInvalidArgument, "{}={}, but {}={}: {} sets both to the same value",
-               name, Quote(value), other, Quote(other_value), launcher);
-}
-
 Result<std::int64_t> ParseVariable(std::string_view name, std::string_view value, std::int64_t low,
                                    std::int64_t high) {
   const std::optional<std::int64_t> number = ParseDigits(value);
@@ -71,18 +63,12 @@ Result<int> ReadInt(const Environment& environment, std::string_view name, int l
   return static_cast<int>(*number);
 }
 
-Result<RankTopology> ReadTopology(const Environment& environment, const Names& names) {
-  const Result<int> size = ReadInt(environment, names[1], 1, kMaxSize);
-  if (!size) return Fail(size.error());
-  const Result<int> rank = ReadInt(environment, names[0], 0, *size - 1);
-  if (!rank) return Fail(rank.error());
-  if (names.size() == 2) return RankTopology{.rank = *rank, .size = *size};
-  const Result<int> local_size = ReadInt(environment, names[3], 1, *size);
-  if (!local_size) return Fail(local_size.error());
-  const Result<int> local_rank = ReadInt(environment, names[2], 0, *local_size - 1);
-  if (!local_rank) return Fail(local_rank.error());
-  return RankTopology{
-      .rank = *rank, .size = *size, .local_rank = *local_rank, .local_size = *local_size};
+std::vector<std::string> ConfiguredInterfaces(const Environment& environment) {
+  std::string text = ValueOf(environment, "HORA_NETWORK_INTERFACES");
+  std::erase_if(text, [](char each) { return std::strchr(" \t\r\n", each); });
+  std::vector<std::string> interfaces = Split(text, ',');
+  std::erase(interfaces, "");
+  return interfaces;
 }
 
 std::optional<std::int64_t> ParseDigits(std::string_view text) {

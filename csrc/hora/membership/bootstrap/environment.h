@@ -31,17 +31,13 @@ Names Concatenate(Names first, const Names& second);
 // Fails unless all of the variables are set.
 Status RequireAll(const Environment& environment, const Names& names, std::string_view launcher);
 
-// Fails if both variables are set and their values differ.
-Status RequireEqual(const Environment& environment, std::string_view name, std::string_view other,
-                    std::string_view launcher);
-
 // Parses the value of a variable. The error has its name and the valid range.
 Result<std::int64_t> ParseVariable(std::string_view name, std::string_view value, std::int64_t low,
                                    std::int64_t high);
 Result<int> ReadInt(const Environment& environment, std::string_view name, int low, int high);
 
-// Reads the variables for rank, size and, if `names` has four, local rank and local size.
-Result<RankTopology> ReadTopology(const Environment& environment, const Names& names);
+// Returns the interfaces and networks in HORA_NETWORK_INTERFACES.
+Names ConfiguredInterfaces(const Environment& environment);
 
 // Parses a text that consists of digits only.
 std::optional<std::int64_t> ParseDigits(std::string_view text);

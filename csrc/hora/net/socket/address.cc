@@ -2,6 +2,7 @@
 
 #include <arpa/inet.h>
 #include <net/if.h>
+#include <netdb.h>
 
 #include <array>
 #include <cstring>
@@ -140,6 +141,24 @@ std::string SocketAddress::ToString() const {
   if (!IsSet()) return HostToString();
   return family() == AF_INET6 ? fmt::format("[{}]:{}", HostToString(), port())
                               : fmt::format("{}:{}", HostToString(), port());
+}
+
+Result<std::vector<SocketAddress>> ResolveHost(const std::string& host) {
+  addrinfo hints{};
+  hints.ai_socktype = SOCK_STREAM;
+  addrinfo* found = nullptr;
+  std::vector<SocketAddress> addresses;
+  const int error = getaddrinfo(host.c_str(), nullptr, &hints, &found);
+  for (const addrinfo* each = found; each != nullptr; each = each->ai_next) {
+    if (const Result<SocketAddress> address =
+            SocketAddress::From(each->ai_addr, each->ai_addrlen)) {
+      addresses.push_back(*address);
+    }
+  }
+  if (found != nullptr) freeaddrinfo(found);
+  if (!addresses.empty()) return addresses;
+  return Fail(Error(StatusCode::kInvalidArgument, "{}: cannot resolve this host name ({})", host,
+                    gai_strerror(error)));
 }
 
 }  // namespace hora

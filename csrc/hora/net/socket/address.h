@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
@@ -40,5 +41,8 @@ class SocketAddress {
  private:
   sockaddr_storage storage_{};
 };
+
+// Returns the addresses of `host`, at least one. Blocks on the resolver.
+Result<std::vector<SocketAddress>> ResolveHost(const std::string& host);
 
 }  // namespace hora

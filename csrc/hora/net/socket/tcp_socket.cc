@@ -257,6 +257,10 @@ Status DialError(const SocketAddress& to, int error) {
   }
 }
 
+SocketAddress LocalAddressOf(int fd) {
+  return QueryAddress(getsockname, fd).value_or(SocketAddress());
+}
+
 std::string PeerName(int fd) {
   const Result<SocketAddress> peer = QueryAddress(getpeername, fd);
   return peer ? peer->ToString() : "?";

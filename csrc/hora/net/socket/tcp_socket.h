@@ -51,6 +51,9 @@ Status EndDial(int fd, const SocketAddress& to);
 // Describes the errno value of a failed attempt. The code is kTimeout if a retry may succeed.
 Status DialError(const SocketAddress& to, int error);
 
+// Returns the address to which a socket is bound; unset unless it is IPv4 or IPv6.
+SocketAddress LocalAddressOf(int fd);
+
 // Returns the peer's address for messages, or "?" if the socket is not connected.
 std::string PeerName(int fd);
 

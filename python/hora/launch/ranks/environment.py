@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from hora.launch.options.cpu_binding import default_threads
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
-from hora.membership.launchers.cluster_task import ClusterTaskLauncher
+from hora.membership.launchers import cluster_task
 from hora.membership.store import ADVERTISE_ADDRESS
 from hora.membership.topology import HostLayout, RankTopology
 
@@ -26,7 +26,7 @@ _FORWARDED_PREFIXES = (
 # Variables of an enclosing launcher. A rank that inherited them would take the wrong rank number,
 # or wait for a store that does not belong to its job.
 _OUTER_LAUNCHER = (
-    "HORA_BOOTSTRAP_FD", "HORA_LAUNCHER", *ClusterTaskLauncher.variables, MEMORY, ELASTIC_TIMEOUT,
+    "HORA_BOOTSTRAP_FD", "HORA_LAUNCHER", *cluster_task.VARIABLES, MEMORY, ELASTIC_TIMEOUT,
     "TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_RUN_ID",
     "RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE",
     "ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT",

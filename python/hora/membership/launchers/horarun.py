@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from hora.errors import HoraError, PeerFailedError
 from hora.membership import native
-from hora.membership.launchers.launcher import NativeLauncher
+from hora.membership.launchers.launcher import Launcher
 from hora.membership.topology import Bootstrap
 
 VARIABLE = "HORA_BOOTSTRAP_FD"
@@ -22,7 +22,7 @@ class ReleasedError(HoraError):
     """The job continues without this process, which may exit normally."""
 
 
-class HorarunLauncher(NativeLauncher):
+class HorarunLauncher(Launcher):
     """A rank's connection to horarun. An elastic job also uses the methods of ``channel``."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:

@@ -1,11 +1,10 @@
-"""Runs the core's rendezvous through a ``torch.distributed.Store``.
+"""Runs the core's rendezvous for a ``torch.distributed`` group, through the group's store.
 
 csrc/hora/membership/bootstrap/rendezvous/rendezvous.h describes the rendezvous.
 """
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,7 +13,7 @@ from hora.errors import UsageError
 from hora.membership import native
 from hora.membership.processes import host_identity
 from hora.membership.rendezvous.torch_store import TorchStore
-from hora.membership.topology import Bootstrap, RankTopology
+from hora.membership.topology import Bootstrap
 from hora.version import __version__
 
 _DECLINED = "declined"
@@ -58,38 +57,26 @@ class Rendezvous:
             Declined on all ranks.
     """
 
-    def __init__(
-        self,
-        store: TorchStore,
-        environ: Mapping[str, str],
-        launcher: str,
-        numbering_hint: str,
-        local_errors: native.LocalErrorStore | None = None,
-    ) -> None:
-        """``numbering_hint`` is the remedy to suggest if ranks are not numbered host by host."""
+    def __init__(self, store: TorchStore, environ: Mapping[str, str]) -> None:
         self.store = store
         self._declining_store = _DecliningStore(store)  # The core refers to it weakly.
         self.reason_to_decline = self._declining_store.reason_to_decline
-        self._local_errors = local_errors or native.LocalErrorStore(0)
         self._native = native.Rendezvous(
-            self._declining_store, self._local_errors, environ, launcher, numbering_hint,
-            host_identity(), __version__,
+            self._declining_store, environ, "c10d", host_identity(), __version__,
+            store.local_address(),
         )  # fmt: skip
 
-    def run(self, topology: RankTopology, key: bytes | None = None) -> Bootstrap:
-        """Completes the partial ``topology`` and returns it with the endpoint and the job key.
+    def run(self, rank: int, size: int, key: bytes | None = None) -> Bootstrap:
+        """Returns this rank's topology with the endpoint and the job key.
 
         ``key`` is a job key that all ranks already have. Raises UsageError on every rank if one of
         them cannot join, and the store's RuntimeError if a rank does not arrive.
         """
         self._declining_store.reason_to_decline = self.reason_to_decline
-        found = self._native.run(*topology.as_tuple()[:4], key)
-        atexit.register(self._on_exit)  # Also keeps the store alive for the core's threads.
-        return Bootstrap.from_native(found)
+        return Bootstrap.from_native(self._native.run(rank, size, key))
 
     def on_complete(self) -> None:
-        """Stops watching for errors and clears the stores. Call it after all ranks have joined."""
-        atexit.unregister(self._on_exit)
+        """Clears the store. Call it after all ranks have joined."""
         self._native.finish()
 
     def close(self) -> None:
@@ -115,7 +102,3 @@ class Rendezvous:
             with contextlib.suppress(OSError, RuntimeError):  # Then the other ranks time out.
                 self.store.publish_error(native.init_failure_message(str(error), rank))
             raise
-
-    def _on_exit(self) -> None:
-        self._native.stop_watching()
-        self._local_errors.clear()

@@ -109,10 +109,6 @@ class BlockingKeys(Keys):
             with contextlib.suppress(RuntimeError, LookupError):
                 self._store.wait([event], timedelta(seconds=_CHECK_INTERVAL_S))
 
-    def block(self, event: str, rank: int) -> None:
-        """Blocks until ``rank`` is notified of ``event``. Nothing else interrupts the call."""
-        self._store.wait([event], _STORE_TIMEOUT)
-
 
 class TcpKeys(BlockingKeys):
     """The keys of a ``TCPStore``. Every method but ``wait`` takes at most one round trip.
@@ -162,20 +158,16 @@ class TcpKeys(BlockingKeys):
             thread.join(_JOIN_TIMEOUT_S)
         done.result()
 
-    def block(self, event: str, rank: int) -> None:
-        """Blocks on the second connection."""
-        connection = self._second_connection
-        if connection is None:
-            connection = self._second_connection = self._store.clone()
-        connection.wait([f"{event}/{rank}"], _STORE_TIMEOUT)
-
     def close(self) -> None:
         """Closes the second connection."""
         self._second_connection = None
 
     def _run_wait(self, event: str, rank: int, done: futures.Future[None]) -> None:
         try:
-            self.block(event, rank)
+            connection = self._second_connection
+            if connection is None:
+                connection = self._second_connection = self._store.clone()
+            connection.wait([f"{event}/{rank}"], _STORE_TIMEOUT)
         except Exception as error:
             done.set_exception(error)
         else:

@@ -5,20 +5,15 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from hora._internal.running_clock import RunningClock
 from hora.errors import ErrorReason, UsageError
 from hora.membership import native
-from hora.membership.rendezvous.torch_keys import BlockingKeys, open_keys
-from hora.membership.topology import MAX_SIZE
+from hora.membership.rendezvous.torch_keys import innermost_store, open_keys
 
-RUN_ID = "TORCHELASTIC_RUN_ID"
-NUM_NODES = "GROUP_WORLD_SIZE"
 _MAX_LISTED_RANKS = 32
-_ERROR_POLL_S = 0.2
 
 
 class PeerReportedError(UsageError):
@@ -44,34 +39,32 @@ class TorchStore:
     - ``confirmed``: the last rank has confirmed its record.
     - ``replied``: rank 0 has written its reply.
 
-    An error or the end of the round triggers all three events. An error also triggers ``failed``,
-    for which rank 0 waits after its reply.
+    An error or the end of the round triggers all three events.
     """
 
     def __init__(
         self,
         store: Any,
-        environ: Mapping[str, str],
+        rank: int,
+        size: int,
         timeout: float,
-        local_error: Callable[[], str] = str,
+        check: Callable[[], object] = str,
+        *,
         global_ranks: Sequence[int] = (),
     ) -> None:
-        """``local_error`` returns an error that only this host knows of, or "".
+        """``check`` is called during the waits, and raises to end them.
 
         ``global_ranks`` are the numbers by which a timeout names the ranks of a subgroup.
         """
         self._timeout = timeout
         self._clock = RunningClock()
-        self._local_error = local_error
-        self._is_cancelled = threading.Event()
+        self._check = check
         self._keys = open_keys(store)
-        size = environ.get("WORLD_SIZE", "")
-        self._prefix = f"hora/{environ.get(RUN_ID, 'none')}/{size}-{environ.get(NUM_NODES, '1')}"
-        # The variables may be invalid in a process that only publishes an error.
-        self._ranks = range(min(int(size[:10]), MAX_SIZE) if size.isdecimal() else 0)
+        self._prefix = f"hora/none/{size}-1"  # As in other versions, so that ranks compare theirs.
+        self._ranks = range(size)
         self._global_ranks = global_ranks or self._ranks
-        self._rank = environ.get("RANK", "")
-        self._master_addr = environ.get("MASTER_ADDR", "")
+        self._rank = rank
+        self._master_addr = getattr(innermost_store(store), "host", "")
         self._round = 0  # Before this rank has entered one.
         self._has_replied = False
 
@@ -117,27 +110,6 @@ class TorchStore:
                 self._enter_next_round()
         self._keys.write(self._key("error"), message)
         self._interrupt(self._round)
-        self._keys.notify(self._key("failed"), [0])
-
-    def error(self) -> str:
-        """Returns a published error, or "". Forwards a local error to the other hosts."""
-        return self._published_error() or self._forward_local_error()
-
-    def wait_for_error(self) -> str:
-        """Blocks in the store if the store can block, and polls otherwise."""
-        if isinstance(self._keys, BlockingKeys):
-            self._keys.block(self._key("failed"), 0)
-            return "" if self._is_cancelled.is_set() else self._published_error()
-        while not self._is_cancelled.wait(_ERROR_POLL_S):
-            if message := self._published_error():
-                return message
-        return ""
-
-    def cancel_wait(self) -> None:
-        """Triggers ``failed`` without an error."""
-        self._is_cancelled.set()
-        if isinstance(self._keys, BlockingKeys):
-            self._keys.notify(self._key("failed"), [0])
 
     def clear(self) -> None:
         """On rank 0, removes the records and the reply, which may contain the job key."""
@@ -149,7 +121,7 @@ class TorchStore:
                 self._keys.erase_list(self._key("records"))
 
     def local_address(self) -> str:
-        """Returns this host's address on the route to MASTER_ADDR, or "" if there is none."""
+        """Returns this host's address on the route to the TCPStore, or "" if there is none."""
         with contextlib.suppress(OSError):
             # For a str, Python would import its IDNA codec, which takes several milliseconds.
             routes = socket.getaddrinfo(os.fsencode(self._master_addr), 9, type=socket.SOCK_DGRAM)
@@ -158,14 +130,6 @@ class TorchStore:
                 probe.connect(address)  # Sends nothing.
                 return str(probe.getsockname()[0])
         return ""
-
-    def _published_error(self) -> str:
-        return self._keys.read(self._key("error"))
-
-    def _forward_local_error(self) -> str:
-        if message := self._local_error():
-            self.publish_error(message)
-        return message
 
     def _key(self, name: str, round_number: int = 0) -> str:
         return f"{self._prefix}/{round_number or self._round}/{name}"
@@ -202,7 +166,7 @@ class TorchStore:
         """Returns whether the round has ended. Otherwise raises its error, if it has one."""
         if self._has_round_ended():
             return True
-        if message := self.error():
+        if message := self._keys.read(self._key("error")):
             raise PeerReportedError(message)
         return False
 
@@ -211,8 +175,7 @@ class TorchStore:
 
     def _check_wait(self) -> None:
         """Raises if the wait must end for a reason that the store does not know of."""
-        if message := self._forward_local_error():
-            raise PeerReportedError(message)
+        self._check()
         if self._clock.now() >= self._timeout:
             # Callers treat it like an error of torch's store.
             raise RuntimeError(self._describe_missing_ranks())

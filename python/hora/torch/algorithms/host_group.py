@@ -21,7 +21,7 @@ _KEY_BIT = 1 << 62  # not set in the keys of process sets
 
 
 def is_on_this_host(rank: int) -> bool:
-    """Returns whether a global rank runs on this host. Ranks are numbered host by host."""
+    """Returns whether a global rank shares this rank's memory, as a host's consecutive ranks do."""
     topology = _core.topology()
     return 0 <= rank - (topology.rank - topology.local_rank) < topology.local_size
 

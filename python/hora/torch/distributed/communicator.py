@@ -32,14 +32,12 @@ from hora.core.exit_hooks import (
 from hora.diagnosis.summary import start_summary
 from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError, UsageError
 from hora.membership.rendezvous.rendezvous import Declined, Rendezvous
-from hora.membership.rendezvous.torch_keys import innermost_store
-from hora.membership.rendezvous.torch_store import NUM_NODES, RUN_ID, TorchStore
-from hora.membership.topology import Bootstrap, RankTopology, single_rank_bootstrap
+from hora.membership.rendezvous.torch_store import TorchStore
+from hora.membership.topology import Bootstrap, single_rank_bootstrap
 from hora.torch.distributed.dist_errors import raising_dist_errors, store_error
-from hora.torch.distributed.gloo_peers import INTERLEAVED_HOSTS, GlooDetector, incompatibility
+from hora.torch.distributed.gloo_peers import GlooDetector, incompatibility
 from hora.torch.distributed.host_only_calls import count_missing_plugin, is_plugin_missing
 
-_RANK_ORDER_HINT = "give the ranks of each host consecutive numbers"
 _SIGNAL_CHECK_S = 0.1
 
 
@@ -262,8 +260,6 @@ def rendezvous_in_place_of_gloo(spec: GroupSpec) -> Iterator[None]:
     """
     job = None if spec.lineage is None else spec.lineage.job
     if job is None or not job.can_derive(spec):
-        if job is not None and not job.has_adjacent_hosts(spec.ranks):
-            raise Declined(INTERLEAVED_HOSTS)
         spec.unused_rendezvous.append(_rendezvous(spec, may_use_gloo=True))
     try:
         yield
@@ -279,20 +275,20 @@ def _rendezvous(spec: GroupSpec, may_use_gloo: bool = False) -> tuple[Bootstrap,
     normalize_env(os.environ)
     if spec.size == 1:
         return single_rank_bootstrap("c10d"), None
-    environ = group_environ(spec.store, spec.rank, spec.size, spec.interfaces)
     detectors: list[GlooDetector] = []
     check = spec.check  # the spec will refer to the store, and a cycle would keep both alive
 
-    def local_error() -> str:
+    def check_wait() -> None:
         if check is not None:
             check()
         for detector in detectors:
             detector.check()
-        return ""
 
     try:
-        store = TorchStore(spec.store, environ, spec.timeout_s, local_error, spec.ranks)
-        rendezvous = Rendezvous(store, environ, "c10d", _RANK_ORDER_HINT)
+        store = TorchStore(
+            spec.store, spec.rank, spec.size, spec.timeout_s, check_wait, global_ranks=spec.ranks
+        )
+        rendezvous = Rendezvous(store, group_environ(spec.interfaces))
         with rendezvous.publishing_errors(spec.ranks[spec.rank]):
             if message := _core.config_error():
                 raise UsageError(message)
@@ -302,7 +298,7 @@ def _rendezvous(spec: GroupSpec, may_use_gloo: bool = False) -> tuple[Bootstrap,
         label = spec.key_label.encode()
         key = None if spec.key is None else hmac.digest(bytes(spec.key), label, "sha256")
         with _abandoning_on_error(rendezvous):
-            return rendezvous.run(RankTopology.partial(spec.rank, spec.size), key), rendezvous
+            return rendezvous.run(spec.rank, spec.size, key), rendezvous
     except HoraError:
         raise
     except RuntimeError as error:
@@ -327,14 +323,9 @@ def _abandoning_on_error(rendezvous: Rendezvous | None) -> Iterator[None]:
         raise
 
 
-def group_environ(
-    store: Any, rank: int, size: int, interfaces: Sequence[str] = ()
-) -> Mapping[str, str]:
-    """Returns torchrun's variables for a group, and Gloo's choice of network interface."""
-    environ = dict(os.environ, RANK=str(rank), WORLD_SIZE=str(size))
-    for name in (RUN_ID, NUM_NODES):  # the members may come from different launchers
-        environ.pop(name, None)
-    environ["MASTER_ADDR"] = getattr(innermost_store(store), "host", "")
+def group_environ(interfaces: Sequence[str] = ()) -> Mapping[str, str]:
+    """Returns the environment with Gloo's choice of network interface."""
+    environ = dict(os.environ)
     if chosen := ",".join(interfaces) or environ.get("GLOO_SOCKET_IFNAME"):
         environ.setdefault("HORA_NETWORK_INTERFACES", chosen)
     return environ

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -10,7 +9,6 @@ from typing import Any
 from hora._core import RankRecord
 from hora.membership.rendezvous.rendezvous import Declined
 
-INTERLEAVED_HOSTS = "the ranks of one of its hosts do not have consecutive numbers"
 _FIRST_CHECK_S = 0.3  # longer than most rendezvous, which then need no check
 _MAX_CHECK_INTERVAL_S = 2.0
 
@@ -67,8 +65,6 @@ class GlooDetector:
 def incompatibility(members: Sequence[RankRecord]) -> str:
     """Returns why the engine would reject these members, given in rank order, or ""."""
     hosts = [member.host for member in members]
-    if sum(1 for _ in itertools.groupby(hosts)) > len(set(hosts)):
-        return INTERLEAVED_HOSTS
     if len({(member.host, member.user) for member in members}) > len(set(hosts)):
         return "the ranks of one of its hosts belong to different users"
     if len(versions := sorted({member.version for member in members})) > 1:

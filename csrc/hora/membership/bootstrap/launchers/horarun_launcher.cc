@@ -35,6 +35,7 @@ constexpr long kSysPidfdOpen = 434;
 constexpr long kSysPidfdGetfd = 438;
 
 std::atomic<int> rank_pid{0};  // the process that has read the socket; detects forked children
+std::atomic<HorarunLauncher*> assignment_reader{nullptr};
 
 JsonObject MessageOfType(std::string_view type) { return JsonObject().Set("type", type); }
 
@@ -84,10 +85,14 @@ Duration ElasticTimeout() {
 
 }  // namespace
 
-Names TorchTopologyVariables() { return {"RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"}; }
-
 HorarunLauncher::HorarunLauncher(Environment environment, Duration reply_timeout)
     : environment_(std::move(environment)), reply_timeout_(reply_timeout) {}
+
+HorarunLauncher::~HorarunLauncher() {
+  if (Reader() == this) assignment_reader = nullptr;
+}
+
+HorarunLauncher* HorarunLauncher::Reader() { return assignment_reader; }
 
 Result<Bootstrap> HorarunLauncher::Connect(Duration timeout) {
   Status status = ReadFirstAssignment();
@@ -135,7 +140,8 @@ Status HorarunLauncher::Send(std::string_view packet) const {
 
 Result<Bootstrap> HorarunLauncher::FirstBootstrap(Duration /*timeout*/) {
   const auto invalid = [&](const std::string& fault) {
-    const Names names = Concatenate({kSocketVariable, kLauncherVariable}, TorchTopologyVariables());
+    const Names names = {kSocketVariable, kLauncherVariable, "RANK",
+                         "WORLD_SIZE",    "LOCAL_RANK",      "LOCAL_WORLD_SIZE"};
     return Fail(Error(StatusCode::kInvalidArgument, "{}; for a single process unset {}", fault,
                       StrJoin(Present(environment_, names))));
   };
@@ -162,6 +168,7 @@ Result<Bootstrap> HorarunLauncher::FirstBootstrap(Duration /*timeout*/) {
     return invalid(setting + " was already read: only one process per rank can initialize hora");
   }
   rank_pid = getpid();
+  assignment_reader = this;
   if ((*first)->message.type != MessageType::kAssignment) return Fail(ProtocolMismatch());
   Assign(std::move(**first));
   has_left_ = bootstrap_->generation == 0;

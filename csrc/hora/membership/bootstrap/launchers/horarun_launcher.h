@@ -13,10 +13,6 @@
 
 namespace hora::bootstrap {
 
-// Returns the variables of PyTorch for rank, size, local rank and local size. horarun sets them
-// too.
-Names TorchTopologyVariables();
-
 // A rank's connection to horarun. The rank's end of the socket stays open until the process exits.
 //
 // The first assignment is in the socket before the rank starts. The next one arrives after a rank
@@ -38,6 +34,10 @@ class HorarunLauncher final : public Launcher {
   };
 
   explicit HorarunLauncher(Environment environment, Duration reply_timeout = kReplyTimeout);
+  ~HorarunLauncher() override;
+
+  // Returns the launcher that has read the first assignment, or null. No other one can connect.
+  static HorarunLauncher* Reader();
 
   // Returns the current bootstrap or, if this rank has left its group, waits for the next. Fails
   // with kTimeout if ranks neither rejoin nor exit, with kPeerFailed if the job ends, and with

@@ -25,9 +25,8 @@ void Launcher::OnRendezvousComplete() {
 void Launcher::ReportInitFailure(std::string_view cause) {
   if (!bootstrap_) return PublishError(InitFailureMessage(cause));
   const int rank = bootstrap_->topology.rank;
-  const std::string message = InitFailureMessage(cause, rank);
-  PublishError(message);  // for late ranks, which find the endpoint closed
-  BroadcastInitError(bootstrap_->endpoint, rank, PeerReportedError(message));
+  BroadcastInitError(bootstrap_->endpoint, rank,
+                     PeerReportedError(InitFailureMessage(cause, rank)));
 }
 
 }  // namespace hora::bootstrap

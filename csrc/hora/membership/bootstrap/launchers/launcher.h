@@ -36,10 +36,6 @@ class Launcher {
   // a few seconds at most.
   virtual void ReportInitFailure(std::string_view cause);
 
-  // Returns the error that a rank has published, or "". It explains a kPeerFailed of the group's
-  // formation, because rank 0 may have read that error and exited before it could forward it.
-  virtual std::string PeerInitError() { return ""; }
-
   // Removes the data of an incomplete rendezvous. The destructor does so too. Idempotent.
   virtual void FinishRendezvous() {}
 
@@ -50,7 +46,7 @@ class Launcher {
  protected:
   // Returns the first bootstrap.
   virtual Result<Bootstrap> FirstBootstrap(Duration timeout) = 0;
-  // Publishes `message` for the peers that have not reached the endpoint.
+  // Publishes `message` in the bootstrap store, in place of the first bootstrap.
   virtual void PublishError(const std::string& /*message*/) {}
 
   std::optional<Bootstrap> bootstrap_;

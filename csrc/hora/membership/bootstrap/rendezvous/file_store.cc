@@ -13,11 +13,9 @@
 #include <cstdlib>
 #include <cstring>
 #include <ctime>
-#include <map>
-#include <thread>
+#include <set>
 #include <utility>
 
-#include "hora/base/cancellation.h"
 #include "hora/base/format.h"
 #include "hora/base/unique_fd.h"
 #include "hora/membership/bootstrap/endpoint.h"
@@ -33,7 +31,6 @@ constexpr char kUseAnother[] = "set HORA_RENDEZVOUS_DIR to use another directory
 constexpr char kReplyKey[] = "meet";
 constexpr Duration kFirstPoll = std::chrono::milliseconds(20);
 constexpr Duration kMaxPoll = std::chrono::milliseconds(250);
-constexpr Duration kErrorPoll = std::chrono::milliseconds(200);
 constexpr std::size_t kMaxEntryBytes = 1 << 20;
 // An error file outlives its writer, so that late ranks see it.
 constexpr std::time_t kErrorLifetimeSeconds = 60;
@@ -175,11 +172,8 @@ std::optional<std::time_t> ModificationTime(const std::string& path) {
   return status.st_mtime;
 }
 
-// Removes expired errors and the files of killed ranks, for all jobs.
+// Removes the expired errors of all jobs.
 void RemoveStaleFiles(const std::string& directory) {
-  for (const std::string& path : ListDirectory(directory, "local-*.first")) {
-    if (const auto entry = ReadLiveEntry(path); entry && !*entry) unlink(path.c_str());
-  }
   const std::vector<std::string> errors = ListDirectory(directory, "*.problem-*");
   if (errors.empty()) return;
   // The file server has its own clock, so take the current time from a new file.
@@ -190,14 +184,6 @@ void RemoveStaleFiles(const std::string& directory) {
   for (const std::string& path : errors) {
     if (now - ModificationTime(path).value_or(now) > kErrorLifetimeSeconds) unlink(path.c_str());
   }
-}
-
-Status SleepUnlessCancelled(Duration duration) {
-  for (const TimePoint end = Now() + duration; Now() < end;) {
-    std::this_thread::sleep_until(NextCancellationCheck(end));
-    if (Status status = CheckCancelled(); !status.ok()) return status;
-  }
-  return Status::Ok();
 }
 
 }  // namespace
@@ -230,46 +216,35 @@ FileStore::FileStore(FileStoreOptions options)
 
 FileStore::~FileStore() { Clear(); }
 
-Result<std::vector<RankRecord>> FileStore::Gather(const RankRecord& own, int size) {
-  if (own.local_size == size) return std::vector{own};
-  std::map<int, RankRecord> records{{own.rank, own}};  // a record outlives its file
-  const auto arrived = [&] {
-    std::int64_t count = 0;
-    for (const auto& [rank, record] : records) count += std::max(record.local_size, 1);
-    return count;
-  };
+Result<std::vector<RankRecord>> FileStore::Gather(const RankRecord& own) {
+  std::vector<RankRecord> records{own};
+  std::set<std::string> read;
+  std::set<int> arrived{own.rank};
   const auto is_done = [&]() -> Result<bool> {
     for (const std::string& path : ListDirectory(options_.directory, options_.job + ".rank-*")) {
+      if (read.contains(path)) continue;
       const Result<std::optional<FileEntry>> entry = ReadLiveEntry(path);
       if (!entry) return Fail(entry.error());
       if (!*entry) continue;
       const Result<RankRecord> record = RankRecord::FromJson((*entry)->words);
       if (!record) return Fail(record.error());
-      records[record->rank] = *record;
+      read.insert(path);
+      arrived.insert(record->rank);
+      records.push_back(*record);
+      if (record->size != own.size) return true;
     }
-    return arrived() >= size;
+    return std::ssize(records) >= own.size;
   };
-  const auto pending = [&] {
-    std::vector<std::string> hosts;
-    for (const auto& [rank, record] : records) {
-      hosts.push_back(fmt::format("{} on {}", record.local_size, record.host_name));
-    }
-    return fmt::format("only {} of {} ranks have arrived{}", arrived(), size,
-                       own.local_size > 0 ? fmt::format(" ({})", StrJoin(hosts)) : "");
-  };
-  if (Status status = WaitUntil(is_done, pending); !status.ok()) return Fail(status);
-  std::vector<RankRecord> in_order;
-  for (const auto& [rank, record] : records) in_order.push_back(record);
-  return in_order;
+  const Status status = WaitUntil(is_done, [&] { return DescribeMissingRanks(arrived, own.size); });
+  if (!status.ok()) return Fail(status);
+  std::ranges::sort(records, {}, &RankRecord::rank);
+  return records;
 }
 
 Status FileStore::Reply(const std::string& text) { return Set(kReplyKey, text); }
 
-Result<std::string> FileStore::Request(const RankRecord& own, int size) {
-  Status status;
-  if (own.local_rank == 0 && own.local_size != size) {
-    status = Set(fmt::format("rank-{}", own.rank), own.ToJson());
-  }
+Result<std::string> FileStore::Request(const RankRecord& own) {
+  Status status = Set(fmt::format("rank-{}", own.rank), own.ToJson());
   Result<std::optional<std::string>> reply;
   const auto is_done = [&]() -> Result<bool> {
     reply = Get(kReplyKey);
@@ -278,14 +253,12 @@ Result<std::string> FileStore::Request(const RankRecord& own, int size) {
   };
   if (status.ok())
     status = WaitUntil(is_done, [] { return "rank 0 has not published an address"; });
-  if (status.ok()) status = CheckForError();  // rank 0 may have closed the endpoint again
   if (!status.ok()) return Fail(status);
   return **reply;
 }
 
 void FileStore::Clear() {
   if (getpid() != owner_pid_) return;
-  const std::lock_guard lock(mutex_);
   for (const std::string& path : written_) unlink(path.c_str());
   written_.clear();
 }
@@ -294,30 +267,10 @@ void FileStore::PublishError(const std::string& message) {
   (void)WriteEntry(options_.directory, PathOf("problem-" + RandomName()), message);
 }
 
-std::string FileStore::PublishedError() { return ReadOrForwardError().value_or(""); }
-
-std::string FileStore::WaitForError() {
-  while (!cancelled_.WaitFor(kErrorPoll)) {
-    const Result<std::string> message = ReadErrorFiles();
-    if (!message || !message->empty()) return message.value_or("");
-  }
-  return "";
-}
-
-std::string FileStore::SetDefault(const std::string& key, const std::string& value) {
-  // Two processes may both find no file, but only one write succeeds.
-  for (int attempt = 0; attempt < 2; ++attempt) {
-    if (const auto existing = Get(key); existing && *existing) return **existing;
-    if (Set(key, value).ok()) break;
-  }
-  return value;
-}
-
 Status FileStore::Set(const std::string& key, const std::string& value) {
   if (Status status = WriteEntry(options_.directory, PathOf(key), value); !status.ok()) {
     return status;
   }
-  const std::lock_guard lock(mutex_);
   written_.push_back(PathOf(key));
   return Status::Ok();
 }
@@ -330,27 +283,13 @@ Result<std::optional<std::string>> FileStore::Get(const std::string& key) const 
   return (*entry)->words;
 }
 
-Result<std::string> FileStore::ReadErrorFiles() const {
+Status FileStore::CheckForError() const {
   for (const std::string& path : ListDirectory(options_.directory, options_.job + ".problem-*")) {
     const Result<std::optional<FileEntry>> entry = ReadEntry(path);
-    if (!entry) return Fail(entry.error());
-    if (*entry && !(*entry)->IsFromEarlierJob()) return (*entry)->words;
+    if (!entry) return entry.error();
+    if (*entry && !(*entry)->IsFromEarlierJob()) return PeerReportedError((*entry)->words);
   }
-  return "";
-}
-
-Result<std::string> FileStore::ReadOrForwardError() {
-  Result<std::string> message = ReadErrorFiles();
-  if (!message || !message->empty() || options_.local_errors == nullptr) return message;
-  message = options_.local_errors->PublishedError();
-  if (!message->empty()) PublishError(*message);
-  return message;
-}
-
-Status FileStore::CheckForError() {
-  const Result<std::string> message = ReadOrForwardError();
-  if (!message) return message.error();
-  return message->empty() ? Status::Ok() : PeerReportedError(*message);
+  return Status::Ok();
 }
 
 Status FileStore::WaitUntil(const std::function<Result<bool>()>& is_done,

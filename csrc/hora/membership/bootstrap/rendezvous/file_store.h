@@ -6,7 +6,6 @@
 
 #include <functional>
 #include <memory>
-#include <mutex>
 #include <optional>
 #include <string>
 #include <vector>
@@ -15,7 +14,6 @@
 #include "hora/base/stop_detection.h"
 #include "hora/membership/bootstrap/environment.h"
 #include "hora/membership/bootstrap/rendezvous/bootstrap_store.h"
-#include "hora/membership/bootstrap/rendezvous/notification.h"
 
 namespace hora::bootstrap {
 
@@ -26,7 +24,6 @@ struct FileStoreOptions {
   std::string directory;
   Duration timeout{};  // counted from Open
   Duration warn_after = std::chrono::seconds(3);
-  std::shared_ptr<ErrorSource> local_errors;  // errors that only this host knows of; may be null
 };
 
 // Returns the directory that the variables select.
@@ -38,29 +35,21 @@ std::string RendezvousDirectory(const Environment& environment);
 // remove the files of this process. A directory or file that other users could have written is
 // kInvalidArgument. A CancellationScope ends the waits.
 //
-// A shared file system has no notifications, so the waits poll. Only rank 0 reads the records. If
-// the launcher says which ranks share a host, only the first rank of each host writes one.
+// A shared file system has no notifications, so the waits poll. Only rank 0 reads the records.
 class FileStore final : public BootstrapStore {
  public:
   // Creates the directory if necessary.
   static Result<std::shared_ptr<FileStore>> Open(FileStoreOptions options);
   ~FileStore() override;
 
-  Result<std::vector<RankRecord>> Gather(const RankRecord& own, int size) override;
+  Result<std::vector<RankRecord>> Gather(const RankRecord& own) override;
   Status Reply(const std::string& text) override;
-  Result<std::string> Request(const RankRecord& own, int size) override;
+  Result<std::string> Request(const RankRecord& own) override;
   // Does nothing in a forked child.
   void Clear() override;
 
   // Writes a file that is valid for a minute. Later jobs on this host ignore it.
   void PublishError(const std::string& message) override;
-  // Also forwards a local error to the other hosts.
-  std::string PublishedError() override;
-  std::string WaitForError() override;
-  void CancelWait() override { cancelled_.Notify(); }
-
-  // Sets `key` unless a live process has done so. Returns the resulting value.
-  std::string SetDefault(const std::string& key, const std::string& value);
 
  private:
   explicit FileStore(FileStoreOptions options);
@@ -68,9 +57,7 @@ class FileStore final : public BootstrapStore {
   // Fails if a live process on this host has written the file.
   Status Set(const std::string& key, const std::string& value);
   Result<std::optional<std::string>> Get(const std::string& key) const;
-  Result<std::string> ReadErrorFiles() const;
-  Result<std::string> ReadOrForwardError();
-  Status CheckForError();
+  Status CheckForError() const;
   // Polls until `is_done` returns true. `pending` describes the wait.
   Status WaitUntil(const std::function<Result<bool>()>& is_done,
                    const std::function<std::string()>& pending);
@@ -79,8 +66,6 @@ class FileStore final : public BootstrapStore {
   const FileStoreOptions options_;
   const int owner_pid_;
   RunningDeadline deadline_;
-  Notification cancelled_;
-  std::mutex mutex_;  // guards written_
   std::vector<std::string> written_;
 };
 

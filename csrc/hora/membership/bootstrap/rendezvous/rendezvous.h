@@ -2,7 +2,8 @@
 //
 // On one host, the endpoint is a Unix socket of rank 0. On several hosts, it is a store server in
 // rank 0's process. A BootstrapStore carries one record from each rank to rank 0, and one reply
-// with the address, the host layout and the job key to the other ranks.
+// with the address, the host layout and the job key to the other ranks. Rank 0 replies
+// only if all records agree, so the store needs to carry no error after the reply.
 #pragma once
 
 #include <memory>
@@ -18,8 +19,6 @@
 #include "hora/membership/bootstrap/environment.h"
 #include "hora/membership/bootstrap/processes.h"
 #include "hora/membership/bootstrap/rendezvous/bootstrap_store.h"
-#include "hora/membership/bootstrap/rendezvous/error_watcher.h"
-#include "hora/membership/bootstrap/rendezvous/local_error_store.h"
 
 namespace hora::bootstrap {
 
@@ -28,10 +27,10 @@ struct JobDescription {
   std::string job_id;
   std::string rendezvous;  // see Endpoint
   std::string store;
-  std::vector<int> sizes;      // the number of ranks on each host
-  std::string key;             // in hexadecimal; empty if the ranks already have a key
-  std::string key_check;       // the fingerprint of the job key
-  bool replaces_keys = false;  // `key` takes the place of the keys that the ranks have
+  std::vector<int> sizes;  // of each run of consecutive ranks on one host
+  std::vector<int> hosts;  // the host of each run; empty if each run has its own
+  std::string key;         // in hexadecimal; empty if the ranks keep their key
+  std::string key_check;   // the fingerprint of the job key
 
   std::string ToJson() const;
   // Accepts untrusted input.
@@ -42,12 +41,11 @@ struct JobDescription {
 
 struct RendezvousOptions {
   std::shared_ptr<BootstrapStore> store;
-  std::shared_ptr<LocalErrorStore> local_errors = std::make_shared<LocalErrorStore>(0);
   Environment environment;
-  std::string launcher;        // the value for Bootstrap::launcher
-  std::string numbering_hint;  // the remedy if the ranks are not numbered host by host
+  std::string launcher;  // the value for Bootstrap::launcher
   std::string host = HostIdentity();
   std::string version;  // for a store that compares the versions of the ranks
+  std::string address;  // see RankRecord; by default, that of this host's name
 };
 
 // One rank's side of the rendezvous. On rank 0, it owns the listener or the store server, so it
@@ -61,17 +59,12 @@ class Rendezvous {
   // `key` is a job key that all ranks already have; HORA_SECRET_FILE overrides it. Without either,
   // rank 0 generates a key and publishes it in the store.
   //
-  // Fails with kInvalidArgument on every rank if the ranks are not numbered host by host or one of
-  // them cannot join, and with the store's error if a rank does not arrive.
+  // Fails with kInvalidArgument on every rank if their sizes or keys differ or one of them cannot
+  // join, and with the store's error if a rank does not arrive.
   Result<Bootstrap> Run(const RankTopology& topology, std::optional<JobKey> key = std::nullopt);
 
-  // Publishes to all ranks that `rank` cannot join because of `error`. Returns `error`.
-  Status PublishFailure(int rank, const Status& error);
-
-  // Stops forwarding published errors to the endpoint. See ~ErrorWatcher.
-  void StopWatching() { watcher_.reset(); }
-  // Stops watching for errors and clears the stores, once the group has formed or failed to.
-  void Finish();
+  // Clears the store, once the group has formed or failed to.
+  void Finish() { store().Clear(); }
 
   // These methods close the endpoint before the destructor does. Call Finish first.
   void CloseListener() { listener_ = UniqueFd(); }
@@ -80,27 +73,21 @@ class Rendezvous {
   BootstrapStore& store() { return *options_.store; }
 
  private:
+  Status PublishFailure(int rank, const Status& error);
   Result<RankRecord> OwnRecord(const RankTopology& topology, const std::optional<JobKey>& key);
-  Result<JobDescription> GatherAndReply(const RankTopology& topology, const RankRecord& own,
-                                        const std::optional<JobKey>& key);
-  Result<std::vector<RankRecord>> FindHosts(const RankTopology& topology,
-                                            const std::vector<RankRecord>& records);
-  bool MayReplaceKey(const std::vector<RankRecord>& records) const;
+  Result<JobDescription> GatherAndReply(const RankRecord& own, const std::optional<JobKey>& key);
   Status OpenListener(int size, JobDescription& job);
   Status OpenStoreServer(const std::vector<RankRecord>& hosts, const JobKey& key,
                          JobDescription& job);
   Status Abort(const std::string& message);
-  Result<JobKey> VerifiedKey(const JobDescription& job, std::optional<JobKey> key) const;
   Result<Bootstrap> MakeBootstrap(const RankTopology& topology, const JobDescription& job,
                                   const std::optional<JobKey>& key) const;
-  void StartWatcher(const Bootstrap& bootstrap);
   std::string SecretFile() const;
   bool NeedsStoreServer() const;
 
   const RendezvousOptions options_;
   std::unique_ptr<HostedStore> server_;
   UniqueFd listener_;
-  std::unique_ptr<ErrorWatcher> watcher_;  // uses the two above
 };
 
 }  // namespace hora::bootstrap

@@ -318,7 +318,7 @@ def _verify_ranks(reason: str, by_slot: bool) -> None:
         UsageError: Some rank has a ``reason`` to need its initial rank and size, and they changed.
     """
     slot, size = _initial_position()
-    local = [runtime.rank() - runtime.local_rank(), slot], size, reason
+    local = [runtime.rank() - _core.topology().local_rank, slot], size, reason
     positions, sizes, reasons = zip(
         *allgather_object(local, "hora.elastic.slots", allow_pickle=False), strict=True
     )

@@ -80,7 +80,9 @@ def _strip(node: Any, path: str, common: Collection[str]) -> Any:
 
 def replicate_state(state: Any) -> dict[int, Any]:
     """Sends this rank's difference to the next host; returns those received by rank. Collective."""
-    local_ranks = allgather_object(runtime.local_rank(), "hora.elastic.hosts", allow_pickle=False)
+    local_ranks = allgather_object(
+        _core.topology().local_rank, "hora.elastic.hosts", allow_pickle=False
+    )
     target = replica_rank(runtime.rank(), local_ranks)
     return {} if target is None else exchange({target: difference(state)})
 

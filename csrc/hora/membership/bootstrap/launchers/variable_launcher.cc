@@ -1,0 +1,77 @@
+#include "hora/membership/bootstrap/launchers/variable_launcher.h"
+
+#include <unistd.h>
+
+#include <chrono>
+#include <cstdio>
+#include <utility>
+
+#include "hora/base/format.h"
+#include "hora/membership/bootstrap/rendezvous/file_store.h"
+#include "hora/membership/bootstrap/rendezvous/tcp_store.h"
+
+namespace hora::bootstrap {
+namespace {
+
+constexpr Duration kPublishTimeout = std::chrono::seconds(2);
+
+}  // namespace
+
+VariableLauncher::VariableLauncher(Environment environment, const JobVariables& variables,
+                                   std::optional<JobKey> key)
+    : environment_(std::move(environment)), variables_(variables), key_(std::move(key)) {}
+
+void VariableLauncher::FinishRendezvous() {
+  if (rendezvous_) rendezvous_->Finish();
+}
+
+Result<Bootstrap> VariableLauncher::FirstBootstrap(Duration timeout) {
+  if (variables_.launcher == "slurm" && IsInteractiveShell(environment_, Ancestors())) {
+    std::fputs(
+        "hora: the shell of srun --pty is one task, so this is a single process; to start more "
+        "ranks, use horarun, or srun outside of this shell\n",
+        stderr);
+    return SingleRankBootstrap("none");
+  }
+  const Result<RankTopology> topology = ReadTopology(environment_, variables_);
+  if (!topology && ValueOf(environment_, "WORLD_SIZE") == "1" &&
+      ValueOf(environment_, "RANK", "0") == "0") {
+    return SingleRankBootstrap("none");  // one rank needs no other variable
+  }
+  if (!topology) {
+    ReportInitFailure(topology.error().message());
+    return Fail(topology.error());
+  }
+  if (topology->size == 1) return SingleRankBootstrap(variables_.launcher);
+  RaiseDescriptorLimit(topology->size);  // rank 0 may host the bootstrap store
+  const Result<std::shared_ptr<BootstrapStore>> store = OpenStore(timeout);
+  if (!store) return Fail(store.error());
+  auto rendezvous = std::make_unique<Rendezvous>(RendezvousOptions{
+      .store = *store, .environment = environment_, .launcher = variables_.launcher});
+  Result<Bootstrap> bootstrap = rendezvous->Run(*topology, key_);
+  if (bootstrap) rendezvous_ = std::move(rendezvous);
+  return bootstrap;
+}
+
+void VariableLauncher::PublishError(const std::string& message) {
+  if (ValueOf(environment_, variables_.size) == "1") return;
+  if (const auto store = OpenStore(kPublishTimeout)) (*store)->PublishError(message);
+}
+
+Result<std::shared_ptr<BootstrapStore>> VariableLauncher::OpenStore(Duration timeout) const {
+  if (&variables_ == &TorchVariables()) return OpenTcpStore(environment_, timeout);
+  const Result<RankTopology> topology = ReadTopology(environment_, variables_);
+  const Result<std::string> job = JobName(environment_, variables_, Ancestors());
+  if (!job) return Fail(job.error());
+  FileStoreOptions options{
+      .job = *job, .directory = RendezvousDirectory(environment_), .timeout = timeout};
+  const Result<std::shared_ptr<FileStore>> store = FileStore::Open(options);
+  const bool is_local =
+      topology && topology->IsSingleHost() && !environment_.contains(kRendezvousDirVariable);
+  if (store || !is_local) return store;
+  options.directory =
+      fmt::format("/tmp/hora-{}", geteuid());  // a container may have no home directory
+  return FileStore::Open(options);
+}
+
+}  // namespace hora::bootstrap
