@@ -317,9 +317,14 @@ def disable_containment(group: int = 0) -> None:
     """Makes the loss of any rank fail all process sets and messages of the job or group."""
 
 class StoreServer:
-    """The rendezvous store of a multi-host job, listening on ``address`` ("ip:port", 0 for any)."""
+    """The rendezvous store of a multi-host job, listening on ``address`` ("ip:port", 0 for any).
 
-    def __init__(self, address: str, job_id: str, key: bytes) -> None: ...
+    It also listens on the other addresses of ``interfaces``. The attribute is its offer.
+    """
+
+    def __init__(
+        self, address: str, job_id: str, key: bytes, interfaces: list[str] = ...
+    ) -> None: ...
     address: str
     def close(self) -> None:
         """Stops the server; ranks that wait in the store get an error."""
@@ -331,7 +336,13 @@ class ParameterServer:
     """
 
     def __init__(
-        self, address: str, job_id: str, key: bytes, snapshot: str = "", save_every: float = 10.0
+        self,
+        address: str,
+        job_id: str,
+        key: bytes,
+        snapshot: str = "",
+        save_every: float = 10.0,
+        also_bind: list[str] = ...,
     ) -> None: ...
     address: str
     def close(self) -> None: ...
@@ -499,6 +510,21 @@ def choose_address(wanted: list[str], towards: str) -> str:
 
     If ``wanted`` is empty, returns the source address of the route to ``towards`` ("ip:port").
     """
+
+def choose_server_address(wanted: list[str], peer: str) -> str:
+    """As ``choose_address``, towards a host name. Without a route, returns any usable address."""
+
+def other_addresses(wanted: list[str], chosen: str) -> list[str]:
+    """Returns the usable addresses ("ip:0") besides ``chosen``; none if that is a loopback one."""
+
+def make_offer(listening: list[str]) -> str:
+    """Returns the offer of listeners: the advertised address and theirs, separated by commas."""
+
+def read_offer(offer: str) -> list[str]:
+    """Returns the addresses of an offer that this host should dial."""
+
+def reach(offer: str, timeout_s: float) -> str:
+    """Returns the first address of an offer that accepts a connection, which it closes."""
 
 def network_interfaces() -> list[tuple[str, str, int, bool]]:
     """Returns (name, address, prefix length, is up) for each interface."""

@@ -18,6 +18,8 @@
 #include "hora/membership/bootstrap/endpoint.h"
 #include "hora/net/socket/address.h"
 #include "hora/net/socket/network_interface.h"
+#include "hora/net/socket/offer.h"
+#include "hora/net/socket/tcp_socket.h"
 
 namespace hora::bindings {
 namespace {
@@ -33,9 +35,10 @@ SocketAddress AddressFrom(const std::string& text) {
 // Owns the job's store server. Python may close it before it is garbage collected.
 class Server {
  public:
-  Server(const std::string& address, std::string job_id, const py::bytes& key) {
-    auto server = bootstrap::HostedStore::Start(AddressFrom(address),
-                                                {.job_id = std::move(job_id), .key = KeyFrom(key)});
+  Server(const std::string& address, std::string job_id, const py::bytes& key,
+         const std::vector<std::string>& interfaces) {
+    auto server = bootstrap::HostedStore::Start(
+        AddressFrom(address), {.job_id = std::move(job_id), .key = KeyFrom(key)}, interfaces);
     if (!server) Raise(server.error());
     server_ = std::move(*server);
     address_ = server_->address();
@@ -58,6 +61,64 @@ std::string ChooseAddress(const std::vector<std::string>& wanted, const std::str
   Result<SocketAddress> address = ChooseAddress(wanted, AddressFrom(towards));
   if (!address) Raise(address.error());
   return address->ToString();
+}
+
+// Runs `call`, which may block, without the GIL. Returns its value or raises its error.
+template <class Call>
+auto ValueWithoutGil(Call call) {
+  auto result = [&] {
+    const GilRelease release;
+    return call();
+  }();
+  if (!result) Raise(result.error());
+  return std::move(*result);
+}
+
+std::vector<std::string> AddressTexts(const std::vector<SocketAddress>& addresses) {
+  std::vector<std::string> texts;
+  for (const SocketAddress& address : addresses) texts.push_back(address.ToString());
+  return texts;
+}
+
+void BindOffers(py::module_& module) {
+  using Names = std::vector<std::string>;
+  module.def(
+      "choose_server_address",
+      [](const Names& wanted, const std::string& peer) {
+        return ValueWithoutGil([&] { return ChooseServerAddress(wanted, peer); }).ToString();
+      },
+      py::arg("wanted"), py::arg("peer"));
+  module.def(
+      "other_addresses",
+      [](const Names& wanted, const std::string& chosen) {
+        return AddressTexts(OtherAddresses(wanted, {AddressFrom(chosen)}));
+      },
+      py::arg("wanted"), py::arg("chosen"));
+  module.def(
+      "make_offer",
+      [](const Names& listening) {
+        if (listening.empty()) throw py::value_error("an offer needs at least one address");
+        std::vector<SocketAddress> addresses;
+        for (const std::string& text : listening) addresses.push_back(AddressFrom(text));
+        return ValueWithoutGil([&] { return MakeOffer(addresses); });
+      },
+      py::arg("listening"));
+  module.def(
+      "read_offer",
+      [](const std::string& offer) {
+        return AddressTexts(ValueWithoutGil([&] { return ReadOffer(offer); }));
+      },
+      py::arg("offer"));
+  module.def(
+      "reach",
+      [](const std::string& offer, double timeout_s) {
+        const TimePoint deadline =
+            Now() + std::chrono::duration_cast<Duration>(std::chrono::duration<double>(timeout_s));
+        auto addresses = ValueWithoutGil([&] { return ReadOffer(offer); });
+        ValueWithoutGil([&] { return DialAny(addresses, deadline, /*retry_refused=*/false); });
+        return addresses.front().ToString();
+      },
+      py::arg("offer"), py::arg("timeout_s"));
 }
 
 py::list Interfaces() {
@@ -99,8 +160,10 @@ JobKey KeyFrom(const py::bytes& bytes) {
 
 void BindNetwork(py::module_& module) {
   py::class_<Server>(module, "StoreServer")
-      .def(py::init<const std::string&, std::string, const py::bytes&>(), py::arg("address"),
-           py::arg("job_id"), py::arg("key"))
+      .def(py::init<const std::string&, std::string, const py::bytes&,
+                    const std::vector<std::string>&>(),
+           py::arg("address"), py::arg("job_id"), py::arg("key"),
+           py::arg("interfaces") = std::vector<std::string>())
       .def_property_readonly("address", &Server::address)
       .def("close", &Server::Close);
   module.def("config_error", [] {
@@ -122,6 +185,7 @@ void BindNetwork(py::module_& module) {
       py::arg("store"), py::arg("rendezvous"), py::arg("job_id"), py::arg("key"), py::arg("rank"),
       py::arg("message"), py::arg("exited") = false);
   module.def("choose_address", &ChooseAddress, py::arg("wanted"), py::arg("towards"));
+  BindOffers(module);
   module.def("network_interfaces", &Interfaces);
   module.def("describe_plugin", &DescribePlugin, py::arg("name"), py::arg("directory"));
 }

@@ -167,13 +167,15 @@ class PyParameterClient {
 class PyParameterServer {
  public:
   PyParameterServer(const std::string& address, std::string job_id, const py::bytes& key,
-                    std::string snapshot, double save_every_s) {
+                    std::string snapshot, double save_every_s,
+                    const std::vector<std::string>& also_bind) {
     ParameterServer::Options options{
         .address = ServerAddress(address),
         .credentials = {.job_id = std::move(job_id), .key = KeyFrom(key)},
         .snapshot = std::move(snapshot),
         .save_every = FromSeconds(save_every_s),
         .join_timeout = ConfiguredConnectTimeout()};
+    for (const std::string& other : also_bind) options.also_bind.push_back(ServerAddress(other));
     options.security_mode = ConfiguredSecurityMode().value_or(DefaultSecurityMode(options.address));
     auto server = ParameterServer::Start(options);
     if (!server) Raise(server.error());
@@ -200,9 +202,10 @@ class PyParameterServer {
 void BindParameterServer(py::module_& module) {
   module.def("num_moments", [](const RuleTuple& rule) { return RuleOf(rule).moments(); });
   py::class_<PyParameterServer>(module, "ParameterServer")
-      .def(py::init<const std::string&, std::string, const py::bytes&, std::string, double>(),
+      .def(py::init<const std::string&, std::string, const py::bytes&, std::string, double,
+                    const std::vector<std::string>&>(),
            py::arg("address"), py::arg("job_id"), py::arg("key"), py::arg("snapshot") = "",
-           py::arg("save_every") = 10.0)
+           py::arg("save_every") = 10.0, py::arg("also_bind") = std::vector<std::string>())
       .def_property_readonly("address", &PyParameterServer::address)
       .def("close", &PyParameterServer::Close);
   py::class_<PyParameterClient>(module, "ParameterClient")

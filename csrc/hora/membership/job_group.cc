@@ -17,6 +17,7 @@
 #include "hora/net/secure/hello.h"
 #include "hora/net/socket/address.h"
 #include "hora/net/socket/network_interface.h"
+#include "hora/net/socket/offer.h"
 
 namespace hora {
 
@@ -100,39 +101,18 @@ Result<std::vector<RankInfo>> DecodeRankInfos(const RendezvousResult& result) {
   return infos;
 }
 
-std::string AddressesText(const std::vector<SocketAddress>& addresses) {
-  std::vector<std::string> texts;
-  for (const SocketAddress& address : addresses) texts.push_back(WithoutZone(address));
-  return StrJoin(texts, " ");
-}
-
-// The n-th address of a peer is reached through the n-th of this rank's `own` addresses.
-Result<std::vector<SocketAddress>> ParseAddresses(std::string_view text,
-                                                  const std::vector<SocketAddress>& own) {
-  std::vector<SocketAddress> addresses;
-  do {
-    const std::string_view first = text.substr(0, text.find(' '));
-    const Result<SocketAddress> address = SocketAddress::Parse(std::string(first));
-    if (!address) return Fail(address.error());
-    addresses.push_back(WithLocalZone(own[addresses.size() % own.size()], *address));
-    text.remove_prefix(std::min(first.size() + 1, text.size()));
-  } while (!text.empty());
-  return addresses;
-}
-
 class GroupBuilder {
  public:
   GroupBuilder(const JobGroupOptions& options, Commit commit)
       : options_(options), commit_(commit), deadline_(Now() + options.timeouts.start) {}
 
   Result<JobGroup> Run() {
-    const Result<SocketAddress> store = SocketAddress::Parse(options_.store);
-    if (!store) return Fail(store.error());
-    auto connected =
-        ConnectToStore(*store, options_.rank, options_.credentials, options_.control, deadline_);
+    SocketAddress store;
+    auto connected = ConnectToStore(options_.store, options_.rank, options_.credentials,
+                                    options_.control, deadline_, &store);
     if (!connected) return Fail(std::move(connected.error()));
     group_.store = std::move(*connected);
-    if (Status status = Listen(*store); !status.ok()) {
+    if (Status status = Listen(store); !status.ok()) {
       // Fail the other ranks now instead of at their timeout.
       [[maybe_unused]] const Status published = group_.store->Set(
           std::string(kErrorKey), fmt::format("rank {} on {} cannot join: {}", options_.rank,
@@ -156,17 +136,19 @@ class GroupBuilder {
                                            .control = options_.control,
                                            .data = data_,
                                            .heartbeat = options_.timeouts.heartbeat,
-                                           .connect_timeout = options_.timeouts.start});
+                                           .connect_timeout = options_.timeouts.start,
+                                           .also_bind = OtherAddresses(options_.interfaces, *own)});
     if (!transport) return transport.error();
     group_.transport = std::move(*transport);
+    const Result<std::string> offer =
+        MakeTransportOffer(group_.transport->addresses(), own->size());
+    if (!offer) return offer.error();
+    offer_ = *offer;
     if (options_.local_rank == 0) {
       Result<LocalListener> endpoint = LocalListener::Open(options_.local_size);
       if (!endpoint) return endpoint.error();
       endpoint_ = std::move(*endpoint);
-      std::vector<std::string> hosts;
-      for (const SocketAddress& address : *own) hosts.push_back(address.HostToString());
-      Log(LogLevel::kInfo, options_.rank,
-          fmt::format("host {} listens on {} only", HostName(), StrJoin(hosts)));
+      Log(LogLevel::kInfo, options_.rank, fmt::format("host {} offers {}", HostName(), offer_));
     }
     return Status::Ok();
   }
@@ -177,7 +159,7 @@ class GroupBuilder {
                             .local_rank = options_.local_rank,
                             .local_size = options_.local_size,
                             .host = HostName(),
-                            .address = AddressesText(group_.transport->addresses()),
+                            .address = offer_,
                             .rendezvous = endpoint_.name,
                             .backend = options_.backend,
                             .data_plane = std::string(has_security_mode ? ToString(data_) : kUnset),
@@ -190,20 +172,20 @@ class GroupBuilder {
     infos_ = std::move(*infos);
     group_.generation = result->generation;
     std::vector<int> sizes;
-    std::vector<std::vector<SocketAddress>> addresses;
-    std::vector<std::string> hosts;
+    std::vector<std::string> hosts, offers;
     for (const RankInfo& info : infos_) {
       hosts.push_back(info.host);
+      offers.push_back(info.address);
       if (info.local_rank == 0) {
         sizes.push_back(info.local_size);
         group_.host_names.push_back(info.host);
       }
-      auto parsed = ParseAddresses(info.address, group_.transport->addresses());
-      if (!parsed) return parsed.error();
-      addresses.push_back(std::move(*parsed));
     }
+    auto peers = ReadTransportOffers(offers, group_.transport->addresses());
+    if (!peers) return peers.error();
     group_.layout = HostLayout(std::move(sizes));
-    group_.transport->Begin(group_.generation, std::move(addresses), std::move(hosts));
+    group_.transport->Begin(group_.generation, std::move(peers->by_interface), std::move(hosts),
+                            std::move(peers->alternatives));
     return Status::Ok();
   }
 
@@ -231,6 +213,7 @@ class GroupBuilder {
   const Commit commit_;
   const TimePoint deadline_;
   SecurityMode data_ = SecurityMode::kTls;
+  std::string offer_;
   LocalListener endpoint_;
   std::vector<RankInfo> infos_;
   JobGroup group_;

@@ -26,7 +26,7 @@ struct JobGroupOptions {
   int size = 1;
   int local_rank = 0;
   int local_size = 1;
-  std::string store;                    // "ip:port"
+  std::string store;                    // see MakeOffer
   JobCredentials credentials;           // the job id includes the attempt; see JobAttempt
   std::vector<std::string> interfaces;  // see ChooseAddress
   SecurityMode control = SecurityMode::kTls;

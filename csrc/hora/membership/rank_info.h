@@ -14,7 +14,7 @@ struct RankInfo {
   int local_rank = 0;
   int local_size = 1;
   std::string host;        // the host name, for messages
-  std::string address;     // "ip:port" of each listener, separated by spaces
+  std::string address;     // see MakeTransportOffer
   std::string rendezvous;  // first rank of a host only: the Unix socket of the local rendezvous
   std::string backend;     // the cross-host backend; must match on all ranks
   std::string data_plane;  // the security mode for data; must match on all ranks

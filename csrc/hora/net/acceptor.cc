@@ -47,26 +47,39 @@ void SetReceiveLowWatermark(int fd, std::size_t bytes) {
 }  // namespace
 
 Result<std::unique_ptr<Acceptor>> Acceptor::Open(const SocketAddress& address, Options options) {
-  Result<TcpListener> listener = TcpListener::Open(address);
-  if (!listener) return Fail(std::move(listener.error()));
-  UniqueFd epoll(epoll_create1(EPOLL_CLOEXEC));
-  if (!epoll.valid() ||
-      !EpollControl(epoll.get(), EPOLL_CTL_ADD, listener->fd(), EPOLLIN, kListenerId)) {
-    return Fail(Error(StatusCode::kResource, "cannot watch the listener at {}: {}",
-                      listener->address().ToString(), std::strerror(errno)));
-  }
-  return std::unique_ptr<Acceptor>(
-      new Acceptor(std::move(*listener), std::move(epoll), std::move(options)));
+  return Open(TcpListener::OpenAll({address}, {}), std::move(options));
 }
 
-Acceptor::Acceptor(TcpListener listener, UniqueFd epoll, Options options)
-    : listener_(std::move(listener)),
+Result<std::unique_ptr<Acceptor>> Acceptor::Open(Result<std::vector<TcpListener>> listeners,
+                                                 Options options) {
+  if (!listeners) return Fail(std::move(listeners.error()));
+  std::unique_ptr<Acceptor> acceptor(new Acceptor(
+      std::move(*listeners), UniqueFd(epoll_create1(EPOLL_CLOEXEC)), std::move(options)));
+  if (acceptor->epoll_.valid() && acceptor->WatchListeners(EPOLL_CTL_ADD)) return acceptor;
+  return Fail(Error(StatusCode::kResource, "cannot watch the listener at {}: {}",
+                    acceptor->address().ToString(), std::strerror(errno)));
+}
+
+Acceptor::Acceptor(std::vector<TcpListener> listeners, UniqueFd epoll, Options options)
+    : listeners_(std::move(listeners)),
       epoll_(std::move(epoll)),
       options_(std::move(options)),
       close_on_fork_(kMaxPending),
       max_pending_(kInitialMaxPending) {}
 
 Acceptor::~Acceptor() = default;
+
+std::vector<SocketAddress> Acceptor::addresses() const {
+  std::vector<SocketAddress> addresses;
+  for (const TcpListener& listener : listeners_) addresses.push_back(listener.address());
+  return addresses;
+}
+
+bool Acceptor::WatchListeners(int operation) {
+  return std::ranges::all_of(listeners_, [&](const TcpListener& listener) {
+    return EpollControl(epoll_.get(), operation, listener.fd(), EPOLLIN, kListenerId);
+  });
+}
 
 void Acceptor::SetJobSize(int members) {
   max_pending_ = std::min(kExtraPending + static_cast<std::size_t>(members), kMaxPending);
@@ -87,7 +100,7 @@ std::vector<AcceptedConnection> Acceptor::Poll() {
   std::vector<AcceptedConnection> completed;
   // Every connection that has sent something by now advances before its timeout is checked.
   const TimePoint now = Now();
-  std::vector<epoll_event> events(pending_.size() + 1);
+  std::vector<epoll_event> events(pending_.size() + listeners_.size());
   const int count = epoll_wait(epoll_.get(), events.data(), static_cast<int>(events.size()), 0);
   bool listener_ready = false;
   for (int i = 0; i < count; ++i) {
@@ -102,20 +115,22 @@ std::vector<AcceptedConnection> Acceptor::Poll() {
   }
   if (paused_until_ != TimePoint() && paused_until_ <= now) {
     paused_until_ = {};
-    EpollControl(epoll_.get(), EPOLL_CTL_ADD, listener_.fd(), EPOLLIN, kListenerId);
+    WatchListeners(EPOLL_CTL_ADD);
   }
   // Accept last, so that completed handshakes free their slots first.
-  if (listener_ready) AcceptAll();
+  for (TcpListener& listener : listeners_) {
+    if (listener_ready && paused_until_ == TimePoint()) AcceptAll(listener);
+  }
   return completed;
 }
 
-void Acceptor::AcceptAll() {
+void Acceptor::AcceptAll(TcpListener& listener) {
   // The loop is bounded so that a flood of connections cannot starve the pending handshakes.
   for (std::size_t i = 0; i < max_pending_; ++i) {
     if (pending_.size() >= max_pending_ && !EvictPending()) {
       return PauseListening(kPauseWhenFull);
     }
-    Result<UniqueFd> socket = listener_.Accept();
+    Result<UniqueFd> socket = listener.Accept();
     if (!socket) return HandleAcceptError(socket.error());
     if (!socket->valid()) return;
     AddPending(std::move(*socket));
@@ -145,7 +160,7 @@ void Acceptor::HandleAcceptError(const Status& cause) {
 
 // The listener stays readable while its backlog is not empty, so polling it would busy-loop.
 void Acceptor::PauseListening(Duration duration) {
-  EpollControl(epoll_.get(), EPOLL_CTL_DEL, listener_.fd(), 0, kListenerId);
+  WatchListeners(EPOLL_CTL_DEL);
   paused_until_ = Now() + duration;
 }
 
@@ -251,7 +266,7 @@ std::string Acceptor::RejectionSummary() const {
 }
 
 void Acceptor::CloseInForkedChild() const noexcept {
-  close(listener_.fd());
+  for (const TcpListener& listener : listeners_) close(listener.fd());
   close(epoll_.get());
   close_on_fork_.CloseAll();
 }

@@ -26,7 +26,7 @@ struct AcceptedConnection {
   std::uint64_t generation;  // the generation that this end sent in the handshake
 };
 
-// Owns the listener and the pending (not yet authenticated) connections, each of which must send
+// Owns the listeners and the pending (not yet authenticated) connections, each of which must send
 // a valid hello within kHandshakeTimeout and may then take much longer. The number of pending
 // connections is limited. At the limit, a new connection evicts a silent or slow one, or else waits
 // in the kernel's backlog, so that no other process can lock a job member out. Not thread-safe. No
@@ -41,9 +41,12 @@ class Acceptor {
   };
 
   static Result<std::unique_ptr<Acceptor>> Open(const SocketAddress& address, Options options);
+  static Result<std::unique_ptr<Acceptor>> Open(Result<std::vector<TcpListener>> listeners,
+                                                Options options);
   ~Acceptor();
 
-  const SocketAddress& address() const { return listener_.address(); }
+  const SocketAddress& address() const { return listeners_.front().address(); }
+  std::vector<SocketAddress> addresses() const;
 
   // Call Poll when fd() (an epoll descriptor) is readable and when deadline() has passed.
   int fd() const { return epoll_.get(); }
@@ -83,9 +86,10 @@ class Acceptor {
   };
   using PendingMap = std::map<std::uint64_t, PendingConnection>;  // oldest first
 
-  Acceptor(TcpListener listener, UniqueFd epoll, Options options);
+  Acceptor(std::vector<TcpListener> listeners, UniqueFd epoll, Options options);
 
-  void AcceptAll();
+  bool WatchListeners(int operation);
+  void AcceptAll(TcpListener& listener);
   void HandleAcceptError(const Status& cause);
   bool EvictPending();
   void PauseListening(Duration duration);
@@ -96,7 +100,7 @@ class Acceptor {
   void Reject(PendingMap::iterator connection, const Status& error, bool is_logged = true);
   void Drop(PendingMap::iterator connection);
 
-  TcpListener listener_;
+  std::vector<TcpListener> listeners_;
   const UniqueFd epoll_;
   const Options options_;
   CloseOnForkSet close_on_fork_;
@@ -104,7 +108,7 @@ class Acceptor {
   PendingMap pending_;
   std::uint64_t next_id_ = 1;
   std::uint64_t generation_ = 0;
-  TimePoint paused_until_{};  // the listener is not polled until then
+  TimePoint paused_until_{};  // the listeners are not polled until then
   std::uint64_t rejected_ = 0;
   std::string last_reason_;
   std::optional<Status> incompatible_peer_;

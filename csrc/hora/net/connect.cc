@@ -7,6 +7,7 @@
 #include "hora/base/cancellation.h"
 #include "hora/base/random.h"
 #include "hora/net/socket/io.h"
+#include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
 namespace {
@@ -32,6 +33,8 @@ Result<Channel> ConnectAuthenticated(const std::function<Result<UniqueFd>()>& di
     Result<UniqueFd> socket = dial();
     if (!socket) return Fail(std::move(socket.error()));
     const TimePoint began = Now();
+    const std::string peer =
+        options.peer_name.empty() ? PeerName(socket->get()) : options.peer_name;
     last_attempt = std::min(last_attempt, began + retry_for);
     Result<Channel> channel =
         Handshake::Run(std::move(*socket), options, std::min(deadline, began + handshake_timeout));
@@ -44,7 +47,7 @@ Result<Channel> ConnectAuthenticated(const std::function<Result<UniqueFd>()>& di
     while (CheckCancelled().ok() && Now() < retry_at)
       poll(nullptr, 0, PollTimeoutMs(NextCancellationCheck(retry_at)));
     if (Status status = CheckCancelled(); !status.ok()) {
-      return Fail(WithPeerName(options.peer_name, status));
+      return Fail(WithPeerName(peer, status));
     }
   }
 }

@@ -13,7 +13,7 @@ namespace hora {
 
 inline constexpr Duration kRetryAfterCloseFor = std::chrono::seconds(2);
 
-// Connects with `dial` and runs the handshake. Blocks. Requires options.peer_name. Errors of `dial`
+// Connects with `dial` and runs the handshake. Blocks. Errors of `dial`
 // are not retried. If the peer closes the connection during the handshake, retries only for
 // `retry_for`: the peer may be at capacity or restarting, but may also have a different key. If the
 // handshake takes longer than `handshake_timeout`, or fails after a second or more, retries until

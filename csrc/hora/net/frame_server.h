@@ -55,6 +55,7 @@ class FrameServer {
   Status Start();                  // fails as NetworkThread::Start does
   void Stop() { thread_.Stop(); }  // must be called before the handler is destroyed
   const SocketAddress& address() const { return acceptor_->address(); }
+  std::vector<SocketAddress> addresses() const { return acceptor_->addresses(); }
   void CloseInForkedChild() noexcept;
 
   // The methods that take an id require an open connection.

@@ -367,9 +367,10 @@ void ParameterServer::Impl::SaveNext(TimePoint now) {
 }
 
 Result<std::unique_ptr<ParameterServer>> ParameterServer::Start(const Options& options) {
-  auto acceptor = Acceptor::Open(options.address, {.credentials = options.credentials,
-                                                   .control = options.security_mode,
-                                                   .data = options.security_mode});
+  auto acceptor = Acceptor::Open(TcpListener::OpenAll({options.address}, options.also_bind),
+                                 {.credentials = options.credentials,
+                                  .control = options.security_mode,
+                                  .data = options.security_mode});
   if (!acceptor) return Fail(std::move(acceptor.error()));
   auto impl = std::make_unique<Impl>(std::move(*acceptor), options);
   if (Status status = impl->server().Start(); !status.ok()) return Fail(std::move(status));

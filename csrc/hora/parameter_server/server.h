@@ -3,6 +3,7 @@
 
 #include <memory>
 #include <string>
+#include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
@@ -28,9 +29,10 @@ class ParameterServer {
     std::string snapshot;  // the file to restore from and save to; empty disables snapshots
     Duration save_every = std::chrono::seconds(10);
     Duration join_timeout = std::chrono::seconds(30);  // for a worker that has never connected
+    std::vector<SocketAddress> also_bind{};            // see TcpListener::OpenAll
   };
 
-  // Fails as TcpListener::Open does.
+  // Fails as TcpListener::OpenAll does.
   static Result<std::unique_ptr<ParameterServer>> Start(const Options& options);
   ~ParameterServer();  // saves a final snapshot
 

@@ -2,7 +2,7 @@
 
 A port that is bound but not listening does not keep another process from binding that number.
 Within a range, a reservation therefore also holds an abstract Unix socket named after the port.
-csrc/hora/net/socket/listen.cc follows the same protocol.
+csrc/hora/net/socket/port_range.h follows the same protocol.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import errno
 import os
 import re
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 PORT_RANGE = "HORA_PORT_RANGE"
 _PORTS_PER_RANK = 2  # the engine and torch.distributed
@@ -52,12 +52,6 @@ def port_range(environ: Mapping[str, str] = os.environ) -> range:
     return range(low, high + 1)
 
 
-def describe_ports_needed(ranks: int, servers: int = 0) -> str:
-    """Returns a sentence with the size of a range that is large enough for a host."""
-    count = _PORTS_PER_RANK * ranks + _PORTS_PER_HOST + servers
-    return f"With {ranks} rank{'s' * (ranks != 1)}, this host needs up to {count} ports"
-
-
 def reserve_port(
     address: str = "127.0.0.1", environ: Mapping[str, str] = os.environ, port: int = 0
 ) -> socket.socket:
@@ -77,9 +71,24 @@ def listen_on(address: str, count: int, environ: Mapping[str, str] = os.environ)
     return listener
 
 
+@contextlib.contextmanager
+def port_for_server() -> Iterator[int]:
+    """Reserves a port of the range while another library's server starts. Yields 0 without one."""
+    if not port_range():
+        yield 0
+        return
+    with reserve_port("0.0.0.0") as reserved:
+        yield reserved.getsockname()[1]
+
+
 def _reserve(address: str, allowed: range, port: int) -> _Reservation:
-    if port or not allowed:
-        return _bind(address, port, locks=port in allowed)
+    if not port and not allowed:
+        return _bind(address, 0, locks=False)
+    if port:
+        try:
+            return _bind(address, port, locks=port in allowed)
+        except OSError as error:
+            raise OSError(f"cannot reserve port {port}: {error.strerror}") from None
     # A random start makes it unlikely that a late peer of a closed listener reaches its successor.
     start = int.from_bytes(os.urandom(4), "little")
     for offset in range(len(allowed)):
@@ -88,7 +97,12 @@ def _reserve(address: str, allowed: range, port: int) -> _Reservation:
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-    raise OSError(
+    raise exhausted_error(allowed)
+
+
+def exhausted_error(allowed: range) -> OSError:
+    """Returns the error for a range that has too few free ports."""
+    return OSError(
         f"no port of {PORT_RANGE}={allowed[0]}-{allowed[-1]} (--port-range) is free. Allow "
         f"{_PORTS_PER_RANK} ports per rank of a host, 1 per parameter server, and "
         f"{_PORTS_PER_HOST} more"

@@ -12,9 +12,11 @@ from pathlib import Path
 from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.cli.arguments import ArgumentParser
 from hora.errors import HoraError, core_import_message
+from hora.launch.parameter_servers.start import format_servers
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
-from hora.membership.store import LOOPBACK, endpoint, resolve, split_endpoint
+from hora.membership.store import LOOPBACK, endpoint, split_endpoint
+from hora.probes.offers import local_address_for, other_addresses
 
 _DESCRIPTION = """\
 Run a parameter server for hvd.ParameterServer(). Ranks find their servers through two variables:
@@ -37,6 +39,9 @@ def main(argv: Sequence[str]) -> int:
     ):
         suffix = f" (default: {default})" if default else ""
         parser.add_argument(flag, type=kind, default=default, metavar=metavar, help=text + suffix)
+    parser.add_argument(
+        "--all-addresses", action="store_true", help="also listen on this host's other addresses"
+    )
     args = parser.parse_args(argv)
     if args.secret_file is None:
         parser.error(f"--secret-file (or {SECRET_FILE}) is needed")
@@ -49,15 +54,18 @@ def main(argv: Sequence[str]) -> int:
 
         secret = read_secret(args.secret_file)
         host, port = split_endpoint(args.listen)
+        address = endpoint(local_address_for(host), port)
         server = _core.ParameterServer(
-            endpoint(resolve(host), port), secret.job_id, bytes.fromhex(secret.key),
-            args.snapshot, args.save_every,
+            address, secret.job_id, bytes.fromhex(secret.key), args.snapshot, args.save_every,
+            other_addresses(address) if args.all_addresses else [],
         )  # fmt: skip
+        others = other_addresses(server.address) if args.all_addresses else []
+        offer = _core.make_offer([server.address, *others])
     except ImportError as error:
         return _fail(core_import_message(error))
     except (HoraError, ValueError) as error:
         return _fail(str(error))
-    print(f"HORA_SERVERS={server.address}", flush=True)
+    print(f"HORA_SERVERS={format_servers([offer])}", flush=True)
     signal.sigwait(stop_signals)
     server.close()
     return 0

@@ -273,7 +273,9 @@ def _descriptors(text: str) -> str:
 
 def _addresses(text: str) -> str:
     addresses = [part.strip() for part in text.split(",")]
-    if not all(re.fullmatch(r"\S+:\d{1,5}", part) for part in addresses):
+    if not all(
+        re.fullmatch(r"\S+:\d{1,5}", part) for part in re.split("[,+]", ",".join(addresses))
+    ):
         raise ValueError(f"{text!r} is not a list as in 10.0.0.1:4000,10.0.0.2:4000")
     return ",".join(addresses)
 
@@ -353,7 +355,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "modules that spares import in advance, in addition to torch", modules),
     ),
     "Several hosts": (
-        Variable("HORA_NETWORK_INTERFACES", "the interface that routes to the other hosts",
+        Variable("HORA_NETWORK_INTERFACES", "the first address that works",
                  "names or networks, as in `eth0,10.0.0.0/8`",
                  "the job uses every such interface that is up", parse_interfaces,
                  _check_interfaces),

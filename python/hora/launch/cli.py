@@ -50,6 +50,7 @@ from hora.launch.supervisor.supervisor import run_supervised
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.store import needs_store
 from hora.membership.topology import HostLayout
+from hora.probes.offers import export_network_settings
 from hora.version import __version__
 
 EXIT_USAGE = 2
@@ -160,6 +161,7 @@ def main(
     raise_descriptor_limit(None if can_grow else spec.size)
     if isinstance(spec.cluster, MultiHostSpec):
         wait_for_hosts(spec.cluster)
+    export_network_settings(spec.local_settings)
     try:
         with start_parameter_servers(replace(spec, function_dir=function_dir)) as job:
             can_restart = job.elastic is not None and job.cluster is None
@@ -168,7 +170,7 @@ def main(
                 lambda parent_fd: Job(job, parent_fd, memory, adoption_socket).run(),
                 restart=can_restart,
             )
-    except HoraError as error:
+    except (HoraError, OSError) as error:
         print(f"{program}: cannot start the parameter servers: {error}", file=sys.stderr)
         return EXIT_CANNOT_START
 

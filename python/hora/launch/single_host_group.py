@@ -7,7 +7,7 @@ import selectors
 import socket
 from collections.abc import Iterable
 
-from hora._internal.ports import reserve_port
+from hora._internal.ports import port_range, reserve_port
 from hora.errors import HoraError
 from hora.launch.elastic.controller import ElasticController
 from hora.launch.elastic.generations import Generation
@@ -29,11 +29,10 @@ from hora.membership.store import (
     LOOPBACK,
     StoreHost,
     configured_interfaces,
-    endpoint,
     needs_store,
-    resolve,
     start_store,
 )
+from hora.probes.offers import local_address_for, offer_of_name
 
 
 class SingleHostGroup(LocalRanks):
@@ -86,7 +85,7 @@ class SingleHostGroup(LocalRanks):
 
     def _set_up_job(self) -> tuple[HostEnvironment, RendezvousEndpoint]:
         spec = self._spec
-        self._master_port = reserve_port(LOOPBACK, {**os.environ, **spec.settings})
+        self._master_port = reserve_port()
         address, port = self._master_port.getsockname()[:2]
         host = HostEnvironment(spec.layout, 0, "localhost", address, port, horovod=spec.horovod)
         return host, self._open_endpoint(spec.size, spec.job_id, 1)
@@ -96,13 +95,16 @@ class SingleHostGroup(LocalRanks):
         spec = self._spec
         secret = read_secret(node.secret_file)
         if node.node == 0:
+            address = local_address_for(node.master_address)
+            if node.master_port + 1 in port_range():  # keeps the ranks from listening there
+                self._master_port = reserve_port(LOOPBACK, port=node.master_port + 1)
             self._store = start_store(
-                node.master_address, node.master_port, secret.job_id, secret.key, spec.settings
+                address, node.master_port, secret.job_id, secret.key, spec.settings
             )
             store = self._store.address
             self._terminal.note(f"the store listens on {store}")
         else:
-            store = endpoint(resolve(node.master_address), node.master_port)
+            store = offer_of_name(node.master_address, node.master_port)
         host = HostEnvironment(
             spec.layout, node.node, os.uname().nodename, node.master_address,
             node.master_port + 1, horovod=spec.horovod,

@@ -24,15 +24,15 @@ class StoreHost:
     """Owns a store server, which runs on a C++ thread. Raises HoraError if it cannot listen."""
 
     def __init__(self, address: str, job_id: str, key: str) -> None:
-        server = native.StoreServer
+        server, interfaces = native.StoreServer, list(configured_interfaces(os.environ))
         try:
-            self._server = server(address, job_id, bytes.fromhex(key))
+            self._server = server(address, job_id, bytes.fromhex(key), interfaces)
         except (RuntimeError, OSError) as error:
-            raise HoraError(f"the job's store cannot listen on {address}: {error}") from None
+            raise HoraError(str(error)) from None
 
     @property
     def address(self) -> str:
-        """The address that ranks connect to, as "ip:port"."""
+        """The addresses that ranks connect to; see ``hora.probes.offers``."""
         return str(self._server.address)
 
     def close(self) -> None:
@@ -54,13 +54,6 @@ def start_store(
     """
     _export_settings(settings)
     return StoreHost(endpoint(resolve(address), port), job_id, key)
-
-
-def open_store(peer: str, job_id: str, key: bytes, environ: Mapping[str, str]) -> StoreHost:
-    """Starts a store server on the configured interface, or else on the route to ``peer``."""
-    interfaces = configured_interfaces(environ)
-    address = choose_address(interfaces, LOOPBACK if interfaces else resolve(peer))
-    return StoreHost(endpoint(address, 0), job_id, key.hex())
 
 
 def notify_waiting_ranks(
@@ -95,12 +88,6 @@ def choose_address(interfaces: Sequence[str], towards: str) -> str:
         raise HoraError(str(error)) from None
 
 
-def advertised_address(local: str, environ: Mapping[str, str] = os.environ) -> str:
-    """Returns the numeric address at which other hosts reach the address ``local`` of this one."""
-    name = environ.get(ADVERTISE_ADDRESS, "").strip()
-    return resolve(name) if name and local not in (LOOPBACK, "::1") else local
-
-
 def endpoint(address: str, port: int) -> str:
     """Returns "ip:port", or "[ip]:port" for IPv6."""
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
@@ -113,15 +100,18 @@ def split_endpoint(text: str) -> tuple[str, int]:
 
 
 def resolve(host: str) -> str:
-    """Returns the first numeric address of ``host``. Blocks on the resolver; raises HoraError."""
+    """Returns the first of ``resolve_all(host)``."""
+    return resolve_all(host)[0]
+
+
+def resolve_all(host: str) -> list[str]:
+    """Returns the numeric addresses of ``host``. Blocks on the resolver; raises HoraError."""
     try:
         found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
     except OSError as error:
         raise HoraError(f"{host}: cannot resolve this host name ({error.strerror})") from None
-    address = found[0][4]
-    # Python omits the zone, which a link-local address (fe80::…) needs.
-    zone = int(address[3]) if len(address) == 4 else 0
-    return f"{address[0]}%{socket.if_indextoname(zone)}" if zone else str(address[0])
+    # Unlike the tuples, getnameinfo includes the zone, which a link-local address (fe80::…) needs.
+    return list(dict.fromkeys(socket.getnameinfo(f[4], socket.NI_NUMERICHOST)[0] for f in found))
 
 
 def configured_interfaces(environ: Mapping[str, str]) -> tuple[str, ...]:

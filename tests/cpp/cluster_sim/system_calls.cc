@@ -1,6 +1,7 @@
 // Routes the socket, epoll and eventfd calls of the code under test to the DescriptorTable. All
 // simulated sockets are non-blocking. Host h has the address 10.0.0.(h + 1).
 #include <arpa/inet.h>
+#include <ifaddrs.h>
 #include <netinet/tcp.h>
 #include <poll.h>
 #include <sys/ioctl.h>
@@ -278,6 +279,12 @@ HORA_WRAP(epoll_wait, int, int epoll, epoll_event* into, int capacity, int timeo
     }
     return count;
   });
+}
+
+// A simulated host has only the address of its route.
+HORA_WRAP(getifaddrs, int, ifaddrs** first) {
+  *first = nullptr;
+  return 0;
 }
 
 HORA_WRAP(gethostname, int, char* name, std::size_t bytes) {

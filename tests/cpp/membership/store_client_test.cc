@@ -65,8 +65,8 @@ TEST(StoreClient, ErrorReplyShortlyAfterTheDeadlineIsReceived) {
         MakeStoreFrame(ErrorReply{Status(StatusCode::kTimeout, "the key was not set")});
     EXPECT_TRUE(stream.Send(*reply).ok());
   });
-  const auto store = ConnectToStore(listener->address(), 0, SampleCredentials(), SecurityMode::kMac,
-                                    In(seconds(20)));
+  const auto store = ConnectToStore(listener->address().ToString(), 0, SampleCredentials(),
+                                    SecurityMode::kMac, In(seconds(20)));
   ASSERT_TRUE(store) << store.error().ToString();
   const auto value = (*store)->Get("key", In(milliseconds(50)));
   ASSERT_FALSE(value);
@@ -78,8 +78,8 @@ TEST(StoreClient, KeepsItsConnectionToAnOverloadedStore) {
   ASSERT_TRUE(listener) << listener.error().ToString();
   const std::jthread server = ServeOne(
       *listener, [](StoreStream&) {}, kHandshakeTimeout + milliseconds(100));
-  const auto store = ConnectToStore(listener->address(), 0, SampleCredentials(), SecurityMode::kMac,
-                                    In(seconds(20)));
+  const auto store = ConnectToStore(listener->address().ToString(), 0, SampleCredentials(),
+                                    SecurityMode::kMac, In(seconds(20)));
   EXPECT_TRUE(store) << store.error().ToString();
 }
 
@@ -91,8 +91,8 @@ TEST(StoreClient, SilentStoreTimesOut) {
     ReceiveGet(stream);
     EXPECT_TRUE(AwaitSocket(stream.fd(), POLLIN, In(seconds(20))));
   });
-  const auto store = ConnectToStore(listener->address(), 0, SampleCredentials(), SecurityMode::kMac,
-                                    In(seconds(20)));
+  const auto store = ConnectToStore(listener->address().ToString(), 0, SampleCredentials(),
+                                    SecurityMode::kMac, In(seconds(20)));
   ASSERT_TRUE(store) << store.error().ToString();
   const auto value = (*store)->Get("key", In(milliseconds(50)));
   ASSERT_FALSE(value);
@@ -114,8 +114,8 @@ TEST(StoreClient, WarnsOnceWhileWaitingForTheStore) {
   ASSERT_TRUE(address) << address.error().ToString();
 
   ::testing::internal::CaptureStderr();
-  const auto store =
-      ConnectToStore(*address, 3, SampleCredentials(), SecurityMode::kMac, In(milliseconds(2600)));
+  const auto store = ConnectToStore(address->ToString(), 3, SampleCredentials(), SecurityMode::kMac,
+                                    In(milliseconds(2600)));
   const std::string output = ::testing::internal::GetCapturedStderr();
   ASSERT_FALSE(store);
   EXPECT_EQ(store.error().code(), StatusCode::kPeerFailed);

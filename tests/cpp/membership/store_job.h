@@ -38,7 +38,7 @@ class StoreJob {
 
   // Connects as `rank` of the given attempt of the job.
   std::unique_ptr<Store> Connect(int rank, int attempt = 0) const {
-    auto store = ConnectToStore(address_, rank, CredentialsOf(attempt), security_mode_,
+    auto store = ConnectToStore(address_.ToString(), rank, CredentialsOf(attempt), security_mode_,
                                 In(std::chrono::seconds(20)));
     EXPECT_TRUE(store) << store.error().ToString();
     return store ? std::move(*store) : nullptr;

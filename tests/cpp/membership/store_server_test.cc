@@ -113,7 +113,7 @@ TEST_P(StoreTest, SecurityModeMismatchFailsTheRendezvous) {
   ASSERT_NE(store, nullptr);
   std::jthread differs([&] {
     const auto rejected =
-        ConnectToStore(job_.address(), 1, SampleCredentials(), other, In(seconds(20)));
+        ConnectToStore(job_.address().ToString(), 1, SampleCredentials(), other, In(seconds(20)));
     ASSERT_FALSE(rejected);
     EXPECT_EQ(rejected.error().code(), StatusCode::kInvalidArgument);
   });
@@ -133,7 +133,7 @@ TEST_P(StoreTest, PublishedErrorFailsTheRendezvous) {
   ASSERT_NE(store, nullptr);
   std::jthread reporter([&] {
     const Status published = PublishErrorToStore(
-        job_.address(), 1, SampleCredentials(), GetParam(),
+        job_.address().ToString(), 1, SampleCredentials(), GetParam(),
         Status(StatusCode::kInvalidArgument, "rank 1 on h2 has no disk", ErrorReason::kPeerExited),
         In(seconds(20)));
     EXPECT_TRUE(published.ok()) << published.ToString();
@@ -286,8 +286,8 @@ TEST_P(StoreTest, ProtocolViolationDropsOnlyThatClient) {
 }
 
 TEST_P(StoreTest, WrongKeyIsRejected) {
-  const auto store =
-      ConnectToStore(job_.address(), 0, SampleCredentials(8), GetParam(), In(seconds(20)));
+  const auto store = ConnectToStore(job_.address().ToString(), 0, SampleCredentials(8), GetParam(),
+                                    In(seconds(20)));
   ASSERT_FALSE(store);
   EXPECT_EQ(store.error().code(), StatusCode::kPeerFailed);
   EXPECT_NE(store.error().message().find("the store at 127.0.0.1:"), std::string::npos);
@@ -338,8 +338,8 @@ TEST(StoreServer, ConnectErrorNamesTheAddressOnce) {
   Result<TcpListener> listener = TcpListener::Open(Loopback());
   const SocketAddress address = listener->address();
   { const TcpListener closed = std::move(*listener); }
-  const auto store =
-      ConnectToStore(address, 0, SampleCredentials(), SecurityMode::kMac, In(milliseconds(100)));
+  const auto store = ConnectToStore(address.ToString(), 0, SampleCredentials(), SecurityMode::kMac,
+                                    In(milliseconds(100)));
   ASSERT_FALSE(store);
   EXPECT_TRUE(store.error().message().starts_with("the store at " + address.ToString()))
       << store.error().message();

@@ -44,7 +44,7 @@ inline Handshake::Options DialerOptions(SecurityMode security_mode) {
           .self = {.rank = 3,
                    .generation = 17,
                    .channel_id = {
-                       .kind = ChannelId::Kind::kData, .lane = 2, .stripe = 5, .process_set = 9}}};
+                       .kind = ChannelId::Kind::kData, .lane = 2, .stripe = 5, .listener = 9}}};
 }
 
 inline Handshake::Options ListenerOptions(SecurityMode security_mode) {

@@ -264,8 +264,8 @@ def test_unknown_interface_and_unreachable_store_are_reported(two):
     err = fail_to_start(two, "-H", "h1:1,h2:1", "--network-interfaces", "wlan7", "true")
     assert "h1 (this host): " in err and "wlan7" in err
     err = fail_to_start(two, "-H", "h1:1,h2:1", "--network-interfaces", "lo", "true")
-    assert "h2: the store at 127.0.0.1:" in err
-    assert "cannot be reached from 127.0.0.1: Connection refused" in err
+    assert "h2: the store cannot be reached at 127.0.0.1:" in err
+    assert "connection refused" in err and "--port-range" in err
 
 
 def test_key_stays_secret_and_only_the_job_network_is_used(two, start, tmp_path):

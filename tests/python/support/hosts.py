@@ -134,12 +134,12 @@ class Hosts(Network):
                 with suppress(ProcessLookupError):
                     os.kill(int(pid), signal.SIGKILL)
 
-    def start_sshd(self, name: str) -> None:
+    def start_sshd(self, name: str, address: str = "") -> None:
         """Starts the host's sshd and waits until it listens."""
         config = self._folder / f"sshd_{name}.conf"
         variables = " ".join(f"{name}={value}" for name, value in self._environment.items())
         config.write_text(
-            f"Port {SSH_PORT}\nListenAddress {self.address(name)}\n"
+            f"Port {SSH_PORT}\nListenAddress {address or self.address(name)}\n"
             f"HostKey {self._folder}/host_key\n"
             f"AuthorizedKeysFile {self._folder}/id.pub\nPidFile none\nUsePAM no\nStrictModes no\n"
             "PermitRootLogin prohibit-password\nPasswordAuthentication no\n"

@@ -27,7 +27,7 @@ struct RankTopology {
 // one rank.
 struct Endpoint {
   std::string rendezvous;  // on one host: rank 0's abstract Unix socket, without the leading NUL
-  std::string store;       // on several hosts: "ip:port"
+  std::string store;       // on several hosts: each "ip:port" of the store; see MakeOffer
   JobCredentials credentials;
 };
 

@@ -12,6 +12,8 @@
 #include "hora/membership/job_group.h"
 #include "hora/membership/local/host_group.h"
 #include "hora/membership/store/client.h"
+#include "hora/net/socket/network_interface.h"
+#include "hora/net/socket/offer.h"
 
 namespace hora::bootstrap {
 namespace {
@@ -39,17 +41,22 @@ SecurityMode ControlSecurityMode(const Config& config) {
   return config.network.control_plane == "tls" ? SecurityMode::kTls : SecurityMode::kMac;
 }
 
-Result<std::unique_ptr<HostedStore>> HostedStore::Start(const SocketAddress& address,
-                                                        const JobCredentials& credentials) {
+Result<std::unique_ptr<HostedStore>> HostedStore::Start(
+    const SocketAddress& address, const JobCredentials& credentials,
+    const std::vector<std::string>& interfaces) {
   const Result<Config> config = Config::FromEnvironment();
   if (!config) return Fail(config.error());
-  auto server = StoreServer::Start(address, credentials, ControlSecurityMode(*config));
-  if (!server) return Fail(server.error());
-  return std::unique_ptr<HostedStore>(new HostedStore(std::move(*server)));
+  auto server = StoreServer::Start(address, credentials, ControlSecurityMode(*config),
+                                   OtherAddresses(interfaces, {address}));
+  const auto offer = server ? MakeOffer((*server)->addresses()) : Fail(server.error());
+  if (!offer)
+    return Fail(Error(offer.error(), "the job's store cannot listen on {}: {}", address.ToString(),
+                      offer.error().message()));
+  return std::unique_ptr<HostedStore>(new HostedStore(std::move(*server), *offer));
 }
 
-HostedStore::HostedStore(std::unique_ptr<StoreServer> server)
-    : server_(std::move(server)), address_(server_->address().ToString()) {
+HostedStore::HostedStore(std::unique_ptr<StoreServer> server, std::string address)
+    : server_(std::move(server)), address_(std::move(address)) {
   [[maybe_unused]] static const int registered = pthread_atfork(
       [] { hosted_stores_mutex.lock(); }, [] { hosted_stores_mutex.unlock(); }, AfterForkInChild);
   const std::lock_guard lock(hosted_stores_mutex);
@@ -80,11 +87,9 @@ Status PeerReportedError(std::string message) {
 void BroadcastInitError(const Endpoint& endpoint, int rank, const Status& error) {
   const TimePoint deadline = Now() + kBroadcastTimeout;
   if (!endpoint.store.empty()) {
-    const Result<SocketAddress> address = SocketAddress::Parse(endpoint.store);
-    if (!address) return;
     // If the store is unreachable, no rank is waiting there.
-    (void)PublishErrorToStore(*address, rank, endpoint.credentials, ControlModeFromEnvironment(),
-                              error, deadline);
+    (void)PublishErrorToStore(endpoint.store, rank, endpoint.credentials,
+                              ControlModeFromEnvironment(), error, deadline);
   } else if (!endpoint.rendezvous.empty()) {
     (void)PublishErrorToHostGroup(endpoint.rendezvous, endpoint.credentials.key, error, deadline);
   }

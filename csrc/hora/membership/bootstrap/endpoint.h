@@ -20,14 +20,16 @@ SecurityMode ControlSecurityMode(const Config& config);
 // closes its copies of the sockets and leaves the parent's server running.
 class HostedStore {
  public:
+  // Also listens on the other addresses of `interfaces`; see OtherAddresses.
   static Result<std::unique_ptr<HostedStore>> Start(const SocketAddress& address,
-                                                    const JobCredentials& credentials);
+                                                    const JobCredentials& credentials,
+                                                    const std::vector<std::string>& interfaces);
   ~HostedStore();  // sends an error to all waiting clients
 
-  const std::string& address() const { return address_; }  // "ip:port"
+  const std::string& address() const { return address_; }  // see MakeOffer
 
  private:
-  explicit HostedStore(std::unique_ptr<StoreServer> server);
+  HostedStore(std::unique_ptr<StoreServer> server, std::string address);
   static void AfterForkInChild();
 
   std::unique_ptr<StoreServer> server_;

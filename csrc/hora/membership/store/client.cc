@@ -22,6 +22,7 @@
 #include "hora/net/connect.h"
 #include "hora/net/secure/handshake.h"
 #include "hora/net/socket/io.h"
+#include "hora/net/socket/offer.h"
 #include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
@@ -49,9 +50,9 @@ Status WithStorePrefix(const Status& cause) {
 
 class StoreClient final : public Store {
  public:
-  StoreClient(const SocketAddress& address, int rank, const JobCredentials& credentials,
+  StoreClient(std::vector<SocketAddress> addresses, int rank, const JobCredentials& credentials,
               SecurityMode security_mode, Duration start_timeout)
-      : address_(address),
+      : addresses_(std::move(addresses)),
         set_timeout_(std::max(kMinSetTimeout, start_timeout)),
         handshake_{.role = Handshake::Role::kDialer,
                    .security_mode = security_mode,
@@ -59,9 +60,9 @@ class StoreClient final : public Store {
                                    .key = credentials.key},
                    .self = {.rank = rank,
                             .generation = JobAttempt::Of(credentials.job_id).number,
-                            .channel_id = {}},
-                   .peer_name = address.ToString()} {}
+                            .channel_id = {}}} {}
 
+  const SocketAddress& address() const { return addresses_.front(); }
   Status Connect(TimePoint deadline, bool wait_for_server);
 
   Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& payload,
@@ -77,10 +78,10 @@ class StoreClient final : public Store {
   Result<StoreMessage> AwaitReply(TimePoint deadline);
   Result<UniqueFd> DialWithWarning(TimePoint deadline);
   Status StoreError(const Status& cause) const {
-    return WithStorePrefix(WithPeerName(handshake_.peer_name, cause));
+    return WithStorePrefix(WithPeerName(address().ToString(), cause));
   }
 
-  const SocketAddress address_;
+  std::vector<SocketAddress> addresses_;  // constant after the first connection
   const Duration set_timeout_;
   const Handshake::Options handshake_;
   const std::uint64_t client_ = SecureRandom();
@@ -93,9 +94,11 @@ class StoreClient final : public Store {
 };
 
 Status StoreClient::Connect(TimePoint deadline, bool wait_for_server) {
-  const auto dial = [&] {
-    return wait_for_server ? DialWithWarning(deadline)
-                           : Dial(address_, deadline, /*retry_refused=*/false);
+  const auto dial = [&, is_retry = false]() mutable {
+    if (!wait_for_server) return Dial(address(), deadline, /*retry_refused=*/false);
+    // The address whose handshake has failed may belong to another host.
+    if (std::exchange(is_retry, true)) std::ranges::rotate(addresses_, addresses_.begin() + 1);
+    return DialWithWarning(deadline);
   };
   Result<Channel> channel =
       ConnectAuthenticated(dial, handshake_, deadline, kRetryAfterCloseFor, kStoreHandshakeTimeout);
@@ -106,7 +109,7 @@ Status StoreClient::Connect(TimePoint deadline, bool wait_for_server) {
 
 Result<UniqueFd> StoreClient::DialWithWarning(TimePoint deadline) {
   const TimePoint warn_at = has_warned_ ? deadline : std::min(deadline, Now() + kWarnAfter);
-  Result<UniqueFd> socket = Dial(address_, warn_at);
+  Result<UniqueFd> socket = DialAny(addresses_, warn_at);
   const bool still_waits = !socket && warn_at < deadline && Now() >= warn_at;
   if (!still_waits) return socket;
   has_warned_ = true;
@@ -117,7 +120,7 @@ Result<UniqueFd> StoreClient::DialWithWarning(TimePoint deadline) {
           "the launcher of the first host is running and listens at this address "
           "(--master-addr, --master-port)",
           rank, socket.error().message(), Seconds(deadline - Now())));
-  return Dial(address_, deadline);
+  return DialAny(addresses_, deadline);
 }
 
 Result<RendezvousResult> StoreClient::Rendezvous(int rank, int size, const std::string& payload,
@@ -228,21 +231,24 @@ Result<StoreMessage> StoreClient::AwaitReply(TimePoint deadline) {
 
 }  // namespace
 
-Result<std::unique_ptr<Store>> ConnectToStore(const SocketAddress& address, int rank,
+Result<std::unique_ptr<Store>> ConnectToStore(std::string_view offer, int rank,
                                               const JobCredentials& credentials,
-                                              SecurityMode security_mode, TimePoint deadline) {
+                                              SecurityMode security_mode, TimePoint deadline,
+                                              SocketAddress* reached) {
+  const Result<std::vector<SocketAddress>> addresses = ReadOffer(offer);
+  if (!addresses) return Fail(addresses.error());
   auto client =
-      std::make_unique<StoreClient>(address, rank, credentials, security_mode, deadline - Now());
+      std::make_unique<StoreClient>(*addresses, rank, credentials, security_mode, deadline - Now());
   if (Status status = client->Connect(deadline, /*wait_for_server=*/true); !status.ok()) {
     return Fail(std::move(status));
   }
+  if (reached != nullptr) *reached = client->address();
   return std::unique_ptr<Store>(std::move(client));
 }
 
-Status PublishErrorToStore(const SocketAddress& address, int rank,
-                           const JobCredentials& credentials, SecurityMode security_mode,
-                           const Status& error, TimePoint deadline) {
-  const auto store = ConnectToStore(address, rank, credentials, security_mode, deadline);
+Status PublishErrorToStore(std::string_view offer, int rank, const JobCredentials& credentials,
+                           SecurityMode security_mode, const Status& error, TimePoint deadline) {
+  const auto store = ConnectToStore(offer, rank, credentials, security_mode, deadline);
   if (!store) return store.error();
   const bool exited = error.reason() == ErrorReason::kPeerExited;
   return (*store)->Set(std::string(exited ? kPeerExitKey : kErrorKey),

@@ -11,15 +11,15 @@
 namespace hora {
 
 // Blocks until connected, waiting until the deadline at most for the server to start. Errors name
-// the address and the reason. The returned store serializes calls from several threads.
-Result<std::unique_ptr<Store>> ConnectToStore(const SocketAddress& address, int rank,
+// each address of the offer (see offer.h) and its cause. The store serializes concurrent calls.
+Result<std::unique_ptr<Store>> ConnectToStore(std::string_view offer, int rank,
                                               const JobCredentials& credentials,
-                                              SecurityMode security_mode, TimePoint deadline);
+                                              SecurityMode security_mode, TimePoint deadline,
+                                              SocketAddress* reached = nullptr);
 
 // Sets kErrorKey on behalf of a rank that cannot join; `rank` is -1 if the caller is not a rank.
 // Waits for the server until the deadline at most, and then for its reply.
-Status PublishErrorToStore(const SocketAddress& address, int rank,
-                           const JobCredentials& credentials, SecurityMode security_mode,
-                           const Status& error, TimePoint deadline);
+Status PublishErrorToStore(std::string_view offer, int rank, const JobCredentials& credentials,
+                           SecurityMode security_mode, const Status& error, TimePoint deadline);
 
 }  // namespace hora

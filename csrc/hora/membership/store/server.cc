@@ -254,9 +254,10 @@ void StoreServer::Impl::Deliver(const RendezvousState::Outcome& outcome) {
 
 Result<std::unique_ptr<StoreServer>> StoreServer::Start(const SocketAddress& address,
                                                         const JobCredentials& credentials,
-                                                        SecurityMode security_mode) {
+                                                        SecurityMode security_mode,
+                                                        const std::vector<SocketAddress>& others) {
   auto acceptor = Acceptor::Open(
-      address,
+      TcpListener::OpenAll({address}, others),
       {.credentials = {.job_id = JobAttempt::Of(credentials.job_id).job, .key = credentials.key},
        .control = security_mode,
        .data = security_mode});
@@ -270,6 +271,7 @@ StoreServer::StoreServer(std::unique_ptr<Impl> impl) : impl_(std::move(impl)) {}
 StoreServer::~StoreServer() = default;
 
 const SocketAddress& StoreServer::address() const { return impl_->server().address(); }
+std::vector<SocketAddress> StoreServer::addresses() const { return impl_->server().addresses(); }
 void StoreServer::CloseInForkedChild() noexcept { impl_->server().CloseInForkedChild(); }
 
 }  // namespace hora

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <memory>
+#include <vector>
 
 #include "hora/base/result.h"
 #include "hora/net/secure/channel.h"
@@ -14,13 +15,15 @@ namespace hora {
 // (see Acceptor). Keys and values are limited in size and number.
 class StoreServer {
  public:
-  // Listens on `address`; port 0 selects a free port. Fails as TcpListener::Open does.
-  static Result<std::unique_ptr<StoreServer>> Start(
-      const SocketAddress& address, const JobCredentials& credentials,
-      SecurityMode security_mode = SecurityMode::kTls);
+  // Listens on `address` and `others`; port 0 selects a free port. See TcpListener::OpenAll.
+  static Result<std::unique_ptr<StoreServer>> Start(const SocketAddress& address,
+                                                    const JobCredentials& credentials,
+                                                    SecurityMode security_mode = SecurityMode::kTls,
+                                                    const std::vector<SocketAddress>& others = {});
   ~StoreServer();  // sends an error to all waiting clients
 
   const SocketAddress& address() const;
+  std::vector<SocketAddress> addresses() const;
 
   // Closes the descriptors that a forked child shares with its parent. Async-signal-safe. The
   // object must not be used or destroyed afterwards.

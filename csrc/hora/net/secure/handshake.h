@@ -28,9 +28,9 @@ struct ChannelId {
   };
 
   Kind kind = Kind::kStore;
-  std::uint8_t lane = 0;         // kData: a Lane
-  std::uint16_t stripe = 0;      // kData: index among parallel sockets
-  std::int32_t process_set = 0;  // kControl, kData
+  std::uint8_t lane = 0;       // kData: a Lane
+  std::uint16_t stripe = 0;    // kData: index among parallel sockets
+  std::int32_t listener = -1;  // the rank that the dialer expects; -1: any
 
   friend auto operator<=>(const ChannelId&, const ChannelId&) = default;
 };

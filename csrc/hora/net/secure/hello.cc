@@ -146,7 +146,7 @@ PeerInfoBytes EncodePeerInfo(const PeerInfo& peer_info) {
   const std::span<std::byte> bytes(encoded);
   StoreLittle(bytes, peer_info.generation);
   StoreLittle(bytes.subspan(8), peer_info.rank);
-  StoreLittle(bytes.subspan(12), peer_info.channel_id.process_set);
+  StoreLittle(bytes.subspan(12), peer_info.channel_id.listener);
   StoreLittle(bytes.subspan(16), peer_info.channel_id.stripe);
   bytes[18] = static_cast<std::byte>(peer_info.channel_id.kind);
   bytes[19] = static_cast<std::byte>(peer_info.channel_id.lane);
@@ -156,13 +156,12 @@ PeerInfoBytes EncodePeerInfo(const PeerInfo& peer_info) {
 Result<PeerInfo> DecodePeerInfo(const PeerInfoBytes& encoded) {
   const std::span<const std::byte> bytes(encoded);
   const auto kind = std::to_integer<std::uint8_t>(bytes[18]);
-  const PeerInfo peer_info{
-      .rank = LoadLittle<std::int32_t>(bytes.subspan(8)),
-      .generation = LoadLittle<std::uint64_t>(bytes),
-      .channel_id = {.kind = static_cast<ChannelId::Kind>(kind),
-                     .lane = std::to_integer<std::uint8_t>(bytes[19]),
-                     .stripe = LoadLittle<std::uint16_t>(bytes.subspan(16)),
-                     .process_set = LoadLittle<std::int32_t>(bytes.subspan(12))}};
+  const PeerInfo peer_info{.rank = LoadLittle<std::int32_t>(bytes.subspan(8)),
+                           .generation = LoadLittle<std::uint64_t>(bytes),
+                           .channel_id = {.kind = static_cast<ChannelId::Kind>(kind),
+                                          .lane = std::to_integer<std::uint8_t>(bytes[19]),
+                                          .stripe = LoadLittle<std::uint16_t>(bytes.subspan(16)),
+                                          .listener = LoadLittle<std::int32_t>(bytes.subspan(12))}};
   const bool known = kind >= static_cast<std::uint8_t>(ChannelId::Kind::kStore) &&
                      kind <= static_cast<std::uint8_t>(ChannelId::Kind::kParameters);
   if (!known || peer_info.rank < -1 || LoadLittle<std::uint32_t>(bytes.subspan(20)) != 0) {

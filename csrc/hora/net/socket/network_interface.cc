@@ -22,6 +22,7 @@ namespace hora {
 namespace {
 
 constexpr std::uint16_t kAnyPort = 9;  // routing ignores the port, but some systems reject 0
+constexpr std::size_t kMaxOtherAddresses = 15;  // each takes a descriptor
 
 std::span<const std::byte> HostBytes(const sockaddr* address) {
   if (address->sa_family == AF_INET) {
@@ -74,6 +75,12 @@ bool Contains(const Network& network, const SocketAddress& address) {
     if (((a[bit / 8] ^ b[bit / 8]) & mask) != std::byte{0}) return false;
   }
   return true;
+}
+
+bool Matches(const std::string& wanted, const NetworkInterface& interface) {
+  const std::optional<Network> network = ParseNetwork(wanted);
+  return interface.is_up &&
+         (interface.name == wanted || (network && Contains(*network, interface.address)));
 }
 
 const sockaddr_in6& AsIpv6(const SocketAddress& address) {
@@ -191,12 +198,9 @@ Result<SocketAddress> ChooseAddress(const std::vector<std::string>& wanted,
   const Result<std::vector<NetworkInterface>> interfaces = NetworkInterfaces();
   if (!interfaces) return Fail(interfaces.error());
   for (const std::string& name : wanted) {
-    const std::optional<Network> network = ParseNetwork(name);
     std::vector<const NetworkInterface*> candidates;
     for (const NetworkInterface& interface : *interfaces) {
-      const bool matches =
-          interface.name == name || (network && Contains(*network, interface.address));
-      if (matches && interface.is_up) candidates.push_back(&interface);
+      if (Matches(name, interface)) candidates.push_back(&interface);
     }
     const NetworkInterface* const best = BestOf(candidates, destination.family());
     if (best != nullptr) return best->address;
@@ -218,6 +222,50 @@ Result<std::vector<SocketAddress>> ChooseAddresses(const std::vector<std::string
     }
   }
   return addresses;
+}
+
+Result<SocketAddress> ChooseServerAddress(const std::vector<std::string>& wanted,
+                                          const std::string& peer) {
+  const Result<std::vector<SocketAddress>> towards =
+      ResolveHost(wanted.empty() ? peer : "127.0.0.1");
+  Result<SocketAddress> address = Fail(towards ? Status() : towards.error());
+  for (const SocketAddress& destination : towards.value_or(std::vector<SocketAddress>())) {
+    if (!address) address = ChooseAddress(wanted, destination);
+  }
+  if (address || !wanted.empty()) return address;
+  const std::vector<SocketAddress> usable = OtherAddresses(wanted, {});
+  return usable.empty() ? address : usable.front();
+}
+
+std::vector<SocketAddress> OtherAddresses(const std::vector<std::string>& wanted,
+                                          const std::vector<SocketAddress>& chosen) {
+  if (!chosen.empty() && chosen.front().IsLoopback()) return {};
+  auto interfaces = NetworkInterfaces().value_or(std::vector<NetworkInterface>());
+  const auto is_chosen = [&](const NetworkInterface& interface) {
+    return std::ranges::any_of(
+        chosen, [&](const SocketAddress& each) { return each.WithPort(0) == interface.address; });
+  };
+  // An interface that is known to lead to one host is the most likely to lead to the others.
+  if (const auto first = std::ranges::find_if(interfaces, is_chosen); first != interfaces.end()) {
+    std::ranges::stable_partition(interfaces, [name = first->name](const NetworkInterface& each) {
+      return each.name == name;
+    });
+  }
+  std::vector<SocketAddress> others;
+  for (const NetworkInterface& interface : interfaces) {
+    const auto matches = [&](const std::string& name) { return Matches(name, interface); };
+    const bool is_allowed = wanted.empty() ? interface.is_up : std::ranges::any_of(wanted, matches);
+    if (is_allowed && IsUsableByOtherHosts(interface.address) && !is_chosen(interface) &&
+        std::ranges::count(others, interface.address) == 0 && others.size() < kMaxOtherAddresses) {
+      others.push_back(interface.address);
+    }
+  }
+  return others;
+}
+
+bool IsUsableByOtherHosts(const SocketAddress& address) {
+  return !address.IsLoopback() && !IsLinkLocal(address) &&
+         !address.HostToString().starts_with("169.254.");
 }
 
 }  // namespace hora

@@ -31,6 +31,18 @@ Result<SocketAddress> ChooseAddress(const std::vector<std::string>& wanted,
 Result<std::vector<SocketAddress>> ChooseAddresses(const std::vector<std::string>& wanted,
                                                    const SocketAddress& destination);
 
+// Returns the address for a server whose clients include the host `peer`: as ChooseAddress, but any
+// usable address if the name does not resolve or has no route. Blocks on the resolver.
+Result<SocketAddress> ChooseServerAddress(const std::vector<std::string>& wanted,
+                                          const std::string& peer);
+
+// Returns the addresses to listen on in addition to `chosen`: at most 15 usable ones that match
+// `wanted`, if it has entries. Returns none if the first of `chosen` is a loopback address.
+std::vector<SocketAddress> OtherAddresses(const std::vector<std::string>& wanted,
+                                          const std::vector<SocketAddress>& chosen);
+
+bool IsUsableByOtherHosts(const SocketAddress& address);  // neither loopback nor link-local
+
 // A link-local address (fe80::...) needs a zone, which names an interface and differs between
 // hosts. A rank publishes its address without the zone, and each peer adds the zone of `local`.
 std::string WithoutZone(const SocketAddress& address);

@@ -13,13 +13,17 @@
 
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
+#include "hora/base/random.h"
+#include "hora/net/socket/dial_race.h"
 #include "hora/net/socket/io.h"
 #include "hora/net/socket/port_owner.h"
+#include "hora/net/socket/port_range.h"
 
 namespace hora {
 namespace {
 
 constexpr int kBacklog = 1024;  // the kernel caps it at its own limit
+constexpr int kBindAttempts = 32;
 constexpr Duration kMinDialBackoff = std::chrono::milliseconds(10);  // between connection attempts
 constexpr Duration kMaxDialBackoff = std::chrono::milliseconds(200);
 
@@ -57,35 +61,16 @@ bool IsConnectedToItself(int fd) {
   return own && other && *own == *other;
 }
 
-// On failure, returns an invalid descriptor and sets errno.
-UniqueFd BeginConnect(const SocketAddress& to, const SocketAddress& from) {
-  UniqueFd fd = OpenSocket(to.family());
-  if (!fd.valid()) return {};
-  ConfigureConnection(fd.get());
-  if (from.IsSet()) {
-    SetOption(fd.get(), IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT);
-    if (bind(fd.get(), from.WithPort(0).data(), from.bytes()) != 0) return {};
+// Runs `race`, whose sockets are `sockets`, until it ends, is cancelled or reaches the deadline.
+UniqueFd AwaitWinner(DialRace& race, std::vector<pollfd>& sockets, TimePoint deadline) {
+  UniqueFd winner = race.Advance();
+  while (!winner.valid() && !race.has_failed()) {
+    const TimePoint until = NextCancellationCheck(std::min(deadline, race.deadline()));
+    poll(sockets.data(), sockets.size(), PollTimeoutMs(until));
+    winner = race.Advance();
+    if (Now() >= deadline || !CheckCancelled().ok()) break;
   }
-  const bool has_begun =
-      connect(fd.get(), to.data(), to.bytes()) == 0 || errno == EINPROGRESS || errno == EINTR;
-  return has_begun ? std::move(fd) : UniqueFd();
-}
-
-// Returns the errno value of an attempt whose socket has become writable, or 0.
-int ConnectError(int fd) {
-  int error = 0;
-  socklen_t bytes = sizeof(error);
-  if (getsockopt(fd, SOL_SOCKET, SO_ERROR, &error, &bytes) != 0) return errno;
-  return error == 0 && IsConnectedToItself(fd) ? ECONNREFUSED : error;
-}
-
-// Tries to connect once. On failure, sets errno (ETIMEDOUT if the deadline has passed).
-UniqueFd TryToConnect(const SocketAddress& to, TimePoint deadline) {
-  UniqueFd fd = BeginConnect(to, SocketAddress());
-  if (!fd.valid()) return {};
-  const int error = AwaitSocket(fd.get(), POLLOUT, deadline) ? ConnectError(fd.get()) : ETIMEDOUT;
-  errno = error;
-  return error == 0 ? std::move(fd) : UniqueFd();
+  return winner;
 }
 
 // Returns true for errors that go away when an interface, a route or the peer host comes back.
@@ -114,30 +99,89 @@ void SleepUninterrupted(Duration duration) {
 
 }  // namespace
 
+Status TcpListener::Failure::ToStatus() const {
+  const std::string holder = error == EADDRINUSE ? "; " + DescribePortOwner(address) : "";
+  return Error(StatusCode::kResource, "cannot {} {}: {}{}", step, address.ToString(),
+               std::strerror(error), holder);
+}
+
+auto TcpListener::Bind(const SocketAddress& address) -> tl::expected<TcpListener, Failure> {
+  const auto failed = [&](const char* step) {
+    return tl::unexpected(Failure{step, address, errno});
+  };
+  UniqueFd fd = OpenSocket(address.family());
+  if (!fd.valid()) return failed("open a socket for");
+  // Allows binding a port while connections of its previous owner are in TIME_WAIT.
+  SetOption(fd.get(), SOL_SOCKET, SO_REUSEADDR);
+  SetOption(fd.get(), IPPROTO_TCP, TCP_NODELAY);
+  if (bind(fd.get(), address.data(), address.bytes()) != 0) return failed("bind");
+  if (listen(fd.get(), kBacklog) != 0) return failed("listen on");
+  const Result<SocketAddress> bound = QueryAddress(getsockname, fd.get());
+  if (!bound) return failed("find the port of");
+  return TcpListener(std::move(fd), *bound);
+}
+
+auto TcpListener::BindAll(const std::vector<SocketAddress>& required,
+                          const std::vector<SocketAddress>& optional, std::uint16_t port)
+    -> tl::expected<std::vector<TcpListener>, Failure> {
+  const bool is_port_given = required.front().port() != 0;
+  std::vector<TcpListener> listeners;
+  for (std::size_t i = 0; i < required.size() + optional.size(); ++i) {
+    const bool is_required = i < required.size();
+    auto listener =
+        Bind((is_required ? required[i] : optional[i - required.size()]).WithPort(port));
+    if (listener) {
+      port = listener->address().port();
+      listeners.push_back(std::move(*listener));
+    } else if (is_required || (!is_port_given && listener.error().error == EADDRINUSE)) {
+      return tl::unexpected(listener.error());
+    }
+  }
+  return listeners;
+}
+
 Result<TcpListener> TcpListener::Open(const SocketAddress& address) {
-  if (!address.IsSet() || address.IsWildcard()) {
+  Result<std::vector<TcpListener>> listeners = OpenAll({address}, {});
+  if (!listeners) return Fail(std::move(listeners.error()));
+  return std::move(listeners->front());
+}
+
+Result<std::vector<TcpListener>> TcpListener::OpenAll(const std::vector<SocketAddress>& required,
+                                                      const std::vector<SocketAddress>& optional) {
+  if (required.empty()) {
+    return Fail(Status(StatusCode::kInvalidArgument, "cannot listen: no address was given"));
+  }
+  for (const SocketAddress& address : required) {
+    if (address.IsSet() && !address.IsWildcard()) continue;
     return Fail(
         Error(StatusCode::kInvalidArgument,
               "cannot listen on {}: hora requires the address of one interface, not a wildcard",
               address.ToString()));
   }
-  const auto failed = [&address](std::string_view what) {
-    const int error = errno;
-    const std::string holder =
-        error == EADDRINUSE ? "; " + DescribePortOwner(address) : std::string();
-    return Fail(Error(StatusCode::kResource, "cannot {} {}: {}{}", what, address.ToString(),
-                      std::strerror(error), holder));
-  };
-  UniqueFd fd = OpenSocket(address.family());
-  if (!fd.valid()) return failed("open a socket for");
-  // Allows binding a fixed port while connections of its previous owner are in TIME_WAIT.
-  SetOption(fd.get(), SOL_SOCKET, SO_REUSEADDR);
-  SetOption(fd.get(), IPPROTO_TCP, TCP_NODELAY);
-  if (bind(fd.get(), address.data(), address.bytes()) != 0) return failed("bind");
-  if (listen(fd.get(), kBacklog) != 0) return failed("listen on");
-  Result<SocketAddress> bound = QueryAddress(getsockname, fd.get());
-  if (!bound) return Fail(std::move(bound.error()));
-  return TcpListener(std::move(fd), *bound);
+  const Result<std::optional<PortRange>> range = PortRange::FromEnvironment();
+  if (!range) return Fail(range.error());
+  if (const std::uint16_t port = required.front().port(); port != 0 || !*range) {
+    for (int attempt = 1;; ++attempt) {
+      auto listeners = BindAll(required, optional, port);
+      if (listeners) return std::move(*listeners);
+      // The port that the kernel selects for the first address may be in use on another one.
+      if (port == 0 && listeners.error().error == EADDRINUSE && attempt < kBindAttempts) continue;
+      return Fail(listeners.error().ToStatus());
+    }
+  }
+  // A random start makes it unlikely that a late peer of a closed listener reaches its successor.
+  const int size = (*range)->size();
+  const auto start = static_cast<int>(SecureRandom() % static_cast<std::uint64_t>(size));
+  for (int offset = 0; offset < size; ++offset) {
+    const auto port = static_cast<std::uint16_t>((*range)->low + (start + offset) % size);
+    const UniqueFd lock = LockPort(port);
+    auto listeners =
+        lock.valid() ? BindAll(required, optional, port)
+                     : tl::unexpected(Failure{"reserve", required.front().WithPort(port), errno});
+    if (listeners) return std::move(*listeners);
+    if (listeners.error().error != EADDRINUSE) return Fail(listeners.error().ToStatus());
+  }
+  return Fail((*range)->ExhaustedError());
 }
 
 Result<UniqueFd> TcpListener::Accept() {
@@ -166,32 +210,66 @@ Result<UniqueFd> TcpListener::Accept() {
 }
 
 Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_refused) {
-  if (!to.IsSet() || to.port() == 0) {
-    return Fail(
-        Error(StatusCode::kInvalidArgument, "{}: invalid address to connect to", to.ToString()));
-  }
-  Duration backoff = kMinDialBackoff;
-  for (;;) {
-    UniqueFd fd = TryToConnect(to, deadline);
-    if (fd.valid()) return fd;
-    const int error = errno;
-    const Duration left = deadline - Now();
-    const bool retryable = IsRetryable(error) || (error == ECONNREFUSED && retry_refused);
-    if (!retryable || left <= Duration::zero()) {
-      return Fail(DialError(to, error));
+  std::vector<SocketAddress> addresses{to};
+  return DialAny(addresses, deadline, retry_refused);
+}
+
+Result<UniqueFd> DialAny(std::vector<SocketAddress>& to, TimePoint deadline, bool retry_refused) {
+  std::vector<DialRace::Route> routes;
+  for (const SocketAddress& address : to) {
+    if (!address.IsSet() || address.port() == 0) {
+      return Fail(Error(StatusCode::kInvalidArgument, "{}: invalid address to connect to",
+                        address.ToString()));
     }
+    routes.push_back({.to = address});
+  }
+  std::vector<pollfd> sockets;
+  const auto observe = [&sockets](int fd, bool is_new) {
+    std::erase_if(sockets, [fd](const pollfd& each) { return each.fd == fd; });
+    if (is_new) sockets.push_back({fd, POLLOUT, 0});
+    return true;
+  };
+  Status error;
+  for (Duration backoff = kMinDialBackoff;; backoff = std::min(2 * backoff, kMaxDialBackoff)) {
+    DialRace race(routes, observe);
+    if (UniqueFd fd = AwaitWinner(race, sockets, deadline); fd.valid()) {
+      const auto winner = to.begin() + static_cast<std::ptrdiff_t>(race.winner());
+      std::rotate(to.begin(), winner, winner + 1);
+      return fd;
+    }
+    // A race that the deadline has cut short knows less than the one before it.
+    if (error.ok() || race.has_failed()) error = race.ToStatus();
+    bool retryable = error.code() == StatusCode::kTimeout;
+    for (std::size_t i = 0; retry_refused && i < routes.size(); ++i) {
+      retryable = retryable || race.ErrorOf(i) == ECONNREFUSED || IsRetryable(race.ErrorOf(i));
+    }
+    const Duration left = deadline - Now();
+    if (!retryable || left <= Duration::zero()) return Fail(std::move(error));
     if (Status status = CheckCancelled(); !status.ok()) {
-      return Fail(WithPeerName(to.ToString(), status));
+      return Fail(WithPeerName(to.front().ToString(), status));
     }
     SleepUninterrupted(std::min(backoff, left));
-    backoff = std::min(2 * backoff, kMaxDialBackoff);
   }
 }
 
-Result<UniqueFd> BeginDial(const SocketAddress& to, const SocketAddress& from) {
-  UniqueFd fd = BeginConnect(to, from);
-  if (!fd.valid()) return Fail(DialError(to, errno));
-  return fd;
+UniqueFd BeginConnect(const SocketAddress& to, const SocketAddress& from) {
+  UniqueFd fd = OpenSocket(to.family());
+  if (!fd.valid()) return {};
+  ConfigureConnection(fd.get());
+  if (from.IsSet()) {
+    SetOption(fd.get(), IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT);
+    if (bind(fd.get(), from.WithPort(0).data(), from.bytes()) != 0) return {};
+  }
+  const bool has_begun =
+      connect(fd.get(), to.data(), to.bytes()) == 0 || errno == EINPROGRESS || errno == EINTR;
+  return has_begun ? std::move(fd) : UniqueFd();
+}
+
+int ConnectError(int fd) {
+  int error = 0;
+  socklen_t bytes = sizeof(error);
+  if (getsockopt(fd, SOL_SOCKET, SO_ERROR, &error, &bytes) != 0) return errno;
+  return error == 0 && IsConnectedToItself(fd) ? ECONNREFUSED : error;
 }
 
 Duration MinRoundTrip(int fd) {
@@ -227,11 +305,6 @@ Duration UnacknowledgedTime(int fd) {
 int UnacknowledgedBytes(int fd) {
   int bytes = 0;
   return ioctl(fd, TIOCOUTQ, &bytes) == 0 ? bytes : 0;
-}
-
-Status EndDial(int fd, const SocketAddress& to) {
-  const int error = ConnectError(fd);
-  return error == 0 ? Status::Ok() : DialError(to, error);
 }
 
 Status DialError(const SocketAddress& to, int error) {

@@ -3,6 +3,10 @@
 // route or a closed window, the kernel gives up after about 15 minutes.
 #pragma once
 
+#include <cstdint>
+#include <string>
+#include <vector>
+
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/base/unique_fd.h"
@@ -14,7 +18,12 @@ class TcpListener {
  public:
   // Binds `address`; port 0 selects a free port. Returns kInvalidArgument for a wildcard address,
   // and kResource for any other failure. If the port is in use, the error names its owner.
+  // The free port is one of HORA_PORT_RANGE if that is set.
   static Result<TcpListener> Open(const SocketAddress& address);
+  // Listens on all of `required`, and on those of `optional` that are available, in this order. All
+  // listeners have the port of the first.
+  static Result<std::vector<TcpListener>> OpenAll(const std::vector<SocketAddress>& required,
+                                                  const std::vector<SocketAddress>& optional);
 
   const SocketAddress& address() const { return address_; }  // with the bound port
   int fd() const { return fd_.get(); }
@@ -25,6 +34,18 @@ class TcpListener {
  private:
   TcpListener(UniqueFd fd, SocketAddress address) : fd_(std::move(fd)), address_(address) {}
 
+  struct Failure {
+    const char* step;
+    SocketAddress address;
+    int error;
+
+    Status ToStatus() const;
+  };
+  static tl::expected<TcpListener, Failure> Bind(const SocketAddress& address);
+  static tl::expected<std::vector<TcpListener>, Failure> BindAll(
+      const std::vector<SocketAddress>& required, const std::vector<SocketAddress>& optional,
+      std::uint16_t port);
+
   UniqueFd fd_;
   SocketAddress address_;
 };
@@ -33,6 +54,10 @@ class TcpListener {
 // `retry_refused`, also retries a refused connection, because the peer may not be listening yet.
 // Errors start with the address and give the reason of the last attempt.
 Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_refused = true);
+// Connects to the first of several addresses that answers (see DialRace), and moves that address to
+// the front of `to`. Errors list each address with its cause.
+Result<UniqueFd> DialAny(std::vector<SocketAddress>& to, TimePoint deadline,
+                         bool retry_refused = true);
 
 // Returns the shortest round trip that the kernel has measured on a connection; zero if unknown.
 Duration MinRoundTrip(int fd);
@@ -44,10 +69,11 @@ void RetransmitWithin(int fd, Duration timeout);
 Duration UnacknowledgedTime(int fd);
 int UnacknowledgedBytes(int fd);  // includes the bytes that the kernel has not sent yet
 
-// The two halves of one attempt that does not block: call EndDial once the socket is writable. The
-// socket is bound to `from` if that is set. Errors are those of DialError.
-Result<UniqueFd> BeginDial(const SocketAddress& to, const SocketAddress& from);
-Status EndDial(int fd, const SocketAddress& to);
+// Starts an attempt that does not block, from the address `from` if that is set. On failure,
+// returns an invalid descriptor and sets errno.
+UniqueFd BeginConnect(const SocketAddress& to, const SocketAddress& from);
+// Returns the errno value of an attempt whose socket has become writable, or 0.
+int ConnectError(int fd);
 // Describes the errno value of a failed attempt. The code is kTimeout if a retry may succeed.
 Status DialError(const SocketAddress& to, int error);
 

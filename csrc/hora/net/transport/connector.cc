@@ -17,7 +17,6 @@ namespace {
 
 constexpr Duration kMinDialPause = std::chrono::milliseconds(2);  // between two attempts
 constexpr Duration kMaxDialPause = std::chrono::seconds(1);
-constexpr Duration kSynTimeout = std::chrono::seconds(3);  // long enough to retransmit a lost SYN
 constexpr std::uint64_t kAcceptorEvent = ~std::uint64_t{0};
 
 tl::unexpected<Status> Retry(std::string reason) {
@@ -26,54 +25,37 @@ tl::unexpected<Status> Retry(std::string reason) {
 
 }  // namespace
 
-Connector::Connector(TcpTransportOptions options, UniqueFd epoll)
-    : options_(std::move(options)), epoll_(std::move(epoll)) {}
+Connector::Connector(TcpTransportOptions options, UniqueFd epoll,
+                     std::unique_ptr<Acceptor> acceptor)
+    : options_(std::move(options)), epoll_(std::move(epoll)), acceptor_(std::move(acceptor)) {}
 
 Result<std::unique_ptr<Connector>> Connector::Listen(const TcpTransportOptions& options) {
-  if (options.bind.empty()) {
-    return Fail(Status(StatusCode::kInvalidArgument, "cannot listen: no address was given"));
+  auto acceptor = Acceptor::Open(TcpListener::OpenAll(options.bind, options.also_bind),
+                                 {.credentials = options.credentials,
+                                  .rank = options.rank,
+                                  .control = options.control,
+                                  .data = options.data});
+  if (!acceptor) return Fail(std::move(acceptor.error()));
+  UniqueFd epoll(epoll_create1(EPOLL_CLOEXEC));
+  epoll_event event{.events = EPOLLIN, .data = {.u64 = kAcceptorEvent}};
+  if (epoll_ctl(epoll.get(), EPOLL_CTL_ADD, (*acceptor)->fd(), &event) != 0) {
+    return Fail(Error(StatusCode::kResource, "cannot watch the listener at {}: {}",
+                      (*acceptor)->address().ToString(), std::strerror(errno)));
   }
-  std::unique_ptr<Connector> connector(
-      new Connector(options, UniqueFd(epoll_create1(EPOLL_CLOEXEC))));
-  for (const SocketAddress& address : options.bind) {
-    auto acceptor = Acceptor::Open(address, {.credentials = options.credentials,
-                                             .rank = options.rank,
-                                             .control = options.control,
-                                             .data = options.data});
-    if (!acceptor) return Fail(std::move(acceptor.error()));
-    epoll_event event{.events = EPOLLIN, .data = {.u64 = kAcceptorEvent}};
-    if (epoll_ctl(connector->fd(), EPOLL_CTL_ADD, (*acceptor)->fd(), &event) != 0) {
-      return Fail(Error(StatusCode::kResource, "cannot watch the listener at {}: {}",
-                        (*acceptor)->address().ToString(), std::strerror(errno)));
-    }
-    connector->acceptors_.push_back(std::move(*acceptor));
-  }
-  return connector;
-}
-
-std::vector<SocketAddress> Connector::addresses() const {
-  std::vector<SocketAddress> addresses;
-  for (const auto& acceptor : acceptors_) addresses.push_back(acceptor->address());
-  return addresses;
+  return std::unique_ptr<Connector>(new Connector(options, std::move(epoll), std::move(*acceptor)));
 }
 
 void Connector::Begin(std::uint64_t generation,
-                      std::vector<std::vector<SocketAddress>> addresses_by_rank) {
+                      std::vector<std::vector<SocketAddress>> addresses_by_rank,
+                      std::vector<std::vector<SocketAddress>> alternatives_by_rank) {
   generation_ = generation;
   addresses_ = std::move(addresses_by_rank);
-  for (const auto& acceptor : acceptors_) {
-    acceptor->set_generation(generation);
-    acceptor->SetJobSize(2 * static_cast<int>(addresses_.size()));  // one connection per plane
+  alternatives_ = std::move(alternatives_by_rank);
+  while (alternatives_.size() < addresses_.size()) {
+    alternatives_.push_back({addresses_[alternatives_.size()].front()});
   }
-}
-
-std::size_t Connector::SharedInterfaces(int peer) const {
-  return std::min(options_.bind.size(), addresses_[static_cast<std::size_t>(peer)].size());
-}
-
-SocketAddress Connector::AddressOf(const ConnectionKey& key, const PendingDial& dial) const {
-  return WithLocalZone(options_.bind[dial.interface],
-                       addresses_[static_cast<std::size_t>(key.peer)][dial.interface]);
+  acceptor_->set_generation(generation);
+  acceptor_->SetJobSize(2 * static_cast<int>(addresses_.size()));  // one connection per plane
 }
 
 SecurityMode Connector::ModeOf(Plane plane) const {
@@ -81,10 +63,27 @@ SecurityMode Connector::ModeOf(Plane plane) const {
 }
 
 void Connector::StartDial(const ConnectionKey& key) {
-  const auto turn = static_cast<std::size_t>(options_.rank + key.peer + key.stripe);
-  dials_.try_emplace(key, PendingDial{.interface = turn % SharedInterfaces(key.peer),
-                                      .deadline = RunningDeadline(Now() + options_.connect_timeout),
-                                      .backoff = kMinDialPause});
+  const auto peer = static_cast<std::size_t>(key.peer);
+  const std::size_t shared = std::min(options_.bind.size(), addresses_[peer].size());
+  const std::size_t interface =
+      static_cast<std::size_t>(options_.rank + key.peer + key.stripe) % shared;
+  const SocketAddress& from = options_.bind[interface];
+  const DialRace::Route own{.to = WithLocalZone(from, addresses_[peer][interface]), .from = from};
+  // With one interface, the routing table selects the source address.
+  const bool binds = shared > 1 && own.to.family() == from.family();
+  PendingDial dial{.routes = {},
+                   .deadline = RunningDeadline(Now() + options_.connect_timeout),
+                   .backoff = kMinDialPause};
+  if (binds) dial.routes.push_back(own);
+  // The hosts may share only some of their networks. An additional stripe is not worth a detour.
+  if (!binds || key.stripe == 0 || interface == 0) {
+    dial.first_alternative = dial.routes.size();
+    for (const SocketAddress& address : alternatives_[peer]) {
+      if (!binds || address != own.to) dial.routes.push_back({.to = address});
+    }
+    if (binds && alternatives_[peer].front() == own.to) dial.first_alternative = 0;
+  }
+  dials_.try_emplace(key, std::move(dial));
 }
 
 void Connector::CancelDial(const ConnectionKey& key) {
@@ -95,8 +94,7 @@ void Connector::CancelDial(const ConnectionKey& key) {
 }
 
 TimePoint Connector::deadline() const {
-  TimePoint earliest = TimePoint::max();
-  for (const auto& acceptor : acceptors_) earliest = std::min(earliest, acceptor->deadline());
+  TimePoint earliest = acceptor_->deadline();
   for (const auto& [key, dial] : dials_) {
     earliest = std::min({earliest, dial.timer, dial.deadline.next_check()});
   }
@@ -108,7 +106,7 @@ Connector::Results Connector::Poll() {
   // Timers are compared with the time before the events, so that a slow round causes no timeout.
   const TimePoint now = Now();
   for (auto& [key, dial] : dials_) dial.deadline.Check(now);
-  std::vector<epoll_event> events(dials_.size() + acceptors_.size());
+  std::vector<epoll_event> events(dials_.size() + 1);
   const int count = epoll_wait(epoll_.get(), events.data(), static_cast<int>(events.size()), 0);
   bool has_connections = false;
   for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
@@ -117,71 +115,87 @@ Connector::Results Connector::Poll() {
       continue;
     }
     const ConnectionKey key = FromEventData(event.data.u64);
-    Settle(key, Continue(key, dials_.at(key)), results);
+    // Another socket of the same race may have ended the attempt.
+    const auto found = dials_.find(key);
+    if (found == dials_.end() || (!found->second.race && found->second.fd < 0)) continue;
+    Settle(key, Continue(key, found->second), results);
   }
   for (auto entry = dials_.begin(); entry != dials_.end();) {
     const ConnectionKey key = entry->first;
     PendingDial& dial = (entry++)->second;
     if (now < std::min(dial.timer, dial.deadline.time())) continue;
     if (dial.may_be_admitted()) {
-      results.dialed.push_back({key, Fail(TimeoutError(key, dial)), /*continues=*/true});
+      results.dialed.push_back({key, Fail(TimeoutError(dial)), /*continues=*/true});
       dial.deadline = RunningDeadline(now + options_.connect_timeout);
       continue;
     }
-    const bool starts = dial.fd < 0 && (now < dial.deadline.time() || dial.last_error.empty());
-    Settle(key, starts ? Connect(key, dial) : Fail(TimeoutError(key, dial)), results);
+    const bool is_first = !dial.race && dial.last_error.empty();
+    const bool connects = dial.fd < 0 && (now < dial.deadline.time() || is_first);
+    Settle(key, connects ? Connect(key, dial) : Fail(TimeoutError(dial)), results);
   }
-  for (const auto& acceptor : acceptors_) {
-    if (has_connections || acceptor->deadline() <= now) PollAcceptor(*acceptor, results);
-  }
+  if (has_connections || acceptor_->deadline() <= now) PollAcceptor(results);
   return results;
 }
 
 Result<bool> Connector::Connect(const ConnectionKey& key, PendingDial& dial) {
-  // With one interface, the routing table selects the source address.
-  const bool binds = SharedInterfaces(key.peer) > 1;
-  Result<UniqueFd> socket =
-      BeginDial(AddressOf(key, dial), binds ? options_.bind[dial.interface] : SocketAddress());
-  if (!socket) return Fail(std::move(socket.error()));
-  epoll_event event{.events = EPOLLOUT, .data = {.u64 = ToEventData(key)}};
-  if (epoll_ctl(epoll_.get(), EPOLL_CTL_ADD, socket->get(), &event) != 0) {
-    return Retry(fmt::format("{}: cannot watch the socket: {}", AddressOf(key, dial).ToString(),
-                             std::strerror(errno)));
+  if (!dial.race) {
+    dial.race = std::make_unique<DialRace>(dial.routes, [this, key](int fd, bool is_new) {
+      if (!is_new) Unwatch(fd);
+      return !is_new || Watch(key, fd);
+    });
   }
-  dial.socket = std::move(*socket);
-  dial.fd = dial.socket.get();
-  dial.timer = Now() + kSynTimeout;
-  close_on_fork_.Add(dial.fd);
-  return false;
+  return ContinueRace(key, dial);
+}
+
+Result<bool> Connector::ContinueRace(const ConnectionKey& key, PendingDial& dial) {
+  UniqueFd socket = dial.race->Advance();
+  dial.timer = dial.race->deadline();
+  if (!socket.valid()) {
+    if (!dial.race->has_failed()) return false;
+    return Fail(dial.race->ToStatus(std::min(dial.first_alternative, dial.routes.size() - 1)));
+  }
+  dial.route = dial.race->winner();
+  dial.race.reset();
+  const std::string address = dial.routes[dial.route].to.ToString();
+  if (!Watch(key, socket.get())) {
+    return Retry(fmt::format("{}: cannot watch the socket: {}", address, std::strerror(errno)));
+  }
+  dial.fd = socket.get();
+  const ChannelId channel_id{
+      .kind = key.plane == Plane::kControl ? ChannelId::Kind::kControl : ChannelId::Kind::kData,
+      .stripe = key.stripe,
+      .listener = key.peer};
+  dial.handshake.emplace(std::move(socket), Handshake::Options{.role = Handshake::Role::kDialer,
+                                                               .security_mode = ModeOf(key.plane),
+                                                               .credentials = options_.credentials,
+                                                               .self = {.rank = options_.rank,
+                                                                        .generation = generation_,
+                                                                        .channel_id = channel_id},
+                                                               .peer_name = address});
+  dial.timer = TimePoint::max();  // a new attempt would only add to the load of a slow peer
+  return Continue(key, dial);
 }
 
 Result<bool> Connector::Continue(const ConnectionKey& key, PendingDial& dial) {
-  if (dial.socket.valid()) {
-    const SocketAddress address = AddressOf(key, dial);
-    if (Status status = EndDial(dial.fd, address); !status.ok()) return Fail(std::move(status));
-    const ChannelId channel_id{
-        .kind = key.plane == Plane::kControl ? ChannelId::Kind::kControl : ChannelId::Kind::kData,
-        .stripe = key.stripe};
-    dial.handshake.emplace(
-        std::move(dial.socket),
-        Handshake::Options{
-            .role = Handshake::Role::kDialer,
-            .security_mode = ModeOf(key.plane),
-            .credentials = options_.credentials,
-            .self = {.rank = options_.rank, .generation = generation_, .channel_id = channel_id},
-            .peer_name = address.ToString()});
-    dial.timer = TimePoint::max();  // a new attempt would only add to the load of a slow peer
-  }
+  if (dial.race) return ContinueRace(key, dial);
   if (dial.handshake) {
     const Handshake::Progress progress = dial.handshake->Advance();
     if (progress == Handshake::Progress::kFailed) {
       const Status& failure = dial.handshake->failure();
-      return failure.code() == StatusCode::kInvalidArgument ? Fail(failure)
-                                                            : Retry(failure.message());
+      if (failure.code() == StatusCode::kInvalidArgument) return Fail(failure);
+      // The address may belong to another host, so the next attempt tries it last.
+      const auto route = dial.routes.begin() + static_cast<std::ptrdiff_t>(dial.route);
+      if (!dial.handshake->has_valid_hello()) std::rotate(route, route + 1, dial.routes.end());
+      return Retry(failure.message());
     }
     Await(key, dial, progress == Handshake::Progress::kWantsWrite ? EPOLLOUT : EPOLLIN);
     if (progress != Handshake::Progress::kDone) return false;
-    if (Status status = CheckListener(key, dial); !status.ok()) return Fail(std::move(status));
+    if (Status status = CheckListener(key, dial); !status.ok()) {
+      // Hosts in separate private networks may have the same address and port.
+      if (dial.handshake->peer().rank == key.peer || dial.routes.size() == 1) return Fail(status);
+      dial.routes.erase(dial.routes.begin() + static_cast<std::ptrdiff_t>(dial.route));
+      return Retry(status.message());
+    }
     dial.channel = dial.handshake->Take();
     dial.handshake.reset();
   }
@@ -190,7 +204,7 @@ Result<bool> Connector::Continue(const ConnectionKey& key, PendingDial& dial) {
 
 Status Connector::CheckListener(const ConnectionKey& key, const PendingDial& dial) const {
   const PeerInfo& remote = dial.handshake->peer();
-  const std::string name = AddressOf(key, dial).ToString();
+  const std::string name = dial.routes[dial.route].to.ToString();
   if (remote.rank != key.peer) {
     return Error(StatusCode::kPeerFailed, "{}: rank {} listens there instead", name, remote.rank);
   }
@@ -224,7 +238,7 @@ Result<bool> Connector::ReadAdmission(const ConnectionKey& key, PendingDial& dia
       return Retry(
           fmt::format("{}: timed out waiting for the peer to connect to {}; check that it "
                       "can reach that address",
-                      name, acceptors_[dial.interface]->address().ToString()));
+                      name, acceptor_->address().ToString()));
     case Admission::kAtCapacity:
     case Admission::kClosed:
       return Fail(Error(StatusCode::kShutDown, "{}: the peer {}", name,
@@ -240,31 +254,30 @@ Result<bool> Connector::ReadAdmission(const ConnectionKey& key, PendingDial& dia
   }
 }
 
-Status Connector::TimeoutError(const ConnectionKey& key, const PendingDial& dial) const {
-  const SocketAddress address = AddressOf(key, dial);
-  if (dial.socket.valid() && (dial.last_error.empty() || dial.timer <= Now())) {
-    return DialError(address, ETIMEDOUT);
+Status Connector::TimeoutError(const PendingDial& dial) const {
+  if (dial.race && dial.last_error.empty()) {
+    return {StatusCode::kTimeout, dial.race->ToStatus().message()};
   }
   if (!dial.last_error.empty()) return {StatusCode::kTimeout, dial.last_error};
   return Error(StatusCode::kTimeout,
                "{}: the handshake timed out; the peer has not completed the rendezvous, is stopped "
                "or overloaded, or is not a member of job '{}'",
-               address.ToString(), options_.credentials.job_id);
+               dial.routes[dial.route].to.ToString(), options_.credentials.job_id);
 }
 
 void Connector::Settle(const ConnectionKey& key, Result<bool> outcome, Results& results) {
   if (outcome && !*outcome) return;
   PendingDial& dial = dials_.at(key);
   if (outcome) {
+    if (const DialRace::Route& route = dial.routes[dial.route]; !route.from.IsSet()) {
+      alternatives_[static_cast<std::size_t>(key.peer)] = {route.to};
+    }
     results.dialed.push_back({key, std::move(*dial.channel)});
     return CancelDial(key);
   }
   const Status& error = outcome.error();
-  // The hosts may share only their first network.
-  const bool falls_back = key.stripe == 0 && dial.interface != 0 && !dial.channel;
-  if ((falls_back || error.code() == StatusCode::kTimeout) && Now() < dial.deadline.time()) {
+  if (error.code() == StatusCode::kTimeout && Now() < dial.deadline.time()) {
     EndAttempt(dial);
-    if (falls_back) dial.interface = 0;
     dial.last_error = error.message();
     dial.timer = Now() + dial.backoff;
     dial.backoff = std::min(2 * dial.backoff, kMaxDialPause);
@@ -280,23 +293,35 @@ void Connector::Await(const ConnectionKey& key, const PendingDial& dial,
   epoll_ctl(epoll_.get(), EPOLL_CTL_MOD, dial.fd, &event);
 }
 
+bool Connector::Watch(const ConnectionKey& key, int fd) {
+  epoll_event event{.events = EPOLLOUT, .data = {.u64 = ToEventData(key)}};
+  if (epoll_ctl(epoll_.get(), EPOLL_CTL_ADD, fd, &event) != 0) return false;
+  close_on_fork_.Add(fd);
+  return true;
+}
+
+void Connector::Unwatch(int fd) {
+  epoll_ctl(epoll_.get(), EPOLL_CTL_DEL, fd, nullptr);
+  close_on_fork_.Remove(fd);
+}
+
 void Connector::EndAttempt(PendingDial& dial) {
+  dial.race.reset();
   if (dial.fd < 0) return;
-  epoll_ctl(epoll_.get(), EPOLL_CTL_DEL, dial.fd, nullptr);
-  close_on_fork_.Remove(std::exchange(dial.fd, -1));
-  dial.socket = UniqueFd();
+  Unwatch(std::exchange(dial.fd, -1));
   dial.handshake.reset();
   dial.channel.reset();
 }
 
-void Connector::PollAcceptor(Acceptor& acceptor, Results& results) {
-  for (AcceptedConnection& accepted : acceptor.Poll()) {
+void Connector::PollAcceptor(Results& results) {
+  for (AcceptedConnection& accepted : acceptor_->Poll()) {
     const ChannelId& id = accepted.peer.channel_id;
     const ConnectionKey key{
         .peer = accepted.peer.rank,
         .plane = id.kind == ChannelId::Kind::kControl ? Plane::kControl : Plane::kData,
         .stripe = id.stripe};
     const bool is_peer = key.peer >= 0 && key.peer != options_.rank &&
+                         (id.listener < 0 || id.listener == options_.rank) &&
                          static_cast<std::size_t>(key.peer) < addresses_.size();
     const bool is_plane = id.kind == ChannelId::Kind::kData ||
                           (key.plane == Plane::kControl && options_.control != options_.data);
@@ -317,7 +342,7 @@ bool Connector::Reply(Channel& channel, Admission admission) {
 }
 
 void Connector::CloseInForkedChild() const noexcept {
-  for (const auto& acceptor : acceptors_) acceptor->CloseInForkedChild();
+  acceptor_->CloseInForkedChild();
   close_on_fork_.CloseAll();
   close(epoll_.get());
 }

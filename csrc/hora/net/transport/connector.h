@@ -15,6 +15,7 @@
 #include "hora/base/unique_fd.h"
 #include "hora/net/acceptor.h"
 #include "hora/net/socket/close_on_fork.h"
+#include "hora/net/socket/dial_race.h"
 #include "hora/net/transport/context_table.h"
 #include "hora/net/transport/tcp_transport.h"
 
@@ -59,10 +60,11 @@ class Connector {
   };
 
   static Result<std::unique_ptr<Connector>> Listen(const TcpTransportOptions& options);
-  std::vector<SocketAddress> addresses() const;
+  std::vector<SocketAddress> addresses() const { return acceptor_->addresses(); }
 
   // Call once, before the methods below. Until then, dialers wait in the kernel's backlog.
-  void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank);
+  void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank,
+             std::vector<std::vector<SocketAddress>> alternatives_by_rank);
 
   void StartDial(const ConnectionKey& key);
   void CancelDial(const ConnectionKey& key);
@@ -77,15 +79,17 @@ class Connector {
   void CloseInForkedChild() const noexcept;
 
  private:
-  // At most one of `socket`, `handshake` and `channel` is set; none between two attempts.
+  // At most one of `race`, `handshake` and `channel` is set; none between two attempts.
   struct PendingDial {
-    std::size_t interface = 0;
+    std::vector<DialRace::Route> routes;
+    std::size_t first_alternative = 0;  // follows the route through the stripe's own interface
     RunningDeadline deadline;
-    TimePoint timer{};  // the start of the next attempt, or the end of the wait for `socket`
+    TimePoint timer{};  // the start of the next attempt, or the deadline of `race`
     Duration backoff{};
     std::string last_error{};
-    int fd = -1;
-    UniqueFd socket{};
+    std::unique_ptr<DialRace> race{};
+    std::size_t route = 0;  // the winner of the race
+    int fd = -1;            // its socket
     std::optional<Handshake> handshake{};
     std::optional<Channel> channel{};  // waits for the admission
 
@@ -93,29 +97,32 @@ class Connector {
     bool may_be_admitted() const { return channel || (handshake && handshake->has_valid_hello()); }
   };
 
-  Connector(TcpTransportOptions options, UniqueFd epoll);
+  Connector(TcpTransportOptions options, UniqueFd epoll, std::unique_ptr<Acceptor> acceptor);
 
   // These return true once the channel is admitted. An error with the code kTimeout is retried.
   Result<bool> Connect(const ConnectionKey& key, PendingDial& dial);
   Result<bool> Continue(const ConnectionKey& key, PendingDial& dial);
+  Result<bool> ContinueRace(const ConnectionKey& key, PendingDial& dial);
   Result<bool> ReadAdmission(const ConnectionKey& key, PendingDial& dial);
   Status CheckListener(const ConnectionKey& key, const PendingDial& dial) const;
-  Status TimeoutError(const ConnectionKey& key, const PendingDial& dial) const;
+  Status TimeoutError(const PendingDial& dial) const;
   void Settle(const ConnectionKey& key, Result<bool> outcome, Results& results);
   void Await(const ConnectionKey& key, const PendingDial& dial, std::uint32_t events) const;
+  bool Watch(const ConnectionKey& key, int fd);
+  void Unwatch(int fd);
   void EndAttempt(PendingDial& dial);
-  void PollAcceptor(Acceptor& acceptor, Results& results);
-  SocketAddress AddressOf(const ConnectionKey& key, const PendingDial& dial) const;
-  std::size_t SharedInterfaces(int peer) const;
+  void PollAcceptor(Results& results);
   SecurityMode ModeOf(Plane plane) const;
 
   const TcpTransportOptions options_;
   const UniqueFd epoll_;
-  std::vector<std::unique_ptr<Acceptor>> acceptors_;
+  const std::unique_ptr<Acceptor> acceptor_;
   std::uint64_t generation_ = 0;
   std::vector<std::vector<SocketAddress>> addresses_;
+  // Once one of a peer's alternatives has worked, the others are removed.
+  std::vector<std::vector<SocketAddress>> alternatives_;
+  CloseOnForkSet close_on_fork_{1024};  // outlives dials_
   std::map<ConnectionKey, PendingDial> dials_;
-  CloseOnForkSet close_on_fork_{1024};
 };
 
 // Converts between a key and the user data of an epoll event.

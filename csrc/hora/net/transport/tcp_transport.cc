@@ -47,7 +47,8 @@ class TcpTransport::Loop {
   Status Start();
   const std::vector<SocketAddress>& addresses() const { return addresses_; }
   void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank,
-             std::vector<std::string> hosts_by_rank);
+             std::vector<std::string> hosts_by_rank,
+             std::vector<std::vector<SocketAddress>> alternatives_by_rank);
   void Close(Duration timeout, Duration linger);
   void CloseInForkedChild() noexcept;
 
@@ -135,12 +136,13 @@ Status TcpTransport::Loop::Start() {
 
 void TcpTransport::Loop::Begin(std::uint64_t generation,
                                std::vector<std::vector<SocketAddress>> addresses_by_rank,
-                               std::vector<std::string> hosts_by_rank) {
+                               std::vector<std::string> hosts_by_rank,
+                               std::vector<std::vector<SocketAddress>> alternatives_by_rank) {
   WithLinks([&](LinkTable& links) {
     Check(generation != 0 && !has_begun_.load() && !is_closing_,
           "Begin must be called once, with a nonzero generation");
     links.SetAddresses(addresses_by_rank, std::move(hosts_by_rank));
-    connector_->Begin(generation, std::move(addresses_by_rank));
+    connector_->Begin(generation, std::move(addresses_by_rank), std::move(alternatives_by_rank));
     has_begun_.store(true);
   });
   thread_.Wake();
@@ -366,8 +368,10 @@ const std::vector<SocketAddress>& TcpTransport::addresses() const { return loop_
 
 void TcpTransport::Begin(std::uint64_t generation,
                          std::vector<std::vector<SocketAddress>> addresses_by_rank,
-                         std::vector<std::string> hosts_by_rank) {
-  loop_->Begin(generation, std::move(addresses_by_rank), std::move(hosts_by_rank));
+                         std::vector<std::string> hosts_by_rank,
+                         std::vector<std::vector<SocketAddress>> alternatives_by_rank) {
+  loop_->Begin(generation, std::move(addresses_by_rank), std::move(hosts_by_rank),
+               std::move(alternatives_by_rank));
 }
 
 void TcpTransport::EndStartup() {

@@ -29,6 +29,7 @@ struct TcpTransportOptions {
   Duration silence_warning = std::chrono::seconds(3);
   Duration heartbeat = Duration::max();  // a peer fails after this much silence
   Duration connect_timeout = std::chrono::seconds(60);
+  std::vector<SocketAddress> also_bind{};  // for peers that cannot reach `bind`
 };
 
 // Shared memory through which the ranks of one host pass large payloads.
@@ -49,12 +50,14 @@ class TcpTransport final : public Transport, public std::enable_shared_from_this
   static Result<std::shared_ptr<TcpTransport>> Listen(TcpTransportOptions options);
   ~TcpTransport() override;  // calls Close with a short timeout
 
-  const std::vector<SocketAddress>& addresses() const;  // of the listeners
+  const std::vector<SocketAddress>& addresses() const;  // of the listeners; `bind` comes first
 
   // Sets the addresses of all ranks. Call once, with a nonzero generation, before any message.
-  // Connections from other generations are rejected. The host names are for warnings.
+  // Connections from other generations are rejected. The host names are for warnings. A
+  // connection that an interface cannot carry goes to the first of the alternatives that answers.
   void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank,
-             std::vector<std::string> hosts_by_rank = {});
+             std::vector<std::string> hosts_by_rank = {},
+             std::vector<std::vector<SocketAddress>> alternatives_by_rank = {});
   // Call once the job has started. Without a heartbeat timeout, a dial that reaches the connect
   // timeout then logs a warning and continues, so that each operation waits for its own timeout.
   void EndStartup();

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from hora._internal.ports import exhausted_error, port_range
 from hora.config.env_vars import get_seconds
 from hora.config.parsers import expanded_path, int_in_range, seconds
 from hora.errors import ResourceError, UsageError
@@ -20,7 +21,7 @@ from hora.launch.options.job_spec import MultiHostSpec, NodeSpec, SshOptions
 from hora.launch.options.slurm_allocation import allocated_hosts
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
-from hora.membership.store import INTERFACES
+from hora.membership.store import ADVERTISE_ADDRESS, INTERFACES
 from hora.membership.topology import HostLayout
 
 _MASTER_PORT = 29500  # as in torchrun
@@ -110,7 +111,7 @@ def _add_node_options(group: argparse._ArgumentGroup) -> None:
     group.add_argument(
         "--master-port", type=argparse_type(int_in_range(1, 65534)), metavar="PORT",
         help="rendezvous port on node 0; the ranks get PORT + 1 as MASTER_PORT "
-        f"(default: {_MASTER_PORT})",
+        f"(default: the first port of --port-range, or {_MASTER_PORT})",
     )  # fmt: skip
     add_settings(group, _SECRET)
     group.add_argument("--standalone", action="store_true", help="run on this host only")
@@ -157,6 +158,11 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
     Raises UsageError if the options are incomplete or contradictory.
     """
     script = discovery_script(args)
+    if (args.slurm or args.mpi) and ADVERTISE_ADDRESS in settings_from_args(args):
+        raise UsageError(
+            "--advertise-address describes one host, but --slurm and --mpi would pass it to all. "
+            f"Set {ADVERTISE_ADDRESS} on each host instead"
+        )
     if args.slurm:
         hosts = allocated_hosts(
             os.environ, split_option_value("--slurm-options", args.slurm_options)
@@ -233,8 +239,16 @@ def _place_node(
             f"--nnodes {count} needs --secret-file (or {SECRET_FILE}): the same file on all nodes, "
             "made with (umask 077; openssl rand -hex 32 > FILE)"
         )
-    port = int(args.master_port or _MASTER_PORT)
+    port = int(args.master_port or _default_master_port(environ, int(args.servers or 0)))
     return HostLayout((per_node,) * count), NodeSpec(node, args.master_addr, port, Path(secret))
+
+
+def _default_master_port(environ: Mapping[str, str], servers: int) -> int:
+    """Returns the store's port, which MASTER_PORT and the ports of the servers follow."""
+    allowed = port_range(environ)
+    if 0 < len(allowed) < 2 + servers:
+        raise UsageError(str(exhausted_error(allowed)))
+    return allowed[0] if allowed else _MASTER_PORT
 
 
 def _validate_standalone(args: argparse.Namespace) -> None:

@@ -6,6 +6,7 @@ import csv
 import re
 from collections.abc import Iterator, Sequence
 
+from hora.config.parsers import host_address
 from hora.errors import UsageError
 
 # Excludes every character that is special to a shell, to ssh or in a path.
@@ -53,8 +54,8 @@ Line = tuple[str, str]  # the location, for errors, and the text
 Row = tuple[str, list[str]]
 
 
-def parse_host(location: str, text: str, slots: int = 1) -> tuple[str, int]:
-    """Returns the name and slots of ``HOST``, ``HOST:N`` or ``HOST slots=N``.
+def parse_host(location: str, text: str, slots: int = 1) -> tuple[str, int, str]:
+    """Returns the name, slots and advertised address of ``HOST[:N] [slots=N] [advertise=A]``.
 
     ``slots`` is the default. Raises UsageError with ``location`` as the prefix of its message.
     """
@@ -64,6 +65,10 @@ def parse_host(location: str, text: str, slots: int = 1) -> tuple[str, int]:
         key, _, value = tokens.pop().partition("=")
         settings[key.lower().replace("-", "_")] = value
     name, number = " ".join(tokens), settings.pop("slots", None)
+    try:
+        advertise = host_address(settings.pop("advertise")) if "advertise" in settings else ""
+    except ValueError as error:
+        raise UsageError(f"{location}: advertise={error}") from None
     if hint := _syntax_hint(name, settings):
         raise UsageError(f"{location}: {text!r}: {hint}")
     if ":" in name and not name.endswith("]"):
@@ -78,7 +83,7 @@ def parse_host(location: str, text: str, slots: int = 1) -> tuple[str, int]:
     if not _NAME.fullmatch(name):
         hint = "; a comment must begin with #" if " " in name else ""
         raise UsageError(f"{location}: {name!r} is not the name or address of a host{hint}")
-    return name, int(number)
+    return name, int(number), advertise
 
 
 def reject_heading(location: str, text: str) -> None:

@@ -31,12 +31,14 @@ class Host:
     """A host and its slots, the maximum number of ranks on it.
 
     ``srun`` is the argv prefix that runs a command on a Slurm node. It is empty for ssh.
+    ``advertise`` is the host's HORA_ADVERTISE_ADDRESS, if the list of hosts gives one.
     """
 
     name: str
     slots: int
     is_local: bool = False
     srun: tuple[str, ...] = ()
+    advertise: str = ""
 
     @property
     def address(self) -> str:
@@ -123,20 +125,20 @@ def _parse_hosts(text: str, source: str, slots: int = 1) -> tuple[Host, ...]:
 
 
 def _host(location: str, text: str, slots: int = 1) -> Host:
-    return Host(*parse_host(location, text, slots))
+    name, slots, advertise = parse_host(location, text, slots)
+    return Host(name, slots, advertise=advertise)
 
 
 def _merge_duplicates(hosts: Iterable[Host]) -> tuple[Host, ...]:
     """Adds up the slots of repeated hosts. All names of the local host count as one host."""
-    named: dict[str, int] = {}
-    for host in hosts:
-        named[host.name] = named.get(host.name, 0) + host.slots
-    local = _local_names(list(named))
+    listed = list(hosts)
+    local = _local_names(list({host.name for host in listed}))
     found: dict[str, Host] = {}
-    for name, slots in named.items():
-        is_local = name in local
-        known = found.get("" if is_local else name, Host(name, 0, is_local))
-        found["" if is_local else name] = replace(known, slots=known.slots + slots)
+    for host in listed:
+        key = "" if host.name in local else host.name
+        known = found.get(key, Host(host.name, 0, is_local=not key))
+        advertise = known.advertise or host.advertise
+        found[key] = replace(known, slots=known.slots + host.slots, advertise=advertise)
     return tuple(found.values())
 
 

@@ -11,6 +11,7 @@ from hora.config.env_vars import get_seconds
 from hora.launch.options.hosts import Host, HostScript
 from hora.launch.output.streams import OutputStyle
 from hora.membership.launcher_protocol import new_job_id
+from hora.membership.store import ADVERTISE_ADDRESS
 from hora.membership.topology import HostLayout
 
 LOGIN_TIMEOUT_S = 6.0  # a first login can take seconds; ssh reports an unreachable host sooner
@@ -104,6 +105,13 @@ class JobSpec:
         if not isinstance(self.cluster, MultiHostSpec) or self.elastic:
             return 0
         return len(range(host, self.servers, len(self.cluster.hosts)))
+
+    @property
+    def local_settings(self) -> Mapping[str, str]:
+        """The settings on the launcher's host, whose line in the hostfile may add one."""
+        hosts = self.cluster.hosts if isinstance(self.cluster, MultiHostSpec) else ()
+        own = next((host.advertise for host in hosts if host.is_local), "")
+        return {ADVERTISE_ADDRESS: own, **self.settings} if own else self.settings
 
     @property
     def start_timeout_s(self) -> float:

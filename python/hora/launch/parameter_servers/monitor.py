@@ -75,7 +75,7 @@ class Server:
         self._command = [
             sys.executable, "-c", _ENTRY_CODE, IMPORTED_FROM, "server", "--listen", address,
             "--secret-file", settings[SECRET_FILE], "--snapshot", str(snapshot),
-            "--save-every", str(_SAVE_EVERY_S),
+            "--save-every", str(_SAVE_EVERY_S), "--all-addresses",
         ]  # fmt: skip
         self._early_exits = 0
 

@@ -2,27 +2,19 @@
 
 from __future__ import annotations
 
-import os
 import socket
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 
-from hora._internal.ports import reserve_port
-from hora.errors import HoraError
+from hora._internal.ports import port_range, reserve_port
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec, NodeSpec
 from hora.launch.parameter_servers.monitor import ServerMonitor
 from hora.membership.launcher_protocol import new_job_key
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import write_secret_to_memfd
-from hora.membership.store import (
-    DEFAULT_ROUTE_TARGET,
-    LOOPBACK,
-    choose_address,
-    configured_interfaces,
-    endpoint,
-    resolve,
-)
+from hora.membership.store import DEFAULT_ROUTE_TARGET, LOOPBACK, endpoint
+from hora.probes.offers import local_address_for, offer_of, offer_of_name, server_address
 
 SERVERS = "HORA_SERVERS"
 _SERVER_PORT_OFFSET = 2  # the store's port and MASTER_PORT precede the servers' ports
@@ -46,17 +38,19 @@ def start_parameter_servers(spec: JobSpec) -> Iterator[JobSpec]:
         return
     reserved: list[socket.socket] = []
     if isinstance(spec.cluster, NodeSpec):
-        host, port = (
-            resolve(spec.cluster.master_address),
-            spec.cluster.master_port + _SERVER_PORT_OFFSET,
-        )
-        addresses = [endpoint(host, port + index) for index in range(spec.servers)]
-        secret = str(spec.cluster.secret_file)
+        node = spec.cluster
+        ports = [node.master_port + _SERVER_PORT_OFFSET + index for index in range(spec.servers)]
+        offers = [offer_of_name(node.master_address, port) for port in ports]
+        host = local_address_for(node.master_address) if node.node == 0 else ""
+        reserved = [reserve_port(port=port) for port in ports if host and port in port_range()]
+        addresses = [endpoint(host, port) for port in ports]
+        secret = str(node.secret_file)
     else:
         reserved = [reserve_port(_local_address(spec)) for _ in range(spec.servers)]
         addresses = [endpoint(*port_socket.getsockname()[:2]) for port_socket in reserved]
+        offers = [offer_of(address) for address in addresses]
         secret = write_secret_to_memfd(new_job_key())
-    variables = {SERVERS: ",".join(addresses), SECRET_FILE: secret}
+    variables = {SERVERS: format_servers(offers), SECRET_FILE: secret}
     job = replace(spec, settings={**spec.settings, **variables})
     if isinstance(spec.cluster, NodeSpec) and spec.cluster.node != 0:
         yield job
@@ -71,13 +65,14 @@ def start_parameter_servers(spec: JobSpec) -> Iterator[JobSpec]:
             port_socket.close()
 
 
+def format_servers(offers: Iterable[str]) -> str:
+    """Returns the value of HORA_SERVERS, in which "+" separates the addresses of one server."""
+    return ",".join(offer.replace(",", "+") for offer in offers)
+
+
 def _local_address(spec: JobSpec) -> str:
     """Returns the address at which the ranks reach this host."""
     if not isinstance(spec.cluster, MultiHostSpec):
         return LOOPBACK
-    target = DEFAULT_ROUTE_TARGET
-    for host in spec.cluster.hosts:
-        if not host.is_local:
-            with suppress(HoraError):  # the name may be an ssh alias
-                target = resolve(host.address)
-    return choose_address(configured_interfaces({**os.environ, **spec.settings}), target)
+    others = [host.advertise or host.address for host in spec.cluster.hosts if not host.is_local]
+    return server_address(others[-1] if others else DEFAULT_ROUTE_TARGET)

@@ -25,7 +25,7 @@ from hora.launch.elastic.generations import Generation
 from hora.launch.output.pipes import BACKLOG_LIMIT_BYTES, OutputPipes
 from hora.launch.output.terminal import STDOUT, DescriptorWriter
 from hora.launch.parameter_servers.monitor import ServerMonitor
-from hora.launch.parameter_servers.start import SERVERS
+from hora.launch.parameter_servers.start import SERVERS, format_servers
 from hora.launch.ranks.environment import HostEnvironment, job_environment
 from hora.launch.ranks.event_loop import handle_ready, min_timeout
 from hora.launch.ranks.exit_status import count_oom_kills
@@ -52,6 +52,7 @@ from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import write_secret_to_memfd
 from hora.membership.store import StoreHost, split_endpoint, start_store
 from hora.membership.topology import HostLayout
+from hora.probes.offers import export_network_settings, first_routable
 from hora.version import __version__
 
 _STDIN = 0
@@ -243,14 +244,12 @@ class Agent:
         self._config = config
         self._heartbeats = HeartbeatTimeouts(**config["heartbeats"])
         self._clock.period_s = self._heartbeats.interval_s
+        export_network_settings({**config["env"], **config["settings"]})
         self._checks = checks = check_host(config)
-        if listener := checks.probe_listener:
+        for listener in checks.probe_listeners.sockets if checks.probe_listeners else ():
+            listener.setblocking(False)
             self._selector.register(listener, selectors.EVENT_READ, partial(answer_probe, listener))
-        self._send(
-            "checked", errors=checks.errors, address=checks.address, port=checks.port_number,
-            servers=checks.server_addresses, probe_address=address_of(checks.probe_listener),
-            store_address=address_of(checks.store_port),
-        )  # fmt: skip
+        self._send("checked", errors=checks.errors, **checks.offers())
 
     def _start_probe(self, message: Mapping[str, Any]) -> None:
         def report(unreachable: list[str]) -> None:
@@ -269,14 +268,14 @@ class Agent:
         self._is_in_slurm_job = bool(message["is_in_slurm_job"])
         self._host_index = int(message["index"])
         layout = HostLayout(tuple(message["sizes"]))
-        address, port = message["master"]
+        address, port = split_endpoint(first_routable(message["master"], self._checks.store_host))
         horovod = bool(message["horovod"])
         host = HostEnvironment(layout, self._host_index, message["name"], address, port, horovod)
         env = job_environment({**os.environ, **config["env"]}, config["settings"], host)
         if message["servers_key"]:
             env[SECRET_FILE] = write_secret_to_memfd(message["servers_key"])
         if message["servers"]:
-            env[SERVERS] = ",".join(message["servers"])
+            env[SERVERS] = format_servers(message["servers"])
         if self._monitor:
             self._monitor.start(self._checks.server_addresses, env)
         if message["is_late"]:
@@ -312,7 +311,7 @@ class Agent:
             self._ranks.assign(generation.topologies(self._host_index), endpoint)
 
     def _open_store(self, message: Mapping[str, Any]) -> None:
-        address, port = split_endpoint(message["store"])
+        address, port = split_endpoint(address_of(self._checks.store_port))
         settings = {**self._config["env"], **self._config["settings"]}
         raise_descriptor_limit(None)
         try:

@@ -46,9 +46,10 @@ class AgentHost:
         self.has_checkpoint = False
         self.survivors = ""  # the processes that the agent could not kill
         self.identity = ""  # equal for two names of the same host
-        self.address = ""  # the address that ssh reached; after the checks, the job's address
-        self.port = 0  # reserved for MASTER_PORT
-        self.servers: list[str] = []  # addresses reserved for parameter servers
+        self.address = ""  # the address that ssh reached
+        # The next four are offers; see hora.probes.offers.
+        self.master = ""  # reserved for MASTER_PORT
+        self.servers: list[str] = []  # reserved for parameter servers
         self.probe_address = ""  # where the agent answers connectivity probes
         self.store_address = ""  # reserved in case the store moves to this host
         self.has_joined = False  # one of its ranks has completed a rendezvous

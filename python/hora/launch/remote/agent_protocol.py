@@ -2,7 +2,7 @@
 
 From the agent:
     hello: hora version, python, host, identity, address
-    checked: errors, address, port, servers (addresses reserved for parameter servers), and in an
+    checked: errors and offers (see hora.probes.offers): master (MASTER_PORT), servers, and in an
         elastic job probe_address and store_address (reserved in case the store moves there)
     probed: number, unreachable (names of targets)
     started: slot, pid

@@ -11,6 +11,7 @@ from functools import partial
 
 from hora._internal.running_clock import RunningClock
 from hora.membership.store import split_endpoint
+from hora.probes.offers import candidates
 
 _RETRY_INTERVAL_S = 1.0
 
@@ -18,7 +19,8 @@ _RETRY_INTERVAL_S = 1.0
 class ConnectivityProbe:
     """Connects to each target until it succeeds or times out. Main thread only; never blocks.
 
-    No data is exchanged. ``on_done`` receives the names of the targets that were never reached.
+    A target is reached if one of its addresses is. No data is exchanged.
+    ``on_done`` receives the names of the targets that were never reached.
     """
 
     def __init__(
@@ -28,10 +30,10 @@ class ConnectivityProbe:
         timeout_s: float,
         on_done: Callable[[list[str]], None],
     ) -> None:
-        """``targets`` maps names to "ip:port". The first ``tick`` starts the attempts."""
+        """``targets`` maps names to offers. The first ``tick`` starts the attempts."""
         self._selector = selector
-        self._pending = dict(targets)
-        self._attempts: dict[str, socket.socket] = {}
+        self._pending = {name: candidates(offer) for name, offer in targets.items()}
+        self._attempts: dict[tuple[str, str], socket.socket] = {}  # by name and address
         self._timeout_s = timeout_s
         self._on_done = on_done
         self._clock = RunningClock()
@@ -53,34 +55,38 @@ class ConnectivityProbe:
             self._on_done(sorted(self._pending))
         elif now >= self._retry_at:
             self._retry_at = now + _RETRY_INTERVAL_S
-            for name in self._pending:
-                self._end_attempt(name)
-                self._connect(name)
+            self._end_attempts()
+            for name, addresses in self._pending.items():
+                for address in addresses:
+                    self._connect((name, address))
 
     def close(self) -> None:
         """Ends the probe without a result."""
         self._is_closed = True
-        for name in list(self._attempts):
-            self._end_attempt(name)
+        self._end_attempts()
 
-    def _connect(self, name: str) -> None:
-        address, port = split_endpoint(self._pending[name])
+    def _connect(self, key: tuple[str, str]) -> None:
+        address, port = split_endpoint(key[1])
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         with contextlib.suppress(OSError):  # out of descriptors; the next attempt may succeed
-            attempt = self._attempts[name] = socket.socket(family)
+            attempt = self._attempts[key] = socket.socket(family)
             attempt.setblocking(False)
-            self._selector.register(attempt, selectors.EVENT_WRITE, partial(self._on_result, name))
+            self._selector.register(attempt, selectors.EVENT_WRITE, partial(self._on_result, key))
             if attempt.connect_ex((address, port)) not in (0, errno.EINPROGRESS):
-                self._end_attempt(name)
+                self._end_attempt(key)
 
-    def _on_result(self, name: str) -> None:
+    def _on_result(self, key: tuple[str, str]) -> None:
         with contextlib.suppress(OSError):
-            self._attempts[name].getpeername()  # raises unless the socket is connected
-            del self._pending[name]
-        self._end_attempt(name)
+            self._attempts[key].getpeername()  # raises unless the socket is connected
+            self._pending.pop(key[0], None)
+        self._end_attempt(key)
 
-    def _end_attempt(self, name: str) -> None:
-        if attempt := self._attempts.pop(name, None):
+    def _end_attempts(self) -> None:
+        for key in list(self._attempts):
+            self._end_attempt(key)
+
+    def _end_attempt(self, key: tuple[str, str]) -> None:
+        if attempt := self._attempts.pop(key, None):
             self._selector.unregister(attempt)
             attempt.close()
 

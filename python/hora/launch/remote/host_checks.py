@@ -5,18 +5,15 @@ from __future__ import annotations
 import os
 import shutil
 import socket
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from hora._internal.ports import listen_on, reserve_port
+from hora._internal.ports import reserve_port
 from hora.errors import HoraError
-from hora.membership.store import choose_address, endpoint, split_endpoint
-
-_RETRY_INTERVAL_S = 0.2
-_PROBE_BACKLOG = 256
+from hora.membership.store import LOOPBACK, choose_address, endpoint, split_endpoint
+from hora.probes.offers import Listeners, candidates, offer_of, reach
 
 
 @dataclass
@@ -24,21 +21,27 @@ class HostCheckResult:
     """The errors of a host, the ``address`` that the job uses on it, and its reserved ports.
 
     ``port`` reserves MASTER_PORT on the first host. ``servers`` reserve parameter server ports.
-    In an elastic job, ``probe_listener`` answers the connectivity probes of other agents, and
-    ``store_port`` is reserved in case the store moves to this host.
+    In an elastic job, ``probe_listeners`` answer the connectivity probes of other agents, and
+    ``store_port`` is reserved in case the store moves to this host. ``store_host`` is the IP
+    address at which this host has reached the store.
     """
 
     errors: list[str] = field(default_factory=list)
     address: str = "127.0.0.1"
     port: socket.socket | None = None
     servers: list[socket.socket] = field(default_factory=list)
-    probe_listener: socket.socket | None = None
+    probe_listeners: Listeners | None = None
     store_port: socket.socket | None = None
+    store_host: str = ""
 
-    @property
-    def port_number(self) -> int:
-        """The reserved MASTER_PORT, or 0 if there is none."""
-        return int(self.port.getsockname()[1]) if self.port else 0
+    def offers(self) -> dict[str, Any]:
+        """Returns the fields of the "checked" message that say where this host will listen."""
+        return {
+            "master": offer_of(address_of(self.port)) if self.port else "",
+            "servers": [offer_of(address) for address in self.server_addresses],
+            "probe_address": self.probe_listeners.offer if self.probe_listeners else "",
+            "store_address": offer_of(address_of(self.store_port)) if self.store_port else "",
+        }
 
     @property
     def server_addresses(self) -> list[str]:
@@ -79,11 +82,10 @@ def check_host(fields: Mapping[str, Any]) -> HostCheckResult:
             result.port = reserve_port(result.address) if fields["is_first"] else None
             result.servers = [reserve_port(result.address) for _ in range(fields["servers"])]
             if fields["store"] and fields["is_elastic"]:
-                result.probe_listener = listen_on(result.address, _PROBE_BACKLOG)
-                result.probe_listener.setblocking(False)
+                result.probe_listeners = Listeners(result.address)
                 result.store_port = reserve_port(result.address)
-        except OSError as error:
-            result.errors.append(f"no port is free on {result.address}: {error.strerror}")
+        except (HoraError, OSError) as error:
+            result.errors.append(f"cannot listen on {result.address}: {error}")
     return result
 
 
@@ -110,25 +112,15 @@ def _check_command(fields: Mapping[str, Any], errors: list[str]) -> None:
 def _check_network(
     interfaces: list[str], store: str, timeout_s: float, result: HostCheckResult
 ) -> None:
-    """Selects the local address and connects to the store. Raises HoraError if no address fits."""
-    address, port = split_endpoint(store)
-    result.address = choose_address(interfaces, address)
-    if reason := _connect((address, port), result.address, timeout_s):
-        result.errors.append(
-            f"the store at {store} cannot be reached from {result.address}: {reason} "
-            "(check the firewall, or choose another network with --network-interfaces)"
-        )
-
-
-def _connect(target: tuple[str, int], source: str, timeout_s: float) -> str:
-    """Returns why ``target`` accepts no connection, or "". Retries while it is unreachable."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        try:
-            attempt_s = max(_RETRY_INTERVAL_S, deadline - time.monotonic())
-            socket.create_connection(target, attempt_s, (source, 0)).close()
-            return ""
-        except OSError as error:
-            if isinstance(error, ConnectionRefusedError) or time.monotonic() >= deadline:
-                return error.strerror or f"no answer within {timeout_s:g} s"
-        time.sleep(_RETRY_INTERVAL_S)
+    """Connects to the store and selects the local address. Raises HoraError."""
+    if interfaces:
+        choose_address(interfaces, LOOPBACK)  # reports an unknown interface without a delay
+    candidates(store)  # reports an invalid advertised address
+    try:
+        result.store_host = split_endpoint(reach(store, timeout_s))[0]
+    except HoraError as error:
+        raise HoraError(
+            f"the store cannot be reached at {error}. Open a range of ports in the firewall and "
+            "pass it as --port-range, or choose another network with --network-interfaces"
+        ) from None
+    result.address = choose_address(interfaces, result.store_host)

@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from hora._internal.ports import listen_on
 from hora.errors import HoraError
+from hora.launch.options.hosts import Host
 from hora.launch.options.job_spec import LOGIN_TIMEOUT_S, JobSpec, MultiHostSpec
 from hora.launch.ranks.environment import forwarded_environment, terminal_variables
 from hora.launch.ranks.signals import is_in_slurm_job
@@ -23,16 +23,15 @@ from hora.membership.launcher_protocol import RendezvousEndpoint, new_job_id, ne
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
+    ADVERTISE_ADDRESS,
     DEFAULT_ROUTE_TARGET,
     LOOPBACK,
     StoreHost,
-    choose_address,
     configured_interfaces,
-    endpoint,
-    resolve,
     split_endpoint,
     start_store,
 )
+from hora.probes.offers import Listeners, server_address
 from hora.version import __version__
 
 _CHECK_MARGIN_S = 5.0  # lets an agent report that its own connection has timed out
@@ -42,7 +41,7 @@ class Preflight:
     """Runs the host checks, and owns the store and the job key.
 
     The store's address is chosen when the first remote host replies, but the store opens only after
-    all checks. Until then a placeholder socket listens there, for agents to test their connection.
+    all checks. Until then placeholder sockets listen there, for agents to test their connection.
     An elastic job moves the store to an agent if the ranks can no longer reach this host.
     """
 
@@ -62,7 +61,7 @@ class Preflight:
         self._interfaces = configured_interfaces({**os.environ, **spec.settings})
         self._env = {**terminal_variables(spec.size), **forwarded_environment(os.environ)}
         self._store_address = ""  # empty until it is chosen
-        self._placeholder: socket.socket | None = None
+        self._placeholder: Listeners | None = None  # also reserves the port between generations
         self._store: StoreHost | None = None
         self._store_error = ""
         self.store_host: AgentHost | None = None  # None: the launcher runs the store
@@ -81,7 +80,7 @@ class Preflight:
             self._reject_duplicate_host(agent)
             return
         agent.errors += [f"{agent.name}: {error}" for error in message["errors"]]
-        agent.address, agent.port = str(message["address"]), int(message["port"])
+        agent.master = str(message["master"])
         agent.servers = [str(server) for server in message["servers"]]
         agent.probe_address = str(message["probe_address"])
         agent.store_address = str(message["store_address"])
@@ -133,7 +132,6 @@ class Preflight:
 
     def start_fields(self, agent: AgentHost) -> dict[str, Any]:
         """Returns the fields of the "start" message, which include the job key."""
-        master = self._agents[0]
         return {
             "key": self._key,
             "job_id": self._job_id,
@@ -141,7 +139,7 @@ class Preflight:
             "index": agent.index,
             "is_late": agent.is_late,
             "name": agent.host.address,
-            "master": [master.address, master.port],
+            "master": self._agents[0].master,
             "horovod": self._spec.horovod,
             "grace_s": self._spec.grace_s,
             "is_in_slurm_job": is_in_slurm_job(),
@@ -162,7 +160,7 @@ class Preflight:
         """Replaces the placeholder, if there is one, with the store. Returns the errors."""
         if not self._placeholder:
             return []
-        self._placeholder.close()
+        self._placeholder.stop_listening()
         try:
             self._store = self._start_store()
         except HoraError as error:
@@ -173,7 +171,7 @@ class Preflight:
 
     @property
     def store_address(self) -> str:
-        """The "ip:port" of the store, or "" if the job has none."""
+        """The offer of the store, or "" if the job has none."""
         return self.store_host.store_address if self.store_host else self._store_address
 
     @property
@@ -212,8 +210,11 @@ class Preflight:
                 self._store = self._store or self._start_store()
 
     def _start_store(self) -> StoreHost:
-        address, port = split_endpoint(self._store_address)
-        return start_store(address, port, self._job_id, self._key, self._spec.settings)
+        assert self._placeholder
+        address, port = split_endpoint(self._placeholder.address)
+        store = start_store(address, port, self._job_id, self._key, self._spec.settings)
+        self._store_address = store.address
+        return store
 
     def close(self) -> None:
         """Closes the store."""
@@ -236,18 +237,17 @@ class Preflight:
                     "use such an address: name another network with --network-interfaces, or "
                     "start one launcher on each host (--nnodes)"
                 )
-            self._placeholder = listen_on(address, len(self._agents))
-            self._store_address = endpoint(address, self._placeholder.getsockname()[1])
+            self._placeholder = Listeners(address)
+            self._store_address = self._placeholder.offer
         except (HoraError, OSError) as error:
             self._store_error = f"{socket.gethostname()} (this host): {error}"
 
     def _local_address(self, other: AgentHost | None) -> str:
         """Returns the local address on the route to ``other``, or on the default route if None."""
         if other:
-            target = other.address or resolve(other.host.address)
-            return choose_address(self._interfaces, target)
+            return server_address(other.host.advertise or other.address or other.host.address)
         try:
-            return choose_address(self._interfaces, DEFAULT_ROUTE_TARGET)
+            return server_address(DEFAULT_ROUTE_TARGET)
         except HoraError:
             if self._interfaces:
                 raise
@@ -257,6 +257,15 @@ class Preflight:
         """Returns where a new host must connect. A moved store is open only during a generation."""
         probes = (a.probe_address for a in self._agents if a.is_used and a.probe_address)
         return next(probes, self._store_address) if self.store_host else self._store_address
+
+    def _settings_for(self, host: Host) -> dict[str, str]:
+        """Returns the job's settings, with the advertised address of ``host`` for this host's."""
+        if host.is_local:
+            return dict(self._spec.local_settings)
+        settings = {name: v for name, v in self._spec.settings.items() if name != ADVERTISE_ADDRESS}
+        if host.advertise or host.srun:  # srun passes on the launcher's environment
+            settings[ADVERTISE_ADDRESS] = host.advertise
+        return settings
 
     def _check_fields(self, agent: AgentHost) -> dict[str, Any]:
         command = list(self._spec.command)
@@ -269,7 +278,7 @@ class Preflight:
             "files": command[1:2] if is_script else [],
             "folder": os.getcwd(),
             "env": self._env,
-            "settings": dict(self._spec.settings),
+            "settings": self._settings_for(agent.host),
             "store": self._address_to_check(),
             "timeout_s": self._spec.start_timeout_s,
             "is_elastic": self._spec.elastic is not None,

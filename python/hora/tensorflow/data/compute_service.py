@@ -24,6 +24,7 @@ from typing import Any
 import tensorflow as tf
 
 from hora import runtime
+from hora._internal.ports import port_for_server
 from hora.errors import UsageError, WaitTimeoutError
 from hora.membership.store import choose_address, configured_interfaces
 from hora.tensorflow.data.registry import RegistryClient
@@ -136,12 +137,13 @@ def compute_worker_fn(compute_config: TfDataServiceConfig) -> None:
     config, registry = compute_config, compute_config.compute_client()
     index, position = divmod(runtime.rank(), config.workers_per_dispatcher)
     with _dispatcher(config, index, config.dispatcher_side == "compute" and not position) as own:
-        worker = _service.WorkerServer(
-            _service.WorkerConfig(
-                dispatcher_address=own, worker_address=f"{local_address()}:%port%",
-                heartbeat_interval_ms=1000, dispatcher_timeout_ms=config.timeout * 1000,
-            )
-        )  # fmt: skip
+        with port_for_server() as port:
+            worker = _service.WorkerServer(
+                _service.WorkerConfig(
+                    dispatcher_address=own, worker_address=f"{local_address()}:%port%", port=port,
+                    heartbeat_interval_ms=1000, dispatcher_timeout_ms=config.timeout * 1000,
+                )
+            )  # fmt: skip
         registry.put(f"worker {runtime.rank()}")
         registry.wait_for_shutdown()
         worker._stop()
@@ -160,7 +162,8 @@ def _dispatcher(config: TfDataServiceConfig, index: int, runs_here: bool) -> Ite
     registry, key = config.compute_client(), f"dispatcher {index}"
     with contextlib.ExitStack() as stack:
         if runs_here:
-            server = _service.DispatchServer()
+            with port_for_server() as port:
+                server = _service.DispatchServer(_service.DispatcherConfig(port=port))
             stack.callback(server._stop)
             registry.put(key, f"{local_address()}:{server.target.rpartition(':')[2]}")
         yield registry.wait([key], config.timeout)[0]

@@ -12,6 +12,7 @@ from multiprocessing import AuthenticationError
 from multiprocessing.connection import Client, Listener, answer_challenge, deliver_challenge
 from typing import Any
 
+from hora._internal.ports import port_for_server
 from hora.errors import WaitTimeoutError
 
 _MAX_REQUEST_BYTES = 1 << 20
@@ -22,7 +23,8 @@ class RegistryServer:
     """Serves a registry on its own threads until ``close``."""
 
     def __init__(self, host: str, key: bytes) -> None:
-        self._listener = Listener((host, 0), backlog=_BACKLOG)
+        with port_for_server() as port:
+            self._listener = Listener((host, port), backlog=_BACKLOG)
         self._key = key
         self._values: dict[str, str] = {}
         self._changed = threading.Condition()

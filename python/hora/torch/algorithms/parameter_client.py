@@ -14,11 +14,12 @@ import torch
 
 from hora import _core
 from hora.config.env_vars import get_seconds
-from hora.errors import UsageError
+from hora.errors import ErrorReason, HoraError, ResourceError, UsageError
 from hora.membership import detect
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
-from hora.membership.store import endpoint, resolve, split_endpoint
+from hora.membership.store import split_endpoint
+from hora.probes.offers import candidates, offer_of_name, reach
 from hora.process_sets import ProcessSet, id_of, rank_in_set
 from hora.torch.algorithms.server_update_rules import ADD_RULE, Rule
 from hora.torch.algorithms.tensor_values import real_view
@@ -75,7 +76,7 @@ class ParameterClient:
         self.group, *present = self._maximum(proposal, *(other == rank for other in range(size)))
         timeout_s = get_seconds("HORA_STALL_ABORT_SECONDS", os.environ)
         self._client = _core.ParameterClient(
-            [endpoint(resolve(host), port) for host, port in map(split_endpoint, addresses)],
+            [_choose_address(server) for server in addresses],
             secret.job_id, bytes.fromhex(secret.key), _core.topology().rank,
             (self.group, sum(present[:rank]), sum(present)), staleness, damp, timeout_s or math.inf,
         )  # fmt: skip
@@ -221,3 +222,16 @@ def server_addresses(count: int | None) -> list[str]:
             f"with 'horarun --servers {count or 1} ...', or run 'hora server' and set {_SERVERS}"
         )
     return found[:count]
+
+
+def _choose_address(server: str) -> str:
+    """Returns the "ip:port" to use for an entry of HORA_SERVERS. Blocks if it has several."""
+    offer = ",".join(offer_of_name(*split_endpoint(each)) for each in server.split("+"))
+    first, *others = candidates(offer)
+    timeout_s = get_seconds("HORA_START_TIMEOUT_SECONDS", os.environ)
+    try:
+        return reach(offer, timeout_s, waits_for_server=True) if others else first
+    except HoraError as error:
+        raise ResourceError(
+            f"cannot connect to a parameter server: {error}", reason=ErrorReason.UNREACHABLE
+        ) from None

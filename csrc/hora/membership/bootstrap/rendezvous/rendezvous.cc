@@ -1,7 +1,5 @@
 #include "hora/membership/bootstrap/rendezvous/rendezvous.h"
 
-#include <netinet/in.h>
-#include <sys/socket.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -29,36 +27,24 @@ constexpr Duration kLingerAfterAbort = std::chrono::seconds(1);
 
 Result<std::string> KeyCheckOf(const JobKey& key) { return Fingerprint(key, "hora job check"); }
 
-bool IsLinkLocalAddress(const SocketAddress& address) {
-  if (address.family() == AF_INET) return address.ToString().starts_with("169.254.");
-  return IN6_IS_ADDR_LINKLOCAL(&reinterpret_cast<const sockaddr_in6*>(address.data())->sin6_addr);
-}
-
 // As in Gloo, this host resolves its own name, which in a container only it can do. Returns "" if
 // the name has no address that other hosts can reach.
 std::string AddressOfThisHost() {
   const Result<std::vector<SocketAddress>> addresses = ResolveHost(HostName());
   if (!addresses) return "";
   for (const SocketAddress& address : *addresses) {
-    if (!address.IsLoopback() && !IsLinkLocalAddress(address)) return address.HostToString();
+    if (IsUsableByOtherHosts(address)) return address.HostToString();
   }
   return "";
 }
 
-// Starts the store server on the configured interface, or else on the route to `peer`.
+// Starts the store server, which prefers the configured interface, or else the route to `peer`.
 Result<std::unique_ptr<HostedStore>> HostStoreFor(const std::string& peer,
                                                   const JobCredentials& credentials,
                                                   const Environment& environment) {
   const std::vector<std::string> interfaces = ConfiguredInterfaces(environment);
-  const Result<std::vector<SocketAddress>> towards =
-      ResolveHost(interfaces.empty() ? peer : kLoopback);
-  if (!towards) return Fail(towards.error());
-  const Result<SocketAddress> address = ChooseAddress(interfaces, towards->front());
-  if (!address) return Fail(address.error());
-  Result<std::unique_ptr<HostedStore>> server = HostedStore::Start(*address, credentials);
-  if (server) return server;
-  return Fail(Error(server.error(), "the job's store cannot listen on {}: {}", address->ToString(),
-                    server.error().message()));
+  const Result<SocketAddress> address = ChooseServerAddress(interfaces, peer);
+  return address ? HostedStore::Start(*address, credentials, interfaces) : Fail(address.error());
 }
 
 // Returns whether the launcher has given every rank a local rank, numbering them host by host.

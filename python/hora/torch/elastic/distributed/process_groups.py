@@ -12,7 +12,7 @@ import inspect
 import os
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -22,7 +22,6 @@ from torch.distributed.constants import default_pg_timeout
 from torch.distributed.distributed_c10d import _world
 
 from hora import _core, runtime
-from hora._internal.ports import listen_on
 from hora.elastic import Recoverable, allows_new_root, attempts
 from hora.errors import (
     ErrorReason,
@@ -38,12 +37,14 @@ from hora.errors import (
 from hora.membership import detect, launcher_protocol
 from hora.membership.store import LOOPBACK, choose_address, split_endpoint
 from hora.membership.topology import Bootstrap
+from hora.probes.offers import Listeners, first_routable, reach
 from hora.torch.distributed import factory
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.elastic.distributed import ddp, fsdp
 from hora.torch.elastic.distributed.elastic_group import ElasticProcessGroup, elastic_backend_of
 from hora.torch.objects import allgather_object, broadcast_object
 
+_STORE = "hora.elastic.store"  # the prefix of the names of its collectives
 _RANK_LOST = (PeerFailedError, ShutDownError, StallError)
 # Rank 0 listens before it sends the address. PyTorch would retry a refused connection for minutes.
 _STORE_CONNECT_TIMEOUT = timedelta(seconds=5)
@@ -231,29 +232,54 @@ def _initial_position() -> tuple[int, int]:
 
 def _open_store(timeout: timedelta) -> Store:
     """Starts a store on rank 0 and connects all ranks to it. Collective."""
-    name, assignment = "hora.elastic.store", _assignment()
-    if runtime.rank() == 0:
-        address = LOOPBACK
-        if assignment.store:
-            address = choose_address(assignment.interfaces, split_endpoint(assignment.store)[0])
-        listener = listen_on(address, runtime.size())
-        port = listener.getsockname()[1]
-        store = TCPStore(address, port, None, True, timeout, master_listen_fd=listener.detach())
-        broadcast_object([address, port], 0, name, allow_pickle=False)
+    with ExitStack() as stack:
+        listeners = None
+        if runtime.rank() == 0:
+            listeners = stack.enter_context(closing(Listeners(_local_address())))
+        reached = _reach_rank_zero(listeners.offer if listeners else "")
+        address, port = split_endpoint(reached[runtime.rank()])
+        if listeners:
+            # A TCPStore has one socket and no authentication, so the wildcard is the last resort.
+            is_one_enough = len(listeners.sockets) == 1 or set(reached) == {listeners.address}
+            listener = listeners.take_first() if is_one_enough else listeners.take_wildcard()
+            store = TCPStore(address, port, None, True, timeout, master_listen_fd=listener.detach())
+    broadcast_object(None, 0, f"{_STORE}.ready", allow_pickle=False)
+    if listeners:
         return store
-    address, port = broadcast_object(None, 0, name, allow_pickle=False)
     try:
         store = TCPStore(address, port, timeout=_STORE_CONNECT_TIMEOUT)
     except dist.DistError as error:
-        _raise_if_rank_lost()
-        raise ResourceError(
-            f"cannot connect to the torch.distributed store of rank 0 at {address}, port {port}. "
-            "Allow connections between the ranks on all ports",
-            reason=ErrorReason.UNREACHABLE,
-            ranks=[0],
-        ) from error
+        raise _store_unreachable(f"{address}, port {port}") from error
     store.set_timeout(timeout)
     return store
+
+
+def _local_address() -> str:
+    assignment = _assignment()
+    if not assignment.store:
+        return LOOPBACK
+    towards = split_endpoint(first_routable(assignment.store))[0]
+    return choose_address(assignment.interfaces, towards)
+
+
+def _reach_rank_zero(offer: str) -> list[str]:
+    """Returns the address of rank 0's ``offer`` that each rank can connect to. Collective."""
+    offer = broadcast_object(offer, 0, _STORE, allow_pickle=False)
+    try:
+        reached = reach(offer, _STORE_CONNECT_TIMEOUT.total_seconds())
+    except HoraError as error:
+        raise _store_unreachable(str(error)) from None
+    return allgather_object(reached, f"{_STORE}.reached", allow_pickle=False)
+
+
+def _store_unreachable(where: str) -> ResourceError:
+    _raise_if_rank_lost()
+    return ResourceError(
+        f"cannot connect to the torch.distributed store of rank 0 at {where}. Open a range of "
+        "ports between the ranks and pass it as --port-range",
+        reason=ErrorReason.UNREACHABLE,
+        ranks=[0],
+    )
 
 
 def _raise_if_rank_lost() -> None:

@@ -1,0 +1,57 @@
+#include "hora/net/socket/port_range.h"
+
+#include <sys/socket.h>
+#include <sys/un.h>
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdlib>
+#include <string>
+
+#include "hora/base/format.h"
+#include "hora/base/parse_number.h"
+
+namespace hora {
+namespace {
+
+constexpr int kPortsPerRank = 2;  // the engine and torch.distributed
+constexpr int kPortsPerHost = 8;  // the stores, MASTER_PORT and the agent
+
+}  // namespace
+
+Result<std::optional<PortRange>> PortRange::FromEnvironment() {
+  const char* const value = std::getenv("HORA_PORT_RANGE");
+  std::string text = value == nullptr ? "" : value;
+  std::erase(text, ' ');
+  if (text.empty()) return std::nullopt;
+  const std::size_t dash = std::min(text.find('-'), text.size() - 1);
+  const auto low = ParseNumber<std::uint16_t>(text.substr(0, dash));
+  const auto high = ParseNumber<std::uint16_t>(text.substr(dash + 1));
+  if (text[dash] == '-' && low && high && 0 < *low && *low <= *high) return PortRange{*low, *high};
+  return Fail(Error(StatusCode::kInvalidArgument,
+                    "HORA_PORT_RANGE='{}' is not a range of ports from 1 to 65535, as in "
+                    "20000-20099",
+                    value));
+}
+
+Status PortRange::ExhaustedError() const {
+  return Error(StatusCode::kResource,
+               "no port of HORA_PORT_RANGE={}-{} (--port-range) is free. Allow {} ports per rank "
+               "of a host, 1 per parameter "
+               "server, and {} more",
+               low, high, kPortsPerRank, kPortsPerHost);
+}
+
+UniqueFd LockPort(std::uint16_t port) {
+  sockaddr_un address{.sun_family = AF_UNIX, .sun_path = {}};
+  const std::string name = fmt::format("hora-port-{}", port);
+  std::ranges::copy(name, address.sun_path + 1);
+  const auto bytes = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + name.size());
+  UniqueFd lock(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0));
+  if (!lock.valid() || bind(lock.get(), reinterpret_cast<sockaddr*>(&address), bytes) != 0) {
+    return {};
+  }
+  return lock;
+}
+
+}  // namespace hora
