@@ -12,6 +12,7 @@ import manual
 import pytest
 from bare import BARE
 from manual_commands import check, prepare, shell
+from pmi_ranks import WITHOUT_HOME, steps
 from ranks import check_ranks, rank_words
 from slurm import Slurm, unavailable_reason
 
@@ -49,6 +50,30 @@ def test_srun_ranks_rendezvous(slurm, tmp_path, rank_env, options, sizes):
     assert code == 0, out + err
     check_ranks(tmp_path, sizes, "slurm")
     assert list((tmp_path / "jobs").iterdir()) == []
+
+
+@pytest.mark.parametrize("plugin", ["none", "pmi2", "pmix"])
+def test_srun_ranks_need_no_directory(slurm, tmp_path, plugin):
+    options = ("--overcommit", "-N", "2", "-n", "3", "-m", "block", f"--mpi={plugin}")
+    # This variable rules out Slurm's own service, which would hide a failure of PMIx.
+    env = {"HORA_PORT_RANGE": "21000-22000"} if plugin == "pmix" else {}
+    code, out, err = slurm.run("srun", *options, *WITHOUT_HOME, *rank_words(tmp_path), env=env)
+    assert code == 0, out + err
+    check_ranks(tmp_path, [2, 1], "slurm")
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_error_reaches_all_ranks_without_a_directory(slurm, rank):
+    program = steps(f"{rank}=HORA_SECRET_FILE=/proc/no-key", "failing init")
+    code, out, err = slurm.run("srun", "--overcommit", "-N", "2", "-n", "3", *program)
+    assert (code, out.count("/proc/no-key")) == (0, 3), out + err
+
+
+def test_missing_task_causes_a_timeout_without_a_directory(slurm):
+    program = steps("all=HORA_START_TIMEOUT_SECONDS=1", "lose rank 1", "init")
+    code, out, err = slurm.run("srun", "--overcommit", "-K", "-N", "2", "-n", "2", *program)
+    assert code != 0
+    assert "rank 0 has arrived at the launcher's barrier, but not all 2" in out, out + err
 
 
 _WITH_INVALID_VARIABLE = f"""

@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/membership/bootstrap/pmi/pmi_store.h"
 #include "hora/membership/bootstrap/rendezvous/file_store.h"
 #include "hora/membership/bootstrap/rendezvous/tcp_store.h"
 
@@ -61,6 +62,10 @@ void VariableLauncher::PublishError(const std::string& message) {
 Result<std::shared_ptr<BootstrapStore>> VariableLauncher::OpenStore(Duration timeout) const {
   if (&variables_ == &TorchVariables()) return OpenTcpStore(environment_, timeout);
   const Result<RankTopology> topology = ReadTopology(environment_, variables_);
+  if (topology && !topology->IsSingleHost() && !environment_.contains(kRendezvousDirVariable)) {
+    auto store = OpenPmiStore(environment_, variables_.launcher, *topology, timeout);
+    if (!store || *store) return store;
+  }
   const Result<std::string> job = JobName(environment_, variables_, Ancestors());
   if (!job) return Fail(job.error());
   FileStoreOptions options{

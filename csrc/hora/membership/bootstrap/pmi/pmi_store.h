@@ -1,0 +1,22 @@
+// The bootstrap store for ranks of mpirun or srun on hosts that may share no directory.
+//
+// Rank 0 starts a store server with a one-time secret, and broadcasts its address and that secret
+// through the launcher's service. The records and the job key then travel over TLS.
+#pragma once
+
+#include <memory>
+#include <string_view>
+
+#include "hora/membership/bootstrap/environment.h"
+#include "hora/membership/bootstrap/rendezvous/bootstrap_store.h"
+
+namespace hora::bootstrap {
+
+// Blocks until all ranks have called it. Returns null if the launcher has no service that works.
+// `timeout` also covers the store's waits. Not thread-safe.
+Result<std::shared_ptr<BootstrapStore>> OpenPmiStore(const Environment& environment,
+                                                     std::string_view launcher,
+                                                     const RankTopology& topology,
+                                                     Duration timeout);
+
+}  // namespace hora::bootstrap
