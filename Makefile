@@ -49,7 +49,7 @@ EXTENDED_CTESTS := $(MANY_RANKS)|$(LONGEST)
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help run setup build install install-newest-torch test test-all test-extended test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu \
+.PHONY: help run setup build install install-newest-torch test test-all test-extended test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu test-launchers \
   bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
@@ -86,8 +86,12 @@ test: $(SETUP) ## Run the checks, the linters and the tests of every component (
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh basic
 	@sed 's/^/make test: not tested: /' build/release/left_out.txt
 
-test-all: test ## Run test and then test-extended
+test-all: test ## Run test, test-extended and test-launchers
 	$(MAKE) test-extended
+	$(MAKE) test-launchers
+
+test-launchers: $(INSTALL) ## Run every kind of program under every launcher on two hosts (needs root)
+	$(BIN)/python -m pytest -v -p no:cacheprovider --slow tests/python/integration/test_launchers.py
 
 test-extended: build-tests ## Run the tests that test omits: more rank counts and backends, and long jobs
 	ctest --preset release -R '$(EXTENDED_CTESTS)'

@@ -21,7 +21,6 @@ ONCE = (pytest.mark.once, pytest.mark.ranks(2), pytest.mark.cpu_only("tests the 
 def pytest_addoption(parser):
     choices = ("cpu", "cuda")
     parser.addoption("--device", default="cpu", choices=choices, help="device of the test tensors")
-    parser.addoption("--slow", action="store_true", help="also run the slow tests")
 
 
 def device_of(config):
@@ -114,10 +113,6 @@ def barrier_after_test(group):
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(config, items):
-    if not config.getoption("--slow", False):
-        slow = [item for item in items if item.get_closest_marker("slow")]
-        items[:] = [item for item in items if item not in slow]
-        config.hook.pytest_deselected(items=slow)
     for item in items:
         if item.get_closest_marker("once") or "engine" in item.fixturenames:
             for mark in ONCE:
@@ -137,7 +132,6 @@ def pytest_configure(config):
             raise pytest.UsageError("--device=cuda: PyTorch finds no GPU")
         torch.set_default_device("cuda")  # nearly all test tensors use the default device
     config.addinivalue_line("markers", "cpu_only(reason): not with --device=cuda")
-    config.addinivalue_line("markers", "slow: only with --slow")
     config.addinivalue_line("markers", "ranks(n): needs n ranks; n > 2 implies depends_on_size")
     config.addinivalue_line("markers", "depends_on_backend: also runs over the other backends")
     config.addinivalue_line("markers", "depends_on_size: also runs on 1 and on 4 ranks")
