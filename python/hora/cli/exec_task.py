@@ -2,7 +2,8 @@
 
 The tasks join a group to learn their hosts and to agree on MASTER_ADDR, MASTER_PORT and a key. Each
 task then leaves the group and replaces itself with the command, so the launcher receives the
-command's exit status, and the command receives the launcher's signals.
+command's exit status, and the command receives the launcher's signals. For the exception under
+MPICH, see ``_continue_in_child``.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import fcntl
 import hmac
 import json
 import os
+import signal
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -121,7 +123,27 @@ def _task_environment(environ: Mapping[str, str], horovod: bool) -> dict[str, st
         key = hmac.new(bytes(bootstrap.key), b"hora exec", "sha256").hexdigest()
         folder, descriptor = os.path.split(write_secret_to_memfd(key))
         env[SECRET_FILE] = f"{folder}/{_keep_open(int(descriptor))}"
+    if bootstrap.launcher == "mpich" and bootstrap.store:
+        _continue_in_child()
     return env
+
+
+def _continue_in_child() -> None:
+    """Forks and returns in the child. The parent exits with the status of the child.
+
+    The rendezvous may have used MPICH's PMI socket. mpirun kills the job if a task exits without
+    finalizing that socket, but the command may still need it for MPI. So the parent remains, and
+    the core finalizes the socket when the parent exits normally.
+    """
+    # mpirun sends signals to the process group, which includes the child.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    if (child := os.fork()) == 0:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        return
+    status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    if status:  # without finalizing, so that mpirun ends the ranks that wait in MPI
+        os._exit(status if status > 0 else 128 - status)
+    sys.exit(0)
 
 
 def _single_rank_of_host(environ: Mapping[str, str]) -> RankTopology | None:
@@ -163,7 +185,7 @@ def _gather_tasks() -> tuple[Bootstrap, list[dict[str, Any]]]:
 
 def _reserve_master(bootstrap: Bootstrap) -> tuple[str, int]:
     """Returns MASTER_ADDR and MASTER_PORT. The port stays reserved until the command exits."""
-    address = split_endpoint(bootstrap.store)[0] if bootstrap.store else LOOPBACK
+    address = split_endpoint(bootstrap.store.split(",")[0])[0] if bootstrap.store else LOOPBACK
     # Behind an address translation, the store's address is not local.
     with reserve_port("::" if ":" in address else "0.0.0.0") as reserved:
         for each in filter(None, [reserved, getattr(reserved, "lock", None)]):
