@@ -17,7 +17,7 @@ import pytest
 import slurm
 from cpp_programs import compile_program
 from launcher_variables import check_variables, expected_variables
-from mpiruns import AS_ROOT, find_mpirun, network_options, path_to
+from mpiruns import AS_ROOT, find_mpirun, need_plugin, network_options, path_to
 from separate_hosts import PRIVATE_DIRECTORIES, SeparateHosts, SlurmOnHosts
 from torchruns import TORCHRUN
 
@@ -105,9 +105,9 @@ def horarun_slurm(cell: Cell, *options: str) -> Commands:
     return [("h1", ["salloc", "-N2", "-n3", *HORARUN, "--slurm", *options, *cell.for_horarun])]
 
 
-def horarun_mpi(cell: Cell, family: str) -> Commands:
+def horarun_mpi(cell: Cell, family: str, *options: str) -> Commands:
     path = f"PATH={path_to(family, cell.folder)}"
-    options = "-H", "h1:2,h2:1", "--mpi-args", " ".join(network_options(family, cell.hosts))
+    options += "-H", "h1:2,h2:1", "--mpi-args", " ".join(network_options(family, cell.hosts))
     return [("h1", ["env", path, *HORARUN, "--mpi", *options, *cell.for_horarun])]
 
 
@@ -229,6 +229,45 @@ def test_launcher_runs_program(name, program, hosts, folder, request):
     is_horarun = name.startswith("horarun")
     if is_horarun or name == "torchrun" or (program == "ddp" and name != "by-hand"):
         check_variables(reports, launcher.hosts, horovod=is_horarun and program == "horovod")
+
+
+@pytest.mark.parametrize("family", ["openmpi", "mpich"])
+def test_program_can_initialize_mpi_after_hora_exec(family, hosts, folder, cpp_program):
+    need_plugin(family)
+    commands = horarun_mpi(Cell(hosts, folder, "cpp", [cpp_program]), family, "--backend=flat-mpi")
+    assert run_all(hosts, commands, AS_ROOT).count("mean=2") == 3
+
+
+def test_mpich_lets_ranks_finish_at_different_times(hosts, folder):
+    """MPICH's mpirun kills the job if a rank that has used PMI exits without finalizing it."""
+    argv = ["sh", "-c", 'sleep "0.$((3 * RANK))"; echo finished']
+    output = run_all(hosts, horarun_mpi(Cell(hosts, folder, "cpp", argv), "mpich"), AS_ROOT)
+    assert output.count("finished") == 3, output
+
+
+_AWAIT_SIGTERM = """
+import signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print("ready")
+print("stopped" if signal.sigtimedwait([signal.SIGTERM], 60) else "timed out")
+"""
+
+
+def test_mpich_passes_sigterm_to_the_ranks(hosts, folder):
+    cell = Cell(hosts, folder, "cpp", [sys.executable, "-c", _AWAIT_SIGTERM])
+    with hosts.start(*horarun_mpi(cell, "mpich")[0]) as job:
+        ready = 0
+        while ready < 3:
+            ready += (job.stdout.readline() or pytest.fail(job.stderr.read())).count("ready")
+        job.terminate()
+        output = "".join(job.communicate(timeout=DEADLINE_S))
+    assert output.count("stopped") == 3, output
+
+
+def test_mpich_ends_the_job_when_a_rank_fails(hosts, folder):
+    argv = ["sh", "-c", '[ "$RANK" = 2 ] && exit 7; sleep 30; echo finished']
+    code, out, err = hosts.run(*horarun_mpi(Cell(hosts, folder, "cpp", argv), "mpich")[0])
+    assert code != 0 and "finished" not in out, out + err
 
 
 def run_all(hosts: SeparateHosts, commands: Commands, env: dict[str, str]) -> str:

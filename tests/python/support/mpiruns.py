@@ -6,6 +6,7 @@ import os
 import shutil
 from pathlib import Path
 
+import hora
 import pytest
 from hosts import Hosts
 
@@ -16,6 +17,13 @@ def find_mpirun(family: str) -> str:
     """Returns the path of the family's mpirun, or skips the test."""
     reason = f"mpirun.{family} missing (apt-get install openmpi-bin mpich)"
     return shutil.which(f"mpirun.{family}") or pytest.skip(reason)
+
+
+def need_plugin(family: str) -> None:
+    """Skips the test unless hora has the plugin for the family's library."""
+    plugin = {"openmpi": "hora_mpi_ompi.so", "mpich": "hora_mpi_mpich.so"}[family]
+    if not Path(hora.__file__).with_name(plugin).exists():
+        pytest.skip(f"{plugin} is not built (Debian: lib{family}-dev)")
 
 
 def path_to(family: str, folder: Path) -> str:
