@@ -13,6 +13,7 @@ import fcntl
 import hmac
 import json
 import os
+import resource
 import signal
 import sys
 from collections.abc import Mapping, Sequence
@@ -129,9 +130,9 @@ def _task_environment(environ: Mapping[str, str], horovod: bool) -> dict[str, st
 
 
 def _continue_in_child() -> None:
-    """Forks and returns in the child. The parent exits with the status of the child.
+    """Forks and returns in the child. The parent waits, and then ends in the same way.
 
-    The rendezvous may have used MPICH's PMI socket. mpirun kills the job if a task exits without
+    The rendezvous may have used MPICH's PMI socket. mpirun kills other tasks if one exits without
     finalizing that socket, but the command may still need it for MPI. So the parent remains, and
     the core finalizes the socket when the parent exits normally.
     """
@@ -141,9 +142,15 @@ def _continue_in_child() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         return
     status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    if status:  # without finalizing, so that mpirun ends the ranks that wait in MPI
-        os._exit(status if status > 0 else 128 - status)
-    sys.exit(0)
+    if status == 0:
+        sys.exit(0)
+    if status < 0:  # mpirun treats a signal differently from an exit status
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # keeps the core dump of the child
+        if status != -signal.SIGKILL:
+            signal.signal(-status, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [-status])
+        os.kill(os.getpid(), -status)
+    os._exit(status)  # without finalizing, like an MPI program that fails
 
 
 def _single_rank_of_host(environ: Mapping[str, str]) -> RankTopology | None:

@@ -239,7 +239,7 @@ def test_program_can_initialize_mpi_after_hora_exec(family, hosts, folder, cpp_p
 
 
 def test_mpich_lets_ranks_finish_at_different_times(hosts, folder):
-    """MPICH's mpirun kills the job if a rank that has used PMI exits without finalizing it."""
+    """MPICH's mpirun kills other ranks if one that has used PMI exits without finalizing it."""
     argv = ["sh", "-c", 'sleep "0.$((3 * RANK))"; echo finished']
     output = run_all(hosts, horarun_mpi(Cell(hosts, folder, "cpp", argv), "mpich"), AS_ROOT)
     assert output.count("finished") == 3, output
@@ -264,8 +264,8 @@ def test_mpich_passes_sigterm_to_the_ranks(hosts, folder):
     assert output.count("stopped") == 3, output
 
 
-def test_mpich_ends_the_job_when_a_rank_fails(hosts, folder):
-    argv = ["sh", "-c", '[ "$RANK" = 2 ] && exit 7; sleep 30; echo finished']
+def test_mpich_ends_the_job_when_a_rank_crashes(hosts, folder):
+    argv = ["sh", "-c", '[ "$RANK" = 2 ] && kill -KILL $$; sleep 30; echo finished']
     code, out, err = hosts.run(*horarun_mpi(Cell(hosts, folder, "cpp", argv), "mpich")[0])
     assert code != 0 and "finished" not in out, out + err
 
