@@ -1,4 +1,4 @@
-"""C++ programs that are compiled against the installed package, under each launcher."""
+"""C++ programs that are compiled against the installed package. See also test_launchers.py."""
 
 from __future__ import annotations
 
@@ -12,16 +12,15 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
-import hora
 import manual
 import pytest
+from cpp_programs import compile_program
 
 pytest.importorskip("hora._core")
 if not shutil.which("c++"):
     pytest.skip("no C++ compiler", allow_module_level=True)
 
 DEADLINE_S = 200
-PACKAGE = Path(hora.__file__).parent
 HORARUN = (sys.executable, "-m", "hora.launch")
 GUIDE = "docs/guides/cpp.md"
 SCENARIOS = ("collectives", "groups", "asynchronous")
@@ -35,15 +34,6 @@ def run(*argv, **options) -> str:
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
-
-
-def compile_program(name: str, folder: Path, *options: str) -> str:
-    """Compiles a source of tests/cpp_api; the installed headers must cause no warning."""
-    warnings = ("-Wall", "-Wextra", "-Wpedantic", "-Wshadow", "-Werror")
-    source, program = manual.ROOT / f"tests/cpp_api/{name}.cc", str(folder / name)
-    library = (f"-I{PACKAGE}/include", f"-L{PACKAGE}", f"-Wl,-rpath,{PACKAGE}", "-lhora")
-    run("c++", "-std=c++20", "-pthread", *warnings, source, "-o", program, *library, *options)
-    return program
 
 
 @pytest.fixture(scope="module")
@@ -97,18 +87,6 @@ def test_horarun_on_two_hosts(program, two):
     check_passed(out, 2, 1)
 
 
-@pytest.mark.parametrize(
-    "launcher",
-    ["mpirun.openmpi --allow-run-as-root --oversubscribe --bind-to none", "mpirun.mpich"],
-    ids=["openmpi", "mpich"],
-)
-def test_mpirun(program, launcher):
-    argv = launcher.split()
-    if not shutil.which(argv[0]):
-        pytest.skip(f"{argv[0]} missing (apt-get install openmpi-bin mpich)")
-    check_passed(run(*argv, "-np", "2", program, *SCENARIOS, "rejoins"), 2)
-
-
 @pytest.fixture
 def port():
     """A port that this test reserves, and on which a rank can listen with SO_REUSEADDR."""
@@ -132,11 +110,6 @@ def test_ranks_that_alternate_between_two_hosts(program, two):
     assert [output_of(rank) for rank in ranks] == [
         f"passed: {rank} of 4, local {rank // 2} of 2\n" for rank in range(4)
     ]
-
-
-def test_slurm(program):
-    tasks = [start_slurm_task([program, *SCENARIOS], rank, 2) for rank in range(2)]
-    check_passed("".join(output_of(task) for task in tasks), 2)
 
 
 def test_the_death_of_a_rank_fails_only_its_groups(program):

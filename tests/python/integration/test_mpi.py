@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 from bare import BARE
 from hosts import Hosts
+from mpiruns import AS_ROOT, need_plugin, network_options, path_to
 from ranks import check_ranks, rank_words
 
 pytest.importorskip("torch")
 core = pytest.importorskip("hora._core")
 
 DEADLINE_S = 100
-AS_ROOT = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
 OPTIONS = {"openmpi": ("--oversubscribe", "--bind-to", "none"), "mpich": ()}
 
 
@@ -106,44 +106,19 @@ def init_errors(
     return [text for _, _, text in found]
 
 
-def path_to(family: str, folder: Path) -> str:
-    """Returns a PATH on which ``mpirun`` belongs to ``family``."""
-    tools = folder / "bin"
-    tools.mkdir()
-    # Not a symlink, because both MPIs look for their daemons next to the executable.
-    (tools / "mpirun").write_text(f'#!/bin/sh\nexec {shutil.which(f"mpirun.{family}")} "$@"\n')
-    (tools / "mpirun").chmod(0o755)
-    return f"{tools}{os.pathsep}{os.environ['PATH']}"
-
-
 def test_horarun_starts_the_mpirun_that_is_found(family, tmp_path, rank_env):
     path = path_to(family, tmp_path)
     launcher = [sys.executable, "-m", "hora.launch", "--mpi", "-np", "4"]
     extra = ["--mpi-args", " ".join(OPTIONS[family])] if OPTIONS[family] else []
     done = run([*launcher, *extra, "--", *rank_words(tmp_path)], {**rank_env, "PATH": path})
     assert done.returncode == 0, done.stdout + done.stderr
-    check_ranks(tmp_path, [4], family)
+    check_ranks(tmp_path, [4], "torchrun")  # hora exec has set torchrun's variables
 
 
 @pytest.fixture(scope="module")
 def four(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     with Hosts(4, tmp_path_factory.mktemp("four")) as hosts:
         yield hosts
-
-
-def network_options(family: str, hosts: Hosts) -> list[str]:
-    """Returns the options that let mpirun reach the hosts with their ssh keys."""
-    script = str(hosts.ssh_script())
-    if family == "mpich":
-        return ["-launcher", "ssh", "-launcher-exec", script, "-iface", "eth0"]
-    mca = {
-        "plm_rsh_agent": script,
-        "plm_rsh_no_tree_spawn": "1",
-        "oob_tcp_if_include": "10.77.0.0/24",
-        "btl_tcp_if_include": "10.77.0.0/24",
-        "mpi_yield_when_idle": "1",  # All hosts share the same cores.
-    }
-    return [arg for name, value in mca.items() for arg in ("--mca", name, value)]
 
 
 def over_ssh(family: str, hosts: Hosts, env: dict[str, str]) -> list[str]:
@@ -156,12 +131,6 @@ def over_ssh(family: str, hosts: Hosts, env: dict[str, str]) -> list[str]:
     forwarded = [name for name in env if name.startswith(("HORA_", "OMP_", "PYTHONPATH"))]
     argv += [arg for name in forwarded for arg in ("-x", name)]
     return [*argv, "--host", where, "-np", "4"]
-
-
-def need_plugin(family: str) -> None:
-    plugin = {"openmpi": "hora_mpi_ompi.so", "mpich": "hora_mpi_mpich.so"}[family]
-    if not Path(core.__file__).with_name(plugin).exists():
-        pytest.skip(f"{plugin} is not built (Debian: lib{family}-dev)")
 
 
 @pytest.fixture(params=["openmpi", "mpich"])
@@ -193,13 +162,6 @@ def test_the_mpi_of_a_wheel_is_found_and_used(wheel, tmp_path, rank_env):
     assert str(tmp_path / "env" / "lib" / library) in done.stdout
 
 
-def test_mpirun_ranks_rendezvous_over_two_hosts(family, four, tmp_path, rank_env):
-    argv = [*over_ssh(family, four, rank_env), *rank_words(tmp_path)]
-    code, out, err = four.run("h1", argv, DEADLINE_S, rank_env)
-    assert code == 0, out + err
-    check_ranks(tmp_path, [2, 2], family)
-
-
 def test_ranks_of_mpirun_train(family, four, tmp_path, rank_env):
     """Trains with MPI between hosts only, then with MPI for all traffic."""
     pytest.importorskip("sklearn")
@@ -211,16 +173,6 @@ def test_ranks_of_mpirun_train(family, four, tmp_path, rank_env):
     code, out, err = four.run("h1", argv, DEADLINE_S, rank_env)
     assert code == 0, out + err
     check_training(tmp_path, 4, *backends)
-
-
-def test_horarun_starts_mpirun_over_two_hosts(family, four, tmp_path, rank_env):
-    extra = " ".join([*OPTIONS[family], *network_options(family, four)])
-    launcher = [sys.executable, "-m", "hora.launch", "--mpi", "-H", "h1:2,h2:2"]
-    argv = [*launcher, "--mpi-args", extra, "--", *rank_words(tmp_path)]
-    env = {**rank_env, "PATH": path_to(family, tmp_path)}
-    code, out, err = four.run("h1", argv, DEADLINE_S, env)
-    assert code == 0, out + err
-    check_ranks(tmp_path, [2, 2], family)
 
 
 def test_round_robin_mapping_works(four, tmp_path, rank_env):

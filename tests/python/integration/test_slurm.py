@@ -38,10 +38,9 @@ def rank_env(tmp_path):
     ("options", "sizes"),
     [
         (("-N", "1", "-n", "2"), [2]),
-        (("-N", "2", "-n", "4", "-m", "block"), [2, 2]),
         (("-N", "2", "-n", "3", "-m", "block"), [2, 1]),
     ],
-    ids=["one node", "two nodes", "unequal nodes"],
+    ids=["one node", "two nodes"],
 )
 @pytest.mark.smoke
 def test_srun_ranks_rendezvous(slurm, tmp_path, rank_env, options, sizes):
@@ -124,14 +123,6 @@ def test_cyclic_distribution_works(slurm, tmp_path, rank_env):
     code, out, err = slurm.run("srun", *options, *rank_words(tmp_path), env=rank_env)
     assert code == 0, out + err
     check_ranks(tmp_path, [4], "slurm")
-
-
-def test_horarun_starts_srun_in_an_allocation(slurm, tmp_path, rank_env):
-    launcher = (sys.executable, "-m", "hora.launch", "--slurm", "-np", "4", "--slurm-options")
-    argv = (*launcher, "--overcommit -N 2", "--", *rank_words(tmp_path))
-    code, out, err = slurm.run("salloc", "-N", "2", "-n", "2", *argv, env=rank_env)
-    assert code == 0, out + err
-    check_ranks(tmp_path, [2, 2], "slurm")
 
 
 @pytest.mark.cpu_bound

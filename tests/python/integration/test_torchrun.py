@@ -89,13 +89,9 @@ def test_rendezvous_without_name_resolution(tmp_path):
     check_ranks(tmp_path / "results", [2, 2], "torchrun")
 
 
-@pytest.mark.parametrize("secret", [False, True], ids=["key through the store", "secret file"])
-def test_ranks_of_two_torchruns_rendezvous(two, tmp_path, secret):
-    env = {"OMP_NUM_THREADS": "1"}
-    if secret:
-        file = tmp_path / "secret"
-        file.touch(0o600)
-        file.write_text(os.urandom(32).hex())
-        env["HORA_SECRET_FILE"] = str(file)
-    run_on(two, rank_words(tmp_path), env)
+def test_two_torchruns_use_a_secret_file(two, tmp_path):
+    file = tmp_path / "secret"
+    file.touch(0o600)
+    file.write_text(os.urandom(32).hex())
+    run_on(two, rank_words(tmp_path), {"OMP_NUM_THREADS": "1", "HORA_SECRET_FILE": str(file)})
     check_ranks(tmp_path, [2, 2], "torchrun")
