@@ -150,7 +150,7 @@ class Launcher:
 LAUNCHERS = {
     "horarun": Launcher(horarun, [], "cpp"),
     "horarun-elastic": Launcher(horarun, ["--min-np", "2"]),
-    "horarun-slurm": Launcher(horarun_slurm, [], "ddp"),
+    "horarun-slurm": Launcher(horarun_slurm, ["-np", "3", "--slurm-options=-N2"], "ddp"),
     "horarun-slurm-elastic": Launcher(horarun_slurm, ["--min-np", "2"]),
     "horarun-openmpi": Launcher(horarun_mpi, ["openmpi"], "horovod"),
     "horarun-mpich": Launcher(horarun_mpi, ["mpich"], "cpp"),
