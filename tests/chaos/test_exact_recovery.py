@@ -15,9 +15,14 @@ from recipes import ALGORITHMS, Kill, Recipe
 from scenarios import run_job
 
 pytestmark = pytest.mark.cpu_bound
+TORCH = release_of(importlib.metadata.version("torch"))
 RESIZED_DDP = str(Path(__file__).with_name("resized_ddp_rank.py"))
 ELASTIC_STATE = str(Path(__file__).with_name("elastic_state_rank.py"))
 EXAMPLE = str(Path(__file__).parents[2] / "examples" / "15_elastic_ddp.py")
+
+
+def needs_torch(release):
+    return pytest.mark.skipif(release_of(release) > TORCH, reason=f"needs PyTorch {release}")
 
 
 @pytest.fixture(scope="module")
@@ -38,8 +43,8 @@ def test_random_kill_does_not_change_the_result(checker, algorithm):
     [
         ("ddp", 0, "startup", 0.3, "one"),
         ("ddp", 0, "step 5", 0.5, "one"),
-        ("fsdp", 0, "step 5", 0.5, "one"),
-        ("fsdp", 2, "step 6", 0.2, "job"),
+        pytest.param("fsdp", 0, "step 5", 0.5, "one", marks=needs_torch("2.13")),
+        pytest.param("fsdp", 2, "step 6", 0.2, "job", marks=needs_torch("2.13")),
     ],
 )
 def test_ddp_and_fsdp_resume_exactly(checker, algorithm, slot, phase, fraction, victims):
@@ -95,11 +100,6 @@ def test_host_keeps_two_copies_of_a_ddp_model_and_one_of_its_frozen_parameters(t
     assert output.count(f"MiB {2 * 4 + 16}") == 2, output
 
 
-def needs_torch(release):
-    is_older = release_of(importlib.metadata.version("torch")) < release_of(release)
-    return pytest.mark.skipif(is_older, reason=f"needs PyTorch {release}")
-
-
 def run_resized(folder, variant):
     options = ["-np", "3", "--min-np", "2", "--elastic-timeout", "20"]
     options += ["--replace-gloo"] * (variant == "replace_gloo")
@@ -126,7 +126,9 @@ def test_ddp_continues_with_fewer_ranks_and_admits_a_replacement(tmp_path, varia
 @pytest.mark.parametrize(
     ("variant", "message", "has_trained"),
     [
-        ("fsdp", r"sharded model \(FSDP2 or DTensor\) needs the 3 ranks .* --min-np 3", True),
+        ("fsdp", r"sharded model \(FSDP2 or DTensor\) needs the 3 ranks .* --min-np 3", True)
+        if TORCH >= (2, 13)
+        else ("fsdp", r"cannot continue after an interrupted step\. Install PyTorch 2\.13", False),
         ("subgroup", r"subgroup of ranks \[1, 2\] needs the 3 ranks .* --min-np 3", True),
         ("gloo_subgroup", "cannot recover the process group on backend 'gloo'", False),
         ("stateful_hook", "hook powerSGD_hook, whose state has no state_dict", False),

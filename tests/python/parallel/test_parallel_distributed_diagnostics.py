@@ -185,6 +185,8 @@ def test_every_rank_dumps_on_a_timeout_and_pytorch_finds_the_late_rank(pg, rank,
     expected = ("gloo:all_reduce", "completed") if rank == 1 else ("gloo:broadcast", "scheduled")
     assert (last["profiling_name"], last["state"]) == expected
     dist.barrier()
+    if torch.__version__ < "2.12":
+        pytest.skip("the torchfrtrace of PyTorch 2.11 rejects the records of Gloo")
     args = config_manager.JobConfig().parse_args([str(dumps)])
     details, version = loader.read_dir(args)
     for dump in details.values():  # without the failures of other tests

@@ -59,7 +59,10 @@ dist.init_process_group("gloo", timeout=TIMEOUT)
 observe("gloo", dist.group.WORLD)
 os.environ["HORA_REPLACE_GLOO"] = "0"
 observe("reference gloo", dist.new_group(backend="gloo"))
-observe("reference cpu:gloo", dist.new_group(backend="cpu:gloo"))
+# Up to PyTorch 2.13, a plugin leaves this group without a name. FSDP2 of 2.11 registers "fake".
+with mock.patch.dict(dist.Backend._plugins):
+    dist.Backend._plugins.pop("FAKE", None)
+    observe("reference cpu:gloo", dist.new_group(backend="cpu:gloo"))
 os.environ["HORA_REPLACE_GLOO"] = "1"
 observe("subgroup", dist.new_group([1, 2]))
 observe("subgroup by name", dist.new_group([0, 2], backend=dist.Backend.GLOO))
