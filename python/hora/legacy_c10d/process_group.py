@@ -6,6 +6,7 @@ other devices. hora's group therefore forwards their calls to its device group.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, NoReturn
@@ -25,11 +26,11 @@ from hora.legacy_c10d.tracing import (
     install_operator_kernels,
     is_traced,
     needs_dispatcher,
+    register_work,
 )
 from hora.torch.distributed.collectives import backend_of
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.device_group import DeviceForwarding
-from hora.torch.distributed.methods import long_form
 from hora.torch.distributed.work import Work
 from hora.torch.operations.profiling import profiling
 
@@ -125,6 +126,14 @@ class HoraProcessGroup(DeviceForwarding, _Base, metaclass=_GroupType):  # type: 
     group_name = property(getGroupName)
     group_desc = property(getGroupDesc)
 
+    @functools.cached_property
+    def _options(self) -> Any:
+        options = super()._options
+        options.group_name = self.group_name
+        if self is not backend_of(torch.distributed.group.WORLD):
+            options.global_ranks_in_group = list(self._spec.ranks)
+        return options
+
     def eager_connect_single_device(self, device: torch.device) -> None:
         """Binds the group to ``device``. PyTorch calls this for ``device_id=``."""
         self.bound_device_id = device
@@ -168,18 +177,15 @@ class HoraProcessGroup(DeviceForwarding, _Base, metaclass=_GroupType):  # type: 
     def _is_traced(self) -> bool:
         return bool(is_traced())
 
-    def _dispatch(
-        self, method: str, given: tuple[Any, ...], named: dict[str, Any] | None = None
-    ) -> Work:
-        """Starts a call of any overload of ``method``, through its operator if that is needed."""
-        work = None if named or is_traced() or profiling() else self._call(method, given)
-        if work is not None:
-            return work if work is self._done else self._track(work)
-        arguments = given if named is None else long_form(method, given, named)
+    def _is_observed(self) -> Any:
+        return is_traced() or profiling()
+
+    def _start_in_python(self, method: str, arguments: tuple[Any, ...]) -> Work:
+        """Starts a call in the long form, through its operator if that is needed."""
         if (is_traced() or needs_dispatcher(arguments)) and can_call_operator(self):
             traced: Work = call_operator(self, method, arguments)  # or a tracer's stand-in
             return traced
-        return self._start_in_python(method, arguments)
+        return super()._start_in_python(method, arguments)
 
     def _run_monitored_barrier(self, timeout: timedelta, wait_all_ranks: bool) -> None:
         if (is_traced() or needs_dispatcher(())) and can_call_operator(self):
@@ -189,7 +195,7 @@ class HoraProcessGroup(DeviceForwarding, _Base, metaclass=_GroupType):  # type: 
 
     def _track(self, work: Work) -> Work:
         if c10d._allow_inflight_collective_as_graph_input():
-            work.register(work._outputs)
+            register_work(work, work._outputs)
         return super()._track(work)
 
     # --- Unsupported features --------------------------------------------------------------------

@@ -162,8 +162,20 @@ def _kernel(method: str, keys: torch._C.DispatchKeySet, *arguments: Any) -> Any:
     if _state.args is not None:
         _state.started = holder, work
     elif _is_async(args) and router is None:  # a graph waits with wait_tensor, unlike C++ code
-        work.register(awaited_tensors(arguments))
+        register_work(work, awaited_tensors(arguments))
     return operator.result(arguments, holder.boxed())
+
+
+def register_work(work: Any, tensors: list[torch.Tensor]) -> None:
+    """Registers ``work``, so that a graph waits for it before it uses one of ``tensors``."""
+
+    def unregister() -> None:
+        for tensor in tensors:
+            torch.ops._c10d_functional.wait_tensor(tensor)
+
+    work.after_wait = unregister
+    for tensor in tensors:
+        c10d._register_work(tensor, work)
 
 
 @contextmanager

@@ -33,7 +33,7 @@ NAMES = {
             AllToAllOptions AllgatherOptions AllreduceCoalescedOptions AllreduceOptions
             Backend.Options._timeout BarrierOptions BroadcastOptions ErrorType GatherOptions
             GradBucket OpType PrefixStore ReduceOptions ReduceScatterOptions ScatterOptions Work
-            _create_work_from_future _register_work""",
+            _create_work_from_future""",
         f"{_C10D}.ProcessGroup": """
             _device_types _end_coalescing _get_backend _register_backend _set_default_backend
             _set_group_desc _set_group_name _start_coalescing BackendType unbox""",
@@ -44,13 +44,13 @@ NAMES = {
         "torch.autograd": "_record_function_with_args_enter",
         "torch.cuda": "_lazy_call",
         "torch.ops": """
-            _c10d_functional.wait_tensor c10d.barrier.default._schema
+            c10d.barrier.default._schema
             profiler._call_end_callbacks_on_jit_fut._RecordFunction""",
         "torch.utils._python_dispatch": "is_traceable_wrapper_subclass",
         "torch.utils._pytree": "tree_leaves",
     },
     "backend_base": {
-        "torch._C": "fork",
+        "torch._C": "Future fork",
         _C10D: "Backend._set_group_uid Logger.set_construction_data_and_log Reducer",
         f"{_C10D}.ProcessGroup": "name",
         f"{_C10D}._DistributedBackendOptions": "enable_reconfigure process_group",
@@ -66,7 +66,7 @@ NAMES = {
         "torch._C.DispatchKey": "BackendSelect CompositeExplicitAutograd Meta PreDispatch Python",
         _C10D: """
             BuiltinCommHookType Logger._set_comm_hook_name Reducer._set_forward_pass_work_handle
-            _allow_inflight_collective_as_graph_input _resolve_process_group""",
+            _allow_inflight_collective_as_graph_input _register_work _resolve_process_group""",
         f"{_C10D}.ProcessGroup": "_backend_id _get_backend_name _id barrier boxed",
         _DIST: """
             Backend._BackendPlugin Backend._plugins ProcessGroup._register_backend
@@ -74,7 +74,7 @@ NAMES = {
             _register_process_group _unregister_process_group""",
         f"{_DIST}._world": "pg_backend_config pg_names pg_to_tag tags_to_pg",
         "torch.nn.parallel.DistributedDataParallel": "_register_builtin_comm_hook",
-        "torch.ops": "c10d.barrier.default._op_dk",
+        "torch.ops": "_c10d_functional.wait_tensor c10d.barrier.default._op_dk",
         "torch.utils._python_dispatch": "_is_in_torch_dispatch_mode",
     },
     "replace_gloo": {

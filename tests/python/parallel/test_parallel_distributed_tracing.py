@@ -11,13 +11,14 @@ import torch
 import torch.distributed as dist
 from hora.errors import UsageError
 from hora.torch.distributed import compress_gradients
-from process_groups import GLOO_HAS_ALL_TO_ALL, IS_LEGACY, Recorder, legacy_only
+from process_groups import GLOO_HAS_ALL_TO_ALL, IS_LEGACY, Recorder, legacy_only, needs_backend_base
 from torch._C._distributed_c10d import _get_work_registry_size
 from torch._functorch.aot_autograd import aot_function
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.distributed import ReduceOp
 from torch.distributed import _functional_collectives as functional
 from torch.distributed.device_mesh import DeviceMesh
+from torch.fx import Interpreter
 from torch.fx.experimental.proxy_tensor import make_fx
 from torch.nn.parallel import DistributedDataParallel
 
@@ -157,6 +158,14 @@ def c10d_operators(graph):
     return [target for target in targets if getattr(target, "namespace", None) == "c10d"]
 
 
+def check_graph(graph, operation, gloo):
+    if operation is send_and_recv and not IS_LEGACY:
+        with pytest.raises(UsageError, match=r"recv: a graph .* would not wait for this message"):
+            graph(values(1))
+    else:
+        assert torch.equal(graph(values(1)), step_with(operation, gloo)(values(1)))
+
+
 # --- Tracers -------------------------------------------------------------------------------------
 
 
@@ -168,15 +177,45 @@ def c10d_operators(graph):
     ids=["real", "fake", "pre_dispatch"],
 )
 def test_make_fx_graph_contains_the_operation(hora, gloo, operation, async_op, options):
-    if not IS_LEGACY and (async_op or operation is send_and_recv):
-        pytest.skip("PyTorch's graph does not wait for the call, on any backend")
     registered = _get_work_registry_size()
     graph = make_fx(step_with(operation, hora, async_op), **options)(values())
     graph.graph.eliminate_dead_code()
     graph.recompile()
     assert len(c10d_operators(graph)) == (2 if operation is send_and_recv else 1)
-    assert torch.equal(graph(values(1)), step_with(operation, gloo)(values(1)))
+    check_graph(graph, operation, gloo)
     assert _get_work_registry_size() == registered
+
+
+@needs_backend_base
+@sync_and_async
+@each_operation
+@pytest.mark.parametrize("requires_grad", [False, True])
+def test_aot_autograd_graph_contains_the_operation(hora, gloo, operation, async_op, requires_grad):
+    step, weight = step_with(operation, hora, async_op), torch.ones((), requires_grad=requires_grad)
+    compiled = aot_function(lambda x, weight: step(x) * weight, lambda graph, _: graph)
+    check_graph(lambda x: compiled(x, weight), operation, gloo)
+
+
+@needs_backend_base
+@pytest.mark.parametrize("run", [lambda graph: graph, lambda graph: Interpreter(graph).run])
+def test_graph_waits_for_a_large_asynchronous_collective(either, run):
+    x = torch.full((1 << 20,), float(either.rank()))
+    graph = make_fx(step_with(all_reduce, either, async_op=True), tracing_mode="fake")(x)
+    assert run(graph)(x).unique().tolist() == [2 * either.size() - 1]
+
+
+@needs_backend_base
+def test_graph_may_overwrite_a_tensor_that_it_has_sent(hora):
+    def step(x):
+        dist.send(x, 1)
+        return x.zero_()
+
+    x = torch.ones(1 << 22)
+    if hora.rank() == 0:
+        make_fx(step, tracing_mode="fake")(x)(x)
+    elif hora.rank() == 1:
+        dist.recv(x.zero_(), 0)
+        assert x.min() == 1
 
 
 @legacy_only
@@ -457,6 +496,8 @@ def test_operation_inside_func_grad_matches_gloo(hora, gloo, operation, async_op
 
 @each_operation
 def test_operation_inside_func_functionalize_matches_gloo(hora, gloo, operation):
+    if torch.__version__ < "2.12" and operation in (reduce_scatter, scatter):
+        pytest.skip("PyTorch cannot pass views under functionalize to any backend")
     result = torch.func.functionalize(step_with(operation, hora))(values())
     assert torch.equal(result, step_with(operation, gloo)(values()))
 

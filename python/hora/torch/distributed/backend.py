@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from hora.errors import HoraError
+from hora.errors import HoraError, UsageError
 from hora.membership.rendezvous.rendezvous import Declined
 from hora.torch.distributed.collectives import backend_of
 from hora.torch.distributed.communicator import GroupSpec, rendezvous_in_place_of_gloo
@@ -22,6 +22,9 @@ from hora.torch_patches.replace_gloo import StayOnGloo, keeping_gloo
 dist: Any = torch.distributed  # typed as Any because older stubs lack BackendBase
 # The modules that call DDP's reducer: in a backward pass, and on a rank that has joined.
 _REDUCER_CALLERS = ("torch.autograd.graph", "torch.nn.parallel.distributed")
+# The modules that call the operators of an FX graph in place of its generated code.
+_GRAPH_RUNNERS = ("torch.fx.interpreter", "torch._higher_order_ops.effects")
+_OWN_PACKAGES = (__package__, "hora.torch_patches")  # a patch may wrap the CUDA kernel
 _GLOO_CLASS_MEMBERS = ("Device", "_Options", "create_device", "create_default_device")
 
 
@@ -64,6 +67,11 @@ class HoraBackend(DeviceForwarding, dist.BackendBase):  # type: ignore[misc]
         self.group_name = name
         self._publish_labels()
 
+    def _describe(self, name: str, description: str, global_ranks: Sequence[int]) -> None:
+        """Sets the labels that PyTorch reads from a new backend."""
+        self.group_desc = description
+        self._options.group_name, self._options.global_ranks_in_group = name, list(global_ranks)
+
     def _enable_collectives_timing(self) -> None:
         """Does nothing, as on Gloo."""
 
@@ -88,6 +96,22 @@ class HoraBackend(DeviceForwarding, dist.BackendBase):  # type: ignore[misc]
             work._future = state.fork(lambda: work._outputs)
         return work
 
+    def recv(self, *arguments: Any, **named: Any) -> Work:
+        """Receives a tensor."""
+        _reject_receive_in_graph()
+        return super().recv(*arguments, **named)
+
+    def recv_anysource(self, *arguments: Any, **named: Any) -> Work:
+        """Receives a tensor from the first rank that sends one."""
+        _reject_receive_in_graph()
+        return super().recv_anysource(*arguments, **named)
+
+    def _track(self, work: Work) -> Work:
+        """Waits for a call of a traced graph, which lacks the program's ``wait()``."""
+        if _is_called_by_graph(4):
+            work.wait()
+        return super()._track(work)
+
     def split(self, store: Any, ranks: Sequence[int], opts: Any) -> Any:
         """Returns the backend of the subgroup ``ranks``, in that order, or None on a non-member."""
         spec = self._spec_of_split(ranks, opts.group_name, opts._timeout)
@@ -103,7 +127,7 @@ class HoraBackend(DeviceForwarding, dist.BackendBase):  # type: ignore[misc]
                 gloo = dist.ProcessGroupGloo(spec.store, spec.rank, spec.size, opts._timeout)
             gloo.options.global_ranks_in_group = list(spec.ranks)
             return gloo
-        backend.group_desc, backend._options.group_name = opts.group_desc, opts.group_name
+        backend._describe(opts.group_name, opts.group_desc, spec.ranks)
         return backend
 
     def _create_subgroup(self, spec: GroupSpec) -> HoraBackend:
@@ -113,13 +137,40 @@ class HoraBackend(DeviceForwarding, dist.BackendBase):  # type: ignore[misc]
 Group = HoraBackend
 
 
+def _caller(depth: int) -> FrameType | None:
+    """Returns the frame that has called the backend. The first ``depth`` frames must be hora's."""
+    frame: FrameType | None = sys._getframe(depth)
+    while frame is not None and frame.f_globals.get("__package__") in _OWN_PACKAGES:
+        frame = frame.f_back
+    return frame
+
+
 def _is_called_by_reducer() -> bool:
     """Returns whether DDP's C++ code has called hora without a Python hook in between."""
-    frame: FrameType | None = sys._getframe()
-    packages = __package__, "hora.torch_patches"  # a patch may wrap the CUDA kernel
-    while frame is not None and frame.f_globals.get("__package__") in packages:
-        frame = frame.f_back
+    frame = _caller(2)
     return frame is None or frame.f_globals.get("__name__") in _REDUCER_CALLERS  # None on a GPU
+
+
+def _is_called_by_graph(depth: int) -> bool:
+    """Returns whether an FX graph has called an operator of ``torch.ops.c10d``.
+
+    Such a graph discards the work. Functional collectives have their own operators, and a wait.
+    """
+    frame = _caller(depth)
+    if frame is None or frame.f_globals.get("__name__") != "torch._ops" or frame.f_back is None:
+        return False
+    names = frame.f_back.f_globals
+    is_graph = "fx_pytree" in names or names.get("__name__") in _GRAPH_RUNNERS
+    return is_graph and getattr(frame.f_locals.get("self"), "namespace", None) == "c10d"
+
+
+def _reject_receive_in_graph() -> None:
+    """Raises ``UsageError`` in a graph. An immediate wait could deadlock an exchange."""
+    if _is_called_by_graph(3):
+        raise UsageError(
+            "recv: a graph of make_fx or AOTAutograd would not wait for this message. Use "
+            "torch.compile, or move the call out of the traced function"
+        )
 
 
 class _ResizableGroup(dist.ProcessGroup):  # type: ignore[misc]
@@ -151,9 +202,8 @@ class _ResizableGroup(dist.ProcessGroup):  # type: ignore[misc]
 
 def for_torch(backend: HoraBackend, options: Any) -> Any:
     """Returns the result of a backend plugin that PyTorch has called with ``options``."""
-    backend.group_desc = getattr(options, "group_desc", "")
-    backend.options.group_name = options.group_id
-    backend.options.global_ranks_in_group = options.global_ranks_in_group
+    description = getattr(options, "group_desc", "")
+    backend._describe(options.group_id, description, options.global_ranks_in_group)
     if not backend.is_resizable:
         return backend
     return _ResizableGroup(backend, options.process_group.bound_device_id)

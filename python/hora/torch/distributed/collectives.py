@@ -57,6 +57,7 @@ class Collectives:
     _communicator: Communicator | None = None  # None until the group has formed
     _job_holder: Communicator | None = None  # set while the default group is aborted
     _reconnects = False  # the group is shut down, and its next operation connects it again
+    _is_observed = staticmethod(profiling)  # whether calls must take the Python path
 
     def _initialize(self, spec: GroupSpec) -> None:
         """Completes the constructor."""
@@ -137,9 +138,6 @@ class Collectives:
         is_gloo = spec.backend == "gloo"
         options: Any = dist.ProcessGroupGloo._Options() if is_gloo else Backend.Options("hora")
         options._timeout = timedelta(seconds=spec.timeout_s)
-        options.group_name = getattr(self, "group_name", "")
-        if self is not backend_of(dist.group.WORLD):
-            options.global_ranks_in_group = list(spec.ranks)
         record_interfaces(options, spec.interfaces)
         return options
 
@@ -318,7 +316,7 @@ class Collectives:
         self, method: str, given: tuple[Any, ...], named: dict[str, Any] | None = None
     ) -> Work:
         """Starts a call of any overload of ``method``."""
-        work = None if named or profiling() else self._call(method, given)
+        work = None if named or self._is_observed() else self._call(method, given)
         if work is None:
             return self._start_in_python(
                 method, given if named is None else long_form(method, given, named)

@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 from torch._C._distributed_c10d import Work as TorchWork
-from torch._C._distributed_c10d import _register_work
 
 from hora import _core
 from hora.errors import HoraError, StallError, WaitTimeoutError
@@ -30,16 +29,24 @@ _POLL_INTERVAL_S = 0.05
 _IDLE_POLLS = 20  # a thread that still polls needs no wakeup for the next work
 
 
+class _CpuFuture(torch.futures.Future[int]):
+    """A future without the Python code of PyTorch's wrappers. Its argument lists no device."""
+
+    __init__ = torch._C.Future.__init__
+    set_result = torch._C.Future.set_result
+
+
 class Work(TorchWork):
     """The base class of hora's works. Subclasses implement ``_wait`` and ``_poll``."""
 
     method = ""  # the process group method that started the work
     _number = 0
-    _registered: Sequence[torch.Tensor] = ()
     _is_waited = False
     _future: torch.futures.Future[Tensors] | None = None
     _result_future: torch.futures.Future[int] | None = None
+    _unset_results: Any = ()  # a list with _result_future, until one thread pops and completes it
     observer: Callable[[], None] | None = None  # called once, when a caller sees the completion
+    after_wait: Callable[[], None] | None = None  # called once, at the end of a successful ``wait``
 
     def __init__(self, completions: CompletionThread, outputs: Tensors) -> None:
         TorchWork.__init__(self)
@@ -68,26 +75,31 @@ class Work(TorchWork):
             self._notify()
             raise
         self._is_waited = True
-        if self.observer is not None:
-            self._notify()
+        self._notify()
         if self._future is not None and not self._future.done():
             self._completions.complete(self)
             self._future.wait()  # another thread may be completing it
-        if self._registered:
-            tensors, self._registered = self._registered, ()
-            for tensor in tensors:
-                torch.ops._c10d_functional.wait_tensor(tensor)  # unregisters the work
+        if self.after_wait is not None:
+            after_wait, self.after_wait = self.after_wait, None
+            after_wait()
         return True
 
     def _notify(self) -> None:
         if self.observer is not None and (observer := vars(self).pop("observer", None)):
             observer()
+        if self._unset_results:
+            self._set_result()
 
-    def register(self, tensors: Tensors) -> None:
-        """Registers the work, so that a graph waits for it before it uses one of ``tensors``."""
-        self._registered = tensors
-        for tensor in tensors:
-            _register_work(tensor, self)
+    def _set_result(self) -> None:
+        try:
+            future = self._unset_results.pop()
+        except IndexError:  # another thread has taken it
+            return
+        self._completions.watched.pop(id(self), None)
+        if not self._is_waited and (error := self.exception()) is not None:
+            future.set_exception(error)
+        else:
+            future.set_result(_SUCCESS)
 
     def synchronize(self) -> None:
         """Calls ``wait()``."""
@@ -161,22 +173,11 @@ class Work(TorchWork):
         or receive completes only in ``wait``.
         """
         if self._result_future is None:
-            future = self._result_future = torch.futures.Future()
-            earlier_observer = vars(self).pop("observer", None)
-
-            def publish() -> None:
-                if earlier_observer is not None:
-                    earlier_observer()
-                self._completions.forget(self)
-                if not self._is_waited and (error := self.exception()) is not None:
-                    future.set_exception(error)
-                else:
-                    future.set_result(_SUCCESS)
-
+            self._result_future = _CpuFuture(())
+            self._unset_results = [self._result_future]
             if self._is_waited:
-                publish()
+                self._set_result()
             else:
-                self.observer = publish
                 self._completions.watch(self)
         return self._result_future
 
@@ -299,7 +300,7 @@ class CompletionThread:
         self._thread: threading.Thread | None = None
         self._is_busy = False
         self._promises: dict[int, torch.futures.Future[Any]] = {}  # incomplete, by id(work)
-        self._watched: dict[int, Work] = {}  # by id(work)
+        self.watched: dict[int, Work] = {}  # by id(work); a completed work removes itself
         self._polls_left = 0
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
 
@@ -319,16 +320,12 @@ class CompletionThread:
         self._enqueue(task)
 
     def watch(self, work: Work) -> None:
-        """Polls a collective until ``forget``, so that its observer runs even without a waiter."""
+        """Polls a collective, so that its result future completes even without a waiter."""
         if self._is_ordered:
-            self._watched[id(work)] = work
+            self.watched[id(work)] = work
             was_idle, self._polls_left = self._polls_left <= 0, _IDLE_POLLS
             if was_idle or self._thread is None:
                 self._enqueue(lambda: None)
-
-    def forget(self, work: Work) -> None:
-        """Ends ``watch``."""
-        self._watched.pop(id(work), None)
 
     def future_of(self, work: Work) -> torch.futures.Future[Tensors]:
         """Returns a future for ``work``. Blocks only briefly.
@@ -409,7 +406,7 @@ class CompletionThread:
         next_poll = 0.0
         while True:
             with suppress(queue.Empty):
-                is_polling = self._polls_left > 0 or self._watched
+                is_polling = self._polls_left > 0 or self.watched
                 task = self._tasks.get(timeout=_POLL_INTERVAL_S if is_polling else None)
                 if task is None:
                     break
@@ -424,7 +421,7 @@ class CompletionThread:
 
     def _poll_watched(self) -> None:
         self._polls_left -= 1
-        for work in list(self._watched.values()):
+        for work in list(self.watched.values()):
             with self._side_stream(work):
                 if not work.is_completed():
                     break  # collectives complete in order
