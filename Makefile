@@ -46,10 +46,12 @@ REFERENCE_PYTHON ?=
 MANY_RANKS := (Conformance|GlooPlugin)[.].*/[3-9]|Layouts[.]Conforms/. ([3-9]|2, 2|1, 3|1, 1, 1)|MpiLaunch.*4|UnevenHosts|1024Hosts|NearlyEmptyHost
 LONGEST := Stress|Simulation[.](AbortOutlives|JobSurvives|OnlyJoinedRanks|BoundedLinks)|Lockstep[.].*AtAnySize|UnauthenticatedPeers.*Andauth
 EXTENDED_CTESTS := $(MANY_RANKS)|$(LONGEST)
+# The conformance tests that HORA_SKIP_REPEATS=1 omits, because they also run on fewer ranks.
+REPEATED_CTESTS := (Tcp|Staged)Conformance[.].*/[4-9]|Layouts[.]Conforms/. ([3-9]|1, 3|1, 1, 1, 1)|MpiLaunch.*4|UnevenHosts
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help run setup build install install-newest-torch test test-all test-extended test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu test-launchers \
+.PHONY: help run setup build install install-newest-torch test test-all test-extended test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
   bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
@@ -94,7 +96,7 @@ test-launchers: $(INSTALL) ## Run every kind of program under every launcher on 
 	$(BIN)/python -m pytest -v -p no:cacheprovider --slow tests/python/integration/test_launchers.py
 
 test-extended: build-tests ## Run the tests that test omits: more rank counts and backends, and long jobs
-	ctest --preset release -R '$(EXTENDED_CTESTS)'
+	ctest --preset release -R '$(EXTENDED_CTESTS)' $(if $(HORA_SKIP_REPEATS),-E '$(REPEATED_CTESTS)')
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh extended
 
 install-newest-torch: $(SETUP)
@@ -152,6 +154,10 @@ soak: MINUTES := 60
 soak: $(INSTALL) ## Run chaos with every fault type, such as failing system calls and lost hosts (MINUTES=60)
 	OMP_NUM_THREADS=1 $(BIN)/python tests/chaos/chaos.py --minutes $(MINUTES)
 
+build-cuda-simulator: install-newest-torch
+	mkdir -p build/cuda/simulator
+	$(MAKE) -s -C tests/cuda_simulator
+
 test-cuda: $(INSTALL) ## Install PyTorch's CUDA build (3 GB) and test on simulated GPUs; HOROVOD=checkout adds its suite
 	tools/test_cuda.sh $(HOROVOD)
 
@@ -189,7 +195,7 @@ asan: $(SETUP) ## Run the C++ tests under AddressSanitizer and UndefinedBehavior
 # Covers the code that parses network input and the code that copies between host and device.
 asan-ci: DEVICES := Nccl|Staged|Device|Gpu
 asan-ci: build-asan-ci ## Run only the network and device tests of asan, without the repeats on more ranks
-	ctest --preset asan -E '$(MANY_RANKS)' \
+	ctest --preset asan -E '$(MANY_RANKS)|UnauthenticatedPeers.*tlsAndauth' \
 	  -R '^(wire|net|control|membership|cuda|parameter_server)/|^collectives/.*(Tcp|NetworkBackend|$(DEVICES))|^engine/.*(Hosts|DirectCalls|Unauthenticated|$(DEVICES))'
 
 build-asan-ci: $(SETUP)

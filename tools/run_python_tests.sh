@@ -6,6 +6,8 @@
 # Usage: tools/run_python_tests.sh basic|extended|newest|oldest|oldest_api
 # `make test` runs the basic tests, and `make test-extended` all others. `make test-versions` runs
 # those that depend on PyTorch's version with the releases of tools/torch_releases.
+# HORA_SKIP_REPEATS=1 omits the tests of tools/slow_repeats.txt. It also omits most of the extended
+# tests that the caller repeats with the newest release.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -15,6 +17,9 @@ export OMP_NUM_THREADS=1
 # Otherwise each of about forty processes compiles the tests again.
 unset PYTHONDONTWRITEBYTECODE
 pytest=(python -m pytest -p no:cacheprovider --durations=0 --durations-min=1)
+if [ -n "${HORA_SKIP_REPEATS:-}" ]; then
+  mapfile -t -O "${#pytest[@]}" pytest < <(sed -n 's/^tests/--deselect=&/p' tools/slow_repeats.txt)
+fi
 logs=build/test-logs
 # Selections of the parallel tests: the two halves of all tests; those that depend on the number of
 # ranks; those that depend on the backend; and a brief subset for the plugin backends, which the C++
@@ -122,18 +127,31 @@ run_basic() {
 }
 
 run_extended() {
+  local -a on_newest=()
+  if [ -n "${HORA_SKIP_REPEATS:-}" ]; then
+    # The groups of older releases are other classes, and run_release tests a part of the manual.
+    mapfile -t on_newest < <(
+      { test_files "$api_files|$backend_files" tests/python/{unit,parallel} &&
+        release_jobs "$backend_files"; } |
+        sed -E '/test_parallel_(distributed|groups|gloo_parity|manual)\.py/d; s/^/--ignore=/'
+    )
+  fi
+  extended+=("${on_newest[@]}") jobs+=("${on_newest[@]}")
+  # shellcheck disable=SC2034  # used by name
+  local on_four_ranks=("${size_dependent[@]}" "${on_newest[@]}")
+
   # A single rank needs one core, so run the remaining tests of one process at the same time.
   set -m # start a process group, so that one kill stops all of its processes
   run_over_memory np1 1 size_dependent &
   set +m
   single=$!
   trap 'kill -- "-$single" 2>/dev/null || true' EXIT
-  run_here unit_extended -m extended tests/python/unit tests/python/launch
+  run_here unit_extended -m extended tests/python/unit tests/python/launch "${on_newest[@]}"
   run_here gpu tests/gpu # skipped without a GPU; make test-gpu runs them on ranks
   wait "$single"
   trap - EXIT
   run_over_memory np2_extended 2 extended
-  run_over_memory np4 4 size_dependent
+  run_over_memory np4 4 on_four_ranks
   run_over flat-tcp backend_dependent
   if has_plugin hora_gloo; then
     run_over flat-gloo brief
@@ -142,10 +160,6 @@ run_extended() {
   fi
   run_over_mpi openmpi brief --oversubscribe --bind-to none
   run_over_mpi mpich brief
-  if [ -n "${HORA_JOBS_ON_NEWEST:-}" ]; then # the caller runs these files with `make test-versions`
-    local file
-    for file in $(release_jobs "$backend_files"); do jobs+=("--ignore=$file"); done
-  fi
   # Tests with timing assertions mostly wait, so three run at a time; the CPU-bound tests follow.
   run_here jobs -n 3 -m "not smoke and not cpu_bound" "${jobs[@]}"
   run_here cpu_bound_jobs -n "$cores" --maxprocesses 4 --timeout 330 \
