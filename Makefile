@@ -124,7 +124,7 @@ test-slow: $(INSTALL) ## Test the convergence of each training algorithm (10 min
 
 test-schedulers: $(INSTALL) ## As root, test all of Slurm's ways to end a job, and the manifests on a Kubernetes control plane
 	PATH=$(abspath $(BIN)):$$PATH TEST_SCHEDULERS=1 $(BIN)/python -m pytest -q -p no:cacheprovider \
-	  tests/python/integration/test_slurm_signals.py
+	  tests/python/integration/test_slurm_signals.py tests/python/ecosystem/test_kubernetes_cluster.py
 
 test-differential: PROGRAMS := 10000
 test-differential: HOST_PROGRAMS := 2000

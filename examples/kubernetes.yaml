@@ -41,6 +41,11 @@ spec:
     spec:
       subdomain: digits
       restartPolicy: Never
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000
+        seccompProfile:
+          type: RuntimeDefault
       containers:
       - name: rank
         image: "digits:1"
@@ -62,6 +67,10 @@ spec:
           value: "2"
         - name: ROLE_WORLD_SIZE
           value: "2"
+        - name: USER
+          value: hora
+        - name: XDG_CACHE_HOME
+          value: /tmp/.cache
         - name: WORLD_SIZE
           value: "2"
         - name: MASTER_ADDR
@@ -90,6 +99,11 @@ spec:
         volumeMounts:
         - name: shm
           mountPath: /dev/shm
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
       volumes:
       - name: shm
         emptyDir:

@@ -18,7 +18,7 @@ Print manifests that run a command on N ranks in Kubernetes:
 The image must contain hora and the script. The script needs no changes for Kubernetes.
 """
 _KINDS = """\
-job         an Indexed Job and its Service; needs only Kubernetes 1.24 (default)
+job         an Indexed Job; needs only Kubernetes 1.24, or 1.29 with --restarts (default)
 trainjob    a TrainJob for Kubeflow Trainer v2
 pytorchjob  a PyTorchJob for the Kubeflow training operator
 mpijob      an MPIJob, whose launcher pod starts the ranks over ssh"""
@@ -26,6 +26,15 @@ _PORT = 29500
 _SHM = "1Gi"
 # Pods start at different times because of image pulls, and a lost pod takes a while to return.
 _START_TIMEOUT_S = "600"
+_HEARTBEAT_S = "15"  # as in an elastic job of horarun
+# Kubernetes taints a node after 40 to 50 s of silence, and by default evicts its pods 300 s later.
+_TOLERATIONS = [
+    {"key": f"node.kubernetes.io/{taint}", "operator": "Exists", "effect": "NoExecute",
+     "tolerationSeconds": 5}
+    for taint in ("unreachable", "not-ready")
+]  # fmt: skip
+_USER = 1000
+_SSH_KEYS, _SSH_PORT = "/etc/mpi-ssh", "2222"  # of an mpijob that does not run as root
 # Provided by the MPI operator: a list of all pods, and a script that prints the running ones.
 _ALL_HOSTS, _HOSTS = "/etc/mpi/hostfile", "/etc/mpi/discover_hosts.sh"
 _NAME = re.compile(r"[a-z]([-a-z0-9]{0,50}[a-z0-9])?")
@@ -49,10 +58,23 @@ def main(argv: Sequence[str]) -> int:
     command = args.command[1:] if args.command[:1] == ["--"] else args.command
     if not command:
         parser.error("the command is missing: hora kubernetes … -- python train.py")
+    _check_options(parser, args)
+
+    if args.horovod and args.kind != "mpijob":
+        command = ["hora", "exec", "--horovod", "--", *command]
+    args.env = [*_default_variables(args), *args.env]
+    print(_to_yaml(_WRITERS[args.kind](args, command)), end="")
+    return 0
+
+
+def _check_options(parser: ArgumentParser, args: argparse.Namespace) -> None:
+    """Exits with a usage error if an option is invalid."""
     if not _NAME.fullmatch(args.name):
         parser.error(f"--name {args.name}: use at most 52 lowercase letters, digits and hyphens")
     if args.num_proc < 1 or args.per_pod < 1 or args.num_proc % args.per_pod:
         parser.error(f"-np {args.num_proc} must be a positive multiple of --per-pod {args.per_pod}")
+    if not 0 <= args.user < 2**31:
+        parser.error(f"--user {args.user}: must be from 0 to {2**31 - 1}")
     if min(args.gpus, args.restarts) < 0:
         parser.error(f"--gpus {args.gpus}, --restarts {args.restarts}: neither may be negative")
     for setting in args.env:
@@ -60,18 +82,14 @@ def main(argv: Sequence[str]) -> int:
             parser.error(f"--env {setting}: expected NAME=VALUE")
     if message := _volume_error(args):
         parser.error(f"--volume {message}")
-    if args.kind == "trainjob" and (args.restarts or args.shm != _SHM):
-        parser.error("--restarts, --shm: a trainjob takes these from its runtime; set them there")
+    if args.kind == "trainjob" and (args.restarts or args.shm != _SHM or args.user != _USER):
+        parser.error(
+            "--restarts, --shm, --user: a trainjob takes these from its runtime; set them there"
+        )
     if args.min_np is not None and args.kind != "mpijob":
         parser.error(f"--min-np needs --kind mpijob: a {args.kind} has a fixed number of ranks")
     if args.min_np is not None and not 1 <= args.min_np <= args.num_proc:
         parser.error(f"--min-np {args.min_np}: must be from 1 to {args.num_proc} (-np)")
-
-    if args.horovod and args.kind != "mpijob":
-        command = ["hora", "exec", "--horovod", "--", *command]
-    args.env = [*_default_variables(args), *args.env]
-    print(_to_yaml(_WRITERS[args.kind](args, command)), end="")
-    return 0
 
 
 def _default_variables(args: argparse.Namespace) -> list[str]:
@@ -82,6 +100,11 @@ def _default_variables(args: argparse.Namespace) -> list[str]:
         settings.append(f"HORA_START_TIMEOUT_SECONDS={_START_TIMEOUT_S}")
         settings += ["LOCAL_RANK=0", "LOCAL_WORLD_SIZE=1", "ROLE_NAME=default"]  # as torchrun
         settings += [f"{name}_WORLD_SIZE={args.num_proc}" for name in ("GROUP", "ROLE")]
+    if args.restarts and args.min_np is None:  # a node that loses power closes no connection
+        settings.append(f"HORA_HEARTBEAT_SECONDS={_HEARTBEAT_S}")
+    if args.user and args.kind in ("job", "pytorchjob"):
+        # The image may not have this user, but PyTorch needs a user name and a cache directory.
+        settings += ["USER=hora", "XDG_CACHE_HOME=/tmp/.cache"]
     return settings
 
 
@@ -135,6 +158,8 @@ def _parser() -> ArgumentParser:
     add("--gpus", type=int, default=0, help="GPUs per rank" + default)
     add("--shm", type=_parse_memory, default=_SHM, help="size of /dev/shm per pod" + default)
     add("--restarts", type=int, default=0, metavar="R", help="restarts of a failed job" + default)
+    add("--user", type=int, default=_USER, metavar="UID",
+        help="user ID; 0 is root, which restricted namespaces reject" + default)  # fmt: skip
     add("--min-np", type=int, metavar="N",
         help="mpijob only: continue after losing pods while N ranks remain")  # fmt: skip
     add("--volume", action="append", default=[], metavar="CLAIM=/PATH",
@@ -155,7 +180,7 @@ def _container(args: argparse.Namespace, name: str, command: Sequence[str]) -> M
         {"name": f"volume-{claims.index(claim)}", "mountPath": path}
         for path, claim in _claims_by_path(args).items()
     ]
-    return {
+    container = {
         "name": name,
         "image": args.image,
         "command": [_escape(argument) for argument in command],
@@ -166,6 +191,8 @@ def _container(args: argparse.Namespace, name: str, command: Sequence[str]) -> M
         "resources": {"limits": resources, "requests": dict(resources)},
         "volumeMounts": [{"name": "shm", "mountPath": "/dev/shm"}, *mounts],
     }
+    security = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+    return container | ({"securityContext": security} if args.user else {})
 
 
 def _parse_variables(settings: Sequence[str]) -> dict[str, str]:
@@ -206,9 +233,22 @@ def _pod(args: argparse.Namespace, container: Manifest) -> Manifest:
     ]
     return {
         "restartPolicy": "Never",
+        **({"securityContext": _pod_security(args)} if args.user else {}),
         "containers": [container],
         "volumes": [{"name": "shm", "emptyDir": memory}, *claims],
     }
+
+
+def _pod_security(args: argparse.Namespace) -> Manifest:
+    """Returns a pod's settings for the Pod Security level "restricted"."""
+    security = {
+        "runAsNonRoot": True,
+        "runAsUser": args.user,  # Otherwise the kubelet rejects an image whose user is root.
+        "seccompProfile": {"type": "RuntimeDefault"},
+    }
+    if args.volume:  # A new volume is writable only by root.
+        security |= {"fsGroup": args.user, "fsGroupChangePolicy": "OnRootMismatch"}
+    return security
 
 
 def _job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
@@ -231,16 +271,24 @@ def _job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
     container["env"] += [{"name": name, "value": value} for name, value in variables.items()]
     container["env"] += [{"name": rank, "valueFrom": pod_index} for rank in ranks]
     name, labels = {"name": args.name}, {_JOB_LABEL: args.name}
-    service = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": labels}
+    # A pod on a lost node stays until the node returns. It must not share its replacement's name.
+    service = {
+        "clusterIP": "None", "publishNotReadyAddresses": not args.restarts, "selector": labels,
+    }  # fmt: skip
     peers = {"podSelector": {"matchLabels": labels}}
     policy = {**peers, "policyTypes": ["Ingress"], "ingress": [{"from": [peers]}]}
+    pod = {"subdomain": args.name, **_pod(args, container)}
     job = {
         "completionMode": "Indexed",
         "completions": pods,
         "parallelism": pods,
         "backoffLimit": args.restarts * pods,  # When one pod fails, all do.
-        "template": {"spec": {"subdomain": args.name, **_pod(args, container)}},
+        "template": {"spec": pod},
     }
+    if args.restarts:
+        # The delay before a new pod doubles with each failure. Count only those of the same index.
+        job |= {"backoffLimitPerIndex": args.restarts, "maxFailedIndexes": 0}
+        pod["tolerations"] = _TOLERATIONS
     return [
         {"apiVersion": "v1", "kind": "Service", "metadata": name, "spec": service},
         {
@@ -290,8 +338,8 @@ def _pytorch_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manif
             "apiVersion": "kubeflow.org/v1", "kind": "PyTorchJob", "metadata": {"name": args.name},
             "spec": {
                 "nprocPerNode": str(args.per_pod),
-                # Counts the restarts of all pods.
-                "runPolicy": {"backoffLimit": args.restarts * pods},
+                # The job fails as soon as the restarts of all pods together reach this limit.
+                "runPolicy": {"backoffLimit": args.restarts * pods + (args.restarts > 0)},
                 "pytorchReplicaSpecs": parts,
             },
         }
@@ -307,17 +355,28 @@ def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]
     # Use horarun: the ranks of mpirun rendezvous in a shared directory, which pods do not have.
     # A pod can be ready before its DNS record exists or its sshd listens.
     ssh = ["--wait-for-hosts", _START_TIMEOUT_S, "--ssh-option", "StrictHostKeyChecking=accept-new"]
+    sshd = ["/usr/sbin/sshd", "-De"]
+    if args.user:  # Only root can use the image's port and host keys.
+        key = f"{_SSH_KEYS}/id_rsa"
+        ssh += ["--ssh-port", _SSH_PORT, "--ssh-identity-file", key]
+        ssh += ["--ssh-option", "UserKnownHostsFile=/dev/null", "--ssh-option", "LogLevel=ERROR"]
+        sshd += ["-f", "/dev/null", "-p", _SSH_PORT, "-h", key, "-oPidFile=none"]
+        sshd += [f"-oAuthorizedKeysFile={_SSH_KEYS}/authorized_keys", "-oStrictModes=no"]
+        sshd += ["-oAuthenticationMethods=publickey"]
     forwarded += ["--horovod"] * args.horovod
     start = ["horarun", "-np", str(args.num_proc), *hosts, *ssh, *forwarded, *command]
     launcher = _container(args, "launcher", start)
     launcher["resources"] = {"limits": {"cpu": "1", "memory": "1Gi"}}
-    worker = _container(args, "worker", ["/usr/sbin/sshd", "-De"])
+    worker = _container(args, "worker", sshd)
+    if args.user:  # The operator's images give sshd this file capability, so exec fails without it.
+        worker["securityContext"]["capabilities"]["add"] = ["NET_BIND_SERVICE"]
     pods = args.num_proc // args.per_pod
 
     def replicas(count: int, container: Manifest) -> Manifest:
         pod = _pod(args, container)
         del pod["restartPolicy"]
-        return {"replicas": count, "restartPolicy": "Never", "template": {"spec": pod}}
+        template = _with_passwd(pod, args.user) if args.user else {"spec": pod}
+        return {"replicas": count, "restartPolicy": "Never", "template": template}
 
     return [
         {
@@ -325,6 +384,7 @@ def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]
             "metadata": {"name": args.name},
             "spec": {
                 "slotsPerWorker": args.per_pod,
+                **({"sshAuthMountPath": _SSH_KEYS} if args.user else {}),
                 "launcherCreationPolicy": "WaitForWorkersReady",
                 "runPolicy": {"cleanPodPolicy": "Running", "backoffLimit": args.restarts},
                 "mpiReplicaSpecs": {
@@ -333,6 +393,16 @@ def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]
             },
         }
     ]  # fmt: skip
+
+
+def _with_passwd(pod: Manifest, user: int) -> Manifest:
+    """Returns a pod template whose /etc/passwd has the user, as ssh and sshd require."""
+    item = {"path": "passwd", "fieldRef": {"fieldPath": "metadata.annotations['passwd']"}}
+    pod["volumes"].append({"name": "passwd", "downwardAPI": {"items": [item]}})
+    mount = {"name": "passwd", "mountPath": "/etc/passwd", "subPath": "passwd"}
+    pod["containers"][0]["volumeMounts"].append(mount)
+    entry = f"hora:x:{user}:{user}::/tmp:/bin/sh\n"
+    return {"metadata": {"annotations": {"passwd": entry}}, "spec": pod}
 
 
 _WRITERS: dict[str, Callable[[argparse.Namespace, Sequence[str]], list[Manifest]]] = {

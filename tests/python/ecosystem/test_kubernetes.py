@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 from hora.cli.main import main
+from pod_templates import pod_templates
 from regression import EXAMPLES, needs
 
 OPTIONS = ["--image", "here/train:1", "-np", "4", "--gpus", "1", "--env", "A=1"]
@@ -44,12 +45,7 @@ def test_job(write, tmp_path):
 @needs("kubernetes_validate")
 def test_pods_of_operators(write, tmp_path):
     jobs = [job for kind in ("mpijob", "pytorchjob") for job in yaml.safe_load_all(write(kind))]
-    templates = [
-        part["template"]
-        for job in jobs
-        for name, parts in job["spec"].items() if name.endswith("ReplicaSpecs")
-        for part in parts.values()
-    ]  # fmt: skip
+    templates = [template for job in jobs for template in pod_templates(job)]
     assert len(templates) == 4
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pod"}}
     (tmp_path / "pods.yaml").write_text(yaml.safe_dump_all(pod | one for one in templates))

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 from hora.cli.main import main
+from pod_templates import pod_templates
 
 COMMAND = ["--", "python", "train.py", "--lr", "0.1"]
 
@@ -32,6 +33,7 @@ def test_indexed_job_uses_pod_0_for_rendezvous(capsys):
     assert variables == {
         "A": "b=c", "WORLD_SIZE": "4", "RANK": None, "MASTER_PORT": "29500",
         "HORA_START_TIMEOUT_SECONDS": "600", "OMP_NUM_THREADS": "1",
+        "HORA_HEARTBEAT_SECONDS": "15", "USER": "hora", "XDG_CACHE_HOME": "/tmp/.cache",
         "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": None, "GROUP_WORLD_SIZE": "4",
         "ROLE_NAME": "default", "ROLE_RANK": None, "ROLE_WORLD_SIZE": "4",
         "MASTER_ADDR": f"{job['metadata']['name']}-0.{pod['subdomain']}",
@@ -105,7 +107,7 @@ def test_volumes_are_mounted(capsys):
 )
 def test_mpijob_gets_its_hosts_from_the_operator(capsys, options, hosts):
     argv = ["-np", "6", "--per-pod", "2", "--kind", "mpijob", *options.split(), "--env", "A=1"]
-    (job,) = manifests(capsys, *argv)
+    (job,) = manifests(capsys, *argv, "--user", "0")
     launcher = job["spec"]["mpiReplicaSpecs"]["Launcher"]["template"]["spec"]["containers"][0]
     assert launcher["command"] == [
         "horarun", "-np", "6", *hosts.split(), "--wait-for-hosts", "600",
@@ -149,6 +151,8 @@ def test_operators_get_all_pods(capsys, kind, counts):
         (["-np", "2", "--volume", "a=/a", "--volume", "b=/a", *COMMAND], "only one claim"),
         (["-np", "2", "--volume", "a=/a", "--kind", "trainjob", *COMMAND], "from its runtime"),
         (["-np", "2", "--restarts", "5", "--kind", "trainjob", *COMMAND], "from its runtime"),
+        (["-np", "2", "--user", "7", "--kind", "trainjob", *COMMAND], "from its runtime"),
+        (["-np", "2", "--user", "-1", *COMMAND], "--user -1: must be from 0 to"),
         (["-np", "2", "--min-np", "1", *COMMAND], "needs --kind mpijob"),
         (["-np", "2", "--min-np", "3", "--kind", "mpijob", *COMMAND], "from 1 to 2"),
         (["-np", "2", "--cpus", "many", *COMMAND], "invalid number of CPUs: many"),
@@ -167,7 +171,45 @@ def test_invalid_options_are_rejected(capsys, argv, reason):
 
 def test_a_pytorchjob_counts_the_restarts_of_all_pods(capsys):
     (job,) = manifests(capsys, "--kind", "pytorchjob", "-np", "4", "--restarts", "2")
-    assert job["spec"]["runPolicy"]["backoffLimit"] == 8
+    assert job["spec"]["runPolicy"]["backoffLimit"] == 9  # the first count that fails the job
+
+
+def test_job_with_restarts_replaces_pods_without_a_long_delay(capsys):
+    service, _, job = manifests(capsys, "-np", "8", "--restarts", "5")
+    assert (job["spec"]["backoffLimitPerIndex"], job["spec"]["maxFailedIndexes"]) == (5, 0)
+    tolerations = job["spec"]["template"]["spec"]["tolerations"]
+    assert [item["tolerationSeconds"] for item in tolerations] == [5, 5]
+    assert not service["spec"]["publishNotReadyAddresses"]
+
+
+@pytest.mark.parametrize(
+    ("options", "limits"),
+    [
+        ("", set()),  # The job waits for the end of an outage.
+        ("--restarts 1 --per-pod 2", {"15"}),
+        ("--restarts 1 --kind pytorchjob", {"15"}),
+        ("--restarts 1 --kind mpijob", {"15"}),
+        ("--restarts 1 --kind mpijob --min-np 2", set()),  # horarun has its own limits.
+        ("--restarts 1 --env HORA_HEARTBEAT_SECONDS=60", {"60"}),
+    ],
+)
+def test_silent_node_is_a_failure_if_the_job_can_restart(capsys, options, limits):
+    text = json.dumps(manifests(capsys, "-np", "4", *options.split()))
+    assert set(re.findall(r'"HORA_HEARTBEAT_SECONDS", "value": "(\d+)"', text)) == limits
+
+
+@pytest.mark.parametrize("kind", ["job", "pytorchjob", "mpijob"])
+def test_pods_are_restricted_unless_the_user_is_root(capsys, kind):
+    options = ("-np", "2", "--kind", kind, "--volume", "runs=/runs")
+    for template in pod_templates(manifests(capsys, *options, "--user", "7")[-1]):
+        assert template["spec"]["securityContext"] == {
+            "runAsNonRoot": True, "runAsUser": 7, "seccompProfile": {"type": "RuntimeDefault"},
+            "fsGroup": 7, "fsGroupChangePolicy": "OnRootMismatch",
+        }  # fmt: skip
+        security = template["spec"]["containers"][0]["securityContext"]
+        assert security["allowPrivilegeEscalation"] is False
+        assert security["capabilities"]["drop"] == ["ALL"]
+    assert "securityContext" not in json.dumps(manifests(capsys, *options, "--user", "0"))
 
 
 TEXTS = [
