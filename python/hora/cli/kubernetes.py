@@ -352,7 +352,7 @@ def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]
     if args.min_np is not None:
         hosts = ["--min-np", str(args.min_np), "--max-np", str(args.num_proc)]
         hosts += ["--host-discovery-script", _HOSTS, "--slots-per-host", str(args.per_pod)]
-    # Use horarun: the ranks of mpirun rendezvous in a shared directory, which pods do not have.
+    # Use horarun, so the image needs no MPI.
     # A pod can be ready before its DNS record exists or its sshd listens.
     ssh = ["--wait-for-hosts", _START_TIMEOUT_S, "--ssh-option", "StrictHostKeyChecking=accept-new"]
     sshd = ["/usr/sbin/sshd", "-De"]

@@ -127,6 +127,7 @@ TEST_F(FileStoreTest, DirectoryOrFileOpenToOtherUsersIsRejected) {
   chmod(reply.c_str(), 0644);
   EXPECT_TRUE(FailsWith(store->Request(second_), "has mode 0644"));
   chmod(reply.c_str(), 0600);
+  store->Clear();
   EXPECT_TRUE(FailsWith(store->Request(second_), "was not written by this version"));
 }
 

@@ -62,7 +62,8 @@ void VariableLauncher::PublishError(const std::string& message) {
 Result<std::shared_ptr<BootstrapStore>> VariableLauncher::OpenStore(Duration timeout) const {
   if (&variables_ == &TorchVariables()) return OpenTcpStore(environment_, timeout);
   const Result<RankTopology> topology = ReadTopology(environment_, variables_);
-  if (topology && !topology->IsSingleHost() && !environment_.contains(kRendezvousDirVariable)) {
+  const bool has_default_directory = ValueOf(environment_, kRendezvousDirVariable).empty();
+  if (topology && !topology->IsSingleHost() && has_default_directory) {
     auto store = OpenPmiStore(environment_, variables_.launcher, *topology, timeout);
     if (!store || *store) return store;
   }
@@ -71,11 +72,9 @@ Result<std::shared_ptr<BootstrapStore>> VariableLauncher::OpenStore(Duration tim
   FileStoreOptions options{
       .job = *job, .directory = RendezvousDirectory(environment_), .timeout = timeout};
   const Result<std::shared_ptr<FileStore>> store = FileStore::Open(options);
-  const bool is_local =
-      topology && topology->IsSingleHost() && !environment_.contains(kRendezvousDirVariable);
-  if (store || !is_local) return store;
-  options.directory =
-      fmt::format("/tmp/hora-{}", geteuid());  // a container may have no home directory
+  if (store || !topology || !topology->IsSingleHost() || !has_default_directory) return store;
+  // A container may have no home directory.
+  options.directory = fmt::format("/tmp/hora-{}", geteuid());
   return FileStore::Open(options);
 }
 
