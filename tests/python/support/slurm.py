@@ -3,25 +3,27 @@
     with Slurm(tmp_path) as slurm:
         code, out, err = slurm.run("srun", "-N", "2", "-n", "4", "hostname")
 
-All files are in one directory, the daemons use free ports, and they are stopped by process id.
+All files are in one directory, and the daemons are stopped by process id. They listen on all
+interfaces, so the calling thread is in a network namespace of its own while the cluster runs.
 """
 
 from __future__ import annotations
 
+import ctypes
 import os
-import random
 import shutil
 import signal
 import socket
 import subprocess
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import TracebackType
 
 from waiting import wait_until
 
-_TOOLS = ("munged", "slurmctld", "slurmd", "srun", "scontrol")
+_TOOLS = ("munged", "slurmctld", "slurmd", "srun", "scontrol", "ip")
+_CLONE_NEWNET = 0x40000000
 _READY_TIMEOUT_S = 30.0
 
 
@@ -32,6 +34,8 @@ def unavailable_reason() -> str:
     missing = [tool for tool in _TOOLS if not _find(tool)]
     if missing:
         return f"{', '.join(missing)} missing (apt-get install slurmctld slurmd slurm-client munge)"
+    if subprocess.run(["unshare", "--net", "true"], capture_output=True, check=False).returncode:
+        return "cannot create a network namespace"
     return ""
 
 
@@ -87,6 +91,7 @@ class Slurm:
         return self.run(*query, "--states=all", f"--jobs={job}")[1].strip()
 
     def _start(self) -> None:
+        self._stack.enter_context(_private_network())
         folder = self._folder
         folder.mkdir(mode=0o755)
         key = folder / "munge.key"
@@ -106,7 +111,7 @@ class Slurm:
 
     def _write_configuration(self) -> None:
         folder, host = self._folder, socket.gethostname().partition(".")[0]
-        ports = _free_ports(4)
+        ports = range(6817, 6821)
         (folder / "slurm.conf").write_text(
             f"ClusterName=hora\nSlurmctldHost={host}(127.0.0.1)\n"
             f"AuthType=auth/munge\nAuthInfo=socket={folder}/munge.sock\n"
@@ -170,12 +175,24 @@ def _find(tool: str) -> str:
     return shutil.which(tool, path=path) or ""
 
 
-def _free_ports(count: int) -> list[int]:
-    """Returns free ports below the ephemeral range, which other processes could take."""
-    ports: list[int] = []
-    for port in random.sample(range(10_000, 32_768), 100):
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            ports.append(port)
-        if len(ports) == count:
-            return ports
-    raise AssertionError("no free ports")
+@contextmanager
+def _private_network() -> Iterator[None]:
+    """Moves this thread, and so the processes that it starts, into a new network namespace."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    with Path("/proc/thread-self/ns/net").open("rb") as original:
+        assert libc.unshare(_CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
+        try:
+            # Slurm cannot resolve any name on a host that has only loopback (AI_ADDRCONFIG).
+            commands = (
+                "link set lo up", "link add eth0 up type veth peer name other",
+                "link set other up", "address add 10.77.0.1/24 dev eth0",
+            )  # fmt: skip
+            subprocess.run(
+                [_find("ip"), "-batch", "-"],
+                input="\n".join(commands) + "\n",
+                text=True,
+                check=True,
+            )
+            yield
+        finally:
+            assert libc.setns(original.fileno(), _CLONE_NEWNET) == 0
