@@ -2,8 +2,8 @@
 
 The tasks join a group to learn their hosts and to agree on MASTER_ADDR, MASTER_PORT and a key. Each
 task then leaves the group and replaces itself with the command, so the launcher receives the
-command's exit status, and the command receives the launcher's signals. For the exception under
-MPICH, see ``_continue_in_child``.
+command's exit status, and the command receives the launcher's signals. For the exception, see
+``_continue_in_child``.
 """
 
 from __future__ import annotations
@@ -124,7 +124,10 @@ def _task_environment(environ: Mapping[str, str], horovod: bool) -> dict[str, st
         key = hmac.new(bytes(bootstrap.key), b"hora exec", "sha256").hexdigest()
         folder, descriptor = os.path.split(write_secret_to_memfd(key))
         env[SECRET_FILE] = f"{folder}/{_keep_open(int(descriptor))}"
-    if bootstrap.launcher == "mpich" and bootstrap.store:
+    uses_pmix = bool(bootstrap.store) and "PMIX_RANK" in environ
+    if uses_pmix:  # as the core has set for this process; see membership/bootstrap/pmi/services.cc
+        env["PMIX_MCA_gds"] = "hash"
+    if uses_pmix or (bootstrap.store and bootstrap.launcher == "mpich"):
         _continue_in_child()
     return env
 
@@ -132,9 +135,9 @@ def _task_environment(environ: Mapping[str, str], horovod: bool) -> dict[str, st
 def _continue_in_child() -> None:
     """Forks and returns in the child. The parent waits, and then ends in the same way.
 
-    The rendezvous may have used MPICH's PMI socket. mpirun kills other tasks if one exits without
-    finalizing that socket, but the command may still need it for MPI. So the parent remains, and
-    the core finalizes the socket when the parent exits normally.
+    The rendezvous may have used a connection to PMI or PMIx. The launcher kills other tasks if one
+    exits without finalizing that connection, but the command cannot initialize MPI afterwards. So
+    the parent remains, and the core finalizes the connection when the parent exits normally.
     """
     # mpirun sends signals to the process group, which includes the child.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())

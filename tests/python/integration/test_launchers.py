@@ -155,6 +155,8 @@ LAUNCHERS = {
     "horarun-openmpi": Launcher(horarun_mpi, ["openmpi"], "horovod"),
     "horarun-mpich": Launcher(horarun_mpi, ["mpich"], "cpp"),
     "srun": Launcher(srun, [], "cpp"),
+    # The port range rules out Slurm's own service, which would hide a failure of PMIx.
+    "srun-pmix": Launcher(srun, ["--mpi=pmix", "--export=ALL,HORA_PORT_RANGE=21000-22000"], "cpp"),
     "srun-cyclic": Launcher(srun, ["--distribution=cyclic"], hosts=["h1", "h2", "h1"]),
     "openmpi": Launcher(mpirun, ["openmpi"], "cpp"),
     "mpich": Launcher(mpirun, ["mpich"], "cpp"),

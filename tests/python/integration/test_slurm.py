@@ -51,12 +51,10 @@ def test_srun_ranks_rendezvous(slurm, tmp_path, rank_env, options, sizes):
     assert list((tmp_path / "jobs").iterdir()) == []
 
 
-@pytest.mark.parametrize("plugin", ["none", "pmi2", "pmix"])
+@pytest.mark.parametrize("plugin", ["none", "pmi2"])
 def test_srun_ranks_need_no_directory(slurm, tmp_path, plugin):
     options = ("--overcommit", "-N", "2", "-n", "3", "-m", "block", f"--mpi={plugin}")
-    # This variable rules out Slurm's own service, which would hide a failure of PMIx.
-    env = {"HORA_PORT_RANGE": "21000-22000"} if plugin == "pmix" else {}
-    code, out, err = slurm.run("srun", *options, *WITHOUT_HOME, *rank_words(tmp_path), env=env)
+    code, out, err = slurm.run("srun", *options, *WITHOUT_HOME, *rank_words(tmp_path))
     assert code == 0, out + err
     check_ranks(tmp_path, [2, 1], "slurm")
 

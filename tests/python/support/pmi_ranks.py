@@ -22,7 +22,9 @@ for step in steps:
             ctypes.CDLL(None).exit(0)
         assert os.waitpid(child, 0)[1] == 0
     elif step == "lose rank 1":
-        time.sleep(60 if rank == 1 else 0)
+        if rank == 1:
+            time.sleep(60)
+            sys.exit("rank 1 was not stopped")
     elif "=" in step:
         where, name, value = step.split("=")
         if where in ("all", str(rank)):

@@ -4,21 +4,17 @@
 #include <fcntl.h>
 #include <glob.h>
 #include <poll.h>
-#include <sys/prctl.h>
 #include <sys/socket.h>
-#include <sys/wait.h>
 #include <unistd.h>
 
 #include <algorithm>
-#include <csignal>
 #include <cstdint>
 #include <cstdlib>
-#include <functional>
+#include <utility>
 
 #include "hora/base/format.h"
-#include "hora/base/service_thread.h"
-#include "hora/base/unique_fd.h"
 #include "hora/membership/bootstrap/files.h"
+#include "hora/membership/bootstrap/pmi/isolated_call.h"
 #include "hora/membership/bootstrap/processes.h"
 #include "hora/membership/bootstrap/secrets.h"
 #include "hora/net/socket/io.h"
@@ -28,6 +24,8 @@ namespace hora::bootstrap {
 namespace {
 
 using Answer = std::optional<std::string>;  // see PmiService
+constexpr int kGlobal =
+    RTLD_LAZY | RTLD_GLOBAL;  // the libraries load plugins that need their symbols
 
 // Calls a C function that returns a status. Returns -1 if the library lacks it.
 template <class... Arguments>
@@ -53,34 +51,6 @@ void* LoadedLibrary(const Names& prefixes) {
   return path.empty() ? nullptr : dlopen(path.c_str(), RTLD_LAZY | RTLD_NOLOAD);
 }
 
-// Runs a call that has no timeout in a child process or a thread. A child also keeps the library's
-// symbols, state and calls of exit out of this process, where they would disturb MPI.
-Answer RunIsolated(bool in_child, RunningDeadline& deadline, std::function<std::string()> call) {
-  int ends[2];
-  if (socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, ends) != 0) return "";
-  const UniqueFd reader(ends[0]);
-  const auto run = [call, writer = ends[1]] {
-    const std::string value = call();
-    send(writer, value.data(), value.size(), MSG_NOSIGNAL);
-    close(writer);
-  };
-  const pid_t child = in_child ? fork() : -1;
-  if (child == 0) {
-    prctl(PR_SET_PDEATHSIG, SIGKILL);
-    std::atexit([] { _exit(1); });  // skips the exit handlers of the parent
-    run();
-    _exit(0);
-  }
-  in_child ? void(close(ends[1])) : StartServiceThread("hora-pmix", run).detach();
-  const bool is_ready = AwaitSocket(reader.get(), POLLIN, deadline);
-  std::string value(1024, '\0');
-  const ssize_t count = recv(reader.get(), value.data(), value.size(), MSG_DONTWAIT);
-  if (child > 0 && !is_ready) kill(child, SIGKILL);
-  if (child > 0) TEMP_FAILURE_RETRY(waitpid(child, nullptr, 0));
-  return is_ready ? Answer(value.substr(0, count < 0 ? 0 : static_cast<std::size_t>(count)))
-                  : std::nullopt;
-}
-
 // The PMI-1 wire protocol of MPICH's mpirun and Flux. MPI shares the socket.
 
 int pmi_socket = -1;  // a duplicate, because MPI_Finalize closes the original
@@ -103,7 +73,7 @@ Answer AskPmi(const std::string& command, const std::string& field, RunningDeadl
 void FinalizePmi() {
   int uses_mpi = 0;
   CallSymbol(LoadedLibrary({"libmpi.so", "libmpich.so"}), "MPI_Initialized", &uses_mpi);
-  RunningDeadline deadline(Now() + std::chrono::seconds(5));
+  RunningDeadline deadline(Now() + kFinalizeTimeout);
   if (uses_mpi == 0) AskPmi("finalize", "cmd", deadline);
 }
 
@@ -127,12 +97,17 @@ Answer BroadcastByPmi(const Environment& environment, const PmiBroadcast& own,
   const Answer name = AskPmi("get_my_kvsname", "kvsname", deadline);
   const std::string entry = fmt::format("kvsname={} key={}", name.value_or(""), own.key);
   if (own.rank == 0) AskPmi("put " + entry + " value=" + own.value, "rc", deadline);
-  if (!AskPmi("barrier_in", "cmd", deadline)) return std::nullopt;
+  if (!AskPmi("barrier_in", "cmd", deadline)) {
+    close(std::exchange(pmi_socket, -1));  // without FinalizePmi, mpirun ends the missing ranks too
+    return std::nullopt;
+  }
   const Answer value = AskPmi("get " + entry, "value", deadline);
   return value == "unknown" ? "" : value;
 }
 
 // PMIx, of Open MPI and srun --mpi=pmix. These types have the same layout in PMIx 2 to 6.
+
+constexpr std::size_t kNone = 0;  // the length of an empty array
 
 struct PmixProcess {
   char name_space[256];
@@ -149,10 +124,10 @@ struct PmixInfo {
   PmixValue value;  // without a type, it means "true"
 };
 
+// The caller must call PMIx_Finalize afterwards.
 std::string CallPmix(void* library, const PmiBroadcast& own) {
   constexpr std::uint8_t kGlobalScope = 3;
   constexpr std::uint16_t kString = 3;
-  constexpr std::size_t kNone = 0;
   PmixProcess process{};
   if (CallSymbol(library, "PMIx_Init", &process, nullptr, kNone) != 0) return "";
   PmixValue value{kString, own.value.c_str(), {}}, *found = nullptr;
@@ -162,24 +137,33 @@ std::string CallPmix(void* library, const PmiBroadcast& own) {
   process.rank = 0;
   if (CallSymbol(library, "PMIx_Fence", nullptr, kNone, &collect, std::size_t{1}) == 0)
     CallSymbol(library, "PMIx_Get", &process, own.key.c_str(), nullptr, kNone, &found);
-  const std::string text = found != nullptr && found->type == kString ? found->text : "";
-  CallSymbol(library, "PMIx_Finalize", nullptr, kNone);  // the library counts its users
-  return text;
+  return found != nullptr && found->type == kString ? found->text : "";
 }
 
 Answer BroadcastByPmix(const Environment&, const PmiBroadcast& own, RunningDeadline& deadline) {
   const Names names{"libpmix.so", "mca_pmix_pmix"};  // Open MPI 4 may embed PMIx in a component
-  // A rank has one connection to the server, so hora shares that of MPI.
-  if (void* const loaded = LoadedLibrary(names); CallSymbol(loaded, "PMIx_Initialized") == 1)
-    return RunIsolated(false, deadline, [loaded, own] { return CallPmix(loaded, own); });
-  return RunIsolated(true, deadline, [&] {
-    void* library = nullptr;  // that of the launcher's daemon fits the server best
+  void* library = LoadedLibrary(names);
+  const auto finalize = [](void* each) { CallSymbol(each, "PMIx_Finalize", nullptr, kNone); };
+  if (CallSymbol(library, "PMIx_Initialized") == 1) {  // shares the connection of MPI
+    return RunIsolated(false, deadline, [=] {
+      const std::string value = CallPmix(library, own);
+      finalize(library);  // the library counts its users
+      return value;
+    });
+  }
+  // MPI may connect later, as a second client of this rank. PMIx's shared-memory stores do not
+  // support that, and the server miscounts the ranks of a fence once a client has disconnected.
+  setenv("PMIX_MCA_gds", "hash", 1);
+  const auto call = [&] {
+    library = nullptr;  // that of the launcher's daemon fits the server best
     for (const Ancestor& process : Ancestors()) {
       const std::string path = library == nullptr ? MappedLibrary(process.pid, names) : "";
-      if (!path.empty()) library = dlopen(path.c_str(), RTLD_LAZY | RTLD_GLOBAL);
+      if (!path.empty()) library = dlopen(path.c_str(), kGlobal);
     }
-    return CallPmix(library ? library : dlopen("libpmix.so.2", RTLD_LAZY | RTLD_GLOBAL), own);
-  });
+    if (library == nullptr) library = dlopen("libpmix.so.2", kGlobal);
+    return CallPmix(library, own);
+  };
+  return RunIsolated(true, deadline, call, [&] { finalize(library); });
 }
 
 // The key-value space that every srun serves, through the library behind Slurm's libpmi.so, which
@@ -205,7 +189,7 @@ void* OpenSlurmLibrary(const Environment& environment) {
     const std::string pattern = bin + "/../{lib64,lib,lib/*}/slurm{,-wlm}/libslurm_pmi.so";
     glob_t found{};
     if (glob(pattern.c_str(), GLOB_BRACE, nullptr, &found) == 0)
-      return dlopen(found.gl_pathv[0], RTLD_LAZY | RTLD_GLOBAL);
+      return dlopen(found.gl_pathv[0], kGlobal);
   }
   return nullptr;
 }
@@ -243,12 +227,12 @@ Answer BroadcastBySlurm(const Environment& environment, const PmiBroadcast& own,
 std::vector<PmiService> FindPmiServices(const Environment& environment, std::string_view launcher) {
   std::vector<PmiService> services;
   if (launcher == "mpich" && environment.contains("PMI_FD")) services.push_back(BroadcastByPmi);
-  if (launcher != "mpich" && environment.contains("PMIX_RANK")) services.push_back(BroadcastByPmix);
   // Slurm's library listens on a port outside of the range, which a firewall would block.
   if (launcher == "slurm" && environment.contains("SLURM_SRUN_COMM_PORT") &&
       ValueOf(environment, "HORA_PORT_RANGE").empty()) {
     services.push_back(BroadcastBySlurm);
   }
+  if (launcher != "mpich" && environment.contains("PMIX_RANK")) services.push_back(BroadcastByPmix);
   return services;
 }
 
