@@ -24,7 +24,7 @@ _FIREWALL = f"""nft -f - <<END
 table inet firewall {{
   chain input {{
     type filter hook input priority 0; policy drop;
-    iif lo accept
+    iifname lo accept
     ct state established,related accept
     tcp dport {{ {SSH_PORT}, {PORT_RANGE} }} accept
   }}
@@ -39,7 +39,7 @@ nft -f - <<END
 table ip translation {{
   chain inbound {{
     type nat hook prerouting priority -100;
-    iif eth0 ip daddr {PUBLIC} tcp dport {{ {SSH_PORT}, {PORT_RANGE} }} dnat to {PRIVATE}
+    iifname eth0 ip daddr {PUBLIC} tcp dport {{ {SSH_PORT}, {PORT_RANGE} }} dnat to {PRIVATE}
   }}
   chain outbound {{ type nat hook postrouting priority 100; oif eth0 snat to {PUBLIC}; }}
 }}
@@ -194,7 +194,7 @@ def mixed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
             shell(hosts, f"h{number}", f"ip address add fd00::{number}/64 dev eth0 nodad")
         for name in hosts.names:
             shell(hosts, name, "printf 'fd00::1 master\\n10.77.0.1 master\\n' >> /etc/hosts")
-        rule = f"iif eth0 tcp dport != {SSH_PORT} drop"
+        rule = f"iifname eth0 tcp dport != {SSH_PORT} drop"
         chain = f"chain input {{ type filter hook input priority 0; {rule}; }}"
         shell(hosts, "h3", f"nft 'table ip firewall {{ {chain}; }}'")
         yield hosts
