@@ -75,6 +75,8 @@ def set_topology(hvd, monkeypatch):
     from hora import _core
 
     def set_topology(rank, size):
-        monkeypatch.setattr(_core, "topology", lambda: _core.Topology(rank, size, rank, size, 0, 1))
+        topology = _core.Topology(rank, size, rank, size, 0, 1)
+        monkeypatch.setattr(_core, "topology", lambda: topology)
+        monkeypatch.setattr("hora.runtime.current_topology", lambda: topology)
 
     return set_topology

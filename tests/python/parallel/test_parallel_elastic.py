@@ -112,6 +112,7 @@ def test_replacing_a_rank_does_not_change_the_result(hvd, start, request):
 @pytest.mark.parametrize("lost", [0, 1])
 def test_state_of_a_lost_host_is_restored_from_its_replica(hvd, start, lost, monkeypatch):
     monkeypatch.setattr("hora.runtime.local_rank", lambda: 0)  # each rank is a host
+    monkeypatch.setattr("hora.torch.elastic.storage.replication.replica_rank", lambda r, _: 1 - r)
 
     def begin():
         training = start()

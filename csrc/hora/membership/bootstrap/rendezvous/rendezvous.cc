@@ -13,6 +13,7 @@
 
 #include "hora/base/format.h"
 #include "hora/membership/bootstrap/json_object.h"
+#include "hora/membership/bootstrap/processes.h"
 #include "hora/membership/bootstrap/secrets.h"
 #include "hora/membership/job_group.h"
 #include "hora/membership/local/local_listener.h"
@@ -125,6 +126,7 @@ Result<JobDescription> JobDescription::FromJson(std::string_view text) {
 Rendezvous::Rendezvous(RendezvousOptions options) : options_(std::move(options)) {}
 
 Result<Bootstrap> Rendezvous::Run(const RankTopology& topology, std::optional<JobKey> key) {
+  RaiseDescriptorLimit(topology.size);
   if (const std::string path = SecretFile(); !path.empty()) {
     const Result<JobKey> secret = ReadSecretFile(path);
     if (!secret) return Fail(PublishFailure(topology.rank, secret.error()));
