@@ -107,12 +107,12 @@ Result<TransportAddresses> ReadTransportOffers(const std::vector<std::string>& o
 }
 
 Result<OwnAddresses> OwnAddresses::Find() {
-  const Result<std::vector<NetworkInterface>> interfaces = NetworkInterfaces();
-  if (!interfaces) return Fail(interfaces.error());
+  // Without the list, for example in a sandbox without netlink, this host dials every address.
+  const auto interfaces = NetworkInterfaces().value_or(std::vector<NetworkInterface>());
   Result<Addresses> advertised = AdvertisedAddresses();
   if (!advertised) return Fail(advertised.error());
   OwnAddresses own{.local = {}, .advertised = std::move(*advertised)};
-  for (const NetworkInterface& interface : *interfaces) own.local.push_back(interface.address);
+  for (const NetworkInterface& interface : interfaces) own.local.push_back(interface.address);
   return own;
 }
 
