@@ -30,6 +30,17 @@ def register() -> None:
         stays_on_gloo = _replace_gloo_or_warn(is_elastic)
     if is_elastic:
         patch_init_process_group(warns_about_gloo=not stays_on_gloo)
+    if os.environ.get("HORA_COMPRESS"):
+        _compress_ddp_or_warn()
+
+
+def _compress_ddp_or_warn() -> None:
+    from hora.torch_patches.private_names import incompatibility
+
+    if reason := incompatibility("backend", "compress"):
+        sys.stderr.write(f"hora: HORA_COMPRESS has no effect on DDP models: {reason}\n")
+    else:
+        importlib.import_module("hora.torch_patches.ddp_first_use").patch_ddp_first_use()
 
 
 def _register_backend(backends: Any) -> None:

@@ -42,6 +42,7 @@ from hora.membership.store import (
 )
 
 __all__ = [
+    "COMPRESS",
     "REPLACE_GLOO",
     "TOPICS",
     "VARIABLES",
@@ -320,6 +321,7 @@ def _check_secret_file(text: str) -> str:
 
 
 REPLACE_GLOO = "HORA_REPLACE_GLOO"
+COMPRESS = "HORA_COMPRESS"
 # The engine reads these variables under their former names.
 _ENGINE_NAMES = {"HORA_NCCL_SINGLE_RANK": "HORA_NCCL_ALONE"}
 _MILLION = 1_000_000
@@ -413,6 +415,10 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                        "pinned memory that a rank caches for copies between host and GPU")),
     ),
     "Performance": (
+        _choice(COMPRESS, "none",
+                ("none", "auto", "bf16", "fp16", "int8", "int4", "onebit", "topk"),
+                "the codec of each DDP model and PyTorch `DistributedOptimizer` that has none; set "
+                "it before `import torch`"),
         _engine(_bytes("HORA_FUSION_THRESHOLD_BYTES", 128 << 20,
                        "the maximum size of a fused batch; 0: no fusion")),
         _choice("HORA_BIND_TO", "none", ("numa", "core", "none"),

@@ -83,6 +83,11 @@ NAMES = {
             backend backend_options device_id group_name group_rank group_size store""",
         "torch.distributed.ProcessGroupGloo": "_Options _Options._devices create_device",
     },
+    "compress": {
+        f"{_DDP}.DistributedDataParallel": "_get_ddp_logging_data _pre_forward",
+        f"{_DDP}.DistributedDataParallel()": """
+            _comm_hooks _delay_all_reduce_all_params _use_python_reducer""",
+    },
     # The recovery of process groups and DDP models.
     "elastic": {
         _C10D: "BuiltinCommHookType HashStore Store TCPStore",

@@ -83,6 +83,9 @@ NETWORK = (
     Setting(("--network-interfaces", "--network-interface"), "HORA_NETWORK_INTERFACES",
             "interfaces or networks to listen on, as in eth0,10.0.0.0/8; each host uses every one "
             "that is up (default: the route to the other hosts)", "LIST"),
+    Setting(("--compress",), "HORA_COMPRESS",
+            "compress the gradients of DDP models and of DistributedOptimizer between hosts: "
+            "auto, bf16, fp16, int8, int4, onebit, topk or none", "CODEC"),
     Setting(("--port-range",), "HORA_PORT_RANGE",
             "listen only on these TCP ports; allow 2 per rank of a host and 8 more", "LOW-HIGH"),
     Setting(("--advertise-address",), "HORA_ADVERTISE_ADDRESS",

@@ -59,6 +59,11 @@ class Collectives:
     _reconnects = False  # the group is shut down, and its next operation connects it again
     _is_observed = staticmethod(profiling)  # whether calls must take the Python path
 
+    @property
+    def is_on_one_host(self) -> bool:
+        """Whether all members share a host."""
+        return self._communicator is not None and self._communicator.is_on_one_host
+
     def _initialize(self, spec: GroupSpec) -> None:
         """Completes the constructor."""
         self._connect(spec)

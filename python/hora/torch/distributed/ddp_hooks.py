@@ -15,7 +15,7 @@ from hora.codecs import Codec, CodecsByName
 from hora.core.ops import ReduceOp
 from hora.errors import UsageError
 from hora.torch.distributed.collectives import Collectives, backend_of
-from hora.torch.operations.auto_codec import fastest_codec
+from hora.torch.operations.auto_codec import measure_codecs
 from hora.torch.operations.codec_policy import CodecPolicy, LossScale
 from hora.torch.operations.submission import Options
 
@@ -51,10 +51,15 @@ def compress_gradients(
         by_name = CodecsByName(codec, named)
         chosen = {parameter: by_name.of(name) for name, parameter in named.items()}
     else:
-        single = fastest_codec(_plain_options(group)) if codec == "auto" else codec
+        single = fastest_codec_of(group) if codec == "auto" else codec
         chosen = dict.fromkeys(named.values(), single)
     codecs = {parameter: (name, chosen[parameter]) for name, parameter in named.items()}
     model.register_comm_hook(_HookState(group, codecs, scaler), _compression_hook)
+
+
+def fastest_codec_of(group: Any) -> Codec | None:
+    """Returns the fastest codec for hora's ``group``, or None for no compression. Collective."""
+    return None if group.is_on_one_host else measure_codecs(group.number, logs=group.rank() == 0)
 
 
 def _plain_options(group: Collectives) -> Options:

@@ -30,16 +30,21 @@ def fastest_codec(options: Options) -> Codec | None:
     the timings. Takes a fraction of a second on several hosts. Returns None at once on one host.
     """
     topology = _core.topology()
-    if topology.local_size == topology.size or options.reduce_op not in (
-        ReduceOp.AVERAGE,
-        ReduceOp.SUM,
-    ):
+    is_sum = options.reduce_op in (ReduceOp.AVERAGE, ReduceOp.SUM)
+    if topology.local_size == topology.size or not is_sum:
         return None
-    plain = Options(ALLREDUCE, process_set=options.process_set)
+    return measure_codecs(
+        options.process_set, logs=topology.rank == _core.process_sets()[options.process_set][0]
+    )
+
+
+def measure_codecs(process_set: int, logs: bool) -> Codec | None:
+    """Returns the fastest codec for the process set or process group with this ID. Collective."""
+    plain = Options(ALLREDUCE, process_set=process_set)
     candidates = [plain, *(with_codec(plain, codec, None) for codec in _CODECS)]
     times = _measure(candidates)
     chosen = next(i for i, seconds in enumerate(times) if seconds <= _MIN_SPEEDUP * min(times))
-    if topology.rank == _core.process_sets()[options.process_set][0]:
+    if logs:
         names = ["none", *(type(codec).__name__ for codec in _CODECS)]
         timings = ", ".join(
             f"{1e3 * t:.2f} ms ({name})" for t, name in zip(times, names, strict=True)

@@ -30,10 +30,15 @@ from hora.process_sets import ProcessSet, global_process_set, id_of
 from hora.torch.compression import Compression
 from hora.torch.operations.auto_codec import codec_named, fastest_codec
 from hora.torch.operations.barriers import before_join_hooks
+from hora.torch.operations.default_codec import default_codec, report_compression
 from hora.torch.operations.validation import resolve_op
 from hora.torch.optimizer.adasum import Adasum
 from hora.torch.optimizer.in_backward import InBackward
-from hora.torch.optimizer.optimizer_settings import OptimizerSettings, checked_passes
+from hora.torch.optimizer.optimizer_settings import (
+    OptimizerSettings,
+    checked_passes,
+    compression_or_default,
+)
 from hora.torch.optimizer.parameter_names import default_names, names_from_pairs, parameters_of
 from hora.torch.optimizer.partial_step import eager, is_compiling
 from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
@@ -156,7 +161,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._wrap(optimizer)
         parameters = parameters_of(optimizer)
         settings = OptimizerSettings(
-            compression,
+            compression_or_default(compression, op, process_set),
             backward_passes_per_step,
             op,
             gradient_predivide_factor,
@@ -335,6 +340,9 @@ class DistributedOptimizer(WrappedOptimizer):
         if is_first and self._settings.compression == "auto" and not self._keeps_codec:
             reducer.set_codec(fastest_codec(self._settings.op_options()))  # nothing is in flight
             self._codec_size = self.process_set.size()
+            if default_codec() == "auto" and self.process_set.rank() == 0:
+                obstacle = "" if reducer.codec else "no codec is faster on this network"
+                report_compression("a DistributedOptimizer", reducer.codec, obstacle)
         if is_due and self._strategy.reduces_gradients:
             self._check_replicas()
 

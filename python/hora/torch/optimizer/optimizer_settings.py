@@ -7,10 +7,13 @@ from typing import NamedTuple
 
 import torch
 
+from hora import runtime
 from hora.core.ops import ReduceOp
 from hora.errors import UsageError
+from hora.membership import detect
 from hora.process_sets import ProcessSet
 from hora.torch.compression import Compression
+from hora.torch.operations.default_codec import default_codec, report_compression
 from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.reducer.encoding import CompressionOption, GradientEncoding
 
@@ -61,6 +64,28 @@ class OptimizerSettings(NamedTuple):
             names=names,
             pruned=self.pruned,
         )
+
+
+def compression_or_default(
+    compression: CompressionOption, op: int, process_set: ProcessSet
+) -> CompressionOption:
+    """Returns the codec of ``horarun --compress`` if it applies, and otherwise ``compression``."""
+    if (codec := default_codec()) is None:
+        return compression
+    is_placed = runtime.is_initialized()  # a script may wrap the optimizer before init()
+    obstacle = ""
+    if compression not in (None, Compression.none):
+        obstacle = "it has its own compression"
+    elif op not in (ReduceOp.AVERAGE, ReduceOp.SUM):
+        obstacle = "codecs need op=Average or op=Sum"
+    elif is_placed and runtime.local_size() == runtime.size() and not detect.is_elastic():
+        obstacle = "its ranks are on one host"
+    is_first = not is_placed or (process_set.included() and process_set.rank() == 0)
+    if is_first and obstacle:
+        report_compression("a DistributedOptimizer", None, obstacle)
+    elif is_first and codec != "auto":  # "auto" reports its choice after the first step
+        report_compression("a DistributedOptimizer", codec)
+    return compression if obstacle else codec
 
 
 def checked_passes(passes: int) -> int:

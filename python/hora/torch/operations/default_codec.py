@@ -1,0 +1,32 @@
+"""The codec of ``horarun --compress``, for programs that select none themselves."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Literal
+
+from hora.codecs import BF16, FP16, Codec, Int4, Int8, OneBit, TopK
+from hora.config.env_vars import COMPRESS, first_invalid_variable, get_value
+from hora.errors import UsageError
+
+_CODECS = {kind.__name__.lower(): kind for kind in (BF16, FP16, Int8, Int4, OneBit, TopK)}
+
+
+def default_codec() -> Codec | Literal["auto"] | None:
+    """Returns the value of ``HORA_COMPRESS``. Raises ``UsageError`` if it is invalid."""
+    if not (value := os.environ.get(COMPRESS, "").strip()):
+        return None
+    if message := first_invalid_variable({COMPRESS: value}):
+        raise UsageError(message)
+    name = get_value(COMPRESS, os.environ)
+    return None if name == "none" else "auto" if name == "auto" else _CODECS[name]()
+
+
+def report_compression(subject: str, codec: Codec | None, obstacle: str = "") -> None:
+    """Prints which codec the gradients of ``subject`` use, or else the ``obstacle``."""
+    outcome = f"use {type(codec).__name__} between hosts" if codec else "are not compressed"
+    cause = f", because {obstacle}" if obstacle else ""
+    setting = f"{COMPRESS}={get_value(COMPRESS, os.environ)}"
+    if get_value("HORA_LOG_LEVEL", os.environ) not in ("error", "off"):
+        sys.stderr.write(f"hora: {setting}: the gradients of {subject} {outcome}{cause}\n")
