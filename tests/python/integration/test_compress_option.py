@@ -78,7 +78,9 @@ gradient(DDP(new_model()))
 
 
 def reports(output):
-    return re.findall(r"hora: HORA_COMPRESS=(\w+): the gradients of a (\w+) (?:model )?(.*)", output)
+    return re.findall(
+        r"hora: HORA_COMPRESS=(\w+): the gradients of a (\w+) (?:model )?(.*)", output
+    )
 
 
 def test_codec_applies_where_the_program_has_chosen_nothing(tmp_path):

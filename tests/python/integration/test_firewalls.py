@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import pytest
+from fork_server import forked_python
 from hosts import SSH_PORT, Hosts, find_tool
 
 pytest.importorskip("hora._core")
@@ -208,3 +210,27 @@ def test_hosts_use_another_network_if_the_first_drops_packets(mixed):
     options = ("-H", "h1,h3,h2", "--no-prefix", "--min-np", "3", "-x", "CHECK_MASTER=1")
     code, out, err = mixed.run("h1", mixed.horarun(*options, sys.executable, "-c", _SUM))
     assert (code, out.splitlines()) == (0, ["sum 6.0"] * 3), err
+
+
+_DISTRIBUTED = """
+import datetime, torch, torch.distributed as dist
+dist.init_process_group("hora", timeout=datetime.timedelta(seconds=60))
+dist.all_reduce(torch.ones(1))
+dist.destroy_process_group()
+"""
+
+
+def test_blocked_pair_is_named_and_the_job_continues_once_it_is_not(tmp_path):
+    with Hosts(3, tmp_path) as hosts:
+        chain = "chain input { type filter hook input priority 0; ip saddr 10.77.0.2 drop; }"
+        shell(hosts, "h3", f"nft 'table ip firewall {{ {chain}; }}'")
+        job = {"WORLD_SIZE": "3", "MASTER_ADDR": "h1", "MASTER_PORT": "29500"}
+        ranks = [  # horarun would check the network before
+            hosts.start(name, [forked_python(), "-c", _DISTRIBUTED], job | {"RANK": str(rank)})
+            for rank, name in enumerate(hosts.names)
+        ]
+        warning = next(line for line in ranks[1].stderr if "cannot connect" in line)
+        assert re.search(r"to rank 2 from 10\.77\.0\.2 .*: 10\.77\.0\.3:\d+: ", warning), warning
+        shell(hosts, "h3", "nft delete table ip firewall")
+        errors = [rank.communicate(timeout=DEADLINE_S)[1] for rank in ranks]
+    assert [rank.returncode for rank in ranks] == [0, 0, 0], errors

@@ -130,7 +130,9 @@ class Job:
                 assert len(address) == 8, f"{name} listens on IPv6: {row[1]}"
                 dotted = ".".join(str(byte) for byte in reversed(bytes.fromhex(address)))
                 own = self.hosts.address(name)
-                assert dotted in (own, own.replace("10.77.", "10.78.")), f"{name} listens on {dotted}"
+                assert dotted in (own, own.replace("10.77.", "10.78.")), (
+                    f"{name} listens on {dotted}"
+                )
                 found += [f"{dotted}:{int(port, 16)}"] * (dotted == own)
         return found
 

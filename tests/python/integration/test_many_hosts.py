@@ -97,7 +97,7 @@ def test_delay_applies_in_both_directions():
     ("backend", "variables"),
     [
         ("gloo", {"HORA_REPLACE_GLOO": "1", "GLOO_SOCKET_IFNAME": "eth0,eth1"}),
-        ("hora", {"HORA_NETWORK_INTERFACES": "eth0,eth1"}),
+        ("hora", {"HORA_NETWORK_INTERFACES": "10.77.0.0/16"}),
     ],
 )
 def test_every_listed_interface_carries_data(backend, variables):

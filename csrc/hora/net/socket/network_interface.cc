@@ -215,10 +215,21 @@ Result<std::vector<SocketAddress>> ChooseAddresses(const std::vector<std::string
   const Result<SocketAddress> first = ChooseAddress(wanted, destination);
   if (!first) return Fail(first.error());
   std::vector<SocketAddress> addresses{*first};
+  if (wanted.empty()) return addresses;
+  const Result<std::vector<NetworkInterface>> interfaces = NetworkInterfaces();
+  if (!interfaces) return Fail(interfaces.error());
   for (const std::string& name : wanted) {
-    const Result<SocketAddress> address = ChooseAddress({name}, destination);
-    if (address && !address->IsLoopback() && std::ranges::count(addresses, *address) == 0) {
-      addresses.push_back(*address);
+    // A network may contain several interfaces. Each contributes its best address.
+    for (const NetworkInterface& interface : *interfaces) {
+      std::vector<const NetworkInterface*> candidates;
+      for (const NetworkInterface& each : *interfaces) {
+        if (each.name == interface.name && Matches(name, each)) candidates.push_back(&each);
+      }
+      if (BestOf(candidates, destination.family()) == &interface &&
+          !interface.address.IsLoopback() &&
+          std::ranges::count(addresses, interface.address) == 0) {
+        addresses.push_back(interface.address);
+      }
     }
   }
   return addresses;

@@ -26,7 +26,7 @@ Result<std::vector<NetworkInterface>> NetworkInterfaces();
 Result<SocketAddress> ChooseAddress(const std::vector<std::string>& wanted,
                                     const SocketAddress& destination);
 
-// Returns the address of every entry of `wanted` that exists and is up, each once. The first is
+// Returns an address of every interface that matches `wanted` and is up, each once. The first is
 // that of ChooseAddress, and so are the errors. Later loopback addresses are left out.
 Result<std::vector<SocketAddress>> ChooseAddresses(const std::vector<std::string>& wanted,
                                                    const SocketAddress& destination);

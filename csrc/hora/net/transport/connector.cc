@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/logging.h"
 #include "hora/net/socket/network_interface.h"
 #include "hora/net/socket/tcp_socket.h"
 
@@ -17,6 +18,8 @@ namespace {
 
 constexpr Duration kMinDialPause = std::chrono::milliseconds(2);  // between two attempts
 constexpr Duration kMaxDialPause = std::chrono::seconds(1);
+constexpr Duration kWarnAfter = std::chrono::seconds(5);
+constexpr Duration kWarningInterval = std::chrono::seconds(60);  // for all peers together
 constexpr std::uint64_t kAcceptorEvent = ~std::uint64_t{0};
 
 tl::unexpected<Status> Retry(std::string reason) {
@@ -152,7 +155,20 @@ Result<bool> Connector::ContinueRace(const ConnectionKey& key, PendingDial& dial
   dial.timer = dial.race->deadline();
   if (!socket.valid()) {
     if (!dial.race->has_failed()) return false;
-    return Fail(dial.race->ToStatus(std::min(dial.first_alternative, dial.routes.size() - 1)));
+    const Status error =
+        dial.race->ToStatus(std::min(dial.first_alternative, dial.routes.size() - 1));
+    // Without an additional stripe, the job continues.
+    if (error.code() == StatusCode::kTimeout && key.stripe == 0 &&
+        Now() >= std::max(dial.start + kWarnAfter, next_warning_)) {
+      next_warning_ = Now() + kWarningInterval;
+      Log(LogLevel::kWarning, options_.rank,
+          fmt::format("cannot connect to rank {} from {} for {:.0f} s, and keeps trying: {}. All "
+                      "hosts must be able to reach each other; see --port-range and "
+                      "--network-interfaces",
+                      key.peer, acceptor_->address().HostToString(), Seconds(Now() - dial.start),
+                      error.message()));
+    }
+    return Fail(error);
   }
   dial.route = dial.race->winner();
   dial.race.reset();

@@ -84,6 +84,7 @@ class Connector {
     std::vector<DialRace::Route> routes;
     std::size_t first_alternative = 0;  // follows the route through the stripe's own interface
     RunningDeadline deadline;
+    TimePoint start = Now();
     TimePoint timer{};  // the start of the next attempt, or the deadline of `race`
     Duration backoff{};
     std::string last_error{};
@@ -118,6 +119,7 @@ class Connector {
   const UniqueFd epoll_;
   const std::unique_ptr<Acceptor> acceptor_;
   std::uint64_t generation_ = 0;
+  TimePoint next_warning_{};  // about a peer that cannot be reached
   std::vector<std::vector<SocketAddress>> addresses_;
   // Once one of a peer's alternatives has worked, the others are removed.
   std::vector<std::vector<SocketAddress>> alternatives_;
