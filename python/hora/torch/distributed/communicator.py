@@ -104,6 +104,7 @@ class Job:
         self._job_ranks = {rank: index for index, rank in enumerate(spec.ranks)}
         self._hosts = dict(zip(spec.ranks, _core.hosts_of_job(number), strict=True))
         self._data_plane = spec.setting("HORA_DATA_PLANE")
+        self._default_data_plane = spec.defaults.get("HORA_DATA_PLANE")
         self.lacks_cuda_plugin = is_plugin_missing(spec.store)
         self._uses: Counter[bytes] = Counter()  # by the digest of a group's name and ranks
 
@@ -124,6 +125,8 @@ class Job:
         """Returns whether the group can share this job. The result is the same on all members."""
         # A group that would encrypt its data must not use the connections of one that does not.
         is_secure = spec.setting("HORA_DATA_PLANE") in (self._data_plane, "auth")
+        # Members without the variable use the default, and must come to the same result.
+        is_secure &= spec.defaults.get("HORA_DATA_PLANE") in (self._default_data_plane, "auth")
         return is_secure and self.includes(spec.ranks) and self.has_adjacent_hosts(spec.ranks)
 
     def derive(self, spec: GroupSpec, name: str) -> int:
