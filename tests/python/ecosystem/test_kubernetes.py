@@ -47,8 +47,16 @@ def test_pods_of_operators(write, tmp_path):
     jobs = [job for kind in ("mpijob", "pytorchjob") for job in yaml.safe_load_all(write(kind))]
     templates = [template for job in jobs for template in pod_templates(job)]
     assert len(templates) == 4
-    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pod"}}
-    (tmp_path / "pods.yaml").write_text(yaml.safe_dump_all(pod | one for one in templates))
+    pods = [
+        {
+            "apiVersion": "v1",
+            "kind": "Pod",
+            **one,
+            "metadata": {"name": "pod", **one.get("metadata", {})},
+        }
+        for one in templates
+    ]
+    (tmp_path / "pods.yaml").write_text(yaml.safe_dump_all(pods))
     check(tmp_path / "pods.yaml")
 
 

@@ -13,7 +13,8 @@ from typing import Any
 from waiting import wait_until
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")
-_CONTROLLERS = ("job", "serviceaccount", "endpointslice", "taint-eviction")
+# taint-eviction needs an index that node-lifecycle creates.
+_CONTROLLERS = ("job", "serviceaccount", "endpointslice", "taint-eviction", "node-lifecycle")
 
 
 class Kubectl:
@@ -74,6 +75,7 @@ def control_plane(folder: Path) -> Iterator[Kubectl]:
         wait_until(lambda: kubectl.run(*label).returncode == 0, f"the API server in {folder}")
         start(
             "kube-controller-manager", f"--kubeconfig={config}", "--leader-elect=false",
+            "--node-startup-grace-period=1h",  # no kubelet reports the state of a node
             "--secure-port=0", "--controllers=" + ",".join(f"{x}-controller" for x in _CONTROLLERS),
         )  # fmt: skip
         wait_until(lambda: kubectl.get("serviceaccounts"), f"the controllers in {folder}")
