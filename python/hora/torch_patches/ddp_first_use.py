@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 from typing import Any
 
+import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from hora.torch_patches.dynamo import never_compile
@@ -19,13 +20,14 @@ _Model: Any = DistributedDataParallel
 
 @functools.cache
 def patch_ddp_first_use() -> None:
-    """Makes each model call ``compress_by_default`` before it computes or joins. Runs once."""
+    """Makes each model call ``compress_by_default`` before it trains or joins. Runs once."""
     pre_forward, join_hook = _Model._pre_forward, _Model.join_hook
 
     def compress_and_pre_forward(model: Any, /, *inputs: Any, **named: Any) -> Any:
         from hora.torch.distributed.default_compression import compress_by_default
 
-        compress_by_default(model)
+        if torch.is_grad_enabled():
+            compress_by_default(model)
         return pre_forward(model, *inputs, **named)
 
     def compress_and_join_hook(model: Any, /, **options: Any) -> Any:

@@ -86,7 +86,7 @@ NAMES = {
     "compress": {
         f"{_DDP}.DistributedDataParallel": "_get_ddp_logging_data _pre_forward",
         f"{_DDP}.DistributedDataParallel()": """
-            _comm_hooks _delay_all_reduce_all_params _use_python_reducer""",
+            _delay_all_reduce_all_params _use_python_reducer""",
     },
     # The recovery of process groups and DDP models.
     "elastic": {

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from fork_server import forked_python
 from hosts import Hosts
 
 pytest.importorskip("torch")
@@ -14,7 +15,7 @@ pytestmark = pytest.mark.cpu_bound
 
 DEADLINE_S = 110
 PRELUDE = """
-import os, sys, torch, torch.distributed as dist
+import copy, os, sys, torch, torch.distributed as dist
 import hora.torch as hvd
 from torch.nn.parallel import DistributedDataParallel as DDP
 
@@ -44,7 +45,20 @@ compressed = gradient(explicit)
 assert not torch.equal(compressed, exact)
 assert torch.equal(gradient(DDP(new_model())), compressed)
 
+copy.deepcopy(explicit)
+wide = DDP(new_model().double())
+wide(torch.ones(256).double()).sum().backward()
+
+# After an overflow, a scaler lowers the scale to which the residuals refer.
+scaled = DDP(new_model())
+for factor in (1e6, float("inf"), 1):
+    scaled.zero_grad()
+    (loss_of(scaled) * factor).backward()
+assert torch.equal(scaled.module.weight.grad, compressed)
+
 with_hook = DDP(new_model())
+with torch.no_grad():
+    loss_of(with_hook)
 with_hook.register_comm_hook(None, allreduce_hook)
 assert torch.equal(gradient(with_hook), exact)
 
@@ -96,6 +110,8 @@ def test_codec_applies_where_the_program_has_chosen_nothing(tmp_path):
         unused + "hora does not serve its process group. For Gloo, add --replace-gloo",
         unused + "it has its own communication hook",
         used,
+        unused + "it has parameters of torch.float64",
+        used,
         unused + "it has its own communication hook",
         used,
         used,
@@ -103,6 +119,19 @@ def test_codec_applies_where_the_program_has_chosen_nothing(tmp_path):
         unused + "codecs need op=Average or op=Sum",
     ]
     assert automatic[:2] == ("auto", "DistributedDataParallel")
+
+
+def test_variable_on_only_some_ranks_is_an_error():
+    program = """
+import os, torch.distributed as dist
+os.environ["HORA_COMPRESS"] = "int8" * (os.environ["RANK"] == "1")
+dist.init_process_group("hora")
+dist.barrier()
+"""
+    argv = [forked_python(), "-m", "hora.launch", "-np", "2", sys.executable, "-c", program]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert done.returncode != 0
+    assert "rank 1 has HORA_COMPRESS=int8, but 1 rank(s) have another value" in done.stderr
 
 
 ELASTIC = """

@@ -22,7 +22,7 @@ from datetime import timedelta
 from typing import Any, ClassVar, NamedTuple
 
 from hora import _core
-from hora.config.env_vars import get_value, normalize_env
+from hora.config.env_vars import COMPRESS, get_value, normalize_env
 from hora.core.exit_hooks import (
     describe_exception,
     uncaught_exception,
@@ -239,6 +239,7 @@ def _form_job(spec: GroupSpec) -> tuple[int, Job]:
     bootstrap, rendezvous = _rendezvous(spec)
     with _abandoning_on_error(rendezvous):
         count_missing_plugin(spec.store)
+        codec_keys = _publish_codec(spec)
         number = _core.join_group(
             _core.Topology(*bootstrap.as_tuple()),
             *bootstrap.rendezvous_args(),
@@ -251,7 +252,28 @@ def _form_job(spec: GroupSpec) -> tuple[int, Job]:
         rendezvous.on_complete()
         rendezvous.close_listener()
     start_summary(spec.ranks[spec.rank], spec.size)
-    return number, Job(number, spec, rendezvous)
+    job = Job(number, spec, rendezvous)
+    if codec_keys and not spec.store.check(list(codec_keys.values())):
+        others = [rank for rank, key in codec_keys.items() if not spec.store.check([key])]
+        job.leave(number)
+        raise UsageError(
+            f"rank {spec.ranks[spec.rank]} has {COMPRESS}={spec.setting(COMPRESS)}, but "
+            f"{len(others)} rank(s) have another value or none, the first being rank {others[0]}. "
+            f"Set it on all ranks; Open MPI needs -x {COMPRESS}"
+        )
+    return number, job
+
+
+def _publish_codec(spec: GroupSpec) -> dict[int, str]:
+    """Records the codec of ``--compress``, and returns the keys that all ranks must have set.
+
+    DDP would deadlock if only some ranks compressed. horarun sets the variable for an elastic job.
+    """
+    if (codec := spec.setting(COMPRESS)) == "none" or spec.lineage is None:
+        return {}
+    keys = {rank: f"hora/compress/{codec}/{rank}" for rank in spec.ranks}
+    spec.store.set(keys[spec.ranks[spec.rank]], "")
+    return keys
 
 
 @contextlib.contextmanager

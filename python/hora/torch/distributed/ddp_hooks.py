@@ -16,7 +16,7 @@ from hora.core.ops import ReduceOp
 from hora.errors import UsageError
 from hora.torch.distributed.collectives import Collectives, backend_of
 from hora.torch.operations.auto_codec import measure_codecs
-from hora.torch.operations.codec_policy import CodecPolicy, LossScale
+from hora.torch.operations.codec_policy import CodecPolicy, LossScale, scale_residuals
 from hora.torch.operations.submission import Options
 
 
@@ -36,6 +36,20 @@ def compress_gradients(
             ``DistributedOptimizer``.
         scaler: The mixed-precision scaler, if any, so that the residuals follow its loss scale.
     """
+    register_codecs(model, codec, scaler, clears_after_overflow=False)
+
+
+def register_codecs(
+    model: DistributedDataParallel,
+    codec: Codec | Mapping[str, Codec | None] | Literal["auto"],
+    scaler: torch.amp.GradScaler | None,
+    clears_after_overflow: bool,
+) -> None:
+    """Implements ``compress_gradients``.
+
+    ``clears_after_overflow`` is for a program whose scaler is unknown. A scaler lowers its scale
+    after an overflow, which would leave the residuals too large.
+    """
     if (group := backend_of(model.process_group)) is None:
         raise UsageError(
             f"codecs need a model on hora's process group, not on {model.process_group.name()}. "
@@ -54,7 +68,9 @@ def compress_gradients(
         single = fastest_codec_of(group) if codec == "auto" else codec
         chosen = dict.fromkeys(named.values(), single)
     codecs = {parameter: (name, chosen[parameter]) for name, parameter in named.items()}
-    model.register_comm_hook(_HookState(group, codecs, scaler), _compression_hook)
+    state = _HookState(group, codecs, scaler)
+    state.sums = [] if clears_after_overflow else None
+    model.register_comm_hook(state, _compression_hook)
 
 
 def fastest_codec_of(group: Any) -> Codec | None:
@@ -81,6 +97,7 @@ class _HookState:
     ) -> None:
         self.group = group
         self.policies: dict[torch.Tensor, tuple[str, CodecPolicy]] = {}  # (operation name, policy)
+        self.sums: list[torch.Tensor] | None = None  # of the last pass's buckets, if they are kept
         self._codecs = codecs  # (parameter name, codec)
         self._scaler = scaler
         self._scale: LossScale | None = None
@@ -89,12 +106,31 @@ class _HookState:
         self._engine: int | None = None  # the group ID that the policies refer to
         self._loaded: list[tuple[str, int, torch.Tensor]] = []
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(None), ()  # DDP pickles this state, but its copy has no hook
+
+    def _follow_scale(self) -> None:
+        if self._scale is not None:
+            self._scale.update()
+        if self.sums and not torch.stack(self.sums).isfinite().all():
+            scale_residuals(self.group.number, self._prefix, 0.0)
+        if self.sums:
+            self.sums.clear()
+
+    def finish_bucket(self, done: torch.futures.Future[list[torch.Tensor]]) -> torch.Tensor:
+        """Returns the reduced bucket."""
+        buffer = done.value()[0]
+        if self.sums is not None and not buffer.is_sparse:
+            self.sums.append(buffer.sum(dtype=torch.float32))
+        return buffer
+
     def start_backward(self) -> None:
         """Prepares the policies and the residuals for the first bucket of a backward pass."""
         if self._engine == self.group.number:
-            if self._scale is not None:
-                self._scale.update()
+            self._follow_scale()
             return
+        if self.sums:  # of a step that has failed
+            self.sums.clear()
         self._engine, plain = self.group.number, _plain_options(self.group)
         for parameter, (name, codec) in self._codecs.items():
             self.policies[parameter] = self._prefix + name, CodecPolicy(plain, codec, self._sent)
@@ -109,8 +145,7 @@ class _HookState:
         """Returns this rank's residuals and its counts of warm-up gradients."""
         if self._engine != self.group.number:
             return {"sent": dict(self._sent), "residuals": self._loaded}
-        if self._scale is not None:
-            self._scale.update()
+        self._follow_scale()
         return {"sent": dict(self._sent), "residuals": list(self._residuals())}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -141,7 +176,5 @@ def _compression_hook(state: _HookState, bucket: GradBucket) -> torch.futures.Fu
             name, policy = state.policies[parameter]
             parts.append((name, [gradient], policy.options_for(name, [gradient])))
         work = group.reduce_parts(parts, [buffer])
-    future: torch.futures.Future[torch.Tensor] = work.get_future().then(
-        lambda done: done.value()[0]
-    )
+    future: torch.futures.Future[torch.Tensor] = work.get_future().then(state.finish_bucket)
     return future

@@ -9,8 +9,8 @@ from hora.codecs import Int8
 from hora.errors import UsageError
 from hora.membership import detect
 from hora.torch.distributed.collectives import backend_of
-from hora.torch.distributed.ddp_hooks import compress_gradients, fastest_codec_of
-from hora.torch.operations.default_codec import default_codec, report_compression
+from hora.torch.distributed.ddp_hooks import fastest_codec_of, register_codecs
+from hora.torch.operations.default_codec import default_codec, dtype_obstacle, report_compression
 
 # Whether hora has registered its hook, for each model that has been decided.
 _decided: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
@@ -33,7 +33,7 @@ def compress_by_default(model: Any, obstacle: str = "") -> None:
         codec = fastest_codec_of(backend_of(model.process_group))
         obstacle = "" if codec else "no codec is faster on this network"
     if codec is not None:
-        compress_gradients(model, codec)
+        register_codecs(model, codec, scaler=None, clears_after_overflow=True)
         _decided[model] = True
     if model.process_group.rank() == 0:
         report_compression(_SUBJECT, codec, obstacle)
@@ -53,7 +53,7 @@ def compress_before_join(model: Any, divides_by_initial_size: bool) -> None:
 def _find_obstacle(model: Any) -> str:
     """Returns why the model cannot use a codec, or ""."""
     group = backend_of(model.process_group)
-    if model._comm_hooks or model._get_ddp_logging_data().get("comm_hook"):
+    if model._get_ddp_logging_data().get("comm_hook"):
         return "it has its own communication hook"
     if group is None or model.device_type not in group._spec.devices:
         return "hora does not serve its process group. For Gloo, add --replace-gloo"
@@ -61,4 +61,4 @@ def _find_obstacle(model: Any) -> str:
         return "it does not use DDP's reducer"
     if group.is_on_one_host and not group.is_resizable:
         return "its ranks are on one host"
-    return ""
+    return dtype_obstacle(model.parameters())

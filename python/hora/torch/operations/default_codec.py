@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterable
 from typing import Literal
+
+import torch
 
 from hora.codecs import BF16, FP16, Codec, Int4, Int8, OneBit, TopK
 from hora.config.env_vars import COMPRESS, first_invalid_variable, get_value
@@ -21,6 +24,13 @@ def default_codec() -> Codec | Literal["auto"] | None:
         raise UsageError(message)
     name = get_value(COMPRESS, os.environ)
     return None if name == "none" else "auto" if name == "auto" else _CODECS[name]()
+
+
+def dtype_obstacle(parameters: Iterable[torch.Tensor]) -> str:
+    """Returns why no codec accepts the gradients of ``parameters``, or ""."""
+    dtypes = {each.dtype for each in parameters if each.requires_grad}
+    others = sorted(map(str, dtypes - {torch.float16, torch.bfloat16, torch.float32}))
+    return f"it has parameters of {others[0]}" if others else ""
 
 
 def report_compression(subject: str, codec: Codec | None, obstacle: str = "") -> None:

@@ -161,7 +161,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._wrap(optimizer)
         parameters = parameters_of(optimizer)
         settings = OptimizerSettings(
-            compression_or_default(compression, op, process_set),
+            compression_or_default(compression, op, process_set, parameters),
             backward_passes_per_step,
             op,
             gradient_predivide_factor,

@@ -13,7 +13,7 @@ from hora.errors import UsageError
 from hora.membership import detect
 from hora.process_sets import ProcessSet
 from hora.torch.compression import Compression
-from hora.torch.operations.default_codec import default_codec, report_compression
+from hora.torch.operations.default_codec import default_codec, dtype_obstacle, report_compression
 from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.reducer.encoding import CompressionOption, GradientEncoding
 
@@ -67,13 +67,13 @@ class OptimizerSettings(NamedTuple):
 
 
 def compression_or_default(
-    compression: CompressionOption, op: int, process_set: ProcessSet
+    compression: CompressionOption, op: int, process_set: ProcessSet, parameters: list[torch.Tensor]
 ) -> CompressionOption:
     """Returns the codec of ``horarun --compress`` if it applies, and otherwise ``compression``."""
     if (codec := default_codec()) is None:
         return compression
     is_placed = runtime.is_initialized()  # a script may wrap the optimizer before init()
-    obstacle = ""
+    obstacle = dtype_obstacle(parameters)
     if compression not in (None, Compression.none):
         obstacle = "it has its own compression"
     elif op not in (ReduceOp.AVERAGE, ReduceOp.SUM):
