@@ -69,6 +69,10 @@ Result<bootstrap::Environment> VariablesOf(const v1::InitOptions& options) {
                       "65535, as in node1:29500 or [fd00::1]:29500",
                       bootstrap::Quote(options.address)));
   }
+  if (options.timeout.count() < 0) {
+    return Fail(Error(StatusCode::kInvalidArgument, "Init: the timeout of {} ms is negative",
+                      options.timeout.count()));
+  }
   // The process may be a rank of another launcher too, whose variables must not apply.
   bootstrap::Environment variables = bootstrap::ProcessEnvironment();
   std::erase_if(variables, [](const auto& variable) {
@@ -124,8 +128,13 @@ Result<std::shared_ptr<Job>> Job::Join(const v1::InitOptions& options) {
   std::optional<Duration> timeout;
   if (options.timeout.count() > 0)
     timeout = std::min(options.timeout, std::chrono::floor<std::chrono::milliseconds>(kNever));
-  if (Status status = job->Rendezvous(*job->own_launcher_, timeout); !status.ok())
-    return Fail(std::move(status));
+  if (Status status = job->Rendezvous(*job->own_launcher_, timeout); !status.ok()) {
+    constexpr std::string_view kVariables = "MASTER_ADDR:MASTER_PORT=";  // unknown to the caller
+    std::string message(status.message());
+    if (const std::size_t at = message.find(kVariables); at != message.npos)
+      message.erase(at, kVariables.size());
+    return Fail(status.WithMessage(std::move(message)));
+  }
   return job;
 }
 

@@ -40,6 +40,7 @@ from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import write_secret_to_memfd
 from hora.membership.store import LOOPBACK, split_endpoint
 from hora.membership.topology import Bootstrap, HostLayout, RankTopology
+from hora.probes.offers import first_routable
 from hora.process_sets import global_process_set
 
 _DESCRIPTION = """\
@@ -56,6 +57,7 @@ _COMMAND_ONLY = (
 )  # fmt: skip
 # The settings of the tasks' own group. NumPy would start a thread per core in each task.
 _GROUP_SETTINGS = {"HORA_SUMMARY": "0", "OPENBLAS_NUM_THREADS": "1"}
+_SIZES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS")
 _LOWEST_DESCRIPTOR = 100  # shell scripts redirect the low numbers
 _EXIT_CANNOT_EXECUTE = 126  # as in a shell
 
@@ -76,6 +78,10 @@ def main(argv: Sequence[str]) -> int:
             warnings = _enable_horovod()
     except UsageError as error:
         parser.error(f"on {os.uname().nodename}: {error}")
+    has_peers = any(os.environ.get(name, "1") != "1" for name in _SIZES)
+    if has_peers and os.environ.get("WORLD_SIZE") == "1" and HORARUN_SOCKET not in os.environ:
+        for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"):
+            os.environ.pop(name, None)  # they are left from the shell that has started the job
     environ = dict(os.environ) | ({REPLACE_GLOO: "1"} if args.replace_gloo else {})
     try:
         if HORARUN_SOCKET not in environ:  # horarun has set all variables
@@ -112,7 +118,7 @@ def _task_environment(environ: Mapping[str, str], horovod: bool) -> dict[str, st
     own = topologies[bootstrap.rank]
     layout = HostLayout(tuple(each.local_size for each in topologies if each.local_rank == 0))
     hosts = [index for index, size in enumerate(layout.sizes) if size > own.local_rank]
-    address, port = tasks[0]["master"]
+    address, port = _address_of_rank_0(bootstrap), tasks[0]["port"]
     host = HostEnvironment(layout, hosts[own.cross_rank], name, address, port, horovod)
     # The launcher may have bound this task to CPUs of its own.
     sharing = sum(task["cpus"] == tasks[own.rank]["cpus"] for task in tasks)
@@ -185,7 +191,7 @@ def _gather_tasks() -> tuple[Bootstrap, list[dict[str, Any]]]:
             ],
         }  # fmt: skip
         if bootstrap.rank == 0:
-            record["master"] = _reserve_master(bootstrap)
+            record["port"] = _reserve_master_port(bootstrap)
         return bootstrap, allgather_serialized(
             record, lambda value: json.dumps(value).encode(), json.loads, None, global_process_set
         )
@@ -193,14 +199,19 @@ def _gather_tasks() -> tuple[Bootstrap, list[dict[str, Any]]]:
         runtime.shutdown()
 
 
-def _reserve_master(bootstrap: Bootstrap) -> tuple[str, int]:
-    """Returns MASTER_ADDR and MASTER_PORT. The port stays reserved until the command exits."""
-    address = split_endpoint(bootstrap.store.split(",")[0])[0] if bootstrap.store else LOOPBACK
+def _address_of_rank_0(bootstrap: Bootstrap) -> str:
+    """Returns MASTER_ADDR for this host, which may lack a route to some addresses of rank 0."""
+    return split_endpoint(first_routable(bootstrap.store))[0] if bootstrap.store else LOOPBACK
+
+
+def _reserve_master_port(bootstrap: Bootstrap) -> int:
+    """Returns MASTER_PORT, which stays reserved until the command exits."""
+    address = _address_of_rank_0(bootstrap)
     # Behind an address translation, the store's address is not local.
     with reserve_port("::" if ":" in address else "0.0.0.0") as reserved:
         for each in filter(None, [reserved, getattr(reserved, "lock", None)]):
             _keep_open(each.fileno())
-        return address, reserved.getsockname()[1]
+        return int(reserved.getsockname()[1])
 
 
 def _keep_open(descriptor: int) -> int:

@@ -187,6 +187,13 @@ def test_job_without_the_range_is_blocked_and_names_the_option(firewalled):
     assert "h2: the store cannot be reached" in err and "--port-range" in err, err
 
 
+def test_start_times_out_if_the_master_address_drops_packets(firewalled):
+    job = {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "h2", "MASTER_PORT": "29500"}
+    env = job | {"HORA_START_TIMEOUT_SECONDS": "1"}
+    code, _, err = firewalled.run("h1", [sys.executable, "-c", _SUM], env=env)
+    assert code != 0 and "within 1 s: cannot connect" in err, err
+
+
 @pytest.fixture(scope="module")
 def mixed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     """h1 and h3 prefer IPv6, which h2 lacks. On eth0, h3 admits only ssh over IPv4."""

@@ -70,10 +70,22 @@ def test_program_initializes_mpi(hosts, mpi, order):
     assert (code, output.count("total 6")) == (0, 6), output
 
 
+def test_rank_has_no_child_process(hosts):
+    code, output = mpirun(hosts, "openmpi", steps("init", "wait for children"))
+    assert code == 0, output
+
+
+def test_wrong_local_variables_do_not_join_two_hosts(hosts):
+    job = ["WORLD_SIZE=3", "MASTER_ADDR=h1", "MASTER_PORT=29500", "LOCAL_WORLD_SIZE=3"]
+    own = [f"{rank}={name}={rank}" for rank in range(3) for name in ("RANK", "LOCAL_RANK")]
+    code, output = mpirun(hosts, "openmpi", steps(*(f"all={each}" for each in job), *own, "init"))
+    assert (code, output.count("total 6")) == (0, 3), output
+
+
 @every_mpi
 def test_command_of_hora_exec_initializes_mpi(hosts, mpi):
     program = steps("MPI_Init", "init", "MPI_Finalize", library=MPIS[mpi][1])
-    wrapper = [*WITHOUT_HOME, sys.executable, "-m", "hora.cli", "exec"]
+    wrapper = [*WITHOUT_HOME, "WORLD_SIZE=1", sys.executable, "-m", "hora.cli", "exec"]
     code, output = mpirun(hosts, mpi, [*wrapper, *program])
     assert (code, output.count("total 6")) == (0, 3), output
 

@@ -7,7 +7,7 @@ import sys
 from bare import BARE
 
 _STEPS = f"""{BARE}
-import ctypes, os, time
+import contextlib, ctypes, os, time
 library, *steps = sys.argv[1:]
 names = "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"
 rank = int(next(os.environ[name] for name in names if name in os.environ))
@@ -21,6 +21,9 @@ for step in steps:
         if (child := os.fork()) == 0:
             ctypes.CDLL(None).exit(0)
         assert os.waitpid(child, 0)[1] == 0
+    elif step == "wait for children":
+        with contextlib.suppress(ChildProcessError):
+            sys.exit(f"hora has left the child {{os.waitpid(-1, os.WNOHANG)}}")
     elif step == "lose rank 1":
         if rank == 1:
             time.sleep(60)
@@ -45,7 +48,7 @@ WITHOUT_HOME = ["env", "-u", "HORA_RENDEZVOUS_DIR", "HOME=/proc/none"]
 def steps(*names: str, library: str = "") -> list[str]:
     """Returns the command of a rank that runs these steps.
 
-    A step is "init", "failing init", "MPI_Init", "MPI_Finalize", "fork", "lose rank 1", or
-    "RANK=NAME=VALUE", which sets a variable on one rank or on "all".
+    A step is "init", "failing init", "MPI_Init", "MPI_Finalize", "fork", "lose rank 1",
+    "wait for children", or "RANK=NAME=VALUE", which sets a variable on one rank or on "all".
     """
     return [*WITHOUT_HOME, sys.executable, "-c", _STEPS, library, *names]

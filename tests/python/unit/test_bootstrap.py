@@ -174,3 +174,8 @@ def test_refused_connection_to_the_agent_store_fails_early():
 @pytest.mark.parametrize("environ", [{"WORLD_SIZE": "1"}, {"RANK": "0", "WORLD_SIZE": "1"}])
 def test_leftover_variables_give_a_single_rank(environ):
     assert detect(environ, timeout=0).launcher == "none"
+
+
+def test_world_size_of_one_under_another_launcher_warns(capfd):
+    assert detect({"WORLD_SIZE": "1", "SLURM_STEP_NUM_TASKS": "2"}, timeout=0).size == 1
+    assert "WORLD_SIZE=1 overrides SLURM_STEP_NUM_TASKS" in capfd.readouterr().err

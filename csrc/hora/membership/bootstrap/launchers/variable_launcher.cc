@@ -12,11 +12,6 @@
 #include "hora/membership/bootstrap/rendezvous/tcp_store.h"
 
 namespace hora::bootstrap {
-namespace {
-
-constexpr Duration kPublishTimeout = std::chrono::seconds(2);
-
-}  // namespace
 
 VariableLauncher::VariableLauncher(Environment environment, const JobVariables& variables,
                                    std::optional<JobKey> key)
@@ -33,6 +28,15 @@ Result<Bootstrap> VariableLauncher::FirstBootstrap(Duration timeout) {
         "ranks, use horarun, or srun outside of this shell\n",
         stderr);
     return SingleRankBootstrap("none");
+  }
+  for (const char* const name : {"OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS"}) {
+    if (ValueOf(environment_, "WORLD_SIZE") != "1" || ValueOf(environment_, name, "1") == "1")
+      continue;
+    std::fprintf(stderr,
+                 "hora: WORLD_SIZE=1 overrides %s, so each task is a job of its own. To form one "
+                 "job, unset WORLD_SIZE\n",
+                 name);
+    break;
   }
   const Result<RankTopology> topology = ReadTopology(environment_, variables_);
   if (!topology && ValueOf(environment_, "WORLD_SIZE") == "1" &&
@@ -56,6 +60,7 @@ Result<Bootstrap> VariableLauncher::FirstBootstrap(Duration timeout) {
 
 void VariableLauncher::PublishError(const std::string& message) {
   if (ValueOf(environment_, variables_.size) == "1") return;
+  constexpr Duration kPublishTimeout = std::chrono::seconds(2);
   if (const auto store = OpenStore(kPublishTimeout)) (*store)->PublishError(message);
 }
 

@@ -1,11 +1,11 @@
 #include "hora/membership/bootstrap/pmi/isolated_call.h"
 
 #include <poll.h>
-#include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include <atomic>
 #include <csignal>
 #include <cstdlib>
 #include <utility>
@@ -53,34 +53,30 @@ std::optional<std::string> RunIsolated(bool in_child, RunningDeadline& deadline,
   int ends[2];
   if (socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, ends) != 0) return "";
   UniqueFd reader(ends[0]);
-  const auto run = [call, writer = ends[1]] {
+  static std::atomic<bool> has_returned = false;  // read only in the child
+  const auto run = [call, in_child, writer = ends[1]] {
     const std::string value = call();
+    has_returned = in_child;
     send(writer, value.data(), value.size(), MSG_NOSIGNAL);
+    if (!in_child) close(writer);
   };
   const pid_t parent = getpid(), child = in_child ? fork() : -1;
   if (child == 0) {
+    if (fork() != 0) _exit(0);  // the program may wait for all of its children, or kill them
     DetachChild(ends[1]);
-    prctl(PR_SET_PDEATHSIG, SIGKILL);
-    run();
-    prctl(PR_SET_PDEATHSIG, 0);  // it would also fire when only the parent's thread ends
+    StartServiceThread("hora-pmi", run).detach();
     pollfd end{ends[1], POLLIN, 0};
-    while (at_exit && getppid() == parent && poll(&end, 1, 1000) <= 0) continue;
-    if (at_exit) at_exit();
+    while (kill(parent, 0) == 0 && poll(&end, 1, 1000) <= 0) continue;
+    if (at_exit && has_returned) at_exit();
     _exit(0);
   }
-  if (!in_child)
-    StartServiceThread("hora-pmix", [run, fd = ends[1]] { run(), close(fd); }).detach();
-  if (in_child) close(ends[1]);
+  in_child ? void(close(ends[1])) : StartServiceThread("hora-pmi", run).detach();
+  if (child > 0) TEMP_FAILURE_RETRY(waitpid(child, nullptr, 0));
   const bool is_ready = AwaitSocket(reader.get(), POLLIN, deadline);
   std::string value(1024, '\0');
   const ssize_t count = recv(reader.get(), value.data(), value.size(), MSG_DONTWAIT);
   value.resize(count < 0 ? 0 : static_cast<std::size_t>(count));
-  if (child > 0 && at_exit && !value.empty()) {
-    EndChildAtExit(std::move(reader));
-  } else if (child > 0) {
-    is_ready ? shutdown(reader.get(), SHUT_WR) : kill(child, SIGKILL);
-    TEMP_FAILURE_RETRY(waitpid(child, nullptr, 0));
-  }
+  if (in_child && at_exit && !value.empty()) EndChildAtExit(std::move(reader));
   return is_ready ? std::optional(value) : std::nullopt;
 }
 

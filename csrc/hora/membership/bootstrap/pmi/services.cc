@@ -9,6 +9,7 @@
 
 #include <algorithm>
 #include <cstdint>
+#include <cstdio>
 #include <cstdlib>
 #include <utility>
 
@@ -154,9 +155,10 @@ Answer BroadcastByPmix(const Environment&, const PmiBroadcast& own, RunningDeadl
   // MPI may connect later, as a second client of this rank. PMIx's shared-memory stores do not
   // support that, and the server miscounts the ranks of a fence once a client has disconnected.
   setenv("PMIX_MCA_gds", "hash", 1);
+  const std::vector<Ancestor> ancestors = Ancestors();
   const auto call = [&] {
     library = nullptr;  // that of the launcher's daemon fits the server best
-    for (const Ancestor& process : Ancestors()) {
+    for (const Ancestor& process : ancestors) {
       const std::string path = library == nullptr ? MappedLibrary(process.pid, names) : "";
       if (!path.empty()) library = dlopen(path.c_str(), kGlobal);
     }
@@ -226,13 +228,15 @@ Answer BroadcastBySlurm(const Environment& environment, const PmiBroadcast& own,
 
 std::vector<PmiService> FindPmiServices(const Environment& environment, std::string_view launcher) {
   std::vector<PmiService> services;
+  const bool has_pmix = environment.contains("PMIX_RANK");
   if (launcher == "mpich" && environment.contains("PMI_FD")) services.push_back(BroadcastByPmi);
   // Slurm's library listens on a port outside of the range, which a firewall would block.
-  if (launcher == "slurm" && environment.contains("SLURM_SRUN_COMM_PORT") &&
-      ValueOf(environment, "HORA_PORT_RANGE").empty()) {
-    services.push_back(BroadcastBySlurm);
+  if (launcher == "slurm" && environment.contains("SLURM_SRUN_COMM_PORT")) {
+    if (ValueOf(environment, "HORA_PORT_RANGE").empty()) services.push_back(BroadcastBySlurm);
+    if (services.empty() && !has_pmix && ValueOf(environment, "SLURM_PROCID") == "0")
+      std::fputs("hora: HORA_PORT_RANGE needs srun --mpi=pmix or a shared directory\n", stderr);
   }
-  if (launcher != "mpich" && environment.contains("PMIX_RANK")) services.push_back(BroadcastByPmix);
+  if (launcher != "mpich" && has_pmix) services.push_back(BroadcastByPmix);
   return services;
 }
 

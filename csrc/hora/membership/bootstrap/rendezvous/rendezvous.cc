@@ -53,6 +53,7 @@ bool HasLocalRanks(const std::vector<RankRecord>& records) {
   int next = 0;
   for (const RankRecord& record : records) {
     if (record.local_rank != next || record.local_size <= next) return false;
+    if (next > 0 && record.host != (&record - 1)->host) return false;
     if (++next == record.local_size) next = 0;
   }
   return next == 0;
@@ -89,8 +90,7 @@ std::string FindMismatch(const std::vector<RankRecord>& records, const RankRecor
     if (record.key_check != own.key_check && !may_replace_key) {
       return fmt::format(
           "job key mismatch: the key of rank {} on {} differs from rank 0's{}. Give all ranks the "
-          "same key, or "
-          "set HORA_SECRET_FILE to the same file, or a copy of it, on all hosts",
+          "same key, or set HORA_SECRET_FILE to the same file, or a copy of it, on all hosts",
           record.rank, record.host_name,
           record.key_check.empty() || own.key_check.empty() ? ", because only one of them has a key"
                                                             : "");
@@ -217,8 +217,9 @@ Status Rendezvous::OpenStoreServer(const std::vector<RankRecord>& hosts, const J
   job.store = server_->address();
   if (!job.key.empty() && options_.launcher == "torchrun" && hosts.size() > 1) {
     std::fputs(
-        "hora: the job key is sent through torchrun's store, where anyone who can reach "
-        "MASTER_PORT can read it; set HORA_SECRET_FILE on all hosts to use your own key\n",
+        "hora: the job key is sent through the store at MASTER_PORT, where anyone who can reach "
+        "that "
+        "port can read it; set HORA_SECRET_FILE on all hosts to use your own key\n",
         stderr);
   }
   if (options_.launcher != "c10d") {  // a script may create many c10d groups
@@ -227,9 +228,7 @@ Status Rendezvous::OpenStoreServer(const std::vector<RankRecord>& hosts, const J
     std::string where =
         count > 1 ? fmt::format("{} ranks on {} hosts", last.size, count) : "one host";
     if (!job.hosts.empty()) {
-      where +=
-          " (only consecutive ranks share memory, so srun -m block or mpirun --map-by slot is "
-          "faster)";
+      where += " (only consecutive ranks share memory; prefer srun -m block, mpirun --map-by slot)";
     }
     std::fprintf(stderr, "hora: %s; the store listens on %s\n", where.c_str(), job.store.c_str());
   }

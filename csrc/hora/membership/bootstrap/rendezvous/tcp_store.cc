@@ -125,7 +125,7 @@ class TcpStore final : public BootstrapStore {
       } else if (entry.id == session_ && session_ != 0) {
         client_.reset();
         if (entry.type == Entry::kReply) return entry.text;
-        return Fail(Status(StatusCode::kPeerFailed, entry.text));
+        return Fail(Status(StatusCode::kTimeout, entry.text));
       }
     }
   }
@@ -176,11 +176,12 @@ class TcpStore final : public BootstrapStore {
         if (socket) return Status::Ok();
         cause = socket.error();
       }
+      deadline_ = RunningDeadline(deadline_.time());  // a slow attempt is not a stop of the process
       const Duration waited = timeout_ - (deadline_.time() - Now());
       const bool is_final = has_agent_ && waited >= kAgentTimeout &&
                             cause.message().find("refused") != std::string::npos;
       if (deadline_.HasPassed() || is_final) {
-        return Error(StatusCode::kPeerFailed, "cannot connect ({}); is {} running there?",
+        return Error(StatusCode::kTimeout, "cannot connect ({}); is {} running there?",
                      cause.message(), owner);
       }
       if (waited > kWarnAfter && !std::exchange(has_warned_, true)) {
@@ -198,8 +199,10 @@ class TcpStore final : public BootstrapStore {
   Status Explain(const RankRecord& own, const Status& cause) {
     if (Status status = CheckCancelled(); !status.ok()) return status;
     const bool is_timeout = cause.code() == StatusCode::kTimeout;
-    std::string text = is_timeout && session_ == 0 ? "rank 0 has not arrived" : cause.message();
-    if (is_timeout && session_ != 0 && Connect().ok()) {  // the old connection is still waiting
+    std::string text =
+        is_timeout && client_ && session_ == 0 ? "rank 0 has not arrived" : cause.message();
+    if (is_timeout && client_ && session_ != 0 &&
+        Connect().ok()) {  // the old connection is still waiting
       client_->Append(Key(session_, "ranks"), " 0");
       std::set<int> arrived;
       for (const std::string& rank : Split(client_->Get(Key(session_, "ranks")), ' ')) {
@@ -207,11 +210,11 @@ class TcpStore final : public BootstrapStore {
       }
       text = DescribeMissingRanks(arrived, own.size);
     }
-    text = fmt::format(
-        "rank {} of {} could not rendezvous at MASTER_ADDR:MASTER_PORT={}:{} within {:g} s: {}",
-        own.rank, own.size, host_, port_, Seconds(timeout_), text);
+    text = fmt::format("rank {} of {} could not rendezvous at MASTER_ADDR:MASTER_PORT={}:{}{}: {}",
+                       own.rank, own.size, host_, port_,
+                       is_timeout ? fmt::format(" within {:g} s", Seconds(timeout_)) : "", text);
     if (own.rank == 0 && client_) Append(kMainLog, {Entry::kTimeout, text, session_});
-    return Status(StatusCode::kPeerFailed, text);
+    return Status(is_timeout ? StatusCode::kTimeout : StatusCode::kPeerFailed, text);
   }
 
   // Returns whether `entry` is an error that this rank has not seen, even in an earlier process.
@@ -275,7 +278,7 @@ Result<std::shared_ptr<BootstrapStore>> OpenTcpStore(const Environment& environm
   const Result<int> port = ReadInt(environment, "MASTER_PORT", 1, 65535);
   if (!port) return Fail(port.error());
   std::string host = ValueOf(environment, "MASTER_ADDR");
-  std::erase_if(host, [](char each) { return each == '[' || each == ']'; });
+  if (host.starts_with('[') && host.ends_with(']')) host = host.substr(1, host.size() - 2);
   if (!host.empty()) return std::make_shared<TcpStore>(environment, host, *port, timeout);
   return Fail(Status(StatusCode::kInvalidArgument,
                      "MASTER_ADDR='' is empty; it must name the host of rank 0"));
