@@ -40,7 +40,13 @@ def _compress_ddp_or_warn() -> None:
     if reason := incompatibility("backend", "compress"):
         sys.stderr.write(f"hora: HORA_COMPRESS has no effect on DDP models: {reason}\n")
     else:
-        importlib.import_module("hora.torch_patches.ddp_first_use").patch_ddp_first_use()
+        from hora.torch_patches.ddp_first_use import patch_ddp_first_use
+
+        patch_ddp_first_use(_load_default_compression)
+
+
+def _load_default_compression() -> Any:
+    return importlib.import_module("hora.torch.distributed.default_compression")
 
 
 def _register_backend(backends: Any) -> None:

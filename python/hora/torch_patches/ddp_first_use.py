@@ -8,10 +8,11 @@ PyTorch versions: all.
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parallel.distributed import DistributedDataParallel
 
 from hora.torch_patches.dynamo import never_compile
 
@@ -19,21 +20,17 @@ _Model: Any = DistributedDataParallel
 
 
 @functools.cache
-def patch_ddp_first_use() -> None:
-    """Makes each model call ``compress_by_default`` before it trains or joins. Runs once."""
+def patch_ddp_first_use(load_policy: Callable[[], Any]) -> None:
+    """Consults the module that ``load_policy`` returns before a model trains or joins, once."""
     pre_forward, join_hook = _Model._pre_forward, _Model.join_hook
 
     def compress_and_pre_forward(model: Any, /, *inputs: Any, **named: Any) -> Any:
-        from hora.torch.distributed.default_compression import compress_by_default
-
         if torch.is_grad_enabled():
-            compress_by_default(model)
+            load_policy().compress_by_default(model)
         return pre_forward(model, *inputs, **named)
 
     def compress_and_join_hook(model: Any, /, **options: Any) -> Any:
-        from hora.torch.distributed.default_compression import compress_before_join
-
-        compress_before_join(model, options.get("divide_by_initial_world_size", True))
+        load_policy().compress_before_join(model, options.get("divide_by_initial_world_size", True))
         return join_hook(model, **options)
 
     _Model._pre_forward = never_compile(functools.wraps(pre_forward)(compress_and_pre_forward))
