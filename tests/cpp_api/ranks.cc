@@ -285,7 +285,7 @@ void OwnLauncher(const Communicator& world) {
                 "NewKey");
   if (options.rank != 0) return;
   options.timeout = std::chrono::milliseconds(50);
-  ExpectError(Communicator::Init(options).status(), hora::StatusCode::kPeerFailed,
+  ExpectError(Communicator::Init(options).status(), hora::StatusCode::kTimeout,
               "missing ranks: [1, 2]");
 }
 
