@@ -9,7 +9,6 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from hora.errors import UsageError
-from hora.torch.distributed.default_compression import compress_by_default
 
 # The wrappers of an elastic job. False for those that the training function has created.
 outlives_attempt: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
@@ -39,8 +38,11 @@ def load_wrappers(module: torch.nn.Module, saved: list[dict[str, Any]]) -> None:
     """Loads a result of ``capture_wrappers``. A restarted script may have other wrappers."""
     for wrapper, item in zip(_wrappers(module), saved, strict=False):
         wrapper.require_forward_param_sync = item["syncs_buffers"]
-        if item["hooks"]:  # a replacement rank has not run a forward pass yet
-            compress_by_default(wrapper)
+        if item["hooks"] and wrapper in outlives_attempt:
+            # Imported here, because hora.torch supports older releases than the backend does.
+            from hora.torch.distributed.default_compression import compress_by_default
+
+            compress_by_default(wrapper)  # a replacement rank has not run a forward pass yet
         for state, values in zip(_hook_states(wrapper), item["hooks"], strict=False):
             state.load_state_dict(values)
 
