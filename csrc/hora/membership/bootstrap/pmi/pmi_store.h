@@ -1,7 +1,7 @@
 // The bootstrap store for ranks of mpirun or srun on hosts that may share no directory.
 //
 // Rank 0 starts a store server with a one-time secret, and broadcasts its address and that secret
-// through the launcher's service. The records and the job key then travel over TLS.
+// through the launcher's service. The ranks then exchange the records and the key over TLS.
 #pragma once
 
 #include <memory>
