@@ -68,8 +68,7 @@ def register_codecs(
         single = fastest_codec_of(group) if codec == "auto" else codec
         chosen = dict.fromkeys(named.values(), single)
     codecs = {parameter: (name, chosen[parameter]) for name, parameter in named.items()}
-    state = _HookState(group, codecs, scaler)
-    state.sums = [] if clears_after_overflow else None
+    state = _HookState(group, codecs, scaler, clears_after_overflow)
     model.register_comm_hook(state, _compression_hook)
 
 
@@ -94,10 +93,12 @@ class _HookState:
         group: Any,
         codecs: Mapping[torch.Tensor, tuple[str, Codec | None]],
         scaler: torch.amp.GradScaler | None,
+        clears_after_overflow: bool,
     ) -> None:
         self.group = group
         self.policies: dict[torch.Tensor, tuple[str, CodecPolicy]] = {}  # (operation name, policy)
-        self.sums: list[torch.Tensor] | None = None  # of the last pass's buckets, if they are kept
+        self._clears_after_overflow = clears_after_overflow
+        self._sums: list[torch.Tensor] = []  # of the last pass's buckets, to detect an overflow
         self._codecs = codecs  # (parameter name, codec)
         self._scaler = scaler
         self._scale: LossScale | None = None
@@ -112,16 +113,15 @@ class _HookState:
     def _follow_scale(self) -> None:
         if self._scale is not None:
             self._scale.update()
-        if self.sums and not torch.stack(self.sums).isfinite().all():
+        if self._sums and not torch.stack(self._sums).isfinite().all():
             scale_residuals(self.group.number, self._prefix, 0.0)
-        if self.sums:
-            self.sums.clear()
+        self._sums.clear()
 
     def finish_bucket(self, done: torch.futures.Future[list[torch.Tensor]]) -> torch.Tensor:
         """Returns the reduced bucket."""
         buffer = done.value()[0]
-        if self.sums is not None and not buffer.is_sparse:
-            self.sums.append(buffer.sum(dtype=torch.float32))
+        if self._clears_after_overflow and not buffer.is_sparse:
+            self._sums.append(buffer.sum(dtype=torch.float32))
         return buffer
 
     def start_backward(self) -> None:
@@ -129,8 +129,7 @@ class _HookState:
         if self._engine == self.group.number:
             self._follow_scale()
             return
-        if self.sums:  # of a step that has failed
-            self.sums.clear()
+        self._sums.clear()  # they belong to a step that has failed
         self._engine, plain = self.group.number, _plain_options(self.group)
         for parameter, (name, codec) in self._codecs.items():
             self.policies[parameter] = self._prefix + name, CodecPolicy(plain, codec, self._sent)
