@@ -16,12 +16,19 @@ std::string_view ToString(ReduceOp op) {
       return "max";
     case ReduceOp::kProduct:
       return "product";
+    case ReduceOp::kBitwiseAnd:
+      return "BAND";
+    case ReduceOp::kBitwiseOr:
+      return "BOR";
+    case ReduceOp::kBitwiseXor:
+      return "BXOR";
   }
   return "unknown reduction";
 }
 
 bool IsReducible(DType dtype, ReduceOp op) {
   if (op == ReduceOp::kAdasum) return IsFloatingPoint(dtype);
+  if (IsBitwise(op)) return IsReducible(dtype) && !IsFloatingPoint(dtype);
   switch (dtype) {
     case DType::kBool:
       return op != ReduceOp::kAverage;

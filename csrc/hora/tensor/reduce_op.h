@@ -16,13 +16,19 @@ enum class ReduceOp : std::uint8_t {
   kMin = 3,
   kMax = 4,
   kProduct = 5,
+  // Only torch.distributed has these operators.
+  kBitwiseAnd = 6,
+  kBitwiseOr = 7,
+  kBitwiseXor = 8,
 };
+
+constexpr bool IsBitwise(ReduceOp op) { return op >= ReduceOp::kBitwiseAnd; }
 
 std::string_view ToString(ReduceOp op);  // "average", "sum", …
 
 // Returns whether `op` supports `dtype`. bool has no average, complex types have only sum and
 // average, and Adasum needs floats of at least 16 bits. float8_e8m0fnu and complex32 cannot be
-// reduced.
+// reduced. Bitwise operators need integers or bool.
 bool IsReducible(DType dtype, ReduceOp op);
 
 }  // namespace hora

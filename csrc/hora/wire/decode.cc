@@ -128,7 +128,7 @@ class Reader {
   OpParams Params(const wire::OpScalars& from, const Vector<std::int64_t>* shape,
                   const Vector<flatbuffers::Offset<wire::TensorSpec>>* rest,
                   const wire::Compression* compression) {
-    if (from.reduce_op() > static_cast<std::uint8_t>(ReduceOp::kProduct)) {
+    if (from.reduce_op() > static_cast<std::uint8_t>(ReduceOp::kBitwiseXor)) {
       Fail("reduce_op", fmt::format("is {}", from.reduce_op()));
     }
     if (from.device_type() > static_cast<std::uint8_t>(DeviceType::kCuda)) {

@@ -38,7 +38,7 @@ T CombineFloats(ReduceOp op, T a, T b) {
       return std::isnan(a) || a < b ? a : b;
     case ReduceOp::kMax:
       return std::isnan(a) || a > b ? a : b;
-    case ReduceOp::kAdasum:
+    default:
       break;
   }
   return a;
@@ -87,7 +87,7 @@ T ReduceIntegers(const ReduceSpec& spec, const std::vector<T>& operands) {
       case ReduceOp::kMax:
         result = x > result ? x : result;
         break;
-      case ReduceOp::kAdasum:
+      default:
         break;
     }
   }

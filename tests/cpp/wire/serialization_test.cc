@@ -107,8 +107,8 @@ TEST(Serialization, NamesTheFieldThatIsOutOfRange) {
   params.dtype = static_cast<DType>(kDTypeCount);
   EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: dtype is 21");
   params = SampleParams();
-  params.reduce_op = static_cast<ReduceOp>(6);
-  EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: reduce_op is 6");
+  params.reduce_op = static_cast<ReduceOp>(9);
+  EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: reduce_op is 9");
   params = SampleParams();
   params.device.type = static_cast<DeviceType>(9);
   EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: device_type is 9");

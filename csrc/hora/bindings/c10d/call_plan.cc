@@ -28,8 +28,9 @@ using Parts = std::vector<std::span<std::byte>>;
 using Counts = std::vector<std::int64_t>;
 
 // The values of PyTorch's RedOpType, which a ReduceOp returns as its hash.
-constexpr std::array kTorchOps = {ReduceOp::kSum, ReduceOp::kAverage, ReduceOp::kProduct,
-                                  ReduceOp::kMin, ReduceOp::kMax};
+constexpr std::array kTorchOps = {ReduceOp::kSum,       ReduceOp::kAverage,   ReduceOp::kProduct,
+                                  ReduceOp::kMin,       ReduceOp::kMax,       ReduceOp::kBitwiseAnd,
+                                  ReduceOp::kBitwiseOr, ReduceOp::kBitwiseXor};
 constexpr Py_hash_t kPremulSum = 8;
 
 std::int64_t CountOf(const TensorView& view) { return view.shape.num_elements(); }

@@ -85,6 +85,9 @@ bool IsKnown(ReduceOp op) {
     case ReduceOp::kMin:
     case ReduceOp::kMax:
     case ReduceOp::kProduct:
+    case ReduceOp::kBitwiseAnd:
+    case ReduceOp::kBitwiseOr:
+    case ReduceOp::kBitwiseXor:
       return true;
   }
   return false;
@@ -92,6 +95,7 @@ bool IsKnown(ReduceOp op) {
 
 std::string_view ReducibleHint(DType dtype, ReduceOp op) {
   if (op == ReduceOp::kAdasum) return "Adasum takes float16, bfloat16, float32 and float64";
+  if (IsBitwise(op)) return "a bitwise operator needs an integer or bool dtype";
   if (dtype == DType::kBool) return "use sum (or), min (and) or max (or)";
   if (IsReducible(dtype, ReduceOp::kSum)) return "use sum or average";
   return "convert it to a dtype that can be reduced, such as float32";

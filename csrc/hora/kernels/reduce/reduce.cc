@@ -1,6 +1,9 @@
 #include "hora/kernels/reduce/reduce.h"
 
+#include <algorithm>
+#include <array>
 #include <cstring>
+#include <functional>
 
 #include "hora/base/check.h"
 #include "hora/kernels/cpu_features.h"
@@ -37,7 +40,7 @@ Combine CombineOf(ReduceOp op) {
       return Combine::kMax;
     case ReduceOp::kProduct:
       return Combine::kProduct;
-    case ReduceOp::kAdasum:
+    default:
       break;
   }
   InvariantFailed("Reduce requires an element-wise operator", std::source_location::current());
@@ -53,6 +56,21 @@ void Copy(const std::byte* source, std::span<std::byte* const> destinations, std
   }
 }
 
+// The result passes through a buffer, because a destination may be a source.
+template <class Operator>
+void ReduceBytes(std::span<const std::byte* const> sources,
+                 std::span<std::byte* const> destinations, std::size_t bytes) {
+  std::array<std::byte, 2048> result;
+  for (std::size_t at = 0; at < bytes; at += result.size()) {
+    const std::size_t count = std::min(result.size(), bytes - at);
+    std::copy_n(sources[0] + at, count, result.begin());
+    for (const std::byte* const source : sources.subspan(1)) {
+      for (std::size_t i = 0; i < count; ++i) result[i] = Operator()(result[i], source[at + i]);
+    }
+    for (std::byte* const to : destinations) std::copy_n(result.begin(), count, to + at);
+  }
+}
+
 }  // namespace
 
 void Reduce(const ReduceSpec& spec, std::span<const std::byte* const> sources,
@@ -62,6 +80,12 @@ void Reduce(const ReduceSpec& spec, std::span<const std::byte* const> sources,
   Check(!sources.empty() && spec.divisor >= 1, "a reduction needs a source and a positive divisor");
   if (count == 0) return;
 
+  if (IsBitwise(spec.op)) {
+    const auto reduce = spec.op == ReduceOp::kBitwiseAnd  ? ReduceBytes<std::bit_and<>>
+                        : spec.op == ReduceOp::kBitwiseOr ? ReduceBytes<std::bit_or<>>
+                                                          : ReduceBytes<std::bit_xor<>>;
+    return reduce(sources, destinations, count * SizeOf(spec.dtype));
+  }
   const int divisor = average ? spec.divisor : 1;
   const double postscale = spec.postscale / divisor;
   // True even if postscale and divisor cancel, because an integer mean is truncated before scaling.

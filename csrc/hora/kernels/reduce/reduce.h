@@ -21,6 +21,7 @@ namespace hora {
 //   Scaled values saturate.
 // - For bool, sum and max are "or", min and product are "and", and scales are ignored. kAverage is
 //   not supported.
+// - Bitwise operators ignore the scales.
 // - min and max of floats propagate NaN. A NaN result is the canonical quiet NaN on every CPU,
 //   except that a single unscaled source is copied unchanged.
 struct ReduceSpec {

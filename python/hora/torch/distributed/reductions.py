@@ -12,7 +12,6 @@ from torch.distributed import ReduceOp
 from hora.errors import UsageError
 
 _Function = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
-# The engine lacks these operators, so every rank gathers all operands and combines them.
 BITWISE: dict[Any, _Function] = {
     ReduceOp.BAND: torch.bitwise_and,
     ReduceOp.BOR: torch.bitwise_or,

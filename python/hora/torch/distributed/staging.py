@@ -18,7 +18,7 @@ from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.host_only_calls import HostOnlyCalls
 from hora.torch.distributed.methods import METHODS, inputs_of, outputs_of, tensors_in
 from hora.torch.distributed.output_copy import OutputCopy, fill, hidden_from_torch
-from hora.torch.distributed.reductions import BITWISE, combine, op_of
+from hora.torch.distributed.reductions import combine, op_of
 from hora.torch.distributed.work import CombinedWork, CompletionThread, EngineWork, Work
 from hora.torch.operations.submission import gathered_tensor
 from hora.torch.operations.tensors import may_overlap
@@ -127,7 +127,7 @@ class StagedCall:
         tensors = self._outputs
         if len(tensors) < 2 or len({(tensor.shape, tensor.dtype) for tensor in tensors}) > 1:
             self._method = "allreduce" if len(tensors) == 1 else "allreduce_coalesced"
-            return self._allreduce_coalesced()
+            return None
 
         def write(result: torch.Tensor) -> None:
             for tensor in tensors:
@@ -135,32 +135,10 @@ class StagedCall:
 
         return self._reduce_copy("all_reduce", [combine(op_of(self._opts), tensors)], write)
 
-    def _allreduce_coalesced(self) -> Work | None:
-        if op_of(self._opts) not in BITWISE:
-            return None
-        outputs = self._outputs
-        return self._reduce_copy("all_reduce", outputs, lambda result: _spread(result, outputs))
-
-    def _reduce(self) -> Work | None:
-        if op_of(self._opts) not in BITWISE:
-            return None
-        outputs = self._outputs if self._writes_outputs() else []
-        name = f"reduce to rank {self._spec.ranks[self._opts.rootRank]}"
-        return self._reduce_copy(name, self._outputs, lambda result: _spread(result, outputs))
-
-    def _reduce_scatter_single(self) -> Work | None:
-        if op_of(self._opts) not in BITWISE:
-            return None
-        (output,), whole = self._outputs, self._arguments[1]
-        self._check_whole(whole, output)
-        return self._reduce_own_part(list(whole.reshape(self._spec.size, output.numel())))
-
     def _reduce_scatter(self) -> Work | None:
         (parts,) = self._arguments[1]
         is_even = len({part.numel() for part in parts}) == 1
-        return (
-            None if is_even and op_of(self._opts) not in BITWISE else self._reduce_own_part(parts)
-        )
+        return None if is_even else self._reduce_own_part(parts)
 
     def _reduce_own_part(self, parts: Tensors) -> Work:
         (output,), rank = self._outputs, self._spec.rank
@@ -180,16 +158,10 @@ class StagedCall:
         """Reduces the concatenation of ``parts`` over all ranks and passes it to ``write``."""
         op, flat = op_of(self._opts), self._readable(torch.cat([p.reshape(-1) for p in parts]))
         sizes = tuple(part.numel() for part in parts)
-        if op in BITWISE or len(parts) > 1:
+        if len(parts) > 1:
             shown = list(sizes) if len(str(sizes)) < _MAX_SIGNATURE else f"hash {hash(sizes)}"
             self._signature = f"{name}(op={op.name}, sizes={shown})"
-        if op not in BITWISE:
-            return self._call("allreduce", ([flat], self._opts), lambda _: write(flat))
-        if flat.is_floating_point() or flat.is_complex():
-            raise UsageError(f"{name}: {op.name} needs an integer or bool dtype, not {flat.dtype}")
-        rows = flat.new_empty(self._spec.size, len(flat))
-        arguments = (rows, flat, self._opts)
-        return self._call("all_gather_single", arguments, lambda _: write(combine(op, rows)))
+        return self._call("allreduce", ([flat], self._opts), lambda _: write(flat))
 
     def _sparse(self) -> Work:
         """Sums sparse tensors by gathering all entries and adding them on every rank."""
