@@ -171,6 +171,44 @@ TEST(Mailbox, TagsCanBeReceivedInAnyOrder) {
   }
 }
 
+TEST(Mailbox, PendingReceiveOfAnotherTagKeepsBackpressure) {
+  Mailboxes mailboxes(2);
+  const std::vector<std::byte> batch = Sample(1u << 20);
+  std::vector<std::byte> stop(1), got(batch.size());
+  TransferResult stopped, stop_sent;
+  mailboxes[1].Receive(Mailbox::kAnyRank, 1, stop, stopped.Callback());
+  std::vector<TransferResult> sends(3 * Mailbox::kCreditBytes / batch.size());
+  for (TransferResult& send : sends) mailboxes[0].Send(1, 0, batch, send.Callback());
+  mailboxes[0].Send(1, 1, std::span(batch).first(1), stop_sent.Callback());
+  mailboxes.ProgressUntilIdle();
+  EXPECT_TRUE(stopped.is_done);
+  EXPECT_EQ(std::ranges::count_if(sends, &TransferResult::is_done), std::ssize(sends) / 3 - 1);
+  for (const TransferResult& send : sends) {
+    TransferResult receive;
+    std::ranges::fill(got, std::byte{0});
+    mailboxes[1].Receive(0, 0, got, receive.Callback());
+    mailboxes.ProgressUntilIdle();
+    ASSERT_TRUE(receive.is_done && receive.status.ok() && send.is_done && got == batch);
+  }
+  TransferResult later;  // the credit is back
+  mailboxes[1].Receive(0, 1, stop, [](Status, int) {});
+  mailboxes[0].Send(1, 0, batch, later.Callback());
+  mailboxes.ProgressUntilIdle();
+  EXPECT_TRUE(later.is_done);
+}
+
+TEST(Mailbox, OffersOfAPeerThatLeavesFailOnBothRanks) {
+  Mailboxes mailboxes(2);
+  std::vector<std::byte> large(Mailbox::kCreditBytes);
+  TransferResult send, receive;
+  mailboxes[0].Send(1, 0, large, send.Callback());
+  mailboxes[1].Receive(0, 0, large, receive.Callback());
+  mailboxes[0].Close(Status(StatusCode::kShutDown, "closed"));
+  mailboxes.ProgressUntilIdle();
+  EXPECT_EQ(send.status.code(), StatusCode::kShutDown);
+  EXPECT_EQ(receive.status.code(), StatusCode::kShutDown);
+}
+
 TEST(Mailbox, ReceivesFromAnyRank) {
   Mailboxes mailboxes(3);
   const std::vector<std::byte> sent = Sample(8);

@@ -46,13 +46,14 @@ void Mailbox::Send(int to, std::int32_t tag, std::span<const std::byte> bytes, D
   }
   pending_.fetch_add(1);
   unsent_.fetch_add(1);
-  At(to).outgoing.push_back({.header = {.bytes = bytes.size(), .tag = tag, .unused = 0},
+  At(to).outgoing.push_back({.header = {.bytes = bytes.size(), .tag = tag, .kind = Kind::kMessage},
                              .bytes = bytes,
                              .written = 0,
                              .done = std::move(done),
                              .times = times});
   // A stream error is reported by the next Progress.
-  if (At(to).outgoing.size() == 1) static_cast<void>(ProgressPeer(to));
+  if (At(to).outgoing.size() == 1 || peer.outgoing.front().header.is_control())
+    static_cast<void>(ProgressPeer(to));
   UpdatePollFlags(to);
 }
 
@@ -90,6 +91,12 @@ void Mailbox::CancelReceives(int from, std::int32_t tag, const Status& cause) {
       Complete(std::exchange(begun, std::nullopt)->done, cause, peer);
       DisconnectLocked(peer, cause);
     }
+    const auto cancel = [&](const PostedReceive& op) {
+      const bool matches = op.from == from && op.tag == tag;
+      if (matches) Complete(op.done, cause, peer);
+      return matches;
+    };
+    if (At(peer).flow.accepted.remove_if(cancel) > 0) DisconnectLocked(peer, cause);
     UpdatePollFlags(peer);
   }
 }
@@ -126,23 +133,33 @@ bool Mailbox::MatchUnexpected(PostedReceive& posted) {
   if (from == kAnyRank) return false;
   MarkAgreed(posted.times);
   Peer& peer = At(from);
+  if (first->header.kind == Kind::kOffer) {
+    SendControl(from, Kind::kAccept, first->offer);
+    peer.flow.accepted.push_back(std::move(posted));
+    peer.unexpected.erase(first);
+    static_cast<void>(ProgressPeer(from));
+    UpdatePollFlags(from);
+    return true;
+  }
+  ReturnCredit(from, first->header);
   const bool is_complete = !peer.incoming.is_buffered || first != std::prev(peer.unexpected.end());
   const std::vector<std::byte> bytes = std::move(first->bytes);
   const Header header = first->header;
   peer.unexpected.erase(first);
-  if (posted.Accepts(header)) std::ranges::copy(bytes, posted.into.begin());
+  if (posted.Accepts(header)) std::copy(bytes.begin(), bytes.end(), posted.into.begin());
   if (is_complete) {
     Deliver(posted, header, from);
   } else {  // read the rest directly into the receive buffer
     peer.incoming.is_buffered = false;
     peer.incoming.receive = std::move(posted);
-    static_cast<void>(ProgressPeer(from));
-    UpdatePollFlags(from);
   }
+  if (!is_complete || !peer.outgoing.empty()) static_cast<void>(ProgressPeer(from));
+  UpdatePollFlags(from);
   return true;
 }
 
-bool Mailbox::HasPostedReceive(int peer) const {
+bool Mailbox::NeedsInput(int peer) const {
+  if (!At(peer).flow.offered.empty() || !At(peer).flow.accepted.empty()) return true;
   return std::ranges::any_of(posted_, [&](const PostedReceive& entry) {
     return entry.from == peer || entry.from == kAnyRank;
   });
@@ -171,6 +188,9 @@ Status Mailbox::ProgressPeer(int rank) {
       const Result<bool> received = ReadIncoming(rank);
       if (!received) status = received.error();
       more = received && *received;
+    }
+    if (status.ok() && !peer.outgoing.empty() && peer.outgoing.front().header.is_control()) {
+      status = WriteOutgoing(rank);  // the receive that has caused it may be the last one
     }
     if (!status.ok()) {
       // The liveness monitor reports whether the peer died.
@@ -201,53 +221,126 @@ Status Mailbox::ProgressPeer(int rank) {
 Status Mailbox::WriteOutgoing(int rank) {
   Peer& peer = At(rank);
   for (std::uint64_t turn_bytes = 0; !peer.outgoing.empty();) {
+    const Result<bool> is_written = WriteFirst(peer, turn_bytes);
     Outgoing& first = peer.outgoing.front();
-    const auto header = std::as_bytes(std::span(&first.header, 1));
-    const std::uint64_t end = header.size() + first.bytes.size();
-    if (first.written < end) {
-      const std::size_t header_offset = std::min<std::uint64_t>(first.written, header.size());
-      const Result<std::size_t> taken = peer.stream->Write(
-          header.subspan(header_offset), first.bytes.subspan(first.written - header_offset));
-      if (!taken) return taken.error();
-      if (*taken != 0 && first.was_blocked) MarkAgreed(first.times);
-      first.was_blocked |= *taken == 0;
-      first.written += *taken;
-      turn_bytes += *taken;
-      if (first.written < end) {
-        if (*taken == 0 || turn_bytes >= kP2pBytesPerTurn) return Status::Ok();
-        continue;
-      }
+    // The messages of a peer that has failed can still be received.
+    if (!is_written && !first.header.is_control()) return is_written.error();
+    if (is_written && !*is_written) return Status::Ok();
+    if (first.header.kind == Kind::kOffer) {
+      first.offer = peer.flow.sent_offers++;
+      peer.flow.offered.splice(peer.flow.offered.end(), peer.outgoing, peer.outgoing.begin());
+      continue;
     }
-    const Result<bool> flushed = peer.stream->Flush();
-    if (!flushed) return flushed.error();
-    if (!*flushed) return Status::Ok();
     MarkAgreed(first.times);
     const Done done = std::move(first.done);
     peer.outgoing.pop_front();
-    Complete(done, Status::Ok(), rank, &unsent_);
+    if (done) Complete(done, Status::Ok(), rank, &unsent_);
   }
   return Status::Ok();
+}
+
+// Returns whether all of the first outgoing entry has left.
+Result<bool> Mailbox::WriteFirst(Peer& peer, std::uint64_t& turn_bytes) {
+  Outgoing& first = peer.outgoing.front();
+  Kind& kind = first.header.kind;
+  if (first.written == 0 && (kind == Kind::kMessage || kind == Kind::kOffer)) {
+    kind = peer.flow.used_credit + first.header.credit() <= kCreditBytes ? Kind::kMessage
+                                                                         : Kind::kOffer;
+  }
+  const auto header = std::as_bytes(std::span(&first.header, 1));
+  const auto body = kind == Kind::kOffer ? first.bytes.first(0) : first.bytes;
+  while (first.written < header.size() + body.size()) {
+    if (turn_bytes >= kP2pBytesPerTurn) return false;
+    const std::size_t header_offset = std::min<std::uint64_t>(first.written, header.size());
+    const Result<std::size_t> taken = peer.stream->Write(
+        header.subspan(header_offset), body.subspan(first.written - header_offset));
+    if (!taken) return Fail(taken.error());
+    if (*taken == 0) {
+      first.was_blocked = true;
+      return false;
+    }
+    if (first.was_blocked && kind != Kind::kOffer) MarkAgreed(first.times);
+    if (first.written == 0 && kind == Kind::kMessage)
+      peer.flow.used_credit += first.header.credit();
+    first.written += *taken;
+    turn_bytes += *taken;
+  }
+  return peer.stream->Flush();
+}
+
+void Mailbox::SendControl(int rank, Kind kind, std::uint64_t value) {
+  if (At(rank).is_closed) return;
+  At(rank).outgoing.push_back({.header = {.bytes = value, .tag = 0, .kind = kind},
+                               .bytes = {},
+                               .written = 0,
+                               .done = nullptr,
+                               .times = nullptr});
+}
+
+void Mailbox::ReturnCredit(int rank, const Header& header) {
+  std::uint64_t& credit = At(rank).flow.free_credit;
+  credit += header.credit();
+  if (credit >= kCreditBytes / 8) SendControl(rank, Kind::kCredit, std::exchange(credit, 0));
 }
 
 Result<bool> Mailbox::ReadIncoming(int rank) {
   Peer& peer = At(rank);
   Incoming& message = peer.incoming;
   if (!message.has_header()) {
-    if (!HasPostedReceive(rank)) return false;
+    if (!NeedsInput(rank) && peer.flow.used_credit < kCreditBytes / 4) return false;
     const auto header = std::as_writable_bytes(std::span(&message.header, 1));
     const Result<std::size_t> got = peer.stream->Read(header.subspan(message.header_bytes));
     if (!got) return Fail(got.error());
     message.header_bytes += *got;
     if (!message.has_header()) return *got != 0;
     message.arrived = 0;
+    if (Status status = HandleHeader(rank); !status.ok()) return Fail(std::move(status));
+    if (!message.has_header()) return true;
   }
-  if (message.waits_in_stream() && !MatchPostedReceive(rank)) {
-    if (!HasPostedReceive(rank)) return false;
+  if (!message.waits_in_stream()) return ReadPayload(rank);
+  if (MatchPostedReceive(rank)) {
+    ReturnCredit(rank, message.header);
+  } else {
+    if (!NeedsInput(rank)) return false;
     peer.unexpected.push_back(
         {.header = message.header, .sequence = next_sequence_++, .bytes = {}});
     message.is_buffered = true;
   }
   return ReadPayload(rank);
+}
+
+// Consumes the header unless a payload follows.
+Status Mailbox::HandleHeader(int rank) {
+  Peer& peer = At(rank);
+  const Header& header = peer.incoming.header;
+  if (header.kind == Kind::kMessage) return Status::Ok();
+  if (header.kind == Kind::kPayload && !peer.flow.accepted.empty()) {
+    peer.incoming.receive = std::move(peer.flow.accepted.front());
+    peer.flow.accepted.pop_front();
+    return Status::Ok();
+  }
+  peer.incoming.header_bytes = 0;
+  const auto offer = std::ranges::find(peer.flow.offered, header.bytes, &Outgoing::offer);
+  if (header.kind == Kind::kOffer) {
+    const std::uint64_t number = peer.flow.received_offers++;
+    if (MatchPostedReceive(rank)) {
+      peer.flow.accepted.push_back(*std::exchange(peer.incoming.receive, std::nullopt));
+      SendControl(rank, Kind::kAccept, number);
+    } else {
+      peer.unexpected.push_back({header, next_sequence_++, {}, number});
+    }
+  } else if (header.kind == Kind::kAccept && offer != peer.flow.offered.end()) {
+    MarkAgreed(offer->times);
+    offer->header.kind = Kind::kPayload;
+    offer->written = 0;
+    peer.outgoing.splice(peer.outgoing.end(), peer.flow.offered, offer);
+  } else if (header.kind == Kind::kCredit && header.bytes <= peer.flow.used_credit) {
+    peer.flow.used_credit -= header.bytes;
+  } else if (header.kind != Kind::kAccept || !peer.has_left) {  // FailSends has removed the offer
+    return Error(StatusCode::kInternal, "rank {} has sent an invalid message header (kind {})",
+                 global_ranks_.Of(rank), static_cast<std::uint32_t>(header.kind));
+  }
+  return Status::Ok();
 }
 
 Result<bool> Mailbox::ReadPayload(int rank) {
@@ -295,7 +388,9 @@ void Mailbox::Deliver(const PostedReceive& receive, const Header& header, int ra
 }
 
 void Mailbox::FailSends(int rank) {
+  At(rank).outgoing.splice(At(rank).outgoing.begin(), At(rank).flow.offered);
   for (const Outgoing& op : std::exchange(At(rank).outgoing, {})) {
+    if (!op.done) continue;
     Complete(op.done, PeerLeftError("send it a message", op.header.tag, rank), rank, &unsent_);
   }
 }
@@ -305,6 +400,8 @@ void Mailbox::FailReceives(int rank) {
   if (peer.incoming.receive)
     posted_.push_front(std::move(*std::exchange(peer.incoming.receive, std::nullopt)));
   if (std::exchange(peer.incoming.is_buffered, false)) peer.unexpected.pop_back();
+  for (PostedReceive& op : std::exchange(peer.flow.accepted, {})) posted_.push_front(std::move(op));
+  peer.unexpected.remove_if([](const auto& each) { return each.header.kind == Kind::kOffer; });
   const bool is_last = std::ranges::all_of(
       peers_, [&](const Peer& other) { return &other == &At(rank_) || other.is_closed; });
   std::deque<PostedReceive> remaining;
@@ -351,8 +448,8 @@ void Mailbox::UpdatePollFlags(int rank) {
   Peer& peer = At(rank);
   const bool is_open = peer.stream != nullptr && !peer.is_closed;
   peer.sends.store(is_open && !peer.outgoing.empty());
-  peer.receives.store(
-      is_open && (peer.incoming.receive || peer.incoming.is_buffered || HasPostedReceive(rank)));
+  peer.receives.store(is_open &&
+                      (peer.incoming.receive || peer.incoming.is_buffered || NeedsInput(rank)));
 }
 
 Status Mailbox::Progress() {
@@ -375,8 +472,13 @@ void Mailbox::ForEachPending(const Visit& visit) const {
   for (int peer = 0; peer < static_cast<int>(peers_.size()); ++peer) {
     const std::optional<PostedReceive>& begun = At(peer).incoming.receive;
     if (begun && begun->times != nullptr) visit(false, peer, begun->tag, *begun->times);
-    for (const Outgoing& op : At(peer).outgoing) {
-      if (op.times != nullptr) visit(true, peer, op.header.tag, *op.times);
+    for (const PostedReceive& op : At(peer).flow.accepted) {
+      if (op.times != nullptr) visit(false, peer, op.tag, *op.times);
+    }
+    for (const std::list<Outgoing>* sends : {&At(peer).flow.offered, &At(peer).outgoing}) {
+      for (const Outgoing& op : *sends) {
+        if (op.times != nullptr) visit(true, peer, op.header.tag, *op.times);
+      }
     }
   }
 }
@@ -415,9 +517,12 @@ void Mailbox::Close(const Status& cause) {
   closed_ = cause;
   for (int rank = 0; rank < static_cast<int>(peers_.size()); ++rank) {
     Peer& peer = At(rank);
+    peer.outgoing.splice(peer.outgoing.begin(), peer.flow.offered);
     for (const Outgoing& op : std::exchange(peer.outgoing, {})) {
-      Complete(op.done, cause, rank, &unsent_);
+      if (op.done) Complete(op.done, cause, rank, &unsent_);
     }
+    for (const PostedReceive& op : std::exchange(peer.flow.accepted, {}))
+      Complete(op.done, cause, rank);
     if (peer.incoming.receive)
       Complete(std::exchange(peer.incoming.receive, std::nullopt)->done, cause, rank);
     if (peer.stream != nullptr) peer.stream->Close();

@@ -24,10 +24,13 @@ namespace hora {
 
 // Owns one stream per peer. The n-th message with a given tag from a rank matches the n-th receive
 // for that tag. A message that arrives before its receive stays in the stream, or is buffered if a
-// posted receive needs a later message. Thread-safe and non-blocking.
+// posted receive needs a later message. A sender may be kCreditBytes ahead of the receives. Beyond
+// that it only offers a message, and sends the payload once a receive has matched the offer.
+// Thread-safe and non-blocking.
 class Mailbox {
  public:
   static constexpr int kAnyRank = -1;
+  static constexpr std::uint64_t kCreditBytes = 32u << 20;
   // Completion callback, called once with the peer's rank. Must not call the mailbox.
   using Done = std::function<void(Status status, int peer)>;
 
@@ -80,18 +83,29 @@ class Mailbox {
   void Close(const Status& cause);
 
  private:
+  enum class Kind : std::uint32_t {
+    kMessage,  // the payload follows
+    kOffer,    // the offers of a stream are numbered from 0
+    kAccept,   // a receive has matched the offer whose number is `bytes`
+    kPayload,  // of the oldest accepted offer
+    kCredit,   // returns `bytes` of credit
+  };
   struct Header {
     std::uint64_t bytes;
     std::int32_t tag;
-    std::uint32_t unused;
+    Kind kind;
+
+    bool is_control() const { return kind == Kind::kAccept || kind == Kind::kCredit; }
+    std::uint64_t credit() const { return bytes + 128; }  // includes the bookkeeping
   };
   struct Outgoing {
     Header header;
     std::span<const std::byte> bytes;
     std::uint64_t written;  // bytes of header and payload written so far
-    Done done;
+    Done done;              // empty for a control header
     OperationTimes* times;
     bool was_blocked = false;  // the stream was full
+    std::uint64_t offer = 0;
   };
   struct PostedReceive {
     int from;
@@ -110,6 +124,7 @@ class Mailbox {
     Header header;
     std::uint64_t sequence;  // arrival order across all peers
     std::vector<std::byte> bytes;
+    std::uint64_t offer = 0;
   };
   // The message being read. Its payload goes to `receive` or, if buffered, to unexpected.back().
   struct Incoming {
@@ -122,10 +137,19 @@ class Mailbox {
     bool has_header() const { return header_bytes == sizeof(Header); }
     bool waits_in_stream() const { return has_header() && !receive && !is_buffered; }
   };
+  struct FlowControl {
+    std::list<Outgoing> offered;
+    std::list<PostedReceive> accepted;  // in the order of their payloads
+    std::uint64_t sent_offers = 0;
+    std::uint64_t received_offers = 0;
+    std::uint64_t used_credit = 0;  // of this rank
+    std::uint64_t free_credit = 0;  // of the peer; not returned yet
+  };
   // Uses lists because an empty deque allocates memory, and most peers exchange no messages.
   struct Peer {
     std::unique_ptr<MessageStream> stream;
     std::list<Outgoing> outgoing;
+    FlowControl flow;
     Incoming incoming;
     std::list<UnexpectedMessage> unexpected;
     bool has_left = false;
@@ -140,12 +164,16 @@ class Mailbox {
 
   Peer& At(int peer) { return peers_[static_cast<std::size_t>(peer)]; }
   const Peer& At(int peer) const { return peers_[static_cast<std::size_t>(peer)]; }
-  bool HasPostedReceive(int peer) const;
+  bool NeedsInput(int peer) const;  // whether a transfer waits for something in the stream
 
   // These methods require mutex_. ReadIncoming and ReadPayload return whether to keep reading.
   Status ProgressPeer(int peer);
   Status WriteOutgoing(int peer);
+  Result<bool> WriteFirst(Peer& peer, std::uint64_t& turn_bytes);
+  void SendControl(int peer, Kind kind, std::uint64_t value);
+  void ReturnCredit(int peer, const Header& header);
   Result<bool> ReadIncoming(int peer);
+  Status HandleHeader(int peer);
   Result<bool> ReadPayload(int peer);
   bool MatchPostedReceive(int peer);
   bool MatchUnexpected(PostedReceive& posted);
