@@ -307,6 +307,9 @@ def wait_for_gpu(group: int, seconds: float) -> bool:
 def leave_group(group: int) -> None:
     """Shuts down a standalone group, like ``shutdown``."""
 
+def wait_for_returned_calls(group: int, seconds: float) -> None:
+    """Waits until all ranks have made the calls that have returned here, or the time is up."""
+
 def abort_group(group: int, message: str, is_exit: bool = False) -> None:
     """Aborts a standalone group on all ranks. Raises ``NotInitializedError``.
 

@@ -107,6 +107,12 @@ void Abort(std::shared_ptr<Engine> engine, const std::string& message, bool is_e
   engine->Abort(is_exit ? cause.WithReason(ErrorReason::kPeerExited, self) : cause);
 }
 
+void WaitForReturnedCalls(int group, double seconds) {
+  const std::shared_ptr<ProcessSet> set = EngineOf(group)->Find(0).value();
+  const GilRelease release;
+  set->WaitForReturnedCalls(Now() + FromSeconds(seconds));
+}
+
 // Returns false if operations are still pending after `seconds`.
 bool WaitForGpu(int group, double seconds) {
   const std::shared_ptr<Engine> engine = EngineOf(group);
@@ -122,6 +128,8 @@ bool WaitForGpu(int group, double seconds) {
 }
 
 void BindGroups(py::module_& module) {
+  module.def("wait_for_returned_calls", &WaitForReturnedCalls, py::arg("group"),
+             py::arg("seconds"));
   module.def(
       "join_group",
       [](const Topology& topology, std::string rendezvous, py::bytes key, int listen_fd,

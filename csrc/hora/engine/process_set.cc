@@ -172,7 +172,8 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   status = queue_.Push(std::move(entry));
   // The error of a closed queue already names its process set.
   if (status.code() == StatusCode::kInvalidArgument) return InProcessSet(options_.id, status);
-  if (!status.ok()) return status;
+  // NOLINTNEXTLINE(bugprone-use-after-move): Push leaves a rejected entry alone.
+  if (!status.ok()) return is_direct && ReceiveAfterFailure(entry) ? Status::Ok() : status;
   if (number != 0 && immediate_) immediate_->Skip(number);
   const bool will_be_seen =
       will_wait ||
@@ -407,6 +408,19 @@ void ProcessSet::FinishLastCalls() {
       if (!PollNetwork()) YieldCore();
     } while (Now() < deadline);
   }
+}
+
+// The root of a broadcast may also exit before this rank has made the call.
+bool ProcessSet::ReceiveAfterFailure(const TensorEntry& entry) {
+  if (!IsLossOfOtherRanks(status(), global_rank())) return false;
+  const std::lock_guard lock(progress_mutex_);
+  if (state_.load() != State::kFailed ||
+      !direct_->ReceiveAfterFailure(entry, Now() + kLastMessagesPeriod)) {
+    return false;
+  }
+  options_.observer->OnComplete({options_.id, entry.request.params.kind, entry.request.name}, {});
+  entry.handle->Complete(Status::Ok());
+  return true;
 }
 
 // Starts the direct calls among the fresh entries, and passes the others to the negotiator.

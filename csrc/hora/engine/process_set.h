@@ -135,6 +135,10 @@ class ProcessSet {
   // deadline, and the cause if the set fails meanwhile. A set that has already failed returns OK.
   Status WaitUntilIdle(TimePoint deadline);
 
+  // Waits until all ranks have made the calls that have returned on this rank, so that they still
+  // get the data. Also returns if the set fails, and at the deadline.
+  void WaitForReturnedCalls(TimePoint deadline);
+
   // Leaves the set. Running operations finish first; those not agreed within `timeout` fail with
   // kShutDown on all ranks. Afterwards the set uses neither the board nor the GPU. Idempotent, but
   // must not be called concurrently.
@@ -178,6 +182,7 @@ class ProcessSet {
   bool TryProgress(const Waiter* waiter = nullptr);
   void RunBulk(const std::function<bool()>& should_stop);
   Status YieldToUrgent();  // called between the chunks of a bulk collective
+  bool ReceiveAfterFailure(const TensorEntry& entry);  // the caller must hold no lock
   Status ScheduleP2pProgress(Status submitted);
   bool PollNetwork() const { return transport_ != nullptr && transport_->Progress(); }
   // The methods from Progress through ApplyTuning require progress_mutex_.

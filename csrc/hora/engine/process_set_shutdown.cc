@@ -100,6 +100,12 @@ Status ProcessSet::WaitUntilIdle(TimePoint deadline) {
   return IsBusy() ? Status(StatusCode::kTimeout, "") : Status::Ok();
 }
 
+void ProcessSet::WaitForReturnedCalls(TimePoint deadline) {
+  while (queue_.unconfirmed() != 0 && has_open_handles() && Now() < deadline) {
+    FinishWork(Now() + kShutdownPollInterval);
+  }
+}
+
 Status ProcessSet::Leave(Duration timeout) {
   if (state_.load() == State::kLeft) return Status::Ok();
   if (Status status = LeaveGroup(timeout); !status.ok()) return status;
@@ -112,9 +118,7 @@ Status ProcessSet::Leave(Duration timeout) {
 }
 
 Status ProcessSet::LeaveGroup(Duration timeout) {
-  // The program has seen these calls complete, so a late peer must still get their data. They end
-  // at the group's timeout at the latest.
-  while (queue_.unconfirmed() != 0 && has_open_handles()) FinishWork(Now() + kShutdownPollInterval);
+  WaitForReturnedCalls(TimePoint::max());  // they end at the group's timeout at the latest
   FinishWork(Now() + timeout);
   const Status cause = InProcessSet(
       options_.id, Error(StatusCode::kShutDown, "rank {} has {} with {} pending operation(s)",

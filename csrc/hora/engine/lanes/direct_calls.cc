@@ -128,12 +128,15 @@ bool DirectCalls::Accepts(const TensorEntry& entry) {
                              [&](const TensorSpec& each) { return each.dtype == params.dtype; });
 }
 
+void DirectCalls::OpenRunner() {
+  if (runner_ != nullptr) return;
+  endpoint_ = network_.OpenForDirectCalls();
+  runner_ = std::make_unique<CollectiveRunner>(*endpoint_, network_.group());
+  published_runner_.store(runner_.get());
+}
+
 void DirectCalls::Add(TensorEntry* entry, TimePoint now) {
-  if (runner_ == nullptr) {
-    endpoint_ = network_.OpenForDirectCalls();
-    runner_ = std::make_unique<CollectiveRunner>(*endpoint_, network_.group());
-    published_runner_.store(runner_.get());
-  }
+  OpenRunner();
   Call& call = *calls_.emplace_back(std::make_unique<Call>());
   call.entry = entry;
   call.timing.handle = entry->handle;
@@ -347,6 +350,22 @@ bool DirectCalls::NeedsAttention() const {
 }
 
 TimePoint DirectCalls::NextDeadline() const { return std::min(check_at_, stalls_at_); }
+
+bool DirectCalls::ReceiveAfterFailure(const TensorEntry& entry, TimePoint deadline) {
+  const OpParams& params = entry.request.params;
+  const int root = params.kind == OpKind::kBroadcast ? params.root_rank : entry.call.root;
+  if (root < 0 || entry.call.flows_to_root != (root == options_.rank)) return false;
+  OpenRunner();
+  NetworkCall call = NetworkCallOf(entry, network_.size());
+  call.signature = HashOfParams(params);
+  runner_->Start(std::move(call));
+  for (finished_.clear(); finished_.empty() && Now() < deadline;) {
+    if (!network_.transport()->Progress() && !runner_->NeedsAttention()) YieldCore();
+    runner_->Progress(finished_);
+  }
+  runner_->Cancel(entry.call.number);
+  return !finished_.empty() && finished_.front().status.ok();
+}
 
 void DirectCalls::Drop() {
   for (const Call* call : std::exchange(running_, {})) runner_->Cancel(call->network.operation);

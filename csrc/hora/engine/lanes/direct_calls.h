@@ -53,12 +53,17 @@ class DirectCalls {
   bool NeedsAttention() const;
   TimePoint NextDeadline() const;  // Progress and TakeUnchecked must be called by then
 
+  // Call after Drop. If this rank only receives in the call, runs it on the messages that ranks
+  // have sent before they failed. Returns whether it has succeeded by the deadline. Blocks.
+  bool ReceiveAfterFailure(const TensorEntry& entry, TimePoint deadline);
+
   // Cancels all calls, so that their entries may be destroyed.
   void Drop();
 
  private:
   struct Call;
 
+  void OpenRunner();
   Call& CallOf(const TensorEntry& entry);
   void StartCalls();
   bool NeedsVerdictToStart(const Call& call) const;

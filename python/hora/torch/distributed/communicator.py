@@ -39,6 +39,7 @@ from hora.torch.distributed.gloo_peers import GlooDetector, incompatibility
 from hora.torch.distributed.host_only_calls import count_missing_plugin, is_plugin_missing
 
 _SIGNAL_CHECK_S = 0.1
+_LAST_CALLS_S = 10.0  # how long a failing rank waits for the receivers of its last calls
 
 
 @dataclass
@@ -223,6 +224,12 @@ class Communicator:
                     "started them, or pass a longer timeout="
                 )
 
+    def wait_for_returned_calls(self, seconds: float) -> None:
+        """Lets late ranks receive what this rank has sent, before it fails the group."""
+        if self in self._active and os.getpid() == self._pid:
+            with contextlib.suppress(HoraError):
+                _core.wait_for_returned_calls(self.number, max(0.0, seconds))
+
     def abort(self, event: str, is_exit: bool = False) -> None:
         """Fails the group on all ranks with the error "rank <global rank> <event>"."""
         if self in self._active and os.getpid() == self._pid:
@@ -361,6 +368,9 @@ def _abort_on_uncaught_exception() -> None:
     error = uncaught_exception()
     if error is None or isinstance(error, (PeerFailedError, ShutDownError)):
         return
+    deadline = time.monotonic() + _LAST_CALLS_S
+    for communicator in list(Communicator._active):
+        communicator.wait_for_returned_calls(deadline - time.monotonic())
     for communicator in list(Communicator._active):
         with contextlib.suppress(HoraError):
             communicator.abort(f"ended with {describe_exception(error)}", is_exit=True)
