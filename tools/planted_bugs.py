@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Verifies that the simulations catch deliberately planted bugs.
+"""Verifies that the simulations and net_test catch deliberately planted bugs.
 
 For each bug, compiles a changed copy of one source file, links it into a copy of the simulation,
 and prints the first failure with its seed. The source tree and the build stay unchanged.
@@ -71,6 +71,15 @@ BUGS = {
         "/*probes=*/limits_.has_timeout()",
         "false",
     ),
+    "resumption-skips-lost-bytes": Bug(
+        "cluster_sim_test", "net/transport/replay_log.cc", "sent_ = position;", ""
+    ),
+    "credit-not-returned": Bug(
+        "net_test",
+        "net/transport/message_receiver.cc",
+        "queue.free_credit += std::exchange(message.credit, 0);",
+        "",
+    ),
     "abort-left-to-another-thread": Bug(
         "cluster_sim_test",
         "membership/health/abort_relay.cc",
@@ -119,7 +128,10 @@ def first_failure(bug: Bug) -> str | None:
             [program, "--gtest_fail_fast"], capture_output=True, text=True, check=False
         )
     found = re.search(r"FAILURE: (.*)\n(HORA_SIM_SEED=\d+)\n\[  FAILED  \] (\S+)", run.stdout)
-    return f"{found[3]}, {found[2]}: {found[1]}" if found else None
+    if found:
+        return f"{found[3]}, {found[2]}: {found[1]}"
+    found = re.search(r"\[  FAILED  \] ([^\s,]+)", run.stdout)  # net_test has no seeds
+    return found[1] if found else None
 
 
 def main(names: list[str]) -> int:

@@ -59,6 +59,8 @@ class ErrorReason(enum.IntEnum):
     """``ranks`` submitted a grouped operation with different numbers of tensors."""
     SHAPE_MISMATCH = 6
     """``ranks`` submitted an operation with different shapes."""
+    CONNECTION_RESET = 7
+    """The network ended a connection that hora cannot resume, such as one to a parameter server."""
 
 
 class HoraError(RuntimeError):

@@ -35,6 +35,7 @@ enum class ErrorReason : std::uint8_t {
   kPeerExited = 4,           // the ranks, if known, exited or lost their host
   kTensorCountMismatch = 5,  // the ranks submitted groups with different numbers of tensors
   kShapeMismatch = 6,        // the ranks submitted different shapes
+  kConnectionReset = 7,      // the network has ended a connection; the peer may still be running
 };
 
 std::string_view ToString(StatusCode code);
@@ -44,7 +45,7 @@ constexpr bool IsErrorCode(unsigned value) {
   return value != 0 && value <= static_cast<unsigned>(StatusCode::kInternal);
 }
 constexpr bool IsErrorReason(unsigned value) {
-  return value <= static_cast<unsigned>(ErrorReason::kShapeMismatch);
+  return value <= static_cast<unsigned>(ErrorReason::kConnectionReset);
 }
 
 // An immutable value that is cheap to copy; an OK status does not allocate. The message is for

@@ -1,4 +1,4 @@
-// Pauses, partitions and crashes in simulated jobs.
+// Pauses, partitions, broken connections and crashes in simulated jobs.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -87,6 +87,22 @@ void SurviveDisturbances(Scheduler& scheduler) {
 
 // The disturbances also hit the startup and the shutdown.
 TEST(ClusterSimulation, JobSurvivesPausesAndOutages) { RunSeeds(100, SurviveDisturbances); }
+
+// The faults also hit connections that are opening or resuming.
+TEST(ClusterSimulation, JobSurvivesResetsAndFirewalls) {
+  RunSeeds(150, [](Scheduler& scheduler) {
+    SimulatedJob job(scheduler, {{"HORA_START_TIMEOUT_SECONDS", "300"}}, /*min_hosts=*/2);
+    job.StartGeneration(job.Select(), job.Training(2 * kSteps), /*is_last=*/true);
+    Random& random = scheduler.random();
+    if (random.OneIn(3)) job.Refuse(random.Below(job.hosts()), seconds(1));
+    for (int step = 0; step < 2 * kSteps - 1; step += random.Below(2)) {
+      job.AwaitSteps(*random.Pick(job.Select()), step);
+      if (step == 2 && random.OneIn(4)) job.Refuse(random.Below(job.hosts()), seconds(1));
+      for (int faults = random.Between(1, 3); faults > 0; --faults) job.BreakConnection();
+    }
+    job.ExpectSuccess(job.Select(), /*generation=*/0, seconds(100));
+  });
+}
 
 TEST(ClusterSimulation, SameSeedGivesTheSameRun) {
   for (std::uint64_t seed = 1; seed <= 5; ++seed) {

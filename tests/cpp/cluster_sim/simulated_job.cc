@@ -238,6 +238,32 @@ void SimulatedJob::Isolate(int host, Duration duration) {
   }
 }
 
+void SimulatedJob::Refuse(int host, Duration duration) {
+  scheduler_.Trace(
+      fmt::format("refuses connections to host{} for {:.3f} s", host, Seconds(duration)));
+  SocketNetwork& network = descriptors_.network();
+  network.Refuse(host);
+  scheduler_.At(scheduler_.now() + duration, [&network, host] { network.Admit(host); });
+}
+
+void SimulatedJob::BreakConnection() {
+  SocketNetwork& network = descriptors_.network();
+  auto connections = network.Connections();
+  std::erase_if(connections, [&](const auto& each) {
+    return each->name.host == hosts_ || each->peer_name.host == hosts_;
+  });
+  if (connections.empty()) return;
+  Socket& socket = *scheduler_.random().Pick(connections);
+  const int fault = scheduler_.random().Below(3);
+  scheduler_.Trace(fmt::format("{} the connection from host{}:{} to host{}:{}",
+                               std::array{"forgets", "resets one end of", "resets"}[fault],
+                               socket.name.host, socket.name.port, socket.peer_name.host,
+                               socket.peer_name.port));
+  if (fault == 0) socket.output.is_forgotten = socket.peer->output.is_forgotten = true;
+  if (fault >= 1) network.ResetEnd(socket);
+  if (fault == 2) network.ResetEnd(*socket.peer);
+}
+
 void SimulatedJob::Kill(Process& process) {
   scheduler_.Trace(fmt::format("kills {}", process.name));
   descriptors_.Kill(process);

@@ -66,6 +66,9 @@ class SimulatedJob {
   void Cut(int from, int to, Duration duration);  // drops the packets in one direction
   void Isolate(int host, Duration duration);
   void Kill(Process& process);
+  void Refuse(int host, Duration duration);  // rejects new connections
+  // Resets one or both ends of a random connection between ranks, or drops all its later packets.
+  void BreakConnection();
 
  private:
   struct Generation {

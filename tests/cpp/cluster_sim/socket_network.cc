@@ -50,7 +50,9 @@ int SocketNetwork::Connect(const SocketPointer& socket, const SocketName& to) {
 
 void SocketNetwork::Establish(const SocketPointer& socket) {
   const auto found = listeners_.find(socket->peer_name);
-  if (found == listeners_.end()) return Reset(*socket, ECONNREFUSED);
+  if (found == listeners_.end() || (!IsUnix(*socket) && refusals_[socket->peer_name.host] > 0)) {
+    return Reset(*socket, ECONNREFUSED);
+  }
   Socket& listener = *found->second;
   socket->state = Socket::State::kConnected;
   socket->peer = std::make_shared<Socket>(Socket{.owner = listener.owner,
@@ -61,8 +63,21 @@ void SocketNetwork::Establish(const SocketPointer& socket) {
   socket->peer->peer_name.path = listener.name.path;
   socket->peer->output.acknowledged_at = scheduler_.now();
   listener.backlog.push_back(socket->peer);
+  if (!IsUnix(*socket)) connections_.insert(connections_.end(), {socket, socket->peer});
   Notify(listener);
   Notify(*socket);
+}
+
+std::vector<SocketNetwork::SocketPointer> SocketNetwork::Connections() {
+  std::erase_if(connections_, [](const SocketPointer& each) {
+    return each->is_closed || each->state != Socket::State::kConnected;
+  });
+  return connections_;
+}
+
+void SocketNetwork::ResetEnd(Socket& socket) {
+  socket.input.bytes.clear();
+  Reset(socket, ECONNRESET);
 }
 
 std::size_t SocketNetwork::Room(const Socket& socket) const {
@@ -96,7 +111,7 @@ void SocketNetwork::Close(const SocketPointer& socket) {
     Abort(waiting);
   }
   if (socket->state == Socket::State::kConnecting) socket->state = Socket::State::kReset;
-  if (!socket->input.bytes.empty()) Abort(socket);
+  if (!socket->input.bytes.empty() || socket->resets_on_close) Abort(socket);
   EndOutput(socket);
 }
 
@@ -104,7 +119,7 @@ void SocketNetwork::Close(const SocketPointer& socket) {
 void SocketNetwork::Abort(const SocketPointer& socket) {
   if (std::exchange(socket->state, Socket::State::kReset) != Socket::State::kConnected) return;
   scheduler_.At(scheduler_.now() + (IsUnix(*socket) ? Duration() : Delay()), [this, socket] {
-    if (!CanReach(socket->name.host, socket->peer_name.host)) return;
+    if (IsCut(*socket)) return;
     if (socket->output.retransmissions == 0) Deliver(*socket, socket->output.bytes.size());
     Reset(*socket->peer, ECONNRESET);
   });
@@ -130,7 +145,7 @@ void SocketNetwork::Arrive(const SocketPointer& socket, std::size_t bytes) {
   if (socket->state == Socket::State::kReset) return;
   Socket::Output& output = socket->output;
   const bool is_syn = socket->state == Socket::State::kConnecting;
-  const bool arrives = CanReach(socket->name.host, socket->peer_name.host);
+  const bool arrives = !IsCut(*socket);
   if (arrives && !is_syn) Deliver(*socket, bytes);
   if (!arrives || !CanReach(socket->peer_name.host, socket->name.host)) {
     return Retransmit(socket, is_syn ? kSynRetransmissionTimeout : kRetransmissionTimeout);

@@ -9,6 +9,7 @@
 #include <string>
 #include <string_view>
 #include <utility>
+#include <vector>
 
 #include "scheduler/scheduler.h"
 
@@ -35,6 +36,7 @@ struct Socket {
     std::size_t delivered = 0;  // of `bytes`; only their acknowledgment was lost
     bool has_ended = false;
     bool is_in_flight = false;
+    bool is_forgotten = false;  // a firewall drops the packets of this connection
     int retransmissions = 0;
     Duration max_retransmission_interval = std::chrono::seconds(120);
     TimePoint acknowledged_at;
@@ -43,6 +45,7 @@ struct Socket {
   Process* owner = nullptr;
   bool is_datagram = false;  // only selects a route
   bool is_closed = false;
+  bool resets_on_close = false;
   State state = State::kNew;
   int error = 0;
   SocketName name;
@@ -68,6 +71,14 @@ class SocketNetwork {
   void Cut(int from, int to) { ++outages_[{from, to}]; }
   void Restore(int from, int to) { --outages_[{from, to}]; }
 
+  // Refuses new connections to a host until a call of Admit.
+  void Refuse(int host) { ++refusals_[host]; }
+  void Admit(int host) { --refusals_[host]; }
+  // Returns both ends of all established TCP connections.
+  std::vector<SocketPointer> Connections();
+  // Resets one end, which loses its buffers. The other end learns of it when it sends.
+  void ResetEnd(Socket& socket);
+
   void Bind(Socket& socket, SocketName name);  // port 0 selects a port
   void Listen(const SocketPointer& socket);
   int Connect(const SocketPointer& socket, const SocketName& to);
@@ -80,6 +91,9 @@ class SocketNetwork {
 
  private:
   bool CanReach(int from, int to) { return from == to || outages_[{from, to}] == 0; }
+  bool IsCut(const Socket& from) {
+    return from.output.is_forgotten || !CanReach(from.name.host, from.peer_name.host);
+  }
   Duration Delay();
   void Notify(const Socket& socket) { scheduler_.Wake(KeyOf(socket.owner)); }
   void Transmit(const SocketPointer& socket);
@@ -95,6 +109,8 @@ class SocketNetwork {
   const std::size_t window_bytes_;
   std::map<std::pair<int, int>, int> outages_;
   std::map<SocketName, SocketPointer> listeners_;
+  std::map<int, int> refusals_;
+  std::vector<SocketPointer> connections_;
   int next_port_ = 30000;
 };
 

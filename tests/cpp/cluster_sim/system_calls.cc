@@ -125,6 +125,7 @@ HORA_WRAP(getpeername, int, int fd, sockaddr* address, socklen_t* bytes) {
 HORA_WRAP(setsockopt, int, int fd, int level, int option, const int* value, socklen_t) {
   const auto socket = SocketOf(fd);
   if (level == SOL_SOCKET && option == SO_RCVLOWAT) socket->input.low_watermark = *value;
+  if (level == SOL_SOCKET && option == SO_LINGER) socket->resets_on_close = *value != 0;
   if (level == IPPROTO_TCP && option == kTcpRtoMaxMs) {
     socket->output.max_retransmission_interval = std::chrono::milliseconds(*value);
   }

@@ -153,7 +153,9 @@ class TcpTransportTest : public ::testing::TestWithParam<Setting> {
     options_ = {.bind = {Loopback()},
                 .credentials = SampleCredentials(),
                 .control = GetParam().control,
-                .data = GetParam().data};
+                .data = GetParam().data,
+                .refusal_timeout = milliseconds(50),
+                .striping_round_trip = {}};
     if (GetParam().is_wide) options_.bind.push_back(*SocketAddress::Parse("127.0.0.2:0"));
   }
 
@@ -286,6 +288,20 @@ TEST_P(TcpTransportTest, UnreadMessagesHoldUpOnlyTheirOwnContext) {
   for (int i = 0; i < 5; ++i) EXPECT_TRUE(b.AwaitPayload(0, kTag) == sent);
   a.ExpectOk(sends[4]);
   a.ExpectOk(a.Send(1, kTag, Over(sent)));  // the credit is back
+}
+
+// Without credit, a send is only an offer, and needs the receiver's reply.
+TEST_P(TcpTransportTest, ReceivedMessagesReturnTheirCredit) {
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  Bytes sent(16u << 10);
+  for (std::uint64_t total = 0; total < kEagerCredit + kMiB; total += sent.size()) {
+    const std::uint64_t receive = b.Receive(0, kTag);
+    a.ExpectOk(a.Send(1, kTag, Over(sent)));
+    b.ExpectOk(receive);
+  }
+  const Transport::PollingScope stops_rank_1(&Rank(1));
+  EXPECT_TRUE(a.IsDone(a.Send(1, kTag, Over(sent))));
 }
 
 TEST_P(TcpTransportTest, SmallMessageOvertakesALargeTransferOfAnotherContext) {
@@ -473,7 +489,7 @@ TEST_P(TcpTransportTest, DisconnectedPeerFailsButItsMessagesRemain) {
   WriteFrame(data ? *data : *control,
              {.kind = Kind::kInline, .context = 1, .message = 1, .value = 10, .tag = kTag}, sent);
   const std::uint64_t pending = port.Receive(1, kOtherTag);
-  control.reset();
+  shutdown(control->fd(), SHUT_WR);  // a close with unread data would be a reset
   const Status status = port.Await(pending).status;
   EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
   EXPECT_TRUE(status.message().starts_with("disconnected: 127.0.0.")) << status.message();
@@ -526,6 +542,8 @@ TEST_P(TcpTransportTest, InvalidFrameFailsThePeer) {
       {{.kind = Kind::kChunk, .length = 1, .message = 2}, "an unknown message"},
       {{.kind = Kind::kChunk, .length = 2, .message = 1, .value = 9 * kMiB - 1}, "bytes that its"},
       {{.kind = Kind::kSharedChunk, .length = 1, .message = 1}, "a slot that holds no chunk"},
+      {{.kind = Kind::kAcknowledge, .value = kMiB}, "a position that is out of range"},
+      {{.kind = Kind::kResume}, "a kind that is out of sequence"},
       {{.kind = Kind::kReady, .message = 1}, "an unknown message"}};
   for (const auto& [frame, fault] : cases) {
     transports_.clear();
@@ -652,11 +670,28 @@ TEST_P(TcpTransportDialTest, StaleGenerationIsRejected) {
       DialError().starts_with("the peer is in generation 6, but this process is still in 5"));
 }
 
-TEST_P(TcpTransportDialTest, DeadPeerFailsImmediately) {
+TEST_P(TcpTransportDialTest, DeadPeerFailsAtTheRefusalTimeout) {
   options_.connect_timeout = seconds(600);
   Listen(2);
   transports_[0].reset();
   EXPECT_TRUE(DialError().starts_with("connection refused"));
+}
+
+TEST_P(TcpTransportDialTest, RefusedDialIsRepeated) {
+  options_.refusal_timeout = seconds(600);
+  options_.silence_warning = milliseconds(40);  // a heartbeat every 10 ms
+  Listen(3);
+  transports_[0].reset();
+  for (const int rank : {1, 2}) Rank(rank).Begin(5, addresses_);
+  Port a(Rank(1), 1), timer(Rank(1), 2);
+  const std::uint64_t send = a.Send(0, kTag, {});
+  timer->Watch(2);
+  EXPECT_TRUE(timer.AwaitWakes(5));
+  options_.rank = 0;
+  options_.bind = addresses_[0];
+  transports_[0] = TcpTransport::Listen(options_).value();
+  Rank(0).Begin(5, addresses_);
+  a.ExpectOk(send);
 }
 
 TEST_P(TcpTransportDialTest, WrongRankAtTheAddressIsAnError) {
@@ -806,8 +841,19 @@ TEST_P(TcpTransportChecksumTest, MessageIsNotDeliveredBeforeItsRecordIsVerified)
   EXPECT_EQ(port.Await(receive).status.code(), StatusCode::kPeerFailed);
 }
 
+// Resets one of the connections of this process, which discards the bytes that it has not sent.
+void ResetAConnection(Random& random) {
+  std::vector<int> connected;
+  for (int fd = 3; fd < 256; ++fd) {
+    if (PeerName(fd).starts_with("127.")) connected.push_back(fd);
+  }
+  const sockaddr none{.sa_family = AF_UNSPEC};
+  if (!connected.empty()) connect(connected[random() % connected.size()], &none, sizeof(none));
+}
+
 // All ranks derive the same messages from the seed, and post them in their own order and layout.
-void ExchangeRandomMessages(TcpTransport& transport, int rank, int size, std::uint64_t seed) {
+void ExchangeRandomMessages(TcpTransport& transport, int rank, int size, std::uint64_t seed,
+                            bool resets) {
   Port port(transport, seed, /*is_control=*/seed % 3 == 0);
   Random plan(seed), own(seed * 100 + static_cast<std::uint64_t>(rank));
   for (std::uint64_t operation = 0; operation < 24; operation += 2) {
@@ -832,6 +878,7 @@ void ExchangeRandomMessages(TcpTransport& transport, int rank, int size, std::ui
     std::ranges::shuffle(posts, own);
     std::vector<std::uint64_t> ids;
     for (const auto& post : posts) ids.push_back(post());
+    if (resets) ResetAConnection(own);
     port->Cancel(operation + 1);
     std::erase(ids, 0);
     if (own() % 2 == 0) {
@@ -844,15 +891,25 @@ void ExchangeRandomMessages(TcpTransport& transport, int rank, int size, std::ui
   }
 }
 
-TEST_P(TcpTransportTest, RandomTrafficWithCancellationsArrivesIntact) {
+void ExchangeOnThreeRanks(std::vector<std::shared_ptr<TcpTransport>>& transports, bool resets) {
   constexpr int kRanks = 3, kContexts = 3;
   const std::uint64_t seed = 1000 * static_cast<std::uint64_t>(GTEST_FLAG_GET(random_seed) + 1);
-  Start(kRanks);
   OnThreads(kRanks * kContexts, [&](int thread) {
     SCOPED_TRACE(fmt::format("--gtest_random_seed={}", GTEST_FLAG_GET(random_seed)));
-    ExchangeRandomMessages(Rank(thread % kRanks), thread % kRanks, kRanks, seed + thread / kRanks);
+    ExchangeRandomMessages(*transports[thread % kRanks], thread % kRanks, kRanks,
+                           seed + thread / kRanks, resets);
   });
-  OnThreads(kRanks, [&](int rank) { transports_[static_cast<std::size_t>(rank)].reset(); });
+  OnThreads(kRanks, [&](int rank) { transports[static_cast<std::size_t>(rank)].reset(); });
+}
+
+TEST_P(TcpTransportTest, RandomTrafficWithCancellationsArrivesIntact) {
+  Start(3);
+  ExchangeOnThreeRanks(transports_, /*resets=*/false);
+}
+
+TEST_P(TcpTransportTest, RandomTrafficSurvivesResets) {
+  Start(3);
+  ExchangeOnThreeRanks(transports_, /*resets=*/true);
 }
 
 }  // namespace tcp_transport_test

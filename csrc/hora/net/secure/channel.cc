@@ -50,4 +50,9 @@ void Channel::Abort() const noexcept {
   shutdown(socket_.get(), SHUT_RDWR);
 }
 
+void Channel::ResetOnClose() {
+  records_->aborted_.store(true, std::memory_order_relaxed);
+  hora::ResetOnClose(socket_.get());
+}
+
 }  // namespace hora

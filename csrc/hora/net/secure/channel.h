@@ -21,6 +21,7 @@ enum class SecurityMode : std::uint8_t {
 
 // Created by Handshake. Owns the socket. One thread may write while another reads. No call blocks.
 // A closed connection, a modified record or a protocol error causes a permanent kPeerFailed error.
+// The first error after a reset has the reason kConnectionReset.
 class Channel {
  public:
   class Records;  // the record layer of one SecurityMode
@@ -54,6 +55,8 @@ class Channel {
 
   // Makes all later calls fail at both ends and wakes threads that poll the socket. Thread-safe.
   void Abort() const noexcept;
+  // Makes the destructor reset the connection, so that the peer does not take it for an exit.
+  void ResetOnClose();
 
  private:
   template <class T>

@@ -37,6 +37,7 @@ Header EncodeHeader(const RecordHeader& record) {
 class ChecksumWriter {
  public:
   Result<std::size_t> Write(int fd, std::span<const std::byte> bytes, bool continues) {
+    if (!failure_.ok()) return Fail(failure_);
     std::size_t taken = 0;
     while (!bytes.empty()) {
       if (payload_left_ == 0) Begin(bytes.first(std::min(bytes.size(), kChecksumPayload)));
@@ -46,7 +47,8 @@ class ChecksumWriter {
           iovec{const_cast<std::byte*>(payload.data()), payload.size()}};
       Result<std::size_t> sent =
           SendSome(fd, std::span(buffers).subspan(header_left_ == 0 ? 1 : 0), continues);
-      // Report the accepted bytes first; the next call gets the same error from the socket.
+      // Report the accepted bytes first. The socket reports a reset only once.
+      if (!sent) failure_ = sent.error();
       if (!sent && taken == 0) return sent;
       if (!sent || *sent == 0) break;
       const std::size_t header_bytes = std::min(*sent, header_left_);
@@ -72,6 +74,7 @@ class ChecksumWriter {
   std::size_t header_left_ = 0;
   std::size_t payload_left_ = 0;  // unsent bytes of the current record
   std::uint32_t number_ = 0;
+  Status failure_;
 };
 
 class ChecksumReader {
@@ -88,7 +91,7 @@ class ChecksumReader {
       Result<std::size_t> got = ReceiveSome(
           fd, std::span(buffers).subspan(payload.empty() ? 1 : 0,
                                          (payload.empty() ? 0 : 1) + (reads_header ? 1 : 0)));
-      if (!got && delivered == 0) return got;
+      if (!got) failure_ = got.error();
       if (!got || *got == 0) break;
       const std::size_t payload_bytes = std::min(*got, payload.size());
       if (Accept(payload.first(payload_bytes), *got - payload_bytes)) {

@@ -13,7 +13,7 @@
 
 namespace hora {
 
-inline constexpr std::uint32_t kNetworkVersion = 6;
+inline constexpr std::uint32_t kNetworkVersion = 7;
 // The time in which a new connection must send its hello.
 inline constexpr Duration kHandshakeTimeout = std::chrono::seconds(2);
 
@@ -31,6 +31,7 @@ struct ChannelId {
   std::uint8_t lane = 0;       // kData: a Lane
   std::uint16_t stripe = 0;    // kData: index among parallel sockets
   std::int32_t listener = -1;  // the rank that the dialer expects; -1: any
+  bool resumes = false;        // the channel replaces an earlier one
 
   friend auto operator<=>(const ChannelId&, const ChannelId&) = default;
 };

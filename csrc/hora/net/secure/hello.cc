@@ -150,6 +150,7 @@ PeerInfoBytes EncodePeerInfo(const PeerInfo& peer_info) {
   StoreLittle(bytes.subspan(16), peer_info.channel_id.stripe);
   bytes[18] = static_cast<std::byte>(peer_info.channel_id.kind);
   bytes[19] = static_cast<std::byte>(peer_info.channel_id.lane);
+  bytes[20] = static_cast<std::byte>(peer_info.channel_id.resumes);
   return encoded;
 }
 
@@ -161,10 +162,11 @@ Result<PeerInfo> DecodePeerInfo(const PeerInfoBytes& encoded) {
                            .channel_id = {.kind = static_cast<ChannelId::Kind>(kind),
                                           .lane = std::to_integer<std::uint8_t>(bytes[19]),
                                           .stripe = LoadLittle<std::uint16_t>(bytes.subspan(16)),
-                                          .listener = LoadLittle<std::int32_t>(bytes.subspan(12))}};
+                                          .listener = LoadLittle<std::int32_t>(bytes.subspan(12)),
+                                          .resumes = bytes[20] != std::byte{0}}};
   const bool known = kind >= static_cast<std::uint8_t>(ChannelId::Kind::kStore) &&
                      kind <= static_cast<std::uint8_t>(ChannelId::Kind::kParameters);
-  if (!known || peer_info.rank < -1 || LoadLittle<std::uint32_t>(bytes.subspan(20)) != 0) {
+  if (!known || peer_info.rank < -1 || LoadLittle<std::uint32_t>(bytes.subspan(20)) > 1) {
     return Fail(Error(StatusCode::kPeerFailed, "invalid peer info: rank {}, channel kind {}",
                       peer_info.rank, kind));
   }

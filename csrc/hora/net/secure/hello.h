@@ -41,7 +41,7 @@ bool MayBeHello(std::span<const std::byte> first_bytes);
 Result<NetworkHello> CheckHello(const HelloBytes& received, const NetworkHello& local,
                                 const JobKey& key);
 
-// [generation 8] [rank 4] [process set 4] [stripe 2] [kind 1] [lane 1] [0 0 0 0]
+// [generation 8] [rank 4] [listener 4] [stripe 2] [kind 1] [lane 1] [resumes 4]
 inline constexpr std::size_t kPeerInfoBytes = 24;
 using PeerInfoBytes = std::array<std::byte, kPeerInfoBytes>;
 

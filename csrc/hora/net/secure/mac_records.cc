@@ -69,11 +69,11 @@ class MacRecords final : public Channel::Records {
         into = into.subspan(count);
         continue;
       }
-      Status status = HoldsRecord() ? Verify() : Receive(fd);
-      if (!status.ok()) {
-        if (delivered > 0) break;  // the next call fails in the same way
+      if (read_failure_.ok()) read_failure_ = HoldsRecord() ? Verify() : Receive(fd);
+      if (!read_failure_.ok()) {
+        if (delivered > 0) break;  // the next call reports it
         shutdown(fd, SHUT_RDWR);
-        return Fail(std::move(status));
+        return Fail(read_failure_);
       }
       if (verified_left_ == 0 && !HoldsRecord() && drained_) break;
     }
@@ -148,7 +148,8 @@ class MacRecords final : public Channel::Records {
   RecordSigner in_signer_;
   FixedBuffer in_{kMacBufferBytes};
   std::size_t verified_left_ = 0;  // unread bytes of the verified payload at the front of in_
-  bool drained_ = false;           // the last receive returned no data
+  Status read_failure_;
+  bool drained_ = false;  // the last receive returned no data
 };
 
 }  // namespace

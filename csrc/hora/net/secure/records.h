@@ -23,6 +23,9 @@ class Channel::Records {
   virtual bool HasUnread() const = 0;
   virtual std::size_t UnverifiedBytes() const { return 0; }
 
+ protected:
+  bool is_aborted() const { return aborted_.load(std::memory_order_relaxed); }
+
  private:
   friend class Channel;
   std::atomic<bool> aborted_{false};

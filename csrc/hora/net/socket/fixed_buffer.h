@@ -43,11 +43,13 @@ class FixedBuffer {
     if (empty()) begin_ = end_ = 0;
   }
 
-  // Sends the buffered bytes. Returns true if all were sent, false if the socket is full.
+  // Sends the buffered bytes. Returns true if all were sent, false if the socket is full. An
+  // error is permanent, because the socket reports a reset only once.
   Result<bool> SendTo(int fd, bool continues = false) {
+    if (!send_failure_.ok()) return Fail(send_failure_);
     while (!empty()) {
       Result<std::size_t> sent = SendSome(fd, held(), continues);
-      if (!sent) return Fail(std::move(sent.error()));
+      if (!sent) return Fail(send_failure_ = std::move(sent.error()));
       if (*sent == 0) return false;
       Drop(*sent);
     }
@@ -66,6 +68,7 @@ class FixedBuffer {
   std::size_t capacity_;
   std::size_t begin_ = 0;
   std::size_t end_ = 0;
+  Status send_failure_;
 };
 
 }  // namespace hora

@@ -29,7 +29,10 @@ Result<std::size_t> Transfer(Call call, std::span<const iovec> buffers) {
     return Fail(Status(StatusCode::kPeerFailed, "connection closed by peer"));
   }
   if (IsTransient(errno)) return 0;
-  return Fail(Error(StatusCode::kPeerFailed, "the connection is broken: {}", std::strerror(errno)));
+  // EPIPE follows the peer's orderly close, or an error that has been reported.
+  const auto reason = errno == EPIPE ? ErrorReason::kUnspecified : ErrorReason::kConnectionReset;
+  return Fail(Error(StatusCode::kPeerFailed, "the connection is broken: {}", std::strerror(errno))
+                  .WithReason(reason));
 }
 
 }  // namespace
@@ -88,6 +91,11 @@ bool HasClosed(int fd) {
 
 Status WithPeerName(const std::string& peer, const Status& cause) {
   return Error(cause, "{}: {}", peer, cause.message());
+}
+
+void ResetOnClose(int fd) {
+  const linger immediately{.l_onoff = 1, .l_linger = 0};
+  setsockopt(fd, SOL_SOCKET, SO_LINGER, &immediately, sizeof(immediately));
 }
 
 }  // namespace hora

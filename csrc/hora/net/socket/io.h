@@ -40,4 +40,7 @@ bool HasClosed(int fd);
 // repeating the address, their callers use WithPeerName only for their own errors.
 Status WithPeerName(const std::string& peer, const Status& cause);
 
+// Makes the close of a socket reset its connection, and discard the unsent bytes.
+void ResetOnClose(int fd);
+
 }  // namespace hora

@@ -36,6 +36,9 @@ void SetOption(int fd, int level, int option) {
 void ConfigureConnection(int fd) {
   constexpr int kUserTimeoutMs = 24 * 3600 * 1000;
   setsockopt(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, &kUserTimeoutMs, sizeof(kUserTimeoutMs));
+  constexpr int kKeepaliveSeconds = 60;
+  setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &kKeepaliveSeconds, sizeof(kKeepaliveSeconds));
+  SetOption(fd, SOL_SOCKET, SO_KEEPALIVE);
   SetOption(fd, IPPROTO_TCP, TCP_NODELAY);
 }
 
@@ -282,6 +285,18 @@ Duration MinRoundTrip(int fd) {
   return std::chrono::microseconds(is_known ? info[kMinRttIndex] : 0);
 }
 
+void PrepareForBursts(int fd) {
+  // Unsent bytes delay later frames, and cannot move to a faster connection.
+  constexpr int kMaxUnsentBytes = 256 << 10;
+  setsockopt(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, &kMaxUnsentBytes, sizeof(kMaxUnsentBytes));
+  // Linux enlarges the receive buffer by the bytes read per round trip, which lags behind a burst.
+  // It also enlarges it to hold the low watermark. SO_RCVBUF would end all tuning, and its usual
+  // limit is 208 KiB.
+  constexpr int kWindowBytes = 4 << 20;
+  setsockopt(fd, SOL_SOCKET, SO_RCVLOWAT, &kWindowBytes, sizeof(kWindowBytes));
+  SetOption(fd, SOL_SOCKET, SO_RCVLOWAT);
+}
+
 // Linux closes a connection after 15 unanswered probes, whatever its TCP_USER_TIMEOUT, and sends
 // them at the interval of retransmissions. They must therefore take longer than `timeout`.
 void RetransmitWithin(int fd, Duration timeout) {
@@ -305,6 +320,14 @@ Duration UnacknowledgedTime(int fd) {
 int UnacknowledgedBytes(int fd) {
   int bytes = 0;
   return ioctl(fd, TIOCOUTQ, &bytes) == 0 ? bytes : 0;
+}
+
+SendTotals SendTotalsOf(int fd) {
+  constexpr std::size_t kBytesAckedIndex = 15, kBusyTimeIndex = 21;  // in the kernel's tcp_info
+  std::array<std::uint64_t, kBusyTimeIndex + 1> info{};
+  socklen_t bytes = sizeof(info);
+  getsockopt(fd, IPPROTO_TCP, TCP_INFO, info.data(), &bytes);
+  return {info[kBytesAckedIndex], std::chrono::microseconds(info[kBusyTimeIndex])};
 }
 
 Status DialError(const SocketAddress& to, int error) {

@@ -1,6 +1,7 @@
 // TCP listeners and connections. All sockets are non-blocking, close-on-exec and TCP_NODELAY.
 // A connection retransmits for up to a day, so that the timeouts of its user decide. If it has no
-// route or a closed window, the kernel gives up after about 15 minutes.
+// route or a closed window, the kernel gives up after about 15 minutes. An idle connection sends a
+// keepalive every minute, so that firewalls remember it.
 #pragma once
 
 #include <cstdint>
@@ -61,6 +62,8 @@ Result<UniqueFd> DialAny(std::vector<SocketAddress>& to, TimePoint deadline,
 
 // Returns the shortest round trip that the kernel has measured on a connection; zero if unknown.
 Duration MinRoundTrip(int fd);
+// Limits the unsent bytes in the kernel, and lets the receive window grow at once.
+void PrepareForBursts(int fd);
 // Shortens the pauses between retransmissions, so that the connection resumes within `timeout`
 // after a shorter outage. The connection may then fail in an outage that is longer than `timeout`.
 void RetransmitWithin(int fd, Duration timeout);
@@ -68,6 +71,12 @@ void RetransmitWithin(int fd, Duration timeout);
 // The host of a stopped process still acknowledges, so only the network or the host can cause this.
 Duration UnacknowledgedTime(int fd);
 int UnacknowledgedBytes(int fd);  // includes the bytes that the kernel has not sent yet
+
+struct SendTotals {
+  std::uint64_t acknowledged_bytes = 0;
+  Duration busy{};  // the time with unacknowledged bytes
+};
+SendTotals SendTotalsOf(int fd);  // zero if unknown
 
 // Starts an attempt that does not block, from the address `from` if that is set. On failure,
 // returns an invalid descriptor and sets errno.

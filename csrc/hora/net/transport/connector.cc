@@ -10,6 +10,7 @@
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
+#include "hora/net/socket/io.h"
 #include "hora/net/socket/network_interface.h"
 #include "hora/net/socket/tcp_socket.h"
 
@@ -18,6 +19,7 @@ namespace {
 
 constexpr Duration kMinDialPause = std::chrono::milliseconds(2);  // between two attempts
 constexpr Duration kMaxDialPause = std::chrono::seconds(1);
+constexpr Duration kMaxRefusedDialPause = std::chrono::milliseconds(100);
 constexpr Duration kWarnAfter = std::chrono::seconds(5);
 constexpr Duration kWarningInterval = std::chrono::seconds(60);  // for all peers together
 constexpr std::uint64_t kAcceptorEvent = ~std::uint64_t{0};
@@ -65,7 +67,7 @@ SecurityMode Connector::ModeOf(Plane plane) const {
   return plane == Plane::kControl ? options_.control : options_.data;
 }
 
-void Connector::StartDial(const ConnectionKey& key) {
+void Connector::StartDial(const ConnectionKey& key, bool resumes) {
   const auto peer = static_cast<std::size_t>(key.peer);
   const std::size_t shared = std::min(options_.bind.size(), addresses_[peer].size());
   const std::size_t interface =
@@ -75,16 +77,28 @@ void Connector::StartDial(const ConnectionKey& key) {
   // With one interface, the routing table selects the source address.
   const bool binds = shared > 1 && own.to.family() == from.family();
   PendingDial dial{.routes = {},
+                   .resumes = resumes,
                    .deadline = RunningDeadline(Now() + options_.connect_timeout),
-                   .backoff = kMinDialPause};
+                   .retries = {.backoff = kMinDialPause}};
   if (binds) dial.routes.push_back(own);
   // The hosts may share only some of their networks. An additional stripe is not worth a detour.
-  if (!binds || key.stripe == 0 || interface == 0) {
-    dial.first_alternative = dial.routes.size();
-    for (const SocketAddress& address : alternatives_[peer]) {
+  if (!binds || key.stripe == 0 || interface == 0 || resumes) {
+    std::vector<SocketAddress> others;
+    if (const auto known = working_alternatives_.find(key.peer);
+        known != working_alternatives_.end()) {
+      others.push_back(known->second);
+    }
+    const auto add = [&](const SocketAddress& address) {
+      if (std::ranges::find(others, address) == others.end()) others.push_back(address);
+    };
+    if (others.empty() || resumes) std::ranges::for_each(alternatives_[peer], add);
+    for (std::size_t i = 0; resumes && i < shared; ++i) {
+      add(WithLocalZone(options_.bind[i], addresses_[peer][i]));
+    }
+    dial.first_alternative = binds && others.front() != own.to ? 1 : 0;
+    for (const SocketAddress& address : others) {
       if (!binds || address != own.to) dial.routes.push_back({.to = address});
     }
-    if (binds && alternatives_[peer].front() == own.to) dial.first_alternative = 0;
   }
   dials_.try_emplace(key, std::move(dial));
 }
@@ -127,12 +141,18 @@ Connector::Results Connector::Poll() {
     const ConnectionKey key = entry->first;
     PendingDial& dial = (entry++)->second;
     if (now < std::min(dial.timer, dial.deadline.time())) continue;
+    if (dial.fd >= 0 && now < dial.deadline.time()) {  // a firewall may drop this connection
+      dial.retries.handshake_timeout *= 2;
+      dial.retries.last_error.clear();
+      Settle(key, Fail(TimeoutError(dial)), results);
+      continue;
+    }
     if (dial.may_be_admitted()) {
       results.dialed.push_back({key, Fail(TimeoutError(dial)), /*continues=*/true});
       dial.deadline = RunningDeadline(now + options_.connect_timeout);
       continue;
     }
-    const bool is_first = !dial.race && dial.last_error.empty();
+    const bool is_first = !dial.race && dial.retries.last_error.empty();
     const bool connects = dial.fd < 0 && (now < dial.deadline.time() || is_first);
     Settle(key, connects ? Connect(key, dial) : Fail(TimeoutError(dial)), results);
   }
@@ -150,25 +170,38 @@ Result<bool> Connector::Connect(const ConnectionKey& key, PendingDial& dial) {
   return ContinueRace(key, dial);
 }
 
+// Returns the error of the attempt. Without a new stripe, the job continues.
+Status Connector::HandleFailedRace(const ConnectionKey& key, PendingDial& dial) {
+  const std::size_t decisive = std::min(dial.first_alternative, dial.routes.size() - 1);
+  Status error = dial.race->ToStatus(decisive);
+  if (key.stripe > 0 && !dial.resumes) return error;
+  if (error.code() == StatusCode::kPeerFailed) {
+    dial.retries.refused_since = std::min(dial.retries.refused_since, Now());
+    const bool may_recover = retries_refusals_.load() && !dial.deadline.HasPassed() &&
+                             Now() < dial.retries.refused_since + options_.refusal_timeout;
+    dial.retries.backoff = std::min(dial.retries.backoff, kMaxRefusedDialPause);
+    if (may_recover) return {StatusCode::kTimeout, error.message()};
+    return Error(error, "{} (from {})", error.message(), acceptor_->address().HostToString());
+  }
+  if (error.code() == StatusCode::kTimeout &&
+      Now() >= std::max(dial.start + kWarnAfter, next_warning_)) {
+    next_warning_ = Now() + kWarningInterval;
+    Log(LogLevel::kWarning, options_.rank,
+        fmt::format("cannot connect to rank {} from {} for {:.0f} s, and keeps trying: {}. All "
+                    "hosts must be able to reach each other; see --port-range and "
+                    "--network-interfaces",
+                    key.peer, acceptor_->address().HostToString(), Seconds(Now() - dial.start),
+                    error.message()));
+  }
+  return error;
+}
+
 Result<bool> Connector::ContinueRace(const ConnectionKey& key, PendingDial& dial) {
   UniqueFd socket = dial.race->Advance();
   dial.timer = dial.race->deadline();
   if (!socket.valid()) {
     if (!dial.race->has_failed()) return false;
-    const Status error =
-        dial.race->ToStatus(std::min(dial.first_alternative, dial.routes.size() - 1));
-    // Without an additional stripe, the job continues.
-    if (error.code() == StatusCode::kTimeout && key.stripe == 0 &&
-        Now() >= std::max(dial.start + kWarnAfter, next_warning_)) {
-      next_warning_ = Now() + kWarningInterval;
-      Log(LogLevel::kWarning, options_.rank,
-          fmt::format("cannot connect to rank {} from {} for {:.0f} s, and keeps trying: {}. All "
-                      "hosts must be able to reach each other; see --port-range and "
-                      "--network-interfaces",
-                      key.peer, acceptor_->address().HostToString(), Seconds(Now() - dial.start),
-                      error.message()));
-    }
-    return Fail(error);
+    return Fail(HandleFailedRace(key, dial));
   }
   dial.route = dial.race->winner();
   dial.race.reset();
@@ -180,7 +213,8 @@ Result<bool> Connector::ContinueRace(const ConnectionKey& key, PendingDial& dial
   const ChannelId channel_id{
       .kind = key.plane == Plane::kControl ? ChannelId::Kind::kControl : ChannelId::Kind::kData,
       .stripe = key.stripe,
-      .listener = key.peer};
+      .listener = key.peer,
+      .resumes = dial.resumes};
   dial.handshake.emplace(std::move(socket), Handshake::Options{.role = Handshake::Role::kDialer,
                                                                .security_mode = ModeOf(key.plane),
                                                                .credentials = options_.credentials,
@@ -188,7 +222,7 @@ Result<bool> Connector::ContinueRace(const ConnectionKey& key, PendingDial& dial
                                                                         .generation = generation_,
                                                                         .channel_id = channel_id},
                                                                .peer_name = address});
-  dial.timer = TimePoint::max();  // a new attempt would only add to the load of a slow peer
+  dial.timer = Now() + dial.retries.handshake_timeout;
   return Continue(key, dial);
 }
 
@@ -250,7 +284,7 @@ Result<bool> Connector::ReadAdmission(const ConnectionKey& key, PendingDial& dia
       return true;
     case Admission::kDuplicate:
       // The peer's connection ends this dial. Another attempt only detects that the peer has died.
-      dial.backoff = kMaxDialPause;
+      dial.retries.backoff = kMaxDialPause;
       return Retry(
           fmt::format("{}: timed out waiting for the peer to connect to {}; check that it "
                       "can reach that address",
@@ -271,10 +305,10 @@ Result<bool> Connector::ReadAdmission(const ConnectionKey& key, PendingDial& dia
 }
 
 Status Connector::TimeoutError(const PendingDial& dial) const {
-  if (dial.race && dial.last_error.empty()) {
+  if (dial.race && dial.retries.last_error.empty()) {
     return {StatusCode::kTimeout, dial.race->ToStatus().message()};
   }
-  if (!dial.last_error.empty()) return {StatusCode::kTimeout, dial.last_error};
+  if (!dial.retries.last_error.empty()) return {StatusCode::kTimeout, dial.retries.last_error};
   return Error(StatusCode::kTimeout,
                "{}: the handshake timed out; the peer has not completed the rendezvous, is stopped "
                "or overloaded, or is not a member of job '{}'",
@@ -286,17 +320,17 @@ void Connector::Settle(const ConnectionKey& key, Result<bool> outcome, Results& 
   PendingDial& dial = dials_.at(key);
   if (outcome) {
     if (const DialRace::Route& route = dial.routes[dial.route]; !route.from.IsSet()) {
-      alternatives_[static_cast<std::size_t>(key.peer)] = {route.to};
+      working_alternatives_[key.peer] = route.to;
     }
-    results.dialed.push_back({key, std::move(*dial.channel)});
+    results.dialed.push_back({key, *std::exchange(dial.channel, std::nullopt)});
     return CancelDial(key);
   }
   const Status& error = outcome.error();
   if (error.code() == StatusCode::kTimeout && Now() < dial.deadline.time()) {
     EndAttempt(dial);
-    dial.last_error = error.message();
-    dial.timer = Now() + dial.backoff;
-    dial.backoff = std::min(2 * dial.backoff, kMaxDialPause);
+    dial.retries.last_error = error.message();
+    dial.timer = Now() + dial.retries.backoff;
+    dial.retries.backoff = std::min(2 * dial.retries.backoff, kMaxDialPause);
     return;
   }
   results.dialed.push_back({key, Fail(error)});
@@ -324,6 +358,11 @@ void Connector::Unwatch(int fd) {
 void Connector::EndAttempt(PendingDial& dial) {
   dial.race.reset();
   if (dial.fd < 0) return;
+  if (dial.channel) {
+    dial.channel->ResetOnClose();
+  } else if (dial.may_be_admitted()) {
+    ResetOnClose(dial.fd);
+  }
   Unwatch(std::exchange(dial.fd, -1));
   dial.handshake.reset();
   dial.channel.reset();
@@ -346,7 +385,7 @@ void Connector::PollAcceptor(Results& results) {
     } else if (!is_peer || !is_plane || accepted.channel.security_mode() != ModeOf(key.plane)) {
       Reply(accepted.channel, Admission::kInvalidChannel);
     } else {
-      results.accepted.push_back({key, std::move(accepted.channel)});
+      results.accepted.push_back({key, std::move(accepted.channel), id.resumes});
     }
   }
 }

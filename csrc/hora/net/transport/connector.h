@@ -1,6 +1,7 @@
 // Dials and accepts the connections of a TcpTransport.
 #pragma once
 
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <map>
@@ -42,7 +43,8 @@ enum class Admission : std::uint8_t {
 };
 
 // Owns the listeners and the connections that are not established yet. Runs all dials and
-// handshakes in parallel. No call blocks. Not thread-safe, except for CloseInForkedChild.
+// handshakes in parallel. No call blocks. Not thread-safe, except for StopRetryingRefusals and
+// CloseInForkedChild.
 class Connector {
  public:
   struct Dialed {
@@ -53,6 +55,7 @@ class Connector {
   struct Accepted {
     ConnectionKey key;
     Channel channel;  // the caller must pass it to Reply
+    bool resumes = false;
   };
   struct Results {
     std::vector<Dialed> dialed;
@@ -66,8 +69,11 @@ class Connector {
   void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank,
              std::vector<std::vector<SocketAddress>> alternatives_by_rank);
 
-  void StartDial(const ConnectionKey& key);
+  // A dial that `resumes` replaces a channel, and tries all addresses of the peer.
+  void StartDial(const ConnectionKey& key, bool resumes);
   void CancelDial(const ConnectionKey& key);
+  // Lets a closing transport not wait for peers that have exited.
+  void StopRetryingRefusals() { retries_refusals_.store(false); }
 
   // Call Poll when fd() (an epoll descriptor) is readable and when deadline() has passed.
   int fd() const { return epoll_.get(); }
@@ -79,22 +85,29 @@ class Connector {
   void CloseInForkedChild() const noexcept;
 
  private:
+  struct Retries {
+    Duration backoff{};
+    // A short limit would add to the load of a slow peer. Doubles with each expiry.
+    Duration handshake_timeout = std::chrono::seconds(10);
+    std::string last_error{};
+    TimePoint refused_since = TimePoint::max();
+  };
   // At most one of `race`, `handshake` and `channel` is set; none between two attempts.
   struct PendingDial {
     std::vector<DialRace::Route> routes;
     std::size_t first_alternative = 0;  // follows the route through the stripe's own interface
+    bool resumes = false;
     RunningDeadline deadline;
     TimePoint start = Now();
-    TimePoint timer{};  // the start of the next attempt, or the deadline of `race`
-    Duration backoff{};
-    std::string last_error{};
+    TimePoint timer{};  // the start of the next attempt, or the deadline of this one
+    Retries retries;
     std::unique_ptr<DialRace> race{};
     std::size_t route = 0;  // the winner of the race
     int fd = -1;            // its socket
     std::optional<Handshake> handshake{};
     std::optional<Channel> channel{};  // waits for the admission
 
-    // Once this is true, the listener may regard the end of the connection as a failure.
+    // Once this is true, the listener may have begun to use the connection.
     bool may_be_admitted() const { return channel || (handshake && handshake->has_valid_hello()); }
   };
 
@@ -104,6 +117,7 @@ class Connector {
   Result<bool> Connect(const ConnectionKey& key, PendingDial& dial);
   Result<bool> Continue(const ConnectionKey& key, PendingDial& dial);
   Result<bool> ContinueRace(const ConnectionKey& key, PendingDial& dial);
+  Status HandleFailedRace(const ConnectionKey& key, PendingDial& dial);
   Result<bool> ReadAdmission(const ConnectionKey& key, PendingDial& dial);
   Status CheckListener(const ConnectionKey& key, const PendingDial& dial) const;
   Status TimeoutError(const PendingDial& dial) const;
@@ -121,8 +135,9 @@ class Connector {
   std::uint64_t generation_ = 0;
   TimePoint next_warning_{};  // about a peer that cannot be reached
   std::vector<std::vector<SocketAddress>> addresses_;
-  // Once one of a peer's alternatives has worked, the others are removed.
   std::vector<std::vector<SocketAddress>> alternatives_;
+  std::map<int, SocketAddress> working_alternatives_;  // by peer
+  std::atomic<bool> retries_refusals_{true};
   CloseOnForkSet close_on_fork_{1024};  // outlives dials_
   std::map<ConnectionKey, PendingDial> dials_;
 };

@@ -24,6 +24,8 @@ TransportFrame UsedFields(const TransportFrame& frame) {
       used.context = frame.context;
       [[fallthrough]];
     case kWatch:
+    case kAcknowledge:
+    case kResume:
       used.value = frame.value;
       break;
     case kSharedChunk:

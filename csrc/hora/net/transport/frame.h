@@ -13,7 +13,7 @@ namespace hora {
 
 // [kind 1] [0] [slot 2] [length 4] [context 8] [message 8] [value 8] [tag 24]
 inline constexpr std::size_t kFrameHeaderBytes = 56;
-// A connection collects headers and small payloads in a buffer of this size, and writes it at once.
+// A connection collects about this many bytes of headers and small payloads for one write.
 inline constexpr std::size_t kFrameBufferBytes = 68u << 10;
 inline constexpr std::size_t kMaxInlineBytes = 64u << 10;
 // Larger payloads are split into chunks, between which the frames of other contexts can pass.
@@ -26,8 +26,8 @@ inline constexpr std::uint64_t kEagerCredit = 16u << 20;
 // Includes the receiver's bookkeeping, so that the number of empty messages is bounded too.
 constexpr std::uint64_t CreditFor(std::uint64_t message_bytes) { return message_bytes + 256; }
 
-// Fields that a kind does not mention are zero. A stripe carries only kChunk, kHeartbeat and
-// kGoodbye.
+// Fields that a kind does not mention are zero. A stripe carries only kChunk, and the kinds from
+// kHeartbeat on.
 struct TransportFrame {
   enum class Kind : std::uint8_t {
     // These announce `message`, which has `context`, `tag` and `value` bytes. Their `length` is
@@ -46,7 +46,9 @@ struct TransportFrame {
     kProbeReply,
     kWatch,  // asks for a heartbeat every `value` nanoseconds, or for none if zero
     kHeartbeat,
-    kGoodbye,  // the last frame of a connection whose transport is closing
+    kAcknowledge,  // the sender has processed `value` bytes of this connection
+    kResume,       // the same, as the first frame of a channel that replaces another
+    kGoodbye,      // the last frame of a connection whose transport is closing
   };
 
   Kind kind = Kind::kHeartbeat;

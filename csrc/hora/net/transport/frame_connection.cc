@@ -4,6 +4,7 @@
 #include <sys/socket.h>
 
 #include <algorithm>
+#include <cstring>
 
 #include "hora/base/format.h"
 
@@ -12,8 +13,51 @@ namespace {
 
 // Copying a shorter segment costs less than a system call for it.
 constexpr std::size_t kMinDirectBytes = 32u << 10;
+// The peer keeps these many bytes until an acknowledgment shares a packet, or is sent on its own.
+constexpr std::uint64_t kSharedAcknowledgmentBytes = 32u << 10;
+constexpr std::uint64_t kSeparateAcknowledgmentBytes = 3 * kChunkBytes;
 
 }  // namespace
+
+void FrameConnection::Attach(Channel channel, bool resumes) {
+  Detach();
+  channel_.emplace(std::move(channel));
+  awaits_resume_ = resumes;
+  if (!resumes) return;
+  resume_frame_.Append(
+      EncodeTransportFrame({.kind = TransportFrame::Kind::kResume, .value = processed_}));
+}
+
+// The peer sends an incomplete payload again, because its checksum has not been verified.
+void FrameConnection::Detach() {
+  if (channel_) channel_->ResetOnClose();
+  channel_.reset();
+  resume_frame_.Drop(resume_frame_.held().size());
+  in_.Drop(in_.held().size());
+  payload_.offset -= payload_.bytes - payload_.left;
+  payload_.left = payload_.bytes;
+  is_blocked_ = needs_flush_ = false;
+  awaits_resume_ = is_reading_ = is_readable_ = true;
+  write_error_ = read_error_ = Status::Ok();
+}
+
+Status FrameConnection::HandlePosition(const TransportFrame& frame) {
+  const bool resumes = frame.kind == TransportFrame::Kind::kResume;
+  if (resumes != awaits_resume_) return InvalidFrame(frame, "a kind that is out of sequence");
+  awaits_resume_ = false;
+  if (!resumes) {
+    // An acknowledgment that is sent again may be older than the position of kResume.
+    if (frame.value <= log_.acknowledged() || log_.Acknowledge(frame.value)) return Status::Ok();
+  } else if (log_.Rewind(frame.value)) {
+    return Status::Ok();
+  }
+  return InvalidFrame(frame, "a position that is out of range");
+}
+
+bool FrameConnection::is_reset() const {
+  return read_error_.reason() == ErrorReason::kConnectionReset ||
+         write_error_.reason() == ErrorReason::kConnectionReset;
+}
 
 void FrameConnection::HandleEvents(std::uint32_t epoll_events) {
   if ((epoll_events & (EPOLLIN | EPOLLERR | EPOLLHUP)) != 0) is_readable_ = true;
@@ -21,50 +65,63 @@ void FrameConnection::HandleEvents(std::uint32_t epoll_events) {
 }
 
 std::uint32_t FrameConnection::WantedEvents() const {
-  return (is_reading_ ? std::uint32_t{EPOLLIN} : 0) | (is_blocked_ ? std::uint32_t{EPOLLOUT} : 0);
+  return (is_reading() ? std::uint32_t{EPOLLIN} : 0) | (is_blocked_ ? std::uint32_t{EPOLLOUT} : 0);
+}
+
+bool FrameConnection::can_write() const {
+  const bool sends_log = log_.unsent() > 0 && !awaits_resume_;
+  return is_writable() && (sends_log || needs_flush_ || !resume_frame_.empty());
 }
 
 bool FrameConnection::PrepareTransfer() {
   direct_in_ = {};
-  const bool reads = is_reading_ && is_readable_;
-  if (reads && payload_.left > 0 && payload_.is_wanted()) {
+  const bool reads = is_reading() && is_readable_;
+  if (reads && reads_payload() && payload_.left > 0 && payload_.is_wanted()) {
     const auto segment = payload_.message->into.FirstSegment(payload_.offset, payload_.left);
     if (segment.size() >= std::min(kMinDirectBytes, payload_.left)) direct_in_ = segment;
   }
-  return reads || (is_writable() && (has_output() || needs_flush_));
+  return reads || can_write();
+}
+
+bool FrameConnection::is_bulk() const {
+  return !direct_in_.empty() || (can_write() && log_.unsent() >= kMinDirectBytes);
 }
 
 void FrameConnection::Transfer() {
   transferred_ = 0;
-  if (is_writable() && (has_output() || needs_flush_)) {
+  for (const std::span<const std::byte> segment : chunk_segments_) {
+    std::memcpy(chunk_copy_, segment.data(), segment.size());
+    chunk_copy_ += segment.size();
+  }
+  chunk_segments_.clear();
+  if (can_write()) {
     const Result<bool> is_written = Write();
     needs_flush_ = is_blocked_ = is_written && !*is_written;
     if (!is_written) {
       // Reading reports the failure, after the frames that the peer sent before it.
-      has_write_failed_ = true;
-      shutdown(channel_.fd(), SHUT_RDWR);
+      write_error_ = is_written.error();
+      shutdown(channel_->fd(), SHUT_RDWR);
     }
   }
   if (is_reading_ && is_readable_) Read();
 }
 
 Result<bool> FrameConnection::Write() {
-  while (has_output()) {
-    const bool is_direct = out_.empty();
-    const Result<std::size_t> taken =
-        is_direct ? channel_.Write(direct_out_)
-                  : channel_.Write(out_.held(), /*continues=*/!direct_out_.empty());
+  while (!resume_frame_.empty()) {
+    const Result<std::size_t> taken = channel_->Write(resume_frame_.held());
+    if (!taken) return Fail(taken.error());
+    if (*taken == 0) return false;
+    resume_frame_.Drop(*taken);
+  }
+  while (log_.unsent() > 0 && !awaits_resume_) {
+    const std::span<const std::byte> bytes = log_.NextUnsent();
+    const Result<std::size_t> taken = channel_->Write(bytes, bytes.size() < log_.unsent());
     if (!taken) return Fail(taken.error());
     if (*taken == 0) return false;
     transferred_ += *taken;
-    if (is_direct) {
-      direct_out_ = direct_out_.subspan(*taken);
-    } else {
-      out_.Drop(*taken);
-    }
+    log_.MarkSent(*taken);
   }
-  detached_ = {};
-  return channel_.Flush();
+  return channel_->Flush();
 }
 
 void FrameConnection::Read() {
@@ -76,10 +133,10 @@ void FrameConnection::Read() {
   }
   if (into.empty()) {
     read_error_ = Error(StatusCode::kPeerFailed, "{}: received frames in an oversized record",
-                        channel_.peer_name());
+                        channel_->peer_name());
     return;
   }
-  const Result<std::size_t> got = channel_.Read(into);
+  const Result<std::size_t> got = channel_->Read(into);
   if (!got) {
     read_error_ = got.error();
     return;
@@ -91,42 +148,37 @@ void FrameConnection::Read() {
   }
   transferred_ += *got;
   has_received_ |= *got > 0;
-  is_readable_ = *got == into.size() || channel_.HasUnread();
+  is_readable_ = *got == into.size() || channel_->HasUnread();
 }
 
+void FrameConnection::Append(const TransportFrame& frame) {
+  std::ranges::copy(EncodeTransportFrame(frame), log_.Append(kFrameHeaderBytes).begin());
+}
+
+// The copy waits for Transfer, which may run in parallel with that of other connections.
 void FrameConnection::AppendChunk(OutgoingChunk chunk) {
+  AcknowledgeIfDue(/*is_idle_time=*/true);
   Append({.kind = TransportFrame::Kind::kChunk,
           .length = static_cast<std::uint32_t>(chunk.bytes),
           .message = chunk.message->number,
           .value = chunk.offset});
+  chunk.message->bytes.ForEachSegment(chunk.offset, chunk.bytes,
+                                      [&](auto segment) { chunk_segments_.push_back(segment); });
+  chunk_copy_ = log_.Append(chunk.bytes).data();
   chunk_ = std::move(chunk);
-  chunk_taken_ = 0;
 }
 
-std::optional<OutgoingChunk> FrameConnection::AdvanceChunk() {
-  if (chunk_.message == nullptr || !direct_out_.empty() || needs_flush_) return std::nullopt;
-  while (chunk_taken_ < chunk_.bytes) {
-    const auto segment = chunk_.message->bytes.FirstSegment(chunk_.offset + chunk_taken_,
-                                                            chunk_.bytes - chunk_taken_);
-    const bool is_direct = segment.size() >= kMinDirectBytes;
-    if (!is_direct && segment.size() > out_.room()) return std::nullopt;
-    chunk_taken_ += segment.size();
-    if (is_direct) {
-      direct_out_ = segment;
-      return std::nullopt;
-    }
-    out_.Append(segment);
-  }
+std::optional<OutgoingChunk> FrameConnection::TakeSentChunk() {
+  if (chunk_.message == nullptr || has_output()) return std::nullopt;
   return std::exchange(chunk_, {});
 }
 
-void FrameConnection::DetachCanceledChunk() {
-  if (chunk_.message == nullptr || chunk_.message->context != nullptr) return;
-  const std::size_t done = chunk_taken_ - direct_out_.size();
-  detached_.resize(chunk_.bytes - done);
-  chunk_.message->bytes.Gather(chunk_.offset + done, detached_);
-  direct_out_ = detached_;
-  chunk_ = {};
+void FrameConnection::AcknowledgeIfDue(bool is_idle_time) {
+  const bool is_cheap = is_idle_time || log_.unsent() > 0;
+  const std::uint64_t due = is_cheap ? kSharedAcknowledgmentBytes : kSeparateAcknowledgmentBytes;
+  if (processed_ - acknowledged_ < due) return;
+  acknowledged_ = processed_;
+  Append({.kind = TransportFrame::Kind::kAcknowledge, .value = processed_});
 }
 
 void FrameConnection::SetReading(bool is_reading) {
@@ -135,7 +187,7 @@ void FrameConnection::SetReading(bool is_reading) {
 }
 
 std::optional<std::span<const std::byte, kFrameHeaderBytes>> FrameConnection::PeekHeader() const {
-  if (payload_.bytes > 0 || in_.held().size() < kFrameHeaderBytes + channel_.UnverifiedBytes()) {
+  if (reads_payload() || in_.held().size() < kFrameHeaderBytes + channel_->UnverifiedBytes()) {
     return std::nullopt;
   }
   return in_.held().first<kFrameHeaderBytes>();
@@ -143,6 +195,7 @@ std::optional<std::span<const std::byte, kFrameHeaderBytes>> FrameConnection::Pe
 
 void FrameConnection::DropHeader(bool expects_chunk) {
   in_.Drop(kFrameHeaderBytes);
+  if (!awaits_resume_) processed_ += kFrameHeaderBytes;
   expects_chunk_ = expects_chunk;
 }
 
@@ -160,14 +213,15 @@ void FrameConnection::SkipPayload(std::size_t bytes) {
 }
 
 void FrameConnection::AdvancePayload(MessageReceiver& receiver) {
-  if (payload_.bytes == 0) return;
+  if (!reads_payload()) return;
   SkipPayload(std::exchange(direct_received_, 0));
   const auto buffered = in_.held().first(std::min(in_.held().size(), payload_.left));
   if (payload_.is_wanted()) payload_.message->into.Scatter(payload_.offset, buffered);
   SkipPayload(buffered.size());
   in_.Drop(buffered.size());
-  if (payload_.left > 0 || channel_.UnverifiedBytes() > in_.held().size()) return;
+  if (payload_.left > 0 || channel_->UnverifiedBytes() > in_.held().size()) return;
   const Payload done = std::exchange(payload_, {});
+  processed_ += done.bytes;
   if (done.is_wanted()) receiver.EndChunk(*done.message, done.bytes);
 }
 

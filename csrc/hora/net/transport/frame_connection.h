@@ -1,4 +1,4 @@
-// Moves frames over one channel.
+// Moves frames over a channel, and continues on another one if that channel breaks.
 #pragma once
 
 #include <cstddef>
@@ -14,42 +14,58 @@
 #include "hora/net/transport/frame.h"
 #include "hora/net/transport/message_receiver.h"
 #include "hora/net/transport/message_sender.h"
+#include "hora/net/transport/replay_log.h"
 
 namespace hora {
 
-// Headers and short segments pass through a buffer. Long segments move directly between the channel
-// and the caller's memory. No call blocks. Not thread-safe, but Transfer uses nothing that another
-// connection uses, so several connections can transfer at the same time.
+// All output passes through a ReplayLog. Each end counts the bytes of the headers and the complete
+// payloads that it has processed, and reports that position in kAcknowledge frames. A channel that
+// replaces another begins with a kResume frame in each direction, from whose position the other end
+// sends its log again. No frame is therefore lost or processed twice.
+//
+// Long payloads are read directly into the caller's memory. No call blocks. Not thread-safe, but
+// Transfer uses nothing that another connection uses, so several can transfer at the same time.
 class FrameConnection {
  public:
-  explicit FrameConnection(Channel channel) : channel_(std::move(channel)) {}
+  explicit FrameConnection(BlockPool& pool) : log_(pool) {}
 
-  const Channel& channel() const { return channel_; }
+  // Discards the previous channel. Both ends must pass the same `resumes`, which may be false only
+  // for the first channel of each.
+  void Attach(Channel channel, bool resumes);
+  void Detach();
+  const Channel* channel() const { return channel_ ? &*channel_ : nullptr; }
+  bool awaits_resume() const { return awaits_resume_; }
+  // Handles kAcknowledge and kResume. An error means that the peer has violated the protocol.
+  Status HandlePosition(const TransportFrame& frame);
 
   void HandleEvents(std::uint32_t epoll_events);
   std::uint32_t WantedEvents() const;
   // Selects the memory for Transfer. Returns false if Transfer would do nothing.
   bool PrepareTransfer();
-  bool is_bulk() const { return !direct_out_.empty() || !direct_in_.empty(); }  // once prepared
+  bool is_bulk() const;  // once prepared
   void Transfer();
   std::size_t transferred() const { return transferred_; }  // by the last Transfer
 
-  // Output. New frames may be added only to an idle connection, all at once and with a chunk last.
-  bool is_writable() const { return !is_blocked_ && !has_write_failed_; }
-  bool has_output() const { return !out_.empty() || !direct_out_.empty(); }
+  // Output. Chunks and announcements may be added only to an idle connection, with a chunk last.
+  bool is_writable() const { return channel_ && !is_blocked_ && write_error_.ok(); }
+  bool has_output() const { return log_.unsent() > 0 || needs_flush_ || awaits_resume_; }
   bool is_idle() const { return is_writable() && !has_output() && chunk_.message == nullptr; }
-  FixedBuffer& out() { return out_; }
-  void Append(const TransportFrame& frame) { out_.Append(EncodeTransportFrame(frame)); }
+  ReplayLog& out() { return log_; }
+  void Append(const TransportFrame& frame);
+  // The chunk's memory must stay valid until the next Transfer.
   void AppendChunk(OutgoingChunk chunk);
-  // Takes more of the current chunk. Returns the chunk once its memory is no longer needed.
-  std::optional<OutgoingChunk> AdvanceChunk();
-  // Copies the rest of the current chunk if its message is canceled, because a frame must be whole.
-  void DetachCanceledChunk();
+  // Returns the last chunk once the kernel has all of it.
+  std::optional<OutgoingChunk> TakeSentChunk();
+  // Appends a kAcknowledge frame if the peer holds enough memory for that to pay off. The limit is
+  // lower if the frame shares a packet with other output, or if `is_idle_time` is set.
+  void AcknowledgeIfDue(bool is_idle_time = false);
 
   // Input.
   const Status& read_error() const { return read_error_; }
+  // Returns whether the network has caused the read error, and not the peer or corrupted data.
+  bool is_reset() const;
   bool TakeHasReceived() { return std::exchange(has_received_, false); }
-  bool is_reading() const { return is_reading_; }
+  bool is_reading() const { return channel_ && is_reading_; }
   void SetReading(bool is_reading);
   // Returns the next header if it has arrived, and no payload precedes it.
   std::optional<std::span<const std::byte, kFrameHeaderBytes>> PeekHeader() const;
@@ -70,26 +86,31 @@ class FrameConnection {
     bool is_wanted() const { return message != nullptr && !message->into.empty(); }
   };
 
+  bool can_write() const;
+  bool reads_payload() const { return payload_.bytes > 0 && !awaits_resume_; }
   Result<bool> Write();  // returns false if the socket is full
   void Read();
   void SkipPayload(std::size_t bytes);
 
-  Channel channel_;
+  std::optional<Channel> channel_;
   std::size_t transferred_ = 0;
+  bool awaits_resume_ = false;
 
-  FixedBuffer out_{kFrameBufferBytes};
-  std::span<const std::byte> direct_out_;  // follows out_
+  ReplayLog log_;
+  FixedBuffer resume_frame_{kFrameHeaderBytes};  // precedes the log, and is not a part of it
   OutgoingChunk chunk_;
-  std::size_t chunk_taken_ = 0;  // bytes that have been added to out_ or direct_out_
-  std::vector<std::byte> detached_;
+  std::vector<std::span<const std::byte>> chunk_segments_;  // Transfer copies them to chunk_copy_
+  std::byte* chunk_copy_ = nullptr;
   bool is_blocked_ = false;
   bool needs_flush_ = false;
-  bool has_write_failed_ = false;
+  Status write_error_;
 
   FixedBuffer in_{kFrameBufferBytes + kFrameHeaderBytes};
   std::span<std::byte> direct_in_;  // replaces in_ for one Transfer
   std::size_t direct_received_ = 0;
   Payload payload_;
+  std::uint64_t processed_ = 0;     // a position in the peer's log
+  std::uint64_t acknowledged_ = 0;  // the last one that this end has reported
   bool expects_chunk_ = false;
   bool is_reading_ = true;
   bool is_readable_ = true;

@@ -34,9 +34,10 @@ LinkTable::LinkTable(const TcpTransportOptions& options, UniqueFd epoll)
       limits_{.warning = options.silence_warning,
               .timeout = options.heartbeat,
               .start_timeout = options.connect_timeout},
-      resources_{
-          .rank = options.rank, .epoll = std::move(epoll), .heartbeat_timeout = options.heartbeat} {
-}
+      resources_{.rank = options.rank,
+                 .epoll = std::move(epoll),
+                 .heartbeat_timeout = options.heartbeat,
+                 .striping_round_trip = options.striping_round_trip} {}
 
 void LinkTable::SetAddresses(const std::vector<std::vector<SocketAddress>>& addresses_by_rank,
                              std::vector<std::string> hosts_by_rank) {
@@ -175,9 +176,9 @@ std::uint64_t LinkTable::WindowBytes() const {
 }
 
 void LinkTable::HandleConnections(Connector::Results results) {
-  for (auto& [key, channel] : results.accepted) {
+  for (auto& [key, channel, resumes] : results.accepted) {
     PeerLink& link = LinkTo(key.peer, key.plane);
-    link.HandleAccepted(key.stripe, std::move(channel));
+    link.HandleAccepted(key.stripe, std::move(channel), resumes);
     Activate(link);
   }
   for (auto& [key, channel, continues] : results.dialed) {
@@ -185,7 +186,8 @@ void LinkTable::HandleConnections(Connector::Results results) {
     const bool has_timed_out = !channel && channel.error().code() == StatusCode::kTimeout;
     // A canceled message, such as a status request, must not fail a peer that recovers later.
     if (has_timed_out && key.stripe == 0 && link.IgnoreDialTimeout(continues)) continue;
-    if (has_timed_out && redials_ && key.stripe == 0 && link.Redial()) {
+    if (has_timed_out && redials_ && link.NeedsDial(key.stripe)) {
+      link.Redial(key.stripe);
       Log(LogLevel::kWarning, resources_.rank,
           fmt::format("still trying to connect to {}: {}", HostOf(key.peer),
                       channel.error().message()));
@@ -280,7 +282,7 @@ void LinkTable::FailPeer(PeerLink& link, Status cause) {
 Duration LinkTable::HeartbeatPeriod() const {
   Duration shortest = Duration::max();
   for (const PeerLink* const link : links_) {
-    const bool is_checked = link->is_watched() || (limits_.has_timeout() && link->is_connected());
+    const bool is_checked = link->is_watched() || link->is_connected();
     const Duration own = is_checked ? limits_.period() : Duration::zero();
     for (const Duration period : {own, link->requested_period()}) {
       if (period > Duration::zero()) shortest = std::min(shortest, period);
@@ -290,10 +292,13 @@ Duration LinkTable::HeartbeatPeriod() const {
 }
 
 void LinkTable::Tick() {
+  resources_.round_trip = {};
   for (PeerLink* const link : links_) {
     // A receiver has nothing to be acknowledged, and the sender's operation may have completed.
     link->SendHeartbeat(/*probes=*/limits_.has_timeout());
-    if (link->has_frames()) Activate(*link);
+    link->CheckConnections();
+    resources_.round_trip = std::max(resources_.round_trip, link->round_trip());
+    Activate(*link);
     if (link->is_connected()) CheckSilence(*link);
   }
 }
@@ -347,6 +352,8 @@ std::vector<LinkTotals> LinkTable::Received() const {
   }
   return all;
 }
+
+Duration LinkTable::RoundTripTo(int peer) { return LinkTo(peer, control_plane_).round_trip(); }
 
 std::string LinkTable::HostOf(int peer) const {
   return hosts_.empty() ? fmt::format("the host of rank {}", peer)

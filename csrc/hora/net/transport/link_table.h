@@ -37,7 +37,10 @@ class LinkTable {
   void Watch(TransportContext& context, int peer);
   std::uint64_t WindowBytes() const;
 
-  std::vector<LinkTotals> Received() const;  // see TcpTransport
+  // See TcpTransport.
+  std::vector<LinkTotals> Received() const;
+  Duration RoundTripTo(int peer);
+  void OpenSentinel(int peer) { Connect(peer, control_plane_).DialSentinel(); }
 
   void HandleConnections(Connector::Results results);
   void HandleEvents(const ConnectionKey& key, std::uint32_t epoll_events);
@@ -47,7 +50,7 @@ class LinkTable {
   bool Transfer();
 
   Duration HeartbeatPeriod() const;  // zero if no heartbeats are needed
-  // Sends the heartbeats, and warns about or fails silent peers.
+  // Sends the heartbeats, replaces stalled connections, and warns about or fails silent peers.
   void Tick();
 
   void BeginClose() { is_closing_ = true; }

@@ -20,7 +20,7 @@ void MessageSender::Finish(const OutgoingMessage& message, const Status& status)
       {.id = message.id, .peer = peer_, .status = status, .message_bytes = message.bytes.size()});
 }
 
-void MessageSender::Announce(FixedBuffer& out, std::size_t max_inline_bytes) {
+void MessageSender::Announce(ReplayLog& out, std::size_t max_inline_bytes) {
   using enum TransportFrame::Kind;
   while (!announcing_.empty()) {
     Queue& queue = *announcing_.front();
@@ -28,19 +28,21 @@ void MessageSender::Announce(FixedBuffer& out, std::size_t max_inline_bytes) {
     const std::size_t size = message.bytes.size();
     const bool has_credit = queue.used_credit + CreditFor(size) <= kEagerCredit;
     const auto kind = !has_credit ? kOffer : size <= max_inline_bytes ? kInline : kEager;
-    if (out.room() < 3 * kFrameHeaderBytes + (kind == kInline ? size : 0)) return;
+    const std::size_t frame_bytes = kFrameHeaderBytes + (kind == kInline ? size : 0);
+    if (out.unsent() + frame_bytes > kFrameBufferBytes) return;
     if (has_credit) queue.used_credit += CreditFor(size);
     message.number = ++last_announced_;
     message.awaits_ready = kind == kOffer;
-    out.Append(EncodeTransportFrame({.kind = kind,
-                                     .length = LinkMeter::Timestamp(Now()),
-                                     .context = message.context->id,
-                                     .message = message.number,
-                                     .value = size,
-                                     .tag = message.tag}));
+    const std::span<std::byte> frame = out.Append(frame_bytes);
+    std::ranges::copy(EncodeTransportFrame({.kind = kind,
+                                            .length = LinkMeter::Timestamp(Now()),
+                                            .context = message.context->id,
+                                            .message = message.number,
+                                            .value = size,
+                                            .tag = message.tag}),
+                      frame.begin());
     if (kind == kInline) {
-      message.bytes.Gather(0, out.Room().first(size));
-      out.Add(size);
+      message.bytes.Gather(0, frame.last(size));
       Finish(message, Status::Ok());
     } else {
       const auto pending = std::make_shared<OutgoingMessage>(std::move(message));
@@ -59,12 +61,12 @@ void MessageSender::StartSending(Queue& queue, MessagePtr message) {
   if (queue.sending.size() == 1) sending_.push_back(&queue);
 }
 
-OutgoingChunk MessageSender::NextChunk() {
+OutgoingChunk MessageSender::NextChunk(std::size_t max_bytes) {
   Queue& queue = *sending_.front();
   OutgoingMessage& message = *queue.sending.front();
   OutgoingChunk chunk{.message = queue.sending.front(),
                       .offset = message.assigned,
-                      .bytes = std::min(kChunkBytes, message.bytes.size() - message.assigned)};
+                      .bytes = std::min(max_bytes, message.bytes.size() - message.assigned)};
   message.assigned += chunk.bytes;
   backlog_ -= chunk.bytes;
   if (message.assigned == message.bytes.size()) queue.sending.pop_front();
@@ -76,7 +78,7 @@ OutgoingChunk MessageSender::NextChunk() {
 void MessageSender::EndChunk(const OutgoingChunk& chunk) {
   OutgoingMessage& message = *chunk.message;
   message.sent += chunk.bytes;
-  if (message.sent < message.bytes.size()) return;
+  if (message.context == nullptr || message.sent < message.bytes.size()) return;
   Finish(message, Status::Ok());
   announced_.erase(message.number);
 }

@@ -9,9 +9,9 @@
 #include <optional>
 #include <unordered_map>
 
-#include "hora/net/socket/fixed_buffer.h"
 #include "hora/net/transport/context_table.h"
 #include "hora/net/transport/frame.h"
+#include "hora/net/transport/replay_log.h"
 #include "hora/tensor/byte_stream.h"
 
 namespace hora {
@@ -23,7 +23,7 @@ struct OutgoingMessage {
   ByteStream bytes;
   std::uint64_t number = 0;
   std::size_t assigned = 0;  // bytes that have been handed out as chunks
-  std::size_t sent = 0;      // bytes of the chunks that have left the caller's memory
+  std::size_t sent = 0;      // bytes of the chunks that the kernel has taken
   bool awaits_ready = false;
 };
 
@@ -43,16 +43,16 @@ class MessageSender {
       : peer_(peer), contexts_(contexts), frames_(frames) {}
 
   void Post(OutgoingMessage message);
-  // Cancels the sends of `operation`, or all sends of the context. Their chunks must not be read.
+  // Cancels the sends of `operation`, or all sends of the context.
   void Cancel(TransportContext& context, std::optional<std::uint64_t> operation);
   void CloseContext(TransportContext& context);
 
   bool has_announcements() const { return !announcing_.empty(); }
   std::size_t backlog() const { return backlog_; }  // the bytes that NextChunk can hand out
-  // Appends announcements to `out`, and leaves room for two more headers.
-  void Announce(FixedBuffer& out, std::size_t max_inline_bytes);
-  OutgoingChunk NextChunk();  // requires a backlog
-  void EndChunk(const OutgoingChunk& chunk);
+  // Appends announcements to `out`, until it has about kFrameBufferBytes to send.
+  void Announce(ReplayLog& out, std::size_t max_inline_bytes);
+  OutgoingChunk NextChunk(std::size_t max_bytes = kChunkBytes);  // requires a backlog
+  void EndChunk(const OutgoingChunk& chunk);  // ignores a chunk of a canceled message
 
   Status HandleReply(const TransportFrame& frame);  // kReady or kDecline
   Status HandleCredit(const TransportFrame& frame);

@@ -1,17 +1,10 @@
 #include "hora/net/transport/peer_link.h"
 
-#include <netinet/in.h>
-#include <netinet/tcp.h>
-#include <sys/epoll.h>
-#include <sys/socket.h>
-
 #include <algorithm>
-#include <cerrno>
-#include <cstring>
+#include <ranges>
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/base/logging.h"
 #include "hora/net/socket/io.h"
 #include "hora/net/socket/tcp_socket.h"
 
@@ -22,11 +15,10 @@ using FrameKind = TransportFrame::Kind;
 
 // By default, Linux lets one connection have about this many bytes in flight.
 constexpr std::size_t kLongBurstBytes = 3u << 20;
-constexpr std::size_t kMinStripes = 6;  // together they hold kEagerCredit
+constexpr double kLowestFlowLimit = 4e9 / 8;  // bytes per second; clouds allow 5 Gbit/s or more
+constexpr std::size_t kMinStripes = 6;        // together they hold kEagerCredit
 constexpr std::size_t kMinStripedBytes = 512u << 10;
-// Limits the unsent bytes in the kernel. They delay later frames, and cannot move to a faster
-// stripe.
-constexpr int kMaxUnsentBytes = 256 << 10;
+constexpr std::size_t kMinChunkBytes = 8u << 10;
 // Two copies through an outbox cost less than encryption, except for short payloads.
 constexpr std::size_t kMaxLocalInlineBytes = 16u << 10;
 constexpr int kChunksPerProbe = 4;
@@ -42,14 +34,11 @@ PeerLink::PeerLink(int peer, Plane plane, std::string address, std::size_t inter
       resources_(resources),
       sender_(peer, resources.contexts, frames_),
       receiver_(peer, plane, resources.contexts, frames_),
-      stripes_(plane == Plane::kControl ? 1 : 1 + std::max(kMinStripes, interfaces)) {}
+      stripes_(plane == Plane::kControl ? 2 : 2 + std::max(kMinStripes, interfaces)) {}
 
 void PeerLink::Cancel(TransportContext& context, std::uint64_t operation) {
   sender_.Cancel(context, operation);
   receiver_.Cancel(context, operation);
-  for (Stripe& stripe : stripes_) {
-    if (stripe.connection != nullptr) stripe.connection->DetachCanceledChunk();
-  }
 }
 
 void PeerLink::CloseContext(TransportContext& context) {
@@ -60,122 +49,6 @@ void PeerLink::CloseContext(TransportContext& context) {
   if (context.plane != plane_) return;
   sender_.CloseContext(context);
   receiver_.CloseContext(context);
-  for (Stripe& stripe : stripes_) {
-    if (stripe.connection != nullptr) stripe.connection->DetachCanceledChunk();
-  }
-}
-
-ConnectionKey PeerLink::KeyOf(const Stripe& stripe) const {
-  return {peer_, plane_, static_cast<std::uint16_t>(&stripe - stripes_.data())};
-}
-
-void PeerLink::Dial(std::size_t index) {
-  Stripe& stripe = stripes_[index];
-  if (stripe.is_dialing || stripe.connection != nullptr) return;
-  if (index > 0 && resources_.free_stripes == 0) return;
-  if (index > 0) --resources_.free_stripes;
-  stripe.is_dialing = true;
-  resources_.dial_requests.push_back({.key = KeyOf(stripe)});
-  resources_.needs_thread = true;
-}
-
-bool PeerLink::Redial() {
-  if (!std::exchange(stripes_[0].is_dialing, false)) return false;
-  Dial(0);
-  return true;
-}
-
-bool PeerLink::IgnoreDialTimeout(bool continues) {
-  if (is_watched() || !is_flushed() || receiver_.is_waiting() || is_leaving_) return false;
-  if (!continues) stripes_[0].is_dialing = false;
-  return true;
-}
-
-void PeerLink::StopDialing(Stripe& stripe) {
-  if (!std::exchange(stripe.is_dialing, false)) return;
-  if (KeyOf(stripe).stripe > 0) ++resources_.free_stripes;
-  resources_.dial_requests.push_back({.key = KeyOf(stripe), .cancels = true});
-  resources_.needs_thread = true;
-}
-
-void PeerLink::HandleDialed(std::uint16_t index, Result<Channel> channel) {
-  Stripe& stripe = stripes_[index];
-  if (!stripe.is_dialing) return;
-  StopDialing(stripe);
-  if (channel) {
-    Attach(stripe, std::move(*channel));
-    stripe.is_confirmed = true;
-    if (index > 0) stripe.connection->Append({.kind = FrameKind::kHeartbeat});
-  } else if (index == 0) {
-    const Status& error = channel.error();
-    SetOutcome(error.code() == StatusCode::kShutDown
-                   ? error
-                   : Status(StatusCode::kPeerFailed, error.message(), ErrorReason::kUnreachable,
-                            RankSet::Of(peer_)));
-  } else {
-    const bool is_expected = channel.error().code() == StatusCode::kShutDown;
-    Log(is_expected ? LogLevel::kDebug : LogLevel::kInfo, resources_.rank,
-        fmt::format("continuing without stripe {} to rank {} at {}", index, peer_,
-                    channel.error().message()));
-  }
-}
-
-Admission PeerLink::Admit(std::size_t index) const {
-  if (index >= stripes_.size()) return Admission::kInvalidChannel;
-  if (!outcome_.ok()) {
-    return outcome_.code() == StatusCode::kShutDown ? Admission::kClosed : Admission::kFailed;
-  }
-  const Stripe& stripe = stripes_[index];
-  // If both ends dial, the connection of the higher rank is used.
-  if (stripe.connection != nullptr || (stripe.is_dialing && resources_.rank > peer_)) {
-    return Admission::kDuplicate;
-  }
-  const bool has_room = stripe.is_dialing || resources_.free_stripes > 0;
-  return index == 0 || (has_room && !is_leaving_) ? Admission::kAccepted : Admission::kAtCapacity;
-}
-
-void PeerLink::HandleAccepted(std::uint16_t index, Channel channel) {
-  const Admission admission = Admit(index);
-  if (!Connector::Reply(channel, admission) || admission != Admission::kAccepted) return;
-  Stripe& stripe = stripes_[index];
-  StopDialing(stripe);
-  Attach(stripe, std::move(channel));
-  stripe.is_confirmed = index == 0;
-}
-
-void PeerLink::Attach(Stripe& stripe, Channel channel) {
-  setsockopt(channel.fd(), IPPROTO_TCP, TCP_NOTSENT_LOWAT, &kMaxUnsentBytes,
-             sizeof(kMaxUnsentBytes));
-  RetransmitWithin(channel.fd(), resources_.heartbeat_timeout);
-  resources_.round_trip = std::max(resources_.round_trip, MinRoundTrip(channel.fd()));
-  resources_.close_on_fork.Add(channel.fd());
-  resources_.needs_thread = true;  // the heartbeat period may change
-  stripe.connection = std::make_unique<FrameConnection>(std::move(channel));
-  if (KeyOf(stripe).stripe > 0) --resources_.free_stripes;
-  UpdateEvents(stripe, EPOLLIN);
-}
-
-void PeerLink::Disconnect(Stripe& stripe) {
-  if (stripe.connection == nullptr) return;
-  UpdateEvents(stripe, 0);
-  resources_.close_on_fork.Remove(stripe.connection->channel().fd());
-  if (KeyOf(stripe).stripe > 0) ++resources_.free_stripes;
-  stripe = Stripe();
-}
-
-// A socket without events leaves the epoll set, which would otherwise keep reporting its errors.
-void PeerLink::UpdateEvents(Stripe& stripe, std::uint32_t events) {
-  if (events == stripe.events) return;
-  const int operation = events == 0          ? EPOLL_CTL_DEL
-                        : stripe.events == 0 ? EPOLL_CTL_ADD
-                                             : EPOLL_CTL_MOD;
-  stripe.events = events;
-  epoll_event event{.events = events, .data = {.u64 = ToEventData(KeyOf(stripe))}};
-  if (epoll_ctl(resources_.epoll.get(), operation, stripe.connection->channel().fd(), &event) !=
-      0) {
-    SetOutcome(Error(StatusCode::kPeerFailed, "{}: cannot watch the connection: {}", address_,
-                     std::strerror(errno)));
-  }
 }
 
 void PeerLink::HandleEvents(std::uint16_t index, std::uint32_t epoll_events) {
@@ -193,7 +66,7 @@ void PeerLink::Prepare(int threads, std::vector<FrameConnection*>& ready) {
   for (Stripe& stripe : stripes_) {
     FrameConnection* const connection = stripe.connection.get();
     if (connection == nullptr) continue;
-    AdvanceChunk(*connection);
+    if (!stripe.has_said_goodbye) connection->AcknowledgeIfDue();
     if (is_leaving_ && connection->is_idle() && !std::exchange(stripe.has_said_goodbye, true)) {
       connection->Append({.kind = FrameKind::kGoodbye});
     }
@@ -204,7 +77,7 @@ void PeerLink::Prepare(int threads, std::vector<FrameConnection*>& ready) {
 
 void PeerLink::AppendFrames(FrameConnection& primary) {
   for (; !frames_.empty(); frames_.pop_front()) {
-    if (primary.out().room() < 3 * kFrameHeaderBytes) return;
+    if (primary.out().unsent() >= kFrameBufferBytes) return;
     primary.Append(frames_.front());
   }
   sender_.Announce(primary.out(), is_local() ? kMaxLocalInlineBytes : kMaxInlineBytes);
@@ -224,12 +97,21 @@ void PeerLink::AssignChunks(int threads) {
   }
 }
 
+// On a link that is full, more connections only compete and reorder the chunks. They help if the
+// round trip exceeds the window of one, or if the network limits each connection.
+bool PeerLink::MayGainFromStripes() {
+  if (round_trip_ >= resources_.striping_round_trip) return true;
+  Stripe& primary = stripes_[0];
+  if (primary.channel() != nullptr) primary.rate.Update(SendTotalsOf(primary.channel()->fd()));
+  return primary.rate.BytesPerSecond().value_or(0) >= kLowestFlowLimit;
+}
+
 // Chunks rotate over one connection per interface or thread. The other stripes take over only in a
 // long burst and while those are full, because a rarely used connection has a small window.
 void PeerLink::AssignToStripes(int threads, bool is_primary_idle) {
-  const bool is_long = burst_bytes_ + sender_.backlog() >= kLongBurstBytes;
+  const bool is_long = burst_bytes_ + sender_.backlog() >= kLongBurstBytes && MayGainFromStripes();
   const std::size_t rotating = std::max(interfaces_, static_cast<std::size_t>(threads));
-  std::span<Stripe> carriers(stripes_);
+  std::span<Stripe> carriers(stripes_.data(), stripes_.size() - 1);
   if (!is_long) carriers = carriers.first(std::min(rotating, carriers.size()));
   if (burst_bytes_ + sender_.backlog() >= kMinStripedBytes) {
     for (; next_stripe_ < carriers.size(); ++next_stripe_) Dial(next_stripe_);
@@ -238,18 +120,48 @@ void PeerLink::AssignToStripes(int threads, bool is_primary_idle) {
   if (is_long && carriers.size() > 1 && std::ranges::all_of(carriers, &Stripe::is_confirmed)) {
     carriers = carriers.subspan(1);
   }
+  if (interfaces_ > 1) LimitChunksByRate(carriers);
   const std::size_t width = std::min(rotating, carriers.size());
   const std::size_t first = assigned_chunks_;
   std::size_t writing = 0;
   for (std::size_t i = 0; i < carriers.size() && writing < width && sender_.backlog() > 0; ++i) {
     const Stripe& stripe = carriers[i < width ? (first + i) % width : i];
-    if (!stripe.is_confirmed || !stripe.connection->is_writable()) continue;
+    if (!stripe.is_confirmed || !stripe.connection->is_writable() || stripe.chunk_limit == 0)
+      continue;
     ++writing;
     if (&stripe == stripes_.data() ? !is_primary_idle : !stripe.connection->is_idle()) continue;
-    OutgoingChunk chunk = sender_.NextChunk();
+    OutgoingChunk chunk = sender_.NextChunk(stripe.chunk_limit);
     burst_bytes_ += chunk.bytes;
     ++assigned_chunks_;
     stripe.connection->AppendChunk(std::move(chunk));
+  }
+}
+
+// A message is complete only when its slowest chunk has arrived. A connection therefore gets chunks
+// that take about as long as those of the fastest, and none while it has a longer queue in time.
+void PeerLink::LimitChunksByRate(std::span<Stripe> carriers) {
+  const auto is_working = [](const Stripe& stripe) {
+    return stripe.is_confirmed && stripe.channel() != nullptr;
+  };
+  auto working = carriers | std::views::filter(is_working);
+  double fastest = 1;
+  for (Stripe& stripe : working) {
+    stripe.rate.Update(SendTotalsOf(stripe.channel()->fd()));
+    fastest = std::max(fastest, stripe.rate.BytesPerSecond().value_or(0));
+  }
+  const auto share_of = [&](const Stripe& stripe) {
+    return stripe.rate.BytesPerSecond().value_or(fastest) / fastest;
+  };
+  std::vector<double> queues;  // in bytes that the fastest connection sends in the same time
+  for (Stripe& stripe : working) {
+    const auto unsent = static_cast<double>(stripe.connection->out().unsent());
+    queues.push_back((unsent + UnacknowledgedBytes(stripe.channel()->fd())) / share_of(stripe));
+  }
+  auto queue = queues.begin();
+  for (Stripe& stripe : working) {
+    const auto bytes = static_cast<std::size_t>(kChunkBytes * std::min(1.0, 2 * share_of(stripe)));
+    const bool is_behind = *queue++ > std::ranges::min(queues) + kChunkBytes;
+    stripe.chunk_limit = is_behind ? 0 : std::max(kMinChunkBytes, bytes / 64 * 64);
   }
 }
 
@@ -278,21 +190,17 @@ bool PeerLink::AssignSharedChunk(FrameConnection& primary) {
   return slot || pending_probes_ > 0;
 }
 
-void PeerLink::AdvanceChunk(FrameConnection& connection) {
-  if (const auto chunk = connection.AdvanceChunk()) sender_.EndChunk(*chunk);
-}
-
 void PeerLink::Finish() {
   // Any frame can redirect a message, so the bytes that were read directly are counted first.
   for (Stripe& stripe : stripes_) {
     if (stripe.connection == nullptr) continue;
     stripe.connection->AdvancePayload(receiver_);
-    if (!stripe.connection->has_output()) AdvanceChunk(*stripe.connection);
   }
   bool is_open = !is_connected();  // the primary connection is yet to come
   for (Stripe& stripe : stripes_) {
     if (stripe.connection != nullptr) ReadFrames(stripe);
     if (stripe.connection == nullptr) continue;
+    if (const auto chunk = stripe.connection->TakeSentChunk()) sender_.EndChunk(*chunk);
     UpdateEvents(stripe, stripe.connection->WantedEvents());
     is_open |= !stripe.has_heard_goodbye;
   }
@@ -305,15 +213,16 @@ void PeerLink::ReadFrames(Stripe& stripe) {
   while (connection.is_reading()) {
     const auto header = connection.PeekHeader();
     if (!header) {
-      if (!connection.read_error().ok()) HandleBroken(stripe, connection.read_error());
-      return;
+      if (connection.read_error().ok()) return;
+      if (connection.is_reset() && stripe.is_confirmed) return Repair(stripe);
+      return HandleBroken(stripe, connection.read_error());
     }
     stripe.is_confirmed = true;
     const Result<TransportFrame> frame = DecodeTransportFrame(*header);
     if (!frame) return HandleBroken(stripe, WithPeerName(address_, frame.error()));
     const bool is_chunk = frame->kind == FrameKind::kChunk;
-    if (is_chunk && frame->message > receiver_.last_announced() && &stripe != stripes_.data() &&
-        !stripes_[0].has_heard_goodbye) {
+    if (is_chunk && !connection.awaits_resume() && frame->message > receiver_.last_announced() &&
+        &stripe != stripes_.data() && !stripes_[0].has_heard_goodbye) {
       stripe.is_paused = true;
       return connection.SetReading(false);
     }
@@ -328,6 +237,9 @@ Status PeerLink::HandleFrame(Stripe& stripe, const TransportFrame& frame) {
   using enum TransportFrame::Kind;
   if (&stripe != stripes_.data() && frame.kind != kChunk && frame.kind < kHeartbeat) {
     return InvalidFrame(frame, "a kind that only the primary connection carries");
+  }
+  if (frame.kind == kAcknowledge || frame.kind == kResume || stripe.connection->awaits_resume()) {
+    return stripe.connection->HandlePosition(frame);
   }
   switch (frame.kind) {
     case kInline:
@@ -361,6 +273,8 @@ Status PeerLink::HandleFrame(Stripe& stripe, const TransportFrame& frame) {
       resources_.needs_thread = true;
       break;
     case kHeartbeat:
+    case kAcknowledge:
+    case kResume:
       break;
     case kGoodbye:
       has_heard_goodbye_ = stripe.has_heard_goodbye = true;
@@ -431,21 +345,24 @@ bool PeerLink::TakeHasReceived() {
 
 bool PeerLink::IsUnacknowledgedFor(Duration duration) const {
   return std::ranges::any_of(stripes_, [&](const Stripe& stripe) {
-    return stripe.is_confirmed && UnacknowledgedTime(stripe.connection->channel().fd()) >= duration;
+    return stripe.is_confirmed &&
+           (stripe.is_broken() || UnacknowledgedTime(stripe.channel()->fd()) >= duration);
   });
 }
 
 bool PeerLink::HasUndeliveredData() const {
   const auto is_sending = [](const Stripe& stripe) {
-    return stripe.is_confirmed && (stripe.connection->has_output() ||
-                                   UnacknowledgedBytes(stripe.connection->channel().fd()) > 0);
+    return stripe.is_confirmed &&
+           (stripe.connection->has_output() || UnacknowledgedBytes(stripe.channel()->fd()) > 0);
   };
   return !has_ended_ && (!is_flushed() || std::ranges::any_of(stripes_, is_sending));
 }
 
 void PeerLink::SayGoodbye() {
   is_leaving_ = true;
-  for (Stripe& stripe : std::span(stripes_).subspan(1)) StopDialing(stripe);
+  for (Stripe& stripe : std::span(stripes_).subspan(1)) {
+    if (stripe.connection == nullptr) StopDialing(stripe);
+  }
 }
 
 Status PeerLink::ShutDownError() const {

@@ -5,23 +5,28 @@
 #include <cstdint>
 #include <deque>
 #include <memory>
+#include <span>
 #include <string>
 #include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/unique_fd.h"
 #include "hora/net/socket/close_on_fork.h"
+#include "hora/net/socket/congestion_control.h"
 #include "hora/net/transport/connector.h"
 #include "hora/net/transport/context_table.h"
 #include "hora/net/transport/frame_connection.h"
 #include "hora/net/transport/message_receiver.h"
 #include "hora/net/transport/message_sender.h"
 #include "hora/net/transport/outboxes.h"
+#include "hora/net/transport/replay_log.h"
+#include "hora/net/transport/send_rate.h"
 
 namespace hora {
 
 struct DialRequest {
   ConnectionKey key;
+  bool resumes = false;  // the channel replaces an earlier one
   bool cancels = false;
 };
 
@@ -30,9 +35,11 @@ struct LinkResources {
   int rank = 0;
   UniqueFd epoll;  // of the established connections
   Duration heartbeat_timeout = Duration::max();
+  Duration striping_round_trip{};
   CloseOnForkSet close_on_fork{8192};
   ContextTable contexts{};
   Outboxes outboxes{};
+  BlockPool blocks{};
   int free_stripes = 24;  // limits the descriptors of a process with many peers
   Duration round_trip{};  // the longest of all connections, without queueing
   // These are for the transport's thread, which is woken if `needs_thread` is set.
@@ -41,8 +48,9 @@ struct LinkResources {
 };
 
 // Owns a primary connection, which carries all announcements in order, and the stripes, which carry
-// only chunks. One round of I/O is Prepare, Transfer on the selected connections, and Finish. No
-// call blocks. The transport's lock guards the link.
+// only chunks. Either end replaces the channel of a connection that is reset or stalls. One round
+// of I/O is Prepare, Transfer on the selected connections, and Finish. No call blocks. The
+// transport's lock guards the link.
 class PeerLink {
  public:
   // `interfaces` is the number of interfaces that both ends have.
@@ -59,12 +67,17 @@ class PeerLink {
   bool is_unused() const { return !has_ended() && !is_connected() && !stripes_[0].is_dialing; }
   bool is_connected() const { return stripes_[0].connection != nullptr; }
   void Dial() { Dial(0); }
-  // Repeats the failed dial of the primary connection. Returns false if it is no longer needed.
-  bool Redial();
+  void DialSentinel() { Dial(stripes_.size() - 1); }  // see TcpTransport::OpenSentinel
+  // Returns whether the link cannot work without the result of this dial.
+  bool NeedsDial(std::uint16_t stripe) const;
+  void Redial(std::uint16_t stripe);  // repeats a dial that is needed and has timed out
   // Returns true if nothing waits for the primary connection. The dial ends unless it `continues`.
   bool IgnoreDialTimeout(bool continues);
   void HandleDialed(std::uint16_t stripe, Result<Channel> channel);
-  void HandleAccepted(std::uint16_t stripe, Channel channel);
+  void HandleAccepted(std::uint16_t stripe, Channel channel, bool resumes);
+  // Replaces the stalled channels, and sends the overdue acknowledgments. Call periodically.
+  void CheckConnections();
+  Duration round_trip() const { return round_trip_; }  // without queueing; zero if unknown
 
   void HandleEvents(std::uint16_t stripe, std::uint32_t epoll_events);
   void HandleEvents(std::uint32_t epoll_events);  // for all connections
@@ -80,7 +93,7 @@ class PeerLink {
   // Sends a heartbeat if the peer has requested them, or if `probes` is set and a receive waits.
   void SendHeartbeat(bool probes);
   bool TakeHasReceived();
-  // Returns whether a connection waits for an acknowledgment and has had none for `duration`.
+  // Returns whether a connection is broken, or has waited `duration` for an acknowledgment.
   bool IsUnacknowledgedFor(Duration duration) const;
 
   // Returns whether every message that needs no reply from the peer has been given to a connection.
@@ -101,28 +114,43 @@ class PeerLink {
   struct Stripe {
     std::unique_ptr<FrameConnection> connection;
     std::uint32_t events = 0;  // registered with epoll
+    CongestionControl congestion_control;
+    SendRate rate;
+    std::size_t chunk_limit = kChunkBytes;  // see LimitChunksByRate
+    Status break_cause;                     // why the connection has no channel
+    bool was_stalled = false;               // at the last CheckConnections
     bool is_dialing = false;
     // The dialer may still abandon an accepted stripe, until it has sent a frame on it.
     bool is_confirmed = false;
     bool is_paused = false;  // its next chunk has overtaken the announcement
     bool has_said_goodbye = false;
     bool has_heard_goodbye = false;
+
+    const Channel* channel() const { return connection ? connection->channel() : nullptr; }
+    bool is_broken() const { return connection != nullptr && channel() == nullptr; }
   };
 
   bool is_local() const { return resources_.outboxes.Contains(peer_); }
   ConnectionKey KeyOf(const Stripe& stripe) const;
+  // Returns whether the connection counts against LinkResources::free_stripes.
+  bool IsLimited(std::size_t index) const { return index > 0 && index + 1 < stripes_.size(); }
   void Dial(std::size_t index);
+  void StartDialing(Stripe& stripe);
   void StopDialing(Stripe& stripe);
-  Admission Admit(std::size_t index) const;
-  void Attach(Stripe& stripe, Channel channel);
+  void HandleDialError(Stripe& stripe, const Status& error);
+  Admission Admit(std::size_t index, bool resumes) const;
+  void Attach(Stripe& stripe, Channel channel, bool resumes);
+  void Unwatch(Stripe& stripe);
+  void Repair(Stripe& stripe);
   void Disconnect(Stripe& stripe);
   void UpdateEvents(Stripe& stripe, std::uint32_t events);
 
   void AppendFrames(FrameConnection& primary);
   void AssignChunks(int threads);
+  bool MayGainFromStripes();
   void AssignToStripes(int threads, bool is_primary_idle);
+  void LimitChunksByRate(std::span<Stripe> carriers);
   bool AssignSharedChunk(FrameConnection& primary);
-  void AdvanceChunk(FrameConnection& connection);
 
   void ReadFrames(Stripe& stripe);
   Status HandleFrame(Stripe& stripe, const TransportFrame& frame);
@@ -139,10 +167,11 @@ class PeerLink {
   MessageSender sender_;
   MessageReceiver receiver_;
 
-  std::vector<Stripe> stripes_;  // the primary connection is the first
+  std::vector<Stripe> stripes_;  // the primary connection is the first, and the sentinel the last
   std::size_t next_stripe_ = 1;  // the first that this end has not tried to dial
   std::size_t burst_bytes_ = 0;  // assigned since the backlog was last empty
   std::size_t assigned_chunks_ = 0;
+  Duration round_trip_{};
   int unprobed_chunks_ = 0;  // shared chunks since the last probe
   int pending_probes_ = 0;
 

@@ -242,11 +242,11 @@ void TcpTransport::Loop::TakeRequests() {
   });
   next_tick_ = tick_period_ == Duration::zero() ? TimePoint::max()
                                                 : std::min(next_tick_, Now() + tick_period_);
-  for (const auto& [key, cancels] : requests) {
+  for (const auto& [key, resumes, cancels] : requests) {
     if (cancels) {
       connector_->CancelDial(key);
     } else {
-      connector_->StartDial(key);
+      connector_->StartDial(key, resumes);
     }
   }
 }
@@ -260,6 +260,7 @@ void TcpTransport::Loop::TickIfDue() {
 void TcpTransport::Loop::Close(Duration timeout, Duration linger) {
   const std::lock_guard closing(close_mutex_);
   if (connector_ == nullptr) return;
+  connector_->StopRetryingRefusals();
   const TimePoint deadline = Now() + std::min<Duration>(timeout, std::chrono::hours(24));
   {
     const std::lock_guard lock(polling_mutex_);
@@ -386,6 +387,16 @@ std::vector<LinkTotals> TcpTransport::Received() {
   std::vector<LinkTotals> totals;
   loop_->WithLinks([&](LinkTable& links) { totals = links.Received(); });
   return totals;
+}
+
+void TcpTransport::OpenSentinel(int peer) {
+  loop_->WithLinks([&](LinkTable& links) { links.OpenSentinel(peer); });
+}
+
+Duration TcpTransport::RoundTripTo(int peer) {
+  Duration round_trip{};
+  loop_->WithLinks([&](LinkTable& links) { round_trip = links.RoundTripTo(peer); });
+  return round_trip;
 }
 
 void TcpTransport::UseSharedMemory(SharedOutboxes outboxes) {

@@ -29,6 +29,10 @@ struct TcpTransportOptions {
   Duration silence_warning = std::chrono::seconds(3);
   Duration heartbeat = Duration::max();  // a peer fails after this much silence
   Duration connect_timeout = std::chrono::seconds(60);
+  // A firewall may refuse dials for a while, but so does the host of a process that has exited.
+  Duration refusal_timeout = std::chrono::seconds(5);
+  // From this round trip, a long burst needs the windows of several connections.
+  Duration striping_round_trip = std::chrono::milliseconds(5);
   std::vector<SocketAddress> also_bind{};  // for peers that cannot reach `bind`
 };
 
@@ -41,8 +45,9 @@ struct SharedOutboxes {
 };
 
 // Owns the listeners, the connections and one thread, which connects, sends heartbeats, and moves
-// data while no caller polls. Thread-safe. Only Close and the destructor block. A peer that fails
-// stays failed, but the messages that arrived from it before can still be received.
+// data while no caller polls. Thread-safe. Only Close and the destructor block. A connection that
+// is reset or stalls is replaced without loss. A peer that fails stays failed, but the messages
+// that arrived from it before can still be received.
 class TcpTransport final : public Transport, public std::enable_shared_from_this<TcpTransport> {
  public:
   static constexpr std::size_t kOutboxBytes = (4u << 20) + 4096;
@@ -66,8 +71,16 @@ class TcpTransport final : public Transport, public std::enable_shared_from_this
   // Call on all ranks of the host before any of them sends a message to another.
   void UseSharedMemory(SharedOutboxes outboxes);
 
+  // The kernel resets the connections of a killed process that have unread data, which looks like a
+  // fault of the network until the refusal timeout. This opens a connection that stays empty and
+  // therefore ends normally, so that each of the two ranks detects the other's exit at once.
+  void OpenSentinel(int peer);
+
   // Returns what has arrived from each peer that has sent data.
   std::vector<LinkTotals> Received();
+  // Returns the shortest round trip of the control plane's connection to
+  // `peer`; zero if there is none.
+  Duration RoundTripTo(int peer);
 
   // Delivers the messages that have been sent, and waits until the peers have read them, for at
   // most `timeout`. Pending and later operations then fail with kShutDown, here and at the peers.

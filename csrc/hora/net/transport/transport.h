@@ -67,7 +67,7 @@ class Endpoint {
   virtual void TakeCompletions(std::vector<Completion>& completions) = 0;
 
   // Returns how many bytes a caller must keep in flight to fill the links. More than that only
-  // makes its buffers leave the processor's cache. The estimate grows as connections open. One
+  // makes its buffers leave the processor's cache. The estimate follows the round trips. One
   // load.
   virtual std::uint64_t window_bytes() const { return UINT64_MAX; }
 

@@ -1,0 +1,65 @@
+#include "hora/net/transport/replay_log.h"
+
+#include <utility>
+
+#include "hora/net/transport/frame.h"
+
+namespace hora {
+namespace {
+
+constexpr std::size_t kMaxFreeBlocks = 64;  // of each size
+
+}  // namespace
+
+FixedBuffer BlockPool::Take(std::size_t bytes) {
+  const bool is_large = bytes > kFrameBufferBytes;
+  std::vector<FixedBuffer>& blocks = free_[is_large];
+  if (blocks.empty()) return FixedBuffer(is_large ? kChunkBytes : kFrameBufferBytes);
+  FixedBuffer block = std::move(blocks.back());
+  blocks.pop_back();
+  return block;
+}
+
+void BlockPool::Return(FixedBuffer block) {
+  block.Drop(block.held().size());
+  std::vector<FixedBuffer>& blocks = free_[block.room() > kFrameBufferBytes];
+  if (blocks.size() < kMaxFreeBlocks) blocks.push_back(std::move(block));
+}
+
+// A long payload has a block of its own. A block may become one record of the channel, and a record
+// with headers must fit into the receiver's buffer, where it waits to be verified.
+std::span<std::byte> ReplayLog::Append(std::size_t bytes) {
+  if (blocks_.empty() || blocks_.back().held().size() + bytes > kFrameBufferBytes) {
+    blocks_.push_back(pool_.Take(bytes));
+  }
+  const std::span<std::byte> space = blocks_.back().Room().first(bytes);
+  blocks_.back().Add(bytes);
+  end_ += bytes;
+  return space;
+}
+
+std::span<const std::byte> ReplayLog::NextUnsent() const {
+  auto block = blocks_.rbegin();
+  std::uint64_t left = unsent();
+  for (; left > block->held().size(); ++block) left -= block->held().size();
+  return block->held().last(left);
+}
+
+bool ReplayLog::Acknowledge(std::uint64_t position) {
+  if (position < acknowledged_ || position > sent_) return false;
+  acknowledged_ = position;
+  for (; !blocks_.empty() && begin_ + blocks_.front().held().size() <= position;
+       blocks_.pop_front()) {
+    begin_ += blocks_.front().held().size();
+    pool_.Return(std::move(blocks_.front()));
+  }
+  return true;
+}
+
+bool ReplayLog::Rewind(std::uint64_t position) {
+  if (!Acknowledge(position)) return false;
+  sent_ = position;
+  return true;
+}
+
+}  // namespace hora

@@ -1,0 +1,57 @@
+// The bytes of a connection that its peer has not acknowledged.
+#pragma once
+
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <deque>
+#include <span>
+#include <vector>
+
+#include "hora/net/socket/fixed_buffer.h"
+
+namespace hora {
+
+// The free blocks of all logs of a transport. Returns the most recently used one first, because it
+// is probably still cached. Not thread-safe.
+class BlockPool {
+ public:
+  FixedBuffer Take(std::size_t bytes);  // of at most kChunkBytes
+  void Return(FixedBuffer block);
+
+ private:
+  std::array<std::vector<FixedBuffer>, 2> free_;  // for frames, and for chunks
+};
+
+// A reset discards the bytes in both kernels, after their sends have completed. The log therefore
+// keeps a copy until the peer has processed them. A *position* counts the bytes since the first
+// connection. Only Append and Acknowledge use the pool, which must outlive the log. Not
+// thread-safe.
+class ReplayLog {
+ public:
+  explicit ReplayLog(BlockPool& pool) : pool_(pool) {}
+
+  // Returns contiguous space for at most kChunkBytes, which the caller fills before it is sent.
+  std::span<std::byte> Append(std::size_t bytes);
+
+  std::uint64_t acknowledged() const { return acknowledged_; }
+  std::uint64_t unsent() const { return end_ - sent_; }
+  // Returns the longest contiguous prefix of the unsent bytes. Requires unsent() > 0.
+  std::span<const std::byte> NextUnsent() const;
+  void MarkSent(std::size_t bytes) { sent_ += bytes; }
+
+  // These methods return false unless `position` has been sent and not passed by an
+  // acknowledgment.
+  bool Acknowledge(std::uint64_t position);  // frees the bytes before `position`
+  bool Rewind(std::uint64_t position);       // also sends the later bytes again
+
+ private:
+  BlockPool& pool_;
+  std::deque<FixedBuffer> blocks_;
+  std::uint64_t begin_ = 0;  // of the first block
+  std::uint64_t acknowledged_ = 0;
+  std::uint64_t sent_ = 0;
+  std::uint64_t end_ = 0;
+};
+
+}  // namespace hora
