@@ -71,6 +71,10 @@ spec:
           value: hora
         - name: XDG_CACHE_HOME
           value: /tmp/.cache
+        - name: HORA_RACK
+          valueFrom:
+            fieldRef:
+              fieldPath: "metadata.labels['topology.kubernetes.io/zone']"
         - name: WORLD_SIZE
           value: "2"
         - name: MASTER_ADDR

@@ -8,6 +8,7 @@
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
 #include "hora/base/logging.h"
+#include "hora/engine/rack_probe.h"
 #include "hora/negotiation/tree_position.h"
 
 namespace hora {
@@ -35,14 +36,9 @@ std::string_view LibraryOf(std::string_view id) { return id.substr(id.find('\n')
 Result<std::shared_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& config,
                                                      JobGroup group) {
   const std::shared_ptr<JobNetwork> network(new JobNetwork(rank, config, std::move(group)));
-  Status status;
-  if (config.network.library() != "tcp") {
-    // Compare plugins first: ranks would wait forever for a peer that lacks the same plugin.
-    status = network->OpenLibrary();
-    status = network->SyncStatus(status, status.ok() ? PluginId(*network->plugin_) : "");
-    if (!status.ok()) return Fail(std::move(status));
-  }
-  status = network->SyncStatus(network->ConnectAll());
+  // Compare plugins first: ranks would wait forever for a peer that lacks the same plugin.
+  Status status = config.network.library() == "tcp" ? Status::Ok() : network->CompareLibraries();
+  if (status.ok()) status = network->ConnectHosts();
   if (!status.ok()) return Fail(std::move(status));
   network->group_.transport->EndStartup();
   network->has_started_ = true;
@@ -60,27 +56,54 @@ void JobNetwork::Close() {
   }
 }
 
-// A rank that fails publishes its error in the store, where the waiting ranks find it.
-Status JobNetwork::ConnectAll() {
+// Plugins have their own algorithms, and the loopback interface has no racks.
+bool JobNetwork::MeasuresRacks() const {
+  return group_.racks.by_host.empty() && RackProbe::IsUseful(group_.layout.hosts()) && !plugin_ &&
+         group_.layout.local_of(rank_) == 0 && !group_.transport->addresses().front().IsLoopback();
+}
+
+// Rank 0 publishes the measured racks, as one byte per host.
+Status JobNetwork::ConnectHosts() {
+  std::optional<RackProbe> probe;
+  if (MeasuresRacks())
+    probe.emplace(*group_.transport, group_.layout, group_.layout.host_of(rank_));
   bool peer_failed = false;
   Status status = ShareOutboxes();
   if (status.ok()) status = GreetNeighbors(peer_failed);
-  if (status.ok()) {
-    auto connected = Connect({.rank = rank_,
-                              .global_ranks = RankMap(config_.group.global_ranks),
-                              .layout = group_.layout,
-                              .board = group_.host.board,
-                              .timeout = config_.stall_abort});
-    if (connected) global_set_ = std::move(*connected);
-    if (!connected) status = connected.error();
+  // Only the groups of a plugin can fail to connect. Without one, the set must know the racks.
+  if (status.ok() && plugin_) status = ConnectGlobalSet();
+  if (!status.ok() && !peer_failed) PublishFailure(status);
+  const std::vector<int> racks =
+      status.ok() && probe && rank_ == 0 ? probe->Measure() : std::vector<int>();
+  const Result<std::vector<std::string>> values = SyncStatus(status, {racks.begin(), racks.end()});
+  if (!values) return values.error();
+  if (std::ssize(values->front()) == group_.layout.hosts()) {
+    group_.racks.by_host.assign(values->front().begin(), values->front().end());
   }
-  if (status.ok() || peer_failed) return status;
+  if (const std::string notice = rank_ == 0 ? group_.racks.Notice(group_.host_names) : "";
+      !notice.empty()) {
+    Log(LogLevel::kWarning, rank_, notice);
+  }
+  return plugin_ ? Status::Ok() : ConnectGlobalSet();
+}
+
+Status JobNetwork::ConnectGlobalSet() {
+  auto connected = Connect({.rank = rank_,
+                            .global_ranks = RankMap(config_.group.global_ranks),
+                            .layout = group_.layout,
+                            .board = group_.host.board,
+                            .timeout = config_.stall_abort});
+  if (!connected) return connected.error();
+  global_set_ = std::move(*connected);
+  return Status::Ok();
+}
+
+// The waiting ranks find the error in the store. If that is unreachable, they time out instead.
+void JobNetwork::PublishFailure(const Status& status) {
   const std::string text =
       fmt::format("rank {} on {}: {}", rank_, group_.HostOf(rank_), status.message());
-  // If the store is unreachable, the other ranks time out instead.
   [[maybe_unused]] const Status ignored =
       group_.store->Set(FailureKey(), text.substr(0, kMaxStoreValueBytes));
-  return status;
 }
 
 std::string JobNetwork::FailureKey() const {
@@ -106,21 +129,24 @@ Status JobNetwork::ShareOutboxes() {
   return Status::Ok();
 }
 
-// Returns the first ranks of the hosts that this rank connects to at the start. A job that forms
-// again may have failed because of any pair of hosts, and its launcher must find out which.
-std::vector<int> JobNetwork::PeersToGreet() const {
+// Returns the first ranks of the neighboring hosts, if this rank is the first of its host.
+std::vector<int> JobNetwork::TreeNeighbors() const {
   const HostLayout& layout = group_.layout;
   if (layout.local_of(rank_) != 0) return {};
-  if (group_.is_recovery) {
-    std::vector<int> all = layout.column_of(0);
-    std::erase(all, rank_);
-    return all;
-  }
   std::vector<int> peers =
       TreePosition::Of(layout.host_of(rank_), layout.hosts(), group_.host.tunables.tree_fan_out)
           .neighbors();
   for (int& each : peers) each = layout.first_of(each);
   return peers;
+}
+
+// Returns the ranks that this rank connects to at the start. A job that forms again may have failed
+// because of any pair of hosts, and its launcher must find out which.
+std::vector<int> JobNetwork::PeersToGreet() const {
+  if (!group_.is_recovery || group_.layout.local_of(rank_) != 0) return TreeNeighbors();
+  std::vector<int> all = group_.layout.column_of(0);
+  std::erase(all, rank_);
+  return all;
 }
 
 // Exchanges a message with each of them, so that a wrong address or a firewall fails the start of
@@ -137,6 +163,9 @@ Status JobNetwork::GreetNeighbors(bool& peer_failed) {
     pending.insert(pending.end(), 2, peer);
   }
   endpoint->Flush();
+  for (const int peer : TreeNeighbors()) {
+    if (peer < rank_) group_.transport->OpenSentinel(peer);
+  }
   const auto unreachable = [&](int peer, const Status& cause) {
     const StatusCode code = Now() < timeout_at ? cause.code() : StatusCode::kTimeout;
     return Error(code, "rank {} cannot connect to rank {} on {}: {}", rank_, peer,
@@ -165,30 +194,39 @@ Status JobNetwork::GreetNeighbors(bool& peer_failed) {
 }
 
 // A second rendezvous. Without it, a fast rank whose program fails early would disappear while its
-// neighbors are still connecting. `library` is a PluginId that must match on all ranks.
-Status JobNetwork::SyncStatus(const Status& local, const std::string& library) {
-  const std::string payload = local.ok() ? kOkPrefix + library : kErrorPrefix + local.message();
+// neighbors are still connecting. Returns the `value` of each rank.
+Result<std::vector<std::string>> JobNetwork::SyncStatus(const Status& local,
+                                                        const std::string& value) {
+  const std::string payload = local.ok() ? kOkPrefix + value : kErrorPrefix + local.message();
   // A rank that times out in GreetNeighbors must still find the others here.
   const TimePoint deadline = Now() + config_.start_timeout + 3 * kFailureCheckInterval;
   const Result<RendezvousResult> result =
       group_.store->Rendezvous(rank_, group_.layout.size(), payload, deadline);
-  if (!local.ok()) return local;
-  if (!result) return result.error();
-  const std::string& first = result->payloads.front();
-  for (std::size_t rank = 0; rank < result->payloads.size(); ++rank) {
-    const std::string& received = result->payloads[rank];
-    const std::string& host = group_.HostOf(static_cast<int>(rank));
-    if (received.starts_with(kErrorPrefix)) {
-      return Error(StatusCode::kPeerFailed, "rank {} on {} cannot join: {}", rank, host,
-                   received.substr(1))
-          .WithReason(ErrorReason::kPeerInitFailed, RankSet::Of(static_cast<int>(rank)));
-    }
-    if (FamilyOf(received) != FamilyOf(first)) {
-      return Error(StatusCode::kMismatch,
-                   "library mismatch: rank {} on {} uses {}, but rank 0 uses {}. All ranks need "
-                   "the same library; check HORA_MPI and what is installed on that host",
-                   rank, host, LibraryOf(received), LibraryOf(first));
-    }
+  if (!local.ok()) return Fail(local);
+  if (!result) return Fail(result.error());
+  std::vector<std::string> values;
+  for (const std::string& received : result->payloads) {
+    const auto rank = static_cast<int>(values.size());
+    values.push_back(received.empty() ? "" : received.substr(1));
+    if (!received.starts_with(kErrorPrefix)) continue;
+    return Fail(Error(StatusCode::kPeerFailed, "rank {} on {} cannot join: {}", rank,
+                      group_.HostOf(rank), values.back())
+                    .WithReason(ErrorReason::kPeerInitFailed, RankSet::Of(rank)));
+  }
+  return values;
+}
+
+Status JobNetwork::CompareLibraries() {
+  const Status status = OpenLibrary();
+  const auto ids = SyncStatus(status, status.ok() ? PluginId(*plugin_) : "");
+  if (!ids) return ids.error();
+  for (int rank = 0; rank < group_.layout.size(); ++rank) {
+    const std::string& id = (*ids)[static_cast<std::size_t>(rank)];
+    if (FamilyOf(id) == FamilyOf(ids->front())) continue;
+    return Error(StatusCode::kMismatch,
+                 "library mismatch: rank {} on {} uses {}, but rank 0 uses {}. All ranks need "
+                 "the same library; check HORA_MPI and what is installed on that host",
+                 rank, group_.HostOf(rank), LibraryOf(id), LibraryOf(ids->front()));
   }
   return Status::Ok();
 }

@@ -21,9 +21,9 @@ namespace hora {
 // from one rendezvous share this object. Thread-safe.
 class JobNetwork {
  public:
-  // Opens the configured plugin, and connects neighboring hosts. Collective over the job: returns
-  // once all ranks are ready, and one rank's error is reported on all ranks. Blocks for at most
-  // start_timeout.
+  // Opens the configured plugin, and connects neighboring hosts and measures the racks. Collective
+  // over the job: returns once all ranks are ready, and one rank's error is reported on all ranks.
+  // Blocks for at most start_timeout.
   static Result<std::shared_ptr<JobNetwork>> Open(int rank, const Config& config, JobGroup group);
   ~JobNetwork() { Close(); }
 
@@ -47,12 +47,17 @@ class JobNetwork {
       : rank_(rank), config_(config), group_(std::move(group)) {}
 
   Status OpenLibrary();
-  Status ConnectAll();
+  Status ConnectHosts();
+  Status ConnectGlobalSet();
+  bool MeasuresRacks() const;
   Status ShareOutboxes();
+  std::vector<int> TreeNeighbors() const;
   std::vector<int> PeersToGreet() const;
   Status GreetNeighbors(bool& peer_failed);
   std::string FailureKey() const;  // the store key for a rank's connection error
-  Status SyncStatus(const Status& local, const std::string& library = "");
+  void PublishFailure(const Status& status);
+  Result<std::vector<std::string>> SyncStatus(const Status& local, const std::string& value = "");
+  Status CompareLibraries();
 
   const int rank_;
   const Config config_;

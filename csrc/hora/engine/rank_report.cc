@@ -256,6 +256,16 @@ void ReportWriter::AddLinks(const Engine& engine) {
   }
 }
 
+std::string RackOf(const Engine& engine) {
+  const JobGroup& job = engine.own_network()->group();
+  const std::vector<int> racks = job.racks.Of({job.layout.host_of(engine.topology().rank)});
+  if (racks.empty()) return "null";
+  const std::vector<std::string>& names = job.racks.names;
+  return fmt::format(
+      R"({{"number":{},"label":{}}})", racks[0],
+      names.empty() ? "null" : JsonString(names[static_cast<std::size_t>(racks[0])]));
+}
+
 }  // namespace
 
 void AddToReport(const Engine& engine, bool is_group) {
@@ -293,11 +303,13 @@ std::string ReportOfThisRank(bool is_complete) {
   const TimeTotals start = engines.entries.empty() ? end : engines.start;
   ReportWriter writer(end.now, is_complete);
   int rank = -1, size = 0;
+  std::string rack = "null";
   for (const auto& [engine, is_group] : engines.entries) {
     for (const auto& set : engine->Sets()) writer.AddGroup(*set, is_group);
     writer.AddLinks(*engine);
     if (engine->topology().size <= size) continue;
     size = engine->topology().size;
+    if (engine->own_network() != nullptr) rack = RackOf(*engine);
     rank = engine->global().global_ranks().Of(engine->topology().rank);
   }
   const Duration elapsed = end.now - start.now;
@@ -306,11 +318,11 @@ std::string ReportOfThisRank(bool is_complete) {
   return fmt::format(
       R"({{"rank":{},"size":{},"host":{},"pid":{},"elapsed_s":{:.6f},"waiting_s":{:.6f},)"
       R"("transferring_s":{:.6f},"is_blocked":{},"total_wait_s":{:.6f},"total_transfer_s":{:.6f},)"
-      R"("groups":{},"links":{}}})",
+      R"("groups":{},"links":{},"rack":{}}})",
       rank, size, JsonString(HostName()), getpid(), InSeconds(elapsed), InSeconds(waiting),
       InSeconds(blocked - waiting), ProcessAccount::Instance().blocked.is_blocked(),
       InSeconds(end.waiting - start.waiting), InSeconds(end.transferring - start.transferring),
-      JsonList(writer.groups()), JsonList(writer.links()));
+      JsonList(writer.groups()), JsonList(writer.links()), rack);
 }
 
 }  // namespace hora

@@ -6,10 +6,12 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
+#include <cstdlib>
 #include <string_view>
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/hash.h"
 #include "hora/base/logging.h"
 #include "hora/membership/local/local_listener.h"
 #include "hora/membership/rank_info.h"
@@ -44,6 +46,11 @@ Status CheckDataPlane(const RankInfo& info, std::size_t rank) {
       info.data_plane, rank, info.host);
 }
 
+std::string VariableOrEmpty(const char* name) {
+  const char* const value = std::getenv(name);
+  return value == nullptr ? "" : value;
+}
+
 Status CheckRankInfos(const std::vector<RankInfo>& infos) {
   const auto hosts = std::count_if(infos.begin(), infos.end(),
                                    [](const RankInfo& info) { return info.local_rank == 0; });
@@ -60,6 +67,12 @@ Status CheckRankInfos(const std::vector<RankInfo>& infos) {
                    "rank {} on {} was started with HORA_BACKEND={}, rank 0 on {} with {}: set the "
                    "same for all ranks",
                    rank, info.host, info.backend, infos[0].host, infos[0].backend);
+    }
+    if (info.racks_hash != infos[0].racks_hash) {
+      return Error(StatusCode::kMismatch,
+                   "rank {} on {} and rank 0 on {} were started with different values of "
+                   "HORA_RACKS (--racks): set the same for all ranks",
+                   rank, info.host, infos[0].host);
     }
     if (Status status = CheckDataPlane(info, rank); hosts > 1 && !status.ok()) return status;
     if (info.data_plane != infos[0].data_plane) {
@@ -126,6 +139,9 @@ class GroupBuilder {
 
  private:
   Status Listen(const SocketAddress& store) {
+    Result<std::string> rack = RackLabelOf(HostName(), VariableOrEmpty);
+    if (!rack) return rack.error();
+    rack_ = std::move(*rack);
     const Result<std::vector<SocketAddress>> own = ChooseAddresses(options_.interfaces, store);
     if (!own) return own.error();
     data_ =
@@ -163,7 +179,9 @@ class GroupBuilder {
                             .rendezvous = endpoint_.name,
                             .backend = options_.backend,
                             .data_plane = std::string(has_security_mode ? ToString(data_) : kUnset),
-                            .tunables = options_.tunables};
+                            .tunables = options_.tunables,
+                            .rack = rack_,
+                            .racks_hash = HashCombine(0, VariableOrEmpty("HORA_RACKS"))};
     const Result<RendezvousResult> result =
         group_.store->Rendezvous(options_.rank, options_.size, Encode(own_info), deadline_);
     if (!result) return result.error();
@@ -172,18 +190,20 @@ class GroupBuilder {
     infos_ = std::move(*infos);
     group_.generation = result->generation;
     std::vector<int> sizes;
-    std::vector<std::string> hosts, offers;
+    std::vector<std::string> hosts, offers, racks;
     for (const RankInfo& info : infos_) {
       hosts.push_back(info.host);
       offers.push_back(info.address);
       if (info.local_rank == 0) {
         sizes.push_back(info.local_size);
         group_.host_names.push_back(info.host);
+        racks.push_back(info.rack);
       }
     }
     auto peers = ReadTransportOffers(offers, group_.transport->addresses());
     if (!peers) return peers.error();
     group_.layout = HostLayout(std::move(sizes));
+    group_.racks = Racks::FromLabels(racks);
     group_.transport->Begin(group_.generation, std::move(peers->by_interface), std::move(hosts),
                             std::move(peers->alternatives));
     return Status::Ok();
@@ -214,6 +234,7 @@ class GroupBuilder {
   const TimePoint deadline_;
   SecurityMode data_ = SecurityMode::kTls;
   std::string offer_;
+  std::string rack_;
   LocalListener endpoint_;
   std::vector<RankInfo> infos_;
   JobGroup group_;

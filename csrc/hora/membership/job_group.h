@@ -10,6 +10,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/membership/local/host_group.h"
+#include "hora/membership/racks.h"
 #include "hora/net/secure/channel.h"
 #include "hora/net/secure/job_key.h"
 #include "hora/net/store.h"
@@ -51,6 +52,7 @@ struct JobGroup {
   HostGroup host;  // the ranks of this host; its peers have global ranks
   HostLayout layout;
   std::vector<std::string> host_names;  // indexed by host
+  Racks racks;
   std::shared_ptr<Store> store;
   std::shared_ptr<TcpTransport> transport;
   std::uint64_t generation = 0;

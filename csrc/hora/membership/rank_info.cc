@@ -21,9 +21,10 @@ std::string Encode(const RankInfo& info) {
   const auto rendezvous = builder.CreateString(info.rendezvous);
   const auto backend = builder.CreateString(info.backend);
   const auto data_plane = builder.CreateString(info.data_plane);
-  builder.Finish(membership::info::CreateRankInfo(builder, version, info.local_rank,
-                                                  info.local_size, host, address, rendezvous,
-                                                  backend, data_plane, &tunables));
+  const auto rack = builder.CreateString(info.rack);
+  builder.Finish(membership::info::CreateRankInfo(
+      builder, version, info.local_rank, info.local_size, host, address, rendezvous, backend,
+      data_plane, &tunables, rack, info.racks_hash));
   return {reinterpret_cast<const char*>(builder.GetBufferPointer()), builder.GetSize()};
 }
 
@@ -59,7 +60,9 @@ Result<RankInfo> DecodeRankInfo(std::string_view bytes) {
                                .window_bytes = from.window_bytes(),
                                .cache_capacity = from.cache_capacity(),
                                .tree_fan_out = from.tree_fan_out(),
-                               .join_divides_by_size = from.join_divides_by_size()}};
+                               .join_divides_by_size = from.join_divides_by_size()},
+                  .rack = info.rack()->str(),
+                  .racks_hash = info.racks_hash()};
 }
 
 }  // namespace hora

@@ -1,6 +1,7 @@
 // The information that each rank publishes at the rendezvous.
 #pragma once
 
+#include <cstdint>
 #include <string>
 #include <string_view>
 
@@ -19,6 +20,8 @@ struct RankInfo {
   std::string backend;     // the cross-host backend; must match on all ranks
   std::string data_plane;  // the security mode for data; must match on all ranks
   Tunables tunables;       // all ranks use rank 0's values
+  std::string rack{};      // see RackLabelOf
+  std::uint64_t racks_hash = 0;  // of HORA_RACKS; must match on all ranks
 
   friend bool operator==(const RankInfo&, const RankInfo&) = default;
 };

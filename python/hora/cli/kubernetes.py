@@ -180,7 +180,7 @@ def _container(args: argparse.Namespace, name: str, command: Sequence[str]) -> M
         {"name": f"volume-{claims.index(claim)}", "mountPath": path}
         for path, claim in _claims_by_path(args).items()
     ]
-    container = {
+    container: Manifest = {
         "name": name,
         "image": args.image,
         "command": [_escape(argument) for argument in command],
@@ -191,6 +191,9 @@ def _container(args: argparse.Namespace, name: str, command: Sequence[str]) -> M
         "resources": {"limits": resources, "requests": dict(resources)},
         "volumeMounts": [{"name": "shm", "mountPath": "/dev/shm"}, *mounts],
     }
+    if "HORA_RACK" not in _parse_variables(args.env):  # The value is empty without that label.
+        zone = {"fieldRef": {"fieldPath": "metadata.labels['topology.kubernetes.io/zone']"}}
+        container["env"].append({"name": "HORA_RACK", "valueFrom": zone})
     security = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
     return container | ({"securityContext": security} if args.user else {})
 

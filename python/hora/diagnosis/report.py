@@ -68,6 +68,13 @@ class Link(TypedDict):
     seconds: float  # during which at least one message was on its way
 
 
+class Rack(TypedDict):
+    """The rack of a rank's host."""
+
+    number: int
+    label: str | None  # None if the racks were measured
+
+
 class Report(TypedDict):
     """The report of one rank. The times start when the first of its present groups formed."""
 
@@ -85,6 +92,7 @@ class Report(TypedDict):
     total_transfer_s: float
     groups: list[Group]
     links: list[Link]
+    rack: Rack | None  # None if the job has one rack
 
 
 def own_report(*, is_complete: bool = False) -> Report:

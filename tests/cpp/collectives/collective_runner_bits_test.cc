@@ -1,4 +1,4 @@
-// Tests that the bits of a reduction depend only on its operands and the layout.
+// Tests that the bits of a reduction depend only on its operands, the layout and the racks.
 #include <gtest/gtest.h>
 
 #include <bit>
@@ -58,7 +58,7 @@ Words ReducePatterns(Group& group, const ReduceSpec& spec, const std::vector<Wor
 void CheckEqualBits(Group& group, const ReduceSpec& spec, const std::vector<Words>& patterns,
                     const Words& result) {
   const int size = group.size();
-  for (const std::size_t count : {5u, 3100u, 36'000u}) {
+  for (const std::size_t count : {5u, 3100u, 70'000u}) {
     GroupCall allreduce = WithOperands(Allreduce(size, count), spec, patterns);
     for (Words& expected : allreduce.expected) RepeatPattern(result, 0, expected);
     group.Check(std::move(allreduce));
@@ -104,8 +104,40 @@ TEST(CollectiveRunnerBits, DoNotDependOnSizePositionOrAlgorithm) {
   }
 }
 
-TEST(CollectiveRunnerBits, OneLevelRoundsOnceInRankOrder) {
-  for (const int hosts : {2, 7}) {
+// Adds the operands of one rack as the manual describes it.
+Words ReduceByHalves(const ReduceSpec& spec, const std::vector<Words>& patterns) {
+  if (patterns.size() <= 3) return ReduceInRankOrder(spec, patterns);
+  const auto middle = patterns.begin() + std::ssize(patterns) / 2;
+  return ReduceInRankOrder(spec, {ReduceByHalves(spec, {patterns.begin(), middle}),
+                                  ReduceByHalves(spec, {middle, patterns.end()})});
+}
+
+TEST(CollectiveRunnerBits, AllShapesAddTheHalvesOfEachRack) {
+  const ReduceSpec spec{DType::kBFloat16, ReduceOp::kSum};
+  for (const int hosts : {7, 13, 18}) {
+    for (const int racks : {1, 2}) {
+      SCOPED_TRACE(testing::Message() << hosts << " hosts in " << racks << " racks");
+      const std::vector<Words> patterns = RandomPatterns(hosts, spec.dtype);
+      SimulatedNetworkOptions options = Jitter(1);
+      std::vector<std::vector<Words>> by_rack(static_cast<std::size_t>(racks));
+      for (int host = 0; host < hosts; ++host) {
+        options.racks.push_back(host % 3 % racks);
+        by_rack[options.racks.back()].push_back(patterns[host]);
+      }
+      std::vector<Words> sums;
+      for (const std::vector<Words>& rack : by_rack) sums.push_back(ReduceByHalves(spec, rack));
+      const Words result = ReduceByHalves(spec, sums);
+      Group group(EqualHosts(hosts), options);
+      CheckEqualBits(group, spec, patterns, result);
+      GroupCall binary = WithOperands(Allreduce(hosts, 150'000), spec, patterns);
+      for (Words& expected : binary.expected) RepeatPattern(result, 0, expected);
+      group.Check(std::move(binary));
+    }
+  }
+}
+
+TEST(CollectiveRunnerBits, UpToThreeHostsRoundOnceInRankOrder) {
+  for (const int hosts : {2, 3}) {
     Group group(EqualHosts(hosts), Jitter(1));
     for (const DType dtype : {DType::kFloat32, DType::kBFloat16, DType::kInt32}) {
       const ReduceSpec spec{dtype, ReduceOp::kAverage, 0.3, 1.7, hosts};

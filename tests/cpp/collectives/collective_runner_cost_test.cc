@@ -2,6 +2,7 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <bit>
 #include <vector>
 
 #include "collectives/simulated_group.h"
@@ -77,13 +78,30 @@ TEST(CollectiveRunnerCost, RunsOn1024Hosts) {
   EXPECT_EQ(group.Check(Reduce(1024, kCount, 5)).steps, 6);
 }
 
-TEST(CollectiveRunnerCost, LargeCallsHaveOptimalTrafficOnOneLevel) {
+TEST(CollectiveRunnerCost, LargeCallsUseFewPeers) {
+  for (const int hosts : {4, 7, 13, 16, 25, 32}) {
+    SCOPED_TRACE(testing::Message() << hosts << " hosts");
+    Group group(EqualHosts(hosts));
+    constexpr std::size_t kCount = kMiB / 4;
+    const int halvings = std::bit_width(static_cast<unsigned>(hosts - 1));
+    const bool is_even = hosts == 1 << halvings;
+    const SimulatedTraffic allreduce = group.Check(Allreduce(hosts, kCount));
+    EXPECT_LE(allreduce.steps, 2 * halvings - 1);
+    EXPECT_LE(std::ranges::max(allreduce.peers), is_even ? halvings : 3 * halvings);
+    EXPECT_LE(BusiestHost(allreduce, kCount), (is_even ? 2.0 : 2.2) * (hosts - 1) / hosts);
+    const Counts counts = EqualCounts(hosts, kCount / hosts + 1);
+    EXPECT_LE(BusiestHost(group.Check(Allgather(counts)), kCount), is_even ? 1.0 : 1.1);
+    EXPECT_LE(BusiestHost(group.Check(Broadcast(hosts, kCount, 2)), kCount), 1.2);
+  }
+}
+
+TEST(CollectiveRunnerCost, MediumCallsHaveOptimalTrafficOnOneLevel) {
   for (const HostSizes& sizes : {EqualHosts(3), EqualHosts(16), EqualHosts(4, 4), {8, 8, 1}}) {
     SCOPED_TRACE(testing::PrintToString(sizes));
     Group group(sizes);
     const int size = group.size();
     const auto hosts = static_cast<double>(sizes.size());
-    constexpr std::size_t kCount = 100'000;
+    constexpr std::size_t kCount = 60'000;
     const SimulatedTraffic allreduce = group.Check(Allreduce(size, kCount));
     EXPECT_EQ(allreduce.steps, 2);
     EXPECT_NEAR(BusiestHost(allreduce, kCount), 2 * (hosts - 1) / hosts, 0.01);
@@ -97,7 +115,7 @@ TEST(CollectiveRunnerCost, LargeCallsHaveOptimalTrafficOnOneLevel) {
   }
 }
 
-TEST(CollectiveRunnerCost, LargeCallsHaveNearlyOptimalTrafficOnTwoLevels) {
+TEST(CollectiveRunnerCost, MediumCallsHaveNearlyOptimalTrafficOnTwoLevels) {
   for (int hosts = 17; hosts <= 40; ++hosts) {
     SCOPED_TRACE(testing::Message() << hosts << " hosts");
     Group group(EqualHosts(hosts));
@@ -123,7 +141,7 @@ TEST(CollectiveRunnerCost, TwoHostsAllreduceInOneStep) {
 }
 
 TEST(CollectiveRunnerCost, BlocksReachEachHostOnce) {
-  for (const HostSizes& sizes : {EqualHosts(16), EqualHosts(4, 4), EqualHosts(36)}) {
+  for (const HostSizes& sizes : {EqualHosts(16), EqualHosts(4, 4), EqualHosts(48)}) {
     Group group(sizes);
     const Counts counts = EqualCounts(group.size(), 2000);
     const double optimum = 1 - 1 / static_cast<double>(sizes.size());

@@ -124,7 +124,9 @@ class Layouts : public testing::TestWithParam<std::vector<int>> {
 
 TEST_P(Layouts, Conforms) {
   HostRanks group(layout_);
-  const bool one_sum = layout_.hosts() == 1 || layout_.hosts() == layout_.size();
+  // More than three hosts add in the order of the binary tree.
+  const bool one_sum =
+      layout_.hosts() == 1 || (layout_.hosts() == layout_.size() && layout_.hosts() <= 3);
   ExpectConformance(group, {.in_rank_order = one_sum, .edges = {4 * kKiB, 40 * kKiB}});
 }
 

@@ -211,13 +211,15 @@ inline GroupCall Scatter(int size, std::size_t count, int root) {
 // Owns the network and the runners. Runs on the calling thread.
 class Group {
  public:
-  explicit Group(const HostSizes& host_sizes, const SimulatedNetworkOptions& options = {})
+  explicit Group(const HostSizes& host_sizes, const SimulatedNetworkOptions& options = {},
+                 bool knows_racks = true)
       : layout_(host_sizes), network_(layout_, options), ranks_(Index(layout_.size())) {
     for (int rank = 0; rank < size(); ++rank) {
       Rank& state = ranks_[Index(rank)];
       state.endpoint = network_.transport(rank).Open({.wake = [this, rank] { Wake(rank); }});
-      state.runner =
-          std::make_unique<CollectiveRunner>(*state.endpoint, NetworkGroup{rank, layout_});
+      state.runner = std::make_unique<CollectiveRunner>(
+          *state.endpoint,
+          NetworkGroup{rank, layout_, {}, knows_racks ? options.racks : std::vector<int>()});
     }
   }
 

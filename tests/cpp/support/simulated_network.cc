@@ -49,7 +49,14 @@ class SimulatedNetwork::State {
 
   void ResetTraffic() {
     const std::vector<std::uint64_t> zeros(Index(layout_.hosts()));
-    traffic_ = {.sent_bytes = zeros, .received_bytes = zeros};
+    const std::vector<std::uint64_t> racks(
+        options_.racks.empty() ? 1 : Index(std::ranges::max(options_.racks)) + 1);
+    traffic_ = {.sent_bytes = zeros,
+                .received_bytes = zeros,
+                .uplink_sent_bytes = racks,
+                .uplink_received_bytes = racks};
+    traffic_start_ = now_;
+    busy_until_.clear();
     for (Rank& rank : ranks_) {
       rank.peers.clear();
       rank.steps = 0;
@@ -213,22 +220,40 @@ class SimulatedNetwork::State {
     NoticeEarlierFailure(context, key.first);
   }
 
+  // Counts a message between two hosts. Returns the ticks until all of its links have carried it.
+  std::uint64_t Carry(int from, int to, std::uint64_t bytes) {
+    std::uint64_t end = now_;
+    const auto use = [&](std::uint64_t& counter, std::uint64_t bytes_per_tick) {
+      counter += bytes;
+      if (bytes_per_tick == 0) return;
+      std::uint64_t& busy_until = busy_until_[&counter];
+      busy_until = std::max(busy_until, now_) + (bytes + bytes_per_tick - 1) / bytes_per_tick;
+      end = std::max(end, busy_until);
+    };
+    use(traffic_.sent_bytes[Index(from)], options_.host_bytes_per_tick);
+    use(traffic_.received_bytes[Index(to)], options_.host_bytes_per_tick);
+    const std::vector<int>& racks = options_.racks;
+    if (!racks.empty() && racks[Index(from)] != racks[Index(to)]) {
+      use(traffic_.uplink_sent_bytes[Index(racks[Index(from)])], options_.uplink_bytes_per_tick);
+      use(traffic_.uplink_received_bytes[Index(racks[Index(to)])], options_.uplink_bytes_per_tick);
+    }
+    return end - now_;
+  }
+
   void Launch(const MessagePointer& message) {
     const int from = message->from->rank;
     const int to = message->to->rank;
     if (message->is_withdrawn || RankAt(from).failed || RankAt(to).failed) return;
     const bool crosses = CrossesHosts(from, to);
     message->steps = RankAt(from).steps + (crosses ? 1 : 0);
-    if (crosses) {
-      traffic_.sent_bytes[Index(layout_.host_of(from))] += message->memory.size();
-      traffic_.received_bytes[Index(layout_.host_of(to))] += message->memory.size();
-    }
+    const std::uint64_t queued =
+        crosses ? Carry(layout_.host_of(from), layout_.host_of(to), message->memory.size()) : 0;
     const Key key{from, message->tag};
     const bool is_dropped = message->to->is_closed || message->tag.operation < message->to->retired;
     if (!options_.sends_await_receives || is_dropped) After(0, [message] { Read(*message); });
     if (is_dropped) return;
     message->to->messages.emplace(key, message);
-    After(crosses ? kNetworkTicks : 1, [this, message, key] {
+    After(crosses ? kNetworkTicks + queued : 1, [this, message, key] {
       message->has_arrived = true;
       Match(*message->to, key);
     });
@@ -263,6 +288,7 @@ class SimulatedNetwork::State {
       int& steps = RankAt(context.rank).steps;
       steps = std::max(steps, message->steps);
       traffic_.steps = std::max(traffic_.steps, steps);
+      traffic_.ticks = now_ - traffic_start_;
       Complete(context, std::move(completion));
     }
   }
@@ -321,6 +347,8 @@ class SimulatedNetwork::State {
   std::map<std::uint64_t, std::vector<std::function<void()>>> events_;  // by time
   std::uint64_t now_ = 0;
   SimulatedTraffic traffic_;
+  std::uint64_t traffic_start_ = 0;
+  std::map<const std::uint64_t*, std::uint64_t> busy_until_;  // by the counter of a link
 };
 
 SimulatedNetwork::SimulatedNetwork(const HostLayout& layout, const SimulatedNetworkOptions& options)

@@ -1,4 +1,4 @@
-// An in-process network with virtual time, seeded delays and failures.
+// An in-process network with virtual time, racks, link rates, seeded delays and failures.
 #pragma once
 
 #include <cstdint>
@@ -17,6 +17,10 @@ struct SimulatedNetworkOptions {
   std::uint64_t jitter_ticks = 0;
   // If set, a send completes, and reads its memory, only after its receive is posted.
   bool sends_await_receives = false;
+  std::vector<int> racks{};  // by host; empty if all share one
+  // The rate of each host's link and of each rack's uplink, in each direction; 0 is unlimited.
+  std::uint64_t host_bytes_per_tick = 0;
+  std::uint64_t uplink_bytes_per_tick = 0;
 };
 
 // The traffic between hosts since the last ResetTraffic.
@@ -24,9 +28,12 @@ struct SimulatedTraffic {
   // The longest chain of messages in which each was sent after the previous one was received.
   // Without jitter, it is the duration in one-way delays.
   int steps = 0;
-  std::vector<std::uint64_t> sent_bytes;      // by host
-  std::vector<std::uint64_t> received_bytes;  // by host
-  std::vector<int> peers;                     // by rank: distinct peers on other hosts
+  std::vector<std::uint64_t> sent_bytes;             // by host
+  std::vector<std::uint64_t> received_bytes;         // by host
+  std::vector<int> peers;                            // by rank: distinct peers on other hosts
+  std::vector<std::uint64_t> uplink_sent_bytes;      // by rack
+  std::vector<std::uint64_t> uplink_received_bytes;  // by rack
+  std::uint64_t ticks = 0;                           // until the last receive
 };
 
 // Owns the transports of all ranks, and must outlive their endpoints. Messages overtake each other

@@ -62,6 +62,13 @@ def test_repeated_host_keeps_its_advertised_address():
     assert (host.slots, host.advertise) == (3, "2001:db8::7")
 
 
+def test_repeated_host_has_one_rack():
+    (host,) = read_hosts("localhost:1,localhost:2 rack=east", None)
+    assert host.rack == "east"
+    with pytest.raises(UsageError, match="with rack=east and with rack=west"):
+        read_hosts("localhost rack=east,localhost rack=west", None)
+
+
 def test_node_zero_needs_ports_for_the_store_and_for_master_port(monkeypatch):
     monkeypatch.setenv("HORA_SECRET_FILE", "secret")
     argv = ["--nnodes=2", "--node-rank=0", "--nproc-per-node=1", "--master-addr=localhost"]

@@ -36,7 +36,7 @@ def test_indexed_job_uses_pod_0_for_rendezvous(capsys):
         "HORA_HEARTBEAT_SECONDS": "15", "USER": "hora", "XDG_CACHE_HOME": "/tmp/.cache",
         "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": None, "GROUP_WORLD_SIZE": "4",
         "ROLE_NAME": "default", "ROLE_RANK": None, "ROLE_WORLD_SIZE": "4",
-        "MASTER_ADDR": f"{job['metadata']['name']}-0.{pod['subdomain']}",
+        "MASTER_ADDR": f"{job['metadata']['name']}-0.{pod['subdomain']}", "HORA_RACK": None,
     }  # fmt: skip
     assert service["metadata"]["name"] == pod["subdomain"]
     assert service["spec"]["selector"] == policy["spec"]["podSelector"]["matchLabels"]

@@ -168,4 +168,5 @@ def test_json_has_stable_keys():
         "deadlock": [],
         "blocking_ranks": [],
         "ranks": [rank],
+        "racks": [],
     }

@@ -16,6 +16,13 @@ bool IsSmallBuffer(const RankTree& tree, std::uint64_t bytes) {
   return bytes <= kSmallBufferBytes && bytes * siblings <= kSmallLevelBytes;
 }
 
+BroadcastMethod MethodOf(const CallPart& broadcast, int hosts) {
+  if (broadcast.shape != RankTree::Shape::kBinary) return BroadcastMethod::kTree;
+  return broadcast.bytes >= static_cast<std::uint64_t>(hosts) * kChainBytesPerHost
+             ? BroadcastMethod::kChain
+             : BroadcastMethod::kScatter;
+}
+
 // Returns one of `chunks` almost equal parts, which begin at cache lines.
 MemoryRange ChunkOfRange(MemoryRange range, std::uint64_t chunk, std::uint64_t chunks) {
   if (chunks == 1) return range;
@@ -43,14 +50,19 @@ const SlicePlan& CallPlanner::Plans::ReduceScatter() {
   return reduce_scatter_;
 }
 
+BlockSlices CallPlanner::Plans::SlicesOfBlocks() {
+  if (owners_.empty()) owners_ = PlanOwners(tree_);
+  return {ReduceScatter(), owners_};
+}
+
 const SlicePlan& CallPlanner::Plans::LargeAllreduce() {
   if (large_allreduce_.empty()) large_allreduce_ = PlanLargeAllreduce(tree_, rank_);
   return large_allreduce_;
 }
 
-const SlicePlan& CallPlanner::Plans::LargeBroadcast(int root) {
-  SlicePlan& plan = large_broadcasts_[tree_.NodeOf(tree_.host_height(), root)];
-  if (plan.empty()) plan = PlanLargeBroadcast(tree_, rank_, root);
+const BroadcastPlan& CallPlanner::Plans::LargeBroadcast(int root, BroadcastMethod method) {
+  BroadcastPlan& plan = large_broadcasts_[{root, method}];
+  if (plan.empty()) plan = PlanLargeBroadcast(tree_, rank_, root, method);
   return plan;
 }
 
@@ -65,33 +77,61 @@ const RoutePlan& CallPlanner::Plans::RouteTo(int root) {
   return plan;
 }
 
-CallPlanner::Plans& CallPlanner::TreePlans() {
-  if (!tree_plans_) tree_plans_.emplace(layout_, rank_);
-  return *tree_plans_;
+RankTree::Shape CallPlanner::ShapeFor(std::uint64_t bytes) const {
+  using enum RankTree::Shape;
+  if (bytes <= kWideTreeBytes) return kWide;
+  const auto hosts = static_cast<std::uint64_t>(layout_.hosts());
+  return bytes >= hosts * kBinaryTreeBytesPerHost ? kBinary : kHalves;
 }
 
-CallPlanner::Plans& CallPlanner::PlansFor(const CollectiveCall& call) {
-  Plans& plans = TreePlans();
+CallPlanner::Plans& CallPlanner::TreePlans(RankTree::Shape shape) {
+  std::optional<Plans>& plans = tree_plans_[static_cast<std::size_t>(shape)];
+  if (!plans) plans.emplace(RankTree(layout_, rack_sizes_, shape), rank_);
+  return *plans;
+}
+
+CallPlanner::Plans& CallPlanner::PlansFor(const CollectiveCall& call, const CallPart& part) {
+  Plans& plans = TreePlans(part.shape);
   const OpKind kind = call.params.kind;
   const bool reduces = kind == OpKind::kAllreduce || kind == OpKind::kReducescatter;
-  if (plans.tree().levels() == 1 || !reduces || !NeedsExactReduction(call)) return plans;
-  if (!flat_plans_) flat_plans_.emplace(HostLayout({layout_.size()}), rank_);
+  if (plans.tree().binary_levels() == 1 || !reduces || !NeedsExactReduction(call)) return plans;
+  if (!flat_plans_) {
+    flat_plans_.emplace(RankTree(HostLayout({layout_.size()}), {1}, part.shape), rank_);
+  }
   return *flat_plans_;
 }
 
 CallPart CallPlanner::MakePart(CallPart::Kind kind, const CollectiveCall& call,
                                std::uint64_t bytes) {
-  CallPart part{.kind = kind, .bytes = bytes};
+  CallPart part{.kind = kind, .bytes = bytes, .shape = ShapeFor(bytes)};
   if (bytes <= kMinChunkMessageBytes) return part;
+  // Among more than two racks, kScatter would send some bytes twice from the root's rack.
+  if (kind == CallPart::Kind::kBroadcast && rack_sizes_.size() > 2 &&
+      MethodOf(part, layout_.hosts()) == BroadcastMethod::kScatter) {
+    part.shape = RankTree::Shape::kWide;
+  }
   // The number of slices into which the first level between hosts divides a chunk.
-  const RankTree& tree = PlansFor(call).tree();
+  const RankTree& tree = PlansFor(call, part).tree();
   const int height = std::min(tree.host_height() + 1, tree.levels());
   auto slices = static_cast<std::uint64_t>(tree.size() / tree.nodes(height));
   const bool is_whole = kind == CallPart::Kind::kAllreduce || kind == CallPart::Kind::kBroadcast;
-  if (is_whole && tree.hosts() == 2) slices /= 2;
-  part.chunks =
-      std::max(CeilDivide(bytes, std::min(slices * kMaxChunkMessageBytes, kMaxChunkBytes)),
-               std::min(kPipelineChunks, bytes / (slices * kMinChunkMessageBytes)));
+  const bool is_chain = kind == CallPart::Kind::kBroadcast &&
+                        MethodOf(part, layout_.hosts()) == BroadcastMethod::kChain;
+  if (is_chain || (is_whole && tree.hosts() == 2)) {
+    slices = static_cast<std::uint64_t>(tree.size() / tree.hosts());
+  }
+  if (is_chain && tree.hosts() > 2) {
+    // The last chunk reaches the end of the chain after the root has finished.
+    const auto hops = static_cast<std::uint64_t>(tree.hosts() - 2);
+    const std::uint64_t message = std::clamp(bytes / (kChainChunksPerHop * hops * slices),
+                                             kMinChunkMessageBytes / 2, kMaxChunkMessageBytes);
+    part.chunks = CeilDivide(bytes, slices * message);
+    return part;
+  }
+  // Each further level must wait for a whole message before it can send.
+  const std::uint64_t message = kMaxChunkMessageBytes / (tree.levels() > height ? 2 : 1);
+  part.chunks = std::max(CeilDivide(bytes, std::min(slices * message, kMaxChunkBytes)),
+                         std::min(kPipelineChunks, bytes / (slices * kMinChunkMessageBytes)));
   return part;
 }
 
@@ -158,7 +198,7 @@ void CallPlanner::SplitBlocks(CollectiveCall& call, std::vector<CallPart>& parts
 
 void CallPlanner::Schedule(NetworkCall& call, const CallPart& part, std::uint64_t chunk,
                            ChunkSchedule& schedule) {
-  Plans& plans = PlansFor(call.call);
+  Plans& plans = PlansFor(call.call, part);
   const ScheduleContext context{schedule, plans.tree(), rank_, call.call};
   const IndexRange all{0, layout_.size()};
   const IndexRange root{part.root, part.root + 1};
@@ -191,16 +231,17 @@ void CallPlanner::ScheduleBuffer(const ScheduleContext& context, Plans& plans, c
   const bool is_small = IsSmallBuffer(plans.tree(), part.bytes);
   if (part.kind == CallPart::Kind::kBroadcast) {
     if (is_small) return ScheduleAllgather(context, plans.RouteTo(part.root), input, {&output, 1});
-    return ScheduleBroadcast(context, plans.LargeBroadcast(part.root), part.root, input, output);
+    return ScheduleBroadcast(context,
+                             plans.LargeBroadcast(part.root, MethodOf(part, layout_.hosts())),
+                             part.root, input, output);
   }
   if (part.kind == CallPart::Kind::kReduce) {
     if (is_small) return ScheduleReducescatter(context, plans.RouteTo(part.root), {input}, output);
     return ScheduleReduce(context, plans.ReduceScatter(), part.root, input, output);
   }
-  Plans& tree_plans = TreePlans();
-  if (&plans != &tree_plans && part.chunks == 1 &&
+  if (flat_plans_ && &plans == &*flat_plans_ && part.chunks == 1 &&
       part.bytes * static_cast<std::uint64_t>(layout_.size()) <= kGatheredOperandsBytes) {
-    return ScheduleGatheredAllreduce(context, tree_plans.RoutesToAll(), input, output);
+    return ScheduleGatheredAllreduce(context, TreePlans().RoutesToAll(), input, output);
   }
   ScheduleAllreduce(context, is_small ? plans.WholeExchange() : plans.LargeAllreduce(), input,
                     output);
@@ -221,6 +262,10 @@ void CallPlanner::ScheduleBlocks(const ScheduleContext& context, Plans& plans, c
     blocks.push_back(chunk_of(stream, static_cast<int>(blocks.size())));
   }
   const MemoryRange own = chunk_of(gathers ? call.inputs[0] : call.outputs[0], rank_);
+  if (part.bytes > kMinChunkMessageBytes) {
+    if (gathers) return ScheduleAllgather(context, plans.SlicesOfBlocks(), own, blocks);
+    return ScheduleReducescatter(context, plans.SlicesOfBlocks(), blocks, own);
+  }
   if (gathers) return ScheduleAllgather(context, plans.RoutesToAll(), own, blocks);
   ScheduleReducescatter(context, plans.RoutesToAll(), std::move(blocks), own);
 }

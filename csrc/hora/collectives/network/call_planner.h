@@ -1,9 +1,11 @@
 // Chooses the algorithms of a call and divides it into chunks.
 #pragma once
 
+#include <array>
 #include <cstdint>
 #include <map>
 #include <optional>
+#include <utility>
 #include <vector>
 
 #include "hora/base/int_math.h"
@@ -16,6 +18,13 @@ namespace hora {
 // kSmallLevelBytes per level when it sends the whole buffer to each sibling.
 inline constexpr std::uint64_t kSmallBufferBytes = 12 * kKiB;
 inline constexpr std::uint64_t kSmallLevelBytes = 64 * kKiB;
+// Up to this size, a call follows the wide tree, because its steps cost more than its bytes.
+inline constexpr std::uint64_t kWideTreeBytes = 256 * kKiB;
+// From this size per host, a call follows the binary tree, which keeps the fewest connections busy.
+inline constexpr std::uint64_t kBinaryTreeBytesPerHost = 32 * kKiB;
+// From this size per host, filling a chain of all hosts takes a small part of a broadcast.
+inline constexpr std::uint64_t kChainBytesPerHost = 1536 * kKiB;
+inline constexpr std::uint64_t kChainChunksPerHop = 64;
 // Up to this size of all operands together, an exact allreduce gathers them on every rank.
 inline constexpr std::uint64_t kGatheredOperandsBytes = 256 * kKiB;
 // The size of a chunk's messages between hosts. A call uses smaller messages to get
@@ -41,16 +50,19 @@ struct CallPart {
   std::uint64_t bytes = 0;  // of the buffer, or of all blocks; 0 for an alltoall
   std::uint64_t chunks = 1;
   int root = -1;
+  RankTree::Shape shape = RankTree::Shape::kWide;
   MemoryRange input;
   MemoryRange output;
   RankSet skipped;  // allgather and reducescatter: the blocks that other parts transfer
 };
 
-// Owns the tree and the plans of one rank, and computes each on first use. Every choice depends
+// Owns the trees and the plans of one rank, and computes each on first use. Every choice depends
 // only on values that are equal on all ranks. Not thread-safe.
 class CallPlanner {
  public:
-  CallPlanner(const HostLayout& layout, int rank) : layout_(layout), rank_(rank) {}
+  // The arguments are those of RankTree, and must outlive the planner.
+  CallPlanner(const HostLayout& layout, const std::vector<int>& rack_sizes, int rank)
+      : layout_(layout), rack_sizes_(rack_sizes), rank_(rank) {}
 
   // The parts refer to the streams of `call`.
   void Split(NetworkCall& call, std::vector<CallPart>& parts);
@@ -60,13 +72,14 @@ class CallPlanner {
  private:
   class Plans {
    public:
-    Plans(const HostLayout& layout, int rank) : tree_(layout), rank_(rank) {}
+    Plans(RankTree tree, int rank) : tree_(std::move(tree)), rank_(rank) {}
 
     const RankTree& tree() const { return tree_; }
     const SlicePlan& WholeExchange();
     const SlicePlan& ReduceScatter();
+    BlockSlices SlicesOfBlocks();
     const SlicePlan& LargeAllreduce();
-    const SlicePlan& LargeBroadcast(int root);
+    const BroadcastPlan& LargeBroadcast(int root, BroadcastMethod method);
     const RoutePlan& RoutesToAll();
     const RoutePlan& RouteTo(int root);
 
@@ -75,14 +88,16 @@ class CallPlanner {
     const int rank_;
     SlicePlan whole_exchange_;
     SlicePlan reduce_scatter_;
+    std::vector<SliceOwner> owners_;
     SlicePlan large_allreduce_;
-    std::map<int, SlicePlan> large_broadcasts_;  // by the root's host
+    std::map<std::pair<int, BroadcastMethod>, BroadcastPlan> large_broadcasts_;  // by root
     RoutePlan routes_to_all_;
     std::map<int, RoutePlan> routes_;  // by root
   };
 
-  Plans& TreePlans();
-  Plans& PlansFor(const CollectiveCall& call);
+  RankTree::Shape ShapeFor(std::uint64_t bytes) const;
+  Plans& TreePlans(RankTree::Shape shape = RankTree::Shape::kWide);
+  Plans& PlansFor(const CollectiveCall& call, const CallPart& part);
   CallPart MakePart(CallPart::Kind kind, const CollectiveCall& call, std::uint64_t bytes);
   void SplitBlocks(CollectiveCall& call, std::vector<CallPart>& parts);
   void ScheduleBuffer(const ScheduleContext& context, Plans& plans, const CallPart& part,
@@ -91,9 +106,10 @@ class CallPlanner {
                       std::uint64_t chunk) const;
 
   const HostLayout& layout_;
+  const std::vector<int>& rack_sizes_;
   const int rank_;
-  std::optional<Plans> tree_plans_;
-  std::optional<Plans> flat_plans_;  // one level of all ranks, for exact reductions
+  std::array<std::optional<Plans>, 3> tree_plans_;  // by shape
+  std::optional<Plans> flat_plans_;                 // one level of all ranks, for exact reductions
 };
 
 }  // namespace hora

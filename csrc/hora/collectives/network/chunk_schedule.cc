@@ -36,6 +36,10 @@ std::size_t ChunkSchedule::Add(Kind kind, int peer, std::size_t stage, ByteStrea
   return transfers_.size() - 1;
 }
 
+void ChunkSchedule::Send(int peer, ByteStream bytes, bool forwards) {
+  transfers_[Add(Kind::kSend, peer, stages_.size(), std::move(bytes))].forwards = forwards;
+}
+
 void ChunkSchedule::SendInStage(std::size_t stage, int peer, ByteStream bytes) {
   Add(Kind::kSend, peer, stage, std::move(bytes));
 }
@@ -90,7 +94,7 @@ void ChunkSchedule::Post(bool sends) {
   for (std::size_t index = 0; index < transfers_.size(); ++index) {
     Transfer& transfer = transfers_[index];
     if (transfer.phase != Phase::kWaiting || (transfer.kind == Kind::kSend) != sends) continue;
-    if (sends && transfer.stage > stage_) continue;
+    if (sends && transfer.stage + (transfer.forwards ? 1 : 0) > stage_) continue;
     transfer.phase = Phase::kPosted;
     MessageTag tag = address_.first_tag;
     tag.step += transfer.stage;
@@ -169,6 +173,7 @@ void ChunkSchedule::Run(const Reduction& reduction) {
 void ChunkSchedule::Clear() {
   for (ScratchPool::Buffer& buffer : scratch_) pool_.Return(std::move(buffer));
   scratch_.clear();
+  streams_.clear();
   transfers_.clear();
   operands_.clear();
   reductions_.clear();

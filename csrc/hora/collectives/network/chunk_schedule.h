@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <forward_list>
 #include <functional>
 #include <span>
 #include <vector>
@@ -70,9 +71,15 @@ class ChunkSchedule {
 
   explicit ChunkSchedule(ScratchPool& pool) : pool_(pool) {}
 
+  // Returns a range over `stream`, which the schedule keeps until Clear.
+  MemoryRange Keep(ByteStream stream) {
+    return MemoryRange(streams_.emplace_front(std::move(stream)));
+  }
+
   // These methods add to the last stage, which EndStage closes.
   MemoryRange Allocate(std::size_t bytes);
-  void Send(int peer, ByteStream bytes) { SendInStage(stages_.size(), peer, std::move(bytes)); }
+  // A send that `forwards` is posted only after its stage has run.
+  void Send(int peer, ByteStream bytes, bool forwards = false);
   void Receive(int peer, ByteStream into);
   // Returns the index of the transfer, for payload().
   std::size_t ReceiveAnySize(int peer);
@@ -119,6 +126,7 @@ class ChunkSchedule {
     ByteStream bytes;
     Phase phase = Phase::kWaiting;
     std::vector<std::byte> payload;
+    bool forwards = false;
   };
   struct Reduction {
     ReduceSpec spec;
@@ -140,6 +148,7 @@ class ChunkSchedule {
   ScratchPool& pool_;
   std::vector<ScratchPool::Buffer> scratch_;
   std::size_t scratch_bytes_ = 0;
+  std::forward_list<ByteStream> streams_;
   std::vector<Transfer> transfers_;
   std::vector<MemoryRange> operands_;
   std::vector<Reduction> reductions_;

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <bit>
 #include <deque>
 #include <list>
 #include <string>
@@ -9,11 +10,12 @@
 
 #include "hora/base/check.h"
 #include "hora/collectives/network/call_planner.h"
+#include "hora/collectives/network/rack_order.h"
 
 namespace hora {
 namespace {
 
-// No chunk starts while the running chunks hold the endpoint's window, or at most this. The window
+// No chunk starts while the running chunks hold the endpoint's windows, or at most this. The window
 // bounds the scratch memory, and limits the throughput to one window per round trip.
 constexpr std::uint64_t kRunnerWindowBytes = 16 * kMiB;
 // The oldest call may run this many chunks regardless of the window. The oldest chunk of the group
@@ -26,13 +28,23 @@ constexpr std::size_t kProgressBytes = 2 * kMiB;
 constexpr int kIdFieldBits = 22;
 constexpr std::uint64_t kIdFieldMask = (std::uint64_t{1} << kIdFieldBits) - 1;
 
+// A chunk passes each level of the binary tree twice. Every further step between hosts needs
+// another window of the endpoint, or the links idle while the chunks wait there.
+std::uint64_t WindowsFor(int hosts) {
+  const auto levels = static_cast<std::uint64_t>(std::bit_width(static_cast<unsigned>(hosts - 1)));
+  return std::max<std::uint64_t>(2 * levels, 2) - 1;
+}
+
 }  // namespace
 
 class CollectiveRunner::State {
  public:
-  State(Endpoint& endpoint, NetworkGroup group)
-      : endpoint_(endpoint), group_(std::move(group)), planner_(group_.layout, group_.rank) {
-    Check(group_.layout.size() >= 2, "a network group has at least two ranks");
+  State(Endpoint& endpoint, const NetworkGroup& group)
+      : endpoint_(endpoint),
+        order_(group),
+        planner_(order_.layout(), order_.rack_sizes(), order_.PositionOfRank(group.rank)),
+        windows_(WindowsFor(group.layout.hosts())) {
+    Check(group.layout.size() >= 2, "a network group has at least two ranks");
   }
 
   ~State() {
@@ -43,6 +55,7 @@ class CollectiveRunner::State {
     if (spare_calls_.empty()) spare_calls_.emplace_back();
     const auto call = spare_calls_.begin();
     call->request = std::move(request);
+    order_.Renumber(call->request);
     call->parts.clear();
     planner_.Split(call->request, call->parts);
     call->next_part = call->next_chunk = call->started_chunks = 0;
@@ -88,7 +101,7 @@ class CollectiveRunner::State {
     for (const Slot* slot : (call->running.empty() ? calls_.front() : *call).running) {
       slot->schedule.AddAwaitedRanks(ranks);
     }
-    return ranks;
+    return order_.ranks().Of(ranks);
   }
 
   std::uint64_t completed_transfers() const { return completed_transfers_; }
@@ -126,7 +139,8 @@ class CollectiveRunner::State {
       const std::size_t transfer = completion.id & kIdFieldMask;
       if (completion.id - transfer != slot.first_id) continue;
       if (Status status = slot.schedule.Complete(transfer, completion); !status.ok()) {
-        Fail(slot.call, std::move(status), slot.schedule.peer_of(transfer), finished);
+        const int peer = order_.ranks().Of(slot.schedule.peer_of(transfer));
+        Fail(slot.call, std::move(status), peer, finished);
       } else {
         Update(slot, finished);
       }
@@ -148,7 +162,8 @@ class CollectiveRunner::State {
       }
     }
     unstarted_.clear();
-    const std::uint64_t window = std::min(kRunnerWindowBytes, endpoint_.window_bytes());
+    const std::uint64_t window =
+        std::min(kRunnerWindowBytes / windows_, endpoint_.window_bytes()) * windows_;
     while (!waiting_.empty()) {
       const CallIterator call = waiting_.front();
       const bool is_guaranteed = call == calls_.begin() && call->running.size() < kGuaranteedChunks;
@@ -181,7 +196,7 @@ class CollectiveRunner::State {
     }
     const MessageTag tag{call->request.operation, call->request.signature,
                          call->started_chunks++ << ChunkSchedule::kStageBits};
-    slot.schedule.Start({&endpoint_, &group_.peers, tag, slot.first_id});
+    slot.schedule.Start({&endpoint_, &order_.peers(), tag, slot.first_id});
     if (slot.schedule.CanAdvance()) MarkReady(slot);
   }
 
@@ -222,7 +237,7 @@ class CollectiveRunner::State {
     if (mismatch.peer >= 0) {
       result.status = {StatusCode::kMismatch, "the peer sent " + std::to_string(mismatch.bytes) +
                                                   " bytes, but their output has another size"};
-      result.peer = mismatch.peer;
+      result.peer = order_.ranks().Of(mismatch.peer);
       result.peer_bytes = mismatch.bytes;
     }
     Remove(call);
@@ -257,8 +272,9 @@ class CollectiveRunner::State {
   }
 
   Endpoint& endpoint_;
-  const NetworkGroup group_;
+  const RackOrder order_;  // the planner and the schedules use its positions as ranks
   CallPlanner planner_;
+  const std::uint64_t windows_;
   ScratchPool pool_;
 
   std::list<Call> calls_;  // oldest first
@@ -276,8 +292,8 @@ class CollectiveRunner::State {
   std::atomic<bool> has_work_ = false;
 };
 
-CollectiveRunner::CollectiveRunner(Endpoint& endpoint, NetworkGroup group)
-    : state_(std::make_unique<State>(endpoint, std::move(group))) {}
+CollectiveRunner::CollectiveRunner(Endpoint& endpoint, const NetworkGroup& group)
+    : state_(std::make_unique<State>(endpoint, group)) {}
 
 CollectiveRunner::~CollectiveRunner() = default;
 

@@ -16,8 +16,9 @@ namespace hora {
 // The members of a group, as the algorithms see them.
 struct NetworkGroup {
   int rank = 0;
-  HostLayout layout;  // of at least two ranks
-  RankMap peers;      // maps group ranks to the transport's peers
+  HostLayout layout;         // of at least two ranks
+  RankMap peers;             // maps group ranks to the transport's peers
+  std::vector<int> racks{};  // the number of each host's rack; empty if all share one
 };
 
 // One collective. `call` is as for CollectiveBackend, with these differences:
@@ -54,11 +55,12 @@ struct FinishedCall {
 // thread-safe. All ranks must start their calls in the same order. A call writes to an output only
 // final results, which all contributing ranks have sent with the same signature.
 //
-// The order in which an element is summed depends only on the layout, not on the size of the call,
-// the element's position or the algorithm. Results are therefore independent of fusion.
+// The order in which an element is summed depends only on the layout and the racks, not on the size
+// of the call, the element's position or the algorithm. Results are therefore independent of
+// fusion.
 class CollectiveRunner {
  public:
-  CollectiveRunner(Endpoint& endpoint, NetworkGroup group);
+  CollectiveRunner(Endpoint& endpoint, const NetworkGroup& group);
   ~CollectiveRunner();  // cancels the running calls
 
   // The memory of the call is in use until the call has finished or is canceled. No message may

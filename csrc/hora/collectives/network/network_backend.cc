@@ -21,7 +21,7 @@ Status NetworkBackend::Execute(CollectiveCall& call) {
 Status NetworkBackend::Run(const CollectiveCall& call) {
   const EndpointWaiterOptions& options = waiter_.options();
   if (!runner_) {
-    runner_.emplace(waiter_.endpoint(), NetworkGroup{options.rank, layout_, options.peers});
+    runner_.emplace(waiter_.endpoint(), NetworkGroup{options.rank, layout_, options.peers, racks_});
   }
   finished_.clear();
   runner_->Start({.operation = ++calls_, .call = call});

@@ -16,8 +16,9 @@ namespace hora {
 // Execute blocks like EndpointWaiter::Await. After a failure, every later call returns its status.
 class NetworkBackend final : public CollectiveBackend {
  public:
-  NetworkBackend(HostLayout layout, EndpointWaiterOptions options)
-      : layout_(std::move(layout)), waiter_(std::move(options)) {}
+  // `racks` is as for NetworkGroup.
+  NetworkBackend(HostLayout layout, EndpointWaiterOptions options, std::vector<int> racks = {})
+      : layout_(std::move(layout)), racks_(std::move(racks)), waiter_(std::move(options)) {}
 
   std::string_view name() const override { return "tcp"; }
   bool Supports(const OpParams& params) const override;
@@ -29,6 +30,7 @@ class NetworkBackend final : public CollectiveBackend {
   Status Run(const CollectiveCall& call);
 
   const HostLayout layout_;
+  const std::vector<int> racks_;
   EndpointWaiter waiter_;
   std::optional<CollectiveRunner> runner_;
   std::vector<FinishedCall> finished_;

@@ -1,31 +1,52 @@
 #include "hora/collectives/network/rank_tree.h"
 
 #include <algorithm>
-#include <cstdint>
+#include <bit>
 #include <numeric>
 #include <utility>
 
 namespace hora {
 namespace {
 
-std::int64_t IntegerPower(int base, int exponent) {
-  std::int64_t power = 1;
-  for (int i = 0; i < exponent; ++i) power *= base;
-  return power;
+constexpr int kFanOutBits = std::countr_zero(unsigned{RankTree::kFanOut});
+
+// Several levels over uneven racks would send some bytes through a third rack.
+constexpr int kMaxFlatRacks = 7;
+
+// Three units form one node, because halving them would load one of them with an eighth more.
+int BinaryLevelsFor(int units) {
+  return units <= 1 ? 0 : units <= 3 ? 1 : 1 + BinaryLevelsFor((units + 1) / 2);
 }
 
-// Returns the number of children of a node with `levels` levels above its hosts. A divisor of
-// `hosts` is preferred: equal subtrees give every rank one peer per sibling.
-int ChooseChildCount(int hosts, int levels) {
-  int balanced = 1;
-  while (IntegerPower(balanced + 1, levels) <= hosts) ++balanced;
-  const auto fits = [&](int children) {
-    return children * IntegerPower(RankTree::kMaxFanOut, levels - 1) >= hosts;
-  };
-  for (int children = balanced; children >= 2 && fits(children); --children) {
-    if (hosts % children == 0) return children;
+// Halves ranges of units, given by their first units and the total, until all have one unit.
+// Returns the ranges of each height, from the single units up to `firsts`.
+std::vector<std::vector<int>> HalveRanges(std::vector<int> firsts) {
+  int levels = 0;
+  for (std::size_t i = 1; i < firsts.size(); ++i) {
+    levels = std::max(levels, BinaryLevelsFor(firsts[i] - firsts[i - 1]));
   }
-  return fits(balanced) ? balanced : balanced + 1;
+  std::vector<std::vector<int>> heights = {std::move(firsts)};
+  for (; levels > 0; --levels) {
+    const std::vector<int>& parents = heights.back();
+    std::vector<int> lower;
+    for (std::size_t i = 1; i < parents.size(); ++i) {
+      const int units = parents[i] - parents[i - 1];
+      const int children = levels == 1 ? units : BinaryLevelsFor(units) == levels ? 2 : 1;
+      for (int c = 0; c < children; ++c) lower.push_back(parents[i - 1] + units * c / children);
+    }
+    lower.push_back(parents.back());
+    heights.push_back(std::move(lower));
+  }
+  std::ranges::reverse(heights);
+  return heights;
+}
+
+// Returns how many halvings the top level of a wide tree over `units` merges. All levels get about
+// the same number, and zero means that one level suffices.
+int TopLevelBits(int units) {
+  const auto bits = static_cast<int>(std::bit_width(static_cast<unsigned>(units - 1)));
+  const int levels = (bits + kFanOutBits - 1) / kFanOutBits;
+  return levels <= 1 ? 0 : bits / levels;
 }
 
 int IndexOfRangeWith(const std::vector<int>& firsts, int value) {
@@ -39,46 +60,65 @@ IndexRange RangeAtIndex(const std::vector<int>& firsts, int index) {
 
 }  // namespace
 
-RankTree::RankTree(const HostLayout& layout) {
-  int network_levels = 0;
-  while (IntegerPower(kMaxFanOut, network_levels) < layout.hosts()) ++network_levels;
-  fan_out_ = layout.hosts() == 1 ? layout.size() : 0;
-
-  // The first host of each node, from the root down to the hosts.
-  std::vector<std::vector<int>> first_hosts = {{0, layout.hosts()}};
-  for (int levels = network_levels; levels > 0; --levels) {
-    const std::vector<int>& parents = first_hosts.back();
-    std::vector<int> firsts;
-    for (std::size_t parent = 0; parent + 1 < parents.size(); ++parent) {
-      const int hosts = parents[parent + 1] - parents[parent];
-      const int children = ChooseChildCount(hosts, levels);
-      fan_out_ = std::max(fan_out_, children);
-      for (int c = 0; c < children; ++c) firsts.push_back(parents[parent] + hosts * c / children);
-    }
-    firsts.push_back(layout.hosts());
-    first_hosts.push_back(std::move(firsts));
-  }
-
+RankTree::RankTree(const HostLayout& layout, const std::vector<int>& rack_sizes, Shape shape) {
   if (layout.size() > layout.hosts()) {
-    std::vector<int> ranks(static_cast<std::size_t>(layout.size()) + 1);
+    std::vector<int>& ranks = binary_.emplace_back(static_cast<std::size_t>(layout.size()) + 1);
     std::iota(ranks.begin(), ranks.end(), 0);
-    AddHeight(std::move(ranks));
+    AddHeight(0);
     host_height_ = 1;
   }
-  for (; !first_hosts.empty(); first_hosts.pop_back()) {
-    for (int& first : first_hosts.back()) first = layout.first_of(first);
-    AddHeight(std::move(first_hosts.back()));
+  std::vector<int> first_hosts(rack_sizes.size() + 1);
+  std::partial_sum(rack_sizes.begin(), rack_sizes.end(), first_hosts.begin() + 1);
+  for (std::vector<int>& firsts : HalveRanges(first_hosts)) {
+    for (int& first : firsts) first = layout.first_of(first);
+    binary_.push_back(std::move(firsts));
+  }
+  const auto racks = static_cast<int>(rack_sizes.size());
+  const Shape merged = shape == Shape::kBinary ? shape : Shape::kWide;
+  AddHeight(host_height_);
+  AddLevels(binary_levels() - host_height_, std::ranges::max(rack_sizes),
+            racks == 1 ? shape : merged);
+  rack_height_ = levels();
+
+  std::vector<std::vector<int>> above_racks = HalveRanges({0, racks});
+  for (std::size_t height = 1; height < above_racks.size(); ++height) {
+    for (int& first : above_racks[height]) {
+      first = layout.first_of(first_hosts[static_cast<std::size_t>(first)]);
+    }
+    binary_.push_back(std::move(above_racks[height]));
+  }
+  AddLevels(BinaryLevelsFor(racks), racks, racks <= kMaxFlatRacks ? Shape::kWide : merged);
+
+  fan_out_ = layout.hosts() == 1 ? layout.size() : 0;
+  for (int height = host_height_ + 1; height <= levels(); ++height) {
+    for (int node = 0; node < nodes(height); ++node) {
+      fan_out_ = std::max(fan_out_, ChildrenOf(height, node).size());
+    }
   }
 }
 
-void RankTree::AddHeight(std::vector<int> first_rank) {
-  std::vector<int> first_child;
+// Adds the heights that `shape` keeps of the next levels of the binary tree, which join `units`.
+void RankTree::AddLevels(int binary_levels, int units, Shape shape) {
+  if (binary_levels == 0) return;
+  const int top = heights_.back().binary_height + binary_levels;
+  const int bits = shape == Shape::kWide ? TopLevelBits(units) : 1;
+  if (bits > 0) {
+    AddLevels(binary_levels - bits, ((units - 1) >> bits) + 1,
+              shape == Shape::kBinary ? shape : Shape::kWide);
+  }
+  AddHeight(top);
+}
+
+void RankTree::AddHeight(int binary_height) {
+  Height height{.first_rank = binary_[static_cast<std::size_t>(binary_height)],
+                .first_child = {},
+                .binary_height = binary_height};
   if (!heights_.empty()) {
-    for (const int rank : first_rank) {
-      first_child.push_back(IndexOfRangeWith(heights_.back().first_rank, rank));
+    for (const int rank : height.first_rank) {
+      height.first_child.push_back(IndexOfRangeWith(heights_.back().first_rank, rank));
     }
   }
-  heights_.push_back({std::move(first_rank), std::move(first_child)});
+  heights_.push_back(std::move(height));
 }
 
 int RankTree::NodeOf(int height, int rank) const {
@@ -93,10 +133,25 @@ IndexRange RankTree::ChildrenOf(int height, int node) const {
   return RangeAtIndex(At(height).first_child, node);
 }
 
-int RankTree::HostsOf(int height, int node) const {
+int RankTree::WeightOf(int height, int node) const {
   if (height <= host_height_) return 1;
+  const int unit = height < rack_height_ ? host_height_ : rack_height_;
   const IndexRange ranks = RanksOf(height, node);
-  return NodeOf(host_height_, ranks.end - 1) - NodeOf(host_height_, ranks.begin) + 1;
+  return NodeOf(unit, ranks.end - 1) - NodeOf(unit, ranks.begin) + 1;
+}
+
+SumOrder RankTree::SumOrderOf(int height, int node) const {
+  const IndexRange ranks = RanksOf(height, node);
+  SumOrder order{.first_level = At(height - 1).binary_height, .group_sizes = {}};
+  for (int level = order.first_level; level < At(height).binary_height; ++level) {
+    const std::vector<int>& children = binary_[static_cast<std::size_t>(level)];
+    const std::vector<int>& parents = binary_[static_cast<std::size_t>(level) + 1];
+    std::vector<int>& sizes = order.group_sizes.emplace_back();
+    for (auto first = std::ranges::lower_bound(parents, ranks.begin); *first < ranks.end; ++first) {
+      sizes.push_back(IndexOfRangeWith(children, first[1]) - IndexOfRangeWith(children, first[0]));
+    }
+  }
+  return order;
 }
 
 RankTree::Path RankTree::PathOf(int rank) const {

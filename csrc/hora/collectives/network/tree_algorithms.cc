@@ -12,13 +12,14 @@ namespace {
 // Slices begin at multiples of this size, which every element size divides.
 constexpr std::size_t kSliceUnitBytes = 64;
 
-// Returns the reduction at one level. The first level applies the prescale factor, and the last
-// level the postscale factor and the divisor. A float16 sum applies all at the first level, because
-// its partial sums could otherwise overflow.
-ReduceSpec SpecOfLevel(const CollectiveCall& call, std::size_t level, std::size_t levels) {
-  ReduceSpec spec = SpecOf(call);
+// Returns the reduction at one level of the binary tree. The first level applies the prescale
+// factor, and the last level the postscale factor and the divisor. A float16 sum applies all at the
+// first level, because its partial sums could otherwise overflow.
+ReduceSpec SpecOfLevel(const ScheduleContext& context, int level) {
+  ReduceSpec spec = SpecOf(context.call);
   const bool sums = spec.op == ReduceOp::kSum || spec.op == ReduceOp::kAverage;
-  const std::size_t scaling_level = sums && spec.dtype == DType::kFloat16 ? 0 : levels - 1;
+  const int scaling_level =
+      sums && spec.dtype == DType::kFloat16 ? 0 : context.tree.binary_levels() - 1;
   if (level != 0) spec.prescale = 1.0;
   if (level != scaling_level) {
     spec.postscale = 1.0;
@@ -31,10 +32,77 @@ bool KeepsSingleOperand(const ReduceSpec& spec) {
   return spec.op != ReduceOp::kAverage && spec.prescale == 1.0 && spec.postscale == 1.0;
 }
 
+// Returns whether the sum of a node is the operand of its only child.
+template <class Level>
+bool PassesThrough(const ScheduleContext& context, const Level& level) {
+  return level.children == 1 && KeepsSingleOperand(SpecOfLevel(context, level.order.first_level));
+}
+
+// Adds the operands of a node's children as the binary tree does. Operands of absent ranks are
+// empty. Overwrites `operands`.
+void SumChildren(const ScheduleContext& context, const SumOrder& order,
+                 std::vector<MemoryRange>& operands, MemoryRange to) {
+  ChunkSchedule& schedule = context.schedule;
+  int level = order.first_level;
+  for (const std::vector<int>& sizes : order.group_sizes) {
+    const ReduceSpec spec = SpecOfLevel(context, level++);
+    const bool is_last = &sizes == &order.group_sizes.back();
+    auto operand = operands.begin();
+    auto sum = operands.begin();
+    for (const int size : sizes) {
+      if (size == 1 && !is_last && KeepsSingleOperand(spec)) {
+        *sum++ = *operand++;
+        continue;
+      }
+      for (const auto end = operand + size; operand != end; ++operand) {
+        if (operand->size() > 0) schedule.AddOperand(*operand);
+      }
+      *sum = is_last ? to : schedule.Allocate(to.size());
+      schedule.Reduce(spec, *sum++);
+    }
+  }
+}
+
+// Concatenates blocks in the order of their owners' slices, and stretches each slice over its
+// block.
+class BlockBuffer {
+ public:
+  BlockBuffer(ChunkSchedule& schedule, const std::vector<SliceOwner>& owners,
+              std::span<const MemoryRange> blocks)
+      : owners_(owners) {
+    std::vector<std::span<std::byte>> segments;
+    for (const SliceOwner& owner : owners) {
+      const MemoryRange& block = blocks[static_cast<std::size_t>(owner.rank)];
+      block.AppendTo(segments);
+      offsets_.push_back(offsets_.back() + block.size());
+    }
+    memory_ = schedule.Keep(ByteStream(std::move(segments)));
+  }
+
+  MemoryRange memory() const { return memory_; }
+  std::size_t OffsetOf(std::uint32_t position) const {
+    const auto end_of = [](const SliceOwner& owner) { return owner.slice.end; };
+    const auto owner = std::ranges::upper_bound(owners_, position, {}, end_of);
+    const auto index = static_cast<std::size_t>(owner - owners_.begin());
+    if (owner == owners_.end()) return offsets_.back();
+    const std::uint64_t units = (offsets_[index + 1] - offsets_[index]) / kSliceUnitBytes;
+    const auto [begin, end] = owner->slice;
+    return offsets_[index] + units * (position - begin) / (end - begin) * kSliceUnitBytes;
+  }
+
+ private:
+  const std::vector<SliceOwner>& owners_;
+  std::vector<std::size_t> offsets_ = {0};
+  MemoryRange memory_;
+};
+
 // Addresses the slices of a buffer, of which `memory` holds the slice `held`.
 class SlicedMemory {
  public:
   explicit SlicedMemory(MemoryRange whole) : memory_(whole), total_(whole.size()) {}
+  explicit SlicedMemory(const BlockBuffer& blocks) : SlicedMemory(blocks.memory()) {
+    blocks_ = &blocks;
+  }
 
   std::size_t BytesOf(BufferSlice slice) const {
     return slice.empty() ? 0 : OffsetOf(slice.end) - OffsetOf(slice.begin);
@@ -55,6 +123,7 @@ class SlicedMemory {
 
  private:
   std::size_t OffsetOf(std::uint32_t position) const {
+    if (blocks_ != nullptr) return blocks_->OffsetOf(position);
     const std::uint64_t units = CeilDivide(total_, kSliceUnitBytes);
     return std::min(total_, (units * position >> BufferSlice::kBits) * kSliceUnitBytes);
   }
@@ -62,11 +131,12 @@ class SlicedMemory {
   MemoryRange memory_;
   std::size_t total_;
   std::size_t first_ = 0;
+  const BlockBuffer* blocks_ = nullptr;
 };
 
-// Receives the operands of one level, and adds them to the next reduction.
-void ReceiveSliceOperands(const ScheduleContext& context, const SliceLevel& level,
-                          const SlicedMemory& held) {
+// Receives and returns the operands of one level.
+std::vector<MemoryRange> ReceiveSliceOperands(const ScheduleContext& context,
+                                              const SliceLevel& level, const SlicedMemory& held) {
   ChunkSchedule& schedule = context.schedule;
   const RankSet& absent = context.call.absent;
   const std::size_t bytes = held.BytesOf(level.after);
@@ -84,13 +154,15 @@ void ReceiveSliceOperands(const ScheduleContext& context, const SliceLevel& leve
     if (!held.IsSent(link.slice) || absent.Contains(link.peer)) continue;
     schedule.Receive(link.peer, operand_of(link.child)[link.slice].ToStream());
   }
-  if (bytes == 0) return;
+  if (bytes == 0) return {};
+  std::vector<MemoryRange> operands(static_cast<std::size_t>(level.children));
   if (!nests) schedule.Copy(held[kept], operand_of(level.own_child)[kept]);
   for (int child = 0; child < level.children; ++child) {
     if (absent.Contains(child)) continue;  // the children of the only level are the ranks
     const bool is_held = nests && child == level.own_child;
-    schedule.AddOperand(is_held ? held[level.after] : operand_of(child)[level.after]);
+    operands[static_cast<std::size_t>(child)] = (is_held ? held : operand_of(child))[level.after];
   }
+  return operands;
 }
 
 // Leaves the result for the rank's last slice in `output`. Partial sums go to scratch memory.
@@ -102,16 +174,15 @@ void ReduceSlices(const ScheduleContext& context, const SlicePlan& plan, MemoryR
   for (std::size_t k = 0; k < plan.size(); ++k) {
     const SliceLevel& level = plan[k];
     const bool is_last = k + 1 == plan.size();
-    const ReduceSpec spec = SpecOfLevel(context.call, k, plan.size());
-    if (level.children > 1 || !KeepsSingleOperand(spec)) {
+    if (!PassesThrough(context, level)) {
       for (const SliceLevel::Link& link : level.sends) {
         if (!contributes || !held.IsSent(link.slice)) continue;
         schedule.Send(link.peer, held[link.slice].ToStream());
       }
-      ReceiveSliceOperands(context, level, held);
+      std::vector<MemoryRange> operands = ReceiveSliceOperands(context, level, held);
       const std::size_t bytes = held.BytesOf(level.after);
       held = is_last ? output : held.With(schedule.Allocate(bytes), level.after);
-      if (bytes > 0) schedule.Reduce(spec, held[level.after]);
+      if (bytes > 0) SumChildren(context, level.order, operands, held[level.after]);
       // The output may be the input. Without replication, the result for a range proves that the
       // operand for that range has arrived.
       if (is_last && level.replicated && bytes > 0) schedule.AwaitSends();
@@ -143,7 +214,7 @@ ByteStream JoinBlocks(const RouteLevel::Link& link, RangeOf range_of) {
 }
 
 // Replaces the kept blocks by their sums over the level's children. The last level has `output`.
-void ReduceBlocks(const ScheduleContext& context, const RouteLevel& level, const ReduceSpec& spec,
+void ReduceBlocks(const ScheduleContext& context, const RouteLevel& level,
                   std::vector<MemoryRange>& blocks, const MemoryRange* output) {
   ChunkSchedule& schedule = context.schedule;
   const RankSet& absent = context.call.absent;
@@ -170,15 +241,18 @@ void ReduceBlocks(const ScheduleContext& context, const RouteLevel& level, const
     const auto slot = [&](std::size_t block) { return slot_of(link.child, block); };
     schedule.Receive(link.peer, JoinBlocks(link, slot));
   }
+  std::vector<MemoryRange> operands;
   for (const int kept : level.kept) {
     const auto block = static_cast<std::size_t>(kept);
     if (blocks[block].size() == 0) continue;
+    operands.assign(static_cast<std::size_t>(level.children), {});
     for (int child = 0; child < level.children; ++child) {
       if (absent.Contains(child)) continue;  // the children of the only level are the ranks
-      schedule.AddOperand(child == level.own_child ? blocks[block] : slot_of(child, block));
+      operands[static_cast<std::size_t>(child)] =
+          child == level.own_child ? blocks[block] : slot_of(child, block);
     }
     blocks[block] = output != nullptr ? *output : slot_of(level.own_child, block);
-    schedule.Reduce(spec, blocks[block]);
+    SumChildren(context, level.order, operands, blocks[block]);
   }
 }
 
@@ -205,27 +279,19 @@ void ScheduleReduce(const ScheduleContext& context, const SlicePlan& plan, int r
   }
 }
 
-void ScheduleBroadcast(const ScheduleContext& context, const SlicePlan& plan, int root,
+void ScheduleBroadcast(const ScheduleContext& context, const BroadcastPlan& plan, int root,
                        MemoryRange input, MemoryRange output) {
   ChunkSchedule& schedule = context.schedule;
   const SlicedMemory memory(context.rank == root ? input : output);
-  for (int k = 0; k < context.tree.levels(); ++k) {
-    const SliceLevel& level = plan[static_cast<std::size_t>(k)];
-    const IndexRange subtree = context.tree.SubtreeOf(k, root);
-    for (const SliceLevel::Link& link : level.sends) {
-      if (!subtree.Contains(context.rank)) continue;
-      if (memory.IsSent(link.slice)) schedule.Send(link.peer, memory[link.slice].ToStream());
-    }
-    for (const SliceLevel::Link& link : level.receives) {
-      if (!subtree.Contains(link.peer)) continue;
+  for (const BroadcastStep& step : plan) {
+    for (const SliceLevel::Link& link : step.receives) {
       if (memory.IsSent(link.slice)) schedule.Receive(link.peer, memory[link.slice].ToStream());
     }
+    for (const SliceLevel::Link& link : step.sends) {
+      if (!memory.IsSent(link.slice)) continue;
+      schedule.Send(link.peer, memory[link.slice].ToStream(), step.forwards);
+    }
     schedule.EndStage();
-  }
-  for (int k = context.tree.levels() - 1; k >= 0; --k) {
-    const IndexRange subtree = context.tree.SubtreeOf(k, root);
-    GatherSlices(context, plan[static_cast<std::size_t>(k)], memory,
-                 [&](int rank) { return !subtree.Contains(rank); });
   }
   if (context.rank == root) schedule.Copy(input, output);
   schedule.EndStage();
@@ -234,9 +300,8 @@ void ScheduleBroadcast(const ScheduleContext& context, const SlicePlan& plan, in
 void ScheduleReducescatter(const ScheduleContext& context, const RoutePlan& plan,
                            std::vector<MemoryRange> blocks, MemoryRange output) {
   for (std::size_t k = 0; k < plan.size(); ++k) {
-    const ReduceSpec spec = SpecOfLevel(context.call, k, plan.size());
-    if (plan[k].children > 1 || !KeepsSingleOperand(spec)) {
-      ReduceBlocks(context, plan[k], spec, blocks, k + 1 == plan.size() ? &output : nullptr);
+    if (!PassesThrough(context, plan[k])) {
+      ReduceBlocks(context, plan[k], blocks, k + 1 == plan.size() ? &output : nullptr);
     }
     context.schedule.EndStage();
   }
@@ -259,6 +324,23 @@ void ScheduleAllgather(const ScheduleContext& context, const RoutePlan& plan, Me
   }
   if (!owned.empty()) schedule.Copy(input, blocks[own]);
   schedule.EndStage();
+}
+
+void ScheduleReducescatter(const ScheduleContext& context, BlockSlices slices,
+                           std::span<const MemoryRange> blocks, MemoryRange output) {
+  const BlockBuffer buffer(context.schedule, slices.owners, blocks);
+  ReduceSlices(context, slices.plan, buffer.memory(),
+               SlicedMemory(buffer).With(output, slices.plan.back().after));
+}
+
+void ScheduleAllgather(const ScheduleContext& context, BlockSlices slices, MemoryRange input,
+                       std::span<const MemoryRange> blocks) {
+  const BlockBuffer buffer(context.schedule, slices.owners, blocks);
+  context.schedule.Copy(input, blocks[static_cast<std::size_t>(context.rank)]);
+  context.schedule.EndStage();
+  for (auto level = slices.plan.rbegin(); level != slices.plan.rend(); ++level) {
+    GatherSlices(context, *level, SlicedMemory(buffer), [](int) { return true; });
+  }
 }
 
 void ScheduleGatheredAllreduce(const ScheduleContext& context, const RoutePlan& plan,

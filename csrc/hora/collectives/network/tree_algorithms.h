@@ -1,6 +1,6 @@
 // The algorithms between hosts. Each one builds the schedule of one rank for one chunk.
 //
-// All reductions sum the children of each tree node in order, so they give the same bits.
+// All reductions add in the order of the binary tree, so they give the same bits.
 #pragma once
 
 #include <span>
@@ -28,8 +28,8 @@ void ScheduleAllreduce(const ScheduleContext& context, const SlicePlan& plan, Me
 // A reduce-scatter along `plan`, then a gather. Only the root uses `output`.
 void ScheduleReduce(const ScheduleContext& context, const SlicePlan& plan, int root,
                     MemoryRange input, MemoryRange output);
-// A scatter along `plan`, then an allgather in reverse. Only the root uses `input`.
-void ScheduleBroadcast(const ScheduleContext& context, const SlicePlan& plan, int root,
+// Only the root uses `input`.
+void ScheduleBroadcast(const ScheduleContext& context, const BroadcastPlan& plan, int root,
                        MemoryRange input, MemoryRange output);
 
 // Reduces each block to its owner. With one block, it is a reduce along the tree.
@@ -37,6 +37,17 @@ void ScheduleReducescatter(const ScheduleContext& context, const RoutePlan& plan
                            std::vector<MemoryRange> blocks, MemoryRange output);
 // Sends each block from its owner to all ranks. With one block, it is a broadcast along the tree.
 void ScheduleAllgather(const ScheduleContext& context, const RoutePlan& plan, MemoryRange input,
+                       std::span<const MemoryRange> blocks);
+// As the two above, but along the slices of a reduce-scatter, whose last slices stand for the
+// blocks of their owners. Unlike whole blocks, slices divide evenly among subtrees of different
+// sizes.
+struct BlockSlices {
+  const SlicePlan& plan;
+  const std::vector<SliceOwner>& owners;
+};
+void ScheduleReducescatter(const ScheduleContext& context, BlockSlices slices,
+                           std::span<const MemoryRange> blocks, MemoryRange output);
+void ScheduleAllgather(const ScheduleContext& context, BlockSlices slices, MemoryRange input,
                        std::span<const MemoryRange> blocks);
 // An allgather of all operands, which every rank then reduces in rank order.
 void ScheduleGatheredAllreduce(const ScheduleContext& context, const RoutePlan& plan,

@@ -126,7 +126,7 @@ class BundleRouter {
     }
     const auto forward = [&](const BundleEntry& entry, std::span<const std::byte> block) {
       std::vector<std::byte>* const bundle = bundle_for[entry.destination];
-      if (bundle != nullptr) std::ranges::copy(block, Append(*bundle, entry).begin());
+      if (bundle != nullptr) std::copy(block.begin(), block.end(), Append(*bundle, entry).begin());
       return bundle != nullptr;
     };
     if (!ForEachEntry(arrived, forward)) return false;

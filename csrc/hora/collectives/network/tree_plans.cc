@@ -1,8 +1,8 @@
 #include "hora/collectives/network/tree_plans.h"
 
+#include <functional>
 #include <map>
 #include <numeric>
-#include <optional>
 #include <utility>
 
 namespace hora {
@@ -15,20 +15,24 @@ void RotateLinks(std::vector<Link>& links, int rank) {
   std::rotate(links.begin(), next, links.end());
 }
 
+// Returns the share of a child at a level, relative to those of its siblings.
+using Weights = std::function<int(int level, int child, IndexRange siblings)>;
+
 // The slices that all ranks own, from one level to the next.
 class SliceOwners {
  public:
-  explicit SliceOwners(const RankTree& tree)
+  SliceOwners(const RankTree& tree, Weights weights)
       : tree_(tree),
+        weights_(std::move(weights)),
         widths_(static_cast<std::size_t>(tree.size()), std::uint64_t{1} << kWidthBits),
         slices_(widths_.size(), BufferSlice::Whole()) {}
 
   const std::vector<BufferSlice>& slices() const { return slices_; }
 
-  // Divides the buffer among the ranks of each parent. The child at position `skipped` gets none.
-  void Divide(int level, std::optional<int> skipped) {
+  // Divides the buffer among the ranks of each parent.
+  void Divide(int level) {
     for (int node = 0; node < tree_.nodes(level + 1); ++node) {
-      Narrow(level, tree_.ChildrenOf(level + 1, node), skipped);
+      Narrow(level, tree_.ChildrenOf(level + 1, node));
       Place(tree_.RanksOf(level + 1, node));
     }
   }
@@ -42,11 +46,10 @@ class SliceOwners {
     return static_cast<std::uint32_t>((position + (std::uint64_t{1} << (kShift - 1))) >> kShift);
   }
 
-  void Narrow(int level, IndexRange children, std::optional<int> skipped) {
+  void Narrow(int level, IndexRange children) {
     if (children.size() == 1) return;
     const auto weight_of = [&](int child) {
-      const bool is_skipped = skipped && child - children.begin == *skipped % children.size();
-      return static_cast<std::uint64_t>(is_skipped ? 0 : tree_.HostsOf(level, child));
+      return static_cast<std::uint64_t>(weights_(level, child, children));
     };
     std::uint64_t total = 0;
     for (int child = children.begin; child < children.end; ++child) total += weight_of(child);
@@ -76,31 +79,34 @@ class SliceOwners {
   }
 
   const RankTree& tree_;
+  const Weights weights_;
   std::vector<std::uint64_t> widths_;
   std::vector<BufferSlice> slices_;
   std::vector<std::size_t> order_;
 };
 
-SlicePlan PlanSlices(const RankTree& tree, int rank, std::optional<int> root, bool replicate_top) {
+SliceOwners EvenOwners(const RankTree& tree) {
+  return {tree, [&tree](int level, int child, IndexRange) { return tree.WeightOf(level, child); }};
+}
+
+SlicePlan PlanSlices(const RankTree& tree, int rank, SliceOwners& owners,
+                     bool replicate_top = false) {
   SlicePlan plan;
-  SliceOwners owners(tree);
   const auto self = static_cast<std::size_t>(rank);
   for (int level = 0; level < tree.levels(); ++level) {
     const std::vector<BufferSlice> before = owners.slices();
     const bool replicated = replicate_top && level == tree.levels() - 1;
-    std::optional<int> skipped;
-    if (root && level >= tree.host_height()) {
-      skipped = tree.PathOf(*root)[static_cast<std::size_t>(level)];
-    }
-    if (!replicated) owners.Divide(level, skipped);
+    if (!replicated) owners.Divide(level);
     const std::vector<BufferSlice>& after = owners.slices();
 
-    const IndexRange children = tree.ChildrenOf(level + 1, tree.NodeOf(level + 1, rank));
+    const int parent = tree.NodeOf(level + 1, rank);
+    const IndexRange children = tree.ChildrenOf(level + 1, parent);
     SliceLevel step{.children = children.size(),
                     .own_child = tree.NodeOf(level, rank) - children.begin,
                     .before = before[self],
                     .after = after[self],
-                    .replicated = replicated};
+                    .replicated = replicated,
+                    .order = tree.SumOrderOf(level + 1, parent)};
     for (int child = 0; child < children.size(); ++child) {
       const IndexRange peers = tree.RanksOf(level, children.begin + child);
       for (int peer = peers.begin; peer < peers.end; ++peer) {
@@ -137,6 +143,106 @@ void LinkCounterparts(const RankTree& tree, int rank, int level, SliceLevel& ste
   RotateLinks(step.sends, rank);
 }
 
+// Returns the transfers of a level that come from the ranks in `senders`.
+BroadcastStep ScatterStep(const SliceLevel& level, int rank, IndexRange senders) {
+  BroadcastStep step{.sends = level.sends, .receives = level.receives};
+  if (!senders.Contains(rank)) step.sends.clear();
+  std::erase_if(step.receives, [&](const auto& link) { return !senders.Contains(link.peer); });
+  return step;
+}
+
+// Returns the transfers of a level in reverse, except those to the ranks in `complete`.
+BroadcastStep GatherStep(const SliceLevel& level, int rank, IndexRange complete) {
+  BroadcastStep step{.sends = level.receives, .receives = level.sends};
+  if (complete.Contains(rank)) step.receives.clear();
+  std::erase_if(step.sends, [&](const auto& link) { return complete.Contains(link.peer); });
+  return step;
+}
+
+// Adds the transfers of `rank` that move the buffer from the slices of `from` to those of `to`.
+void LinkOwners(IndexRange from, const SliceOwners& before, IndexRange to, const SliceOwners& after,
+                int rank, BroadcastStep& step) {
+  for (int sender = from.begin; sender < from.end; ++sender) {
+    for (int owner = to.begin; owner < to.end; ++owner) {
+      const BufferSlice slice = before.slices()[static_cast<std::size_t>(sender)].Intersect(
+          after.slices()[static_cast<std::size_t>(owner)]);
+      if (slice.empty()) continue;
+      if (sender == rank) step.sends.push_back({.peer = owner, .slice = slice});
+      if (owner == rank) step.receives.push_back({.peer = sender, .slice = slice});
+    }
+  }
+}
+
+// In every node, the child at the position of the root's ancestor owns no share.
+BroadcastPlan PlanTreeBroadcast(const RankTree& tree, int rank, int root) {
+  const RankTree::Path path = tree.PathOf(root);
+  SliceOwners owners(tree, [&](int level, int child, IndexRange siblings) {
+    const int skipped = siblings.begin + path[static_cast<std::size_t>(level)] % siblings.size();
+    return level >= tree.host_height() && child == skipped ? 0 : tree.WeightOf(level, child);
+  });
+  const SlicePlan levels = PlanSlices(tree, rank, owners);
+  BroadcastPlan plan;
+  for (int k = 0; k < tree.levels(); ++k) {
+    plan.push_back(ScatterStep(levels[static_cast<std::size_t>(k)], rank, tree.SubtreeOf(k, root)));
+  }
+  for (int k = tree.levels() - 1; k >= 0; --k) {
+    plan.push_back(GatherStep(levels[static_cast<std::size_t>(k)], rank, tree.SubtreeOf(k, root)));
+  }
+  return plan;
+}
+
+BroadcastPlan PlanScatteredBroadcast(const RankTree& tree, int rank, int root) {
+  const int height = tree.host_height();
+  const IndexRange host = tree.SubtreeOf(height, root);
+  const auto weight_of = [&](int level, int child, IndexRange) {
+    const IndexRange ranks = tree.RanksOf(level, child);
+    const int weight = tree.WeightOf(level, child);
+    if (level < height || !ranks.Contains(root)) return weight;
+    return ranks.size() == host.size() ? 0 : level < tree.rack_height() ? weight - 1 : weight;
+  };
+  SliceOwners senders(tree, weight_of), owners(tree, weight_of);
+  if (height > 0) senders.Divide(0);
+  const SlicePlan levels = PlanSlices(tree, rank, owners);
+
+  BroadcastPlan plan;
+  if (height > 0) plan.push_back(ScatterStep(levels[0], rank, {root, root + 1}));
+  BroadcastStep& scatter = plan.emplace_back();
+  for (const IndexRange others : {IndexRange{0, host.begin}, IndexRange{host.end, tree.size()}}) {
+    LinkOwners(host, senders, others, owners, rank, scatter);
+  }
+  for (int k = tree.levels() - 1; k >= 0; --k) {
+    const IndexRange complete = k < height ? IndexRange{root, root + 1} : host;
+    plan.push_back(GatherStep(levels[static_cast<std::size_t>(k)], rank, complete));
+  }
+  return plan;
+}
+
+// The chain completes each subtree before it leaves it, so it enters each rack once.
+BroadcastPlan PlanChainBroadcast(const RankTree& tree, int rank, int root) {
+  const int height = tree.host_height();
+  std::vector<IndexRange> chain = {tree.SubtreeOf(height, root)};
+  for (int k = height; k < tree.levels(); ++k) {
+    const IndexRange visited = tree.SubtreeOf(k, root), parent = tree.SubtreeOf(k + 1, root);
+    for (int first = parent.begin; first < parent.end; first = tree.SubtreeOf(height, first).end) {
+      if (!visited.Contains(first)) chain.push_back(tree.SubtreeOf(height, first));
+    }
+  }
+  SliceOwners local = EvenOwners(tree);
+  if (height > 0) local.Divide(0);
+  const SliceLevel within_host = PlanReduceScatter(tree, rank).front();
+
+  BroadcastPlan plan;
+  if (height > 0) plan.push_back(ScatterStep(within_host, rank, {root, root + 1}));
+  BroadcastStep hops;
+  for (std::size_t i = 1; i < chain.size(); ++i) {
+    LinkOwners(chain[i - 1], local, chain[i], local, rank, hops);
+  }
+  hops.forwards = true;
+  plan.push_back(std::move(hops));
+  if (height > 0) plan.push_back(GatherStep(within_host, rank, {root, root + 1}));
+  return plan;
+}
+
 std::vector<RouteLevel::Link> ToRouteLinks(std::map<int, RouteLevel::Link> by_peer, int rank) {
   std::vector<RouteLevel::Link> links;
   for (auto& [peer, link] : by_peer) links.push_back(std::move(link));
@@ -152,12 +258,14 @@ SlicePlan PlanWholeExchange(const RankTree& tree, int rank) {
   const bool is_first = rank == host.begin;
   const BufferSlice owned = is_first ? BufferSlice::Whole() : BufferSlice();
   for (int level = 0; level < tree.levels(); ++level) {
-    const IndexRange children = tree.ChildrenOf(level + 1, tree.NodeOf(level + 1, rank));
+    const int parent = tree.NodeOf(level + 1, rank);
+    const IndexRange children = tree.ChildrenOf(level + 1, parent);
     SliceLevel step{.children = children.size(),
                     .own_child = tree.NodeOf(level, rank) - children.begin,
                     .before = level == 0 ? BufferSlice::Whole() : owned,
                     .after = owned,
-                    .replicated = level >= tree.host_height()};
+                    .replicated = level >= tree.host_height(),
+                    .order = tree.SumOrderOf(level + 1, parent)};
     if (step.replicated) {
       if (is_first) LinkCounterparts(tree, rank, level, step);
     } else if (is_first) {
@@ -173,15 +281,30 @@ SlicePlan PlanWholeExchange(const RankTree& tree, int rank) {
 }
 
 SlicePlan PlanReduceScatter(const RankTree& tree, int rank) {
-  return PlanSlices(tree, rank, std::nullopt, /*replicate_top=*/false);
+  SliceOwners owners = EvenOwners(tree);
+  return PlanSlices(tree, rank, owners);
+}
+
+std::vector<SliceOwner> PlanOwners(const RankTree& tree) {
+  SliceOwners even = EvenOwners(tree);
+  for (int level = 0; level < tree.levels(); ++level) even.Divide(level);
+  std::vector<SliceOwner> owners;
+  for (const BufferSlice slice : even.slices())
+    owners.push_back({static_cast<int>(owners.size()), slice});
+  std::ranges::sort(owners, {}, [](const SliceOwner& owner) { return owner.slice.begin; });
+  return owners;
 }
 
 SlicePlan PlanLargeAllreduce(const RankTree& tree, int rank) {
-  return PlanSlices(tree, rank, std::nullopt, /*replicate_top=*/tree.hosts() == 2);
+  SliceOwners owners = EvenOwners(tree);
+  return PlanSlices(tree, rank, owners, /*replicate_top=*/tree.has_two_halves());
 }
 
-SlicePlan PlanLargeBroadcast(const RankTree& tree, int rank, int root) {
-  return PlanSlices(tree, rank, root, /*replicate_top=*/false);
+BroadcastPlan PlanLargeBroadcast(const RankTree& tree, int rank, int root, BroadcastMethod method) {
+  if (method == BroadcastMethod::kTree || tree.hosts() == 1)
+    return PlanTreeBroadcast(tree, rank, root);
+  if (method == BroadcastMethod::kScatter) return PlanScatteredBroadcast(tree, rank, root);
+  return PlanChainBroadcast(tree, rank, root);
 }
 
 RoutePlan PlanRoutes(const RankTree& tree, int rank, IndexRange owners) {
@@ -192,7 +315,8 @@ RoutePlan PlanRoutes(const RankTree& tree, int rank, IndexRange owners) {
     const int parent = tree.NodeOf(level + 1, rank);
     const IndexRange children = tree.ChildrenOf(level + 1, parent);
     RouteLevel step{.children = children.size(),
-                    .own_child = tree.NodeOf(level, rank) - children.begin};
+                    .own_child = tree.NodeOf(level, rank) - children.begin,
+                    .order = tree.SumOrderOf(level + 1, parent)};
     std::map<int, RouteLevel::Link> sends;
     std::map<int, RouteLevel::Link> receives;
     const auto add = [&](std::map<int, RouteLevel::Link>& links, int peer, int block) {

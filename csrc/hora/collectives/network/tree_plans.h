@@ -40,18 +40,40 @@ struct SliceLevel {
   bool replicated = false;  // every child computes the whole sum, so no allgather is necessary
   std::vector<Link> sends;
   std::vector<Link> receives;
+  SumOrder order;
 };
 using SlicePlan = std::vector<SliceLevel>;
 
 // The first rank of each host sums the host's operands. These ranks then exchange whole buffers.
 SlicePlan PlanWholeExchange(const RankTree& tree, int rank);
-// At each level, a node's ranks divide the buffer so that all hosts own equal shares.
+// At each level, a node's ranks divide the buffer so that all racks own equal shares, and all
+// hosts of a rack.
 SlicePlan PlanReduceScatter(const RankTree& tree, int rank);
-// As PlanReduceScatter, but two hosts exchange their whole sums, which saves a step.
+// The slice that a rank owns at the end of PlanReduceScatter.
+struct SliceOwner {
+  int rank = 0;
+  BufferSlice slice;
+};
+std::vector<SliceOwner> PlanOwners(const RankTree& tree);  // in the order of the slices
+// As PlanReduceScatter, but the two halves of a tree exchange their whole sums, which saves a step.
 SlicePlan PlanLargeAllreduce(const RankTree& tree, int rank);
-// As PlanReduceScatter, but the hosts that have the data already own no share. The root's host
-// therefore sends each byte once and receives nothing.
-SlicePlan PlanLargeBroadcast(const RankTree& tree, int rank, int root);
+
+// The slices that a rank sends and then receives in one step of a broadcast.
+struct BroadcastStep {
+  std::vector<SliceLevel::Link> sends;
+  std::vector<SliceLevel::Link> receives;
+  bool forwards = false;  // the sends wait for the receives instead
+};
+using BroadcastPlan = std::vector<BroadcastStep>;
+
+// In all methods, the root's host sends each byte once and receives nothing.
+enum class BroadcastMethod : std::uint8_t {
+  kTree,  // scatters along the tree to the other hosts, which then gather in reverse
+  // Scatters directly, because in a binary tree some hosts would otherwise send the buffer twice.
+  kScatter,
+  kChain,  // passes the buffer from host to host, which takes the most steps and one peer
+};
+BroadcastPlan PlanLargeBroadcast(const RankTree& tree, int rank, int root, BroadcastMethod method);
 
 // One level of the routes of blocks to their owners. Within each node, a block is held by its
 // owner's counterpart. An allgather follows the routes in reverse.
@@ -67,6 +89,7 @@ struct RouteLevel {
   std::vector<int> kept;  // the blocks that the rank holds before and after this level
   std::vector<Link> sends;
   std::vector<Link> receives;
+  SumOrder order;
 };
 using RoutePlan = std::vector<RouteLevel>;
 

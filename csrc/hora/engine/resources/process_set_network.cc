@@ -62,6 +62,17 @@ class BackendByCompression final : public CollectiveBackend {
 
 HostLayout OneRankPerHost(std::size_t hosts) { return HostLayout(std::vector<int>(hosts, 1)); }
 
+// In a flat set, each rank counts as a host.
+std::vector<int> RacksOfSet(const JobGroup& job, const ProcessSetNetworkOptions& set, bool flat) {
+  std::vector<int> hosts;
+  for (int rank = 0; rank < set.layout.size() && !job.racks.by_host.empty(); ++rank) {
+    if (flat || set.layout.local_of(rank) == 0) {
+      hosts.push_back(job.layout.host_of(set.peer_ranks.Of(rank)));
+    }
+  }
+  return job.racks.Of(hosts);
+}
+
 }  // namespace
 
 Result<std::shared_ptr<ProcessSetNetwork>> ProcessSetNetwork::Make(
@@ -87,6 +98,7 @@ ProcessSetNetwork::ProcessSetNetwork(const JobGroup& job, const NetworkConfig& c
       flat_(config.flat()),
       plugin_(plugin),
       options_(std::move(options)),
+      racks_(RacksOfSet(job, options_, flat_)),
       bell_(options_.board, &options_.board->flags(layout().local_of(options_.rank)).doorbell) {}
 
 void ProcessSetNetwork::MakeRelay(const JobGroup& job) {
@@ -154,7 +166,8 @@ std::unique_ptr<Endpoint> ProcessSetNetwork::OpenForDirectCalls() {
 NetworkGroup ProcessSetNetwork::group() const {
   return {.rank = options_.rank,
           .layout = flat_ ? OneRankPerHost(static_cast<std::size_t>(layout().size())) : layout(),
-          .peers = options_.peer_ranks};
+          .peers = options_.peer_ranks,
+          .racks = racks_};
 }
 
 std::string ProcessSetNetwork::name() const {
@@ -197,7 +210,8 @@ std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeColumnBackend(
   const std::shared_ptr<PluginBackend> library = libraries.empty() ? nullptr : libraries[index];
   std::unique_ptr<CollectiveBackend> backend;
   if (library == nullptr) {
-    backend = std::make_unique<NetworkBackend>(OneRankPerHost(ranks.size()), std::move(options));
+    backend =
+        std::make_unique<NetworkBackend>(OneRankPerHost(ranks.size()), std::move(options), racks_);
   } else if (PluginLinks* const links = library->links()) {
     links->Connect(std::move(options));
     backend = std::make_unique<SharedBackend>(library, nullptr);  // link errors name the rank
@@ -228,7 +242,7 @@ std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeBackend(
   options.peers = options_.peer_ranks;
   options.global_ranks = options_.global_ranks;
   return std::make_unique<BackendByCompression>(
-      std::make_unique<NetworkBackend>(layout(), std::move(options)), std::move(staged));
+      std::make_unique<NetworkBackend>(layout(), std::move(options), racks_), std::move(staged));
 }
 
 void ProcessSetNetwork::Abort() noexcept {

@@ -114,6 +114,7 @@ class ProcessSetNetwork {
   const bool flat_;
   const Plugin* const plugin_;
   const ProcessSetNetworkOptions options_;
+  const std::vector<int> racks_;  // as for the NetworkGroup of the whole set
   const std::shared_ptr<Doorbell> bell_;
   std::array<LaneState, kLaneCount> lanes_;
 

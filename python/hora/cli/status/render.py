@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from hora._internal.message_text import escape, ranks_text
 from hora._internal.stack_trace import is_library
 from hora.cli.status.jobs import Job
-from hora.cli.status.snapshot import RankStatus, Snapshot, hosts_text
+from hora.cli.status.snapshot import RackStatus, RankStatus, Snapshot, hosts_text
 
 _MAX_RANK_ROWS = 16  # a larger job gets a summary
 _MAX_SUMMARY_ROWS = 9
@@ -37,6 +37,9 @@ def render(snapshot: Snapshot, width: int, *, with_stacks: bool, shows_all: bool
     for paragraph in snapshot.conclusion[: None if shows_all else _MAX_PARAGRAPHS]:
         lines += textwrap.wrap(escape(paragraph), width, break_on_hyphens=False)
     lines += ["", _shortened(escape(_title(snapshot)), width)]
+    if snapshot.racks:
+        racks = escape(_racks(snapshot.racks))
+        lines.append(racks if shows_all else _shortened(racks, width))
     is_summary = len(snapshot.ranks) > _MAX_RANK_ROWS and not shows_all
     groups = _summarized(snapshot) if is_summary else [[each] for each in snapshot.ranks]
     lines += _table([_HEADINGS, *map(_row, groups)], "<<>>>>", width)
@@ -57,6 +60,16 @@ def _title(snapshot: Snapshot) -> str:
     if snapshot.elapsed_s:
         parts.append(f"running for {_duration(snapshot.elapsed_s)}")
     return ", ".join(filter(None, [*parts, snapshot.command]))
+
+
+def _racks(racks: Sequence[RackStatus]) -> str:
+    """Measured racks have the syntax of HORA_RACKS, which pins them."""
+    hosts = [",".join(rack.hosts) for rack in racks]
+    if racks[0].label is None:
+        return f"{_count(len(racks), 'rack')}, measured: {'/'.join(hosts)}"
+    labels = [rack.label or "no label" for rack in racks]
+    named = (f"{label} ({names})" for label, names in zip(labels, hosts, strict=True))
+    return f"{_count(len(racks), 'rack')}: {', '.join(named)}"
 
 
 def _named_ranks(snapshot: Snapshot) -> list[int]:

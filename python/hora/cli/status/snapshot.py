@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from hora._internal.message_text import ranks_text
@@ -43,6 +43,14 @@ class RankStatus:
 
 
 @dataclass(frozen=True)
+class RackStatus:
+    """One rack, zone or site. ``label`` is None if the racks were measured."""
+
+    label: str | None
+    hosts: list[str]
+
+
+@dataclass(frozen=True)
 class Snapshot:
     """A job. The fields are the keys of ``--json``. No text is escaped."""
 
@@ -55,6 +63,7 @@ class Snapshot:
     deadlock: list[int]
     blocking_ranks: list[int]  # the roots of the main chain of waiting ranks
     ranks: list[RankStatus]
+    racks: list[RackStatus] = field(default_factory=list)  # empty if the job has one rack
 
     def as_json(self, with_stacks: bool) -> dict[str, Any]:
         """Returns the object that ``--json`` prints."""
@@ -87,6 +96,7 @@ def take_snapshot(
         deadlock=graph.deadlock,
         blocking_ranks=roots,
         ranks=[_status_of(each) for each in entries],
+        racks=_racks(reports),
     )
 
 
@@ -94,6 +104,16 @@ def hosts_text(hosts: Sequence[str]) -> str:
     """Returns "h1", "h1, h2" or "5 hosts" for the distinct, known hosts."""
     names = [name for name in dict.fromkeys(hosts) if name]
     return ", ".join(names) if len(names) <= 2 else f"{len(names)} hosts"
+
+
+def _racks(reports: Sequence[Report]) -> list[RackStatus]:
+    racks: dict[int, RackStatus] = {}
+    for report in reports:
+        if rack := report.get("rack"):  # the job may run an earlier version
+            hosts = racks.setdefault(rack["number"], RackStatus(rack["label"], [])).hosts
+            if report["host"] not in hosts:
+                hosts.append(report["host"])
+    return [racks[number] for number in sorted(racks)]
 
 
 def _absences(entries: Sequence[RankReport]) -> list[str]:

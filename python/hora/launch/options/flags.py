@@ -88,6 +88,9 @@ NETWORK = (
             "auto, bf16, fp16, int8, int4, onebit, topk or none", "CODEC"),
     Setting(("--port-range",), "HORA_PORT_RANGE",
             "listen only on these TCP ports; allow 2 per rank of a host and 8 more", "LOW-HIGH"),
+    Setting(("--racks",), "HORA_RACKS",
+            "the hosts of each rack, as in h1,h3/h2,h4, or none (default: rack=NAME in the "
+            "hostfile, Slurm's topology, or a measurement)", "RACKS"),
     Setting(("--advertise-address",), "HORA_ADVERTISE_ADDRESS",
             "address at which other hosts reach this host through NAT or Docker's published "
             "ports; for other hosts, write advertise=ADDRESS in the hostfile", "ADDRESS"),

@@ -54,10 +54,11 @@ Line = tuple[str, str]  # the location, for errors, and the text
 Row = tuple[str, list[str]]
 
 
-def parse_host(location: str, text: str, slots: int = 1) -> tuple[str, int, str]:
-    """Returns the name, slots and advertised address of ``HOST[:N] [slots=N] [advertise=A]``.
+def parse_host(location: str, text: str, slots: int = 1) -> tuple[str, int, str, str]:
+    """Returns the name, slots, advertised address and rack of a line of a hostfile.
 
-    ``slots`` is the default. Raises UsageError with ``location`` as the prefix of its message.
+    The line is ``HOST[:N] [slots=N] [advertise=A] [rack=R]``. ``slots`` is the default. Raises
+    UsageError with ``location`` as the prefix of its message.
     """
     tokens = re.sub(r"\s*([=:])\s*", r"\1", text).split()
     settings: dict[str, str] = {}
@@ -69,6 +70,7 @@ def parse_host(location: str, text: str, slots: int = 1) -> tuple[str, int, str]
         advertise = host_address(settings.pop("advertise")) if "advertise" in settings else ""
     except ValueError as error:
         raise UsageError(f"{location}: advertise={error}") from None
+    rack = settings.pop("rack", "")
     if hint := _syntax_hint(name, settings):
         raise UsageError(f"{location}: {text!r}: {hint}")
     if ":" in name and not name.endswith("]"):
@@ -83,7 +85,7 @@ def parse_host(location: str, text: str, slots: int = 1) -> tuple[str, int, str]
     if not _NAME.fullmatch(name):
         hint = "; a comment must begin with #" if " " in name else ""
         raise UsageError(f"{location}: {name!r} is not the name or address of a host{hint}")
-    return name, int(number), advertise
+    return name, int(number), advertise, rack
 
 
 def reject_heading(location: str, text: str) -> None:
@@ -103,7 +105,7 @@ def _syntax_hint(name: str, settings: dict[str, str]) -> str:
         if form.search(name):
             return fix
     if unknown := sorted(settings.keys() - _IGNORED_SETTINGS):
-        return f"{unknown[0]}= is not known here, slots=N is"
+        return f"{unknown[0]}= is not known here, slots=N is, as are rack= and advertise="
     return ""
 
 

@@ -31,7 +31,7 @@ class Host:
     """A host and its slots, the maximum number of ranks on it.
 
     ``srun`` is the argv prefix that runs a command on a Slurm node. It is empty for ssh.
-    ``advertise`` is the host's HORA_ADVERTISE_ADDRESS, if the list of hosts gives one.
+    ``advertise`` and ``rack`` are HORA_ADVERTISE_ADDRESS and HORA_RACK from the list of hosts.
     """
 
     name: str
@@ -39,6 +39,7 @@ class Host:
     is_local: bool = False
     srun: tuple[str, ...] = ()
     advertise: str = ""
+    rack: str = ""
 
     @property
     def address(self) -> str:
@@ -125,8 +126,8 @@ def _parse_hosts(text: str, source: str, slots: int = 1) -> tuple[Host, ...]:
 
 
 def _host(location: str, text: str, slots: int = 1) -> Host:
-    name, slots, advertise = parse_host(location, text, slots)
-    return Host(name, slots, advertise=advertise)
+    name, slots, advertise, rack = parse_host(location, text, slots)
+    return Host(name, slots, advertise=advertise, rack=rack)
 
 
 def _merge_duplicates(hosts: Iterable[Host]) -> tuple[Host, ...]:
@@ -138,7 +139,13 @@ def _merge_duplicates(hosts: Iterable[Host]) -> tuple[Host, ...]:
         key = "" if host.name in local else host.name
         known = found.get(key, Host(host.name, 0, is_local=not key))
         advertise = known.advertise or host.advertise
-        found[key] = replace(known, slots=known.slots + host.slots, advertise=advertise)
+        if known.rack and host.rack and known.rack != host.rack:
+            raise UsageError(
+                f"the host {host.name} is listed with rack={known.rack} and with rack={host.rack}; "
+                "keep one of them"
+            )
+        slots, rack = known.slots + host.slots, known.rack or host.rack
+        found[key] = replace(known, slots=slots, advertise=advertise, rack=rack)
     return tuple(found.values())
 
 

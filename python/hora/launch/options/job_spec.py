@@ -11,7 +11,7 @@ from hora.config.env_vars import get_seconds
 from hora.launch.options.hosts import Host, HostScript
 from hora.launch.output.streams import OutputStyle
 from hora.membership.launcher_protocol import new_job_id
-from hora.membership.store import ADVERTISE_ADDRESS
+from hora.membership.store import ADVERTISE_ADDRESS, RACK
 from hora.membership.topology import HostLayout
 
 LOGIN_TIMEOUT_S = 6.0  # a first login can take seconds; ssh reports an unreachable host sooner
@@ -108,10 +108,16 @@ class JobSpec:
 
     @property
     def local_settings(self) -> Mapping[str, str]:
-        """The settings on the launcher's host, whose line in the hostfile may add one."""
+        """The settings on the launcher's host, whose line in the hostfile may add some."""
         hosts = self.cluster.hosts if isinstance(self.cluster, MultiHostSpec) else ()
-        own = next((host.advertise for host in hosts if host.is_local), "")
-        return {ADVERTISE_ADDRESS: own, **self.settings} if own else self.settings
+        own = {
+            name: value
+            for host in hosts
+            for name, value in ((ADVERTISE_ADDRESS, host.advertise), (RACK, host.rack))
+            if host.is_local and value
+        }
+        # As on the other hosts, the hostfile's rack takes precedence over -x.
+        return own | dict(self.settings) | ({RACK: own[RACK]} if RACK in own else {})
 
     @property
     def start_timeout_s(self) -> float:

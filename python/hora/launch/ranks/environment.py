@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from hora.launch.options.cpu_binding import default_threads
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
 from hora.membership.launchers import cluster_task
-from hora.membership.store import ADVERTISE_ADDRESS
+from hora.membership.store import ADVERTISE_ADDRESS, RACK
 from hora.membership.topology import HostLayout, RankTopology
 
 # The variables that remote ranks inherit from the launcher; any other needs -x. The list leaves out
@@ -40,7 +40,7 @@ def forwarded_environment(environ: Mapping[str, str]) -> dict[str, str]:
     return {
         name: value
         for name, value in environ.items()
-        if name not in (*_OUTER_LAUNCHER, ADVERTISE_ADDRESS)
+        if name not in (*_OUTER_LAUNCHER, ADVERTISE_ADDRESS, RACK)
         and (name in _FORWARDED or name.startswith(_FORWARDED_PREFIXES))
     }
 

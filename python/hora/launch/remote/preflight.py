@@ -26,6 +26,7 @@ from hora.membership.store import (
     ADVERTISE_ADDRESS,
     DEFAULT_ROUTE_TARGET,
     LOOPBACK,
+    RACK,
     StoreHost,
     configured_interfaces,
     split_endpoint,
@@ -259,12 +260,15 @@ class Preflight:
         return next(probes, self._store_address) if self.store_host else self._store_address
 
     def _settings_for(self, host: Host) -> dict[str, str]:
-        """Returns the job's settings, with the advertised address of ``host`` for this host's."""
+        """Returns the job's settings, with the address and rack of ``host`` for this host's."""
         if host.is_local:
             return dict(self._spec.local_settings)
         settings = {name: v for name, v in self._spec.settings.items() if name != ADVERTISE_ADDRESS}
-        if host.advertise or host.srun:  # srun passes on the launcher's environment
-            settings[ADVERTISE_ADDRESS] = host.advertise
+        for name, value in ((ADVERTISE_ADDRESS, host.advertise), (RACK, host.rack)):
+            if value or (
+                host.srun and name not in settings
+            ):  # srun passes on the launcher's environment
+                settings[name] = value
         return settings
 
     def _check_fields(self, agent: AgentHost) -> dict[str, Any]:

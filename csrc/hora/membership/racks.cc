@@ -1,0 +1,119 @@
+#include "hora/membership/racks.h"
+
+#include <algorithm>
+#include <cctype>
+#include <set>
+#include <sstream>
+#include <string_view>
+#include <utility>
+
+#include "hora/base/format.h"
+
+namespace hora {
+namespace {
+
+constexpr std::size_t kMaxLabelBytes = 128;
+
+std::string Trimmed(const std::string& text) {
+  constexpr std::string_view kSpace = " \t\r\n";
+  const std::size_t begin = text.find_first_not_of(kSpace);
+  if (begin == std::string::npos) return "";
+  return text.substr(begin, text.find_last_not_of(kSpace) + 1 - begin);
+}
+
+// A name without a domain matches the host in any domain.
+bool NamesHost(std::string name, std::string host) {
+  for (std::string* text : {&name, &host}) {
+    for (char& each : *text)
+      each = static_cast<char>(std::tolower(static_cast<unsigned char>(each)));
+  }
+  return name == host || host.starts_with(name + '.') || name.starts_with(host + '.');
+}
+
+// The labels sort in the order of the list.
+Result<std::string> LabelInList(const std::string& list, const std::string& host) {
+  if (list == "none") return list;
+  std::vector<std::string> labels;
+  std::istringstream racks(list);
+  int number = 0;
+  for (std::string rack; std::getline(racks, rack, '/');) {
+    std::istringstream names(rack);
+    ++number;
+    for (std::string name; std::getline(names, name, ',');) {
+      if (NamesHost(Trimmed(name), host)) labels.push_back(fmt::format("rack {:03}", number));
+    }
+  }
+  if (labels.size() == 1) return labels.front();
+  return Fail(Error(StatusCode::kInvalidArgument,
+                    "HORA_RACKS (--racks) {} the host {}. Give `none`, or each host's own name "
+                    "(see `hostname`) once, "
+                    "with `,` within a rack and `/` between racks, as in h1,h3/h2,h4",
+                    labels.empty() ? "does not list" : "repeats", host));
+}
+
+}  // namespace
+
+// Sorted labels keep the racks below one switch together, as in spine1.leaf2.
+Racks Racks::FromLabels(const std::vector<std::string>& labels_by_host) {
+  const std::set<std::string> labels(labels_by_host.begin(), labels_by_host.end());
+  if (labels == std::set<std::string>{""}) return {};
+  Racks racks{.by_host = {}, .names = {labels.begin(), labels.end()}};
+  for (const std::string& label : labels_by_host) {
+    racks.by_host.push_back(
+        static_cast<int>(std::ranges::lower_bound(racks.names, label) - racks.names.begin()));
+  }
+  return racks;
+}
+
+std::vector<int> Racks::Of(const std::vector<int>& hosts) const {
+  std::vector<int> racks;
+  if (by_host.empty() || names.size() == 1) return racks;
+  for (const int host : hosts) racks.push_back(by_host[static_cast<std::size_t>(host)]);
+  return racks;
+}
+
+std::string Racks::Notice(const std::vector<std::string>& host_names) const {
+  if (by_host.empty() || (!names.empty() && !names.front().empty())) return "";
+  if (!names.empty()) {
+    const auto first = static_cast<std::size_t>(std::ranges::find(by_host, 0) - by_host.begin());
+    return fmt::format(
+        "{} of {} hosts have no rack label, such as {}, and count as one more rack. Set HORA_RACK, "
+        "or rack= in the hostfile, for all hosts",
+        std::ranges::count(by_host, 0), by_host.size(), host_names[first]);
+  }
+  std::string list;
+  for (int rack = 0; rack <= std::ranges::max(by_host); ++rack) {
+    const char* separator = rack == 0 ? "" : "/";
+    for (std::size_t host = 0; host < by_host.size(); ++host) {
+      if (by_host[host] == rack) list += std::exchange(separator, ",") + host_names[host];
+    }
+  }
+  return fmt::format(
+      "has measured the racks of the hosts. The rounding of sums depends on them, so to get the "
+      "same bits in every run, set HORA_RACKS={}",
+      list);
+}
+
+Result<std::string> RackLabelOf(const std::string& host,
+                                const std::function<std::string(const char*)>& variable) {
+  if (const std::string list = Trimmed(variable("HORA_RACKS")); !list.empty()) {
+    return LabelInList(list, host);
+  }
+  std::string label = Trimmed(variable("HORA_RACK"));
+  if (label.size() > kMaxLabelBytes) {
+    return Fail(Error(StatusCode::kInvalidArgument, "HORA_RACK has {} bytes; the limit is {}",
+                      label.size(), kMaxLabelBytes));
+  }
+  if (!label.empty()) return label;
+  // Slurm gives one component per word of the pattern, and the last one is the node.
+  const std::string address = variable("SLURM_TOPOLOGY_ADDR");
+  const auto switches = std::ranges::count(variable("SLURM_TOPOLOGY_ADDR_PATTERN"), '.');
+  std::istringstream components(address);
+  std::string component;
+  for (int i = 0; i < switches && std::getline(components, component, '.'); ++i) {
+    label += (label.empty() ? "" : ".") + component;
+  }
+  return label.substr(0, kMaxLabelBytes);
+}
+
+}  // namespace hora

@@ -1,0 +1,31 @@
+// The assignment of a job's hosts to racks, which may also be zones or sites.
+#pragma once
+
+#include <functional>
+#include <string>
+#include <vector>
+
+#include "hora/base/result.h"
+
+namespace hora {
+
+// Hosts in one rack are better connected than hosts in different racks. A value type.
+struct Racks {
+  // Returns the racks of hosts with these labels. Those with an empty label form one rack.
+  static Racks FromLabels(const std::vector<std::string>& labels_by_host);
+
+  // Returns the rack of each of `hosts`, or nothing if there is only one rack.
+  std::vector<int> Of(const std::vector<int>& hosts) const;
+  // Returns what the user must know about measured racks or missing labels, or "".
+  std::string Notice(const std::vector<std::string>& host_names) const;
+
+  std::vector<int> by_host;        // empty if no host has a label and nothing was measured
+  std::vector<std::string> names;  // by rack; empty if the racks were measured
+};
+
+// Returns the label of this host from HORA_RACKS, HORA_RACK or Slurm's topology, or "". `variable`
+// returns the value of an environment variable, or "". Errors are kInvalidArgument.
+Result<std::string> RackLabelOf(const std::string& host,
+                                const std::function<std::string(const char*)>& variable);
+
+}  // namespace hora

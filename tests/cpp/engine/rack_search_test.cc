@@ -1,0 +1,68 @@
+#include "hora/engine/rack_search.h"
+
+#include <gtest/gtest.h>
+
+#include <map>
+
+#include "support/random.h"
+
+namespace hora {
+namespace rack_search_test {
+
+using std::chrono::microseconds;
+using std::chrono::milliseconds;
+
+struct Path {
+  Duration round_trip;
+  Duration transfer;
+};
+constexpr Path kFast{microseconds(50), milliseconds(1)};
+
+// One transfer in `noisy_one_in` takes up to 40 ms longer.
+std::vector<int> Search(const std::vector<int>& racks, Path near, Path far, std::uint64_t seed = 0,
+                        int noisy_one_in = 1 << 30) {
+  Random random(seed);
+  return SearchRacks(static_cast<int>(racks.size()), [&](int pivot, NearHosts candidates) {
+    const auto path_to = [&](int host) { return racks[pivot] == racks[host] ? near : far; };
+    const auto transfer = [&](int host) {
+      const Duration noise =
+          microseconds(random() % noisy_one_in == 0 ? static_cast<int>(random() % 40'000) : 0);
+      return path_to(host).transfer + noise;
+    };
+    return FindNearHosts(candidates,
+                         {[&](int host) { return path_to(host).round_trip; }, transfer});
+  });
+}
+
+TEST(RackSearch, FindsRacksBehindASlowOrALongLink) {
+  for (const std::vector<int>& racks : {std::vector{0, 1, 0, 1}, {0, 0, 1, 2, 1, 0, 2, 3, 1}}) {
+    EXPECT_EQ(Search(racks, kFast, {microseconds(50), milliseconds(20)}), racks);
+    EXPECT_EQ(Search(racks, kFast, {milliseconds(10), milliseconds(1)}), racks);
+    EXPECT_EQ(Search(racks, {milliseconds(5), {}}, {milliseconds(80), {}}), racks);
+  }
+}
+
+TEST(RackSearch, IgnoresSmallDifferencesAndSingleHosts) {
+  EXPECT_TRUE(Search({0, 1, 0, 1}, kFast, {microseconds(900), milliseconds(5)}).empty());
+  const Path slow{milliseconds(10), milliseconds(90)};
+  EXPECT_TRUE(Search({0, 0, 1, 0, 2}, kFast, slow).empty());
+  EXPECT_TRUE(Search({0, 1, 2, 3}, kFast, slow).empty());
+}
+
+TEST(RackSearch, NoiseDoesNotChangeTheResult) {
+  const std::vector racks{0, 1, 0, 1, 0, 1, 0, 1};
+  for (std::uint64_t seed = 0; seed < 200; ++seed) {
+    EXPECT_TRUE(Search(racks, kFast, kFast, seed, 3).empty()) << seed;
+    EXPECT_EQ(Search(racks, kFast, {microseconds(50), milliseconds(20)}, seed, 5), racks) << seed;
+  }
+}
+
+TEST(RackSearch, FailedMeasurementYieldsNoRacks) {
+  const auto find_near = [](int pivot, NearHosts) {
+    return pivot == 0 ? std::optional(NearHosts{.hosts = 0b10}) : std::nullopt;
+  };
+  EXPECT_TRUE(SearchRacks(4, find_near).empty());
+}
+
+}  // namespace rack_search_test
+}  // namespace hora
