@@ -1,16 +1,17 @@
-"""Emulated hosts: network namespaces on a switch, optionally with a delay or a limited rate.
+"""Emulated hosts: network namespaces on a switch, optionally with a delay, racks or a limited rate.
 
     with Network(16, delay_ms=10) as network:
         subprocess.run(network.command("h1", "ping", "-c1", "h2"))
 
 The hosts are named h1, h2, ... Host N has the address 10.77.0.N on eth0, 10.77.1.N on eth1, and so
-on. All hosts share the file system and the cores.
+on. All hosts share the file system and the cores. TCP has the kernel's default settings.
 """
 
 from __future__ import annotations
 
 import ctypes
 import itertools
+import json
 import os
 import shutil
 import signal
@@ -26,6 +27,7 @@ MAX_HOSTS = 254
 _MAX_HOSTS_WITH_ARP = 16  # all namespaces share one table of 1,024 dynamic entries
 _CLONE_NEWNS, _CLONE_NEWUTS, _CLONE_NEWNET = 0x20000, 0x4000000, 0x40000000
 _MS_BIND, _MS_REC, _MS_SLAVE = 0x1000, 0x4000, 0x80000
+_UPLINK = ("up0", "up1")
 _network_ids = itertools.count(1)
 _Self = TypeVar("_Self", bound="Network")
 
@@ -53,13 +55,24 @@ class Network:
         interfaces: The number of interfaces of each host. Each has a switch of its own.
         delay_ms: The one-way delay between two hosts. A round trip takes twice as long.
         names_resolve: Whether the hosts can resolve each other's names. Kubernetes pods cannot.
+        congestion_control: The algorithm of TCP, so that it does not depend on the machine.
+        second_rack: The indices of the hosts that are on a second switch. Requires no delay.
+        uplink_mbit: The rate of the link between the two switches, in each direction.
 
     Raises:
         OSError: A setup command failed.
     """
 
     def __init__(
-        self, size: int, *, interfaces: int = 1, delay_ms: float = 0, names_resolve: bool = True
+        self,
+        size: int,
+        *,
+        interfaces: int = 1,
+        delay_ms: float = 0,
+        names_resolve: bool = True,
+        congestion_control: str = "cubic",
+        second_rack: Iterable[int] = (),
+        uplink_mbit: int = 0,
     ) -> None:
         if not 1 <= size <= MAX_HOSTS:
             raise ValueError(f"Network: {size} hosts requested. Use 1 to {MAX_HOSTS}")
@@ -67,6 +80,9 @@ class Network:
         self.interfaces = [f"eth{index}" for index in range(interfaces)]
         self.delay_ms = delay_ms
         self._names_resolve = names_resolve
+        self._congestion_control = congestion_control
+        self._second_rack = [self.names[index] for index in second_rack]
+        self._uplink_mbit = uplink_mbit
         self._prefix = f"hora-{os.getpid()}-{next(_network_ids)}"
         self._switch = self.namespace("switch")
         self._stack = ExitStack()
@@ -101,6 +117,13 @@ class Network:
         cores, size = sorted(os.sched_getaffinity(0)), len(self.names)
         return cores if len(cores) < size else cores[self.names.index(name) :: size]
 
+    def uplink_bytes(self) -> list[int]:
+        """Returns the bytes that have left each rack, or [] without a second rack."""
+        if not self._second_rack:
+            return []
+        links = json.loads(ip("-n", self._switch, "-json", "-stats", "link", "show"))
+        return [link["stats64"]["tx"]["bytes"] for link in links if link["ifname"] in _UPLINK]
+
     @contextmanager
     def limited(self, mbit_per_s: int) -> Iterator[None]:
         """Limits the rate at which each interface sends while the context is active."""
@@ -124,11 +147,11 @@ class Network:
             self._start_delay_switch()
         else:
             self._add_bridges()
+        if self._second_rack:
+            self._add_second_rack()
         for name in self.names:
             self._write_resolver_files(name)
             _run_batch("ip", self.namespace(name), self._host_settings(name))
-            if self.delay_ms:
-                self._open_tcp_windows(name)
 
     def _mac(self, name: str, interface: int) -> str:
         return f"02:00:0a:4d:{interface:02x}:{self.names.index(name) + 1:02x}"
@@ -142,6 +165,15 @@ class Network:
                 lines += [f"link add {port} type veth peer {peer}"]
                 lines += [f"link set {port} master br{index} up"]
         _run_batch("ip", self._switch, lines)
+
+    def _add_second_rack(self) -> None:
+        lines = ["link add rack2 up type bridge", "link add up0 type veth peer name up1"]
+        lines += ["link set up0 master br0 up", "link set up1 master rack2 up"]
+        lines += [f"link set {name}-eth0 master rack2" for name in self._second_rack]
+        _run_batch("ip", self._switch, lines)
+        if self._uplink_mbit:
+            queue = f"tbf rate {self._uplink_mbit}mbit burst 256kb latency 100ms"
+            _run_batch("tc", self._switch, (f"qdisc add dev {x} root {queue}" for x in _UPLINK))
 
     def _start_delay_switch(self) -> None:
         ports = [
@@ -165,8 +197,7 @@ class Network:
         _run_batch("ip", self._switch, lines)
 
     def _host_settings(self, name: str) -> Iterator[str]:
-        # The machine's congestion control may suit other networks: BBR reaches half the rate here.
-        tcp = "congctl cubic" + (" initcwnd 1000 initrwnd 1000" if self.delay_ms else "")
+        tcp = f"congctl {self._congestion_control}"
         yield "link set lo up"
         for index, device in enumerate(self.interfaces):
             address = self.address(name, index)
@@ -177,12 +208,6 @@ class Network:
                 for peer in self.names:
                     entry = f"{self.address(peer, index)} lladdr {self._mac(peer, index)}"
                     yield f"neigh replace {entry} dev {device} nud permanent"
-
-    def _open_tcp_windows(self, name: str) -> None:
-        """Avoids slow start, so that times count the round trips of the program, not TCP's."""
-        script = "cd /proc/sys/net/ipv4 && echo 0 > tcp_slow_start_after_idle"
-        script += " && echo 4096 4194304 33554432 > tcp_rmem"
-        ip("netns", "exec", self.namespace(name), "sh", "-c", script)
 
     def _write_resolver_files(self, name: str) -> None:
         etc = Path("/etc/netns") / self.namespace(name)

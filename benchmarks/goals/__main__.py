@@ -19,7 +19,15 @@ from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
-from benchmarks.goals import algorithm_goals, cluster_goals, gpu_goals, host_goals, report, results
+from benchmarks.goals import (
+    algorithm_goals,
+    cluster_goals,
+    gpu_goals,
+    host_goals,
+    network_goals,
+    report,
+    results,
+)
 from benchmarks.goals.measure import Bench
 
 
@@ -29,7 +37,7 @@ def goals_of(module: ModuleType) -> dict[str, Callable[[Bench], None]]:
 
 # Each suite publishes its figures to results/SUITE.json.
 SUITES = {
-    "comparisons": goals_of(cluster_goals) | goals_of(host_goals),
+    "comparisons": goals_of(network_goals) | goals_of(cluster_goals) | goals_of(host_goals),
     "algorithms": goals_of(algorithm_goals),
     "gpu": goals_of(gpu_goals),
 }

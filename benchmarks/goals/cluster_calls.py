@@ -21,7 +21,7 @@ from hora.torch.distributed import HoraProcessGroup
 from torch import nn
 
 from benchmarks.goals import collectives, worker
-from benchmarks.goals.results import KIB, MIB, format_size
+from benchmarks.goals.results import KIB, format_size
 from benchmarks.goals.worker import Call
 
 Prepared = tuple[Call, Call]
@@ -58,10 +58,9 @@ def _collective(function: str, nbytes: int, count: int = 1, is_async: bool = Fal
     return call, lambda: [collectives.check(op, *each) for each in buffers]
 
 
-def _ddp_step(has_batch_norm: bool) -> Prepared:
-    layers = [nn.Linear(512, 512), nn.BatchNorm1d(512), nn.Linear(512, 512), nn.Linear(512, 512)]
-    model = nn.Sequential(*(x for x in layers if has_batch_norm or isinstance(x, nn.Linear)))
-    wrapped = nn.parallel.DistributedDataParallel(model)
+def _ddp_step() -> Prepared:
+    layers = [nn.Linear(512, 512) for _ in range(3)]
+    wrapped = nn.parallel.DistributedDataParallel(nn.Sequential(*layers))
 
     def step() -> None:
         wrapped.zero_grad()
@@ -97,8 +96,8 @@ def _add_process_set() -> Prepared:
 INIT, NEW_GROUP, ADD_PROCESS_SET = "`init_process_group`", "`new_group`", "`add_process_set`"
 DDP_STEP = "DDP step, 3 MB"
 _SIZES = {
-    "all_reduce": (4, 128 * KIB, 4 * MIB),
-    "broadcast": (4, 128 * KIB, 4 * MIB),
+    "all_reduce": (4, 128 * KIB),
+    "broadcast": (4, 128 * KIB),
     "all_gather_single": (4, 128 * KIB),
     "reduce_scatter_single": (4, 128 * KIB),
     "all_to_all_single": (4, 128 * KIB),
@@ -116,8 +115,6 @@ _COMPARED: dict[str, Callable[[], Prepared]] = {
     },
     "20 broadcasts": partial(_collective, "broadcast", 4, 20),
     "20 asynchronous allreduces": partial(_collective, "all_reduce", 4, 20, True),
-    DDP_STEP: partial(_ddp_step, False),
-    "DDP step, 3 MB, batch norm": partial(_ddp_step, True),
 }
 _ARRAYS = {
     f"`hora.{op}`": partial(_array_collective, op)
@@ -125,6 +122,7 @@ _ARRAYS = {
 }
 _FACTORIES = _COMPARED | _ARRAYS
 _FACTORIES["`reduce`, 4 B"] = partial(_collective, "reduce", 4)
+_FACTORIES[DDP_STEP] = _ddp_step
 _FACTORIES[ADD_PROCESS_SET] = _add_process_set
 
 COMPARED_CALLS, ARRAY_CALLS = list(_COMPARED), list(_ARRAYS)

@@ -15,7 +15,7 @@ from dataclasses import replace
 from benchmarks.cluster.network import Network
 from benchmarks.cluster.ranks import Ranks, fork_ranks
 from benchmarks.goals import cluster_calls
-from benchmarks.goals.cluster_calls import ARRAY_CALLS, COMPARED_CALLS, DDP_STEP, INIT, NEW_GROUP
+from benchmarks.goals.cluster_calls import ARRAY_CALLS, COMPARED_CALLS, INIT, NEW_GROUP
 from benchmarks.goals.collectives import dist_collective, new_group_seconds
 from benchmarks.goals.jobs import QUIET, JobSpec, Link, require_hosts
 from benchmarks.goals.measure import Bench, Variant
@@ -41,6 +41,12 @@ def cluster_job(bench: Bench, layout: Layout, library: str, delay_ms: float = 0)
         yield job
 
 
+def time_prepared(job: Ranks) -> float:
+    start = time.monotonic() + 0.01 + 0.0005 * len(job.connections)
+    starts, ends = zip(*job.call(cluster_calls.run_at, start), strict=True)
+    return max(ends) - max(starts)
+
+
 def time_call(job: Ranks, name: str, repetitions: int) -> float:
     """Returns the shortest time from the last rank's start to the last rank's end.
 
@@ -49,9 +55,7 @@ def time_call(job: Ranks, name: str, repetitions: int) -> float:
     job.call(cluster_calls.prepare, name)
     times: list[float] = []
     while len(times) < repetitions:
-        start = time.monotonic() + 0.01 + 0.0005 * len(job.connections)
-        starts, ends = zip(*job.call(cluster_calls.run_at, start), strict=True)
-        times.append(max(ends) - max(starts))
+        times.append(time_prepared(job))
         if len(times) == 1:
             job.call(cluster_calls.check_result)
         elif max(times[-2:]) < 1.05 * min(times[-2:]):
@@ -123,19 +127,13 @@ def c4(bench: Bench) -> None:
     bench.at_most("time over Gloo's", times["hora"] / times["Gloo"], 1)
 
 
-def c5(bench: Bench) -> None:
-    """DDP step on 16 hosts against Gloo."""
-    own, gloo = (round_trips(bench, (16, 1), x, [DDP_STEP])[DDP_STEP] for x in ("hora", "Gloo"))
-    bench.at_least("speedup", gloo / own, 2.5)
-
-
 def c6(bench: Bench) -> None:
     """A job of 128 hosts gives right results with few file descriptors."""
     with cluster_job(bench, (128, 1), "hora") as job:
         before = job.call(cluster_calls.resources)
         time_call(job, INIT, 1)
         for name in COMPARED_CALLS:
-            if name.startswith(("`all_reduce`", "`broadcast`")) and "MiB" not in name:
+            if name.startswith(("`all_reduce`", "`broadcast`")):
                 time_call(job, name, 1)
         time.sleep(0 if bench.is_quick else 4)  # long enough for several heartbeats
         time_call(job, "`barrier`", 1)
@@ -191,19 +189,3 @@ def c8(bench: Bench) -> None:
     with bench.part():
         label, link = "round trip of 50 ms", Link(delay_ms=25)
         check_speedup(bench, label, compare_on_link(bench, label, 16 * MIB, link), 2)
-
-
-def c9(bench: Bench) -> None:
-    """Allreduce between two hosts without a delay, against Gloo."""
-    for nbytes, limit in ((12_000, 5), (1_500_000, 3), (25_000_000, 2)):
-        times = compare_on_link(bench, "unlimited link", nbytes, Link())
-        check_speedup(bench, format_size(nbytes), times, limit)
-
-
-def c10(bench: Bench) -> None:
-    """Allreduce between two hosts with TLS, against Gloo without encryption."""
-    times = compare_on_link(bench, "unlimited link, TLS", 12_000, Link(), has_tls=True)
-    check_speedup(bench, "12 KB", times, 4)
-    compare_on_link(bench, "unlimited link, TLS", 25_000_000, Link(), has_tls=True)
-    times = compare_on_link(bench, "3 Gbit/s, TLS", 25_000_000, Link(mbit=3000), has_tls=True)
-    check_speedup(bench, "25 MB at 3 Gbit/s", times, 0.97)

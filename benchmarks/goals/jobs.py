@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import shlex
 import socket
 import subprocess
 import sys
@@ -63,10 +64,13 @@ class JobPool(ExitStack):
     def get(self, spec: JobSpec) -> Ranks:
         """Returns a running job. Raises ``JobError`` or ``peers.UnavailableError``."""
         if spec not in self._jobs or not self._jobs[spec].connections:
-            job = self._fork(spec) if spec.link else self.enter_context(_launch(spec))
+            job = self._fork(spec) if spec.link else self._start(spec)
             job.call(worker.init, "mpi" if spec.mpi else "hora")
             self._jobs[spec] = job
         return self._jobs[spec]
+
+    def _start(self, spec: JobSpec) -> Ranks:
+        return self.enter_context(_launch(_command(spec), sum(spec.ranks)))
 
     def _fork(self, spec: JobSpec) -> Ranks:
         require_hosts()
@@ -113,17 +117,37 @@ def _command(spec: JobSpec) -> list[str]:
 
 
 @contextmanager
-def _launch(spec: JobSpec) -> Iterator[Ranks]:
+def launch_mpi(network: Network, name: str) -> Iterator[Ranks]:
+    """Yields one rank on each host, which uses the library ``name`` of ``peers.NETWORK_MPI``."""
+    prefix, hosts = peers.install_network_mpi(), network.names
+    variables = [*peers.NETWORK_MPI[name], f"LD_PRELOAD={prefix}/lib/sleeping_poll.so"]
+    variables += [f"LD_LIBRARY_PATH={prefix}/lib", f"PYTHONPATH={peers.python_path('mpi4py')}"]
+    with tempfile.TemporaryDirectory() as folder:
+        shell = Path(folder, "shell")  # takes the place of ssh
+        enter = (shlex.join(network.command(host, "sh", "-c")) for host in hosts)
+        cases = "".join(f'{x}) shift; exec {y} "$*";;\n' for x, y in zip(hosts, enter, strict=True))
+        shell.write_text(f'#!/bin/sh\ncase "$1" in\n{cases}esac\n')
+        shell.chmod(0o700)
+        mpiexec = [f"{prefix}/bin/mpiexec", "--allow-run-as-root", "--bind-to", "none"]
+        mpiexec += ["--prtemca", "plm_ssh_agent", str(shell), "--host", ",".join(hosts)]
+        mpiexec += ["--prtemca", "plm_ssh_no_tree_spawn", "1", "-n", str(len(hosts))]
+        command = network.command("h1", *mpiexec, "env", *variables, sys.executable, *WORKER)
+        with _launch(command, len(hosts)) as ranks:
+            yield ranks
+
+
+@contextmanager
+def _launch(command: list[str], size: int) -> Iterator[Ranks]:
     """Yields the ranks of a launcher, which writes to this process's standard error."""
     ranks = Ranks()
     with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:
         listener.bind(f"{folder}/driver")
         listener.listen()
-        argv = [*_command(spec), f"{folder}/driver"]
+        argv = [*command, f"{folder}/driver"]
         launcher = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=sys.stderr)
         try:
             deadline = time.monotonic() + TIMEOUT_S
-            while len(ranks.connections) < sum(spec.ranks):
+            while len(ranks.connections) < size:
                 if wait([listener], timeout=0.1):
                     ranks.connections.append(Connection(listener.accept()[0].detach()))
                 elif launcher.poll() is not None:

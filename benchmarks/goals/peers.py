@@ -39,6 +39,15 @@ MPI = {
     "MPICH": ("libmpi.so.12", ("HYDRA_BINDING=core",)),  # the others bind ranks by default
     "Intel MPI": ("libmpi.so.12", ("I_MPI_ROOT={prefix}", "I_MPI_FABRICS=shm")),
 }
+# The variables with which conda-forge's Open MPI uses TCP between hosts, without and with UCC.
+NETWORK_MPI = {
+    "Open MPI": ("OMPI_MCA_pml=ob1", "OMPI_MCA_btl=tcp,self", "OMPI_MCA_btl_tcp_if_include=eth0"),
+    "UCC": (
+        "OMPI_MCA_pml=ucx", "OMPI_MCA_pml_ucx_tls=any", "OMPI_MCA_pml_ucx_devices=any",
+        "UCX_TLS=tcp,self", "UCX_NET_DEVICES=eth0", "OMPI_MCA_coll_ucc_enable=1",
+        "OMPI_MCA_coll_ucc_priority=100",
+    ),
+}  # fmt: skip
 
 
 class UnavailableError(Exception):
@@ -56,6 +65,19 @@ def install(name: str) -> Path:
         pip += ["--ignore-installed", "--use-pep517", f"--prefix={prefix}", *options, requirement]
         _run_installer(name, *pip)
         (prefix / ".installed").touch()
+    return prefix
+
+
+@functools.cache
+def install_network_mpi() -> Path:
+    """Installs Open MPI with UCC, and builds lib/sleeping_poll.so. Returns the prefix."""
+    prefix = FOLDER / "conda-openmpi-5.0.11"
+    if not (library := prefix / "lib" / "sleeping_poll.so").exists():
+        print(f"Installing Open MPI and UCC into {prefix}", flush=True)
+        create = ["micromamba", "create", "--yes", "--prefix", prefix, "--channel", "conda-forge"]
+        _run_installer("Open MPI and UCC", *create, "openmpi=5.0.11", "ucc")
+        source = ROOT / "benchmarks" / "cluster" / "sleeping_poll.c"
+        _run_installer(source.name, "cc", "-O2", "-shared", "-fPIC", "-o", library, source)
     return prefix
 
 

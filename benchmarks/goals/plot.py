@@ -9,13 +9,15 @@ from benchmarks.goals.results import Tables
 
 # The title, axis label and scale factor of each table that is plotted.
 PANELS = {
-    "16x1": ("16 hosts", "round trips", 1),
+    "racks": ("Two racks, 16 MiB", "milliseconds", 1e3),
     "one-host": ("One host, 2 ranks", "microseconds", 1e6),
 }
 STYLES = {
     "hora": {"color": "#0072b2", "marker": "o", "zorder": 3},
     "Gloo": {"color": "#e69f00", "marker": "s"},
     "MPI": {"color": "#009e73", "marker": "^"},
+    "Open MPI": {"color": "#009e73", "marker": "v"},
+    "UCC": {"color": "#d55e00", "marker": "P"},
     "DeepSpeed": {"color": "#cc79a7", "marker": "D"},
 }
 
@@ -42,7 +44,7 @@ def draw(tables: Tables, target: Path) -> None:
         axes.set_yticks(range(len(rows)), [case.replace("`", "") for case in tables[name]])
         axes.set_ylim(len(rows) - 0.5, -0.5)
         axes.xaxis.set_major_formatter("{x:,g}")
-    figure.legend(legend.values(), legend, loc="outside upper center", ncols=4, frameon=False)
+    figure.legend(legend.values(), legend, loc="outside upper center", ncols=6, frameon=False)
     save(figure, target)
 
 

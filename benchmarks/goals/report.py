@@ -9,18 +9,24 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.goals import plot
-from benchmarks.goals.results import ROOT, Row, Tables, format_value, load, path_of
+from benchmarks.goals.results import ROOT, TRIPS, Row, Tables, format_value, load, path_of
 
 BEGIN, END = "<!-- {}: written by benchmarks/goals/report.py -->", "<!-- end -->"
 PAGE, README = ROOT / "docs" / "guides" / "benchmarks.md", ROOT / "README.md"
 PLOT = PAGE.with_suffix(".svg")
-PEERS = ("Gloo", "MPI", "DeepSpeed")
+PEERS = ("Gloo", "MPI", "Open MPI", "UCC", "DeepSpeed")
 
 # The heading of the first column of each table that has a column for each library.
 TABLES = {
+    "switch": "Switch, 16 MiB",
+    "racks": "Racks, 16 MiB",
+    "distant": "Distant, 4 MiB, in round trips",
+    "after-pause": "Distant, after a pause, in round trips",
+    "small-distant": "Distant, 8 hosts, in round trips",
     "two-hosts": "Allreduce",
     "one-host": "Collective",
     "small-calls": "Call",
@@ -31,10 +37,10 @@ TABLES = {
 LAYOUTS = {"8x1": "8 hosts", "16x1": "16 hosts", "4x4": "4 hosts of 4 ranks"}
 # The label, table and case of each row of the README's table.
 HEADLINES = (
-    ("16 hosts: `init_process_group`", "16x1", "`init_process_group`"),
-    ("16 hosts: allreduce of 128 KiB", "16x1", "`all_reduce`, 128 KiB"),
-    ("16 hosts: DDP step, 3 MB", "16x1", "DDP step, 3 MB"),
-    ("2 hosts: allreduce of 12 KB, with TLS", "two-hosts", "12 KB, unlimited link, TLS"),
+    ("Switch: allreduce of 16 MiB", "switch", "allreduce, CUBIC"),
+    ("Racks: allreduce of 16 MiB", "racks", "allreduce, alternating, CUBIC"),
+    ("Distant: allreduce of 4 MiB", "distant", "allreduce, 8 hosts, CUBIC"),
+    ("Distant: allreduce of 128 KiB", "small-distant", "allreduce, 128 KiB"),
     ("2 hosts: allreduce of 25 MB, with TLS", "two-hosts", "25 MB, unlimited link, TLS"),
     ("1 host: allreduce of 4 B", "one-host", "allreduce, 4 B"),
     ("1 host: allreduce of 1 MiB", "one-host", "allreduce, 1 MiB"),
@@ -67,10 +73,12 @@ def ratio(row: Row) -> str:
 
 def comparison(heading: str, rows: dict[str, Row]) -> str:
     """Returns a table with a column for each library that has a figure in it."""
-    names = [x for x in ("hora", *PEERS) if any(x in row.values for row in rows.values())]
+    names = [x for x in ("Bound", "hora", *PEERS) if any(x in row.values for row in rows.values())]
     lines = []
     for case, row in rows.items():
         cells = [format_value(row.values[x], row.unit) if x in row.values else "–" for x in names]
+        if heading.endswith(TRIPS):
+            cells = [cell.removesuffix(f" {TRIPS}") for cell in cells]
         lines.append([case, *cells, ratio(row)])
     return table([heading, *names, "Ratio"], lines) if lines else ""
 
@@ -89,6 +97,15 @@ def round_trips(tables: Tables) -> str:
     cases = dict.fromkeys(case for name in layouts for case in tables[name])
     lines = [[case, *(cell(tables[name].get(case)) for name in layouts)] for case in cases]
     return table(["Round trips, hora / Gloo", *map(LAYOUTS.get, layouts)], lines) if lines else ""
+
+
+def fine_tuning(tables: Tables) -> str:
+    """Returns the time to reach one validation loss, with the speedup over Gloo."""
+    lines = []
+    for case, row in tables.get("fine-tuning", {}).items():
+        gloo, *others = (row.values[name] for name in ("Gloo", "hora", "int8"))
+        lines.append([case, f"{gloo:.1f} s", *(f"{x:.1f} s ({gloo / x:.1f}×)" for x in others)])
+    return table(["Network", "Gloo", "hora", "hora with `--compress int8`"], lines) if lines else ""
 
 
 def sharded_update(tables: Tables) -> str:
@@ -140,8 +157,14 @@ def picture(tables: Tables, page: Path) -> str:
 def headlines(tables: Tables) -> str:
     """Returns the README's table and the machine that measured it."""
     rows = {label: tables[name][x] for label, name, x in HEADLINES if x in tables.get(name, {})}
+    for label, row in rows.items():  # one column for the fastest MPI
+        values = {
+            name: x for name, x in row.values.items() if name in ("hora", "Gloo", "DeepSpeed")
+        }
+        mpi = [x for name, x in row.values.items() if name in ("MPI", "Open MPI", "UCC")]
+        rows[label] = replace(row, values=values | ({"MPI": min(mpi)} if mpi else {}))
     machines = {row.run.partition(", on ")[2].partition(" with ")[0] for row in rows.values()}
-    parts = [picture(tables, README), comparison("Case", rows)]
+    parts = [comparison("Case", rows)]
     return "\n\n".join([*parts, f"Measured on {' and '.join(sorted(machines))}."]) if rows else ""
 
 
@@ -163,7 +186,9 @@ def render(tables: Tables) -> dict[Path, str]:
     blocks["compression"] = compression(algorithms["compression"])
     blocks["stragglers"] = stragglers(algorithms["stragglers"])
     pages = {}
-    for path, contents in ((PAGE, blocks), (README, {"results": headlines(tables)})):
+    blocks["fine-tuning"] = fine_tuning(tables)
+    readme = {"fine-tuning": blocks["fine-tuning"], "results": headlines(tables)}
+    for path, contents in ((PAGE, blocks), (README, readme)):
         pages[path] = path.read_text(encoding="utf-8")
         for name, content in contents.items():
             pages[path] = replace_block(pages[path], name, content)

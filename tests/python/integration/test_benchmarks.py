@@ -91,7 +91,7 @@ def test_timed_calls_pass_their_checks_and_a_failure_is_reported(capfd):
 def test_cluster_goals_run_on_a_few_hosts():
     if reason := unavailable_reason():
         pytest.skip(reason)
-    command = [*GOALS, "C2", "C5", "C7", "C10", "--quick"]
+    command = [*GOALS, "C2", "C7", "N2", "N5", "--quick"]
     result = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )

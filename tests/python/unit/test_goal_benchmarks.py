@@ -21,6 +21,7 @@ from benchmarks.goals import (
     gpu_goals,
     jobs,
     models,
+    network_goals,
     peers,
     plot,
     report,
@@ -61,12 +62,12 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     assert "| 1 host: allgather of 1 MiB | 2 ms | – | 1 ms | **0.50×** |" in readme
     assert "Measured on 2 cores (Chip)." in readme
     plot.draw(results.load(path), tmp_path / "plot.svg")
-    assert all(x in (tmp_path / "plot.svg").read_text() for x in (">barrier<", ">MPI<"))
+    assert all(x in (tmp_path / "plot.svg").read_text() for x in (">allgather, 1 MiB<", ">MPI<"))
 
 
 def test_pages_name_no_goals():
     for page in report.render(results.load(results.path_of("comparisons"))).values():
-        assert not re.findall(r"\b[CGH]\d+\b|\b(?:goals?|missed)\b(?!/)", page)
+        assert not re.findall(r"\b[CGHN]\d+\b|\b(?:goals?|missed)\b(?!/)", page)
 
 
 def test_published_pages_match_the_saved_results():
@@ -121,11 +122,15 @@ def test_goals_record_every_row_of_the_readme(monkeypatch):
     monkeypatch.setattr(peers, "mpiexec", lambda name: [])
     monkeypatch.setattr(peers, "build_deepspeed", Path)
     bench, recorded = Bench(reference_python="python"), set()
-    for name in ("C1", "C10", "H5"):
+    timing = network_goals.Timing({"hora": 1.0, "Gloo": 1.0}, 0)
+    monkeypatch.setattr(network_goals, "time_libraries", lambda *_, **__: timing)
+    for name in ("emulated", "all_libraries"):
+        monkeypatch.setattr(network_goals, name, mock.MagicMock())
+    for name in ("N1", "N2", "N3", "N5", "N7", "H5"):
         tables = bench.measure(GOALS[name]).tables
         recorded |= {(table, case) for table, rows in tables.items() for case in rows}
     assert {(table, case) for _, table, case in report.HEADLINES} <= recorded
-    assert len(cluster_calls.COMPARED_CALLS) == 21
+    assert len(cluster_calls.COMPARED_CALLS) == 17
 
 
 @pytest.mark.parametrize(("slowdown", "status"), [(1.004, "holds"), (1.0101, "MISSED")])

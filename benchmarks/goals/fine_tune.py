@@ -1,0 +1,96 @@
+"""Fine-tunes a pretrained model with Transformers' Trainer. The script does not mention hora.
+
+    fine_tune.py MODEL RESULT_FILE STEPS [TARGET_LOSS]
+
+The model learns from which package of Python's standard library a line of documentation comes.
+Training ends after STEPS, or once the validation loss has reached TARGET_LOSS. Rank 0 writes the
+steps, the seconds and the loss at that point to RESULT_FILE.
+"""
+
+import ast
+import json
+import random
+import sys
+import sysconfig
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import transformers
+
+PACKAGES = ("asyncio", "email", "logging", "unittest")
+VALIDATION_EXAMPLES = 256
+
+
+def documentation_lines(package: str) -> Iterator[str]:
+    for path in sorted((Path(sysconfig.get_path("stdlib")) / package).glob("*.py")):
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            if isinstance(node, (ast.ClassDef, ast.FunctionDef)):
+                lines = (ast.get_docstring(node) or "").splitlines()
+                yield from (line.strip() for line in lines if len(line.split()) >= 6)
+
+
+class StopAtLoss(transformers.TrainerCallback):
+    """Records the last evaluation, and ends the training at the target loss."""
+
+    def __init__(self, target: float) -> None:
+        self.target, self.start, self.result = target, 0.0, {}
+
+    def on_train_begin(self, *_: Any, **__: Any) -> None:
+        self.start = time.monotonic()
+
+    def on_evaluate(self, _: Any, state: Any, control: Any, metrics: dict, **__: Any) -> None:
+        seconds, loss = time.monotonic() - self.start, metrics["eval_loss"]
+        self.result = {"steps": state.global_step, "seconds": seconds, "loss": loss}
+        control.should_training_stop |= loss <= self.target
+
+
+def main(model_name: str, result_file: str, steps: str, target: str = "0") -> None:
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
+    transformers.set_seed(0)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(model_name)
+    examples = [
+        {**tokenizer(line, truncation=True, padding="max_length", max_length=20), "label": label}
+        for label, package in enumerate(PACKAGES)
+        for line in documentation_lines(package)
+    ]
+    random.Random(0).shuffle(examples)
+    model = transformers.AutoModelForSequenceClassification.from_pretrained(
+        model_name, num_labels=len(PACKAGES)
+    )
+    stop = StopAtLoss(float(target))
+    with tempfile.TemporaryDirectory() as folder:
+        arguments = transformers.TrainingArguments(
+            folder,
+            use_cpu=True,
+            ddp_backend="gloo",
+            ddp_find_unused_parameters=False,
+            per_device_train_batch_size=8,
+            per_device_eval_batch_size=32,
+            learning_rate=3e-4,
+            lr_scheduler_type="constant",
+            max_steps=int(steps),
+            eval_strategy="steps",
+            eval_steps=min(5, int(steps)),
+            save_strategy="no",
+            logging_strategy="no",
+            disable_tqdm=True,
+        )
+        trainer = transformers.Trainer(
+            model,
+            arguments,
+            train_dataset=examples[VALIDATION_EXAMPLES:],
+            eval_dataset=examples[:VALIDATION_EXAMPLES],
+            callbacks=[stop],
+        )
+        trainer.remove_callback(transformers.PrinterCallback)
+        trainer.train()
+    if trainer.is_world_process_zero():
+        Path(result_file).write_text(json.dumps(stop.result))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

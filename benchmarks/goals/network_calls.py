@@ -1,0 +1,78 @@
+"""The collectives that hora, Gloo, Open MPI and UCC run on the networks. They run on the ranks.
+
+This module does not import PyTorch, which would take long on the ranks of MPI.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+
+import numpy as np
+
+from benchmarks.goals import worker
+from benchmarks.goals.worker import Call
+
+OPERATIONS = ("allreduce", "allgather", "reducescatter", "broadcast")
+
+# Fills the input, runs the call, checks the output, and finishes the library's pending sends.
+_steps: list[Call] = []
+
+
+def _torch_call(op: str, source: np.ndarray, output: np.ndarray) -> Call:
+    import torch
+
+    from benchmarks.goals.collectives import dist_call
+
+    names = {"allgather": "all_gather_single", "reducescatter": "reduce_scatter_single"}
+    function = {"allreduce": "all_reduce", **names}.get(op, op)
+    return dist_call(function, torch.from_numpy(source), torch.from_numpy(output), None)
+
+
+def _mpi_call(op: str, source: np.ndarray, output: np.ndarray) -> Call:
+    from mpi4py.MPI import COMM_WORLD, IN_PLACE
+
+    return {
+        "allreduce": partial(COMM_WORLD.Allreduce, IN_PLACE, output),
+        "allgather": partial(COMM_WORLD.Allgather, source, output),
+        "reducescatter": partial(COMM_WORLD.Reduce_scatter_block, source, output),
+        "broadcast": partial(COMM_WORLD.Bcast, output, 0),
+    }[op]
+
+
+def prepare(is_mpi: bool, op: str, nbytes: int) -> None:
+    """Selects the call. ``nbytes`` is the size of the input or output, whichever is larger."""
+    size, count = worker.size, max(1, nbytes // 4)
+    part = max(1, count // size)
+    counts = {"allgather": (part, part * size), "reducescatter": (part * size, part)}.get(op)
+    source = np.empty(counts[0] if counts else count, np.float32)
+    output = np.empty(counts[1], np.float32) if counts else source
+    total = size * (size + 1) // 2
+    expected = {"allgather": np.arange(1, size + 1).repeat(part), "broadcast": 1}.get(op, total)
+
+    def check() -> None:
+        if not (output == expected).all():
+            raise AssertionError(f"{op} of {nbytes} bytes returned a wrong result")
+
+    make_call: Callable[..., Call] = _mpi_call if is_mpi else _torch_call
+    fill = partial(source.fill, worker.rank + 1)
+    _steps[:] = fill, make_call(op, source, output), check, worker.barrier if is_mpi else int
+
+
+def fill() -> None:
+    _steps[0]()
+
+
+def run_at(start: float) -> tuple[float, float]:
+    """Runs the call at ``start`` on the shared clock. Returns its real start and end."""
+    time.sleep(max(0, start - time.monotonic()))
+    start = time.monotonic()
+    _steps[1]()
+    end = time.monotonic()
+    _steps[3]()
+    return start, end
+
+
+def check() -> None:
+    _steps[2]()

@@ -1,0 +1,293 @@
+"""The goals on three networks. Function ``nN`` measures goal NN, and its docstring is the title.
+
+TCP keeps the kernel's settings. hora runs with ``HORA_REPLACE_GLOO=1``, and gets no labels for the
+racks. All libraries run on the same hosts and take turns.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from benchmarks.cluster.network import Network
+from benchmarks.cluster.ranks import JobError, Ranks, fork_ranks, run_script
+from benchmarks.goals import cluster_calls, cluster_goals, network_calls, peers, worker
+from benchmarks.goals.cluster_calls import DDP_STEP, INIT, NEW_GROUP
+from benchmarks.goals.jobs import QUIET, Link, launch_mpi, require_hosts, run_program
+from benchmarks.goals.measure import Bench
+from benchmarks.goals.network_calls import OPERATIONS
+from benchmarks.goals.results import KIB, MIB, TRIPS, format_size
+
+CONGESTION_CONTROLS = ("cubic", "bbr")
+MODEL = "google/bert_uncased_L-2_H-128_A-2"
+TRAINING_STEPS = 30
+CODEC = "int8"
+
+
+@dataclass(frozen=True)
+class Setup:
+    """An emulated network. Each host has one rank."""
+
+    hosts: int = 8
+    mbit: int = 0  # of each host's link
+    uplink_mbit: int = 0
+    is_alternating: bool = False  # whether the odd and the even hosts form the racks
+    delay_ms: float = 0
+    congestion_control: str = "cubic"
+
+    def label(self) -> str:
+        parts = [f"{self.hosts} hosts"] if self.delay_ms else []
+        parts += [["in order", "alternating"][self.is_alternating]] if self.uplink_mbit else []
+        return ", ".join([*parts, self.congestion_control.upper()])
+
+
+SWITCH, RACKS, DISTANT = Setup(mbit=500), Setup(uplink_mbit=400), Setup(delay_ms=12)
+
+
+@contextmanager
+def emulated(bench: Bench, setup: Setup) -> Iterator[Network]:
+    """Yields the hosts of a setup."""
+    require_hosts()
+    hosts = 4 if bench.is_quick else setup.hosts
+    second = range(1, hosts, 2) if setup.is_alternating else range(hosts // 2, hosts)
+    with ExitStack() as stack:
+        network = Network(
+            hosts,
+            delay_ms=setup.delay_ms,
+            congestion_control=setup.congestion_control,
+            second_rack=second if setup.uplink_mbit else (),
+            uplink_mbit=setup.uplink_mbit,
+        )
+        stack.enter_context(network)
+        if setup.mbit:
+            stack.enter_context(network.limited(setup.mbit))
+        yield network
+
+
+@contextmanager
+def torch_job(network: Network, library: str, **variables: str) -> Iterator[Ranks]:
+    variables |= QUIET | {"HORA_REPLACE_GLOO": str(int(library == "hora"))}
+    with fork_ranks(network, [1] * len(network.names), variables, timeout_s=600) as job:
+        yield job
+
+
+@contextmanager
+def all_libraries(bench: Bench, network: Network) -> Iterator[dict[str, Ranks]]:
+    """Yields an initialized job for each library that is available."""
+    with ExitStack() as stack:
+        jobs = {name: stack.enter_context(torch_job(network, name)) for name in ("hora", "Gloo")}
+        for job in jobs.values():
+            cluster_goals.time_call(job, INIT, 1)
+        for name in () if bench.is_quick else peers.NETWORK_MPI:
+            with bench.part():
+                job = stack.enter_context(launch_mpi(network, name))
+                job.call(worker.init, "mpi")
+                jobs[name] = job
+        yield jobs
+
+
+def processor_ticks() -> tuple[int, int, int]:
+    """Returns the idle, the stolen and all time of this machine."""
+    ticks = [int(x) for x in Path("/proc/stat").read_text().split()[1:9]]
+    return ticks[3], ticks[7], sum(ticks)
+
+
+def time_once(job: Ranks, pause_s: float) -> float:
+    job.call(network_calls.fill)
+    start = time.monotonic() + max(pause_s, 0.001 * len(job.connections))
+    starts, ends = zip(*job.call(network_calls.run_at, start), strict=True)
+    return max(ends) - max(starts)
+
+
+@dataclass
+class Timing:
+    """The shortest time of each library, and the uplink's bytes during one call of hora."""
+
+    seconds: dict[str, float]
+    uplink_bytes: float
+
+    def over_best_peer(self) -> float:
+        return self.seconds["hora"] / min(x for name, x in self.seconds.items() if name != "hora")
+
+
+def time_libraries(
+    bench: Bench,
+    network: Network,
+    jobs: dict[str, Ranks],
+    call: tuple[str, int],
+    repetitions: int,
+    *,
+    pause_s: float = 0,
+) -> Timing:
+    """The calls of one library are consecutive, because a pause changes TCP's windows."""
+    timing, repetitions = Timing({}, 0), 1 if bench.is_quick else repetitions
+    for name, job in jobs.items():
+        job.call(network_calls.prepare, name in peers.NETWORK_MPI, call[0], bench.size(call[1]))
+        carried, before = network.uplink_bytes(), processor_ticks()
+        timing.seconds[name] = min(time_once(job, pause_s) for _ in range(repetitions))
+        if name == "hora":
+            idle, stolen, total = (b - a for a, b in zip(before, processor_ticks(), strict=True))
+            print(f"{'':14}with hora, {idle / max(1, total):.0%} of the processor's time was idle "
+                  f"and {stolen / max(1, total):.0%} stolen")  # fmt: skip
+            sent = (b - a for a, b in zip(carried, network.uplink_bytes(), strict=True))
+            timing.uplink_bytes = max(sent, default=0) / repetitions
+        job.call(network_calls.check)
+    return timing
+
+
+def record_rate_limited(bench: Bench, table: str, setup: Setup, least: Sequence[float]) -> None:
+    """``least`` has the fewest bytes on the busiest link for each operation, in tensors."""
+    nbytes = 16 * MIB
+    with bench.part(), emulated(bench, setup) as network, all_libraries(bench, network) as jobs:
+        for op, share in zip(OPERATIONS, least, strict=True):
+            timing = time_libraries(bench, network, jobs, (op, nbytes), 4)
+            case = f"{op}, {setup.label()}"
+            bound = 8e-6 * share * nbytes / (setup.mbit or setup.uplink_mbit)
+            bench.record(table, case, timing.seconds | {"Bound": bound})
+            limit = 1.08 if setup.mbit else 1.25
+            bench.at_most(f"{case}, time over the bound", timing.seconds["hora"] / bound, limit)
+            if setup.mbit:
+                bench.at_most(f"{case}, time over the best peer's", timing.over_best_peer(), 1)
+            else:
+                carried = timing.uplink_bytes / (share * nbytes)
+                bench.at_most(f"{case}, uplink's bytes over the least", carried, 1.05)
+
+
+def n1(bench: Bench) -> None:
+    """Collectives of 16 MiB on one switch."""
+    for name in CONGESTION_CONTROLS:
+        setup = replace(SWITCH, congestion_control=name)
+        record_rate_limited(bench, "switch", setup, (14 / 8, 7 / 8, 7 / 8, 1))
+
+
+def n2(bench: Bench) -> None:
+    """Collectives of 16 MiB on two racks."""
+    for name in CONGESTION_CONTROLS:
+        for is_alternating in (False, True):
+            setup = replace(RACKS, congestion_control=name, is_alternating=is_alternating)
+            record_rate_limited(bench, "racks", setup, (1, 1 / 2, 1 / 2, 1))
+
+
+def record_round_trips(bench: Bench, table: str, case: str, timing: Timing) -> None:
+    trips = {name: each / (2e-3 * DISTANT.delay_ms) for name, each in timing.seconds.items()}
+    bench.record(table, case, trips, TRIPS)
+    bench.at_most(f"{case}, time over the best peer's", timing.over_best_peer(), 1)
+
+
+def n3(bench: Bench) -> None:
+    """Collectives of 4 MiB on distant hosts, also after a second without traffic."""
+    for hosts, name in ((hosts, name) for hosts in (8, 16) for name in CONGESTION_CONTROLS):
+        setup = replace(DISTANT, hosts=hosts, congestion_control=name)
+        with bench.part(), emulated(bench, setup) as network, all_libraries(bench, network) as jobs:
+            for op in OPERATIONS:
+                for table, repetitions, pause_s in (("distant", 6, 0), ("after-pause", 2, 1)):
+                    timing = time_libraries(
+                        bench, network, jobs, (op, 4 * MIB), repetitions, pause_s=pause_s
+                    )
+                    record_round_trips(bench, table, f"{op}, {setup.label()}", timing)
+                    if op == "allreduce":
+                        speedup = timing.seconds["Gloo"] / timing.seconds["hora"]
+                        bench.at_least(f"{table}, speedup over Gloo", speedup, 3)
+
+
+def n4(bench: Bench) -> None:
+    """DDP step with 3 MB of gradients on 16 distant hosts."""
+    for name in CONGESTION_CONTROLS:
+        setup, seconds = replace(DISTANT, hosts=16, congestion_control=name), {}
+        with bench.part(), emulated(bench, setup) as network:
+            for library in ("hora", "Gloo"):
+                with torch_job(network, library) as job:
+                    cluster_goals.time_call(job, INIT, 1)
+                    steps = range(1 if bench.is_quick else 8)
+                    job.call(cluster_calls.prepare, DDP_STEP)
+                    seconds[library] = min(cluster_goals.time_prepared(job) for _ in steps)
+                    job.call(cluster_calls.check_result)
+            record_round_trips(bench, "distant", f"{DDP_STEP}, {setup.label()}", Timing(seconds, 0))
+            bench.at_least("speedup", seconds["Gloo"] / seconds["hora"], 3)
+
+
+def n5(bench: Bench) -> None:
+    """Allreduce between two hosts on an unlimited link, against Gloo without encryption."""
+    limits = {12_000: (5, 4), 1_500_000: (3, 1.1), 25_000_000: (2, 0.6)}
+    for has_tls, label in ((False, "unlimited link"), (True, "unlimited link, TLS")):
+        for nbytes, limit in limits.items():
+            times = cluster_goals.compare_on_link(bench, label, nbytes, Link(), has_tls=has_tls)
+            cluster_goals.check_speedup(
+                bench, f"{format_size(nbytes)}, {label}", times, limit[has_tls]
+            )
+    link = Link(mbit=3000)
+    times = cluster_goals.compare_on_link(bench, "3 Gbit/s, TLS", 25_000_000, link, has_tls=True)
+    cluster_goals.check_speedup(bench, "25 MB at 3 Gbit/s", times, 0.97)
+
+
+def add_to_path(folders: Sequence[str]) -> None:
+    sys.path += folders
+
+
+def fine_tune(network: Network, library: str, arguments: Sequence[str], **variables: str) -> dict:
+    model, *rest = arguments
+    with (
+        tempfile.NamedTemporaryFile("r") as result,
+        torch_job(network, library, **variables) as job,
+    ):
+        job.call(add_to_path, [str(peers.site_packages(x)) for x in ("Transformers", "Accelerate")])
+        job.call(
+            run_script, str(Path(__file__).with_name("fine_tune.py")), model, result.name, *rest
+        )
+        return json.load(result)
+
+
+def download_model() -> str:
+    """Returns the folder of the model, because the emulated hosts cannot reach its hub."""
+    code = "import sys, huggingface_hub as hub; print(hub.snapshot_download(sys.argv[1], "
+    code += "allow_patterns=['*.json', '*.txt', '*.safetensors']))"
+    path = f"PYTHONPATH={peers.python_path('Transformers')}"
+    try:
+        return run_program("env", path, sys.executable, "-c", code, MODEL).strip()
+    except JobError as error:
+        raise peers.UnavailableError(f"cannot download {MODEL}: {error}") from error
+
+
+def n6(bench: Bench) -> None:
+    """An unedited Trainer fine-tunes a small BERT until it reaches Gloo's validation loss."""
+    model, steps = download_model(), 1 if bench.is_quick else TRAINING_STEPS
+    for case, setup in (("Switch", SWITCH), ("Racks", RACKS), ("Distant", DISTANT)):
+        with bench.part(), emulated(bench, setup) as network:
+            runs = {"Gloo": fine_tune(network, "Gloo", [model, str(steps)])}
+            # Other rounding must not cost an evaluation interval.
+            target = 1.01 * runs["Gloo"]["loss"]
+            arguments = [model, str(3 * steps), str(target)]
+            runs["hora"] = fine_tune(network, "hora", arguments)
+            runs[CODEC] = fine_tune(network, "hora", arguments, HORA_COMPRESS=CODEC)
+            for name, run in runs.items():
+                print(f"{'':14}{name}: loss {run['loss']:.3f} after {run['steps']} steps")
+                if run["loss"] > target and not bench.is_quick:
+                    raise JobError(f"{name} did not reach the validation loss {target:.3f}")
+            seconds = {name: run["seconds"] for name, run in runs.items()}
+            bench.record("fine-tuning", case, seconds)
+            if setup.uplink_mbit:
+                bench.at_least(f"{case}, speedup", seconds["Gloo"] / seconds["hora"], 1.5)
+            bench.at_least(f"{case}, speedup with {CODEC}", seconds["Gloo"] / seconds[CODEC], 3)
+
+
+def n7(bench: Bench) -> None:
+    """Small calls on 8 distant hosts against all peers, and the start of a job."""
+    with bench.part(), emulated(bench, DISTANT) as network, all_libraries(bench, network) as jobs:
+        for op, nbytes in ((op, nbytes) for nbytes in (4, 128 * KIB) for op in OPERATIONS):
+            timing = time_libraries(bench, network, jobs, (op, nbytes), 5)
+            record_round_trips(bench, "small-distant", f"{op}, {format_size(nbytes)}", timing)
+    with bench.part():
+        limits = {
+            INIT: 23.4,
+            NEW_GROUP: 0.1,
+            "`all_reduce`, 4 B": 0.6,
+            "`all_reduce`, 128 KiB": 1.2,
+        }
+        for name, trips in cluster_goals.round_trips(bench, (8, 1), "hora", list(limits)).items():
+            bench.at_most(name, trips, limits[name], TRIPS)
