@@ -229,7 +229,7 @@ wheels-arm: $(RUN_SETUP) ## Build aarch64 wheels and test them under qemu (insta
 	tools/gather_arm_packages.sh
 	tools/make_wheels.sh aarch64 "$(VENV)" "$(TORCH)" $(PYTHONS)
 
-bench: $(INSTALL) ## Measure and publish the performance goals (12 minutes); GOALS="C1 H3" selects some
+bench: $(INSTALL) ## Measure and publish the performance goals (35 minutes); GOALS="C1 H3" selects some
 	cmake build/release -DHORA_BUILD_BENCHMARKS=ON
 	cmake --build build/release --target cache_lines
 	$(BIN)/python -m benchmarks.goals --publish --reference-python="$(REFERENCE_PYTHON)" $(GOALS)
