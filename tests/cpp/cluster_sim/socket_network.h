@@ -71,7 +71,7 @@ class SocketNetwork {
   void Cut(int from, int to) { ++outages_[{from, to}]; }
   void Restore(int from, int to) { --outages_[{from, to}]; }
 
-  // Refuses new connections to a host until a call of Admit.
+  // New connections to the host fail with ECONNREFUSED until Admit is called.
   void Refuse(int host) { ++refusals_[host]; }
   void Admit(int host) { --refusals_[host]; }
   // Returns both ends of all established TCP connections.

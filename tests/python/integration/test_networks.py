@@ -1,4 +1,4 @@
-"""Jobs on racks, and on networks that reset, forget or refuse connections, or lose a card."""
+"""Tests rack-aware collectives, and recovery from resets, firewalls and failed network cards."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ struct TcpTransportOptions {
   Duration silence_warning = std::chrono::seconds(3);
   Duration heartbeat = Duration::max();  // a peer fails after this much silence
   Duration connect_timeout = std::chrono::seconds(60);
-  // A firewall may refuse dials for a while, but so does the host of a process that has exited.
+  // How long to retry after ECONNREFUSED, which can mean a temporary firewall rule or a dead peer.
   Duration refusal_timeout = std::chrono::seconds(5);
   // From this round trip, a long burst needs the windows of several connections.
   Duration striping_round_trip = std::chrono::milliseconds(5);
