@@ -31,9 +31,17 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
     links.Receive(context, 1, {.operation = id}, {.id = id, .into = ByteStream({buffers[id]})});
   }
   fuzz::SendAndClose(std::move(member), bytes);
-  do {
-    links.HandleEvents({.peer = 1}, EPOLLIN);
-  } while (links.Transfer() || links.has_work());
+  const auto read_all = [&] {
+    do {
+      links.HandleEvents({.peer = 1}, EPOLLIN);
+    } while (links.Transfer() || links.has_work());
+  };
+  read_all();
+  // The link takes the end of the stream for a reset, and dials again.
+  Connector::Results refusal;
+  refusal.dialed.push_back({{.peer = 1}, Fail(Status(StatusCode::kPeerFailed, "no listener"))});
+  links.HandleConnections(std::move(refusal));
+  read_all();
 
   // The connection has ended, so every receive has completed, and only once.
   std::vector<Completion> completions;
