@@ -3,6 +3,9 @@
 #include <algorithm>
 #include <array>
 #include <cstdint>
+#include <functional>
+#include <numeric>
+#include <ranges>
 #include <span>
 #include <utility>
 
@@ -34,10 +37,11 @@ Compression CompressionForSum(Compression compression, int ranks) {
 // section. A part is encoded in chunks.
 class CompressedBackend::Exchange {
  public:
-  Exchange(CollectiveBackend& backend, int rank, Memory& memory, CollectiveCall& call)
-      : backend_(backend),
-        rank_(rank),
-        memory_(memory),
+  Exchange(CompressedBackend& group, CollectiveCall& call)
+      : group_(group),
+        backend_(*group.backend_),
+        rank_(group.rank_),
+        memory_(group.memory_),
         call_(call),
         operand_compression_(call.params.compression),
         sum_compression_(CompressionForSum(operand_compression_, call.size)),
@@ -51,8 +55,8 @@ class CompressedBackend::Exchange {
   Status Run() {
     for (const SectionGroup& step : GroupSections(call_, kStepElements * element_bytes_)) {
       Partition(step);
-      if (Status status = ExchangeOperands(); !status.ok()) return status;
-      SumOwnSlice();
+      if (Status status = CollectOperands(); !status.ok()) return status;
+      if (Status status = ForwardRackSums(); !status.ok()) return status;
       if (Status status = GatherSums(); !status.ok()) return status;
       DecodeResults(step.section_bytes.size());
     }
@@ -80,14 +84,24 @@ class CompressedBackend::Exchange {
     std::vector<Chunk> chunks;
     Extent begin;  // offset within the step
     Extent size;
+    int owner = 0;
+    bool is_collected = false;   // by this rank, which includes its own slice
+    std::size_t sum_offset = 0;  // within Memory::sum, if it is collected
+  };
+  // One alltoall, in which each rank passes its share of a slice's sum towards the owner.
+  struct Hop {
+    const Compression& compression;
+    std::size_t Extent::*bytes;                      // selects the sizes for that compression
+    std::byte* encoded;                              // the slices that this rank sends
+    std::function<int(int rank, int owner)> target;  // `rank` itself if it sends nothing
   };
 
   Slice& own() { return slices_[static_cast<std::size_t>(rank_)]; }
-  bool is_own(const Slice& slice) const { return &slice == &slices_[static_cast<size_t>(rank_)]; }
 
   // Splits each section of `step` among the ranks.
   void Partition(const SectionGroup& step) {
     Extent at;
+    std::size_t collected = 0;
     for (int rank = 0; rank < call_.size; ++rank) {
       Slice& slice = slices_[static_cast<std::size_t>(rank)];
       slice.chunks.clear();
@@ -109,7 +123,13 @@ class CompressedBackend::Exchange {
       }
       slice.size = {at.elements - slice.begin.elements, at.operands - slice.begin.operands,
                     at.sums - slice.begin.sums};
+      slice.owner = rank;
+      slice.is_collected = group_.CollectorOf(rank_, rank) == rank_;
+      slice.sum_offset = collected;
+      if (slice.is_collected) collected += slice.size.elements;
     }
+    if (memory_.sum.size() < collected) memory_.sum.resize(collected);
+    if (!group_.racks_.empty()) EnsureCapacity(memory_.forwarded, at.sums);
     EnsureCapacity(memory_.sent, at.operands);
     EnsureCapacity(memory_.results, at.sums);
   }
@@ -153,56 +173,98 @@ class CompressedBackend::Exchange {
     return bytes == 0 ? ByteStream() : ByteStream({std::span(memory, bytes)});
   }
 
-  Status ExchangeOperands() {
-    CollectiveCall alltoall = MakeByteCall(OpKind::kAlltoall);
-    std::byte* next =
-        EnsureCapacity(memory_.received, own().size.operands * (slices_.size() - 1)).data();
-    for (const Slice& from : slices_) {
-      if (backend_.NeedsAlltoallTable()) {
-        for (const Slice& to : slices_) {
-          alltoall.bytes_per_rank.push_back(&from == &to ? 0 : to.size.operands);
-        }
-      }
-      if (is_own(from)) {
-        alltoall.inputs.emplace_back();
-        alltoall.outputs.emplace_back();
-        continue;
-      }
-      for (const Chunk& chunk : from.chunks) {
-        Encode(operand_compression_, LoadOperand(chunk),
-               memory_.sent.data() + chunk.begin.operands);
-      }
-      alltoall.inputs.push_back(
-          StreamOf(memory_.sent.data() + from.begin.operands, from.size.operands));
-      alltoall.outputs.push_back(StreamOf(next, own().size.operands));
-      next += own().size.operands;
-    }
-    return backend_.Execute(alltoall);
-  }
-
-  void SumOwnSlice() {
-    const Slice& own_slice = own();
-    if (memory_.sum.size() < own_slice.size.elements) memory_.sum.resize(own_slice.size.elements);
-    for (const Chunk& chunk : own_slice.chunks) {
-      const std::span sum = SumOf(chunk);
-      std::ranges::copy(LoadOperand(chunk), sum.begin());
-      const std::byte* from =
-          memory_.received.data() + (chunk.begin.operands - own_slice.begin.operands);
-      for (std::size_t other = 1; other < slices_.size();
-           ++other, from += own_slice.size.operands) {
-        Add(Decoded(operand_compression_, from, chunk.elements), sum);
-      }
-      Encode(sum_compression_, sum, memory_.results.data() + chunk.begin.sums);
-    }
-  }
-
-  // Returns the buffer for the sum of `chunk`, which must belong to this rank's slice.
-  std::span<float> SumOf(const Chunk& chunk) {
-    const std::size_t offset = chunk.begin.elements - own().begin.elements;
+  // Returns the buffer for this rank's sum of `chunk`, whose slice it must collect.
+  std::span<float> SumOf(const Slice& slice, const Chunk& chunk) {
+    const std::size_t offset = slice.sum_offset + chunk.begin.elements - slice.begin.elements;
     return std::span(memory_.sum).subspan(offset, chunk.elements);
   }
 
+  Status CollectOperands() {
+    for (const Slice& slice : slices_) {
+      for (const Chunk& chunk : slice.chunks) {
+        if (slice.is_collected) {
+          std::ranges::copy(LoadOperand(chunk), SumOf(slice, chunk).begin());
+        } else {
+          Encode(operand_compression_, LoadOperand(chunk),
+                 memory_.sent.data() + chunk.begin.operands);
+        }
+      }
+    }
+    return SendAndAdd({operand_compression_, &Extent::operands, memory_.sent.data(),
+                       [&](int rank, int owner) { return group_.CollectorOf(rank, owner); }});
+  }
+
+  Status ForwardRackSums() {
+    if (group_.racks_.empty()) return Status::Ok();
+    for (const Slice& slice : slices_) {
+      if (!slice.is_collected || slice.owner == rank_) continue;
+      for (const Chunk& chunk : slice.chunks) {
+        Encode(sum_compression_, SumOf(slice, chunk), memory_.forwarded.data() + chunk.begin.sums);
+      }
+    }
+    return SendAndAdd(
+        {sum_compression_, &Extent::sums, memory_.forwarded.data(), [&](int rank, int owner) {
+           return group_.CollectorOf(rank, owner) == rank ? owner : rank;
+         }});
+  }
+
+  // Returns the bytes that each rank sends to each rank.
+  std::vector<std::uint64_t> TableOf(const Hop& hop) const {
+    std::vector<std::uint64_t> table(slices_.size() * slices_.size());
+    for (int from = 0; from < call_.size; ++from) {
+      for (const Slice& slice : slices_) {
+        const int to = hop.target(from, slice.owner);
+        if (to != from)
+          table[static_cast<std::size_t>(from * call_.size + to)] += slice.size.*hop.bytes;
+      }
+    }
+    return table;
+  }
+
+  // Runs a hop, and adds the received slices to this rank's sums, in the order of their senders.
+  Status SendAndAdd(const Hop& hop) {
+    std::vector<std::vector<std::span<std::byte>>> sent(slices_.size());
+    std::vector<std::vector<const Slice*>> received(slices_.size());
+    std::vector<std::size_t> received_bytes(slices_.size());
+    for (const Slice& slice : slices_) {
+      const std::size_t bytes = slice.size.*hop.bytes;
+      if (bytes == 0) continue;
+      if (const int to = hop.target(rank_, slice.owner); to != rank_) {
+        sent[static_cast<std::size_t>(to)].emplace_back(hop.encoded + slice.begin.*hop.bytes,
+                                                        bytes);
+        continue;
+      }
+      for (int from = 0; slice.is_collected && from < call_.size; ++from) {
+        if (from == rank_ || hop.target(from, slice.owner) != rank_) continue;
+        received[static_cast<std::size_t>(from)].push_back(&slice);
+        received_bytes[static_cast<std::size_t>(from)] += bytes;
+      }
+    }
+    CollectiveCall alltoall = MakeByteCall(OpKind::kAlltoall);
+    if (backend_.NeedsAlltoallTable()) alltoall.bytes_per_rank = TableOf(hop);
+    const std::size_t total = std::reduce(received_bytes.begin(), received_bytes.end());
+    std::byte* next = EnsureCapacity(memory_.received, total).data();
+    for (std::size_t peer = 0; peer < slices_.size(); next += received_bytes[peer++]) {
+      alltoall.inputs.emplace_back(std::move(sent[peer]));
+      alltoall.outputs.push_back(StreamOf(next, received_bytes[peer]));
+    }
+    if (Status status = backend_.Execute(alltoall); !status.ok()) return status;
+
+    next = memory_.received.data();
+    for (const Slice* const slice : received | std::views::join) {
+      for (const Chunk& chunk : slice->chunks) {
+        const std::byte* const encoded = next + (chunk.begin.*hop.bytes - slice->begin.*hop.bytes);
+        Add(Decoded(hop.compression, encoded, chunk.elements), SumOf(*slice, chunk));
+      }
+      next += slice->size.*hop.bytes;
+    }
+    return Status::Ok();
+  }
+
   Status GatherSums() {
+    for (const Chunk& chunk : own().chunks) {
+      Encode(sum_compression_, SumOf(own(), chunk), memory_.results.data() + chunk.begin.sums);
+    }
     CollectiveCall gather = MakeByteCall(OpKind::kAllgather);
     for (const Slice& slice : slices_) {
       gather.bytes_per_rank.push_back(slice.size.sums);
@@ -213,22 +275,27 @@ class CompressedBackend::Exchange {
     return backend_.Execute(gather);
   }
 
+  // Stores the error of the one encoding that this rank has made of `chunk`.
+  void UpdateResiduals(const Slice& slice, const Chunk& chunk) {
+    if (!slice.is_collected) {
+      const std::byte* const sent = memory_.sent.data() + chunk.begin.operands;
+      return StoreResidual(LoadOperand(chunk), Decoded(operand_compression_, sent, chunk.elements),
+                           chunk.residuals());
+    }
+    const auto& sums = slice.owner == rank_ ? memory_.results : memory_.forwarded;
+    StoreResidual(SumOf(slice, chunk),
+                  Decoded(sum_compression_, sums.data() + chunk.begin.sums, chunk.elements),
+                  chunk.residuals());
+  }
+
   void DecodeResults(std::size_t sections) {
     const std::vector<bool> updates_residuals =
         call_.residuals.empty() ? std::vector<bool>(sections) : FiniteSections(sections);
     for (const Slice& slice : slices_) {
       for (const Chunk& chunk : slice.chunks) {
-        const bool has_feedback = updates_residuals[chunk.section];
-        if (has_feedback && !is_own(slice)) {
-          const std::span operand = LoadOperand(chunk);
-          const std::byte* const sent = memory_.sent.data() + chunk.begin.operands;
-          StoreResidual(operand, Decoded(operand_compression_, sent, chunk.elements),
-                        chunk.residuals());
-        }
+        if (updates_residuals[chunk.section]) UpdateResiduals(slice, chunk);
         const std::byte* const encoded = memory_.results.data() + chunk.begin.sums;
-        const std::span result = Decoded(sum_compression_, encoded, chunk.elements);
-        if (has_feedback && is_own(slice)) StoreResidual(SumOf(chunk), result, chunk.residuals());
-        StoreFloats(dtype_, result, chunk.output);
+        StoreFloats(dtype_, Decoded(sum_compression_, encoded, chunk.elements), chunk.output);
       }
     }
   }
@@ -247,6 +314,7 @@ class CompressedBackend::Exchange {
     return finite;
   }
 
+  const CompressedBackend& group_;
   CollectiveBackend& backend_;
   const int rank_;
   Memory& memory_;
@@ -262,8 +330,26 @@ class CompressedBackend::Exchange {
 };
 
 CompressedBackend::CompressedBackend(std::unique_ptr<CollectiveBackend> backend, int rank,
-                                     bool inside_host)
-    : backend_(std::move(backend)), rank_(rank), inside_host_(inside_host) {}
+                                     bool inside_host, const std::vector<int>& racks)
+    : backend_(std::move(backend)), rank_(rank), inside_host_(inside_host) {
+  std::map<int, std::vector<int>> members;
+  for (int member = 0; const int rack : racks) members[rack].push_back(member++);
+  if (members.size() <= 1 || members.size() == racks.size()) return;
+  racks_ = racks;
+  // The members of a rack take turns at collecting the slices of the other racks.
+  for (const auto& [rack, ranks] : members) {
+    std::size_t turn = 0;
+    for (int owner = 0; const int rack_of_owner : racks) {
+      collectors_[rack].push_back(rack_of_owner == rack ? owner : ranks[turn++ % ranks.size()]);
+      ++owner;
+    }
+  }
+}
+
+int CompressedBackend::CollectorOf(int rank, int owner) const {
+  if (racks_.empty()) return owner;
+  return collectors_.at(racks_[static_cast<std::size_t>(rank)])[static_cast<std::size_t>(owner)];
+}
 
 bool CompressedBackend::Compresses(const CollectiveCall& call) const {
   const Compression& compression = call.params.compression;
@@ -275,7 +361,7 @@ bool CompressedBackend::Compresses(const CollectiveCall& call) const {
 Status CompressedBackend::Execute(CollectiveCall& call) {
   if (!Compresses(call)) return backend_->Execute(call);
   CheckCall(call, rank_, call.size);
-  return Exchange(*backend_, rank_, memory_, call).Run();
+  return Exchange(*this, call).Run();
 }
 
 }  // namespace hora

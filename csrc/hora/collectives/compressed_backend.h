@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstddef>
+#include <map>
 #include <memory>
 #include <vector>
 
@@ -13,6 +14,9 @@ namespace hora {
 // to rank r. Rank r sums the decoded slices and its own unencoded slice in float, encodes the sum
 // once and allgathers it. The error therefore does not grow with the number of ranks, and all ranks
 // decode the same bits, including the owner of the slice.
+//
+// If the ranks are in several racks, one rank of each other rack, the *collector*, first sums the
+// rack's operands for a slice, and encodes that sum. Each slice thus leaves a rack once.
 //
 // With error feedback, the encoding error is stored in call.residuals, in units of the result, and
 // added to the next call. The residuals of all ranks sum to the total error, regardless of which
@@ -27,8 +31,9 @@ namespace hora {
 class CompressedBackend final : public CollectiveBackend {
  public:
   // `inside_host` means that the ranks share memory; calls are then compressed only if they set
-  // Compression::inside_hosts.
-  CompressedBackend(std::unique_ptr<CollectiveBackend> backend, int rank, bool inside_host);
+  // Compression::inside_hosts. `racks` has the number of each rank's rack, or is empty.
+  CompressedBackend(std::unique_ptr<CollectiveBackend> backend, int rank, bool inside_host,
+                    const std::vector<int>& racks = {});
 
   std::string_view name() const override { return backend_->name(); }
   bool Supports(const OpParams& params) const override { return backend_->Supports(params); }
@@ -39,16 +44,21 @@ class CompressedBackend final : public CollectiveBackend {
  private:
   // Scratch buffers, reused across calls.
   struct Memory {
-    std::vector<std::byte> sent, received, results;
+    std::vector<std::byte> sent, forwarded, received, results;
     std::vector<float> sum;
   };
   class Exchange;
 
+  // Returns the rank that sums the operand of `rank` for the slice of `owner`.
+  int CollectorOf(int rank, int owner) const;
   bool Compresses(const CollectiveCall& call) const;
 
   const std::unique_ptr<CollectiveBackend> backend_;
   const int rank_;
   const bool inside_host_;
+  // Both are empty unless there are several racks, and one has several ranks.
+  std::vector<int> racks_;                      // by rank
+  std::map<int, std::vector<int>> collectors_;  // by rack and owner
   Memory memory_;
 };
 

@@ -26,33 +26,47 @@ constexpr Compression kCodecs[] = {
     {.codec = Codec::kOneBit, .feedback = true, .inside_hosts = true},
     kTop};
 
-// Forwards to a backend that the group owns, and counts the bytes that all ranks send.
+// The bytes that all ranks send, and those that alltoalls send from rack 0 to other racks.
+struct SentBytes {
+  std::uint64_t total = 0;
+  std::uint64_t from_first_rack = 0;
+};
+
+// Forwards to a backend that the group owns, and counts the bytes.
 class ByteCountingBackend final : public CollectiveBackend {
  public:
-  ByteCountingBackend(CollectiveBackend& backend, std::uint64_t& sent)
-      : backend_(backend), sent_(sent) {}
+  ByteCountingBackend(CollectiveBackend& backend, std::vector<int> racks, SentBytes& sent)
+      : backend_(backend), racks_(std::move(racks)), sent_(sent) {}
   std::string_view name() const override { return backend_.name(); }
   bool Supports(const OpParams& params) const override { return backend_.Supports(params); }
   void Retune(const Tuning& tuning) override { backend_.Retune(tuning); }
   Status Execute(CollectiveCall& call) override {
     const int copies = call.params.kind == OpKind::kAllgather ? call.size - 1 : 1;
-    sent_ += copies * std::reduce(call.bytes_per_rank.begin(), call.bytes_per_rank.end());
+    sent_.total += copies * std::reduce(call.bytes_per_rank.begin(), call.bytes_per_rank.end());
+    const std::size_t ranks = racks_.size();
+    for (std::size_t i = 0; call.params.kind == OpKind::kAlltoall && i < ranks * ranks; ++i) {
+      const bool leaves = racks_[i / ranks] == 0 && racks_[i % ranks] != 0;
+      if (leaves) sent_.from_first_rack += call.bytes_per_rank[i];
+    }
     return backend_.Execute(call);
   }
 
  private:
   CollectiveBackend& backend_;
-  std::uint64_t& sent_;
+  const std::vector<int> racks_;
+  SentBytes& sent_;
 };
 
 // A group that repeatedly averages tensors of the given sizes.
 class Ranks {
  public:
-  Ranks(int size, std::vector<std::size_t> tensors, bool inside_host = true)
+  Ranks(int size, std::vector<std::size_t> tensors, bool inside_host = true,
+        const std::vector<int>& racks = {})
       : group_(size, 64u << 10), tensors_(std::move(tensors)) {
     group_.RunOk([&](int rank, ShmBackend& backend) {
       backends_[rank] = std::make_unique<CompressedBackend>(
-          std::make_unique<ByteCountingBackend>(backend, sent_[rank]), rank, inside_host);
+          std::make_unique<ByteCountingBackend>(backend, racks, sent_[rank]), rank, inside_host,
+          racks);
       return Status::Ok();
     });
     residuals_.assign(static_cast<std::size_t>(size), Floats(elements()));
@@ -62,7 +76,7 @@ class Ranks {
     return std::accumulate(tensors_.begin(), tensors_.end(), std::size_t{0});
   }
   const ByRank& residuals() const { return residuals_; }
-  std::uint64_t sent() const { return sent_[0]; }
+  const SentBytes& sent() const { return sent_[0]; }
 
   // Returns the average and expects it to be bitwise equal on all ranks.
   Floats Average(const Compression& compression, const ByRank& operands,
@@ -116,7 +130,7 @@ class Ranks {
   std::vector<std::unique_ptr<CompressedBackend>> backends_ =
       std::vector<std::unique_ptr<CompressedBackend>>(16);
   ByRank residuals_;
-  std::array<std::uint64_t, 16> sent_{};
+  std::array<SentBytes, 16> sent_{};
 };
 
 // Returns operands that are correlated across ranks, like gradients.
@@ -164,7 +178,7 @@ TEST(CompressedBackend, SendsFewerBytesThanFloatRingAllreduce) {
     const float share = codec == Codec::kTopK ? 0.01f : 0;
     ranks.Average({.codec = codec, .inside_hosts = true, .share = share},
                   Operands(size, ranks.elements(), 1));
-    return 2.0 * (size - 1) * sizeof(float) * ranks.elements() / ranks.sent();
+    return 2.0 * (size - 1) * sizeof(float) * ranks.elements() / ranks.sent().total;
   };
   EXPECT_EQ(saved(4, Codec::kBFloat16), 2);
   EXPECT_GE(saved(4, Codec::kInt8), 3.9);
@@ -199,10 +213,23 @@ TEST(CompressedBackend, ErrorDoesNotGrowWithGroupSize) {
   }
 }
 
-TEST(CompressedBackend, ResultsPlusResidualsEqualExactSum) {
+TEST(CompressedBackend, EachSliceLeavesARackOnce) {
+  for (const std::vector<int>& racks :
+       {std::vector{0, 0, 0, 0, 1, 1, 1, 1}, {1, 0, 1, 0, 1, 0, 1, 0}, {0, 0, 0, 7, 3, 3, 3, 3}}) {
+    Ranks ranks(8, {1u << 16}, /*inside_host=*/true, racks);
+    const ByRank operands = Operands(8, ranks.elements(), 1);
+    const Floats average =
+        ranks.Average({.codec = Codec::kBFloat16, .inside_hosts = true}, operands);
+    EXPECT_LT(RelativeError(Mean(operands), average), 0.004);
+    const auto other_owners = static_cast<std::size_t>(8 - std::ranges::count(racks, 0));
+    EXPECT_EQ(ranks.sent().from_first_rack, 2 * ranks.elements() / 8 * other_owners);
+  }
+}
+
+void ExpectResultsPlusResidualsEqualExactSum(const std::vector<int>& racks) {
   for (const Compression& compression : kCodecs) {
     if (!compression.feedback) continue;
-    Ranks ranks(4, {3000, 700});
+    Ranks ranks(4, {3000, 700, 1}, /*inside_host=*/true, racks);
     std::vector<double> expected(ranks.elements()), got(ranks.elements());
     for (std::uint64_t step = 0; step < 30; ++step) {
       const ByRank operands = Operands(4, ranks.elements(), step);
@@ -218,6 +245,12 @@ TEST(CompressedBackend, ResultsPlusResidualsEqualExactSum) {
       for (const Floats& residuals : ranks.residuals()) pending += residuals[i];
       ASSERT_NEAR(got[i] + pending, expected[i], 1e-4) << ToString(compression);
     }
+  }
+}
+
+TEST(CompressedBackend, ResultsPlusResidualsEqualExactSum) {
+  for (const std::vector<int>& racks : {std::vector<int>{}, {0, 1, 0, 1}, {2, 0, 0, 1}}) {
+    ExpectResultsPlusResidualsEqualExactSum(racks);
   }
 }
 

@@ -219,7 +219,7 @@ std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeColumnBackend(
     backend = std::make_unique<SharedBackend>(library, std::move(options.abort_reason));
   }
   return std::make_unique<CompressedBackend>(std::move(backend), IndexInColumn(),
-                                             /*inside_host=*/false);
+                                             /*inside_host=*/false, racks_);
 }
 
 std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeBackend(
