@@ -95,6 +95,14 @@ TEST(CollectiveRunnerCost, LargeCallsUseFewPeers) {
   }
 }
 
+TEST(CollectiveRunnerCost, RootOfALargeBroadcastDoesNotConnectToAllHosts) {
+  constexpr int kHosts = 64;
+  constexpr std::size_t kCount = kHosts * 32 * kKiB / 4;
+  const SimulatedTraffic broadcast = Group(EqualHosts(kHosts)).Check(Broadcast(kHosts, kCount, 2));
+  EXPECT_LE(std::ranges::max(broadcast.peers), 7 + 7);
+  EXPECT_LE(BusiestHost(broadcast, kCount), 1.2);
+}
+
 TEST(CollectiveRunnerCost, MediumCallsHaveOptimalTrafficOnOneLevel) {
   for (const HostSizes& sizes : {EqualHosts(3), EqualHosts(16), EqualHosts(4, 4), {8, 8, 1}}) {
     SCOPED_TRACE(testing::PrintToString(sizes));

@@ -16,11 +16,27 @@ bool IsSmallBuffer(const RankTree& tree, std::uint64_t bytes) {
   return bytes <= kSmallBufferBytes && bytes * siblings <= kSmallLevelBytes;
 }
 
-BroadcastMethod MethodOf(const CallPart& broadcast, int hosts) {
-  if (broadcast.shape != RankTree::Shape::kBinary) return BroadcastMethod::kTree;
-  return broadcast.bytes >= static_cast<std::uint64_t>(hosts) * kChainBytesPerHost
-             ? BroadcastMethod::kChain
-             : BroadcastMethod::kScatter;
+std::uint64_t CountChunks(const CallPart& part, const RankTree& tree) {
+  // The number of slices into which the first level between hosts divides a chunk.
+  const int height = std::min(tree.host_height() + 1, tree.levels());
+  auto slices = static_cast<std::uint64_t>(tree.size() / tree.nodes(height));
+  const bool is_whole =
+      part.kind == CallPart::Kind::kAllreduce || part.kind == CallPart::Kind::kBroadcast;
+  const bool is_chain = part.method == BroadcastMethod::kChain;
+  if (is_chain || (is_whole && tree.hosts() == 2)) {
+    slices = static_cast<std::uint64_t>(tree.size() / tree.hosts());
+  }
+  if (is_chain && tree.hosts() > 2) {
+    // The last chunk reaches the end of the chain after the root has finished.
+    const auto hops = static_cast<std::uint64_t>(tree.hosts() - 2);
+    const std::uint64_t message = std::clamp(part.bytes / (kChainChunksPerHop * hops * slices),
+                                             kMinChunkMessageBytes / 2, kMaxChunkMessageBytes);
+    return CeilDivide(part.bytes, slices * message);
+  }
+  // Each further level must wait for a whole message before it can send.
+  const std::uint64_t message = kMaxChunkMessageBytes / (tree.levels() > height ? 2 : 1);
+  return std::max(CeilDivide(part.bytes, std::min(slices * message, kMaxChunkBytes)),
+                  std::min(kPipelineChunks, part.bytes / (slices * kMinChunkMessageBytes)));
 }
 
 // Returns one of `chunks` almost equal parts, which begin at cache lines.
@@ -104,34 +120,16 @@ CallPlanner::Plans& CallPlanner::PlansFor(const CollectiveCall& call, const Call
 CallPart CallPlanner::MakePart(CallPart::Kind kind, const CollectiveCall& call,
                                std::uint64_t bytes) {
   CallPart part{.kind = kind, .bytes = bytes, .shape = ShapeFor(bytes)};
-  if (bytes <= kMinChunkMessageBytes) return part;
-  // Among more than two racks, kScatter would send some bytes twice from the root's rack.
-  if (kind == CallPart::Kind::kBroadcast && rack_sizes_.size() > 2 &&
-      MethodOf(part, layout_.hosts()) == BroadcastMethod::kScatter) {
-    part.shape = RankTree::Shape::kWide;
+  if (kind == CallPart::Kind::kBroadcast && part.shape == RankTree::Shape::kBinary) {
+    if (bytes >= static_cast<std::uint64_t>(layout_.hosts()) * kChainBytesPerHost) {
+      part.method = BroadcastMethod::kChain;
+    } else if (rack_sizes_.size() <= 2 && layout_.hosts() <= kMaxScatterHosts) {
+      part.method = BroadcastMethod::kScatter;
+    } else {  // among more racks, kScatter would send some bytes twice from the root's
+      part.shape = RankTree::Shape::kWide;
+    }
   }
-  // The number of slices into which the first level between hosts divides a chunk.
-  const RankTree& tree = PlansFor(call, part).tree();
-  const int height = std::min(tree.host_height() + 1, tree.levels());
-  auto slices = static_cast<std::uint64_t>(tree.size() / tree.nodes(height));
-  const bool is_whole = kind == CallPart::Kind::kAllreduce || kind == CallPart::Kind::kBroadcast;
-  const bool is_chain = kind == CallPart::Kind::kBroadcast &&
-                        MethodOf(part, layout_.hosts()) == BroadcastMethod::kChain;
-  if (is_chain || (is_whole && tree.hosts() == 2)) {
-    slices = static_cast<std::uint64_t>(tree.size() / tree.hosts());
-  }
-  if (is_chain && tree.hosts() > 2) {
-    // The last chunk reaches the end of the chain after the root has finished.
-    const auto hops = static_cast<std::uint64_t>(tree.hosts() - 2);
-    const std::uint64_t message = std::clamp(bytes / (kChainChunksPerHop * hops * slices),
-                                             kMinChunkMessageBytes / 2, kMaxChunkMessageBytes);
-    part.chunks = CeilDivide(bytes, slices * message);
-    return part;
-  }
-  // Each further level must wait for a whole message before it can send.
-  const std::uint64_t message = kMaxChunkMessageBytes / (tree.levels() > height ? 2 : 1);
-  part.chunks = std::max(CeilDivide(bytes, std::min(slices * message, kMaxChunkBytes)),
-                         std::min(kPipelineChunks, bytes / (slices * kMinChunkMessageBytes)));
+  if (bytes > kMinChunkMessageBytes) part.chunks = CountChunks(part, PlansFor(call, part).tree());
   return part;
 }
 
@@ -231,9 +229,8 @@ void CallPlanner::ScheduleBuffer(const ScheduleContext& context, Plans& plans, c
   const bool is_small = IsSmallBuffer(plans.tree(), part.bytes);
   if (part.kind == CallPart::Kind::kBroadcast) {
     if (is_small) return ScheduleAllgather(context, plans.RouteTo(part.root), input, {&output, 1});
-    return ScheduleBroadcast(context,
-                             plans.LargeBroadcast(part.root, MethodOf(part, layout_.hosts())),
-                             part.root, input, output);
+    return ScheduleBroadcast(context, plans.LargeBroadcast(part.root, part.method), part.root,
+                             input, output);
   }
   if (part.kind == CallPart::Kind::kReduce) {
     if (is_small) return ScheduleReducescatter(context, plans.RouteTo(part.root), {input}, output);

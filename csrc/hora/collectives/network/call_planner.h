@@ -25,6 +25,8 @@ inline constexpr std::uint64_t kBinaryTreeBytesPerHost = 32 * kKiB;
 // From this size per host, filling a chain of all hosts takes a small part of a broadcast.
 inline constexpr std::uint64_t kChainBytesPerHost = 1536 * kKiB;
 inline constexpr std::uint64_t kChainChunksPerHop = 64;
+// The root of a broadcast connects to all hosts only up to this number.
+inline constexpr int kMaxScatterHosts = 32;
 // Up to this size of all operands together, an exact allreduce gathers them on every rank.
 inline constexpr std::uint64_t kGatheredOperandsBytes = 256 * kKiB;
 // The size of a chunk's messages between hosts. A call uses smaller messages to get
@@ -51,6 +53,7 @@ struct CallPart {
   std::uint64_t chunks = 1;
   int root = -1;
   RankTree::Shape shape = RankTree::Shape::kWide;
+  BroadcastMethod method = BroadcastMethod::kTree;
   MemoryRange input;
   MemoryRange output;
   RankSet skipped;  // allgather and reducescatter: the blocks that other parts transfer
