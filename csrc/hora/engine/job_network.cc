@@ -31,6 +31,15 @@ std::string PluginId(const Plugin& plugin) {
 std::string_view FamilyOf(std::string_view id) { return id.substr(0, id.find('\n')); }
 std::string_view LibraryOf(std::string_view id) { return id.substr(id.find('\n') + 1); }
 
+std::vector<int> MeasureOrWarn(RackProbe& probe) {
+  if (std::optional<std::vector<int>> racks = probe.Measure()) return std::move(*racks);
+  Log(LogLevel::kWarning, 0,
+      "could not measure the racks of the hosts, which may be busy, and assumes one rack. Speed "
+      "and the rounding of sums depend on the racks. Set HORA_RACKS, for example to h1,h3/h2,h4, "
+      "or to `none` for one rack");
+  return {};
+}
+
 }  // namespace
 
 Result<std::shared_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& config,
@@ -74,7 +83,7 @@ Status JobNetwork::ConnectHosts() {
   if (status.ok() && plugin_) status = ConnectGlobalSet();
   if (!status.ok() && !peer_failed) PublishFailure(status);
   const std::vector<int> racks =
-      status.ok() && probe && rank_ == 0 ? probe->Measure() : std::vector<int>();
+      status.ok() && probe && rank_ == 0 ? MeasureOrWarn(*probe) : std::vector<int>();
   const Result<std::vector<std::string>> values = SyncStatus(status, {racks.begin(), racks.end()});
   if (!values) return values.error();
   if (std::ssize(values->front()) == group_.layout.hosts()) {

@@ -99,7 +99,7 @@ std::optional<NearHosts> RackProbe::MeasureFromHere(const NearHosts& candidates,
   return FindNearHosts(candidates, {round_trip, transfer});
 }
 
-std::vector<int> RackProbe::Measure() {
+std::optional<std::vector<int>> RackProbe::Measure() {
   const TimePoint deadline = Now() + kTimeout;
   return SearchRacks(layout_.hosts(), [&](int pivot, NearHosts hosts) -> std::optional<NearHosts> {
     if (pivot == 0) return MeasureFromHere(hosts, deadline);

@@ -31,7 +31,7 @@ class RackProbe {
   RackProbe(TcpTransport& transport, const HostLayout& layout, int host);
 
   // Call on host 0. Returns the result of SearchRacks. Blocks for at most kTimeout.
-  std::vector<int> Measure();
+  std::optional<std::vector<int>> Measure();
 
  private:
   // The operation of a message's tag.

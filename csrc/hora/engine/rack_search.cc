@@ -74,7 +74,7 @@ std::optional<NearHosts> FindNearHosts(NearHosts candidates, const PathProbe& pr
   return near;
 }
 
-std::vector<int> SearchRacks(
+std::optional<std::vector<int>> SearchRacks(
     int hosts, const std::function<std::optional<NearHosts>(int pivot, NearHosts)>& find_near) {
   std::vector<int> racks(static_cast<std::size_t>(hosts));
   std::uint64_t remaining = (std::uint64_t{1} << hosts) - 1;
@@ -86,7 +86,7 @@ std::vector<int> SearchRacks(
     remaining &= remaining - 1;
     near.hosts = remaining | witness;
     const std::optional<NearHosts> found = find_near(pivot, near);
-    if (!found || (found->hosts & ~remaining) != 0) return {};
+    if (!found || (found->hosts & ~remaining) != 0) return std::nullopt;
     near = *found;
     if (rack == 0) witness = std::bit_floor(near.hosts);
     remaining ^= near.hosts;
@@ -96,7 +96,7 @@ std::vector<int> SearchRacks(
         racks[static_cast<std::size_t>(host)] = rack;
       }
     }
-    if (witness == 0) return {};
+    if (witness == 0 || (rack == 0 && std::popcount(remaining) < 2)) return std::vector<int>();
   }
   return large_racks >= 2 ? racks : std::vector<int>();
 }

@@ -33,9 +33,9 @@ struct PathProbe {
 std::optional<NearHosts> FindNearHosts(NearHosts candidates, const PathProbe& probe);
 
 // Returns the rack of each host. The first host without a rack becomes a pivot, for which
-// `find_near` runs FindNearHosts. Returns nothing unless at least two racks have several hosts, and
-// all pivots agree. Noise then yields no grouping rather than a wrong one.
-std::vector<int> SearchRacks(
+// `find_near` runs FindNearHosts. The result is empty unless at least two racks have several hosts.
+// Returns nullopt if a measurement fails or the pivots disagree, so noise yields no wrong grouping.
+std::optional<std::vector<int>> SearchRacks(
     int hosts, const std::function<std::optional<NearHosts>(int pivot, NearHosts)>& find_near);
 
 }  // namespace hora

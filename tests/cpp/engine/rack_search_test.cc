@@ -22,16 +22,18 @@ constexpr Path kFast{microseconds(50), milliseconds(1)};
 std::vector<int> Search(const std::vector<int>& racks, Path near, Path far, std::uint64_t seed = 0,
                         int noisy_one_in = 1 << 30) {
   Random random(seed);
-  return SearchRacks(static_cast<int>(racks.size()), [&](int pivot, NearHosts candidates) {
-    const auto path_to = [&](int host) { return racks[pivot] == racks[host] ? near : far; };
-    const auto transfer = [&](int host) {
-      const Duration noise =
-          microseconds(random() % noisy_one_in == 0 ? static_cast<int>(random() % 40'000) : 0);
-      return path_to(host).transfer + noise;
-    };
-    return FindNearHosts(candidates,
-                         {[&](int host) { return path_to(host).round_trip; }, transfer});
-  });
+  const auto found =
+      SearchRacks(static_cast<int>(racks.size()), [&](int pivot, NearHosts candidates) {
+        const auto path_to = [&](int host) { return racks[pivot] == racks[host] ? near : far; };
+        const auto transfer = [&](int host) {
+          const Duration noise =
+              microseconds(random() % noisy_one_in == 0 ? static_cast<int>(random() % 40'000) : 0);
+          return path_to(host).transfer + noise;
+        };
+        return FindNearHosts(candidates,
+                             {[&](int host) { return path_to(host).round_trip; }, transfer});
+      });
+  return found.value_or(std::vector<int>());
 }
 
 TEST(RackSearch, FindsRacksBehindASlowOrALongLink) {
@@ -57,11 +59,13 @@ TEST(RackSearch, NoiseDoesNotChangeTheResult) {
   }
 }
 
-TEST(RackSearch, FailedMeasurementYieldsNoRacks) {
+TEST(RackSearch, FailedMeasurementDiffersFromOneRack) {
   const auto find_near = [](int pivot, NearHosts) {
     return pivot == 0 ? std::optional(NearHosts{.hosts = 0b10}) : std::nullopt;
   };
-  EXPECT_TRUE(SearchRacks(4, find_near).empty());
+  EXPECT_EQ(SearchRacks(4, find_near), std::nullopt);
+  const auto find_all = [](int, NearHosts hosts) { return std::optional(hosts); };
+  EXPECT_EQ(SearchRacks(4, find_all), std::vector<int>());
 }
 
 }  // namespace rack_search_test
