@@ -1,10 +1,10 @@
 #include "hora/base/config.h"
 
 #include <algorithm>
-#include <cstdlib>
 #include <string_view>
 #include <utility>
 
+#include "hora/base/environment.h"
 #include "hora/base/format.h"
 #include "hora/base/parse_number.h"
 
@@ -122,12 +122,6 @@ Result<Config> Config::From(const Lookup& lookup) {
   return config;
 }
 
-Result<Config> Config::FromEnvironment() {
-  return From([](const char* name) -> std::optional<std::string> {
-    const char* value = std::getenv(name);
-    if (value == nullptr) return std::nullopt;
-    return std::string(value);
-  });
-}
+Result<Config> Config::FromEnvironment() { return From(EnvironmentVariable); }
 
 }  // namespace hora

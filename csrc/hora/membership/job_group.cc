@@ -6,10 +6,10 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
-#include <cstdlib>
 #include <string_view>
 #include <utility>
 
+#include "hora/base/environment.h"
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
 #include "hora/base/logging.h"
@@ -44,11 +44,6 @@ Status CheckDataPlane(const RankInfo& info, std::size_t rank) {
       "neither encrypts nor authenticates: unset one of HORA_DATA_PLANE (--data-plane), "
       "HORA_BACKEND (--backend)",
       info.data_plane, rank, info.host);
-}
-
-std::string VariableOrEmpty(const char* name) {
-  const char* const value = std::getenv(name);
-  return value == nullptr ? "" : value;
 }
 
 Status CheckRankInfos(const std::vector<RankInfo>& infos) {
@@ -139,7 +134,7 @@ class GroupBuilder {
 
  private:
   Status Listen(const SocketAddress& store) {
-    Result<std::string> rack = RackLabelOf(HostName(), VariableOrEmpty);
+    Result<std::string> rack = RackLabelOf(HostName(), EnvironmentVariable);
     if (!rack) return rack.error();
     rack_ = std::move(*rack);
     const Result<std::vector<SocketAddress>> own = ChooseAddresses(options_.interfaces, store);
@@ -171,17 +166,18 @@ class GroupBuilder {
 
   Status Rendezvous() {
     const bool has_security_mode = options_.data || UsesOwnTransport(options_.backend);
-    const RankInfo own_info{.version = HORA_VERSION,
-                            .local_rank = options_.local_rank,
-                            .local_size = options_.local_size,
-                            .host = HostName(),
-                            .address = offer_,
-                            .rendezvous = endpoint_.name,
-                            .backend = options_.backend,
-                            .data_plane = std::string(has_security_mode ? ToString(data_) : kUnset),
-                            .tunables = options_.tunables,
-                            .rack = rack_,
-                            .racks_hash = HashCombine(0, VariableOrEmpty("HORA_RACKS"))};
+    const RankInfo own_info{
+        .version = HORA_VERSION,
+        .local_rank = options_.local_rank,
+        .local_size = options_.local_size,
+        .host = HostName(),
+        .address = offer_,
+        .rendezvous = endpoint_.name,
+        .backend = options_.backend,
+        .data_plane = std::string(has_security_mode ? ToString(data_) : kUnset),
+        .tunables = options_.tunables,
+        .rack = rack_,
+        .racks_hash = HashCombine(0, EnvironmentVariable("HORA_RACKS").value_or(""))};
     const Result<RendezvousResult> result =
         group_.store->Rendezvous(options_.rank, options_.size, Encode(own_info), deadline_);
     if (!result) return result.error();

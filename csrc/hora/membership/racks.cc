@@ -94,8 +94,9 @@ std::string Racks::Notice(const std::vector<std::string>& host_names) const {
       list);
 }
 
-Result<std::string> RackLabelOf(const std::string& host,
-                                const std::function<std::string(const char*)>& variable) {
+Result<std::string> RackLabelOf(
+    const std::string& host, const std::function<std::optional<std::string>(const char*)>& lookup) {
+  const auto variable = [&](const char* name) { return lookup(name).value_or(""); };
   if (const std::string list = Trimmed(variable("HORA_RACKS")); !list.empty()) {
     return LabelInList(list, host);
   }

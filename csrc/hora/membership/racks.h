@@ -2,6 +2,7 @@
 #pragma once
 
 #include <functional>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -23,9 +24,9 @@ struct Racks {
   std::vector<std::string> names;  // by rack; empty if the racks were measured
 };
 
-// Returns the label of this host from HORA_RACKS, HORA_RACK or Slurm's topology, or "". `variable`
-// returns the value of an environment variable, or "". Errors are kInvalidArgument.
-Result<std::string> RackLabelOf(const std::string& host,
-                                const std::function<std::string(const char*)>& variable);
+// Returns the label of this host from HORA_RACKS, HORA_RACK or Slurm's topology, or "". `lookup`
+// is as EnvironmentVariable. Errors are kInvalidArgument.
+Result<std::string> RackLabelOf(
+    const std::string& host, const std::function<std::optional<std::string>(const char*)>& lookup);
 
 }  // namespace hora

@@ -1,8 +1,7 @@
 // Finds and loads a plugin library (Gloo or MPI).
 #include <dlfcn.h>
 
-#include <cstdlib>
-
+#include "hora/base/environment.h"
 #include "hora/base/format.h"
 #include "hora/collectives/plugin/mpi_library.h"
 #include "hora/collectives/plugin/plugin_backend.h"
@@ -18,12 +17,6 @@ constexpr bool kUseDeepBind = false;
 constexpr bool kUseDeepBind = true;
 #endif
 
-// These variables select libraries once per process, so they are not part of an engine's Config.
-std::optional<std::string> FromEnvironment(const char* name) {
-  const char* const value = std::getenv(name);
-  return value == nullptr ? std::nullopt : std::optional<std::string>(value);
-}
-
 struct PluginSpec {
   std::string file;
   int flags = RTLD_NOW | RTLD_LOCAL;
@@ -34,13 +27,13 @@ struct PluginSpec {
 PluginSpec GlooSpec() {
   PluginSpec spec{
       .file = "hora_gloo.so", .build_package = "libgloo-dev", .runtime_package = "libgloo0"};
-  const bool disabled = FromEnvironment("HORA_PLUGIN_NO_DEEPBIND").value_or("0") != "0";
+  const bool disabled = EnvironmentVariable("HORA_PLUGIN_NO_DEEPBIND").value_or("0") != "0";
   if (kUseDeepBind && !disabled) spec.flags |= RTLD_DEEPBIND;
   return spec;
 }
 
 Result<PluginSpec> MpiSpec(const std::filesystem::path& directory) {
-  const auto choice = ChooseMpi(FromEnvironment);
+  const auto choice = ChooseMpi(EnvironmentVariable);
   if (!choice) return Fail(choice.error());
   const auto family = OpenMpiLibrary(*choice, directory);
   if (!family) return Fail(family.error());

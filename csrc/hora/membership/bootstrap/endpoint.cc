@@ -3,11 +3,11 @@
 #include <pthread.h>
 
 #include <chrono>
-#include <cstdlib>
 #include <mutex>
 #include <utility>
 #include <vector>
 
+#include "hora/base/environment.h"
 #include "hora/base/format.h"
 #include "hora/membership/job_group.h"
 #include "hora/membership/local/host_group.h"
@@ -30,9 +30,8 @@ std::vector<HostedStore*>& HostedStores() {
 // Reads only HORA_CONTROL_PLANE if the configuration is invalid, which may be the reported error.
 SecurityMode ControlModeFromEnvironment() {
   if (const Result<Config> config = Config::FromEnvironment()) return ControlSecurityMode(*config);
-  const char* const value = std::getenv("HORA_CONTROL_PLANE");
-  return value != nullptr && std::string_view(value) == "mac" ? SecurityMode::kMac
-                                                              : SecurityMode::kTls;
+  return EnvironmentVariable("HORA_CONTROL_PLANE") == "mac" ? SecurityMode::kMac
+                                                            : SecurityMode::kTls;
 }
 
 }  // namespace

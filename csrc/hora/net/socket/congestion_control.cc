@@ -5,10 +5,9 @@
 #include <sys/socket.h>
 
 #include <array>
-#include <cstdlib>
-#include <string_view>
 #include <utility>
 
+#include "hora/base/environment.h"
 #include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
@@ -38,10 +37,7 @@ bool HasMetCongestion(int fd) {
 }  // namespace
 
 void CongestionControl::Update(int fd) {
-  static const bool kIsDisabled = [] {
-    const char* const setting = std::getenv("HORA_CONGESTION_CONTROL");
-    return setting != nullptr && std::string_view(setting) == "system";
-  }();
+  static const bool kIsDisabled = EnvironmentVariable("HORA_CONGESTION_CONTROL") == "system";
   if (kIsDisabled) return;
   if (system_.empty()) system_ = AlgorithmOf(fd);
   const bool is_long = MinRoundTrip(fd) >= kLongPath;

@@ -1,9 +1,9 @@
 #include "hora/net/socket/offer.h"
 
 #include <algorithm>
-#include <cstdlib>
 #include <utility>
 
+#include "hora/base/environment.h"
 #include "hora/base/format.h"
 #include "hora/net/socket/network_interface.h"
 #include "hora/net/socket/port_range.h"
@@ -14,8 +14,7 @@ namespace {
 using Addresses = std::vector<SocketAddress>;
 
 Result<Addresses> AdvertisedAddresses() {
-  const char* const value = std::getenv("HORA_ADVERTISE_ADDRESS");
-  std::string name = value == nullptr ? "" : value;
+  std::string name = EnvironmentVariable("HORA_ADVERTISE_ADDRESS").value_or("");
   std::erase_if(name, [](char each) { return each == ' ' || each == '[' || each == ']'; });
   if (name.empty()) return Addresses();
   Result<Addresses> addresses = ResolveHost(name);

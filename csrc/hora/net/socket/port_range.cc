@@ -5,9 +5,9 @@
 
 #include <algorithm>
 #include <cstddef>
-#include <cstdlib>
 #include <string>
 
+#include "hora/base/environment.h"
 #include "hora/base/format.h"
 #include "hora/base/parse_number.h"
 
@@ -20,8 +20,8 @@ constexpr int kPortsPerHost = 8;  // the stores, MASTER_PORT and the agent
 }  // namespace
 
 Result<std::optional<PortRange>> PortRange::FromEnvironment() {
-  const char* const value = std::getenv("HORA_PORT_RANGE");
-  std::string text = value == nullptr ? "" : value;
+  const std::string value = EnvironmentVariable("HORA_PORT_RANGE").value_or("");
+  std::string text = value;
   std::erase(text, ' ');
   if (text.empty()) return std::nullopt;
   const std::size_t dash = std::min(text.find('-'), text.size() - 1);

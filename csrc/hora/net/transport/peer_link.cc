@@ -157,10 +157,12 @@ void PeerLink::LimitChunksByRate(std::span<Stripe> carriers) {
     const auto unsent = static_cast<double>(stripe.connection->out().unsent());
     queues.push_back((unsent + UnacknowledgedBytes(stripe.channel()->fd())) / share_of(stripe));
   }
+  if (queues.empty()) return;
+  const double longest_allowed = std::ranges::min(queues) + kChunkBytes;
   auto queue = queues.begin();
   for (Stripe& stripe : working) {
     const auto bytes = static_cast<std::size_t>(kChunkBytes * std::min(1.0, 2 * share_of(stripe)));
-    const bool is_behind = *queue++ > std::ranges::min(queues) + kChunkBytes;
+    const bool is_behind = *queue++ > longest_allowed;
     stripe.chunk_limit = is_behind ? 0 : std::max(kMinChunkBytes, bytes / 64 * 64);
   }
 }

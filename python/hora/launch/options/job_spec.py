@@ -110,14 +110,13 @@ class JobSpec:
     def local_settings(self) -> Mapping[str, str]:
         """The settings on the launcher's host, whose line in the hostfile may add some."""
         hosts = self.cluster.hosts if isinstance(self.cluster, MultiHostSpec) else ()
-        own = {
-            name: value
-            for host in hosts
-            for name, value in ((ADVERTISE_ADDRESS, host.advertise), (RACK, host.rack))
-            if host.is_local and value
-        }
-        # As on the other hosts, the hostfile's rack takes precedence over -x.
-        return own | dict(self.settings) | ({RACK: own[RACK]} if RACK in own else {})
+        settings = dict(self.settings)
+        for host in (host for host in hosts if host.is_local):
+            if host.advertise:  # --advertise-address is meant for this host, and takes precedence
+                settings.setdefault(ADVERTISE_ADDRESS, host.advertise)
+            if host.rack:  # as on the other hosts, it takes precedence over -x
+                settings[RACK] = host.rack
+        return settings
 
     @property
     def start_timeout_s(self) -> float:
