@@ -52,6 +52,7 @@ nav:
       - guides/large-hosts.md
       - guides/several-hosts.md
       - guides/schedulers.md
+      - guides/restarts.md
       - guides/elastic.md
       - guides/gpus.md
       - guides/inference.md

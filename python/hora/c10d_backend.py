@@ -30,8 +30,18 @@ def register() -> None:
         stays_on_gloo = _replace_gloo_or_warn(is_elastic)
     if is_elastic:
         patch_init_process_group(warns_about_gloo=not stays_on_gloo)
+    elif "TORCHELASTIC_MAX_RESTARTS" in os.environ and "HORA_BOOTSTRAP_FD" in os.environ:
+        _request_spare_at_startup()
     if os.environ.get("HORA_COMPRESS"):
         _compress_ddp_or_warn()
+
+
+def _request_spare_at_startup() -> None:
+    from hora.membership.restarts import is_restartable
+    from hora.torch_patches import restart_init
+
+    if is_restartable():
+        restart_init.patch_init_process_group()
 
 
 def _compress_ddp_or_warn() -> None:

@@ -153,6 +153,7 @@ def _join(comm: Iterable[int] | Any) -> None:
         raise PeerFailedError(str(error), reason=error.reason, ranks=error.ranks) from error
     publish_topology(topology)
     session.on_rendezvous_complete()
+    session.report_startup_complete()
     forget_names()
     _reset_dynamo_if_topology_changed(topology)
     install_exit_hooks()

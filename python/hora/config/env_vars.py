@@ -353,7 +353,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
         _seconds(ELASTIC_TIMEOUT, SecondsSpec(600, 0.01, 86400),
                  "how long ranks wait until the minimum number of ranks is available"),
         _count("HORA_SPARES", 0, 0, 1024, "spare processes per host that are ready to replace a "
-               "rank; the default is 1 if `--min-np` equals the number of ranks"),
+               "rank; the default is 1 if `--min-np` equals the number of ranks, and one per rank "
+               "with `--max-restarts`"),
         Variable("HORA_PRELOAD", "none", "comma-separated module names",
                  "modules that spares import in advance, in addition to torch", modules),
     ),
@@ -472,7 +473,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
         Variable("HORA_BOOTSTRAP_FD", "", "a descriptor", "the socket from which `init` reads the "
                  "rank, size, rendezvous endpoint and job key", int_in_range(3, (1 << 31) - 1)),
         Variable(MEMORY, "", "descriptors",
-                 "checkpoint memory of an elastic job, which survives the rank", _descriptors),
+                 "checkpoint memory, which survives the rank", _descriptors),
         Variable("HORA_LAUNCHER", "", "horarun", "the launcher that started the rank", _accept_any),
         Variable(cluster_task.VARIABLE, "", "an address, and numbers of ranks",
                  "the rendezvous endpoint and the number of ranks on each host, under `hora.ray` "

@@ -34,11 +34,13 @@ from hora.launch.options.dry_run import format_dry_run
 from hora.launch.options.elastic_options import (
     elastic_spec,
     external_launcher_warnings,
+    needs_agents,
+    restart_limit,
     validate_adopt_option,
 )
 from hora.launch.options.flags import ignored_flag_warnings, settings_from_args
 from hora.launch.options.host_options import place_ranks, single_host_warnings
-from hora.launch.options.job_spec import JobSpec, MultiHostSpec, NodeSpec
+from hora.launch.options.job_spec import JobSpec, MultiHostSpec, NodeSpec, RestartSpec
 from hora.launch.options.parser import OptionParser, build_parser, split_command
 from hora.launch.options.slurm_allocation import validate_slurm_options
 from hora.launch.output.streams import OutputStyle, rank_directory
@@ -48,6 +50,7 @@ from hora.launch.remote.ssh import wait_for_hosts
 from hora.launch.supervisor.adoption import adopt, open_adoption_socket
 from hora.launch.supervisor.supervisor import run_supervised
 from hora.membership.detect import ELASTIC_TIMEOUT
+from hora.membership.restarts import restart_variables
 from hora.membership.store import needs_store
 from hora.membership.topology import HostLayout
 from hora.probes.offers import export_network_settings
@@ -96,8 +99,9 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
             "host, and set HORA_SERVERS and HORA_SECRET_FILE for the ranks"
         )
     validate_adopt_option(args)
+    max_restarts = restart_limit(args)
     validate_slurm_options(args)
-    if args.mpi or (args.slurm and not args.min_size):
+    if args.mpi or (args.slurm and not needs_agents(args)):
         build_command = srun_command if args.slurm else mpirun_command
         external = build_command(args, command, settings, os.environ)
         if args.slurm and is_batch_script(os.environ):
@@ -108,6 +112,20 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
             )
         print(shlex.join(external.argv))
         return None
+    spec = _job_spec(args, command, settings, warnings)
+    if args.max_restarts is not None and not (spec.elastic or isinstance(spec.cluster, NodeSpec)):
+        spec = _with_restarts(spec, max_restarts, {**os.environ, **settings})
+    if not args.dry_run:
+        return spec
+    print(format_dry_run(spec))
+    return None
+
+
+def _job_spec(
+    args: argparse.Namespace, command: Sequence[str], given: Mapping[str, str], warnings: list[str]
+) -> JobSpec:
+    """Returns the job whose ranks this launcher starts. Raises UsageError."""
+    settings = dict(given)
     environ = {**os.environ, **settings}
     layout, cluster = place_ranks(args, environ)
     _validate_backend(environ.get("HORA_BACKEND", ""), layout.size, cluster is not None)
@@ -123,15 +141,19 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
         if elastic.min_size == layout.size and "HORA_SPARES" not in environ:
             # Without a spare, all ranks would wait while a replacement imports torch
             settings["HORA_SPARES"] = "1"
-    spec = JobSpec(
+    return JobSpec(
         layout, command, settings, style, float(args.grace_period), args.verbose, warnings,
         horovod=args.horovod, cluster=cluster, elastic=elastic, servers=int(args.servers or 0),
         adoption_timeout_s=get_seconds(ELASTIC_TIMEOUT, environ) if args.adopt else None,
     )  # fmt: skip
-    if not args.dry_run:
-        return spec
-    print(format_dry_run(spec))
-    return None
+
+
+def _with_restarts(spec: JobSpec, limit: int, environ: Mapping[str, str]) -> JobSpec:
+    settings = {**spec.settings, **restart_variables(limit, spec.job_id)}
+    if limit and "HORA_SPARES" not in environ:
+        settings["HORA_SPARES"] = str(max(spec.layout.sizes))
+    restarts = RestartSpec(limit, get_seconds(ELASTIC_TIMEOUT, environ)) if limit else None
+    return replace(spec, settings=settings, restarts=restarts)
 
 
 def main(

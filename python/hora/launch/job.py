@@ -44,8 +44,9 @@ class Job:
     """Owns the worker group and the terminal. Runs on the main thread of its own process.
 
     The first event that ends the job (a failed rank, a lost host, a signal or a closed stdout)
-    determines the exit code; later events only speed up the shutdown. ``run`` waits indefinitely
-    for healthy ranks and for a slow reader of the output. Every other wait has a timeout.
+    determines the exit code; later events only speed up the shutdown. While the job has a restart
+    left, a failed rank or a lost host ends only the current attempt. ``run`` waits indefinitely for
+    healthy ranks and for a slow reader of the output. Every other wait has a timeout.
     """
 
     def __init__(
@@ -77,6 +78,9 @@ class Job:
         self._root_cause_slot: int | None = None
         self._running_root_cause: Rank | None = None
         self._is_interrupted = self._is_killing = self._is_abandoned = False
+        self._attempt = 0
+        self._max_restarts = spec.restarts.limit if spec.restarts else 0  # 0 once the job ends
+        self._is_restarting = False
         self._oom_kills_at_start = count_oom_kills()
         self._selector.register(self._signals, selectors.EVENT_READ, self._handle_signals)
         self._parent = ParentWatch(parent_fd, self._selector, self._terminal, self._on_parent_lost)
@@ -98,6 +102,7 @@ class Job:
                 self._poll_once()
         finally:
             self._group.close()
+        self._max_restarts = 0
         self._failed += self._controller.stop_recovery()
         if self._failed:
             self._report_root_cause()  # the remaining ranks were lost with their hosts
@@ -127,6 +132,10 @@ class Job:
             self._kill()
         elif step is Step.ABANDON:
             self._is_abandoned = True
+        elif step is Step.GIVE_UP_RESTART:
+            self._give_up_restart()
+        if self._is_restarting and not self._group.describe_restart_delay():
+            self._finish_restart()
         self._terminal.flush()
         self._outputs.throttle()
 
@@ -147,13 +156,17 @@ class Job:
         self._shut_down(EXIT_CANNOT_START, *self._terminate_after(0))
 
     def on_host_lost(self, reason: str) -> None:
-        """Ends the job, unless it is elastic and has enough ranks left."""
+        """Ends the job, unless it is elastic and has enough ranks left, or can restart."""
         self._terminal.note(reason)
+        if self._is_restarting or self._begin_restart():
+            return
         if not (self._controller.generations.members and self._controller.has_enough_ranks):
             self._shut_down(EXIT_HOST_LOST, *self._terminate_after(self._spec.grace_s))
 
     def on_ranks_exited(self, ranks: Sequence[Rank]) -> None:
         """Restarts the failed ranks of an elastic job, or starts to end the job."""
+        if self._is_restarting:
+            return
         self._controller.on_ranks_exited(ranks)
         if self._running_root_cause and self._running_root_cause in ranks:
             self._on_root_cause_exited(self._running_root_cause)
@@ -162,7 +175,7 @@ class Job:
             failed = self._recover(failed)
         if failed and self._exit_code is None:
             self._record_failures(failed)
-        if ranks and self._group.has_only_orphans:
+        if ranks and self._group.has_only_orphans and not self._is_restarting:
             if self._exit_code is None:  # the orphans may be finishing an upload or cleaning up
                 self._schedule.plan(*self._terminate_after(self._spec.grace_s))
             elif not self._is_interrupted and not self._is_killing:
@@ -211,7 +224,7 @@ class Job:
             self._report_root_cause()
 
     def _report_root_cause(self) -> None:
-        """Prints the root cause and ends the job with its exit code."""
+        """Prints the root cause, and restarts the ranks or ends the job with its exit code."""
         failed, self._failed = self._failed, []
         rank = self._controller.find_root_cause(failed)
         self._root_cause_slot = rank.slot
@@ -222,7 +235,8 @@ class Job:
             exit_code = rank.exit_report.exit_code or shell_code(failed[0].exit_code or 0)
         else:
             exit_code = self._report_failure(rank)
-        self._shut_down(exit_code, *self._terminate_after(self._spec.grace_s))
+        if not self._begin_restart():
+            self._shut_down(exit_code, *self._terminate_after(self._spec.grace_s))
 
     def _report_failure(self, rank: Rank) -> int:
         """Prints the failure of a rank, at most once, and returns its exit code for a shell."""
@@ -239,6 +253,39 @@ class Job:
         self._running_root_cause = None
         if rank.exit_code and (rank.exit_code > 0 or rank.exit_report.exit_code is None):
             self._exit_code = self._report_failure(rank)
+
+    # --- restarts --------------------------------------------------------------------------------
+
+    def _begin_restart(self) -> bool:
+        """Ends the current attempt and returns True, unless the job has no restart left."""
+        restarts = self._spec.restarts
+        if restarts is None or self._attempt >= self._max_restarts:
+            if self._max_restarts:
+                self._terminal.note(f"no restart is left (--max-restarts {self._max_restarts})")
+            self._max_restarts = 0
+            return False
+        self._terminal.note(f"restarting all ranks ({self._attempt + 1} of {restarts.limit})")
+        self._is_restarting = True
+        self._failed, self._running_root_cause, self._root_cause_slot = [], None, None
+        self._schedule.plan((self._spec.grace_s + restarts.timeout_s, Step.GIVE_UP_RESTART))
+        self._group.begin_restart()
+        return True
+
+    def _finish_restart(self) -> None:
+        self._is_restarting = False
+        self._attempt += 1
+        self._reported = []
+        self._oom_kills_at_start = count_oom_kills()
+        self._schedule.plan()
+        self._group.finish_restart(self._attempt)
+
+    def _give_up_restart(self) -> None:
+        assert self._spec.restarts
+        self._terminal.note(
+            f"timed out after {self._spec.restarts.timeout_s:g} s waiting for "
+            f"{self._group.describe_restart_delay()} (--elastic-timeout)"
+        )
+        self._shut_down(EXIT_HOST_LOST, *self._terminate_after(0))
 
     # --- signals and shutdown --------------------------------------------------------------------
 
@@ -293,6 +340,10 @@ class Job:
         return [(delay_s, Step.TERMINATE), (self._spec.grace_s, Step.KILL)]
 
     def _shut_down(self, exit_code: int, *steps: tuple[float, Step]) -> None:
+        self._max_restarts = 0
+        if self._is_restarting:
+            self._is_restarting = False
+            self._group.cancel_restart()
         if self._failed:
             self._report_root_cause()
         if self._exit_code is None:

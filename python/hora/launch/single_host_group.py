@@ -61,17 +61,23 @@ class SingleHostGroup(LocalRanks):
         self._listener = listener
         self._master_port: socket.socket | None = None  # keeps MASTER_PORT reserved
         self._store: StoreHost | None = None
+        self._is_restarting = False
 
     @property
     def expected_slots(self) -> Iterable[int]:
         """The slots of this launcher's node."""
         return self._spec.layout.ranks_of(self._node.node if self._node else 0)
 
-    def start(self) -> None:
+    @property
+    def is_finished(self) -> bool:
+        """Whether no process is left or expected."""
+        return super().is_finished and not self._is_restarting
+
+    def start(self, attempt: int = 0) -> None:
         """Starts all ranks."""
-        spec = self._spec
+        spec, node = self._spec, self._node
         try:
-            host, rendezvous = self._set_up_node(self._node) if self._node else self._set_up_job()
+            host, rendezvous = self._set_up_node(node) if node else self._set_up_job(attempt)
         except (HoraError, OSError) as error:
             self._listener.on_start_failed([str(error)])
             return
@@ -79,16 +85,36 @@ class SingleHostGroup(LocalRanks):
         env = job_environment(inherited, spec.settings, host)
         if failure := self.start_ranks(
             spec.layout, host.index, spec.command, env, rendezvous,
-            stdin_slot=0, on_started=self._on_rank_started,
+            stdin_slot=0, on_started=self._on_rank_started, attempt=attempt,
         ):  # fmt: skip
             self._listener.on_start_failed([failure])
 
-    def _set_up_job(self) -> tuple[HostEnvironment, RendezvousEndpoint]:
+    def begin_restart(self) -> None:
+        """Terminates all ranks for another attempt."""
+        self._is_restarting = True
+        self.stop_attempt(self._spec.grace_s)
+
+    def describe_restart_delay(self) -> str:
+        """Describes what ``finish_restart`` must wait for. Returns "" if there is nothing."""
+        return "" if self.is_stopped else "the processes of the failed attempt to exit"
+
+    def finish_restart(self, attempt: int) -> None:
+        """Starts all ranks again."""
+        self._is_restarting = False
+        self.controller.on_new_attempt()
+        self.start(attempt)
+
+    def cancel_restart(self) -> None:
+        """Gives up the restart that has begun."""
+        self._is_restarting = False
+        self.kill_spares()
+
+    def _set_up_job(self, attempt: int) -> tuple[HostEnvironment, RendezvousEndpoint]:
         spec = self._spec
-        self._master_port = reserve_port()
+        self._master_port = self._master_port or reserve_port()
         address, port = self._master_port.getsockname()[:2]
         host = HostEnvironment(spec.layout, 0, "localhost", address, port, horovod=spec.horovod)
-        return host, self._open_endpoint(spec.size, spec.job_id, 1)
+        return host, self._open_endpoint(spec.size, new_job_id() if attempt else spec.job_id, 1)
 
     def _set_up_node(self, node: NodeSpec) -> tuple[HostEnvironment, RendezvousEndpoint]:
         """Starts the store on node 0. The ranks' MASTER_PORT is the port after the store's."""
@@ -147,7 +173,7 @@ class SingleHostGroup(LocalRanks):
     def tick(self) -> None:
         """Evicts stopped ranks, and kills the spares once all ranks have exited."""
         super().tick()
-        if not any(rank.is_running for rank in self.ranks):
+        if not self._is_restarting and not any(rank.is_running for rank in self.ranks):
             self.kill_spares()
 
     def close(self) -> None:

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from hora.errors import ErrorReason, HoraError, PeerFailedError
 from hora.membership import launcher_protocol as protocol
@@ -20,6 +21,7 @@ from hora.membership import native
 from hora.membership.launchers import horarun
 from hora.membership.launchers.horarun import ELASTIC_TIMEOUT, HorarunLauncher
 from hora.membership.launchers.launcher import Launcher
+from hora.membership.restarts import is_restartable
 from hora.membership.spare_preload import preloadable_modules
 from hora.membership.topology import Bootstrap
 
@@ -35,6 +37,7 @@ class Session:
         # Connected launchers, keyed by _job_key().
         self._launchers: dict[tuple[object, ...], Launcher] = {}
         self._lock = threading.RLock()  # Reentrant: a signal handler may run during a wait.
+        self.defers_spare = False  # a trainer calls report_preload_modules after its first step
 
     def bootstrap(self, environ: Mapping[str, str], timeout: float) -> Bootstrap:
         """Returns the bootstrap for the next ``init``. See ``detect``."""
@@ -99,11 +102,14 @@ class Session:
                 launcher = _find_launcher(os.environ)
             launcher.native.report_init_failure(cause)
 
-    def checkpoint_memory_fds(self) -> list[int]:
+    def checkpoint_memory_fds(self, *, across_restarts: bool = False) -> list[int]:
         """Returns new descriptors of the memory that horarun keeps after this process exits.
 
         The first descriptor is private to this rank; the host shares the rest. May return [].
+        Under ``--max-restarts``, only a caller that passes ``across_restarts`` gets the memory.
         """
+        if is_restartable() != across_restarts:
+            return []
         with self._lock:
             is_forked = self._launchers and all(key[0] != os.getpid() for key in self._launchers)
         value = os.environ.get(MEMORY)
@@ -139,9 +145,16 @@ class Session:
         for channel in self._horarun():
             channel.follows_commits = False
 
-    def report_preload_modules(self) -> None:
+    def report_startup_complete(self) -> None:
+        """Requests a spare for this process if horarun restarts all ranks after a failure."""
+        if is_restartable() and not self.defers_spare:
+            # Optimizers and DDP import torch._dynamo later, which takes as long as torch itself.
+            self.report_preload_modules(["torch._dynamo"] if "torch" in sys.modules else [])
+
+    def report_preload_modules(self, libraries: Sequence[str] = ()) -> None:
         """Notifies horarun that a spare can replace this process, with the modules to preload."""
-        if is_elastic() and (modules := preloadable_modules()) is not None:
+        may_replace = is_elastic() or (is_restartable() and self.horarun_assignment())
+        if may_replace and (modules := preloadable_modules(libraries)) is not None:
             with contextlib.suppress(HoraError):
                 self.send_to_launcher(protocol.PreloadModules(modules, os.getpid()))
 

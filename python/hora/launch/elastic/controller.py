@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 from hora.errors import ErrorReason
 from hora.launch.elastic.generations import Generations, RankTransport, peer_exited
@@ -34,7 +35,8 @@ class ElasticController:
         sees_all_ranks: bool = True,
     ) -> None:
         min_size = elastic.min_size if elastic else None
-        self.generations = Generations(layout, transport, min_size, timeout_s)
+        self._new_generations = partial(Generations, layout, transport, min_size, timeout_s)
+        self.generations = self._new_generations()
         self._transport = transport
         self._is_elastic = elastic is not None
         self._sees_all_ranks = sees_all_ranks
@@ -42,6 +44,11 @@ class ElasticController:
         self._policy = RestartPolicy(elastic) if elastic else None  # None once recovery has failed
 
     # --- events from the transport ---------------------------------------------------------------
+
+    def on_new_attempt(self) -> None:
+        """Forgets the membership, because all ranks have exited and start again."""
+        clock, self.generations = self.generations.clock, self._new_generations()
+        self.generations.clock = clock
 
     def on_rank_started(self, rank: Rank) -> None:
         """Records the start of a process."""

@@ -18,10 +18,11 @@ _ELASTIC_ONLY = {
 }  # fmt: skip
 _SETTINGS = (
     Setting(("--elastic-timeout",), ELASTIC_TIMEOUT,
-            "time to wait for the minimum number of ranks", "SEC"),
+            "time to wait for the minimum number of ranks, or for the hosts of a restart", "SEC"),
     Setting(("--spares",), "HORA_SPARES",
             "idle processes per host that have already imported torch and replace a failed rank "
-            "(default: 1 if --min-np equals the number of ranks, otherwise 0)"),
+            "(default: one per rank with --max-restarts, 1 if --min-np equals the number of ranks, "
+            "otherwise 0)"),
     Setting(("--preload",), "HORA_PRELOAD",
             "comma-separated modules that spares import in addition to torch", "MODULES"),
 )  # fmt: skip
@@ -30,9 +31,15 @@ _SETTINGS = (
 def add_elastic_options(parser: argparse.ArgumentParser) -> None:
     """Adds the option group for elastic jobs."""
     group = parser.add_argument_group(
-        "fault-tolerant (elastic) jobs", "The script must train inside hvd.elastic.run."
+        "fault-tolerant (elastic) jobs",
+        "--max-restarts works with any program. With --min-np, the script must train\n"
+        "inside hvd.elastic.run.",
     )
     positive = argparse_type(int_in_range(1, _MAX_COUNT))
+    group.add_argument(
+        "--max-restarts", type=argparse_type(int_in_range(0, _MAX_COUNT)), metavar="N",
+        help="restart all ranks, up to N times, if a rank fails or a host is lost (like torchrun)",
+    )  # fmt: skip
     group.add_argument(
         "--min-np", "--min-num-proc", dest="min_size", type=positive, metavar="N",
         help="make the job elastic: restart failed ranks, and keep training while at least N "
@@ -77,6 +84,35 @@ def validate_adopt_option(args: argparse.Namespace) -> None:
             "Start 'hora server' separately, and set HORA_SERVERS and HORA_SECRET_FILE for the "
             "ranks"
         )
+
+
+def restart_limit(args: argparse.Namespace) -> int:
+    """Returns the value of ``--max-restarts``. Raises UsageError if another option conflicts."""
+    limit = int(args.max_restarts or 0)
+    elastic = [flag for name, flag in _ELASTIC_ONLY.items() if getattr(args, name) is not None]
+    conflict = ""
+    if elastic:
+        conflict = (
+            f"{elastic[0]}: an elastic job replaces single ranks, whereas --max-restarts restarts "
+            "all. Remove one of the two; --reset-limit limits the recoveries of an elastic job"
+        )
+    elif int(args.nnodes or 1) > 1:
+        conflict = "--nnodes: one horarun must start all ranks. Use --hosts or --slurm instead"
+    elif args.mpi:
+        conflict = "--mpi: mpirun ends the job when a rank fails. Remove --mpi"
+    elif args.servers:
+        conflict = (
+            "--servers: the servers would keep the parameters of the failed attempt. Use --min-np "
+            "instead"
+        )
+    if limit and conflict:
+        raise UsageError(f"--max-restarts cannot be combined with {conflict}")
+    return limit
+
+
+def needs_agents(args: argparse.Namespace) -> bool:
+    """Returns whether the job outlives a failure, so that srun must start agents, not ranks."""
+    return bool(args.min_size or int(args.max_restarts or 0))
 
 
 def external_launcher_warnings(args: argparse.Namespace) -> list[str]:

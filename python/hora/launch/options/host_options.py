@@ -149,7 +149,7 @@ def place_ranks(
         float(args.connect_timeout or get_seconds("HORA_START_TIMEOUT_SECONDS", environ)),
         float(args.wait_for_hosts or 0),
     )
-    return layout, MultiHostSpec(used, ssh)
+    return layout, MultiHostSpec(used, ssh, hosts[len(used) :])
 
 
 def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:

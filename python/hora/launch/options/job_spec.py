@@ -45,6 +45,7 @@ class MultiHostSpec:
 
     hosts: tuple[Host, ...]
     ssh: SshOptions = field(default_factory=SshOptions)
+    standby: tuple[Host, ...] = ()  # the listed hosts that get no rank at the start
 
 
 @dataclass(frozen=True)
@@ -73,6 +74,14 @@ class ElasticSpec:
 
 
 @dataclass(frozen=True)
+class RestartSpec:
+    """The limits of a job in which a failure restarts all ranks."""
+
+    limit: int  # the maximum number of restarts, at least 1
+    timeout_s: float  # the time to wait for the hosts before each restart
+
+
+@dataclass(frozen=True)
 class JobSpec:
     """Everything that the launcher needs to run a job."""
 
@@ -86,7 +95,8 @@ class JobSpec:
     servers: int = 0  # the number of parameter servers
     horovod: bool = False  # also set HOROVOD_RANK and the other topology variables
     cluster: MultiHostSpec | NodeSpec | None = None  # None: all ranks run on this host
-    elastic: ElasticSpec | None = None  # None: the first rank that fails ends the job
+    elastic: ElasticSpec | None = None  # None: the first failure ends or restarts all ranks
+    restarts: RestartSpec | None = None  # None in an elastic job
     job_id: str = field(default_factory=new_job_id)
     # Under hora.run, the directory of the function and its results; the last item of ``command``.
     function_dir: Path | None = None

@@ -35,6 +35,7 @@ examples:
   horarun -np 2 -m mypackage.train      a Python module
   horarun -np 2 -x SEED=1 ./job.sh      any program, with a variable
   horarun -H h1:2,h2:2 train.py         ranks 0-1 on h1 and 2-3 on h2, over ssh
+  horarun -np 4 --max-restarts 3 a.py   restart all ranks after a failure
   horarun -np 4 --min-np 2 train.py     restart failed ranks and keep training
   salloc -n 4 horarun --slurm train.py  inside a Slurm allocation
   horarun -np 2 --horovod train.py      an unmodified Horovod script
@@ -50,9 +51,10 @@ input and output:
   other ranks read nothing.
 
 exit status:
-  The first rank that fails ends the job, unless the job is elastic. horarun
-  exits with that rank's exit code, or with 128 + N for signal N. Its own
-  codes are 2 (invalid options), 69 (host lost) and 126 (cannot start).
+  The first rank that fails ends the job, unless the job is elastic or has a
+  restart left. horarun exits with that rank's exit code, or with 128 + N for
+  signal N. Its own codes are 2 (invalid options), 69 (host lost) and 126
+  (cannot start).
 """
 
 

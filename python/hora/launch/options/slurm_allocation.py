@@ -1,4 +1,4 @@
-"""The nodes of the Slurm allocation, for an elastic job whose ranks horarun supervises."""
+"""The nodes of the Slurm allocation, for a job that outlives a failure under horarun."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 
 from hora.errors import UsageError
+from hora.launch.options.elastic_options import needs_agents
 from hora.launch.options.hosts import Host
 from hora.membership import native
 
@@ -26,7 +27,7 @@ def validate_slurm_options(args: argparse.Namespace) -> None:
             "--slurm cannot be combined with --hosts or --hostfile; Slurm sets the hosts"
         )
     given = [flag for name, flag in _INCOMPATIBLE_FLAGS.items() if getattr(args, name)]
-    if args.slurm and args.min_size and given:
+    if args.slurm and needs_agents(args) and given:
         raise UsageError(
             f"--slurm cannot be combined with {', '.join(given)}; srun starts the ranks"
         )

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from hora.launch.options.cpu_binding import default_threads
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
 from hora.membership.launchers import cluster_task
+from hora.membership.restarts import MAX_RESTARTS, RESTART_COUNT, RUN_ID
 from hora.membership.store import ADVERTISE_ADDRESS, RACK
 from hora.membership.topology import HostLayout, RankTopology
 
@@ -27,7 +28,7 @@ _FORWARDED_PREFIXES = (
 # or wait for a store that does not belong to its job.
 _OUTER_LAUNCHER = (
     "HORA_BOOTSTRAP_FD", "HORA_LAUNCHER", *cluster_task.VARIABLES, MEMORY, ELASTIC_TIMEOUT,
-    "TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_RUN_ID",
+    "TORCHELASTIC_USE_AGENT_STORE", RUN_ID, MAX_RESTARTS, RESTART_COUNT,
     "RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE",
     "ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT",
     "HOROVOD_RANK", "HOROVOD_SIZE", "HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE",

@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import os
 import selectors
+import shutil
 import signal
+import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
@@ -15,7 +17,8 @@ from hora.errors import HoraError
 from hora.launch.options.cpu_binding import rank_cpus
 from hora.launch.options.gpu_slices import gpu_environments
 from hora.launch.ranks.checkpoint_memory import CheckpointMemory
-from hora.launch.ranks.environment import slurm_task_environment
+from hora.launch.ranks.environment import rank_environment, slurm_task_environment
+from hora.launch.ranks.event_loop import min_timeout
 from hora.launch.ranks.peer_failure_notifier import PeerFailureNotifier
 from hora.launch.ranks.process_tree import descendants, reap_children, signal_processes
 from hora.launch.ranks.rank_process import RankProcess
@@ -24,6 +27,7 @@ from hora.launch.ranks.stopped_ranks import StoppedRankDetector
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import RendezvousEndpoint
+from hora.membership.restarts import MAX_RESTARTS, RESTART_COUNT, allows_restarts, scratch_prefix
 from hora.membership.topology import HostLayout, RankTopology
 
 
@@ -48,10 +52,14 @@ class LocalRanks:
         self._notifier: PeerFailureNotifier | None = None
         self._has_children = True
         self._is_killing = False
-        # Only elastic jobs use these.
+        # Only jobs that outlive a failure use these.
         self._memory = memory
         self._stopped_ranks: StoppedRankDetector | None = None
         self._spares = SparePool([], {})
+        self._next_envs: dict[int, Mapping[str, str]] = {}  # of each slot in the next attempt
+        self._is_stopping = False  # the ranks of a failed attempt are being terminated
+        self._kill_time: float | None = None  # the end of their grace period, until it has passed
+        self.is_stopped = False  # no process of the failed attempt is left
 
     def start_ranks(
         self,
@@ -64,16 +72,31 @@ class LocalRanks:
         stdin_slot: int | None,
         on_started: Callable[[RankProcess], None],
         as_slurm_tasks: bool = False,
+        attempt: int = 0,
     ) -> str | None:
-        """Starts the ranks of ``host`` in order. Returns the first error, or None on success."""
+        """Starts the ranks of ``host`` in order. Returns the first error, or None on success.
+
+        After ``stop_attempt``, a further call starts the next ``attempt``.
+        """
         slots = layout.ranks_of(host)
-        self._env = env
+        outlives_failures = ELASTIC_TIMEOUT in env or allows_restarts(env)
+        if self._start is None:
+            self._spares = SparePool(command, env)
+        self._env = env = {**env, RESTART_COUNT: str(attempt)} if attempt else env
+        self.ranks, self._has_children = [], True
+        self._is_stopping = self.is_stopped = False
+        is_last_attempt = str(attempt) == env.get(MAX_RESTARTS)
+        if is_last_attempt:
+            self._next_envs = {}
 
         def start(slot: int, endpoint: RendezvousEndpoint) -> RankProcess:
             topology = layout.place(slot)
             rank_env = {**env, **gpus[topology.local_rank]}
             rank_env |= slurm_task_environment(env, topology) if as_slurm_tasks else {}
-            if ELASTIC_TIMEOUT in env and self._memory is None:
+            if allows_restarts(env) and not is_last_attempt:
+                next_env = {**rank_env, RESTART_COUNT: str(attempt + 1)}
+                self._next_envs[slot] = rank_environment(next_env, topology, bootstrap_fd=-1)
+            if outlives_failures and self._memory is None:
                 self._memory = CheckpointMemory(slots)
             memory_fds = self._memory.fds_for(slot) if self._memory else []
             rank = self._spares.start_rank(
@@ -86,8 +109,7 @@ class LocalRanks:
             return rank
 
         self._start, self._on_started = start, on_started
-        self._spares = SparePool(command, env)
-        if ELASTIC_TIMEOUT in env:
+        if outlives_failures:
             self._stopped_ranks = StoppedRankDetector(get_seconds("HORA_HEARTBEAT_SECONDS", env))
         self._notifier = PeerFailureNotifier(endpoint, layout.size, env)
         raise_descriptor_limit(layout.size)  # also for the store that PyTorch starts in rank 0
@@ -117,6 +139,37 @@ class LocalRanks:
         self.ranks = [replacement if rank.slot == slot else rank for rank in self.ranks]
         self._has_children = True
         self._on_started(replacement)
+
+    def stop_attempt(self, grace_s: float) -> None:
+        """Terminates the ranks and their descendants, but not the spares. Sets ``is_stopped``."""
+        self._is_stopping, self._kill_time = True, time.monotonic() + grace_s
+        if self._notifier:
+            self._notifier.cancel()
+        for rank in self.ranks:
+            if rank.is_running:
+                rank.sent_signal = signal.SIGTERM
+                rank.signal_group(signal.SIGTERM)
+
+    def _advance_stop(self) -> None:
+        """Kills what is left once the ranks have exited or their grace period has ended."""
+        running = [rank for rank in self.ranks if rank.is_running]
+        if running and self._kill_time is not None and time.monotonic() < self._kill_time:
+            return
+        self._kill_time = None
+        for rank in running:
+            rank.sent_signal = signal.SIGKILL
+        # A data loader's worker, for example, may still hold the listening socket of MASTER_PORT.
+        if left := descendants(os.getpid(), self._spares.pids):
+            signal_processes(left, signal.SIGKILL)
+        else:
+            self._remove_scratch_directories()
+            self.is_stopped = True
+
+    def _remove_scratch_directories(self) -> None:
+        if allows_restarts(self._env):
+            prefix = scratch_prefix(self._env)
+            for directory in prefix.parent.glob(f"{prefix.name}*"):
+                shutil.rmtree(directory, ignore_errors=True)
 
     def assign(self, topologies: Mapping[int, RankTopology], endpoint: RendezvousEndpoint) -> None:
         """Sends each slot in ``topologies`` its rank in a new generation."""
@@ -151,8 +204,8 @@ class LocalRanks:
             return False
         if not isinstance(message, protocol.PreloadModules):
             self._on_message(rank, message)
-        elif rank.is_running:
-            self._spares.fill(rank, message)
+        elif rank.is_running and (rank.slot in self._next_envs or ELASTIC_TIMEOUT in self._env):
+            self._spares.fill(rank, message, self._next_envs.get(rank.slot))
         return True
 
     def _close_channel(self, rank: RankProcess) -> None:
@@ -199,10 +252,14 @@ class LocalRanks:
 
     def seconds_left(self) -> float | None:
         """Returns the time until ``tick`` has work to do, or None if it has none."""
-        return self._stopped_ranks.seconds_left() if self._stopped_ranks else None
+        kill_s = None if self._kill_time is None else max(0.0, self._kill_time - time.monotonic())
+        detector = self._stopped_ranks
+        return min_timeout(kill_s, detector.seconds_left() if detector else None)
 
     def tick(self) -> None:
-        """Evicts the ranks that have been stopped for too long."""
+        """Evicts the ranks that have been stopped for too long, and advances ``stop_attempt``."""
+        if self._is_stopping and not self.is_stopped:
+            self._advance_stop()
         if detector := self._stopped_ranks:
             for rank in detector.pop_due():
                 self.evict(rank.slot, f"it had been stopped for {detector.timeout_s:g} s")
@@ -237,6 +294,7 @@ class LocalRanks:
 
     def close(self) -> None:
         """Waits up to a few seconds until a pending ``abort_rendezvous`` is delivered."""
+        self._remove_scratch_directories()
         if self._notifier:
             self._notifier.close()
 

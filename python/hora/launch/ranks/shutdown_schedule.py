@@ -11,6 +11,7 @@ class Step(Enum):
     """An action of the shutdown."""
 
     REPORT_ROOT_CAUSE = "report the root cause"
+    GIVE_UP_RESTART = "stop waiting for the hosts of a restart"
     TERMINATE = "SIGTERM"
     KILL = "SIGKILL"
     ABANDON = "stop waiting"

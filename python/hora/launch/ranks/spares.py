@@ -4,6 +4,9 @@ A spare runs the ranks' own command, so nothing has to imitate Python's startup.
 a ``sitecustomize`` module, which Python imports before it runs the command. That module imports
 torch and waits for an assignment. A rank that is not Python, or that a wrapper started, gets no
 spare and is replaced by a new process.
+
+An elastic job's spare can replace any rank of its host. If a job restarts all ranks, each rank has
+its own spare, which has that rank's variables from the start and can thus import any library.
 """
 
 from __future__ import annotations
@@ -36,16 +39,44 @@ class SparePool:
         self._count = int(get_value("HORA_SPARES", env))
         self._idle: list[Spare] = []
 
-    def fill(self, rank: RankProcess, message: protocol.PreloadModules) -> None:
-        """Starts the missing spares, unless ``rank`` runs its script through a wrapper."""
+    @property
+    def pids(self) -> set[int]:
+        """The process ids of the idle spares."""
+        return {spare.pid for spare in self._idle}
+
+    def fill(
+        self,
+        rank: RankProcess,
+        message: protocol.PreloadModules,
+        own_env: Mapping[str, str] | None = None,
+    ) -> None:
+        """Starts the missing spares, unless ``rank`` runs its script through a wrapper.
+
+        With ``own_env``, starts one spare with that environment, for the slot of ``rank`` only.
+        """
         if message.pid != rank.pid or _argv_of(rank.pid) != list(self._command):
             return
         modules = ",".join(filter(None, [message.modules, self._env.get(_PRELOAD, "")]))
+        slot = None if own_env is None else rank.slot
+        if slot is not None and (earlier := self._take(slot)):
+            if set(modules.split(",")) <= set(earlier.modules.split(",")):
+                self._idle.append(earlier)
+                return
+            earlier.kill()
         while modules and len(self._idle) < self._count:
             try:
-                self._idle.append(Spare(self._command, self._env, modules))
+                self._idle.append(Spare(self._command, own_env or self._env, modules, slot))
             except OSError:  # out of memory, for example; a later restart reports the error
                 return
+            if slot is not None:
+                return
+
+    def _take(self, slot: int) -> Spare | None:
+        """Removes and returns the oldest spare that can replace the process in ``slot``."""
+        spare = next((spare for spare in self._idle if spare.slot in (None, slot)), None)
+        if spare:
+            self._idle.remove(spare)
+        return spare
 
     def start_rank(
         self,
@@ -61,8 +92,7 @@ class SparePool:
 
         The rank is bound to ``cpus``, unless that is None.
         """
-        while self._idle and memory_fds:
-            spare = self._idle.pop(0)
+        while memory_fds and (spare := self._take(topology.rank)):
             try:
                 if cpus:
                     bind_process(spare.pid, cpus)
@@ -90,7 +120,11 @@ class SparePool:
 class Spare:
     """A process that waits for an assignment on its channel. The constructor raises OSError."""
 
-    def __init__(self, command: Sequence[str], env: Mapping[str, str], modules: str) -> None:
+    def __init__(
+        self, command: Sequence[str], env: Mapping[str, str], modules: str, slot: int | None
+    ) -> None:
+        self.modules = modules
+        self.slot = slot  # None: it can replace any rank
         self._channel, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel.setblocking(False)
         self._fd = child_end.fileno()
@@ -114,7 +148,8 @@ class Spare:
         changes = json.dumps({name: env.get(name) for name in names}).encode()
         socket.send_fds(self._channel, [changes], [*memory_fds, *[0] * inherit_stdin])
         protocol.send_message(self._channel, protocol.Assignment(endpoint.bootstrap_for(topology)))
-        return RankProcess(topology.rank, self._process, self._channel, is_member=False)
+        is_member = endpoint.generation > 0
+        return RankProcess(topology.rank, self._process, self._channel, is_member=is_member)
 
     def kill(self) -> None:
         """Kills the spare and its process group."""

@@ -86,6 +86,18 @@ class WorkerGroup(Protocol):
     def start(self) -> None:
         """Starts the ranks, possibly asynchronously."""
 
+    def begin_restart(self) -> None:
+        """Terminates all ranks and starts to replace the lost hosts, for another attempt."""
+
+    def describe_restart_delay(self) -> str:
+        """Describes what ``finish_restart`` must wait for. Returns "" if there is nothing."""
+
+    def finish_restart(self, attempt: int) -> None:
+        """Starts all ranks again, possibly asynchronously. The first restart is attempt 1."""
+
+    def cancel_restart(self) -> None:
+        """Gives up the restart that has begun."""
+
     def reap(self) -> Sequence[Rank]:
         """Handles SIGCHLD. Returns the ranks that were children of this process and have exited."""
 

@@ -48,6 +48,7 @@ from hora.launch.supervisor.supervisor import run_supervised
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import RendezvousEndpoint
+from hora.membership.restarts import allows_restarts
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import write_secret_to_memfd
 from hora.membership.store import StoreHost, split_endpoint, start_store
@@ -111,7 +112,8 @@ class Agent:
         self._has_started = self._has_terminated = self._is_in_slurm_job = False
         self._is_launcher_lost = self._is_abandoned = False
         self._is_shutting_down = False  # no more ranks will be started
-        self._cancel_signal = 0  # the signal that removes this host from an elastic job
+        self._is_stopping = False  # the launcher waits for "stopped"
+        self._cancel_signal = 0  # the signal that removes this host from a job that continues
         self._last_sent = time.monotonic()
         self._last_received = self._clock.now()
         os.set_blocking(_STDIN, False)
@@ -153,6 +155,10 @@ class Agent:
         if self._probe:
             self._probe.tick()
         self._ranks.tick()
+        if self._is_stopping and self._ranks.is_stopped and not self._is_shutting_down:
+            self._is_stopping = False
+            self._pipes.finish()
+            self._send("stopped")
         step = self._schedule.pop_due()
         if step is Step.TERMINATE:
             self._ranks.terminate()
@@ -229,6 +235,9 @@ class Agent:
         match message["kind"]:
             case "restart":
                 self._restart(message["slot"])
+            case "stop":
+                self._is_stopping = True
+                self._ranks.stop_attempt(self._grace_s)
             case "evict":
                 self._ranks.evict(message["slot"], message["reason"])
             case "signal":
@@ -288,6 +297,7 @@ class Agent:
         if error := self._ranks.start_ranks(
             layout, host.index, command, env, endpoint,
             stdin_slot=None, on_started=self._on_rank_started, as_slurm_tasks=SRUN_FLAG in sys.argv,
+            attempt=int(message["attempt"]),
         ):  # fmt: skip
             self._is_shutting_down = True
             self._send("start_failed", reason=error)
@@ -357,7 +367,8 @@ class Agent:
     def _cancel(self, signum: int) -> None:
         """Terminates the ranks after a termination signal, such as the one that scancel sends."""
         self._send("cancelled")
-        if ELASTIC_TIMEOUT in self._config.get("settings", {}):
+        settings = self._config.get("settings", {})
+        if ELASTIC_TIMEOUT in settings or allows_restarts(settings):
             self._cancel_signal = signum
             self._shut_down()
             text = f"its ranks have {self._grace_s:g} s to exit (--grace-period)"
@@ -382,7 +393,9 @@ class Agent:
             for chunk in self._function.take_result(rank.slot) if self._function else ():
                 self._send("result", slot=rank.slot, **chunk)
         if self._cancel_signal:  # report no failures, or the launcher would restart ranks here
-            exited = [rank for rank in exited if rank.exit_code == 0]
+            # A trainer that SIGTERM has interrupted may also exit with 0.
+            is_final = not allows_restarts(self._config["settings"])
+            exited = [rank for rank in exited if rank.exit_code == 0 and is_final]
         if exited:
             oom_kills = count_oom_kills() - self._oom_kills_at_start
             ranks = [

@@ -44,6 +44,8 @@ class AgentHost:
         self.errors: list[str] = []  # the errors that make the host unusable
         self.start_failed = False  # the agent could not start a rank
         self.has_checkpoint = False
+        self.is_stopping = False  # it is terminating the ranks of a failed attempt
+        self.is_dismissed = False  # it was told that no rank will be restarted
         self.survivors = ""  # the processes that the agent could not kill
         self.identity = ""  # equal for two names of the same host
         self.address = ""  # the address that ssh reached
@@ -83,10 +85,20 @@ class AgentHost:
         return [rank for rank in self.ranks.values() if rank.exit_code is None]
 
     @property
+    def have_ranks_exited(self) -> bool:
+        """Whether every slot has had a process, and its exit status is known."""
+        return len(self.ranks) == len(self.slots) and not self.unfinished_ranks
+
+    @property
     def has_finished(self) -> bool:
         """Whether the agent shut down cleanly and accounted for all its ranks."""
-        is_complete = len(self.ranks) == len(self.slots) and not self.unfinished_ranks
-        return self.stage is Stage.DONE and (is_complete or self.start_failed)
+        return self.stage is Stage.DONE and (self.have_ranks_exited or self.start_failed)
+
+    @property
+    def is_ready_for_attempt(self) -> bool:
+        """Whether the agent has passed its checks and runs no rank of an earlier attempt."""
+        is_checked = Stage.CHECKED <= self.stage <= Stage.RUNNING
+        return self.is_used and is_checked and not self.is_stopping
 
     def add_rank(self, slot: int, pid: int, *, is_member: bool) -> Rank:
         """Records a process on this host, replacing the previous one in ``slot``."""

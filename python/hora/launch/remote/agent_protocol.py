@@ -11,13 +11,15 @@ From the agent:
     exited: ranks (slot, exit code, OOM kills and eviction reason of each), has_checkpoint
     result: slot, one chunk of the result of ``hora.run``
     log: text for the user
+    stopped: no process of the failed attempt is left
     cancelled: the agent received a termination signal
     done: survivors (processes that could not be killed)
 
 From the launcher:
     check: the inputs of the host checks
     call: one chunk of the function of ``hora.run``
-    start: the job key and the ranks' configuration
+    start: the job key and the ranks' configuration; repeated for each attempt
+    stop: terminate the ranks for another attempt
     generation: number, hosts (the slots on each), job_id, key, store, hosts_store
     probe: number, targets (the address for each name), timeout_s
     abort_rendezvous: message (an encoded ``PeerExited``)

@@ -14,13 +14,14 @@ from hora.config.env_vars import get_seconds
 from hora.errors import HoraError
 from hora.launch.elastic.controller import ElasticController
 from hora.launch.elastic.discovery import Discovery
-from hora.launch.elastic.generations import Generation
+from hora.launch.elastic.generations import Generation, Generations
 from hora.launch.elastic.host_backoff import HostBackoff
 from hora.launch.options.hosts import Host
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import STDERR, Terminal
 from hora.launch.ranks.event_loop import min_timeout
+from hora.launch.ranks.exit_status import format_ranks
 from hora.launch.ranks.peer_failure_notifier import PeerFailureNotifier
 from hora.launch.ranks.process_tree import reap_children
 from hora.launch.ranks.signals import FORWARDED_SIGNALS, JOB_CONTROL
@@ -29,6 +30,7 @@ from hora.launch.remote.agent_host import AgentHost, Stage
 from hora.launch.remote.agent_link import AgentLink
 from hora.launch.remote.agent_protocol import SERVERS_FLAG, HeartbeatTimeouts
 from hora.launch.remote.function_transfer import CALL, append_chunk, file_chunks, result_file_name
+from hora.launch.remote.host_replacement import HostReplacement
 from hora.launch.remote.partitions import PartitionDetector
 from hora.launch.remote.preflight import Preflight
 from hora.launch.remote.ssh import agent_argv
@@ -36,6 +38,7 @@ from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 
 _KILL_TIMEOUT_S = 5.0  # delay from the "kill" message to closing the connection
+_RETRY_S = 0.25  # how often a restart looks for a host to try
 _NO_RANK_LEFT = (
     "no rank is left; waiting {:g} s for hosts. New ranks resume from the checkpoint of "
     "state.keep_in. Without one, a job that has made commits fails"
@@ -62,7 +65,6 @@ class MultiHostGroup:
         assert isinstance(spec.cluster, MultiHostSpec)
         environ, elastic = {**os.environ, **spec.settings}, spec.elastic
         self.controller = ElasticController(spec.layout, self, elastic, spec.start_timeout_s)
-        self._generations = self.controller.generations
         self._spec = spec
         self._ssh = spec.cluster.ssh
         self._selector = selector
@@ -73,7 +75,7 @@ class MultiHostGroup:
             AgentHost(host, index, spec.layout.ranks_of(index))
             for index, host in enumerate(spec.cluster.hosts)
         ]
-        self._heartbeats = HeartbeatTimeouts.of_job(environ, elastic is not None)
+        self._heartbeats = HeartbeatTimeouts.of_job(environ, bool(elastic or spec.restarts))
         self._preflight = Preflight(spec, self._agents, self._heartbeats)
         self._partitions = PartitionDetector(spec.start_timeout_s)
         self._discovery: Discovery | None = None
@@ -82,7 +84,14 @@ class MultiHostGroup:
         max_failures = elastic.host_failures if elastic else None
         self._backoff = HostBackoff(get_seconds(ELASTIC_TIMEOUT, environ), max_failures)
         self._notifier: PeerFailureNotifier | None = None  # None unless the store is here
-        self._has_started = self._is_killing = False
+        self._has_started = self._is_killing = self._is_restarting = False
+        self._attempt = 0
+        listed = (*spec.cluster.standby, *spec.cluster.hosts)
+        self._replacement = HostReplacement(listed, self._backoff)
+
+    @property
+    def _generations(self) -> Generations:
+        return self.controller.generations
 
     @property
     def ranks(self) -> Sequence[Rank]:
@@ -98,7 +107,8 @@ class MultiHostGroup:
     @property
     def is_finished(self) -> bool:
         """Whether no agent is running or expected."""
-        return not self.is_waiting_for_hosts and not any(agent.is_running for agent in self._agents)
+        is_expected = self.is_waiting_for_hosts or self._is_restarting
+        return not is_expected and not any(agent.is_running for agent in self._agents)
 
     @property
     def has_checkpoint(self) -> bool:
@@ -154,15 +164,77 @@ class MultiHostGroup:
         agent.set_timeout(None)
         for chunk in file_chunks(self._spec.function_dir / CALL) if self._spec.function_dir else ():
             agent.send("call", **chunk)
-        agent.send("start", **self._preflight.start_fields(agent))
+        agent.send("start", attempt=self._attempt, **self._preflight.start_fields(agent))
 
     def _start_late_hosts(self) -> None:
         for agent in self._agents:
-            if agent.stage is Stage.CHECKED and not agent.errors:
+            if agent.stage is Stage.CHECKED and agent.is_late and not agent.errors:
                 self._start_ranks(agent)
             elif agent.is_late and agent.errors and agent.is_running:
                 self._terminal.note(f"{'; '.join(agent.errors)}; the job continues without it")
                 agent.fail("not used")
+
+    # --- restarts --------------------------------------------------------------------------------
+
+    def begin_restart(self) -> None:
+        """Asks the agents to terminate all ranks. ``tick`` replaces the lost hosts."""
+        self._is_restarting = True
+        if self._notifier:
+            self._notifier.cancel()
+        for agent in self._agents:
+            agent.is_stopping = True
+            agent.mark_signaled(signal.SIGTERM)
+            agent.send("stop")
+
+    def _replace_lost_hosts(self) -> None:
+        for agent in self._agents:
+            if agent.errors and not agent.is_dismissed:
+                agent.is_dismissed = True
+                self._terminal.note("; ".join(agent.errors))
+                agent.fail("not used")
+            used = {other.name for other in self._agents if other.is_running}
+            if not agent.is_running and (host := self._replacement.choose(len(agent.slots), used)):
+                self._terminal.note(f"trying {host.name} for {format_ranks(agent.slots)}")
+                self._agents[agent.index] = AgentHost(host, agent.index, agent.slots)
+                self._connect(self._agents[agent.index])
+
+    def describe_restart_delay(self) -> str:
+        """Describes what ``finish_restart`` must wait for. Returns "" if there is nothing."""
+        waiting = [agent for agent in self._agents if not agent.is_ready_for_attempt]
+        slots = [slot for agent in waiting for slot in agent.slots]
+        return f"a host for {format_ranks(slots)}" if slots else ""
+
+    def finish_restart(self, attempt: int) -> None:
+        """Restarts the store with a new key, and starts all ranks again."""
+        self._is_restarting, self._attempt = False, attempt
+        self.controller.on_new_attempt()
+        try:
+            self._preflight.renew_store(self._agents)
+        except HoraError as error:
+            self._listener.on_start_failed([str(error)])
+            self.kill()
+            return
+        self._reset_notifier(self._spec.size)
+        for agent in self._agents:
+            agent.ranks = {}
+            self._start_ranks(agent)
+
+    def cancel_restart(self) -> None:
+        """Gives up the restart that has begun."""
+        self._is_restarting = False
+        for agent in self._agents:
+            agent.is_dismissed = True
+            agent.send("shut_down")
+            if agent.link and agent.stage < Stage.RUNNING:
+                agent.link.kill()
+
+    def _dismiss_agents_after_last_attempt(self) -> None:
+        """Keeps the agents and their commits until no rank of any host can fail any more."""
+        if all(agent.have_ranks_exited or not agent.is_running for agent in self._agents):
+            for agent in self._agents:
+                if not agent.is_dismissed:
+                    agent.is_dismissed = True
+                    agent.send("shut_down")
 
     # --- host discovery --------------------------------------------------------------------------
 
@@ -243,6 +315,8 @@ class MultiHostGroup:
                 self._terminal.note(line.removeprefix("hora: "))
         elif kind == "probed":
             self._on_probed(agent, int(message["number"]), message["unreachable"])
+        elif kind == "stopped":
+            agent.is_stopping = False
         elif kind == "cancelled":
             agent.is_cancelled = True
         elif kind == "done" and self._has_started:
@@ -290,7 +364,7 @@ class MultiHostGroup:
             total = self._backoff.failures[agent.name]
             self._exclude(agent, f"{total} ranks have failed there (--host-failures)")
         self._listener.on_ranks_exited(exited)
-        if not agent.unfinished_ranks:  # no rank was restarted
+        if not agent.unfinished_ranks and not self._spec.restarts:  # no rank was restarted
             agent.send("shut_down")
 
     # --- network partitions ----------------------------------------------------------------------
@@ -404,7 +478,7 @@ class MultiHostGroup:
         return []
 
     def _on_host_finished(self, agent: AgentHost) -> None:
-        if not agent.is_released:
+        if not agent.is_released and not self._spec.restarts:
             self._backoff.record_finished(agent.name)
         was_last = agent.is_late and not any(other.is_used for other in self._agents)
         if self.is_waiting_for_hosts and was_last:
@@ -428,12 +502,14 @@ class MultiHostGroup:
             self._backoff.start_waiting()
             self._terminal.note(agent.describe_loss())
             self._terminal.note(_NO_RANK_LEFT.format(self._backoff.timeout_s))
+        elif self._spec.restarts and agent.have_ranks_exited:  # only a restart needs this host
+            self._terminal.note(agent.describe_loss())
         else:
             self._listener.on_host_lost(agent.describe_loss())
 
     def seconds_left(self) -> float | None:
         """Returns the time until the next heartbeat or timeout, or None if there is none."""
-        timeouts = [self._backoff.seconds_left()]
+        timeouts = [self._backoff.seconds_left(), _RETRY_S if self._is_restarting else None]
         if self._discovery and self._accepts_hosts:
             timeouts.append(self._discovery.seconds_left())
         for agent in self._agents:
@@ -450,13 +526,17 @@ class MultiHostGroup:
             )
         if self._discovery and self._accepts_hosts:
             self._discovery.tick()
+        if self._is_restarting:
+            self._replace_lost_hosts()
+        elif self._spec.restarts and self._has_started:
+            self._dismiss_agents_after_last_attempt()
         for agent in self._agents:
             if agent.link is None or not agent.is_running:
                 continue
             if agent.is_late and not agent.is_checked and not self._accepts_hosts:
                 agent.link.kill()  # the job has finished without this host
             agent.link.set_reading(self._outputs.is_reading or self._is_killing)
-            is_awaited = self._generations.is_waiting_for(agent.slots)
+            is_awaited = bool(self._spec.restarts) or self._generations.is_waiting_for(agent.slots)
             agent.check_silence(self._heartbeats, is_awaited, self._terminal.note)
             if agent.seconds_left() == 0:
                 agent.set_timeout(None)
