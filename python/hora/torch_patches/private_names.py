@@ -111,7 +111,7 @@ NAMES = {
     # The optimizer, modules and state of hora.torch. Only the tests check these.
     "training": {
         "torch": "_disable_dynamo",
-        "torch._C": "_storage_Use_Count",
+        "torch._C": "_current_autograd_node _storage_Use_Count",
         "torch.Tensor": "_post_accumulate_grad_hooks",
         "torch.UntypedStorage": "_cdata",
         "torch.amp.GradScaler()": "_lazy_init_scale_growth_tracker _per_optimizer_states _scale",

@@ -245,6 +245,49 @@ def test_falsely_declared_class_falls_back(strategy):
 
 
 @both_strategies
+def test_declared_class_that_refers_to_itself_falls_back(strategy):
+    class Delegating(optim.SGD):
+        def __init__(self, groups):
+            super().__init__(groups, lr=0.1, momentum=0.5)
+            self.update = self.plain_step
+
+        def plain_step(self):
+            super().step()
+
+        def step(self):
+            self.update()
+
+    messages = compare(trained(Delegating), strategy | DECLARED)
+    assert_one_notice(messages, "Delegating refers to itself", strategy)
+
+
+def test_declared_class_whose_state_aliases_a_parameter_falls_back():
+    class Aliasing(optim.SGD):
+        def step(self):
+            super().step()
+            for parameter in parameters_of(self):
+                self.state[parameter].setdefault("values", parameter.data).mul_(0.9)
+
+    assert_one_notice(compare(trained(Aliasing), SHARDED | DECLARED), "shared memory with")
+
+
+@both_strategies
+def test_script_finds_all_parameters_during_a_partial_step(strategy):
+    training, seen = Training(optim.AdamW, strategy).run(1), set()
+    init_group = optim.AdamW._init_group
+
+    def saving_init_group(*args):  # as a signal handler can
+        saved = training.optimizer.state_dict()
+        seen.add((len(saved["state"]), *(len(group["params"]) for group in saved["param_groups"])))
+        return init_group(*args)
+
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(optim.AdamW, "_init_group", saving_init_group)
+        training.run(1)
+    assert seen == {(4, 1, 3)}
+
+
+@both_strategies
 def test_declared_class_that_communicates_falls_back(strategy, world):
     class Communicating(optim.SGD):
         def step(self):
@@ -372,7 +415,7 @@ def test_patch_that_removes_itself_gets_averaged_gradients_from_the_closure():
 
 
 @both_strategies
-def test_declared_patch_is_called_with_whole_parameters(strategy):
+def test_declared_patch_of_the_instance_falls_back(strategy):
     def script(options):
         training = Training(optim.AdamW, options).run(2)
         step = training.inner.step
@@ -385,7 +428,35 @@ def test_declared_patch_is_called_with_whole_parameters(strategy):
         training.inner.step = normalizing_step
         return training.run()
 
+    assert_one_notice(compare(script, strategy | DECLARED), "AdamW is patched", strategy)
+
+
+@both_strategies
+def test_declared_patch_of_the_class_is_called_with_whole_parameters(strategy):
+    def script(options):
+        training = Training(optim.AdamW, options).run(2)
+        step = optim.AdamW.step
+
+        def normalizing_step(self):
+            step(self)
+            for parameter in parameters_of(self):
+                parameter.data.div_(parameter.data.norm())
+
+        with pytest.MonkeyPatch.context() as patches:
+            patches.setattr(optim.AdamW, "step", normalizing_step)
+            return training.run()
+
     assert compare(script, strategy | DECLARED) == []
+
+
+@both_strategies
+def test_patch_of_a_private_method_of_the_instance_falls_back(strategy):
+    def script(options):
+        training = Training(optim.AdamW, options).run(2)
+        training.inner._init_group = partial(training.inner._init_group)
+        return training.run()
+
+    assert_one_notice(compare(script, strategy), "AdamW is patched", strategy)
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,17 @@ from __future__ import annotations
 
 import copy
 import gc
+import io
+import itertools
 import multiprocessing
 import pickle
 import re
-from contextlib import ExitStack
+import sys
+import threading
+import warnings
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -98,13 +105,13 @@ class Network(nn.Module):
 class Training:
     """A network with two parameter groups and a scheduler; sharded, or plain on all the data."""
 
-    def __init__(self, make=ADAMW, *, is_sharded=True, ranks=None, **options):
+    def __init__(self, make=ADAMW, *, is_sharded=True, ranks=None, algorithm=None, **options):
         self.model, self.steps = Network(), 0
         parameters = list(self.model.parameters())
         self.inner = make([{"params": parameters[:4]}, {"params": parameters[4:], "lr": 0.005}])
         self.optimizer, self.ranks = self.inner, ranks or range(hvd.size())
         if is_sharded:
-            named, algorithm = self.model.named_parameters(), hvd.ShardedUpdate()
+            named, algorithm = self.model.named_parameters(), algorithm or hvd.ShardedUpdate()
             options.setdefault("independent_parameters", make is CountingLars)
             self.optimizer = hvd.DistributedOptimizer(
                 self.inner, named, algorithm=algorithm, **options
@@ -135,7 +142,7 @@ class Training:
 
     def continue_from(self, other):
         self.model.load_state_dict(other.model.state_dict())
-        self.optimizer.load_state_dict(other.optimizer.state_dict())
+        self.optimizer.load_state_dict(copy.deepcopy(other.optimizer.state_dict()))
         self.steps = other.steps
         return self
 
@@ -210,14 +217,14 @@ def test_sparse_gradients_and_lbfgs_match_allreduce(make):
 @pytest.mark.parametrize("name", ["AdamW", "Adafactor"])
 def test_each_element_is_updated_by_one_rank_of_each_host(name, monkeypatch):
     training, counts = Training(OPTIMIZERS[name]).run(1), []
-    init_group = training.inner._init_group
+    init_group = type(training.inner)._init_group
 
-    def counting_init_group(group, *lists):
+    def counting_init_group(optimizer, group, *lists):
         counts.extend(parameter.numel() for parameter in group["params"])
-        return init_group(group, *lists)
+        return init_group(optimizer, group, *lists)
 
     if hvd.local_size() > 1:
-        monkeypatch.setattr(training.inner, "_init_group", counting_init_group)
+        monkeypatch.setattr(type(training.inner), "_init_group", counting_init_group)
         training.run(1)
         total = sum(parameter.numel() for parameter in training.model.parameters())
         assert sum(hvd.allgather_object(sum(counts))) == total * hvd.cross_size()
@@ -683,6 +690,267 @@ def test_frozen_parameters_keep_the_values_of_their_rank():
         hvd.barrier()
         assert (equal == 1 + step * hvd.rank()).all()
         assert (own == hvd.rank() + 1).all()
+
+
+# --- aliases of the state ---
+
+
+def saved_and_loaded(value):
+    file = io.BytesIO()
+    torch.save(value, file)
+    return torch.load(io.BytesIO(file.getvalue()))
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.usefixtures("any_kernel")
+@pytest.mark.parametrize("name", ["AdamW", "Adafactor", "CountingLars"])
+def test_load_into_the_tensors_of_state_dict_matches_one_process(name):
+    trainings = pair(OPTIMIZERS[name])
+    for training in trainings:
+        saved = copy.deepcopy(training.run(2).optimizer.state_dict())
+        for index, state in training.run(2).optimizer.state_dict()["state"].items():
+            for key, value in saved["state"][index].items():  # as torch.distributed.checkpoint does
+                state[key] = state[key].copy_(value) if torch.is_tensor(value) else value
+        training.run(2)
+    assert_matches(*trainings)
+
+
+ALIASES = {
+    "view": lambda state: state["sum"].view(-1),
+    "array": lambda state: torch.from_numpy(state["sum"].numpy()),
+    "state in a flat buffer": lambda state: (
+        state.update(sum=(flat := torch.ones(2, 30, 30))[1]) or flat
+    ),
+    "state in an array": lambda state: (
+        state.update(sum=torch.from_numpy(array := numpy.ones((30, 30), "f")))
+        or torch.from_numpy(array)
+    ),
+}
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("moment", ["before the first step", "after a step", "after a load"])
+@pytest.mark.parametrize("make_alias", ALIASES.values(), ids=ALIASES)
+def test_alias_of_the_state_follows_it_and_changes_it(make_alias, moment):
+    trainings, aliases = pair(OPTIMIZERS["Adagrad"]), []
+    for training in trainings:
+        optimizer = training.run(moment != "before the first step").optimizer
+        if moment == "after a load":
+            optimizer.load_state_dict(saved_and_loaded(optimizer.state_dict()))
+        aliases.append(make_alias(optimizer.state[training.model.second.weight]))
+        training.run(2)
+        aliases[-1].mul_(0.5)
+        training.run(2)
+    assert_close(*aliases)
+    assert_matches(*trainings)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.skipif(not _core.supports_copy_on_write(), reason="the kernel reports no page flags")
+def test_state_from_a_checkpoint_is_shared():
+    training = Training().run(1)
+    checkpoint = saved_and_loaded(training.optimizer.state_dict())
+    training.optimizer.load_state_dict(checkpoint)
+    state = training.run(1).optimizer.state[training.model.second.weight]
+    assert is_mapped(state["exp_avg"]) == (hvd.local_size() > 1)
+
+
+@contextmanager
+def warnings_of_all_ranks():
+    """Yields a list that holds the category and the text of each warning after the block."""
+    result = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield result
+    own = [f"{each.category.__name__}: {each.message}" for each in caught]
+    result += [message for messages in hvd.allgather_object(own) for message in messages]
+
+
+def share_step(model, state):
+    state[model.first.bias]["step"] = state[model.rare]["step"]
+
+
+def share_entry(model, state):
+    state[model.first.bias] = state[model.second.bias]
+
+
+def share_part_of_a_moment(model, state):
+    state[model.first.bias]["exp_avg"] = state[model.second.weight]["exp_avg"][-1]
+
+
+def share_parameter_and_state(model, state):
+    state[model.second.weight]["exp_avg"] = model.second.weight.data
+
+
+def share_part_of_a_parameter(model, _):
+    model.first.bias.data = model.second.weight.data[-1]
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(
+    "share",
+    [
+        share_step,
+        share_entry,
+        share_part_of_a_moment,
+        share_parameter_and_state,
+        share_part_of_a_parameter,
+    ],
+)
+def test_overlapping_tensors_fall_back_with_a_notice(share):
+    trainings = pair()
+    with warnings_of_all_ranks() as messages:
+        for training in trainings:
+            share(training.run(2).model, training.optimizer.state)
+            training.run(3)
+    assert_matches(*trainings)
+    assert len(messages) == (hvd.cross_size() < hvd.size())
+    pattern = (
+        r"falls back to AllReduce\(\), because .*parameter '.*' shares memory with .*parameter '"
+    )
+    assert all(re.search(pattern, message) for message in messages)
+
+
+# --- ranks that differ ---
+
+DIFFERENCES = {
+    "mapped parameter": lambda each: each.model.second.weight.data[0].zero_(),
+    "copied parameter": lambda each: each.model.rare.data.zero_(),
+    "state": lambda each: each.optimizer.state[each.model.second.weight]["exp_avg"].zero_(),
+    "step count": lambda each: each.optimizer.state[each.model.rare]["step"].zero_(),
+    "missing state": lambda each: each.optimizer.state.pop(each.model.second.weight),
+}
+
+
+@pytest.mark.depends_on_size
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("change", DIFFERENCES.values(), ids=DIFFERENCES)
+def test_change_on_one_rank_has_the_result_and_the_warning_of_allreduce(change):
+    def train(algorithm):
+        training = Training(algorithm=algorithm).run(2)
+        with warnings_of_all_ranks() as messages:
+            if hvd.rank() == 1:
+                change(training)
+            diverged = [each.clone() for each in tensors_of(training.run(3))]
+            hvd.broadcast_parameters(training.model, 1)
+            hvd.broadcast_optimizer_state(training.optimizer, 1)
+            training.run(3)
+        return training, diverged, messages
+
+    training, diverged, messages = train(hvd.ShardedUpdate())
+    reference, expected, expected_messages = train(hvd.AllReduce())
+    assert messages == expected_messages
+    assert messages[0].startswith("DivergenceWarning")
+    assert_close(diverged, expected)
+    assert_matches(training, reference)
+    if _core.supports_copy_on_write() and hvd.local_size() > 1:  # the update is sharded again
+        assert is_mapped(training.model.second.weight)
+
+
+@pytest.mark.ranks(2)
+def test_intended_difference_falls_back_with_a_notice():
+    results = []
+    with warnings_of_all_ranks() as messages:
+        for algorithm in (hvd.ShardedUpdate(), hvd.AllReduce()):
+            training = Training(algorithm=algorithm, check_replicas=False)
+            training.model.second.weight.data.mul_(1 + hvd.rank())
+            results.append(tensors_of(training.run(3)))
+    assert_close(*results)
+    assert len(messages) == (hvd.cross_size() < hvd.size())
+    assert all("differ between the ranks" in message for message in messages)
+
+
+@pytest.mark.ranks(2)
+def test_tensor_that_is_private_on_one_rank_is_not_a_difference():
+    training, reference = pair(check_replicas=False)
+    alias = training.model.second.weight.detach() if hvd.rank() == 0 else None
+    with warnings_of_all_ranks() as messages:
+        training.run(3)
+    assert messages == []
+    assert_matches(training, reference.run(3))
+    assert alias is None or torch.equal(alias, training.model.second.weight)
+
+
+# --- signal handlers and other threads ---
+
+
+@contextmanager
+def interrupted_by(handler):
+    """Calls ``handler`` as a signal would, at the entry of every 7th Python function."""
+    calls = itertools.count()
+    previous = sys.getprofile()
+    sys.setprofile(lambda _, event, __: event == "call" and next(calls) % 7 == 0 and handler())
+    try:
+        yield
+    finally:
+        sys.setprofile(previous)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("name", ["AdamW", "Adafactor", "CountingLars"])
+@pytest.mark.parametrize("caller", ["signal handler", "thread"])
+def test_optimizer_is_complete_at_any_point_of_a_step(caller, name):
+    training, reference = (each.run(2) for each in pair(OPTIMIZERS[name]))
+    optimizer, seen = training.optimizer, set()
+
+    def describe():
+        states = optimizer.state_dict()["state"].items()
+        shapes = [(i, key, getattr(v, "shape", ())) for i, own in states for key, v in own.items()]
+        groups = [list(map(id, group["params"])) for group in optimizer.param_groups]
+        return repr((shapes, groups, id(optimizer.state), list(map(id, optimizer.state))))
+
+    expected = describe()
+    with ThreadPoolExecutor(1) as pool:
+        look = describe if caller == "signal handler" else lambda: pool.submit(describe).result()
+        with interrupted_by(lambda: seen.add(look())) if hvd.rank() == 0 else ExitStack():
+            training.run(1)
+    assert seen <= {expected}
+    assert seen or hvd.rank() != 0
+    assert_matches(training.run(1), reference.run(2))
+
+
+@pytest.fixture
+def other_thread():
+    has_ended = threading.Event()
+    thread = threading.Thread(target=has_ended.wait)
+    thread.start()
+    yield
+    has_ended.set()
+    thread.join()
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.usefixtures("other_thread")
+def test_replaced_storage_stays_readable_for_other_threads(monkeypatch):
+    training = Training()
+    weight = training.model.second.weight
+    storage = weakref.ref(weight.untyped_storage())
+    monkeypatch.setattr("hora.torch.algorithms.shared_tensor._GRACE_PERIOD_S", 1000)
+    training.run(1)
+    assert storage() is not None
+    monkeypatch.setattr("hora.torch.algorithms.shared_tensor._GRACE_PERIOD_S", 0)
+    training.run(1)
+    assert (storage() is None) == is_mapped(weight)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.usefixtures("other_thread")
+@pytest.mark.parametrize("is_held", [True, False])
+def test_replaced_storage_of_a_gradient_is_kept_only_if_the_gradient_is_held(is_held):
+    gradients, storages = [], []
+
+    def hold(parameter):  # as a thread does while it computes a norm
+        gradients.append(parameter.grad if is_held else None)
+        storages.append(weakref.ref(parameter.grad.untyped_storage()))
+
+    weight = nn.Parameter(torch.ones(1000))
+    weight.register_post_accumulate_grad_hook(hold)  # runs before the optimizer's hook
+    optimizer = hvd.DistributedOptimizer(optim.SGD([weight]), algorithm=hvd.ShardedUpdate())
+    for _ in range(2):
+        optimizer.zero_grad()
+        weight.square().sum().backward()
+        optimizer.step()
+    assert (storages[-1]() is not None) == (is_held or not is_mapped(weight.grad))
 
 
 # --- errors ---

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch
 
-from hora.torch.algorithms.shared_tensor import has_aliases
+from hora.torch.algorithms.shared_tensor import has_aliases, set_data
 
 # In /proc/self/maps: a private, writable mapping that starts at offset 0 of a file.
 _FILE_MAPPING = re.compile(rb"^(\w+)-(\w+) rw-p 0+ \S+ [1-9]", re.MULTILINE)
@@ -34,7 +34,7 @@ def copy_from_mapped_checkpoints(parameters: Sequence[torch.Tensor]) -> None:
         start, stop = storage.data_ptr(), storage.data_ptr() + storage.nbytes()
         # A storage that covers the whole file may be the parent of other storages.
         if any(first < start < stop <= end and _is_checkpoint(first) for first, end in files):
-            parameter.data = parameter.data.clone()
+            set_data(parameter, parameter.data.clone())
             _discard_private_pages(start, stop)
 
 

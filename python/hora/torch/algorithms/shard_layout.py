@@ -84,9 +84,10 @@ class ShardLayout:
 
     def __init__(
         self, host: HostGroup, parameters: list[torch.Tensor], *, splits: bool, reduces: bool,
-        is_fused: bool,
+        is_fused: bool, keeps_identity: bool,
     ) -> None:  # fmt: skip
-        self.host, self.parameters, self._splits = host, parameters, splits
+        """With ``keeps_identity``, the optimizer gets the parameters themselves, not stand-ins."""
+        self.host, self.parameters, self._keeps_identity = host, parameters, keeps_identity
         self._signature = _signature(parameters)
         templates = [torch.empty_like(parameter, device="meta") for parameter in parameters]
         self.memory, shared = host.allocate(templates)
@@ -113,6 +114,11 @@ class ShardLayout:
             shared.inspect(parameter)
         torch.autograd.graph.increment_version(self.parameters)  # a failed update changes them too
 
+    def modified(self) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+        """Returns the parameters that may differ from their shared values, and those values."""
+        parameters = [p for p, shared in self._shared.items() if not shared.is_current]
+        return parameters, [self._shared[parameter].tensor for parameter in parameters]
+
     def reduce(self, share: Share, divisor: int) -> torch.Tensor:
         """Reduces the gradients of a share over the host, and returns the result."""
         assert self.gradients is not None
@@ -127,7 +133,7 @@ class ShardLayout:
         """
         parameter = share.piece.parameter
         is_current = self._shared[parameter].is_current
-        if self._splits:
+        if not self._keeps_identity:
             if not is_current:
                 share.values.copy_(share.piece.of(parameter.detach()))
             tensor = share.values.detach()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import warnings
 import zlib
 from collections import Counter
@@ -21,12 +22,25 @@ from hora.torch.algorithms.frozen_parameters import FrozenParameters
 from hora.torch.algorithms.host_group import HostGroup, is_on_this_host
 from hora.torch.algorithms.mapped_checkpoints import copy_from_mapped_checkpoints
 from hora.torch.algorithms.shard_layout import Piece, ShardLayout, Share
+from hora.torch.algorithms.shard_obstacles import checksum_of, describe_overlap
 from hora.torch.algorithms.shared_state import SharedState, State, has_other_values
-from hora.torch.algorithms.shared_tensor import HostMemory, release_exited_children, trim_heap
+from hora.torch.algorithms.shared_tensor import (
+    HostMemory,
+    release_exited_children,
+    release_retired_storages,
+    trim_heap,
+)
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
-from hora.torch.optimizer.partial_step import SplitCheck, eager, global_state, is_compiling, step_on
+from hora.torch.optimizer.partial_step import (
+    SplitCheck,
+    eager,
+    global_state,
+    is_compiling,
+    step_on,
+    step_on_all,
+)
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max, checksum
 from hora.torch.optimizer.strategy import Strategy
@@ -34,6 +48,7 @@ from hora.torch.optimizer.strategy import Strategy
 __all__ = ["ShardedUpdate"]
 
 _groups = SequenceCounter()  # only its reset_count is used, to detect a new group of ranks
+_DIGEST_MASK = (1 << 24) - 1  # the sum of the squares of all ranks' digests fits into 64 bits
 
 
 class ShardedUpdate(Strategy):
@@ -50,7 +65,8 @@ class ShardedUpdate(Strategy):
 
     A host stores one copy of the parameters and of ``optimizer.state``. Each rank sees it through a
     copy-on-write mapping, so the script can read and change these tensors as usual.
-    ``state_dict()`` returns a complete copy without communication.
+    ``state_dict()`` is complete and needs no communication, also during a step. While these tensors
+    differ between the ranks or overlap in memory, each rank takes the step of ``AllReduce()``.
 
     On one host, the ranks average the gradients in shared memory, also in ``synchronize()``. With
     several hosts, compression or weights, an allreduce precedes the sharded step.
@@ -70,7 +86,9 @@ class ShardedUpdate(Strategy):
         super().attach(optimizer, reducer, settings)
         self._check_devices(parameters_of(optimizer))
         self._process_set, self._op = settings.process_set, settings.op
-        self._check = SplitCheck(optimizer, settings, "ShardedUpdate falls back to AllReduce()")
+        self._settings = settings
+        fallback = "ShardedUpdate falls back to AllReduce()"
+        self._check = SplitCheck(optimizer, settings, fallback, moves_state=True)
         self.updates_parameters = self._check.accepts_class()
         self._may_reduce = self._op in (ReduceOp.AVERAGE, ReduceOp.SUM) and not (
             settings.is_compressed or settings.views or settings.overlap
@@ -84,6 +102,7 @@ class ShardedUpdate(Strategy):
         self._steps = 0  # with the current layout
         self._reset_count = -1
         self._is_deferred = False  # the gradients of this step are still local
+        self._step_thread = self._backward_thread = threading.get_ident()
         if self.updates_parameters and _core.is_initialized() and self._reduces_in_update():
             reducer.disable_overlap()
 
@@ -101,9 +120,15 @@ class ShardedUpdate(Strategy):
             return False
         if objections:
             with self._accessing_shared_memory():
-                self._reduce()
+                self._reduce(self._begin(reduces=True, updates=False)[0])
         self._is_deferred = not objections
         return True
+
+    def is_interrupted(self) -> bool:
+        """Returns whether the caller is another thread, or runs inside a backward pass."""
+        is_other_thread = threading.get_ident() not in (self._step_thread, self._backward_thread)
+        is_in_backward = torch._C._current_autograd_node() is not None
+        return self.updates_parameters and (is_other_thread or is_in_backward)
 
     def run_step(self, step: Callable[[Any], Any], closure: Callable[[], Any] | None) -> Any:
         """Runs the sharded update if it is safe on all ranks, and otherwise the ordinary step."""
@@ -113,6 +138,7 @@ class ShardedUpdate(Strategy):
 
     @eager
     def _agree_to_shard(self, has_closure: bool, is_compiled: bool) -> bool:
+        self._step_thread = threading.get_ident()
         if not self._is_sharded():
             return False
         if self._is_deferred and not has_closure:  # all ranks have accepted the step
@@ -143,18 +169,6 @@ class ShardedUpdate(Strategy):
         if self._layout is not None and self._layout.host.total != self._process_set.size():
             self._drop_layout()
 
-    @contextmanager
-    def aliasing_state(self) -> Iterator[None]:
-        """Returns a context in which ``state_dict`` does not copy the state."""
-        if not self.updates_parameters:
-            yield
-            return
-        before, self._state.is_aliased = self._state.is_aliased, True
-        try:
-            yield
-        finally:
-            self._state.is_aliased = before
-
     def _is_sharded(self) -> bool:
         if not self.updates_parameters or self._process_set.size() == 1:
             return False
@@ -176,6 +190,7 @@ class ShardedUpdate(Strategy):
         return [p for p in dense if users[p.data_ptr()] == 1 or not p.data_ptr()]
 
     def _move_gradient(self, parameter: torch.Tensor) -> None:
+        self._backward_thread = threading.get_ident()
         if self._layout is not None and self._layout.gradients is not None:
             self._layout.gradients.move(parameter)
 
@@ -188,8 +203,7 @@ class ShardedUpdate(Strategy):
             self._drop_layout()  # another rank may still be writing this rank's gradients
             raise
 
-    def _reduce(self) -> None:
-        layout = self._begin(reduces=True, updates=False)
+    def _reduce(self, layout: ShardLayout) -> None:
         assert layout.gradients is not None
         for batch in layout.batches:
             for share in batch:
@@ -202,7 +216,16 @@ class ShardedUpdate(Strategy):
 
     def _update(self) -> None:
         is_deferred, self._is_deferred = self._is_deferred, False
-        layout = self._begin(reduces=is_deferred, updates=True)
+        layout, may_shard = self._begin(reduces=is_deferred, updates=True)
+        if may_shard:
+            self._update_sharded(layout, is_deferred)
+        else:
+            if is_deferred:
+                self._reduce(layout)
+            step_on_all(self.optimizer)  # writes only this rank's copy-on-write mappings
+            self._release_memory()
+
+    def _update_sharded(self, layout: ShardLayout, is_deferred: bool) -> None:
         failure: Exception | None = None
         fits = False
         updated: list[tuple[Piece, State]] = []
@@ -234,8 +257,7 @@ class ShardedUpdate(Strategy):
         self._steps += 1
         if self._steps & (self._steps - 1) == 0:  # in steps 1, 2, 4, 8 and so on
             self._share_frozen_parameters(layout.host)
-        while self._replaced:
-            self._replaced.pop().detach_mappings()
+        self._release_memory()
         if layout.host.total * squares != total * total:  # n Σ x² = (Σ x)² only if all x are equal
             raise MismatchError(
                 "ShardedUpdate: the options in param_groups, such as lr, differ between the ranks. "
@@ -243,8 +265,16 @@ class ShardedUpdate(Strategy):
                 "parameters, it cannot be sharded: remove independent_parameters=True"
             )
 
-    def _begin(self, *, reduces: bool, updates: bool) -> ShardLayout:
-        """Waits until all ranks have the same layout, and may write its shared memory."""
+    def _release_memory(self) -> None:
+        while self._replaced:
+            self._replaced.pop().detach_mappings()
+        release_retired_storages()
+
+    def _begin(self, *, reduces: bool, updates: bool) -> tuple[ShardLayout, bool]:
+        """Waits until all ranks have the same layout, and may write its shared memory.
+
+        Returns the layout, and whether a sharded update has the result of an ordinary step.
+        """
         parameters = self._sharded_parameters()
         release_exited_children()
         layout = self._layout
@@ -254,13 +284,44 @@ class ShardedUpdate(Strategy):
         while True:
             if layout is not None and reduces and layout.gradients is not None:
                 layout.gradients.stage()
-            if layout is not None and updates:
-                layout.inspect()
-                self._state.inspect(self.optimizer)
-            present, stale = self._sum(1, layout is None)
+            overlap, own = self._inspect(layout) if layout is not None and updates else ("", 0)
+            digest = own & _DIGEST_MASK
+            present, stale, overlaps, total, squares = self._sum(
+                1, layout is None, bool(overlap), digest, digest * digest
+            )
             if layout is not None and not stale and present == layout.host.total:
-                return layout
+                break
             layout = self._make_layout(parameters)
+        if overlaps:
+            reason = overlap or "tensors of the optimizer share memory on another rank"
+            return layout, self._check.reject(reason, "Give each of them its own memory")
+        return layout, present * squares == total * total or self._have_equal_values(layout, own)
+
+    def _inspect(self, layout: ShardLayout) -> tuple[str, int]:
+        """Returns a description of an overlap, and the checksum of the values that may be new."""
+        layout.inspect()
+        self._state.inspect(self.optimizer)
+        overlap = describe_overlap(
+            self.optimizer, layout.parameters, self.reducer.names_by_parameter
+        )
+        values = [*layout.modified()[0], *self._state.modified(self.optimizer, layout)[0]]
+        return overlap, checksum_of(values)
+
+    def _have_equal_values(self, layout: ShardLayout, own: int) -> bool:
+        """Returns whether the ranks of each host have equal parameters and state. Collective.
+
+        The checksums of ``_inspect`` also differ if a tensor is private on only some ranks. Such a
+        tensor cancels out in the difference to the checksum of the shared values.
+        """
+        shared = layout.modified()[1] + self._state.modified(self.optimizer, layout)[1]
+        change = (own - checksum_of(shared)) % (1 << 32)
+        changes = set(layout.host.gather(change.to_bytes(4, "little")))
+        if self._sum(len(changes) > 1) == [0]:
+            return True
+        if not self._settings.check_replicas:  # otherwise DistributedOptimizer warns
+            reason = "the parameters or the optimizer state differ between the ranks"
+            self._check.reject(reason, "Use AllReduce() if the difference is intended")
+        return False
 
     def _make_layout(self, parameters: list[torch.Tensor]) -> ShardLayout:
         self._check_devices(parameters)
@@ -275,6 +336,7 @@ class ShardedUpdate(Strategy):
             splits=self._check.is_elementwise(),
             reduces=not objections,
             is_fused=bool(self.optimizer.defaults.get("fused")),
+            keeps_identity=self._settings.independent_parameters,
         )
         return self._layout
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import sys
 import weakref
 from collections import Counter
 from collections.abc import Sequence
@@ -15,6 +17,7 @@ from hora.torch.algorithms.shared_tensor import (
     SharedTensor,
     form_of,
     has_aliases,
+    has_other_threads,
     has_room,
     is_movable,
     is_plain,
@@ -68,7 +71,7 @@ class SharedGradients:
         self._retained.pop(parameter, None)
         buffer = self._buffers.get(parameter)
         if buffer and not self.memory.children and parameter.grad is not None:
-            buffer.move(parameter.grad)
+            buffer.move(parameter)
 
     def stage(self) -> None:
         """Copies the gradients that cannot be reduced where they are."""
@@ -80,7 +83,7 @@ class SharedGradients:
             if not (has_layout and users[gradient.data_ptr()] == 1):
                 self._copies[parameter] = torch.empty_like(parameter).copy_(gradient)
         for parameter, buffer in self._buffers.items():
-            buffer.stage(_gradient_of(parameter))
+            buffer.stage(parameter)
 
     def reduce(self, own: torch.Tensor, others: Sequence[torch.Tensor], divisor: int) -> None:
         """Sets the same piece of each rank's gradient to their sum divided by ``divisor``."""
@@ -117,9 +120,11 @@ class _Buffer:
         self.shared, self._bypasses_cache = shared, bypasses_cache
         self._mapped: tuple[Mapping, torch.Tensor] | None = None
         self._storage: weakref.ref[torch.UntypedStorage] | None = None  # of the last gradient
+        self._replaced: torch.UntypedStorage | None = None  # until the next move; see set_data
 
-    def move(self, gradient: torch.Tensor) -> None:
-        if not (self.shared.is_mappable and self._can_move(gradient)):
+    def move(self, parameter: torch.Tensor) -> None:
+        self._replaced = None
+        if not (self.shared.is_mappable and self._can_move(_gradient_of(parameter))):
             return
         self._reclaim()
         if self._mapped is None:
@@ -127,14 +132,19 @@ class _Buffer:
                 return
             mapping = Mapping(self.shared, is_shared=True)
             self._mapped = mapping, tensor_over(memoryview(mapping), self.shared.tensor)
-        gradient.data = self._copy(self._mapped[1], gradient)
-        self._storage = weakref.ref(gradient.untyped_storage())
+        previous = _gradient_of(parameter).untyped_storage()
+        _gradient_of(parameter).data = self._copy(self._mapped[1], _gradient_of(parameter))
+        self._storage = weakref.ref(_gradient_of(parameter).untyped_storage())
+        is_held = _references_to_gradient(parameter) > _references_to_unused_gradient()
+        if is_held and has_other_threads():
+            self._replaced = previous
 
-    def stage(self, gradient: torch.Tensor) -> None:
-        if self._is_mapped_by(gradient):
+    def stage(self, parameter: torch.Tensor) -> None:
+        if self._is_mapped_by(_gradient_of(parameter)):
             return
-        if self.shared.is_mappable and is_movable(gradient):
-            self.move(gradient)
+        if self.shared.is_mappable and is_movable(_gradient_of(parameter)):
+            self.move(parameter)
+        gradient = _gradient_of(parameter)
         if not self._is_mapped_by(gradient):
             self._reclaim()
             self._copy(self.shared.tensor, gradient)
@@ -172,6 +182,18 @@ class _Buffer:
         if self._bypasses_cache and _core.copy_nontemporal(target, source):
             return target
         return target.copy_(source)
+
+
+def _references_to_gradient(parameter: torch.Tensor) -> int:
+    return sys.getrefcount(parameter.grad)
+
+
+@functools.cache
+def _references_to_unused_gradient() -> int:
+    """Returns the count for a gradient that only its parameter holds. It depends on the release."""
+    parameter = torch.empty(0, device="cpu")
+    parameter.grad = torch.empty_like(parameter)
+    return _references_to_gradient(parameter)
 
 
 def _gradient_of(parameter: torch.Tensor) -> torch.Tensor:

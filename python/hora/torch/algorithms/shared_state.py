@@ -5,14 +5,15 @@ from __future__ import annotations
 import io
 import pickle
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 
 from hora.errors import UsageError
 from hora.torch.algorithms.shard_layout import Piece, ShardLayout
-from hora.torch.algorithms.shared_tensor import HostMemory, SharedTensor
+from hora.torch.algorithms.shared_tensor import HostMemory, SharedTensor, is_plain
+from hora.torch.optimizer.aliases import state_tensors
 from hora.torch.optimizer.parameter_names import parameters_of
 
 State = dict[Any, Any]  # an entry of Optimizer.state
@@ -22,18 +23,17 @@ class SharedState:
     """Keeps the tensors of ``optimizer.state`` in the shared memory of a host.
 
     Every rank sees the complete state, so ``state_dict`` needs no communication, but updates only
-    its own pieces. A hook on the optimizer makes ``state_dict`` return copies.
-
-    Attributes:
-        is_aliased: An elastic commit is running, so ``state_dict`` copies nothing.
+    its own pieces. The script's tensors keep their identity, and their aliases follow the updates.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        self.is_aliased = False
         self._memory: HostMemory | None = None
         self._tensors: dict[torch.Tensor, dict[Any, SharedTensor]] = {}  # by parameter and key
-        proxy = weakref.proxy(self)  # the optimizer must not keep the memory alive
-        hook = optimizer.register_state_dict_post_hook(lambda _, saved: proxy._copy_tensors(saved))
+        # The storages from checkpoints, which scripts also load before they wrap the optimizer.
+        loaded = self._loaded = weakref.WeakSet(_storages_of(optimizer))
+        hook = optimizer.register_load_state_dict_post_hook(
+            lambda own: loaded.update(_storages_of(own))
+        )
         weakref.finalize(self, hook.remove).atexit = False
 
     def inspect(self, optimizer: torch.optim.Optimizer) -> None:
@@ -42,6 +42,22 @@ class SharedState:
             state = optimizer.state.get(parameter, {})
             for key, shared in tensors.items():
                 shared.inspect(state.get(key))
+
+    def modified(
+        self, optimizer: torch.optim.Optimizer, layout: ShardLayout
+    ) -> tuple[list[Any], list[torch.Tensor]]:
+        """Returns the values that may differ from the shared ones, and those shared ones."""
+        values: list[Any] = []
+        replaced = []
+        for parameter in layout.parameters:
+            state = dict(optimizer.state.get(parameter, ()))
+            for key, shared in self._tensors.get(parameter, {}).items():
+                if shared.is_current:
+                    state.pop(key, None)
+                else:
+                    replaced.append(shared.tensor)
+            values += state.values()
+        return values, replaced
 
     def state_of(self, optimizer: torch.optim.Optimizer, piece: Piece) -> State:
         """Returns the state for updating a piece. Its tensors are shared or are copies."""
@@ -111,53 +127,58 @@ class SharedState:
         for data in layout.host.gather(file.getvalue()):
             described.update(_load_description(data, optimizer))
         entries = [described[index] for index in range(len(layout.parameters))]
+        by_parameter = dict(zip(layout.parameters, entries, strict=True))
         previous = self._memory
         if reallocates:
             templates = [_template(*form) for forms, _ in entries for form in forms.values()]
             self._memory, shared = layout.host.allocate(templates)
             tensors = iter(shared)
-            self._tensors = {
+            allocated = {
                 parameter: {key: next(tensors) for key in forms}
-                for parameter, (forms, _) in zip(layout.parameters, entries, strict=True)
+                for parameter, (forms, _) in by_parameter.items()
             }
+            # A plain step creates the entries in this order.
+            self._tensors = {p: allocated[p] for p in parameters_of(optimizer) if p in allocated}
             for piece, state in updated:
                 self.store(piece, state)
                 state.clear()  # frees the private tensors
             layout.host.barrier()
-        for parameter in parameters_of(optimizer):  # a plain step creates the entries in this order
-            if parameter in positions and any(entries[positions[parameter]]):
-                optimizer.state.setdefault(parameter, {})
-        self.expose(optimizer)
+        self.expose(optimizer, {parameter: own for parameter, (_, own) in by_parameter.items()})
         if previous is not None and previous is not self._memory:
             previous.detach_mappings()
-        for parameter, (_, values) in zip(layout.parameters, entries, strict=True):
-            if values:
-                optimizer.state[parameter].update(values)
 
-    def expose(self, optimizer: torch.optim.Optimizer) -> None:
-        """Gives the new values to ``optimizer.state``, once all ranks have stored their pieces."""
+    def expose(
+        self, optimizer: torch.optim.Optimizer, values: Mapping[torch.Tensor, State] | None = None
+    ) -> None:
+        """Gives the new values to ``optimizer.state``, once all ranks have stored their pieces.
+
+        ``values`` has each parameter's entries that are not tensors.
+        """
         for parameter, tensors in self._tensors.items():
+            state = optimizer.state.get(parameter, {})
+            added = {}  # a signal handler must not find an entry before it has its values
             for key, shared in tensors.items():
-                own = optimizer.state[parameter].get(key)
+                own = state.get(key)
                 if not (shared.is_current or _is_like(own, shared.tensor)):
-                    own = optimizer.state[parameter][key] = torch.empty_like(shared.tensor)
-                # A loaded state often shares its storage with the checkpoint.
-                shared.expose(own, keeps_aliases=False)
-
-    def _copy_tensors(self, state_dict: dict[str, Any]) -> None:
-        if self.is_aliased or self._memory is None:
-            return
-        state_dict["state"] = {
-            index: own | {key: value.clone() for key, value in _tensors_of(own).items()}
-            if isinstance(own, dict)
-            else own
-            for index, own in state_dict["state"].items()
-        }
+                    own = added[key] = torch.empty_like(shared.tensor)
+                may_move = shared.is_mappable and not shared.is_current
+                shared.expose(own, is_loaded=may_move and own.untyped_storage() in self._loaded)
+            if values is not None:
+                added |= values[parameter]
+                for key in state.keys() - tensors.keys() - added.keys():
+                    del state[key]
+            if added:
+                optimizer.state.setdefault(parameter, added).update(added)
 
 
 def has_other_values(state: State) -> bool:
     """Returns whether a state has entries that cannot be stored in shared memory."""
     return len(_tensors_of(state)) != len(state)
+
+
+def _storages_of(optimizer: torch.optim.Optimizer) -> list[torch.UntypedStorage]:
+    tensors = state_tensors(optimizer, parameters_of(optimizer))
+    return [tensor.untyped_storage() for tensor in tensors if is_plain(tensor)]
 
 
 def _tensors_of(state: State) -> State:

@@ -13,6 +13,7 @@ import mmap
 import os
 import select
 import threading
+import time
 import weakref
 
 import torch
@@ -27,6 +28,8 @@ _CACHE_LINE_BYTES = 64
 # Page faults cost more than a copy. A tensor that the script modifies in consecutive steps thus
 # stays private, and is mapped again after this many steps.
 _PRIVATE_STEPS = 64
+# The time that an operator in another thread gets to finish reading a storage that was replaced.
+_GRACE_PERIOD_S = 1.0
 
 
 class HostMemory(_core.HostMemory):
@@ -116,27 +119,27 @@ class SharedTensor:
         else:
             mapping.detach()
 
-    def expose(self, own: torch.Tensor, *, keeps_aliases: bool = True) -> None:
+    def expose(self, own: torch.Tensor, *, is_loaded: bool = False) -> None:
         """Gives the values to the script's tensor: by a mapping if possible, else by a copy."""
         self._modified_steps = 0 if self.is_current else self._modified_steps + 1
         if self.is_current:
             return
         is_modified_often = self._modified_steps % _PRIVATE_STEPS > 2
-        if is_modified_often or not self.map_into(own, keeps_aliases=keeps_aliases):
+        if is_modified_often or not self.map_into(own, is_loaded=is_loaded):
             own.copy_(self.tensor)
 
-    def map_into(self, own: torch.Tensor, *, keeps_aliases: bool = True) -> bool:
+    def map_into(self, own: torch.Tensor, *, is_loaded: bool = False) -> bool:
         """Makes the script's tensor a copy-on-write mapping. Returns False if that is impossible.
 
-        With ``keeps_aliases``, a tensor does not leave a storage that something else refers to.
+        A tensor does not leave a storage that something else refers to; see ``is_movable``.
         """
         if not (self.is_mappable and _core.supports_copy_on_write()):
             return False
         if mapping := self._mapping_of(own):
             mapping.follow(self.memory, self.offset)
-        elif self._has_form(own) and has_room() and (not keeps_aliases or is_movable(own)):
+        elif self._has_form(own) and has_room() and is_movable(own, is_loaded=is_loaded):
             mapping = Mapping(self, is_shared=False)
-            own.data = tensor_over(memoryview(mapping), self.tensor)
+            set_data(own, tensor_over(memoryview(mapping), self.tensor))
         else:
             return False
         self._address = mapping.address
@@ -199,11 +202,14 @@ def has_aliases(tensor: torch.Tensor) -> bool:
     return bool(torch._C._storage_Use_Count(storage._cdata) > 2)
 
 
-def is_movable(tensor: torch.Tensor) -> bool:
-    """Returns whether the script could not tell if the tensor got another storage."""
+def is_movable(tensor: torch.Tensor, *, is_loaded: bool = False) -> bool:
+    """Returns whether the script could not tell if the tensor got another storage.
+
+    A storage that cannot be resized may belong to a NumPy array, for example, unless it
+    ``is_loaded`` from a checkpoint.
+    """
     storage = tensor.untyped_storage()
-    # A storage that cannot be resized may belong to a NumPy array, for example.
-    return storage.resizable() and not (storage.is_shared() or has_aliases(tensor))
+    return (is_loaded or storage.resizable()) and not (storage.is_shared() or has_aliases(tensor))
 
 
 def is_shareable(tensor: torch.Tensor) -> bool:
@@ -216,6 +222,33 @@ def is_shareable(tensor: torch.Tensor) -> bool:
 
 def _is_large(tensor: torch.Tensor) -> bool:
     return tensor.dim() > 0 and tensor.nbytes >= _MIN_MAPPED_BYTES
+
+
+# --- other threads ---
+
+_retired: list[tuple[float, torch.UntypedStorage]] = []  # with the time of their replacement
+
+
+def has_other_threads() -> bool:
+    """Returns whether the script has several threads."""
+    return sum(not thread.name.startswith("hora-") for thread in threading.enumerate()) > 1
+
+
+def set_data(tensor: torch.Tensor, data: torch.Tensor) -> None:
+    """Sets ``tensor.data``, and keeps the old storage while another thread may be reading it.
+
+    An operator releases the GIL, and holds no reference to the storage of its operand.
+    """
+    if has_other_threads():
+        _retired.append((time.monotonic(), tensor.untyped_storage()))
+    tensor.data = data
+
+
+def release_retired_storages() -> None:
+    """Frees the storages that ``set_data`` has kept, once their grace period has ended."""
+    if _retired and _retired[0][0] < (limit := time.monotonic() - _GRACE_PERIOD_S):
+        _retired[:] = [each for each in _retired if each[0] >= limit]
+        trim_heap()
 
 
 # --- forked children, such as the workers of a DataLoader ---

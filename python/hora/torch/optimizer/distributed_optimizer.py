@@ -129,6 +129,7 @@ class DistributedOptimizer(WrappedOptimizer):
     _codec_size: int | None  # the number of ranks for which "auto" has selected the codec
     _keeps_codec: bool  # "auto" uses the codec of a commit instead of selecting one
     _step_reduces: bool
+    _is_reducing: bool  # _finish_reduction is running
     _was_synchronized: bool  # synchronize() was called since the last step
     _verified_in: int  # the reset_count at which the ranks' parameters were last verified
     _replica_check: ReplicaCheck | None  # set by the verification
@@ -211,7 +212,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._settings = settings
         self._strategy_spec = strategy
         self._strategy = copy.copy(strategy)
-        self._step_reduces = True
+        self._step_reduces, self._is_reducing = True, False
         self._was_synchronized = False
         self._verified_in = -1
         self._codec_size, self._keeps_codec = None, False
@@ -300,10 +301,11 @@ class DistributedOptimizer(WrappedOptimizer):
         # Code that reads param_groups between backward() and step(), such as GradScaler or a
         # clipping loop, expects reduced gradients.
         reducer = self._attributes.get("_reducer")
-        if reducer is None:
+        if reducer is None or self._is_reducing:  # a signal handler can interrupt the reduction
             return
         if reducer.pending and not self._strategy.frees_gradients:
-            self._finish_reduction()
+            if not self._strategy.is_interrupted():
+                self._finish_reduction()
         elif reducer.is_custom and reducer.feedback.find_scaler():
             # A custom reduction cannot know that the last backward pass has run. GradScaler does.
             self._finish_reduction()
@@ -314,6 +316,13 @@ class DistributedOptimizer(WrappedOptimizer):
 
         With ``for_step``, the step follows at once, so a strategy may reduce them as part of it.
         """
+        self._is_reducing = True
+        try:
+            self._reduce_and_verify(for_step)
+        finally:
+            self._is_reducing = False
+
+    def _reduce_and_verify(self, for_step: bool) -> None:
         self._sync_param_groups()
         reducer = self._reducer
         is_due = not reducer.is_reduced

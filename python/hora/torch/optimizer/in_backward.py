@@ -12,7 +12,7 @@ from torch.nn.parameter import is_lazy
 from hora.errors import HoraError, UsageError
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
-from hora.torch.optimizer.partial_step import SplitCheck, eager, global_state, restricted_to
+from hora.torch.optimizer.partial_step import SplitCheck, eager, global_state, restricted_copy
 from hora.torch.optimizer.reducer.parameter_state import GradientGroup
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy
@@ -155,15 +155,13 @@ class InBackward(Strategy):
     def _step_on(self, parameters: list[torch.Tensor]) -> None:
         """Runs the wrapped optimizer's step on these parameters only."""
         optimizer = self.optimizer
-        groups = optimizer.param_groups
         self._counters = self._counters or _StepCounters(optimizer)
-        with restricted_to(optimizer, [(parameter, parameter) for parameter in parameters]):
-            self._counters.restore()
-            optimizer.param_groups = [group for group in groups if group["params"]]
-            try:
-                optimizer.step()
-            finally:
-                optimizer.param_groups = groups
+        pairs = [(parameter, parameter) for parameter in parameters]
+        with restricted_copy(optimizer, pairs) as part:
+            self._counters.restore(part)
+            part.param_groups = [group for group in part.param_groups if group["params"]]
+            part.step()
+        optimizer._opt_called = True  # type: ignore[attr-defined]  # schedulers check this
 
 
 class _StepCounters:
@@ -174,14 +172,12 @@ class _StepCounters:
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        self._optimizer = optimizer
         self._options = [_saved(_options(group)) for group in optimizer.param_groups]
         self._state = _saved(global_state(optimizer))
         self._numbers = {k: v for k, v in vars(optimizer).items() if type(v) in (int, float)}
 
-    def restore(self) -> None:
+    def restore(self, optimizer: torch.optim.Optimizer) -> None:
         """Restores the values, except in empty groups, which the next step does not advance."""
-        optimizer = self._optimizer
         for group, saved in zip(optimizer.param_groups, self._options, strict=True):
             if group["params"]:
                 _restore(group, _options(group), saved)

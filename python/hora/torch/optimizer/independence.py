@@ -9,13 +9,14 @@ from __future__ import annotations
 import copy
 import warnings
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 import torch
 from torch import optim
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from hora.torch.optimizer.aliases import find_overlap, state_tensors
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer.step_hooks import without_step_hooks
 
@@ -34,8 +35,38 @@ def combines_parameters(optimizer: optim.Optimizer) -> bool:
     neither the optimizer nor PyTorch's random numbers.
     """
     sample = _smallest_parameters(optimizer)
-    if len(sample) < 2:
-        return False
+
+    def differs_in_halves() -> bool:
+        whole, _ = _train_copy(optimizer, sample, range(len(sample)))
+        halves = (_train_copy(optimizer, sample, range(i, len(sample), 2)) for i in (0, 1))
+        return not all(
+            torch.allclose(values, whole[index], rtol=0, atol=0, equal_nan=True)
+            for half, _ in halves
+            for index, values in half.items()
+        )
+
+    return len(sample) > 1 and _run_test(optimizer, sample, differs_in_halves)
+
+
+def creates_aliases(optimizer: optim.Optimizer) -> bool:
+    """Returns whether the step was found to leave state that overlaps a parameter or other state.
+
+    Has the same limits as ``combines_parameters``.
+    """
+    sample = _smallest_parameters(optimizer)
+
+    def has_overlap() -> bool:
+        _, other = _train_copy(optimizer, sample, range(len(sample)))
+        parameters = parameters_of(other)
+        return find_overlap(state_tensors(other, parameters), parameters) is not None
+
+    return bool(sample) and _run_test(optimizer, sample, has_overlap)
+
+
+def _run_test(
+    optimizer: optim.Optimizer, sample: list[torch.Tensor], test: Callable[[], bool]
+) -> bool:
+    """Returns ``test()``; True if it raises, and False if the optimizer cannot be copied."""
     try:
         _copy_with(optimizer, {})
     except (TypeError, RuntimeError, copy.Error):  # it holds a lock or a process group, for example
@@ -44,13 +75,7 @@ def combines_parameters(optimizer: optim.Optimizer) -> bool:
     try:
         with without_step_hooks(optimizer), torch.random.fork_rng(gpus), warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            whole = _train_copy(optimizer, sample, range(len(sample)))
-            halves = (_train_copy(optimizer, sample, range(i, len(sample), 2)) for i in (0, 1))
-            return not all(
-                torch.allclose(values, whole[index], rtol=0, atol=0, equal_nan=True)
-                for half in halves
-                for index, values in half.items()
-            )
+            return test()
     except Exception:
         return True
 
@@ -77,8 +102,8 @@ def _smallest_parameters(optimizer: optim.Optimizer) -> list[torch.Tensor]:
 @torch.no_grad()
 def _train_copy(
     optimizer: optim.Optimizer, sample: list[torch.Tensor], indices: Collection[int]
-) -> dict[int, torch.Tensor]:
-    """Trains copies of the given parameters of ``sample``. Returns them by index."""
+) -> tuple[dict[int, torch.Tensor], optim.Optimizer]:
+    """Trains copies of some parameters of ``sample``. Returns them by index, and the optimizer."""
     copies = {index: torch.nn.Parameter(sample[index].detach().clone()) for index in indices}
     for index, parameter in copies.items():
         vars(parameter).update(vars(sample[index]))
@@ -89,7 +114,7 @@ def _train_copy(
             parameter.grad = torch.randn_like(parameter, device="cpu").to(parameter.device) * scale
         with _WithoutCollectives():  # type: ignore[no-untyped-call]
             other.step()
-    return dict(copies)
+    return dict(copies), other
 
 
 def _copy_with(

@@ -3,6 +3,9 @@
 ``ShardedUpdate`` and ``step_in_backward`` split one step into several. That changes the result of
 an optimizer that combines values of several parameters, such as a global gradient norm. They
 therefore split only the steps that the tests verify, or that the user declares independent.
+
+A partial step runs on a shallow copy of the optimizer. A signal handler or another thread therefore
+always finds all parameters in the ``state`` and ``param_groups`` of the script's optimizer.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import functools
 import inspect
 import warnings
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -20,7 +23,8 @@ from torch import optim
 
 from hora import _core
 from hora.errors import UsageError
-from hora.torch.optimizer.independence import combines_parameters
+from hora.torch.optimizer.aliases import refers_to_itself
+from hora.torch.optimizer.independence import combines_parameters, creates_aliases
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer.step_hooks import has_step_hooks, without_step_hooks
@@ -37,6 +41,10 @@ VERIFIED = ELEMENTWISE | {optim.Adafactor} | ({optim.Muon} if hasattr(optim, "Mu
 # The modules that define the steps of the verified classes, their decorators, and the wrapper that
 # a learning-rate scheduler adds.
 _STEP_MODULES = ("torch.optim.", "torch.utils._contextlib")
+_SCHEDULER_MODULE = "torch.optim.lr_scheduler"
+
+_PARAMETER_KEYS = ("params", "param_names")  # of a group
+_STEP_HOOK_TABLES = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 _DECLARE = (
     "If the step updates each parameter independently of all others, pass "
@@ -68,9 +76,18 @@ class SplitCheck:
     """
 
     def __init__(
-        self, optimizer: optim.Optimizer, settings: OptimizerSettings, fallback: str
+        self,
+        optimizer: optim.Optimizer,
+        settings: OptimizerSettings,
+        fallback: str,
+        *,
+        moves_state: bool = False,
     ) -> None:
-        """``fallback`` is the start of the warning. It says what happens after a rejection."""
+        """``fallback`` is the start of the warning. It says what happens after a rejection.
+
+        With ``moves_state``, the caller gives separate memory to each tensor of the state.
+        """
+        self._moves_state = moves_state
         self._optimizer, self._settings, self._fallback = optimizer, settings, fallback
         self._name = f"{type(optimizer).__module__}.{type(optimizer).__qualname__}"
         self._has_warned = False
@@ -93,13 +110,11 @@ class SplitCheck:
         """Returns whether the current step is safe. The result can differ between ranks."""
         if self._is_in_whole_step:
             return False
+        if _is_patched_on_instance(self._optimizer):
+            return self.reject(f"the step of {self._name} is patched or compiled", _CANNOT_DECLARE)
         if self._settings.independent_parameters:
-            if self._is_refuted:
-                reason = (
-                    f"in a test, the step of {self._name} depended on other parameters or ranks"
-                )
-                return self.reject(reason, "Remove independent_parameters=True")
-            return True
+            reason = self._objection_to_declaration
+            return not reason or self.reject(reason, "Remove independent_parameters=True")
         if is_compiled:
             return self.reject("step() runs inside torch.compile")
         if not has_original_step(self._optimizer):
@@ -134,8 +149,16 @@ class SplitCheck:
         return False
 
     @functools.cached_property
-    def _is_refuted(self) -> bool:
-        return type(self._optimizer) not in VERIFIED and combines_parameters(self._optimizer)
+    def _objection_to_declaration(self) -> str:
+        optimizer, name = self._optimizer, self._name
+        is_unverified = type(optimizer) not in VERIFIED
+        if is_unverified and combines_parameters(optimizer):
+            return f"in a test, the step of {name} depended on other parameters or ranks"
+        if refers_to_itself(optimizer) or hasattr(optimizer, "__del__"):
+            return f"{name} refers to itself or has a finalizer, so a copy cannot run its step"
+        if is_unverified and self._moves_state and creates_aliases(optimizer):
+            return f"in a test, the state of {name} shared memory with a parameter or other state"
+        return ""
 
     def _is_first_rank(self) -> bool:
         process_set = self._settings.process_set
@@ -146,41 +169,45 @@ def has_original_step(optimizer: optim.Optimizer) -> bool:
     """Returns whether ``optimizer.step`` runs only PyTorch's code for the optimizer's class."""
     *wrappers, innermost = _layers(optimizer.step)
     *class_wrappers, original = _layers(type(optimizer).step)
-    # functools.wraps copies __module__, but not __globals__.
-    return innermost is original and all(
-        getattr(layer, "__globals__", {}).get("__name__", "").startswith(_STEP_MODULES)
-        for layer in (*wrappers, *class_wrappers, original)
-    )
+    layers = (*wrappers, *class_wrappers, original)
+    return innermost is original and all(_module_of(x).startswith(_STEP_MODULES) for x in layers)
 
 
 @contextmanager
-def restricted_to(
+def restricted_copy(
     optimizer: optim.Optimizer, tensors: Sequence[tuple[torch.Tensor, torch.Tensor]]
-) -> Iterator[None]:
-    """Returns a context in which the parameter groups hold only the given tensors.
+) -> Iterator[optim.Optimizer]:
+    """Yields a shallow copy without step hooks, whose parameter groups hold only some tensors.
 
     Each pair is a parameter and the tensor that takes its place: itself or a part of it. The order
-    of the parameters is kept, and "param_names" still corresponds to "params".
+    of the parameters is kept, and "param_names" still corresponds to "params". At the end, the
+    optimizer gets the attributes and options that have changed in the copy, such as step counters.
     """
     replacements = defaultdict(list)
     for parameter, tensor in tensors:
         replacements[id(parameter)].append(tensor)
-    groups = list(optimizer.param_groups)
-    saved = [{key: g[key] for key in g if key in ("params", "param_names")} for g in groups]
+    originals = list(optimizer.param_groups)
+    groups = [dict(group) for group in originals]
+    for group in groups:
+        kept = [
+            (index, tensor)
+            for index, parameter in enumerate(group["params"])
+            for tensor in replacements.get(id(parameter), ())
+        ]
+        group["params"] = [tensor for _, tensor in kept]
+        if "param_names" in group:
+            group["param_names"] = [group["param_names"][index] for index, _ in kept]
+    part = object.__new__(type(optimizer))
+    vars(part).update(vars(optimizer), param_groups=list(groups))
+    vars(part).update({name: OrderedDict() for name in _STEP_HOOK_TABLES})
+    vars(part).pop("step", None)  # a scheduler's wrapper, which calls the original
+    attributes, options = dict(vars(part)), [dict(group) for group in groups]
     try:
-        for group in groups:
-            kept = [
-                (index, tensor)
-                for index, parameter in enumerate(group["params"])
-                for tensor in replacements.get(id(parameter), ())
-            ]
-            group["params"] = [tensor for _, tensor in kept]
-            if "param_names" in group:
-                group["param_names"] = [group["param_names"][index] for index, _ in kept]
-        yield
+        yield part
     finally:
-        for group, lists in zip(groups, saved, strict=True):
-            group.update(lists)
+        _apply_changes(vars(optimizer), attributes, vars(part), ("state", "param_groups"))
+        for original, before, after in zip(originals, options, groups, strict=True):
+            _apply_changes(original, before, after, _PARAMETER_KEYS)
 
 
 def step_on(
@@ -191,29 +218,60 @@ def step_on(
     The step updates each tensor in place of its parameter, and the state in place of that
     parameter's entry in ``optimizer.state``.
     """
-    all_states = optimizer.state
-    states = defaultdict(dict, global_state(optimizer) | {tensor: own for _, tensor, own in work})
-    optimizer.state = states
-    try:
-        with restricted_to(optimizer, [(parameter, tensor) for parameter, tensor, _ in work]):
-            _step_without_hooks(optimizer)
-        all_states.update(global_state(optimizer))
-        for _, tensor, state in work:
-            if (replacement := optimizer.state[tensor]) is not state:
-                state.clear()
-                state.update(replacement)
-            for value in filter(_has_custom_dispatch, state.values()):
-                raise UsageError(
-                    f"the state of {type(optimizer).__name__} holds a {type(value).__name__}, "
-                    "which the ranks cannot share. Remove independent_parameters=True"
-                )
-    finally:
-        optimizer.state = all_states
+    before = global_state(optimizer)
+    with restricted_copy(optimizer, [(parameter, tensor) for parameter, tensor, _ in work]) as part:
+        part.state = defaultdict(dict, before | {tensor: state for _, tensor, state in work})
+        _step_without_hooks(part)
+    _apply_changes(optimizer.state, before, global_state(part))
+    for _, tensor, state in work:
+        if (replacement := part.state[tensor]) is not state:
+            _apply_changes(state, dict(state), replacement)
+        for value in filter(_has_custom_dispatch, state.values()):
+            raise UsageError(
+                f"the state of {type(optimizer).__name__} holds a {type(value).__name__}, "
+                "which the ranks cannot share. Remove independent_parameters=True"
+            )
+
+
+def step_on_all(optimizer: optim.Optimizer) -> None:
+    """Runs the optimizer's step on all parameters, without hooks."""
+    with restricted_copy(optimizer, [(each, each) for each in parameters_of(optimizer)]) as part:
+        _step_without_hooks(part)
 
 
 def global_state(optimizer: optim.Optimizer) -> dict[Any, Any]:
     """Returns the entries of ``optimizer.state`` that belong to no parameter, such as a counter."""
-    return {key: each for key, each in optimizer.state.items() if not isinstance(key, torch.Tensor)}
+    entries = list(optimizer.state.items())  # a lookup in another thread may add an entry
+    return {key: each for key, each in entries if not isinstance(key, torch.Tensor)}
+
+
+def _apply_changes(
+    target: dict[Any, Any],
+    before: dict[Any, Any],
+    after: dict[Any, Any],
+    ignored: Sequence[str] = (),
+) -> None:
+    """Repeats in ``target`` the assignments and deletions that turned ``before`` into ``after``."""
+    for key, value in after.items():
+        if (key not in before or before[key] is not value) and key not in ignored:
+            target[key] = value
+    for key in before.keys() - after.keys():
+        target.pop(key, None)
+
+
+def _is_patched_on_instance(optimizer: optim.Optimizer) -> bool:
+    """Returns whether the step runs code that is bound to this instance, which a copy lacks."""
+    kind = type(optimizer)
+    attributes = list(vars(optimizer).items())
+    if any(name[0] == "_" and callable(v) and hasattr(kind, name) for name, v in attributes):
+        return True
+    layers = (each for each in _layers(optimizer.step) if _module_of(each) != _SCHEDULER_MODULE)
+    return list(layers) != list(_layers(kind.step))
+
+
+def _module_of(function: Any) -> str:
+    # functools.wraps copies __module__, but not __globals__.
+    return str(getattr(function, "__globals__", {}).get("__name__", ""))
 
 
 def _step_without_hooks(optimizer: optim.Optimizer) -> None:

@@ -126,6 +126,13 @@ class Strategy:
         del is_allowed
         return False
 
+    def is_interrupted(self) -> bool:
+        """Returns whether the caller runs alongside the training loop, as another thread does.
+
+        Reading ``optimizer.param_groups`` then does not start the reduction of the gradients.
+        """
+        return False
+
     def on_synchronize(self) -> None:
         """Handles ``optimizer.synchronize()`` without ``reduces_gradients``. Warns by default."""
         warnings.warn(
