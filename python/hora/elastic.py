@@ -7,7 +7,7 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, ClassVar, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from hora import _core, runtime
 from hora.core.ops import save_sequence_counters
@@ -22,10 +22,18 @@ from hora.errors import (
     UsageError,
 )
 from hora.frameworks.elastic_state import BaseState
+from hora.frameworks.stages.replay import Replay, stages
+from hora.frameworks.stages.signature import signature_of
 from hora.membership import detect
 from hora.membership.launcher_protocol import KeepRanks
 from hora.membership.launchers.horarun import NoNextGroupError, ReleasedError
-from hora.process_sets import ProcessSet, add_process_sets, registration_batches
+from hora.process_sets import (
+    ProcessSet,
+    add_process_sets,
+    registration_batches,
+    remove_process_set,
+    unregistered,
+)
 
 __all__ = ["Recoverable", "run"]
 
@@ -94,6 +102,9 @@ def run(
     and calls ``func`` again when a rank fails, or when ``state.commit()`` finds a process waiting
     to join. Errors that are not caused by a lost rank propagate.
 
+    A script may make several such calls. In a new process, a call that the job has finished loads
+    its final state and returns its recorded value, without running ``func``.
+
     Args:
         func: The training function. Its first argument is a ``State``.
 
@@ -105,31 +116,100 @@ def run(
         _init()
         if detect.is_elastic() and allows_new_root(state):
             detect.session.send_to_launcher(KeepRanks())
-        first_rank, first_size = runtime.rank(), runtime.size()
-        sets = registration_batches()
         detect.session.report_preload_modules()
         save_sequence_counters()
-        is_new_group = False
-        with ExitStack() as stack:
-            if isinstance(state, BaseState):
-                stack.callback(state._on_exit)
+        with stages.enter(state, signature := signature_of(func, args, kwargs, sys._getframe(1))):
+            result: _Result = _Call(state, signature).run(lambda: func(state, *args, **kwargs))
+            return result
+
+    functools.update_wrapper(call, func)
+    return cast("Callable[Concatenate[_State, _Params], _Result]", call)
+
+
+class _Call:
+    """One call of an elastic function, with all its attempts."""
+
+    # A new process registers the process sets of its first call before it meets the other ranks.
+    _first_sets: ClassVar[list[list[ProcessSet]] | None] = None
+    _needs_reset = False  # a group has formed since the last sync, possibly in a skipped call
+
+    def __init__(self, state: Recoverable, signature: str) -> None:
+        self._state, self._signature = state, signature
+        self._hooks = state if isinstance(state, BaseState) else BaseState()
+        self._sets = registration_batches()
+        self._started_stage: int | None = None  # the state has a commit of this stage
+        if _Call._first_sets is None or not detect.session.may_replace_ranks():
+            _Call._first_sets = self._sets
+        elif self._sets == _fitting(_Call._first_sets):  # the group may grow again
+            self._sets = _Call._first_sets
+
+    def run(self, function: Callable[[], Any]) -> Any:
+        """Returns the result of ``function``, or the recorded one if the job has finished it."""
+        first_rank, first_size = runtime.rank(), runtime.size()
+        try:
             while True:
                 try:
-                    with attempts.enter(state), _synchronized(state, is_new_group):
-                        return func(state, *args, **kwargs)
+                    if replay := stages.catch_up():
+                        return self._skip(replay)
+                    result = self._attempt(function)
+                    break
                 except HostsUpdatedInterrupt:
                     pass
                 except HoraError as error:
                     if _is_fatal(error):
                         raise
-                    state.restore()
-                _form_new_group(sets)
-                is_new_group = True
+                    if self._started_stage is not None:
+                        self._state.restore()
+                _form_new_group(_Call._first_sets or [])
+                _Call._needs_reset = True
                 if runtime.size() == first_size and runtime.rank() != first_rank:
                     _warn_of_new_rank(first_rank)
+            stages.record(self._hooks, result)
+            return result
+        except BaseException:
+            _Call._needs_reset = False
+            raise
+        finally:
+            self._hooks._on_exit()
 
-    functools.update_wrapper(call, func)
-    return cast("Callable[Concatenate[_State, _Params], _Result]", call)
+    def _skip(self, replay: Replay) -> Any:
+        if replay.is_shared:
+            _register(self._sets)
+            with attempts.enter(self._state):  # connects the groups for the code after the call
+                pass
+        return stages.skip(self._hooks, replay)
+
+    def _attempt(self, function: Callable[[], Any]) -> Any:
+        """Synchronizes the state and calls the function."""
+        _register(self._sets)
+        sets = registration_batches()
+        with attempts.enter(self._state):
+            self._synchronize()
+            if stored := self._hooks._stored_result():
+                return stored[0]
+            try:
+                result = function()
+            except HostsUpdatedInterrupt:
+                self._hooks._on_interrupt()
+                raise
+        if registration_batches() != sets:
+            stages.add_obstacle(
+                f"call {stages.index + 1} adds or removes process sets. Add them before the first "
+                "call"
+            )
+        return result
+
+    def _synchronize(self) -> None:
+        if self._started_stage != stages.index:
+            if not stages.is_nested:
+                self._hooks._enter_stage(stages.index, self._signature, is_stale=stages.is_stale)
+            self._started_stage = stages.index
+            self._hooks._before_sync()
+        if _Call._needs_reset:
+            self._state.on_reset()
+        self._state.sync()
+        _Call._needs_reset = stages.is_stale = self._hooks._is_stale = False
+        detect.session.on_state_synchronized()
 
 
 def allows_new_root(state: Recoverable) -> bool:
@@ -143,25 +223,8 @@ def _warn_of_new_rank(first_rank: int) -> None:
         f"rank {runtime.rank()}, because the hosts have changed or the state has its own sync(). A "
         "sampler that was created with the old rank may read the same shard as another rank. "
         "Create it inside the training function, or use ElasticSampler",
-        stacklevel=3,
+        stacklevel=4,
     )
-
-
-@contextmanager
-def _synchronized(state: Recoverable, is_new_group: bool) -> Iterator[None]:
-    """Synchronizes the state, and notifies it if the enclosed block is interrupted."""
-    if is_new_group:
-        state.on_reset()
-    elif isinstance(state, BaseState):
-        state._before_sync()
-    state.sync()
-    detect.session.on_state_synchronized()
-    try:
-        yield
-    except HostsUpdatedInterrupt:
-        if isinstance(state, BaseState):
-            state._on_interrupt()
-        raise
 
 
 def _is_fatal(error: HoraError) -> bool:
@@ -191,11 +254,27 @@ def _form_new_group(sets: list[list[ProcessSet]]) -> None:
         runtime.shutdown()
         detect.session.invalidate_rendezvous()
         runtime.init()
-        for batch in sets:
-            if possible := [item for item in batch if item.ranks[-1] < runtime.size()]:
-                add_process_sets(possible)
+        _register(sets)
 
     try:
         runtime.retry_on_peer_failure(rejoin)
     except ReleasedError:
         sys.exit(0)
+
+
+def _register(sets: list[list[ProcessSet]]) -> None:
+    """Registers the sets that fit the group, and removes all others. Collective."""
+    wanted = [item for batch in sets for item in batch]
+    for batch in registration_batches():
+        for item in batch:
+            if item not in wanted:
+                remove_process_set(item)
+    for batch in _fitting(sets):
+        if missing := unregistered(batch):
+            add_process_sets(missing)
+
+
+def _fitting(sets: list[list[ProcessSet]]) -> list[list[ProcessSet]]:
+    """Returns the sets whose ranks the group has."""
+    batches = ([item for item in batch if item.ranks[-1] < runtime.size()] for batch in sets)
+    return list(filter(None, batches))

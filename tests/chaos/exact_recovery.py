@@ -2,8 +2,8 @@
 """Checks that a training which is killed at a random point ends like an uninterrupted one.
 
 A seed selects a training script (see recipes.py) and the kills: of one rank, of all ranks, or of
-the whole job, which is then started again from its disk checkpoint. The final state of every rank
-must be bitwise identical to that of a run without kills.
+the whole job, which is then started again from its disk checkpoint. A script may have several
+stages. Every rank's state after each stage must be bitwise identical to a run without kills.
 
 Usage: tests/chaos/exact_recovery.py [--cases 300] [--seed FIRST]
 """

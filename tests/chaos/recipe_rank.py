@@ -85,6 +85,29 @@ class Killer:
         return self._folder / f"killed.{index}"
 
 
+class Average:
+    """A moving average that keeps references to the parameters and buffers of a model."""
+
+    def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+        self.optimizer = optimizer
+        self.tensors = [*model.parameters(), *filter(torch.is_floating_point, model.buffers())]
+        self.values = [item.detach().clone() for item in self.tensors]
+
+    def update(self) -> None:
+        for value, item in zip(self.values, self.tensors, strict=True):
+            value.lerp_(item.detach(), self.optimizer.param_groups[0]["lr"])
+
+
+class StorableAverage(Average):
+    """The same average without pickle, for ``keep_in``."""
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(vars(self))
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+
+
 def make_model(recipe: Recipe) -> nn.Sequential:
     torch.manual_seed(1)
     return nn.Sequential(
@@ -153,12 +176,12 @@ def optimizer_options(algorithm: str) -> dict[str, Any]:
     }[algorithm]
 
 
-def make_state(recipe: Recipe, dataset: Any) -> tuple[Any, Any]:
+def make_state(recipe: Recipe, dataset: Any, *, is_on_disk: bool) -> tuple[Any, Any]:
     """Returns the state and the loader, built in the order in which a user would."""
     uses_c10d = recipe.algorithm.startswith(("ddp", "fsdp"))
-    if uses_c10d:
+    if uses_c10d and not dist.is_initialized():
         dist.init_process_group("gloo" if recipe.algorithm == "ddp_replace_gloo" else "hora")
-    else:
+    elif not uses_c10d:
         hvd.init()
     network = model = make_model(recipe)
     loader, parts = make_data(recipe.loader, dataset, BATCH_SIZE * recipe.accumulation)
@@ -185,6 +208,9 @@ def make_state(recipe: Recipe, dataset: Any) -> tuple[Any, Any]:
         parts["scheduler"] = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.5)
     elif recipe.scheduler == "cosine":
         parts["scheduler"] = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 10)
+    if recipe.average:
+        is_storable = is_on_disk or recipe.average == "state_dict"
+        parts["average"] = (StorableAverage if is_storable else Average)(network, optimizer)
     return hvd.elastic.TorchState(model, optimizer, epoch=0, step=0, losses=[], **parts), loader
 
 
@@ -216,6 +242,8 @@ def train_step(state: Any, recipe: Recipe, inputs: torch.Tensor, labels: torch.T
         state.scheduler.step()
     if hasattr(state, "ema"):
         state.ema.update_parameters(network)
+    if recipe.average:
+        state.average.update()
     for average, parameter in zip(
         getattr(state, "averages", ()), network.parameters(), strict=False
     ):
@@ -230,31 +258,42 @@ def evaluate(state: Any, inputs: torch.Tensor, labels: torch.Tensor) -> None:
     state.model.train()
 
 
-def train(state: Any, recipe: Recipe, dataset: Any, loader: Any, killer: Killer) -> None:
+def train(
+    state: Any, recipe: Recipe, data: tuple[Any, Any], killer: Killer, stage: int
+) -> list[float]:
+    """Trains until the end of a stage, and returns the validation losses."""
+    dataset, loader = data
+    done = stage if recipe.stages == "folds" else 0  # the epochs of the earlier states
+    steps, end = done * STEPS_PER_EPOCH, stage + 1 if recipe.stages else EPOCHS
     if state.step == 0:
         for seed in (torch.manual_seed, random.seed, numpy.random.seed):
-            seed(10 + hvd.rank())
-    while state.epoch < EPOCHS:
+            seed(10 + hvd.rank() + 100 * stage)
+    while done + state.epoch < end:
+        if recipe.set_epoch == "start" and hasattr(loader.sampler, "set_epoch"):
+            loader.sampler.set_epoch(state.epoch)
         for inputs, labels in loader:
-            killer.enter(f"step {state.step}")
+            killer.enter(f"step {steps + state.step}")
             train_step(state, recipe, inputs, labels)
             if hasattr(state, "sampler"):
                 state.sampler.record_batch(0, len(inputs))
             state.step += 1
             if state.step % recipe.commit_every == 0:
-                killer.enter(f"commit of step {state.step}")
+                killer.enter(f"commit of step {steps + state.step}")
                 state.commit()
         if recipe.evaluation:
-            killer.enter(f"evaluation {state.epoch}")
+            killer.enter(f"evaluation {done + state.epoch}")
             evaluate(state, *dataset[:8])
         state.epoch += 1
-        if hasattr(loader.sampler, "set_epoch"):
+        if recipe.set_epoch == "end" and hasattr(loader.sampler, "set_epoch"):
             loader.sampler.set_epoch(state.epoch)
-        killer.enter(f"commit of epoch {state.epoch}")
+        killer.enter(f"commit of epoch {done + state.epoch}")
         state.commit()
-    killer.enter("")
+    killer.enter("" if end == EPOCHS else "between stages")
     if isinstance(state.optimizer, hvd.DistributedOptimizer):
         state.optimizer.flush()
+    if end < EPOCHS:
+        state.commit()  # a rank that dies before it returns keeps its own part of the result
+    return list(state.losses)
 
 
 def digests(value: Any, path: str) -> Iterator[tuple[str, str]]:
@@ -270,15 +309,16 @@ def digests(value: Any, path: str) -> Iterator[tuple[str, str]]:
         yield path, repr(value)
 
 
-def final_state(state: Any) -> dict[str, str]:
+def final_state(state: Any, path: str) -> dict[str, str]:
     names = ("model", "optimizer", "scheduler", "scaler", "ema", "sampler")
     values = {name: getattr(state, name).state_dict() for name in names if hasattr(state, name)}
+    values["average"] = state.average.values if hasattr(state, "average") else None
     values["gradients"] = {name: item.grad for name, item in state.model.named_parameters()}
     values["trainable"] = [item.requires_grad for item in state.model.parameters()]
     values["training"] = [module.training for module in state.model.modules()]
     values["random"] = torch.rand(1), random.random(), numpy.random.random()
     values["progress"] = state.epoch, state.step, state.losses, getattr(state, "averages", None)
-    return dict(digests(values, "state"))
+    return dict(digests(values, path))
 
 
 def main() -> None:
@@ -291,20 +331,27 @@ def main() -> None:
     count = STEPS_PER_EPOCH * BATCH_SIZE * recipe.accumulation * recipe.size
     inputs = torch.randn(count, 8, generator=torch.Generator().manual_seed(0))
     dataset = torch.utils.data.TensorDataset(inputs, inputs[:, :3].argmax(1))
-    state, loader = make_state(recipe, dataset)
-    if any(kill.victims == "job" for kill in kills):
-        state.keep_in(folder / "checkpoints", every=2)
+    is_on_disk = any(kill.victims == "job" for kill in kills)
 
     @hvd.elastic.run
-    def attempt(state: Any) -> None:
+    def attempt(state: Any, stage: int) -> list[float]:
         try:
-            train(state, recipe, dataset, loader, killer)
+            return train(state, recipe, (dataset, loader), killer, stage)
         except RuntimeError:
             killer.enter("recovery")
             raise
 
-    attempt(state)
-    result = {"state": final_state(state), "calls": killer.calls}
+    found: dict[str, str] = {}
+    for stage in range(EPOCHS if recipe.stages else 1):
+        if stage == 0 or recipe.stages == "folds":
+            state, loader = make_state(recipe, dataset, is_on_disk=is_on_disk)
+            if is_on_disk:
+                state.keep_in(folder / f"checkpoints.{stage}", every=2)
+        else:  # a replacement must apply this change once
+            state.optimizer.param_groups[0]["lr"] /= 2
+        found[f"result {stage}"] = repr(attempt(state, stage))
+        found |= final_state(state, f"stage {stage}")
+    result = {"state": found, "calls": killer.calls}
     (folder / f"result.{hvd.rank()}").write_text(json.dumps(result))
 
 

@@ -20,7 +20,7 @@ LOADERS = (
     "sampler", "persistent", "stateful", "stateful_workers", "stateful_persistent",
     "stateful_shuffle", "stateful_stream", "stateful_elastic",
 )  # fmt: skip
-PHASE_KINDS = ("startup", "step", "evaluation", "commit", "recovery")
+PHASE_KINDS = ("startup", "step", "evaluation", "commit", "between", "recovery")
 
 
 class Recipe(NamedTuple):
@@ -42,6 +42,9 @@ class Recipe(NamedTuple):
     zero_grad: str = "before"  # the backward pass, or "after" the step
     commit_every: int = 1
     loader: str = "sampler"  # see recipe_loaders.py
+    stages: str = ""  # one call per epoch: "consecutive" on one state, or "folds" with a state each
+    average: str = ""  # an object that refers to parameters, as "attributes" or in its "state_dict"
+    set_epoch: str = "end"  # of an epoch, or "start"
 
 
 class Kill(NamedTuple):
@@ -74,6 +77,9 @@ def random_recipe(seed: int) -> Recipe:
         zero_grad=rng.choice(["before", "after"]),
         commit_every=rng.choice([1, 1, 2, 3]),
         loader=rng.choice(LOADERS),
+        stages=rng.choice(["", "consecutive", "folds"]),
+        average=rng.choice(["", "attributes", "state_dict"]),
+        set_epoch=rng.choice(["start", "end"]),
     )
     if algorithm in ("adasum", "parameter_server"):  # a server adds gradients in order of arrival
         recipe = recipe._replace(size=2)

@@ -69,6 +69,22 @@ def test_second_failure_before_the_next_commit_does_not_change_the_result(checke
     checker.check(recipe, [Kill(0, "step 5", 0), Kill(0, "step 5", 1)])
 
 
+@pytest.mark.parametrize(
+    ("algorithm", "stages", "phase", "victims"),
+    [
+        ("allreduce", "folds", "step 6", "all"),
+        ("ddp", "folds", "step 6", "one"),
+        pytest.param("fsdp", "consecutive", "step 7", "job", marks=needs_torch("2.13")),
+    ],
+)
+def test_each_stage_has_the_result_of_an_uninterrupted_run(
+    checker, algorithm, stages, phase, victims
+):
+    recipe = Recipe(algorithm, dropout=True, batch_norm=True, evaluation=True, stages=stages)
+    recipe = recipe._replace(average="attributes", set_epoch="start")
+    checker.check(recipe, [Kill(0, phase, 0, victims)])
+
+
 def run_state_job(folder, size, *arguments):
     options = ["-np", str(size), "--min-np", "2"]
     job = horarun(options, [ELASTIC_STATE, str(folder), *arguments], folder / "output")

@@ -352,6 +352,9 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
     "Elastic jobs": (
         _seconds(ELASTIC_TIMEOUT, SecondsSpec(600, 0.01, 86400),
                  "how long ranks wait until the minimum number of ranks is available"),
+        Variable("HORA_STAGE_MEMORY_BYTES", "the rank's share of an eighth of the host's memory",
+                 "bytes", "the memory in which a rank keeps the final states of finished stages",
+                 int_in_range(0, 1 << 50)),
         _count("HORA_SPARES", 0, 0, 1024, "spare processes per host that are ready to replace a "
                "rank; the default is 1 if `--min-np` equals the number of ranks, and one per rank "
                "with `--max-restarts`"),

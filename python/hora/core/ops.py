@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import sys
 import weakref
+from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from hora import _core
@@ -82,13 +83,16 @@ class SequenceCounter:
 
     Each process set has its own sequence. When the process leaves its group, every counter is reset
     to its saved value (initially 0). A new rank of the next group starts from the same value.
+    A counter whose numbers are used needs a unique ``name``, for ``load_sequence_counters``.
     """
 
     _all: ClassVar[weakref.WeakSet[SequenceCounter]] = weakref.WeakSet()
+    _loaded: ClassVar[dict[str, dict[int, int]]] = {}  # for modules that are imported later
 
-    def __init__(self) -> None:
-        self._next: dict[int, int] = {}
-        self._saved: dict[int, int] = {}
+    def __init__(self, name: str = "") -> None:
+        self._name = name
+        self._next: dict[int, int] = SequenceCounter._loaded.pop(name, {})
+        self._saved = dict(self._next)
         self.reset_count = 0  # changes whenever the group does
         SequenceCounter._all.add(self)
 
@@ -142,6 +146,21 @@ def save_sequence_counters() -> None:
     """Saves every counter. Call this on all ranks at a point that new ranks also reach."""
     for counter in SequenceCounter._all:
         counter.save()
+
+
+def dump_sequence_counters() -> dict[str, dict[int, int]]:
+    """Returns the values of the named counters that have been used."""
+    named = (item for item in SequenceCounter._all if item._name and item._next)
+    return SequenceCounter._loaded | {item._name: dict(item._next) for item in named}
+
+
+def load_sequence_counters(values: Mapping[str, Mapping[int, int]]) -> None:
+    """Loads and saves a result of ``dump_sequence_counters``, which may be from another process."""
+    SequenceCounter._loaded = {name: dict(item) for name, item in values.items()}
+    for counter in SequenceCounter._all:
+        if counter._name:
+            counter._next = SequenceCounter._loaded.pop(counter._name, {})
+            counter.save()
 
 
 def forget_names(process_set: int | None = None) -> None:

@@ -13,7 +13,7 @@ class ElasticSampler(DistributedSampler):
     """A ``DistributedSampler`` that redistributes the remaining samples over the current ranks.
 
     Call ``record_batch`` after each step and ``reset`` after the group has changed. Call
-    ``set_epoch`` at the end of each epoch, not at the start, because it clears recorded progress.
+    ``set_epoch`` at the start or at the end of each epoch.
 
     Args:
         dataset: Any object with a length.
@@ -26,8 +26,12 @@ class ElasticSampler(DistributedSampler):
         super().__init__(dataset, *size_and_rank(), shuffle=shuffle, seed=seed, **options)
 
     def set_epoch(self, epoch: int) -> None:
-        """Starts ``epoch`` from its first sample."""
-        self.load_state_dict({"epoch": epoch})
+        """Starts ``epoch`` from its first sample, unless the next pass resumes that epoch."""
+        if epoch == self.epoch and self._is_resuming:
+            self.reset()
+        else:
+            self.load_state_dict({"epoch": epoch})
+            self._set_resumable(False)
 
     def record_batch(self, batch_idx: int, batch_size: int) -> None:
         """Records that each rank has processed ``batch_size`` more samples."""

@@ -59,6 +59,8 @@ class DistributedSampler(Sampler[int]):
     # For elastic states: whether a pass is in progress, and what to call when the next one starts.
     _is_in_pass = False
     _on_next_pass: Callable[[], None] | None = None
+    _is_open = False  # the current training has started this epoch, or has loaded a position in it
+    _is_resuming = False  # such a position was loaded, and no pass has started since
 
     def __init__(  # noqa: PLR0917 - the order of torch's DistributedSampler
         self,
@@ -125,7 +127,7 @@ class DistributedSampler(Sampler[int]):
         order = self._shuffled() if self.shuffle else range(len(self.dataset))
         # Wrap around to pad the epoch; len() is the number of samples for this rank.
         first = self._first + self.rank
-        self._is_in_pass = True
+        self._is_in_pass, self._is_open, self._is_resuming = True, True, False
         try:
             for step in range(len(self)):
                 yield order[(first + step * self.num_replicas) % len(order)]
@@ -135,6 +137,10 @@ class DistributedSampler(Sampler[int]):
     def _has_started_pass(self) -> bool:
         """Returns whether a pass has started. A loader may exhaust the iterator in advance."""
         return self._is_in_pass or self.processed_num > self._first
+
+    def _set_resumable(self, is_resumable: bool) -> None:
+        """Sets whether ``ElasticSampler.set_epoch`` keeps the position until the next pass."""
+        self._is_open = self._is_resuming = is_resumable
 
     def _select_epoch(self, epoch: int) -> None:
         if epoch != self.epoch:
@@ -195,7 +201,9 @@ class DistributedSampler(Sampler[int]):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resumes from a saved state, which may come from a different number of ranks."""
+        previous = self.epoch, self.processed_num
         self._select_epoch(state["epoch"])
         self.seed = state.get("seed", self.seed)
         self._first = min(state.get("processed_num", 0), self._epoch_length())
         self.processed_num = self._first
+        self._set_resumable(self._is_open or previous != (self.epoch, self.processed_num))

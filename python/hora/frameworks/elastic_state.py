@@ -12,7 +12,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from hora import runtime
+from hora.core import plain_data
 from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
+from hora.frameworks import references
+from hora.frameworks.objects import broadcast_bytes, may_pickle
 from hora.membership import detect
 
 __all__ = ["BaseObjectState", "BaseState", "commits_lost_error"]
@@ -30,6 +33,7 @@ class BaseState:
     """Counts commits, runs the reset callbacks and admits waiting ranks."""
 
     _has_diverged = False  # whether DivergenceWarning was issued in this group
+    _is_stale = False  # the state lacks the result of an earlier stage until it is synchronized
 
     def __init__(self, bcast_object: Any = None, get_rank: Any = None) -> None:
         del bcast_object, get_rank
@@ -86,9 +90,9 @@ class BaseState:
         Raises:
             UsageError: The job has made commits, but all processes that held them have died.
         """
-        own = [self._commits, detect.session.follows_commits()]
+        own = [-1 if self._is_stale else self._commits, detect.session.follows_commits()]
         commits, follows = zip(*self._allgather_object(own, "hora.elastic.commits"), strict=True)
-        if all(follows) and not any(commits):
+        if max(commits) < 0 or (all(follows) and not any(commits)):
             raise commits_lost_error()
         self._commits = max(commits)
         return commits.index(self._commits)
@@ -113,6 +117,57 @@ class BaseState:
 
     def _on_exit(self) -> None:
         """Runs when ``run`` returns or raises."""
+
+    def _enter_stage(self, stage: int, signature: str, *, is_stale: bool) -> None:
+        """Runs before the first sync of a call, or before the process skips that call."""
+        del stage, signature
+        self._is_stale = is_stale
+
+    def _stored_result(self) -> tuple[Any] | None:
+        """Returns the function's return value if ``sync`` has found the call finished on disk."""
+        return None
+
+    def _before_return(self) -> None:
+        """Runs when the function has returned, before the stage is recorded."""
+
+    def _on_return(self, result: Any, read_final: Callable[[], bytes]) -> None:
+        """Runs after a call. ``read_final`` returns its ``_dump_final``, or an empty string."""
+
+    def _keeps_stages(self) -> bool:
+        """Returns whether the state itself needs the records of its stages."""
+        return False
+
+    def _dump_final(self, limit: int) -> bytes | memoryview | None:
+        """Serializes the state at the end of a stage. May return None if it exceeds ``limit``."""
+        del limit
+        raise UsageError(
+            "hora cannot copy a state that has its own save(). Use one state for all calls, or "
+            "pass all values to the constructor of one of hora's states"
+        )
+
+    def _load_final(self, content: bytes, *, is_own: bool) -> bool:
+        """Loads this rank's or another's ``_dump_final``. Returns whether the result is exact."""
+        raise NotImplementedError
+
+    def _dump_result(self, result: Any) -> bytes | memoryview:
+        """Serializes a return value, which may refer to the state and its attributes."""
+        return _dump(result, self._result_references())
+
+    def _load_result(self, content: bytes) -> Any:
+        """Reverses ``_dump_result``."""
+        return _load(content, self._result_references())
+
+    def _references(self) -> dict[str, Any]:
+        """Returns the objects that the state restores in place. Other values only refer to them."""
+        return {}
+
+    def _result_references(self) -> dict[str, Any]:
+        attributes = {
+            name: value
+            for name, value in vars(self).items()
+            if not (name.startswith("_") or isinstance(value, (int, float, str, type(None))))
+        }
+        return {"": self, **attributes, **self._references()}
 
     def _digest(self) -> int:
         """Returns a checksum of the committed data that must be identical on all ranks."""
@@ -153,19 +208,18 @@ class BaseObjectState(BaseState):
         self._names = list(kwargs)
         for name, value in kwargs.items():
             setattr(self, name, value)
-        self._saved = copy.deepcopy(kwargs)
+        self._saved = self._copy(kwargs)
         self._saved_commits = 0
 
     def save(self) -> None:
         """Saves a deep copy of the attributes."""
-        self._saved = copy.deepcopy({name: getattr(self, name) for name in self._names})
+        self._saved = self._copy(self._values())
         self._saved_commits = self._commits
 
     def restore(self) -> None:
         """Restores the attributes to their saved values."""
         self._commits = self._saved_commits  # an interrupted sync may have changed it
-        for name, value in copy.deepcopy(self._saved).items():
-            setattr(self, name, value)
+        self._set_values(self._copy(self._saved))
 
     def sync(self) -> None:
         """Broadcasts the attributes of the rank with the most commits and saves them."""
@@ -178,8 +232,54 @@ class BaseObjectState(BaseState):
     def _broadcast_from(self, root: int) -> None:
         if not self._names:
             return
-        local = {name: getattr(self, name) for name in self._names}
-        received = self._broadcast_object(local, root, "hora.elastic.objects")
-        if runtime.rank() != root:
-            for name, value in received.items():
-                setattr(self, name, value)
+        name, is_root = "hora.elastic.objects", runtime.rank() == root
+        if (shared := self._references()) and may_pickle(None):
+            content = broadcast_bytes(lambda: _dump(self._values(), shared), root, name)
+            received = {} if is_root else _load(content, shared)
+        else:
+            received = self._broadcast_object(self._values(), root, name)
+        if not is_root:
+            self._set_values(received)
+
+    def _dump_final(self, limit: int) -> bytes | memoryview | None:
+        if not self.save.__module__.startswith("hora."):
+            return super()._dump_final(limit)
+        return _dump([self._commits, self._values(), self._final_arrays()], self._references())
+
+    def _load_final(self, content: bytes, *, is_own: bool) -> bool:
+        self._commits, values, arrays = _load(content, self._references())
+        self._set_values(values)
+        self._load_final_arrays(arrays, is_own=is_own)
+        self.save()
+        return True
+
+    def _final_arrays(self) -> Any:
+        """Returns copies of what a subclass restores in place."""
+        return None
+
+    def _load_final_arrays(self, arrays: Any, *, is_own: bool) -> None:
+        """Loads this rank's or another's result of ``_final_arrays``."""
+
+    def _values(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in self._names}
+
+    def _set_values(self, values: dict[str, Any]) -> None:
+        for name, value in values.items():
+            setattr(self, name, value)
+
+    def _copy(self, values: dict[str, Any]) -> dict[str, Any]:
+        return copy.deepcopy(values, {id(item): item for item in self._references().values()})
+
+
+def _dump(value: Any, shared: dict[str, Any]) -> bytes:
+    """Serializes a value that may refer to the objects in ``shared``."""
+    if not may_pickle(None):
+        return plain_data.encode(plain_data.check_types(value, "the value"), "the value")
+    names = {id(item): name for name, item in shared.items()}
+    return references.dumps(value, lambda item: names.get(id(item)))
+
+
+def _load(content: bytes, shared: dict[str, Any]) -> Any:
+    if not may_pickle(None):
+        return plain_data.decode(content)
+    return references.loads(content, shared.__getitem__)

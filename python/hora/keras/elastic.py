@@ -110,6 +110,21 @@ class VariableState(ObjectState):
         broadcast_variables(self._shared_variables(), root)
         super()._broadcast_from(root)
 
+    def _references(self) -> dict[str, Any]:
+        return {f"variable {index}": item for index, item in enumerate(self._shared_variables())}
+
+    def _final_arrays(self) -> Any:
+        groups = self._shared_variables(), self._local_variables()
+        return [list(map(value_of, variables)) for variables in groups]
+
+    def _load_final_arrays(self, arrays: Any, *, is_own: bool) -> None:
+        shared, local = arrays
+        pairs = list(zip(self._shared_variables(), shared, strict=True))
+        # A new process has not created the variables for accumulated gradients, which come last.
+        pairs += zip(self._local_variables(), local if is_own else (), strict=False)
+        for variable, value in pairs:
+            variable.assign(value)
+
     def _shared_variables(self) -> list[Any]:
         raise NotImplementedError
 
@@ -155,6 +170,18 @@ class KerasState(VariableState):
         with updating_layers(self.model), keeping_partial_sums(self.optimizer):
             super()._broadcast_from(root)
         warn_of_different_tables(self.model)
+
+    def _references(self) -> dict[str, Any]:
+        layers = self.model._flatten_layers()  # starts with the model itself
+        objects = {f"layer {index}": layer for index, layer in enumerate(layers)}
+        objects |= {f"weight {index}": item for index, item in enumerate(self.model.weights)}
+        if self.optimizer is not None:
+            objects["optimizer"] = self.optimizer
+        return objects | super()._references()
+
+    def _load_final_arrays(self, arrays: Any, *, is_own: bool) -> None:
+        with updating_layers(self.model):
+            super()._load_final_arrays(arrays, is_own=is_own)
 
     def _shared_variables(self) -> list[Any]:
         self._sync_with_jax()

@@ -110,10 +110,25 @@ class Session:
         """
         if is_restartable() != across_restarts:
             return []
+        return [os.dup(fd) for fd in self._memory_fds()[:-1]]
+
+    def stage_log_fd(self) -> int | None:
+        """Returns a new descriptor of this rank's stage log, which horarun keeps, or None."""
+        descriptors = self._memory_fds() if is_elastic() else []
+        return os.dup(descriptors[-1]) if descriptors else None
+
+    def _memory_fds(self) -> list[int]:
         with self._lock:
             is_forked = self._launchers and all(key[0] != os.getpid() for key in self._launchers)
         value = os.environ.get(MEMORY)
-        return [os.dup(int(fd)) for fd in value.split(",")] if value and not is_forked else []
+        return [int(fd) for fd in value.split(",")] if value and not is_forked else []
+
+    def may_replace_ranks(self) -> bool:
+        """Returns whether a new process may join running ranks. The same on all ranks."""
+        with self._lock:
+            found = (launcher.bootstrap for launcher in self._launchers.values())
+            is_external = any(item and item.launcher == "torchrun" for item in found)
+        return is_elastic() or is_external
 
     def has_waiting_workers(self) -> bool:
         """Returns whether processes wait to join or leave the group. Never blocks."""

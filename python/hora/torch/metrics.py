@@ -19,8 +19,8 @@ from hora.torch.operations.validation import resolve_op
 __all__ = ["DistributedLossReducer", "Metric", "MetricAverager"]
 
 # Instances are named by creation order, which is the same on all ranks.
-_reducers = SequenceCounter()
-_averagers = SequenceCounter()
+_reducers = SequenceCounter("loss reducers")
+_averagers = SequenceCounter("metric averagers")
 
 
 class DistributedLossReducer:

@@ -22,7 +22,7 @@ from hora.torch.batch_statistics import sync_normalize
 __all__ = ["SyncBatchNorm", "convert_sync_batchnorm"]
 
 # Instances are numbered in the order of their first forward pass, which is the same on all ranks.
-_counter = SequenceCounter()
+_counter = SequenceCounter("SyncBatchNorm")
 
 
 class SyncBatchNorm(_BatchNorm):

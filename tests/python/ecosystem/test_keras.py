@@ -47,7 +47,9 @@ model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=Fals
 model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(1.0, momentum=0.5)), "mae")
 marker = sys.argv[1] + "/killed"
 model.set_weights([numpy.full((1, 1), 100 * os.path.exists(marker))])
-state = hvd.elastic.KerasState(model, epoch=0)
+state = hvd.elastic.KerasState(model, epoch=0, held=[model.weights[0]])
+assert hvd.elastic.run(lambda state: state.model)(state) is model  # the replacement skips this
+assert model.get_weights()[0].item() == 0
 
 def die(batch, logs):
     if (hvd.rank(), state.epoch, batch) == (1, 1, 1) and not os.path.exists(marker):
@@ -65,6 +67,7 @@ def train(state):
     model.fit(inputs, targets, 1, 3, 0, callbacks, initial_epoch=state.epoch)
 
 train(state)
+assert state.held[0] is model.weights[0]
 expected = -sum(4 * (1 - 0.5**step) for step in range(1, 7))
 assert os.path.exists(marker)
 assert hvd.allgather(model.get_weights()[0][0]).tolist() == [expected] * 2

@@ -258,7 +258,7 @@ run(state)
 os.write(1, f"{{model.weight.item()}}\\n".encode())
 """
 
-# Only the commits of a script's first TorchState survive its process.
+# The commits of an ObjectState do not survive its process. No later stage may start over either.
 UNRECOVERABLE = f"""{PREAMBLE}
 @hvd.elastic.run
 def run(state):

@@ -148,7 +148,7 @@ def test_elastic_sampler_redistributes_the_remainder(hvd, set_topology):
     sampler.reset()
     assert (len(sampler), list(sampler)) == (6, order[12::2])
     saved = sampler.state_dict()
-    sampler.set_epoch(0)
+    sampler.set_epoch(0)  # a pass has run since the reset
     assert (sampler.processed_num, list(sampler)) == (0, order[::2])
 
     set_topology(2, 3)

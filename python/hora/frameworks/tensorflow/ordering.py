@@ -35,7 +35,7 @@ _scopes_by_function: dict[str, frozenset[int]] = {}
 _unnamed_counts: weakref.WeakKeyDictionary[Any, collections.Counter[Hashable]] = (
     weakref.WeakKeyDictionary()
 )
-_dataset_collectives = SequenceCounter()
+_dataset_collectives = SequenceCounter("dataset collectives")
 
 
 def generate_name(kind: str, process_set: ProcessSet) -> str:

@@ -19,7 +19,7 @@ from hora.torch.algorithms.delta_codec import DeltaCodec
 from hora.torch.algorithms.host_group import is_on_this_host
 
 # Gives each optimizer a message tag. All ranks make their first exchanges in the same order.
-_tags = SequenceCounter()
+_tags = SequenceCounter("neighbor tags")
 
 
 class _Incoming(NamedTuple):

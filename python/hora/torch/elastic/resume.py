@@ -10,11 +10,13 @@ from hora import runtime
 from hora.errors import UsageError
 from hora.frameworks.elastic_state import commits_lost_error
 from hora.membership import detect
-from hora.torch.elastic.state.contents import Positions
+from hora.torch.elastic.distributed.fsdp import Layout
+from hora.torch.elastic.state.contents import EXTRA, Positions
 from hora.torch.elastic.storage.commit_memory import CommitMemory
 from hora.torch.elastic.storage.directory_lock import directory_locks, new_job_offset
 from hora.torch.elastic.storage.disk_checkpoint import DiskCheckpoint
 from hora.torch.elastic.storage.replication import complete, difference, exchange
+from hora.torch.elastic.storage.resharding import has_encoded_shards, needs_resharding, reshard
 from hora.torch.elastic.storage.resume_plan import (
     Commit,
     Plan,
@@ -27,7 +29,16 @@ from hora.torch.objects import allgather_object, broadcast_plain
 REPLICAS = "_replicas"  # in memory: the state differences of the ranks on the previous host
 RANKS = "_ranks"  # on disk: the state differences of the ranks other than 0
 COMMIT = "_commit"  # on disk: rank 0's Commit; absent in checkpoints of release 0.1
+STAGE = "_stage"  # the Stage; absent in the first call with a state
+RESULT = "_result"  # in the file for the end of a stage: the return value
 _GROUP_RANDOM_BITS = 30
+
+
+class Stage(NamedTuple):
+    """The position of a state in the calls of training functions."""
+
+    returns: int = 0  # the number of calls with this state that have returned
+    signature: str = ""  # of the current call; empty outside a call
 
 
 class Status(NamedTuple):
@@ -38,6 +49,9 @@ class Status(NamedTuple):
     is_resetting: bool  # the rank is about to run the reset callbacks
     has_checkpoint: bool
     has_subsets: bool  # an optimizer trains on a subset of the ranks
+    is_stale: bool = False  # the state lacks the result of an earlier stage
+    stage: Stage = Stage()
+    loaded: int = -1  # the state includes the checkpoints up to this number, from earlier stages
 
 
 class Resumed(NamedTuple):
@@ -51,6 +65,16 @@ class Resumed(NamedTuple):
     next_group: int
     statuses: list[Status]
     positions: Positions | None = None  # the data positions, once an exact plan has been loaded
+    stage: Stage = Stage()
+    result: tuple[Any] | None = None  # the encoded return value, if ``path`` is the end of the call
+
+
+class _File(NamedTuple):
+    path: Path
+    number: int
+    reader: int  # the rank that has read the file
+    base: dict[str, Any]  # the state of rank 0
+    others: dict[int, Any]  # on the reader, the differences of the other ranks
 
 
 class _Report(NamedTuple):
@@ -62,11 +86,15 @@ class _Report(NamedTuple):
 
 
 def resume(
-    memory: CommitMemory, checkpoint: DiskCheckpoint | None, status: Status, depth: int
+    memory: CommitMemory,
+    checkpoint: DiskCheckpoint | None,
+    status: Status,
+    depth: int,
+    layouts: list[Layout],
 ) -> Resumed:
     """Agrees on a commit and transfers the ranks' states. Collective.
 
-    This rank offers its last ``depth`` commits.
+    This rank offers its last ``depth`` commits. ``layouts`` are those of its sharded parameters.
 
     Raises ``UsageError`` on all ranks if the job has progress that it cannot resume from.
     """
@@ -75,38 +103,52 @@ def resume(
     has_survivor = any(item.is_survivor for item in statuses)
     parts = select_commit([report.commits for report in reports], has_survivor=has_survivor)
     plan = plan_from_memory(parts, by_number=any(item.has_subsets for item in statuses))
-    commit = next((part for part in parts if part), Commit())
+    current = [rank for rank, item in enumerate(statuses) if not item.is_stale]
+    commit = next(filter(None, [*(parts[rank] for rank in current), *parts]), Commit())
+    stage = Stage(max(item.stage.returns for item in statuses), statuses[0].stage.signature)
     groups = [item.group for report in reports for item in report.commits]
     found = None
     if any(item.has_checkpoint for item in statuses):
         directory_locks.job = next((item.job for item in reports if item.job), reports[0].random)
         if not commit.group:
-            after: int | None = -1
+            after: int | None = max(item.loaded for item in statuses)
         elif any(part and item.is_survivor for part, item in zip(parts, statuses, strict=True)):
             after = None
         else:  # a checkpoint of the same commit has the states that the memory lacks
             after = commit.number - (not plan.is_exact)
-        found = _read_checkpoint(checkpoint, after)
-    if found is not None:
-        commit, plan, data, path = found
-    elif not commit.group and (has_survivor or all(item.follows_commits for item in reports)):
+        found = _find_checkpoint(checkpoint, after)
+        found = found and _select_stage(checkpoint, found, stage)
+    is_new = not (has_survivor or all(item.follows_commits for item in reports))
+    data = result = None
+    if found is not None and RESULT in found.base:
+        result = (found.base[RESULT],)
+    elif found is not None:
+        stage = stage._replace(
+            returns=max(stage.returns, Stage(*found.base.get(STAGE, ())).returns)
+        )
+    if found is not None and (result is None or EXTRA in found.base):
+        commit, plan, data = _distribute_checkpoint(found, layouts)
+        result = result and ((data or {}).pop(RESULT, result[0]),)
+    elif found is None and not commit.group and not (is_new and current):
         raise commits_lost_error()
     else:
-        data, path = _read_memory(memory, parts, plan), None
+        data = _read_memory(memory, parts, plan)
     ranks = [rank for rank, state in enumerate(plan.assigned) if state is not None] or [0]
-    # A survivor's reset callbacks know the previous size. The initial state is that of rank 0.
+    # A survivor's reset callbacks know the previous size.
     root = next((rank for rank in ranks if statuses[rank].is_survivor), ranks[0])
     # The random bits distinguish the commits of groups that did not know of each other.
     count = 1 + (max(commit.group, *groups, 0) >> _GROUP_RANDOM_BITS)
     next_group = (count << _GROUP_RANDOM_BITS) + reports[0].random - 1
-    return Resumed(commit, plan, root if commit.group else 0, data, path, next_group, statuses)
+    root = root if commit.group else min(current, default=0)  # supplies the initial state
+    path = found.path if found and commit.group else None
+    return Resumed(commit, plan, root, data, path, next_group, statuses, None, stage, result)
 
 
 def _gather_reports(commits: list[Commit], status: Status) -> list[_Report]:
     follows = detect.session.follows_commits()
     own = _Report(status, commits, follows, directory_locks.job, new_job_offset())
     reports = [
-        _Report(Status(*item[0]), [Commit(*commit) for commit in item[1]], *item[2:])
+        _Report(_status(*item[0]), [Commit(*commit) for commit in item[1]], *item[2:])
         for item in allgather_object(own, "hora.elastic.reports", allow_pickle=False)
     ]
     for rank, report in enumerate(reports):
@@ -116,6 +158,11 @@ def _gather_reports(commits: list[Commit], status: Status) -> list[_Report]:
                 f"{', '.join(sorted(names))}"
             )
     return reports
+
+
+def _status(*fields: Any) -> Status:
+    status = Status(*fields)
+    return status._replace(stage=Stage(*status.stage))
 
 
 def _read_memory(
@@ -153,21 +200,25 @@ def _distribute(plan: Plan, stored: dict[int, Any], base: Any) -> dict[str, Any]
     return data
 
 
-def _read_checkpoint(
-    checkpoint: DiskCheckpoint | None, after: int | None
-) -> tuple[Commit, Plan, dict[str, Any] | None, Path] | None:
-    """Locks the directory and distributes the newest checkpoint above ``after``. Collective.
+def _find_checkpoint(
+    checkpoint: DiskCheckpoint | None, after: int | None, stage: int | None = None
+) -> _File | None:
+    """Locks the directory and reads the newest checkpoint above ``after``. Collective.
 
-    Hosts may have separate file systems, so each looks for a checkpoint.
+    With ``stage``, reads the end of that stage instead. Hosts may have separate file systems, so
+    each looks for the file.
     """
     data: dict[str, Any] = {}
-    number, error, damaged = -1, "", []
+    number, error, damaged, path = -1, "", [], ""
     try:
         if checkpoint is not None:
             directory_locks.acquire(checkpoint.directory)
-            if after is not None and runtime.local_rank() == 0:
+            if stage is not None and runtime.local_rank() == 0:
+                data, path = checkpoint.read_stage(stage) or {}, str(checkpoint.stage_path(stage))
+                number = data[COMMIT][2] if data else -1
+            elif after is not None and runtime.local_rank() == 0:
                 number, data = checkpoint.newest(after) or (-1, {})
-                damaged = list(map(str, checkpoint.damaged))
+                damaged, path = list(map(str, checkpoint.damaged)), str(checkpoint.path(number))
     except UsageError as failure:
         error = str(failure)
     except OSError as failure:
@@ -175,7 +226,6 @@ def _read_checkpoint(
             f"keep_in: rank {runtime.rank()} cannot read a checkpoint: {failure}. Make it "
             "readable, or move it away to resume from an older one"
         )
-    path = str(checkpoint.path(number)) if checkpoint else ""
     own = number, path, error, damaged
     gathered = allgather_object(own, "hora.elastic.checkpoints", allow_pickle=False)
     numbers, paths, errors, all_damaged = zip(*gathered, strict=True)
@@ -189,16 +239,63 @@ def _read_checkpoint(
             )
         return None
     reader = numbers.index(max(numbers))
-    stored = data.pop(RANKS, {})
+    others = data.pop(RANKS, {})
     base = broadcast_plain(lambda: data, reader, "the checkpoint", "hora.elastic.base")
-    size = runtime.size()
+    return _File(Path(paths[reader]), max(numbers), reader, base, others)
+
+
+def _select_stage(checkpoint: DiskCheckpoint | None, newest: _File, own: Stage) -> _File:
+    """Returns the end of the current call if ``newest`` is from a later one. Collective."""
+    stored = Stage(*newest.base.get(STAGE, ()))
+    if not own.signature or stored.returns <= own.returns:
+        return newest
+    end = _find_checkpoint(checkpoint, None, own.returns + 1)
+    ended = end and Stage(*end.base[STAGE])
+    if end and ended and ended.signature == own.signature and RESULT in end.base:
+        return end
+    if own.signature == stored.signature:  # the script omits or repeats calls by itself
+        return newest
+    if not ended:
+        reason = f"the file stage-{own.returns + 1}.safetensors is missing or damaged"
+    elif ended.signature != own.signature:
+        reason = f"the saved call was {ended.signature}. Make the same calls as that job"
+    else:
+        reason = "its return value was not saved. Return plain data, arrays or tensors"
+    raise UsageError(
+        f"keep_in: {newest.path} is from call {stored.returns + 1} with this state, "
+        f"{stored.signature}, and the job cannot skip call {own.returns + 1}, {own.signature}: "
+        f"{reason}. Use an empty directory to start over"
+    )
+
+
+def _distribute_checkpoint(
+    file: _File, layouts: list[Layout]
+) -> tuple[Commit, Plan, dict[str, Any] | None]:
+    """Returns the commit of a checkpoint, its plan and this rank's part. Collective."""
+    base, reader, size = file.base, file.reader, runtime.size()
     if COMMIT not in base:  # release 0.1 stored only the state of rank 0
         base.pop("_group", None)
-        commit = Commit(group=1, serial=max(numbers), number=max(numbers), size=size)
-        return commit, plan_from_disk(reader, size, size), base, Path(paths[reader])
+        commit = Commit(group=1, serial=file.number, number=file.number, size=size)
+        return commit, plan_from_disk(reader, size, size), base
     commit = Commit(*base.pop(COMMIT))
     plan = plan_from_disk(reader, commit.size, size)
-    return commit, plan, _distribute(plan, {0: base, **stored}, base), Path(paths[reader])
+    if not (has_encoded_shards(base) and _must_reshard(base, commit, layouts)):
+        return commit, plan, _distribute(plan, {0: base, **file.others}, base)
+    states: dict[int, Any] = {}
+
+    def reshard_states() -> None:
+        others = {rank: complete(part, base) for rank, part in file.others.items()}
+        states.update(reshard({0: base, **others}, layouts, size))
+
+    broadcast_plain(reshard_states, reader, "the checkpoint", "hora.elastic.resharded")
+    return commit, plan._replace(is_resharded=True), exchange(states)[reader]
+
+
+def _must_reshard(base: dict[str, Any], commit: Commit, layouts: list[Layout]) -> bool:
+    """Returns whether the size or a device mesh has changed. Collective."""
+    is_changed = commit.size != runtime.size() or needs_resharding(base, layouts)
+    # Only rank 0 has the meshes of ``base``, if the ranks use different ones.
+    return bool(broadcast_plain(lambda: is_changed, 0, "a flag", "hora.elastic.meshes"))
 
 
 def warn_of_lost_states(resumed: Resumed, *, is_rank_local: bool) -> None:

@@ -2,23 +2,33 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import warnings
-from typing import Any, NamedTuple
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 
 from hora import runtime
 from hora.core.ops import SequenceCounter
 from hora.errors import UsageError
+from hora.frameworks.elastic_state import BaseState
 from hora.membership import detect
+from hora.torch.elastic import final_state
+from hora.torch.elastic.distributed.fsdp import find_layouts
 from hora.torch.elastic.object_state import ObjectState
 from hora.torch.elastic.resume import (
     COMMIT,
     RANKS,
     REPLICAS,
+    RESULT,
+    STAGE,
     Resumed,
+    Stage,
     Status,
     resume,
     warn_of_lost_states,
@@ -38,6 +48,7 @@ from hora.torch.elastic.state.outdated_iterators import check_iterator
 from hora.torch.elastic.state.recovery_warnings import WARNINGS, causes_at_recovery
 from hora.torch.elastic.state.replicated_tensors import ReplicatedTensors
 from hora.torch.elastic.state.unfinished_passes import check_saved_pass
+from hora.torch.elastic.state.value_encoding import ValueEncoding
 from hora.torch.elastic.storage.commit_memory import CommitMemory
 from hora.torch.elastic.storage.directory_lock import directory_locks
 from hora.torch.elastic.storage.disk_checkpoint import DiskCheckpoint
@@ -60,6 +71,14 @@ class _Agreement(NamedTuple):
     writes_checkpoint: bool
 
 
+class _StageEnd(NamedTuple):
+    """The end of a call, which ``keep_in`` writes to disk once the next call starts."""
+
+    stage: Stage
+    result: memoryview | None  # None if the return value needs pickle
+    read_final: Callable[[], bytes]
+
+
 class TorchState(ObjectState):
     """The state of a PyTorch training loop. Each argument becomes an attribute.
 
@@ -69,7 +88,7 @@ class TorchState(ObjectState):
     Modules, optimizers, generators and other objects with ``state_dict`` and ``load_state_dict``
     are restored in place. Other values are copied. A commit also covers gradients, training modes,
     ``requires_grad``, all buffers and the global random number generators, for each rank. Under
-    ``horarun --min-np``, the commits of the first ``TorchState`` of a process survive its death.
+    ``horarun --min-np``, the commits of the state that is training survive the process's death.
 
     Training starts from the state of rank 0, except that each rank keeps its own generators and its
     own iterables with a ``state_dict``, such as data loaders. See also ``keep_per_rank``.
@@ -78,7 +97,9 @@ class TorchState(ObjectState):
         UsageError: A value could not be restored. ``commit`` raises it for later values.
     """
 
-    _memory_in_use = False
+    _memory_in_use = False  # the first state has horarun's memory until another one trains
+    _memory_owner: ClassVar[Callable[[], TorchState | None]] = staticmethod(lambda: None)
+    _trained_directories: ClassVar[set[Path]] = set()
 
     def __init__(
         self,
@@ -95,7 +116,14 @@ class TorchState(ObjectState):
         self._contents = Contents(self, given)
         descriptors = [] if TorchState._memory_in_use else detect.session.checkpoint_memory_fds()
         TorchState._memory_in_use = True
+        if descriptors:
+            TorchState._memory_owner = weakref.ref(self)
         self._snapshot = CommitMemory(descriptors)
+        self._stage = Stage()
+        self._stage_index: int | None = None  # among all calls of the script
+        self._stage_end: _StageEnd | None = None
+        self._result: tuple[Any] | None = None  # the call's encoded return value, from disk
+        self._loaded = -1  # see Status
         self._frozen = FrozenParameters()
         self._positions: Positions | None = None  # set while sync saves what _resume has loaded
         self._checkpoint: DiskCheckpoint | None = None
@@ -140,6 +168,13 @@ class TorchState(ObjectState):
             self._contents.is_on_disk = self._checkpoint is not None
         self._is_strict = strict
         self._must_resume = self._commits == 0 and not self._checkpoint.is_empty()
+        if self._must_resume and self._checkpoint.directory in TorchState._trained_directories:
+            warnings.warn(
+                f"keep_in: this state resumes from the checkpoints of another state of this "
+                f"process, in {self._checkpoint.directory}. To train another model, as in the next "
+                "fold of a cross-validation, give it its own directory",
+                stacklevel=2,
+            )
 
     def keep_on_another_host(self) -> None:
         """Replicates each rank's local state to the next host at every commit.
@@ -232,11 +267,13 @@ class TorchState(ObjectState):
 
     def save(self) -> None:
         """Writes the state to memory and, during a commit, to replicas and to disk."""
-        if self._resumed_in is None and self._has_commits():
+        if self._resumed_in is None and self._has_commits(of_any_stage=True):
             return  # the memory holds the commits of the process that this one replaces
         data, agreement = self._contents.capture(self._positions), self._agreement
         if agreement:
             self._contents.warn_of_new_keys(data)
+        if self._stage.returns:
+            data[STAGE] = tuple(self._stage)
         replicas = replicate_state(data) if agreement and self._is_replicated else {}
         commit = Commit(self._group, self._serial + 1, self._commits)
         if self._group and runtime.is_initialized():
@@ -253,8 +290,8 @@ class TorchState(ObjectState):
                 stored = Commit(max(commit.group, 1), *commit[1:3], size=runtime.size())
                 self._checkpoint.maybe_write(commit.number, {**data, COMMIT: stored, RANKS: others})
 
-    def _has_commits(self) -> bool:
-        return any(commit.size for commit in self._snapshot.commits())
+    def _has_commits(self, *, of_any_stage: bool = False) -> bool:
+        return any(commit.size for commit in self._snapshot.commits(of_any_stage=of_any_stage))
 
     def _on_interrupt(self) -> None:
         if not self._is_saved:  # the next group resumes from memory, so save the steps since then
@@ -263,9 +300,97 @@ class TorchState(ObjectState):
 
     def _on_exit(self) -> None:
         if self._checkpoint is not None:
+            TorchState._trained_directories.add(self._checkpoint.directory)
             self._checkpoint.wait()
             directory_locks.release(self._checkpoint.directory)
             self._checkpoint.report_errors()
+
+    # --- stages ----------------------------------------------------------------------------------
+
+    def _enter_stage(self, stage: int, signature: str, *, is_stale: bool) -> None:
+        """Starts from the current values: the commits of earlier calls lack the later changes."""
+        super()._enter_stage(stage, signature, is_stale=is_stale)
+        self._stage, self._result = self._stage._replace(signature=signature), None
+        has_new_memory = self._take_launcher_memory()
+        is_first = self._stage_index is None and (not stage or self._snapshot.is_private)
+        if has_new_memory or not (is_first or stage == self._stage_index):
+            if self._resumed_in is not None:
+                self._loaded = self._commits
+            self._snapshot.stage, self._group = stage, 0
+            self._resumed_in, self._resumed, self._is_survivor = None, None, False
+        self._stage_index = stage
+
+    def _take_launcher_memory(self) -> bool:
+        """Moves the memory that survives this process to this state. Returns False if needless."""
+        if not self._snapshot.is_private:
+            return False
+        if not (descriptors := detect.session.checkpoint_memory_fds()):
+            return False
+        if (owner := TorchState._memory_owner()) is not None:
+            owner._snapshot = owner._snapshot.private_copy()
+        TorchState._memory_owner = weakref.ref(self)
+        self._snapshot = CommitMemory(descriptors)
+        return True
+
+    def _stored_result(self) -> tuple[Any] | None:
+        return self._result and (self._result_encoding().decode(self._result[0]),)
+
+    def _before_return(self) -> None:
+        for entry in self._contents.entries():
+            entry.after_call()
+
+    def _on_return(self, result: Any, read_final: Callable[[], bytes]) -> None:
+        self._stage_end = None
+        if self._keeps_stages() and self._result is None:
+            packed = None
+            with contextlib.suppress(UsageError):  # a restart that needs the value reports this
+                packed = final_state.to_bytes(self._result_encoding().encode(result, "the result"))
+            self._stage_end = _StageEnd(self._stage, packed, read_final)
+        self._stage, self._result = Stage(self._stage.returns + 1), None
+
+    def _keeps_stages(self) -> bool:
+        return self._checkpoint is not None or self._any_checkpoint
+
+    def _write_stage_end(self) -> None:
+        """Writes the end of the previous call with this state to disk. Collective."""
+        end = self._stage_end
+        final = end.read_final() if end else b""
+        lacks = [end is None, end is None or end.result is None, not final]
+        lacks_end, lacks_result, lacks_state = self._allreduce_max(lacks, "hora.elastic.stage")
+        if end is None or lacks_end:
+            return
+        data = {} if lacks_state else final_state.read_final(final)
+        data[STAGE] = tuple(end.stage)
+        if end.result is not None and not lacks_result:
+            data[RESULT] = final_state.from_bytes(end.result)
+        others = gather_states(data)
+        if self._checkpoint is not None and runtime.rank() == 0:
+            commit = Commit(1, 0, self._commits, size=runtime.size())
+            stored = {**data, COMMIT: commit, RANKS: others}
+            self._checkpoint.write_stage(end.stage.returns + 1, stored)
+
+    def _dump_final(self, limit: int) -> bytes | memoryview | None:
+        if type(self).save is not TorchState.save:
+            return BaseState._dump_final(self, limit)
+        return final_state.dump_final(self._contents, self._snapshot, self._commits, limit)
+
+    def _load_final(self, content: bytes, *, is_own: bool) -> bool:
+        self._commits, is_exact = final_state.load_final(
+            self._contents, self._snapshot, content, is_own=is_own
+        )
+        self._loaded, self._must_resume = self._commits, False
+        return is_exact
+
+    def _dump_result(self, result: Any) -> bytes | memoryview:
+        encoding = self._result_encoding(stays_in_memory=True)
+        return final_state.to_bytes(encoding.encode(result, "the result"))
+
+    def _load_result(self, content: bytes) -> Any:
+        return self._result_encoding(stays_in_memory=True).decode(final_state.from_bytes(content))
+
+    def _result_encoding(self, *, stays_in_memory: bool = False) -> ValueEncoding:
+        own = self._result_references()
+        return self._contents.encoding(own, refers_to_parts=True, stays_in_memory=stays_in_memory)
 
     # --- resuming --------------------------------------------------------------------------------
 
@@ -304,6 +429,10 @@ class TorchState(ObjectState):
             for entry in self._contents.entries():
                 entry.after_sync()
             self._contents.prepare_loaders()
+            if self._result is not None:
+                return  # after a failure, the ranks have to find the finished call on disk again
+            if self._resumed and not self._resumed.commit.group and self._any_checkpoint:
+                self._write_stage_end()
             self._positions = self._resumed.positions if self._resumed else None
             self._agreement = self._agree(new_commits=0)
             self.save()
@@ -311,7 +440,8 @@ class TorchState(ObjectState):
                 barrier()  # the next commit may overwrite the shared memory of the previous group
         finally:
             self._agreement = self._resumed = self._positions = None
-        self._is_survivor = True
+        if not self._is_survivor:
+            self._is_survivor, self._stage_end = True, None
 
     def newest_rank(self) -> int:
         """Returns a rank that holds the newest commit. Collective."""
@@ -342,14 +472,18 @@ class TorchState(ObjectState):
         try:
             # A subclass that saves more than this class keeps only its last commit.
             depth = 2 if type(self).save is TorchState.save else 1
-            status = Status([*contents.names, *contents.nested_data()], *flags)
-            resumed = resume(self._snapshot, checkpoint, status, depth)
+            names = [*contents.names, *contents.nested_data()]
+            status = Status(names, *flags, self._is_stale, self._stage, self._loaded)
+            layouts = find_layouts([contents.objects(), contents.capture_values()])
+            resumed = resume(self._snapshot, checkpoint, status, depth, layouts)
             self._load(resumed, is_fresh=is_fresh)
         except UsageError:
             if checkpoint is not None:
                 checkpoint.protect_existing()
             raise
-        commit, statuses = resumed.commit, resumed.statuses
+        commit, statuses, self._result = resumed.commit, resumed.statuses, resumed.result
+        returns = max(resumed.stage.returns, self._stage.returns)
+        self._stage = self._stage._replace(returns=returns)
         if commit.group:
             self._warn_of_loaders(resumed.data or {})
         self._group, self._serial, self._commits = resumed.next_group, commit.serial, commit.number
@@ -365,7 +499,7 @@ class TorchState(ObjectState):
     def _load(self, resumed: Resumed, *, is_fresh: bool) -> None:
         contents, commit = self._contents, resumed.commit
         sharded = [entry.name for entry in contents.entries() if entry.is_sharded]
-        if sharded and commit.group and not resumed.plan.is_exact:
+        if sharded and commit.group and not (resumed.plan.is_exact or resumed.plan.is_resharded):
             held = sorted(resumed.plan.holders)
             raise UsageError(
                 f"cannot resume '{sharded[0]}': it is sharded over {commit.size} ranks, but the "
@@ -376,13 +510,25 @@ class TorchState(ObjectState):
         warn_of_lost_states(resumed, is_rank_local=is_rank_local or bool(contents.per_rank))
         if resumed.path is not None and not self._is_strict:
             broadcast_state(contents, 0)  # for the attributes that the checkpoint lacks
+        if resumed.result is not None and resumed.path is None and runtime.rank() == 0:
+            warnings.warn(
+                f"keep_in: the job skips {self._stage.signature}, which has finished, but its "
+                "final state was not saved. The script sees an older state until it reaches the "
+                "call of the checkpoint. Raise HORA_STAGE_MEMORY_BYTES to prevent this",
+                stacklevel=2,
+            )
         is_current = is_fresh and not commit.group and not resumed.plan.moves
         if resumed.data is None or is_current:
             return
+        stage = Stage(*resumed.data.pop(STAGE, ()))
+        self._stage = self._stage._replace(returns=max(stage.returns, self._stage.returns))
         if resumed.path is not None:
             self._check_names(resumed.data, str(resumed.path))
             if EXTRA not in resumed.data and runtime.rank() == 1:
                 self._warn_of_copies(resumed.path)
+        if resumed.plan.assigned[runtime.rank()] is None:  # it has its shards in rank 0's state
+            for name in contents.per_rank_keys():
+                resumed.data.pop(name, None)
         contents.load(resumed.data, str(resumed.path or f"commit {commit.number}"))
 
     def _warn_of_loaders(self, data: dict[str, Any]) -> None:

@@ -56,8 +56,8 @@ __all__ = ["DistributedOptimizer"]
 
 # Numbers the optimizers of each process set in order of construction, which is the same on all
 # ranks. Two optimizers (of a GAN, for example) can therefore have parameters of the same name.
-_constructed = SequenceCounter()
-_verified = SequenceCounter()  # numbers the optimizers in the order of their first steps
+_constructed = SequenceCounter("optimizers")
+_verified = SequenceCounter("first steps")  # numbers the optimizers in the order of these steps
 before_join_hooks.append(_verified.restart)  # a rank may join before its first step
 
 

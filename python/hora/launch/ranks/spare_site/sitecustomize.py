@@ -19,7 +19,7 @@ def wait_for_assignment() -> None:
         with contextlib.suppress(Exception):  # the rank's own import will report the error
             importlib.import_module(name)
     channel = socket.socket(fileno=int(os.environ["HORA_BOOTSTRAP_FD"]))
-    packet, descriptors, _, _ = socket.recv_fds(channel, _MESSAGE_LIMIT_BYTES, 6)
+    packet, descriptors, _, _ = socket.recv_fds(channel, _MESSAGE_LIMIT_BYTES, 7)
     channel.detach()  # hora.init() reads the next message
     if not packet:
         os._exit(0)

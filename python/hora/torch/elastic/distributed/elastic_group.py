@@ -12,6 +12,7 @@ from torch._C._distributed_c10d import HashStore
 
 from hora import _core
 from hora.errors import ErrorReason, HoraError, PeerFailedError, ShutDownError, UsageError
+from hora.frameworks.stages.replay import stages
 from hora.torch.distributed.collectives import backend_of
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.dist_errors import add_dist_class
@@ -27,7 +28,7 @@ class ElasticProcessGroup(ReconfigurableProcessGroup):
     start disconnected. A disconnected group skips barriers and rejects all other operations.
     """
 
-    is_in_setup = True  # the training function has not been entered yet
+    is_in_setup = True  # the script is outside the training function
     supports_reconfigure = False  # the launcher chooses the members, not the script
 
     def reconfigure(self, *_: Any, **__: Any) -> NoReturn:
@@ -69,7 +70,8 @@ class ElasticProcessGroup(ReconfigurableProcessGroup):
             return collective()
         if self.is_connected:
             try:
-                return collective()
+                with stages.optional_collectives():
+                    return collective()
             except (PeerFailedError, ShutDownError):
                 self.disconnect()
         return None
@@ -100,6 +102,6 @@ def elastic_backend_of(group: Any) -> ElasticProcessGroup | None:
 def _reject(name: str, *_: Any, **__: Any) -> NoReturn:
     raise UsageError(
         f"{name}: a rank of this elastic job has failed, and the process group is not connected "
-        "until the training function starts. Move the call into the function that hvd.elastic.run "
+        "outside the training function. Move the call into the function that hvd.elastic.run "
         "wraps"
     )

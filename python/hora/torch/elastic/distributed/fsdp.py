@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -17,6 +17,14 @@ from hora.torch_patches.private_names import require
 
 _DTENSOR_MODULE = "torch.distributed.tensor"
 _FIELDS = ("dim", "split_factor", "reduce_op")  # the constructor arguments of the placements
+
+
+class Layout(NamedTuple):
+    """Plain data that describes how a ``DTensor`` is distributed."""
+
+    mesh: str
+    placements: list[list[Any]]  # the name of the class and its arguments, by mesh dimension
+    shape: list[int]
 
 
 def uses_dtensors() -> bool:
@@ -31,22 +39,30 @@ def is_dtensor(value: object) -> bool:
 
 def has_shards(value: object) -> bool:
     """Returns whether a container, module or optimizer holds a ``DTensor`` or an FSDP2 module."""
-    return any(True for _ in _meshes(value))
+    return any(True for _ in _dtensors(value))
 
 
 def find_meshes(value: object) -> dict[str, Any]:
     """Returns the device meshes that ``has_shards`` finds, by their description."""
-    return {_describe(mesh): mesh for mesh in _meshes(value)}
+    return {_describe(tensor.device_mesh): tensor.device_mesh for tensor in _dtensors(value)}
+
+
+def find_layouts(value: object) -> list[Layout]:
+    """Returns the distinct layouts of the tensors that ``has_shards`` finds."""
+    return list({repr(layout): layout for layout in map(_layout, _dtensors(value))}.values())
 
 
 def split_dtensor(tensor: Any) -> list[Any]:
     """Returns this rank's shard and the plain data that describes the whole tensor."""
+    return [tensor.detach().to_local(), *_layout(tensor), tensor.stride()]
+
+
+def _layout(tensor: Any) -> Layout:
     placements = [
         [type(item).__name__, {key: getattr(item, key) for key in _FIELDS if hasattr(item, key)}]
         for item in tensor.placements
     ]
-    layout = [_describe(tensor.device_mesh), placements, list(tensor.shape), tensor.stride()]
-    return [tensor.detach().to_local(), *layout]
+    return Layout(_describe(tensor.device_mesh), placements, list(tensor.shape))
 
 
 def make_dtensor(parts: list[Any], meshes: Mapping[str, Any]) -> torch.Tensor:
@@ -120,15 +136,15 @@ def _leaves(value: object) -> Iterator[Any]:
         yield value
 
 
-def _meshes(value: object) -> Iterator[Any]:
-    """Yields the device mesh of each ``DTensor``. FSDP2 may have gathered a module's parameters."""
+def _dtensors(value: object) -> Iterator[Any]:
+    """Yields each ``DTensor``. FSDP2 may have gathered a module's parameters."""
     for leaf in _leaves(value) if uses_dtensors() else ():
         tensors = [leaf]
         if isinstance(leaf, torch.nn.Module):
             tensors = [*leaf.parameters(), *(item.sharded_param for item in _fsdp_parameters(leaf))]
         elif isinstance(leaf, torch.optim.Optimizer):
             tensors = [item for group in leaf.param_groups for item in group["params"]]
-        yield from (tensor.device_mesh for tensor in tensors if is_dtensor(tensor))
+        yield from filter(is_dtensor, tensors)
 
 
 def _fsdp_states(value: object) -> Iterator[Any]:

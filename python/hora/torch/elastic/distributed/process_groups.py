@@ -34,6 +34,7 @@ from hora.errors import (
     StallError,
     UsageError,
 )
+from hora.frameworks.stages.replay import stages
 from hora.membership import detect, launcher_protocol
 from hora.membership.store import LOOPBACK, choose_address, split_endpoint
 from hora.membership.topology import Bootstrap
@@ -90,15 +91,16 @@ class GroupRecovery:
 
     def __init__(self) -> None:
         self._generation: int | None = None  # the generation in which the groups are connected
-        self._is_in_setup = True  # the training function has not been entered yet
+        self._is_in_setup = True  # the script is outside the training function
+        self._has_joined = False  # an attempt has started, so this process runs with the others
         self._is_initializing = False
 
     def init_default_group(self, original: Callable[..., None], arguments: dict[str, Any]) -> None:
         """Creates the default group, which is disconnected unless all ranks run this call."""
         store = None
-        if self._is_in_setup and _assignment().generation == 1:
+        if not self._has_joined and _assignment().generation == 1:
             runtime.init()  # forms a later generation if a rank fails
-        if not self._is_in_setup or _assignment().generation == 1:
+        if self._has_joined or _assignment().generation == 1:
             with self._tolerating_failure_in_setup():
                 store = _open_store(arguments.get("timeout") or default_pg_timeout)
                 self._generation = _assignment().generation
@@ -122,7 +124,7 @@ class GroupRecovery:
         group = ElasticProcessGroup(spec)
         group.is_in_setup = self._is_in_setup
         if self._generation is not None:
-            with self._tolerating_failure_in_setup():
+            with self._tolerating_failure_in_setup(), stages.optional_collectives():
                 group.connect(spec)
         return group
 
@@ -138,7 +140,8 @@ class GroupRecovery:
     @contextmanager
     def attempt(self, state: Recoverable) -> Iterator[None]:
         """Encloses one call of the training function."""
-        self._is_in_setup = False
+        was_in_setup, self._is_in_setup = self._is_in_setup, False
+        is_first, self._has_joined = not self._has_joined, True
         existing, group_count = list(_world.pg_map), _world.group_count
         attributes = getattr(state, "__dict__", {})
         by_slot = allows_new_root(state)
@@ -146,8 +149,15 @@ class GroupRecovery:
             detect.session.send_to_launcher(launcher_protocol.KeepRanks(by_slot=True))
         try:
             if _is_default_group_elastic():
+                if is_first:
+                    _warn_if_rank_differs(_groups()[0])
                 self._prepare(attributes, by_slot)
             yield
+            if (list(_world.pg_map), _world.group_count) != (existing, group_count):
+                stages.add_obstacle(
+                    f"call {stages.index + 1} creates or destroys process groups. Do that before "
+                    "or after the function"
+                )
         except RuntimeError as error:
             cause = _cause_of(error)
             is_fatal = isinstance(cause, (UsageError, MismatchError))
@@ -160,14 +170,16 @@ class GroupRecovery:
             if cause is error:
                 raise
             raise cause from error
+        finally:  # a new process runs the code between two calls alone, like the setup code
+            self._is_in_setup = was_in_setup
+            for group in _groups():
+                group.is_in_setup = was_in_setup
 
     def _prepare(self, attributes: dict[str, Any], by_slot: bool) -> None:
         """Rejects what cannot be recovered, and connects the groups if necessary. Collective."""
         _reject_other_backends()
         ddp.reject_unrecoverable()
         fsdp.reject_unrecoverable(attributes)
-        if _groups()[0].is_in_setup:
-            _warn_if_rank_differs(_groups()[0])
         for group in _groups():
             group.is_in_setup = False
         is_connected = all(group.is_connected for group in _groups())

@@ -14,7 +14,6 @@ import torch
 from hora import runtime
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set
-from hora.torch.elastic.distributed.fsdp import has_shards
 from hora.torch.elastic.state.contents import Contents, naming_misfit
 from hora.torch.elastic.state.entries import Entry, Share
 from hora.torch.objects import allgather_object, broadcast_plain
@@ -27,24 +26,25 @@ def broadcast_state(contents: Contents, root: int) -> None:
 
     Every rank keeps its own shards and its per-rank entries.
     """
-    _broadcast_values(contents, root, is_initial=True)
     for entry, process_set in _entries_with_sets(contents):
         if process_set is not None and not entry.is_sharded:
             sender = root if root in process_set.ranks else process_set.ranks[0]
             with naming_misfit(f"the state of rank {sender}", entry):
-                entry.broadcast(sender, process_set, _sharer(contents, sender, process_set))
+                share = _sharer(contents, sender, process_set, entry.refers_to_parts)
+                entry.broadcast(sender, process_set, share)
     if has_subsets(contents):  # a module may also have parameters that all ranks train
         for entry in contents.entries():
             if _trains_on_all_ranks(entry.value) and not entry.is_per_rank:
                 broadcast_parameters(entry.parameters(), root)
+    _broadcast_values(contents, root, is_initial=True)
 
 
 def complete_state(contents: Contents, root: int, holders: Collection[int]) -> None:
     """Completes a commit that the ranks ``holders`` have loaded in a changed group. Collective.
 
-    The other ranks copy a holder's state. Holders keep their rank-local entries.
+    The other ranks copy a holder's state. Holders keep their rank-local entries. All ranks must
+    have loaded their shards.
     """
-    _broadcast_values(contents, root, is_initial=False)
     is_holder = runtime.rank() in holders
     for entry in () if is_holder else contents.entries():
         entry.before_load()
@@ -59,13 +59,16 @@ def complete_state(contents: Contents, root: int, holders: Collection[int]) -> N
             )
         if process_set is None:
             continue
-        share = _sharer(contents, senders[0], process_set)
+        share = _sharer(contents, senders[0], process_set, entry.refers_to_parts)
+        is_sharded = entry.is_sharded
         with naming_misfit(f"the state of rank {senders[0]}", entry):
-            if any(rank not in holders for rank in ranks):
+            if not is_sharded and any(rank not in holders for rank in ranks):
                 state, extra = share(entry.capture)
                 if not is_holder:
                     entry.adopt(state, extra)
-            entry.align(share)
+            if not is_sharded or isinstance(entry.value, torch.optim.Optimizer):
+                entry.align(share)
+    _broadcast_values(contents, root, is_initial=False)
 
 
 def complete_positions(contents: Contents, root: int, holders: Collection[int], size: int) -> None:
@@ -118,18 +121,22 @@ def _broadcast_values(contents: Contents, root: int, *, is_initial: bool) -> Non
         return {
             name: value
             for name, value in values.items()
-            if not (contents.is_marked(name) or has_shards(value))
+            if not (contents.is_marked(name) or contents.has_shards(value))
         }
 
-    values = _sharer(contents, root, global_process_set, contents.nested_data())(capture)
+    values = _sharer(contents, root, global_process_set, True, contents.nested_data())(capture)
     if runtime.rank() != root:
         contents.load_values(values, is_initial=is_initial)
 
 
 def _sharer(
-    contents: Contents, root: int, process_set: ProcessSet, own: Mapping[str, Any] | None = None
+    contents: Contents,
+    root: int,
+    process_set: ProcessSet,
+    refers_to_parts: bool = False,
+    own: Mapping[str, Any] | None = None,
 ) -> Share:
-    encoding = contents.encoding(own)
+    encoding = contents.encoding(own, refers_to_parts=refers_to_parts)
 
     def share(make: Callable[[], Any]) -> Any:
         def encode() -> Any:

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from hora.config.env_vars import get_value
 from hora.errors import UsageError
+from hora.torch.elastic.distributed import fsdp
 from hora.torch.elastic.state.entries import (
     Entry,
     GeneratorEntry,
@@ -109,6 +110,10 @@ class Contents:
         """Returns whether an attribute, or its container, is marked as per-rank."""
         return name in self.per_rank or name.partition("[")[0] in self.per_rank
 
+    def per_rank_keys(self) -> set[str]:
+        """Returns the keys in a result of ``capture`` that no rank copies from another."""
+        return {RANDOM, *self.per_rank, *(item.name for item in self.entries() if item.is_per_rank)}
+
     def positions(self) -> list[PerRankEntry]:
         """Returns the entries of generators and data positions, in the same order on all ranks."""
         found = [entry for entry in self.entries() if isinstance(entry, PerRankEntry)]
@@ -138,14 +143,30 @@ class Contents:
             if not self.is_marked(path)
         }
 
-    def encoding(self, own: Mapping[str, Any] | None = None) -> ValueEncoding:
+    def encoding(
+        self,
+        own: Mapping[str, Any] | None = None,
+        *,
+        refers_to_parts: bool = False,
+        stays_in_memory: bool = False,
+    ) -> ValueEncoding:
         """Returns the converter for this state's values. It stores only the names of ``own``."""
         reason = ""
-        if self.is_on_disk:
+        if self.is_on_disk and not stays_in_memory:
             reason = "keep_in() stores no pickles. Convert it to plain data, arrays or tensors"
         elif get_value("HORA_NO_PICKLE", os.environ) != "0":
             reason = "HORA_NO_PICKLE=1 forbids it. Convert it to plain data, arrays or tensors"
-        return ValueEncoding({**self.objects(), **(own or {})}, reason, self._verified)
+        objects = {**self.objects(), **(own or {})}
+        return ValueEncoding(objects, reason, self._verified, refers_to_parts=refers_to_parts)
+
+    def has_shards(self, value: Any) -> bool:
+        """Returns whether a value holds a ``DTensor``, also as an attribute of an object."""
+        if fsdp.has_shards(value):
+            return True
+        encoding = self.encoding(self.nested_data(), refers_to_parts=True)
+        if fsdp.uses_dtensors():
+            encoding.encode(value, "the state")
+        return encoding.has_shards
 
     def capture(self, loaded: Positions | None = None) -> dict[str, Any]:
         """Returns plain data that shares tensors with the state.
@@ -159,13 +180,17 @@ class Contents:
         for entry in entries:
             entry.before_capture()
         random_state = get_random_state() | find_causes(entry.value for entry in entries)
-        data: dict[str, Any] = {**self.capture_values(), EXTRA: {}, RANDOM: random_state}
+        referring = self.capture_values()  # a module must store its parts, and not their names
+        data: dict[str, Any] = {**dict.fromkeys(referring), EXTRA: {}, RANDOM: random_state}
         objects = self.objects()
         kept = {name: item for name, item in (loaded or {}).items() if item[0] is objects[name]}
         for entry in entries:
             parts = (None, None) if entry.name in kept else entry.capture()
             data[entry.name], data[EXTRA][entry.name] = parts
+            if entry.refers_to_parts:
+                referring[entry.name], data[entry.name] = data[entry.name], None
         encoded: dict[str, Any] = self.encoding().encode(data, "the state")
+        encoded |= self.encoding(refers_to_parts=True).encode(referring, "the state")
         for name, (_, state, extra) in kept.items():
             encoded[name], encoded[EXTRA][name] = state, extra
         return encoded
@@ -176,19 +201,22 @@ class Contents:
         original = [name for name in values if values[name] is self._originals[name]]
         return {**values, _ORIGINAL: original}
 
-    def load(self, encoded: dict[str, Any], source: str) -> None:
+    def load(self, encoded: dict[str, Any], source: str, *, is_from_peer: bool = False) -> None:
         """Loads a result of ``capture``. Attributes that it lacks are left unchanged.
 
         Raises ``UsageError``, which names ``source``, if an object does not fit.
         """
-        data = self.encoding().decode(encoded)
-        entries = [entry for entry in self.entries() if _holds(data, entry.name)]
+        entries = [entry for entry in self.entries() if _holds(encoded, entry.name)]
         for entry in entries:
             entry.before_load()
+        # Loading may replace the parts of a module, so references to them are decoded afterward.
         for entry in entries:
+            saved = encoded[entry.name], encoded.get(EXTRA, {}).get(entry.name)
             with naming_misfit(source, entry):
-                entry.load(data[entry.name], data.get(EXTRA, {}).get(entry.name))
+                (entry.adopt if is_from_peer else entry.load)(*self.encoding().decode(saved))
         record_load({item.name: item.value for item in entries if _has_position(item.value)})
+        names = [name for name in (*self._originals, _ORIGINAL, RANDOM) if name in encoded]
+        data = self.encoding().decode({name: encoded[name] for name in names})
         self.load_values(data)
         if RANDOM in data:
             set_random_state(data[RANDOM])

@@ -56,6 +56,11 @@ class Entry:
         """Whether each rank holds a different part, so that no rank can be added or lost."""
         return has_shards(self.value) or (uses_dtensors() and has_shards(self.capture()))
 
+    @property
+    def refers_to_parts(self) -> bool:
+        """Whether the ``state_dict`` may hold parameters or buffers that another entry saves."""
+        return type(self) is Entry
+
     def before_capture(self) -> None:
         """Completes background work that changes any object of the state."""
 
@@ -86,6 +91,9 @@ class Entry:
 
     def after_sync(self) -> None:
         """Prepares the first step in a group. Collective."""
+
+    def after_call(self) -> None:
+        """Runs when a training function has returned."""
 
     def parameters(self) -> Iterable[torch.Tensor]:
         """Returns the trainable tensors that the object owns or updates."""
@@ -233,13 +241,19 @@ class SamplerEntry(Entry):
 
     def capture(self) -> tuple[Any, Extra]:
         """Returns the position, and whether a pass has started."""
-        return self.value.state_dict(), {"is_in_pass": self.sampler._has_started_pass()}
+        extra = {"is_in_pass": self.sampler._has_started_pass(), "is_open": self.sampler._is_open}
+        return self.value.state_dict(), extra
 
     def load(self, state: Any, extra: Extra | None) -> None:
         """Loads the position."""
         self.value.load_state_dict(state)
         if extra is not None:
             self.sampler._is_in_pass = extra["is_in_pass"]
+            self.sampler._set_resumable(extra.get("is_open", True))
+
+    def after_call(self) -> None:
+        """Lets the next training function start the same epoch again."""
+        self.sampler._set_resumable(False)
 
 
 class ShardsEntry(Entry):
@@ -249,6 +263,20 @@ class ShardsEntry(Entry):
     def accepts(cls, value: Any) -> bool:
         """Accepts ``Shards``."""
         return isinstance(value, Shards)
+
+    def capture(self) -> tuple[Any, Extra]:
+        """Returns the position, and whether ``set_epoch`` resumes at it."""
+        return self.value.state_dict(), {"is_open": self.value._sampler._is_open}
+
+    def load(self, state: Any, extra: Extra | None) -> None:
+        """Loads the position."""
+        self.value.load_state_dict(state)
+        if extra is not None:
+            self.value._sampler._set_resumable(extra.get("is_open", True))
+
+    def after_call(self) -> None:
+        """Lets the next training function start the same epoch again."""
+        self.value._sampler._set_resumable(False)
 
 
 def capture_gradients(parameters: Mapping[str, torch.Tensor]) -> Extra:

@@ -64,9 +64,11 @@ class Shards:
         self._given: list[TensorWeakRef] = []  # the gradients of the last step
 
     def set_epoch(self, epoch: int) -> None:
-        """Starts epoch ``epoch`` at its first step."""
-        self._sampler.set_epoch(epoch)
-        self._step = 0
+        """Starts ``epoch`` at its first step, unless the next pass resumes that epoch."""
+        if epoch != self._sampler.epoch or not self._sampler._is_resuming:
+            self._sampler.set_epoch(epoch)
+            self._sampler._set_resumable(False)
+            self._step = 0
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the epoch, seed and step, which are the same on all ranks."""
@@ -75,6 +77,7 @@ class Shards:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resumes at a saved position, with the current number of ranks."""
         self._sampler.load_state_dict({"epoch": state["epoch"], "seed": state["seed"]})
+        self._sampler._set_resumable(self._sampler._is_open or self._step != state["step"])
         self._step = state["step"]
 
     def __len__(self) -> int:

@@ -8,25 +8,24 @@ from __future__ import annotations
 
 import enum
 import functools
-import io
-import pickle
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from pathlib import PosixPath
 from typing import Any
 
-import cloudpickle  # type: ignore[import-untyped]
 import numpy
 import torch
 from numpy.lib.format import descr_to_dtype, dtype_to_descr
 
 from hora.compat.module_aliases import MOVED
 from hora.errors import UsageError
+from hora.frameworks import references
 from hora.torch.elastic.distributed import fsdp
+from hora.torch.elastic.state.parts import Parts
 from hora.torch.operations.tensors import MOVABLE, check_tensor
 
-_TAG = "\0type"  # no user key starts like this
+TAG = "\0type"  # no user key starts like this
 _SCALARS = frozenset({bool, int, float, str, type(None)})
 _FACTORIES = {repr(kind): kind for kind in (None, bool, int, float, str, list, tuple, dict)}
 
@@ -82,9 +81,22 @@ class ValueEncoding:
             them stores only its name.
         pickle_error: If not empty, pickle is forbidden, and this text gives the reason.
         verified: The types whose pickles are known to load. The encoder adds to this set.
+        refers_to_parts: Whether ``encode`` also stores only the names of the objects' ``Parts``.
+
+    Attributes:
+        has_shards: Whether ``encode`` has stored the shard of a ``DTensor``.
     """
 
-    def __init__(self, objects: Mapping[str, Any], pickle_error: str, verified: set[type]) -> None:
+    def __init__(
+        self,
+        objects: Mapping[str, Any],
+        pickle_error: str,
+        verified: set[type],
+        *,
+        refers_to_parts: bool = False,
+    ) -> None:
+        self.has_shards = False
+        self._parts, self._refers_to_parts = Parts(objects), refers_to_parts
         self._objects = objects
         self._names = {id(value): name for name, value in objects.items()}
         self._pickle_error = pickle_error
@@ -98,8 +110,8 @@ class ValueEncoding:
         kind = type(value)
         if kind in _SCALARS:
             return value
-        if id(value) in self._names:
-            return {_TAG: "reference", "parts": self._names[id(value)]}
+        if described := self._describe(value):
+            return {TAG: described[0], "parts": self.encode(described[1], where)}
         if kind is dict and _SCALARS.issuperset(map(type, value)):
             return {
                 key: item if type(item) in _SCALARS else self.encode(item, f"{where}[{key!r}]")
@@ -113,7 +125,7 @@ class ValueEncoding:
         if _is_plain_tensor(value):
             return value
         tag, parts = _split(value) or ("pickle", self._pickle(value, where))
-        return {_TAG: tag, "parts": self.encode(parts, where)}
+        return {TAG: tag, "parts": self.encode(parts, where)}
 
     def decode(self, data: Any) -> Any:
         """Returns the value that ``encode`` converted. It may share tensors with ``data``."""
@@ -122,13 +134,11 @@ class ValueEncoding:
             return kind(map(self.decode, data))
         if kind is not dict:
             return data
-        if _TAG not in data:
+        if TAG not in data:
             return {key: self.decode(item) for key, item in data.items()}
-        tag, parts = data[_TAG], self.decode(data["parts"])
-        if tag == "reference":
-            return self._objects[parts]
-        if tag == "DTensor":
-            return fsdp.make_dtensor(parts, self._meshes)
+        tag, parts = data[TAG], self.decode(data["parts"])
+        if tag in ("reference", "part", "DTensor"):
+            return self._resolve(tag, parts)
         return self._unpickle(parts) if tag == "pickle" else _DECODERS[tag](parts)
 
     @functools.cached_property
@@ -140,11 +150,7 @@ class ValueEncoding:
         if self._pickle_error:
             raise UsageError(f"{subject}, which needs pickle: {self._pickle_error}")
         try:
-            try:
-                # Prefer pickle: cloudpickle would copy the classes that the script defines.
-                content = self._dump(pickle.Pickler, value)
-            except (pickle.PicklingError, AttributeError):
-                content = self._dump(cloudpickle.Pickler, value)
+            content = references.dumps(value, self._describe)
             if type(value) not in self._verified:
                 self._unpickle(content)
                 self._verified.add(type(value))
@@ -155,27 +161,27 @@ class ValueEncoding:
             ) from error
         return content
 
-    def _dump(self, base: Any, value: Any) -> bytes:
-        names = self._names
-
-        class Pickler(base):  # type: ignore[misc]
-            def persistent_id(self, item: Any) -> str | None:
-                return names.get(id(item))
-
-        file = io.BytesIO()
-        Pickler(file, pickle.HIGHEST_PROTOCOL).dump(value)
-        return file.getvalue()
-
     def _unpickle(self, content: bytes) -> Any:
         if self._pickle_error:
             raise UsageError(f"the stored state contains a pickle: {self._pickle_error}")
-        objects = self._objects
+        return references.loads(content, lambda tagged: self._resolve(*tagged))
 
-        class Unpickler(pickle.Unpickler):
-            def persistent_load(self, name: str) -> Any:
-                return objects[name]
+    def _describe(self, value: Any) -> tuple[str, Any] | None:
+        """Returns the tag and the parts of a value that depends on the objects of the state."""
+        if id(value) in self._names:
+            return "reference", self._names[id(value)]
+        if self._refers_to_parts and (description := self._parts.describe(value)):
+            return "part", description
+        if fsdp.is_dtensor(value):
+            self.has_shards = True
+            return "DTensor", fsdp.split_dtensor(value)
+        return None
 
-        return Unpickler(io.BytesIO(content)).load()
+    def _resolve(self, tag: str, parts: Any) -> Any:
+        """Reverses ``_describe``."""
+        if tag == "DTensor":
+            return fsdp.make_dtensor(parts, self._meshes)
+        return self._objects[parts] if tag == "reference" else self._parts.resolve(parts)
 
 
 def _is_plain_tensor(value: Any) -> bool:
@@ -215,8 +221,6 @@ def _split(value: Any) -> tuple[str, Any] | None:
 
 
 def _split_tensor(tensor: torch.Tensor) -> tuple[str, Any] | None:
-    if fsdp.is_dtensor(tensor):
-        return "DTensor", fsdp.split_dtensor(tensor)
     if tensor.layout is torch.sparse_coo and not tensor.requires_grad:
         parts = [tensor._indices(), tensor._values(), tensor.shape, tensor.is_coalesced()]
         return "sparse tensor", parts

@@ -25,11 +25,15 @@ class CommitMemory(Snapshot):
 
     The ranks of a host share all but the first; a host with one rank lacks the last two. Without
     descriptors, the memory is private and ends with the process. Not thread-safe.
+
+    Attributes:
+        stage: The stage of the script. The commits of other stages are ignored.
     """
 
     def __init__(self, descriptors: Sequence[int]) -> None:
         super().__init__(*descriptors[:1])
         self.is_private = not descriptors
+        self.stage = 0
         if descriptors[1:3]:
             self._frozen = SharedSnapshot(descriptors[1:3])
         self._shared = SharedSnapshot(descriptors[3:]) if descriptors[3:] else None
@@ -64,7 +68,7 @@ class CommitMemory(Snapshot):
             data, tensors = extract_tensors(data, identical)
             self._shared.write(key, runtime.local_rank(), tensors)
         record = {"commit": commit, "shared": key, "frozen": frozen, "data": data}
-        self.write(commit.serial + 1, record)
+        self.write(commit.serial + 1, record | {"stage": self.stage})
 
     def _store_frozen(self, group: int, found: dict[str, Any], digest: int) -> tuple[StateKey, Any]:
         """Returns the key and the placeholders of the tensors, which it copies if they are new."""
@@ -84,9 +88,10 @@ class CommitMemory(Snapshot):
             self._frozen_key, self._frozen_content = key, content
         return self._frozen_key, placeholders
 
-    def commits(self) -> list[Commit]:
+    def commits(self, *, of_any_stage: bool = False) -> list[Commit]:
         """Returns the commits that can be restored, newest first."""
         records = [self.peek(previous=previous) for previous in (False, True)]
+        records = [item for item in records if of_any_stage or item.get("stage") == self.stage]
         return [Commit(*item["commit"]) for item in records if item and self._is_complete(item)]
 
     def load(self, commit: Commit) -> dict[str, Any] | None:
@@ -103,6 +108,14 @@ class CommitMemory(Snapshot):
             for name, tensors in found.items():
                 data[name].update(tensors)
         return data
+
+    def private_copy(self) -> CommitMemory:
+        """Returns a private memory with the last commit."""
+        copy = CommitMemory([])
+        for commit in self.commits()[:1]:
+            if (data := self.load(commit)) is not None:
+                copy.store(commit, data)
+        return copy
 
     def return_to(self, commit: Commit) -> None:
         """Discards the commit after ``commit``, if there is one, so that ``store`` replaces it."""

@@ -3,6 +3,9 @@
 Each checkpoint is a safetensors file: a JSON header that locates the tensors, followed by their
 bytes. Values other than tensors are stored in the header. A SHA-256 digest of both marks the file
 as complete. Loading never executes code.
+
+If a script calls several training functions with one state, a file such as "stage-1.safetensors"
+holds the state at the end of each finished call.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from hora.torch.serialization import decode, encode, fill
 
 _CHECKPOINTS_KEPT = 2
 _FILE_NAME = re.compile(r"commit-(0|[1-9][0-9]*)\.safetensors")
-_TEMPORARY_FILES = "commit-*.safetensors." + "[0-9a-f]" * 8
+_TEMPORARY_FILES = [f"{kind}-*.safetensors." + "[0-9a-f]" * 8 for kind in ("commit", "stage")]
 _HEADER_START = b'{"__metadata__"'
 _DAMAGE = (ValueError, KeyError, TypeError)
 _DTYPES = {
@@ -119,6 +122,25 @@ class DiskCheckpoint:
                 self._writer = threading.Thread(target=self._write_pending, daemon=False)
                 self._writer.start()
 
+    def write_stage(self, number: int, data: dict[str, Any]) -> None:
+        """Writes the end of a stage, and blocks until it is on disk. Warns if that fails."""
+        self.wait()
+        structure, tensors = encode(data, "the state")
+        tensors = [dense(item).cpu() for item in tensors]
+        try:
+            content = _Content(number, structure, list(_tensor_names(data)), tensors)
+            self._write_file(self.stage_path(number), content, keeps_existing=False)
+        except OSError as error:
+            self._errors.append(f"{self.stage_path(number)}: {error}")
+        self.report_errors()
+
+    def read_stage(self, number: int) -> dict[str, Any] | None:
+        """Returns the data of ``write_stage``, or None if the file is missing or damaged."""
+        try:
+            return _read(self.stage_path(number))
+        except (FileNotFoundError, *_DAMAGE):
+            return None
+
     def report_errors(self) -> None:
         """Issues a warning for each write that has failed since the last call."""
         while self._errors:
@@ -143,9 +165,15 @@ class DiskCheckpoint:
                 self._errors.append(f"{self.path(content.number)}: {error}")
 
     def _write(self, content: _Content) -> None:
-        for partial in self.directory.glob(_TEMPORARY_FILES):  # left by writers that were killed
-            partial.unlink(missing_ok=True)
         path = self.path(content.number)
+        is_unloadable = path.exists() and not self._check(content.number)
+        self._write_file(path, content, keeps_existing=is_unloadable)
+        self._is_loadable[content.number] = True
+
+    def _write_file(self, path: Path, content: _Content, *, keeps_existing: bool) -> None:
+        for pattern in _TEMPORARY_FILES:
+            for partial in self.directory.glob(pattern):  # left by writers that were killed
+                partial.unlink(missing_ok=True)
         temporary = Path(f"{path}.{os.urandom(4).hex()}")
         try:
             with temporary.open("wb") as file:
@@ -154,7 +182,7 @@ class DiskCheckpoint:
                     file.write(_bytes_view(tensor))
                 file.flush()
                 os.fsync(file.fileno())
-            if path.exists() and not self._check(content.number):
+            if keeps_existing:
                 path.replace(f"{path}.unloadable-{os.urandom(4).hex()}")
             temporary.replace(path)
         finally:
@@ -162,7 +190,6 @@ class DiskCheckpoint:
         _sync_directory(self.directory)
         with contextlib.suppress(PermissionError):  # the directory itself may be new
             _sync_directory(self.directory.parent)
-        self._is_loadable[content.number] = True
 
     def _remove_old(self, newest: int) -> None:
         """Removes the loadable checkpoints before ``newest``, except for the last of them."""
@@ -190,6 +217,10 @@ class DiskCheckpoint:
     def path(self, number: int) -> Path:
         """Returns the file of a commit."""
         return self.directory / f"commit-{number}.safetensors"
+
+    def stage_path(self, number: int) -> Path:
+        """Returns the file for the end of a stage. The first has the number 1."""
+        return self.directory / f"stage-{number}.safetensors"
 
 
 class _Content(NamedTuple):

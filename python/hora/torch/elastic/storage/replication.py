@@ -38,6 +38,20 @@ def difference(state: Any, root: int = 0) -> Any:
     return None if state is None else _strip(state, "", common)
 
 
+def equal_paths(state: Any, other: Any) -> list[str]:
+    """Returns the paths of the containers and tensors that are equal in two states."""
+    first: dict[str, str] = {}
+    second: dict[str, str] = {}
+    _digest(state, "", first)
+    _digest(other, "", second)
+    return [path for path, digest in first.items() if second.get(path) == digest]
+
+
+def without_paths(state: Any, paths: Collection[str]) -> Any:
+    """Returns the state with a placeholder at each of the ``equal_paths``. See ``complete``."""
+    return _strip(state, "", set(paths))
+
+
 def complete(part: Any, other: Any) -> Any:
     """Returns the state of which ``part`` is the ``difference``. ``other`` is a complete state."""
     if isinstance(part, str) and part == _COMMON:

@@ -31,6 +31,7 @@ class Plan(NamedTuple):
     holders: dict[int, int]  # the current rank that holds each state
     assigned: list[int | None]  # the state that each current rank gets
     is_exact: bool  # the size is unchanged, and each rank gets the state of its own number
+    is_resharded: bool = False  # every rank gets its shards, even if it is assigned no state
 
     @property
     def moves(self) -> list[tuple[int, int, int]]:

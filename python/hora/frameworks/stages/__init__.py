@@ -1,0 +1,1 @@
+"""Recovery of scripts that call elastic functions several times. Each call is a *stage*."""

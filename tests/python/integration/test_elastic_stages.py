@@ -1,0 +1,189 @@
+"""Scripts that call elastic functions several times end as they do without a failure."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+from fork_server import horarun
+
+pytest.importorskip("hora._core")
+pytest.importorskip("torch")
+
+pytestmark = pytest.mark.cpu_bound
+
+# A step adds ``rate`` to the weight. A file "SLOT.POINT" kills that slot once, at that point.
+PREAMBLE = """
+import json, os, sys, torch, hora.torch as hvd
+
+folder = sys.argv[1]
+
+def reach(point):
+    if os.path.exists(path := f"{folder}/{os.environ['RANK']}.{point}"):
+        os.remove(path)
+        os.kill(os.getpid(), 9)
+
+def make(kind=hvd.elastic.TorchState):
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1))
+    return kind(model, optimizer, step=0)
+
+def steps(state, end, rate=1):
+    while state.step < end:
+        reach(f"{rate}.{state.step}")
+        state.optimizer.zero_grad()
+        (-rate * state.model.weight).sum().backward()
+        state.optimizer.step()
+        state.step += 1
+        state.commit()
+    return state.model.weight.item()
+
+train = hvd.elastic.run(steps)
+
+def report(value):
+    with open(f"{folder}/result{hvd.rank()}", "w") as file:
+        json.dump(value, file)
+
+hvd.init()
+"""
+
+FOLDS = """
+@hvd.elastic.run
+def fit(state, fold):
+    steps(state, 3, rate=fold)
+    return state.model, hvd.rank()
+
+fitted = [fit(make(), fold) for fold in (1, 2, 3)]
+report([[model.weight.item(), rank - hvd.rank()] for model, rank in fitted])
+"""
+
+CONSECUTIVE = """
+state = make()
+if len(sys.argv) > 2:
+    state.keep_in(sys.argv[2], every=1)
+first = train(state, 3)
+teacher = state.model.weight.item()
+reach("between")
+state.step = 0
+state.model.weight.data *= 10
+report([first, teacher, train(state, 3, rate=2)])
+"""
+CONSECUTIVE_RESULT = [3, 3, 36]
+
+
+def run(folder, text, *killed, options=("-np", "2", "--min-np", "2"), arguments=()):
+    (folder / "train.py").write_text(PREAMBLE + text)
+    for point in killed:
+        (folder / point).touch()
+    (folder / "output").write_text("")
+    job = horarun(options, [str(folder / "train.py"), str(folder), *arguments], folder / "output")
+    assert not any((folder / point).exists() for point in killed), job.output
+    return job
+
+
+def check(folder, job, expected, size=2):
+    assert job.exit_code == 0, job.output
+    results = [json.loads((folder / f"result{rank}").read_text()) for rank in range(size)]
+    assert results == [expected] * size, job.output
+
+
+def test_each_fold_gets_its_own_model_and_return_value(tmp_path):
+    job = run(tmp_path, FOLDS, "1.2.1", "0.3.2")
+    check(tmp_path, job, [[3, 0], [6, 0], [9, 0]])
+    assert "Warning" not in job.output
+
+
+@pytest.mark.parametrize("killed", ["0.between 1.2.1", "0.2.1 1.2.1"])
+def test_code_between_stages_sees_the_state_of_its_stage(tmp_path, killed):
+    job = run(tmp_path, CONSECUTIVE, *killed.split())
+    check(tmp_path, job, CONSECUTIVE_RESULT)
+    assert "Warning" not in job.output
+
+
+def test_rank_that_dies_while_another_returns_keeps_its_own_values(tmp_path):
+    text = """
+@hvd.elastic.run
+def first(state):
+    state.own = hvd.rank()
+    state.commit()
+    reach("return")
+    state.shared = 5
+
+state = hvd.elastic.TorchState(own=None, shared=0)
+state.keep_per_rank("own")
+first(state)
+seen = [state.own - hvd.rank(), state.shared]
+hvd.elastic.run(lambda state: report(seen))(state)
+"""
+    check(tmp_path, run(tmp_path, text, "1.return"), [0, 5])
+
+
+def test_process_without_a_log_copies_the_stages_of_a_peer(tmp_path):
+    text = """
+@hvd.elastic.run
+def count(state, fold):
+    while state.step < 3:
+        reach(f"{fold}.{state.step}")
+        state.total += hvd.allreduce(torch.tensor(fold), op=hvd.Max).item()
+        state.step += 1
+        state.commit()
+    return state
+
+os.environ.pop("HORA_MEMORY_FD")  # as on a new host
+states = [count(hvd.elastic.ObjectState(step=0, total=0), fold) for fold in (1, 2)]
+report([state.total for state in states] + [train(make(), 2, rate=4), train(make(), 2, rate=5)])
+"""
+    check(tmp_path, run(tmp_path, text, "0.5.1"), [3, 6, 8, 10])
+
+
+def test_restart_from_disk_skips_the_finished_stage_on_any_number_of_ranks(tmp_path):
+    arguments = [str(tmp_path / "checkpoints")]
+    # Rank 0 waits for the checkpoint of a commit when its call ends with the error of its peer.
+    assert run(tmp_path, CONSECUTIVE, "1.2.2", options=("-np", "2"), arguments=arguments).exit_code
+    (tmp_path / "0.1.2").touch()  # the first stage must not run again
+    job = run(tmp_path, CONSECUTIVE, options=("-np", "3"), arguments=arguments)
+    check(tmp_path, job, CONSECUTIVE_RESULT, size=3)
+
+
+def test_stage_beyond_the_memory_limit_warns_and_training_stays_exact(tmp_path, monkeypatch):
+    monkeypatch.setenv("HORA_STAGE_MEMORY_BYTES", "0")
+    job = run(tmp_path, CONSECUTIVE.replace("first, teacher", "first"), "0.between")
+    check(tmp_path, job, [3, 36])
+    assert re.search("skips call 1, .* without its final state.*HORA_STAGE_MEMORY", job.output)
+
+
+def test_loop_that_the_state_controls_may_run_collectives_between_calls(tmp_path):
+    text = """
+one_step = hvd.elastic.run(lambda state: steps(state, state.step + 1))
+state = make()
+while state.step < 4:
+    one_step(state)
+    hvd.allreduce(torch.ones(1))
+report(state.model.weight.item())
+"""
+    job = run(tmp_path, text, "0.1.2")
+    check(tmp_path, job, 4)
+    assert "rank 0 continues in call 3" in job.output
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (
+            "for fold in (1, 2):\n train(make(), 2, fold)\n hvd.allreduce(torch.ones(1))",
+            "collectives between calls 1 and 2",
+        ),
+        (
+            "for fold in (1, 2):\n if not os.path.exists(done := f'{folder}/done{fold}'):\n"
+            "  hvd.elastic.run(lambda state: steps(state, 2, fold))(make())\n  open(done, 'w')",
+            r"with fold=2: the job's call was <lambda>\(\) with fold=1",
+        ),
+    ],
+    ids=["collective", "omitted call"],
+)
+def test_job_stops_if_a_replacement_cannot_reach_its_stage(tmp_path, text, message):
+    job = run(tmp_path, text, "1.2.1")
+    assert job.exit_code == 1, job.output
+    assert re.search(f"UsageError: .*rank 1 cannot get there .*{message}", job.output), job.output

@@ -1,0 +1,103 @@
+"""The log of stages, the signatures of calls, and the stages of ``keep_in``."""
+
+from __future__ import annotations
+
+import os
+import sys
+import weakref
+
+import pytest
+from hora.errors import UsageError
+from hora.frameworks.stages.log import Call, Record, StageLog
+from hora.frameworks.stages.plan import Report, Skip, plan_catch_up
+from hora.frameworks.stages.signature import signature_of
+
+torch = pytest.importorskip("torch")
+
+
+def record_of(rank, result_error="", state_error=""):
+    return Record(0, "f()", {"optimizers": {0: 1}}, rank, 1, 2, result_error, state_error)
+
+
+def test_log_survives_its_process_and_an_interrupted_write():
+    memory = os.memfd_create("test")
+    log = StageLog(os.dup(memory))
+    log.append(Call(0, "f()", {}, 0, 0))
+    log.append(record_of(0), b"r", b"st")
+    with pytest.raises(TypeError):
+        log.append(record_of(1), b"x", None)
+    found = StageLog(memory)
+    assert (found.last_call, found.records) == (log.last_call, {0: record_of(0)})
+    assert (found.read_result(0), found.read_state(0)) == (b"r", b"st")
+    found.append(log.last_call)  # the stage runs again
+    assert not found.records
+
+
+def plan(*records, state_since=1):
+    """Returns the step of rank 0, which is one stage behind the others."""
+    calls = [Call(0, "f()", {}, 0, 0), *[Call(1, "g()", {}, state_since, 1)] * (len(records) - 1)]
+    reports = [Report(call, None, item, False) for call, item in zip(calls, records, strict=True)]
+    return plan_catch_up(reports)[0]
+
+
+def test_rank_gets_the_record_of_its_own_number():
+    assert plan(record_of(2), record_of(1), record_of(0)) == Skip(2, record_of(0), True)
+
+
+def test_missing_state_is_an_error_only_if_no_later_commit_replaces_it():
+    record = record_of(1, state_error="too large")
+    assert plan(None, record, state_since=0) == Skip(1, record, False)
+    with pytest.raises(UsageError, match=r"in call 2, g\(\), and rank 0 .* f\(\): too large"):
+        plan(None, record)
+
+
+def test_signature_has_plain_arguments_and_the_variables_of_enclosing_loops():
+    def train():
+        return signature_of(train, [0.5, model], {"name": "a"}, sys._getframe(1))
+
+    model, found = torch.nn.ReLU(), []
+    for earlier in range(2):
+        found = [earlier]
+    for fold, (name, _) in enumerate([("x", [])]):  # noqa: B007
+        other = torch.nn.ReLU()
+        reference, found = weakref.ref(other), train()
+        del other
+        assert reference() is None
+    assert found == "train(0.5, ReLU, name='a') with fold=0, name='x', _=list"
+
+
+def run_stages(hvd, directory, results):
+    """Makes one call per result with one state. Returns each return value and final step."""
+    state = hvd.elastic.TorchState(step=0)
+    state.keep_in(directory, every=1)
+
+    @hvd.elastic.run
+    def train(state, end):
+        while state.step < end:
+            state.step += 1
+            state.commit()
+        return results[end - 1]
+
+    return [(train(state, end), state.step) for end in range(1, len(results) + 1)]
+
+
+@pytest.mark.filterwarnings("ignore:keep_in. this state resumes")
+def test_restart_returns_the_saved_values_of_finished_calls(hvd, tmp_path):
+    run_stages(hvd, tmp_path, ["a", ("b", 2), "c"])
+    assert run_stages(hvd, tmp_path, ["x", "y", "z"]) == [("a", 1), (("b", 2), 2), ("z", 3)]
+    (tmp_path / "stage-2.safetensors").unlink()
+    with pytest.raises(UsageError, match=r"cannot skip call 2, .*stage-2\.safetensors is missing"):
+        run_stages(hvd, tmp_path, ["x", "y", "z"])
+
+
+@pytest.mark.filterwarnings("ignore:keep_in. this state resumes")
+def test_restart_reports_a_return_value_that_needs_pickle(hvd, tmp_path):
+    run_stages(hvd, tmp_path, [{1}, 2])
+    with pytest.raises(UsageError, match="its return value was not saved"):
+        run_stages(hvd, tmp_path, [{1}, 2])
+
+
+def test_second_state_in_one_directory_warns(hvd, tmp_path):
+    run_stages(hvd, tmp_path, [1])
+    with pytest.warns(UserWarning, match="checkpoints of another state .* its own directory"):
+        run_stages(hvd, tmp_path, [1])
