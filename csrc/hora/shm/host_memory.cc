@@ -91,8 +91,8 @@ Result<std::shared_ptr<HostMemory>> HostMemory::Open(const RegionDirectory& dire
                                                      int members) {
   const std::size_t alignment = bytes < kHugePage ? BasePageSize() : kHugePage;
   const std::size_t rounded = RoundUp(bytes, alignment);
-  Result<std::shared_ptr<SharedRegion>> region =
-      directory.Open(key, rounded + alignment - BasePageSize(), members);
+  Result<std::shared_ptr<SharedRegion>> region = directory.Open(
+      key, rounded + alignment - BasePageSize(), members, RegionDirectory::Contents::kAny);
   if (!region) return Fail(std::move(region.error()));
   const std::size_t offset = RoundUp((*region)->offset(), alignment);
   Result<Segment> segment = Segment::MapPart((*region)->fd(), offset, bytes);

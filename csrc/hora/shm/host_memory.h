@@ -16,7 +16,7 @@ namespace hora {
 // the memory, even if a forked child still maps it. Thread-safe.
 class HostMemory {
  public:
-  // See RegionDirectory::Open. Allocates no pages.
+  // See RegionDirectory::Open. Allocates no pages. The initial contents are undefined.
   static Result<std::shared_ptr<HostMemory>> Open(const RegionDirectory& directory,
                                                   std::uint64_t key, std::size_t bytes,
                                                   int members);

@@ -3,6 +3,7 @@
 #include <fcntl.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <cerrno>
 #include <cstring>
@@ -16,6 +17,7 @@ namespace hora {
 namespace {
 
 constexpr std::size_t kRegionBuckets = 509;  // a prime, because keys need not be hashes
+constexpr std::int32_t kVacantRange = -1;
 
 std::size_t WholePages(std::size_t bytes) {
   return RoundUp(bytes, static_cast<std::size_t>(sysconf(_SC_PAGESIZE)));
@@ -45,7 +47,8 @@ class RecentMemoryCheck {
   std::atomic<Duration::rep> time_;
 };
 
-// The creator writes the non-atomic fields before it links the entry into its bucket.
+// The creator writes the non-atomic fields before it links the entry into its bucket. Each entry
+// owns a range of the memfd, and its region lies in that range or in the range of a released entry.
 struct RegionDirectory::Entry {
   std::uint64_t key;
   std::uint64_t offset;
@@ -53,6 +56,9 @@ struct RegionDirectory::Entry {
   std::int32_t next;  // the number of the bucket's next entry; 0: none
   std::int32_t members;
   std::atomic<std::int32_t> releases;
+  std::atomic<std::int32_t> range;  // the entry whose range holds this region; 0: not chosen yet
+  // For a range that could not be freed: kVacantRange, or the entry that has claimed it.
+  std::atomic<std::int32_t> claimant;
 };
 
 // Starts out as zeros. Only the pages of used entries are allocated.
@@ -77,7 +83,7 @@ SharedRegion::~SharedRegion() {
 
 int SharedRegion::fd() const { return directory_->fd_; }
 
-std::size_t SharedRegion::offset() const { return directory_->table().entries[number_].offset; }
+std::size_t SharedRegion::offset() const { return directory_->RangeOf(number_).offset; }
 
 RegionDirectory::RegionDirectory(int fd, std::size_t first_offset, Segment table)
     : fd_(fd), first_offset_(first_offset), table_(std::move(table)) {}
@@ -102,7 +108,7 @@ RegionDirectory::Table& RegionDirectory::table() const {
 }
 
 Result<std::shared_ptr<SharedRegion>> RegionDirectory::Open(std::uint64_t key, std::size_t bytes,
-                                                            int members) const {
+                                                            int members, Contents contents) const {
   if (bytes == 0 || bytes > kEndOffset || members < 1) {
     return Fail(Error(StatusCode::kInvalidArgument,
                       "shared memory: invalid region of {} bytes for {} ranks", bytes, members));
@@ -116,7 +122,8 @@ Result<std::shared_ptr<SharedRegion>> RegionDirectory::Open(std::uint64_t key, s
                       "expects {} bytes for {} ranks",
                       key, entry.bytes, entry.members, bytes, members));
   }
-  Result<Segment> part = table().memory_check.CreatePart(fd_, entry.offset, bytes);
+  ChooseRange(*number, contents);
+  Result<Segment> part = table().memory_check.CreatePart(fd_, RangeOf(*number).offset, bytes);
   if (!part) {
     Release(*number);
     return Fail(std::move(part.error()));
@@ -156,10 +163,46 @@ Result<int> RegionDirectory::FindOrInsert(std::uint64_t key, std::size_t bytes, 
   return created;
 }
 
+// Each member proposes a range, and the first proposal wins.
+void RegionDirectory::ChooseRange(int number, Contents contents) const {
+  std::atomic<std::int32_t>& range = table().entries[number].range;
+  if (range.load() != 0) return;
+  const int proposed = contents == Contents::kAny ? ClaimVacantRange(number) : number;
+  std::int32_t chosen = 0;
+  if (range.compare_exchange_strong(chosen, proposed) || chosen == proposed) return;
+  std::int32_t claimant = number;
+  table().entries[proposed].claimant.compare_exchange_strong(claimant, kVacantRange);
+}
+
+// Returns `number` if no vacant range fits. A member accepts a range that another member has
+// claimed for the same region, so a race between them allocates no new memory.
+int RegionDirectory::ClaimVacantRange(int number) const {
+  Table& shared = table();
+  const std::uint64_t bytes = shared.entries[number].bytes;
+  const auto count =
+      static_cast<int>(std::min<std::uint64_t>(shared.used_entries.load(), kMaxRegions));
+  for (int candidate = 1; candidate <= count; ++candidate) {
+    Entry& entry = shared.entries[candidate];
+    if (entry.claimant.load() == 0 || entry.bytes < bytes || entry.bytes / 2 > bytes) continue;
+    std::int32_t claimant = kVacantRange;
+    if (entry.claimant.compare_exchange_strong(claimant, number) || claimant == number) {
+      return candidate;
+    }
+  }
+  return number;
+}
+
+RegionDirectory::Entry& RegionDirectory::RangeOf(int number) const {
+  return table().entries[table().entries[number].range.load()];
+}
+
 void RegionDirectory::Release(int number) const {
   Entry& entry = table().entries[number];
   if (entry.releases.fetch_add(1) + 1 != entry.members) return;
-  Segment::FreePart(fd_, entry.offset, WholePages(entry.bytes));
+  Entry& range = RangeOf(number);
+  if (!Segment::FreePart(fd_, range.offset, WholePages(range.bytes))) {
+    range.claimant.store(kVacantRange);
+  }
 }
 
 }  // namespace hora

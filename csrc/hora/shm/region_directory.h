@@ -16,7 +16,8 @@ namespace hora {
 class RegionDirectory;
 
 // One member's mapping of a region. The destructor releases the region, except in a forked child.
-// The last member's release frees the memory. Thread-safe.
+// The last member's release frees the memory, or keeps it for reuse if the kernel cannot free it.
+// Thread-safe.
 class SharedRegion {
  public:
   ~SharedRegion();
@@ -49,17 +50,23 @@ class RegionDirectory : public std::enable_shared_from_this<RegionDirectory> {
   static constexpr std::size_t kEndOffset = std::size_t{1} << 42;
   static constexpr std::size_t kResumeOffset = std::size_t{1} << 62;
 
+  // The initial contents of a region.
+  enum class Contents : std::uint8_t {
+    kZeros,
+    kAny,  // the region may reuse the memory of a released one
+  };
+
   // Maps the directory at the page-aligned `offset` of `fd`. The caller keeps ownership of `fd`.
   static Result<std::shared_ptr<RegionDirectory>> Attach(int fd, std::size_t offset);
   ~RegionDirectory();
   RegionDirectory(const RegionDirectory&) = delete;
   RegionDirectory& operator=(const RegionDirectory&) = delete;
 
-  // Finds or creates the region with `key`. A new region holds zeros, and its pages are allocated
-  // on first access. Each of the `members` opens the region once, with the same arguments, and a
-  // key is never reused. Returns kResource if out of memory, and kMismatch if the arguments differ.
-  Result<std::shared_ptr<SharedRegion>> Open(std::uint64_t key, std::size_t bytes,
-                                             int members) const;
+  // Finds or creates the region with `key`. The pages of a new region are allocated on first
+  // access. Each of the `members` opens the region once, with the same arguments, and a key is
+  // never reused. Returns kResource if out of memory, and kMismatch if the arguments differ.
+  Result<std::shared_ptr<SharedRegion>> Open(std::uint64_t key, std::size_t bytes, int members,
+                                             Contents contents = Contents::kZeros) const;
 
  private:
   friend class SharedRegion;
@@ -69,6 +76,9 @@ class RegionDirectory : public std::enable_shared_from_this<RegionDirectory> {
   RegionDirectory(int fd, std::size_t first_offset, Segment table);
   Table& table() const;
   Result<int> FindOrInsert(std::uint64_t key, std::size_t bytes, int members) const;
+  void ChooseRange(int number, Contents contents) const;
+  int ClaimVacantRange(int number) const;
+  Entry& RangeOf(int number) const;
   void Release(int number) const;
 
   const int fd_;

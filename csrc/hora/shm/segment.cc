@@ -219,11 +219,10 @@ void Segment::Populate([[maybe_unused]] std::span<std::byte> bytes) {
 #endif
 }
 
-void Segment::FreePart(int fd, std::size_t offset, std::size_t bytes) {
-  // Fails only if the range does not exist, in which case it is already free.
-  [[maybe_unused]] const int result =
-      fallocate(fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, static_cast<off_t>(offset),
-                static_cast<off_t>(bytes));
+// gVisor, for example, cannot punch holes.
+bool Segment::FreePart(int fd, std::size_t offset, std::size_t bytes) {
+  return fallocate(fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, static_cast<off_t>(offset),
+                   static_cast<off_t>(bytes)) == 0;
 }
 
 Segment::Segment(Segment&& other) noexcept

@@ -40,8 +40,8 @@ class Segment {
   // Maps a part that several processes reserve together. Aligns a large part and requests huge
   // pages for it. Accessing a range that no process has reserved yet may raise SIGBUS.
   static Result<Segment> MapPart(int fd, std::size_t offset, std::size_t bytes);
-  // Releases the memory of a part. Remaining mappings read zeros.
-  static void FreePart(int fd, std::size_t offset, std::size_t bytes);
+  // Releases the memory of a part, whose mappings then read zeros. False if the kernel cannot.
+  static bool FreePart(int fd, std::size_t offset, std::size_t bytes);
 
   Segment(Segment&& other) noexcept;
   Segment& operator=(Segment&& other) noexcept;

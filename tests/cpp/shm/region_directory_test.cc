@@ -1,16 +1,25 @@
 #include "hora/shm/region_directory.h"
 
+#include <linux/filter.h>
+#include <linux/seccomp.h>
+#include <sys/prctl.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
 #include <algorithm>
 #include <atomic>
+#include <barrier>
+#include <cerrno>
 #include <csignal>
+#include <cstddef>
 #include <thread>
 #include <vector>
 
 #include "gtest/gtest.h"
+
+#include "hora/shm/host_memory.h"
 
 namespace hora {
 namespace {
@@ -72,6 +81,56 @@ TEST_F(RegionDirectoryTest, RacingMembersFindTheSameRegions) {
   for (const auto& region : opened.front()) {
     ASSERT_EQ(*reinterpret_cast<std::atomic<int>*>(region->bytes().data()), kMembers);
   }
+}
+
+// Makes fallocate reject every mode except 0 in the calling thread, as gVisor does.
+bool DenyHolePunching() {
+  sock_filter filter[] = {BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(seccomp_data, nr)),
+                          BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_fallocate, 0, 3),
+                          BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(seccomp_data, args[1])),
+                          BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, 0, 1, 0),
+                          BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ERRNO | EOPNOTSUPP),
+                          BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW)};
+  const sock_fprog program{std::size(filter), filter};
+  return prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0 &&
+         prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &program) == 0;
+}
+
+TEST_F(RegionDirectoryTest, RacingMembersReuseMemoryThatTheKernelCannotFree) {
+  constexpr int kMembers = 4;
+  constexpr std::size_t kBytes = 1u << 20;
+  bool has_seccomp = false;
+  std::jthread([&] { has_seccomp = DenyHolePunching(); }).join();
+  if (!has_seccomp) GTEST_SKIP() << "seccomp is not available";
+  std::barrier barrier(kMembers);
+  const auto run_member = [&](int member) {
+    EXPECT_TRUE(DenyHolePunching());
+    const auto directory = Attach();
+    std::shared_ptr<SharedRegion> previous;
+    for (std::uint8_t key = 1; key <= 100; ++key) {
+      auto region = directory->Open(key, kBytes, kMembers, RegionDirectory::Contents::kAny).value();
+      std::ranges::fill(
+          region->bytes().subspan(kBytes / kMembers * static_cast<std::size_t>(member),
+                                  kBytes / kMembers),
+          std::byte{key});
+      barrier.arrive_and_wait();
+      EXPECT_EQ(region->bytes().front(), std::byte{key});
+      EXPECT_EQ(region->bytes().back(), std::byte{key});
+      if (previous) {
+        EXPECT_NE(previous->bytes().front(), std::byte{key});
+      }
+      previous = std::move(region);
+      barrier.arrive_and_wait();
+    }
+  };
+  std::vector<std::jthread> members;
+  for (int member = 0; member < kMembers; ++member) members.emplace_back(run_member, member);
+  members.clear();
+  EXPECT_GE(AllocatedBytes(), 2 * kBytes);
+  const auto memory = HostMemory::Open(*Attach(), 102, kBytes, 1).value();
+  EXPECT_TRUE(memory->Reserve(0, 1).ok());
+  EXPECT_LT(AllocatedBytes(), 3 * kBytes);
+  EXPECT_EQ(Attach()->Open(101, kBytes, 1).value()->bytes().front(), std::byte{0});
 }
 
 TEST_F(RegionDirectoryTest, RegionSurvivesAKilledMemberAndAForkedChild) {
