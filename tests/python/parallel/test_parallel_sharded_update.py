@@ -752,7 +752,7 @@ def test_state_from_a_checkpoint_is_shared():
     checkpoint = saved_and_loaded(training.optimizer.state_dict())
     training.optimizer.load_state_dict(checkpoint)
     state = training.run(1).optimizer.state[training.model.second.weight]
-    assert is_mapped(state["exp_avg"]) == (hvd.local_size() > 1)
+    assert is_mapped(state["exp_avg"]) == (hvd.cross_size() < hvd.size())
 
 
 @contextmanager
