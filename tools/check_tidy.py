@@ -41,6 +41,8 @@ UNBOUNDED_WAIT = re.compile(
     r"|\bFUTEX_WAIT\w*\s*,[^,;]+,\s*(nullptr|NULL|0)\s*[,)]"
 )
 
+THREAD_START = re.compile(r"\bstd::(j?thread( \w+)?[({]|async\()|\bpthread_create\(")
+
 FileRule = Callable[[SourceFile], Iterator[Problem]]
 
 
@@ -121,6 +123,15 @@ def bounded_waits(source: SourceFile) -> Iterator[Problem]:
         yield source.problem(line, "wait without a deadline: give it a timeout")
 
 
+def service_threads(source: SourceFile) -> Iterator[Problem]:
+    """Rejects threads of the core that would receive the program's signals."""
+    if source.path.parts[0] != "csrc" or source.path.name == "service_thread.h":
+        return
+    for number, line in enumerate(source.code.splitlines(), 1):
+        if THREAD_START.search(line):
+            yield source.problem(number, "thread that blocks no signals: use StartServiceThread")
+
+
 FILE_RULES: tuple[FileRule, ...] = (
     line_length,
     function_size,
@@ -129,6 +140,7 @@ FILE_RULES: tuple[FileRule, ...] = (
     header_conventions,
     monotonic_time,
     bounded_waits,
+    service_threads,
 )
 
 

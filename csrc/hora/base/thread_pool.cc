@@ -1,10 +1,9 @@
 #include "hora/base/thread_pool.h"
 
-#include <pthread.h>
-
 #include <exception>
 
 #include "hora/base/check.h"
+#include "hora/base/service_thread.h"
 #include "hora/base/wait.h"
 
 namespace hora {
@@ -71,8 +70,7 @@ void ThreadPool::Post(int index, Job job) {
   ChangeState(target.state, kPosted);
   if (target.thread.joinable()) return;
   try {
-    target.thread = std::thread([this, index] { Serve(index); });
-    pthread_setname_np(target.thread.native_handle(), "hora-helper");
+    target.thread = StartServiceThread("hora-helper", [this, index] { Serve(index); });
   } catch (const std::exception&) {
     // The process is out of threads or memory. Run claims the task, and the next Post retries.
   }

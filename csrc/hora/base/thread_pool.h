@@ -58,7 +58,7 @@ class ThreadPool {
   struct alignas(64) Helper {
     std::atomic<std::uint32_t> state{0};  // a HelperState, which is also the futex word
     Job job;                              // written before the state becomes kPosted
-    std::thread thread;                   // not joinable until it has started
+    std::jthread thread;                  // not joinable until it has started
   };
 
   void Run(int count, Job job);

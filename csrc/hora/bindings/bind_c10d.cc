@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "hora/base/logging.h"
+#include "hora/base/service_thread.h"
 #include "hora/bindings/bind.h"
 #include "hora/bindings/c10d/call_plan.h"
 #include "hora/bindings/c10d/dist_errors.h"
@@ -72,7 +73,7 @@ py::object CallFunctionOf(CallsPtr calls) {
 // Dumps from a new thread, because a late rank may never call into the group again.
 void DumpFlightRecorderAsync() {
   try {
-    std::thread([] {
+    StartServiceThread("hora-recorder", [] {
       if (const GilAcquire python; python.ok()) FlightRecorder::Instance().DumpAfterTimeout();
     }).detach();
   } catch (const std::system_error& failure) {

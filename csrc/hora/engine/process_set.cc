@@ -13,6 +13,7 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/base/rank_loss.h"
+#include "hora/base/service_thread.h"
 #include "hora/base/stop_detection.h"
 #include "hora/engine/bounded_shutdown.h"
 #include "hora/engine/control_collectives.h"
@@ -121,7 +122,8 @@ void ProcessSet::StartOnce() {
   {
     const std::lock_guard lock(start_mutex_);
     if (is_started_.load() || state_.load() == State::kLeft) return;
-    background_ = std::jthread([this](std::stop_token stop) { RunInBackground(std::move(stop)); });
+    background_ = StartServiceThread(
+        "hora-progress", [this](std::stop_token stop) { RunInBackground(std::move(stop)); });
     is_started_.store(true);
   }
   if (options_.network != nullptr) options_.network->Start();

@@ -3,6 +3,7 @@
 #include <utility>
 
 #include "hora/base/hash.h"
+#include "hora/base/service_thread.h"
 
 namespace hora {
 namespace {
@@ -32,7 +33,7 @@ RackProbe::RackProbe(TcpTransport& transport, const HostLayout& layout, int host
     Greet((std::uint64_t{1} << layout.hosts()) - 2);
     return;
   }
-  server_ = std::jthread([this](std::stop_token stop) {
+  server_ = StartServiceThread("hora-racks", [this](std::stop_token stop) {
     stop_ = std::move(stop);
     const std::stop_callback wake_to_stop(stop_, [this] { bell_.Wake(); });
     Serve();

@@ -1,11 +1,9 @@
 #include "hora/net/network_thread.h"
 
-#include <pthread.h>
 #include <sys/eventfd.h>
 #include <unistd.h>
 
 #include <cerrno>
-#include <csignal>
 #include <cstdint>
 #include <cstdlib>
 #include <cstring>
@@ -14,6 +12,7 @@
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
+#include "hora/base/service_thread.h"
 
 namespace hora {
 
@@ -23,15 +22,8 @@ Status NetworkThread::Start(const char* name, std::function<void()> body) {
     return Error(StatusCode::kResource, "cannot create the eventfd of the thread {}: {}", name,
                  std::strerror(errno));
   }
-  Status status;
-  // Leave signals to the application's threads, which may rely on being interrupted.
-  sigset_t all;
-  sigset_t before;
-  sigfillset(&all);
-  pthread_sigmask(SIG_SETMASK, &all, &before);
   try {
-    thread_ = std::jthread([run = std::move(body), name] {
-      pthread_setname_np(pthread_self(), name);
+    thread_ = StartServiceThread(name, [run = std::move(body), name] {
       try {
         run();
       } catch (const std::exception& failure) {
@@ -41,10 +33,9 @@ Status NetworkThread::Start(const char* name, std::function<void()> body) {
       }
     });
   } catch (const std::exception& failure) {
-    status = Error(StatusCode::kResource, "cannot start the thread {}: {}", name, failure.what());
+    return Error(StatusCode::kResource, "cannot start the thread {}: {}", name, failure.what());
   }
-  pthread_sigmask(SIG_SETMASK, &before, nullptr);
-  return status;
+  return Status::Ok();
 }
 
 void NetworkThread::Stop() {

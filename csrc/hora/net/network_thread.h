@@ -1,4 +1,4 @@
-// A named thread that runs a poll loop. The thread blocks all signals and can be woken.
+// A named thread that runs a poll loop. The thread blocks signals and can be woken.
 #pragma once
 
 #include <atomic>

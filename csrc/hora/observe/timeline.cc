@@ -10,6 +10,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/service_thread.h"
 #include "hora/observe/timeline_format.h"
 
 namespace hora {
@@ -69,7 +70,7 @@ Status Timeline::Start(const std::string& path, bool mark_cycles) {
                                  TimelineFormat(rank_, mark_cycles, AnchorNow(clock_)));
   queue_.Open();
   try {
-    writer_ = std::thread([this] { Write(*file_); });
+    writer_ = StartServiceThread("hora-timeline", [this] { Write(*file_); });
   } catch (const std::system_error& failure) {
     queue_.Close();
     file_ = nullptr;

@@ -57,7 +57,7 @@ class Timeline final : public Observer {
 
   std::mutex control_mutex_;  // held for the duration of Start and Stop
   std::unique_ptr<File> file_ HORA_GUARDED_BY(control_mutex_);
-  std::thread writer_ HORA_GUARDED_BY(control_mutex_);  // uses *file_ until it is joined
+  std::jthread writer_ HORA_GUARDED_BY(control_mutex_);  // uses *file_ until it is joined
 };
 
 }  // namespace hora

@@ -23,6 +23,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from hora import _core
+from hora._internal.service_thread import asynchronous_signals_blocked
 from hora.core.worker_topology import current_topology
 from hora.errors import ErrorReason, HoraError
 from hora.membership.detect import session
@@ -99,7 +100,8 @@ def when_forked_child_returns(call: Callable[[], None]) -> None:
 
     def start_in_forked_child() -> None:
         if _forked_child_exit_code() == 0:
-            threading.Thread(target=call_after_other_threads, daemon=False).start()
+            with asynchronous_signals_blocked():
+                threading.Thread(target=call_after_other_threads, daemon=False).start()
 
     when_main_thread_ends(start_in_forked_child)
 

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Sequence
 
+from hora._internal.service_thread import asynchronous_signals_blocked
 from hora.config.env_vars import get_value
 from hora.core.exit_hooks import uncaught_exception, when_main_thread_ends
 from hora.diagnosis.collect import RankReport, collect_reports
@@ -73,7 +74,8 @@ def start_summary(rank: int, size: int) -> None:
     thread = threading.Thread(target=_analyze_job, args=(summary, began), name="hora-summary")
     thread.daemon = True
     with contextlib.suppress(RuntimeError):  # the job also runs without this thread
-        thread.start()
+        with asynchronous_signals_blocked():
+            thread.start()
         when_main_thread_ends(print_summary)
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import signal
 import threading
 
 import pytest
 import torch
+from hora.data.async_loader import read_ahead
 from hora.errors import UsageError
 
 
@@ -31,6 +33,13 @@ class RangeDataset(torch.utils.data.Dataset):
 
 def readers_left():
     return [thread for thread in threading.enumerate() if thread.name == "hora-loader"]
+
+
+def test_the_reader_keeps_the_signal_mask_that_its_child_processes_inherit():
+    def mask():
+        yield signal.pthread_sigmask(signal.SIG_BLOCK, ())
+
+    assert list(read_ahead(mask(), 1)) == list(mask())
 
 
 def test_every_pass_has_the_same_batches(hvd):

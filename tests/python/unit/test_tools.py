@@ -175,6 +175,7 @@ REJECTED = {
         "\nsyscall(SYS_futex, w, FUTEX_WAIT_PRIVATE, old, nullptr, nullptr, 0);\n",
         "a.cc:2: wait without a deadline",
     ),
+    "plain thread": ("csrc/hora/base/a.cc", "std::thread(Run).detach();\n", "StartServiceThread"),
     "README of 151 lines": ("README.md", "line\n" * 151, "151 lines, at most 150"),
 }
 

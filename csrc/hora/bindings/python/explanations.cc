@@ -14,6 +14,7 @@
 #include <utility>
 
 #include "hora/base/logging.h"
+#include "hora/base/service_thread.h"
 #include "hora/bindings/python/gil.h"
 
 namespace hora::bindings {
@@ -67,7 +68,7 @@ void ExplainAndLog(const StallWarning& warning) {
   });
   const std::future<void> done = task.get_future();
   try {
-    std::thread(std::move(task)).detach();
+    StartServiceThread("hora-explain", std::move(task)).detach();
     done.wait_for(kExplanationTimeout);
   } catch (const std::system_error&) {  // out of threads
   }
@@ -81,7 +82,7 @@ void LogExplainedStall(StallWarning warning) {
   const std::lock_guard lock(in_progress.mutex);
   if (!in_progress.causes.insert(warning.cause).second) return;
   try {
-    std::thread(ExplainAndLog, warning).detach();
+    StartServiceThread("hora-explain", [warning] { ExplainAndLog(warning); }).detach();
   } catch (const std::system_error&) {  // out of threads
     if (!warning.only_faults) Log(LogLevel::kWarning, warning.rank, warning.Unexplained());
   }

@@ -17,6 +17,7 @@
 #include <utility>
 #include <vector>
 
+#include "hora/base/service_thread.h"
 #include "hora/base/unique_fd.h"
 #include "hora/bindings/python/gil.h"
 
@@ -99,7 +100,7 @@ std::string MainThreadStack() {
     });
     std::future<std::string> stack = task.get_future();
     try {
-      std::thread(std::move(task)).detach();
+      StartServiceThread("hora-stack", std::move(task)).detach();
     } catch (const std::exception&) {  // out of threads
       gil_waiter_pid.store(0);
       return "";

@@ -12,6 +12,7 @@
 #include <stdexcept>
 #include <utility>
 
+#include "hora/base/service_thread.h"
 #include "hora/collectives/mpi/mpi_error.h"
 
 namespace hora::mpi_plugin {
@@ -82,8 +83,7 @@ MpiProcess::MpiProcess() {
   if (was_initialized)
     RequireThreadMultiple();  // may throw, so it must precede the detached thread
   thread_multiple_ = was_initialized;
-  thread_ = std::thread([this] { Serve(); });
-  thread_.detach();
+  StartServiceThread("hora-mpi", [this] { Serve(); }).detach();
   if (was_initialized) return;
   RunOnThread([this] {
     Initialize();

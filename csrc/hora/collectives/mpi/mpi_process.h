@@ -73,7 +73,6 @@ class MpiProcess {
   bool thread_multiple_ = false;
   int groups_ HORA_GUARDED_BY(mutex_) = 0;
   std::atomic<std::uint32_t> runs_{0};
-  std::thread thread_;
 };
 
 }  // namespace hora::mpi_plugin

@@ -16,6 +16,7 @@ from typing import Any
 import tensorflow as tf
 
 from hora import _core
+from hora._internal.service_thread import asynchronous_signals_blocked
 from hora.errors import HoraError
 
 # The thread blocks on the oldest collective, and polls the others at an increasing interval.
@@ -66,7 +67,8 @@ class CompletionThread:
             self._pending[signal] = handles
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="hora-graphs", daemon=True)
-                self._thread.start()
+                with asynchronous_signals_blocked():
+                    self._thread.start()
                 atexit.register(self._stop, self._thread)
             self._changed.notify()
         return signal

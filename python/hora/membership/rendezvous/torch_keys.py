@@ -10,6 +10,8 @@ from concurrent import futures
 from datetime import timedelta
 from typing import Any
 
+from hora._internal.service_thread import asynchronous_signals_blocked
+
 _FIRST_POLL_S = 0.005
 _CHECK_INTERVAL_S = 0.1
 _JOIN_TIMEOUT_S = 2.0
@@ -147,7 +149,8 @@ class TcpKeys(BlockingKeys):
         thread = threading.Thread(
             target=self._run_wait, args=(event, rank, done), name="hora-rendezvous", daemon=True
         )
-        thread.start()
+        with asynchronous_signals_blocked():
+            thread.start()
         try:
             while not futures.wait([done], _CHECK_INTERVAL_S).done:
                 check()

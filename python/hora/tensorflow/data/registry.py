@@ -13,6 +13,7 @@ from multiprocessing.connection import Client, Listener, answer_challenge, deliv
 from typing import Any
 
 from hora._internal.ports import port_for_server
+from hora._internal.service_thread import asynchronous_signals_blocked
 from hora.errors import WaitTimeoutError
 
 _MAX_REQUEST_BYTES = 1 << 20
@@ -30,7 +31,8 @@ class RegistryServer:
         self._changed = threading.Condition()
         self._replies = 0  # the number of requests that have not been answered
         self.address: Any = self._listener.address
-        threading.Thread(target=self._accept, daemon=True).start()
+        with asynchronous_signals_blocked():
+            threading.Thread(target=self._accept, daemon=True).start()
 
     def close(self, timeout_s: float) -> None:
         """Stops listening, after the requests in progress have been answered."""

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from hora import _core
+from hora._internal.service_thread import asynchronous_signals_blocked
 from hora.config.parsers import marks_cycles, rank_path, timeline_path
 from hora.torch.distributed.methods import METHODS, inputs_of
 
@@ -34,7 +35,10 @@ def _end_thread(pid: int) -> ThreadPoolExecutor:
 
     The profiler shows an event as asynchronous, like Gloo's, only if another thread ends it.
     """
-    return ThreadPoolExecutor(1, "hora-profiler")
+    executor = ThreadPoolExecutor(1, "hora-profiler")
+    with asynchronous_signals_blocked():
+        executor.submit(lambda: None)  # starts the thread
+    return executor
 
 
 def start_timeline(group: int, global_rank: int) -> None:

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from hora._internal.service_thread import asynchronous_signals_blocked
 from hora.torch.operations.tensors import dense
 from hora.torch.serialization import decode, encode, fill
 
@@ -120,7 +121,8 @@ class DiskCheckpoint:
             self._pending = _Content(number, structure, list(_tensor_names(data)), copies)
             if self._writer is None:
                 self._writer = threading.Thread(target=self._write_pending, daemon=False)
-                self._writer.start()
+                with asynchronous_signals_blocked():
+                    self._writer.start()
 
     def write_stage(self, number: int, data: dict[str, Any]) -> None:
         """Writes the end of a stage, and blocks until it is on disk. Warns if that fails."""
