@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
+#include <initializer_list>
 #include <memory>
 #include <ranges>
 #include <type_traits>
@@ -76,9 +77,18 @@ struct BufferView {
 //   static BufferView Input(const T& value);
 //   static BufferView Output(T& value);  // or const T&, if T refers to its memory
 //
+// If the memory of a view ends with its T, and `owner` does not keep it, also declare
+//
+//   static constexpr bool kOwnsMemory = true;
+//
 // This header adapts contiguous containers, and hora/torch.h adapts torch::Tensor.
 template <class T>
 struct BufferAdapter {};
+
+// An rvalue that owns its memory, such as a temporary std::vector. Asynchronous calls reject it.
+template <class T>
+concept TemporaryContainer =
+    !std::is_lvalue_reference_v<T> && BufferAdapter<std::remove_cvref_t<T>>::kOwnsMemory;
 
 // The input of an operation. The conversions are implicit: an operation accepts a std::vector,
 // std::array, std::span or array, `{pointer, count}`, and `{pointer, dtype, shape}`. The memory
@@ -94,6 +104,14 @@ class ConstBuffer {
   template <class T>
   requires requires(const T& value) { BufferAdapter<T>::Input(value); }
   explicit(false) ConstBuffer(const T& value) : view_(BufferAdapter<T>::Input(value)) {}
+  // The type of such a temporary does not tell whether it holds its elements, shares them or only
+  // points to them. A copy keeps them valid in each case.
+  template <class T>
+  requires(BufferAdapter<T>::kMayOwnMemory) explicit(false) ConstBuffer(const T&& value) {
+    const auto copy = std::make_shared<T>(value);
+    view_ = BufferAdapter<T>::Input(*copy);
+    view_.owner = copy;
+  }
 
   const BufferView& view() const { return view_; }
 
@@ -113,11 +131,32 @@ class Buffer : public ConstBuffer {
   // A temporary counts as const, which admits a std::span but not a std::vector.
   template <class T, class Adapter = BufferAdapter<std::remove_cvref_t<T>>>
   requires requires(const T& value) { Adapter::Output(value); }
-  explicit(false) Buffer(T&& value) { view_ = Adapter::Output(value); }
+  explicit(false) Buffer(T&& value) {
+    if constexpr (!std::is_lvalue_reference_v<T> && requires { requires Adapter::kMayOwnMemory; }) {
+      view_ = ConstBuffer(std::forward<T>(value)).view();  // keeps shared elements alive
+    } else {
+      view_ = Adapter::Output(value);
+    }
+  }
 };
 
 template <std::ranges::contiguous_range T>
 struct BufferAdapter<T> {
+ private:
+  using Element = std::ranges::range_value_t<T>;
+  // Unlike a view, a container has constant elements if it is constant itself.
+  static constexpr bool kPropagatesConst =
+      !std::ranges::output_range<const T, Element> && std::ranges::output_range<T, Element>;
+  static constexpr bool kIsArray = std::is_array_v<T> || requires { std::tuple_size<T>::value; };
+
+ public:
+  static constexpr bool kOwnsMemory =
+      !std::ranges::borrowed_range<T> &&
+      (kIsArray || std::is_same_v<T, std::initializer_list<Element>> ||
+       !std::is_copy_constructible_v<T> ||
+       (kPropagatesConst && !std::is_trivially_destructible_v<T>));
+  static constexpr bool kMayOwnMemory = !std::ranges::borrowed_range<T> && !kOwnsMemory;
+
   static BufferView Input(const T& value) {
     return ConstBuffer(std::ranges::data(value), std::ranges::size(value)).view();
   }

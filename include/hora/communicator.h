@@ -8,6 +8,7 @@
 
 #include <chrono>
 #include <cstdint>
+#include <exception>
 #include <memory>
 #include <string>
 #include <string_view>
@@ -15,6 +16,19 @@
 
 #include "hora/buffer.h"
 #include "hora/status.h"
+
+// The arguments and results of libhora.so contain types of the standard library, whose layouts
+// depend on these settings. The tag is part of the symbols, so a program with other settings than
+// the library's does not link, and the linker's message names the setting.
+#if defined(_LIBCPP_VERSION)
+#define HORA_ABI_TAG [[gnu::abi_tag("compiled_with_libcxx")]]
+#elif defined(_GLIBCXX_DEBUG)
+#define HORA_ABI_TAG [[gnu::abi_tag("compiled_with_GLIBCXX_DEBUG")]]
+#elif defined(_GLIBCXX_USE_CXX11_ABI) && !_GLIBCXX_USE_CXX11_ABI
+#define HORA_ABI_TAG [[gnu::abi_tag("compiled_with_GLIBCXX_USE_CXX11_ABI_0")]]
+#else
+#define HORA_ABI_TAG
+#endif
 
 namespace hora::api {
 class Group;
@@ -32,14 +46,21 @@ enum class ReduceOp {
   kProduct = 5,
 };
 
+class HORA_ABI_TAG Communicator;
+
 // An asynchronous operation, which makes progress in the background. Its outputs are valid once a
-// wait has returned success. Not thread-safe.
-class [[nodiscard]] Work {
+// wait has returned success. Any number of operations may be pending. Not thread-safe.
+class [[nodiscard]] HORA_ABI_TAG Work {
  public:
   Work();  // a finished, successful operation
   Work(Work&& other) noexcept;
   Work& operator=(Work&& other) noexcept;  // first waits like the destructor
-  ~Work();  // waits, because the operation uses the program's memory, and ignores an error
+  // Waits, because the operation uses the program's memory, and ignores an error.
+  //
+  // An exception does not wait for a rank that has not started its side. It cancels a receive, and
+  // a send continues on a copy. So does a collective that some rank has not started one second
+  // after this rank, and its output on this rank then stays unchanged.
+  ~Work();
 
   // Returns whether Wait would return without blocking.
   bool IsDone() const;
@@ -47,6 +68,10 @@ class [[nodiscard]] Work {
   Status Wait();
   // Like Wait, but returns kTimeout if the operation is still pending after `timeout`.
   Status WaitFor(std::chrono::milliseconds timeout);
+  // Cancels a receive that no message has matched yet, and returns true. The next receive with its
+  // peer and tag gets the message instead, and Wait returns kInvalidArgument. In all other cases,
+  // also for sends and collectives, returns false and changes nothing. Never blocks.
+  bool Cancel();
 
  private:
   friend class Communicator;
@@ -83,7 +108,7 @@ struct InitOptions {
 //
 // Ranks in arguments are ranks of this group. An output needs the dtype of the input and the stated
 // number of elements, but may have any shape. Unless noted, it must not overlap the input.
-class Communicator {
+class HORA_ABI_TAG Communicator {
  public:
   // Joins the job that horarun, torchrun, mpirun or srun has started, or that RANK, WORLD_SIZE,
   // MASTER_ADDR and MASTER_PORT describe, and returns the group of all its ranks. Without a
@@ -91,10 +116,12 @@ class Communicator {
   // HORA_START_TIMEOUT_SECONDS. A process may call Init again once it has left all groups.
   //
   // After Python's hora.init(), each call returns a new group of the ranks of Python's job.
-  static Result<Communicator> Init();
+  static Result<Communicator> Init() { return Join(nullptr, UncaughtExceptions); }
   // Forms a job from `options` alone, and ignores the variables of launchers. A process may be in
   // several such jobs, beside that of its launcher.
-  static Result<Communicator> Init(const InitOptions& options);
+  static Result<Communicator> Init(const InitOptions& options) {
+    return Join(&options, UncaughtExceptions);
+  }
   // Returns a random key for InitOptions.
   static std::string NewKey();
 
@@ -198,14 +225,40 @@ class Communicator {
 
   // Transfer a message between two ranks. The n-th send with a tag matches the n-th receive with
   // that tag, and both need the same number of bytes. Tags must not be negative. A send may block
-  // until the peer has started its receive.
+  // until the peer has started its receive. A send to the own rank copies the data and never
+  // blocks.
   Status Send(const ConstBuffer& data, int to, int tag = 0) const;
   Work SendAsync(const ConstBuffer& data, int to, int tag = 0) const;
   Status Receive(const Buffer& data, int from, int tag = 0) const;
   Work ReceiveAsync(const Buffer& data, int from, int tag = 0) const;
 
+  // A temporary container would be destroyed while an asynchronous operation still uses it. Keep it
+  // in a variable until Wait has returned, or call the blocking form.
+#define HORA_REJECT_TEMPORARY(Method, ...) \
+  template <TemporaryContainer T>          \
+  Work Method(T&& temporary_is_destroyed_too_early, __VA_ARGS__) const = delete
+  HORA_REJECT_TEMPORARY(AllreduceAsync, const Buffer&, ReduceOp = {}, std::string_view = {});
+  HORA_REJECT_TEMPORARY(AllreduceAsync, ReduceOp = {}, std::string_view = {});
+  HORA_REJECT_TEMPORARY(ReduceAsync, const Buffer&, int, ReduceOp = {}, std::string_view = {});
+  HORA_REJECT_TEMPORARY(ReduceScatterAsync, const Buffer&, ReduceOp = {}, std::string_view = {});
+  HORA_REJECT_TEMPORARY(BroadcastAsync, int, std::string_view = {});
+  HORA_REJECT_TEMPORARY(AllgatherAsync, const Buffer&, std::string_view = {});
+  HORA_REJECT_TEMPORARY(AllgathervAsync, const Buffer&, const std::vector<std::int64_t>&,
+                        std::string_view = {});
+  HORA_REJECT_TEMPORARY(GatherAsync, const Buffer&, int, std::string_view = {});
+  HORA_REJECT_TEMPORARY(ScatterAsync, const Buffer&, int, std::string_view = {});
+  HORA_REJECT_TEMPORARY(AlltoallAsync, const Buffer&, std::string_view = {});
+  HORA_REJECT_TEMPORARY(AlltoallvAsync, const Buffer&, const std::vector<std::int64_t>&,
+                        const std::vector<std::int64_t>&, std::string_view = {});
+  HORA_REJECT_TEMPORARY(SendAsync, int, int = 0);
+  HORA_REJECT_TEMPORARY(ReceiveAsync, int, int = 0);
+#undef HORA_REJECT_TEMPORARY
+
  private:
   explicit Communicator(std::shared_ptr<api::Group> group);
+  // The library of a wheel has its own C++ runtime, which does not see the program's exceptions.
+  static Result<Communicator> Join(const InitOptions* options, int (*uncaught_exceptions)());
+  static int UncaughtExceptions() { return std::uncaught_exceptions(); }
 
   std::shared_ptr<api::Group> group_;
 };

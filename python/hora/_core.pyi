@@ -641,8 +641,8 @@ def submit(
     Returns None and does nothing if the engine cannot use a tensor as it is (see ``can_read``); the
     caller then converts the tensor or raises an error.
 
-    Unnamed operations match in submission order, per kind and process set. At most 256 can be in
-    flight; the next one waits for the oldest.
+    Unnamed operations match in submission order, per kind and process set. Any number may be
+    pending.
 
     ``output`` may be ``input``, and is allocated if it is None. Allgather and alltoall have no
     output (see ``Handle.gathered``), nor do barrier and join. A reducescatter's output has this

@@ -7,8 +7,13 @@
 #include <complex>
 #include <csignal>
 #include <cstdint>
+#include <filesystem>
+#include <fstream>
+#include <memory>
 #include <numeric>
 #include <span>
+#include <stdexcept>
+#include <string>
 #include <thread>
 #include <type_traits>
 #include <vector>
@@ -34,6 +39,54 @@ static_assert(std::is_convertible_v<int (&)[2], Buffer>);
 static_assert(!std::is_convertible_v<const Ints&, Buffer>);
 static_assert(!std::is_convertible_v<Ints, Buffer>);
 static_assert(!std::is_convertible_v<std::span<const int>, Buffer>);
+
+// Ranges of a program, which do not declare whether they are views.
+struct View {
+  int* begin() const { return first; }
+  int* end() const { return first + 1; }
+  int* first;
+};
+struct Point {
+  int* begin() { return coordinates; }
+  int* end() { return coordinates + 3; }
+  const int* begin() const { return coordinates; }
+  const int* end() const { return coordinates + 3; }
+  int coordinates[3];
+};
+struct Allocation {
+  int* begin() const { return memory.get(); }
+  int* end() const { return memory.get() + 1; }
+  std::unique_ptr<int> memory;
+};
+
+// Returns how many of the asynchronous calls with an input accept an expression of type T.
+template <class T>
+constexpr int AcceptingCalls() {
+#define ACCEPTS(Method, ...)                                                                 \
+  int {                                                                                      \
+    requires(Communicator group, Ints out) { group.Method(std::declval<T>(), __VA_ARGS__); } \
+  }
+  return ACCEPTS(AllreduceAsync, out) + ACCEPTS(ReduceAsync, out, 0, ReduceOp::kMin, "name") +
+         ACCEPTS(ReduceScatterAsync, {out.data(), 1}) + ACCEPTS(AllgatherAsync, out) +
+         ACCEPTS(AllgathervAsync, out, {1, 2}) + ACCEPTS(GatherAsync, {}, 0) +
+         ACCEPTS(ScatterAsync, out, 0) + ACCEPTS(AlltoallAsync, out) +
+         ACCEPTS(AlltoallvAsync, out, Rows(), Rows()) + ACCEPTS(SendAsync, 0);
+}
+template <class... T>
+constexpr bool kAreAccepted = ((AcceptingCalls<T>() == 10) && ...);
+template <class... T>
+constexpr bool kAreRejected = ((AcceptingCalls<T>() == 0) && ...);
+template <class T>
+constexpr bool kIsBroadcast = requires(Communicator group) {
+  group.BroadcastAsync(std::declval<T>(), 0);
+};
+
+static_assert(kAreRejected<Ints, const Ints, std::array<int, 2>, int[2], std::string, Allocation,
+                           std::initializer_list<int>>);
+static_assert(
+    kAreAccepted<Ints&, const Ints&, int (&)[2], Allocation&, std::span<int>,
+                 std::span<const int, 2>, std::string_view, View, Point, ConstBuffer, Buffer>);
+static_assert(kIsBroadcast<View> && kIsBroadcast<Allocation&> && !kIsBroadcast<Allocation>);
 
 // Returns `count` elements of the input of `rank`, starting at `first`.
 Ints InputOf(int rank, int count, int first = 0) {
@@ -103,7 +156,6 @@ void CollectivesOf(const Communicator& group, int n) {
   ExpectOk(group.Allgather(std::span(in_place).subspan(n * rank, n), in_place));
   Expect(in_place == all);
 
-  if (size == 1) return;
   const int previous = (rank + size - 1) % size;
   Work first = group.SendAsync(in, (rank + 1) % size, /*tag=*/7);
   Work second = group.SendAsync(in, (rank + 1) % size, /*tag=*/7);
@@ -120,6 +172,22 @@ void Collectives(const Communicator& world) {
   std::complex<float> number(1, 2);
   ExpectOk(world.AllreduceAsync({&number, 1}).Wait());
   Expect(number == std::complex<float>(1, 2) * static_cast<float>(world.size()));
+}
+
+void OwnRank(const Communicator& world) {
+  const int self = world.rank();
+  for (const int n : {0, 3, 100000}) {
+    Ints first(n), second(n), other_tag(n), larger(n + 1);
+    Work posted = world.ReceiveAsync(first, self);
+    Expect(!posted.IsDone());
+    ExpectOk(world.Send(InputOf(3, n), self, /*tag=*/1));  // a blocking call accepts a temporary
+    for (const int i : {1, 2, 4}) ExpectOk(world.Send(InputOf(i, n), self));
+    ExpectOk(posted.Wait());
+    ExpectOk(world.Receive(second, self));
+    ExpectError(world.Receive(larger, self), kMismatch, "size mismatch");
+    ExpectOk(world.Receive(other_tag, self, 1));
+    Expect(first == InputOf(1, n) && second == InputOf(2, n) && other_tag == InputOf(3, n));
+  }
 }
 
 void Groups(const Communicator& world) {
@@ -140,13 +208,16 @@ void Groups(const Communicator& world) {
 }
 
 void Asynchronous(const Communicator& world) {
-  // More pending operations than generated names. The destructors wait.
-  Ints values = InputOf(world.rank(), 600);
+  // More pending operations than generated names, before rank 0 has any. The destructors wait.
+  Ints values = InputOf(world.rank(), 2000), sums(3);
   {
     std::vector<Work> works;
+    if (world.rank() == 0) ExpectOk(world.Barrier());
     for (int& value : values) works.push_back(world.AllreduceAsync({&value, 1}));
+    works.push_back(world.AllreduceAsync(Point{{1, 2, 3}}, sums, ReduceOp::kMax));
+    if (world.rank() != 0) ExpectOk(world.Barrier());
   }
-  Expect(values == SumOfInputs(world.size(), 600));
+  Expect(values == SumOfInputs(world.size(), 2000) && sums == Ints{1, 2, 3});
 
   // Named operations match in any order, and from any thread.
   values = InputOf(world.rank(), 4);
@@ -173,6 +244,116 @@ void Asynchronous(const Communicator& world) {
   if (world.rank() != 0) work = world.BarrierAsync("late");
   while (!work.IsDone()) std::this_thread::yield();
   ExpectOk(work.WaitFor(std::chrono::milliseconds::max()));
+}
+
+void Cancellation(const Communicator& world) {
+  const int size = world.size(), next = (world.rank() + 1) % size;
+  const int previous = (world.rank() + size - 1) % size;
+  Ints first(1), canceled = {-1}, second(1), third(1);
+  Work before = world.ReceiveAsync(first, previous), work = world.ReceiveAsync(canceled, previous);
+  Work after = world.ReceiveAsync(second, previous);
+  Expect(work.Cancel() && work.IsDone() && !work.Cancel());
+  ExpectInvalid(work.Wait(), "was canceled");
+  Work barrier = world.BarrierAsync();
+  Expect(!barrier.Cancel());
+  ExpectOk(barrier.Wait());
+  for (const int value : {1, 2, 3}) ExpectOk(world.Send({&value, 1}, next));
+  ExpectOk(world.Receive(third, previous));
+  Expect(!before.Cancel() && before.Wait().ok() && after.Wait().ok());
+  Expect(Ints{first[0], second[0], third[0], canceled[0]} == Ints{1, 2, 3, -1});
+
+  // Whether or not a cancellation overtakes the message, exactly one receive gets all of it.
+  for (int i = 0; i < 20; ++i) {
+    const Ints sent = InputOf(i, i % 2 == 0 ? 1 : 300000);
+    Ints got(sent.size());
+    Work send = world.SendAsync(sent, next), receive = world.ReceiveAsync(got, previous);
+    if (receive.Cancel()) receive = world.ReceiveAsync(got, previous);
+    Expect(receive.Wait().ok() && send.Wait().ok() && got == sent);
+  }
+}
+
+// Relies on the destructor of a Work to wait, although an earlier exception is in flight.
+struct ReceiveAtExit {
+  ~ReceiveAtExit() {
+    const Work receive = world.ReceiveAsync({&value, 1}, 1, /*tag=*/9);
+    ExpectOk(world.Send(Ints(1), 1, /*tag=*/9));
+  }
+  const Communicator& world;
+  int& value;
+};
+
+// Rank 0 throws with pending operations, whose other sides start only after its handler has run.
+void Exceptions(const Communicator& world) {
+  const int rank = world.rank(), size = world.size();
+  constexpr int kLarge = 1000000;
+  Ints large = InputOf(rank, kLarge), small = InputOf(rank, 300), all(2 * size), halo(1);
+  const auto start_collectives = [&] {
+    std::vector<Work> works;
+    for (int& value : small) works.push_back(world.AllreduceAsync({&value, 1}));
+    works.push_back(world.AllgatherAsync({large.data(), 2}, all, "retried"));
+    return works;
+  };
+  if (rank == 0) {
+    int value = 0;
+    try {
+      const ReceiveAtExit guard{world, value};
+      const Work receive = world.ReceiveAsync(halo, 1), send = world.SendAsync(large, size - 1);
+      const std::vector<Work> collectives = start_collectives();
+      throw std::runtime_error("negative pressure");
+    } catch (const std::runtime_error&) {
+      Expect(value == 9);
+    }
+    for (Ints* memory : {&large, &small, &all}) std::ranges::fill(*memory, -1);
+  } else if (rank == 1) {
+    ExpectOk(world.Receive(halo, 0, /*tag=*/9));
+    ExpectOk(world.Send(Ints{9}, 0, /*tag=*/9));
+  }
+  Ints ranks(size);
+  Work retry = rank == 0 ? world.AllgatherAsync({&rank, 1}, ranks, "retried") : Work();
+  ExpectOk(world.Barrier());
+  if (rank != 0) {
+    for (Work& work : start_collectives()) ExpectOk(work.Wait());
+    Expect(small == SumOfInputs(size, 300));
+    Expect(all == Concatenated(size, [](int from) { return InputOf(from, 2); }));
+    retry = world.AllgatherAsync({&rank, 1}, ranks, "retried");
+  }
+  Expect(retry.Wait().ok() && ranks == InputOf(0, size));
+  if (rank == size - 1) Expect(world.Receive(large, 0).ok() && large == InputOf(0, kLarge));
+  if (rank == 1) ExpectOk(world.Send(Ints{7}, 0));
+  if (rank == 0) Expect(world.Receive(halo, 1).ok() && halo == Ints{7});
+  CollectivesOf(world, 1);
+  if (rank == 0) Expect(small == Ints(300, -1) && all == Ints(2 * size, -1));
+}
+
+// The program blocks a signal after Init, and accepts it itself.
+void Signals(const Communicator& world) {
+  CollectivesOf(*world.Split(0), 100000);
+  int threads = 0;
+  for (const auto& task : std::filesystem::directory_iterator("/proc/self/task")) {
+    std::ifstream status(task.path() / "status");
+    std::string word;
+    while (status >> word && word != "SigBlk:") continue;
+    std::uint64_t mask = 0;
+    // glibc blocks all signals, even its own signal 32, in a thread that starts or exits.
+    if (!(status >> std::hex >> mask) || (mask >> 31 & 1) != 0) continue;
+    const bool is_main = task.path().filename() == std::to_string(getpid());
+    threads += !is_main;
+    const auto blocks = [&](int number) { return (mask >> (number - 1) & 1) != 0; };
+    for (const int number : {SIGINT, SIGTERM, SIGUSR1, SIGALRM, SIGCHLD, SIGRTMIN}) {
+      Expect(blocks(number) != is_main, "signal " + std::to_string(number));
+    }
+    for (const int fault : {SIGSEGV, SIGBUS, SIGFPE, SIGILL}) Expect(!blocks(fault));
+  }
+  Expect(threads > 0);
+  sigset_t wanted, before;
+  sigemptyset(&wanted);
+  sigaddset(&wanted, SIGUSR1);
+  pthread_sigmask(SIG_BLOCK, &wanted, &before);
+  kill(getpid(), SIGUSR1);
+  ExpectOk(world.Barrier());
+  int number = 0;
+  Expect(sigwait(&wanted, &number) == 0 && number == SIGUSR1);
+  pthread_sigmask(SIG_SETMASK, &before, nullptr);
 }
 
 // Only rank 0 makes the invalid calls, which must not disturb the matching of later calls.
@@ -205,7 +386,7 @@ void InvalidArguments(const Communicator& world) {
     ExpectInvalid(world.Alltoall(one, two), "use Alltoallv");
     ExpectInvalid(world.Alltoallv(one, each, Rows(size, 1), Rows(size, 1)), "adds up to");
     ExpectInvalid(world.Alltoallv(one, each, Rows(size, 1), Rows(size, -1)), "-1 rows");
-    ExpectInvalid(world.Send(one, 0), "must be another rank");
+    ExpectInvalid(world.Send(one, size), "must be a rank from 0");
     ExpectInvalid(world.Receive(one, -1), "must not be negative");
     ExpectInvalid(world.Send(one, 1, -1), "must not be negative");
   }
@@ -346,6 +527,10 @@ int main(int argc, char** argv) {
   return RunScenarios({{"collectives", Collectives},
                        {"groups", Groups},
                        {"asynchronous", Asynchronous},
+                       {"own_rank", OwnRank},
+                       {"cancellation", Cancellation},
+                       {"exceptions", Exceptions},
+                       {"signals", Signals},
                        {"invalid_arguments", InvalidArguments},
                        {"mismatches", Mismatches},
                        {"timeouts", Timeouts},

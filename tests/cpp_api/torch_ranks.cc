@@ -3,6 +3,8 @@
 #include <ATen/ops/arange.h>
 #include <hora/torch.h>
 
+#include <array>
+#include <cstdint>
 #include <string>
 #include <vector>
 
@@ -35,6 +37,14 @@ void TensorsAsBuffers(const Communicator& world) {
   hora::Work work = world.AllgatherAsync((Matrix() + world.rank()).t(), all);  // a temporary
   ExpectOk(work.Wait());
   Expect(all[size - 1].equal((Matrix() + (size - 1)).t()));
+
+  // The operations keep these temporaries, and the view refers to the tensor's own sizes.
+  const at::Tensor received = Matrix().zero_();
+  std::array<std::int64_t, 2> sizes{};
+  work = world.SendAsync(Matrix().t().contiguous().t(), world.rank());
+  ExpectOk(world.ReceiveAsync(received.view({6}), world.rank()).Wait());
+  ExpectOk(world.AllreduceAsync(received.sizes(), sizes, hora::ReduceOp::kMax).Wait());
+  Expect(work.Wait().ok() && received.equal(Matrix()) && sizes[1] == 3);
 
   ExpectInvalid(world.Allreduce(at::Tensor()), "undefined");
   ExpectInvalid(world.Allreduce(matrix.to_sparse()), "not dense");

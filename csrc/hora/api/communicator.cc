@@ -38,16 +38,12 @@ Status Work::WaitFor(std::chrono::milliseconds timeout) {
   return operation_ == nullptr ? Status() : operation_->Wait(Now() + Clamped(timeout));
 }
 
+bool Work::Cancel() { return operation_ != nullptr && operation_->Cancel(); }
+
 Communicator::Communicator(std::shared_ptr<api::Group> group) : group_(std::move(group)) {}
 
-Result<Communicator> Communicator::Init() {
-  auto group = api::Group::OfAllRanks(nullptr);
-  if (!group) return api::ToPublic(group.error());
-  return Communicator(std::move(*group));
-}
-
-Result<Communicator> Communicator::Init(const InitOptions& options) {
-  auto group = api::Group::OfAllRanks(&options);
+Result<Communicator> Communicator::Join(const InitOptions* options, int (*uncaught_exceptions)()) {
+  auto group = api::Group::OfAllRanks(options, uncaught_exceptions);
   if (!group) return api::ToPublic(group.error());
   return Communicator(std::move(*group));
 }

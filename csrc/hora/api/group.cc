@@ -1,6 +1,7 @@
 #include "hora/api/group.h"
 
 #include <algorithm>
+#include <atomic>
 #include <exception>
 #include <new>
 #include <string>
@@ -8,11 +9,16 @@
 
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
+#include "hora/base/logging.h"
 #include "hora/engine/rank_report.h"
 #include "hora/negotiation/error_format.h"
 
 namespace hora::api {
 namespace {
+
+// During stack unwinding, the other ranks may start a collective this much later than this rank,
+// and it still writes its output.
+constexpr Duration kUnwindingGracePeriod = std::chrono::seconds(1);
 
 // Calls `function`, which returns a Result, and converts its exceptions into errors.
 template <class Function>
@@ -55,9 +61,46 @@ Operation::Operation(std::shared_ptr<Group> group, std::shared_ptr<Handle> handl
     : group_(std::move(group)),
       handle_(std::move(handle)),
       operands_(std::move(operands)),
-      transfer_(transfer) {}
+      transfer_(transfer),
+      started_(Now()),
+      exceptions_(group_->UncaughtExceptions()) {}
 
-Operation::~Operation() { static_cast<void>(Wait()); }
+Operation::~Operation() {
+  if (!IsDone() && group_->UncaughtExceptions() > exceptions_ && Abandon()) return;
+  static_cast<void>(Wait());
+}
+
+bool Operation::Cancel() {
+  if (IsDone() || !transfer_ || transfer_->is_send) return false;
+  return group_->set().CancelReceive(
+      *handle_,
+      Error(StatusCode::kInvalidArgument,
+            "{} was canceled, and has received nothing. Start another receive", handle_->name()));
+}
+
+// The peers may never start their side, because they wait for this rank's next call.
+bool Operation::Abandon() try {
+  ProcessSet& set = group_->set();
+  if (transfer_ && !transfer_->is_send) return Cancel();
+  if (transfer_) {
+    set.DetachSend(transfer_->peer, *handle_);
+    return true;
+  }
+  if (WaitForHandle(set, *handle_, started_ + kUnwindingGracePeriod) ||
+      !set.DetachCollective(*handle_)) {
+    return false;
+  }
+  static std::atomic<bool> has_warned{false};
+  if (!has_warned.exchange(true)) {
+    Log(LogLevel::kWarning, set.global_ranks().Of(set.rank()),
+        fmt::format("an exception has destroyed the Work of {} before all ranks had started it. "
+                    "The operation continues, but does not write its output on this rank",
+                    Quoted(handle_->name())));
+  }
+  return true;
+} catch (const std::bad_alloc&) {
+  return false;
+}
 
 bool Operation::IsDone() const {
   return group_ == nullptr || handle_->done() || !CheckNotForked().ok();
@@ -71,7 +114,7 @@ v1::Status Operation::Wait(TimePoint deadline) {
     const TimePoint start = Now();
     const TimePoint timeout = start + (Duration(set.config().stall_abort) - waited_);
     const bool is_done = WaitForHandle(set, *handle_, std::min(timeout, deadline));
-    if (!is_done && timeout <= deadline) CancelTransfer();
+    if (!is_done && timeout <= deadline) FailAfterTimeout();
     waited_ += Now() - start;
   }
   if (!WaitForHandle(set, *handle_, deadline)) {
@@ -86,7 +129,7 @@ v1::Status Operation::Wait(TimePoint deadline) {
   return status_;
 }
 
-void Operation::CancelTransfer() const {
+void Operation::FailAfterTimeout() const {
   ProcessSet& set = group_->set();
   const auto [is_send, peer, tag] = *transfer_;
   const Status cause =
@@ -98,23 +141,28 @@ void Operation::CancelTransfer() const {
   static_cast<void>(is_send ? set.CancelSend(peer, cause) : set.CancelReceives(peer, tag, cause));
 }
 
-Group::Group(std::shared_ptr<Job> job, std::shared_ptr<Engine> engine, std::uint64_t key)
+Group::Group(std::shared_ptr<Job> job, std::shared_ptr<Engine> engine, std::uint64_t key,
+             ExceptionCounter uncaught_exceptions)
     : engine_(std::move(engine)),
       key_(key),
       place_(PlaceInGroup(*job, *engine_)),
+      uncaught_exceptions_(uncaught_exceptions),
       job_(std::move(job)) {}
 
 std::shared_ptr<Group> Group::Make(std::shared_ptr<Job> job, std::shared_ptr<Engine> engine,
-                                   std::uint64_t key) {
-  return {new Group(std::move(job), std::move(engine), key), [](Group* group) {
+                                   std::uint64_t key, ExceptionCounter uncaught_exceptions) {
+  return {new Group(std::move(job), std::move(engine), key, uncaught_exceptions), [](Group* group) {
             if (group->Shutdown().code() != StatusCode::kNotInitialized) delete group;
           }};
 }
 
-Result<std::shared_ptr<Group>> Group::OfAllRanks(const v1::InitOptions* options) {
+Result<std::shared_ptr<Group>> Group::OfAllRanks(const v1::InitOptions* options,
+                                                 ExceptionCounter uncaught_exceptions) {
   return WithoutExceptions([&] {
     return (options == nullptr ? Job::Join() : Job::Join(*options))
-        .map([](const std::shared_ptr<Job>& job) { return Make(job, job->engine(), job->key()); });
+        .map([&](const std::shared_ptr<Job>& job) {
+          return Make(job, job->engine(), job->key(), uncaught_exceptions);
+        });
   });
 }
 
@@ -152,7 +200,7 @@ Result<std::shared_ptr<Group>> Group::Derive(int color, const std::vector<int>& 
   if (!derived) return Fail(std::move(derived.error()));
   (*derived)->global().SetLabels({.name = fmt::format("split {}, color {}", splits_, color)});
   AddToReport(**derived, /*is_group=*/true);
-  return Make(job_, std::move(*derived), key);
+  return Make(job_, std::move(*derived), key, uncaught_exceptions_);
 }
 
 std::unique_ptr<Operation> Group::Start(const Collective& call, bool will_wait) {
@@ -177,16 +225,15 @@ Result<std::shared_ptr<Handle>> Group::Submit(const Collective& call, bool will_
     lock.lock();
     std::shared_ptr<NameRing>& ring = names_[call.kind];
     if (ring == nullptr) ring = std::make_shared<NameRing>(ToString(call.kind));
-    if (const auto previous = auto_name.emplace(ring).previous()) {
-      WaitForHandle(set(), *previous, TimePoint::max());
-    }
+    auto_name.emplace(ring);
   }
   entry->request.name = auto_name ? auto_name->text() : call.name;
   const auto handle = entry->handle = std::make_shared<Handle>(entry->request.name);
+  handle->set_has_generated_name(auto_name.has_value());
   if (Status status = set().Submit(std::move(*entry), will_wait); !status.ok()) {
     return Fail(std::move(status));
   }
-  if (auto_name) auto_name->Commit(handle);
+  if (auto_name) auto_name->Commit();
   return handle;
 }
 

@@ -24,6 +24,9 @@ struct Transfer {
   int tag = 0;
 };
 
+// Calls the program's std::uncaught_exceptions; see Communicator::Join.
+using ExceptionCounter = int (*)();
+
 // One operation, which keeps its group and its operands until a wait has seen it finish. Only the
 // waits and the destructor block. Not thread-safe.
 class Operation {
@@ -37,31 +40,36 @@ class Operation {
 
   bool IsDone() const;
   v1::Status Wait(TimePoint deadline = TimePoint::max());
+  bool Cancel();
 
  private:
-  void CancelTransfer() const;
+  void FailAfterTimeout() const;
+  bool Abandon();  // returns whether the operation no longer uses the program's memory
 
   std::shared_ptr<Group> group_;  // null once status_ is final
   std::shared_ptr<Handle> handle_;
   Operands operands_;
   std::optional<Transfer> transfer_;
-  Duration waited_{};  // for the transfer, in all waits together
+  TimePoint started_{};
+  int exceptions_ = 0;  // that were uncaught at the start
+  Duration waited_{};   // for the transfer, in all waits together
   v1::Status status_;
 };
 
 // A group with its own engine. Thread-safe. No method throws.
 class Group : public std::enable_shared_from_this<Group> {
  public:
-  static Result<std::shared_ptr<Group>> OfAllRanks(const v1::InitOptions* options);  // may be null
+  static Result<std::shared_ptr<Group>> OfAllRanks(const v1::InitOptions* options,  // may be null
+                                                   ExceptionCounter uncaught_exceptions);
   Result<std::shared_ptr<Group>> Split(int color);
 
   Engine& engine() const { return *engine_; }
   ProcessSet& set() const { return engine_->global(); }
   int local_rank() const { return place_.local_rank; }
   int local_size() const { return place_.local_size; }
+  int UncaughtExceptions() const { return uncaught_exceptions_(); }
 
-  // Both methods block only if the previous operation with a generated name is pending; see
-  // AutoName. `will_wait` is that of ProcessSet::Submit.
+  // Neither method blocks. `will_wait` is that of ProcessSet::Submit.
   std::unique_ptr<Operation> Start(const Collective& call, bool will_wait = false);
   std::unique_ptr<Operation> Start(const Transfer& transfer, const v1::ConstBuffer& buffer);
   v1::Status Run(const Collective& call) { return Start(call, /*will_wait=*/true)->Wait(); }
@@ -69,10 +77,11 @@ class Group : public std::enable_shared_from_this<Group> {
   Status Shutdown();
 
  private:
-  Group(std::shared_ptr<Job> job, std::shared_ptr<Engine> engine, std::uint64_t key);
+  Group(std::shared_ptr<Job> job, std::shared_ptr<Engine> engine, std::uint64_t key,
+        ExceptionCounter uncaught_exceptions);
   // The last owner of the result shuts the group down, except in a forked child.
   static std::shared_ptr<Group> Make(std::shared_ptr<Job> job, std::shared_ptr<Engine> engine,
-                                     std::uint64_t key);
+                                     std::uint64_t key, ExceptionCounter uncaught_exceptions);
 
   Result<std::shared_ptr<Handle>> Submit(const Collective& call, bool will_wait,
                                          Operands& operands);
@@ -81,6 +90,7 @@ class Group : public std::enable_shared_from_this<Group> {
   const std::shared_ptr<Engine> engine_;
   const std::uint64_t key_;  // see Engine::Derive
   const bootstrap::RankTopology place_;
+  const ExceptionCounter uncaught_exceptions_;
 
   std::mutex mutex_;
   std::shared_ptr<Job> job_ HORA_GUARDED_BY(mutex_);  // null after Shutdown

@@ -7,8 +7,8 @@
 namespace hora {
 
 NameRing::NameRing(std::string_view operation, std::string_view tag) {
-  for (std::size_t i = 0; i < slots_.size(); ++i) {
-    slots_[i].name = fmt::format("{}.{}.{}", operation, tag, i);
+  for (std::size_t i = 0; i < names_.size(); ++i) {
+    names_[i] = fmt::format("{}.{}.{}", operation, tag, i);
   }
 }
 
@@ -18,11 +18,6 @@ AutoName::AutoName(std::shared_ptr<NameRing> ring) : ring_(std::move(ring)), ind
 
 AutoName::~AutoName() {
   if (!is_committed_ && ring_->next_ == ring_->After(index_)) ring_->next_ = index_;
-}
-
-void AutoName::Commit(const std::shared_ptr<Handle>& handle) {
-  ring_->slots_[index_].last = handle;
-  is_committed_ = true;
 }
 
 }  // namespace hora

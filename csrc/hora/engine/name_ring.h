@@ -7,13 +7,12 @@
 #include <string>
 #include <string_view>
 
-#include "hora/queue/handle.h"
-
 namespace hora {
 
 // Generates names such as "allreduce.noname.3", so that the n-th unnamed operation of a kind and
 // process set matches the n-th one on every other rank. Names repeat after 256, which lets unnamed
-// operations hit the response cache. Not thread-safe.
+// operations hit the response cache. TensorQueue defers an operation whose generated name is in
+// use. Not thread-safe.
 class NameRing {
  public:
   // Each pair of an operation and a tag needs its own ring.
@@ -22,14 +21,9 @@ class NameRing {
  private:
   friend class AutoName;
 
-  struct Slot {
-    std::string name;
-    std::weak_ptr<Handle> last;  // the last operation with this name; alive until it is done
-  };
+  std::size_t After(std::size_t index) const { return (index + 1) % names_.size(); }
 
-  std::size_t After(std::size_t index) const { return (index + 1) % slots_.size(); }
-
-  std::array<Slot, 256> slots_;
+  std::array<std::string, 256> names_;
   std::size_t next_ = 0;
 };
 
@@ -43,11 +37,8 @@ class AutoName {
   AutoName(const AutoName&) = delete;
   AutoName& operator=(const AutoName&) = delete;
 
-  const std::string& text() const { return ring_->slots_[index_].name; }
-  // Returns the previous operation with this name, or null. The caller must wait for it before the
-  // submission; otherwise operation n could match another rank's n + 256.
-  std::shared_ptr<Handle> previous() const { return ring_->slots_[index_].last.lock(); }
-  void Commit(const std::shared_ptr<Handle>& handle);  // call after a successful submission
+  const std::string& text() const { return ring_->names_[index_]; }
+  void Commit() { is_committed_ = true; }  // call after a successful submission
 
  private:
   const std::shared_ptr<NameRing> ring_;

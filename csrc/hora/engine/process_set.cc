@@ -215,6 +215,11 @@ Status ProcessSet::ScheduleP2pProgress(Status submitted) {
   return Status::Ok();
 }
 
+bool ProcessSet::DetachCollective(const Handle& handle) {
+  const std::lock_guard lock(progress_mutex_);  // excludes agreements
+  return !handle.times().is_agreed.load() && queue_.Detach(handle);
+}
+
 void ProcessSet::Flush() {
   if (!has_spare_cores_ || !queue_.has_fresh()) return;
   flushed_.store(true);

@@ -117,6 +117,17 @@ class ProcessSet {
     return ScheduleP2pProgress(p2p_.CancelReceives(from, tag, cause));
   }
 
+  // Fails one receive with `cause`, unless a message has matched it. Returns whether it has.
+  bool CancelReceive(const Handle& handle, const Status& cause) {
+    return p2p_.CancelReceive(handle, cause);
+  }
+
+  // Both methods let a pending operation continue on a private copy, so that the caller may free
+  // its memory. They may throw std::bad_alloc. DetachCollective does nothing and returns false if
+  // the ranks have agreed on the operation, which then needs no further call of any rank.
+  void DetachSend(int to, const Handle& handle) { p2p_.DetachSend(to, handle); }
+  bool DetachCollective(const Handle& handle);
+
   // Enables in-place allreduce of tensors in `heap`, starting at the same operation on every rank.
   // Collective; must be called only once. Blocks and fails like SubmitAndWait.
   Status EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap, Duration timeout);

@@ -82,6 +82,10 @@ class Handle {
   bool is_bulk() const { return is_bulk_; }
   void set_bulk(bool is_bulk) { is_bulk_ = is_bulk; }
 
+  // Whether the name comes from a NameRing. Set before submission.
+  bool has_generated_name() const { return has_generated_name_; }
+  void set_has_generated_name(bool is_generated) { has_generated_name_ = is_generated; }
+
   OperationTimes& times() const { return times_; }
 
   // Must be called exactly once.
@@ -93,6 +97,7 @@ class Handle {
   Outcome outcome_;
   mutable OperationTimes times_;
   bool is_bulk_ = false;
+  bool has_generated_name_ = false;
   std::atomic<bool> done_{false};
 };
 

@@ -33,7 +33,7 @@ struct GroupCall {
   int root = -1;
   bool flows_to_root = false;                          // true for a reduce and a gather
   bool is_early = false;                               // see TensorQueue::CompleteEarly
-  std::shared_ptr<std::vector<std::byte>> input_copy;  // replaces the caller's input
+  std::shared_ptr<std::vector<std::byte>> input_copy;  // replaces the caller's memory
   Footprint footprint;                                 // set by the queue
 };
 

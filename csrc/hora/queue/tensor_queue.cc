@@ -39,6 +39,29 @@ Footprint FootprintOf(const TensorEntry& entry) {
   return Footprint(std::move(ranges));
 }
 
+bool IsDetached(const TensorEntry& entry) {
+  return entry.call.number == 0 && entry.call.input_copy != nullptr;
+}
+
+void MoveToPrivateMemory(TensorEntry& entry) {
+  const auto padded = [](std::size_t bytes) { return (bytes + 63) / 64 * 64; };
+  const std::size_t input_bytes = entry.input.data == nullptr ? 0 : entry.input.nbytes();
+  const bool has_own_output = entry.output.data != nullptr && entry.output.data != entry.input.data;
+  std::size_t bytes = padded(input_bytes) + (has_own_output ? padded(entry.output.nbytes()) : 0);
+  for (const auto part : entry.output_parts) bytes += part.size();
+  entry.call.input_copy = std::make_shared<std::vector<std::byte>>(bytes + 1);  // data is not null
+  std::byte* const copy = entry.call.input_copy->data();
+  std::copy_n(entry.input.data, input_bytes, copy);
+  std::byte* next = copy + padded(input_bytes);
+  if (entry.input.data != nullptr) entry.input.data = copy;
+  if (entry.output.data != nullptr) entry.output.data = has_own_output ? next : copy;
+  if (has_own_output) next += padded(entry.output.nbytes());
+  for (auto& part : entry.output_parts) {
+    part = {next, part.size()};
+    next += part.size();
+  }
+}
+
 }  // namespace
 
 Status TensorQueue::Push(TensorEntry&& entry) {
@@ -55,8 +78,14 @@ Status TensorQueue::Push(TensorEntry&& entry) {
                  CalledOperation(request.params.kind, request.params.call), request.name);
   }
   entry.since = newest_ = std::max(now, newest_ + Duration(1));
+  if (request.params.kind == OpKind::kJoin && !successors_.empty()) {
+    deferred_join_ = std::move(entry);
+    joined_ = true;
+    return Status::Ok();
+  }
   if ((!is_call || deferred_.empty()) && TryInsert(entry)) return Status::Ok();
   if (!is_call) {
+    if (TryDeferByName(entry)) return Status::Ok();
     return Error(StatusCode::kInvalidArgument,
                  "{} '{}': an operation of this name is still running on this rank; wait for its "
                  "handle first, or give this one another name",
@@ -73,7 +102,7 @@ bool TensorQueue::TryInsert(TensorEntry& entry) {
   if (entry.call.number != 0 && std::ranges::any_of(memory_users_, conflicts)) return false;
   TensorEntry* const pending = entries_.Insert(std::move(entry));
   if (pending == nullptr) return false;
-  joined_ = pending->request.params.kind == OpKind::kJoin;
+  if (pending->request.params.kind == OpKind::kJoin) joined_ = true;
   if (pending->call.number != 0) {
     last_named_call_.store(pending->call.number, kRelaxed);
     memory_users_.push_back(pending);
@@ -83,6 +112,32 @@ bool TensorQueue::TryInsert(TensorEntry& entry) {
   pending_count_.store(entries_.size(), kRelaxed);
   fresh_count_.store(fresh_.size());
   return true;
+}
+
+bool TensorQueue::TryDeferByName(TensorEntry& entry) {
+  const std::string& name = entry.request.name;
+  const auto found = successors_.find(name);
+  const TensorEntry& last =
+      found == successors_.end() ? *entries_.Find(name) : found->second.back();
+  const bool are_generated =
+      last.handle->has_generated_name() && entry.handle->has_generated_name();
+  if (!are_generated && !IsDetached(last)) return false;
+  std::list<TensorEntry> node(1);  // so that bad_alloc leaves no empty list in the map
+  std::list<TensorEntry>& successors = successors_[name];
+  node.front() = std::move(entry);
+  successors.splice(successors.end(), node);
+  return true;
+}
+
+void TensorQueue::InsertSuccessorOf(const TensorEntry& removed) {
+  const auto found = successors_.find(removed.request.name);
+  if (found == successors_.end()) return;
+  TryInsert(found->second.front());
+  found->second.pop_front();
+  if (found->second.empty()) successors_.erase(found);
+  if (!successors_.empty() || !deferred_join_) return;
+  TryInsert(*deferred_join_);
+  deferred_join_.reset();
 }
 
 void TensorQueue::InsertDeferred() {
@@ -124,7 +179,8 @@ std::shared_ptr<Handle> TensorQueue::RemoveLocked(TensorEntry* entry) {
   ReleaseMemory(*entry);
   entry->call.input_copy.reset();
   std::shared_ptr<Handle> handle = std::move(entry->handle);
-  entries_.Erase(entry);
+  entries_.Erase(entry);  // keeps the name until the next insertion
+  if (!successors_.empty()) InsertSuccessorOf(*entry);
   return handle;
 }
 
@@ -158,6 +214,19 @@ void TensorQueue::CompleteEarly(TensorEntry& entry, Status status) {
   handle->Complete(std::move(status), {.confirmation = confirmation});
 }
 
+bool TensorQueue::Detach(const Handle& handle) {
+  const std::lock_guard lock(mutex_);
+  TensorEntry* entry = entries_.Find(handle.name());
+  if (const auto found = successors_.find(handle.name()); found != successors_.end()) {
+    for (TensorEntry& each : found->second) {
+      if (each.handle.get() == &handle) entry = &each;
+    }
+  }
+  if (entry == nullptr || entry->handle.get() != &handle) return false;
+  MoveToPrivateMemory(*entry);
+  return true;
+}
+
 void TensorQueue::RejectNew(Status status) {
   const std::lock_guard lock(mutex_);
   if (closed_.ok()) closed_ = std::move(status);
@@ -169,6 +238,12 @@ std::vector<std::shared_ptr<Handle>> TensorQueue::Close(Status status) {
   if (closed_.ok()) closed_ = std::move(status);
   entries_.ForEach([&](const TensorEntry& entry) { open.push_back(entry.handle); });
   for (const TensorEntry& entry : deferred_) open.push_back(entry.handle);
+  for (const auto& [name, successors] : successors_) {
+    for (const TensorEntry& entry : successors) open.push_back(entry.handle);
+  }
+  if (deferred_join_) open.push_back(deferred_join_->handle);
+  successors_.clear();
+  deferred_join_.reset();
   entries_.Clear();
   memory_users_.clear();
   deferred_.clear();

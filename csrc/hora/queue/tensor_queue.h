@@ -5,11 +5,14 @@
 #include <cstddef>
 #include <cstdint>
 #include <deque>
+#include <list>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
+#include <unordered_map>
 #include <vector>
 
 #include "hora/base/clock.h"
@@ -33,8 +36,8 @@ struct PendingOperation {
 
 // Owns the entries; the engine's stages pass them on by pointer. Any thread may call Push, Pending
 // and the counters. The negotiating and executing threads call the other methods, each for its own
-// entries. No call blocks for longer than a lookup. In the steady state, only the footprint of a
-// torch.distributed call is allocated.
+// entries. No call but Detach blocks for longer than a lookup. In the steady state, only the
+// footprint of a torch.distributed call is allocated.
 class TensorQueue {
  public:
   // Returns kInvalidArgument if the name is in use or this rank has a pending join. After Close,
@@ -44,6 +47,10 @@ class TensorQueue {
   // conflicting footprint: programs written for NCCL pass a tensor to a second call without waiting
   // for the first. All later calls are deferred too, which keeps their order. Ranks may defer
   // different calls, because a call only ever waits for earlier ones.
+  //
+  // An operation with a generated name is deferred until the earlier ones with that name have been
+  // removed, so that it cannot match one of them on another rank. So is any operation that has the
+  // name of a detached one. A join follows all of these.
   Status Push(TensorEntry&& entry);
 
   // Appends the entries pushed since the last call to `fresh`. They stay valid and unchanged until
@@ -67,6 +74,11 @@ class TensorQueue {
   // may become fresh.
   void CompleteEarly(TensorEntry& entry, Status status);
 
+  // Replaces the memory of a pending operation on one host tensor by a private copy, so that the
+  // caller may free it. No thread may be executing the operation. Returns false if the queue does
+  // not have it.
+  bool Detach(const Handle& handle);
+
   // Makes later calls of Push fail with `status`. Pending entries are kept.
   void RejectNew(Status status);
   // Like RejectNew, but also removes all pending entries and returns their handles.
@@ -84,6 +96,8 @@ class TensorQueue {
   // These methods require mutex_. TryInsert leaves `entry` unchanged if its name or, for a call,
   // its memory is in use.
   bool TryInsert(TensorEntry& entry);
+  bool TryDeferByName(TensorEntry& entry);
+  void InsertSuccessorOf(const TensorEntry& removed);
   void InsertDeferred();
   void ReleaseMemory(const TensorEntry& entry);
   std::shared_ptr<Handle> RemoveLocked(TensorEntry* entry);
@@ -94,7 +108,10 @@ class TensorQueue {
   // The calls in entries_ that may still use the caller's memory, oldest first.
   std::vector<const TensorEntry*> memory_users_ HORA_GUARDED_BY(mutex_);
   std::deque<TensorEntry> deferred_ HORA_GUARDED_BY(mutex_);  // empty if entries_ is
-  bool joined_ HORA_GUARDED_BY(mutex_) = false;               // a join is pending
+  // By name, the other deferred operations, oldest first. Each name is also in entries_.
+  std::unordered_map<std::string, std::list<TensorEntry>> successors_ HORA_GUARDED_BY(mutex_);
+  std::optional<TensorEntry> deferred_join_ HORA_GUARDED_BY(mutex_);  // waits for successors_
+  bool joined_ HORA_GUARDED_BY(mutex_) = false;                       // a join is pending
   TimePoint newest_ HORA_GUARDED_BY(mutex_) = {};  // last submission time; strictly increasing
   Status closed_ HORA_GUARDED_BY(mutex_);
 

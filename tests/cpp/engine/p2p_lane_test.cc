@@ -98,14 +98,13 @@ TEST_P(PointToPoint, ReceiveFailsWhenThePeerShutsDown) {
 TEST(P2pLane, RejectsInvalidPeers) {
   RunRanks(2, [](RankContext& self) {
     std::vector<float> value(1);
-    for (const int peer : {self.rank(), 2, -2}) {
+    for (const int peer : {2, -2}) {
       const auto handle = SendTo(self, peer, value);
       EXPECT_EQ(handle->status().code(), StatusCode::kInvalidArgument);
     }
-    EXPECT_EQ(
-        SendTo(self, 2, value)->status().message(),
-        "rank " + std::to_string(self.rank()) +
-            " cannot send to or receive from rank 2: the peer must be another rank from 0 to 1");
+    EXPECT_EQ(SendTo(self, 2, value)->status().message(),
+              "rank " + std::to_string(self.rank()) +
+                  " cannot send to or receive from rank 2: the peer must be a rank from 0 to 1");
   });
 }
 

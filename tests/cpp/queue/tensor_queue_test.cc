@@ -66,6 +66,38 @@ TEST(TensorQueue, DefersCallsInOrderUntilTheirNamesAreFree) {
   EXPECT_EQ(queue.Close(Status(StatusCode::kShutDown, "over")).size(), 3u);
 }
 
+TEST(TensorQueue, DefersGeneratedNamesAndAJoinBehindThem) {
+  const auto generated = [](const std::string& name) {
+    TensorEntry entry = Entry(name);
+    entry.handle->set_has_generated_name(true);
+    return entry;
+  };
+  for (const bool closes : {false, true}) {
+    TensorQueue queue;
+    std::vector<std::shared_ptr<Handle>> pushed, removed;
+    for (const char* name : {"a", "a", "a"}) {
+      TensorEntry entry = generated(name);
+      pushed.push_back(entry.handle);
+      ASSERT_TRUE(queue.Push(std::move(entry)).ok());
+    }
+    EXPECT_FALSE(queue.Push(Entry("a")).ok());
+    ASSERT_TRUE(queue.Push(Join("join")).ok());
+    EXPECT_FALSE(queue.Push(Entry("b")).ok());
+    if (closes) {
+      EXPECT_EQ(queue.Close(Status(StatusCode::kShutDown, "over")).size(), 4u);
+      continue;
+    }
+    for (const std::vector<std::string>& names :
+         std::vector<std::vector<std::string>>{{"a"}, {"a"}, {"a", "join"}}) {
+      std::vector<TensorEntry*> fresh;
+      queue.Drain(fresh);
+      ASSERT_EQ(NamesOf(fresh), names);
+      removed.push_back(queue.Remove(fresh[0]));
+    }
+    EXPECT_EQ(removed, pushed);
+  }
+}
+
 // Pushes torch.distributed calls on parts of one buffer.
 class CallsOnOneBuffer : public ::testing::Test {
  protected:

@@ -23,8 +23,8 @@ if not shutil.which("c++"):
 DEADLINE_S = 200
 HORARUN = (sys.executable, "-m", "hora.launch")
 GUIDE = "docs/guides/cpp.md"
-SCENARIOS = ("collectives", "groups", "asynchronous")
-ERROR_SCENARIOS = ("invalid_arguments", "mismatches", "timeouts", "aborts")
+SCENARIOS = ("collectives", "groups", "asynchronous", "own_rank", "cancellation", "signals")
+ERROR_SCENARIOS = ("invalid_arguments", "mismatches", "timeouts", "aborts", "exceptions")
 
 
 def run(*argv, **options) -> str:
@@ -78,6 +78,14 @@ def test_a_program_without_launcher_is_one_rank(program):
 @pytest.mark.parametrize("scenario", [*SCENARIOS, *ERROR_SCENARIOS, "forks", "rejoins"])
 def test_horarun(program, scenario):
     check_passed(run(*HORARUN, "-np", "3", program, scenario), 3)
+
+
+@pytest.mark.parametrize("setting", ["GLIBCXX_USE_CXX11_ABI=0", "GLIBCXX_DEBUG"])
+def test_a_program_with_another_abi_does_not_link(setting, tmp_path, capfd):
+    with pytest.raises(subprocess.CalledProcessError):
+        compile_program("launched", tmp_path, f"-D_{setting}")
+    tag = "compiled_with_" + setting.replace("=", "_")
+    assert re.search(rf"undefined (reference|symbol).*{tag}", capfd.readouterr().err)
 
 
 def test_horarun_on_two_hosts(program, two):

@@ -206,17 +206,16 @@ def test_messages_match_by_tag_and_order(rank, size):
 
 @pytest.mark.depends_on_size
 @pytest.mark.depends_on_backend
-def test_batch_isend_irecv(rank, size):
-    if size == 1:
-        pytest.skip("needs 2 ranks")
+@pytest.mark.parametrize("distance", [1, 0], ids=["neighbor", "own_rank"])
+def test_batch_isend_irecv(rank, size, distance):
     received = torch.empty(2)
     operations = [
-        dist.P2POp(dist.isend, torch.full((2,), float(rank)), (rank + 1) % size),
-        dist.P2POp(dist.irecv, received, (rank - 1) % size),
+        dist.P2POp(dist.isend, torch.full((2,), float(rank)), (rank + distance) % size),
+        dist.P2POp(dist.irecv, received, (rank - distance) % size),
     ]
     for work in dist.batch_isend_irecv(operations):
         work.wait()
-    assert received.tolist() == [float((rank - 1) % size)] * 2
+    assert received.tolist() == [float((rank - distance) % size)] * 2
 
 
 @pytest.mark.depends_on_size

@@ -195,18 +195,25 @@ def test_unnamed_operations_reuse_256_names(hvd):
     assert numbers == [(numbers[0] + n) % 256 for n in range(300)]
 
 
-def test_unnamed_operation_waits_for_the_previous_user_of_its_name(hvd):
-    """The last rank submits nothing before the others have submitted 256."""
+def test_any_number_of_unnamed_operations_may_be_pending(hvd):
+    """The last rank submits nothing before the others have submitted everything."""
     is_last = hvd.rank() == hvd.size() - 1
     if is_last:
         hvd.barrier()
-    handles = [hvd.allreduce_async_(torch.ones(1)) for _ in range(256)]
+    handles = [hvd.allreduce_async_(torch.full((1,), n), op=hvd.Sum) for n in range(800)]
     if not is_last:
         assert not handles[0].completed()
         hvd.barrier()
-    following = hvd.allreduce_async_(torch.ones(1))
-    assert following.name == handles[0].name
-    assert handles[0].completed()
+    sums = [handle.wait().item() for handle in reversed(handles)]
+    assert sums[::-1] == [n * hvd.size() for n in range(800)]
+
+
+def test_join_follows_all_pending_unnamed_operations(hvd):
+    count = 600 if hvd.rank() == 0 else 300
+    handles = [hvd.allreduce_async_(torch.full((1,), n), op=hvd.Sum) for n in range(count)]
+    hvd.join()
+    expected = [n * (hvd.size() if n < 300 else 1) for n in range(count)]
+    assert [handle.wait().item() for handle in handles] == expected
 
 
 def test_rejected_operation_consumes_no_name(hvd):

@@ -150,10 +150,6 @@ std::unique_ptr<Operation> PointToPoint::Start(const Route& route, py::handle te
                                                py::object finish) {
   const char* const call = route.is_send ? "send" : "recv";
   std::shared_ptr<ProcessSet> set = SetOrRaise(group_);
-  if (route.peer == set->rank()) {
-    Raise(Error(StatusCode::kInvalidArgument, "{}: rank {} cannot send messages to itself", call,
-                route.peer));
-  }
   const auto competes = [&](const auto& overdue) { return Compete(overdue.second, route); };
   if (!route.is_send && std::ranges::any_of(overdue_, competes)) {
     Raise(Error(StatusCode::kInvalidArgument,

@@ -51,7 +51,6 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
   if (!args.auto_name_tag.empty()) {
     request.name =
         auto_name.emplace(NameRingOf(args.options.process_set, kind, args.auto_name_tag)).text();
-    if (const auto previous = auto_name->previous()) WaitUntilDone(set, *previous);
   }
   const TensorView& first = args.has_input ? entry.input : entry.output;
   if (const Status status = FillRequest(set, first, args.options.splits, entry); !status.ok()) {
@@ -72,6 +71,7 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
                         request.name);
   }
   submission.handle = std::make_shared<Handle>(request.name);
+  submission.handle->set_has_generated_name(auto_name.has_value());
   entry.handle = submission.handle;
   if (entry.call.number != 0) {
     OperationTimes& times = entry.handle->times();
@@ -83,7 +83,7 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
   if (Status status = set.Submit(std::move(entry), args.will_wait); !status.ok()) {
     return Fail(std::move(status));
   }
-  if (auto_name) auto_name->Commit(submission.handle);
+  if (auto_name) auto_name->Commit();
   return submission;
 }
 

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <cstring>
 #include <iterator>
 #include <utility>
 
@@ -38,6 +39,11 @@ void Mailbox::Send(int to, std::int32_t tag, std::span<const std::byte> bytes, D
                    OperationTimes* times) {
   const std::lock_guard lock(mutex_);
   if (!closed_.ok()) return done(closed_, to);
+  if (to == rank_) {
+    SendToSelf(tag, bytes);
+    MarkAgreed(times);
+    return done(Status::Ok(), to);
+  }
   // The stream would still accept a short message.
   const Peer& peer = At(to);
   if ((peer.has_left && !peer.failure.ok()) ||
@@ -57,6 +63,21 @@ void Mailbox::Send(int to, std::int32_t tag, std::span<const std::byte> bytes, D
   UpdatePollFlags(to);
 }
 
+// Needs no credit, because the thread that would wait for it may be the one that receives.
+void Mailbox::SendToSelf(std::int32_t tag, std::span<const std::byte> bytes) {
+  const Header header{.bytes = bytes.size(), .tag = tag, .kind = Kind::kMessage};
+  const std::optional<PostedReceive> receive = TakePostedReceive(rank_, tag);
+  if (!receive) {
+    At(rank_).unexpected.push_back({header, next_sequence_++, {bytes.begin(), bytes.end()}});
+    return;
+  }
+  if (receive->Accepts(header) && !bytes.empty()) {
+    std::memmove(receive->into.data(), bytes.data(), bytes.size());
+  }
+  Deliver(*receive, header, rank_);
+  UpdatePollFlagsOf(receive->from);
+}
+
 void Mailbox::Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done, Fit fit,
                       OperationTimes* times) {
   const std::lock_guard lock(mutex_);
@@ -71,6 +92,27 @@ void Mailbox::Receive(int from, std::int32_t tag, std::span<std::byte> into, Don
     if (peer == rank_ || (from != kAnyRank && from != peer)) continue;
     static_cast<void>(ProgressPeer(peer));
     UpdatePollFlags(peer);
+  }
+}
+
+bool Mailbox::CancelReceive(const OperationTimes& times, const Status& cause) {
+  const std::lock_guard lock(mutex_);
+  const auto found = std::ranges::find(posted_, &times, &PostedReceive::times);
+  if (found == posted_.end()) return false;
+  const PostedReceive receive = std::move(*found);
+  posted_.erase(found);
+  Complete(receive.done, cause, receive.from);
+  UpdatePollFlagsOf(receive.from);
+  return true;
+}
+
+void Mailbox::DetachSend(int to, const OperationTimes& times) {
+  const std::lock_guard lock(mutex_);
+  for (std::list<Outgoing>* sends : {&At(to).flow.offered, &At(to).outgoing}) {
+    const auto found = std::ranges::find(*sends, &times, &Outgoing::times);
+    if (found == sends->end()) continue;
+    found->copy = std::vector(found->bytes.begin(), found->bytes.end());
+    found->bytes = found->copy;
   }
 }
 
@@ -141,7 +183,7 @@ bool Mailbox::MatchUnexpected(PostedReceive& posted) {
     UpdatePollFlags(from);
     return true;
   }
-  ReturnCredit(from, first->header);
+  if (from != rank_) ReturnCredit(from, first->header);
   const bool is_complete = !peer.incoming.is_buffered || first != std::prev(peer.unexpected.end());
   const std::vector<std::byte> bytes = std::move(first->bytes);
   const Header header = first->header;
@@ -165,16 +207,21 @@ bool Mailbox::NeedsInput(int peer) const {
   });
 }
 
-bool Mailbox::MatchPostedReceive(int peer) {
+std::optional<Mailbox::PostedReceive> Mailbox::TakePostedReceive(int peer, std::int32_t tag) {
   const auto found = std::ranges::find_if(posted_, [&](const PostedReceive& entry) {
-    return (entry.from == peer || entry.from == kAnyRank) &&
-           entry.tag == At(peer).incoming.header.tag;
+    return (entry.from == peer || entry.from == kAnyRank) && entry.tag == tag;
   });
-  if (found == posted_.end()) return false;
+  if (found == posted_.end()) return std::nullopt;
   MarkAgreed(found->times);
-  At(peer).incoming.receive = std::move(*found);
+  std::optional<PostedReceive> receive = std::move(*found);
   posted_.erase(found);
-  return true;
+  return receive;
+}
+
+bool Mailbox::MatchPostedReceive(int peer) {
+  Incoming& message = At(peer).incoming;
+  message.receive = TakePostedReceive(peer, message.header.tag);
+  return message.receive.has_value();
 }
 
 Status Mailbox::ProgressPeer(int rank) {
@@ -450,6 +497,11 @@ void Mailbox::UpdatePollFlags(int rank) {
   peer.sends.store(is_open && !peer.outgoing.empty());
   peer.receives.store(is_open &&
                       (peer.incoming.receive || peer.incoming.is_buffered || NeedsInput(rank)));
+}
+
+void Mailbox::UpdatePollFlagsOf(int from) {
+  if (from != kAnyRank) return UpdatePollFlags(from);
+  for (int peer = 0; peer < static_cast<int>(peers_.size()); ++peer) UpdatePollFlags(peer);
 }
 
 Status Mailbox::Progress() {

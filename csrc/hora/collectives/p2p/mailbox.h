@@ -26,7 +26,8 @@ namespace hora {
 // for that tag. A message that arrives before its receive stays in the stream, or is buffered if a
 // posted receive needs a later message. A sender may be kCreditBytes ahead of the receives. Beyond
 // that it only offers a message, and sends the payload once a receive has matched the offer.
-// Thread-safe and non-blocking.
+// A message to the own rank is copied at once, to its receive or to a buffer. Thread-safe and
+// non-blocking.
 class Mailbox {
  public:
   static constexpr int kAnyRank = -1;
@@ -53,6 +54,14 @@ class Mailbox {
             OperationTimes* times = nullptr);
   void Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done,
                Fit fit = Fit::kExact, OperationTimes* times = nullptr);
+
+  // These two methods identify a transfer by its `times`.
+  //
+  // Fails a receive with `cause`, unless a message has matched it. Later receives then match as if
+  // it had never been posted. Returns whether it has canceled the receive.
+  bool CancelReceive(const OperationTimes& times, const Status& cause);
+  // Lets a pending send continue from a copy, so that the caller may free its buffer.
+  void DetachSend(int to, const OperationTimes& times);
 
   // Fails the posted receives that could match a message with `tag` from `from` (or kAnyRank), so
   // that a later receive gets that message. If the message has begun to arrive, calls Disconnect.
@@ -106,6 +115,7 @@ class Mailbox {
     OperationTimes* times;
     bool was_blocked = false;  // the stream was full
     std::uint64_t offer = 0;
+    std::vector<std::byte> copy = {};  // see DetachSend
   };
   struct PostedReceive {
     int from;
@@ -167,6 +177,7 @@ class Mailbox {
   bool NeedsInput(int peer) const;  // whether a transfer waits for something in the stream
 
   // These methods require mutex_. ReadIncoming and ReadPayload return whether to keep reading.
+  void SendToSelf(std::int32_t tag, std::span<const std::byte> bytes);
   Status ProgressPeer(int peer);
   Status WriteOutgoing(int peer);
   Result<bool> WriteFirst(Peer& peer, std::uint64_t& turn_bytes);
@@ -175,6 +186,7 @@ class Mailbox {
   Result<bool> ReadIncoming(int peer);
   Status HandleHeader(int peer);
   Result<bool> ReadPayload(int peer);
+  std::optional<PostedReceive> TakePostedReceive(int peer, std::int32_t tag);
   bool MatchPostedReceive(int peer);
   bool MatchUnexpected(PostedReceive& posted);
   void Deliver(const PostedReceive& receive, const Header& header, int peer);
@@ -185,6 +197,7 @@ class Mailbox {
   void Complete(const Done& done, Status status, int peer,
                 std::atomic<std::size_t>* extra_counter = nullptr);
   void UpdatePollFlags(int peer);
+  void UpdatePollFlagsOf(int from);  // `from` may be kAnyRank
 
   const int rank_;
   const RankMap global_ranks_;

@@ -41,18 +41,18 @@ P2pLane::P2pLane(const ProcessSetOptions& options, GroupAccount& account)
 }
 
 Status P2pLane::CheckPeer(int peer) const {
-  if (peer >= 0 && peer < size_ && peer != rank_) return Status::Ok();
+  if (peer >= 0 && peer < size_) return Status::Ok();
   return Error(
       StatusCode::kInvalidArgument,
-      "rank {} cannot send to or receive from rank {}: the peer must be another rank from 0 to {}",
-      rank_, peer, size_ - 1);
+      "rank {} cannot send to or receive from rank {}: the peer must be a rank from 0 to {}", rank_,
+      peer, size_ - 1);
 }
 
 Status P2pLane::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
                      std::shared_ptr<Handle> handle) {
   if (Status status = CheckPeer(to); !status.ok()) return status;
   EnsureStream(to);
-  if (receipts_ != nullptr) receipts_->OnSend(job_ranks_.Of(to));
+  if (receipts_ != nullptr && to != rank_) receipts_->OnSend(job_ranks_.Of(to));
   OperationTimes* const times = StartRecording(*handle);
   auto done = [this, handle = std::move(handle)](Status status, int peer) {
     Complete(*handle, std::move(status), peer);
@@ -73,7 +73,8 @@ Status P2pLane::Receive(int from, std::int32_t tag, std::span<std::byte> into,
   const auto done = [this, handle = std::move(handle)](Status status, int peer) {
     const bool has_arrived = status.ok();
     Complete(*handle, std::move(status), peer);
-    if (has_arrived && receipts_ != nullptr) receipts_->OnReceive(job_ranks_.Of(peer));
+    if (has_arrived && peer != rank_ && receipts_ != nullptr)
+      receipts_->OnReceive(job_ranks_.Of(peer));
   };
   mailbox_.Receive(from, tag, into, done, fit, times);
   return Status::Ok();

@@ -31,6 +31,11 @@ class P2pLane {
   Status Receive(int from, std::int32_t tag, std::span<std::byte> into,
                  std::shared_ptr<Handle> handle, Mailbox::Fit fit);
 
+  // See the methods of Mailbox with these names.
+  bool CancelReceive(const Handle& handle, const Status& cause) {
+    return mailbox_.CancelReceive(handle.times(), cause);
+  }
+  void DetachSend(int to, const Handle& handle) { mailbox_.DetachSend(to, handle.times()); }
   Status CancelSend(int to, const Status& cause);  // see Mailbox::Disconnect
   Status CancelReceives(int from, std::int32_t tag, const Status& cause);
 
