@@ -17,6 +17,12 @@ LIST = Path("python/hora/torch_patches/private_names.py")
 # These paths use PyTorch's objects without importing it. Other files may use other frameworks.
 _USES_TORCH = re.compile(r"python/hora/(torch|c10d|legacy_c10d|data/|membership/rendezvous/torch)")
 _STANDARD_LIBRARY = {"_asdict", "_exit", "_fields", "_getframe", "_make", "_replace"}
+# The private names of Lightning and Transformers that hora.recovery uses.
+_TRAINERS = {
+    "_DataFetcher", "_checkpoint_connector", "_load_from_checkpoint", "_load_state_dicts",
+    "_loaded_checkpoint", "_restarting", "_sampler", "_save_optimizer_and_scheduler",
+    "_save_rng_state", "_save_scaler",
+}  # fmt: skip
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")
 
 
@@ -28,7 +34,7 @@ def check_private_names(root: Path, files: list[SourceFile]) -> Iterator[Problem
     listed = [name.replace("()", "") for name in namespace["names_of"](*namespace["NAMES"])]
     sources = [source for source in files if source.path != LIST]
     trees = [ast.parse(source.text) for source in sources]
-    known = {name for tree in trees for name in _definitions(tree)} | _STANDARD_LIBRARY
+    known = {name for tree in trees for name in _definitions(tree)} | _STANDARD_LIBRARY | _TRAINERS
     known |= {name.rpartition(".")[2] for name in listed}
     for source, tree in zip(sources, trees, strict=True):
         aliases = _aliases(tree)

@@ -360,6 +360,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                "with `--max-restarts`"),
         Variable("HORA_PRELOAD", "none", "comma-separated module names",
                  "modules that spares import in advance, in addition to torch", modules),
+        _count("HORA_COMMIT_STEPS", 0, 0, 1 << 30, "steps between two commits of a trainer under "
+               "`--max-restarts`; 0: commits take about 5% of the time"),
     ),
     "Several hosts": (
         Variable("HORA_NETWORK_INTERFACES", "the first address that works",

@@ -25,6 +25,9 @@ _SETTINGS = (
             "otherwise 0)"),
     Setting(("--preload",), "HORA_PRELOAD",
             "comma-separated modules that spares import in addition to torch", "MODULES"),
+    Setting(("--commit-steps",), "HORA_COMMIT_STEPS",
+            "steps between two commits of a trainer that imports hora.recovery (default: commits "
+            "take about a twentieth of the time)"),
 )  # fmt: skip
 
 

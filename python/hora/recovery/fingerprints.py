@@ -1,0 +1,90 @@
+"""Digests by which a restarted script recognizes the training that a commit belongs to."""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import random
+from collections.abc import Mapping
+from typing import Any
+
+import numpy
+import torch
+from torch.utils.data import DataLoader, Dataset, IterableDataset
+
+from hora.torch.elastic.storage.replication import digest_of
+
+_SAMPLES = 16
+_READ_TIMEOUT_S = 60
+
+
+def plain_settings(values: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the numbers, switches and enums. Strings are often paths that contain a timestamp."""
+    kinds = (int, float, enum.Enum)
+    return {str(name): repr(value) for name, value in values.items() if isinstance(value, kinds)}
+
+
+def model_settings(model: torch.nn.Module) -> dict[str, str]:
+    """Returns the model's class and a digest of its parameters' names."""
+    names = [name for name, _ in model.named_parameters()]
+    return {"the model": type(model).__qualname__, "the parameter names": digest_of(names)}
+
+
+def weights_digest(model: torch.nn.Module) -> str:
+    """Returns a digest of the trainable parameters, or of this rank's shards of them."""
+    trainable = [parameter.detach() for parameter in model.parameters() if parameter.requires_grad]
+    return digest_of([item.to_local() if hasattr(item, "to_local") else item for item in trainable])
+
+
+def data_digest(dataset: Any) -> str | None:
+    """Returns a digest of the length and some samples, or None if they are not reproducible.
+
+    A forked worker reads the samples, because a dataset may open files or draw random numbers.
+    """
+    if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
+        return None
+    try:
+        (digest,) = DataLoader(
+            _DatasetDigest(dataset), batch_size=None, num_workers=1, timeout=_READ_TIMEOUT_S,
+            multiprocessing_context="fork", generator=torch.Generator(),
+        )  # fmt: skip
+    except Exception:  # for example, a forked process cannot read CUDA tensors
+        return None
+    return str(digest) or None
+
+
+class _DatasetDigest(Dataset[str]):
+    """A dataset whose only item is the digest of another one, or "" if two readings differ."""
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
+
+    def __len__(self) -> int:
+        return 1
+
+    def __getitem__(self, index: int) -> str:
+        first, second = self._read(), self._read()
+        return first if first == second else ""
+
+    def _read(self) -> str:
+        random.seed(0)
+        numpy.random.seed(0)
+        torch.default_generator.manual_seed(0)
+        size = len(self._dataset)
+        indices = sorted({size * index // _SAMPLES for index in range(_SAMPLES)})
+        return digest_of([size, *(_plain(self._dataset[index]) for index in indices)])
+
+
+def _plain(value: Any) -> Any:
+    """Returns plain data for a sample. Objects of unknown types give only the name of the type."""
+    if isinstance(value, Mapping):
+        return {str(key): _plain(value[key]) for key in sorted(value, key=str)}
+    if isinstance(value, (list, tuple)):
+        return [_plain(item) for item in value]
+    if isinstance(value, torch.Tensor):
+        return value.detach().to_dense()
+    if isinstance(value, (str, bytes, int, float)):
+        return value
+    if hasattr(value, "tobytes") and getattr(value, "dtype", None) != numpy.dtype(object):
+        return hashlib.blake2b(value.tobytes()).hexdigest()  # arrays and images
+    return type(value).__name__

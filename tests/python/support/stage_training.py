@@ -1,0 +1,67 @@
+"""A script with the least trainer that ``hora.recovery`` can serve. It trains one model per fold.
+
+Usage: stage_training.py ACTION ...
+
+Attempt n follows the nth ACTION, a list of words: "kill=FOLD:STEP" kills rank 1 after that step,
+"host=FOLD:STEP" kills the agent of rank 0, and "torn=FOLD:STEP" kills rank 1 just before it
+stores that commit. "skip" omits fold 0, "rate" doubles the rate, and "full" makes saving fail.
+"""
+
+import os
+import signal
+import sys
+
+import torch
+import torch.distributed as dist
+from hora.recovery import commit_store
+from hora.recovery.training_call import TrainingCall
+
+STEPS = 4
+ATTEMPT, RANK = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), int(os.environ["RANK"])
+WORDS = [*sys.argv[1:], "", ""][ATTEMPT].split()
+
+
+def kill(pid):
+    os.kill(pid, signal.SIGKILL)
+    signal.pause()
+
+
+def train(fold):
+    model = torch.nn.Linear(1, 1, bias=False).requires_grad_()
+    model.weight.data.zero_()
+    data, rate, start = [float(fold + 1)] * 3, 2 if "rate" in WORDS else 1, 0
+    call = TrainingCall({"rate": str(rate)})
+    if call.checkpoint:
+        start, weight = torch.load(call.checkpoint / "model")  # only rank 0 has written it
+        model.weight.data.fill_(weight)
+        assert (call.checkpoint / f"ranks/{1 - RANK}").read_text() == "x" * (1 - RANK) * start
+    call.begin(start, data)
+    for step in range(start, STEPS):
+
+        def save(directory, step=step):
+            if "full" in WORDS and RANK == 1:
+                raise OSError("No space left on device")
+            if RANK == 0:
+                torch.save((step, model.weight.item()), directory / "model")
+            (directory / "ranks").mkdir(exist_ok=True)
+            (directory / f"ranks/{RANK}").write_text("x" * RANK * step)
+
+        if f"torn={fold}:{step}" in WORDS and RANK == 1:
+            commit_store._write_record = lambda *_: kill(os.getpid())
+        call.on_step_boundary(step, save)
+        dist.barrier()
+        model.weight.data += rate * data[0]
+        if f"kill={fold}:{step + 1}" in WORDS and RANK == 1:
+            kill(os.getpid())
+        if f"host={fold}:{step + 1}" in WORDS and RANK == 0:
+            kill(os.getppid())
+        dist.barrier()
+    call.finish(model)
+    if RANK == 0:
+        print(f"attempt {ATTEMPT} fold {fold} from {start} weight {model.weight.item():g}")
+
+
+dist.init_process_group("hora")
+for each in range("skip" in WORDS, 2):
+    train(each)
+dist.destroy_process_group()
