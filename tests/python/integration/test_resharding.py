@@ -13,8 +13,8 @@ pytest.importorskip("hora._core")
 torch = pytest.importorskip("torch")
 
 from hora.torch.elastic.distributed.fsdp import Layout  # noqa: E402
+from hora.torch.elastic.resharding import reshard  # noqa: E402
 from hora.torch.elastic.state.value_encoding import TAG  # noqa: E402
-from hora.torch.elastic.storage.resharding import reshard  # noqa: E402
 
 RELEASED = Path(__file__).parents[1] / "release_format_4"
 

@@ -7,11 +7,11 @@ from typing import Any
 import torch
 
 from hora.errors import UsageError
+from hora.torch.elastic.resharding import has_encoded_shards
 from hora.torch.elastic.state.broadcasts import has_subsets
 from hora.torch.elastic.state.contents import EXTRA, Contents
 from hora.torch.elastic.storage.commit_memory import CommitMemory
 from hora.torch.elastic.storage.replication import complete, equal_paths, without_paths
-from hora.torch.elastic.storage.resharding import has_encoded_shards
 from hora.torch.serialization import encode, pack, unpack
 
 

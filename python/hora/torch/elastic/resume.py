@@ -11,12 +11,12 @@ from hora.errors import UsageError
 from hora.frameworks.elastic_state import commits_lost_error
 from hora.membership import detect
 from hora.torch.elastic.distributed.fsdp import Layout
+from hora.torch.elastic.resharding import has_encoded_shards, needs_resharding, reshard
 from hora.torch.elastic.state.contents import EXTRA, Positions
 from hora.torch.elastic.storage.commit_memory import CommitMemory
 from hora.torch.elastic.storage.directory_lock import directory_locks, new_job_offset
 from hora.torch.elastic.storage.disk_checkpoint import DiskCheckpoint
 from hora.torch.elastic.storage.replication import complete, difference, exchange
-from hora.torch.elastic.storage.resharding import has_encoded_shards, needs_resharding, reshard
 from hora.torch.elastic.storage.resume_plan import (
     Commit,
     Plan,
