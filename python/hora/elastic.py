@@ -160,6 +160,8 @@ class _Call:
                         raise
                     if self._started_stage is not None:
                         self._state.restore()
+                if self._started_stage is None:
+                    self._hooks._on_early_failure()
                 _form_new_group(_Call._first_sets or [])
                 _Call._needs_reset = True
                 if runtime.size() == first_size and runtime.rank() != first_rank:

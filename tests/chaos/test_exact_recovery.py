@@ -85,6 +85,14 @@ def test_each_stage_has_the_result_of_an_uninterrupted_run(
     checker.check(recipe, [Kill(0, phase, 0, victims)])
 
 
+def test_residuals_survive_a_failure_between_two_stages(checker):
+    recipe = Recipe("ddp_codec", 2, True, batch_norm=True, evaluation=True, stages="consecutive")
+    calls = (
+        checker.calls(recipe)["between stages"] * 2 // 5
+    )  # after the return, before the next sync
+    checker.check(recipe, [Kill(1, "between stages", calls)])
+
+
 def run_state_job(folder, size, *arguments):
     options = ["-np", str(size), "--min-np", "2"]
     job = horarun(options, [ELASTIC_STATE, str(folder), *arguments], folder / "output")

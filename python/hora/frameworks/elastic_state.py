@@ -123,6 +123,9 @@ class BaseState:
         del stage, signature
         self._is_stale = is_stale
 
+    def _on_early_failure(self) -> None:
+        """Runs before the rank leaves its group, if that happens before ``_enter_stage``."""
+
     def _stored_result(self) -> tuple[Any] | None:
         """Returns the function's return value if ``sync`` has found the call finished on disk."""
         return None

@@ -15,7 +15,7 @@ import torch
 
 from hora import runtime
 from hora.core.ops import SequenceCounter
-from hora.errors import UsageError
+from hora.errors import PeerFailedError, ShutDownError, UsageError
 from hora.frameworks.elastic_state import BaseState
 from hora.membership import detect
 from hora.torch.elastic import final_state
@@ -122,6 +122,7 @@ class TorchState(ObjectState):
         self._stage = Stage()
         self._stage_index: int | None = None  # among all calls of the script
         self._stage_end: _StageEnd | None = None
+        self._held: memoryview | None = None  # the state between two calls, while a group forms
         self._result: tuple[Any] | None = None  # the call's encoded return value, from disk
         self._loaded = -1  # see Status
         self._frozen = FrozenParameters()
@@ -311,6 +312,9 @@ class TorchState(ObjectState):
         """Starts from the current values: the commits of earlier calls lack the later changes."""
         super()._enter_stage(stage, signature, is_stale=is_stale)
         self._stage, self._result = self._stage._replace(signature=signature), None
+        if self._held is not None:
+            held, self._held = final_state.from_bytes(self._held), None
+            self._contents.load(held, "the state before the call")
         has_new_memory = self._take_launcher_memory()
         is_first = self._stage_index is None and (not stage or self._snapshot.is_private)
         if has_new_memory or not (is_first or stage == self._stage_index):
@@ -319,6 +323,12 @@ class TorchState(ObjectState):
             self._snapshot.stage, self._group = stage, 0
             self._resumed_in, self._resumed, self._is_survivor = None, None, False
         self._stage_index = stage
+
+    def _on_early_failure(self) -> None:
+        """Copies what an earlier call has left in the engine, such as compression residuals."""
+        if self._stage_index is not None and self._held is None:
+            with contextlib.suppress(PeerFailedError, ShutDownError):  # an exchange was pending
+                self._held = final_state.to_bytes(self._contents.capture())
 
     def _take_launcher_memory(self) -> bool:
         """Moves the memory that survives this process to this state. Returns False if needless."""

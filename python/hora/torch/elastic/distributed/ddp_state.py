@@ -47,6 +47,12 @@ def load_wrappers(module: torch.nn.Module, saved: list[dict[str, Any]]) -> None:
             state.load_state_dict(values)
 
 
+def align_wrappers(module: torch.nn.Module) -> None:
+    """Makes the next forward pass broadcast the buffers, as it does on a new rank."""
+    for wrapper in _wrappers(module):
+        wrapper.require_forward_param_sync = True
+
+
 def clear_residuals(module: torch.nn.Module) -> None:
     """Discards the compression residuals, which another rank holds too."""
     for wrapper in _wrappers(module):

@@ -136,6 +136,7 @@ class ModuleEntry(RankLocalEntry):
     def broadcast(self, root: int, process_set: ProcessSet, share: Share) -> None:
         """Broadcasts the parameters, buffers and extra states."""
         broadcast_parameters(self.value, root, process_set)
+        ddp_state.align_wrappers(self.value)
         state = self.value.state_dict()
         if extra_states := {key: state[key] for key in state if key.endswith(_EXTRA_STATE)}:
             self._load_state_dict(state | share(lambda: extra_states))
