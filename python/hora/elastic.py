@@ -130,7 +130,7 @@ class _Call:
     """One call of an elastic function, with all its attempts."""
 
     # A new process registers the process sets of its first call before it meets the other ranks.
-    _first_sets: ClassVar[list[list[ProcessSet]] | None] = None
+    _first_sets: ClassVar[list[list[ProcessSet]]] = []
     _needs_reset = False  # a group has formed since the last sync, possibly in a skipped call
 
     def __init__(self, state: Recoverable, signature: str) -> None:
@@ -138,7 +138,7 @@ class _Call:
         self._hooks = state if isinstance(state, BaseState) else BaseState()
         self._sets = registration_batches()
         self._started_stage: int | None = None  # the state has a commit of this stage
-        if _Call._first_sets is None or not detect.session.may_replace_ranks():
+        if not (stages.index or stages.is_nested) or not detect.session.may_replace_ranks():
             _Call._first_sets = self._sets
         elif self._sets == _fitting(_Call._first_sets):  # the group may grow again
             self._sets = _Call._first_sets
@@ -162,7 +162,7 @@ class _Call:
                         self._state.restore()
                 if self._started_stage is None:
                     self._hooks._on_early_failure()
-                _form_new_group(_Call._first_sets or [])
+                _form_new_group(_Call._first_sets)
                 _Call._needs_reset = True
                 if runtime.size() == first_size and runtime.rank() != first_rank:
                     _warn_of_new_rank(first_rank)

@@ -36,13 +36,14 @@ class Session:
     def __init__(self) -> None:
         # Connected launchers, keyed by _job_key().
         self._launchers: dict[tuple[object, ...], Launcher] = {}
+        self.job: tuple[object, ...] = ()  # The key of the last bootstrap.
         self._lock = threading.RLock()  # Reentrant: a signal handler may run during a wait.
         self.defers_spare = False  # a trainer calls report_preload_modules after its first step
 
     def bootstrap(self, environ: Mapping[str, str], timeout: float) -> Bootstrap:
         """Returns the bootstrap for the next ``init``. See ``detect``."""
         with self._lock:
-            key = _job_key(environ)
+            key = self.job = _job_key(environ)
             old = self._launchers.get(key)
             if old is None or old.is_stale:
                 launcher = _find_launcher(environ)
@@ -126,9 +127,9 @@ class Session:
     def may_replace_ranks(self) -> bool:
         """Returns whether a new process may join running ranks. The same on all ranks."""
         with self._lock:
-            found = (launcher.bootstrap for launcher in self._launchers.values())
-            is_external = any(item and item.launcher == "torchrun" for item in found)
-        return is_elastic() or is_external
+            launcher = self._launchers.get(self.job)
+        bootstrap = launcher.bootstrap if launcher else None
+        return is_elastic() or (bootstrap is not None and bootstrap.launcher == "torchrun")
 
     def has_waiting_workers(self) -> bool:
         """Returns whether processes wait to join or leave the group. Never blocks."""

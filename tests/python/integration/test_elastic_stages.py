@@ -73,8 +73,8 @@ report([first, teacher, train(state, 3, rate=2)])
 CONSECUTIVE_RESULT = [3, 3, 36]
 
 
-def run(folder, text, *killed, options=("-np", "2", "--min-np", "2"), arguments=()):
-    (folder / "train.py").write_text(PREAMBLE + text)
+def run(folder, text, *killed, options=("-np", "2", "--min-np", "2"), arguments=(), start=""):
+    (folder / "train.py").write_text(start + PREAMBLE + text)
     for point in killed:
         (folder / point).touch()
     (folder / "output").write_text("")
@@ -138,6 +138,30 @@ report([state.total for state in states] + [train(make(), 2, rate=4), train(make
     check(tmp_path, run(tmp_path, text, "0.5.1"), [3, 6, 8, 10])
 
 
+def test_smaller_group_finishes_a_stage_and_admits_a_replacement_in_the_next(tmp_path):
+    text = """
+@hvd.elastic.run
+def wait_for_all(state):
+    open(f"{folder}/second", "w").close()
+    while hvd.size() < 2:
+        state.check_host_updates()
+    return steps(state, 5)
+
+state = make()
+report([train(state, 3), wait_for_all(state)])
+"""
+    delay = """
+import os, sys, time
+started = f"{sys.argv[1]}/started{os.environ['RANK']}"
+while os.path.exists(started) and not os.path.exists(f"{sys.argv[1]}/second"):
+    time.sleep(0.01)
+open(started, "w").close()
+"""
+    job = run(tmp_path, text, "1.1.1", options=("-np", "2", "--min-np", "1"), start=delay)
+    check(tmp_path, job, [3, 5])
+    assert "rank 1 skips call 1, steps(3), which has finished, with the result of" in job.output
+
+
 def test_restart_from_disk_skips_the_finished_stage_on_any_number_of_ranks(tmp_path):
     arguments = [str(tmp_path / "checkpoints")]
     # Rank 0 waits for the checkpoint of a commit when its call ends with the error of its peer.
@@ -184,6 +208,7 @@ report(state.model.weight.item())
     ids=["collective", "omitted call"],
 )
 def test_job_stops_if_a_replacement_cannot_reach_its_stage(tmp_path, text, message):
-    job = run(tmp_path, text, "1.2.1")
+    options = "-np", "2", "--min-np", "2", "--grace-period", "0.1"
+    job = run(tmp_path, text, "1.2.1", options=options)
     assert job.exit_code == 1, job.output
     assert re.search(f"UsageError: .*rank 1 cannot get there .*{message}", job.output), job.output

@@ -10,6 +10,7 @@ import pytest
 from hora.errors import UsageError
 from hora.frameworks.stages.log import Call, Record, StageLog
 from hora.frameworks.stages.plan import Report, Skip, plan_catch_up
+from hora.frameworks.stages.replay import stages
 from hora.frameworks.stages.signature import signature_of
 
 torch = pytest.importorskip("torch")
@@ -64,6 +65,15 @@ def test_signature_has_plain_arguments_and_the_variables_of_enclosing_loops():
         del other
         assert reference() is None
     assert found == "train(0.5, ReLU, name='a') with fold=0, name='x', _=list"
+
+
+def test_worker_counts_the_stages_of_each_job_from_zero(hvd, monkeypatch):
+    index = hvd.elastic.run(lambda state: stages.index)
+    found = []
+    for job in ("first", "first", "second"):
+        monkeypatch.setattr("hora.membership.detect.session.job", (job,))
+        found.append(index(hvd.elastic.ObjectState()))
+    assert found == [0, 1, 0]
 
 
 def run_stages(hvd, directory, results):

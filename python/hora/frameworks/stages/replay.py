@@ -51,6 +51,12 @@ class Stages:
     """
 
     def __init__(self) -> None:
+        self._start_job()
+
+    def _start_job(self) -> None:
+        """Forgets all stages. A worker of Ray or Spark may run several jobs."""
+        self._job = detect.session.job
+        self._opened_log: StageLog | None = None
         self.is_nested = self.is_stale = False
         self._call = Call(-1, "", {}, 0, 0)
         self._depth = 0
@@ -67,6 +73,8 @@ class Stages:
     def enter(self, state: object, signature: str) -> Iterator[None]:
         """Encloses a call of an elastic function, with all its attempts."""
         if not self._depth:
+            if self._job != detect.session.job:
+                self._start_job()
             self._begin(state, signature)
         self._depth += 1
         self.is_nested = self._depth > 1
@@ -116,9 +124,11 @@ class Stages:
         except TypeError:
             self._last_state = lambda: state
 
-    @functools.cached_property
+    @property
     def _log(self) -> StageLog:
-        return StageLog(detect.session.stage_log_fd())
+        if self._opened_log is None:
+            self._opened_log = StageLog(detect.session.stage_log_fd())
+        return self._opened_log
 
     # --- catching up -----------------------------------------------------------------------------
 
