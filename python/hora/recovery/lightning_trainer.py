@@ -183,16 +183,21 @@ def _load(path: Path) -> Any:
     return torch.load(path, map_location="cpu", weights_only=False)  # this job has written it
 
 
+def _sampler_of(loader: Any) -> Any:
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    return getattr(batch_sampler, "sampler", getattr(loader, "sampler", None))
+
+
 def _wrapped_sampler(loader: Any) -> list[Any]:
     """Returns the sampler that Lightning has wrapped to split it over the ranks, or []."""
-    sampler: Any = getattr(loader, "sampler", None)
+    sampler = _sampler_of(loader)
     is_wrapper = type(sampler).__name__ == "DistributedSamplerWrapper"
     return [sampler.dataset._sampler] if is_wrapper else []
 
 
 def _loader_generators(fetcher: Any) -> list[torch.Generator]:
     loaders = fetcher.combined_loader.flattened
-    owners = [*loaders, *(getattr(loader, "sampler", None) for loader in loaders)]
+    owners = [*loaders, *map(_sampler_of, loaders)]
     owners += [sampler for loader in loaders for sampler in _wrapped_sampler(loader)]
     generators = [getattr(owner, "generator", None) for owner in owners]
     return [item for item in generators if isinstance(item, torch.Generator)]
