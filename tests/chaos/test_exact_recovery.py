@@ -93,6 +93,11 @@ def test_residuals_survive_a_failure_between_two_stages(checker):
     checker.check(recipe, [Kill(1, "between stages", calls)])
 
 
+def test_compressed_model_of_a_later_fold_has_one_name_after_two_recoveries(checker):
+    recipe = Recipe("ddp_codec", 2, True, stages="folds")
+    checker.check(recipe, [Kill(0, "step 1", 0), Kill(0, "step 6", 0)])
+
+
 def run_state_job(folder, size, *arguments):
     options = ["-np", str(size), "--min-np", "2"]
     job = horarun(options, [ELASTIC_STATE, str(folder), *arguments], folder / "output")

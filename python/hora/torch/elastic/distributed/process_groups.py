@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
+import itertools
 import os
 import warnings
 from collections.abc import Callable, Iterator
@@ -41,7 +42,7 @@ from hora.membership.topology import Bootstrap
 from hora.probes.offers import Listeners, first_routable, reach
 from hora.torch.distributed import factory
 from hora.torch.distributed.communicator import GroupSpec
-from hora.torch.elastic.distributed import ddp, fsdp
+from hora.torch.elastic.distributed import ddp, ddp_state, fsdp
 from hora.torch.elastic.distributed.elastic_group import ElasticProcessGroup, elastic_backend_of
 from hora.torch.objects import allgather_object, broadcast_object
 
@@ -165,6 +166,9 @@ class GroupRecovery:
                 self._disconnect()
                 _destroy_groups_except(existing)
                 _world.group_count = group_count
+                if not all(ddp_state.outlives_attempt.values()):  # the next attempt wraps it again
+                    for group in _groups():
+                        group.models = itertools.count()
                 ddp.stop_reducers()
                 fsdp.abandon_step(attributes)
             if cause is error:
