@@ -118,9 +118,12 @@ test-install: SETTINGS := build-type=Debug \
 test-install: $(SETUP) ## Build and install a wheel without root, GitHub or -dev packages, and run the examples
 	tools/test_install.sh $(BIN)/python wheel $(addprefix --config-settings=cmake.,$(SETTINGS))
 
-test-slow: $(INSTALL) ## Test the convergence of each training algorithm (10 minutes)
+test-slow: $(INSTALL) ## Test the convergence of each training algorithm, and restarts that lose a host (10 minutes)
 	OMP_NUM_THREADS=1 $(BIN)/horarun -np 4 $(BIN)/python -m pytest -q -p no:cacheprovider \
 	  -s --slow -m slow tests/python/parallel
+	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q -p no:cacheprovider --slow -m slow \
+	  tests/python/launch/test_restarts.py tests/python/integration/test_slurm.py \
+	  tests/python/integration/test_trainer_commits.py
 
 test-schedulers: $(INSTALL) ## As root, test all of Slurm's ways to end a job, and the manifests on a Kubernetes control plane
 	PATH=$(abspath $(BIN)):$$PATH TEST_SCHEDULERS=1 $(BIN)/python -m pytest -q -p no:cacheprovider \

@@ -180,6 +180,17 @@ def test_nodes_of_a_cancelled_job_are_not_reported_as_lost(slurm):
     assert "lost" not in err
 
 
+@pytest.mark.slow
+def test_all_ranks_restart_after_the_loss_of_a_step(slurm):
+    launcher = (sys.executable, "-m", "hora.launch", "--slurm", "--max-restarts", "1")
+    script = """[ $TORCHELASTIC_RESTART_COUNT = 0 ] || exec echo $SLURM_PROCID
+    [ $RANK = 0 ] || kill -9 $PPID; exec sleep 60"""
+    code, out, err = slurm.run(
+        "salloc", "-N2", "--ntasks-per-node=1", *launcher, "sh", "-c", script
+    )
+    assert (code, sorted(out.splitlines())) == (0, ["[0] 0", "[1] 1"]), err
+
+
 ELASTIC = ("salloc", "--no-kill", "-N2", "--ntasks-per-node=2", "-c2")
 _LAUNCHER = f"{sys.executable} -m hora.launch --slurm --min-np 2 --no-prefix"
 _NUMBERS = "sh -c 'echo $SLURM_PROCID $SLURM_LOCALID $SLURM_NTASKS $SLURM_CPUS_PER_TASK'"

@@ -11,6 +11,7 @@ import pytest
 from bare import BARE
 from hora.errors import UsageError
 from hora.launch.cli import parse
+from hosts import Hosts
 from launched import PACKAGE_ROOT, wait_until_gone
 from waiting import wait_until
 
@@ -114,6 +115,20 @@ def test_a_lost_host_is_replaced(ssh, start, hosts, lost, signum, replacement):
     assert code == 0, err
     assert f"trying {replacement} for rank {lost}" in err
     assert second[0][2] == second[1][2]  # MASTER_PORT
+
+
+@pytest.mark.slow
+def test_a_silent_host_is_replaced(tmp_path):
+    with Hosts(3, tmp_path) as hosts:
+        options = "-np", "2", "-H", "h1:1,h2:1,h3:1", "--max-restarts", "1", "--heartbeat", "1"
+        job = hosts.start("h1", hosts.horarun(*options, "sh", "-c", WAIT_ONCE))
+        assert all("attempt 0" in job.stdout.readline() for _ in range(2))
+        hosts.set_link("h2", "down")
+        out, err = job.communicate(timeout=60)
+        hosts.stop_sshd("h2")  # its session would otherwise wait for the network
+    assert (job.returncode, out.count("attempt 1")) == (0, 2), err
+    assert "h2 is lost with ranks 1: no heartbeat" in err
+    assert "trying h3 for rank 1" in err
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True], ids=["timeout", "interrupt"])
