@@ -42,7 +42,7 @@ def take_violations() -> list[str]:
 
 
 def hold(stream: torch.cuda.Stream) -> None:
-    """Enqueues a kernel that runs until ``release``. A PyTorch operator behind it blocks."""
+    """Enqueues a kernel that runs until ``release``. The host runs ahead meanwhile."""
     _library().simulator_hold(_handle(stream))
 
 

@@ -238,7 +238,16 @@ ncclResult_t Reduction(const Signature& signature, const void* from, void* to, b
       for (int rank = 0; rank < comm->size; ++rank) {
         inputs.push_back(exchange.payload(rank).data() + (scatters ? comm->rank * bytes : 0));
       }
-      Reduce(inputs, output, signature.count, signature.type, op);
+      const std::size_t count = signature.count;
+      if (scatters || signature.root >= 0) {
+        return Reduce(inputs, comm->rank, output, 0, count, signature.type, op);
+      }
+      // Each rank of a ring allreduce finishes one chunk, so an element's position selects its
+      // order.
+      for (int last = 0; last < comm->size; ++last) {
+        Reduce(inputs, last, output, count * last / comm->size, count * (last + 1) / comm->size,
+               signature.type, op);
+      }
     };
     return Add(simulator, std::move(transfer));
   });

@@ -8,10 +8,13 @@
 #include <ATen/ops/empty.h>
 #include <ATen/ops/empty_like.h>
 #include <ATen/ops/from_blob.h>
+#include <ATen/ops/zeros.h>
+#include <c10/core/InferenceMode.h>
 #include <c10/cuda/CUDAGuard.h>
 #include <torch/library.h>
 
 #include <algorithm>
+#include <map>
 #include <set>
 
 #include "cuda_simulator/report.h"
@@ -97,16 +100,77 @@ IValue MapTensors(const IValue& value,
   return mapped;
 }
 
-// One call of an operator. It blocks the calling thread until the stream's earlier tasks have run.
+at::Tensor ZerosWithStridesOf(const at::Tensor& tensor) {
+  std::int64_t span = 1;
+  for (std::int64_t dim = 0; dim < tensor.dim(); ++dim) {
+    span += std::max<std::int64_t>(tensor.size(dim) - 1, 0) * tensor.stride(dim);
+  }
+  return at::zeros({span}, tensor.options()).as_strided(tensor.sizes(), tensor.strides());
+}
+
+// A real operator reads a data-dependent result or size back to the host.
+bool Synchronizes(const c10::OperatorHandle& op) {
+  return op.hasTag(at::Tag::data_dependent_output) ||
+         (op.hasTag(at::Tag::dynamic_output_shape) && op.schema().name() != "aten::index");
+}
+
+// Returns whether the CPU kernel can run later, and its results can be allocated before that.
+bool CanDefer(const c10::OperatorHandle& op, c10::ArrayRef<IValue> arguments) {
+  const bool uses_cpu_generator = op.hasTag(at::Tag::nondeterministic_seeded) &&
+                                  !op.schema().argumentIndexWithName("generator");
+  bool can_defer = !Synchronizes(op) && !uses_cpu_generator;
+  for (const IValue& argument : arguments) {
+    MapTensors(argument, [&](const at::Tensor& tensor) {
+      const bool is_mask = op.schema().name() == "aten::index" && tensor.dtype() == at::kBool;
+      can_defer &= !tensor.is_sparse() && !is_mask;
+      return tensor;
+    });
+  }
+  return can_defer;
+}
+
+// A CPU kernel that runs when its stream reaches it, on any thread. It holds only CPU tensors,
+// because a CUDA tensor would keep the caching allocator from reusing its block.
+struct DeferredKernel {
+  bool operator()() {
+    const c10::InferenceMode inference(is_inference);
+    const c10::impl::ForceDispatchKeyGuard guard(keys);
+    try {
+      op.redispatchBoxed(c10::DispatchKeySet(DispatchKey::CPU), &stack);
+      for (const auto& [values, output] : resized) output.copy_(values);
+      auto output = outputs.begin();
+      for (const IValue& result : stack) {
+        MapTensors(result, [&](const at::Tensor& values) {
+          if (const at::Tensor& to = *output++; to.defined()) to.copy_(values);
+          return values;
+        });
+      }
+    } catch (const c10::Error& error) {
+      ReportViolation("device-side assertion", Concat(op.schema().name(), ": ", error.msg()));
+    }
+    return true;
+  }
+
+  c10::OperatorHandle op;
+  torch::jit::Stack stack;
+  std::vector<at::Tensor> outputs;  // for each returned tensor; undefined if it is an argument
+  std::vector<std::pair<at::Tensor, at::Tensor>> resized;  // an argument and its new memory
+  bool is_inference = c10::InferenceMode::is_enabled();
+  c10::impl::LocalDispatchKeySet keys = c10::impl::tls_local_dispatch_key_set();
+};
+
+// One call of an operator. On an idle stream the CPU kernel runs at once. On a busy stream it is
+// enqueued, so that the host runs ahead. Only if that is impossible does the call block.
 class OperatorCall {
  public:
   OperatorCall(const c10::OperatorHandle& op, c10::Device device)
       : op_(op), guard_(device), stream_(c10::cuda::getCurrentCUDAStream()) {}
 
   void Run(torch::jit::Stack& stack) {
-    Drain();
     const auto& parameters = op_.schema().arguments();
     IValue* const arguments = &stack[stack.size() - parameters.size()];
+    const bool defers = IsBusy() && CanDefer(op_, torch::jit::last(stack, parameters.size()));
+    if (!defers) Drain();
     for (std::size_t i = 0; i < parameters.size(); ++i) {
       arguments[i] = ToCpu(parameters[i], arguments[i]);
     }
@@ -114,12 +178,14 @@ class OperatorCall {
     if (!op_.hasComputedKernelForDispatchKey(key)) {
       ReportViolation("unimplemented", op_.schema().name() + ", which has no CPU kernel");
     }
+    if (defers && TryDefer(stack)) return;
+    Drain();
     op_.redispatchBoxed(c10::DispatchKeySet(key), &stack);
     for (const auto& [alias, tensor] : written_) WriteBack(alias, tensor);
     for (std::size_t i = stack.size() - op_.schema().returns().size(); i < stack.size(); ++i) {
       stack[i] = MapTensors(stack[i], [&](const at::Tensor& result) { return ToDevice(result); });
     }
-    Submit();
+    Submit([] { return true; });
   }
 
  private:
@@ -136,15 +202,66 @@ class OperatorCall {
     });
   }
 
-  void Submit() {
-    // A real operator reads a data-dependent result or size back to the host.
-    const bool synchronizes =
-        op_.hasTag(at::Tag::data_dependent_output) ||
-        (op_.hasTag(at::Tag::dynamic_output_shape) && op_.schema().name() != "aten::index");
-    WithStream([&](Simulator& simulator, Stream& stream) {
-      simulator.Submit(stream, op_.schema().name(), accesses_, [] { return true; });
-      if (synchronizes) simulator.Synchronize(simulator.Mark(stream));
+  bool IsBusy() {
+    bool is_busy = false;
+    WithStream([&](Simulator&, Stream& stream) {
+      is_busy = stream.capture == nullptr && !stream.tasks.empty();
     });
+    return is_busy;
+  }
+
+  void Submit(Task task) {
+    WithStream([&](Simulator& simulator, Stream& stream) {
+      simulator.Submit(stream, op_.schema().name(), accesses_, std::move(task));
+      if (Synchronizes(op_)) simulator.Synchronize(simulator.Mark(stream));
+    });
+  }
+
+  // A trial on zeros, which are valid indices too, yields the shapes of the results. Returns false
+  // if the trial fails, because the arguments may be invalid or the kernel may reject zeros.
+  bool TryDefer(torch::jit::Stack& stack) {
+    const c10::impl::ExcludeDispatchKeyGuard no_python(c10::python_ks);
+    const std::size_t count = op_.schema().arguments().size();
+    DeferredKernel kernel{op_};
+    torch::jit::Stack trial;
+    std::map<const c10::TensorImpl*, at::Tensor> zeros;  // by alias
+    for (const IValue& argument : torch::jit::last(stack, count)) {
+      // The program may change a CPU argument after the call.
+      kernel.stack.push_back(MapTensors(
+          argument, [&](const at::Tensor& each) { return IsAlias(each) ? each : each.clone(); }));
+      trial.push_back(MapTensors(argument, [&](const at::Tensor& each) {
+        return IsAlias(each) ? zeros[each.unsafeGetTensorImpl()] = ZerosWithStridesOf(each) : each;
+      }));
+      if (argument.isGenerator()) trial.back() = argument.toGenerator().clone();
+    }
+    try {
+      op_.redispatchBoxed(c10::DispatchKeySet(DispatchKey::CPU), &trial);
+    } catch (const c10::Error&) {
+      return false;
+    }
+    for (const auto& [alias, tensor] : written_) {
+      const at::IntArrayRef sizes = zeros.at(alias.unsafeGetTensorImpl()).sizes();
+      if (sizes != tensor.sizes())
+        kernel.resized.emplace_back(alias, Output(tensor.resize_(sizes)));
+    }
+    torch::jit::drop(stack, count);
+    for (const IValue& result : trial) {
+      stack.push_back(MapTensors(result, [&](const at::Tensor& values) {
+        at::Tensor& output = kernel.outputs.emplace_back();
+        for (const auto& [alias, tensor] : written_) {
+          if (zeros.at(alias.unsafeGetTensorImpl()).is_same(values)) return tensor;
+        }
+        at::Tensor tensor = AllocateLike(values);
+        output = Output(tensor);
+        return tensor;
+      }));
+    }
+    Submit(std::move(kernel));
+    return true;
+  }
+
+  bool IsAlias(const at::Tensor& tensor) const {
+    return std::ranges::any_of(aliases_, [&](const auto& alias) { return alias.is_same(tensor); });
   }
 
   IValue ToCpu(const c10::Argument& parameter, const IValue& argument) {
@@ -162,6 +279,7 @@ class OperatorCall {
                   " and ", tensor.device());
       const at::Tensor alias = Alias(tensor, is_write);
       if (is_write) written_.emplace_back(alias, tensor);
+      aliases_.push_back(alias);
       return alias;
     });
   }
@@ -196,13 +314,22 @@ class OperatorCall {
     if (values.is_sparse()) {
       return SparseLike(values, Upload(values._indices()), Upload(values._values()));
     }
-    return Fill(at::empty_like(values, values.options().device(stream_.device())), values);
+    return Fill(AllocateLike(values), values);
+  }
+
+  at::Tensor AllocateLike(const at::Tensor& values) const {
+    return at::empty_like(values, values.options().device(stream_.device()));
+  }
+
+  // Returns the CPU alias through which the operator writes a CUDA tensor.
+  at::Tensor Output(const at::Tensor& tensor) {
+    AddAccesses(tensor, /*is_write=*/true, accesses_);
+    return CpuAlias(tensor);
   }
 
   at::Tensor Fill(const at::Tensor& output, const at::Tensor& values) {
     Drain();  // another thread may have used the block on this stream, and freed it
-    CpuAlias(output).copy_(values);
-    AddAccesses(output, /*is_write=*/true, accesses_);
+    Output(output).copy_(values);
     return output;
   }
 
@@ -212,6 +339,7 @@ class OperatorCall {
   bool is_captured_ = false;
   bool has_sparse_input_ = false;
   std::vector<Access> accesses_;
+  std::vector<at::Tensor> aliases_;
   std::vector<std::pair<at::Tensor, at::Tensor>> written_;  // the alias and the CUDA tensor
 };
 

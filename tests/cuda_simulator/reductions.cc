@@ -5,7 +5,7 @@
 
 #include <algorithm>
 #include <cstdint>
-#include <cstring>
+#include <type_traits>
 
 namespace cuda_simulator {
 namespace {
@@ -52,18 +52,22 @@ std::size_t SizeOf(ncclDataType_t type) {
   return bytes;
 }
 
-void Reduce(const std::vector<const char*>& inputs, void* output, std::size_t count,
-            ncclDataType_t type, ncclRedOp_t op) {
+void Reduce(const std::vector<const char*>& inputs, int last, void* output, std::size_t begin,
+            std::size_t end, ncclDataType_t type, ncclRedOp_t op) {
   WithType(type, [&]<class T>(T) {
     T* const result = static_cast<T*>(output);
-    std::memcpy(output, inputs[0], count * sizeof(T));
-    for (std::size_t rank = 1; rank < inputs.size(); ++rank) {
-      const T* const input = reinterpret_cast<const T*>(inputs[rank]);
-      for (std::size_t i = 0; i < count; ++i) result[i] = Combine(result[i], input[i], op);
+    const bool multiplies = op == ncclAvg && !std::is_integral_v<T>;
+    const auto factor = static_cast<T>(1.0 / static_cast<double>(inputs.size()));
+    for (std::size_t step = 1; step <= inputs.size(); ++step) {
+      const T* const input = reinterpret_cast<const T*>(inputs[(last + step) % inputs.size()]);
+      for (std::size_t i = begin; i < end; ++i) {
+        const T value = multiplies ? Combine(input[i], factor, ncclProd) : input[i];
+        result[i] = step == 1 ? value : Combine(result[i], value, op);
+      }
     }
-    if (op != ncclAvg) return;
+    if (op != ncclAvg || multiplies) return;
     const auto ranks = static_cast<T>(inputs.size());
-    for (std::size_t i = 0; i < count; ++i) result[i] = static_cast<T>(result[i] / ranks);
+    for (std::size_t i = begin; i < end; ++i) result[i] = static_cast<T>(result[i] / ranks);
   });
 }
 

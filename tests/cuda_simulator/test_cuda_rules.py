@@ -48,6 +48,29 @@ def test_random_numbers_follow_the_cuda_generators():
     assert draw(1) == draw(1) and len({*draw(1), *draw(2)}) == 6
 
 
+def test_host_runs_ahead_of_a_busy_stream():
+    def train(device: str) -> torch.Tensor:
+        weight = torch.arange(12.0, device=device).view(4, 3).requires_grad_()
+        optimizer = torch.optim.Adam([weight], lr=0.1)
+        for step in range(3):
+            rows = torch.arange(2, device=device) + step
+            torch.nn.functional.cross_entropy(weight[rows], rows % 3).backward()
+            optimizer.step()
+        return torch.add(weight.detach(), 1, out=weight.new_empty(0))
+
+    with cuda_simulator.held(torch.cuda.current_stream()):
+        result, done = train("cuda"), record_event()
+        assert not any(map(torch.cuda.Event.query, 100 * [done]))
+    torch.testing.assert_close(result.cpu(), train("cpu"))
+
+
+def test_invalid_index_behind_a_busy_stream():
+    with cuda_simulator.held(torch.cuda.current_stream()):
+        ones_ = torch.ones(2, device="cuda")
+        ones_.index_select(0, ones_.long() + 1)
+    assert_reported("device-side assertion: .* aten::index_select")
+
+
 # --- Races ---
 
 ORDERINGS = {

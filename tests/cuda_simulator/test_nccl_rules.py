@@ -8,8 +8,7 @@ import sys
 
 import pytest
 
-# Two ranks with two communicators, `a` and `b`, and two streams with a buffer each.
-PREAMBLE = """
+FUNCTIONS = """
 import os
 from ctypes import CDLL, Structure, byref, c_char, c_size_t, c_void_p
 
@@ -26,6 +25,9 @@ def allreduce(comm, stream=0, count=4, dtype=7, op=0):
     api.ncclAllReduce(buffer, buffer, c_size_t(count), dtype, op, comm, streams[stream])
 
 api = CDLL(None)
+"""
+# Two ranks with two communicators, `a` and `b`, and two streams with a buffer each.
+PREAMBLE = """
 rank = int(os.fork() == 0)
 api.cudaSetDevice(rank)
 a, b = (create(api.ncclCommInitRank, 2, UniqueId(name), rank) for name in (b"a", b"b"))
@@ -74,7 +76,10 @@ WRONG_PROGRAMS = {
 
 
 def run(program: str) -> subprocess.CompletedProcess[str]:
-    script = PREAMBLE + program + EPILOGUE
+    return run_script(FUNCTIONS + PREAMBLE + program + EPILOGUE)
+
+
+def run_script(script: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "cuda_simulator", sys.executable, "-S", "-c", script]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert result.stdout == "finished\n", result.stderr
@@ -91,6 +96,24 @@ def test_wrong_program_fails_the_run(name):
 def test_ordered_communicators_pass():
     result = run("allreduce(a); allreduce(b); allreduce(a)")
     assert (result.returncode, result.stderr) == (0, "")
+
+
+def test_rounding_of_an_allreduce_depends_on_the_position():
+    script = """
+from ctypes import c_float
+rank = int(os.fork() == 0) or 2 * int(os.fork() == 0)
+api.cudaSetDevice(rank)
+comm = create(api.ncclCommInitRank, 3, UniqueId(b"a"), rank)
+streams, buffers = [None], [create(api.cudaMalloc, c_size_t(12))]
+values = (c_float * 3)(*[(1e9, 1, -1e9)[rank]] * 3)
+api.cudaMemcpy(buffers[0], values, c_size_t(12), 1)
+allreduce(comm, count=3)
+api.cudaMemcpy(values, buffers[0], c_size_t(12), 2)
+if rank == 0:
+    assert os.wait()[1] == os.wait()[1] == 0 and list(values) == [0, 1, 0], list(values)
+    print("finished")
+"""
+    assert run_script(FUNCTIONS + script).returncode == 0
 
 
 def test_abort_ends_an_operation_whose_peer_is_missing():
