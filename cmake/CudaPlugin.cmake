@@ -126,13 +126,16 @@ function(hora_cuda_plugin)
   target_compile_definitions(
     hora_cuda_plugin PRIVATE "$<$<COMPILE_LANGUAGE:CXX>:HORA_CUDA_ARCHITECTURES=\"${architectures}\">")
   set(werror "$<BOOL:${HORA_WERROR}>")
+  # Drivers before 550, which can run CUDA 12, cannot load kernels that are compressed for size.
+  set(compresses "$<VERSION_GREATER_EQUAL:${CMAKE_CUDA_COMPILER_VERSION},13>")
   target_compile_options(
     hora_cuda_plugin
     PRIVATE
       "$<$<COMPILE_LANGUAGE:CXX>:-Wall;-Wextra;-Wshadow;-fstack-protector-strong>"
       "$<$<AND:${werror},$<COMPILE_LANGUAGE:CXX>>:-Werror>"
       # No FMA, so that results match the CPU. Kernels may call the core's constexpr functions.
-      "$<$<COMPILE_LANGUAGE:CUDA>:-fmad=false;--expt-relaxed-constexpr;--compress-mode=size>"
+      "$<$<COMPILE_LANGUAGE:CUDA>:-fmad=false;--expt-relaxed-constexpr>"
+      "$<$<AND:${compresses},$<COMPILE_LANGUAGE:CUDA>>:--compress-mode=size>"
       "$<$<COMPILE_LANGUAGE:CUDA>:-Xcompiler=-Wall,-Wextra,-Wno-unknown-pragmas>"
       "$<$<AND:${werror},$<COMPILE_LANGUAGE:CUDA>>:-Werror=all-warnings>")
   target_link_options(hora_cuda_plugin PRIVATE LINKER:--exclude-libs,ALL LINKER:-z,relro

@@ -21,7 +21,7 @@ $(OUT)/libcuda.so.1: $(call objects,controls cuda_api doorbell memory report sim
 	$(LINK)
 $(OUT)/libnccl.so.2: $(call objects,exchange nccl_api reductions nccl_stubs) $(OUT)/libcuda.so.1
 	$(LINK)
-$(OUT)/hora_cuda.so: $(call objects,batched_copy fill quantize \
+$(OUT)/hora_cuda.so: $(call objects,batched_copy fill \
   $(basename $(notdir $(wildcard $(PLUGIN)/*.cc)))) $(OUT)/libcuda.so.1
 	$(LINK) -Wl,-Bsymbolic -Wl,-z,defs
 $(OUT)/operators.so: $(call objects,operators) $(OUT)/libcuda.so.1

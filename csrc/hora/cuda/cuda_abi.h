@@ -37,13 +37,6 @@ typedef struct hora_cuda_element {
   double scale;
 } hora_cuda_element;
 
-/* Blocks of `block` elements, each with a scale of its own: see kernels/codec/quantize.h. */
-typedef struct hora_cuda_blocks {
-  uint8_t dtype; /* of the tensor: float32, float16, bfloat16 */
-  uint8_t bits;  /* 8 or 4 */
-  uint32_t block;
-} hora_cuda_blocks;
-
 /* Functions return 0 on success, and otherwise fill in the error. Streams and events are
    cudaStream_t and cudaEvent_t. */
 typedef struct hora_cuda {
@@ -74,10 +67,6 @@ typedef struct hora_cuda {
                    hora_cuda_error*);
   int (*fill)(void* to, const void* element, size_t element_bytes, uint64_t count, void* stream,
               hora_cuda_error*);
-  int (*quantize)(const void* from, void* to, uint64_t elements, const hora_cuda_blocks*,
-                  void* stream, hora_cuda_error*);
-  int (*dequantize)(const void* from, void* to, uint64_t elements, const hora_cuda_blocks*,
-                    void* stream, hora_cuda_error*);
 } hora_cuda;
 
 const hora_cuda* hora_cuda_get(void);

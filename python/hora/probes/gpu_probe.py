@@ -1,7 +1,7 @@
 """A standalone program that loads the CUDA plugin and NCCL. ``hora.probes.gpus`` runs it.
 
-Usage: ``python -I gpu_probe.py PLUGIN [LIBNCCL…]``. The last line of output is a JSON object with
-the fields of ``GpuInfo``. The program imports nothing from hora.
+Usage: ``python -I gpu_probe.py PLUGIN query|run [LIBNCCL…]``. The last line of output is a JSON
+object with the fields of ``GpuInfo``. The program imports nothing from hora.
 """
 
 from __future__ import annotations
@@ -10,50 +10,62 @@ import ctypes
 import json
 import sys
 from collections.abc import Sequence
+from ctypes import byref, c_int32, c_size_t, c_void_p
 from pathlib import Path
 from typing import Any
 
 _ABI = 2  # HORA_CUDA_ABI. This value and the structures mirror csrc/hora/cuda/cuda_abi.h.
+KERNEL_FAILURE = "cannot run a kernel on GPU 0"
 
 
 class _Error(ctypes.Structure):
-    _fields_ = (("text", ctypes.c_char * 512), ("lost", ctypes.c_int32))
+    _fields_ = (("text", ctypes.c_char * 512), ("lost", c_int32))
 
 
 class _Properties(ctypes.Structure):
     _fields_ = (
         ("name", ctypes.c_char * 256),
         ("uuid", ctypes.c_char * 64),
-        ("compute_major", ctypes.c_int32),
-        ("compute_minor", ctypes.c_int32),
+        ("compute_major", c_int32),
+        ("compute_minor", c_int32),
         ("memory_bytes", ctypes.c_uint64),
     )
 
 
+def _function(*arguments: Any) -> Any:
+    """Returns the type of a function of ``hora_cuda`` that has these arguments before its error."""
+    return ctypes.CFUNCTYPE(ctypes.c_int, *arguments, ctypes.POINTER(_Error))
+
+
 class _Table(ctypes.Structure):
-    """The leading members of ``hora_cuda``."""
+    """The members of ``hora_cuda``. Those that the probe does not call have no type."""
 
     _fields_ = (
         ("abi", ctypes.c_uint32),
-        ("describe", ctypes.CFUNCTYPE(
-            ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t, ctypes.POINTER(ctypes.c_int32),
-            ctypes.POINTER(_Error))),
-        ("get_properties", ctypes.CFUNCTYPE(
-            ctypes.c_int, ctypes.c_int32, ctypes.POINTER(_Properties), ctypes.POINTER(_Error))),
-    )  # fmt: skip
+        ("describe", _function(ctypes.c_char_p, c_size_t, c_void_p)),
+        ("get_properties", _function(c_int32, c_void_p)),
+        ("make_current_and_current", c_void_p * 2),
+        ("create_stream", _function(c_int32, c_int32, c_void_p)),
+        ("destroy_stream_to_is_done", c_void_p * 8),
+        ("allocate_device", _function(c_int32, c_size_t, c_void_p)),
+        ("free_device_to_free_pinned", c_void_p * 3),
+        ("copy", _function(c_void_p, c_void_p, c_size_t, c_void_p)),
+        ("copy_many", c_void_p),
+        ("fill", _function(c_void_p, c_void_p, c_size_t, ctypes.c_uint64, c_void_p)),
+    )
 
 
-def probe_cuda(plugin: str) -> dict[str, Any]:
+def probe_cuda(plugin: str, runs_kernel: bool) -> dict[str, Any]:
     """Queries the plugin. ``problem`` is empty if there is a driver and a device."""
     result: dict[str, Any] = {"cuda": "", "gpus": [], "problem": ""}
     try:
-        _query_plugin(plugin, result)
+        _query_plugin(plugin, runs_kernel, result)
     except (OSError, AttributeError, RuntimeError) as error:
         result["problem"] = str(error)
     return result
 
 
-def _query_plugin(plugin: str, result: dict[str, Any]) -> None:
+def _query_plugin(plugin: str, runs_kernel: bool, result: dict[str, Any]) -> None:
     """Fills in ``cuda`` and ``gpus`` of ``result``. Raises if the plugin or a GPU is unusable."""
     if not Path(plugin).exists():
         raise RuntimeError(f"{plugin} does not exist")
@@ -62,15 +74,17 @@ def _query_plugin(plugin: str, result: dict[str, Any]) -> None:
     table = get().contents
     if table.abi != _ABI:
         raise RuntimeError(f"{plugin} belongs to another version of hora")
-    error, text, count = _Error(), ctypes.create_string_buffer(256), ctypes.c_int32()
-    failed = table.describe(text, len(text), ctypes.byref(count), ctypes.byref(error))
+    error, text, count = _Error(), ctypes.create_string_buffer(256), c_int32()
+    failed = table.describe(text, len(text), byref(count), byref(error))
     result["cuda"] = text.value.decode(errors="replace")
     if failed or count.value == 0:
         no_device = "there is no device, or none is visible"
         raise RuntimeError(error.text.decode(errors="replace") if failed else no_device)
+    if runs_kernel:
+        _run_kernel(table)
     for device in range(count.value):
         properties = _Properties()
-        if table.get_properties(device, ctypes.byref(properties), ctypes.byref(error)):
+        if table.get_properties(device, byref(properties), byref(error)):
             raise RuntimeError(error.text.decode(errors="replace"))
         result["gpus"].append({
             "name": properties.name.decode(errors="replace"),
@@ -80,6 +94,22 @@ def _query_plugin(plugin: str, result: dict[str, Any]) -> None:
         })  # fmt: skip
 
 
+def _run_kernel(table: _Table) -> None:
+    """Fills memory on the first GPU and reads it back. Raises ``RuntimeError`` on a failure."""
+    error, stream, memory = _Error(), c_void_p(), c_void_p()
+    written, read = c_int32(0x686F7261), c_int32()
+    # A copy to pageable memory returns when it is complete.
+    if (
+        table.create_stream(0, 0, byref(stream), byref(error))
+        or table.allocate_device(0, 4, byref(memory), byref(error))
+        or table.fill(memory, byref(written), 4, 1, stream, byref(error))
+        or table.copy(byref(read), memory, 4, stream, byref(error))
+    ):
+        raise RuntimeError(f"{KERNEL_FAILURE}: {error.text.decode(errors='replace')}")
+    if read.value != written.value:
+        raise RuntimeError(f"{KERNEL_FAILURE}: its result is wrong")
+
+
 def probe_nccl(candidates: Sequence[str]) -> dict[str, Any]:
     """Returns the version and path of the first library that loads."""
     errors = []
@@ -87,7 +117,7 @@ def probe_nccl(candidates: Sequence[str]) -> dict[str, Any]:
         try:
             library = ctypes.CDLL(name)
             version = ctypes.c_int()
-            code = library.ncclGetVersion(ctypes.byref(version))
+            code = library.ncclGetVersion(byref(version))
         except (OSError, AttributeError) as error:
             errors.append(str(error))
             continue
@@ -107,4 +137,4 @@ def _path_of(library: str, name: str) -> str:
 
 
 if __name__ == "__main__":
-    print(json.dumps(probe_cuda(sys.argv[1]) | probe_nccl(sys.argv[2:])))
+    print(json.dumps(probe_cuda(sys.argv[1], sys.argv[2] == "run") | probe_nccl(sys.argv[3:])))

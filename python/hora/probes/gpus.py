@@ -73,11 +73,15 @@ def missing_plugin_reason() -> str:
     return f"not built: {reason.strip()}"
 
 
-def probe_gpus() -> GpuInfo:
-    """Queries the plugin and NCCL in a subprocess. Takes about a second on a host with GPUs."""
+def probe_gpus(*, runs_kernel: bool = False) -> GpuInfo:
+    """Queries the plugin and NCCL in a subprocess. Takes about a second on a host with GPUs.
+
+    With ``runs_kernel``, the subprocess also runs one of hora's kernels on the first GPU.
+    """
     probe = str(Path(__file__).with_name("gpu_probe.py"))
     plugin = str(plugin_folder() / CUDA_FILE)
-    code, text = run_probe([sys.executable, "-I", probe, plugin, *nccl_libraries(os.environ)])
+    arguments = [plugin, "run" if runs_kernel else "query", *nccl_libraries(os.environ)]
+    code, text = run_probe([sys.executable, "-I", probe, *arguments])
     try:
         found = json.loads(text.strip().splitlines()[-1])
         gpus = tuple(Gpu(**fields) for fields in found.pop("gpus"))

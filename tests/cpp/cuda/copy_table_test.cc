@@ -7,8 +7,6 @@
 #include <random>
 #include <vector>
 
-#include "hora/cuda/plugin/quantize_lane.h"
-
 namespace hora {
 namespace {
 
@@ -118,36 +116,6 @@ TEST(CopyTable, RejectsMoreBlocksThanAGridHolds) {
   EXPECT_TRUE(table.Add(nullptr, nullptr, 1, 0x7FFFFFFF));
   EXPECT_FALSE(table.Add(nullptr, nullptr, 1, 1));
   EXPECT_EQ(table.segments, 1u);
-}
-
-template <class Lanes, int bits, std::uint32_t block>
-void CheckLanes() {
-  for (const std::uint64_t elements : {1u, 7u, 8u, 63u, 64u, 65u, 255u, 300u, 4096u, 5001u}) {
-    std::uint64_t covered = 0;
-    for (std::uint32_t b = 0; b < Lanes::Blocks(elements); ++b) {
-      for (std::uint32_t t = 0; t < kThreadsPerBlock; ++t) {
-        const QuantizeLane lane = Lanes::At(elements, b, t);
-        if (lane.count == 0) {
-          ASSERT_FALSE(lane.writes_scale);
-          continue;
-        }
-        ASSERT_EQ(lane.first, covered);
-        const std::uint64_t of = lane.first / block, inside = lane.first % block;
-        ASSERT_EQ(lane.scale, of * (2 + block * bits / 8));
-        ASSERT_EQ(lane.payload, lane.scale + 2 + inside * bits / 8);
-        ASSERT_EQ(lane.writes_scale, inside == 0);
-        covered += lane.count;
-      }
-    }
-    ASSERT_EQ(covered, elements);
-  }
-}
-
-TEST(QuantizeLanes, CoverEveryElementAndWriteEachScaleOnce) {
-  CheckLanes<QuantizeLanes<8, 256>, 8, 256>();
-  CheckLanes<QuantizeLanes<4, 64>, 4, 64>();
-  const QuantizeLane far = QuantizeLanes<8, 256>::At(std::uint64_t{1} << 40, 0x7FFFFFFF, 255);
-  EXPECT_EQ(far.first, (std::uint64_t{0x7FFFFFFF} * 256 + 255) * 8);
 }
 
 }  // namespace

@@ -122,13 +122,6 @@ int CopyMany(const hora_cuda_segment*, std::size_t, const hora_cuda_element*, vo
   return 0;
 }
 int Fill(void*, const void*, std::size_t, std::uint64_t, void*, hora_cuda_error*) { return 0; }
-int Quantize(const void*, void*, std::uint64_t, const hora_cuda_blocks*, void*, hora_cuda_error*) {
-  return 0;
-}
-int Dequantize(const void*, void*, std::uint64_t, const hora_cuda_blocks*, void*,
-               hora_cuda_error*) {
-  return 0;
-}
 
 namespace {
 

@@ -16,6 +16,8 @@ ROOT = Path(__file__).resolve().parents[3]
 # The second device is a MIG slice. This is compiled against the real plugin's header.
 PLUGIN = r"""
 #include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
 #include "hora/cuda/cuda_abi.h"
 static int describe(char* text, size_t bytes, int32_t* devices, hora_cuda_error* error) {
   snprintf(text, bytes, "CUDA 13.0, driver 13.1");
@@ -30,8 +32,26 @@ static int get_properties(int32_t device, hora_cuda_properties* out, hora_cuda_e
   out->memory_bytes = 141ull << 30;
   return 0;
 }
+static int create_stream(int32_t device, int32_t urgent, void** stream, hora_cuda_error* error) {
+  return 0;
+}
+static int allocate(int32_t device, size_t bytes, void** memory, hora_cuda_error* error) {
+  return (*memory = calloc(1, bytes)) == NULL;
+}
+static int copy(void* to, const void* from, size_t bytes, void* stream, hora_cuda_error* error) {
+  return memcpy(to, from, bytes) == NULL;
+}
+static int fill(void* to, const void* from, size_t bytes, uint64_t count, void* stream,
+                hora_cuda_error* error) {
+#ifdef LAUNCH_STATUS
+  snprintf(error->text, sizeof(error->text), "invalid kernel image");
+  return LAUNCH_STATUS;
+#endif
+  return copy(to, from, bytes, stream, error);
+}
 static const hora_cuda table = {
-    .abi = ABI, .describe = describe, .get_properties = get_properties};
+    .abi = ABI, .describe = describe, .get_properties = get_properties,
+    .create_stream = create_stream, .allocate_device = allocate, .copy = copy, .fill = fill};
 const hora_cuda* hora_cuda_get(void) { return &table; }
 """
 NCCL = "int ncclGetVersion(int* version) { *version = VERSION; return CODE; }\n"
@@ -100,6 +120,21 @@ def test_probe_reports_why_no_device_is_usable(directory, macros, problem):
     compile_library(directory / plugins.CUDA_FILE, PLUGIN, **macros)
     found = gpus.probe_gpus()
     assert problem in found.problem and found.gpus == ()
+
+
+@pytest.mark.parametrize(
+    ("macros", "state", "detail"),
+    [
+        ({}, "ok", "1 visible"),
+        ({"LAUNCH_STATUS": 200}, "warning", "cannot run a kernel on GPU 0: invalid kernel image"),
+        ({"LAUNCH_STATUS": 0}, "warning", "cannot run a kernel on GPU 0: its result is wrong"),
+    ],
+)
+def test_check_runs_a_kernel(directory, macros, state, detail):
+    compile_library(directory / plugins.CUDA_FILE, PLUGIN, DEVICES=1, ABI=OWN, **macros)
+    program(directory / "nvidia-smi", "580.95")
+    (found,) = (finding for finding in check_gpus.gpu_findings({}) if finding.key == "gpus")
+    assert found.state == state and detail in found.detail
 
 
 def test_probe_reports_missing_plugin_and_nccl(directory):
@@ -190,7 +225,7 @@ READY = gpus.GpuInfo("CUDA 13.0, driver 13.0", (CHIP,), "", 22809, "/nccl")
 def findings_by_key(
     monkeypatch, facts, driver="580.95", torch_cuda="13.0", environ=None, plugin=True
 ):
-    monkeypatch.setattr(check_gpus, "probe_gpus", lambda: facts)
+    monkeypatch.setattr(check_gpus, "probe_gpus", lambda **_: facts)
     monkeypatch.setattr(check_gpus, "driver_version", lambda: driver)
     monkeypatch.setattr(check_gpus, "torch_cuda_version", lambda: torch_cuda)
     monkeypatch.setattr(check_gpus, "has_cuda_plugin", lambda: plugin)
@@ -245,6 +280,7 @@ def test_check_warns_about_an_unusable_gpu(monkeypatch):
 @pytest.mark.parametrize(
     ("cuda", "problem", "advice"),
     [
+        ("CUDA 12.8, driver 12.0", "driver 530", "install a driver for CUDA 12 (530 or newer)"),
         (
             "CUDA 13.0, driver 12.8", "cudaErrorInsufficientDriver",
             "install a driver for CUDA 13 (580 or newer), or reinstall hora with the nvcc of "

@@ -64,11 +64,11 @@ cudaError_t CopyBytes(const Batch& batch) {
   return Launch<ByteSplit, kLargeTableCapacity>(batch, &CopyKernel<kLargeTableCapacity>);
 }
 
-template <class Operation>
+template <class Operation, int capacity = kLargeTableCapacity>
 cudaError_t Transform(const Batch& batch, const hora_cuda_element& element) {
   const Operation operation(element.scale, element.divisor);
-  return Launch<ElementSplit<Operation>, kLargeTableCapacity>(
-      batch, &TransformKernel<Operation, kLargeTableCapacity>, &operation);
+  return Launch<ElementSplit<Operation>, capacity>(batch, &TransformKernel<Operation, capacity>,
+                                                   &operation);
 }
 
 // --- Kernel selection ----------------------------------------------------------------------------
@@ -77,6 +77,10 @@ template <class From>
 cudaError_t CastFrom(const Batch& batch, const hora_cuda_element& element) {
   const auto to = [&]<class To>(To) -> cudaError_t {
     if constexpr (std::is_same_v<From, To>) {
+      // Every average of gradients runs this kernel. The others are too rare to compile twice.
+      if (batch.segments.size() <= kSmallTableCapacity) {
+        return Transform<ScaleElement<From>, kSmallTableCapacity>(batch, element);
+      }
       return Transform<ScaleElement<From>>(batch, element);
     } else {
       return Transform<CastElement<From, To>>(batch, element);

@@ -18,9 +18,5 @@ int CopyMany(const hora_cuda_segment* segments, std::size_t count, const hora_cu
              void* stream, hora_cuda_error* error);
 int Fill(void* to, const void* element, std::size_t element_bytes, std::uint64_t count,
          void* stream, hora_cuda_error* error);
-int Quantize(const void* from, void* to, std::uint64_t elements, const hora_cuda_blocks* blocks,
-             void* stream, hora_cuda_error* error);
-int Dequantize(const void* from, void* to, std::uint64_t elements, const hora_cuda_blocks* blocks,
-               void* stream, hora_cuda_error* error);
 
 }  // namespace hora

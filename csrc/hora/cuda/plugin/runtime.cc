@@ -65,6 +65,9 @@ int Describe(char* text, std::size_t bytes, std::int32_t* devices, hora_cuda_err
                 driver / 1000, driver / 10 % 100);
   *devices = 0;
   if (driver == 0) return ReportInvalidArgument("there is no NVIDIA driver on this host", error);
+  if (driver < 12010) {  // earlier drivers limit the arguments of a kernel to 4 KB
+    return ReportInvalidArgument("hora needs NVIDIA driver 530 or newer", error);
+  }
   int count = 0;
   const cudaError_t code = cudaGetDeviceCount(&count);
   *devices = count;
@@ -299,8 +302,6 @@ constexpr hora_cuda kTable{
     .copy = &Copy,
     .copy_many = &CopyMany,
     .fill = &Fill,
-    .quantize = &Quantize,
-    .dequantize = &Dequantize,
 };
 
 }  // namespace

@@ -21,7 +21,7 @@ inline constexpr QuantizedFormat kInt4Blocks{4, 64};
 // clamped to [-m, m]. Dequantization returns q * s, within s / 2 of v, and saturates at the dtype's
 // largest finite value. A block of values below 2^-100 gets scale 0 and decodes as zeros. A block
 // with an infinity or NaN gets scale NaN and decodes as NaNs.
-// Supports float16, bfloat16 and float32. Results are bitwise identical on all CPUs and GPUs.
+// Supports float16, bfloat16 and float32. Results are bitwise identical on all CPUs.
 std::size_t QuantizedBytes(const QuantizedFormat& format, std::size_t elements);
 void Quantize(const QuantizedFormat& format, DType dtype, const std::byte* from, std::byte* to,
               std::size_t elements);

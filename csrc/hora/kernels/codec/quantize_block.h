@@ -1,4 +1,4 @@
-// The scalar arithmetic of quantize.h, as constexpr functions that GPU kernels can also call.
+// The scalar arithmetic of quantize.h.
 #pragma once
 
 #include <bit>

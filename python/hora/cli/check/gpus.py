@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 
 from hora.cli.check.components import Finding
+from hora.probes.gpu_probe import KERNEL_FAILURE
 from hora.probes.gpus import (
     BUILD_WITH_CUDA,
     GpuInfo,
@@ -37,7 +38,7 @@ def check_cuda_plugin() -> Finding:
 
 def gpu_findings(environ: Mapping[str, str]) -> list[Finding]:
     """Checks GPU support. No finding is "failed", because ranks also run without GPUs."""
-    info, driver = probe_gpus(), driver_version()
+    info, driver = probe_gpus(runs_kernel=True), driver_version()
     has_driver = driver is not None  # Missing support is a warning only on a host with a GPU.
     return [
         _check_driver(driver),
@@ -66,7 +67,7 @@ def _versions(info: GpuInfo) -> tuple[tuple[int, int], tuple[int, int]] | None:
 
 def _newer_driver(cuda: int) -> str:
     """Describes the minimum driver for a CUDA major version."""
-    return f"a driver for CUDA {cuda} ({525 if cuda == 12 else 580} or newer)"
+    return f"a driver for CUDA {cuda} ({530 if cuda == 12 else 580} or newer)"
 
 
 def _advice_for_devices(info: GpuInfo) -> str:
@@ -77,11 +78,15 @@ def _advice_for_devices(info: GpuInfo) -> str:
     if versions is None:  # The plugin does not load.
         return "reinstall hora on this host"
     (built, _), (supported, supported_minor) = versions
+    if (supported, supported_minor) == (12, 0):
+        return f"install {_newer_driver(built)}"
     if 0 < supported < built:
         return (
             f"install {_newer_driver(built)}, or reinstall hora with the nvcc of CUDA "
             f"{supported}.{supported_minor} or older (12.8 at least)"
         )
+    if info.problem.startswith(KERNEL_FAILURE):
+        return "check with nvidia-smi that the GPU is free, and update the driver if it is"
     return "check nvidia-smi and CUDA_VISIBLE_DEVICES; a container needs --gpus all"
 
 
