@@ -5,6 +5,8 @@ A sleep kernel delays a stream, so any work that does not wait for that stream r
 
 from __future__ import annotations
 
+import os
+
 import pytest
 import torch
 
@@ -128,3 +130,19 @@ def test_current_device_is_unchanged(hvd):
     before = torch.cuda.current_device()
     hvd.allreduce(gpu_zeros())
     assert torch.cuda.current_device() == before == hvd.device().index
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("momentum", [0.1, None])
+def test_sync_batch_norm_does_not_block_the_host(hvd, simulator, momentum):
+    if os.environ.get("HORA_GPU_BACKEND") == "staged" or hvd.cross_size() > 1:
+        pytest.skip("staging waits for the GPU")
+    norm = hvd.SyncBatchNorm(3, momentum=momentum, device="cuda")
+    inputs = torch.arange(12.0, device="cuda").view(4, 3).requires_grad_()
+    norm(inputs).sum().backward()  # warm-up
+    norm.reset_running_stats()
+    with simulator.held(torch.cuda.current_stream()):
+        norm(inputs).sum().backward()
+    expected = torch.nn.BatchNorm1d(3, momentum=momentum)
+    expected(inputs.cpu().repeat(hvd.size(), 1))
+    torch.testing.assert_close(norm.running_var.cpu(), expected.running_var)

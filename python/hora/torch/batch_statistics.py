@@ -3,6 +3,7 @@
 One allgather exchanges each rank's per-channel count, mean and sum of squared deviations. All ranks
 combine them in the same order with Chan's parallel algorithm in float64, which is exact for unequal
 batch sizes and keeps its precision for large means. The backward pass needs one allreduce.
+The total count stays a tensor, so that the host does not wait for a GPU.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.gather_scatter import allgather
 
 
-def sync_normalize(*arguments: Any) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, int]:
+def sync_normalize(*arguments: Any) -> tuple[torch.Tensor, ...]:
     """Applies ``_SyncNormalize`` and returns (output, mean, variance, count)."""
     return cast(
-        tuple[torch.Tensor, torch.Tensor, torch.Tensor, int],
+        tuple[torch.Tensor, ...],
         _SyncNormalize.apply(*arguments),  # type: ignore[no-untyped-call]
     )
 
@@ -37,7 +38,7 @@ class _SyncNormalize(torch.autograd.Function):
         eps: float,
         name: str,
         process_set: ProcessSet,
-    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, int]:
+    ) -> tuple[torch.Tensor, ...]:
         wide = _upcast(input)
         mean, variance, count = _gather_statistics(wide, name, process_set)
         inv_std = torch.rsqrt(variance + eps).to(wide.dtype)
@@ -50,16 +51,16 @@ class _SyncNormalize(torch.autograd.Function):
             _cast_like(bias, wide),
             eps=eps,
         )
-        ctx.save_for_backward(input, weight, center, inv_std)
-        ctx.count, ctx.name, ctx.process_set = count, name, process_set
-        ctx.mark_non_differentiable(mean, variance)
+        ctx.save_for_backward(input, weight, center, inv_std, count)
+        ctx.name, ctx.process_set = name, process_set
+        ctx.mark_non_differentiable(mean, variance, count)
         ctx.set_materialize_grads(False)
         return result.to(input.dtype), mean, variance, count
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, gradient: torch.Tensor | None, *_: Any) -> tuple[Any, ...]:
-        input, weight, center, inv_std = ctx.saved_tensors
+        input, weight, center, inv_std, count = ctx.saved_tensors
         if gradient is None:
             gradient = torch.zeros_like(input)
         per_channel = _channel_broadcaster(input)
@@ -71,7 +72,7 @@ class _SyncNormalize(torch.autograd.Function):
         grad_input = None
         if ctx.needs_input_grad[0]:
             allreduce_(sums, name=f"{ctx.name}.grad", op=ReduceOp.SUM, process_set=ctx.process_set)
-            means = sums / ctx.count
+            means = sums / count
             scale = inv_std if weight is None else inv_std * _cast_like(weight, wide)
             grad_input = wide - per_channel(means[0]) - normalized * per_channel(means[1])
             grad_input = (grad_input * per_channel(scale)).to(input.dtype)
@@ -89,22 +90,22 @@ class _SyncNormalize(torch.autograd.Function):
 
 def _gather_statistics(
     wide: torch.Tensor, name: str, process_set: ProcessSet
-) -> tuple[torch.Tensor, torch.Tensor, int]:
+) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     """Returns the per-channel mean and biased variance over all ranks (float64), and the count."""
     local_count = wide.numel() // wide.shape[1] if wide.shape[1] else 0
     row = torch.zeros(1 + 2 * wide.shape[1], dtype=torch.float64, device=wide.device)
     if local_count:
         variance, mean = torch.var_mean(wide, _reduced_dims(wide), correction=0)
-        row[0] = local_count
+        row[0].fill_(local_count)  # an assignment would copy from the host
         row[1:] = torch.cat([mean.double(), variance.double() * local_count])
     rows = allgather(row.unsqueeze(0), name, process_set)
     counts = rows[:, :1]
     means, squares = rows[:, 1:].chunk(2, dim=1)
-    count = int(counts.sum())
-    if count < 2:
+    count = counts.sum()
+    if local_count < 2 and count < 2:
         raise ValueError(
-            f"SyncBatchNorm: expected more than 1 value per channel over all ranks, got {count}; "
-            "use a larger batch, or eval()"
+            f"SyncBatchNorm: expected more than 1 value per channel over all ranks, got "
+            f"{int(count)}; use a larger batch, or eval()"
         )
     mean = (means * counts).sum(0) / count
     variance = (squares + counts * (means - mean).square()).sum(0) / count

@@ -70,9 +70,9 @@ class SyncBatchNorm(_BatchNorm):
         if self.track_running_stats:
             assert self.num_batches_tracked is not None
             self.num_batches_tracked.add_(1)
-            factor = self.momentum
+            factor: float | torch.Tensor | None = self.momentum
             if factor is None:
-                factor = 1.0 / float(self.num_batches_tracked)
+                factor = self.num_batches_tracked.double().reciprocal()
             _update_running_stat(self.running_mean, mean, factor)
             _update_running_stat(self.running_var, variance, factor)
         return result
@@ -98,7 +98,7 @@ class SyncBatchNorm(_BatchNorm):
 
 
 def _update_running_stat(
-    running: torch.Tensor | None, current: torch.Tensor, factor: float
+    running: torch.Tensor | None, current: torch.Tensor, factor: float | torch.Tensor
 ) -> None:
     if running is not None:
         running.lerp_(current.to(running.dtype), factor)
