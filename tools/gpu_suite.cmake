@@ -31,8 +31,10 @@ gpu_step(np1 np1-nccl-parallel ${calls_nccl} ${one_rank} ${parallel})
 gpu_step(np1 np1-no-call ${one_rank} tests/gpu)
 gpu_step(np1 slices ${horarun} -np 1 --gpus-per-rank 1 "${python}" -c
          "import torch\nassert torch.cuda.device_count() == 1\ntorch.ones(1, device='cuda')")
-gpu_step(np2 np2-staged ${horarun} -np 2 --gpu-backend auto ${pytest} tests/gpu)
-gpu_step(np2 np2-staged-parallel ${horarun} -np 2 --gpu-backend auto ${pytest} ${parallel})
+# With a GPU for each rank, `auto` selects NCCL. Otherwise it selects staging.
+gpu_step(np2 np2-auto ${horarun} -np 2 --gpu-backend auto ${pytest} tests/gpu)
+gpu_step(np2 np2-auto-parallel ${horarun} -np 2 --gpu-backend auto ${pytest} ${parallel})
+gpu_step(np4 np4-auto ${horarun} -np 4 --gpu-backend auto ${pytest} -m depends_on_size tests/gpu)
 gpu_step(np4 np4-staged ${horarun} -np 4 --gpu-backend staged ${pytest} tests/gpu)
 gpu_step(np4 np4-staged-parallel ${horarun} -np 4 --gpu-backend staged ${pytest} --device=cuda
          tests/python/parallel/test_parallel_operations.py

@@ -140,7 +140,14 @@ def test_the_steps_are_listed_without_running_any():
     )
     assert code == 0
     names = [line.split()[-1] for line in output.splitlines() if " #" in line]
-    assert names == ["kernels", "pack_bench", "nccl", "np4-staged", "np4-staged-parallel"]
+    assert names == [
+        "kernels",
+        "pack_bench",
+        "nccl",
+        "np4-auto",
+        "np4-staged",
+        "np4-staged-parallel",
+    ]
 
 
 def test_make_forwards_the_python_that_the_user_set():
