@@ -317,7 +317,10 @@ def abort_group(group: int, message: str, is_exit: bool = False) -> None:
     """
 
 def disable_containment(group: int = 0) -> None:
-    """Makes the loss of any rank fail all process sets and messages of the job or group."""
+    """Makes the loss of any rank fail all process sets and messages of the job or group.
+
+    Aborted GPU operations then raise in ``wait_for_device``, instead of interrupting the script.
+    """
 
 class StoreServer:
     """The rendezvous store of a multi-host job, listening on ``address`` ("ip:port", 0 for any).
@@ -540,7 +543,13 @@ def describe_plugin(name: str, directory: str) -> str:
     """
 
 def shutdown() -> None:
-    """Leaves the job; pending handles get ``ShutDownError``. Does nothing if not initialized."""
+    """Leaves the job; pending handles get ``ShutDownError``. Does nothing if not initialized.
+
+    First waits for the GPU, and raises if operations that had returned are aborted meanwhile.
+    """
+
+def wait_for_device() -> None:
+    """Blocks until the GPU has finished the operations that have returned. Raises if aborted."""
 
 def abort(message: str) -> None:
     """Reports this rank's exit: its process sets fail with ``PeerFailedError(message)``."""

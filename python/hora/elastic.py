@@ -21,7 +21,7 @@ from hora.errors import (
     ShutDownError,
     UsageError,
 )
-from hora.frameworks.elastic_state import BaseState
+from hora.frameworks.elastic_state import BaseState, wait_for_device
 from hora.frameworks.stages.replay import Replay, stages
 from hora.frameworks.stages.signature import signature_of
 from hora.membership import detect
@@ -191,6 +191,7 @@ class _Call:
                 return stored[0]
             try:
                 result = function()
+                wait_for_device()  # the steps since the last commit can still fail
             except HostsUpdatedInterrupt:
                 self._hooks._on_interrupt()
                 raise

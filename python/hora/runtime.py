@@ -216,15 +216,18 @@ def _leave_group() -> None:
     if _core.is_initialized():
         reset_sequence_counters()
         session.on_group_left()
-    _core.shutdown()
-    unregister_all_process_sets()
+    try:
+        _core.shutdown()
+    finally:
+        unregister_all_process_sets()
 
 
 def shutdown() -> None:
     """Leaves the group. This rank's pending operations fail with ``ShutDownError``.
 
     Unregisters all process sets. Does nothing if hora is not initialized. ``init`` may be called
-    again afterward.
+    again afterward. Waits until the GPU has finished the operations that have returned, and raises
+    ``HoraError`` if they fail meanwhile.
     """
     with _lock:
         _leave_group()

@@ -1,4 +1,4 @@
-"""Whole jobs on simulated GPUs: logs, killed ranks, and engine threads at process exit."""
+"""Whole jobs on simulated GPUs: logs, killed ranks, lagging GPUs, and threads at process exit."""
 
 from __future__ import annotations
 
@@ -116,6 +116,93 @@ def train_in_one_process(ranks: int) -> torch.Tensor:
         ).square().mean().backward()
         optimizer.step()
     return model.weight.detach()
+
+
+# --- GPUs that lag behind their hosts ---
+
+# The GPU of the last rank stops before the allreduce of step 1, and all hosts run ahead.
+LAGGING = """
+import os, signal, threading, torch, cuda_simulator, hora.torch as hvd
+
+hvd.init()
+device = hvd.set_device()
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 4).to(device)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+optimizer = hvd.DistributedOptimizer(optimizer, check_replicas=False)  # a check waits for the GPU
+inputs, stream = torch.zeros(2, 4, device=device), torch.cuda.current_stream()
+path, is_last = os.environ["FILE"], hvd.rank() == hvd.size() - 1
+
+def train_step(step, lags):
+    if lags:
+        cuda_simulator.hold(stream)
+    optimizer.zero_grad()
+    model(inputs + hvd.rank() + step).square().mean().backward()
+    optimizer.step()
+
+def after(seconds, function, *arguments):
+    timer = threading.Timer(seconds, function, arguments)
+    timer.daemon = True
+    timer.start()
+
+def finish_kernel():
+    torch.cuda.set_device(device)
+    cuda_simulator.release(stream)
+"""
+
+SAVE_AT_THE_END = """
+for step in range(4):
+    train_step(step, lags=is_last and step == 3)
+if is_last:
+    {then}
+if hvd.rank() == 0:
+    torch.save(model.weight.cpu(), path)
+"""
+
+# Without a shared snapshot, as after the loss of a host, each rank resumes from its own commit.
+COMMIT_EACH_STEP = """
+state = hvd.elastic.TorchState(model, optimizer, step=0)
+state.keep_per_rank("model", "optimizer")
+
+@hvd.elastic.run
+def train(state):
+    while state.step < 4:
+        dies = is_last and state.step == {dies_in} and not os.path.exists(path)
+        train_step(state.step, lags=dies)
+        if dies:
+            open(path, "w").close()
+            after(1, os.kill, os.getpid(), signal.SIGKILL)
+        state.step += 1
+        if state.step < 4:
+            state.commit()
+
+train(state)
+if hvd.rank() == 0:
+    torch.save(model.weight.cpu(), path)
+"""
+
+
+def test_rank_that_exits_waits_for_its_gpu(tmp_path):
+    script = LAGGING + SAVE_AT_THE_END.format(then="after(3, finish_kernel)")
+    result = run(script, "horarun", "-np", "2", FILE=str(tmp_path / "weight"))
+    assert result.returncode == 0, result.stderr
+    torch.testing.assert_close(torch.load(tmp_path / "weight"), train_in_one_process(2))
+
+
+def test_rank_raises_instead_of_saving_the_result_of_an_aborted_allreduce(tmp_path):
+    script = LAGGING + SAVE_AT_THE_END.format(then="after(1, os._exit, 0)")
+    result = run(script, "horarun", "-np", "2", FILE=str(tmp_path / "weight"))
+    assert not (tmp_path / "weight").exists()
+    assert result.returncode != 0
+    assert re.search("PeerFailedError: .*rank 1.* are invalid", result.stderr), result.stderr
+
+
+@pytest.mark.parametrize("dies_in", [1, 3], ids=["before a commit", "before the return"])
+def test_elastic_job_repeats_a_step_whose_allreduce_was_aborted(tmp_path, dies_in):
+    script = LAGGING + COMMIT_EACH_STEP.format(dies_in=dies_in)
+    result = run(script, "horarun", "-np", "2", "--min-np", "2", FILE=str(tmp_path / "weight"))
+    assert result.returncode == 0 and "SIGKILL" in result.stderr, result.stderr
+    torch.testing.assert_close(torch.load(tmp_path / "weight"), train_in_one_process(2))
 
 
 # --- Process exit. The engine is never shut down, so its threads run until the process exits. ---

@@ -382,7 +382,11 @@ def test_destroy_waits_for_the_gpu_or_raises(
     """Only the engine's own NCCL backend completes an operation before its stream has run it."""
     monkeypatch.setattr(dist, "is_nccl_available", lambda: False)
     group, values, stream = dist.new_group(timeout=TIMEOUT), cuda(1), torch.cuda.Stream()
-    wait_for_gpu, leave_group = _core.wait_for_gpu, _core.leave_group
+    wait_for_gpu, leave_group, abort_group = (
+        _core.wait_for_gpu,
+        _core.leave_group,
+        _core.abort_group,
+    )
     dist.all_reduce(cuda(1), group=group)
     simulator.hold(stream)
     with torch.cuda.stream(stream):
@@ -393,6 +397,10 @@ def test_destroy_waits_for_the_gpu_or_raises(
         is_idle = wait_for_gpu(*arguments)
         simulator.release(stream)
         return is_idle
+
+    def abort_after_all_have_timed_out(*arguments):
+        hvd.barrier()
+        abort_group(*arguments)
 
     def leave(number):
         assert work.is_completed() == finishes_in_time
@@ -405,6 +413,7 @@ def test_destroy_waits_for_the_gpu_or_raises(
         if finishes_in_time:
             patch.setattr(_core, "wait_for_gpu", release_after_waiting)
         else:
+            patch.setattr(_core, "abort_group", abort_after_all_have_timed_out)
             backend_of(
                 group
             )._spec.timeout_s = 0.05  # set_timeout would also limit the operation itself

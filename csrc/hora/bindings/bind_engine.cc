@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "hora/base/cancellation.h"
+#include "hora/base/format.h"
 #include "hora/bindings/bind.h"
 #include "hora/bindings/job_key.h"
 #include "hora/bindings/ops/bound_handle.h"
@@ -18,6 +19,7 @@
 #include "hora/bindings/ops/submit.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
+#include "hora/bindings/python/lost_results.h"
 #include "hora/bindings/python/main_thread_stack.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/engine/start_engine.h"
@@ -107,6 +109,41 @@ void Abort(std::shared_ptr<Engine> engine, const std::string& message, bool is_e
   engine->Abort(is_exit ? cause.WithReason(ErrorReason::kPeerExited, self) : cause);
 }
 
+// Returns the first ProcessSet::lost_results. Propagates exceptions from signal handlers.
+Status WaitForDevice(Engine& engine) {
+  if (!engine.device().index()) return Status::Ok();
+  Status lost;
+  for (const std::shared_ptr<ProcessSet>& set : engine.Sets()) {
+    const auto wait = [&] {
+      const GilRelease release;
+      return set->WaitForDevice(Now() + kSignalCheckInterval);
+    };
+    while (!wait()) {
+      if (PyErr_CheckSignals() != 0) throw py::error_already_set();
+    }
+    if (lost.ok()) lost = set->lost_results();
+  }
+  return lost;
+}
+
+// Engine::Shutdown also waits for the GPU, but a signal cannot interrupt it.
+void ShutDownJob() {
+  SetPythonJob({});
+  std::shared_ptr<Engine> engine = RemoveEngine();
+  if (engine == nullptr) return;
+  try {
+    static_cast<void>(WaitForDevice(*engine));
+  } catch (const py::error_already_set&) {
+    SuppressLostResultsErrors();
+    const int rank = engine->topology().rank;
+    Abort(engine, fmt::format("rank {} was interrupted during its shutdown", rank), true);
+    ShutDown(std::move(engine));
+    throw;
+  }
+  ShutDown(std::move(engine));
+  RaiseScheduledLostResultsError();
+}
+
 void WaitForReturnedCalls(int group, double seconds) {
   const std::shared_ptr<ProcessSet> set = EngineOf(group)->Find(0).value();
   const GilRelease release;
@@ -190,7 +227,12 @@ void BindGroups(py::module_& module) {
       },
       py::arg("group"), py::arg("message"), py::arg("is_exit") = false);
   module.def(
-      "disable_containment", [](int group) { EngineOf(group)->DisableContainment(); },
+      "disable_containment",
+      [](int group) {
+        EngineOf(group)->DisableContainment();
+        // An exception at an arbitrary instruction could damage a process that must recover.
+        EngineOf(group)->device().SetLostResultsHandler(nullptr);
+      },
       py::arg("group") = 0);
 }
 
@@ -222,19 +264,20 @@ void BindEngine(py::module_& module) {
             .interfaces = std::move(interfaces),
             .is_recovery = is_recovery};
         InstallEngine(Start(std::move(options), Config::FromEnvironment(), check));
+        ResetLostResultsErrors();
+        CurrentEngine()->device().SetLostResultsHandler(ScheduleLostResultsError);
         SetPythonJob({.engine = CurrentEngine(), .hosts = std::move(hosts)});
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store") = "", py::arg("job_id") = "",
       py::arg("interfaces") = std::vector<std::string>(), py::arg("check") = py::none(),
       py::arg("is_recovery") = false, py::arg("hosts") = std::vector<int>());
-  module.def("shutdown", [] {
-    SetPythonJob({});
-    ShutDown(RemoveEngine());
-  });
+  module.def("shutdown", &ShutDownJob);
+  module.def("wait_for_device", [] { RaiseIfError(WaitForDevice(*CurrentEngine())); });
   module.def(
       "abort",
       [](const std::string& message) {
+        SuppressLostResultsErrors();
         if (HasEngine()) Abort(CurrentEngine(), message, /*is_exit=*/true);
       },
       py::arg("message"));

@@ -39,7 +39,8 @@ struct CollectiveCall {
   // reads and updates. Otherwise empty.
   ByteStream residuals;
   // Adasum and compressed allreduce: size of each tensor in the batch, in order. Dot products and
-  // the blocks of a codec are per tensor, so that fusion does not change them.
+  // the blocks of a codec are per tensor, so that fusion does not change them. A fused allreduce on
+  // a GPU may have the sizes too, to align each tensor in the fusion buffer.
   std::vector<std::uint64_t> tensor_bytes;
   // allreduce without absent ranks: the memory that could be reduced in place, where input and
   // output alias. Set on all ranks or on none. A backend may ignore the plan.

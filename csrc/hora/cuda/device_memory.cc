@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <bit>
+#include <chrono>
 #include <new>
 #include <utility>
 
@@ -143,26 +144,54 @@ DeviceMemorySource DeviceMemorySource::FromRuntime(std::shared_ptr<DeviceRuntime
       .free = [runtime = std::move(runtime)](std::byte* memory) { runtime->FreeDevice(memory); }};
 }
 
+// The check after the last wait detects an abort that has released the stream.
+Status DrainStream(DeviceRuntime& runtime, int device, DeviceStream stream, Duration timeout,
+                   const std::function<Status()>& check) {
+  constexpr Duration kCheckInterval = std::chrono::milliseconds(10);
+  const Result<DeviceEvent> end = runtime.CreateEvent(device);
+  if (!end) return end.error();
+  const TimePoint began = Now();
+  Status status = runtime.Record(*end, stream);
+  for (bool is_done = false; status.ok() && !is_done;) {
+    status = runtime.Await(*end, Now() + kCheckInterval);
+    is_done = status.code() != StatusCode::kTimeout;
+    if (status.ok() || !is_done) status = check();
+    if (status.ok() && !is_done && Now() - began > timeout) {
+      status =
+          Error(StatusCode::kStalled,
+                "cuda:{} has not finished its earlier work within {:.3g} s. A kernel hangs, or "
+                "another rank has not enqueued an operation on its device",
+                device, Seconds(timeout));
+    }
+  }
+  runtime.Destroy(*end);
+  return status;
+}
+
 DeviceBuffer::~DeviceBuffer() {
-  for (std::byte* const memory : outgrown_) source_.free(memory);
   if (data_ != nullptr) source_.free(data_);
 }
 
-Result<std::span<std::byte>> DeviceBuffer::Reserve(std::size_t bytes) {
-  if (bytes > bytes_) {
-    std::size_t grown = 0;
-    const Result<std::byte*> memory = Grow(bytes, grown);
-    if (!memory) return Fail(memory.error());
-    if (data_ != nullptr) outgrown_.push_back(data_);
-    data_ = *memory;
-    bytes_ = grown;
+Result<std::span<std::byte>> DeviceBuffer::Reserve(std::size_t bytes,
+                                                   const std::function<Status()>& before_free) {
+  if (bytes <= bytes_) return std::span(data_, bytes);
+  std::size_t grown = std::max(bytes, 2 * bytes_);
+  if (data_ != nullptr) {
+    if (Status status = before_free ? before_free() : Status::Ok(); !status.ok()) {
+      return Fail(std::move(status));
+    }
+    source_.free(std::exchange(data_, nullptr));
+    bytes_ = 0;
   }
+  const Result<std::byte*> memory = Allocate(bytes, grown);
+  if (!memory) return Fail(memory.error());
+  data_ = *memory;
+  bytes_ = grown;
   return std::span(data_, bytes);
 }
 
-// Retries only when out of memory, not when the device is lost.
-Result<std::byte*> DeviceBuffer::Grow(std::size_t requested, std::size_t& allocated) {
-  allocated = std::max(requested, 2 * bytes_);
+// Tries `allocated` bytes first. Retries only when out of memory, not when the device is lost.
+Result<std::byte*> DeviceBuffer::Allocate(std::size_t requested, std::size_t& allocated) {
   Result<std::byte*> memory = source_.allocate(allocated);
   const auto out_of_memory = [&] {
     return !memory && memory.error().code() == StatusCode::kResource;

@@ -93,10 +93,14 @@ struct DeviceMemorySource {
 // and may fail silently.
 using ReclaimMemory = std::function<void()>;
 
-// A device buffer that only grows. Not thread-safe. Never waits for the device: freeing would
-// synchronize all streams, so old allocations are kept until destruction. Growing doubles the size,
-// so the old allocations total at most the current size. When memory is short, the buffer grows to
-// exactly the requested size, and calls the optional `reclaim_memory` before reporting failure.
+// Blocks until the work on `stream` has finished. Returns kStalled after `timeout`, and the first
+// error of `check`, which it polls.
+Status DrainStream(DeviceRuntime& runtime, int device, DeviceStream stream, Duration timeout,
+                   const std::function<Status()>& check);
+
+// A device buffer that only grows. Not thread-safe. Freeing the old allocation waits for the
+// device, so growing at least doubles the size. When memory is short, the buffer grows to exactly
+// the requested size, and calls the optional `reclaim_memory` before reporting failure.
 class DeviceBuffer {
  public:
   DeviceBuffer(DeviceMemorySource source, int device, ReclaimMemory reclaim_memory = {})
@@ -109,22 +113,22 @@ class DeviceBuffer {
   DeviceBuffer(const DeviceBuffer&) = delete;
   DeviceBuffer& operator=(const DeviceBuffer&) = delete;
 
-  // Returns the first `bytes` of the buffer. Growing moves the buffer without copying its contents;
-  // enqueued work keeps using the old allocation. If out of memory, returns kResource and leaves
-  // the buffer unchanged.
-  Result<std::span<std::byte>> Reserve(std::size_t bytes);
+  // Returns the first `bytes` of the buffer. Growing discards the contents: it calls the optional
+  // `before_free`, which must wait until the old allocation is unused, and then frees that. Returns
+  // the error of `before_free`, or kResource if out of memory, which leaves the buffer empty.
+  Result<std::span<std::byte>> Reserve(std::size_t bytes,
+                                       const std::function<Status()>& before_free = {});
   // Returns the whole current allocation.
   std::span<std::byte> whole() const { return {data_, bytes_}; }
 
  private:
-  Result<std::byte*> Grow(std::size_t requested, std::size_t& allocated);
+  Result<std::byte*> Allocate(std::size_t requested, std::size_t& allocated);
 
   const DeviceMemorySource source_;
   const int device_;
   const ReclaimMemory reclaim_memory_;
   std::byte* data_ = nullptr;
   std::size_t bytes_ = 0;
-  std::vector<std::byte*> outgrown_;
 };
 
 }  // namespace hora

@@ -117,9 +117,9 @@ class Engine {
   // Returns the rank whose failure or early shutdown made operations fail here, or -1.
   int failed_rank() const;
 
-  // Leaves every set, within a few seconds per set even if a peer or the GPU hangs. Idempotent, but
-  // must not be called concurrently. Fails with kStalled if a thread is stuck in an operation;
-  // destroying the engine would then wait for that thread.
+  // Leaves every set, within a few seconds per set even if a peer hangs. A busy GPU gets the stall
+  // timeout. Idempotent, but must not be called concurrently. Fails with kStalled if a thread is
+  // stuck in an operation; destroying the engine would then wait for that thread.
   Status Shutdown();
 
   // Called in a forked child; see Liveness.

@@ -146,13 +146,19 @@ class ProcessSet {
   // deadline, and the cause if the set fails meanwhile. A set that has already failed returns OK.
   Status WaitUntilIdle(TimePoint deadline);
 
+  // Waits until the GPU has finished the operations whose handles are done, or the set has failed.
+  // Returns false at the deadline. An operation that exceeds the stall timeout fails the set.
+  bool WaitForDevice(TimePoint deadline);
+  // See DeviceLane::lost_results. After WaitForDevice, OK means that those operations succeeded.
+  Status lost_results() const { return bulk_.device().lost_results(); }
+
   // Waits until all ranks have made the calls that have returned on this rank, so that they still
   // get the data. Also returns if the set fails, and at the deadline.
   void WaitForReturnedCalls(TimePoint deadline);
 
-  // Leaves the set. Running operations finish first; those not agreed within `timeout` fail with
-  // kShutDown on all ranks. Afterwards the set uses neither the board nor the GPU. Idempotent, but
-  // must not be called concurrently.
+  // Leaves the set. Running operations finish first, also on the GPU; those not agreed within
+  // `timeout` fail with kShutDown on all ranks. Afterwards the set uses neither the board nor the
+  // GPU. Idempotent, but must not be called concurrently.
   //
   // Fails with kStalled if a thread is still in a lane a few seconds after the abort. The set then
   // rejects submissions, pending handles stay pending, and neither the set nor anything it uses may

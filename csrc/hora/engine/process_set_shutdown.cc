@@ -100,6 +100,20 @@ Status ProcessSet::WaitUntilIdle(TimePoint deadline) {
   return IsBusy() ? Status(StatusCode::kTimeout, "") : Status::Ok();
 }
 
+bool ProcessSet::WaitForDevice(TimePoint deadline) {
+  DeviceLane& device = bulk_.device();
+  while (device.is_busy() && !board_->aborted()) {
+    if (Now() >= deadline) return false;
+    device.AwaitLastMark(std::min(deadline, Now() + kShutdownPollInterval));
+    if (Status status = device.Check(); !status.ok()) Fail(status);
+  }
+  if (board_->aborted()) {
+    device.Abort(board_->abort_status());  // the aborting thread may not have come that far
+    CloseIfFailed();
+  }
+  return true;
+}
+
 void ProcessSet::WaitForReturnedCalls(TimePoint deadline) {
   while (queue_.unconfirmed() != 0 && has_open_handles() && Now() < deadline) {
     FinishWork(Now() + kShutdownPollInterval);
@@ -120,6 +134,7 @@ Status ProcessSet::Leave(Duration timeout) {
 Status ProcessSet::LeaveGroup(Duration timeout) {
   WaitForReturnedCalls(TimePoint::max());  // they end at the group's timeout at the latest
   FinishWork(Now() + timeout);
+  WaitForDevice(TimePoint::max());  // peers have been told that these operations succeeded
   const Status cause = InProcessSet(
       options_.id, Error(StatusCode::kShutDown, "rank {} has {} with {} pending operation(s)",
                          global_rank(), options_.id == 0 ? "shut down" : "left", queue_.pending()));

@@ -50,6 +50,15 @@ void ForEachCount(const Response& response, std::uint32_t tensor, int size, Add&
   }
 }
 
+void Append(Batch& batch, Members unit, std::span<const SharedResponse> agreed, int size) {
+  batch.members.insert(batch.members.end(), unit.begin(), unit.end());
+  for (const Batch::Member& member : unit) {
+    ForEachCount(*agreed[member.response], member.tensor, size, [&](int rank, std::uint64_t bytes) {
+      batch.bytes_per_rank[static_cast<std::size_t>(rank)] += bytes;
+    });
+  }
+}
+
 bool NeverFuses(OpKind kind) {
   return kind == OpKind::kBarrier || kind == OpKind::kJoin || kind == OpKind::kAlltoall;
 }
@@ -129,11 +138,11 @@ class Planner {
       if (Fusable(plan_[batch.index], unit.front())) matching = &batch;
     }
     if (matching != nullptr && bytes <= threshold_bytes_ - matching->bytes) {
-      Append(plan_[matching->index], unit);
+      Append(plan_[matching->index], unit, agreed_, size_);
       matching->bytes += bytes;
       return;
     }
-    Append(StartBatch(unit.front()), unit);
+    Append(StartBatch(unit.front()), unit, agreed_, size_);
     // A unit that fills a batch by itself does not close the open batch.
     if (bytes >= threshold_bytes_ || NeverFuses(plan_.back().params.kind)) return;
     const OpenBatch opened{plan_.size() - 1, bytes};
@@ -159,15 +168,6 @@ class Planner {
     return batch;
   }
 
-  void Append(Batch& batch, Members unit) {
-    batch.members.insert(batch.members.end(), unit.begin(), unit.end());
-    for (const Batch::Member& member : unit) {
-      ForEachCount(ResponseOf(member), member.tensor, size_, [&](int rank, std::uint64_t bytes) {
-        batch.bytes_per_rank[static_cast<std::size_t>(rank)] += bytes;
-      });
-    }
-  }
-
   const std::span<const SharedResponse> agreed_;
   const int size_;
   const std::size_t threshold_bytes_;
@@ -190,6 +190,19 @@ RowRange RowsOfRank(std::int64_t rows, int rank, int size) {
 std::vector<Batch> PlanFusion(std::span<const SharedResponse> agreed, int size,
                               std::size_t threshold_bytes) {
   return Planner(agreed, size, threshold_bytes).Plan();
+}
+
+std::vector<Batch> SplitByResponse(const Batch& batch, std::span<const SharedResponse> agreed,
+                                   int size) {
+  std::vector<Batch> parts;
+  for (const Batch::Member& member : batch.members) {
+    if (parts.empty() || parts.back().members.back().response != member.response) {
+      parts.emplace_back().params = batch.params;
+      parts.back().bytes_per_rank.resize(batch.bytes_per_rank.size());
+    }
+    Append(parts.back(), {&member, 1}, agreed, size);
+  }
+  return parts;
 }
 
 std::span<const Batch> FusionPlan::For(std::span<const SharedResponse> agreed,

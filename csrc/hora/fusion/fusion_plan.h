@@ -43,6 +43,11 @@ RowRange RowsOfRank(std::int64_t rows, int rank, int size);
 std::vector<Batch> PlanFusion(std::span<const SharedResponse> agreed, int size,
                               std::size_t threshold_bytes);
 
+// Splits a batch of PlanFusion into one batch per response. Their contents do not depend on which
+// responses were agreed together, and so not on timing.
+std::vector<Batch> SplitByResponse(const Batch& batch, std::span<const SharedResponse> agreed,
+                                   int size);
+
 // Caches the last plan, because every training step agrees on the same operations. Responses are
 // shared and immutable, so comparing pointers usually detects a repeat. Not thread-safe.
 class FusionPlan {

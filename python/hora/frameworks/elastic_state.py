@@ -11,14 +11,14 @@ import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from hora import runtime
+from hora import _core, runtime
 from hora.core import plain_data
 from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
 from hora.frameworks import references
 from hora.frameworks.objects import broadcast_bytes, may_pickle
 from hora.membership import detect
 
-__all__ = ["BaseObjectState", "BaseState", "commits_lost_error"]
+__all__ = ["BaseObjectState", "BaseState", "commits_lost_error", "wait_for_device"]
 
 
 def commits_lost_error() -> UsageError:
@@ -27,6 +27,15 @@ def commits_lost_error() -> UsageError:
         "cannot resume: the job has made commits, but all ranks and hosts that held them were "
         "lost. Use a TorchState with keep_in() to resume from disk"
     )
+
+
+def wait_for_device() -> None:
+    """Blocks until the GPU has finished the operations that have returned. Raises if they failed.
+
+    An abort releases the streams, so a copy from the GPU succeeds even after an aborted allreduce.
+    """
+    if _core.is_initialized() and _core.chosen_device() is not None:
+        _core.wait_for_device()
 
 
 class BaseState:
@@ -66,6 +75,7 @@ class BaseState:
         Raises:
             HostsUpdatedInterrupt: A process is waiting to join. ``run`` handles this exception.
         """
+        wait_for_device()
         self._commits += 1
         self.save()
         detect.session.report_commit()

@@ -63,7 +63,7 @@ TEST(NcclBackend, IsStreamOrderedAndDoesNotCopySingleTensor) {
   const auto enqueue = [&](int rank) {
     const ByteStream stream({std::as_writable_bytes(std::span(values[rank]))});
     CollectiveCall call =
-        AllreduceCall(OnDevice(DType::kFloat32, ReduceOp::kAverage), 2, stream, stream);
+        AllreduceCall(OnDevice(DType::kFloat32, ReduceOp::kSum), 2, stream, stream);
     call.stream = group.backend(rank).stream();
     return group.backend(rank).backend().Execute(call);
   };
@@ -80,7 +80,7 @@ TEST(NcclBackend, IsStreamOrderedAndDoesNotCopySingleTensor) {
     const ByteStream stream({std::as_writable_bytes(std::span(&last, 1))});
     CollectiveCall call = AllreduceCall(Params(DType::kFloat32, ReduceOp::kSum), 2, stream, stream);
     Status status = backend.Execute(call);
-    EXPECT_EQ(values[rank], std::vector<float>(1000, 1.5F));
+    EXPECT_EQ(values[rank], std::vector<float>(1000, 3));
     return status;
   });
   EXPECT_EQ(group.device().launches(), 0);
@@ -219,6 +219,15 @@ TEST_F(NcclMemory, AllocationOrRegistrationFailureIsFatal) {
     EXPECT_EQ(group.device().allocated_device(), 0u);
     EXPECT_FALSE(group.backend(0).backend().Check().ok()) << "the group is aborted";
     faults.Clear();
+  }
+}
+
+TEST_F(NcclMemory, OutgrownBufferIsDeregisteredAndFreed) {
+  NcclRanks group = SingleRankWith({});
+  for (const std::size_t elements : {10u, 100u, 1000u}) {
+    EXPECT_TRUE(Allreduce(group, elements).ok());
+    EXPECT_EQ(FakeNcclControls().allocations, 1);
+    EXPECT_EQ(FakeNcclControls().registrations, 1);
   }
 }
 

@@ -137,22 +137,28 @@ TEST_F(DeviceMemoryTest, FailedAllocationEmptiesThePinnedCache) {
   EXPECT_EQ(pool->Take(SIZE_MAX).error().code(), StatusCode::kResource);
 }
 
-TEST_F(DeviceMemoryTest, BufferKeepsOutgrownAllocations) {
+TEST_F(DeviceMemoryTest, BufferFreesTheOutgrownAllocationOnceItIsUnused) {
   {
     DeviceBuffer buffer(device_, 0);
-    const Result<std::span<std::byte>> first = buffer.Reserve(1000);
-    ASSERT_TRUE(first);
-    EXPECT_EQ(first->size(), 1000u);
-    EXPECT_EQ(buffer.Reserve(10)->data(), first->data());
-    const Result<std::span<std::byte>> second = buffer.Reserve(1001);
-    ASSERT_TRUE(second);
-    EXPECT_NE(second->data(), first->data());
-    EXPECT_EQ(device_->allocated_device(), 2u);  // the first is still there
-    EXPECT_EQ(buffer.Reserve(2000)->data(), second->data());
-    EXPECT_EQ(device_->allocated_device(), 2u);
-    device_->LoseAfter(1);
-    EXPECT_FALSE(buffer.Reserve(5000));
-    EXPECT_EQ(buffer.Reserve(2000)->data(), second->data());
+    const OwnedStream stream = OwnedStream::Create(device_, 0, false).value();
+    Duration timeout{};
+    Status check;
+    const auto drain = [&] {
+      return DrainStream(*device_, 0, stream.get(), timeout, [&] { return check; });
+    };
+    device_->Hold(stream.get());
+    std::byte* const first = buffer.Reserve(1000, drain).value().data();
+    EXPECT_EQ(buffer.Reserve(10, drain)->data(), first);
+    EXPECT_EQ(buffer.Reserve(1001, drain).error().code(), StatusCode::kStalled);
+    timeout = seconds(30);
+    check = Status(StatusCode::kPeerFailed, "aborted");
+    EXPECT_EQ(buffer.Reserve(1001, drain).error().code(), StatusCode::kPeerFailed);
+    EXPECT_EQ(buffer.whole().data(), first);
+    check = Status::Ok();
+    device_->Release(stream.get());
+    EXPECT_EQ(buffer.Reserve(1001, drain)->size(), 1001u);
+    EXPECT_EQ(buffer.whole().size(), 2000u);
+    EXPECT_EQ(device_->allocated_device(), 1u);
   }
   EXPECT_EQ(device_->allocated_device(), 0u);
 }
@@ -172,7 +178,8 @@ TEST_F(DeviceMemoryTest, BufferFallsBackToExactSizeThenReclaimsMemory) {
     for (const char* part : {"cuda:0", "1501 bytes", "HORA_FUSION_THRESHOLD_BYTES"}) {
       EXPECT_NE(failed.error().message().find(part), std::string::npos) << part;
     }
-    EXPECT_EQ(buffer.Reserve(1200)->size(), 1200u);  // the buffer is unchanged
+    EXPECT_TRUE(buffer.whole().empty());
+    EXPECT_EQ(buffer.Reserve(1200)->size(), 1200u);
     device_->LoseAfter(1);
     EXPECT_EQ(buffer.Reserve(5000).error().code(), StatusCode::kInternal);
     EXPECT_EQ(reclaims, 1);  // a lost device is not retried

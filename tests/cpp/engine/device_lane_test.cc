@@ -1,6 +1,7 @@
 // Tests stream ordering and error handling of GPU operations.
 #include <gtest/gtest.h>
 
+#include <atomic>
 #include <chrono>
 #include <latch>
 #include <thread>
@@ -271,9 +272,47 @@ TEST_F(DeviceLaneTest, ShutdownWaitsForTheDeviceWithoutAborting) {
   for (const auto& each : values) EXPECT_EQ(each, std::vector<float>(1000, 2.0f));
 }
 
+TEST_F(DeviceLaneTest, LeaveWaitsForTheDeviceBeyondItsTimeout) {
+  FakeNccl().delay_us = 200'000;
+  DeviceJob job(2, 2, "nccl");
+  job.Run([&](RankContext& self) {
+    RankContext gpu = self.OnDevice();
+    std::vector<float> values(10, 1.0f);
+    EXPECT_TRUE(gpu.WaitForHandle(gpu.Allreduce("gpu", values)).ok());
+    EXPECT_TRUE(self.set().Leave(std::chrono::milliseconds(1)).ok());
+    EXPECT_TRUE(self.set().status().ok()) << self.set().status().ToString();
+    EXPECT_EQ(values, std::vector<float>(10, 2.0f));
+  });
+}
+
+TEST_F(DeviceLaneTest, AbortLosesOnlyTheResultsOfUnfinishedOperations) {
+  for (const bool is_finished : {false, true}) {
+    FakeNccl().faults.hang_at = is_finished ? 0 : 1;
+    DeviceJob job(2, 2, "nccl");
+    std::latch all_returned(2);
+    std::atomic<int> reports = 0;
+    job.Run([&](RankContext& self) {
+      self.engine().device().SetLostResultsHandler([&](const Status&) { ++reports; });
+      RankContext gpu = self.OnDevice();
+      std::vector<float> values(10, 1.0f);
+      const auto handle = gpu.Allreduce("gpu", values);
+      EXPECT_TRUE(gpu.WaitForHandle(handle).ok());
+      EXPECT_EQ(self.set().WaitForDevice(is_finished ? TimePoint::max() : Now()), is_finished);
+      all_returned.arrive_and_wait();
+      self.engine().Abort(Error(StatusCode::kPeerFailed, "a rank was killed"));
+      gpu.WaitForDevice(*handle);
+      EXPECT_TRUE(self.set().WaitForDevice(TimePoint::max()));
+      if (is_finished) return;
+      ExpectError(self.set().lost_results(), StatusCode::kPeerFailed, {"was killed", "invalid"});
+    });
+    EXPECT_EQ(reports, is_finished ? 0 : 2);
+  }
+}
+
 TEST_F(DeviceLaneTest, ShutdownReturnsIfTheDeviceHangs) {
   FakeNccl().faults.hang_at = 1;
   DeviceJob job(2, 2, "nccl");
+  job.config().stall_abort = seconds(4);
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);

@@ -43,6 +43,17 @@ TEST_F(DeviceOutOfMemory, OneRankAbortsAllRanksWithTheCause) {
   });
 }
 
+TEST_F(DeviceOutOfMemory, FusionBufferPadsEachTensorTo16Bytes) {
+  DeviceJob job(2, 2, "nccl");
+  job.device().LimitMemory(16);
+  job.Run([&](RankContext& self) {
+    RankContext gpu = self.OnDevice();
+    Tensors tensors{std::vector<float>(1), std::vector<float>(5)};
+    ExpectError(gpu.Wait(gpu.GroupedAllreduce("odd", tensors)), StatusCode::kResource,
+                {"cannot allocate 48 bytes"});
+  });
+}
+
 TEST_F(DeviceOutOfMemory, RecoversAfterEmptyingTheAllocatorCache) {
   DeviceJob job(2, 2, "nccl");
   job.device().LimitMemory(64, 1);

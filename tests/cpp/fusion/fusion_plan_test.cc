@@ -90,6 +90,20 @@ TEST(PlanFusion, FillsABatchToTheLastByte) {
   EXPECT_EQ(Members(responses, 64), (Plan{{0, 1, 2}}));
 }
 
+TEST(SplitByResponse, YieldsTheBatchOfEachResponse) {
+  const auto agreed =
+      Share({Reduction(10), GroupOf({{DType::kFloat32, {2}}, {DType::kFloat32, {3}}})});
+  const std::vector<Batch> plan = PlanFusion(agreed, kSize, 1024);
+  ASSERT_EQ(plan.size(), 1u);
+  const std::vector<Batch> parts = SplitByResponse(plan[0], agreed, kSize);
+  ASSERT_EQ(parts.size(), 2u);
+  EXPECT_EQ(parts[0].members, (Tensors{{0, 0}}));
+  EXPECT_EQ(parts[0].bytes_per_rank, std::vector<std::uint64_t>{40});
+  EXPECT_EQ(parts[1].members, (Tensors{{1, 0}, {1, 1}}));
+  EXPECT_EQ(parts[1].bytes_per_rank, std::vector<std::uint64_t>{20});
+  EXPECT_EQ(parts[1].params, plan[0].params);
+}
+
 TEST(PlanFusion, SkipsErrorsAndDoesNotFuseBarriers) {
   std::vector<Response> responses{Reduction(1), Barrier(), Reduction(1), Barrier(), Reduction(1)};
   responses[2].error = Status(StatusCode::kMismatch, "shapes differ");

@@ -4,6 +4,7 @@
 #include <pybind11/stl.h>
 
 #include "hora/bindings/python/explanations.h"
+#include "hora/bindings/python/lost_results.h"
 
 namespace hora::bindings {
 namespace {
@@ -35,6 +36,11 @@ const char* ExceptionFor(StatusCode code) {
   return "InternalError";
 }
 
+bool MayFailGroup(StatusCode code) {
+  return code != StatusCode::kInvalidArgument && code != StatusCode::kMismatch &&
+         code != StatusCode::kNotInitialized && code != StatusCode::kTimeout;
+}
+
 }  // namespace
 
 Status CheckPythonSignals(py::handle check) {
@@ -50,6 +56,7 @@ Status CheckPythonSignals(py::handle check) {
 void Raise(const Status& cause) {
   if (PyErr_Occurred() != nullptr) throw py::error_already_set();
   const Status status = cause;  // another thread may free `cause` while the GIL is released
+  if (MayFailGroup(status.code())) SuppressLostResultsErrors();
   const py::object exception = py::module_::import("hora.errors").attr(ExceptionFor(status.code()));
   // A message can quote bytes from the environment or a peer that are not valid UTF-8.
   const py::object message = py::bytes(ExplainedMessage(status)).attr("decode")("utf-8", "replace");

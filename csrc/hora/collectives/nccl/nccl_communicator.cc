@@ -176,14 +176,19 @@ std::string NcclCommunicator::ErrorPrefix() const {
 
 Status NcclCommunicator::AbortWithError(std::string_view op_name, nccl::Result result,
                                         std::string_view detail) {
-  comm_->BeginAbort(Error(CodeOf(result), "{} {}: {}{}; {}", ErrorPrefix(), op_name,
-                          library_->api().get_error_string(result), detail, HintFor(result)));
+  BeginAbort(Error(CodeOf(result), "{} {}: {}{}; {}", ErrorPrefix(), op_name,
+                   library_->api().get_error_string(result), detail, HintFor(result)));
   return comm_->failure();
 }
 
 void NcclCommunicator::Abort(const Status& cause) {
   if (comm_->is_aborted()) return;
-  comm_->BeginAbort(Error(cause, "{} aborted: {}", ErrorPrefix(), cause.message()));
+  BeginAbort(Error(cause, "{} aborted: {}", ErrorPrefix(), cause.message()));
+}
+
+void NcclCommunicator::BeginAbort(const Status& cause) {
+  if (options_.before_abort) options_.before_abort(cause);
+  comm_->BeginAbort(cause);
 }
 
 void NcclCommunicator::AbortIfDue(std::string_view op_name, Duration timeout, TimePoint deadline) {

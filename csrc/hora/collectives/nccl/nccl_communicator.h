@@ -28,6 +28,8 @@ struct NcclCommunicatorOptions {
   std::function<Status()> abort_reason;  // non-OK once the group is aborted; thread-safe; optional
   std::function<void()> set_device;      // sets the device of NcclHandle's threads; optional
   Duration shutdown_timeout = std::chrono::seconds(5);  // limits finalize and abort separately
+  // Called with the cause before an abort releases the streams, possibly by several threads.
+  std::function<void(const Status&)> before_abort;  // optional
 };
 
 // Owns an NCCL communicator. Every wait has a deadline and ends soon after the group is aborted.
@@ -88,6 +90,7 @@ class NcclCommunicator {
   // Returns nullopt while a non-blocking call is in progress.
   std::optional<Status> QueryState(std::string_view op_name, const NcclHandle::CallLock& call_lock);
   Status AbortWithError(std::string_view op_name, nccl::Result result, std::string_view detail);
+  void BeginAbort(const Status& cause);
   std::string ErrorPrefix() const;
 
   const std::shared_ptr<const NcclLibrary> library_;

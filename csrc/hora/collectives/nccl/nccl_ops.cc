@@ -40,6 +40,9 @@ std::uint64_t SizeOfAll(const std::vector<ByteStream>& streams) {
 // Rounds up to 256 bytes, because kernels are faster on aligned addresses.
 std::uint64_t AlignUp256(std::uint64_t bytes) { return (bytes + 255) / 256 * 256; }
 
+// Rounds up to the widest access of the copy kernels.
+std::uint64_t AlignUp16(std::uint64_t bytes) { return (bytes + 15) / 16 * 16; }
+
 // Allocates with ncclMemAlloc, whose memory all GPUs and NVLink switches can access, or from the
 // runtime if NCCL is too old. All ranks have the same version and must use the same kind of memory,
 // so there is no fallback after a failure.
@@ -73,13 +76,18 @@ NcclFusionMemory::NcclFusionMemory(const std::shared_ptr<DeviceRuntime>& runtime
       shared_(NcclMemorySource(communicator, runtime, device), device, reclaim_memory),
       local_(runtime, device, reclaim_memory) {}
 
-Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool shared) {
+Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool shared, DeviceStream stream) {
   DeviceBuffer& buffer = shared ? shared_ : local_;
   if (bytes <= buffer.whole().size()) return buffer.whole().data();
   const CaptureModeGuard guard(*runtime_);  // NCCL's driver calls would break a capture
-  const Result<std::span<std::byte>> memory = buffer.Reserve(bytes);
+  const NcclCommunicatorOptions& options = communicator_.options();
+  const Result<std::span<std::byte>> memory = buffer.Reserve(bytes, [&] {
+    Status status = DrainStream(*runtime_, options.device, stream, options.timeout,
+                                [this] { return communicator_.Check(); });
+    if (status.ok() && shared) registration_.reset();
+    return status;
+  });
   if (!memory) {
-    const NcclCommunicatorOptions& options = communicator_.options();
     return Fail(Error(memory.error(), "rank {}: {}", options.global_ranks.Of(options.rank),
                       memory.error().message()));
   }
@@ -87,13 +95,14 @@ Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool shared) {
     const std::span<std::byte> whole = buffer.whole();  // also serves later, larger requests
     auto registration = communicator_.Register(whole.data(), whole.size());
     if (!registration) return Fail(std::move(registration.error()));
-    registrations_.push_back(std::move(*registration));
+    registration_ = std::move(*registration);
   }
   return memory->data();
 }
 
-// 32- and 64-bit floats are divided last, by NCCL if the divisor is the group size. Narrower floats
-// are divided first, because their sum could overflow.
+// 32- and 64-bit floats are divided last. Narrower floats are divided first, because their sum
+// could overflow. ncclAvg is not used: it rounds each operand, and NVLink switches cannot reduce
+// with it.
 NcclOps::Scaling NcclOps::ScalingOf() const {
   const OpParams& params = call_.params;
   const DType dtype = ComponentOf(params.dtype);
@@ -102,10 +111,7 @@ NcclOps::Scaling NcclOps::ScalingOf() const {
   scaling.before.scale = params.prescale;
   scaling.after.scale = params.postscale;
   if (params.reduce_op != ReduceOp::kAverage) return scaling;
-  const bool wide = SizeOf(dtype) > 2;
-  scaling.by_nccl = wide && call_.absent.empty() && call_.divisor == call_.size;
-  if (scaling.by_nccl) return scaling;
-  (wide ? scaling.after : scaling.before).divisor = call_.divisor;
+  (SizeOf(dtype) > 2 ? scaling.after : scaling.before).divisor = call_.divisor;
   return scaling;
 }
 
@@ -186,6 +192,7 @@ Status NcclOps::RunSingleRank() {
 Status NcclOps::Allreduce(const NcclReduction& reduction) {
   const std::uint64_t bytes = call_.bytes_per_rank[0];
   if (bytes == 0) return Status::Ok();
+  if (call_.fused && !call_.tensor_bytes.empty()) return AllreducePadded(reduction);
   const Scaling scaling = ScalingOf();
   const std::size_t size = SizeOf(scaling.before.from);
   std::byte* const direct = DirectPointer(call_.outputs[0], bytes, size);
@@ -204,13 +211,40 @@ Status NcclOps::Allreduce(const NcclReduction& reduction) {
     status = contributes ? Pack(call_.inputs, work, scaling.before) : FillNeutral(work, bytes);
   }
   if (!status.ok()) return status;
-  const nccl::RedOp op = scaling.by_nccl ? nccl::RedOp::kAvg : reduction.op;
-  status = communicator_->Enqueue("allreduce", [&](const Api& api, Comm comm) {
-    return api.all_reduce(from, work, bytes / size, reduction.type, op, comm, call_.stream.native);
-  });
+  status = EnqueueAllreduce(from, work, bytes, reduction);
   if (!status.ok()) return status;
   return direct == nullptr ? Unpack(work, call_.outputs, scaling.after)
                            : ScaleInPlace(work, bytes, scaling.after);
+}
+
+// Aligns each tensor in the fusion buffer. Otherwise one tensor of an odd size would keep the copy
+// kernels from using vectors for all later tensors. The result in the padding is discarded.
+Status NcclOps::AllreducePadded(const NcclReduction& reduction) {
+  std::uint64_t total = 0;
+  for (const std::uint64_t bytes : call_.tensor_bytes) total += AlignUp16(bytes);
+  const Result<std::byte*> work = ReserveScratch(total);
+  if (!work) return work.error();
+  std::vector<std::span<std::byte>> slots;
+  std::byte* next = *work;
+  for (const std::uint64_t bytes : call_.tensor_bytes) {
+    if (bytes != 0) slots.emplace_back(next, bytes);
+    next += AlignUp16(bytes);
+  }
+  ByteStream packed(std::move(slots));
+  const Scaling scaling = ScalingOf();
+  const bool contributes = !call_.absent.Contains(communicator_->options().rank);
+  Status status =
+      contributes ? Copy(call_.inputs[0], packed, scaling.before) : FillNeutral(*work, total);
+  if (status.ok()) status = EnqueueAllreduce(*work, *work, total, reduction);
+  return status.ok() ? Copy(packed, call_.outputs[0], scaling.after) : status;
+}
+
+Status NcclOps::EnqueueAllreduce(const std::byte* from, std::byte* to, std::uint64_t bytes,
+                                 const NcclReduction& reduction) {
+  const std::size_t count = bytes / SizeOf(ComponentOf(call_.params.dtype));
+  return communicator_->Enqueue("allreduce", [&](const Api& api, Comm comm) {
+    return api.all_reduce(from, to, count, reduction.type, reduction.op, comm, call_.stream.native);
+  });
 }
 
 Status NcclOps::Reducescatter(const NcclReduction& reduction) {
@@ -233,7 +267,7 @@ Status NcclOps::Reducescatter(const NcclReduction& reduction) {
   }
   Status status = packs ? Pack(call_.inputs, from, scaling.before) : Status::Ok();
   if (!status.ok()) return status;
-  const nccl::RedOp op = scaling.by_nccl ? nccl::RedOp::kAvg : reduction.op;
+  const nccl::RedOp op = reduction.op;
   void* const stream = call_.stream.native;
   status = communicator_->Enqueue("reducescatter", [&](const Api& api, Comm comm) {
     if (AreEqual(sizes)) {

@@ -24,15 +24,16 @@ class NcclFusionMemory {
 
   // Returns `bytes` bytes of the shared buffer if `shared` (equal on all ranks), otherwise of the
   // local buffer. The device must be current. Does not disturb graph captures. Returns kResource,
-  // with the rank and the cause, on failure; the caller must then abort the group.
-  Result<std::byte*> Reserve(std::size_t bytes, bool shared);
+  // with the rank and the cause, on failure; the caller must then abort the group. A buffer that
+  // grows first waits for `stream`, which must be the only stream that has used it.
+  Result<std::byte*> Reserve(std::size_t bytes, bool shared, DeviceStream stream);
 
  private:
   const std::shared_ptr<DeviceRuntime> runtime_;
   NcclCommunicator& communicator_;
   DeviceBuffer shared_;
   DeviceBuffer local_;
-  std::vector<std::shared_ptr<void>> registrations_;  // streams may still use earlier buffers
+  std::shared_ptr<void> registration_;  // of shared_
 };
 
 // Enqueues one validated call on call.stream. All ranks call the same NCCL functions, and all or
@@ -52,15 +53,17 @@ class NcclOps {
   Status Alltoall();
 
  private:
-  // Whether a reduction is scaled before the NCCL call, by NCCL, or after the call.
+  // How a reduction is scaled before and after the NCCL call.
   struct Scaling {
     ElementCopy before, after;
-    bool by_nccl = false;
   };
   Scaling ScalingOf() const;
+  Status AllreducePadded(const NcclReduction& reduction);
+  Status EnqueueAllreduce(const std::byte* from, std::byte* to, std::uint64_t bytes,
+                          const NcclReduction& reduction);
 
   Result<std::byte*> ReserveScratch(std::size_t bytes) {
-    return memory_.Reserve(bytes, call_.fused);
+    return memory_.Reserve(bytes, call_.fused, call_.stream);
   }
   // Returns the address of the data if it can be passed to NCCL directly; otherwise null.
   std::byte* DirectPointer(ByteStream& stream, std::uint64_t bytes, std::size_t alignment);

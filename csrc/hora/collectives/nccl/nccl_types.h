@@ -19,7 +19,7 @@ struct NcclReduction {
 };
 
 // Returns nullopt if this NCCL version and compute capability lack the reduction, or if NCCL's
-// result would differ from hora's. An average maps to a sum; the caller chooses where to divide.
+// result would differ from hora's. An average maps to a sum; the caller divides.
 std::optional<NcclReduction> NcclReductionOf(DType dtype, ReduceOp op, int version,
                                              int compute_major);
 

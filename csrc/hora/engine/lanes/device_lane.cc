@@ -67,14 +67,16 @@ struct DeviceLane::Opened {
 
   const std::shared_ptr<DeviceRuntime> runtime;
   const int index;
+  std::mutex mutex;
+  std::deque<Marked> marks HORA_GUARDED_BY(mutex);
+  Status nccl_failure HORA_GUARDED_BY(mutex);
+  Status lost_results HORA_GUARDED_BY(mutex);
+
   OwnedStream stream;
   DeviceBuffer scratch;
   std::unique_ptr<StagedBackend> staged;
   std::unique_ptr<CollectiveBackend> direct;  // NCCL or hierarchical; null if all is staged
   NcclBackend* nccl = nullptr;                // points into `direct`
-
-  std::mutex mutex;
-  std::deque<Marked> marks HORA_GUARDED_BY(mutex);
 };
 
 struct DeviceLane::Opening {
@@ -273,7 +275,10 @@ Status DeviceLane::CreateNccl(Opening& opening) {
             // This thread only calls NCCL, so the capture mode need not be restored.
             runtime->ExchangeCaptureMode(CaptureMode::kRelaxed);
           },
-      .shutdown_timeout = shutdown_timeout() / 2};
+      .shutdown_timeout = shutdown_timeout() / 2,
+      // A communicator that outlives this lane is leaked, and is never used again.
+      .before_abort = [this, opened = opening.opened.get()](
+                          const Status& cause) { RecordAbort(*opened, cause); }};
   std::string key = "nccl/" + options_.key;
   if (opening.selection.backend == GpuBackend::kHierarchical) {
     const int host = layout.host_of(options_.rank);
@@ -388,12 +393,23 @@ CollectiveBackend& DeviceLane::BackendFor(const OpParams& params) {
   return *opened_->staged;
 }
 
+// NCCL's algorithms combine the ranks in an order that depends on the size of the call and on the
+// element's offset. The order of two operands does not matter.
+bool DeviceLane::RoundsByPosition(const OpParams& params) {
+  const bool reduces = params.kind == OpKind::kAllreduce || params.kind == OpKind::kReducescatter;
+  const bool selects = params.reduce_op == ReduceOp::kMin || params.reduce_op == ReduceOp::kMax;
+  return reduces && !selects && IsFloatingPoint(ComponentOf(params.dtype)) &&
+         options_.layout.size() > 2 && !params.is_adasum() &&
+         &BackendFor(params) != opened_->staged.get();
+}
+
 Result<EventPool::Lease> DeviceLane::Mark() {
   if (opened_ == nullptr) return Fail(ClosedError());
   Result<EventPool::Lease> mark = device_->Mark(stream());
   if (!mark) return mark;
   Opened& opened = *opened_;
   const std::lock_guard lock(opened.mutex);
+  if (opened.nccl != nullptr && !opened.nccl_failure.ok()) return Fail(opened.nccl_failure);
   if (Status status = DropDone(opened); !status.ok()) return Fail(std::move(status));
   opened.marks.push_back({*mark, Now()});
   marked_.store(opened.marks.size());
@@ -407,7 +423,10 @@ EventPool::Lease DeviceLane::MarkPending() {
 }
 
 Result<std::span<std::byte>> DeviceLane::Scratch(std::size_t bytes) {
-  Result<std::span<std::byte>> memory = opened_->scratch.Reserve(bytes);
+  Result<std::span<std::byte>> memory = opened_->scratch.Reserve(bytes, [this] {
+    return DrainStream(*opened_->runtime, opened_->index, stream(), options_.timeout,
+                       [this] { return Check(); });
+  });
   if (memory) return memory;
   return Fail(Error(memory.error(), "rank {}: {}", options_.global_ranks.Of(options_.rank),
                     memory.error().message()));
@@ -434,6 +453,39 @@ Status DeviceLane::DropDone(Opened& opened) {
   }
   marked_.store(opened.marks.size());
   return Status::Ok();
+}
+
+// The mutex makes a second aborting thread wait until the loss is reported.
+void DeviceLane::RecordAbort(Opened& opened, const Status& cause) {
+  const std::lock_guard lock(opened.mutex);
+  if (!opened.nccl_failure.ok()) return;
+  opened.nccl_failure = cause;
+  static_cast<void>(DropDone(opened));  // a failed device completes nothing
+  if (opened.marks.empty()) return;
+  opened.lost_results =
+      Error(cause,
+            "{}. The GPU had not finished operations that had already returned, so their results "
+            "and all values computed from them are invalid",
+            cause.message());
+  Log(LogLevel::kWarning, options_.global_ranks.Of(options_.rank), opened.lost_results.message());
+  device_->ReportLostResults(opened.lost_results);
+}
+
+Status DeviceLane::lost_results() const {
+  const std::shared_ptr<Opened> opened = this->opened();
+  if (opened == nullptr) return Status::Ok();
+  const std::lock_guard lock(opened->mutex);
+  return opened->lost_results;
+}
+
+void DeviceLane::AwaitLastMark(TimePoint deadline) const {
+  const std::shared_ptr<Opened> opened = this->opened();
+  if (opened == nullptr) return;
+  std::unique_lock lock(opened->mutex);
+  if (opened->marks.empty()) return;
+  const EventPool::Lease last = opened->marks.back().mark;
+  lock.unlock();
+  static_cast<void>(opened->runtime->Await(*last, deadline));  // Check reports a failure
 }
 
 Status DeviceLane::Check() {

@@ -57,8 +57,9 @@ struct DeviceLaneOptions {
 // backend, which goes through host memory when NCCL is unavailable or lacks an operation. The first
 // agreed GPU operation opens the lane, so CPU-only jobs have no overhead.
 //
-// Check, Abort and is_busy are thread-safe. All other methods are called by the thread that runs
-// the lane, and wait for the device only in staged operations, LockLaunchesFor and Close.
+// The methods from is_busy through Abort are thread-safe. All other methods are called by the
+// thread that runs the lane, and wait for the device only in staged operations, LockLaunchesFor,
+// Close, and when a buffer grows.
 class DeviceLane {
  public:
   // `host` is the same lane's backend for host memory. It and options.across must outlive this
@@ -80,13 +81,17 @@ class DeviceLane {
   // Makes the stream wait for `ready`, which may be null.
   Status StartAfter(const EventPool::Lease& ready);
   CollectiveBackend& BackendFor(const OpParams& params);  // also used for Adasum
+  // Returns true if the rounding of an element depends on its position in the batch. Equal on all
+  // ranks.
+  bool RoundsByPosition(const OpParams& params);
   // Holds the GPU's LaunchLock, unless it is null.
   using LaunchGuard = std::unique_ptr<LaunchLock, std::function<void(LaunchLock*)>>;
   // If the operation uses NCCL, takes the launch lock on all ranks and orders the stream after the
   // previous holder's operations. Keep the result until the operation is enqueued. Collective. An
   // error is fatal to the set.
   Result<LaunchGuard> LockLaunchesFor(const OpParams& params);
-  // Records an event on the stream, which Check monitors until it completes.
+  // Records an event on the stream, which Check monitors until it completes. Fails once NCCL is
+  // aborted, because the event would then complete without a result.
   Result<EventPool::Lease> Mark();
   // Returns a reusable buffer for a rank that has called join() and therefore has no tensors.
   Result<std::span<std::byte>> Scratch(std::size_t bytes);
@@ -98,6 +103,11 @@ class DeviceLane {
 
   // Returns true if an event from Mark was incomplete at the last Mark or Check.
   bool is_busy() const { return marked_.load() != 0; }
+  // Blocks until the newest event from Mark completes, the device fails or the deadline passes.
+  void AwaitLastMark(TimePoint deadline) const;
+  // Returns an error if NCCL was aborted while an event from Mark was incomplete. The handles of
+  // those operations have reported success, but their results are invalid.
+  Status lost_results() const;
   // Polls the device. Fails if NCCL reports an error, the set is aborted, or an operation exceeds
   // the timeout. A failure is fatal to the set and aborts NCCL, which unblocks the stream if
   // possible.
@@ -124,6 +134,7 @@ class DeviceLane {
   Result<std::vector<std::string>> Exchange(std::string_view local);
   std::shared_ptr<Opened> opened() const;
   Status DropDone(Opened& opened);  // removes completed events; requires opened.mutex
+  void RecordAbort(Opened& opened, const Status& cause);
   bool WaitForStream(Opened& opened, TimePoint until) const;
   Status ClosedError() const;
   Duration shutdown_timeout() const;

@@ -123,6 +123,7 @@ Status Executor::ExecuteBatch(const Batch& batch) {
     if (!status.ok() || rejected) return status;
     launch_guard = device_->LockLaunchesFor(batch.params);
     if (!launch_guard) return launch_guard.error();
+    if (device_->RoundsByPosition(batch.params)) return RunEachResponse(batch);
   }
   switch (batch.params.kind) {
     case OpKind::kBarrier:  // negotiation has already synchronized all ranks
@@ -136,6 +137,15 @@ Status Executor::ExecuteBatch(const Batch& batch) {
   }
   if (status.ok()) BatchDone(batch);
   return status;
+}
+
+// Timing determines which responses share a batch, and must not change the rounding.
+Status Executor::RunEachResponse(const Batch& batch) {
+  for (const Batch& part : SplitByResponse(batch, agreed_, options_.size)) {
+    if (Status status = RunFused(part); !status.ok()) return status;
+    BatchDone(part);
+  }
+  return Status::Ok();
 }
 
 Status Executor::RunFused(const Batch& batch) {
@@ -153,7 +163,9 @@ Status Executor::RunFused(const Batch& batch) {
                       .divisor = DivisorOf(first),
                       .fused = batch.members.size() > 1};
   if (!is_absent) call.residuals = ResidualsOf(batch);
-  if (batch.params.is_adasum() || batch.params.compression.is_on()) {
+  const bool is_packed =
+      call.fused && batch.params.kind == OpKind::kAllreduce && IsOnDevice(batch.params);
+  if (is_packed || batch.params.is_adasum() || batch.params.compression.is_on()) {
     for (const MemberBuffers& each : buffers_) call.tensor_bytes.push_back(each.input.nbytes());
   }
   if (!batch.params.is_adasum() && in_place_planner_ && ShouldPlanInPlace(call)) {

@@ -75,6 +75,7 @@ class Executor {
 
   void Begin(std::span<ReadyOp> agreed);
   Status ExecuteBatch(const Batch& batch);
+  Status RunEachResponse(const Batch& batch);
   Status RunFused(const Batch& batch);
   Status Alltoall(const Batch& batch, const Response& response);
   Status OpenDevice(const Batch& batch, bool& rejected);

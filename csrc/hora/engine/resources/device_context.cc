@@ -120,6 +120,16 @@ void DeviceContext::EmptyAllocatorCache() {
   empty_cache(*device);
 }
 
+void DeviceContext::SetLostResultsHandler(LostResultsHandler handler) {
+  const std::lock_guard lock(mutex_);
+  on_lost_results_ = std::move(handler);
+}
+
+void DeviceContext::ReportLostResults(const Status& error) {
+  const std::lock_guard lock(mutex_);
+  if (on_lost_results_) on_lost_results_(error);
+}
+
 Result<std::shared_ptr<std::byte>> DeviceContext::AllocateResult(std::size_t bytes,
                                                                  DeviceStream stream) {
   const Result<int> device = SelectedOrDefault();

@@ -50,6 +50,12 @@ class DeviceContext {
   // Calls `empty_cache` to recover from an out-of-memory error. May wait for the device.
   void EmptyAllocatorCache();
 
+  // `handler`, which may be empty, receives DeviceLane::lost_results before the abort lets the
+  // program read those results. It runs on any thread and must not block.
+  using LostResultsHandler = std::function<void(const Status&)>;
+  void SetLostResultsHandler(LostResultsHandler handler);
+  void ReportLostResults(const Status& error);
+
  private:
   Status OpenOnce();               // requires mutex_
   Status SelectLocked(int index);  // requires mutex_
@@ -66,6 +72,7 @@ class DeviceContext {
   std::shared_ptr<PinnedPool> pinned_ HORA_GUARDED_BY(mutex_);
   Allocate allocate_ HORA_GUARDED_BY(mutex_);
   EmptyCacheFn empty_cache_ HORA_GUARDED_BY(mutex_);
+  LostResultsHandler on_lost_results_ HORA_GUARDED_BY(mutex_);
 };
 
 }  // namespace hora

@@ -215,14 +215,18 @@ class Communicator:
 
     def _wait_for_gpu(self) -> None:
         deadline = time.monotonic() + self._spec.timeout_s
-        while not _core.wait_for_gpu(self.number, _SIGNAL_CHECK_S):
-            if time.monotonic() > deadline:
-                raise StallError(
-                    f"destroy_process_group: the GPU operations of rank "
-                    f"{self._spec.ranks[self._spec.rank]} have not finished within "
-                    f"{self._spec.timeout_s:g} s and are aborted. Check that all ranks have "
-                    "started them, or pass a longer timeout="
-                )
+        rank = self._spec.ranks[self._spec.rank]
+        try:
+            while not _core.wait_for_gpu(self.number, _SIGNAL_CHECK_S):
+                if time.monotonic() > deadline:
+                    raise StallError(
+                        f"destroy_process_group: the GPU operations of rank {rank} have not "
+                        f"finished within {self._spec.timeout_s:g} s and are aborted. Check that "
+                        "all ranks have started them, or pass a longer timeout="
+                    )
+        except BaseException:  # otherwise the engine would wait for the GPU again
+            _core.abort_group(self.number, f"rank {rank} has left with unfinished GPU operations")
+            raise
 
     def wait_for_returned_calls(self, seconds: float) -> None:
         """Lets late ranks receive what this rank has sent, before it fails the group."""

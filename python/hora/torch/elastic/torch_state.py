@@ -16,7 +16,7 @@ import torch
 from hora import runtime
 from hora.core.ops import SequenceCounter
 from hora.errors import PeerFailedError, ShutDownError, UsageError
-from hora.frameworks.elastic_state import BaseState
+from hora.frameworks.elastic_state import BaseState, wait_for_device
 from hora.membership import detect
 from hora.torch.elastic import final_state
 from hora.torch.elastic.distributed.fsdp import find_layouts
@@ -251,6 +251,7 @@ class TorchState(ObjectState):
         replicated = ReplicatedTensors(objects, frozen.checksums)
         present = [rank == runtime.rank() for rank in range(runtime.size())]
         values = [self._commits, self._serial, is_due, frozen.digest, -frozen.digest, *present]
+        wait_for_device()  # so the allreduce succeeds only if the step has succeeded on all GPUs
         commits, serial, due, high, low, *rest = self._allreduce_max(
             values + replicated.checksums, "hora.elastic.commit"
         )
@@ -271,6 +272,7 @@ class TorchState(ObjectState):
         if self._resumed_in is None and self._has_commits(of_any_stage=True):
             return  # the memory holds the commits of the process that this one replaces
         data, agreement = self._contents.capture(self._positions), self._agreement
+        wait_for_device()
         if agreement:
             self._contents.warn_of_new_keys(data)
         if self._stage.returns:

@@ -93,6 +93,7 @@ class DistributedOptimizer(WrappedOptimizer):
         num_groups: Deprecated; use ``groups``.
         groups: A number of groups of consecutive parameters, or lists of parameters. A group is one
             operation, started when its last gradient is ready. Other gradients are reduced singly.
+            By default, CUDA parameters without a codec form groups of up to 25 MiB.
         sparse_as_dense: Reduce sparse gradients as dense tensors instead of gathering their rows.
         process_set: The ranks that train together. On other ranks, ``step`` is local.
         gradient_as_bucket_view: Store CPU gradients in symmetric memory, where they are reduced
@@ -243,6 +244,8 @@ class DistributedOptimizer(WrappedOptimizer):
         for name, parameter in zip(names, parameters_of(self._inner), strict=True):
             self._reducer.add(name, parameter, sparse_dim)
         self._reducer.group(settings.groups)
+        if settings.compression != "auto":  # its residuals are stored by parameter name
+            self._reducer.group_gpu_parameters()
         self._strategy.attach(self._inner, self._reducer, settings)
         self._reducer.register_hooks()
 

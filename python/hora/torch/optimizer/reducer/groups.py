@@ -1,15 +1,20 @@
-"""Parsing of the ``groups`` argument: gradients that are reduced as one operation."""
+"""Gradients that are reduced as one operation: the ``groups`` argument, and buckets on GPUs."""
 
 from __future__ import annotations
 
+import re
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import torch
+from torch.nn.parameter import is_lazy
 
 from hora.errors import UsageError
+from hora.torch.optimizer.reducer.parameter_state import ParameterState
 
 Groups = int | Sequence[Sequence[torch.Tensor]] | None
+
+_BUCKET_BYTES = 25 << 20  # the default of DistributedDataParallel
 
 
 def resolve_groups(groups: Groups, num_groups: int) -> Groups:
@@ -58,6 +63,34 @@ def group_indices(groups: Groups, parameters: list[torch.Tensor]) -> list[list[i
             seen.add(index)
             result[-1].append(index)
     return [group for group in result if len(group) > 1]
+
+
+def gpu_buckets(states: Iterable[ParameterState]) -> list[list[int]]:
+    """Returns groups of two or more CUDA parameters without a codec, as their indices.
+
+    The engine does not fuse separate sums on NCCL, whose rounding would then depend on timing.
+    Buckets follow the names, because the order of the parameters may differ between ranks.
+    """
+    buckets: list[list[int]] = []
+    open_buckets: dict[torch.dtype, tuple[list[int], int]] = {}  # with their bytes
+    eligible = (s for s in states if s.parameter.is_cuda and s.encoding.codec is None)
+    for state in sorted(eligible, key=lambda state: _natural_order(state.name)):
+        parameter = state.parameter
+        nbytes = 0 if is_lazy(parameter) else parameter.numel() * parameter.element_size()
+        if nbytes >= _BUCKET_BYTES:
+            continue
+        bucket, used = open_buckets.get(parameter.dtype, ([], 0))
+        if not bucket or used + nbytes > _BUCKET_BYTES:
+            bucket, used = [], 0
+            buckets.append(bucket)
+        bucket.append(state.index)
+        open_buckets[parameter.dtype] = bucket, used + nbytes
+    return [bucket for bucket in buckets if len(bucket) > 1]
+
+
+def _natural_order(name: str) -> tuple[str, str]:
+    """Returns a key that sorts "layer2" before "layer10"."""
+    return re.sub(r"\d+", lambda number: number[0].zfill(20), name), name
 
 
 def _checked_lists(groups: object) -> list[list[object]]:

@@ -27,6 +27,7 @@ from hora.torch.operations import race_check
 from hora.torch.operations.submission import Options
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
+from hora.torch.optimizer.reducer.groups import gpu_buckets
 from hora.torch.optimizer.reducer.parameter_state import (
     GradientGroup,
     ParameterState,
@@ -226,6 +227,11 @@ class GradientReducer:
                 self._collector.set_direct(state.index, False)
         self._groups += added
         return added
+
+    def group_gpu_parameters(self) -> None:
+        """Groups the CUDA parameters into buckets, unless they have groups or a strategy's own."""
+        if not (self._groups or self._listener or self.is_custom):
+            self.group(gpu_buckets(self._states))
 
     def register_hooks(self) -> None:
         """Hooks the trainable parameters that have no hook yet, such as newly unfrozen ones."""

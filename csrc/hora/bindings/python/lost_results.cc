@@ -1,0 +1,60 @@
+#include "hora/bindings/python/lost_results.h"
+
+#include <pybind11/pybind11.h>
+
+#include <mutex>
+#include <utility>
+
+#include "hora/base/thread_annotations.h"
+#include "hora/bindings/python/exceptions.h"
+
+namespace hora::bindings {
+namespace {
+
+struct ScheduledError {
+  std::mutex mutex;
+  Status error HORA_GUARDED_BY(mutex);
+  bool is_suppressed = false;  // guarded by the GIL
+};
+
+ScheduledError& Scheduled() {
+  static auto* const scheduled = new ScheduledError();  // never destroyed
+  return *scheduled;
+}
+
+Status ExchangeScheduledError(Status error) {
+  ScheduledError& scheduled = Scheduled();
+  const std::lock_guard lock(scheduled.mutex);
+  return std::exchange(scheduled.error, std::move(error));
+}
+
+int RaiseInMainThread(void*) {
+  try {
+    RaiseScheduledLostResultsError();
+    return 0;
+  } catch (pybind11::error_already_set& error) {
+    error.restore();
+    return -1;
+  }
+}
+
+}  // namespace
+
+void ScheduleLostResultsError(const Status& error) {
+  const bool is_first = ExchangeScheduledError(error).ok();
+  if (is_first && Py_IsInitialized() != 0) Py_AddPendingCall(RaiseInMainThread, nullptr);
+}
+
+void RaiseScheduledLostResultsError() {
+  const Status error = ExchangeScheduledError(Status::Ok());
+  if (!Scheduled().is_suppressed) RaiseIfError(error);
+}
+
+void SuppressLostResultsErrors() { Scheduled().is_suppressed = true; }
+
+void ResetLostResultsErrors() {
+  static_cast<void>(ExchangeScheduledError(Status::Ok()));
+  Scheduled().is_suppressed = false;
+}
+
+}  // namespace hora::bindings
