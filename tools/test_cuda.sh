@@ -13,6 +13,9 @@ unset PYTHONDONTWRITEBYTECODE # otherwise every rank compiles PyTorch's modules 
 rm -rf "$logs"
 mkdir -p "$logs"
 pytest=("$PWD/build/torch/newest/bin/pytest" -p no:cacheprovider -q --maxfail 5)
+if [ -n "${HORA_SKIP_REPEATS:-}" ]; then
+  mapfile -t -O "${#pytest[@]}" pytest < <(sed -n 's/^tests/--deselect=&/p' tools/slow_repeats.txt)
+fi
 
 # NAME COMMAND...: runs the command on simulated GPUs.
 part() {
