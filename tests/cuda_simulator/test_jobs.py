@@ -105,11 +105,11 @@ def test_training_with_a_killed_rank_equals_an_uninterrupted_run(tmp_path, ranks
     torch.testing.assert_close(weights, train_in_one_process(ranks))
 
 
-def train_in_one_process(ranks: int) -> torch.Tensor:
+def train_in_one_process(ranks: int, steps: int = 4) -> torch.Tensor:
     torch.manual_seed(0)
     model = torch.nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    for step in range(4):
+    for step in range(steps):
         optimizer.zero_grad()
         model(
             torch.arange(ranks)[:, None] + torch.full((1, 4), float(step))
@@ -120,7 +120,7 @@ def train_in_one_process(ranks: int) -> torch.Tensor:
 
 # --- GPUs that lag behind their hosts ---
 
-# The GPU of the last rank stops before the allreduce of step 1, and all hosts run ahead.
+# The GPU of the last rank stops before the allreduce of one step, and all hosts run ahead.
 LAGGING = """
 import os, signal, threading, torch, cuda_simulator, hora.torch as hvd
 
@@ -166,19 +166,20 @@ state.keep_per_rank("model", "optimizer")
 
 @hvd.elastic.run
 def train(state):
-    while state.step < 4:
-        dies = is_last and state.step == {dies_in} and not os.path.exists(path)
+    if state.step:  # after the recovery
+        return
+    while state.step < 2:
+        dies = is_last and state.step == 1
         train_step(state.step, lags=dies)
         if dies:
-            open(path, "w").close()
             after(1, os.kill, os.getpid(), signal.SIGKILL)
         state.step += 1
-        if state.step < 4:
+        if state.step <= {commits}:
             state.commit()
 
 train(state)
 if hvd.rank() == 0:
-    torch.save(model.weight.cpu(), path)
+    torch.save((state.step, model.weight.cpu()), path)
 """
 
 
@@ -197,12 +198,13 @@ def test_rank_raises_instead_of_saving_the_result_of_an_aborted_allreduce(tmp_pa
     assert re.search("PeerFailedError: .*rank 1.* are invalid", result.stderr), result.stderr
 
 
-@pytest.mark.parametrize("dies_in", [1, 3], ids=["before a commit", "before the return"])
-def test_elastic_job_repeats_a_step_whose_allreduce_was_aborted(tmp_path, dies_in):
-    script = LAGGING + COMMIT_EACH_STEP.format(dies_in=dies_in)
-    result = run(script, "horarun", "-np", "2", "--min-np", "2", FILE=str(tmp_path / "weight"))
+@pytest.mark.parametrize("commits", [2, 1], ids=["before a commit", "before the return"])
+def test_elastic_job_discards_a_step_whose_allreduce_was_aborted(tmp_path, commits):
+    script = LAGGING + COMMIT_EACH_STEP.format(commits=commits)
+    result = run(script, "horarun", "-np", "3", "--min-np", "2", FILE=str(tmp_path / "state"))
     assert result.returncode == 0 and "SIGKILL" in result.stderr, result.stderr
-    torch.testing.assert_close(torch.load(tmp_path / "weight"), train_in_one_process(2))
+    expected = 1, train_in_one_process(3, steps=1)
+    torch.testing.assert_close(torch.load(tmp_path / "state"), expected)
 
 
 # --- Process exit. The engine is never shut down, so its threads run until the process exits. ---
