@@ -55,7 +55,7 @@ class _Table(ctypes.Structure):
     )
 
 
-def probe_cuda(plugin: str, runs_kernel: bool) -> dict[str, Any]:
+def probe_cuda(plugin: str, runs_kernel: bool = False) -> dict[str, Any]:
     """Queries the plugin. ``problem`` is empty if there is a driver and a device."""
     result: dict[str, Any] = {"cuda": "", "gpus": [], "problem": ""}
     try:

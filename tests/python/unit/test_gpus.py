@@ -319,5 +319,5 @@ def test_check_names_the_nccl_that_belongs_to_pytorch(monkeypatch):
 
 def test_probe_runs_without_importing_hora(tmp_path):
     probe = ROOT / "python/hora/probes/gpu_probe.py"
-    code, text = plugins.run_probe(["python3", "-I", str(probe), str(tmp_path / "no.so")])
+    code, text = plugins.run_probe(["python3", "-I", str(probe), str(tmp_path / "no.so"), "run"])
     assert code == 0 and "does not exist" in json.loads(text)["problem"]
