@@ -59,6 +59,6 @@ def test_distribution_from_memory(parts, assigned, moves, is_exact):
 
 
 def test_distribution_from_disk():
-    assert plan_from_disk(0, 2, 2)[1:] == ([0, 1], True)
-    assert plan_from_disk(0, 3, 2)[1:] == ([0, 1], False)
-    assert plan_from_disk(1, 2, 3)[1:] == ([0, 1, None], False)
+    assert plan_from_disk(0, 2, 2)[1:] == ([0, 1], True, False)
+    assert plan_from_disk(0, 3, 2)[1:] == ([0, 1], False, False)
+    assert plan_from_disk(1, 2, 3)[1:] == ([0, 1, None], False, False)
