@@ -173,7 +173,7 @@ class Job:
         failed = [rank for rank in ranks if rank.exit_code != 0]
         if self._controller.is_recovering and self._exit_code is None:
             failed = self._recover(failed)
-        if failed and self._exit_code is None:
+        if (failed or self._failed) and self._exit_code is None:
             self._record_failures(failed)
         if ranks and self._group.has_only_orphans and not self._is_restarting:
             if self._exit_code is None:  # the orphans may be finishing an upload or cleaning up

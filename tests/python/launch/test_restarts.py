@@ -58,6 +58,17 @@ def test_the_last_failure_gives_the_exit_status(ssh, launch, place):
     assert "no restart is left (--max-restarts 2)" in err
 
 
+@PLACES
+def test_a_failure_restarts_the_job_although_the_last_rank_succeeds(ssh, launch, place, tmp_path):
+    program = """[ $TORCHELASTIC_RESTART_COUNT = 0 ] || exec echo restarted
+    if [ $RANK = 1 ]; then echo $$ >$0; exit 7; fi
+    until [ -s $0 ] && ! kill -0 $(cat $0) 2>/dev/null; do sleep 0.01; done"""
+    code, lines, err = launch(
+        *place, "--max-restarts", "1", "sh", "-c", program, str(tmp_path / "pid")
+    )
+    assert (code, sorted(lines)) == (0, ["[0] restarted", "[1] restarted"]), err
+
+
 def test_a_host_whose_ranks_have_finished_takes_part_in_the_restart(ssh, start):
     program = WAIT_ONCE.replace("|| exec", "|| [ $RANK = 0 ] || exec")
     job = start(*TWO_HOSTS, "--max-restarts", "1", "sh", "-c", program)
