@@ -253,6 +253,8 @@ def test_a_dropped_handle_keeps_its_tensors_until_it_is_done(hvd):
     for turn, tensor in enumerate(turns):
         hvd.allreduce_async_(tensor, name=f"dropped.{turn}")
     del turns, tensor
+    # A barrier alone may complete before the operations that were agreed together with it.
+    hvd.allreduce(torch.ones(1), name="dropped.last")
     hvd.barrier()
     for turn in range(20):
         assert hvd.allreduce(torch.ones(1), name=f"dropped.{turn}", op=hvd.Sum) == hvd.size()
