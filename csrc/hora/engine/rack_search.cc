@@ -55,9 +55,11 @@ std::optional<NearHosts> FindNearHosts(NearHosts candidates, const PathProbe& pr
     return IsSlow(each.shortest(), near.transfer, kTransferMargin);
   };
   for (int round = 0; round < kMaxTransfers; ++round) {
-    // Noise may have lengthened the best time too, unless all times are alike.
+    // Noise may have lengthened the best time too, unless all times are alike. A path within the
+    // margin is not slow whatever the best time is.
     const auto differs = [&](const auto& entry) {
-      return entry.second.shortest() - near.transfer > near.transfer / 4;
+      const Duration time = entry.second.shortest();
+      return time > kTransferMargin && time - near.transfer > near.transfer / 4;
     };
     const bool repeats_all = round == 0 || (round == 1 && std::ranges::any_of(transfers, differs));
     for (auto& [host, each] : transfers) {

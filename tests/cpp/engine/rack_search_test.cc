@@ -59,6 +59,15 @@ TEST(RackSearch, NoiseDoesNotChangeTheResult) {
   }
 }
 
+TEST(RackSearch, MeasuresFastPathsOnce) {
+  int transfers = 0;
+  const auto transfer = [&](int host) { return ++transfers, Duration(milliseconds(host)); };
+  const auto near =
+      FindNearHosts({.hosts = 0b1110}, {[](int) { return kFast.round_trip; }, transfer});
+  EXPECT_EQ(near->hosts, 0b1110u);
+  EXPECT_EQ(transfers, 3);
+}
+
 TEST(RackSearch, FailedMeasurementDiffersFromOneRack) {
   const auto find_near = [](int pivot, NearHosts) {
     return pivot == 0 ? std::optional(NearHosts{.hosts = 0b10}) : std::nullopt;
