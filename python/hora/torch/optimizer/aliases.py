@@ -19,13 +19,21 @@ def state_tensors(optimizer: optim.Optimizer, parameters: Iterable[Any]) -> list
     return [value for value in values if isinstance(value, torch.Tensor)]
 
 
+def extent_of(tensor: torch.Tensor) -> int:
+    """Returns the number of elements from the first to the last one of a tensor in its storage."""
+    if tensor.is_contiguous():
+        return tensor.numel()
+    axes = zip(tensor.shape, tensor.stride(), strict=True)
+    return 1 + sum((size - 1) * stride for size, stride in axes)
+
+
 def find_overlap(
     tensors: list[torch.Tensor], others: list[torch.Tensor]
 ) -> tuple[torch.Tensor, torch.Tensor] | None:
     """Returns two tensors whose address ranges overlap. Ignores overlaps within ``others``."""
     both = tensors + others
     ranges = sorted(
-        (start, _extent_bytes(tensor), index)
+        (start, extent_of(tensor) * tensor.element_size(), index)
         for index, tensor in enumerate(both)
         if tensor.layout is torch.strided and tensor.numel() and (start := tensor.data_ptr())
     )
@@ -73,10 +81,3 @@ def _referents(value: object) -> list[Any]:
     if isinstance(value, FunctionType):  # omits its globals
         return [value.__closure__, value.__defaults__]
     return [value()] if isinstance(value, weakref.ref) else gc.get_referents(value)
-
-
-def _extent_bytes(tensor: torch.Tensor) -> int:
-    if tensor.is_contiguous():
-        return tensor.nbytes
-    axes = zip(tensor.shape, tensor.stride(), strict=True)
-    return (1 + sum((size - 1) * stride for size, stride in axes)) * tensor.element_size()

@@ -15,6 +15,7 @@ import torch
 
 from hora.errors import UsageError
 from hora.torch.optimizer import DistributedOptimizer
+from hora.torch.optimizer.aliases import extent_of
 from hora.torch.optimizer.parameter_names import parameters_of
 
 
@@ -34,7 +35,7 @@ class Parts:
             return None
         for name, part in self._by_storage.get(value.untyped_storage().data_ptr(), ()):
             offset = value.storage_offset() - part.storage_offset()
-            if value.dtype == part.dtype and 0 <= offset <= _extent(part) - _extent(value):
+            if value.dtype == part.dtype and 0 <= offset <= extent_of(part) - extent_of(value):
                 return [name, offset, list(value.shape), list(value.stride())]
         return None
 
@@ -88,9 +89,3 @@ def _has_storage(value: Any) -> bool:
     if type(value) not in (torch.Tensor, torch.nn.Parameter) or value.layout is not torch.strided:
         return False
     return not (value.is_nested or value.is_meta) and value.numel() > 0
-
-
-def _extent(tensor: torch.Tensor) -> int:
-    """Returns the number of elements from the first to the last one of a tensor in its storage."""
-    steps = zip(tensor.shape, tensor.stride(), strict=True)
-    return 1 + sum((size - 1) * stride for size, stride in steps)
