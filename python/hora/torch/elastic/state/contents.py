@@ -161,11 +161,12 @@ class Contents:
 
     def has_shards(self, value: Any) -> bool:
         """Returns whether a value holds a ``DTensor``, also as an attribute of an object."""
+        if not fsdp.uses_dtensors():
+            return False
         if fsdp.has_shards(value):
             return True
         encoding = self.encoding(self.nested_data(), refers_to_parts=True)
-        if fsdp.uses_dtensors():
-            encoding.encode(value, "the state")
+        encoding.encode(value, "the state")
         return encoding.has_shards
 
     def capture(self, loaded: Positions | None = None) -> dict[str, Any]:
