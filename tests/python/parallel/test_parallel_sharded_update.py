@@ -6,6 +6,7 @@ test_parallel_conformance.py covers what ShardedUpdate has in common with the ot
 from __future__ import annotations
 
 import copy
+import ctypes
 import gc
 import io
 import itertools
@@ -29,6 +30,7 @@ from hora import _core
 from hora.errors import DivergenceWarning
 from rank_values import same_bits
 from torch import nn, optim
+from waiting import wait_until
 
 pytestmark = [
     pytest.mark.cpu_only("ShardedUpdate rejects CUDA parameters"),
@@ -909,26 +911,46 @@ def test_optimizer_is_complete_at_any_point_of_a_step(caller, name):
     assert_matches(training.run(1), reference.run(2))
 
 
+@contextmanager
+def thread_in_native_call(*, is_sleeping):
+    """Runs a thread that stays in one call without the GIL, as it does during an operator."""
+    libc, spin_lock, lock = ctypes.CDLL(None), ctypes.c_int(), threading.Lock()
+    libc.pthread_spin_init(ctypes.byref(spin_lock), 0)
+    acquire, release = lock.acquire, lock.release
+    if not is_sleeping:
+        acquire = partial(libc.pthread_spin_lock, ctypes.byref(spin_lock))
+        release = partial(libc.pthread_spin_unlock, ctypes.byref(spin_lock))
+    acquire()
+    thread = threading.Thread(target=acquire)
+    thread.start()
+    wait_until(lambda: sys._current_frames()[thread.ident].f_code.co_name == "run", "the call")
+    try:
+        yield
+    finally:
+        release()
+        thread.join()
+
+
 @pytest.fixture
 def other_thread():
-    has_ended = threading.Event()
-    thread = threading.Thread(target=has_ended.wait)
-    thread.start()
-    yield
-    has_ended.set()
-    thread.join()
+    with thread_in_native_call(is_sleeping=True):
+        yield
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.usefixtures("other_thread")
-def test_replaced_storage_stays_readable_for_other_threads(monkeypatch):
+@pytest.mark.parametrize("is_sleeping", [True, False])
+def test_replaced_storage_stays_readable_for_other_threads(monkeypatch, is_sleeping):
+    grace_period = "hora.torch.algorithms.retired_storages._GRACE_PERIOD_S"
     training = Training()
     weight = training.model.second.weight
     storage = weakref.ref(weight.untyped_storage())
-    monkeypatch.setattr("hora.torch.algorithms.shared_tensor._GRACE_PERIOD_S", 1000)
-    training.run(1)
-    assert storage() is not None
-    monkeypatch.setattr("hora.torch.algorithms.shared_tensor._GRACE_PERIOD_S", 0)
+    with thread_in_native_call(is_sleeping=is_sleeping):
+        monkeypatch.setattr(grace_period, 1000)
+        training.run(1)
+        assert storage() is not None
+        monkeypatch.setattr(grace_period, 0)
+        training.run(1)
+        assert (storage() is None) == (is_sleeping and is_mapped(weight))
     training.run(1)
     assert (storage() is None) == is_mapped(weight)
 

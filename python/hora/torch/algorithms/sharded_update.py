@@ -21,15 +21,11 @@ from hora.errors import DivergenceWarning, MismatchError, UsageError
 from hora.torch.algorithms.frozen_parameters import FrozenParameters
 from hora.torch.algorithms.host_group import HostGroup, is_on_this_host
 from hora.torch.algorithms.mapped_checkpoints import copy_from_mapped_checkpoints
+from hora.torch.algorithms.retired_storages import release_retired_storages
 from hora.torch.algorithms.shard_layout import Piece, ShardLayout, Share
 from hora.torch.algorithms.shard_obstacles import checksum_of, describe_overlap
 from hora.torch.algorithms.shared_state import SharedState, State, has_other_values
-from hora.torch.algorithms.shared_tensor import (
-    HostMemory,
-    release_exited_children,
-    release_retired_storages,
-    trim_heap,
-)
+from hora.torch.algorithms.shared_tensor import HostMemory, release_exited_children, trim_heap
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
@@ -268,7 +264,8 @@ class ShardedUpdate(Strategy):
     def _release_memory(self) -> None:
         while self._replaced:
             self._replaced.pop().detach_mappings()
-        release_retired_storages()
+        if release_retired_storages():
+            trim_heap()
 
     def _begin(self, *, reduces: bool, updates: bool) -> tuple[ShardLayout, bool]:
         """Waits until all ranks have the same layout, and may write its shared memory.

@@ -12,12 +12,12 @@ import torch
 
 from hora import _core
 from hora.torch.algorithms.host_group import HostGroup
+from hora.torch.algorithms.retired_storages import possible_readers
 from hora.torch.algorithms.shared_tensor import (
     Mapping,
     SharedTensor,
     form_of,
     has_aliases,
-    has_other_threads,
     has_room,
     is_movable,
     is_plain,
@@ -136,7 +136,7 @@ class _Buffer:
         _gradient_of(parameter).data = self._copy(self._mapped[1], _gradient_of(parameter))
         self._storage = weakref.ref(_gradient_of(parameter).untyped_storage())
         is_held = _references_to_gradient(parameter) > _references_to_unused_gradient()
-        if is_held and has_other_threads():
+        if is_held and possible_readers():
             self._replaced = previous
 
     def stage(self, parameter: torch.Tensor) -> None:

@@ -13,13 +13,13 @@ import mmap
 import os
 import select
 import threading
-import time
 import weakref
 
 import torch
 from torch import nn
 
 from hora import _core
+from hora.torch.algorithms.retired_storages import set_data
 
 # Smaller tensors are copied, because a mapping costs system calls and whole pages.
 _MIN_MAPPED_BYTES = 32 << 10
@@ -28,8 +28,6 @@ _CACHE_LINE_BYTES = 64
 # Page faults cost more than a copy. A tensor that the script modifies in consecutive steps thus
 # stays private, and is mapped again after this many steps.
 _PRIVATE_STEPS = 64
-# The time that an operator in another thread gets to finish reading a storage that was replaced.
-_GRACE_PERIOD_S = 1.0
 
 
 class HostMemory(_core.HostMemory):
@@ -222,33 +220,6 @@ def is_shareable(tensor: torch.Tensor) -> bool:
 
 def _is_large(tensor: torch.Tensor) -> bool:
     return tensor.dim() > 0 and tensor.nbytes >= _MIN_MAPPED_BYTES
-
-
-# --- other threads ---
-
-_retired: list[tuple[float, torch.UntypedStorage]] = []  # with the time of their replacement
-
-
-def has_other_threads() -> bool:
-    """Returns whether the script has several threads."""
-    return sum(not thread.name.startswith("hora-") for thread in threading.enumerate()) > 1
-
-
-def set_data(tensor: torch.Tensor, data: torch.Tensor) -> None:
-    """Sets ``tensor.data``, and keeps the old storage while another thread may be reading it.
-
-    An operator releases the GIL, and holds no reference to the storage of its operand.
-    """
-    if has_other_threads():
-        _retired.append((time.monotonic(), tensor.untyped_storage()))
-    tensor.data = data
-
-
-def release_retired_storages() -> None:
-    """Frees the storages that ``set_data`` has kept, once their grace period has ended."""
-    if _retired and _retired[0][0] < (limit := time.monotonic() - _GRACE_PERIOD_S):
-        _retired[:] = [each for each in _retired if each[0] >= limit]
-        trim_heap()
 
 
 # --- forked children, such as the workers of a DataLoader ---
