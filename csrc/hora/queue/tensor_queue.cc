@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/int_math.h"
 
 namespace hora {
 namespace {
@@ -44,7 +45,7 @@ bool IsDetached(const TensorEntry& entry) {
 }
 
 void MoveToPrivateMemory(TensorEntry& entry) {
-  const auto padded = [](std::size_t bytes) { return (bytes + 63) / 64 * 64; };
+  const auto padded = [](std::size_t bytes) { return RoundUp(bytes, 64); };
   const std::size_t input_bytes = entry.input.data == nullptr ? 0 : entry.input.nbytes();
   const bool has_own_output = entry.output.data != nullptr && entry.output.data != entry.input.data;
   std::size_t bytes = padded(input_bytes) + (has_own_output ? padded(entry.output.nbytes()) : 0);
