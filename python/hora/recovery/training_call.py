@@ -24,6 +24,7 @@ from hora.membership.restarts import RESTART_COUNT
 from hora.recovery.activation import notify
 from hora.recovery.commit_store import CommitStore, StoredCommit
 from hora.recovery.fingerprints import data_digest, weights_digest
+from hora.recovery.gpu_results import wait_for_gpu_results
 
 _TRAINING_TIME_PER_COMMIT_TIME = 20
 # Spares import these if the rank has.
@@ -126,6 +127,7 @@ class TrainingCall:
             save(self._store.next_directory())
         except Exception as cause:  # a full disk, for example, must not end the training
             error = f"rank {self._store.rank} raised {type(cause).__name__}: {cause}"
+        wait_for_gpu_results()  # so the allgather succeeds only if the step has on all GPUs
         step_s = (start_time - self._last_time) / (step - self._last_step)
         commit_s = max(time.monotonic() - start_time, self._last_duration_s)
         interval = math.ceil(_TRAINING_TIME_PER_COMMIT_TIME * commit_s / max(step_s, 1e-6))
