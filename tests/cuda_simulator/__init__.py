@@ -22,8 +22,11 @@ def replace_operators() -> None:
     """Replaces PyTorch's device code with its CPU kernels. ``import torch`` calls this."""
     import torch
 
+    from cuda_simulator import batch_norm
+
     libraries = Path(os.environ["HORA_PLUGIN_DIRECTORY"])
     ctypes.CDLL(str(libraries / "operators.so")).simulator_replace_operators()
+    batch_norm.register()
     torch.backends.cudnn.enabled = False
     torch.backends.cuda.enable_cudnn_sdp(False)
     torch.backends.cuda.enable_flash_sdp(False)

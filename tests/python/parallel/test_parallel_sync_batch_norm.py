@@ -43,6 +43,18 @@ def test_sync_batch_norm(hvd, affine, uneven):
         reference.reset_running_stats()
 
 
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("missing", ["weight", "bias"])
+def test_sync_batch_norm_with_one_parameter(hvd, missing):
+    layer, reference = hvd.SyncBatchNorm(3), torch.nn.BatchNorm1d(3)
+    batch = torch.arange(12.0).reshape(4, 3).sin()
+    for module, inputs in ((layer, batch), (reference, batch.repeat(hvd.size(), 1))):
+        setattr(module, missing, None)
+        module(inputs).exp().mean().backward()
+    (own,), (expected,) = layer.parameters(), reference.parameters()
+    torch.testing.assert_close(own.grad, expected.grad)
+
+
 def _hooked(layer):
     """Wraps forward as accelerate's add_hook_to_module does."""
     layer._old_forward = layer.forward
