@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from hora.torch.operations import submission
 from torch import nn
 
 STEPS = 8
@@ -201,3 +202,26 @@ def test_variant_on_a_side_stream_equals_the_same_job_on_the_cpu(hvd, variant):
 
     with torch.cuda.stream(torch.cuda.Stream()):
         assert_close(train_on("cuda"), train_on("cpu"))
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("ranks", ["all", "first"])
+def test_channels_last_gradients_are_copied_only_if_the_layouts_differ(hvd, monkeypatch, ranks):
+    copies, original = [], submission._start_in_place_slow
+    monkeypatch.setattr(
+        submission, "_start_in_place_slow", lambda *given: copies.append(1) or original(*given)
+    )
+    model = network().cuda()
+    if is_channels_last := ranks == "all" or hvd.rank() == 0:
+        model.to(memory_format=torch.channels_last)
+    # The first weight has the same shape in both layouts. The ranks wait in different orders.
+    layers = [model[0], model[3]]
+    inner = OPTIMIZERS["sgd"](list(model.parameters())[:: -1 if hvd.rank() else 1])
+    groups = [list(layer.parameters()) for layer in layers]
+    optimizer = hvd.DistributedOptimizer(inner, model.named_parameters(), groups=groups)
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        loss_of(model, *(each.cuda() for each in batch_of(hvd.rank(), step))).backward()
+        optimizer.step()
+    assert_close(model, train_on_cpu(hvd.size(), "sgd"))
+    assert bool(copies) == (is_channels_last and ranks == "first")

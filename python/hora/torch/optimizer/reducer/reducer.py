@@ -25,9 +25,10 @@ from hora.errors import (
 )
 from hora.torch.operations import race_check
 from hora.torch.operations.submission import Options
-from hora.torch.optimizer.reducer.encoding import GradientEncoding
+from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.groups import gpu_buckets
+from hora.torch.optimizer.reducer.memory_order import MemoryOrderReduction, may_be_channels_last
 from hora.torch.optimizer.reducer.parameter_state import (
     GradientGroup,
     ParameterState,
@@ -110,6 +111,7 @@ class GradientReducer:
         self._send_policy = SendPolicy(self._states, op_options, feedback, overlaps)
         self._without_hook: list[ParameterState] = []  # frozen or lazy so far
         self._groups: list[GradientGroup] = []
+        self._layouts_differ = False  # between the ranks' gradients
         self._overrun: set[str] = set()  # names of gradients that got an extra backward pass
         self._stale_overrun: set[str] = set()  # the subset left over from an earlier step
         # The callbacks are weak, so that a model does not keep its old optimizers alive.
@@ -455,12 +457,27 @@ class GradientReducer:
             key = f"{self._prefix}{group.name}"
             encodings = [state.encoding for state, _ in dense]
             factor = self._send_policy.step_factor(self._prefix, self.weight)
-            handle, restores = start_group(key, gradients, encodings, factor)
+            handle, restores = self._start_group(key, gradients, encodings, factor)
         except (PeerFailedError, ShutDownError, NotInitializedError):
             self._reset()
             raise
         for (state, gradient), restore in zip(dense, restores, strict=True):
             self._collector.expect(state.index, gradient, (handle, restore))
+
+    def _start_group(
+        self,
+        key: str,
+        gradients: list[torch.Tensor],
+        encodings: list[GradientEncoding],
+        factor: float | None,
+    ) -> tuple[Any, Sequence[Restore | None]]:
+        # A listener waits for one group at a time, so its ranks could not repeat them all.
+        is_plain = factor is None and self._listener is None and all(e.is_plain for e in encodings)
+        if not (is_plain and may_be_channels_last(gradients)):
+            return start_group(key, gradients, encodings, factor)
+        options = encodings[0].options_for(key, gradients)
+        reduction = MemoryOrderReduction(key, gradients, options, row_major=self._layouts_differ)
+        return reduction, [None] * len(gradients)
 
     def end_group(self, group: GradientGroup) -> list[torch.Tensor]:
         """Blocks until a group is reduced and returns the parameters that took part."""
@@ -575,7 +592,11 @@ class GradientReducer:
     def _complete(self, indices: Sequence[int] | None) -> list[HoraError]:
         """Completes the reductions that Python started, decodes them and returns the errors."""
         errors = []
-        for index, is_unmodified, (handle, restore) in self._collector.reclaim(indices):
+        reductions = self._collector.reclaim(indices)
+        for _, _, (handle, _) in reductions:
+            if isinstance(handle, MemoryOrderReduction):
+                self._layouts_differ |= handle.repeat_if_layouts_differ()
+        for index, is_unmodified, (handle, restore) in reductions:
             try:
                 handle.wait()
                 if not is_unmodified:
