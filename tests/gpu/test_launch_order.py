@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from importlib.metadata import entry_points
+from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
+from hora.torch import nccl_order
 
 pytestmark = pytest.mark.ranks(2)
 STEPS = 10
@@ -179,3 +181,16 @@ def test_unknown_backend_gets_a_warning():
     with pytest.warns(UserWarning, match='does not order .* backend "other"'):
         group.allreduce([values])
     assert values.tolist() == [2] * 8
+
+
+@pytest.mark.parametrize("reason", [None, "one rank", "staged", "no plugin"])
+def test_job_without_nccl_patches_no_kernels(monkeypatch, tmp_path, reason):
+    calls = []
+    monkeypatch.setattr(nccl_order, "order_torch_launches", lambda: calls.append(1))
+    monkeypatch.setenv("HORA_GPU_BACKEND", "staged" if reason == "staged" else "auto")
+    if reason == "one rank":
+        monkeypatch.setattr(nccl_order, "runtime", SimpleNamespace(size=lambda: 1))
+    if reason == "no plugin":
+        monkeypatch.setenv("HORA_PLUGIN_DIRECTORY", str(tmp_path))
+    nccl_order.order_launches_of_job()
+    assert bool(calls) == (reason is None)

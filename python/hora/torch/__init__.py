@@ -66,7 +66,7 @@ from hora.runtime import (
 )
 from hora.torch.compression import Compression, Compressor
 from hora.torch.metrics import DistributedLossReducer, Metric, MetricAverager
-from hora.torch.nccl_order import order_torch_launches
+from hora.torch.nccl_order import order_launches_of_job
 from hora.torch.objects import allgather_object, broadcast_object, metric_average
 from hora.torch.operations.allreduces import (
     Adasum,
@@ -276,7 +276,7 @@ _MODULES = {
     "hora.torch.sync_batch_norm": ("SyncBatchNorm", "convert_sync_batchnorm"),
 }
 
-runtime.add_init_hook(order_torch_launches)
+runtime.add_init_hook(order_launches_of_job)
 
 if not TYPE_CHECKING:  # type checkers must still report unknown names
     __getattr__ = lazy_getattr(__name__, _MODULES)

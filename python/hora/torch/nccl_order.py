@@ -6,14 +6,24 @@ The decision record "One launch order for all NCCL communicators" describes the 
 from __future__ import annotations
 
 import functools
+import os
 import warnings
 
 import torch
 import torch.distributed as dist
 
-from hora import _core
+from hora import _core, runtime
+from hora.config.env_vars import get_value
 from hora.errors import HoraError
+from hora.probes.gpus import has_cuda_plugin
 from hora.probes.plugins import plugin_folder
+
+
+def order_launches_of_job() -> None:
+    """Calls ``order_torch_launches``, unless the job's process sets never take the launch lock."""
+    is_staged = get_value("HORA_GPU_BACKEND", os.environ) == "staged"
+    if runtime.size() > 1 and not is_staged and has_cuda_plugin():
+        order_torch_launches()
 
 
 @functools.cache

@@ -16,7 +16,6 @@ from typing import Any, Protocol
 
 import torch
 from torch._C import _distributed_c10d as c10d
-from torch.utils._pytree import tree_leaves
 
 from hora.torch_patches.dynamo import never_compile
 
@@ -94,7 +93,7 @@ class _Patches:
     def _call_kernel(
         self, original: Any, group_index: int, is_message: bool, keys: Any, *arguments: Any
     ) -> Any:
-        tensors = [tensor for tensor in tree_leaves(arguments[:group_index]) if tensor.is_cuda]
+        tensors = _cuda_tensors_in(arguments[:group_index])
         group = _ProcessGroup.unbox(arguments[group_index])
         if block := self._blocks.get(group):
             result = original.call_boxed(keys, *arguments)
@@ -190,6 +189,13 @@ def _uses_nccl(backend: str) -> bool:
     return False
 
 
+def _cuda_tensors_in(value: Any) -> list[torch.Tensor]:
+    """Returns the CUDA tensors in nested lists, faster than PyTorch's ``tree_leaves``."""
+    if isinstance(value, (list, tuple)):
+        return [tensor for item in value for tensor in _cuda_tensors_in(item)]
+    return [value] if getattr(value, "is_cuda", False) else []
+
+
 def _work_in(result: Any) -> Any:
     """Returns the work in the result of an operator. A synchronous call has none."""
     return _Work.unbox(result[-1] if isinstance(result, tuple) else result)
@@ -221,10 +227,10 @@ def _future_with_tensors(work: Any) -> Any:
     """Returns the work's future, unless it has no tensor and therefore orders no stream."""
     try:
         future = work.get_future()
-        values = tree_leaves(future.value())
+        value = future.value()
     except RuntimeError:  # the work has no future, or the future has undefined tensors
         return None
-    return future if any(getattr(value, "is_cuda", False) for value in values) else None
+    return future if _cuda_tensors_in(value) else None
 
 
 def _block_current_stream(work: Any) -> None:
