@@ -1,4 +1,4 @@
-"""The discovery of jobs and the output of ``hora status``, without a running job."""
+"""The output of ``hora status``, without a running job."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from hora.cli import status
 from hora.cli.main import main
-from hora.cli.status.jobs import Job, LocalRank, find_jobs
+from hora.cli.status.jobs import Job, LocalRank
 from hora.cli.status.render import render
 from hora.cli.status.snapshot import Operation, RankStatus, Snapshot, take_snapshot
 from hora.diagnosis.collect import RankReport
@@ -29,25 +29,6 @@ def waiting(rank, **fields):
 
 def lines_of(snapshot, with_stacks=False, shows_all=False):
     return render(snapshot, 80, with_stacks=with_stacks, shows_all=shows_all).split("\n")
-
-
-def test_jobs_of_other_users_and_further_rendezvous_of_a_job_are_ignored(tmp_path):
-    own = os.geteuid()
-    names = [
-        f"{own}.aaaaaaaa.8.3.101",
-        f"{own}.aaaaaaaa.8.2.100",
-        f"{own}.aaaaaaaa.8.2.100",  # an accepted connection has the name of its listener
-        f"{own}.00000000.2.2.100",
-        f"{own}.bbbbbbbb.1.0.200",
-        f"{own + 1}.cccccccc.1.0.300",
-        f"{own}.\xff",
-    ]
-    table = "".join(f"0: 2 0 10000 1 1 77 @hora-status.{name}\n" for name in names)
-    (tmp_path / "unix").write_text(table, encoding="latin-1")
-    found = [
-        (job.id, [each.rank for each in job.local_ranks]) for job in find_jobs(tmp_path / "unix")
-    ]
-    assert found == [("aaaaaaaa", [2, 3]), ("bbbbbbbb", [0])]
 
 
 def test_process_without_a_job_gets_an_error(capsys):

@@ -11,6 +11,7 @@ import time
 from collections.abc import Sequence
 
 from hora.cli.arguments import ArgumentParser
+from hora.cli.status.gloo_jobs import gloo_advice
 from hora.cli.status.jobs import Job, find_jobs
 from hora.cli.status.render import render, render_jobs
 from hora.cli.status.snapshot import take_snapshot
@@ -24,9 +25,10 @@ _MAX_SECONDS = 3600
 def main(argv: Sequence[str]) -> int:
     """Runs ``hora status``. Returns 1 if no job matches, and 2 if several do."""
     args = _parse(argv)
+    found = find_jobs()
     jobs = [
         job
-        for job in find_jobs()
+        for job in found
         if job.id.startswith(args.job) and (args.pid is None or job.belongs_to(args.pid))
     ]
     try:
@@ -34,6 +36,9 @@ def main(argv: Sequence[str]) -> int:
             _list(jobs, args.json)
         elif len(jobs) != 1:
             print(f"hora status: {_selection_error(jobs, args)}", file=sys.stderr)
+            ranks = {pid for job in found for pid in job.pids}
+            if not jobs and not args.job and (advice := gloo_advice(args.pid, ranks)):
+                print(advice, file=sys.stderr)
             return 2 if jobs else 1
         elif args.watch:
             _watch(jobs[0], args)
@@ -155,9 +160,12 @@ def _one_screen(text: str) -> str:
 
 def _watch(job: Job, args: argparse.Namespace) -> None:
     """Follows the job's processes, because an elastic job changes its id when it forms again."""
-    while any(start_ticks(pid) >= 0 for pid in job.pids):
-        if current := next((each for each in find_jobs() if each.pids & job.pids), None):
-            job = current
-            _show(job, args)
+    # The start time distinguishes a process from a later one with the same pid.
+    started = {pid: start_ticks(pid) for pid in job.pids}
+    while started:
+        if current := next((each for each in find_jobs() if each.pids & started.keys()), None):
+            started |= {pid: start_ticks(pid) for pid in current.pids - started.keys()}
+            _show(current, args)
         time.sleep(args.interval)
+        started = {pid: ticks for pid, ticks in started.items() if start_ticks(pid) == ticks >= 0}
     print("hora status: the job's ranks on this host have exited", file=sys.stderr)

@@ -6,21 +6,23 @@ import os
 import re
 import socket
 from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from hora.cli.status.processes import command_line, holds_socket, lineage, own_processes
 from hora.diagnosis.collect import RankReport, collect_reports
-from hora.membership.processes import ancestors
 
-# See ReportSocketName in csrc/hora/membership/reporting/report_socket.h.
+# An inode and a name. See ReportSocketName in csrc/hora/membership.
 _SOCKET = re.compile(
-    rb" @(hora-status\.(\d+)\.([0-9a-f]{8})\.(\d{1,6})\.(\d+)\.(\d+))$", re.MULTILINE
+    r" (\d+) @(hora-status\.(\d+)\.([0-9a-f]{8})\.(\d{1,6})\.(\d+)\.(\d+))$",
+    re.MULTILINE | re.ASCII,
 )
 
 
 class LocalRank(NamedTuple):
-    """A rank on this host."""
+    """A rank on this host. ``pid`` is its number in the PID namespace of this process."""
 
     rank: int
     pid: int
@@ -42,16 +44,11 @@ class Job:
 
     def belongs_to(self, pid: int) -> bool:
         """Returns whether the process is a rank, or an ancestor of a rank such as its launcher."""
-        return any(each.pid == pid for own in self.pids for each in ancestors(own))
+        return any(pid in lineage(own) for own in self.pids)
 
     def command(self) -> str:
         """Returns the command line of the first rank on this host, or ""."""
-        try:
-            line = Path(f"/proc/{self.local_ranks[0].pid}/cmdline").read_bytes()
-        except OSError:
-            return ""
-        program, *arguments = line.decode(errors="replace").rstrip("\0").split("\0")
-        return " ".join([os.path.basename(program), *arguments])
+        return command_line(self.local_ranks[0].pid)
 
     def collect(self, timeout_s: float) -> list[RankReport]:
         """Returns one entry per rank. Raises ``MismatchError`` for another version of hora."""
@@ -70,19 +67,35 @@ class Job:
         return [by_rank[rank] for rank in sorted(by_rank)]
 
 
-def find_jobs(socket_table: Path = Path("/proc/net/unix")) -> list[Job]:
-    """Returns the jobs of this user that have a rank in this network namespace.
+def find_jobs() -> list[Job]:
+    """Returns the jobs of this user that have a rank in this network and PID namespace.
 
     A process can take part in several rendezvous, such as ``hvd.init()`` and a process group. Its
     report covers all of them, so only the largest counts as a job.
     """
-    members: dict[tuple[str, int], set[LocalRank]] = defaultdict(set)
-    for name, user, job, size, rank, pid in _SOCKET.findall(socket_table.read_bytes()):
-        if int(user) == os.geteuid():
-            members[job.decode(), int(size)].add(LocalRank(int(rank), int(pid), name.decode()))
-    found = [Job(job, size, tuple(sorted(ranks))) for (job, size), ranks in members.items()]
     jobs: list[Job] = []
-    for job in sorted(found, key=lambda each: (-each.size, -len(each.local_ranks), each.id)):
+    for job in sorted(_find_groups(), key=lambda each: (-each.size, -len(each.pids), each.id)):
         if not any(job.pids <= larger.pids for larger in jobs):
             jobs.append(job)
     return jobs
+
+
+def _find_groups() -> Iterator[Job]:
+    """Yields a job for each rendezvous.
+
+    A name does not identify a process: containers that share a network namespace can have equal
+    pids, and the kernel reuses pids. A rank is therefore the process that holds the socket.
+    """
+    by_inner_pid = defaultdict(list)
+    for pid, inner_pid in own_processes().items():
+        by_inner_pid[inner_pid].append(pid)
+    members: dict[tuple[str, int], set[LocalRank]] = defaultdict(set)
+    table = Path("/proc/net/unix").read_text(encoding="latin-1")
+    for inode, name, user, job, size, rank, inner_pid in _SOCKET.findall(table):
+        if int(user) != os.geteuid():
+            continue
+        for pid in by_inner_pid[int(inner_pid)]:
+            if holds_socket(pid, int(inode)):
+                members[job, int(size)].add(LocalRank(int(rank), pid, name))
+    for (job, size), ranks in members.items():
+        yield Job(job, size, tuple(sorted(ranks)))

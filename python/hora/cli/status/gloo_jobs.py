@@ -1,0 +1,38 @@
+"""Recognizes the PyTorch jobs that do not use hora from /proc, without contacting them."""
+
+from __future__ import annotations
+
+from hora._internal.message_text import escape
+from hora.cli.status.processes import command_line, lineage, own_processes, read_file, thread_names
+
+_GLOO_THREADS = {"pt_gloo_runloop", "gloo_tcp_loop"}
+_FIX = "start it with `horarun --replace-gloo`, or set HORA_REPLACE_GLOO=1 for all ranks"
+
+
+def gloo_advice(ancestor: int | None, ranks_of_hora: set[int]) -> str:
+    """Returns a paragraph about such a job, or "". ``ancestor`` selects a process and its tree."""
+    candidates = [
+        pid
+        for pid in sorted(own_processes())
+        if (ancestor is None or ancestor in lineage(pid))
+        and b"/libtorch_cpu.so" in read_file(pid, "maps")
+        and ranks_of_hora.isdisjoint(lineage(pid))
+    ]
+    for pid in candidates:
+        if not _GLOO_THREADS.isdisjoint(thread_names(pid)):
+            return f"{_name(pid)} is a PyTorch job that runs on Gloo. To query such a job, {_FIX}"
+    for pid in filter(_is_rank, candidates):
+        return (
+            f"{_name(pid)} is part of a PyTorch job that has no group of hora or of Gloo. It may "
+            f"still be starting. If it asks for Gloo, {_FIX}"
+        )
+    return ""
+
+
+def _is_rank(pid: int) -> bool:
+    has_store = any(name.startswith("pt_tcpstore") for name in thread_names(pid))
+    return has_store or b"\0WORLD_SIZE=" in b"\0" + read_file(pid, "environ")
+
+
+def _name(pid: int) -> str:
+    return f"Process {pid} ({escape(command_line(pid)[:80])})"

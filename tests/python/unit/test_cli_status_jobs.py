@@ -1,0 +1,64 @@
+"""The discovery of jobs by ``hora status``, with sockets that have no rank behind them."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+from contextlib import ExitStack
+from unittest.mock import Mock
+
+import pytest
+from hora.cli import status
+from hora.cli.main import main
+from hora.cli.status import jobs, processes
+from hora.cli.status.jobs import Job, LocalRank
+
+
+@pytest.fixture
+def listen():
+    """Returns a function that opens the socket of a rank, and returns the id of its job."""
+    with ExitStack() as stack:
+
+        def open_socket(size, rank, kind="status", job="", user=None, pid=None):
+            job = job or secrets.token_hex(4)
+            listener = stack.enter_context(socket.socket(socket.AF_UNIX))
+            fields = user or os.geteuid(), job, size, rank, pid or os.getpid()
+            listener.bind(f"\0hora-{kind}.{'.'.join(map(str, fields))}")
+            return job
+
+        yield open_socket
+
+
+def found_among(*ids):
+    return [job for job in jobs.find_jobs() if job.id in ids]
+
+
+def test_jobs_of_other_users_and_further_rendezvous_of_a_job_are_ignored(listen):
+    largest = listen(9000, 3)
+    listen(9000, 2, job=largest)
+    others = listen(2, 0), listen(9001, 0, user=os.geteuid() + 1), listen(9002, 0, job="\xff")
+    (job,) = found_among(largest, *others)
+    assert (job.id, [each.rank for each in job.local_ranks]) == (largest, [2, 3])
+
+
+def test_process_that_does_not_hold_the_socket_is_not_a_rank(listen):
+    """A rank in another container has this pid, or a rank that had it has left its socket."""
+    assert found_among(listen(9000, 0, pid=os.getppid())) == []
+
+
+def test_process_that_hides_its_descriptors_is_recognized_by_its_threads(listen, monkeypatch):
+    job = listen(9000, 0)
+    monkeypatch.setattr(processes.os, "readlink", Mock(side_effect=PermissionError))
+    for threads, count in ({"python"}, 0), ({"python", "hora-reports"}, 1):
+        monkeypatch.setattr(processes, "thread_names", Mock(return_value=threads))
+        assert len(found_among(job)) == count
+
+
+def test_watch_does_not_follow_a_new_process_with_the_same_pid(monkeypatch):
+    show = Mock()
+    monkeypatch.setattr(status, "find_jobs", lambda: [Job("0a1b2c3d", 1, (LocalRank(0, 7, ""),))])
+    monkeypatch.setattr(status, "start_ticks", Mock(side_effect=[100, 100, 900]))
+    monkeypatch.setattr(status, "_show", show)
+    assert main(["status", "--watch", "--interval", "0.01"]) == 0
+    assert show.call_count == 2
