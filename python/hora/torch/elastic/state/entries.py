@@ -224,7 +224,30 @@ class ScalerEntry(RankLocalEntry):
             }
 
 
-class SamplerEntry(Entry):
+class _ResumableEntry(Entry):
+    """An object with a sampler of hora, whose ``set_epoch`` may keep a loaded position."""
+
+    @property
+    def sampler(self) -> DistributedSampler:
+        """The sampler that holds the position."""
+        raise NotImplementedError
+
+    def capture(self) -> tuple[Any, Extra]:
+        """Returns the position, and whether ``set_epoch`` resumes at it."""
+        return self.value.state_dict(), {"is_open": self.sampler._is_open}
+
+    def load(self, state: Any, extra: Extra | None) -> None:
+        """Loads the position."""
+        self.value.load_state_dict(state)
+        if extra is not None:
+            self.sampler._set_resumable(extra.get("is_open", True))
+
+    def after_call(self) -> None:
+        """Lets the next training function start the same epoch again."""
+        self.sampler._set_resumable(False)
+
+
+class SamplerEntry(_ResumableEntry):
     """A sampler or data loader of hora, which can resume a pass."""
 
     @classmethod
@@ -240,23 +263,18 @@ class SamplerEntry(Entry):
         return sampler
 
     def capture(self) -> tuple[Any, Extra]:
-        """Returns the position, and whether a pass has started."""
-        extra = {"is_in_pass": self.sampler._has_started_pass(), "is_open": self.sampler._is_open}
-        return self.value.state_dict(), extra
+        """Also returns whether a pass has started."""
+        state, extra = super().capture()
+        return state, {"is_in_pass": self.sampler._has_started_pass(), **extra}
 
     def load(self, state: Any, extra: Extra | None) -> None:
-        """Loads the position."""
-        self.value.load_state_dict(state)
+        """Also restores whether a pass has started."""
+        super().load(state, extra)
         if extra is not None:
             self.sampler._is_in_pass = extra["is_in_pass"]
-            self.sampler._set_resumable(extra.get("is_open", True))
-
-    def after_call(self) -> None:
-        """Lets the next training function start the same epoch again."""
-        self.sampler._set_resumable(False)
 
 
-class ShardsEntry(Entry):
+class ShardsEntry(_ResumableEntry):
     """``Shards``, an iterable whose position is equal on all ranks and valid for any size."""
 
     @classmethod
@@ -264,19 +282,11 @@ class ShardsEntry(Entry):
         """Accepts ``Shards``."""
         return isinstance(value, Shards)
 
-    def capture(self) -> tuple[Any, Extra]:
-        """Returns the position, and whether ``set_epoch`` resumes at it."""
-        return self.value.state_dict(), {"is_open": self.value._sampler._is_open}
-
-    def load(self, state: Any, extra: Extra | None) -> None:
-        """Loads the position."""
-        self.value.load_state_dict(state)
-        if extra is not None:
-            self.value._sampler._set_resumable(extra.get("is_open", True))
-
-    def after_call(self) -> None:
-        """Lets the next training function start the same epoch again."""
-        self.value._sampler._set_resumable(False)
+    @property
+    def sampler(self) -> DistributedSampler:
+        """The sampler that orders the samples of all shards."""
+        sampler: DistributedSampler = self.value._sampler
+        return sampler
 
 
 def capture_gradients(parameters: Mapping[str, torch.Tensor]) -> Extra:
