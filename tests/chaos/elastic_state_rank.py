@@ -96,7 +96,7 @@ def commit_memory() -> None:
             state.commit()
         frozen.weight.zero_()  # the survivor has to restore it
         kill_once(1)
-        own, *shared, _ = (os.fstat(int(fd)) for fd in os.environ["HORA_MEMORY_FD"].split(","))
+        own, *shared = (os.fstat(int(fd)) for fd in os.environ["HORA_MEMORY_FD"].split(","))
         total = hvd.allreduce(torch.tensor(own.st_size), op=hvd.Sum).item()
         print("MiB", (total + sum(item.st_size for item in shared)) // MIB)
 

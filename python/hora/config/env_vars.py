@@ -28,7 +28,7 @@ from hora.config.parsers import (
     switch,
 )
 from hora.errors import HoraError, UsageError
-from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
+from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY, STAGE_LOG
 from hora.membership.launcher_protocol import is_job_id
 from hora.membership.launchers import cluster_task
 from hora.membership.secret_file import read_secret
@@ -479,6 +479,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "rank, size, rendezvous endpoint and job key", int_in_range(3, (1 << 31) - 1)),
         Variable(MEMORY, "", "descriptors",
                  "checkpoint memory, which survives the rank", _descriptors),
+        Variable(STAGE_LOG, "", "a descriptor",
+                 "the log of finished stages, which survives the rank", _descriptors),
         Variable("HORA_LAUNCHER", "", "horarun", "the launcher that started the rank", _accept_any),
         Variable(cluster_task.VARIABLE, "", "an address, and numbers of ranks",
                  "the rendezvous endpoint and the number of ranks on each host, under `hora.ray` "

@@ -25,9 +25,13 @@ from hora.membership.restarts import is_restartable
 from hora.membership.spare_preload import preloadable_modules
 from hora.membership.topology import Bootstrap
 
-__all__ = ["ELASTIC_TIMEOUT", "MEMORY", "Bootstrap", "Session", "detect", "is_elastic", "session"]
+__all__ = [
+    "ELASTIC_TIMEOUT", "MEMORY", "STAGE_LOG", "Bootstrap", "Session", "detect", "is_elastic",
+    "session",
+]  # fmt: skip
 
 MEMORY = "HORA_MEMORY_FD"
+STAGE_LOG = "HORA_STAGE_LOG_FD"
 
 
 class Session:
@@ -111,18 +115,17 @@ class Session:
         """
         if is_restartable() != across_restarts:
             return []
-        return [os.dup(fd) for fd in self._memory_fds()[:-1]]
+        return self._duplicate_fds(MEMORY)
 
     def stage_log_fd(self) -> int | None:
         """Returns a new descriptor of this rank's stage log, which horarun keeps, or None."""
-        descriptors = self._memory_fds() if is_elastic() else []
-        return os.dup(descriptors[-1]) if descriptors else None
+        return next(iter(self._duplicate_fds(STAGE_LOG)), None) if is_elastic() else None
 
-    def _memory_fds(self) -> list[int]:
+    def _duplicate_fds(self, variable: str) -> list[int]:
         with self._lock:
             is_forked = self._launchers and all(key[0] != os.getpid() for key in self._launchers)
-        value = os.environ.get(MEMORY)
-        return [int(fd) for fd in value.split(",")] if value and not is_forked else []
+        value = os.environ.get(variable)
+        return [os.dup(int(fd)) for fd in value.split(",")] if value and not is_forked else []
 
     def may_replace_ranks(self) -> bool:
         """Returns whether a new process may join running ranks. The same on all ranks."""

@@ -131,7 +131,7 @@ def count(state, fold):
         state.commit()
     return state
 
-os.environ.pop("HORA_MEMORY_FD")  # as on a new host
+del os.environ["HORA_MEMORY_FD"], os.environ["HORA_STAGE_LOG_FD"]  # as on a new host
 states = [count(hvd.elastic.ObjectState(step=0, total=0), fold) for fold in (1, 2)]
 report([state.total for state in states] + [train(make(), 2, rate=4), train(make(), 2, rate=5)])
 """

@@ -60,7 +60,7 @@ train(State())
 """
 # Prints everything that a process can observe about its start, except values that always differ.
 PRINT_PROCESS_STATE = """
-varying = {"HORA_BOOTSTRAP_FD", "HORA_MEMORY_FD", "HORA_SPARES", "MASTER_PORT"}
+varying = {"HORA_BOOTSTRAP_FD", "HORA_MEMORY_FD", "HORA_STAGE_LOG_FD", "HORA_SPARES", "MASTER_PORT"}
 main = {name: repr(value) for name, value in globals().items() if name[:2] == "__"}
 main.pop("__builtins__")
 links = [f"/proc/self/fd/{name}" for name in os.listdir("/proc/self/fd")]

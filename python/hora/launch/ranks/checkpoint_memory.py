@@ -3,7 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
+
+from hora.membership.detect import MEMORY, STAGE_LOG
+
+MemoryFds = Mapping[str, Sequence[int]]  # descriptors, by the variable that lists them
+
+
+def all_fds(memory_fds: MemoryFds) -> list[int]:
+    """Returns the descriptors of all variables, in order."""
+    return [fd for descriptors in memory_fds.values() for fd in descriptors]
 
 
 class CheckpointMemory:
@@ -17,9 +26,9 @@ class CheckpointMemory:
         count = 4 if len(self._own) > 1 else 2
         self._shared = [os.memfd_create("hora-copy") for _ in range(count)]
 
-    def fds_for(self, rank: int) -> list[int]:
-        """Returns the descriptor of the rank's own file, the shared ones, and its stage log."""
-        return [self._own[rank], *self._shared, self._stages[rank]]
+    def fds_for(self, rank: int) -> MemoryFds:
+        """Returns the descriptors of the rank's own and shared commits, and of its stage log."""
+        return {MEMORY: [self._own[rank], *self._shared], STAGE_LOG: [self._stages[rank]]}
 
     @property
     def is_used(self) -> bool:

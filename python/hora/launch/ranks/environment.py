@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from hora.launch.options.cpu_binding import default_threads
-from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
+from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY, STAGE_LOG
 from hora.membership.launchers import cluster_task
 from hora.membership.restarts import MAX_RESTARTS, RESTART_COUNT, RUN_ID
 from hora.membership.store import ADVERTISE_ADDRESS, RACK
@@ -27,8 +27,8 @@ _FORWARDED_PREFIXES = (
 # Variables of an enclosing launcher. A rank that inherited them would take the wrong rank number,
 # or wait for a store that does not belong to its job.
 _OUTER_LAUNCHER = (
-    "HORA_BOOTSTRAP_FD", "HORA_LAUNCHER", *cluster_task.VARIABLES, MEMORY, ELASTIC_TIMEOUT,
-    "TORCHELASTIC_USE_AGENT_STORE", RUN_ID, MAX_RESTARTS, RESTART_COUNT,
+    "HORA_BOOTSTRAP_FD", "HORA_LAUNCHER", *cluster_task.VARIABLES, MEMORY, STAGE_LOG,
+    ELASTIC_TIMEOUT, "TORCHELASTIC_USE_AGENT_STORE", RUN_ID, MAX_RESTARTS, RESTART_COUNT,
     "RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE",
     "ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT",
     "HOROVOD_RANK", "HOROVOD_SIZE", "HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE",
@@ -125,7 +125,7 @@ def rank_environment(
     job: Mapping[str, str],
     topology: RankTopology,
     bootstrap_fd: int,
-    memory_fds: Sequence[int] = (),
+    memory_fds: Mapping[str, Sequence[int]] | None = None,
 ) -> dict[str, str]:
     """Returns the host's environment plus the variables of one rank."""
     env = {
@@ -134,8 +134,8 @@ def rank_environment(
         "HORA_BOOTSTRAP_FD": str(bootstrap_fd),
         "HORA_LAUNCHER": "horarun",
     }
-    if memory_fds:
-        env[MEMORY] = ",".join(map(str, memory_fds))
+    for variable, descriptors in (memory_fds or {}).items():
+        env[variable] = ",".join(map(str, descriptors))
     return env
 
 

@@ -98,7 +98,7 @@ class LocalRanks:
                 self._next_envs[slot] = rank_environment(next_env, topology, bootstrap_fd=-1)
             if outlives_failures and self._memory is None:
                 self._memory = CheckpointMemory(slots)
-            memory_fds = self._memory.fds_for(slot) if self._memory else []
+            memory_fds = self._memory.fds_for(slot) if self._memory else {}
             rank = self._spares.start_rank(
                 topology, rank_env, endpoint,
                 inherit_stdin=slot == stdin_slot, memory_fds=memory_fds,

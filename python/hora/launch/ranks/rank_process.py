@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from functools import partial
 
+from hora.launch.ranks.checkpoint_memory import MemoryFds, all_fds
 from hora.launch.ranks.environment import rank_environment
 from hora.launch.ranks.process_tree import die_with_parent
 from hora.launch.ranks.worker_group import Rank
@@ -61,7 +62,7 @@ class RankProcess(Rank):
         endpoint: RendezvousEndpoint,
         *,
         inherit_stdin: bool,
-        memory_fds: Sequence[int] = (),
+        memory_fds: MemoryFds,
     ) -> RankProcess:
         """Starts the rank with its ``Assignment`` already in the channel. Raises OSError.
 
@@ -72,7 +73,7 @@ class RankProcess(Rank):
             channel.setblocking(False)
             send_message(channel, Assignment(endpoint.bootstrap_for(topology)))
             env = rank_environment(job_env, topology, child_end.fileno(), memory_fds)
-            fds = [child_end.fileno(), *memory_fds]
+            fds = [child_end.fileno(), *all_fds(memory_fds)]
             process = spawn(command, env, fds, inherit_stdin=inherit_stdin)
         except BaseException:
             channel.close()

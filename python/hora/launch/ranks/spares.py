@@ -20,6 +20,7 @@ from pathlib import Path
 
 from hora.config.env_vars import get_value
 from hora.launch.ranks.affinity import bind_process, children_bound_to
+from hora.launch.ranks.checkpoint_memory import MemoryFds, all_fds
 from hora.launch.ranks.environment import rank_environment
 from hora.launch.ranks.rank_process import RankProcess, spawn
 from hora.membership import launcher_protocol as protocol
@@ -85,7 +86,7 @@ class SparePool:
         endpoint: protocol.RendezvousEndpoint,
         *,
         inherit_stdin: bool,
-        memory_fds: Sequence[int],
+        memory_fds: MemoryFds,
         cpus: set[int] | None = None,
     ) -> RankProcess:
         """Starts a rank like ``RankProcess.start``, from a spare if possible. Raises OSError.
@@ -139,14 +140,16 @@ class Spare:
         topology: RankTopology,
         env: Mapping[str, str],
         endpoint: protocol.RendezvousEndpoint,
-        memory_fds: Sequence[int],
+        memory_fds: MemoryFds,
         inherit_stdin: bool,
     ) -> RankProcess:
         """Turns the spare into a rank with the environment ``env``. Raises OSError if it exited."""
         env = rank_environment(env, topology, self._fd, memory_fds)
         names = [name for name in {**self._env, **env} if self._env.get(name) != env.get(name)]
-        changes = json.dumps({name: env.get(name) for name in names}).encode()
-        socket.send_fds(self._channel, [changes], [*memory_fds, *[0] * inherit_stdin])
+        changes = {name: env.get(name) for name in names}
+        counts = {variable: len(descriptors) for variable, descriptors in memory_fds.items()}
+        packet = json.dumps([changes, counts]).encode()
+        socket.send_fds(self._channel, [packet], [*all_fds(memory_fds), *[0] * inherit_stdin])
         protocol.send_message(self._channel, protocol.Assignment(endpoint.bootstrap_for(topology)))
         is_member = endpoint.generation > 0
         return RankProcess(topology.rank, self._process, self._channel, is_member=is_member)

@@ -23,15 +23,16 @@ def wait_for_assignment() -> None:
     channel.detach()  # hora.init() reads the next message
     if not packet:
         os._exit(0)
-    changes = json.loads(packet)
-    count = len(changes["HORA_MEMORY_FD"].split(","))  # the launcher's fds; only the count is used
-    memory, standard_input = descriptors[:count], descriptors[count:]
-    for descriptor in standard_input:
-        os.dup2(descriptor, 0)
-        os.close(descriptor)
-    for descriptor in memory:
-        os.set_inheritable(descriptor, True)
-    for name, value in {**changes, "HORA_MEMORY_FD": ",".join(map(str, memory))}.items():
+    changes, counts = json.loads(packet)
+    for variable, count in counts.items():  # the descriptors have other numbers in this process
+        memory, descriptors = descriptors[:count], descriptors[count:]
+        changes[variable] = ",".join(map(str, memory))
+        for descriptor in memory:
+            os.set_inheritable(descriptor, True)
+    for standard_input in descriptors:
+        os.dup2(standard_input, 0)
+        os.close(standard_input)
+    for name, value in changes.items():
         if value is None:
             os.environ.pop(name, None)
         else:
