@@ -143,8 +143,11 @@ class BaseState:
     def _before_return(self) -> None:
         """Runs when the function has returned, before the stage is recorded."""
 
-    def _on_return(self, result: Any, read_final: Callable[[], bytes]) -> None:
-        """Runs after a call. ``read_final`` returns its ``_dump_final``, or an empty string."""
+    def _on_return(self, result: tuple[Any] | None, read_final: Callable[[], bytes]) -> None:
+        """Runs after a call. ``result`` holds its return value, unless that cannot be kept.
+
+        ``read_final`` returns the call's ``_dump_final``, or an empty string.
+        """
 
     def _keeps_stages(self) -> bool:
         """Returns whether the state itself needs the records of its stages."""
@@ -257,7 +260,9 @@ class BaseObjectState(BaseState):
     def _dump_final(self, limit: int) -> bytes | memoryview | None:
         if not self.save.__module__.startswith("hora."):
             return super()._dump_final(limit)
-        return _dump([self._commits, self._values(), self._final_arrays()], self._references())
+        final, shared = [self._commits, self._values(), self._final_arrays()], self._references()
+        fits = references.array_bytes(final, shared.values()) <= limit
+        return _dump(final, shared) if fits else None
 
     def _load_final(self, content: bytes, *, is_own: bool) -> bool:
         self._commits, values, arrays = _load(content, self._references())

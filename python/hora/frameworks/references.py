@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 
@@ -26,6 +27,23 @@ def dumps(value: Any, describe: Callable[[Any], Any]) -> bytes:
         import cloudpickle  # type: ignore[import-untyped]
 
         return dump(cloudpickle.Pickler)
+
+
+def array_bytes(value: Any, shared: Iterable[Any]) -> int:
+    """Returns the size of the arrays and tensors in ``value``, without copying them.
+
+    Omits the objects in ``shared``. The result may be too small if ``value`` cannot be pickled.
+    """
+    sizes = dict.fromkeys(map(id, shared), 0)
+
+    def describe(item: Any) -> int | None:
+        if hasattr(type(item), "nbytes"):
+            sizes.setdefault(id(item), int(item.nbytes))
+        return sizes.get(id(item))
+
+    with contextlib.suppress(Exception):
+        dumps(value, describe)
+    return sum(sizes.values())
 
 
 def loads(content: bytes, resolve: Callable[[Any], Any]) -> Any:

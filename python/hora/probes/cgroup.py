@@ -7,6 +7,11 @@ from pathlib import Path
 
 _ROOT = Path("/")
 _NO_LIMIT = 1 << 60  # cgroup v1 reports "unlimited" as a value above this.
+# For v2 and v1: the controller, the files of the limit and the usage, the prefix in memory.stat.
+_MEMORY_FILES = (
+    ("", "memory.max", "memory.current", ""),
+    ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+)
 
 
 def memory_limit(root: Path = _ROOT) -> int | None:
@@ -14,6 +19,18 @@ def memory_limit(root: Path = _ROOT) -> int | None:
     limits = [_number(group / "memory.max") for group in _groups(root, "")]
     limits += [_number(group / "memory.limit_in_bytes") for group in _groups(root, "memory")]
     return min((limit for limit in limits if limit and limit < _NO_LIMIT), default=None)
+
+
+def available_memory(root: Path = _ROOT) -> int:
+    """Returns the bytes that the host and all groups can still provide, with their page cache."""
+    amounts = [_fields(root / "proc/meminfo").get("MemAvailable:", _NO_LIMIT) << 10]
+    for controller, limit_file, usage_file, prefix in _MEMORY_FILES:
+        for group in _groups(root, controller):
+            if limit := _number(group / limit_file):
+                stat = _fields(group / "memory.stat")
+                cache = sum(stat.get(f"{prefix}{kind}_file", 0) for kind in ("active", "inactive"))
+                amounts.append(limit - (_number(group / usage_file) or 0) + cache)
+    return max(min(amounts), 0)
 
 
 def core_limit(root: Path = _ROOT) -> float | None:
@@ -50,6 +67,11 @@ def _text(path: Path) -> str:
         return path.read_text().strip()
     except OSError:
         return ""
+
+
+def _fields(path: Path) -> dict[str, int]:
+    rows = (line.split() for line in _text(path).splitlines())
+    return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdigit()}
 
 
 def _number(path: Path) -> int | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hora.probes.cgroup import core_limit, memory_limit
+from hora.probes.cgroup import available_memory, core_limit, memory_limit
 
 
 def write(root, files):
@@ -34,3 +34,15 @@ def test_cgroup_v1_limits_are_read(tmp_path):
         "sys/fs/cgroup/cpu/cpu.cfs_quota_us": "-1\n",
     })  # fmt: skip
     assert (memory_limit(tmp_path), core_limit(tmp_path)) == (7000, 2.0)
+
+
+def test_available_memory_is_the_least_of_the_host_and_its_groups(tmp_path):
+    write(tmp_path, {"proc/meminfo": "MemTotal: 90 kB\nMemAvailable: 8 kB\n"})
+    assert available_memory(tmp_path) == 8192
+    write(tmp_path, {
+        "proc/self/cgroup": "0::/job\n",
+        "sys/fs/cgroup/job/memory.max": "5000\n",
+        "sys/fs/cgroup/job/memory.current": "4000\n",
+        "sys/fs/cgroup/job/memory.stat": "anon 3700\nactive_file 100\ninactive_file 200\n",
+    })  # fmt: skip
+    assert available_memory(tmp_path) == 1300

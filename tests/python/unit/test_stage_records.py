@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
+import tracemalloc
 import weakref
 
+import numpy
 import pytest
 from hora.errors import UsageError
 from hora.frameworks.stages.log import Call, Record, StageLog
@@ -111,3 +113,48 @@ def test_second_state_in_one_directory_warns(hvd, tmp_path):
     run_stages(hvd, tmp_path, [1])
     with pytest.warns(UserWarning, match="checkpoints of another state .* its own directory"):
         run_stages(hvd, tmp_path, [1])
+
+
+@pytest.mark.parametrize("kind", ["ObjectState", "TorchState"])
+def test_end_of_a_call_copies_nothing_large_if_memory_is_short(hvd, tmp_path, monkeypatch, kind):
+    size = 1 << 22
+    monkeypatch.setattr("hora.frameworks.stages.replay.available_memory", lambda: 2 * size)
+    monkeypatch.setattr("hora.membership.detect.session.may_replace_ranks", lambda: True)
+    state = getattr(hvd.elastic, kind)(table=numpy.zeros(size, "uint8") if "Object" in kind else 0)
+    if kind == "TorchState":
+        state.table = torch.zeros(size, dtype=torch.uint8)
+        state.keep_in(tmp_path)
+    predictions = numpy.zeros(size, "uint8")
+
+    @hvd.elastic.run
+    def train(state):
+        tracemalloc.start()
+        return {"predictions": predictions}
+
+    try:
+        assert train(state)["predictions"] is predictions
+        assert tracemalloc.get_traced_memory()[1] < size
+    finally:
+        tracemalloc.stop()
+    assert "did not fit" in stages._log.records[stages.index].state_error
+
+
+class Scratch:
+    """Deletes its file when it is collected."""
+
+    def __init__(self, path):
+        self.path = path
+        path.touch()
+
+    def __del__(self):
+        self.path.unlink(missing_ok=True)
+
+
+def test_recording_has_no_effect_on_the_return_value(hvd, tmp_path):
+    cycle = []
+    cycle.append(cycle)
+    for index, result in enumerate([cycle, scratch := Scratch(tmp_path / "file")]):
+        state = hvd.elastic.TorchState(step=0)
+        state.keep_in(tmp_path / str(index))
+        assert hvd.elastic.run(lambda state, value: value)(state, result) is result
+    assert scratch.path.exists()

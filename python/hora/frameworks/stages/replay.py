@@ -21,14 +21,16 @@ from hora.core.ops import SequenceCounter, dump_sequence_counters, load_sequence
 from hora.errors import UsageError
 from hora.frameworks.elastic_state import BaseState
 from hora.frameworks.objects import allgather_object, broadcast_bytes
+from hora.frameworks.references import array_bytes
 from hora.frameworks.stages.log import Call, Record, StageLog
 from hora.frameworks.stages.plan import Jump, Report, Skip, plan_catch_up
 from hora.membership import detect
-from hora.probes.cgroup import memory_limit
+from hora.probes.cgroup import available_memory, memory_limit
 
 _NAME = "hora.elastic.stages"  # the prefix of the names of the collectives
 _LIMIT = "HORA_STAGE_MEMORY_BYTES"
 _SHARE_OF_MEMORY = 8  # by default, the logs of a host use an eighth of its memory
+_SHARE_OF_AVAILABLE = 4  # recording needs twice the size of a record, so half remains free
 _SMALL_RESULT_BYTES = 1 << 16  # a return value of this size is kept even beyond the limit
 _groups = SequenceCounter()  # only its reset_count is used, to detect a new group
 
@@ -51,9 +53,9 @@ class Stages:
     """
 
     def __init__(self) -> None:
-        self._start_job()
+        self.start_job()
 
-    def _start_job(self) -> None:
+    def start_job(self) -> None:
         """Forgets all stages. A worker of Ray or Spark may run several jobs."""
         self._job = detect.session.job
         self._opened_log: StageLog | None = None
@@ -74,7 +76,7 @@ class Stages:
         """Encloses a call of an elastic function, with all its attempts."""
         if not self._depth:
             if self._job != detect.session.job:
-                self._start_job()
+                self.start_job()
             self._begin(state, signature)
         self._depth += 1
         self.is_nested = self._depth > 1
@@ -204,7 +206,13 @@ class Stages:
         prefix = f"hvd.elastic.run: rank {runtime.rank()} skips {subject}, which has finished"
         if error and needs_state:
             raise UsageError(f"{prefix}, but cannot load its final state: {error}")
-        result = state._load_result(replay.result)
+        try:
+            result = state._load_result(replay.result)
+        except Exception as cause:
+            raise UsageError(
+                f"{prefix}, but cannot load its return value: {type(cause).__name__}: {cause}. "
+                "Return plain data, arrays or tensors"
+            ) from cause
         if error and not self.is_stale:
             warnings.warn(
                 f"{prefix}, without its final state. The script sees an older state until it "
@@ -222,7 +230,7 @@ class Stages:
             detect.session.on_state_synchronized()
         load_sequence_counters(record.counters)
         if holder == runtime.rank() and is_own and not error:
-            state._on_return(result, functools.partial(self._log.read_state, self.index))
+            state._on_return((result,), functools.partial(self._log.read_state, self.index))
         else:
             self.record(state, result, error)
         return result
@@ -235,11 +243,16 @@ class Stages:
             return
         state._before_return()
         if not (detect.session.may_replace_ranks() or state._keeps_stages()):
-            state._on_return(result, bytes)
+            state._on_return(None, bytes)
             return
-        available = max(_memory_limit() - self._log.size, 0)
+
+        def dump_result(limit: int) -> bytes | memoryview | None:
+            fits = array_bytes(result, state._result_references().values()) <= limit
+            return state._dump_result(result) if fits else None
+
+        available = max(_record_limit(self._log.size), 0)
         packed, result_error = _serialize(
-            "return value", lambda _: state._dump_result(result), available + _SMALL_RESULT_BYTES
+            "return value", dump_result, available + _SMALL_RESULT_BYTES
         )
         final: bytes | memoryview = b""
         if not state_error:
@@ -251,7 +264,8 @@ class Stages:
             self._log.append(record, packed, final)
         except OSError as error:
             self._log.append(Record(*fields, 0, 0, *[f"cannot record the call: {error}"] * 2))
-        state._on_return(result, functools.partial(self._log.read_state, self.index))
+        read_final = functools.partial(self._log.read_state, self.index)
+        state._on_return(None if result_error else (result,), read_final)
 
 
 def _count_collectives() -> int:
@@ -272,12 +286,14 @@ def _serialize(
     return content, ""
 
 
-def _memory_limit() -> int:
+def _record_limit(log_bytes: int) -> int:
+    """Returns the size limit of the next record, which must not exhaust the host's memory."""
     if (value := get_value(_LIMIT, os.environ)).isdigit():
-        return int(value)
+        return int(value) - log_bytes
     total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     ranks = runtime.local_size() if runtime.is_initialized() else 1
-    return min(total, memory_limit() or total) // (_SHARE_OF_MEMORY * ranks)
+    share = min(total, memory_limit() or total) // (_SHARE_OF_MEMORY * ranks)
+    return min(share - log_bytes, available_memory() // (_SHARE_OF_AVAILABLE * ranks))
 
 
 def _allgather(value: Any, name: str) -> list[Any]:

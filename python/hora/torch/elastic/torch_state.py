@@ -75,7 +75,7 @@ class _StageEnd(NamedTuple):
     """The end of a call, which ``keep_in`` writes to disk once the next call starts."""
 
     stage: Stage
-    result: memoryview | None  # None if the return value needs pickle
+    result: memoryview | None  # None if the return value needs pickle or is too large
     read_final: Callable[[], bytes]
 
 
@@ -351,12 +351,13 @@ class TorchState(ObjectState):
         for entry in self._contents.entries():
             entry.after_call()
 
-    def _on_return(self, result: Any, read_final: Callable[[], bytes]) -> None:
+    def _on_return(self, result: tuple[Any] | None, read_final: Callable[[], bytes]) -> None:
         self._stage_end = None
         if self._keeps_stages() and self._result is None:
-            packed = None
+            packed, encoding = None, self._result_encoding()
             with contextlib.suppress(UsageError):  # a restart that needs the value reports this
-                packed = final_state.to_bytes(self._result_encoding().encode(result, "the result"))
+                if result is not None:
+                    packed = final_state.to_bytes(encoding.encode(result[0], "the result"))
             self._stage_end = _StageEnd(self._stage, packed, read_final)
         self._stage, self._result = Stage(self._stage.returns + 1), None
 

@@ -157,7 +157,8 @@ class Contents:
         elif get_value("HORA_NO_PICKLE", os.environ) != "0":
             reason = "HORA_NO_PICKLE=1 forbids it. Convert it to plain data, arrays or tensors"
         objects = {**self.objects(), **(own or {})}
-        return ValueEncoding(objects, reason, self._verified, refers_to_parts=refers_to_parts)
+        verified = None if stays_in_memory else self._verified
+        return ValueEncoding(objects, reason, verified, refers_to_parts=refers_to_parts)
 
     def has_shards(self, value: Any) -> bool:
         """Returns whether a value holds a ``DTensor``, also as an attribute of an object."""

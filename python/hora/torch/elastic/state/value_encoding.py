@@ -81,6 +81,7 @@ class ValueEncoding:
             them stores only its name.
         pickle_error: If not empty, pickle is forbidden, and this text gives the reason.
         verified: The types whose pickles are known to load. The encoder adds to this set.
+            With None, it loads no pickle, so it creates no second object with a finalizer.
         refers_to_parts: Whether ``encode`` also stores only the names of the objects' ``Parts``.
 
     Attributes:
@@ -91,7 +92,7 @@ class ValueEncoding:
         self,
         objects: Mapping[str, Any],
         pickle_error: str,
-        verified: set[type],
+        verified: set[type] | None,
         *,
         refers_to_parts: bool = False,
     ) -> None:
@@ -151,7 +152,7 @@ class ValueEncoding:
             raise UsageError(f"{subject}, which needs pickle: {self._pickle_error}")
         try:
             content = references.dumps(value, self._describe)
-            if type(value) not in self._verified:
+            if self._verified is not None and type(value) not in self._verified:
                 self._unpickle(content)
                 self._verified.add(type(value))
         except Exception as error:
