@@ -14,7 +14,9 @@ from hora import _core, runtime
 from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora._internal.ports import reserve_port
 from hora.core.exit_hooks import describe_exception
+from hora.core.ops import load_sequence_counters
 from hora.errors import HoraError
+from hora.frameworks.stages.replay import stages
 from hora.launch.options.horovod_variables import enable_alias
 from hora.launch.ranks.environment import HostEnvironment, launcher_variables
 from hora.membership.detect import ELASTIC_TIMEOUT
@@ -85,6 +87,9 @@ def job_environment(variables: Mapping[str, str]) -> Iterator[None]:
         yield
     finally:
         runtime.shutdown()
+        # In the next job, this process must agree with a replacement, which has run no job before.
+        load_sequence_counters({})
+        stages.start_job()
         os.environ.clear()
         os.environ.update(saved_environ)
 

@@ -119,7 +119,12 @@ class VariableState(ObjectState):
 
     def _load_final_arrays(self, arrays: Any, *, is_own: bool) -> None:
         shared, local = arrays
-        pairs = list(zip(self._shared_variables(), shared, strict=True))
+        if len(variables := self._shared_variables()) != len(shared):
+            raise UsageError(
+                f"it has {len(shared)} variables, and this process has {len(variables)}. Create "
+                "the model's and the optimizer's variables outside the elastic function"
+            )
+        pairs = list(zip(variables, shared, strict=True))
         # A new process has not created the variables for accumulated gradients, which come last.
         pairs += zip(self._local_variables(), local if is_own else (), strict=False)
         for variable, value in pairs:

@@ -49,6 +49,49 @@ def survive_killed_rank(folder, enough):
     return hvd.rank(), state.done, state.total, state.sizes
 
 
+def train_folds(folder, job):
+    """Trains two models, to whose weight each step adds the fold. Kills rank 1 in the second."""
+    import os
+    import signal
+    from pathlib import Path
+
+    import hora.torch as hvd
+    import torch
+
+    @hvd.elastic.run
+    def train(state, fold):
+        killed = Path(folder, f"job {job}")
+        while state.step < 3:
+            if (hvd.rank(), fold, state.step) == (1, 2, 1) and not killed.exists():
+                killed.touch()
+                os.kill(os.getpid(), signal.SIGKILL)
+            state.optimizer.zero_grad()
+            (-fold * state.model.weight).sum().backward()
+            state.optimizer.step()
+            state.step += 1
+            state.commit()
+        return job
+
+    hvd.init()
+    results = []
+    for fold in (1, 2):
+        model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(model.weight)
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1))
+        results += [train(hvd.elastic.TorchState(model, optimizer, step=0), fold)]
+        results += [model.weight.item()]
+    return results
+
+
+def check_folds(run_elastic, folder):
+    """Runs two jobs with a failure each. The second one reuses the workers of the first."""
+    from pathlib import Path
+
+    for job in (1, 2):
+        assert run_elastic(train_folds, [folder, job]) == [[job, 3, job, 6]] * 2
+        assert Path(folder, f"job {job}").exists()
+
+
 def resume(folder):
     """Sums 1, 2, 3, ... Rank 1 fails once, after a checkpoint has been written."""
     import time

@@ -11,7 +11,15 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from cluster_functions import Accumulator, fail, follow_sizes, report, survive_killed_rank, work
+from cluster_functions import (
+    Accumulator,
+    check_folds,
+    fail,
+    follow_sizes,
+    report,
+    survive_killed_rank,
+    work,
+)
 from regression import ALONE, EXAMPLES, needs, run
 
 pytestmark = [needs("ray"), pytest.mark.usefixtures("local_ray"), pytest.mark.timeout(300)]
@@ -123,6 +131,13 @@ def check_discovery() -> None:
         assert [size for _, size, _ in executor.run(work, [1])] == [2, 2]
 
 
+def check_stages(folder: str) -> None:
+    import hora.ray
+
+    with hora.ray.RayExecutor(2, min_workers=2) as executor:
+        check_folds(executor.run, folder)
+
+
 def main(folder: str) -> None:
     import hora.ray
 
@@ -150,6 +165,10 @@ def test_executor_runs_functions_and_survives_a_lost_actor(tmp_path):
     run(ALONE, __file__, tmp_path, deadline_s=280)
 
 
+def test_stages_recover_in_consecutive_jobs(tmp_path):
+    run(ALONE, __file__, tmp_path, "stages", deadline_s=280)
+
+
 def test_executors_with_horovods_arguments(tmp_path):
     run((*ALONE, "-m", "hora.horovod"), __file__, tmp_path, "horovod", deadline_s=280)
 
@@ -168,6 +187,8 @@ if __name__ == "__main__":
     if sys.argv[2:] == ["horovod"]:
         check_horovod_executor()
         check_discovery()
+    elif sys.argv[2:] == ["stages"]:
+        check_stages(sys.argv[1])
     elif len(sys.argv) > 2:
         runpy.run_path(sys.argv[2], run_name="__main__")
     else:

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster_functions import fail, report, resume, survive_killed_rank, work
+from cluster_functions import check_folds, fail, report, resume, survive_killed_rank, work
 from regression import EXAMPLES, run
 
 pytestmark = pytest.mark.timeout(300)
@@ -67,8 +67,20 @@ def check_elastic(folder: str) -> None:
             run_function(work, [1], num_proc=3, start_timeout=1)
 
 
+def check_stages(folder: str) -> None:
+    import hora.spark
+    from pyspark.sql import SparkSession
+
+    with SparkSession.builder.getOrCreate():
+        check_folds(hora.spark.run_elastic, folder)
+
+
 def test_run_and_run_elastic(tmp_path, spark_submit):
     run(spark_submit, __file__, tmp_path, deadline_s=280)
+
+
+def test_stages_recover_in_consecutive_jobs(tmp_path, spark_submit):
+    run(spark_submit, __file__, tmp_path, "stages", deadline_s=280)
 
 
 def test_example(tmp_path, spark_submit):
@@ -78,4 +90,4 @@ def test_example(tmp_path, spark_submit):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    (check_stages if sys.argv[2:] else main)(sys.argv[1])

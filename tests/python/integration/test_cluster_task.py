@@ -10,8 +10,15 @@ from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
+from hora.core.ops import SequenceCounter, save_sequence_counters
 from hora.errors import ErrorReason, PeerFailedError, StallError, UsageError, WaitTimeoutError
-from hora.integrations.cluster_task import ClusterTask, RendezvousHost, assign_ranks_by_host
+from hora.frameworks.stages.replay import stages
+from hora.integrations.cluster_task import (
+    ClusterTask,
+    RendezvousHost,
+    assign_ranks_by_host,
+    job_environment,
+)
 from hora.integrations.elastic_driver import ElasticDriver
 from hora.launch.options.job_spec import ElasticSpec
 from hora.membership.detect import detect
@@ -105,6 +112,15 @@ def test_elastic_ranks_get_the_variables_of_torchrun_and_horovod():
     environments = driver.run(ClusterTask.create(environment, [], {}, 8))
     check_variables(environments, ["a", "b", "b"], horovod=True)
     assert environments[0]["MASTER_ADDR"] == "a"
+
+
+def test_worker_starts_each_job_like_a_new_process():
+    counter = SequenceCounter("test")
+    for _ in range(2):
+        with job_environment({}), stages.enter(counter, "train()"):
+            found = stages.index, counter.next()
+            save_sequence_counters()
+    assert found == (0, 0)
 
 
 def test_root_cause_is_the_error_of_the_failed_rank(call):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 
 import pytest
 from fork_server import horarun
@@ -212,3 +213,67 @@ def test_job_stops_if_a_replacement_cannot_reach_its_stage(tmp_path, text, messa
     job = run(tmp_path, text, "1.2.1", options=options)
     assert job.exit_code == 1, job.output
     assert re.search(f"UsageError: .*rank 1 cannot get there .*{message}", job.output), job.output
+
+
+NESTED = """
+@hvd.elastic.run
+def outer(state):
+    train(state, 2)
+    return steps(state, 4, rate=2)
+
+report([outer(make()), train(make(), 1, rate=5)])
+"""
+
+
+def test_replacement_joins_an_outer_function_after_its_inner_call(tmp_path):
+    check(tmp_path, run(tmp_path, NESTED, "1.2.3", "0.5.0"), [6, 5])
+
+
+def test_job_stops_if_a_replacement_would_join_an_inner_call(tmp_path):
+    options = "-np", "2", "--min-np", "2", "--grace-period", "0.1"
+    job = run(tmp_path, NESTED, "1.1.1", options=options)
+    assert job.exit_code == 1, job.output
+    assert "UsageError: hvd.elastic.run: rank 1 cannot join the job inside" in job.output
+
+
+# Rank 1 is killed in the second fold, and its host is lost in the third.
+ON_HOSTS = """
+import os, sys, time, hora, hora.elastic, numpy
+from hora.frameworks import elastic_state, objects
+
+class State(elastic_state.BaseObjectState):  # needs no PyTorch
+    def _allreduce_max(self, values, name):
+        return hora.allreduce(numpy.array(values), op=hora.Max, name=name).tolist()
+    _allgather_object = staticmethod(objects.allgather_object)
+    _broadcast_object = staticmethod(objects.broadcast_object)
+
+@hora.elastic.run
+def count(state, fold):
+    while state.step < 3:
+        marker = f"{sys.argv[1]}/{fold}"
+        if fold > 1 and (hora.rank(), state.step) == (1, 1) and not os.path.exists(marker):
+            open(marker, "w").close()
+            os.kill(os.getpid() if fold == 2 else os.getppid(), 9)
+            time.sleep(100)
+        state.total += hora.allreduce(numpy.array([fold]), op=hora.Sum).item()
+        state.step += 1
+        state.commit()
+    return 10 * fold
+
+states = {fold: State(step=0, total=0) for fold in (1, 2, 3)}
+print([(count(state, fold), state.total) for fold, state in states.items()])
+"""
+
+
+def test_stages_survive_the_loss_of_a_rank_and_of_a_host(two, tmp_path):
+    script = tmp_path / "discover"
+    script.write_text("#!/bin/sh\necho h1:1; echo h2:1\n")
+    script.chmod(0o755)
+    line = two.horarun(
+        "--no-prefix", "--host-discovery-script", str(script), "--min-np", "2", "--spares", "0",
+        "--network-interfaces", "eth0", sys.executable, "-c", ON_HOSTS, str(tmp_path),
+    )  # fmt: skip
+    code, out, err = two.run("h1", line)
+    assert (code, out.splitlines()) == (0, ["[(10, 6), (20, 12), (30, 18)]"] * 2), err
+    assert (tmp_path / "3").exists()
+    assert err.count("skips call 1, count(1) with fold=1") == 1, err  # only the new host warns
