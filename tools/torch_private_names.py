@@ -21,7 +21,7 @@ _STANDARD_LIBRARY = {"_asdict", "_exit", "_fields", "_getframe", "_make", "_repl
 _TRAINERS = {
     "_DataFetcher", "_checkpoint_connector", "_load_from_checkpoint", "_load_state_dicts",
     "_loaded_checkpoint", "_restarting", "_sampler", "_save_optimizer_and_scheduler",
-    "_save_rng_state", "_save_scaler",
+    "_save_rng_state", "_save_scaler", "_combined_loader", "_load_combined_loader_states",
 }  # fmt: skip
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")
 

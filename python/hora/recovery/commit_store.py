@@ -6,6 +6,7 @@ complete if each of its parts is on some host.
 
 A leader's memory holds two commits. No leader writes a commit before all have written the one
 before, so a failure at any moment leaves a complete commit, unless two adjacent hosts are lost.
+When a training ends, a record without parts follows its last commit and marks it as finished.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ class StoredCommit(NamedTuple):
     header: dict[str, Any]
     listings: list[Listing]
     holders: list[list[int]]  # the ranks that hold the part
+    is_finished: bool  # its training has returned
 
 
 class CommitStore:
@@ -60,6 +62,7 @@ class CommitStore:
         own = tempfile.mkdtemp(prefix=prefix.name, dir=prefix.parent) if self._is_leader else ""
         self._scratch = Path(self.allgather(own)[leader])
         self._number = 0  # the highest number that any commit has had
+        self._has_commit = False  # this store has written or restored the newest commit
 
     def allgather(self, value: Any) -> list[Any]:
         """Returns the ``value`` of each rank."""
@@ -75,13 +78,18 @@ class CommitStore:
         held = self.allgather([{**item, "parts": list(item["parts"])} for item in records if item])
         by_number = {record["number"]: record for records in held for record in records}
         self._number = max(by_number, default=0)
+        is_finished = False
         for number, record in sorted(by_number.items(), reverse=True):
+            if not record["listings"]:
+                is_finished = True
+                continue
             holders: list[list[int]] = [[] for _ in record["listings"]]
             for rank, records in enumerate(held):
                 for part in next((r["parts"] for r in records if r["number"] == number), ()):
                     holders[int(part)].append(rank)
             if all(holders):
-                return StoredCommit(number, record["header"], record["listings"], holders)
+                header, listings = record["header"], record["listings"]
+                return StoredCommit(number, header, listings, holders, is_finished)
         return None
 
     def restore(self, commit: StoredCommit) -> Path:
@@ -89,7 +97,7 @@ class CommitStore:
 
         Also gives a new host its copies, so that the commit survives the next failure.
         """
-        directory = self._scratch / "restored"
+        directory, self._has_commit = self._scratch / "restored", True
         if self._is_leader:
             memory = _memory()
             while memory.number > commit.number:
@@ -132,6 +140,7 @@ class CommitStore:
         """
         directory = self._scratch / str(self._number)
         if header is not None:
+            self._has_commit = True
             own = _map_files(directory) if self._is_leader else {}
             by_rank = self.allgather({name: data.numel() for name, data in own.items()})
             if self._is_leader:
@@ -157,8 +166,10 @@ class CommitStore:
         self.allgather(None)
 
     def close(self) -> None:
-        """Deletes the scratch directory and the process group, after a successful training."""
-        self.allgather(None)  # no rank reads the restored files any more
+        """Marks the last commit as finished, and deletes the scratch directory and the group."""
+        if self._has_commit and self._is_leader:
+            _write_record(self._number + 1, {}, [], {})
+        self.allgather(None)  # all hosts have the mark, and no rank reads the restored files
         if self._is_leader:
             shutil.rmtree(self._scratch, ignore_errors=True)
         if self._group is not None:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import hashlib
 import random
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from hora.recovery.attributes import attributes_digest
 from hora.torch.elastic.storage.replication import digest_of
 
 _SAMPLES = 16
@@ -31,12 +33,42 @@ def model_settings(model: torch.nn.Module) -> dict[str, str]:
 
 
 def weights_digest(model: torch.nn.Module) -> str:
-    """Returns a digest of the trainable parameters, or of this rank's shards of them."""
-    trainable = [parameter.detach() for parameter in model.parameters() if parameter.requires_grad]
-    return digest_of([item.to_local() if hasattr(item, "to_local") else item for item in trainable])
+    """Returns a digest of the trainable parameters."""
+    return digest_of([item.detach() for item in model.parameters() if item.requires_grad])
 
 
-def data_digest(dataset: Any) -> str | None:
+def tensor_digests(state: Mapping[str, Any]) -> dict[str, str]:
+    """Returns a digest of each tensor of a ``state_dict`` whose memory can be read."""
+    digests = {}
+    for name, value in state.items():
+        with contextlib.suppress(Exception):  # lazy, meta, sparse and quantized tensors
+            if type(value) is torch.Tensor:
+                digests[name] = digest_of(value)
+    return digests
+
+
+class DataDigest(NamedTuple):
+    """Identifies the training data."""
+
+    digest: str = ""
+    is_complete: bool = False  # False if the same digest may stand for other samples
+
+
+def data_digest(datasets: Sequence[Any]) -> DataDigest:
+    """Returns the digest of datasets that the training has not started to read."""
+    digests, is_complete = [], True
+    for dataset in datasets:
+        if hasattr(dataset, "hora_fingerprint"):
+            digests.append(attributes_digest(dataset.hora_fingerprint))
+        elif samples := _samples_digest(dataset):
+            digests.append(samples)
+        else:
+            digests.append(attributes_digest(dataset))
+            is_complete = False
+    return DataDigest(digest_of(digests), is_complete)
+
+
+def _samples_digest(dataset: Any) -> str | None:
     """Returns a digest of the length and some samples, or None if they are not reproducible.
 
     A forked worker reads the samples, because a dataset may open files or draw random numbers.

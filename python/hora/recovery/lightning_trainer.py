@@ -15,11 +15,12 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils.data import SubsetRandomSampler
 
-from hora.errors import UsageError
 from hora.recovery.activation import notify
-from hora.recovery.fingerprints import model_settings, plain_settings
-from hora.recovery.training_call import TrainingCall
+from hora.recovery.fingerprints import DataDigest, data_digest, model_settings, plain_settings
+from hora.recovery.script_position import position_of, record_creations
+from hora.recovery.training_call import TrainingCall, sharding_error
 from hora.torch.elastic.state.random_state import get_random_state, set_random_state
 
 _CHECKPOINT = "trainer.ckpt"
@@ -51,6 +52,7 @@ def patch_trainer(package: str) -> None:
         self.hora_random_state = _get_generators(self)  # it determines the order of the batches
         return original_iter(self)
 
+    record_creations(lightning.Trainer)
     lightning.Trainer.fit, fetcher.__iter__ = fit, start_pass
 
 
@@ -58,10 +60,7 @@ def _can_recover(trainer: Any, lightning: Any) -> bool:
     strategies, strategy = lightning.strategies, trainer.strategy
     is_replicated = isinstance(strategy, strategies.DDPStrategy | strategies.SingleDeviceStrategy)
     if not is_replicated or isinstance(strategy, strategies.DeepSpeedStrategy):
-        raise UsageError(
-            f"hora.recovery supports DDP and single devices, not {type(strategy).__name__}. Remove "
-            "the import, and resume from Lightning's checkpoints on disk"
-        )
+        raise sharding_error(type(strategy).__name__)
     if trainer.world_size != int(os.environ["WORLD_SIZE"]):
         notify("this Trainer does not use all ranks, so it makes no commits")
         return False
@@ -82,11 +81,15 @@ class _FitRecovery:
         self._epoch_generators: dict[str, Any] = {}  # from before the first batch of this epoch
         self._original_advance = self._loop.advance
         self._connector.resume_start, self._loop.advance = self._resume_start, self._advance
+        self._script_position = position_of(trainer)
+        self._data: DataDigest | None = None
+        self._original_load_states = trainer.fit_loop._load_combined_loader_states
+        trainer.fit_loop._load_combined_loader_states = self._on_new_loaders
 
     def close(self, *, has_returned: bool) -> None:
         """Removes the hooks and ends the call."""
         vars(self._connector).pop("resume_start", None)
-        del self._loop.advance
+        del self._loop.advance, self._trainer.fit_loop._load_combined_loader_states
         if self._marker in self._trainer.callbacks:
             self._trainer.callbacks.remove(self._marker)
         if self._call and has_returned:
@@ -98,7 +101,9 @@ class _FitRecovery:
         """Gives Lightning the last commit in place of ``ckpt_path``, once the ranks have met."""
         trainer = self._trainer
         del self._connector.resume_start
-        self._call = TrainingCall(_settings_of(trainer))
+        self._call = TrainingCall(
+            _settings_of(trainer), self._script_position, trainer.lightning_module
+        )
         trainer.callbacks.append(self._marker)
         if (directory := self._call.checkpoint) is None:
             self._connector.resume_start(*args, **kwargs)
@@ -112,6 +117,20 @@ class _FitRecovery:
         if not self._position["loaders"]:  # _restore_position skips the finished batches
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
 
+    def _on_new_loaders(self) -> None:
+        """Runs before Lightning reads from new loaders, which may change their datasets."""
+        self._data = self._digest_data()
+        self._original_load_states()
+
+    def _digest_data(self) -> DataDigest:
+        if not self._trainer.is_global_zero:
+            return DataDigest()
+        loaders = self._trainer.fit_loop._combined_loader.flattened
+        # The folds of a cross-validation may differ only in a SubsetRandomSampler.
+        samplers = [*map(_sampler_of, loaders), *(s for i in loaders for s in _wrapped_sampler(i))]
+        subsets = [item.indices for item in samplers if isinstance(item, SubsetRandomSampler)]
+        return data_digest([*(getattr(item, "dataset", item) for item in loaders), *subsets])
+
     def _advance(self, fetcher: Any) -> None:
         """Runs between two batches, after the validation that follows the first of them."""
         # Lightning's tuners run this loop with other callbacks, and then undo those steps.
@@ -119,9 +138,9 @@ class _FitRecovery:
             step, is_first = self._trainer.global_step, self._last_step is None
             if self._loop.batch_progress.current.ready == 0:
                 self._epoch_generators = _get_generators(fetcher)
+            self._call.data = self._data = self._data or self._digest_data()
             if is_first:
-                loaders = fetcher.combined_loader.flattened
-                self._call.begin(step, getattr(loaders[0], "dataset", None))
+                self._call.begin(step)
                 if not hasattr(fetcher, "batches"):
                     notify("a training_step that takes dataloader_iter makes no commits")
                 if self._position:

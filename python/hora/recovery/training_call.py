@@ -1,8 +1,11 @@
 """One call of a trainer's ``train`` or ``fit``: when it commits, and whether it resumes.
 
 A restarted script runs from its first line, and may train several models. A commit therefore
-records the results of the earlier calls, and the settings and data of its own call. Only a call
-that agrees in all of them resumes from it.
+records the results of the earlier calls, and the settings, position, initial weights and data of
+its own call. Only a call that agrees in all of them resumes from it.
+
+Unseeded weights and the samples of a stream cannot be compared. A call with either resumes only if
+the commit's training was unfinished, and no other training can have the same position.
 """
 
 from __future__ import annotations
@@ -23,8 +26,11 @@ from hora.membership.detect import session
 from hora.membership.restarts import RESTART_COUNT
 from hora.recovery.activation import notify
 from hora.recovery.commit_store import CommitStore, StoredCommit
-from hora.recovery.fingerprints import data_digest, weights_digest
+from hora.recovery.fingerprints import DataDigest, tensor_digests, weights_digest
 from hora.recovery.gpu_results import wait_for_gpu_results
+from hora.recovery.script_position import Position
+from hora.torch.elastic.distributed.fsdp import has_shards
+from hora.torch.elastic.storage.replication import digest_of
 
 _TRAINING_TIME_PER_COMMIT_TIME = 20
 # Spares import these if the rank has.
@@ -37,16 +43,33 @@ _SLOW_LIBRARIES = (
 class TrainingCall:
     """Owns the commits of one call. Not thread-safe; all methods but ``abandon`` are collective.
 
-    Rank 0 makes every decision, so only its ``settings``, model and dataset are compared.
+    Rank 0 makes every decision, so only its ``settings``, position and datasets are compared.
+
+    Attributes:
+        data: The digest of the current datasets. Rank 0 must set it before ``begin``.
     """
 
     is_active: ClassVar[bool] = False  # a nested call, as in a callback, makes no commits
     _results: ClassVar[list[str]] = []  # the final weights of this process's earlier calls
+    _settings: ClassVar[list[dict[str, str]]] = []  # the settings of this process's calls
 
-    def __init__(self, settings: Mapping[str, str]) -> None:
+    def __init__(
+        self, settings: Mapping[str, str], position: Position, model: torch.nn.Module
+    ) -> None:
         """Sets ``checkpoint`` to the directory from which the trainer must resume, or to None."""
+        if has_shards(model):
+            raise sharding_error("a model with FSDP2 or tensor parallelism")
         self._store = CommitStore()
-        self._header: dict[str, Any] = {"earlier": list(self._results), "settings": dict(settings)}
+        settings = {**settings, **position.settings}
+        self._header: dict[str, Any] = {
+            "earlier": list(self._results),
+            "settings": settings,
+            "is_repetition": settings in self._settings,
+            **self._digest_initial_weights(model, position),
+        }
+        self._settings.append(settings)
+        self._is_ambiguous = position.is_ambiguous
+        self.data = DataDigest()
         self._resumed: StoredCommit | None = None
         self._fixed_interval = int(get_value("HORA_COMMIT_STEPS", os.environ))
         self._last_step = self._next_step = 0
@@ -62,43 +85,76 @@ class TrainingCall:
             self._resumed, self.checkpoint = commit, self._store.restore(commit)
         TrainingCall.is_active = True
 
+    def _digest_initial_weights(self, model: torch.nn.Module, position: Position) -> dict[str, str]:
+        """Returns digests of all weights, and of those that every attempt must reproduce.
+
+        Before DDP's broadcast, the unseeded weights are those that differ between two ranks.
+        """
+        state = model.state_dict()
+        first, *others = self._store.allgather(
+            tensor_digests(state) if self._store.rank < 2 else {}
+        )
+        second = others[0] if others else first if position.is_seeded else {}
+        reproducible = {name: item for name, item in first.items() if second.get(name) == item}
+        return {"weights": digest_of(first), "reproducible weights": digest_of(reproducible)}
+
     def _choose_action(self, commit: StoredCommit | None) -> str:
         """Returns "start", "resume", "discard", or "repeat" for a call before the commit's."""
-        results, settings = self._results, self._header["settings"]
+        results = self._results
         if commit is None:
             if os.environ[RESTART_COUNT] != "0" and not results:
                 notify("no complete commit is left; the training starts as in the first attempt")
             return "start"
-        earlier, saved = commit.header["earlier"], commit.header["settings"]
+        earlier, reason = commit.header["earlier"], self._reason_not_to_resume(commit)
         if len(earlier) < len(results):
             return "start"
         if earlier[: len(results)] != results:
             reason = "the script's earlier trainings have given other weights than before"
-        elif len(earlier) > len(results):
+        elif len(earlier) > len(results) and (reason or commit.header["is_repetition"]):
             notify(f"repeating training {len(results) + 1}; the last commit is from a later one")
             return "repeat"
-        elif changed := [
-            name for name in saved | settings if saved.get(name) != settings.get(name)
-        ]:
-            reason = f"this training differs from it in {', '.join(changed)}"
-        else:
+        elif not reason:
             return "resume"
         notify(f"discarding the commit of step {commit.header['step']}: {reason}")
         return "discard"
 
-    def begin(self, step: int, dataset: Any, mismatch: str = "") -> None:
+    def _reason_not_to_resume(self, commit: StoredCommit) -> str:
+        """Returns why the commit may belong to another training, or "" if it is this call's."""
+        own, saved = self._header, commit.header
+        names = saved["settings"] | own["settings"]
+        changed = [n for n in names if saved["settings"].get(n) != own["settings"].get(n)]
+        if all(saved[key] != own[key] for key in ("weights", "reproducible weights")):
+            changed.append("the initial weights")
+        if changed:
+            return f"this training differs from it in {', '.join(changed)}"
+        if saved["weights"] != own["weights"]:
+            obstacle = "unseeded initial weights. Seed PyTorch before creating the model"
+        elif not DataDigest(*saved["data"]).is_complete:
+            obstacle = "the samples of this dataset. Give it a hora_fingerprint"
+        else:
+            return ""
+        if commit.is_finished:
+            return f"its training has finished, and hora cannot compare {obstacle}"
+        if self._is_ambiguous:
+            return (
+                "it may be from another iteration of a loop that has no number or string as its "
+                f"variable, and hora cannot compare {obstacle}"
+            )
+        return ""
+
+    def begin(self, step: int, mismatch: str = "") -> None:
         """Must precede the first step. Raises UsageError if the trainer has resumed incorrectly.
 
         ``step`` is the number of completed steps. ``mismatch`` is a fault that the caller found.
         """
-        digest = self._header["data"] = data_digest(dataset) if self._store.rank == 0 else None
         resumed, self._resumed = self._resumed, None
         if resumed:
             saved = resumed.header
-            if digest and saved["data"] and digest != saved["data"]:
+            if self.data != DataDigest(*saved["data"]):
                 mismatch = (
                     "the training data differ from those of the commit. Seed the code that splits "
-                    "or shuffles the dataset"
+                    "or shuffles the dataset. If the attributes of an iterable dataset differ "
+                    "between runs, give it a hora_fingerprint"
                 )
             elif step != saved["step"]:
                 mismatch = f"the trainer has resumed at step {step}"
@@ -131,7 +187,8 @@ class TrainingCall:
         step_s = (start_time - self._last_time) / (step - self._last_step)
         commit_s = max(time.monotonic() - start_time, self._last_duration_s)
         interval = math.ceil(_TRAINING_TIME_PER_COMMIT_TIME * commit_s / max(step_s, 1e-6))
-        reports = self._store.allgather((error, interval, {**self._header, "step": step}))
+        header = {**self._header, "step": step, "data": tuple(self.data)}
+        reports = self._store.allgather((error, interval, header if self._store.rank == 0 else {}))
         errors = [report[0] for report in reports if report[0]]
         _, interval, header = reports[0]
         if errors and not self._has_warned:
@@ -152,6 +209,14 @@ class TrainingCall:
         """Ends a call that has raised an exception, which the script may catch."""
         TrainingCall.is_active = False
         self._results.append("")
+
+
+def sharding_error(kind: str) -> UsageError:
+    """Returns the error for a training that is not replicated."""
+    return UsageError(
+        f"hora.recovery supports DDP and single devices, not {kind}. Remove the import, and resume "
+        "from the trainer's checkpoints on disk"
+    )
 
 
 def _loaded_libraries() -> list[str]:

@@ -16,15 +16,17 @@ import transformers
 from transformers.trainer_callback import ExportableState
 
 from hora.recovery.activation import notify
-from hora.recovery.fingerprints import model_settings, plain_settings, weights_digest
-from hora.recovery.training_call import TrainingCall
+from hora.recovery.fingerprints import data_digest, model_settings, plain_settings, weights_digest
+from hora.recovery.script_position import position_of, record_creations
+from hora.recovery.training_call import TrainingCall, sharding_error
 
 _OWN_FILE = "hora.json"
 
 
 @functools.cache
 def patch_trainer() -> None:
-    """Installs the wrapper, once."""
+    """Installs the wrappers, once."""
+    record_creations(transformers.Trainer)
     original = transformers.Trainer.train
 
     @functools.wraps(original)
@@ -33,7 +35,9 @@ def patch_trainer() -> None:
     ) -> Any:
         if TrainingCall.is_active or not _can_recover(self, trial):
             return original(self, resume_from_checkpoint, trial, *args, **kwargs)
-        call = TrainingCall(_settings_of(self))
+        call = TrainingCall(_settings_of(self), position_of(self), self.model)
+        if self.args.process_index == 0:
+            call.data = data_digest([self.train_dataset])
         callback = _CommitCallback(self, call)
         # As the first callback, it commits before the others start a step or an epoch.
         self.callback_handler.callbacks.insert(0, callback)
@@ -52,6 +56,12 @@ def patch_trainer() -> None:
 
 
 def _can_recover(trainer: Any, trial: Any) -> bool:
+    if trainer.is_deepspeed_enabled:
+        raise sharding_error("DeepSpeed")
+    if trainer.is_fsdp_enabled or trainer.is_fsdp_xla_enabled:
+        raise sharding_error("FSDP")
+    if getattr(trainer, "is_distributed_loading_by_transformers", False):
+        raise sharding_error("a model that from_pretrained has sharded")
     if trial is not None:
         notify("the trials of a hyperparameter search make no commits")
     elif trainer.args.world_size != int(os.environ["WORLD_SIZE"]):
@@ -87,7 +97,7 @@ class _CommitCallback(transformers.TrainerCallback):
             # Trainer only logs the weights that are missing from a checkpoint.
             if args.process_index == 0 and weights_digest(self._trainer.model) != saved["weights"]:
                 mismatch = "Trainer has not restored all trainable parameters of this model"
-        self._call.begin(state.global_step, self._trainer.train_dataset, mismatch)
+        self._call.begin(state.global_step, mismatch)
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._call.on_step_boundary(state.global_step, self._save)
@@ -128,8 +138,6 @@ def _save_model(trainer: Any, directory: Path) -> None:
     is_plain = (
         isinstance(trainer.model, transformers.PreTrainedModel)
         and not getattr(trainer.model, "peft_config", None)
-        and not (trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled)
-        and not getattr(trainer, "is_distributed_loading_by_transformers", False)
         and type(trainer)._load_from_checkpoint is transformers.Trainer._load_from_checkpoint
     )
     if not is_plain:

@@ -6,13 +6,14 @@ To save the imports, one rank raises an exception in place of dying, and then tr
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib
 import sys
 
 import pytest
 import torch
 from regression import make_data, make_model, needs, run
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, default_collate
 
 _LAUNCHER = (
     sys.executable,
@@ -116,19 +117,27 @@ def train_with_transformers(folder, options, on_step):
         def forward(self, inputs, targets):
             return {"loss": torch.nn.functional.mse_loss(self.network(inputs), targets)}
 
-    module = Regression()
+    module, options = Regression(), dict(options)
+    data = options.pop("data", [{"inputs": x, "targets": y} for x, y in make_data()])
     arguments = transformers.TrainingArguments(
         folder, use_cpu=True, max_steps=_STEPS, per_device_train_batch_size=4, learning_rate=0.1,
         report_to="none", disable_tqdm=True, **options,
     )  # fmt: skip
-    data = [{"inputs": inputs, "targets": targets} for inputs, targets in make_data()]
     transformers.Trainer(module, arguments, train_dataset=data).train()
     return module.state_dict()
 
 
+def as_new_process(function):
+    """Calls the function from the top level of a main module, without any earlier training."""
+    from hora.recovery.training_call import TrainingCall
+
+    TrainingCall._results.clear()
+    TrainingCall._settings.clear()
+    return eval("function()", {"__name__": "__main__", "function": function})
+
+
 def check_resumption(train, folder, case):
     from hora.recovery.commit_store import CommitStore
-    from hora.recovery.training_call import TrainingCall
 
     def attempt(failing_step=0):
         steps = []
@@ -138,8 +147,7 @@ def check_resumption(train, folder, case):
             if len(steps) == failing_step:
                 raise FailureError
 
-        TrainingCall._results.clear()  # as in a new process
-        return train(folder, case, on_step), len(steps)
+        return as_new_process(lambda: train(folder, case, on_step)), len(steps)
 
     def discard_commits():
         CommitStore().discard()
@@ -167,7 +175,81 @@ def test_a_failure_at_any_step_does_not_change_the_weights(tmp_path, trainer):
     assert "restarting all ranks" not in output, output
 
 
+class Constant(IterableDataset):
+    """A stream whose attributes do not show its samples."""
+
+    target = 0.0
+
+    def __iter__(self):
+        return iter([{"inputs": torch.ones(4), "targets": torch.full((1,), self.target)}] * 64)
+
+
+def check_skipped_training(train, folder, trainer):
+    """Restarts a script after the first of two trainings, which differ only in their stream."""
+    from hora.recovery.commit_store import CommitStore
+
+    def script(targets):
+        while targets:
+            Constant.target = targets.pop(0)
+            weights = train(folder, case, lambda: None)
+        return weights
+
+    case, results = {"save_strategy": "no", "data": Constant()}, []
+    if trainer == "lightning":
+        case = functools.partial(DataLoader, Constant(), 4, collate_fn=to_pair)
+    for targets in ([-5.0], [5.0, -5.0]):
+        CommitStore().discard()
+        results += [as_new_process(functools.partial(script, [x])) for x in targets][-1:]
+    torch.testing.assert_close(*results, rtol=0, atol=0)
+
+
+def to_pair(samples):
+    return tuple(default_collate(samples).values())
+
+
+@needs("transformers", "accelerate", "lightning", "deepspeed")
+def test_sharded_trainings_are_rejected(tmp_path):
+    output = run(_LAUNCHER, __file__, tmp_path, "sharded")
+    assert "restarting all ranks" not in output, output
+
+
+def check_sharded_trainings(folder):
+    import hora.recovery.lightning
+    import hora.recovery.transformers
+    import lightning
+    import transformers
+    from torch.distributed.fsdp import fully_shard
+
+    def rejected(kind):
+        return pytest.raises(hora.errors.UsageError, match=f"single devices, not {kind}")
+
+    def train(model, flag=""):
+        arguments = transformers.TrainingArguments(folder, use_cpu=True, report_to="none")
+        trainer = transformers.Trainer(model, arguments, train_dataset=make_data())
+        if flag:  # Accelerate enables its plugins only on a GPU
+            assert not getattr(trainer, flag)
+            setattr(trainer, flag, True)
+        trainer.train()
+
+    torch.distributed.init_process_group("gloo")
+    for kind in ("DeepSpeed", "FSDP"):
+        strategy = getattr(lightning.pytorch.strategies, f"{kind}Strategy")
+        trainer = lightning.Trainer(accelerator="cpu", logger=False)
+        trainer._accelerator_connector.strategy = strategy()  # Lightning requires a GPU for it
+        with rejected(f"{kind}Strategy"):
+            trainer.fit(lightning.LightningModule())
+    with rejected("a model with FSDP2"):
+        train(fully_shard(make_model()))
+    with rejected("FSDP"):
+        train(make_model(), "is_fsdp_enabled")
+    with rejected("DeepSpeed"):
+        train(make_model(), "is_deepspeed_enabled")
+
+
 def main(folder, trainer):
+    if trainer == "sharded":
+        check_sharded_trainings(folder)
+        return
     importlib.import_module(f"hora.recovery.{trainer}")
     train, cases = train_with_transformers, {
         "plain": {"save_strategy": "no"},
@@ -178,6 +260,7 @@ def main(folder, trainer):
     for name, case in cases.items():
         print("case:", name)
         check_resumption(train, folder, case)
+    check_skipped_training(train, folder, trainer)
 
 
 if __name__ == "__main__":

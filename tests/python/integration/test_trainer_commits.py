@@ -33,13 +33,18 @@ def run_job(python: str, *argv: str, **environ: str) -> tuple[list[tuple[int, in
     ("actions", "expected", "message"),
     [
         (["kill=1:3"], [(0, 0, 4), (1, 2, 8)], "resuming from the commit of step 2"),
-        (["kill=1:1", "skip", "skip"], [(1, 0, 8)], "the training data differ"),
+        (["kill=1:1", "skip"], [(1, 0, 8)], "differs from it in the loop variables"),
+        (["kill=1:3 random", "skip random"], [(1, 2, 8)], "resuming from the commit of step 2"),
+        (["kill=0:3 random", "random loaded"], [(0, 0, 4), (1, 0, 8)], "in the initial weights"),
         (["kill=0:3", "rate"], [(0, 0, 8), (1, 0, 16)], "this training differs from it in rate"),
         (["kill=1:3", "rate"], [(0, 0, 8), (1, 0, 16)], "have given other weights"),
         (["kill=0:3 full"], [(0, 0, 4), (1, 0, 8)], "rank 1 raised OSError: No space left"),
     ],
-    ids=["later fold", "skipped fold", "other settings", "other earlier result", "full disk"],
-)
+    ids=[
+        "later fold", "skipped fold", "unseeded", "other weights", "other settings",
+        "other earlier result", "full disk",
+    ],
+)  # fmt: skip
 def test_only_the_training_that_made_a_commit_resumes_from_it(actions, expected, message):
     trainings, stderr = run_job(forked_python(), "-np", "2", PROGRAM, *actions)
     assert trainings == expected, stderr

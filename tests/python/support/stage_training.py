@@ -5,6 +5,7 @@ Usage: stage_training.py ACTION ...
 Attempt n follows the nth ACTION, a list of words: "kill=FOLD:STEP" kills rank 1 after that step,
 "host=FOLD:STEP" kills the agent of rank 0, and "torn=FOLD:STEP" kills rank 1 just before it
 stores that commit. "skip" omits fold 0, "rate" doubles the rate, and "full" makes saving fail.
+"random" adds an unseeded bias, and "loaded" adds another constant in each attempt.
 """
 
 import os
@@ -14,6 +15,8 @@ import sys
 import torch
 import torch.distributed as dist
 from hora.recovery import commit_store
+from hora.recovery.fingerprints import data_digest
+from hora.recovery.script_position import position_of
 from hora.recovery.training_call import TrainingCall
 
 STEPS = 4
@@ -27,15 +30,17 @@ def kill(pid):
 
 
 def train(fold):
-    model = torch.nn.Linear(1, 1, bias=False).requires_grad_()
+    model = torch.nn.Linear(1, 1, bias="random" in WORDS)
     model.weight.data.zero_()
+    model.register_buffer("constant", torch.tensor(ATTEMPT * ("loaded" in WORDS)))
     data, rate, start = [float(fold + 1)] * 3, 2 if "rate" in WORDS else 1, 0
-    call = TrainingCall({"rate": str(rate)})
+    call = TrainingCall({"rate": str(rate)}, position_of(None), model)
+    call.data = data_digest([data])
     if call.checkpoint:
         start, weight = torch.load(call.checkpoint / "model")  # only rank 0 has written it
         model.weight.data.fill_(weight)
         assert (call.checkpoint / f"ranks/{1 - RANK}").read_text() == "x" * (1 - RANK) * start
-    call.begin(start, data)
+    call.begin(start)
     for step in range(start, STEPS):
 
         def save(directory, step=step):
