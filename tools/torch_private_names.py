@@ -16,7 +16,15 @@ from source_tree import Problem, SourceFile
 LIST = Path("python/hora/torch_patches/private_names.py")
 # These paths use PyTorch's objects without importing it. Other files may use other frameworks.
 _USES_TORCH = re.compile(r"python/hora/(torch|c10d|legacy_c10d|data/|membership/rendezvous/torch)")
-_STANDARD_LIBRARY = {"_asdict", "_exit", "_fields", "_getframe", "_make", "_replace"}
+_STANDARD_LIBRARY = {
+    "_asdict",
+    "_current_frames",
+    "_exit",
+    "_fields",
+    "_getframe",
+    "_make",
+    "_replace",
+}
 # The private names of Lightning and Transformers that hora.recovery uses.
 _TRAINERS = {
     "_DataFetcher", "_checkpoint_connector", "_load_from_checkpoint", "_load_state_dicts",
