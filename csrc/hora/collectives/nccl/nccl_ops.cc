@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/int_math.h"
 #include "hora/collectives/byte_stream_ops.h"
 #include "hora/cuda/capture_mode_guard.h"
 
@@ -38,10 +39,10 @@ std::uint64_t SizeOfAll(const std::vector<ByteStream>& streams) {
 }
 
 // Rounds up to 256 bytes, because kernels are faster on aligned addresses.
-std::uint64_t AlignUp256(std::uint64_t bytes) { return (bytes + 255) / 256 * 256; }
+std::uint64_t AlignUp256(std::uint64_t bytes) { return RoundUp(bytes, 256); }
 
 // Rounds up to the widest access of the copy kernels.
-std::uint64_t AlignUp16(std::uint64_t bytes) { return (bytes + 15) / 16 * 16; }
+std::uint64_t AlignUp16(std::uint64_t bytes) { return RoundUp(bytes, 16); }
 
 // Allocates with ncclMemAlloc, whose memory all GPUs and NVLink switches can access, or from the
 // runtime if NCCL is too old. All ranks have the same version and must use the same kind of memory,

@@ -105,9 +105,14 @@ bool DeviceLane::Close() {
   std::shared_ptr<Opened> opened = this->opened();
   if (opened == nullptr) return true;
   const TimePoint deadline = Now() + shutdown_timeout();
+  const auto is_idle_by = [&](TimePoint until) {
+    const Status status = DrainStream(*opened->runtime, opened->index, opened->stream.get(),
+                                      until - Now(), [] { return Status::Ok(); });
+    return status.ok() || status.code() == StatusCode::kInternal;  // a failed device runs nothing
+  };
   if (opened->nccl != nullptr) {
     const TimePoint abort_at = deadline - shutdown_timeout() / 2;
-    if (!WaitForStream(*opened, abort_at)) opened->nccl->Abort(ClosedError());
+    if (!is_idle_by(abort_at)) opened->nccl->Abort(ClosedError());
     opened->nccl->BeginShutdown();
     opened->nccl->AwaitShutdown(abort_at);
   }
@@ -115,7 +120,7 @@ bool DeviceLane::Close() {
     const std::lock_guard lock(mutex_);
     opened_.reset();
   }
-  const bool is_idle = WaitForStream(*opened, deadline);
+  const bool is_idle = is_idle_by(deadline);
   const bool nccl_done = opened->nccl == nullptr || opened->nccl->Shutdown(deadline);
   marked_.store(0);
   if (is_idle && nccl_done) return true;
@@ -131,13 +136,6 @@ bool DeviceLane::Close() {
 Status DeviceLane::ClosedError() const {
   return Error(StatusCode::kShutDown, "rank {}: {} has shut down",
                options_.global_ranks.Of(options_.rank), options_.name);
-}
-
-// Returns true if the stream is idle by `until`. A failed device counts as idle.
-bool DeviceLane::WaitForStream(Opened& opened, TimePoint until) const {
-  const Result<EventPool::Lease> end = device_->Mark(opened.stream.get());
-  const Status status = end ? opened.runtime->Await(**end, until) : end.error();
-  return status.ok() || status.code() == StatusCode::kInternal;
 }
 
 Status DeviceLane::Open() {

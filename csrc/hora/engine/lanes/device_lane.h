@@ -135,7 +135,6 @@ class DeviceLane {
   std::shared_ptr<Opened> opened() const;
   Status DropDone(Opened& opened);  // removes completed events; requires opened.mutex
   void RecordAbort(Opened& opened, const Status& cause);
-  bool WaitForStream(Opened& opened, TimePoint until) const;
   Status ClosedError() const;
   Duration shutdown_timeout() const;
 
