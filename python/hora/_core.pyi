@@ -317,10 +317,7 @@ def abort_group(group: int, message: str, is_exit: bool = False) -> None:
     """
 
 def disable_containment(group: int = 0) -> None:
-    """Makes the loss of any rank fail all process sets and messages of the job or group.
-
-    Aborted GPU operations then raise in ``wait_for_device``, instead of interrupting the script.
-    """
+    """Makes the loss of any rank fail all process sets and messages of the job or group."""
 
 class StoreServer:
     """The rendezvous store of a multi-host job, listening on ``address`` ("ip:port", 0 for any).
@@ -546,6 +543,12 @@ def shutdown() -> None:
     """Leaves the job; pending handles get ``ShutDownError``. Does nothing if not initialized.
 
     First waits for the GPU, and raises if operations that had returned are aborted meanwhile.
+    """
+
+def enable_async_completion() -> None:
+    """Lets the job's NCCL operations complete once they are enqueued.
+
+    If one is aborted later, the main thread raises the error at its next bytecode instruction.
     """
 
 def wait_for_device() -> None:

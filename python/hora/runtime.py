@@ -10,7 +10,12 @@ from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
 from hora._internal.descriptor_limit import raise_descriptor_limit
-from hora.config.env_vars import first_invalid_variable, normalize_env, unknown_variable_warnings
+from hora.config.env_vars import (
+    first_invalid_variable,
+    get_value,
+    normalize_env,
+    unknown_variable_warnings,
+)
 from hora.config.parsers import marks_cycles, timeline_path
 from hora.core.ops import forget_names, reset_sequence_counters
 from hora.errors import (
@@ -143,6 +148,8 @@ def _join(comm: Iterable[int] | Any) -> None:
         )
         if is_elastic():
             _core.disable_containment()
+        if _can_interrupt_script() and get_value("HORA_GPU_ASYNC_COMPLETION", os.environ) == "1":
+            _core.enable_async_completion()
     except HoraError as error:
         session.on_group_left()
         if not _is_peer_loss(error, bootstrap.generation):
@@ -168,6 +175,14 @@ def add_init_hook(hook: Callable[[], object]) -> None:
         _init_hooks.append(hook)
         if _core.is_initialized():
             hook()
+
+
+def _can_interrupt_script() -> bool:
+    """Returns whether an exception in the main thread can report a late failure on the GPU.
+
+    An elastic job could not recover from an exception at an arbitrary instruction.
+    """
+    return threading.current_thread() is threading.main_thread() and not is_elastic()
 
 
 def _is_peer_loss(error: HoraError, generation: int) -> bool:

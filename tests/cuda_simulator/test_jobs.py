@@ -55,7 +55,7 @@ for _ in range(2):
 # The last rank enqueues an allreduce behind a held kernel, and dies. The other ranks have enqueued
 # the allreduce too, so their streams wait until hora aborts the communicator.
 TRAINING = """
-import os, signal, sys, torch, cuda_simulator, hora.torch as hvd
+import os, signal, sys, time, torch, cuda_simulator, hora.torch as hvd
 
 hvd.init()
 device = hvd.set_device()
@@ -71,10 +71,11 @@ def die_once_during_an_allreduce():
     if dies:
         open(marker, "w").close()
         cuda_simulator.hold(torch.cuda.current_stream())
+    batches = hvd.metrics()["batches"]
     handle = hvd.allreduce_async_(values, name="last")
     if dies:
-        if os.environ["HORA_GPU_BACKEND"] == "nccl":
-            handle.wait()
+        while hvd.metrics()["batches"] == batches:
+            time.sleep(0.01)
         os.kill(os.getpid(), signal.SIGKILL)
     handle.wait().tolist()
 
@@ -120,7 +121,7 @@ def train_in_one_process(ranks: int, steps: int = 4) -> torch.Tensor:
 
 # --- GPUs that lag behind their hosts ---
 
-# The GPU of the last rank stops before the allreduce of one step, and all hosts run ahead.
+# The GPU of the last rank stops before the allreduce of one step. The hosts may run ahead.
 LAGGING = """
 import os, signal, threading, torch, cuda_simulator, hora.torch as hvd
 
@@ -170,12 +171,13 @@ def train(state):
         return
     while state.step < 2:
         dies = is_last and state.step == 1
-        train_step(state.step, lags=dies)
         if dies:
             after(1, os.kill, os.getpid(), signal.SIGKILL)
+        train_step(state.step, lags=dies)
         state.step += 1
-        if state.step <= {commits}:
-            state.commit()
+        if hvd.rank() == 0:
+            torch.save(model.weight.cpu(), path + ".own")
+        state.commit()
 
 train(state)
 if hvd.rank() == 0:
@@ -198,13 +200,56 @@ def test_rank_raises_instead_of_saving_the_result_of_an_aborted_allreduce(tmp_pa
     assert re.search("PeerFailedError: .*rank 1.* are invalid", result.stderr), result.stderr
 
 
-@pytest.mark.parametrize("commits", [2, 1], ids=["before a commit", "before the return"])
-def test_elastic_job_discards_a_step_whose_allreduce_was_aborted(tmp_path, commits):
-    script = LAGGING + COMMIT_EACH_STEP.format(commits=commits)
-    result = run(script, "horarun", "-np", "3", "--min-np", "2", FILE=str(tmp_path / "state"))
+def test_elastic_job_neither_saves_nor_commits_a_step_whose_allreduce_was_aborted(tmp_path):
+    horarun = ("horarun", "-np", "3", "--min-np", "2")
+    result = run(LAGGING + COMMIT_EACH_STEP, *horarun, FILE=str(tmp_path / "state"))
     assert result.returncode == 0 and "SIGKILL" in result.stderr, result.stderr
-    expected = 1, train_in_one_process(3, steps=1)
-    torch.testing.assert_close(torch.load(tmp_path / "state"), expected)
+    expected = train_in_one_process(3, steps=1)
+    torch.testing.assert_close(torch.load(tmp_path / "state"), (1, expected))
+    torch.testing.assert_close(torch.load(tmp_path / "state.own"), expected)
+
+
+# PyTorch's NCCL backend times out and aborts, and all ranks stay alive. Only rank 0 reads its GPU.
+TRAINER = """
+import datetime, os, sys, threading, torch, torch.distributed as dist, cuda_simulator
+from hora.recovery.training_call import TrainingCall
+
+dist.init_process_group("hora")
+rank = dist.get_rank()
+torch.cuda.set_device(rank)
+call, values = TrainingCall({}), torch.ones(1, device="cuda")
+if call.checkpoint:
+    if rank == 0:
+        print(torch.load(call.checkpoint / "values").item(), flush=True)
+    dist.barrier(call._store._group)
+    os._exit(0)
+
+def save(directory):
+    if rank == 0:
+        torch.save(values.cpu(), directory / "values")
+
+call.begin(0, None)
+dist.all_reduce(values)
+call.on_step_boundary(1, save)
+dist.set_timeout(datetime.timedelta(seconds=1))
+if rank == 1:
+    cuda_simulator.hold(torch.cuda.current_stream())
+dist.all_reduce(values.fill_(3))
+try:
+    call.on_step_boundary(2, save)
+except RuntimeError as error:
+    print(error, file=sys.stderr, flush=True)
+if rank == 1:
+    threading.Event().wait()  # rank 0 finishes its commit, and then fails the job
+os._exit(1)
+"""
+
+
+def test_trainer_does_not_commit_a_step_whose_allreduce_was_aborted():
+    horarun = ("horarun", "-np", "2", "--no-prefix", "--max-restarts", "1", "--commit-steps", "1")
+    result = run(TRAINER, *horarun, TORCH_NCCL_ASYNC_ERROR_HANDLING="2")
+    assert (result.returncode, result.stdout) == (0, "2.0\n"), result.stderr
+    assert "PyTorch's NCCL backend has failed on rank 0" in result.stderr
 
 
 # --- Process exit. The engine is never shut down, so its threads run until the process exits. ---

@@ -13,7 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from hora import _core
-from hora.errors import StallError
+from hora.errors import PeerFailedError, StallError
 from hora.torch.distributed import routing_group
 from hora.torch.distributed.collectives import backend_of
 from hora.torch_patches import replace_gloo
@@ -21,6 +21,7 @@ from process_groups import Recorder
 from torch import nn
 from torch._subclasses import FakeTensorMode
 from torch.nn.parallel import DistributedDataParallel
+from waiting import wait_until
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.depends_on_backend, pytest.mark.depends_on_size]
 TIMEOUT = timedelta(seconds=60)
@@ -379,8 +380,7 @@ def test_nothing_completes_or_blocks_while_the_stream_is_busy(on_engine, simulat
 def test_destroy_waits_for_the_gpu_or_raises(
     hvd, on_nccl, simulator, monkeypatch, finishes_in_time
 ):
-    """Only the engine's own NCCL backend completes an operation before its stream has run it."""
-    monkeypatch.setattr(dist, "is_nccl_available", lambda: False)
+    monkeypatch.setattr(dist, "is_nccl_available", lambda: False)  # selects the engine's NCCL
     group, values, stream = dist.new_group(timeout=TIMEOUT), cuda(1), torch.cuda.Stream()
     wait_for_gpu, leave_group, abort_group = (
         _core.wait_for_gpu,
@@ -388,10 +388,11 @@ def test_destroy_waits_for_the_gpu_or_raises(
         _core.abort_group,
     )
     dist.all_reduce(cuda(1), group=group)
+    batches = _core.metrics()["batches"]
     simulator.hold(stream)
     with torch.cuda.stream(stream):
         work = dist.all_reduce(values, group=group, async_op=True)
-        work.wait()  # returns once the operation is enqueued
+    wait_until(lambda: _core.metrics()["batches"] > batches, "the launch")
 
     def release_after_waiting(*arguments):
         is_idle = wait_for_gpu(*arguments)
@@ -403,7 +404,8 @@ def test_destroy_waits_for_the_gpu_or_raises(
         abort_group(*arguments)
 
     def leave(number):
-        assert work.is_completed() == finishes_in_time
+        with nullcontext() if finishes_in_time else pytest.raises(PeerFailedError):
+            work.wait(timedelta(seconds=5))
         hvd.barrier()
         simulator.release(stream)
         leave_group(number)

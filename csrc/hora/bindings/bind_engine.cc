@@ -227,12 +227,7 @@ void BindGroups(py::module_& module) {
       },
       py::arg("group"), py::arg("message"), py::arg("is_exit") = false);
   module.def(
-      "disable_containment",
-      [](int group) {
-        EngineOf(group)->DisableContainment();
-        // An exception at an arbitrary instruction could damage a process that must recover.
-        EngineOf(group)->device().SetLostResultsHandler(nullptr);
-      },
+      "disable_containment", [](int group) { EngineOf(group)->DisableContainment(); },
       py::arg("group") = 0);
 }
 
@@ -264,14 +259,17 @@ void BindEngine(py::module_& module) {
             .interfaces = std::move(interfaces),
             .is_recovery = is_recovery};
         InstallEngine(Start(std::move(options), Config::FromEnvironment(), check));
-        ResetLostResultsErrors();
-        CurrentEngine()->device().SetLostResultsHandler(ScheduleLostResultsError);
         SetPythonJob({.engine = CurrentEngine(), .hosts = std::move(hosts)});
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store") = "", py::arg("job_id") = "",
       py::arg("interfaces") = std::vector<std::string>(), py::arg("check") = py::none(),
       py::arg("is_recovery") = false, py::arg("hosts") = std::vector<int>());
+  module.def("enable_async_completion", [] {
+    ResetLostResultsErrors();
+    CurrentEngine()->device().SetLostResultsHandler(
+        {.is_active = RaisesLostResultsErrors, .report = ScheduleLostResultsError});
+  });
   module.def("shutdown", &ShutDownJob);
   module.def("wait_for_device", [] { RaiseIfError(WaitForDevice(*CurrentEngine())); });
   module.def(

@@ -147,7 +147,7 @@ DeviceMemorySource DeviceMemorySource::FromRuntime(std::shared_ptr<DeviceRuntime
 // The check after the last wait detects an abort that has released the stream.
 Status DrainStream(DeviceRuntime& runtime, int device, DeviceStream stream, Duration timeout,
                    const std::function<Status()>& check) {
-  constexpr Duration kCheckInterval = std::chrono::milliseconds(10);
+  constexpr Duration kCheckInterval = std::chrono::milliseconds(1);
   const Result<DeviceEvent> end = runtime.CreateEvent(device);
   if (!end) return end.error();
   const TimePoint began = Now();

@@ -418,6 +418,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
         _engine(_choice("HORA_GPU_BACKEND", "auto", ("auto", "prefer-nccl", "nccl", "staged"),
                         "the backend for GPU tensors: NCCL, or staging in host memory; auto: NCCL "
                         "within hosts where possible; prefer-nccl: also between hosts")),
+        _switch("HORA_GPU_ASYNC_COMPLETION", "an NCCL operation of `hora.torch` completes once it "
+                "is enqueued; 0: once the GPU has finished it, as in an elastic job", default=1),
         Variable("HORA_GPUS_PER_RANK", "all ranks see the same GPUs", "1 to 64",
                  "the number of GPUs that `horarun` assigns to each rank", int_in_range(1, 64)),
         _engine(Variable("HORA_NCCL_LIBRARY", "PyTorch's, else the system's", "a file",

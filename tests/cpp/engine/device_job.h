@@ -26,7 +26,8 @@ inline FakeNcclControl& FakeNccl() {
   return control;
 }
 
-// Runs the ranks, then checks that no device memory or NCCL resource has leaked.
+// Runs the ranks, then checks that no device memory or NCCL resource has leaked. Operations
+// complete once they are enqueued.
 class DeviceJob {
  public:
   // `backend` is HORA_GPU_BACKEND. With fewer devices than ranks, ranks share devices.
@@ -48,6 +49,7 @@ class DeviceJob {
       // Select by global rank, so that ranks on different hosts get different devices if possible.
       static_cast<void>(
           self.engine().device().Select(self.global_rank() % device_->device_count()));
+      self.engine().device().SetLostResultsHandler({.is_active = [] { return true; }});
       body(self);
     });
     if (leaks_) return;

@@ -292,7 +292,8 @@ TEST_F(DeviceLaneTest, AbortLosesOnlyTheResultsOfUnfinishedOperations) {
     std::latch all_returned(2);
     std::atomic<int> reports = 0;
     job.Run([&](RankContext& self) {
-      self.engine().device().SetLostResultsHandler([&](const Status&) { ++reports; });
+      self.engine().device().SetLostResultsHandler(
+          {.is_active = [] { return true; }, .report = [&](const Status&) { ++reports; }});
       RankContext gpu = self.OnDevice();
       std::vector<float> values(10, 1.0f);
       const auto handle = gpu.Allreduce("gpu", values);
@@ -307,6 +308,24 @@ TEST_F(DeviceLaneTest, AbortLosesOnlyTheResultsOfUnfinishedOperations) {
     });
     EXPECT_EQ(reports, is_finished ? 0 : 2);
   }
+}
+
+TEST_F(DeviceLaneTest, WithoutAHandlerAnOperationSucceedsOnlyOnceTheDeviceHasFinished) {
+  FakeNccl().delay_us = 50'000;
+  FakeNccl().faults.hang_at = 2;
+  DeviceJob job(2, 2, "nccl");
+  job.config().stall_abort = seconds(2);
+  job.Run([&](RankContext& self) {
+    self.engine().device().SetLostResultsHandler({});
+    RankContext gpu = self.OnDevice();
+    std::vector<float> values(10, 1.0f);
+    EXPECT_TRUE(gpu.WaitForHandle(gpu.Allreduce("finishes", values)).ok());
+    EXPECT_EQ(values, std::vector<float>(10, 2.0f));
+    const auto handle = gpu.Allreduce("hangs", values);
+    ExpectError(gpu.WaitForHandle(handle), StatusCode::kStalled, {"has not finished"});
+    gpu.WaitForDevice(*handle);
+    EXPECT_TRUE(self.set().lost_results().ok());
+  });
 }
 
 TEST_F(DeviceLaneTest, ShutdownReturnsIfTheDeviceHangs) {

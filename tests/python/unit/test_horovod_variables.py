@@ -16,7 +16,7 @@ from hora.launch.options.horovod_variables import (
 )
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs" / "guides" / "migrating-from-horovod.md"
-READ_BY_PYTHON = {"HORA_TIMELINE", "HORA_TIMELINE_MARK_CYCLES"}
+READ_BY_PYTHON = {"HORA_GPU_ASYNC_COMPLETION", "HORA_TIMELINE", "HORA_TIMELINE_MARK_CYCLES"}
 
 
 @pytest.mark.parametrize(
@@ -43,6 +43,7 @@ READ_BY_PYTHON = {"HORA_TIMELINE", "HORA_TIMELINE_MARK_CYCLES"}
         ("AUTOTUNE_STEPS_PER_SAMPLE", "10", {"HORA_AUTOTUNE_STEPS_PER_SAMPLE": "10"}),
         ("AUTOTUNE_BAYES_OPT_MAX_SAMPLES", "20", {"HORA_AUTOTUNE_MAX_SAMPLES": "20"}),
         ("START_TIMEOUT", "30", {"HORA_START_TIMEOUT_SECONDS": "30"}),
+        ("ENABLE_ASYNC_COMPLETION", "1", {"HORA_GPU_ASYNC_COMPLETION": "1"}),
         ("DYNAMIC_PROCESS_SETS", "1", {}),
         ("TIMELINE", "", {}),
         ("WITH_PYTORCH", "1", {}),

@@ -2,6 +2,7 @@
 
 #include <pybind11/pybind11.h>
 
+#include <atomic>
 #include <mutex>
 #include <utility>
 
@@ -14,7 +15,7 @@ namespace {
 struct ScheduledError {
   std::mutex mutex;
   Status error HORA_GUARDED_BY(mutex);
-  bool is_suppressed = false;  // guarded by the GIL
+  std::atomic<bool> is_suppressed = false;
 };
 
 ScheduledError& Scheduled() {
@@ -45,9 +46,11 @@ void ScheduleLostResultsError(const Status& error) {
   if (is_first && Py_IsInitialized() != 0) Py_AddPendingCall(RaiseInMainThread, nullptr);
 }
 
+bool RaisesLostResultsErrors() { return !Scheduled().is_suppressed; }
+
 void RaiseScheduledLostResultsError() {
   const Status error = ExchangeScheduledError(Status::Ok());
-  if (!Scheduled().is_suppressed) RaiseIfError(error);
+  if (RaisesLostResultsErrors()) RaiseIfError(error);
 }
 
 void SuppressLostResultsErrors() { Scheduled().is_suppressed = true; }

@@ -11,12 +11,15 @@ namespace hora::bindings {
 
 // Schedules the error. Callable from any thread without the GIL, and does not block.
 void ScheduleLostResultsError(const Status& error);
+// Returns false while errors are suppressed. Callable in the same way.
+bool RaisesLostResultsErrors();
 
 // The functions below require the GIL.
 
 // Raises the scheduled error now, unless it is suppressed.
 void RaiseScheduledLostResultsError();
-// Suppresses current and future errors, because the script knows that the job has failed.
+// Suppresses current and future errors, because the script knows that the job has failed. If it
+// continues, its GPU operations wait for the device.
 void SuppressLostResultsErrors();
 // Forgets the error and the suppression of the previous engine.
 void ResetLostResultsErrors();

@@ -406,12 +406,27 @@ Result<EventPool::Lease> DeviceLane::Mark() {
   Result<EventPool::Lease> mark = device_->Mark(stream());
   if (!mark) return mark;
   Opened& opened = *opened_;
+  if (opened.nccl != nullptr && !device_->CanReportLostResults()) {
+    if (Status status = AwaitNccl(opened); !status.ok()) return Fail(std::move(status));
+    return mark;
+  }
   const std::lock_guard lock(opened.mutex);
   if (opened.nccl != nullptr && !opened.nccl_failure.ok()) return Fail(opened.nccl_failure);
   if (Status status = DropDone(opened); !status.ok()) return Fail(std::move(status));
   opened.marks.push_back({*mark, Now()});
   marked_.store(opened.marks.size());
   return mark;
+}
+
+// Holding the launch lock meanwhile is safe, because all ranks are launching the same operation.
+Status DeviceLane::AwaitNccl(Opened& opened) {
+  const PreemptionHooks& preemption = options_.preemption;
+  return DrainStream(*opened.runtime, opened.index, opened.stream.get(), options_.timeout, [&] {
+    if (preemption.requested && preemption.requested()) {
+      if (Status status = preemption.yield(); !status.ok()) return status;
+    }
+    return opened.nccl->Check();
+  });
 }
 
 // If recording the event fails, the device has failed and has no work to wait for.

@@ -59,7 +59,7 @@ struct DeviceLaneOptions {
 //
 // The methods from is_busy through Abort are thread-safe. All other methods are called by the
 // thread that runs the lane, and wait for the device only in staged operations, LockLaunchesFor,
-// Close, and when a buffer grows.
+// Mark, Close, and when a buffer grows.
 class DeviceLane {
  public:
   // `host` is the same lane's backend for host memory. It and options.across must outlive this
@@ -91,7 +91,8 @@ class DeviceLane {
   // error is fatal to the set.
   Result<LaunchGuard> LockLaunchesFor(const OpParams& params);
   // Records an event on the stream, which Check monitors until it completes. Fails once NCCL is
-  // aborted, because the event would then complete without a result.
+  // aborted, because the event would then complete without a result. If the lane uses NCCL and
+  // DeviceContext::CanReportLostResults is false, also waits for the event.
   Result<EventPool::Lease> Mark();
   // Returns a reusable buffer for a rank that has called join() and therefore has no tensors.
   Result<std::span<std::byte>> Scratch(std::size_t bytes);
@@ -133,6 +134,7 @@ class DeviceLane {
   void LogSelection(const Opening& opening) const;
   Result<std::vector<std::string>> Exchange(std::string_view local);
   std::shared_ptr<Opened> opened() const;
+  Status AwaitNccl(Opened& opened);
   Status DropDone(Opened& opened);  // removes completed events; requires opened.mutex
   void RecordAbort(Opened& opened, const Status& cause);
   Status ClosedError() const;

@@ -125,9 +125,14 @@ void DeviceContext::SetLostResultsHandler(LostResultsHandler handler) {
   on_lost_results_ = std::move(handler);
 }
 
+bool DeviceContext::CanReportLostResults() const {
+  const std::lock_guard lock(mutex_);
+  return on_lost_results_.is_active && on_lost_results_.is_active();
+}
+
 void DeviceContext::ReportLostResults(const Status& error) {
   const std::lock_guard lock(mutex_);
-  if (on_lost_results_) on_lost_results_(error);
+  if (on_lost_results_.report) on_lost_results_.report(error);
 }
 
 Result<std::shared_ptr<std::byte>> DeviceContext::AllocateResult(std::size_t bytes,

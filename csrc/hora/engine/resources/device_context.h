@@ -50,10 +50,16 @@ class DeviceContext {
   // Calls `empty_cache` to recover from an out-of-memory error. May wait for the device.
   void EmptyAllocatorCache();
 
-  // `handler`, which may be empty, receives DeviceLane::lost_results before the abort lets the
-  // program read those results. It runs on any thread and must not block.
-  using LostResultsHandler = std::function<void(const Status&)>;
+  // An abort of NCCL releases the streams, and the program then reads invalid results. An operation
+  // therefore completes before the device has finished it only while a handler can interrupt the
+  // program. Both functions run on any thread and must not block.
+  struct LostResultsHandler {
+    std::function<bool()> is_active;
+    // Receives DeviceLane::lost_results before the abort.
+    std::function<void(const Status&)> report;
+  };
   void SetLostResultsHandler(LostResultsHandler handler);
+  bool CanReportLostResults() const;
   void ReportLostResults(const Status& error);
 
  private:

@@ -15,6 +15,7 @@ from hora.errors import UsageError
 
 # Defaults that restore Horovod's behavior where hora deliberately differs.
 HOROVOD_DEFAULTS: Mapping[str, str] = {
+    "HORA_GPU_ASYNC_COMPLETION": "0",
     "HORA_JOIN_DIVIDES_BY_SIZE": "1",
     "HORA_STALL_ABORT_SECONDS": "0",  # a rank may work without its peers for any length of time
 }

@@ -30,7 +30,8 @@ class Handle(_core.Handle, Generic[T]):
     negotiated the operation and it is enqueued, and then makes the current stream wait for it. The
     result is thus immediately usable on the stream that called ``wait``; another stream must
     synchronize with that stream or call ``wait`` itself. The tensors may be released at any time:
-    their memory is not reused until the GPU has finished the operation.
+    their memory is not reused until the GPU has finished the operation. In an elastic job, or with
+    ``HORA_GPU_ASYNC_COMPLETION=0``, ``wait`` blocks until the GPU has finished.
     """
 
     # The common methods are in C++, so that a handle adds little time to a small operation.
@@ -48,7 +49,7 @@ class Handle(_core.Handle, Generic[T]):
         def wait(self, timeout: float | None = None) -> T:
             """Blocks until the operation completes, and returns its result or raises its error.
 
-            For CUDA tensors, blocks only until the operation is enqueued on the GPU.
+            For CUDA tensors, blocks by default only until the operation is enqueued on the GPU.
 
             Raises:
                 WaitTimeoutError: ``timeout`` seconds have passed. The operation continues, and
