@@ -18,6 +18,7 @@
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/engine/job_config.h"
+#include "hora/observe/time_account.h"
 #include "hora/parameter_server/client.h"
 #include "hora/parameter_server/key_sharding.h"
 #include "hora/parameter_server/server.h"
@@ -159,6 +160,7 @@ class PyParameterClient {
     }
     if (PyErr_Occurred() != nullptr) throw py::error_already_set();
     RaiseIfError(status);
+    ProcessAccount::Instance().AddCalls(1, Now());  // `hora status` counts it as progress
   }
 
   ParameterClient client_;

@@ -235,6 +235,7 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline, TimePoint 
   const WakeReason reason = WorkUntilDone(handle, deadline);
   const TimePoint end = Now();
   blocked.End(end);
+  ProcessAccount::Instance().SampleIfDue();
   // DirectCalls divides the time of a call later, when the verdict arrives.
   if (times.started.is_set() && !times.is_direct) {
     account_.AddTransfer(end - std::max(now, times.started.get()));
@@ -497,7 +498,7 @@ void ProcessSet::RecordArrivals(std::span<const ReadyOp> agreed, const LastArriv
       waited = std::max(waited, times.AwaitedUntil(now));
     }
   }
-  account_.AddCollectives(last.rank, agreed.size(), waited);
+  account_.AddCollectives(last.rank, agreed.size(), waited, now);
 }
 
 // Returns the operations that remain to be executed.
@@ -541,7 +542,7 @@ SharedResponse ProcessSet::TryFastAgreement(const Waiter& waiter) {
   const TimePoint now = is_last ? times.awaited.get() : Now();
   times.Agree(now);
   account_.AddCollectives(is_last ? rank() : fast_agreement_->LastRankOf(round()), 1,
-                          times.AwaitedUntil(now));
+                          times.AwaitedUntil(now), now);
   ++fast_agreements_;
   return negotiator_.cache().shared(slot);
 }

@@ -5,7 +5,9 @@
 
 #include <algorithm>
 #include <chrono>
+#include <deque>
 #include <map>
+#include <memory>
 #include <mutex>
 #include <string_view>
 #include <utility>
@@ -47,10 +49,17 @@ struct TimeoutRecord {
   std::string operations;  // a JSON list
 };
 
+// The totals of an engine's links, soon after an interval of the CallHistory has begun.
+struct LinkSample {
+  std::uint64_t interval;
+  std::vector<LinkTotals> links;
+};
+
 struct ReportedEngines {
   struct Entry {
     const Engine* engine;
     bool is_group;
+    std::deque<LinkSample> link_samples;
   };
 
   // Never destroyed. A forked child gets a new object, because a thread may hold the mutex.
@@ -59,6 +68,7 @@ struct ReportedEngines {
       pthread_atfork(nullptr, nullptr, [] {
         instance = new ReportedEngines();
         ProcessAccount::Instance().blocked.Reset();
+        std::construct_at(&ProcessAccount::Instance().history);
       });
       return new ReportedEngines();
     }();
@@ -71,6 +81,19 @@ struct ReportedEngines {
   std::mutex timeouts_mutex;  // acquired last
   std::vector<TimeoutRecord> timeouts;
 };
+
+// Runs on a thread that has waited for an operation, and therefore does not wait for a report.
+void SampleLinks() {
+  ReportedEngines& engines = ReportedEngines::Instance();
+  const std::unique_lock lock(engines.mutex, std::try_to_lock);
+  if (!lock.owns_lock()) return ProcessAccount::Instance().is_sample_due.store(true);
+  for (auto& [engine, is_group, samples] : engines.entries) {
+    if (engine->own_network() == nullptr) continue;
+    samples.push_back({ProcessAccount::Instance().history.interval(),
+                       engine->own_network()->group().transport->Received()});
+    if (samples.size() > CallHistory::kIntervals) samples.pop_front();
+  }
+}
 
 double InSeconds(Duration duration) { return Seconds(std::max(duration, Duration::zero())); }
 
@@ -105,10 +128,12 @@ std::string TimedOutOperations(const ProcessSet& set, TimePoint now) {
 // Writes the parts of one report.
 class ReportWriter {
  public:
-  ReportWriter(TimePoint now, bool is_complete) : now_(now), is_complete_(is_complete) {}
+  // The recent past begins with the interval `recent` of the CallHistory.
+  ReportWriter(TimePoint now, bool is_complete, std::uint64_t recent = 0)
+      : now_(now), is_complete_(is_complete), recent_(recent) {}
 
   void AddGroup(ProcessSet& set, bool is_group);
-  void AddLinks(const Engine& engine);
+  void AddLinks(const Engine& engine, const std::deque<LinkSample>& samples);
   // Returns a JSON list of the pending operations, or of only `message`, and their full count.
   std::pair<std::string, std::size_t> PendingOf(ProcessSet& set, const Handle* message = nullptr);
 
@@ -132,10 +157,12 @@ class ReportWriter {
   void AddOperation(const Operation& operation, const OperationTimes& times, ByAge& pending);
   std::size_t AddCollectives(ProcessSet& set, ByAge& pending);
   std::size_t AddMessages(const ProcessSet& set, const Handle* only, ByAge& pending);
-  std::string WaitsOf(const WaitTable& table, const RankMap& global_ranks, Duration& total) const;
+  std::string WaitsOf(const std::vector<WaitTable::Row>& rows, const RankMap& global_ranks) const;
+  std::string RecentWaitsOf(const ProcessSet& set) const;
 
   const TimePoint now_;
   const bool is_complete_;
+  const std::uint64_t recent_;
   std::vector<std::string> groups_;
   std::vector<std::string> links_;
   Duration present_wait_{};
@@ -151,10 +178,11 @@ void ReportWriter::AddOperation(const Operation& operation, const OperationTimes
   pending.emplace(
       operation.since,
       fmt::format(R"({{"name":{},"kind":"{}","call":{},"age_s":{:.6f},"waiter":{},)"
-                  R"("has_started":{},"waiting_for":{},"peer":{},"tag":{}}})",
+                  R"("waited_s":{:.6f},"has_started":{},"waiting_for":{},"peer":{},"tag":{}}})",
                   JsonString(operation.name), operation.kind, operation.call,
-                  InSeconds(now_ - operation.since), waiter, is_agreed,
-                  is_agreed ? "[]" : operation.waiting_for, operation.peer, operation.tag));
+                  InSeconds(now_ - operation.since), waiter, InSeconds(times.AwaitedUntil(now_)),
+                  is_agreed, is_agreed ? "[]" : operation.waiting_for, operation.peer,
+                  operation.tag));
 }
 
 std::size_t ReportWriter::AddCollectives(ProcessSet& set, ByAge& pending) {
@@ -205,17 +233,23 @@ std::pair<std::string, std::size_t> ReportWriter::PendingOf(ProcessSet& set,
   return {JsonList(pending), count};
 }
 
-std::string ReportWriter::WaitsOf(const WaitTable& table, const RankMap& global_ranks,
-                                  Duration& total) const {
+std::string ReportWriter::WaitsOf(const std::vector<WaitTable::Row>& rows,
+                                  const RankMap& global_ranks) const {
   std::vector<std::string> items;
-  for (const WaitTable::Row& row : table.Rows()) {
-    total += row.total;
-    if (items.size() == kMaxReportedRanks && !is_complete_) continue;
+  for (const WaitTable::Row& row : rows) {
+    if (items.size() == kMaxReportedRanks && !is_complete_) break;
     items.push_back(fmt::format(R"({{"rank":{},"count":{},"seconds":{:.6f},"longest_s":{:.6f}}})",
                                 global_ranks.Of(row.rank), row.count, InSeconds(row.total),
                                 InSeconds(row.longest)));
   }
   return JsonList(items);
+}
+
+std::string ReportWriter::RecentWaitsOf(const ProcessSet& set) const {
+  const WaitTable::Recent collectives = set.account().collectives().Since(recent_);
+  return fmt::format(R"({{"calls":{},"waited_for":{},"waited_for_messages":{}}})",
+                     collectives.count, WaitsOf(collectives.rows, set.global_ranks()),
+                     WaitsOf(set.account().messages().Since(recent_).rows, set.global_ranks()));
 }
 
 void ReportWriter::AddGroup(ProcessSet& set, bool is_group) {
@@ -230,29 +264,43 @@ void ReportWriter::AddGroup(ProcessSet& set, bool is_group) {
   const auto [pending, pending_count] = PendingOf(set);
   const GroupAccount& account = set.account();
   Duration waiting{};
-  const std::string collectives = WaitsOf(account.collectives(), set.global_ranks(), waiting);
-  const std::string messages = WaitsOf(account.messages(), set.global_ranks(), waiting);
+  const std::vector<WaitTable::Row> collectives = account.collectives().Rows();
+  const std::vector<WaitTable::Row> messages = account.messages().Rows();
+  for (const WaitTable::Row& row : collectives) waiting += row.total;
+  for (const WaitTable::Row& row : messages) waiting += row.total;
   groups_.push_back(fmt::format(
       R"({{"key":{},"name":{},"desc":{},"process_set":{},"ranks":{},"calls_issued":{},)"
       R"("has_failed":{},"pending_count":{},"pending":{},"timed_out":{},"calls":{},)"
-      R"("waiting_s":{:.6f},"transferring_s":{:.6f},"waited_for":{},"waited_for_messages":{}}})",
+      R"("waiting_s":{:.6f},"transferring_s":{:.6f},"waited_for":{},"waited_for_messages":{},)"
+      R"("recent":{}}})",
       JsonString(fmt::format("{}/{:x}", labels.name, members)), JsonString(labels.name),
       JsonString(labels.desc), is_group ? "null" : std::to_string(set.id()),
       JsonRanges(RankSet::AllOf(set.size()), set.global_ranks()), issued, !set.status().ok(),
       pending_count, pending, TimedOutOperations(set, now_), account.calls(), InSeconds(waiting),
-      InSeconds(account.transferring()), collectives, messages));
+      InSeconds(account.transferring()), WaitsOf(collectives, set.global_ranks()),
+      WaitsOf(messages, set.global_ranks()), RecentWaitsOf(set)));
 }
 
-void ReportWriter::AddLinks(const Engine& engine) {
+void ReportWriter::AddLinks(const Engine& engine, const std::deque<LinkSample>& samples) {
   if (engine.own_network() == nullptr) return;
   const JobGroup& job = engine.own_network()->group();
   const int own_host = job.layout.host_of(engine.topology().rank);
-  for (const LinkTotals& link : job.transport->Received()) {
+  const std::vector<LinkTotals> links = job.transport->Received();
+  // Without a sample, no thread has waited in the recent past, so no transfer has cost time.
+  const auto sample = std::ranges::lower_bound(samples, recent_, {}, &LinkSample::interval);
+  std::map<int, LinkTotals> earlier;
+  for (const LinkTotals& link : sample == samples.end() ? links : sample->links) {
+    earlier[link.peer] = link;
+  }
+  for (const LinkTotals& link : links) {
     if (job.layout.host_of(link.peer) == own_host) continue;
-    links_.push_back(
-        fmt::format(R"({{"rank":{},"host":{},"messages":{},"bytes":{},"seconds":{:.6f}}})",
-                    engine.global().global_ranks().Of(link.peer), JsonString(job.HostOf(link.peer)),
-                    link.messages, link.bytes, InSeconds(link.busy)));
+    const LinkTotals& before = earlier[link.peer];
+    links_.push_back(fmt::format(
+        R"({{"rank":{},"host":{},"messages":{},"bytes":{},"seconds":{:.6f},)"
+        R"("recent":[{},{},{:.6f}]}})",
+        engine.global().global_ranks().Of(link.peer), JsonString(job.HostOf(link.peer)),
+        link.messages, link.bytes, InSeconds(link.busy), link.messages - before.messages,
+        link.bytes - before.bytes, InSeconds(link.busy - before.busy)));
   }
 }
 
@@ -266,6 +314,28 @@ std::string RackOf(const Engine& engine) {
       names.empty() ? "null" : JsonString(names[static_cast<std::size_t>(racks[0])]));
 }
 
+// Returns the keys that divide the time from `start` to `end`.
+std::string TimeKeys(const TimeTotals& start, const TimeTotals& end, Duration present_wait) {
+  const Duration elapsed = end.now - start.now;
+  const Duration blocked = std::min(end.blocked - start.blocked, elapsed);
+  const Duration waiting = std::min(end.waiting - start.waiting + present_wait, blocked);
+  return fmt::format(R"("elapsed_s":{:.6f},"waiting_s":{:.6f},"transferring_s":{:.6f})",
+                     InSeconds(elapsed), InSeconds(waiting), InSeconds(blocked - waiting));
+}
+
+std::string RecentPastOf(const CallHistory::Summary& calls, const TimeTotals& end,
+                         Duration present_wait) {
+  const CallHistory::Mark& recent = calls.recent;
+  return fmt::format(
+      R"({{{},"calls":{},"earlier_calls":{},"earlier_s":{:.6f},"idle_s":{:.6f},)"
+      R"("step_pause_s":{:.6f},"longest_pause_s":{:.6f},"longest_pause_of_run_s":{:.6f}}})",
+      TimeKeys({recent.time, recent.blocked, recent.waiting}, end, present_wait),
+      calls.calls - recent.calls, recent.calls - calls.first.calls,
+      InSeconds(recent.time - calls.first.time), InSeconds(end.now - calls.last_call),
+      InSeconds(calls.step_pause), InSeconds(calls.longest_recent_pause),
+      InSeconds(calls.longest_pause));
+}
+
 }  // namespace
 
 void AddToReport(const Engine& engine, bool is_group) {
@@ -273,10 +343,13 @@ void AddToReport(const Engine& engine, bool is_group) {
   const std::lock_guard lock(engines.mutex);
   if (engines.entries.empty()) {
     engines.start = TimeTotals::Read();
+    ProcessAccount& account = ProcessAccount::Instance();
+    account.history.Start(engines.start.now, engines.start.blocked, engines.start.waiting);
+    account.sampler.store(SampleLinks);
     const std::lock_guard timeouts_lock(engines.timeouts_mutex);
     engines.timeouts.clear();
   }
-  engines.entries.push_back({&engine, is_group});
+  engines.entries.push_back({&engine, is_group, {}});
 }
 
 void RemoveFromReport(const Engine& engine) {
@@ -301,28 +374,26 @@ std::string ReportOfThisRank(bool is_complete) {
   const std::lock_guard lock(engines.mutex);
   const TimeTotals end = TimeTotals::Read();
   const TimeTotals start = engines.entries.empty() ? end : engines.start;
-  ReportWriter writer(end.now, is_complete);
+  const CallHistory::Summary calls = ProcessAccount::Instance().history.Read(end.now);
+  ReportWriter writer(end.now, is_complete, calls.recent.interval);
   int rank = -1, size = 0;
   std::string rack = "null";
-  for (const auto& [engine, is_group] : engines.entries) {
+  for (const auto& [engine, is_group, link_samples] : engines.entries) {
     for (const auto& set : engine->Sets()) writer.AddGroup(*set, is_group);
-    writer.AddLinks(*engine);
+    writer.AddLinks(*engine, link_samples);
     if (engine->topology().size <= size) continue;
     size = engine->topology().size;
     if (engine->own_network() != nullptr) rack = RackOf(*engine);
     rank = engine->global().global_ranks().Of(engine->topology().rank);
   }
-  const Duration elapsed = end.now - start.now;
-  const Duration blocked = std::min(end.blocked - start.blocked, elapsed);
-  const Duration waiting = std::min(end.waiting - start.waiting + writer.present_wait(), blocked);
   return fmt::format(
-      R"({{"rank":{},"size":{},"host":{},"pid":{},"elapsed_s":{:.6f},"waiting_s":{:.6f},)"
-      R"("transferring_s":{:.6f},"is_blocked":{},"total_wait_s":{:.6f},"total_transfer_s":{:.6f},)"
-      R"("groups":{},"links":{},"rack":{}}})",
-      rank, size, JsonString(HostName()), getpid(), InSeconds(elapsed), InSeconds(waiting),
-      InSeconds(blocked - waiting), ProcessAccount::Instance().blocked.is_blocked(),
-      InSeconds(end.waiting - start.waiting), InSeconds(end.transferring - start.transferring),
-      JsonList(writer.groups()), JsonList(writer.links()), rack);
+      R"({{"rank":{},"size":{},"host":{},"pid":{},{},"is_blocked":{},"total_wait_s":{:.6f},)"
+      R"("total_transfer_s":{:.6f},"groups":{},"links":{},"rack":{},"recent":{}}})",
+      rank, size, JsonString(HostName()), getpid(), TimeKeys(start, end, writer.present_wait()),
+      ProcessAccount::Instance().blocked.is_blocked(), InSeconds(end.waiting - start.waiting),
+      InSeconds(end.transferring - start.transferring), JsonList(writer.groups()),
+      JsonList(writer.links()), rack,
+      engines.entries.empty() ? "null" : RecentPastOf(calls, end, writer.present_wait()));
 }
 
 }  // namespace hora

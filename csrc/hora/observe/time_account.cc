@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <functional>
+#include <span>
 #include <utility>
 
 namespace hora {
@@ -20,6 +21,22 @@ std::uint64_t ToHighBits(Duration duration) {
 }
 
 std::uint64_t ToHighBits(TimePoint time) { return ToHighBits(time.time_since_epoch()); }
+
+constexpr std::size_t kMaxRowsPerInterval = 32;
+
+void AddRow(const WaitTable::Row& row, std::vector<WaitTable::Row>& by_rank) {
+  WaitTable::Row& sum = by_rank[static_cast<std::size_t>(row.rank)];
+  sum = {row.rank, sum.count + row.count, sum.total + row.total,
+         std::max(sum.longest, row.longest)};
+}
+
+WaitTable::Recent SortedRows(std::vector<WaitTable::Row> rows) {
+  std::erase_if(rows, [](const WaitTable::Row& row) { return row.count == 0; });
+  std::ranges::stable_sort(rows, std::greater<>(), &WaitTable::Row::total);
+  std::uint64_t count = 0;
+  for (const WaitTable::Row& row : rows) count += row.count;
+  return {count, std::move(rows)};
+}
 
 }  // namespace
 
@@ -56,7 +73,24 @@ ProcessAccount& ProcessAccount::Instance() {
   return account;
 }
 
+void ProcessAccount::AddCalls(std::uint64_t calls, TimePoint now) {
+  if (calls == 0 || !history.Add(calls, now)) return;
+  history.EndInterval(now, blocked.Total(now), Duration(waiting.load()));
+  is_sample_due.store(true);
+}
+
+void ProcessAccount::SampleIfDue() {
+  if (!is_sample_due.load(kUnordered) || !is_sample_due.exchange(false)) return;
+  if (const auto sample = sampler.load()) sample();
+}
+
+WaitTable::WaitTable(int size)
+    : cells_(static_cast<std::size_t>(size)),
+      interval_(ProcessAccount::Instance().history.interval()) {}
+
 void WaitTable::Add(int rank, std::uint64_t operations, Duration waited) {
+  const std::uint64_t interval = ProcessAccount::Instance().history.interval();
+  if (interval != interval_) BeginInterval(interval);
   Cell& cell = cells_[static_cast<std::size_t>(rank)];
   cell.count.store(cell.count.load(kUnordered) + operations, kUnordered);
   if (waited <= Duration::zero()) return;
@@ -65,24 +99,71 @@ void WaitTable::Add(int rank, std::uint64_t operations, Duration waited) {
   ProcessAccount::Instance().waiting.fetch_add(waited.count(), kUnordered);
 }
 
-std::vector<WaitTable::Row> WaitTable::Rows() const {
-  std::vector<Row> rows;
+void WaitTable::BeginInterval(std::uint64_t interval) {
+  const std::lock_guard lock(mutex_);
+  std::vector<Row> by_rank(cells_.size());
+  AddCellsTo(by_rank);
+  const auto [count, rows] = SortedRows(std::move(by_rank));
+  earlier_.resize(cells_.size());
+  for (const Row& row : rows) {
+    AddRow(row, earlier_);
+    Cell& cell = cells_[static_cast<std::size_t>(row.rank)];
+    cell.count.store(0, kUnordered);
+    cell.total.store(Duration::zero(), kUnordered);
+    cell.longest.store(Duration::zero(), kUnordered);
+  }
+  const auto kept = std::span(rows).first(std::min(rows.size(), kMaxRowsPerInterval));
+  past_.push_back({interval_, {count, std::vector<Row>(kept.begin(), kept.end())}});
+  if (past_.size() > CallHistory::kIntervals) past_.pop_front();
+  interval_ = interval;
+}
+
+void WaitTable::AddCellsTo(std::vector<Row>& by_rank) const {
   for (std::size_t rank = 0; rank < cells_.size(); ++rank) {
     const auto& [count, total, longest] = cells_[rank];
-    if (count.load() != 0) rows.push_back({static_cast<int>(rank), count, total, longest});
+    AddRow({static_cast<int>(rank), count, total, longest}, by_rank);
   }
-  std::ranges::stable_sort(rows, std::greater<>(), &Row::total);
-  return rows;
+}
+
+std::vector<WaitTable::Row> WaitTable::Rows() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<Row> by_rank = earlier_;
+  by_rank.resize(cells_.size());
+  AddCellsTo(by_rank);
+  return SortedRows(std::move(by_rank)).rows;
+}
+
+WaitTable::Recent WaitTable::Since(std::uint64_t interval) const {
+  const std::lock_guard lock(mutex_);
+  std::vector<Row> by_rank(cells_.size());
+  if (interval_ >= interval) AddCellsTo(by_rank);
+  std::uint64_t omitted = 0;
+  for (const Past& past : past_) {
+    if (past.interval < interval) continue;
+    omitted += past.waits.count;
+    for (const Row& row : past.waits.rows) {
+      AddRow(row, by_rank);
+      omitted -= row.count;
+    }
+  }
+  Recent recent = SortedRows(std::move(by_rank));
+  recent.count += omitted;
+  return recent;
 }
 
 // The last rank waits only for control messages, which are a part of the transfer.
-void GroupAccount::AddCollectives(int last, std::uint64_t operations, Duration waited) {
+void GroupAccount::AddCollectives(int last, std::uint64_t operations, Duration waited,
+                                  TimePoint now) {
   calls_.store(calls_.load(kUnordered) + operations, kUnordered);
   if (last == rank_ || last == kUnknownRank) AddTransfer(std::exchange(waited, Duration::zero()));
   if (last != kUnknownRank) collectives_.Add(last, operations, waited);
+  ProcessAccount::Instance().AddCalls(operations, now);
 }
 
-void GroupAccount::AddMessage(int peer, Duration waited) { messages_.Add(peer, 1, waited); }
+void GroupAccount::AddMessage(int peer, Duration waited, TimePoint now) {
+  messages_.Add(peer, 1, waited);
+  ProcessAccount::Instance().AddCalls(1, now);
+}
 
 void GroupAccount::AddTransfer(Duration duration) {
   if (duration <= Duration::zero()) return;

@@ -3,9 +3,12 @@
 
 #include <atomic>
 #include <cstdint>
+#include <deque>
+#include <mutex>
 #include <vector>
 
 #include "hora/base/clock.h"
+#include "hora/observe/call_history.h"
 
 namespace hora {
 
@@ -31,13 +34,23 @@ class BlockedTime {
 struct ProcessAccount {
   static ProcessAccount& Instance();
 
+  // Counts calls for which all ranks have arrived, after their waits have been added.
+  void AddCalls(std::uint64_t calls, TimePoint now);
+  // Runs `sampler` if an interval has ended since it last ran. The caller must not hold the lock of
+  // a transport.
+  void SampleIfDue();
+
+  CallHistory history;
+  // Records figures that other components keep, once per interval of the history.
+  std::atomic<void (*)()> sampler{nullptr};
+  std::atomic<bool> is_sample_due{false};
   BlockedTime blocked;
   std::atomic<Duration::rep> waiting{0};
   std::atomic<Duration::rep> transferring{0};
 };
 
 // The waits of this rank, by the rank that ended them. One thread at a time may call Add, and any
-// thread may read.
+// thread may read. Add takes a lock once per interval of the process's CallHistory.
 class WaitTable {
  public:
   struct Row {
@@ -47,11 +60,18 @@ class WaitTable {
     Duration longest{};
   };
 
-  explicit WaitTable(int size) : cells_(static_cast<std::size_t>(size)) {}
+  struct Recent {
+    std::uint64_t count = 0;  // also covers the ranks that `rows` omits
+    std::vector<Row> rows;
+  };
+
+  explicit WaitTable(int size);
 
   // Counts `operations` for which `rank` arrived last, after this rank had waited for `waited`.
   void Add(int rank, std::uint64_t operations, Duration waited);
   std::vector<Row> Rows() const;  // those with a count, the longest total first
+  // Returns the waits from the start of an interval on. Each interval keeps only its longest rows.
+  Recent Since(std::uint64_t interval) const;
 
  private:
   struct Cell {
@@ -60,7 +80,19 @@ class WaitTable {
     std::atomic<Duration> longest{};
   };
 
-  std::vector<Cell> cells_;
+  struct Past {
+    std::uint64_t interval = 0;
+    Recent waits;
+  };
+
+  void BeginInterval(std::uint64_t interval);
+  void AddCellsTo(std::vector<Row>& by_rank) const;
+
+  std::vector<Cell> cells_;   // the waits of interval_
+  mutable std::mutex mutex_;  // guards changes of the rest
+  std::uint64_t interval_;
+  std::vector<Row> earlier_;  // by rank, the sums before interval_; empty if there are none
+  std::deque<Past> past_;
 };
 
 // The figures of one group on one rank. A blocked thread is *waiting* until the last rank has
@@ -72,9 +104,9 @@ class GroupAccount {
   GroupAccount(int rank, int size) : rank_(rank), collectives_(size), messages_(size) {}
 
   // Counts agreed collectives. One thread at a time. `last` may be this rank or kUnknownRank.
-  void AddCollectives(int last, std::uint64_t operations, Duration waited);
-  void AddMessage(int peer, Duration waited);  // one thread at a time
-  void AddTransfer(Duration duration);         // thread-safe
+  void AddCollectives(int last, std::uint64_t operations, Duration waited, TimePoint now);
+  void AddMessage(int peer, Duration waited, TimePoint now);  // one thread at a time
+  void AddTransfer(Duration duration);                        // thread-safe
 
   std::uint64_t calls() const { return calls_.load(); }
   Duration transferring() const { return Duration(transferring_.load()); }

@@ -2,16 +2,40 @@
 
 from __future__ import annotations
 
+import itertools
 import re
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from hora._internal.stack_trace import is_library
+
+DATA_LOADER = "DataLoader"
+NEW_GROUP = "new_group"
 
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 _GRADIENT_REDUCTION = re.compile(
     r"/hora/(?:torch/optimizer/|torch/algorithms/|frameworks/(?:tensorflow/)?gradients\.py)"
     r'|/torch/(?:autograd/|nn/parallel/distributed\.py", line \d+ in _pre_forward)'
 )
+# The calls that users know by name. The patterns match "file:function".
+_KNOWN_CALLS = {
+    DATA_LOADER: re.compile(r"/torch/utils/data/dataloader\.py:"),
+    NEW_GROUP: re.compile(r"/torch/distributed/distributed_c10d\.py:new_group$"),
+    "torch.save": re.compile(r"/torch/serialization\.py:save$"),
+    "torch.load": re.compile(r"/torch/serialization\.py:load$"),
+}
+_FRAMEWORK = re.compile(r"-packages/(?:hora|torch)/|/python/hora/")
+
+
+class Frame(NamedTuple):
+    """One frame of a stack."""
+
+    file: str
+    line: int
+    function: str
+
+    def __str__(self) -> str:
+        return f"{self.function} at {self.file}:{self.line}"
 
 
 class CallSite(NamedTuple):
@@ -24,18 +48,45 @@ class CallSite(NamedTuple):
 def call_site(stack: str, waiting_stack: str) -> CallSite:
     """Returns the frame in which ``stack`` differs first from the stack of a waiting rank.
 
-    The description adds the innermost frame of the user's code.
+    The description adds the innermost frame of the user's code, and a known call of PyTorch.
     """
-    frames, waiting = _frames(stack), _frames(waiting_stack)
+    frames = _frames(stack)
     gil = " and holds the GIL" if holds_gil(stack) else ""
     if not frames:
         return CallSite("", gil)
-    shared = 0
-    while shared < len(frames) - 1 and frames[shared : shared + 1] == waiting[shared : shared + 1]:
-        shared += 1
-    inner = [frame for frame in frames[shared + 1 :] if not is_library(frame[0])]
-    shown = [f"{name} at {file}:{line}" for file, line, name in [*inner[-1:], frames[shared]]]
+    shared = min(first_difference(frames, _frames(waiting_stack)), len(frames) - 1)
+    callees = frames[shared + 1 :]
+    own = [frame for frame in callees if not is_library(frame.file)][-1:]
+    known = [frame for frame in callees if _name_of(frame)][:1]
+    inner = sorted(own + known, key=callees.index, reverse=True)
+    shown = [_name_of(frame) or str(frame) for frame in [*inner, frames[shared]]]
     return CallSite(shown[-1], f"{gil}: it is in {', called from '.join(shown)}")
+
+
+def place_of(stack: str) -> str:
+    """Returns a known call of PyTorch, or else the user's innermost frame, or "" without frames."""
+    frames = _frames(stack)
+    own = [frame for frame in frames if not is_library(frame.file)] or frames
+    return known_call(stack) or (str(own[-1]) if own else "")
+
+
+def known_call(stack: str) -> str:
+    """Returns the name of the outermost well-known call in the stack, or ""."""
+    return next(filter(None, map(_name_of, _frames(stack))), "")
+
+
+def program_frames(stack: str) -> list[Frame]:
+    """Returns the frames of the script and its trainer, outermost first.
+
+    The loops, conditions and handlers of hora and PyTorch say nothing about the program.
+    """
+    return [frame for frame in _frames(stack) if not _FRAMEWORK.search(frame.file)]
+
+
+def first_difference(first: Sequence[object], second: Sequence[object]) -> int:
+    """Returns the length of the common prefix."""
+    pairs = zip(first, second, strict=False)
+    return sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))
 
 
 def holds_gil(stack: str) -> bool:
@@ -48,6 +99,11 @@ def reduces_gradients(stack: str) -> bool:
     return _GRADIENT_REDUCTION.search(stack) is not None
 
 
-def _frames(stack: str) -> list[tuple[str, str, str]]:
-    """Returns the file, the line and the function of each frame, outermost first."""
-    return _FRAME.findall(stack)[::-1]
+def _name_of(frame: Frame) -> str:
+    text = f"{frame.file}:{frame.function}"
+    return next((name for name, pattern in _KNOWN_CALLS.items() if pattern.search(text)), "")
+
+
+def _frames(stack: str) -> list[Frame]:
+    """Returns the frames, outermost first."""
+    return [Frame(file, int(line), name) for file, line, name in _FRAME.findall(stack)[::-1]]

@@ -18,10 +18,11 @@ from typing import NamedTuple
 from hora import _core
 from hora._internal.message_text import escape
 from hora._internal.stack_trace import frames_of_main_thread
+from hora.diagnosis.advice import uneven_batches
 from hora.diagnosis.call_site import reduces_gradients
 from hora.diagnosis.collect import collect_reports
 from hora.diagnosis.report import Pending, own_report
-from hora.diagnosis.wait_graph import WaitGraph, uneven_batches_advice
+from hora.diagnosis.wait_graph import WaitGraph
 
 _TIMEOUT_S = 2.0  # limits the delay of an error
 _COLLECT_TIMEOUT_S = 1.0
@@ -104,14 +105,20 @@ def explain_stall(message: str, cause: str, advice: str, only_faults: bool) -> s
 
 
 def explain_failure(message: str, is_mismatch: bool) -> str:
-    """Names uneven batch counts if a peer has left, or made another call, during a reduction."""
+    """Adds advice if a peer has shut down, or has made another call, during a reduction."""
     is_torch = _CALL_NUMBER.search(message) is not None
     if is_mismatch and not is_torch:  # the ranks have submitted the same name
         return message
     is_reducing = reduces_gradients(frames_of_main_thread())
     if not is_reducing and (is_mismatch or "gradients" not in message):
         return message
-    return f"{message.removesuffix('.')}. {uneven_batches_advice('a rank', is_torch)}"
+    advice = f"If the rank that shut down has finished its loop, {uneven_batches(is_torch)}"
+    if is_mismatch:  # the place of the other call is unknown
+        advice = (
+            "This rank was reducing gradients. Find the other call: it may be under a condition, "
+            "in an exception handler, or after a loop that the ranks leave at different steps."
+        )
+    return f"{message.removesuffix('.')}. {advice}"
 
 
 def _explain(own: _Rank) -> tuple[_Explanation | None, _SetDefault | None]:

@@ -13,9 +13,12 @@ from dataclasses import dataclass, field
 from statistics import fmean, median, median_high, median_low
 from typing import NamedTuple
 
+from hora._internal.message_text import ranks_text
 from hora.diagnosis.report import Report
 
-_MIN_SHARE = 0.1  # of the run
+_MIN_SHARE = 0.1  # of the period
+_MIN_WAITING_SHARE = 0.25  # of the typical rank's time, if no rank is the cause
+_MIN_TRANSFER_SHARE = 0.5
 _MIN_COST_S = 0.5
 _MIN_CALLS = 5
 _SLOWER_BY = 3.0  # the factor by which a slow link is slower than the others
@@ -33,11 +36,6 @@ class Conclusion:
     slow_hosts: tuple[str, ...] = ()  # a host with a slow link, or both ends of a slow link
     findings: tuple[str, ...] = ()
 
-    @property
-    def text(self) -> str:
-        """The findings as lines, or a sentence that says that there is none."""
-        return "\n".join(self.findings) or "No rank or link delays the job."
-
 
 def shares(report: Report) -> tuple[float, float, float]:
     """Returns the fractions of its time that a rank has spent computing, waiting, transferring."""
@@ -48,9 +46,9 @@ def shares(report: Report) -> tuple[float, float, float]:
     return max(0.0, 1 - waiting - transferring), waiting, transferring
 
 
-def analyze(reports: Iterable[Report]) -> Conclusion:
-    """Returns what has cost the job more than 10 % of its time. Reports may be missing."""
-    job = _Job([report for report in reports if report["rank"] >= 0])
+def analyze(reports: Iterable[Report], period: str = "the run") -> Conclusion:
+    """Returns what has cost the job more than 10 % of ``period``. Reports may be missing."""
+    job = _Job(reports, period)
     if len(job.hosts) < 2:
         return Conclusion()
     late = sorted(_late_ranks(job), reverse=True)
@@ -60,6 +58,34 @@ def analyze(reports: Iterable[Report]) -> Conclusion:
         slowest_rank=late[0].rank if late else None,
         slow_hosts=links[0].hosts if links else (),
         findings=tuple(finding.text for finding in findings),
+    )
+
+
+def describe_blocked_time(reports: Iterable[Report], period: str) -> str:
+    """Explains much waiting or transferring for which ``analyze`` finds no cause, or returns ""."""
+    job = _Job(reports, period)
+    waiting_s = median_low(job.recurring_wait_s.values() or [0.0])
+    # Long transfers end at different times on the ranks, which then wait in their next call.
+    if 2 * job.transferring_s > waiting_s:
+        blocked_s = job.transferring_s + waiting_s
+        is_costly = job.is_significant(blocked_s, _MIN_TRANSFER_SHARE)
+        return f"Communication has taken {job.describe_cost(blocked_s)}." if is_costly else ""
+    if not job.is_significant(waiting_s, _MIN_WAITING_SHARE):
+        return ""
+    share = f"{100 * waiting_s / job.elapsed_s:.0f} % of {period}"
+    waits = [(key, each) for late in job.waits.values() for (key, _), each in late.items()]
+    in_messages_s = sum(each.seconds for key, each in waits if key == _MESSAGES)
+    if in_messages_s > _MIN_WAITING_SHARE * sum(each.seconds for _, each in waits):
+        return (
+            f"The ranks wait for {share}, with much of it in send and recv, and no rank is the "
+            "cause. That is normal in a pipeline."
+        )
+    if busy := [rank for rank, own_s in job.recurring_wait_s.items() if own_s < waiting_s / 2]:
+        return f"Most ranks wait for {share}, but not {ranks_text(busy)}: the work is uneven."
+    return (
+        f"All ranks wait, typically for {share}, and the last rank changes from call to call: "
+        "the step times are uneven. Look for batches of different cost, garbage collection and "
+        "shared cores."
     )
 
 
@@ -103,12 +129,15 @@ class _Group:
 class _Job:
     """The figures of all reports, indexed for the analysis."""
 
-    def __init__(self, reports: list[Report]) -> None:
+    def __init__(self, all_reports: Iterable[Report], period: str) -> None:
+        reports = [report for report in all_reports if report["rank"] >= 0]
+        self.period = period
         self.hosts = {report["rank"]: report["host"] for report in reports}
         self.elapsed_s = median([report["elapsed_s"] for report in reports] or [0.0])
         self.transferring_s = median([report["transferring_s"] for report in reports] or [0.0])
         self.blocked_s: dict[int, float] = {}
         self.recurring_s: dict[int, float] = {}  # without the longest and the present wait
+        self.recurring_wait_s: dict[int, float] = {}  # also without the transfers
         self.groups: dict[str, _Group] = defaultdict(_Group)
         # By the rank that was late, and then by the group and the rank that waited.
         self.waits: dict[int, dict[tuple[str, int], _Waits]] = defaultdict(
@@ -120,31 +149,34 @@ class _Job:
 
     def _add(self, report: Report) -> None:
         rank, longest_s, present_s = report["rank"], 0.0, 0.0
+        # The recent past of each rank begins with one of its own calls.
+        scale = self.elapsed_s / report["elapsed_s"] if report["elapsed_s"] > 0 else 1.0
         for group in report["groups"]:
             self.groups[group["key"]].members.add(rank)
             self.groups[group["key"]].calls[rank] = group["calls"]
             tables = (group["key"], group["waited_for"]), (_MESSAGES, group["waited_for_messages"])
             for key, rows in tables:
                 for row in rows:
-                    waits = _Waits(row["count"], row["seconds"], row["longest_s"])
+                    waits = _Waits(row["count"], scale * row["seconds"], scale * row["longest_s"])
                     self.waits[row["rank"]][key, rank].add(waits)
                     longest_s = max(longest_s, waits.longest_s)
-            awaited = [each["age_s"] for each in group["pending"] if each["waiter"]]
+            awaited = [scale * each["age_s"] for each in group["pending"] if each["waiter"]]
             present_s = max([present_s, *awaited])
-        self.blocked_s[rank] = report["waiting_s"] + report["transferring_s"]
+        self.blocked_s[rank] = scale * (report["waiting_s"] + report["transferring_s"])
         self.recurring_s[rank] = max(0.0, self.blocked_s[rank] - longest_s - present_s)
+        self.recurring_wait_s[rank] = max(0.0, scale * report["waiting_s"] - longest_s - present_s)
         self.traffic += [
             _Traffic(link["host"], report["host"], link["bytes"], link["seconds"])
             for link in report["links"]
             if link["bytes"] >= _MIN_MESSAGE_BYTES * link["messages"] and link["seconds"] > 0
         ]
 
-    def is_significant(self, cost_s: float) -> bool:
-        return cost_s >= _MIN_COST_S and cost_s > _MIN_SHARE * self.elapsed_s
+    def is_significant(self, cost_s: float, share: float = _MIN_SHARE) -> bool:
+        return cost_s >= _MIN_COST_S and cost_s > share * self.elapsed_s
 
     def describe_cost(self, cost_s: float) -> str:
         seconds = f"{cost_s:.0f}" if cost_s >= 10 else f"{cost_s:.1f}"
-        return f"{seconds} s ({100 * min(1.0, cost_s / self.elapsed_s):.0f} % of the run)"
+        return f"{seconds} s ({100 * min(1.0, cost_s / self.elapsed_s):.0f} % of {self.period})"
 
 
 # --- Late ranks ----------------------------------------------------------------------------------

@@ -7,9 +7,11 @@ All ranks are global ranks. A blocked thread is *waiting* until the last rank ha
 from __future__ import annotations
 
 import json
-from typing import Literal, TypedDict
+from typing import Literal, TypedDict, cast
 
 from hora import _core
+
+MONITORED_BARRIER_TAG = -(2**31)  # see hora.torch.distributed.p2p
 
 Ranges = list[list[int]]  # half-open ranges of ranks: [[0, 2], [5, 6]] means 0, 1 and 5
 
@@ -23,6 +25,7 @@ class Pending(TypedDict):
     age_s: float
     # "main" while the main thread waits for it, otherwise "other" once any thread has waited.
     waiter: Literal["main", "other"] | None
+    waited_s: float  # since a thread began to wait for it
     has_started: bool  # all ranks have arrived
     waiting_for: Ranges  # for a collective, known only after a stall warning
     peer: int | None  # of a send or recv; None for any rank
@@ -36,6 +39,14 @@ class Waits(TypedDict):
     count: int
     seconds: float
     longest_s: float
+
+
+class RecentWaits(TypedDict):
+    """The figures of a group that have the same names, for the recent past."""
+
+    calls: int
+    waited_for: list[Waits]
+    waited_for_messages: list[Waits]
 
 
 class Group(TypedDict):
@@ -56,6 +67,7 @@ class Group(TypedDict):
     transferring_s: float
     waited_for: list[Waits]  # collectives, the longest total first
     waited_for_messages: list[Waits]  # sends and receives
+    recent: RecentWaits
 
 
 class Link(TypedDict):
@@ -66,6 +78,7 @@ class Link(TypedDict):
     messages: int
     bytes: int
     seconds: float  # during which at least one message was on its way
+    recent: tuple[int, int, float]  # the messages, bytes and seconds of the recent past
 
 
 class Rack(TypedDict):
@@ -73,6 +86,24 @@ class Rack(TypedDict):
 
     number: int
     label: str | None  # None if the racks were measured
+
+
+class RecentPast(TypedDict):
+    """The last 30 s or the last ten steps, whichever is longer. It begins with a call.
+
+    A call counts when all ranks have arrived. A pause is the time between two calls.
+    """
+
+    elapsed_s: float
+    waiting_s: float
+    transferring_s: float
+    calls: int
+    earlier_calls: int
+    earlier_s: float  # from the first call to the recent past
+    idle_s: float  # since the last call
+    step_pause_s: float  # the longest pause that recurs, or 0 if all pauses are insignificant
+    longest_pause_s: float
+    longest_pause_of_run_s: float
 
 
 class Report(TypedDict):
@@ -93,12 +124,32 @@ class Report(TypedDict):
     groups: list[Group]
     links: list[Link]
     rack: Rack | None  # None if the job has one rack
+    recent: RecentPast | None  # None if the process has no group
 
 
 def own_report(*, is_complete: bool = False) -> Report:
     """Returns this rank's report. By default, each list of ``Waits`` has at most 16 ranks."""
     report: Report = json.loads(_core.rank_report(is_complete))
     return report
+
+
+def recent_part(report: Report) -> Report:
+    """Returns the report as if the run had begun with the recent past."""
+    if not (past := report.get("recent")):  # the job may run an earlier version
+        return report
+    part = report.copy()
+    part["elapsed_s"] = past["elapsed_s"]
+    part["waiting_s"], part["transferring_s"] = past["waiting_s"], past["transferring_s"]
+    part["groups"] = [cast(Group, {**group, **group["recent"]}) for group in report["groups"]]
+    part["links"] = [link.copy() for link in report["links"]]
+    for link in part["links"]:
+        link["messages"], link["bytes"], link["seconds"] = link["recent"]
+    return part
+
+
+def is_monitored_barrier(pending: Pending) -> bool:
+    """Returns whether the operation is one of the messages of ``monitored_barrier``."""
+    return pending["tag"] == MONITORED_BARRIER_TAG
 
 
 def expand(ranges: Ranges) -> list[int]:

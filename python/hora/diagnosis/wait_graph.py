@@ -7,12 +7,13 @@ moment, so a cycle is a deadlock only if all of its waits began well before the 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from hora._internal.message_text import ranks_text
-from hora.diagnosis.call_site import CallSite, call_site, reduces_gradients
+from hora.diagnosis.advice import advise
+from hora.diagnosis.call_site import CallSite, call_site
 from hora.diagnosis.collect import ABSENCES, RankReport
 from hora.diagnosis.waits import Operation, Wait, find_waits
 
@@ -97,12 +98,23 @@ class WaitGraph:
         """The ranks of all deadlocks, without the ranks that only wait for one."""
         return sorted({rank for ranks in self._deadlocks.values() for rank in ranks})
 
-    def main_hang(self) -> Hang | None:
-        """Returns the longest chain to a deadlock, a failed root, or else the busiest root."""
+    @property
+    def blocked(self) -> list[int]:
+        """The ranks whose chain ends in a deadlock, or at a rank that cannot run."""
+        return sorted(
+            rank for rank in self._links if self._has_waited(rank) and self._is_fault(rank)
+        )
+
+    def main_hang(self, suspects: Container[int] | None = None) -> Hang | None:
+        """Returns the longest chain to a deadlock, a failed root, or else the busiest root.
+
+        If ``suspects`` is given, the waits of all other ranks are normal.
+        """
         chains: dict[int, list[int]] = defaultdict(list)  # by their root or cycle
         for rank, link in sorted(self._links.items()):
             is_uncertain = link.last in self._cycles and link.last not in self._deadlocks
-            if self.waits[rank].age_s >= _MIN_HANG_S and not is_uncertain:
+            is_suspect = suspects is None or rank in suspects
+            if is_suspect and self._has_waited(rank) and not is_uncertain:
                 is_cycle = link.last in self._cycles
                 chains[link.last if is_cycle else self._links[link.last].next].append(rank)
         if not chains:
@@ -137,6 +149,15 @@ class WaitGraph:
 
     def _state(self, rank: int) -> str:
         return self._reports[rank].state if rank in self._reports else "unresponsive"
+
+    def _has_waited(self, rank: int) -> bool:
+        return self.waits[rank].age_s >= _MIN_HANG_S
+
+    def _is_fault(self, rank: int) -> bool:
+        last = self._links[rank].last
+        if last in self._cycles:
+            return last in self._deadlocks
+        return self._state(self._links[last].next) != "ok"
 
     def _is_certain(self, rank: int) -> bool:
         wait = self.waits[rank]
@@ -237,14 +258,9 @@ class WaitGraph:
             text = f"This is a deadlock: {ranks} wait for each other."
         else:
             text = f"{ranks.capitalize()} appear to wait for each other."
-        reducing = [rank for rank in cycle if self._reduces_gradients(rank)]
-        finished = [rank for rank in cycle if rank not in reducing]
-        has_stacks = all(self._reports[rank].stack for rank in cycle)
-        is_one_group = len({self.waits[rank].operation.group for rank in cycle}) == 1
-        if reducing and (finished or not has_stacks) and (has_stacks or is_one_group):
-            text += f" {self._uneven_batches(reducing[0], finished)}"
-        else:
-            text += " Issue the operations in the same order on every rank."
+        advice = (self._advice(rank, is_cycle=True) for rank in cycle[:_MAX_STEPS])
+        default = "Issue the operations in the same order on every rank."
+        text += f" {next(filter(None, advice), default)}"
         return _Ending(text, [], f"cycle of {ranks}", first in self._deadlocks)
 
     def _end_at_root(self, last: int) -> _Ending:
@@ -261,20 +277,13 @@ class WaitGraph:
         if others := [rank for rank in roots if rank != root]:
             same = "not waiting either" if state == "ok" else "in the same state"
             text += f" {ranks_text(others).capitalize()} {'are' if others[1:] else 'is'} {same}."
-        is_late = state == "ok" and not reduces_gradients(self._reports[root].stack)
-        if (is_late or state == "exited") and self._reduces_gradients(last):
-            text += f" {self._uneven_batches(last, roots)}"
+        if state == "ok" and (advice := self._advice(last, is_cycle=False)):
+            text += f" {advice}"
         return _Ending(text, roots, f"rank {root} {state} {site.place}", state != "ok")
 
-    def _reduces_gradients(self, rank: int) -> bool:
-        """Without the rank's stack, assumes that an allreduce reduces gradients."""
-        stack, operation = self._reports[rank].stack, self.waits[rank].operation
-        is_likely = operation.kind == "allreduce" and (not stack or "grad" in operation.name)
-        return is_likely or reduces_gradients(stack)
-
-    def _uneven_batches(self, reducing: int, finished: Sequence[int]) -> str:
-        who = f"rank {finished[0]}" if len(finished) == 1 else "a rank"
-        return uneven_batches_advice(who, self.waits[reducing].operation.is_torch)
+    def _advice(self, rank: int, *, is_cycle: bool) -> str:
+        waiter, late = self._reports[rank], self._reports[self._links[rank].next]
+        return advise(waiter, self.waits[rank].operation, late, is_cycle=is_cycle)
 
 
 def _postorder(
@@ -290,12 +299,3 @@ def _postorder(
         else:
             visited.add(node)
             stack.append((node, iter(successors(node))))
-
-
-def uneven_batches_advice(who: str, is_torch: bool) -> str:
-    """Returns the remedy for a rank that has left its loop while others reduce gradients."""
-    join = "run the loop under DDP's join()" if is_torch else "call hvd.join() after the loop"
-    return (
-        f"If {who} has finished its loop, the ranks have uneven batch counts: make them equal, "
-        f"or {join}."
-    )

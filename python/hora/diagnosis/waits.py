@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from hora.diagnosis.report import Group, Pending, expand
+from hora.diagnosis.report import Group, Pending, Report, expand, is_monitored_barrier
 
 if TYPE_CHECKING:
     from hora.diagnosis.collect import RankReport
@@ -105,6 +105,22 @@ def find_waits(reports: Mapping[int, RankReport], with_timed_out: bool) -> dict[
     return waits
 
 
+def awaited_operation(report: Report) -> tuple[Pending, Group] | None:
+    """Returns the operation of the main thread, or else the oldest that any thread waits for."""
+    awaited = [(p, group) for group in report["groups"] for p in group["pending"] if p["waiter"]]
+    return max(
+        awaited, key=lambda each: (each[0]["waiter"] == "main", each[0]["age_s"]), default=None
+    )
+
+
+def activity_of(report: Report) -> str:
+    """Returns the name of the operation that blocks the rank, or "" if there is none."""
+    awaited = awaited_operation(report)
+    if awaited is None or (awaited[0]["waiter"] != "main" and _is_message(awaited[0])):
+        return ""
+    return _describe(awaited[0])
+
+
 def _group_text(group: Group) -> str:
     """Returns "group '1' (tensor_group)" or "process set 2", and "" for the global process set."""
     if group["process_set"] is not None:
@@ -144,18 +160,23 @@ def _matches(message: Pending, rank: int, peer: _Member) -> bool:
 
 
 def _operation(group: Group, pending: Pending, missing: frozenset[int]) -> Operation:
-    name, kind = pending["name"], pending["kind"]
-    if _is_message(pending):
-        description = f"{kind} with tag {pending['tag']}" if pending["tag"] else kind
-    elif pending["call"] or kind == "join":
-        description = name if pending["call"] else kind
-    else:
-        description = f"{kind} '{_shortened(name)}'"
+    name, kind, description = pending["name"], pending["kind"], _describe(pending)
     if where := _group_text(group):
         description += f" in {where}"
     is_torch = group["process_set"] is None
     needs_any = kind == "recv" and pending["peer"] is None
     return Operation(group["key"], name, kind, description, is_torch, missing, needs_any)
+
+
+def _describe(pending: Pending) -> str:
+    name, kind = pending["name"], pending["kind"]
+    if is_monitored_barrier(pending):
+        return "monitored_barrier"
+    if _is_message(pending):
+        return f"{kind} with tag {pending['tag']}" if pending["tag"] else kind
+    if pending["call"] or kind == "join":
+        return name if pending["call"] else kind
+    return f"{kind} '{_shortened(name)}'"
 
 
 def _is_message(pending: Pending) -> bool:

@@ -14,18 +14,16 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 TIMEOUT = timedelta(seconds=2)
-UNEVEN = "has finished its loop, the ranks have uneven batch counts: make them equal, or "
+UNEVEN = "the ranks have uneven batch counts: make them equal, or "
 
 
 @contextlib.contextmanager
-def step(name: str, idle_rank: int = -1) -> Iterator[None]:
-    """Starts on all ranks together. ``idle_rank`` then blocks outside of hora until the end."""
+def step(name: str) -> Iterator[None]:
+    """Starts on all ranks together. Each rank sets a key of the store when it has finished."""
     store = dist.distributed_c10d._get_default_store()
     dist.barrier()
     yield
     store.set(f"{name} {dist.get_rank()}", "")
-    if dist.get_rank() == idle_rank:
-        store.wait([f"{name} {rank}" for rank in range(3)])
     dist.barrier()
 
 
@@ -53,10 +51,12 @@ def ddp_waits_for_a_rank_that_has_finished(rank: int) -> None:
     model = DistributedDataParallel(torch.nn.Linear(1, 1), process_group=group)
     dist.distributed_c10d._set_pg_timeout(TIMEOUT, group)
     expected = rf"Rank 1 on \S+ is not waiting .* at \S+hang_ranks.py:\d+.*{UNEVEN}run .* join\(\)"
-    with step("idle", idle_rank=1):
-        if rank != 1:
+    with step("idle"):
+        for _ in range(rank != 1):
             with pytest.raises(RuntimeError, match=expected):
                 model(torch.ones(1)).sum().backward()
+        if rank == 1:
+            dist.distributed_c10d._get_default_store().wait(["idle 0", "idle 2"])
 
 
 def ddp_meets_another_call(rank: int) -> None:
@@ -66,7 +66,8 @@ def ddp_meets_another_call(rank: int) -> None:
     call = partial(dist.barrier, group) if rank == 2 else model(torch.ones(1)).sum().backward
     with step("mismatch"), pytest.raises(RuntimeError, match="ranks disagree") as error:
         call()
-    assert (UNEVEN in str(error.value)) == (rank != 2)
+    assert ("was reducing gradients. Find the other call" in str(error.value)) == (rank != 2)
+    assert UNEVEN not in str(error.value)
 
 
 def optimizer_waits_for_a_rank_that_has_shut_down(rank: int) -> None:

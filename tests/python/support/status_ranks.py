@@ -58,23 +58,6 @@ def hold_gil_and_allreduce(holder, fifo):
     allreduce()
 
 
-def prepare_training():
-    model = torch.nn.Linear(4, 4)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    if _state["is_horovod"]:
-        optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
-    else:
-        model = torch.nn.parallel.DistributedDataParallel(model)
-    _state.update(model=model, optimizer=optimizer)
-
-
-def train(batches):
-    for _ in range(batches):
-        _state["optimizer"].zero_grad()
-        _state["model"](torch.ones(4)).sum().backward()
-        _state["optimizer"].step()
-
-
 def deadlock():
     """Each of three ranks waits in another pair."""
     rank, name = _state["rank"], list(PAIRS)[_state["rank"]]

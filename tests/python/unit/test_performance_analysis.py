@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 from hora.diagnosis.collect import RankReport
 from hora.diagnosis.metrics import Metrics
-from hora.diagnosis.performance import Conclusion, analyze, shares
+from hora.diagnosis.performance import Conclusion, analyze, describe_blocked_time, shares
+from hora.diagnosis.report import recent_part
 from hora.diagnosis.summary import Summary
 
 LINES = Path(__file__).with_name("recorded_reports.jsonl").read_text().splitlines()
@@ -80,13 +81,13 @@ def test_accuses_nothing_in_recorded_healthy_jobs(case):
 
 def test_does_not_blame_the_waiting_ranks_if_the_late_rank_has_no_report():
     assert analyze(RECORDED["chain of groups"][:-1]) == Conclusion()
-    assert analyze([]).text == "No rank or link delays the job."
+    assert analyze([]) == Conclusion()
 
 
 def test_sentence_has_the_share_of_calls_and_the_cost():
     conclusion = analyze(job(4, 2, (950, 41), elapsed_s=128, host="h3"))
-    assert conclusion.text == (
-        "Rank 2 on h3 arrived last in 95 % of the calls and has cost 41 s (32 % of the run)."
+    assert conclusion.findings == (
+        "Rank 2 on h3 arrived last in 95 % of the calls and has cost 41 s (32 % of the run).",
     )
 
 
@@ -144,14 +145,42 @@ def test_names_both_ends_of_a_single_slow_link():
 
 def test_names_a_host_that_receives_slowly():
     links = {a + b: 50 if b == "c" else 2 for a in "abcd" for b in "abcd" if a != b}
-    assert analyze(with_links(links)).text.startswith("The link of c receives 480 Mbit/s")
+    assert analyze(with_links(links)).findings[0].startswith("The link of c receives 480 Mbit/s")
+
+
+def test_a_link_that_has_recovered_is_not_slow_in_the_recent_past():
+    reports = with_links({"ab": 2, "ba": 50})
+    for each in reports:
+        each["recent"] = {"elapsed_s": 30, "waiting_s": 0, "transferring_s": 20}
+        each["groups"][0]["recent"] = {}
+        each["links"][0]["recent"] = [100, 10**8, 0.2]
+    assert analyze(map(recent_part, reports)) == Conclusion()
+    reports[0]["links"][0]["recent"] = [100, 10**8, 15]
+    assert analyze(map(recent_part, reports)).slow_hosts == ("b", "a")
+
+
+def test_a_rank_with_a_shorter_period_is_not_late():
+    reports = [report(0, {1: (500, 50)}), report(1, {0: (350, 35)}, elapsed_s=70)]
+    assert analyze(reports) == Conclusion()
+
+
+def test_blocked_time_without_a_cause_is_described():
+    def describe(reports):
+        return describe_blocked_time(reports, "the run")
+
+    for case in "only transfers", "all links at 20 Mbit/s", "scatter at 20 Mbit/s":
+        assert describe(RECORDED[case]).startswith("Communication has taken "), case
+    assert describe(job(3, 1, (4, 60))) == (
+        "Most ranks wait for 45 % of the run, but not rank 1: the work is uneven."
+    )
+    assert describe(job(3, 1, (300, 60, 58))) == describe([]) == ""
 
 
 def test_finds_the_late_rank_among_1000():
     reports = job(1000, 617, (990, 40))
     for each in reports:
         each["host"] = f"h{each['rank'] // 8}"
-    assert analyze(reports).text.startswith("Rank 617 on h77 arrived last in 99 %")
+    assert analyze(reports).findings[0].startswith("Rank 617 on h77 arrived last in 99 %")
 
 
 def test_shares_sum_to_one():

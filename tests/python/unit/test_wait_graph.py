@@ -180,17 +180,14 @@ def test_a_rank_that_has_joined_is_not_missing() -> None:
     assert graph.waits[1].operation.missing == {2}
 
 
-def test_uneven_batches_are_named_while_gradients_are_reduced() -> None:
+def test_a_late_rank_gets_no_advice_without_evidence() -> None:
     waiting, late = job(group("a", [0, 1], pending("all_reduce #9", "allreduce", call=9)), [])
     script = '  File "t.py", line {} in main\n  File "t.py", line 50 in <module>\n'
     inner = '  File "/lib/python3/x.py", line 1 in write\n  File "t.py", line 3 in save\n'
     late = replace(late, stack=inner + script.format(30))
     place = "another rank: it is in save at t.py:3, called from main at t.py:30."
-    assert text_of([replace(waiting, stack=script.format(20)), late]).endswith(place)
-    assert text_of([replace(waiting, stack=BACKWARD + script.format(20)), late]).endswith(
-        f"{place} If rank 1 has finished its loop, the ranks have uneven batch counts: make them "
-        "equal, or run the loop under DDP's join()."
-    )
+    for stack in script.format(20), BACKWARD + script.format(20):
+        assert text_of([replace(waiting, stack=stack), late]).endswith(place)
 
 
 @pytest.mark.parametrize("is_cycle", [False, True])

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <chrono>
+#include <limits>
 #include <span>
 #include <string>
 #include <utility>
@@ -21,6 +22,8 @@ namespace hora::bindings::c10d {
 namespace py = pybind11;
 
 namespace {
+
+constexpr int kMonitoredBarrierTag = std::numeric_limits<int>::min();  // see p2p.py
 
 // Returns whether two receives could take the same message.
 bool Compete(const Route& a, const Route& b) {
@@ -123,8 +126,9 @@ class PointToPoint::Transfer final : public Operation {
   // A long wait for a message is normal, so the warning appears only if the wait leads to a
   // deadlock or to a rank that cannot run.
   void WarnAboutFault(Duration waited) const {
-    const std::string call =
-        fmt::format("{}{}", route_.is_send ? "send" : "recv", InGroupText(set_->labels()));
+    const char* const name = route_.is_send ? "send" : "recv";
+    const std::string call = (route_.tag == kMonitoredBarrierTag ? "monitored_barrier" : name) +
+                             InGroupText(set_->labels());
     const std::string peer = PeerText(*set_, route_);
     LogStall({.rank = set_->global_ranks().Of(set_->rank()),
               .text = fmt::format("{} has waited {:.1f} s for {}", call, Seconds(waited), peer),
@@ -180,17 +184,17 @@ void PointToPoint::Cancel(const Route& route, double waited_s) {
   const std::shared_ptr<ProcessSet> set = SetOrRaise(group_);
   const std::string peer = PeerText(*set, route);
   const std::string where = InGroupText(set->labels());
-  if (route.is_send) {
-    return RaiseIfError(set->CancelSend(
-        route.peer, Error(StatusCode::kStalled,
-                          "send timed out: {} has not received a message with tag {} for {:g} s{}",
-                          peer, route.tag, waited_s, where)));
+  std::string fault =
+      route.is_send ? fmt::format("send timed out: {} has not received a message with tag {}", peer,
+                                  route.tag)
+                    : fmt::format("recv timed out: no message with tag {} has arrived from {}",
+                                  route.tag, peer);
+  if (route.tag == kMonitoredBarrierTag) {
+    fault = fmt::format("monitored_barrier timed out: {} has not answered", peer);
   }
-  RaiseIfError(set->CancelReceives(
-      route.peer, route.tag,
-      Error(StatusCode::kStalled,
-            "recv timed out: no message with tag {} has arrived from {} for {:g} s{}", route.tag,
-            peer, waited_s, where)));
+  const Status error = Error(StatusCode::kStalled, "{} for {:g} s{}", fault, waited_s, where);
+  if (route.is_send) return RaiseIfError(set->CancelSend(route.peer, error));
+  RaiseIfError(set->CancelReceives(route.peer, route.tag, error));
   std::erase_if(overdue_, [&](const auto& overdue) { return Compete(overdue.second, route); });
 }
 

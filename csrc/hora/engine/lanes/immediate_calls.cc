@@ -109,7 +109,7 @@ bool ImmediateCalls::TryRun(const TensorEntry& entry, Times& times) {
   times.completed = Now();
   // A rank in another time namespace has another clock.
   times.started = std::min(exchange_.last_arrival(), times.completed);
-  account_.AddCollectives(exchange_.last_rank(), 1, times.started - times.created);
+  account_.AddCollectives(exchange_.last_rank(), 1, times.started - times.created, times.completed);
   account_.AddTransfer(times.completed - times.started);
   ProcessAccount::Instance().blocked.Add(times.completed - times.created);
   return true;

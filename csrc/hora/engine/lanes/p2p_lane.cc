@@ -82,7 +82,7 @@ Status P2pLane::Receive(int from, std::int32_t tag, std::span<std::byte> into,
 
 void P2pLane::Complete(Handle& handle, Status status, int peer) {
   const OperationTimes& times = handle.times();
-  if (status.ok()) account_.AddMessage(peer, times.AwaitedUntil(times.started.get()));
+  if (status.ok()) account_.AddMessage(peer, times.AwaitedUntil(times.started.get()), Now());
   handle.Complete(std::move(status), {.source = peer});
 }
 

@@ -12,6 +12,7 @@ from hora._internal.message_text import escape, ranks_text
 from hora._internal.stack_trace import is_library
 from hora.cli.status.jobs import Job
 from hora.cli.status.snapshot import RackStatus, RankStatus, Snapshot, hosts_text
+from hora.diagnosis.progress import duration_text
 
 _MAX_RANK_ROWS = 16  # a larger job gets a summary
 _MAX_SUMMARY_ROWS = 9
@@ -58,7 +59,7 @@ def _title(snapshot: Snapshot) -> str:
     if all(each.host for each in snapshot.ranks):
         parts[0] += f" on {_count(hosts, 'host')}"
     if snapshot.elapsed_s:
-        parts.append(f"running for {_duration(snapshot.elapsed_s)}")
+        parts.append(f"running for {duration_text(snapshot.elapsed_s)}")
     return ", ".join(filter(None, [*parts, snapshot.command]))
 
 
@@ -107,7 +108,7 @@ def _row(ranks: Sequence[RankStatus]) -> list[str]:
         numbers if len(numbers) <= _MAX_RANKS_COLUMN else f"{len(ranks)} ranks",
         _shortened(escape(hosts_text([each.host for each in ranks])), _MAX_HOST_COLUMN) or "-",
         *(f"{100 * statistics.median(column):.0f} %" if column else "-" for column in known),
-        _duration(max(ages)) if ages else "-",
+        duration_text(max(ages)) if ages else "-",
         activities.pop() if len(activities) == 1 else "(various)",
     ]
 
@@ -179,11 +180,3 @@ def _shortened(text: str, width: int) -> str:
 
 def _count(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"
-
-
-def _duration(seconds: float) -> str:
-    if seconds < 1:
-        return f"{1000 * seconds:.0f} ms"
-    if seconds < 600:
-        return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"

@@ -8,11 +8,14 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from hora._internal.message_text import ranks_text
-from hora.diagnosis.call_site import holds_gil
+from hora.diagnosis.advice import NEW_GROUP_REMEDY
+from hora.diagnosis.call_site import DATA_LOADER, NEW_GROUP, holds_gil, known_call
 from hora.diagnosis.collect import ABSENCES, RankReport
-from hora.diagnosis.performance import analyze, shares
-from hora.diagnosis.report import Report
+from hora.diagnosis.performance import analyze, describe_blocked_time, shares
+from hora.diagnosis.progress import Progress, assess, describe_places, duration_text
+from hora.diagnosis.report import Report, is_monitored_barrier, recent_part
 from hora.diagnosis.wait_graph import WaitGraph
+from hora.diagnosis.waits import awaited_operation
 
 
 @dataclass(frozen=True)
@@ -28,7 +31,7 @@ class Operation:
 
 @dataclass(frozen=True)
 class RankStatus:
-    """One rank. The fields are the keys of ``--json``; the shares of time sum to 1."""
+    """One rank. The fields are the keys of ``--json``; the shares divide the recent past."""
 
     rank: int
     host: str
@@ -57,13 +60,14 @@ class Snapshot:
     job: str
     command: str
     elapsed_s: float
-    conclusion: list[str]  # paragraphs, the most urgent first
+    conclusion: list[str]  # paragraphs: the progress with the most urgent cause, then the others
     slowest_rank: int | None
     slow_hosts: list[str]
     deadlock: list[int]
     blocking_ranks: list[int]  # the roots of the main chain of waiting ranks
     ranks: list[RankStatus]
     racks: list[RackStatus] = field(default_factory=list)  # empty if the job has one rack
+    progress: Progress = field(default_factory=Progress)
 
     def as_json(self, with_stacks: bool) -> dict[str, Any]:
         """Returns the object that ``--json`` prints."""
@@ -79,24 +83,28 @@ def take_snapshot(
 ) -> Snapshot:
     """Draws the conclusion from the reports, whose collection took ``window_s``."""
     reports = [each.report for each in entries if each.report is not None]
-    performance = analyze(reports)
     graph = WaitGraph(entries, window_s)
-    hang = graph.main_hang()
+    progress, lead = assess(entries, graph.blocked)
+    hang = graph.main_hang(None if progress.state == "unknown" else progress.idle_ranks)
     roots = hang.roots if hang else []
-    conclusion = [hang.text] if hang else []
-    conclusion += _absences([each for each in entries if each.rank not in roots])
-    conclusion += performance.findings
+    period = f"the last {duration_text(progress.recent_s)}" if progress.recent_s else "the run"
+    performance = analyze(map(recent_part, reports), period)
+    causes = [hang.text] if hang else []
+    causes += _absences([each for each in entries if each.rank not in roots])
+    causes += performance.findings
+    causes = causes or _observations(entries, progress, period)
     return Snapshot(
         job=job,
         command=command,
         elapsed_s=max((report["elapsed_s"] for report in reports), default=0.0),
-        conclusion=conclusion or [performance.text],
+        conclusion=[f"{lead} {causes[0]}".strip(), *causes[1:]] if causes else [lead],
         slowest_rank=performance.slowest_rank,
         slow_hosts=list(performance.slow_hosts),
         deadlock=graph.deadlock,
         blocking_ranks=roots,
         ranks=[_status_of(each) for each in entries],
         racks=_racks(reports),
+        progress=progress,
     )
 
 
@@ -104,6 +112,23 @@ def hosts_text(hosts: Sequence[str]) -> str:
     """Returns "h1", "h1, h2" or "5 hosts" for the distinct, known hosts."""
     names = [name for name in dict.fromkeys(hosts) if name]
     return ", ".join(names) if len(names) <= 2 else f"{len(names)} hosts"
+
+
+def _observations(entries: Sequence[RankReport], progress: Progress, period: str) -> list[str]:
+    """Returns what remains to be said about a job in which no rank or link is the cause."""
+    calls = [known_call(each.stack) for each in entries]
+    if progress.idle_ranks:
+        return [NEW_GROUP_REMEDY] if NEW_GROUP in calls else []
+    reports = [recent_part(each.report) for each in entries if each.report is not None]
+    found = [text] if (text := describe_blocked_time(reports, period)) else []
+    if 2 * calls.count(DATA_LOADER) > len(calls):
+        found.append(
+            f"At the moment, {describe_places(entries)}. If further queries show the same, data "
+            "loading limits the job."
+        )
+    elif progress.has_slowed and not found:
+        found.append(f"No rank or link is the cause. At the moment, {describe_places(entries)}.")
+    return found or ["No rank or link delays the job."]
 
 
 def _racks(reports: Sequence[Report]) -> list[RackStatus]:
@@ -141,7 +166,7 @@ def _status_of(entry: RankReport) -> RankStatus:
         entry.host,
         entry.pid,
         entry.state,
-        *shares(report),
+        *shares(recent_part(report)),
         operation=_current_operation(report),
         holds_gil=is_held,
         stack=tuple(reversed(frames)),
@@ -149,16 +174,10 @@ def _status_of(entry: RankReport) -> RankStatus:
 
 
 def _current_operation(report: Report) -> Operation | None:
-    """Returns the operation of the main thread, or else the oldest that any thread waits for."""
-    awaited = [
-        (pending, group)
-        for group in report["groups"]
-        for pending in group["pending"]
-        if pending["waiter"]
-    ]
-    if not awaited:
+    if (awaited := awaited_operation(report)) is None:
         return None
-    pending, group = max(awaited, key=lambda each: (each[0]["waiter"] == "main", each[0]["age_s"]))
-    return Operation(
-        pending["name"], pending["kind"], group["name"], group["desc"], pending["age_s"]
-    )
+    pending, group = awaited
+    name, kind = pending["name"], pending["kind"]
+    if is_monitored_barrier(pending):
+        name, kind = "monitored_barrier", "barrier"
+    return Operation(name, kind, group["name"], group["desc"], pending["age_s"])

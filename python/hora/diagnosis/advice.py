@@ -1,0 +1,78 @@
+"""The advice for a hang. Each piece needs evidence in the reports or the stacks of two ranks."""
+
+from __future__ import annotations
+
+from hora._internal.message_text import ranks_text
+from hora.diagnosis.call_site import (
+    DATA_LOADER,
+    NEW_GROUP,
+    known_call,
+    program_frames,
+    reduces_gradients,
+)
+from hora.diagnosis.collect import RankReport
+from hora.diagnosis.control_flow import exception_handler, has_left_loop, skipped_condition
+from hora.diagnosis.report import Group, ranks_of
+from hora.diagnosis.waits import Operation
+
+NEW_GROUP_REMEDY = (
+    "Every rank must call new_group for every group, in the same order, even if it is no member."
+)
+_REMEDIES = {
+    NEW_GROUP: NEW_GROUP_REMEDY,
+    DATA_LOADER: "Check its dataset and the workers of its loader.",
+}
+
+
+def advise(waiter: RankReport, operation: Operation, late: RankReport, *, is_cycle: bool) -> str:
+    """Returns why ``late`` has not made the call that ``waiter`` waits in, or "" if unknown."""
+    if misnumbered := _misnumbered_group(waiter, operation, late):
+        return f"{misnumbered} {NEW_GROUP_REMEDY}"
+    if remedy := _REMEDIES.get(known_call(late.stack)):
+        return remedy
+    frames, waiting = program_frames(late.stack), program_frames(waiter.stack)
+    if place := exception_handler(frames, waiting):
+        return (
+            f"Rank {late.rank} is handling an exception at {place}, and may have skipped the call."
+        )
+    has_gradients = operation.kind == "allreduce" and "grad" in operation.name
+    is_training = has_gradients or reduces_gradients(waiter.stack)
+    has_finished = is_training and not reduces_gradients(late.stack)
+    if has_finished and has_left_loop(frames, waiting, is_waiting=is_cycle):
+        return (
+            f"Rank {late.rank} has left the loop that rank {waiter.rank} is still in, so "
+            f"{uneven_batches(operation.is_torch)}"
+        )
+    if is_cycle and (place := skipped_condition(frames, waiting)):
+        return (
+            f"Rank {waiter.rank} makes its call under the condition at {place}, and rank "
+            f"{late.rank} has not made it. Every member of the group must make the call."
+        )
+    return ""
+
+
+def uneven_batches(is_torch: bool) -> str:
+    """Returns the end of a sentence about a rank that has left its training loop."""
+    join = "run the loop under DDP's join()" if is_torch else "call hvd.join() after the loop"
+    return f"the ranks have uneven batch counts: make them equal, or {join}."
+
+
+def _misnumbered_group(waiter: RankReport, operation: Operation, late: RankReport) -> str:
+    """PyTorch names a group by counting the calls of new_group, including those of non-members."""
+    own, others = _torch_groups(waiter), _torch_groups(late)
+    if operation.group not in own or operation.group in others:
+        return ""
+    group = own[operation.group]
+    for key, other in others.items():
+        if key not in own and other["ranks"] == group["ranks"] and other["name"].isdigit():
+            return (
+                f"The group of {ranks_text(ranks_of(group))} is '{group['name']}' on rank "
+                f"{waiter.rank} but '{other['name']}' on rank {late.rank}, so a rank has skipped a "
+                "call of new_group."
+            )
+    return ""
+
+
+def _torch_groups(rank: RankReport) -> dict[str, Group]:
+    groups = rank.report["groups"] if rank.report else []
+    return {group["key"]: group for group in groups if group["process_set"] is None}

@@ -1,0 +1,88 @@
+"""The conclusions about the recorded jobs of support/situations.py."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from hora.cli.status.snapshot import take_snapshot
+from hora.diagnosis import explanations
+from hora.diagnosis.report import MONITORED_BARRIER_TAG
+from hora.diagnosis.wait_graph import WaitGraph
+from hora.torch.distributed.p2p import BARRIER_TAG
+from situations import RECORDINGS, SITUATIONS, load
+
+
+def snapshot_of(entries):
+    return take_snapshot("job", "", entries, window_s=0.1)
+
+
+def test_every_recording_has_a_situation():
+    assert {path.stem for path in RECORDINGS.iterdir()} == set(SITUATIONS)
+
+
+@pytest.mark.parametrize("name", SITUATIONS)
+def test_conclusion_names_the_cause_and_no_other(name):
+    situation, snapshot = SITUATIONS[name], snapshot_of(load(name))
+    assert situation.matches(snapshot.conclusion), " ".join(snapshot.conclusion)
+    assert snapshot.progress.state == situation.state
+    assert snapshot.slowest_rank == situation.slowest_rank
+    assert not snapshot.blocking_ranks or situation.state == "stalled"
+
+
+@pytest.mark.parametrize(
+    "name", ["stuck_loader", "rank_0_evaluates", "uneven_batches", "new_group_of_members"]
+)
+def test_stall_warning_ends_like_the_conclusion(name, monkeypatch):
+    entries, values = load(name), {}
+    waiter = entries[max(WaitGraph(entries).waits)]
+
+    def setdefault(rank, key, value, ttl_s, timeout_s):
+        return values.setdefault(key, value) if value else values.get(key, "")
+
+    monkeypatch.setattr(explanations, "_core", SimpleNamespace(status_setdefault=setdefault))
+    monkeypatch.setattr(explanations, "collect_reports", lambda *_, **__: entries)
+    monkeypatch.setattr(explanations, "own_report", lambda: waiter.report)
+    explanation = explanations.explain_stall("stalled", "", "", False).removeprefix("stalled. ")
+    assert " waits for " in explanation
+    assert snapshot_of(entries).conclusion[0].endswith(explanation)
+
+
+def test_monitored_barrier_is_shown_without_its_tag():
+    status = snapshot_of(load("monitored_barrier")).as_json(with_stacks=False)
+    assert status["ranks"][0]["operation"]["name"] == "monitored_barrier"
+    assert MONITORED_BARRIER_TAG == BARRIER_TAG
+    assert str(BARRIER_TAG) not in json.dumps(status)
+
+
+def test_ranks_in_new_group_get_its_rule():
+    frame = '  File "/site-packages/torch/distributed/distributed_c10d.py", line 1 in new_group\n'
+    first, second = load("frozen")
+    [text] = snapshot_of([replace(first, stack=frame), second]).conclusion
+    assert "rank 0 is in new_group" in text
+    assert "Every rank must call new_group for every group" in text
+
+
+def test_1000_frozen_ranks_in_different_places_get_a_short_sentence():
+    first = load("frozen")[0]
+    stacks = (f'  File "t.py", line {max(rank, 899)} in step\n' for rank in range(1000))
+    entries = [
+        replace(first, rank=rank, report=first.report | {"rank": rank}, stack=stack)
+        for rank, stack in enumerate(stacks)
+    ]
+    [text] = snapshot_of(entries).conclusion
+    assert text.endswith(
+        "; ranks 0-899 are in step at t.py:899, rank 900 is in step at t.py:900, and 99 ranks are "
+        "elsewhere."
+    )
+
+
+def test_job_of_an_earlier_version_is_judged_by_its_whole_run():
+    entries = load("recovered_straggler")
+    for each in entries:
+        del each.report["recent"]
+    snapshot = snapshot_of(entries)
+    assert (snapshot.progress.state, snapshot.slowest_rank) == ("unknown", 1)
+    assert snapshot.conclusion[0].endswith("% of the run).")
