@@ -19,6 +19,7 @@ import pytest
 import status_ranks as on_rank
 from bare import BARE
 from cpp_programs import compile_program
+from fork_server import forked_python
 from situations import PROGRAMS, SITUATIONS, Situation, running
 
 from benchmarks.cluster.network import Network, find_tool, ip, unavailable_reason
@@ -29,6 +30,9 @@ pytestmark = [pytest.mark.cpu_bound, pytest.mark.timeout(600)]
 APIS = ["horovod", "replace-gloo"]
 DEADLINE_S = 120
 HORA = [sys.executable, "-m", "hora.cli"]
+HEALTHY = re.compile(
+    r"The job advances at [\d.]+ calls/s(, as earlier)?\. No rank or link delays the job\."
+)
 
 
 class Status:
@@ -95,6 +99,15 @@ def three_ranks(api, folder):
         yield ranks, Status(launcher.pid), lambda *call: pool.submit(ranks.call_on, *call)
 
 
+def check_healthy_job(status, start, stop_file):
+    call = start(range(3), on_rank.run_equal_steps, stop_file)
+    found = status.once(lambda found: HEALTHY.fullmatch(" ".join(found["conclusion"])))
+    stop_file.touch()
+    call.result()
+    assert found["progress"]["state"] == "advancing"
+    assert (found["slowest_rank"], found["blocking_ranks"]) == (None, [])
+
+
 def check_ranks_that_take_turns(ranks, status):
     """The ranks take turns in being late, so all of them wait, and none is at fault."""
     start = time.monotonic()
@@ -117,8 +130,8 @@ def check_slow_rank(ranks, status):
         meanwhile=lambda: ranks.call(on_rank.allreduce_with_delays, [1] * 10, 0.1),
     )
     sentence = r"Rank 1 on \S+ arrived last in \d+ % of the calls and has cost [\d.]+ s \(\d+ % of"
-    assert re.search(sentence, " ".join(found["conclusion"]))
-    assert re.search(sentence, " ".join(status.text().split()))
+    assert re.search(sentence, found["conclusion"][0])
+    assert re.search(sentence, " ".join(status.text().split("\n\n")[0].split()))
 
 
 def check_rank_that_holds_the_gil(status, start, fifo):
@@ -161,6 +174,7 @@ def check_cycle_across_groups(status, start):
 def test_conclusion_names_each_cause_on_one_host(api, tmp_path_factory):
     folder = tmp_path_factory.mktemp("status")  # short enough for the path of a socket
     with three_ranks(api, folder) as (ranks, status, start):
+        check_healthy_job(status, start, folder / "stop")
         check_ranks_that_take_turns(ranks, status)
         check_slow_rank(ranks, status)
         check_rank_that_holds_the_gil(status, start, folder / "fifo")
@@ -183,7 +197,7 @@ def test_conclusion_names_a_slow_a_stopped_and_an_unreachable_host_among_8(api):
             lambda found: found["slow_hosts"] == ["h3"] and found["slowest_rank"] is None,
             meanwhile=lambda: ranks.call(on_rank.allreduce_repeatedly, 6, 40_000),
         )
-        assert "The link of h3 sends " in " ".join(found["conclusion"])
+        assert ". The link of h3 sends " in found["conclusion"][0]
         assert [each["host"] for each in found["ranks"]] == [*network.names, "h8"]
 
         with stopped(pids[7]):
@@ -197,16 +211,24 @@ def test_conclusion_names_a_slow_a_stopped_and_an_unreachable_host_among_8(api):
         ranks.call(on_rank.allreduce)  # the queries have not harmed the job
 
 
-def check_situation(situation, *command):
-    with running(situation.ranks, *command) as (pid, _):
+def check_situation(situation, *command, **options):
+    with running(situation.ranks, *command, **options) as (pid, _):
         found = Status(pid).once(lambda found: situation.matches(found["conclusion"]))
     assert found["progress"]["state"] == situation.state
     assert found["slowest_rank"] == situation.slowest_rank
+    return found
 
 
 @pytest.mark.parametrize("name", ["single_rank", "frozen", "stopped_rank"])
 def test_situation_of_a_real_job(name):
     check_situation(SITUATIONS[name], sys.executable, PROGRAMS, name)
+
+
+@pytest.mark.parametrize("name", ["uneven_batches", "uneven_batches_with_horovod"])
+def test_uneven_batches_of_a_real_job(name):
+    command = sys.executable, PROGRAMS, name
+    found = check_situation(SITUATIONS[name], *command, python=forked_python())
+    assert found["blocking_ranks"] == [0]
 
 
 def test_situation_of_a_cpp_program(tmp_path):

@@ -318,6 +318,15 @@ def uneven_batches():
     evaluate()
 
 
+def uneven_batches_with_horovod():
+    """Rank 0 has one batch less."""
+    train = horovod_step()
+    for _batch in range(20 + RANK):
+        train()
+    query_in(12)
+    evaluate()
+
+
 def monitored_barrier():
     """Rank 1 is late for a monitored barrier."""
     dist = distributed()

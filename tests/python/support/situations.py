@@ -178,6 +178,13 @@ SITUATIONS = {
         _DDP,
         f"{_UNEVEN} run the loop under DDP's join().",
     ),
+    "uneven_batches_with_horovod": _waits_for(
+        0,
+        "evaluate at <line>",
+        ["uneven_batches_with_horovod"],
+        "allreduce <any>",
+        f"{_UNEVEN} call hvd.join() after the loop.",
+    ),
     "monitored_barrier": _waits_for(
         1, "hang at <line>", ["monitored_barrier"], "monitored_barrier"
     ),
@@ -331,6 +338,7 @@ def _stack(frames: Sequence[str]) -> str:
 
 
 if __name__ == "__main__":
+    RECORDINGS.mkdir(exist_ok=True)
     forked_python()
     with ThreadPoolExecutor(8) as pool:  # the programs mostly sleep
         list(pool.map(record, sys.argv[1:] or SITUATIONS))

@@ -51,6 +51,18 @@ def allreduce_with_delays(late_ranks, delay_s):
     return times
 
 
+def run_equal_steps(stop_file):
+    """Runs steps of 0.2 s on every rank, until one of them sees the file."""
+    is_stopped = torch.zeros(1)
+    while not is_stopped:
+        time.sleep(0.2)
+        is_stopped.fill_(stop_file.exists())
+        if _state["is_horovod"]:
+            hvd.allreduce_(is_stopped, name="is_stopped")
+        else:
+            dist.all_reduce(is_stopped)
+
+
 def hold_gil_and_allreduce(holder, fifo):
     """The holder keeps the GIL until a writer opens the FIFO."""
     if _state["rank"] == holder:

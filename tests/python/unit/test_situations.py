@@ -86,3 +86,12 @@ def test_job_of_an_earlier_version_is_judged_by_its_whole_run():
     snapshot = snapshot_of(entries)
     assert (snapshot.progress.state, snapshot.slowest_rank) == ("unknown", 1)
     assert snapshot.conclusion[0].endswith("% of the run).")
+
+
+def test_job_with_unknown_progress_is_not_called_healthy():
+    entries = load("frozen_loaders")
+    for each in entries:
+        del each.report["recent"]
+    assert snapshot_of(entries).conclusion == [
+        "The job does not report its progress. At the moment, all ranks are in DataLoader."
+    ]

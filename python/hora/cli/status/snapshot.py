@@ -116,6 +116,8 @@ def hosts_text(hosts: Sequence[str]) -> str:
 
 def _observations(entries: Sequence[RankReport], progress: Progress, period: str) -> list[str]:
     """Returns what remains to be said about a job in which no rank or link is the cause."""
+    if progress.state == "unknown":
+        return [f"The job does not report its progress. At the moment, {describe_places(entries)}."]
     calls = [known_call(each.stack) for each in entries]
     if progress.idle_ranks:
         return [NEW_GROUP_REMEDY] if NEW_GROUP in calls else []
