@@ -14,7 +14,7 @@ from statistics import fmean, median, median_high, median_low
 from typing import NamedTuple
 
 from hora._internal.message_text import ranks_text
-from hora.diagnosis.report import Report
+from hora.diagnosis.report import PAUSE_TOLERANCE, Report
 
 _MIN_SHARE = 0.1  # of the period
 _MIN_WAITING_SHARE = 0.25  # of the typical rank's time, if no rank is the cause
@@ -138,6 +138,7 @@ class _Job:
         self.blocked_s: dict[int, float] = {}
         self.recurring_s: dict[int, float] = {}  # without the longest and the present wait
         self.recurring_wait_s: dict[int, float] = {}  # also without the transfers
+        self.usual_s: dict[int, float] = {}  # without those two waits only if they exceed a step
         self.groups: dict[str, _Group] = defaultdict(_Group)
         # By the rank that was late, and then by the group and the rank that waited.
         self.waits: dict[int, dict[tuple[str, int], _Waits]] = defaultdict(
@@ -164,6 +165,9 @@ class _Job:
             present_s = max([present_s, *awaited])
         self.blocked_s[rank] = scale * (report["waiting_s"] + report["transferring_s"])
         self.recurring_s[rank] = max(0.0, self.blocked_s[rank] - longest_s - present_s)
+        step_s = scale * past["step_pause_s"] if (past := report.get("recent")) else 0.0
+        unusual_s = sum(each for each in (longest_s, present_s) if each > PAUSE_TOLERANCE * step_s)
+        self.usual_s[rank] = max(0.0, self.blocked_s[rank] - unusual_s)
         self.recurring_wait_s[rank] = max(0.0, scale * report["waiting_s"] - longest_s - present_s)
         self.traffic += [
             _Traffic(link["host"], report["host"], link["bytes"], link["seconds"])
@@ -237,7 +241,8 @@ def _cost(
 ) -> tuple[float, str]:
     """Returns the time that the job has lost to ``late``, and the group that has lost most."""
     blocked_s = job.recurring_s if is_recurring else job.blocked_s
-    own_s = fmean(blocked_s[rank] for rank in late)
+    # In a few long steps, a rank would look busy without its longest wait.
+    own_s = fmean((job.usual_s if is_recurring else job.blocked_s)[rank] for rank in late)
     costs, limit_s = {_MESSAGES: 0.0}, 0.0
     for key, by_waiter in waits.items():
         lost = [

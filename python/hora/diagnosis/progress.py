@@ -15,11 +15,10 @@ from typing import Literal
 from hora._internal.message_text import ranks_text
 from hora.diagnosis.call_site import place_of
 from hora.diagnosis.collect import ABSENCES, RankReport
-from hora.diagnosis.report import RecentPast, Report
+from hora.diagnosis.report import PAUSE_TOLERANCE, RecentPast, Report
 from hora.diagnosis.waits import activity_of, awaited_operation
 
 _MIN_PAUSE_S = 3.0  # a shorter pause is always normal
-_TOLERANCE = 1.5  # the factor by which a normal pause may exceed the earlier ones
 _MIN_RATE_S = 0.5  # the shortest period that has a rate
 _MIN_EARLIER_S = 5.0
 _MIN_EARLIER_STEPS = 3
@@ -120,7 +119,7 @@ def duration_text(seconds: float) -> str:
 
 
 def _limit_s(usual_s: float) -> float:
-    return max(_MIN_PAUSE_S, _TOLERANCE * usual_s)
+    return max(_MIN_PAUSE_S, PAUSE_TOLERANCE * usual_s)
 
 
 def _unusual_wait_s(report: Report) -> float:
@@ -153,7 +152,7 @@ def _excuse(idle: Sequence[RecentPast], idle_s: float) -> str:
     if all(past["earlier_s"] + past["elapsed_s"] - past["idle_s"] < _MIN_RATE_S for past in idle):
         return "This may be the setup or the first step."
     longest_s = median_high(past["longest_pause_of_run_s"] for past in idle)
-    is_known = idle_s <= _TOLERANCE * longest_s
+    is_known = idle_s <= PAUSE_TOLERANCE * longest_s
     return f"An earlier pause ended after {duration_text(longest_s)}." if is_known else ""
 
 

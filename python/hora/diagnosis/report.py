@@ -12,6 +12,7 @@ from typing import Literal, TypedDict, cast
 from hora import _core
 
 MONITORED_BARRIER_TAG = -(2**31)  # see hora.torch.distributed.p2p
+PAUSE_TOLERANCE = 1.5  # the factor by which a normal pause may exceed the earlier ones
 
 Ranges = list[list[int]]  # half-open ranges of ranks: [[0, 2], [5, 6]] means 0, 1 and 5
 

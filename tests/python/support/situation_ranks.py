@@ -330,6 +330,9 @@ def uneven_batches_with_horovod():
 def monitored_barrier():
     """Rank 1 is late for a monitored barrier."""
     dist = distributed()
+    for _step in range(10):
+        time.sleep(0.1)
+        dist.barrier()
     query_in(6)
     if RANK == 1:
         hang()

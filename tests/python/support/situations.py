@@ -86,7 +86,12 @@ SITUATIONS = {
         f"Its last call was <n> s ago, and its steps pause for up to 10 s. {_NO_DELAY}",
     ),
     "pipeline": Situation(3, "advancing", f"{_ADVANCES}.", _PIPELINE),
-    "pipeline_with_long_stages": Situation(3, "advancing", f"{_ADVANCES}.", _PIPELINE),
+    "pipeline_with_long_stages": Situation(
+        3,
+        "advancing",
+        f"{_ADVANCES}.",
+        f"Its last call was <n> s ago, and its steps pause for up to 16 s. {_PIPELINE}",
+    ),
     "pipeline_with_slow_stage": Situation(
         3,
         "advancing",

@@ -151,7 +151,7 @@ def test_names_a_host_that_receives_slowly():
 def test_a_link_that_has_recovered_is_not_slow_in_the_recent_past():
     reports = with_links({"ab": 2, "ba": 50})
     for each in reports:
-        each["recent"] = {"elapsed_s": 30, "waiting_s": 0, "transferring_s": 20}
+        each["recent"] = {"elapsed_s": 30, "waiting_s": 0, "transferring_s": 20, "step_pause_s": 0}
         each["groups"][0]["recent"] = {}
         each["links"][0]["recent"] = [100, 10**8, 0.2]
     assert analyze(map(recent_part, reports)) == Conclusion()
