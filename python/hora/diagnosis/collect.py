@@ -33,7 +33,7 @@ class RankReport:
 def collect_reports(
     timeout_s: float = 2.0, *, stacks: bool = False, sockets: Sequence[str] | None = None
 ) -> list[RankReport]:
-    """Returns one entry per rank, ordered by rank. Releases the GIL for at most ``timeout_s``.
+    """Returns one entry per rank, ordered by rank. Waits ``timeout_s`` for a silent rank.
 
     Without ``sockets``, asks the job of this process, and returns nothing if there is none.
     Otherwise asks the ranks with these socket names. If none of them responds, returns only their

@@ -5,18 +5,22 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <chrono>
 #include <csignal>
 #include <memory>
 #include <set>
 #include <string>
+#include <thread>
 #include <vector>
 
 #include "gtest/gtest.h"
 
 #include "hora/base/random.h"
+#include "hora/membership/bootstrap/processes.h"
 #include "hora/membership/reporting/collect.h"
+#include "hora/net/socket/tcp_socket.h"
 #include "support/forked_child.h"
 #include "support/loopback_transports.h"
 
@@ -71,18 +75,21 @@ class ServedJob {
     static_cast<TcpTransport&>(*job.transport).Close(seconds(60));
   }
 
+  void DelayReports(Duration delay) { report_delay_.store(delay); }
   int report_count() const { return report_count_.load(); }
 
  private:
   std::unique_ptr<ReportService> Serve(const ReportingJob& job) {
     const auto report = [this, rank = job.rank] {
       ++report_count_;
+      std::this_thread::sleep_for(report_delay_.load());
       return std::to_string(rank);
     };
     return ReportService::Start(job, {.report = report, .stack = [] { return "frames"; }}).value();
   }
 
   std::atomic<int> report_count_{0};
+  std::atomic<Duration> report_delay_{};
   std::vector<ReportingJob> jobs_;
   std::vector<UniqueFd> listeners_;
   std::vector<std::unique_ptr<ReportService>> services_;
@@ -121,6 +128,37 @@ TEST(ReportServiceTest, FrozenRanksDoNotHideTheOtherRanksOfTheirHost) {
   const ServedJob job({2, 4, 1}, /*frozen=*/{0, 2, 3, 5, 6});
   EXPECT_EQ(Summary(CollectReports(job.SocketsOf(0), {.timeout = seconds(5)})),
             "unresponsive 1 unresponsive unresponsive 4 unresponsive unreachable");
+}
+
+TEST(ReportServiceTest, ReplyOfACollectorThatIsLateIsNotDiscarded) {
+  ServedJob job({1, 1}, /*frozen=*/{1});
+  job.DelayReports(std::chrono::milliseconds(1100));
+  const auto reports = CollectReports(job.SocketsOf(0), {.timeout = seconds(1)}).value();
+  ASSERT_EQ(reports.size(), 2u);
+  EXPECT_EQ(reports[1].state, ReportState::kUnreachable);
+}
+
+// The requests to all other hosts are still pending at the timeout, and must be withdrawn.
+TEST(ReportServiceTest, QueryOf1000HostsThatDoNotAnswerListsAllRanks) {
+  constexpr int kHosts = 1000;
+  bootstrap::RaiseDescriptorLimit(kHosts);
+  const TcpListener silent = TcpListener::Open(Loopback()).value();
+  const auto transport =
+      TcpTransport::Listen({.rank = 0, .bind = {Loopback()}, .credentials = SampleCredentials()})
+          .value();
+  transport->Begin(1, std::vector(kHosts, std::vector{silent.address()}));
+  const ReportingJob job{.id = static_cast<std::uint32_t>(SecureRandom()),
+                         .layout = HostLayout(std::vector(kHosts, 1)),
+                         .host_names = std::vector<std::string>(kHosts, "host"),
+                         .board = Board::Create({.size = 1, .commit = Commit::kOnAccess}).value(),
+                         .transport = transport};
+  job.board->presence(0).pid = getpid();
+  const auto service = ReportService::Start(job, {.report = [] { return "0"; }, .stack = {}});
+  const auto reports = CollectReports({job.SocketNameOf(0)}, {.timeout = seconds(1)}).value();
+  ASSERT_EQ(std::ssize(reports), kHosts);
+  EXPECT_EQ(std::ranges::count(reports, ReportState::kUnreachable, &CollectedReport::state),
+            kHosts - 1);
+  transport->Close({});
 }
 
 TEST(ReportServiceTest, RanksThatHaveShutDownAreReportedAsExited) {

@@ -18,6 +18,10 @@ using std::chrono::milliseconds;
 
 // The time that a rank gets to accept a connection before the next rank is asked too.
 constexpr Duration kAcceptTimeout = milliseconds(100);
+// A rank that has accepted the request replies at its timeout with the reports that it has. A
+// reply for many ranks, or on a busy host, is later by an amount that no share of the timeout
+// covers.
+constexpr Duration kLateReplyTimeout = std::chrono::seconds(10);
 
 // Returns the first reply, or the states of the ranks if none replies.
 Result<std::vector<CollectedReport>> AskAnyRank(const std::vector<std::string>& names,
@@ -25,7 +29,7 @@ Result<std::vector<CollectedReport>> AskAnyRank(const std::vector<std::string>& 
   const TimePoint deadline = Now() + timeout;
   std::vector<ReportCall> calls;
   TimePoint next_call_at = Now();
-  while (Now() < deadline) {
+  while (true) {
     if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
     std::vector<pollfd> entries;
     bool is_accepted = false;
@@ -41,6 +45,8 @@ Result<std::vector<CollectedReport>> AskAnyRank(const std::vector<std::string>& 
       entries.push_back(call.poll_entry());
       is_accepted |= call.is_accepted();
     }
+    const TimePoint end = is_accepted ? deadline + kLateReplyTimeout : deadline;
+    if (Now() >= end) break;
     const bool may_call = !is_accepted && calls.size() < names.size();
     if (may_call && (entries.empty() || Now() >= next_call_at)) {
       // The rest of the time is for the reply.
@@ -50,7 +56,7 @@ Result<std::vector<CollectedReport>> AskAnyRank(const std::vector<std::string>& 
       continue;
     }
     if (entries.empty()) break;
-    const TimePoint wake_at = may_call ? std::min(next_call_at, deadline) : deadline;
+    const TimePoint wake_at = may_call ? std::min(next_call_at, end) : end;
     poll(entries.data(), entries.size(), PollTimeoutMs(NextCancellationCheck(wake_at)));
   }
   std::vector<CollectedReport> states(names.size(),

@@ -1,7 +1,7 @@
 // Collects the reports of all ranks of a job, from inside a rank or from another process.
 //
-// All functions are thread-safe and block until their timeout at most. Neither a transport callback
-// nor a ReportSource may call them.
+// All functions are thread-safe and block until their timeout, and then for a reply that a rank is
+// already preparing, 10 s at most. Neither a transport callback nor a ReportSource may call them.
 #pragma once
 
 #include <chrono>

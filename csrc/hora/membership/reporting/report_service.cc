@@ -9,6 +9,7 @@
 #include <exception>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <span>
 #include <utility>
 
@@ -101,6 +102,7 @@ void ReportService::Run() {
       ServeSockets();
       if (endpoint_ != nullptr) ServeTransport();
       AdvanceCollections();
+      if (endpoint_ != nullptr) FlushSends();
       Sleep();
     } catch (const std::exception& failure) {  // out of memory
       collections_.clear();
@@ -158,7 +160,7 @@ void ReportService::ServeTransport() {
   endpoint_->TakeCompletions(completions);
   for (const Completion& done : completions) {
     if (const auto sent = sends_.extract(done.id)) {
-      const auto found = collections_.find(sent.mapped().collection);
+      const auto found = collections_.find(sent.mapped().operation);
       if (done.status.ok() || found == collections_.end()) continue;
       found->second.collection->HandleFailure(done.peer,
                                               done.status.code() == StatusCode::kShutDown);
@@ -170,15 +172,24 @@ void ReportService::ServeTransport() {
       Handle(*request, [this, peer = done.peer, id = request->id,
                         timeout = request->timeout](std::vector<CollectedReport> reports) {
         Send(peer, {.bytes = Encode(ReportReply{.id = id, .reports = std::move(reports)}),
-                    .deadline = Now() + 2 * timeout});
+                    .deadline = Now() + 2 * timeout,
+                    .operation = ++last_id_});
       });
     }
   }
-  std::erase_if(sends_, [&](const auto& entry) {
-    if (Now() < entry.second.deadline) return false;
-    endpoint_->Cancel(entry.first);
-    return true;
-  });
+}
+
+// Each call of Cancel visits all connections, so the requests of a collection share one operation.
+void ReportService::FlushSends() {
+  std::set<std::uint64_t> expired;
+  const TimePoint now = Now();
+  for (const auto& [id, send] : sends_) {
+    if (now >= send.deadline) expired.insert(send.operation);
+  }
+  for (const std::uint64_t operation : expired) endpoint_->Cancel(operation);
+  std::erase_if(sends_,
+                [&](const auto& entry) { return expired.contains(entry.second.operation); });
+  endpoint_->Flush();
 }
 
 void ReportService::AdvanceCollections() {
@@ -212,7 +223,7 @@ void ReportService::Handle(ReportRequest request, Responder respond) {
   }
   const std::uint64_t id = request.id = ++last_id_;
   const auto send = [this, id, deadline = waiter.deadline](int peer, const ReportRequest& message) {
-    Send(peer, {.bytes = Encode(message), .deadline = deadline, .collection = id});
+    Send(peer, {.bytes = Encode(message), .deadline = deadline, .operation = id});
   };
   collections_[id] = {.collection = std::make_unique<Collection>(job_, std::move(request), send),
                       .waiters = {std::move(waiter)}};
@@ -240,8 +251,7 @@ CollectedReport ReportService::Answer(const ReportRequest& request) {
 void ReportService::Send(int peer, PendingSend message) {
   const std::uint64_t id = ++last_id_;
   PendingSend& send = sends_[id] = std::move(message);
-  endpoint_->Send(peer, {.operation = id}, ByteStream({std::span(send.bytes)}), id);
-  endpoint_->Flush();
+  endpoint_->Send(peer, {.operation = send.operation}, ByteStream({std::span(send.bytes)}), id);
 }
 
 }  // namespace hora

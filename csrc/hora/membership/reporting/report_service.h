@@ -59,7 +59,7 @@ class ReportService {
   struct PendingSend {
     std::vector<std::byte> bytes;
     TimePoint deadline;
-    std::uint64_t collection = 0;  // 0 for a reply
+    std::uint64_t operation = 0;  // for a request, the id of its collection
   };
   struct StoredValue {
     std::string value;
@@ -74,6 +74,7 @@ class ReportService {
   void ServeSockets();
   void ServeTransport();
   void AdvanceCollections();
+  void FlushSends();  // also withdraws those that have expired
   void Handle(ReportRequest request, Responder respond);
   CollectedReport Answer(const ReportRequest& request);
   void Send(int peer, PendingSend message);
