@@ -475,6 +475,25 @@ class RankRecord:
     @staticmethod
     def from_json(text: str) -> RankRecord: ...
 
+class RendezvousMonitor:
+    """Explains a wait; see csrc/hora/membership/bootstrap/rendezvous/monitor.h.
+
+    ``arrivals`` is the host and the port of a TCPStore, and its key that lists the ranks. Without
+    it, the waiting thread must poll ``has_question`` and pass the missing ranks to ``answer``.
+    """
+
+    def __init__(
+        self,
+        rank: int,
+        global_ranks: Sequence[int],
+        address: str,
+        identity: str = "",
+        arrivals: tuple[str, int, str] | None = None,
+    ) -> None: ...
+    def has_question(self) -> bool: ...
+    def answer(self, missing: Sequence[int]) -> None: ...
+    def close(self) -> None: ...
+
 class Rendezvous:
     def __init__(
         self,

@@ -13,6 +13,7 @@ from typing import Any
 
 from hora._internal.torch_releases import NEWEST, needs_legacy_backend, release_of
 from hora.torch_patches.elastic_init import patch_init_process_group
+from hora.torch_patches.rendezvous_handlers import patch_rendezvous_handlers
 
 NAME = "hora"
 
@@ -24,6 +25,7 @@ def register() -> None:
         return
     if not hasattr(dist.Backend, NAME.upper()):
         _register_backend(dist.Backend)
+    patch_rendezvous_handlers()
     is_elastic = "HORA_ELASTIC_TIMEOUT_SECONDS" in os.environ  # set by horarun --min-np
     stays_on_gloo = False
     if os.environ.get("HORA_REPLACE_GLOO") or os.environ.get("HORA_BACKEND") == NAME:

@@ -2,11 +2,14 @@
 #include <pybind11/stl.h>
 
 #include <chrono>
+#include <condition_variable>
 #include <exception>
 #include <functional>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <string>
+#include <tuple>
 #include <utility>
 #include <vector>
 
@@ -19,7 +22,9 @@
 #include "hora/membership/bootstrap/launchers/detect.h"
 #include "hora/membership/bootstrap/launchers/horarun_launcher.h"
 #include "hora/membership/bootstrap/launchers/job_variables.h"
+#include "hora/membership/bootstrap/rendezvous/monitor.h"
 #include "hora/membership/bootstrap/rendezvous/rendezvous.h"
+#include "hora/membership/bootstrap/rendezvous/tcp_store.h"
 #include "hora/membership/bootstrap/secrets.h"
 
 namespace hora::bindings {
@@ -176,6 +181,85 @@ PythonStore& StoreOf(Rendezvous& rendezvous) {
   return static_cast<PythonStore&>(rendezvous.store());
 }
 
+// A monitor for a wait in PyTorch's store. Its thread never takes the GIL: unless it can ask a
+// TCPStore itself, it leaves a question that the waiting thread polls for and answers.
+class PythonMonitor {
+ public:
+  PythonMonitor(RendezvousMonitorOptions options, std::function<MissingRanks()> find) {
+    options.find_missing = std::move(find);
+    if (!options.find_missing) options.find_missing = [this] { return Ask(); };
+    monitor_.emplace(std::move(options));
+  }
+  ~PythonMonitor() { Close(); }
+
+  bool HasQuestion() {
+    const std::lock_guard lock(mutex_);
+    return has_question_;
+  }
+
+  void Answer(const std::vector<int>& missing) {
+    const std::lock_guard lock(mutex_);
+    missing_ = RankSet();
+    for (const int rank : missing) missing_.Add(rank);
+    has_question_ = false;
+    changed_.notify_all();
+  }
+
+  void Close() {
+    {
+      const std::lock_guard lock(mutex_);
+      is_closed_ = true;
+    }
+    Answer({});
+    monitor_.reset();
+  }
+
+ private:
+  MissingRanks Ask() {
+    std::unique_lock lock(mutex_);
+    has_question_ = !is_closed_;
+    if (changed_.wait_for(lock, kMissingRanksTimeout, [&] { return !has_question_; }))
+      return missing_;
+    return Fail(Status(StatusCode::kTimeout, "the store does not answer"));
+  }
+
+  std::mutex mutex_;
+  std::condition_variable changed_;
+  bool has_question_ = false;
+  bool is_closed_ = false;
+  RankSet missing_;
+  std::optional<RendezvousMonitor> monitor_;
+};
+
+void BindMonitor(py::module_& module) {
+  using TcpStoreKey = std::tuple<std::string, int, std::string>;  // the host, the port and the key
+  py::class_<PythonMonitor>(module, "RendezvousMonitor")
+      .def(py::init([](int rank, std::vector<int> global_ranks, const py::str& address,
+                       std::string identity, const std::optional<TcpStoreKey>& arrivals) {
+             const auto size = static_cast<int>(global_ranks.size());
+             if (rank < 0 || rank >= size) throw py::value_error("the rank is not in the group");
+             std::function<MissingRanks()> find;
+             if (arrivals) {
+               find = [size, at = *arrivals] {
+                 return FindMissingAtTcpStore(std::get<0>(at), std::get<1>(at), std::get<2>(at),
+                                              size);
+               };
+             }
+             return std::make_unique<PythonMonitor>(
+                 RendezvousMonitorOptions{.rank = rank,
+                                          .size = size,
+                                          .address = MessageOf(address),
+                                          .identity = std::move(identity),
+                                          .global_ranks = RankMap(std::move(global_ranks))},
+                 std::move(find));
+           }),
+           py::arg("rank"), py::arg("global_ranks"), py::arg("address"), py::arg("identity") = "",
+           py::arg("arrivals") = py::none())
+      .def("has_question", &PythonMonitor::HasQuestion)
+      .def("answer", &PythonMonitor::Answer)
+      .def("close", &PythonMonitor::Close, py::call_guard<GilRelease>());
+}
+
 void BindEnvironment(py::module_& module) {
   module.def("launcher_variables", &LauncherVariables);
   module.def("place_rank", [](int rank, const std::vector<int>& hosts) {
@@ -321,6 +405,7 @@ void BindBootstrap(pybind11::module_& module) {
   bootstrap_bindings::BindLaunchers(module);
   bootstrap_bindings::BindStores(module);
   bootstrap_bindings::BindRendezvous(module);
+  bootstrap_bindings::BindMonitor(module);
 }
 
 }  // namespace hora::bindings

@@ -2,7 +2,6 @@
 
 #include <dlfcn.h>
 #include <sys/utsname.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <atomic>
@@ -14,9 +13,12 @@
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
 #include "hora/base/logging.h"
+#include "hora/base/random.h"
 #include "hora/engine/job_config.h"
 #include "hora/engine/rank_report.h"
 #include "hora/engine/thread_count.h"
+#include "hora/membership/bootstrap/endpoint.h"
+#include "hora/membership/bootstrap/rendezvous/monitor.h"
 #include "hora/membership/job_group.h"
 #include "hora/membership/reporting/report_service.h"
 
@@ -58,6 +60,29 @@ Result<JobGroup> FormGroup(const StartOptions& options, const Config& config) {
   return JobGroup::OnOneHost(std::move(*group));
 }
 
+// `options` and `has_formed` must outlive the monitor.
+bootstrap::RendezvousMonitorOptions MonitorOptionsOf(const StartOptions& options,
+                                                     const Config& config,
+                                                     const std::atomic<bool>& has_formed) {
+  const bootstrap::Endpoint& endpoint = options.endpoint;
+  const Topology& topology = options.topology;
+  const auto find_missing =
+      [&, mode = bootstrap::ControlSecurityMode(config)]() -> bootstrap::MissingRanks {
+    if (has_formed.load()) return RankSet();
+    if (endpoint.store.empty()) return std::nullopt;
+    return bootstrap::FindMissingAtStore(endpoint.store, topology.rank, topology.size,
+                                         endpoint.credentials, mode);
+  };
+  return {.rank = topology.rank,
+          .size = topology.size,
+          .local_size = endpoint.store.empty() ? topology.size : topology.local_size,
+          .address =
+              endpoint.store.empty() ? "the Unix socket @" + endpoint.rendezvous : endpoint.store,
+          .identity = endpoint.credentials.job_id,
+          .global_ranks = RankMap(config.group.global_ranks),
+          .find_missing = find_missing};
+}
+
 ReportingJob ReportingJobOf(const JobGroup& group, const StartOptions& options,
                             const Config& config) {
   ReportingJob job{.rank = options.topology.rank,
@@ -69,9 +94,9 @@ ReportingJob ReportingJobOf(const JobGroup& group, const StartOptions& options,
   // A store's generation is random.
   std::uint64_t id = HashCombine(group.generation, options.endpoint.credentials.job_id);
   if (group.transport == nullptr) {
-    const std::string name =
-        group.layout.size() > 1 ? options.endpoint.rendezvous : std::to_string(getpid());
-    id = HashCombine(job.board->generation(), name);
+    // Processes in different containers can have the same pid, so a single rank does not use it.
+    id = group.layout.size() > 1 ? HashCombine(job.board->generation(), options.endpoint.rendezvous)
+                                 : SecureRandom();
     utsname system{};
     uname(&system);
     job.host_names = {system.nodename};
@@ -103,8 +128,11 @@ Result<Engine::Owner> StartEngine(const StartOptions& options, Config config) {
   DataPlaneConfig& data_plane = config.data_plane;
   data_plane.max_threads = std::min(OmpThreadLimit(), fewest_threads.load());
   data_plane.window_bytes = WindowBytesForThreads(data_plane, options.topology.local_size);
+  std::atomic<bool> has_formed{false};
+  const bootstrap::RendezvousMonitor monitor(MonitorOptionsOf(options, config, has_formed));
   Result<JobGroup> group = FormGroup(options, config);
   if (!group) return Fail(std::move(group.error()));
+  has_formed.store(true);
   group->is_recovery = options.is_recovery;
   ReportingJob reporting = ReportingJobOf(*group, options, config);
   Result<Engine::Owner> engine = Engine::Start(options.topology, config, std::move(*group));

@@ -132,6 +132,7 @@ NAMES = {
     "optional": {
         "torch": "_dynamo.variables.distributed.ProcessGroupVariable",
         "torch._C._dynamo.eval_frame": "get_eval_frame_callback",
+        "torch.distributed.rendezvous": "_rendezvous_handlers",
         "torch.Tensor()": "_in_backward_optimizers",
         "torch._dynamo.eval_frame.DisableContext()": "_torchdynamo_disable",
         "torch.utils.data.dataloader._MultiProcessingDataLoaderIter()": "_rcvd_idx _send_idx",

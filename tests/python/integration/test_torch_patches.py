@@ -74,6 +74,8 @@ def snapshot():
                 found[name, key] = value
                 if issubclass(type(value), type):
                     found.update({(value, each): one for each, one in vars(value).items()})
+    for scheme, handler in sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers.items():
+        found[scheme, "_rendezvous_handlers"] = handler
     found[dist.ProcessGroupGloo._Options, "_devices"] = dist.ProcessGroupGloo._Options._devices
     return {
         key: (value, value.__code__ if type(value) is type(snapshot) else None)
@@ -124,19 +126,19 @@ def test_manual_names_every_function_and_class_that_changes():
 
 
 @needs_backend_base
-def test_job_on_backend_hora_has_no_patch():
-    assert changes_of_a_job("hora") == set()
+def test_job_on_backend_hora_wraps_only_the_rendezvous_handlers():
+    assert changes_of_a_job("hora") == {"_rendezvous_handlers"}
 
 
 @needs_backend_base
-def test_job_that_replaces_gloo_has_two_patches():
+def test_job_that_replaces_gloo_has_two_more_patches():
     constructor = {
         "ProcessGroupGloo.__new__",
         "ProcessGroupGloo.create_device",
         "_Options._devices",
     }
     logger = {"Reducer.__init__", "Logger.set_construction_data_and_log"}
-    assert changes_of_a_job("gloo") == constructor | logger
+    assert changes_of_a_job("gloo") == constructor | logger | {"_rendezvous_handlers"}
 
 
 _ON_A_NEW_RELEASE = """

@@ -55,6 +55,12 @@ def test_process_that_hides_its_descriptors_is_recognized_by_its_threads(listen,
         assert len(found_among(job)) == count
 
 
+def test_rendezvous_of_a_running_job_belongs_to_that_job(listen):
+    running, waiting = listen(9000, 5), listen(9001, 1, "rendezvous")
+    (job,) = found_among(running, waiting)
+    assert (job.id, job.is_starting, [each.rank for each in job.waiting]) == (running, False, [1])
+
+
 def test_watch_does_not_follow_a_new_process_with_the_same_pid(monkeypatch):
     show = Mock()
     monkeypatch.setattr(status, "find_jobs", lambda: [Job("0a1b2c3d", 1, (LocalRank(0, 7, ""),))])

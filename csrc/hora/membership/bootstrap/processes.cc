@@ -35,6 +35,14 @@ std::string WithoutNewline(std::string text) {
   return text;
 }
 
+std::optional<std::string> VariableOfProcess(int pid, const std::string& name) {
+  const std::string all = ReadProcFile(fmt::format("/proc/{}/environ", pid)).value_or("");
+  for (const std::string& setting : Split(all, '\0')) {
+    if (setting.starts_with(name + "=")) return setting.substr(name.size() + 1);
+  }
+  return std::nullopt;
+}
+
 ino_t InodeOf(const char* path) {
   struct stat status {};
   return stat(path, &status) == 0 ? status.st_ino : 0;
@@ -55,6 +63,20 @@ std::vector<Ancestor> Ancestors(int start) {
 }
 
 std::vector<Ancestor> Ancestors() { return Ancestors(getppid()); }
+
+std::vector<std::string> ValuesInSiblings(const std::string& name) {
+  int launcher = getppid();
+  while (VariableOfProcess(launcher, name)) {
+    launcher = static_cast<int>(StatField(launcher, kParentField));
+  }
+  std::vector<std::string> values;
+  for (const std::string& path : ListDirectory("/proc", "[0-9]*")) {
+    const auto pid = static_cast<int>(ParseDigits(BaseName(path)).value_or(0));
+    if (StatField(pid, kParentField) != launcher) continue;
+    if (const auto value = VariableOfProcess(pid, name)) values.push_back(*value);
+  }
+  return values;
+}
 
 std::string MachineId() {
   const std::string boot = ReadProcFile("/proc/sys/kernel/random/boot_id").value_or(HostName());

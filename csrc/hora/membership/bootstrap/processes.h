@@ -18,6 +18,10 @@ struct Ancestor {
 std::vector<Ancestor> Ancestors(int start);
 std::vector<Ancestor> Ancestors();
 
+// Returns the values of the variable `name` in the processes that this process's launcher has
+// started on this host. The launcher is the nearest ancestor without the variable.
+std::vector<std::string> ValuesInSiblings(const std::string& name);
+
 // Returns the boot id and the PID namespace. Process ids are comparable if these are equal.
 // If a sandbox hides the boot id, the host name takes its place.
 std::string MachineId();

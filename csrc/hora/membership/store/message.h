@@ -7,6 +7,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <string_view>
 #include <variant>
 #include <vector>
 
@@ -19,6 +20,9 @@ namespace hora {
 // A request is small, but a reply may hold the payloads of all ranks of a large job.
 inline constexpr std::size_t kMaxStoreRequestBytes = 80u << 10;
 inline constexpr std::size_t kMaxStoreReplyBytes = 64u << 20;
+
+// The server answers a GetRequest for this key with the ranks that wait for a reply, as in " 0 2".
+inline constexpr std::string_view kWaitingRanksKey = "hora/waiting";
 
 // Requests. A client has at most one outstanding request.
 struct RendezvousRequest {

@@ -184,7 +184,13 @@ Status StoreServer::Impl::Handle(ClientId id, SetRequest request) {
 }
 
 Status StoreServer::Impl::Handle(ClientId id, GetRequest request) {
-  if (const auto found = values_.find(request.key); found != values_.end()) {
+  if (request.key == kWaitingRanksKey) {
+    GetReply reply;
+    for (const auto& [waiter, pending] : pending_) {
+      reply.value += fmt::format(" {}", server_.client(waiter).info.rank);
+    }
+    Reply(id, reply);
+  } else if (const auto found = values_.find(request.key); found != values_.end()) {
     Reply(id, GetReply{found->second});
   } else {
     pending_.insert_or_assign(id, PendingRequest{.deadline = ReplyDeadline(request.timeout_ms),

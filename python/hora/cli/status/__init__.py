@@ -9,12 +9,19 @@ import shutil
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 
 from hora.cli.arguments import ArgumentParser
 from hora.cli.status.gloo_jobs import gloo_advice
 from hora.cli.status.jobs import Job, find_jobs
 from hora.cli.status.render import render, render_jobs
-from hora.cli.status.snapshot import take_snapshot
+from hora.cli.status.rendezvous import (
+    RendezvousReport,
+    describe_rendezvous,
+    query_rendezvous,
+    snapshot_of_start,
+)
+from hora.cli.status.snapshot import Snapshot, take_snapshot
 from hora.errors import HoraError
 from hora.membership.processes import start_ticks
 
@@ -132,13 +139,24 @@ def _list(jobs: Sequence[Job], as_json: bool) -> None:
     _print(json.dumps({"format": 1, "jobs": entries}))
 
 
-def _show(job: Job, args: argparse.Namespace) -> None:
+def _query(job: Job, rendezvous: RendezvousReport | None, timeout_s: float) -> Snapshot:
+    if job.is_starting:
+        return snapshot_of_start(job, rendezvous)
     start = time.monotonic()
-    reports = job.collect(args.timeout)
+    reports = job.collect(timeout_s)
     window_s = time.monotonic() - start
     snapshot = take_snapshot(job.id, job.command(), reports, window_s)
+    if rendezvous is None:
+        return snapshot
+    return replace(snapshot, conclusion=[describe_rendezvous(rendezvous), *snapshot.conclusion])
+
+
+def _show(job: Job, args: argparse.Namespace) -> None:
+    rendezvous = query_rendezvous(job, args.timeout)
+    snapshot = _query(job, rendezvous, args.timeout)
     if args.json:
-        _print(json.dumps(snapshot.as_json(args.stacks)))
+        wait = rendezvous and {"address": rendezvous["address"], "missing": rendezvous["missing"]}
+        _print(json.dumps({**snapshot.as_json(args.stacks), "rendezvous": wait}))
         return
     text = render(snapshot, _width(), with_stacks=args.stacks, shows_all=args.all)
     if args.watch:

@@ -14,9 +14,9 @@ from typing import NamedTuple
 from hora.cli.status.processes import command_line, holds_socket, lineage, own_processes
 from hora.diagnosis.collect import RankReport, collect_reports
 
-# An inode and a name. See ReportSocketName in csrc/hora/membership.
+# An inode and a name. See ReportSocketName and RendezvousMonitor in csrc/hora/membership.
 _SOCKET = re.compile(
-    r" (\d+) @(hora-status\.(\d+)\.([0-9a-f]{8})\.(\d{1,6})\.(\d+)\.(\d+))$",
+    r" (\d+) @(hora-(status|rendezvous)\.(\d+)\.([0-9a-f]{8})\.(\d{1,6})\.(\d+)\.(\d+))$",
     re.MULTILINE | re.ASCII,
 )
 
@@ -36,6 +36,12 @@ class Job:
     id: str
     size: int
     local_ranks: tuple[LocalRank, ...]
+    waiting: tuple[LocalRank, ...] = ()  # the ranks in a rendezvous, by their rank in its group
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the ranks have no group yet."""
+        return self.waiting == self.local_ranks
 
     @property
     def pids(self) -> set[int]:
@@ -74,14 +80,19 @@ def find_jobs() -> list[Job]:
     report covers all of them, so only the largest counts as a job.
     """
     jobs: list[Job] = []
-    for job in sorted(_find_groups(), key=lambda each: (-each.size, -len(each.pids), each.id)):
-        if not any(job.pids <= larger.pids for larger in jobs):
+    for job in sorted(
+        _find_groups(), key=lambda each: (each.is_starting, -each.size, -len(each.pids), each.id)
+    ):
+        index = next((i for i, larger in enumerate(jobs) if job.pids <= larger.pids), None)
+        if index is None:
             jobs.append(job)
+        elif not jobs[index].waiting:
+            jobs[index] = replace(jobs[index], waiting=job.waiting)
     return jobs
 
 
 def _find_groups() -> Iterator[Job]:
-    """Yields a job for each rendezvous.
+    """Yields a job for each rendezvous, whether it is complete or not.
 
     A name does not identify a process: containers that share a network namespace can have equal
     pids, and the kernel reuses pids. A rank is therefore the process that holds the socket.
@@ -89,13 +100,14 @@ def _find_groups() -> Iterator[Job]:
     by_inner_pid = defaultdict(list)
     for pid, inner_pid in own_processes().items():
         by_inner_pid[inner_pid].append(pid)
-    members: dict[tuple[str, int], set[LocalRank]] = defaultdict(set)
+    members: dict[tuple[str, str, int], set[LocalRank]] = defaultdict(set)
     table = Path("/proc/net/unix").read_text(encoding="latin-1")
-    for inode, name, user, job, size, rank, inner_pid in _SOCKET.findall(table):
-        if int(user) != os.geteuid():
+    for inode, name, kind, user, job, size, rank, inner_pid in _SOCKET.findall(table):
+        if int(user) != os.geteuid() or (kind == "rendezvous" and int(rank) >= int(size)):
             continue
         for pid in by_inner_pid[int(inner_pid)]:
             if holds_socket(pid, int(inode)):
-                members[job, int(size)].add(LocalRank(int(rank), pid, name))
-    for (job, size), ranks in members.items():
-        yield Job(job, size, tuple(sorted(ranks)))
+                members[kind, job, int(size)].add(LocalRank(int(rank), pid, name))
+    for (kind, job, size), found in members.items():
+        ranks = tuple(sorted(found))
+        yield Job(job, size, ranks, waiting=ranks if kind == "rendezvous" else ())

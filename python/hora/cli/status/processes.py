@@ -64,7 +64,7 @@ def holds_socket(pid: int, inode: int) -> bool:
                 if os.readlink(f"/proc/{pid}/fd/{descriptor}") == f"socket:[{inode}]":
                     return True
     except PermissionError:  # A process with capabilities, for example, hides its descriptors.
-        return "hora-reports" in thread_names(pid)
+        return not thread_names(pid).isdisjoint(["hora-reports", "hora-start"])
     except OSError:
         return False
     return False

@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from hora._internal.running_clock import RunningClock
 from hora.errors import ErrorReason, UsageError
 from hora.membership import native
 from hora.membership.rendezvous.torch_keys import innermost_store, open_keys
+from hora.membership.rendezvous.torch_monitor import open_monitor, unconnected_ranks
 
 _MAX_LISTED_RANKS = 32
 
@@ -59,7 +60,9 @@ class TorchStore:
         self._timeout = timeout
         self._clock = RunningClock()
         self._check = check
+        self._store = store
         self._keys = open_keys(store)
+        self._monitor: native.RendezvousMonitor | None = None
         self._prefix = f"hora/none/{size}-1"  # As in other versions, so that ranks compare theirs.
         self._ranks = range(size)
         self._global_ranks = global_ranks or self._ranks
@@ -70,12 +73,13 @@ class TorchStore:
 
     def gather(self, own: native.RankRecord, size: int) -> list[native.RankRecord]:
         """Waits until all other ranks have confirmed their records."""
-        while True:
-            self._arrive(own)
-            self._keys.notify(self._key("opened"), self._ranks)
-            self._wait("confirmed", own.rank)
-            if not self._is_round_over():
-                return sorted(self._records(), key=lambda record: record.rank)
+        with self._monitored():
+            while True:
+                self._arrive(own)
+                self._keys.notify(self._key("opened"), self._ranks)
+                self._wait("confirmed", own.rank)
+                if not self._is_round_over():
+                    return sorted(self._records(), key=lambda record: record.rank)
 
     def reply(self, text: str) -> None:
         """Writes the reply and wakes the other ranks."""
@@ -85,7 +89,7 @@ class TorchStore:
 
     def request(self, own: native.RankRecord, size: int) -> str:
         """Confirms the record once rank 0 has arrived, and waits for the reply."""
-        with contextlib.closing(self._keys):
+        with contextlib.closing(self._keys), self._monitored():
             while True:
                 self._arrive(own)
                 self._wait("opened", own.rank)
@@ -130,6 +134,12 @@ class TorchStore:
                 probe.connect(address)  # Sends nothing.
                 return str(probe.getsockname()[0])
         return ""
+
+    @contextlib.contextmanager
+    def _monitored(self) -> Iterator[None]:
+        self._monitor = open_monitor(self._store, self._rank, self._global_ranks)
+        with contextlib.closing(self._monitor):
+            yield
 
     def _key(self, name: str, round_number: int = 0) -> str:
         return f"{self._prefix}/{round_number or self._round}/{name}"
@@ -176,6 +186,10 @@ class TorchStore:
     def _check_wait(self) -> None:
         """Raises if the wait must end for a reason that the store does not know of."""
         self._check()
+        if self._monitor is not None and self._monitor.has_question():
+            with contextlib.suppress(RuntimeError, UsageError):  # A query must not fail the wait.
+                missing = unconnected_ranks(self._store, len(self._ranks))
+                self._monitor.answer(missing or self.missing_ranks())
         if self._clock.now() >= self._timeout:
             # Callers treat it like an error of torch's store.
             raise RuntimeError(self._describe_missing_ranks())

@@ -68,11 +68,12 @@ Result<std::shared_ptr<BootstrapStore>> VariableLauncher::OpenStore(Duration tim
   if (&variables_ == &TorchVariables()) return OpenTcpStore(environment_, timeout);
   const Result<RankTopology> topology = ReadTopology(environment_, variables_);
   const bool has_default_directory = ValueOf(environment_, kRendezvousDirVariable).empty();
+  const Result<std::string> job = JobName(environment_, variables_, Ancestors());
   if (topology && !topology->IsSingleHost() && has_default_directory) {
-    auto store = OpenPmiStore(environment_, variables_.launcher, *topology, timeout);
+    auto store = OpenPmiStore(environment_, variables_.launcher, job.value_or(""), variables_.rank,
+                              *topology, timeout);
     if (!store || *store) return store;
   }
-  const Result<std::string> job = JobName(environment_, variables_, Ancestors());
   if (!job) return Fail(job.error());
   FileStoreOptions options{
       .job = *job, .directory = RendezvousDirectory(environment_), .timeout = timeout};

@@ -10,6 +10,7 @@
 #include "hora/base/format.h"
 #include "hora/membership/bootstrap/endpoint.h"
 #include "hora/membership/bootstrap/pmi/services.h"
+#include "hora/membership/bootstrap/rendezvous/monitor.h"
 #include "hora/membership/bootstrap/secrets.h"
 #include "hora/membership/store/client.h"
 #include "hora/net/socket/network_interface.h"
@@ -22,12 +23,17 @@ namespace {
 // value that starts with "!" is an error.
 class PmiStore final : public BootstrapStore {
  public:
-  PmiStore(int rank, std::unique_ptr<StoreServer> server, std::unique_ptr<Store> client,
-           TimePoint deadline)
-      : rank_(rank), deadline_(deadline), server_(std::move(server)), client_(std::move(client)) {}
+  PmiStore(RendezvousMonitorOptions monitor, std::unique_ptr<StoreServer> server,
+           std::unique_ptr<Store> client, TimePoint deadline)
+      : rank_(monitor.rank),
+        monitor_(std::move(monitor)),
+        deadline_(deadline),
+        server_(std::move(server)),
+        client_(std::move(client)) {}
   ~PmiStore() override { Clear(); }
 
   Result<std::vector<RankRecord>> Gather(const RankRecord& own) override {
+    const RendezvousMonitor monitor(monitor_);
     std::vector<RankRecord> records{own};
     while (std::ssize(records) < own.size && records.back().size == own.size) {
       const auto record = Read(static_cast<int>(records.size())).and_then(RankRecord::FromJson);
@@ -41,6 +47,7 @@ class PmiStore final : public BootstrapStore {
   }
   Status Reply(const std::string& text) override { return Write(text); }
   Result<std::string> Request(const RankRecord& own) override {
+    const RendezvousMonitor monitor(monitor_);
     const Status status = Write(own.ToJson());
     return status.ok() ? Read(0) : Fail(status);
   }
@@ -69,6 +76,7 @@ class PmiStore final : public BootstrapStore {
   }
 
   const int rank_;
+  const RendezvousMonitorOptions monitor_;
   const int owner_pid_ = getpid();
   const TimePoint deadline_;
   std::unique_ptr<StoreServer> server_;
@@ -91,10 +99,9 @@ Result<std::string> StartPmiServer(const Names& interfaces, std::unique_ptr<Stor
 
 }  // namespace
 
-Result<std::shared_ptr<BootstrapStore>> OpenPmiStore(const Environment& environment,
-                                                     std::string_view launcher,
-                                                     const RankTopology& topology,
-                                                     Duration timeout) {
+Result<std::shared_ptr<BootstrapStore>> OpenPmiStore(
+    const Environment& environment, std::string_view launcher, const std::string& job,
+    const std::string& rank_variable, const RankTopology& topology, Duration timeout) {
   static int broadcasts = 0;
   static Status abandoned;  // a launcher cannot cancel a barrier, and would count this rank twice
   const std::vector<PmiService> services = FindPmiServices(environment, launcher);
@@ -107,6 +114,13 @@ Result<std::shared_ptr<BootstrapStore>> OpenPmiStore(const Environment& environm
   const PmiBroadcast broadcast{topology.rank, topology.size, fmt::format("hora-{}", ++broadcasts),
                                own.value_or("failed")};
   std::optional<std::string> value = "";
+  RendezvousMonitorOptions options{.rank = topology.rank,
+                                   .size = topology.size,
+                                   .local_size = topology.local_size,
+                                   .address = "the launcher's barrier",
+                                   .identity = job,
+                                   .rank_variable = rank_variable};
+  std::optional<RendezvousMonitor> monitor(std::in_place, options);
   for (const PmiService service : services) {
     if (value == "") value = service(environment, broadcast, deadline);
   }
@@ -125,10 +139,16 @@ Result<std::shared_ptr<BootstrapStore>> OpenPmiStore(const Environment& environm
   const Names parts = Split(*value, '/');
   const std::optional<JobKey> secret = KeyFromHex(parts[0]);
   if (!secret) return Fail(PeerReportedError("rank 0 cannot listen; its error has the cause"));
+  options.address = parts.back();
+  options.find_missing = [offer = parts.back(), topology, key = *secret] {
+    return FindMissingAtStore(offer, topology.rank, topology.size, {"pmi", key},
+                              SecurityMode::kTls);
+  };
+  monitor.emplace(options);
   auto client = ConnectToStore(parts.back(), topology.rank, {"pmi", *secret}, SecurityMode::kTls,
                                deadline.time());
   if (!client) return Fail(client.error());
-  return std::make_shared<PmiStore>(topology.rank, std::move(server), std::move(*client),
+  return std::make_shared<PmiStore>(std::move(options), std::move(server), std::move(*client),
                                     deadline.time());
 }
 

@@ -5,6 +5,7 @@
 #pragma once
 
 #include <memory>
+#include <string>
 #include <string_view>
 
 #include "hora/membership/bootstrap/environment.h"
@@ -13,10 +14,10 @@
 namespace hora::bootstrap {
 
 // Blocks until all ranks have called it. Returns null if the launcher has no service that works.
-// `timeout` also covers the store's waits. Not thread-safe.
-Result<std::shared_ptr<BootstrapStore>> OpenPmiStore(const Environment& environment,
-                                                     std::string_view launcher,
-                                                     const RankTopology& topology,
-                                                     Duration timeout);
+// `job` and `rank_variable` are for the RendezvousMonitor. `timeout` also covers the store's waits.
+// Not thread-safe.
+Result<std::shared_ptr<BootstrapStore>> OpenPmiStore(
+    const Environment& environment, std::string_view launcher, const std::string& job,
+    const std::string& rank_variable, const RankTopology& topology, Duration timeout);
 
 }  // namespace hora::bootstrap

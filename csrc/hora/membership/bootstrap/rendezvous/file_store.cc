@@ -218,7 +218,10 @@ FileStore::~FileStore() { Clear(); }
 
 Result<std::vector<RankRecord>> FileStore::Gather(const RankRecord& own) {
   std::vector<RankRecord> records{own};
-  std::set<std::string> read;
+  const RendezvousMonitor monitor(MonitorOptions(own));
+  // Only the monitors of the other ranks read this file.
+  const bool has_own_file = WriteEntry(options_.directory, PathOf("rank-0"), own.ToJson()).ok();
+  std::set<std::string> read{PathOf("rank-0")};
   std::set<int> arrived{own.rank};
   const auto is_done = [&]() -> Result<bool> {
     for (const std::string& path : ListDirectory(options_.directory, options_.job + ".rank-*")) {
@@ -236,6 +239,7 @@ Result<std::vector<RankRecord>> FileStore::Gather(const RankRecord& own) {
     return std::ssize(records) >= own.size;
   };
   const Status status = WaitUntil(is_done, [&] { return DescribeMissingRanks(arrived, own.size); });
+  if (has_own_file) unlink(PathOf("rank-0").c_str());
   if (!status.ok()) return Fail(status);
   std::ranges::sort(records, {}, &RankRecord::rank);
   return records;
@@ -244,6 +248,7 @@ Result<std::vector<RankRecord>> FileStore::Gather(const RankRecord& own) {
 Status FileStore::Reply(const std::string& text) { return Set(kReplyKey, text); }
 
 Result<std::string> FileStore::Request(const RankRecord& own) {
+  const RendezvousMonitor monitor(MonitorOptions(own));
   Status status = Set(fmt::format("rank-{}", own.rank), own.ToJson());
   Result<std::optional<std::string>> reply;
   const auto is_done = [&]() -> Result<bool> {
@@ -290,6 +295,23 @@ Status FileStore::CheckForError() const {
     if (*entry && !(*entry)->IsFromEarlierJob()) return PeerReportedError((*entry)->words);
   }
   return Status::Ok();
+}
+
+RendezvousMonitorOptions FileStore::MonitorOptions(const RankRecord& own) const {
+  const auto find_missing = [this, size = own.size]() -> MissingRanks {
+    std::string arrived;
+    for (const std::string& path : ListDirectory(options_.directory, options_.job + ".rank-*")) {
+      if (ReadLiveEntry(path).value_or(std::nullopt))
+        arrived += " " + path.substr(path.rfind('-') + 1);
+    }
+    return RanksMissingFrom(arrived, size);
+  };
+  return {.rank = own.rank,
+          .size = own.size,
+          .local_size = own.local_size,
+          .address = "the directory " + options_.directory,
+          .identity = options_.job,
+          .find_missing = find_missing};
 }
 
 Status FileStore::WaitUntil(const std::function<Result<bool>()>& is_done,

@@ -14,6 +14,7 @@
 #include "hora/base/stop_detection.h"
 #include "hora/membership/bootstrap/environment.h"
 #include "hora/membership/bootstrap/rendezvous/bootstrap_store.h"
+#include "hora/membership/bootstrap/rendezvous/monitor.h"
 
 namespace hora::bootstrap {
 
@@ -58,6 +59,7 @@ class FileStore final : public BootstrapStore {
   Status Set(const std::string& key, const std::string& value);
   Result<std::optional<std::string>> Get(const std::string& key) const;
   Status CheckForError() const;
+  RendezvousMonitorOptions MonitorOptions(const RankRecord& own) const;
   // Polls until `is_done` returns true. `pending` describes the wait.
   Status WaitUntil(const std::function<Result<bool>()>& is_done,
                    const std::function<std::string()>& pending);

@@ -3,6 +3,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <atomic>
 #include <chrono>
 #include <cstdint>
 #include <cstdio>
@@ -28,6 +29,19 @@ constexpr Duration kWarnAfter = std::chrono::seconds(2);
 // torchrun opens its store before it starts the ranks, so a refused connection is soon final.
 constexpr Duration kAgentTimeout = std::chrono::seconds(3);
 constexpr std::int64_t kMainLog = 0;
+
+// Connects to the first address of `host` that accepts within `timeout`.
+Result<UniqueFd> DialHost(const std::string& host, int port, Duration timeout) {
+  const Result<std::vector<SocketAddress>> addresses = ResolveHost(host);
+  if (!addresses) return Fail(addresses.error());
+  Result<UniqueFd> socket = Fail(Status(StatusCode::kPeerFailed, "the host has no address"));
+  for (const SocketAddress& address : *addresses) {
+    socket = Dial(address.WithPort(static_cast<std::uint16_t>(port)), Now() + timeout,
+                  /*retry_refused=*/false);
+    if (socket) break;
+  }
+  return socket;
+}
 
 // An entry of a log.
 struct Entry {
@@ -61,6 +75,7 @@ class TcpStore final : public BootstrapStore {
   ~TcpStore() override { Clear(); }
 
   Result<std::vector<RankRecord>> Gather(const RankRecord& own) override {
+    const RendezvousMonitor monitor(MonitorOptions(own));
     if (Status status = Connect(); !status.ok()) return Fail(Explain(own, status));
     std::map<int, RankRecord> records;
     std::set<int> repeated;
@@ -102,6 +117,7 @@ class TcpStore final : public BootstrapStore {
 
   Result<std::string> Request(const RankRecord& record) override {
     RankRecord own = record;
+    const RendezvousMonitor monitor(MonitorOptions(own));
     for (std::int64_t position = 0;; ++position) {
       if (!client_) {
         if (Status status = Connect(); !status.ok()) return Fail(Explain(own, status));
@@ -151,7 +167,22 @@ class TcpStore final : public BootstrapStore {
   }
 
  private:
-  // Connects to the first address that accepts, and waits for the server to start.
+  RendezvousMonitorOptions MonitorOptions(const RankRecord& own) const {
+    const bool is_server = own.rank == 0 && !has_agent_;
+    const auto find_missing = [this, is_server, size = own.size] {
+      const std::int64_t session = session_.load();
+      return FindMissingAtTcpStore(is_server ? "127.0.0.1" : host_, port_,
+                                   session == 0 ? "" : Key(session, "ranks"), size);
+    };
+    const bool is_ipv6 = host_.find(':') != host_.npos;
+    return {.rank = own.rank,
+            .size = own.size,
+            .local_size = own.local_size,
+            .address = fmt::format("{}:{}", is_ipv6 ? "[" + host_ + "]" : host_, port_),
+            .find_missing = find_missing};
+  }
+
+  // Waits for the server to start.
   Status Connect() {
     client_.reset();
     if (rank_ == "0" && !has_agent_ && !server_ && !ThisProcessListensOn(port_)) {
@@ -165,17 +196,13 @@ class TcpStore final : public BootstrapStore {
     }
     const char* const owner = has_agent_ ? "torchrun" : "rank 0";
     while (true) {
-      const auto addresses = ResolveHost(server_ ? "127.0.0.1" : host_);
-      Status cause = addresses ? Status::Ok() : addresses.error();
-      for (const SocketAddress& address : addresses.value_or(std::vector<SocketAddress>())) {
-        Result<UniqueFd> socket = Dial(address.WithPort(static_cast<std::uint16_t>(port_)),
-                                       Now() + kAttemptTimeout, /*retry_refused=*/false);
-        if (socket)
-          client_.emplace(std::move(*socket),
-                          std::max(deadline_.time(), Now() + kAttemptTimeout / 2));
-        if (socket) return Status::Ok();
-        cause = socket.error();
+      Result<UniqueFd> socket = DialHost(server_ ? "127.0.0.1" : host_, port_, kAttemptTimeout);
+      if (socket) {
+        client_.emplace(std::move(*socket),
+                        std::max(deadline_.time(), Now() + kAttemptTimeout / 2));
+        return Status::Ok();
       }
+      const Status& cause = socket.error();
       deadline_ = RunningDeadline(deadline_.time());  // a slow attempt is not a stop of the process
       const Duration waited = timeout_ - (deadline_.time() - Now());
       const bool is_final = has_agent_ && waited >= kAgentTimeout &&
@@ -267,8 +294,8 @@ class TcpStore final : public BootstrapStore {
   bool has_warned_ = false;
   std::unique_ptr<KeyValueServer> server_;
   std::optional<KeyValueClient> client_;
-  std::int64_t session_ = 0;  // the position of the entry that opened it
-  std::int64_t reply_ = 0;    // the position of rank 0's reply
+  std::atomic<std::int64_t> session_ = 0;  // the position of the entry that opened it
+  std::int64_t reply_ = 0;                 // the position of rank 0's reply
 };
 
 }  // namespace
@@ -282,6 +309,22 @@ Result<std::shared_ptr<BootstrapStore>> OpenTcpStore(const Environment& environm
   if (!host.empty()) return std::make_shared<TcpStore>(environment, host, *port, timeout);
   return Fail(Status(StatusCode::kInvalidArgument,
                      "MASTER_ADDR='' is empty; it must name the host of rank 0"));
+}
+
+MissingRanks FindMissingAtTcpStore(const std::string& host, int port, const std::string& key,
+                                   int size) {
+  Result<UniqueFd> socket = DialHost(host, port, kMissingRanksTimeout);
+  if (!socket) return Fail(socket.error());
+  KeyValueClient client(std::move(*socket), Now() + kMissingRanksTimeout);
+  RankSet missing = RankSet::Of(0);
+  if (key.empty()) {
+    client.Add("/hora/ping", 0);  // the server of a stopped process accepts connections too
+  } else {
+    client.Append(key, "");  // Get would wait for a key that no rank has set
+    missing = RanksMissingFrom("0 " + client.Get(key), size);
+  }
+  if (!client.status().ok()) return Fail(client.status());
+  return missing;
 }
 
 }  // namespace hora::bootstrap

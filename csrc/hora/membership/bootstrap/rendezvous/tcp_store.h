@@ -2,10 +2,12 @@
 #pragma once
 
 #include <memory>
+#include <string>
 
 #include "hora/base/clock.h"
 #include "hora/membership/bootstrap/environment.h"
 #include "hora/membership/bootstrap/rendezvous/bootstrap_store.h"
+#include "hora/membership/bootstrap/rendezvous/monitor.h"
 
 namespace hora::bootstrap {
 
@@ -15,5 +17,10 @@ namespace hora::bootstrap {
 // serves it. The waits fail with kPeerFailed after `timeout`; a CancellationScope ends them.
 Result<std::shared_ptr<BootstrapStore>> OpenTcpStore(const Environment& environment,
                                                      Duration timeout);
+
+// Asks a TCPStore over a new connection. Each rank but rank 0 has appended " RANK" to `key`. An
+// empty `key` means that rank 0 has not arrived.
+MissingRanks FindMissingAtTcpStore(const std::string& host, int port, const std::string& key,
+                                   int size);
 
 }  // namespace hora::bootstrap

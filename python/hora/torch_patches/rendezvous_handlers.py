@@ -1,0 +1,58 @@
+"""Wraps the handlers of "env://" and "tcp://", so that hora can explain a wait in ``TCPStore``.
+
+The wrappers change nothing unless ``init_process_group`` is about to create a group of hora.
+
+Reason: PyTorch creates its store, and waits for all ranks, before it calls the backend.
+PyTorch versions: all.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import sys
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any
+
+from hora.errors import UsageError
+
+_Handler = Callable[..., Iterator[Any]]
+
+
+@functools.cache
+def patch_rendezvous_handlers() -> None:
+    """Installs the wrappers, once. Does nothing if PyTorch keeps its handlers elsewhere."""
+    handlers = getattr(sys.modules.get("torch.distributed.rendezvous"), "_rendezvous_handlers", {})
+    for scheme in {"env", "tcp"} & handlers.keys():
+        handlers[scheme] = _wrap(handlers[scheme])
+
+
+def _wrap(original: _Handler) -> _Handler:
+    @functools.wraps(original)
+    def handler(url: str, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        results = original(url, *args, **kwargs)  # a generator, which has not started
+        if not _is_for_hora(sys._getframe(1)):
+            return results
+        monitor = importlib.import_module("hora.membership.rendezvous.torch_monitor")
+        return iter(monitor.monitor_creation(url, results))
+
+    return handler
+
+
+def _is_for_hora(frame: FrameType | None) -> bool:
+    """Reads the argument of ``init_process_group``, which PyTorch does not pass to a handler."""
+    while frame is not None and frame.f_code.co_name != "init_process_group":
+        frame = frame.f_back
+    backend = None if frame is None else frame.f_locals.get("backend")
+    if not isinstance(backend, str):
+        return False
+    if "hora" in backend:
+        return True
+    switch = sys.modules.get("hora.torch_patches.replace_gloo")
+    try:
+        return bool(
+            switch and switch.is_enabled() and "gloo" in switch.backends_of(backend).values()
+        )
+    except (UsageError, ValueError):  # The creation of the group reports an invalid setting.
+        return False
