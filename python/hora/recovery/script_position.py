@@ -17,6 +17,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from hora.membership.restarts import scratch_prefix
+
 
 class Position(NamedTuple):
     """The values that a restarted script reproduces when it reaches the same training."""
@@ -51,6 +53,20 @@ def position_of(trainer: Any) -> Position:
         "the loop variables": repr(loops),
     }
     return Position(settings, seed is not None, not all(loops))
+
+
+@functools.cache
+def run_number() -> int:
+    """Returns how many processes of this attempt have run the same script before this one.
+
+    A shell script may run it several times. Only one rank of a host may call this function.
+    """
+    prefix = f"{scratch_prefix(os.environ)}{os.path.basename(sys.argv[0])}"
+    number = 0
+    while os.path.exists(f"{prefix}-{number}"):
+        number += 1
+    os.mkdir(f"{prefix}-{number}")  # the launcher removes it after the attempt
+    return number
 
 
 def _creation() -> tuple[str, int | None]:

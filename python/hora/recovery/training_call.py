@@ -2,7 +2,8 @@
 
 A restarted script runs from its first line, and may train several models. A commit therefore
 records the results of the earlier calls, and the settings, position, initial weights and data of
-its own call. Only a call that agrees in all of them resumes from it.
+its own call. Only a call that agrees in all of them resumes from it. A shell script may also run
+the script several times, so a commit records its run too.
 
 Unseeded weights and the samples of a stream cannot be compared. A call with either resumes only if
 the commit's training was unfinished, and no other training can have the same position.
@@ -28,7 +29,7 @@ from hora.recovery.activation import notify
 from hora.recovery.commit_store import CommitStore, StoredCommit
 from hora.recovery.fingerprints import DataDigest, tensor_digests, weights_digest
 from hora.recovery.gpu_results import wait_for_gpu_results
-from hora.recovery.script_position import Position
+from hora.recovery.script_position import Position, run_number
 from hora.torch.elastic.distributed.fsdp import has_shards
 from hora.torch.elastic.storage.replication import digest_of
 
@@ -63,6 +64,8 @@ class TrainingCall:
         settings = {**settings, **position.settings}
         self._header: dict[str, Any] = {
             "earlier": list(self._results),
+            "run": run_number() if self._store.rank == 0 else 0,
+            "arguments": digest_of(sys.argv),
             "settings": settings,
             "is_repetition": settings in self._settings,
             **self._digest_initial_weights(model, position),
@@ -108,7 +111,9 @@ class TrainingCall:
         earlier, reason = commit.header["earlier"], self._reason_not_to_resume(commit)
         if len(earlier) < len(results):
             return "start"
-        if earlier[: len(results)] != results:
+        if self._is_from_another_run(commit):
+            reason = "it is from another run of a script in this job"
+        elif earlier[: len(results)] != results:
             reason = "the script's earlier trainings have given other weights than before"
         elif len(earlier) > len(results) and (reason or commit.header["is_repetition"]):
             notify(f"repeating training {len(results) + 1}; the last commit is from a later one")
@@ -117,6 +122,15 @@ class TrainingCall:
             return "resume"
         notify(f"discarding the commit of step {commit.header['step']}: {reason}")
         return "discard"
+
+    def _is_from_another_run(self, commit: StoredCommit) -> bool:
+        """Returns whether a shell script has started the commit's process for another training.
+
+        After a restart, the shell script may skip the finished runs. It may also give an unfinished
+        run other arguments, such as a checkpoint or a directory with a timestamp.
+        """
+        names = ["run", "arguments"] if commit.is_finished else ["run"]
+        return any(commit.header[name] != self._header[name] for name in names)
 
     def _reason_not_to_resume(self, commit: StoredCommit) -> str:
         """Returns why the commit may belong to another training, or "" if it is this call's."""

@@ -66,3 +66,19 @@ def test_a_commit_survives_on_the_next_host(tmp_path, actions, first_step):
     path = f"{tmp_path}{os.pathsep}{os.environ['PATH']}"
     trainings, stderr = run_job(sys.executable, "-H", "h1:1,h2:1", PROGRAM, *actions, PATH=path)
     assert trainings == [(0, first_step, 4), (1, 0, 8)], stderr
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        ("train; SLOPE=3 train", [(1, 0, 8), (1, 0, 24)]),
+        ("if first; then train; exit 1; fi; SLOPE=3 train other", [(1, 0, 24)]),
+        ("if first; then train kill=1:3; else train resume; fi", [(1, 2, 8)]),
+    ],
+    ids=["two runs", "skipped run", "other arguments after a failure"],
+)
+def test_only_the_run_of_a_shell_script_that_made_a_commit_resumes_from_it(script, expected):
+    functions = f"""train() {{ {forked_python()} {PROGRAM} "skip $1" "skip $1"; }}
+    first() {{ [ $TORCHELASTIC_RESTART_COUNT = 0 ]; }}"""
+    trainings, stderr = run_job(sys.executable, "-np", "2", "sh", "-c", f"{functions}\n{script}")
+    assert trainings == expected, stderr

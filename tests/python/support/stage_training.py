@@ -6,6 +6,7 @@ Attempt n follows the nth ACTION, a list of words: "kill=FOLD:STEP" kills rank 1
 "host=FOLD:STEP" kills the agent of rank 0, and "torn=FOLD:STEP" kills rank 1 just before it
 stores that commit. "skip" omits fold 0, "rate" doubles the rate, and "full" makes saving fail.
 "random" adds an unseeded bias, and "loaded" adds another constant in each attempt.
+The variable SLOPE multiplies the rate, which hora cannot see.
 """
 
 import os
@@ -55,7 +56,7 @@ def train(fold):
             commit_store._write_record = lambda *_: kill(os.getpid())
         call.on_step_boundary(step, save)
         dist.barrier()
-        model.weight.data += rate * data[0]
+        model.weight.data += rate * data[0] * int(os.environ.get("SLOPE", "1"))
         if f"kill={fold}:{step + 1}" in WORDS and RANK == 1:
             kill(os.getpid())
         if f"host={fold}:{step + 1}" in WORDS and RANK == 0:
