@@ -30,6 +30,7 @@ _TRAINERS = {
     "_DataFetcher", "_checkpoint_connector", "_load_from_checkpoint", "_load_state_dicts",
     "_loaded_checkpoint", "_restarting", "_sampler", "_save_optimizer_and_scheduler",
     "_save_rng_state", "_save_scaler", "_combined_loader", "_load_combined_loader_states",
+    "_callback_metrics", "_logger_connector",
 }  # fmt: skip
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")
 

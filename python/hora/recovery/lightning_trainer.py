@@ -2,7 +2,7 @@
 
 Lightning's checkpoint has no random number generators, and after a resumption within an epoch an
 ordinary data loader starts at its first batch. Each rank therefore also saves its generators and
-its position in the data.
+its position in the data. It saves the latest metrics too, which callbacks and schedulers monitor.
 """
 
 from __future__ import annotations
@@ -166,6 +166,8 @@ class _FitRecovery:
             "prefetched": fetcher.batches if loaders else [],
             "accumulate_grad_batches": trainer.accumulate_grad_batches,
             "should_stop": trainer.should_stop,
+            # The public property may compute the averages of the epoch, which is a collective.
+            "metrics": trainer._logger_connector._callback_metrics,
         }
         torch.save(position, directory / f"rank-{trainer.global_rank}.pt")
 
@@ -185,6 +187,10 @@ class _FitRecovery:
         _set_generators(fetcher, at_commit)
         trainer.accumulate_grad_batches = position["accumulate_grad_batches"]
         trainer.should_stop = position["should_stop"]
+        device = trainer.strategy.root_device
+        for name, value in position["metrics"].items():
+            on_device = value.to(device) if isinstance(value, torch.Tensor) else value
+            trainer._logger_connector._callback_metrics[name] = on_device
         # Nothing of the last batch is pending. A restarting loop would skip a scheduler's step.
         self._loop.restarting = trainer.fit_loop._restarting = False
 

@@ -94,16 +94,21 @@ def train_with_lightning(_folder, make_loader, on_step):
         def training_step(self, batch, _):
             return torch.nn.functional.mse_loss(self.network(batch[0]), batch[1])
 
+        def validation_step(self, batch, _):
+            self.log("score", self.network[1](batch[0]).mean())
+
         def configure_optimizers(self):
             optimizer = torch.optim.Adam(self.parameters(), lr=0.1)
             return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
 
     module = Regression()
-    lightning.Trainer(
+    trainer = lightning.Trainer(
         accelerator="cpu", max_steps=_STEPS, logger=False, enable_checkpointing=False,
-        enable_progress_bar=False, enable_model_summary=False,
-    ).fit(module, make_loader())  # fmt: skip
-    return module.state_dict()
+        enable_progress_bar=False, enable_model_summary=False, limit_val_batches=1,
+        val_check_interval=3, check_val_every_n_epoch=None,
+    )  # fmt: skip
+    trainer.fit(module, make_loader(), DataLoader(make_data(), 4))
+    return {**module.state_dict(), **trainer.callback_metrics}
 
 
 def train_with_transformers(folder, options, on_step):
