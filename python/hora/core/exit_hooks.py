@@ -207,7 +207,9 @@ def _secondary_failure(error: BaseException | None) -> SecondaryFailure | None:
     """Returns a report if other ranks have caused ``error``, or None if this rank has."""
     failure = classify_error(error, _rank)
     if not failure.is_secondary:
-        return None
+        # PyTorch turns the error of a future, as in DDP's backward pass, into a plain RuntimeError.
+        is_wrapped = type(error) is RuntimeError
+        return _failed_peer() if is_wrapped else None
     report = SecondaryFailure(failure.ranks, failure.reason)
     return report if failure.ranks else _failed_peer() or report
 

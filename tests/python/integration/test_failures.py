@@ -196,6 +196,21 @@ def test_hanging_failed_rank_is_the_root_cause(end: str, code: int, pattern: str
     assert "hora: rank 0: exit 1; rank 1: SIGTERM from the launcher" in output
 
 
+def test_peer_failure_that_pytorch_has_wrapped_is_not_the_root_cause() -> None:
+    _, output = run(
+        BARE + "import atexit, os, threading\n"
+        "if os.environ['RANK'] == '1': atexit.register(threading.Event().wait)\n"
+        "hvd.init()\n"
+        "if hvd.rank() == 1: raise ValueError('no data')\n"
+        "try: hvd.allreduce_(ones(1), name='x')\n"
+        "except hvd.PeerFailedError as error: raise RuntimeError(f'callback: {error}') from None\n",
+        2,
+        "--grace-period=0.5",
+    )
+    assert re.search(r"hora: rank 1 \(pid \d+\)", output), output
+    assert not re.search(r"hora: rank 0 \(pid \d+\)", output), output
+
+
 def test_root_cause_that_exits_late_sets_the_exit_code(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "noted")
     job = start(
