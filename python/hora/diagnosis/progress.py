@@ -19,6 +19,9 @@ from hora.diagnosis.report import PAUSE_TOLERANCE, RecentPast, Report
 from hora.diagnosis.waits import activity_of, awaited_operation
 
 _MIN_PAUSE_S = 3.0  # a shorter pause is always normal
+# A recurring pause that exceeds both limits is an evaluation or a checkpoint, not part of a step.
+_MAX_STEP_PAUSE_S = 20.0
+_MAX_STEP_PAUSE_CALLS = 100  # in units of the mean time between calls
 _MIN_RATE_S = 0.5  # the shortest period that has a rate
 _MIN_EARLIER_S = 5.0
 _MIN_EARLIER_STEPS = 3
@@ -44,6 +47,11 @@ class Progress:
         rate, earlier = self.calls_per_s, self.earlier_calls_per_s
         return rate is not None and earlier is not None and rate * _MIN_CHANGE < earlier
 
+    @property
+    def is_quiet(self) -> bool:
+        """Whether the last call was so long ago that the job may have stopped since."""
+        return (self.idle_s or 0.0) > _MIN_PAUSE_S
+
 
 def assess(entries: Sequence[RankReport], blocked: Collection[int] = ()) -> tuple[Progress, str]:
     """Returns the progress and its description. ``blocked`` ranks certainly cannot continue."""
@@ -51,12 +59,12 @@ def assess(entries: Sequence[RankReport], blocked: Collection[int] = ()) -> tupl
     pasts = {rank: past for rank, report in reports.items() if (past := report.get("recent"))}
     if not pasts:  # no rank has answered, or the job runs an earlier version
         return Progress(), ""
-    usual_s = median_high(past["step_pause_s"] for past in pasts.values())
+    usual_s = median_high(map(_usual_pause_s, pasts.values()))
     quiet_s = {r: max(past["idle_s"], _unusual_wait_s(reports[r])) for r, past in pasts.items()}
     idle = [
         rank
         for rank, past in pasts.items()
-        if rank in blocked or quiet_s[rank] > _limit_s(max(usual_s, past["step_pause_s"]))
+        if rank in blocked or quiet_s[rank] > _limit_s(max(usual_s, _usual_pause_s(past)))
     ]
     active = sorted(pasts.keys() - idle)
     typical = _typical([pasts[rank] for rank in active or idle])
@@ -122,6 +130,12 @@ def _limit_s(usual_s: float) -> float:
     return max(_MIN_PAUSE_S, PAUSE_TOLERANCE * usual_s)
 
 
+def _usual_pause_s(past: RecentPast) -> float:
+    """Returns the longest pause during which the job still counts as advancing."""
+    mean_s = (past["elapsed_s"] - past["idle_s"]) / max(past["calls"], 1)
+    return min(past["step_pause_s"], max(_MAX_STEP_PAUSE_S, _MAX_STEP_PAUSE_CALLS * mean_s))
+
+
 def _unusual_wait_s(report: Report) -> float:
     """Returns the main thread's wait if it is unusually long. Other threads may make calls."""
     awaited = awaited_operation(report)
@@ -166,7 +180,7 @@ def _describe_advance(progress: Progress, past: RecentPast) -> str:
         change = "down" if progress.has_slowed else "up" if is_faster else ""
         text += f", {change} from {_rate_text(earlier)} earlier" if change else ", as earlier"
     usual_s, longest_s = past["step_pause_s"], past["longest_pause_s"]
-    if (progress.idle_s or 0.0) > _MIN_PAUSE_S:
+    if progress.is_quiet:
         return (
             f"{text}. Its last call was {duration_text(past['idle_s'])} ago, and its steps pause "
             f"for up to {duration_text(usual_s)}."

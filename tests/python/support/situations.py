@@ -83,7 +83,8 @@ SITUATIONS = {
         2,
         "advancing",
         "The job advances at 6.0 calls/min.",
-        f"Its last call was <n> s ago, and its steps pause for up to 10 s. {_NO_DELAY}",
+        "Its last call was <n> s ago, and its steps pause for up to 10 s. No rank or link has "
+        "delayed the earlier steps. At the moment, all ranks are in steps at <line>.",
     ),
     "pipeline": Situation(3, "advancing", f"{_ADVANCES}.", _PIPELINE),
     "pipeline_with_long_stages": Situation(

@@ -95,3 +95,26 @@ def test_job_with_unknown_progress_is_not_called_healthy():
     assert snapshot_of(entries).conclusion == [
         "The job does not report its progress. At the moment, all ranks are in DataLoader."
     ]
+
+
+def between_evaluations(name, idle_s):
+    """Returns the reports as if five epochs of 600 calls had each ended with a pause of 5 min."""
+    entries = load(name)
+    for each in entries:
+        pauses = dict.fromkeys(["step_pause_s", "longest_pause_s", "longest_pause_of_run_s"], 300.0)
+        each.report["recent"] |= {**pauses, "calls": 3000, "elapsed_s": 2100.0, "idle_s": idle_s}
+    return entries
+
+
+@pytest.mark.parametrize(("name", "blocking"), [("frozen_loaders", []), ("stuck_loader", [1])])
+def test_recurring_evaluation_does_not_hide_a_stuck_loader(name, blocking):
+    snapshot = snapshot_of(between_evaluations(name, idle_s=400.0))
+    assert snapshot.conclusion[0].startswith("No call for 400 s; ")
+    assert " in DataLoader" in snapshot.conclusion[0]
+    assert (snapshot.progress.state, snapshot.blocking_ranks) == ("paused", blocking)
+
+
+def test_job_in_a_pause_of_the_usual_length_is_not_called_healthy():
+    [text] = snapshot_of(between_evaluations("stuck_loader", idle_s=12.0)).conclusion
+    assert "At the moment, rank 1 is in DataLoader, and rank 0 is in all_reduce" in text
+    assert "delays the job" not in text

@@ -128,6 +128,11 @@ def _observations(entries: Sequence[RankReport], progress: Progress, period: str
             f"At the moment, {describe_places(entries)}. If further queries show the same, data "
             "loading limits the job."
         )
+    elif progress.is_quiet and not found:
+        found.append(
+            "No rank or link has delayed the earlier steps. At the moment, "
+            f"{describe_places(entries)}."
+        )
     elif progress.has_slowed and not found:
         found.append(f"No rank or link is the cause. At the moment, {describe_places(entries)}.")
     return found or ["No rank or link delays the job."]
