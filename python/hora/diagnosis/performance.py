@@ -20,6 +20,7 @@ _MIN_SHARE = 0.1  # of the period
 _MIN_WAITING_SHARE = 0.25  # of the typical rank's time, if no rank is the cause
 _MIN_TRANSFER_SHARE = 0.5
 _MIN_COST_S = 0.5
+_MIN_LONG_WAIT_S = 3.0
 _MIN_CALLS = 5
 _SLOWER_BY = 3.0  # the factor by which a slow link is slower than the others
 _MIN_MESSAGE_BYTES = 2048  # the time of smaller messages depends on the CPU, not on the link
@@ -89,6 +90,22 @@ def describe_blocked_time(reports: Iterable[Report], period: str) -> str:
     )
 
 
+def describe_long_wait(reports: Iterable[Report]) -> str:
+    """Names the rank that has caused one long wait, such as for a checkpoint, or returns ""."""
+    job = _Job(reports, "")
+    # The wait counts only as far as the late rank was not blocked itself.
+    waits = (
+        (min(each.longest_s, job.blocked_s[waiter] - job.blocked_s[late]), late)
+        for late, by_waiter in job.waits.items()
+        for (_, waiter), each in by_waiter.items()
+        if late in job.hosts and each.longest_s > PAUSE_TOLERANCE * job.step_s[waiter]
+    )
+    wait_s, rank = max(waits, default=(0.0, -1))
+    if wait_s < _MIN_LONG_WAIT_S or not job.is_significant(wait_s):
+        return ""
+    return f"Rank {rank} on {job.hosts[rank]} kept other ranks waiting once, for {wait_s:.0f} s."
+
+
 class _Finding(NamedTuple):
     cost_s: float
     text: str
@@ -139,6 +156,7 @@ class _Job:
         self.recurring_s: dict[int, float] = {}  # without the longest and the present wait
         self.recurring_wait_s: dict[int, float] = {}  # also without the transfers
         self.usual_s: dict[int, float] = {}  # without those two waits only if they exceed a step
+        self.step_s: dict[int, float] = {}  # the longest pause that recurs
         self.groups: dict[str, _Group] = defaultdict(_Group)
         # By the rank that was late, and then by the group and the rank that waited.
         self.waits: dict[int, dict[tuple[str, int], _Waits]] = defaultdict(
@@ -166,6 +184,7 @@ class _Job:
         self.blocked_s[rank] = scale * (report["waiting_s"] + report["transferring_s"])
         self.recurring_s[rank] = max(0.0, self.blocked_s[rank] - longest_s - present_s)
         step_s = scale * past["step_pause_s"] if (past := report.get("recent")) else 0.0
+        self.step_s[rank] = step_s
         unusual_s = sum(each for each in (longest_s, present_s) if each > PAUSE_TOLERANCE * step_s)
         self.usual_s[rank] = max(0.0, self.blocked_s[rank] - unusual_s)
         self.recurring_wait_s[rank] = max(0.0, scale * report["waiting_s"] - longest_s - present_s)

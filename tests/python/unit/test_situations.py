@@ -118,3 +118,17 @@ def test_job_in_a_pause_of_the_usual_length_is_not_called_healthy():
     [text] = snapshot_of(between_evaluations("stuck_loader", idle_s=12.0)).conclusion
     assert "At the moment, rank 1 is in DataLoader, and rank 0 is in all_reduce" in text
     assert "delays the job" not in text
+
+
+def test_checkpoint_that_has_ended_is_named_as_the_cause_of_the_delay():
+    saver, waiter = entries = load("healthy")
+    for each in entries:
+        each.report["recent"] |= {"calls": 55, "longest_pause_s": 20.0}
+    waiter.report["recent"]["waiting_s"] = 20.0
+    row = {"rank": saver.rank, "count": 1, "seconds": 20.0, "longest_s": 20.0}
+    waiter.report["groups"][0]["recent"]["waited_for"] = [row]
+    snapshot = snapshot_of(entries)
+    assert snapshot.conclusion[0].endswith(
+        "which has ended. Rank 0 on h1 kept other ranks waiting once, for 20 s."
+    )
+    assert snapshot.slowest_rank is None

@@ -11,7 +11,7 @@ from hora._internal.message_text import ranks_text
 from hora.diagnosis.advice import NEW_GROUP_REMEDY
 from hora.diagnosis.call_site import DATA_LOADER, NEW_GROUP, holds_gil, known_call
 from hora.diagnosis.collect import ABSENCES, RankReport
-from hora.diagnosis.performance import analyze, describe_blocked_time, shares
+from hora.diagnosis.performance import analyze, describe_blocked_time, describe_long_wait, shares
 from hora.diagnosis.progress import Progress, assess, describe_places, duration_text
 from hora.diagnosis.report import Report, is_monitored_barrier, recent_part
 from hora.diagnosis.wait_graph import WaitGraph
@@ -122,7 +122,8 @@ def _observations(entries: Sequence[RankReport], progress: Progress, period: str
     if progress.idle_ranks:
         return [NEW_GROUP_REMEDY] if NEW_GROUP in calls else []
     reports = [recent_part(each.report) for each in entries if each.report is not None]
-    found = [text] if (text := describe_blocked_time(reports, period)) else []
+    texts = describe_blocked_time(reports, period), describe_long_wait(reports)
+    found = [text for text in texts if text]
     if 2 * calls.count(DATA_LOADER) > len(calls):
         found.append(
             f"At the moment, {describe_places(entries)}. If further queries show the same, data "
