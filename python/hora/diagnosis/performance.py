@@ -84,7 +84,7 @@ def describe_blocked_time(reports: Iterable[Report], period: str) -> str:
     if busy := [rank for rank, own_s in job.recurring_wait_s.items() if own_s < waiting_s / 2]:
         return f"Most ranks wait for {share}, but not {ranks_text(busy)}: the work is uneven."
     return (
-        f"All ranks wait, typically for {share}, and the last rank changes from call to call: "
+        f"All ranks wait, typically for {share}, and the last rank varies: "
         "the step times are uneven. Look for batches of different cost, garbage collection and "
         "shared cores."
     )

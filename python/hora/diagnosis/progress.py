@@ -139,7 +139,8 @@ def _usual_pause_s(past: RecentPast) -> float:
 def _unusual_wait_s(report: Report) -> float:
     """Returns the main thread's wait if it is unusually long. Other threads may make calls."""
     awaited = awaited_operation(report)
-    if awaited is None or awaited[0]["waiter"] != "main":
+    # A rank in join takes part in the calls of the others.
+    if awaited is None or awaited[0]["waiter"] != "main" or awaited[0]["kind"] == "join":
         return 0.0
     waited_s, recent = awaited[0]["waited_s"], awaited[1]["recent"]
     rows = recent["waited_for"] + recent["waited_for_messages"]

@@ -190,6 +190,17 @@ def all_ranks_slow_down():
     steps(FOREVER, 1)
 
 
+def rank_in_join():
+    """None; rank 0 has no batches left, and waits in join while rank 1 trains."""
+    import hora.torch as hvd
+
+    steps(10, 0.1)
+    query_in(8)
+    if RANK == 0:
+        hvd.join()
+    steps(FOREVER, 0.1)
+
+
 def slow_loaders():
     """The loader of every rank is slow."""
     train = ddp_step()

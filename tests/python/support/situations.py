@@ -119,8 +119,8 @@ SITUATIONS = {
         3,
         "advancing",
         f"{_ADVANCES}.",
-        "All ranks wait, typically for <n> % of the last <n> s, and the last rank changes from "
-        "call to call: the step times are uneven. Look for batches of different cost, garbage "
+        "All ranks wait, typically for <n> % of the last <n> s, and the last rank varies: "
+        "the step times are uneven. Look for batches of different cost, garbage "
         "collection and shared cores.",
     ),
     "all_ranks_slow_down": Situation(
@@ -129,6 +129,7 @@ SITUATIONS = {
         f"{_ADVANCES}, down from <n> calls/s earlier.",
         "No rank or link is the cause. At the moment, all ranks are in steps at <line>.",
     ),
+    "rank_in_join": Situation(2, "advancing", f"{_ADVANCES}.", _NO_DELAY),
     "slow_loaders": Situation(
         2,
         "advancing",

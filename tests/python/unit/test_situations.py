@@ -132,3 +132,11 @@ def test_checkpoint_that_has_ended_is_named_as_the_cause_of_the_delay():
         "which has ended. Rank 0 on h1 kept other ranks waiting once, for 20 s."
     )
     assert snapshot.slowest_rank is None
+
+
+def test_rank_in_join_waits_for_a_frozen_rank():
+    entries = load("rank_in_join")
+    for each in entries:
+        each.report["recent"]["idle_s"] = 7.0
+    snapshot = snapshot_of(entries)
+    assert (snapshot.progress.state, snapshot.blocking_ranks) == ("stalled", [1])
