@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import socket
+import subprocess
 from contextlib import ExitStack
 from unittest.mock import Mock
 
@@ -68,3 +69,12 @@ def test_watch_does_not_follow_a_new_process_with_the_same_pid(monkeypatch):
     monkeypatch.setattr(status, "_show", show)
     assert main(["status", "--watch", "--interval", "0.01"]) == 0
     assert show.call_count == 2
+
+
+def test_elastic_job_without_a_group_is_not_mistaken_for_another_job(capsys):
+    environment = {"HORA_BOOTSTRAP_FD": "3", "HORA_ELASTIC_TIMEOUT_SECONDS": "600"}
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env=os.environ | environment) as rank:
+        assert main(["status", "--pid", str(rank.pid)]) == 1
+    error = capsys.readouterr().err
+    assert f"Process {rank.pid} (cat) belongs to an elastic job that has no group" in error
+    assert "Gloo" not in error

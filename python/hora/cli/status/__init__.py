@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from hora.cli.arguments import ArgumentParser
-from hora.cli.status.gloo_jobs import gloo_advice
 from hora.cli.status.jobs import Job, find_jobs
+from hora.cli.status.other_jobs import describe_other_job
 from hora.cli.status.render import render, render_jobs
 from hora.cli.status.rendezvous import (
     RendezvousReport,
@@ -44,7 +44,7 @@ def main(argv: Sequence[str]) -> int:
         elif len(jobs) != 1:
             print(f"hora status: {_selection_error(jobs, args)}", file=sys.stderr)
             ranks = {pid for job in found for pid in job.pids}
-            if not jobs and not args.job and (advice := gloo_advice(args.pid, ranks)):
+            if not jobs and not args.job and (advice := describe_other_job(args.pid, ranks)):
                 print(advice, file=sys.stderr)
             return 2 if jobs else 1
         elif args.watch:
