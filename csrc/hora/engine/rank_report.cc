@@ -17,6 +17,7 @@
 #include "hora/base/hash.h"
 #include "hora/engine/engine.h"
 #include "hora/membership/job_group.h"
+#include "hora/observe/main_thread_calls.h"
 #include "hora/observe/time_account.h"
 #include "hora/observe/timeline_format.h"
 
@@ -69,6 +70,7 @@ struct ReportedEngines {
         instance = new ReportedEngines();
         ProcessAccount::Instance().blocked.Reset();
         std::construct_at(&ProcessAccount::Instance().history);
+        std::construct_at(&MainThreadCalls::Instance());
       });
       return new ReportedEngines();
     }();
@@ -336,6 +338,16 @@ std::string RecentPastOf(const CallHistory::Summary& calls, const TimeTotals& en
       InSeconds(calls.longest_pause));
 }
 
+// Returns null unless both the main thread and a background thread have made calls.
+std::string MainThreadOf(TimePoint now) {
+  const MainThreadCalls& main = MainThreadCalls::Instance();
+  if (main.turns.load() == 0 && !main.is_background_last.load()) return "null";
+  const CallHistory::Summary calls = main.history.Read(now);
+  if (calls.calls == 0) return "null";
+  return fmt::format(R"({{"turns":{},"recent":{}}})", main.turns.load(),
+                     RecentPastOf(calls, {.now = now}, {}));
+}
+
 }  // namespace
 
 void AddToReport(const Engine& engine, bool is_group) {
@@ -345,6 +357,7 @@ void AddToReport(const Engine& engine, bool is_group) {
     engines.start = TimeTotals::Read();
     ProcessAccount& account = ProcessAccount::Instance();
     account.history.Start(engines.start.now, engines.start.blocked, engines.start.waiting);
+    MainThreadCalls::Instance().Start(engines.start.now);
     account.sampler.store(SampleLinks);
     const std::lock_guard timeouts_lock(engines.timeouts_mutex);
     engines.timeouts.clear();
@@ -388,11 +401,12 @@ std::string ReportOfThisRank(bool is_complete) {
   }
   return fmt::format(
       R"({{"rank":{},"size":{},"host":{},"pid":{},{},"is_blocked":{},"total_wait_s":{:.6f},)"
-      R"("total_transfer_s":{:.6f},"groups":{},"links":{},"rack":{},"recent":{}}})",
+      R"("total_transfer_s":{:.6f},"groups":{},"links":{},"rack":{},"main_thread":{},)"
+      R"("recent":{}}})",
       rank, size, JsonString(HostName()), getpid(), TimeKeys(start, end, writer.present_wait()),
       ProcessAccount::Instance().blocked.is_blocked(), InSeconds(end.waiting - start.waiting),
       InSeconds(end.transferring - start.transferring), JsonList(writer.groups()),
-      JsonList(writer.links()), rack,
+      JsonList(writer.links()), rack, MainThreadOf(end.now),
       engines.entries.empty() ? "null" : RecentPastOf(calls, end, writer.present_wait()));
 }
 

@@ -73,10 +73,18 @@ void CallHistory::Start(TimePoint now, Duration blocked, Duration waiting) {
 // A race between two groups can only misjudge a pause by the time between their calls.
 bool CallHistory::Add(std::uint64_t calls, TimePoint now) {
   constexpr auto kRelaxed = std::memory_order_relaxed;
-  calls_.fetch_add(calls, kRelaxed);
+  const std::uint64_t earlier_calls = calls_.fetch_add(calls, kRelaxed);
   const Duration pause = now - last_call_.load(kRelaxed);
   if (pause < Duration::zero()) return false;
   last_call_.store(now, kRelaxed);
+  // The calls before a long pause end the previous step or the setup. A period that begins with
+  // them would otherwise count the calls of one more step than it lasts.
+  if (pause >= kMinInterval) [[unlikely]] {
+    if (const std::unique_lock lock(mutex_, std::try_to_lock); lock.owns_lock()) {
+      intervals_[interval() % kIntervals].start.calls = earlier_calls;
+      if (first_.interval == interval()) first_.calls = earlier_calls;
+    }
+  }
   if (pause > interval_pause_.load(kRelaxed)) interval_pause_.store(pause, kRelaxed);
   return now >= interval_end_.load(kRelaxed);
 }

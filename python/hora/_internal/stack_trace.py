@@ -17,6 +17,12 @@ def is_library(file: str) -> bool:
     return _LIBRARY.search(file) is not None
 
 
+def is_background_thread() -> bool:
+    """Returns whether the program has started this thread, rather than hora or a framework."""
+    own = [each for each in threading.enumerate() if each.ident == threading.get_ident()]
+    return any(not each.name.startswith(("hora-", "Dummy-")) for each in own)
+
+
 def frames_of_main_thread() -> str:
     """Returns one ASCII line per frame, innermost first, in the format of ``faulthandler``."""
     frame = sys._current_frames().get(threading.main_thread().ident or 0)

@@ -24,6 +24,11 @@ _KNOWN_CALLS = {
     "torch.save": re.compile(r"/torch/serialization\.py:save$"),
     "torch.load": re.compile(r"/torch/serialization\.py:load$"),
 }
+_THREAD_WAIT = re.compile(
+    r'/(?:threading|concurrent/futures/_base)\.py", line \d+ in '
+    r"(?:join|_shutdown|result|as_completed)$",
+    re.MULTILINE,
+)
 _FRAMEWORK = re.compile(r"-packages/(?:hora|torch)/|/python/hora/")
 
 
@@ -97,6 +102,11 @@ def holds_gil(stack: str) -> bool:
 def reduces_gradients(stack: str) -> bool:
     """Returns whether the stack is in a distributed optimizer, a backward pass or DDP."""
     return _GRADIENT_REDUCTION.search(stack) is not None
+
+
+def waits_for_thread(stack: str) -> bool:
+    """Returns whether the stack waits for the end of a thread, or for its result."""
+    return _THREAD_WAIT.search(stack) is not None
 
 
 def _name_of(frame: Frame) -> str:

@@ -13,7 +13,7 @@ from statistics import median_high
 from typing import Literal
 
 from hora._internal.message_text import ranks_text
-from hora.diagnosis.call_site import place_of
+from hora.diagnosis.call_site import place_of, waits_for_thread
 from hora.diagnosis.collect import ABSENCES, RankReport
 from hora.diagnosis.report import PAUSE_TOLERANCE, RecentPast, Report
 from hora.diagnosis.waits import activity_of, awaited_operation
@@ -27,6 +27,7 @@ _MIN_EARLIER_S = 5.0
 _MIN_EARLIER_STEPS = 3
 _MIN_CHANGE = 1.25  # the factor by which two rates must differ
 _MAX_PLACES = 3
+_MIN_TURNS = 2  # a main thread that only sets up the training thread does not alternate with it
 
 
 @dataclass(frozen=True)
@@ -53,12 +54,19 @@ class Progress:
         return (self.idle_s or 0.0) > _MIN_PAUSE_S
 
 
-def assess(entries: Sequence[RankReport], blocked: Collection[int] = ()) -> tuple[Progress, str]:
-    """Returns the progress and its description. ``blocked`` ranks certainly cannot continue."""
+def assess(
+    entries: Sequence[RankReport], blocked: Collection[int], waiting: Collection[int]
+) -> tuple[Progress, str]:
+    """Returns the progress and its description.
+
+    ``waiting`` ranks wait for a rank to arrive, and ``blocked`` ranks certainly cannot continue.
+    """
     reports = {each.rank: each.report for each in entries if each.report}
     pasts = {rank: past for rank, report in reports.items() if (past := report.get("recent"))}
     if not pasts:  # no rank has answered, or the job runs an earlier version
         return Progress(), ""
+    hidden = {each.rank: past for each in entries if (past := idle_main_thread(each, _MIN_TURNS))}
+    pasts |= hidden
     usual_s = median_high(map(_usual_pause_s, pasts.values()))
     quiet_s = {r: max(past["idle_s"], _unusual_wait_s(reports[r])) for r, past in pasts.items()}
     idle = [
@@ -70,6 +78,8 @@ def assess(entries: Sequence[RankReport], blocked: Collection[int] = ()) -> tupl
     typical = _typical([pasts[rank] for rank in active or idle])
     idle_s = min(quiet_s[rank] for rank in idle or active)
     excuse = _excuse([pasts[rank] for rank in idle], idle_s) if idle and not blocked else ""
+    if idle and all(rank not in waiting and _has_arrived(reports[rank]) for rank in idle):
+        excuse = "All ranks of each call have arrived and are transferring data."
     progress = Progress(
         "advancing" if not idle else "paused" if excuse else "stalled",
         idle_s,
@@ -89,7 +99,23 @@ def assess(entries: Sequence[RankReport], blocked: Collection[int] = ()) -> tupl
             f"No call on {ranks_text(idle)} for {duration_text(idle_s)}, while other ranks make "
             f"calls; {places}."
         )
+    if not hidden.keys().isdisjoint(idle):
+        text += " The calls of background threads do not count."
     return progress, f"{text} {excuse}".rstrip()
+
+
+def idle_main_thread(entry: RankReport, min_turns: int = 0) -> RecentPast | None:
+    """Returns the main thread's calls if they have stopped, while background threads continue."""
+    if not entry.report or not (main := entry.report.get("main_thread")):
+        return None
+    past, overall = main["recent"], entry.report["recent"]
+    if main["turns"] < min_turns or waits_for_thread(entry.stack):
+        return None
+    is_hidden = overall is not None and overall["idle_s"] + _MIN_RATE_S < past["idle_s"]
+    awaited = awaited_operation(entry.report)
+    is_in_call = awaited is not None and awaited[0]["waiter"] == "main"  # see _unusual_wait_s
+    is_idle = past["idle_s"] > _limit_s(_usual_pause_s(past))
+    return past if is_hidden and is_idle and not is_in_call else None
 
 
 def describe_places(entries: Sequence[RankReport], *, is_job: bool = True) -> str:
@@ -146,6 +172,14 @@ def _unusual_wait_s(report: Report) -> float:
     rows = recent["waited_for"] + recent["waited_for_messages"]
     usual_s = max((row["longest_s"] for row in rows), default=0.0)
     return waited_s if waited_s > _limit_s(usual_s) else 0.0
+
+
+def _has_arrived(report: Report) -> bool:
+    """Returns whether a rank that lacks no other rank is in a call that can move data."""
+    if not activity_of(report) or (awaited := awaited_operation(report)) is None:
+        return False
+    # A direct call and a message move their data before they count as started.
+    return awaited[0]["has_started"] or awaited[0]["call"] > 0 or awaited[0]["tag"] is not None
 
 
 def _typical(pasts: Sequence[RecentPast]) -> RecentPast:

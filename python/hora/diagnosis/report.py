@@ -107,6 +107,13 @@ class RecentPast(TypedDict):
     longest_pause_of_run_s: float
 
 
+class MainThread(TypedDict):
+    """The calls of all threads but the program's background threads, counted at submission."""
+
+    turns: int  # the calls that have followed one of a background thread
+    recent: RecentPast  # without blocked times
+
+
 class Report(TypedDict):
     """The report of one rank. The times start when the first of its present groups formed."""
 
@@ -125,6 +132,7 @@ class Report(TypedDict):
     groups: list[Group]
     links: list[Link]
     rack: Rack | None  # None if the job has one rack
+    main_thread: MainThread | None  # None unless a background thread has made calls too
     recent: RecentPast | None  # None if the process has no group
 
 

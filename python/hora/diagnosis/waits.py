@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from hora.diagnosis.collect import RankReport
 
 _MIN_WAIT_S = 0.1  # a rank in a shorter wait is making progress
+_MIN_BACKGROUND_WAIT_S = 3.0  # a shorter wait must not hide the place of the main thread
 _MAX_NAME = 80  # characters
 
 
@@ -118,7 +119,8 @@ def activity_of(report: Report) -> str:
     awaited = awaited_operation(report)
     if awaited is None or (awaited[0]["waiter"] != "main" and _is_message(awaited[0])):
         return ""
-    return _describe(awaited[0])
+    is_brief = awaited[0]["waiter"] != "main" and awaited[0]["age_s"] < _MIN_BACKGROUND_WAIT_S
+    return "" if is_brief and report.get("main_thread") else _describe(awaited[0])
 
 
 def _group_text(group: Group) -> str:

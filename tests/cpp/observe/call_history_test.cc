@@ -66,6 +66,19 @@ TEST(CallHistory, RecentPastOfLongStepsIsTenSteps) {
   }
 }
 
+TEST(CallHistory, RateOfLongStepsCountsWholeSteps) {
+  PausingProgram program;
+  program.Call(0, 7);  // the setup
+  for (int step = 0; step < 20; ++step) {
+    program.Call(10);
+    program.Call(0, 4);
+    const CallHistory::Summary summary = program.summary();
+    EXPECT_EQ(static_cast<double>(summary.calls - summary.recent.calls), program.recent_s() / 2);
+    EXPECT_EQ(static_cast<double>(summary.recent.calls - summary.first.calls),
+              Seconds(summary.recent.time - summary.first.time) / 2);
+  }
+}
+
 TEST(CallHistory, SinglePauseIsNoStep) {
   PausingProgram program;
   program.Call(600);

@@ -219,7 +219,9 @@ def check_situation(situation, *command, **options):
     return found
 
 
-@pytest.mark.parametrize("name", ["single_rank", "frozen", "stopped_rank"])
+@pytest.mark.parametrize(
+    "name", ["single_rank", "frozen", "frozen_with_heartbeats", "stopped_rank"]
+)
 def test_situation_of_a_real_job(name):
     check_situation(SITUATIONS[name], sys.executable, PROGRAMS, name)
 

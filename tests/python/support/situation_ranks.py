@@ -201,6 +201,15 @@ def rank_in_join():
     steps(FOREVER, 0.1)
 
 
+def training_thread():
+    """None; the main thread has made the calls of the setup, and another thread trains."""
+    steps(10, 0.1)
+    thread = threading.Thread(target=steps, args=(FOREVER, 0.1))
+    thread.start()
+    query_in(8)
+    thread.join()
+
+
 def slow_loaders():
     """The loader of every rank is slow."""
     train = ddp_step()
@@ -240,6 +249,21 @@ def frozen_after_long_steps():
     """All ranks are stuck, after steps of 5 s."""
     steps(4, 5)
     query_in(12)
+    hang()
+
+
+def report_metrics():
+    while True:
+        time.sleep(0.2)
+        hora.allreduce(numpy.ones(1), name="metrics")
+
+
+def frozen_with_heartbeats():
+    """All main threads are stuck, while a thread of each rank keeps making calls."""
+    hora.init()
+    threading.Thread(target=report_metrics, daemon=True).start()
+    steps(10, 0.1)
+    query_in(8)
     hang()
 
 

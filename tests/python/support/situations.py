@@ -130,6 +130,7 @@ SITUATIONS = {
         "No rank or link is the cause. At the moment, all ranks are in steps at <line>.",
     ),
     "rank_in_join": Situation(2, "advancing", f"{_ADVANCES}.", _NO_DELAY),
+    "training_thread": Situation(2, "advancing", f"{_ADVANCES}.", _NO_DELAY),
     "slow_loaders": Situation(
         2,
         "advancing",
@@ -152,6 +153,12 @@ SITUATIONS = {
     "frozen": Situation(2, "stalled", "No call for <n> s; all ranks are in hang at <line>."),
     "frozen_after_long_steps": Situation(
         2, "stalled", "No call for <n> s; all ranks are in hang at <line>."
+    ),
+    "frozen_with_heartbeats": Situation(
+        2,
+        "stalled",
+        "No call for <n> s; all ranks are in hang at <line>.",
+        "The calls of background threads do not count.",
     ),
     "frozen_loaders": Situation(2, "stalled", "No call for <n> s; all ranks are in DataLoader."),
     "stuck_loader": _waits_for(

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 from hora.cli import status
 from hora.cli.main import main
-from hora.cli.status import jobs, processes
+from hora.cli.status import jobs, other_jobs, processes
 from hora.cli.status.jobs import Job, LocalRank
 
 
@@ -73,8 +73,30 @@ def test_watch_does_not_follow_a_new_process_with_the_same_pid(monkeypatch):
 
 def test_elastic_job_without_a_group_is_not_mistaken_for_another_job(capsys):
     environment = {"HORA_BOOTSTRAP_FD": "3", "HORA_ELASTIC_TIMEOUT_SECONDS": "600"}
+    environment |= {
+        "RANK": "7002",
+        "LOCAL_RANK": "0",
+        "LOCAL_WORLD_SIZE": "2",
+        "WORLD_SIZE": "7004",
+    }
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env=os.environ | environment) as rank:
         assert main(["status", "--pid", str(rank.pid)]) == 1
     error = capsys.readouterr().err
     assert f"Process {rank.pid} (cat) belongs to an elastic job that has no group" in error
+    assert error.startswith("hora status: Process ")
+    assert "this host has no process for rank 7003. " in error
     assert "Gloo" not in error
+
+
+@pytest.mark.parametrize(("value", "has_hint"), [("0", True), ("1", False)])
+def test_starting_job_gets_the_hint_only_without_replace_gloo(value, has_hint, monkeypatch):
+    files = {
+        "maps": b"/libtorch_cpu.so",
+        "environ": f"WORLD_SIZE=2\0HORA_REPLACE_GLOO={value}".encode(),
+    }
+    monkeypatch.setattr(other_jobs, "own_processes", lambda: {os.getpid(): 1})
+    monkeypatch.setattr(other_jobs, "thread_names", lambda _: [])
+    monkeypatch.setattr(other_jobs, "read_file", lambda _, name: files[name])
+    text = other_jobs.describe_other_job(None, set())
+    assert "may still be starting" in text
+    assert ("--replace-gloo" in text) == has_hint

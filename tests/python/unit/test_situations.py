@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import _thread
 import json
+import logging
+import queue
+import threading
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from hora._internal.stack_trace import is_background_thread
 from hora.cli.status.snapshot import take_snapshot
 from hora.diagnosis import explanations
 from hora.diagnosis.report import MONITORED_BARRIER_TAG
@@ -140,3 +145,35 @@ def test_rank_in_join_waits_for_a_frozen_rank():
         each.report["recent"]["idle_s"] = 7.0
     snapshot = snapshot_of(entries)
     assert (snapshot.progress.state, snapshot.blocking_ranks) == ("stalled", [1])
+
+
+def test_main_thread_that_has_not_alternated_with_the_others_is_neither_frozen_nor_healthy():
+    entries = load("frozen_with_heartbeats")
+    for each in entries:
+        each.report["main_thread"]["turns"] = 0
+    snapshot = snapshot_of(entries)
+    assert snapshot.progress.state == "advancing"
+    assert "On ranks 0-1, only background threads have made calls for " in snapshot.conclusion[0]
+
+
+def test_threads_of_frameworks_and_of_hora_are_no_background_threads():
+    results = queue.SimpleQueue()
+
+    def classify():
+        logging.makeLogRecord({})  # registers a native thread with `threading`
+        results.put(is_background_thread())
+
+    _thread.start_new_thread(classify, ())
+    assert not results.get(timeout=60)
+    for name, expected in ("hora-futures", False), (None, True):
+        threading.Thread(target=classify, name=name).start()
+        assert results.get(timeout=60) == expected
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_long_transfer_is_not_called_stalled(has_started):
+    waiter = load("stuck_loader")[0]
+    waiter.report["groups"][0]["pending"][0] |= {"has_started": has_started, "waiting_for": []}
+    snapshot = snapshot_of([waiter, replace(waiter, rank=1, report=waiter.report | {"rank": 1})])
+    assert snapshot.conclusion[0].endswith("have arrived and are transferring data.")
+    assert snapshot.progress.state == "paused"

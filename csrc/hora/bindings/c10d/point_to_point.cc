@@ -11,6 +11,7 @@
 #include "hora/base/stop_detection.h"
 #include "hora/bindings/c10d/flight_recorder.h"
 #include "hora/bindings/ops/bound_handle.h"
+#include "hora/bindings/ops/calling_thread.h"
 #include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/tensor/tensor_access.h"
@@ -42,6 +43,7 @@ bool ReadHostTensor(py::handle tensor, TensorView& view) {
 
 std::shared_ptr<Handle> StartTransfer(ProcessSet& set, const Route& route, const TensorView& view,
                                       Mailbox::Fit fit) {
+  RecordCallingThread();
   const auto& [is_send, peer, tag] = route;
   auto handle = std::make_shared<Handle>(
       !is_send && peer < 0

@@ -6,6 +6,7 @@
 
 #include "hora/base/format.h"
 #include "hora/bindings/ops/bound_handle.h"
+#include "hora/bindings/ops/calling_thread.h"
 #include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/tensor_access.h"
@@ -45,6 +46,7 @@ Status InOperation(const Request& request, const Status& error) {
 }  // namespace
 
 Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const SubmitArgs& args) {
+  RecordCallingThread();
   Request& request = entry.request;
   const OpKind kind = request.params.kind;
   std::optional<AutoName> auto_name;

@@ -42,10 +42,9 @@ def main(argv: Sequence[str]) -> int:
         if args.list:
             _list(jobs, args.json)
         elif len(jobs) != 1:
-            print(f"hora status: {_selection_error(jobs, args)}", file=sys.stderr)
             ranks = {pid for job in found for pid in job.pids}
-            if not jobs and not args.job and (advice := describe_other_job(args.pid, ranks)):
-                print(advice, file=sys.stderr)
+            other = "" if jobs or args.job else describe_other_job(args.pid, ranks)
+            print(f"hora status: {other or _selection_error(jobs, args)}", file=sys.stderr)
             return 2 if jobs else 1
         elif args.watch:
             _watch(jobs[0], args)

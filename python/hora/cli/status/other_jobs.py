@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from hora._internal.message_text import escape
+from hora._internal.message_text import escape, ranks_text
 from hora.cli.status.processes import command_line, lineage, own_processes, read_file, thread_names
+from hora.config.env_vars import REPLACE_GLOO
 from hora.membership.launchers.horarun import ELASTIC_TIMEOUT, VARIABLE
 
 _GLOO_THREADS = {"pt_gloo_runloop", "gloo_tcp_loop"}
@@ -20,29 +21,55 @@ def describe_other_job(ancestor: int | None, ranks_of_hora: set[int]) -> str:
     candidates = [pid for pid in others if b"/libtorch_cpu.so" in read_file(pid, "maps")]
     for pid in candidates:
         if not _GLOO_THREADS.isdisjoint(thread_names(pid)):
-            return f"{_name(pid)} is a PyTorch job that runs on Gloo. To query such a job, {_FIX}"
+            advice = f"To query such a job, {_FIX}"
+            if _replaces_gloo(pid):
+                advice = f"{REPLACE_GLOO} is set but has had no effect. Check the job's warnings"
+            return f"{_name(pid)} is a PyTorch job that runs on Gloo. {advice}"
     for pid in others:
-        if _has_variable(pid, VARIABLE) and _has_variable(pid, ELASTIC_TIMEOUT):
+        if _variable(pid, VARIABLE) and _variable(pid, ELASTIC_TIMEOUT):
             return (
                 f"{_name(pid)} belongs to an elastic job that has no group on this host at the "
                 "moment. The job may be starting, or waiting for new processes to reach --min-np. "
-                "Check the output of horarun, and that new processes begin to initialize"
+                f"{_describe_missing_ranks(pid)}Check the output of horarun, and that new "
+                "processes begin to initialize"
             )
     for pid in filter(_is_rank, candidates):
+        advice = "" if _replaces_gloo(pid) else f". If it asks for Gloo, {_FIX}"
         return (
             f"{_name(pid)} is part of a PyTorch job that has no group of hora or of Gloo. It may "
-            f"still be starting. If it asks for Gloo, {_FIX}"
+            f"still be starting{advice}"
         )
     return ""
 
 
+def _describe_missing_ranks(pid: int) -> str:
+    """Compares the job's processes on this host with the layout in which ``pid`` has started."""
+    try:
+        names = "RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "WORLD_SIZE"
+        rank, local_rank, local_size, size = (int(_variable(pid, name)) for name in names)
+        _, parent, *_ = lineage(pid)
+    except ValueError:
+        return ""
+    running = {_variable(each, "RANK") for each in own_processes() if parent in lineage(each)}
+    local = range(rank - local_rank, rank - local_rank + local_size)
+    missing = [each for each in local if str(each) not in running]
+    state = f"this host has no process for {ranks_text(missing)}"
+    state = state if missing else f"this host has a process for {ranks_text(local)}"
+    return f"Of the {size} ranks with which this process started, {state}. "
+
+
+def _replaces_gloo(pid: int) -> bool:
+    return _variable(pid, REPLACE_GLOO) not in ("", "0")
+
+
 def _is_rank(pid: int) -> bool:
     has_store = any(name.startswith("pt_tcpstore") for name in thread_names(pid))
-    return has_store or _has_variable(pid, "WORLD_SIZE")
+    return has_store or bool(_variable(pid, "WORLD_SIZE"))
 
 
-def _has_variable(pid: int, name: str) -> bool:
-    return f"\0{name}=".encode() in b"\0" + read_file(pid, "environ")
+def _variable(pid: int, name: str) -> str:
+    environ = "\0" + read_file(pid, "environ").decode(errors="replace")
+    return environ.partition(f"\0{name}=")[2].partition("\0")[0]
 
 
 def _name(pid: int) -> str:

@@ -12,7 +12,13 @@ from hora.diagnosis.advice import NEW_GROUP_REMEDY
 from hora.diagnosis.call_site import DATA_LOADER, NEW_GROUP, holds_gil, known_call
 from hora.diagnosis.collect import ABSENCES, RankReport
 from hora.diagnosis.performance import analyze, describe_blocked_time, describe_long_wait, shares
-from hora.diagnosis.progress import Progress, assess, describe_places, duration_text
+from hora.diagnosis.progress import (
+    Progress,
+    assess,
+    describe_places,
+    duration_text,
+    idle_main_thread,
+)
 from hora.diagnosis.report import Report, is_monitored_barrier, recent_part
 from hora.diagnosis.wait_graph import WaitGraph
 from hora.diagnosis.waits import awaited_operation
@@ -84,7 +90,7 @@ def take_snapshot(
     """Draws the conclusion from the reports, whose collection took ``window_s``."""
     reports = [each.report for each in entries if each.report is not None]
     graph = WaitGraph(entries, window_s)
-    progress, lead = assess(entries, graph.blocked)
+    progress, lead = assess(entries, graph.blocked, graph.waits)
     hang = graph.main_hang(None if progress.state == "unknown" else progress.idle_ranks)
     roots = hang.roots if hang else []
     period = f"the last {duration_text(progress.recent_s)}" if progress.recent_s else "the run"
@@ -124,7 +130,13 @@ def _observations(entries: Sequence[RankReport], progress: Progress, period: str
     reports = [recent_part(each.report) for each in entries if each.report is not None]
     texts = describe_blocked_time(reports, period), describe_long_wait(reports)
     found = [text for text in texts if text]
-    if 2 * calls.count(DATA_LOADER) > len(calls):
+    if idle := {each.rank: past["idle_s"] for each in entries if (past := idle_main_thread(each))}:
+        found.append(
+            f"On {ranks_text(idle)}, only background threads have made calls for "
+            f"{duration_text(min(idle.values()))}. Unless they train the model, the job is stuck: "
+            f"{describe_places(entries)}."
+        )
+    elif 2 * calls.count(DATA_LOADER) > len(calls):
         found.append(
             f"At the moment, {describe_places(entries)}. If further queries show the same, data "
             "loading limits the job."
