@@ -1,7 +1,4 @@
-"""Every combination of algorithm, compression and scenario either trains or raises a clear error.
-
-The table matches the one in docs/concepts/compression.md.
-"""
+"""Every combination of algorithm, compression and scenario trains or raises a clear error."""
 
 from __future__ import annotations
 
