@@ -1,4 +1,4 @@
-"""A simulated CUDA runtime and NCCL for PyTorch's CUDA build. See docs/concepts/gpus.md.
+"""A simulated CUDA runtime and NCCL for PyTorch's CUDA build. See README.md.
 
 This module has the functions with which a test controls the simulator of its own process.
 """
