@@ -23,20 +23,6 @@ plugins:
   - search:
       # jieba inserts \u200b between Chinese words.
       separator: '[\s\u200b\u3000\-、。，．？！；：（）]+'
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [python]
-          options:
-            heading_level: 3
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_bases: false
-            show_root_full_path: false
-            show_root_heading: true
-            show_source: false
-            filters: ["!^_"]
 nav:
   - Get started:
       - Home: index.md
@@ -48,6 +34,7 @@ nav:
       - FAQ: faq.md
   - Guides:
       - guides/training.md
+      - guides/collectives.md
       - guides/running.md
       - guides/large-hosts.md
       - guides/several-hosts.md
@@ -82,24 +69,25 @@ nav:
       - GPU internals: concepts/gpus.md
   - Reference:
       - Overview: reference.md
-      - reference/optimizer.md
-      - reference/runtime.md
-      - reference/operations.md
-      - reference/data.md
-      - reference/elastic.md
-      - reference/torch-distributed.md
-      - reference/frameworks.md
-      - reference/launch.md
-      - reference/errors.md
+      - API:
+          - reference/runtime.md
+          - reference/operations.md
+          - reference/optimizer.md
+          - reference/data.md
+          - reference/elastic.md
+          - reference/frameworks.md
+          - reference/launch.md
+          - reference/errors.md
+      - reference/commands.md
       - Environment variables: variables.md
+      - reference/torch-distributed.md
+      - reference/launchers.md
+      - reference/fault-tolerance.md
+      - reference/gpus.md
   - 中文:
       - 快速开始: zh/quickstart.md
       - torch.distributed 后端（DDP、FSDP）: zh/torch-distributed.md
       - 从 Horovod 迁移: zh/migrating-from-horovod.md
-      - 数据并行: zh/data-parallelism.md
-      - 模型并行: zh/model-parallelism.md
-      - 混合并行: zh/hybrid-parallelism.md
-      - 环形 all-reduce: zh/ring-allreduce.md
-      - 分层 all-reduce: zh/hierarchical.md
-      - 混合精度: zh/mixed-precision.md
-      - 不均衡的数据: zh/imbalanced-data.md
+      - 多机训练: zh/several-hosts.md
+      - 容错训练: zh/elastic.md
+      - 基本概念: zh/concepts.md

@@ -18,7 +18,7 @@ if(DEFINED HORA_TOGETHER) # the former name of the option
   unset(HORA_TOGETHER CACHE)
   unset(HORA_UNITY_BUILD CACHE)
 endif()
-option(HORA_UNITY_BUILD "Compile the sources of each folder together; formerly `HORA_TOGETHER`" ${unity_default})
+option(HORA_UNITY_BUILD "Compile the sources of each folder together" ${unity_default})
 
 function(hora_compile_together target)
   set_target_properties(${target} PROPERTIES UNITY_BUILD ${HORA_UNITY_BUILD}

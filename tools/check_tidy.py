@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from fnmatch import fnmatch
 from pathlib import Path
 
-from page_references import check_links, shown_modules
+from page_references import check_links
 from source_tree import Problem, SourceFile, read_tree, run_check
 
 MAX_COLUMNS = 100
@@ -210,7 +210,6 @@ def check(root: Path) -> tuple[int, list[Problem]]:
     problems += readme_size(root)
     problems += folder_lists(root)
     problems += check_links(root)
-    problems += shown_modules(root)
     return len(sources), problems
 
 

@@ -1,4 +1,4 @@
-"""Checks the links and API references of the Markdown pages."""
+"""Checks the links of the Markdown pages."""
 
 import re
 from collections.abc import Iterator
@@ -30,26 +30,6 @@ def check_links(root: Path) -> Iterator[Problem]:
     for page in pages:
         if "docs" in page.relative_to(root).parts and page.resolve() not in linked:
             yield Problem(page.relative_to(root), 1, "no other page links here")
-
-
-def shown_modules(root: Path) -> Iterator[Problem]:
-    """Reports `:::` directives that name neither a module nor an identifier in one."""
-    for page in root.glob("docs/**/*.md"):
-        for line, text in enumerate(page.read_text(encoding="utf-8").splitlines(), 1):
-            if text.startswith("::: ") and not _exists(root, text.removeprefix("::: ")):
-                yield Problem(page.relative_to(root), line, f"{text[4:]}: there is no such module")
-
-
-def _exists(root: Path, dotted_name: str) -> bool:
-    """Returns whether the name is a module, or occurs in the source of its parent module."""
-    path = root / "python" / dotted_name.replace(".", "/")
-    if path.is_dir() or path.with_suffix(".py").exists():
-        return True
-    parents = (path.parent.with_suffix(".py"), path.parent / "__init__.py")
-    return any(
-        parent.exists() and re.search(rf"\b{path.name}\b", parent.read_text(encoding="utf-8"))
-        for parent in parents
-    )
 
 
 def _relative_links(page: Path) -> Iterator[tuple[int, str]]:

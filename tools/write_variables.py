@@ -2,7 +2,7 @@
 """Generates docs/variables.md and csrc/hora/base/env_table.h from the table of HORA_* variables.
 
 The build options on the page come from the CMake files. With --check, writes nothing and exits with
-status 1 if a file is out of date.
+status 1 if a file is out of date. write_reference.py also writes these files.
 
 Usage: tools/write_variables.py [--check]
 """
@@ -17,6 +17,7 @@ sys.path.insert(0, str(ROOT / "python"))
 
 from hora.config import env_vars  # noqa: E402
 from hora.config.env_vars import TOPICS, VARIABLES, Variable  # noqa: E402
+from hora.config.horovod_env_vars import COUNTERPARTS  # noqa: E402
 
 PAGE = ROOT / "docs" / "variables.md"
 HEADER = ROOT / "csrc" / "hora" / "base" / "env_table.h"
@@ -29,11 +30,23 @@ INTRODUCTION = """\
 
 hora reads these environment variables. `hora env --variables` prints them, and
 `hora check` validates those that are set. `horarun` has a flag for many of them
-([Running a job](guides/running.md#options)); a flag overrides its variable. Write sizes in bytes:
+([Commands](reference/commands.md)); a flag overrides its variable. Write sizes in bytes:
 `HORA_WINDOW_BYTES=524288`. An empty variable counts as unset. Case and surrounding spaces are
 ignored; `yes`, `true` and `on` mean 1, and `no`, `false` and `off` mean 0. Flags and configuration
 files accept the same values. An invalid value is an error even if the job does not use it.
 A C++ program that `horarun` has not started accepts only the spellings in the tables.
+"""
+HOROVOD = """\
+## Horovod's variables
+
+`horarun --horovod`, `python -m hora.horovod` and `horovod.torch.init()` read these variables. A
+`HORA_*` variable takes precedence. `HOROVOD_STALL_CHECK_DISABLE` disables both stall timeouts, and
+hora always behaves as if `HOROVOD_LOG_HIDE_TIME` and `HOROVOD_DYNAMIC_PROCESS_SETS` were set.
+`horarun --horovod` sets `HOROVOD_RANK`, `_SIZE`, `_LOCAL_RANK`, `_LOCAL_SIZE`, `_CROSS_RANK`,
+`_CROSS_SIZE` and `_HOSTNAME`. Other `HOROVOD_*` variables have no effect.
+
+| variable | counterpart |
+|---|---|
 """
 BUILDING = """\
 ## Build options
@@ -74,7 +87,9 @@ def table(variables: Iterable[Variable]) -> str:
     """Returns the Markdown table of one topic."""
     head = "| variable | default | values | meaning |\n|---|---|---|---|\n"
     return head + "".join(
-        row((f"`{var.name}`", var.default, var.values, var.meaning)) for var in variables
+        row((f"`{var.name}`", var.default, var.values, var.meaning))
+        for var in variables
+        if not var.meaning.startswith("the former name")
     )
 
 
@@ -102,7 +117,8 @@ DEFAULTS = {
 def page(root: Path = ROOT) -> str:
     """Returns the text of docs/variables.md."""
     topics = [f"## {topic}\n\n{table(variables)}" for topic, variables in TOPICS.items()]
-    return "\n".join([INTRODUCTION, *topics, BUILDING + options(root)])
+    horovod = "".join(row((f"`HOROVOD_{key}`", f"`{name}`")) for key, name in COUNTERPARTS.items())
+    return "\n".join([INTRODUCTION, *topics, HOROVOD + horovod, BUILDING + options(root)])
 
 
 def cpp_constant(variable: Variable) -> str:
@@ -133,18 +149,25 @@ def header() -> str:
     )
 
 
-def main(argv: list[str]) -> int:
-    stale = {
-        path: text
-        for path, text in ((PAGE, page()), (HEADER, header()))
+def files() -> dict[Path, str]:
+    """Returns the text of each generated file."""
+    return {PAGE: page(), HEADER: header()}
+
+
+def update(texts: dict[Path, str], check: bool) -> int:
+    """Writes the files that are out of date. With `check`, prints them and returns 1 instead."""
+    stale = [
+        path
+        for path, text in texts.items()
         if not path.exists() or path.read_text(encoding="utf-8") != text
-    }
-    if "--check" in argv:
-        return int(bool(stale))
-    for path, text in stale.items():
-        path.write_text(text, encoding="utf-8")
-    return 0
+    ]
+    for path in stale:
+        if check:
+            print(f"{path.relative_to(ROOT)} is out of date")
+        else:
+            path.write_text(texts[path], encoding="utf-8")
+    return int(check and bool(stale))
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(update(files(), check="--check" in sys.argv))

@@ -134,6 +134,7 @@ class _Registration(NamedTuple):
 
 
 global_process_set = ProcessSet._make_global()
+"""The set of all ranks, which is the default of every operation."""
 
 _lock = threading.RLock()  # reentrant because a signal handler may call shutdown()
 # By ID, in order of registration. A set stays registered when the script drops its own object.

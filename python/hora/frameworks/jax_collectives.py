@@ -3,6 +3,10 @@
 A collective is a linear JAX primitive that lowers to an ordered host callback, so a compiled
 program runs its collectives in program order. As for ``jax.lax.psum`` and ``all_gather``, gradients
 are those of the sum of all ranks' losses. Every rank must differentiate the same program.
+``jax.checkpoint`` saves results, so recomputation does not communicate.
+
+Shapes are static: all ranks pass ``allgather`` the same number of rows, and ``alltoall`` takes no
+``splits``. A traced collective matches an eager one on another rank only if both have a ``name``.
 """
 
 from __future__ import annotations

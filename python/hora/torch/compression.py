@@ -40,7 +40,7 @@ class BF16Compressor(FP16Compressor):
 
 
 class Compression:
-    """The built-in compressors. Sums of 16-bit values are accumulated in 32 bits."""
+    """The built-in compressors. Sums of 16-bit values accumulate in 32 bits, except on NCCL."""
 
     none = NoneCompressor
     fp16 = FP16Compressor

@@ -143,9 +143,8 @@ EXPECTATIONS = {
     "convert_sync_batchnorm": lambda names: any(
         isinstance(layer, names["hvd"].SyncBatchNorm) for layer in names["model"].modules()
     ),
-    "AsyncDataLoaderMixin": lambda names: (
-        list(names["Batches"]()) == list(range(names["hvd"].rank(), 10, names["hvd"].size()))
-    ),
+    'handles["ones"]': lambda names: names["count"].tolist() == [names["hvd"].size()] * 3,
+    "count, total = ": lambda names: names["count"] == names["hvd"].size(),
 }
 
 

@@ -43,19 +43,17 @@ class ExampleEnv:
         # All ranks get the same model, unless the example broadcasts it itself.
         torch.manual_seed(rank if "broadcast_parameters(model" in text else 0)
         model: nn.Module = Net()
-        if "table" in text:
-            model = nn.Embedding(SAMPLES, CLASSES, sparse=True)
         if is_model_parallel:
             model = nn.Sequential(nn.Linear(INPUTS, 8), nn.ReLU(), nn.Linear(8, CLASSES))
         generator = torch.Generator().manual_seed(rank)
-        batches = [self._inputs(model, 4 + rank, generator) for _ in range(3 + rank)]
+        batches = [torch.randn(4 + rank, INPUTS, generator=generator) for _ in range(3 + rank)]
         labels = torch.arange(SAMPLES) % CLASSES
         dataset = TensorDataset(torch.randn(SAMPLES, INPUTS), labels)
         self.names: dict[str, Any] = {
             "__name__": "manual", "hora": hora, "hvd": hvd, "torch": torch,
             "numpy": numpy, "math": math, "os": os, "DataLoader": DataLoader,
             "DistributedDataParallel": DistributedDataParallel,
-            "Net": Net, "model": model, "original": deepcopy(model), "table": model,
+            "Net": Net, "model": model, "original": deepcopy(model),
             "optimizer": torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
             "dataset": dataset, "labels": labels, "counts": torch.bincount(labels),
             "loader": hvd.DistributedDataLoader(dataset, batch_size=16),
@@ -64,21 +62,14 @@ class ExampleEnv:
             "most_steps": 2 + hvd.size(), "batch": batches[0], "inputs": batches[0],
             "targets": torch.randint(CLASSES, (len(batches[0]),), generator=generator),
             "loss_of": self.loss_of, "train_step": self.train_step, "make_model": self.make_model,
-            "sum_of_losses": lambda batch: self.loss_of(batch) * len(batch),
             "accuracy": 0.5, "epoch": 3, "path": str(folder / "checkpoint.pt"),
             "values": torch.full((1_000_000,), rank + 1.0), "tensor": torch.full((3,), rank + 1.0),
-            "read_batches": lambda rank, size: range(rank, 10, size),
         }  # fmt: skip
         # assumes a wrapped optimizer
         if "DistributedOptimizer" not in text and "optimizer" in text:
             self.names["optimizer"] = hvd.DistributedOptimizer(self.names["optimizer"])
         self._batches = batches
         self.names["loss"] = self.loss_of(batches[0])
-
-    def _inputs(self, model: nn.Module, count: int, generator: torch.Generator) -> torch.Tensor:
-        if isinstance(model, nn.Embedding):
-            return torch.randint(SAMPLES, (count,), generator=generator)
-        return torch.randn(count, INPUTS, generator=generator)
 
     def move_to_gpu(self) -> None:
         """Moves the model to the GPU and adds the names that the stream and graph examples use."""

@@ -76,11 +76,13 @@ def _diff_side(block: Block, sign: str) -> Block:
     return replace(block, language="python", text="\n".join(lines))
 
 
-ALL = [
-    block
+# The pages that are written by hand. The blocks of the generated reference are signatures and help.
+PAGES = [
+    path
     for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
-    for block in _read(path)
+    if not re.match(r"# .*\n\n<!-- Written by tools/write_", path.read_text())
 ]
+ALL = [block for path in PAGES for block in _read(path)]
 _CHANGES = [block for block in ALL if block.language == "diff"]
 # All blocks, with each diff replaced by its new side.
 BLOCKS = [_diff_side(block, "+") if block in _CHANGES else block for block in ALL]

@@ -2,7 +2,6 @@
 
 import os
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -25,15 +24,6 @@ TABLE = ROOT / "python/hora/config/env_vars.py"
 ENGINE_VARIABLES = {name for name, variable in VARIABLES.items() if variable.in_engine}
 
 
-@pytest.fixture
-def write_variables(monkeypatch):
-    monkeypatch.syspath_prepend(str(ROOT / "tools"))
-    import write_variables
-
-    yield write_variables
-    del sys.modules["write_variables"]
-
-
 def test_table_lists_exactly_the_variables_that_are_read():
     read = set(ENGINE_VARIABLES)  # config_test.cc checks that the engine reads these
     for folder, pattern in (("csrc/hora", "*.cc"), ("csrc/hora", "*.h"), ("python/hora", "*.py")):
@@ -41,10 +31,6 @@ def test_table_lists_exactly_the_variables_that_are_read():
             if path != TABLE:
                 read |= set(re.findall(r'"(HORA_[A-Z_]+)"', path.read_text()))
     assert read | {"HORA_NCCL_SINGLE_RANK"} == set(VARIABLES)  # normalize_env renames that one
-
-
-def test_generated_page_and_header_are_current(write_variables):
-    assert write_variables.main(["--check"]) == 0, "run: python tools/write_variables.py"
 
 
 def test_hora_env_lists_every_variable(capsys):

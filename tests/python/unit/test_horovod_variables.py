@@ -15,7 +15,7 @@ from hora.launch.options.horovod_variables import (
     translate,
 )
 
-GUIDE = Path(__file__).resolve().parents[3] / "docs" / "guides" / "migrating-from-horovod.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "variables.md"
 READ_BY_PYTHON = {"HORA_GPU_ASYNC_COMPLETION", "HORA_TIMELINE", "HORA_TIMELINE_MARK_CYCLES"}
 
 
@@ -99,9 +99,9 @@ def test_every_counterpart_is_read_by_python_or_the_engine():
     assert [name for name in variables if not VARIABLES[name].in_engine] == []
 
 
-@pytest.mark.skipif(not GUIDE.exists(), reason="needs the source tree")
-def test_the_guide_lists_every_counterpart():
-    text = GUIDE.read_text()
+@pytest.mark.skipif(not PAGE.exists(), reason="needs the source tree")
+def test_the_manual_lists_every_counterpart():
+    text = PAGE.read_text()
     for key, variable in COUNTERPARTS.items():
         assert f"| `HOROVOD_{key}` | `{variable}`" in text
     for key in FULFILLED:

@@ -1,6 +1,11 @@
-"""Every block of the manual declares its language, so that a test runs it."""
+"""The manual: every block can be tested, and the generated reference is current and complete."""
 
 from __future__ import annotations
+
+import importlib
+import re
+import subprocess
+import sys
 
 import manual
 import pytest
@@ -25,3 +30,19 @@ def test_examples_page_links_every_example():
     programs = [path.name for path in (manual.ROOT / "examples").iterdir() if path.is_file()]
     assert len(programs) >= 16
     assert [name for name in programs if f"(../../examples/{name})" not in page] == []
+
+
+def test_generated_reference_is_current():
+    pytest.importorskip("griffe", reason="griffelib needs Python 3.11")
+    command = [sys.executable, manual.ROOT / "tools/write_reference.py", "--check"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"{done.stdout}{done.stderr}run: python tools/write_reference.py"
+
+
+@pytest.mark.parametrize("package", ["hora", "hora.data", "hora.torch", "hora.torch.elastic"])
+def test_reference_shows_every_function_and_class(package):
+    text = "".join(path.read_text() for path in (manual.ROOT / "docs/reference").glob("*.md"))
+    shown = set(re.findall(r"^### `hora[\w.]*\.(\w+)`$", text, re.M))
+    module = importlib.import_module(package)
+    values = [getattr(module, name) for name in module.__all__]
+    assert {value.__name__ for value in values if callable(value)} - shown == set()

@@ -244,12 +244,6 @@ def test_broken_links_are_reported(tmp_path: Path) -> None:
     ]
 
 
-def test_missing_modules_in_docs_are_reported(tmp_path: Path) -> None:
-    page = "::: hora.a\n::: hora.b\n    options: {}\n::: hora.c\n"
-    files = {"python/hora/a.py": "", "python/hora/b/__init__.py": "", "docs/index.md": page}
-    assert tidy(tmp_path, files) == ["docs/index.md:4: hora.c: there is no such module"]
-
-
 def test_every_folder_of_the_core_is_listed(tmp_path: Path) -> None:
     files = {
         "CONTRIBUTING.md": "csrc/hora/ base\npython/hora/ net\n",

@@ -3,6 +3,13 @@
 Tensors are converted to NumPy arrays, so GPU tensors are copied through host memory. XLA cannot
 compile that; use ``jit_compile=False``. The gradients are defined as in ``hora.torch``. Horovod's
 ``device_dense``, ``device_sparse``, ``ignore_name_scope`` and ``inplace`` have no effect.
+
+In a graph, an unnamed collective is named after its function and its position. Pass ``name`` if
+ranks reach it through different functions or branches. A function with a collective must not run
+concurrently with itself, as in a parallel ``Dataset.map``. Collectives cannot be vectorized: use
+``tf.map_fn``, and ``experimental_use_pfor=False`` in ``tape.jacobian``. A running graph raises
+``FailedPreconditionError`` for a mismatch, ``InvalidArgumentError`` for an invalid call, and
+``UnknownError`` for a failed or stalled rank.
 """
 
 # ruff: noqa: PLR0917 - Horovod's signatures

@@ -79,7 +79,8 @@ class DistributedOptimizer(WrappedOptimizer):
         optimizer: The optimizer to wrap. Its state is kept.
         named_parameters: (name, parameter) pairs that cover all parameters of the optimizer, such
             as ``model.named_parameters()``. The names must be the same on all ranks and appear in
-            error messages. By default, parameters are named by group and index.
+            error messages. By default, parameters are named by group and index, which hides a
+            different order of parameters with equal shapes and values.
         compression: ``Compression.fp16`` or ``bf16`` halve the bytes sent; ``.grad`` keeps its
             dtype. Codecs such as ``hvd.Int8()`` and ``hvd.TopK(share=0.01)`` are for slow networks.
             A dict maps regular expressions to a codec or None; the first one found in a parameter's
@@ -87,7 +88,7 @@ class DistributedOptimizer(WrappedOptimizer):
         backward_passes_per_step: Number of backward passes whose gradients are accumulated locally
             (summed, not averaged) before they are reduced.
         op: Average (default), Sum, Min, Max or Product. Adasum combines the ranks' parameter
-            updates instead of their gradients; see ``hora.torch.optimizer.adasum``.
+            updates instead of their gradients, so each rank has its own optimizer state.
         gradient_predivide_factor: With Average, gradients are divided by this factor before the sum
             and by size / factor after it, which avoids overflow in 16-bit sums.
         num_groups: Deprecated; use ``groups``.
@@ -100,7 +101,8 @@ class DistributedOptimizer(WrappedOptimizer):
             without a copy. The memory lives as long as the optimizer, and the constructor becomes a
             collective call, except in elastic jobs. CUDA gradients are not moved.
         step_in_backward: Update buckets of parameters during the backward pass and free their
-            gradients; see ``hora.torch.optimizer.in_backward``.
+            gradients. ``GradScaler``, closures, groups and Adasum are rejected, and clipping has no
+            effect. An exception in the backward pass leaves the parameters partly updated.
         overlap: True reduces gradients on a background thread during the backward pass; False
             reduces them in ``step`` or ``synchronize``. The default is True for CUDA parameters and
             on hosts with more cores than ranks and their threads. May differ between ranks.

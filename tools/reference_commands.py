@@ -1,0 +1,82 @@
+"""Renders the command reference from the argument parsers of `horarun` and `hora`."""
+
+import argparse
+import contextlib
+import importlib
+import re
+import sys
+from collections.abc import Iterator
+from unittest import mock
+
+# The commands that have subcommands.
+NESTED_COMMANDS = {"bench": ["bench", "bench plot"], "timeline": ["timeline merge"]}
+
+
+def page() -> str:
+    """Returns the text of the page. The parsers need no built engine, so a mock replaces it."""
+    with mock.patch.dict(sys.modules, {"hora._core": mock.MagicMock()}):
+        names = importlib.import_module("hora.cli.main")._COMMANDS
+        commands = [each for name in names for each in NESTED_COMMANDS.get(name, [name])]
+        return "\n\n".join(part for each in commands for part in _command(each) if part)
+
+
+def _parser(command: str) -> argparse.ArgumentParser:
+    """Returns the parser that `hora COMMAND --help` prints."""
+    with (
+        mock.patch.object(argparse.ArgumentParser, "print_help", autospec=True) as print_help,
+        contextlib.suppress(SystemExit),
+    ):
+        importlib.import_module("hora.cli").main([*command.split(), "--help"])
+    return print_help.call_args.args[0]
+
+
+def _command(command: str) -> Iterator[str]:
+    # format_help() is not used, because its output depends on Python's version and the terminal.
+    parser = _parser(command)
+    yield "## `horarun`, `hora run`" if command == "run" else f"## `hora {command}`"
+    if parser.usage:
+        yield f"```text\n{parser.usage % {'prog': parser.prog}}\n```"
+    yield _text(parser.description)
+    for group in parser._action_groups:
+        actions = [each for each in group._group_actions if _is_listed(each)]
+        if actions and group not in (parser._positionals, parser._optionals):
+            yield f"### {group.title[0].upper()}{group.title[1:]}"
+            yield _text(group.description)
+        yield "\n".join(_option(parser, action) for action in actions)
+    if command == "run":
+        yield from _ignored_flags()
+        yield "### Environment, output and exit status"
+    yield _text(parser.epilog)
+
+
+def _is_listed(action: argparse.Action) -> bool:
+    return action.help not in (None, argparse.SUPPRESS) and "--help" not in action.option_strings
+
+
+def _option(parser: argparse.ArgumentParser, action: argparse.Action) -> str:
+    choices = "{" + ",".join(map(str, action.choices)) + "}" if action.choices else None
+    value = "" if action.nargs == 0 else action.metavar or choices or action.dest.upper()
+    spelling = f"{', '.join(action.option_strings)} {value}".strip()
+    lines = (action.help % {**vars(action), "prog": parser.prog}).splitlines()
+    if len(lines) > 1:  # one line for each choice
+        lines = ["`{}`: {}".format(*line.split(maxsplit=1)) for line in lines]
+    return f"- `{spelling}`: {_escaped('; '.join(lines))}"
+
+
+def _ignored_flags() -> Iterator[str]:
+    flags = importlib.import_module("hora.launch.options.flags").IGNORED_FLAGS
+    yield "### Ignored options of Horovod"
+    yield "\n".join(f"- `{', '.join(each.flags)}`: {_escaped(each.reason)}" for each in flags)
+
+
+def _text(text: str | None) -> str:
+    """Returns a description as Markdown. A paragraph with indented lines keeps its layout."""
+    return "\n\n".join(
+        f"```text\n{paragraph}\n```" if re.search("^ ", paragraph, re.M) else _escaped(paragraph)
+        for paragraph in (text or "").strip().split("\n\n")
+    )
+
+
+def _escaped(text: str) -> str:
+    text = re.sub(r"\[(HORA_\w+)\]", r"[`\1`]", text)
+    return text.replace("<", "&lt;").replace("*", r"\*")
