@@ -47,12 +47,6 @@ BUGS = {
         "copied.store(step + 1);",
         "copied.store(step + 1, std::memory_order_release);",
     ),
-    "call-slot-reused-early": Bug(
-        "shm_sim_test",
-        "shm/call_exchange.cc",
-        "if (!IsSlotFree(call)) return nullptr;",
-        "",
-    ),
     "own-pause-counts-as-silence": Bug(
         "cluster_sim_test",
         "net/transport/silence_detector.cc",

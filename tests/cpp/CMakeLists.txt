@@ -83,8 +83,7 @@ if(NOT HORA_SANITIZE)
   file(GLOB instrumented_sources CONFIGURE_DEPENDS "${core}/collectives/shm/*.cc")
   list(FILTER instrumented_sources EXCLUDE REGEX "/nontemporal_copy\\.cc$")
   add_library(hora_instrumented OBJECT ${instrumented_sources} "${core}/shm/board.cc"
-              "${core}/shm/call_exchange.cc" "${core}/shm/core_spreading.cc"
-              "${core}/tensor/byte_stream.cc")
+              "${core}/shm/core_spreading.cc" "${core}/tensor/byte_stream.cc")
   # A library passes these options, so that they follow those of hora_options.
   add_library(hora_instrumentation INTERFACE)
   target_compile_options(hora_instrumentation INTERFACE -O1 -fsanitize=thread -fno-builtin

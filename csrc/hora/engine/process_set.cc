@@ -109,9 +109,6 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
       p2p_(options_, account_),
       tuning_(options_.tunables.tuning),
       next_tick_(TimePoint::max().time_since_epoch().count()) {
-  if (size_ > 1 && options_.layout.hosts() == 1 && transport_ == nullptr) {
-    immediate_.emplace(options_, wait_policy_, account_);
-  }
   if (options_.on_lazy_start && options_.network != nullptr) {
     options_.network->OnFirstMessage([this] { Start(); });
   }
@@ -170,29 +167,16 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   options_.observer->OnSubmit({options_.id, request.params.kind, request.name}, bytes);
   const bool is_direct = entry.handle->times().is_direct = IsDirect(entry);
   entry.handle->set_bulk(!is_direct && WillBeBulk(request.params, bytes, options_.tunables.tuning));
-  const std::uint64_t number = entry.call.number;
   status = queue_.Push(std::move(entry));
   // The error of a closed queue already names its process set.
   if (status.code() == StatusCode::kInvalidArgument) return InProcessSet(options_.id, status);
   // NOLINTNEXTLINE(bugprone-use-after-move): Push leaves a rejected entry alone.
   if (!status.ok()) return is_direct && ReceiveAfterFailure(entry) ? Status::Ok() : status;
-  if (number != 0 && immediate_) immediate_->Skip(number);
   const bool will_be_seen =
       will_wait ||
       (collecting_.load() && queue_.fresh_bytes() < BatchingDelayFor(has_spare_cores_).bytes);
   if (!will_be_seen) bell().Ring(/*urgent=*/true);
   return Status::Ok();
-}
-
-// Pending work would wait for the background thread while this thread spins.
-bool ProcessSet::MayRunImmediately(const TensorEntry& entry) const {
-  return immediate_ && is_running() && !board_->aborted() && queue_.pending() == 0 &&
-         !p2p_.is_pending() && immediate_->Accepts(entry);
-}
-
-bool ProcessSet::TryRunImmediately(const TensorEntry& entry, ImmediateCalls::Times& times) {
-  Start();
-  return immediate_->TryRun(entry, times);
 }
 
 Status ProcessSet::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,

@@ -21,7 +21,6 @@
 #include "hora/engine/lanes/direct_calls.h"
 #include "hora/engine/lanes/early_sends.h"
 #include "hora/engine/lanes/executor.h"
-#include "hora/engine/lanes/immediate_calls.h"
 #include "hora/engine/lanes/p2p_lane.h"
 #include "hora/engine/resources/process_set_options.h"
 #include "hora/negotiation/negotiator.h"
@@ -82,11 +81,6 @@ class ProcessSet {
   // Validates and enqueues the entry. The first GPU entry selects the rank's GPU. `will_wait` means
   // that the caller calls Wait next, so no thread is woken. A broadcast's root is a group rank.
   Status Submit(TensorEntry&& entry, bool will_wait);
-
-  // Returns whether TryRunImmediately may be called for a blocking torch.distributed call.
-  bool MayRunImmediately(const TensorEntry& entry) const;
-  // See ImmediateCalls::TryRun. No other torch.distributed call may be submitted meanwhile.
-  bool TryRunImmediately(const TensorEntry& entry, ImmediateCalls::Times& times);
 
   // Ends the batching delay, so that submitted operations start at once. Does nothing if no core is
   // idle, because the next waiting thread then does the work more cheaply.
@@ -265,7 +259,6 @@ class ProcessSet {
   std::uint64_t closed_round_ HORA_GUARDED_BY(progress_mutex_) = 0;
 
   const std::unique_ptr<DirectCalls> direct_;  // null if all calls are negotiated first
-  std::optional<ImmediateCalls> immediate_;    // set if all ranks are on one board
   EarlySends early_sends_ HORA_GUARDED_BY(progress_mutex_);
 
   BulkLane bulk_;

@@ -15,7 +15,7 @@ namespace hora {
 namespace {
 
 constexpr std::uint64_t kMagic = 0x64'72'61'6f'62'61'72'6f;  // "oraboard" in memory
-constexpr std::uint32_t kLayoutVersion = 10;
+constexpr std::uint32_t kLayoutVersion = 11;
 constexpr std::size_t kPage = 4096;
 constexpr int kMaxSize = 1 << 16;
 constexpr std::size_t kMaxWindowBytes = std::size_t{1} << 40;
@@ -86,22 +86,20 @@ struct Board::Layout {
     ring_states = cores + ranks * sizeof(CoreSet);
     ring_bytes = RoundUp(ring_states + (2 + ranks) * ranks * sizeof(ByteRingState), kPage);
     message_bytes = ring_bytes + 2 * ranks * kControlRingBytes;
-    call_memory = RoundUp(message_bytes + ranks * ranks * MessageRingBytes(ranks), kPage);
-    total = call_memory + ranks * kCallMemoryBytes;
+    total = RoundUp(message_bytes + ranks * ranks * MessageRingBytes(ranks), kPage);
     for (int lane = 0; lane < kLaneCount; ++lane) {
       windows[lane] = total;
       total += ranks * kWindowsPerRank * WindowStride(options, static_cast<Lane>(lane));
     }
   }
 
-  std::size_t flags, presence, cores, ring_states, ring_bytes, message_bytes, call_memory,
-      windows[kLaneCount], total;
+  std::size_t flags, presence, cores, ring_states, ring_bytes, message_bytes,      windows[kLaneCount], total;
 };
 
 static_assert(std::atomic<std::uint64_t>::is_always_lock_free);
 static_assert(std::atomic<std::uint32_t>::is_always_lock_free);
 static_assert(alignof(RankFlags) == 64 && sizeof(RankFlags) == (3 + 4 * kLaneCount) * 64);
-static_assert(sizeof(InlineLine) == 64 && kCallMemoryBytes % kPage == 0);
+static_assert(sizeof(InlineLine) == 64);
 static_assert(kControlRingBytes % kPage == 0 && (kControlRingBytes & (kControlRingBytes - 1)) == 0);
 
 Board::Board(std::optional<Segment> segment, std::shared_ptr<SharedRegion> region,
@@ -119,7 +117,6 @@ Board::Board(std::optional<Segment> segment, std::shared_ptr<SharedRegion> regio
   ring_states_ = reinterpret_cast<ByteRingState*>(start + layout.ring_states);
   ring_bytes_ = start + layout.ring_bytes;
   message_bytes_ = start + layout.message_bytes;
-  call_memory_ = start + layout.call_memory;
   for (int lane = 0; lane < kLaneCount; ++lane) windows_[lane] = start + layout.windows[lane];
 }
 
@@ -211,11 +208,6 @@ std::span<std::byte> Board::window(Lane lane, int rank, int index) const {
   const auto number = static_cast<std::size_t>(rank) * kWindowsPerRank + index;
   std::byte* const first = windows_[static_cast<int>(lane)];
   return {first + number * WindowStride(options_, lane), WindowBytes(options_, lane)};
-}
-
-std::byte* Board::call_memory(int rank) const {
-  Check(rank >= 0 && rank < options_.size, "the rank must be on this board");
-  return call_memory_ + static_cast<std::size_t>(rank) * kCallMemoryBytes;
 }
 
 void Board::RecordCores(int rank, const CoreSet& cores) {

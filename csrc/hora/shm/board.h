@@ -34,8 +34,6 @@ inline constexpr std::size_t kControlRingBytes = 64u << 10;
 // Every ordered pair of ranks has a point-to-point ring. This is the total size of a rank's rings.
 inline constexpr std::size_t kMessageBytesPerRank = 512u << 10;
 
-inline constexpr std::size_t kCallMemoryBytes = 68u << 10;  // per rank; see CallExchange
-
 // A small payload and its sequence number in one cache line.
 struct alignas(64) InlineLine {
   std::atomic<std::uint64_t> sequence;
@@ -132,7 +130,6 @@ class Board {
   std::size_t window_bytes(Lane lane) const;
   // Returns one of a rank's windows: staging buffers that all ranks access (not MPI windows).
   std::span<std::byte> window(Lane lane, int rank, int index) const;
-  std::byte* call_memory(int rank) const;  // kCallMemoryBytes, aligned to a page
   ByteRing UpRing(int rank) const;         // from `rank` to its parent in the control tree
   ByteRing DownRing(int rank) const;       // from the parent to `rank`
   ByteRing MessageRing(int from, int to) const;
@@ -185,7 +182,6 @@ class Board {
   ByteRingState* ring_states_;  // up and down ring of each rank, then the p2p rings
   std::byte* ring_bytes_;
   std::byte* message_bytes_;        // by sender, then by receiver
-  std::byte* call_memory_;          // by rank
   std::byte* windows_[kLaneCount];  // each lane's windows, ordered by rank
 };
 

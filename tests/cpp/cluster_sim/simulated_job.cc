@@ -34,11 +34,6 @@ Topology TopologyOf(const SimulatedJob::Worker& worker, const SimulatedJob::Work
 }
 
 Status RunBlocking(ProcessSet& set, TensorEntry entry) {
-  ImmediateCalls::Times times;
-  if (entry.call.number != 0 && set.MayRunImmediately(entry) &&
-      set.TryRunImmediately(entry, times)) {
-    return Status::Ok();
-  }
   const auto handle = entry.handle = std::make_shared<Handle>(entry.request.name);
   if (Status status = set.Submit(std::move(entry), /*will_wait=*/true); !status.ok()) return status;
   while (!handle->done()) set.Wait(*handle, Now() + kLongerThanAnyTest);

@@ -1,4 +1,4 @@
-// Tests torch.distributed calls that run before, or without, their negotiation.
+// Tests torch.distributed calls that run or return before their negotiation.
 #include "hora/engine/lanes/direct_calls.h"
 
 #include <gtest/gtest.h>
@@ -27,16 +27,6 @@ class GroupMember {
   explicit GroupMember(RankContext& context) : context_(context) {}
 
   std::shared_ptr<Handle> Allreduce(Floats& values) { return Submit(InPlace(values)); }
-
-  // Runs a blocking allreduce. Returns whether it has run without the negotiator.
-  bool AllreduceNow(Floats& values) {
-    TensorEntry entry = Numbered(InPlace(values));
-    ProcessSet& set = context_.set();
-    ImmediateCalls::Times times;
-    if (set.MayRunImmediately(entry) && set.TryRunImmediately(entry, times)) return true;
-    EXPECT_EQ(context_.Wait(SubmitNumbered(std::move(entry))), Status::Ok());
-    return false;
-  }
 
   std::shared_ptr<Handle> Broadcast(Floats& values, int root) {
     TensorEntry entry = InPlace(values);
@@ -76,17 +66,9 @@ class GroupMember {
     return {.request = {.params = {.shape = view.shape}}, .input = view, .output = view};
   }
 
-  TensorEntry Numbered(TensorEntry entry) {
+  std::shared_ptr<Handle> Submit(TensorEntry entry) {
     entry.call.number = context_.set().calls().Add("call");
     entry.request.name = CallSequence::NameOf(entry.call.number);
-    return entry;
-  }
-
-  std::shared_ptr<Handle> Submit(TensorEntry entry) {
-    return SubmitNumbered(Numbered(std::move(entry)));
-  }
-
-  std::shared_ptr<Handle> SubmitNumbered(TensorEntry entry) {
     const auto handle = entry.handle = std::make_shared<Handle>(entry.request.name);
     EXPECT_EQ(context_.set().Submit(std::move(entry), /*will_wait=*/false), Status::Ok());
     return handle;
@@ -184,18 +166,6 @@ TEST_P(DirectCallsOn, ReceiverOfABroadcastDoesNotWaitForALateRank) {
     EXPECT_EQ(rank.Wait(member.Broadcast(values, 0)), Status::Ok());
     if (rank.rank() == 1) received.count_down();
     EXPECT_EQ(values, Floats(4, 7));
-  });
-}
-
-TEST_P(DirectCallsOn, SmallBlockingCallsOfOneHostNeedNoNegotiation) {
-  Run([&](RankContext& rank, GroupMember& member) {
-    int immediate = 0;  // a rank that is late makes all ranks negotiate that call
-    for (int step = 0; step < 200; ++step) {
-      Floats values(100, static_cast<float>(step + rank.rank()));
-      immediate += member.AllreduceNow(values);
-      ASSERT_EQ(values, Floats(100, static_cast<float>(size() * step + size() * (size() - 1) / 2)));
-    }
-    EXPECT_EQ(immediate > 0, is_one_host());
   });
 }
 

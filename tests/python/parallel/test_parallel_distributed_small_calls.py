@@ -1,4 +1,4 @@
-"""Small blocking calls of torch.distributed, which on one host run without negotiation."""
+"""Small calls of torch.distributed, blocking and asynchronous."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world")]
 
 CALLS = ["all_reduce", "reduce", "broadcast", "all_gather", "reduce_scatter"]
 CALLS += ["all_to_all", "gather", "scatter"]
-# Elements per block, on both sides of a cache line's payload and of the largest payload.
-COUNTS = [0, 1, 3, 6, 12, 13, 1024, 1025, 1365, 1366, 2048, 2049, 4096, 4097]
+COUNTS = [0, 1, 13, 1024, 1025, 4097]  # elements per block, around HORA_SMALL_ALLREDUCE_BYTES
 ROOT = 1
 
 

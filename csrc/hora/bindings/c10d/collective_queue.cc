@@ -26,24 +26,6 @@ constexpr Duration kInlineWait = std::chrono::milliseconds(20);
 // The GPU wakes no thread when it finishes.
 constexpr Duration kGpuPollInterval = std::chrono::microseconds(50);
 
-// Sets a flag, if given, for its scope, and then wakes the threads that wait for the flag.
-class FlagScope {
- public:
-  explicit FlagScope(std::atomic<bool>* flag) : flag_(flag) {
-    if (flag_ != nullptr) flag_->store(true, std::memory_order_relaxed);
-  }
-  ~FlagScope() {
-    if (flag_ == nullptr) return;
-    flag_->store(false);
-    flag_->notify_all();
-  }
-  FlagScope(const FlagScope&) = delete;
-  FlagScope& operator=(const FlagScope&) = delete;
-
- private:
-  std::atomic<bool>* const flag_;
-};
-
 // Returns true for an error of one call, which starts with the call's name. The group stays usable.
 bool IsErrorOfCall(const Status& status) {
   return status.code() == StatusCode::kInvalidArgument || status.code() == StatusCode::kMismatch;
@@ -81,14 +63,9 @@ std::uint64_t CollectiveQueue::Start(std::shared_ptr<ProcessSet> set, const Meth
   const bool is_inline = plan.is_async && plan.entry.request.params.kind == OpKind::kAllreduce &&
                          plan.entry.input.device.type == DeviceType::kCpu &&
                          runs_inline_().ptr() == Py_True;
-  while (is_submitting_.load()) {
-    const GilRelease release;
-    is_submitting_.wait(true);
-  }
   if (!pending_.empty() || !unconfirmed_.empty()) DropCompleted();
   const std::uint64_t number =
       Submit(std::move(set), method, plan, finish, is_inline || !plan.is_async);
-  if (number == 0) return 0;
   if (is_inline) Advance(number, Now() + kInlineWait);
   if (plan.is_async) return number;
   Wait(number, std::nullopt);
@@ -106,15 +83,11 @@ std::uint64_t CollectiveQueue::Submit(std::shared_ptr<ProcessSet> set, const Met
   const bool is_barrier = plan.entry.request.params.kind == OpKind::kBarrier;
   const py::handle operand = plan.inputs.empty() ? plan.output_tensors : plan.input_tensors;
   Result<Submission> submission = Fail(Status());
-  const bool is_alone = !plan.is_async && !finish && device.type == DeviceType::kCpu &&
-                        pending_.empty() && unconfirmed_.empty() && late_failures_.empty();
   try {
-    const FlagScope submitting(is_alone ? &is_submitting_ : nullptr);
     submission = SubmitOperation(*set, std::move(plan.entry),
                                  {.options = plan.options,
                                   .operand = operand,
-                                  .will_wait = will_wait,
-                                  .may_run_immediately = is_alone});
+                                  .will_wait = will_wait});
     if (!submission) RaiseFailure(DescribeFailure(*set, submission.error(), method.call, number));
   } catch (...) {
     set->calls().Cancel(number);  // the other ranks never saw this call
@@ -126,11 +99,7 @@ std::uint64_t CollectiveQueue::Submit(std::shared_ptr<ProcessSet> set, const Met
        .number = number,
        .timeout = timeout,
        .handle = submission->handle},
-      plan.inputs, plan.is_in_place ? plan.inputs : plan.outputs, submission->immediate);
-  if (submission->handle == nullptr) {
-    set->calls().Release(released_ = last_number_ = number);
-    return 0;
-  }
+      plan.inputs, plan.is_in_place ? plan.inputs : plan.outputs);
   const bool is_cuda = device.type == DeviceType::kCuda;
   if (is_cuda) cuda_device_ = device.index;
   auto pending = std::make_shared<Pending>(

@@ -3,7 +3,6 @@
 
 #include <pybind11/pybind11.h>
 
-#include <atomic>
 #include <cstdint>
 #include <deque>
 #include <map>
@@ -81,7 +80,6 @@ class CollectiveQueue {
   };
   using PendingPtr = std::shared_ptr<Pending>;
 
-  // Returns 0 if the collective has run immediately.
   std::uint64_t Submit(std::shared_ptr<ProcessSet> set, const Method& method, CallPlan& plan,
                        const pybind11::object& finish, bool will_wait);
   bool Settle(Pending& pending, bool joins_stream);
@@ -102,7 +100,6 @@ class CollectiveQueue {
   std::uint64_t last_staged_ = 0;
   bool has_deferred_calls_ = false;
   int cuda_device_ = -1;
-  std::atomic<bool> is_submitting_{false};  // a collective may be running immediately
 };
 
 }  // namespace hora::bindings::c10d

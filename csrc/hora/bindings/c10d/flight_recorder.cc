@@ -47,7 +47,7 @@ void FlightRecorder::Configure(std::size_t capacity, py::object dump) {
 }
 
 std::uint64_t FlightRecorder::Add(Operation&& operation, std::span<const TensorView> inputs,
-                                  std::span<const TensorView> outputs, const Times& times) {
+                                  std::span<const TensorView> outputs) {
   if (capacity_ == 0) return 0;
   const std::size_t index = next_id_ % capacity_;
   Record& record = index < records_.size() ? records_[index] : records_.emplace_back();
@@ -61,7 +61,6 @@ std::uint64_t FlightRecorder::Add(Operation&& operation, std::span<const TensorV
     }
   }
   record.input_count = inputs.size();
-  record.times = times;
   record.thread = PyThread_get_thread_ident();
   return next_id_++;
 }

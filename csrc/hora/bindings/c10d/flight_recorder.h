@@ -10,7 +10,6 @@
 #include <vector>
 
 #include "hora/base/clock.h"
-#include "hora/engine/lanes/immediate_calls.h"
 #include "hora/queue/handle.h"
 #include "hora/tensor/tensor_view.h"
 
@@ -20,7 +19,11 @@ namespace hora::bindings::c10d {
 // requires the GIL.
 class FlightRecorder {
  public:
-  using Times = ImmediateCalls::Times;
+  struct Times {
+    TimePoint created{};
+    TimePoint started{};
+    TimePoint completed{};
+  };
 
   struct Operation {
     int group = 0;
@@ -28,7 +31,7 @@ class FlightRecorder {
     std::uint64_t number = 0;  // among the group's collectives, or among its sends and receives
     Duration timeout{};        // zero: the group's
     int peer = -1;             // of a send or receive
-    std::shared_ptr<const Handle> handle = nullptr;  // null for a call that has run immediately
+    std::shared_ptr<const Handle> handle = nullptr;  // null after MarkCompleted
   };
 
   static FlightRecorder& Instance();  // never destroyed
@@ -37,9 +40,8 @@ class FlightRecorder {
   void Configure(std::size_t capacity, pybind11::object dump);
 
   // Records the operation with the shapes and dtypes of its tensors, and returns the record's id.
-  // `times` is for an operation without a handle.
   std::uint64_t Add(Operation&& operation, std::span<const TensorView> inputs,
-                    std::span<const TensorView> outputs, const Times& times = {});
+                    std::span<const TensorView> outputs);
   // Releases the handle of a collective, which may own its output.
   void MarkCompleted(std::uint64_t id);
   std::uint64_t NextMessageNumber(int group) { return ++message_numbers_[group]; }

@@ -8,7 +8,6 @@
 #include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/ops/calling_thread.h"
 #include "hora/bindings/ops/engine_registry.h"
-#include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/engine/fill_request.h"
 #include "hora/engine/name_ring.h"
@@ -59,10 +58,6 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
     return Fail(InOperation(request, status));
   }
   Submission submission;
-  if (args.may_run_immediately && set.MayRunImmediately(entry)) {
-    const GilRelease release;
-    if (set.TryRunImmediately(entry, submission.immediate)) return submission;
-  }
   if (request.params.device.type == DeviceType::kCuda) [[unlikely]] {
     Result<std::shared_ptr<StreamSync>> stream_sync = BeginStreamSync(args, entry);
     if (!stream_sync) return Fail(InOperation(request, stream_sync.error()));
@@ -77,10 +72,8 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
   entry.handle = submission.handle;
   if (entry.call.number != 0) {
     OperationTimes& times = entry.handle->times();
-    const bool has_waited = submission.immediate.created != TimePoint();
     times.is_recorded = true;
-    times.created = has_waited ? submission.immediate.created : Now();
-    if (has_waited) times.awaited.Set(times.created);
+    times.created = Now();
   }
   if (Status status = set.Submit(std::move(entry), args.will_wait); !status.ok()) {
     return Fail(std::move(status));

@@ -23,22 +23,18 @@ struct SubmitArgs {
   pybind11::handle operand;
   bool has_input = true;             // if false, the output defines dtype, device and shape
   bool will_wait = false;            // see ProcessSet::Submit
-  bool may_run_immediately = false;  // see ProcessSet::TryRunImmediately
   std::string_view auto_name_tag;    // if not empty, a string literal; see NameRing
   std::optional<ProfilerRange>* range = nullptr;  // if not null, opened while the profiler records
 };
 
 struct Submission {
-  std::shared_ptr<Handle> handle;           // null if the operation has run immediately
+  std::shared_ptr<Handle> handle;
   std::shared_ptr<StreamSync> stream_sync;  // null for CPU tensors
-  ImmediateCalls::Times immediate;          // as far as an attempt to run immediately has got
 };
 
 // Fills in the request in `entry`, orders it after the current CUDA stream, and submits it to
 // `set`. `entry` must hold the tensors, the parameters from the options, and any explicit name.
-// Nothing is submitted on failure. Requires the GIL, and releases it while waiting for a generated
-// name to become free or while the operation runs immediately. Propagates exceptions from signal
-// handlers and PyTorch.
+// Nothing is submitted on failure. Requires the GIL. Propagates exceptions from PyTorch.
 Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const SubmitArgs& args);
 
 // Restarts the generated names of one process set, or of all sets. Every rank calls this at the

@@ -1,13 +1,13 @@
 #include "hora/engine/lanes/direct_calls.h"
 
 #include <algorithm>
+#include <bit>
 #include <functional>
 #include <utility>
 
 #include "hora/base/check.h"
 #include "hora/base/hash.h"
 #include "hora/base/stop_detection.h"
-#include "hora/engine/lanes/call_signature.h"
 #include "hora/engine/lanes/device_lane.h"
 #include "hora/engine/lanes/output_parts.h"
 #include "hora/fusion/pack.h"
@@ -19,6 +19,23 @@ namespace {
 // mismatch is reported that much later, and a loop of small calls sends few control messages.
 constexpr Duration kCheckDelay = std::chrono::milliseconds(5);
 constexpr std::size_t kMaxUncheckedCalls = 128;
+
+// Hashes the fields that the negotiator compares.
+std::uint64_t HashOfParams(const OpParams& params) {
+  std::uint64_t hash = HashCombine(0, params.call);
+  const auto add = [&hash](auto value) {
+    hash = HashCombine(hash, static_cast<std::uint64_t>(value));
+  };
+  add(params.kind);
+  add(params.reduce_op);
+  add(params.root_rank);
+  add(std::bit_cast<std::uint64_t>(params.prescale + 0.0));  // the sum turns -0 into 0
+  for (std::size_t tensor = 0; tensor < params.tensor_count(); ++tensor) {
+    add(params.dtype_of(tensor));
+    add(params.shape_of(tensor).num_elements());
+  }
+  return hash;
+}
 
 // Returns whether no rank can finish the call, or write an output, before all ranks have joined it.
 bool NeedsAllRanks(const TensorEntry& entry) {
