@@ -73,15 +73,6 @@ std::unique_ptr<Executor> MakeExecutor(const ProcessSetOptions& options, Lane la
                                     *options.observer);
 }
 
-static_assert(env::kCacheCapacity.high <= FastAgreement::kMaxSlots);
-
-std::optional<FastAgreement> FastAgreementOf(const ProcessSetOptions& options) {
-  const int size = options.layout.size();
-  if (options.layout.hosts() > 1 || size == 1 || size > FastAgreement::kMaxRanks)
-    return std::nullopt;
-  return FastAgreement(options.board->agreement_word(), size);
-}
-
 }  // namespace
 
 ProcessSet::ProcessSet(ProcessSetOptions options)
@@ -98,7 +89,6 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
       urgent_(MakeExecutorOptions(options_, Lane::kUrgent, error_feedback_),
               ListOf(MakeBackend(options_, Lane::kUrgent, wait_policy_)), nullptr, queue_,
               *options_.observer),
-      fast_agreement_(FastAgreementOf(options_)),
       direct_(MakeDirectCalls(options_, queue_, account_)),
       early_sends_(queue_, options_.rank, size_),
       bulk_(MakeExecutor(options_, Lane::kBulk, wait_policy_,
@@ -234,7 +224,6 @@ WakeReason ProcessSet::WorkUntilDone(const Handle& handle, TimePoint deadline) {
            (handle.is_bulk() && bulk_.needs_runner() && is_running());
   };
   const auto poll = [&] { return PollNetwork() || can_proceed(); };
-  const Waiter waiter{handle, deadline};
   const ThreadPool::IdleScope idle(options_.resources.threads.get());
   waiters.fetch_add(1);
   WakeReason reason = WakeReason::kWoken;
@@ -243,7 +232,7 @@ WakeReason ProcessSet::WorkUntilDone(const Handle& handle, TimePoint deadline) {
     bell().BeginPolling();
     for (const ThreadPolling polling(transport_);
          !handle.done() && SpinUntil(wait_policy_, poll, deadline);) {
-      if (!handle.done()) Work(waiter);
+      if (!handle.done()) Work(handle);
       if (!handle.done() && Now() >= deadline) break;  // new work may never stop arriving
     }
     bell().EndPolling();
@@ -251,7 +240,7 @@ WakeReason ProcessSet::WorkUntilDone(const Handle& handle, TimePoint deadline) {
     const TimePoint tick{Duration(next_tick_.load())};
     reason = bell().SleepUnless(can_proceed, Sleep::kWaiting, std::min(deadline, tick));
     if (reason == WakeReason::kInterrupted) break;
-    if (Now() >= tick) Work(waiter);
+    if (Now() >= tick) Work(handle);
     if (Now() < deadline) continue;
     reason = WakeReason::kDeadline;
     break;
@@ -262,10 +251,10 @@ WakeReason ProcessSet::WorkUntilDone(const Handle& handle, TimePoint deadline) {
 }
 
 // Does one step of work on a waiting thread.
-void ProcessSet::Work(const Waiter& waiter) {
-  TryProgress(&waiter);
-  if (waiter.handle.is_bulk()) {
-    RunBulk([&] { return waiter.handle.done(); });
+void ProcessSet::Work(const Handle& awaited) {
+  TryProgress();
+  if (awaited.is_bulk()) {
+    RunBulk([&] { return awaited.done(); });
   } else if (NeedsBulkRunner()) {
     bell().Wake();  // wakes the background thread
   }
@@ -293,11 +282,11 @@ bool ProcessSet::NeedsBulkRunner() const {
   return bulk_.needs_runner() && bulk_waiters_.load() == 0 && is_running();
 }
 
-bool ProcessSet::TryProgress(const Waiter* waiter) {
+bool ProcessSet::TryProgress() {
   if (!progress_mutex_.try_lock()) return false;
   progressing_.store(true);
   try {
-    if (is_running()) Progress(waiter);
+    if (is_running()) Progress();
     if (!has_open_handles()) ProgressAfterFailure();
   } catch (const std::exception& failure) {
     Fail(Error(StatusCode::kInternal, "rank {}: {}", global_rank(), failure.what()));
@@ -333,7 +322,7 @@ Status ProcessSet::YieldToUrgent() {
   return is_running() ? Status::Ok() : board_->abort_status();
 }
 
-void ProcessSet::Progress(const Waiter* waiter) {
+void ProcessSet::Progress() {
   if (board_->aborted()) {
     FinishLastCalls();
     return Fail(board_->abort_status());
@@ -341,12 +330,6 @@ void ProcessSet::Progress(const Waiter* waiter) {
   if (Status status = p2p_.Progress(); !status.ok()) return Fail(status);
   // Drain
   queue_.Drain(fresh_);
-  if (SharedResponse response = waiter != nullptr ? TryFastAgreement(*waiter) : nullptr) {
-    ReadyOp agreed{std::move(response), fresh_.front()};
-    fresh_.clear();
-    if (Status status = ExecuteLanes({&agreed, 1}); !status.ok()) Fail(status);
-    return;
-  }
   const TimePoint now = Now();
   if (WasStopped(TimePoint(Duration(next_tick_.load())), now)) negotiator_.SkipTimeUntil(now);
   if (Status status = Admit(now); !status.ok()) return Fail(status);
@@ -362,7 +345,6 @@ void ProcessSet::Progress(const Waiter* waiter) {
     return Fail(board_->abort_status());
   // PlanFusion, Execute, Complete
   if (Status status = SendAndExecute(now); !status.ok()) return Fail(status);
-  CloseFastAgreement();
   if (!actions_.stalled.empty()) WarnAboutStalls();
   RejectAll();
   if (peer_shut_down) shut_down_peer_.store(global_ranks().Of(negotiator_.closed_by()));
@@ -498,44 +480,6 @@ std::span<ReadyOp> ProcessSet::ConfirmDirectCalls(std::span<ReadyOp> agreed) {
     }
   }
   return agreed.first(kept);
-}
-
-// Returns the cached response of the only fresh entry if all ranks wait for that operation and have
-// nothing else to negotiate. Otherwise returns null, at the latest when the waiter would sleep: the
-// negotiator handles late ranks, mismatches and failures.
-SharedResponse ProcessSet::TryFastAgreement(const Waiter& waiter) {
-  using enum FastAgreement::Outcome;
-  if (!fast_agreement_ || fresh_.size() != 1 || fresh_.front()->handle.get() != &waiter.handle) {
-    return nullptr;
-  }
-  if (IsDirect(*fresh_.front())) return nullptr;
-  // Tunings and the start of symmetric memory take effect with the negotiator's agreements.
-  if (options_.autotune != nullptr || symmetric_is_new_.load()) return nullptr;
-  const int slot = negotiator_.FindSlotIfIdle(fresh_.front()->request);
-  if (slot < 0) return nullptr;
-  FastAgreement::Outcome outcome = fast_agreement_->Join(round(), slot, rank());
-  const bool is_last = outcome == kAgreed;
-  const auto should_stop = [&] {
-    return (outcome = fast_agreement_->Poll(round())) != kOpen || HasWork();
-  };
-  if (outcome == kOpen) SpinUntil(wait_policy_, should_stop, waiter.deadline);
-  if (outcome == kOpen) outcome = fast_agreement_->Close(round());
-  if (outcome != kAgreed) return nullptr;
-  // The last rank does not read the clock, because all ranks wait for it.
-  OperationTimes& times = waiter.handle.times();
-  const TimePoint now = is_last ? times.awaited.get() : Now();
-  times.Agree(now);
-  account_.AddCollectives(is_last ? rank() : fast_agreement_->LastRankOf(round()), 1,
-                          times.AwaitedUntil(now), now);
-  ++fast_agreements_;
-  return negotiator_.cache().shared(slot);
-}
-
-// A rank with a pending operation joins no round, so its peers must not wait for it there.
-void ProcessSet::CloseFastAgreement() {
-  if (!fast_agreement_ || negotiator_.pending_count() == 0 || closed_round_ == round()) return;
-  closed_round_ = round();
-  fast_agreement_->Close(closed_round_);
 }
 
 // Returns true if another rank has left while this rank waits for it.

@@ -27,7 +27,6 @@
 #include "hora/observe/time_account.h"
 #include "hora/queue/tensor_queue.h"
 #include "hora/shm/board.h"
-#include "hora/shm/fast_agreement.h"
 #include "hora/shm/symmetric_memory.h"
 #include "hora/tensor/rank_map.h"
 
@@ -170,11 +169,6 @@ class ProcessSet {
     kLeaving,  // all handles are completed, and the GPU resources are being freed
     kLeft
   };
-  // A thread in Wait.
-  struct Waiter {
-    const Handle& handle;
-    TimePoint deadline;
-  };
 
   bool IsDirect(const TensorEntry& entry) const {
     return direct_ != nullptr && DirectCalls::Accepts(entry);
@@ -188,16 +182,15 @@ class ProcessSet {
   bool IsBusy() const;
   bool NeedsDeviceWatch() const;
   WakeReason WorkUntilDone(const Handle& handle, TimePoint deadline);
-  void Work(const Waiter& waiter);
-  // Returns false if another thread holds progress_mutex_. `waiter` describes the calling thread.
-  bool TryProgress(const Waiter* waiter = nullptr);
+  void Work(const Handle& awaited);
+  bool TryProgress();  // returns false if another thread holds progress_mutex_
   void RunBulk(const std::function<bool()>& should_stop);
   Status YieldToUrgent();  // called between the chunks of a bulk collective
   bool ReceiveAfterFailure(const TensorEntry& entry);  // the caller must hold no lock
   Status ScheduleP2pProgress(Status submitted);
   bool PollNetwork() const { return transport_ != nullptr && transport_->Progress(); }
   // The methods from Progress through ApplyTuning require progress_mutex_.
-  void Progress(const Waiter* waiter);
+  void Progress();
   void FinishLastCalls();
   Status Admit(TimePoint now);
   void WarnAboutStalls();
@@ -206,9 +199,6 @@ class ProcessSet {
   TimePoint NextDeadline() const;
   void RecordArrivals(std::span<const ReadyOp> agreed, const LastArrival& last, TimePoint now);
   std::span<ReadyOp> ConfirmDirectCalls(std::span<ReadyOp> agreed);
-  SharedResponse TryFastAgreement(const Waiter& waiter);
-  void CloseFastAgreement();
-  std::uint64_t round() const { return negotiator_.agreement_count() + fast_agreements_; }
   bool PeerShutDown() const;
   bool AbortArrivesSoon() const;
   Status SendAndExecute(TimePoint now);
@@ -254,9 +244,6 @@ class ProcessSet {
   Executor urgent_ HORA_GUARDED_BY(progress_mutex_);
   std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(progress_mutex_);
   NegotiatorActions actions_ HORA_GUARDED_BY(progress_mutex_);
-  std::optional<FastAgreement> fast_agreement_;  // set if all ranks are on one small board
-  std::uint64_t fast_agreements_ HORA_GUARDED_BY(progress_mutex_) = 0;
-  std::uint64_t closed_round_ HORA_GUARDED_BY(progress_mutex_) = 0;
 
   const std::unique_ptr<DirectCalls> direct_;  // null if all calls are negotiated first
   EarlySends early_sends_ HORA_GUARDED_BY(progress_mutex_);

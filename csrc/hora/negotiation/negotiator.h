@@ -94,11 +94,6 @@ class Negotiator {
   void Submit(const Request& request, TimePoint now, TensorEntry* entry = nullptr,
               std::uint32_t call_us = 0);
 
-  // Returns the cache slot whose response matches `request`, or -1. Also returns -1 if this rank
-  // has a pending operation or negotiation has ended. Ranks that get the same slot at the same
-  // agreement_count() may execute its response without calling Submit.
-  int FindSlotIfIdle(const Request& request);
-
   // Root only. Sends `tuning` with the next agreement.
   void Retune(const Tuning& tuning);
 

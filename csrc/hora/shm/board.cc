@@ -73,7 +73,6 @@ struct Board::Header {
   alignas(64) std::atomic<std::uint64_t> abort_word;
   std::atomic<bool> started;
   StatusRecord cause;  // written in kRecording, read in kRecorded
-  alignas(128) std::atomic<std::uint64_t> agreement_word;  // CPUs fetch cache lines in pairs
 };
 
 // Offsets from the start of the segment.
@@ -246,8 +245,6 @@ void Board::PlaceWindows(int rank, std::span<const int> nodes) const {
     Segment::Populate(pages);
   }
 }
-
-std::atomic<std::uint64_t>& Board::agreement_word() const { return header_->agreement_word; }
 
 std::atomic<bool>& Board::started() const { return header_->started; }
 

@@ -1,4 +1,4 @@
-// Tests the fast agreement of blocking operations, mixed with negotiation through the tree.
+// Tests blocking operations whose names are in the response cache.
 #include <gtest/gtest.h>
 
 #include <string>
@@ -10,11 +10,10 @@
 namespace hora {
 namespace {
 
-class FastAgreementInEngine : public ::testing::TestWithParam<int> {};
+class BlockingOperations : public ::testing::TestWithParam<int> {};
 
-// In each step, the ranks reduce one or two names. Each rank chooses the order and its delay, so
-// that rounds are agreed, closed by other names, and abandoned.
-TEST_P(FastAgreementInEngine, MatchesNamesWhateverTheOrderAndTiming) {
+// In each step, the ranks reduce one or two names. Each rank chooses the order and its delay.
+TEST_P(BlockingOperations, MatchesNamesWhateverTheOrderAndTiming) {
   testing::RunRanks(GetParam(), [](testing::RankContext& self) {
     Random shared(38);
     Random own(static_cast<std::uint64_t>(self.rank()) + 1);
@@ -41,7 +40,7 @@ TEST_P(FastAgreementInEngine, MatchesNamesWhateverTheOrderAndTiming) {
   });
 }
 
-TEST_P(FastAgreementInEngine, ChangedShapeOnOneRankIsAMismatch) {
+TEST_P(BlockingOperations, ChangedShapeOnOneRankIsAMismatch) {
   testing::RunRanks(GetParam(), [](testing::RankContext& self) {
     for (int step = 0; step < 40; ++step) {
       const bool differs = step % 10 == 9;
@@ -53,7 +52,7 @@ TEST_P(FastAgreementInEngine, ChangedShapeOnOneRankIsAMismatch) {
   });
 }
 
-INSTANTIATE_TEST_SUITE_P(Ranks, FastAgreementInEngine, ::testing::Values(2, 3),
+INSTANTIATE_TEST_SUITE_P(Ranks, BlockingOperations, ::testing::Values(2, 3),
                          ::testing::PrintToStringParamName());
 
 }  // namespace
