@@ -63,12 +63,6 @@ bool NeverFuses(OpKind kind) {
   return kind == OpKind::kBarrier || kind == OpKind::kJoin || kind == OpKind::kAlltoall;
 }
 
-// Unnamed operations repeat under different names, which do not affect the plan.
-bool PlansEqually(const SharedResponse& a, const SharedResponse& b) {
-  return a == b || (a->params == b->params && a->first_dims == b->first_dims &&
-                    a->absent == b->absent && a->error.ok() == b->error.ok());
-}
-
 // Plans the responses of one agreement.
 class Planner {
  public:
@@ -203,17 +197,6 @@ std::vector<Batch> SplitByResponse(const Batch& batch, std::span<const SharedRes
     Append(parts.back(), {&member, 1}, agreed, size);
   }
   return parts;
-}
-
-std::span<const Batch> FusionPlan::For(std::span<const SharedResponse> agreed,
-                                       std::size_t threshold_bytes) {
-  const bool repeats =
-      threshold_bytes == threshold_bytes_ && std::ranges::equal(agreed, responses_, PlansEqually);
-  if (repeats) return batches_;
-  batches_ = PlanFusion(agreed, size_, threshold_bytes);
-  threshold_bytes_ = threshold_bytes;
-  responses_.assign(agreed.begin(), agreed.end());
-  return batches_;
 }
 
 }  // namespace hora

@@ -48,20 +48,4 @@ std::vector<Batch> PlanFusion(std::span<const SharedResponse> agreed, int size,
 std::vector<Batch> SplitByResponse(const Batch& batch, std::span<const SharedResponse> agreed,
                                    int size);
 
-// Caches the last plan, because every training step agrees on the same operations. Responses are
-// shared and immutable, so comparing pointers usually detects a repeat. Not thread-safe.
-class FusionPlan {
- public:
-  explicit FusionPlan(int size) : size_(size) {}
-
-  // Returns the result of PlanFusion, valid until the next call.
-  std::span<const Batch> For(std::span<const SharedResponse> agreed, std::size_t threshold_bytes);
-
- private:
-  int size_;
-  std::size_t threshold_bytes_ = 0;
-  std::vector<SharedResponse> responses_;
-  std::vector<Batch> batches_;
-};
-
 }  // namespace hora

@@ -114,7 +114,7 @@ void Negotiator::Submit(const Request& request, TimePoint now, TensorEntry* entr
   arrivals_.AddOwn(call_us);
   if (failed()) return actions_.reject.push_back({request.name, failure_, entry});
   if (closed()) return Reject(request.name, OpText(request), entry);
-  const int slot = cache_.FindNext(request.name);
+  const int slot = cache_.Find(request.name);
   if (slot < 0 || !cache_.Matches(slot, request, position_.rank)) {
     return SubmitUncached(request, slot, now, entry);
   }

@@ -15,16 +15,6 @@ int ResponseCache::Find(std::string_view name) const {
   return found == slots_.end() ? -1 : found->second;
 }
 
-int ResponseCache::FindNext(std::string_view name) {
-  int slot = found_ < 0 ? -1 : entry(found_).next;
-  if (!Contains(slot) || at(slot).name != name) {
-    slot = Find(name);
-    if (found_ >= 0) entry(found_).next = slot;
-  }
-  found_ = slot;
-  return slot;
-}
-
 bool ResponseCache::Contains(int slot) const {
   const auto word = static_cast<std::size_t>(slot) / kBitsPerWord;
   return slot >= 0 && word < used_.size() && (used_[word] >> (slot % kBitsPerWord) & 1) != 0;

@@ -25,8 +25,6 @@ class ResponseCache {
   explicit ResponseCache(std::uint32_t capacity) : capacity_(capacity) {}
 
   int Find(std::string_view name) const;  // the slot, or -1
-  // Like Find, but needs only one comparison when names repeat in order, as in a training step.
-  int FindNext(std::string_view name);
   bool Contains(int slot) const;
   bool ContainsAll(const SlotSet& slots) const;
   const Response& at(int slot) const { return *shared(slot); }  // slot must be in use
@@ -50,7 +48,6 @@ class ResponseCache {
     SharedResponse response;
     int older = -1;  // links of the LRU list
     int newer = -1;
-    int next = -1;  // the slot that FindNext last returned right after this slot
   };
 
   Entry& entry(int slot) { return entries_[static_cast<std::size_t>(slot)]; }
@@ -67,7 +64,6 @@ class ResponseCache {
   std::priority_queue<int, std::vector<int>, std::greater<>> free_;
   int oldest_ = -1;
   int newest_ = -1;
-  int found_ = -1;  // result of the last FindNext
 };
 
 }  // namespace hora

@@ -96,13 +96,19 @@ Status TensorQueue::Push(TensorEntry&& entry) {
   return Status::Ok();
 }
 
+TensorEntry* TensorQueue::FindLocked(const std::string& name) {
+  const auto found = entries_.find(name);
+  return found == entries_.end() ? nullptr : &found->second;
+}
+
 bool TensorQueue::TryInsert(TensorEntry& entry) {
   const auto conflicts = [&](const TensorEntry* earlier) {
     return earlier->call.footprint.ConflictsWith(entry.call.footprint);
   };
   if (entry.call.number != 0 && std::ranges::any_of(memory_users_, conflicts)) return false;
-  TensorEntry* const pending = entries_.Insert(std::move(entry));
-  if (pending == nullptr) return false;
+  const auto [position, is_new] = entries_.try_emplace(entry.request.name);
+  if (!is_new) return false;
+  TensorEntry* const pending = &(position->second = std::move(entry));
   if (pending->request.params.kind == OpKind::kJoin) joined_ = true;
   if (pending->call.number != 0) {
     last_named_call_.store(pending->call.number, kRelaxed);
@@ -119,7 +125,7 @@ bool TensorQueue::TryDeferByName(TensorEntry& entry) {
   const std::string& name = entry.request.name;
   const auto found = successors_.find(name);
   const TensorEntry& last =
-      found == successors_.end() ? *entries_.Find(name) : found->second.back();
+      found == successors_.end() ? entries_.at(name) : found->second.back();
   const bool are_generated =
       last.handle->has_generated_name() && entry.handle->has_generated_name();
   if (!are_generated && !IsDetached(last)) return false;
@@ -166,23 +172,21 @@ void TensorQueue::Drain(std::vector<TensorEntry*>& fresh) {
 
 TensorEntry* TensorQueue::Find(std::string_view name) {
   const std::lock_guard lock(mutex_);
-  return entries_.Find(name);
+  return FindLocked(std::string(name));
 }
 
 void TensorQueue::SetMissing(std::string_view name, const RankSet& missing) {
   const std::lock_guard lock(mutex_);
-  if (TensorEntry* const entry = entries_.Find(name)) entry->missing = missing;
+  if (TensorEntry* const entry = FindLocked(std::string(name))) entry->missing = missing;
 }
 
 std::shared_ptr<Handle> TensorQueue::RemoveLocked(TensorEntry* entry) {
   if (entry->request.params.kind == OpKind::kJoin) joined_ = false;
   if (entry->call.is_early) early_count_.fetch_sub(1);
   ReleaseMemory(*entry);
-  entry->call.input_copy.reset();
-  std::shared_ptr<Handle> handle = std::move(entry->handle);
-  entries_.Erase(entry);  // keeps the name until the next insertion
+  const auto removed = entries_.extract(entry->request.name);  // owns `entry`
   if (!successors_.empty()) InsertSuccessorOf(*entry);
-  return handle;
+  return std::move(entry->handle);
 }
 
 std::shared_ptr<Handle> TensorQueue::Remove(TensorEntry* entry) {
@@ -217,7 +221,7 @@ void TensorQueue::CompleteEarly(TensorEntry& entry, Status status) {
 
 bool TensorQueue::Detach(const Handle& handle) {
   const std::lock_guard lock(mutex_);
-  TensorEntry* entry = entries_.Find(handle.name());
+  TensorEntry* entry = FindLocked(handle.name());
   if (const auto found = successors_.find(handle.name()); found != successors_.end()) {
     for (TensorEntry& each : found->second) {
       if (each.handle.get() == &handle) entry = &each;
@@ -237,7 +241,7 @@ std::vector<std::shared_ptr<Handle>> TensorQueue::Close(Status status) {
   std::vector<std::shared_ptr<Handle>> open;
   const std::lock_guard lock(mutex_);
   if (closed_.ok()) closed_ = std::move(status);
-  entries_.ForEach([&](const TensorEntry& entry) { open.push_back(entry.handle); });
+  for (const auto& [name, entry] : entries_) open.push_back(entry.handle);
   for (const TensorEntry& entry : deferred_) open.push_back(entry.handle);
   for (const auto& [name, successors] : successors_) {
     for (const TensorEntry& entry : successors) open.push_back(entry.handle);
@@ -245,7 +249,7 @@ std::vector<std::shared_ptr<Handle>> TensorQueue::Close(Status status) {
   if (deferred_join_) open.push_back(deferred_join_->handle);
   successors_.clear();
   deferred_join_.reset();
-  entries_.Clear();
+  entries_.clear();
   memory_users_.clear();
   deferred_.clear();
   fresh_.clear();
@@ -261,10 +265,10 @@ std::vector<PendingOperation> TensorQueue::Pending() const {
   {
     const std::lock_guard lock(mutex_);
     pending.reserve(entries_.size());
-    entries_.ForEach([&](const TensorEntry& entry) {
+    for (const auto& [name, entry] : entries_) {
       pending.push_back({entry.request.params.kind, entry.request.name, entry.since,
                          entry.call.number, entry.missing, entry.handle});
-    });
+    }
   }
   std::sort(pending.begin(), pending.end(), [](const auto& a, const auto& b) {
     return std::tie(a.since, a.name) < std::tie(b.since, b.name);

@@ -19,7 +19,6 @@
 #include "hora/base/rank_set.h"
 #include "hora/base/status.h"
 #include "hora/base/thread_annotations.h"
-#include "hora/queue/entry_table.h"
 #include "hora/queue/tensor_entry.h"
 
 namespace hora {
@@ -36,8 +35,7 @@ struct PendingOperation {
 
 // Owns the entries; the engine's stages pass them on by pointer. Any thread may call Push, Pending
 // and the counters. The negotiating and executing threads call the other methods, each for its own
-// entries. No call but Detach blocks for longer than a lookup. In the steady state, only the
-// footprint of a torch.distributed call is allocated.
+// entries. No call but Detach blocks for longer than a lookup.
 class TensorQueue {
  public:
   // Returns kInvalidArgument if the name is in use or this rank has a pending join. After Close,
@@ -95,6 +93,7 @@ class TensorQueue {
  private:
   // These methods require mutex_. TryInsert leaves `entry` unchanged if its name or, for a call,
   // its memory is in use.
+  TensorEntry* FindLocked(const std::string& name);
   bool TryInsert(TensorEntry& entry);
   bool TryDeferByName(TensorEntry& entry);
   void InsertSuccessorOf(const TensorEntry& removed);
@@ -103,7 +102,7 @@ class TensorQueue {
   std::shared_ptr<Handle> RemoveLocked(TensorEntry* entry);
 
   mutable std::mutex mutex_;
-  EntryTable entries_ HORA_GUARDED_BY(mutex_);
+  std::unordered_map<std::string, TensorEntry> entries_ HORA_GUARDED_BY(mutex_);  // by name
   std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(mutex_);
   // The calls in entries_ that may still use the caller's memory, oldest first.
   std::vector<const TensorEntry*> memory_users_ HORA_GUARDED_BY(mutex_);

@@ -97,8 +97,7 @@ struct Board::Layout {
 
 static_assert(std::atomic<std::uint64_t>::is_always_lock_free);
 static_assert(std::atomic<std::uint32_t>::is_always_lock_free);
-static_assert(alignof(RankFlags) == 64 && sizeof(RankFlags) == (3 + 4 * kLaneCount) * 64);
-static_assert(sizeof(InlineLine) == 64);
+static_assert(alignof(RankFlags) == 64 && sizeof(RankFlags) == (3 + 2 * kLaneCount) * 64);
 static_assert(kControlRingBytes % kPage == 0 && (kControlRingBytes & (kControlRingBytes - 1)) == 0);
 
 Board::Board(std::optional<Segment> segment, std::shared_ptr<SharedRegion> region,

@@ -34,19 +34,12 @@ inline constexpr std::size_t kControlRingBytes = 64u << 10;
 // Every ordered pair of ranks has a point-to-point ring. This is the total size of a rank's rings.
 inline constexpr std::size_t kMessageBytesPerRank = 512u << 10;
 
-// A small payload and its sequence number in one cache line.
-struct alignas(64) InlineLine {
-  std::atomic<std::uint64_t> sequence;
-  std::byte payload[56];
-};
-
 // One rank writes these flags and all others poll them, so each counter has its own cache line.
 struct LaneFlags {
   // The number of steps in which this rank has filled its window (copied) or reduced its slice.
   alignas(64) std::atomic<std::uint64_t> copied;
   std::atomic<std::int32_t> core;  // 1 + the core that runs this lane; 0: unknown
   alignas(64) std::atomic<std::uint64_t> reduced;
-  InlineLine lines[2];
 };
 
 struct RankFlags {

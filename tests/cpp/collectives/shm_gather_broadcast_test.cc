@@ -54,9 +54,9 @@ TEST_P(ShmDataMovement, GathersUnevenParts) {
   }
 }
 
-TEST_P(ShmDataMovement, GathersTinyPartsInline) {
+TEST_P(ShmDataMovement, GathersTinyParts) {
   ShmGroup group(GetParam(), kMovementWindow);
-  for (std::size_t longest = 1; longest <= kLineBytes + 1; longest += 8) {
+  for (std::size_t longest = 1; longest <= 57; longest += 8) {
     std::vector<std::size_t> sizes(group.size(), longest);
     for (std::size_t rank = 1; rank < sizes.size(); ++rank) sizes[rank] = longest * rank % 57;
     ExpectAllgather(group, sizes, 1 + longest % 5, longest % 2 == 0, longest);

@@ -336,30 +336,6 @@ void ExpectValidPlan(const std::vector<Response>& responses, const std::vector<B
   }
 }
 
-TEST(FusionPlan, ReplansOnlyWhenTheInputChanges) {
-  FusionPlan plan(kSize);
-  const std::vector<SharedResponse> agreed =
-      Share({Reduction(4), Barrier(), Reduction(5), Reduction(6, DType::kFloat64)});
-  const auto batches = [&](std::span<const SharedResponse> of, std::size_t threshold) {
-    const std::span<const Batch> planned = plan.For(of, threshold);
-    const std::vector<Batch> expected = PlanFusion(of, kSize, threshold);
-    EXPECT_TRUE(std::ranges::equal(planned, expected, {}, &Batch::members, &Batch::members));
-    return planned.data();
-  };
-  EXPECT_TRUE(plan.For({}, 1024).empty());
-  const Batch* const first = batches(agreed, 1024);
-  const std::vector<SharedResponse> again = agreed;  // the same responses
-  EXPECT_EQ(batches(again, 1024), first);
-  std::vector<Response> renamed{Reduction(4), Barrier(), Reduction(5),
-                                Reduction(6, DType::kFloat64)};
-  renamed[0].name = "another name";
-  EXPECT_EQ(batches(Share(renamed), 1024), first);
-  batches(std::span(agreed).first(3), 1024);
-  batches(agreed, 1024);
-  batches(agreed, 16);
-  batches(Share({Reduction(4), Barrier(), Reduction(5), Reduction(7)}), 16);
-}
-
 TEST(PlanFusion, InvariantsHoldForRandomResponses) {
   std::mt19937_64 random(7);
   for (int round = 0; round < 500; ++round) {

@@ -60,24 +60,6 @@ TEST(ResponseCache, ReplacingKeepsSharedResponseAlive) {
   EXPECT_EQ(cache.Find("a"), 0);
 }
 
-TEST(ResponseCache, FindNextMatchesFindInAnyOrder) {
-  ResponseCache cache(3);
-  for (const char* name : {"a", "b", "c"}) cache.Insert(Of(name));
-  for (const std::string order : {"abc", "abc", "cab", "ba", "cxab", "xc", "abc"}) {
-    for (const char name : order) {
-      EXPECT_EQ(cache.FindNext(std::string(1, name)), cache.Find(std::string(1, name))) << order;
-    }
-  }
-  cache.Erase(1);
-  for (const char* name : {"a", "b", "c", "a", "b"}) {
-    EXPECT_EQ(cache.FindNext(name), cache.Find(name)) << name;
-  }
-  cache.Insert(Of("d"));
-  for (const char* name : {"a", "b", "d", "a", "d", "b"}) {
-    EXPECT_EQ(cache.FindNext(name), cache.Find(name)) << name;
-  }
-}
-
 TEST(ResponseCache, CapacityZeroDisablesCache) {
   ResponseCache cache(0);
   EXPECT_EQ(cache.Insert(Of("a")).slot, -1);

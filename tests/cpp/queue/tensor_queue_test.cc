@@ -171,7 +171,7 @@ TEST(TensorQueue, ANameIsFreeAgainOnceRemoved) {
   EXPECT_TRUE(queue.Push(Entry("x")).ok());
 }
 
-TEST(TensorQueue, RemovesManyInOrderAndReusesTheirEntries) {
+TEST(TensorQueue, RemovesManyInOrderWithoutMovingTheOthers) {
   TensorQueue queue;
   std::vector<TensorEntry*> first;
   for (int i = 0; i < 300; ++i) ASSERT_TRUE(queue.Push(Entry("t" + std::to_string(i))).ok());
@@ -184,7 +184,6 @@ TEST(TensorQueue, RemovesManyInOrderAndReusesTheirEntries) {
   std::vector<TensorEntry*> second;
   for (int i = 0; i < 100; ++i) ASSERT_TRUE(queue.Push(Entry("u" + std::to_string(i))).ok());
   queue.Drain(second);
-  EXPECT_TRUE(std::is_permutation(second.begin(), second.end(), first.begin() + 100));
   EXPECT_EQ(queue.Find("t99"), first[99]) << "entries never move";
   EXPECT_EQ(queue.Find("t100"), nullptr);
 }

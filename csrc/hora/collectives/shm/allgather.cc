@@ -73,23 +73,10 @@ class Allgather {
   const std::uint64_t first_step_;
 };
 
-// Fast path for contributions that fit into an inline cache line.
-Status RunInline(StagingWindows& windows, CollectiveCall& call) {
-  const auto self = static_cast<std::size_t>(windows.self());
-  call.inputs[0].Gather(0, {windows.OwnLine(), call.bytes_per_rank[self]});
-  if (Status status = windows.ExchangeLines("allgather"); !status.ok()) return status;
-  for (int rank = 0; rank < windows.size(); ++rank) {
-    ByteStream& output = call.outputs[static_cast<std::size_t>(rank)];
-    output.Scatter(0, {windows.LineOf(rank), output.size()});
-  }
-  return Status::Ok();
-}
-
 }  // namespace
 
 Status ShmAllgather(StagingWindows& windows, DirectCopy& direct, CollectiveCall& call) {
   const std::uint64_t longest = *std::ranges::max_element(call.bytes_per_rank);
-  if (longest > 0 && longest <= kLineBytes) return RunInline(windows, call);
   if (direct.IsFor(longest)) {
     const Result<bool> done = direct.Run(windows, call, "allgather");
     if (!done) return done.error();

@@ -48,7 +48,6 @@ class Allreduce {
 
   Status Run() {
     if (windows_.size() == 1) return ShmReduceSingleRank(windows_.ranges(), call_);
-    if (total_ <= kLineBytes && !some_absent_) return RunInline();
     return IsSmall() ? RunOneShot() : RunTwoShot();
   }
 
@@ -65,23 +64,6 @@ class Allreduce {
     return total_ <= state_.small_bytes && total_ <= windows_.window_bytes() &&
            total_ * static_cast<std::uint64_t>(windows_.size()) <=
                state_.small_bytes * kRanksAtFullLimit;
-  }
-
-  // Every rank reduces the inline cache lines of all ranks.
-  Status RunInline() {
-    if (total_ == 0) return Status::Ok();
-    input_->Gather(0, {windows_.OwnLine(), total_});
-    if (Status status = windows_.ExchangeLines("allreduce"); !status.ok()) return status;
-    std::vector<const std::byte*>& sources = state_.Of(0).sources;
-    for (int rank = 0; rank < windows_.size(); ++rank) {
-      sources[static_cast<std::size_t>(rank)] = windows_.LineOf(rank);
-    }
-    output_.ForEachSegment(0, total_, [&](std::span<std::byte> segment) {
-      std::byte* const to = segment.data();
-      Reduce(spec_, sources, {&to, 1}, segment.size() / element_bytes_);
-      for (const std::byte*& source : sources) source += segment.size();
-    });
-    return Status::Ok();
   }
 
   // A single step in which every rank reduces the windows of all ranks. No rank starts the next

@@ -139,19 +139,6 @@ Status StagingWindows::AwaitReduced(std::uint64_t step) {
   });
 }
 
-Status StagingWindows::ExchangeLines(std::string_view op_name) {
-  op_name_ = op_name;
-  const std::uint64_t count = ++exchanges_;
-  Line(self(), count - 1).sequence.store(count);
-  board_->RingAll(self(), false);
-  Status status = AwaitPeers("post inline message", count - 1, 0, size(), [&](int rank) {
-    return Line(rank, count - 1).sequence.load() == count;
-  });
-  // No peer reads the other line any longer, so prefetch it for the next exchange.
-  PrefetchForWriting(Line(self(), count).payload);
-  return status;
-}
-
 template <class Ready>
 Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, int first, int last,
                                   Ready ready) {
@@ -194,11 +181,9 @@ Status StagingWindows::StallError(std::string_view phase, std::uint64_t step,
   std::string details;
   for (const int rank : lagging) {
     const LaneFlags& flags = *peers_[static_cast<std::size_t>(rank)].flags;
-    const std::uint64_t lines =
-        std::max(flags.lines[0].sequence.load(), flags.lines[1].sequence.load());
-    details += fmt::format("{}rank {} (copied {} steps, reduced {}, posted {} inline messages)",
+    details += fmt::format("{}rank {} (copied {} steps, reduced {})",
                            details.empty() ? "" : ", ", options_.global_ranks.Of(rank),
-                           flags.copied.load(), flags.reduced.load(), lines);
+                           flags.copied.load(), flags.reduced.load());
   }
   return Error(StatusCode::kStalled,
                "{}: rank {} timed out after {:.3g} s waiting for these ranks to {} {} in shared "

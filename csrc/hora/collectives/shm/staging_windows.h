@@ -18,9 +18,6 @@
 
 namespace hora {
 
-// Payload size of an inline cache line.
-inline constexpr std::size_t kLineBytes = sizeof(InlineLine::payload);
-
 // DirectCopy is used if some rank sends at least this many bytes. Below that, and always on AMD
 // processors, its two synchronizations and system call cost more than a second copy.
 inline constexpr std::uint64_t kDirectCopyBytes = 64u << 10;
@@ -57,11 +54,7 @@ struct ShmLaneOptions {
 // This cannot deadlock: releasing step t requires all ranks to have filled t, and filling t + 1
 // requires all ranks to have released t - 3. Both depend only on earlier steps.
 //
-// Each rank also has two inline cache lines for tiny operations, which have their own counter and
-// are used alternately. A rank starts exchange i only after all ranks have posted exchange i - 1,
-// so all ranks have finished reading exchange i - 2, whose line is overwritten.
-//
-// Not thread-safe. Await*, Acquire and ExchangeLines each block for at most `timeout`. They fail
+// Not thread-safe. Await* and Acquire each block for at most `timeout`. They fail
 // with the abort reason, or with kStalled and the lagging ranks.
 class StagingWindows {
  public:
@@ -103,13 +96,6 @@ class StagingWindows {
   Status AwaitCopied(int rank, std::uint64_t step);
   Status AwaitReduced(std::uint64_t step);  // waits for all ranks
 
-  // Returns the buffer for this rank's payload in the next ExchangeLines.
-  std::byte* OwnLine() { return Line(self(), exchanges_).payload; }
-  // Publishes this rank's line and waits for the lines of all peers. `op_name` is for errors.
-  Status ExchangeLines(std::string_view op_name);
-  // Returns the rank's payload from the last exchange. Valid until the next exchange.
-  const std::byte* LineOf(int rank) { return Line(rank, exchanges_ - 1).payload; }
-
  private:
   // Cached counters of a rank. The shared flags are reloaded only if the cached value is too low.
   struct Peer {
@@ -122,9 +108,6 @@ class StagingWindows {
     bool HasReleased(std::uint64_t count);
   };
 
-  InlineLine& Line(int rank, std::uint64_t exchange) {
-    return peers_[static_cast<std::size_t>(rank)].flags->lines[exchange % 2];
-  }
   template <class Ready>
   Status AwaitPeers(std::string_view phase, std::uint64_t step, int first, int last, Ready ready);
   bool ShouldYield() const { return preemptible_ && options_.preemption.requested(); }
@@ -140,7 +123,6 @@ class StagingWindows {
   std::size_t chunk_bytes_;
   std::vector<Peer> peers_;  // indexed by rank, including this one
   std::uint64_t next_step_ = 0;
-  std::uint64_t exchanges_ = 0;  // number of line exchanges started
   std::string_view op_name_;
 };
 

@@ -63,7 +63,6 @@ Executor::Executor(ExecutorOptions options,
       backends_(std::move(backends)),
       queue_(queue),
       observer_(observer),
-      plan_(options_.size),
       device_(std::move(device)) {
   Retune(options_.tuning);
 }
@@ -80,7 +79,7 @@ void Executor::EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap) 
 Status Executor::Execute(std::span<ReadyOp> agreed) {
   Begin(agreed);
   const auto threshold = static_cast<std::size_t>(options_.tuning.fusion_threshold_bytes);
-  for (const Batch& batch : plan_.For(agreed_, threshold)) {
+  for (const Batch& batch : PlanFusion(agreed_, options_.size, threshold)) {
     if (Status status = ExecuteBatch(batch); !status.ok()) return status;
   }
   return Status::Ok();

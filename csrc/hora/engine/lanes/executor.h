@@ -39,7 +39,7 @@ struct ExecutorOptions {
 
 // Owns the backends; the queue and the observer must outlive it. Used by one thread at a time.
 // Blocks while data moves, but completes a GPU operation's handle once it is enqueued on the
-// stream. A cached allreduce reuses its buffers in the steady state.
+// stream.
 class Executor {
  public:
   // `device` runs GPU operations and may use the backends. Null if the lane runs no GPU operations.
@@ -100,7 +100,6 @@ class Executor {
   std::vector<std::unique_ptr<CollectiveBackend>> backends_;
   TensorQueue& queue_;
   Observer& observer_;
-  FusionPlan plan_;
   std::vector<SharedResponse> agreed_;  // the responses of the current Execute call
   std::vector<InFlight> in_flight_;     // indexed by response
   std::vector<MemberBuffers> buffers_;  // indexed by member of the current batch
