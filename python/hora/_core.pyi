@@ -50,8 +50,8 @@ class Options:
     splits: list[int] | None  # alltoall: rows for each rank of the set; None splits evenly
     priority: int
     compression: CodecParams
-    def __new__(
-        cls,
+    def __init__(
+        self,
         kind: int,
         /,
         *,
@@ -63,7 +63,7 @@ class Options:
         splits: list[int] | None = None,
         priority: int = 0,
         compression: CodecParams = ...,
-    ) -> Self: ...
+    ) -> None: ...
 
 class Handle:
     """A submitted operation, which completes exactly once.
@@ -73,7 +73,7 @@ class Handle:
     """
 
     name: str
-    def __new__(cls, other: Handle, result: Any = None) -> Self: ...
+    def __init__(self, other: Handle, result: Any = None) -> None: ...
     def done(self) -> bool:
         """Returns True if wait() would not block and the GPU has finished the operation too."""
     def poll(self) -> bool: ...

@@ -1,7 +1,6 @@
 // Bindings for GradientCollector and its autograd hook.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
-#include <structmember.h>
 
 #include <cstddef>
 #include <memory>
@@ -9,58 +8,16 @@
 
 #include "hora/bindings/bind.h"
 #include "hora/bindings/ops/gradient_collector.h"
-#include "hora/bindings/python/fastcall.h"
 
 namespace hora::bindings {
 namespace {
 
 namespace py = pybind11;
 
-// The hook that autograd calls after accumulating a parameter's gradient. It runs hundreds of times
-// per step, so it uses vectorcall and needs no argument tuple, dictionary or Python frame.
-struct GradientHook {
-  PyObject_HEAD vectorcallfunc call;
-  std::shared_ptr<GradientCollector> collector;
-  std::size_t index;
-};
-
-PyObject* CallHook(PyObject* self, PyObject* const*, std::size_t, PyObject*) {
-  auto* hook = reinterpret_cast<GradientHook*>(self);
-  return Guarded([&] {
-    hook->collector->OnGradient(hook->index);
-    return Py_NewRef(Py_None);
-  });
-}
-
-void DeleteHook(PyObject* self) {
-  PyTypeObject* type = Py_TYPE(self);
-  std::destroy_at(&reinterpret_cast<GradientHook*>(self)->collector);
-  type->tp_free(self);
-  Py_DECREF(type);
-}
-
-PyTypeObject* HookType() {
-  static PyMemberDef members[] = {
-      {"__vectorcalloffset__", T_PYSSIZET, offsetof(GradientHook, call), READONLY, nullptr},
-      {nullptr, 0, 0, 0, nullptr}};
-  static PyType_Slot slots[] = {{Py_tp_dealloc, reinterpret_cast<void*>(DeleteHook)},
-                                {Py_tp_call, reinterpret_cast<void*>(PyVectorcall_Call)},
-                                {Py_tp_members, members},
-                                {0, nullptr}};
-  static PyTypeObject* const type =
-      MakeType<GradientHook>("hora._core.GradientHook", slots,
-                             Py_TPFLAGS_HAVE_VECTORCALL | Py_TPFLAGS_DISALLOW_INSTANTIATION);
-  return type;
-}
-
-py::object MakeHook(std::shared_ptr<GradientCollector> collector, std::size_t index) {
-  PyTypeObject* type = HookType();
-  auto* hook = reinterpret_cast<GradientHook*>(type->tp_alloc(type, 0));
-  if (hook == nullptr) throw py::error_already_set();
-  hook->call = CallHook;
-  std::construct_at(&hook->collector, std::move(collector));
-  hook->index = index;
-  return py::reinterpret_steal<py::object>(reinterpret_cast<PyObject*>(hook));
+// Returns the hook that autograd calls after accumulating a parameter's gradient.
+py::cpp_function MakeHook(const std::shared_ptr<GradientCollector>& collector, std::size_t index) {
+  return py::cpp_function([collector, index](const py::args&) { collector->OnGradient(index); },
+                          py::name("gradient_hook"));
 }
 
 std::shared_ptr<GradientCollector> MakeCollector(int reduce_op, double prescale, double postscale,

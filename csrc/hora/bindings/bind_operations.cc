@@ -1,4 +1,4 @@
-// Bindings that submit collectives: `submit` and `run`. This is the hot path from Python.
+// Bindings that submit collectives: `submit` and `run`.
 #include <pybind11/stl.h>
 
 #include <memory>
@@ -14,7 +14,6 @@
 #include "hora/bindings/ops/options_object.h"
 #include "hora/bindings/ops/submit.h"
 #include "hora/bindings/python/exceptions.h"
-#include "hora/bindings/python/fastcall.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/bindings/tensor/torch_callbacks.h"
 
@@ -52,18 +51,6 @@ struct Arguments {
 
   bool is_in_place() const { return input == output && input != Py_None; }
 };
-
-Arguments ReadArguments(PyObject* const* args, Py_ssize_t count, bool will_wait) {
-  if (count < 4 || count > 6) {
-    throw py::type_error("expected the arguments name, input, output and options");
-  }
-  return {.name = args[0],
-          .input = args[1],
-          .output = args[2],
-          .options = OptionsOf(args[3]),
-          .is_group = count > 4 && args[4] == Py_True,
-          .will_wait = will_wait || (count > 5 && args[5] == Py_True)};
-}
 
 struct Started {
   BoundHandle operation;
@@ -106,52 +93,45 @@ std::optional<Started> Start(const Arguments& call, std::optional<ProfilerRange>
       std::move(operands->result)};
 }
 
-PyObject* Submit(PyObject*, PyObject* const* args, Py_ssize_t count) {
-  return Guarded([&]() -> PyObject* {
-    const Arguments call = ReadArguments(args, count, /*will_wait=*/false);
-    std::optional<ProfilerRange> range;
-    std::optional<Started> started = Start(call, range);
-    if (!started) Py_RETURN_NONE;
-    // If the caller waits next, one profiler range covers submission and wait, as in Run.
-    if (range && call.will_wait) started->operation.Wait(std::nullopt);
-    if (call.is_in_place()) MarkChanged(call.input, call.is_group);
-    return MakeHandle(std::move(started->operation), std::move(started->result),
-                      /*is_profiled=*/range && !call.will_wait)
-        .release()
-        .ptr();
-  });
+py::object Submit(py::handle name, py::handle input, py::handle output, const Options& options,
+                  bool is_group, bool will_wait) {
+  const Arguments call{name.ptr(), input.ptr(), output.ptr(), options, is_group, will_wait};
+  std::optional<ProfilerRange> range;
+  std::optional<Started> started = Start(call, range);
+  if (!started) return py::none();
+  // If the caller waits next, one profiler range covers submission and wait, as in Run.
+  if (range && will_wait) started->operation.Wait(std::nullopt);
+  if (call.is_in_place()) MarkChanged(call.input, is_group);
+  return MakeHandle(std::move(started->operation), std::move(started->result),
+                    /*is_profiled=*/range && !will_wait);
 }
 
 // Submits an operation and waits for it, without the cost of creating a Python handle.
-PyObject* Run(PyObject*, PyObject* const* args, Py_ssize_t count) {
-  return Guarded([&]() -> PyObject* {
-    const Arguments call = ReadArguments(args, count, /*will_wait=*/true);
-    std::optional<ProfilerRange> range;
-    std::optional<Started> started = Start(call, range);
-    if (!started) Py_RETURN_NONE;
-    started->operation.Wait(std::nullopt);
-    if (call.is_in_place()) MarkChanged(call.input, call.is_group);
-    return started->result.release().ptr();
-  });
+py::object Run(py::handle name, py::handle input, py::handle output, const Options& options,
+               bool is_group) {
+  const Arguments call{name.ptr(), input.ptr(), output.ptr(), options, is_group, true};
+  std::optional<ProfilerRange> range;
+  std::optional<Started> started = Start(call, range);
+  if (!started) return py::none();
+  started->operation.Wait(std::nullopt);
+  if (call.is_in_place()) MarkChanged(call.input, is_group);
+  return std::move(started->result);
 }
 
-PyObject* CanRead(PyObject*, PyObject* tensor) {
-  return Guarded([&] {
-    TensorView view;
-    return PyBool_FromLong(ReadTensor(tensor, view));
-  });
+bool CanRead(py::handle tensor) {
+  TensorView view;
+  return ReadTensor(tensor, view);
 }
 
 }  // namespace
 
 void BindOperations(py::module_& module) {
   AddOptionsType(module);
-  static PyMethodDef functions[] = {
-      {"submit", AsCFunction(Submit), METH_FASTCALL, "Submits an operation; returns its handle."},
-      {"run", AsCFunction(Run), METH_FASTCALL, "Submits an operation and waits for its result."},
-      {"can_read", CanRead, METH_O, "Returns True if the engine can use the tensor as it is."},
-      {}};
-  if (PyModule_AddFunctions(module.ptr(), functions) != 0) throw py::error_already_set();
+  module.def("submit", &Submit, py::arg("name"), py::arg("input"), py::arg("output"),
+             py::arg("options"), py::arg("grouped") = false, py::arg("will_wait") = false);
+  module.def("run", &Run, py::arg("name"), py::arg("input"), py::arg("output"), py::arg("options"),
+             py::arg("grouped") = false);
+  module.def("can_read", &CanRead);
   module.def("forget_names", &ResetAutoNames, py::arg("process_set") = py::none());
   module.def("set_tensor_types", [](const py::args& types) { SetTensorTypes(types); });
   module.def(

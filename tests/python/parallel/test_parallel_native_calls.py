@@ -123,11 +123,8 @@ def test_options(hvd):
 @pytest.mark.parametrize(
     ("arguments", "options", "message"),
     [
-        ((), {}, "takes the operation kind"),
-        ((1 << 40,), {}, "takes the operation kind"),
         ((7,), {}, "takes the operation kind"),
-        ((0, 1), {}, "takes the operation kind"),
-        ((0,), {"color": 1}, "unexpected keyword argument 'color'"),
+        ((0,), {"color": 1}, "color=1"),
         (
             (0,),
             {"reduce_op": 6},
@@ -151,9 +148,9 @@ def test_invalid_options_are_rejected(hvd, arguments, options, message):
 def test_invalid_call_signatures_are_rejected():
     tensor = torch.ones(1)
     for function in (_core.submit, _core.run):
-        with pytest.raises(TypeError, match="name, input, output and options"):
+        with pytest.raises(TypeError, match="incompatible function arguments"):
             function("x", tensor, tensor)
-        with pytest.raises(TypeError, match="needs Options, not int"):
+        with pytest.raises(TypeError, match="incompatible function arguments"):
             function("x", tensor, tensor, 0)
 
 

@@ -1,5 +1,4 @@
-// `_core.Handle`: an operation and its result. Implemented with the CPython API, because creating a
-// pybind11 object takes as long as a small allreduce.
+// `_core.Handle`: an operation and its result.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -8,7 +7,7 @@
 
 namespace hora::bindings {
 
-// Creates the type and adds it to the module. Python may subclass it, without adding fields.
+// Creates the type and adds it to the module. Python may subclass it.
 void AddHandleType(pybind11::module_& module);
 
 // Raises TypeError unless `type` is a subclass of Handle.

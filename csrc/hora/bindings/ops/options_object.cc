@@ -2,15 +2,11 @@
 
 #include <pybind11/stl.h>
 
-#include <array>
-#include <memory>
-#include <new>
 #include <string>
 #include <tuple>
 
 #include "hora/base/format.h"
 #include "hora/bindings/python/exceptions.h"
-#include "hora/bindings/python/fastcall.h"
 
 namespace hora::bindings {
 namespace {
@@ -79,146 +75,62 @@ int ProcessSetId(PyObject* value) {
   return py::module_::import("hora.process_sets").attr("id_of")(py::handle(value)).cast<int>();
 }
 
-PyObject* ToPython(std::int32_t number) { return PyLong_FromLong(number); }
-PyObject* ToPython(double number) { return PyFloat_FromDouble(number); }
-PyObject* ToPython(ReduceOp op) { return PyLong_FromLong(static_cast<long>(op)); }
-PyObject* ToPython(const Compression& compression) {
-  const auto codec = static_cast<std::uint8_t>(compression.codec);
-  return py::make_tuple(codec, compression.feedback, compression.inside_hosts, compression.share)
-      .release()
-      .ptr();
-}
-PyObject* ToPython(const std::optional<std::vector<std::int64_t>>& rows) {
-  return py::cast(rows).release().ptr();
+py::tuple ParamsOf(const Compression& compression) {
+  return py::make_tuple(static_cast<std::uint8_t>(compression.codec), compression.feedback,
+                        compression.inside_hosts, compression.share);
 }
 
-// A keyword argument of Options, with its name in hora.torch and the message for an invalid value.
-struct Argument {
-  const char* name;
-  const char* public_name;
-  const char* error_text;
-  bool (*set)(Options& options, PyObject* value);  // returns false if the value is invalid
-  PyObject* (*get)(const Options& options);
-};
-
-template <auto Member>
-constexpr Argument OfParams(const char* name, const char* public_name, const char* error_text) {
-  return {
-      name, public_name, error_text,
-      [](Options& options, PyObject* value) { return FromPython(options.params.*Member, value); },
-      [](const Options& options) { return ToPython(options.params.*Member); }};
-}
-
-constexpr std::array kArguments = {
-    OfParams<&OpParams::reduce_op>(
-        "reduce_op", "op", "is invalid; expected Average, Sum, Adasum, Min, Max or Product"),
-    OfParams<&OpParams::root_rank>("root_rank", "root_rank", "is not a rank from 0 to size() - 1"),
-    OfParams<&OpParams::prescale>("prescale", "prescale_factor", "is not a number"),
-    OfParams<&OpParams::postscale>("postscale", "postscale_factor", "is not a number"),
-    Argument{"process_set", "process_set", "",
-             [](Options& options, PyObject* value) {
-               options.process_set = ProcessSetId(value);
-               return true;
-             },
-             [](const Options& options) { return ToPython(options.process_set); }},
-    Argument{"splits", "splits", "is not a list of integers, or None",
-             [](Options& options, PyObject* value) { return FromPython(options.splits, value); },
-             [](const Options& options) { return ToPython(options.splits); }},
-    OfParams<&OpParams::priority>("priority", "priority", "is not a 32-bit integer"),
-    OfParams<&OpParams::compression>("compression", "compression", "is not a hora codec"),
-};
-
-struct OptionsObject {
-  PyObject_HEAD Options options;
-};
-
-PyTypeObject* options_type = nullptr;                     // created once, never destroyed
-std::array<PyObject*, kArguments.size()> argument_names;  // interned, like the keywords of a call
-
-Options& OptionsIn(PyObject* self) { return reinterpret_cast<OptionsObject*>(self)->options; }
-
-[[noreturn]] void RaiseInvalidArgument(const Options& options, const Argument& argument,
-                                       PyObject* value) {
-  // The message for an invalid reduce op does not name the operation.
-  const bool is_reduce_op = &argument == &kArguments.front();
-  const std::string kind = is_reduce_op ? "" : fmt::format("{}: ", ToString(options.params.kind));
-  Raise(Error(StatusCode::kInvalidArgument, "{}{}={} {}", kind, argument.public_name,
-              static_cast<std::string>(py::repr(value)), argument.error_text));
-}
-
-// Callers usually pass keywords in table order, so the search starts at `from`.
-std::size_t FindArgument(PyObject* name, std::size_t from) {
-  for (std::size_t i = from; i < kArguments.size(); ++i) {
-    if (argument_names[i] == name) return i;
+Options MakeOptions(int kind, py::handle reduce_op, py::handle root_rank, py::handle prescale,
+                    py::handle postscale, py::handle process_set, py::handle splits,
+                    py::handle priority, py::handle compression) {
+  if (kind < 0 || kind >= kOpKindCount) throw py::type_error("Options() takes the operation kind");
+  Options options;
+  OpParams& params = options.params;
+  params.kind = static_cast<OpKind>(kind);
+  if (!FromPython(params.reduce_op, reduce_op.ptr())) {
+    Raise(Error(StatusCode::kInvalidArgument,
+                "op={} is invalid; expected Average, Sum, Adasum, Min, Max or Product",
+                static_cast<std::string>(py::repr(reduce_op))));
   }
-  for (std::size_t i = 0; i < kArguments.size(); ++i) {
-    if (PyUnicode_Compare(argument_names[i], name) == 0) return i;
-  }
-  throw py::type_error(fmt::format("Options() got an unexpected keyword argument '{}'",
-                                   static_cast<std::string>(py::str(name))));
-}
-
-PyObject* MakeOptions(PyObject* type, PyObject* const* args, std::size_t count,
-                      PyObject* keywords) {
-  return Guarded([&] {
-    std::int32_t kind = 0;
-    if (PyVectorcall_NARGS(count) != 1 || !FromPython(kind, args[0]) || kind < 0 ||
-        kind >= kOpKindCount) {
-      throw py::type_error("Options() takes the operation kind as its only positional argument");
-    }
-    auto* const self_type = reinterpret_cast<PyTypeObject*>(type);
-    const auto self = py::reinterpret_steal<py::object>(self_type->tp_alloc(self_type, 0));
-    if (!self) throw py::error_already_set();
-    Options& options = *std::construct_at(&OptionsIn(self.ptr()));
-    options.params.kind = static_cast<OpKind>(kind);
-    const Py_ssize_t named = keywords == nullptr ? 0 : PyTuple_GET_SIZE(keywords);
-    std::size_t index = 0;
-    for (Py_ssize_t i = 0; i < named; ++i, ++index) {
-      index = FindArgument(PyTuple_GET_ITEM(keywords, i), index);
-      const Argument& argument = kArguments[index];
-      if (!argument.set(options, args[1 + i])) RaiseInvalidArgument(options, argument, args[1 + i]);
-    }
-    return Py_NewRef(self.ptr());
-  });
-}
-
-void DestroyOptions(PyObject* self) {
-  PyTypeObject* type = Py_TYPE(self);
-  std::destroy_at(&OptionsIn(self));
-  type->tp_free(self);
-  Py_DECREF(type);
-}
-
-PyObject* GetArgument(PyObject* self, void* argument) {
-  return Guarded([&] { return static_cast<const Argument*>(argument)->get(OptionsIn(self)); });
-}
-
-PyObject* GetKind(PyObject* self, void*) {
-  return PyLong_FromLong(static_cast<long>(OptionsIn(self).params.kind));
+  // `name` is the argument's name in hora.torch.
+  const auto read = [&](auto& field, py::handle value, const char* name, const char* expected) {
+    if (FromPython(field, value.ptr())) return;
+    Raise(Error(StatusCode::kInvalidArgument, "{}: {}={} is not {}", ToString(params.kind), name,
+                static_cast<std::string>(py::repr(value)), expected));
+  };
+  read(params.root_rank, root_rank, "root_rank", "a rank from 0 to size() - 1");
+  read(params.prescale, prescale, "prescale_factor", "a number");
+  read(params.postscale, postscale, "postscale_factor", "a number");
+  options.process_set = ProcessSetId(process_set.ptr());
+  read(options.splits, splits, "splits", "a list of integers, or None");
+  read(params.priority, priority, "priority", "a 32-bit integer");
+  read(params.compression, compression, "compression", "a hora codec");
+  return options;
 }
 
 }  // namespace
 
 void AddOptionsType(py::module_& module) {
-  static std::array<PyGetSetDef, kArguments.size() + 2> properties{};  // ends with a sentinel
-  properties[0] = {"kind", GetKind, nullptr, nullptr, nullptr};
-  for (std::size_t i = 0; i < kArguments.size(); ++i) {
-    const Argument& argument = kArguments[i];
-    argument_names[i] = PyUnicode_InternFromString(argument.name);
-    properties[i + 1] = {argument.name, GetArgument, nullptr, nullptr,
-                         const_cast<Argument*>(&argument)};
-  }
-  static PyType_Slot slots[] = {{Py_tp_dealloc, reinterpret_cast<void*>(DestroyOptions)},
-                                {Py_tp_getset, properties.data()},
-                                {0, nullptr}};
-  options_type = MakeType<OptionsObject>("hora._core.Options", slots);
-  options_type->tp_vectorcall = MakeOptions;  // avoids the argument tuple and dictionary
-  module.add_object("Options", reinterpret_cast<PyObject*>(options_type));
-}
-
-const Options& OptionsOf(PyObject* object) {
-  if (Py_TYPE(object) == options_type) return OptionsIn(object);
-  throw py::type_error(fmt::format("an operation needs Options, not {}", Py_TYPE(object)->tp_name));
+  using Self = const Options&;
+  const OpParams defaults;
+  py::class_<Options>(module, "Options")
+      .def(py::init(&MakeOptions), py::arg("kind"), py::kw_only(),
+           py::arg("reduce_op") = static_cast<int>(defaults.reduce_op),
+           py::arg("root_rank") = defaults.root_rank, py::arg("prescale") = defaults.prescale,
+           py::arg("postscale") = defaults.postscale, py::arg("process_set") = 0,
+           py::arg("splits") = py::none(), py::arg("priority") = defaults.priority,
+           py::arg("compression") = ParamsOf(defaults.compression))
+      .def_property_readonly("kind", [](Self self) { return static_cast<int>(self.params.kind); })
+      .def_property_readonly("reduce_op",
+                             [](Self self) { return static_cast<int>(self.params.reduce_op); })
+      .def_property_readonly("root_rank", [](Self self) { return self.params.root_rank; })
+      .def_property_readonly("prescale", [](Self self) { return self.params.prescale; })
+      .def_property_readonly("postscale", [](Self self) { return self.params.postscale; })
+      .def_readonly("process_set", &Options::process_set)
+      .def_readonly("splits", &Options::splits)
+      .def_property_readonly("priority", [](Self self) { return self.params.priority; })
+      .def_property_readonly("compression",
+                             [](Self self) { return ParamsOf(self.params.compression); });
 }
 
 Compression CompressionOf(const py::object& params) {

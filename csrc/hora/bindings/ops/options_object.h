@@ -22,9 +22,6 @@ struct Options {
 // Creates the type and adds it to the module.
 void AddOptionsType(pybind11::module_& module);
 
-// Returns a reference into `object`. Raises TypeError if it is not an Options.
-const Options& OptionsOf(PyObject* object);
-
 // Converts the parameter tuple of a hora.codecs.Codec. Raises ValueError if it is invalid.
 Compression CompressionOf(const pybind11::object& params);
 

@@ -34,7 +34,6 @@ class Handle(_core.Handle, Generic[T]):
     ``HORA_GPU_ASYNC_COMPLETION=0``, ``wait`` blocks until the GPU has finished.
     """
 
-    # The common methods are in C++, so that a handle adds little time to a small operation.
     __slots__ = ()
 
     if TYPE_CHECKING:
@@ -72,10 +71,8 @@ class _MappedHandle(Handle[T]):
 
     __slots__ = ("_finish", "_lock", "_mapped_result")
 
-    def __new__(cls, other: Handle[Any], finish: Callable[[], T]) -> _MappedHandle[T]:
-        return super().__new__(cls, other)
-
     def __init__(self, other: Handle[Any], finish: Callable[[], T]) -> None:
+        super().__init__(other)
         self._finish: Callable[[], T] | None = finish  # runs once
         self._mapped_result: T | None = None
         self._lock = threading.Lock()
