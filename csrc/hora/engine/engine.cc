@@ -13,7 +13,6 @@
 #include "hora/base/rank_loss.h"
 #include "hora/cuda/cuda_runtime.h"
 #include "hora/engine/bounded_shutdown.h"
-#include "hora/engine/rank_report.h"
 #include "hora/negotiation/error_format.h"
 #include "hora/shm/numa.h"
 
@@ -144,7 +143,7 @@ Engine::Engine(const Topology& topology, const Config& config, std::shared_ptr<J
 }
 
 void Engine::Deleter::operator()(Engine* engine) const {
-  RemoveFromReport(*engine);
+  if (engine->on_delete_ != nullptr) engine->on_delete_(*engine);
   const auto shut_down = [engine] { return engine->Shutdown(); };
   if (ShutdownWithTimeout(shut_down, engine->topology_.rank, "the engine")) delete engine;
 }

@@ -122,6 +122,9 @@ class Engine {
   // stuck in an operation; destroying the engine would then wait for that thread.
   Status Shutdown();
 
+  // Sets a function that the Deleter calls first. Not thread-safe.
+  void OnDelete(void (*callback)(const Engine&)) { on_delete_ = callback; }
+
   // Called in a forked child; see Liveness.
   void CloseInForkedChild() noexcept { job_->CloseInForkedChild(); }
 
@@ -169,6 +172,7 @@ class Engine {
   std::map<int, Entry> sets_ HORA_GUARDED_BY(sets_mutex_);
   bool is_in_job_ = true;  // JobResources counts this engine
   bool is_shut_down_ = false;
+  void (*on_delete_)(const Engine&) = nullptr;
   std::shared_ptr<ProcessSet> global_;  // declared last: its threads use all fields above
 };
 

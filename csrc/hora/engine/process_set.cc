@@ -16,7 +16,6 @@
 #include "hora/base/service_thread.h"
 #include "hora/base/stop_detection.h"
 #include "hora/engine/bounded_shutdown.h"
-#include "hora/engine/control_collectives.h"
 #include "hora/engine/lanes/validate_submission.h"
 #include "hora/engine/process_set_factory.h"
 #include "hora/engine/stall_log.h"
@@ -47,19 +46,13 @@ constexpr Duration kAbortGracePeriod = std::chrono::milliseconds(200);
 // How long direct calls may still run after a rank has exited.
 constexpr Duration kLastMessagesPeriod = std::chrono::milliseconds(100);
 
-// Reserved for EnableSymmetricMemory.
+// Reserved for PrepareSymmetricMemory.
 constexpr std::string_view kSymmetricMemoryName = "hora.symmetric_memory";
 
 WaitPolicy PolicyOf(const ProcessSetOptions& options) {
   WaitPolicy policy = WaitPolicy::For(options.resources.ranks_sharing_cores, UsableCores());
   if (options.network != nullptr) policy.yield_for = WaitPolicy::kLongYield;
   return policy;
-}
-
-std::vector<std::unique_ptr<CollectiveBackend>> ListOf(std::unique_ptr<CollectiveBackend> one) {
-  std::vector<std::unique_ptr<CollectiveBackend>> backends;
-  backends.push_back(std::move(one));
-  return backends;
 }
 
 std::unique_ptr<Executor> MakeExecutor(const ProcessSetOptions& options, Lane lane,
@@ -69,7 +62,7 @@ std::unique_ptr<Executor> MakeExecutor(const ProcessSetOptions& options, Lane la
   std::unique_ptr<CollectiveBackend> host = MakeBackend(options, lane, wait, preemption);
   std::unique_ptr<DeviceLane> device = MakeDeviceLane(options, lane, *host, preemption);
   return std::make_unique<Executor>(MakeExecutorOptions(options, lane, std::move(error_feedback)),
-                                    ListOf(std::move(host)), std::move(device), queue,
+                                    std::move(host), std::move(device), queue,
                                     *options.observer);
 }
 
@@ -87,7 +80,7 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
       control_(Connect(options_)),
       negotiator_(MakeNegotiatorOptions(options_)),
       urgent_(MakeExecutorOptions(options_, Lane::kUrgent, error_feedback_),
-              ListOf(MakeBackend(options_, Lane::kUrgent, wait_policy_)), nullptr, queue_,
+              MakeBackend(options_, Lane::kUrgent, wait_policy_), nullptr, queue_,
               *options_.observer),
       direct_(MakeDirectCalls(options_, queue_, account_)),
       early_sends_(queue_, options_.rank, size_),
@@ -614,14 +607,11 @@ void ProcessSet::FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint en
   if (tuning) negotiator_.Retune(*tuning);
 }
 
-Status ProcessSet::EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap,
-                                         Duration timeout) {
+TensorEntry ProcessSet::PrepareSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap) {
   symmetric_ = std::move(heap);
   symmetric_is_new_.store(true);
-  const std::string name(kSymmetricMemoryName);
-  TensorEntry entry;
-  entry.request = {.name = name, .params = {.kind = OpKind::kBarrier}};
-  return SubmitAndWait(*this, std::move(entry), std::make_shared<Handle>(name), timeout);
+  return {.request = {.name = std::string(kSymmetricMemoryName),
+                      .params = {.kind = OpKind::kBarrier}}};
 }
 
 void ProcessSet::RunInBackground(std::stop_token stop) {

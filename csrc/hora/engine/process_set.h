@@ -23,6 +23,7 @@
 #include "hora/engine/lanes/executor.h"
 #include "hora/engine/lanes/p2p_lane.h"
 #include "hora/engine/resources/process_set_options.h"
+#include "hora/engine/stall_log.h"
 #include "hora/negotiation/negotiator.h"
 #include "hora/observe/time_account.h"
 #include "hora/queue/tensor_queue.h"
@@ -31,12 +32,6 @@
 #include "hora/tensor/rank_map.h"
 
 namespace hora {
-
-// The group_name and group_desc of a torch.distributed group.
-struct GroupLabels {
-  std::string name;
-  std::string desc;
-};
 
 // Owns the set's queue, negotiator, lanes and background thread, and shares its board. Each set has
 // its own locks, so overlapping sets may run their collectives in different orders on different
@@ -121,9 +116,9 @@ class ProcessSet {
   void DetachSend(int to, const Handle& handle) { p2p_.DetachSend(to, handle); }
   bool DetachCollective(const Handle& handle);
 
-  // Enables in-place allreduce of tensors in `heap`, starting at the same operation on every rank.
-  // Collective; must be called only once. Blocks and fails like SubmitAndWait.
-  Status EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap, Duration timeout);
+  // Returns a barrier that the caller must submit. It enables the in-place allreduce of tensors in
+  // `heap`, starting at the same operation on every rank. Must be called only once.
+  TensorEntry PrepareSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap);
 
   // Aborts the set on all of its ranks because of the global rank `origin`. Point-to-point
   // transfers may outlive the abort; see P2pLane::Fail.

@@ -6,7 +6,6 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/engine/process_set.h"
-#include "hora/engine/rank_report.h"
 #include "hora/engine/stall_log.h"
 #include "hora/negotiation/error_format.h"
 
@@ -42,7 +41,7 @@ void ProcessSet::CloseIfFailed() {
   const std::unique_lock bulk = bulk_.TryLock();
   if (!bulk.owns_lock() || state_.load() != State::kFailing) return;
   const Status cause = board_->abort_status();
-  if (cause.code() == StatusCode::kStalled) RecordTimeout(*this);
+  if (cause.code() == StatusCode::kStalled) NotifyTimeoutRecorder(*this);
   p2p_.Fail(cause);
   FailCollectives(cause);
   Log(LogLevel::kDebug, global_rank(),

@@ -16,6 +16,7 @@
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
 #include "hora/engine/engine.h"
+#include "hora/engine/stall_log.h"
 #include "hora/membership/job_group.h"
 #include "hora/observe/main_thread_calls.h"
 #include "hora/observe/time_account.h"
@@ -348,9 +349,17 @@ std::string MainThreadOf(TimePoint now) {
                      RecentPastOf(calls, {.now = now}, {}));
 }
 
+void RemoveFromReport(const Engine& engine) {
+  ReportedEngines& engines = ReportedEngines::Instance();
+  const std::lock_guard lock(engines.mutex);
+  std::erase_if(engines.entries, [&](const auto& entry) { return entry.engine == &engine; });
+}
+
 }  // namespace
 
-void AddToReport(const Engine& engine, bool is_group) {
+void AddToReport(Engine& engine, bool is_group) {
+  engine.OnDelete(&RemoveFromReport);
+  SetTimeoutRecorder([](ProcessSet& set) { RecordTimeout(set); });
   ReportedEngines& engines = ReportedEngines::Instance();
   const std::lock_guard lock(engines.mutex);
   if (engines.entries.empty()) {
@@ -363,12 +372,6 @@ void AddToReport(const Engine& engine, bool is_group) {
     engines.timeouts.clear();
   }
   engines.entries.push_back({&engine, is_group, {}});
-}
-
-void RemoveFromReport(const Engine& engine) {
-  ReportedEngines& engines = ReportedEngines::Instance();
-  const std::lock_guard lock(engines.mutex);
-  std::erase_if(engines.entries, [&](const auto& entry) { return entry.engine == &engine; });
 }
 
 void RecordTimeout(ProcessSet& set, const Handle* message) {

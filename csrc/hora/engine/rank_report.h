@@ -12,8 +12,7 @@ class ProcessSet;
 // Includes the engine's sets in the report, until the engine is deleted. `is_group` means that the
 // engine serves a torch.distributed group. The figures start from zero with the first of the
 // present engines. A forked child starts without engines.
-void AddToReport(const Engine& engine, bool is_group);
-void RemoveFromReport(const Engine& engine);  // does nothing for an engine that was not added
+void AddToReport(Engine& engine, bool is_group);
 
 // Keeps the set's pending operations, or only the send or receive `message`, in the report for a
 // few seconds. Call it before a timeout fails them, so that all ranks can still explain the

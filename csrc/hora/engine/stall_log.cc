@@ -8,7 +8,6 @@
 #include "hora/base/config.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
-#include "hora/engine/process_set.h"
 #include "hora/negotiation/error_format.h"
 
 namespace hora {
@@ -18,6 +17,7 @@ constexpr std::size_t kMaxLabelBytes = 80;
 
 std::atomic<void (*)(StallWarning)> stall_callback{nullptr};
 std::atomic<void (*)()> group_timeout_callback{nullptr};
+std::atomic<void (*)(ProcessSet&)> timeout_recorder{nullptr};
 
 std::string TimeoutAdvice(const Config& config) {
   const Duration abort = config.stall_abort;
@@ -78,6 +78,12 @@ void SetGroupTimeoutCallback(void (*callback)()) { group_timeout_callback.store(
 
 void NotifyGroupTimeout() {
   if (const auto callback = group_timeout_callback.load()) callback();
+}
+
+void SetTimeoutRecorder(void (*callback)(ProcessSet&)) { timeout_recorder.store(callback); }
+
+void NotifyTimeoutRecorder(ProcessSet& set) {
+  if (const auto callback = timeout_recorder.load()) callback(set);
 }
 
 }  // namespace hora

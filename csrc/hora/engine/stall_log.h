@@ -12,7 +12,13 @@
 
 namespace hora {
 
-struct GroupLabels;
+class ProcessSet;
+
+// The group_name and group_desc of a torch.distributed group.
+struct GroupLabels {
+  std::string name;
+  std::string desc;
+};
 
 // A warning about a long wait, before its cause is known.
 struct StallWarning {
@@ -47,5 +53,9 @@ void SetStallCallback(void (*callback)(StallWarning));
 // Every rank of the group calls it once, including the late ranks. The callback must not block.
 void SetGroupTimeoutCallback(void (*callback)());
 void NotifyGroupTimeout();
+
+// Sets the process-wide callback that sees a set before a timeout fails its pending operations.
+void SetTimeoutRecorder(void (*callback)(ProcessSet&));
+void NotifyTimeoutRecorder(ProcessSet& set);
 
 }  // namespace hora

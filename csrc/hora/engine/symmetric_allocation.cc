@@ -36,7 +36,9 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricAllocator::Allocate(
   }
   region->MapPeerSlices();
   if (!announced_) {
-    status = set_->EnableSymmetricMemory(heap_, timeout_);
+    TensorEntry barrier = set_->PrepareSymmetricMemory(heap_);
+    const auto handle = std::make_shared<Handle>(barrier.request.name);
+    status = SubmitAndWait(*set_, std::move(barrier), handle, timeout_);
     if (!status.ok()) return Fail(std::move(status));
     announced_ = true;
   }

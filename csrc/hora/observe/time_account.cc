@@ -54,10 +54,6 @@ void BlockedTime::End(TimePoint now) {
   }
 }
 
-void BlockedTime::Add(Duration duration) {
-  if (!is_blocked()) word_.fetch_add(ToHighBits(duration), kUnordered);
-}
-
 // The total is slightly negative if the first wait began after the caller read the clock.
 Duration BlockedTime::Total(TimePoint now) const {
   std::uint64_t word = word_.load(kUnordered);

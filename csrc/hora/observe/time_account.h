@@ -17,8 +17,6 @@ class BlockedTime {
  public:
   void Begin(TimePoint now);
   void End(TimePoint now);
-  // Counts a short wait after its end, which is cheaper than Begin and End.
-  void Add(Duration duration);
 
   Duration Total(TimePoint now) const;  // includes the present wait
   bool is_blocked() const;

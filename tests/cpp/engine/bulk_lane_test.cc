@@ -12,6 +12,7 @@
 #include "hora/base/format.h"
 #include "hora/engine/job_config.h"
 #include "hora/engine/process_set.h"
+#include "hora/collectives/shm/shm_backend.h"
 #include "support/rank_group.h"
 
 namespace hora {
@@ -268,7 +269,7 @@ TEST(BulkLane, NotifiesWhenItStopsWithWorkLeft) {
   TensorQueue queue;
   Observer observer;
   BulkLane lane(std::make_unique<Executor>(ExecutorOptions{},
-                                           std::vector<std::unique_ptr<CollectiveBackend>>{},
+                                           std::make_unique<ShmBackend>(Board::Create({}).value(), ShmLaneOptions{}),
                                            nullptr, queue, observer),
                 /*timed=*/false);
   lane.Add({.agreed = {}, .tuning = Tuning{}});

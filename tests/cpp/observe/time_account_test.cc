@@ -13,14 +13,12 @@ TEST(BlockedTime, CountsOverlappingWaitsOnce) {
   BlockedTime blocked;
   blocked.Begin(AtMs(10));
   blocked.Begin(AtMs(20));
-  blocked.Add(milliseconds(3));
   blocked.End(AtMs(30));
   EXPECT_TRUE(blocked.is_blocked());
   EXPECT_EQ(blocked.Total(AtMs(35)), milliseconds(25));
   blocked.End(AtMs(40));
   EXPECT_FALSE(blocked.is_blocked());
-  blocked.Add(milliseconds(2));
-  EXPECT_EQ(blocked.Total(AtMs(100)), milliseconds(32));
+  EXPECT_EQ(blocked.Total(AtMs(100)), milliseconds(30));
 }
 
 TEST(BlockedTime, IsZeroForAReaderWithAnEarlierTime) {

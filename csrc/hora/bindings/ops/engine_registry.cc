@@ -48,7 +48,7 @@ void AfterForkInChild() {
   first_own_group = next_group;
 }
 
-void Register(const Engine& engine, bool is_group) {
+void Register(Engine& engine, bool is_group) {
   [[maybe_unused]] static const int registered = pthread_atfork(nullptr, nullptr, AfterForkInChild);
   if (Slot() == nullptr && Groups().empty()) CountersOfLeftGroups() = Metrics().Values();
   AddToReport(engine, is_group);

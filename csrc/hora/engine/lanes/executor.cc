@@ -57,10 +57,10 @@ bool CanWriteToOutput(const MemberBuffers& given, const TensorView& result, OpKi
 }  // namespace
 
 Executor::Executor(ExecutorOptions options,
-                   std::vector<std::unique_ptr<CollectiveBackend>> backends,
+                   std::unique_ptr<CollectiveBackend> backend,
                    std::unique_ptr<DeviceLane> device, TensorQueue& queue, Observer& observer)
     : options_(std::move(options)),
-      backends_(std::move(backends)),
+      backend_(std::move(backend)),
       queue_(queue),
       observer_(observer),
       device_(std::move(device)) {
@@ -69,7 +69,7 @@ Executor::Executor(ExecutorOptions options,
 
 void Executor::Retune(const Tuning& tuning) {
   options_.tuning = tuning;
-  for (const auto& backend : backends_) backend->Retune(tuning);
+  backend_->Retune(tuning);
 }
 
 void Executor::EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap) {
@@ -313,12 +313,11 @@ Status Executor::Alltoall(const Batch& batch, const Response& response) {
   const TensorView& input = entry.input;
   const std::uint64_t row_bytes =
       static_cast<std::uint64_t>(input.shape.elements_per_row()) * SizeOf(input.dtype);
-  CollectiveBackend& host = BackendFor({.kind = OpKind::kAlltoall, .dtype = DType::kInt64});
-  const bool needs_table = IsOnDevice(batch.params) || host.NeedsAlltoallTable();
+  const bool needs_table = IsOnDevice(batch.params) || backend_->NeedsAlltoallTable();
   Result<AlltoallSizes> sizes =
       !response.first_dims.empty() ? SizesOfEqualSplits(response.first_dims, row_bytes, needs_table)
-      : needs_table ? ExchangeSplitTable(host, entry.splits, options_.rank, row_bytes)
-                    : ExchangeOwnSplits(host, entry.splits, row_bytes);
+      : needs_table ? ExchangeSplitTable(*backend_, entry.splits, options_.rank, row_bytes)
+                    : ExchangeOwnSplits(*backend_, entry.splits, row_bytes);
   if (!sizes) return sizes.error();
   if (!sizes->rejection.ok()) {
     Reject(std::exchange(in_flight.entry, nullptr), sizes->rejection);
@@ -360,8 +359,8 @@ Status Executor::Run(CollectiveCall& call, const Batch& batch, const Response& f
 
 Status Executor::Dispatch(CollectiveCall& call) {
   if (!IsOnDevice(call.params)) {
-    return call.params.is_adasum() ? RunAdasum(BackendForAdasum(call.params), options_.rank, call)
-                                   : BackendFor(call.params).Execute(call);
+    return call.params.is_adasum() ? RunAdasum(*backend_, options_.rank, call)
+                                   : backend_->Execute(call);
   }
   call.stream = device_->stream();
   if (Status status = device_->BackendFor(call.params).Execute(call); !status.ok()) return status;
@@ -408,20 +407,6 @@ void Executor::Reject(TensorEntry* entry, const Status& error) {
 int Executor::DivisorOf(const Response& response) const {
   if (options_.join_divides_by_size || response.absent.empty()) return options_.size;
   return options_.size - response.absent.count();
-}
-
-// Adasum is built from data-movement collectives, so any backend that supports a sum will do.
-CollectiveBackend& Executor::BackendForAdasum(OpParams params) {
-  params.reduce_op = ReduceOp::kSum;
-  return BackendFor(params);
-}
-
-CollectiveBackend& Executor::BackendFor(const OpParams& params) {
-  for (const auto& backend : backends_) {
-    if (backend->Supports(params)) return *backend;
-  }
-  Check(false, "every operation that passes CheckSubmission has a backend");
-  return *backends_.front();
 }
 
 }  // namespace hora

@@ -37,13 +37,13 @@ struct ExecutorOptions {
   bool over_network = false;                      // if true, codecs apply without inside_hosts
 };
 
-// Owns the backends; the queue and the observer must outlive it. Used by one thread at a time.
+// Owns the backend; the queue and the observer must outlive it. Used by one thread at a time.
 // Blocks while data moves, but completes a GPU operation's handle once it is enqueued on the
 // stream.
 class Executor {
  public:
-  // `device` runs GPU operations and may use the backends. Null if the lane runs no GPU operations.
-  Executor(ExecutorOptions options, std::vector<std::unique_ptr<CollectiveBackend>> backends,
+  // `device` runs GPU operations and may use the backend. Null if the lane runs no GPU operations.
+  Executor(ExecutorOptions options, std::unique_ptr<CollectiveBackend> backend,
            std::unique_ptr<DeviceLane> device, TensorQueue& queue, Observer& observer);
 
   // Consumes the responses and completes each handle once all its tensors are done. An error means
@@ -93,11 +93,9 @@ class Executor {
   bool ShouldPlanInPlace(const CollectiveCall& call) const;
   ByteStream ResidualsOf(const Batch& batch) const;
   int DivisorOf(const Response& response) const;
-  CollectiveBackend& BackendFor(const OpParams& params);
-  CollectiveBackend& BackendForAdasum(OpParams params);
 
   ExecutorOptions options_;
-  std::vector<std::unique_ptr<CollectiveBackend>> backends_;
+  const std::unique_ptr<CollectiveBackend> backend_;  // for host memory
   TensorQueue& queue_;
   Observer& observer_;
   std::vector<SharedResponse> agreed_;  // the responses of the current Execute call
