@@ -43,8 +43,6 @@ constexpr BatchingDelay BatchingDelayFor(bool spare_cores) {
 constexpr Duration kPollInterval = std::chrono::milliseconds(10);
 
 constexpr Duration kAbortGracePeriod = std::chrono::milliseconds(200);
-// How long direct calls may still run after a rank has exited.
-constexpr Duration kLastMessagesPeriod = std::chrono::milliseconds(100);
 
 // Reserved for PrepareSymmetricMemory.
 constexpr std::string_view kSymmetricMemoryName = "hora.symmetric_memory";
@@ -82,8 +80,7 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
       urgent_(MakeExecutorOptions(options_, Lane::kUrgent, error_feedback_),
               MakeBackend(options_, Lane::kUrgent, wait_policy_), nullptr, queue_,
               *options_.observer),
-      direct_(MakeDirectCalls(options_, queue_, account_)),
-      early_sends_(queue_, options_.rank, size_),
+      call_path_(MakeCallPath(options_, queue_, account_)),
       bulk_(MakeExecutor(options_, Lane::kBulk, wait_policy_,
                          {.requested = [this] { return HasWork() || urgent_waiters_ != 0; },
                           .yield = [this] { return YieldToUrgent(); }},
@@ -148,7 +145,7 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   if (!status.ok()) return InProcessSet(options_.id, std::move(status));
   const std::uint64_t bytes = entry.input_bytes();
   options_.observer->OnSubmit({options_.id, request.params.kind, request.name}, bytes);
-  const bool is_direct = entry.handle->times().is_direct = IsDirect(entry);
+  const bool is_direct = entry.handle->times().is_direct = call_path_->Executes(entry);
   entry.handle->set_bulk(!is_direct && WillBeBulk(request.params, bytes, options_.tunables.tuning));
   status = queue_.Push(std::move(entry));
   // The error of a closed queue already names its process set.
@@ -267,7 +264,7 @@ void ProcessSet::WakeBackgroundThread() {
 bool ProcessSet::HasWork() const {
   if (!has_open_handles()) return p2p_.NeedsAttention();
   return queue_.has_fresh() || control_.NeedsAttention() || p2p_.NeedsAttention() ||
-         board_->aborted() || (direct_ != nullptr && direct_->NeedsAttention());
+         board_->aborted() || call_path_->NeedsAttention();
 }
 
 // Returns true if the bulk lane has work that no waiting thread will run.
@@ -279,7 +276,7 @@ bool ProcessSet::TryProgress() {
   if (!progress_mutex_.try_lock()) return false;
   progressing_.store(true);
   try {
-    if (is_running()) Progress();
+    if (Status status = is_running() ? Progress() : Status::Ok(); !status.ok()) Fail(status);
     if (!has_open_handles()) ProgressAfterFailure();
   } catch (const std::exception& failure) {
     Fail(Error(StatusCode::kInternal, "rank {}: {}", global_rank(), failure.what()));
@@ -315,118 +312,99 @@ Status ProcessSet::YieldToUrgent() {
   return is_running() ? Status::Ok() : board_->abort_status();
 }
 
-void ProcessSet::Progress() {
+// docs/architecture.md describes these steps. An error is fatal for the set.
+Status ProcessSet::Progress() {
   if (board_->aborted()) {
     FinishLastCalls();
-    return Fail(board_->abort_status());
+    return board_->abort_status();
   }
-  if (Status status = p2p_.Progress(); !status.ok()) return Fail(status);
-  // Drain
-  queue_.Drain(fresh_);
+  if (Status status = p2p_.Progress(); !status.ok()) return status;
   const TimePoint now = Now();
-  if (WasStopped(TimePoint(Duration(next_tick_.load())), now)) negotiator_.SkipTimeUntil(now);
-  if (Status status = Admit(now); !status.ok()) return Fail(status);
-  negotiator_.RestartCallTimers([this](TimePoint began) { return StartOfTimeout(began); });
-  // Negotiate
-  if (Status status = control_.Receive(negotiator_, now); !status.ok()) return Fail(status);
   const bool is_tick = now.time_since_epoch().count() >= next_tick_.load();
-  if (is_tick && negotiator_.NextDeadline() <= now) negotiator_.Tick(now);
-  negotiator_.Take(actions_);
-  next_tick_.store(NextDeadline().time_since_epoch().count());
-  const bool peer_shut_down = PeerShutDown();
-  if (peer_shut_down && shut_down_peer() < 0 && AbortArrivesSoon())
-    return Fail(board_->abort_status());
-  // PlanFusion, Execute, Complete
-  if (Status status = SendAndExecute(now); !status.ok()) return Fail(status);
-  if (!actions_.stalled.empty()) WarnAboutStalls();
-  RejectAll();
-  if (peer_shut_down) shut_down_peer_.store(global_ranks().Of(negotiator_.closed_by()));
-  if (negotiator_.closed() && negotiator_.closed_by() != rank()) {
-    p2p_.Leave(negotiator_.closed_by());
-    next_tick_.store(NextDeadline().time_since_epoch().count());
-  }
-  if (is_tick) {
-    early_sends_.Tick(now);
-    p2p_.Tick(now);
-    next_tick_.store(NextDeadline().time_since_epoch().count());
-  }
-  for (const auto& [bytes, began, ended] : bulk_.TakeTimings()) FeedAutotune(bytes, began, ended);
-  if (!actions_.failure.ok()) Fail(actions_.failure);
+  if (Status status = Drain(now); !status.ok()) return status;
+  if (Status status = Negotiate(now, is_tick); !status.ok()) return status;
+  if (Status status = Execute(now); !status.ok()) return status;
+  ReportProblems();
+  RunTimers(now, is_tick);
+  return actions_.failure;
 }
 
-// A rank of a torch.distributed group may exit as soon as it has finished a call. As on Gloo, the
-// other ranks then still finish that call from the messages that are on their way.
+Status ProcessSet::Drain(TimePoint now) {
+  if (WasStopped(TimePoint(Duration(next_tick_.load())), now)) negotiator_.SkipTimeUntil(now);
+  fresh_.clear();
+  queue_.Drain(fresh_);
+  return call_path_->Admit(fresh_, negotiator_, now);
+}
+
+// Leaves the messages to send and the agreed operations in actions_.
+Status ProcessSet::Negotiate(TimePoint now, bool is_tick) {
+  negotiator_.RestartCallTimers([this](TimePoint began) { return StartOfTimeout(began); });
+  if (Status status = control_.Receive(negotiator_, now); !status.ok()) return status;
+  if (is_tick && negotiator_.NextDeadline() <= now) negotiator_.Tick(now);
+  negotiator_.Take(actions_);
+  ScheduleTick();
+  const bool is_first_shutdown = PeerShutDown() && shut_down_peer() < 0;
+  return is_first_shutdown && AbortArrivesSoon() ? board_->abort_status() : Status::Ok();
+}
+
+// Warns about stalls, and fails the operations that can never be agreed.
+void ProcessSet::ReportProblems() {
+  if (!actions_.stalled.empty()) {
+    for (const StallSummary& stall : actions_.stalled) queue_.SetMissing(stall.name, stall.missing);
+    for (StallWarning& warning : StallWarningsOf(id(), global_rank(), global_ranks(), config(),
+                                                 labels(), actions_.stalled, calls_)) {
+      LogStall(std::move(warning));
+    }
+  }
+  for (const auto& [name, status, entry] : actions_.reject) {
+    if (entry == nullptr) continue;
+    const bool is_direct = call_path_->Executes(*entry);
+    if (is_direct) LogLateError(*entry, status);
+    call_path_->Reject(*entry, status);
+    if (!is_direct) urgent_.Reject(entry, JobFailureOr(status));
+  }
+  if (PeerShutDown()) shut_down_peer_.store(global_ranks().Of(negotiator_.closed_by()));
+  if (negotiator_.closed() && negotiator_.closed_by() != rank()) {
+    p2p_.Leave(negotiator_.closed_by());
+    ScheduleTick();
+  }
+}
+
+void ProcessSet::RunTimers(TimePoint now, bool is_tick) {
+  if (is_tick) {
+    call_path_->Tick(now);
+    p2p_.Tick(now);
+    ScheduleTick();
+  }
+  for (const auto& [bytes, began, ended] : bulk_.TakeTimings()) FeedAutotune(bytes, began, ended);
+}
+
+void ProcessSet::ScheduleTick() {
+  const TimePoint next =
+      std::min({negotiator_.NextDeadline(), call_path_->NextDeadline(), p2p_.NextDeadline()});
+  next_tick_.store(next.time_since_epoch().count());
+}
+
+// See CallPath::FinishLastCalls. On one host, the message on its way is the agreement.
 void ProcessSet::FinishLastCalls() {
   if (!options_.config.group.is_torch_group || queue_.pending() == 0 ||
       !IsLossOfOtherRanks(board_->abort_status(), global_rank())) {
     return;
   }
-  if (transport_ == nullptr) {
-    if (!control_.Receive(negotiator_, Now()).ok()) return;
-    negotiator_.Take(actions_);
-    (void)SendAndExecute(Now());  // the abort is the root cause of any error
-  } else if (direct_ != nullptr) {
-    options_.network->Abort();
-    const TimePoint deadline = Now() + kLastMessagesPeriod;
-    // A call that finishes may release a deferred call, whose messages are on their way too.
-    do {
-      queue_.Drain(fresh_);
-      if (!Admit(Now()).ok() || !(direct_->is_running() || queue_.has_fresh())) return;
-      if (!PollNetwork()) YieldCore();
-    } while (Now() < deadline);
-  }
+  if (transport_ != nullptr) return call_path_->FinishLastCalls(negotiator_);
+  if (!control_.Receive(negotiator_, Now()).ok()) return;
+  negotiator_.Take(actions_);
+  (void)Execute(Now());  // the abort is the root cause of any error
 }
 
 // The root of a broadcast may also exit before this rank has made the call.
 bool ProcessSet::ReceiveAfterFailure(const TensorEntry& entry) {
   if (!IsLossOfOtherRanks(status(), global_rank())) return false;
   const std::lock_guard lock(progress_mutex_);
-  if (state_.load() != State::kFailed ||
-      !direct_->ReceiveAfterFailure(entry, Now() + kLastMessagesPeriod)) {
-    return false;
-  }
+  if (state_.load() != State::kFailed || !call_path_->ReceiveAfterFailure(entry)) return false;
   options_.observer->OnComplete({options_.id, entry.request.params.kind, entry.request.name}, {});
   entry.handle->Complete(Status::Ok());
   return true;
-}
-
-// Starts the direct calls among the fresh entries, and passes the others to the negotiator.
-Status ProcessSet::Admit(TimePoint now) {
-  for (TensorEntry* entry : fresh_) {
-    if (IsDirect(*entry)) {
-      direct_->Add(entry, now);
-    } else {
-      negotiator_.Submit(entry->request, now, entry);
-      early_sends_.Add(entry, now);
-    }
-  }
-  fresh_.clear();
-  if (direct_ == nullptr) return Status::Ok();
-  if (Status status = direct_->Progress(now); !status.ok()) return status;
-  const std::uint32_t call_us = direct_->TakeUnchecked(now, fresh_);
-  for (TensorEntry* entry : fresh_) negotiator_.Submit(entry->request, now, entry, call_us);
-  fresh_.clear();
-  return Status::Ok();
-}
-
-void ProcessSet::WarnAboutStalls() {
-  for (const StallSummary& stall : actions_.stalled) queue_.SetMissing(stall.name, stall.missing);
-  for (StallWarning& warning : StallWarningsOf(id(), global_rank(), global_ranks(), config(),
-                                               labels(), actions_.stalled, calls_)) {
-    LogStall(std::move(warning));
-  }
-}
-
-void ProcessSet::RejectAll() {
-  for (const auto& [name, status, entry] : actions_.reject) {
-    if (entry != nullptr && IsDirect(*entry)) {
-      LogLateError(*entry, status);
-      direct_->Reject(*entry, status);
-    } else {
-      early_sends_.Remove(entry);
-      urgent_.Reject(entry, JobFailureOr(status));
-    }
-  }
 }
 
 // The program may make no later call that could raise the error.
@@ -436,12 +414,6 @@ void ProcessSet::LogLateError(const TensorEntry& entry, const Status& error) con
       "a call has failed after it returned on this rank: " + calls_.Describe(error.message()));
 }
 
-TimePoint ProcessSet::NextDeadline() const {
-  const TimePoint next =
-      std::min({negotiator_.NextDeadline(), early_sends_.NextDeadline(), p2p_.NextDeadline()});
-  return direct_ == nullptr ? next : std::min(next, direct_->NextDeadline());
-}
-
 // Threads that wait for several negotiated operations wait at the same time. Direct calls are
 // agreed in batches, after a thread has waited for one after the other.
 void ProcessSet::RecordArrivals(std::span<const ReadyOp> agreed, const LastArrival& last,
@@ -449,8 +421,8 @@ void ProcessSet::RecordArrivals(std::span<const ReadyOp> agreed, const LastArriv
   Duration waited{};
   for (const ReadyOp& each : agreed) {
     if (each.entry == nullptr) continue;
-    if (IsDirect(*each.entry)) {
-      waited += direct_->RecordArrival(*each.entry, last, now);
+    if (call_path_->Executes(*each.entry)) {
+      waited += call_path_->RecordArrival(*each.entry, last, now);
     } else {
       OperationTimes& times = each.entry->handle->times();
       times.Agree(now);
@@ -460,17 +432,16 @@ void ProcessSet::RecordArrivals(std::span<const ReadyOp> agreed, const LastArriv
   account_.AddCollectives(last.rank, agreed.size(), waited, now);
 }
 
-// Returns the operations that remain to be executed.
-std::span<ReadyOp> ProcessSet::ConfirmDirectCalls(std::span<ReadyOp> agreed) {
+// Returns the operations that remain for the lanes.
+std::span<ReadyOp> ProcessSet::ConfirmCalls(std::span<ReadyOp> agreed) {
   std::size_t kept = 0;
   for (ReadyOp& each : agreed) {
-    if (each.entry != nullptr) LogLateError(*each.entry, each->error);
-    if (each.entry != nullptr && IsDirect(*each.entry)) {
-      direct_->Confirm(*each.entry, *each.response);
-    } else {
-      early_sends_.Remove(each.entry);
-      std::swap(agreed[kept++], each);
+    const bool is_direct = each.entry != nullptr && call_path_->Executes(*each.entry);
+    if (each.entry != nullptr) {
+      LogLateError(*each.entry, each->error);
+      call_path_->Confirm(*each.entry, *each.response);  // may destroy a direct call's entry
     }
+    if (!is_direct) std::swap(agreed[kept++], each);
   }
   return agreed.first(kept);
 }
@@ -492,7 +463,7 @@ bool ProcessSet::AbortArrivesSoon() const {
 // Handles one agreement at a time, so that all ranks form the same batches with the same tuning,
 // however many agreements each receives per Progress call. Messages that follow an agreement are
 // sent after its operations have run, because children read no messages until then.
-Status ProcessSet::SendAndExecute(TimePoint now) {
+Status ProcessSet::Execute(TimePoint now) {
   const auto& ends = actions_.agreement_ends;
   std::span<const NegotiatorActions::Outgoing> unsent = actions_.send;
   const auto send = [&](std::size_t count) {
@@ -518,7 +489,7 @@ Status ProcessSet::SendAndExecute(TimePoint now) {
     apply_up_to(begin);
     const auto all = std::span(actions_.execute).subspan(begin, end.execute - begin);
     RecordArrivals(all, end.last, now);
-    const auto agreed = ConfirmDirectCalls(all);
+    const auto agreed = ConfirmCalls(all);
     if (symmetric_is_new_.load()) AnnounceSymmetricMemory(agreed);
     if (Status status = ExecuteLanes(agreed); !status.ok()) return status;
     begin = end.execute;
@@ -558,7 +529,7 @@ Status ProcessSet::ExecuteLanes(std::span<ReadyOp> agreed) {
   // Only the transport's own backend polls the network while it blocks.
   const auto is_compressed = [](const ReadyOp& each) { return each->params.compression.is_on(); };
   std::optional<ThreadPolling::Pause> pause;
-  if (transport_ != nullptr && (direct_ == nullptr || std::ranges::any_of(agreed, is_compressed))) {
+  if (transport_ != nullptr && (!options_.network->runs_collectives() || std::ranges::any_of(agreed, is_compressed))) {
     pause.emplace();
   }
   const bool timed = options_.autotune != nullptr;

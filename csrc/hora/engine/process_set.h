@@ -18,8 +18,7 @@
 #include "hora/engine/call_sequence.h"
 #include "hora/engine/control_plane.h"
 #include "hora/engine/lanes/bulk_lane.h"
-#include "hora/engine/lanes/direct_calls.h"
-#include "hora/engine/lanes/early_sends.h"
+#include "hora/engine/lanes/call_path.h"
 #include "hora/engine/lanes/executor.h"
 #include "hora/engine/lanes/p2p_lane.h"
 #include "hora/engine/resources/process_set_options.h"
@@ -165,9 +164,6 @@ class ProcessSet {
     kLeft
   };
 
-  bool IsDirect(const TensorEntry& entry) const {
-    return direct_ != nullptr && DirectCalls::Accepts(entry);
-  }
   bool is_running() const { return state_.load() == State::kRunning; }
   bool has_open_handles() const { return state_.load() < State::kFailed; }
 
@@ -185,18 +181,19 @@ class ProcessSet {
   Status ScheduleP2pProgress(Status submitted);
   bool PollNetwork() const { return transport_ != nullptr && transport_->Progress(); }
   // The methods from Progress through ApplyTuning require progress_mutex_.
-  void Progress();
+  Status Progress();
   void FinishLastCalls();
-  Status Admit(TimePoint now);
-  void WarnAboutStalls();
-  void RejectAll();
+  Status Drain(TimePoint now);
+  Status Negotiate(TimePoint now, bool is_tick);
+  void ReportProblems();
+  void RunTimers(TimePoint now, bool is_tick);
+  void ScheduleTick();
   void LogLateError(const TensorEntry& entry, const Status& error) const;
-  TimePoint NextDeadline() const;
   void RecordArrivals(std::span<const ReadyOp> agreed, const LastArrival& last, TimePoint now);
-  std::span<ReadyOp> ConfirmDirectCalls(std::span<ReadyOp> agreed);
+  std::span<ReadyOp> ConfirmCalls(std::span<ReadyOp> agreed);
   bool PeerShutDown() const;
   bool AbortArrivesSoon() const;
-  Status SendAndExecute(TimePoint now);
+  Status Execute(TimePoint now);
   Status ExecuteLanes(std::span<ReadyOp> agreed);
   void AnnounceSymmetricMemory(std::span<const ReadyOp> agreed);
   Status FlushResponsesToChildren();
@@ -239,12 +236,9 @@ class ProcessSet {
   Executor urgent_ HORA_GUARDED_BY(progress_mutex_);
   std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(progress_mutex_);
   NegotiatorActions actions_ HORA_GUARDED_BY(progress_mutex_);
-
-  const std::unique_ptr<DirectCalls> direct_;  // null if all calls are negotiated first
-  EarlySends early_sends_ HORA_GUARDED_BY(progress_mutex_);
+  const std::unique_ptr<CallPath> call_path_;
 
   BulkLane bulk_;
-
   P2pLane p2p_;
 
   std::shared_ptr<const SymmetricHeap> symmetric_;  // constant while symmetric_is_new_

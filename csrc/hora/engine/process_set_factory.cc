@@ -8,6 +8,8 @@
 #include "hora/collectives/compressed_backend.h"
 #include "hora/collectives/shm/shm_backend.h"
 #include "hora/control/shm_link.h"
+#include "hora/engine/lanes/direct_calls.h"
+#include "hora/engine/lanes/early_sends.h"
 #include "hora/negotiation/tree_position.h"
 
 namespace hora {
@@ -104,10 +106,12 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
                                        .preemption = std::move(preemption)});
 }
 
-std::unique_ptr<DirectCalls> MakeDirectCalls(const ProcessSetOptions& options, TensorQueue& queue,
+std::unique_ptr<CallPath> MakeCallPath(const ProcessSetOptions& options, TensorQueue& queue,
                                              GroupAccount& account) {
   ProcessSetNetwork* const network = options.network.get();
-  if (network == nullptr || !network->runs_collectives()) return nullptr;
+  if (network == nullptr || !network->runs_collectives()) {
+    return std::make_unique<EarlySends>(queue, options.rank, options.layout.size());
+  }
   return std::make_unique<DirectCalls>(
       *network,
       EndpointWaiterOptions{.rank = options.rank,

@@ -7,11 +7,12 @@
 #include "hora/collectives/collective_backend.h"
 #include "hora/collectives/preemption.h"
 #include "hora/engine/control_plane.h"
+#include "hora/engine/lanes/call_path.h"
 #include "hora/engine/lanes/device_lane.h"
-#include "hora/engine/lanes/direct_calls.h"
 #include "hora/engine/lanes/executor.h"
 #include "hora/engine/resources/process_set_options.h"
 #include "hora/negotiation/negotiator.h"
+#include "hora/observe/time_account.h"
 #include "hora/shm/board.h"
 
 namespace hora {
@@ -28,8 +29,7 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
                                                const WaitPolicy& wait,
                                                PreemptionHooks preemption = {});
 
-// Returns null unless the set's collectives run over the transport.
-std::unique_ptr<DirectCalls> MakeDirectCalls(const ProcessSetOptions& options, TensorQueue& queue,
+std::unique_ptr<CallPath> MakeCallPath(const ProcessSetOptions& options, TensorQueue& queue,
                                              GroupAccount& account);
 
 // Creates the GPU side of the same lane. `host` is the result of MakeBackend.

@@ -57,8 +57,7 @@ void ProcessSet::CloseIfFailed() {
 // Part of a failed operation may already be enqueued on the device, so each handle gets an event.
 void ProcessSet::FailCollectives(const Status& cause) {
   bulk_.Drop();
-  if (direct_ != nullptr) direct_->Drop();
-  early_sends_.Clear();
+  call_path_->Drop();
   const EventPool::Lease event = bulk_.device().MarkPending();
   for (const auto& handle : queue_.Close(cause)) handle->Complete(cause, {.on_device = event});
 }

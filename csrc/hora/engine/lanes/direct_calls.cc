@@ -19,6 +19,8 @@ namespace {
 // mismatch is reported that much later, and a loop of small calls sends few control messages.
 constexpr Duration kCheckDelay = std::chrono::milliseconds(5);
 constexpr std::size_t kMaxUncheckedCalls = 128;
+// How long calls may still run after a rank has exited.
+constexpr Duration kLastMessagesPeriod = std::chrono::milliseconds(100);
 
 // Hashes the fields that the negotiator compares.
 std::uint64_t HashOfParams(const OpParams& params) {
@@ -137,12 +139,26 @@ DirectCalls::DirectCalls(ProcessSetNetwork& network, EndpointWaiterOptions optio
 
 DirectCalls::~DirectCalls() = default;
 
-bool DirectCalls::Accepts(const TensorEntry& entry) {
+bool DirectCalls::Executes(const TensorEntry& entry) const {
   const OpParams& params = entry.request.params;
   if (entry.call.number == 0 || IsOnDevice(params)) return false;
   if (params.kind == OpKind::kAllgather) return !entry.output_parts.empty();
   return std::ranges::all_of(params.rest,
                              [&](const TensorSpec& each) { return each.dtype == params.dtype; });
+}
+
+Status DirectCalls::Admit(std::span<TensorEntry* const> fresh, Negotiator& negotiator,
+                          TimePoint now) {
+  for (TensorEntry* entry : fresh) {
+    if (Executes(*entry)) {
+      Add(entry, now);
+    } else {
+      negotiator.Submit(entry->request, now, entry);
+    }
+  }
+  if (Status status = Advance(now); !status.ok()) return status;
+  SubmitUnchecked(negotiator, now);
+  return Status::Ok();
 }
 
 void DirectCalls::OpenRunner() {
@@ -168,7 +184,7 @@ void DirectCalls::Add(TensorEntry* entry, TimePoint now) {
   check_at_ = std::min(check_at_, now + kCheckDelay);
 }
 
-Status DirectCalls::Progress(TimePoint now) {
+Status DirectCalls::Advance(TimePoint now) {
   if (calls_.empty()) return Status::Ok();
   has_news_.store(false);
   StartCalls();
@@ -247,8 +263,8 @@ void DirectCalls::Finish(const FinishedCall& finished) {
 
 // The mean includes calls that were reported while they ran, so that a long wait always counts.
 // A sender of a reduce or gather finishes at once, however early it is.
-std::uint32_t DirectCalls::TakeUnchecked(TimePoint now, std::vector<TensorEntry*>& entries) {
-  if (unchecked_ == 0 || (now < check_at_ && unchecked_ < kMaxUncheckedCalls)) return 0;
+void DirectCalls::SubmitUnchecked(Negotiator& negotiator, TimePoint now) {
+  if (unchecked_ == 0 || (now < check_at_ && unchecked_ < kMaxUncheckedCalls)) return;
   const Call& oldest = *calls_[calls_.size() - unchecked_];
   std::int64_t call_us = LastArrival::kUnfinished;
   if (oldest.data == Call::Data::kDone && !oldest.entry->call.flows_to_root) {
@@ -256,10 +272,11 @@ std::uint32_t DirectCalls::TakeUnchecked(TimePoint now, std::vector<TensorEntry*
   }
   recent_calls_ = 0;
   recent_time_ = Duration::zero();
-  for (; unchecked_ != 0; --unchecked_)
-    entries.push_back(calls_[calls_.size() - unchecked_]->entry);
+  for (; unchecked_ != 0; --unchecked_) {
+    TensorEntry* const entry = calls_[calls_.size() - unchecked_]->entry;
+    negotiator.Submit(entry->request, now, entry, static_cast<std::uint32_t>(call_us));
+  }
   check_at_ = TimePoint::max();
-  return static_cast<std::uint32_t>(call_us);
 }
 
 // Without the last rank's time in the call, its report is known to follow its arrival by
@@ -284,6 +301,7 @@ DirectCalls::Call& DirectCalls::CallOf(const TensorEntry& entry) {
 }
 
 void DirectCalls::Confirm(const TensorEntry& entry, const Response& response) {
+  if (!Executes(entry)) return;
   if (!response.error.ok()) return Reject(entry, response.error);
   Call& call = CallOf(entry);
   call.is_confirmed = true;
@@ -309,6 +327,7 @@ void DirectCalls::Confirm(const TensorEntry& entry, const Response& response) {
 }
 
 void DirectCalls::Reject(const TensorEntry& entry, const Status& error) {
+  if (!Executes(entry)) return;
   Call& call = CallOf(entry);
   if (std::erase(running_, &call) != 0) runner_->Cancel(call.network.operation);
   call.status = error;
@@ -368,7 +387,20 @@ bool DirectCalls::NeedsAttention() const {
 
 TimePoint DirectCalls::NextDeadline() const { return std::min(check_at_, stalls_at_); }
 
-bool DirectCalls::ReceiveAfterFailure(const TensorEntry& entry, TimePoint deadline) {
+void DirectCalls::FinishLastCalls(Negotiator& negotiator) {
+  network_.Abort();
+  const TimePoint deadline = Now() + kLastMessagesPeriod;
+  // A call that finishes may release a deferred call, whose messages are on their way too.
+  do {
+    std::vector<TensorEntry*> fresh;
+    queue_.Drain(fresh);
+    if (!Admit(fresh, negotiator, Now()).ok() || (running_.empty() && !queue_.has_fresh())) return;
+    if (!network_.transport()->Progress()) YieldCore();
+  } while (Now() < deadline);
+}
+
+bool DirectCalls::ReceiveAfterFailure(const TensorEntry& entry) {
+  const TimePoint deadline = Now() + kLastMessagesPeriod;
   const OpParams& params = entry.request.params;
   const int root = params.kind == OpKind::kBroadcast ? params.root_rank : entry.call.root;
   if (root < 0 || entry.call.flows_to_root != (root == options_.rank)) return false;

@@ -10,6 +10,7 @@
 
 #include "hora/base/clock.h"
 #include "hora/collectives/network/collective_runner.h"
+#include "hora/engine/lanes/call_path.h"
 #include "hora/engine/resources/process_set_network.h"
 #include "hora/observe/observer.h"
 #include "hora/observe/time_account.h"
@@ -25,45 +26,31 @@ namespace hora {
 // The negotiator checks the calls alongside, in batches. Its *verdict* reports mismatches, late
 // ranks and shutdowns as for any other operation, and cancels a call that cannot finish. If a call
 // finishes before its verdict, its handle completes, and Outcome::confirmation gets the verdict.
-//
-// Requires the progress lock, except for NeedsAttention. Only a failure blocks, and only briefly.
-class DirectCalls {
+class DirectCalls final : public CallPath {
  public:
   // The options describe errors. The other arguments must outlive this object.
   DirectCalls(ProcessSetNetwork& network, EndpointWaiterOptions options, TensorQueue& queue,
               Observer& observer, GroupAccount& account);
-  ~DirectCalls();
+  ~DirectCalls() override;
 
-  // Returns whether the entry can run here. Ranks with equal requests get the same answer.
-  static bool Accepts(const TensorEntry& entry);
-
-  void Add(TensorEntry* entry, TimePoint now);
-  // Starts and advances calls. An error is fatal for the set; the handles are then still pending.
-  Status Progress(TimePoint now);
-  // Appends the entries that the caller must now submit to the negotiator. Returns this rank's
-  // LastArrival::call_us for them.
-  std::uint32_t TakeUnchecked(TimePoint now, std::vector<TensorEntry*>& entries);
-  // Returns for how long a thread waited until the last rank made the call. Call before Confirm.
-  Duration RecordArrival(const TensorEntry& entry, const LastArrival& last, TimePoint now);
-  // Passes the negotiator's response, or its rejection, for an entry that this object has accepted.
-  void Confirm(const TensorEntry& entry, const Response& response);
-  void Reject(const TensorEntry& entry, const Status& error);
-
-  bool is_running() const { return !running_.empty(); }  // some call is transferring data
-  bool NeedsAttention() const;
-  TimePoint NextDeadline() const;  // Progress and TakeUnchecked must be called by then
-
-  // Call after Drop. If this rank only receives in the call, runs it on the messages that ranks
-  // have sent before they failed. Returns whether it has succeeded by the deadline. Blocks.
-  bool ReceiveAfterFailure(const TensorEntry& entry, TimePoint deadline);
-
-  // Cancels all calls, so that their entries may be destroyed.
-  void Drop();
+  bool Executes(const TensorEntry& entry) const override;
+  Status Admit(std::span<TensorEntry* const> fresh, Negotiator& negotiator, TimePoint now) override;
+  Duration RecordArrival(const TensorEntry& entry, const LastArrival& last, TimePoint now) override;
+  void Confirm(const TensorEntry& entry, const Response& response) override;
+  void Reject(const TensorEntry& entry, const Status& error) override;
+  bool NeedsAttention() const override;
+  TimePoint NextDeadline() const override;
+  void FinishLastCalls(Negotiator& negotiator) override;
+  bool ReceiveAfterFailure(const TensorEntry& entry) override;
+  void Drop() override;
 
  private:
   struct Call;
 
   void OpenRunner();
+  void Add(TensorEntry* entry, TimePoint now);
+  Status Advance(TimePoint now);
+  void SubmitUnchecked(Negotiator& negotiator, TimePoint now);
   Call& CallOf(const TensorEntry& entry);
   void StartCalls();
   bool NeedsVerdictToStart(const Call& call) const;
@@ -92,7 +79,7 @@ class DirectCalls {
   TimePoint check_at_ = TimePoint::max();
   std::atomic<bool> has_news_{false};  // a verdict may allow a call to start or to fail the set
 
-  // The calls that have finished since the last TakeUnchecked, and the time spent in them.
+  // The calls that have finished since the last SubmitUnchecked, and the time spent in them.
   std::int64_t recent_calls_ = 0;
   Duration recent_time_{};
 

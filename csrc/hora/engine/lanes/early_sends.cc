@@ -14,13 +14,20 @@ constexpr std::size_t kMaxCopiedBytes = 256u << 20;
 
 }  // namespace
 
-void EarlySends::AddSender(TensorEntry* entry, TimePoint now) {
-  if (size_ == 2 || entry->call.root == rank_ || IsOnDevice(entry->request.params)) return;
-  waiting_.push_back({entry, now + kEarlySendDelay});
+Status EarlySends::Admit(std::span<TensorEntry* const> fresh, Negotiator& negotiator,
+                         TimePoint now) {
+  for (TensorEntry* entry : fresh) {
+    negotiator.Submit(entry->request, now, entry);
+    const bool only_sends = entry->call.flows_to_root && entry->call.root != rank_;
+    if (only_sends && size_ > 2 && !IsOnDevice(entry->request.params)) {
+      waiting_.push_back({entry, now + kEarlySendDelay});
+    }
+  }
+  return Status::Ok();
 }
 
-void EarlySends::RemoveSender(const TensorEntry* entry) {
-  std::erase_if(waiting_, [entry](const Waiting& each) { return each.entry == entry; });
+void EarlySends::Remove(const TensorEntry& entry) {
+  std::erase_if(waiting_, [&](const Waiting& each) { return each.entry == &entry; });
 }
 
 bool EarlySends::HasRoom() {

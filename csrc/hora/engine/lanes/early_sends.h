@@ -6,31 +6,27 @@
 #include <vector>
 
 #include "hora/base/clock.h"
+#include "hora/engine/lanes/call_path.h"
 #include "hora/queue/tensor_queue.h"
 
 namespace hora {
 
 // Negotiation waits for all ranks, but on Gloo such a rank does not wait for the other senders, and
 // programs depend on that. If the call is not agreed soon, this class copies its input and
-// completes its handle. The call later runs on the copy. Requires the progress lock; never blocks.
-class EarlySends {
+// completes its handle. The call later runs on the copy. Never blocks.
+class EarlySends final : public CallPath {
  public:
   // The queue must outlive this object.
   EarlySends(TensorQueue& queue, int rank, int size) : queue_(queue), rank_(rank), size_(size) {}
 
-  // Add ignores an entry of any other kind. Call Remove once the negotiator has returned the entry.
-  void Add(TensorEntry* entry, TimePoint now) {
-    if (entry->call.flows_to_root) AddSender(entry, now);
-  }
-  void Remove(const TensorEntry* entry) {
-    if (!waiting_.empty()) RemoveSender(entry);
-  }
-  void Clear() { waiting_.clear(); }
-
-  TimePoint NextDeadline() const {
+  Status Admit(std::span<TensorEntry* const> fresh, Negotiator& negotiator, TimePoint now) override;
+  void Confirm(const TensorEntry& entry, const Response&) override { Remove(entry); }
+  void Reject(const TensorEntry& entry, const Status&) override { Remove(entry); }
+  TimePoint NextDeadline() const override {
     return waiting_.empty() ? TimePoint::max() : waiting_.front().due;
   }
-  void Tick(TimePoint now);
+  void Tick(TimePoint now) override;
+  void Drop() override { waiting_.clear(); }
 
  private:
   struct Waiting {
@@ -38,8 +34,7 @@ class EarlySends {
     TimePoint due;
   };
 
-  void AddSender(TensorEntry* entry, TimePoint now);
-  void RemoveSender(const TensorEntry* entry);
+  void Remove(const TensorEntry& entry);
   bool HasRoom();
 
   TensorQueue& queue_;
