@@ -107,8 +107,6 @@ def dist_collective(backend: str, function: str, nbytes: int) -> Call:
     op, group = DIST_FUNCTIONS[function], process_group(backend)
     source, output = buffers(op, nbytes)
     call = dist_call(function, source, output, group)
-    if backend == "empty":
-        return call
     return _checked_barrier(call) if op == "barrier" else checked(op, call, source, output)
 
 

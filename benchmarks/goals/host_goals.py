@@ -55,12 +55,12 @@ def h2(bench: Bench) -> None:
 
 
 def h3(bench: Bench) -> None:
-    """Small calls of torch.distributed against a group that does nothing."""
+    """Small calls of torch.distributed against Gloo."""
     functions = ["all_reduce", "broadcast", "all_gather", "all_gather_single"]
     functions += ["reduce_scatter", "reduce_scatter_single"]
     cases = [(f"`{x}`, {format_size(size)}", x, size) for x in functions for size in (8, 8 * KIB)]
     for case, function, nbytes in [*cases, ("`barrier`", "barrier", 0)]:
-        backends = {"hora": "hora", "empty group": "empty", "Gloo": "gloo"}
+        backends = {"hora": "hora", "Gloo": "gloo"}
         variants = [
             Variant(name, dist_collective, (backend, function, nbytes))
             for name, backend in backends.items()
@@ -68,7 +68,7 @@ def h3(bench: Bench) -> None:
         times = bench.times(variants, seconds=1.2)
         if nbytes < KIB and not function.endswith("_single"):
             bench.record("small-calls", case, times)
-        bench.at_most(f"{case}, time ratio", times["hora"] / times["empty group"], 3)
+        bench.at_least(f"{case}, speedup", times["Gloo"] / times["hora"], 10)
 
 
 def h4(bench: Bench) -> None:

@@ -61,7 +61,7 @@ def test_interrupted_run_keeps_finished_goals_and_stops_all_ranks(tmp_path):
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as run:
         try:
             assert any(line.startswith(("H3 holds", "H3 MISSED")) for line in run.stdout)
-            assert any("time ratio" in line for line in run.stdout)  # the next job is running
+            assert any("speedup" in line for line in run.stdout)  # the next job is running
             children = psutil.Process(run.pid).children(recursive=True)
             run.send_signal(signal.SIGINT)
             assert run.wait(timeout=60) == 130
