@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
-
 from hora.errors import HoraError
 from hora.process_sets import ProcessSet
 

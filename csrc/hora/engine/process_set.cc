@@ -60,8 +60,7 @@ std::unique_ptr<Executor> MakeExecutor(const ProcessSetOptions& options, Lane la
   std::unique_ptr<CollectiveBackend> host = MakeBackend(options, lane, wait, preemption);
   std::unique_ptr<DeviceLane> device = MakeDeviceLane(options, lane, *host, preemption);
   return std::make_unique<Executor>(MakeExecutorOptions(options, lane, std::move(error_feedback)),
-                                    std::move(host), std::move(device), queue,
-                                    *options.observer);
+                                    std::move(host), std::move(device), queue, *options.observer);
 }
 
 }  // namespace
@@ -529,7 +528,8 @@ Status ProcessSet::ExecuteLanes(std::span<ReadyOp> agreed) {
   // Only the transport's own backend polls the network while it blocks.
   const auto is_compressed = [](const ReadyOp& each) { return each->params.compression.is_on(); };
   std::optional<ThreadPolling::Pause> pause;
-  if (transport_ != nullptr && (!options_.network->runs_collectives() || std::ranges::any_of(agreed, is_compressed))) {
+  if (transport_ != nullptr &&
+      (!options_.network->runs_collectives() || std::ranges::any_of(agreed, is_compressed))) {
     pause.emplace();
   }
   const bool timed = options_.autotune != nullptr;
@@ -581,8 +581,8 @@ void ProcessSet::FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint en
 TensorEntry ProcessSet::PrepareSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap) {
   symmetric_ = std::move(heap);
   symmetric_is_new_.store(true);
-  return {.request = {.name = std::string(kSymmetricMemoryName),
-                      .params = {.kind = OpKind::kBarrier}}};
+  return {
+      .request = {.name = std::string(kSymmetricMemoryName), .params = {.kind = OpKind::kBarrier}}};
 }
 
 void ProcessSet::RunInBackground(std::stop_token stop) {

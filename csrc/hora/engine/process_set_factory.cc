@@ -107,7 +107,7 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
 }
 
 std::unique_ptr<CallPath> MakeCallPath(const ProcessSetOptions& options, TensorQueue& queue,
-                                             GroupAccount& account) {
+                                       GroupAccount& account) {
   ProcessSetNetwork* const network = options.network.get();
   if (network == nullptr || !network->runs_collectives()) {
     return std::make_unique<EarlySends>(queue, options.rank, options.layout.size());

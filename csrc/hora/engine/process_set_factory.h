@@ -30,7 +30,7 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
                                                PreemptionHooks preemption = {});
 
 std::unique_ptr<CallPath> MakeCallPath(const ProcessSetOptions& options, TensorQueue& queue,
-                                             GroupAccount& account);
+                                       GroupAccount& account);
 
 // Creates the GPU side of the same lane. `host` is the result of MakeBackend.
 std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lane lane,

@@ -39,7 +39,7 @@ class SymmetricAllocator {
   std::mutex mutex_;                                 // held for a whole allocation
   std::uint64_t count_ HORA_GUARDED_BY(mutex_) = 0;  // allocations so far, equal on all ranks
   std::shared_ptr<SymmetricHeap> heap_ HORA_GUARDED_BY(mutex_);  // created on first use
-  bool announced_ HORA_GUARDED_BY(mutex_) = false;  // the set uses the heap
+  bool announced_ HORA_GUARDED_BY(mutex_) = false;               // the set uses the heap
 };
 
 }  // namespace hora

@@ -124,8 +124,7 @@ bool TensorQueue::TryInsert(TensorEntry& entry) {
 bool TensorQueue::TryDeferByName(TensorEntry& entry) {
   const std::string& name = entry.request.name;
   const auto found = successors_.find(name);
-  const TensorEntry& last =
-      found == successors_.end() ? entries_.at(name) : found->second.back();
+  const TensorEntry& last = found == successors_.end() ? entries_.at(name) : found->second.back();
   const bool are_generated =
       last.handle->has_generated_name() && entry.handle->has_generated_name();
   if (!are_generated && !IsDetached(last)) return false;

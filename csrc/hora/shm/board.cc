@@ -92,7 +92,8 @@ struct Board::Layout {
     }
   }
 
-  std::size_t flags, presence, cores, ring_states, ring_bytes, message_bytes,      windows[kLaneCount], total;
+  std::size_t flags, presence, cores, ring_states, ring_bytes, message_bytes, windows[kLaneCount],
+      total;
 };
 
 static_assert(std::atomic<std::uint64_t>::is_always_lock_free);

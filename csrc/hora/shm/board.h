@@ -122,8 +122,8 @@ class Board {
   std::size_t window_bytes(Lane lane) const;
   // Returns one of a rank's windows: staging buffers that all ranks access (not MPI windows).
   std::span<std::byte> window(Lane lane, int rank, int index) const;
-  ByteRing UpRing(int rank) const;         // from `rank` to its parent in the control tree
-  ByteRing DownRing(int rank) const;       // from the parent to `rank`
+  ByteRing UpRing(int rank) const;    // from `rank` to its parent in the control tree
+  ByteRing DownRing(int rank) const;  // from the parent to `rank`
   ByteRing MessageRing(int from, int to) const;
 
   // Aborts the group and wakes every rank. All waits return the first recorded cause, with its

@@ -10,9 +10,9 @@
 #include <thread>
 
 #include "hora/base/format.h"
+#include "hora/collectives/shm/shm_backend.h"
 #include "hora/engine/job_config.h"
 #include "hora/engine/process_set.h"
-#include "hora/collectives/shm/shm_backend.h"
 #include "support/rank_group.h"
 
 namespace hora {
@@ -268,9 +268,10 @@ TEST(LanesOfEngines, RandomMixturesAreExact) {
 TEST(BulkLane, NotifiesWhenItStopsWithWorkLeft) {
   TensorQueue queue;
   Observer observer;
-  BulkLane lane(std::make_unique<Executor>(ExecutorOptions{},
-                                           std::make_unique<ShmBackend>(Board::Create({}).value(), ShmLaneOptions{}),
-                                           nullptr, queue, observer),
+  BulkLane lane(std::make_unique<Executor>(
+                    ExecutorOptions{},
+                    std::make_unique<ShmBackend>(Board::Create({}).value(), ShmLaneOptions{}),
+                    nullptr, queue, observer),
                 /*timed=*/false);
   lane.Add({.agreed = {}, .tuning = Tuning{}});
   bool is_free = false;

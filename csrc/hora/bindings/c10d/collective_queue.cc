@@ -84,22 +84,21 @@ std::uint64_t CollectiveQueue::Submit(std::shared_ptr<ProcessSet> set, const Met
   const py::handle operand = plan.inputs.empty() ? plan.output_tensors : plan.input_tensors;
   Result<Submission> submission = Fail(Status());
   try {
-    submission = SubmitOperation(*set, std::move(plan.entry),
-                                 {.options = plan.options,
-                                  .operand = operand,
-                                  .will_wait = will_wait});
+    submission =
+        SubmitOperation(*set, std::move(plan.entry),
+                        {.options = plan.options, .operand = operand, .will_wait = will_wait});
     if (!submission) RaiseFailure(DescribeFailure(*set, submission.error(), method.call, number));
   } catch (...) {
     set->calls().Cancel(number);  // the other ranks never saw this call
     throw;
   }
-  const std::uint64_t record = FlightRecorder::Instance().Add(
-      {.group = group_,
-       .name = method.family,
-       .number = number,
-       .timeout = timeout,
-       .handle = submission->handle},
-      plan.inputs, plan.is_in_place ? plan.inputs : plan.outputs);
+  const std::uint64_t record =
+      FlightRecorder::Instance().Add({.group = group_,
+                                      .name = method.family,
+                                      .number = number,
+                                      .timeout = timeout,
+                                      .handle = submission->handle},
+                                     plan.inputs, plan.is_in_place ? plan.inputs : plan.outputs);
   const bool is_cuda = device.type == DeviceType::kCuda;
   if (is_cuda) cuda_device_ = device.index;
   auto pending = std::make_shared<Pending>(

@@ -21,9 +21,9 @@ struct SubmitArgs {
   // A tensor or tuple of tensors, whose class is used to query the current CUDA stream. If
   // `operand` is null, torch.Tensor is used.
   pybind11::handle operand;
-  bool has_input = true;             // if false, the output defines dtype, device and shape
-  bool will_wait = false;            // see ProcessSet::Submit
-  std::string_view auto_name_tag;    // if not empty, a string literal; see NameRing
+  bool has_input = true;           // if false, the output defines dtype, device and shape
+  bool will_wait = false;          // see ProcessSet::Submit
+  std::string_view auto_name_tag;  // if not empty, a string literal; see NameRing
   std::optional<ProfilerRange>* range = nullptr;  // if not null, opened while the profiler records
 };
 

@@ -181,9 +181,9 @@ Status StagingWindows::StallError(std::string_view phase, std::uint64_t step,
   std::string details;
   for (const int rank : lagging) {
     const LaneFlags& flags = *peers_[static_cast<std::size_t>(rank)].flags;
-    details += fmt::format("{}rank {} (copied {} steps, reduced {})",
-                           details.empty() ? "" : ", ", options_.global_ranks.Of(rank),
-                           flags.copied.load(), flags.reduced.load());
+    details +=
+        fmt::format("{}rank {} (copied {} steps, reduced {})", details.empty() ? "" : ", ",
+                    options_.global_ranks.Of(rank), flags.copied.load(), flags.reduced.load());
   }
   return Error(StatusCode::kStalled,
                "{}: rank {} timed out after {:.3g} s waiting for these ranks to {} {} in shared "

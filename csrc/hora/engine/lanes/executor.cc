@@ -56,8 +56,7 @@ bool CanWriteToOutput(const MemberBuffers& given, const TensorView& result, OpKi
 
 }  // namespace
 
-Executor::Executor(ExecutorOptions options,
-                   std::unique_ptr<CollectiveBackend> backend,
+Executor::Executor(ExecutorOptions options, std::unique_ptr<CollectiveBackend> backend,
                    std::unique_ptr<DeviceLane> device, TensorQueue& queue, Observer& observer)
     : options_(std::move(options)),
       backend_(std::move(backend)),
