@@ -52,7 +52,7 @@ REPEATED_CTESTS := (Tcp|Staged)Conformance[.].*/[4-9]|Layouts[.]Conforms/. ([3-9
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
 .PHONY: help run setup build install install-newest-torch test test-all test-extended test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
-  bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm bench bench-codecs \
+  bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm release bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
 help: ## List the targets
@@ -231,6 +231,9 @@ wheels-arm: $(RUN_SETUP) ## Build aarch64 wheels and test them under qemu (insta
 	@HORA_SETUP_ARM=1 tools/setup_system.sh run "$(PYTHON)"
 	tools/gather_arm_packages.sh
 	tools/make_wheels.sh aarch64 "$(VENV)" "$(TORCH)" $(PYTHONS)
+
+release: $(RUN_SETUP) ## Build, check and test the source archive and the wheels, in dist/VERSION; uploads nothing
+	HORA_CUDA=$(HORA_CUDA) tools/make_release.sh "$(VENV)" "$(TORCH)" $(PYTHONS)
 
 bench: $(INSTALL) ## Measure and publish the performance goals (35 minutes); GOALS="C1 H3" selects some
 	cmake build/release -DHORA_BUILD_BENCHMARKS=ON

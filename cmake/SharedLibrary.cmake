@@ -44,6 +44,7 @@ function(hora_shared_library)
   install(EXPORT hora NAMESPACE hora:: FILE hora-config.cmake DESTINATION "${hora_cmake_folder}"
           COMPONENT python)
   set(version_file "${PROJECT_BINARY_DIR}/hora-config-version.cmake")
-  write_basic_package_version_file("${version_file}" COMPATIBILITY SameMinorVersion)
+  # A program that asks for an earlier version still compiles.
+  write_basic_package_version_file("${version_file}" COMPATIBILITY SameMajorVersion)
   install(FILES "${version_file}" DESTINATION "${hora_cmake_folder}" COMPONENT python)
 endfunction()
