@@ -2,9 +2,9 @@
 
     python -m benchmarks.goals [GOAL...] [--publish | --quick | --seconds S] [--output FILE]
 
-A GOAL may also be a suite; the default is "comparisons". The files *_goals.py define the goals,
-and report.py publishes the saved figures. The exit status is 1 if a measurement failed. A missed
-goal is not a failure.
+A GOAL may also be a suite; the default measures every published table. The files *_goals.py define
+the goals, and report.py publishes the saved figures. The exit status is 1 if a measurement failed.
+A missed goal is not a failure.
 """
 
 from __future__ import annotations
@@ -25,23 +25,26 @@ from benchmarks.goals import (
     gpu_goals,
     host_goals,
     network_goals,
+    recovery_goals,
     report,
     results,
 )
 from benchmarks.goals.measure import Bench
 
 
-def goals_of(module: ModuleType) -> dict[str, Callable[[Bench], None]]:
-    return {name.upper(): x for name, x in vars(module).items() if re.fullmatch(r"[a-z]\d+", name)}
+def goals_of(*modules: ModuleType) -> dict[str, Callable[[Bench], None]]:
+    items = (item for module in modules for item in vars(module).items())
+    return {name.upper(): x for name, x in items if re.fullmatch(r"[a-z]\d+", name)}
 
 
 # Each suite publishes its figures to results/SUITE.json.
 SUITES = {
-    "comparisons": goals_of(network_goals) | goals_of(cluster_goals) | goals_of(host_goals),
+    "comparisons": goals_of(network_goals, cluster_goals, host_goals, recovery_goals),
     "algorithms": goals_of(algorithm_goals),
     "gpu": goals_of(gpu_goals),
 }
 GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()}
+PUBLISHED = ["comparisons", "A2", "B2", "S1", "S2"]  # these fill every table of the manual
 CHOICES = ", ".join([*SUITES, *GOALS])
 
 
@@ -52,7 +55,7 @@ def parse_arguments() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "goals", nargs="*", default=["comparisons"], metavar="GOAL", help=f"any of {CHOICES}"
+        "goals", nargs="*", default=PUBLISHED, metavar="GOAL", help=f"any of {CHOICES}"
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--publish", action="store_true", help="update the saved figures and pages")

@@ -83,8 +83,6 @@ def c1(bench: Bench) -> None:
         with bench.part():
             table = "{}x{}".format(*layout)
             own, gloo = (round_trips(bench, layout, x, COMPARED_CALLS) for x in ("hora", "Gloo"))
-            for name in COMPARED_CALLS:
-                bench.record(table, name, {"hora": own[name], "Gloo": gloo[name]}, TRIPS)
             ratios = {name: own[name] / gloo[name] for name in COMPARED_CALLS}
             worst = max(ratios, key=ratios.__getitem__)
             bench.at_most(f"{table}, largest time over Gloo's ({worst})", ratios[worst], 1.1)

@@ -18,11 +18,12 @@ from benchmarks.goals.collectives import (
 )
 from benchmarks.goals.jobs import JobPool, JobSpec, built_program, run_program
 from benchmarks.goals.measure import Bench, Variant
-from benchmarks.goals.results import KIB, MIB, format_size
+from benchmarks.goals.results import KIB, MIB, ONE_PROCESS, format_size
 from benchmarks.goals.training_steps import hvd_step, torch_step
 
 REFERENCE = "earlier hora"
 MAX_SLOWDOWN = 1.1
+ALONE = JobSpec(ranks=(1,))  # horarun gives a single rank a thread for each core
 
 
 def h1(bench: Bench) -> None:
@@ -36,6 +37,7 @@ def h1(bench: Bench) -> None:
             Variant("AllReduce", hvd_step, (workload, False)),
             Variant("no communication", training_steps.local_step, (workload,)),
             Variant("Gloo", torch_step, (workload, "DDP", "gloo")),
+            Variant(ONE_PROCESS, training_steps.one_process_step, (workload,), ALONE),
         ]
         times = bench.times(variants, seconds=20)
         bench.record("steps", f"`ShardedUpdate`, {workload.name}", times)
@@ -153,7 +155,8 @@ def training_step_times(bench: Bench, python: str) -> None:
         else:
             hora = Variant("hora", hvd_step, (workload, False))
             gloo = Variant("Gloo", torch_step, (workload, "DDP", "gloo"))
-        bench.record("steps", case, compare(bench, python, case, [hora, gloo], seconds))
+        alone = Variant(ONE_PROCESS, training_steps.one_process_step, (workload,), ALONE)
+        bench.record("steps", case, compare(bench, python, case, [hora, gloo, alone], seconds))
 
 
 def generation(bench: Bench, python: str) -> None:
@@ -163,6 +166,7 @@ def generation(bench: Bench, python: str) -> None:
     variants = [
         Variant("hora", training_steps.generation, ("hora",), job),
         Variant("Gloo", training_steps.generation, ("gloo",), gloo_job),
+        Variant(ONE_PROCESS, training_steps.generation, ("",), replace(job, ranks=ALONE.ranks)),
     ]
     times = compare(bench, python, case, variants, seconds=20)
     tokens = training_steps.GENERATED_TOKENS

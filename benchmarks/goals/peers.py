@@ -29,6 +29,7 @@ PACKAGES = {
     "mpi4py": ("mpi4py==4.1.2", "--no-deps"),
     "Transformers": ("transformers", *PINS),
     "Accelerate": ("accelerate", "--no-deps", *PINS),
+    "Lightning": ("lightning", "lightning-utilities", "torchmetrics", "--no-deps", *PINS),
 }
 # The library of each MPI implementation, and the variables that it needs to run from its wheel.
 MPI = {

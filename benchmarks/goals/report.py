@@ -7,18 +7,17 @@ Each generated block of a page is between two marker comments. A table without r
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.goals import plot
-from benchmarks.goals.results import ROOT, TRIPS, Row, Tables, format_value, load, path_of
+from benchmarks.goals.results import ONE_PROCESS, ROOT, TRIPS, Row, Tables, format_value, load, path_of
 
 BEGIN, END = "<!-- {}: written by benchmarks/goals/report.py -->", "<!-- end -->"
 PAGE, README = ROOT / "docs" / "guides" / "benchmarks.md", ROOT / "README.md"
 PLOT = PAGE.with_suffix(".svg")
-PEERS = ("Gloo", "MPI", "Open MPI", "UCC", "DeepSpeed")
+PEERS = ("Gloo", "MPI", "Open MPI", "UCC", "DeepSpeed", "torchrun")
 
 # The heading of the first column of each table that has a column for each library.
 TABLES = {
@@ -33,20 +32,21 @@ TABLES = {
     "steps": "Training step",
     "memory": "Memory of the host",
     "inference": "Generation",
+    "restarts": "From a kill to the next step",
 }
-LAYOUTS = {"8x1": "8 hosts", "16x1": "16 hosts", "4x4": "4 hosts of 4 ranks"}
 # The label, table and case of each row of the README's table.
 HEADLINES = (
     ("Switch: allreduce of 16 MiB", "switch", "allreduce, CUBIC"),
     ("Racks: allreduce of 16 MiB", "racks", "allreduce, alternating, CUBIC"),
     ("Distant: allreduce of 4 MiB", "distant", "allreduce, 8 hosts, CUBIC"),
-    ("Distant: allreduce of 128 KiB", "small-distant", "allreduce, 128 KiB"),
+    ("Distant: broadcast of 4 MiB after a pause", "after-pause", "broadcast, 8 hosts, CUBIC"),
     ("2 hosts: allreduce of 25 MB, with TLS", "two-hosts", "25 MB, unlimited link, TLS"),
     ("1 host: allreduce of 4 B", "one-host", "allreduce, 4 B"),
     ("1 host: allreduce of 1 MiB", "one-host", "allreduce, 1 MiB"),
-    ("1 host: allgather of 1 MiB", "one-host", "allgather, 1 MiB"),
+    ("1 host: broadcast of 1 MiB", "one-host", "broadcast, 1 MiB"),
+    ("1 host: alltoall of 1 MiB", "one-host", "alltoall, 1 MiB"),
     ("1 host: DDP step, 28 MB MLP", "steps", "DDP, 28 MB MLP"),
-    ("1 host: tensor-parallel generation", "inference", "SmolLM2-135M-Instruct, one token"),
+    ("1 host: tensor-parallel generation, per token", "inference", "SmolLM2-135M-Instruct, one token"),
 )
 # The label of each variant in the table of codecs.
 CODECS = {
@@ -64,39 +64,31 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in [header, ["---"] * len(header), *rows])
 
 
+def speedup(row: Row) -> tuple[float, str]:
+    """Returns the best figure of another library divided by hora's, and the name of that library."""
+    best = min((name for name in PEERS if name in row.values), key=row.values.__getitem__)
+    return round(row.values[best] / row.values["hora"], 2), best
+
+
 def ratio(row: Row) -> str:
-    """Returns the best other library's figure divided by hora's, in bold if hora loses."""
-    value = min(row.values[name] for name in PEERS if name in row.values) / row.values["hora"]
-    text = f"{value:.{0 if value >= 10 else 1 if value >= 1.1 else 2}f}×"
-    return f"**{text}**" if round(value, 2) < 1 else text
+    """Returns the speedup and the library to which it refers, in bold if hora loses."""
+    value, library = speedup(row)
+    text = f"{value:.{0 if value >= 10 else 1 if value >= 1.1 else 2}f}× {library}"
+    return f"**{text}**" if value < 1 else text
 
 
 def comparison(heading: str, rows: dict[str, Row]) -> str:
-    """Returns a table with a column for each library that has a figure in it."""
-    names = [x for x in ("Bound", "hora", *PEERS) if any(x in row.values for row in rows.values())]
+    """Returns a table with a column for each library. It omits the rows of BBR that hora wins."""
+    rows = {case: row for case, row in rows.items() if "BBR" not in case or speedup(row)[0] < 1}
+    columns = ("Bound", "hora", *PEERS, ONE_PROCESS)
+    names = [x for x in columns if any(x in row.values for row in rows.values())]
     lines = []
     for case, row in rows.items():
         cells = [format_value(row.values[x], row.unit) if x in row.values else "–" for x in names]
         if heading.endswith(TRIPS):
             cells = [cell.removesuffix(f" {TRIPS}") for cell in cells]
-        lines.append([case, *cells, ratio(row)])
-    return table([heading, *names, "Ratio"], lines) if lines else ""
-
-
-def round_trips(tables: Tables) -> str:
-    """Returns a table with a column for each layout of hosts."""
-
-    def cell(row: Row | None) -> str:
-        if row is None:
-            return "–"
-        figures = f"{row.values['hora']:.1f} / {row.values['Gloo']:.1f}"
-        # A call that does not use the network has no meaningful ratio of round trips.
-        return figures if figures.startswith("0.0 ") else f"{figures} ({ratio(row)})"
-
-    layouts = [name for name in LAYOUTS if name in tables]
-    cases = dict.fromkeys(case for name in layouts for case in tables[name])
-    lines = [[case, *(cell(tables[name].get(case)) for name in layouts)] for case in cases]
-    return table(["Round trips, hora / Gloo", *map(LAYOUTS.get, layouts)], lines) if lines else ""
+        lines.append([case.removesuffix(", CUBIC"), *cells, ratio(row)])
+    return table([heading, *names, "Speed"], lines) if lines else ""
 
 
 def fine_tuning(tables: Tables) -> str:
@@ -142,11 +134,18 @@ def idle(tables: Tables) -> str:
     return "".join(f"An idle rank uses {value}." for value in values)
 
 
+def commits(tables: Tables) -> str:
+    lines = [
+        [case, *(format_value(row.values[name], row.unit) for name in ("commit", "step"))]
+        for case, row in tables.get("commits", {}).items()
+    ]
+    return table(["At the commit", "Commit", "Training step"], lines) if lines else ""
+
+
 def runs(tables: Tables) -> str:
-    """Returns the date and machine of each run. Only the saved results name the commits."""
-    texts = {row.run for rows in tables.values() for row in rows.values()}
-    items = sorted({re.sub(r" at commit `.*?`", "", f"- {text}") for text in texts})
-    return "\n".join(["`make bench` measured the figures on:", "", *items]) if items else ""
+    """Returns the date, commit and machine of each run."""
+    items = sorted({f"- {row.run}" for rows in tables.values() for row in rows.values()})
+    return "\n".join(["`make bench` measured the figures on:", "", *items])
 
 
 def picture(tables: Tables, page: Path) -> str:
@@ -158,14 +157,12 @@ def headlines(tables: Tables) -> str:
     """Returns the README's table and the machine that measured it."""
     rows = {label: tables[name][x] for label, name, x in HEADLINES if x in tables.get(name, {})}
     for label, row in rows.items():  # one column for the fastest MPI
-        values = {
-            name: x for name, x in row.values.items() if name in ("hora", "Gloo", "DeepSpeed")
-        }
-        mpi = [x for name, x in row.values.items() if name in ("MPI", "Open MPI", "UCC")]
+        values = dict(row.values)
+        values.pop("Bound", None)
+        mpi = [values.pop(name) for name in ("MPI", "Open MPI", "UCC") if name in values]
         rows[label] = replace(row, values=values | ({"MPI": min(mpi)} if mpi else {}))
-    machines = {row.run.partition(", on ")[2].partition(" with ")[0] for row in rows.values()}
-    parts = [comparison("Case", rows)]
-    return "\n\n".join([*parts, f"Measured on {' and '.join(sorted(machines))}."]) if rows else ""
+    measured = "; ".join(sorted({row.run.partition(" with ")[0] for row in rows.values()}))
+    return f"{comparison('Case', rows)}\n\nMeasured on {measured}." if rows else ""
 
 
 def replace_block(page: str, name: str, content: str) -> str:
@@ -180,9 +177,10 @@ def replace_block(page: str, name: str, content: str) -> str:
 def render(tables: Tables) -> dict[Path, str]:
     """Returns the new text of each page."""
     blocks = {name: comparison(heading, tables.get(name, {})) for name, heading in TABLES.items()}
-    blocks |= {"round-trips": round_trips(tables), "idle": idle(tables), "runs": runs(tables)}
+    blocks |= {"commits": commits(tables), "idle": idle(tables)}
     blocks |= {"plot": picture(tables, PAGE), "sharded-update": sharded_update(tables)}
     algorithms = load(path_of("algorithms"))
+    blocks["runs"] = runs(tables | {x: algorithms[x] for x in ("compression", "stragglers")})
     blocks["compression"] = compression(algorithms["compression"])
     blocks["stragglers"] = stragglers(algorithms["stragglers"])
     pages = {}

@@ -14,6 +14,7 @@ ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
 KIB, MIB = 1 << 10, 1 << 20
 TRIPS = "round trips"
+ONE_PROCESS = "One process"  # the column of a program that is not distributed
 
 
 @dataclass(frozen=True)

@@ -38,9 +38,12 @@ def batch_of(workload: Workload, rank: int) -> Batch:
     return workload.make_batch()
 
 
-def make_step(workload: Workload, model: nn.Module, optimizer: torch.optim.Optimizer) -> Call:
-    """Returns the step that all variants share."""
-    inputs, targets = batch_of(workload, worker.rank)
+def make_step(
+    workload: Workload, model: nn.Module, optimizer: torch.optim.Optimizer, ranks: Sequence[int] = ()
+) -> Call:
+    """Returns the step that all variants share, on the batches of ``ranks`` or of this rank."""
+    batches = [batch_of(workload, rank) for rank in ranks or [worker.rank]]
+    inputs, targets = map(torch.cat, zip(*batches, strict=True))
 
     def step() -> None:
         optimizer.zero_grad()
@@ -105,6 +108,13 @@ def local_step(workload: Workload) -> Call:
     return make_step(workload, model, workload.make_optimizer(model.parameters()))
 
 
+def one_process_step(workload: Workload) -> Call:
+    """Returns a step on the batches of two ranks, for a process that has the cores of both."""
+    model = new_model(workload)
+    step = make_step(workload, model, workload.make_optimizer(model.parameters()), range(2))
+    return checked(step, workload, model, range(2))
+
+
 def torch_step(workload: Workload, wrapper: str, backend: str) -> Call:
     """Returns a step of "DDP" or "FSDP2"."""
     model, group = new_model(workload), process_group(backend)
@@ -139,16 +149,20 @@ def training_memory(workload: Workload, uses_hora: bool) -> int:
 
 
 def generation(backend: str) -> Call:
-    """Returns greedy generation with the model and plan of the tensor-parallel example."""
+    """Returns greedy generation with the tensor-parallel example, or unsplit without a backend."""
     import transformers
 
     transformers.logging.disable_progress_bar()
-    dist.init_process_group(backend)
     example = runpy.run_path(str(ROOT / "examples" / "16_tensor_parallel.py"))
+    if backend:
+        dist.init_process_group(backend)
+        model = example["load_model"]()
+    else:
+        model = transformers.AutoModelForCausalLM.from_pretrained(example["MODEL"], dtype="float32")
     tokenizer = transformers.AutoTokenizer.from_pretrained(example["MODEL"])
     inputs = tokenizer("The capital of France is", return_tensors="pt")
     lengths = {"min_new_tokens": GENERATED_TOKENS, "max_new_tokens": GENERATED_TOKENS}
-    call = partial(example["load_model"]().generate, **inputs, **lengths, do_sample=False)
+    call = partial(model.generate, **inputs, **lengths, do_sample=False)
     if "Paris" not in (text := tokenizer.decode(call()[0])):
         raise AssertionError(f"the model generated {text!r}")
     return call

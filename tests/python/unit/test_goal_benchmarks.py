@@ -24,6 +24,7 @@ from benchmarks.goals import (
     network_goals,
     peers,
     plot,
+    recovery_goals,
     report,
     results,
     training_steps,
@@ -31,7 +32,7 @@ from benchmarks.goals import (
 )
 from benchmarks.goals.__main__ import GOALS
 from benchmarks.goals.measure import Bench, Variant
-from benchmarks.goals.results import TRIPS, Row, format_size
+from benchmarks.goals.results import Row, format_size
 from benchmarks.gpu.resnet import resnet50
 
 RUN = "2026-01-02 at commit `{}`, on 2 cores (Chip) with PyTorch 2.13.0 and Python 3.11.7"
@@ -45,24 +46,26 @@ def test_sizes_use_the_unit_that_is_exact():
 def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     path = tmp_path / "comparisons.json"
     win, loss = Row({"hora": 2e-6, "Gloo": 9e-3, "MPI": 8e-6}), Row({"hora": 2e-3, "MPI": 1e-3})
-    one_host = {"allreduce, 4 B": win, "allgather, 1 MiB": win}
+    one_host = {"allreduce, 4 B": win, "broadcast, 1 MiB": win}
     results.save(path, {"one-host": one_host}, RUN.format("abc1234"))
-    later = {"one-host": {"allgather, 1 MiB": loss}}
-    later["16x1"] = {"`barrier`": Row({"hora": 1.0, "Gloo": 4.3}, TRIPS)}
+    later = {"one-host": {"broadcast, 1 MiB": loss}}
+    later["switch"] = {"sum, CUBIC": win, "sum, BBR": win, "gather, BBR": loss}
     steps = {"hora": 3.0, "AllReduce": 4.0, "no communication": 2.0, "Gloo": 6.0}
+    steps["One process"] = 1.0
     later["steps"] = {"`ShardedUpdate`, MLP": Row(steps)}
     results.save(path, later, RUN.format("def5678"))
     page, readme = report.render(results.load(path)).values()
-    assert "| allreduce, 4 B | 2 µs | 9 ms | 8 µs | 4.0× |\n" in page
-    assert "| allgather, 1 MiB | 2 ms | – | 1 ms | **0.50×** |\n" in page
+    assert "| allreduce, 4 B | 2 µs | 9 ms | 8 µs | 4.0× MPI |\n" in page
+    assert "| broadcast, 1 MiB | 2 ms | – | 1 ms | **0.50× MPI** |\n" in page
     assert "| MLP | 0.75× | 1.50× |" in page
-    assert "| Round trips, hora / Gloo | 16 hosts |" in page
-    assert "| `barrier` | 1.0 / 4.3 (4.3×) |" in page
-    assert page.count("- 2026-01-02, on 2 cores (Chip)") == 1 and "| Generation |" not in page
-    assert "| 1 host: allgather of 1 MiB | 2 ms | – | 1 ms | **0.50×** |" in readme
-    assert "Measured on 2 cores (Chip)." in readme
+    assert "| `ShardedUpdate`, MLP | 3,000 ms | 6,000 ms | 1,000 ms | 2.0× Gloo |" in page
+    assert "| sum |" in page and "| gather, BBR |" in page and "| sum, BBR |" not in page
+    assert all(f"- {RUN.format(commit)}\n" in page for commit in ("abc1234", "def5678"))
+    assert "| Generation |" not in page
+    assert "| 1 host: broadcast of 1 MiB | 2 ms | – | 1 ms | **0.50× MPI** |" in readme
+    assert "2026-01-02 at commit `def5678`, on 2 cores (Chip)." in readme
     plot.draw(results.load(path), tmp_path / "plot.svg")
-    assert all(x in (tmp_path / "plot.svg").read_text() for x in (">allgather, 1 MiB<", ">MPI<"))
+    assert all(x in (tmp_path / "plot.svg").read_text() for x in (">broadcast, 1 MiB<", ">MPI<"))
 
 
 def test_pages_name_no_goals():
@@ -89,6 +92,7 @@ def test_goal_that_cannot_run_gives_the_reason(monkeypatch, capsys, name):
     monkeypatch.setattr(jobs, "unavailable_reason", lambda: "not here")
     monkeypatch.setattr(jobs, "ROOT", Path("/not here"))
     monkeypatch.setattr(peers, "install", unavailable)
+    monkeypatch.setattr(recovery_goals, "run_program", unavailable)
     monkeypatch.setattr(peers, "build_reference", unavailable)
     bench = Bench()
     outcome = bench.measure(GOALS[name])
