@@ -170,11 +170,11 @@ def built_program(path: str, target: str) -> Path:
     return ROOT / "build" / path
 
 
-def run_program(*command: str | Path) -> str:
+def run_program(*command: str | Path, timeout_s: float = 3 * TIMEOUT_S) -> str:
     """Runs a program to its end and returns its standard output."""
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as program:
         try:
-            output, _ = program.communicate(timeout=3 * TIMEOUT_S)
+            output, _ = program.communicate(timeout=timeout_s)
         except subprocess.TimeoutExpired as error:
             raise JobError(f"timed out after {error.timeout:.0f} s") from error
         finally:

@@ -31,6 +31,7 @@ def r2(bench: Bench) -> None:
         if failure == "host":
             require_hosts()
         for trainer, label in TRAINERS.items():
-            output = run_program(*command, f"--failures={failure}", f"--trainers={trainer}")
+            options = f"--failures={failure}", f"--trainers={trainer}"
+            output = run_program(*command, *options, timeout_s=900)
             own, other = map(float, re.findall(r"([\d.]+) s \(median\)", output))
             bench.record("restarts", f"{label}, lost {failure}", {"hora": own, "torchrun": other})

@@ -12,7 +12,16 @@ from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.goals import plot
-from benchmarks.goals.results import ONE_PROCESS, ROOT, TRIPS, Row, Tables, format_value, load, path_of
+from benchmarks.goals.results import (
+    ONE_PROCESS,
+    ROOT,
+    TRIPS,
+    Row,
+    Tables,
+    format_value,
+    load,
+    path_of,
+)
 
 BEGIN, END = "<!-- {}: written by benchmarks/goals/report.py -->", "<!-- end -->"
 PAGE, README = ROOT / "docs" / "guides" / "benchmarks.md", ROOT / "README.md"
@@ -46,7 +55,11 @@ HEADLINES = (
     ("1 host: broadcast of 1 MiB", "one-host", "broadcast, 1 MiB"),
     ("1 host: alltoall of 1 MiB", "one-host", "alltoall, 1 MiB"),
     ("1 host: DDP step, 28 MB MLP", "steps", "DDP, 28 MB MLP"),
-    ("1 host: tensor-parallel generation, per token", "inference", "SmolLM2-135M-Instruct, one token"),
+    (
+        "1 host: tensor-parallel generation, per token",
+        "inference",
+        "SmolLM2-135M-Instruct, one token",
+    ),
 )
 # The label of each variant in the table of codecs.
 CODECS = {

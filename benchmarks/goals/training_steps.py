@@ -39,7 +39,10 @@ def batch_of(workload: Workload, rank: int) -> Batch:
 
 
 def make_step(
-    workload: Workload, model: nn.Module, optimizer: torch.optim.Optimizer, ranks: Sequence[int] = ()
+    workload: Workload,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    ranks: Sequence[int] = (),
 ) -> Call:
     """Returns the step that all variants share, on the batches of ``ranks`` or of this rank."""
     batches = [batch_of(workload, rank) for rank in ranks or [worker.rank]]
