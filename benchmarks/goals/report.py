@@ -78,7 +78,7 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def speedup(row: Row) -> tuple[float, str]:
-    """Returns the best figure of another library divided by hora's, and the name of that library."""
+    """Returns the best figure of another library divided by hora's, and that library's name."""
     best = min((name for name in PEERS if name in row.values), key=row.values.__getitem__)
     return round(row.values[best] / row.values["hora"], 2), best
 

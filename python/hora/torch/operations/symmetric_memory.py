@@ -42,7 +42,7 @@ def symmetric_empty(
 
     The memory is freed when the last rank has released its tensor and all views. After
     ``shutdown()``, and in a forked child (which shares it with the parent), the tensor remains
-    usable as ordinary memory. With one rank it is always ordinary memory.
+    usable as ordinary memory. With one rank or several hosts it is always ordinary memory.
 
     Args:
         *size: The shape, as for ``torch.empty``.
