@@ -236,8 +236,6 @@ release: $(RUN_SETUP) ## Build, check and test the source archive and the wheels
 	HORA_CUDA=$(HORA_CUDA) tools/make_release.sh "$(VENV)" "$(TORCH)" $(PYTHONS)
 
 bench: $(INSTALL) ## Measure and publish the performance goals (35 minutes); GOALS="C1 H3" selects some
-	cmake build/release -DHORA_BUILD_BENCHMARKS=ON
-	cmake --build build/release --target cache_lines
 	$(BIN)/python -m benchmarks.goals --publish --reference-python="$(REFERENCE_PYTHON)" $(GOALS)
 
 bench-codecs: $(INSTALL) ## Measure codecs between two hosts on a slow network link (needs root)

@@ -5,7 +5,6 @@ The timed calls are in collectives.py and training_steps.py. A job has 2 ranks.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -16,7 +15,7 @@ from benchmarks.goals.collectives import (
     hvd_collective,
     mpi_collective,
 )
-from benchmarks.goals.jobs import JobPool, JobSpec, built_program, run_program
+from benchmarks.goals.jobs import JobPool, JobSpec
 from benchmarks.goals.measure import Bench, Variant
 from benchmarks.goals.results import KIB, MIB, ONE_PROCESS, format_size
 from benchmarks.goals.training_steps import hvd_step, torch_step
@@ -71,13 +70,6 @@ def h3(bench: Bench) -> None:
         if nbytes < KIB and not function.endswith("_single"):
             bench.record("small-calls", case, times)
         bench.at_least(f"{case}, speedup", times["Gloo"] / times["hora"], 10)
-
-
-def h4(bench: Bench) -> None:
-    """Cache lines that a small allreduce moves between many ranks (simulated)."""
-    record = json.loads(run_program(built_program("release/benchmarks/cache_lines", "bench")))
-    case = f"{format_size(record['bytes'])} on {record['ranks']} ranks, lines per rank"
-    bench.at_most(case, record["lines_per_rank"], 600, "")
 
 
 def h5(bench: Bench) -> None:

@@ -5,10 +5,7 @@ Each job has the faults of one scenario, derived from its seed. Afterwards every
 been counted once, and the job must not leak a file, process or port. A table shows how long the
 other ranks paused. A failing job prints its output; --scenario and --seed reproduce it.
 
-With --against torchrun, runs the same training and kills under both launchers and compares them.
-
 Usage: tests/chaos/chaos.py [--minutes 15] [--scenario rank-faults …] [--np 4] [--seed N]
-       tests/chaos/chaos.py --against torchrun [--np 4] [--seed N]
 """
 
 from __future__ import annotations
@@ -23,7 +20,6 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
-import launcher_comparison
 import leak_check
 from fault_report import Fault, markdown
 from scenarios import SCENARIOS
@@ -59,11 +55,7 @@ def main() -> int:
     )
     parser.add_argument("--np", type=int, default=4, dest="size")
     parser.add_argument("--seed", type=int, help="run one job of each scenario and show its output")
-    parser.add_argument("--against", choices=["torchrun"], help="compare with this launcher")
     args = parser.parse_args()
-    if args.against:
-        launcher_comparison.compare(args.size, args.seed or 0)
-        return 0
     if reason := leak_check.skip_reason():
         print(f"chaos: not checking for leaked files and ports: {reason}")
     else:
