@@ -729,7 +729,7 @@ def set_group_labels(group: int, name: str, desc: str) -> None:
     """Sets the ``group_name`` and ``group_desc`` that reports and messages show."""
 
 def processor() -> dict[str, str]:
-    """Returns the ``kernels``, ``copies`` and ``gathers`` strategies selected for this CPU."""
+    """Returns the ``kernels`` and ``copies`` strategies selected for this CPU."""
 
 def collect_reports(
     timeout_s: float, stacks: bool, sockets: list[str] | None = None

@@ -15,7 +15,6 @@
 #include "hora/bindings/python/explanations.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/collectives/shm/nontemporal_copy.h"
-#include "hora/collectives/shm/staging_windows.h"
 #include "hora/engine/rank_report.h"
 #include "hora/engine/stall_log.h"
 #include "hora/kernels/cpu_features.h"
@@ -63,14 +62,12 @@ py::dict TuningValues() {
   return values;
 }
 
-// Returns the kernels and copy strategies selected for this CPU.
+// Returns the kernels and the copy strategy selected for this CPU.
 py::dict Processor() {
   const bool interleaved = FasterLineOrder() == LineOrder::kInterleavedPages;
   py::dict chosen;
   chosen["kernels"] = ToString(ActiveCpuLevel());
   chosen["copies"] = interleaved ? "interleaved pages" : "sequential";
-  const bool is_direct = DefaultDirectCopyBytes() == kDirectCopyBytes;
-  chosen["gathers"] = is_direct ? "directly from peer memory" : "through shared memory";
   return chosen;
 }
 

@@ -293,7 +293,4 @@ HORA_WRAP(gethostname, int, char* name, std::size_t bytes) {
   return 0;
 }
 
-// A simulated pid must not reach the real kernel.
-HORA_WRAP(process_vm_readv, ssize_t) { return Return(EPERM); }
-
 }  // namespace hora::sim

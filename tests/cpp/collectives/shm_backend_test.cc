@@ -193,14 +193,6 @@ TEST_P(ShmStress, TenThousandMixedOpsBackToBack) {
   });
 }
 
-// As above, with a DirectCopy threshold of a few words.
-TEST_P(ShmStress, MixedOpsWithDirectCopy) {
-  ShmGroup group(GetParam(), 512, std::chrono::seconds(60), /*direct_copy_bytes=*/100);
-  group.RunOk([&](int rank, ShmBackend& backend) {
-    return MixedOps(rank, group.size(), 2027, backend).Run(5'000);
-  });
-}
-
 INSTANTIATE_TEST_SUITE_P(Ranks, ShmStress, testing::Values(2, 3, 4),
                          testing::PrintToStringParamName());
 

@@ -22,14 +22,11 @@ class ShmGroup {
  public:
   using Body = std::function<Status(int rank, ShmBackend& backend)>;
 
-  ShmGroup(int size, std::size_t window_bytes, Duration timeout = std::chrono::seconds(60),
-           std::uint64_t direct_copy_bytes = kDirectCopyBytes) {
+  ShmGroup(int size, std::size_t window_bytes, Duration timeout = std::chrono::seconds(60)) {
     board_ = Board::Create({.size = size, .window_bytes = window_bytes}).value();
     for (int rank = 0; rank < size; ++rank) {
-      const ShmLaneOptions options{.rank = rank,
-                                   .wait = WaitPolicy::For(size, UsableCores()),
-                                   .timeout = timeout,
-                                   .direct_copy_bytes = direct_copy_bytes};
+      const ShmLaneOptions options{
+          .rank = rank, .wait = WaitPolicy::For(size, UsableCores()), .timeout = timeout};
       backends_.push_back(std::make_unique<ShmBackend>(board_, options));
     }
   }

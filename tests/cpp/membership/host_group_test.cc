@@ -1,16 +1,13 @@
 #include "hora/membership/local/host_group.h"
 
 #include <poll.h>
-#include <sys/prctl.h>
 #include <sys/resource.h>
 #include <sys/socket.h>
-#include <sys/syscall.h>
 #include <unistd.h>
 
 #include <array>
 #include <atomic>
 #include <chrono>
-#include <cstdarg>
 #include <filesystem>
 #include <future>
 #include <iterator>
@@ -25,21 +22,6 @@
 #include "hora/net/socket/io.h"
 #include "membership/local_endpoint.h"
 #include "support/forked_child.h"
-
-namespace {
-std::atomic<unsigned long> named_tracer{0};
-}  // namespace
-
-// Replaces the C library's prctl, because only a kernel with Yama would reveal the argument.
-extern "C" int prctl(int option, ...) noexcept {
-  std::array<unsigned long, 4> values{};
-  va_list given;
-  va_start(given, option);
-  for (unsigned long& value : values) value = va_arg(given, unsigned long);
-  va_end(given);
-  if (option == PR_SET_PTRACER) named_tracer = values[0];
-  return static_cast<int>(syscall(SYS_prctl, option, values[0], values[1], values[2], values[3]));
-}
 
 namespace hora {
 namespace {
@@ -103,12 +85,6 @@ TEST(HostGroup, FormsForEverySize) {
     ExpectGroup(results);
     EXPECT_EQ(results[0]->tunables.tuning.fusion_threshold_bytes, 1000u) << "rank 0's";
   }
-}
-
-TEST(HostGroup, AllowsSiblingsToReadItsMemory) {
-  ExpectGroup(FormTogether(LocalEndpoint(2)));
-  EXPECT_EQ(named_tracer, static_cast<unsigned long>(getppid()))
-      << "the launcher, and its children";
 }
 
 TEST(HostGroup, OneRankNeedsNoSocket) {

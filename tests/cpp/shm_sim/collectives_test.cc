@@ -155,7 +155,6 @@ class Program {
     Random& random = scheduler.random();
     tuning_.chunk_bytes = 64u << random.Below(4);
     tuning_.small_allreduce_bytes = random.Pick(std::array{0, 128, 512});
-    direct_copy_bytes_ = random.OneIn(2) ? 200 : UINT64_MAX;
     for (int number = 0; number < kCallsPerProgram; ++number) {
       const CallSpec& spec = calls_.emplace_back(RandomCall(random, number, host.size()));
       scheduler.Trace(fmt::format("call {}: {} of up to {} bytes", number, ToString(spec.kind),
@@ -169,8 +168,7 @@ class Program {
                                       .rank = rank,
                                       .wait = host_.wait(),
                                       .timeout = SimulatedHost::kTimeout,
-                                      .preemption = std::move(preemption),
-                                      .direct_copy_bytes = direct_copy_bytes_});
+                                      .preemption = std::move(preemption)});
     backend->Retune(tuning_);
     return backend;
   }
@@ -190,7 +188,6 @@ class Program {
   Scheduler& scheduler_;
   SimulatedHost& host_;
   Tuning tuning_;
-  std::uint64_t direct_copy_bytes_ = 0;
   std::vector<CallSpec> calls_;
 };
 

@@ -1,9 +1,6 @@
 // Passes memory accesses to the MemoryModel. The functions that the compiler calls under
 // -fsanitize=thread are defined here, so the executable does not link ThreadSanitizer.
-#include <sys/uio.h>
-
 #include <algorithm>
-#include <cerrno>
 #include <cstring>
 #include <functional>
 
@@ -78,18 +75,6 @@ HORA_WRAP(memcmp, int, const void* a, const void* b, std::size_t bytes) {
   Record(a, bytes, false);
   Record(b, bytes, false);
   return __real_memcmp(a, b, bytes);
-}
-
-// Copies only the first segment, which is a valid partial read. Some reads are denied.
-HORA_WRAP(process_vm_readv, ssize_t, pid_t, const iovec* local, unsigned long, const iovec* remote,
-          unsigned long, unsigned long) {
-  if (Scheduler::Current()->random().OneIn(200)) {
-    errno = EPERM;
-    return -1;
-  }
-  const std::size_t bytes = std::min(local->iov_len, remote->iov_len);
-  __wrap_memcpy(local->iov_base, remote->iov_base, bytes);
-  return static_cast<ssize_t>(bytes);
 }
 
 extern "C" {

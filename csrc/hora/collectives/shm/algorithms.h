@@ -7,7 +7,6 @@
 #include <vector>
 
 #include "hora/collectives/collective_backend.h"
-#include "hora/collectives/shm/direct_copy.h"
 #include "hora/collectives/shm/staging_windows.h"
 #include "hora/kernels/reduce/reduce.h"
 
@@ -37,8 +36,8 @@ Status ShmReduceSingleRank(ParallelRanges& ranges, CollectiveCall& call);
 
 Status ShmAllreduce(StagingWindows& windows, ReduceState& state, CollectiveCall& call);
 Status ShmReducescatter(StagingWindows& windows, ReduceState& state, CollectiveCall& call);
-Status ShmAllgather(StagingWindows& windows, DirectCopy& direct, CollectiveCall& call);
-Status ShmAlltoall(StagingWindows& windows, DirectCopy& direct, CollectiveCall& call);
+Status ShmAllgather(StagingWindows& windows, CollectiveCall& call);
+Status ShmAlltoall(StagingWindows& windows, CollectiveCall& call);
 Status ShmBroadcast(StagingWindows& windows, CollectiveCall& call);
 
 // Runs an allreduce that has an InPlacePlan. If all ranks have the same nonzero digest, the plan's

@@ -75,13 +75,7 @@ class Allgather {
 
 }  // namespace
 
-Status ShmAllgather(StagingWindows& windows, DirectCopy& direct, CollectiveCall& call) {
-  const std::uint64_t longest = *std::ranges::max_element(call.bytes_per_rank);
-  if (direct.IsFor(longest)) {
-    const Result<bool> done = direct.Run(windows, call, "allgather");
-    if (!done) return done.error();
-    if (*done) return Status::Ok();
-  }
+Status ShmAllgather(StagingWindows& windows, CollectiveCall& call) {
   return Allgather(windows, call).Run();
 }
 

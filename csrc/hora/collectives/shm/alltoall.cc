@@ -142,12 +142,7 @@ class Alltoall {
 
 }  // namespace
 
-Status ShmAlltoall(StagingWindows& windows, DirectCopy& direct, CollectiveCall& call) {
-  if (direct.IsFor(MaxSendBytes(call))) {
-    const Result<bool> done = direct.Run(windows, call, "alltoall");
-    if (!done) return done.error();
-    if (*done) return Status::Ok();
-  }
+Status ShmAlltoall(StagingWindows& windows, CollectiveCall& call) {
   return Alltoall(windows, call).Run();
 }
 

@@ -5,7 +5,7 @@
 namespace hora {
 namespace {
 
-Status Run(StagingWindows& windows, ReduceState& reduce, DirectCopy& direct, CollectiveCall& call) {
+Status Run(StagingWindows& windows, ReduceState& reduce, CollectiveCall& call) {
   switch (call.params.kind) {
     case OpKind::kAllreduce:
       return call.in_place == nullptr ? ShmAllreduce(windows, reduce, call)
@@ -13,9 +13,9 @@ Status Run(StagingWindows& windows, ReduceState& reduce, DirectCopy& direct, Col
     case OpKind::kReducescatter:
       return ShmReducescatter(windows, reduce, call);
     case OpKind::kAllgather:
-      return ShmAllgather(windows, direct, call);
+      return ShmAllgather(windows, call);
     case OpKind::kAlltoall:
-      return ShmAlltoall(windows, direct, call);
+      return ShmAlltoall(windows, call);
     case OpKind::kBroadcast:
       return ShmBroadcast(windows, call);
     case OpKind::kBarrier:
@@ -28,8 +28,7 @@ Status Run(StagingWindows& windows, ReduceState& reduce, DirectCopy& direct, Col
 }  // namespace
 
 ShmBackend::ShmBackend(std::shared_ptr<Board> board, ShmLaneOptions options)
-    : windows_(std::move(board), options),
-      direct_(windows_, options.direct_copy_bytes),
+    : windows_(std::move(board), std::move(options)),
       reduce_(windows_.size(), windows_.ranges().max_threads()) {}
 
 bool ShmBackend::Supports(const OpParams& params) const { return SupportedOnCpu(params); }
@@ -43,7 +42,7 @@ Status ShmBackend::Execute(CollectiveCall& call) {
   if (!failure_.ok()) return failure_;
   CheckCall(call, windows_.self(), windows_.size());
   windows_.ranges().Begin(call);
-  failure_ = Run(windows_, reduce_, direct_, call);
+  failure_ = Run(windows_, reduce_, call);
   return failure_;
 }
 

@@ -5,7 +5,6 @@
 
 #include "hora/collectives/collective_backend.h"
 #include "hora/collectives/shm/algorithms.h"
-#include "hora/collectives/shm/direct_copy.h"
 #include "hora/collectives/shm/staging_windows.h"
 #include "hora/shm/board.h"
 
@@ -29,7 +28,6 @@ class ShmBackend final : public CollectiveBackend {
 
  private:
   StagingWindows windows_;
-  DirectCopy direct_;
   ReduceState reduce_;
   Status failure_;
 };

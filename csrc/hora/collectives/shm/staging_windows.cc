@@ -1,7 +1,6 @@
 #include "hora/collectives/shm/staging_windows.h"
 
 #include <algorithm>
-#include <limits>
 #include <utility>
 
 #include "hora/base/check.h"
@@ -22,13 +21,6 @@ constexpr std::size_t kSharedChunkBytes = 64u << 10;
 constexpr int kSpinPolls = 64;
 
 }  // namespace
-
-std::uint64_t DefaultDirectCopyBytes() {
-#if defined(__x86_64__)
-  if (__builtin_cpu_is("amd")) return std::numeric_limits<std::uint64_t>::max();
-#endif
-  return kDirectCopyBytes;
-}
 
 bool StagingWindows::Peer::HasCopied(std::uint64_t count) {
   if (copied < count) copied = flags->copied.load();
@@ -67,15 +59,13 @@ void StagingWindows::set_chunk_bytes(std::uint64_t bytes) {
   chunk_bytes_ = static_cast<std::size_t>(std::max<std::uint64_t>(clamped / 64, 1) * 64);
 }
 
-std::size_t StagingWindows::agreed_threads() const {
-  const auto cores = static_cast<std::size_t>(options_.min_own_cores);
-  return std::max<std::size_t>(std::min(window_bytes_ / kPairChunkBytes, cores), 1);
-}
-
+// Ranks may have different numbers of threads, so `threads` is an estimate from agreed values.
 std::size_t StagingWindows::DefaultChunkBytes() const {
+  const auto cores = static_cast<std::size_t>(options_.min_own_cores);
+  const auto threads = std::max<std::size_t>(std::min(window_bytes_ / kPairChunkBytes, cores), 1);
   const bool is_large = size() <= 2 || board_->is_oversubscribed();
   const std::size_t per_thread = is_large ? kPairChunkBytes : kSharedChunkBytes;
-  return std::min(window_bytes_, per_thread * agreed_threads());
+  return std::min(window_bytes_, per_thread * threads);
 }
 
 std::uint64_t StagingWindows::Begin(std::string_view op_name, std::uint64_t steps) {

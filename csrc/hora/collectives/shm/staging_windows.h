@@ -18,20 +18,14 @@
 
 namespace hora {
 
-// DirectCopy is used if some rank sends at least this many bytes. Below that, and always on AMD
-// processors, its two synchronizations and system call cost more than a second copy.
-inline constexpr std::uint64_t kDirectCopyBytes = 64u << 10;
-std::uint64_t DefaultDirectCopyBytes();
-
 // Options for one rank's end of a lane.
 struct ShmLaneOptions {
   Lane lane = Lane::kBulk;
   int rank = 0;
   WaitPolicy wait;
   SharedTimeout timeout = std::chrono::seconds(300);  // for each wait within a collective
-  RankMap global_ranks;        // indexed by the ranks of the board, for errors
-  PreemptionHooks preemption;  // may be empty
-  std::uint64_t direct_copy_bytes = DefaultDirectCopyBytes();
+  RankMap global_ranks;                 // indexed by the ranks of the board, for errors
+  PreemptionHooks preemption;           // may be empty
   std::shared_ptr<ThreadPool> threads;  // for large collectives; may be null
   int min_own_cores = 1;                // of any rank on the host; equal on all ranks
 };
@@ -69,9 +63,6 @@ class StagingWindows {
   // collectives. 0 selects DefaultChunkBytes(); other values are rounded and clamped to fit.
   std::size_t chunk_bytes() const { return chunk_bytes_; }
   void set_chunk_bytes(std::uint64_t bytes);
-  // Returns the number of threads for which steps are sized. Ranks may have different numbers of
-  // threads, so this is an estimate from values that are equal on all ranks.
-  std::size_t agreed_threads() const;
   // Returns a fixed size for each thread, at most one window. The size is large if there are two
   // ranks, or if ranks share cores (each step then costs a context switch). Otherwise it is small,
   // so that the windows in use fit into a core's cache.

@@ -1,7 +1,6 @@
 #include "hora/membership/local/host_group.h"
 
 #include <fcntl.h>
-#include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/un.h>
 #include <unistd.h>
@@ -67,16 +66,11 @@ Result<HostGroup> FormSingleRank(const HostGroupOptions& options) {
   return HostGroup{.board = std::move(*board), .tunables = options.tunables, .peers = {}};
 }
 
-// Lets ranks read each other's memory under Yama ptrace mode 1, by allowing descendants of the
-// parent process (usually the launcher) to trace this one. Has no effect without Yama.
-void AllowSiblingPtrace() { prctl(PR_SET_PTRACER, getppid(), 0, 0, 0); }
-
 }  // namespace
 
 Result<HostGroup> FormHostGroup(const HostGroupOptions& options) {
   if (Status status = CheckOptions(options); !status.ok()) return Fail(std::move(status));
   if (options.size == 1) return FormSingleRank(options);
-  AllowSiblingPtrace();
   const TimePoint deadline = Now() + std::clamp(options.timeout, Duration::zero(), kMaxTimeout);
   if (options.rank != 0) return JoinRendezvous(options, deadline);
   // accept must not block if a connection is closed between poll and accept.
