@@ -51,7 +51,7 @@ inline void Feed(int fd, std::span<const std::byte> bytes) {
 }
 
 inline SecurityMode ChooseSecurityMode(std::uint8_t choice) {
-  return static_cast<SecurityMode>(1 + choice % 3);
+  return choice % 2 == 0 ? SecurityMode::kTls : SecurityMode::kChecksum;
 }
 
 inline Handshake::Options OptionsOf(Handshake::Role role, SecurityMode security_mode) {

@@ -388,7 +388,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                 ._replace(default="tls; auth if all traffic stays on the loopback interface, and "
                           "in groups that replace Gloo")),
         _engine(_choice("HORA_CONTROL_PLANE", "tls", ("tls", "mac"), "security of negotiation and "
-                        "heartbeats: encrypted, or authenticated but not encrypted")),
+                        "heartbeats, which are always encrypted; mac is an alias of tls")),
         _switch("HORA_NO_PICKLE", "send objects and elastic state without pickle, unless a call "
                 "passes `allow_pickle=True`"),
         Variable("HORA_MPI", "the launcher's MPI, else the installed one",

@@ -51,11 +51,7 @@ SimulatedJob::SimulatedJob(Scheduler& scheduler, std::map<std::string, std::stri
       workload_seed_(scheduler.random().Next()),
       numbers_calls_(scheduler.random().OneIn(2)) {
   Random& random = scheduler.random();
-  // TLS is left out: the sizes of its messages depend on random numbers of OpenSSL.
-  environment_.insert({{"HORA_CONTROL_PLANE", "mac"},
-                       {"HORA_DATA_PLANE", "auth"},
-                       {"HORA_THREADS", "1"},
-                       {"HORA_TREE_FAN_OUT", random.OneIn(2) ? "2" : "8"}});
+  environment_.insert({{"HORA_THREADS", "1"}, {"HORA_TREE_FAN_OUT", random.OneIn(2) ? "2" : "8"}});
   std::vector<int> sizes;
   for (int host = 0; host < hosts_; ++host) {
     sizes.push_back(hosts_ == 1 ? random.Between(2, 4) : random.Pick(std::array{1, 1, 2, 3}));
@@ -76,6 +72,8 @@ Config SimulatedJob::config() const {
     return found == environment_.end() ? std::nullopt : std::optional(found->second);
   };
   Config config = Config::From(lookup).value();
+  // TLS is left out: the sizes of its messages depend on random numbers of OpenSSL.
+  config.network.control_plane = config.network.data_plane = "auth";
   config.group.is_torch_group = numbers_calls_;
   return config;
 }
@@ -84,7 +82,7 @@ void SimulatedJob::StartStore() {
   launcher_ = &scheduler_.AddProcess("launcher", hosts_);
   scheduler_.Spawn(*launcher_, [this] {
     const auto store = StoreServer::Start(SocketAddress::Parse(StoreAddress(hosts_)).value(),
-                                          {.job_id = "job"}, SecurityMode::kMac);
+                                          {.job_id = "job"}, SecurityMode::kChecksum);
     scheduler_.Expect(store.has_value(), "the store does not start");
     scheduler_.Sleep(kLongerThanAnyTest);
   });

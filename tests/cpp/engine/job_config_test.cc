@@ -23,7 +23,7 @@ TEST(JobConfig, DataSecurityModeIsUnsetUnlessConfigured) {
   EXPECT_FALSE(JobGroupOptionsOf(topology, config, "10.0.0.1:7").data);
   config.network.data_plane = "tls";
   const JobGroupOptions options = JobGroupOptionsOf(topology, config, "10.0.0.1:7");
-  EXPECT_EQ(options.control, SecurityMode::kMac);
+  EXPECT_EQ(options.control, SecurityMode::kTls) << "mac is an alias of tls";
   EXPECT_EQ(options.data, SecurityMode::kTls);
   EXPECT_EQ(options.local_rank, 1);
 }

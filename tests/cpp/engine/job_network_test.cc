@@ -34,7 +34,7 @@ class JobNetworkStart : public ::testing::Test {
       auto network = TcpTransport::Listen({.rank = rank,
                                            .bind = {Loopback()},
                                            .credentials = SampleCredentials(),
-                                           .control = SecurityMode::kMac,
+                                           .control = SecurityMode::kTls,
                                            .data = SecurityMode::kChecksum});
       ASSERT_TRUE(network) << network.error().ToString();
       addresses_.push_back((*network)->addresses());

@@ -16,32 +16,21 @@ namespace {
 
 constexpr int kRanks = 4;
 
-struct Planes {
-  const char* control;
-  const char* data;
-  SecurityMode security_mode;  // of the control plane
-};
-
-class UnauthenticatedPeers : public ::testing::TestWithParam<Planes> {
+// The parameter is the value of HORA_DATA_PLANE.
+class UnauthenticatedPeers : public ::testing::TestWithParam<const char*> {
  protected:
   static RankGroupOptions Job() {
     RankGroupOptions options;
     options.size = kRanks;
     options.hosts = {2, 2};
-    options.config.network.control_plane = GetParam().control;
-    options.config.network.data_plane = GetParam().data;
+    options.config.network.data_plane = GetParam();
     options.config.network.heartbeat = std::chrono::seconds(20);  // sanitizers on a busy machine
     return options;
   }
 };
 
-INSTANTIATE_TEST_SUITE_P(Planes, UnauthenticatedPeers,
-                         ::testing::Values(Planes{"tls", "tls", SecurityMode::kTls},
-                                           Planes{"tls", "auth", SecurityMode::kTls},
-                                           Planes{"mac", "auth", SecurityMode::kMac}),
-                         [](const auto& planes) {
-                           return std::string(planes.param.control) + "And" + planes.param.data;
-                         });
+INSTANTIATE_TEST_SUITE_P(Planes, UnauthenticatedPeers, ::testing::Values("tls", "auth"),
+                         [](const auto& data) { return std::string(data.param); });
 
 // Sums of small integers are exact in any order.
 void ExpectExactSums(RankContext& rank, int step) {
@@ -82,12 +71,12 @@ int Train(RankContext& rank, const std::atomic<bool>& done) {
   }
 }
 
-void ProbeAllListeners(SecurityMode security_mode) {
+void ProbeAllListeners() {
   const std::vector<SocketAddress> targets = Listeners();
   EXPECT_EQ(targets.size(), 1u + kRanks);  // the store's, and each rank's
   std::vector<Bytes> recorded;
   for (const SocketAddress& target : targets) {
-    recorded.push_back(RecordHandshake(target, {.job_id = "test"}, security_mode));
+    recorded.push_back(RecordHandshake(target, {.job_id = "test"}, SecurityMode::kTls));
   }
   std::size_t connections = 0;
   for (const SocketAddress& target : targets) {
@@ -106,7 +95,7 @@ TEST_P(UnauthenticatedPeers, DoNotAffectTheJob) {
     // All ranks are connected once any of them gets here.
     if (rank.rank() == 0) {
       prober = std::jthread([&] {
-        ProbeAllListeners(GetParam().security_mode);
+        ProbeAllListeners();
         done = true;
       });
     }

@@ -21,7 +21,7 @@ JobGroupOptions OptionsOf(const StoreJob& job, int rank, const HostLayout& layou
           .local_size = layout.size_of(layout.host_of(rank)),
           .store = job.address().ToString(),
           .credentials = SampleCredentials(),
-          .control = SecurityMode::kMac,
+          .control = SecurityMode::kTls,
           .data = SecurityMode::kChecksum,
           .backend = "tcp",
           .tunables = {.window_bytes = 4096u * static_cast<unsigned>(rank + 1), .tree_fan_out = 2},

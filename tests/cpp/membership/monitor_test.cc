@@ -134,7 +134,7 @@ TEST_F(RendezvousMonitorTest, QueryOfTheStoreDoesNotDisturbTheRendezvous) {
   };
   const auto find = [&] {
     return FindMissingAtStore(job.address().ToString(), 2, 3, SampleCredentials(),
-                              SecurityMode::kMac);
+                              SecurityMode::kTls);
   };
   std::future<bool> first = arrive(0), last = arrive(2);
   const TimePoint deadline = Now() + std::chrono::seconds(60);

@@ -33,7 +33,7 @@ std::jthread ServeOne(TcpListener& listener, const std::function<void(StoreStrea
     ASSERT_TRUE(socket && socket->valid());
     auto channel = Handshake::Run(std::move(*socket),
                                   {.role = Handshake::Role::kListener,
-                                   .security_mode = SecurityMode::kMac,
+                                   .security_mode = SecurityMode::kTls,
                                    .credentials = SampleCredentials(),
                                    .self = {}},
                                   In(seconds(20)));
@@ -66,7 +66,7 @@ TEST(StoreClient, ErrorReplyShortlyAfterTheDeadlineIsReceived) {
     EXPECT_TRUE(stream.Send(*reply).ok());
   });
   const auto store = ConnectToStore(listener->address().ToString(), 0, SampleCredentials(),
-                                    SecurityMode::kMac, In(seconds(20)));
+                                    SecurityMode::kTls, In(seconds(20)));
   ASSERT_TRUE(store) << store.error().ToString();
   const auto value = (*store)->Get("key", In(milliseconds(50)));
   ASSERT_FALSE(value);
@@ -79,7 +79,7 @@ TEST(StoreClient, KeepsItsConnectionToAnOverloadedStore) {
   const std::jthread server = ServeOne(
       *listener, [](StoreStream&) {}, kHandshakeTimeout + milliseconds(100));
   const auto store = ConnectToStore(listener->address().ToString(), 0, SampleCredentials(),
-                                    SecurityMode::kMac, In(seconds(20)));
+                                    SecurityMode::kTls, In(seconds(20)));
   EXPECT_TRUE(store) << store.error().ToString();
 }
 
@@ -92,7 +92,7 @@ TEST(StoreClient, SilentStoreTimesOut) {
     EXPECT_TRUE(AwaitSocket(stream.fd(), POLLIN, In(seconds(20))));
   });
   const auto store = ConnectToStore(listener->address().ToString(), 0, SampleCredentials(),
-                                    SecurityMode::kMac, In(seconds(20)));
+                                    SecurityMode::kTls, In(seconds(20)));
   ASSERT_TRUE(store) << store.error().ToString();
   const auto value = (*store)->Get("key", In(milliseconds(50)));
   ASSERT_FALSE(value);
@@ -114,7 +114,7 @@ TEST(StoreClient, WarnsOnceWhileWaitingForTheStore) {
   ASSERT_TRUE(address) << address.error().ToString();
 
   ::testing::internal::CaptureStderr();
-  const auto store = ConnectToStore(address->ToString(), 3, SampleCredentials(), SecurityMode::kMac,
+  const auto store = ConnectToStore(address->ToString(), 3, SampleCredentials(), SecurityMode::kTls,
                                     In(milliseconds(2600)));
   const std::string output = ::testing::internal::GetCapturedStderr();
   ASSERT_FALSE(store);

@@ -20,7 +20,7 @@ inline JobCredentials CredentialsOf(int attempt) {
 // Runs a store on the loopback interface and connects clients to it.
 class StoreJob {
  public:
-  explicit StoreJob(SecurityMode security_mode = SecurityMode::kMac)
+  explicit StoreJob(SecurityMode security_mode = SecurityMode::kTls)
       : security_mode_(security_mode) {
     Start(Loopback());
   }

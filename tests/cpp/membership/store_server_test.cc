@@ -24,9 +24,9 @@ class StoreTest : public ::testing::TestWithParam<SecurityMode> {
 };
 
 INSTANTIATE_TEST_SUITE_P(SecurityModes, StoreTest,
-                         ::testing::Values(SecurityMode::kMac, SecurityMode::kTls),
+                         ::testing::Values(SecurityMode::kChecksum, SecurityMode::kTls),
                          [](const auto& param) {
-                           return param.param == SecurityMode::kTls ? "Tls" : "Mac";
+                           return param.param == SecurityMode::kTls ? "Tls" : "Checksum";
                          });
 
 UniqueFd ConnectUnauthenticated(const SocketAddress& address) {
@@ -108,7 +108,7 @@ TEST_P(StoreTest, LaterAttemptStartsWithEmptyStateAndItsOwnSize) {
 // Rank 1 can never join, so rank 0 must not wait for its timeout.
 TEST_P(StoreTest, SecurityModeMismatchFailsTheRendezvous) {
   const SecurityMode other =
-      GetParam() == SecurityMode::kTls ? SecurityMode::kMac : SecurityMode::kTls;
+      GetParam() == SecurityMode::kTls ? SecurityMode::kChecksum : SecurityMode::kTls;
   const auto store = job_.Connect(0);
   ASSERT_NE(store, nullptr);
   std::jthread differs([&] {
@@ -125,7 +125,7 @@ TEST_P(StoreTest, SecurityModeMismatchFailsTheRendezvous) {
   const std::string& message = result.error().message();
   EXPECT_NE(message.find("rejected a process of this job: 127.0.0.1:"), std::string::npos)
       << message;
-  EXPECT_NE(message.find("set HORA_CONTROL_PLANE to the same value"), std::string::npos) << message;
+  EXPECT_NE(message.find("set HORA_DATA_PLANE to the same value"), std::string::npos) << message;
 }
 
 TEST_P(StoreTest, PublishedErrorFailsTheRendezvous) {
@@ -338,8 +338,8 @@ TEST(StoreServer, ConnectErrorNamesTheAddressOnce) {
   Result<TcpListener> listener = TcpListener::Open(Loopback());
   const SocketAddress address = listener->address();
   { const TcpListener closed = std::move(*listener); }
-  const auto store = ConnectToStore(address.ToString(), 0, SampleCredentials(), SecurityMode::kMac,
-                                    In(milliseconds(100)));
+  const auto store = ConnectToStore(address.ToString(), 0, SampleCredentials(),
+                                    SecurityMode::kChecksum, In(milliseconds(100)));
   ASSERT_FALSE(store);
   EXPECT_TRUE(store.error().message().starts_with("the store at " + address.ToString()))
       << store.error().message();

@@ -16,13 +16,13 @@ TEST(ConnectAuthenticated, RetriesAfterAHandshakeTimeout) {
   const TimePoint deadline = In(std::chrono::seconds(30));
   const std::jthread listener([&] {
     EXPECT_TRUE(
-        Handshake::Run(std::move(answered.second), ListenerOptions(SecurityMode::kMac), deadline));
+        Handshake::Run(std::move(answered.second), ListenerOptions(SecurityMode::kTls), deadline));
   });
   const auto dial = [&]() -> Result<UniqueFd> {
     return std::move(silent.first.valid() ? silent.first : answered.first);
   };
   const Result<Channel> channel =
-      ConnectAuthenticated(dial, DialerOptions(SecurityMode::kMac), deadline);
+      ConnectAuthenticated(dial, DialerOptions(SecurityMode::kTls), deadline);
   EXPECT_TRUE(channel) << channel.error().ToString();
 }
 
@@ -35,12 +35,12 @@ TEST(ConnectAuthenticated, RetriesIfTheListenerHasDroppedASlowDialer) {
     std::this_thread::sleep_for(std::chrono::seconds(1));  // the duration of a slow handshake
     dropped.second = UniqueFd();
     EXPECT_TRUE(
-        Handshake::Run(std::move(answered.second), ListenerOptions(SecurityMode::kMac), deadline));
+        Handshake::Run(std::move(answered.second), ListenerOptions(SecurityMode::kTls), deadline));
   });
   const auto dial = [&]() -> Result<UniqueFd> {
     return std::move(dropped.first.valid() ? dropped.first : answered.first);
   };
-  const Result<Channel> channel = ConnectAuthenticated(dial, DialerOptions(SecurityMode::kMac),
+  const Result<Channel> channel = ConnectAuthenticated(dial, DialerOptions(SecurityMode::kTls),
                                                        deadline, /*retry_for=*/Duration::zero());
   EXPECT_TRUE(channel) << channel.error().ToString();
 }

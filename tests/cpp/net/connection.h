@@ -80,15 +80,12 @@ inline std::string SecurityModeName(const testing::TestParamInfo<SecurityMode>& 
   switch (tested.param) {
     case SecurityMode::kTls:
       return "Tls";
-    case SecurityMode::kMac:
-      return "Mac";
     case SecurityMode::kChecksum:
       return "Checksum";
   }
   return "None";
 }
 
-inline const auto kAllSecurityModes =
-    testing::Values(SecurityMode::kTls, SecurityMode::kMac, SecurityMode::kChecksum);
+inline const auto kAllSecurityModes = testing::Values(SecurityMode::kTls, SecurityMode::kChecksum);
 
 }  // namespace hora

@@ -26,11 +26,8 @@ std::span<const std::byte> BytesOf(std::string_view text) { return std::as_bytes
 TEST(Crypto, HmacMatchesRfc4231) {
   SecretKey key;
   std::memcpy(key.bytes().data(), "Jefe", 4);
-  Authenticator authenticator = Authenticator::Open(key).value();
-  const std::vector parts{BytesOf("what do ya want "), BytesOf("for nothing?")};
-  const std::string expected = "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";
-  EXPECT_EQ(Hex(authenticator.Sign(parts).value()), expected);
-  EXPECT_EQ(Hex(authenticator.Sign(parts).value()), expected) << "the authenticator is reusable";
+  EXPECT_EQ(Hex(Hmac(key.bytes(), BytesOf("what do ya want for nothing?")).value()),
+            "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843");
 }
 
 // RFC 5869, test case 1; its first 32 bytes.

@@ -225,7 +225,7 @@ void WriteFrame(Channel& channel, const TransportFrame& frame, const Bytes& payl
 INSTANTIATE_TEST_SUITE_P(
     Settings, TcpTransportTest,
     ::testing::Values(Setting{"Tls", SecurityMode::kTls, SecurityMode::kTls},
-                      Setting{"MacAndChecksum", SecurityMode::kMac, SecurityMode::kChecksum},
+                      Setting{"TlsAndChecksum", SecurityMode::kTls, SecurityMode::kChecksum},
                       Setting{"SharedMemory", SecurityMode::kTls, SecurityMode::kChecksum, true},
                       Setting{"Wide", SecurityMode::kTls, SecurityMode::kTls, false, true}),
     [](const auto& tested) { return std::string(tested.param.name); });
@@ -618,7 +618,7 @@ class TcpTransportDialTest : public TcpTransportTest {
 
 INSTANTIATE_TEST_SUITE_P(Settings, TcpTransportDialTest,
                          ::testing::Values(Setting{"Tls", SecurityMode::kTls, SecurityMode::kTls},
-                                           Setting{"MacAndChecksum", SecurityMode::kMac,
+                                           Setting{"TlsAndChecksum", SecurityMode::kTls,
                                                    SecurityMode::kChecksum}),
                          [](const auto& tested) { return std::string(tested.param.name); });
 

@@ -18,7 +18,7 @@ inline std::vector<std::shared_ptr<TcpTransport>> LoopbackTransports(
     transports.push_back(TcpTransport::Listen({.rank = rank,
                                                .bind = {Loopback()},
                                                .credentials = SampleCredentials(),
-                                               .control = SecurityMode::kMac,
+                                               .control = SecurityMode::kTls,
                                                .data = data,
                                                .heartbeat = heartbeat})
                              .value());

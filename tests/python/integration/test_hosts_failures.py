@@ -294,15 +294,6 @@ def test_setting_mismatch_between_hosts_is_named(two, start, tmp_path, name, our
         assert name in message, f"rank {rank}: {message}"
 
 
-def test_control_plane_mismatch_is_named(two, start, tmp_path):
-    """The store rejects the host and reports that to the ranks that wait for it."""
-    found = fail_to_start(two, start, tmp_path, "h2", "HORA_CONTROL_PLANE", "mac")
-    assert set(found) == set(range(RANKS)), found
-    for rank, message in found.items():
-        assert "HORA_CONTROL_PLANE" in message, f"rank {rank}: {message}"
-        assert rank > 1 or "10.77.0.2:" in message, f"rank {rank}: {message}"
-
-
 @pytest.mark.parametrize(("backend", "plane"), [("mpi", "tls"), ("flat-mpi", "auth")])
 def test_data_plane_that_the_backend_lacks_is_rejected(two, start, tmp_path, backend, plane):
     settings = ("*", "HORA_BACKEND", backend, "h2", "HORA_DATA_PLANE", plane)

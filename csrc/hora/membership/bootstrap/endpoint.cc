@@ -7,7 +7,6 @@
 #include <utility>
 #include <vector>
 
-#include "hora/base/environment.h"
 #include "hora/base/format.h"
 #include "hora/membership/job_group.h"
 #include "hora/membership/local/host_group.h"
@@ -27,17 +26,10 @@ std::vector<HostedStore*>& HostedStores() {
   return *stores;
 }
 
-// Reads only HORA_CONTROL_PLANE if the configuration is invalid, which may be the reported error.
-SecurityMode ControlModeFromEnvironment() {
-  if (const Result<Config> config = Config::FromEnvironment()) return ControlSecurityMode(*config);
-  return EnvironmentVariable("HORA_CONTROL_PLANE") == "mac" ? SecurityMode::kMac
-                                                            : SecurityMode::kTls;
-}
-
 }  // namespace
 
 SecurityMode ControlSecurityMode(const Config& config) {
-  return config.network.control_plane == "tls" ? SecurityMode::kTls : SecurityMode::kMac;
+  return config.network.control_plane == "auth" ? SecurityMode::kChecksum : SecurityMode::kTls;
 }
 
 Result<std::unique_ptr<HostedStore>> HostedStore::Start(
@@ -87,8 +79,8 @@ void BroadcastInitError(const Endpoint& endpoint, int rank, const Status& error)
   const TimePoint deadline = Now() + kBroadcastTimeout;
   if (!endpoint.store.empty()) {
     // If the store is unreachable, no rank is waiting there.
-    (void)PublishErrorToStore(endpoint.store, rank, endpoint.credentials,
-                              ControlModeFromEnvironment(), error, deadline);
+    (void)PublishErrorToStore(endpoint.store, rank, endpoint.credentials, SecurityMode::kTls, error,
+                              deadline);
   } else if (!endpoint.rendezvous.empty()) {
     (void)PublishErrorToHostGroup(endpoint.rendezvous, endpoint.credentials.key, error, deadline);
   }

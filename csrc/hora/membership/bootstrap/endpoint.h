@@ -13,11 +13,12 @@
 
 namespace hora::bootstrap {
 
-// Returns the security mode of control-plane connections.
+// Returns the security mode of control-plane connections. Both values of HORA_CONTROL_PLANE select
+// TLS. A simulation, which cannot run TLS, sets control_plane to "auth"; the variable rejects that.
 SecurityMode ControlSecurityMode(const Config& config);
 
-// Owns a store server with the security mode that this process's variables select. A forked child
-// closes its copies of the sockets and leaves the parent's server running.
+// Owns a store server. A forked child closes its copies of the sockets and leaves the parent's
+// server running.
 class HostedStore {
  public:
   // Also listens on the other addresses of `interfaces`; see OtherAddresses.

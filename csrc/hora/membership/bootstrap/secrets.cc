@@ -72,11 +72,7 @@ std::optional<JobKey> KeyFromHex(std::string_view hex) {
 }
 
 Result<std::string> Fingerprint(const JobKey& key, std::string_view purpose) {
-  SecretKey secret;
-  std::ranges::copy(key.bytes(), secret.bytes().begin());
-  Result<Authenticator> authenticator = Authenticator::Open(secret);
-  if (!authenticator) return Fail(authenticator.error());
-  const Result<Digest> digest = authenticator->Sign(std::array{std::as_bytes(std::span(purpose))});
+  const Result<Digest> digest = Hmac(key.bytes(), std::as_bytes(std::span(purpose)));
   if (!digest) return Fail(digest.error());
   return ToHex(std::span(*digest).first(8));
 }

@@ -15,7 +15,6 @@ namespace hora {
 // How data is protected after the handshake. Every mode authenticates both ends.
 enum class SecurityMode : std::uint8_t {
   kTls = 1,       // TLS 1.3 with a pre-shared key: encrypted and authenticated
-  kMac = 2,       // numbered records with HMAC-SHA-256: authenticated, not encrypted
   kChecksum = 3,  // records with CRC-32C: detects accidental corruption only
 };
 

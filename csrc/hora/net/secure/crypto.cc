@@ -3,6 +3,7 @@
 #include <openssl/core_names.h>
 #include <openssl/crypto.h>
 #include <openssl/err.h>
+#include <openssl/evp.h>
 #include <openssl/kdf.h>
 #include <openssl/params.h>
 #include <openssl/rand.h>
@@ -44,31 +45,14 @@ SecretKey& SecretKey::operator=(SecretKey&& other) noexcept {
 
 SecretKey::~SecretKey() { OPENSSL_cleanse(bytes_.data(), bytes_.size()); }
 
-Result<Authenticator> Authenticator::Open(const SecretKey& key) {
-  EVP_MAC* const method = EVP_MAC_fetch(nullptr, "HMAC", nullptr);
-  if (method == nullptr) return Fail(CryptoFailed("HMAC"));
-  Authenticator result(EVP_MAC_CTX_new(method));
-  EVP_MAC_free(method);
-  const OSSL_PARAM parameters[] = {TextParameter(OSSL_MAC_PARAM_DIGEST, "SHA256"),
-                                   OSSL_PARAM_construct_end()};
-  if (result.context_ == nullptr || EVP_MAC_init(result.context_.get(), Raw(key.bytes().data()),
-                                                 key.bytes().size(), parameters) != 1) {
-    return Fail(CryptoFailed("HMAC-SHA-256"));
-  }
-  return result;
-}
-
-Result<Digest> Authenticator::Sign(std::span<const std::span<const std::byte>> parts) {
+Result<Digest> Hmac(std::span<const std::byte> key, std::span<const std::byte> message) {
   Digest digest;
   std::size_t written = 0;
-  // A null key restarts the computation with the current key.
-  bool ok = EVP_MAC_init(context_.get(), nullptr, 0, nullptr) == 1;
-  for (const auto part : parts) {
-    ok = ok && EVP_MAC_update(context_.get(), Raw(part.data()), part.size()) == 1;
+  if (EVP_Q_mac(nullptr, "HMAC", nullptr, "SHA256", nullptr, key.data(), key.size(),
+                Raw(message.data()), message.size(), Raw(digest.data()), digest.size(),
+                &written) == nullptr) {
+    return Fail(CryptoFailed("HMAC-SHA-256"));
   }
-  ok = ok && EVP_MAC_final(context_.get(), Raw(digest.data()), &written, digest.size()) == 1 &&
-       written == digest.size();
-  if (!ok) return Fail(CryptoFailed("HMAC-SHA-256"));
   return digest;
 }
 

@@ -1,11 +1,8 @@
 // Wrappers for the OpenSSL primitives that the handshake uses.
 #pragma once
 
-#include <openssl/evp.h>
-
 #include <array>
 #include <cstddef>
-#include <memory>
 #include <span>
 #include <string_view>
 
@@ -31,22 +28,8 @@ class SecretKey {
   std::array<std::byte, 32> bytes_{};
 };
 
-// Computes HMAC-SHA-256 with a fixed key. Not thread-safe. OpenSSL failures are kInternal.
-class Authenticator {
- public:
-  static Result<Authenticator> Open(const SecretKey& key);
-  // Returns the HMAC of the concatenation of `parts`.
-  Result<Digest> Sign(std::span<const std::span<const std::byte>> parts);
-
- private:
-  struct Free {
-    void operator()(EVP_MAC_CTX* context) const { EVP_MAC_CTX_free(context); }
-  };
-  explicit Authenticator(EVP_MAC_CTX* context) : context_(context) {}
-
-  std::unique_ptr<EVP_MAC_CTX, Free> context_;
-};
-
+// HMAC-SHA-256 (RFC 2104). Thread-safe. OpenSSL failures are kInternal.
+Result<Digest> Hmac(std::span<const std::byte> key, std::span<const std::byte> message);
 // HKDF-SHA-256 (RFC 5869), extract and expand. `salt` must not be empty. Thread-safe.
 Result<SecretKey> DeriveKey(std::span<const std::byte> secret, std::span<const std::byte> salt,
                             std::string_view label);

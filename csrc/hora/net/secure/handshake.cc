@@ -64,9 +64,8 @@ class Handshake::State {
   Status QueueProof();
   Status HandleProof();
   Result<Digest> ComputeProof(Role role, const PeerInfoBytes& peer_info);
-  Status MakeRecords();
-  Result<SecretKey> Derive(std::string_view channel_id) const {
-    return DeriveKey(options_.credentials.key.bytes(), transcript_, channel_id);
+  Result<SecretKey> Derive(std::string_view label) const {
+    return DeriveKey(options_.credentials.key.bytes(), transcript_, label);
   }
 
   UniqueFd socket_;  // outlives records_
@@ -223,11 +222,10 @@ Status Handshake::State::FinishTls() {
 Result<Digest> Handshake::State::ComputeProof(Role role, const PeerInfoBytes& peer_info) {
   const Result<SecretKey> key = Derive("hora proof");
   if (!key) return Fail(key.error());
-  Result<Authenticator> authenticator = Authenticator::Open(*key);
-  if (!authenticator) return Fail(authenticator.error());
-  const std::array<std::span<const std::byte>, 2> parts{std::as_bytes(std::span(RoleLabel(role))),
-                                                        peer_info};
-  return authenticator->Sign(parts);
+  const auto label = std::as_bytes(std::span(RoleLabel(role)));
+  std::vector<std::byte> message(label.begin(), label.end());
+  message.insert(message.end(), peer_info.begin(), peer_info.end());
+  return Hmac(key->bytes(), message);
 }
 
 Status Handshake::State::QueueProof() {
@@ -265,23 +263,7 @@ Status Handshake::State::HandleProof() {
     if (Status status = QueueProof(); !status.ok()) return status;
   }
   step_ = Step::kFinalFlush;
-  return is_tls() ? Status::Ok() : MakeRecords();
-}
-
-Status Handshake::State::MakeRecords() {
-  if (options_.security_mode == SecurityMode::kChecksum) {
-    records_ = MakeChecksumRecords();
-    return Status::Ok();
-  }
-  Result<SecretKey> to_listener = Derive("hora records to the listener");
-  if (!to_listener) return std::move(to_listener.error());
-  Result<SecretKey> to_dialer = Derive("hora records to the dialler");  // the label is wire format
-  if (!to_dialer) return std::move(to_dialer.error());
-  RecordKeys keys{.send = std::move(is_dialer() ? *to_listener : *to_dialer),
-                  .receive = std::move(is_dialer() ? *to_dialer : *to_listener)};
-  Result<std::unique_ptr<Channel::Records>> records = MakeMacRecords(keys);
-  if (!records) return std::move(records.error());
-  records_ = std::move(*records);
+  if (!is_tls()) records_ = MakeChecksumRecords();
   return Status::Ok();
 }
 

@@ -13,7 +13,7 @@
 
 namespace hora {
 
-inline constexpr std::uint32_t kNetworkVersion = 7;
+inline constexpr std::uint32_t kNetworkVersion = 8;
 // The time in which a new connection must send its hello.
 inline constexpr Duration kHandshakeTimeout = std::chrono::seconds(2);
 
@@ -46,8 +46,8 @@ struct PeerInfo {
 // Each end first sends a fixed-size hello (see hello.h) and reads nothing before the peer's hello.
 // Received lengths are untrusted until the peer has proved that it has the job key. With kTls, the
 // ends then run TLS 1.3 with an external pre-shared key derived from the job key. Otherwise each
-// end sends an HMAC-SHA-256 of both hellos, its role and the PeerInfo, and derives one key per
-// direction from the transcript (HKDF, RFC 5869). Both ends must request the same security mode.
+// end sends an HMAC-SHA-256 of both hellos, its role and the PeerInfo. Keys are derived from the
+// transcript (HKDF, RFC 5869). Both ends must request the same security mode.
 //
 // Owns the socket until Take. Not thread-safe. Only Run blocks.
 class Handshake {

@@ -25,10 +25,7 @@ Result<std::array<std::byte, kTagBytes>> TagOf(const HelloBytes& hello, const Jo
   const Result<SecretKey> tag_key =
       DeriveKey(key.bytes(), std::as_bytes(std::span(kMagic)), "hora hello");
   if (!tag_key) return Fail(tag_key.error());
-  Result<Authenticator> authenticator = Authenticator::Open(*tag_key);
-  if (!authenticator) return Fail(authenticator.error());
-  const std::array<std::span<const std::byte>, 1> parts{std::span(hello).first(kTagAt)};
-  const Result<Digest> digest = authenticator->Sign(parts);
+  const Result<Digest> digest = Hmac(tag_key->bytes(), std::span(hello).first(kTagAt));
   if (!digest) return Fail(digest.error());
   std::array<std::byte, kTagBytes> tag;
   std::copy_n(digest->begin(), tag.size(), tag.begin());
@@ -66,8 +63,6 @@ std::string_view ToString(SecurityMode security_mode) {
   switch (security_mode) {
     case SecurityMode::kTls:
       return "tls";
-    case SecurityMode::kMac:
-      return "mac";
     case SecurityMode::kChecksum:
       return "auth";
   }
@@ -128,15 +123,10 @@ Result<NetworkHello> CheckHello(const HelloBytes& received, const NetworkHello& 
         Status(StatusCode::kPeerFailed, "the peer sent a reflected hello (same role or nonce)"));
   }
   if (hello.security_mode != local.security_mode) {
-    // Only the data plane uses kChecksum, and only the control plane uses kMac.
-    const bool is_data_plane = hello.security_mode == SecurityMode::kChecksum ||
-                               local.security_mode == SecurityMode::kChecksum;
     return Fail(Error(StatusCode::kInvalidArgument,
-                      "security mode mismatch: the peer uses '{}', this process '{}'; set {} to "
-                      "the same value on "
-                      "every host",
-                      ToString(hello.security_mode), ToString(local.security_mode),
-                      is_data_plane ? "HORA_DATA_PLANE" : "HORA_CONTROL_PLANE"));
+                      "security mode mismatch: the peer uses '{}', this process '{}'; set "
+                      "HORA_DATA_PLANE to the same value on every host",
+                      ToString(hello.security_mode), ToString(local.security_mode)));
   }
   return hello;
 }

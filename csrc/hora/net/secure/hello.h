@@ -48,6 +48,6 @@ using PeerInfoBytes = std::array<std::byte, kPeerInfoBytes>;
 PeerInfoBytes EncodePeerInfo(const PeerInfo& peer_info);
 Result<PeerInfo> DecodePeerInfo(const PeerInfoBytes& bytes);
 
-std::string_view ToString(SecurityMode security_mode);  // a HORA_DATA_PLANE value, or "mac"
+std::string_view ToString(SecurityMode security_mode);  // a HORA_DATA_PLANE value
 
 }  // namespace hora

@@ -6,7 +6,6 @@
 
 #include "hora/base/result.h"
 #include "hora/net/secure/channel.h"
-#include "hora/net/secure/crypto.h"
 
 namespace hora {
 
@@ -31,13 +30,6 @@ class Channel::Records {
   std::atomic<bool> aborted_{false};
 };
 
-// One key per direction, named from the local end's point of view.
-struct RecordKeys {
-  SecretKey send;
-  SecretKey receive;
-};
-
-Result<std::unique_ptr<Channel::Records>> MakeMacRecords(const RecordKeys& keys);
 std::unique_ptr<Channel::Records> MakeChecksumRecords();
 
 }  // namespace hora

@@ -9,6 +9,7 @@
 #include <memory>
 #include <mutex>
 
+#include "hora/net/secure/crypto.h"
 #include "hora/net/secure/handshake.h"
 #include "hora/net/secure/records.h"
 #include "hora/net/socket/fixed_buffer.h"

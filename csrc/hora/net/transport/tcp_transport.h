@@ -23,8 +23,8 @@ struct TcpTransportOptions {
   int rank = 0;
   std::vector<SocketAddress> bind;  // one address per interface, with port 0
   JobCredentials credentials;
-  SecurityMode control = SecurityMode::kTls;  // or kMac
-  SecurityMode data = SecurityMode::kTls;     // or kChecksum
+  SecurityMode control = SecurityMode::kTls;
+  SecurityMode data = SecurityMode::kTls;
   // A peer is silent if it is watched and sends nothing, or if its host acknowledges no data.
   Duration silence_warning = std::chrono::seconds(3);
   Duration heartbeat = Duration::max();  // a peer fails after this much silence

@@ -78,8 +78,8 @@ NETWORK = (
             "security of tensor data between hosts: tls encrypts it; auth authenticates each "
             "connection, then sends plaintext with checksums (default: tls)", "MODE"),
     Setting(("--control-plane",), "HORA_CONTROL_PLANE",
-            "security of negotiation messages and heartbeats: tls encrypts them; mac only "
-            "authenticates them", "MODE"),
+            "security of negotiation messages and heartbeats: tls encrypts them; mac is an "
+            "alias of tls", "MODE"),
     Setting(("--network-interfaces", "--network-interface"), "HORA_NETWORK_INTERFACES",
             "interfaces or networks to listen on, as in eth0,10.0.0.0/8; each host uses every one "
             "that is up (default: the route to the other hosts)", "LIST"),
