@@ -20,21 +20,19 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricAllocator::Allocate(
   if (bytes == 0) return nullptr;
 
   // All ranks check the capacity before any rank commits memory.
-  status = heap_ == nullptr ? CreateHeap() : Status::Ok();
-  if (status.ok()) status = heap_->CheckCapacity(bytes);
-  status = AllgatherStatus(*set_, name + ".room", status, timeout_);
-  std::shared_ptr<SymmetricMemory> region;
+  if (heap_ == nullptr)
+    heap_ = std::make_shared<SymmetricHeap>(set_->id(), set_->rank(), set_->size());
+  const auto directory = host_->regions();
+  const auto region = directory ? heap_->Map(**directory, count_, bytes) : Fail(directory.error());
+  status = AllgatherStatus(*set_, name + ".room", region ? Status::Ok() : region.error(), timeout_);
   if (status.ok()) {
-    Result<std::shared_ptr<SymmetricMemory>> mapped = heap_->Map(bytes);
-    if (mapped) region = std::move(*mapped);
-    const Status allocated = mapped ? region->AllocateSlice() : mapped.error();
-    status = AllgatherStatus(*set_, name + ".made", allocated, timeout_);
+    status = AllgatherStatus(*set_, name + ".made", (*region)->AllocateSlice(), timeout_);
   }
   if (!status.ok()) {
     return Fail(Error(status, "symmetric memory of {} on each of {} ranks: {}", description,
                       set_->size(), status.message()));
   }
-  region->MapPeerSlices();
+  (*region)->MapPeerSlices();
   if (!announced_) {
     TensorEntry barrier = set_->PrepareSymmetricMemory(heap_);
     const auto handle = std::make_shared<Handle>(barrier.request.name);
@@ -64,14 +62,6 @@ Status SymmetricAllocator::CheckSameRequest(const std::string& name, std::size_t
                                         "ranks ask for different symmetric memory: {}. Every rank "
                                         "must make the same allocations in the same order",
                                         details));
-}
-
-Status SymmetricAllocator::CreateHeap() {
-  Result<std::shared_ptr<SymmetricHeap>> heap =
-      SymmetricHeap::Create(host_->fd(), set_->id(), set_->rank(), set_->size());
-  if (!heap) return heap.error();
-  heap_ = std::move(*heap);
-  return Status::Ok();
 }
 
 }  // namespace hora

@@ -31,7 +31,6 @@ class SymmetricAllocator {
 
  private:
   Status CheckSameRequest(const std::string& name, std::size_t bytes, std::string_view description);
-  Status CreateHeap();
 
   const std::shared_ptr<Board> host_;
   const std::shared_ptr<ProcessSet> set_;

@@ -88,17 +88,22 @@ HostMemory::HostMemory(std::shared_ptr<SharedRegion> region, std::size_t offset,
 
 Result<std::shared_ptr<HostMemory>> HostMemory::Open(const RegionDirectory& directory,
                                                      std::uint64_t key, std::size_t bytes,
-                                                     int members) {
-  const std::size_t alignment = bytes < kHugePage ? BasePageSize() : kHugePage;
+                                                     int members,
+                                                     RegionDirectory::Contents contents) {
+  const std::size_t alignment = PageFor(bytes);
   const std::size_t rounded = RoundUp(bytes, alignment);
-  Result<std::shared_ptr<SharedRegion>> region = directory.Open(
-      key, rounded + alignment - BasePageSize(), members, RegionDirectory::Contents::kAny);
+  Result<std::shared_ptr<SharedRegion>> region =
+      directory.Open(key, rounded + alignment - BasePageSize(), members, contents);
   if (!region) return Fail(std::move(region.error()));
   const std::size_t offset = RoundUp((*region)->offset(), alignment);
   Result<Segment> segment = Segment::MapPart((*region)->fd(), offset, bytes);
   if (!segment) return Fail(std::move(segment.error()));
   return std::shared_ptr<HostMemory>(
       new HostMemory(std::move(*region), offset, std::move(*segment)));
+}
+
+std::size_t HostMemory::PageFor(std::size_t bytes) {
+  return bytes < kHugePage ? BasePageSize() : kHugePage;
 }
 
 // Only a page fault follows the mapping's request for huge pages, so it precedes fallocate.

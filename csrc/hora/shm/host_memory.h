@@ -16,10 +16,12 @@ namespace hora {
 // the memory, even if a forked child still maps it. Thread-safe.
 class HostMemory {
  public:
-  // See RegionDirectory::Open. Allocates no pages. The initial contents are undefined.
-  static Result<std::shared_ptr<HostMemory>> Open(const RegionDirectory& directory,
-                                                  std::uint64_t key, std::size_t bytes,
-                                                  int members);
+  // See RegionDirectory::Open. Allocates no pages.
+  static Result<std::shared_ptr<HostMemory>> Open(
+      const RegionDirectory& directory, std::uint64_t key, std::size_t bytes, int members,
+      RegionDirectory::Contents contents = RegionDirectory::Contents::kAny);
+  // Returns the size of the pages that suit `bytes` of memory: huge pages, or base pages.
+  static std::size_t PageFor(std::size_t bytes);
 
   std::span<std::byte> bytes() const { return segment_.bytes(); }
   // Allocates the pages of one of `parts` equal parts, on the caller's NUMA node. Returns kResource

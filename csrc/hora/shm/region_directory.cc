@@ -18,6 +18,8 @@ namespace {
 
 constexpr std::size_t kRegionBuckets = 509;  // a prime, because keys need not be hashes
 constexpr std::int32_t kVacantRange = -1;
+static_assert(RegionDirectory::kMaxRegionBytes < INT64_MAX / 2 / RegionDirectory::kMaxRegions,
+              "the ranges of all regions fit into a file");
 
 std::size_t WholePages(std::size_t bytes) {
   return RoundUp(bytes, static_cast<std::size_t>(sysconf(_SC_PAGESIZE)));
@@ -109,7 +111,7 @@ RegionDirectory::Table& RegionDirectory::table() const {
 
 Result<std::shared_ptr<SharedRegion>> RegionDirectory::Open(std::uint64_t key, std::size_t bytes,
                                                             int members, Contents contents) const {
-  if (bytes == 0 || bytes > kEndOffset || members < 1) {
+  if (bytes == 0 || bytes > kMaxRegionBytes || members < 1) {
     return Fail(Error(StatusCode::kInvalidArgument,
                       "shared memory: invalid region of {} bytes for {} ranks", bytes, members));
   }
@@ -145,16 +147,17 @@ Result<int> RegionDirectory::FindOrInsert(std::uint64_t key, std::size_t bytes, 
     if (created == 0) {
       const std::uint64_t number = shared.used_entries.fetch_add(1) + 1;
       const std::uint64_t offset = first_offset_ + shared.used_bytes.fetch_add(WholePages(bytes));
-      if (number > kMaxRegions || offset > kResumeOffset - bytes) {
-        return Fail(Error(StatusCode::kResource,
-                          "shared memory: this job has used up its address space with {} groups "
-                          "and process sets. Reuse groups instead of creating them repeatedly",
-                          number - 1));
+      if (number > kMaxRegions) {
+        return Fail(
+            Error(StatusCode::kResource,
+                  "shared memory: this job has used up its address space with {} groups, process "
+                  "sets and symmetric tensors. Reuse them instead of creating them repeatedly",
+                  number - 1));
       }
       created = static_cast<std::int32_t>(number);
       Entry& entry = shared.entries[created];
       entry.key = key;
-      entry.offset = offset > kEndOffset - bytes ? kResumeOffset + offset : offset;
+      entry.offset = offset;
       entry.bytes = bytes;
       entry.members = members;
     }

@@ -46,9 +46,7 @@ class SharedRegion {
 class RegionDirectory : public std::enable_shared_from_this<RegionDirectory> {
  public:
   static constexpr int kMaxRegions = 1'000'000;  // over the life of the memfd
-  // Symmetric memory uses the offsets from kEndOffset to kResumeOffset. No region lies there.
-  static constexpr std::size_t kEndOffset = std::size_t{1} << 42;
-  static constexpr std::size_t kResumeOffset = std::size_t{1} << 62;
+  static constexpr std::size_t kMaxRegionBytes = std::size_t{1} << 42;
 
   // The initial contents of a region.
   enum class Contents : std::uint8_t {

@@ -19,9 +19,9 @@ class InPlacePlannerTest : public ::testing::Test {
   std::byte* At(std::size_t offset) const { return region_->slice().data() + offset; }
 
   const Segment segment_ = Segment::Create(4096).value();
-  const std::shared_ptr<SymmetricHeap> heap_ =
-      SymmetricHeap::Create(segment_.fd(), 0, 0, 1).value();
-  const std::shared_ptr<SymmetricMemory> region_ = heap_->Map(4096).value();
+  const std::shared_ptr<SymmetricHeap> heap_ = std::make_shared<SymmetricHeap>(0, 0, 1);
+  const std::shared_ptr<SymmetricMemory> region_ =
+      heap_->Map(*RegionDirectory::Attach(segment_.fd(), 64u << 10).value(), 1, 4096).value();
   InPlacePlanner in_place_planner_{heap_};
 };
 

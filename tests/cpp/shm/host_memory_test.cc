@@ -80,16 +80,5 @@ TEST_F(HostMemoryTest, InvalidRangesAreRejected) {
   EXPECT_FALSE(HostMapping::Create(memory, kOffset, kBytes + 1, Mode::kShared));
 }
 
-TEST_F(HostMemoryTest, RegionsContinueAfterTheOffsetsOfSymmetricMemory) {
-  const auto directory =
-      RegionDirectory::Attach(segment_.fd(), RegionDirectory::kEndOffset - (64u << 20)).value();
-  for (std::uint64_t key = 1; key <= 8; ++key) {
-    const auto region = directory->Open(key, kBytes, 1).value();
-    region->bytes().back() = std::byte{1};
-    EXPECT_TRUE(region->offset() + kBytes <= RegionDirectory::kEndOffset ||
-                region->offset() >= RegionDirectory::kResumeOffset);
-  }
-}
-
 }  // namespace
 }  // namespace hora

@@ -18,19 +18,23 @@ using Region = std::shared_ptr<SymmetricMemory>;
 // The heaps of all ranks of a set, over one memfd.
 class Ranks {
  public:
-  explicit Ranks(int size, int set = 0) {
+  explicit Ranks(int size) {
     for (int rank = 0; rank < size; ++rank) {
-      heaps.push_back(SymmetricHeap::Create(segment_.fd(), set, rank, size).value());
+      heaps.push_back(std::make_shared<SymmetricHeap>(0, rank, size));
     }
   }
 
   std::vector<Region> Allocate(std::size_t bytes) {
     std::vector<Region> regions;
-    for (const auto& heap : heaps) regions.push_back(heap->Map(bytes).value());
+    ++number_;
+    for (const auto& heap : heaps)
+      regions.push_back(heap->Map(directory(), number_, bytes).value());
     for (const Region& region : regions) EXPECT_TRUE(region->AllocateSlice().ok());
     for (const Region& region : regions) region->MapPeerSlices();
     return regions;
   }
+
+  const RegionDirectory& directory() const { return *directory_; }
 
   std::size_t UsedBytes() const {
     struct stat info {};
@@ -42,6 +46,9 @@ class Ranks {
 
  private:
   Segment segment_ = Segment::Create(4096).value();
+  std::shared_ptr<RegionDirectory> directory_ =
+      RegionDirectory::Attach(segment_.fd(), 64u << 10).value();
+  std::uint64_t number_ = 0;
 };
 
 std::byte* SliceOf(const SymmetricMemory& region, int rank) {
@@ -87,9 +94,9 @@ TEST(SymmetricMemory, IsFoundByAddressWhileItLives) {
   const SymmetricHeap& heap = *ranks.heaps[1];
   for (const auto& regions : all) {
     const std::span<std::byte> slice = regions[1]->slice();
-    EXPECT_EQ(heap.Find(slice.data(), slice.size()), regions[1].get());
-    EXPECT_EQ(heap.Find(slice.data() + 7, 1), regions[1].get());
-    EXPECT_EQ(heap.Find(slice.data() + slice.size() - 1, 1), regions[1].get());
+    EXPECT_EQ(heap.Find(slice.data(), slice.size()), regions[1]);
+    EXPECT_EQ(heap.Find(slice.data() + 7, 1), regions[1]);
+    EXPECT_EQ(heap.Find(slice.data() + slice.size() - 1, 1), regions[1]);
     EXPECT_EQ(heap.Find(slice.data() + 1, slice.size()), nullptr);
     EXPECT_EQ(heap.Find(slice.data() + slice.size(), 0), nullptr);
     EXPECT_EQ(heap.Find(SliceOf(*regions[1], 0), 1), nullptr) << "another rank's slice";
@@ -101,11 +108,12 @@ TEST(SymmetricMemory, IsFoundByAddressWhileItLives) {
   const std::byte* const gone = all[0][1]->slice().data();
   all[0].clear();
   EXPECT_EQ(heap.Find(gone, 1), nullptr);
-  EXPECT_EQ(heap.Find(all[1][1]->slice().data(), 1), all[1][1].get());
+  EXPECT_EQ(heap.Find(all[1][1]->slice().data(), 1), all[1][1]);
 }
 
 TEST(SymmetricMemory, LastReleaseFreesTheMemory) {
   Ranks ranks(2);
+  ranks.Allocate(1);  // the directory keeps its first page
   const std::size_t before = ranks.UsedBytes();
   for (int round = 0; round < 3; ++round) {
     std::vector<Region> regions = ranks.Allocate(1u << 20);
@@ -146,27 +154,27 @@ TEST(SymmetricMemory, ForkedChildExitFreesNothing) {
 }
 
 TEST(SymmetricMemory, ProcessSetsHaveSeparateMemory) {
-  const Segment segment = Segment::Create(4096).value();
-  const auto one = SymmetricHeap::Create(segment.fd(), 0, 0, 2).value();
-  const auto other = SymmetricHeap::Create(segment.fd(), 7, 1, 2).value();
-  const Region first = one->Map(100).value();
-  const Region second = other->Map(100).value();
+  const Ranks ranks(0);
+  SymmetricHeap one(0, 0, 2), other(7, 0, 2);
+  const Region first = one.Map(ranks.directory(), 1, 100).value();
+  const Region second = other.Map(ranks.directory(), 1, 100).value();
   ASSERT_TRUE(first->AllocateSlice().ok());
   ASSERT_TRUE(second->AllocateSlice().ok());
   first->slice()[0] = std::byte{1};
   EXPECT_EQ(second->slice()[0], std::byte{0});
-  EXPECT_EQ(other->Find(first->slice().data(), 1), nullptr);
+  EXPECT_EQ(other.Find(first->slice().data(), 1), nullptr);
 }
 
 TEST(SymmetricMemory, OversizedRegionFailsBeforeAllocating) {
   Ranks ranks(2);
   const std::size_t before = ranks.UsedBytes();
   for (const std::size_t bytes : {std::size_t{1} << 40, std::size_t{1} << 50, ~std::size_t{0}}) {
-    const Status status = ranks.heaps[0]->CheckCapacity(bytes);
-    EXPECT_EQ(status.code(), StatusCode::kResource) << status.ToString();
+    const auto region = ranks.heaps[0]->Map(ranks.directory(), 1, bytes);
+    ASSERT_FALSE(region);
+    EXPECT_EQ(region.error().code(), StatusCode::kResource) << region.error().ToString();
   }
-  EXPECT_TRUE(ranks.heaps[0]->CheckCapacity(1u << 20).ok());
   EXPECT_EQ(ranks.UsedBytes(), before);
+  EXPECT_TRUE(ranks.heaps[0]->Map(ranks.directory(), 1, 1u << 20));
 }
 
 }  // namespace

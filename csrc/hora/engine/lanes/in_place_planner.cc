@@ -29,7 +29,7 @@ bool InPlacePlanner::TryAdd(std::size_t member, const MemberBuffers& buffers) {
   std::byte* const data = buffers.input.data;
   const std::size_t bytes = buffers.input.nbytes();
   if (bytes == 0 || buffers.output.data != data) return false;
-  const SymmetricMemory* const region = heap_->Find(data, bytes);
+  const std::shared_ptr<const SymmetricMemory> region = heap_->Find(data, bytes);
   if (region == nullptr) return false;
   const auto offset = static_cast<std::size_t>(data - region->slice().data());
   if (offset % SizeOf(buffers.input.dtype) != 0) return false;
