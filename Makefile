@@ -43,11 +43,11 @@ ROWS ?=
 # An interpreter with the earlier version that `make bench` compares with. Empty means build it.
 REFERENCE_PYTHON ?=
 # The C++ tests that `make test` omits: most tests on three or more ranks, and the longest tests.
-MANY_RANKS := (Conformance|GlooPlugin)[.].*/[3-9]|Layouts[.]Conforms/. ([3-9]|2, 2|1, 3|1, 1, 1)|MpiLaunch.*4|UnevenHosts|1024Hosts|NearlyEmptyHost
+MANY_RANKS := (Conformance|GlooPlugin)[.].*/[3-9]|Layouts[.]Conforms/. ([3-9]|2, 2|1, 3)|MpiLaunch.*4|UnevenHosts|1024Hosts|NearlyEmptyHost
 LONGEST := Stress|Simulation[.](AbortOutlives|JobSurvives|OnlyJoinedRanks|BoundedLinks)|Lockstep[.].*AtAnySize|UnauthenticatedPeers.*Andauth
 EXTENDED_CTESTS := $(MANY_RANKS)|$(LONGEST)
 # The conformance tests that HORA_SKIP_REPEATS=1 omits, because they also run on fewer ranks.
-REPEATED_CTESTS := (Tcp|Staged)Conformance[.].*/[4-9]|Layouts[.]Conforms/. ([3-9]|1, 3|1, 1, 1, 1)|MpiLaunch.*4|UnevenHosts
+REPEATED_CTESTS := (Tcp|Staged)Conformance[.].*/[4-9]|Layouts[.]Conforms/. ([3-9]|1, 3)|MpiLaunch.*4|UnevenHosts
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 

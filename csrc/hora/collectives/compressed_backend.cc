@@ -329,7 +329,7 @@ class CompressedBackend::Exchange {
   std::array<float, kChunkElements> decoded_;
 };
 
-CompressedBackend::CompressedBackend(std::unique_ptr<CollectiveBackend> backend, int rank,
+CompressedBackend::CompressedBackend(std::shared_ptr<CollectiveBackend> backend, int rank,
                                      bool inside_host, const std::vector<int>& racks)
     : backend_(std::move(backend)), rank_(rank), inside_host_(inside_host) {
   std::map<int, std::vector<int>> members;

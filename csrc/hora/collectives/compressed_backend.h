@@ -32,7 +32,7 @@ class CompressedBackend final : public CollectiveBackend {
  public:
   // `inside_host` means that the ranks share memory; calls are then compressed only if they set
   // Compression::inside_hosts. `racks` has the number of each rank's rack, or is empty.
-  CompressedBackend(std::unique_ptr<CollectiveBackend> backend, int rank, bool inside_host,
+  CompressedBackend(std::shared_ptr<CollectiveBackend> backend, int rank, bool inside_host,
                     const std::vector<int>& racks = {});
 
   std::string_view name() const override { return backend_->name(); }
@@ -53,7 +53,7 @@ class CompressedBackend final : public CollectiveBackend {
   int CollectorOf(int rank, int owner) const;
   bool Compresses(const CollectiveCall& call) const;
 
-  const std::unique_ptr<CollectiveBackend> backend_;
+  const std::shared_ptr<CollectiveBackend> backend_;
   const int rank_;
   const bool inside_host_;
   // Both are empty unless there are several racks, and one has several ranks.

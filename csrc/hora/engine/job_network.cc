@@ -122,7 +122,8 @@ std::string JobNetwork::FailureKey() const {
 // The algorithms reach the ranks of this host through the transport too.
 Status JobNetwork::ShareOutboxes() {
   const Board& board = *group_.host.board;
-  if (board.size() == 1 || plugin_ || config_.network.flat()) return Status::Ok();
+  const bool uses_transport = !plugin_ || plugin_->functions->uses_links != 0;
+  if (board.size() == 1 || !uses_transport || config_.network.flat()) return Status::Ok();
   const auto ranks = static_cast<std::size_t>(board.size());
   const auto directory = board.regions();
   if (!directory) return directory.error();

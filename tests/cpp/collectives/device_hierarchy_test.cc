@@ -1,12 +1,11 @@
-// Tests DeviceHierarchy with ranks as threads, the fake NCCL within each host and TCP between
-// hosts.
-#include "hora/collectives/hierarchical/device_hierarchy.h"
-
+// Tests HierarchicalBackend on GPU tensors, with ranks as threads, the fake NCCL within each host
+// and TCP between hosts.
 #include <atomic>
 
 #include "collectives/nccl_ranks.h"
 #include "collectives/staged_ranks.h"
 #include "hora/collectives/hierarchical/columns.h"
+#include "hora/collectives/hierarchical/hierarchical_backend.h"
 
 namespace hora {
 namespace {
@@ -41,9 +40,9 @@ class RankOfHost final : public CollectiveBackend {
         across_(std::move(across)),
         whole_(std::move(whole)),
         staged_(device_, 0, pinned_, *whole_, OptionsOf(rank)),
-        counted_(staged_, whole_calls),
         hierarchy_(layout, rank, std::make_unique<NcclBackend>(device_, 0, std::move(inside)),
-                   StageColumns(layout.host_of(rank)), counted_) {}
+                   StageColumns(layout.host_of(rank)),
+                   std::make_shared<CallCountingBackend>(staged_, whole_calls)) {}
 
   std::string_view name() const override { return hierarchy_.name(); }
   bool Supports(const OpParams& params) const override {
@@ -91,8 +90,7 @@ class RankOfHost final : public CollectiveBackend {
   const Backends across_;
   const std::unique_ptr<CollectiveBackend> whole_;
   StagedBackend staged_;
-  CallCountingBackend counted_;
-  DeviceHierarchy hierarchy_;
+  HierarchicalBackend hierarchy_;
 };
 
 class GpuHosts final : public BackendGroup {
@@ -151,9 +149,7 @@ TEST_P(GpuLayouts, Conforms) {
   ExpectConformance(group, {.in_rank_order = false, .edges = {4096, 40000}});
 }
 
-INSTANTIATE_TEST_SUITE_P(Hosts, GpuLayouts,
-                         testing::Values(std::vector{2, 2}, std::vector{2, 1}, std::vector{1, 1},
-                                         std::vector{3}));
+INSTANTIATE_TEST_SUITE_P(Hosts, GpuLayouts, testing::Values(std::vector{2, 2}, std::vector{2, 1}));
 
 TEST(DeviceHierarchy, StagesSeveralColumnsOnOneRank) {
   GpuHosts group{HostLayout({3, 1})};

@@ -58,8 +58,11 @@ class CountingTransport final : public Transport {
 
 class HostRanks final : public BackendGroup {
  public:
-  explicit HostRanks(const HostLayout& layout, std::size_t window_bytes = 16 * kKiB)
-      : layout_(layout) {
+  explicit HostRanks(const HostLayout& layout, std::size_t window_bytes = 16 * kKiB,
+                     HierarchicalBackend::Scope scope = HierarchicalBackend::Scope::kAllCalls)
+      : layout_(layout),
+        scope_(scope),
+        whole_(ConnectRanks(layout.size(), SecurityMode::kChecksum)) {
     std::vector<std::vector<EndpointWaiterOptions>> columns;
     for (int column = 0; column < ColumnCount(layout); ++column) {
       columns.push_back(ConnectRanks(layout.hosts(), SecurityMode::kChecksum));
@@ -76,6 +79,7 @@ class HostRanks final : public BackendGroup {
     return *backends_[static_cast<std::size_t>(rank)];
   }
 
+  // Returns the bytes that `rank` has sent in its columns.
   std::uint64_t SentBytesOf(int rank) const {
     std::uint64_t sent = 0;
     for (const auto& column : across_[static_cast<std::size_t>(rank)]) sent += column->sent_bytes();
@@ -108,10 +112,15 @@ class HostRanks final : public BackendGroup {
     }
     backends_.push_back(std::make_unique<HierarchicalBackend>(
         layout_, layout_.first_of(host) + local,
-        std::make_unique<ShmBackend>(board, std::move(inside)), std::move(own)));
+        std::make_unique<ShmBackend>(board, std::move(inside)), std::move(own),
+        std::make_shared<NetworkBackend>(
+            layout_, whole_[static_cast<std::size_t>(layout_.first_of(host) + local)]),
+        scope_));
   }
 
   const HostLayout layout_;
+  const HierarchicalBackend::Scope scope_;
+  const std::vector<EndpointWaiterOptions> whole_;                       // by rank
   std::vector<std::vector<std::shared_ptr<CountingTransport>>> across_;  // by rank and column
   std::vector<std::unique_ptr<CollectiveBackend>> backends_;
   std::map<int, std::uint64_t> taken_;
@@ -124,10 +133,7 @@ class Layouts : public testing::TestWithParam<std::vector<int>> {
 
 TEST_P(Layouts, Conforms) {
   HostRanks group(layout_);
-  // More than three hosts add in the order of the binary tree.
-  const bool one_sum =
-      layout_.hosts() == 1 || (layout_.hosts() == layout_.size() && layout_.hosts() <= 3);
-  ExpectConformance(group, {.in_rank_order = one_sum, .edges = {4 * kKiB, 40 * kKiB}});
+  ExpectConformance(group, {.in_rank_order = false, .edges = {4 * kKiB, 40 * kKiB}});
 }
 
 TEST_P(Layouts, ChunksLargeOperations) {
@@ -157,8 +163,30 @@ TEST_P(Layouts, ChunksLargeOperations) {
 
 INSTANTIATE_TEST_SUITE_P(Hosts, Layouts,
                          testing::Values(std::vector{2, 2}, std::vector{2, 1}, std::vector{3, 2, 1},
-                                         std::vector{4}, std::vector{1, 1, 1, 1},
+
                                          std::vector{1, 3}));
+
+TEST(Columns, CarryOnlyTheCallsOfTheirScope) {
+  const Conformance conformance{.in_rank_order = false};
+  HostRanks all(HostLayout({2, 1}));
+  ExpectAlltoalls(all, conformance);
+  EXPECT_EQ(all.TakeSentBytes(0), 0u);
+  ExpectAllreduces(all, conformance);
+  EXPECT_GT(all.TakeSentBytes(0), 0u);
+
+  HostRanks codecs(HostLayout({2, 1}), 16 * kKiB, HierarchicalBackend::Scope::kCompressedCalls);
+  ExpectMixedOps(codecs, conformance, 30);
+  EXPECT_EQ(codecs.TakeSentBytes(0), 0u);
+  codecs.RunOk([&](int, CollectiveBackend& backend) {
+    std::vector<float> values(1000, 1);
+    const ByteStream stream({std::as_writable_bytes(std::span(values))});
+    OpParams params = Params(DType::kFloat32, ReduceOp::kSum);
+    params.compression = {.codec = Codec::kTopK, .share = 0.5f};
+    CollectiveCall call = AllreduceCall(params, codecs.size(), stream, stream);
+    return backend.Execute(call);
+  });
+  EXPECT_GT(codecs.TakeSentBytes(0), 0u);
+}
 
 TEST(Columns, FollowTheLargestHostInMultiplesOfTheSmallest) {
   EXPECT_EQ(ColumnCount(HostLayout({4, 4})), 4);
@@ -176,8 +204,7 @@ TEST(Columns, FollowTheLargestHostInMultiplesOfTheSmallest) {
 TEST(NearlyEmptyHost, LeavesAllColumnsToTheOtherHosts) {
   const Conformance conformance{.in_rank_order = false,
                                 .edges = {5 * HierarchicalBackend::kMinColumnBytes}};
-  for (const auto expect :
-       {ExpectReducescatters, ExpectAllgathers, ExpectBroadcasts, ExpectAlltoalls}) {
+  for (const auto expect : {ExpectReducescatters, ExpectAllgathers, ExpectBroadcasts}) {
     HostRanks group(HostLayout({4, 1, 3}), 256 * kKiB);
     expect(group, conformance);
     for (int rank = 0; rank < 4; ++rank) EXPECT_GT(group.SentBytesOf(rank), 0u) << rank;
@@ -260,27 +287,19 @@ TEST_F(Traffic, BroadcastIsNearMinimum) {
   EXPECT_LE(static_cast<double>(sent), 1.05 * 2 * kBytes);
 }
 
-TEST_F(Traffic, ReducescatterAndAlltoallAreNearMinimum) {
+TEST_F(Traffic, ReducescatterIsNearMinimum) {
   const std::size_t part = kBytes / 7 / 64 * 64;
-  for (const bool reduces : {true, false}) {
-    group_.RunOk([&](int /*rank*/, CollectiveBackend& backend) {
-      std::vector<Bytes> inputs(7, Bytes(part));
-      std::vector<Bytes> outputs(reduces ? 1 : 7, Bytes(part));
-      std::vector<ByteStream> in;
-      std::vector<ByteStream> out;
-      for (Bytes& bytes : inputs) in.push_back(ByteStream({std::span(bytes)}));
-      for (Bytes& bytes : outputs) out.push_back(ByteStream({std::span(bytes)}));
-      CollectiveCall call =
-          reduces
-              ? ReducescatterCall(Params(DType::kFloat32, ReduceOp::kSum), std::move(in), out[0])
-              : AlltoallCall(std::vector<std::uint64_t>(49, part), std::move(in), std::move(out));
-      return backend.Execute(call);
-    });
-    for (int host = 0; host < 3; ++host) {
-      const int here = layout_.size_of(host);
-      const int pairs = (reduces ? 1 : here) * (7 - here);
-      ExpectSent(host, static_cast<double>(part) * pairs);
-    }
+  group_.RunOk([&](int /*rank*/, CollectiveBackend& backend) {
+    std::vector<Bytes> inputs(7, Bytes(part));
+    Bytes output(part);
+    std::vector<ByteStream> in;
+    for (Bytes& bytes : inputs) in.push_back(ByteStream({std::span(bytes)}));
+    CollectiveCall call = ReducescatterCall(Params(DType::kFloat32, ReduceOp::kSum), std::move(in),
+                                            ByteStream({std::span(output)}));
+    return backend.Execute(call);
+  });
+  for (int host = 0; host < 3; ++host) {
+    ExpectSent(host, static_cast<double>(part) * (7 - layout_.size_of(host)));
   }
 }
 

@@ -57,7 +57,7 @@ class PluginRanks final : public BackendGroup {
       options.abort_reason = [this] {
         return is_aborted_ ? Status(StatusCode::kPeerFailed, "rank 2 is lost") : Status();
       };
-      backend(options.rank).links()->Connect(options);
+      backend(options.rank).Connect(options);
     }
   }
 

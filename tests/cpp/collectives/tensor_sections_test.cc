@@ -54,6 +54,7 @@ class CodecHosts {
     const auto options_of = [](int rank) {
       return ShmLaneOptions{.rank = rank, .wait = {.spins = 0}};
     };
+    const std::shared_ptr<Board> whole = board_of(layout.size());
     std::vector<std::shared_ptr<Board>> columns;
     for (int column = 0; column < ColumnCount(layout); ++column) {
       columns.push_back(board_of(layout.hosts()));
@@ -69,7 +70,8 @@ class CodecHosts {
         }
         backends_.push_back(std::make_unique<HierarchicalBackend>(
             layout, layout.first_of(host) + local,
-            std::make_unique<ShmBackend>(board, options_of(local)), std::move(across)));
+            std::make_unique<ShmBackend>(board, options_of(local)), std::move(across),
+            std::make_shared<ShmBackend>(whole, options_of(layout.first_of(host) + local))));
         backends_.back()->Retune(tuning);
       }
     }

@@ -100,6 +100,10 @@ def check_array_collectives(count: int) -> None:
     root, whole = size - 3, count * size
     own, summed = values(rank, whole).numpy(), total(size, whole)
     check("allreduce", hora.allreduce(own, op=hora.Sum), summed)
+    odd = torch.full((count,), 2 * rank + 1)  # the mean of the first n odd numbers is n
+    check(
+        "integer average", hora.allreduce(odd.numpy(), op=hora.Average), torch.full_like(odd, size)
+    )
     check("broadcast", hora.broadcast(own, root), values(root, whole))
     check("reducescatter", hora.reducescatter(own, op=hora.Sum), summed.chunk(size)[rank])
     parts = [values(peer, count * (peer % 3)) for peer in range(size)]

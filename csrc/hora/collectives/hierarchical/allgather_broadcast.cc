@@ -54,7 +54,7 @@ Status HierarchicalBackend::Broadcast(CollectiveCall& call) {
   ByteStream& output = call.outputs[0];
   const int columns = ColumnsFor(total);
   const std::uint64_t steps =
-      CeilDivide(total, column_chunk_bytes_ * static_cast<std::uint64_t>(columns));
+      CeilDivide(total, ColumnChunkBytes(call) * static_cast<std::uint64_t>(columns));
   const EvenSplit split(total, steps);
   for (std::uint64_t step = 0; step < steps; ++step) {
     const ByteRange range = StepRange(split, step);

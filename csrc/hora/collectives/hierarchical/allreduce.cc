@@ -4,7 +4,6 @@
 
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/hierarchical/partition.h"
-#include "hora/collectives/single_rank.h"
 #include "hora/collectives/tensor_sections.h"
 
 namespace hora {
@@ -84,12 +83,11 @@ Status HierarchicalBackend::AllreduceStep(CollectiveCall& call, int columns,
 Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
   const std::uint64_t total = call.bytes_per_rank[0];
   if (total == 0) return Status::Ok();
-  if (NeedsExactReduction(call)) return ExactAllreduce(call);
   // The blocks of a codec follow the columns, so their number must not depend on the batch.
   const int columns = call.params.compression.is_on() ? columns_ : ColumnsFor(total);
   const auto width = static_cast<std::uint64_t>(columns);
   if (call.params.compression.is_on()) {
-    for (const SectionGroup& step : GroupSections(call, column_chunk_bytes_ * width)) {
+    for (const SectionGroup& step : GroupSections(call, ColumnChunkBytes(call) * width)) {
       const auto ranges_of = [&](int column) {
         return SectionRangesOfColumn(step, call.params.dtype, column, columns);
       };
@@ -98,9 +96,8 @@ Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
     return Status::Ok();
   }
   if (total <= std::max(small_bytes_, kInlineBytes)) return SmallAllreduce(call);
-  const std::uint64_t chunk_bytes = UsesCachedChunks(call, layout_.hosts())
-                                        ? std::min(column_chunk_bytes_, kCachedChunkBytes)
-                                        : column_chunk_bytes_;
+  const std::uint64_t chunk_bytes =
+      UsesCachedChunks(call, layout_.hosts()) ? kCachedChunkBytes : ColumnChunkBytes(call);
   const std::uint64_t steps = CeilDivide(total, chunk_bytes * width);
   const EvenSplit split(total, steps);
   for (std::uint64_t step = 0; step < steps; ++step) {
@@ -128,50 +125,6 @@ Status HierarchicalBackend::SmallAllreduce(CollectiveCall& call) {
   if (local_ == 0) result.inputs = call.outputs;
   result.outputs = call.outputs;
   return inside_->Execute(result);
-}
-
-// In each step, rank r receives slice r from all present ranks, reduces it and allgathers it.
-Status HierarchicalBackend::ExactAllreduce(CollectiveCall& call) {
-  const int size = layout_.size();
-  const std::uint64_t total = call.bytes_per_rank[0];
-  const std::uint64_t steps = CeilDivide(total, column_chunk_bytes_);
-  const EvenSplit split(total, steps);
-  const bool contributes = !call.absent.Contains(rank_);
-  const ReduceSpec spec = SpecOf(call);
-  for (std::uint64_t step = 0; step < steps; ++step) {
-    const ByteRange range = StepRange(split, step);
-    const std::uint64_t own = ColumnRange(range, rank_, size).bytes();
-    std::byte* const operands =
-        EnsureCapacity(operands_, static_cast<std::size_t>(own) * static_cast<std::size_t>(size))
-            .data();
-    CollectiveCall alltoall = MakeSubCall(call, OpKind::kAlltoall, size);
-    CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, size);
-    std::vector<const std::byte*> sources;
-    for (int r = 0; r < size; ++r) {
-      const ByteRange part = ColumnRange(range, r, size);
-      const bool is_present = !call.absent.Contains(r);
-      for (int d = 0; d < size; ++d) {
-        alltoall.bytes_per_rank.push_back(is_present ? ColumnRange(range, d, size).bytes() : 0);
-      }
-      alltoall.inputs.push_back(contributes ? PartOf(call.inputs[0], part) : ByteStream());
-      const std::span operand(operands + static_cast<std::size_t>(r) * own,
-                              is_present ? static_cast<std::size_t>(own) : 0);
-      alltoall.outputs.push_back(ByteStreamBuilder().Add(operand).Take());
-      if (is_present) sources.push_back(operand.data());
-      gather.bytes_per_rank.push_back(part.bytes());
-      gather.outputs.push_back(PartOf(call.outputs[0], part));
-    }
-    if (Status status = Alltoall(alltoall); !status.ok()) return status;
-    if (own > 0) {
-      std::byte* const sum = operands + own * static_cast<std::size_t>(rank_);
-      Reduce(spec, sources, {&sum, 1}, own / SizeOf(spec.dtype));
-      gather.outputs[static_cast<std::size_t>(rank_)].Scatter(0,
-                                                              {sum, static_cast<std::size_t>(own)});
-    }
-    gather.inputs = {gather.outputs[static_cast<std::size_t>(rank_)]};
-    if (Status status = Allgather(gather); !status.ok()) return status;
-  }
-  return Status::Ok();
 }
 
 }  // namespace hora

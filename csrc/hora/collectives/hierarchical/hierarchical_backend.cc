@@ -63,18 +63,19 @@ bool NeedsExactReduction(const CollectiveCall& call) {
 
 HierarchicalBackend::HierarchicalBackend(HostLayout layout, int rank,
                                          std::unique_ptr<CollectiveBackend> inside, Backends across,
-                                         std::uint64_t column_chunk_bytes)
+                                         std::shared_ptr<CollectiveBackend> whole, Scope scope)
     : layout_(std::move(layout)),
       rank_(rank),
       host_(layout_.host_of(rank)),
       local_(layout_.local_of(rank)),
       columns_(ColumnCount(layout_)),
-      column_chunk_bytes_(column_chunk_bytes),
+      scope_(scope),
       inside_(std::move(inside)),
       across_(std::move(across)),
+      whole_(std::move(whole)),
       small_bytes_(kDefaultSmallBytes) {
-  Check(inside_ != nullptr, "the intra-host backend is set");
-  Check(layout_.hosts() == 1 || across_.size() == ColumnsOf(local_, columns_).size(),
+  Check(inside_ != nullptr && whole_ != nullptr, "the backends are set");
+  Check(across_.size() == ColumnsOf(local_, columns_).size(),
         "each column of the rank has an inter-host backend");
 }
 
@@ -108,42 +109,45 @@ Status HierarchicalBackend::RunAcross(std::span<CollectiveCall> calls) {
   return failed == statuses.end() ? Status::Ok() : *failed;
 }
 
-bool HierarchicalBackend::Supports(const OpParams& params) const {
-  return inside_->Supports(params) && (across_.empty() || across_[0]->Supports(params));
-}
-
 void HierarchicalBackend::Retune(const Tuning& tuning) {
   inside_->Retune(tuning);
   for (const auto& column : across_) column->Retune(tuning);
+  whole_->Retune(tuning);
   small_bytes_ = tuning.small_allreduce_bytes;
 }
 
-Status HierarchicalBackend::Execute(CollectiveCall& call) {
-  if (!failure_.ok()) return failure_;
-  // A backend that runs the whole call also validates it.
-  if (layout_.hosts() == 1) return failure_ = inside_->Execute(call);
-  if (layout_.size() == layout_.hosts()) return failure_ = across_[0]->Execute(call);
-  CheckCall(call, rank_, layout_.size());
-  return failure_ = Run(call);
+bool HierarchicalBackend::UsesColumns(const CollectiveCall& call) const {
+  const OpParams& params = call.params;
+  if (scope_ == Scope::kCompressedCalls && !params.compression.is_on()) return false;
+  switch (params.kind) {
+    case OpKind::kAllgather:
+    case OpKind::kBroadcast:
+      return true;
+    case OpKind::kReducescatter:  // keeps its partial sums in host memory
+      return params.device.type == DeviceType::kCpu && !NeedsExactReduction(call);
+    case OpKind::kAllreduce: {
+      if (params.is_adasum() || NeedsExactReduction(call)) return false;
+      CollectiveCall inside = MakeSubCall(call, OpKind::kAllreduce, 1);
+      CollectiveCall across = MakeSubCall(call, OpKind::kAllreduce, 1);
+      DistributeScaling(call, inside, across);
+      return inside_->Supports(inside.params);
+    }
+    default:
+      return false;
+  }
 }
 
-Status HierarchicalBackend::Run(CollectiveCall& call) {
-  switch (call.params.kind) {
-    case OpKind::kAllreduce:
-      return Allreduce(call);
-    case OpKind::kReducescatter:
-      return Reducescatter(call);
-    case OpKind::kAllgather:
-      return Allgather(call);
-    case OpKind::kAlltoall:
-      return Alltoall(call);
-    case OpKind::kBroadcast:
-      return Broadcast(call);
-    case OpKind::kBarrier:
-    case OpKind::kJoin:
-      return Status::Ok();  // negotiation has already synchronized the ranks
-  }
-  return Status::Ok();
+Status HierarchicalBackend::Execute(CollectiveCall& call) {
+  if (failure_.ok()) failure_ = UsesColumns(call) ? RunInColumns(call) : whole_->Execute(call);
+  return failure_;
+}
+
+Status HierarchicalBackend::RunInColumns(CollectiveCall& call) {
+  CheckCall(call, rank_, layout_.size());
+  const OpKind kind = call.params.kind;
+  if (kind == OpKind::kAllreduce) return Allreduce(call);
+  if (kind == OpKind::kReducescatter) return Reducescatter(call);
+  return kind == OpKind::kAllgather ? Allgather(call) : Broadcast(call);
 }
 
 }  // namespace hora

@@ -24,48 +24,49 @@ namespace hora {
 // A compressed allreduce of any size runs like a large one, but splits each tensor among the
 // columns separately (see tensor_sections.h).
 //
-// Floating-point results are sums of per-host sums, each rounded to the dtype. An exact reduction
-// instead exchanges the operands and reduces them in rank order. It is used with absent ranks, for
-// averaged or scaled integers, for 8-bit floats, and for 16-bit float products and scaled min/max.
+// Floating-point results are sums of per-host sums, each rounded to the dtype. A backend over all
+// ranks runs the calls that the columns cannot: alltoall, Adasum, exact reductions (see
+// NeedsExactReduction), and the reducescatter of GPU tensors. All ranks make the same choice.
 //
-// If both backends accept device memory, so do allgather, broadcast and inexact allreduce. The
-// other operations access the bytes on the CPU.
-//
-// Owns both backends and inherits their threading, blocking and failure behavior. After a failure,
+// Owns the backends and inherits their threading, blocking and failure behavior. After a failure,
 // every later call returns the same status.
 class HierarchicalBackend final : public CollectiveBackend {
  public:
-  // Bytes that one column has in flight.
-  static constexpr std::uint64_t kColumnChunkBytes = 4u << 20;
   // A call uses all columns if each gets at least this many bytes.
   static constexpr std::uint64_t kMinColumnBytes = 64u << 10;
 
   using Backends = std::vector<std::unique_ptr<CollectiveBackend>>;
 
+  // The calls that use the columns.
+  enum class Scope : std::uint8_t {
+    kAllCalls,
+    kCompressedCalls,  // `whole` follows the hosts itself, but has no separate stage for a codec
+  };
+
   // `inside` spans this host by local rank and must be able to reduce its own slice in place (as
-  // ShmBackend does). `across` has one backend for each of ColumnsOfRank, or none on a single
-  // host. These backends must be able to run at the same time.
+  // ShmBackend and NcclBackend do). `across` has one backend for each of ColumnsOfRank. These
+  // backends must be able to run at the same time. `whole` spans all ranks. Either all backends
+  // take device memory, or none does.
   HierarchicalBackend(HostLayout layout, int rank, std::unique_ptr<CollectiveBackend> inside,
-                      Backends across, std::uint64_t column_chunk_bytes = kColumnChunkBytes);
+                      Backends across, std::shared_ptr<CollectiveBackend> whole,
+                      Scope scope = Scope::kAllCalls);
 
   std::string_view name() const override { return "hierarchical"; }
-  bool Supports(const OpParams& params) const override;
+  bool Supports(const OpParams& params) const override { return whole_->Supports(params); }
+  bool NeedsAlltoallTable() const override { return whole_->NeedsAlltoallTable(); }
   void Retune(const Tuning& tuning) override;
   Status Execute(CollectiveCall& call) override;
 
  private:
-  Status Run(CollectiveCall& call);
+  bool UsesColumns(const CollectiveCall& call) const;
+  Status RunInColumns(CollectiveCall& call);
   Status Allreduce(CollectiveCall& call);
   template <class RangesOf>
   Status AllreduceStep(CollectiveCall& call, int columns, const RangesOf& ranges_of);
   Status SmallAllreduce(CollectiveCall& call);
-  Status ExactAllreduce(CollectiveCall& call);
-  Status ExactReducescatter(CollectiveCall& call);
   Status Allgather(CollectiveCall& call);
   Status Broadcast(CollectiveCall& call);
   Status Reducescatter(CollectiveCall& call);
-  Status Alltoall(CollectiveCall& call);
-  Status AlltoallInside(CollectiveCall& call);
 
   int local_size() const { return layout_.size_of(host_); }
   int ColumnsFor(std::uint64_t bytes) const;  // the number of columns that a call uses
@@ -78,12 +79,12 @@ class HierarchicalBackend final : public CollectiveBackend {
   const int host_;
   const int local_;
   const int columns_;
-  const std::uint64_t column_chunk_bytes_;
+  const Scope scope_;
   std::unique_ptr<CollectiveBackend> inside_;
   Backends across_;
+  std::shared_ptr<CollectiveBackend> whole_;
   std::uint64_t small_bytes_ = 0;
-  std::vector<std::byte> scratch_;   // for one chunk; reused across calls
-  std::vector<std::byte> operands_;  // for exact reductions; reused across calls
+  std::vector<std::byte> scratch_;  // for one chunk; reused across calls
   Status failure_;
 };
 

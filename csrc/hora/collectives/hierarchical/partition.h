@@ -110,7 +110,14 @@ inline void DistributeScaling(const CollectiveCall& call, CollectiveCall& inside
   }
 }
 
-// Returns whether `call` needs an exact reduction, as defined at HierarchicalBackend.
+// Returns the bytes that one column has in flight. The staged backend already splits the traffic of
+// GPU tensors, so smaller chunks would only add launches.
+inline std::uint64_t ColumnChunkBytes(const CollectiveCall& call) {
+  return call.params.device.type == DeviceType::kCpu ? 4u << 20 : 1u << 30;
+}
+
+// Returns whether `call` must reduce all operands at once, in rank order: with absent ranks, for
+// averaged or scaled integers, for 8-bit floats, and for 16-bit float products and scaled min/max.
 bool NeedsExactReduction(const CollectiveCall& call);
 
 // The concatenation of the blocks of one host's ranks, and each block's byte range within it.

@@ -1,10 +1,8 @@
 // The reducescatter algorithms of HierarchicalBackend.
-#include <algorithm>
 #include <numeric>
 
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/hierarchical/partition.h"
-#include "hora/collectives/single_rank.h"
 
 namespace hora {
 namespace {
@@ -58,13 +56,12 @@ CollectiveCall MakeDistribution(CollectiveCall& call, const HostBlocks& own,
 // The blocks for each host are split among the columns. Column l reduces its part of them locally,
 // reducescatters it across hosts, and sends the result to the local ranks that own the blocks.
 Status HierarchicalBackend::Reducescatter(CollectiveCall& call) {
-  if (NeedsExactReduction(call)) return ExactReducescatter(call);
   const std::uint64_t total =
       std::accumulate(call.bytes_per_rank.begin(), call.bytes_per_rank.end(), std::uint64_t{0});
   const int columns = ColumnsFor(total);
   const std::vector<int> own_columns = ColumnsOf(local_, columns);
   const std::uint64_t steps =
-      CeilDivide(total, column_chunk_bytes_ * static_cast<std::uint64_t>(columns));
+      CeilDivide(total, ColumnChunkBytes(call) * static_cast<std::uint64_t>(columns));
   std::vector<HostBlocks> blocks;
   for (int h = 0; h < layout_.hosts(); ++h) blocks.emplace_back(layout_, h, call.bytes_per_rank);
   const HostBlocks& own = blocks[static_cast<std::size_t>(host_)];
@@ -104,40 +101,6 @@ Status HierarchicalBackend::Reducescatter(CollectiveCall& call) {
     if (status.ok()) status = RunAcross(column_calls);
     if (status.ok()) status = inside_->Execute(distribute);
     if (!status.ok()) return status;
-  }
-  return Status::Ok();
-}
-
-// In each step, an alltoall sends a chunk of every block to its owner, which reduces the operands.
-Status HierarchicalBackend::ExactReducescatter(CollectiveCall& call) {
-  const int size = layout_.size();
-  const auto self = static_cast<std::size_t>(rank_);
-  const std::uint64_t longest = *std::ranges::max_element(call.bytes_per_rank);
-  const std::uint64_t steps =
-      CeilDivide(longest * static_cast<std::uint64_t>(size), column_chunk_bytes_);
-  const ReduceSpec spec = SpecOf(call);
-  for (std::uint64_t step = 0; step < steps; ++step) {
-    const auto range_of = [&](std::size_t r) {
-      return StepRange(EvenSplit(call.bytes_per_rank[r], steps), step);
-    };
-    const ByteRange own = range_of(self);
-    const auto bytes = static_cast<std::size_t>(own.bytes());
-    std::byte* const operands =
-        EnsureCapacity(operands_, bytes * static_cast<std::size_t>(size)).data();
-    CollectiveCall alltoall = MakeSubCall(call, OpKind::kAlltoall, size);
-    std::vector<const std::byte*> sources;
-    for (std::size_t r = 0; r < static_cast<std::size_t>(size); ++r) {
-      for (std::size_t d = 0; d < static_cast<std::size_t>(size); ++d) {
-        alltoall.bytes_per_rank.push_back(range_of(d).bytes());
-      }
-      alltoall.inputs.push_back(PartOf(call.inputs[r], range_of(r)));
-      alltoall.outputs.push_back(ByteStreamBuilder().Add({operands + r * bytes, bytes}).Take());
-      sources.push_back(operands + r * bytes);
-    }
-    if (Status status = Alltoall(alltoall); !status.ok()) return status;
-    if (bytes == 0) continue;
-    Reduce(spec, sources, {&operands, 1}, bytes / SizeOf(spec.dtype));
-    call.outputs[0].Scatter(own.begin, {operands, bytes});
   }
   return Status::Ok();
 }

@@ -5,6 +5,7 @@
 
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
+#include "hora/collectives/abort_reason.h"
 #include "hora/collectives/check_call.h"
 #include "hora/collectives/plugin/plugin_communicator.h"
 #include "hora/collectives/single_rank.h"
@@ -113,6 +114,11 @@ bool PluginBackend::Supports(const OpParams& params) const { return SupportedOnC
 
 void PluginBackend::Retune(const Tuning&) {}  // the library tunes itself
 
+void PluginBackend::Connect(EndpointWaiterOptions options) {
+  if (plugin_->uses_links != 0) return links_.Connect(std::move(options));
+  abort_reason_ = std::move(options.abort_reason);
+}
+
 Status PluginBackend::Execute(CollectiveCall& call) {
   if (!failure_.ok()) return failure_;
   CheckCall(call, options_.rank, options_.size);
@@ -121,14 +127,18 @@ Status PluginBackend::Execute(CollectiveCall& call) {
     return Status::Ok();
   }
   const std::size_t chunk_bytes = std::max<std::size_t>(options_.chunk_bytes / 64 * 64, 64);
-  if (links() != nullptr) links_.BeginOperation(ToString(call.params.kind));
+  if (plugin_->uses_links != 0) links_.BeginOperation(ToString(call.params.kind));
   const Status status = Run(PluginCommunicator(plugin_, group_, options_.rank, options_.size),
                             {input_, output_, chunk_bytes}, call);
   if (!status.ok()) {
     failure_ = Error(status, "rank {} in group '{}': {}", options_.global_ranks.Of(options_.rank),
                      options_.group, status.message());
   }
-  if (links() != nullptr) failure_ = links_.EndOperation(failure_);
+  if (plugin_->uses_links != 0) failure_ = links_.EndOperation(failure_);
+  // A library reports only a broken connection, but the abort reason names the failed rank.
+  if (failure_.code() == StatusCode::kPeerFailed) {
+    if (Status reason = WaitForAbortReason(abort_reason_); !reason.ok()) failure_ = reason;
+  }
   return failure_;
 }
 

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <filesystem>
+#include <functional>
 #include <memory>
 #include <string>
 #include <vector>
@@ -52,8 +53,8 @@ class PluginBackend final : public CollectiveBackend {
   void Retune(const Tuning& tuning) override;
   Status Execute(CollectiveCall& call) override;
 
-  // Returns the links to connect before the first operation; null if the library uses its own.
-  PluginLinks* links() { return plugin_->uses_links != 0 ? &links_ : nullptr; }
+  // Call before the first operation. A library with its own connections uses only the abort reason.
+  void Connect(EndpointWaiterOptions options);
   void Abort() noexcept;  // thread-safe; makes Execute fail promptly
 
  private:
@@ -62,6 +63,7 @@ class PluginBackend final : public CollectiveBackend {
   const hora_plugin* plugin_;
   void* group_ = nullptr;
   PluginLinks links_;
+  std::function<Status()> abort_reason_;  // empty if the library uses the links
   const PluginBackendOptions options_;
   std::vector<std::byte> input_;  // staging buffers, reused across calls
   std::vector<std::byte> output_;

@@ -11,7 +11,7 @@
 #include "hora/base/hash.h"
 #include "hora/base/logging.h"
 #include "hora/collectives/hierarchical/columns.h"
-#include "hora/collectives/hierarchical/device_hierarchy.h"
+#include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/cuda/capture_mode_guard.h"
 #include "hora/cuda/device_guard.h"
 #include "hora/engine/lanes/allgather_strings.h"
@@ -74,7 +74,7 @@ struct DeviceLane::Opened {
 
   OwnedStream stream;
   DeviceBuffer scratch;
-  std::unique_ptr<StagedBackend> staged;
+  std::shared_ptr<StagedBackend> staged;
   std::unique_ptr<CollectiveBackend> direct;  // NCCL or hierarchical; null if all is staged
   NcclBackend* nccl = nullptr;                // points into `direct`
 };
@@ -206,8 +206,8 @@ void DeviceLane::MakeBackends(Opening& opening) {
         MakeStagedBackend(opened, *options_.across[i], layout.host_of(options_.rank),
                           options_.global_ranks.Subset(RanksOfColumn(layout, columns[i]))));
   }
-  opened.direct = std::make_unique<DeviceHierarchy>(layout, options_.rank, std::move(nccl),
-                                                    std::move(across), *opened.staged);
+  opened.direct = std::make_unique<HierarchicalBackend>(layout, options_.rank, std::move(nccl),
+                                                        std::move(across), opened.staged);
 }
 
 std::unique_ptr<StagedBackend> DeviceLane::MakeStagedBackend(Opened& opened,

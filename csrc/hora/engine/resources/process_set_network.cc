@@ -1,12 +1,10 @@
 #include "hora/engine/resources/process_set_network.h"
 
 #include <algorithm>
-#include <string_view>
 #include <utility>
 
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
-#include "hora/collectives/abort_reason.h"
 #include "hora/collectives/compressed_backend.h"
 #include "hora/collectives/hierarchical/columns.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
@@ -16,49 +14,6 @@
 
 namespace hora {
 namespace {
-
-// A plugin backend that ProcessSetNetwork::Abort also references. A plugin library reports only a
-// broken connection, so Execute returns the abort reason instead, which names the failed rank.
-class SharedBackend final : public CollectiveBackend {
- public:
-  SharedBackend(std::shared_ptr<CollectiveBackend> backend, std::function<Status()> abort_reason)
-      : backend_(std::move(backend)), lost_(std::move(abort_reason)) {}
-
-  std::string_view name() const override { return backend_->name(); }
-  bool Supports(const OpParams& params) const override { return backend_->Supports(params); }
-  void Retune(const Tuning& tuning) override { backend_->Retune(tuning); }
-  Status Execute(CollectiveCall& call) override {
-    Status status = backend_->Execute(call);
-    if (status.code() != StatusCode::kPeerFailed) return status;
-    const Status reason = WaitForAbortReason(lost_);
-    return reason.ok() ? status : reason;
-  }
-
- private:
-  std::shared_ptr<CollectiveBackend> backend_;
-  std::function<Status()> lost_;
-};
-
-// Codecs apply only between hosts, so a compressed call needs a backend with separate stages.
-class BackendByCompression final : public CollectiveBackend {
- public:
-  BackendByCompression(std::unique_ptr<CollectiveBackend> plain,
-                       std::unique_ptr<CollectiveBackend> compressing)
-      : plain_(std::move(plain)), compressing_(std::move(compressing)) {}
-
-  std::string_view name() const override { return plain_->name(); }
-  bool Supports(const OpParams& params) const override { return plain_->Supports(params); }
-  bool NeedsAlltoallTable() const override { return plain_->NeedsAlltoallTable(); }
-  void Retune(const Tuning& tuning) override { compressing_->Retune(tuning); }
-  Status Execute(CollectiveCall& call) override {
-    const bool compresses = call.params.compression.is_on() && call.absent.empty();
-    return (compresses ? compressing_ : plain_)->Execute(call);
-  }
-
- private:
-  const std::unique_ptr<CollectiveBackend> plain_;
-  const std::unique_ptr<CollectiveBackend> compressing_;
-};
 
 HostLayout OneRankPerHost(std::size_t hosts) { return HostLayout(std::vector<int>(hosts, 1)); }
 
@@ -80,8 +35,10 @@ Result<std::shared_ptr<ProcessSetNetwork>> ProcessSetNetwork::Make(
     ProcessSetNetworkOptions options) {
   const std::shared_ptr<ProcessSetNetwork> network(
       new ProcessSetNetwork(job, config, plugin, std::move(options)));
+  std::vector<int> columns = network->OwnColumns();
+  if (network->has_stages()) columns.push_back(kWholeSet);
   for (int lane = 0; plugin != nullptr && lane < kLaneCount; ++lane) {
-    for (const int column : network->OwnColumns()) {
+    for (const int column : columns) {
       Status status = network->CreateLibraryGroup(static_cast<Lane>(lane), column);
       if (!status.ok()) return Fail(std::move(status));
     }
@@ -175,11 +132,15 @@ std::string ProcessSetNetwork::name() const {
 }
 
 std::vector<int> ProcessSetNetwork::OwnColumns() const {
-  return flat_ ? std::vector{0} : ColumnsOfRank(layout(), options_.rank);
+  return flat_ ? std::vector{kWholeSet} : ColumnsOfRank(layout(), options_.rank);
 }
 
 std::vector<int> ProcessSetNetwork::RanksOf(int column) const {
-  return flat_ ? RankSet::AllOf(layout().size()).ranks() : RanksOfColumn(layout(), column);
+  return column == kWholeSet ? RankSet::AllOf(size()).ranks() : RanksOfColumn(layout(), column);
+}
+
+int ProcessSetNetwork::IndexInColumn(int column) const {
+  return column == kWholeSet ? options_.rank : layout().host_of(options_.rank);
 }
 
 Status ProcessSetNetwork::CreateLibraryGroup(Lane lane, int column) {
@@ -187,39 +148,31 @@ Status ProcessSetNetwork::CreateLibraryGroup(Lane lane, int column) {
   if (ranks.size() < 2) return Status::Ok();
   auto created = PluginBackend::Create(
       *plugin_, *store_,
-      {.rank = IndexInColumn(),
+      {.rank = IndexInColumn(column),
        .size = static_cast<int>(ranks.size()),
        .global_ranks = options_.global_ranks.Subset(ranks),
        .group = fmt::format("{}.{}.{}", name(), static_cast<int>(lane), column),
        .timeout = options_.timeout});
   if (!created) return created.error();
-  lanes_[static_cast<std::size_t>(lane)].libraries.push_back(std::move(*created));
+  lanes_[static_cast<std::size_t>(lane)].libraries[column] = std::move(*created);
   return Status::Ok();
 }
 
-// `index` is a position in OwnColumns.
-std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeColumnBackend(
-    Lane lane, std::size_t index, EndpointWaiterOptions options) {
-  const int column = OwnColumns()[index];
+std::shared_ptr<CollectiveBackend> ProcessSetNetwork::MakeColumnBackend(
+    Lane lane, int column, EndpointWaiterOptions options) {
   const std::vector<int> ranks = RanksOf(column);
   options.context = ContextOf(Purpose::kColumn, column * kLaneCount + static_cast<int>(lane));
-  options.rank = IndexInColumn();
+  options.rank = IndexInColumn(column);
   options.peers = options_.peer_ranks.Subset(ranks);
   options.global_ranks = options_.global_ranks.Subset(ranks);
-  const auto& libraries = lanes_[static_cast<std::size_t>(lane)].libraries;
-  const std::shared_ptr<PluginBackend> library = libraries.empty() ? nullptr : libraries[index];
-  std::unique_ptr<CollectiveBackend> backend;
-  if (library == nullptr) {
-    backend =
-        std::make_unique<NetworkBackend>(OneRankPerHost(ranks.size()), std::move(options), racks_);
-  } else if (PluginLinks* const links = library->links()) {
-    links->Connect(std::move(options));
-    backend = std::make_unique<SharedBackend>(library, nullptr);  // link errors name the rank
-  } else {
-    backend = std::make_unique<SharedBackend>(library, std::move(options.abort_reason));
+  if (plugin_ == nullptr) {
+    return std::make_shared<NetworkBackend>(
+        column == kWholeSet ? group().layout : OneRankPerHost(ranks.size()), std::move(options),
+        racks_);
   }
-  return std::make_unique<CompressedBackend>(std::move(backend), IndexInColumn(),
-                                             /*inside_host=*/false, racks_);
+  const auto& library = lanes_[static_cast<std::size_t>(lane)].libraries.at(column);
+  library->Connect(std::move(options));
+  return library;
 }
 
 std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeBackend(
@@ -227,28 +180,25 @@ std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeBackend(
   if (!has_peers()) return intra_host;
   options.transport = transport_;
   options.bell = bell_;
-  if (flat_) return MakeColumnBackend(lane, 0, std::move(options));
-  HierarchicalBackend::Backends across(OwnColumns().size());
-  for (std::size_t i = 0; i < across.size(); ++i) {
-    across[i] = MakeColumnBackend(lane, i, options);
-    lanes_[static_cast<std::size_t>(lane)].across.push_back(across[i].get());
+  HierarchicalBackend::Backends across;
+  for (const int column : OwnColumns()) {
+    across.push_back(std::make_unique<CompressedBackend>(MakeColumnBackend(lane, column, options),
+                                                         IndexInColumn(column),
+                                                         /*inside_host=*/false, racks_));
+    lanes_[static_cast<std::size_t>(lane)].across.push_back(across.back().get());
   }
-  if (layout().size() == layout().hosts()) return std::move(across[0]);
-  auto staged = std::make_unique<HierarchicalBackend>(layout(), options_.rank,
-                                                      std::move(intra_host), std::move(across));
-  if (plugin_ != nullptr) return staged;
-  options.context = ContextOf(Purpose::kLane, static_cast<int>(lane));
-  options.rank = options_.rank;
-  options.peers = options_.peer_ranks;
-  options.global_ranks = options_.global_ranks;
-  return std::make_unique<BackendByCompression>(
-      std::make_unique<NetworkBackend>(layout(), std::move(options), racks_), std::move(staged));
+  if (!has_stages()) return std::move(across[0]);
+  using enum HierarchicalBackend::Scope;
+  return std::make_unique<HierarchicalBackend>(
+      layout(), options_.rank, std::move(intra_host), std::move(across),
+      MakeColumnBackend(lane, kWholeSet, std::move(options)),
+      plugin_ == nullptr ? kCompressedCalls : kAllCalls);
 }
 
 void ProcessSetNetwork::Abort() noexcept {
   if (relay_ != nullptr) relay_->BroadcastAbort();
   for (const LaneState& state : lanes_) {
-    for (const auto& library : state.libraries) library->Abort();
+    for (const auto& [column, library] : state.libraries) library->Abort();
   }
 }
 

@@ -5,6 +5,7 @@
 #include <atomic>
 #include <cstdint>
 #include <functional>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <string>
@@ -71,8 +72,7 @@ class ProcessSetNetwork {
   std::unique_ptr<CollectiveBackend> MakeBackend(Lane lane,
                                                  std::unique_ptr<CollectiveBackend> intra_host,
                                                  EndpointWaiterOptions options);
-  // Returns the backends of this rank's columns, which are part of the lane's backend. Empty if the
-  // backend is flat.
+  // Returns the backends of this rank's columns, which are part of the lane's backend.
   const std::vector<CollectiveBackend*>& across(Lane lane) const {
     return lanes_[static_cast<std::size_t>(lane)].across;
   }
@@ -85,9 +85,10 @@ class ProcessSetNetwork {
   void Abort() noexcept;
 
  private:
-  enum class Purpose : std::uint8_t { kAborts, kControl, kMessages, kDirect, kLane, kColumn };
+  enum class Purpose : std::uint8_t { kAborts, kControl, kMessages, kDirect, kColumn };
+  static constexpr int kWholeSet = -1;  // the column that consists of all ranks
   struct LaneState {
-    std::vector<std::shared_ptr<PluginBackend>> libraries;  // by index in OwnColumns
+    std::map<int, std::shared_ptr<PluginBackend>> libraries;  // by column
     std::vector<CollectiveBackend*> across;
   };
 
@@ -101,11 +102,12 @@ class ProcessSetNetwork {
   void Wake();
   void MakeRelay(const JobGroup& job);
   Status CreateLibraryGroup(Lane lane, int column);
-  // A flat backend has one column, which is the whole set.
-  std::vector<int> OwnColumns() const;
+  // Returns whether a HierarchicalBackend runs the collectives.
+  bool has_stages() const { return !flat_ && has_peers() && layout().size() > layout().hosts(); }
+  std::vector<int> OwnColumns() const;  // only kWholeSet if the backend is flat
   std::vector<int> RanksOf(int column) const;
-  int IndexInColumn() const { return flat_ ? options_.rank : layout().host_of(options_.rank); }
-  std::unique_ptr<CollectiveBackend> MakeColumnBackend(Lane lane, std::size_t index,
+  int IndexInColumn(int column) const;
+  std::shared_ptr<CollectiveBackend> MakeColumnBackend(Lane lane, int column,
                                                        EndpointWaiterOptions options);
 
   const std::shared_ptr<Transport> transport_;
