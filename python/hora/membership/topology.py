@@ -12,8 +12,6 @@ from typing import Any
 
 from hora.membership import native
 
-MAX_SIZE = 1 << 20
-
 
 @dataclass(frozen=True)
 class RankTopology:
