@@ -1,5 +1,6 @@
 #include "hora/membership/rank_info.h"
 
+#include <bit>
 #include <cstdint>
 #include <vector>
 
@@ -10,11 +11,7 @@ namespace hora {
 
 std::string Encode(const RankInfo& info) {
   flatbuffers::FlatBufferBuilder builder;
-  const Tunables& from = info.tunables;
-  const membership::info::Tunables tunables(
-      from.tuning.fusion_threshold_bytes, from.tuning.chunk_bytes,
-      from.tuning.small_allreduce_bytes, from.tuning.urgent_bytes, from.window_bytes,
-      from.cache_capacity, from.tree_fan_out, from.join_divides_by_size);
+  const auto tunables = std::bit_cast<membership::info::Tunables>(info.tunables);
   const auto version = builder.CreateString(info.version);
   const auto host = builder.CreateString(info.host);
   const auto address = builder.CreateString(info.address);
@@ -44,7 +41,6 @@ Result<RankInfo> DecodeRankInfo(std::string_view bytes) {
     return Fail(Error(StatusCode::kInternal, "malformed rank info: local rank {} of {}",
                       info.local_rank(), info.local_size()));
   }
-  const membership::info::Tunables& from = *info.tunables();
   return RankInfo{.version = info.version()->str(),
                   .local_rank = info.local_rank(),
                   .local_size = info.local_size(),
@@ -53,14 +49,7 @@ Result<RankInfo> DecodeRankInfo(std::string_view bytes) {
                   .rendezvous = info.rendezvous()->str(),
                   .backend = info.backend()->str(),
                   .data_plane = info.data_plane()->str(),
-                  .tunables = {.tuning = {.fusion_threshold_bytes = from.fusion_threshold_bytes(),
-                                          .chunk_bytes = from.chunk_bytes(),
-                                          .small_allreduce_bytes = from.small_allreduce_bytes(),
-                                          .urgent_bytes = from.urgent_bytes()},
-                               .window_bytes = from.window_bytes(),
-                               .cache_capacity = from.cache_capacity(),
-                               .tree_fan_out = from.tree_fan_out(),
-                               .join_divides_by_size = from.join_divides_by_size()},
+                  .tunables = std::bit_cast<Tunables>(*info.tunables()),
                   .rack = info.rack()->str(),
                   .racks_hash = info.racks_hash()};
 }

@@ -68,90 +68,45 @@ struct BodyWriter {
   }
 };
 
-// Copies verified tables and checks what the verifier cannot. Strings may share bytes, so a small
-// frame could expand into a huge message; a budget equal to the frame size prevents that.
-class Reader {
- public:
-  explicit Reader(std::size_t frame_bytes) : budget_(frame_bytes) {}
+Result<StoreMessage> FieldError(std::string_view field, int value) {
+  return Fail(Error(StatusCode::kInternal, "malformed store message: {} is {}", field, value));
+}
 
-  const Status& status() const { return status_; }
-
-  StoreMessage Read(const schema::RendezvousRequest& from) {
-    if (from.size() < 1 || from.size() > kMaxStoreRanks)
-      Fail("size", fmt::format("is {}", from.size()));
-    if (from.rank() < 0 || from.rank() >= kMaxStoreRanks) {
-      Fail("rank", fmt::format("is {}", from.rank()));
-    }
-    return RendezvousRequest{from.rank(), from.size(), from.client(), from.timeout_ms(),
-                             Text(*from.payload())};
+// Copies a verified message, and checks what the verifier cannot.
+Result<StoreMessage> ReadBody(const schema::Message& message, std::size_t frame_bytes) {
+  if (const auto* from = message.body_as_RendezvousRequest()) {
+    if (from->size() < 1 || from->size() > kMaxStoreRanks) return FieldError("size", from->size());
+    if (from->rank() < 0 || from->rank() >= kMaxStoreRanks) return FieldError("rank", from->rank());
+    return RendezvousRequest{from->rank(), from->size(), from->client(), from->timeout_ms(),
+                             from->payload()->str()};
   }
-  StoreMessage Read(const schema::SetRequest& from) {
-    return SetRequest{Text(*from.key()), Text(*from.value())};
+  if (const auto* from = message.body_as_SetRequest()) {
+    return SetRequest{from->key()->str(), from->value()->str()};
   }
-  StoreMessage Read(const schema::GetRequest& from) {
-    return GetRequest{Text(*from.key()), from.timeout_ms()};
+  if (const auto* from = message.body_as_GetRequest()) {
+    return GetRequest{from->key()->str(), from->timeout_ms()};
   }
-  StoreMessage Read(const schema::RendezvousReply& from) {
-    RendezvousReply to{.generation = from.generation(), .payloads = {}};
-    to.payloads.reserve(from.payloads()->size());
-    for (const flatbuffers::String* payload : *from.payloads()) {
-      if (!status_.ok()) break;
-      to.payloads.push_back(Text(*payload));
+  if (const auto* from = message.body_as_RendezvousReply()) {
+    RendezvousReply to{.generation = from->generation(), .payloads = {}};
+    // The strings of a list may share bytes, so a small frame could expand into a huge message.
+    std::size_t bytes = 0;
+    for (const flatbuffers::String* payload : *from->payloads()) {
+      bytes += payload->size();
+      if (bytes > frame_bytes) {
+        return Fail(Status(StatusCode::kInternal,
+                           "malformed store message: text shares its bytes with others"));
+      }
+      to.payloads.push_back(payload->str());
     }
     return to;
   }
-  StoreMessage Read(const schema::GetReply& from) { return GetReply{Text(*from.value())}; }
-  StoreMessage Read(const schema::ErrorReply& from) {
-    if (!IsErrorCode(from.code())) {
-      Fail("code", fmt::format("is {}", from.code()));
-      return ErrorReply{};
-    }
-    if (!IsErrorReason(from.reason())) {
-      Fail("reason", fmt::format("is {}", from.reason()));
-      return ErrorReply{};
-    }
-    return ErrorReply{Status(static_cast<StatusCode>(from.code()), Text(*from.message()),
-                             static_cast<ErrorReason>(from.reason()))};
-  }
-
- private:
-  std::string Text(const flatbuffers::String& from) {
-    if (from.size() > budget_) {
-      Fail("text", "shares its bytes with others");
-      return {};
-    }
-    budget_ -= from.size();
-    return from.str();
-  }
-
-  void Fail(std::string_view field, std::string_view fault) {
-    if (!status_.ok()) return;
-    status_ = Error(StatusCode::kInternal, "malformed store message: {} {}", field, fault);
-  }
-
-  std::size_t budget_;
-  Status status_;
-};
-
-Result<StoreMessage> ReadBody(Reader& reader, const schema::Message& message) {
-  using schema::Body;
-  switch (message.body_type()) {
-    case Body::RendezvousRequest:
-      return reader.Read(*message.body_as_RendezvousRequest());
-    case Body::SetRequest:
-      return reader.Read(*message.body_as_SetRequest());
-    case Body::GetRequest:
-      return reader.Read(*message.body_as_GetRequest());
-    case Body::RendezvousReply:
-      return reader.Read(*message.body_as_RendezvousReply());
-    case Body::SetReply:
-      return StoreMessage(SetReply{});
-    case Body::GetReply:
-      return reader.Read(*message.body_as_GetReply());
-    case Body::ErrorReply:
-      return reader.Read(*message.body_as_ErrorReply());
-    case Body::NONE:
-      break;
+  if (message.body_as_SetReply() != nullptr) return SetReply{};
+  if (const auto* from = message.body_as_GetReply()) return GetReply{from->value()->str()};
+  if (const auto* from = message.body_as_ErrorReply()) {
+    if (!IsErrorCode(from->code())) return FieldError("code", from->code());
+    if (!IsErrorReason(from->reason())) return FieldError("reason", from->reason());
+    return ErrorReply{Status(static_cast<StatusCode>(from->code()), from->message()->str(),
+                             static_cast<ErrorReason>(from->reason()))};
   }
   return Fail(Error(StatusCode::kInternal, "malformed store message: unknown type {}",
                     static_cast<int>(message.body_type())));
@@ -200,10 +155,7 @@ Result<StoreMessage> DecodeStoreMessage(std::span<const std::byte> frame) {
                       "malformed store message: {} bytes are not a valid HST1 buffer",
                       frame.size()));
   }
-  Reader reader(frame.size());
-  Result<StoreMessage> message = ReadBody(reader, *schema::GetMessage(bytes));
-  if (!reader.status().ok()) return Fail(reader.status());
-  return message;
+  return ReadBody(*schema::GetMessage(bytes), frame.size());
 }
 
 Result<Frame> MakeStoreFrame(const StoreMessage& message) {
