@@ -2,9 +2,12 @@
 // sockets; a version number detects incompatible builds.
 #pragma once
 
+#include <sys/socket.h>
+
 #include <cstddef>
 #include <cstdint>
 #include <span>
+#include <string>
 
 #include "hora/base/result.h"
 #include "hora/base/status_record.h"
@@ -55,6 +58,11 @@ struct LocalRendezvousMessage {
 
 // Compares in constant time.
 bool SameKey(std::span<const std::byte, 32> a, std::span<const std::byte, 32> b);
+
+// Returns a non-blocking socket on which `attach`, which is bind or connect, has succeeded for the
+// abstract name. Otherwise sets errno.
+UniqueFd OpenAbstractSocket(const std::string& name,
+                            int (*attach)(int, const sockaddr*, socklen_t));
 
 // Sends `message`, with the descriptor `passed_fd` unless it is negative. Fails instead of
 // blocking, because messages are much smaller than a socket buffer.

@@ -2,7 +2,6 @@
 
 #include <fcntl.h>
 #include <sys/socket.h>
-#include <sys/un.h>
 #include <unistd.h>
 
 #include <array>
@@ -13,35 +12,13 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/membership/local/rendezvous_message.h"
 #include "hora/net/socket/io.h"
 
 namespace hora {
 namespace {
 
 constexpr Duration kReportClientTimeout = std::chrono::seconds(30);
-
-// Returns a socket on which `attach`, which is bind or connect, has succeeded. Otherwise sets
-// errno.
-template <class Attach>
-UniqueFd OpenAbstractSocket(const std::string& name, Attach attach) {
-  sockaddr_un address{};
-  address.sun_family = AF_UNIX;
-  const std::size_t length = name.copy(address.sun_path + 1, sizeof(address.sun_path) - 1);
-  UniqueFd fd(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
-  const auto bytes = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + length);
-  if (fd.valid() && attach(fd.get(), reinterpret_cast<const sockaddr*>(&address), bytes) == 0) {
-    return fd;
-  }
-  return {};
-}
-
-// Returns the pid of the peer, or nullopt if the peer runs as another user.
-std::optional<int> PidOfOwnPeer(int fd) {
-  ucred peer{};
-  socklen_t length = sizeof(peer);
-  if (getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &peer, &length) != 0) return std::nullopt;
-  return peer.uid == geteuid() ? std::optional(peer.pid) : std::nullopt;
-}
 
 bool IsProcessStopped(int pid) {
   const UniqueFd file(open(fmt::format("/proc/{}/stat", pid).c_str(), O_RDONLY | O_CLOEXEC));
@@ -84,9 +61,9 @@ ReportCall::ReportCall(const std::string& name, const ReportRequest& request)
     if (errno == ECONNREFUSED) state_ = ReportState::kExited;
     return;
   }
-  const std::optional<int> pid = PidOfOwnPeer(socket_.get());
-  if (!pid || IsProcessStopped(*pid)) {
-    Finish(pid ? ReportState::kStopped : ReportState::kUnresponsive);
+  const PeerIdentity peer = IdentityOf(socket_.get());
+  if (!peer.same_user || IsProcessStopped(peer.pid)) {
+    Finish(peer.same_user ? ReportState::kStopped : ReportState::kUnresponsive);
     return;
   }
   // A request fits into the socket's buffer. After a failure, Advance finds no reply.
@@ -111,7 +88,7 @@ void ReportCall::Finish(ReportState state) {
 ReportConnection::ReportConnection(UniqueFd accepted)
     : socket_(std::move(accepted)), deadline_(Now() + kReportClientTimeout) {
   const std::span<const std::byte> version(&kReportProtocolVersion, 1);
-  if (!PidOfOwnPeer(socket_.get()) || !SendSome(socket_.get(), version)) Close();
+  if (!IdentityOf(socket_.get()).same_user || !SendSome(socket_.get(), version)) Close();
 }
 
 std::optional<ReportRequest> ReportConnection::Advance() {
