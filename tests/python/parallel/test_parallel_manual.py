@@ -64,6 +64,9 @@ def run_block(hvd, servers, tmp_path, monkeypatch):
     yield run_block
     if dist.is_initialized():
         dist.destroy_process_group()
+    hvd.barrier()
+    hvd.shutdown()  # removes the block's process sets
+    hvd.init()
 
 
 @pytest.mark.parametrize(
