@@ -23,10 +23,11 @@ def test_job_survives_faults_during_operations_and_recoveries(tmp_path, transpor
     assert {fault.kind for fault in faults} == set(KINDS)
 
 
-# A rank connects to the store, then to the first rank of its host, then to its peers.
-KILL_POINTS = [("shm", call, 1) for call in ("recvmsg", "clone3")]
-KILL_POINTS += [("tcp", "socket", 4), ("tcp", "sendmsg", 5), ("tcp", "sendmsg", 9)]
-KILL_POINTS += [("gloo", "socket", 4), ("gloo", "sendmsg", 14)]
+# A rank connects to the store, then to the first rank of its host, then to its peers. The monitor of
+# the rendezvous has taken one socket and one thread before that.
+KILL_POINTS = [("shm", "recvmsg", 1), ("shm", "clone3", 2)]
+KILL_POINTS += [("tcp", "socket", 5), ("tcp", "sendmsg", 5), ("tcp", "sendmsg", 9)]
+KILL_POINTS += [("gloo", "socket", 5), ("gloo", "sendmsg", 14)]
 
 
 @pytest.mark.parametrize("rank", [0, 2])
@@ -41,8 +42,8 @@ def test_job_survives_rank_killed_in_system_call(tmp_path, rank, transport, call
 @pytest.mark.parametrize(
     ("transport", "rank", "inject", "message"),
     [
-        ("tcp", 0, "socket:error=EMFILE:when=2", "Too many open files"),
-        ("tcp", 2, "clone3:error=EAGAIN:when=1", "cannot start the thread"),
+        ("tcp", 0, "socket:error=EMFILE:when=3", "Too many open files"),
+        ("tcp", 2, "clone3:error=EAGAIN:when=2", "cannot start the thread"),
         ("shm", 0, "sendmsg:error=ENOBUFS:when=4", ""),
         ("shm", 2, "sendmsg:error=ENOBUFS:when=2", ""),
     ],
