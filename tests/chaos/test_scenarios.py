@@ -23,8 +23,8 @@ def test_job_survives_faults_during_operations_and_recoveries(tmp_path, transpor
     assert {fault.kind for fault in faults} == set(KINDS)
 
 
-# A rank connects to the store, then to the first rank of its host, then to its peers. The monitor of
-# the rendezvous has taken one socket and one thread before that.
+# A rank connects to the store, then to the first rank of its host, then to its peers. The monitor
+# of the rendezvous has taken one socket and one thread before that.
 KILL_POINTS = [("shm", "recvmsg", 1), ("shm", "clone3", 2)]
 KILL_POINTS += [("tcp", "socket", 5), ("tcp", "sendmsg", 5), ("tcp", "sendmsg", 9)]
 KILL_POINTS += [("gloo", "socket", 5), ("gloo", "sendmsg", 14)]
