@@ -241,6 +241,7 @@ def test_device_code():
 
 
 def test_operator_without_a_cpu_kernel():
+    rows = ones().view(-1, 4)
     with pytest.raises(NotImplementedError):
-        torch.batch_norm_stats(ones().view(-1, 4), 1e-5)
-    assert_reported("unimplemented: .* aten::batch_norm_stats")
+        torch.batch_norm_gather_stats(rows, rows, rows, None, None, 0.1, 1e-5, 1)
+    assert_reported("unimplemented: .* aten::batch_norm_gather_stats")

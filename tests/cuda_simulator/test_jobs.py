@@ -212,12 +212,16 @@ def test_elastic_job_neither_saves_nor_commits_a_step_whose_allreduce_was_aborte
 # PyTorch's NCCL backend times out and aborts, and all ranks stay alive. Only rank 0 reads its GPU.
 TRAINER = """
 import datetime, os, sys, threading, torch, torch.distributed as dist, cuda_simulator
+from hora.recovery.fingerprints import DataDigest
+from hora.recovery.script_position import Position
 from hora.recovery.training_call import TrainingCall
 
 dist.init_process_group("hora")
 rank = dist.get_rank()
 torch.cuda.set_device(rank)
-call, values = TrainingCall({}), torch.ones(1, device="cuda")
+call = TrainingCall({}, Position({}, is_seeded=True, is_ambiguous=False), torch.nn.Identity())
+call.data = DataDigest(is_complete=True)
+values = torch.ones(1, device="cuda")
 if call.checkpoint:
     if rank == 0:
         print(torch.load(call.checkpoint / "values").item(), flush=True)
@@ -228,7 +232,7 @@ def save(directory):
     if rank == 0:
         torch.save(values.cpu(), directory / "values")
 
-call.begin(0, None)
+call.begin(0)
 dist.all_reduce(values)
 call.on_step_boundary(1, save)
 dist.set_timeout(datetime.timedelta(seconds=1))

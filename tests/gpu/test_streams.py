@@ -137,6 +137,9 @@ def test_current_device_is_unchanged(hvd):
 def test_sync_batch_norm_does_not_block_the_host(hvd, simulator, momentum):
     if os.environ.get("HORA_GPU_BACKEND") == "staged" or hvd.cross_size() > 1:
         pytest.skip("staging waits for the GPU")
+    hvd.barrier()
+    hvd.shutdown()  # after an error that an earlier test has caught, operations wait for the GPU
+    hvd.init()
     norm = hvd.SyncBatchNorm(3, momentum=momentum, device="cuda")
     inputs = torch.arange(12.0, device="cuda").view(4, 3).requires_grad_()
     norm(inputs).sum().backward()  # warm-up
