@@ -13,8 +13,8 @@
 namespace hora {
 
 // Divides the run into numbered intervals. The first call after kMinInterval ends an interval, so
-// no timer is needed, and the intervals grow with the pauses between calls. Thread-safe. Add is
-// lock-free, and EndInterval never blocks.
+// no timer is needed, and the intervals grow with the pauses between calls. Thread-safe. Add and
+// EndInterval never block.
 class CallHistory {
  public:
   static constexpr Duration kMinInterval = std::chrono::seconds(2);

@@ -85,7 +85,8 @@ RendezvousMonitor::RendezvousMonitor(RendezvousMonitorOptions options)
     try {
       Run();
     } catch (const std::bad_alloc&) {
-      shutdown(listener_.get(), SHUT_RDWR);  // refuses further queries
+      // Later queries then fail at once, instead of waiting for a thread that has ended.
+      shutdown(listener_.get(), SHUT_RDWR);
     }
   });
   if (!status.ok()) listener_ = UniqueFd();
