@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 import yaml
 from fork_server import forked_python
 from hora.cli.status.jobs import Job, find_jobs
+from hora.cli.status.processes import own_processes
 from hora.diagnosis.collect import RankReport
 
 PROGRAMS = Path(__file__).with_name("situation_ranks.py")
@@ -270,7 +271,7 @@ def running(
 
 def job_of(pid: int) -> Job:
     """Returns the job in which the process is a rank."""
-    return next(job for job in find_jobs() if pid in job.pids)
+    return next(job for job in find_jobs(own_processes()) if pid in job.pids)
 
 
 # --- Recordings ----------------------------------------------------------------------------------

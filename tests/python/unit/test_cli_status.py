@@ -114,7 +114,7 @@ def test_watch_keeps_the_conclusion_on_a_small_terminal(monkeypatch, capsys):
     job = Job("0a1b2c3d", 16, (LocalRank(0, os.getpid(), ""),))
     reports = [RankReport(rank, "stopped", 7, "h1", None) for rank in range(16)]
     monkeypatch.setattr(Job, "collect", lambda *_: reports)
-    monkeypatch.setattr(status, "find_jobs", lambda: [job])
+    monkeypatch.setattr(status, "find_jobs", lambda _: [job])
     monkeypatch.setattr(status, "start_ticks", Mock(side_effect=[1, -1]))
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", "100")

@@ -32,7 +32,7 @@ def listen():
 
 
 def found_among(*ids):
-    return [job for job in jobs.find_jobs() if job.id in ids]
+    return [job for job in jobs.find_jobs(processes.own_processes()) if job.id in ids]
 
 
 def test_jobs_of_other_users_and_further_rendezvous_of_a_job_are_ignored(listen):
@@ -64,7 +64,7 @@ def test_rendezvous_of_a_running_job_belongs_to_that_job(listen):
 
 def test_watch_does_not_follow_a_new_process_with_the_same_pid(monkeypatch):
     show = Mock()
-    monkeypatch.setattr(status, "find_jobs", lambda: [Job("0a1b2c3d", 1, (LocalRank(0, 7, ""),))])
+    monkeypatch.setattr(status, "find_jobs", lambda _: [Job("0a1b2c3d", 1, (LocalRank(0, 7, ""),))])
     monkeypatch.setattr(status, "start_ticks", Mock(side_effect=[100, 100, 900]))
     monkeypatch.setattr(status, "_show", show)
     assert main(["status", "--watch", "--interval", "0.01"]) == 0
@@ -88,15 +88,14 @@ def test_elastic_job_without_a_group_is_not_mistaken_for_another_job(capsys):
     assert "Gloo" not in error
 
 
-@pytest.mark.parametrize(("value", "has_hint"), [("0", True), ("1", False)])
+@pytest.mark.parametrize(("value", "has_hint"), [("0", True), ("off", True), ("1", False)])
 def test_starting_job_gets_the_hint_only_without_replace_gloo(value, has_hint, monkeypatch):
     files = {
         "maps": b"/libtorch_cpu.so",
         "environ": f"WORLD_SIZE=2\0HORA_REPLACE_GLOO={value}".encode(),
     }
-    monkeypatch.setattr(other_jobs, "own_processes", lambda: {os.getpid(): 1})
     monkeypatch.setattr(other_jobs, "thread_names", lambda _: [])
     monkeypatch.setattr(other_jobs, "read_file", lambda _, name: files[name])
-    text = other_jobs.describe_other_job(None, set())
+    text = other_jobs.describe_other_job([os.getpid()], None, set())
     assert "may still be starting" in text
     assert ("--replace-gloo" in text) == has_hint

@@ -11,9 +11,11 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
+from hora._core import start_ticks
 from hora.cli.arguments import ArgumentParser
 from hora.cli.status.jobs import Job, find_jobs
 from hora.cli.status.other_jobs import describe_other_job
+from hora.cli.status.processes import own_processes
 from hora.cli.status.render import render, render_jobs
 from hora.cli.status.rendezvous import (
     RendezvousReport,
@@ -23,7 +25,6 @@ from hora.cli.status.rendezvous import (
 )
 from hora.cli.status.snapshot import Snapshot, take_snapshot
 from hora.errors import HoraError
-from hora.membership.processes import start_ticks
 
 _CLEAR_SCREEN = "\x1b[H\x1b[2J"
 _MAX_SECONDS = 3600
@@ -32,7 +33,8 @@ _MAX_SECONDS = 3600
 def main(argv: Sequence[str]) -> int:
     """Runs ``hora status``. Returns 1 if no job matches, and 2 if several do."""
     args = _parse(argv)
-    found = find_jobs()
+    processes = own_processes()
+    found = find_jobs(processes)
     jobs = [
         job
         for job in found
@@ -43,7 +45,7 @@ def main(argv: Sequence[str]) -> int:
             _list(jobs, args.json)
         elif len(jobs) != 1:
             ranks = {pid for job in found for pid in job.pids}
-            other = "" if jobs or args.job else describe_other_job(args.pid, ranks)
+            other = "" if jobs or args.job else describe_other_job(processes, args.pid, ranks)
             print(f"hora status: {other or _selection_error(jobs, args)}", file=sys.stderr)
             return 2 if jobs else 1
         elif args.watch:
@@ -53,8 +55,6 @@ def main(argv: Sequence[str]) -> int:
     except HoraError as error:
         print(f"hora status: {error}", file=sys.stderr)
         return 1
-    except KeyboardInterrupt:
-        return 130
     except BrokenPipeError:  # Python would report the error again when it flushes at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return 0
@@ -180,7 +180,8 @@ def _watch(job: Job, args: argparse.Namespace) -> None:
     # The start time distinguishes a process from a later one with the same pid.
     started = {pid: start_ticks(pid) for pid in job.pids}
     while started:
-        if current := next((each for each in find_jobs() if each.pids & started.keys()), None):
+        jobs = find_jobs(own_processes())
+        if current := next((each for each in jobs if each.pids & started.keys()), None):
             started |= {pid: start_ticks(pid) for pid in current.pids - started.keys()}
             _show(current, args)
         time.sleep(args.interval)

@@ -6,12 +6,12 @@ import os
 import re
 import socket
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from hora.cli.status.processes import command_line, holds_socket, lineage, own_processes
+from hora.cli.status.processes import command_line, holds_socket, lineage
 from hora.diagnosis.collect import RankReport, collect_reports
 
 # An inode and a name. See ReportSocketName and RendezvousMonitor in csrc/hora/membership.
@@ -73,16 +73,15 @@ class Job:
         return [by_rank[rank] for rank in sorted(by_rank)]
 
 
-def find_jobs() -> list[Job]:
-    """Returns the jobs of this user that have a rank in this network and PID namespace.
+def find_jobs(processes: Mapping[int, int]) -> list[Job]:
+    """Returns the jobs that have a rank in this network namespace, given ``own_processes()``.
 
     A process can take part in several rendezvous, such as ``hvd.init()`` and a process group. Its
     report covers all of them, so only the largest counts as a job.
     """
     jobs: list[Job] = []
-    for job in sorted(
-        _find_groups(), key=lambda each: (each.is_starting, -each.size, -len(each.pids), each.id)
-    ):
+    groups = _find_groups(processes)
+    for job in sorted(groups, key=lambda job: (job.is_starting, -job.size, -len(job.pids), job.id)):
         index = next((i for i, larger in enumerate(jobs) if job.pids <= larger.pids), None)
         if index is None:
             jobs.append(job)
@@ -91,14 +90,14 @@ def find_jobs() -> list[Job]:
     return jobs
 
 
-def _find_groups() -> Iterator[Job]:
+def _find_groups(processes: Mapping[int, int]) -> Iterator[Job]:
     """Yields a job for each rendezvous, whether it is complete or not.
 
     A name does not identify a process: containers that share a network namespace can have equal
     pids, and the kernel reuses pids. A rank is therefore the process that holds the socket.
     """
     by_inner_pid = defaultdict(list)
-    for pid, inner_pid in own_processes().items():
+    for pid, inner_pid in processes.items():
         by_inner_pid[inner_pid].append(pid)
     members: dict[tuple[str, str, int], set[LocalRank]] = defaultdict(set)
     table = Path("/proc/net/unix").read_text(encoding="latin-1")

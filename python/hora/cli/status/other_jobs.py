@@ -2,55 +2,64 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
+
 from hora._internal.message_text import escape, ranks_text
-from hora.cli.status.processes import command_line, lineage, own_processes, read_file, thread_names
-from hora.config.env_vars import REPLACE_GLOO
+from hora.cli.status.processes import command_line, lineage, read_file, thread_names
+from hora.config.env_vars import REPLACE_GLOO, get_value
 from hora.membership.launchers.horarun import ELASTIC_TIMEOUT, VARIABLE
 
 _GLOO_THREADS = {"pt_gloo_runloop", "gloo_tcp_loop"}
 _FIX = "start it with `horarun --replace-gloo`, or set HORA_REPLACE_GLOO=1 for all ranks"
 
 
-def describe_other_job(ancestor: int | None, ranks_of_hora: set[int]) -> str:
-    """Returns a paragraph about such a job, or "". ``ancestor`` selects a process and its tree."""
+def describe_other_job(pids: Iterable[int], ancestor: int | None, ranks_of_hora: set[int]) -> str:
+    """Returns a paragraph about such a job among ``pids``, or "".
+
+    ``ancestor`` selects a process and its tree.
+    """
+    environments = {pid: _environment(pid) for pid in sorted(pids)}
     others = [
         pid
-        for pid in sorted(own_processes())
+        for pid in environments
         if (ancestor is None or ancestor in lineage(pid)) and ranks_of_hora.isdisjoint(lineage(pid))
     ]
     candidates = [pid for pid in others if b"/libtorch_cpu.so" in read_file(pid, "maps")]
+    replacing = {pid for pid in candidates if get_value(REPLACE_GLOO, environments[pid]) == "1"}
     for pid in candidates:
         if not _GLOO_THREADS.isdisjoint(thread_names(pid)):
             advice = f"To query such a job, {_FIX}"
-            if _replaces_gloo(pid):
+            if pid in replacing:
                 advice = f"{REPLACE_GLOO} is set but has had no effect. Check the job's warnings"
             return f"{_name(pid)} is a PyTorch job that runs on Gloo. {advice}"
     for pid in others:
-        if _variable(pid, VARIABLE) and _variable(pid, ELASTIC_TIMEOUT):
+        if environments[pid].get(VARIABLE) and environments[pid].get(ELASTIC_TIMEOUT):
             return (
                 f"{_name(pid)} belongs to an elastic job that has no group on this host at the "
                 "moment. The job may be starting, or waiting for new processes to reach --min-np. "
-                f"{_describe_missing_ranks(pid)}Check the output of horarun, and that new "
-                "processes begin to initialize"
+                f"{_describe_missing_ranks(pid, environments)}Check the output of horarun, and "
+                "that new processes begin to initialize"
             )
-    for pid in filter(_is_rank, candidates):
-        advice = "" if _replaces_gloo(pid) else f". If it asks for Gloo, {_FIX}"
-        return (
-            f"{_name(pid)} is part of a PyTorch job that has no group of hora or of Gloo. It may "
-            f"still be starting{advice}"
-        )
+    for pid in candidates:
+        has_store = any(name.startswith("pt_tcpstore") for name in thread_names(pid))
+        if has_store or environments[pid].get("WORLD_SIZE"):
+            advice = "" if pid in replacing else f". If it asks for Gloo, {_FIX}"
+            return (
+                f"{_name(pid)} is part of a PyTorch job that has no group of hora or of Gloo. It "
+                f"may still be starting{advice}"
+            )
     return ""
 
 
-def _describe_missing_ranks(pid: int) -> str:
+def _describe_missing_ranks(pid: int, environments: Mapping[int, Mapping[str, str]]) -> str:
     """Compares the job's processes on this host with the layout in which ``pid`` has started."""
     try:
         names = "RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "WORLD_SIZE"
-        rank, local_rank, local_size, size = (int(_variable(pid, name)) for name in names)
+        rank, local_rank, local_size, size = (int(environments[pid][name]) for name in names)
         _, parent, *_ = lineage(pid)
-    except ValueError:
+    except (KeyError, ValueError):
         return ""
-    running = {_variable(each, "RANK") for each in own_processes() if parent in lineage(each)}
+    running = {env.get("RANK") for each, env in environments.items() if parent in lineage(each)}
     local = range(rank - local_rank, rank - local_rank + local_size)
     missing = [each for each in local if str(each) not in running]
     state = f"this host has no process for {ranks_text(missing)}"
@@ -58,18 +67,10 @@ def _describe_missing_ranks(pid: int) -> str:
     return f"Of the {size} ranks with which this process started, {state}. "
 
 
-def _replaces_gloo(pid: int) -> bool:
-    return _variable(pid, REPLACE_GLOO) not in ("", "0")
-
-
-def _is_rank(pid: int) -> bool:
-    has_store = any(name.startswith("pt_tcpstore") for name in thread_names(pid))
-    return has_store or bool(_variable(pid, "WORLD_SIZE"))
-
-
-def _variable(pid: int, name: str) -> str:
-    environ = "\0" + read_file(pid, "environ").decode(errors="replace")
-    return environ.partition(f"\0{name}=")[2].partition("\0")[0]
+def _environment(pid: int) -> dict[str, str]:
+    """Returns the variables with which the process has started. As in getenv, the first wins."""
+    entries = read_file(pid, "environ").decode(errors="replace").split("\0")
+    return {name: value for name, _, value in (each.partition("=") for each in reversed(entries))}
 
 
 def _name(pid: int) -> str:
