@@ -52,36 +52,13 @@ def port_range(environ: Mapping[str, str] = os.environ) -> range:
     return range(low, high + 1)
 
 
-def reserve_port(
-    address: str = "127.0.0.1", environ: Mapping[str, str] = os.environ, port: int = 0
-) -> socket.socket:
+def reserve_port(address: str = "127.0.0.1", port: int = 0) -> _Reservation:
     """Binds ``port``, or else a free port of the range, without listening. Raises OSError.
 
     While the socket is open, neither the kernel nor hora selects the port as a free one. A server
     that is given the number can still bind it, because both sockets set SO_REUSEADDR.
     """
-    return _reserve(address, port_range(environ), port)
-
-
-def listen_on(address: str, count: int, environ: Mapping[str, str] = os.environ) -> socket.socket:
-    """Returns a listener on a free port of the range, with a backlog for ``count`` hosts."""
-    listener = _reserve(address, port_range(environ), 0)
-    listener.listen(count + 16)
-    listener.unlock()
-    return listener
-
-
-@contextlib.contextmanager
-def port_for_server() -> Iterator[int]:
-    """Reserves a port of the range while another library's server starts. Yields 0 without one."""
-    if not port_range():
-        yield 0
-        return
-    with reserve_port("0.0.0.0") as reserved:
-        yield reserved.getsockname()[1]
-
-
-def _reserve(address: str, allowed: range, port: int) -> _Reservation:
+    allowed = port_range()
     if not port and not allowed:
         return _bind(address, 0, locks=False)
     if port:
@@ -98,6 +75,24 @@ def _reserve(address: str, allowed: range, port: int) -> _Reservation:
             if error.errno != errno.EADDRINUSE:
                 raise
     raise exhausted_error(allowed)
+
+
+def listen_on(address: str, count: int) -> socket.socket:
+    """Returns a listener on a free port of the range, with a backlog for ``count`` hosts."""
+    listener = reserve_port(address)
+    listener.listen(count + 16)
+    listener.unlock()
+    return listener
+
+
+@contextlib.contextmanager
+def port_for_server() -> Iterator[int]:
+    """Reserves a port of the range while another library's server starts. Yields 0 without one."""
+    if not port_range():
+        yield 0
+        return
+    with reserve_port("0.0.0.0") as reserved:
+        yield reserved.getsockname()[1]
 
 
 def exhausted_error(allowed: range) -> OSError:

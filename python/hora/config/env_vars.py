@@ -29,7 +29,6 @@ from hora.config.parsers import (
 )
 from hora.errors import HoraError, UsageError
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY, STAGE_LOG
-from hora.membership.launcher_protocol import is_job_id
 from hora.membership.launchers import cluster_task
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
@@ -85,10 +84,6 @@ class ChoiceSpec(NamedTuple):
     choices: tuple[str, ...]
 
 
-def _accept_any(text: str) -> str:
-    return text
-
-
 class Variable(NamedTuple):
     """An environment variable. ``default``, ``values`` and ``meaning`` are shown to users."""
 
@@ -98,7 +93,7 @@ class Variable(NamedTuple):
     meaning: str
     read: ValueParser  # raises ValueError for an invalid value
     # Raises ValueError if this host lacks the file, folder or interface.
-    check_on_host: ValueParser = _accept_any
+    check_on_host: ValueParser = str
     spec: IntegerSpec | SecondsSpec | ChoiceSpec | None = None  # None: free text
     in_engine: bool = False  # the C++ engine reads the variable
 
@@ -264,7 +259,7 @@ def _timeline(text: str) -> str:
 
 
 def _job_id(text: str) -> str:
-    if not is_job_id(text):
+    if not re.fullmatch("[A-Za-z0-9_-]{1,64}", text):  # the id becomes part of file names
         raise ValueError(f"{text!r} is not 1 to 64 letters, digits, - and _")
     return text
 
@@ -483,13 +478,13 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "checkpoint memory, which survives the rank", _descriptors),
         Variable(STAGE_LOG, "", "a descriptor",
                  "the log of finished stages, which survives the rank", _descriptors),
-        Variable("HORA_LAUNCHER", "", "horarun", "the launcher that started the rank", _accept_any),
+        Variable("HORA_LAUNCHER", "", "horarun", "the launcher that started the rank", str),
         Variable(cluster_task.VARIABLE, "", "an address, and numbers of ranks",
                  "the rendezvous endpoint and the number of ranks on each host, under `hora.ray` "
-                 "and `hora.spark`", _accept_any),
+                 "and `hora.spark`", str),
         Variable(cluster_task.FORMER_VARIABLE, "", "an address, and numbers of ranks",
-                 f"the former name of `{cluster_task.VARIABLE}`", _accept_any),
-        Variable("HORA_TERMINAL", "", "1", "the launcher's output goes to a terminal", _accept_any),
+                 f"the former name of `{cluster_task.VARIABLE}`", str),
+        Variable("HORA_TERMINAL", "", "1", "the launcher's output goes to a terminal", str),
     ),
 }  # fmt: skip
 

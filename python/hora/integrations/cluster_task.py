@@ -25,7 +25,7 @@ from hora.membership.launchers.cluster_task import VARIABLE as RENDEZVOUS
 from hora.membership.launchers.cluster_task import encode_endpoint
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import Secret
-from hora.membership.store import INTERFACES, StoreHost, endpoint
+from hora.membership.store import INTERFACES, start_store
 from hora.membership.topology import HostLayout
 from hora.probes.offers import server_address
 
@@ -141,7 +141,7 @@ class RendezvousHost:
         secret = Secret.of(bytes.fromhex(key))
         raise_descriptor_limit(len(hosts))
         self._port = reserve_port("0.0.0.0")
-        self._store = StoreHost(endpoint(server_address(names[-1]), 0), secret.job_id, key)
+        self._store = start_store(server_address(names[-1]), 0, secret.job_id, key, {})
         self.variables = {
             "MASTER_ADDR": names[0], "MASTER_PORT": str(self._port.getsockname()[1]),
             RENDEZVOUS: encode_endpoint(self._store.address, HostLayout(tuple(sizes.values()))),

@@ -12,11 +12,12 @@ from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora._internal.ports import reserve_port
 from hora.integrations.cluster_task import ClusterTask, call_or_abort, job_environment
 from hora.membership import launcher_protocol as protocol
+from hora.membership import native
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import RendezvousEndpoint
 from hora.membership.launchers.horarun import LAUNCHER
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
-from hora.membership.store import StoreHost, choose_address, configured_interfaces, endpoint
+from hora.membership.store import choose_address, configured_interfaces, start_store
 from hora.membership.topology import HostLayout, RankTopology
 
 _DEFAULT_ELASTIC_TIMEOUT_S = "600"
@@ -38,7 +39,7 @@ class ElasticRank:
         """``key`` is the job key, and ``address`` is the address of this host."""
         self._key = key
         self._address = address
-        self._store: StoreHost | None = None
+        self._store: native.StoreServer | None = None
         self._master_port: socket.socket | None = None
 
     def open_channel(self) -> str:
@@ -86,7 +87,7 @@ class ElasticRank:
         interfaces = configured_interfaces(os.environ)
         address = choose_address(interfaces, self._address) if interfaces else self._address
         raise_descriptor_limit(None)
-        self._store = StoreHost(endpoint(address, 0), job_id, generation_key(self._key, job_id))
+        self._store = start_store(address, 0, job_id, generation_key(self._key, job_id), {})
         return self._store.address
 
     def assign(self, job_id: str, store: str, generation: int, topology: Sequence[int]) -> None:

@@ -41,7 +41,7 @@ from hora.launch.options.elastic_options import (
 from hora.launch.options.flags import ignored_flag_warnings, settings_from_args
 from hora.launch.options.host_options import place_ranks, single_host_warnings
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec, NodeSpec, RestartSpec
-from hora.launch.options.parser import OptionParser, build_parser, split_command
+from hora.launch.options.parser import build_parser, split_command
 from hora.launch.options.slurm_allocation import validate_slurm_options
 from hora.launch.output.streams import OutputStyle, rank_directory
 from hora.launch.parameter_servers.start import start_parameter_servers
@@ -85,7 +85,7 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
         return None
     if given.check_build:
         return ExecCommand([sys.executable, "-m", "hora.cli", "check", "--build"], os.environ)
-    from_file = _read_config(given.config_file, parser)
+    from_file = config_argv(given.config_file, parser) if given.config_file else []
     args = parser.parse_args(from_file + options)  # the last occurrence of a flag wins
     if bool(given.hosts) != bool(given.hostfile):  # either flag overrides both keys of the file
         args.hosts, args.hostfile = given.hosts, given.hostfile
@@ -103,7 +103,7 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
     validate_slurm_options(args)
     if args.mpi or (args.slurm and not needs_agents(args)):
         build_command = srun_command if args.slurm else mpirun_command
-        external = build_command(args, command, settings, os.environ)
+        external = build_command(args, command, settings)
         if args.slurm and is_batch_script(os.environ):
             external = replace(external, grace_s=float(args.grace_period))
         if not args.dry_run:
@@ -207,14 +207,6 @@ def _validate_backend(backend: str, size: int, has_several_hosts: bool) -> None:
             f"--backend {backend} (HORA_BACKEND) needs ranks that an MPI launcher has started: "
             "start with mpirun or horarun --mpi"
         )
-
-
-def _read_config(path: str | None, parser: OptionParser) -> list[str]:
-    return (
-        config_argv(path, parser.options(), parser.destinations(), parser.parse_args)
-        if path
-        else []
-    )
 
 
 def _settings(

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from hora.errors import UsageError
 from hora.launch.batch_step import run_srun
+from hora.launch.options.flags import SSH_FLAGS
 from hora.launch.options.host_options import hosts_and_size, split_option_value
 from hora.launch.options.hosts import Host
 from hora.launch.options.slurm_allocation import slurm_program
@@ -27,11 +28,6 @@ _SUPERVISED_ONLY = {
     "standalone": "--standalone", "nnodes": "--nnodes", "node_rank": "--node-rank",
     "master_addr": "--master-addr", "master_port": "--master-port",
     "remote_python": "--remote-python", "HORA_GPUS_PER_RANK": "--gpus-per-rank",
-}  # fmt: skip
-# Of the external launchers, only Open MPI passes these options to ssh.
-_SSH_OPTIONS = {
-    "ssh_port": "--ssh-port", "ssh_identity_file": "--ssh-identity-file",
-    "ssh_options": "--ssh-option",
 }  # fmt: skip
 _VERSION_TIMEOUT_S = 20.0
 # A process in a container cannot read the key file of a ``hora exec`` outside of it.
@@ -81,14 +77,11 @@ def unused_launcher_option_warnings(args: argparse.Namespace) -> list[str]:
 
 
 def srun_command(
-    args: argparse.Namespace,
-    command: Sequence[str],
-    settings: Mapping[str, str],
-    environ: Mapping[str, str],
+    args: argparse.Namespace, command: Sequence[str], settings: Mapping[str, str]
 ) -> ExecCommand:
     """Returns the srun command. Raises UsageError without srun or an allocation."""
     _reject_supervised_options(args, "--slurm")
-    srun = slurm_program("srun", environ)
+    srun = slurm_program("srun")
     argv = [srun, "--kill-on-bad-exit=1", "--distribution=block", "--mpi=none"]
     if args.size:
         argv.append(f"--ntasks={args.size}")
@@ -102,15 +95,12 @@ def srun_command(
     if not args.no_prefix:
         argv.append("--label")
     argv += split_option_value("--slurm-options", args.slurm_options)
-    environment = {"PYTHONUNBUFFERED": "1", **without_outer_launcher(environ), **settings}
+    environment = {"PYTHONUNBUFFERED": "1", **without_outer_launcher(os.environ), **settings}
     return _with_hora_exec([*argv, "--"], command, environment, args)
 
 
 def mpirun_command(
-    args: argparse.Namespace,
-    command: Sequence[str],
-    settings: Mapping[str, str],
-    environ: Mapping[str, str],
+    args: argparse.Namespace, command: Sequence[str], settings: Mapping[str, str]
 ) -> ExecCommand:
     """Returns the mpirun command. Blocks while it runs ``mpirun --version``.
 
@@ -123,7 +113,7 @@ def mpirun_command(
         raise UsageError(f"--mpi: there is no mpirun on PATH ({hint})")
     hosts, size = hosts_and_size(args)
     environment = {
-        name: value for name, value in without_outer_launcher(environ).items()
+        name: value for name, value in without_outer_launcher(os.environ).items()
         if not name.startswith(_MPI_RANK_PREFIXES)
     }  # fmt: skip
     # The job id is not secret; the ranks use it to find each other's rendezvous files.
@@ -137,7 +127,7 @@ def mpirun_command(
         argv += _open_mpi_options(hosts, names, not args.no_prefix, given)
         argv += _open_mpi_ssh_options(args)
     else:
-        _reject_options(args, _SSH_OPTIONS, "--mpi and MPICH; configure ssh in ~/.ssh/config")
+        _reject_options(args, SSH_FLAGS, "--mpi and MPICH; configure ssh in ~/.ssh/config")
         argv += _mpich_options(hosts, not args.no_prefix)
     if ":" in (*given, *command):  # mpirun starts several commands, and hora knows only one
         return _without_hora_exec([*argv, *given, *command], environment, args, "':' is used")
@@ -260,7 +250,7 @@ def _reject_options(args: argparse.Namespace, options: Mapping[str, str], confli
 
 def _reject_supervised_options(args: argparse.Namespace, flag: str) -> None:
     """Raises UsageError for options that need the ranks to be horarun's own children."""
-    options = _SUPERVISED_ONLY if args.mpi else _SUPERVISED_ONLY | _SSH_OPTIONS
+    options = _SUPERVISED_ONLY if args.mpi else _SUPERVISED_ONLY | SSH_FLAGS
     _reject_options(args, options, f"{flag}, which starts ranks")
     if (mode := args.HORA_BIND_TO or os.environ.get("HORA_BIND_TO") or "none") != "none":
         example = (

@@ -108,7 +108,7 @@ class Job:
             self._report_root_cause()  # the remaining ranks were lost with their hosts
         self._outputs.finish()
         self._print_summary()
-        self._schedule.plan(*[(self._spec.grace_s, Step.ABANDON)] * self._is_interrupted)
+        self._schedule.plan(*[(self._spec.grace_s, self._abandon)] * self._is_interrupted)
         self._terminal.flush()
         while (self._terminal.backlog_bytes or self._parent.is_orphaned) and not self._is_abandoned:
             self._poll_once()
@@ -123,17 +123,7 @@ class Job:
         self._parent.tick()
         generations.advance()
         self._group.tick()
-        step = self._schedule.pop_due()
-        if step is Step.REPORT_ROOT_CAUSE:
-            self._report_root_cause()
-        elif step is Step.TERMINATE:
-            self._group.terminate()
-        elif step is Step.KILL:
-            self._kill()
-        elif step is Step.ABANDON:
-            self._is_abandoned = True
-        elif step is Step.GIVE_UP_RESTART:
-            self._give_up_restart()
+        self._schedule.tick()
         if self._is_restarting and not self._group.describe_restart_delay():
             self._finish_restart()
         self._terminal.flush()
@@ -215,9 +205,9 @@ class Job:
         """Reports the root cause, now or after a delay in which more ranks may exit."""
         if all(rank.exit_report.is_secondary for rank in self._failed):
             if not all(rank.exit_report.is_secondary for rank in failed):
-                self._schedule.plan((_ROOT_CAUSE_DELAY_S, Step.REPORT_ROOT_CAUSE))
+                self._schedule.plan((_ROOT_CAUSE_DELAY_S, self._report_root_cause))
             elif not self._failed:  # the rank that caused these failures may be slow to exit
-                self._schedule.plan((self._spec.grace_s, Step.REPORT_ROOT_CAUSE))
+                self._schedule.plan((self._spec.grace_s, self._report_root_cause))
         self._failed += sorted(failed, key=lambda rank: rank.slot)
         have_all_exited = all(rank.exit_code is not None for rank in self._group.ranks)
         if have_all_exited or any(rank.was_killed for rank in failed):
@@ -267,7 +257,7 @@ class Job:
         self._terminal.note(f"restarting all ranks ({self._attempt + 1} of {restarts.limit})")
         self._is_restarting = True
         self._failed, self._running_root_cause, self._root_cause_slot = [], None, None
-        self._schedule.plan((self._spec.grace_s + restarts.timeout_s, Step.GIVE_UP_RESTART))
+        self._schedule.plan((self._spec.grace_s + restarts.timeout_s, self._give_up_restart))
         self._group.begin_restart()
         return True
 
@@ -321,7 +311,7 @@ class Job:
                 + ("" if may_repeat else ", or now if you send it again")
             )
         self._group.signal(signum)
-        self._shut_down(128 + signum, (self._spec.grace_s, Step.KILL))
+        self._shut_down(128 + signum, (self._spec.grace_s, self._kill))
 
     def _on_parent_lost(self) -> None:
         if is_in_slurm_job():
@@ -335,11 +325,11 @@ class Job:
         if not self._is_killing:
             self._shut_down(EXIT_OUTPUT_CLOSED, *self._terminate_after(0))
 
-    def _terminate_after(self, delay_s: float) -> list[tuple[float, Step]]:
+    def _terminate_after(self, delay_s: float) -> list[Step]:
         """Returns the steps for SIGTERM after ``delay_s`` and SIGKILL a grace period later."""
-        return [(delay_s, Step.TERMINATE), (self._spec.grace_s, Step.KILL)]
+        return [(delay_s, self._group.terminate), (self._spec.grace_s, self._kill)]
 
-    def _shut_down(self, exit_code: int, *steps: tuple[float, Step]) -> None:
+    def _shut_down(self, exit_code: int, *steps: Step) -> None:
         self._max_restarts = 0
         if self._is_restarting:
             self._is_restarting = False
@@ -354,7 +344,10 @@ class Job:
     def _kill(self) -> None:
         self._is_killing = True
         self._group.kill()
-        self._schedule.plan((_KILL_TIMEOUT_S, Step.ABANDON))
+        self._schedule.plan((_KILL_TIMEOUT_S, self._abandon))
+
+    def _abandon(self) -> None:
+        self._is_abandoned = True
 
     def _print_summary(self) -> None:
         if survivors := self._group.describe_survivors():

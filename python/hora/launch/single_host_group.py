@@ -23,15 +23,10 @@ from hora.launch.ranks.environment import (
 from hora.launch.ranks.local_ranks import LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.worker_group import WorkerGroupListener
+from hora.membership import native
 from hora.membership.launcher_protocol import RendezvousEndpoint, new_job_id, new_job_key
 from hora.membership.secret_file import read_secret
-from hora.membership.store import (
-    LOOPBACK,
-    StoreHost,
-    configured_interfaces,
-    needs_store,
-    start_store,
-)
+from hora.membership.store import LOOPBACK, configured_interfaces, needs_store, start_store
 from hora.probes.offers import local_address_for, offer_of_name
 
 
@@ -60,7 +55,7 @@ class SingleHostGroup(LocalRanks):
         self._terminal = terminal
         self._listener = listener
         self._master_port: socket.socket | None = None  # keeps MASTER_PORT reserved
-        self._store: StoreHost | None = None
+        self._store: native.StoreServer | None = None
         self._is_restarting = False
 
     @property
@@ -140,12 +135,11 @@ class SingleHostGroup(LocalRanks):
 
     def _open_endpoint(self, size: int, job_id: str, generation: int) -> RendezvousEndpoint:
         """Opens the rendezvous endpoint of a generation. Raises HoraError or OSError."""
-        settings = self._spec.settings
+        settings, key = self._spec.settings, new_job_key()
         if size == 1 or not needs_store({**os.environ, **settings}):
-            return RendezvousEndpoint.on_this_host(size, job_id, generation=generation)
+            return RendezvousEndpoint.on_this_host(size, job_id, key, generation)
         if self._store:
             self._store.close()
-        key = new_job_key()
         self._store = start_store(LOOPBACK, 0, job_id, key, settings)
         return RendezvousEndpoint(job_id, key, store=self._store.address, generation=generation)
 

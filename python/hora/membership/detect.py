@@ -19,7 +19,7 @@ from hora.errors import ErrorReason, HoraError, PeerFailedError
 from hora.membership import launcher_protocol as protocol
 from hora.membership import native
 from hora.membership.launchers import horarun
-from hora.membership.launchers.horarun import ELASTIC_TIMEOUT, HorarunLauncher
+from hora.membership.launchers.horarun import ELASTIC_TIMEOUT
 from hora.membership.launchers.launcher import Launcher
 from hora.membership.restarts import is_restartable
 from hora.membership.spare_preload import preloadable_modules
@@ -50,8 +50,8 @@ class Session:
             key = self.job = _job_key(environ)
             old = self._launchers.get(key)
             if old is None or old.is_stale:
-                launcher = _find_launcher(environ)
-                if isinstance(launcher, HorarunLauncher):  # Keep the socket even if the wait fails.
+                launcher = Launcher(environ)
+                if launcher.channel:  # Keep the socket even if the wait fails.
                     launcher.current_assignment()
                 else:
                     launcher.connect(timeout)
@@ -68,9 +68,7 @@ class Session:
             return None
         with self._lock:
             key = _job_key(environ)
-            launcher = self._launchers.get(key)
-            if not isinstance(launcher, HorarunLauncher):
-                launcher = HorarunLauncher(environ)
+            launcher = self._launchers.get(key) or Launcher(environ)
             try:
                 bootstrap = launcher.current_assignment()
             except HoraError:  # For example in a DataLoader worker.
@@ -104,7 +102,7 @@ class Session:
             self.horarun_assignment()
             launcher = self._launchers.get(_job_key(os.environ))
             if launcher is None or launcher.is_stale:
-                launcher = _find_launcher(os.environ)
+                launcher = Launcher(os.environ)
             launcher.native.report_init_failure(cause)
 
     def checkpoint_memory_fds(self, *, across_restarts: bool = False) -> list[int]:
@@ -186,7 +184,7 @@ class Session:
         """Returns this process's connection to horarun, as a list that may be empty."""
         with self._lock:
             own = (each for key, each in self._launchers.items() if key[0] == os.getpid())
-            return [launcher.channel for launcher in own if isinstance(launcher, HorarunLauncher)]
+            return [launcher.channel for launcher in own if launcher.channel]
 
 
 session = Session()
@@ -205,12 +203,6 @@ def detect(environ: Mapping[str, str] = os.environ, *, timeout: float) -> Bootst
 def is_elastic() -> bool:
     """Returns whether processes may join the job later. The result is the same on all ranks."""
     return horarun.VARIABLE in os.environ and ELASTIC_TIMEOUT in os.environ
-
-
-def _find_launcher(environ: Mapping[str, str]) -> Launcher:
-    if horarun.VARIABLE in environ:
-        return HorarunLauncher(environ)
-    return Launcher(native.Launcher.create(environ))
 
 
 def _job_key(environ: Mapping[str, str]) -> tuple[object, ...]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 import secrets
 import socket
 from collections.abc import Callable
@@ -18,7 +17,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from hora.errors import ErrorReason
-from hora.membership.topology import Bootstrap, RankTopology, open_listener
+from hora.membership.topology import Bootstrap, RankTopology
 
 PROTOCOL_VERSION = 4
 MESSAGE_LIMIT_BYTES = 64 << 10
@@ -43,12 +42,13 @@ class RendezvousEndpoint:
     generation: int = 1
 
     @classmethod
-    def on_this_host(
-        cls, size: int, job_id: str = "", key: str = "", generation: int = 1
-    ) -> RendezvousEndpoint:
-        """Opens the listening socket. Generates the job id and the key unless they are given."""
-        job_id, key = job_id or new_job_id(), key or new_job_key()
-        return cls(job_id, key, *open_listener(size), generation=generation)
+    def on_this_host(cls, size: int, job_id: str, key: str, generation: int) -> RendezvousEndpoint:
+        """Opens the socket on which rank 0 accepts its ``size - 1`` peers."""
+        name = f"hora-{secrets.token_hex(16)}"
+        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        listener.bind("\0" + name)
+        listener.listen(size + 16)
+        return cls(job_id, key, name, listener, generation=generation)
 
     @classmethod
     def for_late_join(cls) -> RendezvousEndpoint:
@@ -69,11 +69,6 @@ class RendezvousEndpoint:
             job_id=self.job_id, store=self.store, interfaces=self.interfaces,
             generation=self.generation,
         )  # fmt: skip
-
-
-def is_job_id(text: str) -> bool:
-    """Returns whether ``text`` is a valid job id, which becomes part of file names."""
-    return re.fullmatch("[A-Za-z0-9_-]{1,64}", text) is not None
 
 
 def new_job_id() -> str:

@@ -5,13 +5,9 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from hora.errors import HoraError
 from hora.membership import native
-
-if TYPE_CHECKING:
-    from hora.membership.launcher_protocol import RendezvousEndpoint
 
 INTERFACES = "HORA_NETWORK_INTERFACES"
 ADVERTISE_ADDRESS = "HORA_ADVERTISE_ADDRESS"
@@ -21,26 +17,6 @@ LOOPBACK = "127.0.0.1"
 DEFAULT_ROUTE_TARGET = "198.51.100.1"
 
 
-class StoreHost:
-    """Owns a store server, which runs on a C++ thread. Raises HoraError if it cannot listen."""
-
-    def __init__(self, address: str, job_id: str, key: str) -> None:
-        server, interfaces = native.StoreServer, list(configured_interfaces(os.environ))
-        try:
-            self._server = server(address, job_id, bytes.fromhex(key), interfaces)
-        except (RuntimeError, OSError) as error:
-            raise HoraError(str(error)) from None
-
-    @property
-    def address(self) -> str:
-        """The addresses that ranks connect to; see ``hora.probes.offers``."""
-        return str(self._server.address)
-
-    def close(self) -> None:
-        """Stops the server. Clients that are waiting get an error."""
-        self._server.close()
-
-
 def needs_store(environ: Mapping[str, str]) -> bool:
     """Returns whether ranks use the network, and so need a store, even on a single host."""
     return environ.get("HORA_BACKEND", "").startswith("flat-")
@@ -48,30 +24,21 @@ def needs_store(environ: Mapping[str, str]) -> bool:
 
 def start_store(
     address: str, port: int, job_id: str, key: str, settings: Mapping[str, str]
-) -> StoreHost:
-    """Starts a store server on a local name or address. Port 0 picks a free port.
+) -> native.StoreServer:
+    """Starts a store server, on a C++ thread, at a local name or address. Port 0 picks a free port.
 
-    ``settings`` is the ranks' environment. Raises HoraError.
+    ``settings`` has the ranks' variables that this process lacks. Raises HoraError.
     """
-    _export_settings(settings)
-    return StoreHost(endpoint(resolve(address), port), job_id, key)
+    export_settings(settings)
+    local = endpoint(resolve(address), port)
+    server, interfaces = native.StoreServer, list(configured_interfaces(os.environ))
+    try:
+        return server(local, job_id, bytes.fromhex(key), interfaces)
+    except (RuntimeError, OSError) as error:
+        raise HoraError(str(error)) from None
 
 
-def notify_waiting_ranks(
-    point: RendezvousEndpoint, settings: Mapping[str, str], rank: int, message: str
-) -> None:
-    """Notifies the ranks waiting at ``point`` that ``rank`` has exited. No-op after rendezvous.
-
-    Blocks for a second or two. ``settings`` is the ranks' environment.
-    """
-    _export_settings(settings)
-    key = bytes.fromhex(point.key)
-    native.report_init_failure(
-        point.store, point.rendezvous, point.job_id, key, rank, message, exited=True
-    )
-
-
-def _export_settings(settings: Mapping[str, str]) -> None:
+def export_settings(settings: Mapping[str, str]) -> None:
     """Copies the HORA_* variables to this process, so the core uses the ranks' security mode."""
     os.environ.update({name: value for name, value in settings.items() if name[:5] == "HORA_"})
 

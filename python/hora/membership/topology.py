@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import mmap
 import secrets
-import socket
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
@@ -137,12 +136,3 @@ def protect_key(key: bytes) -> memoryview:
     page.madvise(mmap.MADV_DONTDUMP)
     page[: len(key)] = key
     return memoryview(page)[: len(key)].toreadonly()
-
-
-def open_listener(size: int) -> tuple[str, socket.socket]:
-    """Returns the name and the socket on which rank 0 accepts its ``size - 1`` peers."""
-    name = f"hora-{secrets.token_hex(16)}"
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    listener.bind("\0" + name)
-    listener.listen(size + 16)
-    return name, listener

@@ -23,11 +23,11 @@ def memory_limit(root: Path = _ROOT) -> int | None:
 
 def available_memory(root: Path = _ROOT) -> int:
     """Returns the bytes that the host and all groups can still provide, with their page cache."""
-    amounts = [_fields(root / "proc/meminfo").get("MemAvailable:", _NO_LIMIT) << 10]
+    amounts = [read_numbers(root / "proc/meminfo").get("MemAvailable:", _NO_LIMIT) << 10]
     for controller, limit_file, usage_file, prefix in _MEMORY_FILES:
         for group in _groups(root, controller):
             if limit := _number(group / limit_file):
-                stat = _fields(group / "memory.stat")
+                stat = read_numbers(group / "memory.stat")
                 cache = sum(stat.get(f"{prefix}{kind}_file", 0) for kind in ("active", "inactive"))
                 amounts.append(limit - (_number(group / usage_file) or 0) + cache)
     return max(min(amounts), 0)
@@ -45,6 +45,12 @@ def core_limit(root: Path = _ROOT) -> float | None:
         if quotas[0] and quotas[1] and quotas[0] > 0:
             limits.append(quotas[0] / quotas[1])
     return min(limits, default=None)
+
+
+def read_numbers(path: Path) -> dict[str, int]:
+    """Parses a kernel file with lines of a name and a number. Returns {} if it is unreadable."""
+    rows = (line.split() for line in _text(path).splitlines())
+    return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdigit()}
 
 
 def _groups(root: Path, controller: str) -> Iterator[Path]:
@@ -67,11 +73,6 @@ def _text(path: Path) -> str:
         return path.read_text().strip()
     except OSError:
         return ""
-
-
-def _fields(path: Path) -> dict[str, int]:
-    rows = (line.split() for line in _text(path).splitlines())
-    return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdigit()}
 
 
 def _number(path: Path) -> int | None:

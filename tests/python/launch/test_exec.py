@@ -74,7 +74,8 @@ def test_master_port_stays_reserved_in_the_port_range(tasks):
     code = """import os
 from hora._internal.ports import reserve_port
 if os.environ["RANK"] == "0":
-    reserve_port(environ={"HORA_PORT_RANGE": "{0}-{0}".format(os.environ["MASTER_PORT"])})
+    os.environ["HORA_PORT_RANGE"] = "{0}-{0}".format(os.environ["MASTER_PORT"])
+    reserve_port()
 """
     done = tasks(*EXEC, sys.executable, "-c", code, HORA_PORT_RANGE="24100-24199")
     assert "no port of HORA_PORT_RANGE=241" in done[0].stderr

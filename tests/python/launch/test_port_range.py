@@ -10,7 +10,7 @@ from hora._internal.ports import PORT_RANGE, port_for_server, reserve_port
 from hora.errors import UsageError
 from hora.launch.cli import parse
 from hora.launch.options.hosts import read_hosts
-from hora.membership.store import StoreHost, split_endpoint
+from hora.membership.store import split_endpoint, start_store
 
 # Each test has its own ports, below the ephemeral ones.
 
@@ -19,7 +19,7 @@ def test_python_and_the_core_do_not_take_each_others_ports(monkeypatch):
     monkeypatch.setenv(PORT_RANGE, "21720-21722")
     with (
         reserve_port() as reserved,
-        contextlib.closing(StoreHost("127.0.0.1:0", "a job", "07" * 32)) as store,
+        contextlib.closing(start_store("127.0.0.1", 0, "a job", "07" * 32, {})) as store,
         port_for_server() as port,
         socket.create_server(("127.0.0.1", port)),
     ):

@@ -51,9 +51,7 @@ def new_switched_group():
 
 def place_on_hosts(patch, rank, size):
     """Makes new process groups treat each half of the ranks as a host. They use the loopback."""
-    patch.setattr(
-        "hora.membership.rendezvous.rendezvous.host_identity", lambda: f"{2 * rank // size}"
-    )
+    patch.setattr("hora._core.host_identity", lambda: f"{2 * rank // size}")
     # A derived group would keep the hosts of its parent.
     patch.setattr("hora.torch.distributed.communicator.Job.can_derive", lambda job, spec: False)
     patch.setenv("HORA_NETWORK_INTERFACES", "lo")

@@ -359,10 +359,10 @@ def test_failures_are_unrecovered_until_the_next_reset():
     policy.record_failure(failed(1, is_member=False))
     assert not policy.was_killed
     assert policy.record_reset()
-    assert policy.take_unrecovered() == []
+    assert policy.unrecovered == []
     policy.record_failure(failed(1))
     assert policy.was_killed
-    assert [rank.slot for rank in policy.take_unrecovered()] == [1]
+    assert [rank.slot for rank in policy.unrecovered] == [1]
     assert not policy.record_reset()
     assert [policy.is_enough(size) for size in (1, 2)] == [False, True]
     with_discovery = RestartPolicy(ElasticSpec(2, script=HostScript("hosts.sh")))

@@ -149,7 +149,7 @@ class ElasticController:
     def stop_recovery(self) -> list[Rank]:
         """Stops restarting ranks. Returns the failed members that the job did not recover from."""
         policy, self._policy = self._policy, None
-        return policy.take_unrecovered() if policy else []
+        return policy.unrecovered if policy else []
 
     def record_reset(self) -> bool:
         """Records the start of a generation. Returns False if it exceeds the reset limit."""

@@ -23,12 +23,7 @@ class RestartPolicy:
         self._start_times: dict[int, float] = {}
         self._early_exits: Counter[int] = Counter()
         self._resets = 0
-        self._unrecovered: list[Rank] = []
-
-    def take_unrecovered(self) -> list[Rank]:
-        """Returns and forgets the members that failed since the last generation started."""
-        unrecovered, self._unrecovered = self._unrecovered, []
-        return unrecovered
+        self.unrecovered: list[Rank] = []  # the members that have failed in this generation
 
     def record_start(self, rank: Rank) -> None:
         """Records the start time of a process."""
@@ -37,7 +32,7 @@ class RestartPolicy:
     def record_failure(self, rank: Rank) -> bool:
         """Records a failure. Returns whether the slot should be restarted."""
         if rank.is_member:
-            self._unrecovered.append(rank)
+            self.unrecovered.append(rank)
         lifetime_s = time.monotonic() - self._start_times[rank.slot]
         if rank.exit_report.made_progress or lifetime_s > _EARLY_EXIT_S:
             self._early_exits[rank.slot] = 0
@@ -46,14 +41,14 @@ class RestartPolicy:
 
     def record_reset(self) -> bool:
         """Records a new generation. Returns False if it exceeds the reset limit."""
-        self._unrecovered = []
+        self.unrecovered = []
         self._resets += 1
         return self._elastic.reset_limit is None or self._resets <= self._elastic.reset_limit
 
     @property
     def was_killed(self) -> bool:
         """Whether a signal killed an unrecovered member. A script error would only recur."""
-        return any(rank.was_killed for rank in self._unrecovered)
+        return any(rank.was_killed for rank in self.unrecovered)
 
     def is_enough(self, size: int) -> bool:
         """Returns whether ``size`` ranks can continue, or may wait for discovery to add hosts."""

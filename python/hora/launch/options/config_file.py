@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import importlib
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from hora._internal.text_decoding import UNKNOWN, read_text
 from hora.config.parsers import did_you_mean
 from hora.errors import UsageError
 from hora.launch.options.flags import switch_argv
+from hora.launch.options.parser import OptionParser
 
 _PARAMS = (
     "fusion_threshold_mb", "cycle_time_ms", "cache_capacity", "hierarchical_allreduce",
@@ -53,17 +54,10 @@ class _ConfigError(Exception):
         self.line = node.start_mark.line + 1
 
 
-def config_argv(
-    path: str,
-    options: Mapping[str, int],
-    destinations: Mapping[str, str],
-    check: Callable[[list[str]], object],
-) -> list[str]:
+def config_argv(path: str, parser: OptionParser) -> list[str]:
     """Returns the file's entries as command-line arguments.
 
-    ``options`` maps every flag to its number of values. ``destinations`` maps single-valued flags
-    to their argparse destinations, each of which only one key may set. ``check`` validates the
-    arguments of one flag. Raises UsageError with the file name and the line number.
+    Only one key may set a single-valued option. Raises UsageError with the file name and the line.
     """
     yaml: Any = importlib.import_module("yaml")
     try:
@@ -81,6 +75,7 @@ def config_argv(
         location = f"{path}:{mark.line + 1}" if mark else path
         description = str(getattr(error, "problem", error))
         raise UsageError(f"{location}: not YAML: {description}{_hint(description)}") from None
+    options, destinations = parser.options(), parser.destinations()
     argv: list[str] = []
     seen: dict[str, str] = {}
     try:
@@ -90,7 +85,7 @@ def config_argv(
                 raise _ConfigError(key, f"{_text(key)} sets the same as {first}: keep one of them")
             flag_argv = [_as_argument(text) for text in _flag_argv(flag, value, options)]
             try:
-                check(flag_argv)
+                parser.parse_args(flag_argv)
             except UsageError as error:
                 raise _ConfigError(key, str(error)) from None
             argv += flag_argv

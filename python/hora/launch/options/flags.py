@@ -10,6 +10,7 @@ import argparse
 import textwrap
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from hora.config.env_vars import VARIABLES, horovod_parser
@@ -33,16 +34,6 @@ class Setting:
     help: str
     metavar: str = "N"
     read: ValueParser | None = None  # overrides the variable's parser
-
-
-@dataclass(frozen=True)
-class Switch:
-    """A pair of flags that turn ``variable`` on and off."""
-
-    on: str
-    off: str
-    variable: str
-    help: str
 
 
 @dataclass(frozen=True)
@@ -135,11 +126,16 @@ HOROVOD_SETTINGS = (
     Setting(("--stall-check-shutdown-time-seconds",), "HORA_STALL_ABORT_SECONDS",
             "same as --stall-abort", "SEC", read=horovod_parser("STALL_SHUTDOWN_TIME_SECONDS")),
 )  # fmt: skip
-SWITCHES = (
-    Switch("--autotune", "--no-autotune", "HORA_AUTOTUNE", "search for the fastest settings"),
-    Switch("--timeline-mark-cycles", "--no-timeline-mark-cycles", "HORA_TIMELINE_MARK_CYCLES",
-           "mark every batch in the timeline"),
-)  # fmt: skip
+# Each flag turns its variable on, and the same flag with the prefix "--no-" turns it off.
+_SWITCHES = (
+    ("--autotune", "HORA_AUTOTUNE", "search for the fastest settings"),
+    ("--timeline-mark-cycles", "HORA_TIMELINE_MARK_CYCLES", "mark every batch in the timeline"),
+)
+# By argparse destination. Of the external launchers, only Open MPI passes these options to ssh.
+SSH_FLAGS = {
+    "ssh_port": "--ssh-port", "ssh_identity_file": "--ssh-identity-file",
+    "ssh_options": "--ssh-option",
+}  # fmt: skip
 
 _COUNT = int_in_range(0, 1 << 31)
 _NO_GLOO = "hora has its own control plane; --backend gloo sends tensor data through Gloo"
@@ -216,12 +212,10 @@ def add_horovod_flags(parser: argparse.ArgumentParser) -> None:
     """Adds the horovodrun flags that belong to no other option group."""
     group = parser.add_argument_group("Horovod's options")
     add_settings(group, HOROVOD_SETTINGS)
-    for toggle in SWITCHES:
-        text = f"{toggle.help} [{toggle.variable}]"
-        group.add_argument(toggle.on, dest=toggle.variable, action="store_const", const="1",
-                           help=text)  # fmt: skip
-        group.add_argument(toggle.off, dest=toggle.variable, action="store_const", const="0",
-                           help=argparse.SUPPRESS)  # fmt: skip
+    for flag, variable, text in _SWITCHES:
+        add = partial(group.add_argument, dest=variable, action="store_const")
+        add(flag, const="1", help=f"{text} [{variable}]")
+        add(f"--no-{flag[2:]}", const="0", help=argparse.SUPPRESS)
     group.add_argument(
         "--no-stall-check", dest="stall_check", action="store_false", default=True,
         help="disable both --stall-warning and --stall-abort",

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from hora.config.parsers import int_in_range
+from hora.config.env_vars import VARIABLES
 from hora.errors import UsageError
 from hora.probes.gpus import listed_gpus
 
 VARIABLE = "HORA_GPUS_PER_RANK"
-MAX_GPUS = 64
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
@@ -26,7 +25,7 @@ def gpu_environments(environ: Mapping[str, str], local_size: int) -> list[dict[s
     if not requested:
         return [{} for _ in range(local_size)]
     try:
-        per_rank = int(int_in_range(1, MAX_GPUS)(requested))
+        per_rank = int(VARIABLES[VARIABLE].read(requested))
     except ValueError as error:
         raise UsageError(f"--gpus-per-rank: {error}") from None
     visible = visible_gpus(environ)

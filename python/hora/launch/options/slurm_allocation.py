@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import argparse
+import os
 import shutil
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from hora.errors import UsageError
 from hora.launch.options.elastic_options import needs_agents
+from hora.launch.options.flags import SSH_FLAGS
 from hora.launch.options.hosts import Host
 from hora.membership import native
 
 _QUERY_TIMEOUT_S = 20.0
 _INCOMPATIBLE_FLAGS = {
     "script": "--host-discovery-script", "standalone": "--standalone", "nnodes": "--nnodes",
-    "ssh_port": "--ssh-port", "ssh_identity_file": "--ssh-identity-file",
-    "ssh_options": "--ssh-option",
+    **SSH_FLAGS,
 }  # fmt: skip
 
 
@@ -33,9 +34,9 @@ def validate_slurm_options(args: argparse.Namespace) -> None:
         )
 
 
-def slurm_program(name: str, environ: Mapping[str, str]) -> str:
+def slurm_program(name: str) -> str:
     """Returns a Slurm program's path. Raises UsageError if not found or not in an allocation."""
-    if "SLURM_JOB_ID" not in environ:
+    if "SLURM_JOB_ID" not in os.environ:
         raise UsageError(
             "--slurm needs an allocation (SLURM_JOB_ID is not set): run horarun in an sbatch "
             "script, or as salloc -n 4 horarun --slurm …"
@@ -47,23 +48,23 @@ def slurm_program(name: str, environ: Mapping[str, str]) -> str:
     )
 
 
-def allocated_hosts(environ: Mapping[str, str], options: Sequence[str]) -> tuple[Host, ...]:
+def allocated_hosts(options: Sequence[str]) -> tuple[Host, ...]:
     """Returns the live nodes. Each node's agent gets its own job step. Raises UsageError."""
-    srun = slurm_program("srun", environ)
+    srun = slurm_program("srun")
     one_task = (srun, "--nodes=1", "--ntasks=1", "--ntasks-per-node=1", "--overlap", "--mpi=none")
-    if "SLURM_LABELIO" in environ or {"-l", "--label"} & set(options):
+    if "SLURM_LABELIO" in os.environ or {"-l", "--label"} & set(options):
         raise UsageError(
             "--slurm --min-np: horarun labels the output itself. Unset SLURM_LABELIO, and remove "
             "--label from --slurm-options"
         )
-    names = _query(environ, "scontrol", "show", "hostnames")
+    names = _query("scontrol", "show", "hostnames")
     # The environment still lists the nodes that have failed since the job started.
-    jobs = _query(environ, "squeue", "-h", "-o%A %N", f"--jobs={environ['SLURM_JOB_ID']}")
+    jobs = _query("squeue", "-h", "-o%A %N", f"--jobs={os.environ['SLURM_JOB_ID']}")
     # For a job array, squeue also lists the other jobs.
-    node_list = jobs[jobs.index(environ["SLURM_JOB_ID"]) + 1]
-    alive = _query(environ, "scontrol", "show", "hostnames", node_list)
-    tasks = _counts_by_node("SLURM_TASKS_PER_NODE", environ, len(names))
-    cpus = _counts_by_node("SLURM_JOB_CPUS_PER_NODE", environ, len(names))
+    node_list = jobs[jobs.index(os.environ["SLURM_JOB_ID"]) + 1]
+    alive = _query("scontrol", "show", "hostnames", node_list)
+    tasks = _counts_by_node("SLURM_TASKS_PER_NODE", len(names))
+    cpus = _counts_by_node("SLURM_JOB_CPUS_PER_NODE", len(names))
     return tuple(
         Host(name, slots, srun=(*one_task, f"--nodelist={name}", f"-c{count}", *options))
         for name, slots, count in zip(names, tasks, cpus, strict=True)
@@ -71,11 +72,11 @@ def allocated_hosts(environ: Mapping[str, str], options: Sequence[str]) -> tuple
     )
 
 
-def _query(environ: Mapping[str, str], program: str, *arguments: str) -> list[str]:
-    argv = [slurm_program(program, environ), *arguments]
+def _query(program: str, *arguments: str) -> list[str]:
+    argv = [slurm_program(program), *arguments]
     try:
         result = subprocess.run(
-            argv, env=environ, capture_output=True, text=True, timeout=_QUERY_TIMEOUT_S, check=False
+            argv, capture_output=True, text=True, timeout=_QUERY_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise UsageError(f"--slurm: {error}") from None
@@ -84,8 +85,8 @@ def _query(environ: Mapping[str, str], program: str, *arguments: str) -> list[st
     return result.stdout.split()
 
 
-def _counts_by_node(name: str, environ: Mapping[str, str], nodes: int) -> list[int]:
-    text = environ.get(name, "")
+def _counts_by_node(name: str, nodes: int) -> list[int]:
+    text = os.environ.get(name, "")
     counts = native.parse_slurm_counts(text, nodes)
     if len(counts) != nodes:
         raise UsageError(

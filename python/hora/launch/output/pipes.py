@@ -50,8 +50,7 @@ class OutputPipes:
     def drain(self, rank: int) -> None:
         """Reads the remaining output of an exited rank. One read empties a pipe."""
         for fd in (STDOUT, STDERR):
-            if (rank, fd) in self._open:
-                self._read(rank, fd)
+            self._read(rank, fd)
 
     def finish(self) -> None:
         """Reads and closes all pipes. Call it once no process holds the write ends."""
@@ -73,7 +72,7 @@ class OutputPipes:
     def _read(self, rank: int, fd: int) -> bool:
         """Reads once. Returns whether more data may be available."""
         pipe = self._open.get((rank, fd))
-        if pipe is None:  # closed since it was selected
+        if pipe is None:  # it has been closed
             return False
         try:
             data = os.read(pipe, _READ_BYTES)

@@ -47,16 +47,11 @@ class LineSplitter:
     """Holds the unfinished line of one stream, at most ``LINE_LIMIT_BYTES`` of it."""
 
     def __init__(self) -> None:
-        self._pending = b""
-
-    @property
-    def pending(self) -> bytes:
-        """The unfinished line so far."""
-        return self._pending
+        self.pending = b""  # the unfinished line so far
 
     def feed(self, data: bytes) -> list[Line]:
         """Returns the lines that ``data`` completes. Splits a line that exceeds the limit."""
-        buffer = self._pending + data
+        buffer = self.pending + data
         lines = []
         start = 0
         for end in _LINE_END.finditer(buffer):
@@ -65,12 +60,12 @@ class LineSplitter:
         while len(buffer) - start > LINE_LIMIT_BYTES:
             lines.append(Line(buffer[start : start + LINE_LIMIT_BYTES]))
             start += LINE_LIMIT_BYTES
-        self._pending = buffer[start:]
+        self.pending = buffer[start:]
         return lines
 
     def flush(self) -> list[Line]:
         """Returns the unfinished line as the last one; called at the end of the stream."""
-        pending, self._pending = self._pending.removesuffix(b"\r"), b""
+        pending, self.pending = self.pending.removesuffix(b"\r"), b""
         return [Line(pending)] if pending else []
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from hora._internal.message_text import ranks_text
 from hora.launch.ranks.worker_group import Rank
+from hora.probes.cgroup import read_numbers
 
 
 def signal_name(signum: int) -> str:
@@ -71,13 +72,7 @@ def summarize(ranks: Sequence[Rank], expected_slots: Iterable[int]) -> str:
 
 def count_oom_kills() -> int:
     """Returns the number of out-of-memory kills since boot, or 0 if the kernel has no counter."""
-    try:
-        for line in Path("/proc/vmstat").read_text().splitlines():
-            if line.startswith("oom_kill "):
-                return int(line.split()[1])
-    except OSError:
-        pass
-    return 0
+    return read_numbers(Path("/proc/vmstat")).get("oom_kill", 0)
 
 
 def _status(rank: Rank) -> str:

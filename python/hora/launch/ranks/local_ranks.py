@@ -145,6 +145,9 @@ class LocalRanks:
         self._is_stopping, self._kill_time = True, time.monotonic() + grace_s
         if self._notifier:
             self._notifier.cancel()
+        self._terminate_ranks()
+
+    def _terminate_ranks(self) -> None:
         for rank in self.ranks:
             if rank.is_running:
                 rank.sent_signal = signal.SIGTERM
@@ -277,10 +280,7 @@ class LocalRanks:
 
     def terminate(self) -> None:
         """Sends SIGTERM to every rank, or to their descendants once all ranks have exited."""
-        for rank in self.ranks:
-            if rank.is_running:
-                rank.sent_signal = signal.SIGTERM
-                rank.signal_group(signal.SIGTERM)
+        self._terminate_ranks()
         if not any(rank.is_running for rank in self.ranks):
             signal_processes(descendants(os.getpid()), signal.SIGTERM)
 

@@ -7,8 +7,9 @@ import threading
 from collections.abc import Mapping
 
 from hora.errors import HoraError
+from hora.membership import native
 from hora.membership.launcher_protocol import PeerExited, RendezvousEndpoint
-from hora.membership.store import notify_waiting_ranks
+from hora.membership.store import export_settings
 
 _JOIN_TIMEOUT_S = 3.0
 # Ranks often fail together. The delay lets them report their own, more precise errors first.
@@ -51,4 +52,9 @@ class PeerFailureNotifier:
         self._skip_delay.wait(_DELAY_S)
         if not self._is_cancelled:
             with contextlib.suppress(HoraError, OSError, RuntimeError):
-                notify_waiting_ranks(self._endpoint, self._environ, peer.rank, peer.description)
+                export_settings(self._environ)
+                point = self._endpoint
+                native.report_init_failure(
+                    point.store, point.rendezvous, point.job_id, bytes.fromhex(point.key),
+                    peer.rank, peer.description, exited=True,
+                )  # fmt: skip

@@ -4,39 +4,31 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from enum import Enum
+from collections.abc import Callable
 
-
-class Step(Enum):
-    """An action of the shutdown."""
-
-    REPORT_ROOT_CAUSE = "report the root cause"
-    GIVE_UP_RESTART = "stop waiting for the hosts of a restart"
-    TERMINATE = "SIGTERM"
-    KILL = "SIGKILL"
-    ABANDON = "stop waiting"
+Step = tuple[float, Callable[[], None]]  # a delay in seconds, and the action that follows it
 
 
 class ShutdownSchedule:
     """A queue of timed steps. Not thread-safe; never blocks."""
 
     def __init__(self) -> None:
-        self._steps: deque[tuple[float, Step]] = deque()
+        self._steps: deque[tuple[float, Callable[[], None]]] = deque()  # with their due times
 
-    def plan(self, *steps: tuple[float, Step]) -> None:
-        """Replaces the pending steps. Each delay, in seconds, counts from the previous step."""
+    def plan(self, *steps: Step) -> None:
+        """Replaces the pending steps. Each delay counts from the previous step."""
         self._steps.clear()
         due = time.monotonic()
-        for delay_s, step in steps:
+        for delay_s, action in steps:
             due += delay_s
-            self._steps.append((due, step))
+            self._steps.append((due, action))
 
     def seconds_left(self) -> float | None:
         """Returns the time until the next step, or None if there is none."""
         return max(0.0, self._steps[0][0] - time.monotonic()) if self._steps else None
 
-    def pop_due(self) -> Step | None:
-        """Removes and returns the next step if it is due."""
-        if self._steps and self._steps[0][0] <= time.monotonic():
-            return self._steps.popleft()[1]
-        return None
+    def tick(self) -> None:
+        """Removes and runs the next step if it is due."""
+        if self.seconds_left() == 0:
+            _, action = self._steps.popleft()
+            action()

@@ -31,7 +31,7 @@ from hora.launch.ranks.event_loop import handle_ready, min_timeout
 from hora.launch.ranks.exit_status import count_oom_kills
 from hora.launch.ranks.local_ranks import LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
-from hora.launch.ranks.shutdown_schedule import ShutdownSchedule, Step
+from hora.launch.ranks.shutdown_schedule import ShutdownSchedule
 from hora.launch.ranks.signals import FORWARDED_SIGNALS, JOB_CONTROL, SignalPipe
 from hora.launch.remote.agent_protocol import (
     SERVERS_FLAG,
@@ -46,12 +46,13 @@ from hora.launch.remote.function_transfer import CALL, FunctionTransfer, append_
 from hora.launch.remote.host_checks import HostCheckResult, address_of, check_host, host_identity
 from hora.launch.supervisor.supervisor import run_supervised
 from hora.membership import launcher_protocol as protocol
+from hora.membership import native
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import RendezvousEndpoint
 from hora.membership.restarts import allows_restarts
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import write_secret_to_memfd
-from hora.membership.store import StoreHost, split_endpoint, start_store
+from hora.membership.store import split_endpoint, start_store
 from hora.membership.topology import HostLayout
 from hora.probes.offers import export_network_settings, first_routable
 from hora.version import __version__
@@ -107,7 +108,9 @@ class Agent:
         self._heartbeats = HeartbeatTimeouts()  # until "check" sets them
         self._clock = RunningClock(self._heartbeats.interval_s)
         self._probe: ConnectivityProbe | None = None
-        self._store: StoreHost | None = None  # only if the launcher has moved the store here
+        self._store: native.StoreServer | None = (
+            None  # only if the launcher has moved the store here
+        )
         self._oom_kills_at_start = count_oom_kills()
         self._has_started = self._has_terminated = self._is_in_slurm_job = False
         self._is_launcher_lost = self._is_abandoned = False
@@ -159,13 +162,7 @@ class Agent:
             self._is_stopping = False
             self._pipes.finish()
             self._send("stopped")
-        step = self._schedule.pop_due()
-        if step is Step.TERMINATE:
-            self._ranks.terminate()
-        elif step is Step.KILL:
-            self._kill()
-        elif step is Step.ABANDON:
-            self._is_abandoned = True
+        self._schedule.tick()
         self._writer.pump()
         self._pipes.set_reading(self._writer.backlog_bytes < BACKLOG_LIMIT_BYTES)
 
@@ -374,7 +371,7 @@ class Agent:
             text = f"its ranks have {self._grace_s:g} s to exit (--grace-period)"
             self._send("log", text=f"{socket.gethostname()} received a termination signal: {text}")
         self._forward_signal(signal.SIGTERM)
-        self._schedule.plan((self._grace_s, Step.KILL))
+        self._schedule.plan((self._grace_s, self._kill))
 
     def _forward_signal(self, signum: int) -> None:
         """Forwards SIGTERM only once, because schedulers send it to the launcher and the agents."""
@@ -407,7 +404,7 @@ class Agent:
         """Gives the ranks' descendants a grace period: they may be uploading or cleaning up."""
         self._is_shutting_down = True
         self._ranks.kill_spares()
-        self._schedule.plan((self._grace_s, Step.TERMINATE), (self._grace_s, Step.KILL))
+        self._schedule.plan((self._grace_s, self._ranks.terminate), (self._grace_s, self._kill))
 
     def _on_parent_lost(self) -> None:
         self._selector.unregister(self._parent_fd)
@@ -421,11 +418,14 @@ class Agent:
         if self._is_in_slurm_job:  # Slurm may end the launcher before its SIGTERM arrives here
             self._shut_down()
             self._forward_signal(signal.SIGTERM)
-            self._schedule.plan((self._grace_s, Step.KILL))
+            self._schedule.plan((self._grace_s, self._kill))
         else:
             self._kill()
 
     def _kill(self) -> None:
         self._is_shutting_down = True
         self._ranks.kill()
-        self._schedule.plan((_KILL_TIMEOUT_S, Step.ABANDON))
+        self._schedule.plan((_KILL_TIMEOUT_S, self._abandon))
+
+    def _abandon(self) -> None:
+        self._is_abandoned = True

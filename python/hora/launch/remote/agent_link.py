@@ -61,7 +61,8 @@ class AgentLink:
         self._selector = selector
         self._on_message = on_message
         self._reader = MessageReader("hello")
-        self._stdin = DescriptorWriter(self._process.stdin.fileno(), selector, self._on_write_error)
+        # The exit of the process will explain a write error.
+        self._stdin = DescriptorWriter(self._process.stdin.fileno(), selector, lambda *_: None)
         self._stdout = self._process.stdout.fileno()
         self._stderr = self._process.stderr.fileno()
         self._stderr_tail = b""
@@ -194,6 +195,3 @@ class AgentLink:
         if not self._stderr_ended:
             self._stderr_ended = True
             self._selector.unregister(self._stderr)
-
-    def _on_write_error(self, _fd: int, _error: OSError) -> None:
-        """Ignores the error, because the exit of the process will explain it."""

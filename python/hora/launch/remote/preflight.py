@@ -19,6 +19,7 @@ from hora.launch.ranks.environment import forwarded_environment, terminal_variab
 from hora.launch.ranks.signals import is_in_slurm_job
 from hora.launch.remote.agent_host import AgentHost, Stage
 from hora.launch.remote.agent_protocol import HeartbeatTimeouts
+from hora.membership import native
 from hora.membership.launcher_protocol import RendezvousEndpoint, new_job_id, new_job_key
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
@@ -27,7 +28,6 @@ from hora.membership.store import (
     DEFAULT_ROUTE_TARGET,
     LOOPBACK,
     RACK,
-    StoreHost,
     configured_interfaces,
     split_endpoint,
     start_store,
@@ -63,7 +63,7 @@ class Preflight:
         self._env = {**terminal_variables(spec.size), **forwarded_environment(os.environ)}
         self._store_address = ""  # empty until it is chosen
         self._placeholder: Listeners | None = None  # also reserves the port between generations
-        self._store: StoreHost | None = None
+        self._store: native.StoreServer | None = None
         self._store_error = ""
         self.store_host: AgentHost | None = None  # None: the launcher runs the store
 
@@ -210,7 +210,7 @@ class Preflight:
             with contextlib.suppress(HoraError):  # the checks then report the unreachable store
                 self._store = self._store or self._start_store()
 
-    def _start_store(self) -> StoreHost:
+    def _start_store(self) -> native.StoreServer:
         assert self._placeholder
         address, port = split_endpoint(self._placeholder.address)
         store = start_store(address, port, self._job_id, self._key, self._spec.settings)

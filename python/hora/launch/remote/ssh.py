@@ -24,24 +24,17 @@ _ENTRY_CODE = (
 
 
 def agent_argv(host: Host, ssh: SshOptions, *options: str) -> list[str]:
-    """Returns the argv that starts the agent on ``host``."""
-    if host.srun:
-        return [*host.srun, "--", *local_agent_argv(ssh.python, SRUN_FLAG, *options)]
-    return local_agent_argv("", *options) if host.is_local else ssh_argv(host.name, ssh, *options)
+    """Returns the argv that starts the agent on ``host``, whose name must have been validated.
 
-
-def local_agent_argv(python: str = "", *options: str) -> list[str]:
-    """Returns the argv of the agent itself."""
-    return [python or sys.executable, "-c", _ENTRY_CODE, IMPORTED_FROM, *options]
-
-
-def ssh_argv(host: str, ssh: SshOptions, *options: str) -> list[str]:
-    """Returns the ssh argv that starts the agent on ``host``, which must be a validated name.
-
-    The remote shell gets one string with only the interpreter, the package directory and the
-    agent's options, all quoted.
+    Over ssh, the remote shell gets one string with only the interpreter, the package directory and
+    the agent's options, all quoted.
     """
-    return [*_login_argv(host, ssh), *map(shlex.quote, local_agent_argv(ssh.python, *options))]
+    python, entry = ssh.python or sys.executable, ["-c", _ENTRY_CODE, IMPORTED_FROM]
+    if host.srun:
+        return [*host.srun, "--", python, *entry, SRUN_FLAG, *options]
+    if host.is_local:
+        return [sys.executable, *entry, *options]
+    return [*_login_argv(host.name, ssh), *map(shlex.quote, [python, *entry, *options])]
 
 
 def wait_for_hosts(cluster: MultiHostSpec) -> None:

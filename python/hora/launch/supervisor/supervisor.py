@@ -17,6 +17,7 @@ import time
 import traceback
 from collections.abc import Callable, Collection
 
+from hora.launch.ranks.exit_status import shell_code
 from hora.launch.ranks.process_tree import become_subreaper, descendants, kill_descendants
 from hora.launch.ranks.signals import launcher_signals
 
@@ -53,7 +54,7 @@ def run_supervised(work: Callable[[int], int], *, restart: bool = False) -> int:
         os.close(write_end)
         early_exits = early_exits + 1 if time.monotonic() - start_time < _EARLY_EXIT_S else 1
         if code >= 0 or not restart or early_exits == _MAX_EARLY_EXITS:
-            return 128 - code if code < 0 else code
+            return shell_code(code)
         print("hora: restarting the ranks from their last commit", file=sys.stderr)
 
 
@@ -92,7 +93,7 @@ def _wait_for_child(
     survivors = kill_descendants(excluded, _CLEANUP_TIMEOUT_S)
     if survivors:
         print(f"hora: could not kill processes {survivors}", file=sys.stderr)
-        return abs(code) + 128 * (code < 0)
+        return shell_code(code)
     return code
 
 

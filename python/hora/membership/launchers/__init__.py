@@ -1,1 +1,1 @@
-"""One ``Launcher`` class for each program that can start a rank."""
+"""A rank's launcher, and the variables through which horarun, Ray and Spark address it."""

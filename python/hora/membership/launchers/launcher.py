@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import atexit
+from collections.abc import Mapping
 
 from hora.membership import native
+from hora.membership.launchers import horarun
 from hora.membership.topology import Bootstrap
 
 
@@ -14,17 +16,31 @@ class Launcher:
     csrc/hora/membership/bootstrap/launchers/launcher.h describes the methods of ``native``.
     """
 
-    def __init__(self, launcher: native.Launcher) -> None:
-        self.native = launcher
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        # The connection to horarun, which has further methods for elastic jobs.
+        self.channel = native.HorarunLauncher(environ) if horarun.VARIABLE in environ else None
+        self.native = self.channel or native.Launcher.create(environ)
         self.bootstrap: Bootstrap | None = None
         self.is_stale = False  # The ranks must repeat their rendezvous.
+
+    def current_assignment(self) -> Bootstrap:
+        """Returns horarun's current bootstrap without asking for a new generation. Never blocks."""
+        assert self.channel
+        self.channel.read_first_assignment()
+        return self._update_bootstrap()
 
     def connect(self, timeout: float) -> Bootstrap:
         """Returns the bootstrap for the next ``init``, waiting at most ``timeout`` seconds.
 
         Raises UsageError for an invalid variable, and HoraError if the wait times out.
+
+        Under horarun, a rank that has left its group waits for the next one. That wait raises
+        WaitTimeoutError if ranks neither rejoin nor exit, NoNextGroupError if the job ends,
+        ReleasedError if it continues without this process, and HoraError if horarun has exited.
         """
-        if self.bootstrap is None:
+        if self.channel:
+            self.channel.connect(timeout)
+        elif self.bootstrap is None:
             self.native.connect(timeout)
             atexit.register(self.close)
         return self._update_bootstrap()

@@ -31,8 +31,7 @@ from hora.core.exit_hooks import (
 )
 from hora.diagnosis.summary import start_summary
 from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError, UsageError
-from hora.membership.rendezvous.rendezvous import Declined, Rendezvous
-from hora.membership.rendezvous.torch_store import TorchStore
+from hora.membership.rendezvous.rendezvous import Declined, DecliningStore, Rendezvous
 from hora.membership.topology import Bootstrap, single_rank_bootstrap
 from hora.torch.distributed.dist_errors import raising_dist_errors, store_error
 from hora.torch.distributed.gloo_peers import GlooDetector, incompatibility
@@ -261,7 +260,6 @@ def _form_job(spec: GroupSpec) -> tuple[int, Job]:
         )
     if rendezvous is not None:
         rendezvous.on_complete()
-        rendezvous.close_listener()
     start_summary(spec.ranks[spec.rank], spec.size)
     job = Job(number, spec, rendezvous)
     if codec_keys and not spec.store.check(list(codec_keys.values())):
@@ -321,15 +319,15 @@ def _rendezvous(spec: GroupSpec, may_use_gloo: bool = False) -> tuple[Bootstrap,
             detector.check()
 
     try:
-        store = TorchStore(
+        store = DecliningStore(
             spec.store, spec.rank, spec.size, spec.timeout_s, check_wait, global_ranks=spec.ranks
         )
         rendezvous = Rendezvous(store, group_environ(spec.interfaces))
-        with rendezvous.publishing_errors(spec.ranks[spec.rank]):
-            if message := _core.config_error():
-                raise UsageError(message)
+        if message := _core.config_error():
+            rendezvous.publish_error(message, spec.ranks[spec.rank])
+            raise UsageError(message)
         if may_use_gloo:
-            rendezvous.reason_to_decline = incompatibility
+            store.reason_to_decline = incompatibility
             detectors.append(GlooDetector(spec.store, spec.rank, spec.ranks, store.missing_ranks))
         label = spec.key_label.encode()
         key = None if spec.key is None else hmac.digest(bytes(spec.key), label, "sha256")
