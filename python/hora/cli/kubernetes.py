@@ -62,6 +62,7 @@ def main(argv: Sequence[str]) -> int:
 
     if args.horovod and args.kind != "mpijob":
         command = ["hora", "exec", "--horovod", "--", *command]
+    args.pods = args.num_proc // args.per_pod
     args.env = [*_default_variables(args), *args.env]
     print(_to_yaml(_WRITERS[args.kind](args, command)), end="")
     return 0
@@ -171,6 +172,10 @@ def _parser() -> ArgumentParser:
     return parser
 
 
+def _manifest(args: argparse.Namespace, api_version: str, kind: str, spec: Manifest) -> Manifest:
+    return {"apiVersion": api_version, "kind": kind, "metadata": {"name": args.name}, "spec": spec}
+
+
 def _container(args: argparse.Namespace, name: str, command: Sequence[str]) -> Manifest:
     resources: Manifest = {"cpu": f"{args.cpus * args.per_pod}m", "memory": args.memory}
     if args.gpus:
@@ -256,7 +261,6 @@ def _pod_security(args: argparse.Namespace) -> Manifest:
 
 def _job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
     """Returns an Indexed Job, a Service that names pod 0, and a policy that isolates the pods."""
-    pods = args.num_proc // args.per_pod
     pod_index = {
         "fieldRef": {
             "fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"
@@ -264,16 +268,16 @@ def _job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
     }
     master = {"MASTER_ADDR": f"{args.name}-0.{args.name}", "MASTER_PORT": str(_PORT)}
     if args.per_pod == 1:
-        ranks, variables = ["RANK", *_EQUAL_TO_RANK], {"WORLD_SIZE": str(pods)} | master
+        ranks, variables = ["RANK", *_EQUAL_TO_RANK], {"WORLD_SIZE": str(args.pods)} | master
     else:  # torchrun reads the PET_* variables.
         command = ["torchrun", "--no-python", *command]
         ranks = ["PET_NODE_RANK"]
-        variables = {"PET_NNODES": str(pods), "PET_NPROC_PER_NODE": str(args.per_pod)}
+        variables = {"PET_NNODES": str(args.pods), "PET_NPROC_PER_NODE": str(args.per_pod)}
         variables |= {f"PET_{name}": value for name, value in master.items()}
     container = _container(args, "rank", command)
     container["env"] += [{"name": name, "value": value} for name, value in variables.items()]
     container["env"] += [{"name": rank, "valueFrom": pod_index} for rank in ranks]
-    name, labels = {"name": args.name}, {_JOB_LABEL: args.name}
+    labels = {_JOB_LABEL: args.name}
     # A pod on a lost node stays until the node returns. It must not share its replacement's name.
     service = {
         "clusterIP": "None", "publishNotReadyAddresses": not args.restarts, "selector": labels,
@@ -283,9 +287,9 @@ def _job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
     pod = {"subdomain": args.name, **_pod(args, container)}
     job = {
         "completionMode": "Indexed",
-        "completions": pods,
-        "parallelism": pods,
-        "backoffLimit": args.restarts * pods,  # When one pod fails, all do.
+        "completions": args.pods,
+        "parallelism": args.pods,
+        "backoffLimit": args.restarts * args.pods,  # When one pod fails, all do.
         "template": {"spec": pod},
     }
     if args.restarts:
@@ -293,13 +297,10 @@ def _job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
         job |= {"backoffLimitPerIndex": args.restarts, "maxFailedIndexes": 0}
         pod["tolerations"] = _TOLERATIONS
     return [
-        {"apiVersion": "v1", "kind": "Service", "metadata": name, "spec": service},
-        {
-            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": name,
-            "spec": policy,
-        },
-        {"apiVersion": "batch/v1", "kind": "Job", "metadata": name, "spec": job},
-    ]  # fmt: skip
+        _manifest(args, "v1", "Service", service),
+        _manifest(args, "networking.k8s.io/v1", "NetworkPolicy", policy),
+        _manifest(args, "batch/v1", "Job", job),
+    ]
 
 
 def _train_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
@@ -308,17 +309,12 @@ def _train_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifes
         "image": args.image,
         "command": container["command"],
         "env": container["env"],
-        "numNodes": args.num_proc // args.per_pod,
+        "numNodes": args.pods,
         "numProcPerNode": args.per_pod,
         "resourcesPerNode": container["resources"],
     }
-    return [
-        {
-            "apiVersion": "trainer.kubeflow.org/v1alpha1", "kind": "TrainJob",
-            "metadata": {"name": args.name},
-            "spec": {"runtimeRef": {"name": "torch-distributed"}, "trainer": trainer},
-        }
-    ]  # fmt: skip
+    spec = {"runtimeRef": {"name": "torch-distributed"}, "trainer": trainer}
+    return [_manifest(args, "trainer.kubeflow.org/v1alpha1", "TrainJob", spec)]
 
 
 def _pytorch_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
@@ -334,19 +330,14 @@ def _pytorch_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manif
     def replicas(count: int) -> Manifest:
         return {"replicas": count, "restartPolicy": restart, "template": {"spec": pod}}
 
-    pods = args.num_proc // args.per_pod
-    parts = {"Master": replicas(1)} | ({"Worker": replicas(pods - 1)} if pods > 1 else {})
-    return [
-        {
-            "apiVersion": "kubeflow.org/v1", "kind": "PyTorchJob", "metadata": {"name": args.name},
-            "spec": {
-                "nprocPerNode": str(args.per_pod),
-                # The job fails as soon as the restarts of all pods together reach this limit.
-                "runPolicy": {"backoffLimit": args.restarts * pods + (args.restarts > 0)},
-                "pytorchReplicaSpecs": parts,
-            },
-        }
-    ]  # fmt: skip
+    parts = {"Master": replicas(1)} | ({"Worker": replicas(args.pods - 1)} if args.pods > 1 else {})
+    spec = {
+        "nprocPerNode": str(args.per_pod),
+        # The job fails as soon as the restarts of all pods together reach this limit.
+        "runPolicy": {"backoffLimit": args.restarts * args.pods + (args.restarts > 0)},
+        "pytorchReplicaSpecs": parts,
+    }
+    return [_manifest(args, "kubeflow.org/v1", "PyTorchJob", spec)]
 
 
 def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
@@ -373,7 +364,6 @@ def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]
     worker = _container(args, "worker", sshd)
     if args.user:  # The operator's images give sshd this file capability, so exec fails without it.
         worker["securityContext"]["capabilities"]["add"] = ["NET_BIND_SERVICE"]
-    pods = args.num_proc // args.per_pod
 
     def replicas(count: int, container: Manifest) -> Manifest:
         pod = _pod(args, container)
@@ -381,21 +371,15 @@ def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]
         template = _with_passwd(pod, args.user) if args.user else {"spec": pod}
         return {"replicas": count, "restartPolicy": "Never", "template": template}
 
-    return [
-        {
-            "apiVersion": "kubeflow.org/v2beta1", "kind": "MPIJob",
-            "metadata": {"name": args.name},
-            "spec": {
-                "slotsPerWorker": args.per_pod,
-                **({"sshAuthMountPath": _SSH_KEYS} if args.user else {}),
-                "launcherCreationPolicy": "WaitForWorkersReady",
-                "runPolicy": {"cleanPodPolicy": "Running", "backoffLimit": args.restarts},
-                "mpiReplicaSpecs": {
-                    "Launcher": replicas(1, launcher), "Worker": replicas(pods, worker),
-                },
-            },
-        }
-    ]  # fmt: skip
+    parts = {"Launcher": replicas(1, launcher), "Worker": replicas(args.pods, worker)}
+    spec = {
+        "slotsPerWorker": args.per_pod,
+        **({"sshAuthMountPath": _SSH_KEYS} if args.user else {}),
+        "launcherCreationPolicy": "WaitForWorkersReady",
+        "runPolicy": {"cleanPodPolicy": "Running", "backoffLimit": args.restarts},
+        "mpiReplicaSpecs": parts,
+    }
+    return [_manifest(args, "kubeflow.org/v2beta1", "MPIJob", spec)]
 
 
 def _with_passwd(pod: Manifest, user: int) -> Manifest:

@@ -21,10 +21,6 @@ class NotATimelineError(ValueError):
     """The file contains no Chrome trace events."""
 
 
-class NotAMergeError(ValueError):
-    """The output file exists and is not the result of an earlier merge."""
-
-
 def read_events(path: Path) -> Iterator[Event]:
     """Yields the events of a Chrome trace, which may be truncated if its rank was killed.
 
@@ -46,10 +42,10 @@ def merge(target: Path, sources: Sequence[Path]) -> list[str]:
     """Writes the events of ``sources`` to ``target`` and returns warnings about them.
 
     Each rank becomes a process of the trace, with times from its own wall clock. Raises
-    ``NotAMergeError``, ``NotATimelineError`` or ``OSError``, and then leaves ``target`` unchanged.
+    ``FileExistsError``, ``NotATimelineError`` or ``OSError``, and then leaves ``target`` unchanged.
     """
     if not _may_be_replaced(target):
-        raise NotAMergeError(
+        raise FileExistsError(
             f"{target} exists and is not a merged timeline. The first argument is the output file: "
             "hora timeline merge OUT FILE..."
         )
@@ -136,7 +132,7 @@ def main(argv: Sequence[str]) -> int:
         parser.error(f"{args.out} is both the output and an input")
     try:
         warnings = merge(args.out, args.files)
-    except (NotAMergeError, NotATimelineError, OSError) as error:
+    except (NotATimelineError, OSError) as error:
         print(f"hora timeline: {error}", file=sys.stderr)
         return 1
     for warning in warnings:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from statistics import fmean, median, median_high, median_low
 from typing import NamedTuple
 
@@ -137,12 +137,6 @@ class _Traffic:
     seconds: float
 
 
-@dataclass
-class _Group:
-    members: set[int] = field(default_factory=set)  # those that have reported
-    calls: dict[int, int] = field(default_factory=dict)  # by member
-
-
 class _Job:
     """The figures of all reports, indexed for the analysis."""
 
@@ -157,7 +151,8 @@ class _Job:
         self.recurring_wait_s: dict[int, float] = {}  # also without the transfers
         self.usual_s: dict[int, float] = {}  # without those two waits only if they exceed a step
         self.step_s: dict[int, float] = {}  # the longest pause that recurs
-        self.groups: dict[str, _Group] = defaultdict(_Group)
+        # By group, and then by each member that has reported.
+        self.calls: dict[str, dict[int, int]] = defaultdict(dict)
         # By the rank that was late, and then by the group and the rank that waited.
         self.waits: dict[int, dict[tuple[str, int], _Waits]] = defaultdict(
             lambda: defaultdict(_Waits)
@@ -171,8 +166,7 @@ class _Job:
         # The recent past of each rank begins with one of its own calls.
         scale = self.elapsed_s / report["elapsed_s"] if report["elapsed_s"] > 0 else 1.0
         for group in report["groups"]:
-            self.groups[group["key"]].members.add(rank)
-            self.groups[group["key"]].calls[rank] = group["calls"]
+            self.calls[group["key"]][rank] = group["calls"]
             tables = (group["key"], group["waited_for"]), (_MESSAGES, group["waited_for_messages"])
             for key, rows in tables:
                 for row in rows:
@@ -251,7 +245,7 @@ def _delay(job: _Job, late: list[int]) -> _Delay:
     cost_s, key = max(_cost(job, late, waits, False), _cost(job, late, waits, True))
     if key == _MESSAGES:
         return _Delay(cost_s, None)
-    calls = job.groups[key].calls
+    calls = job.calls[key]
     return _Delay(cost_s, median(w.count / max(calls[r], w.count) for r, w in waits[key].items()))
 
 
@@ -277,7 +271,7 @@ def _cost(
             typical_s = median_high(s for rank, s in blocked_s.items() if rank not in late)
             costs[key] = max(0.0, min(max(lost), typical_s - own_s))
         else:
-            others = len(job.groups[key].members.difference(late))
+            others = len(job.calls[key].keys() - late)
             costs[key] = max(0.0, median_low(lost + [0.0] * (others - len(lost))))
     return min(sum(costs.values()), limit_s), max(costs, key=costs.__getitem__)
 

@@ -55,15 +55,9 @@ def _parse_arguments(argv: Sequence[str]) -> tuple[argparse.Namespace, dict[str,
         operations = bench_options.select_operations(args.collectives)
     except ValueError as error:
         parser.error(str(error))
-    worker_options = {
-        key: getattr(args, key) for key in ("op", "dtype", "iters", "warmup", "peers")
-    }
-    return args, {
-        **worker_options,
-        "zero_copy": args.zero_copy,
-        "sizes": sizes,
-        "operations": operations,
-    }
+    keys = "op", "dtype", "iters", "warmup", "peers", "zero_copy"
+    worker_options = {key: getattr(args, key) for key in keys}
+    return args, worker_options | {"sizes": sizes, "operations": operations}
 
 
 def _read_records(process: subprocess.Popen[str]) -> Iterator[dict[str, Any]]:

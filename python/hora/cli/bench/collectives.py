@@ -97,9 +97,6 @@ class Collective:
 class Library(Protocol):
     """One rank's interface to a library under test."""
 
-    rank: int
-    size: int
-
     def barrier(self) -> None:
         """Blocks until all ranks have called it."""
 
@@ -116,7 +113,6 @@ class HoraLibrary:
     """hora's blocking, named collectives."""
 
     def __init__(self, zero_copy: bool = False) -> None:
-        self.rank, self.size = hvd.rank(), hvd.size()
         self._zero_copy = zero_copy
 
     def barrier(self) -> None:
@@ -152,9 +148,6 @@ class HoraLibrary:
 
 class GlooLibrary:
     """torch.distributed with Gloo. Requires an initialized default process group."""
-
-    def __init__(self) -> None:
-        self.rank, self.size = dist.get_rank(), dist.get_world_size()
 
     def barrier(self) -> None:
         """Blocks until all ranks have called it."""

@@ -12,6 +12,7 @@ from hora.cli.arguments import ArgumentParser
 
 OPERATIONS = ("allreduce", "allgather", "broadcast", "reducescatter", "alltoall")
 REDUCTIONS = ("sum", "average", "min", "max", "product")
+_DTYPES = ("float32", "float64", "float16", "bfloat16", "uint8", "int8", "int16", "int32", "int64")
 _UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
 
 
@@ -30,13 +31,6 @@ def _at_least(minimum: int) -> Callable[[str], int]:
         return int(text)
 
     return number
-
-
-def dtype_names() -> tuple[str, ...]:
-    """Returns the dtypes that all benchmarked collectives support."""
-    return (
-        "float32", "float64", "float16", "bfloat16", "uint8", "int8", "int16", "int32", "int64",
-    )  # fmt: skip
 
 
 def sizes_between(minimum: int, maximum: int, factor: int) -> list[int]:
@@ -75,7 +69,7 @@ def make_parser() -> ArgumentParser:
     add("-f", "--step-factor", type=_at_least(2), default=4, metavar="N",
         help="factor between consecutive sizes" + default)  # fmt: skip
     add("-o", "--op", choices=REDUCTIONS, default="sum", help="reduction operation" + default)
-    add("-d", "--dtype", choices=dtype_names(), default="float32", help="element type" + default)
+    add("-d", "--dtype", choices=_DTYPES, default="float32", help="element type" + default)
     add("-n", "--iters", **number, default=20, help="timed calls in each of 5 rounds" + default)
     add("-w", "--warmup", type=_at_least(0), default=5, metavar="N", help="warmup calls" + default)
     add("--zero-copy", action="store_true", help="allocate in-place tensors in symmetric memory")

@@ -23,10 +23,6 @@ class NotALogError(ValueError):
     """The file is not an autotuner log."""
 
 
-class PlotLibraryMissingError(ImportError):
-    """Matplotlib is not installed."""
-
-
 @dataclass(frozen=True)
 class Sample:
     """One row of the log: the speed measured with one set of parameters."""
@@ -98,7 +94,7 @@ def _parse_int(text: str, decimal_mark: str) -> int:
 def plot(samples: Sequence[Sample], target: Path) -> None:
     """Plots the speed, the best speed so far, and the parameters for each sample.
 
-    The suffix of ``target`` selects the format. Raises ``PlotLibraryMissingError``, ``OSError``,
+    The suffix of ``target`` selects the format. Raises ``ImportError``, ``OSError``,
     and ``ValueError`` for an unknown suffix.
     """
     try:
@@ -107,7 +103,7 @@ def plot(samples: Sequence[Sample], target: Path) -> None:
             figsize=(9, 7), layout="constrained"
         )
     except ImportError:
-        raise PlotLibraryMissingError("plots need matplotlib: pip install matplotlib") from None
+        raise ImportError("plots need matplotlib: pip install matplotlib") from None
     canvas(figure)
     numbers = [sample.number for sample in samples]
     speed, tuning = figure.subplots(2, 1, sharex=True)

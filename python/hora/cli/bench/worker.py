@@ -10,7 +10,7 @@ import statistics
 import sys
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -26,8 +26,8 @@ class BenchCase:
 
     def __init__(self, library: Library, collective: Collective, in_place: bool) -> None:
         self._library, self._collective, self._in_place = library, collective, in_place
-        self._source = collective.source(library.rank, library.size)
-        self._target = collective.target(library.size)
+        self._source = collective.source(hvd.rank(), hvd.size())
+        self._target = collective.target(hvd.size())
         if in_place:
             self._target = library.empty(collective.count, collective.dtype)
             self._target.copy_(self._source)
@@ -44,7 +44,7 @@ class BenchCase:
         """Runs the call once and counts the wrong elements."""
         result = self._call() if self._call else None
         output = self._target if result is None else result
-        self.wrong = self._collective.count_wrong(output, self._library.rank, self._library.size)
+        self.wrong = self._collective.count_wrong(output, hvd.rank(), hvd.size())
         self._source.zero_()
         if self._in_place:
             self._target.zero_()
@@ -71,7 +71,7 @@ class BenchCase:
         return {
             "time_us": time_us,
             "algbw_GBps": algbw,
-            "busbw_GBps": algbw * bus_factor(self._collective.op, self._library.size),
+            "busbw_GBps": algbw * bus_factor(self._collective.op, hvd.size()),
             "wrong": int(wrong.item()),
         }
 
@@ -100,8 +100,8 @@ def measure(
     return results
 
 
-def run_benchmarks(options: dict[str, Any], emit: Callable[[dict[str, Any]], None]) -> None:
-    """Runs all requested benchmarks and passes each result to ``emit``."""
+def run_benchmarks(options: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Runs all requested benchmarks and yields their results."""
     libraries: dict[str, Library] = {"hora": HoraLibrary(options["zero_copy"])}
     if options["peers"] == "gloo":
         # torch deprecates these function names, but older versions lack the replacements.
@@ -115,13 +115,13 @@ def run_benchmarks(options: dict[str, Any], emit: Callable[[dict[str, Any]], Non
             if op not in ("allreduce", "broadcast"):
                 count -= count % hvd.size()
             if count == 0:
-                emit({"skipped": f"{op} of {nbytes} bytes: fewer elements than ranks"})
+                yield {"skipped": f"{op} of {nbytes} bytes: fewer elements than ranks"}
                 continue
             collective = Collective(op, count, dtype, options["op"])
             for name, row in measure(
                 libraries, collective, options["iters"], options["warmup"]
             ).items():
-                emit(_make_record(collective, name, row))
+                yield _make_record(collective, name, row)
     if "gloo" in libraries:
         torch.distributed.destroy_process_group()
 
@@ -144,12 +144,9 @@ def main() -> int:
     """Runs one rank."""
     torch.set_num_threads(1)
     hvd.init()
-
-    def emit(record: dict[str, Any]) -> None:
+    for record in run_benchmarks(json.loads(sys.argv[1])):
         if hvd.rank() == 0:
             print(json.dumps(record), flush=True)
-
-    run_benchmarks(json.loads(sys.argv[1]), emit)
     hvd.shutdown()
     return 0
 

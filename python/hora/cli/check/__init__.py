@@ -30,7 +30,6 @@ from hora.cli.check.components import (
     check_core,
     check_torch,
     found_findings,
-    plugin_files,
     version_findings,
 )
 from hora.cli.check.env_vars import setting_findings
@@ -38,6 +37,7 @@ from hora.cli.check.gpus import check_cuda_plugin, gpu_findings
 from hora.cli.check.machine import machine_findings, network_findings
 from hora.cli.environment import package_version
 from hora.probes.gpus import has_cuda_plugin, probe_gpus
+from hora.probes.plugins import PLUGINS
 
 _FORMAT = 1
 _TITLES = {
@@ -108,17 +108,16 @@ def print_build() -> None:
     has_torch = package_version("torch") is not None
     has_tensorflow = find_spec("tensorflow") is not None  # Several distributions provide it.
     has_core = check_core().state == "ok"
-    plugins = plugin_files()
+    engines = {plugin.engine for plugin in PLUGINS if plugin.path.exists()}
     has_nccl = has_cuda_plugin() and probe_gpus().nccl_version > 0
-    has_mpi = plugins["plugin_mpi_ompi"] or plugins["plugin_mpi_mpich"]
     parts = {
         "Available Frameworks": {
             "TensorFlow": has_tensorflow, "PyTorch": has_torch, "MXNet": False,
         },
         "Available Controllers": {"MPI": False, "Gloo": False, "hora": has_core},
         "Available Tensor Operations": {
-            "NCCL": has_nccl, "DDL": False, "CCL": False, "MPI": has_mpi,
-            "Gloo": plugins["plugin_gloo"], "hora, shared memory": has_core,
+            "NCCL": has_nccl, "DDL": False, "CCL": False, "MPI": "mpi" in engines,
+            "Gloo": "gloo" in engines, "hora, shared memory": has_core,
             "hora, TCP": has_core,
         },
     }  # fmt: skip
@@ -167,25 +166,15 @@ def _by_key(findings: Sequence[Finding]) -> dict[str, dict[str, str]]:
     }
 
 
-def _rows(report: Report) -> list[tuple[str, list[tuple[str, str, str, str]]]]:
-    """Returns each non-empty section's title and its (state, part, detail, advice) rows."""
-    rows = [
-        (
-            _TITLES[name],
-            [(finding.state, finding.part, finding.detail, finding.advice) for finding in findings],
-        )
-        for name, findings in report.sections.items()
-        if findings
-    ]
-    for title, lines in rows:
-        if title == _TITLES["network"]:
-            lines += [
-                ("ok" if each["is_up"] else "absent", each["name"],
-                 f"{each['address']}/{each['prefix_length']}" + ("" if each["is_up"] else ", down"),
-                 "")
-                for each in report.interfaces
-            ]  # fmt: skip
-    return rows
+def _rows(report: Report) -> list[tuple[str, list[Finding]]]:
+    """Returns the title and the rows of each non-empty section. Each interface has a row too."""
+    network = list(report.sections.get("network", ()))
+    for each in report.interfaces:
+        state, suffix = ("ok", "") if each["is_up"] else ("absent", ", down")
+        detail = f"{each['address']}/{each['prefix_length']}{suffix}"
+        network.append(Finding(each["name"], each["name"], state, detail))
+    sections = report.sections | {"network": network}
+    return [(_TITLES[name], findings) for name, findings in sections.items() if findings]
 
 
 def _verdict(report: Report) -> str:
@@ -196,12 +185,12 @@ def _verdict(report: Report) -> str:
 
 
 def _print_lines(report: Report) -> None:
-    for title, lines in _rows(report):
+    for title, findings in _rows(report):
         print(f"{title}:")
-        for state, part, detail, advice in lines:
-            print(f"  {state:8} {part:18} {detail}")
-            if advice:
-                print(f"  {'':8} {'':18} fix: {advice}")
+        for each in findings:
+            print(f"  {each.state:8} {each.part:18} {each.detail}")
+            if each.advice:
+                print(f"  {'':8} {'':18} fix: {each.advice}")
     print(_verdict(report))
 
 
@@ -214,13 +203,15 @@ def _print_table(report: Report) -> None:
     for name in ("state", "part"):
         table.add_column(name, no_wrap=True)
     table.add_column("detail", overflow="fold")
-    for title, lines in _rows(report):
+    for title, findings in _rows(report):
         table.add_row(Text(title, style="bold"))
-        for state, part, detail, advice in lines:
-            shown = Text(detail)
-            if advice:
-                shown.append(f"\n→ {advice}", style="cyan")
-            table.add_row(Text(f"  {state}", style=_COLORS[state]), Text(part), shown)
+        for each in findings:
+            shown = Text(each.detail)
+            if each.advice:
+                shown.append(f"\n→ {each.advice}", style="cyan")
+            table.add_row(
+                Text(f"  {each.state}", style=_COLORS[each.state]), Text(each.part), shown
+            )
     console = Console()
     console.print(table)
     console.print(Text(_verdict(report), style="bold red" if report.failed else "bold green"))

@@ -8,7 +8,6 @@ import platform
 import re
 import shutil
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -63,11 +62,6 @@ def check_core() -> Finding:
     except ImportError as error:
         return Finding("core", "core extension", "failed", str(error), core_import_fix(error))
     return Finding("core", "core extension", "ok", str(core.__file__))
-
-
-def plugin_files() -> dict[str, bool]:
-    """Returns whether each plugin's file exists, by the key of its finding."""
-    return {plugin.key: plugin.path.exists() for plugin in PLUGINS}
 
 
 def _check_torch_operators() -> Finding:
@@ -126,22 +120,17 @@ def _check_openssl() -> Finding:
     """Reports the OpenSSL library that the C++ extension has loaded."""
     import ctypes
 
-    for path in _loaded_paths("libcrypto"):
+    has_core = check_core().state == "ok"  # loads the library
+    with open("/proc/self/maps") as maps:
+        path = min((line.split()[-1] for line in maps if "/libcrypto" in line), default="")
+    if path:
         version = ctypes.CDLL(path).OpenSSL_version
         version.restype = ctypes.c_char_p
         return Finding("openssl", "OpenSSL", "ok", f"{version(0).decode()} ({path})")
-    if check_core().state == "failed":
+    if not has_core:
         advice = f"{_APT} libssl3"
         return Finding("openssl", "OpenSSL", "absent", "unknown without the core", advice)
     return Finding("openssl", "OpenSSL", "ok", "linked into the core extension")
-
-
-def _loaded_paths(library: str) -> Iterator[str]:
-    """Yields the paths of a library that is mapped into this process, after loading the core."""
-    check_core()
-    with open("/proc/self/maps") as maps:
-        paths = {line.split()[-1] for line in maps if f"/{library}" in line}
-    yield from sorted(paths)
 
 
 def _check_program(key: str, program: str, flag: str, package: str, purpose: str) -> Finding:

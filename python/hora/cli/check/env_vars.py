@@ -31,7 +31,8 @@ def _finding(name: str, value: str) -> Finding:
     except ValueError as error:
         state = "warning" if name in _NON_FATAL else "failed"
         return Finding(name, name, state, str(error), advice)
-    if name == "HORA_BACKEND" and not _has_backend(value):
+    library = value.removeprefix("flat-")
+    if name == "HORA_BACKEND" and library != "tcp" and not is_usable(library):
         # A single-host job needs the plugin only for the flat-* backends.
         state = "failed" if value.startswith("flat-") else "warning"
         detail = f"{value}: its plugin cannot be used here"
@@ -39,8 +40,3 @@ def _finding(name: str, value: str) -> Finding:
             name, name, state, detail, "install the plugin (see 'Built'), or unset HORA_BACKEND"
         )
     return Finding(name, name, "ok", value)
-
-
-def _has_backend(value: str) -> bool:
-    library = value.removeprefix("flat-")
-    return library == "tcp" or is_usable(library)

@@ -16,7 +16,7 @@ from hora.cli.check.components import Finding
 from hora.cli.environment import cpu_flags, mebibytes
 from hora.errors import HoraError, UsageError
 from hora.membership.store import DEFAULT_ROUTE_TARGET, choose_address, configured_interfaces
-from hora.probes.cgroup import core_limit, memory_limit
+from hora.probes.cgroup import core_limit, memory_limit, read_numbers
 
 _PROBE_BYTES = 1 << 20
 _AVX2 = {"avx2", "fma", "f16c"}
@@ -103,8 +103,8 @@ def _check_simd() -> Finding:
 
 
 def _check_memory() -> Finding:
-    available = _meminfo("MemAvailable")
-    detail = f"{mebibytes(available)} available" if available is not None else "unknown"
+    kibibytes = read_numbers(Path("/proc/meminfo")).get("MemAvailable:")
+    detail = "unknown" if kibibytes is None else f"{mebibytes(kibibytes << 10)} available"
     limit = memory_limit()
     if limit is not None:
         detail += f", cgroup limit {mebibytes(limit)}"
@@ -184,17 +184,6 @@ def _check_locked_memory() -> Finding:
     return Finding(
         "memlock", "locked memory", "ok", f"soft limit {sizes[0]}, hard limit {sizes[1]}"
     )
-
-
-def _meminfo(name: str) -> int | None:
-    """Returns a field of /proc/meminfo in bytes, or None if it is unavailable."""
-    try:
-        for line in Path("/proc/meminfo").read_text().splitlines():
-            if line.startswith(f"{name}:"):
-                return int(line.split()[1]) << 10
-    except (OSError, ValueError, IndexError):
-        pass
-    return None
 
 
 def _limit(value: int) -> str:

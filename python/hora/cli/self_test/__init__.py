@@ -44,6 +44,7 @@ from hora.errors import UsageError
 from hora.launch.cli import EXIT_USAGE, parse
 from hora.launch.options.flags import argparse_type
 from hora.launch.options.parser import build_parser
+from hora.launch.ranks.signals import TERMINATION_SIGNALS
 from hora.probes.gpus import probe_gpus
 
 _FORMAT = 1
@@ -54,7 +55,6 @@ _FAILURE_TEST_SHARE = 0.2  # The share of the progress bar for the failure test.
 _GRACE_S = 60.0
 _KILL_AFTER_S = 20.0
 _STALL_ABORT_S = "20"
-_EXIT_STATUS = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 129}
 _LOGGED_WARNING = re.compile(r"hora(?:\[rank \d+\])? warning: (.*)")
 _COLORS = {PASSED: "\x1b[32m", FAILED: "\x1b[1;31m", SKIPPED: "\x1b[2m"}
 
@@ -88,7 +88,7 @@ def main(argv: Sequence[str]) -> int:
             report = _run(flags, float(args.seconds), spec.size, args.json, args.gpu)
         except _Interrupted as error:
             print("hora test: interrupted; all ranks have exited", file=sys.stderr)
-            return _EXIT_STATUS[signal.Signals(error.signum)]
+            return 128 + error.signum
     if args.json:
         print(json.dumps(_to_json(report, time.monotonic() - begin, spec.settings), indent=2))
         return 0 if report.passed else 1
@@ -169,33 +169,33 @@ def _run(flags: list[str], limit_s: float, size: int, as_json: bool, on_gpu: boo
         printed = 0
 
         def on_message(message: dict[str, Any]) -> None:
-            nonlocal printed
             if message.get("kind") == "progress":
-                show(str(message["part"]), None)
+                show(str(message["part"]))
                 return
             report.handle(message)
-            printed = print_new_verdicts()
+            print_new_verdicts()
 
-        def print_new_verdicts() -> int:
+        def print_new_verdicts() -> None:
+            nonlocal printed
             for verdict in [] if as_json else report.verdicts[printed:]:
-                show("", verdict)
-            return len(report.verdicts)
+                print(_line(verdict), flush=True)
+            printed = len(report.verdicts)
 
         _check_installation(report)
-        printed = print_new_verdicts()
+        print_new_verdicts()
         if not report.passed:
             return report
         work_s = limit_s * (1 - _FAILURE_TEST_SHARE)
         task = {"part": "work", "seconds": work_s, "gpu": on_gpu}
         reason, report.warnings = _run_job(flags, task, limit_s, on_message)
         report.end_work(reason)
-        printed = print_new_verdicts()
+        print_new_verdicts()
         if size == 1:
             report.add(FAILURE_DETECTION, SKIPPED, "needs two ranks")
         elif not report.size:
             report.add(FAILURE_DETECTION, SKIPPED, "the ranks did not start")
         else:
-            show(FAILURE_DETECTION, None)
+            show(FAILURE_DETECTION)
             task = {"part": "death", "gpu": on_gpu}
             reason, _ = _run_job(flags, task, limit_s, on_message, expects_failure=True)
             report.end_failure_test(reason)
@@ -300,13 +300,13 @@ def _raise_on_signal() -> Iterator[None]:
 
     def interrupt(signum: int, frame: object) -> None:
         del frame
-        for ignored in _EXIT_STATUS:
+        for ignored in TERMINATION_SIGNALS:
             signal.signal(ignored, signal.SIG_IGN)
         raise _Interrupted(signum)
 
     # Under nohup, SIGHUP stays ignored.
     is_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
-    handled = [signum for signum in _EXIT_STATUS if not (signum == signal.SIGHUP and is_nohup)]
+    handled = [each for each in TERMINATION_SIGNALS if not (each == signal.SIGHUP and is_nohup)]
     previous = {signum: signal.signal(signum, interrupt) for signum in handled}
     try:
         yield
@@ -316,8 +316,8 @@ def _raise_on_signal() -> Iterator[None]:
 
 
 @contextmanager
-def _progress(total_s: float) -> Iterator[Callable[[str, Verdict | None], None]]:
-    """Shows a progress bar on a terminal. Yields a function that updates it or prints a verdict."""
+def _progress(total_s: float) -> Iterator[Callable[[str], None]]:
+    """Shows a progress bar on a terminal. Yields a function that shows the current part."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
@@ -329,12 +329,8 @@ def _progress(total_s: float) -> Iterator[Callable[[str, Verdict | None], None]]
     with bar:
         task = bar.add_task("starting", total=total_s)
 
-        def show(part: str, verdict: Verdict | None) -> None:
-            if part:
-                used = min(time.monotonic() - begin, total_s)
-                bar.update(task, completed=used, description=part)
-            if verdict is not None:
-                print(_line(verdict), flush=True)
+        def show(part: str) -> None:
+            bar.update(task, completed=min(time.monotonic() - begin, total_s), description=part)
 
         yield show
 

@@ -5,13 +5,14 @@ Usage: python -m hora.cli.self_test.worker '{"part": "work" or "death", "seconds
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import signal
 import statistics
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -99,7 +100,7 @@ def check_collectives(seconds: float, device: torch.device) -> None:
     largest = dict.fromkeys(PARTS, 0)
     dtypes: dict[str, set[torch.dtype]] = {part: set() for part in PARTS}
     clock = Clock(seconds)
-    for case in _endless_cases():
+    for case in itertools.chain.from_iterable(map(cases, itertools.count())):
         clock.report_progress(case.part)
         if not case.is_required and clock.is_over():
             break
@@ -110,13 +111,6 @@ def check_collectives(seconds: float, device: torch.device) -> None:
         counts.note(f"{len(dtypes[part])} dtypes")
         counts.note(f"up to {_format_bytes(largest[part])}")
         counts.done()
-
-
-def _endless_cases() -> Iterator[Any]:
-    seed = 0
-    while True:
-        yield from cases(seed)
-        seed += 1
 
 
 def check_process_sets(device: torch.device) -> None:
