@@ -1,8 +1,4 @@
-"""The framework-independent base classes of elastic states.
-
-A framework subclasses them and implements three collectives: ``_allreduce_max``,
-``_allgather_object`` and ``_broadcast_object``.
-"""
+"""The framework-independent base classes of elastic states."""
 
 from __future__ import annotations
 
@@ -14,8 +10,7 @@ from typing import Any
 from hora import _core, runtime
 from hora.core import plain_data
 from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
-from hora.frameworks import references
-from hora.frameworks.objects import broadcast_bytes, may_pickle
+from hora.frameworks import objects, references
 from hora.membership import detect
 
 __all__ = ["BaseObjectState", "BaseState", "commits_lost_error", "wait_for_device"]
@@ -87,7 +82,7 @@ class BaseState:
             return
         digest = self._digest()
         flags = [detect.session.has_waiting_workers(), digest, -digest]
-        is_awaited, high, low = self._allreduce_max(flags, "hora.elastic.awaited")
+        is_awaited, high, low = objects.allreduce_max(flags, "hora.elastic.awaited")
         if high != -low and not self._has_diverged:
             self._has_diverged = True
             self._warn_of_divergence(digest)
@@ -101,7 +96,8 @@ class BaseState:
             UsageError: The job has made commits, but all processes that held them have died.
         """
         own = [-1 if self._is_stale else self._commits, detect.session.follows_commits()]
-        commits, follows = zip(*self._allgather_object(own, "hora.elastic.commits"), strict=True)
+        gathered = objects.allgather_object(own, "hora.elastic.commits", allow_pickle=False)
+        commits, follows = zip(*gathered, strict=True)
         if max(commits) < 0 or (all(follows) and not any(commits)):
             raise commits_lost_error()
         self._commits = max(commits)
@@ -191,7 +187,7 @@ class BaseState:
 
     def _warn_of_divergence(self, digest: int) -> None:
         """Warns about the ranks whose digest differs from the most common one. Collective."""
-        digests = self._allgather_object(digest, "hora.elastic.digests")
+        digests = objects.allgather_object(digest, "hora.elastic.digests", allow_pickle=False)
         majority = max(digests, key=digests.count)
         diverged = [f"rank {rank}" for rank, item in enumerate(digests) if item != majority]
         warnings.warn(
@@ -203,21 +199,11 @@ class BaseState:
             stacklevel=5,
         )
 
-    def _allreduce_max(self, values: Sequence[int], name: str) -> list[int]:
-        """Returns the elementwise maximum of 64-bit integers over all ranks."""
-        raise NotImplementedError
-
-    def _allgather_object(self, value: Any, name: str) -> list[Any]:
-        """Returns the values of all ranks, which are numbers, strings or lists of them."""
-        raise NotImplementedError
-
-    def _broadcast_object(self, value: Any, root: int, name: str) -> Any:
-        """Returns the root's picklable value on all ranks."""
-        raise NotImplementedError
-
 
 class BaseObjectState(BaseState):
     """Saves, restores and broadcasts the attributes that are given as keyword arguments."""
+
+    _broadcast_object = staticmethod(objects.broadcast_object)  # PyTorch adds its tensors
 
     def __init__(self, bcast_object: Any = None, get_rank: Any = None, **kwargs: Any) -> None:
         super().__init__(bcast_object, get_rank)
@@ -249,8 +235,8 @@ class BaseObjectState(BaseState):
         if not self._names:
             return
         name, is_root = "hora.elastic.objects", runtime.rank() == root
-        if (shared := self._references()) and may_pickle(None):
-            content = broadcast_bytes(lambda: _dump(self._values(), shared), root, name)
+        if (shared := self._references()) and objects.may_pickle(None):
+            content = objects.broadcast_bytes(lambda: _dump(self._values(), shared), root, name)
             received = {} if is_root else _load(content, shared)
         else:
             received = self._broadcast_object(self._values(), root, name)
@@ -291,13 +277,13 @@ class BaseObjectState(BaseState):
 
 def _dump(value: Any, shared: dict[str, Any]) -> bytes:
     """Serializes a value that may refer to the objects in ``shared``."""
-    if not may_pickle(None):
+    if not objects.may_pickle(None):
         return plain_data.encode(plain_data.check_types(value, "the value"), "the value")
     names = {id(item): name for name, item in shared.items()}
     return references.dumps(value, lambda item: names.get(id(item)))
 
 
 def _load(content: bytes, shared: dict[str, Any]) -> Any:
-    if not may_pickle(None):
+    if not objects.may_pickle(None):
         return plain_data.decode(content)
     return references.loads(content, shared.__getitem__)

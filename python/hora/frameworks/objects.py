@@ -1,4 +1,4 @@
-"""Collectives on Python objects, for every framework.
+"""Collectives on Python objects and integers, for every framework.
 
 ``hora.torch.objects`` adds PyTorch tensors to the data that can be sent without pickle.
 """
@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import os
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from hora import _core, runtime
 from hora.config.env_vars import get_value
 from hora.core import numpy_ops, plain_data
+from hora.core.ops import ReduceOp
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 
@@ -105,6 +106,18 @@ def broadcast_bytes(
         reason = content[1:].decode(errors="replace")
         raise UsageError(f"rank {root_rank} cannot serialize the broadcast data: {reason}")
     return content[1:]
+
+
+def allreduce_max(
+    numbers: Sequence[int], name: str, process_set: ProcessSet = global_process_set
+) -> list[int]:
+    """Returns the elementwise maximum of 64-bit integers over the ranks that have not joined."""
+    import numpy
+
+    values = numpy.array(numbers, numpy.int64)
+    options = _core.Options(_core.ALLREDUCE, reduce_op=ReduceOp.MAX, process_set=process_set)
+    numpy_ops.run("allreduce", name, values, values, options)
+    return list(map(int, values))
 
 
 def may_pickle(allowed: bool | None) -> bool:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 import warnings
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from hora import _core
-from hora.core import numpy_ops
-from hora.core.ops import JoinWatcher, ReduceOp
+from hora.core.ops import JoinWatcher
 from hora.errors import DivergenceWarning
+from hora.frameworks.objects import allreduce_max
 from hora.process_sets import ProcessSet, rank_in_set
 
 _MAX_LISTED_RANKS = 8
@@ -62,12 +62,7 @@ def find_difference(
     """Describes how NumPy arrays differ between the ranks, or returns None. Collective."""
     import numpy
 
-    def maximum(numbers: Sequence[int]) -> list[int]:
-        values = numpy.array(numbers, numpy.int64)
-        options = _core.Options(_core.ALLREDUCE, reduce_op=ReduceOp.MAX, process_set=process_set)
-        numpy_ops.run("allreduce", "hora.replicas", values, values, options)
-        return list(map(int, values))
-
+    maximum = functools.partial(allreduce_max, name="hora.replicas", process_set=process_set)
     sums = [zlib.crc32(numpy.ravel(array).view(numpy.uint8).data) for array in arrays]
     total = zlib.crc32(numpy.array(sums, numpy.int64).data)
     high, low = maximum([total, -total])

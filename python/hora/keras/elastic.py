@@ -12,16 +12,14 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
 import numpy
 
-from hora import _core, arrays, elastic
-from hora.core.ops import Max
+from hora import _core, elastic
 from hora.errors import HoraError, HostsUpdatedInterrupt, PeerFailedError, UsageError
-from hora.frameworks import objects
 from hora.frameworks.elastic_state import BaseObjectState, BaseState
 from hora.keras.distribution import distribution_of
 from hora.keras.variables import (
@@ -69,15 +67,6 @@ class State(BaseState):
         """Calls ``reset`` and the reset callbacks. ``run`` calls it after a new group forms."""
         with _detecting_peer_failure():
             super().on_reset()
-
-    def _allreduce_max(self, values: Sequence[int], name: str) -> list[int]:
-        return list(map(int, arrays.allreduce(numpy.array(values, "int64"), op=Max, name=name)))
-
-    def _allgather_object(self, value: Any, name: str) -> list[Any]:
-        return objects.allgather_object(value, name, allow_pickle=False)
-
-    def _broadcast_object(self, value: Any, root: int, name: str) -> Any:
-        return objects.broadcast_object(value, root, name)
 
 
 class ObjectState(BaseObjectState, State):

@@ -239,13 +239,7 @@ def test_job_stops_if_a_replacement_would_join_an_inner_call(tmp_path):
 # Rank 1 is killed in the second fold, and its host is lost in the third.
 ON_HOSTS = """
 import os, sys, time, hora, hora.elastic, numpy
-from hora.frameworks import elastic_state, objects
-
-class State(elastic_state.BaseObjectState):  # needs no PyTorch
-    def _allreduce_max(self, values, name):
-        return hora.allreduce(numpy.array(values), op=hora.Max, name=name).tolist()
-    _allgather_object = staticmethod(objects.allgather_object)
-    _broadcast_object = staticmethod(objects.broadcast_object)
+from hora.frameworks.elastic_state import BaseObjectState as State  # needs no PyTorch
 
 @hora.elastic.run
 def count(state, fold):

@@ -17,6 +17,7 @@ from hora import runtime
 from hora.core.ops import SequenceCounter
 from hora.errors import PeerFailedError, ShutDownError, UsageError
 from hora.frameworks.elastic_state import BaseState, wait_for_device
+from hora.frameworks.objects import allreduce_max
 from hora.membership import detect
 from hora.torch.elastic import final_state
 from hora.torch.elastic.distributed.fsdp import find_layouts
@@ -252,7 +253,7 @@ class TorchState(ObjectState):
         present = [rank == runtime.rank() for rank in range(runtime.size())]
         values = [self._commits, self._serial, is_due, frozen.digest, -frozen.digest, *present]
         wait_for_device()  # so the allreduce succeeds only if the step has succeeded on all GPUs
-        commits, serial, due, high, low, *rest = self._allreduce_max(
+        commits, serial, due, high, low, *rest = allreduce_max(
             values + replicated.checksums, "hora.elastic.commit"
         )
         if not all(rest[: len(present)]):
@@ -369,7 +370,7 @@ class TorchState(ObjectState):
         end = self._stage_end
         final = end.read_final() if end else b""
         lacks = [end is None, end is None or end.result is None, not final]
-        lacks_end, lacks_result, lacks_state = self._allreduce_max(lacks, "hora.elastic.stage")
+        lacks_end, lacks_result, lacks_state = allreduce_max(lacks, "hora.elastic.stage")
         if end is None or lacks_end:
             return
         data = {} if lacks_state else final_state.read_final(final)
@@ -547,7 +548,7 @@ class TorchState(ObjectState):
     def _warn_of_loaders(self, data: dict[str, Any]) -> None:
         """Warns on rank 0 if any rank's data loading does not continue exactly. Collective."""
         causes = causes_at_recovery(data.get(RANDOM, {}))
-        found = self._allreduce_max([*causes], "hora.elastic.loaders")
+        found = allreduce_max(causes, "hora.elastic.loaders")
         for message in itertools.compress(WARNINGS.values(), found) if runtime.rank() == 0 else ():
             warnings.warn(message, stacklevel=2)
 
