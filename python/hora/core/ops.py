@@ -136,6 +136,11 @@ class JoinWatcher:
         return last[0] == _joins.reset_count
 
 
+def reset_count() -> int:
+    """Returns a number that changes whenever this process leaves its group of ranks."""
+    return _joins.reset_count
+
+
 def reset_sequence_counters() -> None:
     """Resets every counter to its saved values."""
     for counter in SequenceCounter._all:

@@ -14,7 +14,7 @@ from torch.utils.data import Sampler
 
 from hora import runtime
 from hora._internal.stopwatch import stopwatch
-from hora.core.ops import SequenceCounter
+from hora.core.ops import reset_count
 from hora.data.sampler import DistributedSampler
 from hora.frameworks.objects import allgather_object
 
@@ -22,7 +22,6 @@ _REBALANCE_INTERVAL = 20  # steps
 _MEASURED_STEPS = 5  # steps, at the start of each interval
 
 _Batch = TypeVar("_Batch")
-_groups = SequenceCounter()  # only its reset count is used, to detect a new group
 
 
 @dataclass
@@ -67,7 +66,7 @@ class BalancedBatches(Sampler[list[int]]):
 
     def __iter__(self) -> Iterator[list[int]]:
         group, speeds = self._found
-        if group != _groups.reset_count or len(speeds) != runtime.size():  # the group has changed
+        if group != reset_count() or len(speeds) != runtime.size():  # the group has changed
             speeds = [1.0] * runtime.size()
         self._pass = _Pass((0, speeds), deque())
         return self._local_batches(self._pass)
@@ -117,7 +116,7 @@ class BalancedBatches(Sampler[list[int]]):
         """Exchanges speeds after step ``done``. New sizes start after the prefetched batches."""
         gathered = allgather_object((speed, self._ahead), name="hora.data.speeds")
         speeds, ahead = zip(*gathered, strict=True)
-        self._found = _groups.reset_count, speeds
+        self._found = reset_count(), speeds
         state.next_speeds = done + max(ahead), speeds
 
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from hora import _core, runtime
 from hora.config.env_vars import get_value
-from hora.core.ops import SequenceCounter, dump_sequence_counters, load_sequence_counters
+from hora.core.ops import dump_sequence_counters, load_sequence_counters, reset_count
 from hora.errors import UsageError
 from hora.frameworks.elastic_state import BaseState
 from hora.frameworks.objects import allgather_object, broadcast_bytes
@@ -32,7 +32,6 @@ _LIMIT = "HORA_STAGE_MEMORY_BYTES"
 _SHARE_OF_MEMORY = 8  # by default, the logs of a host use an eighth of its memory
 _SHARE_OF_AVAILABLE = 4  # recording needs twice the size of a record, so half remains free
 _SMALL_RESULT_BYTES = 1 << 16  # a return value of this size is kept even beyond the limit
-_groups = SequenceCounter()  # only its reset_count is used, to detect a new group
 
 
 class Replay(NamedTuple):
@@ -85,7 +84,7 @@ class Stages:
         finally:
             self._depth -= 1
             self.is_nested = self._depth > 1
-            self._collectives = _groups.reset_count, _count_collectives()
+            self._collectives = reset_count(), _count_collectives()
 
     @contextmanager
     def optional_collectives(self) -> Iterator[None]:
@@ -106,7 +105,7 @@ class Stages:
         is_same_state = self._last_state() is state
         is_repeated = is_same_state and signature == last.signature and not self._obstacle
         group, count = self._collectives
-        if stage and _count_collectives() > (count if group == _groups.reset_count else 0):
+        if stage and _count_collectives() > (count if group == reset_count() else 0):
             self._obstacle = self._obstacle or (
                 f"the script runs collectives between calls {stage} and {stage + 1}, and a new "
                 "process would run them alone. Move them into an elastic function"

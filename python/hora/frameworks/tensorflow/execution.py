@@ -17,7 +17,7 @@ import numpy
 import tensorflow as tf
 
 from hora import _core
-from hora.core.ops import SequenceCounter
+from hora.core.ops import reset_count
 from hora.errors import MismatchError, StallError
 from hora.frameworks.tensorflow import completion, ordering
 from hora.frameworks.tensorflow.errors import as_tensorflow_errors, check_not_compiled, usage_error
@@ -76,14 +76,13 @@ class _InFlight:
         self._stall: tuple[int, StallError] | None = None  # (group number, error)
         self._tokens = itertools.count()
         self._executions: dict[int, collections.Counter[str]] = {}
-        self._groups = SequenceCounter()
-        self._group = self._groups.reset_count
+        self._group = reset_count()
 
     def add(self, submitted: Submitted) -> tuple[int, bytes]:
         """Returns the argument for ``finish``, and the serialized signal of the completion."""
-        if self._group != self._groups.reset_count:
+        if self._group != reset_count():
             # A failed graph leaves entries behind, and new ranks count their executions from 0.
-            self._group = self._groups.reset_count
+            self._group = reset_count()
             self._submitted.clear()
             self._executions.clear()
         token, signal = next(self._tokens), self._completions.watch(submitted.handles)
@@ -107,13 +106,13 @@ class _InFlight:
         try:
             return function()
         except StallError as error:
-            self._stall = self._groups.reset_count, error
+            self._stall = reset_count(), error
             raise
 
     def stall_error(self) -> StallError | None:
         """Returns the error of a stall in a graph, if it has stopped the current group."""
         group, error = self._stall or (None, None)
-        return error if group == self._groups.reset_count else None
+        return error if group == reset_count() else None
 
 
 _in_flight = _InFlight()

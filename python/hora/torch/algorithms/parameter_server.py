@@ -10,7 +10,7 @@ from typing import Any, Literal, NoReturn
 import torch
 
 from hora import _core
-from hora.core.ops import SequenceCounter
+from hora.core.ops import reset_count
 from hora.errors import UsageError
 from hora.torch.algorithms.catch_up import adopt_leader
 from hora.torch.algorithms.parameter_client import (
@@ -30,7 +30,6 @@ from hora.torch.optimizer.replica_check import allreduce_max
 from hora.torch.optimizer.step_hooks import has_step_hooks
 from hora.torch.optimizer.strategy import Strategy, reject_synchronize
 
-_groups = SequenceCounter()  # only its reset_count is used, to detect a new group of ranks
 _attached: weakref.WeakSet[ParameterServer] = weakref.WeakSet()
 
 
@@ -106,9 +105,9 @@ class ParameterServer(Strategy):
 
     def before_step(self) -> bool:
         """Connects if necessary. Runs the local step only for ``push="delta"``."""
-        if self._client is None or self._reset_count != _groups.reset_count:
+        if self._client is None or self._reset_count != reset_count():
             self._server_state = self._current_server_state()
-            self._reset_count = _groups.reset_count
+            self._reset_count = reset_count()
             (self._steps,) = self._maximum(self._steps)
             self._client = ParameterClient(
                 server_addresses(self.servers), self.reducer, self._process_set,

@@ -16,7 +16,7 @@ from torch.optim.optimizer import _global_optimizer_pre_hooks
 
 from hora import _core
 from hora._internal.stopwatch import stopwatch
-from hora.core.ops import ReduceOp, SequenceCounter
+from hora.core.ops import ReduceOp, reset_count
 from hora.errors import DivergenceWarning, MismatchError, UsageError
 from hora.torch.algorithms.frozen_parameters import FrozenParameters
 from hora.torch.algorithms.host_group import HostGroup, is_on_this_host
@@ -43,7 +43,6 @@ from hora.torch.optimizer.strategy import Strategy
 
 __all__ = ["ShardedUpdate"]
 
-_groups = SequenceCounter()  # only its reset_count is used, to detect a new group of ranks
 _DIGEST_MASK = (1 << 24) - 1  # the sum of the squares of all ranks' digests fits into 64 bits
 
 
@@ -275,7 +274,7 @@ class ShardedUpdate(Strategy):
         parameters = self._sharded_parameters()
         release_exited_children()
         layout = self._layout
-        is_usable = self._reset_count == _groups.reset_count and not self._state.is_inherited()
+        is_usable = self._reset_count == reset_count() and not self._state.is_inherited()
         if not (layout and is_usable and layout.matches(parameters) and not layout.memory.children):
             layout = None
         while True:
@@ -323,7 +322,7 @@ class ShardedUpdate(Strategy):
     def _make_layout(self, parameters: list[torch.Tensor]) -> ShardLayout:
         self._check_devices(parameters)
         self._drop_layout()
-        self._reset_count, self._steps = _groups.reset_count, 0
+        self._reset_count, self._steps = reset_count(), 0
         self._compare_states(parameters)
         copy_from_mapped_checkpoints(parameters)
         (objections,) = self._sum(not self._reduces_in_update())  # overlap may differ between ranks

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, NamedTuple
 import torch
 
 from hora import runtime
-from hora.core.ops import SequenceCounter
+from hora.core.ops import reset_count
 from hora.errors import PeerFailedError, ShutDownError, UsageError
 from hora.frameworks.elastic_state import BaseState, wait_for_device
 from hora.frameworks.objects import allreduce_max
@@ -59,8 +59,6 @@ from hora.torch.elastic.storage.resume_plan import Commit
 from hora.torch.operations.barriers import barrier
 from hora.torch.optimizer_state import has_rank_local_state
 from hora.torch_patches.loader_iterator import patch_loader_iterator
-
-_groups = SequenceCounter()  # only its reset_count is used, to detect a new group
 
 
 class _Agreement(NamedTuple):
@@ -420,7 +418,7 @@ class TorchState(ObjectState):
 
     def on_reset(self) -> None:
         """Loads the commit to resume from in a new group, and runs the callbacks. Collective."""
-        if self._resumed_in not in (None, _groups.reset_count):
+        if self._resumed_in not in (None, reset_count()):
             self._resume(is_resetting=True)
         self._needs_reset = False
         super().on_reset()
@@ -479,7 +477,7 @@ class TorchState(ObjectState):
         if is_fresh:  # the script may have changed the state since the constructor saved it
             initial = Commit(0, 0, self._commits, runtime.rank(), runtime.size())
             self._snapshot.store(initial, contents.capture())
-        self._resumed_in, self._must_resume = _groups.reset_count, False
+        self._resumed_in, self._must_resume = reset_count(), False
         if checkpoint is not None:
             checkpoint.wait()  # another rank may become the writer
         flags = self._is_survivor, is_resetting, checkpoint is not None, has_subsets(contents)
