@@ -8,7 +8,7 @@ import functools
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from hora.compression import Compression
 from hora.core.ops import Average, ReduceOp
@@ -94,13 +94,6 @@ class GradientOptions:
         return found
 
 
-class Replicas(NamedTuple):
-    """Variables that must be equal on all ranks, and the check that compares them."""
-
-    check: ArrayReplicaCheck
-    variables: Sequence[Any]
-
-
 # Returns a context manager that adds an explanation to the errors of a collective.
 ErrorContext = Callable[[], contextlib.AbstractContextManager[None]]
 
@@ -119,13 +112,13 @@ class GradientListReducer:
         is_local: Sequence[bool],
         *,
         share_overflow: bool = False,
-        replicas: Replicas | None = None,
+        check: ArrayReplicaCheck | None = None,
     ) -> list[Any]:
         """Returns the reduced gradients. None stays None, and local gradients are only scaled.
 
         With ``share_overflow``, a local gradient that is not finite on one rank makes a result
         non-finite on all ranks, so that loss scaling skips the same steps everywhere. The ranks
-        also compare the ``replicas`` if their check is due.
+        also compare the variables that are not local if ``check`` is enabled and due.
         """
         results = list(gradients)
         present = [index for index, gradient in enumerate(results) if gradient is not None]
@@ -136,9 +129,10 @@ class GradientListReducer:
         flags = {}  # float32 scalars that are reduced with the gradients, without compression
         if share_overflow and any(is_local):
             flags["overflow"] = self._zero_or_nan([results[index] for index in local])
-        if replicas is not None and replicas.variables:
-            key = hash(tuple(map(variable_id, replicas.variables)))
-            flags["is_due"] = self._flag_from_host(functools.partial(replicas.check.is_due, key))
+        replicas = [variables[index] for index in shared]
+        if check is not None and self.options.check_replicas and replicas:
+            key = hash(tuple(map(variable_id, replicas)))
+            flags["is_due"] = self._flag_from_host(functools.partial(check.is_due, key))
         if shared or flags:
             pairs = [(results[index], variables[index]) for index in shared]
             reduced, flags = self._reduce_shared(pairs, flags)
@@ -146,9 +140,9 @@ class GradientListReducer:
                 results[index] = gradient
         if "overflow" in flags:
             results[present[0]] = self.scale(results[present[0]], 1 + flags["overflow"])
-        if replicas is not None and "is_due" in flags:
-            compare = functools.partial(replicas.check.compare, [*map(path_of, replicas.variables)])
-            self._call_on_host_if(flags["is_due"] > 0, compare, replicas.variables)
+        if check is not None and "is_due" in flags:
+            compare = functools.partial(check.compare, [*map(path_of, replicas)])
+            self._call_on_host_if(flags["is_due"] > 0, compare, replicas)
         if local and self.options.scale_local_gradients:
             factor = 1 / self._size()
             for index in local:

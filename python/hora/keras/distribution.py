@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from hora.errors import UsageError
-from hora.frameworks.gradients import GradientOptions, Replicas, path_of, variable_id
+from hora.frameworks.gradients import GradientOptions, path_of, variable_id
 from hora.frameworks.replica_check import ArrayReplicaCheck
 
 _ENCODED_NAME = re.compile(r"(.*)\.hora\.([\w-]+)")
@@ -69,13 +69,6 @@ class Distribution:
         """Takes over the options that are not at their defaults."""
         self.options = dataclasses.replace(self.options, **options.non_defaults())
         self.replica_check = ArrayReplicaCheck(self.options.process_set)
-
-    def replicas(self, variables: Sequence[Any]) -> Replicas | None:
-        """Returns the variables that are not local with their check, unless it is disabled."""
-        if not self.options.check_replicas:
-            return None
-        flags = zip(variables, self.are_local(variables), strict=True)
-        return Replicas(self.replica_check, [each for each, is_local in flags if not is_local])
 
     def encode_name(self, name: str) -> str:
         """Returns the optimizer's name with this state as a suffix that is a valid name scope."""

@@ -12,9 +12,9 @@ from hora import arrays
 from hora.frameworks.gradients import ErrorContext, GradientListReducer, GradientOptions
 
 
-def make_reducer(options: GradientOptions, backend: str) -> GradientListReducer:
-    """Returns the reducer for the tensors of a Keras backend."""
-    if backend != "tensorflow":
+def make_reducer(options: GradientOptions) -> GradientListReducer:
+    """Returns the reducer for the tensors of Keras 3's backend."""
+    if keras.backend.backend() != "tensorflow":
         return ArrayReducer(options)
     from hora.frameworks.tensorflow import gradients  # Other backends need no TensorFlow.
 

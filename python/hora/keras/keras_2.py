@@ -14,8 +14,8 @@ import tf_keras
 
 from hora._internal.autograph import without_autograph
 from hora.frameworks.gradients import variable_id
+from hora.frameworks.tensorflow.gradients import TensorFlowReducer
 from hora.keras.distribution import Distribution, distribution_of
-from hora.keras.gradients import make_reducer
 
 
 class Accumulator:
@@ -164,12 +164,12 @@ def _reduce(
     """Returns the (gradient, variable) pairs with reduced gradients, and records that."""
     options, variables = distribution.options, [variable for _, variable in pairs]
     passes, is_local = options.backward_passes_per_step, distribution.are_local(variables)
-    reducer = make_reducer(options, "tensorflow")
+    reducer = TensorFlowReducer(options)
 
     def reduce(gradients: list[Any]) -> list[Any]:
         reduced = reducer.reduce(
             gradients, variables, is_local, share_overflow=share_overflow,
-            replicas=distribution.replicas(variables),
+            check=distribution.replica_check,
         )  # fmt: skip
         if passes == 1 or not options.average_aggregated_gradients:
             return reduced

@@ -12,7 +12,7 @@ import keras
 from hora import runtime
 from hora._internal.autograph import without_autograph
 from hora.errors import UsageError
-from hora.frameworks.gradients import GradientListReducer, variable_id
+from hora.frameworks.gradients import variable_id
 from hora.keras import accumulation
 from hora.keras.distribution import Distribution, distribution_of, innermost
 from hora.keras.gradients import make_reducer
@@ -90,7 +90,7 @@ def _with_reduced(
         return apply(grads)
     variables = _updated_variables(optimizer, grads, variables)
     if _accumulates(optimizer):  # All ranks must skip the same passes.
-        return apply(_reducer(distribution).share_overflow(grads))
+        return apply(make_reducer(distribution.options).share_overflow(grads))
     grads = _reduce(distribution, grads, variables, share_overflow=True)
     distribution.reduced = frozenset(map(variable_id, variables))
     try:
@@ -118,7 +118,7 @@ def _accumulates(optimizer: Any) -> bool:
 def _accumulate(optimizer: Any, grads: Sequence[Any], variables: list[Any]) -> list[Any]:
     """Returns the gradients to apply. Only the last pass of a step communicates."""
     distribution: Distribution = optimizer._hora_distribution
-    options, reducer = distribution.options, _reducer(distribution)
+    options, reducer = distribution.options, make_reducer(distribution.options)
     passes = options.backward_passes_per_step
     factor = 1 if options.average_aggregated_gradients else passes  # Keras averages the passes.
     results = [reducer.densify(gradient) for gradient in grads]
@@ -150,11 +150,7 @@ def _reduce(
     variables: list[Any],
     share_overflow: bool = False,
 ) -> list[Any]:
-    return _reducer(distribution).reduce(
+    return make_reducer(distribution.options).reduce(
         grads, variables, distribution.are_local(variables), share_overflow=share_overflow,
-        replicas=distribution.replicas(variables),
+        check=distribution.replica_check,
     )  # fmt: skip
-
-
-def _reducer(distribution: Distribution) -> GradientListReducer:
-    return make_reducer(distribution.options, keras.backend.backend())

@@ -36,10 +36,6 @@ class Name(NamedTuple):
     text: str | None
     execution: Any = None
 
-    def with_suffix(self, suffix: str) -> Name:
-        """Returns the name of a related collective."""
-        return Name(self.text and f"{self.text}.{suffix}", self.execution)
-
 
 class Submitted(NamedTuple):
     """A collective in flight. ``finish`` waits for it and returns the output arrays."""
@@ -131,7 +127,7 @@ def run(collective: Collective, name: Name | str | None, tensors: Sequence[Any])
 
             def eager(*inputs: Any) -> Any:
                 outputs = _run_eagerly(collective, text, inputs)
-                gradient_name = Name(text).with_suffix("grad")
+                gradient_name = Name(text and f"{text}.grad")
                 return outputs, lambda *upstream: gradient(gradient_name, outputs, upstream)
 
             return list(tf.custom_gradient(eager)(*tensors))
@@ -145,7 +141,7 @@ def run(collective: Collective, name: Name | str | None, tensors: Sequence[Any])
 
     def traced(number: Any, *inputs: Any) -> Any:
         number, outputs = _add_to_graph(collective, stable, number, inputs)
-        gradient_name = Name(stable, number).with_suffix("grad")
+        gradient_name = Name(f"{stable}.grad", number)
         return outputs, lambda *upstream: [None, *gradient(gradient_name, outputs, upstream)]
 
     return list(tf.custom_gradient(traced)(number, *tensors))
