@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from hora.errors import UsageError
@@ -46,6 +46,16 @@ def check_types(data: Any, where: str, tensor_types: tuple[type, ...] = ()) -> A
         for key, value in data.items() if isinstance(data, dict) else enumerate(data):
             check_types(value, f"{where}[{key!r}]", tensor_types)
     return data
+
+
+def leaves(data: Any, *path: Any) -> Iterator[tuple[tuple[Any, ...], Any]]:
+    """Yields the keys and the value of each item in nested containers, except for scalars."""
+    if isinstance(data, (dict, list, tuple)):
+        for key, value in data.items() if isinstance(data, dict) else enumerate(data):
+            if not isinstance(value, _SCALARS):
+                yield from leaves(value, *path, key)
+    else:
+        yield path, data
 
 
 def _encode(data: Any, where: str, describe: DescribeTensor) -> Any:

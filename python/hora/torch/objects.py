@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from hora import runtime
+from hora.core import plain_data
 from hora.frameworks import objects
 from hora.frameworks.objects import broadcast_bytes
 from hora.process_sets import ProcessSet, global_process_set
@@ -17,13 +18,12 @@ from hora.torch.operations.broadcasts import broadcast_async_
 from hora.torch.operations.handle import wait_all
 from hora.torch.operations.tensors import dense
 from hora.torch.serialization import (
-    check_plain_types,
     cuda_tensors_on_current_gpu,
     decode,
     encode,
     fill,
-    pack,
-    unpack,
+    from_bytes,
+    to_bytes,
 )
 
 __all__ = [
@@ -87,12 +87,9 @@ def allgather_object(
             return objects.allgather_object(obj, name, process_set, allow_pickle=True)
 
     def serialize(value: Any) -> bytes:
-        return pack(_check_implicit_plain(value, allow_pickle), "the object").numpy().tobytes()
+        return bytes(to_bytes(_check_implicit_plain(value, allow_pickle), "the object"))
 
-    def deserialize(payload: bytes) -> Any:
-        return unpack(torch.frombuffer(bytearray(payload), dtype=torch.uint8))
-
-    return objects.allgather_serialized(obj, serialize, deserialize, name, process_set)
+    return objects.allgather_serialized(obj, serialize, from_bytes, name, process_set)
 
 
 def broadcast_plain(
@@ -156,4 +153,4 @@ def mean_over_ranks(loss: Any, process_set: ProcessSet = global_process_set) -> 
 
 def _check_implicit_plain(obj: Any, allowed: bool | None) -> Any:
     """Rejects types that serialization would change, unless the caller disabled pickle itself."""
-    return check_plain_types(obj) if allowed is None else obj
+    return plain_data.check_types(obj, "the object", (torch.Tensor,)) if allowed is None else obj

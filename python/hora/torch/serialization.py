@@ -6,6 +6,7 @@ import functools
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -16,16 +17,14 @@ from hora.torch.operations.tensors import MOVABLE, bytes_of, check_tensor, dense
 _is_receiving = ContextVar("is_receiving", default=False)
 
 
+@dataclass
 class TensorSpec:
     """Placeholder for a tensor in decoded data. ``index`` is its position in the tensor list."""
 
-    def __init__(
-        self, index: int, dtype: torch.dtype, shape: tuple[int, ...], on_gpu: bool
-    ) -> None:
-        self.index = index
-        self.dtype = dtype
-        self.shape = shape
-        self.on_gpu = on_gpu  # whether the sender's tensor is on a GPU
+    index: int
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    on_gpu: bool  # whether the sender's tensor is on a GPU
 
     def allocate(self) -> torch.Tensor:
         """Returns an uninitialized CPU tensor of this dtype and shape."""
@@ -95,9 +94,15 @@ def unpack(packed: torch.Tensor) -> Any:
     return fill(data, tensors)
 
 
-def check_plain_types(data: Any, where: str = "the object") -> Any:
-    """Returns ``data``. Raises ``UsageError`` for types that need pickle, such as named tuples."""
-    return plain_data.check_types(data, where, (torch.Tensor,))
+def to_bytes(data: Any, where: str = "the state") -> memoryview:
+    """Returns the memory of the result of ``pack``."""
+    array: Any = pack(data, where).numpy()
+    return memoryview(array)
+
+
+def from_bytes(content: bytes | memoryview) -> Any:
+    """Reverses ``to_bytes``."""
+    return unpack(torch.frombuffer(bytearray(content), dtype=torch.uint8))
 
 
 @contextmanager

@@ -15,7 +15,6 @@ from hora.torch.elastic.storage.shared_snapshot import (  # noqa: E402
     SharedSnapshot,
     StateKey,
     extract_tensors,
-    restore_tensors,
 )
 
 
@@ -58,10 +57,10 @@ def test_state_is_complete_when_all_ranks_have_written(open_snapshot, ranks):
     reader = open_snapshot()
     own = write(open_snapshot(), key, 0, 3.5)
     for rank in range(1, ranks):
-        assert restore_tensors(own, key, reader) is None
+        assert reader.restore_tensors(own, key) is None
         write(open_snapshot(), key, rank, 3.5)
     assert "image" not in [name for name, one in own["model"].items() if torch.is_tensor(one)]
-    found, expected = restore_tensors(own, key, reader), state(3.5)
+    found, expected = reader.restore_tensors(own, key), state(3.5)
     assert found["epoch"] == 3.5
     moments = [one["optimizer"]["state"][0] for one in (found, expected)]
     for name, other in (expected["model"] | moments[1]).items():
@@ -76,12 +75,12 @@ def test_previous_state_stays_complete_while_the_next_is_written(open_snapshot):
     before = None
     for value, key in enumerate(keys):
         own = write(first, key, 0, value)
-        assert restore_tensors(own, key, second) is None
+        assert second.restore_tensors(own, key) is None
         if before:
-            assert restore_tensors(before[0], before[1], second)["model"]["long"][-1] == value - 1
+            assert second.restore_tensors(before[0], before[1])["model"]["long"][-1] == value - 1
         write(second, key, 1, value)
         before = own, key
-    assert restore_tensors(own, keys[0], first) is None  # overwritten by later states
+    assert first.restore_tensors(own, keys[0]) is None  # overwritten by later states
 
 
 def test_partially_written_state_is_not_read(open_snapshot):
@@ -100,7 +99,7 @@ def test_partially_written_state_is_not_read(open_snapshot):
     broken = shared | {last: shared[last].as_subclass(Broken)}
     with pytest.raises(KeyboardInterrupt):
         snapshot.write(StateKey(1, 3, 1), 0, broken)
-    assert restore_tensors(own, key, snapshot) is None
+    assert snapshot.restore_tensors(own, key) is None
 
 
 def test_fences_separate_the_entries_from_the_tensors(open_snapshot, monkeypatch):

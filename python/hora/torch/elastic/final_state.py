@@ -4,26 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
-
 from hora.errors import UsageError
 from hora.torch.elastic.resharding import has_encoded_shards
 from hora.torch.elastic.state.broadcasts import has_subsets
 from hora.torch.elastic.state.contents import EXTRA, Contents
 from hora.torch.elastic.storage.commit_memory import CommitMemory
 from hora.torch.elastic.storage.replication import complete, equal_paths, without_paths
-from hora.torch.serialization import encode, pack, unpack
-
-
-def to_bytes(data: Any) -> memoryview:
-    """Serializes plain data with tensors."""
-    array: Any = pack(data, "the state").numpy()
-    return memoryview(array)
-
-
-def from_bytes(content: bytes | memoryview) -> Any:
-    """Reverses ``to_bytes``."""
-    return unpack(torch.frombuffer(bytearray(content), dtype=torch.uint8))
+from hora.torch.serialization import encode, from_bytes, to_bytes
 
 
 def dump_final(
@@ -58,7 +45,7 @@ def load_final(
         return commits, True
     commit = next((item for item in memory.commits() if item.key == key), None)
     if own := memory.load(commit) if commit else None:
-        changes = without_paths(data, unchanged)
+        changes = without_paths(data, set(unchanged))
     else:
         own, changes = contents.capture(), data
     has_tensors = bool(encode(changes, "the state")[1])

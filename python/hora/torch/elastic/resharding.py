@@ -27,12 +27,12 @@ class _Mesh(NamedTuple):
 def needs_resharding(state: Any, layouts: Sequence[Layout]) -> bool:
     """Returns whether an encoded state has a shard on a mesh that none of ``layouts`` uses."""
     meshes = {layout.mesh for layout in layouts}
-    return any(_layout_of(node).mesh not in meshes for node in _shard_nodes(state))
+    return any(_layout_of(node).mesh not in meshes for _, node in _shards_by_path(state))
 
 
 def has_encoded_shards(state: Any) -> bool:
     """Returns whether an encoded state has a shard."""
-    return any(True for _ in _shard_nodes(state))
+    return any(True for _ in _shards_by_path(state))
 
 
 def reshard(states: Mapping[int, Any], layouts: Sequence[Layout], size: int) -> dict[int, Any]:
@@ -145,10 +145,6 @@ def _layout_of(node: Mapping[str, Any]) -> Layout:
 
 def _is_shard(node: Any) -> bool:
     return isinstance(node, dict) and node.get(TAG) == "DTensor"
-
-
-def _shard_nodes(state: Any) -> Iterator[Any]:
-    return (node for _, node in _shards_by_path(state))
 
 
 def _shards_by_path(node: Any, path: str = "") -> Iterator[tuple[str, Any]]:

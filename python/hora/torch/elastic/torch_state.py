@@ -58,6 +58,7 @@ from hora.torch.elastic.storage.replication import gather_states, replicate_stat
 from hora.torch.elastic.storage.resume_plan import Commit
 from hora.torch.operations.barriers import barrier
 from hora.torch.optimizer_state import has_rank_local_state
+from hora.torch.serialization import from_bytes, to_bytes
 from hora.torch_patches.loader_iterator import patch_loader_iterator
 
 
@@ -314,7 +315,7 @@ class TorchState(ObjectState):
         super()._enter_stage(stage, signature, is_stale=is_stale)
         self._stage, self._result = self._stage._replace(signature=signature), None
         if self._held is not None:
-            held, self._held = final_state.from_bytes(self._held), None
+            held, self._held = from_bytes(self._held), None
             self._contents.load(held, "the state before the call")
         has_new_memory = self._take_launcher_memory()
         is_first = self._stage_index is None and (not stage or self._snapshot.is_private)
@@ -329,7 +330,7 @@ class TorchState(ObjectState):
         """Copies what an earlier call has left in the engine, such as compression residuals."""
         if self._stage_index is not None and self._held is None:
             with contextlib.suppress(PeerFailedError, ShutDownError):  # an exchange was pending
-                self._held = final_state.to_bytes(self._contents.capture())
+                self._held = to_bytes(self._contents.capture())
 
     def _take_launcher_memory(self) -> bool:
         """Moves the memory that survives this process to this state. Returns False if needless."""
@@ -356,7 +357,7 @@ class TorchState(ObjectState):
             packed, encoding = None, self._result_encoding()
             with contextlib.suppress(UsageError):  # a restart that needs the value reports this
                 if result is not None:
-                    packed = final_state.to_bytes(encoding.encode(result[0], "the result"))
+                    packed = to_bytes(encoding.encode(result[0], "the result"))
             self._stage_end = _StageEnd(self._stage, packed, read_final)
         self._stage, self._result = Stage(self._stage.returns + 1), None
 
@@ -374,7 +375,7 @@ class TorchState(ObjectState):
         data = {} if lacks_state else final_state.read_final(final)
         data[STAGE] = tuple(end.stage)
         if end.result is not None and not lacks_result:
-            data[RESULT] = final_state.from_bytes(end.result)
+            data[RESULT] = from_bytes(end.result)
         others = gather_states(data)
         if self._checkpoint is not None and runtime.rank() == 0:
             commit = Commit(1, 0, self._commits, size=runtime.size())
@@ -395,10 +396,10 @@ class TorchState(ObjectState):
 
     def _dump_result(self, result: Any) -> bytes | memoryview:
         encoding = self._result_encoding(stays_in_memory=True)
-        return final_state.to_bytes(encoding.encode(result, "the result"))
+        return to_bytes(encoding.encode(result, "the result"))
 
     def _load_result(self, content: bytes) -> Any:
-        return self._result_encoding(stays_in_memory=True).decode(final_state.from_bytes(content))
+        return self._result_encoding(stays_in_memory=True).decode(from_bytes(content))
 
     def _result_encoding(self, *, stays_in_memory: bool = False) -> ValueEncoding:
         own = self._result_references()
@@ -551,8 +552,7 @@ class TorchState(ObjectState):
             warnings.warn(message, stacklevel=2)
 
     def _warn_of_copies(self, path: os.PathLike[str]) -> None:
-        names = {entry.name for entry in self._contents.entries() if entry.is_per_rank}
-        if names := names | self._contents.per_rank:
+        if names := self._contents.per_rank_keys() - {RANDOM}:
             warnings.warn(
                 f"keep_in: {path} is from release 0.1, which stored only the state of rank 0. All "
                 f"ranks load its {', '.join(sorted(names))}, so they may read the same samples",

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from hora.core.plain_data import leaves
 from hora.errors import UsageError
 from hora.torch_patches.private_names import require
 
@@ -128,17 +129,9 @@ def _describe(mesh: Any) -> str:
     return f"{mesh.mesh.tolist()} {mesh.mesh_dim_names or ''}".strip()
 
 
-def _leaves(value: object) -> Iterator[Any]:
-    if isinstance(value, (dict, list, tuple)):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from _leaves(item)
-    else:
-        yield value
-
-
 def _dtensors(value: object) -> Iterator[Any]:
     """Yields each ``DTensor``. FSDP2 may have gathered a module's parameters."""
-    for leaf in _leaves(value) if uses_dtensors() else ():
+    for _, leaf in leaves(value) if uses_dtensors() else ():
         tensors = [leaf]
         if isinstance(leaf, torch.nn.Module):
             tensors = [*leaf.parameters(), *(item.sharded_param for item in _fsdp_parameters(leaf))]
@@ -148,7 +141,7 @@ def _dtensors(value: object) -> Iterator[Any]:
 
 
 def _fsdp_states(value: object) -> Iterator[Any]:
-    for leaf in _leaves(value) if uses_dtensors() else ():
+    for _, leaf in leaves(value) if uses_dtensors() else ():
         for module in leaf.modules() if isinstance(leaf, torch.nn.Module) else ():
             if get_state := getattr(type(module), "_get_fsdp_state", None):
                 yield get_state(module)

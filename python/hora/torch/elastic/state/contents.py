@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from hora.config.env_vars import get_value
+from hora.core.plain_data import leaves
 from hora.errors import UsageError
 from hora.torch.elastic.distributed import fsdp
 from hora.torch.elastic.state.entries import (
@@ -304,14 +305,9 @@ def _has_position(value: Any) -> bool:
     return _entry_type(value) in (SamplerEntry, ShardsEntry, StatefulLoaderEntry, PositionEntry)
 
 
-def _leaves(path: str, value: Any) -> Iterator[tuple[str, Any]]:
-    """Yields the items of nested lists, tuples and dicts, except for numbers and strings."""
-    if isinstance(value, (dict, list, tuple)):
-        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            if not isinstance(item, (int, float, str)):
-                yield from _leaves(f"{path}[{key!r}]", item)
-    else:
-        yield path, value
+def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yields the ``leaves`` of an attribute with paths such as "name['key'][0]"."""
+    return ((name + "".join(f"[{key!r}]" for key in keys), item) for keys, item in leaves(value))
 
 
 def _nested_objects(name: str, value: Any) -> Iterator[tuple[str, Any]]:

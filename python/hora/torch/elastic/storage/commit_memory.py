@@ -10,13 +10,7 @@ from typing import Any
 from hora import runtime
 from hora.torch.elastic.storage.frozen_parameters import Unchanged, split_unchanged
 from hora.torch.elastic.storage.resume_plan import Commit
-from hora.torch.elastic.storage.shared_snapshot import (
-    SharedSnapshot,
-    StateKey,
-    extract_tensors,
-    has_tensors,
-    restore_tensors,
-)
+from hora.torch.elastic.storage.shared_snapshot import SharedSnapshot, StateKey, extract_tensors
 from hora.torch.elastic.storage.snapshot import Snapshot
 
 
@@ -100,10 +94,10 @@ class CommitMemory(Snapshot):
         data: dict[str, Any] | None = record["data"]
         if record["shared"] is not None:
             assert self._shared
-            data = restore_tensors(data, StateKey(*record["shared"]), self._shared)
+            data = self._shared.restore_tensors(data, StateKey(*record["shared"]))
         if data is not None and record["frozen"] is not None:
             key, placeholders = record["frozen"]
-            if (found := restore_tensors(placeholders, StateKey(*key), self._frozen)) is None:
+            if (found := self._frozen.restore_tensors(placeholders, StateKey(*key))) is None:
                 return None
             for name, tensors in found.items():
                 data[name].update(tensors)
@@ -128,9 +122,9 @@ class CommitMemory(Snapshot):
     def _is_complete(self, record: dict[str, Any]) -> bool:
         if record["frozen"] is not None:
             key, placeholders = record["frozen"]
-            if not has_tensors(placeholders, StateKey(*key), self._frozen):
+            if not self._frozen.has_tensors(placeholders, StateKey(*key)):
                 return False
         if record["shared"] is None:
             return True
         assert self._shared
-        return has_tensors(record["data"], StateKey(*record["shared"]), self._shared)
+        return self._shared.has_tensors(record["data"], StateKey(*record["shared"]))

@@ -18,13 +18,13 @@ import os
 import re
 import threading
 import warnings
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 
 from hora._internal.service_thread import asynchronous_signals_blocked
+from hora.core.plain_data import leaves
 from hora.torch.operations.tensors import dense
 from hora.torch.serialization import decode, encode, fill
 
@@ -118,7 +118,7 @@ class DiskCheckpoint:
         copies = [torch.empty_like(item, device="cpu").copy_(item) for item in map(dense, tensors)]
         self._last = number
         with self._lock:
-            self._pending = _Content(number, structure, list(_tensor_names(data)), copies)
+            self._pending = _Content(number, structure, _tensor_names(data), copies)
             if self._writer is None:
                 self._writer = threading.Thread(target=self._write_pending, daemon=False)
                 with asynchronous_signals_blocked():
@@ -130,7 +130,7 @@ class DiskCheckpoint:
         structure, tensors = encode(data, "the state")
         tensors = [dense(item).cpu() for item in tensors]
         try:
-            content = _Content(number, structure, list(_tensor_names(data)), tensors)
+            content = _Content(number, structure, _tensor_names(data), tensors)
             self._write_file(self.stage_path(number), content, keeps_existing=False)
         except OSError as error:
             self._errors.append(f"{self.stage_path(number)}: {error}")
@@ -245,16 +245,9 @@ def _starts_like_checkpoint(path: Path) -> bool:
         return file.read(8 + len(_HEADER_START))[8:] == _HEADER_START
 
 
-def _tensor_names(data: Any, *path: str) -> Iterator[str]:
-    """Yields the tensors' paths, such as "model.0.weight", in the order of ``encode``."""
-    if isinstance(data, torch.Tensor):
-        yield ".".join(path)
-    elif isinstance(data, dict):
-        for key, value in data.items():
-            yield from _tensor_names(value, *path, str(key))
-    elif isinstance(data, (list, tuple)):
-        for index, value in enumerate(data):
-            yield from _tensor_names(value, *path, str(index))
+def _tensor_names(data: Any) -> list[str]:
+    """Returns the tensors' paths, such as "model.0.weight", in the order of ``encode``."""
+    return [".".join(map(str, keys)) for keys, item in leaves(data) if torch.is_tensor(item)]
 
 
 def _bytes_view(tensor: torch.Tensor) -> memoryview:

@@ -7,7 +7,7 @@ of the same commit supplies the rest. All states here are plain data.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping, Set
 from typing import Any
 
 import torch
@@ -35,7 +35,7 @@ def difference(state: Any, root: int = 0) -> Any:
     flags = torch.tensor(matches, dtype=torch.uint8, device="cpu")
     allreduce_(flags, op=Min, name="hora.elastic.common")
     common = {path for path, flag in zip(expected, flags.tolist(), strict=True) if flag}
-    return None if state is None else _strip(state, "", common)
+    return None if state is None else without_paths(state, common)
 
 
 def equal_paths(state: Any, other: Any) -> list[str]:
@@ -47,9 +47,15 @@ def equal_paths(state: Any, other: Any) -> list[str]:
     return [path for path, digest in first.items() if second.get(path) == digest]
 
 
-def without_paths(state: Any, paths: Collection[str]) -> Any:
-    """Returns the state with a placeholder at each of the ``equal_paths``. See ``complete``."""
-    return _strip(state, "", set(paths))
+def without_paths(node: Any, paths: Set[str], path: str = "") -> Any:
+    """Returns a state with a placeholder at each of the ``equal_paths``. See ``complete``."""
+    if path in paths:
+        return _COMMON
+    if isinstance(node, dict):
+        return {key: without_paths(item, paths, f"{path}/{key!r}") for key, item in node.items()}
+    if isinstance(node, (list, tuple)):
+        return type(node)(without_paths(item, paths, f"{path}/{i}") for i, item in enumerate(node))
+    return node
 
 
 def complete(part: Any, other: Any) -> Any:
@@ -80,16 +86,6 @@ def _digest(node: Any, path: str, found: dict[str, str]) -> str:
         return repr(node)
     found[path] = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
     return found[path]
-
-
-def _strip(node: Any, path: str, common: Collection[str]) -> Any:
-    if path in common:
-        return _COMMON
-    if isinstance(node, dict):
-        return {key: _strip(item, f"{path}/{key!r}", common) for key, item in node.items()}
-    if isinstance(node, (list, tuple)):
-        return type(node)(_strip(item, f"{path}/{key}", common) for key, item in enumerate(node))
-    return node
 
 
 def replicate_state(state: Any) -> dict[int, Any]:

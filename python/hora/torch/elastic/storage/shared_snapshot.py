@@ -73,9 +73,26 @@ class SharedSnapshot:
         _core.memory_fence()
         return found if self._is_complete(key, layout) else None
 
-    def has(self, key: StateKey, specs: _Specs) -> bool:
-        """Returns whether all ranks have written their parts of a state."""
-        return self._is_complete(key, _compute_layout(specs)[0])
+    def has_tensors(self, data: Any, key: StateKey) -> bool:
+        """Returns whether all ranks have written the tensors of the placeholders in ``data``."""
+        return self._is_complete(key, _compute_layout(_specs_of(data))[0])
+
+    def restore_tensors(self, data: Any, key: StateKey) -> Any:
+        """Replaces the placeholders with their tensors. Returns None if the state is incomplete."""
+        entries = dict(_find_placeholders(data))
+        found = self.read(key, _specs_of(data))
+        if found is None:
+            return None
+
+        def restore(value: Any) -> Any:
+            if isinstance(value, dict):
+                return {key: restore(item) for key, item in value.items()}
+            if not _is_placeholder(value):
+                return value
+            name, _, _, on_gpu = entries[value]
+            return found[name].to("cuda") if on_gpu and torch.cuda.is_available() else found[name]
+
+        return restore(data)
 
     def _memory(self, key: StateKey) -> MappedMemory:
         """Returns a state's buffer. Consecutive numbers of a group use different buffers."""
@@ -102,29 +119,6 @@ def extract_tensors(data: Any, addresses: Collection[int]) -> tuple[Any, dict[st
         return _placeholder_for(name, value)
 
     return replace(data, ""), found
-
-
-def has_tensors(data: Any, key: StateKey, snapshot: SharedSnapshot) -> bool:
-    """Returns whether ``restore_tensors`` can replace the placeholders in ``data``."""
-    return snapshot.has(key, _specs_of(data))
-
-
-def restore_tensors(data: Any, key: StateKey, snapshot: SharedSnapshot) -> Any:
-    """Replaces the placeholders with their tensors. Returns None if the state is incomplete."""
-    entries = dict(_find_placeholders(data))
-    found = snapshot.read(key, _specs_of(data))
-    if found is None:
-        return None
-
-    def restore(value: Any) -> Any:
-        if isinstance(value, dict):
-            return {key: restore(item) for key, item in value.items()}
-        if not _is_placeholder(value):
-            return value
-        name, _, _, on_gpu = entries[value]
-        return found[name].to("cuda") if on_gpu and torch.cuda.is_available() else found[name]
-
-    return restore(data)
 
 
 def _specs_of(data: Any) -> _Specs:
