@@ -143,13 +143,9 @@ class HoraProcessGroup(DeviceForwarding, _Base, metaclass=_GroupType):  # type: 
         return self._spec.store
 
     def get_backend(self, device: torch.device | str) -> Any:
-        """Returns the backend for ``device``: the device group's, or hora's."""
+        """Returns the device group's backend, this group, or a stand-in for Gloo's backend."""
         if self._is_forwarded(device):
             return self.device_group._get_backend(torch.device(device))
-        return self._own_backend(device)
-
-    def _own_backend(self, device: torch.device | str) -> Any:
-        """Returns the group itself, or a stand-in for Gloo's backend."""
         if (kind := torch.device(device).type) not in self._spec.devices:
             raise RuntimeError(f"No backend type associated with device type {kind}")  # as PyTorch
         return GlooBackend.of(self) if self._spec.backend == "gloo" else self

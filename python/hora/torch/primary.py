@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import tempfile
 from typing import Any
 
 import torch
@@ -33,13 +32,11 @@ def save_on_primary(obj: Any, path: str | os.PathLike[str]) -> bool:
     """
     if not is_primary():
         return False
-    path = os.path.abspath(os.fspath(path))
-    descriptor, temporary = tempfile.mkstemp(
-        prefix=f".{os.path.basename(path)}.", dir=os.path.dirname(path)
-    )
+    path = os.path.abspath(path)
+    directory, name = os.path.split(path)
+    temporary = os.path.join(directory, f".{name}.{os.urandom(4).hex()}")
     try:
-        with os.fdopen(descriptor, "wb") as file:
-            os.fchmod(file.fileno(), 0o666 & ~_umask())
+        with open(temporary, "xb") as file:
             torch.save(obj, file)
             file.flush()
             os.fsync(file.fileno())
@@ -49,10 +46,3 @@ def save_on_primary(obj: Any, path: str | os.PathLike[str]) -> bool:
             os.unlink(temporary)
         raise
     return True
-
-
-def _umask() -> int:
-    """Returns the process's umask, which can only be read by setting it."""
-    mask = os.umask(0o077)
-    os.umask(mask)
-    return mask

@@ -134,7 +134,7 @@ def test_every_step_counts_once(hvd, push, staleness):
         step(optimizer, weight)
     optimizer.flush()
     assert same_bits(hvd.broadcast(weight.detach(), 0), weight.detach())
-    assert optimizer._strategy._client.staleness <= staleness
+    assert optimizer._strategy._client._client.staleness <= staleness
 
 
 @pytest.mark.depends_on_size

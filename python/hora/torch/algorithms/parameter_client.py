@@ -88,11 +88,6 @@ class ParameterClient:
         self._pulled: dict[torch.Tensor, torch.Tensor] = {}  # the servers' last reply
         self._revision = 1  # counts steps and flushes, so that the servers apply each edit once
 
-    @property
-    def staleness(self) -> int:
-        """The largest number of steps by which this rank has led the slowest one."""
-        return self._client.staleness
-
     def send_edits(self, *, overwrite: bool = False) -> None:
         """Sends the changes that the script has made to the parameters since the last pull.
 

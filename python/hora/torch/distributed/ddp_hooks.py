@@ -14,7 +14,7 @@ from hora import _core
 from hora.codecs import Codec, CodecsByName
 from hora.core.ops import ReduceOp
 from hora.errors import UsageError
-from hora.torch.distributed.collectives import Collectives, backend_of
+from hora.torch.distributed.collectives import backend_of
 from hora.torch.operations.auto_codec import measure_codecs
 from hora.torch.operations.codec_policy import CodecPolicy, LossScale, scale_residuals
 from hora.torch.operations.submission import Options
@@ -77,10 +77,6 @@ def fastest_codec_of(group: Any) -> Codec | None:
     return None if group.is_on_one_host else measure_codecs(group.number, logs=group.rank() == 0)
 
 
-def _plain_options(group: Collectives) -> Options:
-    return Options(_core.ALLREDUCE, reduce_op=ReduceOp.AVERAGE, process_set=group.number)
-
-
 class _HookState:
     """The state of the hook, which DDP calls for one bucket at a time.
 
@@ -130,7 +126,8 @@ class _HookState:
             self._follow_scale()
             return
         self._sums.clear()  # they belong to a step that has failed
-        self._engine, plain = self.group.number, _plain_options(self.group)
+        self._engine = self.group.number
+        plain = Options(_core.ALLREDUCE, reduce_op=ReduceOp.AVERAGE, process_set=self._engine)
         for parameter, (name, codec) in self._codecs.items():
             self.policies[parameter] = self._prefix + name, CodecPolicy(plain, codec, self._sent)
         if self._scaler is not None:

@@ -137,12 +137,10 @@ class StagedCall:
 
     def _reduce_scatter(self) -> Work | None:
         (parts,) = self._arguments[1]
-        is_even = len({part.numel() for part in parts}) == 1
-        return None if is_even else self._reduce_own_part(parts)
-
-    def _reduce_own_part(self, parts: Tensors) -> Work:
-        (output,), rank = self._outputs, self._spec.rank
         sizes = [part.numel() for part in parts]
+        if len(set(sizes)) == 1:
+            return None
+        (output,), rank = self._outputs, self._spec.rank
         if sizes[rank] != output.numel():
             raise UsageError(
                 f"reduce_scatter: the output has {output.numel()} elements, but the input for this "
@@ -232,7 +230,8 @@ class StagedCall:
 
         def write(_: Any) -> None:
             for outputs in lists:
-                _spread(whole, outputs)
+                for output, part in zip(outputs, torch.split(whole, sizes), strict=True):
+                    fill(output, part)
 
         return self._call("all_gather_single", (whole, flat, self._opts), write)
 
@@ -307,11 +306,3 @@ def _as(dtype: torch.dtype, tensor: torch.Tensor, *shape: int) -> torch.Tensor:
     if result.numel():
         result.view(-1).view(tensor.dtype).view(tensor.shape).copy_(tensor)
     return result
-
-
-def _spread(flat: torch.Tensor, outputs: Tensors) -> None:
-    """Copies consecutive parts of ``flat`` into the outputs."""
-    begin = 0
-    for output in outputs:
-        fill(output, flat[begin : begin + output.numel()])
-        begin += output.numel()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import torch
 
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
@@ -49,7 +47,7 @@ class Adasum(Strategy):
 
     def after_step(self) -> None:
         """Sets each parameter to its old value plus the combined update."""
-        self.reducer.combine(self._updates())
+        self.reducer.combine((name, new.sub_(old)) for name, new, old in self._before)
         for _, parameter, before in self._before:
             parameter.add_(before)
         self._before = []
@@ -63,7 +61,3 @@ class Adasum(Strategy):
         for _, parameter, before in self._before:
             parameter.copy_(before)
         self._before = []
-
-    def _updates(self) -> Iterator[tuple[str, torch.Tensor]]:
-        for name, parameter, before in self._before:
-            yield name, parameter.sub_(before)

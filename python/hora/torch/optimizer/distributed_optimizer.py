@@ -16,7 +16,7 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -24,7 +24,7 @@ import torch
 
 from hora._internal.stopwatch import stopwatch
 from hora.core.ops import JoinWatcher, ReduceOp, SequenceCounter
-from hora.errors import HoraError, UsageError
+from hora.errors import HoraError, PeerFailedError, UsageError
 from hora.membership import detect
 from hora.process_sets import ProcessSet, global_process_set, id_of
 from hora.torch.compression import Compression
@@ -41,7 +41,6 @@ from hora.torch.optimizer.optimizer_settings import (
 )
 from hora.torch.optimizer.parameter_names import default_names, names_from_pairs, parameters_of
 from hora.torch.optimizer.partial_step import eager, is_compiling
-from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
 from hora.torch.optimizer.reducer.encoding import CompressionOption
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.groups import Groups, group_indices, resolve_groups
@@ -49,7 +48,7 @@ from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import averaged_loss
 from hora.torch.optimizer.replica_check import ReplicaCheck
 from hora.torch.optimizer.strategy import AllReduce, Strategy
-from hora.torch.optimizer.verify_parameters import drain_on_peer_failure, verify_same_parameters
+from hora.torch.optimizer.verify_parameters import verify_same_parameters
 from hora.torch.optimizer.wrapped_optimizer import WrappedOptimizer
 
 __all__ = ["DistributedOptimizer"]
@@ -226,7 +225,6 @@ class DistributedOptimizer(WrappedOptimizer):
         self._is_member = op_options.process_set == 0 or process_set.included()
         self._set_id, self._initial_groups = op_options.process_set, len(self._inner.param_groups)
         self._views_in = _verified.reset_count
-        allocate = partial(allocate_gradient_views, process_set=process_set)
         has_listener = type(strategy).grad_ready is not Strategy.grad_ready
         is_custom = type(strategy).custom_reduce is not Strategy.custom_reduce
         self._reducer = GradientReducer(
@@ -237,7 +235,7 @@ class DistributedOptimizer(WrappedOptimizer):
             checked_passes(settings.passes),
             active=self._is_member and (strategy.reduces_gradients or has_listener),
             overlaps=settings.overlap,
-            allocate=allocate if settings.views else None,
+            views_set=process_set if settings.views else None,
             listener=self._strategy.grad_ready if has_listener else None,
             custom=self._strategy.custom_reduce if is_custom else None,
         )
@@ -341,8 +339,13 @@ class DistributedOptimizer(WrappedOptimizer):
             name = f"DistributedOptimizer.{_verified.next(self._settings.op_options().process_set)}"
             parameters = reducer.named_parameters(), reducer.all_parameters()
             steps = self._replica_check.steps if self._replica_check else 0
-            with drain_on_peer_failure(reducer):
+            try:
                 check = verify_same_parameters(name, *parameters, self.process_set, steps)
+            except PeerFailedError:
+                # Otherwise restoring the optimizer would wait for the reductions and fail again.
+                with suppress(HoraError):
+                    reducer.finish()
+                raise
             self._replica_check = check
         may_defer = is_due and self._strategy.updates_parameters and self._is_member
         if may_defer and self._strategy.defer_reduction(for_step and not stopwatch.is_running):

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from ctypes import c_char
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 
 import torch
 from torch.nn.parameter import is_lazy
 
 from hora.core.ops import ReduceOp
-from hora.errors import HoraError, MismatchError, PeerFailedError
+from hora.errors import MismatchError
 from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.gather_scatter import allgather
-from hora.torch.optimizer.reducer.reducer import GradientReducer
-from hora.torch.optimizer.replica_check import ReplicaCheck
+from hora.torch.optimizer.replica_check import ReplicaCheck, checksum
 
 _MAX_FINGERPRINTS = 1 << 17  # with more parameters, comparing values would take seconds
 # A digest is split into integers so small that the sum of their squares fits in 64 bits.
@@ -29,20 +26,6 @@ _REMEDY = (
     "named_parameters=model.named_parameters() to match parameters by name instead of by position. "
     "Do not collect parameters in a Python set, whose order differs between processes"
 )
-
-
-@contextmanager
-def drain_on_peer_failure(reducer: GradientReducer) -> Iterator[None]:
-    """Completes all pending reductions if a peer fails in this context.
-
-    Otherwise the code that restores the optimizer would wait for those reductions and fail again.
-    """
-    try:
-        yield
-    except PeerFailedError:
-        with suppress(HoraError):
-            reducer.finish()
-        raise
 
 
 def verify_same_parameters(
@@ -89,21 +72,15 @@ def _shape_and_dtype(parameter: torch.Tensor) -> str:
 def _fingerprints(parameters: Sequence[torch.Tensor]) -> dict[int, str]:
     """Returns a fingerprint of each parameter by ``id``: its first values.
 
-    If several parameters start with the same values, a digest of all values is appended.
+    If several parameters start with the same values, a checksum of all values is appended.
     """
     fingerprints = {id(parameter): _first_values(parameter) for parameter in parameters}
     kinds = {p: (fingerprints[id(p)], p.dtype, p.shape) for p in parameters if fingerprints[id(p)]}
     count = Counter(kinds.values())
     for parameter, kind in kinds.items():
         if count[kind] > 1:
-            fingerprints[id(parameter)] += _digest(parameter)
+            fingerprints[id(parameter)] += f" {checksum(parameter)}"
     return fingerprints
-
-
-def _digest(parameter: torch.Tensor) -> str:
-    values = parameter.detach().cpu().contiguous()
-    size = values.numel() * values.element_size()
-    return blake2b((c_char * size).from_address(values.data_ptr()), digest_size=8).hexdigest()
 
 
 def _first_values(parameter: torch.Tensor) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import warnings
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 
 import torch
 from torch.nn.parameter import is_lazy
@@ -113,10 +114,5 @@ def _split_evenly(count: int, parameters: list[torch.Tensor]) -> list[list[int]]
         raise UsageError(f"groups={count} must be a positive integer")
     trainable = [index for index, p in enumerate(parameters) if p.requires_grad]
     size, remainder = divmod(len(trainable), count)
-    result, start = [], 0
-    for number in range(count):
-        end = start + size + (number < remainder)
-        if end - start > 1:
-            result.append(trainable[start:end])
-        start = end
-    return result
+    ends = [size * number + min(number, remainder) for number in range(count + 1)]
+    return [trainable[start:end] for start, end in pairwise(ends) if end - start > 1]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import torch
 from torch.nn.parameter import is_lazy
@@ -11,25 +12,16 @@ from hora.errors import UsageError
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 
 
+@dataclass(eq=False, slots=True)
 class ParameterState:
     """The state of one parameter. The C++ collector tracks its gradient under ``index``."""
 
-    __slots__ = ("encoding", "group", "index", "name", "parameter", "sparse_dim")
-
-    def __init__(
-        self,
-        index: int,
-        name: str,
-        parameter: torch.Tensor,
-        sparse_dim: int,
-        encoding: GradientEncoding,
-    ) -> None:
-        self.index = index
-        self.name = name
-        self.parameter = parameter
-        self.sparse_dim = sparse_dim  # sparse dimensions of the gradient; 0 if dense or unknown
-        self.encoding = encoding
-        self.group: GradientGroup | None = None
+    index: int
+    name: str
+    parameter: torch.Tensor
+    sparse_dim: int  # sparse dimensions of the gradient; 0 if dense or unknown
+    encoding: GradientEncoding
+    group: GradientGroup | None = None
 
     @property
     def can_train(self) -> bool:

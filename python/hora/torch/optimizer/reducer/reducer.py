@@ -23,8 +23,10 @@ from hora.errors import (
     ShutDownError,
     UsageError,
 )
+from hora.process_sets import ProcessSet
 from hora.torch.operations import race_check
 from hora.torch.operations.submission import Options
+from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.groups import gpu_buckets
@@ -52,9 +54,6 @@ Listener = Callable[[str, torch.Tensor], None]
 
 # Reduces the dense gradients of these parameters in place. The names are those of the operations.
 CustomReduction = Callable[[list[tuple[str, torch.Tensor]]], None]
-
-# Allocates gradient views: allocate_gradient_views() bound to a process set.
-ViewAllocator = Callable[[Sequence[ParameterState]], list[tuple[ParameterState, torch.Tensor]]]
 
 
 class GradientReducer:
@@ -89,7 +88,7 @@ class GradientReducer:
         *,
         active: bool = True,
         overlaps: bool | None = None,
-        allocate: ViewAllocator | None = None,
+        views_set: ProcessSet | None = None,
         listener: Listener | None = None,
         custom: CustomReduction | None = None,
     ) -> None:
@@ -99,7 +98,7 @@ class GradientReducer:
         self._encoding = encoding
         self.feedback = feedback
         self._active = active
-        self._allocate = allocate
+        self._views_set = views_set if active else None  # the ranks that allocate gradient views
         self._listener = None if listener is None else _weak_callback(listener)
         self._custom = None if custom is None else _weak_callback(custom)
         self.is_custom = custom is not None
@@ -189,7 +188,7 @@ class GradientReducer:
             self._collector.set_key(state.index, self._key(state))
         self._states.append(state)
         self._without_hook.append(state)
-        if self._allocate is not None and self._active and sparse_dim == 0:
+        if self._views_set is not None and sparse_dim == 0:
             self._without_view.append(state)
 
     def replace(self, index: int, parameter: torch.Tensor) -> None:
@@ -209,7 +208,7 @@ class GradientReducer:
         state.encoding = self._encoding.for_parameter(state.name, parameter)
         state.parameter = parameter
         self._collector.exchange(index, parameter)
-        if self._allocate is not None and self._active and state not in self._without_view:
+        if self._views_set is not None and state not in self._without_view:
             self._without_view.append(state)
 
     def group(self, groups: Iterable[Sequence[int]]) -> list[GradientGroup]:
@@ -263,9 +262,9 @@ class GradientReducer:
         # Symmetric memory is CPU memory.
         ready = [s for s in self._without_view if s.can_train and s.parameter.is_cpu]
         self._without_view = [state for state in self._without_view if not state.parameter.is_cuda]
-        if self._allocate is None or not ready:
+        if self._views_set is None or not ready:
             return
-        for state, view in self._allocate(ready):
+        for state, view in allocate_gradient_views(ready, self._views_set):
             self._collector.set_view(state.index, view)
             self._without_view.remove(state)
             self._with_view.append(state)
@@ -546,8 +545,12 @@ class GradientReducer:
             self._states[index].move_into(view)
 
     def _submit_all(self) -> None:
-        if self._listener is None and self._collector.submit() != len(self._states):
-            self._submit_missing()
+        if self._listener is not None or self._collector.submit() == len(self._states):
+            return
+        for group in self._groups:
+            self.submit_group(group)
+        for state in filter(self._is_missing, self._states):
+            self._submit(state)
 
     def _submit_sparse(self) -> list[tuple[str, torch.Tensor]]:
         """Submits the sparse gradients and returns the other trainable parameters by key."""
@@ -558,13 +561,6 @@ class GradientReducer:
             else:
                 dense.append((self._key(state), state.parameter))
         return dense
-
-    def _submit_missing(self) -> None:
-        for group in self._groups:
-            self.submit_group(group)
-        for state in self._states:
-            if self._is_missing(state):
-                self._submit(state)
 
     def _submit(self, state: ParameterState) -> None:
         self.assign_names()
