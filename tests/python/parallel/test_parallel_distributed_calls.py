@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import threading
 import weakref
 from datetime import timedelta
 
@@ -391,11 +392,13 @@ def test_thousands_of_collectives_in_flight(size):
 @pytest.mark.depends_on_backend
 def test_completed_collective_releases_its_tensors():
     tensor = full(1)
-    reference = weakref.ref(tensor)
+    released = threading.Event()
+    weakref.finalize(tensor, released.set)
     dist.all_reduce(tensor, async_op=True).wait()
     dist.all_reduce(tensor)
     del tensor
-    assert reference() is None
+    # The completion thread may still be polling the work for PyTorch's flight recorder.
+    assert released.wait(10)
 
 
 @pytest.mark.depends_on_backend
