@@ -244,6 +244,18 @@ def test_handles(hvd):
         hvd.Handle("handle")
 
 
+def test_subclass_of_handle_need_not_call_the_base_initializer(hvd):
+    class Labelled(hvd.Handle):
+        def __new__(cls, other, label):
+            return super().__new__(cls, other, "result")
+
+        def __init__(self, other, label):
+            self.label = label
+
+    handle = Labelled(hvd.allreduce_async(torch.ones(1)), "loss")
+    assert (handle.wait(), handle.label) == ("result", "loss")
+
+
 def test_a_dropped_handle_keeps_its_tensors_until_it_is_done(hvd):
     turns = [torch.full((1000,), float(turn)) for turn in range(20)]
     alive = [weakref.ref(tensor) for tensor in turns]

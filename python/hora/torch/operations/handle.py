@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Generic, cast
 
 import torch
-from typing_extensions import TypeVar
+from typing_extensions import Self, TypeVar
 
 from hora import _core
 from hora.errors import HoraError, UsageError
@@ -35,6 +35,12 @@ class Handle(_core.Handle, Generic[T]):
     """
 
     __slots__ = ()
+
+    def __new__(cls, other: _core.Handle, result: Any = None) -> Self:  # noqa: D102
+        # Initializing here lets a subclass override __init__ without calling the base class.
+        self = super().__new__(cls)
+        _core.Handle.__init__(self, other, result)
+        return self
 
     if TYPE_CHECKING:
         name: str
@@ -71,8 +77,10 @@ class _MappedHandle(Handle[T]):
 
     __slots__ = ("_finish", "_lock", "_mapped_result")
 
+    def __new__(cls, other: Handle[Any], finish: Callable[[], T]) -> _MappedHandle[T]:
+        return super().__new__(cls, other)
+
     def __init__(self, other: Handle[Any], finish: Callable[[], T]) -> None:
-        super().__init__(other)
         self._finish: Callable[[], T] | None = finish  # runs once
         self._mapped_result: T | None = None
         self._lock = threading.Lock()

@@ -62,8 +62,10 @@ _lock = threading.Lock()  # guards the set above
 class _CheckedHandle(Handle[Any]):
     """Checks and releases the tensors when the script observes that the operation is done."""
 
+    def __new__(cls, inner: Handle[Any], *_: Any) -> _CheckedHandle:
+        return super().__new__(cls, inner)
+
     def __init__(self, inner: Handle[Any], borrows: list[_Borrow], in_place: Any) -> None:
-        super().__init__(inner)
         self._inner, self._borrows, self._in_place = inner, borrows, in_place
         with _lock:
             _in_use.update(borrows)
