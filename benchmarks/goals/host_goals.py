@@ -129,7 +129,8 @@ def one_host_collectives(bench: Bench, python: str) -> None:
             if op == "allreduce" and has_deepspeed:
                 variants += [Variant("DeepSpeed", deepspeed_allreduce, (size,))]
             seconds = 3 if nbytes <= MIB else 6
-            bench.record("one-host", case, compare(bench, python, case, variants, seconds))
+            reference = python if nbytes >= MIB else ""  # H3 is the only goal for small calls
+            bench.record("one-host", case, compare(bench, reference, case, variants, seconds))
 
 
 def training_step_times(bench: Bench, python: str) -> None:
