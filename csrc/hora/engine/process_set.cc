@@ -63,6 +63,16 @@ std::unique_ptr<Executor> MakeExecutor(const ProcessSetOptions& options, Lane la
                                     std::move(host), std::move(device), queue, *options.observer);
 }
 
+static_assert(env::kCacheCapacity.high <= FastAgreement::kMaxSlots);
+
+std::optional<FastAgreement> FastAgreementOf(const ProcessSetOptions& options) {
+  const int size = options.layout.size();
+  if (options.layout.hosts() > 1 || size == 1 || size > FastAgreement::kMaxRanks) {
+    return std::nullopt;
+  }
+  return FastAgreement(options.board->agreement_word(), size);
+}
+
 }  // namespace
 
 ProcessSet::ProcessSet(ProcessSetOptions options)
@@ -80,6 +90,7 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
               MakeBackend(options_, Lane::kUrgent, wait_policy_), nullptr, queue_,
               *options_.observer),
       call_path_(MakeCallPath(options_, queue_, account_)),
+      fast_agreement_(FastAgreementOf(options_)),
       bulk_(MakeExecutor(options_, Lane::kBulk, wait_policy_,
                          {.requested = [this] { return HasWork() || urgent_waiters_ != 0; },
                           .yield = [this] { return YieldToUrgent(); }},
@@ -213,6 +224,7 @@ WakeReason ProcessSet::WorkUntilDone(const Handle& handle, TimePoint deadline) {
            (handle.is_bulk() && bulk_.needs_runner() && is_running());
   };
   const auto poll = [&] { return PollNetwork() || can_proceed(); };
+  const Waiter waiter{handle, deadline};
   const ThreadPool::IdleScope idle(options_.resources.threads.get());
   waiters.fetch_add(1);
   WakeReason reason = WakeReason::kWoken;
@@ -221,7 +233,7 @@ WakeReason ProcessSet::WorkUntilDone(const Handle& handle, TimePoint deadline) {
     bell().BeginPolling();
     for (const ThreadPolling polling(transport_);
          !handle.done() && SpinUntil(wait_policy_, poll, deadline);) {
-      if (!handle.done()) Work(handle);
+      if (!handle.done()) Work(waiter);
       if (!handle.done() && Now() >= deadline) break;  // new work may never stop arriving
     }
     bell().EndPolling();
@@ -229,7 +241,7 @@ WakeReason ProcessSet::WorkUntilDone(const Handle& handle, TimePoint deadline) {
     const TimePoint tick{Duration(next_tick_.load())};
     reason = bell().SleepUnless(can_proceed, Sleep::kWaiting, std::min(deadline, tick));
     if (reason == WakeReason::kInterrupted) break;
-    if (Now() >= tick) Work(handle);
+    if (Now() >= tick) Work(waiter);
     if (Now() < deadline) continue;
     reason = WakeReason::kDeadline;
     break;
@@ -240,10 +252,10 @@ WakeReason ProcessSet::WorkUntilDone(const Handle& handle, TimePoint deadline) {
 }
 
 // Does one step of work on a waiting thread.
-void ProcessSet::Work(const Handle& awaited) {
-  TryProgress();
-  if (awaited.is_bulk()) {
-    RunBulk([&] { return awaited.done(); });
+void ProcessSet::Work(const Waiter& waiter) {
+  TryProgress(&waiter);
+  if (waiter.handle.is_bulk()) {
+    RunBulk([&] { return waiter.handle.done(); });
   } else if (NeedsBulkRunner()) {
     bell().Wake();  // wakes the background thread
   }
@@ -271,11 +283,12 @@ bool ProcessSet::NeedsBulkRunner() const {
   return bulk_.needs_runner() && bulk_waiters_.load() == 0 && is_running();
 }
 
-bool ProcessSet::TryProgress() {
+bool ProcessSet::TryProgress(const Waiter* waiter) {
   if (!progress_mutex_.try_lock()) return false;
   progressing_.store(true);
   try {
-    if (Status status = is_running() ? Progress() : Status::Ok(); !status.ok()) Fail(status);
+    const Status status = is_running() ? Progress(waiter) : Status::Ok();
+    if (!status.ok()) Fail(status);
     if (!has_open_handles()) ProgressAfterFailure();
   } catch (const std::exception& failure) {
     Fail(Error(StatusCode::kInternal, "rank {}: {}", global_rank(), failure.what()));
@@ -312,15 +325,16 @@ Status ProcessSet::YieldToUrgent() {
 }
 
 // docs/architecture.md describes these steps. An error is fatal for the set.
-Status ProcessSet::Progress() {
+Status ProcessSet::Progress(const Waiter* waiter) {
   if (board_->aborted()) {
     FinishLastCalls();
     return board_->abort_status();
   }
   if (Status status = p2p_.Progress(); !status.ok()) return status;
+  queue_.Drain(fresh_);
+  if (auto agreed = TryFastAgreement(waiter)) return ExecuteLanes({&*agreed, 1});
   const TimePoint now = Now();
   const bool is_tick = now.time_since_epoch().count() >= next_tick_.load();
-  if (Status status = Drain(now); !status.ok()) return status;
   if (Status status = Negotiate(now, is_tick); !status.ok()) return status;
   if (Status status = Execute(now); !status.ok()) return status;
   ReportProblems();
@@ -328,19 +342,57 @@ Status ProcessSet::Progress() {
   return actions_.failure;
 }
 
-Status ProcessSet::Drain(TimePoint now) {
-  if (WasStopped(TimePoint(Duration(next_tick_.load())), now)) negotiator_.SkipTimeUntil(now);
+// Takes the only fresh entry if all ranks wait for that cached operation and have nothing else to
+// negotiate. Otherwise returns nullopt, at the latest when the waiter would sleep: the negotiator
+// handles late ranks, mismatches and failures.
+std::optional<ReadyOp> ProcessSet::TryFastAgreement(const Waiter* waiter) {
+  using enum FastAgreement::Outcome;
+  if (!fast_agreement_ || waiter == nullptr || fresh_.size() != 1) return std::nullopt;
+  TensorEntry* const entry = fresh_.front();
+  if (entry->handle.get() != &waiter->handle || call_path_->Executes(*entry)) return std::nullopt;
+  // Tunings and the start of symmetric memory take effect with the negotiator's agreements.
+  if (options_.autotune != nullptr || symmetric_is_new_.load()) return std::nullopt;
+  const int slot = negotiator_.FindSlotIfIdle(entry->request);
+  if (slot < 0) return std::nullopt;
+
+  FastAgreement::Outcome outcome = fast_agreement_->Join(round(), slot, rank());
+  const bool is_last = outcome == kAgreed;
+  const auto should_stop = [&] {
+    return (outcome = fast_agreement_->Poll(round())) != kOpen || HasWork();
+  };
+  if (outcome == kOpen) SpinUntil(wait_policy_, should_stop, waiter->deadline);
+  if (outcome == kOpen) outcome = fast_agreement_->Close(round());
+  if (outcome != kAgreed) return std::nullopt;
+
+  // The last rank does not read the clock, because all ranks wait for it.
+  OperationTimes& times = waiter->handle.times();
+  const TimePoint now = is_last ? times.awaited.get() : Now();
+  times.Agree(now);
+  account_.AddCollectives(is_last ? rank() : fast_agreement_->LastRankOf(round()), 1,
+                          times.AwaitedUntil(now), now);
+  ++fast_agreements_;
   fresh_.clear();
-  queue_.Drain(fresh_);
-  return call_path_->Admit(fresh_, negotiator_, now);
+  return ReadyOp{negotiator_.cache().shared(slot), entry};
+}
+
+// A rank with a pending operation joins no round, so its peers must not wait for it there.
+void ProcessSet::CloseFastAgreement() {
+  if (!fast_agreement_ || negotiator_.pending_count() == 0 || closed_round_ == round()) return;
+  closed_round_ = round();
+  fast_agreement_->Close(closed_round_);
 }
 
 // Leaves the messages to send and the agreed operations in actions_.
 Status ProcessSet::Negotiate(TimePoint now, bool is_tick) {
+  if (WasStopped(TimePoint(Duration(next_tick_.load())), now)) negotiator_.SkipTimeUntil(now);
+  const Status admitted = call_path_->Admit(fresh_, negotiator_, now);
+  fresh_.clear();
+  if (!admitted.ok()) return admitted;
   negotiator_.RestartCallTimers([this](TimePoint began) { return StartOfTimeout(began); });
   if (Status status = control_.Receive(negotiator_, now); !status.ok()) return status;
   if (is_tick && negotiator_.NextDeadline() <= now) negotiator_.Tick(now);
   negotiator_.Take(actions_);
+  CloseFastAgreement();
   ScheduleTick();
   const bool is_first_shutdown = PeerShutDown() && shut_down_peer() < 0;
   return is_first_shutdown && AbortArrivesSoon() ? board_->abort_status() : Status::Ok();

@@ -27,6 +27,7 @@
 #include "hora/observe/time_account.h"
 #include "hora/queue/tensor_queue.h"
 #include "hora/shm/board.h"
+#include "hora/shm/fast_agreement.h"
 #include "hora/shm/symmetric_memory.h"
 #include "hora/tensor/rank_map.h"
 
@@ -163,6 +164,11 @@ class ProcessSet {
     kLeaving,  // all handles are completed, and the GPU resources are being freed
     kLeft
   };
+  // A thread in Wait.
+  struct Waiter {
+    const Handle& handle;
+    TimePoint deadline;
+  };
 
   bool is_running() const { return state_.load() == State::kRunning; }
   bool has_open_handles() const { return state_.load() < State::kFailed; }
@@ -173,17 +179,20 @@ class ProcessSet {
   bool IsBusy() const;
   bool NeedsDeviceWatch() const;
   WakeReason WorkUntilDone(const Handle& handle, TimePoint deadline);
-  void Work(const Handle& awaited);
-  bool TryProgress();  // returns false if another thread holds progress_mutex_
+  void Work(const Waiter& waiter);
+  // Returns false if another thread holds progress_mutex_. `waiter` describes the calling thread.
+  bool TryProgress(const Waiter* waiter = nullptr);
   void RunBulk(const std::function<bool()>& should_stop);
   Status YieldToUrgent();  // called between the chunks of a bulk collective
   bool ReceiveAfterFailure(const TensorEntry& entry);  // the caller must hold no lock
   Status ScheduleP2pProgress(Status submitted);
   bool PollNetwork() const { return transport_ != nullptr && transport_->Progress(); }
   // The methods from Progress through ApplyTuning require progress_mutex_.
-  Status Progress();
+  Status Progress(const Waiter* waiter);
   void FinishLastCalls();
-  Status Drain(TimePoint now);
+  std::optional<ReadyOp> TryFastAgreement(const Waiter* waiter);
+  void CloseFastAgreement();
+  std::uint64_t round() const { return negotiator_.agreement_count() + fast_agreements_; }
   Status Negotiate(TimePoint now, bool is_tick);
   void ReportProblems();
   void RunTimers(TimePoint now, bool is_tick);
@@ -237,6 +246,10 @@ class ProcessSet {
   std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(progress_mutex_);
   NegotiatorActions actions_ HORA_GUARDED_BY(progress_mutex_);
   const std::unique_ptr<CallPath> call_path_;
+
+  std::optional<FastAgreement> fast_agreement_;  // set if all ranks are on one small board
+  std::uint64_t fast_agreements_ HORA_GUARDED_BY(progress_mutex_) = 0;
+  std::uint64_t closed_round_ HORA_GUARDED_BY(progress_mutex_) = 0;
 
   BulkLane bulk_;
   P2pLane p2p_;

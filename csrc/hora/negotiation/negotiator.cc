@@ -124,6 +124,15 @@ void Negotiator::Submit(const Request& request, TimePoint now, TensorEntry* entr
     FailOnViolation(position_.rank, status);
 }
 
+int Negotiator::FindSlotIfIdle(const Request& request) {
+  if (failed() || closed() || pending_.size() != 0) return -1;
+  const int slot = cache_.Find(request.name);
+  if (slot < 0 || cache_.Matches(slot, request, position_.rank)) return slot;
+  Request normalized = request;
+  Normalize(normalized.params);
+  return cache_.Matches(slot, normalized, position_.rank) ? slot : -1;
+}
+
 void Negotiator::SubmitUncached(Request request, int slot, TimePoint now, TensorEntry* entry) {
   Status status = CheckRequest(request);
   if (status.ok() &&

@@ -94,6 +94,11 @@ class Negotiator {
   void Submit(const Request& request, TimePoint now, TensorEntry* entry = nullptr,
               std::uint32_t call_us = 0);
 
+  // Returns the cache slot whose response matches `request`, or -1. Also returns -1 if this rank
+  // has a pending operation or negotiation has ended. Ranks that get the same slot at the same
+  // agreement_count() may execute its response without calling Submit.
+  int FindSlotIfIdle(const Request& request);
+
   // Root only. Sends `tuning` with the next agreement.
   void Retune(const Tuning& tuning);
 
@@ -129,7 +134,7 @@ class Negotiator {
   std::size_t pending_count() const { return pending_.size(); }
   std::size_t cached_count() const { return cache_.size(); }
   std::uint64_t agreement_count() const { return sequence_; }
-  // For tests. The caches of all ranks are equal at the same agreement_count().
+  // The caches of all ranks are equal at the same agreement_count().
   const ResponseCache& cache() const { return cache_; }
 
  private:

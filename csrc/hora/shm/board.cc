@@ -15,7 +15,7 @@ namespace hora {
 namespace {
 
 constexpr std::uint64_t kMagic = 0x64'72'61'6f'62'61'72'6f;  // "oraboard" in memory
-constexpr std::uint32_t kLayoutVersion = 11;
+constexpr std::uint32_t kLayoutVersion = 12;
 constexpr std::size_t kPage = 4096;
 constexpr int kMaxSize = 1 << 16;
 constexpr std::size_t kMaxWindowBytes = std::size_t{1} << 40;
@@ -73,6 +73,7 @@ struct Board::Header {
   alignas(64) std::atomic<std::uint64_t> abort_word;
   std::atomic<bool> started;
   StatusRecord cause;  // written in kRecording, read in kRecorded
+  alignas(128) std::atomic<std::uint64_t> agreement_word;  // CPUs fetch cache lines in pairs
 };
 
 // Offsets from the start of the segment.
@@ -245,6 +246,8 @@ void Board::PlaceWindows(int rank, std::span<const int> nodes) const {
     Segment::Populate(pages);
   }
 }
+
+std::atomic<std::uint64_t>& Board::agreement_word() const { return header_->agreement_word; }
 
 std::atomic<bool>& Board::started() const { return header_->started; }
 

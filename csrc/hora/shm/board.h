@@ -112,6 +112,7 @@ class Board {
   // there are none. Discards the contents of the windows, so call it before the first collective.
   void PlaceWindows(int rank, std::span<const int> nodes) const;
 
+  std::atomic<std::uint64_t>& agreement_word() const;  // see FastAgreement
   std::atomic<bool>& started() const;  // whether any rank has started the set; see SetWatcher
   RankPresence& presence(int rank) const;
 

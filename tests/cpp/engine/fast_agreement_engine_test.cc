@@ -1,4 +1,4 @@
-// Tests blocking operations whose names are in the response cache.
+// Tests the fast agreement of blocking operations, mixed with negotiation through the tree.
 #include <gtest/gtest.h>
 
 #include <string>
@@ -10,10 +10,11 @@
 namespace hora {
 namespace {
 
-class BlockingOperations : public ::testing::TestWithParam<int> {};
+class FastAgreementInEngine : public ::testing::TestWithParam<int> {};
 
-// In each step, the ranks reduce one or two names. Each rank chooses the order and its delay.
-TEST_P(BlockingOperations, MatchesNamesWhateverTheOrderAndTiming) {
+// In each step, the ranks reduce one or two names. Each rank chooses the order and its delay, so
+// that rounds are agreed, closed by other names, and abandoned.
+TEST_P(FastAgreementInEngine, MatchesNamesWhateverTheOrderAndTiming) {
   testing::RunRanks(GetParam(), [](testing::RankContext& self) {
     Random shared(38);
     Random own(static_cast<std::uint64_t>(self.rank()) + 1);
@@ -40,7 +41,7 @@ TEST_P(BlockingOperations, MatchesNamesWhateverTheOrderAndTiming) {
   });
 }
 
-TEST_P(BlockingOperations, ChangedShapeOnOneRankIsAMismatch) {
+TEST_P(FastAgreementInEngine, ChangedShapeOnOneRankIsAMismatch) {
   testing::RunRanks(GetParam(), [](testing::RankContext& self) {
     for (int step = 0; step < 40; ++step) {
       const bool differs = step % 10 == 9;
@@ -52,7 +53,7 @@ TEST_P(BlockingOperations, ChangedShapeOnOneRankIsAMismatch) {
   });
 }
 
-INSTANTIATE_TEST_SUITE_P(Ranks, BlockingOperations, ::testing::Values(2, 3),
+INSTANTIATE_TEST_SUITE_P(Ranks, FastAgreementInEngine, ::testing::Values(2, 3),
                          ::testing::PrintToStringParamName());
 
 }  // namespace
