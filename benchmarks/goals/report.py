@@ -101,7 +101,8 @@ def comparison(heading: str, rows: dict[str, Row]) -> str:
         if heading.endswith(TRIPS):
             cells = [cell.removesuffix(f" {TRIPS}") for cell in cells]
         lines.append([case.removesuffix(", CUBIC"), *cells, ratio(row)])
-    return table([heading, *names, "Speed"], lines) if lines else ""
+    last = "Saving" if any(row.unit == "B" for row in rows.values()) else "Speed"
+    return table([heading, *names, last], lines) if lines else ""
 
 
 def fine_tuning(tables: Tables) -> str:

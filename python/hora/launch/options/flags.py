@@ -73,7 +73,7 @@ NETWORK = (
             "alias of tls", "MODE"),
     Setting(("--network-interfaces", "--network-interface"), "HORA_NETWORK_INTERFACES",
             "interfaces or networks to listen on, as in eth0,10.0.0.0/8; each host uses every one "
-            "that is up (default: the route to the other hosts)", "LIST"),
+            "that is up (default: all but loopback and link-local addresses)", "LIST"),
     Setting(("--compress",), "HORA_COMPRESS",
             "compress the gradients of DDP models and of DistributedOptimizer between hosts: "
             "auto, bf16, fp16, int8, int4, onebit, topk or none", "CODEC"),
