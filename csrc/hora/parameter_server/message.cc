@@ -2,13 +2,73 @@
 
 #include <type_traits>
 #include <utility>
+#include <cstring>
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
-#include "hora/net/fields.h"
 
 namespace hora {
 namespace {
+
+template <class Field>
+concept ScalarField = std::is_arithmetic_v<Field> || std::is_enum_v<Field>;
+
+// Appends fields to `bytes`. A list or a text starts with its number of elements in 32 bits.
+class FieldWriter {
+ public:
+  void operator()(const auto&... fields) { (Put(fields), ...); }
+
+  std::vector<std::byte> bytes;
+
+ private:
+  void Put(const ScalarField auto& field) { Append(std::as_bytes(std::span(&field, 1))); }
+  void Put(const auto& list) {
+    Put(static_cast<std::uint32_t>(list.size()));
+    Append(std::as_bytes(std::span(list)));
+  }
+  void Append(std::span<const std::byte> more) {
+    bytes.insert(bytes.end(), more.begin(), more.end());
+  }
+};
+
+// Reads fields from untrusted input. The caller must check the range of an enumeration. A view
+// points into the input, which must be aligned for the view's elements.
+class FieldReader {
+ public:
+  explicit FieldReader(std::span<const std::byte> bytes) : rest_(bytes) {}
+
+  void operator()(auto&... fields) { (Take(fields), ...); }
+  bool is_complete() const { return ok_ && rest_.empty(); }
+
+ private:
+  void Take(ScalarField auto& field) { Copy(TakeBytes(sizeof(field)), &field); }
+  template <class List>
+  requires requires { typename List::value_type; }
+  void Take(List& list) {
+    using Element = List::value_type;
+    std::uint32_t count = 0;
+    Take(count);
+    const std::span<const std::byte> bytes = TakeBytes(count * sizeof(Element));
+    if constexpr (std::is_trivially_copyable_v<List>) {  // a view
+      list = {reinterpret_cast<const Element*>(bytes.data()), bytes.size() / sizeof(Element)};
+    } else {
+      list.resize(bytes.size() / sizeof(Element));
+      Copy(bytes, list.data());
+    }
+  }
+  std::span<const std::byte> TakeBytes(std::size_t count) {
+    ok_ = ok_ && count <= rest_.size();
+    const std::span<const std::byte> taken = rest_.first(ok_ ? count : 0);
+    rest_ = rest_.subspan(taken.size());
+    return taken;
+  }
+  static void Copy(std::span<const std::byte> from, void* to) {
+    if (!from.empty()) std::memcpy(to, from.data(), from.size());
+  }
+
+  std::span<const std::byte> rest_;
+  bool ok_ = true;
+};
 
 template <std::size_t... kinds>
 bool Read(FieldReader& reader, std::uint32_t kind, ServerMessage& message,

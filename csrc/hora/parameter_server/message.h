@@ -1,6 +1,8 @@
 // The messages between a worker and a parameter server. A message is encoded as the index of its
 // type in ServerMessage, followed by its little-endian fields in the order of ForEachField. Every
 // field starts at a multiple of 4 bytes, so that floats can be read in place.
+//
+// Snapshots store this encoding, so it cannot be replaced by FlatBuffers as in other messages.
 #pragma once
 
 #include <cstddef>

@@ -1,4 +1,4 @@
-// The requests and replies of the report service, and their serialization.
+// The requests and replies of the report service. They are FlatBuffers (see report.fbs).
 #pragma once
 
 #include <chrono>
@@ -14,7 +14,7 @@
 namespace hora {
 
 // The first byte that a service sends on a Unix socket. Raise it if a message changes.
-inline constexpr std::byte kReportProtocolVersion{1};
+inline constexpr std::byte kReportProtocolVersion{2};
 inline constexpr std::size_t kMaxReportRequestBytes = 128u << 10;
 
 enum class ReportState : std::uint8_t {
