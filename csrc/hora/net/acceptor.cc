@@ -46,10 +46,6 @@ void SetReceiveLowWatermark(int fd, std::size_t bytes) {
 
 }  // namespace
 
-Result<std::unique_ptr<Acceptor>> Acceptor::Open(const SocketAddress& address, Options options) {
-  return Open(TcpListener::OpenAll({address}, {}), std::move(options));
-}
-
 Result<std::unique_ptr<Acceptor>> Acceptor::Open(Result<std::vector<TcpListener>> listeners,
                                                  Options options) {
   if (!listeners) return Fail(std::move(listeners.error()));

@@ -40,7 +40,6 @@ class Acceptor {
     SecurityMode data = SecurityMode::kTls;
   };
 
-  static Result<std::unique_ptr<Acceptor>> Open(const SocketAddress& address, Options options);
   static Result<std::unique_ptr<Acceptor>> Open(Result<std::vector<TcpListener>> listeners,
                                                 Options options);
   ~Acceptor();

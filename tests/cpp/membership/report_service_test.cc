@@ -23,6 +23,7 @@
 #include "hora/net/socket/tcp_socket.h"
 #include "support/forked_child.h"
 #include "support/loopback_transports.h"
+#include "support/listen_at.h"
 
 namespace hora {
 namespace {
@@ -142,7 +143,7 @@ TEST(ReportServiceTest, ReplyOfACollectorThatIsLateIsNotDiscarded) {
 TEST(ReportServiceTest, QueryOf1000HostsThatDoNotAnswerListsAllRanks) {
   constexpr int kHosts = 1000;
   bootstrap::RaiseDescriptorLimit(kHosts);
-  const TcpListener silent = TcpListener::Open(Loopback()).value();
+  const TcpListener silent = ListenAt(Loopback()).value();
   const auto transport =
       TcpTransport::Listen({.rank = 0, .bind = {Loopback()}, .credentials = SampleCredentials()})
           .value();

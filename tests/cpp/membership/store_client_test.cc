@@ -16,6 +16,7 @@
 #include "hora/net/socket/io.h"
 #include "hora/net/socket/tcp_socket.h"
 #include "membership/store_job.h"
+#include "support/listen_at.h"
 
 namespace hora {
 namespace {
@@ -55,7 +56,7 @@ GetRequest ReceiveGet(StoreStream& stream) {
 
 // The store waits for the full timeout of the request, and its reply takes a while to arrive.
 TEST(StoreClient, ErrorReplyShortlyAfterTheDeadlineIsReceived) {
-  auto listener = TcpListener::Open(Loopback());
+  auto listener = ListenAt(Loopback());
   ASSERT_TRUE(listener) << listener.error().ToString();
   const std::jthread server = ServeOne(*listener, [](StoreStream& stream) {
     const GetRequest request = ReceiveGet(stream);
@@ -74,7 +75,7 @@ TEST(StoreClient, ErrorReplyShortlyAfterTheDeadlineIsReceived) {
 }
 
 TEST(StoreClient, KeepsItsConnectionToAnOverloadedStore) {
-  auto listener = TcpListener::Open(Loopback());
+  auto listener = ListenAt(Loopback());
   ASSERT_TRUE(listener) << listener.error().ToString();
   const std::jthread server = ServeOne(
       *listener, [](StoreStream&) {}, kHandshakeTimeout + milliseconds(100));
@@ -85,7 +86,7 @@ TEST(StoreClient, KeepsItsConnectionToAnOverloadedStore) {
 
 // The server thread exits when the client closes the connection.
 TEST(StoreClient, SilentStoreTimesOut) {
-  auto listener = TcpListener::Open(Loopback());
+  auto listener = ListenAt(Loopback());
   ASSERT_TRUE(listener) << listener.error().ToString();
   const std::jthread server = ServeOne(*listener, [](StoreStream& stream) {
     ReceiveGet(stream);

@@ -11,6 +11,7 @@
 #include "hora/net/secure/handshake.h"
 #include "hora/net/socket/tcp_socket.h"
 #include "membership/store_job.h"
+#include "support/listen_at.h"
 
 namespace hora {
 namespace {
@@ -335,7 +336,7 @@ TEST(StoreServer, RejectsWildcardAddress) {
 }
 
 TEST(StoreServer, ConnectErrorNamesTheAddressOnce) {
-  Result<TcpListener> listener = TcpListener::Open(Loopback());
+  Result<TcpListener> listener = ListenAt(Loopback());
   const SocketAddress address = listener->address();
   { const TcpListener closed = std::move(*listener); }
   const auto store = ConnectToStore(address.ToString(), 0, SampleCredentials(),

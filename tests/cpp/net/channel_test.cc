@@ -157,27 +157,6 @@ TEST_P(ChannelTest, HasUnreadReportsBufferedBytes) {
   EXPECT_FALSE(b.HasUnread());
 }
 
-TEST_P(ChannelTest, AbortWakesBothEndsAndIsPermanent) {
-  auto [a, b] = Connect();
-  ASSERT_TRUE(WriteAll(b, RandomBytes(100)).ok());
-  bool woken = false;
-  {
-    const Channel& polled = a;
-    std::jthread poller([&] {
-      pollfd waiting{polled.fd(), POLLRDHUP, 0};
-      woken = poll(&waiting, 1, 60'000) > 0;
-    });
-    a.Abort();
-  }
-  EXPECT_TRUE(woken);
-  std::byte byte{};
-  EXPECT_EQ(a.Read(std::span(&byte, 1)).error().code(), StatusCode::kPeerFailed);
-  EXPECT_EQ(a.Write(std::span(&byte, 1)).error().code(), StatusCode::kPeerFailed);
-  EXPECT_EQ(a.Flush().error().code(), StatusCode::kPeerFailed);
-  EXPECT_TRUE(AwaitSocket(b.fd(), POLLIN, In(kChannelTimeout)));
-  EXPECT_EQ(b.Read(std::span(&byte, 1)).error().code(), StatusCode::kPeerFailed);
-}
-
 TEST_P(ChannelTest, DisconnectIsAPeerFailureThatNamesThePeer) {
   auto ends = Connect();
   Channel& a = ends.first;

@@ -10,13 +10,14 @@
 #include "gtest/gtest.h"
 
 #include "hora/net/socket/tcp_socket.h"
+#include "support/listen_at.h"
 
 namespace hora {
 namespace congestion_control_test {
 
 // Returns the algorithm of a loopback connection after Update, or "" if `system` is unavailable.
 std::string AlgorithmAfterUpdate(const std::string& system) {
-  const auto listener = TcpListener::Open(*SocketAddress::Parse("127.0.0.1:0"));
+  const auto listener = ListenAt(*SocketAddress::Parse("127.0.0.1:0"));
   const auto dialed = Dial(listener->address(), Now() + std::chrono::seconds(30), false);
   const int fd = dialed.value().get();
   const auto length = static_cast<socklen_t>(system.size());

@@ -14,6 +14,7 @@
 #include "hora/net/socket/tcp_socket.h"
 #include "support/loopback.h"
 #include "support/random_bytes.h"
+#include "support/listen_at.h"
 
 namespace hora {
 
@@ -24,7 +25,7 @@ inline std::pair<UniqueFd, UniqueFd> SocketPair() {
 }
 
 inline std::pair<UniqueFd, UniqueFd> TcpPair() {
-  auto listener = TcpListener::Open(Loopback());
+  auto listener = ListenAt(Loopback());
   auto dialed = Dial(listener->address(), In(std::chrono::seconds(10)));
   auto accepted = listener->Accept();  // on loopback, both ends connect at once
   EXPECT_TRUE(dialed && accepted && accepted->valid());

@@ -12,6 +12,7 @@
 #include "hora/net/socket/tcp_socket.h"
 #include "support/deadline.h"
 #include "support/loopback.h"
+#include "support/listen_at.h"
 
 namespace hora {
 namespace {
@@ -23,13 +24,13 @@ struct SilentListener {
     queued = Dial(listener.address(), In(std::chrono::seconds(20))).value();
     EXPECT_TRUE(AwaitSocket(listener.fd(), POLLIN, In(std::chrono::seconds(20))));
   }
-  TcpListener listener = TcpListener::Open(Loopback()).value();
+  TcpListener listener = ListenAt(Loopback()).value();
   UniqueFd queued;
 };
 
 TEST(DialRace, PrefersTheFirstAddress) {
-  const auto first = TcpListener::Open(Loopback());
-  auto second = TcpListener::Open(Loopback());
+  const auto first = ListenAt(Loopback());
+  auto second = ListenAt(Loopback());
   std::vector addresses{first->address(), second->address()};
   const auto socket = DialAny(addresses, In(std::chrono::seconds(20)));
   ASSERT_TRUE(socket);
@@ -39,8 +40,8 @@ TEST(DialRace, PrefersTheFirstAddress) {
 
 TEST(DialRace, LaterAddressWinsWhileAnEarlierOneIsPending) {
   const SilentListener silent;
-  const SocketAddress refused = TcpListener::Open(Loopback())->address();
-  const auto open = TcpListener::Open(Loopback());
+  const SocketAddress refused = ListenAt(Loopback())->address();
+  const auto open = ListenAt(Loopback());
   int sockets = 0;
   DialRace race({{.to = silent.listener.address()}, {.to = refused}, {.to = open->address()}},
                 [&](int /*fd*/, bool is_new) { return sockets += is_new ? 1 : -1, true; });
@@ -54,7 +55,7 @@ TEST(DialRace, LaterAddressWinsWhileAnEarlierOneIsPending) {
 
 TEST(DialRace, ErrorListsEachAddressWithItsCause) {
   const SilentListener silent;
-  const SocketAddress refused = TcpListener::Open(Loopback())->address();
+  const SocketAddress refused = ListenAt(Loopback())->address();
   std::vector addresses{refused, silent.listener.address()};
   const auto socket = DialAny(addresses, In(std::chrono::milliseconds(300)));
   ASSERT_FALSE(socket);

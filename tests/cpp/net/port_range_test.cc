@@ -9,6 +9,7 @@
 
 #include "hora/base/format.h"
 #include "hora/net/socket/tcp_socket.h"
+#include "support/listen_at.h"
 
 namespace hora {
 namespace {
@@ -26,7 +27,7 @@ class PortRangeTest : public testing::Test {
 TEST_F(PortRangeTest, MalformedRangeFailsEveryListener) {
   for (const char* const text : {"7", "-", "7-", "-7", "9-8", "0-8", "1-65536", "a-b", "1-2-3"}) {
     Set(text);
-    const auto listener = TcpListener::Open(Host(1));
+    const auto listener = ListenAt(Host(1));
     ASSERT_FALSE(listener) << text;
     EXPECT_EQ(listener.error().code(), StatusCode::kInvalidArgument);
     EXPECT_TRUE(listener.error().message().starts_with(fmt::format("HORA_PORT_RANGE='{}'", text)));
@@ -38,13 +39,13 @@ TEST_F(PortRangeTest, ListenersUseEachPortOfTheRangeAndThenFail) {
   std::vector<TcpListener> listeners;
   std::set<int> ports;
   for (int i = 0; i < 3; ++i) {
-    auto listener = TcpListener::Open(Host(1));
+    auto listener = ListenAt(Host(1));
     ASSERT_TRUE(listener) << listener.error().message();
     ports.insert(listener->address().port());
     listeners.push_back(std::move(*listener));
   }
   EXPECT_EQ(ports, (std::set{21700, 21701, 21702}));
-  const auto extra = TcpListener::Open(Host(1));
+  const auto extra = ListenAt(Host(1));
   ASSERT_FALSE(extra);
   EXPECT_EQ(extra.error().code(), StatusCode::kResource);
   EXPECT_TRUE(extra.error().message().starts_with("no port of HORA_PORT_RANGE=21700-21702"));
@@ -53,7 +54,7 @@ TEST_F(PortRangeTest, ListenersUseEachPortOfTheRangeAndThenFail) {
 TEST_F(PortRangeTest, PortIsSkippedIfItIsLockedOrInUseOnAnotherAddress) {
   Set("21710-21712");
   const UniqueFd lock = LockPort(21710);
-  const auto other = TcpListener::Open(Host(2).WithPort(21711));
+  const auto other = ListenAt(Host(2).WithPort(21711));
   ASSERT_TRUE(lock.valid() && other);
   for (int i = 0; i < 20; ++i) {  // the search starts at a random port
     const auto listeners = TcpListener::OpenAll({Host(1)}, {Host(2)});

@@ -17,6 +17,7 @@
 #include "hora/net/socket/io.h"
 #include "support/deadline.h"
 #include "support/forked_child.h"
+#include "support/listen_at.h"
 
 namespace hora {
 namespace {
@@ -36,7 +37,7 @@ void ExpectOptions(int fd) {
 
 // The kernel gives up after 15 probes at this interval.
 TEST(TcpSocket, RetransmitsSoonerOnlyWithAShortTimeout) {
-  const auto listener = TcpListener::Open(kAnyLoopback);
+  const auto listener = ListenAt(kAnyLoopback);
   const auto dialed = Dial(listener->address(), Now() + std::chrono::seconds(30), false);
   ASSERT_TRUE(dialed);
   const auto interval_ms = [&] {
@@ -56,7 +57,7 @@ TEST(TcpSocket, RetransmitsSoonerOnlyWithAShortTimeout) {
 
 TEST(TcpSocket, ConnectsBothEndsWithTheRightOptions) {
   for (const char* const where : {"127.0.0.1:0", "[::1]:0"}) {
-    auto listener = TcpListener::Open(*SocketAddress::Parse(where));
+    auto listener = ListenAt(*SocketAddress::Parse(where));
     if (!listener && std::string_view(where).front() == '[') continue;  // a host without IPv6
     ASSERT_TRUE(listener) << listener.error().message();
     EXPECT_NE(listener->address().port(), 0);
@@ -79,17 +80,17 @@ TEST(TcpSocket, ConnectsBothEndsWithTheRightOptions) {
 
 TEST(TcpSocket, NeverListensOnAWildcard) {
   for (const char* const where : {"0.0.0.0:0", "[::]:0"}) {
-    const auto listener = TcpListener::Open(*SocketAddress::Parse(where));
+    const auto listener = ListenAt(*SocketAddress::Parse(where));
     ASSERT_FALSE(listener);
     EXPECT_EQ(listener.error().code(), StatusCode::kInvalidArgument);
   }
-  EXPECT_FALSE(TcpListener::Open(SocketAddress()));
+  EXPECT_FALSE(ListenAt(SocketAddress()));
 }
 
 TEST(TcpSocket, ErrorNamesTheOwnerOfAPortInUse) {
-  const auto first = TcpListener::Open(kAnyLoopback);
+  const auto first = ListenAt(kAnyLoopback);
   ASSERT_TRUE(first);
-  const auto second = TcpListener::Open(first->address());
+  const auto second = ListenAt(first->address());
   ASSERT_FALSE(second);
   EXPECT_EQ(second.error().code(), StatusCode::kResource);
   EXPECT_NE(second.error().message().find(first->address().ToString()), std::string::npos);
@@ -100,7 +101,7 @@ TEST(TcpSocket, ErrorNamesTheOwnerOfAPortInUse) {
 TEST(TcpSocket, ReleasedPortCanBeBoundImmediately) {
   SocketAddress address;
   {
-    auto listener = TcpListener::Open(kAnyLoopback);
+    auto listener = ListenAt(kAnyLoopback);
     ASSERT_TRUE(listener);
     address = listener->address();
     const auto dialed = Dial(address, In(std::chrono::seconds(5)));
@@ -108,11 +109,11 @@ TEST(TcpSocket, ReleasedPortCanBeBoundImmediately) {
     ASSERT_TRUE(AwaitSocket(listener->fd(), POLLIN, In(std::chrono::seconds(5))));
     ASSERT_TRUE(listener->Accept());  // and closes it first, which leaves its end in TIME_WAIT
   }
-  EXPECT_TRUE(TcpListener::Open(address));
+  EXPECT_TRUE(ListenAt(address));
 }
 
 TEST(TcpSocket, DialWithoutRetryReportsConnectionRefused) {
-  const SocketAddress gone = TcpListener::Open(kAnyLoopback)->address();
+  const SocketAddress gone = ListenAt(kAnyLoopback)->address();
   const auto refused = Dial(gone, In(std::chrono::seconds(5)), /*retry_refused=*/false);
   ASSERT_FALSE(refused);
   EXPECT_EQ(refused.error().code(), StatusCode::kPeerFailed);
@@ -121,7 +122,7 @@ TEST(TcpSocket, DialWithoutRetryReportsConnectionRefused) {
 }
 
 TEST(TcpSocket, DialRetriesUntilTheListenerStarts) {
-  const SocketAddress address = TcpListener::Open(kAnyLoopback)->address();
+  const SocketAddress address = ListenAt(kAnyLoopback)->address();
   const TimePoint deadline = In(std::chrono::milliseconds(50));
   const auto refused = Dial(address, deadline);
   ASSERT_FALSE(refused);
@@ -130,7 +131,7 @@ TEST(TcpSocket, DialRetriesUntilTheListenerStarts) {
 
   Result<UniqueFd> dialed;
   std::jthread dialer([&] { dialed = Dial(address, In(std::chrono::seconds(20))); });
-  const auto listener = TcpListener::Open(address);
+  const auto listener = ListenAt(address);
   dialer.join();
   ASSERT_TRUE(listener) << listener.error().message();
   EXPECT_TRUE(dialed) << dialed.error().message();
@@ -151,7 +152,7 @@ int DialBeforeTheInterfaceIsUp() {
   ioctl(control.get(), SIOCGIFFLAGS, &loopback);
   loopback.ifr_flags |= IFF_UP;
   if (ioctl(control.get(), SIOCSIFFLAGS, &loopback) != 0) _exit(kSkipped);
-  const auto listener = TcpListener::Open(address);
+  const auto listener = ListenAt(address);
   dialer.join();
   return listener && dialed ? 0 : 1;
 }

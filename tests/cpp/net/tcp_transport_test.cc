@@ -26,6 +26,7 @@
 #include "hora/net/transport/frame.h"
 #include "support/loopback.h"
 #include "support/random_bytes.h"
+#include "support/listen_at.h"
 
 namespace hora {
 namespace tcp_transport_test {
@@ -714,7 +715,7 @@ TEST_P(TcpTransportDialTest, UnreachableSecondInterfaceFallsBackToTheFirst) {
   options_.bind.push_back(*SocketAddress::Parse("127.0.0.2:0"));
   Listen(2);
   for (auto& addresses : addresses_) {
-    addresses[1] = TcpListener::Open(options_.bind[1])->address();  // which is closed again
+    addresses[1] = ListenAt(options_.bind[1])->address();  // which is closed again
   }
   for (const auto& transport : transports_) transport->Begin(5, addresses_);
   Port a(Rank(0), 1), b(Rank(1), 1);

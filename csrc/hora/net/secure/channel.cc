@@ -1,10 +1,7 @@
 #include "hora/net/secure/channel.h"
 
-#include <sys/socket.h>
-
 #include <utility>
 
-#include "hora/base/format.h"
 #include "hora/net/secure/records.h"
 #include "hora/net/socket/io.h"
 
@@ -23,10 +20,6 @@ Channel::~Channel() = default;
 
 template <class T>
 Result<T> Channel::CheckResult(Result<T> result) const {
-  if (records_->aborted_.load(std::memory_order_relaxed)) {
-    return Fail(
-        Error(StatusCode::kPeerFailed, "{}: connection aborted by this process", peer_name_));
-  }
   if (!result) return Fail(WithPeerName(peer_name_, result.error()));
   return result;
 }
@@ -45,13 +38,8 @@ bool Channel::HasUnread() const { return records_->HasUnread(); }
 
 std::size_t Channel::UnverifiedBytes() const { return records_->UnverifiedBytes(); }
 
-void Channel::Abort() const noexcept {
-  records_->aborted_.store(true, std::memory_order_relaxed);
-  shutdown(socket_.get(), SHUT_RDWR);
-}
-
 void Channel::ResetOnClose() {
-  records_->aborted_.store(true, std::memory_order_relaxed);
+  records_->resets_on_close = true;
   hora::ResetOnClose(socket_.get());
 }
 

@@ -52,8 +52,6 @@ class Channel {
   // yet.
   std::size_t UnverifiedBytes() const;
 
-  // Makes all later calls fail at both ends and wakes threads that poll the socket. Thread-safe.
-  void Abort() const noexcept;
   // Makes the destructor reset the connection, so that the peer does not take it for an exit.
   void ResetOnClose();
 

@@ -1,7 +1,6 @@
 // The record layer between a Channel and its socket, with one implementation per SecurityMode.
 #pragma once
 
-#include <atomic>
 #include <memory>
 
 #include "hora/base/result.h"
@@ -22,12 +21,7 @@ class Channel::Records {
   virtual bool HasUnread() const = 0;
   virtual std::size_t UnverifiedBytes() const { return 0; }
 
- protected:
-  bool is_aborted() const { return aborted_.load(std::memory_order_relaxed); }
-
- private:
-  friend class Channel;
-  std::atomic<bool> aborted_{false};
+  bool resets_on_close = false;  // the destructor then sends no last record
 };
 
 std::unique_ptr<Channel::Records> MakeChecksumRecords();

@@ -156,7 +156,7 @@ TlsSession::~TlsSession() {
   // In a forked child, the connection belongs to the parent. Even SSL_free is unsafe there, because
   // another thread may have been inside OpenSSL during the fork.
   if (getpid() != process_) return;
-  if (connected_fd_ >= 0 && write_failure_.ok() && !is_aborted()) {
+  if (connected_fd_ >= 0 && write_failure_.ok() && !resets_on_close) {
     SSL_shutdown(ssl_);
     ERR_clear_error();
     (void)Send(connected_fd_);

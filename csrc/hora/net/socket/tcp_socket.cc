@@ -143,12 +143,6 @@ auto TcpListener::BindAll(const std::vector<SocketAddress>& required,
   return listeners;
 }
 
-Result<TcpListener> TcpListener::Open(const SocketAddress& address) {
-  Result<std::vector<TcpListener>> listeners = OpenAll({address}, {});
-  if (!listeners) return Fail(std::move(listeners.error()));
-  return std::move(listeners->front());
-}
-
 Result<std::vector<TcpListener>> TcpListener::OpenAll(const std::vector<SocketAddress>& required,
                                                       const std::vector<SocketAddress>& optional) {
   if (required.empty()) {

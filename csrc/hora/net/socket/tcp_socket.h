@@ -17,12 +17,10 @@ namespace hora {
 
 class TcpListener {
  public:
-  // Binds `address`; port 0 selects a free port. Returns kInvalidArgument for a wildcard address,
-  // and kResource for any other failure. If the port is in use, the error names its owner.
-  // The free port is one of HORA_PORT_RANGE if that is set.
-  static Result<TcpListener> Open(const SocketAddress& address);
   // Listens on all of `required`, and on those of `optional` that are available, in this order. All
-  // listeners have the port of the first.
+  // listeners have the port of the first; port 0 selects a free port, which is one of
+  // HORA_PORT_RANGE if that is set. Returns kInvalidArgument for a wildcard address, and kResource
+  // for any other failure. If the port is in use, the error names its owner.
   static Result<std::vector<TcpListener>> OpenAll(const std::vector<SocketAddress>& required,
                                                   const std::vector<SocketAddress>& optional);
 
