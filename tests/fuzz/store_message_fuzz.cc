@@ -6,9 +6,9 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const hora::fuzz::Input input(data, size);
   const auto message = hora::DecodeStoreMessage(input.rest());
   if (!message) return 0;
-  std::vector<std::byte> frame;
-  hora::fuzz::Require(hora::EncodeStoreMessage(*message, frame).ok());
-  const auto again = hora::DecodeStoreMessage(frame);
+  const auto frame = hora::EncodeStoreMessage(*message);
+  hora::fuzz::Require(frame.has_value());
+  const auto again = hora::DecodeStoreMessage(std::span(**frame).subspan(hora::kFrameLengthBytes));
   hora::fuzz::Require(again && *again == *message);
   return 0;
 }

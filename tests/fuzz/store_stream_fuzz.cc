@@ -1,4 +1,4 @@
-// Fuzzes the framing and decoding of StoreStream with bytes from an authenticated peer.
+// Fuzzes the framing and decoding of store messages with bytes from an authenticated peer.
 #include "fuzz_input.h"
 #include "hora/membership/store/message.h"
 
@@ -7,7 +7,7 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const fuzz::Input input(data, size);
   auto [member, store] = fuzz::ChannelPair(SecurityMode::kChecksum);
   fuzz::SendAndClose(std::move(member), input.rest());
-  StoreStream stream(std::move(store), kMaxStoreRequestBytes);
+  FrameStream stream(std::move(store), kMaxStoreRequestBytes);
   for (std::size_t messages = 0;; ++messages) {
     fuzz::Require(messages <= size / 4);  // each has a 4-byte prefix
     const auto message = stream.Receive();
@@ -17,5 +17,6 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
       return 0;
     }
     fuzz::Require(message->has_value());
+    if (!DecodeStoreMessage(**message)) return 0;
   }
 }

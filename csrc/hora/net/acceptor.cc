@@ -63,7 +63,6 @@ Acceptor::Acceptor(std::vector<TcpListener> listeners, UniqueFd epoll, Options o
       close_on_fork_(kMaxPending),
       max_pending_(kInitialMaxPending) {}
 
-Acceptor::~Acceptor() = default;
 
 std::vector<SocketAddress> Acceptor::addresses() const {
   std::vector<SocketAddress> addresses;
@@ -248,10 +247,6 @@ void Acceptor::Reject(PendingMap::iterator connection, const Status& error, bool
                     last_reason_, rejected_));
     next_log_ = Now() + kLogInterval;
   }
-  Drop(connection);
-}
-
-void Acceptor::Drop(PendingMap::iterator connection) {
   close_on_fork_.Remove(connection->second.fd);
   pending_.erase(connection);
 }

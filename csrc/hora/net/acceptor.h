@@ -42,7 +42,6 @@ class Acceptor {
 
   static Result<std::unique_ptr<Acceptor>> Open(Result<std::vector<TcpListener>> listeners,
                                                 Options options);
-  ~Acceptor();
 
   const SocketAddress& address() const { return listeners_.front().address(); }
   std::vector<SocketAddress> addresses() const;
@@ -97,7 +96,6 @@ class Acceptor {
   void Advance(std::uint64_t id, std::vector<AcceptedConnection>& completed);
   // `error` must start with the peer's address.
   void Reject(PendingMap::iterator connection, const Status& error, bool is_logged = true);
-  void Drop(PendingMap::iterator connection);
 
   std::vector<TcpListener> listeners_;
   const UniqueFd epoll_;

@@ -14,7 +14,6 @@
 #include "hora/net/secure/handshake.h"
 #include "hora/net/socket/io.h"
 #include "hora/net/socket/tcp_socket.h"
-#include "hora/parameter_server/key_sharding.h"
 #include "hora/parameter_server/server.h"
 
 namespace hora {
@@ -36,59 +35,33 @@ std::vector<std::string> NamesOf(const std::vector<SocketAddress>& addresses) {
 
 }  // namespace
 
-class ParameterClient::Impl {
- public:
-  explicit Impl(Options options)
-      : options_(std::move(options)), sharding_(NamesOf(options_.servers)) {
-    for (const SocketAddress& address : options_.servers) links_.push_back({.address = address});
-  }
-
-  // Runs a push if `push` is set, an edit if `revision` is not 0, and otherwise a read.
-  Status Run(const PushMessage* push, std::uint64_t revision, std::span<SharedTensor> tensors);
-  // Sends a message that has no reply to the connected servers.
-  void Notify(const ServerMessage& message);
-  std::uint64_t staleness() const { return staleness_; }
-
- private:
-  struct ShardRequest {
-    SharedTensor* tensor;
-    std::size_t begin;
-    std::size_t length;
-    std::string encoded{};  // the compressed push; empty if uncompressed
-    bool is_answered = false;
-  };
-  struct Link {
-    SocketAddress address;
-    std::optional<FrameStream> stream{};
-    std::unordered_map<std::uint64_t, ShardRequest> shards{};
-    std::deque<std::uint64_t> unsent{};
-    std::deque<std::uint64_t> unseeded{};
-    std::size_t unanswered = 0;
-    TimePoint last_reply{};              // time of the last reply, or the start of the call
-    std::optional<TimePoint> lost_at{};  // set from a disconnect until the next reply
-  };
-
-  void AssignShards(std::span<SharedTensor> tensors);
-  void EncodePush(ShardRequest& shard) const;
-  Status Connect(Link& link);
-  static void Disconnect(Link& link);
-  Status Advance(Link& link);
-  Status Send(Link& link);
-  Status Receive(Link& link);
-  Status HandleReply(Link& link, const ShardMessage& message);
-  Frame EncodeRequest(const Link& link, std::uint64_t key) const;
-  Frame EncodeSeed(const Link& link, std::uint64_t key) const;
-  Status Wait();
-
-  const Options options_;
-  const KeySharding sharding_;
-  std::vector<Link> links_;
-  const PushMessage* push_ = nullptr;  // fields shared by all shards; null unless pushing
-  std::uint64_t revision_ = 0;         // the edit's revision; 0 unless editing
-  std::uint64_t staleness_ = 0;
+struct ParameterClient::ShardRequest {
+  SharedTensor* tensor;
+  std::size_t begin;
+  std::size_t length;
+  std::string encoded{};  // the compressed push; empty if uncompressed
+  bool is_answered = false;
 };
 
-Status ParameterClient::Impl::Run(const PushMessage* push, std::uint64_t revision,
+struct ParameterClient::Link {
+  SocketAddress address;
+  std::optional<FrameStream> stream{};
+  std::unordered_map<std::uint64_t, ShardRequest> shards{};
+  std::deque<std::uint64_t> unsent{};
+  std::deque<std::uint64_t> unseeded{};
+  std::size_t unanswered = 0;
+  TimePoint last_reply{};              // time of the last reply, or the start of the call
+  std::optional<TimePoint> lost_at{};  // set from a disconnect until the next reply
+};
+
+ParameterClient::ParameterClient(Options options)
+    : options_(std::move(options)), sharding_(NamesOf(options_.servers)) {
+  for (const SocketAddress& address : options_.servers) links_.push_back({.address = address});
+}
+
+ParameterClient::~ParameterClient() = default;
+
+Status ParameterClient::Run(const PushMessage* push, std::uint64_t revision,
                                   std::span<SharedTensor> tensors) {
   push_ = push;
   revision_ = revision;
@@ -117,14 +90,14 @@ Status ParameterClient::Impl::Run(const PushMessage* push, std::uint64_t revisio
   return status;
 }
 
-void ParameterClient::Impl::Disconnect(Link& link) {
+void ParameterClient::Disconnect(Link& link) {
   link.stream.reset();
   // Back off if the connection closes again before any reply.
   if (link.lost_at) poll(nullptr, 0, PollTimeoutMs(Now() + kReconnectDelay));
   if (!link.lost_at) link.lost_at = Now();
 }
 
-void ParameterClient::Impl::AssignShards(std::span<SharedTensor> tensors) {
+void ParameterClient::AssignShards(std::span<SharedTensor> tensors) {
   for (Link& link : links_) {
     link.shards.clear();
     link.unsent.clear();
@@ -155,7 +128,7 @@ void ParameterClient::Impl::AssignShards(std::span<SharedTensor> tensors) {
 
 // Compresses a push once per step, even if the push is resent. A push of weight 0 is skipped
 // because it may hold infinities, which would stay in the residual.
-void ParameterClient::Impl::EncodePush(ShardRequest& shard) const {
+void ParameterClient::EncodePush(ShardRequest& shard) const {
   if (shard.tensor->push.empty() || push_->weight == 0) return;
   const Compression& compression = shard.tensor->compression;
   std::span<float> residual = shard.tensor->residual;
@@ -166,7 +139,7 @@ void ParameterClient::Impl::EncodePush(ShardRequest& shard) const {
 }
 
 // Blocks until the server is reachable. Meanwhile, replies of other servers queue in their sockets.
-Status ParameterClient::Impl::Connect(Link& link) {
+Status ParameterClient::Connect(Link& link) {
   const TimePoint deadline = link.lost_at.value_or(Now()) + options_.reconnect_timeout;
   const auto dial = [&]() -> Result<UniqueFd> {
     for (;;) {
@@ -203,7 +176,7 @@ Status ParameterClient::Impl::Connect(Link& link) {
   return Status::Ok();
 }
 
-Status ParameterClient::Impl::Advance(Link& link) {
+Status ParameterClient::Advance(Link& link) {
   const Status sent = Send(link);
   // Even if sending failed, the server may have sent an error before it closed the connection.
   if (Status received = Receive(link); !received.ok()) return received;
@@ -214,7 +187,7 @@ Status ParameterClient::Impl::Advance(Link& link) {
                link.address.ToString());
 }
 
-Status ParameterClient::Impl::Send(Link& link) {
+Status ParameterClient::Send(Link& link) {
   for (;;) {
     const Result<bool> flushed = link.stream->Flush();
     if (!flushed) return flushed.error();
@@ -228,7 +201,7 @@ Status ParameterClient::Impl::Send(Link& link) {
   }
 }
 
-Status ParameterClient::Impl::Receive(Link& link) {
+Status ParameterClient::Receive(Link& link) {
   while (link.unanswered != 0) {
     const auto frame = link.stream->Receive();
     if (!frame) return frame.error();
@@ -253,7 +226,7 @@ Status ParameterClient::Impl::Receive(Link& link) {
   return Status::Ok();
 }
 
-Status ParameterClient::Impl::HandleReply(Link& link, const ShardMessage& message) {
+Status ParameterClient::HandleReply(Link& link, const ShardMessage& message) {
   const auto found = link.shards.find(message.key);
   if (found == link.shards.end() || found->second.is_answered) return Status::Ok();
   ShardRequest& shard = found->second;
@@ -282,7 +255,7 @@ Status ParameterClient::Impl::HandleReply(Link& link, const ShardMessage& messag
   return Status::Ok();
 }
 
-Frame ParameterClient::Impl::EncodeRequest(const Link& link, std::uint64_t key) const {
+Frame ParameterClient::EncodeRequest(const Link& link, std::uint64_t key) const {
   const ShardRequest& shard = link.shards.at(key);
   if (revision_ != 0) {
     return EncodeServerMessage(
@@ -305,7 +278,7 @@ Frame ParameterClient::Impl::EncodeRequest(const Link& link, std::uint64_t key) 
   return EncodeServerMessage(push);
 }
 
-Frame ParameterClient::Impl::EncodeSeed(const Link& link, std::uint64_t key) const {
+Frame ParameterClient::EncodeSeed(const Link& link, std::uint64_t key) const {
   const ShardRequest& shard = link.shards.at(key);
   const SharedTensor& tensor = *shard.tensor;
   std::vector<float> data;
@@ -325,7 +298,7 @@ Frame ParameterClient::Impl::EncodeSeed(const Link& link, std::uint64_t key) con
                    .data = data});
 }
 
-Status ParameterClient::Impl::Wait() {
+Status ParameterClient::Wait() {
   std::vector<pollfd> watched;
   for (const Link& link : links_) {
     if (link.unanswered == 0) continue;
@@ -337,7 +310,7 @@ Status ParameterClient::Impl::Wait() {
   return count > 0 ? Status::Ok() : options_.interrupted();
 }
 
-void ParameterClient::Impl::Notify(const ServerMessage& message) {
+void ParameterClient::Notify(const ServerMessage& message) {
   const TimePoint deadline = Now() + kNotifyTimeout;
   for (Link& link : links_) {
     if (!link.stream) continue;
@@ -352,31 +325,12 @@ void ParameterClient::Impl::Notify(const ServerMessage& message) {
   }
 }
 
-ParameterClient::ParameterClient(Options options)
-    : impl_(std::make_unique<Impl>(std::move(options))) {}
-
-ParameterClient::~ParameterClient() = default;
-
 Status ParameterClient::Exchange(std::uint64_t step, double weight,
                                  std::span<SharedTensor> tensors) {
   PushMessage push;
   push.step = step;
   push.weight = weight;
-  return impl_->Run(&push, 0, tensors);
+  return Run(&push, 0, tensors);
 }
-
-Status ParameterClient::Read(std::span<SharedTensor> tensors) {
-  return impl_->Run(nullptr, 0, tensors);
-}
-
-Status ParameterClient::Edit(std::uint64_t revision, std::span<SharedTensor> tensors) {
-  return impl_->Run(nullptr, revision, tensors);
-}
-
-void ParameterClient::Pause() { impl_->Notify(PauseMessage{}); }
-
-void ParameterClient::Resume() { impl_->Notify(ResumeMessage{}); }
-
-std::uint64_t ParameterClient::staleness() const { return impl_->staleness(); }
 
 }  // namespace hora

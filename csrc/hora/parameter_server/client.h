@@ -3,7 +3,6 @@
 
 #include <cstdint>
 #include <functional>
-#include <memory>
 #include <optional>
 #include <span>
 #include <vector>
@@ -14,6 +13,7 @@
 #include "hora/net/secure/job_key.h"
 #include "hora/net/socket/address.h"
 #include "hora/parameter_server/message.h"
+#include "hora/parameter_server/key_sharding.h"
 
 namespace hora {
 
@@ -52,21 +52,44 @@ class ParameterClient {
   // Pushes the tensors for `step` and waits for their updated values.
   Status Exchange(std::uint64_t step, double weight, std::span<SharedTensor> tensors);
   // Fetches the current values, moments and update counts.
-  Status Read(std::span<SharedTensor> tensors);
+  Status Read(std::span<SharedTensor> tensors) { return Run(nullptr, 0, tensors); }
   // Reports that the training script changed each tensor from `values` to `push`; see Shard::Edit.
   // The shards that changed receive their current values.
-  Status Edit(std::uint64_t revision, std::span<SharedTensor> tensors);
+  Status Edit(std::uint64_t revision, std::span<SharedTensor> tensors) { return Run(nullptr, revision, tensors); }
   // Lets the other workers proceed without this one until its next Exchange or Resume.
-  void Pause();
+  void Pause() { Notify(PauseMessage{}); }
   // Ends a pause. It has taken effect on the servers when a subsequent Read returns.
-  void Resume();
+  void Resume() { Notify(ResumeMessage{}); }
 
   // Returns the largest number of steps by which this worker has been ahead of the slowest worker.
-  std::uint64_t staleness() const;
+  std::uint64_t staleness() const { return staleness_; }
 
  private:
-  class Impl;
-  std::unique_ptr<Impl> impl_;
+  struct ShardRequest;
+  struct Link;
+
+  // Runs a push if `push` is set, an edit if `revision` is not 0, and otherwise a read.
+  Status Run(const PushMessage* push, std::uint64_t revision, std::span<SharedTensor> tensors);
+  // Sends a message that has no reply to the connected servers.
+  void Notify(const ServerMessage& message);
+  void AssignShards(std::span<SharedTensor> tensors);
+  void EncodePush(ShardRequest& shard) const;
+  Status Connect(Link& link);
+  static void Disconnect(Link& link);
+  Status Advance(Link& link);
+  Status Send(Link& link);
+  Status Receive(Link& link);
+  Status HandleReply(Link& link, const ShardMessage& message);
+  Frame EncodeRequest(const Link& link, std::uint64_t key) const;
+  Frame EncodeSeed(const Link& link, std::uint64_t key) const;
+  Status Wait();
+
+  const Options options_;
+  const KeySharding sharding_;
+  std::vector<Link> links_;
+  const PushMessage* push_ = nullptr;  // fields shared by all shards; null unless pushing
+  std::uint64_t revision_ = 0;         // the edit's revision; 0 unless editing
+  std::uint64_t staleness_ = 0;
 };
 
 }  // namespace hora

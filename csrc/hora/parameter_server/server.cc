@@ -24,7 +24,7 @@ constexpr Duration kEmptyGroupLifetime = std::chrono::seconds(60);
 }  // namespace
 
 // The parameter server protocol. Once started, the private methods run on the server's thread.
-class ParameterServer::Impl final : public FrameServer::Handler {
+class ParameterServer::Impl final : public ParameterServer, public FrameServer::Handler {
  public:
   Impl(std::unique_ptr<Acceptor> acceptor, const Options& options)
       : snapshot_(options.snapshot),
@@ -41,7 +41,8 @@ class ParameterServer::Impl final : public FrameServer::Handler {
   }
   ~Impl() override { server_.Stop(); }
 
-  FrameServer& server() { return server_; }
+  Status StartThread() { return server_.Start(); }
+  const SocketAddress& address() const override { return server_.address(); }
 
  private:
   using ClientId = FrameServer::ClientId;
@@ -373,13 +374,8 @@ Result<std::unique_ptr<ParameterServer>> ParameterServer::Start(const Options& o
                                   .data = options.security_mode});
   if (!acceptor) return Fail(std::move(acceptor.error()));
   auto impl = std::make_unique<Impl>(std::move(*acceptor), options);
-  if (Status status = impl->server().Start(); !status.ok()) return Fail(std::move(status));
-  return std::unique_ptr<ParameterServer>(new ParameterServer(std::move(impl)));
+  if (Status status = impl->StartThread(); !status.ok()) return Fail(std::move(status));
+  return std::unique_ptr<ParameterServer>(std::move(impl));
 }
-
-ParameterServer::ParameterServer(std::unique_ptr<Impl> impl) : impl_(std::move(impl)) {}
-ParameterServer::~ParameterServer() = default;
-
-const SocketAddress& ParameterServer::address() const { return impl_->server().address(); }
 
 }  // namespace hora

@@ -34,14 +34,12 @@ class ParameterServer {
 
   // Fails as TcpListener::OpenAll does.
   static Result<std::unique_ptr<ParameterServer>> Start(const Options& options);
-  ~ParameterServer();  // saves a final snapshot
+  virtual ~ParameterServer() = default;  // saves a final snapshot
 
-  const SocketAddress& address() const;
+  virtual const SocketAddress& address() const = 0;
 
  private:
   class Impl;
-  explicit ParameterServer(std::unique_ptr<Impl> impl);
-  std::unique_ptr<Impl> impl_;
 };
 
 }  // namespace hora

@@ -22,6 +22,7 @@
 #include "hora/net/socket/io.h"
 #include "membership/local_endpoint.h"
 #include "support/forked_child.h"
+#include "hora/membership/local/rendezvous_client.h"
 
 namespace hora {
 namespace {

@@ -25,7 +25,7 @@ using std::chrono::milliseconds;
 using std::chrono::seconds;
 
 // Accepts one client, `delay` after it has connected, and passes its stream to `serve`.
-std::jthread ServeOne(TcpListener& listener, const std::function<void(StoreStream&)>& serve,
+std::jthread ServeOne(TcpListener& listener, const std::function<void(FrameStream&)>& serve,
                       Duration delay = {}) {
   return std::jthread([&listener, serve, delay] {
     ASSERT_TRUE(AwaitSocket(listener.fd(), POLLIN, In(seconds(20))));
@@ -39,17 +39,17 @@ std::jthread ServeOne(TcpListener& listener, const std::function<void(StoreStrea
                                    .self = {}},
                                   In(seconds(20)));
     ASSERT_TRUE(channel) << channel.error().ToString();
-    StoreStream stream(std::move(*channel), kMaxStoreRequestBytes);
+    FrameStream stream(std::move(*channel), kMaxStoreRequestBytes);
     serve(stream);
   });
 }
 
-GetRequest ReceiveGet(StoreStream& stream) {
+GetRequest ReceiveGet(FrameStream& stream) {
   for (;;) {
     auto message = stream.Receive();
     EXPECT_TRUE(message) << message.error().ToString();
     if (!message) return {};
-    if (message->has_value()) return std::get<GetRequest>(**message);
+    if (message->has_value()) return std::get<GetRequest>(DecodeStoreMessage(**message).value());
     EXPECT_TRUE(AwaitSocket(stream.fd(), POLLIN, In(seconds(20))));
   }
 }
@@ -58,12 +58,12 @@ GetRequest ReceiveGet(StoreStream& stream) {
 TEST(StoreClient, ErrorReplyShortlyAfterTheDeadlineIsReceived) {
   auto listener = ListenAt(Loopback());
   ASSERT_TRUE(listener) << listener.error().ToString();
-  const std::jthread server = ServeOne(*listener, [](StoreStream& stream) {
+  const std::jthread server = ServeOne(*listener, [](FrameStream& stream) {
     const GetRequest request = ReceiveGet(stream);
     const TimePoint late = In(milliseconds(request.timeout_ms + 100));
     EXPECT_FALSE(AwaitSocket(stream.fd(), POLLIN, late)) << "the client did not wait for the reply";
     const auto reply =
-        MakeStoreFrame(ErrorReply{Status(StatusCode::kTimeout, "the key was not set")});
+        EncodeStoreMessage(ErrorReply{Status(StatusCode::kTimeout, "the key was not set")});
     EXPECT_TRUE(stream.Send(*reply).ok());
   });
   const auto store = ConnectToStore(listener->address().ToString(), 0, SampleCredentials(),
@@ -78,7 +78,7 @@ TEST(StoreClient, KeepsItsConnectionToAnOverloadedStore) {
   auto listener = ListenAt(Loopback());
   ASSERT_TRUE(listener) << listener.error().ToString();
   const std::jthread server = ServeOne(
-      *listener, [](StoreStream&) {}, kHandshakeTimeout + milliseconds(100));
+      *listener, [](FrameStream&) {}, kHandshakeTimeout + milliseconds(100));
   const auto store = ConnectToStore(listener->address().ToString(), 0, SampleCredentials(),
                                     SecurityMode::kTls, In(seconds(20)));
   EXPECT_TRUE(store) << store.error().ToString();
@@ -88,7 +88,7 @@ TEST(StoreClient, KeepsItsConnectionToAnOverloadedStore) {
 TEST(StoreClient, SilentStoreTimesOut) {
   auto listener = ListenAt(Loopback());
   ASSERT_TRUE(listener) << listener.error().ToString();
-  const std::jthread server = ServeOne(*listener, [](StoreStream& stream) {
+  const std::jthread server = ServeOne(*listener, [](FrameStream& stream) {
     ReceiveGet(stream);
     EXPECT_TRUE(AwaitSocket(stream.fd(), POLLIN, In(seconds(20))));
   });

@@ -12,9 +12,8 @@ namespace {
 using Bytes = std::vector<std::byte>;
 
 Bytes Encoded(const StoreMessage& message) {
-  Bytes frame;
-  EXPECT_TRUE(EncodeStoreMessage(message, frame).ok());
-  return frame;
+  const Frame frame = EncodeStoreMessage(message).value();
+  return {frame->begin() + kFrameLengthBytes, frame->end()};
 }
 
 std::string Hex(const Bytes& frame) {
@@ -120,13 +119,12 @@ TEST(StoreMessage, NamesTheFieldThatIsOutOfRange) {
 }
 
 TEST(StoreMessage, LimitsRequestAndReplySizes) {
-  Bytes frame;
-  EXPECT_TRUE(EncodeStoreMessage(SetRequest{"k", std::string(64u << 10, 'v')}, frame).ok());
-  EXPECT_EQ(EncodeStoreMessage(SetRequest{"k", std::string(80u << 10, 'v')}, frame).code(),
+  EXPECT_TRUE(EncodeStoreMessage(SetRequest{"k", std::string(64u << 10, 'v')}));
+  EXPECT_EQ(EncodeStoreMessage(SetRequest{"k", std::string(80u << 10, 'v')}).error().code(),
             StatusCode::kResource);
   const std::string payload(64u << 10, 't');
-  EXPECT_TRUE(EncodeStoreMessage(RendezvousReply{1, std::vector(512, payload)}, frame).ok());
-  EXPECT_EQ(EncodeStoreMessage(RendezvousReply{1, std::vector(4096, payload)}, frame).code(),
+  EXPECT_TRUE(EncodeStoreMessage(RendezvousReply{1, std::vector(512, payload)}));
+  EXPECT_EQ(EncodeStoreMessage(RendezvousReply{1, std::vector(4096, payload)}).error().code(),
             StatusCode::kResource);
   EXPECT_FALSE(DecodeStoreMessage(Bytes(kMaxStoreReplyBytes + 1)).has_value());
   const auto cut = DecodeStoreMessage(

@@ -9,7 +9,7 @@
 
 #include "hora/base/format.h"
 #include "hora/membership/job_group.h"
-#include "hora/membership/local/host_group.h"
+#include "hora/membership/local/rendezvous_client.h"
 #include "hora/membership/store/client.h"
 #include "hora/net/socket/network_interface.h"
 #include "hora/net/socket/offer.h"

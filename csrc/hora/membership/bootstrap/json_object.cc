@@ -151,27 +151,19 @@ std::string JsonObject::ToString() const {
 }
 
 template <class T>
-bool JsonObject::ReadAs(std::string_view name, T& value) const {
+bool JsonObject::Read(std::string_view name, T& value) const {
   const auto found = values_.find(name);
   if (found == values_.end()) return false;
   std::string_view json = found->second;
   return Take(json, value);
 }
 
-bool JsonObject::Read(std::string_view name, bool& value) const { return ReadAs(name, value); }
-bool JsonObject::Read(std::string_view name, int& value) const { return ReadAs(name, value); }
-bool JsonObject::Read(std::string_view name, std::int64_t& value) const {
-  return ReadAs(name, value);
-}
-bool JsonObject::Read(std::string_view name, std::string& value) const {
-  return ReadAs(name, value);
-}
-bool JsonObject::Read(std::string_view name, std::vector<int>& value) const {
-  return ReadAs(name, value);
-}
-bool JsonObject::Read(std::string_view name, std::vector<std::string>& value) const {
-  return ReadAs(name, value);
-}
+template bool JsonObject::Read(std::string_view, bool&) const;
+template bool JsonObject::Read(std::string_view, int&) const;
+template bool JsonObject::Read(std::string_view, std::int64_t&) const;
+template bool JsonObject::Read(std::string_view, std::string&) const;
+template bool JsonObject::Read(std::string_view, std::vector<int>&) const;
+template bool JsonObject::Read(std::string_view, std::vector<std::string>&) const;
 
 JsonObject& JsonObject::SetBool(const std::string& name, bool value) {
   values_[name] = value ? "true" : "false";

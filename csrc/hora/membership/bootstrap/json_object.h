@@ -25,13 +25,10 @@ class JsonObject {
 
   std::size_t size() const { return values_.size(); }
 
-  // These methods return false if the field is absent, has another type or is out of range.
-  bool Read(std::string_view name, bool& value) const;
-  bool Read(std::string_view name, int& value) const;
-  bool Read(std::string_view name, std::int64_t& value) const;
-  bool Read(std::string_view name, std::string& value) const;
-  bool Read(std::string_view name, std::vector<int>& value) const;
-  bool Read(std::string_view name, std::vector<std::string>& value) const;
+  // Returns false if the field is absent, has another type or is out of range. T is bool, int,
+  // int64_t, string, or a vector of int or string.
+  template <class T>
+  bool Read(std::string_view name, T& value) const;
 
   JsonObject& SetBool(const std::string& name, bool value);
   JsonObject& Set(const std::string& name, std::int64_t value);
@@ -41,9 +38,6 @@ class JsonObject {
   friend bool operator==(const JsonObject&, const JsonObject&) = default;
 
  private:
-  template <class T>
-  bool ReadAs(std::string_view name, T& value) const;
-
   std::map<std::string, std::string, std::less<>> values_;  // each value as JSON text
 };
 

@@ -2,7 +2,6 @@
 
 #include <fcntl.h>
 #include <sys/socket.h>
-#include <sys/un.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -11,13 +10,11 @@
 
 #include "hora/base/format.h"
 #include "hora/membership/local/rendezvous_client.h"
-#include "hora/membership/local/rendezvous_message.h"
 #include "hora/membership/local/rendezvous_server.h"
 
 namespace hora {
 namespace {
 
-constexpr std::size_t kMaxNameLength = sizeof(sockaddr_un::sun_path) - 1;
 constexpr Duration kMaxTimeout = std::chrono::hours(24 * 365);  // avoids deadline overflow
 
 // Numbers the groups that this process forms as rank 0.
@@ -32,10 +29,6 @@ bool IsListening(int fd) {
   return getsockopt(fd, SOL_SOCKET, SO_ACCEPTCONN, &listening, &length) == 0 && listening != 0;
 }
 
-bool IsValidName(const std::string& rendezvous) {
-  return !rendezvous.empty() && rendezvous.size() <= kMaxNameLength;
-}
-
 Status CheckOptions(const HostGroupOptions& options) {
   if (options.size < 1 || options.rank < 0 || options.rank >= options.size) {
     return Error(StatusCode::kInvalidArgument, "invalid local rank {} of {} ranks on this host",
@@ -46,11 +39,6 @@ Status CheckOptions(const HostGroupOptions& options) {
     return Error(StatusCode::kInvalidArgument,
                  "rank 0: descriptor {} is not the listening socket of the rendezvous",
                  options.listen_fd);
-  }
-  if (options.rank != 0 && !IsValidName(options.rendezvous)) {
-    return Error(StatusCode::kInvalidArgument,
-                 "rank {}: the rendezvous name has {} bytes; expected 1 to {}", options.rank,
-                 options.rendezvous.size(), kMaxNameLength);
   }
   return Status::Ok();
 }
@@ -76,17 +64,6 @@ Result<HostGroup> FormHostGroup(const HostGroupOptions& options) {
   // accept must not block if a connection is closed between poll and accept.
   fcntl(options.listen_fd, F_SETFL, fcntl(options.listen_fd, F_GETFL) | O_NONBLOCK);
   return RendezvousServer(options, NextGeneration()).Form(deadline);
-}
-
-Status PublishErrorToHostGroup(const std::string& rendezvous, const JobKey& key,
-                               const Status& error, TimePoint deadline) {
-  if (!IsValidName(rendezvous)) {
-    return Error(StatusCode::kInvalidArgument,
-                 "invalid rendezvous name: expected 1 to {} bytes, got {}", kMaxNameLength,
-                 rendezvous.size());
-  }
-  return FailRendezvous({.rank = Hello::kNoRank, .rendezvous = rendezvous, .key = key}, error,
-                        deadline);
 }
 
 }  // namespace hora

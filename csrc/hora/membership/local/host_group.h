@@ -45,9 +45,4 @@ struct HostGroup {
 // board's generation increases with every group that rank 0 forms.
 Result<HostGroup> FormHostGroup(const HostGroupOptions& options);
 
-// Called by a process that cannot join, to fail a pending rendezvous with `error` on all ranks.
-// Waits for rank 0 until the deadline at most.
-Status PublishErrorToHostGroup(const std::string& rendezvous, const JobKey& key,
-                               const Status& error, TimePoint deadline);
-
 }  // namespace hora

@@ -86,6 +86,12 @@ Status RendezvousClient::SendError(const Status& error) {
 }
 
 Status RendezvousClient::Connect() {
+  constexpr std::size_t kMaxNameLength = sizeof(sockaddr_un::sun_path) - 1;
+  if (options_.rendezvous.empty() || options_.rendezvous.size() > kMaxNameLength) {
+    return Error(StatusCode::kInvalidArgument,
+                 "rank {}: the rendezvous name has {} bytes; expected 1 to {}", options_.rank,
+                 options_.rendezvous.size(), kMaxNameLength);
+  }
   sockaddr_un address{};
   address.sun_family = AF_UNIX;
   // An abstract name starts with a zero byte and is not zero-terminated.
@@ -207,7 +213,9 @@ Result<HostGroup> JoinRendezvous(const HostGroupOptions& options, TimePoint dead
   return RendezvousClient(options, deadline).Join();
 }
 
-Status FailRendezvous(const HostGroupOptions& options, const Status& error, TimePoint deadline) {
+Status PublishErrorToHostGroup(const std::string& rendezvous, const JobKey& key,
+                               const Status& error, TimePoint deadline) {
+  const HostGroupOptions options{.rank = Hello::kNoRank, .rendezvous = rendezvous, .key = key};
   return RendezvousClient(options, deadline).SendError(error);
 }
 

@@ -11,7 +11,9 @@ namespace hora {
 // Sends the key only to a process of the same user.
 Result<HostGroup> JoinRendezvous(const HostGroupOptions& options, TimePoint deadline);
 
-// Implements PublishErrorToHostGroup.
-Status FailRendezvous(const HostGroupOptions& options, const Status& error, TimePoint deadline);
+// Called by a process that cannot join, to fail a pending rendezvous with `error` on all ranks.
+// Waits for rank 0 until the deadline at most.
+Status PublishErrorToHostGroup(const std::string& rendezvous, const JobKey& key,
+                               const Status& error, TimePoint deadline);
 
 }  // namespace hora

@@ -90,7 +90,7 @@ class StoreClient final : public Store {
   bool busy_ HORA_GUARDED_BY(mutex_) = false;
   // Only the thread that set busy_ uses the following members.
   bool has_warned_ = false;
-  std::optional<StoreStream> stream_;
+  std::optional<FrameStream> stream_;
 };
 
 Status StoreClient::Connect(TimePoint deadline, bool wait_for_server) {
@@ -204,7 +204,7 @@ Result<Reply> StoreClient::Call(const std::string& what, TimePoint deadline, Mak
 }
 
 Result<StoreMessage> StoreClient::RoundTrip(const StoreMessage& request, TimePoint deadline) {
-  Result<Frame> frame = MakeStoreFrame(request);
+  Result<Frame> frame = EncodeStoreMessage(request);
   if (!frame) return Fail(std::move(frame.error()));
   // Even if sending fails, the store may have sent an error before it closed the connection.
   const Status sent = stream_->Send(std::move(*frame));
@@ -215,9 +215,13 @@ Result<StoreMessage> StoreClient::RoundTrip(const StoreMessage& request, TimePoi
 
 Result<StoreMessage> StoreClient::AwaitReply(TimePoint deadline) {
   for (RunningDeadline running(deadline);;) {
-    Result<std::optional<StoreMessage>> reply = stream_->Receive();
-    if (!reply) return Fail(WithStorePrefix(reply.error()));
-    if (reply->has_value()) return std::move(**reply);
+    const auto frame = stream_->Receive();
+    if (!frame) return Fail(WithStorePrefix(frame.error()));
+    if (frame->has_value()) {
+      Result<StoreMessage> reply = DecodeStoreMessage(**frame);
+      if (reply) return reply;
+      return Fail(WithStorePrefix(WithPeerName(stream_->peer_name(), reply.error())));
+    }
     const Result<bool> flushed = stream_->Flush();
     const bool is_sending = flushed && !*flushed;
     if (!AwaitSocket(stream_->fd(), is_sending ? POLLIN | POLLOUT : POLLIN, running)) {

@@ -5,7 +5,6 @@
 
 #include "hora/base/format.h"
 #include "hora/membership/store/store_generated.h"
-#include "hora/net/socket/io.h"
 #include "hora/wire/limits.h"
 
 namespace hora {
@@ -121,17 +120,18 @@ std::size_t SizeLimit(const StoreMessage& message) {
 
 }  // namespace
 
-Status EncodeStoreMessage(const StoreMessage& message, std::vector<std::byte>& frame) {
+Result<Frame> EncodeStoreMessage(const StoreMessage& message) {
   FlatBufferBuilder builder(kInitialBytes);
   const auto [type, body] = std::visit(BodyWriter{builder}, message);
   schema::FinishMessageBuffer(builder, schema::CreateMessage(builder, type, body));
   if (builder.GetSize() > SizeLimit(message)) {
-    return Error(StatusCode::kResource, "a store message of {} bytes exceeds the limit of {}",
-                 builder.GetSize(), SizeLimit(message));
+    return Fail(Error(StatusCode::kResource, "a store message of {} bytes exceeds the limit of {}",
+                 builder.GetSize(), SizeLimit(message)));
   }
   const auto* bytes = reinterpret_cast<const std::byte*>(builder.GetBufferPointer());
-  frame.assign(bytes, bytes + builder.GetSize());
-  return Status::Ok();
+  std::vector<std::byte> frame(kFrameLengthBytes);
+  frame.insert(frame.end(), bytes, bytes + builder.GetSize());
+  return MakeFrame(std::move(frame));
 }
 
 Result<StoreMessage> DecodeStoreMessage(std::span<const std::byte> frame) {
@@ -156,22 +156,6 @@ Result<StoreMessage> DecodeStoreMessage(std::span<const std::byte> frame) {
                       frame.size()));
   }
   return ReadBody(*schema::GetMessage(bytes), frame.size());
-}
-
-Result<Frame> MakeStoreFrame(const StoreMessage& message) {
-  std::vector<std::byte> frame;
-  if (Status status = EncodeStoreMessage(message, frame); !status.ok()) return Fail(status);
-  frame.insert(frame.begin(), kFrameLengthBytes, std::byte{});
-  return MakeFrame(std::move(frame));
-}
-
-Result<std::optional<StoreMessage>> StoreStream::Receive() {
-  const Result<std::optional<std::span<const std::byte>>> frame = FrameStream::Receive();
-  if (!frame) return Fail(frame.error());
-  if (!frame->has_value()) return std::nullopt;
-  Result<StoreMessage> message = DecodeStoreMessage(**frame);
-  if (!message) return Fail(WithPeerName(peer_name(), message.error()));
-  return std::optional<StoreMessage>(std::move(*message));
 }
 
 }  // namespace hora

@@ -4,7 +4,6 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
@@ -76,24 +75,11 @@ struct ErrorReply {
 using StoreMessage = std::variant<RendezvousRequest, SetRequest, GetRequest, RendezvousReply,
                                   SetReply, GetReply, ErrorReply>;
 
-// Replaces the contents of `frame`. Returns kResource if the message exceeds its size limit.
-Status EncodeStoreMessage(const StoreMessage& message, std::vector<std::byte>& frame);
+// Returns kResource if the message exceeds its size limit.
+Result<Frame> EncodeStoreMessage(const StoreMessage& message);
 
 // Accepts untrusted input and allocates at most a small multiple of frame.size(). Returns
 // kInternal, naming the invalid field, if the message is malformed.
 Result<StoreMessage> DecodeStoreMessage(std::span<const std::byte> frame);
-
-// Encodes `message` with its length prefix. Fails as EncodeStoreMessage does.
-Result<Frame> MakeStoreFrame(const StoreMessage& message);
-
-// A FrameStream that decodes store messages. A malformed message is a permanent kInternal error.
-class StoreStream : private FrameStream {
- public:
-  using FrameStream::fd, FrameStream::Flush, FrameStream::is_sending, FrameStream::Send;
-  using FrameStream::FrameStream;
-
-  // Returns the next message, or nullopt if the caller must wait until fd() is readable.
-  Result<std::optional<StoreMessage>> Receive();
-};
 
 }  // namespace hora

@@ -41,7 +41,7 @@ std::uint64_t FirstGeneration() { return (SecureRandom() >> 32 << 16) + 1; }
 }  // namespace
 
 // The store protocol. The private methods run on the server's thread.
-class StoreServer::Impl final : public FrameServer::Handler {
+class StoreServer::Impl final : public StoreServer, public FrameServer::Handler {
  public:
   explicit Impl(std::unique_ptr<Acceptor> acceptor)
       : server_(std::move(acceptor),
@@ -52,7 +52,10 @@ class StoreServer::Impl final : public FrameServer::Handler {
                 *this) {}
   ~Impl() override { server_.Stop(); }
 
-  FrameServer& server() { return server_; }
+  Status StartThread() { return server_.Start(); }
+  const SocketAddress& address() const override { return server_.address(); }
+  std::vector<SocketAddress> addresses() const override { return server_.addresses(); }
+  void CloseInForkedChild() noexcept override { server_.CloseInForkedChild(); }
 
  private:
   using ClientId = FrameServer::ClientId;
@@ -143,8 +146,8 @@ Status StoreServer::Impl::Handle(ClientId id, RendezvousRequest request) {
   if (earlier && HasClosed(server_.client(*earlier).stream.fd())) rendezvous_.Leave(*earlier);
   pending_.insert_or_assign(id, PendingRequest{.deadline = ReplyDeadline(request.timeout_ms)});
   server_.acceptor().SetJobSize(request.size);
-  const std::string& address = server_.client(id).stream.peer_name();
-  const auto outcome = rendezvous_.Arrive(id, std::move(request), address, Now());
+  const std::string& peer = server_.client(id).stream.peer_name();
+  const auto outcome = rendezvous_.Arrive(id, std::move(request), peer, Now());
   if (outcome) Deliver(*outcome);
   return Status::Ok();
 }
@@ -250,8 +253,8 @@ void StoreServer::Impl::FailPending(const Status& error) {
 
 void StoreServer::Impl::Deliver(const RendezvousState::Outcome& outcome) {
   if (outcome.members.empty()) return;
-  Result<Frame> frame = MakeStoreFrame(outcome.reply);
-  if (!frame) frame = MakeStoreFrame(ErrorReply{frame.error()});
+  Result<Frame> frame = EncodeStoreMessage(outcome.reply);
+  if (!frame) frame = EncodeStoreMessage(ErrorReply{frame.error()});
   for (const ClientId id : outcome.members) {
     pending_.erase(id);
     server_.Send(id, *frame);
@@ -269,15 +272,8 @@ Result<std::unique_ptr<StoreServer>> StoreServer::Start(const SocketAddress& add
        .data = security_mode});
   if (!acceptor) return Fail(std::move(acceptor.error()));
   auto impl = std::make_unique<Impl>(std::move(*acceptor));
-  if (Status status = impl->server().Start(); !status.ok()) return Fail(std::move(status));
-  return std::unique_ptr<StoreServer>(new StoreServer(std::move(impl)));
+  if (Status status = impl->StartThread(); !status.ok()) return Fail(std::move(status));
+  return std::unique_ptr<StoreServer>(std::move(impl));
 }
-
-StoreServer::StoreServer(std::unique_ptr<Impl> impl) : impl_(std::move(impl)) {}
-StoreServer::~StoreServer() = default;
-
-const SocketAddress& StoreServer::address() const { return impl_->server().address(); }
-std::vector<SocketAddress> StoreServer::addresses() const { return impl_->server().addresses(); }
-void StoreServer::CloseInForkedChild() noexcept { impl_->server().CloseInForkedChild(); }
 
 }  // namespace hora

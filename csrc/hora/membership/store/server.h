@@ -20,19 +20,17 @@ class StoreServer {
                                                     const JobCredentials& credentials,
                                                     SecurityMode security_mode = SecurityMode::kTls,
                                                     const std::vector<SocketAddress>& others = {});
-  ~StoreServer();  // sends an error to all waiting clients
+  virtual ~StoreServer() = default;  // sends an error to all waiting clients
 
-  const SocketAddress& address() const;
-  std::vector<SocketAddress> addresses() const;
+  virtual const SocketAddress& address() const = 0;
+  virtual std::vector<SocketAddress> addresses() const = 0;
 
   // Closes the descriptors that a forked child shares with its parent. Async-signal-safe. The
   // object must not be used or destroyed afterwards.
-  void CloseInForkedChild() noexcept;
+  virtual void CloseInForkedChild() noexcept = 0;
 
  private:
   class Impl;
-  explicit StoreServer(std::unique_ptr<Impl> impl);
-  std::unique_ptr<Impl> impl_;
 };
 
 }  // namespace hora

@@ -31,63 +31,16 @@ Role Opposite(Role role) { return role == Role::kDialer ? Role::kListener : Role
 // The messages are, in order: dialer's hello, listener's hello, dialer's proof, listener's proof.
 // A proof is a PeerInfo followed by an HMAC of the transcript and that PeerInfo. With TLS, which
 // already authenticates both ends, the proof is the PeerInfo alone.
-class Handshake::State {
- public:
-  State(UniqueFd socket, const Options& options)
-      : socket_(std::move(socket)),
-        options_(options),
-        peer_name_(options.peer_name.empty() ? PeerName(socket_.get()) : options.peer_name) {}
-  State(const State&) = delete;
+Handshake::Handshake(UniqueFd socket, const Options& options)
+    : socket_(std::move(socket)),
+      options_(options),
+      peer_name_(options.peer_name.empty() ? PeerName(socket_.get()) : options.peer_name),
+      outbox_(kHelloBytes + kProofBytes),
+      inbox_(kHelloBytes) {}
+Handshake::~Handshake() = default;
+Handshake::Handshake(Handshake&&) noexcept = default;
 
-  Progress Advance();
-  int fd() const { return socket_.get(); }
-  const Status& failure() const { return failure_; }
-  bool has_valid_hello() const { return has_valid_hello_; }
-  bool is_authenticated() const { return is_authenticated_; }
-  const PeerInfo& peer() const { return peer_; }
-  const std::string& peer_name() const { return peer_name_; }
-  Channel Take();
-
- private:
-  enum class Step : std::uint8_t { kStart, kHello, kTls, kProof, kFinalFlush, kDone, kFailed };
-
-  bool is_dialer() const { return options_.role == Role::kDialer; }
-  bool is_tls() const { return options_.security_mode == SecurityMode::kTls; }
-
-  Result<Progress> Continue();
-  Status Start();
-  Result<bool> Send();
-  Result<bool> Receive(std::size_t bytes);
-  Status HandleHello();
-  Status StartAuthentication();
-  Status FinishTls();
-  Status QueueProof();
-  Status HandleProof();
-  Result<Digest> ComputeProof(Role role, const PeerInfoBytes& peer_info);
-  Result<SecretKey> Derive(std::string_view label) const {
-    return DeriveKey(options_.credentials.key.bytes(), transcript_, label);
-  }
-
-  UniqueFd socket_;  // outlives records_
-  Options options_;
-  std::string peer_name_;
-  Step step_ = Step::kStart;
-  FixedBuffer outbox_{kHelloBytes + kProofBytes};
-  FixedBuffer inbox_{kHelloBytes};
-
-  NetworkHello hello_;                 // the local hello
-  std::vector<std::byte> transcript_;  // the messages of both ends, the dialer's first
-  std::unique_ptr<TlsSession> tls_;
-  std::unique_ptr<Channel::Records> records_;
-
-  PeerInfo peer_;
-  bool has_valid_hello_ = false;
-  bool is_authenticated_ = false;
-  Status rejection_;  // reported once the outbox is flushed
-  Status failure_;
-};
-
-Progress Handshake::State::Advance() {
+Progress Handshake::Advance() {
   if (step_ == Step::kDone) return Progress::kDone;
   if (step_ == Step::kFailed) return Progress::kFailed;
   Result<Progress> progress = Continue();
@@ -97,7 +50,7 @@ Progress Handshake::State::Advance() {
   return Progress::kFailed;
 }
 
-Result<Progress> Handshake::State::Continue() {
+Result<Progress> Handshake::Continue() {
   if (step_ == Step::kStart) {
     if (Status status = Start(); !status.ok()) return Fail(std::move(status));
   }
@@ -132,15 +85,18 @@ Result<Progress> Handshake::State::Continue() {
   }
 }
 
-Status Handshake::State::Start() {
+NetworkHello Handshake::LocalHello() const {
+  return {.security_mode = options_.security_mode,
+          .role = options_.role,
+          .job_id = options_.credentials.job_id,
+          .nonce = nonce_};
+}
+
+Status Handshake::Start() {
   Result<Nonce> nonce = RandomNonce();
   if (!nonce) return std::move(nonce.error());
-  hello_ = {.version = kNetworkVersion,
-            .security_mode = options_.security_mode,
-            .role = options_.role,
-            .job_id = options_.credentials.job_id,
-            .nonce = *nonce};
-  Result<HelloBytes> bytes = EncodeHello(hello_, options_.credentials.key);
+  nonce_ = *nonce;
+  Result<HelloBytes> bytes = EncodeHello(LocalHello(), options_.credentials.key);
   if (!bytes) return std::move(bytes.error());
   transcript_.assign(bytes->begin(), bytes->end());
   if (is_dialer()) outbox_.Append(*bytes);
@@ -148,7 +104,7 @@ Status Handshake::State::Start() {
   return Status::Ok();
 }
 
-Result<bool> Handshake::State::Send() {
+Result<bool> Handshake::Send() {
   if (records_ == nullptr || !is_tls()) return outbox_.SendTo(fd());
   while (!outbox_.empty()) {
     Result<std::size_t> taken = records_->Write(fd(), outbox_.held());
@@ -159,7 +115,7 @@ Result<bool> Handshake::State::Send() {
   return records_->Flush(fd());
 }
 
-Result<bool> Handshake::State::Receive(std::size_t bytes) {
+Result<bool> Handshake::Receive(std::size_t bytes) {
   while (inbox_.held().size() < bytes) {
     const auto missing = inbox_.Room().first(bytes - inbox_.held().size());
     Result<std::size_t> got = records_ != nullptr && is_tls() ? records_->Read(fd(), missing)
@@ -168,7 +124,7 @@ Result<bool> Handshake::State::Receive(std::size_t bytes) {
       return Fail(Error(got.error(),
                         "{} during the handshake: the peer is not a member of job "
                         "'{}', or it rejected this process (see its log)",
-                        got.error().message(), hello_.job_id));
+                        got.error().message(), options_.credentials.job_id));
     }
     if (*got == 0) return false;
     inbox_.Add(*got);
@@ -180,10 +136,10 @@ Result<bool> Handshake::State::Receive(std::size_t bytes) {
   return true;
 }
 
-Status Handshake::State::HandleHello() {
+Status Handshake::HandleHello() {
   HelloBytes received;
   std::copy_n(inbox_.held().begin(), received.size(), received.begin());
-  Result<NetworkHello> hello = CheckHello(received, hello_, options_.credentials.key);
+  Result<NetworkHello> hello = CheckHello(received, LocalHello(), options_.credentials.key);
   if (!is_dialer()) {
     // Reply even to a peer that will be rejected, so that it can report the mismatch too.
     outbox_.Append(transcript_);
@@ -201,7 +157,7 @@ Status Handshake::State::HandleHello() {
   return StartAuthentication();
 }
 
-Status Handshake::State::StartAuthentication() {
+Status Handshake::StartAuthentication() {
   step_ = Step::kProof;
   if (!is_tls()) return is_dialer() ? QueueProof() : Status::Ok();
   Result<SecretKey> key = Derive("hora tls 1.3 key");
@@ -213,13 +169,13 @@ Status Handshake::State::StartAuthentication() {
   return Status::Ok();
 }
 
-Status Handshake::State::FinishTls() {
+Status Handshake::FinishTls() {
   records_ = std::move(tls_);
   step_ = Step::kProof;
   return is_dialer() ? QueueProof() : Status::Ok();
 }
 
-Result<Digest> Handshake::State::ComputeProof(Role role, const PeerInfoBytes& peer_info) {
+Result<Digest> Handshake::ComputeProof(Role role, std::span<const std::byte> peer_info) {
   const Result<SecretKey> key = Derive("hora proof");
   if (!key) return Fail(key.error());
   const auto label = std::as_bytes(std::span(RoleLabel(role)));
@@ -228,7 +184,7 @@ Result<Digest> Handshake::State::ComputeProof(Role role, const PeerInfoBytes& pe
   return Hmac(key->bytes(), message);
 }
 
-Status Handshake::State::QueueProof() {
+Status Handshake::QueueProof() {
   if (!is_dialer()) options_.self.channel_id = peer_.channel_id;
   const PeerInfoBytes peer_info = EncodePeerInfo(options_.self);
   outbox_.Append(peer_info);
@@ -240,7 +196,7 @@ Status Handshake::State::QueueProof() {
   return Status::Ok();
 }
 
-Status Handshake::State::HandleProof() {
+Status Handshake::HandleProof() {
   PeerInfoBytes peer_info;
   std::copy_n(inbox_.held().begin(), peer_info.size(), peer_info.begin());
   if (!is_tls()) {
@@ -248,7 +204,7 @@ Status Handshake::State::HandleProof() {
     if (!expected) return expected.error();
     if (!SameBytes(*expected, inbox_.held().subspan(kPeerInfoBytes, sizeof(Digest)))) {
       return Error(StatusCode::kPeerFailed,
-                   "the peer failed to prove that it has the key of job '{}'", hello_.job_id);
+                   "the peer failed to prove that it has the key of job '{}'", options_.credentials.job_id);
     }
     is_authenticated_ = true;
     transcript_.insert(transcript_.end(), peer_info.begin(), peer_info.end());
@@ -267,24 +223,11 @@ Status Handshake::State::HandleProof() {
   return Status::Ok();
 }
 
-Channel Handshake::State::Take() {
+Channel Handshake::Take() {
   Check(step_ == Step::kDone && records_ != nullptr,
         "Handshake::Take must be called once, after kDone");
   return Channel(std::move(socket_), peer_name_, options_.security_mode, std::move(records_));
 }
-
-Handshake::Handshake(UniqueFd socket, const Options& options)
-    : state_(std::make_unique<State>(std::move(socket), options)) {}
-Handshake::~Handshake() = default;
-Handshake::Handshake(Handshake&&) noexcept = default;
-
-Progress Handshake::Advance() { return state_->Advance(); }
-int Handshake::fd() const { return state_->fd(); }
-const Status& Handshake::failure() const { return state_->failure(); }
-bool Handshake::has_valid_hello() const { return state_->has_valid_hello(); }
-bool Handshake::is_authenticated() const { return state_->is_authenticated(); }
-const PeerInfo& Handshake::peer() const { return state_->peer(); }
-Channel Handshake::Take() { return state_->Take(); }
 
 Result<Channel> Handshake::Run(UniqueFd socket, const Options& options, TimePoint deadline,
                                PeerInfo* peer) {
@@ -299,7 +242,7 @@ Result<Channel> Handshake::Run(UniqueFd socket, const Options& options, TimePoin
       return Fail(Error(StatusCode::kTimeout,
                         "{}: the handshake timed out; the peer is not a member of "
                         "job '{}', or is overloaded",
-                        handshake.state_->peer_name(), options.credentials.job_id));
+                        handshake.peer_name_, options.credentials.job_id));
     }
   }
   if (peer != nullptr) *peer = handshake.peer();

@@ -4,14 +4,20 @@
 #include <cstdint>
 #include <memory>
 #include <string>
+#include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/base/unique_fd.h"
 #include "hora/net/secure/channel.h"
 #include "hora/net/secure/job_key.h"
+#include "hora/net/secure/crypto.h"
+#include "hora/net/socket/fixed_buffer.h"
 
 namespace hora {
+
+struct NetworkHello;
+class TlsSession;
 
 inline constexpr std::uint32_t kNetworkVersion = 8;
 // The time in which a new connection must send its hello.
@@ -68,13 +74,14 @@ class Handshake {
   Handshake(Handshake&&) noexcept;
 
   Progress Advance();
-  int fd() const;
+  int fd() const { return socket_.get(); }
   // Valid after kFailed. kInvalidArgument: the peer is in this job but has a different version or
   // security mode, so retrying is useless. kPeerFailed: the peer is not in the job or disconnected.
-  const Status& failure() const;
-  bool has_valid_hello() const;   // the peer is probably in the job, but a hello can be replayed
-  bool is_authenticated() const;  // the peer has proved that it has the key
-  const PeerInfo& peer() const;   // after kDone
+  const Status& failure() const { return failure_; }
+  // The peer is probably in the job, but a hello can be replayed.
+  bool has_valid_hello() const { return has_valid_hello_; }
+  bool is_authenticated() const { return is_authenticated_; }  // the peer has proved its key
+  const PeerInfo& peer() const { return peer_; }  // after kDone
   Channel Take();                 // after kDone, once
 
   // Runs the whole handshake, blocking until the deadline at most.
@@ -82,8 +89,43 @@ class Handshake {
                              PeerInfo* peer = nullptr);
 
  private:
-  class State;
-  std::unique_ptr<State> state_;
+  enum class Step : std::uint8_t { kStart, kHello, kTls, kProof, kFinalFlush, kDone, kFailed };
+
+  bool is_dialer() const { return options_.role == Role::kDialer; }
+  bool is_tls() const { return options_.security_mode == SecurityMode::kTls; }
+
+  Result<Progress> Continue();
+  NetworkHello LocalHello() const;
+  Status Start();
+  Result<bool> Send();
+  Result<bool> Receive(std::size_t bytes);
+  Status HandleHello();
+  Status StartAuthentication();
+  Status FinishTls();
+  Status QueueProof();
+  Status HandleProof();
+  Result<Digest> ComputeProof(Role role, std::span<const std::byte> peer_info);
+  Result<SecretKey> Derive(std::string_view label) const {
+    return DeriveKey(options_.credentials.key.bytes(), transcript_, label);
+  }
+
+  UniqueFd socket_;  // outlives records_
+  Options options_;
+  std::string peer_name_;
+  Step step_ = Step::kStart;
+  FixedBuffer outbox_;
+  FixedBuffer inbox_;
+
+  Nonce nonce_{};  // of the local hello
+  std::vector<std::byte> transcript_;  // the messages of both ends, the dialer's first
+  std::unique_ptr<TlsSession> tls_;
+  std::unique_ptr<Channel::Records> records_;
+
+  PeerInfo peer_;
+  bool has_valid_hello_ = false;
+  bool is_authenticated_ = false;
+  Status rejection_;  // reported once the outbox is flushed
+  Status failure_;
 };
 
 }  // namespace hora

@@ -250,16 +250,17 @@ Status FileStore::Reply(const std::string& text) { return Set(kReplyKey, text); 
 Result<std::string> FileStore::Request(const RankRecord& own) {
   const RendezvousMonitor monitor(MonitorOptions(own));
   Status status = Set(fmt::format("rank-{}", own.rank), own.ToJson());
-  Result<std::optional<std::string>> reply;
+  Result<std::optional<FileEntry>> reply;
   const auto is_done = [&]() -> Result<bool> {
-    reply = Get(kReplyKey);
+    ListDirectory(options_.directory, "");  // without this, NFS serves its cached lookup for 30 s
+    reply = ReadLiveEntry(PathOf(kReplyKey));
     if (!reply) return Fail(reply.error());
     return reply->has_value();
   };
   if (status.ok())
     status = WaitUntil(is_done, [] { return "rank 0 has not published an address"; });
   if (!status.ok()) return Fail(status);
-  return **reply;
+  return (*reply)->words;
 }
 
 void FileStore::Clear() {
@@ -278,14 +279,6 @@ Status FileStore::Set(const std::string& key, const std::string& value) {
   }
   written_.push_back(PathOf(key));
   return Status::Ok();
-}
-
-Result<std::optional<std::string>> FileStore::Get(const std::string& key) const {
-  ListDirectory(options_.directory, "");  // without this, NFS serves its cached lookup for 30 s
-  const Result<std::optional<FileEntry>> entry = ReadLiveEntry(PathOf(key));
-  if (!entry) return Fail(entry.error());
-  if (!*entry) return std::nullopt;
-  return (*entry)->words;
 }
 
 Status FileStore::CheckForError() const {

@@ -57,7 +57,6 @@ class FileStore final : public BootstrapStore {
 
   // Fails if a live process on this host has written the file.
   Status Set(const std::string& key, const std::string& value);
-  Result<std::optional<std::string>> Get(const std::string& key) const;
   Status CheckForError() const;
   RendezvousMonitorOptions MonitorOptions(const RankRecord& own) const;
   // Polls until `is_done` returns true. `pending` describes the wait.
