@@ -7,7 +7,7 @@
 
 #include "hora/base/format.h"
 #include "hora/base/random.h"
-#include "hora/membership/local/rendezvous_message.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 

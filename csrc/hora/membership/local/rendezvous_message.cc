@@ -1,7 +1,6 @@
 #include "hora/membership/local/rendezvous_message.h"
 
 #include <sys/socket.h>
-#include <sys/un.h>
 #include <unistd.h>
 
 #include <cerrno>
@@ -16,27 +15,6 @@ LocalRendezvousMessage LocalRendezvousMessage::FromError(const Status& cause) {
 }
 
 Status LocalRendezvousMessage::cause() const { return error.ToStatus(); }
-
-bool SameKey(std::span<const std::byte, 32> a, std::span<const std::byte, 32> b) {
-  volatile unsigned difference = 0;
-  for (std::size_t i = 0; i < a.size(); ++i) {
-    difference = difference | std::to_integer<unsigned>(a[i] ^ b[i]);
-  }
-  return difference == 0;
-}
-
-UniqueFd OpenAbstractSocket(const std::string& name,
-                            int (*attach)(int, const sockaddr*, socklen_t)) {
-  sockaddr_un address{};
-  address.sun_family = AF_UNIX;
-  const std::size_t length = name.copy(address.sun_path + 1, sizeof(address.sun_path) - 1);
-  UniqueFd fd(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
-  const auto bytes = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + length);
-  if (fd.valid() && attach(fd.get(), reinterpret_cast<const sockaddr*>(&address), bytes) == 0) {
-    return fd;
-  }
-  return {};
-}
 
 Status SendMessage(int fd, std::span<const std::byte> message, int passed_fd) {
   iovec buffer{const_cast<std::byte*>(message.data()), message.size()};

@@ -56,14 +56,6 @@ struct LocalRendezvousMessage {
   Status cause() const;  // for kError
 };
 
-// Compares in constant time.
-bool SameKey(std::span<const std::byte, 32> a, std::span<const std::byte, 32> b);
-
-// Returns a non-blocking socket on which `attach`, which is bind or connect, has succeeded for the
-// abstract name. Otherwise sets errno.
-UniqueFd OpenAbstractSocket(const std::string& name,
-                            int (*attach)(int, const sockaddr*, socklen_t));
-
 // Sends `message`, with the descriptor `passed_fd` unless it is negative. Fails instead of
 // blocking, because messages are much smaller than a socket buffer.
 Status SendMessage(int fd, std::span<const std::byte> message, int passed_fd = -1);

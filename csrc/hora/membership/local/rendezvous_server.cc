@@ -14,6 +14,7 @@
 #include "hora/base/format.h"
 #include "hora/base/stop_detection.h"
 #include "hora/net/socket/io.h"
+#include "hora/net/secure/crypto.h"
 
 namespace hora {
 namespace {
@@ -138,7 +139,7 @@ Status RendezvousServer::Advance(Connection& connection) {
 
 Status RendezvousServer::HandleHello(Connection& connection) {
   const Hello& hello = connection.hello;
-  const bool has_key = hello.magic == Hello::kMagic && SameKey(hello.key, options_.key.bytes());
+  const bool has_key = hello.magic == Hello::kMagic && SameBytes(hello.key, options_.key.bytes());
   explicit_bzero(&connection.hello.key, sizeof(KeyBytes));
   if (!has_key) ++rejected_;
   const bool is_error_reporter =

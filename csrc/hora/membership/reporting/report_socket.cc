@@ -1,6 +1,5 @@
 #include "hora/membership/reporting/report_socket.h"
 
-#include <fcntl.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -14,6 +13,7 @@
 #include "hora/base/format.h"
 #include "hora/membership/local/rendezvous_message.h"
 #include "hora/net/socket/io.h"
+#include "hora/membership/bootstrap/files.h"
 
 namespace hora {
 namespace {
@@ -21,10 +21,7 @@ namespace {
 constexpr Duration kReportClientTimeout = std::chrono::seconds(30);
 
 bool IsProcessStopped(int pid) {
-  const UniqueFd file(open(fmt::format("/proc/{}/stat", pid).c_str(), O_RDONLY | O_CLOEXEC));
-  std::array<char, 128> buffer;
-  const ssize_t count = file.valid() ? read(file.get(), buffer.data(), buffer.size()) : -1;
-  const std::string_view stat(buffer.data(), count < 0 ? 0 : static_cast<std::size_t>(count));
+  const std::string stat = bootstrap::ReadProcFile(fmt::format("/proc/{}/stat", pid)).value_or("");
   const std::size_t name_end = stat.rfind(')');  // the format is "PID (NAME) STATE ..."
   if (name_end == std::string_view::npos) return false;
   return stat.substr(name_end).starts_with(") T") || stat.substr(name_end).starts_with(") t");

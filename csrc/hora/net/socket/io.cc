@@ -2,6 +2,7 @@
 
 #include <poll.h>
 #include <sys/socket.h>
+#include <sys/un.h>
 
 #include <cerrno>
 #include <cstring>
@@ -96,6 +97,19 @@ Status WithPeerName(const std::string& peer, const Status& cause) {
 void ResetOnClose(int fd) {
   const linger immediately{.l_onoff = 1, .l_linger = 0};
   setsockopt(fd, SOL_SOCKET, SO_LINGER, &immediately, sizeof(immediately));
+}
+
+UniqueFd OpenAbstractSocket(const std::string& name,
+                            int (*attach)(int, const sockaddr*, socklen_t)) {
+  sockaddr_un address{};
+  address.sun_family = AF_UNIX;
+  const std::size_t length = name.copy(address.sun_path + 1, sizeof(address.sun_path) - 1);
+  UniqueFd fd(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
+  const auto bytes = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + length);
+  if (fd.valid() && attach(fd.get(), reinterpret_cast<const sockaddr*>(&address), bytes) == 0) {
+    return fd;
+  }
+  return {};
 }
 
 }  // namespace hora

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <sys/uio.h>
+#include <sys/socket.h>
 
 #include <cstddef>
 #include <span>
@@ -10,6 +11,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/base/stop_detection.h"
+#include "hora/base/unique_fd.h"
 
 namespace hora {
 
@@ -42,5 +44,10 @@ Status WithPeerName(const std::string& peer, const Status& cause);
 
 // Makes the close of a socket reset its connection, and discard the unsent bytes.
 void ResetOnClose(int fd);
+
+// Returns a non-blocking socket on which `attach`, which is bind or connect, has succeeded for the
+// abstract name. Otherwise sets errno.
+UniqueFd OpenAbstractSocket(const std::string& name,
+                            int (*attach)(int, const sockaddr*, socklen_t));
 
 }  // namespace hora

@@ -17,6 +17,7 @@
 #include "hora/base/format.h"
 #include "hora/base/parse_number.h"
 #include "hora/base/unique_fd.h"
+#include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
 namespace {
@@ -24,8 +25,8 @@ namespace {
 constexpr std::uint16_t kAnyPort = 9;  // routing ignores the port, but some systems reject 0
 constexpr std::size_t kMaxOtherAddresses = 15;  // each takes a descriptor
 
-std::span<const std::byte> HostBytes(const sockaddr* address) {
-  if (address->sa_family == AF_INET) {
+std::span<const std::byte> HostBytes(const sockaddr* address, int family) {
+  if (family == AF_INET) {
     return std::as_bytes(std::span(&reinterpret_cast<const sockaddr_in*>(address)->sin_addr, 1));
   }
   return std::as_bytes(std::span(&reinterpret_cast<const sockaddr_in6*>(address)->sin6_addr, 1));
@@ -35,10 +36,7 @@ int PrefixLength(const sockaddr* mask, int family) {
   if (mask == nullptr) return family == AF_INET ? 32 : 128;
   int bits = 0;
   // Some interfaces report a netmask without an address family.
-  sockaddr_storage typed{};
-  std::memcpy(&typed, mask, family == AF_INET ? sizeof(sockaddr_in) : sizeof(sockaddr_in6));
-  typed.ss_family = static_cast<sa_family_t>(family);
-  for (const std::byte byte : HostBytes(reinterpret_cast<const sockaddr*>(&typed))) {
+  for (const std::byte byte : HostBytes(mask, family)) {
     bits += std::popcount(std::to_integer<unsigned>(byte));
   }
   return bits;
@@ -67,8 +65,8 @@ std::optional<Network> ParseNetwork(std::string_view text) {
 
 bool Contains(const Network& network, const SocketAddress& address) {
   if (network.address.family() != address.family()) return false;
-  const auto a = HostBytes(network.address.data());
-  const auto b = HostBytes(address.data());
+  const auto a = HostBytes(network.address.data(), address.family());
+  const auto b = HostBytes(address.data(), address.family());
   for (int bit = 0; bit < network.prefix_length; bit += 8) {
     const int kept = std::min(8, network.prefix_length - bit);
     const std::byte mask{static_cast<unsigned char>(0xff << (8 - kept))};
@@ -130,13 +128,9 @@ Result<SocketAddress> SourceAddressFor(const SocketAddress& destination) {
   }
   const SocketAddress target = destination.WithPort(kAnyPort);
   if (connect(probe.get(), target.data(), target.bytes()) != 0) return failed();
-  sockaddr_storage own{};
-  socklen_t bytes = sizeof(own);
-  if (getsockname(probe.get(), reinterpret_cast<sockaddr*>(&own), &bytes) != 0) return failed();
-  const Result<SocketAddress> address =
-      SocketAddress::From(reinterpret_cast<const sockaddr*>(&own), bytes);
-  if (!address) return address;
-  return address->WithPort(0);
+  const SocketAddress own = LocalAddressOf(probe.get());
+  if (!own.IsSet()) return failed();
+  return own.WithPort(0);
 }
 
 SocketAddress WithZone(const SocketAddress& address, std::uint32_t zone) {

@@ -1,15 +1,14 @@
 #include "hora/net/socket/port_range.h"
 
 #include <sys/socket.h>
-#include <sys/un.h>
 
 #include <algorithm>
-#include <cstddef>
 #include <string>
 
 #include "hora/base/environment.h"
 #include "hora/base/format.h"
 #include "hora/base/parse_number.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 namespace {
@@ -43,15 +42,7 @@ Status PortRange::ExhaustedError() const {
 }
 
 UniqueFd LockPort(std::uint16_t port) {
-  sockaddr_un address{.sun_family = AF_UNIX, .sun_path = {}};
-  const std::string name = fmt::format("hora-port-{}", port);
-  std::ranges::copy(name, address.sun_path + 1);
-  const auto bytes = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + name.size());
-  UniqueFd lock(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0));
-  if (!lock.valid() || bind(lock.get(), reinterpret_cast<sockaddr*>(&address), bytes) != 0) {
-    return {};
-  }
-  return lock;
+  return OpenAbstractSocket(fmt::format("hora-port-{}", port), bind);
 }
 
 }  // namespace hora

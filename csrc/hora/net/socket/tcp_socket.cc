@@ -10,6 +10,7 @@
 #include <cstring>
 #include <ctime>
 #include <utility>
+#include <thread>
 
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
@@ -89,14 +90,6 @@ bool IsRetryable(int error) {
       return true;
     default:
       return false;
-  }
-}
-
-// No event signals that the peer has started to listen, so Dial sleeps between attempts.
-void SleepUninterrupted(Duration duration) {
-  timespec left{.tv_sec = duration.count() / 1'000'000'000,
-                .tv_nsec = duration.count() % 1'000'000'000};
-  while (clock_nanosleep(CLOCK_MONOTONIC, 0, &left, &left) == EINTR) {
   }
 }
 
@@ -245,7 +238,7 @@ Result<UniqueFd> DialAny(std::vector<SocketAddress>& to, TimePoint deadline, boo
     if (Status status = CheckCancelled(); !status.ok()) {
       return Fail(WithPeerName(to.front().ToString(), status));
     }
-    SleepUninterrupted(std::min(backoff, left));
+    std::this_thread::sleep_for(std::min(backoff, left));  // no event signals a new listener
   }
 }
 
