@@ -63,7 +63,6 @@ Acceptor::Acceptor(std::vector<TcpListener> listeners, UniqueFd epoll, Options o
       close_on_fork_(kMaxPending),
       max_pending_(kInitialMaxPending) {}
 
-
 std::vector<SocketAddress> Acceptor::addresses() const {
   std::vector<SocketAddress> addresses;
   for (const TcpListener& listener : listeners_) addresses.push_back(listener.address());

@@ -23,6 +23,8 @@ inline constexpr std::string_view kPeerExitKey = "hora/peer_exit";
 struct RendezvousResult {
   std::uint64_t generation = 0;       // increases with every rendezvous
   std::vector<std::string> payloads;  // indexed by rank
+
+  friend bool operator==(const RendezvousResult&, const RendezvousResult&) = default;
 };
 
 // Thread-safe. Calls block until the deadline at most, plus one second if the store does not reply.

@@ -62,7 +62,7 @@ ParameterClient::ParameterClient(Options options)
 ParameterClient::~ParameterClient() = default;
 
 Status ParameterClient::Run(const PushMessage* push, std::uint64_t revision,
-                                  std::span<SharedTensor> tensors) {
+                            std::span<SharedTensor> tensors) {
   push_ = push;
   revision_ = revision;
   AssignShards(tensors);

@@ -12,8 +12,8 @@
 #include "hora/net/secure/channel.h"
 #include "hora/net/secure/job_key.h"
 #include "hora/net/socket/address.h"
-#include "hora/parameter_server/message.h"
 #include "hora/parameter_server/key_sharding.h"
+#include "hora/parameter_server/message.h"
 
 namespace hora {
 
@@ -55,7 +55,9 @@ class ParameterClient {
   Status Read(std::span<SharedTensor> tensors) { return Run(nullptr, 0, tensors); }
   // Reports that the training script changed each tensor from `values` to `push`; see Shard::Edit.
   // The shards that changed receive their current values.
-  Status Edit(std::uint64_t revision, std::span<SharedTensor> tensors) { return Run(nullptr, revision, tensors); }
+  Status Edit(std::uint64_t revision, std::span<SharedTensor> tensors) {
+    return Run(nullptr, revision, tensors);
+  }
   // Lets the other workers proceed without this one until its next Exchange or Resume.
   void Pause() { Notify(PauseMessage{}); }
   // Ends a pause. It has taken effect on the servers when a subsequent Read returns.

@@ -1,8 +1,8 @@
 #include "hora/parameter_server/message.h"
 
+#include <cstring>
 #include <type_traits>
 #include <utility>
-#include <cstring>
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"

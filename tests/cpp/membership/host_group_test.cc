@@ -18,11 +18,11 @@
 
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
+#include "hora/membership/local/rendezvous_client.h"
 #include "hora/membership/local/rendezvous_message.h"
 #include "hora/net/socket/io.h"
 #include "membership/local_endpoint.h"
 #include "support/forked_child.h"
-#include "hora/membership/local/rendezvous_client.h"
 
 namespace hora {
 namespace {

@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "gtest/gtest.h"
+
 #include "hora/membership/reporting/report_generated.h"
 
 namespace hora {

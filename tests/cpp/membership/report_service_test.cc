@@ -22,8 +22,8 @@
 #include "hora/membership/reporting/collect.h"
 #include "hora/net/socket/tcp_socket.h"
 #include "support/forked_child.h"
-#include "support/loopback_transports.h"
 #include "support/listen_at.h"
+#include "support/loopback_transports.h"
 
 namespace hora {
 namespace {

@@ -12,9 +12,9 @@
 #include "hora/net/secure/channel.h"
 #include "hora/net/secure/handshake.h"
 #include "hora/net/socket/tcp_socket.h"
+#include "support/listen_at.h"
 #include "support/loopback.h"
 #include "support/random_bytes.h"
-#include "support/listen_at.h"
 
 namespace hora {
 

@@ -11,8 +11,8 @@
 #include "hora/net/socket/io.h"
 #include "hora/net/socket/tcp_socket.h"
 #include "support/deadline.h"
-#include "support/loopback.h"
 #include "support/listen_at.h"
+#include "support/loopback.h"
 
 namespace hora {
 namespace {

@@ -24,9 +24,9 @@
 #include "hora/net/socket/tcp_socket.h"
 #include "hora/net/transport/connector.h"
 #include "hora/net/transport/frame.h"
+#include "support/listen_at.h"
 #include "support/loopback.h"
 #include "support/random_bytes.h"
-#include "support/listen_at.h"
 
 namespace hora {
 namespace tcp_transport_test {
@@ -590,11 +590,12 @@ class TcpTransportDialTest : public TcpTransportTest {
     options_.connect_timeout = milliseconds(100);
     options_.silence_warning = milliseconds(200);  // a heartbeat every 50 ms
     Listen(3);
-    const auto acceptor = Acceptor::Open(Loopback(), {.credentials = SampleCredentials(),
-                                                      .rank = 0,
-                                                      .control = GetParam().control,
-                                                      .data = GetParam().data})
-                              .value();
+    const auto acceptor =
+        Acceptor::Open(TcpListener::OpenAll({Loopback()}, {}), {.credentials = SampleCredentials(),
+                                                                .rank = 0,
+                                                                .control = GetParam().control,
+                                                                .data = GetParam().data})
+            .value();
     acceptor->set_generation(5);
     addresses_[0] = {acceptor->address()};
     Rank(2).Begin(5, addresses_);

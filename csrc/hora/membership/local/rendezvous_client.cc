@@ -92,20 +92,14 @@ Status RendezvousClient::Connect() {
                  "rank {}: the rendezvous name has {} bytes; expected 1 to {}", options_.rank,
                  options_.rendezvous.size(), kMaxNameLength);
   }
-  sockaddr_un address{};
-  address.sun_family = AF_UNIX;
-  // An abstract name starts with a zero byte and is not zero-terminated.
-  std::copy(options_.rendezvous.begin(), options_.rendezvous.end(), address.sun_path + 1);
-  const auto length =
-      static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + options_.rendezvous.size());
-  fd_ = UniqueFd(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
-  if (!fd_.valid()) {
-    return Error(StatusCode::kResource, "rank {}: cannot open a socket: {} (see ulimit -n)",
-                 options_.rank, std::strerror(errno));
-  }
   const TimePoint refused_deadline = Now() + kRefusedTimeout;
   for (int backoff_ms = kMinBackoffMs;;) {
-    if (connect(fd_.get(), reinterpret_cast<const sockaddr*>(&address), length) == 0) break;
+    fd_ = OpenAbstractSocket(options_.rendezvous, connect);
+    if (fd_.valid()) break;
+    if (errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM) {
+      return Error(StatusCode::kResource, "rank {}: cannot open a socket: {} (see ulimit -n)",
+                   options_.rank, std::strerror(errno));
+    }
     // ECONNREFUSED: nothing is bound to the name. EAGAIN: the backlog is full.
     const bool refused = errno == ECONNREFUSED;
     const bool retryable = refused || errno == EAGAIN || errno == EINTR;

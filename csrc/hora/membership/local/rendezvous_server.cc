@@ -13,8 +13,8 @@
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
 #include "hora/base/stop_detection.h"
-#include "hora/net/socket/io.h"
 #include "hora/net/secure/crypto.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 namespace {
@@ -53,7 +53,7 @@ Status RendezvousServer::Serve(TimePoint deadline) {
     for (const auto& connection : connections_) {
       if (Status status = Advance(*connection); !status.ok()) return status;
     }
-    DropClosed();
+    std::erase_if(connections_, [](const auto& each) { return each->stage == Stage::kClosed; });
     if (!listener_ready) continue;
     if (Status status = Accept(); !status.ok()) return status;
   }
@@ -210,11 +210,6 @@ void RendezvousServer::SendWelcome(Connection& connection) {
                                        .tunables = options_.tunables};
   const bool sent = SendMessage(connection.fd.get(), message, board_->fd()).ok();
   connection.stage = sent ? Stage::kWelcomed : Stage::kClosed;
-}
-
-void RendezvousServer::DropClosed() {
-  std::erase_if(connections_,
-                [](const auto& connection) { return connection->stage == Stage::kClosed; });
 }
 
 void RendezvousServer::FailAll(const Status& cause) {

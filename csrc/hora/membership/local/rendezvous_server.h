@@ -51,7 +51,6 @@ class RendezvousServer {
   Status CheckAdmission(const Connection& connection) const;
   Status CheckUnclaimed(const Connection& connection);
   void SendWelcome(Connection& connection);
-  void DropClosed();
   void FailAll(const Status& cause);
   bool AllRanksReady() const;
   Status TimeoutError() const;

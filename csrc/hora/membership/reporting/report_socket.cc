@@ -11,9 +11,9 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/membership/bootstrap/files.h"
 #include "hora/membership/local/rendezvous_message.h"
 #include "hora/net/socket/io.h"
-#include "hora/membership/bootstrap/files.h"
 
 namespace hora {
 namespace {

@@ -140,7 +140,7 @@ Result<RendezvousResult> StoreClient::Rendezvous(int rank, int size, const std::
     return Fail(StoreError(Error(StatusCode::kInternal, "the reply has {} payloads, expected {}",
                                  reply->payloads.size(), size)));
   }
-  return RendezvousResult{reply->generation, std::move(reply->payloads)};
+  return reply;
 }
 
 Status StoreClient::Set(const std::string& key, const std::string& value) {

@@ -126,7 +126,7 @@ Result<Frame> EncodeStoreMessage(const StoreMessage& message) {
   schema::FinishMessageBuffer(builder, schema::CreateMessage(builder, type, body));
   if (builder.GetSize() > SizeLimit(message)) {
     return Fail(Error(StatusCode::kResource, "a store message of {} bytes exceeds the limit of {}",
-                 builder.GetSize(), SizeLimit(message)));
+                      builder.GetSize(), SizeLimit(message)));
   }
   const auto* bytes = reinterpret_cast<const std::byte*>(builder.GetBufferPointer());
   std::vector<std::byte> frame(kFrameLengthBytes);

@@ -8,11 +8,11 @@
 #include <string>
 #include <string_view>
 #include <variant>
-#include <vector>
 
 #include "hora/base/result.h"
 #include "hora/base/status.h"
 #include "hora/net/frame_stream.h"
+#include "hora/net/store.h"
 
 namespace hora {
 
@@ -49,12 +49,7 @@ struct GetRequest {
 };
 
 // Replies. Each request gets the reply of the same name, or an ErrorReply.
-struct RendezvousReply {
-  std::uint64_t generation = 0;
-  std::vector<std::string> payloads;  // indexed by rank
-
-  friend bool operator==(const RendezvousReply&, const RendezvousReply&) = default;
-};
+using RendezvousReply = RendezvousResult;
 
 struct SetReply {
   friend bool operator==(const SetReply&, const SetReply&) = default;

@@ -204,7 +204,8 @@ Status Handshake::HandleProof() {
     if (!expected) return expected.error();
     if (!SameBytes(*expected, inbox_.held().subspan(kPeerInfoBytes, sizeof(Digest)))) {
       return Error(StatusCode::kPeerFailed,
-                   "the peer failed to prove that it has the key of job '{}'", options_.credentials.job_id);
+                   "the peer failed to prove that it has the key of job '{}'",
+                   options_.credentials.job_id);
     }
     is_authenticated_ = true;
     transcript_.insert(transcript_.end(), peer_info.begin(), peer_info.end());

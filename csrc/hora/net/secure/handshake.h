@@ -10,8 +10,8 @@
 #include "hora/base/result.h"
 #include "hora/base/unique_fd.h"
 #include "hora/net/secure/channel.h"
-#include "hora/net/secure/job_key.h"
 #include "hora/net/secure/crypto.h"
+#include "hora/net/secure/job_key.h"
 #include "hora/net/socket/fixed_buffer.h"
 
 namespace hora {
@@ -81,8 +81,8 @@ class Handshake {
   // The peer is probably in the job, but a hello can be replayed.
   bool has_valid_hello() const { return has_valid_hello_; }
   bool is_authenticated() const { return is_authenticated_; }  // the peer has proved its key
-  const PeerInfo& peer() const { return peer_; }  // after kDone
-  Channel Take();                 // after kDone, once
+  const PeerInfo& peer() const { return peer_; }               // after kDone
+  Channel Take();                                              // after kDone, once
 
   // Runs the whole handshake, blocking until the deadline at most.
   static Result<Channel> Run(UniqueFd socket, const Options& options, TimePoint deadline,
@@ -116,7 +116,7 @@ class Handshake {
   FixedBuffer outbox_;
   FixedBuffer inbox_;
 
-  Nonce nonce_{};  // of the local hello
+  Nonce nonce_{};                      // of the local hello
   std::vector<std::byte> transcript_;  // the messages of both ends, the dialer's first
   std::unique_ptr<TlsSession> tls_;
   std::unique_ptr<Channel::Records> records_;

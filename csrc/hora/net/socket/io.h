@@ -1,8 +1,8 @@
 // Sending, receiving and waiting on non-blocking stream sockets.
 #pragma once
 
-#include <sys/uio.h>
 #include <sys/socket.h>
+#include <sys/uio.h>
 
 #include <cstddef>
 #include <span>
@@ -45,8 +45,8 @@ Status WithPeerName(const std::string& peer, const Status& cause);
 // Makes the close of a socket reset its connection, and discard the unsent bytes.
 void ResetOnClose(int fd);
 
-// Returns a non-blocking socket on which `attach`, which is bind or connect, has succeeded for the
-// abstract name. Otherwise sets errno.
+// Returns a non-blocking Unix socket on which `attach`, which is bind or connect, has succeeded for
+// the abstract name. Otherwise sets errno.
 UniqueFd OpenAbstractSocket(const std::string& name,
                             int (*attach)(int, const sockaddr*, socklen_t));
 

@@ -9,8 +9,8 @@
 #include <cerrno>
 #include <cstring>
 #include <ctime>
-#include <utility>
 #include <thread>
+#include <utility>
 
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
