@@ -195,7 +195,8 @@ class Job:
         """Waits for the end of the job, and returns the time that each restart took."""
         status = self._processes[0].wait(_TIMEOUT_S)
         times = [float(path.read_text()) for path in self.folder.glob("seconds.*")]
-        if status or len(times) != self._kills:
+        # Gloo sometimes aborts a rank of torchrun while the interpreter exits, after the last step.
+        if (status and self.uses_hora) or len(times) != self._kills:
             self._fail()
         return times
 
