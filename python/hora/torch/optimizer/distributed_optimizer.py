@@ -103,8 +103,8 @@ class DistributedOptimizer(WrappedOptimizer):
             gradients. ``GradScaler``, closures, groups and Adasum are rejected, and clipping has no
             effect. An exception in the backward pass leaves the parameters partly updated.
         overlap: True reduces gradients on a background thread during the backward pass; False
-            reduces them in ``step`` or ``synchronize``. The default is True for CUDA parameters and
-            on hosts with more cores than ranks and their threads. May differ between ranks.
+            reduces them in ``step`` or ``synchronize``. The default is True between hosts, for CUDA
+            parameters, and on a host with an idle core. May differ between ranks.
         algorithm: The ``Strategy`` that synchronizes the ranks, such as ``ShardedUpdate()``,
             ``LocalSGD(...)`` or a user-defined one. The default is ``AllReduce()``.
         pruned: A model that is or will be pruned with ``torch.nn.utils.prune``. Gradients of pruned

@@ -649,8 +649,8 @@ class SendPolicy:
     def should_overlap(self, weight: float | None) -> bool:
         """Returns whether the hooks submit gradients during the backward pass.
 
-        A background thread then reduces them. If all cores are busy, that thread would compete with
-        the backward pass for cores and caches, so submitting all gradients in step() is cheaper.
+        A background thread then reduces them. On one host whose cores are all busy, that thread
+        would compete with the backward pass, so submitting all gradients in step() is cheaper.
         """
         if weight is not None and self._needs_normalization():
             return False  # a hook must not wait for the other ranks' weights
@@ -658,6 +658,10 @@ class SendPolicy:
             return bool(self.overlaps)
         if any(state.parameter.is_cuda for state in self._states):
             return True  # the backward pass leaves the CPU cores idle
+        topology, members = _core.topology(), _core.process_sets().get(self.op_options.process_set)
+        first = topology.rank - topology.local_rank  # the ranks of a host are consecutive
+        if not all(first <= rank < first + topology.local_size for rank in members or ()):
+            return True
         ranks = _core.ranks_sharing_cores()
         return len(os.sched_getaffinity(0)) > ranks * torch.get_num_threads()
 
