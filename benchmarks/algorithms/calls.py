@@ -57,7 +57,8 @@ def bytes_sent_by(call: Call, *interfaces: str) -> int:
 def training_step(variant: str) -> Call:
     """Returns a step of an MLP with 2.1 million parameters. "DDP" variants run on Gloo."""
     sizes, inputs = [512, 1024, 1024, 512], torch.randn(32, 512)
-    model = nn.Sequential(*(nn.Sequential(nn.Linear(*pair), nn.ReLU()) for pair in pairwise(sizes)))
+    # With ReLU, the gradients of inactive units would be zeros, which the transport omits.
+    model = nn.Sequential(*(nn.Sequential(nn.Linear(*pair), nn.Tanh()) for pair in pairwise(sizes)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     if variant in CODECS:
         optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **CODECS[variant])
@@ -87,7 +88,7 @@ def compressed_allreduce(codec: str, nbytes: int) -> Call:
 
 def optimizer_of(algorithm: Any, *sizes: int) -> torch.optim.Optimizer:
     """Returns an optimizer whose parameters have gradients, so that a step needs no model."""
-    weights = [nn.Parameter(torch.zeros(size)) for size in sizes]
+    weights = [nn.Parameter(-torch.ones(size)) for size in sizes]  # steps lead away from zero
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(weights, lr=0.01), algorithm=algorithm)
     for weight in weights:
         weight.grad = torch.ones_like(weight)

@@ -1,6 +1,8 @@
 """The collective calls that are timed. Each factory runs on a rank and checks the call's result.
 
 ``nbytes`` is the size of a rank's input or output, whichever is larger, as in nccl-tests.
+The transport omits zeros, so all inputs are positive. Repeated sums in place become infinite, which
+takes no more time.
 """
 
 from __future__ import annotations
@@ -43,7 +45,6 @@ def checked(op: str, call: Call, source: torch.Tensor, output: torch.Tensor) -> 
     source.copy_(input_of(worker.rank, source.numel()))
     result = call()
     check(op, source, result if isinstance(result, torch.Tensor) else output)
-    source.zero_()  # repeated sums of other values would overflow
     return call
 
 

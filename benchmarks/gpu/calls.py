@@ -116,5 +116,4 @@ def staged_allreduce(library: str, nbytes: int) -> Call:
     call()
     if not tensor.eq(hvd.size() * (hvd.size() + 1) // 2).all():
         raise AssertionError(f"allreduce of {nbytes} bytes returned a wrong result")
-    tensor.zero_()  # repeated sums of other values would overflow
-    return call
+    return call  # repeated sums become infinite; zeros would be omitted by the transport

@@ -45,7 +45,7 @@ def allreduce(tensor: torch.Tensor, group: dist.ProcessGroup | None = None) -> N
 
 def loop(late: list[int], late_s: float = LATE_S, steps: int = STEPS, numel: int = 1) -> None:
     """Runs steps of two calls, before the first of which the ``late`` ranks pause."""
-    tensor, loss = torch.zeros(numel), torch.zeros(2)
+    tensor, loss = torch.ones(numel), torch.zeros(2)  # the transport would omit large zeros
     for _ in range(steps):
         if rank() in late:
             time.sleep(late_s)

@@ -77,10 +77,10 @@ def exchange_in_ring(ranks: list[int]) -> None:
     to, source = ranks[(index + 1) % len(ranks)], ranks[index - 1]
     for count in (1, 1_000_000):
         received = torch.zeros(count)
-        work = dist.isend(torch.full((count,), float(dist.get_rank())), to, tag=1)
+        work = dist.isend(torch.full((count,), dist.get_rank() + 1.0), to, tag=1)
         dist.recv(received, source, tag=1)
         work.wait()
-        assert received.unique().tolist() == [source]
+        assert received.unique().tolist() == [source + 1]
 
 
 def end_with_exception() -> None:

@@ -30,9 +30,9 @@ def initialize(api):
 
 def allreduce(count=1):
     if _state["is_horovod"]:
-        hvd.allreduce_(torch.zeros(count), name=f"zeros.{count}")
+        hvd.allreduce_(torch.ones(count), name=f"ones.{count}")
     else:
-        dist.all_reduce(torch.zeros(count))
+        dist.all_reduce(torch.ones(count))
 
 
 def allreduce_repeatedly(steps, count):

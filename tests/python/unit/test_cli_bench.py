@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from unittest import mock
 
 import pytest
 from hora.cli import bench
@@ -12,6 +13,7 @@ from hora.cli.main import main
 torch = pytest.importorskip("torch")
 
 from hora.cli.bench.collectives import Collective, bus_factor  # noqa: E402
+from hora.cli.bench.worker import BenchCase  # noqa: E402
 
 
 @pytest.mark.parametrize(
@@ -67,6 +69,27 @@ def test_wrong_elements_are_counted():
     assert collective.count_wrong(result, 0, 2) == 0
     result[1] = 0
     assert collective.count_wrong(result, 0, 2) == 1
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.int8, torch.int64], ids=str)
+@pytest.mark.parametrize("reduction", ["sum", "product"])
+@pytest.mark.parametrize("in_place", [False, True])
+def test_timed_calls_send_no_zeros(monkeypatch, dtype, reduction, in_place):
+    monkeypatch.setattr("hora.cli.bench.worker.hvd", mock.Mock(rank=lambda: 0, size=lambda: 2))
+    inputs = []
+
+    def prepare(collective, source, target, in_place):
+        def allreduce_of_two_equal_ranks():
+            inputs.append(x := (target if in_place else source).clone())
+            target.copy_(x + x if reduction == "sum" else x * x)
+
+        return allreduce_of_two_equal_ranks
+
+    library = mock.Mock(call=prepare, empty=lambda count, dtype: torch.empty(count, dtype=dtype))
+    case = BenchCase(library, Collective("allreduce", 14, dtype, reduction), in_place)
+    case.check()
+    case.run(100, keep=True)
+    assert len(inputs) == 101 and torch.stack(inputs).all()
 
 
 def test_bus_bandwidth_is_that_of_nccl_tests():

@@ -12,6 +12,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
+from benchmarks.algorithms import calls
 from benchmarks.cluster import network
 from benchmarks.cluster.ranks import JobError
 from benchmarks.goals import (
@@ -200,6 +201,32 @@ def test_allreduce_that_does_nothing_fails_its_check(monkeypatch):
     tensor = torch.zeros(4)
     with pytest.raises(AssertionError, match="allreduce of 16 bytes returned a wrong result"):
         collectives.checked("allreduce", lambda: None, tensor, tensor)
+
+
+@pytest.mark.parametrize("op", ["allreduce", "broadcast", "allgather", "reducescatter", "alltoall"])
+def test_timed_collectives_send_no_zeros(monkeypatch, op):
+    monkeypatch.setattr(worker, "size", 2)
+    monkeypatch.setattr(collectives, "check", lambda *_: None)
+    (source, output), inputs = collectives.buffers(op, 256), []
+
+    def call():
+        inputs.append(source.clone())
+        output.add_(output)
+
+    timed = collectives.checked(op, call, source, output)
+    for _ in range(200):
+        timed()
+    assert torch.stack(inputs).all()
+
+
+def test_gradients_of_the_codec_benchmark_have_no_rows_of_zeros(monkeypatch):
+    optimizers = []
+    monkeypatch.setattr(
+        calls.hvd, "DistributedOptimizer", lambda x, *_, **__: optimizers.append(x) or x
+    )
+    torch.manual_seed(0)
+    calls.training_step("uncompressed")()
+    assert all(each.grad.any(-1).all() for each in optimizers[0].param_groups[0]["params"])
 
 
 def test_step_that_does_not_average_gradients_fails_its_check():

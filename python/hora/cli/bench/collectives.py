@@ -46,6 +46,11 @@ class Collective:
         return self.op in ("allreduce", "reducescatter")
 
     @property
+    def sums_integers(self) -> bool:
+        """Whether the collective is a sum of integers."""
+        return self.reduces and self.reduction == "sum" and not self.dtype.is_floating_point
+
+    @property
     def can_be_in_place(self) -> bool:
         """Whether input and output may be the same tensor."""
         return self.op in _IN_PLACE_OPS

@@ -45,20 +45,26 @@ class BenchCase:
         result = self._call() if self._call else None
         output = self._target if result is None else result
         self.wrong = self._collective.count_wrong(output, hvd.rank(), hvd.size())
-        self._source.zero_()
-        if self._in_place:
-            self._target.zero_()
+        # The transport omits zeros. Ones stay ones, or become infinite in repeated sums of floats.
+        self._source.fill_(1)
+        self._target.fill_(1)
 
     def run(self, iterations: int, keep: bool) -> None:
         """Times back-to-back calls after a barrier, and records the mean if ``keep`` is true."""
         call = self._call or (lambda: None)
+        # Repeated sums of integers wrap around to zero, so each starts from ones again.
+        refills = self._in_place and self._collective.sums_integers
+        spent_s = 0.0
         self._library.barrier()
-        begin = time.perf_counter()
-        for _ in range(iterations):
-            call()
-        spent = (time.perf_counter() - begin) * 1e6 / max(1, iterations)
+        for calls in [1] * iterations if refills else [iterations]:
+            if refills:
+                self._target.fill_(1)
+            begin = time.perf_counter()
+            for _ in range(calls):
+                call()
+            spent_s += time.perf_counter() - begin
         if keep:
-            self.times_us.append(spent)
+            self.times_us.append(spent_s * 1e6 / max(1, iterations))
 
     def metrics(self) -> dict[str, float]:
         """Returns the median of the slowest rank's times, the bandwidths and the error count."""
