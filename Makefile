@@ -235,7 +235,7 @@ wheels-arm: $(RUN_SETUP) ## Build aarch64 wheels and test them under qemu (insta
 release: $(RUN_SETUP) ## Build, check and test the source archive and the wheels, in dist/VERSION; uploads nothing
 	HORA_CUDA=$(HORA_CUDA) tools/make_release.sh "$(VENV)" "$(TORCH)" $(PYTHONS)
 
-bench: $(INSTALL) ## Measure and publish the performance goals (45 minutes); GOALS="C1 H3" selects some
+bench: $(INSTALL) ## Measure and publish the performance goals (an hour); GOALS="C1 H3" selects some
 	$(BIN)/python -m benchmarks.goals --publish --reference-python="$(REFERENCE_PYTHON)" $(GOALS)
 
 bench-codecs: $(INSTALL) ## Measure codecs between two hosts on a slow network link (needs root)

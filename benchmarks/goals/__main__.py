@@ -28,6 +28,7 @@ from benchmarks.goals import (
     recovery_goals,
     report,
     results,
+    scaling_goals,
 )
 from benchmarks.goals.measure import Bench
 
@@ -39,7 +40,9 @@ def goals_of(*modules: ModuleType) -> dict[str, Callable[[Bench], None]]:
 
 # Each suite publishes its figures to results/SUITE.json.
 SUITES = {
-    "comparisons": goals_of(network_goals, cluster_goals, host_goals, recovery_goals),
+    "comparisons": goals_of(
+        scaling_goals, network_goals, cluster_goals, host_goals, recovery_goals
+    ),
     "algorithms": goals_of(algorithm_goals),
     "gpu": goals_of(gpu_goals),
 }
@@ -66,7 +69,7 @@ def parse_arguments() -> argparse.Namespace:
         "--reference-python",
         metavar="PYTHON",
         default="",
-        help="an interpreter with the version of hora that H5 compares with (default: build it)",
+        help="an interpreter with the earlier hora that H5 and T5 compare with (default: build it)",
     )
     args = parser.parse_args()
     args.goals = [name for each in args.goals for name in SUITES.get(each, [each])]

@@ -14,9 +14,9 @@ from dataclasses import replace
 
 from benchmarks.cluster.network import Network
 from benchmarks.cluster.ranks import Ranks, fork_ranks
-from benchmarks.goals import cluster_calls
+from benchmarks.goals import cluster_calls, peers
 from benchmarks.goals.cluster_calls import ARRAY_CALLS, COMPARED_CALLS, INIT, NEW_GROUP
-from benchmarks.goals.collectives import dist_collective, new_group_seconds
+from benchmarks.goals.collectives import dist_collective, hvd_collective, new_group_seconds
 from benchmarks.goals.jobs import QUIET, JobSpec, Link, require_hosts
 from benchmarks.goals.measure import Bench, Variant
 from benchmarks.goals.results import MIB, TRIPS, format_size
@@ -159,7 +159,7 @@ def c7(bench: Bench) -> None:
 def compare_on_link(
     bench: Bench, label: str, nbytes: int, link: Link, *, has_tls: bool = False
 ) -> dict[str, float]:
-    """Records an allreduce between two hosts, and returns the times of hora and Gloo."""
+    """Records an allreduce between two hosts, and returns the time of each library."""
     job, size = JobSpec(link=link), bench.size(nbytes)
     own_job = job if has_tls else replace(job, variables=REPLACE_GLOO)
     gloo_args = ("gloo", "all_reduce", size)
@@ -169,6 +169,11 @@ def compare_on_link(
     ]
     if link == Link():  # the threads of Gloo can be faster if they may use the other host's cores
         variants += [Variant("Gloo", dist_collective, gloo_args, replace(job, shares_cores=True))]
+    if not bench.is_quick:
+        with bench.part():
+            peers.install_horovod()
+            horovod_job = replace(job, is_horovod=True)
+            variants += [Variant("Horovod", hvd_collective, ("allreduce", size), horovod_job)]
     times = bench.times(variants, seconds=4)
     bench.record("two-hosts", f"{format_size(nbytes)}, {label}", times)
     return times

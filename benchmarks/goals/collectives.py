@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import time
 
-import hora.torch as hvd
 import torch
 import torch.distributed as dist
 
@@ -59,15 +58,21 @@ def buffers(op: str, nbytes: int) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def hvd_collective(op: str, nbytes: int) -> Call:
+    """Returns a blocking call of hora or Horovod, whichever the rank has initialized."""
     source, output = buffers(op, nbytes)
-    call = {
+    return checked(op, hvd_call(op, source), source, output)
+
+
+def hvd_call(op: str, source: torch.Tensor) -> Call:
+    """Returns a call of Horovod's API, which returns its result. The root is rank 0."""
+    hvd = worker.hvd
+    return {
         "allreduce": lambda: hvd.allreduce_(source, op=hvd.Sum),
         "allgather": lambda: hvd.allgather(source),
         "broadcast": lambda: hvd.broadcast_(source, 0),
         "reducescatter": lambda: hvd.reducescatter(source, op=hvd.Sum),
         "alltoall": lambda: hvd.alltoall(source),
     }[op]
-    return checked(op, call, source, output)
 
 
 def deepspeed_allreduce(nbytes: int) -> Call:
@@ -128,7 +133,7 @@ def _checked_barrier(barrier: Call) -> Call:
     time.sleep(0.01 * worker.rank)
     entered = time.monotonic_ns()
     barrier()
-    if time.monotonic_ns() < hvd.allreduce(torch.tensor(entered), op=hvd.Max).item():
+    if time.monotonic_ns() < worker.hvd.allreduce(torch.tensor(entered), op=worker.hvd.Max).item():
         raise AssertionError("barrier returned before all ranks had entered it")
     return barrier
 

@@ -2,34 +2,22 @@
 
     fine_tune.py MODEL RESULT_FILE STEPS [TARGET_LOSS]
 
-The model learns from which package of Python's standard library a line of documentation comes.
 Training ends after STEPS, or once the validation loss has reached TARGET_LOSS. Rank 0 writes the
 steps, the seconds and the loss at that point to RESULT_FILE.
 """
 
-import ast
 import json
-import random
 import sys
-import sysconfig
 import tempfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import transformers
 
-PACKAGES = ("asyncio", "email", "logging", "unittest")
+from benchmarks.goals.sentences import PACKAGES, labeled_sentences
+
 VALIDATION_EXAMPLES = 256
-
-
-def documentation_lines(package: str) -> Iterator[str]:
-    for path in sorted((Path(sysconfig.get_path("stdlib")) / package).glob("*.py")):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-            if isinstance(node, (ast.ClassDef, ast.FunctionDef)):
-                lines = (ast.get_docstring(node) or "").splitlines()
-                yield from (line.strip() for line in lines if len(line.split()) >= 6)
 
 
 class StopAtLoss(transformers.TrainerCallback):
@@ -54,10 +42,8 @@ def main(model_name: str, result_file: str, steps: str, target: str = "0") -> No
     tokenizer = transformers.AutoTokenizer.from_pretrained(model_name)
     examples = [
         {**tokenizer(line, truncation=True, padding="max_length", max_length=20), "label": label}
-        for label, package in enumerate(PACKAGES)
-        for line in documentation_lines(package)
+        for line, label in labeled_sentences()
     ]
-    random.Random(0).shuffle(examples)
     model = transformers.AutoModelForSequenceClassification.from_pretrained(
         model_name, num_labels=len(PACKAGES)
     )

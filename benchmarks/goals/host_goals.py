@@ -23,6 +23,7 @@ from benchmarks.goals.training_steps import hvd_step, torch_step
 REFERENCE = "earlier hora"
 MAX_SLOWDOWN = 1.1
 ALONE = JobSpec(ranks=(1,))  # horarun gives a single rank a thread for each core
+HOROVOD = JobSpec(is_horovod=True)
 
 
 def h1(bench: Bench) -> None:
@@ -73,24 +74,35 @@ def h3(bench: Bench) -> None:
 
 
 def h5(bench: Bench) -> None:
-    """The other published figures against an earlier version of hora."""
-    python = ""
-    with bench.part():
-        python = bench.reference_python or peers.build_reference()
-    for measure in (idle_rank, one_host_collectives, training_step_times, generation):
+    """Collectives, an idle rank and generation against an earlier version of hora."""
+    python = reference_python(bench)
+    for measure in (idle_rank, one_host_collectives, generation):
         with bench.part():
             measure(bench, python)
 
 
+def reference_python(bench: Bench) -> str:
+    """Returns an interpreter with the earlier version of hora, or "" if it cannot be built."""
+    with bench.part():
+        return bench.reference_python or peers.build_reference()
+    return ""
+
+
 def compare(
-    bench: Bench, python: str, case: str, variants: Sequence[Variant], seconds: float
+    bench: Bench,
+    python: str,
+    case: str,
+    variants: Sequence[Variant],
+    seconds: float,
+    *,
+    limit: float = MAX_SLOWDOWN,
 ) -> dict[str, float]:
     """Returns the times of the variants, and checks the first against itself under ``python``."""
     hora, *others = variants
     earlier = replace(hora, name=REFERENCE, job=replace(hora.job, python=python))
     times = bench.times([hora, earlier, *others] if python else variants, seconds)
     if python:
-        bench.at_most(f"{case}, new over old", times["hora"] / times.pop(REFERENCE), MAX_SLOWDOWN)
+        bench.at_most(f"{case}, new over old", times["hora"] / times.pop(REFERENCE), limit)
     return times
 
 
@@ -107,13 +119,15 @@ def idle_rank(bench: Bench, python: str) -> None:
 
 
 def one_host_collectives(bench: Bench, python: str) -> None:
-    mpi_jobs, has_deepspeed = [], False
+    mpi_jobs, has_deepspeed, has_horovod = [], False, False
     for name in peers.MPI:
         with bench.part():
             peers.mpiexec(name)
             mpi_jobs.append(JobSpec(mpi=name))
     with bench.part():
         has_deepspeed = bool(peers.build_deepspeed())
+    with bench.part():
+        has_horovod = bool(peers.install_horovod())
     for op, function in {
         "allreduce": "all_reduce",
         "allgather": "all_gather_single",
@@ -126,6 +140,8 @@ def one_host_collectives(bench: Bench, python: str) -> None:
             variants = [Variant("hora", hvd_collective, (op, size))]
             variants += [Variant("Gloo", dist_collective, ("gloo", function, size))]
             variants += [Variant("MPI", mpi_collective, (op, size), job) for job in mpi_jobs]
+            if has_horovod:
+                variants += [Variant("Horovod", hvd_collective, (op, size), HOROVOD)]
             if op == "allreduce" and has_deepspeed:
                 variants += [Variant("DeepSpeed", deepspeed_allreduce, (size,))]
             seconds = 3 if nbytes <= MIB else 6
@@ -133,7 +149,7 @@ def one_host_collectives(bench: Bench, python: str) -> None:
             bench.record("one-host", case, compare(bench, reference, case, variants, seconds))
 
 
-def training_step_times(bench: Bench, python: str) -> None:
+def training_step_times(bench: Bench, python: str, limit: float) -> None:
     for wrapper, workload, seconds in (
         ("`DistributedOptimizer`", models.DIGITS, 4),
         ("DDP", models.DIGITS, 4),
@@ -149,7 +165,8 @@ def training_step_times(bench: Bench, python: str) -> None:
             hora = Variant("hora", hvd_step, (workload, False))
             gloo = Variant("Gloo", torch_step, (workload, "DDP", "gloo"))
         alone = Variant(ONE_PROCESS, training_steps.one_process_step, (workload,), ALONE)
-        bench.record("steps", case, compare(bench, python, case, [hora, gloo, alone], seconds))
+        times = compare(bench, python, case, [hora, gloo, alone], seconds, limit=limit)
+        bench.record("steps", case, times)
 
 
 def generation(bench: Bench, python: str) -> None:

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import shlex
+import signal
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
+from typing import Any
 
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import TIMEOUT_S, JobError, Ranks, fork_ranks
@@ -23,6 +26,22 @@ from benchmarks.goals.results import ROOT
 SERVER_PORT = 29_750
 QUIET = {"HORA_LOG_LEVEL": "error"}  # every job on emulated hosts would describe its start
 WORKER = ("-c", "from benchmarks.goals.worker import main; main()")
+# Takes the place of ssh. Launchers put options before and after the host.
+_SSH = """#!/bin/sh
+host=
+while :; do
+  case $1 in
+    -[iop]) shift 2;;
+    -*) shift;;
+    *) [ -n "$host" ] && break; host=${{1:?}}; shift;;
+  esac
+done
+case $host in
+{cases}
+esac
+echo "ssh: $host is not an emulated host" >&2
+exit 255
+"""
 
 
 @dataclass(frozen=True)
@@ -44,8 +63,38 @@ class JobSpec:
     servers: int = 0  # parameter servers; with a link, see _start_servers
     shares_cores: bool = False  # whether each of those hosts may use all cores
     mpi: str = ""  # the MPI implementation that the ranks use in place of hora
-    python: str = ""  # the interpreter, if not this one
+    is_horovod: bool = False  # whether the ranks use the real Horovod in place of hora
+    python: str = ""  # the interpreter, if not this one; with a link, horarun then starts the ranks
     packages: tuple[str, ...] = ()  # the peers that the ranks import
+
+
+class SuspendedRanks(Ranks):
+    """Ranks that are stopped between calls.
+
+    Horovod's background thread exchanges messages every millisecond, also while it has no work.
+    That would take cores and bandwidth from the library that is being measured.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._pids: list[int] = []
+
+    def call_on(self, ranks: Iterable[int], function: Callable[..., Any], *args: Any) -> list[Any]:
+        self._pids = self._pids or super().call_on(range(len(self.connections)), os.getpid)
+        self._signal(signal.SIGCONT)
+        results = super().call_on(ranks, function, *args)
+        self._signal(signal.SIGSTOP)
+        return results
+
+    def disconnect(self) -> None:
+        self._signal(signal.SIGCONT)
+        self._pids = []
+        super().disconnect()
+
+    def _signal(self, number: int) -> None:
+        for pid in self._pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
 
 
 def require_hosts() -> None:
@@ -64,21 +113,29 @@ class JobPool(ExitStack):
     def get(self, spec: JobSpec) -> Ranks:
         """Returns a running job. Raises ``JobError`` or ``peers.UnavailableError``."""
         if spec not in self._jobs or not self._jobs[spec].connections:
-            job = self._fork(spec) if spec.link else self._start(spec)
-            job.call(worker.init, "mpi" if spec.mpi else "hora")
+            job = self._start_on_hosts(spec) if spec.link else self._start(spec)
+            job.call(worker.init, "mpi" if spec.mpi else "horovod" if spec.is_horovod else "hora")
             self._jobs[spec] = job
         return self._jobs[spec]
 
     def _start(self, spec: JobSpec) -> Ranks:
-        return self.enter_context(_launch(_command(spec), sum(spec.ranks)))
+        ranks = SuspendedRanks() if spec.is_horovod else Ranks()
+        return self.enter_context(_launch(_command(spec), sum(spec.ranks), ranks))
 
-    def _fork(self, spec: JobSpec) -> Ranks:
+    def _start_on_hosts(self, spec: JobSpec) -> Ranks:
         require_hosts()
         link = spec.link
         network = Network(2, interfaces=link.interfaces, delay_ms=link.delay_ms)
         self.enter_context(network)
         if link.mbit:
             self.enter_context(network.limited(link.mbit))
+        if spec.is_horovod:
+            return self.enter_context(launch_horovod(network, divides_cores=not spec.shares_cores))
+        if spec.python:
+            on_h1 = self.enter_context(login_shell(network, divides_cores=not spec.shares_cores))
+            hosts = "--hosts=h1:{},h2:{}".format(*spec.ranks)
+            command = [*on_h1, *_command(spec, hosts, "--log-level=error")]
+            return self.enter_context(_launch(command, sum(spec.ranks), Ranks()))
         variables = {"GLOO_SOCKET_IFNAME": ",".join(network.interfaces)}
         variables |= QUIET | dict(spec.variables)
         if spec.servers:
@@ -105,41 +162,77 @@ class JobPool(ExitStack):
         return variables | {"HORA_SERVERS": ",".join(addresses)}
 
 
-def _command(spec: JobSpec) -> list[str]:
+def _command(spec: JobSpec, *horarun_options: str) -> list[str]:
     python = spec.python or sys.executable
+    if spec.is_horovod:
+        return _horovod_command("-n", str(sum(spec.ranks)))
     if spec.mpi:
         return [*peers.mpiexec(spec.mpi), "-n", str(sum(spec.ranks)), python, *WORKER]
     variables = [f"PYTHONPATH={peers.python_path(*spec.packages)}", "GLOO_SOCKET_IFNAME=lo"]
     variables += map("=".join, spec.variables)
     horarun = [python, "-m", "hora.launch", "--no-prefix", f"-np={sum(spec.ranks)}"]
     horarun += [f"--servers={spec.servers}"] if spec.servers else []
-    return ["env", *variables, *horarun, python, *WORKER]
+    return ["env", *variables, *horarun, *horarun_options, python, *WORKER]
+
+
+def _horovod_command(*mpiexec_options: str) -> list[str]:
+    prefix = peers.install_horovod()
+    variables = [f"PYTHONPATH={ROOT}", "OMP_NUM_THREADS=1", peers.HOROVOD_WARNINGS]
+    mpiexec = [f"{prefix}/bin/mpiexec", *mpiexec_options]
+    return ["env", *variables, *mpiexec, f"{prefix}/bin/python", *WORKER]
+
+
+@contextmanager
+def login_shell(
+    network: Network, prefix: Path | None = None, *, divides_cores: bool = False
+) -> Iterator[list[str]]:
+    """Yields the start of a command that runs a launcher on h1. Variables may follow it.
+
+    The launcher finds the programs of ``prefix``, and an ``ssh`` that enters the hosts directly.
+    """
+
+    def enter(host: str, *argv: str) -> list[str]:
+        cores = network.cores(host) if divides_cores else os.sched_getaffinity(0)
+        return network.command(host, "taskset", "-c", ",".join(map(str, cores)), *argv)
+
+    cases = (f'{x}) exec {shlex.join(enter(x, "sh", "-c"))} "$*";;' for x in network.names)
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "ssh").write_text(_SSH.format(cases="\n".join(cases)))
+        Path(folder, "ssh").chmod(0o700)
+        path = [folder, *([f"{prefix}/bin"] if prefix else []), os.environ["PATH"]]
+        variables = [f"PATH={os.pathsep.join(path)}", f"HYDRA_LAUNCHER_EXEC={folder}/ssh"]
+        yield enter("h1", "env", *variables, "HYDRA_LAUNCHER=ssh")
+
+
+@contextmanager
+def launch_horovod(network: Network, *, divides_cores: bool = False) -> Iterator[Ranks]:
+    """Yields one rank on each host, which has the interpreter of the real Horovod."""
+    size = len(network.names)
+    command = _horovod_command("-hosts", ",".join(network.names), "-n", str(size))
+    with (
+        login_shell(network, divides_cores=divides_cores) as on_h1,
+        _launch([*on_h1, *peers.horovod_variables(), *command], size, SuspendedRanks()) as ranks,
+    ):
+        yield ranks
 
 
 @contextmanager
 def launch_mpi(network: Network, name: str) -> Iterator[Ranks]:
     """Yields one rank on each host, which uses the library ``name`` of ``peers.NETWORK_MPI``."""
     prefix, hosts = peers.install_network_mpi(), network.names
-    variables = [*peers.NETWORK_MPI[name], f"LD_PRELOAD={prefix}/lib/sleeping_poll.so"]
+    variables = [*peers.NETWORK_MPI[name], f"LD_PRELOAD={prefix / peers.SLEEPING_POLL}"]
     variables += [f"LD_LIBRARY_PATH={prefix}/lib", f"PYTHONPATH={peers.python_path('mpi4py')}"]
-    with tempfile.TemporaryDirectory() as folder:
-        shell = Path(folder, "shell")  # takes the place of ssh
-        enter = (shlex.join(network.command(host, "sh", "-c")) for host in hosts)
-        cases = "".join(f'{x}) shift; exec {y} "$*";;\n' for x, y in zip(hosts, enter, strict=True))
-        shell.write_text(f'#!/bin/sh\ncase "$1" in\n{cases}esac\n')
-        shell.chmod(0o700)
-        mpiexec = [f"{prefix}/bin/mpiexec", "--allow-run-as-root", "--bind-to", "none"]
-        mpiexec += ["--prtemca", "plm_ssh_agent", str(shell), "--host", ",".join(hosts)]
-        mpiexec += ["--prtemca", "plm_ssh_no_tree_spawn", "1", "-n", str(len(hosts))]
-        command = network.command("h1", *mpiexec, "env", *variables, sys.executable, *WORKER)
-        with _launch(command, len(hosts)) as ranks:
-            yield ranks
+    mpiexec = [f"{prefix}/bin/mpiexec", "--allow-run-as-root", "--bind-to", "none"]
+    mpiexec += ["--prtemca", "plm_ssh_no_tree_spawn", "1"]
+    mpiexec += ["--host", ",".join(hosts), "-n", str(len(hosts))]
+    command = [*mpiexec, "env", *variables, sys.executable, *WORKER]
+    with login_shell(network) as on_h1, _launch([*on_h1, *command], len(hosts), Ranks()) as ranks:
+        yield ranks
 
 
 @contextmanager
-def _launch(command: list[str], size: int) -> Iterator[Ranks]:
-    """Yields the ranks of a launcher, which writes to this process's standard error."""
-    ranks = Ranks()
+def _launch(command: list[str], size: int, ranks: Ranks) -> Iterator[Ranks]:
+    """Connects ``ranks`` to those of a launcher, which writes to this process's standard error."""
     with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:
         listener.bind(f"{folder}/driver")
         listener.listen()

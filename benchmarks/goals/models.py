@@ -10,6 +10,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from benchmarks.gpu.resnet import convolution
+
 
 class Block(nn.Module):
     """A pre-norm transformer block: attention and a feed-forward network, each with a residual."""
@@ -52,6 +54,22 @@ class SmallGPT(nn.Module):
         return self.lm_head(self.norm(self.blocks(self.bytes(text) + self.position_embedding)))
 
 
+class BasicBlock(nn.Module):
+    """Two 3×3 convolutions with a residual connection."""
+
+    def __init__(self, channels: int, width: int) -> None:
+        super().__init__()
+        stride = width // channels
+        self.first, self.second = (
+            convolution(channels, width, 3, stride),
+            convolution(width, width, 3),
+        )
+        self.shortcut = convolution(channels, width, 1, stride) if stride > 1 else nn.Identity()
+
+    def forward(self, images: torch.Tensor) -> torch.Tensor:
+        return (self.second(self.first(images).relu()) + self.shortcut(images)).relu()
+
+
 Batch = tuple[torch.Tensor, torch.Tensor]  # inputs and targets
 
 
@@ -84,6 +102,24 @@ def wide_mlp(width: int = 768) -> nn.Module:
     return nn.Sequential(*(x for _ in range(12) for x in (nn.Linear(width, width), nn.ReLU())))
 
 
+def resnet18() -> nn.Module:
+    """Returns the classifier of 1,000 classes: 11.7 million parameters in 62 tensors."""
+    widths = [64, 64, 64, 128, 128, 256, 256, 512, 512]
+    return nn.Sequential(
+        convolution(3, 64, 7, 2),
+        nn.ReLU(),
+        nn.MaxPool2d(3, 2, padding=1),
+        *map(BasicBlock, widths, widths[1:]),
+        nn.AdaptiveAvgPool2d(1),
+        nn.Flatten(),
+        nn.Linear(512, 1000),
+    )
+
+
+def image_batch() -> Batch:
+    return torch.randn(16, 3, 96, 96), torch.randint(1000, (16,))
+
+
 def digits_batch() -> Batch:
     return torch.rand(32, 64), torch.randint(10, (32,))
 
@@ -105,6 +141,7 @@ SGD = partial(torch.optim.SGD, lr=1e-3, momentum=0.9)
 ADAMW = partial(torch.optim.AdamW, lr=1e-4)
 
 DIGITS = Workload("digits MLP", small_mlp, digits_batch, functional.nll_loss, SGD)
+RESNET18 = Workload("ResNet-18", resnet18, image_batch, functional.cross_entropy, SGD)
 GPT = Workload("small GPT", partial(SmallGPT, 4, 128, 4, 64), text_batch, next_byte_loss, ADAMW)
 WIDE = Workload("28 MB MLP", wide_mlp, partial(vector_batch, 64), functional.mse_loss, SGD)
 WIDE_ADAMW = replace(

@@ -1,4 +1,4 @@
-"""The collectives that hora, Gloo, Open MPI and UCC run on the networks. They run on the ranks.
+"""The collectives that hora and its peers run on the networks. The functions run on the ranks.
 
 This module does not import PyTorch, which would take long on the ranks of MPI.
 """
@@ -6,7 +6,6 @@ This module does not import PyTorch, which would take long on the ranks of MPI.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from functools import partial
 
 import numpy as np
@@ -30,6 +29,14 @@ def _torch_call(op: str, source: np.ndarray, output: np.ndarray) -> Call:
     return dist_call(function, torch.from_numpy(source), torch.from_numpy(output), None)
 
 
+def _horovod_call(op: str, source: np.ndarray, _: np.ndarray) -> Call:
+    import torch
+
+    from benchmarks.goals.collectives import hvd_call
+
+    return hvd_call(op, torch.from_numpy(source))
+
+
 def _mpi_call(op: str, source: np.ndarray, output: np.ndarray) -> Call:
     from mpi4py.MPI import COMM_WORLD, IN_PLACE
 
@@ -51,13 +58,19 @@ def prepare(is_mpi: bool, op: str, nbytes: int) -> None:
     total = size * (size + 1) // 2
     expected = {"allgather": np.arange(1, size + 1).repeat(part), "broadcast": 1}.get(op, total)
 
+    make_call = _mpi_call if is_mpi else _horovod_call if worker.hvd else _torch_call
+    call, returned = make_call(op, source, output), [None]
+
+    def run() -> None:
+        returned[0] = call()
+
     def check() -> None:
-        if not (output == expected).all():
+        result = output if returned[0] is None else returned[0].numpy()
+        if not (result == expected).all():
             raise AssertionError(f"{op} of {nbytes} bytes returned a wrong result")
 
-    make_call: Callable[..., Call] = _mpi_call if is_mpi else _torch_call
     fill = partial(source.fill, worker.rank + 1)
-    _steps[:] = fill, make_call(op, source, output), check, worker.barrier if is_mpi else int
+    _steps[:] = fill, run, check, worker.barrier if is_mpi else int
 
 
 def fill() -> None:

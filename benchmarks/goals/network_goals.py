@@ -19,7 +19,14 @@ from benchmarks.cluster.network import Network
 from benchmarks.cluster.ranks import JobError, Ranks, fork_ranks, run_script
 from benchmarks.goals import cluster_calls, cluster_goals, network_calls, peers, worker
 from benchmarks.goals.cluster_calls import DDP_STEP, INIT, NEW_GROUP
-from benchmarks.goals.jobs import QUIET, Link, launch_mpi, require_hosts, run_program
+from benchmarks.goals.jobs import (
+    QUIET,
+    Link,
+    launch_horovod,
+    launch_mpi,
+    require_hosts,
+    run_program,
+)
 from benchmarks.goals.measure import Bench
 from benchmarks.goals.network_calls import OPERATIONS
 from benchmarks.goals.results import KIB, MIB, TRIPS, format_size
@@ -89,6 +96,11 @@ def all_libraries(bench: Bench, network: Network) -> Iterator[dict[str, Ranks]]:
                 job = stack.enter_context(launch_mpi(network, name))
                 job.call(worker.init, "mpi")
                 jobs[name] = job
+        if not bench.is_quick:
+            with bench.part():
+                job = stack.enter_context(launch_horovod(network))
+                job.call(worker.init, "horovod")
+                jobs["Horovod"] = job
         yield jobs
 
 
@@ -243,36 +255,42 @@ def fine_tune(network: Network, library: str, arguments: Sequence[str], **variab
         return json.load(result)
 
 
-def download_model() -> str:
+def download_model(name: str) -> str:
     """Returns the folder of the model, because the emulated hosts cannot reach its hub."""
     code = "import sys, huggingface_hub as hub; print(hub.snapshot_download(sys.argv[1], "
     code += "allow_patterns=['*.json', '*.txt', '*.safetensors']))"
     path = f"PYTHONPATH={peers.python_path('Transformers')}"
     try:
-        return run_program("env", path, sys.executable, "-c", code, MODEL).strip()
+        return run_program("env", path, sys.executable, "-c", code, name).strip()
     except JobError as error:
-        raise peers.UnavailableError(f"cannot download {MODEL}: {error}") from error
+        raise peers.UnavailableError(f"cannot download {name}: {error}") from error
 
 
-def n6(bench: Bench) -> None:
-    """An unedited Trainer fine-tunes a small BERT until it reaches Gloo's validation loss."""
-    model, steps = download_model(), 1 if bench.is_quick else TRAINING_STEPS
-    for case, setup in (("Switch", SWITCH), ("Racks", RACKS), ("Distant", DISTANT)):
-        with bench.part(), emulated(bench, setup) as network:
+def fine_tuning_seconds(bench: Bench, case: str, setup: Setup) -> dict[str, float]:
+    """Records the times to reach Gloo's validation loss. A run measures each network only once."""
+    if (key := ("fine-tuning", case)) not in bench.shared:
+        model, steps = download_model(MODEL), 1 if bench.is_quick else TRAINING_STEPS
+        with emulated(bench, setup) as network:
             runs = {"Gloo": fine_tune(network, "Gloo", [model, str(steps)])}
             # Other rounding must not cost an evaluation interval.
             target = 1.01 * runs["Gloo"]["loss"]
             arguments = [model, str(3 * steps), str(target)]
             runs["hora"] = fine_tune(network, "hora", arguments)
             runs[CODEC] = fine_tune(network, "hora", arguments, HORA_COMPRESS=CODEC)
-            for name, run in runs.items():
-                print(f"{'':14}{name}: loss {run['loss']:.3f} after {run['steps']} steps")
-                if run["loss"] > target and not bench.is_quick:
-                    raise JobError(f"{name} did not reach the validation loss {target:.3f}")
-            seconds = {name: run["seconds"] for name, run in runs.items()}
-            bench.record("fine-tuning", case, seconds)
-            if setup.uplink_mbit:
-                bench.at_least(f"{case}, speedup", seconds["Gloo"] / seconds["hora"], 1.5)
+        for name, run in runs.items():
+            print(f"{'':14}{name}: loss {run['loss']:.3f} after {run['steps']} steps")
+            if run["loss"] > target and not bench.is_quick:
+                raise JobError(f"{name} did not reach the validation loss {target:.3f}")
+        bench.shared[key] = {name: run["seconds"] for name, run in runs.items()}
+        bench.record(*key, bench.shared[key])
+    return bench.shared[key]
+
+
+def n6(bench: Bench) -> None:
+    """An unedited Trainer fine-tunes a small BERT until it reaches Gloo's validation loss."""
+    for case, setup in (("Switch", SWITCH), ("Racks", RACKS), ("Distant", DISTANT)):
+        with bench.part():
+            seconds = fine_tuning_seconds(bench, case, setup)
             bench.at_least(f"{case}, speedup with {CODEC}", seconds["Gloo"] / seconds[CODEC], 3)
 
 

@@ -18,7 +18,8 @@ import torch
 from benchmarks.goals.results import ROOT
 
 FOLDER = (ROOT / "build" / "peers").resolve()
-REFERENCE_COMMIT = "b0ea8637"  # the earlier version of hora
+REFERENCE_COMMIT = "bc7f92bf"  # the earlier version of hora
+SLEEPING_POLL = "lib/sleeping_poll.so"  # in each prefix of conda-forge
 PINS = [f"--constraint={ROOT}/tools/{name}" for name in ("pins.txt", "pins_ecosystem.txt")]
 # The pip arguments of each package. None of them installs PyTorch.
 PACKAGES = {
@@ -49,6 +50,11 @@ NETWORK_MPI = {
         "OMPI_MCA_coll_ucc_priority=100",
     ),
 }  # fmt: skip
+# conda-forge builds Horovod with MPICH, for Python 3.9 and PyTorch 2.1.
+HOROVOD = ("horovod=0.28.1=cpu_mpi_mpich*", "pytorch=2.1.*=cpu*", "numpy<2")
+HOROVOD_TRANSFORMERS = "transformers==4.44.2"  # a release that supports this PyTorch
+HOROVOD_WARNINGS = "PYTHONWARNINGS=ignore"  # it was built with another patch release of PyTorch
+MPICH_TCP = ("MPIR_CVAR_CH4_NETMOD=ofi", "FI_PROVIDER=tcp", "FI_TCP_IFACE=eth0", "HYDRA_IFACE=eth0")
 
 
 class UnavailableError(Exception):
@@ -70,16 +76,52 @@ def install(name: str) -> Path:
 
 
 @functools.cache
-def install_network_mpi() -> Path:
-    """Installs Open MPI with UCC, and builds lib/sleeping_poll.so. Returns the prefix."""
-    prefix = FOLDER / "conda-openmpi-5.0.11"
-    if not (library := prefix / "lib" / "sleeping_poll.so").exists():
-        print(f"Installing Open MPI and UCC into {prefix}", flush=True)
+def _install_from_conda_forge(name: str, folder: str, *packages: str) -> Path:
+    prefix = FOLDER / folder
+    if not (library := prefix / SLEEPING_POLL).exists():
+        print(f"Installing {name} into {prefix}", flush=True)
         create = ["micromamba", "create", "--yes", "--prefix", prefix, "--channel", "conda-forge"]
-        _run_installer("Open MPI and UCC", *create, "openmpi=5.0.11", "ucc")
+        _run_installer(name, *create, *packages)
         source = ROOT / "benchmarks" / "cluster" / "sleeping_poll.c"
         _run_installer(source.name, "cc", "-O2", "-shared", "-fPIC", "-o", library, source)
     return prefix
+
+
+def install_network_mpi() -> Path:
+    """Installs Open MPI with UCC, and builds ``SLEEPING_POLL``. Returns the prefix."""
+    packages = ("openmpi=5.0.11", "ucc")
+    return _install_from_conda_forge("Open MPI and UCC", "conda-openmpi-5.0.11", *packages)
+
+
+def install_horovod(*, has_transformers: bool = False) -> Path:
+    """Installs Horovod with its own Python, and builds ``SLEEPING_POLL``. Returns the prefix."""
+    prefix = _install_from_conda_forge("Horovod", "conda-horovod-0.28.1", *HOROVOD)
+    if has_transformers and not (marker := prefix / f".{HOROVOD_TRANSFORMERS}").exists():
+        print(f"Installing {HOROVOD_TRANSFORMERS} into {prefix}", flush=True)
+        pip = [prefix / "bin" / "python", "-m", "pip", "install", "--quiet"]
+        _run_installer(HOROVOD_TRANSFORMERS, *pip, HOROVOD_TRANSFORMERS, "numpy<2")
+        marker.touch()
+    return prefix
+
+
+def horovod_variables() -> list[str]:
+    """Returns the variables with which Horovod uses TCP between hosts, and does not spin."""
+    return [*MPICH_TCP, f"LD_PRELOAD={install_horovod() / SLEEPING_POLL}", HOROVOD_WARNINGS]
+
+
+def _create_environment(folder: Path, *more_packages: Path) -> None:
+    """Creates a virtual environment that also imports the packages of this one."""
+    venv.create(folder, clear=True, symlinks=True)
+    shared = [*(path for path in sys.path if path.endswith("-packages")), *more_packages]
+    own = Path(sysconfig.get_path("platlib", vars={"platbase": folder}))
+    (own / "shared.pth").write_text("".join(f"{path}\n" for path in shared))
+
+
+def install_horovodrun(folder: Path) -> Path:
+    """Creates an environment with Transformers and hora's ``horovodrun``. Returns ``folder``."""
+    _create_environment(folder, site_packages("Transformers"))
+    _run_installer("horovodrun", folder / "bin" / "python", "-m", "hora.cli", "install-horovodrun")
+    return folder
 
 
 def build_reference() -> str:
@@ -88,11 +130,7 @@ def build_reference() -> str:
     python, name = folder / "bin" / "python", f"hora {REFERENCE_COMMIT}"
     if not (folder / ".installed").exists():
         print(f"Building {name} into {folder}", flush=True)
-        venv.create(folder, clear=True, symlinks=True)
-        # All packages except hora come from this environment.
-        shared = "".join(f"{path}\n" for path in sys.path if path.endswith("-packages"))
-        own = Path(sysconfig.get_path("platlib", vars={"platbase": folder}))
-        (own / "shared.pth").write_text(shared)
+        _create_environment(folder)  # its own hora takes precedence
         with tempfile.TemporaryDirectory(dir=FOLDER) as source:
             archive = f"{source}/source.tar"
             _run_installer(name, "git", "-C", ROOT, "archive", "-o", archive, REFERENCE_COMMIT)

@@ -15,6 +15,7 @@ PANELS = {
 STYLES = {
     "hora": {"color": "#0072b2", "marker": "o", "zorder": 3},
     "Gloo": {"color": "#e69f00", "marker": "s"},
+    "Horovod": {"color": "#000000", "marker": "x"},
     "MPI": {"color": "#009e73", "marker": "^"},
     "Open MPI": {"color": "#009e73", "marker": "v"},
     "UCC": {"color": "#d55e00", "marker": "P"},
@@ -44,7 +45,7 @@ def draw(tables: Tables, target: Path) -> None:
         axes.set_yticks(range(len(rows)), [case.replace("`", "") for case in tables[name]])
         axes.set_ylim(len(rows) - 0.5, -0.5)
         axes.xaxis.set_major_formatter("{x:,g}")
-    figure.legend(legend.values(), legend, loc="outside upper center", ncols=6, frameon=False)
+    figure.legend(legend.values(), legend, loc="outside upper center", ncols=7, frameon=False)
     save(figure, target)
 
 

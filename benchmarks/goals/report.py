@@ -13,9 +13,13 @@ from pathlib import Path
 
 from benchmarks.goals import plot
 from benchmarks.goals.results import (
+    DDP_ON_GLOO,
+    DDP_ON_HORA,
+    NO_COMMUNICATION,
     ONE_PROCESS,
     ROOT,
     TRIPS,
+    WITHOUT_TLS,
     Row,
     Tables,
     format_value,
@@ -26,7 +30,7 @@ from benchmarks.goals.results import (
 BEGIN, END = "<!-- {}: written by benchmarks/goals/report.py -->", "<!-- end -->"
 PAGE, README = ROOT / "docs" / "guides" / "benchmarks.md", ROOT / "README.md"
 PLOT = PAGE.with_suffix(".svg")
-PEERS = ("Gloo", "MPI", "Open MPI", "UCC", "DeepSpeed", "torchrun")
+PEERS = ("Gloo", "Horovod", "MPI", "Open MPI", "UCC", "DeepSpeed", "torchrun")
 
 # The heading of the first column of each table that has a column for each library.
 TABLES = {
@@ -53,7 +57,6 @@ HEADLINES = (
     ("1 host: allreduce of 4 B", "one-host", "allreduce, 4 B"),
     ("1 host: allreduce of 1 MiB", "one-host", "allreduce, 1 MiB"),
     ("1 host: broadcast of 1 MiB", "one-host", "broadcast, 1 MiB"),
-    ("1 host: alltoall of 1 MiB", "one-host", "alltoall, 1 MiB"),
     ("1 host: DDP step, 28 MB MLP", "steps", "DDP, 28 MB MLP"),
     (
         "1 host: tensor-parallel generation, per token",
@@ -61,6 +64,7 @@ HEADLINES = (
         "SmolLM2-135M-Instruct, one token",
     ),
 )
+STEP_COLUMNS = ("hora", WITHOUT_TLS, "Horovod", DDP_ON_GLOO, DDP_ON_HORA)
 # The label of each variant in the table of codecs.
 CODECS = {
     "DDP": "DDP on Gloo",
@@ -74,7 +78,13 @@ CODECS = {
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Returns a Markdown table."""
-    return "\n".join(f"| {' | '.join(line)} |" for line in [header, ["---"] * len(header), *rows])
+    first, *rest = (f"| {' | '.join(line)} |" for line in [header, *rows])
+    return "\n".join([first, "|---" * len(header) + "|", *rest])
+
+
+def cells_of(row: Row, names: Sequence[str]) -> list[str]:
+    """Returns the figure of each library, or a dash if it was not measured."""
+    return [format_value(row.values[x], row.unit) if x in row.values else "–" for x in names]
 
 
 def speedup(row: Row) -> tuple[float, str]:
@@ -97,7 +107,7 @@ def comparison(heading: str, rows: dict[str, Row]) -> str:
     names = [x for x in columns if any(x in row.values for row in rows.values())]
     lines = []
     for case, row in rows.items():
-        cells = [format_value(row.values[x], row.unit) if x in row.values else "–" for x in names]
+        cells = cells_of(row, names)
         if heading.endswith(TRIPS):
             cells = [cell.removesuffix(f" {TRIPS}") for cell in cells]
         lines.append([case.removesuffix(", CUBIC"), *cells, ratio(row)])
@@ -112,6 +122,25 @@ def fine_tuning(tables: Tables) -> str:
         gloo, *others = (row.values[name] for name in ("Gloo", "hora", "int8"))
         lines.append([case, f"{gloo:.1f} s", *(f"{x:.1f} s ({gloo / x:.1f}×)" for x in others)])
     return table(["Network", "Gloo", "hora", "hora with `--compress int8`"], lines) if lines else ""
+
+
+def efficiency(tables: Tables) -> str:
+    """Returns the scaling efficiency of each way to average the gradients."""
+    lines = [[x, *cells_of(row, STEP_COLUMNS)] for x, row in tables.get("efficiency", {}).items()]
+    return table(["Efficiency", *STEP_COLUMNS], lines) if lines else ""
+
+
+def horovod_script(tables: Tables) -> str:
+    """Returns the README's paragraph about the step of the unedited Horovod script."""
+    if not (rows := tables.get("horovod-script")):
+        return ""
+    step, local = rows["step"].values, rows[NO_COMMUNICATION].values
+    return (
+        "An [unedited Horovod script](benchmarks/goals/horovod_fine_tune.py) fine-tunes MiniLM on "
+        f"4 hosts of *Switch* with `horovodrun`. A step takes **{step['hora']:.2f} s on hora and "
+        f"{step['Horovod']:.2f} s on Horovod**; without communication, {local['hora']:.2f} s and, "
+        f"on Horovod's older PyTorch, {local['Horovod']:.2f} s."
+    )
 
 
 def sharded_update(tables: Tables) -> str:
@@ -157,8 +186,12 @@ def commits(tables: Tables) -> str:
 
 
 def runs(tables: Tables) -> str:
-    """Returns the date, commit and machine of each run."""
-    items = sorted({f"- {row.run}" for rows in tables.values() for row in rows.values()})
+    """Returns the date and commit of each run, by machine."""
+    machines: dict[str, list[str]] = {}
+    for run in sorted({row.run for rows in tables.values() for row in rows.values()}):
+        when, _, machine = run.partition(", on ")
+        machines.setdefault(machine, []).append(when)
+    items = [f"- {', '.join(times)}, on {machine}" for machine, times in machines.items()]
     return "\n".join(["`make bench` measured the figures on:", "", *items])
 
 
@@ -199,7 +232,9 @@ def render(tables: Tables) -> dict[Path, str]:
     blocks["stragglers"] = stragglers(algorithms["stragglers"])
     pages = {}
     blocks["fine-tuning"] = fine_tuning(tables)
+    blocks["efficiency"] = efficiency(tables)
     readme = {"fine-tuning": blocks["fine-tuning"], "results": headlines(tables)}
+    readme["horovod-script"] = horovod_script(tables)
     for path, contents in ((PAGE, blocks), (README, readme)):
         pages[path] = path.read_text(encoding="utf-8")
         for name, content in contents.items():

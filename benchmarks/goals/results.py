@@ -15,6 +15,9 @@ RESULTS = ROOT / "benchmarks" / "results"
 KIB, MIB = 1 << 10, 1 << 20
 TRIPS = "round trips"
 ONE_PROCESS = "One process"  # the column of a program that is not distributed
+# The columns of the training steps between hosts, beside "hora" and "Horovod".
+WITHOUT_TLS, DDP_ON_HORA, DDP_ON_GLOO = "hora without TLS", "DDP on hora", "DDP on Gloo"
+NO_COMMUNICATION = "no communication"
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,12 @@
-"""The program of each rank. It runs the functions that the driver sends (see jobs.py)."""
+"""The program of each rank. It runs the functions that the driver sends (see jobs.py).
+
+Horovod's ranks have Python 3.9 and no hora, which limits the modules that those functions import.
+"""
 
 from __future__ import annotations
 
 import gc
+import importlib
 import sys
 import time
 from collections.abc import Callable
@@ -14,20 +18,20 @@ from benchmarks.cluster.ranks import serve
 Call = Callable[[], object]
 
 rank, size = 0, 1
+hvd: Any = None  # hora.torch or horovod.torch, after init()
 prepared: list[Call] = []  # the calls of the current row
 barrier: Call = lambda: None  # noqa: E731 - init() replaces it
 
 
 def init(library: str) -> None:
-    """Initializes "hora" or "mpi"."""
-    global rank, size, barrier
+    """Initializes "hora", "horovod" or "mpi"."""
+    global rank, size, barrier, hvd  # noqa: PLW0603
     if library == "mpi":
         from mpi4py.MPI import COMM_WORLD
 
         rank, size, barrier = COMM_WORLD.rank, COMM_WORLD.size, COMM_WORLD.Barrier
     else:
-        import hora.torch as hvd
-
+        hvd = importlib.import_module(f"{library}.torch")
         hvd.init()
         rank, size, barrier = hvd.rank(), hvd.size(), hvd.barrier
 

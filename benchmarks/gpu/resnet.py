@@ -10,7 +10,8 @@ from torch import nn
 _STAGES = ((3, 64, 1), (4, 128, 2), (6, 256, 2), (3, 512, 2))  # blocks, width, first stride
 
 
-def _convolution(channels: int, out: int, size: int, stride: int = 1) -> nn.Sequential:
+def convolution(channels: int, out: int, size: int, stride: int = 1) -> nn.Sequential:
+    """Returns a convolution with batch normalization."""
     return nn.Sequential(
         nn.Conv2d(channels, out, size, stride, padding=size // 2, bias=False), nn.BatchNorm2d(out)
     )
@@ -22,11 +23,11 @@ class Bottleneck(nn.Module):
     def __init__(self, channels: int, width: int, stride: int) -> None:
         super().__init__()
         out = 4 * width
-        self.conv1 = _convolution(channels, width, 1)
-        self.conv2 = _convolution(width, width, 3, stride)
-        self.conv3 = _convolution(width, out, 1)
+        self.conv1 = convolution(channels, width, 1)
+        self.conv2 = convolution(width, width, 3, stride)
+        self.conv3 = convolution(width, out, 1)
         is_same = channels == out and stride == 1
-        self.shortcut = nn.Identity() if is_same else _convolution(channels, out, 1, stride)
+        self.shortcut = nn.Identity() if is_same else convolution(channels, out, 1, stride)
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
         """Takes an NCHW tensor and returns one with ``4 * width`` channels."""
@@ -37,7 +38,7 @@ class Bottleneck(nn.Module):
 def resnet50(classes: int = 1000) -> nn.Sequential:
     """Returns the model (25.6 million parameters): [batch, 3, 224, 224] -> [batch, classes]."""
     layers: list[tuple[str, nn.Module]] = [
-        ("stem", _convolution(3, 64, 7, 2)),
+        ("stem", convolution(3, 64, 7, 2)),
         ("relu", nn.ReLU(inplace=True)),
         ("pool", nn.MaxPool2d(3, 2, padding=1)),
     ]

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import manual
 import psutil
@@ -17,8 +18,9 @@ import pytest
 pytest.importorskip("torch")
 
 from benchmarks.cluster.network import unavailable_reason
-from benchmarks.goals import collectives, models, training_steps
+from benchmarks.goals import collectives, jobs, models, peers, training_steps
 from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.scaling_goals import FORKED, t1
 
 TIMEOUT_S = 300
 pytestmark = pytest.mark.cpu_bound
@@ -87,6 +89,16 @@ def test_timed_calls_pass_their_checks_and_a_failure_is_reported(capfd):
 
     assert Bench(is_quick=True).measure(goal).status == "FAILED"
     assert "FAILED      KeyError on rank" in capfd.readouterr().out
+
+
+def test_scaling_goal_measures_each_library_that_needs_no_installation(monkeypatch):
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    monkeypatch.setattr(jobs, "launch_horovod", mock.Mock(side_effect=peers.UnavailableError))
+    bench = Bench(is_quick=True)
+    traffic = bench.measure(t1).tables["step-traffic"]["ResNet-50, 4 hosts"].values
+    assert not bench.has_failed and traffic.keys() == FORKED.keys()
+    assert all(1.1 < each < 2 for each in traffic.values())  # 1.5 times the gradients' 0.8 MB
 
 
 def test_cluster_goals_run_on_a_few_hosts():

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import multiprocessing
+import os
 import re
+import subprocess
 import sys
 from pathlib import Path
 from unittest import mock
 
+import psutil
 import pytest
 import torch
+from waiting import wait_until
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
@@ -28,6 +33,8 @@ from benchmarks.goals import (
     recovery_goals,
     report,
     results,
+    scaling_goals,
+    scaling_steps,
     training_steps,
     worker,
 )
@@ -61,7 +68,7 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     assert "| MLP | 0.75× | 1.50× |" in page
     assert "| `ShardedUpdate`, MLP | 3,000 ms | 6,000 ms | 1,000 ms | 2.0× Gloo |" in page
     assert "| sum |" in page and "| gather, BBR |" in page and "| sum, BBR |" not in page
-    assert all(f"- {RUN.format(commit)}\n" in page for commit in ("abc1234", "def5678"))
+    assert f"- 2026-01-02 at commit `abc1234`, {RUN.format('def5678')}\n" in page
     assert "| Generation |" not in page
     assert "| 1 host: broadcast of 1 MiB | 2 ms | – | 1 ms | **0.50× MPI** |" in readme
     assert "2026-01-02 at commit `def5678`, on 2 cores (Chip)." in readme
@@ -69,9 +76,23 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     assert all(x in (tmp_path / "plot.svg").read_text() for x in (">broadcast, 1 MiB<", ">MPI<"))
 
 
+def test_pages_show_horovod_beside_hora():
+    times = {"hora": 1.0, "Horovod": 2.5}
+    tables = {"one-host": {"allreduce, 1 MiB": Row(times | {"Gloo": 3.0})}}
+    tables["efficiency"] = {"BERT": Row({"hora": 96.04, "Horovod": 84, "DDP on Gloo": 85}, "%")}
+    tables["horovod-script"] = {
+        "step": Row(times),
+        "no communication": Row(dict.fromkeys(times, 0.5)),
+    }
+    page, readme = report.render(tables).values()
+    assert "| allreduce, 1 MiB | 1,000 ms | 3,000 ms | 2,500 ms | 2.5× Horovod |" in page
+    assert "| BERT | 96% | – | 84% | 85% | – |" in page
+    assert "**1.00 s on hora and 2.50 s on Horovod**; without communication, 0.50 s" in readme
+
+
 def test_pages_name_no_goals():
     for page in report.render(results.load(results.path_of("comparisons"))).values():
-        assert not re.findall(r"\b[CGHN]\d+\b|\b(?:goals?|missed)\b(?!/)", page)
+        assert not re.findall(r"\b[CGHNT]\d+\b|\b(?:goals?|missed)\b(?!/)", page)
 
 
 def test_published_pages_match_the_saved_results():
@@ -93,6 +114,7 @@ def test_goal_that_cannot_run_gives_the_reason(monkeypatch, capsys, name):
     monkeypatch.setattr(jobs, "unavailable_reason", lambda: "not here")
     monkeypatch.setattr(jobs, "ROOT", Path("/not here"))
     monkeypatch.setattr(peers, "install", unavailable)
+    monkeypatch.setattr(peers, "install_horovod", unavailable)
     monkeypatch.setattr(recovery_goals, "run_program", unavailable)
     monkeypatch.setattr(peers, "build_reference", unavailable)
     bench = Bench()
@@ -126,12 +148,13 @@ def test_goals_record_every_row_of_the_readme(monkeypatch):
     monkeypatch.setattr(jobs.JobPool, "get", lambda *_: mock.Mock(call=lambda *_: [1.0]))
     monkeypatch.setattr(peers, "mpiexec", lambda name: [])
     monkeypatch.setattr(peers, "build_deepspeed", Path)
+    monkeypatch.setattr(peers, "install_horovod", Path)
     bench, recorded = Bench(reference_python="python"), set()
     timing = network_goals.Timing({"hora": 1.0, "Gloo": 1.0}, 0)
     monkeypatch.setattr(network_goals, "time_libraries", lambda *_, **__: timing)
     for name in ("emulated", "all_libraries"):
         monkeypatch.setattr(network_goals, name, mock.MagicMock())
-    for name in ("N1", "N2", "N3", "N5", "N7", "H5"):
+    for name in ("N1", "N2", "N3", "N5", "N7", "H5", "T5"):
         tables = bench.measure(GOALS[name]).tables
         recorded |= {(table, case) for table, rows in tables.items() for case in rows}
     assert {(table, case) for _, table, case in report.HEADLINES} <= recorded
@@ -157,6 +180,51 @@ def test_gpu_model_has_the_shape_of_resnet50():
     with torch.device("meta"):
         sizes = [parameter.numel() for parameter in resnet50().parameters()]
     assert (len(sizes), sum(sizes)) == (161, 25_557_032)
+
+
+def test_models_of_the_scaling_goals_have_their_real_sizes():
+    sizes = [sum(map(sum, each.layers)) for each in scaling_goals.emulated_gradients()]
+    with torch.device("meta"):
+        sizes.append(sum(each.numel() for each in models.resnet18().parameters()))
+    assert sizes == [25_557_032, 109_482_240, 11_689_512]
+
+
+def test_efficiency_is_relative_to_the_step_of_the_same_pytorch(monkeypatch):
+    seconds = {"hora": 1.0, "DDP on hora": 1.0, "DDP on Gloo": 1.8, "no communication": 0.9}
+    seconds |= {"Horovod": 4.0, "Horovod, no communication": 3.0}
+    steps = {name: scaling_goals.Step(each, 0, 0) for name, each in seconds.items()}
+    monkeypatch.setattr(scaling_goals, "time_steps", lambda *_, **__: steps)
+    for name in ("jobs", "Network", "training_jobs"):
+        monkeypatch.setattr(scaling_goals, name, mock.MagicMock())
+    outcome = Bench().measure(GOALS["T2"])
+    (row,) = outcome.tables["efficiency"].values()
+    assert row.values == {"hora": 90, "DDP on hora": 90, "DDP on Gloo": 50, "Horovod": 75}
+    assert outcome.status == "holds"
+
+
+def test_emulated_step_that_does_not_average_gradients_fails_its_check(monkeypatch):
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: False)
+    scaling_steps.prepare_emulated(scaling_steps.Gradients("model", [[768 * 32], [8]], 1, True), 0)
+    scaling_steps._steps[0]()
+    assert scaling_steps.checksum() == 1
+    monkeypatch.setattr(worker, "size", 2)
+    with pytest.raises(AssertionError, match="parameter 0 is not the average"):
+        scaling_steps.checksum()
+
+
+def test_suspended_ranks_run_only_during_calls():
+    ranks, (near, far) = jobs.SuspendedRanks(), multiprocessing.Pipe()
+    ranks.connections.append(near)
+    code = "from benchmarks.cluster.ranks import *; serve(Connection(0))"
+    with far, subprocess.Popen([sys.executable, "-c", code], stdin=far, cwd=results.ROOT) as rank:
+        try:
+            for _ in range(2):
+                assert ranks.call(os.getpid) == [rank.pid]
+                wait_until(lambda: psutil.Process(rank.pid).status() == "stopped", "the stop")
+            ranks.disconnect()
+            assert rank.wait(30) == 0
+        finally:
+            rank.kill()
 
 
 class FakeJobs:

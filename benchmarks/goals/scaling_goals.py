@@ -1,0 +1,259 @@
+"""The goals for the training step. Function ``tN`` measures goal TN; its docstring is the title.
+
+Every library has its default settings, so ``DistributedOptimizer`` encrypts and the others do not.
+*Efficiency* is the time of a step without communication, divided by its time with communication.
+"""
+
+from __future__ import annotations
+
+import json
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import astuple, dataclass, replace
+from pathlib import Path
+
+import torch
+
+from benchmarks.cluster.network import Network
+from benchmarks.cluster.ranks import JobError, Ranks, fork_ranks
+from benchmarks.goals import host_goals, jobs, models, network_goals, peers, scaling_steps
+from benchmarks.goals.collectives import hvd_collective
+from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.network_goals import RACKS, SWITCH, emulated
+from benchmarks.goals.results import (
+    DDP_ON_GLOO,
+    DDP_ON_HORA,
+    NO_COMMUNICATION,
+    WITHOUT_TLS,
+    format_size,
+)
+from benchmarks.goals.scaling_steps import Gradients
+from benchmarks.goals.sentences import labeled_sentences
+from benchmarks.gpu.resnet import resnet50
+
+PEERS = ("Horovod", DDP_ON_GLOO)
+# The argument of scaling_steps.init and the variables of each job that has this PyTorch.
+FORKED = {
+    "hora": ("hora", {}),
+    WITHOUT_TLS: ("hora", {"HORA_DATA_PLANE": "auth"}),
+    DDP_ON_HORA: ("DDP", {"HORA_REPLACE_GLOO": "1"}),
+    DDP_ON_GLOO: ("DDP", {"HORA_REPLACE_GLOO": "0"}),
+}
+WARMUP_STEPS = 2  # DDP rebuilds its buckets after the first step
+MAX_SLOWDOWN = 1.03
+HOROVOD_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
+HOROVOD_STEPS = 10
+
+
+@dataclass(frozen=True)
+class Step:
+    """The medians of one library's steps. CPU time and bytes are means over the hosts."""
+
+    seconds: float
+    cpu_s: float
+    megabytes: float
+
+
+def emulated_gradients() -> list[Gradients]:
+    """Returns about 26 MB of gradients each, in the proportions of ResNet-50 and BERT-base."""
+    with torch.device("meta"):
+        resnet = [[each.numel() for each in layer.parameters()] for layer in resnet50()]
+    width, inner = 768, 3072
+    linear, norm = [width * width, width], [width, width]
+    block = [*linear * 4, *norm, width * inner, inner, inner * width, width, *norm]
+    embeddings = [30_522 * width, 512 * width, 2 * width, *norm]
+    return [
+        Gradients("ResNet-50", [sizes for sizes in resnet if sizes], 4),
+        Gradients("BERT", [embeddings, *[block] * 12, linear], 16, has_embedding=True),
+    ]
+
+
+@contextmanager
+def training_jobs(
+    bench: Bench, network: Network, *, is_real: bool = False
+) -> Iterator[dict[str, Ranks]]:
+    """Yields an initialized job for each library that is available.
+
+    For real computation, each host has its own cores, and each release of PyTorch also gets a job
+    without communication.
+    """
+    forked = FORKED | ({NO_COMMUNICATION: ("", {})} if is_real else {})
+    horovod = {"Horovod": "horovod"} | ({f"Horovod, {NO_COMMUNICATION}": ""} if is_real else {})
+    layout, started = [1] * len(network.names), {}
+    with ExitStack() as stack:
+        for name, (library, variables) in forked.items():
+            ranks = fork_ranks(network, layout, jobs.QUIET | variables, divides_cores=is_real)
+            started[name] = stack.enter_context(ranks)
+            started[name].call(scaling_steps.init, library)
+        with bench.part():
+            for name, library in horovod.items():
+                job = stack.enter_context(jobs.launch_horovod(network, divides_cores=is_real))
+                job.call(scaling_steps.init, library)
+                started[name] = job
+        yield started
+
+
+def time_step(job: Ranks) -> Step:
+    """Times one step, from the start of the first rank until all ranks have finished."""
+    samples = job.call(scaling_steps.run_at, time.monotonic() + 0.02)
+    return Step(
+        max(each.end for each in samples) - min(each.start for each in samples),
+        statistics.mean(each.cpu_s for each in samples),
+        statistics.mean(each.sent_bytes for each in samples) / 1e6,
+    )
+
+
+def time_steps(bench: Bench, started: dict[str, Ranks], rounds: int) -> dict[str, Step]:
+    """Lets the jobs take turns with their prepared step, and checks the results."""
+    steps: dict[str, list[Step]] = {name: [] for name in started}
+    warmup, rounds = (0, 1) if bench.is_quick else (WARMUP_STEPS, rounds)
+    for index in range(warmup + rounds):
+        for name in list(started)[:: -1 if index % 2 else 1]:
+            steps[name].append(time_step(started[name]))
+    for name, job in started.items():
+        if NO_COMMUNICATION not in name and len(set(job.call(scaling_steps.checksum))) > 1:
+            raise JobError(f"the ranks of {name} have different parameters")
+    return {
+        name: Step(*map(statistics.median, zip(*map(astuple, each[warmup:]), strict=True)))
+        for name, each in steps.items()
+    }
+
+
+def check_efficiency(bench: Bench, case: str, percent: dict[str, float], limit: float) -> None:
+    bench.record("efficiency", case, percent, "%")
+    bench.at_least(f"{case}, efficiency", percent["hora"], limit, "%")
+    best = max((name for name in PEERS if name in percent), key=percent.__getitem__)
+    bench.at_least(f"{case}, efficiency over that of {best}", percent["hora"] / percent[best], 1)
+
+
+def emulated_steps(bench: Bench, hosts: int) -> tuple[float, dict[str, dict[str, Step]]]:
+    """Returns the time of a step without communication, and the steps of each case and library.
+
+    A run measures each figure only once.
+    """
+    if (key := ("emulated steps", hosts)) not in bench.shared:
+        # The backward pass lasts about as long as the transfer of dense gradients.
+        step_s, cases = 0.05 if bench.is_quick else 4 / 3 * (hosts - 1) / hosts, {}
+        setup = replace(SWITCH, hosts=hosts)
+        with emulated(bench, setup) as network, training_jobs(bench, network) as started:
+            for gradients in emulated_gradients():
+                scaled = replace(gradients, divisor=128) if bench.is_quick else gradients
+                for job in started.values():
+                    job.call(scaling_steps.prepare_emulated, scaled, step_s)
+                cases[f"{gradients.name}, {hosts} hosts"] = time_steps(bench, started, rounds=5)
+        bench.shared[key] = step_s, cases
+    return bench.shared[key]
+
+
+def host_counts(bench: Bench) -> Sequence[int]:
+    return [4] if bench.is_quick else [4, 6, 8]
+
+
+def t1(bench: Bench) -> None:
+    """Scaling efficiency on a switch, with emulated computation."""
+    for hosts in host_counts(bench):
+        with bench.part():
+            step_s, cases = emulated_steps(bench, hosts)
+            for case, steps in cases.items():
+                percent = {name: 100 * step_s / step.seconds for name, step in steps.items()}
+                check_efficiency(bench, case, percent, 95)
+                bench.record("step-cpu", case, {name: x.cpu_s for name, x in steps.items()})
+                sent = {name: step.megabytes for name, step in steps.items()}
+                bench.record("step-traffic", case, sent, "MB")
+
+
+def t2(bench: Bench) -> None:
+    """Scaling efficiency of a real ResNet-18 on two hosts with a link of 1 Gbit/s."""
+    jobs.require_hosts()
+    workload, case = models.DIGITS if bench.is_quick else models.RESNET18, "ResNet-18, 2 hosts"
+    with (
+        Network(2) as network,
+        network.limited(1000),
+        training_jobs(bench, network, is_real=True) as started,
+    ):
+        for job in started.values():
+            job.call(scaling_steps.prepare_real, workload)
+        seconds = {name: x.seconds for name, x in time_steps(bench, started, rounds=15).items()}
+    bench.record("step-time", case, seconds)
+    percent = {
+        name: 100 * seconds.get(f"{name}, {NO_COMMUNICATION}", seconds[NO_COMMUNICATION]) / each
+        for name, each in seconds.items()
+        if NO_COMMUNICATION not in name
+    }
+    check_efficiency(bench, case, percent, 89)
+    bench.at_least("DDP, speedup over Gloo", seconds[DDP_ON_GLOO] / seconds[DDP_ON_HORA], 1.05)
+
+
+def t3(bench: Bench) -> None:
+    """CPU time of the steps of T1, against DDP on Gloo."""
+    for hosts in host_counts(bench):
+        with bench.part():
+            for case, steps in emulated_steps(bench, hosts)[1].items():
+                for name in ("hora", WITHOUT_TLS, DDP_ON_HORA):
+                    ratio = steps[name].cpu_s / steps[DDP_ON_GLOO].cpu_s
+                    bench.at_most(f"{case}, {name}, CPU time over Gloo's", ratio, 1)
+
+
+def t4(bench: Bench) -> None:
+    """The fine-tuning of N6 without compression, on the switch and across racks."""
+    for case, setup, limit in (("Switch", SWITCH, 1.5), ("Racks", RACKS, 2)):
+        with bench.part():
+            seconds = network_goals.fine_tuning_seconds(bench, case, setup)
+            bench.at_least(f"{case}, speedup", seconds["Gloo"] / seconds["hora"], limit)
+
+
+def t5(bench: Bench) -> None:
+    """Training steps on one host, and dense tensors between two, against an earlier version."""
+    python = host_goals.reference_python(bench)
+    with bench.part():
+        host_goals.training_step_times(bench, python, MAX_SLOWDOWN)
+    for data_plane in ("auth", "tls") if python else ():
+        # With an interpreter, horarun starts the ranks, as it does those of the earlier version.
+        job = jobs.JobSpec((("HORA_DATA_PLANE", data_plane),), jobs.Link(), python=sys.executable)
+        for nbytes in (1_500_000, 25_000_000):
+            case = f"two hosts, {data_plane}, allreduce of {format_size(nbytes)}"
+            variant = Variant("hora", hvd_collective, ("allreduce", bench.size(nbytes)), job)
+            with bench.part():
+                host_goals.compare(bench, python, case, [variant], 4, limit=MAX_SLOWDOWN)
+
+
+def run_horovod_script(network: Network, prefix: Path, arguments: Sequence[str], *env: str) -> dict:
+    """Runs horovod_fine_tune.py with the ``horovodrun`` and the interpreter of ``prefix``."""
+    model, data, steps = arguments
+    hosts = ",".join(f"{name}:1" for name in network.names)
+    horovodrun = [f"{prefix}/bin/horovodrun", "-np", str(len(network.names)), "-H", hosts]
+    horovodrun += ["--network-interfaces", "eth0", "--disable-cache"]
+    script = [f"{prefix}/bin/python", str(Path(__file__).with_name("horovod_fine_tune.py"))]
+    with tempfile.NamedTemporaryFile("r") as result, jobs.login_shell(network, prefix) as on_h1:
+        jobs.run_program(*on_h1, *env, *horovodrun, *script, model, data, result.name, steps)
+        return json.load(result)
+
+
+def t6(bench: Bench) -> None:
+    """An unedited Horovod script fine-tunes MiniLM on 4 hosts, against the real Horovod."""
+    jobs.require_hosts()
+    horovod = peers.install_horovod(has_transformers=True)
+    model = network_goals.download_model(network_goals.MODEL if bench.is_quick else HOROVOD_MODEL)
+    with tempfile.TemporaryDirectory() as folder, emulated(bench, replace(SWITCH, hosts=4)) as net:
+        hora, data = peers.install_horovodrun(Path(folder, "hora")), Path(folder, "data.json")
+        data.write_text(json.dumps(labeled_sentences()), encoding="utf-8")
+        arguments = [model, str(data), str(1 if bench.is_quick else HOROVOD_STEPS)]
+        runs = {
+            "hora": run_horovod_script(net, hora, arguments, *map("=".join, jobs.QUIET.items())),
+            "Horovod": run_horovod_script(net, horovod, arguments, *peers.horovod_variables()),
+        }
+    for name, run in runs.items():
+        print(
+            f"{'':14}{name}: validation loss {run['first loss']:.3f}, then {run['last loss']:.3f}"
+        )
+        if len(set(run["checksums"])) > 1:
+            raise JobError(f"the ranks of {name} have different parameters")
+        if not (run["last loss"] < run["first loss"] or bench.is_quick):
+            raise JobError(f"the validation loss of {name} did not decrease")
+    for case, key in (("step", "step"), (NO_COMMUNICATION, "local")):
+        bench.record("horovod-script", case, {name: run[key] for name, run in runs.items()})
+    bench.at_least("speedup", runs["Horovod"]["step"] / runs["hora"]["step"], 1)

@@ -1,0 +1,176 @@
+"""The training steps that hora, Horovod and DDP run between hosts. The functions run on the ranks.
+
+Horovod's ranks import this module with Python 3.9 and PyTorch 2.1, and without hora.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from benchmarks.cluster.network import sent_bytes
+from benchmarks.goals import models, worker
+from benchmarks.goals.worker import Call
+
+DDP_BUCKET_MB = 25  # PyTorch's default
+BACKWARD_SHARE = 2 / 3  # of a step without communication
+EMBEDDING_WIDTH = 768
+USED_ROWS = 16  # a batch uses one in this many rows of an embedding
+
+_steps: list[Call] = []  # runs a step, and returns a checksum of its result
+
+
+@dataclass(frozen=True)
+class Gradients:
+    """The gradients of a model, scaled down so that a few cores can stand for many hosts."""
+
+    name: str
+    layers: Sequence[Sequence[int]]  # the real sizes of each layer's parameters, in forward order
+    divisor: int  # of each size, and of DDP's buckets
+    has_embedding: bool = False  # whether the first parameter is an embedding table
+
+
+@dataclass(frozen=True)
+class Sample:
+    """What one step took on one rank."""
+
+    start: float
+    end: float
+    cpu_s: float  # of all threads
+    sent_bytes: int
+
+
+class _SleepingLayer(torch.autograd.Function):
+    """Takes ``seconds`` in the backward pass, and returns gradients whose values are rank + 1."""
+
+    @staticmethod
+    def forward(
+        context: Any, x: torch.Tensor, seconds: float, is_embedding: bool, *parameters: torch.Tensor
+    ) -> torch.Tensor:
+        context.layer = seconds, is_embedding, [len(parameter) for parameter in parameters]
+        return x + 1
+
+    @staticmethod
+    def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        seconds, is_embedding, sizes = context.layer
+        end = time.monotonic() + seconds
+        arrays = [np.full(size, worker.rank + 1, np.float32) for size in sizes]
+        if is_embedding:
+            period = USED_ROWS * EMBEDDING_WIDTH
+            arrays[0][: sizes[0] // period * period].reshape(-1, period)[:, EMBEDDING_WIDTH:] = 0
+        time.sleep(max(0, end - time.monotonic()))
+        return (gradient, None, None, *map(torch.from_numpy, arrays))
+
+
+class _SleepingModel(nn.Module):
+    def __init__(self, gradients: Gradients, step_s: float) -> None:
+        super().__init__()
+        self.layers = nn.ModuleList(
+            nn.ParameterList(torch.ones(max(1, size // gradients.divisor)) for size in sizes)
+            for sizes in gradients.layers
+        )
+        self.has_embedding, self.step_s = gradients.has_embedding, step_s
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        end = time.monotonic() + (1 - BACKWARD_SHARE) * self.step_s
+        layer_s = BACKWARD_SHARE * self.step_s / len(self.layers)
+        for index, layer in enumerate(self.layers):
+            x = _SleepingLayer.apply(x, layer_s, self.has_embedding and index == 0, *layer)
+        time.sleep(max(0, end - time.monotonic()))
+        return x
+
+
+class _NoUpdate(torch.optim.Optimizer):
+    """An optimizer whose step takes no time. Horovod recreates it from its parameter groups."""
+
+    def __init__(self, parameters: Any) -> None:
+        super().__init__(parameters, {})
+
+    def step(self, closure: Any = None) -> None:
+        pass
+
+
+def init(library: str) -> None:
+    """Initializes "hora", "horovod", "DDP" on the backend "gloo", or for "" nothing."""
+    torch.set_num_threads(1)
+    if library == "DDP":
+        dist.init_process_group("gloo")
+        worker.rank, worker.size = dist.get_rank(), dist.get_world_size()
+        is_hora = type(dist.group.WORLD).__module__.startswith("hora")
+        if is_hora != (os.environ["HORA_REPLACE_GLOO"] == "1"):
+            raise AssertionError(f"the default group is a {type(dist.group.WORLD).__name__}")
+    elif library:
+        worker.init(library)
+
+
+def _distribute(
+    model: nn.Module, optimizer: torch.optim.Optimizer, **ddp_options: Any
+) -> tuple[nn.Module, torch.optim.Optimizer]:
+    if worker.hvd:
+        return model, worker.hvd.DistributedOptimizer(optimizer, model.named_parameters())
+    if dist.is_initialized():
+        return nn.parallel.DistributedDataParallel(model, **ddp_options), optimizer
+    return model, optimizer
+
+
+def prepare_emulated(gradients: Gradients, step_s: float) -> None:
+    """Selects a step that sleeps for ``step_s`` instead of computing."""
+    bucket_mb = DDP_BUCKET_MB / gradients.divisor
+    model = _SleepingModel(gradients, step_s)
+    model, optimizer = _distribute(model, _NoUpdate(model.parameters()), bucket_cap_mb=bucket_mb)
+
+    def step() -> None:
+        optimizer.zero_grad()
+        model(torch.zeros(1, requires_grad=True)).sum().backward()
+        optimizer.step()
+
+    def check() -> float:
+        mean = torch.tensor((worker.size + 1) / 2)
+        for index, parameter in enumerate(model.parameters()):
+            values = parameter.grad
+            if gradients.has_embedding and index == 0:
+                values = values[:: USED_ROWS * EMBEDDING_WIDTH]
+            if not torch.allclose(values, mean):
+                raise AssertionError(f"the gradient of parameter {index} is not the average")
+        return mean.item()
+
+    _steps[:] = step, check
+
+
+def prepare_real(workload: models.Workload) -> None:
+    """Selects a real step, on a batch that differs between the ranks."""
+    torch.manual_seed(0)
+    model = workload.make_model()
+    model, optimizer = _distribute(model, workload.make_optimizer(model.parameters()))
+    torch.manual_seed(1 + worker.rank)
+    inputs, targets = workload.make_batch()
+
+    def step() -> None:
+        optimizer.zero_grad()
+        workload.loss(model(inputs), targets).backward()
+        optimizer.step()
+
+    _steps[:] = step, lambda: sum(x.detach().double().sum().item() for x in model.parameters())
+
+
+def run_at(start: float) -> Sample:
+    """Runs a step at ``start`` on the shared clock."""
+    sent = sent_bytes()["eth0"]
+    time.sleep(max(0, start - time.monotonic()))
+    start, cpu_s = time.monotonic(), time.process_time()
+    _steps[0]()
+    end, cpu_s = time.monotonic(), time.process_time() - cpu_s
+    return Sample(start, end, cpu_s, sent_bytes()["eth0"] - sent)
+
+
+def checksum() -> float:
+    """Checks the last step where possible, and returns a value that all ranks must share."""
+    return _steps[1]()
