@@ -30,7 +30,7 @@ ALWAYS = {
     f"{_DIST}.ProcessGroup": "_start_coalescing _end_coalescing",
     f"{_DIST}.ProcessGroupGloo": "__init__ create_device",
     _DDP: "_sync_module_states _verify_param_shape_across_processes",
-    f"{_DDP}.DistributedDataParallel": "_ddp_init_helper _pre_forward join_hook",
+    f"{_DDP}.DistributedDataParallel": "_ddp_init_helper join_hook",
     "torch.utils.data.dataloader._BaseDataLoaderIter": "__init__ __next__",
     "torch.distributed.fsdp._fully_shard._fsdp_state.FSDPState": "_reset_iter_state",  # only called
     "torch.cuda.graphs.CUDAGraph": "replay",

@@ -52,9 +52,9 @@ def _compress_ddp_or_warn() -> None:
     if reason := incompatibility("backend", "compress"):
         sys.stderr.write(f"hora: HORA_COMPRESS has no effect on DDP models: {reason}\n")
     else:
-        from hora.torch_patches.ddp_first_use import patch_ddp_first_use
+        from hora.torch_patches.ddp_compression import patch_ddp_compression
 
-        patch_ddp_first_use(_load_default_compression)
+        patch_ddp_compression(_load_default_compression)
 
 
 def _load_default_compression() -> Any:

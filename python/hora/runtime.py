@@ -37,6 +37,7 @@ except ImportError as error:
     raise ImportError(core_import_message(error)) from error
 
 # These modules also import _core; imported earlier, they would fail with a less helpful message.
+from hora.config.compress_report import report_at_exit_if_unused
 from hora.core.exit_hooks import install_exit_hooks
 from hora.core.worker_topology import (
     clear_topology,
@@ -164,6 +165,7 @@ def _join(comm: Iterable[int] | Any) -> None:
     forget_names()
     _reset_dynamo_if_topology_changed(topology)
     install_exit_hooks()
+    report_at_exit_if_unused(bootstrap.rank)
     start_summary(bootstrap.rank, bootstrap.size)
     for hook in _init_hooks:
         hook()

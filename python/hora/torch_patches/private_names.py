@@ -84,9 +84,8 @@ NAMES = {
         "torch.distributed.ProcessGroupGloo": "_Options _Options._devices create_device",
     },
     "compress": {
-        f"{_DDP}.DistributedDataParallel": "_get_ddp_logging_data _pre_forward",
-        f"{_DDP}.DistributedDataParallel()": """
-            _delay_all_reduce_all_params _use_python_reducer""",
+        f"{_DDP}.DistributedDataParallel": "_ddp_init_helper _get_ddp_logging_data",
+        f"{_DDP}.DistributedDataParallel()": "_comm_hooks _use_python_reducer",
     },
     # The recovery of process groups and DDP models.
     "elastic": {

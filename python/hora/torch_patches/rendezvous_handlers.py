@@ -1,6 +1,7 @@
 """Wraps the handlers of "env://" and "tcp://", so that hora can explain a wait in ``TCPStore``.
 
-The wrappers change nothing unless ``init_process_group`` is about to create a group of hora.
+The wrappers change nothing unless ``init_process_group`` is about to create a group of hora. For
+another backend, they only arrange the report that ``--compress`` has had no effect.
 
 Reason: PyTorch creates its store, and waits for all ranks, before it calls the backend.
 PyTorch versions: all.
@@ -10,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import os
 import sys
 from collections.abc import Callable, Iterator
 from types import FrameType
@@ -33,6 +35,8 @@ def _wrap(original: _Handler) -> _Handler:
     def handler(url: str, *args: Any, **kwargs: Any) -> Iterator[Any]:
         results = original(url, *args, **kwargs)  # a generator, which has not started
         if not _is_for_hora(sys._getframe(1)):
+            if os.environ.get("HORA_COMPRESS") and os.environ.get("RANK") == "0":
+                importlib.import_module("hora.config.compress_report").report_at_exit_if_unused(0)
             return results
         monitor = importlib.import_module("hora.membership.rendezvous.torch_monitor")
         return iter(monitor.monitor_creation(url, results))

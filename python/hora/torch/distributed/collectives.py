@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -54,6 +53,7 @@ class Collectives:
     rank: Callable[[], int]  # both provided by the PyTorch base class
     size: Callable[[], int]
     is_resizable = False  # whether the members can change
+    model_count = 0  # of the DDP models that have a number; a reconnection keeps it
     _communicator: Communicator | None = None  # None until the group has formed
     _job_holder: Communicator | None = None  # set while the default group is aborted
     _reconnects = False  # the group is shut down, and its next operation connects it again
@@ -63,6 +63,11 @@ class Collectives:
     def is_on_one_host(self) -> bool:
         """Whether all members share a host."""
         return self._communicator is not None and self._communicator.is_on_one_host
+
+    def next_model_number(self) -> int:
+        """Returns a number for the operation names of a model. All ranks call it in one order."""
+        self.model_count += 1
+        return self.model_count - 1
 
     def _initialize(self, spec: GroupSpec) -> None:
         """Completes the constructor."""
@@ -107,7 +112,6 @@ class Collectives:
         if self._communicator is not None:
             self._communicator.before_leaving = self._order.start_deferred
         self._p2p = PointToPoint(self._calls)
-        self.models = itertools.count()  # model numbers for the operation names of DDP hooks
         self._coalesced: list[Work] | None = None  # the works since _start_coalescing
         flight_recorder.add_group(number, self)
         self._publish_labels()

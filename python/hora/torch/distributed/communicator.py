@@ -22,6 +22,7 @@ from datetime import timedelta
 from typing import Any, ClassVar, NamedTuple
 
 from hora import _core
+from hora.config.compress_report import report_at_exit_if_unused
 from hora.config.env_vars import COMPRESS, get_value, normalize_env
 from hora.core.exit_hooks import (
     describe_exception,
@@ -260,6 +261,7 @@ def _form_job(spec: GroupSpec) -> tuple[int, Job]:
         )
     if rendezvous is not None:
         rendezvous.on_complete()
+    report_at_exit_if_unused(spec.ranks[spec.rank])
     start_summary(spec.ranks[spec.rank], spec.size)
     job = Job(number, spec, rendezvous)
     if codec_keys and not spec.store.check(list(codec_keys.values())):

@@ -1,7 +1,8 @@
-"""Selects the gradients that a codec compresses, and rescales residuals with the loss scale."""
+"""Selects the gradients that a codec compresses, and rescales or frees their residuals."""
 
 from __future__ import annotations
 
+import gc
 from collections import Counter
 from collections.abc import Sequence
 
@@ -57,7 +58,31 @@ class LossScale:
 
 def scale_residuals(process_set: int, prefix: str, factor: float) -> None:
     """Multiplies the residuals of the operations named ``prefix*`` by ``factor``."""
-    for name, index, values in _core.compression_errors(process_set, prefix):
-        if values:
-            residual = torch.frombuffer(bytearray(values), dtype=torch.float32)
-            _core.set_compression_errors(process_set, name, index, residual.mul_(factor).numpy())
+    for name, index, residual in residuals_of(process_set, prefix):
+        _core.set_compression_errors(process_set, name, index, residual.mul_(factor).numpy())
+
+
+def free_residuals(process_set: int, prefix: str) -> None:
+    """Frees the residuals of the operations named ``prefix*``, of which none may be in flight."""
+    for name, index, _ in _copy_residuals(process_set, prefix):
+        _core.set_compression_errors(process_set, name, index, b"")
+
+
+def residuals_of(process_set: int, prefix: str) -> list[tuple[str, int, torch.Tensor]]:
+    """Returns the operation name, the tensor index and a copy of each residual that has values."""
+    return [
+        (name, index, torch.frombuffer(bytearray(values), dtype=torch.float32))
+        for name, index, values in _copy_residuals(process_set, prefix)
+        if values
+    ]
+
+
+def _copy_residuals(process_set: int, prefix: str) -> list[tuple[str, int, bytes]]:
+    # The engine holds a lock while it builds the list, and a collected model would take it again.
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        return _core.compression_errors(process_set, prefix)
+    finally:
+        if was_enabled:
+            gc.enable()

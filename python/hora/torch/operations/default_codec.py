@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterable
 from typing import Literal
 
 import torch
+from torch.nn.parameter import is_lazy
 
 from hora.codecs import BF16, FP16, Codec, Int4, Int8, OneBit, TopK
+from hora.config.compress_report import report
 from hora.config.env_vars import COMPRESS, first_invalid_variable, get_value
 from hora.errors import UsageError
 
@@ -28,15 +29,17 @@ def default_codec() -> Codec | Literal["auto"] | None:
 
 def dtype_obstacle(parameters: Iterable[torch.Tensor]) -> str:
     """Returns why no codec accepts the gradients of ``parameters``, or ""."""
+    parameters = list(parameters)
     dtypes = {each.dtype for each in parameters if each.requires_grad}
-    others = sorted(map(str, dtypes - {torch.float16, torch.bfloat16, torch.float32}))
-    return f"it has parameters of {others[0]}" if others else ""
+    if others := sorted(map(str, dtypes - {torch.float16, torch.bfloat16, torch.float32})):
+        return f"it has parameters of {others[0]}"
+    if not any(is_lazy(each) or Codec().takes(each) for each in parameters):
+        return f"it has no matrix with at least {Codec.min_numel} elements"
+    return ""
 
 
 def report_compression(subject: str, codec: Codec | None, obstacle: str = "") -> None:
     """Prints which codec the gradients of ``subject`` use, or else the ``obstacle``."""
     outcome = f"use {type(codec).__name__} between hosts" if codec else "are not compressed"
     cause = f", because {obstacle}" if obstacle else ""
-    setting = f"{COMPRESS}={get_value(COMPRESS, os.environ)}"
-    if get_value("HORA_LOG_LEVEL", os.environ) not in ("error", "off"):
-        sys.stderr.write(f"hora: {setting}: the gradients of {subject} {outcome}{cause}\n")
+    report(f"the gradients of {subject} {outcome}{cause}")

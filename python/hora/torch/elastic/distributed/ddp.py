@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch.nn.parallel.distributed import DistributedDataParallel
 
 from hora.errors import UsageError
-from hora.torch.distributed.default_compression import compress_by_default
+from hora.torch.distributed.default_compression import plan_compression
 from hora.torch.elastic.distributed import ddp_state
 from hora.torch.elastic.distributed.elastic_group import elastic_backend_of
 from hora.torch_patches.elastic_ddp import patch_ddp_constructor
@@ -74,7 +74,7 @@ def _init_reducer(
         return
     _models[model] = arguments
     if not ddp_state.outlives_attempt.setdefault(model, _is_in_setup()):
-        compress_by_default(model, "no commit can restore a model of the training function")
+        plan_compression(model, "no commit can restore a model of the training function")
     if model.find_unused_parameters and not static_graph:  # DDP never rearranges these buckets
         _create_reducer(model, *arguments, static_graph)
         return

@@ -40,9 +40,9 @@ def load_wrappers(module: torch.nn.Module, saved: list[dict[str, Any]]) -> None:
         wrapper.require_forward_param_sync = item["syncs_buffers"]
         if item["hooks"] and wrapper in outlives_attempt:
             # Imported here, because hora.torch supports older releases than the backend does.
-            from hora.torch.distributed.default_compression import compress_by_default
+            from hora.torch.distributed.default_compression import apply_compression
 
-            compress_by_default(wrapper)  # a replacement rank has not run a forward pass yet
+            apply_compression(wrapper)  # a replacement rank has not run a backward pass yet
         for state, values in zip(_hook_states(wrapper), item["hooks"], strict=False):
             state.load_state_dict(values)
 

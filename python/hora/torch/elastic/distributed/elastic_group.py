@@ -88,12 +88,6 @@ class ElasticProcessGroup(ReconfigurableProcessGroup):
         """Runs a barrier in which rank 0 reports late ranks. During setup it may be skipped."""
         self.run_optional(partial(super().monitored_barrier, *args, **kwargs))
 
-    def _attach(self, spec: GroupSpec, number: int) -> None:
-        # A new process numbers the models of all stages, so a reconnection must not restart at 0.
-        models = getattr(self, "models", None)
-        super()._attach(spec, number)
-        self.models = models or self.models
-
     def _attach_disconnected(self, spec: GroupSpec) -> None:
         super()._attach_disconnected(dataclasses.replace(spec, store=HashStore()))
         self._call = _reject  # every operation starts with this call; _attach replaces it

@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-import itertools
 import os
 import warnings
 from collections.abc import Callable, Iterator
@@ -144,6 +143,7 @@ class GroupRecovery:
         was_in_setup, self._is_in_setup = self._is_in_setup, False
         is_first, self._has_joined = not self._has_joined, True
         existing, group_count = list(_world.pg_map), _world.group_count
+        model_counts = [(group, group.model_count) for group in _groups()]
         attributes = getattr(state, "__dict__", {})
         by_slot = allows_new_root(state)
         if by_slot:
@@ -167,8 +167,8 @@ class GroupRecovery:
                 _destroy_groups_except(existing)
                 _world.group_count = group_count
                 if not all(ddp_state.outlives_attempt.values()):  # the next attempt wraps it again
-                    for group in _groups():
-                        group.models = itertools.count()
+                    for group, count in model_counts:
+                        group.model_count = count
                 ddp.stop_reducers()
                 fsdp.abandon_step(attributes)
             if cause is error:
