@@ -31,6 +31,7 @@ from hora.torch.compression import Compression
 from hora.torch.operations.auto_codec import codec_named, fastest_codec
 from hora.torch.operations.barriers import before_join_hooks
 from hora.torch.operations.default_codec import default_codec, report_compression
+from hora.torch.operations.residual_guard import guard_for
 from hora.torch.operations.validation import resolve_op
 from hora.torch.optimizer.adasum import Adasum
 from hora.torch.optimizer.in_backward import InBackward
@@ -239,6 +240,10 @@ class DistributedOptimizer(WrappedOptimizer):
             listener=self._strategy.grad_ready if has_listener else None,
             custom=self._strategy.custom_reduce if is_custom else None,
         )
+        if strategy.reduces_gradients:
+            self._reducer.feedback.guard = guard_for(
+                settings.compression, parameters_of(self._inner)
+            )
         # SparseAdam's gradients are sparse, even on a rank that never looks up a row.
         sparse_dim = int(isinstance(self._inner, torch.optim.SparseAdam))
         for name, parameter in zip(names, parameters_of(self._inner), strict=True):
@@ -354,6 +359,8 @@ class DistributedOptimizer(WrappedOptimizer):
             self._finish_timed()
         else:
             reducer.finish()
+        if is_due and reducer.codec and reducer.feedback.guard:
+            reducer.feedback.guard.observe(each.grad for each in parameters_of(self._inner))
         if is_first and self._settings.compression == "auto" and not self._keeps_codec:
             reducer.set_codec(fastest_codec(self._settings.op_options()))  # nothing is in flight
             self._codec_size = self.process_set.size()

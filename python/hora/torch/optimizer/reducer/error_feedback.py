@@ -15,6 +15,7 @@ from hora import _core
 from hora.process_sets import ProcessSet, id_of
 from hora.torch.operations.allreduces import Max, allreduce_
 from hora.torch.operations.codec_policy import LossScale, scale_residuals
+from hora.torch.operations.residual_guard import ResidualGuard
 
 _MAX_STACK_DEPTH = 6  # training frameworks add wrappers between a scaler and its optimizer
 
@@ -41,6 +42,7 @@ class ErrorFeedback:
         self._loaded: dict[str, Any] = {}
         self._has_sent = False  # whether gradients that can leave residuals were sent
         self.scaler: torch.amp.GradScaler | None = None  # the last one that called the optimizer
+        self.guard: ResidualGuard | None = None  # only for the codec of --compress
         self._scale: LossScale | None = None
         self._is_relative = True  # False if loaded residuals still include the mean weight
 
@@ -76,6 +78,8 @@ class ErrorFeedback:
         self._has_sent = True
         if self._scale is not None:
             self._scale.update()
+        if self.guard is not None and self.guard.poll():
+            scale_residuals(id_of(self._process_set), str(self._prefix), 0.0)
         if not self._is_relative:
             self._is_relative = True
             scale_residuals(id_of(self._process_set), str(self._prefix), 1 / mean_weight)
@@ -107,13 +111,16 @@ class ErrorFeedback:
             return {}
         sent = {name.removeprefix(self._prefix or ""): n for name, n in self._sent.items()}
         ranks = self._process_set.size() if residuals else 1
-        return {"ranks": ranks, "errors": residuals, "sent": sent, "relative": self._is_relative}
+        state = {"ranks": ranks, "errors": residuals, "sent": sent, "relative": self._is_relative}
+        return state if self.guard is None else state | {"guard": self.guard.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Loads a ``state_dict``, which may be another rank's if taken after ``average``."""
         for name, index, residual in self._residuals():
             self._store(name, index, torch.zeros_like(residual))
         self._sent.clear()
+        if self.guard is not None:
+            self.guard.load_state_dict(state.get("guard", {}))
         self._loaded, self._scale = state, None
         self._is_relative = state.get("relative", not state)
         if self._prefix is not None:
