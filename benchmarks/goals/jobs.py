@@ -164,8 +164,8 @@ class JobPool(ExitStack):
 
 def _command(spec: JobSpec, *horarun_options: str) -> list[str]:
     python = spec.python or sys.executable
-    if spec.is_horovod:
-        return _horovod_command("-n", str(sum(spec.ranks)))
+    if spec.is_horovod:  # unbound, the spinning background threads of two ranks may share a core
+        return _horovod_command("-bind-to", "core", "-n", str(sum(spec.ranks)))
     if spec.mpi:
         return [*peers.mpiexec(spec.mpi), "-n", str(sum(spec.ranks)), python, *WORKER]
     variables = [f"PYTHONPATH={peers.python_path(*spec.packages)}", "GLOO_SOCKET_IFNAME=lo"]
@@ -220,7 +220,7 @@ def launch_horovod(network: Network, *, divides_cores: bool = False) -> Iterator
 def launch_mpi(network: Network, name: str) -> Iterator[Ranks]:
     """Yields one rank on each host, which uses the library ``name`` of ``peers.NETWORK_MPI``."""
     prefix, hosts = peers.install_network_mpi(), network.names
-    variables = [*peers.NETWORK_MPI[name], f"LD_PRELOAD={prefix / peers.SLEEPING_POLL}"]
+    variables = [*peers.NETWORK_MPI[name], peers.preload("sleeping_poll")]
     variables += [f"LD_LIBRARY_PATH={prefix}/lib", f"PYTHONPATH={peers.python_path('mpi4py')}"]
     mpiexec = [f"{prefix}/bin/mpiexec", "--allow-run-as-root", "--bind-to", "none"]
     mpiexec += ["--prtemca", "plm_ssh_no_tree_spawn", "1"]

@@ -19,7 +19,6 @@ from benchmarks.goals.results import ROOT
 
 FOLDER = (ROOT / "build" / "peers").resolve()
 REFERENCE_COMMIT = "bc7f92bf"  # the earlier version of hora
-SLEEPING_POLL = "lib/sleeping_poll.so"  # in each prefix of conda-forge
 PINS = [f"--constraint={ROOT}/tools/{name}" for name in ("pins.txt", "pins_ecosystem.txt")]
 # The pip arguments of each package. None of them installs PyTorch.
 PACKAGES = {
@@ -78,23 +77,32 @@ def install(name: str) -> Path:
 @functools.cache
 def _install_from_conda_forge(name: str, folder: str, *packages: str) -> Path:
     prefix = FOLDER / folder
-    if not (library := prefix / SLEEPING_POLL).exists():
+    if not (prefix / ".installed").exists():
         print(f"Installing {name} into {prefix}", flush=True)
         create = ["micromamba", "create", "--yes", "--prefix", prefix, "--channel", "conda-forge"]
         _run_installer(name, *create, *packages)
-        source = ROOT / "benchmarks" / "cluster" / "sleeping_poll.c"
-        _run_installer(source.name, "cc", "-O2", "-shared", "-fPIC", "-o", library, source)
+        (prefix / ".installed").touch()
     return prefix
 
 
+def preload(*names: str) -> str:
+    """Compiles files of benchmarks/cluster, if necessary, and returns the variable to load them."""
+    libraries = [FOLDER / f"{name}.so" for name in names]
+    for library in libraries:
+        if not library.exists():
+            source = ROOT / "benchmarks" / "cluster" / f"{library.stem}.c"
+            _run_installer(source.name, "cc", "-O2", "-shared", "-fPIC", "-o", library, source)
+    return f"LD_PRELOAD={':'.join(map(str, libraries))}"
+
+
 def install_network_mpi() -> Path:
-    """Installs Open MPI with UCC, and builds ``SLEEPING_POLL``. Returns the prefix."""
+    """Installs Open MPI with UCC, if necessary, and returns the prefix."""
     packages = ("openmpi=5.0.11", "ucc")
     return _install_from_conda_forge("Open MPI and UCC", "conda-openmpi-5.0.11", *packages)
 
 
 def install_horovod(*, has_transformers: bool = False) -> Path:
-    """Installs Horovod with its own Python, and builds ``SLEEPING_POLL``. Returns the prefix."""
+    """Installs Horovod with its own Python, if necessary, and returns the prefix."""
     prefix = _install_from_conda_forge("Horovod", "conda-horovod-0.28.1", *HOROVOD)
     if has_transformers and not (marker := prefix / f".{HOROVOD_TRANSFORMERS}").exists():
         print(f"Installing {HOROVOD_TRANSFORMERS} into {prefix}", flush=True)
@@ -106,7 +114,7 @@ def install_horovod(*, has_transformers: bool = False) -> Path:
 
 def horovod_variables() -> list[str]:
     """Returns the variables with which Horovod uses TCP between hosts, and does not spin."""
-    return [*MPICH_TCP, f"LD_PRELOAD={install_horovod() / SLEEPING_POLL}", HOROVOD_WARNINGS]
+    return [*MPICH_TCP, preload("sleeping_poll", "sleeping_yield"), HOROVOD_WARNINGS]
 
 
 def _create_environment(folder: Path, *more_packages: Path) -> None:
