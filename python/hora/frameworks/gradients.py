@@ -166,7 +166,7 @@ class GradientListReducer:
     def _reduce_shared(
         self, pairs: list[tuple[Any, Any]], flags: dict[str, Any]
     ) -> tuple[list[Any], dict[str, Any]]:
-        """Reduces the gradients of (gradient, variable) pairs and the flags in one operation."""
+        """Reduces the gradients of (gradient, variable) pairs together with the flags."""
         options, compressor = self.options, self.options.compressor()
         factor = options.gradient_predivide_factor
         operands, contexts = [], {}
@@ -181,7 +181,8 @@ class GradientListReducer:
             operands.append(operand)
         missing = [path_of(variable) for gradient, variable in pairs if gradient is None]
         explain = functools.partial(_explaining_missing_gradients, missing)
-        reduced = self._allreduce([*operands, *flags.values()], self._name, explain)
+        variables = [variable for _, variable in pairs]
+        reduced = self._allreduce([*operands, *flags.values()], self._name, explain, variables)
 
         def restore(index: int) -> Any:
             result = reduced[index]
@@ -206,8 +207,14 @@ class GradientListReducer:
         """Returns a tensor of shape [0]."""
         raise NotImplementedError
 
-    def _allreduce(self, tensors: list[Any], name: str, error_context: ErrorContext) -> list[Any]:
-        """Reduces the tensors in one operation."""
+    def _allreduce(
+        self,
+        tensors: list[Any],
+        name: str,
+        error_context: ErrorContext,
+        variables: Sequence[Any] = (),
+    ) -> list[Any]:
+        """Reduces the tensors, of which the first ones are the gradients of ``variables``."""
         raise NotImplementedError
 
     def _size(self) -> Any:
@@ -245,7 +252,7 @@ def _explaining_missing_gradients(missing: Sequence[str]) -> Iterator[None]:
 
 
 def check_groups(groups: Any, num_groups: int) -> None:
-    """Validates Horovod's fusion hints. They have no effect: all gradients form one operation."""
+    """Validates Horovod's fusion hints. They have no effect: hora forms its own buckets."""
     if num_groups:
         warnings.warn("num_groups is deprecated; use groups", DeprecationWarning, stacklevel=3)
     if not (groups is None or isinstance(groups, list) or (isinstance(groups, int) and groups > 0)):

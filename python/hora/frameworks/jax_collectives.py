@@ -26,6 +26,7 @@ from jax.interpreters import ad, batching, mlir
 from hora import runtime
 from hora.core.ops import ReduceOp
 from hora.errors import UsageError
+from hora.frameworks.buckets import BucketedAllreduce
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 
 _Function = Callable[[list[Any]], Sequence[Any]]
@@ -145,6 +146,20 @@ def map_groups(collective: _Function, tree: Any) -> Any:
             for index, result in zip(indices, results, strict=True):
                 leaves[index] = result
     return structure.unflatten(leaves)
+
+
+def allreduce_in_buckets(bucketed: BucketedAllreduce, arrays: Sequence[Any]) -> list[Any]:
+    """Runs or traces the allreduce. A compiled program starts each bucket once it is computed."""
+    _allow_ordered_callbacks()
+    arrays = [jax.numpy.asarray(array) for array in arrays]
+    for number, bucket in enumerate(bucketed.early_buckets() if is_traced(arrays) else ()):
+        inputs = [jax.lax.stop_gradient(arrays[index]) for index in bucket]
+        io_callback(functools.partial(bucketed.start, number), None, inputs, ordered=True)
+    shapes = [array.shape for array in arrays]
+    collective: _Collective = _Collective(
+        "allreduce", bucketed.run, shapes, lambda group: collective(*group)
+    )
+    return collective(*arrays)
 
 
 def flag_from_host(function: Callable[[], bool]) -> Any:

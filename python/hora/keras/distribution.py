@@ -28,6 +28,7 @@ class Distribution:
         reduced: The identities of the variables whose gradients have been reduced but not yet
             applied. In a graph, this refers to the order of tracing.
         accumulator: For Keras 2, the sums of ``backward_passes_per_step`` gradients.
+        backward_hooks: For the PyTorch backend, the hooks that start the next reduction.
         replica_check: The comparison of the weights across the ranks.
     """
 
@@ -35,6 +36,7 @@ class Distribution:
         self.options = options
         self.reduced: frozenset[int] = frozenset()
         self.accumulator: Any = None
+        self.backward_hooks: Any = None
         self.replica_check = ArrayReplicaCheck(options.process_set)
         self._local_variables: dict[int, Any] = {}
         self._saved_paths = list(local_paths)  # the local variables of a loaded optimizer

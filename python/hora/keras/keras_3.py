@@ -129,7 +129,7 @@ def _accumulate(optimizer: Any, grads: Sequence[Any], variables: list[Any]) -> l
         known = part._trainable_variables_indices
         indices = [i for i, each in enumerate(variables) if part._var_key(each) in known]
         own, updated = [results[i] for i in indices], [variables[i] for i in indices]
-        reduce = functools.partial(_reduce, distribution, variables=updated)
+        reduce = functools.partial(_reduce, distribution, variables=updated, accumulates=True)
         if part.gradient_accumulation_steps:
             own = accumulation.reduce_on_last_pass(part, own, updated, reduce)
         elif passes == 1:
@@ -149,8 +149,9 @@ def _reduce(
     grads: Sequence[Any],
     variables: list[Any],
     share_overflow: bool = False,
+    accumulates: bool = False,
 ) -> list[Any]:
-    return make_reducer(distribution.options).reduce(
+    return make_reducer(distribution.options, None if accumulates else distribution).reduce(
         grads, variables, distribution.are_local(variables), share_overflow=share_overflow,
         check=distribution.replica_check,
     )  # fmt: skip

@@ -55,7 +55,7 @@ def DistributedOptimizer(  # noqa: PLR0917 - Horovod's signature
             communicate the sum once.
         average_aggregated_gradients: Whether to average accumulated gradients instead of summing.
         num_groups: Has no effect.
-        groups: Has no effect, because all gradients are reduced in one operation.
+        groups: Has no effect, because hora forms its own buckets.
         process_set: The ranks that take part. Other ranks apply their own gradients.
         scale_local_gradients: Whether to divide the gradients of local variables by the number of
             ranks. ``optimizer.register_local_var(variable)`` makes a variable local.

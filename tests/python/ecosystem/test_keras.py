@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from hosts import network
 from regression import ALONE, HORARUN, needs, run, run_cases
 
 PROGRAM = str(Path(__file__).with_name("keras_program.py"))
@@ -197,6 +199,24 @@ def test_ranks_match_single_process(tmp_path, monkeypatch, backend):
 def test_api_on_two_ranks(tmp_path, monkeypatch, backend):
     monkeypatch.setenv("KERAS_BACKEND", backend)
     run_cases("keras_cases.py", tmp_path)
+
+
+@needs("keras")
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "backend", [pytest.param(name, marks=needs(name)) for name in ("tensorflow", "jax", "torch")]
+)
+def test_reduction_between_hosts_starts_during_the_backward_pass(tmp_path, monkeypatch, backend):
+    if reason := network.unavailable_reason():
+        pytest.skip(reason)
+    folder = Path(__file__).parent
+    paths = f"{folder.parents[2]}:{folder.parent / 'support'}:{os.environ.get('PYTHONPATH', '')}"
+    monkeypatch.setenv("PYTHONPATH", paths.rstrip(":"))
+    monkeypatch.setenv("KERAS_BACKEND", backend)
+    launcher = sys.executable, "-m", "benchmarks.cluster", "2x1"
+    output = run(launcher, str(folder / "overlap_program.py"), tmp_path)
+    assert output.count("finished") == 2
+    assert output.count("reported True") == (2 if backend == "torch" else 0)
 
 
 @needs("tensorflow", "tf_keras")

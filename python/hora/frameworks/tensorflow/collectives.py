@@ -17,6 +17,7 @@ from hora import _core, runtime
 from hora.core import numpy_ops
 from hora.core.ops import Average, Join, ReduceOp, Sum
 from hora.errors import HoraError
+from hora.frameworks.buckets import BucketedAllreduce
 from hora.frameworks.tensorflow.errors import usage_error
 from hora.frameworks.tensorflow.execution import (
     Collective,
@@ -39,6 +40,7 @@ class Reduction(NamedTuple):
     prescale: float = 1.0
     postscale: float = 1.0
     error_context: Callable[[], Any] = contextlib.nullcontext  # encloses the wait of an allreduce
+    buckets: Sequence[Sequence[int]] = ()  # of a named allreduce without scale factors
 
     def options(self, kind: int) -> _core.Options:
         """Returns the parameters in the form of the engine."""
@@ -49,27 +51,35 @@ class Reduction(NamedTuple):
 
 
 def allreduce(tensors: Sequence[Any], reduction: Reduction, name: AnyName) -> list[Any]:
-    """Reduces the tensors in one operation."""
+    """Reduces the tensors in one operation, or between hosts in the buckets of ``reduction``."""
+    bucketed = BucketedAllreduce(str(name), reduction.op, reduction.process_set, reduction.buckets)
 
     def submit(name: str | None, arrays: list[Any], will_wait: bool) -> Submitted:
-        targets = [numpy.empty_like(array) for array in arrays]
-        options = reduction.options(_core.ALLREDUCE)
-        handle = numpy_ops.submit("allreduce", name, options, arrays, targets, will_wait=will_wait)
-        handles, finish = _writing_to(targets, handle)
+        if reduction.buckets:
+            handle, finish = bucketed.submit(arrays, will_wait)
+        else:
+            targets = [numpy.empty_like(array) for array in arrays]
+            options = reduction.options(_core.ALLREDUCE)
+            handle = numpy_ops.submit(
+                "allreduce", name, options, arrays, targets, will_wait=will_wait
+            )
+            finish = _writing_to(targets, handle).finish
 
         def finish_in_context() -> list[Any]:
             with reduction.error_context():
                 return finish()
 
-        return Submitted(handles, finish_in_context)
+        return Submitted([handle], finish_in_context)
 
     def gradient(name: Name, _: list[Any], upstream: Sequence[Any]) -> list[Any]:
         if reduction.op not in (Average, Sum):
             return _undefined_gradient("allreduce", reduction.op, tensors, upstream)
-        return _map_present(lambda present: allreduce(present, reduction, name), upstream)
+        whole = reduction._replace(buckets=())
+        return _map_present(lambda present: allreduce(present, whole, name), upstream)
 
     specs = [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in tensors]
     collective = Collective("allreduce", reduction.process_set, specs, submit, gradient)
+    collective.bucketed = bucketed if reduction.buckets else None
     return run(collective, name, tensors)
 
 

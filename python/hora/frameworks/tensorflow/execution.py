@@ -19,6 +19,7 @@ import tensorflow as tf
 from hora import _core
 from hora.core.ops import reset_count
 from hora.errors import MismatchError, StallError
+from hora.frameworks.buckets import BucketedAllreduce
 from hora.frameworks.tensorflow import completion, ordering
 from hora.frameworks.tensorflow.errors import as_tensorflow_errors, check_not_compiled, usage_error
 from hora.process_sets import ProcessSet, id_of
@@ -54,6 +55,7 @@ class Collective:
         outputs: A ``tf.TensorSpec`` for each output.
         submit: Takes the name, the input arrays, and whether the caller waits next.
         gradient: Takes a name, the outputs and their gradients, and returns the inputs' gradients.
+        bucketed: The allreduce whose buckets a graph starts as soon as their inputs are ready.
     """
 
     kind: str
@@ -61,6 +63,7 @@ class Collective:
     outputs: list[Any]
     submit: Callable[[str | None, list[Any], bool], Submitted]
     gradient: Callable[[Name, list[Any], Sequence[Any]], list[Any]] | None = None
+    bucketed: BucketedAllreduce | None = None
 
 
 class _InFlight:
@@ -210,6 +213,8 @@ def _add_to_graph(
         else ordering.ordered_with_side_effects()
     )
     with scope, tf.device("/CPU:0"):
+        if collective.bucketed is not None:
+            _start_buckets(collective.bucketed, tensors)
         dtypes = [tf.int64, tf.int64, tf.string]
         token, number, signal = tf.numpy_function(submit, [execution, *tensors], dtypes)
         dtypes = [tf.string, tf.int64, *(spec.dtype for spec in specs)]
@@ -221,6 +226,13 @@ def _add_to_graph(
     for output, spec in zip(outputs, specs, strict=True):
         output.set_shape(spec.shape)
     return number, outputs
+
+
+def _start_buckets(bucketed: BucketedAllreduce, tensors: Sequence[Any]) -> None:
+    """Adds an operation for each bucket. The enclosing scope orders them before the collective."""
+    for number, bucket in enumerate(bucketed.early_buckets()):
+        inputs = [tensors[index] for index in bucket]
+        tf.numpy_function(lambda *arrays, n=number: bucketed.start(n, arrays), inputs, [])
 
 
 def _fail_precondition(message: Any) -> Any:

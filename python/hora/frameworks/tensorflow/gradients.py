@@ -7,6 +7,7 @@ from typing import Any
 
 import tensorflow as tf
 
+from hora.frameworks.buckets import plan_buckets
 from hora.frameworks.gradients import ErrorContext, GradientListReducer
 from hora.frameworks.tensorflow.collectives import Reduction
 from hora.frameworks.tensorflow.execution import call_on_host, query
@@ -33,9 +34,20 @@ class TensorFlowReducer(GradientListReducer):
     def _empty(self, dtype: Any) -> Any:
         return tf.zeros([0], dtype if tf.as_dtype(dtype).is_floating else tf.float32)
 
-    def _allreduce(self, tensors: list[Any], name: str, error_context: ErrorContext) -> list[Any]:
+    def _allreduce(
+        self,
+        tensors: list[Any],
+        name: str,
+        error_context: ErrorContext,
+        variables: Sequence[Any] = (),
+    ) -> list[Any]:
         options = self.options
-        reduction = Reduction(options.process_set, options.op, error_context=error_context)
+        reduction = Reduction(
+            options.process_set,
+            options.op,
+            error_context=error_context,
+            buckets=plan_buckets(variables, options.op),
+        )
         return reduce_group(tensors, reduction, name)
 
     def _size(self) -> Any:
