@@ -809,8 +809,11 @@ class GradientCollector:
         """Submits, waits and resets. Returns False early if the caller must handle a gradient."""
     def failures(self) -> list[tuple[int, HoraError | None]]:
         """Returns (index, error) per failed gradient; None if it was modified in flight."""
-    def has_modified(self) -> bool:
-        """Returns whether a gradient that is ready, but not submitted, has been modified."""
+    def modified(self) -> list[int]: ...  # the ready or submitted gradients that have changed
+    def remember(self) -> None: ...  # records the identity and the version of every gradient
+    def changes(self) -> list[tuple[int, bool]]:
+        """Returns (index, is another tensor) per gradient that has changed since ``remember``."""
+    def frozen(self) -> list[int]: ...  # the parameters that do not require grad
     def mark_changed(self) -> None: ...  # bumps the versions of the submitted gradients
     def expect(self, index: int, gradient: Any, reduction: Any) -> None:
         """Records that the caller is reducing this gradient and needs ``reduction`` to finish."""

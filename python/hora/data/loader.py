@@ -46,8 +46,8 @@ class DistributedDataLoader(DataLoader[T_co]):
         read_ahead: Number of batches that a background thread, or each worker, prefetches. Without
             workers, the dataset and the model then draw any random numbers concurrently.
         balance: Give faster ranks a larger part of each global batch, based on measured speed. Call
-            ``optimizer.set_weight(len(batch))`` in each step. The global batches are unchanged. All
-            ranks must iterate together.
+            ``optimizer.set_weight(len(labels))``, with the number of samples, in each step. The
+            global batches are unchanged. All ranks must iterate together.
         **options: Passed to ``torch.utils.data.DataLoader``, for example ``num_workers``.
     """
 

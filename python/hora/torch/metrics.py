@@ -169,7 +169,7 @@ class Metric:
     """The running mean of one metric over all ranks: a ``MetricAverager`` with a single name.
 
         epoch_loss = hvd.Metric("loss")
-        epoch_loss.update(loss, count=len(batch))
+        epoch_loss.update(loss, count=len(labels))
         print(epoch_loss.compute())
 
     ``update`` is local; every rank must call ``compute``.

@@ -98,7 +98,7 @@ def broadcast_optimizer_state(
     """
     del model
     if isinstance(optimizer, DistributedOptimizer):
-        optimizer._before_gradients_are_read()  # reductions in flight still change the residuals
+        optimizer._finish_pending()  # reductions in flight still change the residuals
     if allow_pickle:
         received = broadcast_object(
             optimizer.state_dict(), root_rank, process_set=process_set, allow_pickle=True

@@ -123,6 +123,6 @@ def test_step_requires_set_weight(hvd, clock):
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
     for batch in loader:
         model(batch).sum().backward()
-        with pytest.raises(UsageError, match=r"set_weight\(len\(batch\)\)"):
+        with pytest.raises(UsageError, match=r"set_weight\(len\(labels\)\)"):
             optimizer.step()
     optimizer.synchronize()

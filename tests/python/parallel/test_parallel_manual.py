@@ -126,9 +126,18 @@ def every_class(names):
     return (torch.bincount(batch) - len(batch) / 3).abs().max() <= 2
 
 
+def weighs_samples(names):
+    """Returns whether the last weight is the number of samples in the last batch."""
+    batch = names["batch"]
+    return names["optimizer"]._reducer.weight == (0 if batch is None else len(batch[0]))
+
+
 # Maps a substring of a block to a check of the result that the manual describes.
 EXPECTATIONS = {
     "stratify=labels": every_class,
+    "set_weight(0 if": weighs_samples,
+    "set_weight(len(": weighs_samples,
+    "count=": lambda names: set(names["averages"]._counts.values()) <= {len(names["inputs"])},
     'print_rank0("loss:"': lambda names: (
         round(names["hvd"].metric_average(names["loss"].item()), 4) == 0.5141
         or 64 % names["hvd"].size()

@@ -317,11 +317,9 @@ def test_error_names_a_second_optimizer(hvd):
     model = network()
     first, second = wrapped(hvd, model), wrapped(hvd, model)
     loss_of(model, hvd).backward()
-    first.step()
-    with pytest.raises(UsageError, match="belong to two distributed optimizers"):
-        second.zero_grad()
     with pytest.raises(UsageError, match="belongs to two distributed optimizers"):
-        second.synchronize()
+        first.step()
+    second.step()
 
 
 def test_error_names_reentrant_checkpointing(hvd):

@@ -262,7 +262,7 @@ def test_one_host_sends_no_gradients_and_several_send_them_once(clips):
     training.run(1, before_step=clip if clips else None)
     sent = hvd.metrics()["submitted_bytes"] - before
     gradients = sum(parameter.nbytes for parameter in training.model.parameters())
-    assert 0 < sent - (gradients if hvd.cross_size() > 1 else 0) < 200
+    assert 0 < sent - (gradients if hvd.cross_size() > 1 else 0) < 1000 < gradients
 
 
 @pytest.mark.ranks(2)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from hora.errors import MismatchError, UsageError
+from hora.torch.optimizer.reducer.votes import VOTE_BITS
 from rank_values import same_bits, seeded
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -109,7 +110,8 @@ def test_incomplete_accumulation_is_reduced_by_step(hvd):
             [batch_of(rank, index, 4) for rank in ranks for index in indices], model=reference
         )
     assert_close(model, reference)
-    assert sent[1] == sent[2] == 4 * sum(parameter.numel() for parameter in model.parameters())
+    numel = sum(parameter.numel() for parameter in model.parameters())
+    assert sent[1] == sent[2] == 4 * (numel + VOTE_BITS)
 
 
 @pytest.mark.depends_on_size

@@ -33,7 +33,7 @@ class EngineSpy:
     """What this rank has submitted and waited for.
 
     Attributes:
-        calls: The accepted operations, in order.
+        calls: The accepted operations, in order, except for the votes of an optimizer.
         waited: The names of the asynchronous operations whose handle was waited for.
         failure: While it is set, every submission raises this error.
     """
@@ -52,17 +52,21 @@ class EngineSpy:
         if self.failure is not None:
             raise self.failure
         result = function(name, input, output, options, *flags)
-        if result is not None or input is None:
+        if (result is not None or input is None) and not _is_vote(self._last_name):
             is_single = isinstance(input, list) and len(input) == 1
             self.calls.append(Call(self._last_name, input[0] if is_single else input, options))
         return result
 
     def _profiled(self, kind, name):
         """Takes the place of the profiler, to which the engine reports generated names too."""
-        if kind == "wait":
+        if kind == "wait" and not _is_vote(name):
             self.waited.append(name)
         self._last_name = name
         return nullcontext()
+
+
+def _is_vote(name):
+    return name.startswith("DistributedOptimizer.") and name.endswith((".step()", ".gradients()"))
 
 
 class _CollectorSpy(_core.GradientCollector):

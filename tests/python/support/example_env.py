@@ -47,6 +47,9 @@ class ExampleEnv:
             model = nn.Sequential(nn.Linear(INPUTS, 8), nn.ReLU(), nn.Linear(8, CLASSES))
         generator = torch.Generator().manual_seed(rank)
         batches = [torch.randn(4 + rank, INPUTS, generator=generator) for _ in range(3 + rank)]
+        inputs = batches[0]
+        if "set_weight" in text or "count=" in text:  # len() of a loader's batch counts its fields
+            batches = [[each, torch.arange(len(each)) % CLASSES] for each in batches]
         labels = torch.arange(SAMPLES) % CLASSES
         dataset = TensorDataset(torch.randn(SAMPLES, INPUTS), labels)
         self.names: dict[str, Any] = {
@@ -59,8 +62,8 @@ class ExampleEnv:
             "loader": hvd.DistributedDataLoader(dataset, batch_size=16),
             "sampler": hvd.elastic.ElasticSampler(dataset),
             "batches": iter(batches) if "next(batches" in text else batches,
-            "most_steps": 2 + hvd.size(), "batch": batches[0], "inputs": batches[0],
-            "targets": torch.randint(CLASSES, (len(batches[0]),), generator=generator),
+            "most_steps": 2 + hvd.size(), "batch": batches[0], "inputs": inputs,
+            "targets": torch.randint(CLASSES, (len(inputs),), generator=generator),
             "loss_of": self.loss_of, "train_step": self.train_step, "make_model": self.make_model,
             "accuracy": 0.5, "epoch": 3, "path": str(folder / "checkpoint.pt"),
             "values": torch.full((1_000_000,), rank + 1.0), "tensor": torch.full((3,), rank + 1.0),

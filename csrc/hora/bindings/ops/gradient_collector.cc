@@ -239,9 +239,43 @@ bool GradientCollector::IsUnmodified(const Slot& slot) {
   return GradientOf(slot.parameter).is(slot.gradient) && VersionOf(slot.gradient) == slot.version;
 }
 
-bool GradientCollector::HasModified() const {
-  return std::ranges::any_of(
-      slots_, [](const Slot& slot) { return slot.state == State::kReady && !IsUnmodified(slot); });
+std::vector<std::size_t> GradientCollector::Modified() const {
+  std::vector<std::size_t> modified;
+  for (std::size_t index = 0; index < slots_.size(); ++index) {
+    if (slots_[index].gradient && !IsUnmodified(slots_[index])) modified.push_back(index);
+  }
+  return modified;
+}
+
+void GradientCollector::Remember() {
+  for (Slot& slot : slots_) {
+    const py::object gradient = GradientOf(slot.parameter);
+    slot.remembered = {};
+    if (!gradient.is_none())
+      slot.remembered = {py::weakref(py::handle(gradient)), VersionOf(gradient)};
+  }
+}
+
+std::vector<std::pair<std::size_t, bool>> GradientCollector::Changes() const {
+  std::vector<std::pair<std::size_t, bool>> changes;
+  for (std::size_t index = 0; index < slots_.size(); ++index) {
+    const py::object gradient = GradientOf(slots_[index].parameter);
+    const Remembered& before = slots_[index].remembered;
+    const bool is_other = gradient.is_none() ? !!before.gradient
+                                             : !before.gradient || !before.gradient().is(gradient);
+    if (is_other || (before.gradient && VersionOf(gradient) != before.version)) {
+      changes.emplace_back(index, is_other);
+    }
+  }
+  return changes;
+}
+
+std::vector<std::size_t> GradientCollector::Frozen() const {
+  std::vector<std::size_t> frozen;
+  for (std::size_t index = 0; index < slots_.size(); ++index) {
+    if (!RequiresGrad(slots_[index].parameter)) frozen.push_back(index);
+  }
+  return frozen;
 }
 
 py::list GradientCollector::Failures() const {

@@ -8,6 +8,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "hora/bindings/ops/bound_handle.h"
@@ -68,9 +69,15 @@ class GradientCollector {
   // Returns (index, error) for each failed reduction, and (index, None) for each gradient that was
   // modified or replaced while in flight.
   pybind11::list Failures() const;
-  // Returns whether a gradient that is ready, but not submitted, was modified or replaced.
-  bool HasModified() const;
+  // Returns the indices of the ready or submitted gradients that were modified or replaced.
+  std::vector<std::size_t> Modified() const;
   void MarkReduced() const;  // bumps the version counters of the submitted gradients
+
+  // Records the identity and the version of every gradient, without keeping it alive.
+  void Remember();
+  // Returns (index, is another tensor) for each gradient that has changed since Remember.
+  std::vector<std::pair<std::size_t, bool>> Changes() const;
+  std::vector<std::size_t> Frozen() const;  // the parameters that do not require grad
 
   // Records that the caller is reducing this gradient. Stores `reduction` for Reclaim to return.
   void Expect(std::size_t index, pybind11::object gradient, pybind11::object reduction);
@@ -92,6 +99,11 @@ class GradientCollector {
  private:
   enum class State : std::uint8_t { kNotReady, kReady, kInFlight, kExternal };
 
+  struct Remembered {
+    pybind11::object gradient;  // a weak reference; null if the gradient was None
+    long version = 0;
+  };
+
   struct Slot {
     pybind11::object parameter;
     std::string key;
@@ -104,6 +116,7 @@ class GradientCollector {
     long version = 0;                   // the gradient's version counter when it was recorded
     std::optional<BoundHandle> handle;  // set in kInFlight
     pybind11::object reduction;         // set in kExternal until Reclaim
+    Remembered remembered;
   };
 
   Slot& slot(std::size_t index) { return slots_.at(index); }

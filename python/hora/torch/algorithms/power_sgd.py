@@ -14,7 +14,7 @@ from hora.torch.operations.allreduces import Average, Sum
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.error_feedback import average_residuals
 from hora.torch.optimizer.reducer.reducer import GradientReducer
-from hora.torch.optimizer.reducer.weighted_average import mean_weight, multiply
+from hora.torch.optimizer.reducer.weighted_average import MeanWeight, multiply
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
 
 
@@ -85,7 +85,7 @@ class PowerSGD(Strategy):
         keys, weight = self.reducer.names_by_parameter, self.reducer.weight
         # Only new gradients are weighted; residuals count equally in every step.
         unit_weight = None if weight is None else 1.0
-        scale = 1 if weight is None else weight / mean_weight("", weight, self._op_options)
+        scale = 1 if weight is None else weight / MeanWeight("", weight, self._op_options).wait()
         factored: list[_Factored] = []
         sent: dict[str, tuple[str, torch.Tensor]] = {}  # by key
         for name, parameter in parameters:
@@ -156,6 +156,9 @@ class PowerSGD(Strategy):
     def _factor(self, name: str, key: str, gradient: torch.Tensor) -> _Factored:
         wide = torch.promote_types(gradient.dtype, torch.float32)
         matrix = gradient.reshape(gradient.shape[0], -1).to(wide)
+        if self._residuals.get(key, matrix).shape != matrix.shape:  # the script has resized it
+            del self._residuals[key]
+            self._rights.pop(key, None)
         if key in self._residuals:
             matrix = matrix + self._residuals[key].to(matrix)
         left = (self._start_vectors(key, matrix).T.contiguous() @ matrix.T).T

@@ -11,6 +11,7 @@ import torch
 
 from hora.torch.algorithms.host_group import HostGroup
 from hora.torch.algorithms.shared_gradients import SharedGradients
+from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
 
 # Parameters are cut at multiples of this, so that each element takes the same vectorized code path,
 # and is rounded in the same way, as in an update of the whole parameter.
@@ -137,6 +138,8 @@ class ShardLayout:
             if not is_current:
                 share.values.copy_(share.piece.of(parameter.detach()))
             tensor = share.values.detach()
+            if gradient is not None and gradient.dtype != tensor.dtype:
+                tensor.grad_dtype = gradient.dtype
         else:  # the optimizer may use the parameter's identity and attributes
             tensor = parameter
             stack.callback(setattr, parameter, "grad", parameter.grad)
@@ -186,4 +189,4 @@ def _batches(pieces: Sequence[Piece], size: int, limit: int) -> Iterator[list[Pi
 
 
 def _signature(parameters: Sequence[torch.Tensor]) -> list[object]:
-    return [(id(each), each.shape, each.stride(), each.dtype, each.is_cpu) for each in parameters]
+    return [(id(p), p.shape, p.stride(), p.dtype, gradient_dtype(p), p.is_cpu) for p in parameters]

@@ -99,7 +99,7 @@ class ShardedUpdate(Strategy):
         self._is_deferred = False  # the gradients of this step are still local
         self._step_thread = self._backward_thread = threading.get_ident()
         if self.updates_parameters and _core.is_initialized() and self._reduces_in_update():
-            reducer.disable_overlap()
+            reducer.send_policy.overlaps = False
 
     def defer_reduction(self, is_allowed: bool) -> bool:
         """Returns whether the ranks reduce in shared memory: in the update if possible, or now."""
@@ -120,10 +120,9 @@ class ShardedUpdate(Strategy):
         return True
 
     def is_interrupted(self) -> bool:
-        """Returns whether the caller is another thread, or runs inside a backward pass."""
+        """Returns whether the caller is another thread."""
         is_other_thread = threading.get_ident() not in (self._step_thread, self._backward_thread)
-        is_in_backward = torch._C._current_autograd_node() is not None
-        return self.updates_parameters and (is_other_thread or is_in_backward)
+        return self.updates_parameters and is_other_thread
 
     def run_step(self, step: Callable[[Any], Any], closure: Callable[[], Any] | None) -> Any:
         """Runs the sharded update if it is safe on all ranks, and otherwise the ordinary step."""

@@ -23,6 +23,7 @@ from hora.torch.algorithms.shared_tensor import (
     is_plain,
     tensor_over,
 )
+from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
 
 # Gradients of this total size leave the cache before the step reads them.
 _NONTEMPORAL_MIN_BYTES = 16 << 20
@@ -38,7 +39,8 @@ class SharedGradients:
     def __init__(self, host: HostGroup, owners: dict[torch.Tensor, set[int]]) -> None:
         """``owners`` has the ranks of the group that own pieces of each parameter."""
         keys = [(rank, p) for rank in range(host.size) for p in owners if owners[p] != {rank}]
-        self.memory, shared = host.allocate([torch.empty_like(p, device="meta") for _, p in keys])
+        templates = [torch.empty_like(p, dtype=gradient_dtype(p), device="meta") for _, p in keys]
+        self.memory, shared = host.allocate(templates)
         self._index = host.index
         # hora's kernels move less memory than PyTorch's operators, but use only one thread.
         self._uses_kernels = torch.get_num_threads() == 1
@@ -81,7 +83,8 @@ class SharedGradients:
             gradient = _gradient_of(parameter)
             has_layout = gradient.stride() == parameter.stride()
             if not (has_layout and users[gradient.data_ptr()] == 1):
-                self._copies[parameter] = torch.empty_like(parameter).copy_(gradient)
+                copy = torch.empty_like(parameter, dtype=gradient.dtype)
+                self._copies[parameter] = copy.copy_(gradient)
         for parameter, buffer in self._buffers.items():
             buffer.stage(parameter)
 

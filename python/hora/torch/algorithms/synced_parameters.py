@@ -80,6 +80,9 @@ class SyncedParameters:
 
     def detect_overwrites(self) -> None:
         """Finds the parameters that the script has overwritten since ``record_distances``."""
+        for parameter, old in self._copies.items():
+            if old.shape != parameter.shape:
+                self._resize(parameter, old)
         for parameter, distance in self._measure(list(self._distances)).items():
             if not distance <= 2 * self._distances[parameter]:  # also true for NaN
                 self._copies[parameter].copy_(parameter.detach())
@@ -188,6 +191,16 @@ class SyncedParameters:
         if state["outer"] and self._make_outer is not None:
             self._outer = self._make_outer(self._copies.values())
             self._outer.load_state_dict(copy.deepcopy(state["outer"]))
+
+    def _resize(self, parameter: torch.Tensor, old: torch.Tensor) -> None:
+        """Gives the copy the parameter's new shape, and keeps the elements that both have."""
+        self._wait_for_all()
+        for state in (self._deltas, self._before, self._distances):
+            state.pop(parameter, None)
+        self._copies[parameter], self._outer = parameter.detach().clone(), None
+        if old.dim() == parameter.dim():
+            both = tuple(map(slice, map(min, old.shape, parameter.shape)))
+            self._copies[parameter][both] = old[both]
 
     def _average_overwritten(self, parameters: list[torch.Tensor]) -> list[torch.Tensor]:
         """Makes the copies equal again where any rank has overwritten a parameter. Collective.

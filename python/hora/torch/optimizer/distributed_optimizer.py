@@ -14,9 +14,10 @@ and copied. To clip or inspect the reduced gradients before the step:
 from __future__ import annotations
 
 import copy
+import re
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -34,14 +35,22 @@ from hora.torch.operations.default_codec import default_codec, report_compressio
 from hora.torch.operations.residual_guard import guard_for
 from hora.torch.operations.validation import resolve_op
 from hora.torch.optimizer.adasum import Adasum
+from hora.torch.optimizer.group_parameters import GuardedParameters
 from hora.torch.optimizer.in_backward import InBackward
 from hora.torch.optimizer.optimizer_settings import (
     OptimizerSettings,
     checked_passes,
     compression_or_default,
 )
-from hora.torch.optimizer.parameter_names import default_names, names_from_pairs, parameters_of
+from hora.torch.optimizer.parameter_names import (
+    default_names,
+    names_from_pairs,
+    parameters_in,
+    parameters_of,
+)
 from hora.torch.optimizer.partial_step import eager, is_compiling
+from hora.torch.optimizer.reducer import votes
+from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch.optimizer.reducer.encoding import CompressionOption
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.groups import Groups, group_indices, resolve_groups
@@ -67,6 +76,13 @@ class DistributedOptimizer(WrappedOptimizer):
     Every rank must take part in every step. The first step verifies that all ranks have the same
     parameters under the same names. Parameters that all ranks replace, add or remove in
     ``param_groups`` are tracked from the next step on.
+
+    A gradient that has changed since its last reduction is reduced before anything applies it,
+    also if the script has assigned it or has frozen its parameter. ``synchronize()``,
+    ``GradScaler`` and iterating over a group's "params" reduce it earlier; reading "lr" never
+    communicates. A change that all ranks make alike to reduced gradients, such as clipping, needs
+    no second reduction. Of optimizers that share a parameter, the one last created or zeroed
+    reduces it.
 
     A parameter that requires grad but has no gradient on this rank contributes zeros, because
     another rank may have used it. As in Horovod, the parameter has a gradient afterwards, so weight
@@ -105,7 +121,8 @@ class DistributedOptimizer(WrappedOptimizer):
             effect. An exception in the backward pass leaves the parameters partly updated.
         overlap: True reduces gradients on a background thread during the backward pass; False
             reduces them in ``step`` or ``synchronize``. The default is True between hosts, for CUDA
-            parameters, and on a host with an idle core. May differ between ranks.
+            parameters, and on a host with an idle core. Between hosts, the default ends if the
+            script accesses gradients before their reduction. May differ between ranks.
         algorithm: The ``Strategy`` that synchronizes the ranks, such as ``ShardedUpdate()``,
             ``LocalSGD(...)`` or a user-defined one. The default is ``AllReduce()``.
         pruned: A model that is or will be pruned with ``torch.nn.utils.prune``. Gradients of pruned
@@ -133,6 +150,7 @@ class DistributedOptimizer(WrappedOptimizer):
     _keeps_codec: bool  # "auto" uses the codec of a commit instead of selecting one
     _step_reduces: bool
     _is_reducing: bool  # _finish_reduction is running
+    _is_guarded: bool  # the groups hold GuardedParameters
     _was_synchronized: bool  # synchronize() was called since the last step
     _verified_in: int  # the reset_count at which the ranks' parameters were last verified
     _replica_check: ReplicaCheck | None  # set by the verification
@@ -215,7 +233,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._settings = settings
         self._strategy_spec = strategy
         self._strategy = copy.copy(strategy)
-        self._step_reduces, self._is_reducing = True, False
+        self._step_reduces, self._is_reducing, self._is_guarded = True, False, False
         self._was_synchronized = False
         self._verified_in = -1
         self._codec_size, self._keeps_codec = None, False
@@ -252,7 +270,8 @@ class DistributedOptimizer(WrappedOptimizer):
         if settings.compression != "auto":  # its residuals are stored by parameter name
             self._reducer.group_gpu_parameters()
         self._strategy.attach(self._inner, self._reducer, settings)
-        self._reducer.register_hooks()
+        if self._is_member:
+            self._reducer.claim()
 
     @property
     def compression(self) -> CompressionOption:
@@ -305,70 +324,104 @@ class DistributedOptimizer(WrappedOptimizer):
         self._reducer.feedback.find_scaler(scales_residuals=self._strategy.reduces_gradients)
         return not self._strategy.reduces_gradients
 
-    def _before_gradients_are_read(self) -> None:
-        # Code that reads param_groups between backward() and step(), such as GradScaler or a
-        # clipping loop, expects reduced gradients.
+    @eager
+    def _guard_gradients(self, method: str = "") -> None:
+        """Arranges that the caller finds reduced gradients, and communicates only if it must."""
         reducer = self._attributes.get("_reducer")
-        if reducer is None or self._is_reducing:  # a signal handler can interrupt the reduction
+        if reducer is None or not self._may_reduce():
             return
-        if reducer.pending and not self._strategy.frees_gradients:
-            if not self._strategy.is_interrupted():
-                self._finish_reduction()
-        elif reducer.is_custom and reducer.feedback.find_scaler():
-            # A custom reduction cannot know that the last backward pass has run. GradScaler does.
+        if reducer.feedback.find_scaler():
+            self._finish_reduction(votes.IN_SCALER)
+        elif method and reducer.pending and not re.search("(^|_)lrs?($|_)|learning_rate", method):
+            self._finish_reduction()  # the method may find the parameters in another way
+        elif not self._is_guarded and reducer.has_local_gradients():
+            self._is_guarded = True
+            for group in self._inner.param_groups:
+                group["params"] = GuardedParameters(parameters_in(group), self._reduce_for_reader)
+
+    def _may_reduce(self) -> bool:
+        """Returns whether a read may reduce gradients. A signal handler or a hook may not."""
+        is_interrupted = self._is_reducing or is_in_backward() or self._strategy.is_interrupted()
+        return self._is_member and self._strategy.reduces_gradients and not is_interrupted
+
+    @eager
+    def _reduce_for_reader(self) -> None:
+        if self._may_reduce() and self._reducer.has_local_gradients():
+            self._finish_reduction()
+
+    def _finish_pending(self) -> None:
+        if self._reducer.pending and not self._strategy.frees_gradients:
             self._finish_reduction()
 
     @eager
-    def _finish_reduction(self, *, for_step: bool = False) -> None:
+    def _finish_reduction(self, place: int = votes.IN_READ, *, for_step: bool = False) -> None:
         """Blocks until the gradients are reduced. The first call verifies the parameters.
 
         With ``for_step``, the step follows at once, so a strategy may reduce them as part of it.
         """
+        reducer, strategy = self._reducer, self._strategy
         self._is_reducing = True
         try:
-            self._reduce_and_verify(for_step)
+            self._sync_param_groups()
+            self._catch_up()
+            is_first = self._verify()
+            while True:
+                with self._timing():
+                    is_due = self._reduce(place, for_step and not stopwatch.is_running)
+                if is_due and reducer.codec and reducer.feedback.guard:
+                    reducer.feedback.guard.observe(p.grad for p in parameters_of(self._inner))
+                if is_first:
+                    is_first = False
+                    reducer.update_overlap()  # the ranks may be on other hosts now
+                    self._select_codec()
+                if is_due and strategy.reduces_gradients:
+                    self._check_replicas()
+                if reducer.arrived:
+                    return
         finally:
             self._is_reducing = False
 
-    def _reduce_and_verify(self, for_step: bool) -> None:
-        self._sync_param_groups()
-        reducer = self._reducer
+    def _reduce(self, place: int, for_step: bool) -> bool:
+        """Reduces the gradients if that is due on any rank, and returns whether it was."""
+        reducer, strategy = self._reducer, self._strategy
+        may_defer = self._is_member and strategy.updates_parameters
         is_due = not reducer.is_reduced
-        if is_due:
-            self._catch_up()
-        is_new = self._verified_in != _verified.reset_count and is_due
-        is_first = is_new and self._is_member and self.process_set.size() != 1
-        if is_first:
-            self._renew_views()
-            self._verified_in = _verified.reset_count
-            name = f"DistributedOptimizer.{_verified.next(self._settings.op_options().process_set)}"
-            parameters = reducer.named_parameters(), reducer.all_parameters()
-            steps = self._replica_check.steps if self._replica_check else 0
-            try:
-                check = verify_same_parameters(name, *parameters, self.process_set, steps)
-            except PeerFailedError:
-                # Otherwise restoring the optimizer would wait for the reductions and fail again.
-                with suppress(HoraError):
-                    reducer.finish()
-                raise
-            self._replica_check = check
-        may_defer = is_due and self._strategy.updates_parameters and self._is_member
-        if may_defer and self._strategy.defer_reduction(for_step and not stopwatch.is_running):
+        if self._is_member and strategy.reduces_gradients:
+            is_due = reducer.agree(place, not may_defer, is_synchronized=not self._step_reduces)
+        if is_due and may_defer and strategy.defer_reduction(for_step):
             reducer.skip()
-        elif stopwatch.is_running and is_due:
-            self._finish_timed()
-        else:
+        elif is_due:
             reducer.finish()
-        if is_due and reducer.codec and reducer.feedback.guard:
-            reducer.feedback.guard.observe(each.grad for each in parameters_of(self._inner))
-        if is_first and self._settings.compression == "auto" and not self._keeps_codec:
-            reducer.set_codec(fastest_codec(self._settings.op_options()))  # nothing is in flight
-            self._codec_size = self.process_set.size()
-            if default_codec() == "auto" and self.process_set.rank() == 0:
-                obstacle = "" if reducer.codec else "no codec is faster on this network"
-                report_compression("a DistributedOptimizer", reducer.codec, obstacle)
-        if is_due and self._strategy.reduces_gradients:
-            self._check_replicas()
+        return is_due
+
+    def _verify(self) -> bool:
+        """Verifies the parameters, and returns True, once in each group of several ranks."""
+        is_new = self._verified_in != _verified.reset_count
+        if not (is_new and self._is_member and self.process_set.size() != 1):
+            return False
+        self._renew_views()
+        self._verified_in = _verified.reset_count
+        name = f"DistributedOptimizer.{_verified.next(self._settings.op_options().process_set)}"
+        parameters = self._reducer.named_parameters(), self._reducer.all_parameters()
+        steps = self._replica_check.steps if self._replica_check else 0
+        try:
+            self._replica_check = verify_same_parameters(name, *parameters, self.process_set, steps)
+        except PeerFailedError:
+            # Otherwise restoring the optimizer would wait for the reductions and fail again.
+            with suppress(HoraError):
+                self._reducer.finish()
+            raise
+        return True
+
+    def _select_codec(self) -> None:
+        if self._settings.compression != "auto" or self._keeps_codec:
+            return
+        codec = fastest_codec(self._settings.op_options())
+        self._reducer.set_codec(codec)  # nothing is in flight
+        self._codec_size = self.process_set.size()
+        if default_codec() == "auto" and self.process_set.rank() == 0:
+            obstacle = "" if codec else "no codec is faster on this network"
+            report_compression("a DistributedOptimizer", codec, obstacle)
 
     def _catch_up(self) -> None:
         """Realigns the ranks if they have called ``join()`` since the last step."""
@@ -382,20 +435,18 @@ class DistributedOptimizer(WrappedOptimizer):
         if check is not None and self._settings.check_replicas and strategy.has_equal_replicas():
             check.step(strategy.replica_tensors)
 
-    def _finish_timed(self) -> None:
+    def _timing(self) -> AbstractContextManager[object]:
         """Measures the wait for other ranks, which a data loader uses to balance batch sizes."""
+        if not stopwatch.is_running:
+            return nullcontext()
         if self._settings.op == ReduceOp.AVERAGE and self._reducer.weight is None:
             raise UsageError(
                 "with DistributedDataLoader(balance=True) ranks have batches of different sizes: "
-                "call optimizer.set_weight(len(batch)) before each backward pass"
+                "call optimizer.set_weight(len(labels)), with the number of samples, before each "
+                "backward pass"
             )
-
-        def synchronize_device() -> None:
-            if any(parameter.is_cuda for parameter in self._reducer.parameters):
-                torch.cuda.synchronize()
-
-        with stopwatch.waiting(synchronize_device):
-            self._reducer.finish()
+        has_gpu = any(parameter.is_cuda for parameter in self._reducer.parameters)
+        return stopwatch.waiting(torch.cuda.synchronize if has_gpu else lambda: None)
 
     def _sync_param_groups(self) -> None:
         """Tracks parameters that were replaced, added or removed in the wrapped optimizer.
@@ -404,6 +455,10 @@ class DistributedOptimizer(WrappedOptimizer):
         index that remains vacant.
         """
         reducer = self._reducer
+        if self._is_guarded:
+            self._is_guarded = False
+            for group in self._inner.param_groups:
+                group["params"] = parameters_in(group)
         if reducer.matches(self._inner.param_groups):
             return
         previous, current = reducer.parameters, parameters_of(self._inner)
@@ -414,8 +469,8 @@ class DistributedOptimizer(WrappedOptimizer):
             if id(parameter) not in current_ids and (new or parameter.requires_grad):
                 reducer.replace(index, new.pop(0) if new else torch.empty(0))
                 replaced.append(index)
-        reducer.register_hooks()
         if replaced:
+            reducer.claim()
             self._strategy.parameters_exchanged(replaced)
         if new:
             self._add_parameters([f"added.{len(previous) + i}" for i in range(len(new))], new)
@@ -425,7 +480,7 @@ class DistributedOptimizer(WrappedOptimizer):
         for name, parameter in zip(names, parameters, strict=True):
             self._reducer.add(name, parameter)
         self._strategy.parameters_added(range(before, before + len(names)))
-        self._reducer.register_hooks()
+        self._reducer.claim()
 
     def _require_gradients(self, feature: str) -> None:
         if self._strategy.frees_gradients:
@@ -445,15 +500,10 @@ class DistributedOptimizer(WrappedOptimizer):
         names = [f"added.{name}" if name in used_names else name for name in names]
         self._add_parameters(names, parameters_of(self._inner)[before:])
 
+    @eager
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clears the gradients. Raises ``UsageError`` while they are being reduced."""
         if self._reducer.pending:
-            if self._reducer.is_shared:
-                raise UsageError(
-                    "zero_grad() was called while gradients wait to be reduced: their parameters "
-                    "belong to two distributed optimizers, and both reduce every gradient. Use "
-                    "one optimizer with two parameter groups"
-                )
             raise UsageError(
                 "zero_grad() was called after backward() but before step() or synchronize(), while "
                 "the gradients are being reduced over the ranks; call synchronize() first. After "
@@ -462,7 +512,7 @@ class DistributedOptimizer(WrappedOptimizer):
                 "parameters (requires_grad_(False)) during the backward pass"
             )
         self._sync_param_groups()
-        self._reducer.register_hooks()
+        self._reducer.clear()
         self._inner.zero_grad(set_to_none=set_to_none)
 
     def synchronize(self) -> None:
@@ -475,11 +525,11 @@ class DistributedOptimizer(WrappedOptimizer):
         self._require_gradients("synchronize()")
         if not self._strategy.reduces_gradients:
             self._strategy.on_synchronize()
-        self._finish_reduction()
+        self._finish_reduction(votes.IN_SYNCHRONIZE)
         self._was_synchronized = True
 
     def skip_synchronize(self) -> AbstractContextManager[None]:
-        """Returns a context in which ``step`` does not reduce. Use it after ``synchronize()``."""
+        """Returns a context for a ``step`` after ``synchronize()`` and changes such as clipping."""
         self._require_gradients("skip_synchronize()")
         return self._skip_reduction()
 
@@ -526,9 +576,9 @@ class DistributedOptimizer(WrappedOptimizer):
             self._step_with_strategy(step, None)
             return loss
         if closure is None:
-            self._reduce_for_step()
+            self._reduce_for_step(for_step=not is_compiling())
             return self._step_with_strategy(step, None)
-        self._before_gradients_are_read()  # some optimizers read them before the closure runs
+        self._reduce_for_reader()  # some optimizers read them before the closure runs
         try:
             if self._strategy.updates_parameters and not self._strategy.calls_closure:
                 loss = torch.enable_grad()(self._run_closure)(closure)
@@ -538,15 +588,15 @@ class DistributedOptimizer(WrappedOptimizer):
         finally:
             self._reducer.start_next_step()
 
-    def _reduce_for_step(self) -> None:
+    @eager
+    def _reduce_for_step(self, *, for_step: bool) -> None:
         already_reduced = self._was_synchronized and self._reducer.is_reduced
-        if self._step_reduces or self._reducer.is_custom:
-            self._finish_reduction(for_step=not is_compiling())
-        elif self._reducer.pending:
+        if self._reducer.pending and not self._step_reduces:
             raise UsageError(
                 "step() inside skip_synchronize(), but the gradients are still being reduced: call "
                 "optimizer.synchronize() first"
             )
+        self._finish_reduction(votes.IN_STEP, for_step=for_step)
         self._was_synchronized = False
         self._reducer.check_overrun()
         if already_reduced and self._step_reduces:
@@ -562,8 +612,7 @@ class DistributedOptimizer(WrappedOptimizer):
         """Calls the closure, reduces the gradients and returns the averaged loss."""
         self._reducer.start_next_step()
         loss = closure()
-        if self._step_reduces:
-            self._finish_reduction(for_step=not is_compiling())
+        self._finish_reduction(votes.IN_STEP, for_step=not is_compiling())
         if not self._is_member:
             return loss
         return averaged_loss(loss, self._reducer.weight, self.process_set)
@@ -615,7 +664,7 @@ class DistributedOptimizer(WrappedOptimizer):
         one rank can resume training on any number of ranks. Collective.
         """
         if self._is_member:
-            self._before_gradients_are_read()
+            self._finish_pending()
             self._sync_param_groups()
             self._catch_up()
             self._strategy.flush()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from typing import Any
 
 import torch
 
@@ -12,7 +13,13 @@ from hora.errors import UsageError
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Returns all parameters in the order of ``param_groups``."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    return [parameter for group in optimizer.param_groups for parameter in parameters_in(group)]
+
+
+def parameters_in(group: dict[str, Any]) -> list[torch.Tensor]:
+    """Returns the parameters of a group. Never starts a reduction; see ``GuardedParameters``."""
+    parameters: list[torch.Tensor] = group["params"]
+    return getattr(parameters, "original", parameters)
 
 
 def default_names(optimizer: torch.optim.Optimizer) -> list[str]:

@@ -129,7 +129,7 @@ class Strategy:
     def is_interrupted(self) -> bool:
         """Returns whether the caller runs alongside the training loop, as another thread does.
 
-        Reading ``optimizer.param_groups`` then does not start the reduction of the gradients.
+        Reading the parameters in ``param_groups`` then does not reduce their gradients.
         """
         return False
 

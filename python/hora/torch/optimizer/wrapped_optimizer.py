@@ -8,6 +8,7 @@ an optimizer twice.
 from __future__ import annotations
 
 import inspect
+import sys
 from collections import defaultdict
 from collections.abc import Callable
 from functools import cache
@@ -59,7 +60,9 @@ class WrappedOptimizer(torch.optim.Optimizer):
     def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
         """The wrapped optimizer's attributes, which libraries copy to build their own wrappers."""
         inner = self._attributes.get("_inner")
-        return self._attributes if inner is None else inner.__dict__
+        # The guards of torch.compile bypass this property, so its tracer must see the same dict.
+        is_tracer = sys._getframe(1).f_globals.get("__name__", "").startswith("torch._dynamo")
+        return self._attributes if inner is None or is_tracer else inner.__dict__
 
     @property
     def _attributes(self) -> dict[str, Any]:
@@ -82,7 +85,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
     @property
     def param_groups(self) -> list[dict[str, Any]]:
         """The wrapped optimizer's parameter groups."""
-        self._before_gradients_are_read()
+        self._guard_gradients()
         return self._inner.param_groups
 
     @param_groups.setter
@@ -98,15 +101,15 @@ class WrappedOptimizer(torch.optim.Optimizer):
     def defaults(self, value: dict[str, Any]) -> None:
         self._inner.defaults = value
 
-    def _before_gradients_are_read(self) -> None:
-        """Lets a subclass complete pending reductions before a caller can read gradients."""
+    def _guard_gradients(self, method: str = "") -> None:
+        """Lets a subclass act before a caller gets the groups or a method of the wrapped class."""
 
     def __getattr__(self, name: str) -> Any:
         if name in ("_inner", "_reducer") or name.startswith("__"):
             raise AttributeError(name)  # not built yet, as during unpickling
         value = getattr(self._inner, name)
         if callable(value) and not name.startswith("_"):
-            self._before_gradients_are_read()  # for example, first_step() of SAM
+            self._guard_gradients(name)  # for example, first_step() of SAM
         return value
 
     def __setattr__(self, name: str, value: Any) -> None:

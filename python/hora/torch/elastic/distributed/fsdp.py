@@ -14,6 +14,7 @@ import torch
 
 from hora.core.plain_data import leaves
 from hora.errors import UsageError
+from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch_patches.private_names import require
 
 _DTENSOR_MODULE = "torch.distributed.tensor"
@@ -136,7 +137,7 @@ def _dtensors(value: object) -> Iterator[Any]:
         if isinstance(leaf, torch.nn.Module):
             tensors = [*leaf.parameters(), *(item.sharded_param for item in _fsdp_parameters(leaf))]
         elif isinstance(leaf, torch.optim.Optimizer):
-            tensors = [item for group in leaf.param_groups for item in group["params"]]
+            tensors = parameters_of(leaf)
         yield from filter(is_dtensor, tensors)
 
 

@@ -21,6 +21,7 @@ from hora.torch.elastic.distributed.fsdp import has_shards, uses_dtensors
 from hora.torch.elastic.state.in_place import can_overwrite
 from hora.torch.elastic.state.shards import Shards
 from hora.torch.operations.broadcasts import broadcast_
+from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
 
 Extra = dict[str, Any]
 # Calls a function on the root rank and returns its result on all ranks of the process set.
@@ -311,7 +312,9 @@ def load_gradients(parameters: Mapping[str, torch.Tensor], extra: Extra) -> None
         elif parameter.grad is not None and can_overwrite(parameter.grad, saved):
             parameter.grad.copy_(saved)  # the gradient may be a view of a bucket
         else:
-            parameter.grad = torch.empty_like(parameter).copy_(saved)
+            parameter.grad = torch.empty_like(parameter, dtype=gradient_dtype(parameter)).copy_(
+                saved
+            )
 
 
 def load_parameter(name: str, parameter: torch.Tensor, saved: Any) -> None:

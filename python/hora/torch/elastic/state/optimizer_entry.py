@@ -20,7 +20,7 @@ from hora.torch.elastic.state.entries import (
     load_parameter,
 )
 from hora.torch.optimizer import DistributedOptimizer
-from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer.parameter_names import parameters_in, parameters_of
 from hora.torch.optimizer_state import load_optimizer_state
 
 
@@ -76,7 +76,7 @@ class OptimizerEntry(Entry):
         extra["class"] = _torch_class_name(self.value)
         extra["parameters"] = {name: parameter.detach() for name, parameter in own.items()}
         extra["groups"] = [
-            [names[id(parameter)] for parameter in group["params"]]
+            [names[id(parameter)] for parameter in parameters_in(group)]
             for group in self.value.param_groups
         ]
         return self.value.state_dict(), extra

@@ -8,7 +8,7 @@ import torch
 
 from hora.process_sets import ProcessSet
 from hora.torch.operations.symmetric_memory import symmetric_empty
-from hora.torch.optimizer.reducer.parameter_state import ParameterState
+from hora.torch.optimizer.reducer.parameter_state import ParameterState, gradient_dtype
 
 _ALIGNMENT_BYTES = 64  # a cache line, so that two ranks never write to the same line
 
@@ -24,7 +24,7 @@ def allocate_gradient_views(
     """
     by_dtype: dict[torch.dtype, list[ParameterState]] = {}
     for state in reversed(states):
-        by_dtype.setdefault(state.parameter.dtype, []).append(state)
+        by_dtype.setdefault(gradient_dtype(state.parameter), []).append(state)
     views: list[tuple[ParameterState, torch.Tensor]] = []
     for dtype, same_dtype in by_dtype.items():
         offsets = [0]  # in elements

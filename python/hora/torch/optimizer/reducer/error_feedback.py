@@ -65,7 +65,9 @@ class ErrorFeedback:
         There is no other way to learn the loss scale, which a scaler hides from its optimizer.
         ``scales_residuals`` means that the values sent, and so the residuals, include that scale.
         """
-        for frame, _ in islice(traceback.walk_stack(sys._getframe()), _MAX_STACK_DEPTH):
+        for frame, _ in islice(traceback.walk_stack(sys._getframe(1)), _MAX_STACK_DEPTH):
+            if "step" not in frame.f_code.co_name and "unscale" not in frame.f_code.co_name:
+                continue  # reading f_locals is slow, and keeps the frame's variables alive
             if isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):
                 self.scaler = scaler
                 if scales_residuals and self._scale is None and self._has_sent:

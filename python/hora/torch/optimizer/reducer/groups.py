@@ -11,7 +11,7 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from hora.errors import UsageError
-from hora.torch.optimizer.reducer.parameter_state import ParameterState
+from hora.torch.optimizer.reducer.parameter_state import ParameterState, gradient_dtype
 
 Groups = int | Sequence[Sequence[torch.Tensor]] | None
 
@@ -76,16 +76,16 @@ def gpu_buckets(states: Iterable[ParameterState]) -> list[list[int]]:
     open_buckets: dict[torch.dtype, tuple[list[int], int]] = {}  # with their bytes
     eligible = (s for s in states if s.parameter.is_cuda and s.encoding.codec is None)
     for state in sorted(eligible, key=lambda state: _natural_order(state.name)):
-        parameter = state.parameter
-        nbytes = 0 if is_lazy(parameter) else parameter.numel() * parameter.element_size()
+        parameter, dtype = state.parameter, gradient_dtype(state.parameter)
+        nbytes = 0 if is_lazy(parameter) else parameter.numel() * dtype.itemsize
         if nbytes >= _BUCKET_BYTES:
             continue
-        bucket, used = open_buckets.get(parameter.dtype, ([], 0))
+        bucket, used = open_buckets.get(dtype, ([], 0))
         if not bucket or used + nbytes > _BUCKET_BYTES:
             bucket, used = [], 0
             buckets.append(bucket)
         bucket.append(state.index)
-        open_buckets[parameter.dtype] = bucket, used + nbytes
+        open_buckets[dtype] = bucket, used + nbytes
     return [bucket for bucket in buckets if len(bucket) > 1]
 
 

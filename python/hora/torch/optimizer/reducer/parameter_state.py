@@ -21,6 +21,7 @@ class ParameterState:
     parameter: torch.Tensor
     sparse_dim: int  # sparse dimensions of the gradient; 0 if dense or unknown
     encoding: GradientEncoding
+    is_direct: bool  # the collector may submit the gradient without Python
     group: GradientGroup | None = None
 
     @property
@@ -58,19 +59,21 @@ class ParameterState:
         if gradient is None or gradient is view:
             return
         is_dense_cpu = gradient.layout is torch.strided and gradient.is_cpu
-        if is_dense_cpu and not gradient.requires_grad and gradient.dtype == view.dtype:
+        fits = (gradient.shape, gradient.dtype) == (view.shape, view.dtype)
+        if is_dense_cpu and fits and not gradient.requires_grad:
             with torch.no_grad():
                 self.parameter.grad = view.copy_(gradient)
 
     def _zeros(self, view: torch.Tensor | None) -> torch.Tensor:
-        parameter = self.parameter.detach()
-        if self.sparse_dim == 0 and view is not None and parameter.is_cpu:
-            return view.zero_()
+        parameter, dtype = self.parameter.detach(), gradient_dtype(self.parameter)
         if self.sparse_dim == 0:
-            return torch.zeros_like(parameter)
+            form = parameter.shape, dtype, parameter.device  # the script may have changed it
+            if view is not None and (view.shape, view.dtype, view.device) == form:
+                return view.zero_()
+            return torch.zeros_like(parameter, dtype=dtype)
         return torch.sparse_coo_tensor(
             torch.empty((self.sparse_dim, 0), dtype=torch.int64, device=parameter.device),
-            parameter.new_empty((0, *parameter.shape[self.sparse_dim :])),
+            parameter.new_empty((0, *parameter.shape[self.sparse_dim :]), dtype=dtype),
             parameter.shape,
             check_invariants=False,  # explicit, to avoid PyTorch's warning about the default
         )
@@ -113,10 +116,6 @@ class GradientGroup:
         self._remaining = sum(state.parameter.requires_grad for state in self.states)
 
 
-def with_own_version_counter(gradient: torch.Tensor) -> torch.Tensor:
-    """Returns an alias of the gradient that does not share its version counter.
-
-    Gradients of stacked parameters share storage and a version counter. Reducing one in place would
-    otherwise make the others look modified.
-    """
-    return gradient if gradient.is_sparse else gradient.data
+def gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
+    """Returns the dtype of a parameter's gradient, which ``grad_dtype`` can override."""
+    return getattr(parameter, "grad_dtype", None) or parameter.dtype

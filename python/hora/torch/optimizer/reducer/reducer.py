@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, ClassVar
 
 import torch
-from torch.nn.parameter import is_lazy
 from torch.utils.hooks import RemovableHandle
 
 from hora import _core
@@ -25,29 +24,31 @@ from hora.errors import (
 )
 from hora.process_sets import ProcessSet
 from hora.torch.operations import race_check
-from hora.torch.operations.submission import Options
+from hora.torch.operations.validation import ALLREDUCE, Options
+from hora.torch.optimizer.reducer import votes
+from hora.torch.optimizer.reducer.access_watch import AccessWatch
 from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.groups import gpu_buckets
 from hora.torch.optimizer.reducer.memory_order import MemoryOrderReduction, may_be_channels_last
-from hora.torch.optimizer.reducer.parameter_state import (
-    GradientGroup,
-    ParameterState,
-    with_own_version_counter,
-)
+from hora.torch.optimizer.reducer.parameter_state import GradientGroup, ParameterState
+from hora.torch.optimizer.reducer.send_policy import SendPolicy
 from hora.torch.optimizer.reducer.usage_errors import (
+    SHARED_CAUSE,
     corrupted_gradient_error,
     extra_backward_error,
     modified_gradient_error,
 )
 from hora.torch.optimizer.reducer.weighted_average import (
     add_mismatch_hint,
-    mean_weight,
     start_each,
     start_group,
     start_one,
 )
+from hora.torch.optimizer.replica_check import checksum
+
+_UNUSUAL = votes.IRREGULAR | votes.INVALID | votes.OVERRUN | votes.ACCESSED
 
 # Receives the name and parameter of a ready gradient, on one of autograd's threads.
 Listener = Callable[[str, torch.Tensor], None]
@@ -68,11 +69,18 @@ class GradientReducer:
     The hooks are C++ (``_core.GradientCollector``) and submit plain dense gradients directly.
     Python handles the rest: sparse, compressed, grouped and missing gradients, among others.
 
+    Before each reduction, ``agree`` lets the ranks decide whether it is due and what takes part.
+
+    Overlap between hosts is a default, so a script may expect local gradients after ``backward()``.
+    The first step therefore sends copies. If the script accesses the gradients meanwhile, their
+    reduction is repeated, and overlap ends.
+
     A ``listener`` receives every ready gradient and submits groups itself; ``finish`` only waits.
     With a ``custom`` reduction, gradients accumulate without limit until ``finish`` calls it.
 
     Attributes:
         matches: Returns whether some ``param_groups`` hold exactly these parameters, in order.
+        arrived: Whether the last ``agree`` found all ranks at this rank's place, or further.
         weight: This rank's weight in averages; None while all ranks count equally.
     """
 
@@ -107,12 +115,25 @@ class GradientReducer:
         self._without_view: list[ParameterState] = []  # gradient views not yet allocated
         self._with_view: list[ParameterState] = []
         self._states: list[ParameterState] = []
-        self._send_policy = SendPolicy(self._states, op_options, feedback, overlaps)
+        self.send_policy = SendPolicy(self._states, op_options, feedback, overlaps)
         self._without_hook: list[ParameterState] = []  # frozen or lazy so far
         self._groups: list[GradientGroup] = []
         self._layouts_differ = False  # between the ranks' gradients
-        self._overrun: set[str] = set()  # names of gradients that got an extra backward pass
-        self._stale_overrun: set[str] = set()  # the subset left over from an earlier step
+        self._overrun = self._corrupted = ""  # had an extra pass: before, and in the last reduction
+        self._is_consumed = True  # a step has applied the last reduction
+        self._is_suspended = False  # the hooks have been removed in favor of another reducer
+        self.arrived = True
+        self._vote_options = Options(ALLREDUCE, process_set=op_options.process_set)
+        self._votes = 0  # of all ranks, for the next finish
+        self._included: set[int] = set()  # frozen parameters with a gradient on any rank
+        self._sent_early: set[int] = set()  # in flight on any rank; known with votes.IRREGULAR
+        self._invalid: list[int] = []  # gradients that the script must not have changed
+        self._unsent: list[ParameterState] = []  # ready, and waiting for the ranks' weights
+        self._watch: AccessWatch | None = None
+        self._copies = False  # copies of the gradients are sent
+        self._residuals: dict[str, Any] | None = None  # from before the first copy
+        self._on_gradient: Callable[..., None] | None = None
+        self._will_watch = False  # at the end of the current backward pass
         # The callbacks are weak, so that a model does not keep its old optimizers alive.
         self._collector = _core.GradientCollector(
             op_options.reduce_op,
@@ -124,7 +145,7 @@ class GradientReducer:
             _weak_callback(self._on_overrun),
             _weak_callback(self._on_foreign),
         )
-        self._collector.early = listener is not None
+        self._collector.early, self._collector.reduced = listener is not None, True
         self._collector.accumulates_only = self.is_custom
         self.matches = self._collector.holds
         self._hooks: dict[int, RemovableHandle] = {}  # by parameter index
@@ -157,21 +178,26 @@ class GradientReducer:
         return [parameter for reducer in cls._instances for parameter in reducer.parameters]
 
     @property
-    def is_shared(self) -> bool:
-        """Whether a parameter also belongs to another active reducer."""
-        ids = set(map(id, self.parameters))
-        others = (other for other in self._instances if other is not self and other._active)
-        return any(id(parameter) in ids for other in others for parameter in other.parameters)
-
-    @property
     def pending(self) -> bool:
         """Whether gradients are ready or in flight and have not been waited for."""
         return self._collector.has_pending
 
     @property
     def is_reduced(self) -> bool:
-        """Whether the gradients are reduced and no new gradient has arrived since."""
-        return self._collector.reduced
+        """Whether the gradients are reduced, and no backward pass or step has followed."""
+        return self._collector.reduced and not self._is_consumed
+
+    def has_local_gradients(self) -> bool:
+        """Returns whether a backward pass or an assigned gradient awaits a reduction.
+
+        Unless gradients are pending, that needs Average, whose result a repetition preserves.
+        """
+        if self.pending or self.send_policy.op_options.reduce_op != ReduceOp.AVERAGE:
+            return self.pending
+        return not self._collector.reduced or any(
+            is_other and self._states[index].parameter.grad is not None
+            for index, is_other in self._collector.changes()
+        )
 
     def add(self, name: str, parameter: torch.Tensor, sparse_dim: int = 0) -> None:
         """Adds a parameter under a name that is unique in this reducer.
@@ -179,13 +205,13 @@ class GradientReducer:
         ``sparse_dim`` is the sparse dimension count of its gradients; 0 means dense or unknown.
         """
         encoding = self._encoding.for_parameter(name, parameter)
-        state = ParameterState(len(self._states), name, parameter, sparse_dim, encoding)
         is_direct = encoding.is_plain and self._listener is None and self.weight is None
         is_direct &= not race_check.ENABLED
-        self._collector.add(parameter, is_direct)
+        state = ParameterState(len(self._states), name, parameter, sparse_dim, encoding, is_direct)
+        self._collector.add(parameter, is_direct and not self._copies)
         self._all_direct &= is_direct
         if self._is_named:
-            self._collector.set_key(state.index, self._key(state))
+            self._collector.set_key(state.index, self._key(state.name))
         self._states.append(state)
         self._without_hook.append(state)
         if self._views_set is not None and sparse_dim == 0:
@@ -195,6 +221,7 @@ class GradientReducer:
         """Completes the pending reductions, then replaces a parameter and keeps its name."""
         state = self._states[index]
         if self.pending and self._active:
+            self._stop_watching()
             self._submit_all()
             for group in self._groups:  # including those that a listener has not submitted yet
                 self.submit_group(group)
@@ -222,10 +249,7 @@ class GradientReducer:
             for state in (self._states[index] for index in indices):
                 by_codec.setdefault(state.encoding.codec, []).append(state)
             added += map(GradientGroup, by_codec.values())
-        for group in added:
-            self._all_direct = False
-            for state in group.states:
-                self._collector.set_direct(state.index, False)
+        self._disable_direct_path(state for group in added for state in group.states)
         self._groups += added
         return added
 
@@ -234,9 +258,20 @@ class GradientReducer:
         if not (self._groups or self._listener or self.is_custom):
             self.group(gpu_buckets(self._states))
 
+    def claim(self) -> None:
+        """Suspends the hooks of the reducers that share a parameter, and registers its own.
+
+        The script may have dropped the other optimizer, which a reference cycle keeps alive.
+        """
+        for other in self._rivals():
+            _remove_hooks(other._hooks)
+            other._without_hook, other._is_suspended = list(other._states), True
+        self._is_suspended = False
+        self.register_hooks()
+
     def register_hooks(self) -> None:
         """Hooks the trainable parameters that have no hook yet, such as newly unfrozen ones."""
-        if not (self._active and self._without_hook):
+        if self._is_suspended or not (self._active and self._without_hook):
             return
         candidates, self._without_hook = self._without_hook, []
         for state in candidates:
@@ -252,10 +287,21 @@ class GradientReducer:
         if not self._is_named:
             self._prefix = self._next_prefix()
             for state in self._states:
-                self._collector.set_key(state.index, self._key(state))
+                self._collector.set_key(state.index, self._key(state.name))
             self._is_named = True
             self.feedback.set_prefix(self._prefix)
-            self._update_overlap()
+            self.update_overlap()
+            self._collector.remember()
+
+    def update_overlap(self) -> None:
+        """Decides whether the hooks submit gradients. Nothing may be in flight."""
+        if self._listener is not None or self.is_custom:
+            return
+        self._collector.early, is_watched = self.send_policy.overlap()
+        if is_watched and self._watch is None:
+            self._watch = AccessWatch()
+            self._collector.on_gradient = _weak_callback(self._after_accumulation)
+            self._send_copies(True)
 
     def allocate_views(self) -> None:
         """Allocates the missing gradient views, if views are enabled. Collective in that case."""
@@ -274,8 +320,8 @@ class GradientReducer:
 
         The method may move the gradient to other memory, but must not change its values.
         """
-        callback, states = _weak_callback(method), self._states
-        self._collector.on_gradient = lambda index: callback(states[index].parameter)
+        self._on_gradient = _weak_callback(method)
+        self._collector.on_gradient = _weak_callback(self._after_accumulation)
 
     def renew_views(self) -> None:
         """Makes ``allocate_views`` replace all views; symmetric memory belongs to one group."""
@@ -286,9 +332,17 @@ class GradientReducer:
         """Waits for the reductions in flight, ignores their errors and starts a new step."""
         with suppress(HoraError):
             self._wait()
-        self._overrun.clear()
         self._reset()
-        self.start_next_step()
+        self._overrun = self._corrupted = ""
+        self._collector.reduced = self._is_consumed = True
+
+    def clear(self) -> None:
+        """Prepares ``zero_grad()``: forgets incomplete sums, and takes over shared parameters."""
+        if not self._collector.reduced:
+            self.discard()
+        if self._is_suspended:
+            self.claim()
+        self.register_hooks()
 
     def step_state(self) -> dict[str, Any]:
         """Returns the progress within a step that has no pending gradients, as plain data."""
@@ -297,7 +351,7 @@ class GradientReducer:
         return {
             "passes": {state.name: n for state, n in zip(self._states, done, strict=True) if n},
             "sparse": {state.name: state.sparse_dim for state in self._states if state.sparse_dim},
-            "is_reduced": collector.reduced,
+            "is_reduced": self.is_reduced,
             "weight": self.weight,
         }
 
@@ -311,7 +365,8 @@ class GradientReducer:
             state.sparse_dim = saved["sparse"].get(state.name, state.sparse_dim)
             for _ in range(saved["passes"].get(state.name, 0)):
                 self._collector.hook(state.index)(state.parameter)
-        self._collector.reduced = saved["is_reduced"]
+        self._is_consumed = not saved["is_reduced"]
+        self._collector.remember()
 
     def close(self) -> str:
         """Removes the hooks, and returns the prefix of the operation names for a successor."""
@@ -335,7 +390,7 @@ class GradientReducer:
             raise UsageError("set_weight() must be called before the backward pass, not after it")
         before, self.weight = self.weight, float(weight)
         if before is None:
-            self._disable_direct_path()
+            self._disable_direct_path(self._states)
 
     @property
     def codec(self) -> Codec | None:
@@ -346,7 +401,7 @@ class GradientReducer:
         """Sets the codec of all gradients, from the next step on."""
         self._encoding.set_codec(codec)
         if codec is not None:
-            self._disable_direct_path()
+            self._disable_direct_path(self._states)
 
     @contextmanager
     def accumulating_only(self) -> Iterator[None]:
@@ -358,57 +413,89 @@ class GradientReducer:
         finally:
             collector.accumulates_only = before
 
+    def agree(self, place: int, may_submit: bool, *, is_synchronized: bool) -> bool:
+        """Returns whether the ranks must reduce. Collective; ``finish`` or ``skip`` must follow.
+
+        Args:
+            place: The caller's place, such as ``votes.IN_STEP``.
+            may_submit: ``finish`` will follow, so plain gradients may be sent with the vote.
+            is_synchronized: The script has declared that the gradients are reduced.
+        """
+        if self._is_suspended:
+            is_average = self.send_policy.op_options.reduce_op == ReduceOp.AVERAGE
+            if any(other.pending or (other._active and not is_average) for other in self._rivals()):
+                raise UsageError(f"a gradient cannot be reduced: {SHARED_CAUSE}")
+            self.claim()
+        self.assign_names()
+        collector, frozen = self._collector, self._collector.frozen()
+        is_due = not collector.reduced or (self._is_consumed and not is_synchronized)
+        own = (
+            place
+            | self._inspect(frozen)
+            | (votes.DUE if is_due else self._changes(is_synchronized))
+        )
+        submits = may_submit and is_due and self._all_direct and not self.is_custom
+        submits = submits and self._watch is None and not self._without_view
+        if submits or (collector.early and self.pending and not self._copies):
+            own |= votes.IN_PLACE
+        try:
+            wait = votes.start_vote(self._key("step()"), own, votes.VOTE_BITS, self._vote_options)
+            if submits:
+                collector.submit()
+            self._votes = result = wait()
+            if result & votes.IRREGULAR:
+                self._agree_on_gradients(frozen)
+        except HoraError:
+            self.discard()
+            raise
+        self.arrived = not result & place - 1
+        return bool(result & votes.DUE) or self._have_diverged(result)
+
     def finish(self) -> None:
         """Blocks until all reductions have ended, then raises the first error, if any."""
-        collector = self._collector
-        if collector.reduced or not self._active:
+        if not self._active:
             return
         self.register_hooks()
         self.assign_names()
+        self._stop_watching()
         if self._without_view:
             self.allocate_views()
-        is_direct = self._all_direct and not (self._overrun or self.is_custom)
-        if is_direct and collector.reduce_all():
-            return
-        try:
-            if self._custom is None:
-                self._submit_all()
-            else:
-                self._custom(self._submit_sparse())
-            if self._stale_overrun:
-                self._overrun -= self._stale_overrun
-        finally:
-            self._wait()
-        collector.reduced = True
+        result, invalid = self._votes, self._invalid
+        is_direct = self._all_direct and not (self._copies or self.is_custom or result & _UNUSUAL)
+        if not (is_direct and self._collector.reduce_all()):
+            try:
+                if result & (votes.ACCESSED | votes.IN_PLACE) == votes.ACCESSED:
+                    self._drop_copies()
+                if self._custom is None:
+                    self._submit_all()
+                else:
+                    self._custom(self._submit_sparse())
+            finally:
+                self._wait()
+            if result & votes.INVALID:
+                raise self._modified_error(invalid[0] if invalid else None)
+        other = "a parameter on another rank" if result & votes.OVERRUN else ""
+        self._end_reduction(self._overrun or other)
 
     def has_plain_gradients(self) -> bool:
         """Returns whether ``finish`` would only allreduce dense gradients that are still local.
 
         Sets missing gradients to zeros.
         """
-        collector = self._collector
-        if not self._all_direct or collector.early or self._overrun or collector.has_modified():
+        if not self._all_direct or self._collector.early or self._votes & _UNUSUAL:
             return False
-        return not any(
-            state.gradient_to_reduce(collector.view(state.index)).is_sparse
-            for state in self._states
-            if state.parameter.requires_grad
-        )
+        return not any(self._gradient_of(s).is_sparse for s in self._states if self._takes_part(s))
 
     def skip(self) -> None:
         """Ends the reduction like ``finish``, but leaves the gradients local."""
         self.register_hooks()
         self._reset()
-        self._collector.reduced = True
-
-    def disable_overlap(self) -> None:
-        """Keeps the hooks from submitting gradients. Call it before ``assign_names``."""
-        self._send_policy.overlaps = False
+        self._end_reduction("")
 
     def named_parameters(self) -> list[tuple[str, torch.Tensor]]:
         """Returns the parameters that require grad, each with the name of its operation."""
         self.assign_names()
-        return [(self._key(s), s.parameter) for s in self._states if s.parameter.requires_grad]
+        return [(self._key(s.name), s.parameter) for s in self._states if s.parameter.requires_grad]
 
     def combine(
         self, tensors: Iterable[tuple[str, torch.Tensor]], weight: float | None = None
@@ -426,11 +513,12 @@ class GradientReducer:
     ) -> Callable[[], None]:  # fmt: skip
         """Starts ``combine`` and returns a function that waits. ``exact`` disables compression."""
         self.assign_names()
-        weight = self._send_policy.factor(self._prefix, self.weight if weight is None else weight)
+        weight = self.weight if weight is None else weight
+        weight = self.send_policy.factor(self._prefix, weight, None)
         if exact:
-            plain = GradientEncoding(self._send_policy.op_options)
+            plain = GradientEncoding(self.send_policy.op_options)
             return start_each(tensors, lambda _: plain, weight)
-        encodings = {self._key(state): state.encoding for state in self._states}
+        encodings = {self._key(state.name): state.encoding for state in self._states}
         return start_each(tensors, lambda name: encodings.get(name, self._encoding), weight)
 
     def completes(self, group: GradientGroup) -> bool:
@@ -440,28 +528,21 @@ class GradientReducer:
     def submit_group(self, group: GradientGroup) -> None:
         """Starts the reduction of a group, with zeros for missing gradients."""
         self.assign_names()
+        members = list(filter(self._is_missing, group.states))
+        if self._listener is None:
+            if any(self._collector.is_in_flight(state.index) for state in group.states):
+                return
+            # If a hook has sent the group on any rank, the other ranks must send the same members.
+            sent = [state for state in members if state.index in self._sent_early]
+            members = sent or [state for state in members if state.parameter.requires_grad]
         dense = []
-        for state in group.states:
-            if not self._is_missing(state):
-                continue
-            gradient = state.gradient_to_reduce(self._collector.view(state.index))
-            if state.encoding.is_gathered(gradient):
+        for state in members:
+            if state.encoding.is_gathered(self._gradient_of(state)):
                 self._submit(state)  # sparse rows are gathered separately
             else:
-                dense.append((state, gradient))
-        if not dense:
-            return
-        gradients = [with_own_version_counter(gradient) for _, gradient in dense]
-        try:
-            key = f"{self._prefix}{group.name}"
-            encodings = [state.encoding for state, _ in dense]
-            factor = self._send_policy.step_factor(self._prefix, self.weight)
-            handle, restores = self._start_group(key, gradients, encodings, factor)
-        except (PeerFailedError, ShutDownError, NotInitializedError):
-            self._reset()
-            raise
-        for (state, gradient), restore in zip(dense, restores, strict=True):
-            self._collector.expect(state.index, gradient, (handle, restore))
+                dense.append(state)
+        if dense:
+            self._submit(*dense, group=group)
 
     def _start_group(
         self,
@@ -489,53 +570,189 @@ class GradientReducer:
     def fill_in(self) -> None:
         """Sets missing gradients to zeros, as ``finish`` would."""
         for state in self._states if self._active else ():
-            missing = state.parameter.grad is None and self._is_missing(state)
-            if missing and not is_lazy(state.parameter):
-                state.gradient_to_reduce(self._collector.view(state.index))
+            if state.parameter.grad is None and state.can_train:
+                self._gradient_of(state)
+        if self._is_consumed and not self.pending:
+            self._collector.remember()
 
     def start_next_step(self) -> None:
-        """Marks the gradients as consumed, so that the next ``finish`` reduces again."""
-        self._collector.reduced = False
+        """Marks the gradients as applied, so that the next step reduces again."""
+        self._is_consumed = True
 
     def check_overrun(self) -> None:
         """Raises ``UsageError`` if an extra backward pass has corrupted a gradient."""
-        if self._overrun:
-            raise corrupted_gradient_error(min(self._overrun), self._collector.passes)
+        if self._corrupted:
+            raise corrupted_gradient_error(self._corrupted, self._collector.passes)
 
-    def _disable_direct_path(self) -> None:
-        """Routes all gradients through Python from now on."""
-        self._all_direct = False
+    def _rivals(self) -> list[GradientReducer]:
+        """Returns the other reducers that have one of these parameters."""
+        ids = set(map(id, self.parameters))
+        others = (other for other in self._instances if other is not self)
+        return [other for other in others if not ids.isdisjoint(map(id, other.parameters))]
+
+    def _inspect(self, frozen: list[int]) -> int:
+        """Returns this rank's vote on its unreduced gradients."""
+        was_accessed = self._stop_watching()
+        modified = [] if self._overrun else self._collector.modified()  # the hook has raised
+        self._invalid = [index for index in modified if self._is_owned(self._states[index])]
+        vote = votes.INVALID * bool(self._invalid) | votes.OVERRUN * bool(self._overrun)
+        if self._watch is not None and (was_accessed or modified) and not self._invalid:
+            self.send_policy.overlaps = False
+            vote |= votes.ACCESSED * self._copies
+        if modified and not self._invalid:
+            warnings.warn(
+                "DistributedOptimizer: gradients were changed after backward() and before their "
+                "reduction. To clip them as one process would, call optimizer.synchronize() first",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        is_sent = self._collector.is_in_flight
+        is_irregular = any(self._states[i].parameter.grad is not None or is_sent(i) for i in frozen)
+        for group in self._groups:
+            is_irregular |= len({is_sent(s.index) for s in group.states if s.can_train}) > 1
+        return vote | votes.IRREGULAR * is_irregular
+
+    def _is_owned(self, state: ParameterState) -> bool:
+        """Returns whether the script must leave a ready gradient unchanged."""
+        if self._collector.is_in_flight(state.index) and not self._copies:
+            return True
+        gradient = state.parameter.grad
+        return state.is_direct and (gradient is None or _core.can_read(gradient))
+
+    def _changes(self, is_synchronized: bool) -> int:
+        """Returns this rank's vote on reduced gradients, which the script may have changed."""
+        changes = dict(self._collector.changes())
+        total = 0
+        for index, is_other in changes.items():
+            gradient = self._states[index].parameter.grad
+            # Reading a GPU's gradients would make the host wait, for example after every clipping.
+            if gradient is not None and (is_other or (gradient.is_cpu and not is_synchronized)):
+                total += checksum(gradient.coalesce().values() if gradient.is_sparse else gradient)
+        is_kept = not all(changes.get(state.index) for state in self._states if state.can_train)
+        vote = (votes.CHANGED if changes else votes.UNCHANGED) | votes.KEPT * is_kept
+        return vote | votes.vote_for(total)
+
+    def _have_diverged(self, result: int) -> bool:
+        """Returns whether the script has changed the reduced gradients in different ways."""
+        is_partial = result & votes.CHANGED and result & votes.UNCHANGED
+        if not (is_partial or votes.checksums_differ(result)):
+            self._included, self._sent_early = set(), set()
+            self._collector.remember()
+            return False
+        is_average = self.send_policy.op_options.reduce_op == ReduceOp.AVERAGE
+        if is_partial or (result & votes.KEPT and not is_average):
+            raise UsageError(
+                "the script has changed the reduced gradients in different ways on the ranks. Call "
+                "optimizer.synchronize() on all ranks, also on those without data, and then make "
+                "the same changes on all of them"
+            )
+        return True
+
+    def _agree_on_gradients(self, frozen: list[int]) -> None:
+        """Finds the frozen parameters with a gradient, and the gradients in flight, on any rank."""
+        order = sorted(self._states, key=lambda state: state.name)
+        with_gradient = {i for i in frozen if self._states[i].parameter.grad is not None}
+        own = sum(
+            ((s.index in with_gradient) + 2 * self._collector.is_in_flight(s.index)) << 2 * at
+            for at, s in enumerate(order)
+        )
+        bits = votes.start_vote(self._key("gradients()"), own, 2 * len(order), self._vote_options)()
+        self._included = {s.index for at, s in enumerate(order) if bits >> 2 * at & 3}
+        self._sent_early = {s.index for at, s in enumerate(order) if bits >> 2 * at & 2}
+
+    def _end_reduction(self, corrupted: str) -> None:
+        self._corrupted, self._overrun, self._votes = corrupted, "", 0
+        self._collector.reduced, self._is_consumed = True, False
+        self._collector.remember()
+        if self._copies:
+            self._send_copies(False)
+        if self._watch is not None and self.send_policy.overlaps is False:
+            self._collector.early = False
+
+    def _send_copies(self, copies: bool) -> None:
+        self._copies, self._residuals = copies, None
         for state in self._states:
+            self._collector.set_direct(state.index, state.is_direct and not copies)
+        if self._watch is not None:
+            self._watch.tracks_data = not copies
+
+    def _drop_copies(self) -> None:
+        """Completes the reduction of copies that some ranks have started, and undoes it."""
+        if not self._copies:
+            self._send_copies(True)
+        self._submit_all()
+        for _, _, (handle, restore, _) in self._collector.reclaim():
+            handle.wait()
+            if restore is not None:
+                restore()
+        self._collector.forget()
+        self.send_policy.end_step()
+        self.feedback.load_state_dict(self._residuals or {})
+        self._sent_early = set()
+
+    def _after_accumulation(self, index: int) -> None:
+        if self._on_gradient is not None:
+            self._on_gradient(self._states[index].parameter)
+        if self._watch is not None and self._collector.early and not self._will_watch:
+            self._will_watch = True
+            torch.autograd.Variable._execution_engine.queue_callback(self._start_watching)
+
+    def _start_watching(self) -> None:
+        self._will_watch = False
+        if self._watch is not None and self.pending:
+            passes_left = self._collector.passes_left
+            self._watch.start(s.parameter.grad for s in self._states if not passes_left(s.index))
+
+    def _stop_watching(self) -> bool:
+        """Returns whether the script has accessed a gradient since the backward pass."""
+        self._will_watch = False
+        was_accessed = self._watch is not None and self._watch.stop()
+        if was_accessed and not self._copies:
+            warnings.warn(
+                "DistributedOptimizer: gradients were accessed during their reduction, so their "
+                "values were undefined. Call optimizer.synchronize() first, or pass overlap=False",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        return was_accessed
+
+    def _disable_direct_path(self, states: Iterable[ParameterState]) -> None:
+        """Routes these gradients through Python from now on."""
+        for state in states:
+            self._all_direct = state.is_direct = False
             self._collector.set_direct(state.index, False)
-        self._update_overlap()
 
-    def _update_overlap(self) -> None:
-        if self._is_named and self._listener is None:
-            self._collector.early = self._send_policy.should_overlap(self.weight)
+    def _key(self, name: str) -> str:
+        """Returns the operation name of a parameter's gradient, or of another operation."""
+        return f"{self._prefix}{name}"
 
-    def _key(self, state: ParameterState) -> str:
-        """Returns the operation name of a parameter's gradient."""
-        return f"{self._prefix}{state.name}"
+    def _gradient_of(self, state: ParameterState) -> torch.Tensor:
+        return state.gradient_to_reduce(self._collector.view(state.index))
+
+    def _takes_part(self, state: ParameterState) -> bool:
+        parameter = state.parameter
+        return (
+            parameter.requires_grad or parameter.grad is not None or state.index in self._included
+        )
 
     def _is_missing(self, state: ParameterState) -> bool:
         """Returns whether this step still has to start the parameter's reduction."""
-        return state.parameter.requires_grad and not self._collector.is_in_flight(state.index)
+        return self._takes_part(state) and not self._collector.is_in_flight(state.index)
 
     def _on_overrun(self, index: int) -> None:
-        state = self._states[index]
-        self._overrun.add(state.name)
-        self._stale_overrun.discard(state.name)
-        raise extra_backward_error(state.name, self._collector.passes, self.is_shared)
+        self._overrun = f"'{self._states[index].name}'"
+        raise extra_backward_error(self._states[index].name, self._collector.passes)
 
     def _on_ready(self, index: int) -> None:
         state = self._states[index]
         try:
             if self._listener is not None:
-                self._listener(state.name, state.parameter)
-            elif state.group is None:
-                self._submit(state)
-            elif self.completes(state.group):
-                self.submit_group(state.group)
+                return self._listener(state.name, state.parameter)
+            if state.group is None or self.completes(state.group):
+                self._unsent.append(state)
+            while self.send_policy.has_step_factor(self._prefix, self.weight) and self._unsent:
+                state = self._unsent.pop(0)
+                self.submit_group(state.group) if state.group else self._submit(state)
         except HoraError:
             self._start_over()
             raise
@@ -559,22 +776,34 @@ class GradientReducer:
             if state.gradient_to_reduce(None).is_sparse:
                 self._submit(state)
             else:
-                dense.append((self._key(state), state.parameter))
+                dense.append((self._key(state.name), state.parameter))
         return dense
 
-    def _submit(self, state: ParameterState) -> None:
+    def _submit(self, *states: ParameterState, group: GradientGroup | None = None) -> None:
+        """Starts one operation: for a single gradient, or for the dense gradients of a group."""
         self.assign_names()
+        if self._copies and self._residuals is None:
+            self._residuals = self.feedback.state_dict()
+        gradients = [self._gradient_of(state) for state in states]
+        # Gradients of stacked parameters share a version counter, which .data does not.
+        sent = [g.clone() if self._copies else g if g.is_sparse else g.data for g in gradients]
+        key, encodings = self._key((group or states[0]).name), [s.encoding for s in states]
         try:
-            gradient = state.gradient_to_reduce(self._collector.view(state.index))
-            factor = self._send_policy.step_factor(self._prefix, self.weight)
-            alias = with_own_version_counter(gradient)
-            reduction = start_one(self._key(state), alias, state.encoding, factor)
+            factor = self.send_policy.step_factor(self._prefix, self.weight)
+            if group is None:
+                handle, restore = start_one(key, sent[0], encodings[0], factor)
+                restores: Sequence[Restore | None] = [restore]
+            else:
+                handle, restores = self._start_group(key, sent, encodings, factor)
         except (PeerFailedError, ShutDownError, NotInitializedError):
             self._reset()  # the process group and all its operations have failed
             raise
-        self._collector.expect(state.index, gradient, reduction)
+        for state, gradient, restore, each in zip(states, gradients, restores, sent, strict=True):
+            copy = each if self._copies else None
+            self._collector.expect(state.index, gradient, (handle, restore, copy))
 
     def _wait(self) -> None:
+        self._stop_watching()
         self._collector.wait()
         errors = []
         for index, error in self._collector.failures():
@@ -589,28 +818,32 @@ class GradientReducer:
         """Completes the reductions that Python started, decodes them and returns the errors."""
         errors = []
         reductions = self._collector.reclaim(indices)
-        for _, _, (handle, _) in reductions:
+        for _, _, (handle, _, _) in reductions:
             if isinstance(handle, MemoryOrderReduction):
                 self._layouts_differ |= handle.repeat_if_layouts_differ()
-        for index, is_unmodified, (handle, restore) in reductions:
+        for index, is_unmodified, (handle, restore, copy) in reductions:
             try:
                 handle.wait()
                 if not is_unmodified:
                     raise self._modified_error(index)
                 if restore is not None and (restored := restore()).is_sparse:
                     self._states[index].parameter.grad = restored  # dense results are in place
+                elif copy is not None:
+                    self._gradient_of(self._states[index]).copy_(copy)
             except HoraError as error:
                 errors += self._errors_to_report(index, error)
         return errors
 
-    def _modified_error(self, index: int) -> UsageError:
-        state, hook = self._states[index], self._hooks.get(index)
-        return modified_gradient_error(state.name, state.parameter, hook, self.is_shared)
+    def _modified_error(self, index: int | None) -> UsageError:
+        if index is None:
+            return modified_gradient_error("a parameter on another rank", None, None)
+        state = self._states[index]
+        return modified_gradient_error(f"'{state.name}'", state.parameter, self._hooks.get(index))
 
     def _errors_to_report(self, index: int, error: HoraError) -> list[HoraError]:
         state = self._states[index]
         # The hook has already raised an error for an extra backward pass.
-        is_reported = isinstance(error, UsageError) and state.name in self._overrun
+        is_reported = isinstance(error, UsageError) and bool(self._overrun)
         if isinstance(error, MismatchError):
             members = state.group.states if state.group else [state]
             error = add_mismatch_hint(error, [member.encoding for member in members])
@@ -618,72 +851,16 @@ class GradientReducer:
 
     def _reset(self) -> None:
         self._collector.forget()
-        self._send_policy.end_step()
-        self._stale_overrun = set(self._overrun)
-        for group in self._groups:
-            group.reset()
+        self.send_policy.end_step()
+        self._included, self._sent_early, self._votes = set(), set(), 0
+        self._start_over()
 
     def _start_over(self) -> None:
         """Discards the gradients that are not in flight, so that they can be recomputed."""
         self._collector.reset_unsubmitted()
+        self._unsent.clear()
         for group in self._groups:
             group.reset()
-
-
-class SendPolicy:
-    """Decides when a reducer submits its gradients and how it scales them. Not thread-safe."""
-
-    def __init__(
-        self,
-        states: Sequence[ParameterState],
-        op_options: Options,
-        feedback: ErrorFeedback,
-        overlaps: bool | None,
-    ) -> None:
-        self._states = states  # shared with the reducer, which may append
-        self.op_options = op_options
-        self._feedback = feedback
-        self.overlaps = overlaps
-        self._step_factor: list[float | None] = []
-
-    def should_overlap(self, weight: float | None) -> bool:
-        """Returns whether the hooks submit gradients during the backward pass.
-
-        A background thread then reduces them. On one host whose cores are all busy, that thread
-        would compete with the backward pass, so submitting all gradients in step() is cheaper.
-        """
-        if weight is not None and self._needs_normalization():
-            return False  # a hook must not wait for the other ranks' weights
-        if self.overlaps is not None or not _core.is_initialized():
-            return bool(self.overlaps)
-        if any(state.parameter.is_cuda for state in self._states):
-            return True  # the backward pass leaves the CPU cores idle
-        topology, members = _core.topology(), _core.process_sets().get(self.op_options.process_set)
-        first = topology.rank - topology.local_rank  # the ranks of a host are consecutive
-        if not all(first <= rank < first + topology.local_size for rank in members or ()):
-            return True
-        ranks = _core.ranks_sharing_cores()
-        return len(os.sched_getaffinity(0)) > ranks * torch.get_num_threads()
-
-    def factor(self, prefix: str, weight: float | None) -> float | None:
-        """Returns the multiplier for this weight, or None if unweighted. May wait for peers."""
-        if not self._needs_normalization():
-            return weight
-        mean = 1.0 if weight is None else mean_weight(prefix, weight, self.op_options)
-        self._feedback.rescale(mean)
-        return None if weight is None else weight / mean
-
-    def step_factor(self, prefix: str, weight: float | None) -> float | None:
-        """Returns ``factor``, computed once until ``end_step``."""
-        self._step_factor = self._step_factor or [self.factor(prefix, weight)]
-        return self._step_factor[0]
-
-    def end_step(self) -> None:
-        """Drops the cached factor: the next step may have another weight or loss scale."""
-        self._step_factor = []
-
-    def _needs_normalization(self) -> bool:
-        return any(s.encoding.is_lossy or s.parameter.dtype == torch.half for s in self._states)
 
 
 def _weak_callback(method: Callable[..., None]) -> Callable[..., None]:
@@ -697,6 +874,6 @@ def _weak_callback(method: Callable[..., None]) -> Callable[..., None]:
     return call
 
 
-def _remove_hooks(hooks: Mapping[int, RemovableHandle]) -> None:
-    for hook in hooks.values():
-        hook.remove()
+def _remove_hooks(hooks: dict[int, RemovableHandle]) -> None:
+    while hooks:
+        hooks.popitem()[1].remove()

@@ -10,78 +10,60 @@ from torch.utils.hooks import RemovableHandle
 
 from hora.errors import UsageError
 
-_SHARED_CAUSE = (
-    "it belongs to two distributed optimizers, and both reduce its gradient. Use one "
-    "optimizer with two parameter groups, or delete the first before creating the second"
+SHARED_CAUSE = (
+    "it belongs to two distributed optimizers, and the other one reduces it. Use one optimizer "
+    "with two parameter groups, or call this optimizer's zero_grad() last before the backward pass"
 )
 
 
-def extra_backward_error(name: str, passes: int, is_shared: bool) -> UsageError:
-    """Returns the error for an extra backward pass, with its likely cause.
-
-    ``is_shared`` is True if another distributed optimizer has the same parameter.
-    """
+def extra_backward_error(name: str, passes: int) -> UsageError:
+    """Returns the error for an extra backward pass, with its likely cause."""
+    cause = (
+        "a layer that is used more than once in checkpoint(…, use_reentrant=True) gets a "
+        "gradient each time: pass use_reentrant=False"
+        if _in_reentrant_checkpoint()
+        else "call step() (or synchronize()) in between, set backward_passes_per_step to the "
+        f"number of backward passes ({passes} now), or put all but the last into "
+        "optimizer.no_sync(). An optimizer that computes gradients twice for a step (SAM) goes "
+        "inside: DistributedOptimizer(SAM(…)). In a GAN, freeze the other network's parameters "
+        "(requires_grad_(False)) meanwhile"
+    )
     return UsageError(
         f"the gradient of '{name}' was computed more than backward_passes_per_step={passes} times "
-        f"since the last step(): {_extra_backward_cause(passes, is_shared)}"
+        f"since the last step(): {cause}"
     )
 
 
-def corrupted_gradient_error(name: str, passes: int) -> UsageError:
+def corrupted_gradient_error(owner: str, passes: int) -> UsageError:
     """Returns the error for a step that would use a gradient with an extra backward pass."""
     return UsageError(
-        f"the gradient of '{name}' holds a backward pass beyond backward_passes_per_step={passes}, "
+        f"the gradient of {owner} holds a backward pass beyond backward_passes_per_step={passes}, "
         "added while it was being reduced. Call synchronize() and zero_grad(), and recompute the "
         "gradients"
     )
 
 
 def modified_gradient_error(
-    name: str, parameter: torch.Tensor, hook: RemovableHandle | None, is_shared: bool
+    owner: str, parameter: torch.Tensor | None, hook: RemovableHandle | None
 ) -> UsageError:
     """Returns the error for a gradient modified in flight. ``hook`` is the reducer's own."""
-    return UsageError(
-        f"the gradient of '{name}' was changed between backward() and step(), while it was being "
-        f"reduced: {_modification_cause(parameter, hook, is_shared)}"
+    cause = (
+        "call optimizer.synchronize() first, then change gradients, then step() inside "
+        "optimizer.skip_synchronize()"
     )
-
-
-def _extra_backward_cause(passes: int, is_shared: bool) -> str:
-    if _in_reentrant_checkpoint():
-        return (
-            "a layer that is used more than once in checkpoint(…, use_reentrant=True) gets a "
-            "gradient each time: pass use_reentrant=False"
-        )
-    if is_shared:
-        return _SHARED_CAUSE
-    return (
-        "call step() (or synchronize()) in between, set backward_passes_per_step to the number of "
-        f"backward passes ({passes} now), or put all but the last into optimizer.no_sync(). An "
-        "optimizer that computes gradients twice for a step (SAM) goes inside: "
-        "DistributedOptimizer(SAM(…)). In a GAN, freeze the other network's parameters "
-        "(requires_grad_(False)) meanwhile"
-    )
-
-
-def _modification_cause(
-    parameter: torch.Tensor, hook: RemovableHandle | None, is_shared: bool
-) -> str:
-    if is_shared:
-        return _SHARED_CAUSE
-    if _is_in_ddp(parameter):
-        return (
-            "the model is in DistributedDataParallel, which reduces gradients itself. Use only "
-            "one of the two"
-        )
     hook_ids = list(getattr(parameter, "_post_accumulate_grad_hooks", None) or ())
-    if hook is not None and hook_ids[-1:] not in ([], [hook.id]):
-        return (
+    if parameter is not None and _is_in_ddp(parameter):
+        cause = (
+            "the model is in DistributedDataParallel, which also reduces gradients. Use only one"
+        )
+    elif hook is not None and hook_ids[-1:] not in ([], [hook.id]):
+        cause = (
             "a hook that was registered after the optimizer was made runs after the gradient has "
             "been taken: register hooks before you call DistributedOptimizer"
         )
-    return (
-        "call optimizer.synchronize() first, then change gradients, then step() inside "
-        "optimizer.skip_synchronize()"
+    return UsageError(
+        f"the gradient of {owner} was changed between backward() and step(), while it was being "
+        f"reduced: {cause}"
     )
 
 

@@ -2,7 +2,7 @@
 
 The weights are sent in the gradient's own operation, as an extra tensor with one element per rank.
 No separate collective is needed, every rank sees which weight is invalid, and a rank without a
-weight causes a tensor-count mismatch at once. Only ``mean_weight`` exchanges weights in advance.
+weight causes a tensor-count mismatch at once. Only ``MeanWeight`` exchanges weights in advance.
 """
 
 from __future__ import annotations
@@ -103,16 +103,22 @@ def start_each(
     return finish
 
 
-def mean_weight(prefix: str, weight: float, op_options: Options) -> float:
-    """Returns the mean weight of all ranks. Collective; raises UsageError for invalid weights.
+class MeanWeight:
+    """The exchange of the ranks' weights, which the constructor starts. Collective.
 
     Dividing weights by their mean preserves the magnitude of gradients. The gradients then fit in
     16 bits, and a codec's residual has the same scale in steps with different numbers of samples.
     """
-    weights = _Weights(weight, op_options)
-    name = f"{prefix}set_weight()"
-    start_group_in_place(name, [weights.tensor], op_options, blocking=True).wait()
-    return weights.mean(weights.tensor)
+
+    def __init__(self, prefix: str, weight: float, op_options: Options) -> None:
+        self._weights = _Weights(weight, op_options)
+        name = f"{prefix}set_weight()"
+        self.handle = start_group_in_place(name, [self._weights.tensor], op_options)
+
+    def wait(self) -> float:
+        """Returns the mean weight. Raises ``UsageError`` for invalid weights."""
+        self.handle.wait()
+        return self._weights.mean(self._weights.tensor)
 
 
 def averaged_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> Any:

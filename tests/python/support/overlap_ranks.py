@@ -1,0 +1,103 @@
+"""The functions that test_hosts_overlap.py runs on each rank."""
+
+from __future__ import annotations
+
+import warnings
+
+import hora.torch as hvd
+import torch
+from torch import nn
+
+NUMEL, STEPS = 4096, 3
+KINDS = {
+    "plain": lambda: {},
+    "groups": lambda: {"groups": 2},
+    "Int8": lambda: {"compression": hvd.Int8()},
+    "fp16": lambda: {"compression": hvd.Compression.fp16},
+    "ShardedUpdate": lambda: {"algorithm": hvd.ShardedUpdate()},
+    "float16": lambda: {},
+}
+
+
+def _make(kind, **options):
+    dtype = torch.float16 if kind == "float16" else torch.float32
+    parameters = [nn.Parameter(torch.zeros(NUMEL, dtype=dtype)) for _ in range(4)]
+    sgd = torch.optim.SGD(parameters, lr=1.0)
+    return parameters, hvd.DistributedOptimizer(sgd, **KINDS[kind](), **options)
+
+
+def _loss(parameters, after_last=lambda _: None):
+    """Returns a loss whose gradients, rank + 1, arrive from the last parameter to the first."""
+    hidden = parameters[0] + parameters[1] + parameters[2]
+    hidden.register_hook(after_last)
+    return (hidden + parameters[3]).mul(hvd.rank() + 1.0).sum()
+
+
+def submitted_in_backward(kind, is_weighted):
+    """Returns the gradients submitted during each backward pass, and a parameter's last value."""
+    parameters, optimizer = _make(kind)
+
+    def wait_for_weights(_):
+        if (mean := optimizer._reducer.send_policy._mean) is not None:
+            mean.wait()
+
+    counts = []
+    for _ in range(STEPS):
+        optimizer.zero_grad()
+        if is_weighted:
+            optimizer.set_weight(1000.0 * (hvd.rank() == 1))
+        before = hvd.metrics()["submitted_bytes"]
+        _loss(parameters, wait_for_weights).backward()
+        element_bytes = 2 if kind in ("fp16", "float16") else 4
+        counts.append((hvd.metrics()["submitted_bytes"] - before) // (NUMEL * element_bytes))
+        optimizer.step()
+    return counts, parameters[0].detach().float().mean().item()
+
+
+def backward_in_turns():
+    """Returns a parameter's value. A hook that waited for the other ranks' weights would stall."""
+    parameters, optimizer = _make("fp16")
+    optimizer.set_weight(1000.0 * (hvd.rank() == 1))
+    for rank in range(hvd.size()):
+        if rank == hvd.rank():
+            _loss(parameters).backward()
+        hvd.barrier()
+    optimizer.step()
+    return parameters[0].detach().mean().item()
+
+
+def read_on_one_rank():
+    """Returns a parameter's value. Rank 0 reduces before the step that selects the codec."""
+    parameters, optimizer = _make("plain", compression="auto")
+    _loss(parameters).backward()
+    if hvd.rank() == 0:
+        list(optimizer.param_groups[0]["params"])
+    optimizer.step()
+    return parameters[0].detach().mean().item()
+
+
+def access(kind, how, overlap, first_step=0):
+    """Returns what a script sees that accesses gradients before the step, on rank 1 only."""
+    parameters, optimizer = _make(kind, overlap=overlap)
+    generator, seen = torch.Generator().manual_seed(hvd.rank()), []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for step in range(STEPS):
+            optimizer.zero_grad()
+            sum((p * torch.randn(NUMEL, generator=generator)).sum() for p in parameters).backward()
+            hvd.barrier()
+            for parameter in parameters if hvd.rank() == 1 and step >= first_step else ():
+                if how == "read":
+                    seen.append(parameter.grad.sum().item())
+                elif how == "data":
+                    parameter.grad.data.clamp_(-0.5, 0.5)
+                elif how == "in place":
+                    parameter.grad.mul_(0.5)
+                else:
+                    parameter.grad = parameter.grad / 2
+            try:
+                optimizer.step()
+            except hvd.UsageError as error:
+                return str(error)
+    assert all(type(parameter.grad) is torch.Tensor for parameter in parameters)
+    return torch.cat(parameters).tolist(), seen, {str(each.message) for each in caught}
