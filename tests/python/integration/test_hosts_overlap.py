@@ -36,6 +36,10 @@ def test_one_rank_may_reduce_before_the_step_that_selects_a_codec(ranks):
     assert ranks.call(on_rank.read_on_one_rank) == pytest.approx([-2] * 3)
 
 
+def test_incomplete_accumulation_can_be_restored(ranks):
+    assert ranks.call(on_rank.restore_in_accumulation) == pytest.approx([-4] * 3)
+
+
 @pytest.mark.parametrize("how", ["read", "data", "in place", "assign"])
 @pytest.mark.parametrize("kind", ["plain", "groups", "Int8", "ShardedUpdate"])
 def test_script_that_accesses_gradients_behaves_as_without_overlap(ranks, kind, how):

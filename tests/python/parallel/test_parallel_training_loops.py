@@ -225,7 +225,6 @@ def outcome_of(hvd, seed):
     return "equal" if is_equal else f"seed {seed} differs: {options}, {actions}"
 
 
-@pytest.mark.depends_on_size
 def test_random_loops_equal_one_process_or_raise_on_all_ranks(hvd):
     outcomes = Counter()
     for seed in range(FIRST, FIRST + COUNT):

@@ -76,6 +76,19 @@ def read_on_one_rank():
     return parameters[0].detach().mean().item()
 
 
+def restore_in_accumulation():
+    """Returns a parameter's value after a step whose first backward pass comes from a commit."""
+    parameters, optimizer = _make("plain", backward_passes_per_step=2)
+    state = hvd.elastic.TorchState(optimizer=optimizer)
+    _loss(parameters).backward()
+    state.save()
+    _loss(parameters).backward()
+    state.restore()
+    _loss(parameters).backward()
+    optimizer.step()
+    return parameters[0].detach().mean().item()
+
+
 def access(kind, how, overlap, first_step=0):
     """Returns what a script sees that accesses gradients before the step, on rank 1 only."""
     parameters, optimizer = _make(kind, overlap=overlap)

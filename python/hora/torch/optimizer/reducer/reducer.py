@@ -26,7 +26,7 @@ from hora.process_sets import ProcessSet
 from hora.torch.operations import race_check
 from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.reducer import votes
-from hora.torch.optimizer.reducer.access_watch import AccessWatch
+from hora.torch.optimizer.reducer.access_watch import AccessWatch, is_in_backward
 from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
@@ -693,7 +693,8 @@ class GradientReducer:
     def _after_accumulation(self, index: int) -> None:
         if self._on_gradient is not None:
             self._on_gradient(self._states[index].parameter)
-        if self._watch is not None and self._collector.early and not self._will_watch:
+        is_due = self._watch is not None and self._collector.early and not self._will_watch
+        if is_due and is_in_backward():  # load_step_state also calls the hooks
             self._will_watch = True
             torch.autograd.Variable._execution_engine.queue_callback(self._start_watching)
 
