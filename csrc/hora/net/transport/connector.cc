@@ -326,7 +326,7 @@ void Connector::Settle(const ConnectionKey& key, Result<bool> outcome, Results& 
     return CancelDial(key);
   }
   const Status& error = outcome.error();
-  if (error.code() == StatusCode::kTimeout && Now() < dial.deadline.time()) {
+  if (error.code() == StatusCode::kTimeout && !dial.deadline.HasPassed()) {
     EndAttempt(dial);
     dial.retries.last_error = error.message();
     dial.timer = Now() + dial.retries.backoff;
