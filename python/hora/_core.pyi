@@ -290,6 +290,9 @@ def derive_group(
 def hosts_of_job(group: int) -> list[int]:
     """Returns the host index of each rank of the group's rendezvous."""
 
+def mark_background_thread() -> None:
+    """Makes the calling thread sleep, and never spin, while it waits for the network."""
+
 def ranks_sharing_cores(group: int = 0) -> int:
     """Returns how many ranks of the job or group may run on this rank's CPUs, including this one.
 
@@ -688,7 +691,10 @@ def submit(
     """
 
 def run(name: str | None, input: Any, output: Any, options: Options, /) -> Any:
-    """Submits an operation, waits for it without creating a handle, and returns the output."""
+    """Submits an operation, waits for it without creating a handle, and returns the output.
+
+    The output of an allgather or alltoall is a ``Gathered``.
+    """
 
 def can_read(tensor: Any) -> bool:
     """Returns True if the engine can use the tensor as it is: dense, row-major, on CPU or GPU.
@@ -780,10 +786,7 @@ class GradientCollector:
     passes: int  # backward passes per optimizer step
     def __init__(
         self,
-        reduce_op: int,
-        prescale: float,
-        postscale: float,
-        process_set: int,
+        options: Options,
         passes: int,
         on_ready: Callable[[int], None],
         on_overrun: Callable[[int], None],

@@ -257,6 +257,13 @@ def id_of(process_set: ProcessSet) -> int:
     return set_id
 
 
+def spans_hosts(process_set_id: int) -> bool:
+    """Returns whether a process set has a member on another host than this rank's."""
+    topology, members = _core.topology(), _core.process_sets().get(process_set_id, ())
+    first = topology.rank - topology.local_rank  # the ranks of a host are consecutive
+    return not all(first <= rank < first + topology.local_size for rank in members)
+
+
 def rank_in_set(process_set: ProcessSet) -> tuple[int, int]:
     """Returns (this rank's index in the set, the set's size). Non-members get ``UsageError``."""
     id_of(process_set)

@@ -76,7 +76,8 @@ def test_wait_is_rejected_during_capture_and_works_later(hvd):
 @pytest.mark.parametrize("early", [True, False])
 def test_collector_leaves_captured_gradients_to_python(hvd, early):
     parameter, callbacks = SimpleNamespace(grad=torch.ones(3, device="cuda")), []
-    collector = _core.GradientCollector(_core.SUM, 1.0, 1.0, 0, 1, *[callbacks.append] * 3)
+    options = _core.Options(_core.ALLREDUCE, reduce_op=_core.SUM)
+    collector = _core.GradientCollector(options, 1, *[callbacks.append] * 3)
     collector.early = early
     collector.add(parameter, True)
     collector.set_key(0, "captured gradient")

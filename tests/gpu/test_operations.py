@@ -152,7 +152,8 @@ def test_gathered_rows_use_the_caching_allocator(hvd):
 @pytest.mark.parametrize("early", [True, False])
 def test_collector_submits_gradients_without_python(hvd, early):
     callbacks = []
-    collector = _core.GradientCollector(_core.SUM, 1.0, 1.0, 0, 1, *[callbacks.append] * 3)
+    options = _core.Options(_core.ALLREDUCE, reduce_op=_core.SUM)
+    collector = _core.GradientCollector(options, 1, *[callbacks.append] * 3)
     collector.early = early
     parameters = [SimpleNamespace(grad=None) for _ in range(20)]
     for index, parameter in enumerate(parameters):

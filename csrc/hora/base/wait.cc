@@ -21,8 +21,12 @@ constexpr Duration kSlowYield = std::chrono::microseconds(400);
 constexpr Duration kShortestHandoff = std::chrono::microseconds(5);
 
 constinit thread_local CoreContention contention;
+constinit thread_local bool is_background_thread = false;
 
 }  // namespace
+
+void MarkBackgroundThread() { is_background_thread = true; }
+bool IsBackgroundThread() { return is_background_thread; }
 
 WaitPolicy WaitPolicy::For(int ranks_on_host, int usable_cores) {
   // A spinning rank could occupy the core of the rank that it is waiting for.

@@ -13,15 +13,24 @@
 
 namespace hora {
 
+// Declares that the calling thread works beside the program's computation, from which spinning
+// would take CPU time. A thread that the program has blocked in a call may spin.
+void MarkBackgroundThread();
+bool IsBackgroundThread();
+
 struct WaitPolicy {
   int spins = 2000;                                     // most calls of CpuRelax before yielding
   Duration yield_for = std::chrono::microseconds(100);  // duration of the yield phase
+  bool awaits_network = false;                          // the waits may include a network's delay
 
   // A rank that sleeps is late for the next step, which makes its peers sleep too. Yielding for
   // this long is faster if the core is not shared, or if the steps cross a network.
   static constexpr Duration kLongYield = std::chrono::milliseconds(1);
 
   static WaitPolicy For(int ranks_on_host, int usable_cores);
+
+  // Returns whether the calling thread sleeps at once, without spinning or yielding.
+  bool SleepsAtOnce() const { return awaits_network && IsBackgroundThread(); }
 };
 
 int UsableCores();  // cores this process may run on (affinity mask)
@@ -100,6 +109,7 @@ class YieldBackoff {
 // deadline passes or another thread needs the core. Never sleeps.
 template <class Ready>
 bool SpinUntil(const WaitPolicy& policy, Ready&& ready, TimePoint deadline = TimePoint::max()) {
+  if (policy.SleepsAtOnce()) return ready();
   if (policy.spins > 0 && ready()) return true;
   for (SpinBackoff spin(policy); spin.Take();) {
     if (ready()) return true;

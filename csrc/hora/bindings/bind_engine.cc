@@ -12,6 +12,7 @@
 
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
+#include "hora/base/wait.h"
 #include "hora/bindings/bind.h"
 #include "hora/bindings/job_key.h"
 #include "hora/bindings/ops/bound_handle.h"
@@ -208,6 +209,7 @@ void BindGroups(py::module_& module) {
   module.def(
       "ranks_sharing_cores", [](int group) { return EngineOf(group)->ranks_sharing_cores(); },
       py::arg("group") = 0);
+  module.def("mark_background_thread", &MarkBackgroundThread);
   module.def("wait_for_gpu", &WaitForGpu, py::arg("group"), py::arg("seconds"));
   module.def(
       "set_group_timeout",

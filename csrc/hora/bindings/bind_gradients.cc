@@ -20,19 +20,14 @@ py::cpp_function MakeHook(const std::shared_ptr<GradientCollector>& collector, s
                           py::name("gradient_hook"));
 }
 
-std::shared_ptr<GradientCollector> MakeCollector(int reduce_op, double prescale, double postscale,
-                                                 int process_set, int passes, py::object on_ready,
-                                                 py::object on_overrun, py::object on_foreign) {
-  CollectorOptions options{.op = {.process_set = process_set},
-                           .passes = passes,
-                           .on_ready = std::move(on_ready),
-                           .on_overrun = std::move(on_overrun),
-                           .on_foreign = std::move(on_foreign)};
-  options.op.params.kind = OpKind::kAllreduce;
-  options.op.params.reduce_op = static_cast<ReduceOp>(reduce_op);
-  options.op.params.prescale = prescale;
-  options.op.params.postscale = postscale;
-  return std::make_shared<GradientCollector>(std::move(options));
+std::shared_ptr<GradientCollector> MakeCollector(py::handle options, int passes,
+                                                 py::object on_ready, py::object on_overrun,
+                                                 py::object on_foreign) {
+  return std::make_shared<GradientCollector>(CollectorOptions{.op = OptionsOf(options),
+                                                              .passes = passes,
+                                                              .on_ready = std::move(on_ready),
+                                                              .on_overrun = std::move(on_overrun),
+                                                              .on_foreign = std::move(on_foreign)});
 }
 
 }  // namespace
@@ -40,8 +35,7 @@ std::shared_ptr<GradientCollector> MakeCollector(int reduce_op, double prescale,
 void BindGradients(py::module_& module) {
   using Collector = GradientCollector;
   py::class_<Collector, std::shared_ptr<Collector>>(module, "GradientCollector")
-      .def(py::init(&MakeCollector), py::arg("reduce_op"), py::arg("prescale"),
-           py::arg("postscale"), py::arg("process_set"), py::arg("passes"), py::arg("on_ready"),
+      .def(py::init(&MakeCollector), py::arg("options"), py::arg("passes"), py::arg("on_ready"),
            py::arg("on_overrun"), py::arg("on_foreign"))
       .def("add", &Collector::Add)
       .def("hook", &MakeHook)

@@ -93,9 +93,10 @@ std::optional<Started> Start(const Arguments& call, std::optional<ProfilerRange>
       std::move(operands->result)};
 }
 
-py::object Submit(py::handle name, py::handle input, py::handle output, const Options& options,
+py::object Submit(py::handle name, py::handle input, py::handle output, py::handle options,
                   bool is_group, bool will_wait) {
-  const Arguments call{name.ptr(), input.ptr(), output.ptr(), options, is_group, will_wait};
+  const Arguments call{name.ptr(),         input.ptr(), output.ptr(),
+                       OptionsOf(options), is_group,    will_wait};
   std::optional<ProfilerRange> range;
   std::optional<Started> started = Start(call, range);
   if (!started) return py::none();
@@ -107,15 +108,16 @@ py::object Submit(py::handle name, py::handle input, py::handle output, const Op
 }
 
 // Submits an operation and waits for it, without the cost of creating a Python handle.
-py::object Run(py::handle name, py::handle input, py::handle output, const Options& options,
+py::object Run(py::handle name, py::handle input, py::handle output, py::handle options,
                bool is_group) {
-  const Arguments call{name.ptr(), input.ptr(), output.ptr(), options, is_group, true};
+  const Arguments call{name.ptr(), input.ptr(), output.ptr(), OptionsOf(options), is_group, true};
   std::optional<ProfilerRange> range;
   std::optional<Started> started = Start(call, range);
   if (!started) return py::none();
   started->operation.Wait(std::nullopt);
   if (call.is_in_place()) MarkChanged(call.input, is_group);
-  return std::move(started->result);
+  const auto& gathered = started->operation.handle().gathered();
+  return gathered.empty() ? std::move(started->result) : py::cast(gathered.front());
 }
 
 bool CanRead(py::handle tensor) {

@@ -34,10 +34,14 @@ struct BatchingDelay {
   std::size_t bytes;
   Duration time;
 };
-constexpr BatchingDelay BatchingDelayFor(bool spare_cores) {
-  return spare_cores ? BatchingDelay{256u << 10, std::chrono::microseconds(500)}
-                     : BatchingDelay{32u << 20, std::chrono::milliseconds(5)};
+// Between hosts, a batch of this size is worth its negotiation and the steps that start and end it.
+constexpr std::size_t kNetworkBatchBytes = 1u << 20;
+constexpr BatchingDelay BatchingDelayFor(bool spare_cores, const Transport* transport) {
+  if (spare_cores) return {256u << 10, std::chrono::microseconds(500)};
+  return {transport == nullptr ? 32u << 20 : kNetworkBatchBytes, std::chrono::milliseconds(5)};
 }
+// Peers must not take a deferred submission for a stall.
+constexpr Duration kMaxDeferral = std::chrono::milliseconds(200);
 
 // The polling interval for conditions that wake no thread.
 constexpr Duration kPollInterval = std::chrono::milliseconds(10);
@@ -50,6 +54,7 @@ constexpr std::string_view kSymmetricMemoryName = "hora.symmetric_memory";
 WaitPolicy PolicyOf(const ProcessSetOptions& options) {
   WaitPolicy policy = WaitPolicy::For(options.resources.ranks_sharing_cores, UsableCores());
   if (options.network != nullptr) policy.yield_for = WaitPolicy::kLongYield;
+  policy.awaits_network = options.network != nullptr && options.network->transport() != nullptr;
   return policy;
 }
 
@@ -163,8 +168,9 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   // NOLINTNEXTLINE(bugprone-use-after-move): Push leaves a rejected entry alone.
   if (!status.ok()) return is_direct && ReceiveAfterFailure(entry) ? Status::Ok() : status;
   const bool will_be_seen =
-      will_wait ||
-      (collecting_.load() && queue_.fresh_bytes() < BatchingDelayFor(has_spare_cores_).bytes);
+      will_wait || DefersSubmissions() ||
+      (collecting_.load() &&
+       queue_.fresh_bytes() < BatchingDelayFor(has_spare_cores_, transport_).bytes);
   if (!will_be_seen) bell().Ring(/*urgent=*/true);
   return Status::Ok();
 }
@@ -195,7 +201,7 @@ bool ProcessSet::DetachCollective(const Handle& handle) {
 }
 
 void ProcessSet::Flush() {
-  if (!has_spare_cores_ || !queue_.has_fresh()) return;
+  if (!has_spare_cores_ || !queue_.has_fresh() || DefersSubmissions()) return;
   flushed_.store(true);
   bell().Wake();
 }
@@ -274,8 +280,20 @@ void ProcessSet::WakeBackgroundThread() {
 
 bool ProcessSet::HasWork() const {
   if (!has_open_handles()) return p2p_.NeedsAttention();
-  return queue_.has_fresh() || control_.NeedsAttention() || p2p_.NeedsAttention() ||
-         board_->aborted() || call_path_->NeedsAttention();
+  return (queue_.has_fresh() && !DefersSubmissions()) || control_.NeedsAttention() ||
+         p2p_.NeedsAttention() || board_->aborted() || call_path_->NeedsAttention();
+}
+
+// While the bulk lane sends a batch between hosts, new bulk operations could not start anyway. They
+// accumulate, and are negotiated as one batch as soon as that batch is large and would be the next.
+// The link then stays busy, and a backward pass needs few negotiations. The lane's thread checks
+// this condition after each batch, and at least at every timeout of its sleep.
+bool ProcessSet::DefersSubmissions() const {
+  if (transport_ == nullptr || queue_.has_fresh_urgent() || bulk_waiters_.load() != 0) return false;
+  const std::size_t batches = bulk_.pending();
+  const bool is_needed =
+      batches == 0 || (batches == 1 && queue_.fresh_bytes() >= kNetworkBatchBytes);
+  return !is_needed && Now() < last_progress_.load(std::memory_order_relaxed) + kMaxDeferral;
 }
 
 // Returns true if the bulk lane has work that no waiting thread will run.
@@ -334,6 +352,7 @@ Status ProcessSet::Progress(const Waiter* waiter) {
   queue_.Drain(fresh_);
   if (auto agreed = TryFastAgreement(waiter)) return ExecuteLanes({&*agreed, 1});
   const TimePoint now = Now();
+  last_progress_.store(now, std::memory_order_relaxed);
   const bool is_tick = now.time_since_epoch().count() >= next_tick_.load();
   if (Status status = Negotiate(now, is_tick); !status.ok()) return status;
   if (Status status = Execute(now); !status.ok()) return status;
@@ -638,6 +657,7 @@ TensorEntry ProcessSet::PrepareSymmetricMemory(std::shared_ptr<const SymmetricHe
 }
 
 void ProcessSet::RunInBackground(std::stop_token stop) {
+  MarkBackgroundThread();
   const std::stop_callback wake_to_stop(stop, [this] { bell().Wake(); });
   Sleep depth = Sleep::kIdle;
   const auto must_wake = [&] {
@@ -647,13 +667,16 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
            ((HasWork() && !progressing_.load()) || next_tick_.load() < background_wakes_at_.load());
   };
   const auto should_stop = [&] { return bulk_waiters_.load() != 0; };
+  bool runs = false;
   while (!stop.stop_requested()) {
     // Leave the work to a waiting thread if one is polling.
     const TimePoint tick{Duration(next_tick_.load())};
-    if (!bell().is_polled() && queue_.has_fresh()) CollectSubmissions(stop);
+    const bool has_collected = runs && transport_ != nullptr;  // during the last batch
+    if (!bell().is_polled() && queue_.has_fresh() && !has_collected && !NeedsBulkRunner())
+      CollectSubmissions(stop);
     const bool due = HasWork() || Now() >= tick;
     const bool worked = !bell().is_polled() && due && TryProgress();
-    const bool runs = NeedsBulkRunner();
+    runs = NeedsBulkRunner();
     if (runs) RunBulk(should_stop);
     CloseIfFailed();
     WatchDevice();
@@ -674,12 +697,13 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
 // Sleeps for the batching delay. Submissions do not wake this thread meanwhile, because a wakeup
 // for each gradient would take CPU time from the backward pass.
 void ProcessSet::CollectSubmissions(const std::stop_token& stop) {
+  const BatchingDelay delay = BatchingDelayFor(has_spare_cores_, transport_);
   const auto should_stop = [&] {
     return stop.stop_requested() || bell().is_polled() || board_->aborted() || flushed_.load() ||
-           queue_.fresh_bytes() >= BatchingDelayFor(has_spare_cores_).bytes;
+           queue_.fresh_bytes() >= delay.bytes;
   };
   collecting_.store(true);
-  bell().SleepUnless(should_stop, Sleep::kIdle, Now() + BatchingDelayFor(has_spare_cores_).time);
+  bell().SleepUnless(should_stop, Sleep::kIdle, Now() + delay.time);
   collecting_.store(false);
   flushed_.store(false);
 }

@@ -175,6 +175,7 @@ class ProcessSet {
 
   void StartOnce();
   bool HasWork() const;  // true if Progress has work to do
+  bool DefersSubmissions() const;
   bool NeedsBulkRunner() const;
   bool IsBusy() const;
   bool NeedsDeviceWatch() const;
@@ -273,6 +274,7 @@ class ProcessSet {
   std::atomic<int> shut_down_peer_{-1};
   std::atomic<bool> backed_up_{false};                 // the control plane has unsent data
   std::atomic<Duration::rep> next_tick_;               // since the clock's epoch
+  std::atomic<TimePoint> last_progress_{};             // when Progress last drained the queue
   std::atomic<Duration::rep> background_wakes_at_{0};  // the tick that its sleep lasts until
   TimePoint next_device_poll_{};                       // background thread only
   std::mutex start_mutex_;                             // guards background_

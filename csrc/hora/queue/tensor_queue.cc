@@ -116,6 +116,7 @@ bool TensorQueue::TryInsert(TensorEntry& entry) {
   }
   fresh_.push_back(pending);
   fresh_bytes_.store(fresh_bytes_.load(kRelaxed) + pending->input_bytes(), kRelaxed);
+  if (!pending->handle->is_bulk()) has_fresh_urgent_.store(true, kRelaxed);
   pending_count_.store(entries_.size(), kRelaxed);
   fresh_count_.store(fresh_.size());
   return true;
@@ -166,6 +167,7 @@ void TensorQueue::Drain(std::vector<TensorEntry*>& fresh) {
     fresh_.clear();
   }
   fresh_bytes_.store(0, kRelaxed);
+  has_fresh_urgent_.store(false, kRelaxed);
   fresh_count_.store(0);
 }
 
@@ -253,6 +255,7 @@ std::vector<std::shared_ptr<Handle>> TensorQueue::Close(Status status) {
   deferred_.clear();
   fresh_.clear();
   fresh_bytes_.store(0, kRelaxed);
+  has_fresh_urgent_.store(false, kRelaxed);
   fresh_count_.store(0);
   pending_count_.store(0);
   early_count_.store(0);

@@ -84,6 +84,8 @@ class TensorQueue {
 
   bool has_fresh() const { return fresh_count_.load() != 0; }
   std::size_t fresh_bytes() const { return fresh_bytes_.load(); }  // input bytes not yet drained
+  // Returns whether an entry that is not yet drained is not expected on the bulk lane.
+  bool has_fresh_urgent() const { return has_fresh_urgent_.load(); }
   std::size_t pending() const { return pending_count_.load(); }
   std::size_t unconfirmed() const { return early_count_.load(); }  // pending, but completed early
   std::vector<PendingOperation> Pending() const;                   // in order of submission
@@ -114,9 +116,10 @@ class TensorQueue {
   TimePoint newest_ HORA_GUARDED_BY(mutex_) = {};  // last submission time; strictly increasing
   Status closed_ HORA_GUARDED_BY(mutex_);
 
-  // Written under mutex_. fresh_count_ is written last and publishes the two fields below it.
+  // Written under mutex_. fresh_count_ is written last and publishes the three fields below it.
   std::atomic<std::size_t> fresh_count_{0};
   std::atomic<std::size_t> fresh_bytes_{0};
+  std::atomic<bool> has_fresh_urgent_{false};
   std::atomic<std::size_t> pending_count_{0};
   std::atomic<std::size_t> early_count_{0};
   std::atomic<std::uint64_t> last_named_call_{0};

@@ -25,6 +25,10 @@ __all__ = [
     "save_sequence_counters",
 ]  # fmt: skip
 
+# Gradients of all sizes take the bulk lane. The small ones are then fused with the large ones,
+# instead of interrupting their transfer.
+GRADIENT_PRIORITY = -1
+
 
 class ReduceOp(enum.IntEnum):
     """The operator that allreduce and reducescatter apply. The values match Horovod's.

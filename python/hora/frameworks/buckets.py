@@ -17,10 +17,10 @@ import numpy
 
 from hora import _core
 from hora.core import numpy_ops
-from hora.core.ops import JoinWatcher, ReduceOp, reset_count
+from hora.core.ops import GRADIENT_PRIORITY, JoinWatcher, ReduceOp, reset_count
 from hora.errors import HoraError, MismatchError
 from hora.membership import detect
-from hora.process_sets import ProcessSet, id_of, rank_in_set
+from hora.process_sets import ProcessSet, id_of, rank_in_set, spans_hosts
 
 _BUCKET_NUMEL = 1 << 18
 _PAUSE_STEPS = 100  # without early starts, after a step that has sent a bucket twice
@@ -76,11 +76,7 @@ class BucketedAllreduce:
 
     def crosses_network(self) -> bool:
         """Returns whether the process set has members on several hosts."""
-        if not _core.is_initialized():
-            return False
-        topology, members = _core.topology(), _core.process_sets().get(id_of(self.process_set), ())
-        first = topology.rank - topology.local_rank  # the ranks of a host are consecutive
-        return not all(first <= rank < first + topology.local_size for rank in members)
+        return _core.is_initialized() and spans_hosts(id_of(self.process_set))
 
     def early_buckets(self) -> Sequence[Sequence[int]]:
         """Returns the buckets for which a compiled program should call ``start``."""
@@ -162,7 +158,12 @@ class BucketedAllreduce:
     def _submit(self, name: str, sources: list[Any], will_wait: bool) -> Started:
         sources = [numpy.asarray(array, order="C") for array in sources]
         targets = [numpy.empty_like(array) for array in sources]
-        options = _core.Options(_core.ALLREDUCE, reduce_op=self.op, process_set=self.process_set)
+        options = _core.Options(
+            _core.ALLREDUCE,
+            reduce_op=self.op,
+            process_set=self.process_set,
+            priority=GRADIENT_PRIORITY,
+        )
         handle = numpy_ops.submit("allreduce", name, options, sources, targets, will_wait=will_wait)
 
         def wait() -> list[Any]:

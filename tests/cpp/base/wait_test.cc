@@ -31,6 +31,20 @@ TEST(WaitPolicy, YieldsLongerWithACorePerRank) {
   EXPECT_GT(WaitPolicy::For(2, 2).yield_for, WaitPolicy::For(3, 2).yield_for);
 }
 
+TEST(SpinUntil, BackgroundThreadDoesNotSpinForTheNetwork) {
+  const auto count_checks = [](const WaitPolicy& policy) {
+    int checks = 0;
+    SpinUntil(policy, [&] { return ++checks == 2; });
+    return checks;
+  };
+  EXPECT_EQ(count_checks({.awaits_network = true}), 2);
+  std::jthread([&] {
+    MarkBackgroundThread();
+    EXPECT_EQ(count_checks({.awaits_network = true}), 1);
+    EXPECT_EQ(count_checks({}), 2);
+  }).join();
+}
+
 TEST(Wait, ReportsAtLeastOneUsableCore) { EXPECT_GE(UsableCores(), 1); }
 
 TEST(YieldBackoff, EndsAfterTheYieldPhase) {

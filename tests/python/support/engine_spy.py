@@ -72,11 +72,9 @@ def _is_vote(name):
 class _CollectorSpy(_core.GradientCollector):
     """Records the gradients that the hooks submit without calling Python code."""
 
-    def __init__(self, spy, reduce_op, prescale, postscale, process_set, *rest):
-        super().__init__(reduce_op, prescale, postscale, process_set, *rest)
-        self._spy, self._keys, self._idle = spy, {}, {}
-        factors = {"prescale": prescale, "postscale": postscale, "process_set": process_set}
-        self._options = _core.Options(_core.ALLREDUCE, reduce_op=reduce_op, **factors)
+    def __init__(self, spy, options, *rest):
+        super().__init__(options, *rest)
+        self._spy, self._options, self._keys, self._idle = spy, options, {}, {}
 
     def set_key(self, index, key):
         super().set_key(index, key)

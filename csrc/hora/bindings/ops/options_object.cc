@@ -2,11 +2,15 @@
 
 #include <pybind11/stl.h>
 
+#include <algorithm>
+#include <array>
+#include <memory>
 #include <string>
 #include <tuple>
 
 #include "hora/base/format.h"
 #include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/fastcall.h"
 
 namespace hora::bindings {
 namespace {
@@ -75,62 +79,140 @@ int ProcessSetId(PyObject* value) {
   return py::module_::import("hora.process_sets").attr("id_of")(py::handle(value)).cast<int>();
 }
 
-py::tuple ParamsOf(const Compression& compression) {
+template <class Value>
+py::object ToPython(const Value& value) {
+  return py::cast(value);
+}
+
+py::object ToPython(ReduceOp op) { return py::int_(static_cast<int>(op)); }
+
+py::object ToPython(const Compression& compression) {
   return py::make_tuple(static_cast<std::uint8_t>(compression.codec), compression.feedback,
                         compression.inside_hosts, compression.share);
 }
 
-Options MakeOptions(int kind, py::handle reduce_op, py::handle root_rank, py::handle prescale,
-                    py::handle postscale, py::handle process_set, py::handle splits,
-                    py::handle priority, py::handle compression) {
-  if (kind < 0 || kind >= kOpKindCount) throw py::type_error("Options() takes the operation kind");
-  Options options;
-  OpParams& params = options.params;
-  params.kind = static_cast<OpKind>(kind);
-  if (!FromPython(params.reduce_op, reduce_op.ptr())) {
-    Raise(Error(StatusCode::kInvalidArgument,
-                "op={} is invalid; expected Average, Sum, Adasum, Min, Max or Product",
-                static_cast<std::string>(py::repr(reduce_op))));
+struct OptionsObject {
+  PyObject_HEAD Options options;
+};
+
+// A keyword argument of Options(), which is also a read-only attribute.
+struct Keyword {
+  const char* name;
+  const char* public_name;  // in hora.torch
+  const char* expected;
+  bool (*set)(Options& options, PyObject* value);
+  py::object (*get)(const Options& options);
+};
+
+template <auto kField>
+constexpr Keyword ParamKeyword(const char* name, const char* public_name, const char* expected) {
+  return {
+      name, public_name, expected,
+      [](Options& options, PyObject* value) { return FromPython(options.params.*kField, value); },
+      [](const Options& options) { return ToPython(options.params.*kField); }};
+}
+
+constexpr std::array kKeywords{
+    ParamKeyword<&OpParams::reduce_op>("reduce_op", "op", nullptr),
+    ParamKeyword<&OpParams::root_rank>("root_rank", "root_rank", "a rank from 0 to size() - 1"),
+    ParamKeyword<&OpParams::prescale>("prescale", "prescale_factor", "a number"),
+    ParamKeyword<&OpParams::postscale>("postscale", "postscale_factor", "a number"),
+    Keyword{"process_set", "process_set", "a process set",
+            [](Options& options, PyObject* value) {
+              options.process_set = ProcessSetId(value);
+              return true;
+            },
+            [](const Options& options) { return ToPython(options.process_set); }},
+    Keyword{"splits", "splits", "a list of integers, or None",
+            [](Options& options, PyObject* value) { return FromPython(options.splits, value); },
+            [](const Options& options) { return ToPython(options.splits); }},
+    ParamKeyword<&OpParams::priority>("priority", "priority", "a 32-bit integer"),
+    ParamKeyword<&OpParams::compression>("compression", "compression", "a hora codec")};
+
+PyTypeObject* options_type = nullptr;                   // created once, never destroyed
+std::array<PyObject*, kKeywords.size()> keyword_names;  // interned, as in most calls
+
+Options& OptionsIn(PyObject* self) { return reinterpret_cast<OptionsObject*>(self)->options; }
+
+const Keyword& FindKeyword(PyObject* name) {
+  auto found = std::ranges::find(keyword_names, name);
+  if (found == keyword_names.end()) {
+    found = std::ranges::find_if(
+        keyword_names, [&](PyObject* each) { return PyUnicode_Compare(each, name) == 0; });
   }
-  // `name` is the argument's name in hora.torch.
-  const auto read = [&](auto& field, py::handle value, const char* name, const char* expected) {
-    if (FromPython(field, value.ptr())) return;
-    Raise(Error(StatusCode::kInvalidArgument, "{}: {}={} is not {}", ToString(params.kind), name,
-                static_cast<std::string>(py::repr(value)), expected));
-  };
-  read(params.root_rank, root_rank, "root_rank", "a rank from 0 to size() - 1");
-  read(params.prescale, prescale, "prescale_factor", "a number");
-  read(params.postscale, postscale, "postscale_factor", "a number");
-  options.process_set = ProcessSetId(process_set.ptr());
-  read(options.splits, splits, "splits", "a list of integers, or None");
-  read(params.priority, priority, "priority", "a 32-bit integer");
-  read(params.compression, compression, "compression", "a hora codec");
-  return options;
+  if (found != keyword_names.end()) return kKeywords[found - keyword_names.begin()];
+  throw py::type_error(fmt::format("Options() got an unexpected keyword argument '{}'",
+                                   static_cast<std::string>(py::str(name))));
+}
+
+void SetKeyword(Options& options, const Keyword& keyword, PyObject* value) {
+  if (keyword.set(options, value)) return;
+  const auto text = static_cast<std::string>(py::repr(value));
+  if (keyword.expected == nullptr) {
+    Raise(Error(StatusCode::kInvalidArgument,
+                "op={} is invalid; expected Average, Sum, Adasum, Min, Max or Product", text));
+  }
+  Raise(Error(StatusCode::kInvalidArgument, "{}: {}={} is not {}", ToString(options.params.kind),
+              keyword.public_name, text, keyword.expected));
+}
+
+// Every operation constructs Options. With pybind11, the keywords took a third of a small call.
+PyObject* MakeOptions(PyObject*, PyObject* const* args, std::size_t count, PyObject* names) {
+  return Guarded([&] {
+    std::int32_t kind = 0;
+    if (PyVectorcall_NARGS(count) != 1 || !FromPython(kind, args[0]) || kind < 0 ||
+        kind >= kOpKindCount) {
+      throw py::type_error("Options() takes the operation kind");
+    }
+    Options options;
+    options.params.kind = static_cast<OpKind>(kind);
+    for (Py_ssize_t i = 0; names != nullptr && i < PyTuple_GET_SIZE(names); ++i) {
+      SetKeyword(options, FindKeyword(PyTuple_GET_ITEM(names, i)), args[1 + i]);
+    }
+    PyObject* const self = options_type->tp_alloc(options_type, 0);
+    if (self != nullptr) std::construct_at(&OptionsIn(self), std::move(options));
+    return self;
+  });
+}
+
+void DestroyOptions(PyObject* self) {
+  std::destroy_at(&OptionsIn(self));
+  options_type->tp_free(self);
+  Py_DECREF(options_type);
+}
+
+PyObject* GetKeyword(PyObject* self, void* keyword) {
+  return Guarded(
+      [&] { return static_cast<const Keyword*>(keyword)->get(OptionsIn(self)).release().ptr(); });
+}
+
+PyObject* GetKind(PyObject* self, void*) {
+  return PyLong_FromLong(static_cast<long>(OptionsIn(self).params.kind));
 }
 
 }  // namespace
 
 void AddOptionsType(py::module_& module) {
-  using Self = const Options&;
-  const OpParams defaults;
-  py::class_<Options>(module, "Options")
-      .def(py::init(&MakeOptions), py::arg("kind"), py::kw_only(),
-           py::arg("reduce_op") = static_cast<int>(defaults.reduce_op),
-           py::arg("root_rank") = defaults.root_rank, py::arg("prescale") = defaults.prescale,
-           py::arg("postscale") = defaults.postscale, py::arg("process_set") = 0,
-           py::arg("splits") = py::none(), py::arg("priority") = defaults.priority,
-           py::arg("compression") = ParamsOf(defaults.compression))
-      .def_property_readonly("kind", [](Self self) { return static_cast<int>(self.params.kind); })
-      .def_property_readonly("reduce_op",
-                             [](Self self) { return static_cast<int>(self.params.reduce_op); })
-      .def_property_readonly("root_rank", [](Self self) { return self.params.root_rank; })
-      .def_property_readonly("prescale", [](Self self) { return self.params.prescale; })
-      .def_property_readonly("postscale", [](Self self) { return self.params.postscale; })
-      .def_readonly("process_set", &Options::process_set)
-      .def_readonly("splits", &Options::splits)
-      .def_property_readonly("priority", [](Self self) { return self.params.priority; })
-      .def_property_readonly("compression",
-                             [](Self self) { return ParamsOf(self.params.compression); });
+  static std::array<PyGetSetDef, kKeywords.size() + 2> attributes{};  // ends with a sentinel
+  attributes[0] = {.name = "kind", .get = GetKind};
+  for (std::size_t i = 0; i < kKeywords.size(); ++i) {
+    const Keyword& keyword = kKeywords[i];
+    keyword_names[i] = PyUnicode_InternFromString(keyword.name);
+    attributes[i + 1] = {
+        .name = keyword.name, .get = GetKeyword, .closure = const_cast<Keyword*>(&keyword)};
+  }
+  static PyType_Slot slots[] = {{Py_tp_dealloc, reinterpret_cast<void*>(DestroyOptions)},
+                                {Py_tp_getset, attributes.data()},
+                                {0, nullptr}};
+  options_type = MakeType<OptionsObject>("hora._core.Options", slots);
+  options_type->tp_vectorcall = MakeOptions;
+  module.add_object("Options", reinterpret_cast<PyObject*>(options_type));
+}
+
+const Options& OptionsOf(py::handle object) {
+  if (Py_TYPE(object.ptr()) == options_type) return OptionsIn(object.ptr());
+  throw py::type_error(
+      fmt::format("an operation needs Options, not {}", Py_TYPE(object.ptr())->tp_name));
 }
 
 Compression CompressionOf(const py::object& params) {

@@ -21,6 +21,8 @@ struct Options {
 
 // Creates the type and adds it to the module.
 void AddOptionsType(pybind11::module_& module);
+// Raises TypeError unless `object` is a _core.Options.
+const Options& OptionsOf(pybind11::handle object);
 
 // Converts the parameter tuple of a hora.codecs.Codec. Raises ValueError if it is invalid.
 Compression CompressionOf(const pybind11::object& params);

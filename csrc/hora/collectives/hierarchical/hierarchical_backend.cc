@@ -7,6 +7,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/service_thread.h"
+#include "hora/base/wait.h"
 #include "hora/collectives/check_call.h"
 #include "hora/collectives/hierarchical/columns.h"
 #include "hora/collectives/hierarchical/partition.h"
@@ -100,8 +101,11 @@ Status HierarchicalBackend::RunAcross(std::span<CollectiveCall> calls) {
   std::vector<Status> statuses(calls.size());
   std::vector<std::jthread> threads;
   for (const std::size_t i : std::span(used).subspan(1)) {
-    threads.push_back(StartServiceThread(
-        "hora-column", [&, i] { statuses[i] = ExecuteWithoutThrowing(*across_[i], calls[i]); }));
+    threads.push_back(
+        StartServiceThread("hora-column", [&, i, is_background = IsBackgroundThread()] {
+          if (is_background) MarkBackgroundThread();
+          statuses[i] = ExecuteWithoutThrowing(*across_[i], calls[i]);
+        }));
   }
   statuses[used[0]] = across_[used[0]]->Execute(calls[used[0]]);
   threads.clear();

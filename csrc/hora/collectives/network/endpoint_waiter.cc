@@ -15,6 +15,23 @@ namespace {
 // Bounds the delay of an abort that does not ring the doorbell.
 constexpr Duration kLongestSleep = std::chrono::milliseconds(100);
 
+Status AbortReason(const EndpointWaiterOptions& options) {
+  return options.abort_reason ? options.abort_reason() : Status::Ok();
+}
+
+bool IsPreempted(const EndpointWaiterOptions& options) {
+  return options.preemption.requested && options.preemption.requested();
+}
+
+void SleepUntil(const EndpointWaiterOptions& options, const std::function<bool()>& has_work,
+                TimePoint deadline) {
+  const ThreadPolling::Pause pause;
+  const auto must_wake = [&] {
+    return has_work() || IsPreempted(options) || !AbortReason(options).ok();
+  };
+  options.bell->SleepUnless(must_wake, Sleep::kWaiting, deadline);
+}
+
 }  // namespace
 
 Status ConnectionError(const EndpointWaiterOptions& options, std::string_view op_name, int peer,
@@ -38,62 +55,48 @@ Status TransferTimeoutError(const EndpointWaiterOptions& options, std::string_vi
                peers.count() == 1 ? "" : "s", options.global_ranks.Of(peers).ToString());
 }
 
-EndpointWaiter::EndpointWaiter(EndpointWaiterOptions options)
-    : options_(std::move(options)),
-      endpoint_(options_.transport->Open({.context = options_.context, .wake = [this] {
-                                            Doorbell& bell = *options_.bell;
-                                            if (bell.sleepers(Sleep::kWaiting) != 0) bell.Wake();
-                                          }})) {}
+std::function<void()> WakeCallback(const EndpointWaiterOptions& options) {
+  return [bell = options.bell] {
+    if (bell->sleepers(Sleep::kWaiting) != 0) bell->Wake();
+  };
+}
 
-Status EndpointWaiter::Await(const std::function<Step()>& step) {
-  const ThreadPolling polling(options_.transport.get());
+Status AwaitEndpoint(const EndpointWaiterOptions& options, const std::function<bool()>& has_work,
+                     const std::function<WaitStep()>& step) {
+  const ThreadPolling polling(options.transport.get());
+  const bool spins = !options.wait.SleepsAtOnce();
   // The phases of the wait, which restart whenever there is progress.
-  SpinBackoff spin(options_.wait);
+  SpinBackoff spin(options.wait);
   std::optional<YieldBackoff> backoff;
   TimePoint deadline = TimePoint::max();  // set when the steps become idle
-  for (bool is_active = false;; is_active = options_.transport->Progress()) {
-    const Step outcome = step();
+  for (bool is_active = false;; is_active = spins && options.transport->Progress()) {
+    const WaitStep outcome = step();
     // Yield even if the wait is over. A rank that always lags would otherwise never yield.
-    if (IsPreempted()) {
-      if (Status status = options_.preemption.yield(); !status.ok()) return status;
+    if (IsPreempted(options)) {
+      if (Status status = options.preemption.yield(); !status.ok()) return status;
       is_active = true;
     }
-    if (outcome == Step::kDone) return Status::Ok();
-    if (Status status = AbortReason(); !status.ok()) return status;
-    if (outcome == Step::kProgress) {
+    if (outcome == WaitStep::kDone) return Status::Ok();
+    if (Status status = AbortReason(options); !status.ok()) return status;
+    if (outcome == WaitStep::kProgress) {
       deadline = TimePoint::max();
-    } else if (!is_active && spin.Take()) {
+    } else if (!is_active && spins && spin.Take()) {
       continue;
     } else {
       const TimePoint now = Now();
       if (WasStopped(deadline, now)) deadline = TimePoint::max();
-      deadline = std::min(deadline, now + Duration(options_.timeout));
+      deadline = std::min(deadline, now + Duration(options.timeout));
       if (now >= deadline) return Status(StatusCode::kTimeout, "");
       if (!is_active) {
-        if (!backoff) backoff.emplace(options_.wait, now, WaitLimits::OfThisThread());
-        if (!backoff->Take(now)) SleepUntil(std::min(deadline, now + kLongestSleep));
+        if (spins && !backoff) backoff.emplace(options.wait, now, WaitLimits::OfThisThread());
+        if (!spins || !backoff->Take(now))
+          SleepUntil(options, has_work, std::min(deadline, now + kLongestSleep));
         continue;
       }
     }
-    spin = SpinBackoff(options_.wait);
+    spin = SpinBackoff(options.wait);
     backoff.reset();
   }
-}
-
-Status EndpointWaiter::AbortReason() const {
-  return options_.abort_reason ? options_.abort_reason() : Status::Ok();
-}
-
-bool EndpointWaiter::IsPreempted() const {
-  return options_.preemption.requested && options_.preemption.requested();
-}
-
-void EndpointWaiter::SleepUntil(TimePoint deadline) {
-  const ThreadPolling::Pause pause;
-  const auto must_wake = [&] {
-    return endpoint_->has_completions() || IsPreempted() || !AbortReason().ok();
-  };
-  options_.bell->SleepUnless(must_wake, Sleep::kWaiting, deadline);
 }
 
 }  // namespace hora

@@ -38,28 +38,15 @@ Status ConnectionError(const EndpointWaiterOptions& options, std::string_view op
 Status TransferTimeoutError(const EndpointWaiterOptions& options, std::string_view op_name,
                             const RankSet& peers);
 
-// Owns the endpoint. Not thread-safe.
-class EndpointWaiter {
- public:
-  enum class Step : std::uint8_t { kIdle, kProgress, kDone };
+// Returns a callback for an endpoint, which wakes the thread in AwaitEndpoint.
+std::function<void()> WakeCallback(const EndpointWaiterOptions& options);
 
-  explicit EndpointWaiter(EndpointWaiterOptions options);
+enum class WaitStep : std::uint8_t { kIdle, kProgress, kDone };
 
-  Endpoint& endpoint() { return *endpoint_; }
-  const EndpointWaiterOptions& options() const { return options_; }
-
-  // Polls the transport and calls `step` until it returns kDone. Spins, yields, and then sleeps
-  // until the endpoint has a completion. Yields to urgent work between steps. Fails with the abort
-  // reason, or with kTimeout and no message if the steps stay idle for the timeout.
-  Status Await(const std::function<Step()>& step);
-
- private:
-  Status AbortReason() const;
-  bool IsPreempted() const;
-  void SleepUntil(TimePoint deadline);
-
-  const EndpointWaiterOptions options_;
-  const std::unique_ptr<Endpoint> endpoint_;
-};
+// Calls `step` until it returns kDone. Polls the transport as the wait policy allows, and then
+// sleeps unless `has_work` returns true. Yields to urgent work between steps. Fails with the abort
+// reason, or with kTimeout and no message if the steps stay idle for the timeout.
+Status AwaitEndpoint(const EndpointWaiterOptions& options, const std::function<bool()>& has_work,
+                     const std::function<WaitStep()>& step);
 
 }  // namespace hora

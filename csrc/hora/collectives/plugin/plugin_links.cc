@@ -20,17 +20,21 @@ hora_plugin_links PluginLinks::functions() {
           }};
 }
 
-void PluginLinks::Connect(EndpointWaiterOptions options) { waiter_.emplace(std::move(options)); }
+void PluginLinks::Connect(EndpointWaiterOptions options) {
+  options_ = std::move(options);
+  endpoint_ =
+      options_.transport->Open({.context = options_.context, .wake = WakeCallback(options_)});
+}
 
 void PluginLinks::BeginOperation(std::string_view op_name) {
-  Check(waiter_.has_value(), "the links are connected");
+  Check(endpoint_ != nullptr, "the links are connected");
   op_name_ = op_name;
 }
 
 Status PluginLinks::EndOperation(const Status& library_status) {
   if (failure_.ok()) failure_ = library_status;
   while (failure_.ok() && !pending_.empty()) Await(pending_.begin()->first);
-  if (!failure_.ok()) waiter_->endpoint().Cancel(MessageTag{}.operation);
+  if (!failure_.ok()) endpoint_->Cancel(MessageTag{}.operation);
   return failure_;
 }
 
@@ -39,37 +43,37 @@ std::uint64_t PluginLinks::Start(hora_plugin_way direction, int peer,
   const std::uint64_t ticket = ++tickets_;
   if (bytes.empty()) return ticket;
   pending_[ticket] = peer;
-  Endpoint& endpoint = waiter_->endpoint();
-  const int to = waiter_->options().peers.Of(peer);
+  const int to = options_.peers.Of(peer);
   if (direction == HORA_PLUGIN_SEND) {
-    endpoint.Send(to, {}, ByteStream({bytes}), ticket);
+    endpoint_->Send(to, {}, ByteStream({bytes}), ticket);
   } else {
-    endpoint.Receive(to, {}, ByteStream({bytes}), ticket);
+    endpoint_->Receive(to, {}, ByteStream({bytes}), ticket);
   }
-  endpoint.Flush();
+  endpoint_->Flush();
   return ticket;
 }
 
 bool PluginLinks::Await(std::uint64_t ticket) noexcept {
-  Status status = waiter_->Await([&] { return TakeCompletions(ticket); });
+  const auto has_work = [this] { return endpoint_->has_completions(); };
+  Status status = AwaitEndpoint(options_, has_work, [&] { return TakeCompletions(ticket); });
   if (status.code() == StatusCode::kTimeout) {
-    status = TransferTimeoutError(waiter_->options(), op_name_, RankSet::Of(pending_[ticket]));
+    status = TransferTimeoutError(options_, op_name_, RankSet::Of(pending_[ticket]));
   }
   if (failure_.ok()) failure_ = std::move(status);
   // The library frees its own buffers as soon as it sees the error.
-  if (!failure_.ok()) waiter_->endpoint().Cancel(MessageTag{}.operation);
+  if (!failure_.ok()) endpoint_->Cancel(MessageTag{}.operation);
   return failure_.ok();
 }
 
-EndpointWaiter::Step PluginLinks::TakeCompletions(std::uint64_t ticket) {
-  using enum EndpointWaiter::Step;
+WaitStep PluginLinks::TakeCompletions(std::uint64_t ticket) {
+  using enum WaitStep;
   completions_.clear();
-  if (waiter_->endpoint().has_completions()) waiter_->endpoint().TakeCompletions(completions_);
+  if (endpoint_->has_completions()) endpoint_->TakeCompletions(completions_);
   for (const Completion& done : completions_) {
     const int peer = pending_[done.id];
     pending_.erase(done.id);
     if (done.status.ok() || !failure_.ok()) continue;
-    failure_ = ConnectionError(waiter_->options(), op_name_, peer, done.status);
+    failure_ = ConnectionError(options_, op_name_, peer, done.status);
   }
   if (!failure_.ok() || !pending_.contains(ticket)) return kDone;
   return completions_.empty() ? kIdle : kProgress;

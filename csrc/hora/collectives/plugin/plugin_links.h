@@ -3,7 +3,7 @@
 
 #include <cstdint>
 #include <map>
-#include <optional>
+#include <memory>
 #include <span>
 #include <string_view>
 #include <vector>
@@ -13,7 +13,7 @@
 
 namespace hora {
 
-// Each transfer of the library is one message. Blocks and fails like EndpointWaiter. Not
+// Each transfer of the library is one message. Blocks and fails like AwaitEndpoint. Not
 // thread-safe.
 class PluginLinks {
  public:
@@ -28,9 +28,10 @@ class PluginLinks {
  private:
   std::uint64_t Start(hora_plugin_way direction, int peer, std::span<std::byte> bytes) noexcept;
   bool Await(std::uint64_t ticket) noexcept;
-  EndpointWaiter::Step TakeCompletions(std::uint64_t ticket);
+  WaitStep TakeCompletions(std::uint64_t ticket);
 
-  std::optional<EndpointWaiter> waiter_;
+  EndpointWaiterOptions options_;
+  std::unique_ptr<Endpoint> endpoint_;  // null before Connect
   std::string_view op_name_;
   std::map<std::uint64_t, int> pending_;  // the peer of each incomplete ticket
   std::vector<Completion> completions_;

@@ -53,6 +53,7 @@ class BulkLane {
   // Returns true if there is work and no thread is in Run.
   bool needs_runner() const { return pending_.load() != 0 && !running_.load(); }
   bool idle() const { return pending_.load() == 0; }
+  std::size_t pending() const { return pending_.load(); }  // includes the running work
 
   // Runs work until `should_stop()` or none is left; returns at once if another thread is in Run.
   // Calls `notify` after each item, and before returning with work left. An error means that the

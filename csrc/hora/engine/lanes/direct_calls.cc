@@ -163,8 +163,7 @@ Status DirectCalls::Admit(std::span<TensorEntry* const> fresh, Negotiator& negot
 
 void DirectCalls::OpenRunner() {
   if (runner_ != nullptr) return;
-  endpoint_ = network_.OpenForDirectCalls();
-  runner_ = std::make_unique<CollectiveRunner>(*endpoint_, network_.group());
+  runner_ = network_.MakeRunnerForDirectCalls();
   published_runner_.store(runner_.get());
 }
 
@@ -185,7 +184,7 @@ void DirectCalls::Add(TensorEntry* entry, TimePoint now) {
 }
 
 Status DirectCalls::Advance(TimePoint now) {
-  if (calls_.empty()) return Status::Ok();
+  if (calls_.empty() && !NeedsAttention()) return Status::Ok();
   has_news_.store(false);
   StartCalls();
   finished_.clear();
@@ -195,7 +194,7 @@ Status DirectCalls::Advance(TimePoint now) {
   for (; !calls_.empty() && calls_.front()->entry == nullptr; calls_.pop_front()) {
     retired = calls_.front()->network.operation;
   }
-  if (retired != 0) endpoint_->Retire(retired + 1);
+  if (retired != 0) runner_->Retire(retired + 1);
   return CheckOldest(now);
 }
 
@@ -208,7 +207,8 @@ void DirectCalls::StartCalls() {
     if (OperationTimes& times = call.timing.handle->times(); times.is_recorded)
       times.started.Set(Now());
     running_.push_back(&call);
-    Start(call);
+    call.data = Call::Data::kRunning;
+    runner_->Start(Sign(call));
   }
 }
 
@@ -219,7 +219,7 @@ bool DirectCalls::NeedsVerdictToStart(const Call& call) const {
          data.inputs[0].size() != data.bytes_per_rank[static_cast<std::size_t>(options_.rank)];
 }
 
-void DirectCalls::Start(Call& call) {
+const NetworkCall& DirectCalls::Sign(Call& call) const {
   std::uint64_t signature = call.hashes.params;
   if (NeedsAllRanks(*call.entry)) signature = HashCombine(signature, call.hashes.history);
   if (call.network.call.params.kind == OpKind::kAllgather) {
@@ -228,14 +228,11 @@ void DirectCalls::Start(Call& call) {
     }
   }
   call.network.signature = signature;
-  call.data = Call::Data::kRunning;
-  runner_->Start(call.network);
+  return call.network;
 }
 
 void DirectCalls::Restart(Call& call) {
-  if (call.data != Call::Data::kRunning) return;
-  runner_->Cancel(call.network.operation);
-  Start(call);
+  if (call.data == Call::Data::kRunning) runner_->Restart(Sign(call));
 }
 
 void DirectCalls::Finish(const FinishedCall& finished) {
@@ -366,11 +363,12 @@ Status DirectCalls::CheckOldest(TimePoint now) {
     if (each->data == Call::Data::kFailed) {
       return ConnectionError(options_, request.name, each->failure.peer, each->failure.status);
     }
-    const std::uint64_t transfers = runner_->completed_transfers();
-    if (std::exchange(seen_transfers_, transfers) != transfers || stalls_at_ == TimePoint::max() ||
-        WasStopped(stalls_at_, now)) {
+    const TimePoint transfer = runner_->last_transfer();
+    const bool restarts = stalls_at_ == TimePoint::max() || WasStopped(stalls_at_, now);
+    if (std::exchange(seen_transfer_, transfer) != transfer || restarts) {
       const bool has_timeout = request.timeout != Duration::zero();
-      stalls_at_ = now + (has_timeout ? request.timeout : Duration(options_.timeout));
+      stalls_at_ = (restarts ? now : transfer) +
+                   (has_timeout ? request.timeout : Duration(options_.timeout));
     }
     if (now < stalls_at_) return Status::Ok();
     return TransferTimeoutError(options_, request.name,
@@ -381,7 +379,7 @@ Status DirectCalls::CheckOldest(TimePoint now) {
 }
 
 bool DirectCalls::NeedsAttention() const {
-  const CollectiveRunner* const runner = published_runner_.load();
+  const ConcurrentRunner* const runner = published_runner_.load();
   return runner != nullptr && (has_news_.load() || runner->NeedsAttention());
 }
 

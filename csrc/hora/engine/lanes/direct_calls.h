@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "hora/base/clock.h"
-#include "hora/collectives/network/collective_runner.h"
+#include "hora/collectives/network/concurrent_runner.h"
 #include "hora/engine/lanes/call_path.h"
 #include "hora/engine/resources/process_set_network.h"
 #include "hora/observe/observer.h"
@@ -54,7 +54,7 @@ class DirectCalls final : public CallPath {
   Call& CallOf(const TensorEntry& entry);
   void StartCalls();
   bool NeedsVerdictToStart(const Call& call) const;
-  void Start(Call& call);
+  const NetworkCall& Sign(Call& call) const;
   void Restart(Call& call);
   void Finish(const FinishedCall& finished);
   void Settle(Call& call);
@@ -65,10 +65,8 @@ class DirectCalls final : public CallPath {
   TensorQueue& queue_;
   Observer& observer_;
   GroupAccount& account_;
-  // Both are created by the first call.
-  std::unique_ptr<Endpoint> endpoint_;
-  std::unique_ptr<CollectiveRunner> runner_;
-  std::atomic<const CollectiveRunner*> published_runner_{nullptr};
+  std::unique_ptr<ConcurrentRunner> runner_;  // created by the first call
+  std::atomic<const ConcurrentRunner*> published_runner_{nullptr};
 
   std::deque<std::unique_ptr<Call>> calls_;  // ascending, from the oldest that is not settled
   std::size_t unstarted_ = 0;                // the last calls, which have not started
@@ -83,7 +81,7 @@ class DirectCalls final : public CallPath {
   std::int64_t recent_calls_ = 0;
   Duration recent_time_{};
 
-  std::uint64_t seen_transfers_ = 0;
+  TimePoint seen_transfer_{};
   TimePoint stalls_at_ = TimePoint::max();
 };
 

@@ -116,8 +116,9 @@ std::unique_ptr<NetworkStream> ProcessSetNetwork::MakeStream(int peer) {
                                          options_.peer_ranks.Of(peer));
 }
 
-std::unique_ptr<Endpoint> ProcessSetNetwork::OpenForDirectCalls() {
-  return transport_->Open({.context = ContextOf(Purpose::kDirect), .wake = [this] { Wake(); }});
+std::unique_ptr<ConcurrentRunner> ProcessSetNetwork::MakeRunnerForDirectCalls() {
+  return std::make_unique<ConcurrentRunner>(*transport_, ContextOf(Purpose::kDirect), group(),
+                                            [this] { Wake(); });
 }
 
 NetworkGroup ProcessSetNetwork::group() const {

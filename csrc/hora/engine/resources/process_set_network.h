@@ -15,7 +15,7 @@
 #include "hora/base/config.h"
 #include "hora/base/result.h"
 #include "hora/base/thread_annotations.h"
-#include "hora/collectives/network/collective_runner.h"
+#include "hora/collectives/network/concurrent_runner.h"
 #include "hora/collectives/network/endpoint_waiter.h"
 #include "hora/collectives/p2p/network_stream.h"
 #include "hora/collectives/plugin/plugin_backend.h"
@@ -64,7 +64,7 @@ class ProcessSetNetwork {
   // The endpoints of these three methods ring the rank's doorbell when they have work.
   std::unique_ptr<Link> MakeLink(int neighbor);
   std::unique_ptr<NetworkStream> MakeStream(int peer);
-  std::unique_ptr<Endpoint> OpenForDirectCalls();
+  std::unique_ptr<ConcurrentRunner> MakeRunnerForDirectCalls();
   NetworkGroup group() const;  // the whole set
 
   // Returns a lane's backend over the whole set. `intra_host` is the backend for this host's ranks.

@@ -4,12 +4,14 @@
 #include <optional>
 #include <utility>
 
+#include "hora/base/wait.h"
 #include "hora/net/transport/transport.h"
 
 namespace hora {
 
 // A Transport::PollingScope that a Pause further down the call stack can suspend. Does nothing if
-// `transport` is null or the thread is already polling.
+// `transport` is null or the thread is already polling. A background thread does not poll either:
+// it sleeps until the transport's thread has completed a message.
 class ThreadPolling {
  public:
   // Hands the network back to the transport's thread. Code that may block needs a Pause, because no
@@ -30,7 +32,7 @@ class ThreadPolling {
   };
 
   explicit ThreadPolling(Transport* transport) : transport_(transport) {
-    if (transport_ != nullptr && current_ == nullptr) Begin();
+    if (transport_ != nullptr && current_ == nullptr && !IsBackgroundThread()) Begin();
   }
   ~ThreadPolling() {
     if (scope_) current_ = nullptr;

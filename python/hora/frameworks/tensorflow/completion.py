@@ -79,6 +79,7 @@ class CompletionThread:
             self._free.append(signal)
 
     def _run(self) -> None:
+        _core.mark_background_thread()
         interval_s = _MIN_POLL_INTERVAL_S
         while pending := self._wait_for_pending():
             if oldest := _incomplete(pending[0][1]):

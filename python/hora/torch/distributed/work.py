@@ -403,6 +403,7 @@ class CompletionThread:
         self._tasks.put(task)
 
     def _run(self) -> None:
+        _core.mark_background_thread()
         next_poll = 0.0
         while True:
             with suppress(queue.Empty):

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 
 from hora import runtime
-from hora.core.ops import ReduceOp
+from hora.core.ops import GRADIENT_PRIORITY, ReduceOp
 from hora.errors import UsageError
 from hora.membership import detect
 from hora.process_sets import ProcessSet
@@ -47,6 +47,7 @@ class OptimizerSettings(NamedTuple):
             prescale=1.0 / predivide,
             postscale=float(predivide),
             process_set=self.process_set,
+            priority=GRADIENT_PRIORITY,
         )
 
     @property

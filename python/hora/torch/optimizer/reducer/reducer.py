@@ -123,7 +123,9 @@ class GradientReducer:
         self._is_consumed = True  # a step has applied the last reduction
         self._is_suspended = False  # the hooks have been removed in favor of another reducer
         self.arrived = True
-        self._vote_options = Options(ALLREDUCE, process_set=op_options.process_set)
+        self._vote_options = Options(
+            ALLREDUCE, process_set=op_options.process_set, priority=op_options.priority
+        )
         self._votes = 0  # of all ranks, for the next finish
         self._included: set[int] = set()  # frozen parameters with a gradient on any rank
         self._sent_early: set[int] = set()  # in flight on any rank; known with votes.IRREGULAR
@@ -136,10 +138,7 @@ class GradientReducer:
         self._will_watch = False  # at the end of the current backward pass
         # The callbacks are weak, so that a model does not keep its old optimizers alive.
         self._collector = _core.GradientCollector(
-            op_options.reduce_op,
-            op_options.prescale,
-            op_options.postscale,
-            op_options.process_set,
+            op_options,
             passes,
             _weak_callback(self._on_ready),
             _weak_callback(self._on_overrun),

@@ -10,6 +10,7 @@ import torch
 
 from hora import _core
 from hora.errors import HoraError
+from hora.process_sets import spans_hosts
 from hora.torch.operations.submission import Options
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.parameter_state import ParameterState, gradient_dtype
@@ -45,9 +46,7 @@ class SendPolicy:
             return bool(self.overlaps), False
         if any(state.parameter.is_cuda for state in self._states):
             return True, False  # the backward pass leaves the CPU cores idle
-        topology, members = _core.topology(), _core.process_sets().get(self.op_options.process_set)
-        first = topology.rank - topology.local_rank  # the ranks of a host are consecutive
-        if not all(first <= rank < first + topology.local_size for rank in members or ()):
+        if spans_hosts(self.op_options.process_set):
             return True, True
         threads = _core.ranks_sharing_cores() * torch.get_num_threads()
         return len(os.sched_getaffinity(0)) > threads, False
