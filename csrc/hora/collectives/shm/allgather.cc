@@ -14,7 +14,7 @@ class Allgather {
   Allgather(StagingWindows& windows, CollectiveCall& call)
       : windows_(windows),
         call_(call),
-        longest_(Chunks::Of(*std::ranges::max_element(call.bytes_per_rank), windows.chunk_bytes())),
+        longest_(windows.Split(*std::ranges::max_element(call.bytes_per_rank))),
         stores_(StoresFor(std::reduce(call.bytes_per_rank.begin(), call.bytes_per_rank.end()))),
         first_step_(windows.Begin("allgather", longest_.count)) {}
 

@@ -31,7 +31,7 @@ class Alltoall {
       : windows_(windows),
         call_(call),
         size_(windows.size()),
-        chunks_(Chunks::Of(MaxSendBytes(call), windows.chunk_bytes())),
+        chunks_(windows.Split(MaxSendBytes(call))),
         stores_(StoresFor(Received())),
         first_step_(windows.Begin("alltoall", chunks_.count)) {
     for (int distance = 1; distance < size_; ++distance) {

@@ -36,7 +36,7 @@ Status Receive(StagingWindows& windows, CollectiveCall& call, const Chunks& chun
 }  // namespace
 
 Status ShmBroadcast(StagingWindows& windows, CollectiveCall& call) {
-  const Chunks chunks = Chunks::Of(call.bytes_per_rank[0], windows.chunk_bytes());
+  const Chunks chunks = windows.Split(call.bytes_per_rank[0]);
   const std::uint64_t first = windows.Begin("broadcast", chunks.count);
   return windows.self() == call.params.root_rank ? Send(windows, call, chunks, first)
                                                  : Receive(windows, call, chunks, first);

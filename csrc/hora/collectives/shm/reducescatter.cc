@@ -75,7 +75,7 @@ class Reducescatter {
     parts_.clear();
     if (total == 0) return;
     const std::uint64_t capacity = std::min<std::uint64_t>(
-        std::max<std::uint64_t>(windows_.chunk_bytes(), destinations * kMinPartBytes),
+        std::max<std::uint64_t>(windows_.ChunkBytesFor(total), destinations * kMinPartBytes),
         windows_.window_bytes());
     if (PartitionInto(CeilDivide(total, capacity), first_rank, last_rank) <= capacity) return;
     PartitionInto(CeilDivide(total, capacity - destinations * 64), first_rank, last_rank);

@@ -16,6 +16,8 @@ namespace {
 // Default chunk sizes for one thread: with two ranks, and with more.
 constexpr std::size_t kPairChunkBytes = 256u << 10;
 constexpr std::size_t kSharedChunkBytes = 64u << 10;
+// A call of at most this many large chunks uses chunks of half the size.
+constexpr std::size_t kShortCallChunks = 4;
 
 // Number of polls before a wait reads the clock.
 constexpr int kSpinPolls = 64;
@@ -66,6 +68,12 @@ std::size_t StagingWindows::DefaultChunkBytes() const {
   const bool is_large = size() <= 2 || board_->is_oversubscribed();
   const std::size_t per_thread = is_large ? kPairChunkBytes : kSharedChunkBytes;
   return std::min(window_bytes_, per_thread * threads);
+}
+
+// The peers wait while the first chunk is copied in, which is a large part of a call of few chunks.
+std::size_t StagingWindows::ChunkBytesFor(std::uint64_t bytes) const {
+  const bool is_short = chunk_bytes_ >= kPairChunkBytes && bytes <= kShortCallChunks * chunk_bytes_;
+  return is_short ? chunk_bytes_ / 128 * 64 : chunk_bytes_;
 }
 
 std::uint64_t StagingWindows::Begin(std::string_view op_name, std::uint64_t steps) {

@@ -10,6 +10,7 @@
 #include "hora/base/shared_timeout.h"
 #include "hora/base/thread_pool.h"
 #include "hora/base/wait.h"
+#include "hora/collectives/chunks.h"
 #include "hora/collectives/preemption.h"
 #include "hora/collectives/shm/parallel_ranges.h"
 #include "hora/shm/board.h"
@@ -63,6 +64,9 @@ class StagingWindows {
   // collectives. 0 selects DefaultChunkBytes(); other values are rounded and clamped to fit.
   std::size_t chunk_bytes() const { return chunk_bytes_; }
   void set_chunk_bytes(std::uint64_t bytes);
+  // Returns the step size for a call that passes `bytes` through each window in one direction.
+  std::size_t ChunkBytesFor(std::uint64_t bytes) const;
+  Chunks Split(std::uint64_t bytes) const { return Chunks::Of(bytes, ChunkBytesFor(bytes)); }
   // Returns a fixed size for each thread, at most one window. The size is large if there are two
   // ranks, or if ranks share cores (each step then costs a context switch). Otherwise it is small,
   // so that the windows in use fit into a core's cache.

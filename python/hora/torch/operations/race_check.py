@@ -155,7 +155,10 @@ def _submit(  # noqa: PLR0917 - the core's signature
 
 def _run(name: str | None, inputs: Any, outputs: Any, options: Options, /) -> Any:
     handle = _submit(name, inputs, outputs, options, False, True)
-    return None if handle is None else handle.wait()
+    if handle is None:
+        return None
+    result = handle.wait()
+    return handle.gathered()[0] if options.kind in (_core.ALLGATHER, _core.ALLTOALL) else result
 
 
 submit = _submit if ENABLED else _core.submit

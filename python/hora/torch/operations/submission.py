@@ -116,11 +116,9 @@ def start_gathering(
 
 def run_gathering(name: str | None, tensor: torch.Tensor, options: Options) -> GatherResult:
     """Runs an allgather or alltoall of one tensor. Faster than waiting for ``start_gathering``."""
-    handle = race_check.submit(name, tensor, None, options, False, True)
-    if handle is None:
+    gathered = race_check.run(name, tensor, None, options)
+    if gathered is None:
         return start_gathering(name, [tensor], options, blocking=True).wait()[0]
-    handle.wait()
-    (gathered,) = handle.gathered()
     if (capsule := gathered.export_like(tensor)) is not None:
         result = from_dlpack(capsule)
     else:
