@@ -105,6 +105,7 @@ Result<Config> Config::From(const Lookup& lookup) {
   reader.Read(env::kBackend, config.network.backend);
   reader.Read(env::kControlPlane, config.network.control_plane);
   reader.Read(env::kDataPlane, config.network.data_plane);
+  reader.Read(env::kOmitZeros, config.network.omits_zeros);
   reader.Read(env::kPluginDirectory, config.network.plugin_directory);
   if (IsElastic(lookup)) config.network.heartbeat = env::kHeartbeatSeconds.default_value();
   reader.Read(env::kHeartbeatSeconds, config.network.heartbeat);

@@ -48,6 +48,7 @@ struct NetworkConfig {
   std::string control_plane = env::kControlPlane.default_value;
   // Empty: "auth" if all traffic stays on the loopback interface, otherwise "tls".
   std::string data_plane = env::kDataPlane.default_value;
+  bool omits_zeros = env::kOmitZeros.default_value != 0;
   std::string plugin_directory;  // holds hora_gloo.so and the other plugins
   // A silent host fails after this time. The default of the variable applies only to elastic jobs.
   Duration heartbeat = Duration::max();

@@ -29,6 +29,8 @@ inline constexpr std::string_view kControlPlaneChoices[] = {
     "tls", "mac"};
 inline constexpr ChoiceSpec kControlPlane{
     "HORA_CONTROL_PLANE", "tls", kControlPlaneChoices};
+inline constexpr IntegerSpec kOmitZeros{
+    "HORA_OMIT_ZEROS", 1, 0, 1, 1};
 inline constexpr TextSpec kPluginDirectory{
     "HORA_PLUGIN_DIRECTORY"};
 inline constexpr std::string_view kGpuBackendChoices[] = {
@@ -83,6 +85,7 @@ inline constexpr const char* kAllNames[] = {
     kBackend.name,
     kDataPlane.name,
     kControlPlane.name,
+    kOmitZeros.name,
     kPluginDirectory.name,
     kGpuBackend.name,
     kNcclLibrary.name,

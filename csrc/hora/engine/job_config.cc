@@ -33,6 +33,7 @@ JobGroupOptions JobGroupOptionsOf(const Topology& topology, const Config& config
           .store = store,
           .control = bootstrap::ControlSecurityMode(config),
           .data = DataSecurityMode(config),
+          .omits_zeros = config.network.omits_zeros,
           .backend = config.network.backend,
           .tunables = TunablesOf(config),
           .timeouts = {.start = config.start_timeout, .heartbeat = config.network.heartbeat}};

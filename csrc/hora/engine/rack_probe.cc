@@ -24,7 +24,7 @@ RackProbe::RackProbe(TcpTransport& transport, const HostLayout& layout, int host
     : transport_(transport),
       layout_(layout),
       host_(host),
-      payload_(kPartBytes),
+      payload_(kPartBytes, std::byte{1}),  // the transport would omit zeros
       endpoint_(transport.Open(
           {.context = kRackProbeContext, .is_control = true, .is_passive = true, .wake = [this] {
              bell_.Wake();

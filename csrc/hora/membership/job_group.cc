@@ -148,7 +148,8 @@ class GroupBuilder {
                                            .data = data_,
                                            .heartbeat = options_.timeouts.heartbeat,
                                            .connect_timeout = options_.timeouts.start,
-                                           .also_bind = OtherAddresses(options_.interfaces, *own)});
+                                           .also_bind = OtherAddresses(options_.interfaces, *own),
+                                           .omits_zeros = options_.omits_zeros});
     if (!transport) return transport.error();
     group_.transport = std::move(*transport);
     const Result<std::string> offer =

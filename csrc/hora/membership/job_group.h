@@ -33,8 +33,9 @@ struct JobGroupOptions {
   SecurityMode control = SecurityMode::kTls;
   // nullopt selects kTls, or kChecksum if the job uses only the loopback interface.
   std::optional<SecurityMode> data;
-  std::string backend;  // the HORA_BACKEND value; must match on all ranks
-  Tunables tunables;    // all ranks use rank 0's values
+  bool omits_zeros = true;  // see TcpTransportOptions
+  std::string backend;      // the HORA_BACKEND value; must match on all ranks
+  Tunables tunables;        // all ranks use rank 0's values
   struct Timeouts {
     Duration start = std::chrono::seconds(30);  // for the rendezvous and for each connection
     Duration heartbeat = Duration::max();       // see TcpTransportOptions

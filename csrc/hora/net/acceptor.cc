@@ -38,12 +38,6 @@ bool EpollControl(int epoll, int operation, int fd, std::uint32_t events, std::u
   return epoll_ctl(epoll, operation, fd, &event) == 0;
 }
 
-// Makes epoll report the socket only when it has at least `bytes` bytes or is closed.
-void SetReceiveLowWatermark(int fd, std::size_t bytes) {
-  const int value = static_cast<int>(bytes);
-  setsockopt(fd, SOL_SOCKET, SO_RCVLOWAT, &value, sizeof(value));
-}
-
 }  // namespace
 
 Result<std::unique_ptr<Acceptor>> Acceptor::Open(Result<std::vector<TcpListener>> listeners,
@@ -164,7 +158,7 @@ void Acceptor::AddPending(UniqueFd socket) {
                                .address = PeerName(socket.get()),
                                .fd = socket.get()};
   connection.socket = std::move(socket);
-  if (options_.data != options_.control) SetReceiveLowWatermark(connection.fd, kHelloBytes);
+  if (options_.data != options_.control) SetLowWatermark(connection.fd, kHelloBytes);
   const std::uint64_t id = next_id_++;
   if (!EpollControl(epoll_.get(), EPOLL_CTL_ADD, connection.fd, EPOLLIN, id)) return;
   close_on_fork_.Add(connection.fd);
@@ -178,7 +172,7 @@ bool Acceptor::BeginHandshake(PendingConnection& connection) {
     std::array<std::byte, kHelloBytes> hello;
     const ssize_t peeked = recv(connection.fd, hello.data(), hello.size(), MSG_PEEK);
     if (peeked < static_cast<ssize_t>(hello.size())) return false;
-    SetReceiveLowWatermark(connection.fd, 1);
+    SetLowWatermark(connection.fd, 1);
     if (hello[kHelloSecurityModeAt] == static_cast<std::byte>(options_.data)) {
       security_mode = options_.data;
     }

@@ -82,6 +82,7 @@ class SocketNetwork {
   void Bind(Socket& socket, SocketName name);  // port 0 selects a port
   void Listen(const SocketPointer& socket);
   int Connect(const SocketPointer& socket, const SocketName& to);
+  std::size_t window_bytes() const { return window_bytes_; }
   std::size_t Room(const Socket& socket) const;  // the number of bytes that Send accepts
   void Send(const SocketPointer& socket, std::string_view bytes);
   void Consume(Socket& socket, std::size_t bytes);  // of the input

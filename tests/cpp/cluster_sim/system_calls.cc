@@ -138,6 +138,8 @@ HORA_WRAP(getsockopt, int, int fd, int level, int option, void* value, socklen_t
   switch (level == SOL_SOCKET ? option : 0) {
     case SO_ERROR:
       return CopyOut(std::exchange(socket->error, 0), value, bytes);
+    case SO_RCVBUF:  // Linux reports twice the usable size
+      return CopyOut(static_cast<int>(2 * Table().network().window_bytes()), value, bytes);
     case SO_ACCEPTCONN:
       return CopyOut(int{socket->state == Socket::State::kListening}, value, bytes);
     case SO_PEERCRED:

@@ -27,6 +27,7 @@
 #include "support/listen_at.h"
 #include "support/loopback.h"
 #include "support/random_bytes.h"
+#include "support/reset_connection.h"
 
 namespace hora {
 namespace tcp_transport_test {
@@ -248,6 +249,31 @@ TEST_P(TcpTransportTest, MessagesOfEverySizeArrive) {
   }
 }
 
+TEST_P(TcpTransportTest, ZerosAreSentOnlyOnRequest) {
+  for (const bool omits_zeros : {true, false}) {
+    transports_.clear();
+    addresses_.clear();
+    options_.omits_zeros = omits_zeros;
+    Start(2);
+    Port a(Rank(0), 1), b(Rank(1), 1);
+    std::size_t total = 0;
+    for (const std::size_t size : {kMaxInlineBytes / 8, kMaxInlineBytes, kChunkBytes + 1, kMiB}) {
+      Bytes sent(size), got(size, std::byte{0xff});
+      sent[size / 2] = std::byte{0x80};
+      a.ExpectOk(a.Send(1, kTag, Over(sent)));
+      b.ExpectOk(b.Receive(0, kTag, Over(got)));
+      EXPECT_TRUE(got == sent) << size;
+      total += size;
+    }
+    const std::uint64_t received = Rank(1).Received().at(0).bytes;
+    if (!omits_zeros) {
+      EXPECT_EQ(received, total);
+    } else if (!GetParam().shares_memory) {
+      EXPECT_LT(received, total / 100);
+    }
+  }
+}
+
 TEST_P(TcpTransportTest, MessagesWaitForTheirContextAndMatchInOrder) {
   Start(2);
   Port a(Rank(0), 1, /*is_control=*/true);
@@ -444,6 +470,39 @@ TEST_P(TcpTransportTest, ChunkThatOvertakesItsAnnouncementWaits) {
   EXPECT_EQ(port.AwaitPayload(1, kTag), sent);
 }
 
+// Returns the low watermark of the socket of this process that is connected to `channel`.
+int LowWatermarkAtPeerOf(const Channel& channel) {
+  int bytes = 0;
+  for (int fd = 3; fd < 256; ++fd) {
+    socklen_t size = sizeof(bytes);
+    if (PeerName(fd) != LocalAddressOf(channel.fd()).ToString()) continue;
+    getsockopt(fd, SOL_SOCKET, SO_RCVLOWAT, &bytes, &size);
+  }
+  return bytes;
+}
+
+TEST_P(TcpTransportTest, ReceiverSleepsUntilTheRestOfAChunkHasArrived) {
+  constexpr std::size_t kBytes = 30'000, kFirstBytes = 1000;
+  Start(2);
+  Port port(Rank(0), 1);
+  Channel channel = ConnectAsRank1();
+  const Bytes sent = RandomBytes(kBytes);
+  const auto rest = std::span(sent).subspan(kFirstBytes);
+  WriteFrame(channel,
+             {.kind = Kind::kInline, .context = 1, .message = 1, .value = kBytes, .tag = kTag},
+             Bytes(sent.begin(), sent.begin() + kFirstBytes));
+  const auto missing = static_cast<int>(rest.size() - channel.MaxIncompleteBytes());
+  const TimePoint deadline = In(seconds(20));
+  while (LowWatermarkAtPeerOf(channel) != missing && Now() < deadline) YieldCore();
+  EXPECT_EQ(LowWatermarkAtPeerOf(channel), missing);
+
+  ASSERT_EQ(channel.Write(rest).value(), rest.size());
+  ASSERT_TRUE(channel.Flush().value());
+  EXPECT_TRUE(port.AwaitPayload(1, kTag) == sent);
+  WriteFrame(channel, {.kind = Kind::kInline, .context = 1, .message = 2, .tag = kOtherTag});
+  port.ExpectOk(port.Receive(1, kOtherTag));
+}
+
 TEST_P(TcpTransportTest, CloseDeliversSentMessagesAndThenReportsShutDown) {
   Start(2);
   Port b(Rank(1), 1), control_b(Rank(1), 2, /*is_control=*/true);
@@ -542,6 +601,9 @@ TEST_P(TcpTransportTest, InvalidFrameFailsThePeer) {
       {{.kind = Kind::kEager, .message = 2, .value = 9 * kMiB}, "more bytes than its credit"},
       {{.kind = Kind::kChunk, .length = 1, .message = 2}, "an unknown message"},
       {{.kind = Kind::kChunk, .length = 2, .message = 1, .value = 9 * kMiB - 1}, "bytes that its"},
+      {ChunkFrame(1, 0, ZeroBlocks(256, {0b10})), "a size that is out of range"},
+      {ChunkFrame(1, 9 * kMiB - 255, ZeroBlocks(256, {0b1})), "bytes that its"},
+      {{.kind = Kind::kSharedChunk, .length = 1, .message = 1, .tag = kTag}, "a nonzero unused"},
       {{.kind = Kind::kSharedChunk, .length = 1, .message = 1}, "a slot that holds no chunk"},
       {{.kind = Kind::kAcknowledge, .value = kMiB}, "a position that is out of range"},
       {{.kind = Kind::kResume}, "a kind that is out of sequence"},
@@ -843,16 +905,6 @@ TEST_P(TcpTransportChecksumTest, MessageIsNotDeliveredBeforeItsRecordIsVerified)
   EXPECT_EQ(port.Await(receive).status.code(), StatusCode::kPeerFailed);
 }
 
-// Resets one of the connections of this process, which discards the bytes that it has not sent.
-void ResetAConnection(Random& random) {
-  std::vector<int> connected;
-  for (int fd = 3; fd < 256; ++fd) {
-    if (PeerName(fd).starts_with("127.")) connected.push_back(fd);
-  }
-  const sockaddr none{.sa_family = AF_UNSPEC};
-  if (!connected.empty()) connect(connected[random() % connected.size()], &none, sizeof(none));
-}
-
 // All ranks derive the same messages from the seed, and post them in their own order and layout.
 void ExchangeRandomMessages(TcpTransport& transport, int rank, int size, std::uint64_t seed,
                             bool resets) {
@@ -868,8 +920,9 @@ void ExchangeRandomMessages(TcpTransport& transport, int rank, int size, std::ui
       const std::size_t bytes = plan() % (std::size_t{1} << plan() % 23);
       const MessageTag tag{.operation = operation + (plan() % 4 == 0), .step = step};
       if (rank != from && rank != to) continue;
-      Bytes content = RandomBytes(bytes, seed + operation * 100 + step);
-      Bytes& buffer = buffers.emplace_back(rank == from ? content : Bytes(bytes));
+      const auto make_content = step % 2 == 0 ? RandomBytes : RandomBytesWithZeros;
+      Bytes content = make_content(bytes, seed + operation * 100 + step);
+      Bytes& buffer = buffers.emplace_back(rank == from ? content : Bytes(bytes, std::byte{0xff}));
       const ByteStream stream = InSegments(buffer, own, std::size_t{64} << own() % 16);
       if (rank == to && tag.operation == operation) expected.emplace_back(&buffer, content);
       posts.emplace_back([=, &port] {

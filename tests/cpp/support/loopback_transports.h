@@ -11,7 +11,7 @@ namespace hora {
 
 inline std::vector<std::shared_ptr<TcpTransport>> LoopbackTransports(
     int size, SecurityMode data = SecurityMode::kChecksum,
-    Duration heartbeat = std::chrono::seconds(60)) {
+    Duration heartbeat = std::chrono::seconds(60), bool omits_zeros = true) {
   std::vector<std::shared_ptr<TcpTransport>> transports;
   std::vector<std::vector<SocketAddress>> addresses;
   for (int rank = 0; rank < size; ++rank) {
@@ -20,7 +20,8 @@ inline std::vector<std::shared_ptr<TcpTransport>> LoopbackTransports(
                                                .credentials = SampleCredentials(),
                                                .control = SecurityMode::kTls,
                                                .data = data,
-                                               .heartbeat = heartbeat})
+                                               .heartbeat = heartbeat,
+                                               .omits_zeros = omits_zeros})
                              .value());
     addresses.push_back(transports.back()->addresses());
   }

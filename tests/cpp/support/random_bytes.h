@@ -21,4 +21,19 @@ inline std::vector<std::byte> RandomBytes(std::size_t count, std::uint64_t seed 
   return bytes;
 }
 
+// Like RandomBytes, but runs of zeros of all lengths alternate with the other bytes.
+inline std::vector<std::byte> RandomBytesWithZeros(std::size_t count, std::uint64_t seed) {
+  std::vector<std::byte> bytes = RandomBytes(count, seed);
+  Random random(~seed);
+  const std::size_t longest_zeros = std::size_t{512} << random() % 12;
+  const std::size_t longest_others = std::size_t{1} << random() % 20;
+  for (std::size_t at = random() % longest_others; at < count;
+       at += 1 + random() % longest_others) {
+    const std::size_t zeros = std::min<std::size_t>(count - at, random() % longest_zeros);
+    std::memset(bytes.data() + at, 0, zeros);
+    at += zeros;
+  }
+  return bytes;
+}
+
 }  // namespace hora

@@ -38,6 +38,11 @@ bool Channel::HasUnread() const { return records_->HasUnread(); }
 
 std::size_t Channel::UnverifiedBytes() const { return records_->UnverifiedBytes(); }
 
+std::size_t Channel::MaxIncompleteBytes() const {
+  constexpr std::size_t kTlsRecordBytes = 16u << 10;
+  return security_mode_ == SecurityMode::kTls ? kTlsRecordBytes : 0;
+}
+
 void Channel::ResetOnClose() {
   records_->resets_on_close = true;
   hora::ResetOnClose(socket_.get());

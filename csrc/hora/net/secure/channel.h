@@ -51,6 +51,8 @@ class Channel {
   // Returns how many of the last bytes that Read returned belong to a record that is not verified
   // yet.
   std::size_t UnverifiedBytes() const;
+  // Returns how many bytes of an incomplete record may have left the socket without being returned.
+  std::size_t MaxIncompleteBytes() const;
 
   // Makes the destructor reset the connection, so that the peer does not take it for an exit.
   void ResetOnClose();

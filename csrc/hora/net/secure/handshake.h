@@ -19,7 +19,7 @@ namespace hora {
 struct NetworkHello;
 class TlsSession;
 
-inline constexpr std::uint32_t kNetworkVersion = 8;
+inline constexpr std::uint32_t kNetworkVersion = 9;
 // The time in which a new connection must send its hello.
 inline constexpr Duration kHandshakeTimeout = std::chrono::seconds(2);
 

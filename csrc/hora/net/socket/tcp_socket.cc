@@ -272,6 +272,18 @@ Duration MinRoundTrip(int fd) {
   return std::chrono::microseconds(is_known ? info[kMinRttIndex] : 0);
 }
 
+void SetLowWatermark(int fd, std::size_t bytes) {
+  const auto value = static_cast<int>(bytes);
+  setsockopt(fd, SOL_SOCKET, SO_RCVLOWAT, &value, sizeof(value));
+}
+
+std::size_t MaxLowWatermark(int fd) {
+  int bytes = 0;  // includes the kernel's bookkeeping
+  socklen_t size = sizeof(bytes);
+  getsockopt(fd, SOL_SOCKET, SO_RCVBUF, &bytes, &size);
+  return static_cast<std::size_t>(std::max(bytes / 4, 1));
+}
+
 void PrepareForBursts(int fd) {
   // Unsent bytes delay later frames, and cannot move to a faster connection.
   constexpr int kMaxUnsentBytes = 256 << 10;
@@ -279,9 +291,9 @@ void PrepareForBursts(int fd) {
   // Linux enlarges the receive buffer by the bytes read per round trip, which lags behind a burst.
   // It also enlarges it to hold the low watermark. SO_RCVBUF would end all tuning, and its usual
   // limit is 208 KiB.
-  constexpr int kWindowBytes = 4 << 20;
-  setsockopt(fd, SOL_SOCKET, SO_RCVLOWAT, &kWindowBytes, sizeof(kWindowBytes));
-  SetOption(fd, SOL_SOCKET, SO_RCVLOWAT);
+  constexpr std::size_t kWindowBytes = 4u << 20;
+  SetLowWatermark(fd, kWindowBytes);
+  SetLowWatermark(fd, 1);
 }
 
 // Linux closes a connection after 15 unanswered probes, whatever its TCP_USER_TIMEOUT, and sends

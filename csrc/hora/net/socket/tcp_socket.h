@@ -60,6 +60,11 @@ Result<UniqueFd> DialAny(std::vector<SocketAddress>& to, TimePoint deadline,
 
 // Returns the shortest round trip that the kernel has measured on a connection; zero if unknown.
 Duration MinRoundTrip(int fd);
+// Makes poll report the socket as readable only once it has `bytes` bytes, or has ended.
+void SetLowWatermark(int fd, std::size_t bytes);
+// Returns a low watermark that the receive buffer can reach. Old kernels never report a socket
+// whose buffer is full below its watermark.
+std::size_t MaxLowWatermark(int fd);
 // Limits the unsent bytes in the kernel, and lets the receive window grow at once.
 void PrepareForBursts(int fd);
 // Shortens the pauses between retransmissions, so that the connection resumes within `timeout`

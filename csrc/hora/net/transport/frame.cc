@@ -29,9 +29,9 @@ TransportFrame UsedFields(const TransportFrame& frame) {
       used.value = frame.value;
       break;
     case kSharedChunk:
-      used.slot = frame.slot;
-      [[fallthrough]];
     case kChunk:
+      if (frame.kind == kSharedChunk) used.slot = frame.slot;
+      if (frame.kind == kChunk) used.tag = frame.tag;
       used.length = frame.length;
       used.value = frame.value;
       [[fallthrough]];
@@ -57,7 +57,7 @@ bool HasValidSizes(const TransportFrame& frame) {
     case kChunk:
     case kSharedChunk:
       return frame.length > 0 && frame.length <= kChunkBytes && frame.slot < kOutboxSlots &&
-             frame.value <= kMaxMessageBytes;
+             frame.value <= kMaxMessageBytes && ZeroBlocksOf(frame).is_valid();
     case kOffer:
       return frame.value <= kMaxMessageBytes;
     default:
@@ -66,6 +66,19 @@ bool HasValidSizes(const TransportFrame& frame) {
 }
 
 }  // namespace
+
+TransportFrame ChunkFrame(std::uint64_t message, std::size_t offset, const ZeroBlocks& zeros) {
+  const ZeroBlocks::Mask& mask = zeros.mask();
+  return {.kind = TransportFrame::Kind::kChunk,
+          .length = static_cast<std::uint32_t>(zeros.chunk_bytes()),
+          .message = message,
+          .value = offset,
+          .tag = {mask[0], mask[1], mask[2]}};
+}
+
+ZeroBlocks ZeroBlocksOf(const TransportFrame& chunk) {
+  return ZeroBlocks(chunk.length, {chunk.tag.operation, chunk.tag.signature, chunk.tag.step});
+}
 
 FrameHeader EncodeTransportFrame(const TransportFrame& frame) {
   FrameHeader header{static_cast<std::byte>(frame.kind)};

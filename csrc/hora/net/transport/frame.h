@@ -8,6 +8,7 @@
 
 #include "hora/base/result.h"
 #include "hora/net/transport/transport.h"
+#include "hora/net/transport/zero_blocks.h"
 
 namespace hora {
 
@@ -36,7 +37,7 @@ struct TransportFrame {
     kEager,       // the payload follows in chunks
     kOffer,       // uses no credit; the payload follows in chunks after kReady
     // These carry `length` bytes of `message`, from the offset `value`.
-    kChunk,        // the bytes follow the header
+    kChunk,        // the bytes follow the header, except for the ZeroBlocks that `tag` encodes
     kSharedChunk,  // the bytes are in `slot` of the sender's outbox
     kWithdraw,     // the sender has canceled `message`
     kReady,        // the receiver wants the payload of the offered `message`
@@ -63,6 +64,10 @@ struct TransportFrame {
 };
 
 using FrameHeader = std::array<std::byte, kFrameHeaderBytes>;
+
+// Returns the kChunk frame for the bytes of `message` that begin at `offset`.
+TransportFrame ChunkFrame(std::uint64_t message, std::size_t offset, const ZeroBlocks& zeros);
+ZeroBlocks ZeroBlocksOf(const TransportFrame& chunk);
 
 FrameHeader EncodeTransportFrame(const TransportFrame& frame);
 // Checks everything that does not depend on earlier frames. Errors are those of InvalidFrame.

@@ -7,12 +7,15 @@
 #include <cstring>
 
 #include "hora/base/format.h"
+#include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
 namespace {
 
 // Copying a shorter segment costs less than a system call for it.
 constexpr std::size_t kMinDirectBytes = 32u << 10;
+// Fewer bytes than this arrive in so few packets that a low watermark would save no wakeup.
+constexpr std::size_t kMinLowWatermarkBytes = 8u << 10;
 // The peer keeps these many bytes until an acknowledgment shares a packet, or is sent on its own.
 constexpr std::uint64_t kSharedAcknowledgmentBytes = 32u << 10;
 constexpr std::uint64_t kSeparateAcknowledgmentBytes = 3 * kChunkBytes;
@@ -22,6 +25,7 @@ constexpr std::uint64_t kSeparateAcknowledgmentBytes = 3 * kChunkBytes;
 void FrameConnection::Attach(Channel channel, bool resumes) {
   Detach();
   channel_.emplace(std::move(channel));
+  max_low_watermark_ = MaxLowWatermark(channel_->fd());
   awaits_resume_ = resumes;
   if (!resumes) return;
   resume_frame_.Append(
@@ -34,8 +38,8 @@ void FrameConnection::Detach() {
   channel_.reset();
   resume_frame_.Drop(resume_frame_.held().size());
   in_.Drop(in_.held().size());
-  payload_.offset -= payload_.bytes - payload_.left;
-  payload_.left = payload_.bytes;
+  payload_.Restart();
+  low_watermark_ = 1;
   is_blocked_ = needs_flush_ = false;
   awaits_resume_ = is_reading_ = is_readable_ = true;
   write_error_ = read_error_ = Status::Ok();
@@ -77,7 +81,8 @@ bool FrameConnection::PrepareTransfer() {
   direct_in_ = {};
   const bool reads = is_reading() && is_readable_;
   if (reads && reads_payload() && payload_.left > 0 && payload_.is_wanted()) {
-    const auto segment = payload_.message->into.FirstSegment(payload_.offset, payload_.left);
+    const auto [offset, bytes] = payload_.run;
+    const auto segment = payload_.message->into.FirstSegment(payload_.offset + offset, bytes);
     if (segment.size() >= std::min(kMinDirectBytes, payload_.left)) direct_in_ = segment;
   }
   return reads || can_write();
@@ -129,7 +134,8 @@ void FrameConnection::Read() {
   if (into.empty()) {
     into = in_.Room();
     // Reading only the header lets the whole chunk go directly to its destination.
-    if (expects_chunk_ && payload_.bytes == 0 && in_.empty()) into = into.first(kFrameHeaderBytes);
+    if (expects_chunk_ && !payload_.is_expected() && in_.empty())
+      into = into.first(kFrameHeaderBytes);
   }
   if (into.empty()) {
     read_error_ = Error(StatusCode::kPeerFailed, "{}: received frames in an oversized record",
@@ -151,20 +157,13 @@ void FrameConnection::Read() {
   is_readable_ = *got == into.size() || channel_->HasUnread();
 }
 
-void FrameConnection::Append(const TransportFrame& frame) {
-  std::ranges::copy(EncodeTransportFrame(frame), log_.Append(kFrameHeaderBytes).begin());
-}
-
 // The copy waits for Transfer, which may run in parallel with that of other connections.
-void FrameConnection::AppendChunk(OutgoingChunk chunk) {
+void FrameConnection::AppendChunk(OutgoingChunk chunk, const ZeroBlocks& zeros) {
   AcknowledgeIfDue(/*is_idle_time=*/true);
-  Append({.kind = TransportFrame::Kind::kChunk,
-          .length = static_cast<std::uint32_t>(chunk.bytes),
-          .message = chunk.message->number,
-          .value = chunk.offset});
-  chunk.message->bytes.ForEachSegment(chunk.offset, chunk.bytes,
-                                      [&](auto segment) { chunk_segments_.push_back(segment); });
-  chunk_copy_ = log_.Append(chunk.bytes).data();
+  Append(ChunkFrame(chunk.message->number, chunk.offset, zeros));
+  zeros.ForEachSentSegment(chunk.message->bytes, chunk.offset,
+                           [&](auto segment) { chunk_segments_.push_back(segment); });
+  if (!chunk_segments_.empty()) chunk_copy_ = log_.Append(zeros.payload_bytes()).data();
   chunk_ = std::move(chunk);
 }
 
@@ -199,30 +198,56 @@ void FrameConnection::DropHeader(bool expects_chunk) {
   expects_chunk_ = expects_chunk;
 }
 
-void FrameConnection::ExpectPayload(std::shared_ptr<IncomingMessage> message, std::size_t offset,
-                                    std::size_t bytes) {
-  payload_ = {.message = std::move(message), .bytes = bytes, .offset = offset, .left = bytes};
+void FrameConnection::Payload::Restart() {
+  run = zeros.NextSent(0);
+  left = zeros.payload_bytes();
 }
 
+void FrameConnection::ExpectPayload(std::shared_ptr<IncomingMessage> message,
+                                    const TransportFrame& chunk) {
+  payload_ = {.message = std::move(message), .offset = chunk.value, .zeros = ZeroBlocksOf(chunk)};
+  payload_.Restart();
+}
+
+// Requires bytes <= payload_.run.bytes.
 void FrameConnection::SkipPayload(std::size_t bytes) {
-  payload_.offset += bytes;
+  if (bytes == 0) return;
+  ZeroBlocks::Run& run = payload_.run;
+  run = {run.offset + bytes, run.bytes - bytes};
   payload_.left -= bytes;
-  if (bytes > 0 && payload_.message != nullptr) {
-    payload_.message->extent = std::max(payload_.message->extent, payload_.offset);
-  }
+  if (payload_.message != nullptr) payload_.message->Extend(payload_.offset + run.offset);
+  if (run.bytes == 0) run = payload_.zeros.NextSent(run.offset);
 }
 
 void FrameConnection::AdvancePayload(MessageReceiver& receiver) {
   if (!reads_payload()) return;
   SkipPayload(std::exchange(direct_received_, 0));
-  const auto buffered = in_.held().first(std::min(in_.held().size(), payload_.left));
-  if (payload_.is_wanted()) payload_.message->into.Scatter(payload_.offset, buffered);
-  SkipPayload(buffered.size());
-  in_.Drop(buffered.size());
+  while (payload_.left > 0 && !in_.empty()) {
+    const auto buffered = in_.held().first(std::min(in_.held().size(), payload_.run.bytes));
+    if (payload_.is_wanted()) {
+      payload_.message->into.Scatter(payload_.offset + payload_.run.offset, buffered);
+    }
+    SkipPayload(buffered.size());
+    in_.Drop(buffered.size());
+  }
   if (payload_.left > 0 || channel_->UnverifiedBytes() > in_.held().size()) return;
   const Payload done = std::exchange(payload_, {});
-  processed_ += done.bytes;
-  if (done.is_wanted()) receiver.EndChunk(*done.message, done.bytes);
+  const std::size_t payload_bytes = done.zeros.payload_bytes();
+  processed_ += payload_bytes;
+  if (!done.is_wanted()) return;
+  done.zeros.Restore(done.message->into, done.offset);
+  done.message->Extend(done.offset + done.zeros.chunk_bytes());
+  receiver.EndChunk(*done.message, done.zeros.chunk_bytes(), payload_bytes);
+}
+
+// The peer has the whole payload in its log, so it sends the rest without waiting for this end.
+void FrameConnection::UpdateLowWatermark() {
+  if (!is_reading() || is_readable_) return;  // the next Transfer reads in any case
+  const std::size_t left = reads_payload() ? payload_.left : 0;
+  const std::size_t missing = left - std::min(left, channel_->MaxIncompleteBytes());
+  const std::size_t bytes =
+      missing >= kMinLowWatermarkBytes ? std::min(missing, max_low_watermark_) : 1;
+  if (std::exchange(low_watermark_, bytes) != bytes) SetLowWatermark(channel_->fd(), bytes);
 }
 
 }  // namespace hora

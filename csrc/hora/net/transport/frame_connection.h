@@ -51,9 +51,9 @@ class FrameConnection {
   bool has_output() const { return log_.unsent() > 0 || needs_flush_ || awaits_resume_; }
   bool is_idle() const { return is_writable() && !has_output() && chunk_.message == nullptr; }
   ReplayLog& out() { return log_; }
-  void Append(const TransportFrame& frame);
+  void Append(const TransportFrame& frame) { log_.Append(frame); }
   // The chunk's memory must stay valid until the next Transfer.
-  void AppendChunk(OutgoingChunk chunk);
+  void AppendChunk(OutgoingChunk chunk, const ZeroBlocks& zeros);
   // Returns the last chunk once the kernel has all of it.
   std::optional<OutgoingChunk> TakeSentChunk();
   // Appends a kAcknowledge frame if the peer holds enough memory for that to pay off. The limit is
@@ -70,24 +70,29 @@ class FrameConnection {
   // Returns the next header if it has arrived, and no payload precedes it.
   std::optional<std::span<const std::byte, kFrameHeaderBytes>> PeekHeader() const;
   void DropHeader(bool expects_chunk);
-  // Declares that `bytes` bytes for `message` follow. A null message discards them.
-  void ExpectPayload(std::shared_ptr<IncomingMessage> message, std::size_t offset,
-                     std::size_t bytes);
+  // Declares that the payload of a kChunk frame for `message` follows. A null message discards it.
+  void ExpectPayload(std::shared_ptr<IncomingMessage> message, const TransportFrame& chunk);
   // Stores the payload that has arrived, and reports it to `receiver` once it is complete.
   void AdvancePayload(MessageReceiver& receiver);
+  // Makes epoll report the socket only once the rest of an incomplete payload has arrived, so that
+  // a thread does not wake for every packet. Call after the frames of a Transfer are processed.
+  void UpdateLowWatermark();
 
  private:
   struct Payload {
     std::shared_ptr<IncomingMessage> message;
-    std::size_t bytes = 0;  // zero if no payload is expected
-    std::size_t offset = 0;
-    std::size_t left = 0;
+    std::size_t offset = 0;  // of the chunk in the message
+    ZeroBlocks zeros;
+    ZeroBlocks::Run run;   // where the next bytes belong
+    std::size_t left = 0;  // bytes that have yet to arrive
 
+    void Restart();
+    bool is_expected() const { return zeros.chunk_bytes() > 0; }
     bool is_wanted() const { return message != nullptr && !message->into.empty(); }
   };
 
   bool can_write() const;
-  bool reads_payload() const { return payload_.bytes > 0 && !awaits_resume_; }
+  bool reads_payload() const { return payload_.is_expected() && !awaits_resume_; }
   Result<bool> Write();  // returns false if the socket is full
   void Read();
   void SkipPayload(std::size_t bytes);
@@ -111,6 +116,8 @@ class FrameConnection {
   Payload payload_;
   std::uint64_t processed_ = 0;     // a position in the peer's log
   std::uint64_t acknowledged_ = 0;  // the last one that this end has reported
+  std::size_t low_watermark_ = 1;   // of the socket
+  std::size_t max_low_watermark_ = 1;
   bool expects_chunk_ = false;
   bool is_reading_ = true;
   bool is_readable_ = true;

@@ -194,8 +194,9 @@ Result<std::shared_ptr<IncomingMessage>> MessageReceiver::BeginChunk(const Trans
   return found->second;
 }
 
-void MessageReceiver::EndChunk(IncomingMessage& message, std::size_t bytes) {
-  meter_.AddBytes(bytes, message.sent, Now());
+void MessageReceiver::EndChunk(IncomingMessage& message, std::size_t bytes,
+                               std::size_t payload_bytes) {
+  meter_.AddBytes(payload_bytes, message.sent, Now());
   message.received += bytes;
   if (message.received < message.size()) return;
   if (message.receive) return Finish(message, Status::Ok());

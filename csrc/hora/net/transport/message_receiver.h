@@ -1,6 +1,7 @@
 // Matches the messages from one peer with receives.
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <deque>
@@ -41,6 +42,7 @@ struct IncomingMessage {
   TimePoint sent{};  // since when the payload is on its way
 
   std::size_t size() const { return announcement.value; }
+  void Extend(std::size_t end) { extent = std::max(extent, end); }
 };
 
 // Owns the unmatched messages and the posted receives of one link. Does no I/O: it appends the
@@ -64,7 +66,8 @@ class MessageReceiver {
   Status Announce(const TransportFrame& frame);
   // Returns the message to which a chunk or an inline payload belongs, or null if it was dropped.
   Result<std::shared_ptr<IncomingMessage>> BeginChunk(const TransportFrame& frame);
-  void EndChunk(IncomingMessage& message, std::size_t bytes);
+  // `payload_bytes` excludes the omitted zeros, which would make the link look faster than it is.
+  void EndChunk(IncomingMessage& message, std::size_t bytes, std::size_t payload_bytes);
   Status Withdraw(const TransportFrame& frame);
 
   // Fails the present and future receives for which no complete message has arrived.

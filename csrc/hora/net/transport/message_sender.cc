@@ -33,18 +33,17 @@ void MessageSender::Announce(ReplayLog& out, std::size_t max_inline_bytes) {
     if (has_credit) queue.used_credit += CreditFor(size);
     message.number = ++last_announced_;
     message.awaits_ready = kind == kOffer;
-    const std::span<std::byte> frame = out.Append(frame_bytes);
-    std::ranges::copy(EncodeTransportFrame({.kind = kind,
-                                            .length = LinkMeter::Timestamp(Now()),
-                                            .context = message.context->id,
-                                            .message = message.number,
-                                            .value = size,
-                                            .tag = message.tag}),
-                      frame.begin());
+    const TransportFrame announcement{.kind = kind,
+                                      .length = LinkMeter::Timestamp(Now()),
+                                      .context = message.context->id,
+                                      .message = message.number,
+                                      .value = size,
+                                      .tag = message.tag};
     if (kind == kInline) {
-      message.bytes.Gather(0, frame.last(size));
+      AppendWhole(announcement, message.bytes, out);
       Finish(message, Status::Ok());
     } else {
+      out.Append(announcement);
       const auto pending = std::make_shared<OutgoingMessage>(std::move(message));
       announced_.emplace_hint(announced_.end(), pending->number, pending);
       if (kind == kEager) StartSending(queue, pending);
@@ -53,6 +52,29 @@ void MessageSender::Announce(ReplayLog& out, std::size_t max_inline_bytes) {
     announcing_.pop_front();
     if (!queue.unannounced.empty()) announcing_.push_back(&queue);
   }
+}
+
+// Only the header of a chunk has room for ZeroBlocks. A message with zeros therefore becomes a
+// kEager announcement and one chunk, if that is shorter.
+void MessageSender::AppendWhole(TransportFrame announcement, ByteStream& bytes,
+                                ReplayLog& out) const {
+  const ZeroBlocks zeros = FindZeros(bytes, 0, bytes.size());
+  const std::size_t payload_bytes = zeros.payload_bytes();
+  if (kFrameHeaderBytes + payload_bytes >= bytes.size()) {
+    return bytes.Gather(0, out.Append(announcement, bytes.size()));
+  }
+  announcement.kind = TransportFrame::Kind::kEager;
+  out.Append(announcement);
+  std::byte* copy = out.Append(ChunkFrame(announcement.message, 0, zeros), payload_bytes).data();
+  zeros.ForEachSentSegment(bytes, 0, [&copy](std::span<const std::byte> segment) {
+    copy = std::ranges::copy(segment, copy).out;
+  });
+}
+
+ZeroBlocks MessageSender::FindZeros(ByteStream& bytes, std::size_t offset,
+                                    std::size_t count) const {
+  const bool scans = omits_zeros_ && count >= ZeroBlocks::kMinBlockBytes;
+  return scans ? ZeroBlocks::Find(bytes, offset, count) : ZeroBlocks(count);
 }
 
 void MessageSender::StartSending(Queue& queue, MessagePtr message) {

@@ -39,8 +39,9 @@ struct OutgoingChunk {
 // protocol.
 class MessageSender {
  public:
-  MessageSender(int peer, ContextTable& contexts, std::deque<TransportFrame>& frames)
-      : peer_(peer), contexts_(contexts), frames_(frames) {}
+  MessageSender(int peer, bool omits_zeros, ContextTable& contexts,
+                std::deque<TransportFrame>& frames)
+      : peer_(peer), omits_zeros_(omits_zeros), contexts_(contexts), frames_(frames) {}
 
   void Post(OutgoingMessage message);
   // Cancels the sends of `operation`, or all sends of the context.
@@ -52,6 +53,8 @@ class MessageSender {
   // Appends announcements to `out`, until it has about kFrameBufferBytes to send.
   void Announce(ReplayLog& out, std::size_t max_inline_bytes);
   OutgoingChunk NextChunk(std::size_t max_bytes = kChunkBytes);  // requires a backlog
+  // Returns the blocks that a range of `bytes` omits when it is sent over a connection.
+  ZeroBlocks FindZeros(ByteStream& bytes, std::size_t offset, std::size_t count) const;
   void EndChunk(const OutgoingChunk& chunk);  // ignores a chunk of a canceled message
 
   Status HandleReply(const TransportFrame& frame);  // kReady or kDecline
@@ -68,10 +71,12 @@ class MessageSender {
     std::uint64_t used_credit = 0;
   };
 
+  void AppendWhole(TransportFrame announcement, ByteStream& bytes, ReplayLog& out) const;
   void StartSending(Queue& queue, MessagePtr message);
   void Finish(const OutgoingMessage& message, const Status& status);
 
   const int peer_;
+  const bool omits_zeros_;
   ContextTable& contexts_;
   std::deque<TransportFrame>& frames_;
   std::unordered_map<std::uint64_t, Queue> queues_;  // by context

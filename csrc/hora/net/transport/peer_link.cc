@@ -32,7 +32,7 @@ PeerLink::PeerLink(int peer, Plane plane, std::string address, std::size_t inter
       address_(std::move(address)),
       interfaces_(interfaces),
       resources_(resources),
-      sender_(peer, resources.contexts, frames_),
+      sender_(peer, resources.omits_zeros, resources.contexts, frames_),
       receiver_(peer, plane, resources.contexts, frames_),
       stripes_(plane == Plane::kControl ? 2 : 2 + std::max(kMinStripes, interfaces)) {}
 
@@ -93,8 +93,15 @@ void PeerLink::AssignChunks(int threads) {
   } else if (!is_local()) {
     AssignToStripes(threads, is_primary_idle);
   } else if (is_primary_idle && !AssignSharedChunk(primary)) {
-    primary.AppendChunk(sender_.NextChunk());
+    AssignChunk(primary, kChunkBytes);
   }
+}
+
+std::size_t PeerLink::AssignChunk(FrameConnection& connection, std::size_t max_bytes) {
+  OutgoingChunk chunk = sender_.NextChunk(max_bytes);
+  const ZeroBlocks zeros = sender_.FindZeros(chunk.message->bytes, chunk.offset, chunk.bytes);
+  connection.AppendChunk(std::move(chunk), zeros);
+  return zeros.chunk_bytes();
 }
 
 // On a link that is full, more connections only compete and reorder the chunks. They help if the
@@ -130,10 +137,8 @@ void PeerLink::AssignToStripes(int threads, bool is_primary_idle) {
       continue;
     ++writing;
     if (&stripe == stripes_.data() ? !is_primary_idle : !stripe.connection->is_idle()) continue;
-    OutgoingChunk chunk = sender_.NextChunk(stripe.chunk_limit);
-    burst_bytes_ += chunk.bytes;
+    burst_bytes_ += AssignChunk(*stripe.connection, stripe.chunk_limit);
     ++assigned_chunks_;
-    stripe.connection->AppendChunk(std::move(chunk));
   }
 }
 
@@ -203,6 +208,7 @@ void PeerLink::Finish() {
     if (stripe.connection != nullptr) ReadFrames(stripe);
     if (stripe.connection == nullptr) continue;
     if (const auto chunk = stripe.connection->TakeSentChunk()) sender_.EndChunk(*chunk);
+    stripe.connection->UpdateLowWatermark();
     UpdateEvents(stripe, stripe.connection->WantedEvents());
     is_open |= !stripe.has_heard_goodbye;
   }
@@ -290,7 +296,7 @@ Status PeerLink::HandleChunk(FrameConnection& connection, const TransportFrame& 
   Result<std::shared_ptr<IncomingMessage>> message = receiver_.BeginChunk(frame);
   if (!message) return std::move(message.error());
   if (frame.kind == FrameKind::kChunk) {
-    connection.ExpectPayload(std::move(*message), frame.value, frame.length);
+    connection.ExpectPayload(std::move(*message), frame);
     return Status::Ok();
   }
   const Outboxes& outboxes = resources_.outboxes;
@@ -299,8 +305,8 @@ Status PeerLink::HandleChunk(FrameConnection& connection, const TransportFrame& 
   }
   if (IncomingMessage* const wanted = message->get()) {
     wanted->into.Scatter(frame.value, outboxes.Slot(peer_, frame.slot).first(frame.length));
-    wanted->extent = std::max<std::size_t>(wanted->extent, frame.value + frame.length);
-    receiver_.EndChunk(*wanted, frame.length);
+    wanted->Extend(frame.value + frame.length);
+    receiver_.EndChunk(*wanted, frame.length, frame.length);
   }
   outboxes.SetFull(peer_, frame.slot, false);
   return Status::Ok();

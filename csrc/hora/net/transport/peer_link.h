@@ -36,6 +36,7 @@ struct LinkResources {
   UniqueFd epoll;  // of the established connections
   Duration heartbeat_timeout = Duration::max();
   Duration striping_round_trip{};
+  bool omits_zeros = true;
   CloseOnForkSet close_on_fork{8192};
   ContextTable contexts{};
   Outboxes outboxes{};
@@ -150,6 +151,8 @@ class PeerLink {
   bool MayGainFromStripes();
   void AssignToStripes(int threads, bool is_primary_idle);
   void LimitChunksByRate(std::span<Stripe> carriers);
+  // Returns the size of the chunk.
+  std::size_t AssignChunk(FrameConnection& connection, std::size_t max_bytes);
   bool AssignSharedChunk(FrameConnection& primary);
 
   void ReadFrames(Stripe& stripe);

@@ -1,8 +1,7 @@
 #include "hora/net/transport/replay_log.h"
 
+#include <algorithm>
 #include <utility>
-
-#include "hora/net/transport/frame.h"
 
 namespace hora {
 namespace {
@@ -36,6 +35,12 @@ std::span<std::byte> ReplayLog::Append(std::size_t bytes) {
   blocks_.back().Add(bytes);
   end_ += bytes;
   return space;
+}
+
+std::span<std::byte> ReplayLog::Append(const TransportFrame& frame, std::size_t payload_bytes) {
+  const std::span<std::byte> space = Append(kFrameHeaderBytes + payload_bytes);
+  std::ranges::copy(EncodeTransportFrame(frame), space.begin());
+  return space.last(payload_bytes);
 }
 
 std::span<const std::byte> ReplayLog::NextUnsent() const {

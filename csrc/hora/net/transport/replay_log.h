@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "hora/net/socket/fixed_buffer.h"
+#include "hora/net/transport/frame.h"
 
 namespace hora {
 
@@ -33,6 +34,8 @@ class ReplayLog {
 
   // Returns contiguous space for at most kChunkBytes, which the caller fills before it is sent.
   std::span<std::byte> Append(std::size_t bytes);
+  // Appends a header, and returns the space for a payload of at most kMaxInlineBytes.
+  std::span<std::byte> Append(const TransportFrame& frame, std::size_t payload_bytes = 0);
 
   std::uint64_t acknowledged() const { return acknowledged_; }
   std::uint64_t unsent() const { return end_ - sent_; }

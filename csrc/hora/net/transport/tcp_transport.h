@@ -34,6 +34,7 @@ struct TcpTransportOptions {
   // From this round trip, a long burst needs the windows of several connections.
   Duration striping_round_trip = std::chrono::milliseconds(5);
   std::vector<SocketAddress> also_bind{};  // for peers that cannot reach `bind`
+  bool omits_zeros = true;  // whether this end sends no ZeroBlocks; every end accepts them
 };
 
 // Shared memory through which the ranks of one host pass large payloads.
