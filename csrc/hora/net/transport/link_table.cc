@@ -36,9 +36,9 @@ LinkTable::LinkTable(const TcpTransportOptions& options, UniqueFd epoll)
               .start_timeout = options.connect_timeout},
       resources_{.rank = options.rank,
                  .epoll = std::move(epoll),
-                 .heartbeat_timeout = options.heartbeat,
-                 .striping_round_trip = options.striping_round_trip,
-                 .omits_zeros = options.omits_zeros} {}
+                 .settings = {.heartbeat_timeout = options.heartbeat,
+                              .striping_round_trip = options.striping_round_trip,
+                              .omits_zeros = options.omits_zeros}} {}
 
 void LinkTable::SetAddresses(const std::vector<std::vector<SocketAddress>>& addresses_by_rank,
                              std::vector<std::string> hosts_by_rank) {

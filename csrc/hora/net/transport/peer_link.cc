@@ -32,7 +32,7 @@ PeerLink::PeerLink(int peer, Plane plane, std::string address, std::size_t inter
       address_(std::move(address)),
       interfaces_(interfaces),
       resources_(resources),
-      sender_(peer, resources.omits_zeros, resources.contexts, frames_),
+      sender_(peer, resources.settings.omits_zeros, resources.contexts, frames_),
       receiver_(peer, plane, resources.contexts, frames_),
       stripes_(plane == Plane::kControl ? 2 : 2 + std::max(kMinStripes, interfaces)) {}
 
@@ -107,7 +107,7 @@ std::size_t PeerLink::AssignChunk(FrameConnection& connection, std::size_t max_b
 // On a link that is full, more connections only compete and reorder the chunks. They help if the
 // round trip exceeds the window of one, or if the network limits each connection.
 bool PeerLink::MayGainFromStripes() {
-  if (round_trip_ >= resources_.striping_round_trip) return true;
+  if (round_trip_ >= resources_.settings.striping_round_trip) return true;
   Stripe& primary = stripes_[0];
   if (primary.channel() != nullptr) primary.rate.Update(SendTotalsOf(primary.channel()->fd()));
   return primary.rate.BytesPerSecond().value_or(0) >= kLowestFlowLimit;

@@ -33,10 +33,12 @@ struct DialRequest {
 // The state that all links of a transport share.
 struct LinkResources {
   int rank = 0;
-  UniqueFd epoll;  // of the established connections
-  Duration heartbeat_timeout = Duration::max();
-  Duration striping_round_trip{};
-  bool omits_zeros = true;
+  UniqueFd epoll;    // of the established connections
+  struct Settings {  // see TcpTransportOptions
+    Duration heartbeat_timeout = Duration::max();
+    Duration striping_round_trip{};
+    bool omits_zeros = true;
+  } settings;
   CloseOnForkSet close_on_fork{8192};
   ContextTable contexts{};
   Outboxes outboxes{};

@@ -124,7 +124,7 @@ void PeerLink::HandleAccepted(std::uint16_t index, Channel channel, bool resumes
 
 void PeerLink::Attach(Stripe& stripe, Channel channel, bool resumes) {
   PrepareForBursts(channel.fd());
-  RetransmitWithin(channel.fd(), resources_.heartbeat_timeout);
+  RetransmitWithin(channel.fd(), resources_.settings.heartbeat_timeout);
   round_trip_ = MinRoundTrip(channel.fd());
   stripe.congestion_control = {};
   stripe.congestion_control.Update(channel.fd());
