@@ -145,9 +145,11 @@ class OneProcess:
             nn.utils.clip_grad_norm_(parameters, 2.0)
 
     def step(self, _):
-        with suppress(AssertionError):  # GradScaler has found no gradients
+        try:
             self.scaler.step(self.optimizer)
             self.scaler.update()
+        except AssertionError:  # GradScaler has found no gradients, so none has overflowed
+            self.optimizer.step()
         self.end_iteration()
 
     def end_iteration(self):
@@ -210,7 +212,7 @@ class Distributed(OneProcess):
 def outcome_of(hvd, seed):
     options, actions = generate(seed)
     expected, actual = OneProcess(hvd, options), Distributed(hvd, options)
-    for action in actions:
+    for action in [*actions, ("synchronize", None)]:  # GradScaler may skip the last step
         expected.run(*action)
         try:
             actual.run(*action)
