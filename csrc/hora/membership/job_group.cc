@@ -69,6 +69,14 @@ Status CheckRankInfos(const std::vector<RankInfo>& infos) {
                    "HORA_RACKS (--racks): set the same for all ranks",
                    rank, info.host, infos[0].host);
     }
+    // A rank that omits zeros also reveals those of the sums that it forwards for the others.
+    if (info.omits_zeros != infos[0].omits_zeros) {
+      return Error(
+          StatusCode::kMismatch,
+          "rank {} on {} was started with HORA_OMIT_ZEROS={:d}, rank 0 on {} with {:d}: set "
+          "the same for all ranks",
+          rank, info.host, info.omits_zeros, infos[0].host, infos[0].omits_zeros);
+    }
     if (Status status = CheckDataPlane(info, rank); hosts > 1 && !status.ok()) return status;
     if (info.data_plane != infos[0].data_plane) {
       return Error(StatusCode::kMismatch,
@@ -178,7 +186,8 @@ class GroupBuilder {
         .data_plane = std::string(has_security_mode ? ToString(data_) : kUnset),
         .tunables = options_.tunables,
         .rack = rack_,
-        .racks_hash = HashCombine(0, EnvironmentVariable("HORA_RACKS").value_or(""))};
+        .racks_hash = HashCombine(0, EnvironmentVariable("HORA_RACKS").value_or("")),
+        .omits_zeros = options_.omits_zeros};
     const Result<RendezvousResult> result =
         group_.store->Rendezvous(options_.rank, options_.size, Encode(own_info), deadline_);
     if (!result) return result.error();

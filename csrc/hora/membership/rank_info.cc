@@ -21,7 +21,7 @@ std::string Encode(const RankInfo& info) {
   const auto rack = builder.CreateString(info.rack);
   builder.Finish(membership::info::CreateRankInfo(
       builder, version, info.local_rank, info.local_size, host, address, rendezvous, backend,
-      data_plane, &tunables, rack, info.racks_hash));
+      data_plane, &tunables, rack, info.racks_hash, info.omits_zeros));
   return {reinterpret_cast<const char*>(builder.GetBufferPointer()), builder.GetSize()};
 }
 
@@ -51,7 +51,8 @@ Result<RankInfo> DecodeRankInfo(std::string_view bytes) {
                   .data_plane = info.data_plane()->str(),
                   .tunables = std::bit_cast<Tunables>(*info.tunables()),
                   .rack = info.rack()->str(),
-                  .racks_hash = info.racks_hash()};
+                  .racks_hash = info.racks_hash(),
+                  .omits_zeros = info.omits_zeros()};
 }
 
 }  // namespace hora

@@ -22,6 +22,7 @@ struct RankInfo {
   Tunables tunables;       // all ranks use rank 0's values
   std::string rack{};      // see RackLabelOf
   std::uint64_t racks_hash = 0;  // of HORA_RACKS; must match on all ranks
+  bool omits_zeros = true;       // must match on all ranks
 
   friend bool operator==(const RankInfo&, const RankInfo&) = default;
 };

@@ -133,6 +133,11 @@ TEST(JobGroup, SecurityModeMismatchFailsAllRanks) {
       "HORA_DATA_PLANE=tls, rank 0");
 }
 
+TEST(JobGroup, OmittingZerosOnlyOnSomeRanksFailsAllRanks) {
+  ExpectErrorOnAllRanks([](int rank, JobGroupOptions& options) { options.omits_zeros = rank != 3; },
+                        "HORA_OMIT_ZEROS=0, rank 0");
+}
+
 TEST(JobGroup, SecurityModeUnsupportedByTheBackendFailsAllRanks) {
   ExpectErrorOnAllRanks(
       [](int rank, JobGroupOptions& options) {
