@@ -124,7 +124,7 @@ def test_options(hvd):
     ("arguments", "options", "message"),
     [
         ((7,), {}, "takes the operation kind"),
-        ((0,), {"color": 1}, "color=1"),
+        ((0,), {"color": 1}, "unexpected keyword argument 'color'"),
         (
             (0,),
             {"reduce_op": 6},
@@ -150,7 +150,7 @@ def test_invalid_call_signatures_are_rejected():
     for function in (_core.submit, _core.run):
         with pytest.raises(TypeError, match="incompatible function arguments"):
             function("x", tensor, tensor)
-        with pytest.raises(TypeError, match="incompatible function arguments"):
+        with pytest.raises(TypeError, match="an operation needs Options, not int"):
             function("x", tensor, tensor, 0)
 
 
