@@ -49,6 +49,18 @@ def test_script_that_accesses_gradients_behaves_as_without_overlap(ranks, kind, 
     assert all(isinstance(result, str) == is_rejected for result in results)
 
 
+@pytest.mark.parametrize("how", ["hook", "alias", "after a read"])
+@pytest.mark.parametrize("kind", ["plain", "groups", "fp16"])
+def test_change_that_no_version_counter_shows_is_applied(ranks, kind, how):
+    assert ranks.call(on_rank.clip_unseen, kind, how) == [[-on_rank.STEPS]] * 3
+
+
+@pytest.mark.parametrize("kind", ["plain", "fp16"])
+def test_change_after_a_read_in_a_later_step_is_an_error(ranks, kind):
+    for error in ranks.call(on_rank.clip_unseen, kind, "after a read", 1):
+        assert "was changed between backward() and step()" in error
+
+
 def test_first_access_in_a_later_step_is_reported(ranks):
     for error in ranks.call(on_rank.access, "plain", "data", None, 1):
         assert "was changed between backward() and step()" in error

@@ -89,6 +89,32 @@ def restore_in_accumulation():
     return parameters[0].detach().mean().item()
 
 
+def clip_unseen(kind, how, first_step=0):
+    """Returns the values of a parameter whose local gradients are clipped to 1."""
+    parameters, optimizer = _make(kind)
+    parameter = parameters[0]
+    parameter.grad = torch.zeros(NUMEL)
+    alias = parameter.grad.data
+
+    def clip(_):
+        parameter.grad.data.clamp_(-1, 1)
+
+    if how == "hook":
+        parameter.register_post_accumulate_grad_hook(clip)
+    for step in range(STEPS):
+        optimizer.zero_grad(set_to_none=False)
+        (10 * _loss(parameters)).backward()
+        if how == "alias":
+            alias.clamp_(-1, 1)
+        elif how == "after a read" and step >= first_step and parameter.grad.numel():
+            clip(parameter)
+        try:
+            optimizer.step()
+        except hvd.UsageError as error:
+            return str(error)
+    return parameter.detach().unique().tolist()
+
+
 def access(kind, how, overlap, first_step=0):
     """Returns what a script sees that accesses gradients before the step, on rank 1 only."""
     parameters, optimizer = _make(kind, overlap=overlap)

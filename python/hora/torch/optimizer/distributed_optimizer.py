@@ -79,9 +79,11 @@ class DistributedOptimizer(WrappedOptimizer):
 
     A gradient that has changed since its last reduction is reduced before anything applies it,
     also if the script has assigned it or has frozen its parameter. ``synchronize()``,
-    ``GradScaler`` and iterating over a group's "params" reduce it earlier; reading "lr" never
-    communicates. A change that all ranks make alike to reduced gradients, such as clipping, needs
-    no second reduction. Of optimizers that share a parameter, the one last created or zeroed
+    ``GradScaler`` and iterating over a group's "params" reduce it earlier, and wait for all
+    ranks; reading "lr" never communicates. A change that all ranks make alike to reduced gradients,
+    such as clipping, needs no second reduction.
+
+    Of optimizers that share a parameter, the one last created or zeroed
     reduces it.
 
     A parameter that requires grad but has no gradient on this rank contributes zeros, because

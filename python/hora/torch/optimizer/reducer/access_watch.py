@@ -16,12 +16,13 @@ def is_in_backward() -> bool:
 
 
 class AccessWatch:
-    """Records the first access to some tensors, by changing their class until then.
+    """Records an access to some tensors, by changing their class.
 
     A version counter reveals neither reads nor changes through ``.data``.
 
     Attributes:
-        tracks_data: If True, a first access that writes through ``.data`` increments the version.
+        tracks_data: If True, the watch continues after an access, and every write through ``.data``
+            increments the version.
     """
 
     def __init__(self) -> None:
@@ -48,7 +49,8 @@ class AccessWatch:
         self, function: Callable[..., Any], _: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         if not is_in_backward():
-            self.stop()
+            if not self.tracks_data:
+                self.stop()
             self._was_accessed = True
         with torch._C.DisableTorchFunctionSubclass():
             if self.tracks_data and function == _DATA.__get__:

@@ -38,6 +38,7 @@ from hora.torch.optimizer.reducer.usage_errors import (
     SHARED_CAUSE,
     corrupted_gradient_error,
     extra_backward_error,
+    has_later_hook,
     modified_gradient_error,
 )
 from hora.torch.optimizer.reducer.weighted_average import (
@@ -133,6 +134,7 @@ class GradientReducer:
         self._unsent: list[ParameterState] = []  # ready, and waiting for the ranks' weights
         self._watch: AccessWatch | None = None
         self._copies = False  # copies of the gradients are sent
+        self._copied: dict[int, int] = {}  # the checksum of each such gradient, by index
         self._residuals: dict[str, Any] | None = None  # from before the first copy
         self._on_gradient: Callable[..., None] | None = None
         self._will_watch = False  # at the end of the current backward pass
@@ -591,7 +593,7 @@ class GradientReducer:
 
     def _inspect(self, frozen: list[int]) -> int:
         """Returns this rank's vote on its unreduced gradients."""
-        was_accessed = self._stop_watching()
+        was_accessed = self._stop_watching() or self._has_hidden_access()
         modified = [] if self._overrun else self._collector.modified()  # the hook has raised
         self._invalid = [index for index in modified if self._is_owned(self._states[index])]
         vote = votes.INVALID * bool(self._invalid) | votes.OVERRUN * bool(self._overrun)
@@ -610,6 +612,15 @@ class GradientReducer:
         for group in self._groups:
             is_irregular |= len({is_sent(s.index) for s in group.states if s.can_train}) > 1
         return vote | votes.IRREGULAR * is_irregular
+
+    def _has_hidden_access(self) -> bool:
+        """Returns whether a hook or an alias, which the watch misses, uses a copied gradient."""
+        return any(
+            has_later_hook(self._states[index].parameter, self._hooks.get(index))
+            or checksum(self._gradient_of(self._states[index])) != copied
+            for index, copied in self._copied.items()
+            if self._states[index].parameter.grad is not None
+        )
 
     def _is_owned(self, state: ParameterState) -> bool:
         """Returns whether the script must leave a ready gradient unchanged."""
@@ -787,6 +798,8 @@ class GradientReducer:
         gradients = [self._gradient_of(state) for state in states]
         # Gradients of stacked parameters share a version counter, which .data does not.
         sent = [g.clone() if self._copies else g if g.is_sparse else g.data for g in gradients]
+        if self._copies:
+            self._copied.update(zip((s.index for s in states), map(checksum, sent), strict=True))
         key, encodings = self._key((group or states[0]).name), [s.encoding for s in states]
         try:
             factor = self.send_policy.step_factor(self._prefix, self.weight)
@@ -852,7 +865,7 @@ class GradientReducer:
     def _reset(self) -> None:
         self._collector.forget()
         self.send_policy.end_step()
-        self._included, self._sent_early, self._votes = set(), set(), 0
+        self._included, self._sent_early, self._copied, self._votes = set(), set(), {}, 0
         self._start_over()
 
     def _start_over(self) -> None:

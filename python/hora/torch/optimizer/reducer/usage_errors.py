@@ -43,20 +43,25 @@ def corrupted_gradient_error(owner: str, passes: int) -> UsageError:
     )
 
 
+def has_later_hook(parameter: torch.Tensor | None, hook: RemovableHandle | None) -> bool:
+    """Returns whether another hook receives the accumulated gradient after ``hook``."""
+    hook_ids = list(getattr(parameter, "_post_accumulate_grad_hooks", None) or ())
+    return hook is not None and hook_ids[-1:] not in ([], [hook.id])
+
+
 def modified_gradient_error(
     owner: str, parameter: torch.Tensor | None, hook: RemovableHandle | None
 ) -> UsageError:
     """Returns the error for a gradient modified in flight. ``hook`` is the reducer's own."""
     cause = (
         "call optimizer.synchronize() first, then change gradients, then step() inside "
-        "optimizer.skip_synchronize()"
+        "optimizer.skip_synchronize(). overlap=False delays the reduction until step()"
     )
-    hook_ids = list(getattr(parameter, "_post_accumulate_grad_hooks", None) or ())
     if parameter is not None and _is_in_ddp(parameter):
         cause = (
             "the model is in DistributedDataParallel, which also reduces gradients. Use only one"
         )
-    elif hook is not None and hook_ids[-1:] not in ([], [hook.id]):
+    elif has_later_hook(parameter, hook):
         cause = (
             "a hook that was registered after the optimizer was made runs after the gradient has "
             "been taken: register hooks before you call DistributedOptimizer"
