@@ -39,7 +39,7 @@ def test_gradients_form_one_batch_whatever_their_timing_and_order(hvd):
             for parameter, gradient in zip(parameters, gradients, strict=True):
                 parameter.backward(gradient)
             optimizer.step()
-        assert hvd.metrics()["batches"] - before == 1
+        assert hvd.metrics()["batches"] - before == 2  # the other one is the vote, on the CPU
         return torch.cat(parameters)
 
     expected = reduce(overlap=False, reverse=False)
