@@ -80,8 +80,8 @@ NETWORK = (
     Setting(("--port-range",), "HORA_PORT_RANGE",
             "listen only on these TCP ports; allow 2 per rank of a host and 8 more", "LOW-HIGH"),
     Setting(("--racks",), "HORA_RACKS",
-            "the hosts of each rack, as in h1,h3/h2,h4, or none (default: rack=NAME in the "
-            "hostfile, Slurm's topology, or a measurement)", "RACKS"),
+            "the hosts of each rack, as in h1,h3/h2,h4, where * stands for all other hosts; or "
+            "none, or measure (default: rack=NAME in the hostfile, or Slurm's topology)", "RACKS"),
     Setting(("--advertise-address",), "HORA_ADVERTISE_ADDRESS",
             "address at which other hosts reach this host through NAT or Docker's published "
             "ports; for other hosts, write advertise=ADDRESS in the hostfile", "ADDRESS"),
