@@ -14,7 +14,7 @@ else:
     Loader = object  # Importing importlib.abc takes milliseconds.
 
 # Packages that no longer exist, but contain aliases.
-_REMOVED_PACKAGES = ("hora.launch.servers", "hora.starters")
+_REMOVED_PACKAGES = ("hora.frameworks.stages", "hora.launch.servers", "hora.starters")
 
 # Each current module with its old paths, which are relative to hora and separated by spaces.
 _OLD_PATHS = {
@@ -101,6 +101,7 @@ _OLD_PATHS = {
     "hora.torch.elastic.storage.disk_checkpoint": "torch.state_files",
     "hora.torch.elastic.storage.mapped_memory": "torch.mapped_memory",
     "hora.torch.elastic.storage.replication": "torch.mirrors",
+    "hora.torch.elastic.stages": "torch.elastic.final_state",
     "hora.torch.elastic.state.shards": "torch.shards",
     "hora.torch.elastic.storage.shared_snapshot": "torch.host_copies",
     "hora.torch.elastic.storage.snapshot": "torch.snapshot",
@@ -159,6 +160,8 @@ _OLD_PATHS = {
     "hora.config.horovod_env_vars": "horovod_settings",
     "hora.config.parsers": "settings",
     "hora.data.weighted_sampling": "data.draws",
+    "hora.elastic.references": "frameworks.references",
+    "hora.elastic.state": "elastic_state frameworks.elastic_state",
     "hora.core.exit_hooks": "departure",
     "hora.horovod.shims": "horovod.names",
     "hora.horovod.torch_shims": "horovod.torch_names",
@@ -174,7 +177,7 @@ _OLD_PATHS = {
 # Modules that moved into a subpackage and kept their names.
 _SUBPACKAGES = {
     "hora.core": "exit_hooks numpy_ops ops plain_data worker_topology",
-    "hora.frameworks": "basics elastic_state gradients objects replica_check",
+    "hora.frameworks": "basics gradients objects replica_check",
     "hora.torch.elastic.distributed": "ddp ddp_state elastic_group fsdp process_groups",
     "hora.torch.elastic.state": (
         "broadcasts contents entries in_place loader_passes module_entry optimizer_entry "
@@ -201,6 +204,8 @@ _LEGACY = {
     ),
 }
 MOVED |= {f"{old}.{x}": f"{new}.{x}" for (old, new), xs in _LEGACY.items() for x in xs.split()}
+_STAGES = "log plan replay signature"
+MOVED |= {f"hora.frameworks.stages.{x}": f"hora.elastic.stages.{x}" for x in _STAGES.split()}
 _TENSORFLOW = "collectives completion errors execution gradients normalization ordering"
 MOVED |= {f"hora.tensorflow.{x}": f"hora.frameworks.tensorflow.{x}" for x in _TENSORFLOW.split()}
 

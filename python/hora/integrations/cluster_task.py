@@ -15,8 +15,8 @@ from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora._internal.ports import reserve_port
 from hora.core.exit_hooks import describe_exception
 from hora.core.ops import load_sequence_counters
+from hora.elastic.stages.replay import stages
 from hora.errors import HoraError
-from hora.frameworks.stages.replay import stages
 from hora.launch.options.horovod_variables import enable_alias
 from hora.launch.ranks.environment import HostEnvironment, launcher_variables
 from hora.membership.detect import ELASTIC_TIMEOUT

@@ -19,8 +19,8 @@ import keras
 import numpy
 
 from hora import _core, elastic
+from hora.elastic.state import BaseObjectState, BaseState
 from hora.errors import HoraError, HostsUpdatedInterrupt, PeerFailedError, UsageError
-from hora.frameworks.elastic_state import BaseObjectState, BaseState
 from hora.keras.distribution import distribution_of
 from hora.keras.variables import (
     average_partial_sums,

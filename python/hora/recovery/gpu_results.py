@@ -9,8 +9,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from hora.elastic.state import wait_for_device
 from hora.errors import PeerFailedError
-from hora.frameworks.elastic_state import wait_for_device
 from hora.torch.distributed.collectives import backend_of
 from hora.torch.distributed.device_group import DeviceForwarding
 

@@ -11,8 +11,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 from hora.core.ops import SequenceCounter, save_sequence_counters
+from hora.elastic.stages.replay import stages
 from hora.errors import ErrorReason, PeerFailedError, StallError, UsageError, WaitTimeoutError
-from hora.frameworks.stages.replay import stages
 from hora.integrations.cluster_task import (
     ClusterTask,
     RendezvousHost,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hora.frameworks.elastic_state import BaseObjectState, BaseState
+from hora.elastic.state import BaseObjectState, BaseState
 from hora.torch.objects import broadcast_object
 
 

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import warnings
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from hora import runtime
+from hora.elastic.state import commits_lost_error
 from hora.errors import UsageError
-from hora.frameworks.elastic_state import commits_lost_error
 from hora.membership import detect
 from hora.torch.elastic.distributed.fsdp import Layout
 from hora.torch.elastic.resharding import has_encoded_shards, needs_resharding, reshard
+from hora.torch.elastic.stages import RESULT, STAGE, Stage, select_stage
 from hora.torch.elastic.state.contents import EXTRA, Positions
 from hora.torch.elastic.storage.commit_memory import CommitMemory
 from hora.torch.elastic.storage.directory_lock import directory_locks, new_job_offset
-from hora.torch.elastic.storage.disk_checkpoint import DiskCheckpoint
+from hora.torch.elastic.storage.disk_checkpoint import COMMIT, RANKS, CheckpointFile, DiskCheckpoint
 from hora.torch.elastic.storage.replication import complete, difference, exchange
 from hora.torch.elastic.storage.resume_plan import (
     Commit,
@@ -27,18 +29,7 @@ from hora.torch.elastic.storage.resume_plan import (
 from hora.torch.objects import allgather_object, broadcast_plain
 
 REPLICAS = "_replicas"  # in memory: the state differences of the ranks on the previous host
-RANKS = "_ranks"  # on disk: the state differences of the ranks other than 0
-COMMIT = "_commit"  # on disk: rank 0's Commit; absent in checkpoints of release 0.1
-STAGE = "_stage"  # the Stage; absent in the first call with a state
-RESULT = "_result"  # in the file for the end of a stage: the return value
 _GROUP_RANDOM_BITS = 30
-
-
-class Stage(NamedTuple):
-    """The position of a state in the calls of training functions."""
-
-    returns: int = 0  # the number of calls with this state that have returned
-    signature: str = ""  # of the current call; empty outside a call
 
 
 class Status(NamedTuple):
@@ -67,14 +58,6 @@ class Resumed(NamedTuple):
     positions: Positions | None = None  # the data positions, once an exact plan has been loaded
     stage: Stage = Stage()
     result: tuple[Any] | None = None  # the encoded return value, if ``path`` is the end of the call
-
-
-class _File(NamedTuple):
-    path: Path
-    number: int
-    reader: int  # the rank that has read the file
-    base: dict[str, Any]  # the state of rank 0
-    others: dict[int, Any]  # on the reader, the differences of the other ranks
 
 
 class _Report(NamedTuple):
@@ -117,7 +100,7 @@ def resume(
         else:  # a checkpoint of the same commit has the states that the memory lacks
             after = commit.number - (not plan.is_exact)
         found = _find_checkpoint(checkpoint, after)
-        found = found and _select_stage(checkpoint, found, stage)
+        found = found and select_stage(found, stage, partial(_find_checkpoint, checkpoint, None))
     is_new = not (has_survivor or all(item.follows_commits for item in reports))
     data = result = None
     if found is not None and RESULT in found.base:
@@ -202,7 +185,7 @@ def _distribute(plan: Plan, stored: dict[int, Any], base: Any) -> dict[str, Any]
 
 def _find_checkpoint(
     checkpoint: DiskCheckpoint | None, after: int | None, stage: int | None = None
-) -> _File | None:
+) -> CheckpointFile | None:
     """Locks the directory and reads the newest checkpoint above ``after``. Collective.
 
     With ``stage``, reads the end of that stage instead. Hosts may have separate file systems, so
@@ -241,35 +224,11 @@ def _find_checkpoint(
     reader = numbers.index(max(numbers))
     others = data.pop(RANKS, {})
     base = broadcast_plain(lambda: data, reader, "the checkpoint", "hora.elastic.base")
-    return _File(Path(paths[reader]), max(numbers), reader, base, others)
-
-
-def _select_stage(checkpoint: DiskCheckpoint | None, newest: _File, own: Stage) -> _File:
-    """Returns the end of the current call if ``newest`` is from a later one. Collective."""
-    stored = Stage(*newest.base.get(STAGE, ()))
-    if not own.signature or stored.returns <= own.returns:
-        return newest
-    end = _find_checkpoint(checkpoint, None, own.returns + 1)
-    ended = end and Stage(*end.base[STAGE])
-    if end and ended and ended.signature == own.signature and RESULT in end.base:
-        return end
-    if own.signature == stored.signature:  # the script omits or repeats calls by itself
-        return newest
-    if not ended:
-        reason = f"the file stage-{own.returns + 1}.safetensors is missing or damaged"
-    elif ended.signature != own.signature:
-        reason = f"the saved call was {ended.signature}. Make the same calls as that job"
-    else:
-        reason = "its return value was not saved. Return plain data, arrays or tensors"
-    raise UsageError(
-        f"keep_in: {newest.path} is from call {stored.returns + 1} with this state, "
-        f"{stored.signature}, and the job cannot skip call {own.returns + 1}, {own.signature}: "
-        f"{reason}. Use an empty directory to start over"
-    )
+    return CheckpointFile(Path(paths[reader]), max(numbers), reader, base, others)
 
 
 def _distribute_checkpoint(
-    file: _File, layouts: list[Layout]
+    file: CheckpointFile, layouts: list[Layout]
 ) -> tuple[Commit, Plan, dict[str, Any] | None]:
     """Returns the commit of a checkpoint, its plan and this rank's part. Collective."""
     base, reader, size = file.base, file.reader, runtime.size()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
 import warnings
@@ -15,25 +14,14 @@ import torch
 
 from hora import runtime
 from hora.core.ops import reset_count
-from hora.errors import PeerFailedError, ShutDownError, UsageError
-from hora.frameworks.elastic_state import BaseState, wait_for_device
+from hora.elastic.state import wait_for_device
+from hora.errors import UsageError
 from hora.frameworks.objects import allreduce_max
 from hora.membership import detect
-from hora.torch.elastic import final_state
 from hora.torch.elastic.distributed.fsdp import find_layouts
 from hora.torch.elastic.object_state import ObjectState
-from hora.torch.elastic.resume import (
-    COMMIT,
-    RANKS,
-    REPLICAS,
-    RESULT,
-    STAGE,
-    Resumed,
-    Stage,
-    Status,
-    resume,
-    warn_of_lost_states,
-)
+from hora.torch.elastic.resume import REPLICAS, Resumed, Status, resume, warn_of_lost_states
+from hora.torch.elastic.stages import STAGE, Stage, TorchStageRecorder
 from hora.torch.elastic.state.broadcasts import (
     broadcast_state,
     complete_positions,
@@ -49,16 +37,14 @@ from hora.torch.elastic.state.outdated_iterators import check_iterator
 from hora.torch.elastic.state.recovery_warnings import WARNINGS, causes_at_recovery
 from hora.torch.elastic.state.replicated_tensors import ReplicatedTensors
 from hora.torch.elastic.state.unfinished_passes import check_saved_pass
-from hora.torch.elastic.state.value_encoding import ValueEncoding
 from hora.torch.elastic.storage.commit_memory import CommitMemory
 from hora.torch.elastic.storage.directory_lock import directory_locks
-from hora.torch.elastic.storage.disk_checkpoint import DiskCheckpoint
+from hora.torch.elastic.storage.disk_checkpoint import COMMIT, RANKS, DiskCheckpoint
 from hora.torch.elastic.storage.frozen_parameters import FrozenParameters, Unchanged
 from hora.torch.elastic.storage.replication import gather_states, replicate_state
 from hora.torch.elastic.storage.resume_plan import Commit
 from hora.torch.operations.barriers import barrier
 from hora.torch.optimizer_state import has_rank_local_state
-from hora.torch.serialization import from_bytes, to_bytes
 from hora.torch_patches.loader_iterator import patch_loader_iterator
 
 
@@ -69,14 +55,6 @@ class _Agreement(NamedTuple):
     identical: set[int] | None  # the addresses of the tensors that are equal on all ranks
     unchanged: Unchanged | None  # the frozen parameters, if they are equal on all ranks
     writes_checkpoint: bool
-
-
-class _StageEnd(NamedTuple):
-    """The end of a call, which ``keep_in`` writes to disk once the next call starts."""
-
-    stage: Stage
-    result: memoryview | None  # None if the return value needs pickle or is too large
-    read_final: Callable[[], bytes]
 
 
 class TorchState(ObjectState):
@@ -119,12 +97,7 @@ class TorchState(ObjectState):
         if descriptors:
             TorchState._memory_owner = weakref.ref(self)
         self._snapshot = CommitMemory(descriptors)
-        self._stage = Stage()
-        self._stage_index: int | None = None  # among all calls of the script
-        self._stage_end: _StageEnd | None = None
-        self._held: memoryview | None = None  # the state between two calls, while a group forms
-        self._result: tuple[Any] | None = None  # the call's encoded return value, from disk
-        self._loaded = -1  # see Status
+        self._stages = TorchStageRecorder(self)
         self._frozen = FrozenParameters()
         self._positions: Positions | None = None  # set while sync saves what _resume has loaded
         self._checkpoint: DiskCheckpoint | None = None
@@ -275,8 +248,8 @@ class TorchState(ObjectState):
         wait_for_device()
         if agreement:
             self._contents.warn_of_new_keys(data)
-        if self._stage.returns:
-            data[STAGE] = tuple(self._stage)
+        if self._stages.stage.returns:
+            data[STAGE] = tuple(self._stages.stage)
         replicas = replicate_state(data) if agreement and self._is_replicated else {}
         commit = Commit(self._group, self._serial + 1, self._commits)
         if self._group and runtime.is_initialized():
@@ -293,6 +266,11 @@ class TorchState(ObjectState):
                 stored = Commit(max(commit.group, 1), *commit[1:3], size=runtime.size())
                 self._checkpoint.maybe_write(commit.number, {**data, COMMIT: stored, RANKS: others})
 
+    @property
+    def _has_own_save(self) -> bool:
+        """Whether a subclass may save more than this class."""
+        return type(self).save is not TorchState.save
+
     def _has_commits(self, *, of_any_stage: bool = False) -> bool:
         return any(commit.size for commit in self._snapshot.commits(of_any_stage=of_any_stage))
 
@@ -308,29 +286,14 @@ class TorchState(ObjectState):
             directory_locks.release(self._checkpoint.directory)
             self._checkpoint.report_errors()
 
-    # --- stages ----------------------------------------------------------------------------------
+    @property
+    def _stage_recorder(self) -> TorchStageRecorder:
+        return self._stages
 
-    def _enter_stage(self, stage: int, signature: str, *, is_stale: bool) -> None:
-        """Starts from the current values: the commits of earlier calls lack the later changes."""
-        super()._enter_stage(stage, signature, is_stale=is_stale)
-        self._stage, self._result = self._stage._replace(signature=signature), None
-        if self._held is not None:
-            held, self._held = from_bytes(self._held), None
-            self._contents.load(held, "the state before the call")
-        has_new_memory = self._take_launcher_memory()
-        is_first = self._stage_index is None and (not stage or self._snapshot.is_private)
-        if has_new_memory or not (is_first or stage == self._stage_index):
-            if self._resumed_in is not None:
-                self._loaded = self._commits
-            self._snapshot.stage, self._group = stage, 0
-            self._resumed_in, self._resumed, self._is_survivor = None, None, False
-        self._stage_index = stage
-
-    def _on_early_failure(self) -> None:
-        """Copies what an earlier call has left in the engine, such as compression residuals."""
-        if self._stage_index is not None and self._held is None:
-            with contextlib.suppress(PeerFailedError, ShutDownError):  # an exchange was pending
-                self._held = to_bytes(self._contents.capture())
+    def _start_over(self, stage: int) -> None:
+        """Ignores the commits of earlier stages, and makes the next sync resume again."""
+        self._snapshot.stage, self._group = stage, 0
+        self._resumed_in, self._resumed, self._is_survivor = None, None, False
 
     def _take_launcher_memory(self) -> bool:
         """Moves the memory that survives this process to this state. Returns False if needless."""
@@ -343,67 +306,6 @@ class TorchState(ObjectState):
         TorchState._memory_owner = weakref.ref(self)
         self._snapshot = CommitMemory(descriptors)
         return True
-
-    def _stored_result(self) -> tuple[Any] | None:
-        return self._result and (self._result_encoding().decode(self._result[0]),)
-
-    def _before_return(self) -> None:
-        for entry in self._contents.entries():
-            entry.after_call()
-
-    def _on_return(self, result: tuple[Any] | None, read_final: Callable[[], bytes]) -> None:
-        self._stage_end = None
-        if self._keeps_stages() and self._result is None:
-            packed, encoding = None, self._result_encoding()
-            with contextlib.suppress(UsageError):  # a restart that needs the value reports this
-                if result is not None:
-                    packed = to_bytes(encoding.encode(result[0], "the result"))
-            self._stage_end = _StageEnd(self._stage, packed, read_final)
-        self._stage, self._result = Stage(self._stage.returns + 1), None
-
-    def _keeps_stages(self) -> bool:
-        return self._checkpoint is not None or self._any_checkpoint
-
-    def _write_stage_end(self) -> None:
-        """Writes the end of the previous call with this state to disk. Collective."""
-        end = self._stage_end
-        final = end.read_final() if end else b""
-        lacks = [end is None, end is None or end.result is None, not final]
-        lacks_end, lacks_result, lacks_state = allreduce_max(lacks, "hora.elastic.stage")
-        if end is None or lacks_end:
-            return
-        data = {} if lacks_state else final_state.read_final(final)
-        data[STAGE] = tuple(end.stage)
-        if end.result is not None and not lacks_result:
-            data[RESULT] = from_bytes(end.result)
-        others = gather_states(data)
-        if self._checkpoint is not None and runtime.rank() == 0:
-            commit = Commit(1, 0, self._commits, size=runtime.size())
-            stored = {**data, COMMIT: commit, RANKS: others}
-            self._checkpoint.write_stage(end.stage.returns + 1, stored)
-
-    def _dump_final(self, limit: int) -> bytes | memoryview | None:
-        if type(self).save is not TorchState.save:
-            return BaseState._dump_final(self, limit)
-        return final_state.dump_final(self._contents, self._snapshot, self._commits, limit)
-
-    def _load_final(self, content: bytes, *, is_own: bool) -> bool:
-        self._commits, is_exact = final_state.load_final(
-            self._contents, self._snapshot, content, is_own=is_own
-        )
-        self._loaded, self._must_resume = self._commits, False
-        return is_exact
-
-    def _dump_result(self, result: Any) -> bytes | memoryview:
-        encoding = self._result_encoding(stays_in_memory=True)
-        return to_bytes(encoding.encode(result, "the result"))
-
-    def _load_result(self, content: bytes) -> Any:
-        return self._result_encoding(stays_in_memory=True).decode(from_bytes(content))
-
-    def _result_encoding(self, *, stays_in_memory: bool = False) -> ValueEncoding:
-        own = self._result_references()
-        return self._contents.encoding(own, refers_to_parts=True, stays_in_memory=stays_in_memory)
 
     # --- resuming --------------------------------------------------------------------------------
 
@@ -442,10 +344,10 @@ class TorchState(ObjectState):
             for entry in self._contents.entries():
                 entry.after_sync()
             self._contents.prepare_loaders()
-            if self._result is not None:
+            if self._stages.result is not None:
                 return  # after a failure, the ranks have to find the finished call on disk again
             if self._resumed and not self._resumed.commit.group and self._any_checkpoint:
-                self._write_stage_end()
+                self._stages.write_end()
             self._positions = self._resumed.positions if self._resumed else None
             self._agreement = self._agree(new_commits=0)
             self.save()
@@ -454,7 +356,8 @@ class TorchState(ObjectState):
         finally:
             self._agreement = self._resumed = self._positions = None
         if not self._is_survivor:
-            self._is_survivor, self._stage_end = True, None
+            self._is_survivor = True
+            self._stages.discard_end()
 
     def newest_rank(self) -> int:
         """Returns a rank that holds the newest commit. Collective."""
@@ -483,10 +386,9 @@ class TorchState(ObjectState):
             checkpoint.wait()  # another rank may become the writer
         flags = self._is_survivor, is_resetting, checkpoint is not None, has_subsets(contents)
         try:
-            # A subclass that saves more than this class keeps only its last commit.
-            depth = 2 if type(self).save is TorchState.save else 1
+            depth = 1 if self._has_own_save else 2  # a subclass keeps only its last commit
             names = [*contents.names, *contents.nested_data()]
-            status = Status(names, *flags, self._is_stale, self._stage, self._loaded)
+            status = Status(names, *flags, self._is_stale, self._stages.stage, self._stages.loaded)
             layouts = find_layouts([contents.objects(), contents.capture_values()])
             resumed = resume(self._snapshot, checkpoint, status, depth, layouts)
             self._load(resumed, is_fresh=is_fresh)
@@ -494,9 +396,8 @@ class TorchState(ObjectState):
             if checkpoint is not None:
                 checkpoint.protect_existing()
             raise
-        commit, statuses, self._result = resumed.commit, resumed.statuses, resumed.result
-        returns = max(resumed.stage.returns, self._stage.returns)
-        self._stage = self._stage._replace(returns=returns)
+        commit, statuses, self._stages.result = resumed.commit, resumed.statuses, resumed.result
+        self._stages.advance_to(resumed.stage)
         if commit.group:
             self._warn_of_loaders(resumed.data or {})
         self._group, self._serial, self._commits = resumed.next_group, commit.serial, commit.number
@@ -525,16 +426,15 @@ class TorchState(ObjectState):
             broadcast_state(contents, 0)  # for the attributes that the checkpoint lacks
         if resumed.result is not None and resumed.path is None and runtime.rank() == 0:
             warnings.warn(
-                f"keep_in: the job skips {self._stage.signature}, which has finished, but its "
-                "final state was not saved. The script sees an older state until it reaches the "
-                "call of the checkpoint. Raise HORA_STAGE_MEMORY_BYTES to prevent this",
+                f"keep_in: the job skips {self._stages.stage.signature}, which has finished, but "
+                "its final state was not saved. The script sees an older state until it reaches "
+                "the call of the checkpoint. Raise HORA_STAGE_MEMORY_BYTES to prevent this",
                 stacklevel=2,
             )
         is_current = is_fresh and not commit.group and not resumed.plan.moves
         if resumed.data is None or is_current:
             return
-        stage = Stage(*resumed.data.pop(STAGE, ()))
-        self._stage = self._stage._replace(returns=max(stage.returns, self._stage.returns))
+        self._stages.advance_to(Stage(*resumed.data.pop(STAGE, ())))
         if resumed.path is not None:
             self._check_names(resumed.data, str(resumed.path))
             if EXTRA not in resumed.data and runtime.rank() == 1:

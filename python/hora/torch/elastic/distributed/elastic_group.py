@@ -11,8 +11,8 @@ from typing import Any, NoReturn, TypeVar
 from torch._C._distributed_c10d import HashStore
 
 from hora import _core
+from hora.elastic.stages.replay import stages
 from hora.errors import ErrorReason, HoraError, PeerFailedError, ShutDownError, UsageError
-from hora.frameworks.stages.replay import stages
 from hora.torch.distributed.collectives import backend_of
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.dist_errors import add_dist_class

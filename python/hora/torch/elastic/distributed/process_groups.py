@@ -23,6 +23,7 @@ from torch.distributed.distributed_c10d import _world
 
 from hora import _core, runtime
 from hora.elastic import Recoverable, allows_new_root, attempts
+from hora.elastic.stages.replay import stages
 from hora.errors import (
     ErrorReason,
     HoraError,
@@ -34,7 +35,6 @@ from hora.errors import (
     StallError,
     UsageError,
 )
-from hora.frameworks.stages.replay import stages
 from hora.membership import detect, launcher_protocol
 from hora.membership.store import LOOPBACK, choose_address, split_endpoint
 from hora.membership.topology import Bootstrap

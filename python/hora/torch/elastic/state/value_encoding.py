@@ -19,8 +19,8 @@ import torch
 from numpy.lib.format import descr_to_dtype, dtype_to_descr
 
 from hora.compat.module_aliases import MOVED
+from hora.elastic import references
 from hora.errors import UsageError
-from hora.frameworks import references
 from hora.torch.elastic.distributed import fsdp
 from hora.torch.elastic.state.parts import Parts
 from hora.torch.operations.tensors import MOVABLE, check_tensor

@@ -28,6 +28,8 @@ from hora.core.plain_data import leaves
 from hora.torch.operations.tensors import dense
 from hora.torch.serialization import decode, encode, fill
 
+RANKS = "_ranks"  # the state differences of the ranks other than 0
+COMMIT = "_commit"  # rank 0's Commit; absent in checkpoints of release 0.1
 _CHECKPOINTS_KEPT = 2
 _FILE_NAME = re.compile(r"commit-(0|[1-9][0-9]*)\.safetensors")
 _TEMPORARY_FILES = [f"{kind}-*.safetensors." + "[0-9a-f]" * 8 for kind in ("commit", "stage")]
@@ -38,6 +40,16 @@ _DTYPES = {
     torch.int32: "I32", torch.int64: "I64", torch.float16: "F16", torch.bfloat16: "BF16",
     torch.float32: "F32", torch.float64: "F64",
 }  # fmt: skip
+
+
+class CheckpointFile(NamedTuple):
+    """A checkpoint that one rank has read for all ranks."""
+
+    path: Path
+    number: int
+    reader: int  # the rank that has read the file
+    base: dict[str, Any]  # the state of rank 0
+    others: dict[int, Any]  # on the reader, the differences of the other ranks
 
 
 class DiskCheckpoint:

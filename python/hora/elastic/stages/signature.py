@@ -1,4 +1,8 @@
-"""Describes a call, so that two processes can tell whether they are making the same one."""
+"""Describes a call, so that two processes can tell whether they are making the same one.
+
+Checkpoints store the text. The loop variables come from the bytecode, because a syntax tree would
+omit them in a script without a source file, such as that of ``python -c``.
+"""
 
 from __future__ import annotations
 

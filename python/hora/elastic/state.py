@@ -8,9 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from hora import _core, runtime
-from hora.core import plain_data
+from hora.elastic import references
+from hora.elastic.stages.recorder import StageRecorder
 from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
-from hora.frameworks import objects, references
+from hora.frameworks import objects
 from hora.membership import detect
 
 __all__ = ["BaseObjectState", "BaseState", "commits_lost_error", "wait_for_device"]
@@ -124,62 +125,13 @@ class BaseState:
     def _on_exit(self) -> None:
         """Runs when ``run`` returns or raises."""
 
-    def _enter_stage(self, stage: int, signature: str, *, is_stale: bool) -> None:
-        """Runs before the first sync of a call, or before the process skips that call."""
-        del stage, signature
-        self._is_stale = is_stale
-
-    def _on_early_failure(self) -> None:
-        """Runs before the rank leaves its group, if that happens before ``_enter_stage``."""
-
-    def _stored_result(self) -> tuple[Any] | None:
-        """Returns the function's return value if ``sync`` has found the call finished on disk."""
-        return None
-
-    def _before_return(self) -> None:
-        """Runs when the function has returned, before the stage is recorded."""
-
-    def _on_return(self, result: tuple[Any] | None, read_final: Callable[[], bytes]) -> None:
-        """Runs after a call. ``result`` holds its return value, unless that cannot be kept.
-
-        ``read_final`` returns the call's ``_dump_final``, or an empty string.
-        """
-
-    def _keeps_stages(self) -> bool:
-        """Returns whether the state itself needs the records of its stages."""
-        return False
-
-    def _dump_final(self, limit: int) -> bytes | memoryview | None:
-        """Serializes the state at the end of a stage. May return None if it exceeds ``limit``."""
-        del limit
-        raise UsageError(
-            "hora cannot copy a state that has its own save(). Use one state for all calls, or "
-            "pass all values to the constructor of one of hora's states"
-        )
-
-    def _load_final(self, content: bytes, *, is_own: bool) -> bool:
-        """Loads this rank's or another's ``_dump_final``. Returns whether the result is exact."""
-        raise NotImplementedError
-
-    def _dump_result(self, result: Any) -> bytes | memoryview:
-        """Serializes a return value, which may refer to the state and its attributes."""
-        return _dump(result, self._result_references())
-
-    def _load_result(self, content: bytes) -> Any:
-        """Reverses ``_dump_result``."""
-        return _load(content, self._result_references())
+    @property
+    def _stage_recorder(self) -> StageRecorder:
+        return StageRecorder(self)
 
     def _references(self) -> dict[str, Any]:
         """Returns the objects that the state restores in place. Other values only refer to them."""
         return {}
-
-    def _result_references(self) -> dict[str, Any]:
-        attributes = {
-            name: value
-            for name, value in vars(self).items()
-            if not (name.startswith("_") or isinstance(value, (int, float, str, type(None))))
-        }
-        return {"": self, **attributes, **self._references()}
 
     def _digest(self) -> int:
         """Returns a checksum of the committed data that must be identical on all ranks."""
@@ -236,26 +188,18 @@ class BaseObjectState(BaseState):
             return
         name, is_root = "hora.elastic.objects", runtime.rank() == root
         if (shared := self._references()) and objects.may_pickle(None):
-            content = objects.broadcast_bytes(lambda: _dump(self._values(), shared), root, name)
-            received = {} if is_root else _load(content, shared)
+            content = objects.broadcast_bytes(
+                lambda: references.dump_sharing(self._values(), shared), root, name
+            )
+            received = {} if is_root else references.load_sharing(content, shared)
         else:
             received = self._broadcast_object(self._values(), root, name)
         if not is_root:
             self._set_values(received)
 
-    def _dump_final(self, limit: int) -> bytes | memoryview | None:
-        if not self.save.__module__.startswith("hora."):
-            return super()._dump_final(limit)
-        final, shared = [self._commits, self._values(), self._final_arrays()], self._references()
-        fits = references.array_bytes(final, shared.values()) <= limit
-        return _dump(final, shared) if fits else None
-
-    def _load_final(self, content: bytes, *, is_own: bool) -> bool:
-        self._commits, values, arrays = _load(content, self._references())
-        self._set_values(values)
-        self._load_final_arrays(arrays, is_own=is_own)
-        self.save()
-        return True
+    @property
+    def _stage_recorder(self) -> StageRecorder:
+        return _ObjectRecorder(self)
 
     def _final_arrays(self) -> Any:
         """Returns copies of what a subclass restores in place."""
@@ -275,15 +219,22 @@ class BaseObjectState(BaseState):
         return copy.deepcopy(values, {id(item): item for item in self._references().values()})
 
 
-def _dump(value: Any, shared: dict[str, Any]) -> bytes:
-    """Serializes a value that may refer to the objects in ``shared``."""
-    if not objects.may_pickle(None):
-        return plain_data.encode(plain_data.check_types(value, "the value"), "the value")
-    names = {id(item): name for name, item in shared.items()}
-    return references.dumps(value, lambda item: names.get(id(item)))
+class _ObjectRecorder(StageRecorder):
+    """Also keeps the final attributes of a ``BaseObjectState``."""
 
+    def dump_state(self, limit: int) -> bytes | memoryview | None:
+        state: BaseObjectState = self._state
+        if not state.save.__module__.startswith("hora."):
+            return super().dump_state(limit)
+        final = [state._commits, state._values(), state._final_arrays()]
+        shared = state._references()
+        fits = references.array_bytes(final, shared.values()) <= limit
+        return references.dump_sharing(final, shared) if fits else None
 
-def _load(content: bytes, shared: dict[str, Any]) -> Any:
-    if not objects.may_pickle(None):
-        return plain_data.decode(content)
-    return references.loads(content, shared.__getitem__)
+    def load_state(self, content: bytes, *, is_own: bool) -> bool:
+        state: BaseObjectState = self._state
+        state._commits, values, arrays = references.load_sharing(content, state._references())
+        state._set_values(values)
+        state._load_final_arrays(arrays, is_own=is_own)
+        state.save()
+        return True

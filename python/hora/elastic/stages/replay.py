@@ -18,12 +18,12 @@ from typing import Any, NamedTuple
 from hora import _core, runtime
 from hora.config.env_vars import get_value
 from hora.core.ops import dump_sequence_counters, load_sequence_counters, reset_count
+from hora.elastic.references import array_bytes
+from hora.elastic.stages.log import Call, Record, StageLog
+from hora.elastic.stages.plan import Jump, Report, Skip, plan_catch_up
+from hora.elastic.stages.recorder import StageRecorder
 from hora.errors import UsageError
-from hora.frameworks.elastic_state import BaseState
 from hora.frameworks.objects import allgather_object, broadcast_bytes
-from hora.frameworks.references import array_bytes
-from hora.frameworks.stages.log import Call, Record, StageLog
-from hora.frameworks.stages.plan import Jump, Report, Skip, plan_catch_up
 from hora.membership import detect
 from hora.probes.cgroup import available_memory, memory_limit
 
@@ -190,23 +190,23 @@ class Stages:
         self._call, self.is_stale = step.call, True
         load_sequence_counters(step.call.counters)
 
-    def skip(self, state: BaseState, replay: Replay) -> Any:
+    def skip(self, recorder: StageRecorder, replay: Replay) -> Any:
         """Loads the final state of the current stage, and returns the stage's return value."""
         holder, record, needs_state = replay.step
         subject = f"call {self.index + 1}, {self._call.signature}"
         is_own, error = record.rank == runtime.rank(), record.state_error
         is_exact = is_own
-        state._enter_stage(self.index, self._call.signature, is_stale=False)
+        recorder.enter(self.index, self._call.signature)
         try:
             if not error:
-                is_exact = state._load_final(replay.state, is_own=is_own)
+                is_exact = recorder.load_state(replay.state, is_own=is_own)
         except UsageError as failure:
             error = str(failure)
         prefix = f"hvd.elastic.run: rank {runtime.rank()} skips {subject}, which has finished"
         if error and needs_state:
             raise UsageError(f"{prefix}, but cannot load its final state: {error}")
         try:
-            result = state._load_result(replay.result)
+            result = recorder.load_result(replay.result)
         except Exception as cause:
             raise UsageError(
                 f"{prefix}, but cannot load its return value: {type(cause).__name__}: {cause}. "
@@ -229,25 +229,25 @@ class Stages:
             detect.session.on_state_synchronized()
         load_sequence_counters(record.counters)
         if holder == runtime.rank() and is_own and not error:
-            state._on_return((result,), functools.partial(self._log.read_state, self.index))
+            recorder.finish((result,), functools.partial(self._log.read_state, self.index))
         else:
-            self.record(state, result, error)
+            self.record(recorder, result, error)
         return result
 
     # --- recording -------------------------------------------------------------------------------
 
-    def record(self, state: BaseState, result: Any, state_error: str = "") -> None:
+    def record(self, recorder: StageRecorder, result: Any, state_error: str = "") -> None:
         """Records the end of the current stage. Errors are raised only if a rank needs it."""
         if self.is_nested:
             return
-        state._before_return()
-        if not (detect.session.may_replace_ranks() or state._keeps_stages()):
-            state._on_return(None, bytes)
+        recorder.settle()
+        if not (detect.session.may_replace_ranks() or recorder.needs_records):
+            recorder.finish(None, bytes)
             return
 
         def dump_result(limit: int) -> bytes | memoryview | None:
-            fits = array_bytes(result, state._result_references().values()) <= limit
-            return state._dump_result(result) if fits else None
+            fits = array_bytes(result, recorder.result_references().values()) <= limit
+            return recorder.dump_result(result) if fits else None
 
         available = max(_record_limit(self._log.size), 0)
         packed, result_error = _serialize(
@@ -255,7 +255,7 @@ class Stages:
         )
         final: bytes | memoryview = b""
         if not state_error:
-            final, state_error = _serialize("state", state._dump_final, available - len(packed))
+            final, state_error = _serialize("state", recorder.dump_state, available - len(packed))
         rank = runtime.rank() if runtime.is_initialized() else -1
         fields = self.index, self._call.signature, dump_sequence_counters(), rank
         try:
@@ -264,7 +264,7 @@ class Stages:
         except OSError as error:
             self._log.append(Record(*fields, 0, 0, *[f"cannot record the call: {error}"] * 2))
         read_final = functools.partial(self._log.read_state, self.index)
-        state._on_return(None if result_error else (result,), read_final)
+        recorder.finish(None if result_error else (result,), read_final)
 
 
 def _count_collectives() -> int:

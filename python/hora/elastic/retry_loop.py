@@ -11,6 +11,9 @@ from typing import Any, ClassVar, Concatenate, ParamSpec, Protocol, TypeVar, cas
 
 from hora import _core, runtime
 from hora.core.ops import save_sequence_counters
+from hora.elastic.stages.replay import Replay, stages
+from hora.elastic.stages.signature import signature_of
+from hora.elastic.state import BaseState, wait_for_device
 from hora.errors import (
     HoraError,
     HostsUpdatedInterrupt,
@@ -21,9 +24,6 @@ from hora.errors import (
     ShutDownError,
     UsageError,
 )
-from hora.frameworks.elastic_state import BaseState, wait_for_device
-from hora.frameworks.stages.replay import Replay, stages
-from hora.frameworks.stages.signature import signature_of
 from hora.membership import detect
 from hora.membership.launcher_protocol import KeepRanks
 from hora.membership.launchers.horarun import NoNextGroupError, ReleasedError
@@ -34,8 +34,6 @@ from hora.process_sets import (
     remove_process_set,
     unregistered,
 )
-
-__all__ = ["Recoverable", "run"]
 
 _Params = ParamSpec("_Params")
 _Result = TypeVar("_Result")
@@ -136,6 +134,7 @@ class _Call:
     def __init__(self, state: Recoverable, signature: str) -> None:
         self._state, self._signature = state, signature
         self._hooks = state if isinstance(state, BaseState) else BaseState()
+        self._recorder = self._hooks._stage_recorder
         self._sets = registration_batches()
         self._started_stage: int | None = None  # the state has a commit of this stage
         if not (stages.index or stages.is_nested) or not detect.session.may_replace_ranks():
@@ -161,12 +160,12 @@ class _Call:
                     if self._started_stage is not None:
                         self._state.restore()
                 if self._started_stage is None:
-                    self._hooks._on_early_failure()
+                    self._recorder.hold()
                 _form_new_group(_Call._first_sets)
                 _Call._needs_reset = True
                 if runtime.size() == first_size and runtime.rank() != first_rank:
                     _warn_of_new_rank(first_rank)
-            stages.record(self._hooks, result)
+            stages.record(self._recorder, result)
             return result
         except BaseException:
             _Call._needs_reset = False
@@ -179,7 +178,8 @@ class _Call:
             _register(self._sets)
             with attempts.enter(self._state):  # connects the groups for the code after the call
                 pass
-        return stages.skip(self._hooks, replay)
+        self._hooks._is_stale = False
+        return stages.skip(self._recorder, replay)
 
     def _attempt(self, function: Callable[[], Any]) -> Any:
         """Synchronizes the state and calls the function."""
@@ -187,7 +187,7 @@ class _Call:
         sets = registration_batches()
         with attempts.enter(self._state):
             self._synchronize()
-            if stored := self._hooks._stored_result():
+            if stored := self._recorder.stored_result():
                 return stored[0]
             try:
                 result = function()
@@ -205,7 +205,8 @@ class _Call:
     def _synchronize(self) -> None:
         if self._started_stage != stages.index:
             if not stages.is_nested:
-                self._hooks._enter_stage(stages.index, self._signature, is_stale=stages.is_stale)
+                self._hooks._is_stale = stages.is_stale
+                self._recorder.enter(stages.index, self._signature)
             self._started_stage = stages.index
             self._hooks._before_sync()
         if _Call._needs_reset:

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from hora.elastic.stages.log import Call, Record
 from hora.errors import UsageError
-from hora.frameworks.stages.log import Call, Record
 
 
 class Report(NamedTuple):

@@ -8,6 +8,9 @@ import pickle
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from hora.core import plain_data
+from hora.frameworks import objects
+
 
 def dumps(value: Any, describe: Callable[[Any], Any]) -> bytes:
     """Pickles ``value``. Each object in it is replaced with ``describe(object)``, unless None."""
@@ -54,3 +57,18 @@ def loads(content: bytes, resolve: Callable[[Any], Any]) -> Any:
             return resolve(description)
 
     return Unpickler(io.BytesIO(content)).load()
+
+
+def dump_sharing(value: Any, shared: dict[str, Any]) -> bytes:
+    """Serializes a value that may refer to the objects in ``shared``."""
+    if not objects.may_pickle(None):
+        return plain_data.encode(plain_data.check_types(value, "the value"), "the value")
+    names = {id(item): name for name, item in shared.items()}
+    return dumps(value, lambda item: names.get(id(item)))
+
+
+def load_sharing(content: bytes, shared: dict[str, Any]) -> Any:
+    """Reverses ``dump_sharing``."""
+    if not objects.may_pickle(None):
+        return plain_data.decode(content)
+    return loads(content, shared.__getitem__)
