@@ -10,16 +10,12 @@ from hashlib import blake2b
 import torch
 from torch.nn.parameter import is_lazy
 
-from hora.core.ops import ReduceOp
 from hora.errors import MismatchError
 from hora.process_sets import ProcessSet
-from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.gather_scatter import allgather
-from hora.torch.optimizer.replica_check import ReplicaCheck, checksum
+from hora.torch.optimizer.replica_check import ReplicaCheck, allreduce_max, checksum
 
 _MAX_FINGERPRINTS = 1 << 17  # with more parameters, comparing values would take seconds
-# A digest is split into integers so small that the sum of their squares fits in 64 bits.
-_PARTS, _PART_BYTES = 4, 3
 
 _REMEDY = (
     "Create the optimizers in the same order on every rank, each with the same parameters. Pass "
@@ -92,24 +88,12 @@ def _first_values(parameter: torch.Tensor) -> str:
     return str(values.reshape(-1)[:4].double().tolist()) if values.is_floating_point() else ""
 
 
-def _are_same(
-    op_name: str, lists: Iterable[Iterable[str]], process_set: ProcessSet
-) -> tuple[bool, ...]:
-    """Returns whether each list is the same on all ranks, ignoring ranks that called ``join()``.
-
-    One allreduce suffices, because n numbers xᵢ are equal if and only if n Σ xᵢ² = (Σ xᵢ)².
-    """
-    numbers: list[int] = []
-    for texts in lists:
-        digest = blake2b("\n".join(texts).encode(), digest_size=_PARTS * _PART_BYTES).digest()
-        starts = range(0, len(digest), _PART_BYTES)
-        numbers += [int.from_bytes(digest[i : i + _PART_BYTES], "big") for i in starts]
-    local = [1, *numbers, *(number * number for number in numbers)]
-    tensor = torch.tensor(local, dtype=torch.int64, device="cpu")
-    total = allreduce(tensor, name=op_name, op=ReduceOp.SUM, process_set=process_set).tolist()
-    ranks, sums, squares = total[0], total[1 : len(numbers) + 1], total[len(numbers) + 1 :]
-    equal = [ranks * square == total * total for total, square in zip(sums, squares, strict=True)]
-    return tuple(all(equal[i : i + _PARTS]) for i in range(0, len(equal), _PARTS))
+def _are_same(op_name: str, lists: Iterable[list[str]], process_set: ProcessSet) -> list[bool]:
+    """Returns whether each list is the same on all ranks, ignoring ranks that called ``join()``."""
+    digests = (blake2b("\n".join(texts).encode(), digest_size=7).digest() for texts in lists)
+    numbers = [sign * int.from_bytes(digest, "big") for digest in digests for sign in (1, -1)]
+    bounds = allreduce_max(numbers, process_set, op_name)
+    return [high == -low for high, low in zip(bounds[::2], bounds[1::2], strict=True)]
 
 
 def _describe_difference(op_name: str, texts: list[str], process_set: ProcessSet) -> str:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Callable
+from functools import lru_cache
 
-import numpy
 import torch
 
-from hora import _core
 from hora.torch.operations.submission import Options, start_in_place
 
 # The place at which a rank votes. A rank votes again until no other rank is at an earlier place,
@@ -43,14 +43,22 @@ def start_vote(name: str, bits: int, width: int, options: Options) -> Callable[[
 
     The bits are sent as an average of floats, which the engine can fuse with the gradients.
     """
-    if len(_core.process_sets()[options.process_set]) == 1:
-        return lambda: bits
-    packed = numpy.frombuffer(bits.to_bytes(-(-width // 8), "little"), numpy.uint8)
-    values = numpy.unpackbits(packed).astype(numpy.float32)
-    handle = start_in_place(name, torch.from_numpy(values), options, blocking=True)
+    values = bytearray(_encode(bits, width))
+    tensor = torch.frombuffer(values, dtype=torch.float32)
+    handle = start_in_place(name, tensor, options, blocking=True)
 
     def result() -> int:
         handle.wait()
-        return int.from_bytes(numpy.packbits(values > 0).tobytes(), "little")
+        return _decode(bytes(values))
 
     return result
+
+
+@lru_cache(maxsize=16)  # most steps have the same vote
+def _encode(bits: int, width: int) -> bytes:
+    return array("f", (bits >> at & 1 for at in range(width))).tobytes()
+
+
+@lru_cache(maxsize=16)
+def _decode(values: bytes) -> int:
+    return sum((value > 0) << at for at, value in enumerate(array("f", values)))
