@@ -779,6 +779,7 @@ class GradientCollector:
     """
 
     early: bool
+    uses_buckets: bool  # GPU gradients start in buckets of 25 MiB
     reduced: bool  # set by the caller; cleared by the next gradient
     accumulates_only: bool  # backward passes are not counted
     on_gradient: Callable[[int], None] | None  # called after every pass; may replace the gradient

@@ -6,6 +6,7 @@ import pytest
 import torch
 from hora.torch.operations import submission
 from torch import nn
+from waiting import wait_until
 
 STEPS = 8
 BATCH = 12
@@ -146,6 +147,48 @@ def test_scaler_skips_the_step_on_all_ranks_if_one_overflows(hvd):
     assert_close(model, network(), tolerance=0)
 
 
+@pytest.mark.ranks(2)
+def test_buckets_follow_the_order_in_which_gradients_become_ready(hvd):
+    """Two gradients fill a bucket. The third parameter is added later, and is ready first."""
+    parameters = [torch.zeros(13 << 18, device="cuda", requires_grad=True) for _ in range(3)]
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(parameters[:2], lr=1))
+    optimizer.add_param_group({"params": parameters[2:]})
+    before = hvd.metrics()["batches"]
+    for parameter in parameters[2], parameters[0]:
+        parameter.backward(torch.full_like(parameter, hvd.rank()))
+    wait_until(lambda: hvd.metrics()["batches"] > before, "the first bucket")
+    parameters[1].backward(torch.full_like(parameters[1], hvd.rank()))
+    assert hvd.metrics()["batches"] == before + 1
+    optimizer.step()
+    assert all(each.eq(-(hvd.size() - 1) / 2).all() for each in parameters)
+
+
+@pytest.mark.parametrize("unscales", [False, True])
+def test_scaler_leaves_the_overflow_to_a_fused_step(hvd, unscales):
+    """The step runs even after an overflow, so the host has not read the scaler's flag."""
+
+    def train_with(*, fused: bool) -> tuple[nn.Module, int]:
+        model, steps = network().cuda(), []
+        inner = torch.optim.SGD(model.parameters(), lr=0.05, fused=fused)
+        inner.register_step_post_hook(lambda *_: steps.append(1))
+        optimizer = hvd.DistributedOptimizer(inner)
+        scaler = torch.amp.GradScaler("cuda", init_scale=8)
+        for step in range(3):
+            optimizer.zero_grad()
+            loss = loss_of(model, *(each.cuda() for each in batch_of(hvd.rank(), step)))
+            scaler.scale(loss * (torch.inf if (hvd.rank(), step) == (0, 1) else 1)).backward()
+            if unscales:
+                scaler.unscale_(optimizer)
+            scaler.step(optimizer)
+            scaler.update()
+        assert scaler.get_scale() == 4 and not hasattr(inner, "found_inf")
+        return model, len(steps)
+
+    (actual, steps), (expected, fewer_steps) = train_with(fused=True), train_with(fused=False)
+    assert_close(actual, expected.cpu())
+    assert (steps, fewer_steps) == (3, 2)
+
+
 @pytest.mark.depends_on_backend
 @pytest.mark.ranks(4)
 def test_process_sets_train_independently(hvd):
@@ -205,8 +248,11 @@ def test_variant_on_a_side_stream_equals_the_same_job_on_the_cpu(hvd, variant):
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.parametrize("is_grouped", [False, True])
 @pytest.mark.parametrize("ranks", ["all", "first"])
-def test_channels_last_gradients_are_copied_only_if_the_layouts_differ(hvd, monkeypatch, ranks):
+def test_channels_last_gradients_are_copied_only_if_the_layouts_differ(
+    hvd, monkeypatch, ranks, is_grouped
+):
     copies, original = [], submission._start_in_place_slow
     monkeypatch.setattr(
         submission, "_start_in_place_slow", lambda *given: copies.append(1) or original(*given)
@@ -217,7 +263,7 @@ def test_channels_last_gradients_are_copied_only_if_the_layouts_differ(hvd, monk
     # The first weight has the same shape in both layouts. The ranks wait in different orders.
     layers = [model[0], model[3]]
     inner = OPTIMIZERS["sgd"](list(model.parameters())[:: -1 if hvd.rank() else 1])
-    groups = [list(layer.parameters()) for layer in layers]
+    groups = [list(layer.parameters()) for layer in layers] if is_grouped else None
     optimizer = hvd.DistributedOptimizer(inner, model.named_parameters(), groups=groups)
     for step in range(STEPS):
         optimizer.zero_grad()

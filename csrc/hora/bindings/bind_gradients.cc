@@ -65,6 +65,7 @@ void BindGradients(py::module_& module) {
       .def_property_readonly("has_pending", &Collector::has_pending)
       .def_readwrite("reduced", &Collector::reduced)
       .def_readwrite("early", &Collector::early)
+      .def_readwrite("uses_buckets", &Collector::uses_buckets)
       .def_readwrite("accumulates_only", &Collector::accumulates_only)
       .def_readwrite("on_gradient", &Collector::on_gradient);
 }

@@ -150,7 +150,7 @@ void ProcessSet::SetLabels(GroupLabels labels) {
   labels_ = std::move(labels);
 }
 
-Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
+Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait, bool in_bucket) {
   Start();
   Status status = CheckSubmission(entry, options_.rank, size(), options_.global_ranks);
   const Request& request = entry.request;
@@ -162,17 +162,21 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   options_.observer->OnSubmit({options_.id, request.params.kind, request.name}, bytes);
   const bool is_direct = entry.handle->times().is_direct = call_path_->Executes(entry);
   entry.handle->set_bulk(!is_direct && WillBeBulk(request.params, bytes, options_.tunables.tuning));
-  status = queue_.Push(std::move(entry));
+  status = queue_.Push(std::move(entry), in_bucket);
   // The error of a closed queue already names its process set.
   if (status.code() == StatusCode::kInvalidArgument) return InProcessSet(options_.id, status);
   // NOLINTNEXTLINE(bugprone-use-after-move): Push leaves a rejected entry alone.
   if (!status.ok()) return is_direct && ReceiveAfterFailure(entry) ? Status::Ok() : status;
   const bool will_be_seen =
-      will_wait || DefersSubmissions() ||
+      will_wait || (in_bucket && !queue_.has_fresh()) || DefersSubmissions() ||
       (collecting_.load() &&
        queue_.fresh_bytes() < BatchingDelayFor(has_spare_cores_, transport_).bytes);
   if (!will_be_seen) bell().Ring(/*urgent=*/true);
   return Status::Ok();
+}
+
+void ProcessSet::ReleaseBucket() {
+  if (queue_.ReleaseBucket()) bell().Ring(/*urgent=*/true);
 }
 
 Status ProcessSet::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
@@ -208,6 +212,7 @@ void ProcessSet::Flush() {
 
 WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline, TimePoint now) {
   if (handle.done()) return WakeReason::kWoken;
+  queue_.ReleaseBucket(&handle);
   OperationTimes& times = handle.times();
   times.awaited.Set(now);
   BlockedTime& blocked = ProcessAccount::Instance().blocked;

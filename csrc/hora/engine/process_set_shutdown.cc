@@ -168,6 +168,7 @@ bool ProcessSet::IsBusy() const {
 
 // Finishes this rank's submissions, which peers may already be executing.
 void ProcessSet::FinishWork(TimePoint deadline) {
+  queue_.ReleaseBucket();
   const auto can_finish = [&] { return has_open_handles() ? IsBusy() : p2p_.is_sending(); };
   const auto can_proceed = [&] {
     return !can_finish() || (HasWork() && !progressing_.load()) || NeedsBulkRunner();

@@ -38,6 +38,8 @@ struct PendingOperation {
 // entries. No call but Detach blocks for longer than a lookup.
 class TensorQueue {
  public:
+  static constexpr std::size_t kBucketBytes = 25u << 20;  // the default of DistributedDataParallel
+
   // Returns kInvalidArgument if the name is in use or this rank has a pending join. After Close,
   // returns the status given to Close.
   //
@@ -49,7 +51,14 @@ class TensorQueue {
   // An operation with a generated name is deferred until the earlier ones with that name have been
   // removed, so that it cannot match one of them on another rank. So is any operation that has the
   // name of a detached one. A join follows all of these.
-  Status Push(TensorEntry&& entry);
+  //
+  // With `in_bucket`, Drain omits the entry until its bucket is released: when the bucket holds
+  // kBucketBytes, before a join, or by ReleaseBucket. Ranks that submit in the same order therefore
+  // fuse the same entries, whatever their timing.
+  Status Push(TensorEntry&& entry, bool in_bucket = false);
+  // Releases the bucket if it has an entry with this handle, or any entry if `handle` is null.
+  // Returns whether it did.
+  bool ReleaseBucket(const Handle* handle = nullptr);
 
   // Appends the entries pushed since the last call to `fresh`. They stay valid and unchanged until
   // they are removed.
@@ -96,7 +105,9 @@ class TensorQueue {
   // These methods require mutex_. TryInsert leaves `entry` unchanged if its name or, for a call,
   // its memory is in use.
   TensorEntry* FindLocked(const std::string& name);
-  bool TryInsert(TensorEntry& entry);
+  bool TryInsert(TensorEntry& entry, bool in_bucket = false);
+  void MakeFresh(std::span<TensorEntry* const> entries);
+  void ReleaseBucketLocked();
   bool TryDeferByName(TensorEntry& entry);
   void InsertSuccessorOf(const TensorEntry& removed);
   void InsertDeferred();
@@ -106,6 +117,8 @@ class TensorQueue {
   mutable std::mutex mutex_;
   std::unordered_map<std::string, TensorEntry> entries_ HORA_GUARDED_BY(mutex_);  // by name
   std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(mutex_);
+  std::vector<TensorEntry*> bucket_ HORA_GUARDED_BY(mutex_);  // in entries_, and not yet fresh
+  std::size_t bucket_bytes_ HORA_GUARDED_BY(mutex_) = 0;
   // The calls in entries_ that may still use the caller's memory, oldest first.
   std::vector<const TensorEntry*> memory_users_ HORA_GUARDED_BY(mutex_);
   std::deque<TensorEntry> deferred_ HORA_GUARDED_BY(mutex_);  // empty if entries_ is
@@ -120,6 +133,7 @@ class TensorQueue {
   std::atomic<std::size_t> fresh_count_{0};
   std::atomic<std::size_t> fresh_bytes_{0};
   std::atomic<bool> has_fresh_urgent_{false};
+  std::atomic<bool> has_bucket_{false};
   std::atomic<std::size_t> pending_count_{0};
   std::atomic<std::size_t> early_count_{0};
   std::atomic<std::uint64_t> last_named_call_{0};

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import gc
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -160,6 +161,31 @@ def test_clipping_through_param_groups_sees_reduced_gradients(hvd, name, source)
     nn.utils.clip_grad_value_(optimizer.param_groups[0]["params"], mean(hvd))
     optimizer.step()
     assert_filled(parameters, -mean(hvd), -mean(hvd))
+
+
+@every_algorithm
+@pytest.mark.parametrize("is_counted", [True, False])
+def test_clipping_an_incomplete_sum_of_local_gradients_warns(hvd, name, is_counted):
+    parameters, optimizer = make(hvd, name, backward_passes_per_step=2)
+    with nullcontext() if is_counted else optimizer.no_sync():
+        loss_of(hvd, parameters).backward()
+    nn.utils.clip_grad_value_(parameters, 1.0)
+    with pytest.warns(RuntimeWarning, match=r"call optimizer.synchronize\(\) first"):
+        optimizer.step()
+    assert_filled(parameters, -1, -1)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("passes", [2, 3])
+@pytest.mark.parametrize("name", ["AllReduce", "overlap", "groups with overlap"])
+@pytest.mark.parametrize("kind", ["none", "fp16"])
+def test_gradients_that_share_a_version_counter_accumulate(hvd, name, passes, kind):
+    options = {"backward_passes_per_step": passes, "compression": getattr(hvd.Compression, kind)}
+    parameters, optimizer = make(hvd, name, **options)
+    for _ in range(2):
+        (torch.stack(parameters) * torch.full((2, 4), hvd.rank() + 1.0)).sum().backward()
+    optimizer.step()
+    assert_filled(parameters, *[-2 * mean(hvd)] * 2)
 
 
 class WithGetter(torch.optim.SGD):

@@ -46,6 +46,11 @@ bool RequiresGrad(py::handle tensor) {
   return Attribute(tensor, kRequiresGrad).ptr() != Py_False;
 }
 
+bool SharesStorage(py::handle first, py::handle second) {
+  if (first.attr("is_sparse").cast<bool>() || second.attr("is_sparse").cast<bool>()) return false;
+  return first.attr("untyped_storage")().is(second.attr("untyped_storage")());
+}
+
 // Returns the gradient's memory, or nullopt if it cannot be reduced in place without Python.
 std::optional<TensorView> DirectMemory(py::handle gradient) {
   if (RequiresGrad(gradient)) return std::nullopt;
@@ -128,9 +133,15 @@ void GradientCollector::OnGradient(std::size_t index) {
   if (!on_gradient.is_none()) on_gradient(index);
   if (slot(index).view) CopyIntoView(index);
   Slot& ready = slot(index);  // Python may have added slots meanwhile
-  if (accumulates_only || --ready.passes_left > 0) return;
+  if (accumulates_only || --ready.passes_left > 0) {
+    incomplete_ = index;
+    RememberOne(ready);
+    return;
+  }
+  incomplete_.reset();
   if (!MarkReady(ready) || !early) return;
-  const bool can_submit = ready.direct && FindSet();
+  const BucketScope buckets(uses_buckets);
+  const bool can_submit = FindSet() && ready.direct;
   if (!can_submit || !SubmitOne(ready, /*will_wait=*/false)) options_.on_ready(index);
   FlushIfLast();
 }
@@ -198,6 +209,7 @@ bool GradientCollector::SubmitOne(Slot& slot, bool will_wait) {
 }
 
 std::size_t GradientCollector::Submit() {
+  const BucketScope buckets(uses_buckets);
   std::size_t in_flight = 0;
   for (Slot& slot : slots_) {
     // The user may have assigned a gradient without a backward pass.
@@ -209,6 +221,7 @@ std::size_t GradientCollector::Submit() {
     }
     in_flight += slot.state >= State::kInFlight ? 1 : 0;
   }
+  if (set_ != nullptr) set_->ReleaseBucket();
   return in_flight;
 }
 
@@ -235,8 +248,16 @@ bool GradientCollector::ReduceAll() {
   return reduced = true;
 }
 
-bool GradientCollector::IsUnmodified(const Slot& slot) {
-  return GradientOf(slot.parameter).is(slot.gradient) && VersionOf(slot.gradient) == slot.version;
+bool GradientCollector::IsUnmodified(const Slot& slot) const {
+  if (!GradientOf(slot.parameter).is(slot.gradient)) return false;
+  const long version = VersionOf(slot.gradient);
+  // The gradients of concatenated parameters are slices of one tensor, and share its version
+  // counter. The accumulation of the last one has incremented it.
+  const auto explains = [&](const Slot& other) {
+    return other.gradient && other.version == version && !other.view &&
+           SharesStorage(slot.gradient, other.gradient);
+  };
+  return version == slot.version || std::ranges::any_of(slots_, explains);
 }
 
 std::vector<std::size_t> GradientCollector::Modified() const {
@@ -244,16 +265,26 @@ std::vector<std::size_t> GradientCollector::Modified() const {
   for (std::size_t index = 0; index < slots_.size(); ++index) {
     if (slots_[index].gradient && !IsUnmodified(slots_[index])) modified.push_back(index);
   }
+  if (incomplete_ && slots_[*incomplete_].state == State::kNotReady) {
+    const Slot& last = slots_[*incomplete_];
+    const py::object gradient = GradientOf(last.parameter);
+    if (last.remembered.gradient && !gradient.is_none() &&
+        last.remembered.gradient().is(gradient) && VersionOf(gradient) != last.remembered.version) {
+      modified.push_back(*incomplete_);
+    }
+  }
   return modified;
 }
 
 void GradientCollector::Remember() {
-  for (Slot& slot : slots_) {
-    const py::object gradient = GradientOf(slot.parameter);
-    slot.remembered = {};
-    if (!gradient.is_none())
-      slot.remembered = {py::weakref(py::handle(gradient)), VersionOf(gradient)};
-  }
+  for (Slot& slot : slots_) RememberOne(slot);
+}
+
+void GradientCollector::RememberOne(Slot& slot) {
+  const py::object gradient = GradientOf(slot.parameter);
+  slot.remembered = {};
+  if (gradient.is_none()) return;
+  slot.remembered = {py::weakref(py::handle(gradient)), VersionOf(gradient)};
 }
 
 std::vector<std::pair<std::size_t, bool>> GradientCollector::Changes() const {
@@ -310,14 +341,15 @@ void GradientCollector::Expect(std::size_t index, py::object gradient, py::objec
 py::list GradientCollector::Reclaim(const std::optional<std::vector<std::size_t>>& indices) {
   py::list reclaimed;
   const std::size_t count = indices ? indices->size() : slots_.size();
+  std::vector<Slot*> externals;
   for (std::size_t pos = 0; pos < count; ++pos) {
     const std::size_t index = indices ? (*indices)[pos] : pos;
     Slot& external = slot(index);
     if (!external.reduction) continue;
-    const bool is_unmodified = IsUnmodified(external);
-    external.gradient = {};
-    reclaimed.append(py::make_tuple(index, is_unmodified, std::exchange(external.reduction, {})));
+    reclaimed.append(py::make_tuple(index, IsUnmodified(external), external.reduction));
+    externals.push_back(&external);
   }
+  for (Slot* external : externals) external->gradient = external->reduction = {};
   return reclaimed;
 }
 
@@ -335,6 +367,7 @@ void GradientCollector::Forget() {
     slot.state = State::kNotReady;
   }
   pending_ = 0;
+  incomplete_.reset();
   set_.reset();
 }
 
@@ -356,7 +389,9 @@ void GradientCollector::SetState(Slot& slot, State state) {
 // Guesses that the backward pass is over once it has produced as many gradients as in the previous
 // step, and skips the batching delay. A wrong guess costs a few microseconds.
 void GradientCollector::FlushIfLast() {
-  if (pending_ == last_pending_ && set_ != nullptr) set_->Flush();
+  if (pending_ != last_pending_ || set_ == nullptr) return;
+  set_->ReleaseBucket();
+  set_->Flush();
 }
 
 }  // namespace hora::bindings

@@ -33,6 +33,7 @@ struct CollectorOptions {
 //
 // With `early`, a gradient is submitted as soon as autograd produces it. Otherwise Submit submits
 // all gradients and the next waiting thread does the work, which is faster when no core is idle.
+// With `uses_buckets`, GPU gradients start in buckets, in the order in which they became ready.
 class GradientCollector {
  public:
   explicit GradientCollector(CollectorOptions options) : options_(std::move(options)) {}
@@ -69,7 +70,9 @@ class GradientCollector {
   // Returns (index, error) for each failed reduction, and (index, None) for each gradient that was
   // modified or replaced while in flight.
   pybind11::list Failures() const;
-  // Returns the indices of the ready or submitted gradients that were modified or replaced.
+  // Returns the indices of the ready or submitted gradients that were modified or replaced. Of the
+  // incomplete sums, it checks only the last: gradients may share a version counter, which a later
+  // accumulation increments.
   std::vector<std::size_t> Modified() const;
   void MarkReduced() const;  // bumps the version counters of the submitted gradients
 
@@ -92,6 +95,7 @@ class GradientCollector {
 
   bool reduced = false;  // set by the caller after a reduction; cleared by the next gradient
   bool early = false;
+  bool uses_buckets = false;
   bool accumulates_only = false;  // if true, backward passes are not counted
   // Unless None, called with the index after every backward pass. It may replace the gradient.
   pybind11::object on_gradient = pybind11::none();
@@ -121,21 +125,23 @@ class GradientCollector {
 
   Slot& slot(std::size_t index) { return slots_.at(index); }
   bool MarkReady(Slot& slot);
+  static void RememberOne(Slot& slot);
   static void RecordGradient(Slot& slot, pybind11::object gradient);
   void CopyIntoView(std::size_t index);
   bool FindSet();
   bool SubmitOne(Slot& slot, bool will_wait);
   void SetState(Slot& slot, State state);
   void FlushIfLast();
-  static bool IsUnmodified(const Slot& slot);
+  bool IsUnmodified(const Slot& slot) const;
 
   const CollectorOptions options_;
   int passes_ = options_.passes;
   std::vector<Slot> slots_;
-  std::size_t viewed_bytes_ = 0;     // total size of all views
-  std::size_t pending_ = 0;          // slots in a state other than kNotReady
-  std::size_t last_pending_ = 0;     // pending_ at the end of the previous step
-  std::shared_ptr<ProcessSet> set_;  // cached until Forget
+  std::size_t viewed_bytes_ = 0;           // total size of all views
+  std::size_t pending_ = 0;                // slots in a state other than kNotReady
+  std::size_t last_pending_ = 0;           // pending_ at the end of the previous step
+  std::shared_ptr<ProcessSet> set_;        // cached until Forget
+  std::optional<std::size_t> incomplete_;  // the last slot with a pass, unless that made it ready
 };
 
 }  // namespace hora::bindings

@@ -75,7 +75,8 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
     times.is_recorded = true;
     times.created = Now();
   }
-  if (Status status = set.Submit(std::move(entry), args.will_wait); !status.ok()) {
+  const bool in_bucket = submission.stream_sync != nullptr && BucketScope::is_active();
+  if (Status status = set.Submit(std::move(entry), args.will_wait, in_bucket); !status.ok()) {
     return Fail(std::move(status));
   }
   if (auto_name) auto_name->Commit();

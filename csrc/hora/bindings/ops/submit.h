@@ -6,6 +6,7 @@
 #include <memory>
 #include <optional>
 #include <string_view>
+#include <utility>
 
 #include "hora/base/result.h"
 #include "hora/bindings/ops/options_object.h"
@@ -36,6 +37,22 @@ struct Submission {
 // `set`. `entry` must hold the tensors, the parameters from the options, and any explicit name.
 // Nothing is submitted on failure. Requires the GIL. Propagates exceptions from PyTorch.
 Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const SubmitArgs& args);
+
+// While a scope with `is_active` exists, its thread's GPU operations go into buckets; see
+// TensorQueue::Push. A NCCL call costs so much that a gradient should wait for others.
+class BucketScope {
+ public:
+  explicit BucketScope(bool is_active) : outer_(std::exchange(is_active_, is_active)) {}
+  ~BucketScope() { is_active_ = outer_; }
+  BucketScope(const BucketScope&) = delete;
+  BucketScope& operator=(const BucketScope&) = delete;
+
+  static bool is_active() { return is_active_; }
+
+ private:
+  static inline thread_local bool is_active_ = false;
+  const bool outer_;
+};
 
 // Restarts the generated names of one process set, or of all sets. Every rank calls this at the
 // same point: when it enters a group, and after join(), when the ranks' counters may differ.

@@ -48,7 +48,7 @@ from hora.torch.optimizer.parameter_names import (
     parameters_in,
     parameters_of,
 )
-from hora.torch.optimizer.partial_step import eager, is_compiling
+from hora.torch.optimizer.partial_step import VERIFIED, eager, is_compiling
 from hora.torch.optimizer.reducer import votes
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch.optimizer.reducer.encoding import CompressionOption
@@ -81,17 +81,16 @@ class DistributedOptimizer(WrappedOptimizer):
     also if the script has assigned it or has frozen its parameter. ``synchronize()``,
     ``GradScaler`` and iterating over a group's "params" reduce it earlier, and wait for all
     ranks; reading "lr" never communicates. A change that all ranks make alike to reduced gradients,
-    such as clipping, needs no second reduction.
-
-    Of optimizers that share a parameter, the one last created or zeroed
-    reduces it.
+    such as clipping, needs no second reduction. Of optimizers that share a parameter, the one last
+    created or zeroed reduces it.
 
     A parameter that requires grad but has no gradient on this rank contributes zeros, because
     another rank may have used it. As in Horovod, the parameter has a gradient afterwards, so weight
     decay applies to it.
 
-    CUDA gradients are ordered on the stream that computed them. ``step`` and ``synchronize`` make
-    the current stream wait for the reductions; the host does not wait. Not thread-safe.
+    CUDA gradients are sent in buckets of 25 MiB as they become ready, after the work of the stream
+    that computed them. ``step`` and ``synchronize`` make the current stream wait for the
+    reductions; the host does not wait. Not thread-safe.
 
     Args:
         optimizer: The optimizer to wrap. Its state is kept.
@@ -112,7 +111,6 @@ class DistributedOptimizer(WrappedOptimizer):
         num_groups: Deprecated; use ``groups``.
         groups: A number of groups of consecutive parameters, or lists of parameters. A group is one
             operation, started when its last gradient is ready. Other gradients are reduced singly.
-            By default, CUDA parameters without a codec form groups of up to 25 MiB.
         sparse_as_dense: Reduce sparse gradients as dense tensors instead of gathering their rows.
         process_set: The ranks that train together. On other ranks, ``step`` is local.
         gradient_as_bucket_view: Store CPU gradients in symmetric memory, where they are reduced
@@ -269,8 +267,6 @@ class DistributedOptimizer(WrappedOptimizer):
         for name, parameter in zip(names, parameters_of(self._inner), strict=True):
             self._reducer.add(name, parameter, sparse_dim)
         self._reducer.group(settings.groups)
-        if settings.compression != "auto":  # its residuals are stored by parameter name
-            self._reducer.group_gpu_parameters()
         self._strategy.attach(self._inner, self._reducer, settings)
         if self._is_member:
             self._reducer.claim()
@@ -319,12 +315,18 @@ class DistributedOptimizer(WrappedOptimizer):
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
-        # If True, GradScaler sets grad_scale and found_inf on this wrapper, where a fused optimizer
-        # cannot see them. Reduced gradients thus need False, so that GradScaler unscales them.
-        # Local gradients need True, so that step() runs on every rank even after an overflow.
+        # If True, GradScaler sets grad_scale and found_inf on this object, and always calls step().
+        # Local gradients need that after an overflow on one rank. A fused step reads both values
+        # on the device, so that the host need not wait.
         self._require_gradients("GradScaler")
-        self._reducer.feedback.find_scaler(scales_residuals=self._strategy.reduces_gradients)
-        return not self._strategy.reduces_gradients
+        is_reduced = self._strategy.reduces_gradients
+        is_scaler = self._reducer.feedback.find_scaler(scales_residuals=is_reduced)
+        return not is_reduced or (is_scaler and self._is_fused_on_gpu())
+
+    def _is_fused_on_gpu(self) -> bool:
+        is_fused = getattr(self._inner, "_step_supports_amp_scaling", False)
+        is_plain = type(self._inner) in VERIFIED and type(self._strategy) is AllReduce
+        return is_fused and is_plain and self._reducer.parameters[0].is_cuda
 
     @eager
     def _guard_gradients(self, method: str = "") -> None:
@@ -609,6 +611,20 @@ class DistributedOptimizer(WrappedOptimizer):
                 stacklevel=3,
             )
         self._reducer.start_next_step()
+
+    def _step_wrapped(
+        self, more: tuple[Any, ...], options: dict[str, Any], closure: Callable[[], Any] | None
+    ) -> Any:
+        args = () if closure is None and not more else (closure, *more)
+        if (overflow := self._attributes.get("found_inf")) is None:
+            return self._inner.step(*args, **options)
+        if not (self._strategy.reduces_gradients and self._is_fused_on_gpu()):
+            return None if overflow.item() else self._inner.step(*args, **options)
+        vars(self._inner).update(found_inf=overflow, grad_scale=self._attributes.get("grad_scale"))
+        try:
+            return self._inner.step(*args, **options)
+        finally:
+            del self._inner.found_inf, self._inner.grad_scale  # type: ignore[attr-defined]
 
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
         """Calls the closure, reduces the gradients and returns the averaged loss."""

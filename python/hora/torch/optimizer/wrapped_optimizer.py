@@ -10,7 +10,6 @@ from __future__ import annotations
 import inspect
 import sys
 from collections import defaultdict
-from collections.abc import Callable
 from functools import cache
 from typing import Any, ClassVar
 
@@ -135,15 +134,6 @@ class WrappedOptimizer(torch.optim.Optimizer):
             for parameter in parameters_of(self._inner):
                 if parameter.grad is not None:
                     parameter.grad.div_(scale)
-
-    def _step_wrapped(
-        self, more: tuple[Any, ...], options: dict[str, Any], closure: Callable[[], Any] | None
-    ) -> Any:
-        overflow = self._attributes.get("found_inf")  # see DistributedOptimizer
-        if overflow is not None and overflow.item():
-            return None
-        args = () if closure is None and not more else (closure, *more)
-        return self._inner.step(*args, **options)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the wrapped optimizer's ``state_dict``."""

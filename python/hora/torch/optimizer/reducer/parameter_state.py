@@ -116,6 +116,14 @@ class GradientGroup:
         self._remaining = sum(state.parameter.requires_grad for state in self.states)
 
 
+def in_memory_order(gradient: torch.Tensor) -> torch.Tensor:
+    """Returns a row-major view of a channels-last gradient, and any other gradient unchanged."""
+    if gradient.dim() not in (4, 5) or gradient.is_sparse or gradient.is_contiguous():
+        return gradient
+    view = gradient.movedim(1, -1).unsqueeze(-1)  # the shape must differ even if C = H = W
+    return view if view.is_contiguous() else gradient
+
+
 def gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
     """Returns the dtype of a parameter's gradient, which ``grad_dtype`` can override."""
     return getattr(parameter, "grad_dtype", None) or parameter.dtype

@@ -15,6 +15,7 @@ from hora import _core
 from hora.codecs import Codec
 from hora.core.ops import ReduceOp
 from hora.errors import (
+    ErrorReason,
     HoraError,
     MismatchError,
     NotInitializedError,
@@ -30,9 +31,11 @@ from hora.torch.optimizer.reducer.access_watch import AccessWatch, is_in_backwar
 from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
-from hora.torch.optimizer.reducer.groups import gpu_buckets
-from hora.torch.optimizer.reducer.memory_order import MemoryOrderReduction, may_be_channels_last
-from hora.torch.optimizer.reducer.parameter_state import GradientGroup, ParameterState
+from hora.torch.optimizer.reducer.parameter_state import (
+    GradientGroup,
+    ParameterState,
+    in_memory_order,
+)
 from hora.torch.optimizer.reducer.send_policy import SendPolicy
 from hora.torch.optimizer.reducer.usage_errors import (
     SHARED_CAUSE,
@@ -148,6 +151,7 @@ class GradientReducer:
         )
         self._collector.early, self._collector.reduced = listener is not None, True
         self._collector.accumulates_only = self.is_custom
+        self._collector.uses_buckets = listener is None
         self.matches = self._collector.holds
         self._hooks: dict[int, RemovableHandle] = {}  # by parameter index
         weakref.finalize(self, _remove_hooks, self._hooks).atexit = False
@@ -254,11 +258,6 @@ class GradientReducer:
         self._groups += added
         return added
 
-    def group_gpu_parameters(self) -> None:
-        """Groups the CUDA parameters into buckets, unless they have groups or a strategy's own."""
-        if not (self._groups or self._listener or self.is_custom):
-            self.group(gpu_buckets(self._states))
-
     def claim(self) -> None:
         """Suspends the hooks of the reducers that share a parameter, and registers its own.
 
@@ -303,6 +302,8 @@ class GradientReducer:
             self._watch = AccessWatch()
             self._collector.on_gradient = _weak_callback(self._after_accumulation)
             self._send_copies(True)
+        elif not is_watched and self._on_gradient is None:
+            self._watch = self._collector.on_gradient = None
 
     def allocate_views(self) -> None:
         """Allocates the missing gradient views, if views are enabled. Collective in that case."""
@@ -545,27 +546,10 @@ class GradientReducer:
         if dense:
             self._submit(*dense, group=group)
 
-    def _start_group(
-        self,
-        key: str,
-        gradients: list[torch.Tensor],
-        encodings: list[GradientEncoding],
-        factor: float | None,
-    ) -> tuple[Any, Sequence[Restore | None]]:
-        # A listener waits for one group at a time, so its ranks could not repeat them all.
-        is_plain = factor is None and self._listener is None and all(e.is_plain for e in encodings)
-        if not (is_plain and may_be_channels_last(gradients)):
-            return start_group(key, gradients, encodings, factor)
-        options = encodings[0].options_for(key, gradients)
-        reduction = MemoryOrderReduction(key, gradients, options, row_major=self._layouts_differ)
-        return reduction, [None] * len(gradients)
-
     def end_group(self, group: GradientGroup) -> list[torch.Tensor]:
         """Blocks until a group is reduced and returns the parameters that took part."""
         indices = [s.index for s in group.states if self._collector.is_in_flight(s.index)]
-        errors = self._complete(indices)
-        if errors:
-            raise errors[0]
+        self._raise_first(self._complete(indices))
         return [self._states[index].parameter for index in indices]
 
     def fill_in(self) -> None:
@@ -623,11 +607,12 @@ class GradientReducer:
         )
 
     def _is_owned(self, state: ParameterState) -> bool:
-        """Returns whether the script must leave a ready gradient unchanged."""
+        """Returns whether the script must leave a gradient unchanged."""
         if self._collector.is_in_flight(state.index) and not self._copies:
             return True
         gradient = state.parameter.grad
-        return state.is_direct and (gradient is None or _core.can_read(gradient))
+        is_ready = not self._collector.passes_left(state.index)
+        return is_ready and state.is_direct and (gradient is None or _core.can_read(gradient))
 
     def _changes(self, is_synchronized: bool) -> int:
         """Returns this rank's vote on reduced gradients, which the script may have changed."""
@@ -803,11 +788,13 @@ class GradientReducer:
         key, encodings = self._key((group or states[0]).name), [s.encoding for s in states]
         try:
             factor = self.send_policy.step_factor(self._prefix, self.weight)
+            if not self._copies and all(map(self._keeps_layout, states)):
+                sent = list(map(in_memory_order, sent))
             if group is None:
                 handle, restore = start_one(key, sent[0], encodings[0], factor)
                 restores: Sequence[Restore | None] = [restore]
             else:
-                handle, restores = self._start_group(key, sent, encodings, factor)
+                handle, restores = start_group(key, sent, encodings, factor)
         except (PeerFailedError, ShutDownError, NotInitializedError):
             self._reset()  # the process group and all its operations have failed
             raise
@@ -818,23 +805,27 @@ class GradientReducer:
     def _wait(self) -> None:
         self._stop_watching()
         self._collector.wait()
-        errors = []
-        for index, error in self._collector.failures():
-            errors += self._errors_to_report(index, error or self._modified_error(index))
+        errors = {i: error or self._modified_error(i) for i, error in self._collector.failures()}
         self._collector.mark_changed()
-        errors += self._complete(None)
+        errors |= self._complete(None)
         self._reset()
-        if errors:
-            raise errors[0]
+        # If the ranks' memory layouts differ, so do the shapes, and all ranks get this error.
+        failed = (self._states[i] for i in errors if errors[i].reason is ErrorReason.SHAPE_MISMATCH)
+        if repeated := list(filter(self._keeps_layout, failed)):
+            self._layouts_differ = True
+            self.combine((self._key(state.name), self._gradient_of(state)) for state in repeated)
+        self._raise_first({i: errors[i] for i in errors if self._states[i] not in repeated})
 
-    def _complete(self, indices: Sequence[int] | None) -> list[HoraError]:
+    def _keeps_layout(self, state: ParameterState) -> bool:
+        """Returns whether a gradient is sent in its memory order, which saves a GPU two copies."""
+        # A listener waits for one group at a time, so its ranks could not repeat them all.
+        is_plain = state.encoding.is_plain and self.weight is None and self._listener is None
+        return state.parameter.is_cuda and is_plain and not self._layouts_differ
+
+    def _complete(self, indices: Sequence[int] | None) -> dict[int, HoraError]:
         """Completes the reductions that Python started, decodes them and returns the errors."""
-        errors = []
-        reductions = self._collector.reclaim(indices)
-        for _, _, (handle, _, _) in reductions:
-            if isinstance(handle, MemoryOrderReduction):
-                self._layouts_differ |= handle.repeat_if_layouts_differ()
-        for index, is_unmodified, (handle, restore, copy) in reductions:
+        errors = {}
+        for index, is_unmodified, (handle, restore, copy) in self._collector.reclaim(indices):
             try:
                 handle.wait()
                 if not is_unmodified:
@@ -844,7 +835,7 @@ class GradientReducer:
                 elif copy is not None:
                     self._gradient_of(self._states[index]).copy_(copy)
             except HoraError as error:
-                errors += self._errors_to_report(index, error)
+                errors[index] = error
         return errors
 
     def _modified_error(self, index: int | None) -> UsageError:
@@ -853,14 +844,15 @@ class GradientReducer:
         state = self._states[index]
         return modified_gradient_error(f"'{state.name}'", state.parameter, self._hooks.get(index))
 
-    def _errors_to_report(self, index: int, error: HoraError) -> list[HoraError]:
-        state = self._states[index]
-        # The hook has already raised an error for an extra backward pass.
-        is_reported = isinstance(error, UsageError) and bool(self._overrun)
-        if isinstance(error, MismatchError):
-            members = state.group.states if state.group else [state]
-            error = add_mismatch_hint(error, [member.encoding for member in members])
-        return [] if is_reported else [error]
+    def _raise_first(self, errors: dict[int, HoraError]) -> None:
+        for index, error in errors.items():
+            state = self._states[index]
+            if isinstance(error, UsageError) and self._overrun:
+                continue  # the hook has already raised an error for the extra backward pass
+            if isinstance(error, MismatchError):
+                members = state.group.states if state.group else [state]
+                raise add_mismatch_hint(error, [member.encoding for member in members])
+            raise error
 
     def _reset(self) -> None:
         self._collector.forget()
