@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import socket
 import sys
+import tempfile
 
 import pytest
 from hora.errors import UsageError
@@ -185,6 +187,37 @@ def test_secret_file_accessible_to_others_is_rejected(secret, mode):
         UsageError, match=rf"has mode 0{mode:o}: other users can access it \(chmod 600"
     ):
         read_secret(secret)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to change the user")
+@pytest.mark.parametrize(
+    ("owner", "group", "mode", "error"),
+    [
+        (0, 61001, 0o440, ""),
+        (0, 61002, 0o440, ""),  # fsGroup is a supplementary group
+        (0, 61003, 0o440, "Permission denied; for a Kubernetes Secret, set the pod's fsGroup"),
+        (0, 61002, 0o644, "for a Kubernetes Secret, set defaultMode: 0400"),
+        (0, 61002, 0o460, "has mode 0460"),
+        (61005, 61002, 0o440, "has mode 0440"),
+    ],
+)
+def test_root_may_grant_the_secret_to_a_group(owner, group, mode, error):
+    with tempfile.NamedTemporaryFile("w", buffering=1) as file:
+        file.write(f"{KEY}\n")
+        expected = read_secret(file.name)
+        os.chown(file.name, owner, group)
+        os.chmod(file.name, mode)
+        groups, own_group = os.getgroups(), os.getegid()
+        os.setgroups([61002])
+        os.setegid(61001)
+        os.seteuid(61001)
+        try:
+            with pytest.raises(UsageError, match=error) if error else contextlib.nullcontext():
+                assert read_secret(file.name) == expected
+        finally:
+            os.seteuid(0)
+            os.setegid(own_group)
+            os.setgroups(groups)
 
 
 @pytest.mark.parametrize("content", ["", "abc", KEY[:-2], KEY + "00", "zz" * 32, "\udcff" * 64])

@@ -110,12 +110,20 @@ Result<JobKey> ReadSecretFile(const std::string& path) {
   const UniqueFd file(open(path.c_str(), O_RDONLY | O_CLOEXEC | O_NONBLOCK));
   struct stat status {};
   if (!file.valid() || fstat(file.get(), &status) != 0) {
-    return invalid(fmt::format(": {}; make one with {}", std::strerror(errno), kCreateCommand));
+    return invalid(
+        fmt::format(": {}; {}make one with {}", std::strerror(errno),
+                    errno == EACCES ? "for a Kubernetes Secret, set the pod's fsGroup, or " : "",
+                    kCreateCommand));
   }
   if (!S_ISREG(status.st_mode)) return invalid(" is not a file");
-  if ((status.st_mode & 077) != 0) {
-    return invalid(fmt::format(" has mode {:04o}: other users can access it (chmod 600 {})",
-                               status.st_mode & 07777, path));
+  // Root may grant a key to a group of this process, as Kubernetes does with fsGroup.
+  const bool is_granted = status.st_uid == 0 && (geteuid() != 0 || status.st_gid != 0) &&
+                          (status.st_gid == getegid() || group_member(status.st_gid) != 0);
+  if ((status.st_mode & (is_granted ? 037 : 077)) != 0) {
+    return invalid(
+        fmt::format(" has mode {:04o}: other users can access it (chmod 600 {}; for a "
+                    "Kubernetes Secret, set defaultMode: 0400 and the pod's fsGroup)",
+                    status.st_mode & 07777, path));
   }
   if (status.st_uid != geteuid() && status.st_uid != 0) {
     return invalid(fmt::format(" belongs to user {}, not to you", status.st_uid));
