@@ -79,6 +79,7 @@ def main(argv: Sequence[str]) -> int:
     except UsageError as error:
         parser.error(f"on {os.uname().nodename}: {error}")
     has_peers = any(os.environ.get(name, "1") != "1" for name in _SIZES)
+    has_peers |= "PMIX_RANK" in os.environ  # only its server knows the size
     if has_peers and os.environ.get("WORLD_SIZE") == "1" and HORARUN_SOCKET not in os.environ:
         for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"):
             os.environ.pop(name, None)  # they are left from the shell that has started the job
@@ -130,7 +131,7 @@ def _task_environment(environ: Mapping[str, str], horovod: bool) -> dict[str, st
         key = hmac.new(bytes(bootstrap.key), b"hora exec", "sha256").hexdigest()
         folder, descriptor = os.path.split(write_secret_to_memfd(key))
         env[SECRET_FILE] = f"{folder}/{_keep_open(int(descriptor))}"
-    uses_pmix = bool(bootstrap.store) and "PMIX_RANK" in environ
+    uses_pmix = bootstrap.launcher == "pmix" or (bool(bootstrap.store) and "PMIX_RANK" in environ)
     if uses_pmix:  # as the core has set for this process; see membership/bootstrap/pmi/services.cc
         env["PMIX_MCA_gds"] = "hash"
     if uses_pmix or (bootstrap.store and bootstrap.launcher == "mpich"):

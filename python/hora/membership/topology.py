@@ -79,8 +79,8 @@ class Bootstrap(RankTopology):
             Empty for a single process and for a multi-host job.
         key: The 32-byte job key, from ``protect_key``. Omitted from ``repr``.
         listen_fd: Rank 0's listening socket; None on other ranks.
-        launcher: "horarun", "torchrun", "openmpi", "mpich", "slurm", "caller" (Ray, Spark),
-            "c10d" (a torch.distributed group) or "none".
+        launcher: "horarun", "torchrun", "openmpi", "mpich", "pmix", "slurm", "caller" (Ray,
+            Spark), "c10d" (a torch.distributed group) or "none".
         store: The address ("ip:port") of the store of a multi-host job; empty on one host.
         interfaces: The interfaces or networks that a rank may listen on. If empty, the kernel
             chooses the route to the store.

@@ -29,6 +29,8 @@ MPIS = {
 if prefix := os.environ.get("TEST_OPEN_MPI"):
     MPIS["openmpi-other"] = (f"{prefix}/bin/mpirun", f"{prefix}/lib/libmpi.so.40")
 every_mpi = pytest.mark.parametrize("mpi", MPIS)
+every_open_mpi = pytest.mark.parametrize("mpi", [name for name in MPIS if "openmpi" in name])
+ONLY_PMIX = ["bash", "-c", 'unset ${!OMPI_*}; exec "$@"', "bash"]
 each_protocol = pytest.mark.parametrize("mpi", ["openmpi", "mpich"])
 
 
@@ -38,8 +40,10 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
         yield running
 
 
-def mpirun(hosts: Hosts, mpi: str, program: list[str]) -> tuple[int, str]:
-    """Runs two ranks on h1 and one on h2, and returns the exit status and the output."""
+def mpirun(
+    hosts: Hosts, mpi: str, program: list[str], places: str = "h1:2,h2:1"
+) -> tuple[int, str]:
+    """Runs three ranks, and returns the exit status and the output."""
     command, ssh = shutil.which(MPIS[mpi][0]), str(hosts.ssh_script())
     if command is None:
         pytest.skip(f"{MPIS[mpi][0]} is missing")
@@ -48,7 +52,7 @@ def mpirun(hosts: Hosts, mpi: str, program: list[str]) -> tuple[int, str]:
     else:
         options = ["--allow-run-as-root", "--oversubscribe", "--bind-to", "none"]
         options += ["--mca", "plm_rsh_agent", ssh, "--mca", "mpi_yield_when_idle", "1", "--host"]
-    code, out, err = hosts.run("h1", [command, *options, "h1:2,h2:1", "-np", "3", *program], 100)
+    code, out, err = hosts.run("h1", [command, *options, places, "-np", "3", *program], 100)
     return code, out + err
 
 
@@ -68,6 +72,31 @@ def test_ranks_rendezvous_without_a_directory(hosts, mpi, tmp_path):
 def test_program_initializes_mpi(hosts, mpi, order):
     code, output = mpirun(hosts, mpi, steps(*order.split(), library=MPIS[mpi][1]))
     assert (code, output.count("total 6")) == (0, 6), output
+
+
+@every_open_mpi
+def test_job_script_runs_programs_in_turn(hosts, mpi):
+    """A late rank 0 exposes the address of the earlier program, and a fence that miscounts."""
+    script = ["sh", "-c", '"$@" && "$@" && "$@"', "sh"]
+    code, output = mpirun(hosts, mpi, [*script, *steps("delay rank 0", "init")])
+    assert (code, output.count("total 6")) == (0, 9), output
+
+
+@every_open_mpi
+def test_launcher_that_speaks_only_pmix_forms_one_job(hosts, mpi, tmp_path):
+    """The ranks also inherit the variables of an srun that has started the launcher's daemons."""
+    slurm = ["SLURM_STEP_ID=0", "SLURM_PROCID=0", "SLURM_NTASKS=1"]
+    code, output = mpirun(hosts, mpi, [*ONLY_PMIX, *WITHOUT_HOME, *slurm, *rank_words(tmp_path)])
+    assert code == 0, output
+    check_ranks(tmp_path, [2, 1], "pmix")
+
+
+@every_open_mpi
+@pytest.mark.parametrize("places", ["h1:3", "h1:2,h2:1"])
+def test_hora_exec_under_pmix(hosts, mpi, places):
+    wrapper = [*ONLY_PMIX, *WITHOUT_HOME, sys.executable, "-m", "hora.cli", "exec"]
+    code, output = mpirun(hosts, mpi, [*wrapper, *steps("init")], places)
+    assert (code, output.count("total 6")) == (0, 3), output
 
 
 def test_rank_has_no_child_process(hosts):

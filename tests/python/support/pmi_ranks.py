@@ -9,7 +9,7 @@ from bare import BARE
 _STEPS = f"""{BARE}
 import contextlib, ctypes, os, time
 library, *steps = sys.argv[1:]
-names = "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"
+names = "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID", "PMIX_RANK"
 rank = int(next(os.environ[name] for name in names if name in os.environ))
 mpi = ctypes.CDLL(library, ctypes.RTLD_GLOBAL) if "MPI_Init" in steps else None
 for step in steps:
@@ -28,6 +28,8 @@ for step in steps:
         if rank == 1:
             time.sleep(60)
             sys.exit("rank 1 was not stopped")
+    elif step == "delay rank 0":
+        time.sleep(0.5 * (rank == 0))
     elif "=" in step:
         where, name, value = step.split("=")
         if where in ("all", str(rank)):
@@ -49,6 +51,7 @@ def steps(*names: str, library: str = "") -> list[str]:
     """Returns the command of a rank that runs these steps.
 
     A step is "init", "failing init", "MPI_Init", "MPI_Finalize", "fork", "lose rank 1",
-    "wait for children", or "RANK=NAME=VALUE", which sets a variable on one rank or on "all".
+    "delay rank 0", "wait for children", or "RANK=NAME=VALUE", which sets a variable on one rank or
+    on "all".
     """
     return [*WITHOUT_HOME, sys.executable, "-c", _STEPS, library, *names]

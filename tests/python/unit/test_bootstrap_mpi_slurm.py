@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from hora import runtime
-from hora.errors import UsageError
+from hora.errors import HoraError, UsageError
 from hora.membership import detect as detection
 from hora.membership.detect import Session, detect
 
@@ -120,6 +120,20 @@ def test_ranks_with_only_a_rank_and_a_size_agree(tmp_path):
     for session in sessions:
         session.on_rendezvous_complete()
     assert not list((tmp_path / "jobs").iterdir())
+
+
+@pytest.mark.parametrize("rank", ["0", "1"])
+@pytest.mark.parametrize(("tasks", "is_one_host"), [("4", True), ("2(x2)", False)])
+def test_timeout_blames_the_directory_only_on_several_hosts(tmp_path, rank, tasks, is_one_host):
+    environ = {**SLURM, "SLURM_PROCID": rank, "SLURM_STEP_TASKS_PER_NODE": tasks}
+    with pytest.raises(HoraError, match="raise HORA_START_TIMEOUT_SECONDS") as caught:
+        detect({**environ, "HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}, timeout=0.01)
+    assert ("must share the directory" in str(caught.value)) != is_one_host
+
+
+def test_later_rank_of_an_unreachable_pmix_server_does_not_run_alone():
+    with pytest.raises(UsageError, match="PMIx server does not give the job's size"):
+        detect({"PMIX_RANK": "1", "PMIX_NAMESPACE": "gone"}, timeout=20)
 
 
 def test_ctrl_c_ends_the_wait_for_rank_0(tmp_path):

@@ -12,7 +12,7 @@ namespace hora::bootstrap {
 //
 // 1. horarun sends the bootstrap over an inherited socket.
 // 2. The driver of Ray or Spark passes the address of a store.
-// 3. torchrun, mpirun and srun set a rank and a size; see FindJobVariables.
+// 3. torchrun, mpirun, srun and PMIx give a rank and a size; see FindJobVariables.
 // 4. Without a launcher, the job has one rank.
 std::unique_ptr<Launcher> CreateLauncher(const Environment& environment = ProcessEnvironment());
 

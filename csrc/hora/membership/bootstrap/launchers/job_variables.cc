@@ -18,7 +18,7 @@ constexpr std::string_view kNameCharacters =
 constexpr std::int64_t kFirstReservedStep = 0xFFFFFFF0;
 constexpr std::string_view kShells[] = {"bash", "sh", "dash", "zsh", "fish", "ksh", "tcsh", "csh"};
 
-enum Source : std::size_t { kTorchrun, kOpenMpi, kMpich, kSlurmStep, kSlurm };
+enum Source : std::size_t { kTorchrun, kOpenMpi, kMpich, kPmix, kSlurmStep, kSlurm };
 
 // Never destroyed, because a launcher may be used at exit.
 const std::vector<JobVariables>& Sources() {
@@ -60,6 +60,14 @@ const std::vector<JobVariables>& Sources() {
        "MPI_LOCALRANKID",
        "MPI_LOCALNRANKS",
        {"I_MPI_HYDRA_UUID", "FLUX_JOB_ID"},
+       {}},
+      {"pmix",
+       "a PMIx launcher",
+       "PMIX_RANK",
+       "pmix.job.size",  // see ReadPmixTopology
+       "pmix.lrank",
+       "pmix.local.size",
+       {"PMIX_NAMESPACE"},
        {}},
       slurm("SLURM_STEP_NUM_TASKS"),  // with srun -E, SLURM_NTASKS is that of the allocation
       slurm("SLURM_NTASKS")};
@@ -127,6 +135,9 @@ const JobVariables* FindJobVariables(const Environment& environment) {
       (has_any({"PMI_RANK"}) && !has_any({"SLURM_PROCID"}))) {
     return &Sources()[kMpich];
   }
+  // If srun has started the daemons of a PMIx launcher, the ranks inherit Slurm's variables.
+  const bool is_of_srun = ValueOf(environment, "PMIX_NAMESPACE", "slurm.").starts_with("slurm.");
+  if (has_any({"PMIX_RANK"}) && !is_of_srun) return &Sources()[kPmix];
   if (IsSlurmStep(environment))
     return &Sources()[has_any({"SLURM_STEP_NUM_TASKS"}) ? kSlurmStep : kSlurm];
   return has_any(TopologyNames(TorchVariables())) ? &TorchVariables() : nullptr;

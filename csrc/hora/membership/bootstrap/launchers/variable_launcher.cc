@@ -8,6 +8,7 @@
 
 #include "hora/base/format.h"
 #include "hora/membership/bootstrap/pmi/pmi_store.h"
+#include "hora/membership/bootstrap/pmi/services.h"
 #include "hora/membership/bootstrap/rendezvous/file_store.h"
 #include "hora/membership/bootstrap/rendezvous/tcp_store.h"
 
@@ -37,6 +38,17 @@ Result<Bootstrap> VariableLauncher::FirstBootstrap(Duration timeout) {
                  "job, unset WORLD_SIZE\n",
                  name);
     break;
+  }
+  if (variables_.launcher == "pmix") environment_.merge(ReadPmixTopology(timeout));
+  if (variables_.launcher == "pmix" && !environment_.contains(variables_.size)) {
+    const Status error =
+        Error(StatusCode::kInvalidArgument,
+              "PMIX_RANK is set, but the launcher's PMIx server does not give the job's size. Make "
+              "libpmix.so.2 loadable, or set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT");
+    if (ValueOf(environment_, variables_.rank) != "0") return Fail(error);
+    // A program that has initialized MPI without a launcher passes the variable to its children.
+    std::fprintf(stderr, "hora: %s. This process runs alone\n", error.message().c_str());
+    return SingleRankBootstrap("none");
   }
   const Result<RankTopology> topology = ReadTopology(environment_, variables_);
   if (!topology && ValueOf(environment_, "WORLD_SIZE") == "1" &&

@@ -26,7 +26,7 @@ class VariableLauncher final : public Launcher {
   void PublishError(const std::string& message) override;
   Result<std::shared_ptr<BootstrapStore>> OpenStore(Duration timeout) const;
 
-  const Environment environment_;
+  Environment environment_;
   const JobVariables& variables_;
   const std::optional<JobKey> key_;
   std::unique_ptr<Rendezvous> rendezvous_;  // set once the rendezvous has given a bootstrap

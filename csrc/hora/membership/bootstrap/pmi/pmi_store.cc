@@ -69,8 +69,8 @@ class PmiStore final : public BootstrapStore {
     if (!text && CheckCancelled().ok()) {
       return Fail(Error(text.error(),
                         "rendezvous: rank {} has no answer from rank {} ({}). Check that all hosts "
-                        "can reach the host of rank 0",
-                        rank_, rank, text.error().message()));
+                        "can reach the host of rank 0. {}",
+                        rank_, rank, text.error().message(), kLateRankAdvice));
     }
     return text && text->starts_with('!') ? Fail(PeerReportedError(text->substr(1))) : text;
   }
@@ -128,8 +128,8 @@ Result<std::shared_ptr<BootstrapStore>> OpenPmiStore(
     abandoned = Error(StatusCode::kTimeout,
                       "rendezvous timed out after {:g} s: rank {} has arrived at the launcher's "
                       "barrier, but not all {} ranks have. Every rank must initialize hora; to "
-                      "list the missing ranks, set HORA_RENDEZVOUS_DIR to a shared directory",
-                      Seconds(timeout), topology.rank, topology.size);
+                      "list the missing ranks, set HORA_RENDEZVOUS_DIR to a shared directory. {}",
+                      Seconds(timeout), topology.rank, topology.size, kLateRankAdvice);
     return Fail(CheckCancelled().ok() ? abandoned : CheckCancelled());
   }
   if (value->empty() && topology.rank == 0)

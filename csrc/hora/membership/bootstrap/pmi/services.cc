@@ -108,46 +108,85 @@ Answer BroadcastByPmi(const Environment& environment, const PmiBroadcast& own,
 
 // PMIx, of Open MPI and srun --mpi=pmix. These types have the same layout in PMIx 2 to 6.
 
-constexpr std::size_t kNone = 0;  // the length of an empty array
+constexpr std::size_t kNone = 0, kOne = 1;  // the lengths of arrays
 
 struct PmixProcess {
   char name_space[256];
   std::uint32_t rank;
 };
 struct PmixValue {
-  std::uint16_t type;
-  const char* text;
+  enum : std::uint16_t { kBool = 1, kString = 3, kUint16 = 13, kUint32 = 14 } type;
+  union {
+    std::uint32_t number;
+    std::uint16_t short_number;
+    const char* text;
+  };
   std::uint64_t rest[2];
 };
 struct PmixInfo {
   char key[512];
-  std::uint32_t flags;
-  PmixValue value;  // without a type, it means "true"
+  std::uint32_t flags = 0;
+  PmixValue value{PmixValue::kBool, {0x01010101}, {}};  // true in either byte order
+};
+struct PmixPublished {
+  PmixProcess process;
+  char key[512];
+  PmixValue value;
 };
 
-// The caller must call PMIx_Finalize afterwards.
-std::string CallPmix(void* library, const PmiBroadcast& own) {
-  constexpr std::uint8_t kGlobalScope = 3;
-  constexpr std::uint16_t kString = 3;
-  PmixProcess process{};
-  if (CallSymbol(library, "PMIx_Init", &process, nullptr, kNone) != 0) return "";
-  PmixValue value{kString, own.value.c_str(), {}}, *found = nullptr;
-  if (own.rank == 0) CallSymbol(library, "PMIx_Put", kGlobalScope, own.key.c_str(), &value);
-  CallSymbol(library, "PMIx_Commit");
-  const PmixInfo collect{"pmix.collect", 0, {}};
-  process.rank = 0;
-  if (CallSymbol(library, "PMIx_Fence", nullptr, kNone, &collect, std::size_t{1}) == 0)
-    CallSymbol(library, "PMIx_Get", &process, own.key.c_str(), nullptr, kNone, &found);
-  return found != nullptr && found->type == kString ? found->text : "";
+std::string TextOf(const PmixValue* value) {
+  if (value != nullptr && value->type == PmixValue::kString) return value->text;
+  if (value != nullptr && value->type == PmixValue::kUint32) return std::to_string(value->number);
+  return value && value->type == PmixValue::kUint16 ? std::to_string(value->short_number) : "";
 }
 
-Answer BroadcastByPmix(const Environment&, const PmiBroadcast& own, RunningDeadline& deadline) {
+// Returns what the local server has for `key`, or "".
+std::string GetFromPmix(void* library, const PmixProcess& process, const char* key) {
+  const PmixInfo immediate{"pmix.immediate"};
+  PmixValue* found = nullptr;
+  CallSymbol(library, "PMIx_Get", &process, key, &immediate, kOne, &found);
+  return TextOf(found);
+}
+
+// The server outlives a program, so the next program of a job script finds its keys. Each rank
+// therefore counts its broadcasts there. Those after the first need no fence, which miscounts.
+std::string ExchangeByPmix(void* library, PmixProcess process, const PmiBroadcast& own) {
+  constexpr std::uint8_t kGlobalScope = 3;
+  const auto count = ParseDigits(GetFromPmix(library, process, "hora-count")).value_or(0);
+  const PmixValue next{PmixValue::kUint32, {static_cast<std::uint32_t>(count + 1)}, {}};
+  CallSymbol(library, "PMIx_Put", kGlobalScope, "hora-count", &next);
+  PmixInfo entry{"", 0, {PmixValue::kString, {.text = own.value.c_str()}, {}}};
+  PmixPublished published{};
+  for (char* const key : {entry.key, published.key})
+    fmt::format_to(key, "hora-{}-{}", process.name_space, count);
+  if (own.rank == 0) CallSymbol(library, "PMIx_Put", kGlobalScope, entry.key, &entry.value);
+  CallSymbol(library, "PMIx_Commit");
+  const PmixInfo wait{"pmix.wait"}, collect{"pmix.collect"};
+  if (count > 0 && own.rank == 0 && CallSymbol(library, "PMIx_Publish", &entry, kOne) == 0)
+    return own.value;
+  if (count > 0 && own.rank > 0 &&
+      CallSymbol(library, "PMIx_Lookup", &published, kOne, &wait, kOne) == 0)
+    return TextOf(&published.value);
+  process.rank = 0;
+  PmixValue* found = nullptr;
+  if (CallSymbol(library, "PMIx_Fence", nullptr, kNone, &collect, kOne) == 0)
+    CallSymbol(library, "PMIx_Get", &process, entry.key, nullptr, kNone, &found);
+  return TextOf(found);
+}
+
+// Connects to the launcher's server, and returns the result of `request`.
+Answer AskPmix(RunningDeadline& deadline,
+               const std::function<std::string(void* library, PmixProcess self)>& request) {
+  const auto ask = [request](void* each) {
+    PmixProcess self{};
+    return CallSymbol(each, "PMIx_Init", &self, nullptr, kNone) == 0 ? request(each, self) : "";
+  };
   const Names names{"libpmix.so", "mca_pmix_pmix"};  // Open MPI 4 may embed PMIx in a component
   void* library = LoadedLibrary(names);
   const auto finalize = [](void* each) { CallSymbol(each, "PMIx_Finalize", nullptr, kNone); };
   if (CallSymbol(library, "PMIx_Initialized") == 1) {  // shares the connection of MPI
     return RunIsolated(false, deadline, [=] {
-      const std::string value = CallPmix(library, own);
+      const std::string value = ask(library);
       finalize(library);  // the library counts its users
       return value;
     });
@@ -163,9 +202,15 @@ Answer BroadcastByPmix(const Environment&, const PmiBroadcast& own, RunningDeadl
       if (!path.empty()) library = dlopen(path.c_str(), kGlobal);
     }
     if (library == nullptr) library = dlopen("libpmix.so.2", kGlobal);
-    return CallPmix(library, own);
+    return ask(library);
   };
   return RunIsolated(true, deadline, call, [&] { finalize(library); });
+}
+
+Answer BroadcastByPmix(const Environment&, const PmiBroadcast& own, RunningDeadline& deadline) {
+  return AskPmix(deadline, [own](void* library, PmixProcess self) {
+    return ExchangeByPmix(library, self, own);
+  });
 }
 
 // The key-value space that every srun serves, through the library behind Slurm's libpmi.so, which
@@ -225,6 +270,21 @@ Answer BroadcastBySlurm(const Environment& environment, const PmiBroadcast& own,
 }
 
 }  // namespace
+
+Environment ReadPmixTopology(Duration timeout) {
+  RunningDeadline deadline(Now() + timeout);
+  const Answer answer = AskPmix(deadline, [](void* library, PmixProcess process) {
+    const std::string local_rank = GetFromPmix(library, process, "pmix.lrank");
+    process.rank = UINT32_MAX - 1;  // the whole job
+    return fmt::format("{} {} {}", GetFromPmix(library, process, "pmix.job.size"),
+                       GetFromPmix(library, process, "pmix.local.size"), local_rank);
+  });
+  const Names values = Split(answer.value_or("") + "  ", ' ');
+  Environment found{
+      {"pmix.job.size", values[0]}, {"pmix.local.size", values[1]}, {"pmix.lrank", values[2]}};
+  std::erase_if(found, [](const auto& entry) { return entry.second.empty(); });
+  return found;
+}
 
 std::vector<PmiService> FindPmiServices(const Environment& environment, std::string_view launcher) {
   std::vector<PmiService> services;

@@ -25,6 +25,9 @@ struct PmiBroadcast {
 using PmiService = std::optional<std::string> (*)(const Environment&, const PmiBroadcast&,
                                                   RunningDeadline&);
 
+// Returns the values that the PMIx server has for this rank's topology, by their PMIx keys.
+Environment ReadPmixTopology(Duration timeout);
+
 // Returns the services that `launcher` (see JobVariables) offers, in order of preference.
 std::vector<PmiService> FindPmiServices(const Environment& environment, std::string_view launcher);
 

@@ -12,6 +12,9 @@
 
 namespace hora::bootstrap {
 
+inline constexpr char kLateRankAdvice[] =
+    "If a rank is only late, raise HORA_START_TIMEOUT_SECONDS";
+
 // A rank's description of itself.
 struct RankRecord {
   int rank = 0;

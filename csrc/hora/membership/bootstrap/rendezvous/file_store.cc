@@ -238,7 +238,8 @@ Result<std::vector<RankRecord>> FileStore::Gather(const RankRecord& own) {
     }
     return std::ssize(records) >= own.size;
   };
-  const Status status = WaitUntil(is_done, [&] { return DescribeMissingRanks(arrived, own.size); });
+  const Status status =
+      WaitUntil(own, is_done, [&] { return DescribeMissingRanks(arrived, own.size); });
   if (has_own_file) unlink(PathOf("rank-0").c_str());
   if (!status.ok()) return Fail(status);
   std::ranges::sort(records, {}, &RankRecord::rank);
@@ -258,7 +259,7 @@ Result<std::string> FileStore::Request(const RankRecord& own) {
     return reply->has_value();
   };
   if (status.ok())
-    status = WaitUntil(is_done, [] { return "rank 0 has not published an address"; });
+    status = WaitUntil(own, is_done, [] { return "rank 0 has not published an address"; });
   if (!status.ok()) return Fail(status);
   return (*reply)->words;
 }
@@ -307,7 +308,7 @@ RendezvousMonitorOptions FileStore::MonitorOptions(const RankRecord& own) const 
           .find_missing = find_missing};
 }
 
-Status FileStore::WaitUntil(const std::function<Result<bool>()>& is_done,
+Status FileStore::WaitUntil(const RankRecord& own, const std::function<Result<bool>()>& is_done,
                             const std::function<std::string()>& pending) {
   bool has_warned = false;
   for (Duration interval = kFirstPoll;; interval = std::min(2 * interval, kMaxPoll)) {
@@ -316,10 +317,12 @@ Status FileStore::WaitUntil(const std::function<Result<bool>()>& is_done,
     if (*done) return Status::Ok();
     if (Status status = CheckForError(); !status.ok()) return status;
     if (deadline_.HasPassed()) {
-      return Error(
-          StatusCode::kTimeout,
-          "rendezvous timed out after {:g} s: {}. All hosts must share the directory {}; {}",
-          Seconds(options_.timeout), pending(), options_.directory, kUseAnother);
+      const std::string sharing =
+          fmt::format(". Ranks on different hosts must share the directory {}; {}",
+                      options_.directory, kUseAnother);
+      return Error(StatusCode::kTimeout, "rendezvous timed out after {:g} s: {}. {}{}",
+                   Seconds(options_.timeout), pending(), kLateRankAdvice,
+                   own.local_size == own.size ? "" : sharing);
     }
     const Duration remaining = deadline_.time() - Now();
     if (options_.timeout - remaining > options_.warn_after && !std::exchange(has_warned, true)) {

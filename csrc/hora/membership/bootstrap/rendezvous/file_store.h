@@ -60,7 +60,7 @@ class FileStore final : public BootstrapStore {
   Status CheckForError() const;
   RendezvousMonitorOptions MonitorOptions(const RankRecord& own) const;
   // Polls until `is_done` returns true. `pending` describes the wait.
-  Status WaitUntil(const std::function<Result<bool>()>& is_done,
+  Status WaitUntil(const RankRecord& own, const std::function<Result<bool>()>& is_done,
                    const std::function<std::string()>& pending);
   std::string PathOf(const std::string& key) const;
 

@@ -240,6 +240,7 @@ class TcpStore final : public BootstrapStore {
     text = fmt::format("rank {} of {} could not rendezvous at MASTER_ADDR:MASTER_PORT={}:{}{}: {}",
                        own.rank, own.size, host_, port_,
                        is_timeout ? fmt::format(" within {:g} s", Seconds(timeout_)) : "", text);
+    if (is_timeout) text += fmt::format("{} {}", text.ends_with('?') ? "" : ".", kLateRankAdvice);
     if (own.rank == 0 && client_) Append(kMainLog, {Entry::kTimeout, text, session_});
     return Status(is_timeout ? StatusCode::kTimeout : StatusCode::kPeerFailed, text);
   }
