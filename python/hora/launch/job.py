@@ -117,13 +117,15 @@ class Job:
 
     def _poll_once(self) -> None:
         generations = self._controller.generations
-        timeouts = [timer.seconds_left() for timer in (self._schedule, self._group, self._parent)]
+        timers = self._schedule, self._group, self._parent, self._outputs
+        timeouts = [timer.seconds_left() for timer in timers]
         timeouts.append(self._clock.limit(generations.seconds_left()))
         handle_ready(self._selector, min_timeout(*timeouts))
         self._parent.tick()
         generations.advance()
         self._group.tick()
         self._schedule.tick()
+        self._outputs.tick()
         if self._is_restarting and not self._group.describe_restart_delay():
             self._finish_restart()
         self._terminal.flush()

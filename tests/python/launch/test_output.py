@@ -16,6 +16,7 @@ from hora.launch.output.interrupts import InterruptFilter, Interrupts
 from hora.launch.output.streams import LINE_LIMIT_BYTES, Line, LineSplitter, rank_directory
 from hora.launch.output.tracebacks import TracebackFilter, Tracebacks
 from launched import DEADLINE_S, environment, wait_until_gone
+from waiting import wait_until
 
 
 def test_lines_carry_their_rank_and_stderr_is_marked(launch):
@@ -42,6 +43,30 @@ def test_no_prefix_and_prefix_timestamp(launch):
 
 def test_unfinished_last_line_is_shown(launch):
     assert launch("-np", "1", "printf", "no newline")[1] == ["[0] no newline"]
+
+
+@pytest.mark.parametrize(
+    ("options", "answer", "rest"),
+    [
+        ([], "echo ok", rb"ok\n"),
+        (["--prefix-timestamp"], "echo ok", rb"ok\n"),
+        ([], "echo log >&2; until [ -e shown ]; do sleep 0.05; done; echo ok",
+         rb"\n\[0\]! log\n\[0\] Choice: ok\n"),
+    ],
+)  # fmt: skip
+def test_prompt_appears_in_a_pipe_before_it_is_answered(tmp_path, options, answer, rest):
+    script = f"printf 'Choice: '; read _; {answer}"
+    argv = [sys.executable, "-m", "hora.launch", "-np", "1", *options, "sh", "-c", script]
+    with (tmp_path / "log").open("wb") as log:
+        process = subprocess.Popen(
+            argv, env=environment(), cwd=tmp_path, stdin=subprocess.PIPE, stdout=log, stderr=log
+        )
+    with process:
+        wait_until(lambda: (tmp_path / "log").read_bytes().endswith(b"[0] Choice: "), "the prompt")
+        process.stdin.close()
+        wait_until(lambda: re.search(b"ok|log", (tmp_path / "log").read_bytes()), "the answer")
+        (tmp_path / "shown").touch()
+    assert re.fullmatch(rb"[^[]*\[0\] Choice: " + rest, (tmp_path / "log").read_bytes())
 
 
 def test_invalid_utf8_is_replaced(launch):

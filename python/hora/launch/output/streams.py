@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import selectors
+import time
 from collections import deque
 from dataclasses import dataclass
 from datetime import datetime
@@ -18,6 +19,7 @@ from hora.launch.output.tracebacks import TracebackFilter, Tracebacks
 
 LINE_LIMIT_BYTES = 1 << 20
 _TAIL_LINES = 20
+_PROMPT_DELAY_S = 1.0  # the silence after which an unfinished line of rank 0 counts as a prompt
 _COLORS = (36, 32, 33, 34, 35, 96)  # red is reserved for stderr
 _NAMES = {STDOUT: "stdout", STDERR: "stderr"}
 # A "\r" at the very end stays pending: the next byte tells whether it belongs to a "\r\n".
@@ -91,6 +93,8 @@ class RankStream:
         self._prefix = _prefix(rank, fd, terminal.is_tty(fd)) if style.prefix else b""
         self._lines = LineSplitter()
         self._overwritten = b""
+        self.prompt_due: float | None = None  # when to call show_prompt
+        self._prompt_stamp = b""  # the line of a prompt keeps its timestamp
         self._interrupts = InterruptFilter(rank, interrupts)
         self._tracebacks = TracebackFilter(rank, tracebacks)
         self._file: BinaryIO | None = None
@@ -108,6 +112,14 @@ class RankStream:
             # A line that ends in a bare "\r" stays visible until the next text overwrites it.
             live = self._lines.pending.removesuffix(b"\r") or self._overwritten
             self._terminal.live(self._fd, self._decorate(live) if live else b"")
+            is_hidden = live and not self._terminal.is_tty(self._fd)
+            self.prompt_due = time.monotonic() + _PROMPT_DELAY_S if is_hidden else None
+
+    def show_prompt(self) -> None:
+        """Writes the unfinished line to a file or pipe, which has no live line."""
+        self.prompt_due = None
+        self._prompt_stamp = self._prompt_stamp or self._stamp()
+        self._terminal.line(self._fd, self._decorate(self._lines.pending.removesuffix(b"\r")), b"")
 
     def close(self) -> None:
         """Shows the unfinished line and closes the file."""
@@ -115,7 +127,7 @@ class RankStream:
             self._show(line)
         for text in self._tracebacks.flush() + self._interrupts.flush():
             self._terminal.line(self._fd, self._decorate(text))
-        self.is_open = False
+        self.is_open, self.prompt_due = False, None
         if self._file:
             self._file.close()
 
@@ -138,6 +150,7 @@ class RankStream:
         else:
             for shown in self._filter(text) if self._fd == STDERR else [text]:
                 self._terminal.line(self._fd, self._decorate(shown))
+        self._prompt_stamp = b""
 
     def _filter(self, text: bytes) -> list[bytes]:
         kept = self._interrupts.feed(text)
@@ -145,8 +158,11 @@ class RankStream:
 
     def _decorate(self, text: bytes) -> bytes:
         readable = text.decode(errors="replace").encode()
+        return (self._prompt_stamp or self._stamp()) + self._prefix + readable
+
+    def _stamp(self) -> bytes:
         stamp = f"{datetime.now():%Y-%m-%d %H:%M:%S.%f}"[:-3] + " " if self._style.timestamp else ""
-        return stamp.encode() + self._prefix + readable
+        return stamp.encode()
 
     def _record(self, data: bytes) -> None:
         if self._file is None:
@@ -223,6 +239,20 @@ class RankOutputs:
     def throttle(self) -> None:
         """Applies backpressure to the ranks. Called once per iteration of the event loop."""
         self._pipes.set_reading(self._terminal.backlog_bytes < BACKLOG_LIMIT_BYTES)
+
+    def seconds_left(self) -> float | None:
+        """Returns the time until ``tick`` has work to do, or None."""
+        return min((max(0.0, due - time.monotonic()) for _, due in self._prompts()), default=None)
+
+    def tick(self) -> None:
+        """Shows the unfinished lines of rank 0 that have not grown for a while."""
+        for stream, due in self._prompts():
+            if due <= time.monotonic():
+                stream.show_prompt()
+
+    def _prompts(self) -> list[tuple[RankStream, float]]:
+        streams = [self._streams.get((0, fd)) for fd in _NAMES if self.is_reading]
+        return [(each, each.prompt_due) for each in streams if each and each.prompt_due]
 
     def drain(self, rank: int) -> None:
         """Shows the remaining output of an exited rank."""

@@ -2,7 +2,8 @@
 
 On a terminal, the unfinished line of rank 0 (a progress bar or a debugger prompt) is the *live
 line*: it stays at the bottom, and other ranks' lines are printed above it. To a file or pipe, every
-finished line is written unchanged, including carriage returns.
+finished line is written unchanged, including carriage returns. An unfinished line is written there
+only on request, and is repeated in full if another line interrupts it.
 """
 
 from __future__ import annotations
@@ -91,6 +92,7 @@ class Terminal:
         self._is_tty = {fd: os.isatty(fd) for fd in (STDOUT, STDERR)}
         self._live = b""
         self._live_fd = STDOUT
+        self._unfinished = {STDOUT: b"", STDERR: b""}  # the last line of a file or pipe so far
 
     @property
     def backlog_bytes(self) -> int:
@@ -107,11 +109,18 @@ class Terminal:
         return self._is_tty[fd]
 
     def line(self, fd: int, text: bytes, end: bytes = b"\n") -> None:
-        """Shows a finished line; the live line, if any, moves below it."""
+        """Shows a line, which is unfinished without ``end``. The live line moves below it."""
         if self._live and self._is_tty[fd]:
             self._writers[fd].write(_ERASE_LINE + text + end + self._live)
-        else:
-            self._writers[fd].write(text + end)
+            return
+        other = STDOUT + STDERR - fd
+        if self._unfinished[other] and os.path.sameopenfile(fd, other):
+            self._writers[fd].write(b"\n")
+            self._unfinished[other] = b""
+        start = self._unfinished[fd]
+        rest = text[len(start) :] if text.startswith(start) else b"\n" + text
+        self._writers[fd].write(rest + end)
+        self._unfinished[fd] = b"" if end else text
 
     def live(self, fd: int, text: bytes) -> None:
         """Replaces the live line. b"" removes it if it belongs to ``fd``."""
@@ -147,7 +156,7 @@ class Terminal:
     def _replace(self, fd: int, other: int, first: bytes) -> None:
         unwritten = self._writers[fd].abandon()
         os.dup2(other, fd)
-        self._is_tty[fd] = os.isatty(fd)
+        self._is_tty[fd], self._unfinished[fd] = os.isatty(fd), b""
         self._writers[fd] = DescriptorWriter(fd, self._selector, self._on_write_error)
         self._writers[fd].write(first + unwritten)
 
