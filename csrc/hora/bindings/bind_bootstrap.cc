@@ -26,6 +26,7 @@
 #include "hora/membership/bootstrap/rendezvous/rendezvous.h"
 #include "hora/membership/bootstrap/rendezvous/tcp_store.h"
 #include "hora/membership/bootstrap/secrets.h"
+#include "hora/membership/racks.h"
 
 namespace hora::bindings {
 namespace bootstrap_bindings {
@@ -268,6 +269,11 @@ void BindEnvironment(py::module_& module) {
   });
   module.def("parse_slurm_counts",
              [](const py::str& text, int limit) { return ParseSlurmCounts(BytesOf(text), limit); });
+  module.def("rack_in_list", [](const py::str& host, const py::str& racks) {
+    return ValueOrRaise(RackLabelOf(BytesOf(host), [&](std::string_view name) {
+      return name == "HORA_RACKS" ? BytesOf(racks) : "";
+    }));
+  });
   module.def("read_secret_file", [](const py::str& path) {
     return KeyToBytes(ValueOrRaise(ReadSecretFile(BytesOf(path))));
   });

@@ -40,6 +40,7 @@ from hora.launch.options.elastic_options import (
 )
 from hora.launch.options.flags import ignored_flag_warnings, settings_from_args
 from hora.launch.options.host_options import place_ranks, single_host_warnings
+from hora.launch.options.host_warnings import check_hosts
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec, NodeSpec, RestartSpec
 from hora.launch.options.parser import build_parser, split_command
 from hora.launch.options.slurm_allocation import validate_slurm_options
@@ -93,6 +94,7 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
         args, settings_from_args(given), settings_from_args(parser.parse_args(from_file))
     )
     command = resolve_command(arguments, args.module)
+    args.arguments = arguments[1:]
     if args.servers and (args.slurm or args.mpi):
         raise UsageError(
             "--servers is for ranks that horarun starts: for others, start 'hora server' on any "
@@ -106,11 +108,10 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
         external = build_command(args, command, settings)
         if args.slurm and is_batch_script(os.environ):
             external = replace(external, grace_s=float(args.grace_period))
+        warnings = [*external.warnings, *external_launcher_warnings(args)]
         if not args.dry_run:
-            return replace(
-                external, warnings=[*external.warnings, *external_launcher_warnings(args)]
-            )
-        print(shlex.join(external.argv))
+            return replace(external, warnings=warnings)
+        print(shlex.join(external.argv), *(f"note: {each}" for each in warnings), sep="\n")
         return None
     spec = _job_spec(args, command, settings, warnings)
     if args.max_restarts is not None and not (spec.elastic or isinstance(spec.cluster, NodeSpec)):
@@ -127,7 +128,8 @@ def _job_spec(
     """Returns the job whose ranks this launcher starts. Raises UsageError."""
     settings = dict(given)
     environ = {**os.environ, **settings}
-    layout, cluster = place_ranks(args, environ)
+    layout, cluster, hosts = place_ranks(args, environ)
+    warnings += check_hosts(args, hosts, environ, layout)
     _validate_backend(environ.get("HORA_BACKEND", ""), layout.size, cluster is not None)
     if args.directory and not args.dry_run:
         _create_output_directory(args.directory, layout, cluster)

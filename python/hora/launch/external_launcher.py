@@ -11,16 +11,18 @@ import signal
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from hora.errors import UsageError
 from hora.launch.batch_step import run_srun
 from hora.launch.options.flags import SSH_FLAGS
 from hora.launch.options.host_options import hosts_and_size, split_option_value
+from hora.launch.options.host_warnings import check_hosts
 from hora.launch.options.hosts import Host
 from hora.launch.options.slurm_allocation import slurm_program
 from hora.launch.ranks.environment import forwarded_environment, without_outer_launcher
+from hora.membership.topology import HostLayout
 
 # Options that work only if horarun supervises the ranks, keyed by argparse destination.
 _SUPERVISED_ONLY = {
@@ -129,9 +131,13 @@ def mpirun_command(
     else:
         _reject_options(args, SSH_FLAGS, "--mpi and MPICH; configure ssh in ~/.ssh/config")
         argv += _mpich_options(hosts, not args.no_prefix)
+    layout = HostLayout.fill([host.slots for host in hosts] or [size], size)
+    warnings = check_hosts(args, hosts, environment, layout)
     if ":" in (*given, *command):  # mpirun starts several commands, and hora knows only one
-        return _without_hora_exec([*argv, *given, *command], environment, args, "':' is used")
-    return _with_hora_exec([*argv, *given], command, environment, args)
+        found = _without_hora_exec([*argv, *given, *command], environment, args, "':' is used")
+    else:
+        found = _with_hora_exec([*argv, *given], command, environment, args)
+    return replace(found, warnings=[*warnings, *found.warnings])
 
 
 def _with_hora_exec(

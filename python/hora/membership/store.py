@@ -12,6 +12,7 @@ from hora.membership import native
 INTERFACES = "HORA_NETWORK_INTERFACES"
 ADVERTISE_ADDRESS = "HORA_ADVERTISE_ADDRESS"
 RACK = "HORA_RACK"
+RACKS = "HORA_RACKS"
 LOOPBACK = "127.0.0.1"
 # A reserved address (RFC 5737). Traffic to it would take the default route.
 DEFAULT_ROUTE_TARGET = "198.51.100.1"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import subprocess
 import sys
 
@@ -9,6 +10,7 @@ import hora
 import pytest
 from hora.errors import UsageError
 from hora.launch.cli import parse
+from hora.launch.options.command import HORA_COMMANDS
 from launched import DEADLINE_S, environment
 
 
@@ -50,6 +52,12 @@ def test_only_near_misses_are_suggested(option):
         (["--nproc", "2", "true"], "did you mean --"),
         (["--zzzzzz", "true"], "unknown option --zzzzzz"),
         (["true"], "the number of ranks is missing. Give -np N"),
+        (["true", "-np", "2"], "the number of ranks is missing. Put -np before the command"),
+        (["true", "--nproc_per_node=2"], "Put --nproc_per_node before the command"),
+        (["status"], "did you mean `hora status`?"),
+        (["-np", "2", "FOO=a b.py", "true"], "Give it to horarun as -x 'FOO=a b.py'"),
+        (["--rdzv_backend=c10d", "true"], "--rdzv-backend is an option of torchrun, not of"),
+        (["--log-dir", "d", "true"], "Use --output-dir"),
         (["-np"], "option -np needs a value"),
         (["-np", "0", "true"], "'0' is not a whole number of ranks from 1 to 1,048,576"),
         (["-np", "-1", "true"], "'-1' is not a whole number of ranks"),
@@ -76,6 +84,10 @@ def test_usage_errors_are_explained(argv, message):
     with pytest.raises(UsageError) as caught:
         parse(argv)
     assert message in str(caught.value)
+
+
+def test_every_command_of_hora_gets_a_hint():
+    assert set(HORA_COMMANDS) == set(importlib.import_module("hora.cli.main")._COMMANDS)
 
 
 def test_one_host_needs_no_mpi_between_hosts(monkeypatch):

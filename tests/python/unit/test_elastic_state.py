@@ -176,7 +176,7 @@ def test_host_discovery_script_output_is_parsed(tmp_path):
     ):
         with pytest.raises(UsageError, match=message):
             ask(text)
-    with pytest.raises(UsageError, match="No such file"):
+    with pytest.raises(UsageError, match=r"127 \(command not found"):
         HostScript("/no/such").ask()
 
 

@@ -11,12 +11,11 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from hora.errors import UsageError
-from hora.launch.options.hosts import Host, HostScript
+from hora.launch.options.hosts import Host, HostScript, read_output
 from hora.launch.ranks.process_tree import die_with_parent
 
 _INTERVAL_S = 1.0
 _TIMEOUT_S = 30.0
-_MAX_OUTPUT_BYTES = 1 << 20
 
 
 class Discovery:
@@ -38,7 +37,7 @@ class Discovery:
         self._on_hosts = on_hosts
         self._warn = warn
         self._process: subprocess.Popen[bytes] | None = None
-        self._output = b""
+        self._output = bytearray()
         self._due = (
             time.monotonic() + _INTERVAL_S
         )  # the next start, or the running script's deadline
@@ -57,34 +56,28 @@ class Discovery:
             self.close()
             return
         try:
-            self._process = subprocess.Popen(
-                [self._script.path], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                start_new_session=True,
-                preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509
-            )  # fmt: skip
+            self._process = self._script.start(preexec_fn=partial(die_with_parent, os.getpid()))
         except OSError as error:
             self._fail(error.strerror or str(error))
             self._due = time.monotonic() + _INTERVAL_S
             return
         assert self._process.stdout
-        self._output = b""
+        self._output = bytearray()
         self._due = time.monotonic() + _TIMEOUT_S
-        os.set_blocking(self._process.stdout.fileno(), False)
         self._selector.register(self._process.stdout, selectors.EVENT_READ, self._read)
 
     def on_reaped(self, statuses: Mapping[int, int]) -> None:
         """Handles the script's exit if its pid is among the wait ``statuses``."""
         if self._process is None or self._process.pid not in statuses:
             return
-        self._read()  # the rest of its output
+        read_output(self._process, self._output)  # the rest of it
         self._process.returncode = os.waitstatus_to_exitcode(statuses[self._process.pid])
-        code, text = self._process.returncode, self._output
+        self._finish(self._process.returncode)
+
+    def _finish(self, exit_code: int) -> None:
         self.close()
-        if code:
-            self._fail(f"exit code {code}" if code > 0 else f"signal {-code}")
-            return
         try:
-            hosts = self._script.parse_output(text)
+            hosts = self._script.parse_output(bytes(self._output), exit_code)
         except UsageError as error:
             self._fail(str(error))
             return
@@ -104,15 +97,11 @@ class Discovery:
         self._due = time.monotonic() + _INTERVAL_S
 
     def _read(self) -> None:
-        assert self._process and self._process.stdout
-        while len(self._output) < _MAX_OUTPUT_BYTES and (
-            data := self._process.stdout.read(1 << 16)
-        ):
-            self._output += data
+        assert self._process
+        if not read_output(self._process, self._output):
+            self._finish(0)  # reports the size
 
     def _fail(self, message: str) -> None:
         if message != self._last_error:
-            self._warn(
-                f"--host-discovery-script {self._script.path}: {message}; keeping the current hosts"
-            )
+            self._warn(f"{self._script.label}: {message}; keeping the current hosts")
         self._last_error = message

@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from hora._internal.message_text import escape
 from hora.errors import UsageError
+
+HORA_COMMANDS = (
+    "run", "exec", "status", "env", "check", "test", "server", "kubernetes", "install-horovodrun",
+    "timeline", "bench",
+)  # fmt: skip
 
 
 def resolve_command(argv: Sequence[str], as_module: bool) -> list[str]:
@@ -23,6 +31,11 @@ def resolve_command(argv: Sequence[str], as_module: bool) -> list[str]:
     if not argv:
         raise UsageError("no command given. Add the script or program that the ranks should run")
     name, *arguments = argv
+    if re.match(r"[A-Za-z_]\w*=", name) and not os.path.exists(name):
+        raise UsageError(
+            f"{name!r} is a variable, not a command, because no shell reads the command. Give it "
+            f"to horarun as -x {escape(shlex.quote(name))}, or put env before it"
+        )
     if as_module:
         return [sys.executable, "-m", name, *arguments]
     if name.endswith(".py") and (Path(name).is_file() or not shutil.which(name)):
@@ -36,6 +49,8 @@ def resolve_command(argv: Sequence[str], as_module: bool) -> list[str]:
 
 def _describe_missing(name: str) -> str:
     path = Path(name)
+    if name in HORA_COMMANDS and not path.is_file():
+        return f"command {name!r} not found on PATH: did you mean `hora {name}`?"
     if path.is_dir():
         return f"{name!r} is a folder, not a command"
     if path.is_file() and not os.access(path, os.X_OK):

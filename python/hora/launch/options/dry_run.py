@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
 
 from hora._internal.message_text import ranges_text
 from hora.config.env_vars import VARIABLES
+from hora.errors import UsageError
 from hora.launch.options.cpu_binding import rank_cpus
+from hora.launch.options.host_warnings import rack_of
+from hora.launch.options.hosts import Host
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec, NodeSpec
 
 
@@ -18,6 +22,8 @@ def format_dry_run(spec: JobSpec) -> str:
         ranks = spec.layout.ranks_of(node)
         label = f"ranks {ranks[0]}-{ranks[-1]}" if count > 1 else f"rank {ranks[0]}"
         lines.append(f"{label}: {_describe_host(spec, node)}")
+    if isinstance(spec.cluster, MultiHostSpec):
+        lines += [f"no ranks: {_describe_listed(spec, host)}" for host in spec.cluster.standby]
     lines += _describe_binding(spec)
     for name, value in sorted(spec.settings.items()):
         lines.append(f"variable: {name}={value}" if name[:5] == "HORA_" else f"variable: {name}")
@@ -40,7 +46,15 @@ def _describe_binding(spec: JobSpec) -> list[str]:
 
 def _describe_host(spec: JobSpec, node: int) -> str:
     if isinstance(spec.cluster, MultiHostSpec):
-        return spec.cluster.hosts[node].name
+        return _describe_listed(spec, spec.cluster.hosts[node])
     if isinstance(spec.cluster, NodeSpec) and spec.cluster.node != node:
         return f"node {node}, started by its own horarun"
     return "this host"
+
+
+def _describe_listed(spec: JobSpec, host: Host) -> str:
+    rack = None
+    with contextlib.suppress(UsageError):  # this host need not be in a rack if it has no ranks
+        rack = rack_of(host, {**os.environ, **spec.settings})
+    details = filter(None, [rack, host.advertise and f"advertises {host.advertise}"])
+    return ", ".join([host.name, *details])

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import os
+import shlex
 
 from hora.config.parsers import expanded_path, int_in_range
 from hora.errors import UsageError
@@ -61,9 +63,9 @@ def add_elastic_options(parser: argparse.ArgumentParser) -> None:
         help="stop using a host, including its healthy ranks, after N ranks have failed on it",
     )  # fmt: skip
     group.add_argument(
-        "--host-discovery-script", dest="script", type=expanded_path, metavar="FILE",
-        help="executable that prints the available hosts in hostfile format; it runs every "
-        "second, and ranks are added and removed to match",
+        "--host-discovery-script", dest="script", type=expanded_path, metavar="COMMAND",
+        help="executable or shell command that prints the available hosts in hostfile format (up "
+        "to 1 MiB); it runs every second, and ranks are added and removed to match",
     )  # fmt: skip
     group.add_argument(
         "--slots-per-host", type=positive, default="1", metavar="N",
@@ -134,7 +136,9 @@ def discovery_script(args: argparse.Namespace) -> HostScript | None:
         return None
     if args.hosts or args.hostfile:
         raise UsageError("--host-discovery-script cannot be combined with --hosts or --hostfile")
-    return HostScript(args.script, int(args.slots_per_host))
+    # A shell runs the text, as in Horovod, but must not interpret the name of a file.
+    command = shlex.quote(args.script) if os.path.exists(args.script) else args.script
+    return HostScript(command, int(args.slots_per_host))
 
 
 def elastic_spec(args: argparse.Namespace, size: int) -> ElasticSpec | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import shlex
 from collections.abc import Mapping
 from dataclasses import replace
@@ -27,6 +28,9 @@ from hora.membership.topology import HostLayout
 _MASTER_PORT = 29500  # as in torchrun
 _MAX_NODES = 1 << 16
 _DEVICE_KEYWORDS = ("gpu", "cpu", "auto")
+_SIZE_OPTION = re.compile(
+    r"(-np?|-H|--(np|num.proc|nproc.per.node|hosts|hostfile|min.np|slurm))(=.*)?"
+)
 _SECRET = (
     Setting(("--secret-file",), SECRET_FILE,
             "file with the job key: 64 hexadecimal digits, mode 0600, the same on all nodes",
@@ -68,7 +72,7 @@ def _add_ssh_options(group: argparse._ArgumentGroup) -> None:
     )  # fmt: skip
     group.add_argument(
         "--hostfile", "-hostfile", type=expanded_path, metavar="FILE",
-        help="file with one 'HOST slots=N' or 'HOST:N' per line; # starts a comment",
+        help="file with one 'HOST slots=N' or 'HOST:N' per line (up to 1 MiB); # starts a comment",
     )  # fmt: skip
     group.add_argument(
         "--wait-for-hosts", type=argparse_type(seconds(86400, 0)), metavar="S",
@@ -119,15 +123,16 @@ def _add_node_options(group: argparse._ArgumentGroup) -> None:
 
 def place_ranks(
     args: argparse.Namespace, environ: Mapping[str, str]
-) -> tuple[HostLayout, MultiHostSpec | NodeSpec | None]:
-    """Returns the number of ranks on each host and how to reach the hosts (None: only this one).
+) -> tuple[HostLayout, MultiHostSpec | NodeSpec | None, tuple[Host, ...]]:
+    """Returns the number of ranks on each host, how to reach the hosts, and the listed hosts.
 
-    ``environ`` is the ranks' environment. Raises UsageError. May block on name resolution.
+    The second item is None if all ranks are on this host. ``environ`` is the ranks' environment.
+    Raises UsageError. May block on name resolution.
     """
     if args.standalone:
         _validate_standalone(args)
     if args.nnodes is not None and int(args.nnodes) > 1:
-        return _place_node(args, environ)
+        return *_place_node(args, environ), ()
     for flag in ("node_rank", "master_addr", "master_port"):
         value = getattr(args, flag)
         if value is not None and args.nnodes is None:
@@ -139,7 +144,7 @@ def place_ranks(
     layout = HostLayout.fill([host.slots for host in hosts] or [size], size)
     used = hosts[: len(layout.sizes)]
     if not args.script and (not used or (len(used) == 1 and used[0].is_local)):
-        return layout, None
+        return layout, None, hosts
     environ = {**os.environ, **settings_from_args(args)}
     ssh = SshOptions(
         int(args.ssh_port) if args.ssh_port else None,
@@ -149,7 +154,7 @@ def place_ranks(
         float(args.connect_timeout or get_seconds("HORA_START_TIMEOUT_SECONDS", environ)),
         float(args.wait_for_hosts or 0),
     )
-    return layout, MultiHostSpec(used, ssh, hosts[len(used) :])
+    return layout, MultiHostSpec(used, ssh, hosts[len(used) :]), hosts
 
 
 def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
@@ -203,7 +208,10 @@ def _job_size(args: argparse.Namespace, hosts: tuple[Host, ...], per_node: int |
     if slots and (args.max_size or args.script):
         size = min(slots, int(args.max_size or size))
     if size is None:
-        raise UsageError("the number of ranks is missing. Give -np N")
+        late = [each for each in args.arguments if _SIZE_OPTION.fullmatch(each)]
+        fix = f"Put {late[0].partition('=')[0]} before the command" if late else "Give -np N"
+        reason = ", which gets all the arguments after it" if late else ""
+        raise UsageError(f"the number of ranks is missing. {fix}{reason}")
     size = int(size)
     if per_node and per_node != size:
         raise UsageError(f"-np {size} with --nproc-per-node {per_node} on one host: give one")

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
+from hora._internal.text_decoding import UNKNOWN
 from hora.config.parsers import host_address
 from hora.errors import UsageError
 
@@ -14,6 +16,7 @@ _NAME = re.compile(
     r"(?:[A-Za-z0-9_][A-Za-z0-9_.-]*@)?"
     r"(?:[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}|\[[0-9A-Fa-f:.]+(?:%[A-Za-z0-9_.-]+)?\])"
 )
+_SETTINGS = ("rack", "advertise")  # besides the slots
 # Settings of Open MPI and MPICH that do not change the number of slots.
 _IGNORED_SETTINGS = {"max_slots", "binding"}
 _NAME_AND_NUMBER = re.compile(r"([^\s,;:]+)[\s,;]+(\d+)")
@@ -35,6 +38,7 @@ _INVALID_FORMS = (
     (re.compile(r"^[^\[]*:[^\[]*:"), "an IPv6 address needs brackets, as in [2001:db8::1]:4"),
 )
 _MAX_SLOTS = 1 << 20
+_MAX_RACK_BYTES = 128  # as for HORA_RACK
 
 _SEPARATORS = ",;\t"
 _BETWEEN_COLUMNS = re.compile(rf"\s*[{_SEPARATORS}]\s*")
@@ -47,30 +51,48 @@ _HOST_TITLES = (
     *("host", "hosts", "hostname", "host name", "fqdn", "node", "machine", "server", "computer"),
     *("ip", "ip address", "name", "address"),
 )
-_NUMBER = re.compile(r"[\d,]*\.?\d*")  # a numeric cell
+_NUMBER = re.compile(r"[\d,]*(?:\.\d*)?")  # a numeric cell
 _TOTAL = re.compile(r"(?i:(grand |sub-?)?totals?|sum|summe|gesamt):?")
 
 Line = tuple[str, str]  # the location, for errors, and the text
 Row = tuple[str, list[str]]
 
 
-def parse_host(location: str, text: str, slots: int = 1) -> tuple[str, int, str, str]:
-    """Returns the name, slots, advertised address and rack of a line of a hostfile.
+class Entry(NamedTuple):
+    """The text for one host, and the other cells of its row by their titles."""
 
-    The line is ``HOST[:N] [slots=N] [advertise=A] [rack=R]``. ``slots`` is the default. Raises
-    UsageError with ``location`` as the prefix of its message.
+    location: str
+    text: str
+    cells: Mapping[str, str] = {}
+
+
+def parse_host(
+    entry: Entry, slots: int = 1, min_slots: int = 1
+) -> tuple[str, int, str, str, tuple[str, ...]]:
+    """Returns the name, slots, advertised address and rack of a host, and what it has ignored.
+
+    The text is ``HOST[:N] [slots=N] [advertise=A] [rack=R]``. ``slots`` is the default. Raises
+    UsageError with the entry's location as the prefix of its message.
     """
-    tokens = re.sub(r"\s*([=:])\s*", r"\1", text).split()
-    settings: dict[str, str] = {}
+    location, text, cells = entry
+    tokens = re.sub(r" ?([=:]) ?", r"\1", " ".join(text.split())).split()
+    pairs = [(title.lower(), cell) for title, cell in cells.items() if title.lower() in _SETTINGS]
     while len(tokens) > 1 and "=" in tokens[-1]:
         key, _, value = tokens.pop().partition("=")
-        settings[key.lower().replace("-", "_")] = value
+        pairs.append((key.lower().replace("-", "_"), value))
+    settings = dict(pairs)
+    if repeated := [key for key, value in pairs if settings[key] != value]:
+        raise UsageError(f"{location}: {text!r} has two values for {repeated[0]}; keep one of them")
     name, number = " ".join(tokens), settings.pop("slots", None)
     try:
         advertise = host_address(settings.pop("advertise")) if "advertise" in settings else ""
     except ValueError as error:
         raise UsageError(f"{location}: advertise={error}") from None
     rack = settings.pop("rack", "")
+    if not rack.isprintable() or UNKNOWN in rack or len(rack.encode()) > _MAX_RACK_BYTES:
+        raise UsageError(
+            f"{location}: the rack {rack!r} is not a name of up to {_MAX_RACK_BYTES} bytes of UTF-8"
+        )
     if hint := _syntax_hint(name, settings):
         raise UsageError(f"{location}: {text!r}: {hint}")
     if ":" in name and not name.endswith("]"):
@@ -78,14 +100,16 @@ def parse_host(location: str, text: str, slots: int = 1) -> tuple[str, int, str,
         number = after if number is None else ""  # giving the number twice is invalid
     number = str(slots) if number is None else number
     is_number = number.isascii() and number.isdigit() and len(number) < 9
-    if not name or not is_number or not 1 <= int(number) <= _MAX_SLOTS:
+    if not name or not is_number or not min_slots <= int(number) <= _MAX_SLOTS:
         raise UsageError(
             f"{location}: {text!r} is not a host with its number of slots, as in host:4"
         )
     if not _NAME.fullmatch(name):
         hint = "; a comment must begin with #" if " " in name else ""
         raise UsageError(f"{location}: {name!r} is not the name or address of a host{hint}")
-    return name, int(number), advertise, rack
+    ignored = [f"{key}=" for key in settings]
+    ignored += [f"the column {title!r}" for title in cells if title.lower() not in _SETTINGS]
+    return name, int(number), advertise, rack, tuple(ignored)
 
 
 def reject_heading(location: str, text: str) -> None:
@@ -117,7 +141,7 @@ def without_comment(line: str) -> str:
     return _COMMENT.sub(r"\1", line)
 
 
-def normalize_lines(lines: Sequence[Line]) -> list[Line]:
+def normalize_lines(lines: Sequence[Line]) -> list[Entry]:
     """Rewrites spreadsheet rows as ``HOST slots=N`` or ``HOST:N``, one host per line.
 
     Other lines are unchanged. Raises UsageError if a table is ambiguous.
@@ -126,7 +150,7 @@ def normalize_lines(lines: Sequence[Line]) -> list[Line]:
         if table := _parse_table(lines, separator):
             return list(_table_lines(*table))
     cells = [(location, text.replace('"', "").rstrip(" \t,;").lstrip()) for location, text in lines]
-    return [line for cell in cells if cell[1] for line in _split_hosts(*cell)]
+    return [Entry(*line) for cell in cells if cell[1] for line in _split_hosts(*cell)]
 
 
 def _parse_table(lines: Sequence[Line], separator: str) -> tuple[Row, list[Row]] | None:
@@ -152,16 +176,19 @@ def _parse_table(lines: Sequence[Line], separator: str) -> tuple[Row, list[Row]]
     return (header, rows) if any(len(cells) > 1 for _, cells in rows) else None
 
 
-def _table_lines(header: Row, rows: Sequence[Row]) -> Iterator[Line]:
+def _table_lines(header: Row, rows: Sequence[Row]) -> Iterator[Entry]:
     heading = [title.lower() for title in header[1]]
     slots = heading.index("slots")
     table = [(location, _padded(location, cells, len(heading))) for location, cells in rows]
-    sums = [(location, cells) for location, cells in table if _is_sum(cells, slots)]
-    host = _host_column(header[0], heading, [row[1] for row in table if row not in sums])
+    host = _host_column(header[0], heading, [row for _, row in table if not _is_sum(row, slots)])
+    others = [column for column in range(len(heading)) if column not in (host, slots)]
+    if repeated := [title for title in _SETTINGS if heading.count(title) > 1]:
+        raise UsageError(f"{header[0]}: two columns have the title {repeated[0]!r}; keep one")
     total = 0
     for location, cells in table:
-        if (location, cells) not in sums:
-            yield location, f"{cells[host]} slots={cells[slots]}"
+        if not _is_sum(cells, slots):
+            filled = {header[1][column]: cells[column] for column in others if cells[column]}
+            yield Entry(location, f"{cells[host]} slots={cells[slots]}", filled)
             total += int(cells[slots]) if cells[slots].isdecimal() else 0
         elif cells[slots] not in ("", str(total)):
             raise UsageError(
@@ -188,7 +215,7 @@ def _host_column(location: str, heading: Sequence[str], rows: Sequence[Sequence[
     titles = {}
     for column, title in enumerate(heading):
         cells = [row[column] for row in rows if row[column]]
-        if title != "slots" and not all(map(_NUMBER.fullmatch, cells)):
+        if title not in ("slots", *_SETTINGS) and not all(map(_NUMBER.fullmatch, cells)):
             has_dots = title == "address" and all("." in cell for cell in cells)
             titles[column] = "ip" if has_dots else title
     usual = [column for name in _HOST_TITLES for column, title in titles.items() if title == name]

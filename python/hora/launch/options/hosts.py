@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 import importlib
+import os
+import signal
 import socket
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
-from pathlib import Path
 from typing import Any
 
-from hora._internal.text_decoding import read_text
+from hora._internal.message_text import escape
+from hora._internal.text_decoding import decode
 from hora.errors import UsageError
 from hora.launch.options.hostfile import (
+    Entry,
     normalize_lines,
     parse_host,
     reject_heading,
     without_comment,
 )
 
+MAX_LIST_BYTES = 1 << 20  # of a hostfile, and of the output of a discovery script
 _RESOLVER_TIMEOUT_S = 3.0
+_MAX_RESOLVER_THREADS = 256
+_SHELL_EXIT_CODES = {126: " (not executable; use chmod +x)", 127: " (command not found)"}
 
 
 @dataclass(frozen=True)
@@ -32,6 +38,7 @@ class Host:
 
     ``srun`` is the argv prefix that runs a command on a Slurm node. It is empty for ssh.
     ``advertise`` and ``rack`` are HORA_ADVERTISE_ADDRESS and HORA_RACK from the list of hosts.
+    ``ignored`` describes the parts of the host's line that have no effect.
     """
 
     name: str
@@ -40,6 +47,7 @@ class Host:
     srun: tuple[str, ...] = ()
     advertise: str = ""
     rack: str = ""
+    ignored: tuple[str, ...] = field(default=(), compare=False)
 
     @property
     def address(self) -> str:
@@ -56,39 +64,40 @@ def read_hosts(hosts: str | None, hostfile: str | None) -> tuple[Host, ...]:
     if hosts is not None and hostfile is not None:
         raise UsageError("give either --hosts or --hostfile, not both")
     if hosts is not None:
-        return _merge_duplicates(_host("--hosts", entry.strip()) for entry in hosts.split(","))
+        return _merge_duplicates(_host(Entry("--hosts", each.strip())) for each in hosts.split(","))
     if hostfile is None:
         return ()
     try:
-        text = read_text(Path(hostfile), with_unknown=True)
+        with open(hostfile, "rb") as file:
+            text = _decode(file.read(MAX_LIST_BYTES + 1))
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise UsageError(f"--hostfile {hostfile}: {reason}") from None
-    if found := _parse_hosts(text, hostfile):
+    if found := _merge_duplicates(map(_host, _entries(text, hostfile))):
         return found
     raise UsageError(f"--hostfile {hostfile}: the file lists no host")
 
 
 @dataclass(frozen=True)
 class HostScript:
-    """A program that prints the available hosts in hostfile format.
+    """A shell command that prints the available hosts in hostfile format.
 
     ``slots`` is the default for a host that is listed without a number.
     """
 
-    path: str
+    command: str
     slots: int = 1
 
     def wait_for(self, ranks: int, timeout_s: float) -> tuple[Host, ...]:
         """Runs the script every second until the hosts have ``ranks`` slots. Raises UsageError."""
         deadline = time.monotonic() + timeout_s
-        has_printed = False
+        has_printed, name = False, escape(self.command)
         while True:
             hosts = self.ask()
             available = sum(host.slots for host in hosts)
             if available >= ranks:
                 return hosts
-            status = f"the hosts of {self.path} have {available} of the {ranks} required slots"
+            status = f"the hosts of {name} have {available} of the {ranks} required slots"
             if time.monotonic() > deadline:
                 raise UsageError(f"timed out after {timeout_s:g} s (--elastic-timeout): {status}")
             if not has_printed:
@@ -96,71 +105,130 @@ class HostScript:
                 has_printed = True
             time.sleep(1)
 
+    @property
+    def label(self) -> str:
+        """The prefix of messages about the script."""
+        return f"--host-discovery-script {escape(self.command)}"
+
+    def start(self, **options: Any) -> subprocess.Popen[bytes]:
+        """Starts the script in its own session, with a non-blocking stdout. Raises OSError."""
+        process = subprocess.Popen(
+            ["/bin/sh", "-c", self.command], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+            start_new_session=True, **options,
+        )  # fmt: skip
+        assert process.stdout
+        os.set_blocking(process.stdout.fileno(), False)
+        return process
+
     def ask(self, timeout_s: float = 60.0) -> tuple[Host, ...]:
         """Runs the script once and returns the hosts. Raises UsageError."""
-        location = f"--host-discovery-script {self.path}"
+        deadline, output = time.monotonic() + timeout_s, bytearray()
         try:
-            result = subprocess.run(
-                [self.path], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, timeout=timeout_s,
-                check=True,
-            )  # fmt: skip
-        except OSError as error:
-            raise UsageError(f"{location}: {error.strerror}") from None
-        except subprocess.TimeoutExpired:
-            raise UsageError(f"{location}: timed out after {timeout_s:g} s") from None
-        except subprocess.CalledProcessError as error:
-            raise UsageError(f"{location}: exited with code {error.returncode}") from None
-        return self.parse_output(result.stdout)
+            with self.start() as process:
+                try:
+                    # A process that the script leaves behind may keep the pipe open.
+                    while process.poll() is None and read_output(process, output):
+                        if time.monotonic() > deadline:
+                            raise UsageError(f"timed out after {timeout_s:g} s")
+                        time.sleep(0.01)
+                    read_output(process, output)
+                finally:
+                    if process.returncode is None:
+                        os.killpg(process.pid, signal.SIGKILL)
+            return self.parse_output(bytes(output), process.returncode)
+        except (OSError, UsageError) as error:
+            raise UsageError(f"{self.label}: {error}") from None
 
-    def parse_output(self, output: bytes) -> tuple[Host, ...]:
-        """Returns the hosts in the script's output, possibly none. Raises UsageError."""
-        return _parse_hosts(output.decode(errors="replace"), "its output", self.slots)
+    def parse_output(self, output: bytes, exit_code: int = 0) -> tuple[Host, ...]:
+        """Returns the hosts in the script's output, possibly none. Raises UsageError.
+
+        As in Horovod, a repeated host counts once, and a host may have 0 slots.
+        """
+        if exit_code and len(output) <= MAX_LIST_BYTES:
+            status = f"exited with code {exit_code}{_SHELL_EXIT_CODES.get(exit_code, '')}"
+            raise UsageError(status if exit_code > 0 else f"ended by signal {-exit_code}")
+        try:
+            entries = _entries(_decode(output), "its output")
+        except ValueError as error:
+            raise UsageError(f"its output: {error}") from None
+        found: dict[str, Host] = {}
+        for host in (_host(entry, self.slots, min_slots=0) for entry in entries):
+            known = found.get(host.name, host)
+            fewer, more = sorted((known.slots, host.slots))
+            smaller = (f"{host.name}:{fewer} beside {host.name}:{more}",) * (fewer < more)
+            found[host.name] = _merge(known, replace(host, ignored=host.ignored + smaller), more)
+        return _merge_duplicates(host for host in found.values() if host.slots)
 
 
-def _parse_hosts(text: str, source: str, slots: int = 1) -> tuple[Host, ...]:
+def read_output(process: subprocess.Popen[bytes], output: bytearray) -> bool:
+    """Appends the output that a script has written. Returns False once there is too much."""
+    assert process.stdout
+    while len(output) <= MAX_LIST_BYTES and (data := process.stdout.read(1 << 16)):
+        output += data
+    return len(output) <= MAX_LIST_BYTES
+
+
+def _decode(data: bytes) -> str:
+    if len(data) > MAX_LIST_BYTES:
+        raise ValueError(f"larger than {MAX_LIST_BYTES >> 20} MiB, the limit for a list of hosts")
+    return decode(data, with_unknown=True)
+
+
+def _entries(text: str, source: str) -> list[Entry]:
     lines = enumerate(text.split("\n"), 1)
     entries = normalize_lines([(f"{source}:{at}", without_comment(line)) for at, line in lines])
     if len(entries) > 1:
-        reject_heading(*entries[0])
-    return _merge_duplicates(_host(location, line, slots) for location, line in entries)
+        reject_heading(entries[0].location, entries[0].text)
+    return entries
 
 
-def _host(location: str, text: str, slots: int = 1) -> Host:
-    name, slots, advertise, rack = parse_host(location, text, slots)
-    return Host(name, slots, advertise=advertise, rack=rack)
+def _host(entry: Entry, slots: int = 1, min_slots: int = 1) -> Host:
+    name, slots, advertise, rack, ignored = parse_host(entry, slots, min_slots)
+    return Host(name, slots, advertise=advertise, rack=rack, ignored=ignored)
 
 
 def _merge_duplicates(hosts: Iterable[Host]) -> tuple[Host, ...]:
     """Adds up the slots of repeated hosts. All names of the local host count as one host."""
     listed = list(hosts)
-    local = _local_names(list({host.name for host in listed}))
+    local = _local_names(list(dict.fromkeys(host.name for host in listed)))
     found: dict[str, Host] = {}
     for host in listed:
         key = "" if host.name in local else host.name
         known = found.get(key, Host(host.name, 0, is_local=not key))
-        advertise = known.advertise or host.advertise
-        if known.rack and host.rack and known.rack != host.rack:
+        found[key] = _merge(known, host, known.slots + host.slots)
+    return tuple(found.values())
+
+
+def _merge(known: Host, host: Host, slots: int) -> Host:
+    """Combines two lines about one host. Raises UsageError if they contradict each other."""
+    for name in ("rack", "advertise"):
+        first, second = getattr(known, name), getattr(host, name)
+        if first and second and first != second:
             raise UsageError(
-                f"the host {host.name} is listed with rack={known.rack} and with rack={host.rack}; "
+                f"the host {host.name} is listed with {name}={first} and with {name}={second}; "
                 "keep one of them"
             )
-        slots, rack = known.slots + host.slots, known.rack or host.rack
-        found[key] = replace(known, slots=slots, advertise=advertise, rack=rack)
-    return tuple(found.values())
+    return replace(
+        known, slots=slots, advertise=known.advertise or host.advertise,
+        rack=known.rack or host.rack, ignored=tuple(dict.fromkeys(known.ignored + host.ignored)),
+    )  # fmt: skip
 
 
 def _local_names(names: Sequence[str]) -> set[str]:
     """Returns the names that refer to this host. Resolves them in parallel, with a timeout."""
     local: set[str] = set()
+    deadline = time.monotonic() + _RESOLVER_TIMEOUT_S
+    own = socket.gethostname().split(".")[0]
+    pending = iter(sorted(names, key=lambda name: not name.startswith((own, "localhost"))))
 
-    def check(name: str) -> None:
-        if is_this_host(name):
-            local.add(name)
+    def check() -> None:
+        while time.monotonic() < deadline and (name := next(pending, "")):
+            if is_this_host(name):
+                local.add(name)
 
-    threads = [threading.Thread(target=check, args=(name,), daemon=True) for name in names]
+    threads = [threading.Thread(target=check, daemon=True) for _ in names[:_MAX_RESOLVER_THREADS]]
     for thread in threads:
         thread.start()
-    deadline = time.monotonic() + _RESOLVER_TIMEOUT_S
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
     return set(local)

@@ -25,6 +25,14 @@ from hora.launch.options.flags import (
 from hora.launch.options.host_options import add_host_options
 
 MAX_RANKS = 1 << 20
+# The prefixes of torchrun's options that horarun lacks, with what replaces them.
+_TORCHRUN_ONLY = (
+    ("--rdzv-", "Remove it. On several hosts, give --hosts to one horarun, or --nnodes, "
+     "--node-rank, --master-addr, --master-port and --secret-file to one on each host"),
+    (("--log-dir", "--redirects", "--tee"), "Use --output-dir to save the output of each rank"),
+    ("--no-python", "Remove it: horarun runs only .py files in Python"),
+    ("--local-addr", "Use --advertise-address or --network-interfaces"),
+)  # fmt: skip
 _DESCRIPTION = """\
 Run N copies of a command as the ranks of one distributed job, on one host or
 several. A .py file runs in the same Python as horarun. Options must come
@@ -184,6 +192,8 @@ def split_command(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list
         if name.startswith("--"):
             name = name.replace("_", "-")
         if name not in options:
+            if hint := next((fix for old, fix in _TORCHRUN_ONLY if name.startswith(old)), ""):
+                raise UsageError(f"{name} is an option of torchrun, not of horarun. {hint}")
             raise UsageError(f"unknown option {name}{did_you_mean(name, options)}")
         count = options[name]
         if equals and count == 0:

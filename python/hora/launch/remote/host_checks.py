@@ -12,7 +12,8 @@ from typing import Any
 
 from hora._internal.ports import reserve_port
 from hora.errors import HoraError
-from hora.membership.store import LOOPBACK, choose_address, endpoint, split_endpoint
+from hora.membership import native
+from hora.membership.store import LOOPBACK, RACKS, choose_address, endpoint, split_endpoint
 from hora.probes.offers import Listeners, candidates, offer_of, reach
 
 
@@ -74,6 +75,8 @@ def check_host(fields: Mapping[str, Any]) -> HostCheckResult:
     _check_command(fields, result.errors)
     if fields["store"]:
         try:
+            if racks := {**os.environ, **fields["env"], **fields["settings"]}.get(RACKS):
+                native.rack_in_list(socket.gethostname(), racks)
             _check_network(fields["interfaces"], fields["store"], fields["timeout_s"], result)
         except HoraError as error:
             result.errors.append(str(error))

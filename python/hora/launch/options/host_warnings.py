@@ -1,0 +1,81 @@
+"""Checks of the hosts and racks of a job, and warnings about whatever the job does not use."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import socket
+from collections.abc import Mapping, Sequence
+
+from hora._internal.message_text import escape
+from hora.errors import UsageError
+from hora.launch.options.hosts import Host
+from hora.membership import native
+from hora.membership.store import RACKS
+from hora.membership.topology import HostLayout
+from hora.membership.unused_resources import unused_allocation_warnings, unused_process_warnings
+
+
+def check_hosts(
+    args: argparse.Namespace, hosts: Sequence[Host], environ: Mapping[str, str], layout: HostLayout
+) -> list[str]:
+    """Returns the warnings about ``hosts``, which may be empty. Raises UsageError like rack_of."""
+    used = hosts[: len(layout.sizes)]
+    if int(args.nnodes or 1) > 1:
+        used = [Host("localhost", 1, is_local=True)]
+    warnings = _hostfile_warnings(args, hosts, environ, len(layout.sizes))
+    if len(layout.sizes) > 1 or args.script:
+        unlisted = [host.address for host in used if rack_of(host, environ) is None]
+        if unlisted and args.dry_run:
+            warnings.append(
+                f"--racks ({RACKS}) does not list these hosts exactly once, so the job fails "
+                f"unless it has the names that `hostname` prints there: {', '.join(unlisted)}"
+            )
+    if args.slurm or args.mpi or args.script:  # the hosts come from there, or the ranks warn
+        return warnings
+    outer = {name: value for name, value in os.environ.items() if name != "WORLD_SIZE"}
+    return warnings + (
+        unused_process_warnings(outer, int(args.nnodes or 1))
+        or unused_allocation_warnings(outer, layout.size, len(layout.sizes))
+    )
+
+
+def _hostfile_warnings(
+    args: argparse.Namespace, hosts: Sequence[Host], environ: Mapping[str, str], host_count: int
+) -> list[str]:
+    """Returns a warning for each part of the list that a job on ``host_count`` hosts ignores."""
+    warnings = []
+    if ignored := dict.fromkeys(each for host in hosts for each in host.ignored):
+        warnings.append(f"the list of hosts has entries without effect: {', '.join(ignored)}")
+    if args.slots_per_host != "1" and not args.script:
+        warnings.append("--slots-per-host has no effect without --host-discovery-script")
+    rack_cause = advertise_cause = ""
+    if host_count == 1 and not args.script:
+        rack_cause = advertise_cause = "all ranks are on one host"
+    elif args.mpi:
+        rack_cause = "mpirun starts the ranks. Pass --racks, or set HORA_RACK on each host"
+        advertise_cause = "mpirun starts the ranks. Set HORA_ADVERTISE_ADDRESS on each host"
+    if environ.get(RACKS, "").strip():
+        rack_cause = f"--racks ({RACKS}) takes precedence"
+    if rack_cause and any(host.rack for host in hosts):
+        warnings.append(f"the racks in the list of hosts have no effect: {rack_cause}")
+    if advertise_cause and any(host.advertise for host in hosts):
+        warnings.append(f"advertise= in the list of hosts has no effect: {advertise_cause}")
+    return [escape(warning) for warning in warnings]
+
+
+def rack_of(host: Host, environ: Mapping[str, str]) -> str | None:
+    """Returns the rack that the options give to a host, "" if they give none, or None if unknown.
+
+    ``--racks`` has the names that the hosts give themselves, which may differ from those for ssh.
+    The agents therefore check the other hosts. Raises UsageError if this host is not in one rack.
+    """
+    if not (racks := environ.get(RACKS, "").strip()):
+        return host.rack and f"rack {host.rack}"
+    try:
+        label = native.rack_in_list(socket.gethostname() if host.is_local else host.address, racks)
+    except UsageError:
+        if host.is_local:
+            raise
+        return None
+    return "" if label == "none" else label
