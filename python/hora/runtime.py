@@ -46,7 +46,10 @@ from hora.core.worker_topology import (
     is_worker,
     publish_topology,
 )
+from hora.diagnosis.join_marker import mark_as_joined
 from hora.diagnosis.summary import start_summary
+from hora.membership.topology import Bootstrap
+from hora.membership.unused_resources import unused_allocation_warnings, unused_process_warnings
 from hora.process_sets import (
     ProcessSet,
     add_process_sets,
@@ -136,6 +139,8 @@ def _join(comm: Iterable[int] | Any) -> None:
         raise UsageError(message)
     bootstrap = detect(os.environ, timeout=float(os.environ.get(_START_TIMEOUT, "30")))
     _check_comm(comm, bootstrap.size)
+    if not _last_topology:
+        _warn_about_unused_resources(bootstrap)
     raise_descriptor_limit(bootstrap.size)
     topology = bootstrap.placement()
     try:
@@ -167,6 +172,7 @@ def _join(comm: Iterable[int] | Any) -> None:
     install_exit_hooks()
     report_at_exit_if_unused(bootstrap.rank)
     start_summary(bootstrap.rank, bootstrap.size)
+    mark_as_joined()
     for hook in _init_hooks:
         hook()
 
@@ -200,6 +206,17 @@ def _warn_about_unknown_variables() -> None:
     if rank() == 0 and os.environ.get("HORA_LAUNCHER") != "horarun":  # horarun has its own warning.
         for message in unknown_variable_warnings(os.environ):
             warnings.warn(message, stacklevel=3)
+
+
+def _warn_about_unused_resources(bootstrap: Bootstrap) -> None:
+    is_quiet = get_value("HORA_LOG_LEVEL", os.environ) in ("error", "off")
+    # horarun has its own warning, and the drivers of Ray and Spark choose their tasks.
+    if bootstrap.rank > 0 or bootstrap.launcher in ("horarun", "caller") or is_quiet:
+        return
+    size, hosts = bootstrap.size, bootstrap.cross_size
+    found = unused_process_warnings(os.environ, size)
+    for message in found or unused_allocation_warnings(os.environ, size, hosts):
+        print(f"hora: {message}\n", end="", file=sys.stderr, flush=True)
 
 
 def _reset_dynamo_if_topology_changed(topology: tuple[int, ...]) -> None:

@@ -6,6 +6,7 @@ from hora._internal.message_text import ranks_text
 from hora.diagnosis.call_site import (
     DATA_LOADER,
     NEW_GROUP,
+    is_in_ddp_forward,
     known_call,
     program_frames,
     reduces_gradients,
@@ -18,6 +19,10 @@ from hora.diagnosis.waits import Operation
 NEW_GROUP_REMEDY = (
     "Every rank must call new_group for every group, in the same order, even if it is no member."
 )
+DDP_FORWARD_REMEDY = (
+    "DDP's forward pass communicates, for example to broadcast the buffers of batch norm. To "
+    "evaluate on some ranks only, call model.module instead of the model."
+)
 _REMEDIES = {
     NEW_GROUP: NEW_GROUP_REMEDY,
     DATA_LOADER: "Check its dataset and the workers of its loader.",
@@ -26,6 +31,12 @@ _REMEDIES = {
 
 def advise(waiter: RankReport, operation: Operation, late: RankReport, *, is_cycle: bool) -> str:
     """Returns why ``late`` has not made the call that ``waiter`` waits in, or "" if unknown."""
+    advice = _find_cause(waiter, operation, late, is_cycle)
+    is_forward = is_in_ddp_forward(waiter.stack) and not reduces_gradients(late.stack)
+    return f"{advice} {DDP_FORWARD_REMEDY}".lstrip() if is_forward and is_cycle else advice
+
+
+def _find_cause(waiter: RankReport, operation: Operation, late: RankReport, is_cycle: bool) -> str:
     if misnumbered := _misnumbered_group(waiter, operation, late):
         return f"{misnumbered} {NEW_GROUP_REMEDY}"
     if remedy := _REMEDIES.get(known_call(late.stack)):

@@ -17,6 +17,7 @@ _GRADIENT_REDUCTION = re.compile(
     r"/hora/(?:torch/optimizer/|torch/algorithms/|frameworks/(?:tensorflow/)?gradients\.py)"
     r'|/torch/(?:autograd/|nn/parallel/distributed\.py", line \d+ in _pre_forward)'
 )
+_DDP_FORWARD = re.compile(r'/torch/nn/parallel/distributed\.py", line \d+ in _(pre|post)_forward')
 # The calls that users know by name. The patterns match "file:function".
 _KNOWN_CALLS = {
     DATA_LOADER: re.compile(r"/torch/utils/data/dataloader\.py:"),
@@ -102,6 +103,11 @@ def holds_gil(stack: str) -> bool:
 def reduces_gradients(stack: str) -> bool:
     """Returns whether the stack is in a distributed optimizer, a backward pass or DDP."""
     return _GRADIENT_REDUCTION.search(stack) is not None
+
+
+def is_in_ddp_forward(stack: str) -> bool:
+    """Returns whether the stack is in DDP's own part of a forward pass."""
+    return _DDP_FORWARD.search(stack) is not None
 
 
 def waits_for_thread(stack: str) -> bool:

@@ -18,8 +18,8 @@ from typing import NamedTuple
 from hora import _core
 from hora._internal.message_text import escape
 from hora._internal.stack_trace import frames_of_main_thread
-from hora.diagnosis.advice import uneven_batches
-from hora.diagnosis.call_site import reduces_gradients
+from hora.diagnosis.advice import DDP_FORWARD_REMEDY, uneven_batches
+from hora.diagnosis.call_site import is_in_ddp_forward, reduces_gradients
 from hora.diagnosis.collect import collect_reports
 from hora.diagnosis.report import Pending, own_report
 from hora.diagnosis.wait_graph import WaitGraph
@@ -109,16 +109,18 @@ def explain_failure(message: str, is_mismatch: bool) -> str:
     is_torch = _CALL_NUMBER.search(message) is not None
     if is_mismatch and not is_torch:  # the ranks have submitted the same name
         return message
-    is_reducing = reduces_gradients(frames_of_main_thread())
-    if not is_reducing and (is_mismatch or "gradients" not in message):
+    stack = frames_of_main_thread()
+    is_forward = is_in_ddp_forward(stack)
+    if not (is_forward or reduces_gradients(stack)) and (is_mismatch or "gradients" not in message):
         return message
     advice = f"If the rank that shut down has finished its loop, {uneven_batches(is_torch)}"
     if is_mismatch:  # the place of the other call is unknown
         advice = (
-            "This rank was reducing gradients. Find the other call: it may be under a condition, "
-            "in an exception handler, or after a loop that the ranks leave at different steps."
+            f"This rank was {'in a forward pass' if is_forward else 'reducing gradients'}. Find "
+            "the other call: it may be under a condition, in an exception handler, or after a "
+            "loop that the ranks leave at different steps."
         )
-    return f"{message.removesuffix('.')}. {advice}"
+    return f"{message.removesuffix('.')}. {advice}{f' {DDP_FORWARD_REMEDY}' * is_forward}"
 
 
 def _explain(own: _Rank) -> tuple[_Explanation | None, _SetDefault | None]:

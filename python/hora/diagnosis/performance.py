@@ -67,12 +67,12 @@ def describe_blocked_time(reports: Iterable[Report], period: str) -> str:
     job = _Job(reports, period)
     waiting_s = median_low(job.recurring_wait_s.values() or [0.0])
     # Long transfers end at different times on the ranks, which then wait in their next call.
-    if 2 * job.transferring_s > waiting_s:
-        blocked_s = job.transferring_s + waiting_s
-        is_costly = job.is_significant(blocked_s, _MIN_TRANSFER_SHARE)
-        return f"Communication has taken {job.describe_cost(blocked_s)}." if is_costly else ""
-    if not job.is_significant(waiting_s, _MIN_WAITING_SHARE):
-        return ""
+    is_transferring = 2 * job.transferring_s > waiting_s
+    blocked_s = job.transferring_s + waiting_s
+    if is_transferring and job.is_significant(blocked_s, _MIN_TRANSFER_SHARE):
+        return f"Communication has taken {job.describe_cost(blocked_s)}."
+    if is_transferring or not job.is_significant(waiting_s, _MIN_WAITING_SHARE):
+        return _describe_waiting_minority(job, blocked_s)
     share = f"{100 * waiting_s / job.elapsed_s:.0f} % of {period}"
     waits = [(key, each) for late in job.waits.values() for (key, _), each in late.items()]
     in_messages_s = sum(each.seconds for key, each in waits if key == _MESSAGES)
@@ -87,6 +87,24 @@ def describe_blocked_time(reports: Iterable[Report], period: str) -> str:
         f"All ranks wait, typically for {share}, and the last rank varies: "
         "the step times are uneven. Look for batches of different cost, garbage collection and "
         "shared cores."
+    )
+
+
+def _describe_waiting_minority(job: _Job, typical_s: float) -> str:
+    """Names the ranks that wait much longer in collectives than the typical rank is blocked."""
+    waiting_s = dict(job.recurring_wait_s)
+    for by_waiter in job.waits.values():
+        for (key, rank), each in by_waiter.items():
+            waiting_s[rank] -= each.seconds if key == _MESSAGES else 0.0  # a server is often idle
+    fast = [
+        r for r, s in waiting_s.items() if job.is_significant(s - typical_s, _MIN_WAITING_SHARE)
+    ]
+    if not fast:
+        return ""
+    share = 100 * median(waiting_s[rank] for rank in fast) / job.elapsed_s
+    return (
+        f"{ranks_text(fast).capitalize()} wait{'s' * (len(fast) == 1)} for {share:.0f} % of "
+        f"{job.period}, but not {ranks_text(sorted(waiting_s.keys() - fast))}: the work is uneven."
     )
 
 

@@ -70,6 +70,17 @@ def ddp_meets_another_call(rank: int) -> None:
     assert UNEVEN not in str(error.value)
 
 
+def ddp_evaluates_on_one_rank(rank: int) -> None:
+    model = DistributedDataParallel(
+        torch.nn.BatchNorm1d(1), process_group=(group := dist.new_group())
+    )
+    call = partial(model.eval(), torch.ones(2, 1)) if rank == 0 else partial(dist.barrier, group)
+    with step("evaluation"), torch.no_grad(), pytest.raises(RuntimeError) as error:
+        call()
+    assert ("call model.module" in str(error.value)) == (rank == 0), error.value
+    assert "reducing gradients" not in str(error.value)
+
+
 def optimizer_waits_for_a_rank_that_has_shut_down(rank: int) -> None:
     hvd.init()
     model = torch.nn.Linear(1, 1)
@@ -94,4 +105,5 @@ if __name__ == "__main__":
     cycle_across_groups(dist.get_rank())
     ddp_waits_for_a_rank_that_has_finished(dist.get_rank())
     ddp_meets_another_call(dist.get_rank())
+    ddp_evaluates_on_one_rank(dist.get_rank())
     optimizer_waits_for_a_rank_that_has_shut_down(dist.get_rank())

@@ -6,6 +6,7 @@ import os
 import secrets
 import socket
 import subprocess
+import sys
 from contextlib import ExitStack
 from unittest.mock import Mock
 
@@ -88,12 +89,23 @@ def test_elastic_job_without_a_group_is_not_mistaken_for_another_job(capsys):
     assert "Gloo" not in error
 
 
+def test_rank_that_has_left_its_group_is_not_starting(capsys):
+    program = "from hora import runtime as r; r.init(); r.shutdown(); print(flush=True); input()"
+    argv = [sys.executable, "-c", program]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as rank:
+        rank.stdout.readline()
+        assert main(["status", "--pid", str(rank.pid)]) == 1
+        rank.stdin.write(b"\n")
+    assert "has left its group and has not exited" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(("value", "has_hint"), [("0", True), ("off", True), ("1", False)])
 def test_starting_job_gets_the_hint_only_without_replace_gloo(value, has_hint, monkeypatch):
     files = {
         "maps": b"/libtorch_cpu.so",
         "environ": f"WORLD_SIZE=2\0HORA_REPLACE_GLOO={value}".encode(),
     }
+    monkeypatch.setattr(other_jobs, "has_joined", lambda _: False)
     monkeypatch.setattr(other_jobs, "thread_names", lambda _: [])
     monkeypatch.setattr(other_jobs, "read_file", lambda _, name: files[name])
     text = other_jobs.describe_other_job([os.getpid()], None, set())

@@ -176,6 +176,17 @@ def test_blocked_time_without_a_cause_is_described():
     assert describe(job(3, 1, (300, 60, 58))) == describe([]) == ""
 
 
+def test_slow_majority_is_described():
+    def describe(kind):
+        reports = [report(0, {1: (500, 40), 2: (500, 40)}, kind=kind), report(1, {}), report(2, {})]
+        return describe_blocked_time(reports, "the run")
+
+    assert describe("waited_for") == (
+        "Rank 0 waits for 80 % of the run, but not ranks 1-2: the work is uneven."
+    )
+    assert describe("waited_for_messages") == ""
+
+
 def test_finds_the_late_rank_among_1000():
     reports = job(1000, 617, (990, 40))
     for each in reports:

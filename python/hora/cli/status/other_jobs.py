@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from hora._internal.message_text import escape, ranks_text
-from hora.cli.status.processes import command_line, lineage, read_file, thread_names
+from hora.cli.status.processes import command_line, has_joined, lineage, read_file, thread_names
 from hora.config.env_vars import REPLACE_GLOO, get_value
 from hora.membership.launchers.horarun import ELASTIC_TIMEOUT, VARIABLE
 
@@ -37,16 +37,23 @@ def describe_other_job(pids: Iterable[int], ancestor: int | None, ranks_of_hora:
             return (
                 f"{_name(pid)} belongs to an elastic job that has no group on this host at the "
                 "moment. The job may be starting, or waiting for new processes to reach --min-np. "
+                f"{'It may also have finished without exiting. ' * has_joined(pid)}"
                 f"{_describe_missing_ranks(pid, environments)}Check the output of horarun, and "
                 "that new processes begin to initialize"
             )
+    for pid in filter(has_joined, others):
+        rank = f", rank {escape(environments[pid]['RANK'])}," if "RANK" in environments[pid] else ""
+        return (
+            f"{_name(pid)}{rank} has left its group and has not exited. If its work is finished, "
+            "look for a thread or a child process that it waits for, such as that of a logger"
+        )
     for pid in candidates:
         has_store = any(name.startswith("pt_tcpstore") for name in thread_names(pid))
         if has_store or environments[pid].get("WORLD_SIZE"):
             advice = "" if pid in replacing else f". If it asks for Gloo, {_FIX}"
             return (
                 f"{_name(pid)} is part of a PyTorch job that has no group of hora or of Gloo. It "
-                f"may still be starting{advice}"
+                f"may still be starting, or have destroyed its group without exiting{advice}"
             )
     return ""
 

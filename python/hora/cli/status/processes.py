@@ -7,6 +7,8 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from hora.diagnosis.join_marker import marker_name
+
 
 def read_file(pid: int, name: str) -> bytes:
     """Returns a file of /proc/PID. The result is empty if the process has ended or hides it."""
@@ -22,7 +24,7 @@ def own_processes() -> dict[int, int]:
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         users = _status(pid, b"Uid")
         if users[1:] and int(users[1]) == os.geteuid():
-            found[pid] = int((_status(pid, b"NSpid") or [b"%d" % pid])[-1])
+            found[pid] = _inner_pid(pid)
     return found
 
 
@@ -59,15 +61,28 @@ def thread_names(pid: int) -> set[str]:
 def holds_socket(pid: int, inode: int) -> bool:
     """Returns whether the process has a descriptor of one of hora's sockets."""
     try:
-        for descriptor in os.listdir(f"/proc/{pid}/fd"):
-            with contextlib.suppress(FileNotFoundError):
-                if os.readlink(f"/proc/{pid}/fd/{descriptor}") == f"socket:[{inode}]":
-                    return True
+        return f"socket:[{inode}]" in _open_files(pid)
     except PermissionError:  # A process with capabilities, for example, hides its descriptors.
         return not thread_names(pid).isdisjoint(["hora-reports", "hora-start"])
     except OSError:
         return False
+
+
+def has_joined(pid: int) -> bool:
+    """Returns whether the process is or has been a member of a group of hora."""
+    with contextlib.suppress(OSError):
+        return f"/memfd:{marker_name(_inner_pid(pid))} (deleted)" in _open_files(pid)
     return False
+
+
+def _open_files(pid: int) -> Iterator[str]:
+    for descriptor in os.listdir(f"/proc/{pid}/fd"):
+        with contextlib.suppress(FileNotFoundError):
+            yield os.readlink(f"/proc/{pid}/fd/{descriptor}")
+
+
+def _inner_pid(pid: int) -> int:
+    return int((_status(pid, b"NSpid") or [b"%d" % pid])[-1])
 
 
 def _status(pid: int, field: bytes) -> list[bytes]:

@@ -30,6 +30,7 @@ from hora.core.exit_hooks import (
     when_forked_child_returns,
     when_main_thread_ends,
 )
+from hora.diagnosis.join_marker import mark_as_joined
 from hora.diagnosis.summary import start_summary
 from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError, UsageError
 from hora.membership.rendezvous.rendezvous import Declined, DecliningStore, Rendezvous
@@ -263,6 +264,7 @@ def _form_job(spec: GroupSpec) -> tuple[int, Job]:
         rendezvous.on_complete()
     report_at_exit_if_unused(spec.ranks[spec.rank])
     start_summary(spec.ranks[spec.rank], spec.size)
+    mark_as_joined()
     job = Job(number, spec, rendezvous)
     if codec_keys and not spec.store.check(list(codec_keys.values())):
         others = [rank for rank, key in codec_keys.items() if not spec.store.check([key])]
