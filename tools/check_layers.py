@@ -4,8 +4,9 @@
 csrc/hora/CMakeLists.txt defines the C++ dependencies: a folder may include itself, its DEPENDS and
 their dependencies. This script also validates that table (no stage depends on another stage, no
 layer on a higher layer), rejects cycles between folders and subfolders, and restricts third-party
-headers to certain folders. import-linter checks the Python imports against .importlinter, and
-torch_private_names.py checks the uses of PyTorch's private names.
+headers to certain folders. import-linter checks the Python imports against .importlinter,
+python_imports.py the calls of import_module and the cycles between files, and
+torch_private_names.py the uses of PyTorch's private names.
 
 Usage: tools/check_layers.py [ROOT]
 """
@@ -17,6 +18,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from python_imports import check_python_imports
 from source_tree import Problem, SourceFile, read_tree, run_check
 from torch_private_names import check_private_names
 
@@ -165,6 +167,7 @@ def check(root: Path) -> tuple[int, list[Problem]]:
             problems += check_public_header(source)
     package = [f for f in files if f.path.is_relative_to("python/hora")]
     problems += check_imports(root)
+    problems += check_python_imports(root / CONTRACTS, package)
     problems += check_private_names(root, package)
     return len(core) + len(package), problems
 

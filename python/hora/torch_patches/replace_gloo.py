@@ -9,40 +9,17 @@ PyTorch versions: all. Up to 2.15, a patch takes the place of the registration.
 
 from __future__ import annotations
 
-import contextlib
-import contextvars
 import functools
 import importlib
-import os
-import sys
-import threading
-from collections.abc import Iterator
 from typing import Any
 
 from hora._internal.torch_releases import needs_legacy_backend
-from hora.config.env_vars import REPLACE_GLOO, first_invalid_variable, get_value
-from hora.errors import UsageError
 from hora.torch_patches.gloo_constructor import Construction, patch_gloo_constructor
+from hora.torch_patches.gloo_joining import joining
+from hora.torch_patches.gloo_switch import StayOnGloo, is_enabled, keeping_gloo, log_use
 
 # This module is imported while ``import torch`` is still running.
 _c10d: Any = importlib.import_module("torch.distributed.distributed_c10d")
-
-_is_disabled = threading.Event()
-_keeps_gloo = contextvars.ContextVar("keeps_gloo", default=False)
-_held_messages = contextvars.ContextVar[list[str] | None]("held_messages", default=None)
-
-
-class StayOnGloo(Exception):
-    """hora cannot serve the group. The message gives the reason."""
-
-    def __init__(self, reason: str, is_logged_here: bool) -> None:
-        super().__init__(reason)
-        self._is_logged_here = is_logged_here
-
-    def log(self) -> None:
-        """Logs the reason, unless another rank does."""
-        if self._is_logged_here:
-            _log(f"a process group stays on Gloo because {self}")
 
 
 @functools.cache
@@ -95,34 +72,6 @@ def _create_backend(options: Any, backend_options: Any) -> Any:
         return _c10d._create_gloo_process_group(options, backend_options)
 
 
-@contextlib.contextmanager
-def keeping_gloo() -> Iterator[None]:
-    """Turns the replacement off in this thread."""
-    token = _keeps_gloo.set(True)
-    try:
-        yield
-    finally:
-        _keeps_gloo.reset(token)
-
-
-def disable() -> None:
-    """Turns the replacement off for the rest of the process."""
-    _is_disabled.set()
-
-
-def is_enabled() -> bool:
-    """Returns whether hora replaces Gloo. Raises ``UsageError`` if the variable is invalid."""
-    if _keeps_gloo.get() or _is_disabled.is_set():
-        return False
-    value = os.environ.get(REPLACE_GLOO) or "0"
-    if message := first_invalid_variable({REPLACE_GLOO: value}):
-        raise UsageError(message)
-    is_on = get_value(REPLACE_GLOO, os.environ) == "1"
-    if not is_on and os.environ.get("HORA_BACKEND") == "hora":
-        _log_once(first_invalid_variable({"HORA_BACKEND": "hora"}))
-    return is_on
-
-
 def _serve_construction(construction: Construction) -> Any:
     """Returns hora's backend for a program's call of ``ProcessGroupGloo``, or None for Gloo."""
     if not is_enabled():
@@ -138,51 +87,3 @@ def _serve_construction(construction: Construction) -> Any:
         return None
     log_use(construction.rank)
     return backend
-
-
-@contextlib.contextmanager
-def joining(rank: int) -> Iterator[Any]:
-    """Yields hora's factory of groups. Raises ``StayOnGloo`` if it cannot serve the group."""
-    try:
-        factory = importlib.import_module("hora.torch.distributed.factory")
-        peers = importlib.import_module("hora.torch.distributed.gloo_peers")
-    except (ImportError, UsageError) as error:
-        raise StayOnGloo(f"hora cannot be loaded: {error}", is_logged_here=True) from error
-    try:
-        yield factory
-    except peers.Declined as error:
-        is_logged_here = rank == 0 or isinstance(error, peers.MemberUsesGloo)
-        raise StayOnGloo(str(error), is_logged_here) from None
-
-
-def log_use(rank: int) -> None:
-    """Makes rank 0 confirm that hora serves a group."""
-    if rank == 0:
-        _log(f"torch.distributed uses hora in place of Gloo ({REPLACE_GLOO}=1)")
-
-
-@contextlib.contextmanager
-def holding_messages() -> Iterator[list[str]]:
-    """Collects this thread's messages in a list, and logs what it contains at the end."""
-    messages: list[str] = []
-    token = _held_messages.set(messages)
-    try:
-        yield messages
-    finally:
-        _held_messages.reset(token)
-        for message in messages:
-            _log(message)
-
-
-def _log(message: str) -> None:
-    if (messages := _held_messages.get()) is None:
-        _log_once(message)
-    else:
-        messages.append(message)
-
-
-@functools.cache
-def _log_once(message: str) -> None:
-    if get_value("HORA_LOG_LEVEL", os.environ) not in ("error", "off"):
-        sys.stderr.write(f"hora: {message}\n")  # one write, so that ranks do not interleave
-        sys.stderr.flush()

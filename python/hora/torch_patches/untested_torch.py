@@ -16,7 +16,7 @@ from typing import Any
 
 from hora._internal.torch_releases import tested_releases
 from hora.errors import HoraError
-from hora.torch_patches import replace_gloo
+from hora.torch_patches import gloo_switch, replace_gloo
 
 # This module is imported while ``import torch`` is still running.
 _c10d: Any = importlib.import_module("torch.distributed.distributed_c10d")
@@ -36,7 +36,7 @@ def fall_back_on_failure(is_elastic: bool) -> None:
         is_member = arguments["group_rank"] is not None
         if not (is_member and "gloo" in replace_gloo.backends_of(arguments["backend"]).values()):
             return attempt()
-        if not replace_gloo.is_enabled():
+        if not gloo_switch.is_enabled():
             return attempt()
         # The members of a group whose ranks change do not create it together.
         is_alone = is_elastic or arguments.get("enable_reconfigure", False)
@@ -49,7 +49,7 @@ def _create_or_fall_back(
     attempt: Callable[[], Any], arguments: Mapping[str, Any], outcome: _Outcome
 ) -> Any:
     is_world, earlier_groups = not _c10d.is_initialized(), set(_c10d._world.pg_map)
-    with replace_gloo.holding_messages() as messages:
+    with gloo_switch.holding_messages() as messages:
         try:
             result = attempt()
         except (HoraError, sys.modules["torch.distributed"].DistError):
@@ -69,7 +69,7 @@ def _create_or_fall_back(
             with contextlib.suppress(HoraError):  # a member that has failed has left
                 group.shutdown()
             _c10d._cleanup_process_group_global_state(group)
-        with replace_gloo.keeping_gloo():
+        with gloo_switch.keeping_gloo():
             result = attempt()  # raises again if hora was not the cause
         messages[:] = _give_up(failure, arguments, is_world)
         return result
@@ -83,7 +83,7 @@ def _is_served(group: Any) -> bool:
 def _give_up(failure: str, arguments: Mapping[str, Any], is_world: bool) -> list[str]:
     """Returns this rank's warnings. Only a failure of the default group is known to all ranks."""
     if is_world:
-        replace_gloo.disable()
+        gloo_switch.disable()
     subject = "all process groups stay" if is_world else "a process group stays"
     warning = (
         f"{subject} on Gloo because hora is tested with PyTorch {tested_releases()}, and has "

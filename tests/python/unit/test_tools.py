@@ -117,6 +117,32 @@ def test_import_linter_reports_layers_cycles_and_unlisted_folders(tmp_path: Path
     assert "- hora.newcomer" in problem.message
 
 
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({"runtime.py": "import_module('hora.launch.a')", "launch/a.py": ""}, []),
+        ({"runtime.py": "", "launch/a.py": "importlib.import_module('hora.runtime')"},
+         ["hora.launch.a imports hora.runtime, which is not in a lower layer"]),
+        ({"core/a.py": "", "launch/a.py": "import_module('hora.core.a')"},
+         ["hora.launch.a imports hora.core.a, which is not in a lower layer"]),
+        ({"core/a.py": "def f(): import_module('hora.core.b')",
+          "core/b.py": "from hora.core import a"},
+         [f"the import of hora.core.{name} is in a cycle" for name in "ab"]),
+        ({"core/a.py": "if TYPE_CHECKING: import hora.core.b", "core/b.py": "import hora.core.a"},
+         []),
+        ({"torch/distributed/design.py": "import_module('hora.legacy_c10d.backend')",
+          "legacy_c10d/backend.py": "from hora.torch.distributed.design import design"},
+         [f"the import of hora.{name} is in a cycle"
+          for name in ("legacy_c10d.backend", "torch.distributed.design")]),
+    ],
+)  # fmt: skip
+def test_import_module_counts_for_layers_and_cycles(tmp_path: Path, files, expected) -> None:
+    write(tmp_path / "python/hora", files)
+    sources = check_layers.read_tree(tmp_path)
+    problems = check_layers.check_python_imports(ROOT / ".importlinter", sources)
+    assert sorted(problem.message for problem in problems) == expected
+
+
 def struct_of(fields: int) -> str:
     declarations = "".join(f"  int field_{i} = 0;\n" for i in range(fields))
     return f"struct Wide {{\n{declarations}  int Sum() const {{ return 0; }}\n}};\n"

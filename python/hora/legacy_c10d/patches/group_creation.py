@@ -17,7 +17,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from hora.legacy_c10d.patches.group_methods import patch_register_backend
-from hora.torch_patches.replace_gloo import StayOnGloo, is_enabled, joining, keeping_gloo, log_use
+from hora.torch_patches.gloo_joining import joining
+from hora.torch_patches.gloo_switch import StayOnGloo, is_enabled, keeping_gloo, log_use
 
 # This module is imported while ``import torch`` is still running.
 _c10d: Any = importlib.import_module("torch.distributed.distributed_c10d")

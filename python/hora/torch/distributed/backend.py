@@ -17,7 +17,7 @@ from hora.torch.distributed.communicator import GroupSpec, rendezvous_in_place_o
 from hora.torch.distributed.device_group import DeviceForwarding
 from hora.torch.distributed.work import Work
 from hora.torch_patches.ddp_logger import patch_ddp_logger
-from hora.torch_patches.replace_gloo import StayOnGloo, keeping_gloo
+from hora.torch_patches.gloo_switch import StayOnGloo, keeping_gloo
 
 dist: Any = torch.distributed  # typed as Any because older stubs lack BackendBase
 # The modules that call DDP's reducer: in a backward pass, and on a rank that has joined.
