@@ -230,7 +230,9 @@ def test_horovod_mode_sets_the_topology_variables(launch):
     show = ("sh", "-c", 'echo "$HOROVOD_RANK/$HOROVOD_SIZE $HOROVOD_LOCAL_RANK $HOROVOD_HOSTNAME"')
     outer = {"HOROVOD_RANK": "7", "HOROVOD_SIZE": "8"}
     code, out, err = launch("--horovod", "-np", "2", *show, env=outer)
-    assert (code, sorted(out), err) == (0, ["[0] 0/2 0 localhost", "[1] 1/2 1 localhost"], "")
+    assert (code, sorted(out)) == (0, ["[0] 0/2 0 localhost", "[1] 1/2 1 localhost"])
+    (warning,) = err.splitlines()
+    assert warning.startswith("hora: this job does not use HOROVOD_SIZE=8")
     assert launch("-np", "1", *show, env=outer)[1] == ["[0] /  "]
 
 

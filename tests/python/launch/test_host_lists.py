@@ -55,6 +55,8 @@ def test_rack_of_a_table_reaches_its_host_as_text(ssh, launch, tmp_path):
     [
         ([], "Host,Slots,GPUs,Empty\nn1,1,4,\nn2,1,8,\n", "without effect: the column 'GPUs'"),
         ([], "n1 max-slots=8\nn2 binding=core\n", "without effect: max_slots=, binding="),
+        ([], "Host,Slots,Rack\nn1,1,Rack #3\nn2,1,b # new\n", ": the comment '#3' in hosts:2"),
+        ([], "n1 rack=a #new\nn2 rack=row#b\n", ": the comment '#b' in hosts:2"),
         (["--racks=n1/n2"], "n1 rack=a\nn2\n", "no effect: --racks (HORA_RACKS) takes precedence"),
         ([], "localhost rack=a\n", "have no effect: all ranks are on one host"),
         ([], "localhost advertise=192.0.2.1\n", "has no effect: all ranks are on one host"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
 import socket
 from collections.abc import Mapping, Sequence
@@ -14,6 +15,8 @@ from hora.membership import native
 from hora.membership.store import RACKS
 from hora.membership.topology import HostLayout
 from hora.membership.unused_resources import unused_allocation_warnings, unused_process_warnings
+
+_MAX_SHOWN = 20
 
 
 def check_hosts(
@@ -46,7 +49,8 @@ def _hostfile_warnings(
     """Returns a warning for each part of the list that a job on ``host_count`` hosts ignores."""
     warnings = []
     if ignored := dict.fromkeys(each for host in hosts for each in host.ignored):
-        warnings.append(f"the list of hosts has entries without effect: {', '.join(ignored)}")
+        shown = [*itertools.islice(ignored, _MAX_SHOWN), *["..."] * (len(ignored) > _MAX_SHOWN)]
+        warnings.append(f"the list of hosts has entries without effect: {', '.join(shown)}")
     if args.slots_per_host != "1" and not args.script:
         warnings.append("--slots-per-host has no effect without --host-discovery-script")
     rack_cause = advertise_cause = ""

@@ -39,6 +39,7 @@ _INVALID_FORMS = (
 )
 _MAX_SLOTS = 1 << 20
 _MAX_RACK_BYTES = 128  # as for HORA_RACK
+_INVALID_IN_RACK = re.compile(rf"[\x00-\x1f\x7f{UNKNOWN}]")
 
 _SEPARATORS = ",;\t"
 _BETWEEN_COLUMNS = re.compile(rf"\s*[{_SEPARATORS}]\s*")
@@ -64,6 +65,7 @@ class Entry(NamedTuple):
     location: str
     text: str
     cells: Mapping[str, str] = {}
+    comment: str = ""  # only if it may be meant as data
 
 
 def parse_host(
@@ -74,7 +76,7 @@ def parse_host(
     The text is ``HOST[:N] [slots=N] [advertise=A] [rack=R]``. ``slots`` is the default. Raises
     UsageError with the entry's location as the prefix of its message.
     """
-    location, text, cells = entry
+    location, text, cells, comment = entry
     tokens = re.sub(r" ?([=:]) ?", r"\1", " ".join(text.split())).split()
     pairs = [(title.lower(), cell) for title, cell in cells.items() if title.lower() in _SETTINGS]
     while len(tokens) > 1 and "=" in tokens[-1]:
@@ -89,9 +91,10 @@ def parse_host(
     except ValueError as error:
         raise UsageError(f"{location}: advertise={error}") from None
     rack = settings.pop("rack", "")
-    if not rack.isprintable() or UNKNOWN in rack or len(rack.encode()) > _MAX_RACK_BYTES:
+    if _INVALID_IN_RACK.search(rack) or len(rack.encode(errors="replace")) > _MAX_RACK_BYTES:
         raise UsageError(
-            f"{location}: the rack {rack!r} is not a name of up to {_MAX_RACK_BYTES} bytes of UTF-8"
+            f"{location}: the rack {rack!r} is not a name of up to {_MAX_RACK_BYTES} bytes of "
+            "UTF-8 without control characters"
         )
     if hint := _syntax_hint(name, settings):
         raise UsageError(f"{location}: {text!r}: {hint}")
@@ -109,6 +112,7 @@ def parse_host(
         raise UsageError(f"{location}: {name!r} is not the name or address of a host{hint}")
     ignored = [f"{key}=" for key in settings]
     ignored += [f"the column {title!r}" for title in cells if title.lower() not in _SETTINGS]
+    ignored += [f"the comment {comment!r} in {location}"] * bool(comment)
     return name, int(number), advertise, rack, tuple(ignored)
 
 
@@ -139,6 +143,14 @@ def _syntax_hint(name: str, settings: dict[str, str]) -> str:
 def without_comment(line: str) -> str:
     """Returns the line up to the first # outside quotes."""
     return _COMMENT.sub(r"\1", line)
+
+
+def doubtful_comment(line: str) -> str:
+    """Returns the comment of a line if it may be part of a value, as in "Rack #3" or "row#b"."""
+    text = without_comment(line)
+    comment = line[len(text) :]
+    is_attached = text[-1:].strip() and comment[1:2].strip()
+    return comment if is_attached or comment[1:2].isdigit() else ""
 
 
 def normalize_lines(lines: Sequence[Line]) -> list[Entry]:

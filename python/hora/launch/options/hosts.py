@@ -20,6 +20,7 @@ from hora._internal.text_decoding import decode
 from hora.errors import UsageError
 from hora.launch.options.hostfile import (
     Entry,
+    doubtful_comment,
     normalize_lines,
     parse_host,
     reject_heading,
@@ -175,11 +176,11 @@ def _decode(data: bytes) -> str:
 
 
 def _entries(text: str, source: str) -> list[Entry]:
-    lines = enumerate(text.split("\n"), 1)
-    entries = normalize_lines([(f"{source}:{at}", without_comment(line)) for at, line in lines])
+    lines = {f"{source}:{at}": line for at, line in enumerate(text.split("\n"), 1)}
+    entries = normalize_lines([(at, without_comment(line)) for at, line in lines.items()])
     if len(entries) > 1:
         reject_heading(entries[0].location, entries[0].text)
-    return entries
+    return [each._replace(comment=doubtful_comment(lines[each.location])) for each in entries]
 
 
 def _host(entry: Entry, slots: int = 1, min_slots: int = 1) -> Host:
