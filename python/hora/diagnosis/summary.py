@@ -17,7 +17,6 @@ from hora._internal.service_thread import asynchronous_signals_blocked
 from hora.config.env_vars import get_value
 from hora.core.exit_hooks import uncaught_exception, when_main_thread_ends
 from hora.diagnosis.collect import RankReport, collect_reports
-from hora.diagnosis.performance import analyze
 from hora.diagnosis.report import own_report
 from hora.errors import HoraError
 
@@ -37,6 +36,8 @@ class Summary:
 
     def update(self, entries: Sequence[RankReport]) -> None:
         """Analyzes the reports, unless the job is ending or has formed again only recently."""
+        from hora.diagnosis.performance import analyze  # only rank 0 of a long job needs it
+
         reports = [entry.report for entry in entries if entry.report]
         if not reports or any(entry.state == "exited" for entry in entries):
             return

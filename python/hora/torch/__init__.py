@@ -67,7 +67,6 @@ from hora.runtime import (
 from hora.torch.compression import Compression, Compressor
 from hora.torch.metrics import DistributedLossReducer, Metric, MetricAverager
 from hora.torch.nccl_order import order_launches_of_job
-from hora.torch.objects import allgather_object, broadcast_object, metric_average
 from hora.torch.operations.allreduces import (
     Adasum,
     Average,
@@ -124,6 +123,7 @@ if TYPE_CHECKING:
     from hora.torch.algorithms.parameter_server import ParameterServer
     from hora.torch.algorithms.power_sgd import PowerSGD
     from hora.torch.algorithms.sharded_update import ShardedUpdate
+    from hora.torch.objects import allgather_object, broadcast_object, metric_average
     from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
     from hora.torch.optimizer.learning_rate import scale_lr, warmup
     from hora.torch.optimizer.strategy import AllReduce, Strategy
@@ -269,6 +269,7 @@ _MODULES = {
     "hora.torch.algorithms.parameter_server": ("ParameterServer",),
     "hora.torch.algorithms.power_sgd": ("PowerSGD",),
     "hora.torch.algorithms.sharded_update": ("ShardedUpdate",),
+    "hora.torch.objects": ("allgather_object", "broadcast_object", "metric_average"),
     "hora.torch.optimizer.distributed_optimizer": ("DistributedOptimizer",),
     "hora.torch.optimizer.learning_rate": ("scale_lr", "warmup"),
     "hora.torch.optimizer.strategy": ("AllReduce", "Strategy"),

@@ -14,6 +14,10 @@ import hora
 assert not {"hora.data", "hora.torch.elastic", "hora.torch.algorithms.gossip"} & set(sys.modules)
 assert "torch._dynamo" not in sys.modules  # its import takes most of a second
 import torch
+import torch.distributed as dist
+dist.init_process_group("hora", store=dist.HashStore(), rank=0, world_size=1)
+unused = "diagnosis.performance", "torch.objects", "torch.distributed.reconfigurable_group"
+assert not {f"hora.{name}" for name in unused} & set(sys.modules)  # they would delay the group
 hvd.init()
 hvd.DistributedOptimizer(torch.optim.SGD([torch.ones(1, requires_grad=True)])).step()
 hvd.join()

@@ -21,8 +21,6 @@ from hora.torch.distributed.communicator import (
     rendezvous_in_place_of_gloo,
 )
 from hora.torch.distributed.design import design
-from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
-from hora.torch.distributed.routing_group import RoutingProcessGroup
 from hora.torch_patches.gloo_constructor import Construction
 
 # Creates the groups of an elastic job, or returns None for a group that cannot be recovered.
@@ -98,9 +96,13 @@ def _create_group(spec: GroupSpec, options: Any, more: Any) -> design.Group:
     if elastic_group is not None:
         return elastic_group
     if any(getattr(source, "enable_reconfigure", False) for source in (options, more)):
+        from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
+
         return ReconfigurableProcessGroup(replace(spec, lineage=None))
     if not _may_use_nccl(spec):
         return design.Group(spec)
+    from hora.torch.distributed.routing_group import RoutingProcessGroup
+
     group = RoutingProcessGroup(spec)
     group.nccl_options = more
     return group
