@@ -117,6 +117,11 @@ class Network:
         cores, size = sorted(os.sched_getaffinity(0)), len(self.names)
         return cores if len(cores) < size else cores[self.names.index(name) :: size]
 
+    def racks(self) -> str:
+        """Returns the value of HORA_RACKS for these hosts."""
+        first = [name for name in self.names if name not in self._second_rack]
+        return "/".join(map(",".join, (first, self._second_rack))) if self._second_rack else "none"
+
     def uplink_bytes(self) -> list[int]:
         """Returns the bytes that have left each rack, or [] without a second rack."""
         if not self._second_rack:

@@ -1,7 +1,7 @@
 """The goals on three networks. Function ``nN`` measures goal NN, and its docstring is the title.
 
-TCP keeps the kernel's settings. hora runs with ``HORA_REPLACE_GLOO=1``, and gets no labels for the
-racks. All libraries run on the same hosts and take turns.
+TCP keeps the kernel's settings. hora runs with ``HORA_REPLACE_GLOO=1``, and gets the racks in
+``HORA_RACKS``. All libraries run on the same hosts and take turns.
 """
 
 from __future__ import annotations
@@ -80,6 +80,7 @@ def emulated(bench: Bench, setup: Setup) -> Iterator[Network]:
 @contextmanager
 def torch_job(network: Network, library: str, **variables: str) -> Iterator[Ranks]:
     variables |= QUIET | {"HORA_REPLACE_GLOO": str(int(library == "hora"))}
+    variables["HORA_RACKS"] = network.racks()
     with fork_ranks(network, [1] * len(network.names), variables, timeout_s=600) as job:
         yield job
 
