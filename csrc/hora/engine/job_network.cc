@@ -1,10 +1,12 @@
 #include "hora/engine/job_network.h"
 
 #include <algorithm>
+#include <mutex>
 #include <utility>
 
 #include "hora/base/cancellation.h"
 #include "hora/base/clock.h"
+#include "hora/base/environment.h"
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
 #include "hora/base/logging.h"
@@ -31,13 +33,55 @@ std::string PluginId(const Plugin& plugin) {
 std::string_view FamilyOf(std::string_view id) { return id.substr(0, id.find('\n')); }
 std::string_view LibraryOf(std::string_view id) { return id.substr(id.find('\n') + 1); }
 
-std::vector<int> MeasureOrWarn(RackProbe& probe) {
-  if (std::optional<std::vector<int>> racks = probe.Measure()) return std::move(*racks);
+// The value of HORA_RACKS that this process has measured or received. A recovery may form the job
+// at a new store, so the surviving ranks keep it too.
+struct KnownRacks {
+  std::mutex mutex;
+  std::string list;
+};
+
+std::string RememberRacks(const std::string& list = "") {
+  static KnownRacks* const known = new KnownRacks();
+  const std::lock_guard lock(known->mutex);
+  if (!list.empty()) known->list = list;
+  return known->list;
+}
+
+// Returns the racks that `list`, as the value of HORA_RACKS, gives to the hosts, without names.
+Racks RacksOfList(const std::string& list, const std::vector<std::string>& host_names) {
+  std::vector<std::string> labels;
+  for (const std::string& host : host_names) {
+    labels.push_back(RackLabelOf(host, [&](const char*) { return list; }).value_or(""));
+  }
+  const Racks racks = Racks::FromLabels(labels);
+  return racks.names.size() > 1 ? Racks{.by_host = racks.by_host, .names = {}} : Racks();
+}
+
+void WarnAboutMissingLabels(const Racks& racks, const std::vector<std::string>& host_names) {
+  if (racks.names.empty() || !racks.names.front().empty()) return;
+  const auto first = std::ranges::find(racks.by_host, 0) - racks.by_host.begin();
   Log(LogLevel::kWarning, 0,
-      "could not measure the racks of the hosts, which may be busy, and assumes one rack. Speed "
-      "and the rounding of sums depend on the racks. Set HORA_RACKS, for example to h1,h3/h2,h4, "
-      "or to `none` for one rack");
-  return {};
+      fmt::format("{} of {} hosts have no rack label, such as {}, and count as one more rack. Set "
+                  "HORA_RACK, or rack= in the hostfile, for all hosts",
+                  std::ranges::count(racks.by_host, 0), racks.by_host.size(),
+                  host_names[static_cast<std::size_t>(first)]));
+}
+
+// Returns the result as a value of HORA_RACKS, and logs it.
+std::string MeasureRacks(RackProbe& probe, const std::vector<std::string>& host_names) {
+  const std::optional<std::vector<int>> racks = probe.Measure();
+  if (!racks) {
+    Log(LogLevel::kWarning, 0,
+        "could not measure the racks of the hosts, which may be busy, and assumes one rack. Name "
+        "them with HORA_RACKS (--racks), as in h1,h3/h2,h4");
+    return "none";
+  }
+  const std::string list = ListOfRacks(*racks, host_names);
+  Log(LogLevel::kWarning, 0,
+      fmt::format("has measured the racks of the hosts. The rounding of sums depends on them, so "
+                  "to get the same bits in every run, set HORA_RACKS='{}'",
+                  list));
+  return list;
 }
 
 }  // namespace
@@ -65,35 +109,52 @@ void JobNetwork::Close() {
   }
 }
 
-// Plugins have their own algorithms, and the loopback interface has no racks.
-bool JobNetwork::MeasuresRacks() const {
-  return group_.racks.by_host.empty() && RackProbe::IsUseful(group_.layout.hosts()) && !plugin_ &&
-         group_.layout.local_of(rank_) == 0 && !group_.transport->addresses().front().IsLoopback();
-}
-
-// Rank 0 publishes the measured racks, as one byte per host.
 Status JobNetwork::ConnectHosts() {
-  std::optional<RackProbe> probe;
-  if (MeasuresRacks())
-    probe.emplace(*group_.transport, group_.layout, group_.layout.host_of(rank_));
   bool peer_failed = false;
   Status status = ShareOutboxes();
   if (status.ok()) status = GreetNeighbors(peer_failed);
   // Only the groups of a plugin can fail to connect. Without one, the set must know the racks.
   if (status.ok() && plugin_) status = ConnectGlobalSet();
   if (!status.ok() && !peer_failed) PublishFailure(status);
-  const std::vector<int> racks =
-      status.ok() && probe && rank_ == 0 ? MeasureOrWarn(*probe) : std::vector<int>();
-  const Result<std::vector<std::string>> values = SyncStatus(status, {racks.begin(), racks.end()});
+  const bool measures = AsksForMeasurement(EnvironmentVariable("HORA_RACKS").value_or(""));
+  const auto values = SyncStatus(status, measures && status.ok() ? EarlierMeasurement() : "");
   if (!values) return values.error();
-  if (std::ssize(values->front()) == group_.layout.hosts()) {
-    group_.racks.by_host.assign(values->front().begin(), values->front().end());
-  }
-  if (const std::string notice = rank_ == 0 ? group_.racks.Notice(group_.host_names) : "";
-      !notice.empty()) {
-    Log(LogLevel::kWarning, rank_, notice);
-  }
+  if (measures) status = UseMeasuredRacks(std::ranges::max(*values));
+  if (!status.ok()) return status;
+  if (rank_ == 0) WarnAboutMissingLabels(group_.racks, group_.host_names);
   return plugin_ ? Status::Ok() : ConnectGlobalSet();
+}
+
+std::string JobNetwork::EarlierMeasurement() const {
+  if (group_.layout.local_of(rank_) != 0) return "";
+  const std::string list = RememberRacks();
+  return rank_ == 0 ? group_.store->Get(kMeasuredRacksKey, Now()).value_or(list) : list;
+}
+
+// `list` is the result of an earlier measurement, or "" on all ranks.
+Status JobNetwork::UseMeasuredRacks(std::string list) {
+  const int hosts = group_.layout.hosts();
+  if (list.empty() && (plugin_ || !RackProbe::IsUseful(hosts))) {
+    if (rank_ != 0 || hosts == 1) return Status::Ok();
+    Log(LogLevel::kWarning, rank_,
+        fmt::format("assumes one rack: HORA_RACKS=measure (--racks) needs hora's TCP backend and 4 "
+                    "to {} hosts, and this job has {}. Name the racks instead, as in h1,h3/h2,h4",
+                    kMaxMeasuredHosts, hosts));
+    return Status::Ok();
+  }
+  if (list.empty()) {
+    std::optional<RackProbe> probe;
+    if (group_.layout.local_of(rank_) == 0) {
+      probe.emplace(*group_.transport, group_.layout, group_.layout.host_of(rank_));
+    }
+    auto values = SyncStatus(Status::Ok());  // all probes answer from now on
+    if (values && rank_ == 0) list = MeasureRacks(*probe, group_.host_names);
+    if (values) values = SyncStatus(Status::Ok(), list);
+    if (!values) return values.error();
+    list = values->front();
+  }
+  group_.racks = RacksOfList(RememberRacks(list), group_.host_names);
+  return rank_ == 0 ? group_.store->Set(kMeasuredRacksKey, list) : Status::Ok();
 }
 
 Status JobNetwork::ConnectGlobalSet() {

@@ -21,9 +21,9 @@ namespace hora {
 // from one rendezvous share this object. Thread-safe.
 class JobNetwork {
  public:
-  // Opens the configured plugin, and connects neighboring hosts and measures the racks. Collective
-  // over the job: returns once all ranks are ready, and one rank's error is reported on all ranks.
-  // Blocks for at most start_timeout.
+  // Opens the configured plugin, connects neighboring hosts, and measures the racks on request.
+  // Collective over the job: returns once all ranks are ready, and one rank's error is reported on
+  // all ranks. Blocks for at most start_timeout.
   static Result<std::shared_ptr<JobNetwork>> Open(int rank, const Config& config, JobGroup group);
   ~JobNetwork() { Close(); }
 
@@ -49,7 +49,8 @@ class JobNetwork {
   Status OpenLibrary();
   Status ConnectHosts();
   Status ConnectGlobalSet();
-  bool MeasuresRacks() const;
+  std::string EarlierMeasurement() const;
+  Status UseMeasuredRacks(std::string list);
   Status ShareOutboxes();
   std::vector<int> TreeNeighbors() const;
   std::vector<int> PeersToGreet() const;

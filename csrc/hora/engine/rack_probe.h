@@ -1,4 +1,4 @@
-// Measures the racks of a job that has no labels, while the job starts.
+// Measures the racks while a job with HORA_RACKS=measure starts.
 #pragma once
 
 #include <cstdint>

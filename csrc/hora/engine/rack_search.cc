@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <bit>
 #include <map>
+#include <set>
 
 namespace hora {
 namespace {
@@ -101,6 +102,20 @@ std::optional<std::vector<int>> SearchRacks(
     if (witness == 0 || (rack == 0 && std::popcount(remaining) < 2)) return std::vector<int>();
   }
   return large_racks >= 2 ? racks : std::vector<int>();
+}
+
+std::string ListOfRacks(const std::vector<int>& racks, const std::vector<std::string>& host_names) {
+  if (racks.empty()) return "none";
+  std::map<int, std::string> names_by_rack;
+  std::set<std::string> listed;  // containers on one machine may have the same name
+  for (std::size_t host = 0; host < racks.size(); ++host) {
+    if (!listed.insert(host_names[host]).second) continue;
+    std::string& names = names_by_rack[racks[host]];
+    names += (names.empty() ? "" : ",") + host_names[host];
+  }
+  std::string list;
+  for (const auto& [rack, names] : names_by_rack) list += names + '/';
+  return list + '*';
 }
 
 }  // namespace hora

@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <functional>
 #include <optional>
+#include <string>
 #include <vector>
 
 #include "hora/base/clock.h"
@@ -37,5 +38,9 @@ std::optional<NearHosts> FindNearHosts(NearHosts candidates, const PathProbe& pr
 // Returns nullopt if a measurement fails or the pivots disagree, so noise yields no wrong grouping.
 std::optional<std::vector<int>> SearchRacks(
     int hosts, const std::function<std::optional<NearHosts>(int pivot, NearHosts)>& find_near);
+
+// Returns a result of SearchRacks as a value of HORA_RACKS, in which later hosts form a further
+// rack.
+std::string ListOfRacks(const std::vector<int>& racks, const std::vector<std::string>& host_names);
 
 }  // namespace hora

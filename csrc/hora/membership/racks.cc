@@ -30,24 +30,26 @@ bool NamesHost(std::string name, std::string host) {
   return name == host || host.starts_with(name + '.') || name.starts_with(host + '.');
 }
 
-// The labels sort in the order of the list.
+// The labels sort in the order of the list. `*` stands for all hosts that the list does not name.
 Result<std::string> LabelInList(const std::string& list, const std::string& host) {
   if (list == "none") return list;
-  std::vector<std::string> labels;
+  std::vector<std::string> labels, others;
   std::istringstream racks(list);
   int number = 0;
   for (std::string rack; std::getline(racks, rack, '/');) {
     std::istringstream names(rack);
-    ++number;
+    const std::string label = fmt::format("rack {:03}", ++number);
     for (std::string name; std::getline(names, name, ',');) {
-      if (NamesHost(Trimmed(name), host)) labels.push_back(fmt::format("rack {:03}", number));
+      if (NamesHost(Trimmed(name), host)) labels.push_back(label);
+      if (Trimmed(name) == "*") others.push_back(label);
     }
   }
+  if (labels.empty()) labels = others;
   if (labels.size() == 1) return labels.front();
   return Fail(Error(StatusCode::kInvalidArgument,
-                    "HORA_RACKS (--racks) {} the host {}. Give `none`, or each host's own name "
-                    "(see `hostname`) once, "
-                    "with `,` within a rack and `/` between racks, as in h1,h3/h2,h4",
+                    "HORA_RACKS (--racks) {} the host {}. Give `none`, `measure`, or each host's "
+                    "own name (see `hostname`) once, with `,` within a rack, `/` between racks and "
+                    "`*` for all other hosts, as in h1,h3/h2,h4/*",
                     labels.empty() ? "does not list" : "repeats", host));
 }
 
@@ -72,33 +74,13 @@ std::vector<int> Racks::Of(const std::vector<int>& hosts) const {
   return racks;
 }
 
-std::string Racks::Notice(const std::vector<std::string>& host_names) const {
-  if (by_host.empty() || (!names.empty() && !names.front().empty())) return "";
-  if (!names.empty()) {
-    const auto first = static_cast<std::size_t>(std::ranges::find(by_host, 0) - by_host.begin());
-    return fmt::format(
-        "{} of {} hosts have no rack label, such as {}, and count as one more rack. Set HORA_RACK, "
-        "or rack= in the hostfile, for all hosts",
-        std::ranges::count(by_host, 0), by_host.size(), host_names[first]);
-  }
-  std::string list;
-  for (int rack = 0; rack <= std::ranges::max(by_host); ++rack) {
-    const char* separator = rack == 0 ? "" : "/";
-    for (std::size_t host = 0; host < by_host.size(); ++host) {
-      if (by_host[host] == rack) list += std::exchange(separator, ",") + host_names[host];
-    }
-  }
-  return fmt::format(
-      "has measured the racks of the hosts. The rounding of sums depends on them, so to get the "
-      "same bits in every run, set HORA_RACKS={}",
-      list);
-}
+bool AsksForMeasurement(const std::string& list) { return Trimmed(list) == "measure"; }
 
 Result<std::string> RackLabelOf(
     const std::string& host, const std::function<std::optional<std::string>(const char*)>& lookup) {
   const auto variable = [&](const char* name) { return lookup(name).value_or(""); };
   if (const std::string list = Trimmed(variable("HORA_RACKS")); !list.empty()) {
-    return LabelInList(list, host);
+    return AsksForMeasurement(list) ? std::string() : LabelInList(list, host);
   }
   std::string label = Trimmed(variable("HORA_RACK"));
   if (label.size() > kMaxLabelBytes) {

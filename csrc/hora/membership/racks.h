@@ -17,12 +17,12 @@ struct Racks {
 
   // Returns the rack of each of `hosts`, or nothing if there is only one rack.
   std::vector<int> Of(const std::vector<int>& hosts) const;
-  // Returns what the user must know about measured racks or missing labels, or "".
-  std::string Notice(const std::vector<std::string>& host_names) const;
 
   std::vector<int> by_host;        // empty if no host has a label and nothing was measured
   std::vector<std::string> names;  // by rack; empty if the racks were measured
 };
+
+bool AsksForMeasurement(const std::string& list);  // `list` is the value of HORA_RACKS
 
 // Returns the label of this host from HORA_RACKS, HORA_RACK or Slurm's topology, or "". `lookup`
 // is as EnvironmentVariable. Errors are kInvalidArgument.

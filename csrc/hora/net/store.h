@@ -19,6 +19,7 @@ inline constexpr std::size_t kMaxStoreValueBytes = 64u << 10;
 inline constexpr std::string_view kErrorKey = "hora/problem";
 // Like kErrorKey, but reports that a rank exited (ErrorReason::kPeerExited), not that init failed.
 inline constexpr std::string_view kPeerExitKey = "hora/peer_exit";
+inline constexpr char kMeasuredRacksKey[] = "hora/racks";  // outlasts a restart of the ranks
 
 struct RendezvousResult {
   std::uint64_t generation = 0;       // increases with every rendezvous

@@ -245,6 +245,13 @@ def _log_level(text: str) -> str:
     return "off" if text.strip().lower() == "fatal" else one_of(*_LOG_LEVELS)(text)
 
 
+def _congestion_control(text: str) -> str:
+    name = text.strip().lower()
+    if len(name) > 15 or not (name.isascii() and name.isidentifier()):  # the kernel's limit
+        raise ValueError(f"{text!r} is neither system nor the name of an algorithm, such as bbr")
+    return name
+
+
 def _backend(text: str) -> str:
     if text.strip().lower() == "hora":
         raise ValueError(
@@ -368,12 +375,13 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
         Variable(ADVERTISE_ADDRESS, "none", "an IP address or a host name",
                  "where other hosts reach this host if it is behind an address translation",
                  host_address),
-        Variable(RACK, "Slurm's topology, or measured", "a name of up to 128 bytes",
+        Variable(RACK, "Slurm's topology", "a name of up to 128 bytes",
                  "the rack, zone or site of this host", str),
-        Variable("HORA_RACKS", "from `HORA_RACK`", "host names as in `h1,h3/h2,h4`, or `none`",
+        Variable("HORA_RACKS", "from `HORA_RACK`",
+                 "host names as in `h1,h3/h2,h4/*`, `none` or `measure`",
                  "the racks of all hosts", str),
-        _choice("HORA_CONGESTION_CONTROL", "auto", ("auto", "system"),
-                "`auto` replaces TCP's algorithm by Reno where that suits bursts better"),
+        Variable("HORA_CONGESTION_CONTROL", "system", "`system`, or a name such as `bbr`",
+                 "the congestion control of hora's TCP connections", _congestion_control),
         _engine(_choice("HORA_BACKEND", "tcp", _BACKENDS,
                         "the backend between hosts; with `flat-`, between all ranks")
                 ._replace(read=_backend)),

@@ -77,5 +77,10 @@ TEST(RackSearch, FailedMeasurementDiffersFromOneRack) {
   EXPECT_EQ(SearchRacks(4, find_all), std::vector<int>());
 }
 
+TEST(RackSearch, ListHasEachNameOnceAndAdmitsNewHosts) {
+  EXPECT_EQ(ListOfRacks({0, 1, 0, 1, 1}, {"h1", "h2", "h3", "h4", "h2"}), "h1,h3/h2,h4/*");
+  EXPECT_EQ(ListOfRacks({}, {"h1", "h2", "h3", "h4"}), "none");
+}
+
 }  // namespace rack_search_test
 }  // namespace hora

@@ -35,15 +35,14 @@ TEST(Racks, LabelComesFromTheListTheVariableOrSlurm) {
   EXPECT_EQ(LabelOrError("n1", {{"HORA_RACKS", "none"}}), "none");
 }
 
-TEST(Racks, NoticeNamesMeasuredRacksAndMissingLabels) {
-  const std::vector<std::string> hosts = {"h1", "h2", "h3", "h4"};
-  const Racks measured{.by_host = {0, 1, 0, 1}, .names = {}};
-  EXPECT_TRUE(measured.Notice(hosts).ends_with(" HORA_RACKS=h1,h3/h2,h4"));
-  EXPECT_TRUE(Racks::FromLabels({"a", "", "a", "b"})
-                  .Notice(hosts)
-                  .starts_with("1 of 4 hosts have no rack label, such as h2,"));
-  EXPECT_EQ(Racks::FromLabels({"a", "b", "a", "b"}).Notice(hosts), "");
-  EXPECT_EQ(Racks::FromLabels({"", "", "", ""}).Notice(hosts), "");
+TEST(Racks, StarStandsForAllOtherHosts) {
+  EXPECT_EQ(LabelOrError("h3", {{"HORA_RACKS", "h1/h2/*"}}), "rack 003");
+  EXPECT_EQ(LabelOrError("h3", {{"HORA_RACKS", "h1, */h2"}}), "rack 001");
+  EXPECT_EQ(LabelOrError("h2", {{"HORA_RACKS", "*/h2"}}), "rack 002");
+}
+
+TEST(Racks, MeasurementReplacesTheLabels) {
+  EXPECT_EQ(LabelOrError("h1", {{"HORA_RACKS", "measure"}, {"HORA_RACK", "east"}}), "");
 }
 
 TEST(Racks, InvalidSettingsAreErrors) {

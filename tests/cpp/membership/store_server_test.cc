@@ -73,6 +73,11 @@ TEST_P(StoreTest, FourRanksRendezvousRepeatedly) {
   EXPECT_EQ(generations.size(), 20u);
 }
 
+TEST_P(StoreTest, LaterAttemptKeepsTheMeasuredRacks) {
+  ASSERT_TRUE(job_.Connect(0)->Set(kMeasuredRacksKey, "h1/h2/*").ok());
+  EXPECT_EQ(job_.Connect(0, 1)->Get(kMeasuredRacksKey, In(seconds(20))).value(), "h1/h2/*");
+}
+
 TEST_P(StoreTest, LaterAttemptStartsWithEmptyStateAndItsOwnSize) {
   std::uint64_t first = 0;
   OnThreads(4, [&](int rank) {

@@ -1,6 +1,7 @@
 #include "hora/net/transport/tcp_transport.h"
 
 #include <gtest/gtest.h>
+#include <malloc.h>
 #include <netinet/tcp.h>
 #include <poll.h>
 #include <sys/socket.h>
@@ -15,6 +16,7 @@
 #include <map>
 #include <mutex>
 #include <optional>
+#include <ranges>
 
 #include "hora/base/format.h"
 #include "hora/base/wait.h"
@@ -549,6 +551,7 @@ TEST_P(TcpTransportTest, DisconnectedPeerFailsButItsMessagesRemain) {
   WriteFrame(data ? *data : *control,
              {.kind = Kind::kInline, .context = 1, .message = 1, .value = 10, .tag = kTag}, sent);
   const std::uint64_t pending = port.Receive(1, kOtherTag);
+  transports_[1].reset();
   shutdown(control->fd(), SHUT_WR);  // a close with unread data would be a reset
   const Status status = port.Await(pending).status;
   EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
@@ -558,6 +561,47 @@ TEST_P(TcpTransportTest, DisconnectedPeerFailsButItsMessagesRemain) {
   Port late(Rank(0), 2);
   late->Watch(1);
   EXPECT_EQ(late.AwaitFailures(1), (std::vector{std::pair(1, status)}));
+}
+
+TEST_P(TcpTransportTest, ConnectionThatEndsWhileBothRanksRunIsReplaced) {
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  for (int round = 0; round < 3; ++round) {
+    Synchronize(a, 0, b, 1);
+    std::vector<UniqueFd> dialed;  // collected first, because their replacements must stay open
+    for (int fd = 3; fd < 256; ++fd) {
+      const auto is_peer = [&](const auto& each) { return PeerName(fd) == each.ToString(); };
+      if (std::ranges::any_of(addresses_ | std::views::join, is_peer)) dialed.emplace_back(dup(fd));
+    }
+    ASSERT_FALSE(dialed.empty());
+    // Like a proxy, this ends the stream at both ends without a reset.
+    for (const UniqueFd& each : dialed) shutdown(each.get(), SHUT_RDWR);
+    dialed.clear();
+    Bytes sent = RandomBytes(1000, round);
+    const std::uint64_t send = b.Send(0, kTag, Over(sent));
+    EXPECT_EQ(a.AwaitPayload(1, kTag), sent);
+    b.ExpectOk(send);
+  }
+}
+
+// The sender keeps a copy of all bytes that the receiver has not acknowledged.
+TEST_P(TcpTransportTest, CopyForRepairsStaysSmallInAOneWayStream) {
+  const auto allocated = [] {
+    const auto info = mallinfo2();
+    return info.uordblks + info.hblkhd;
+  };
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  for (const std::size_t size : {kMaxInlineBytes / 4, kChunkBytes}) {
+    Bytes sent = RandomBytes(size), got(size);
+    const std::size_t before = allocated();
+    for (std::size_t total = 0; total < 48 * kMiB; total += size) {
+      const std::uint64_t receive = b.Receive(0, kTag, Over(got));
+      a.ExpectOk(a.Send(1, kTag, Over(sent)));
+      b.ExpectOk(receive);
+    }
+    EXPECT_LT(allocated(), before + 16 * kMiB) << size;
+  }
 }
 
 TEST_P(TcpTransportTest, OnlyASilentPeerFailsItsWatcher) {
@@ -901,6 +945,7 @@ TEST_P(TcpTransportChecksumTest, MessageIsNotDeliveredBeforeItsRecordIsVerified)
   Bytes record(1000);
   record.resize(ReceiveSome(read_end.get(), record).value() - 1);
   ASSERT_EQ(SendSome(socket.get(), record).value(), record.size());
+  transports_[1].reset();
   shutdown(socket.get(), SHUT_WR);
   EXPECT_EQ(port.Await(receive).status.code(), StatusCode::kPeerFailed);
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import many_hosts_ranks as on_rank
 import network_fault_ranks as on_faulty_rank
 import pytest
 import torch.distributed as dist
+from waiting import wait_until
 
 from benchmarks.cluster.network import Network, find_tool, ip, sent_bytes, unavailable_reason
 from benchmarks.cluster.ranks import JobError, fork_ranks
@@ -31,6 +33,31 @@ def job(layout, variables=None, **options):
     ):
         ranks.call(dist.init_process_group, "hora")
         yield network, ranks
+
+
+@contextmanager
+def logged_job(layout, variables=None, prepare=lambda network: None, **options):
+    with Network(len(layout), **options) as network:
+        prepare(network)
+        with fork_ranks(network, layout, variables) as ranks:
+            ranks.call(on_faulty_rank.capture_log)
+            ranks.call(dist.init_process_group, "hora")
+            yield network, ranks
+
+
+def logs(ranks):
+    return "".join(ranks.call(on_faulty_rank.read_log))
+
+
+def set_card(network, host, card, *settings):
+    ip("-n", network.namespace(host), "link", "set", card, *settings)
+
+
+def bytes_of_allreduces(ranks):
+    """Returns the bytes that each card of the first host sends."""
+    before = ranks.call(sent_bytes)[0]
+    ranks.call(on_rank.allreduce_buckets, 2, MIB)
+    return {card: sent - before[card] for card, sent in ranks.call(sent_bytes)[0].items()}
 
 
 def run_on(network, host, *argv):
@@ -64,11 +91,34 @@ def test_pinned_racks_carry_each_byte_once_and_keep_the_bits():
         assert "2 racks: rack 001 (h1,h3), rack 002 (h2,h4)" in status(network, ranks)
 
 
-def test_racks_behind_a_slow_link_are_measured():
+def test_racks_are_measured_only_on_request_and_only_once():
+    def racks():
+        return json.loads(status(network, ranks, "--json"))["racks"]
+
+    def form_again(port):
+        ranks.call(dist.destroy_process_group)
+        ranks.call(on_faulty_rank.set_variables, {"HORA_RACKS": "measure", "MASTER_PORT": port})
+        ranks.call(dist.init_process_group, "hora")
+
+    expected = [{"label": None, "hosts": x} for x in (["h1", "h3"], ["h2", "h4"])]
     with job([1] * 4, second_rack=(1, 3), uplink_mbit=80) as (network, ranks):
-        racks = json.loads(status(network, ranks, "--json"))["racks"]
-        assert racks == [{"label": None, "hosts": x} for x in (["h1", "h3"], ["h2", "h4"])]
+        ranks.call(on_faulty_rank.capture_log)
+        assert racks() == []
+        form_again("19000")
         assert uplink_share(network, ranks) < 1.1
+        form_again("19001")
+        assert racks() == expected
+        assert logs(ranks).count("set HORA_RACKS='h1,h3/h2,h4/*'") == 1
+
+
+def test_warnings_name_missing_labels_and_an_impossible_measurement():
+    with logged_job([1, 1], {"HORA_RACKS": "measure"}) as (_, ranks):
+        assert "4 to 32 hosts, and this job has 2" in logs(ranks)
+    with Network(2) as network, fork_ranks(network, [1, 1]) as ranks:
+        ranks.call(on_faulty_rank.capture_log)
+        ranks.call_on([0], os.putenv, "HORA_RACK", "east")
+        ranks.call(dist.init_process_group, "hora")
+        assert "1 of 2 hosts have no rack label, such as h2," in logs(ranks)
 
 
 def test_list_of_racks_that_lacks_a_host_fails_all_ranks():
@@ -119,8 +169,81 @@ def test_refused_dials_are_repeated_and_then_name_both_addresses():
 def test_job_survives_the_loss_of_a_card(card):
     with job([1, 1], TWO_CARDS, interfaces=2) as (network, ranks):
         ranks.call(on_rank.allreduce_buckets, 4, MIB)
-        ip("-n", network.namespace("h2"), "link", "set", card, "down")
+        set_card(network, "h2", card, "down")
         ranks.call(on_rank.allreduce_buckets, 4, MIB)
+
+
+@pytest.mark.parametrize(("variables", "card"), [({}, "eth0"), (TWO_CARDS, "eth1")])
+def test_job_returns_to_its_card_after_an_outage(variables, card):
+    variables = variables | {"GLOO_SOCKET_IFNAME": ""}
+    with logged_job([1, 1], variables, interfaces=2) as (network, ranks):
+        assert bytes_of_allreduces(ranks)[card] > MIB
+        assert "warning" not in logs(ranks)
+        for host in network.names:
+            filter_input(network, host, f"iifname {card} drop")
+        bytes_of_allreduces(ranks)
+        assert re.search(rf"cannot reach rank \d at 10\.77\.{card[-1]}\.\d, and uses", logs(ranks))
+        for host in network.names:
+            run_on(network, host, "nft", "flush ruleset")
+        wait_until(lambda: bytes_of_allreduces(ranks)[card] > MIB, "data on the card")
+        assert re.search(rf"reaches rank \d at 10\.77\.{card[-1]}\.\d again", logs(ranks))
+
+
+@pytest.mark.parametrize(
+    ("cards", "has_rules"), [("eth0,eth1", False), ("eth1", False), ("eth0,eth1", True)]
+)
+def test_warning_names_a_card_that_the_routes_bypass(cards, has_rules):
+    def prepare(network):
+        for host in network.names:
+            own = network.address(host, 1)
+            commands = ["route replace 10.77.1.0/24 dev eth0"]
+            if has_rules:
+                commands += [f"rule add from {own} table 9", "route add default dev eth1 table 9"]
+            for command in commands:
+                run_on(network, host, "ip", *command.split())
+
+    variables = {"HORA_NETWORK_INTERFACES": cards}
+    with logged_job([1, 1], variables, prepare, interfaces=2) as (_, ranks):
+        warning = "cannot send through eth1, because the routing table selects eth0"
+        assert (warning in logs(ranks)) != has_rules
+
+
+def test_warning_names_the_mtu_if_only_small_packets_arrive():
+    def prepare(network):
+        for host in network.names:
+            set_card(network, host, "eth0", "mtu", "9000", "gso_max_segs", "1")
+
+    with logged_job([1, 1], prepare=prepare) as (_, ranks):
+        ranks.call(on_faulty_rank.start_allreduce, MIB)
+        wait_until(
+            lambda: "large packets are lost. The MTU of 9000 bytes" in logs(ranks), "the warning"
+        )
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"), [("", "cubic"), ("reno", "reno"), ("unknown", "cubic")]
+)
+def test_congestion_control_changes_only_on_request(name, expected):
+    with logged_job([1, 1], {"HORA_CONGESTION_CONTROL": name}, delay_ms=2) as (network, ranks):
+        ranks.call(on_rank.allreduce_buckets, 1, 1000)
+        for host, peer in (("h1", "h2"), ("h2", "h1")):  # PyTorch's store has a lower port
+            ports = f"dst {network.address(peer)} and sport > 32000 and dport > 32000"
+            table = run_on(network, host, "ss", "-Htni", "state", "established", ports)
+            assert set(re.findall(r"\b(cubic|reno|bbr)\b", table)) == {expected}
+        warnings = logs(ranks).count("the kernel refuses HORA_CONGESTION_CONTROL=unknown")
+        assert warnings == (2 if name == "unknown" else 0)
+
+
+@pytest.mark.parametrize("names_resolve", [True, False])
+def test_job_starts_through_a_forwarded_master_port(names_resolve):
+    variables = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "19000", "GLOO_SOCKET_IFNAME": ""}
+    with (
+        Network(2, names_resolve=names_resolve) as network,
+        fork_ranks(network, [1, 1], variables) as ranks,
+    ):
+        ranks.call_on([1], on_faulty_rank.forward_port, network.address("h1"), 19000)
+        ranks.call(dist.init_process_group, "hora")
+        ranks.call(on_rank.allreduce_buckets, 1, 1000)
 
 
 def test_slow_card_gets_a_small_share():

@@ -6,11 +6,52 @@ import contextlib
 import ctypes
 import os
 import socket
+import threading
 from unittest import mock
 
 import torch
 import torch.distributed as dist
 from many_hosts_ranks import allreduce_buckets, check, values
+from waiting import wait_until
+
+
+def set_variables(variables: dict[str, str]) -> None:
+    os.environ.update(variables)
+
+
+def capture_log() -> None:
+    os.dup2(os.memfd_create("log"), 2)
+
+
+def read_log() -> str:
+    return os.pread(2, 1 << 20, 0).decode()
+
+
+def forward_port(host: str, port: int) -> None:
+    """Forwards a port of the loopback interface to ``host``, as ``ssh -L`` does."""
+    listener = socket.create_server(("127.0.0.1", port))
+
+    def copy(source: socket.socket, target: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(1 << 16):
+                target.sendall(data)
+
+    def connect() -> socket.socket | None:
+        with contextlib.suppress(ConnectionRefusedError):
+            return socket.create_connection((host, port))
+        return None
+
+    def serve() -> None:
+        while True:
+            ends = listener.accept()[0], wait_until(connect, "the store")
+            for pair in (ends, ends[::-1]):
+                threading.Thread(target=copy, args=pair, daemon=True).start()
+
+    threading.Thread(target=serve, daemon=True).start()
+
+
+def start_allreduce(count: int) -> None:
+    dist.all_reduce(torch.ones(count), async_op=True)
 
 
 def reset_connections() -> int:

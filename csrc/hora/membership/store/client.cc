@@ -226,9 +226,10 @@ Result<StoreMessage> StoreClient::AwaitReply(TimePoint deadline) {
     const bool is_sending = flushed && !*flushed;
     if (!AwaitSocket(stream_->fd(), is_sending ? POLLIN | POLLOUT : POLLIN, running)) {
       if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
-      return Fail(StoreError(
-          Error(StatusCode::kTimeout,
-                "timed out waiting for a reply; its host may be overloaded or unreachable")));
+      return Fail(
+          StoreError(Error(StatusCode::kTimeout,
+                           "timed out waiting for a reply; its host may be overloaded or "
+                           "unreachable, or the network may drop large packets (check the MTU)")));
     }
   }
 }

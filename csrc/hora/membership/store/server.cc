@@ -202,7 +202,7 @@ Status StoreServer::Impl::Handle(ClientId id, GetRequest request) {
   return Status::Ok();
 }
 
-// The first request of a later attempt discards all state of the current attempt.
+// The first request of a later attempt discards all state of the current attempt but the racks.
 Status StoreServer::Impl::EnterAttempt(std::uint64_t attempt) {
   if (attempt == attempt_) return Status::Ok();
   const Status stale =
@@ -214,8 +214,8 @@ Status StoreServer::Impl::EnterAttempt(std::uint64_t attempt) {
   FailPending(stale);
   attempt_ = attempt;
   rendezvous_ = RendezvousState(rendezvous_.generation());
-  values_.clear();
-  value_bytes_ = 0;
+  std::erase_if(values_, [](const auto& entry) { return entry.first != kMeasuredRacksKey; });
+  value_bytes_ = values_.empty() ? 0 : values_.begin()->second.size();
   return Status::Ok();
 }
 

@@ -36,6 +36,8 @@ Result<bool> Channel::Flush() { return CheckResult(records_->Flush(socket_.get()
 
 bool Channel::HasUnread() const { return records_->HasUnread(); }
 
+bool Channel::HasEnded() const { return records_->has_ended; }
+
 std::size_t Channel::UnverifiedBytes() const { return records_->UnverifiedBytes(); }
 
 std::size_t Channel::MaxIncompleteBytes() const {

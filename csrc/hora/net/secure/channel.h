@@ -48,8 +48,8 @@ class Channel {
   // Returns true if Read would return buffered data, or an error that follows such data, even
   // though the socket is not readable.
   bool HasUnread() const;
-  // Returns how many of the last bytes that Read returned belong to a record that is not verified
-  // yet.
+  bool HasEnded() const;  // whether Read has failed because of the socket, and not of its data
+  // Returns how many of the last bytes that Read returned belong to an unverified record.
   std::size_t UnverifiedBytes() const;
   // Returns how many bytes of an incomplete record may have left the socket without being returned.
   std::size_t MaxIncompleteBytes() const;

@@ -79,7 +79,7 @@ class ChecksumWriter {
 
 class ChecksumReader {
  public:
-  Result<std::size_t> Read(int fd, std::span<std::byte> into) {
+  Result<std::size_t> Read(int fd, std::span<std::byte> into, bool& has_ended) {
     std::size_t delivered = 0;
     while (!into.empty() && failure_.ok()) {
       const auto payload = into.first(std::min(into.size(), payload_left_));
@@ -91,6 +91,7 @@ class ChecksumReader {
       Result<std::size_t> got = ReceiveSome(
           fd, std::span(buffers).subspan(payload.empty() ? 1 : 0,
                                          (payload.empty() ? 0 : 1) + (reads_header ? 1 : 0)));
+      has_ended = !got;
       if (!got) failure_ = got.error();
       if (!got || *got == 0) break;
       const std::size_t payload_bytes = std::min(*got, payload.size());
@@ -162,7 +163,7 @@ class ChecksumRecords final : public Channel::Records {
     return writer_.Write(fd, bytes, continues);
   }
   Result<std::size_t> Read(int fd, std::span<std::byte> into) override {
-    return reader_.Read(fd, into);
+    return reader_.Read(fd, into, has_ended);
   }
   // Write buffers nothing.
   Result<bool> Flush(int /*fd*/) override { return true; }

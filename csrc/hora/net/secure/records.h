@@ -22,6 +22,7 @@ class Channel::Records {
   virtual std::size_t UnverifiedBytes() const { return 0; }
 
   bool resets_on_close = false;  // the destructor then sends no last record
+  bool has_ended = false;        // Read has met the end of the socket's data
 };
 
 std::unique_ptr<Channel::Records> MakeChecksumRecords();

@@ -268,6 +268,7 @@ Result<bool> TlsSession::Send(int fd, bool continues) {
 Result<std::size_t> TlsSession::Receive(int fd) {
   if (in_was_full_ && in_.room() < kTlsMaxBufferBytes) in_ = FixedBuffer(4 * in_.room());
   Result<std::size_t> got = ReceiveSome(fd, in_.Room());
+  has_ended = !got;
   in_.Add(got.value_or(0));
   in_was_full_ = in_.room() == 0;
   return got;

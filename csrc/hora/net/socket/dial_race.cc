@@ -36,7 +36,9 @@ UniqueFd DialRace::Advance() {
     UniqueFd socket = Release(attempt);
     attempt.error = ConnectError(socket.get());
     winner_ = i;
-    if (attempt.error == 0) return socket;
+    if (attempt.error != 0) continue;
+    SetCongestionControl(socket.get());
+    return socket;
   }
   while (started_ < attempts_.size() &&
          (now >= deadline_ || !attempts_[started_ - 1].socket.valid())) {

@@ -2,9 +2,11 @@
 
 #include <arpa/inet.h>
 #include <ifaddrs.h>
+#include <linux/rtnetlink.h>
 #include <net/if.h>
 
 #include <algorithm>
+#include <array>
 #include <bit>
 #include <cerrno>
 #include <cstring>
@@ -15,6 +17,7 @@
 #include <tuple>
 
 #include "hora/base/format.h"
+#include "hora/base/logging.h"
 #include "hora/base/parse_number.h"
 #include "hora/base/unique_fd.h"
 #include "hora/net/socket/tcp_socket.h"
@@ -131,6 +134,37 @@ Result<SocketAddress> SourceAddressFor(const SocketAddress& destination) {
   const SocketAddress own = LocalAddressOf(probe.get());
   if (!own.IsSet()) return failed();
   return own.WithPort(0);
+}
+
+// Returns the interface that `ip route get TO from FROM` names, or "". `from` may be unset.
+std::string InterfaceOfRoute(const SocketAddress& to, const SocketAddress& from) {
+  struct {
+    nlmsghdr header;
+    rtmsg route;
+    std::array<std::byte, 1024> attributes;
+  } message{};
+  std::byte* at = message.attributes.data();
+  for (const auto& [type, address] : {std::pair(RTA_DST, to), std::pair(RTA_SRC, from)}) {
+    if (!address.IsSet()) continue;
+    const auto bytes = HostBytes(address.data(), address.family());
+    const rtattr attribute{static_cast<std::uint16_t>(RTA_LENGTH(bytes.size())), type};
+    std::memcpy(at, &attribute, sizeof(attribute));
+    at = std::ranges::copy(bytes, at + sizeof(attribute)).out;
+  }
+  const auto bytes = static_cast<std::uint32_t>(at - reinterpret_cast<std::byte*>(&message));
+  message.header = {bytes, RTM_GETROUTE, NLM_F_REQUEST, 0, 0};
+  message.route.rtm_family = static_cast<unsigned char>(to.family());
+  const UniqueFd kernel(socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETLINK_ROUTE));
+  send(kernel.get(), &message, bytes, 0);
+  ssize_t left =
+      recv(kernel.get(), &message, sizeof(message), MSG_DONTWAIT) - NLMSG_SPACE(sizeof(rtmsg));
+  if (message.header.nlmsg_type != RTM_NEWROUTE || message.route.rtm_type != RTN_UNICAST) return "";
+  std::array<char, IF_NAMESIZE> name{};
+  for (rtattr* each = RTM_RTA(&message.route); RTA_OK(each, left); each = RTA_NEXT(each, left)) {
+    if (each->rta_type == RTA_OIF)
+      if_indextoname(*static_cast<unsigned*>(RTA_DATA(each)), name.data());
+  }
+  return name.data();
 }
 
 SocketAddress WithZone(const SocketAddress& address, std::uint32_t zone) {
@@ -266,6 +300,23 @@ std::vector<SocketAddress> OtherAddresses(const std::vector<std::string>& wanted
     }
   }
   return others;
+}
+
+void WarnAboutUnusedInterfaces(int rank, const std::vector<SocketAddress>& own,
+                               const std::vector<SocketAddress>& peer) {
+  const std::size_t shared = std::min(own.size(), peer.size());
+  for (const auto& card : NetworkInterfaces().value_or(std::vector<NetworkInterface>())) {
+    const auto i = static_cast<std::size_t>(std::ranges::find(own, card.address) - own.begin());
+    if (i >= shared || own[i].family() != peer[i].family() || !IsUsableByOtherHosts(peer[i]))
+      continue;
+    const std::string used = InterfaceOfRoute(peer[i], shared > 1 ? own[i] : SocketAddress());
+    if (used.empty() || (card.name + ':').starts_with(used + ':')) continue;  // eth0:1 is an alias
+    Log(LogLevel::kWarning, rank,
+        fmt::format(
+            "cannot send through {}, because the routing table selects {} for {}. Give each "
+            "card its own subnet, or its own routes (`ip route`, `ip rule`)",
+            card.name, used, peer[i].HostToString()));
+  }
 }
 
 bool IsUsableByOtherHosts(const SocketAddress& address) {

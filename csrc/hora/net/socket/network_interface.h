@@ -41,6 +41,11 @@ Result<SocketAddress> ChooseServerAddress(const std::vector<std::string>& wanted
 std::vector<SocketAddress> OtherAddresses(const std::vector<std::string>& wanted,
                                           const std::vector<SocketAddress>& chosen);
 
+// Warns if the routing table sends the packets for an address of `peer` through another interface
+// than that of the address at the same index of `own`.
+void WarnAboutUnusedInterfaces(int rank, const std::vector<SocketAddress>& own,
+                               const std::vector<SocketAddress>& peer);
+
 bool IsUsableByOtherHosts(const SocketAddress& address);  // neither loopback nor link-local
 
 // A link-local address (fe80::...) needs a zone, which names an interface and differs between

@@ -6,6 +6,7 @@
 
 #include <algorithm>
 #include <array>
+#include <atomic>
 #include <cerrno>
 #include <cstring>
 #include <ctime>
@@ -13,7 +14,9 @@
 #include <utility>
 
 #include "hora/base/cancellation.h"
+#include "hora/base/environment.h"
 #include "hora/base/format.h"
+#include "hora/base/logging.h"
 #include "hora/base/random.h"
 #include "hora/net/socket/dial_race.h"
 #include "hora/net/socket/io.h"
@@ -45,6 +48,14 @@ void ConfigureConnection(int fd) {
 
 UniqueFd OpenSocket(int family) {
   return UniqueFd(socket(family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, IPPROTO_TCP));
+}
+
+template <class Info = tcp_info>
+Info InfoOf(int fd) {
+  Info info{};  // what the kernel does not report stays zero
+  socklen_t bytes = sizeof(info);
+  getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &bytes);
+  return info;
 }
 
 template <class Query>
@@ -179,6 +190,7 @@ Result<UniqueFd> TcpListener::Accept() {
     UniqueFd accepted(accept4(fd_.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
     if (accepted.valid()) {
       ConfigureConnection(accepted.get());
+      SetCongestionControl(accepted.get());
       return accepted;
     }
     switch (errno) {
@@ -262,14 +274,26 @@ int ConnectError(int fd) {
   return error == 0 && IsConnectedToItself(fd) ? ECONNREFUSED : error;
 }
 
+void SetCongestionControl(int fd) {
+  static const std::string& name =
+      *new std::string(EnvironmentVariable("HORA_CONGESTION_CONTROL").value_or(""));
+  static std::atomic_flag has_warned;
+  if (name.empty() || name == "system" || name == "auto") return;
+  const auto bytes = static_cast<socklen_t>(name.size());
+  if (setsockopt(fd, IPPROTO_TCP, TCP_CONGESTION, name.data(), bytes) == 0 ||
+      has_warned.test_and_set())
+    return;
+  Log(LogLevel::kWarning, -1,
+      fmt::format("the kernel refuses HORA_CONGESTION_CONTROL={} ({}), so the connections keep its "
+                  "default. See `sysctl net.ipv4.tcp_allowed_congestion_control`",
+                  name, errno == ENOENT ? "no such algorithm" : std::strerror(errno)));
+}
+
 Duration MinRoundTrip(int fd) {
   // The kernel's tcp_info has more fields than that of the C library.
   constexpr std::size_t kMinRttIndex = 37;
-  std::array<std::uint32_t, kMinRttIndex + 1> info{};
-  socklen_t bytes = sizeof(info);
-  const bool is_known = getsockopt(fd, IPPROTO_TCP, TCP_INFO, info.data(), &bytes) == 0 &&
-                        info[kMinRttIndex] != UINT32_MAX;
-  return std::chrono::microseconds(is_known ? info[kMinRttIndex] : 0);
+  const std::uint32_t us = InfoOf<std::array<std::uint32_t, kMinRttIndex + 1>>(fd).back();
+  return std::chrono::microseconds(us == UINT32_MAX ? 0 : us);
 }
 
 void SetLowWatermark(int fd, std::size_t bytes) {
@@ -308,11 +332,9 @@ void RetransmitWithin(int fd, Duration timeout) {
 }
 
 Duration UnacknowledgedTime(int fd) {
-  tcp_info info{};
-  socklen_t bytes = sizeof(info);
+  const tcp_info info = InfoOf(fd);
   // The kernel counts probes instead of retransmissions if it has no route or the window is closed.
-  const bool is_waiting = getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &bytes) == 0 &&
-                          (info.tcpi_retransmits > 0 || info.tcpi_probes > 0);
+  const bool is_waiting = info.tcpi_retransmits > 0 || info.tcpi_probes > 0;
   return std::chrono::milliseconds(is_waiting ? info.tcpi_last_ack_recv : 0);
 }
 
@@ -321,11 +343,11 @@ int UnacknowledgedBytes(int fd) {
   return ioctl(fd, TIOCOUTQ, &bytes) == 0 ? bytes : 0;
 }
 
+int PathMtu(int fd) { return static_cast<int>(InfoOf(fd).tcpi_pmtu); }
+
 SendTotals SendTotalsOf(int fd) {
   constexpr std::size_t kBytesAckedIndex = 15, kBusyTimeIndex = 21;  // in the kernel's tcp_info
-  std::array<std::uint64_t, kBusyTimeIndex + 1> info{};
-  socklen_t bytes = sizeof(info);
-  getsockopt(fd, IPPROTO_TCP, TCP_INFO, info.data(), &bytes);
+  const auto info = InfoOf<std::array<std::uint64_t, kBusyTimeIndex + 1>>(fd);
   return {info[kBytesAckedIndex], std::chrono::microseconds(info[kBusyTimeIndex])};
 }
 

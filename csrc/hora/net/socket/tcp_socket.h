@@ -58,6 +58,8 @@ Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_re
 Result<UniqueFd> DialAny(std::vector<SocketAddress>& to, TimePoint deadline,
                          bool retry_refused = true);
 
+// Applies HORA_CONGESTION_CONTROL. Call after connecting, which selects the algorithm of the route.
+void SetCongestionControl(int fd);
 // Returns the shortest round trip that the kernel has measured on a connection; zero if unknown.
 Duration MinRoundTrip(int fd);
 // Makes poll report the socket as readable only once it has `bytes` bytes, or has ended.
@@ -74,6 +76,7 @@ void RetransmitWithin(int fd, Duration timeout);
 // The host of a stopped process still acknowledges, so only the network or the host can cause this.
 Duration UnacknowledgedTime(int fd);
 int UnacknowledgedBytes(int fd);  // includes the bytes that the kernel has not sent yet
+int PathMtu(int fd);              // as far as the kernel knows it
 
 struct SendTotals {
   std::uint64_t acknowledged_bytes = 0;

@@ -67,40 +67,54 @@ SecurityMode Connector::ModeOf(Plane plane) const {
   return plane == Plane::kControl ? options_.control : options_.data;
 }
 
-void Connector::StartDial(const ConnectionKey& key, bool resumes) {
+// With one interface, the routing table selects the source address.
+DialRace::Route Connector::PreferredRoute(const ConnectionKey& key) const {
   const auto peer = static_cast<std::size_t>(key.peer);
   const std::size_t shared = std::min(options_.bind.size(), addresses_[peer].size());
   const std::size_t interface =
       static_cast<std::size_t>(options_.rank + key.peer + key.stripe) % shared;
   const SocketAddress& from = options_.bind[interface];
-  const DialRace::Route own{.to = WithLocalZone(from, addresses_[peer][interface]), .from = from};
-  // With one interface, the routing table selects the source address.
-  const bool binds = shared > 1 && own.to.family() == from.family();
-  PendingDial dial{.routes = {},
-                   .resumes = resumes,
+  const SocketAddress to = WithLocalZone(from, addresses_[peer][interface]);
+  if (shared > 1 && to.family() == from.family()) return {.to = to, .from = from};
+  return {.to = alternatives_[peer].front()};
+}
+
+void Connector::StartDial(const ConnectionKey& key, DialKind kind) {
+  if (const auto running = dials_.find(key); running != dials_.end()) {
+    DialKind& current = running->second.kind;
+    if (current != DialKind::kReturn && kind == DialKind::kReopen) current = kind;
+    if (current != DialKind::kReturn || kind == DialKind::kReturn) return;
+    CancelDial(key);
+  }
+  const auto peer = static_cast<std::size_t>(key.peer);
+  const DialRace::Route own = PreferredRoute(key);
+  PendingDial dial{.routes = {own},
+                   .kind = kind,
                    .deadline = RunningDeadline(Now() + options_.connect_timeout),
                    .retries = {.backoff = kMinDialPause}};
-  if (binds) dial.routes.push_back(own);
+  const auto add = [&](const SocketAddress& to) {
+    if (std::ranges::count(dial.routes, to, &DialRace::Route::to) == 0) dial.routes.push_back({to});
+  };
   // The hosts may share only some of their networks. An additional stripe is not worth a detour.
-  if (!binds || key.stripe == 0 || interface == 0 || resumes) {
-    std::vector<SocketAddress> others;
-    if (const auto known = working_alternatives_.find(key.peer);
-        known != working_alternatives_.end()) {
-      others.push_back(known->second);
-    }
-    const auto add = [&](const SocketAddress& address) {
-      if (std::ranges::find(others, address) == others.end()) others.push_back(address);
-    };
-    if (others.empty() || resumes) std::ranges::for_each(alternatives_[peer], add);
-    for (std::size_t i = 0; resumes && i < shared; ++i) {
-      add(WithLocalZone(options_.bind[i], addresses_[peer][i]));
-    }
-    dial.first_alternative = binds && others.front() != own.to ? 1 : 0;
-    for (const SocketAddress& address : others) {
-      if (!binds || address != own.to) dial.routes.push_back({.to = address});
-    }
+  const bool is_optional = key.stripe > 0 && own.from.IsSet() && own.from != options_.bind[0];
+  if (kind == DialKind::kRepair || (kind == DialKind::kFirst && !is_optional) ||
+      (kind == DialKind::kReopen && unreachable_.contains(own.to.HostToString()))) {
+    std::ranges::for_each(alternatives_[peer], add);
+    if (kind != DialKind::kFirst) std::ranges::for_each(addresses_[peer], add);
+    dial.first_alternative = own.to != alternatives_[peer].front() ? 1 : 0;
   }
-  dials_.try_emplace(key, std::move(dial));
+  dials_.emplace(key, std::move(dial));
+}
+
+// Warns once when a preferred address stops working, and once when it works again.
+void Connector::ReportRoute(const ConnectionKey& key, const std::string& used) {
+  const std::string host = PreferredRoute(key).to.HostToString();
+  if (used == host ? unreachable_.erase(host) == 0 : !unreachable_.insert(host).second) return;
+  Log(LogLevel::kWarning, options_.rank,
+      used == host ? fmt::format("reaches rank {} at {} again", key.peer, host)
+                   : fmt::format("cannot reach rank {} at {}, and uses {} until it can. Check that "
+                                 "link, or name others with --network-interfaces",
+                                 key.peer, host, used));
 }
 
 void Connector::CancelDial(const ConnectionKey& key) {
@@ -143,11 +157,12 @@ Connector::Results Connector::Poll() {
     if (now < std::min(dial.timer, dial.deadline.time())) continue;
     if (dial.fd >= 0 && now < dial.deadline.time()) {  // a firewall may drop this connection
       dial.retries.handshake_timeout *= 2;
+      if (dial.kind == DialKind::kReopen) dial.kind = DialKind::kRepair;  // the peer may be stopped
       dial.retries.last_error.clear();
       Settle(key, Fail(TimeoutError(dial)), results);
       continue;
     }
-    if (dial.may_be_admitted()) {
+    if (dial.may_be_admitted() && dial.kind != DialKind::kReturn) {
       results.dialed.push_back({key, Fail(TimeoutError(dial)), /*continues=*/true});
       dial.deadline = RunningDeadline(now + options_.connect_timeout);
       continue;
@@ -174,7 +189,9 @@ Result<bool> Connector::Connect(const ConnectionKey& key, PendingDial& dial) {
 Status Connector::HandleFailedRace(const ConnectionKey& key, PendingDial& dial) {
   const std::size_t decisive = std::min(dial.first_alternative, dial.routes.size() - 1);
   Status error = dial.race->ToStatus(decisive);
-  if (key.stripe > 0 && !dial.resumes) return error;
+  const bool is_optional = dial.kind == DialKind::kFirst && key.stripe > 0;
+  if (is_optional && dial.routes[0].from.IsSet()) ReportRoute(key, "its other links");
+  if (is_optional || dial.kind == DialKind::kReopen || dial.kind == DialKind::kReturn) return error;
   if (error.code() == StatusCode::kPeerFailed) {
     dial.retries.refused_since = std::min(dial.retries.refused_since, Now());
     const bool may_recover = retries_refusals_.load() && !dial.deadline.HasPassed() &&
@@ -214,7 +231,7 @@ Result<bool> Connector::ContinueRace(const ConnectionKey& key, PendingDial& dial
       .kind = key.plane == Plane::kControl ? ChannelId::Kind::kControl : ChannelId::Kind::kData,
       .stripe = key.stripe,
       .listener = key.peer,
-      .resumes = dial.resumes};
+      .resumes = dial.kind != DialKind::kFirst};
   dial.handshake.emplace(std::move(socket), Handshake::Options{.role = Handshake::Role::kDialer,
                                                                .security_mode = ModeOf(key.plane),
                                                                .credentials = options_.credentials,
@@ -319,13 +336,16 @@ void Connector::Settle(const ConnectionKey& key, Result<bool> outcome, Results& 
   if (outcome && !*outcome) return;
   PendingDial& dial = dials_.at(key);
   if (outcome) {
-    if (const DialRace::Route& route = dial.routes[dial.route]; !route.from.IsSet()) {
-      working_alternatives_[key.peer] = route.to;
-    }
-    results.dialed.push_back({key, *std::exchange(dial.channel, std::nullopt)});
+    const SocketAddress& to = dial.routes[dial.route].to;
+    ReportRoute(key, to.HostToString());
+    results.dialed.push_back({key, *std::exchange(dial.channel, std::nullopt), /*continues=*/false,
+                              /*is_detour=*/to != PreferredRoute(key).to});
     return CancelDial(key);
   }
-  const Status& error = outcome.error();
+  if (dial.kind == DialKind::kReturn) return CancelDial(key);
+  const bool has_exited = dial.kind == DialKind::kReopen && !dial.may_be_admitted();
+  const Status error =
+      has_exited ? Status(StatusCode::kPeerFailed, outcome.error().message()) : outcome.error();
   if (error.code() == StatusCode::kTimeout && !dial.deadline.HasPassed()) {
     EndAttempt(dial);
     dial.retries.last_error = error.message();

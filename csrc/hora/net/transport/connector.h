@@ -7,6 +7,7 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -31,6 +32,14 @@ struct ConnectionKey {
   friend auto operator<=>(const ConnectionKey&, const ConnectionKey&) = default;
 };
 
+// All kinds but the first replace a channel.
+enum class DialKind : std::uint8_t {
+  kFirst,
+  kRepair,  // tries all addresses of the peer
+  kReopen,  // follows a close by the peer or by a proxy; fails at once if nothing answers
+  kReturn,  // tries the preferred route once; has no result if that fails
+};
+
 // The first byte that the listener sends on a new channel.
 enum class Admission : std::uint8_t {
   kAccepted = 'W',
@@ -51,6 +60,7 @@ class Connector {
     ConnectionKey key;
     Result<Channel> channel;  // an error starts with the peer's address
     bool continues = false;   // after this timeout, until the next result or CancelDial
+    bool is_detour = false;   // the channel does not take the preferred route
   };
   struct Accepted {
     ConnectionKey key;
@@ -69,8 +79,7 @@ class Connector {
   void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank,
              std::vector<std::vector<SocketAddress>> alternatives_by_rank);
 
-  // A dial that `resumes` replaces a channel, and tries all addresses of the peer.
-  void StartDial(const ConnectionKey& key, bool resumes);
+  void StartDial(const ConnectionKey& key, DialKind kind);
   void CancelDial(const ConnectionKey& key);
   // Lets a closing transport not wait for peers that have exited.
   void StopRetryingRefusals() { retries_refusals_.store(false); }
@@ -96,7 +105,7 @@ class Connector {
   struct PendingDial {
     std::vector<DialRace::Route> routes;
     std::size_t first_alternative = 0;  // follows the route through the stripe's own interface
-    bool resumes = false;
+    DialKind kind = DialKind::kFirst;
     RunningDeadline deadline;
     TimePoint start = Now();
     TimePoint timer{};  // the start of the next attempt, or the deadline of this one
@@ -113,6 +122,8 @@ class Connector {
 
   Connector(TcpTransportOptions options, UniqueFd epoll, std::unique_ptr<Acceptor> acceptor);
 
+  DialRace::Route PreferredRoute(const ConnectionKey& key) const;
+  void ReportRoute(const ConnectionKey& key, const std::string& used);
   // These return true once the channel is admitted. An error with the code kTimeout is retried.
   Result<bool> Connect(const ConnectionKey& key, PendingDial& dial);
   Result<bool> Continue(const ConnectionKey& key, PendingDial& dial);
@@ -136,7 +147,7 @@ class Connector {
   TimePoint next_warning_{};  // about a peer that cannot be reached
   std::vector<std::vector<SocketAddress>> addresses_;
   std::vector<std::vector<SocketAddress>> alternatives_;
-  std::map<int, SocketAddress> working_alternatives_;  // by peer
+  std::set<std::string> unreachable_;  // the preferred addresses that have caused a warning
   std::atomic<bool> retries_refusals_{true};
   CloseOnForkSet close_on_fork_{1024};  // outlives dials_
   std::map<ConnectionKey, PendingDial> dials_;

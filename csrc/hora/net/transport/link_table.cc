@@ -182,7 +182,7 @@ void LinkTable::HandleConnections(Connector::Results results) {
     link.HandleAccepted(key.stripe, std::move(channel), resumes);
     Activate(link);
   }
-  for (auto& [key, channel, continues] : results.dialed) {
+  for (auto& [key, channel, continues, is_detour] : results.dialed) {
     PeerLink& link = LinkTo(key.peer, key.plane);
     const bool has_timed_out = !channel && channel.error().code() == StatusCode::kTimeout;
     // A canceled message, such as a status request, must not fail a peer that recovers later.
@@ -194,7 +194,7 @@ void LinkTable::HandleConnections(Connector::Results results) {
                       channel.error().message()));
       continue;
     }
-    link.HandleDialed(key.stripe, std::move(channel));
+    link.HandleDialed(key.stripe, std::move(channel), is_detour);
     Activate(link);
   }
 }
@@ -247,8 +247,7 @@ std::size_t LinkTable::TransferReady(int threads) {
 
 void LinkTable::Settle(PeerLink& link) {
   if (link.outcome().ok() || link.has_ended()) return;
-  // After a goodbye the link of the other plane ends on its own, once it has delivered its
-  // messages.
+  // After a goodbye, the link of the other plane ends once it has delivered its messages.
   if (link.is_leaving()) return link.End(ClosedTransportError());
   const Status outcome = link.outcome();
   if (outcome.code() != StatusCode::kShutDown) return FailPeer(link, outcome);
@@ -331,6 +330,7 @@ void LinkTable::CheckSilence(PeerLink& link) {
                     Status(StatusCode::kPeerFailed, SilenceText(detector.timeout(), link.address()),
                            ErrorReason::kPeerExited, RankSet::Of(link.peer())));
   }
+  if (link.loses_large_packets()) return;  // the link has named the cause
   const PeerLink* const sibling = SiblingOf(link);
   if (sibling != nullptr && EntryOf(link.peer(), sibling->plane()).silence->is_silent()) return;
   std::string text = "responds again";

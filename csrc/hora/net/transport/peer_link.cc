@@ -222,7 +222,11 @@ void PeerLink::ReadFrames(Stripe& stripe) {
     const auto header = connection.PeekHeader();
     if (!header) {
       if (connection.read_error().ok()) return;
-      if (connection.is_reset() && stripe.is_confirmed) return Repair(stripe);
+      if (connection.is_reset() && stripe.is_confirmed) return Repair(stripe, DialKind::kRepair);
+      // A peer that has heard kGoodbye closes the connection.
+      if (stripe.channel()->HasEnded() && stripe.is_confirmed && !stripe.has_said_goodbye) {
+        return Repair(stripe, DialKind::kReopen);
+      }
       return HandleBroken(stripe, connection.read_error());
     }
     stripe.is_confirmed = true;

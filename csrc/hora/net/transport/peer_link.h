@@ -12,7 +12,6 @@
 #include "hora/base/clock.h"
 #include "hora/base/unique_fd.h"
 #include "hora/net/socket/close_on_fork.h"
-#include "hora/net/socket/congestion_control.h"
 #include "hora/net/transport/connector.h"
 #include "hora/net/transport/context_table.h"
 #include "hora/net/transport/frame_connection.h"
@@ -26,7 +25,7 @@ namespace hora {
 
 struct DialRequest {
   ConnectionKey key;
-  bool resumes = false;  // the channel replaces an earlier one
+  DialKind kind = DialKind::kFirst;
   bool cancels = false;
 };
 
@@ -51,8 +50,8 @@ struct LinkResources {
 };
 
 // Owns a primary connection, which carries all announcements in order, and the stripes, which carry
-// only chunks. Either end replaces the channel of a connection that is reset or stalls. One round
-// of I/O is Prepare, Transfer on the selected connections, and Finish. No call blocks. The
+// only chunks. Either end replaces the channel of a connection that ends or stalls. One round of
+// I/O is Prepare, Transfer on the selected connections, and Finish. No call blocks. The
 // transport's lock guards the link.
 class PeerLink {
  public:
@@ -76,10 +75,11 @@ class PeerLink {
   void Redial(std::uint16_t stripe);  // repeats a dial that is needed and has timed out
   // Returns true if nothing waits for the primary connection. The dial ends unless it `continues`.
   bool IgnoreDialTimeout(bool continues);
-  void HandleDialed(std::uint16_t stripe, Result<Channel> channel);
+  void HandleDialed(std::uint16_t stripe, Result<Channel> channel, bool is_detour);
   void HandleAccepted(std::uint16_t stripe, Channel channel, bool resumes);
-  // Replaces the stalled channels, and sends the overdue acknowledgments. Call periodically.
+  // Replaces stalled channels and detours, and sends overdue acknowledgments. Call periodically.
   void CheckConnections();
+  bool loses_large_packets() const;
   Duration round_trip() const { return round_trip_; }  // without queueing; zero if unknown
 
   void HandleEvents(std::uint16_t stripe, std::uint32_t epoll_events);
@@ -116,12 +116,15 @@ class PeerLink {
  private:
   struct Stripe {
     std::unique_ptr<FrameConnection> connection;
-    std::uint32_t events = 0;  // registered with epoll
-    CongestionControl congestion_control;
+    std::uint32_t events = 0;               // registered with epoll
+    TimePoint retry_at = TimePoint::max();  // when to try its preferred route again
     SendRate rate;
     std::size_t chunk_limit = kChunkBytes;  // see LimitChunksByRate
     Status break_cause;                     // why the connection has no channel
-    bool was_stalled = false;               // at the last CheckConnections
+    struct {
+      bool is_current = false;  // at the last CheckConnections
+      int empty_channels = 0;   // successive ones that stalled before they carried much data
+    } stalls;
     bool is_dialing = false;
     // The dialer may still abandon an accepted stripe, until it has sent a frame on it.
     bool is_confirmed = false;
@@ -138,13 +141,14 @@ class PeerLink {
   // Returns whether the connection counts against LinkResources::free_stripes.
   bool IsLimited(std::size_t index) const { return index > 0 && index + 1 < stripes_.size(); }
   void Dial(std::size_t index);
-  void StartDialing(Stripe& stripe);
+  void StartDialing(Stripe& stripe, DialKind kind);
   void StopDialing(Stripe& stripe);
   void HandleDialError(Stripe& stripe, const Status& error);
   Admission Admit(std::size_t index, bool resumes) const;
   void Attach(Stripe& stripe, Channel channel, bool resumes);
   void Unwatch(Stripe& stripe);
-  void Repair(Stripe& stripe);
+  void Repair(Stripe& stripe, DialKind kind);
+  void CheckPacketSize(Stripe& stripe, bool has_stalled);
   void Disconnect(Stripe& stripe);
   void UpdateEvents(Stripe& stripe, std::uint32_t events);
 

@@ -16,6 +16,7 @@ namespace {
 
 // A channel is stalled if the kernel has retransmitted for this long without an acknowledgment.
 constexpr Duration kStallTime = std::chrono::seconds(1);
+constexpr Duration kRouteRetryInterval = std::chrono::seconds(5);
 
 }  // namespace
 
@@ -28,13 +29,13 @@ void PeerLink::Dial(std::size_t index) {
   if (stripe.is_dialing || stripe.connection != nullptr) return;
   if (IsLimited(index) && resources_.free_stripes <= 0) return;
   if (IsLimited(index)) --resources_.free_stripes;
-  StartDialing(stripe);
+  StartDialing(stripe, DialKind::kFirst);
 }
 
-void PeerLink::StartDialing(Stripe& stripe) {
-  stripe.is_dialing = true;
-  resources_.dial_requests.push_back(
-      {.key = KeyOf(stripe), .resumes = stripe.connection != nullptr});
+// A connection does not depend on its return to the preferred route, so that dial is not recorded.
+void PeerLink::StartDialing(Stripe& stripe, DialKind kind) {
+  stripe.is_dialing |= kind != DialKind::kReturn;
+  resources_.dial_requests.push_back({.key = KeyOf(stripe), .kind = kind});
   resources_.needs_thread = true;
 }
 
@@ -50,7 +51,9 @@ bool PeerLink::NeedsDial(std::uint16_t index) const {
   return stripe.is_dialing && (stripe.is_broken() || (index == 0 && !is_connected()));
 }
 
-void PeerLink::Redial(std::uint16_t index) { StartDialing(stripes_[index]); }
+void PeerLink::Redial(std::uint16_t index) {
+  StartDialing(stripes_[index], stripes_[index].connection ? DialKind::kRepair : DialKind::kFirst);
+}
 
 bool PeerLink::IgnoreDialTimeout(bool continues) {
   if (is_connected() || is_watched() || !is_flushed() || receiver_.is_waiting() || is_leaving_) {
@@ -60,14 +63,16 @@ bool PeerLink::IgnoreDialTimeout(bool continues) {
   return true;
 }
 
-void PeerLink::HandleDialed(std::uint16_t index, Result<Channel> channel) {
+void PeerLink::HandleDialed(std::uint16_t index, Result<Channel> channel, bool is_detour) {
   Stripe& stripe = stripes_[index];
-  if (!stripe.is_dialing) return;
+  const bool returns = channel && stripe.connection && stripe.retry_at != TimePoint::max();
+  if (!stripe.is_dialing && !returns) return channel ? channel->ResetOnClose() : void();
   StopDialing(stripe);
   if (!channel) return HandleDialError(stripe, channel.error());
   const bool resumes = stripe.connection != nullptr;
   Attach(stripe, std::move(*channel), resumes);
   stripe.is_confirmed = true;
+  if (is_detour) stripe.retry_at = Now() + kRouteRetryInterval;
   if (index > 0 && !resumes) stripe.connection->Append({.kind = TransportFrame::Kind::kHeartbeat});
 }
 
@@ -76,6 +81,7 @@ void PeerLink::HandleDialError(Stripe& stripe, const Status& error) {
   const std::uint16_t index = KeyOf(stripe).stripe;
   if (stripe.channel() != nullptr) return;  // a stalled channel may still recover
   if (index > 0 && !stripe.is_broken()) {
+    if (index < interfaces_ && !has_shut_down) stripe.retry_at = Now() + kRouteRetryInterval;
     return Log(has_shut_down ? LogLevel::kDebug : LogLevel::kInfo, resources_.rank,
                fmt::format("continuing without stripe {} to rank {} at {}", index, peer_,
                            error.message()));
@@ -85,8 +91,10 @@ void PeerLink::HandleDialError(Stripe& stripe, const Status& error) {
     return SetOutcome(Status(StatusCode::kPeerFailed, error.message(), ErrorReason::kUnreachable,
                              RankSet::Of(peer_)));
   }
-  HandleBroken(stripe, Error(error, "{}. Reconnecting has failed: {}", stripe.break_cause.message(),
-                             error.message()));
+  const Status& cause = stripe.break_cause;
+  if (cause.reason() != ErrorReason::kConnectionReset) return HandleBroken(stripe, cause);
+  HandleBroken(stripe,
+               Error(error, "{}. Reconnecting has failed: {}", cause.message(), error.message()));
 }
 
 Admission PeerLink::Admit(std::size_t index, bool resumes) const {
@@ -126,8 +134,6 @@ void PeerLink::Attach(Stripe& stripe, Channel channel, bool resumes) {
   PrepareForBursts(channel.fd());
   RetransmitWithin(channel.fd(), resources_.settings.heartbeat_timeout);
   round_trip_ = MinRoundTrip(channel.fd());
-  stripe.congestion_control = {};
-  stripe.congestion_control.Update(channel.fd());
   resources_.round_trip = std::max(resources_.round_trip, round_trip_);
   resources_.close_on_fork.Add(channel.fd());
   resources_.needs_thread = true;  // the heartbeat period may change
@@ -142,7 +148,8 @@ void PeerLink::Attach(Stripe& stripe, Channel channel, bool resumes) {
   Unwatch(stripe);
   stripe.connection->Attach(std::move(channel), resumes);
   stripe.rate = {};
-  stripe.was_stalled = stripe.is_paused = false;
+  stripe.retry_at = TimePoint::max();
+  stripe.stalls.is_current = stripe.is_paused = false;
   UpdateEvents(stripe, EPOLLIN);
 }
 
@@ -152,27 +159,52 @@ void PeerLink::Unwatch(Stripe& stripe) {
   resources_.close_on_fork.Remove(stripe.channel()->fd());
 }
 
-void PeerLink::Repair(Stripe& stripe) {
+void PeerLink::Repair(Stripe& stripe, DialKind kind) {
   stripe.break_cause = stripe.connection->read_error();
   Unwatch(stripe);
   stripe.connection->Detach();
-  if (!stripe.is_dialing) StartDialing(stripe);
+  StartDialing(stripe, kind);
 }
 
 // A stalled channel stays in use until its replacement is ready, because an outage stops both. The
 // second check excludes a single lost packet after an idle period.
 void PeerLink::CheckConnections() {
   for (Stripe& stripe : stripes_) {
+    if (Now() >= stripe.retry_at && !stripe.is_dialing && !is_leaving_) {
+      stripe.retry_at = Now() + kRouteRetryInterval;
+      stripe.connection ? StartDialing(stripe, DialKind::kReturn) : Dial(KeyOf(stripe).stripe);
+    }
     if (!stripe.is_confirmed || stripe.is_broken()) continue;
     if (!stripe.has_said_goodbye) stripe.connection->AcknowledgeIfDue(/*is_idle_time=*/true);
     // A handshake on a busy link includes the queue. Ranks would then choose unequal windows.
     round_trip_ = std::min(round_trip_, MinRoundTrip(stripe.channel()->fd()));
-    stripe.congestion_control.Update(stripe.channel()->fd());
     const bool is_stalled = UnacknowledgedTime(stripe.channel()->fd()) >= kStallTime;
-    if (std::exchange(stripe.was_stalled, is_stalled) && is_stalled && !stripe.is_dialing) {
-      StartDialing(stripe);
+    CheckPacketSize(stripe, is_stalled && !stripe.stalls.is_current);
+    if (std::exchange(stripe.stalls.is_current, is_stalled) && is_stalled && !stripe.is_dialing) {
+      StartDialing(stripe, DialKind::kRepair);
     }
   }
+}
+
+// A handshake has only small packets. If they pass and the data of three channels in a row does
+// not, the path drops large packets without telling the sender.
+void PeerLink::CheckPacketSize(Stripe& stripe, bool has_stalled) {
+  constexpr int kSmallPacketBytes = 1280, kMuchDataBytes = 64 << 10;
+  if (!has_stalled && stripe.stalls.empty_channels == 0) return;
+  const int fd = stripe.channel()->fd();
+  const bool has_warned = loses_large_packets();
+  if (has_stalled && UnacknowledgedBytes(fd) > kSmallPacketBytes) ++stripe.stalls.empty_channels;
+  if (SendTotalsOf(fd).acknowledged_bytes > kMuchDataBytes) stripe.stalls.empty_channels = 0;
+  if (has_warned || !loses_large_packets()) return;
+  Log(LogLevel::kWarning, resources_.rank,
+      fmt::format("small packets reach rank {} at {}, but large packets are lost. The MTU of {} "
+                  "bytes is probably too large for a switch or tunnel on the path; lower it on all "
+                  "hosts with `ip link set CARD mtu BYTES`",
+                  peer_, stripe.channel()->peer_name(), PathMtu(fd)));
+}
+
+bool PeerLink::loses_large_packets() const {
+  return std::ranges::any_of(stripes_, [](auto& each) { return each.stalls.empty_channels >= 3; });
 }
 
 void PeerLink::Disconnect(Stripe& stripe) {

@@ -242,11 +242,11 @@ void TcpTransport::Loop::TakeRequests() {
   });
   next_tick_ = tick_period_ == Duration::zero() ? TimePoint::max()
                                                 : std::min(next_tick_, Now() + tick_period_);
-  for (const auto& [key, resumes, cancels] : requests) {
+  for (const auto& [key, kind, cancels] : requests) {
     if (cancels) {
       connector_->CancelDial(key);
     } else {
-      connector_->StartDial(key, resumes);
+      connector_->StartDial(key, kind);
     }
   }
 }

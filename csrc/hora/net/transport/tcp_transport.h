@@ -47,7 +47,7 @@ struct SharedOutboxes {
 
 // Owns the listeners, the connections and one thread, which connects, sends heartbeats, and moves
 // data while no caller polls. Thread-safe. Only Close and the destructor block. A connection that
-// is reset or stalls is replaced without loss. A peer that fails stays failed, but the messages
+// ends or stalls is replaced without loss. A peer that fails stays failed, but the messages
 // that arrived from it before can still be received.
 class TcpTransport final : public Transport, public std::enable_shared_from_this<TcpTransport> {
  public:
@@ -79,8 +79,7 @@ class TcpTransport final : public Transport, public std::enable_shared_from_this
 
   // Returns what has arrived from each peer that has sent data.
   std::vector<LinkTotals> Received();
-  // Returns the shortest round trip of the control plane's connection to
-  // `peer`; zero if there is none.
+  // Returns the shortest round trip of the control connection to `peer`; zero if there is none.
   Duration RoundTripTo(int peer);
 
   // Delivers the messages that have been sent, and waits until the peers have read them, for at

@@ -207,6 +207,7 @@ void KeyValueServer::Run() {
     while (events[0].revents == POLLIN) {
       UniqueFd socket(accept4(listener_.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
       if (!socket.valid()) break;
+      SetCongestionControl(socket.get());
       clients.push_back({std::move(socket)});
     }
   }

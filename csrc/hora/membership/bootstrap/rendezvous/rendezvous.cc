@@ -209,7 +209,11 @@ Status Rendezvous::OpenStoreServer(const std::vector<RankRecord>& hosts, const J
   const auto is_remote = [&](const RankRecord& run) { return run.host != hosts[0].host; };
   const auto remote = std::find_if(hosts.rbegin(), hosts.rend(), is_remote);
   const RankRecord& last = remote == hosts.rend() ? hosts.back() : *remote;
-  const std::string& last_host = last.address.empty() ? last.host_name : last.address;
+  // A host that reaches MASTER_ADDR through a forwarded port reports its loopback address.
+  const bool is_forwarded = last.host_name != hosts[0].host_name &&
+                            (last.address.starts_with("127.") || last.address == "::1");
+  const std::string& last_host =
+      last.address.empty() || is_forwarded ? last.host_name : last.address;
   auto server = HostStoreFor(hosts.size() == 1 ? kLoopback : last_host,
                              {.job_id = job.job_id, .key = key}, options_.environment);
   if (!server) return Abort("rank 0 cannot open the job's store: " + server.error().message());
