@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 import time
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +46,37 @@ def rank_numbers(kind: str) -> None:
         print("shards", hvd.allgather(torch.tensor(list(sampler))).tolist(), "epoch", state.epoch)
 
     train(getattr(hvd.elastic, kind, OwnSync)(epoch=0))
+
+
+def stale_sampler(kind: str) -> None:
+    """Reads from samplers of three ranks, and from new ones, in a group of two."""
+    if SLOT == 2 and (FOLDER / "killed").exists():
+        signal.pause()  # the job continues without the replacement
+    hvd.init()
+
+    def make(sampler: Any, *position: int) -> Any:
+        return torch.utils.data.DataLoader(range(6), sampler=sampler(range(6), *position))
+
+    loaders = {
+        "old": make(torch.utils.data.DistributedSampler, hvd.size(), hvd.rank()),
+        "own": make(hvd.DistributedSampler),
+        "whole": make(torch.utils.data.DistributedSampler, 1, 0),
+    }
+
+    @hvd.elastic.run
+    def train(state: Any) -> None:
+        loaders["new"] = make(torch.utils.data.DistributedSampler, hvd.size(), hvd.rank())
+        for name, loader in loaders.items():
+            with warnings.catch_warnings(record=True) as caught:
+                warnings.simplefilter("always")
+                list(loader)
+            for warning in caught:
+                print(f"loader {name}: {warning.message}")
+        state.commit()
+        kill_once(2)
+        hvd.barrier()
+
+    train(getattr(hvd.elastic, kind)())
 
 
 def process_set() -> None:

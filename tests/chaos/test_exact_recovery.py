@@ -120,6 +120,14 @@ def test_survivor_becomes_rank_0_with_a_warning_if_the_state_has_its_own_sync(tm
     assert "the job has 2 ranks again, but rank 1 is now rank 0" in output
 
 
+@pytest.mark.parametrize("kind", ["TorchState", "ObjectState"])
+def test_only_a_sampler_of_an_earlier_group_causes_a_warning(tmp_path, kind):
+    output = run_state_job(tmp_path, 3, "stale_sampler", kind)
+    found = re.findall(r"loader (\w+): .* for rank (\d) of 3, .* now rank \2 of 2", output)
+    assert sorted(found) == [("old", "0"), ("old", "1")], output
+    assert output.count("] loader ") == 2, output
+
+
 def test_job_shrinks_to_the_ranks_of_a_process_set(tmp_path):
     run_state_job(tmp_path, 3, "process_set")
 

@@ -2,7 +2,8 @@
 
 Reason: the constructor draws a seed. After a failure it runs at other steps than in an
 uninterrupted job, which would shift all later random numbers. An iterator from before a
-failure ignores the restored position, which only its ``__next__`` can report.
+failure ignores the restored position, and a sampler the new group, which only ``__next__`` can
+report.
 PyTorch versions: all.
 """
 
