@@ -488,6 +488,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "checkpoint memory, which survives the rank", _descriptors),
         Variable(STAGE_LOG, "", "a descriptor",
                  "the log of finished stages, which survives the rank", _descriptors),
+        Variable("HORA_SCRATCH_PREFIX", "", "a path",
+                 "the prefix of the files that are removed before a restart", str),
         Variable("HORA_LAUNCHER", "", "horarun", "the launcher that started the rank", str),
         Variable(cluster_task.VARIABLE, "", "an address, and numbers of ranks",
                  "the rendezvous endpoint and the number of ranks on each host, under `hora.ray` "

@@ -5,7 +5,9 @@ An *attempt* is one run of all ranks, from their start until the last of them ha
 
 from __future__ import annotations
 
+import contextlib
 import os
+import shutil
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,6 +15,7 @@ from pathlib import Path
 MAX_RESTARTS = "TORCHELASTIC_MAX_RESTARTS"
 RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
 RUN_ID = "TORCHELASTIC_RUN_ID"
+SCRATCH_PREFIX = "HORA_SCRATCH_PREFIX"  # the launcher's; a script may change TMPDIR
 
 
 def restart_variables(max_restarts: int, run_id: str) -> dict[str, str]:
@@ -38,3 +41,29 @@ def is_restartable() -> bool:
 def scratch_prefix(environ: Mapping[str, str]) -> Path:
     """Returns the prefix of the directories that the launcher removes after each attempt."""
     return Path(environ.get("TMPDIR") or tempfile.gettempdir(), f"hora-{environ[RUN_ID]}-")
+
+
+def launcher_prefix() -> Path:
+    """Returns the ``scratch_prefix`` of this rank's launcher."""
+    return Path(os.environ.get(SCRATCH_PREFIX) or scratch_prefix(os.environ))
+
+
+def make_scratch_directory() -> Path:
+    """Creates a directory in this rank's TMPDIR, which the launcher removes. Raises OSError."""
+    own, launchers = scratch_prefix(os.environ), launcher_prefix()
+    directory = Path(tempfile.mkdtemp(prefix=own.name, dir=own.parent.absolute()))
+    if own != launchers:
+        with contextlib.suppress(OSError):  # the script may have left a full disk for this one
+            (launchers.parent / directory.name).symlink_to(directory)
+    return directory
+
+
+def remove_scratch_directories(settings: Mapping[str, str]) -> None:
+    """Removes the directories of the ranks on this host, if the job allows restarts."""
+    if allows_restarts(settings):
+        prefix = scratch_prefix(settings)
+        for entry in prefix.parent.glob(f"{prefix.name}*"):
+            with contextlib.suppress(OSError):
+                if (directory := entry.resolve()).name == entry.name:
+                    shutil.rmtree(directory, ignore_errors=True)
+                entry.unlink()  # if it is a link to the script's own TMPDIR

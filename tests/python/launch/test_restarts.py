@@ -92,6 +92,34 @@ def test_no_process_or_scratch_directory_outlives_its_attempt(launch, tmp_path):
     assert (code, lines) == (0, ["[0] pid"]), err
 
 
+# PyTorch's torch_shm_manager and Python's resource tracker delete the files of a dead process.
+SHARED_MEMORY = {
+    "torch": "import torch; torch.multiprocessing.set_sharing_strategy('file_system');"
+    "data = torch.ones(1).share_memory_(); name = data.untyped_storage()._share_filename_cpu_()[1]"
+    ".decode()",
+    "multiprocessing": "from multiprocessing.shared_memory import SharedMemory;"
+    "data = SharedMemory(create=True, size=1); name = '/' + data.name",
+}
+
+
+@pytest.mark.parametrize(
+    "library", [pytest.param("torch", marks=pytest.mark.extended), "multiprocessing"]
+)
+def test_failed_attempts_leave_no_files_in_shared_memory(launch, library):
+    pytest.importorskip(library)
+    # The child stands for a loader's worker, which keeps the memory in use until it is killed.
+    program = f"""import os, signal; {SHARED_MEMORY[library]}
+print(name, flush=True)
+os.kill(os.getpid(), signal.SIGKILL) if os.fork() else signal.pause()"""
+    _, lines, err = launch("-np", "1", "--max-restarts", "1", sys.executable, "-c", program)
+    paths = [Path(f"/dev/shm{line.removeprefix('[0] ')}") for line in lines]
+    assert len(paths) == 2, err
+    left = [path for path in paths if path.exists()]
+    for path in left:
+        path.unlink()
+    assert not left, err
+
+
 def test_a_rank_that_ignores_sigterm_is_killed_after_the_grace_period(start):
     options = "--max-restarts", "1", "--grace-period", "0.1"
     job = start(*ONE_HOST, *options, "sh", "-c", f"trap '' TERM\n{WAIT_ONCE}")

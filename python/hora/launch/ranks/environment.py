@@ -10,7 +10,14 @@ from dataclasses import dataclass
 from hora.launch.options.cpu_binding import default_threads
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY, STAGE_LOG
 from hora.membership.launchers import cluster_task
-from hora.membership.restarts import MAX_RESTARTS, RESTART_COUNT, RUN_ID
+from hora.membership.restarts import (
+    MAX_RESTARTS,
+    RESTART_COUNT,
+    RUN_ID,
+    SCRATCH_PREFIX,
+    allows_restarts,
+    scratch_prefix,
+)
 from hora.membership.store import ADVERTISE_ADDRESS, RACK
 from hora.membership.topology import HostLayout, RankTopology
 
@@ -28,6 +35,7 @@ _FORWARDED_PREFIXES = (
 # or wait for a store that does not belong to its job.
 _OUTER_LAUNCHER = (
     "HORA_BOOTSTRAP_FD", "HORA_LAUNCHER", *cluster_task.VARIABLES, MEMORY, STAGE_LOG,
+    SCRATCH_PREFIX,
     ELASTIC_TIMEOUT, "TORCHELASTIC_USE_AGENT_STORE", RUN_ID, MAX_RESTARTS, RESTART_COUNT,
     "RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE",
     "ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT",
@@ -134,6 +142,8 @@ def rank_environment(
         "HORA_BOOTSTRAP_FD": str(bootstrap_fd),
         "HORA_LAUNCHER": "horarun",
     }
+    if allows_restarts(job):
+        env[SCRATCH_PREFIX] = str(scratch_prefix(job))
     for variable, descriptors in (memory_fds or {}).items():
         env[variable] = ",".join(map(str, descriptors))
     return env

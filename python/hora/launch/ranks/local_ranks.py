@@ -5,10 +5,9 @@ from __future__ import annotations
 import contextlib
 import os
 import selectors
-import shutil
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 
 from hora._internal.descriptor_limit import raise_descriptor_limit
@@ -20,14 +19,24 @@ from hora.launch.ranks.checkpoint_memory import CheckpointMemory
 from hora.launch.ranks.environment import rank_environment, slurm_task_environment
 from hora.launch.ranks.event_loop import min_timeout
 from hora.launch.ranks.peer_failure_notifier import PeerFailureNotifier
-from hora.launch.ranks.process_tree import descendants, reap_children, signal_processes
+from hora.launch.ranks.process_tree import (
+    descendants,
+    frees_shared_memory,
+    reap_children,
+    signal_processes,
+)
 from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.spares import SparePool
 from hora.launch.ranks.stopped_ranks import StoppedRankDetector
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import RendezvousEndpoint
-from hora.membership.restarts import MAX_RESTARTS, RESTART_COUNT, allows_restarts, scratch_prefix
+from hora.membership.restarts import (
+    MAX_RESTARTS,
+    RESTART_COUNT,
+    allows_restarts,
+    remove_scratch_directories,
+)
 from hora.membership.topology import HostLayout, RankTopology
 
 
@@ -162,17 +171,11 @@ class LocalRanks:
         for rank in running:
             rank.sent_signal = signal.SIGKILL
         # A data loader's worker, for example, may still hold the listening socket of MASTER_PORT.
-        if left := descendants(os.getpid(), self._spares.pids):
+        if left := _stoppable_descendants(self._spares.pids):
             signal_processes(left, signal.SIGKILL)
         else:
-            self._remove_scratch_directories()
+            remove_scratch_directories(self._env)
             self.is_stopped = True
-
-    def _remove_scratch_directories(self) -> None:
-        if allows_restarts(self._env):
-            prefix = scratch_prefix(self._env)
-            for directory in prefix.parent.glob(f"{prefix.name}*"):
-                shutil.rmtree(directory, ignore_errors=True)
 
     def assign(self, topologies: Mapping[int, RankTopology], endpoint: RendezvousEndpoint) -> None:
         """Sends each slot in ``topologies`` its rank in a new generation."""
@@ -282,7 +285,7 @@ class LocalRanks:
         """Sends SIGTERM to every rank, or to their descendants once all ranks have exited."""
         self._terminate_ranks()
         if not any(rank.is_running for rank in self.ranks):
-            signal_processes(descendants(os.getpid()), signal.SIGTERM)
+            signal_processes(_stoppable_descendants(), signal.SIGTERM)
 
     def kill(self) -> None:
         """Sends SIGKILL to every descendant, including those that appear later."""
@@ -294,10 +297,15 @@ class LocalRanks:
 
     def close(self) -> None:
         """Waits up to a few seconds until a pending ``abort_rendezvous`` is delivered."""
-        self._remove_scratch_directories()
+        remove_scratch_directories(self._env)
         if self._notifier:
             self._notifier.close()
 
     def describe_survivors(self) -> str:
         """Describes the processes that could not be killed. Returns "" if there are none."""
         return f"could not kill processes {descendants(os.getpid())}" if self._has_children else ""
+
+
+def _stoppable_descendants(excluded: Collection[int] = ()) -> list[int]:
+    """Omits the processes that still have to clean up, and then exit by themselves."""
+    return [pid for pid in descendants(os.getpid(), excluded) if not frees_shared_memory(pid)]

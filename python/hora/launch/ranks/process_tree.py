@@ -51,6 +51,18 @@ def descendants(root: int, excluded: Collection[int] = ()) -> list[int]:
     return found
 
 
+def frees_shared_memory(pid: int) -> bool:
+    """Returns whether a process waits for its clients to exit, to delete their shared memory."""
+    try:
+        with open(f"/proc/{pid}/cmdline", "rb") as file:
+            program, *arguments = file.read().split(b"\0")
+    except OSError:
+        return False
+    if os.path.basename(program) == b"torch_shm_manager":
+        return True
+    return any(item.startswith(b"from multiprocessing.resource_tracker ") for item in arguments)
+
+
 def signal_processes(pids: Collection[int], signum: int) -> None:
     """Sends ``signum`` to each process that still exists."""
     for pid in pids:
