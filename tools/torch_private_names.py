@@ -30,7 +30,10 @@ _TRAINERS = {
     "_DataFetcher", "_checkpoint_connector", "_load_from_checkpoint", "_load_state_dicts",
     "_loaded_checkpoint", "_restarting", "_sampler", "_save_optimizer_and_scheduler",
     "_save_rng_state", "_save_scaler", "_combined_loader", "_load_combined_loader_states",
-    "_callback_metrics", "_logger_connector",
+    "_callback_metrics", "_logger_connector", "_strict_loading", "_call_callback_hooks",
+    "_call_lightning_module_hook", "_ckpt_path", "_use_lottery_ticket_hypothesis", "_fs",
+    "_signal_connector", "_last_global_step_saved", "_load_optimizer_and_scheduler", "_experiment",
+    "_strip_protocol", "_version",
 }  # fmt: skip
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")
 

@@ -88,9 +88,14 @@ def _holds_data(kind: type) -> bool:
         return False
     if issubclass(kind, _WRAPPERS) or hasattr(kind, "__iter__") or hasattr(kind, "__getitem__"):
         return True
+    return not is_library_class(kind)
+
+
+def is_library_class(kind: type) -> bool:
+    """Returns whether a class is from the standard library or from an installed package."""
     module = str(kind.__module__)
     file = str(getattr(sys.modules.get(module), "__file__", ""))
-    return module.partition(".")[0] not in sys.stdlib_module_names and "-packages/" not in file
+    return module.partition(".")[0] in sys.stdlib_module_names or "-packages/" in file
 
 
 def _stride(length: int) -> int:

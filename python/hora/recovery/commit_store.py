@@ -11,10 +11,10 @@ When a training ends, a record without parts follows its last commit and marks i
 
 from __future__ import annotations
 
+import enum
 import functools
 import os
 import shutil
-import tempfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,7 +23,7 @@ import torch.distributed as dist
 
 from hora import c10d_backend
 from hora.membership.detect import session
-from hora.membership.restarts import scratch_prefix
+from hora.membership.restarts import make_scratch_directory
 from hora.torch.elastic.storage.snapshot import Snapshot
 
 Files = dict[str, torch.Tensor]  # the bytes of each file, by relative path
@@ -40,10 +40,21 @@ class StoredCommit(NamedTuple):
     is_finished: bool  # its training has returned
 
 
+class Outcome(enum.IntEnum):
+    """How far a rank got in the last restart that found a commit."""
+
+    NONE = 0  # it had no such restart, or has completed a step in it
+    STARTED = 1  # it began to resume, and ended before it completed a step
+    STARTED_TWICE = 2  # the same happened in the restart before
+    RAISED = 3  # it began to resume, and raised an exception before it completed a step
+    RAISED_LATER = 4  # it completed a step, and raised an exception before the next commit
+    BYPASSED = 5  # it began without the commit, and ended before it completed a step
+
+
 class CommitStore:
     """Owns a process group and this host's scratch directory. Not thread-safe.
 
-    The constructor and all public methods are collective.
+    The constructor and all public methods but ``set_outcome`` are collective.
     """
 
     def __init__(self) -> None:
@@ -54,13 +65,14 @@ class CommitStore:
             self._group = dist.new_group(backend=c10d_backend.NAME)
             self.rank = dist.get_rank()
         hosts = self.allgather(os.environ["GROUP_RANK"])
+        self.size = len(hosts)
         self._leaders = sorted({hosts.index(host) for host in hosts})
-        leader = hosts.index(hosts[self.rank])
+        self._leader = leader = hosts.index(hosts[self.rank])
         self._host = self._leaders.index(leader)
         self._is_leader = leader == self.rank
-        prefix = scratch_prefix(os.environ)
-        own = tempfile.mkdtemp(prefix=prefix.name, dir=prefix.parent) if self._is_leader else ""
-        self._scratch = Path(self.allgather(own)[leader])
+        self._scratch: Path | None = None
+        self._scratch_error = ""
+        self._make_scratch()
         self._number = 0  # the highest number that any commit has had
         self._has_commit = False  # this store has written or restored the newest commit
 
@@ -71,6 +83,34 @@ class CommitStore:
         values: list[Any] = [None] * dist.get_world_size()
         dist.all_gather_object(values, value, self._group)
         return values
+
+    def _make_scratch(self) -> None:
+        """Creates the scratch directory of each host, if its disk has room."""
+        if self._is_leader:
+            try:
+                self._scratch = make_scratch_directory()
+            except OSError as error:
+                self._scratch_error = str(error)
+        own = self._scratch, self._scratch_error
+        self._scratch, self._scratch_error = self.allgather(own)[self._leader]
+
+    def _directory(self, name: str) -> Path:
+        if self._scratch is None:
+            raise OSError(self._scratch_error)
+        return self._scratch / name
+
+    def _remove(self, name: str) -> None:
+        if self._is_leader and self._scratch is not None:
+            shutil.rmtree(self._scratch / name, ignore_errors=True)
+
+    def outcomes(self, commit: StoredCommit) -> list[Outcome]:
+        """Returns each rank's last ``set_outcome`` for a commit."""
+        number, outcome = _memory().note
+        return list(map(Outcome, self.allgather(outcome if number == commit.number else 0)))
+
+    def set_outcome(self, commit: StoredCommit, outcome: Outcome) -> None:
+        """Records this rank's progress in memory that survives it."""
+        _memory().note = commit.number, outcome
 
     def find(self) -> StoredCommit | None:
         """Returns the newest complete commit. Must precede all other calls but ``allgather``."""
@@ -95,22 +135,33 @@ class CommitStore:
     def restore(self, commit: StoredCommit) -> Path:
         """Returns a directory with all files of ``commit``, which exists until the next ``store``.
 
-        Also gives a new host its copies, so that the commit survives the next failure.
+        Also gives a new host its copies, so that the commit survives the next failure. Raises
+        OSError on all ranks if a host cannot write the files.
         """
-        directory, self._has_commit = self._scratch / "restored", True
+        self._has_commit, error = True, ""
         if self._is_leader:
             memory = _memory()
             while memory.number > commit.number:
                 memory.undo()
             is_held = memory.number == commit.number
             parts = self._collect(commit, memory.read()["parts"] if is_held else {})
-            for files in parts:
-                _write_files(directory, files)
-            if not is_held:
-                kept = {str(host): parts[host] for host in (self._host, self._previous_host)}
-                _write_record(commit.number, commit.header, commit.listings, kept)
-        self.allgather(None)
-        return directory
+            try:
+                if not is_held:
+                    kept = {str(host): parts[host] for host in (self._host, self._previous_host)}
+                    _write_record(commit.number, commit.header, commit.listings, kept)
+                for files in parts:
+                    _write_files(self._directory("restored"), files)
+            except OSError as cause:
+                error = f"rank {self.rank} cannot unpack it in TMPDIR: {cause}"
+        if errors := list(filter(None, self.allgather(error))):
+            self._remove("restored")
+            raise OSError(errors[0])
+        return self._directory("restored")
+
+    def bypass(self, commit: StoredCommit) -> None:
+        """Keeps a commit that the training does not resume, until it is replaced or finished."""
+        self._has_commit = True
+        self.set_outcome(commit, Outcome.BYPASSED)
 
     def _collect(self, commit: StoredCommit, held: dict[str, Files]) -> list[Files]:
         """Returns all parts on each leader. The leaders transfer them in the same order."""
@@ -129,7 +180,7 @@ class CommitStore:
     def next_directory(self) -> Path:
         """Returns the directory into which the ranks of this host write the next commit."""
         self._number += 1
-        directory = self._scratch / str(self._number)
+        directory = self._directory(str(self._number))
         directory.mkdir(exist_ok=True)
         return directory
 
@@ -138,17 +189,15 @@ class CommitStore:
 
         All ranks must have finished writing, and must pass the same plain data as ``header``.
         """
-        directory = self._scratch / str(self._number)
         if header is not None:
             self._has_commit = True
-            own = _map_files(directory) if self._is_leader else {}
+            own = _map_files(self._directory(str(self._number))) if self._is_leader else {}
             by_rank = self.allgather({name: data.numel() for name, data in own.items()})
             if self._is_leader:
                 listings = [by_rank[leader] for leader in self._leaders]
                 _write_record(self._number, header, listings, self._replicate(own, listings))
-        if self._is_leader:
-            shutil.rmtree(directory)
-            shutil.rmtree(self._scratch / "restored", ignore_errors=True)
+        self._remove(str(self._number))
+        self._remove("restored")
 
     def _replicate(self, own: Files, listings: list[Listing]) -> dict[str, Files]:
         parts = {str(self._host): own}
@@ -161,6 +210,7 @@ class CommitStore:
 
     def discard(self) -> None:
         """Deletes all commits."""
+        _memory().note = 0, Outcome.NONE
         while self._is_leader and _memory().number:
             _memory().undo()
         self.allgather(None)
@@ -170,8 +220,7 @@ class CommitStore:
         if self._has_commit and self._is_leader:
             _write_record(self._number + 1, {}, [], {})
         self.allgather(None)  # all hosts have the mark, and no rank reads the restored files
-        if self._is_leader:
-            shutil.rmtree(self._scratch, ignore_errors=True)
+        self._remove("")
         if self._group is not None:
             dist.destroy_process_group(self._group)
 

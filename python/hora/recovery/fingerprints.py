@@ -6,7 +6,7 @@ import contextlib
 import enum
 import hashlib
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy
@@ -32,9 +32,15 @@ def model_settings(model: torch.nn.Module) -> dict[str, str]:
     return {"the model": type(model).__qualname__, "the parameter names": digest_of(names)}
 
 
-def weights_digest(model: torch.nn.Module) -> str:
-    """Returns a digest of the trainable parameters."""
-    return digest_of([item.detach() for item in model.parameters() if item.requires_grad])
+def weights_digest(model: torch.nn.Module, names: Collection[str] = ()) -> str:
+    """Returns a digest of the parameters with these names, or else of the trainable ones."""
+    names = set(names or trainable_names(model))
+    return digest_of([item.detach() for name, item in model.named_parameters() if name in names])
+
+
+def trainable_names(model: torch.nn.Module) -> list[str]:
+    """Returns the names of the parameters that require a gradient."""
+    return [name for name, item in model.named_parameters() if item.requires_grad]
 
 
 def tensor_digests(state: Mapping[str, Any]) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 Lightning's checkpoint has no random number generators, and after a resumption within an epoch an
 ordinary data loader starts at its first batch. Each rank therefore also saves its generators and
-its position in the data. It saves the latest metrics too, which callbacks and schedulers monitor.
+its position in the data.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import importlib
 import os
+import signal
 import warnings
 from pathlib import Path
 from typing import Any
@@ -19,9 +20,17 @@ from torch.utils.data import SubsetRandomSampler
 
 from hora.recovery.activation import notify
 from hora.recovery.fingerprints import DataDigest, data_digest, model_settings, plain_settings
+from hora.recovery.lightning_files import TrainerFiles
+from hora.recovery.lightning_state import TrainingState
+from hora.recovery.loader_state import (
+    get_state,
+    samplers_of,
+    set_state,
+    stream_reasons,
+    worker_reason,
+)
 from hora.recovery.script_position import position_of, record_creations
-from hora.recovery.training_call import TrainingCall, sharding_error
-from hora.torch.elastic.state.random_state import get_random_state, set_random_state
+from hora.recovery.training_call import CommitRejectedError, TrainingCall, sharding_error
 
 _CHECKPOINT = "trainer.ckpt"
 _SETTINGS = ("max_steps", "max_epochs", "accumulate_grad_batches", "gradient_clip_val")
@@ -38,18 +47,20 @@ def patch_trainer(package: str) -> None:
     def fit(self: Any, *args: Any, **kwargs: Any) -> Any:
         if TrainingCall.is_active or not _can_recover(self, lightning):
             return original_fit(self, *args, **kwargs)
-        recovery = _FitRecovery(self, lightning.Callback())
+        recovery = _FitRecovery(self, lightning)
         try:
             result = original_fit(self, *args, **kwargs)
-        except BaseException:
-            recovery.close(has_returned=False)
-            raise
-        recovery.close(has_returned=True)
+        except BaseException as error:
+            recovery.close(error)
+            if not isinstance(error, CommitRejectedError):
+                raise
+            return fit(self, *args, **kwargs)
+        recovery.close(None)
         return result
 
     @functools.wraps(original_iter)
     def start_pass(self: Any) -> Any:
-        self.hora_random_state = _get_generators(self)  # it determines the order of the batches
+        self.hora_start_state = get_state(self.combined_loader.flattened)  # for the order
         return original_iter(self)
 
     record_creations(lightning.Trainer)
@@ -68,131 +79,210 @@ def _can_recover(trainer: Any, lightning: Any) -> bool:
 
 
 class _FitRecovery:
-    """Owns the hooks of one ``fit``. ``marker`` is a callback that does nothing."""
+    """Owns the hooks of one ``fit``."""
 
-    def __init__(self, trainer: Any, marker: Any) -> None:
-        self._trainer = trainer
-        self._marker = marker
+    def __init__(self, trainer: Any, lightning: Any) -> None:
+        self._trainer, self._lightning = trainer, lightning
         self._connector = trainer._checkpoint_connector
         self._loop = trainer.fit_loop.epoch_loop
+        self._marker = lightning.Callback()  # Lightning's tuners replace all callbacks for a while
+        self._marker.on_fit_start = self._on_fit_start
         self._call: TrainingCall | None = None
-        self._position: dict[str, Any] | None = None  # this rank's file, until the first batch
+        self._checkpoint: dict[str, Any] = {}  # of the commit, until the first batch
+        self._saved: dict[str, Any] = {}  # this rank's file, until the first batch
         self._last_step: int | None = None  # None before the first batch
-        self._epoch_generators: dict[str, Any] = {}  # from before the first batch of this epoch
-        self._original_advance = self._loop.advance
-        self._connector.resume_start, self._loop.advance = self._resume_start, self._advance
+        self._pass: dict[str, Any] = {}  # the state before the first batch of this pass
+        self._last_saves: list[int] = []  # the step of each callback's last checkpoint
+        self._has_sigterm = False
         self._script_position = position_of(trainer)
         self._data: DataDigest | None = None
-        self._original_load_states = trainer.fit_loop._load_combined_loader_states
-        trainer.fit_loop._load_combined_loader_states = self._on_new_loaders
+        self._hooks: list[tuple[Any, str]] = []
+        self._original_resume = self._hook(self._connector, "resume_start", self._resume_start)
+        self._original_advance = self._hook(self._loop, "advance", self._advance)
+        loop = trainer.fit_loop
+        self._original_start = self._hook(loop, "on_advance_start", self._on_epoch_start)
+        self._original_load = self._hook(loop, "_load_combined_loader_states", self._on_new_loaders)
+        # Lightning's handler starts a broadcast on one rank, which blocks while the others reduce.
+        self._hook(trainer._signal_connector, "_sigterm_notifier_fn", self._on_sigterm)
+        self._hook(self._loop, "_broadcast_sigterm_tensor", lambda: None)
 
-    def close(self, *, has_returned: bool) -> None:
-        """Removes the hooks and ends the call."""
-        vars(self._connector).pop("resume_start", None)
-        del self._loop.advance, self._trainer.fit_loop._load_combined_loader_states
+    def _hook(self, owner: Any, name: str, function: Any) -> Any:
+        """Replaces a method until ``close``, and returns the original."""
+        original = getattr(owner, name, None)
+        self._hooks.append((owner, name))
+        setattr(owner, name, function)
+        return original
+
+    def close(self, error: BaseException | None) -> None:
+        """Removes the hooks and ends the call, which has raised ``error`` or has returned."""
+        for owner, name in self._hooks:
+            vars(owner).pop(name, None)
         if self._marker in self._trainer.callbacks:
             self._trainer.callbacks.remove(self._marker)
-        if self._call and has_returned:
-            self._call.finish(self._trainer.lightning_module)
-        elif self._call:
-            self._call.abandon()
+        if self._call is None:
+            return
+        self._files.close()
+        if error is not None:
+            self._call.abandon(error)
+            return
+        self._call.finish(self._trainer.lightning_module)
+        for path in self._files.outdated():
+            notify(f"{path} was changed or lost in a failed attempt, and does not match its score")
+
+    @property
+    def _loaders(self) -> list[Any]:
+        return list(self._trainer.fit_loop._combined_loader.flattened)
 
     def _resume_start(self, *args: Any, **kwargs: Any) -> None:
-        """Gives Lightning the last commit in place of ``ckpt_path``, once the ranks have met."""
-        trainer = self._trainer
-        del self._connector.resume_start
+        """Loads the last commit in place of ``ckpt_path``, once the ranks have met."""
+        trainer, connector = self._trainer, self._connector
+        del connector.resume_start
+
+        def read_own_step() -> int | None:
+            self._original_resume(*args, **kwargs)
+            step: int | None = connector._loaded_checkpoint.get("global_step")
+            return step
+
+        self._state = TrainingState(trainer, self._lightning)
+        self._files = TrainerFiles(trainer, self._lightning)
         self._call = TrainingCall(
-            _settings_of(trainer), self._script_position, trainer.lightning_module
+            _settings_of(trainer), self._script_position, trainer.lightning_module, read_own_step
         )
         trainer.callbacks.append(self._marker)
         if (directory := self._call.checkpoint) is None:
-            self._connector.resume_start(*args, **kwargs)
+            if not connector._loaded_checkpoint:
+                self._original_resume(*args, **kwargs)
             return
-        self._position = _load(directory / f"rank-{trainer.global_rank}.pt")
-        checkpoint = self._connector._loaded_checkpoint = _load(directory / _CHECKPOINT)
-        for callback in trainer.checkpoint_callbacks:
-            # A logger's new version directory would make the callback forget the best model.
-            if dirpath := checkpoint["callbacks"].get(callback.state_key, {}).get("dirpath"):
-                callback.dirpath = dirpath
-        if not self._position["loaders"]:  # _restore_position skips the finished batches
+        connector._loaded_checkpoint, connector._ckpt_path = {}, None
+        self._saved = _load(directory / f"rank-{trainer.global_rank}.pt", None)
+        self._checkpoint = _load(directory / _CHECKPOINT, "cpu")
+        self._files.reopen(self._saved["files"])
+        if not self._state.has_finder:
+            self._state.load_early(self._checkpoint)
+        if not self._saved["loaders"]:  # _restore_position skips the finished batches
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
+
+    def _on_fit_start(self, *_: Any) -> None:
+        """Lets Lightning restore its loops. The optimizers may not have all their groups yet."""
+        if self._checkpoint:
+            if self._state.has_finder:
+                self._state.load_early(self._checkpoint)
+            deferred: dict[str, Any] = {"optimizer_states": [], "lr_schedulers": []}
+            self._connector._loaded_checkpoint = self._checkpoint | deferred
+
+    def _on_epoch_start(self) -> None:
+        if self._marker in self._trainer.callbacks:
+            self._state.attributes.on_set_up()
+        self._original_start()
+
+    def _on_sigterm(self, *_: Any) -> None:
+        self._has_sigterm = True
 
     def _on_new_loaders(self) -> None:
         """Runs before Lightning reads from new loaders, which may change their datasets."""
         self._data = self._digest_data()
-        self._original_load_states()
+        self._original_load()
 
     def _digest_data(self) -> DataDigest:
         if not self._trainer.is_global_zero:
             return DataDigest()
-        loaders = self._trainer.fit_loop._combined_loader.flattened
+        loaders = self._loaders
         # The folds of a cross-validation may differ only in a SubsetRandomSampler.
-        samplers = [*map(_sampler_of, loaders), *(s for i in loaders for s in _wrapped_sampler(i))]
+        samplers = [item for loader in loaders for item in samplers_of(loader)]
         subsets = [item.indices for item in samplers if isinstance(item, SubsetRandomSampler)]
         return data_digest([*(getattr(item, "dataset", item) for item in loaders), *subsets])
 
     def _advance(self, fetcher: Any) -> None:
         """Runs between two batches, after the validation that follows the first of them."""
-        # Lightning's tuners run this loop with other callbacks, and then undo those steps.
-        if self._call and self._marker in self._trainer.callbacks:
-            step, is_first = self._trainer.global_step, self._last_step is None
-            if self._loop.batch_progress.current.ready == 0:
-                self._epoch_generators = _get_generators(fetcher)
-            self._call.data = self._data = self._data or self._digest_data()
-            if is_first:
-                self._call.begin(step)
-                if not hasattr(fetcher, "batches"):
-                    notify("a training_step that takes dataloader_iter makes no commits")
-                if self._position:
-                    self._restore_position(fetcher, self._position)
-            elif step != self._last_step and hasattr(fetcher, "batches"):
-                # The optimizer has just stepped, so no gradients are being accumulated.
-                self._call.on_step_boundary(step, functools.partial(self._save, fetcher))
-            self._last_step, self._position = step, None
+        trainer = self._trainer
+        if self._call and self._marker in trainer.callbacks:
+            self._on_batch_boundary(self._call, fetcher)
+        if trainer.strategy.reduce_boolean_decision(self._has_sigterm, all=False):
+            trainer._signal_connector.received_sigterm = True
+            # Without a code, the unfinished training would exit with status 0.
+            raise self._lightning.utilities.exceptions.SIGTERMException(128 + signal.SIGTERM)
         self._original_advance(fetcher)
 
+    def _on_batch_boundary(self, call: TrainingCall, fetcher: Any) -> None:
+        step, is_first = self._trainer.global_step, self._last_step is None
+        can_commit, save = hasattr(fetcher, "batches"), functools.partial(self._save, fetcher)
+        finished = self._loop.batch_progress.current.ready
+        if is_first or not finished:  # after ckpt_path, a pass may start within an epoch
+            self._pass = {"state": get_state(self._loaders), "start": finished}
+        call.data = self._data = self._data or self._digest_data()
+        if is_first:
+            call.begin(step)
+            if not can_commit:
+                notify("a training_step that takes dataloader_iter makes no commits")
+            elif self._saved:
+                call.report_differences(self._restore(fetcher))
+            elif self._files.savers and not step:  # a restart must know which files are its own
+                call.commit_start(save)
+        saves = [saver._last_global_step_saved for saver in self._files.savers]
+        if not is_first and saves != self._last_saves:
+            call.commit_soon()
+        if not is_first and step != self._last_step and can_commit:
+            call.on_step_boundary(step, save)  # the optimizer has just stepped
+        self._last_step, self._last_saves = step, saves
+
     def _save(self, fetcher: Any, directory: Path) -> None:
-        trainer, generators = self._trainer, _get_generators(fetcher)
-        checkpoint = self._connector.dump_checkpoint(False)
+        trainer, at_commit = self._trainer, get_state(self._loaders)
+        checkpoint = self._state.dump_checkpoint()
         # Lightning would give all ranks the loader states of rank 0.
         loaders = checkpoint["loops"]["fit_loop"]["state_dict"].pop("combined_loader", [])
-        if any(map(_wrapped_sampler, fetcher.combined_loader.flattened)):
+        samplers = [type(item).__name__ for each in self._loaders for item in samplers_of(each)]
+        if "DistributedSamplerWrapper" in samplers:
             loaders = []  # their states lack that of the sampler, so the batches must be read again
         if trainer.is_global_zero:
             torch.save(checkpoint, directory / _CHECKPOINT)
-        position = {
-            "generators": [fetcher.hora_random_state, self._epoch_generators, generators],
+        saved = {
+            "loader states": [fetcher.hora_start_state, at_commit],
+            "pass": self._pass,
             "loaders": loaders,
-            "prefetched": fetcher.batches if loaders else [],
-            "accumulate_grad_batches": trainer.accumulate_grad_batches,
-            "should_stop": trainer.should_stop,
-            # The public property may compute the averages of the epoch, which is a collective.
-            "metrics": trainer._logger_connector._callback_metrics,
+            "prefetched": fetcher.batches,
+            "state": self._state.dump(),
+            "files": self._files.dump(),
         }
-        torch.save(position, directory / f"rank-{trainer.global_rank}.pt")
+        torch.save(saved, directory / f"rank-{trainer.global_rank}.pt")
 
-    def _restore_position(self, fetcher: Any, position: dict[str, Any]) -> None:
-        trainer, finished = self._trainer, self._loop.batch_progress.current.ready
-        at_pass_start, self._epoch_generators, at_commit = position["generators"]
-        _set_generators(fetcher, at_pass_start)
-        fetcher.combined_loader._load_state_dicts(position["loaders"])
-        iter(fetcher)  # Lightning has started its pass before it set the sampler's epoch
-        if position["loaders"]:
-            fetcher.fetched += finished
-            fetcher.batches[:0] = position["prefetched"]
-        else:
-            _set_generators(fetcher, self._epoch_generators)
-            for _ in range(finished):
-                next(fetcher)
-        _set_generators(fetcher, at_commit)
-        trainer.accumulate_grad_batches = position["accumulate_grad_batches"]
-        trainer.should_stop = position["should_stop"]
-        device = trainer.strategy.root_device
-        for name, value in position["metrics"].items():
-            on_device = value.to(device) if isinstance(value, torch.Tensor) else value
-            trainer._logger_connector._callback_metrics[name] = on_device
+    def _restore(self, fetcher: Any) -> list[str]:
+        """Returns to the commit within its epoch. Returns the reasons why that is not exact."""
+        saved, checkpoint, self._saved, self._checkpoint = self._saved, self._checkpoint, {}, {}
+        self._state.start_epoch(saved["state"])
+        reasons = self._state.load(checkpoint, saved["state"])
+        reasons += self._files.restore_logs(saved["files"])
+        reasons += self._restore_position(fetcher, saved)
         # Nothing of the last batch is pending. A restarting loop would skip a scheduler's step.
-        self._loop.restarting = trainer.fit_loop._restarting = False
+        self._loop.restarting = self._trainer.fit_loop._restarting = False
+        validation = getattr(self._loop.val_loop._combined_loader, "flattened", [])
+        for loader in (*self._loaders, *validation):
+            is_continued = saved["loaders"] and getattr(loader, "num_workers", 0)
+            if getattr(loader, "persistent_workers", False):
+                reasons.append("a loader with persistent_workers changes the random numbers")
+            elif is_continued and hasattr(loader, "state_dict"):
+                reasons.append(worker_reason(loader))
+        return reasons
+
+    def _restore_position(self, fetcher: Any, saved: dict[str, Any]) -> list[str]:
+        reasons: list[str] = []
+        loaders, finished = self._loaders, self._loop.batch_progress.current.ready
+        (at_pass_start, at_commit), self._pass = saved["loader states"], saved["pass"]
+        set_state(loaders, at_pass_start)
+        fetcher.combined_loader._load_state_dicts(saved["loaders"])
+        iter(fetcher)  # Lightning has started its pass before it set the sampler's epoch
+        if saved["loaders"]:
+            fetcher.fetched += finished
+            fetcher.batches[:0] = saved["prefetched"]
+        else:
+            fetcher.fetched += self._pass["start"]
+            set_state(loaders, self._pass["state"])
+            for index in range(count := finished - self._pass["start"]):
+                before = get_state(loaders) if 0 < index == count - 1 else None
+                next(fetcher)
+                reasons += stream_reasons(loaders, before) if before else []
+            fetcher.batches[:] = saved["prefetched"]
+        set_state(loaders, at_commit)
+        return reasons
 
 
 def _settings_of(trainer: Any) -> dict[str, str]:
@@ -204,36 +294,5 @@ def _settings_of(trainer: Any) -> dict[str, str]:
     return plain_settings(values) | model_settings(module)
 
 
-def _load(path: Path) -> Any:
-    return torch.load(path, map_location="cpu", weights_only=False)  # this job has written it
-
-
-def _sampler_of(loader: Any) -> Any:
-    batch_sampler = getattr(loader, "batch_sampler", None)
-    return getattr(batch_sampler, "sampler", getattr(loader, "sampler", None))
-
-
-def _wrapped_sampler(loader: Any) -> list[Any]:
-    """Returns the sampler that Lightning has wrapped to split it over the ranks, or []."""
-    sampler = _sampler_of(loader)
-    is_wrapper = type(sampler).__name__ == "DistributedSamplerWrapper"
-    return [sampler.dataset._sampler] if is_wrapper else []
-
-
-def _loader_generators(fetcher: Any) -> list[torch.Generator]:
-    loaders = fetcher.combined_loader.flattened
-    owners = [*loaders, *map(_sampler_of, loaders)]
-    owners += [sampler for loader in loaders for sampler in _wrapped_sampler(loader)]
-    generators = [getattr(owner, "generator", None) for owner in owners]
-    return [item for item in generators if isinstance(item, torch.Generator)]
-
-
-def _get_generators(fetcher: Any) -> dict[str, Any]:
-    own = [generator.get_state() for generator in _loader_generators(fetcher)]
-    return {"global": get_random_state(), "loaders": own}
-
-
-def _set_generators(fetcher: Any, states: dict[str, Any]) -> None:
-    set_random_state(states["global"])
-    for generator, state in zip(_loader_generators(fetcher), states["loaders"], strict=True):
-        generator.set_state(state)
+def _load(path: Path, device: str | None) -> Any:
+    return torch.load(path, map_location=device, weights_only=False)  # this job has written it

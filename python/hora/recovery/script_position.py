@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hora.membership.restarts import scratch_prefix
+from hora.membership.restarts import launcher_prefix
 
 
 class Position(NamedTuple):
@@ -56,16 +56,20 @@ def position_of(trainer: Any) -> Position:
 
 
 @functools.cache
-def run_number() -> int:
+def run_number() -> int | None:
     """Returns how many processes of this attempt have run the same script before this one.
 
     A shell script may run it several times. Only one rank of a host may call this function.
+    Returns None if the launcher's TMPDIR is full.
     """
-    prefix = f"{scratch_prefix(os.environ)}{os.path.basename(sys.argv[0])}"
+    prefix = f"{launcher_prefix()}{os.path.basename(sys.argv[0])}"
     number = 0
     while os.path.exists(f"{prefix}-{number}"):
         number += 1
-    os.mkdir(f"{prefix}-{number}")  # the launcher removes it after the attempt
+    try:
+        os.mkdir(f"{prefix}-{number}")  # the launcher removes it after the attempt
+    except OSError:
+        return None
     return number
 
 

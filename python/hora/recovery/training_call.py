@@ -7,6 +7,9 @@ the script several times, so a commit records its run too.
 
 Unseeded weights and the samples of a stream cannot be compared. A call with either resumes only if
 the commit's training was unfinished, and no other training can have the same position.
+
+The script's own checkpoint replaces a commit that is older, cannot be unpacked, or has failed a
+restart. The commit stays in memory, in case that checkpoint fails too.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, ClassVar, NoReturn
 
@@ -26,7 +29,7 @@ from hora.errors import UsageError
 from hora.membership.detect import session
 from hora.membership.restarts import RESTART_COUNT
 from hora.recovery.activation import notify
-from hora.recovery.commit_store import CommitStore, StoredCommit
+from hora.recovery.commit_store import CommitStore, Outcome, StoredCommit
 from hora.recovery.fingerprints import DataDigest, tensor_digests, weights_digest
 from hora.recovery.gpu_results import wait_for_gpu_results
 from hora.recovery.script_position import Position, run_number
@@ -39,6 +42,10 @@ _SLOW_LIBRARIES = (
     "torch._dynamo", "torch.distributed.tensor", "hora.torch.distributed", __name__, "datasets",
     "lightning", "peft", "pytorch_lightning", "torchmetrics", "torchvision", "transformers.trainer",
 )  # fmt: skip
+
+
+class CommitRejectedError(Exception):
+    """The trainer has resumed incorrectly, and must start again from the script's checkpoint."""
 
 
 class TrainingCall:
@@ -55,9 +62,16 @@ class TrainingCall:
     _settings: ClassVar[list[dict[str, str]]] = []  # the settings of this process's calls
 
     def __init__(
-        self, settings: Mapping[str, str], position: Position, model: torch.nn.Module
+        self,
+        settings: Mapping[str, str],
+        position: Position,
+        model: torch.nn.Module,
+        read_own_step: Callable[[], int | None] = lambda: None,
     ) -> None:
-        """Sets ``checkpoint`` to the directory from which the trainer must resume, or to None."""
+        """Sets ``checkpoint`` to the directory from which the trainer must resume, or to None.
+
+        ``read_own_step`` returns the step of the checkpoint that the script has passed, if any.
+        """
         if has_shards(model):
             raise sharding_error("a model with FSDP2 or tensor parallelism")
         self._store = CommitStore()
@@ -73,11 +87,12 @@ class TrainingCall:
         self._settings.append(settings)
         self._is_ambiguous = position.is_ambiguous
         self.data = DataDigest()
-        self._resumed: StoredCommit | None = None
         self._fixed_interval = int(get_value("HORA_COMMIT_STEPS", os.environ))
         self._last_step = self._next_step = 0
         self._last_time = self._last_duration_s = 0.0
-        self._has_spare = self._has_warned = False
+        self._has_begun = self._has_stepped = self._has_warned = False
+        self._found: StoredCommit | None = None  # this call's commit from an earlier attempt
+        self._own_step: int | None = None
         self.checkpoint: Path | None = None
         commit = self._store.find()
         action = self._store.allgather(self._choose_action(commit))[0]
@@ -85,8 +100,52 @@ class TrainingCall:
         if action == "discard":
             self._store.discard()
         elif action == "resume" and commit:
-            self._resumed, self.checkpoint = commit, self._store.restore(commit)
+            self._found, self._own_step = commit, self._agree_on_own_step(read_own_step)
+            self._restore(commit)
         TrainingCall.is_active = True
+
+    def _agree_on_own_step(self, read: Callable[[], int | None]) -> int | None:
+        """Returns the step of the script's checkpoint, or None unless all ranks can read it."""
+        try:
+            step = read()
+        except Exception:  # the failure may have interrupted its writer
+            step = None
+        steps = set(self._store.allgather(step))
+        return steps.pop() if len(steps) == 1 else None
+
+    def _restore(self, commit: StoredCommit) -> None:
+        """Sets ``checkpoint``, or says why the script's own arguments decide instead."""
+        outcomes = self._store.outcomes(commit)
+        if not (reason := self._reason_to_bypass(commit.header["step"], outcomes)):
+            is_retry = Outcome.STARTED in outcomes
+            self._store.set_outcome(commit, Outcome.STARTED_TWICE if is_retry else Outcome.STARTED)
+            try:
+                self.checkpoint = self._store.restore(commit)
+                return
+            except OSError as error:
+                reason = str(error)
+        self._store.bypass(commit)
+        self._report_bypass(commit.header["step"], reason)
+
+    def _reason_to_bypass(self, step: int, outcomes: list[Outcome]) -> str:
+        if Outcome.BYPASSED in outcomes:  # the script's own start has failed
+            return ""
+        if self._own_step is None:  # all steps are at stake, and a lost rank is weak evidence
+            has_failed = Outcome.STARTED_TWICE in outcomes or set(outcomes) == {Outcome.RAISED}
+        elif self._own_step > step:
+            return "the script's checkpoint is newer"
+        else:  # the peers of a lost rank raise an exception too
+            has_failed = not set(outcomes) <= {Outcome.NONE, Outcome.RAISED_LATER} or all(outcomes)
+        return "a restart from it has already failed" if has_failed else ""
+
+    def _report_bypass(self, step: int, reason: str) -> None:
+        start = "starts as it would without hora"
+        if self._own_step is not None:
+            start = (
+                f"resumes from the script's checkpoint of step {self._own_step}, so its result may "
+                "differ from that of an uninterrupted run"
+            )
+        notify(f"not using the commit of step {step}: {reason}. The trainer {start}")
 
     def _digest_initial_weights(self, model: torch.nn.Module, position: Position) -> dict[str, str]:
         """Returns digests of all weights, and of those that every attempt must reproduce.
@@ -129,8 +188,11 @@ class TrainingCall:
         After a restart, the shell script may skip the finished runs. It may also give an unfinished
         run other arguments, such as a checkpoint or a directory with a timestamp.
         """
+        own, saved = self._header, commit.header
+        if None in (own["run"], saved["run"]):
+            return commit.is_finished
         names = ["run", "arguments"] if commit.is_finished else ["run"]
-        return any(commit.header[name] != self._header[name] for name in names)
+        return any(saved[name] != own[name] for name in names)
 
     def _reason_not_to_resume(self, commit: StoredCommit) -> str:
         """Returns why the commit may belong to another training, or "" if it is this call's."""
@@ -157,13 +219,14 @@ class TrainingCall:
         return ""
 
     def begin(self, step: int, mismatch: str = "") -> None:
-        """Must precede the first step. Raises UsageError if the trainer has resumed incorrectly.
+        """Must precede the first step. Raises an error if the trainer has resumed incorrectly.
 
         ``step`` is the number of completed steps. ``mismatch`` is a fault that the caller found.
+        The error is ``UsageError``, or ``CommitRejectedError`` if the script has a checkpoint.
         """
-        resumed, self._resumed = self._resumed, None
-        if resumed:
-            saved = resumed.header
+        has_begun, self._has_begun = self._has_begun, True
+        if self._found and self.checkpoint and not has_begun:
+            saved = self._found.header
             if self.data != DataDigest(*saved["data"]):
                 mismatch = (
                     "the training data differ from those of the commit. Seed the code that splits "
@@ -178,8 +241,20 @@ class TrainingCall:
         self._last_step, self._last_time = step, time.monotonic()
         self._next_step = step + (self._fixed_interval or 1)
 
+    def report_differences(self, reasons: Iterable[str]) -> None:
+        """Prints the reasons, of any rank, why the training may not continue exactly."""
+        own = list(reasons)
+        if self._store.size > 2:
+            own.append("DDP rearranges its buckets again, which can change the last bits of a sum")
+        for reason in dict.fromkeys(item for each in self._store.allgather(own) for item in each):
+            notify(f"the result may differ from that of an uninterrupted run: {reason}")
+
     def _reject(self, step: int, reason: str) -> NoReturn:
         self._store.discard()
+        self._found = None
+        if self._own_step is not None:
+            self._report_bypass(step, reason)
+            raise CommitRejectedError
         raise UsageError(
             f"resuming from the commit of step {step}: {reason}. hora has discarded the commit, so "
             "a further restart trains from the start"
@@ -187,18 +262,34 @@ class TrainingCall:
 
     def on_step_boundary(self, step: int, save: Callable[[Path], None]) -> None:
         """Commits if a commit is due. ``save`` writes this rank's files into a directory."""
-        if step > self._last_step and not self._has_spare:
-            self._has_spare = True  # an earlier start of the spares would delay the first step
+        if step > self._last_step and not self._has_stepped:
+            self._has_stepped = True  # an earlier start of the spares would delay the first step
             session.report_preload_modules(_loaded_libraries())
-        if step < self._next_step or self._is_repeated:
-            return
+            if self._found:
+                self._store.set_outcome(self._found, Outcome.NONE)
+        if step >= self._next_step and not self._is_repeated:
+            self._commit(step, save)
+
+    def commit_start(self, save: Callable[[Path], None]) -> None:
+        """Commits before the first step, unless that would replace a commit of this call."""
+        if not (self._found or self._is_repeated):
+            next_step = self._next_step
+            self._commit(self._last_step, save)
+            self._next_step = next_step
+
+    def commit_soon(self) -> None:
+        """Makes a commit due, unless the interval is fixed, so that it agrees with a new file."""
+        if not self._fixed_interval:
+            self._next_step = self._last_step + 1
+
+    def _commit(self, step: int, save: Callable[[Path], None]) -> None:
         start_time, error = time.monotonic(), ""
         try:
             save(self._store.next_directory())
         except Exception as cause:  # a full disk, for example, must not end the training
             error = f"rank {self._store.rank} raised {type(cause).__name__}: {cause}"
         wait_for_gpu_results()  # so the allgather succeeds only if the step has on all GPUs
-        step_s = (start_time - self._last_time) / (step - self._last_step)
+        step_s = (start_time - self._last_time) / max(step - self._last_step, 1)
         commit_s = max(time.monotonic() - start_time, self._last_duration_s)
         interval = math.ceil(_TRAINING_TIME_PER_COMMIT_TIME * commit_s / max(step_s, 1e-6))
         header = {**self._header, "step": step, "data": tuple(self.data)}
@@ -217,12 +308,21 @@ class TrainingCall:
         """Ends a call that has returned. Its last commit remains until a later call commits."""
         TrainingCall.is_active = False
         self._results.append(weights_digest(model) if self._store.rank == 0 else "")
+        if self._found:
+            self._store.set_outcome(self._found, Outcome.NONE)
         self._store.close()
 
-    def abandon(self) -> None:
+    def abandon(self, error: BaseException) -> None:
         """Ends a call that has raised an exception, which the script may catch."""
         TrainingCall.is_active = False
+        if isinstance(error, CommitRejectedError):  # all ranks repeat the call
+            self._settings.pop()
+            self._store.close()
+            return
         self._results.append("")
+        if self._found and self.checkpoint and isinstance(error, Exception):
+            outcome = Outcome.RAISED_LATER if self._has_stepped else Outcome.RAISED
+            self._store.set_outcome(self._found, outcome)
 
 
 def sharding_error(kind: str) -> UsageError:

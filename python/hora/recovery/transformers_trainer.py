@@ -1,4 +1,8 @@
-"""Wraps ``transformers.Trainer.train``, which then commits and resumes its own checkpoints."""
+"""Wraps ``transformers.Trainer.train``, which then commits and resumes its own checkpoints.
+
+Each rank adds a file with its position in the data, the sum of its losses, and the attributes that
+the training has changed.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ import copy
 import functools
 import json
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,13 +19,29 @@ from typing import Any
 import torch
 import transformers
 from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import get_last_checkpoint
 
 from hora.recovery.activation import notify
-from hora.recovery.fingerprints import data_digest, model_settings, plain_settings, weights_digest
+from hora.recovery.attribute_state import AttributeState, Owner
+from hora.recovery.fingerprints import (
+    data_digest,
+    model_settings,
+    plain_settings,
+    trainable_names,
+    weights_digest,
+)
 from hora.recovery.script_position import position_of, record_creations
-from hora.recovery.training_call import TrainingCall, sharding_error
+from hora.recovery.training_call import CommitRejectedError, TrainingCall, sharding_error
+from hora.recovery.transformers_batches import Batches
 
-_OWN_FILE = "hora.json"
+_STATE_FILE = "trainer_state.json"
+_LOSS_FIELDS = (
+    "_tr_loss",
+    "_total_loss_scalar",
+    "_globalstep_last_logged",
+    "_initial_global_step",
+    "current_flos",
+)
 
 
 @functools.cache
@@ -35,20 +56,19 @@ def patch_trainer() -> None:
     ) -> Any:
         if TrainingCall.is_active or not _can_recover(self, trial):
             return original(self, resume_from_checkpoint, trial, *args, **kwargs)
-        call = TrainingCall(_settings_of(self), position_of(self), self.model)
+        read_own_step = functools.partial(_step_of, self, resume_from_checkpoint)
+        call = TrainingCall(_settings_of(self), position_of(self), self.model, read_own_step)
         if self.args.process_index == 0:
             call.data = data_digest([self.train_dataset])
-        callback = _CommitCallback(self, call)
-        # As the first callback, it commits before the others start a step or an epoch.
-        self.callback_handler.callbacks.insert(0, callback)
         checkpoint = str(call.checkpoint) if call.checkpoint else resume_from_checkpoint
         try:
-            output = original(self, checkpoint, trial, *args, **kwargs)
-        except BaseException:
-            call.abandon()
-            raise
-        finally:
-            self.callback_handler.callbacks.remove(callback)
+            with _CommitCallback(self, call).installed():
+                output = original(self, checkpoint, trial, *args, **kwargs)
+        except BaseException as error:
+            call.abandon(error)
+            if not isinstance(error, CommitRejectedError):
+                raise
+            return train(self, resume_from_checkpoint, trial, *args, **kwargs)
         call.finish(self.model)
         return output
 
@@ -77,32 +97,121 @@ def _settings_of(trainer: Any) -> dict[str, str]:
     return settings | {"the pretrained model": str(source)}
 
 
+def _step_of(trainer: Any, checkpoint: Any) -> int | None:
+    """Returns the step of a ``resume_from_checkpoint``."""
+    path = get_last_checkpoint(trainer.args.output_dir) if checkpoint is True else checkpoint
+    return int(json.loads(Path(path, _STATE_FILE).read_text())["global_step"]) if path else None
+
+
 class _CommitCallback(transformers.TrainerCallback):
-    """Commits when a step or an epoch begins, which is after the evaluation of the last one."""
+    """Commits when a step begins, which is after the evaluation of the last one.
+
+    After a resumption, the other callbacks see the beginning of the training and of the epoch
+    again. This callback then loads the commit once more, so that no effect occurs twice.
+    """
 
     def __init__(self, trainer: Any, call: TrainingCall) -> None:
-        self._trainer = trainer
-        self._call = call
-        self._unchecked = call.checkpoint
+        self._trainer, self._call = trainer, call
+        self._batches = Batches(trainer)
+        self._file = f"hora-{trainer.args.process_index}.pt"
+        self._saved: dict[str, Any] = {}  # this rank's file, until the epoch has begun
+        if call.checkpoint:
+            self._saved = torch.load(call.checkpoint / self._file, weights_only=False)
+        self._trained = set(self._saved.get("trained", ()))  # the parameters that may have changed
+        self._earlier_s: float = self._saved.get("seconds", 0.0)
+        self._start_time = time.monotonic()
+        self._eval_on_start = trainer.args.eval_on_start
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator[None]:
+        """Adds this callback and its hooks to the trainer."""
+        trainer, handler = self._trainer, self._trainer.callback_handler
+        hooks: list[tuple[Any, str, Any]] = [
+            (trainer, "get_batch_samples", self._batches.fetch),
+            (trainer, "_finalize_training", self._finalize),
+            (handler, "on_epoch_begin", self._begin_epoch),
+        ]
+        with contextlib.ExitStack() as stack:
+            for owner, name, hook in hooks:
+                if original := getattr(owner, name, None):
+                    if name in vars(owner):
+                        stack.callback(setattr, owner, name, original)
+                    else:
+                        stack.callback(delattr, owner, name)
+                    setattr(owner, name, functools.partial(hook, original))
+            handler.callbacks.insert(0, self)  # it commits before the others start a step
+            stack.callback(lambda: handler.callbacks.remove(self))
+            stack.callback(setattr, trainer.args, "eval_on_start", self._eval_on_start)
+            trainer.args.eval_on_start = self._eval_on_start and not self._saved
+            yield
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        checkpoint, self._unchecked = self._unchecked, None
-        mismatch = ""
-        if checkpoint:
-            saved = json.loads((checkpoint / _OWN_FILE).read_text())
-            # By default, Trainer does not restore callbacks, such as the count of early stopping.
-            for callback, exported in zip(self._stateful(), saved["callbacks"], strict=True):
-                for name, value in exported.get("attributes", {}).items():
-                    setattr(callback, name, value)
-            # Trainer only logs the weights that are missing from a checkpoint.
-            if args.process_index == 0 and weights_digest(self._trainer.model) != saved["weights"]:
-                mismatch = "Trainer has not restored all trainable parameters of this model"
+        model, mismatch = self._trainer.model, ""
+        owners = {type(model).__name__: Owner(model)}
+        for callback in self._own_callbacks():
+            name = type(callback).__name__
+            name += f"[{len(owners)}]" if name in owners else ""
+            owners[name] = Owner(callback, has_own_state=isinstance(callback, ExportableState))
+        self._attributes = AttributeState(model, owners)
+        self._batches.begin_training()
+        self._trained.update(() if self._saved else trainable_names(model))
+        # Trainer only logs the weights that are missing from a checkpoint.
+        if self._saved and self._digest_weights() != self._saved["weights"]:
+            mismatch = "Trainer has not restored all trainable parameters of this model"
+        if self._saved:
+            self._load_callbacks(self._saved["callbacks"])
         self._call.begin(state.global_step, mismatch)
+
+    def _begin_epoch(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        saved, self._saved = self._saved, {}
+        self._attributes.on_set_up()
+        if saved:
+            self._attributes.load(saved["attributes"], only_missing=True)
+        control = original(*args, **kwargs)
+        self._batches.begin_epoch()
+        if saved:
+            self._call.report_differences(self._restore(saved))
+        return control
+
+    def _restore(self, saved: dict[str, Any]) -> list[str]:
+        """Returns to the commit within its epoch. Returns the reasons why that is not exact."""
+        trainer, path = self._trainer, str(self._call.checkpoint)
+        trainer.args.eval_on_start = self._eval_on_start
+        if self._own_callbacks():
+            trainer._load_from_checkpoint(path)
+            trainer._load_optimizer_and_scheduler(path)
+            self._load_callbacks(saved["callbacks"])
+        vars(trainer).update(saved["losses"])
+        reasons = self._attributes.load(saved["attributes"]) + self._batches.load(saved["batches"])
+        for kind in map(type, trainer.callback_handler.callbacks):
+            if kind.__module__.startswith("transformers.integrations."):
+                reasons.append(f"{kind.__name__} starts a new log, or logs some steps twice")
+        return reasons
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._call.on_step_boundary(state.global_step, self._save)
 
-    on_epoch_begin = on_step_begin
+    def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._call.commit_soon()
+
+    def _finalize(self, original: Any, trial: Any, samples: int, start_time: float) -> Any:
+        return original(trial, samples, start_time - self._earlier_s)
+
+    def _own_callbacks(self) -> list[Any]:
+        """Returns the callbacks that are not part of Transformers, sorted by their class."""
+        others = [item for item in self._trainer.callback_handler.callbacks if item is not self]
+        own = [item for item in others if not type(item).__module__.startswith("transformers.")]
+        return sorted(own, key=lambda item: type(item).__name__)
+
+    def _digest_weights(self) -> str:
+        is_first = self._trainer.args.process_index == 0
+        return weights_digest(self._trainer.model, self._trained) if is_first else ""
+
+    def _load_callbacks(self, states: list[dict[str, Any]]) -> None:
+        """By default, Trainer does not restore callbacks, such as the count of early stopping."""
+        for callback, exported in zip(self._stateful(), states, strict=True):
+            for name, value in exported.get("attributes", {}).items():
+                setattr(callback, name, copy.deepcopy(value))
 
     def _stateful(self) -> list[Any]:
         """Returns the callbacks with a state, in an order that a resumption does not change."""
@@ -113,7 +222,6 @@ class _CommitCallback(transformers.TrainerCallback):
     def _save(self, directory: Path) -> None:
         """Writes what ``_save_checkpoint`` does, but neither rotates nor uploads checkpoints."""
         trainer, path = self._trainer, str(directory)
-        trainer.store_flos()
         _save_model(trainer, directory)
         trainer._save_optimizer_and_scheduler(path)
         trainer._save_scaler(path)
@@ -123,10 +231,18 @@ class _CommitCallback(transformers.TrainerCallback):
             state = copy.copy(trainer.state)
             state.stateful_callbacks = {**state.stateful_callbacks}
             state.stateful_callbacks["TrainerControl"] = transformers.TrainerControl().state()
-            state.save_to_json(str(directory / "trainer_state.json"))
-            callbacks = [callback.state() for callback in self._stateful()]
-            own = {"callbacks": callbacks, "weights": weights_digest(trainer.model)}
-            (directory / _OWN_FILE).write_text(json.dumps(own))
+            state.save_to_json(str(directory / _STATE_FILE))
+        self._trained.update(trainable_names(trainer.model))
+        saved = {
+            "callbacks": [callback.state() for callback in self._stateful()],
+            "attributes": self._attributes.dump(),
+            "batches": self._batches.dump(),
+            "losses": {name: item for name, item in vars(trainer).items() if name in _LOSS_FIELDS},
+            "seconds": self._earlier_s + time.monotonic() - self._start_time,
+            "trained": self._trained,
+            "weights": self._digest_weights(),
+        }
+        torch.save(saved, directory / self._file)
 
 
 def _save_model(trainer: Any, directory: Path) -> None:

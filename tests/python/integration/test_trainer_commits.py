@@ -82,3 +82,10 @@ def test_only_the_run_of_a_shell_script_that_made_a_commit_resumes_from_it(scrip
     first() {{ [ $TORCHELASTIC_RESTART_COUNT = 0 ]; }}"""
     trainings, stderr = run_job(sys.executable, "-np", "2", "sh", "-c", f"{functions}\n{script}")
     assert trainings == expected, stderr
+
+
+def test_script_with_its_own_tmpdir_resumes_and_leaves_no_directory(tmp_path):
+    command = "env", f"TMPDIR={tmp_path}", forked_python(), PROGRAM, "kill=0:3"
+    trainings, stderr = run_job(sys.executable, "-np", "2", *command)
+    assert trainings == [(0, 2, 4), (1, 0, 8)], stderr
+    assert not list(tmp_path.glob("hora-*"))

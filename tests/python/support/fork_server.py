@@ -20,6 +20,7 @@ import ctypes
 import fcntl
 import functools
 import gc
+import importlib
 import json
 import os
 import re
@@ -60,8 +61,8 @@ sys.exit(code)
 
 
 @functools.cache
-def forked_python() -> str:
-    """Returns the path of the command. The first call starts a server for this process."""
+def forked_python(*modules: str) -> str:
+    """Returns the path of the command. The first call starts a server that imports ``modules``."""
     folder = Path(tempfile.mkdtemp(prefix="hora-fork-"))
     command, address = folder / "python", str(folder / "socket")
     command.write_text(_CLIENT.format(python=sys.executable, address=address))
@@ -73,7 +74,7 @@ def forked_python() -> str:
         listener.bind(address)
         listener.listen()
         server = subprocess.Popen(
-            [sys.executable, "-u", __file__, str(listener.fileno())], env=env,
+            [sys.executable, "-u", __file__, str(listener.fileno()), *modules], env=env,
             stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, pass_fds=[listener.fileno()],
         )  # fmt: skip
     atexit.register(server.stdin.close)  # the server exits at the end of its input
@@ -86,9 +87,11 @@ class JobResult(NamedTuple):
     output: str  # stdout and stderr
 
 
-def horarun(options: Sequence[str], script: Sequence[str], log: Path) -> JobResult:
+def horarun(
+    options: Sequence[str], script: Sequence[str], log: Path, modules: Sequence[str] = ()
+) -> JobResult:
     """Runs ``horarun OPTIONS python SCRIPT`` and appends its output to ``log``."""
-    launcher = [forked_python(), "-m", "hora.launch", *options]
+    launcher = [forked_python(*modules), "-m", "hora.launch", *options]
     with log.open("a") as file:
         try:
             code = subprocess.call(
@@ -230,6 +233,8 @@ def _preload() -> None:
     from hora.launch.ranks import rank_process
 
     rank_process.spawn = _ForkedRank
+    for name in sys.argv[2:]:
+        importlib.import_module(name)
     for name in hora.torch.__all__:
         getattr(hvd, name)
     model = torch.nn.Linear(2, 2)

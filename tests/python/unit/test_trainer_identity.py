@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import runpy
 import textwrap
+from pathlib import Path
 
 import numpy
 import pytest
@@ -15,6 +17,8 @@ torch = pytest.importorskip("torch")
 from hora.errors import UsageError  # noqa: E402
 from hora.recovery import commit_store  # noqa: E402
 from hora.recovery.attributes import attributes_digest  # noqa: E402
+from hora.recovery.fingerprints import DataDigest  # noqa: E402
+from hora.recovery.script_position import Position  # noqa: E402
 from hora.recovery.training_call import TrainingCall  # noqa: E402
 from hora.torch.elastic.storage.snapshot import Snapshot  # noqa: E402
 
@@ -68,6 +72,9 @@ def restart(tmp_path, monkeypatch):
     variables |= {"TORCHELASTIC_RUN_ID": "test", "TORCHELASTIC_RESTART_COUNT": "0"}
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
+
+    for name in ("_results", "_settings"):
+        monkeypatch.setattr(TrainingCall, name, [])
 
     def attempt(failure):
         for name, value in {"_results": [], "_settings": [], "is_active": False}.items():
@@ -135,6 +142,57 @@ def test_stream_with_other_attributes_is_an_error(restart):
 )
 def test_training_resumes_its_own_commit(restart, script, failure, expected):
     assert restart(script, failure) == expected
+
+
+def starts_of(ends, own_step=None):
+    """Returns where each restart starts after a commit of step 5. ``ends`` says how each fails."""
+    starts = []
+    for end in ("commit", *ends, "kill"):
+        TrainingCall._results.clear()
+        TrainingCall._settings.clear()
+        position = Position({}, is_seeded=True, is_ambiguous=False)
+        call = TrainingCall({}, position, torch.nn.Identity(), lambda: own_step)
+        call.data, call._fixed_interval = DataDigest(is_complete=True), 5
+        starts.append(5 if call.checkpoint else own_step if end != "commit" else 0)
+        call.begin(step := starts[-1] or 0)
+        if end == "commit":
+            call.on_step_boundary(5, lambda path: (path / "model").write_text("weights"))
+        elif end.startswith("step"):
+            call.on_step_boundary(step + 1, None)
+        call.abandon(ValueError() if end.endswith("raise") else KeyboardInterrupt())
+    return starts[1:]
+
+
+@pytest.mark.usefixtures("restart")
+@pytest.mark.parametrize(
+    ("own_step", "ends", "expected"),
+    [
+        (6, [], [6]),
+        (6, ["raise"], [6, 5]),
+        (5, ["step, kill", "step, kill"], [5, 5, 5]),
+        (3, ["kill"], [5, 3]),
+        (3, ["step, raise"], [5, 3]),
+        (None, ["raise", "raise"], [5, None, 5]),
+        (None, ["kill", "kill"], [5, 5, None]),
+        (None, ["step, raise"], [5, 5]),
+    ],
+)
+def test_script_decides_where_to_start_if_the_commit_is_older_or_fails(own_step, ends, expected):
+    assert starts_of(ends, own_step) == expected
+
+
+@pytest.mark.usefixtures("restart")
+def test_commit_that_cannot_be_unpacked_gives_way_in_the_same_attempt(monkeypatch, capsys):
+    monkeypatch.setattr(commit_store, "_write_files", lambda *_: Path("/dev/full").write_text("x"))
+    assert starts_of([], 3) == [3]
+    assert re.search("cannot unpack it.*No space.*checkpoint of step 3", capsys.readouterr().err)
+
+
+@pytest.mark.usefixtures("restart")
+def test_training_continues_without_a_usable_tmpdir(monkeypatch, tmp_path, capsys):
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
+    assert starts_of([], 3) == [3]
+    assert "cannot commit step 5" in capsys.readouterr().err
 
 
 class Holder:

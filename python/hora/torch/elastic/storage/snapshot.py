@@ -18,6 +18,7 @@ from hora.torch.serialization import TensorSpec, decode, encode, fill
 _RECORD = struct.Struct("=QQQQ")  # number, offset, bytes of the structure, total bytes
 _NUMBER = struct.Struct("=Q")  # a record is valid only while its number is not 0
 _SELECTOR = 2 * _RECORD.size
+_NOTE, _NOTE_OFFSET = struct.Struct("=QQ"), 128
 _HEADER = 4096
 _TRUNCATE_MIN_BYTES = 1 << 20
 
@@ -36,6 +37,15 @@ class Snapshot:
     def number(self) -> int:
         """The number of the last state written; 0 if there is none."""
         return self._record(self._memory.bytes[_SELECTOR])[0]
+
+    @property
+    def note(self) -> tuple[int, ...]:
+        """Two numbers that survive the process, and that ``write`` and ``undo`` do not change."""
+        return _NOTE.unpack_from(self._memory.bytes, _NOTE_OFFSET)
+
+    @note.setter
+    def note(self, numbers: tuple[int, ...]) -> None:
+        _NOTE.pack_into(self._memory.bytes, _NOTE_OFFSET, *numbers)
 
     def write(self, number: int, data: dict[str, Any]) -> None:
         """Writes plain data and tensors. Raises UsageError for other data, OSError if no memory."""

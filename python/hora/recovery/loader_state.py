@@ -1,0 +1,86 @@
+"""The state that determines the batches of a pass over data loaders."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch.utils.data import IterableDataset
+
+from hora.torch.elastic.state.random_state import get_random_state, set_random_state
+
+
+def samplers_of(loader: Any) -> list[Any]:
+    """Returns the samplers of a loader, with those that other samplers wrap."""
+    samplers: list[Any] = []
+    pending = [loader]
+    while pending:
+        owner = pending.pop()
+        inner = [getattr(owner, name, None) for name in ("sampler", "batch_sampler")]
+        if type(owner).__name__ == "DistributedSamplerWrapper":  # Lightning's
+            inner.append(owner.dataset._sampler)
+        for item in inner:
+            if item is not None and not any(item is known for known in samplers):
+                samplers.append(item)
+                pending.append(item)
+    return samplers
+
+
+def get_state(loaders: Sequence[Any]) -> dict[str, Any]:
+    """Returns the generators' states, and the numbers in the datasets, samplers and collators."""
+    attributes = (getattr(item, "__dict__", {}).items() for item in _sources(loaders))
+    return {
+        "global": get_random_state(),
+        "generators": [item and item.get_state() for item in _generators(loaders)],
+        "numbers": [{k: v for k, v in each if isinstance(v, int | float)} for each in attributes],
+    }
+
+
+def set_state(loaders: Sequence[Any], state: dict[str, Any]) -> None:
+    """Loads a result of ``get_state``."""
+    set_random_state(state["global"])
+    for generator, saved in zip(_generators(loaders), state["generators"], strict=True):
+        if generator is not None and saved is not None:
+            generator.set_state(saved)
+    for source, numbers in zip(_sources(loaders), state["numbers"], strict=True):
+        if numbers:
+            vars(source).update(numbers)
+
+
+def worker_reason(loader: Any) -> str:
+    """Returns the text for a loader whose workers do not continue their random numbers."""
+    dataset = type(getattr(loader, "dataset", loader)).__name__
+    return f"the workers that load {dataset} draw other random numbers, if they draw any"
+
+
+def stream_reasons(loaders: Sequence[Any], before: dict[str, Any]) -> list[str]:
+    """Names the streams that may have drawn global random numbers since a ``get_state``.
+
+    The model has drawn from the same generators, so such a stream may repeat in another order.
+    """
+    old, new = (
+        (item["python"], repr(item["numpy"]), item["torch"].tolist())
+        for item in (before["global"], get_random_state())
+    )
+    datasets = [getattr(loader, "dataset", loader) for loader in loaders]
+    return [
+        f"{type(item).__name__} draws global random numbers while it is read. Give it a generator"
+        for item in datasets
+        if old != new and (isinstance(item, IterableDataset) or not hasattr(item, "__getitem__"))
+    ]
+
+
+def _generators(loaders: Iterable[Any]) -> Iterator[torch.Generator | None]:
+    for loader in loaders:
+        for owner in (loader, *samplers_of(loader)):
+            generator = getattr(owner, "generator", None)
+            yield generator if isinstance(generator, torch.Generator) else None
+
+
+def _sources(loaders: Iterable[Any]) -> Iterator[Any]:
+    for loader in loaders:
+        parts = [getattr(loader, name, None) for name in ("dataset", "collate_fn")]
+        for part in (*parts, *samplers_of(loader)):
+            if not (hasattr(loader, "state_dict") and hasattr(part, "state_dict")):
+                yield part

@@ -1,0 +1,67 @@
+"""The attributes that a trainer's commit adds to its checkpoint."""
+
+from __future__ import annotations
+
+import io
+import random
+
+import numpy
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from hora.recovery.attribute_state import AttributeState, Owner  # noqa: E402
+
+
+class Meter:
+    def __init__(self):
+        self.total = 0
+
+
+class Model(torch.nn.Linear):
+    def __init__(self, path):
+        super().__init__(2, 2)
+        self.path, self.is_first, self.history, self.meter = path, False, [], Meter()
+        self.view, self.gain = self.weight.data, torch.zeros(1, requires_grad=True)
+        self.counts, self.generator = numpy.zeros(2), random.Random(0)
+        self.register_buffer("cache", torch.zeros(1), persistent=False)
+
+
+def start(path):
+    model = Model(path)
+    state = AttributeState(model, {"Model": Owner(model)})
+    state.on_set_up()
+    return model, state
+
+
+def commit(state):
+    torch.save(state.dump(), file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
+
+
+def test_changes_survive_two_restarts_and_the_rest_stays_as_the_script_has_set_it():
+    first, state = start("attempt 0")
+    first.history.append({"loss": torch.ones(1)})
+    first.meter.total, first.added, first.counts[1] = 3, (1, "a"), 4
+    for tensor in (first.cache, first.gain, first.weight):
+        tensor.data += 5
+    first.generator.random()
+    first.eval().bias.requires_grad_(False)
+    for path in ("attempt 1", "attempt 2"):
+        saved, (model, state) = commit(state), start(path)
+        history, gain = model.history, model.gain
+        model.is_first = True  # as a repeated hook does
+        assert state.load(saved) == []
+        assert (model.path, model.is_first, model.training) == (path, False, False)
+        assert (model.meter.total, model.added, model.counts[1]) == (3, (1, "a"), 4)
+        assert (history, gain.item(), model.cache.item()) == ([{"loss": 1}], 5, 5)
+        assert model.generator.getstate() == first.generator.getstate()
+        assert [item.requires_grad for item in model.parameters()] == [True, False]
+        assert model.view.data_ptr() == model.weight.data_ptr()
+
+
+def test_new_attribute_that_cannot_be_saved_is_named():
+    model, state = start("")
+    model.batches = iter([])
+    (reason,) = start("")[1].load(commit(state))
+    assert "Model.batches" in reason
