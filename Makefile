@@ -114,8 +114,8 @@ build-tests: $(INSTALL)
 
 # Tests the packaging, so it compiles without optimization.
 test-install: SETTINGS := build-type=Debug \
-  $(addprefix define.,CMAKE_CXX_FLAGS_DEBUG=-O0 HORA_UNITY_BUILD=ON HORA_PLUGINS=OFF)
-test-install: $(SETUP) ## Build and install a wheel without root, GitHub or -dev packages, and run the examples
+  $(addprefix define.,CMAKE_CXX_FLAGS_DEBUG=-O0 HORA_UNITY_BUILD=ON HORA_PLUGINS=CUDA HORA_CUDA_ARCHITECTURES=90)
+test-install: $(SETUP) ## Build and install a wheel without root, GitHub, nvcc or -dev packages, and run the examples
 	tools/test_install.sh $(BIN)/python wheel $(addprefix --config-settings=cmake.,$(SETTINGS))
 
 test-slow: $(INSTALL) ## Test the convergence of each training algorithm, and restarts that lose a host (10 minutes)

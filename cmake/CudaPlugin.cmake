@@ -2,6 +2,8 @@
 # CUDA runtime statically and needs only a driver. Include this file at file scope, because
 # enable_language() cannot be called in a function.
 #
+# Without a CUDA Toolkit, build_backend.py makes pip install nvcc for the build.
+#
 #   HORA_CUDA                AUTO (build if nvcc is found), REQUIRED (fail otherwise), OFF
 #   HORA_CUDA_ARCHITECTURES  GPUs that kernels are compiled for; by default all from 7.0 on
 include_guard(GLOBAL)
@@ -26,13 +28,20 @@ elseif(DEFINED HORA_PLUGINS AND NOT HORA_PLUGINS)
 elseif(HORA_SANITIZE)
   set(HORA_CUDA_SKIP_REASON "sanitizer builds do not support CUDA")
 else()
+  if(Python_EXECUTABLE AND NOT HORA_NVCC)
+    execute_process(COMMAND "${Python_EXECUTABLE}" "${CMAKE_CURRENT_LIST_DIR}/build_backend.py"
+                    OUTPUT_VARIABLE nvcc_from_pypi)
+    if(nvcc_from_pypi)
+      set(HORA_NVCC "${nvcc_from_pypi}" CACHE FILEPATH "" FORCE)
+    endif()
+  endif()
   if(NOT "$ENV{CUDACXX}" STREQUAL "") # CUDACXX names a program; the other variables name folders
     find_program(HORA_NVCC NAMES "$ENV{CUDACXX}")
   endif()
   find_program(HORA_NVCC nvcc HINTS ENV CUDA_HOME ENV CUDA_PATH
                PATHS /usr/local/cuda PATH_SUFFIXES bin)
   if(NOT HORA_NVCC)
-    set(HORA_CUDA_SKIP_REASON "nvcc not found (install CUDA Toolkit 12.8 or newer, or set CUDA_HOME)")
+    set(HORA_CUDA_SKIP_REASON "nvcc not found (omit pip's --no-build-isolation, or install CUDA Toolkit 12.8 or newer)")
   endif()
 endif()
 
@@ -42,6 +51,11 @@ if(NOT HORA_CUDA_SKIP_REASON)
   endif()
   if(NOT CMAKE_CUDA_HOST_COMPILER)
     set(CMAKE_CUDA_HOST_COMPILER "${CMAKE_CXX_COMPILER}")
+  endif()
+  cmake_path(SET nvcc_libraries NORMALIZE "${CMAKE_CUDA_COMPILER}/../../lib")
+  if(EXISTS "${nvcc_libraries}/libcudart_static.a") # the nvcc from PyPI searches only lib64
+    string(JOIN ":" library_path "${nvcc_libraries}" $ENV{LIBRARY_PATH})
+    set(ENV{LIBRARY_PATH} "${library_path}") # CMake's compiler check records it for the build
   endif()
   set(CMAKE_CUDA_ARCHITECTURES 90) # only for CMake's compiler checks
   # enable_language() ends the build if nvcc rejects the host compiler, as it does a newer gcc.

@@ -4,7 +4,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 folders=()
-for folder in python tests tools benchmarks examples; do
+for folder in python tests tools cmake benchmarks examples; do
   if [ -d "$folder" ]; then folders+=("$folder"); fi
 done
 mapfile -t cpp < <(find include csrc tests benchmarks examples -name third_party -prune \

@@ -38,8 +38,6 @@ checkout=$PWD venv=$(realpath "$1") torch=$2 machine=$(uname -m) work=build/whee
 staging=$PWD/build/staging
 release=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' python/hora/version.py)
 [ "${HORA_CUDA:-}" = OFF ] || HORA_CUDA=REQUIRED
-[ "$HORA_CUDA" = OFF ] || command -v "${CUDACXX:-nvcc}" >/dev/null ||
-  fail "nvcc is not on PATH. Install it, or set HORA_CUDA=OFF for wheels without GPU support"
 grep -qxF "## $release" CHANGELOG.md || fail "CHANGELOG.md has no heading '## $release'. Add it"
 git diff --quiet HEAD || fail "the checkout has uncommitted changes. Commit them first"
 pythons=$(find_pythons "${@:3}")

@@ -7,8 +7,8 @@
 # MACHINE is x86_64 or aarch64; cross builds use cmake/aarch64.cmake. PYTHON defaults to all
 # installed versions from 3.10 to 3.14. The torch.compile operators are built with the PyTorch in
 # VENV. The wheel for VENV's Python is tested by training with TORCH; the others are tested without
-# PyTorch, which is a large download. A native wheel includes the CUDA plugin if nvcc is found;
-# HORA_CUDA=REQUIRED or OFF overrides that.
+# PyTorch, which is a large download. A native wheel includes the CUDA plugin, unless
+# HORA_CUDA=OFF.
 set -euo pipefail
 
 fail() {
@@ -61,7 +61,8 @@ build_wheel() {
   local defines=(HORA_PLUGINS=CUDA HORA_SELF_CONTAINED=ON) settings=() variables=()
   rm -rf "$folder"/*.whl "$folder/plain"
   [ -x "$environment/bin/python" ] || "$1" -m venv "$environment"
-  mapfile -t requirements < <("$environment/bin/python" tools/requirements.py build)
+  mapfile -t requirements < <("$environment/bin/python" tools/requirements.py build
+    is_foreign || "$environment/bin/python" cmake/build_backend.py --requirements)
   install "$environment" "${requirements[@]}" auditwheel==6.8.2 patchelf==0.17.2.4
   if is_foreign; then
     defines+=(HORA_TORCH_OPS=OFF HORA_CUDA=OFF) # these need the target's PyTorch and CUDA runtime

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Installs hora the way a user on a cluster does, and runs the demo and the C++ examples: in a new
 # virtual environment outside the checkout, without root or GitHub, with the system read-only and its
-# copies of fmt, expected, FlatBuffers and OpenSSL's headers hidden. The build must unpack them by
-# itself. PyTorch and the other Python dependencies are taken from PYTHON's environment. The wheel is
-# built from the sdist; the git URL installs the last commit.
+# copies of fmt, expected, FlatBuffers and OpenSSL's headers and the CUDA Toolkit hidden. The build
+# must fetch them by itself. PyTorch and the other Python dependencies are taken from PYTHON's
+# environment. The wheel is built from the sdist; the git URL installs the last commit.
 #
 # Usage: tools/test_install.sh PYTHON wheel|git [PIP_OPTION...]
 set -euo pipefail
@@ -34,11 +34,11 @@ fi
 work=$TEST_INSTALL_FOLDER
 for folder in /usr /var /etc; do mount --rbind -o ro "$folder" "$folder"; done
 for path in /usr/{,local/}include/{,*-linux-gnu/}{fmt,tl,flatbuffers,openssl} \
-  /usr/{,local/}{lib,lib/*-linux-gnu,share}/cmake/{fmt,flatbuffers,tl-expected}; do
+  /usr/{,local/}{lib,lib/*-linux-gnu,share}/cmake/{fmt,flatbuffers,tl-expected} /usr/local/cuda*; do
   if [ -d "$path" ]; then mount -t tmpfs -o ro hidden "$path"; fi
 done
-if flatc=$(command -v flatc); then mount --bind /dev/null "$flatc"; fi
-unset CONDA_PREFIX CMAKE_PREFIX_PATH
+for program in $(type -aP flatc nvcc); do mount --bind /dev/null "$program"; done
+unset CONDA_PREFIX CMAKE_PREFIX_PATH CUDACXX CUDA_HOME CUDA_PATH
 export GIT_ALLOW_PROTOCOL=file
 as_user() { unshare --map-user=65534 --map-group=65534 "$@"; }
 
@@ -65,7 +65,9 @@ install() {
 
 # With no package source either, the build must fail and say what to install.
 printf 'Dir::Etc::%s "/dev/null";\n' SourceList SourceParts >no_sources.conf
-if APT_CONFIG=$PWD/no_sources.conf install "$@"; then fail "the hidden libraries were found"; fi
+if APT_CONFIG=$PWD/no_sources.conf CMAKE_ARGS=-DHORA_CUDA=OFF install "$@"; then
+  fail "the hidden libraries were found"
+fi
 grep -q 'apt-get install libssl-dev libfmt-dev libexpected-dev libflatbuffers-dev' pip.log ||
   fail "the failed build did not say what to install"
 
@@ -73,6 +75,8 @@ install "$@" || fail "pip install $requirement failed"
 for library in openssl fmt expected flatbuffers; do
   grep -q "hora: $library: unpacked from the distribution" pip.log || fail "$library was not unpacked"
 done
+grep -q 'Successfully installed.* nvidia-cuda-nvcc' pip.log || fail "nvcc was not taken from PyPI"
+[ -e "$(site_packages venv/bin/python)/hora/hora_cuda.so" ] || fail "the CUDA plugin was not built"
 as_user venv/bin/python -c 'import hora, sys; assert hora.__file__.startswith(sys.prefix)'
 as_user venv/bin/horarun -np 2 venv/bin/python "$checkout/examples/00_demo.py" --rounds 1
 as_user "$checkout/tools/test_cpp_examples.sh" venv

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import runpy
 import shutil
 import struct
 import subprocess
@@ -21,6 +22,7 @@ set(hora_library_folder hora)
 include(CudaPlugin)
 hora_cuda_plugin()
 """
+NO_NVCC = "nvcc not found (omit pip's --no-build-isolation, or install CUDA Toolkit 12.8 or newer)"
 
 
 def configure(tmp_path: Path, *options: str, lines: str = "") -> tuple[int, str, str]:
@@ -47,11 +49,8 @@ def configure(tmp_path: Path, *options: str, lines: str = "") -> tuple[int, str,
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
-        ((), "nvcc not found (install CUDA Toolkit 12.8 or newer, or set CUDA_HOME)"),
-        (
-            ("-DHORA_CUDA=ON",),
-            "nvcc not found (install CUDA Toolkit 12.8 or newer, or set CUDA_HOME)",
-        ),
+        ((), NO_NVCC),
+        (("-DHORA_CUDA=ON",), NO_NVCC),
         (("-DHORA_CUDA=OFF",), "HORA_CUDA is OFF"),
         (("-DHORA_PLUGINS=OFF", "-DHORA_CUDA=REQUIRED"), "HORA_PLUGINS is OFF"),
         (
@@ -80,6 +79,28 @@ def test_build_without_the_plugin_reports_the_reason(tmp_path, options, reason):
 def test_unsatisfiable_or_invalid_hora_cuda_fails(tmp_path, options, reason):
     code, output, _ = configure(tmp_path, *options)
     assert code != 0 and reason in output
+
+
+@pytest.mark.parametrize(
+    ("release", "settings", "is_needed"),
+    [
+        (None, None, True),
+        ("12.0", {"cmake.define.HORA_CUDA": "REQUIRED"}, True),
+        ("12.8", None, False),
+        (None, {"cmake.define.HORA_CUDA": "OFF"}, False),
+        (None, {"cmake.args": "-DHORA_PLUGINS=OFF"}, False),
+    ],
+)
+def test_build_requires_nvcc_from_pypi_only_if_it_lacks_one(
+    tmp_path, monkeypatch, release, settings, is_needed
+):
+    nvcc = tmp_path / "nvcc"
+    if release:
+        nvcc.write_text(f"#!/bin/sh\necho 'Cuda compilation tools, release {release}, V0'\n")
+        nvcc.chmod(0o755)
+    monkeypatch.setenv("CUDACXX", str(nvcc))
+    requirements = runpy.run_path(ROOT / "cmake/build_backend.py")["compiler_requirements"]
+    assert any(each.startswith("nvidia-cuda-nvcc") for each in requirements(settings)) == is_needed
 
 
 CUDA_12 = "50 52 60 61 70 72 75 80 86 87 89 90 100 101 120"
