@@ -430,8 +430,8 @@ def send(tensor: Any, to: int, tag: int, process_set: int = 0) -> Handle:
 def receive(tensor: Any, source: int, tag: int, process_set: int = 0) -> Handle:
     """Starts receiving into a tensor; ``source`` -1 accepts any rank."""
 
-def log_staging_between_hosts(rank: int) -> None:
-    """Warns that GPU data is staged between hosts, on the first call with the global rank 0."""
+def log_nccl_between_hosts(rank: int) -> None:
+    """Warns that NCCL does not encrypt its traffic, on the first call with the global rank 0."""
 
 # Launcher detection and the rendezvous. csrc/hora/membership/bootstrap documents these names.
 def launcher_variables() -> list[str]: ...
@@ -612,6 +612,7 @@ def set_cuda_callbacks(
     allocate: Callable[[int, int, int], Any],
     record: Callable[[Any], None],
     empty_cache: Callable[[int], None] | None = None,
+    launch_needs: Callable[[], tuple[bool, bool]] | None = None,
 ) -> None:
     """Registers the PyTorch functions that the engine needs for GPU tensors.
 
@@ -619,7 +620,7 @@ def set_cuda_callbacks(
     ``allocate(device, nbytes, stream)`` returns a stream-ordered uint8 tensor for an output.
     ``record(tensor)`` records that the current stream, which is not the submitting stream, uses the
     tensor. ``empty_cache(device)`` frees cached memory when the device is out of memory. Engine
-    threads call ``allocate`` and ``empty_cache``.
+    threads call ``allocate`` and ``empty_cache``. Each submission calls ``launch_needs``.
     """
 
 class ProcessSetPlan:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -44,6 +45,15 @@ def take_violations() -> list[str]:
     return path.rename(path.with_name(f"taken.{os.getpid()}")).read_text().splitlines()
 
 
+def count_work() -> Counter[str]:
+    """Returns the ``nccl_calls``, ``host_waits`` and ``bytes_to_host`` of this process so far."""
+    waits, nbytes = ctypes.c_uint64(), ctypes.c_uint64()
+    _library().simulator_count_work(ctypes.byref(waits), ctypes.byref(nbytes))
+    logs = Path(os.environ["CUDA_SIMULATOR_DIRECTORY"]).glob(f"launches.{os.getpid()}.*")
+    calls = sum(log.read_text().count("\n") for log in logs)
+    return Counter(nccl_calls=calls, host_waits=waits.value, bytes_to_host=nbytes.value)
+
+
 def hold(stream: torch.cuda.Stream) -> None:
     """Enqueues a kernel that runs until ``release``. The host runs ahead meanwhile."""
     _library().simulator_hold(_handle(stream))
@@ -67,6 +77,11 @@ def held(stream: torch.cuda.Stream) -> Iterator[torch.cuda.Stream]:
 def limit_allocations(nbytes: int | None) -> None:
     """Makes device allocations of more than ``nbytes`` fail. None removes the limit."""
     _library().simulator_limit_allocations(ctypes.c_size_t(-1 if nbytes is None else nbytes))
+
+
+def fail_nccl_start() -> None:
+    """Makes this process fail to create NCCL communicators, so that its peers wait for it."""
+    ctypes.CDLL("libnccl.so.2").simulator_fail_nccl_start()
 
 
 @contextlib.contextmanager

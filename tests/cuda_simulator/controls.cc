@@ -41,6 +41,13 @@ void simulator_limit_allocations(std::size_t bytes) {
   Simulator::Call(__func__, [&](Simulator& simulator) { simulator.max_allocation_bytes = bytes; });
 }
 
+void simulator_count_work(std::uint64_t* host_waits, std::uint64_t* bytes_to_host) {
+  Simulator::Call(__func__, [&](Simulator& simulator) {
+    *host_waits = simulator.host_waits;
+    *bytes_to_host = simulator.bytes_to_host;
+  });
+}
+
 void simulator_set_device_lost(bool is_lost) {
   Simulator::Call(__func__, [&](Simulator& simulator) {
     simulator.sticky_error = is_lost ? cudaErrorECCUncorrectable : cudaSuccess;

@@ -52,6 +52,11 @@ void Copy(Simulator& simulator, void* to, const void* from, std::size_t bytes, S
     accesses.push_back({from, bytes, false});
   }
   if (!is_to_pageable) accesses.push_back({to, bytes, true});
+  const auto is_on_device = [&](const void* address) {
+    const Memory::Allocation* const allocation = simulator.memory().Find(address);
+    return allocation != nullptr && allocation->device != kPinned;
+  };
+  if (is_on_device(from) && !is_on_device(to)) simulator.bytes_to_host += bytes;
   simulator.Submit(stream, CurrentThread().call, accesses, [=] {
     std::memmove(Backing(to), Backing(source != nullptr ? source->data() : from), bytes);
     return true;

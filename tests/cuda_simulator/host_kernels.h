@@ -25,12 +25,11 @@ namespace cuda_simulator {
 // Each overload returns the accesses of a kernel, and redirects its pointers to the backing memory.
 
 template <int capacity>
-std::vector<Access> Redirect(hora::CopyTable<capacity>& table, std::size_t from_bytes = 1,
-                             std::size_t to_bytes = 1) {
+std::vector<Access> Redirect(hora::CopyTable<capacity>& table, std::size_t element_bytes = 1) {
   std::vector<Access> accesses;
   for (std::uint32_t i = 0; i < table.segments; ++i) {
-    accesses.push_back({table.from[i], table.elements[i] * from_bytes, false});
-    accesses.push_back({table.to[i], table.elements[i] * to_bytes, true});
+    accesses.push_back({table.from[i], table.elements[i] * element_bytes, false});
+    accesses.push_back({table.to[i], table.elements[i] * element_bytes, true});
     table.from[i] = Backing(table.from[i]);
     table.to[i] = Backing(table.to[i]);
   }
@@ -39,7 +38,7 @@ std::vector<Access> Redirect(hora::CopyTable<capacity>& table, std::size_t from_
 
 template <int capacity, class Transform>
 std::vector<Access> Redirect(hora::CopyTable<capacity>& table, Transform&) {
-  return Redirect(table, sizeof(typename Transform::From), sizeof(typename Transform::To));
+  return Redirect(table, sizeof(typename Transform::Stored));
 }
 
 inline std::vector<Access> Redirect(std::byte*& to, std::uint64_t bytes, hora::FillPattern&) {
@@ -56,7 +55,10 @@ inline cudaError_t LaunchGrid(dim3 grid, dim3 block, cudaStream_t handle,
     if (stream.device != simulator.UseCurrentDevice()) {
       throw CudaError{cudaErrorInvalidResourceHandle};
     }
+    std::size_t bytes = 0;
+    for (const Access& access : accesses) bytes += access.bytes;
     simulator.Submit(stream, "a kernel of hora", accesses, [=] {
+      if (IsSkipped(bytes)) return true;
       for (blockIdx.x = 0; blockIdx.x < grid.x; ++blockIdx.x) {
         for (threadIdx.x = 0; threadIdx.x < block.x; ++threadIdx.x) run_thread();
       }

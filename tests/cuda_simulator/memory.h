@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <cstdlib>
 #include <map>
 #include <memory>
 #include <string>
@@ -74,5 +75,11 @@ class Memory {
   std::map<std::uintptr_t, History> histories_{{0, {}}};  // each range ends at the next key
   std::vector<ProtectedPages> protected_;
 };
+
+// Returns true if work on so many bytes computes nothing.
+inline bool IsSkipped(std::size_t bytes) {
+  static const bool skips = std::getenv("CUDA_SIMULATOR_SKIP_LARGE") != nullptr;
+  return skips && bytes > (64u << 10);
+}
 
 }  // namespace cuda_simulator

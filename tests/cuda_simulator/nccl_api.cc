@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <atomic>
 #include <cstdio>
 #include <cstring>
 #include <map>
@@ -100,6 +101,7 @@ Task TaskOf(ncclComm_t comm, std::vector<Transfer> transfers) {
     if (comm->is_destroyed) return true;
     if (!std::exchange(has_sent, true)) {
       for (Transfer& transfer : transfers) {
+        if (IsSkipped(transfer.input.bytes)) transfer.input.bytes = 0;
         std::string payload(reinterpret_cast<char*>(Backing(transfer.input.address)),
                             transfer.input.bytes);
         if (transfer.prepare_input) transfer.prepare_input(payload);
@@ -111,6 +113,7 @@ Task TaskOf(ncclComm_t comm, std::vector<Transfer> transfers) {
     }
     for (const Transfer& transfer : transfers) {
       if (transfer.output.bytes == 0 || transfer.exchange.has_mismatch()) continue;
+      if (IsSkipped(transfer.output.bytes)) continue;
       transfer.write_output(transfer.exchange, Backing(transfer.output.address));
     }
     return true;
@@ -313,12 +316,17 @@ ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
   return ncclSuccess;
 }
 
+static std::atomic<bool> is_start_failing = false;
+
+void simulator_fail_nccl_start() { is_start_failing = true; }
+
 ncclResult_t ncclCommInitRank(ncclComm_t* created, int size, ncclUniqueId id, int rank) {
   return ncclCommInitRankConfig(created, size, id, rank, nullptr);
 }
 
 ncclResult_t ncclCommInitRankConfig(ncclComm_t* created, int size, ncclUniqueId id, int rank,
                                     ncclConfig_t* config) {
+  if (is_start_failing) return ncclSystemError;
   Dl_info caller{};
   dladdr(__builtin_return_address(0), &caller);
   return Call(__func__, [&](Simulator& simulator) {

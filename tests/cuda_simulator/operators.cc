@@ -16,6 +16,7 @@
 #include <algorithm>
 #include <map>
 #include <set>
+#include <sstream>
 
 #include "cuda_simulator/report.h"
 #include "cuda_simulator/simulator.h"
@@ -167,6 +168,7 @@ class OperatorCall {
       : op_(op), guard_(device), stream_(c10::cuda::getCurrentCUDAStream()) {}
 
   void Run(torch::jit::Stack& stack) {
+    if (IsSkipped(SIZE_MAX) && TrySkip(stack)) return;
     const auto& parameters = op_.schema().arguments();
     IValue* const arguments = &stack[stack.size() - parameters.size()];
     const bool defers = IsBusy() && CanDefer(op_, torch::jit::last(stack, parameters.size()));
@@ -258,6 +260,56 @@ class OperatorCall {
     }
     Submit(std::move(kernel));
     return true;
+  }
+
+  // Only allocates the results of an operator on large tensors. Small results become zero.
+  bool TrySkip(torch::jit::Stack& stack) {
+    const c10::FunctionSchema& schema = op_.schema();
+    const auto arguments = torch::jit::last(stack, schema.arguments().size());
+    bool is_large = false;
+    if (c10::toString(schema.operator_name()) == "aten::arange.start_out") {
+      const auto span = arguments[1].toScalar().toLong() - arguments[0].toScalar().toLong();
+      if (IsSkipped(span))
+        arguments[3].toTensor().resize_({span / arguments[2].toScalar().toLong()});
+    }
+    std::ostringstream signature(c10::toString(schema.operator_name()), std::ios::ate);
+    torch::jit::Stack results;
+    for (std::size_t i = 0; i < arguments.size(); ++i) {
+      if (schema.is_mutable({c10::SchemaArgType::input, i})) results.push_back(arguments[i]);
+      if (!arguments[i].isTensor() && !arguments[i].isTensorList()) signature << arguments[i];
+      MapTensors(arguments[i], [&](const at::Tensor& each) {
+        is_large |= IsSkipped(each.nbytes());
+        signature << each.sizes() << each.dtype();
+        return each;
+      });
+    }
+    if (!is_large) return false;
+    if (results.empty()) {
+      for (const IValue& result : MetaResults(signature.str(), arguments)) {
+        results.push_back(MapTensors(result, [&](const at::Tensor& meta) {
+          const at::Tensor tensor =
+              at::empty(meta.sizes(), meta.options().device(stream_.device()));
+          return IsSkipped(tensor.nbytes()) ? tensor : tensor.zero_();
+        }));
+      }
+    }
+    torch::jit::drop(stack, arguments.size());
+    stack.insert(stack.end(), results.begin(), results.begin() + schema.returns().size());
+    return true;
+  }
+
+  // The results are cached, because meta kernels are written in Python and would count as work.
+  torch::jit::Stack MetaResults(const std::string& signature, c10::ArrayRef<IValue> arguments) {
+    thread_local auto* const cache = new std::map<std::string, torch::jit::Stack>();
+    const auto [found, is_new] = cache->try_emplace(signature);
+    if (!is_new) return found->second;
+    for (const IValue& argument : arguments) {
+      found->second.push_back(MapTensors(argument, [](const at::Tensor& each) {
+        return at::empty(each.sizes(), each.options().device(at::kMeta));
+      }));
+    }
+    op_.redispatchBoxed(c10::DispatchKeySet(DispatchKey::Meta), &found->second);
+    return found->second;
   }
 
   bool IsAlias(const at::Tensor& tensor) const {

@@ -253,6 +253,7 @@ void Simulator::Synchronize(Marker marker) {
   if (marker.capture != nullptr) {
     FailCapture(*marker.capture, cudaErrorStreamCaptureUnsupported, "waits for captured work");
   }
+  ++host_waits;
   BlockUntil([&] { return HasRun(marker); });
   OrderHostAfter(marker);
 }

@@ -27,27 +27,82 @@ def run(script: str, *launcher: str, **variables: str) -> subprocess.CompletedPr
     )
 
 
-def test_job_on_several_hosts_patches_nccl_only_for_cuda_and_logs_its_staging_once():
-    script = f"""
+ON_TWO_HOSTS = f"""
 import sys; sys.path.append({str(Path(__file__).parents[1] / "python/support")!r})
-import pytest, torch, torch.distributed as dist
+import os, pytest, torch, torch.distributed as dist, cuda_simulator
+from hora.torch.distributed.collectives import backend_of
 from process_groups import place_on_hosts
 from torch.nn.parallel import DistributedDataParallel
 
 dist.init_process_group("hora")
-place_on_hosts(pytest.MonkeyPatch(), dist.get_rank(), 2)
+rank, size = dist.get_rank(), dist.get_world_size()
+place_on_hosts(pytest.MonkeyPatch(), rank, size)
+
+def uses_only_nccl():
+    group, values = dist.new_group(), torch.ones(1, device="cuda")
+    dist.all_reduce(values, group=group)
+    assert values.item() == size
+    return backend_of(group).device_group is not None
+"""
+
+
+def test_group_between_hosts_uses_nccl_and_warns_once_unless_tls_is_requested():
+    script = """
+os.environ["HORA_DATA_PLANE"] = "tls"
 model = DistributedDataParallel(torch.nn.Linear(2, 2), process_group=dist.new_group())
 model(torch.ones(2)).sum().backward()
 assert "hora.torch_patches.nccl_launches" not in sys.modules
-torch.cuda.set_device(dist.get_rank())
+torch.cuda.set_device(rank)
 assert "hora.torch_patches.nccl_launches" in sys.modules
-for _ in range(2):
-    dist.all_reduce(torch.ones(1, device="cuda"), group=dist.new_group())
+assert not uses_only_nccl() and cuda_simulator.count_work()["nccl_calls"] == 0
+print("end of TLS", file=sys.stderr, flush=True)
+del os.environ["HORA_DATA_PLANE"]
+assert uses_only_nccl() and uses_only_nccl()
 """
-    result = run(script, "horarun", "-np", "2")
+    result = run(ON_TWO_HOSTS + script, "horarun", "-np", "2")
     assert result.returncode == 0, result.stderr
-    (line,) = re.findall("warning: .*", result.stderr)
-    assert "staged through host memory for encryption" in line and "--gpu-backend nccl" in line
+    marker, line = re.findall(r"^\[0\]!? (end of TLS|.*warning: .*)", result.stderr, re.MULTILINE)
+    assert marker == "end of TLS" and "not encrypted" in line and "--data-plane tls" in line
+    assert result.stderr.count("warning:") == 1
+
+
+def test_group_between_hosts_stages_on_all_ranks_if_two_share_a_gpu():
+    script = "torch.cuda.set_device(0); assert not uses_only_nccl()"
+    result = run(ON_TWO_HOSTS + script, "horarun", "-np", "3", CUDA_SIMULATOR_DEVICES="1")
+    assert result.returncode == 0 and "share a GPU" in result.stderr, result.stderr
+
+
+# --- Horovod scripts ---
+
+
+def test_horovod_example_learns(tmp_path):
+    example = Path(__file__).parents[2] / "examples/17_horovod_gpu.py"
+    arguments = ("--epochs", "2", "--fp16-allreduce", "--checkpoint", tmp_path / "model")
+    result = subprocess.run(
+        ["horarun", "--horovod", "-np", "2", sys.executable, example, *arguments],
+        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
+    )  # fmt: skip
+    assert result.returncode == 0 and "warning" not in result.stderr, result.stderr
+    assert float(result.stdout.split()[-1]) > 0.8
+    assert len(torch.load(tmp_path / "model", map_location="cpu")) == 4
+
+
+def test_all_ranks_raise_if_nccl_fails_to_start_on_one():
+    script = """
+import os, torch, cuda_simulator, horovod.torch as hvd
+
+hvd.init()
+torch.cuda.set_device(hvd.local_rank())
+if hvd.rank() == 1:
+    cuda_simulator.fail_nccl_start()
+try:
+    hvd.allreduce(torch.ones(4, device="cuda"))
+except hvd.HorovodInternalError as error:
+    print("raised:", error)
+"""
+    result = run(script, "horarun", "--horovod", "-np", "2")
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.count("raised: NCCL, rank 1 (cuda:1)") == 2, result.stdout
 
 
 # --- Killed ranks ---
@@ -130,7 +185,7 @@ device = hvd.set_device()
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 4).to(device)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-optimizer = hvd.DistributedOptimizer(optimizer, check_replicas=False)  # a check waits for the GPU
+optimizer = hvd.DistributedOptimizer(optimizer, check_replicas=False)  # step 2 would wait
 inputs, stream = torch.zeros(2, 4, device=device), torch.cuda.current_stream()
 path, is_last = os.environ["FILE"], hvd.rank() == hvd.size() - 1
 

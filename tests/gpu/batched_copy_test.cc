@@ -17,17 +17,10 @@ struct SegmentSpec {
 
 class CopyManyTest : public GpuTest {
  protected:
-  // Returns normally distributed floats, or random bits if `any_bits` is set or for other dtypes.
-  std::vector<std::byte> Source(DType dtype, std::size_t elements, bool any_bits) {
-    std::vector<std::byte> bytes(elements * SizeOf(dtype));
+  // Random bits include NaNs, infinities and subnormals.
+  std::vector<std::byte> RandomBytes(std::size_t count) {
+    std::vector<std::byte> bytes(count);
     for (std::byte& byte : bytes) byte = static_cast<std::byte>(random_());
-    if (any_bits || !IsFloatingPoint(dtype)) return bytes;
-    std::vector<double> values(elements);
-    std::normal_distribution<double> normal(0.0, 100.0);
-    for (double& value : values) value = normal(random_);
-    const SegmentCopy segment{reinterpret_cast<const std::byte*>(values.data()), bytes.data(),
-                              elements};
-    OnCpu({&segment, 1}, {.from = DType::kFloat64, .to = dtype});
     return bytes;
   }
 
@@ -43,14 +36,13 @@ class CopyManyTest : public GpuTest {
     Expect(cpu->Await(**event, Soon()));
   }
 
-  void Check(const std::vector<SegmentSpec>& segments, const ElementCopy& element, bool any_bits) {
+  void Check(const std::vector<SegmentSpec>& segments, const ElementCopy& element) {
     std::size_t from_bytes = 0, to_bytes = 0;
     for (const SegmentSpec& segment : segments) {
-      from_bytes = std::max(from_bytes, segment.from + segment.elements * SizeOf(element.from));
-      to_bytes = std::max(to_bytes, segment.to + segment.elements * SizeOf(element.to));
+      from_bytes = std::max(from_bytes, segment.from + segment.elements * SizeOf(element.dtype));
+      to_bytes = std::max(to_bytes, segment.to + segment.elements * SizeOf(element.dtype));
     }
-    const std::vector<std::byte> source =
-        Source(element.from, (from_bytes + 15) / SizeOf(element.from) + 1, any_bits);
+    const std::vector<std::byte> source = RandomBytes(from_bytes + 16);
     std::vector<std::byte> expected(to_bytes + 64, std::byte{0xCD});
     std::byte* const from = Upload(source);
     std::byte* const to = Upload(expected);
@@ -65,19 +57,19 @@ class CopyManyTest : public GpuTest {
     const std::vector<std::byte> result = Download(to, expected.size());
     const auto differ = std::mismatch(result.begin(), result.end(), expected.begin());
     ASSERT_TRUE(differ.first == result.end())
-        << ToString(element.from) << " to " << ToString(element.to) << " · " << element.scale
-        << " / " << element.divisor << ": byte " << differ.first - result.begin();
+        << ToString(element.dtype) << " · " << element.scale << " / " << element.divisor
+        << ": byte " << differ.first - result.begin();
   }
 
   // Returns consecutive segments with random gaps, which produce all alignments.
-  std::vector<SegmentSpec> RandomSegments(DType from, DType to, std::size_t count) {
+  std::vector<SegmentSpec> RandomSegments(DType dtype, std::size_t count) {
     std::vector<SegmentSpec> segments;
     std::size_t from_at = 0, to_at = 0;
     for (std::size_t i = 0; i < count; ++i) {
       const std::uint64_t elements = random_() % 10 == 0 ? random_() % 30'000 : random_() % 70;
       segments.push_back({from_at, to_at, elements});
-      from_at += (elements + random_() % 3) * SizeOf(from);
-      to_at += (elements + random_() % 3) * SizeOf(to);
+      from_at += (elements + random_() % 3) * SizeOf(dtype);
+      to_at += (elements + random_() % 3) * SizeOf(dtype);
     }
     return segments;
   }
@@ -85,37 +77,19 @@ class CopyManyTest : public GpuTest {
   std::mt19937 random_{99};
 };
 
-constexpr DType kFloats[] = {DType::kFloat16, DType::kBFloat16, DType::kFloat32, DType::kFloat64};
-
 TEST_F(CopyManyTest, CopiesEveryType) {
   for (int dtype = 0; dtype < kDTypeCount; ++dtype) {
     const auto type = static_cast<DType>(dtype);
-    Check(RandomSegments(type, type, 100), {.from = type, .to = type}, true);
+    Check(RandomSegments(type, 100), {.dtype = type});
   }
 }
 
-TEST_F(CopyManyTest, CastsAndScalesAllFloats) {
-  for (const DType from : kFloats) {
-    for (const DType to : kFloats) {
-      for (const double scale : {1.0, 0.3, -2.0}) {
-        for (const int divisor : {1, 3}) {
-          const ElementCopy element{.from = from, .to = to, .scale = scale, .divisor = divisor};
-          Check(RandomSegments(from, to, 60), element, from == to);
-        }
-      }
-    }
-  }
-}
-
-TEST_F(CopyManyTest, ScalesEveryReducibleType) {
-  for (int dtype = 0; dtype < kDTypeCount; ++dtype) {
-    const auto type = static_cast<DType>(dtype);
-    if (!IsReducible(type) || IsFloatingPoint(type)) continue;
+TEST_F(CopyManyTest, ScalesAllFloatsThatNcclReduces) {
+  for (const DType dtype : {DType::kFloat16, DType::kBFloat16, DType::kFloat32, DType::kFloat64,
+                            DType::kFloat8E4M3FN, DType::kFloat8E5M2}) {
     for (const double scale : {1.0, 0.3, -2.0, 1e30}) {
       for (const int divisor : {1, 3}) {
-        if (type == DType::kBool && divisor != 1) continue;
-        const ElementCopy element{.from = type, .to = type, .scale = scale, .divisor = divisor};
-        Check(RandomSegments(type, type, 60), element, true);
+        Check(RandomSegments(dtype, 60), {.dtype = dtype, .scale = scale, .divisor = divisor});
       }
     }
   }
@@ -123,21 +97,18 @@ TEST_F(CopyManyTest, ScalesEveryReducibleType) {
 
 TEST_F(CopyManyTest, CopiesAtAnyAddress) {
   for (std::size_t from = 0; from < 16; ++from) {
-    for (std::size_t to = 0; to < 16; ++to) {
-      Check({{from, to, 40'000}}, {.from = DType::kUInt8, .to = DType::kUInt8}, true);
-    }
+    for (std::size_t to = 0; to < 16; ++to) Check({{from, to, 40'000}}, {.dtype = DType::kUInt8});
   }
   for (std::size_t shift = 0; shift < 8; ++shift) {  // also misaligned elements
-    Check({{shift, 0, 5000}}, {.from = DType::kFloat32, .to = DType::kFloat16}, false);
-    Check({{0, shift, 5000}}, {.from = DType::kFloat16, .to = DType::kFloat32}, false);
+    Check({{shift, 0, 5000}}, {.dtype = DType::kFloat32, .divisor = 3});
+    Check({{0, shift, 5000}}, {.dtype = DType::kFloat16, .divisor = 3});
   }
 }
 
 TEST_F(CopyManyTest, CopiesThousandsOfSegments) {
   for (const std::size_t count : {0u, 1u, 63u, 64u, 65u, 1023u, 1024u, 1025u, 5000u}) {
-    Check(RandomSegments(DType::kFloat32, DType::kFloat32, count), {}, true);
-    Check(RandomSegments(DType::kFloat32, DType::kBFloat16, count),
-          {.from = DType::kFloat32, .to = DType::kBFloat16}, false);
+    Check(RandomSegments(DType::kFloat32, count), {});
+    Check(RandomSegments(DType::kBFloat16, count), {.dtype = DType::kBFloat16, .divisor = 3});
   }
 }
 
@@ -150,7 +121,7 @@ TEST_F(CopyManyTest, CopiesMoreThanFourGigabytes) {
   Expect(gpu_->Fill(source->data(), {&one, 1}, kBytes, stream()));
   Expect(gpu_->Fill(destination->data(), {&zero, 1}, kBytes, stream()));
   const SegmentCopy segment{source->data(), destination->data(), kBytes};
-  Expect(gpu_->CopyMany({&segment, 1}, {.from = DType::kInt8, .to = DType::kInt8}, stream()));
+  Expect(gpu_->CopyMany({&segment, 1}, {.dtype = DType::kInt8}, stream()));
   EXPECT_EQ(Download(destination->data() + kBytes - 20'000, 20'000),
             std::vector<std::byte>(20'000, one));
 }
@@ -167,11 +138,11 @@ TEST_F(CopyManyTest, ScalesInPlace) {
   EXPECT_EQ(Download(memory, bytes.size()), bytes);
 }
 
-TEST_F(CopyManyTest, RejectsCastsOfIntegers) {
+TEST_F(CopyManyTest, RejectsScaledIntegers) {
   std::byte* const memory = Upload(std::vector<std::byte>(100));
   const SegmentCopy segment{memory, memory, 1};
   const Status status =
-      gpu_->CopyMany({&segment, 1}, {.from = DType::kInt32, .to = DType::kFloat32}, stream());
+      gpu_->CopyMany({&segment, 1}, {.dtype = DType::kInt32, .scale = 2.0}, stream());
   EXPECT_EQ(status.code(), StatusCode::kResource);
 }
 

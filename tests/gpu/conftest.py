@@ -22,7 +22,7 @@ HERE = Path(__file__).parent
 def skip_reason() -> str:
     if not torch.cuda.is_available():
         return "PyTorch finds no GPU here"
-    return "" if has_cuda_plugin() else "hora was built without nvcc"
+    return "" if has_cuda_plugin() else "hora was built without the CUDA plugin"
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by the markers

@@ -108,12 +108,6 @@ class Bench {
              Expect(gpu_->CopyMany(pack, {}, stream));
              Expect(gpu_->CopyMany(unpack, {}, stream));
            }));
-    const ElementCopy narrow{.from = DType::kFloat32, .to = DType::kFloat16};
-    const ElementCopy widen{.from = DType::kFloat16, .to = DType::kFloat32, .divisor = 8};
-    Report("pack and unpack as float16", 3 * bytes, Seconds([&] {
-             Expect(gpu_->CopyMany(pack, narrow, stream));
-             Expect(gpu_->CopyMany(unpack, widen, stream));
-           }));
     Report("one copy per tensor, there and back", 4 * bytes, Seconds([&] {
              for (const auto* segments : {&pack, &unpack}) {
                for (const SegmentCopy& segment : *segments) {

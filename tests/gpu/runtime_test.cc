@@ -123,7 +123,7 @@ TEST_F(GpuRuntimeTest, PinnedMemoryIsReadByKernels) {
   std::memset(pinned->get(), 0x5A, 10'000);
   std::byte* const to = Upload(std::vector<std::byte>(10'000));
   const SegmentCopy copy{pinned->get(), to, 10'000};
-  Expect(gpu_->CopyMany({&copy, 1}, {.from = DType::kUInt8, .to = DType::kUInt8}, stream()));
+  Expect(gpu_->CopyMany({&copy, 1}, {.dtype = DType::kUInt8}, stream()));
   EXPECT_EQ(Download(to, 10'000), std::vector<std::byte>(10'000, std::byte{0x5A}));
 }
 

@@ -12,7 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from hora import _core
-from hora.errors import PeerFailedError
+from hora.errors import PeerFailedError, WaitTimeoutError
 from hora.torch.distributed.collectives import backend_of
 from waiting import wait_until
 
@@ -77,6 +77,29 @@ def test_thread_raises_instead_of_reading_unreduced_values(
             )
         else:
             assert isinstance(thread.submit(reduce_and_read).exception(), PeerFailedError)
+
+
+def test_launches_do_not_wait_for_earlier_operations(hvd, simulator, restart, monkeypatch):
+    hvd.shutdown()
+    with monkeypatch.context() as patch:
+        patch.setenv("HORA_GPU_ASYNC_COMPLETION", "0")
+        hvd.init()
+    device = hvd.set_device()
+    hvd.allreduce(torch.ones(1, device=device))
+    buckets = [[torch.ones(8 << 2 * n, device=device) for _ in range(2)] for n in range(5)]
+    handles, before = [], simulator.count_work()["nccl_calls"]
+    with simulator.held(torch.cuda.current_stream()):
+        for bucket in buckets:  # each one also makes the fusion buffer grow
+            handles.append(hvd.grouped_allreduce_async_(bucket, op=hvd.Sum))
+            wait_until(
+                lambda: simulator.count_work()["nccl_calls"] == before + len(handles), "the launch"
+            )
+        with pytest.raises(WaitTimeoutError):
+            handles[0].wait(timeout=0.05)
+        hvd.barrier()
+    handles[-1].wait()
+    assert all(handle.poll() for handle in handles)
+    assert all(tensor.eq(hvd.size()).all() for bucket in buckets for tensor in bucket)
 
 
 def fail_a_group() -> None:

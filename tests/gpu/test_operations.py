@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import weakref
 from types import SimpleNamespace
 
@@ -215,3 +216,13 @@ def test_engine_empties_the_pytorch_cache_when_out_of_memory(hvd, simulator, mon
     finally:
         simulator.limit_allocations(None)
     assert len(calls) == (hvd.rank() != 0)
+
+
+@pytest.mark.ranks(2)
+def test_default_sends_tensors_through_nccl_and_not_through_the_host(hvd, simulator):
+    if {"HORA_GPU_BACKEND", "HORA_DATA_PLANE"} & set(os.environ):
+        pytest.skip("tests the defaults")
+    before = simulator.count_work()
+    hvd.allreduce_(torch.ones(1000, device="cuda"))
+    work = simulator.count_work() - before
+    assert (work["nccl_calls"], work["bytes_to_host"]) == (1, 0)

@@ -307,11 +307,12 @@ def test_every_operation_of_a_process_group_is_routed():
 
 
 def test_route_follows_the_hosts_and_the_setting(world, hvd):
-    backend = os.environ.get("HORA_GPU_BACKEND", "auto")
+    backend = os.environ.get("HORA_GPU_BACKEND")
+    is_encrypted = backend == "auto" or (not backend and os.environ.get("HORA_DATA_PLANE") == "tls")
     gpus = hvd.allgather_object(str(torch.cuda.get_device_properties(hvd.device()).uuid))
-    is_default = backend == "auto" and hvd.cross_size() == 1 and len(set(gpus)) == hvd.size()
+    is_possible = backend != "staged" and len(set(gpus)) == hvd.size()
     assert (backend_of(world).device_group is not None) == (
-        is_default or backend in ("nccl", "prefer-nccl")
+        is_possible and not (is_encrypted and hvd.cross_size() > 1)
     )
 
 

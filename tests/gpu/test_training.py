@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 import torch
+from hora.errors import DivergenceWarning
 from hora.torch.operations import submission
+from hora.torch.operations.checksums import checksum
+from hora.torch.optimizer.replica_check import ReplicaCheck
 from torch import nn
 from waiting import wait_until
 
@@ -271,3 +274,29 @@ def test_channels_last_gradients_are_copied_only_if_the_layouts_differ(
         optimizer.step()
     assert_close(model, train_on_cpu(hvd.size(), "sgd"))
     assert bool(copies) == (is_channels_last and ranks == "first")
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex128, torch.bool])
+def test_checksum_depends_on_the_values_and_their_order_but_not_on_the_layout(dtype):
+    values = (torch.arange(4096).view(2, 8, 16, 16) % 7).to(dtype).cuda()
+    assert checksum(values.to(memory_format=torch.channels_last)) == checksum(values)
+    variants = [values, values.roll(1), values[0, 0, 0, 1], values[0, 0, 0, :1]]
+    variants += [] if dtype is torch.bool else [-values]
+    assert len(set(map(checksum, variants))) == len(variants)
+
+
+@pytest.mark.ranks(2)
+def test_replica_check_reads_one_number_and_does_not_wait_for_a_busy_gpu(hvd, simulator):
+    named = [(f"p{index}", torch.ones(1000, device="cuda")) for index in range(3)]
+    check = ReplicaCheck("check", hvd.global_process_set, steps=0)
+    for _ in range(3):
+        check.step(lambda: named)
+    named[1][1][5:6] += hvd.rank()
+    before = simulator.count_work()
+    with simulator.held(torch.cuda.current_stream()):
+        check.step(lambda: named)
+        check.step(lambda: named)
+    assert simulator.count_work() - before == {"bytes_to_host": 8}
+    torch.cuda.synchronize()
+    with pytest.warns(DivergenceWarning, match="p1"):
+        check.step(lambda: named)

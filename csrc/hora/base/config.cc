@@ -109,7 +109,10 @@ Result<Config> Config::From(const Lookup& lookup) {
   reader.Read(env::kPluginDirectory, config.network.plugin_directory);
   if (IsElastic(lookup)) config.network.heartbeat = env::kHeartbeatSeconds.default_value();
   reader.Read(env::kHeartbeatSeconds, config.network.heartbeat);
+  if (config.network.data_plane == "tls") config.device.backend = "auto";  // NCCL cannot encrypt
   reader.Read(env::kGpuBackend, config.device.backend);
+  reader.Read(env::kGpuDeterministic, config.device.is_deterministic);
+  reader.Read(env::kNcclRegisterBuffers, config.device.registers_buffers);
   reader.Read(env::kNcclLibrary, config.device.nccl_library);
   reader.Read(env::kNcclAlone, config.device.nccl_alone);
   reader.Read(env::kPinnedMemoryBytes, config.device.pinned_bytes);

@@ -58,12 +58,13 @@ struct NetworkConfig {
 };
 
 struct DeviceConfig {
-  // "auto" uses NCCL within hosts where every rank has its own GPU, and otherwise stages through
-  // pinned host memory. Must be the same on all ranks.
+  // See SelectGpuBackend. Must be the same on all ranks.
   std::string backend = env::kGpuBackend.default_value;
   std::string nccl_library;  // empty: PyTorch's NCCL, or the system's
   std::size_t pinned_bytes = env::kPinnedMemoryBytes.default_value;  // cached for staging
   bool nccl_alone = env::kNcclAlone.default_value != 0;  // call NCCL even with a single rank
+  bool is_deterministic = env::kGpuDeterministic.default_value != 0;
+  bool registers_buffers = env::kNcclRegisterBuffers.default_value != 0;
 };
 
 // Set by the caller, not by the environment, for an engine that serves a torch.distributed group.

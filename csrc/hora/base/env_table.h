@@ -36,9 +36,13 @@ inline constexpr TextSpec kPluginDirectory{
 inline constexpr std::string_view kGpuBackendChoices[] = {
     "auto", "prefer-nccl", "nccl", "staged"};
 inline constexpr ChoiceSpec kGpuBackend{
-    "HORA_GPU_BACKEND", "auto", kGpuBackendChoices};
+    "HORA_GPU_BACKEND", "prefer-nccl", kGpuBackendChoices};
+inline constexpr IntegerSpec kGpuDeterministic{
+    "HORA_GPU_DETERMINISTIC", 0, 0, 1, 1};
 inline constexpr TextSpec kNcclLibrary{
     "HORA_NCCL_LIBRARY"};
+inline constexpr IntegerSpec kNcclRegisterBuffers{
+    "HORA_NCCL_REGISTER_BUFFERS", 0, 0, 1, 1};
 inline constexpr IntegerSpec kNcclAlone{
     "HORA_NCCL_ALONE", 0, 0, 1, 1};
 inline constexpr IntegerSpec kPinnedMemoryBytes{
@@ -88,7 +92,9 @@ inline constexpr const char* kAllNames[] = {
     kOmitZeros.name,
     kPluginDirectory.name,
     kGpuBackend.name,
+    kGpuDeterministic.name,
     kNcclLibrary.name,
+    kNcclRegisterBuffers.name,
     kNcclAlone.name,
     kPinnedMemoryBytes.name,
     kFusionThresholdBytes.name,

@@ -50,6 +50,9 @@ class ExternalLaunches {
     };
     while (!try_begin()) {
       if (PyErr_CheckSignals() != 0) throw py::error_already_set();
+      if (!HasEngine()) continue;
+      // Gradients that wait in a bucket may have reserved the lock.
+      for (const auto& set : CurrentEngine()->Sets()) set->ReleaseBucket();
     }
     const Status status = lock_->OrderAfterLastLaunch(*runtime_, StreamOf(stream));
     if (!status.ok()) lock_->EndExternal(*runtime_, nullptr);
@@ -83,14 +86,14 @@ void BindDevice(py::module_& module) {
   module.def("chosen_device", [] { return CurrentEngine()->device().index(); });
   module.def(
       "set_cuda_callbacks",
-      [](py::object current_stream, py::object allocate, py::object record,
-         py::object empty_cache) {
+      [](py::object current_stream, py::object allocate, py::object record, py::object empty_cache,
+         py::object launch_needs) {
         GetCudaCallbacks() = {std::move(current_stream), std::move(allocate), std::move(record),
-                              std::move(empty_cache)};
+                              std::move(empty_cache), std::move(launch_needs)};
         if (HasEngine()) CurrentEngine()->device().SetAllocator(ResultAllocator(), EmptyCache);
       },
       py::arg("current_stream"), py::arg("allocate"), py::arg("record"),
-      py::arg("empty_cache") = py::none());
+      py::arg("empty_cache") = py::none(), py::arg("launch_needs") = py::none());
 }
 
 }  // namespace hora::bindings

@@ -43,7 +43,7 @@ void BindP2p(py::module_& module) {
              py::arg("process_set") = 0);
   module.def("receive", &Receive, py::arg("tensor"), py::arg("source"), py::arg("tag"),
              py::arg("process_set") = 0);
-  module.def("log_staging_between_hosts", &LogStagingBetweenHosts, py::arg("rank"));
+  module.def("log_nccl_between_hosts", &LogNcclBetweenHosts, py::arg("rank"));
 }
 
 }  // namespace hora::bindings

@@ -19,6 +19,7 @@ namespace {
 namespace py = pybind11;
 
 std::vector<Engine::SetPlan> Plan(const std::vector<std::vector<int>>& sets) {
+  CurrentEngine()->global().ReleaseBucket();  // its reservations would block the new sets
   Result<std::vector<Engine::SetPlan>> plans = CurrentEngine()->PlanProcessSets(sets);
   if (!plans) Raise(plans.error());
   return std::move(*plans);

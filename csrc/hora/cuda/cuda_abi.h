@@ -10,7 +10,7 @@
 extern "C" {
 #endif
 
-#define HORA_CUDA_ABI 2u
+#define HORA_CUDA_ABI 3u
 
 typedef struct hora_cuda_error {
   char text[512]; /* NUL-terminated after a failed call */
@@ -30,9 +30,10 @@ typedef struct hora_cuda_segment {
   uint64_t elements;
 } hora_cuda_segment;
 
-/* Mirrors ElementCopy in device_runtime.h. `from` and `to` are DType values. */
+/* Mirrors ElementCopy in device_runtime.h. `dtype` is a DType value. */
 typedef struct hora_cuda_element {
-  uint8_t from, to;
+  uint8_t dtype;
+  uint8_t bytes; /* of one element */
   int32_t divisor;
   double scale;
 } hora_cuda_element;

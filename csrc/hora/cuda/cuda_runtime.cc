@@ -157,8 +157,8 @@ class CudaRuntime final : public DeviceRuntime {
 
   Status CopyMany(std::span<const SegmentCopy> segments, const ElementCopy& element,
                   DeviceStream stream) override {
-    const hora_cuda_element c_element{.from = static_cast<std::uint8_t>(element.from),
-                                      .to = static_cast<std::uint8_t>(element.to),
+    const hora_cuda_element c_element{.dtype = static_cast<std::uint8_t>(element.dtype),
+                                      .bytes = static_cast<std::uint8_t>(SizeOf(element.dtype)),
                                       .divisor = element.divisor,
                                       .scale = element.scale};
     const auto* const list = reinterpret_cast<const hora_cuda_segment*>(segments.data());
@@ -207,8 +207,7 @@ Status MissingPluginError(const std::filesystem::path& plugin) {
   return Error(StatusCode::kResource,
                "GPUs cannot be used: there is no {}, because the build omitted the CUDA plugin: "
                "{}. Install a wheel that includes it, or run 'pip install "
-               "--config-settings=cmake.define.HORA_CUDA=REQUIRED .' in the source tree, with nvcc "
-               "12.8 or newer on PATH or in CUDA_HOME",
+               "--config-settings=cmake.define.HORA_CUDA=REQUIRED .' in the source tree",
                plugin.string(), reason);
 }
 

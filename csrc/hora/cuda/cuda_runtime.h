@@ -11,7 +11,7 @@
 namespace hora {
 
 // Loads hora_cuda.so from `directory` and never unloads it. Returns kResource, with a remedy, if
-// the plugin (built only with nvcc), the driver or a device is missing.
+// the plugin, the driver or a device is missing.
 Result<std::shared_ptr<DeviceRuntime>> OpenCuda(const std::string& directory);
 
 // Wraps a plugin's function table, which must stay valid until exit. A null table is an error.

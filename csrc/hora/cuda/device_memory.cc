@@ -168,26 +168,28 @@ Status DrainStream(DeviceRuntime& runtime, int device, DeviceStream stream, Dura
   return status;
 }
 
-DeviceBuffer::~DeviceBuffer() {
-  if (data_ != nullptr) source_.free(data_);
+DeviceBuffer::~DeviceBuffer() { Free(); }
+
+void DeviceBuffer::Free() {
+  for (std::byte* const each : std::exchange(allocations_, {})) source_.free(each);
+  bytes_ = 0;
 }
 
 Result<std::span<std::byte>> DeviceBuffer::Reserve(std::size_t bytes,
                                                    const std::function<Status()>& before_free) {
-  if (bytes <= bytes_) return std::span(data_, bytes);
+  if (bytes <= bytes_) return whole().first(bytes);
   std::size_t grown = std::max(bytes, 2 * bytes_);
-  if (data_ != nullptr) {
-    if (Status status = before_free ? before_free() : Status::Ok(); !status.ok()) {
-      return Fail(std::move(status));
-    }
-    source_.free(std::exchange(data_, nullptr));
-    bytes_ = 0;
+  Result<std::byte*> memory = source_.allocate(grown);
+  if (!memory) {
+    const Status status = before_free && bytes_ != 0 ? before_free() : Status::Ok();
+    if (!status.ok()) return Fail(status);
+    Free();
+    memory = Allocate(bytes, grown);
   }
-  const Result<std::byte*> memory = Allocate(bytes, grown);
   if (!memory) return Fail(memory.error());
-  data_ = *memory;
+  allocations_.push_back(*memory);
   bytes_ = grown;
-  return std::span(data_, bytes);
+  return whole().first(bytes);
 }
 
 // Tries `allocated` bytes first. Retries only when out of memory, not when the device is lost.

@@ -98,9 +98,9 @@ using ReclaimMemory = std::function<void()>;
 Status DrainStream(DeviceRuntime& runtime, int device, DeviceStream stream, Duration timeout,
                    const std::function<Status()>& check);
 
-// A device buffer that only grows. Not thread-safe. Freeing the old allocation waits for the
-// device, so growing at least doubles the size. When memory is short, the buffer grows to exactly
-// the requested size, and calls the optional `reclaim_memory` before reporting failure.
+// A device buffer that only grows. Not thread-safe. Freeing memory waits for the device, so growing
+// at least doubles the size and keeps the old allocation. When memory is short, the buffer frees
+// those, grows to exactly the requested size, and calls the optional `reclaim_memory` if necessary.
 class DeviceBuffer {
  public:
   DeviceBuffer(DeviceMemorySource source, int device, ReclaimMemory reclaim_memory = {})
@@ -113,21 +113,24 @@ class DeviceBuffer {
   DeviceBuffer(const DeviceBuffer&) = delete;
   DeviceBuffer& operator=(const DeviceBuffer&) = delete;
 
-  // Returns the first `bytes` of the buffer. Growing discards the contents: it calls the optional
-  // `before_free`, which must wait until the old allocation is unused, and then frees that. Returns
-  // the error of `before_free`, or kResource if out of memory, which leaves the buffer empty.
+  // Returns the first `bytes` of the buffer. Growing discards the contents. The optional
+  // `before_free` must wait until the old allocations are unused. Returns its error, or kResource
+  // if out of memory, which leaves the buffer empty.
   Result<std::span<std::byte>> Reserve(std::size_t bytes,
                                        const std::function<Status()>& before_free = {});
   // Returns the whole current allocation.
-  std::span<std::byte> whole() const { return {data_, bytes_}; }
+  std::span<std::byte> whole() const {
+    return {bytes_ == 0 ? nullptr : allocations_.back(), bytes_};
+  }
 
  private:
+  void Free();
   Result<std::byte*> Allocate(std::size_t requested, std::size_t& allocated);
 
   const DeviceMemorySource source_;
   const int device_;
   const ReclaimMemory reclaim_memory_;
-  std::byte* data_ = nullptr;
+  std::vector<std::byte*> allocations_;  // the last one is current
   std::size_t bytes_ = 0;
 };
 

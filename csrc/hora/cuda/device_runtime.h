@@ -39,8 +39,8 @@ struct DeviceProperties {
   std::uint64_t memory_bytes = 0;
 };
 
-// One contiguous copy in a batch. `from` may equal `to` if both dtypes have the same size;
-// otherwise no segment may overlap the destination of another. Any alignment works, and the copy
+// One contiguous copy in a batch. `from` may equal `to`; otherwise no
+// segment may overlap the destination of another. Any alignment works, and the copy
 // uses 16-byte vectors if both addresses are congruent modulo 16.
 struct SegmentCopy {
   const std::byte* from = nullptr;
@@ -48,13 +48,11 @@ struct SegmentCopy {
   std::uint64_t elements = 0;
 };
 
-// The transformation of each copied element. Without a cast, the result is that of a single-source
-// reduction (kernels/reduce/reduce.h) with prescale = `scale`; if scale and divisor are 1, any
-// dtype is copied bytewise. A cast, among float16, bfloat16, float32 and float64, yields
-// cast(from * scale / divisor), computed in fp32, or in fp64 if either dtype is float64.
+// The transformation of each copied element: a single-source reduction (kernels/reduce/reduce.h)
+// with prescale = `scale`. Only the real floating-point dtypes that NCCL reduces can be scaled. If
+// scale and divisor are 1, any dtype is copied bytewise.
 struct ElementCopy {
-  DType from = DType::kFloat32;
-  DType to = DType::kFloat32;
+  DType dtype = DType::kFloat32;
   double scale = 1.0;
   int divisor = 1;
 };

@@ -30,8 +30,10 @@ Status LaunchLock::AwaitAvailable(DeviceRuntime& runtime, TimePoint deadline) {
 
 LaunchLock::State LaunchLock::Acquire(std::uint64_t priority, TimePoint deadline) {
   std::unique_lock lock(mutex_);
-  changed_.wait_until(lock, deadline, [&] { return !holder_ || *holder_ >= priority; });
-  if (holder_) return State::kHeld;
+  changed_.wait_until(lock, deadline, [&] {
+    return holder_ ? *holder_ >= priority : !IsReservedAgainst(priority);
+  });
+  if (holder_ || IsReservedAgainst(priority)) return State::kHeld;
   if (external_launches_ != 0 || !external_events_.empty()) return State::kExternalPending;
   holder_ = priority;
   changed_.notify_all();
@@ -45,9 +47,28 @@ void LaunchLock::Release(EventPool::Lease last) {
   changed_.notify_all();
 }
 
+bool LaunchLock::IsReservedAgainst(std::uint64_t priority) const {
+  return reservations_ != 0 && reserved_for_ != priority;
+}
+
+std::shared_ptr<void> LaunchLock::Reserve(std::uint64_t priority) {
+  const std::lock_guard lock(mutex_);
+  if (has_external_user_ || holder_.value_or(priority) != priority || IsReservedAgainst(priority)) {
+    return nullptr;
+  }
+  reserved_for_ = priority;
+  ++reservations_;
+  return {this, [self = shared_from_this()](void*) {
+            const std::lock_guard release(self->mutex_);
+            if (--self->reservations_ == 0) self->changed_.notify_all();
+          }};
+}
+
 bool LaunchLock::BeginExternal(TimePoint deadline) {
   std::unique_lock lock(mutex_);
-  if (!changed_.wait_until(lock, deadline, [this] { return !holder_; })) return false;
+  has_external_user_ = true;
+  const auto is_free = [this] { return !holder_ && reservations_ == 0; };
+  if (!changed_.wait_until(lock, deadline, is_free)) return false;
   ++external_launches_;
   return true;
 }

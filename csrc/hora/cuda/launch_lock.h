@@ -21,7 +21,7 @@ namespace hora {
 // *External* launches, which PyTorch's NCCL backend makes, share it, and their operations keep
 // process sets out until they have completed on the device. Thread-safe. Methods block at most
 // until their deadline.
-class LaunchLock {
+class LaunchLock : public std::enable_shared_from_this<LaunchLock> {
  public:
   enum class State { kAvailable, kHeld, kExternalPending };
 
@@ -37,7 +37,11 @@ class LaunchLock {
   // `last` follows the holder's operations on its stream; null if it has launched none.
   void Release(EventPool::Lease last);
 
-  // Returns false if a process set still holds the lock at the deadline.
+  // Keeps everyone but the process set with this priority out while the result exists, so that the
+  // set can launch without asking its other ranks. Returns null if the lock has other users.
+  std::shared_ptr<void> Reserve(std::uint64_t priority);
+
+  // Returns false if a process set still holds or reserves the lock at the deadline.
   bool BeginExternal(TimePoint deadline);
   // `done` follows the external operation on the device; null if none was launched.
   void EndExternal(DeviceRuntime& runtime, EventPool::Lease done);
@@ -46,9 +50,14 @@ class LaunchLock {
   Status OrderAfterLastLaunch(DeviceRuntime& runtime, DeviceStream stream);
 
  private:
+  bool IsReservedAgainst(std::uint64_t priority) const;  // requires mutex_
+
   std::mutex mutex_;
   std::condition_variable changed_;
   std::optional<std::uint64_t> holder_ HORA_GUARDED_BY(mutex_);  // its priority
+  std::uint64_t reserved_for_ HORA_GUARDED_BY(mutex_) = 0;
+  int reservations_ HORA_GUARDED_BY(mutex_) = 0;
+  bool has_external_user_ HORA_GUARDED_BY(mutex_) = false;
   EventPool::Lease last_ HORA_GUARDED_BY(mutex_);
   int external_launches_ HORA_GUARDED_BY(mutex_) = 0;  // between BeginExternal and EndExternal
   std::deque<EventPool::Lease> external_events_ HORA_GUARDED_BY(mutex_);

@@ -158,11 +158,14 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait, bool in_bucket) {
     status = SelectDevice(request, *options_.resources.device);
   }
   if (!status.ok()) return InProcessSet(options_.id, std::move(status));
+  if (IsOnDevice(request.params)) AddLaunchNeeds(entry);
   const std::uint64_t bytes = entry.input_bytes();
   options_.observer->OnSubmit({options_.id, request.params.kind, request.name}, bytes);
   const bool is_direct = entry.handle->times().is_direct = call_path_->Executes(entry);
   entry.handle->set_bulk(!is_direct && WillBeBulk(request.params, bytes, options_.tunables.tuning));
   status = queue_.Push(std::move(entry), in_bucket);
+  // NOLINTNEXTLINE(bugprone-use-after-move): Push leaves a rejected entry alone.
+  if (!status.ok()) entry.handle->set_reservation(nullptr);
   // The error of a closed queue already names its process set.
   if (status.code() == StatusCode::kInvalidArgument) return InProcessSet(options_.id, status);
   // NOLINTNEXTLINE(bugprone-use-after-move): Push leaves a rejected entry alone.
@@ -177,6 +180,16 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait, bool in_bucket) {
 
 void ProcessSet::ReleaseBucket() {
   if (queue_.ReleaseBucket()) bell().Ring(/*urgent=*/true);
+}
+
+// A torch.distributed group cannot know the other groups of the program, so it reserves nothing.
+void ProcessSet::AddLaunchNeeds(TensorEntry& entry) {
+  LaunchNeeds& needs = entry.request.needs;
+  needs.Add({options_.config.device.is_deterministic, options_.config.group.is_torch_group});
+  if (needs.order) return;
+  std::shared_ptr<void> reservation = bulk_.device().ReserveLaunch();
+  needs.order = reservation == nullptr;
+  entry.handle->set_reservation(std::move(reservation));
 }
 
 Status ProcessSet::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,

@@ -176,6 +176,7 @@ class ProcessSet {
   bool has_open_handles() const { return state_.load() < State::kFailed; }
 
   void StartOnce();
+  void AddLaunchNeeds(TensorEntry& entry);
   bool HasWork() const;  // true if Progress has work to do
   bool DefersSubmissions() const;
   bool NeedsBulkRunner() const;

@@ -40,7 +40,8 @@ void Normalize(OpParams& params) {
 
 // Converts one rank's request into a variant, moving its parameters.
 RequestVariant VariantOf(Request& request, int rank) {
-  RequestVariant variant{.params = std::move(request.params), .ranks = RankSet::Of(rank)};
+  RequestVariant variant{
+      .params = std::move(request.params), .ranks = RankSet::Of(rank), .needs = request.needs};
   variant.first_dims.reserve(request.first_dims.size());
   for (const std::int64_t rows : request.first_dims) variant.first_dims.push_back({rank, rows});
   return variant;

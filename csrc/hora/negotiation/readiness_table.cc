@@ -34,6 +34,7 @@ void Merge(std::vector<RequestVariant>& into, RequestVariant variant) {
     return;
   }
   same->ranks.Add(variant.ranks);
+  same->needs.Add(variant.needs);
   auto& rows = same->first_dims;
   const auto middle = static_cast<std::ptrdiff_t>(rows.size());
   rows.insert(rows.end(), variant.first_dims.begin(), variant.first_dims.end());
@@ -245,7 +246,8 @@ RankSet ReadinessTable::RanksOf(const Collected& collected) const {
 
 SubtreeRequest ReadinessTable::Repeat(int contributor, const Response& cached) const {
   RequestVariant variant{.params = cached.params,
-                         .ranks = contributors_[static_cast<std::size_t>(contributor)].ToSet()};
+                         .ranks = contributors_[static_cast<std::size_t>(contributor)].ToSet(),
+                         .needs = cached.needs};
   if (!cached.first_dims.empty()) {
     const std::size_t tensors = cached.params.tensor_count();
     for (const int rank : variant.ranks.ranks()) {

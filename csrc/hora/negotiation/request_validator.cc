@@ -330,7 +330,7 @@ Status CheckRequest(const Request& request) {
 
 Response Decide(SubtreeRequest request, int size, const RankMap& global_ranks) {
   RequestVariant& agreed = request.variants.front();
-  Response response{.name = request.name, .params = agreed.params};
+  Response response{.name = request.name, .params = agreed.params, .needs = agreed.needs};
   response.absent = RankSet::AllOf(size);
   for (const RequestVariant& variant : request.variants) response.absent.Remove(variant.ranks);
   if (request.variants.size() > 1) {

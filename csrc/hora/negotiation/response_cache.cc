@@ -31,7 +31,7 @@ bool ResponseCache::ContainsAll(const SlotSet& slots) const {
 
 bool ResponseCache::Matches(int slot, const Request& request, int rank) const {
   const Response& response = at(slot);
-  if (!(response.params == request.params)) return false;
+  if (response.params != request.params || response.needs != request.needs) return false;
   if (response.first_dims.empty()) return request.first_dims.empty();
   if (request.first_dims.size() != request.params.tensor_count()) return false;
   const auto own = static_cast<std::ptrdiff_t>(rank) *

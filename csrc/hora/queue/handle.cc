@@ -8,6 +8,7 @@ namespace hora {
 
 void Handle::Complete(Status status, Outcome outcome) {
   Check(!done(), "a handle must complete only once");
+  reservation_.reset();
   status_ = std::move(status);
   outcome_ = std::move(outcome);
   if (times_.is_recorded) times_.completed.Set(Now());

@@ -88,6 +88,9 @@ class Handle {
 
   OperationTimes& times() const { return times_; }
 
+  // Keeps a LaunchLock's reservation until it is replaced or the handle completes.
+  void set_reservation(std::shared_ptr<void> reservation) { reservation_ = std::move(reservation); }
+
   // Must be called exactly once.
   void Complete(Status status, Outcome outcome = {});
 
@@ -95,6 +98,7 @@ class Handle {
   const std::string name_;
   Status status_;
   Outcome outcome_;
+  std::shared_ptr<void> reservation_;
   mutable OperationTimes times_;
   bool is_bulk_ = false;
   bool has_generated_name_ = false;

@@ -78,6 +78,7 @@ class Reader {
         .params = Params(*from.scalars(), from.shape(), from.rest(), from.compression()),
         .ranks = Set(from.ranks(), "ranks")};
     to.params.call = Call(from.call());
+    to.needs = {from.needs_fixed_rounding(), from.needs_order()};
     if (!Consume(from.first_dims(), "first_dims", kMaxRows)) return to;
     to.first_dims.reserve(from.first_dims()->size());
     for (const wire::RankRows* entry : *from.first_dims()) {
@@ -92,6 +93,7 @@ class Reader {
                 .params = Params(*from.scalars(), from.shape(), from.rest(), from.compression())};
     to.params.call = Call(from.call());
     to.first_dims = Extents(from.first_dims(), "first_dims", kMaxRows);
+    to.needs = {from.needs_fixed_rounding(), from.needs_order()};
     to.absent = Set(from.absent(), "absent");
     if (from.error() != nullptr) to.error = Read(*from.error());
     return to;

@@ -93,7 +93,7 @@ Offset<wire::RequestVariant> Write(FlatBufferBuilder& to, const RequestVariant& 
   const auto call = Call(to, variant.params.call);
   return wire::CreateRequestVariant(to, &scalars, shape, ranks, first_dims, rest,
                                     variant.params.compression.is_on() ? &compression : nullptr,
-                                    call);
+                                    call, variant.needs.fixed_rounding, variant.needs.order);
 }
 
 Offset<wire::SubtreeRequest> Write(FlatBufferBuilder& to, const SubtreeRequest& request) {
@@ -114,7 +114,8 @@ Offset<wire::Response> Write(FlatBufferBuilder& to, const Response& response) {
   const auto absent = Words(to, response.absent);
   const auto call = Call(to, response.params.call);
   return wire::CreateResponse(to, name, &scalars, shape, first_dims, error, rest, absent,
-                              response.params.compression.is_on() ? &compression : nullptr, call);
+                              response.params.compression.is_on() ? &compression : nullptr, call,
+                              response.needs.fixed_rounding, response.needs.order);
 }
 
 struct BodyWriter {

@@ -67,6 +67,19 @@ inline std::string_view CalledOperation(OpKind kind, std::string_view call) {
   return call.empty() ? ToString(kind) : call.substr(0, call.find('('));
 }
 
+// How a rank needs a GPU operation to be launched. Ranks may differ, and all follow the union.
+struct LaunchNeeds {
+  bool fixed_rounding = false;  // no fusion that would make the rounding depend on timing
+  bool order = false;           // another NCCL communicator may use the GPU; see LaunchLock
+
+  void Add(const LaunchNeeds& other) {
+    fixed_rounding |= other.fixed_rounding;
+    order |= other.order;
+  }
+
+  friend bool operator==(const LaunchNeeds&, const LaunchNeeds&) = default;
+};
+
 // One rank's submission.
 struct Request {
   std::string name;
@@ -74,6 +87,7 @@ struct Request {
   // allgather: this rank's rows, one number per tensor. alltoall: its split, if all are equal.
   std::vector<std::int64_t> first_dims;
   Duration timeout{};  // replaces the stall timeout on this rank, unless it is zero
+  LaunchNeeds needs{};
 
   friend bool operator==(const Request&, const Request&) = default;
 };
@@ -91,6 +105,7 @@ struct RequestVariant {
   RankSet ranks;
   // The Request::first_dims of each rank in `ranks`, by ascending rank.
   std::vector<RankRows> first_dims;
+  LaunchNeeds needs{};  // the union over `ranks`
 
   friend bool operator==(const RequestVariant&, const RequestVariant&) = default;
 };

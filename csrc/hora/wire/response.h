@@ -24,6 +24,7 @@ struct Response {
   // this name on such a rank came too late and belongs to the next response.
   RankSet absent;
   Status error;
+  LaunchNeeds needs{};  // the union over the ranks that have submitted the operation
 
   friend bool operator==(const Response&, const Response&) = default;
 };

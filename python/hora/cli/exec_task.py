@@ -33,7 +33,7 @@ from hora.launch.options.horovod_variables import (
     horovod_settings,
     python_path_with_alias,
 )
-from hora.launch.ranks.environment import HostEnvironment, launcher_variables
+from hora.launch.ranks.environment import HostEnvironment, launcher_variables, nccl_variables
 from hora.membership.detect import detect
 from hora.membership.launchers.horarun import VARIABLE as HORARUN_SOCKET
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
@@ -86,7 +86,7 @@ def main(argv: Sequence[str]) -> int:
     environ = dict(os.environ) | ({REPLACE_GLOO: "1"} if args.replace_gloo else {})
     try:
         if HORARUN_SOCKET not in environ:  # horarun has set all variables
-            environ = _task_environment(environ, args.horovod)
+            environ = _task_environment(environ | nccl_variables(environ), args.horovod)
     except (HoraError, OSError) as error:
         print(f"hora exec: {error}", file=sys.stderr)
         return 1
@@ -103,7 +103,7 @@ def _enable_horovod() -> list[str]:
         raise UsageError("--horovod: horarun has started this rank, so give --horovod to horarun")
     if str(ALIAS_FOLDER) in os.environ.get("PYTHONPATH", "").split(os.pathsep):
         return []  # horarun --horovod has added them
-    settings, warnings = horovod_settings(os.environ, os.environ)
+    settings, warnings = horovod_settings(os.environ)
     os.environ.update(settings, PYTHONPATH=python_path_with_alias(os.environ))
     return warnings
 

@@ -145,8 +145,9 @@ def get_seconds(name: str, environ: Mapping[str, str]) -> float:
 def get_value(name: str, environ: Mapping[str, str]) -> str:
     """Returns a variable's value, or its default if unset or invalid (which ``init`` reports)."""
     variable = VARIABLES[name]
+    is_encrypted = name == "HORA_GPU_BACKEND" and get_value("HORA_DATA_PLANE", environ) == "tls"
     try:
-        return variable.read(environ.get(name) or variable.default)
+        return variable.read(environ.get(name) or ("auto" if is_encrypted else variable.default))
     except ValueError:
         return variable.default
 
@@ -420,15 +421,20 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "`HORA_SECRET_FILE` for its ranks", _addresses),
     ),
     "GPUs": (
-        _engine(_choice("HORA_GPU_BACKEND", "auto", ("auto", "prefer-nccl", "nccl", "staged"),
-                        "the backend for GPU tensors: NCCL, or staging in host memory; auto: NCCL "
-                        "within hosts where possible; prefer-nccl: also between hosts")),
+        _engine(_choice("HORA_GPU_BACKEND", "prefer-nccl",
+                        ("auto", "prefer-nccl", "nccl", "staged"),
+                        "the backend for GPU tensors: NCCL, or staging in host memory; auto, the "
+                        "default with `HORA_DATA_PLANE=tls`: NCCL only within hosts")),
+        _engine(_switch("HORA_GPU_DETERMINISTIC", "do not fuse separate sums on NCCL, so that "
+                        "their rounding is reproducible")),
         _switch("HORA_GPU_ASYNC_COMPLETION", "an NCCL operation of `hora.torch` completes once it "
                 "is enqueued; 0: once the GPU has finished it, as in an elastic job", default=1),
         Variable("HORA_GPUS_PER_RANK", "all ranks see the same GPUs", "1 to 64",
                  "the number of GPUs that `horarun` assigns to each rank", int_in_range(1, 64)),
         _engine(Variable("HORA_NCCL_LIBRARY", "PyTorch's, else the system's", "a file",
                          "the NCCL library to load", expanded_path)),
+        _engine(_switch("HORA_NCCL_REGISTER_BUFFERS", "register the fusion buffer with NCCL, if "
+                        "set on all ranks")),
         _switch("HORA_NCCL_SINGLE_RANK", "call NCCL even with a single rank, to test it"),
         _engine(_switch("HORA_NCCL_ALONE", "the former name of `HORA_NCCL_SINGLE_RANK`")),
         _engine(_bytes("HORA_PINNED_MEMORY_BYTES", 256 << 20,

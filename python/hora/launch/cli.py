@@ -230,7 +230,7 @@ def _settings(
     if args.horovod:
         from hora.launch.options.horovod_variables import horovod_settings, python_path_with_alias
 
-        translated, unmatched = horovod_settings(environ, given)
+        translated, unmatched = horovod_settings(environ)
         settings.update(translated)
         warnings += unmatched
         variables["PYTHONPATH"] = python_path_with_alias(environ)

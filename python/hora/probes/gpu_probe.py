@@ -14,7 +14,7 @@ from ctypes import byref, c_int32, c_size_t, c_void_p
 from pathlib import Path
 from typing import Any
 
-_ABI = 2  # HORA_CUDA_ABI. This value and the structures mirror csrc/hora/cuda/cuda_abi.h.
+_ABI = 3  # HORA_CUDA_ABI. This value and the structures mirror csrc/hora/cuda/cuda_abi.h.
 KERNEL_FAILURE = "cannot run a kernel on GPU 0"
 
 

@@ -21,8 +21,7 @@ from hora.probes.plugins import CUDA_FILE, first_line, plugin_folder, run_probe
 
 # The fix for a build without CUDA.
 BUILD_WITH_CUDA = (
-    "run 'pip install --config-settings=cmake.define.HORA_CUDA=REQUIRED .' in the source tree, "
-    "with nvcc 12.8 or newer on PATH or in CUDA_HOME"
+    "run 'pip install --config-settings=cmake.define.HORA_CUDA=REQUIRED .' in the source tree"
 )
 _NCCL = "libnccl.so.2"
 _LISTED = re.compile(r"^(?P<indent>\s*)(?:GPU|MIG)\b.*\(UUID:\s*(?P<uuid>[^\s)]+)\)")
@@ -60,7 +59,7 @@ class GpuInfo:
 
 
 def has_cuda_plugin() -> bool:
-    """Returns whether hora was built with nvcc."""
+    """Returns whether hora was built with its CUDA plugin."""
     return (plugin_folder() / CUDA_FILE).exists()
 
 

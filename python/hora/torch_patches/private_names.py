@@ -110,7 +110,8 @@ NAMES = {
     # The optimizer, modules and state of hora.torch. Only the tests check these.
     "training": {
         "torch": "_disable_dynamo",
-        "torch._C": "_current_autograd_node _storage_Use_Count",
+        "torch._C": "_current_autograd_node _get_deterministic_algorithms _storage_Use_Count",
+        _DIST: "_pg_map",
         "torch.Tensor": "_post_accumulate_grad_hooks",
         "torch.UntypedStorage": "_cdata",
         "torch.amp.GradScaler()": "_lazy_init_scale_growth_tracker _per_optimizer_states _scale",

@@ -137,7 +137,11 @@ TEST(Config, ReportsTheFirstOfSeveralErrors) {
 }
 
 TEST(Config, ReadsGpuSettings) {
-  EXPECT_EQ(ConfigOf({})->device.backend, "auto");
+  EXPECT_EQ(ConfigOf({})->device.backend, "prefer-nccl");
+  EXPECT_EQ(ConfigOf({{"HORA_DATA_PLANE", "tls"}})->device.backend, "auto");
+  EXPECT_EQ(ConfigOf({{"HORA_DATA_PLANE", "tls"}, {"HORA_GPU_BACKEND", "nccl"}})->device.backend,
+            "nccl");
+  EXPECT_FALSE(ConfigOf({})->device.registers_buffers);
   EXPECT_EQ(ConfigOf({})->device.nccl_library, "");
   EXPECT_EQ(ConfigOf({})->device.pinned_bytes, 256u << 20);
   EXPECT_FALSE(ConfigOf({})->device.nccl_alone);

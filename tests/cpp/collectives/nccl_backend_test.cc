@@ -152,24 +152,24 @@ TEST(NcclBackend, InvalidArgumentFromNcclIsInternalAndFatal) {
 
 // Adjacent tensors would need no packing, but they may not be adjacent on the other ranks.
 TEST(NcclBackend, UsesRegisteredMemoryOnAllRanksOrNone) {
-  for (const bool fused : {true, false}) {
-    NcclRanks group(2);
+  for (const auto& [fused, registers] : {std::pair{true, true}, {false, true}, {true, false}}) {
+    NcclRanks group(2, kNcclTimeout, {.registers_buffers = registers});
     std::vector<Bytes> results(2);
-    group.RunOk([&](int rank, CollectiveBackend& backend) {
+    group.RunOk([&, is_fused = fused](int rank, CollectiveBackend& backend) {
       std::vector<float> values(64, static_cast<float>(rank + 1));
       Bytes contents(sizeof(float) * values.size());
       std::memcpy(contents.data(), values.data(), contents.size());
       SegmentedBuffer tensors(contents, rank == 0 ? 1 : 5, sizeof(float), 3);
       CollectiveCall call = AllreduceCall(Params(DType::kFloat32, ReduceOp::kSum), 2,
                                           tensors.Stream(), tensors.Stream());
-      call.fused = fused;
+      call.fused = is_fused;
       Status status = backend.Execute(call);
       results[static_cast<std::size_t>(rank)] = tensors.Contents();
       return status;
     });
     EXPECT_EQ(results[0], results[1]);
-    EXPECT_EQ(FakeNcclControls().registrations, fused ? 2 : 0);
-    EXPECT_EQ(FakeNcclControls().allocations, fused ? 2 : 0);
+    EXPECT_EQ(FakeNcclControls().registrations, fused && registers ? 2 : 0);
+    EXPECT_EQ(FakeNcclControls().allocations, fused && registers ? 2 : 0);
   }
   EXPECT_EQ(FakeNcclControls().allocations, 0);
 }
@@ -197,7 +197,9 @@ class NcclMemory : public testing::Test {
 
   static NcclRanks SingleRankWith(ReclaimMemory reclaim_memory) {
     return NcclRanks(1, kNcclTimeout,
-                     {.call_for_single_rank = true, .reclaim_memory = std::move(reclaim_memory)});
+                     {.call_for_single_rank = true,
+                      .reclaim_memory = std::move(reclaim_memory),
+                      .registers_buffers = true});
   }
 };
 
@@ -222,12 +224,13 @@ TEST_F(NcclMemory, AllocationOrRegistrationFailureIsFatal) {
   }
 }
 
-TEST_F(NcclMemory, OutgrownBufferIsDeregisteredAndFreed) {
+TEST_F(NcclMemory, OutgrownBuffersAreDeregisteredAndFreedIfMemoryIsShort) {
   NcclRanks group = SingleRankWith({});
-  for (const std::size_t elements : {10u, 100u, 1000u}) {
+  group.device().LimitMemory(6000);
+  for (const auto& [elements, buffers] : {std::pair{10u, 1}, {1000u, 2}, {1100u, 1}}) {
     EXPECT_TRUE(Allreduce(group, elements).ok());
-    EXPECT_EQ(FakeNcclControls().allocations, 1);
-    EXPECT_EQ(FakeNcclControls().registrations, 1);
+    EXPECT_EQ(FakeNcclControls().allocations, buffers);
+    EXPECT_EQ(FakeNcclControls().registrations, buffers);
   }
 }
 

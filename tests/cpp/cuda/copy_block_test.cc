@@ -4,9 +4,7 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
-#include <cmath>
 #include <cstring>
-#include <limits>
 #include <memory>
 #include <random>
 #include <span>
@@ -59,27 +57,26 @@ class CopyBlockTest : public testing::Test {
   // Compares `operation` over odd-sized, misaligned segments with an element-wise reference.
   template <class Operation>
   void CheckTransform(const Operation& operation, const std::vector<std::byte>& source) {
-    using From = typename Operation::From;
-    using To = typename Operation::To;
-    const std::size_t elements = source.size() / sizeof(From);
-    std::vector<std::byte> expected(elements * sizeof(To));
+    using Stored = typename Operation::Stored;
+    const std::size_t elements = source.size() / sizeof(Stored);
+    std::vector<std::byte> expected(elements * sizeof(Stored));
     for (std::size_t i = 0; i < elements; ++i) {
-      From x;
-      std::memcpy(&x, &source[i * sizeof(From)], sizeof(From));
-      const To y = operation(x);
-      std::memcpy(&expected[i * sizeof(To)], &y, sizeof(To));
+      Stored x;
+      std::memcpy(&x, &source[i * sizeof(Stored)], sizeof(Stored));
+      const Stored y = operation(x);
+      std::memcpy(&expected[i * sizeof(Stored)], &y, sizeof(Stored));
     }
     constexpr std::size_t kMargin = 32;
     for (std::size_t shift = 0; shift < 18; ++shift) {
       std::vector<std::byte> from(source.size() + kMargin), to(expected.size() + kMargin);
-      std::byte* const input = from.data() + shift * sizeof(From) % 17;
-      std::byte* const output = to.data() + shift * sizeof(To) % 19;
+      std::byte* const input = from.data() + shift * sizeof(Stored) % 17;
+      std::byte* const output = to.data() + shift * sizeof(Stored) % 19;
       std::memcpy(input, source.data(), source.size());
       std::vector<SegmentCopy> segments;
       std::size_t at = 0;
       for (const std::size_t count :
            {std::size_t{1}, std::size_t{7}, std::size_t{30}, std::size_t{5000}, elements - 5038}) {
-        segments.push_back({input + at * sizeof(From), output + at * sizeof(To), count});
+        segments.push_back({input + at * sizeof(Stored), output + at * sizeof(Stored), count});
         at += count;
       }
       Launch<ElementSplit<Operation>>(
@@ -106,7 +103,7 @@ class CopyBlockTest : public testing::Test {
                 .prescale = scale,
                 .divisor = divisor},
                {&from, 1}, {&to, 1}, count);
-        using Stored = typename Operation::From;
+        using Stored = typename Operation::Stored;
         for (std::size_t i = 0; i < count; ++i) {
           Stored x;
           std::memcpy(&x, &source[i * sizeof(Stored)], sizeof(Stored));
@@ -141,19 +138,11 @@ TEST_F(CopyBlockTest, CopiesBytesAtAnyAlignment) {
   }
 }
 
-TEST_F(CopyBlockTest, CastsAtAnyAlignment) {
-  CheckTransform(CastElement<Float32Element, Float16Element>(0.5, 3),
-                 Elements<Float32Element>(12'000));
-  CheckTransform(CastElement<Float16Element, Float32Element>(1, 1),
-                 Elements<Float16Element>(12'000));
-  CheckTransform(CastElement<BFloat16Element, Float16Element>(1, 2),
-                 Elements<BFloat16Element>(12'000));
-  CheckTransform(CastElement<Float64Element, BFloat16Element>(1, 1),
-                 Elements<Float64Element>(12'000));
-  CheckTransform(CastElement<Float16Element, Float64Element>(7, 1),
-                 Elements<Float16Element>(12'000));
+TEST_F(CopyBlockTest, ScalesAtAnyAlignment) {
+  CheckTransform(ScaleElement<Float16Element>(0.5, 3), Elements<Float16Element>(20'000));
+  CheckTransform(ScaleElement<Float32Element>(1, 2), Elements<Float32Element>(12'000));
   CheckTransform(ScaleElement<Float64Element>(7, 3), Elements<Float64Element>(12'000));
-  CheckTransform(ScaleInteger<std::int8_t>(0.5, 1), Bytes(20'000));
+  CheckTransform(ScaleElement<Float8Element<kE5M2>>(0.5, 1), Bytes(20'000));
 }
 
 TEST_F(CopyBlockTest, ScalingMatchesSingleSourceReduce) {
@@ -164,23 +153,7 @@ TEST_F(CopyBlockTest, ScalingMatchesSingleSourceReduce) {
   CheckAgainstReduce<ScaleElement<Float32Element>>(DType::kFloat32, bits);
   CheckAgainstReduce<ScaleElement<Float64Element>>(DType::kFloat64, bits);
   CheckAgainstReduce<ScaleElement<Float8Element<kE4M3FN>>>(DType::kFloat8E4M3FN, bits);
-  CheckAgainstReduce<ScaleElement<Float8Element<kE5M2FNUZ>>>(DType::kFloat8E5M2FNUZ, bits);
-  CheckAgainstReduce<ScaleInteger<std::uint8_t>>(DType::kUInt8, bits);
-  CheckAgainstReduce<ScaleInteger<std::int8_t>>(DType::kInt8, bits);
-  CheckAgainstReduce<ScaleInteger<std::uint16_t>>(DType::kUInt16, bits);
-  CheckAgainstReduce<ScaleInteger<std::int16_t>>(DType::kInt16, bits);
-  CheckAgainstReduce<ScaleInteger<std::uint32_t>>(DType::kUInt32, bits);
-  CheckAgainstReduce<ScaleInteger<std::int32_t>>(DType::kInt32, bits);
-  CheckAgainstReduce<ScaleInteger<std::uint64_t>>(DType::kUInt64, bits);
-  CheckAgainstReduce<ScaleInteger<std::int64_t>>(DType::kInt64, bits);
-}
-
-TEST_F(CopyBlockTest, CastsPreserveNaN) {
-  const float nan = std::numeric_limits<float>::quiet_NaN();
-  EXPECT_EQ((CastElement<Float32Element, Float16Element>(2, 1)(nan)), 0x7E00);
-  EXPECT_EQ((CastElement<Float32Element, BFloat16Element>(2, 1)(-nan)), 0x7FC0);
-  EXPECT_TRUE(std::isnan(CastElement<Float16Element, Float64Element>(1, 1)(0xFE01)));
-  EXPECT_EQ((CastElement<Float32Element, Float16Element>(1, 1)(1e6f)), 0x7C00);
+  CheckAgainstReduce<ScaleElement<Float8Element<kE5M2>>>(DType::kFloat8E5M2, bits);
 }
 
 TEST_F(CopyBlockTest, FillsAnyAddressWithAnElement) {

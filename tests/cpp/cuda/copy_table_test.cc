@@ -17,27 +17,22 @@ static_assert(SplitBytes(kBase + 8, kBase, 100).width == 8);
 static_assert(SplitBytes(kBase + 1, kBase, 100).width == 1);
 static_assert(SplitBytes(kBase + 3, kBase + 3, 100).head == 13);
 static_assert(SplitBytes(kBase + 3, kBase + 3, 5).head == 5);
-static_assert(ElementsPerBlock(1, 1) == 16384);
-static_assert(ElementsPerBlock(4, 2) == 4096 && ElementsPerBlock(2, 8) == 2048);
-static_assert(VectorsInFlight(8, 8) == 4 && VectorsInFlight(4, 8) == 2 &&
-              VectorsInFlight(8, 2) == 1);
+static_assert(ElementsPerBlock(1) == 16384 && ElementsPerBlock(4) == 4096);
 
 // For any addresses, head, vectors and tail cover the segment, and the vectors are aligned.
 TEST(SegmentSplit, CoversEveryElementOnceAndAligned) {
-  for (const std::uint32_t from_bytes : {1u, 2u, 4u, 8u}) {
-    for (const std::uint32_t to_bytes : {1u, 2u, 4u, 8u}) {
-      for (unsigned shifts = 0; shifts < 256; ++shifts) {
-        for (const std::uint64_t elements : {1u, 3u, 17u, 1000u}) {
-          const std::uintptr_t from = kBase + shifts % 16, to = kBase + 4096 + shifts / 16;
-          const SegmentSplit split = SplitElements(from, from_bytes, to, to_bytes, elements);
-          ASSERT_EQ(split.head + split.vectors * split.width + split.tail, elements);
-          if (split.width == 1) continue;
-          ASSERT_LT(split.head, 16u);
-          ASSERT_LT(split.tail, split.width);
-          if (split.vectors == 0) continue;
-          ASSERT_EQ((from + split.head * from_bytes) % 16, 0u);
-          ASSERT_EQ((to + split.head * to_bytes) % 16, 0u);
-        }
+  for (const std::uint32_t bytes : {1u, 2u, 4u, 8u}) {
+    for (unsigned shifts = 0; shifts < 256; ++shifts) {
+      for (const std::uint64_t elements : {1u, 3u, 17u, 1000u}) {
+        const std::uintptr_t from = kBase + shifts % 16, to = kBase + 4096 + shifts / 16;
+        const SegmentSplit split = SplitElements(from, to, bytes, elements);
+        ASSERT_EQ(split.head + split.vectors * split.width + split.tail, elements);
+        if (split.width == 1) continue;
+        ASSERT_LT(split.head, 16u);
+        ASSERT_LT(split.tail, split.width);
+        if (split.vectors == 0) continue;
+        ASSERT_EQ((from + split.head * bytes) % 16, 0u);
+        ASSERT_EQ((to + split.head * bytes) % 16, 0u);
       }
     }
   }
@@ -45,16 +40,14 @@ TEST(SegmentSplit, CoversEveryElementOnceAndAligned) {
 
 // The width is 1 only if no head length aligns both addresses.
 TEST(SegmentSplit, UsesVectorsWheneverPossible) {
-  for (const std::uint32_t from_bytes : {2u, 4u, 8u}) {
-    for (const std::uint32_t to_bytes : {2u, 4u, 8u}) {
-      for (unsigned shifts = 0; shifts < 256; ++shifts) {
-        const std::uintptr_t from = kBase + shifts % 16, to = kBase + shifts / 16;
-        bool possible = false;
-        for (std::uint32_t head = 0; head < 16; ++head) {
-          possible |= (from + head * from_bytes) % 16 == 0 && (to + head * to_bytes) % 16 == 0;
-        }
-        ASSERT_EQ(SplitElements(from, from_bytes, to, to_bytes, 1000).width > 1, possible);
+  for (const std::uint32_t bytes : {2u, 4u, 8u}) {
+    for (unsigned shifts = 0; shifts < 256; ++shifts) {
+      const std::uintptr_t from = kBase + shifts % 16, to = kBase + shifts / 16;
+      bool possible = false;
+      for (std::uint32_t head = 0; head < 16; ++head) {
+        possible |= (from + head * bytes) % 16 == 0 && (to + head * bytes) % 16 == 0;
       }
+      ASSERT_EQ(SplitElements(from, to, bytes, 1000).width > 1, possible);
     }
   }
 }

@@ -165,12 +165,11 @@ TEST_F(CudaRuntimeTest, ForwardsArgumentsToThePlugin) {
   EXPECT_EQ((*runtime)->device_count(), 2);
   EXPECT_EQ((*runtime)->GetProperties(1)->name, "fake 1");
   const SegmentCopy segments[] = {{nullptr, nullptr, 3}, {nullptr, nullptr, 4}};
-  const ElementCopy element{
-      .from = DType::kBFloat16, .to = DType::kFloat32, .scale = 0.5, .divisor = 3};
+  const ElementCopy element{.dtype = DType::kBFloat16, .scale = 0.5, .divisor = 3};
   EXPECT_TRUE((*runtime)->CopyMany(segments, element, {}).ok());
   EXPECT_EQ(fake.elements, 7u);
-  EXPECT_EQ(fake.element.from, static_cast<std::uint8_t>(DType::kBFloat16));
-  EXPECT_EQ(fake.element.to, static_cast<std::uint8_t>(DType::kFloat32));
+  EXPECT_EQ(fake.element.dtype, static_cast<std::uint8_t>(DType::kBFloat16));
+  EXPECT_EQ(fake.element.bytes, 2);
   EXPECT_EQ(fake.element.scale, 0.5);
   EXPECT_EQ(fake.element.divisor, 3);
 }

@@ -137,7 +137,7 @@ TEST_F(DeviceMemoryTest, FailedAllocationEmptiesThePinnedCache) {
   EXPECT_EQ(pool->Take(SIZE_MAX).error().code(), StatusCode::kResource);
 }
 
-TEST_F(DeviceMemoryTest, BufferFreesTheOutgrownAllocationOnceItIsUnused) {
+TEST_F(DeviceMemoryTest, BufferWaitsForTheStreamOnlyIfMemoryIsShort) {
   {
     DeviceBuffer buffer(device_, 0);
     const OwnedStream stream = OwnedStream::Create(device_, 0, false).value();
@@ -147,8 +147,11 @@ TEST_F(DeviceMemoryTest, BufferFreesTheOutgrownAllocationOnceItIsUnused) {
       return DrainStream(*device_, 0, stream.get(), timeout, [&] { return check; });
     };
     device_->Hold(stream.get());
+    EXPECT_TRUE(buffer.Reserve(100, drain));
     std::byte* const first = buffer.Reserve(1000, drain).value().data();
     EXPECT_EQ(buffer.Reserve(10, drain)->data(), first);
+    EXPECT_EQ(device_->allocated_device(), 2u);
+    device_->LimitMemory(1500);
     EXPECT_EQ(buffer.Reserve(1001, drain).error().code(), StatusCode::kStalled);
     timeout = seconds(30);
     check = Status(StatusCode::kPeerFailed, "aborted");
@@ -157,7 +160,6 @@ TEST_F(DeviceMemoryTest, BufferFreesTheOutgrownAllocationOnceItIsUnused) {
     check = Status::Ok();
     device_->Release(stream.get());
     EXPECT_EQ(buffer.Reserve(1001, drain)->size(), 1001u);
-    EXPECT_EQ(buffer.whole().size(), 2000u);
     EXPECT_EQ(device_->allocated_device(), 1u);
   }
   EXPECT_EQ(device_->allocated_device(), 0u);

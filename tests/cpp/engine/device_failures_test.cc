@@ -97,6 +97,7 @@ TEST_F(DeviceFailures, HangingAbortDoesNotDelayTheError) {
 
 TEST_F(DeviceFailures, RemovingASetFreesItsGpuResources) {
   DeviceJob job(2, 2, "nccl");
+  job.config().device.registers_buffers = true;
   job.Run([&](RankContext& self) {
     const int id = self.AddSet({0, 1});
     RankContext member = self.In(id);  // keeps the set alive, as handles do

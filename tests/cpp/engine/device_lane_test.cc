@@ -153,33 +153,17 @@ TEST_F(DeviceLaneTest, RequiredNcclOnASharedGpuFailsOnAllRanks) {
   });
 }
 
-TEST_F(DeviceLaneTest, FallsBackToStagingIfNcclFailsToInitialize) {
+TEST_F(DeviceLaneTest, FailedNcclStartIsTheErrorOfAllRanksWithoutATimeout) {
   FakeNccl().faults.rank = 1;
   FakeNccl().faults.creation = nccl::Result::kSystemError;
-  DeviceJob job(2, 2, "auto");
-  job.config().stall_abort = seconds(6);  // NCCL gets half of it
-  job.set_leaks();                        // rank 0 abandons its blocked creation
-  job.Run([&](RankContext& self) {
-    RankContext gpu = self.OnDevice();
-    std::vector<float> values(10, 1.0f);
-    const auto handle = gpu.Allreduce("gpu", values);
-    EXPECT_TRUE(gpu.Wait(handle).ok()) << handle->status().ToString();
-    EXPECT_EQ(values[9], 2.0f);
-  });
-}
-
-TEST_F(DeviceLaneTest, FailsIfRequiredNcclFailsToInitialize) {
-  FakeNccl().faults.rank = 0;
-  FakeNccl().faults.creation = nccl::Result::kSystemError;
-  DeviceJob job(2, 2, "nccl");
-  job.config().stall_abort = seconds(6);
-  job.set_leaks();  // rank 1 abandons its blocked creation
+  DeviceJob job(2, 2, "prefer-nccl");
+  job.config().stall_abort = kNever;
+  job.set_leaks();  // rank 0 abandons its blocked creation
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
     ExpectError(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource,
-                {"failed to initialize: NCCL, rank 0 (cuda:0)", "system error"});
-    EXPECT_TRUE(self.Wait(self.Allreduce("cpu", values)).ok());
+                {"NCCL, rank 1 (cuda:1)", "cannot create a communicator", "system error"});
   });
 }
 
@@ -322,9 +306,32 @@ TEST_F(DeviceLaneTest, WithoutAHandlerAnOperationSucceedsOnlyOnceTheDeviceHasFin
     EXPECT_TRUE(gpu.WaitForHandle(gpu.Allreduce("finishes", values)).ok());
     EXPECT_EQ(values, std::vector<float>(10, 2.0f));
     const auto handle = gpu.Allreduce("hangs", values);
-    ExpectError(gpu.WaitForHandle(handle), StatusCode::kStalled, {"has not finished"});
+    ExpectError(gpu.WaitForHandle(handle), StatusCode::kStalled, {"timed out on an operation"});
     gpu.WaitForDevice(*handle);
     EXPECT_TRUE(self.set().lost_results().ok());
+  });
+}
+
+TEST_F(DeviceLaneTest, WithoutAHandlerLaunchesDoNotWaitForEarlierOperations) {
+  DeviceJob job(2, 2, "nccl");
+  std::latch all_checked(2);
+  const int before = FakeNccl().operations;
+  job.Run([&](RankContext& self) {
+    self.engine().device().SetLostResultsHandler({});
+    UserStream stream(job.device(), self);
+    stream.Hold();
+    RankContext gpu = self.OnDevice(stream.Mark(self));
+    std::vector<std::vector<float>> values(3, std::vector<float>(10, 1.0f));
+    std::vector<std::shared_ptr<Handle>> handles;
+    for (int i = 0; i < 3; ++i) {
+      handles.push_back(gpu.Allreduce(fmt::format("bucket {}", i), values[handles.size()]));
+      EXPECT_TRUE(Eventually([&] { return FakeNccl().operations - before >= 2 * (i + 1); }));
+    }
+    for (const auto& handle : handles) EXPECT_FALSE(handle->done());
+    all_checked.arrive_and_wait();
+    stream.Release();
+    EXPECT_TRUE(Eventually([&] { return handles.back()->done(); })) << "without a waiter";
+    for (const auto& each : values) EXPECT_EQ(each, std::vector<float>(10, 2.0f));
   });
 }
 

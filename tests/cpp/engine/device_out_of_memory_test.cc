@@ -36,8 +36,8 @@ TEST_F(DeviceOutOfMemory, OneRankAbortsAllRanksWithTheCause) {
       status = gpu.Wait(gpu.GroupedAllreduce(fmt::format("gradients {}", i), tensors));
     }
     EXPECT_EQ(status.code(), StatusCode::kResource) << status.ToString();
-    for (const char* part : {"rank 1: out of memory", "800 bytes on cuda:1",
-                             "ncclMemAlloc: unhandled cuda error", "HORA_FUSION_THRESHOLD_BYTES"}) {
+    for (const char* part :
+         {"rank 1: out of memory", "800 bytes on cuda:1", "HORA_FUSION_THRESHOLD_BYTES"}) {
       EXPECT_NE(status.message().find(part), std::string::npos) << status.message();
     }
   });

@@ -152,8 +152,8 @@ TEST(GpuCapabilities, RejectsMalformedText) {
   EXPECT_FALSE(GpuCapabilities::FromText(""));
   EXPECT_FALSE(GpuCapabilities::FromText(good.substr(0, good.size() - 1)));
   EXPECT_FALSE(GpuCapabilities::FromText(good + "x"));
-  EXPECT_FALSE(GpuCapabilities::FromText("auto\nGPU-0\n2.28\n\n\n"));
-  EXPECT_FALSE(GpuCapabilities::FromText("auto\nGPU-0\n\n\n\n"));
+  EXPECT_FALSE(GpuCapabilities::FromText("auto\nGPU-0\n2.28\n\n\n0\n"));
+  EXPECT_FALSE(GpuCapabilities::FromText("auto\nGPU-0\n\n\n\n0\n"));
 }
 
 }  // namespace

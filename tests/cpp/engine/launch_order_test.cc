@@ -106,6 +106,47 @@ TEST(LaunchOrder, ExternalOperationThatNeverCompletesIsAnError) {
   });
 }
 
+// Rank 1's lock shows that its operation has a reservation, and that the launch returns it.
+TEST(LaunchOrder, OnlySetReservesTheLockFromSubmissionToLaunch) {
+  for (const bool has_other_set : {false, true}) {
+    DeviceJob job(2, 2, "nccl");
+    const std::shared_ptr<LaunchLock> lock = LaunchLockOf(job, 1);
+    std::latch checked(2);
+    job.Run([&](RankContext& self) {
+      if (has_other_set) self.AddSet({0, 1});
+      RankContext gpu = self.OnDevice();
+      std::vector<float> values(10, 1.0f);
+      EXPECT_TRUE(gpu.Wait(gpu.Allreduce("sum", values)).ok());
+      if (self.rank() == 0) checked.arrive_and_wait();
+      const auto handle = gpu.Allreduce("sum", values);
+      if (self.rank() == 1) {
+        EXPECT_EQ(lock->BeginExternal(In(has_other_set ? kLongTimeout : Duration{})),
+                  has_other_set);
+        if (has_other_set) lock->EndExternal(job.device(), nullptr);
+        checked.count_down();
+      }
+      EXPECT_TRUE(gpu.Wait(handle).ok());
+      EXPECT_EQ(values[9], 4.0f);
+    });
+    EXPECT_TRUE(lock->BeginExternal(Now()));
+  }
+}
+
+TEST(LaunchLock, ReservationExcludesOthersAndEndsWithTheFirstExternalUser) {
+  using enum LaunchLock::State;
+  const auto lock = std::make_shared<LaunchLock>();
+  std::shared_ptr<void> reservation = lock->Reserve(5);
+  ASSERT_NE(reservation, nullptr);
+  EXPECT_EQ(lock->Reserve(6), nullptr);
+  EXPECT_EQ(lock->Acquire(6, Now()), kHeld);
+  EXPECT_FALSE(lock->BeginExternal(Now()));
+  EXPECT_EQ(lock->Reserve(5), nullptr);
+  ASSERT_EQ(lock->Acquire(5, Now()), kAvailable);
+  lock->Release(nullptr);
+  reservation.reset();
+  EXPECT_EQ(lock->Acquire(6, Now()), kAvailable);
+}
+
 TEST(LaunchLock, HolderExcludesOtherSetsAndExternalLaunches) {
   using enum LaunchLock::State;
   LaunchLock lock;

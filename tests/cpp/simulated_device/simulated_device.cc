@@ -10,7 +10,6 @@
 #include "hora/base/check.h"
 #include "hora/base/format.h"
 #include "hora/kernels/reduce/reduce.h"
-#include "hora/tensor/half.h"
 
 namespace hora {
 namespace {
@@ -39,59 +38,19 @@ SimulatedEvent& At(DeviceEvent event) {
   return *static_cast<SimulatedEvent*>(event.native);
 }
 
-double Load(DType dtype, const std::byte* from) {
-  const auto as = [&]<class T>(T value) {
-    std::memcpy(&value, from, sizeof(value));
-    return value;
-  };
-  switch (dtype) {
-    case DType::kFloat16:
-      return HalfToFloat(as(std::uint16_t{}));
-    case DType::kBFloat16:
-      return BFloat16ToFloat(as(std::uint16_t{}));
-    case DType::kFloat32:
-      return as(0.0F);
-    default:
-      return as(0.0);
-  }
-}
-
-void Store(DType dtype, double value, std::byte* to) {
-  const auto put = [&](auto bits) { std::memcpy(to, &bits, sizeof(bits)); };
-  switch (dtype) {
-    case DType::kFloat16:
-      return put(FloatToHalf(static_cast<float>(value)));
-    case DType::kBFloat16:
-      return put(FloatToBFloat16(static_cast<float>(value)));
-    case DType::kFloat32:
-      return put(static_cast<float>(value));
-    default:
-      return put(value);
-  }
-}
-
 void CopySegment(const SegmentCopy& segment, const ElementCopy& element) {
-  const std::size_t from_bytes = SizeOf(element.from), to_bytes = SizeOf(element.to);
-  if (element.scale == 1.0 && element.divisor == 1 && element.from == element.to) {
-    std::memmove(segment.to, segment.from, segment.elements * from_bytes);
+  const DType dtype = element.dtype;
+  if (element.scale == 1.0 && element.divisor == 1) {
+    std::memmove(segment.to, segment.from, segment.elements * SizeOf(dtype));
     return;
   }
-  if (element.from == element.to) {
-    const ReduceSpec spec{.dtype = element.from,
-                          .op = element.divisor == 1 ? ReduceOp::kSum : ReduceOp::kAverage,
-                          .prescale = element.scale,
-                          .divisor = element.divisor};
-    Reduce(spec, {&segment.from, 1}, {&segment.to, 1}, segment.elements);
-    return;
-  }
-  const bool wide = element.from == DType::kFloat64 || element.to == DType::kFloat64;
-  const double factor = element.scale / element.divisor;
-  for (std::uint64_t i = 0; i < segment.elements; ++i) {
-    const double value = Load(element.from, segment.from + i * from_bytes);
-    const double scaled =
-        wide ? value * factor : static_cast<float>(value) * static_cast<float>(factor);
-    Store(element.to, scaled, segment.to + i * to_bytes);
-  }
+  Check(IsFloatingPoint(dtype) || dtype == DType::kFloat8E4M3FN || dtype == DType::kFloat8E5M2,
+        "the CUDA plugin has a kernel that scales this dtype");
+  const ReduceSpec spec{.dtype = dtype,
+                        .op = element.divisor == 1 ? ReduceOp::kSum : ReduceOp::kAverage,
+                        .prescale = element.scale,
+                        .divisor = element.divisor};
+  Reduce(spec, {&segment.from, 1}, {&segment.to, 1}, segment.elements);
 }
 
 }  // namespace

@@ -202,6 +202,19 @@ TEST(Serialization, KeepsTheCallAndTheTimeout) {
   }
 }
 
+TEST(Serialization, KeepsTheLaunchNeeds) {
+  for (const LaunchNeeds needs : {LaunchNeeds{.fixed_rounding = true}, {.order = true}}) {
+    const RequestVariant variant{.ranks = RankSet::Of(1), .needs = needs};
+    const ControlMessage messages[] = {
+        Readiness{.requests = {{.name = "x", .variants = {variant}}}},
+        Agreement{.sequence = 1, .responses = {{.name = "x", .needs = needs}}}};
+    for (const ControlMessage& message : messages) {
+      const auto decoded = Decode(Encoded(message));
+      EXPECT_TRUE(decoded && *decoded == message) << message.index();
+    }
+  }
+}
+
 TEST(Serialization, TruncatesALongErrorMessage) {
   const Abort abort{.origin = 0, .status = Status(StatusCode::kInternal, std::string(100000, 'e'))};
   const auto decoded = Decode(Encoded(abort));

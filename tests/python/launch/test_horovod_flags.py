@@ -219,11 +219,14 @@ def test_horovod_mode_disables_the_stall_abort_by_default(launch):
     assert launch(*show)[1] == ["[0] "]
 
 
-def test_horovod_mode_prefers_nccl_between_hosts_unless_encryption_is_requested(launch):
-    show = ("-np", "1", "sh", "-c", 'echo "$HORA_GPU_BACKEND"')
-    assert launch("--horovod", *show)[1] == ["[0] prefer-nccl"]
-    assert launch("--horovod", *show, env={"HORA_GPU_BACKEND": "auto"})[1] == ["[0] auto"]
-    assert launch("--horovod", "--data-plane", "tls", *show)[1] == ["[0] "]
+@pytest.mark.parametrize(
+    ("interfaces", "given", "expected"),
+    [("lo", "", "=lo"), ("127.0.0.0/8,nope0", "", "=lo"), ("lo", "ib", "ib"), ("nope0", "", "")],
+)
+def test_network_interfaces_select_the_interface_of_nccl(launch, interfaces, given, expected):
+    show = ("-np", "1", "sh", "-c", 'echo "$NCCL_SOCKET_IFNAME"')
+    options = ("--horovod", "--network-interface", interfaces)
+    assert launch(*options, *show, env={"NCCL_SOCKET_IFNAME": given})[1] == [f"[0] {expected}"]
 
 
 def test_horovod_mode_sets_the_topology_variables(launch):

@@ -238,12 +238,12 @@ def test_check_passes_with_full_gpu_support(monkeypatch):
     assert found["gpus"].detail == "1 visible; CUDA 13.0, driver 13.0"
     assert found["gpu_0"].detail == "Chip, 144384 MiB, compute 9.0, GPU-0"
     assert found["nccl"].detail == "2.28.9 (/nccl)"
-    assert found["gpu_backend"].detail.startswith("auto: NCCL within each host and staging between")
+    assert found["gpu_backend"].detail.startswith("prefer-nccl: NCCL, also between hosts")
 
 
-def test_check_suggests_nvcc_for_a_build_without_cuda(directory, monkeypatch):
+def test_check_suggests_reinstalling_a_build_without_cuda(directory, monkeypatch):
     found = findings_by_key(monkeypatch, gpus.probe_gpus(), plugin=False)
-    assert found["gpus"].state == "warning" and "nvcc 12.8 or newer" in found["gpus"].advice
+    assert found["gpus"].state == "warning" and "HORA_CUDA=REQUIRED" in found["gpus"].advice
     assert (
         findings_by_key(monkeypatch, gpus.probe_gpus(), None, plugin=False)["gpus"].state
         == "absent"
@@ -251,7 +251,7 @@ def test_check_suggests_nvcc_for_a_build_without_cuda(directory, monkeypatch):
     monkeypatch.undo()
     monkeypatch.setenv("HORA_PLUGIN_DIRECTORY", str(directory))
     plugin = check_gpus.check_cuda_plugin()
-    assert plugin.state == "absent" and "nvcc 12.8 or newer" in plugin.advice
+    assert plugin.state == "absent" and "HORA_CUDA=REQUIRED" in plugin.advice
     assert plugin.detail == f"there is no {directory}/hora_cuda.so"
     (directory / "hora_cuda_omitted.txt").write_text("HORA_CUDA is OFF\n")
     assert check_gpus.check_cuda_plugin().detail == "not built: HORA_CUDA is OFF"

@@ -8,6 +8,7 @@
 #include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/ops/calling_thread.h"
 #include "hora/bindings/ops/engine_registry.h"
+#include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/engine/fill_request.h"
 #include "hora/engine/name_ring.h"
@@ -38,6 +39,13 @@ Result<std::shared_ptr<StreamSync>> BeginStreamSync(const SubmitArgs& args, Tens
                            tensor ? StreamQueryOf(tensor) : StreamQueryOfPyTorch(), entry.ready);
 }
 
+LaunchNeeds LaunchNeedsOfPyTorch() {
+  const pybind11::object& query = GetCudaCallbacks().launch_needs;
+  if (!query || query.is_none()) return {.order = true};
+  const auto [fixed_rounding, order] = query().cast<std::pair<bool, bool>>();
+  return {fixed_rounding, order};
+}
+
 Status InOperation(const Request& request, const Status& error) {
   return Error(error, "{}: {}", OpText(request), error.message());
 }
@@ -62,6 +70,7 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
     Result<std::shared_ptr<StreamSync>> stream_sync = BeginStreamSync(args, entry);
     if (!stream_sync) return Fail(InOperation(request, stream_sync.error()));
     submission.stream_sync = std::move(*stream_sync);
+    request.needs = LaunchNeedsOfPyTorch();
   }
   if (args.range != nullptr && ProfilerRange::IsRecorded()) [[unlikely]] {
     args.range->emplace(fmt::format("{}{}", ToString(kind), args.will_wait ? "" : "_async"),

@@ -16,7 +16,7 @@ class NcclBackend::State {
       : runtime_(std::move(runtime)),
         device_(device),
         call_for_single_rank_(options.call_for_single_rank),
-        memory_(runtime_, device, *communicator, options.reclaim_memory),
+        memory_(runtime_, device, *communicator, options.reclaim_memory, options.registers_buffers),
         communicator_(std::move(communicator)) {
     const Result<DeviceProperties> properties = runtime_->GetProperties(device);
     if (properties) compute_major_ = properties->compute_major;

@@ -14,7 +14,8 @@ struct NcclBackendOptions {
   // Call NCCL even in a group of one rank, where a copy would suffice. For diagnostics and tests,
   // because a single GPU cannot exercise NCCL in any other way.
   bool call_for_single_rank = false;
-  ReclaimMemory reclaim_memory;  // called before reporting out of memory; may be empty
+  ReclaimMemory reclaim_memory;    // called before reporting out of memory; may be empty
+  bool registers_buffers = false;  // see NcclFusionMemory; equal on all ranks
 };
 
 // Owns a communicator and a fusion buffer on its device. A fused batch is packed by one kernel,

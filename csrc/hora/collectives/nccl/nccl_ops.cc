@@ -71,13 +71,16 @@ DeviceMemorySource NcclMemorySource(const NcclCommunicator& communicator,
 
 NcclFusionMemory::NcclFusionMemory(const std::shared_ptr<DeviceRuntime>& runtime, int device,
                                    NcclCommunicator& communicator,
-                                   const ReclaimMemory& reclaim_memory)
+                                   const ReclaimMemory& reclaim_memory, bool registers)
     : runtime_(runtime),
       communicator_(communicator),
+      registers_(registers),
       shared_(NcclMemorySource(communicator, runtime, device), device, reclaim_memory),
       local_(runtime, device, reclaim_memory) {}
 
-Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool shared, DeviceStream stream) {
+Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool on_all_ranks,
+                                             DeviceStream stream) {
+  const bool shared = on_all_ranks && registers_;
   DeviceBuffer& buffer = shared ? shared_ : local_;
   if (bytes <= buffer.whole().size()) return buffer.whole().data();
   const CaptureModeGuard guard(*runtime_);  // NCCL's driver calls would break a capture
@@ -85,7 +88,7 @@ Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool shared, Dev
   const Result<std::span<std::byte>> memory = buffer.Reserve(bytes, [&] {
     Status status = DrainStream(*runtime_, options.device, stream, options.timeout,
                                 [this] { return communicator_.Check(); });
-    if (status.ok() && shared) registration_.reset();
+    if (status.ok() && shared) registrations_.clear();
     return status;
   });
   if (!memory) {
@@ -95,8 +98,11 @@ Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool shared, Dev
   if (shared) {
     const std::span<std::byte> whole = buffer.whole();  // also serves later, larger requests
     auto registration = communicator_.Register(whole.data(), whole.size());
-    if (!registration) return Fail(std::move(registration.error()));
-    registration_ = std::move(*registration);
+    if (!registration) {
+      return Fail(Error(registration.error(), "{}, or unset HORA_NCCL_REGISTER_BUFFERS",
+                        registration.error().message()));
+    }
+    registrations_.push_back(std::move(*registration));
   }
   return memory->data();
 }
@@ -107,7 +113,7 @@ Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool shared, Dev
 NcclOps::Scaling NcclOps::ScalingOf() const {
   const OpParams& params = call_.params;
   const DType dtype = ComponentOf(params.dtype);
-  Scaling scaling{.before = {.from = dtype, .to = dtype}, .after = {.from = dtype, .to = dtype}};
+  Scaling scaling{.before = {.dtype = dtype}, .after = {.dtype = dtype}};
   if (dtype == DType::kBool) return scaling;
   scaling.before.scale = params.prescale;
   scaling.after.scale = params.postscale;
@@ -133,7 +139,7 @@ Status NcclOps::CopyBatched(const std::vector<SegmentCopy>& copies, const Elemen
 
 Status NcclOps::Copy(ByteStream& from, ByteStream& to, const ElementCopy& element) {
   std::vector<SegmentCopy> copies;
-  const std::size_t size = SizeOf(element.from);
+  const std::size_t size = SizeOf(element.dtype);
   ForEachSegmentPair(from, to, 0, to.size(),
                      [&](std::byte* source, std::byte* target, std::size_t bytes) {
                        if (source != target || IsScaled(element))
@@ -147,7 +153,7 @@ Status NcclOps::Pack(std::vector<ByteStream>& from, std::byte* to, const Element
   for (ByteStream& stream : from) {
     stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> segment) {
       if (segment.data() != to || IsScaled(element)) {
-        copies.push_back({segment.data(), to, segment.size() / SizeOf(element.from)});
+        copies.push_back({segment.data(), to, segment.size() / SizeOf(element.dtype)});
       }
       to += segment.size();
     });
@@ -159,7 +165,7 @@ Status NcclOps::Unpack(std::byte* from, std::vector<ByteStream>& to, const Eleme
   std::vector<SegmentCopy> copies;
   for (ByteStream& stream : to) {
     stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> segment) {
-      copies.push_back({from, segment.data(), segment.size() / SizeOf(element.from)});
+      copies.push_back({from, segment.data(), segment.size() / SizeOf(element.dtype)});
       from += segment.size();
     });
   }
@@ -168,7 +174,7 @@ Status NcclOps::Unpack(std::byte* from, std::vector<ByteStream>& to, const Eleme
 
 Status NcclOps::ScaleInPlace(std::byte* data, std::uint64_t bytes, const ElementCopy& element) {
   if (!IsScaled(element) || bytes == 0) return Status::Ok();
-  return CopyBatched({{data, data, bytes / SizeOf(element.from)}}, element);
+  return CopyBatched({{data, data, bytes / SizeOf(element.dtype)}}, element);
 }
 
 Status NcclOps::FillNeutral(std::byte* to, std::uint64_t bytes) {
@@ -181,7 +187,7 @@ Status NcclOps::RunSingleRank() {
   if (params.kind == OpKind::kBarrier || params.kind == OpKind::kJoin) return Status::Ok();
   ElementCopy element = ByteCopy();
   if (params.kind == OpKind::kAllreduce || params.kind == OpKind::kReducescatter) {
-    element.from = element.to = ComponentOf(params.dtype);
+    element.dtype = ComponentOf(params.dtype);
     if (params.dtype != DType::kBool) {
       element.scale = params.prescale * params.postscale;
       element.divisor = params.reduce_op == ReduceOp::kAverage ? call_.divisor : 1;
@@ -195,7 +201,7 @@ Status NcclOps::Allreduce(const NcclReduction& reduction) {
   if (bytes == 0) return Status::Ok();
   if (call_.fused && !call_.tensor_bytes.empty()) return AllreducePadded(reduction);
   const Scaling scaling = ScalingOf();
-  const std::size_t size = SizeOf(scaling.before.from);
+  const std::size_t size = SizeOf(scaling.before.dtype);
   std::byte* const direct = DirectPointer(call_.outputs[0], bytes, size);
   std::byte* work = direct;
   if (work == nullptr) {
@@ -255,7 +261,7 @@ Status NcclOps::Reducescatter(const NcclReduction& reduction) {
   const int self = communicator_->options().rank;
   const std::uint64_t own = sizes[static_cast<std::size_t>(self)];
   const Scaling scaling = ScalingOf();
-  const std::size_t size = SizeOf(scaling.before.from);
+  const std::size_t size = SizeOf(scaling.before.dtype);
   std::byte* from = IsScaled(scaling.before) ? nullptr : DirectPointer(call_.inputs, size);
   std::byte* const direct = DirectPointer(call_.outputs[0], own, size);
   const bool packs = from == nullptr;

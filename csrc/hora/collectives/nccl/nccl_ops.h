@@ -12,32 +12,34 @@
 
 namespace hora {
 
-// Two device scratch buffers. The shared buffer serves calls in which all ranks use scratch memory;
-// it is allocated by NCCL, if supported, and registered. The local buffer serves a rank whose own
-// tensor layout requires a copy. It is not registered, because NCCL may hang if only some ranks
-// pass registered memory. For the same reason, a failure to allocate or register is fatal. Shut
-// down the communicator before destroying this object. Not thread-safe.
+// Two device scratch buffers. With `registers`, the shared buffer serves calls in which all ranks
+// use scratch memory; it is allocated by NCCL, if supported, and registered. The local buffer
+// serves all other calls, because NCCL may hang if only some ranks pass registered memory. For the
+// same reason, a failure to allocate or register is fatal. Shut down the communicator before
+// destroying this object. Not thread-safe.
 class NcclFusionMemory {
  public:
   NcclFusionMemory(const std::shared_ptr<DeviceRuntime>& runtime, int device,
-                   NcclCommunicator& communicator, const ReclaimMemory& reclaim_memory);
+                   NcclCommunicator& communicator, const ReclaimMemory& reclaim_memory,
+                   bool registers);
 
-  // Returns `bytes` bytes of the shared buffer if `shared` (equal on all ranks), otherwise of the
-  // local buffer. The device must be current. Does not disturb graph captures. Returns kResource,
-  // with the rank and the cause, on failure; the caller must then abort the group. A buffer that
-  // grows first waits for `stream`, which must be the only stream that has used it.
-  Result<std::byte*> Reserve(std::size_t bytes, bool shared, DeviceStream stream);
+  // Returns `bytes` bytes. `on_all_ranks` must be equal on all ranks, and the device current. Does
+  // not disturb graph captures. Returns kResource, with the rank and the cause, on failure; the
+  // caller must then abort the group. If memory is short, waits for `stream`, which must be the
+  // only stream that has used the buffer.
+  Result<std::byte*> Reserve(std::size_t bytes, bool on_all_ranks, DeviceStream stream);
 
  private:
   const std::shared_ptr<DeviceRuntime> runtime_;
   NcclCommunicator& communicator_;
+  const bool registers_;
   DeviceBuffer shared_;
   DeviceBuffer local_;
-  std::shared_ptr<void> registration_;  // of shared_
+  std::vector<std::shared_ptr<void>> registrations_;  // of shared_
 };
 
 // Enqueues one validated call on call.stream. All ranks call the same NCCL functions, and all or
-// none pass registered memory. A fused batch always uses the shared buffer. A single tensor is
+// none pass registered memory. A fused batch is always packed. A single tensor is
 // passed directly or, if this rank's layout prevents that, through the local buffer.
 class NcclOps {
  public:
@@ -75,7 +77,7 @@ class NcclOps {
   Status ScaleInPlace(std::byte* data, std::uint64_t bytes, const ElementCopy& element);
   Status FillNeutral(std::byte* to, std::uint64_t bytes);
   Status CopyBatched(const std::vector<SegmentCopy>& copies, const ElementCopy& element);
-  ElementCopy ByteCopy() const { return {.from = DType::kUInt8, .to = DType::kUInt8}; }
+  ElementCopy ByteCopy() const { return {.dtype = DType::kUInt8}; }
 
   DeviceRuntime& runtime_;
   NcclCommunicator* communicator_;

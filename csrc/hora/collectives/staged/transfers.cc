@@ -148,7 +148,7 @@ Status Transfers::Copy(std::span<const SegmentCopy> copies, StagingArea& area,
     }
   }
   if (!small_.empty()) {
-    const ElementCopy bytes{.from = DType::kUInt8, .to = DType::kUInt8};
+    const ElementCopy bytes{.dtype = DType::kUInt8};
     if (Status status = runtime_->CopyMany(small_, bytes, stream); !status.ok()) {
       return WithContext(status);
     }

@@ -96,65 +96,44 @@ HORA_DEVICE void StoreElement(T value, std::byte* to) {
 template <class Operation>
 HORA_DEVICE void TransformElement(const Operation& operation, const ThreadPart& part,
                                   std::uint64_t at) {
-  using From = typename Operation::From;
-  using To = typename Operation::To;
-  StoreElement<To>(operation(LoadElement<From>(part.from + at * sizeof(From))),
-                   part.to + at * sizeof(To));
+  using Stored = typename Operation::Stored;
+  const std::uint64_t offset = at * sizeof(Stored);
+  StoreElement<Stored>(operation(LoadElement<Stored>(part.from + offset)), part.to + offset);
 }
 
-// A vector of as many elements as fill 16 bytes in the smaller of the two types.
 template <class Operation>
-struct TransformVector {
-  using From = typename Operation::From;
-  using To = typename Operation::To;
-  static constexpr std::uint32_t kWidth =
-      kVectorBytes / (sizeof(From) < sizeof(To) ? sizeof(From) : sizeof(To));
-  static constexpr std::uint32_t kInFlight = VectorsInFlight(sizeof(From), sizeof(To));
-  struct Input {
-    Word16 words[kWidth * sizeof(From) / 16];
-  };
-  struct Output {
-    Word16 words[kWidth * sizeof(To) / 16];
-  };
-
-  HORA_DEVICE static Output Apply(const Operation& operation, Input input) {
-    From x[kWidth];
-    To y[kWidth];
-    std::memcpy(x, &input, sizeof(x));
-    HORA_UNROLL
-    for (std::uint32_t i = 0; i < kWidth; ++i) y[i] = operation(x[i]);
-    Output output;
-    std::memcpy(&output, y, sizeof(y));
-    return output;
-  }
-};
+HORA_DEVICE Word16 TransformVector(const Operation& operation, Word16 vector) {
+  using Stored = typename Operation::Stored;
+  constexpr std::uint32_t kWidth = kVectorBytes / sizeof(Stored);
+  Stored elements[kWidth];
+  std::memcpy(elements, &vector, sizeof(vector));
+  HORA_UNROLL
+  for (std::uint32_t i = 0; i < kWidth; ++i) elements[i] = operation(elements[i]);
+  std::memcpy(&vector, elements, sizeof(vector));
+  return vector;
+}
 
 template <class Operation>
 HORA_DEVICE void TransformVectors(const Operation& operation, const ThreadPart& part) {
-  using Vector = TransformVector<Operation>;
-  using Input = typename Vector::Input;
-  using Output = typename Vector::Output;
   constexpr std::uint32_t kStep = kThreadsPerBlock;
-  const auto* const from = reinterpret_cast<const Input*>(
-      part.from + part.split.head * sizeof(typename Operation::From));
-  auto* const to =
-      reinterpret_cast<Output*>(part.to + part.split.head * sizeof(typename Operation::To));
+  const std::uint64_t offset = part.split.head * sizeof(typename Operation::Stored);
+  const auto* const from = reinterpret_cast<const Word16*>(part.from + offset);
+  auto* const to = reinterpret_cast<Word16*>(part.to + offset);
   std::uint64_t at = part.range.first + part.thread;
   // Scaling a vector of 8-bit elements takes hundreds of instructions, so overlapping the loads
   // would gain little, and would add half to the kernels' compile time.
-  if constexpr (sizeof(typename Operation::From) > 1) {
-    constexpr std::uint32_t kInFlight = Vector::kInFlight;
-    for (; at + (kInFlight - 1) * kStep < part.range.last; at += kInFlight * kStep) {
-      Input inputs[kInFlight];
+  if constexpr (sizeof(typename Operation::Stored) > 1) {
+    for (; at + (kVectorsInFlight - 1) * kStep < part.range.last; at += kVectorsInFlight * kStep) {
+      Word16 inputs[kVectorsInFlight];
       HORA_UNROLL
-      for (std::uint32_t k = 0; k < kInFlight; ++k) inputs[k] = from[at + k * kStep];
+      for (std::uint32_t k = 0; k < kVectorsInFlight; ++k) inputs[k] = from[at + k * kStep];
       HORA_UNROLL
-      for (std::uint32_t k = 0; k < kInFlight; ++k) {
-        to[at + k * kStep] = Vector::Apply(operation, inputs[k]);
+      for (std::uint32_t k = 0; k < kVectorsInFlight; ++k) {
+        to[at + k * kStep] = TransformVector(operation, inputs[k]);
       }
     }
   }
-  for (; at < part.range.last; at += kStep) to[at] = Vector::Apply(operation, from[at]);
+  for (; at < part.range.last; at += kStep) to[at] = TransformVector(operation, from[at]);
 }
 
 // Transforms this thread's part of a segment that was split by SplitElements.
@@ -187,7 +166,7 @@ HORA_DEVICE ThreadPart PartOf(const CopyTable<capacity>& table, std::uint32_t bl
 }
 
 struct ByteSplit {
-  static constexpr std::uint32_t kPerBlock = ElementsPerBlock(1, 1);
+  static constexpr std::uint32_t kPerBlock = ElementsPerBlock(1);
   HORA_DEVICE static SegmentSplit Of(const std::byte* from, std::byte* to, std::uint64_t bytes) {
     return SplitBytes(reinterpret_cast<std::uintptr_t>(from), reinterpret_cast<std::uintptr_t>(to),
                       bytes);
@@ -196,12 +175,11 @@ struct ByteSplit {
 
 template <class Operation>
 struct ElementSplit {
-  static constexpr std::uint32_t kFrom = sizeof(typename Operation::From);
-  static constexpr std::uint32_t kTo = sizeof(typename Operation::To);
-  static constexpr std::uint32_t kPerBlock = ElementsPerBlock(kFrom, kTo);
+  static constexpr std::uint32_t kBytes = sizeof(typename Operation::Stored);
+  static constexpr std::uint32_t kPerBlock = ElementsPerBlock(kBytes);
   HORA_DEVICE static SegmentSplit Of(const std::byte* from, std::byte* to, std::uint64_t elements) {
-    return SplitElements(reinterpret_cast<std::uintptr_t>(from), kFrom,
-                         reinterpret_cast<std::uintptr_t>(to), kTo, elements);
+    return SplitElements(reinterpret_cast<std::uintptr_t>(from),
+                         reinterpret_cast<std::uintptr_t>(to), kBytes, elements);
   }
 };
 

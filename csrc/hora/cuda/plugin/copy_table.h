@@ -33,36 +33,19 @@ constexpr SegmentSplit SplitBytes(std::uintptr_t from, std::uintptr_t to, std::u
   return SplitAt(static_cast<std::uint32_t>((~to + 1) & (width - 1)), width, bytes);
 }
 
-// Splits a converting copy. A vector is 16 bytes of the smaller type, and a multiple of that in the
-// larger type. If the addresses cannot both be aligned, the width is 1.
-constexpr SegmentSplit SplitElements(std::uintptr_t from, std::uint32_t from_bytes,
-                                     std::uintptr_t to, std::uint32_t to_bytes,
-                                     std::uint64_t elements) {
-  const bool narrows = to_bytes < from_bytes;
-  const std::uint32_t small = narrows ? to_bytes : from_bytes;
-  const std::uint32_t large = narrows ? from_bytes : to_bytes;
-  const auto missing =
-      static_cast<std::uint32_t>((~(narrows ? to : from) + 1) & (kVectorBytes - 1));
-  const std::uint32_t head = missing / small;
-  const std::uintptr_t other = (narrows ? from : to) + std::uintptr_t{head} * large;
-  if (missing % small != 0 || other % kVectorBytes != 0) return SplitAt(0, 1, elements);
-  return SplitAt(head, kVectorBytes / small, elements);
-}
-
-// Returns the number of vectors that a thread loads at once: 64 bytes of the larger type, or one
-// vector if that is already larger.
-constexpr std::uint32_t VectorsInFlight(std::uint32_t from_bytes, std::uint32_t to_bytes) {
-  const std::uint32_t small = from_bytes < to_bytes ? from_bytes : to_bytes;
-  const std::uint32_t large = from_bytes < to_bytes ? to_bytes : from_bytes;
-  const std::uint32_t vectors = kVectorsInFlight * small / large;
-  return vectors == 0 ? 1 : vectors;
+// Splits a scaled copy. If the addresses cannot both be aligned to a vector, the width is 1.
+constexpr SegmentSplit SplitElements(std::uintptr_t from, std::uintptr_t to,
+                                     std::uint32_t element_bytes, std::uint64_t elements) {
+  const auto missing = static_cast<std::uint32_t>((~from + 1) & (kVectorBytes - 1));
+  if (missing % element_bytes != 0 || (from ^ to) % kVectorBytes != 0)
+    return SplitAt(0, 1, elements);
+  return SplitAt(missing / element_bytes, kVectorBytes / element_bytes, elements);
 }
 
 // Returns the work per thread block: large enough to amortize the search for its segment, and small
 // enough that the last blocks do not leave the device idle.
-constexpr std::uint32_t ElementsPerBlock(std::uint32_t from_bytes, std::uint32_t to_bytes) {
-  const std::uint32_t small = from_bytes < to_bytes ? from_bytes : to_bytes;
-  return kThreadsPerBlock * VectorsInFlight(from_bytes, to_bytes) * (kVectorBytes / small);
+constexpr std::uint32_t ElementsPerBlock(std::uint32_t element_bytes) {
+  return kThreadsPerBlock * kVectorsInFlight * (kVectorBytes / element_bytes);
 }
 
 // Every segment has at least one block. The first block copies the head, and the last the tail.

@@ -1,12 +1,16 @@
 #include "hora/engine/lanes/bulk_lane.h"
 
 #include <algorithm>
+#include <chrono>
 #include <utility>
 
 #include "hora/base/clock.h"
 
 namespace hora {
 namespace {
+
+// The longest time for which a wait for the GPU delays the negotiation of later operations.
+constexpr Duration kDeviceWaitSlice = std::chrono::microseconds(500);
 
 // Sums over a group's tensors, so that the whole group takes one lane.
 std::uint64_t BytesOf(const Response& response, int size) {
@@ -70,18 +74,33 @@ Status BulkLane::Run(const std::function<bool()>& should_stop,
       std::optional<Work> work = Next();
       if (!work) break;
       status = Execute(*work);
+      awaits_device_.store(executor_->awaits_device());
       pending_.fetch_sub(1);
+      if (status.ok() && awaits_device_.load()) status = CompleteFinished(Duration{});
+      notify();
+    }
+    const bool waits = status.ok() && awaits_device_.load() && !should_stop();
+    if (waits) {
+      status = CompleteFinished(kDeviceWaitSlice);
       notify();
     }
     running_.store(false);
     if (!status.ok()) return status;
+    if (waits && pending_.load() == 0) break;
   }
   // A waiter for the remaining work may have seen the lane busy and gone to sleep.
   if (needs_runner()) notify();
   return Status::Ok();
 }
 
+Status BulkLane::CompleteFinished(Duration wait) {
+  Status status = executor_->CompleteFinished(Now() + wait);
+  awaits_device_.store(executor_->awaits_device());
+  return status;
+}
+
 void BulkLane::Drop() {
+  awaits_device_.store(false);
   const std::lock_guard lock(backlog_mutex_);
   pending_.fetch_sub(backlog_.size());
   backlog_.clear();

@@ -51,13 +51,14 @@ class BulkLane {
   void Add(Work work);
 
   // Returns true if there is work and no thread is in Run.
-  bool needs_runner() const { return pending_.load() != 0 && !running_.load(); }
-  bool idle() const { return pending_.load() == 0; }
+  bool needs_runner() const { return !idle() && !running_.load(); }
+  bool idle() const { return pending_.load() == 0 && !awaits_device_.load(); }
   std::size_t pending() const { return pending_.load(); }  // includes the running work
 
   // Runs work until `should_stop()` or none is left; returns at once if another thread is in Run.
-  // Calls `notify` after each item, and before returning with work left. An error means that the
-  // data plane has failed; the handles are then still pending.
+  // Also returns after a short wait for the GPU, so that the caller can negotiate. Calls `notify`
+  // after each item, and before returning with work left. An error means that the data plane has
+  // failed; the handles are then still pending.
   Status Run(const std::function<bool()>& should_stop, const std::function<void()>& notify);
 
   // No thread runs the lane while the returned lock is held.
@@ -76,11 +77,13 @@ class BulkLane {
  private:
   std::optional<Work> Next();
   Status Execute(Work& work);
+  Status CompleteFinished(Duration wait);
 
   std::mutex running_mutex_;  // held by the thread that runs the executor
   const std::unique_ptr<Executor> executor_;
   const bool timed_;
   std::atomic<bool> running_{false};
+  std::atomic<bool> awaits_device_{false};  // written with running_mutex_
 
   std::mutex backlog_mutex_;
   std::deque<Work> backlog_ HORA_GUARDED_BY(backlog_mutex_);

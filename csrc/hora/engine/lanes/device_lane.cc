@@ -53,8 +53,8 @@ void LeakUntilExit(std::shared_ptr<void> what) {
 
 // Members are destroyed in reverse order, so each may use those above it.
 struct DeviceLane::Opened {
-  struct Marked {
-    EventPool::Lease mark;
+  struct Pending {
+    Marked mark;
     TimePoint since;  // when this became the oldest pending event
   };
 
@@ -68,7 +68,7 @@ struct DeviceLane::Opened {
   const std::shared_ptr<DeviceRuntime> runtime;
   const int index;
   std::mutex mutex;
-  std::deque<Marked> marks HORA_GUARDED_BY(mutex);
+  std::deque<Pending> marks HORA_GUARDED_BY(mutex);
   Status nccl_failure HORA_GUARDED_BY(mutex);
   Status lost_results HORA_GUARDED_BY(mutex);
 
@@ -84,6 +84,7 @@ struct DeviceLane::Opening {
   std::shared_ptr<const NcclLibrary> library;
   std::unique_ptr<NcclCommunicator> communicator;
   GpuBackendSelection selection;
+  bool registers_buffers = false;
 };
 
 DeviceLane::DeviceLane(CollectiveBackend& host, std::shared_ptr<DeviceContext> device,
@@ -91,7 +92,9 @@ DeviceLane::DeviceLane(CollectiveBackend& host, std::shared_ptr<DeviceContext> d
     : host_(host),
       device_(std::move(device)),
       options_(std::move(options)),
-      launch_group_(LaunchGroupOf(options_)) {}
+      launch_group_(LaunchGroupOf(options_)) {
+  if (device_ != nullptr && launch_group_.size > 1) ++device_->communicators();
+}
 
 DeviceLane::~DeviceLane() { Close(); }
 
@@ -100,8 +103,12 @@ Duration DeviceLane::shutdown_timeout() const {
 }
 
 bool DeviceLane::Close() {
-  is_closed_ = true;
-  launch_lock_.reset();
+  const bool is_counted = !std::exchange(is_closed_, true) && launch_group_.size > 1;
+  if (device_ != nullptr && is_counted) --device_->communicators();
+  {
+    const std::lock_guard lock(mutex_);
+    launch_lock_.reset();
+  }
   std::shared_ptr<Opened> opened = this->opened();
   if (opened == nullptr) return true;
   const TimePoint deadline = Now() + shutdown_timeout();
@@ -159,17 +166,18 @@ Status DeviceLane::Open() {
     return Status::Ok();
   }
   opening.selection = std::move(*selection);
+  opening.registers_buffers = std::ranges::all_of(all_caps, &GpuCapabilities::registers_buffers);
   if (opening.selection.backend != GpuBackend::kStaged) {
-    launch_lock_ = LaunchLock::Of(local.uuid);
+    {
+      const std::lock_guard lock(mutex_);
+      launch_lock_ = LaunchLock::Of(local.uuid);
+    }
     // Creation synchronizes the device and the ranks, so it needs a place in the launch order too.
-    Result<LaunchGuard> guard = LockLaunches(*opening.opened);
+    const Result<LaunchGuard> guard = LockLaunches(*opening.opened, /*is_reserved=*/false);
     if (!guard) return guard.error();
-    const Status created = CreateNccl(opening);
-    guard->reset();
-    if (Status status = CheckNcclOnAllRanks(opening, created); !status.ok()) return status;
+    if (Status status = CreateNccl(opening); !status.ok()) return ReportFailedStart(status);
   }
   is_open_ = true;
-  if (!unusable_reason_.ok()) return Status::Ok();
   MakeBackends(opening);
   LogSelection(opening);
   {
@@ -188,7 +196,8 @@ void DeviceLane::MakeBackends(Opening& opening) {
   if (opening.communicator != nullptr) {
     NcclBackendOptions options{
         .call_for_single_rank = options_.config.nccl_alone,
-        .reclaim_memory = [device = device_] { device->EmptyAllocatorCache(); }};
+        .reclaim_memory = [device = device_] { device->EmptyAllocatorCache(); },
+        .registers_buffers = opening.registers_buffers};
     nccl = std::make_unique<NcclBackend>(opened.runtime, opened.index,
                                          std::move(opening.communicator), std::move(options));
     opened.nccl = nccl.get();
@@ -226,7 +235,8 @@ std::unique_ptr<StagedBackend> DeviceLane::MakeStagedBackend(Opened& opened,
 
 // Reports errors in the result, because the other ranks wait for this rank's capabilities.
 GpuCapabilities DeviceLane::Prepare(Opening& opening) {
-  GpuCapabilities caps{.requested = options_.config.backend};
+  GpuCapabilities caps{.requested = options_.config.backend,
+                       .registers_buffers = options_.config.registers_buffers};
   const Result<int> index = device_->SelectedOrDefault();
   if (!index) {
     caps.error = index.error().message();
@@ -263,9 +273,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
       .device = opening.opened->index,
       .global_ranks = options_.global_ranks,
       .name = options_.name,
-      // Use half the timeout, because a rank that fails early must still wait for the others'
-      // results.
-      .timeout = options_.timeout / 2,
+      .timeout = options_.timeout / 2,  // ends before the timeouts of ranks that wait for this one
       .abort_reason = options_.abort_reason,
       .set_device =
           [runtime = opening.opened->runtime, index = opening.opened->index] {
@@ -303,30 +311,22 @@ Status DeviceLane::CreateNccl(Opening& opening) {
   return Status::Ok();
 }
 
-Status DeviceLane::CheckNcclOnAllRanks(Opening& opening, const Status& local) {
-  const Result<std::vector<std::string>> all = Exchange(local.message());
-  if (!all) return all.error();
-  const auto failed = std::ranges::find_if(*all, [](const auto& text) { return !text.empty(); });
-  if (failed == all->end()) return Status::Ok();
-  if (opening.communicator != nullptr) {  // a clean shutdown would need all ranks
-    opening.communicator->Abort(Status(StatusCode::kPeerFailed, *failed));
-    opening.communicator.reset();
-  }
-  opening.selection = {.backend = GpuBackend::kStaged, .fallback_reason = *failed};
-  if (options_.config.backend == "nccl") {
-    unusable_reason_ = Error(StatusCode::kResource,
-                             "HORA_GPU_BACKEND=nccl is set, but NCCL failed to initialize: {}. Set "
-                             "HORA_GPU_BACKEND=auto to stage through host memory instead",
-                             *failed);
-  }
-  return Status::Ok();
+// The other ranks wait for this one inside NCCL, and only the abort of the set releases them.
+Status DeviceLane::ReportFailedStart(const Status& error) const {
+  const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
+  if (!abort_reason.ok()) return abort_reason;
+  const Status failure =
+      Error(StatusCode::kResource, "{}. HORA_GPU_BACKEND=staged avoids NCCL, but is slower",
+            error.message());
+  Log(LogLevel::kError, options_.global_ranks.Of(options_.rank), failure.message());
+  return failure;
 }
 
 void DeviceLane::LogSelection(const Opening& opening) const {
   const int rank = options_.global_ranks.Of(options_.rank);
   const std::string& fallback_reason = opening.selection.fallback_reason;
-  if (options_.config.backend == "auto" && options_.layout.hosts() > 1 && fallback_reason.empty()) {
-    LogStagingBetweenHosts(rank);
+  if (opening.selection.backend == GpuBackend::kNccl && options_.layout.hosts() > 1) {
+    LogNcclBetweenHosts(rank);
   }
   if (options_.rank != 0) return;
   const std::string what = fmt::format("GPU tensors of {} use ", options_.name);
@@ -364,14 +364,27 @@ Status DeviceLane::StartAfter(const EventPool::Lease& ready) {
   return opened_->runtime->Wait(stream(), *ready);
 }
 
-Result<DeviceLane::LaunchGuard> DeviceLane::LockLaunchesFor(const OpParams& params) {
-  if (&BackendFor(params) == opened_->staged.get()) return nullptr;
-  return LockLaunches(*opened_);
+std::shared_ptr<void> DeviceLane::ReserveLaunch() const {
+  const std::lock_guard lock(mutex_);
+  if (opened_ == nullptr || launch_lock_ == nullptr || device_->communicators() > 1) return nullptr;
+  return launch_group_.size == 1 ? nullptr : launch_lock_->Reserve(launch_group_.priority);
 }
 
-Result<DeviceLane::LaunchGuard> DeviceLane::LockLaunches(Opened& opened) {
+Result<DeviceLane::LaunchGuard> DeviceLane::LockLaunchesFor(const OpParams& params,
+                                                            bool is_reserved) {
+  if (&BackendFor(params) == opened_->staged.get()) return nullptr;
+  return LockLaunches(*opened_, is_reserved);
+}
+
+Result<DeviceLane::LaunchGuard> DeviceLane::LockLaunches(Opened& opened, bool is_reserved) {
   if (launch_group_.size == 1) return nullptr;  // its operations wait for no other GPU
-  Status status = AcquireOnAllRanks(*launch_lock_, *opened.runtime, host_, launch_group_);
+  Status status;
+  if (is_reserved) {
+    const LaunchLock::State state = launch_lock_->Acquire(launch_group_.priority, Now());
+    hora::Check(state == LaunchLock::State::kAvailable, "a reserved launch lock is available");
+  } else {
+    status = AcquireOnAllRanks(*launch_lock_, *opened.runtime, host_, launch_group_);
+  }
   if (!status.ok()) return Fail(std::move(status));
   LaunchGuard guard(launch_lock_.get(), [this, stream = opened.stream.get()](LaunchLock* lock) {
     lock->Release(device_->Mark(stream).value_or(nullptr));  // a failed device runs nothing
@@ -401,32 +414,28 @@ bool DeviceLane::RoundsByPosition(const OpParams& params) {
          &BackendFor(params) != opened_->staged.get();
 }
 
-Result<EventPool::Lease> DeviceLane::Mark() {
+Result<DeviceLane::Marked> DeviceLane::Mark() {
   if (opened_ == nullptr) return Fail(ClosedError());
-  Result<EventPool::Lease> mark = device_->Mark(stream());
-  if (!mark) return mark;
+  Result<EventPool::Lease> event = device_->Mark(stream());
+  if (!event) return Fail(std::move(event.error()));
   Opened& opened = *opened_;
-  if (opened.nccl != nullptr && !device_->CanReportLostResults()) {
-    if (Status status = AwaitNccl(opened); !status.ok()) return Fail(std::move(status));
-    return mark;
-  }
+  const Marked mark{std::move(*event), opened.nccl != nullptr && !device_->CanReportLostResults()};
   const std::lock_guard lock(opened.mutex);
   if (opened.nccl != nullptr && !opened.nccl_failure.ok()) return Fail(opened.nccl_failure);
   if (Status status = DropDone(opened); !status.ok()) return Fail(std::move(status));
-  opened.marks.push_back({*mark, Now()});
+  opened.marks.push_back({mark, Now()});
   marked_.store(opened.marks.size());
   return mark;
 }
 
-// Holding the launch lock meanwhile is safe, because all ranks are launching the same operation.
-Status DeviceLane::AwaitNccl(Opened& opened) {
-  const PreemptionHooks& preemption = options_.preemption;
-  return DrainStream(*opened.runtime, opened.index, opened.stream.get(), options_.timeout, [&] {
-    if (preemption.requested && preemption.requested()) {
-      if (Status status = preemption.yield(); !status.ok()) return status;
-    }
-    return opened.nccl->Check();
-  });
+// An abort also completes the event, so NCCL is checked after the event.
+Result<bool> DeviceLane::AwaitResult(const EventPool::Lease& event, TimePoint deadline) {
+  Status status = opened_->runtime->Await(*event, deadline);
+  const bool is_done = status.ok();
+  if (is_done || status.code() == StatusCode::kTimeout) status = Check();
+  if (status.ok() && is_done) status = opened_->nccl->Check();
+  if (!status.ok()) return Fail(std::move(status));
+  return is_done;
 }
 
 // If recording the event fails, the device has failed and has no work to wait for.
@@ -458,7 +467,7 @@ std::shared_ptr<DeviceLane::Opened> DeviceLane::opened() const {
 // Events of one stream complete in order.
 Status DeviceLane::DropDone(Opened& opened) {
   while (!opened.marks.empty()) {
-    const Result<bool> done = opened.runtime->IsDone(*opened.marks.front().mark);
+    const Result<bool> done = opened.runtime->IsDone(*opened.marks.front().mark.event);
     if (!done) return done.error();
     if (!*done) break;
     opened.marks.pop_front();
@@ -474,7 +483,8 @@ void DeviceLane::RecordAbort(Opened& opened, const Status& cause) {
   if (!opened.nccl_failure.ok()) return;
   opened.nccl_failure = cause;
   static_cast<void>(DropDone(opened));  // a failed device completes nothing
-  if (opened.marks.empty()) return;
+  const auto is_withheld = [](const Opened::Pending& each) { return each.mark.needs_confirmation; };
+  if (std::ranges::all_of(opened.marks, is_withheld)) return;
   opened.lost_results =
       Error(cause,
             "{}. The GPU had not finished operations that had already returned, so their results "
@@ -496,7 +506,7 @@ void DeviceLane::AwaitLastMark(TimePoint deadline) const {
   if (opened == nullptr) return;
   std::unique_lock lock(opened->mutex);
   if (opened->marks.empty()) return;
-  const EventPool::Lease last = opened->marks.back().mark;
+  const EventPool::Lease last = opened->marks.back().mark.event;
   lock.unlock();
   static_cast<void>(opened->runtime->Await(*last, deadline));  // Check reports a failure
 }

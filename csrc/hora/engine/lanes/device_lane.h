@@ -57,9 +57,9 @@ struct DeviceLaneOptions {
 // backend, which goes through host memory when NCCL is unavailable or lacks an operation. The first
 // agreed GPU operation opens the lane, so CPU-only jobs have no overhead.
 //
-// The methods from is_busy through Abort are thread-safe. All other methods are called by the
+// The methods from ReserveLaunch through Abort are thread-safe. All other methods are called by the
 // thread that runs the lane, and wait for the device only in staged operations, LockLaunchesFor,
-// Mark, Close, and when a buffer grows.
+// AwaitResult, Close, and when memory is short.
 class DeviceLane {
  public:
   // `host` is the same lane's backend for host memory. It and options.across must outlive this
@@ -71,7 +71,7 @@ class DeviceLane {
   DeviceLane& operator=(const DeviceLane&) = delete;
 
   // The first call is collective: the ranks exchange their GpuCapabilities and select a backend. An
-  // error is fatal to the set.
+  // error, such as NCCL's on one rank, is fatal to the set.
   Status Open();
   // After Open: the reason why the set cannot use GPU tensors, equal on all ranks, or OK.
   const Status& unusable_reason() const { return unusable_reason_; }
@@ -87,13 +87,21 @@ class DeviceLane {
   // Holds the GPU's LaunchLock, unless it is null.
   using LaunchGuard = std::unique_ptr<LaunchLock, std::function<void(LaunchLock*)>>;
   // If the operation uses NCCL, takes the launch lock on all ranks and orders the stream after the
-  // previous holder's operations. Keep the result until the operation is enqueued. Collective. An
-  // error is fatal to the set.
-  Result<LaunchGuard> LockLaunchesFor(const OpParams& params);
+  // previous holder's operations. Keep the result until the operation is enqueued. Collective,
+  // unless `is_reserved` says that all ranks hold a reservation. An error is fatal to the set.
+  Result<LaunchGuard> LockLaunchesFor(const OpParams& params, bool is_reserved);
+  struct Marked {
+    EventPool::Lease event;
+    // If true, the operations before the event must not complete until AwaitResult confirms them,
+    // because the lane uses NCCL and DeviceContext::CanReportLostResults is false.
+    bool needs_confirmation = false;
+  };
   // Records an event on the stream, which Check monitors until it completes. Fails once NCCL is
-  // aborted, because the event would then complete without a result. If the lane uses NCCL and
-  // DeviceContext::CanReportLostResults is false, also waits for the event.
-  Result<EventPool::Lease> Mark();
+  // aborted, because the event would then complete without a result.
+  Result<Marked> Mark();
+  // Returns whether the operations before an event of Mark have succeeded by the deadline. An error
+  // is fatal to the set.
+  Result<bool> AwaitResult(const EventPool::Lease& event, TimePoint deadline);
   // Returns a reusable buffer for a rank that has called join() and therefore has no tensors.
   Result<std::span<std::byte>> Scratch(std::size_t bytes);
   Result<std::shared_ptr<std::byte>> AllocateResult(std::size_t bytes);
@@ -102,12 +110,15 @@ class DeviceLane {
   // null if there is no such work.
   EventPool::Lease MarkPending();
 
+  // Returns LaunchLock::Reserve for an operation that is about to be submitted, or null if the rank
+  // has other process sets or the lane does not use NCCL yet.
+  std::shared_ptr<void> ReserveLaunch() const;
   // Returns true if an event from Mark was incomplete at the last Mark or Check.
   bool is_busy() const { return marked_.load() != 0; }
   // Blocks until the newest event from Mark completes, the device fails or the deadline passes.
   void AwaitLastMark(TimePoint deadline) const;
-  // Returns an error if NCCL was aborted while an event from Mark was incomplete. The handles of
-  // those operations have reported success, but their results are invalid.
+  // Returns an error if NCCL was aborted before the device had finished operations whose handles
+  // have reported success. Their results are invalid.
   Status lost_results() const;
   // Polls the device. Fails if NCCL reports an error, the set is aborted, or an operation exceeds
   // the timeout. A failure is fatal to the set and aborts NCCL, which unblocks the stream if
@@ -125,16 +136,15 @@ class DeviceLane {
   struct Opening;  // the state while Open runs
 
   GpuCapabilities Prepare(Opening& opening);
-  Result<LaunchGuard> LockLaunches(Opened& opened);
+  Result<LaunchGuard> LockLaunches(Opened& opened, bool is_reserved);
   Status CreateNccl(Opening& opening);
   void MakeBackends(Opening& opening);
   std::unique_ptr<StagedBackend> MakeStagedBackend(Opened& opened, CollectiveBackend& inner,
                                                    int rank, RankMap global_ranks) const;
-  Status CheckNcclOnAllRanks(Opening& opening, const Status& local);
+  Status ReportFailedStart(const Status& error) const;
   void LogSelection(const Opening& opening) const;
   Result<std::vector<std::string>> Exchange(std::string_view local);
   std::shared_ptr<Opened> opened() const;
-  Status AwaitNccl(Opened& opened);
   Status DropDone(Opened& opened);  // removes completed events; requires opened.mutex
   void RecordAbort(Opened& opened, const Status& cause);
   Status ClosedError() const;
@@ -144,15 +154,15 @@ class DeviceLane {
   const std::shared_ptr<DeviceContext> device_;
   const DeviceLaneOptions options_;
   const LaunchGroup launch_group_;
-  std::shared_ptr<LaunchLock> launch_lock_;  // null unless the lane is open and has selected NCCL
   bool is_open_ = false;
   Status unusable_reason_;
   bool is_closed_ = false;
   std::atomic<std::size_t> marked_{0};
-  // The thread that runs the lane is the only writer of opened_ and reads it without the mutex. All
-  // other threads must lock.
+  // The thread that runs the lane is the only writer of the fields below and reads them without the
+  // mutex. All other threads must lock.
   mutable std::mutex mutex_;
-  std::shared_ptr<Opened> opened_;  // null before Open and after Close
+  std::shared_ptr<Opened> opened_;           // null before Open and after Close
+  std::shared_ptr<LaunchLock> launch_lock_;  // null unless the lane is open and has selected NCCL
 };
 
 }  // namespace hora

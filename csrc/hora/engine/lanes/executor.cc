@@ -88,6 +88,7 @@ void Executor::CloseDevice() {
   if (device_ == nullptr || device_->Close()) return;
   // The device may also still write to outputs that were never returned.
   LeakUntilExit(std::make_shared<std::vector<InFlight>>(std::exchange(in_flight_, {})));
+  LeakUntilExit(std::make_shared<std::deque<Launched>>(std::exchange(unfinished_, {})));
 }
 
 void Executor::Begin(std::span<ReadyOp> agreed) {
@@ -113,15 +114,17 @@ void Executor::Begin(std::span<ReadyOp> agreed) {
 Status Executor::ExecuteBatch(const Batch& batch) {
   const Response& first = *agreed_[batch.members.front().response];
   Status status;
-  mark_.reset();
+  mark_ = {};
   Result<DeviceLane::LaunchGuard> launch_guard;
   if (IsOnDevice(batch.params)) {
     bool rejected = false;
     status = OpenDevice(batch, rejected);
     if (!status.ok() || rejected) return status;
-    launch_guard = device_->LockLaunchesFor(batch.params);
+    const LaunchNeeds needs = NeedsOf(batch);
+    launch_guard = device_->LockLaunchesFor(batch.params, /*is_reserved=*/!needs.order);
     if (!launch_guard) return launch_guard.error();
-    if (device_->RoundsByPosition(batch.params)) return RunEachResponse(batch);
+    if (needs.fixed_rounding && device_->RoundsByPosition(batch.params))
+      return RunEachResponse(batch);
   }
   switch (batch.params.kind) {
     case OpKind::kBarrier:  // negotiation has already synchronized all ranks
@@ -137,7 +140,14 @@ Status Executor::ExecuteBatch(const Batch& batch) {
   return status;
 }
 
-// Timing determines which responses share a batch, and must not change the rounding.
+LaunchNeeds Executor::NeedsOf(const Batch& batch) const {
+  // A rank that has joined holds no reservation.
+  LaunchNeeds needs{.order = !agreed_[batch.members.front().response]->absent.empty()};
+  for (const Batch::Member& member : batch.members) needs.Add(agreed_[member.response]->needs);
+  return needs;
+}
+
+// Timing determines which responses share a batch, and so would change the rounding.
 Status Executor::RunEachResponse(const Batch& batch) {
   for (const Batch& part : SplitByResponse(batch, agreed_, options_.size)) {
     if (Status status = RunFused(part); !status.ok()) return status;
@@ -363,33 +373,51 @@ Status Executor::Dispatch(CollectiveCall& call) {
   }
   call.stream = device_->stream();
   if (Status status = device_->BackendFor(call.params).Execute(call); !status.ok()) return status;
-  Result<EventPool::Lease> mark = device_->Mark();
+  Result<DeviceLane::Marked> mark = device_->Mark();
   if (!mark) return mark.error();
   mark_ = std::move(*mark);
   return Status::Ok();
 }
 
-// Completes the operations whose last tensors were in this batch. Releases their names first, so
-// that a waiter can reuse a name as soon as its handle is done.
 void Executor::BatchDone(const Batch& batch) {
-  done_.clear();
-  entries_.clear();
+  done_.operations.clear();
   for (const Batch::Member& member : batch.members) {
     InFlight& in_flight = in_flight_[member.response];
     if (in_flight.entry == nullptr || --in_flight.open_tensors != 0) continue;
-    done_.push_back(member.response);
-    entries_.push_back(std::exchange(in_flight.entry, nullptr));
+    in_flight.entry->handle->set_reservation(nullptr);
+    done_.operations.push_back(std::exchange(in_flight, {}));
+  }
+  done_.mark = mark_.event;
+  const bool is_join = batch.params.kind == OpKind::kJoin;
+  done_.last_joined = is_join ? options_.global_ranks.Of(batch.params.root_rank) : -1;
+  if (mark_.needs_confirmation) return unfinished_.push_back(std::exchange(done_, {}));
+  Complete(done_);
+}
+
+Status Executor::CompleteFinished(TimePoint deadline) {
+  for (; awaits_device(); unfinished_.pop_front(), deadline = {}) {
+    const Result<bool> is_done = device_->AwaitResult(unfinished_.front().mark, deadline);
+    if (!is_done) return is_done.error();
+    if (!*is_done) break;
+    Complete(unfinished_.front());
+  }
+  return Status::Ok();
+}
+
+// Releases the names first, so that a waiter can reuse a name as soon as its handle is done.
+void Executor::Complete(Launched& launched) {
+  entries_.clear();
+  for (const InFlight& each : launched.operations) {
+    entries_.push_back(each.entry);
+    const Request& request = each.entry->request;
+    observer_.OnComplete({options_.process_set, request.params.kind, request.name}, each.status);
   }
   queue_.Remove(entries_, handles_);
-  for (std::size_t i = 0; i < done_.size(); ++i) {
-    const Response& response = *agreed_[done_[i]];
-    const OpKind kind = response.params.kind;
-    InFlight& in_flight = in_flight_[done_[i]];
-    observer_.OnComplete({options_.process_set, kind, response.name}, in_flight.status);
-    Outcome outcome{.gathered = std::move(in_flight.gathered), .on_device = mark_};
-    if (kind == OpKind::kJoin)
-      outcome.last_joined = options_.global_ranks.Of(response.params.root_rank);
-    handles_[i]->Complete(std::move(in_flight.status), std::move(outcome));
+  for (std::size_t i = 0; i < handles_.size(); ++i) {
+    InFlight& each = launched.operations[i];
+    handles_[i]->Complete(std::move(each.status), {.gathered = std::move(each.gathered),
+                                                   .last_joined = launched.last_joined,
+                                                   .on_device = launched.mark});
   }
   handles_.clear();
 }

@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <deque>
 #include <memory>
 #include <optional>
 #include <span>
@@ -38,8 +39,9 @@ struct ExecutorOptions {
 };
 
 // Owns the backend; the queue and the observer must outlive it. Used by one thread at a time.
-// Blocks while data moves, but completes a GPU operation's handle once it is enqueued on the
-// stream.
+// Blocks while data moves, but never until a GPU has finished. The handle of a GPU operation
+// completes once it is enqueued on the stream or, if the DeviceLane requires that, in
+// CompleteFinished.
 class Executor {
  public:
   // `device` runs GPU operations and may use the backend. Null if the lane runs no GPU operations.
@@ -49,6 +51,11 @@ class Executor {
   // Consumes the responses and completes each handle once all its tensors are done. An error means
   // that the data plane has failed; the handles of this and later batches are then still pending.
   Status Execute(std::span<ReadyOp> agreed);
+
+  // Completes the handles whose operations the GPU has finished. Waits for the oldest of them until
+  // the deadline. Fails like Execute.
+  Status CompleteFinished(TimePoint deadline);
+  bool awaits_device() const { return !unfinished_.empty(); }
 
   // Completes the handle of `entry`, which may be null, with an error.
   void Reject(TensorEntry* entry, const Status& error);
@@ -73,6 +80,13 @@ class Executor {
     Status status;  // not OK if the received sizes differ from those of the output parts
   };
 
+  // The operations whose last tensors were in one batch.
+  struct Launched {
+    std::vector<InFlight> operations;
+    EventPool::Lease mark;
+    int last_joined = -1;
+  };
+
   void Begin(std::span<ReadyOp> agreed);
   Status ExecuteBatch(const Batch& batch);
   Status RunEachResponse(const Batch& batch);
@@ -90,6 +104,8 @@ class Executor {
                                                    std::vector<std::int64_t> rows,
                                                    MemberBuffers& buffers);
   void BatchDone(const Batch& batch);
+  void Complete(Launched& launched);
+  LaunchNeeds NeedsOf(const Batch& batch) const;
   bool ShouldPlanInPlace(const CollectiveCall& call) const;
   ByteStream ResidualsOf(const Batch& batch) const;
   int DivisorOf(const Response& response) const;
@@ -102,12 +118,13 @@ class Executor {
   std::vector<InFlight> in_flight_;     // indexed by response
   std::vector<MemberBuffers> buffers_;  // indexed by member of the current batch
   std::vector<std::byte> scratch_;      // replaces the tensors while this rank is joined
-  EventPool::Lease mark_;               // the event after the current GPU batch
+  DeviceLane::Marked mark_;             // the event after the current GPU batch
   std::optional<InPlacePlanner> in_place_planner_;  // set once the set has symmetric memory
   std::uint64_t moved_bytes_ = 0;
   std::vector<std::uint64_t> sent_bytes_;  // used only by FitsOutputParts
-  // Used only by BatchDone; members so that their capacity is reused.
-  std::vector<std::uint32_t> done_;  // response indices
+  std::deque<Launched> unfinished_;        // batches that wait for confirmation, oldest first
+  // Used only by BatchDone and Complete; members so that their capacity is reused.
+  Launched done_;
   std::vector<TensorEntry*> entries_;
   std::vector<std::shared_ptr<Handle>> handles_;
   const std::unique_ptr<DeviceLane> device_;  // declared last: its streams use the fields above

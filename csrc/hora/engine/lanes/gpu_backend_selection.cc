@@ -14,7 +14,7 @@
 namespace hora {
 namespace {
 
-// Chosen so that the five fields and their newlines fit into GpuCapabilities::kBytes.
+// Chosen so that the six fields and their newlines fit into GpuCapabilities::kBytes.
 constexpr std::size_t kMaxErrorBytes = 380;
 constexpr std::size_t kMaxNameFieldBytes = 100;
 
@@ -91,13 +91,14 @@ std::string WhyNcclIsUnusable(std::span<const GpuCapabilities> all_caps,
 }  // namespace
 
 std::string GpuCapabilities::ToText() const {
-  return fmt::format("{}\n{}\n{}\n{}\n{}\n", ToLine(requested, kMaxNameFieldBytes),
+  return fmt::format("{}\n{}\n{}\n{}\n{}\n{:d}\n", ToLine(requested, kMaxNameFieldBytes),
                      ToLine(uuid, kMaxNameFieldBytes), nccl_version,
-                     ToLine(nccl_error, kMaxErrorBytes), ToLine(error, kMaxErrorBytes));
+                     ToLine(nccl_error, kMaxErrorBytes), ToLine(error, kMaxErrorBytes),
+                     registers_buffers);
 }
 
 Result<GpuCapabilities> GpuCapabilities::FromText(std::string_view text) {
-  std::array<std::string_view, 5> fields;
+  std::array<std::string_view, 6> fields;
   for (std::string_view& field : fields) {
     const std::size_t end = text.find('\n');
     if (end == std::string_view::npos) {
@@ -110,7 +111,8 @@ Result<GpuCapabilities> GpuCapabilities::FromText(std::string_view text) {
   GpuCapabilities caps{.requested = std::string(fields[0]),
                        .uuid = std::string(fields[1]),
                        .nccl_error = std::string(fields[3]),
-                       .error = std::string(fields[4])};
+                       .error = std::string(fields[4]),
+                       .registers_buffers = fields[5] == "1"};
   const char* const end = fields[2].data() + fields[2].size();
   const auto [stopped, error] = std::from_chars(fields[2].data(), end, caps.nccl_version);
   if (error == std::errc() && stopped == end && text.empty()) return caps;
@@ -154,13 +156,13 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> al
   return GpuBackendSelection{.backend = GpuBackend::kNccl, .fallback_reason = {}};
 }
 
-void LogStagingBetweenHosts(int global_rank) {
+void LogNcclBetweenHosts(int global_rank) {
   static std::atomic<bool> has_logged{false};
   if (global_rank != 0 || has_logged.exchange(true)) return;
   Log(LogLevel::kWarning, global_rank,
-      "GPU data between hosts is staged through host memory for encryption, because NCCL neither "
-      "authenticates nor encrypts. On a trusted network, pass --gpu-backend nccl to horarun or set "
-      "HORA_GPU_BACKEND=nccl");
+      "GPU tensors are sent between hosts by NCCL, so this traffic is not encrypted or "
+      "authenticated. To encrypt it, pass --data-plane tls to horarun or set HORA_DATA_PLANE=tls, "
+      "and do not set HORA_GPU_BACKEND");
 }
 
 }  // namespace hora

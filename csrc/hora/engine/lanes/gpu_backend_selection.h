@@ -13,11 +13,12 @@ namespace hora {
 
 // One rank's GPU capabilities, which that rank sends to all other ranks.
 struct GpuCapabilities {
-  std::string requested;   // HORA_GPU_BACKEND
-  std::string uuid;        // identifies the GPU or MIG instance
-  int nccl_version = 0;    // 0 if NCCL is unavailable
-  std::string nccl_error;  // why NCCL is unavailable
-  std::string error;       // why this rank cannot use a GPU; empty if it can
+  std::string requested;           // HORA_GPU_BACKEND
+  std::string uuid;                // identifies the GPU or MIG instance
+  int nccl_version = 0;            // 0 if NCCL is unavailable
+  std::string nccl_error;          // why NCCL is unavailable
+  std::string error;               // why this rank cannot use a GPU; empty if it can
+  bool registers_buffers = false;  // HORA_NCCL_REGISTER_BUFFERS
 
   // The maximum size of ToText, which truncates long fields.
   static constexpr std::size_t kBytes = 1024;
@@ -37,9 +38,9 @@ struct GpuBackendSelection {
 };
 
 // A pure function of the capabilities, indexed by group rank, so all ranks select the same backend.
-// "auto" selects NCCL if every rank has its own GPU and the same NCCL version, but only within
-// hosts, because NCCL neither authenticates nor encrypts. `flat` disables kHierarchical.
-// "prefer-nccl" is the same, but also selects NCCL between hosts.
+// "prefer-nccl" selects NCCL if every rank has its own GPU and the same NCCL version. "auto" does
+// so only within hosts, because NCCL neither authenticates nor encrypts. `flat` disables
+// kHierarchical.
 //
 // Fails with kResource if a rank has no GPU or NCCL is requested but unusable, and with kMismatch
 // if the ranks request different backends.
@@ -47,8 +48,8 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> al
                                              const RankMap& global_ranks, const HostLayout& layout,
                                              bool flat);
 
-// Warns that "auto" stages GPU data between hosts. Only the first call on global rank 0 logs, so
-// that a job with many groups prints one line. Thread-safe.
-void LogStagingBetweenHosts(int global_rank);
+// Warns that NCCL runs between hosts without encryption. Only the first call on global rank 0 logs,
+// so that a job with many groups prints one line. Thread-safe.
+void LogNcclBetweenHosts(int global_rank);
 
 }  // namespace hora

@@ -1,6 +1,7 @@
 // The GPU of one rank and the resources that its process sets share on it.
 #pragma once
 
+#include <atomic>
 #include <cstddef>
 #include <functional>
 #include <memory>
@@ -50,6 +51,9 @@ class DeviceContext {
   // Calls `empty_cache` to recover from an out-of-memory error. May wait for the device.
   void EmptyAllocatorCache();
 
+  // The number of this rank's process sets that have, or may yet create, a communicator with peers.
+  std::atomic<int>& communicators() { return communicators_; }
+
   // An abort of NCCL releases the streams, and the program then reads invalid results. An operation
   // therefore completes before the device has finished it only while a handler can interrupt the
   // program. Both functions run on any thread and must not block.
@@ -70,6 +74,7 @@ class DeviceContext {
   const int local_rank_;
   const std::size_t pinned_bytes_;
   const Open open_;
+  std::atomic<int> communicators_{0};
   mutable std::mutex mutex_;
   std::optional<Status> opened_ HORA_GUARDED_BY(mutex_);  // nullopt before the first attempt
   std::shared_ptr<DeviceRuntime> runtime_ HORA_GUARDED_BY(mutex_);

@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 
 from hora.cli.check.components import Finding
+from hora.config.env_vars import get_value
 from hora.probes.gpu_probe import KERNEL_FAILURE
 from hora.probes.gpus import (
     BUILD_WITH_CUDA,
@@ -29,7 +30,7 @@ _BACKENDS = {
 
 
 def check_cuda_plugin() -> Finding:
-    """Checks whether hora was built with nvcc."""
+    """Checks whether hora was built with its CUDA plugin."""
     key, part = "plugin_cuda", "CUDA plugin"
     if has_cuda_plugin():
         return Finding(key, part, "ok", str(plugin_folder() / CUDA_FILE))
@@ -45,7 +46,9 @@ def gpu_findings(environ: Mapping[str, str]) -> list[Finding]:
         *_check_devices(info, has_driver),
         _check_torch(info, has_driver),
         _check_nccl(info, has_driver),
-        _check_backend(environ.get("HORA_GPU_BACKEND") or "auto", info),
+        _check_backend(
+            environ.get("HORA_GPU_BACKEND") or get_value("HORA_GPU_BACKEND", environ), info
+        ),
     ]
 
 

@@ -96,7 +96,7 @@ GPUS = (
             "give each rank N of the visible GPUs for itself, numbered from cuda:0 (default: "
             "every rank sees all GPUs)"),
     Setting(("--gpu-backend",), "HORA_GPU_BACKEND",
-            "transport for GPU tensors: auto (NCCL within hosts), prefer-nccl (also between "
+            "transport for GPU tensors: prefer-nccl (NCCL where possible), auto (only within "
             "hosts), nccl (or fail) or staged (through host memory)", "NAME"),
 )  # fmt: skip
 DIAGNOSTICS = (

@@ -79,21 +79,12 @@ def translate(environ: Mapping[str, str]) -> Translation:
     return Translation({k: v for k, v in settings.items() if not environ.get(k)}, unmatched)
 
 
-def horovod_settings(
-    environ: Mapping[str, str], given: Mapping[str, str]
-) -> tuple[dict[str, str], list[str]]:
-    """Returns the HORA_* settings of ``--horovod``, and any warnings. Raises UsageError.
-
-    ``given`` is ``environ`` plus the settings of other options.
-    """
+def horovod_settings(environ: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+    """Returns the HORA_* settings of ``--horovod``, and any warnings. Raises UsageError."""
     translation = translate(environ)
-    settings = translation.settings
-    # Horovod uses NCCL between hosts. An explicit request for encryption has priority.
-    if not given.get("HORA_GPU_BACKEND") and given.get("HORA_DATA_PLANE") != "tls":
-        settings["HORA_GPU_BACKEND"] = "prefer-nccl"
     names = ", ".join(translation.unmatched)
     warning = f"these variables of Horovod have no effect in hora: {names}"
-    return settings, [warning] if names else []
+    return translation.settings, [warning] if names else []
 
 
 def _parse(name: str, text: str, read: ValueParser) -> str:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from hora.launch.options.cpu_binding import default_threads
+from hora.membership import native
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY, STAGE_LOG
 from hora.membership.launchers import cluster_task
 from hora.membership.restarts import (
@@ -18,7 +20,7 @@ from hora.membership.restarts import (
     allows_restarts,
     scratch_prefix,
 )
-from hora.membership.store import ADVERTISE_ADDRESS, RACK
+from hora.membership.store import ADVERTISE_ADDRESS, RACK, configured_interfaces
 from hora.membership.topology import HostLayout, RankTopology
 
 # The variables that remote ranks inherit from the launcher; any other needs -x. The list leaves out
@@ -117,6 +119,26 @@ def without_outer_launcher(environ: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in environ.items() if name not in _OUTER_LAUNCHER}
 
 
+def nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns NCCL_SOCKET_IFNAME for this host's part of ``--network-interfaces``, unless set."""
+    names = [
+        name
+        for wanted in configured_interfaces(environ)
+        for name, address, _, is_up in native.network_interfaces()
+        if is_up and (name == wanted or _is_in_network(address, wanted))
+    ]
+    if not names or environ.get("NCCL_SOCKET_IFNAME"):
+        return {}
+    return {"NCCL_SOCKET_IFNAME": "=" + ",".join(dict.fromkeys(names))}  # "=": not prefixes
+
+
+def _is_in_network(address: str, network: str) -> bool:
+    try:
+        return ipaddress.ip_address(address) in ipaddress.ip_network(network, strict=False)
+    except ValueError:  # the name of an interface
+        return False
+
+
 def job_environment(
     inherited: Mapping[str, str], settings: Mapping[str, str], host: HostEnvironment
 ) -> dict[str, str]:
@@ -126,7 +148,7 @@ def job_environment(
     env.setdefault("PYTHONUNBUFFERED", "1")
     env.update(settings)
     env.setdefault("OMP_NUM_THREADS", str(default_threads(env, host.layout.sizes[host.index])))
-    return env | _host_variables(host, host.layout.size)
+    return env | nccl_variables(env) | _host_variables(host, host.layout.size)
 
 
 def rank_environment(

@@ -69,7 +69,8 @@ class GroupSpec:
 
     def setting(self, name: str) -> str:
         """Returns the value of a HORA_ variable for this group."""
-        return get_value(name, {name: os.environ.get(name) or self.defaults.get(name, "")})
+        names = (name, "HORA_DATA_PLANE")  # the second one can change a default
+        return get_value(name, {n: os.environ.get(n) or self.defaults.get(n, "") for n in names})
 
     def subgroup(
         self, ranks: Sequence[int], store: Any, timeout: timedelta, name: str = ""
@@ -181,6 +182,11 @@ class Communicator:
         """Returns whether communication can overlap with computation: on a network or idle core."""
         has_spare_core = len(os.sched_getaffinity(0)) > _core.ranks_sharing_cores(self.number)
         return has_spare_core or not self.is_on_one_host
+
+    def is_local(self, peer: int) -> bool:
+        """Returns whether the group rank ``peer`` is on this rank's host."""
+        ranks = self._spec.ranks
+        return len(self._job.hosts_of([ranks[self._spec.rank], ranks[peer]])) == 1
 
     def apply_timeout(self) -> None:
         """Applies the spec's current timeout to operations submitted from now on."""

@@ -13,6 +13,7 @@ ANY_RANK = -1
 # Tags that are reserved for hora's own messages.
 BARRIER_TAG = -(2**31)
 GPU_IDENTITY_TAG = BARRIER_TAG + 1
+GPU_ROUTE_TAG = BARRIER_TAG + 2
 
 
 class PointToPoint:

@@ -25,7 +25,7 @@ from hora.torch.distributed.design import design
 from hora.torch.distributed.device_group import routes_by_device, start_batch, start_p2p
 from hora.torch.distributed.dist_errors import add_dist_class, raising_dist_errors
 from hora.torch.distributed.nccl_groups import PairGroup, create_nccl_group
-from hora.torch.distributed.p2p import GPU_IDENTITY_TAG, PointToPoint
+from hora.torch.distributed.p2p import GPU_IDENTITY_TAG, GPU_ROUTE_TAG, PointToPoint
 from hora.torch.distributed.reductions import BITWISE
 from hora.torch.distributed.work import CombinedWork, CompletionThread, Work
 from hora.torch.nccl_order import order_torch_launches
@@ -89,7 +89,7 @@ class RoutingProcessGroup(design.Group):
     def _route_device(self, device: torch.device) -> Any:
         if device.type != "cuda":
             return None
-        if self._nccl_device is None and self._selection.allows_nccl(device, range(self.size())):
+        if self._nccl_device is None and self._selection.allows_nccl_for_all(device):
             with self._nccl_lock:
                 if self.device_group is None:
                     self._adopt(self._create_nccl_group(self._spec, device, self.group_name))
@@ -198,8 +198,8 @@ class _NcclWork(Work):
 class _Selection:
     """Decides whether this rank and some peers can use NCCL. Thread-safe.
 
-    On one host, each rank sends the identity of its GPU to all peers at its first CUDA operation,
-    and receives only the identities that it needs. A send therefore waits for no third rank.
+    At its first CUDA operation, each rank sends the identity of its GPU to the peers on its host
+    and to rank 0. It receives only the identities that it needs, so a send waits for no third rank.
     """
 
     def __init__(
@@ -208,6 +208,7 @@ class _Selection:
         """``communicator`` is None while the group is not connected."""
         self._spec = spec
         self._p2p = p2p
+        self._is_local = communicator.is_local if communicator else lambda _: False
         self._is_on_one_host = communicator is not None and communicator.is_on_one_host
         has_nccl = communicator is not None and dist.is_nccl_available()
         self._requested = spec.setting("HORA_GPU_BACKEND") if has_nccl else "staged"
@@ -215,22 +216,43 @@ class _Selection:
             order_torch_launches()  # the engine uses NCCL within each host
         is_automatic = self._requested == "auto" and self._is_on_one_host
         self.is_nccl_possible = is_automatic or self._requested in ("nccl", "prefer-nccl")
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._identities: dict[int, bytes] = {}  # by group rank: digests of the GPU and the setup
+        self._is_allowed_for_all: bool | None = None
 
     def allows_nccl(self, device: torch.device, peers: Iterable[int]) -> bool:
-        """Blocks until ``peers`` have started a CUDA operation, unless the settings decide."""
-        if not self._is_on_one_host:
-            if self._requested == "auto":
-                _core.log_staging_between_hosts(self._spec.ranks[self._spec.rank])
-            return self.is_nccl_possible
+        """Blocks until local ``peers`` have started a CUDA operation, unless settings decide."""
+        if not (self._is_on_one_host or self.is_nccl_possible):
+            return False
+        is_allowed = self._are_compatible(device, filter(self._is_local, peers))
+        if is_allowed and not self._is_on_one_host:
+            _core.log_nccl_between_hosts(self._spec.ranks[self._spec.rank])
+        return is_allowed
+
+    def allows_nccl_for_all(self, device: torch.device) -> bool:
+        """Like ``allows_nccl``, for the whole group. Between hosts, rank 0 decides for all."""
+        ranks = range(self._spec.size)
+        if self._is_on_one_host or not self.is_nccl_possible:
+            return self.allows_nccl(device, ranks)
+        with self._lock:
+            if self._is_allowed_for_all is None:
+                is_root = self._spec.rank == 0
+                answer = bytes([self._are_compatible(device, ranks if is_root else ())])
+                if is_root:
+                    self._send(answer, ranks, GPU_ROUTE_TAG)
+                else:
+                    answer = self._receive(0, 1, GPU_ROUTE_TAG)
+                self._is_allowed_for_all = any(answer) and self.allows_nccl(device, ())
+            return self._is_allowed_for_all
+
+    def _are_compatible(self, device: torch.device, peers: Iterable[int]) -> bool:
         with self._lock:
             own = self._identities.get(self._spec.rank) or self._announce(device)
         if self._requested == "staged":
             return False
         gpus = {own[:_DIGEST_BYTES]}
         for peer in set(peers) - {self._spec.rank}:
-            identity = self._identities.get(peer) or self._receive(peer)
+            identity = self._identities.get(peer) or self._receive_identity(peer)
             if identity[:_DIGEST_BYTES] in gpus or identity[_DIGEST_BYTES:] != own[_DIGEST_BYTES:]:
                 return False
             gpus.add(identity[:_DIGEST_BYTES])
@@ -242,26 +264,33 @@ class _Selection:
             gpu = str(torch.cuda.get_device_properties(device).uuid)
             setup += f" {torch.cuda.nccl.version()}"  # type: ignore[no-untyped-call]
         identity = self._identities[self._spec.rank] = _digest(gpu) + _digest(setup)
-        message = torch.tensor(list(identity), dtype=torch.uint8, device="cpu")
-        for peer in set(range(self._spec.size)) - {self._spec.rank}:
-            self._p2p.send(message, peer, GPU_IDENTITY_TAG)
+        self._send(identity, {0, *filter(self._is_local, range(self._spec.size))}, GPU_IDENTITY_TAG)
         return identity
 
-    @raising_dist_errors()
-    def _receive(self, peer: int) -> bytes:
+    def _receive_identity(self, peer: int) -> bytes:
         with self._lock:
             if peer not in self._identities:
-                message = torch.empty(2 * _DIGEST_BYTES, dtype=torch.uint8, device="cpu")
-                try:
-                    self._p2p.receive(message, peer, GPU_IDENTITY_TAG).wait()
-                except StallError:
-                    raise StallError(
-                        f"timed out: rank {self._spec.ranks[peer]} has not started a CUDA "
-                        f"operation in this group for {self._spec.timeout_s:g} s. Check that it "
-                        "makes the same calls, or pass a longer timeout="
-                    ) from None
-                self._identities[peer] = bytes(message.tolist())
+                self._identities[peer] = self._receive(peer, 2 * _DIGEST_BYTES, GPU_IDENTITY_TAG)
             return self._identities[peer]
+
+    def _send(self, data: bytes, peers: Iterable[int], tag: int) -> None:
+        message = torch.tensor(list(data), dtype=torch.uint8, device="cpu")
+        for peer in set(peers) - {self._spec.rank}:
+            self._p2p.send(message, peer, tag)
+
+    @raising_dist_errors()
+    def _receive(self, peer: int, nbytes: int, tag: int) -> bytes:
+        message = torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+        try:
+            self._p2p.receive(message, peer, tag).wait()
+        except StallError:
+            raise StallError(
+                f"timed out: rank {self._spec.ranks[peer]}"
+                f"{' or a rank that it waits for' * (tag == GPU_ROUTE_TAG)} has not started a CUDA "
+                f"operation in this group for {self._spec.timeout_s:g} s. Check that it makes the "
+                "same calls, or pass a longer timeout="
+            ) from None
+        return bytes(message.tolist())
 
 
 def _digest(text: str) -> bytes:

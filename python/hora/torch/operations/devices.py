@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import torch
 
 from hora import _core, runtime
@@ -118,6 +120,17 @@ def _empty_cache(index: int) -> None:
         torch.cuda.empty_cache()
 
 
+def _launch_needs() -> tuple[bool, bool]:
+    """Returns whether the rounding must be reproducible, and whether PyTorch may use NCCL too.
+
+    This runs for every gradient, and the public functions would make several more Python calls.
+    """
+    c10d = sys.modules.get("torch.distributed.distributed_c10d")
+    return torch._C._get_deterministic_algorithms(), c10d is not None and bool(c10d._pg_map)
+
+
 used_on_current_stream = record_current_stream  # name in release 0.1
 
-_core.set_cuda_callbacks(_current_stream, _allocate, record_current_stream, _empty_cache)
+_core.set_cuda_callbacks(
+    _current_stream, _allocate, record_current_stream, _empty_cache, _launch_needs
+)
