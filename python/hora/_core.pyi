@@ -770,6 +770,12 @@ def stop_timeline() -> None:
 def torch_ops_api() -> int:
     """Returns the permanent address of the function table that ``hora/_torch_ops.so`` calls."""
 
+class Vote:
+    """Starts a bitwise OR over the ranks, as an allreduce that can be fused with gradients."""
+
+    def __init__(self, name: str, bits: bytes, options: Options) -> None: ...
+    def wait(self) -> bytes: ...
+
 class GradientCollector:
     """Submits an optimizer's gradients from autograd hooks without running Python code.
 

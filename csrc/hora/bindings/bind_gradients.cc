@@ -1,13 +1,16 @@
-// Bindings for GradientCollector and its autograd hook.
+// Bindings for GradientCollector, its autograd hook, and Vote.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
 #include <cstddef>
 #include <memory>
+#include <string>
+#include <string_view>
 #include <utility>
 
 #include "hora/bindings/bind.h"
 #include "hora/bindings/ops/gradient_collector.h"
+#include "hora/bindings/ops/vote.h"
 
 namespace hora::bindings {
 namespace {
@@ -68,6 +71,11 @@ void BindGradients(py::module_& module) {
       .def_readwrite("uses_buckets", &Collector::uses_buckets)
       .def_readwrite("accumulates_only", &Collector::accumulates_only)
       .def_readwrite("on_gradient", &Collector::on_gradient);
+  py::class_<Vote>(module, "Vote")
+      .def(py::init([](std::string name, std::string_view bits, py::handle options) {
+        return std::make_unique<Vote>(std::move(name), bits, OptionsOf(options));
+      }))
+      .def("wait", &Vote::Wait);
 }
 
 }  // namespace hora::bindings

@@ -17,7 +17,8 @@ import copy
 import re
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -68,6 +69,16 @@ __all__ = ["DistributedOptimizer"]
 _constructed = SequenceCounter("optimizers")
 _verified = SequenceCounter("first steps")  # numbers the optimizers in the order of these steps
 before_join_hooks.append(_verified.restart)  # a rank may join before its first step
+
+
+@dataclass(slots=True)
+class _StepFlags:
+    """Flags that change in every step. Assigning an attribute of the proxy is much slower."""
+
+    step_reduces: bool = True  # False inside skip_synchronize()
+    is_reducing: bool = False  # _finish_reduction is running
+    is_guarded: bool = False  # the groups hold GuardedParameters
+    was_synchronized: bool = False  # synchronize() was called since the last step
 
 
 class DistributedOptimizer(WrappedOptimizer):
@@ -148,10 +159,7 @@ class DistributedOptimizer(WrappedOptimizer):
     _views_in: int  # the reset_count of the group that the gradient views belong to
     _codec_size: int | None  # the number of ranks for which "auto" has selected the codec
     _keeps_codec: bool  # "auto" uses the codec of a commit instead of selecting one
-    _step_reduces: bool
-    _is_reducing: bool  # _finish_reduction is running
-    _is_guarded: bool  # the groups hold GuardedParameters
-    _was_synchronized: bool  # synchronize() was called since the last step
+    _flags: _StepFlags
     _verified_in: int  # the reset_count at which the ranks' parameters were last verified
     _replica_check: ReplicaCheck | None  # set by the verification
     _joins: JoinWatcher
@@ -233,8 +241,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._settings = settings
         self._strategy_spec = strategy
         self._strategy = copy.copy(strategy)
-        self._step_reduces, self._is_reducing, self._is_guarded = True, False, False
-        self._was_synchronized = False
+        self._flags = _StepFlags()
         self._verified_in = -1
         self._codec_size, self._keeps_codec = None, False
         self._replica_check = None
@@ -338,14 +345,16 @@ class DistributedOptimizer(WrappedOptimizer):
             self._finish_reduction(votes.IN_SCALER)
         elif method and reducer.pending and not re.search("(^|_)lrs?($|_)|learning_rate", method):
             self._finish_reduction()  # the method may find the parameters in another way
-        elif not self._is_guarded and reducer.has_local_gradients():
-            self._is_guarded = True
+        elif not self._flags.is_guarded and reducer.has_local_gradients():
+            self._flags.is_guarded = True
             for group in self._inner.param_groups:
                 group["params"] = GuardedParameters(parameters_in(group), self._reduce_for_reader)
 
     def _may_reduce(self) -> bool:
         """Returns whether a read may reduce gradients. A signal handler or a hook may not."""
-        is_interrupted = self._is_reducing or is_in_backward() or self._strategy.is_interrupted()
+        is_interrupted = (
+            self._flags.is_reducing or is_in_backward() or self._strategy.is_interrupted()
+        )
         return self._is_member and self._strategy.reduces_gradients and not is_interrupted
 
     @eager
@@ -364,15 +373,18 @@ class DistributedOptimizer(WrappedOptimizer):
         With ``for_step``, the step follows at once, so a strategy may reduce them as part of it.
         """
         reducer, strategy = self._reducer, self._strategy
-        self._is_reducing = True
+        self._flags.is_reducing = True
         try:
             self._sync_param_groups()
             self._catch_up()
             is_first = self._verify()
             while True:
-                with self._timing():
-                    is_due = self._reduce(place, for_step and not stopwatch.is_running)
-                if is_due and reducer.codec and reducer.feedback.guard:
+                if stopwatch.is_running:
+                    with self._timing():
+                        is_due = self._reduce(place, for_step=False)
+                else:
+                    is_due = self._reduce(place, for_step)
+                if is_due and reducer.feedback.guard and reducer.codec:
                     reducer.feedback.guard.observe(p.grad for p in parameters_of(self._inner))
                 if is_first:
                     is_first = False
@@ -383,15 +395,17 @@ class DistributedOptimizer(WrappedOptimizer):
                 if reducer.arrived:
                     return
         finally:
-            self._is_reducing = False
+            self._flags.is_reducing = False
 
     def _reduce(self, place: int, for_step: bool) -> bool:
         """Reduces the gradients if that is due on any rank, and returns whether it was."""
         reducer, strategy = self._reducer, self._strategy
         may_defer = self._is_member and strategy.updates_parameters
-        is_due = not reducer.is_reduced
         if self._is_member and strategy.reduces_gradients:
-            is_due = reducer.agree(place, not may_defer, is_synchronized=not self._step_reduces)
+            is_synchronized = not self._flags.step_reduces
+            is_due = reducer.agree(place, not may_defer, is_synchronized=is_synchronized)
+        else:
+            is_due = not reducer.is_reduced
         if is_due and may_defer and strategy.defer_reduction(for_step):
             reducer.skip()
         elif is_due:
@@ -439,10 +453,8 @@ class DistributedOptimizer(WrappedOptimizer):
         if check is not None and self._settings.check_replicas and strategy.has_equal_replicas():
             check.step(strategy.replica_tensors)
 
-    def _timing(self) -> AbstractContextManager[object]:
+    def _timing(self) -> AbstractContextManager[None]:
         """Measures the wait for other ranks, which a data loader uses to balance batch sizes."""
-        if not stopwatch.is_running:
-            return nullcontext()
         if self._settings.op == ReduceOp.AVERAGE and self._reducer.weight is None:
             raise UsageError(
                 "with DistributedDataLoader(balance=True) ranks have batches of different sizes: "
@@ -459,8 +471,8 @@ class DistributedOptimizer(WrappedOptimizer):
         index that remains vacant.
         """
         reducer = self._reducer
-        if self._is_guarded:
-            self._is_guarded = False
+        if self._flags.is_guarded:
+            self._flags.is_guarded = False
             for group in self._inner.param_groups:
                 group["params"] = parameters_in(group)
         if reducer.matches(self._inner.param_groups):
@@ -530,7 +542,7 @@ class DistributedOptimizer(WrappedOptimizer):
         if not self._strategy.reduces_gradients:
             self._strategy.on_synchronize()
         self._finish_reduction(votes.IN_SYNCHRONIZE)
-        self._was_synchronized = True
+        self._flags.was_synchronized = True
 
     def skip_synchronize(self) -> AbstractContextManager[None]:
         """Returns a context for a ``step`` after ``synchronize()`` and changes such as clipping."""
@@ -539,11 +551,11 @@ class DistributedOptimizer(WrappedOptimizer):
 
     @contextmanager
     def _skip_reduction(self) -> Iterator[None]:
-        self._step_reduces = False
+        self._flags.step_reduces = False
         try:
             yield
         finally:
-            self._step_reduces = True
+            self._flags.step_reduces = True
 
     def no_sync(self) -> AbstractContextManager[None]:
         """Returns a context in which backward passes only accumulate local gradients.
@@ -580,7 +592,7 @@ class DistributedOptimizer(WrappedOptimizer):
             self._step_with_strategy(step, None)
             return loss
         if closure is None:
-            self._reduce_for_step(for_step=not is_compiling())
+            self._reduce_for_step(for_step=self._strategy.updates_parameters and not is_compiling())
             return self._step_with_strategy(step, None)
         self._reduce_for_reader()  # some optimizers read them before the closure runs
         try:
@@ -594,16 +606,16 @@ class DistributedOptimizer(WrappedOptimizer):
 
     @eager
     def _reduce_for_step(self, *, for_step: bool) -> None:
-        already_reduced = self._was_synchronized and self._reducer.is_reduced
-        if self._reducer.pending and not self._step_reduces:
+        already_reduced = self._flags.was_synchronized and self._reducer.is_reduced
+        if not self._flags.step_reduces and self._reducer.pending:
             raise UsageError(
                 "step() inside skip_synchronize(), but the gradients are still being reduced: call "
                 "optimizer.synchronize() first"
             )
         self._finish_reduction(votes.IN_STEP, for_step=for_step)
-        self._was_synchronized = False
+        self._flags.was_synchronized = False
         self._reducer.check_overrun()
-        if already_reduced and self._step_reduces:
+        if already_reduced and self._flags.step_reduces:
             warnings.warn(
                 "optimizer.step() called without optimizer.skip_synchronize() context after "
                 "optimizer.synchronize(): the gradients are used as they are. To silence this "
@@ -640,20 +652,19 @@ class DistributedOptimizer(WrappedOptimizer):
     ) -> Any:
         if not self._is_member:
             return step(closure)
-        should_step = self._before_step()
+        is_reduced = self._strategy.reduces_gradients
+        should_step = self._strategy.before_step() if is_reduced else self._before_local_step()
         try:
             result = self._strategy.run_step(step, closure) if should_step else None
             self._strategy.after_step()
         except BaseException:
             self._strategy.undo_step()
             raise
-        if not self._strategy.reduces_gradients:
+        if not is_reduced:
             self._check_replicas()
         return result
 
-    def _before_step(self) -> bool:
-        if self._strategy.reduces_gradients:
-            return self._strategy.before_step()
+    def _before_local_step(self) -> bool:
         self._sync_param_groups()
         self._catch_up()
         try:
@@ -734,7 +745,7 @@ class DistributedOptimizer(WrappedOptimizer):
         # GradScaler removes these only if step() returns, and would multiply by a leftover scale.
         for name in ("grad_scale", "found_inf"):
             self._attributes.pop(name, None)
-        self._was_synchronized = False
+        self._flags.was_synchronized = False
 
     def _step_state(self) -> dict[str, Any]:
         """Returns the progress within a step, which ``state_dict`` omits."""
@@ -742,13 +753,16 @@ class DistributedOptimizer(WrappedOptimizer):
         return self._reducer.step_state() | {
             "follows_join": self._follows_join,
             "passes_per_step": self._settings.passes,
-            "synchronized": self._was_synchronized,
+            "synchronized": self._flags.was_synchronized,
             "codec": [type(self._reducer.codec).__name__, self._codec_size],
         }
 
     def _load_step_state(self, saved: dict[str, Any]) -> None:
         self.set_backward_passes_per_step(saved["passes_per_step"])
-        self._was_synchronized, self._follows_join = saved["synchronized"], saved["follows_join"]
+        self._flags.was_synchronized, self._follows_join = (
+            saved["synchronized"],
+            saved["follows_join"],
+        )
         if self._settings.compression == "auto":
             name, self._codec_size = saved["codec"]
             self._reducer.set_codec(codec_named(name))

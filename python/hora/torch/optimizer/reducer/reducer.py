@@ -428,7 +428,8 @@ class GradientReducer:
             if any(other.pending or (other._active and not is_average) for other in self._rivals()):
                 raise UsageError(f"a gradient cannot be reduced: {SHARED_CAUSE}")
             self.claim()
-        self.assign_names()
+        if not self._is_named:
+            self.assign_names()
         collector, frozen = self._collector, self._collector.frozen()
         is_due = not collector.reduced or (self._is_consumed and not is_synchronized)
         own = (
@@ -441,10 +442,11 @@ class GradientReducer:
         if submits or (collector.early and self.pending and not self._copies):
             own |= votes.IN_PLACE
         try:
-            wait = votes.start_vote(self._key("step()"), own, votes.VOTE_BITS, self._vote_options)
+            bits = own.to_bytes(votes.VOTE_BITS // 8, "little")
+            vote = _core.Vote(f"{self._prefix}step()", bits, self._vote_options)
             if submits:
                 collector.submit()
-            self._votes = result = wait()
+            self._votes = result = int.from_bytes(vote.wait(), "little")
             if result & votes.IRREGULAR:
                 self._agree_on_gradients(frozen)
         except HoraError:
@@ -457,10 +459,10 @@ class GradientReducer:
         """Blocks until all reductions have ended, then raises the first error, if any."""
         if not self._active:
             return
-        self.register_hooks()
-        self.assign_names()
-        self._stop_watching()
-        if self._without_view:
+        if self._without_hook or self._without_view or self._watch or not self._is_named:
+            self.register_hooks()
+            self.assign_names()
+            self._stop_watching()
             self.allocate_views()
         result, invalid = self._votes, self._invalid
         is_direct = self._all_direct and not (self._copies or self.is_custom or result & _UNUSUAL)
@@ -577,8 +579,10 @@ class GradientReducer:
 
     def _inspect(self, frozen: list[int]) -> int:
         """Returns this rank's vote on its unreduced gradients."""
-        was_accessed = self._stop_watching() or self._has_hidden_access()
+        was_accessed = self._watch and (self._stop_watching() or self._has_hidden_access())
         modified = [] if self._overrun else self._collector.modified()  # the hook has raised
+        if not (modified or frozen or was_accessed or self._overrun or self._groups):
+            return 0
         self._invalid = [index for index in modified if self._is_owned(self._states[index])]
         vote = votes.INVALID * bool(self._invalid) | votes.OVERRUN * bool(self._overrun)
         if self._watch is not None and (was_accessed or modified) and not self._invalid:
@@ -645,15 +649,12 @@ class GradientReducer:
 
     def _agree_on_gradients(self, frozen: list[int]) -> None:
         """Finds the frozen parameters with a gradient, and the gradients in flight, on any rank."""
-        order = sorted(self._states, key=lambda state: state.name)
+        order = [state.index for state in sorted(self._states, key=lambda state: state.name)]
         with_gradient = {i for i in frozen if self._states[i].parameter.grad is not None}
-        own = sum(
-            ((s.index in with_gradient) + 2 * self._collector.is_in_flight(s.index)) << 2 * at
-            for at, s in enumerate(order)
-        )
-        bits = votes.start_vote(self._key("gradients()"), own, 2 * len(order), self._vote_options)()
-        self._included = {s.index for at, s in enumerate(order) if bits >> 2 * at & 3}
-        self._sent_early = {s.index for at, s in enumerate(order) if bits >> 2 * at & 2}
+        own = bytes((i in with_gradient) + 2 * self._collector.is_in_flight(i) for i in order)
+        result = _core.Vote(self._key("gradients()"), own, self._vote_options).wait()
+        self._included = {i for i, bits in zip(order, result, strict=True) if bits}
+        self._sent_early = {i for i, bits in zip(order, result, strict=True) if bits & 2}
 
     def _end_reduction(self, corrupted: str) -> None:
         self._corrupted, self._overrun, self._votes = corrupted, "", 0
@@ -858,6 +859,7 @@ class GradientReducer:
         self._collector.forget()
         self.send_policy.end_step()
         self._included, self._sent_early, self._copied, self._votes = set(), set(), {}, 0
+        self._invalid = []
         self._start_over()
 
     def _start_over(self) -> None:

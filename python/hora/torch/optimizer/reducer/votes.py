@@ -1,14 +1,4 @@
-"""The vote by which the ranks decide together what to reduce."""
-
-from __future__ import annotations
-
-from array import array
-from collections.abc import Callable
-from functools import lru_cache
-
-import torch
-
-from hora.torch.operations.submission import Options, start_in_place
+"""The bits of the ``_core.Vote`` by which the ranks decide together what to reduce."""
 
 # The place at which a rank votes. A rank votes again until no other rank is at an earlier place,
 # because some ranks may read gradients or call synchronize() while the others are in step().
@@ -36,29 +26,3 @@ def vote_for(checksum: int) -> int:
 def checksums_differ(votes: int) -> bool:
     """Returns whether a bit is set in one rank's checksum and clear in another's."""
     return bool(votes >> _FLAG_BITS & votes >> _FLAG_BITS + _CHECKSUM_BITS)
-
-
-def start_vote(name: str, bits: int, width: int, options: Options) -> Callable[[], int]:
-    """Starts a bitwise OR over the ranks, and returns a function that waits for the result.
-
-    The bits are sent as an average of floats, which the engine can fuse with the gradients.
-    """
-    values = bytearray(_encode(bits, width))
-    tensor = torch.frombuffer(values, dtype=torch.float32)
-    handle = start_in_place(name, tensor, options, blocking=True)
-
-    def result() -> int:
-        handle.wait()
-        return _decode(bytes(values))
-
-    return result
-
-
-@lru_cache(maxsize=16)  # most steps have the same vote
-def _encode(bits: int, width: int) -> bytes:
-    return array("f", (bits >> at & 1 for at in range(width))).tobytes()
-
-
-@lru_cache(maxsize=16)
-def _decode(values: bytes) -> int:
-    return sum((value > 0) << at for at, value in enumerate(array("f", values)))
