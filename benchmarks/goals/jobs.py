@@ -205,13 +205,16 @@ def login_shell(
 
 
 @contextmanager
-def launch_horovod(network: Network, *, divides_cores: bool = False) -> Iterator[Ranks]:
+def launch_horovod(
+    network: Network, *, divides_cores: bool = False, sleeps: bool = True
+) -> Iterator[Ranks]:
     """Yields one rank on each host, which has the interpreter of the real Horovod."""
     size = len(network.names)
-    command = _horovod_command("-hosts", ",".join(network.names), "-n", str(size))
+    command = peers.horovod_variables(sleeps=sleeps)
+    command += _horovod_command("-hosts", ",".join(network.names), "-n", str(size))
     with (
         login_shell(network, divides_cores=divides_cores) as on_h1,
-        _launch([*on_h1, *peers.horovod_variables(), *command], size, SuspendedRanks()) as ranks,
+        _launch([*on_h1, *command], size, SuspendedRanks()) as ranks,
     ):
         yield ranks
 

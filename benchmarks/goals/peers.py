@@ -112,9 +112,13 @@ def install_horovod(*, has_transformers: bool = False) -> Path:
     return prefix
 
 
-def horovod_variables() -> list[str]:
-    """Returns the variables with which Horovod uses TCP between hosts, and does not spin."""
-    return [*MPICH_TCP, preload("sleeping_poll", "sleeping_yield"), HOROVOD_WARNINGS]
+def horovod_variables(*, sleeps: bool = True) -> list[str]:
+    """Returns the variables with which Horovod uses TCP between hosts.
+
+    Horovod's MPI waits by spinning. With ``sleeps``, it sleeps instead, for hosts that share cores.
+    """
+    preloaded = [preload("sleeping_poll", "sleeping_yield")] if sleeps else []
+    return [*MPICH_TCP, *preloaded, HOROVOD_WARNINGS]
 
 
 def _create_environment(folder: Path, *more_packages: Path) -> None:

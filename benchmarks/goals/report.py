@@ -18,6 +18,7 @@ from benchmarks.goals.results import (
     NO_COMMUNICATION,
     ONE_PROCESS,
     ROOT,
+    SLEEPING_HOROVOD,
     TRIPS,
     WITHOUT_TLS,
     Row,
@@ -126,7 +127,12 @@ def fine_tuning(tables: Tables) -> str:
 
 def efficiency(tables: Tables) -> str:
     """Returns the scaling efficiency of each way to average the gradients."""
-    lines = [[x, *cells_of(row, STEP_COLUMNS)] for x, row in tables.get("efficiency", {}).items()]
+    lines = []
+    for case, row in tables.get("efficiency", {}).items():
+        cells = cells_of(row, STEP_COLUMNS)
+        if SLEEPING_HOROVOD in row.values:
+            cells[STEP_COLUMNS.index("Horovod")] += f" ({cells_of(row, [SLEEPING_HOROVOD])[0]})"
+        lines.append([case, *cells])
     return table(["Efficiency", *STEP_COLUMNS], lines) if lines else ""
 
 

@@ -17,6 +17,7 @@ TRIPS = "round trips"
 ONE_PROCESS = "One process"  # the column of a program that is not distributed
 # The columns of the training steps between hosts, beside "hora" and "Horovod".
 WITHOUT_TLS, DDP_ON_HORA, DDP_ON_GLOO = "hora without TLS", "DDP on hora", "DDP on Gloo"
+SLEEPING_HOROVOD = "Horovod without spinning"
 NO_COMMUNICATION = "no communication"
 
 

@@ -28,6 +28,7 @@ from benchmarks.goals.results import (
     DDP_ON_GLOO,
     DDP_ON_HORA,
     NO_COMMUNICATION,
+    SLEEPING_HOROVOD,
     WITHOUT_TLS,
     format_size,
 )
@@ -79,10 +80,12 @@ def training_jobs(
     """Yields an initialized job for each library that is available.
 
     For real computation, each host has its own cores, and each release of PyTorch also gets a job
-    without communication.
+    without communication. Horovod then runs both unmodified and without spinning.
     """
     forked = FORKED | ({NO_COMMUNICATION: ("", {})} if is_real else {})
-    horovod = {"Horovod": "horovod"} | ({f"Horovod, {NO_COMMUNICATION}": ""} if is_real else {})
+    horovod = {"Horovod": "horovod"}
+    if is_real:
+        horovod |= {SLEEPING_HOROVOD: "horovod", f"Horovod, {NO_COMMUNICATION}": ""}
     layout, started = [1] * len(network.names), {}
     with ExitStack() as stack:
         for name, (library, variables) in forked.items():
@@ -91,7 +94,9 @@ def training_jobs(
             started[name].call(scaling_steps.init, library)
         with bench.part():
             for name, library in horovod.items():
-                job = stack.enter_context(jobs.launch_horovod(network, divides_cores=is_real))
+                sleeps = name == SLEEPING_HOROVOD or not is_real
+                ranks = jobs.launch_horovod(network, divides_cores=is_real, sleeps=sleeps)
+                job = stack.enter_context(ranks)
                 job.call(scaling_steps.init, library)
                 started[name] = job
         yield started
@@ -177,10 +182,10 @@ def t2(bench: Bench) -> None:
     ):
         for job in started.values():
             job.call(scaling_steps.prepare_real, workload)
-        seconds = {name: x.seconds for name, x in time_steps(bench, started, rounds=15).items()}
+        seconds = {name: x.seconds for name, x in time_steps(bench, started, rounds=25).items()}
     bench.record("step-time", case, seconds)
     percent = {
-        name: 100 * seconds.get(f"{name}, {NO_COMMUNICATION}", seconds[NO_COMMUNICATION]) / each
+        name: 100 * seconds["Horovod, " * name.startswith("Horovod") + NO_COMMUNICATION] / each
         for name, each in seconds.items()
         if NO_COMMUNICATION not in name
     }
