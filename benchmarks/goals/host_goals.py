@@ -5,6 +5,7 @@ The timed calls are in collectives.py and training_steps.py. A job has 2 ranks.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -99,6 +100,9 @@ def compare(
 ) -> dict[str, float]:
     """Returns the times of the variants, and checks the first against itself under ``python``."""
     hora, *others = variants
+    if python and others and hora.job.link is None:
+        # Like the earlier version, hora gets processes without Gloo's threads and allocations.
+        hora = replace(hora, job=replace(hora.job, python=sys.executable))
     earlier = replace(hora, name=REFERENCE, job=replace(hora.job, python=python))
     times = bench.times([hora, earlier, *others] if python else variants, seconds)
     if python:
