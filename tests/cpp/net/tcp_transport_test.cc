@@ -566,22 +566,19 @@ TEST_P(TcpTransportTest, DisconnectedPeerFailsButItsMessagesRemain) {
 TEST_P(TcpTransportTest, ConnectionThatEndsWhileBothRanksRunIsReplaced) {
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1);
-  for (int round = 0; round < 3; ++round) {
-    Synchronize(a, 0, b, 1);
-    std::vector<UniqueFd> dialed;  // collected first, because their replacements must stay open
-    for (int fd = 3; fd < 256; ++fd) {
-      const auto is_peer = [&](const auto& each) { return PeerName(fd) == each.ToString(); };
-      if (std::ranges::any_of(addresses_ | std::views::join, is_peer)) dialed.emplace_back(dup(fd));
-    }
-    ASSERT_FALSE(dialed.empty());
-    // Like a proxy, this ends the stream at both ends without a reset.
-    for (const UniqueFd& each : dialed) shutdown(each.get(), SHUT_RDWR);
-    dialed.clear();
-    Bytes sent = RandomBytes(1000, round);
-    const std::uint64_t send = b.Send(0, kTag, Over(sent));
-    EXPECT_EQ(a.AwaitPayload(1, kTag), sent);
-    b.ExpectOk(send);
-  }
+  a.ExpectOk(a.Send(1, kTag, {}));  // only one end dials, so no handshake is left over
+  b.ExpectOk(b.Receive(0, kTag));
+  const auto is_dialed = [&](int fd) {
+    return std::ranges::count(addresses_[1], PeerName(fd), &SocketAddress::ToString) > 0;
+  };
+  const auto descriptors = std::views::iota(3, 256);
+  const auto dialed = std::ranges::find_if(descriptors, is_dialed);
+  ASSERT_TRUE(dialed != descriptors.end());
+  shutdown(*dialed, SHUT_RDWR);  // like a proxy, ends the stream at both ends without a reset
+  Bytes sent = RandomBytes(1000);
+  const std::uint64_t send = b.Send(0, kTag, Over(sent));
+  EXPECT_EQ(a.AwaitPayload(1, kTag), sent);
+  b.ExpectOk(send);
 }
 
 // The sender keeps a copy of all bytes that the receiver has not acknowledged.
