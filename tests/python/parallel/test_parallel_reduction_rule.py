@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import gc
+import warnings
 from contextlib import nullcontext
 
 import pytest
@@ -83,17 +84,20 @@ def test_step_in_backward_applies_gradients_frozen_before_the_step(hvd):
 
 
 @every_algorithm
-@pytest.mark.parametrize("how", ["assign", "add", "frozen"])
+@pytest.mark.parametrize("how", ["assign", "add", "frozen", "data", "skip_synchronize"])
 def test_gradient_changed_after_its_reduction_is_reduced_again(hvd, name, how):
     parameters, optimizer = make(hvd, name)
     loss_of(hvd, parameters).backward()
     optimizer.synchronize()
     parameters[0].requires_grad_(how != "frozen")
-    if how == "add":
+    if how in ("add", "skip_synchronize"):
         parameters[0].grad.add_(hvd.rank() + 1.0)
+    elif how == "data":
+        parameters[0].grad.data.add_(hvd.rank() + 1.0)
     else:
         parameters[0].grad = parameters[0].grad + hvd.rank() + 1.0
-    with pytest.warns(UserWarning, match="skip_synchronize"):
+    is_declared = how == "skip_synchronize"
+    with optimizer.skip_synchronize() if is_declared else pytest.warns(match="skip_synchronize"):
         optimizer.step()
     assert_filled(parameters, -2 * mean(hvd), -mean(hvd))
 
@@ -150,12 +154,17 @@ def test_grad_scaler_sees_reduced_gradients_in_a_short_accumulation(hvd, name, h
 
 
 @every_algorithm
-@pytest.mark.parametrize("source", ["short accumulation", "assignment"])
+@pytest.mark.parametrize("source", ["short accumulation", "assignment", "copy"])
 def test_clipping_through_param_groups_sees_reduced_gradients(hvd, name, source):
     parameters, optimizer = make(hvd, name, backward_passes_per_step=2)
     if source == "assignment":
         for parameter in parameters:
             parameter.grad = torch.full((4,), hvd.rank() + 1.0)
+    elif source == "copy":
+        optimizer.fill_in_gradients()
+        optimizer.zero_grad(set_to_none=False)
+        for parameter in parameters:
+            parameter.grad.fill_(hvd.rank() + 1.0)
     else:
         loss_of(hvd, parameters).backward()
     nn.utils.clip_grad_value_(optimizer.param_groups[0]["params"], mean(hvd))
@@ -186,6 +195,35 @@ def test_gradients_that_share_a_version_counter_accumulate(hvd, name, passes, ki
         (torch.stack(parameters) * torch.full((2, 4), hvd.rank() + 1.0)).sum().backward()
     optimizer.step()
     assert_filled(parameters, *[-2 * mean(hvd)] * 2)
+
+
+@pytest.mark.parametrize("name", ["AllReduce", "overlap", "groups", "views", "ShardedUpdate"])
+def test_reading_parameters_during_an_accumulation_does_not_communicate(hvd, name):
+    parameters, optimizer = make(hvd, name)
+    for _ in range(2):
+        optimizer.zero_grad()
+        with optimizer.no_sync():
+            loss_of(hvd, parameters).backward()
+        if hvd.rank() == 0:
+            assert sum(each.numel() for each in optimizer.param_groups[0]["params"]) == 8
+        hvd.barrier()
+        optimizer.set_weight(hvd.rank() == 1)
+        loss_of(hvd, parameters).backward()
+        optimizer.step()
+    assert_filled(parameters, -8, -8)
+
+
+def test_adding_to_a_reduced_sum_warns(hvd):
+    parameters, optimizer = make(hvd, "AllReduce", op=hvd.Sum)
+    for _ in range(2):  # skipping a step is no mistake
+        optimizer.zero_grad(set_to_none=False)
+        loss_of(hvd, parameters).backward()
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            optimizer.synchronize()
+    loss_of(hvd, parameters).backward()
+    with pytest.warns(RuntimeWarning, match="reduced twice"):
+        optimizer.step()
 
 
 class WithGetter(torch.optim.SGD):

@@ -91,7 +91,8 @@ class DistributedOptimizer(WrappedOptimizer):
     A gradient that has changed since its last reduction is reduced before anything applies it,
     also if the script has assigned it or has frozen its parameter. ``synchronize()``,
     ``GradScaler`` and iterating over a group's "params" reduce it earlier, and wait for all
-    ranks; reading "lr" never communicates. A change that all ranks make alike to reduced gradients,
+    ranks. During an accumulation, the iteration waits only once it uses a gradient, unless one is
+    None. Reading "lr" never communicates. A change that all ranks make alike to reduced gradients,
     such as clipping, needs no second reduction. Of optimizers that share a parameter, the one last
     created or zeroed reduces it.
 
@@ -348,7 +349,7 @@ class DistributedOptimizer(WrappedOptimizer):
         elif not self._flags.is_guarded and reducer.has_local_gradients():
             self._flags.is_guarded = True
             for group in self._inner.param_groups:
-                group["params"] = GuardedParameters(parameters_in(group), self._reduce_for_reader)
+                group["params"] = GuardedParameters(parameters_in(group), self._before_iteration)
 
     def _may_reduce(self) -> bool:
         """Returns whether a read may reduce gradients. A signal handler or a hook may not."""
@@ -356,6 +357,11 @@ class DistributedOptimizer(WrappedOptimizer):
             self._flags.is_reducing or is_in_backward() or self._strategy.is_interrupted()
         )
         return self._is_member and self._strategy.reduces_gradients and not is_interrupted
+
+    @eager
+    def _before_iteration(self) -> None:
+        if self._may_reduce() and self._reducer.has_local_gradients():
+            self._reducer.before_access(self._reduce_for_reader)
 
     @eager
     def _reduce_for_reader(self) -> None:
@@ -528,8 +534,7 @@ class DistributedOptimizer(WrappedOptimizer):
                 "parameters (requires_grad_(False)) during the backward pass"
             )
         self._sync_param_groups()
-        self._reducer.clear()
-        self._inner.zero_grad(set_to_none=set_to_none)
+        self._reducer.zero_grad(self._inner, set_to_none)
 
     def synchronize(self) -> None:
         """Blocks until ``.grad`` holds the gradients reduced over all ranks.

@@ -25,7 +25,9 @@ class AccessWatch:
             increments the version.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, before_access: Callable[[], None] | None = None) -> None:
+        """``before_access`` runs before the first access. A backward pass cancels it."""
+        self._before_access = before_access
         self._tensors: list[torch.Tensor] = []
         self._was_accessed = self.tracks_data = False
         methods = {"__slots__": (), "__torch_function__": staticmethod(self._call)}
@@ -48,7 +50,11 @@ class AccessWatch:
     def _call(
         self, function: Callable[..., Any], _: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        if not is_in_backward():
+        if self._before_access is not None:
+            self.stop()
+            if not is_in_backward():
+                self._before_access()
+        elif not is_in_backward():
             if not self.tracks_data:
                 self.stop()
             self._was_accessed = True

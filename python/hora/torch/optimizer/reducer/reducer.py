@@ -136,6 +136,10 @@ class GradientReducer:
         self._invalid: list[int] = []  # gradients that the script must not have changed
         self._unsent: list[ParameterState] = []  # ready, and waiting for the ranks' weights
         self._watch: AccessWatch | None = None
+        self._reads = AccessWatch()  # see before_access
+        self._is_average = op_options.reduce_op == ReduceOp.AVERAGE
+        self._is_zeroed = False  # in place, since the last reduction
+        self._summed: weakref.ref[torch.Tensor] | None = None  # a result that must not grow
         self._copies = False  # copies of the gradients are sent
         self._copied: dict[int, int] = {}  # the checksum of each such gradient, by index
         self._residuals: dict[str, Any] | None = None  # from before the first copy
@@ -197,12 +201,33 @@ class GradientReducer:
 
         Unless gradients are pending, that needs Average, whose result a repetition preserves.
         """
-        if self.pending or self.send_policy.op_options.reduce_op != ReduceOp.AVERAGE:
+        if self.pending or not self._is_average:
             return self.pending
         return not self._collector.reduced or any(
-            is_other and self._states[index].parameter.grad is not None
+            (is_other or self._is_zeroed) and self._states[index].parameter.grad is not None
             for index, is_other in self._collector.changes()
         )
+
+    def before_access(self, reduce: Callable[[], None]) -> None:
+        """Calls ``reduce`` before the script uses a local gradient, as late as is safe.
+
+        A script that reads only the parameters during an accumulation then does not communicate.
+        """
+        gradients: list[Any] = [state.parameter.grad for state in self._states]
+        if self.pending or self._collector.reduced or any(each is None for each in gradients):
+            reduce()
+            return
+        parameters, reduce = self.parameters, _weak_callback(reduce)
+
+        def reduce_in_place() -> None:
+            reduce()
+            for parameter, gradient in zip(parameters, gradients, strict=True):
+                if parameter.grad is not gradient and parameter.grad is not None:
+                    gradient.data = parameter.grad  # the script already holds this tensor
+
+        self._reads.stop()
+        self._reads = AccessWatch(reduce_in_place)
+        self._reads.start(gradients)
 
     def add(self, name: str, parameter: torch.Tensor, sparse_dim: int = 0) -> None:
         """Adds a parameter under a name that is unique in this reducer.
@@ -332,19 +357,24 @@ class GradientReducer:
 
     def discard(self) -> None:
         """Waits for the reductions in flight, ignores their errors and starts a new step."""
+        self._reads.stop()
         with suppress(HoraError):
             self._wait()
         self._reset()
         self._overrun = self._corrupted = ""
         self._collector.reduced = self._is_consumed = True
 
-    def clear(self) -> None:
-        """Prepares ``zero_grad()``: forgets incomplete sums, and takes over shared parameters."""
+    def zero_grad(self, optimizer: torch.optim.Optimizer, set_to_none: bool) -> None:
+        """Clears the gradients, forgets incomplete sums, and takes over shared parameters."""
         if not self._collector.reduced:
             self.discard()
         if self._is_suspended:
             self.claim()
         self.register_hooks()
+        optimizer.zero_grad(set_to_none=set_to_none)
+        self._is_zeroed, self._summed = self._is_consumed and not set_to_none, None
+        if self._is_zeroed:
+            self._collector.remember()
 
     def step_state(self) -> dict[str, Any]:
         """Returns the progress within a step that has no pending gradients, as plain data."""
@@ -423,20 +453,18 @@ class GradientReducer:
             may_submit: ``finish`` will follow, so plain gradients may be sent with the vote.
             is_synchronized: The script has declared that the gradients are reduced.
         """
+        self._reads.stop()
         if self._is_suspended:
-            is_average = self.send_policy.op_options.reduce_op == ReduceOp.AVERAGE
-            if any(other.pending or (other._active and not is_average) for other in self._rivals()):
+            if any(x.pending or (x._active and not self._is_average) for x in self._rivals()):
                 raise UsageError(f"a gradient cannot be reduced: {SHARED_CAUSE}")
             self.claim()
         if not self._is_named:
             self.assign_names()
         collector, frozen = self._collector, self._collector.frozen()
         is_due = not collector.reduced or (self._is_consumed and not is_synchronized)
-        own = (
-            place
-            | self._inspect(frozen)
-            | (votes.DUE if is_due else self._changes(is_synchronized))
-        )
+        own = place | self._inspect(frozen) | (votes.DUE if is_due else self._changes())
+        if self._summed is not None and is_due:
+            self._check_repeated_sum(self._summed())
         submits = may_submit and is_due and self._all_direct and not self.is_custom
         submits = submits and self._watch is None and not self._without_view
         if submits or (collector.early and self.pending and not self._copies):
@@ -564,7 +592,7 @@ class GradientReducer:
 
     def start_next_step(self) -> None:
         """Marks the gradients as applied, so that the next step reduces again."""
-        self._is_consumed = True
+        self._is_consumed, self._summed = True, None
 
     def check_overrun(self) -> None:
         """Raises ``UsageError`` if an extra backward pass has corrupted a gradient."""
@@ -618,14 +646,25 @@ class GradientReducer:
         is_ready = not self._collector.passes_left(state.index)
         return is_ready and state.is_direct and (gradient is None or _core.can_read(gradient))
 
-    def _changes(self, is_synchronized: bool) -> int:
+    def _check_repeated_sum(self, summed: torch.Tensor | None) -> None:
+        if summed is not None and any(summed is state.parameter.grad for state in self._states):
+            warnings.warn(
+                "DistributedOptimizer: a backward pass was added to gradients that were already "
+                "reduced, so they are reduced twice, which only op=Average tolerates. Accumulate "
+                "inside optimizer.no_sync(), and call synchronize() after the last pass",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+
+    def _changes(self) -> int:
         """Returns this rank's vote on reduced gradients, which the script may have changed."""
         changes = dict(self._collector.changes())
         total = 0
-        for index, is_other in changes.items():
-            gradient = self._states[index].parameter.grad
+        for state in self._states:
+            gradient = state.parameter.grad
+            # A write through .data leaves the version unchanged, so every CPU gradient is read.
             # Reading a GPU's gradients would make the host wait, for example after every clipping.
-            if gradient is not None and (is_other or (gradient.is_cpu and not is_synchronized)):
+            if gradient is not None and (gradient.is_cpu or changes.get(state.index)):
                 total += checksum(gradient.coalesce().values() if gradient.is_sparse else gradient)
         is_kept = not all(changes.get(state.index) for state in self._states if state.can_train)
         vote = (votes.CHANGED if changes else votes.UNCHANGED) | votes.KEPT * is_kept
@@ -638,8 +677,7 @@ class GradientReducer:
             self._included, self._sent_early = set(), set()
             self._collector.remember()
             return False
-        is_average = self.send_policy.op_options.reduce_op == ReduceOp.AVERAGE
-        if is_partial or (result & votes.KEPT and not is_average):
+        if is_partial or (result & votes.KEPT and not self._is_average):
             raise UsageError(
                 "the script has changed the reduced gradients in different ways on the ranks. Call "
                 "optimizer.synchronize() on all ranks, also on those without data, and then make "
@@ -658,8 +696,11 @@ class GradientReducer:
 
     def _end_reduction(self, corrupted: str) -> None:
         self._corrupted, self._overrun, self._votes = corrupted, "", 0
-        self._collector.reduced, self._is_consumed = True, False
+        self._collector.reduced, self._is_consumed, self._is_zeroed = True, False, False
         self._collector.remember()
+        if not self._is_average:
+            gradients = (state.parameter.grad for state in self._states)
+            self._summed = next((weakref.ref(x) for x in gradients if x is not None), None)
         if self._copies:
             self._send_copies(False)
         if self._watch is not None and self.send_policy.overlaps is False:

@@ -55,7 +55,7 @@ def modified_gradient_error(
     """Returns the error for a gradient modified in flight. ``hook`` is the reducer's own."""
     cause = (
         "call optimizer.synchronize() first, then change gradients, then step() inside "
-        "optimizer.skip_synchronize(). overlap=False delays the reduction until step()"
+        "optimizer.skip_synchronize()"
     )
     if parameter is not None and _is_in_ddp(parameter):
         cause = (
