@@ -1,5 +1,5 @@
 #!/bin/bash
-# Trains 02_mnist_mlp.py on two nodes. Run it from the repository root, on a shared file system:
+# Trains 02_digits_mlp.py on two nodes. Run it from the repository root, on a shared file system:
 #
 #     sbatch examples/slurm.sbatch [--epochs N …]
 #
@@ -12,4 +12,4 @@
 #SBATCH --output=%x-%j.out
 
 export OMP_NUM_THREADS=$SLURM_CPUS_PER_TASK
-horarun --slurm python examples/02_mnist_mlp.py "$@"
+horarun --slurm python examples/02_digits_mlp.py "$@"

@@ -129,7 +129,7 @@ try_wheel() {
     try_under_qemu "$environment" "$2" "$3" "${requirements[@]}"
   elif [ "$2" = "$(version_of "$venv/bin/python")" ]; then
     install "$environment" --only-binary :all: "$torch" "$3[examples]"
-    OMP_NUM_THREADS=1 PATH=$PWD/$environment/bin horarun -np 2 python examples/02_mnist_mlp.py
+    OMP_NUM_THREADS=1 PATH=$PWD/$environment/bin horarun -np 2 python examples/02_digits_mlp.py
   else
     install "$environment" --only-binary :all: "${requirements[@]}"
     install "$environment" --no-deps "$3"

@@ -86,7 +86,7 @@ class Workload:
 
 
 def small_mlp() -> nn.Module:
-    """Returns the classifier of examples/02_mnist_mlp.py: 17,000 parameters in 6 tensors."""
+    """Returns the classifier of examples/02_digits_mlp.py: 17,000 parameters in 6 tensors."""
     return nn.Sequential(
         nn.Linear(64, 128),
         nn.ReLU(),

@@ -16,7 +16,7 @@ from typing import Any
 import numpy
 import torch
 
-EXAMPLE = Path(__file__).parents[3] / "examples" / "02_mnist_mlp.py"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "02_digits_mlp.py"
 TOLERANCE = 1e-5
 _SETTINGS = {"epochs": 2, "batch_size": 64, "lr": 0.05, "momentum": 0.9, "seed": 1}
 

@@ -15,8 +15,8 @@ EXAMPLES = Path(__file__).parents[3] / "examples"
 @pytest.mark.parametrize("word", ["0", "-1", "few"])
 def test_counts_must_be_positive(hvd, monkeypatch, capsys, option, word):
     pytest.importorskip("sklearn")
-    parse = runpy.run_path(str(EXAMPLES / "02_mnist_mlp.py"))["parse_arguments"]
-    monkeypatch.setattr(sys, "argv", ["02_mnist_mlp.py", f"{option}={word}"])
+    parse = runpy.run_path(str(EXAMPLES / "02_digits_mlp.py"))["parse_arguments"]
+    monkeypatch.setattr(sys, "argv", ["02_digits_mlp.py", f"{option}={word}"])
     with pytest.raises(SystemExit):
         parse()
     assert f"argument {option}: '{word}' is not a positive integer" in capsys.readouterr().err

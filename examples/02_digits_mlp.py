@@ -1,6 +1,6 @@
 """Trains a small MLP on handwritten digits, on any number of ranks.
 
-    horarun -np 2 python examples/02_mnist_mlp.py
+    horarun -np 2 python examples/02_digits_mlp.py
 
 The dataset (1797 images of 8 x 8 pixels) ships with scikit-learn, so nothing is downloaded. The
 global batch size does not depend on the number of ranks, so the result does not either. To verify
