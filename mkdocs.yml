@@ -49,6 +49,7 @@ nav:
       - guides/troubleshooting.md
   - Benchmarks: guides/benchmarks.md
   - Concepts:
+      - Data parallelism: concepts/data-parallelism.md
       - Hierarchical allreduce: concepts/hierarchical.md
       - Imbalanced data: concepts/imbalanced-data.md
       - Compression: concepts/compression.md

@@ -3,7 +3,8 @@
 #
 #     sbatch examples/slurm.sbatch [--epochs N …]
 #
-# This script runs once, on the first node. horarun execs srun, which starts the ranks.
+# This script runs once, on the first node. horarun execs srun, which starts the ranks. With exec,
+# the shell does not exit on a signal while the ranks still run.
 #SBATCH --job-name=digits
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=2
@@ -12,4 +13,4 @@
 #SBATCH --output=%x-%j.out
 
 export OMP_NUM_THREADS=$SLURM_CPUS_PER_TASK
-horarun --slurm python examples/02_digits_mlp.py "$@"
+exec horarun --slurm python examples/02_digits_mlp.py "$@"

@@ -28,8 +28,6 @@ BASELINE = "allreduce"
 VARIANTS = {
     "compression": {"Int8": "Int8", "Int4": "Int4", "PowerSGD": "PowerSGD", "TopK 1 %": "TopK 1%"},
     "local-sgd": {x: x for x in ("every 4 steps", "every 16 steps", "every 16 steps, Int4")},
-    "gossip": {x: x for x in ("exp2", "one-peer exp2", "one-peer exp2, Int8")},
-    "parameter-server": {x: x for x in ("synchronous", "staleness 3", "asynchronous")},
 }
 TARGET_ACCURACY = 0.8
 BANDWIDTHS = [10 ** (1 + tenth / 10) for tenth in range(31)]  # Mbit/s

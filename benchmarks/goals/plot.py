@@ -1,11 +1,12 @@
-"""The plot of the benchmarks page: one line for each case, with a marker for each library."""
+"""The plot of the benchmarks page, and the chart of the README."""
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Any
 
-from benchmarks.goals.results import Tables
+from benchmarks.goals.results import DDP_ON_GLOO, Row, Tables
 
 # The title, axis label and scale factor of each table that is plotted.
 PANELS = {
@@ -17,10 +18,20 @@ STYLES = {
     "Gloo": {"color": "#e69f00", "marker": "s"},
     "Horovod": {"color": "#000000", "marker": "x"},
     "MPI": {"color": "#009e73", "marker": "^"},
-    "Open MPI": {"color": "#009e73", "marker": "v"},
+    "Open MPI": {"color": "#56b4e9", "marker": "v"},
     "UCC": {"color": "#d55e00", "marker": "P"},
     "DeepSpeed": {"color": "#cc79a7", "marker": "D"},
 }
+# The title and axis label of each table in the chart, and its libraries.
+CHART = {
+    "efficiency": (
+        "Scaling efficiency", "percent (higher is better)", ("hora", "Horovod", DDP_ON_GLOO)
+    ),
+    "fine-tuning": ("Fine-tuning BERT, 8 hosts", "seconds (lower is better)", ("hora", "Gloo")),
+    "restarts": ("Restart after a failure", "seconds (lower is better)", ("hora", "torchrun")),
+}  # fmt: skip
+CHART_COLORS = {"hora": "#0072b2", "Horovod": "#777777", "torchrun": "#009e73"}  # others are Gloo
+OMITTED_CASES = ("6 hosts", "BBR")
 
 
 def panels(tables: Tables) -> list[str]:
@@ -29,10 +40,12 @@ def panels(tables: Tables) -> list[str]:
 
 
 def draw(tables: Tables, target: Path) -> None:
-    """Writes the plot of the benchmarks page."""
+    """Writes the plot: one line for each case, with a marker for each library."""
     from matplotlib.figure import Figure
+    from matplotlib.ticker import LogLocator
 
     names, legend = panels(tables), {}
+    tables = {name: _shown_rows(tables, name) for name in names}
     height = 1.4 + 0.21 * max(len(tables[name]) for name in names)
     figure = Figure(figsize=(2 + 4.2 * len(names), height), layout="constrained")
     for axes, name in zip(figure.subplots(ncols=len(names), squeeze=False)[0], names, strict=True):
@@ -42,11 +55,44 @@ def draw(tables: Tables, target: Path) -> None:
             if values := [factor * rows[line].values[library] for line in lines]:
                 (legend[library],) = axes.plot(values, lines, linestyle="", **style)
         axes.set(title=title, xlabel=f"{label} (lower is better)", xscale="log")
-        axes.set_yticks(range(len(rows)), [case.replace("`", "") for case in tables[name]])
+        axes.set_yticks(range(len(rows)), list(tables[name]))
         axes.set_ylim(len(rows) - 0.5, -0.5)
         axes.xaxis.set_major_formatter("{x:,g}")
+        low, high = axes.get_xlim()
+        axes.xaxis.set_major_locator(LogLocator(subs=(1,) if high > 100 * low else (1, 2, 5)))
     figure.legend(legend.values(), legend, loc="outside upper center", ncols=7, frameon=False)
     save(figure, target)
+
+
+def draw_chart(tables: Tables, target: Path) -> None:
+    """Writes the chart: one group of bars for each case."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(11, 3.8), layout="constrained")
+    for axes, (name, (title, label, libraries)) in zip(
+        figure.subplots(ncols=len(CHART)), CHART.items(), strict=True
+    ):
+        rows, height = _shown_rows(tables, name), 0.8 / len(libraries)
+        for index, library in enumerate(libraries):
+            values = [row.values.get(library, math.nan) for row in rows.values()]
+            offsets = [line + (index + 0.5) * height - 0.4 for line in range(len(rows))]
+            color = CHART_COLORS.get(library, STYLES["Gloo"]["color"])
+            bars = axes.barh(offsets, values, height, color=color, label=library)
+            axes.bar_label(bars, fmt="{:.0f}" if name == "efficiency" else "{:.1f}", padding=2)
+        axes.set_yticks(range(len(rows)), [case.replace(", ", "\n") for case in rows])
+        axes.set(xlabel=label, ylim=(len(rows) - 0.5, -0.5), xmargin=0.15, axisbelow=True)
+        axes.set_title(title, pad=24, weight="bold")
+        style = {"frameon": False, "handlelength": 0.8, "columnspacing": 1, "handletextpad": 0.4}
+        axes.legend(loc="lower center", bbox_to_anchor=(0.5, 0.98), ncols=3, **style)
+    save(figure, target)
+
+
+def _shown_rows(tables: Tables, name: str) -> dict[str, Row]:
+    return {
+        case.replace("`", "").removeprefix("Hugging Face ").removesuffix(", CUBIC"): row
+        for case, row in tables.get(name, {}).items()
+        if not any(omitted in case for omitted in OMITTED_CASES)
+    }
 
 
 def save(figure: Any, target: Path) -> None:

@@ -1,4 +1,4 @@
-"""Writes the saved figures into the benchmarks page, its plot and the README.
+"""Writes the saved figures into the benchmarks page, the README and their pictures.
 
     python -m benchmarks.goals.report
 
@@ -8,7 +8,6 @@ Each generated block of a page is between two marker comments. A table without r
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.goals import plot
@@ -30,7 +29,7 @@ from benchmarks.goals.results import (
 
 BEGIN, END = "<!-- {}: written by benchmarks/goals/report.py -->", "<!-- end -->"
 PAGE, README = ROOT / "docs" / "guides" / "benchmarks.md", ROOT / "README.md"
-PLOT = PAGE.with_suffix(".svg")
+PLOT, CHART = PAGE.with_suffix(".svg"), ROOT / "docs" / "overview-results.svg"
 PEERS = ("Gloo", "Horovod", "MPI", "Open MPI", "UCC", "DeepSpeed", "torchrun")
 
 # The heading of the first column of each table that has a column for each library.
@@ -48,23 +47,6 @@ TABLES = {
     "inference": "Generation",
     "restarts": "From a kill to the next step",
 }
-# The label, table and case of each row of the README's table.
-HEADLINES = (
-    ("Switch: allreduce of 16 MiB", "switch", "allreduce, CUBIC"),
-    ("Racks: allreduce of 16 MiB", "racks", "allreduce, alternating, CUBIC"),
-    ("Distant: allreduce of 4 MiB", "distant", "allreduce, 8 hosts, CUBIC"),
-    ("Distant: broadcast of 4 MiB after a pause", "after-pause", "broadcast, 8 hosts, CUBIC"),
-    ("2 hosts: allreduce of 25 MB, with TLS", "two-hosts", "25 MB, unlimited link, TLS"),
-    ("1 host: allreduce of 4 B", "one-host", "allreduce, 4 B"),
-    ("1 host: allreduce of 1 MiB", "one-host", "allreduce, 1 MiB"),
-    ("1 host: broadcast of 1 MiB", "one-host", "broadcast, 1 MiB"),
-    ("1 host: DDP step, 28 MB MLP", "steps", "DDP, 28 MB MLP"),
-    (
-        "1 host: tensor-parallel generation, per token",
-        "inference",
-        "SmolLM2-135M-Instruct, one token",
-    ),
-)
 STEP_COLUMNS = ("hora", WITHOUT_TLS, "Horovod", DDP_ON_GLOO, DDP_ON_HORA)
 # The label of each variant in the table of codecs.
 CODECS = {
@@ -143,7 +125,7 @@ def horovod_script(tables: Tables) -> str:
     step, local = rows["step"].values, rows[NO_COMMUNICATION].values
     return (
         "An [unedited Horovod script](benchmarks/goals/horovod_fine_tune.py) fine-tunes MiniLM on "
-        f"4 hosts of *Switch* with `horovodrun`. A step takes **{step['hora']:.2f} s on hora and "
+        f"4 hosts with links of 500 Mbit/s. A step takes **{step['hora']:.2f} s on hora and "
         f"{step['Horovod']:.2f} s on Horovod**; without communication, {local['hora']:.2f} s and, "
         f"on Horovod's older PyTorch, {local['Horovod']:.2f} s."
     )
@@ -206,18 +188,6 @@ def picture(tables: Tables, page: Path) -> str:
     return f"![Times of hora and of other libraries]({path})" if plot.panels(tables) else ""
 
 
-def headlines(tables: Tables) -> str:
-    """Returns the README's table and the machine that measured it."""
-    rows = {label: tables[name][x] for label, name, x in HEADLINES if x in tables.get(name, {})}
-    for label, row in rows.items():  # one column for the fastest MPI
-        values = dict(row.values)
-        values.pop("Bound", None)
-        mpi = [values.pop(name) for name in ("MPI", "Open MPI", "UCC") if name in values]
-        rows[label] = replace(row, values=values | ({"MPI": min(mpi)} if mpi else {}))
-    measured = "; ".join(sorted({row.run.partition(" with ")[0] for row in rows.values()}))
-    return f"{comparison('Case', rows)}\n\nMeasured on {measured}." if rows else ""
-
-
 def replace_block(page: str, name: str, content: str) -> str:
     """Replaces the text between the markers of ``name``. Raises ``ValueError`` without them."""
     before, begin, rest = page.partition(BEGIN.format(name))
@@ -239,8 +209,7 @@ def render(tables: Tables) -> dict[Path, str]:
     pages = {}
     blocks["fine-tuning"] = fine_tuning(tables)
     blocks["efficiency"] = efficiency(tables)
-    readme = {"fine-tuning": blocks["fine-tuning"], "results": headlines(tables)}
-    readme["horovod-script"] = horovod_script(tables)
+    readme = {"horovod-script": horovod_script(tables)}
     for path, contents in ((PAGE, blocks), (README, readme)):
         pages[path] = path.read_text(encoding="utf-8")
         for name, content in contents.items():
@@ -249,12 +218,13 @@ def render(tables: Tables) -> dict[Path, str]:
 
 
 def publish() -> None:
-    """Updates the pages and the plot from the saved figures."""
+    """Updates the pages and their pictures from the saved figures."""
     tables = load(path_of("comparisons"))
     for path, text in render(tables).items():
         path.write_text(text, encoding="utf-8")
     if plot.panels(tables):
         plot.draw(tables, PLOT)
+    plot.draw_chart(tables, CHART)
 
 
 if __name__ == "__main__":

@@ -2,7 +2,11 @@
 
 A rank that arrives last is not always the cause of a delay: it may have waited for another rank,
 or for a slow link. It has then been blocked about as long as the ranks that waited for it. The cost
-of a late rank is therefore limited by how much *less* it was blocked than those ranks.
+of a late rank is therefore limited by how much *less* it was blocked than those ranks. The ranks
+of one host also count together.
+
+A link is slow if it has less than a third of the typical host's rate. The receiver measures the
+rate, so a late sender does not count. The cost of a cause omits its longest single wait.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 hora does not see the steps of a program. A pause between two calls is normal if pauses of about
 that length recur; csrc/hora/observe/call_history.h finds them.
+
+Background threads are those that a Python program starts itself; the threads of autograd,
+TensorFlow and hora count as the main thread. Their calls stop counting as progress when the main
+thread pauses unusually long, provided that it has alternated with them twice and does not wait for
+a thread's end or result.
 """
 
 from __future__ import annotations

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 from hosts import network
-from regression import ALONE, HORARUN, needs, run, run_cases
+from regression import ALONE, EXAMPLES, HORARUN, needs, run, run_cases
 
 PROGRAM = str(Path(__file__).with_name("keras_program.py"))
 PLAIN = """
@@ -244,3 +245,10 @@ def test_stages_of_keras_and_tensorflow_states_recover(tmp_path, monkeypatch):
     (tmp_path / "stages.py").write_text(STAGES)
     run((*HORARUN[:-1], "--min-np", "2", sys.executable), str(tmp_path / "stages.py"), tmp_path)
     assert len(list(tmp_path.glob("killed*"))) == 3
+
+
+@needs("keras", "sklearn")
+def test_example(tmp_path, monkeypatch):
+    monkeypatch.setenv("KERAS_BACKEND", "torch")
+    printed = run(HORARUN, str(EXAMPLES / "19_keras.py"), tmp_path)
+    assert float(re.search(r"2 ranks: ([\d.]+) of new digits", printed)[1]) >= 0.9

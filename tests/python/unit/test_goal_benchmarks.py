@@ -62,7 +62,7 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     steps["One process"] = 1.0
     later["steps"] = {"`ShardedUpdate`, MLP": Row(steps)}
     results.save(path, later, RUN.format("def5678"))
-    page, readme = report.render(results.load(path)).values()
+    page, _ = report.render(results.load(path)).values()
     assert "| allreduce, 4 B | 2 µs | 9 ms | 8 µs | 4.0× MPI |\n" in page
     assert "| broadcast, 1 MiB | 2 ms | – | 1 ms | **0.50× MPI** |\n" in page
     assert "| MLP | 0.75× | 1.50× |" in page
@@ -70,8 +70,6 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     assert "| sum |" in page and "| gather, BBR |" in page and "| sum, BBR |" not in page
     assert f"- 2026-01-02 at commit `abc1234`, {RUN.format('def5678')}\n" in page
     assert "| Generation |" not in page
-    assert "| 1 host: broadcast of 1 MiB | 2 ms | – | 1 ms | **0.50× MPI** |" in readme
-    assert "2026-01-02 at commit `def5678`, on 2 cores (Chip)." in readme
     plot.draw(results.load(path), tmp_path / "plot.svg")
     assert all(x in (tmp_path / "plot.svg").read_text() for x in (">broadcast, 1 MiB<", ">MPI<"))
 
@@ -88,6 +86,13 @@ def test_pages_show_horovod_beside_hora():
     assert "| allreduce, 1 MiB | 1,000 ms | 3,000 ms | 2,500 ms | 2.5× Horovod |" in page
     assert "| BERT | 96% | – | 84% | 85% | – |" in page
     assert "**1.00 s on hora and 2.50 s on Horovod**; without communication, 0.50 s" in readme
+
+
+def test_chart_shows_the_saved_figures(tmp_path):
+    plot.draw_chart(
+        {"restarts": {"Lost rank": Row({"hora": 1.5, "torchrun": 7.5})}}, tmp_path / "a.svg"
+    )
+    assert all(f">{x}<" in (tmp_path / "a.svg").read_text() for x in ("Lost rank", "1.5", "7.5"))
 
 
 def test_pages_name_no_goals():
@@ -142,7 +147,7 @@ def test_goal_reports_each_check_and_continues_after_a_failed_part(capsys):
     ]
 
 
-def test_goals_record_every_row_of_the_readme(monkeypatch):
+def test_goals_record_the_tables_of_the_page(monkeypatch):
     monkeypatch.setattr(Bench, "times", lambda _, each, seconds: {x.name: 1.0 for x in each})
     monkeypatch.setattr(cluster_goals, "round_trips", lambda *args: dict.fromkeys(args[-1], 1.0))
     monkeypatch.setattr(jobs.JobPool, "get", lambda *_: mock.Mock(call=lambda *_: [1.0]))
@@ -157,7 +162,11 @@ def test_goals_record_every_row_of_the_readme(monkeypatch):
     for name in ("N1", "N2", "N3", "N5", "N7", "H5", "T5"):
         tables = bench.measure(GOALS[name]).tables
         recorded |= {(table, case) for table, rows in tables.items() for case in rows}
-    assert {(table, case) for _, table, case in report.HEADLINES} <= recorded
+    expected = {("switch", "allreduce, CUBIC"), ("racks", "allreduce, alternating, CUBIC")}
+    expected |= {(table, "broadcast, 8 hosts, CUBIC") for table in ("distant", "after-pause")}
+    expected |= {("two-hosts", "25 MB, unlimited link, TLS"), ("one-host", "allreduce, 4 B")}
+    expected |= {("steps", "DDP, 28 MB MLP"), ("inference", "SmolLM2-135M-Instruct, one token")}
+    assert expected <= recorded
     assert len(cluster_calls.COMPARED_CALLS) == 17
 
 
