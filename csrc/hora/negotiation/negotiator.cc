@@ -1,3 +1,20 @@
+// Example: rank 0 is the root, with the children 1 and 3. Rank 2 is the child of rank 1. The ranks
+// submit the operations x and y in different orders.
+//
+//   event                     message
+//   ranks 0 and 1 submit x    none: rank 1 still waits for rank 2
+//   rank 2 submits y          2 -> 1: Readiness {y}
+//   rank 3 submits y and x    3 -> 0: Readiness {y, x}
+//   rank 2 submits x          2 -> 1: Readiness {x}
+//   rank 1 has x from both    1 -> 0: Readiness {x}, one request for ranks 1 and 2
+//   rank 0 has x from all     0 -> 1, 0 -> 3, and then 1 -> 2: Agreement 1 {x}
+//
+// All ranks execute x, although ranks 2 and 3 submitted y first. Once ranks 0 and 1 submit y,
+// agreement 2 follows in the same way. If the requests for a name differ, the agreement holds an
+// error instead, so all ranks fail at the same position.
+//
+// Every rank stores the response for x in the same slot of its cache when it applies agreement 1. In
+// the next training step, each message about x is therefore only the bit of that slot.
 #include "hora/negotiation/negotiator.h"
 
 #include <algorithm>

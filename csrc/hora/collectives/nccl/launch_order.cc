@@ -1,3 +1,15 @@
+// Example: the groups P = {0, 1} and Q = {0, 1, 2} each have an operation ready. If rank 0 launched
+// P and then Q, and rank 1 launched Q and then P, each GPU would wait for the other forever.
+//
+//   1. Each group runs a barrier, and its ranks then try to take their GPUs' locks. Suppose that P
+//      gets the lock of rank 0, and Q those of ranks 1 and 2.
+//   2. P has the higher priority, so it waits briefly for the lock of rank 1. Q does not wait.
+//   3. Each group votes with an allreduce. Q lacks rank 0, so it releases its locks.
+//   4. P gets the lock of rank 1, wins its vote, launches and releases. Q succeeds in a later
+//      attempt.
+//
+// Both ranks have launched P before Q. If the wait of P times out instead, it also loses its vote
+// and tries again. No group holds a lock while it waits without a deadline for another lock.
 #include "hora/collectives/nccl/launch_order.h"
 
 #include <chrono>

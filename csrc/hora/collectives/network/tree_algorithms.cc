@@ -1,3 +1,21 @@
+// An algorithm turns each level of a plan into one stage of sends, receives and reductions.
+//
+// Example: the allreduce of the buffer abcd on the four ranks of the example in tree_plans.cc.
+// "a01" is the sum of quarter a over ranks 0 and 1, and "A" its sum over all ranks. Rank 0 runs:
+//
+//   stage   peer     sends   receives   then has
+//   1       rank 1   c0 d0   a1 b1      a01 b01
+//   2       rank 2   b01     a23        A = a01 + a23
+//   3       rank 2   A       B          A B
+//   4       rank 1   A B     C D        A B C D
+//
+// Stages 1 and 2 are a reduce-scatter (ReduceSlices). Stages 3 and 4 are an allgather, which uses
+// the same links in reverse (GatherSlices). The rank sends six quarters, as in a ring, but in four
+// steps instead of six. A replicated last level merges stages 2 and 3: ranks 0 and 2 exchange their
+// sums of ab, and both compute A and B.
+//
+// Every element is summed as (x0 + x1) + (x2 + x3). A wider tree receives all four operands in one
+// stage, and SumChildren then adds them in that same order.
 #include "hora/collectives/network/tree_algorithms.h"
 
 #include <algorithm>

@@ -1,3 +1,20 @@
+// A plan follows from the slice that each rank owns after each level of the tree.
+//
+// Example: four hosts have one rank each. Level 0 joins {0, 1} and {2, 3}, and level 1 joins the
+// two pairs. The buffer has the quarters a, b, c and d. At each level, the ranks of a node divide
+// the buffer among themselves:
+//
+//                rank 0   rank 1   rank 2   rank 3
+//   at first     abcd     abcd     abcd     abcd
+//   level 0      ab       cd       ab       cd
+//   level 1      a        c        b        d
+//
+// Level 1 orders the ranks as 0, 2, 1, 3, so that each new slice lies within the rank's previous
+// one. A rank sends to a peer the intersection of its own slice before the level with the peer's
+// slice after it. Rank 0 therefore sends cd to rank 1, and then b to rank 2. Less data crosses each
+// higher level, whose links are usually slower.
+//
+// If nodes differ in size, slices do not nest. The same intersections then give a rank more peers.
 #include "hora/collectives/network/tree_plans.h"
 
 #include <functional>

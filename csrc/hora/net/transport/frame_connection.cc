@@ -1,3 +1,14 @@
+// Example of a repair, with positions in bytes. A has sent 1,000 bytes, and B has acknowledged 300,
+// so the log of A holds [300, 1000). B has processed 600, and has half of the payload [600, 800).
+//
+//   1. The network resets the connection. Both kernels discard their buffers.
+//   2. Both ends call Detach. B forgets the incomplete payload, whose checksum it cannot verify.
+//   3. PeerLink dials again, and both ends call Attach. Each sends kResume with the position that
+//      it has processed, and sends nothing else until it has the other's. B's position is 600.
+//   4. A rewinds its log to 600, and sends [600, 1000) again. B stores the whole payload.
+//
+// The direction from B to A is repaired in the same way. If the new channel breaks too, the steps
+// repeat. The layers above notice only a delay.
 #include "hora/net/transport/frame_connection.h"
 
 #include <sys/epoll.h>
