@@ -80,7 +80,7 @@ def draw_chart(tables: Tables, target: Path) -> None:
             bars = axes.barh(offsets, values, height, color=color, label=library)
             axes.bar_label(bars, fmt="{:.0f}" if name == "efficiency" else "{:.1f}", padding=2)
         axes.set_yticks(range(len(rows)), [case.replace(", ", "\n") for case in rows])
-        axes.set(xlabel=label, ylim=(len(rows) - 0.5, -0.5), xmargin=0.15, axisbelow=True)
+        axes.set(xlabel=label, ylim=(max(1, len(rows)) - 0.5, -0.5), xmargin=0.15, axisbelow=True)
         axes.set_title(title, pad=24, weight="bold")
         style = {"frameon": False, "handlelength": 0.8, "columnspacing": 1, "handletextpad": 0.4}
         axes.legend(loc="lower center", bbox_to_anchor=(0.5, 0.98), ncols=3, **style)

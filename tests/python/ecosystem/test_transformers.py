@@ -59,6 +59,7 @@ def test_ranks_match_single_process(tmp_path):
     check_ranks(tmp_path)
 
 
+@pytest.mark.timeout(300)
 def test_restart_example_equals_an_uninterrupted_run(tmp_path):
     pytest.importorskip("sklearn")
     launcher = (*HORARUN[:-1], "--replace-gloo", "--max-restarts", "1", sys.executable)
