@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 import torch
 import torch.distributed as dist
+from waiting import wait_until
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.depends_on_backend, pytest.mark.depends_on_size]
 
@@ -32,6 +35,14 @@ def test_device_id_binds_the_group(hvd, world):
     if hvd.rank() < 2:
         (dist.send, dist.recv)[hvd.rank()](values, 1 - hvd.rank())
         assert values.item() == 0
+
+
+def test_another_thread_polls_a_barrier_without_using_gpu_0(hvd, world):
+    """The group's completion thread does that. The simulator reports a context on a second GPU."""
+    assert count_ranks(world) == hvd.size()
+    work = dist.barrier(async_op=True)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(wait_until, work.is_completed, "the barrier").result()
 
 
 @pytest.mark.parametrize("kind", ["hora", "nccl", "split"])

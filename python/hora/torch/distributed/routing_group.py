@@ -132,9 +132,10 @@ class RoutingProcessGroup(design.Group):
         on_hora = Collectives._end_coalescing(self)
         device, self._batch_device = self._batch_device, None
         on_nccl = None if device is None else self.device_group._end_coalescing(device)
-        if on_nccl is None or not works:
+        if device is None or on_nccl is None or not works:
             return on_hora if on_nccl is None else on_nccl
-        return CombinedWork(self._completions, [on_hora, _NcclWork(self._completions, on_nccl)])
+        on_gpu = _NcclWork(self._completions, on_nccl, device)
+        return CombinedWork(self._completions, [on_hora, on_gpu])
 
     def batch_isend_irecv(self, operations: Sequence[dist.P2POp]) -> list[Any]:
         """Starts the untagged operations as one NCCL batch, if possible, and stages the others.
@@ -158,7 +159,8 @@ class RoutingProcessGroup(design.Group):
             return super().barrier(*args, **kwargs)
         options = dist.distributed_c10d.BarrierOptions()
         options.asyncOp, options.device = True, self._nccl_device
-        on_gpu = _NcclWork(self._completions, self.device_group.barrier(options), self._nccl_device)
+        work = self.device_group.barrier(options)
+        on_gpu = _NcclWork(self._completions, work, self._nccl_device, blocks=True)
         on_cpu = super().barrier(*args, **kwargs)
         return CombinedWork(self._completions, [on_cpu, on_gpu])
 
@@ -173,11 +175,13 @@ class _NcclWork(Work):
         self,
         completions: CompletionThread,
         work: dist.Work,
-        barrier_device: torch.device | None = None,
+        device: torch.device,
+        *,
+        blocks: bool = False,
     ) -> None:
-        """With ``barrier_device``, ``wait`` blocks the host, which nccl2's own does not."""
+        """With ``blocks``, ``wait`` blocks the host, which nccl2's own does not."""
         super().__init__(completions, [])
-        self._work, self._barrier_device = work, barrier_device
+        self._work, self._device, self._blocks = work, device, blocks
 
     def _wait(self, limit_s: float | None) -> None:
         # NCCL's own wait with a timeout would abort the communicator.
@@ -187,9 +191,10 @@ class _NcclWork(Work):
                 message = f"NCCL operation: wait timed out after {limit_s:g} s; wait again"
                 raise add_dist_class(WaitTimeoutError(message))
             time.sleep(_GPU_POLL_S)
-        self._work.wait()
-        if self._barrier_device is not None:
-            torch.cuda.current_stream(self._barrier_device).synchronize()
+        with torch.cuda.device(self._device):  # the completion thread would otherwise use GPU 0
+            self._work.wait()
+            if self._blocks:
+                torch.cuda.current_stream().synchronize()
 
     def _poll(self) -> bool:
         return self._work.is_completed()
