@@ -260,7 +260,7 @@ def test_lines_of_other_launchers_host_files(tmp_path, monkeypatch, line, slots)
         ("n1,n2,n3", ":1: .* write each host on a line of its own"),
         ("http://n1:8080", ":1: .* without a protocol"),
         ("Hosts:\nn1:2", ":1: 'Hosts:' looks like a title"),
-        ("n1 slot=4", ":1: .* slot= is not known here, slots=N is"),
+        ("n1 slot=4", ":1: .* slot= is unknown. The settings are slots="),
         ("n1:2 slots=4", ":1: .* is not a host with its number of slots"),
     ],
 )

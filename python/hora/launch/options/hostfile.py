@@ -133,7 +133,7 @@ def _syntax_hint(name: str, settings: dict[str, str]) -> str:
         if form.search(name):
             return fix
     if unknown := sorted(settings.keys() - _IGNORED_SETTINGS):
-        return f"{unknown[0]}= is not known here, slots=N is, as are rack= and advertise="
+        return f"{unknown[0]}= is unknown. The settings are slots=, rack= and advertise="
     return ""
 
 
