@@ -13,8 +13,8 @@
 // agreement 2 follows in the same way. If the requests for a name differ, the agreement holds an
 // error instead, so all ranks fail at the same position.
 //
-// Every rank stores the response for x in the same slot of its cache when it applies agreement 1. In
-// the next training step, each message about x is therefore only the bit of that slot.
+// Every rank stores the response for x in the same slot of its cache when it applies agreement 1.
+// In the next training step, each message about x is therefore only the bit of that slot.
 #include "hora/negotiation/negotiator.h"
 
 #include <algorithm>
