@@ -25,6 +25,7 @@ _SCALARS = (type(None), bool, int, float, str, bytes, numpy.number, numpy.bool_,
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
 _MAPPINGS = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
 _GENERATORS = (random.Random, numpy.random.Generator, numpy.random.RandomState)
+_STATEFUL = (torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler)
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 
 
@@ -47,8 +48,9 @@ class AttributeState:
     """Saves the attributes that differ from their values at construction. Not thread-safe.
 
     It covers plain data, tensors and random number generators, also in submodules and in objects
-    of the script's own classes, and which parameters of ``model`` are trainable. An attribute that
-    never changes is not saved, so a restarted script keeps its own paths and settings.
+    of the script's own classes. An attribute that never changes is not saved, so a restarted script
+    keeps its own paths and settings. It also covers the optimizers and schedulers of these objects,
+    this rank's buffers of ``model``, and which of its parameters are trainable.
     """
 
     def __init__(self, model: nn.Module, owners: Mapping[str, Owner]) -> None:
@@ -62,12 +64,15 @@ class AttributeState:
         if self._objects is None:
             self._objects = {path: (x.value, _size(x.value)) for path, x in self._find().items()}
 
-    def dump(self) -> dict[str, Any]:
-        """Returns the data for ``load``. It refers to the live values."""
-        values, unchanged, lost, objects = {}, {}, [], self._objects or {}
+    def dump(self, checkpointed: Collection[Any] = ()) -> dict[str, Any]:
+        """Returns the data for ``load``, except for some optimizers. It refers to live values."""
+        values, unchanged, states, lost, objects = {}, {}, {}, [], self._objects or {}
         weights = _addresses(self._model)
         for path, item in self._find().items():
-            if (fingerprint := _fingerprint(item.value, weights)) is None:
+            if isinstance(item.value, _STATEFUL):
+                if not any(item.value is each for each in checkpointed):
+                    states[path] = item.value.state_dict()
+            elif (fingerprint := _fingerprint(item.value, weights)) is None:
                 first, size = objects.get(path, (None, 0))
                 if item.is_reported and (item.value is not first or _size(first) != size):
                     lost.append(path)
@@ -75,8 +80,12 @@ class AttributeState:
                 values[path] = item.value
             elif isinstance(item.value, int | float | None):
                 unchanged[path] = item.value
-        trainable = trainable_names(self._model)
-        return {"values": values, "unchanged": unchanged, "lost": lost, "trainable": trainable}
+        return {
+            "values": values, "unchanged": unchanged, "states": states, "lost": lost,
+            "trainable": trainable_names(self._model),
+            "buffers": _persistent_buffers(self._model),
+            "structure": _structure(self._model),
+        }  # fmt: skip
 
     def load(self, saved: Mapping[str, Any], *, only_missing: bool = False) -> list[str]:
         """Restores a ``dump``, or only adds attributes. Returns what it could not restore."""
@@ -92,14 +101,32 @@ class AttributeState:
                     setattr(holders[parent], name, copy.deepcopy(value) if only_missing else value)
             elif path not in found and not only_missing:
                 lost.append(path)
-        if not only_missing:
-            for path, value in saved["unchanged"].items():  # a repeated hook may have changed it
-                if path in found and self._initial.get(path) == [value]:
-                    setattr(found[path].holder, found[path].name, value)
-            trainable = set(saved["trainable"])
-            for name, parameter in self._model.named_parameters():
-                parameter.requires_grad_(name in trainable)
-        return [f"hora cannot restore {path}. Save it in the checkpoint" for path in lost]
+        if only_missing:
+            return []
+        for path, value in saved["unchanged"].items():  # a repeated hook may have changed it
+            if path in found and self._initial.get(path) == [value]:
+                setattr(found[path].holder, found[path].name, value)
+        for path, state in saved["states"].items():
+            if path in found and isinstance(found[path].value, _STATEFUL):
+                found[path].value.load_state_dict(state)
+            else:
+                lost.append(path)
+        reasons = [f"hora cannot restore {path}. Save it in the checkpoint" for path in lost]
+        return reasons + self._load_model(saved)
+
+    def _load_model(self, saved: Mapping[str, Any]) -> list[str]:
+        trainable = set(saved["trainable"])
+        for name, parameter in self._model.named_parameters():
+            parameter.requires_grad_(name in trainable)
+        for name, buffer in _persistent_buffers(self._model).items():
+            if (own := saved["buffers"].get(name)) is not None and own.shape == buffer.shape:
+                buffer.data.copy_(own)  # the checkpoint has the buffers of rank 0
+        structure = _structure(self._model)
+        changed = [name for name, each in saved["structure"].items() if structure.get(name) != each]
+        return [
+            f"an earlier epoch has replaced {name or 'the model'}, or has changed its hooks"
+            for name in changed[:1]
+        ]
 
     def _find(self) -> dict[str, _Attribute]:
         known = [owner.value for owner in self._owners.values()]
@@ -109,6 +136,25 @@ class AttributeState:
         for name, owner in self._owners.items():
             found.update(_walk(name, owner, seen, 0))
         return found
+
+
+def _persistent_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
+    return {
+        f"{path}.{name}": buffer
+        for path, module in model.named_modules()
+        for name, buffer in module._buffers.items()
+        if type(buffer) is torch.Tensor and name not in module._non_persistent_buffers_set
+    }
+
+
+def _structure(model: nn.Module) -> dict[str, tuple[str, int]]:
+    """Returns the class and the number of hooks of each module and parameter."""
+    parts: dict[str, Any] = dict(model.named_modules()) | dict(model.named_parameters())
+    hooks = ("_forward_pre_hooks", "_forward_hooks", "_backward_hooks")
+    return {
+        name: (type(part).__name__, sum(len(getattr(part, kind, None) or ()) for kind in hooks))
+        for name, part in parts.items()
+    }
 
 
 def _walk(path: str, owner: Owner, seen: set[int], depth: int) -> Iterator[tuple[str, _Attribute]]:

@@ -79,7 +79,15 @@ class TrainingState:
             logged = dict(trainer.fit_loop.epoch_loop._results)
             results = references.dumps(logged, lambda item: shared.get(id(item)))
         return {
-            "attributes": self.attributes.dump(),
+            "attributes": self.attributes.dump(trainer.optimizers),
+            # With manual optimization, some optimizers may be in the middle of an accumulation.
+            "gradients": {
+                name: item.grad
+                for item, name in names.items()
+                if item.grad is not None and not self._module.automatic_optimization
+            },
+            # With manual optimization, DDP broadcasts the buffers only in its first forward pass.
+            "syncs_buffers": getattr(trainer.strategy.model, "require_forward_param_sync", None),
             "groups": [
                 [[names.get(item) for item in group["params"]] for group in each.param_groups]
                 for each in trainer.optimizers
@@ -134,6 +142,10 @@ class TrainingState:
         reasons = self._load_weights(checkpoint["hora_weights"])
         reasons += self._load_optimizers(checkpoint, saved)
         reasons += self.attributes.load(saved["attributes"])
+        for name, parameter in self._module.named_parameters():
+            parameter.grad = saved["gradients"].get(name)
+        if saved["syncs_buffers"] is not None:
+            trainer.strategy.model.require_forward_param_sync = saved["syncs_buffers"]
         trainer.accumulate_grad_batches = saved["accumulate_grad_batches"]
         trainer.should_stop, self._connector._ckpt_path = saved["should_stop"], saved["ckpt_path"]
         vars(trainer._logger_connector).update(saved["metrics"])

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import dis
 import functools
+import inspect
 import json
 import os
 import time
@@ -23,6 +25,7 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from hora.recovery.activation import notify
 from hora.recovery.attribute_state import AttributeState, Owner
+from hora.recovery.attributes import is_library_class
 from hora.recovery.fingerprints import (
     data_digest,
     model_settings,
@@ -152,6 +155,8 @@ class _CommitCallback(transformers.TrainerCallback):
             name = type(callback).__name__
             name += f"[{len(owners)}]" if name in owners else ""
             owners[name] = Owner(callback, has_own_state=isinstance(callback, ExportableState))
+        if not is_library_class(kind := type(self._trainer)):
+            owners[kind.__name__] = Owner(self._trainer, ignored=_library_attributes(kind))
         self._attributes = AttributeState(model, owners)
         self._batches.begin_training()
         self._trained.update(() if self._saved else trainable_names(model))
@@ -235,7 +240,7 @@ class _CommitCallback(transformers.TrainerCallback):
         self._trained.update(trainable_names(trainer.model))
         saved = {
             "callbacks": [callback.state() for callback in self._stateful()],
-            "attributes": self._attributes.dump(),
+            "attributes": self._attributes.dump([trainer.optimizer]),
             "batches": self._batches.dump(),
             "losses": {name: item for name, item in vars(trainer).items() if name in _LOSS_FIELDS},
             "seconds": self._earlier_s + time.monotonic() - self._start_time,
@@ -243,6 +248,18 @@ class _CommitCallback(transformers.TrainerCallback):
             "weights": self._digest_weights(),
         }
         torch.save(saved, directory / self._file)
+
+
+@functools.cache
+def _library_attributes(kind: type) -> set[str]:
+    """Returns the names that the library's base classes of a script's trainer define or assign."""
+    names: set[str] = set()
+    for base in filter(is_library_class, kind.__mro__):
+        names.update(vars(base))
+        for method in filter(inspect.isfunction, vars(base).values()):
+            instructions = dis.get_instructions(inspect.unwrap(method))
+            names.update(each.argval for each in instructions if each.opname == "STORE_ATTR")
+    return names
 
 
 def _save_model(trainer: Any, directory: Path) -> None:

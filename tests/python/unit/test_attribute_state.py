@@ -65,3 +65,32 @@ def test_new_attribute_that_cannot_be_saved_is_named():
     model.batches = iter([])
     (reason,) = start("")[1].load(commit(state))
     assert "Model.batches" in reason
+
+
+def test_own_schedulers_and_the_buffers_of_this_rank_are_restored():
+    def start_with_scheduler():
+        model, state = start("")
+        model.register_buffer("count", torch.zeros(1))
+        model.optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        model.schedule = torch.optim.lr_scheduler.StepLR(model.optimizer, 1, 0.5)
+        return model, state
+
+    (first, saved), (model, state) = start_with_scheduler(), start_with_scheduler()
+    first.optimizer.step()
+    first.schedule.step()
+    first.count += 3
+    assert state.load(commit(saved)) == []
+    assert (model.schedule.last_epoch, model.optimizer.param_groups[0]["lr"]) == (1, 0.5)
+    assert model.count == 3
+
+
+@pytest.mark.parametrize("name", ["activation", "weight"])
+def test_replaced_module_or_new_hook_is_named(name):
+    (first, saved), (model, state) = start(""), start("")
+    first.activation, model.activation = torch.nn.ReLU(), torch.nn.ReLU()
+    if name == "weight":
+        first.weight.register_hook(torch.zeros_like)
+    else:
+        first.activation = torch.nn.Tanh()
+    (reason,) = state.load(commit(saved))
+    assert f"replaced {name}, or has changed its hooks" in reason
