@@ -250,7 +250,6 @@ class _CommitCallback(transformers.TrainerCallback):
         torch.save(saved, directory / self._file)
 
 
-@functools.cache
 def _library_attributes(kind: type) -> set[str]:
     """Returns the names that the library's base classes of a script's trainer define or assign."""
     names: set[str] = set()
