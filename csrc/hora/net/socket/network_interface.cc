@@ -147,7 +147,8 @@ std::string InterfaceOfRoute(const SocketAddress& to, const SocketAddress& from)
   for (const auto& [type, address] : {std::pair(RTA_DST, to), std::pair(RTA_SRC, from)}) {
     if (!address.IsSet()) continue;
     const auto bytes = HostBytes(address.data(), address.family());
-    const rtattr attribute{static_cast<std::uint16_t>(RTA_LENGTH(bytes.size())), type};
+    const rtattr attribute{static_cast<std::uint16_t>(RTA_LENGTH(bytes.size())),
+                           static_cast<std::uint16_t>(type)};
     std::memcpy(at, &attribute, sizeof(attribute));
     at = std::ranges::copy(bytes, at + sizeof(attribute)).out;
   }
