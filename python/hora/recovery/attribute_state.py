@@ -139,12 +139,8 @@ class AttributeState:
 
 
 def _persistent_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
-    return {
-        f"{path}.{name}": buffer
-        for path, module in model.named_modules()
-        for name, buffer in module._buffers.items()
-        if type(buffer) is torch.Tensor and name not in module._non_persistent_buffers_set
-    }
+    entries = model.state_dict(keep_vars=True).items()
+    return {name: value for name, value in entries if type(value) is torch.Tensor}
 
 
 def _structure(model: nn.Module) -> dict[str, tuple[str, int]]:
