@@ -184,8 +184,9 @@ def t2(bench: Bench) -> None:
             job.call(scaling_steps.prepare_real, workload)
         seconds = {name: x.seconds for name, x in time_steps(bench, started, rounds=25).items()}
     bench.record("step-time", case, seconds)
+    baselines = dict.fromkeys(("Horovod", SLEEPING_HOROVOD), f"Horovod, {NO_COMMUNICATION}")
     percent = {
-        name: 100 * seconds["Horovod, " * name.startswith("Horovod") + NO_COMMUNICATION] / each
+        name: 100 * seconds[baselines.get(name, NO_COMMUNICATION)] / each
         for name, each in seconds.items()
         if NO_COMMUNICATION not in name
     }
