@@ -42,7 +42,7 @@ class TrainingState:
         owners = {type(self._module).__name__: Owner(self._module, ignored=ignored)}
         if (data := self._trainer.datamodule) is not None:
             owners[type(data).__name__] = Owner(data, has_own_state=True)
-        # These hold the times of a clock that starts anew on another host, or only display.
+        # These callbacks only display progress, or hold times that are invalid on another host.
         skipped = self._callbacks("Timer", "ThroughputMonitor", "ProgressBar", "ModelSummary")
         spikes = self._callbacks("SpikeDetection")
         for index, item in enumerate(self._trainer.callbacks):

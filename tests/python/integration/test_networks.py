@@ -230,7 +230,7 @@ def test_congestion_control_changes_only_on_request(name, expected):
             ports = f"dst {network.address(peer)} and sport > 32000 and dport > 32000"
             table = run_on(network, host, "ss", "-Htni", "state", "established", ports)
             assert set(re.findall(r"\b(cubic|reno|bbr)\b", table)) == {expected}
-        warnings = logs(ranks).count("the kernel refuses HORA_CONGESTION_CONTROL=unknown")
+        warnings = logs(ranks).count("the kernel rejects HORA_CONGESTION_CONTROL=unknown")
         assert warnings == (2 if name == "unknown" else 0)
 
 

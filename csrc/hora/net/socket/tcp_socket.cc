@@ -284,7 +284,7 @@ void SetCongestionControl(int fd) {
       has_warned.test_and_set())
     return;
   Log(LogLevel::kWarning, -1,
-      fmt::format("the kernel refuses HORA_CONGESTION_CONTROL={} ({}), so the connections keep its "
+      fmt::format("the kernel rejects HORA_CONGESTION_CONTROL={} ({}), so the connections keep its "
                   "default. See `sysctl net.ipv4.tcp_allowed_congestion_control`",
                   name, errno == ENOENT ? "no such algorithm" : std::strerror(errno)));
 }
