@@ -51,7 +51,7 @@ REPEATED_CTESTS := (Tcp|Staged)Conformance[.].*/[4-9]|Layouts[.]Conforms/. ([3-9
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help run setup build install install-newest-torch test test-all test-extended test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
+.PHONY: help run setup build install install-newest-torch test test-all test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
   bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm release bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
@@ -93,18 +93,32 @@ test-all: test ## Run test, test-extended and test-launchers
 	$(MAKE) test-launchers
 
 test-launchers: $(INSTALL) ## Run every kind of program under every launcher on two hosts (needs root)
-	$(BIN)/python -m pytest -v -p no:cacheprovider --slow tests/python/integration/test_launchers.py
+	$(BIN)/python -m pytest -v -p no:cacheprovider --slow tests/python/integration/rendezvous/test_launchers.py
 
-test-extended: build-tests ## Run the tests that test omits: more rank counts and backends, and long jobs
-	ctest --preset release -R '$(EXTENDED_CTESTS)' $(if $(HORA_SKIP_REPEATS),-E '$(REPEATED_CTESTS)')
+test-extended: test-cpp-extended ## Run the tests that test omits: more rank counts and backends, and long jobs
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh extended
+
+test-cpp-extended: build-tests
+	ctest --preset release -R '$(EXTENDED_CTESTS)' $(if $(HORA_SKIP_REPEATS),-E '$(REPEATED_CTESTS)')
+
+test-torch-version: $(INSTALL) ## Run the tests that depend on PyTorch's release and that test omits
+	tools/run_python_tests.sh torch_version
 
 install-newest-torch: $(SETUP)
 	tools/install_torch.sh newest
 
+test-newest: $(INSTALL) ## Run the whole Python suite on the newest PyTorch (3 GB)
+	for suite in basic extended; do HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh $$suite newest; done
+
+test-oldest: $(INSTALL)
+	tools/run_python_tests.sh torch_version oldest
+
+test-oldest_api: $(INSTALL)
+	tools/run_python_tests.sh torch_api oldest_api
+
 test-versions: RELEASES := oldest_api oldest newest
-test-versions: $(INSTALL) ## Test with the oldest and the newest PyTorch (3 GB each); RELEASES=newest selects one
-	for release in $(RELEASES); do tools/run_python_tests.sh $$release; done
+test-versions: ## Test with the oldest and the newest PyTorch (3 GB each); RELEASES=oldest selects one
+	$(MAKE) $(addprefix test-,$(RELEASES))
 
 test-cpp: build-tests
 	ctest --preset release -E '$(EXTENDED_CTESTS)'
@@ -122,12 +136,12 @@ test-slow: $(INSTALL) ## Test the convergence of each training algorithm, and re
 	OMP_NUM_THREADS=1 $(BIN)/horarun -np 4 $(BIN)/python -m pytest -q -p no:cacheprovider \
 	  -s --slow -m slow tests/python/parallel
 	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q -p no:cacheprovider --slow -m slow \
-	  tests/python/launch/test_restarts.py tests/python/integration/test_slurm.py \
-	  tests/python/integration/test_trainer_commits.py
+	  tests/python/launch/test_restarts.py tests/python/integration/rendezvous/test_slurm.py \
+	  tests/python/integration/recovery/test_trainer_commits.py
 
 test-schedulers: $(INSTALL) ## As root, test all of Slurm's ways to end a job, and the manifests on a Kubernetes control plane
 	PATH=$(abspath $(BIN)):$$PATH TEST_SCHEDULERS=1 $(BIN)/python -m pytest -q -p no:cacheprovider \
-	  tests/python/integration/test_slurm_signals.py tests/python/ecosystem/test_kubernetes_cluster.py
+	  tests/python/integration/rendezvous/test_slurm_signals.py tests/python/ecosystem/test_kubernetes_cluster.py
 
 test-differential: PROGRAMS := 10000
 test-differential: HOST_PROGRAMS := 2000

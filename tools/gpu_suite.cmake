@@ -37,9 +37,9 @@ gpu_step(np2 np2-auto-parallel ${horarun} -np 2 --gpu-backend auto ${pytest} ${p
 gpu_step(np4 np4-auto ${horarun} -np 4 --gpu-backend auto ${pytest} -m depends_on_size tests/gpu)
 gpu_step(np4 np4-staged ${horarun} -np 4 --gpu-backend staged ${pytest} tests/gpu)
 gpu_step(np4 np4-staged-parallel ${horarun} -np 4 --gpu-backend staged ${pytest} --device=cuda
-         tests/python/parallel/test_parallel_operations.py
-         tests/python/parallel/test_parallel_gather_scatter.py
-         tests/python/parallel/test_parallel_optimizer.py)
+         tests/python/parallel/operations/test_operations.py
+         tests/python/parallel/operations/test_gather_scatter.py
+         tests/python/parallel/optimizer/test_optimizer.py)
 
 # One test is too large for compute-sanitizer, and NcclGpuTest runs NCCL's own kernels.
 set(kernels ${gpu_test} --gtest_filter=-*FourGigabytes*:NcclGpuTest*)

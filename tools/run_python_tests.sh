@@ -3,11 +3,14 @@
 # If a part fails, also prints the failures of every rank. The full output is in build/test-logs,
 # and each log ends with its slowest tests.
 #
-# Usage: tools/run_python_tests.sh basic|extended|newest|oldest|oldest_api
-# `make test` runs the basic tests, and `make test-extended` all others. `make test-versions` runs
-# those that depend on PyTorch's version with the releases of tools/torch_releases.
-# HORA_SKIP_REPEATS=1 omits the tests of tools/slow_repeats.txt. It also omits most of the extended
-# tests that the caller repeats with the newest release.
+# Usage: tools/run_python_tests.sh SUITE [RELEASE]
+# SUITE is one of:
+#   basic           the tests of `make test`
+#   extended        all other tests
+#   torch_version   the tests with this marker. Without RELEASE, only those that basic omits
+#   torch_api       the tests with this marker
+# RELEASE is a folder of tools/torch_releases. The default is the PyTorch of the python on PATH.
+# HORA_SKIP_REPEATS=1 omits the tests of tools/slow_repeats.txt.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -30,13 +33,10 @@ folder=tests/python/parallel
   basic=(-m "not extended" "$folder") extended=(-m extended "$folder")
   size_dependent=(-m "depends_on_size and not once" "$folder")
   backend_dependent=(-m "depends_on_backend and not once" "$folder")
-  brief=(-m "depends_on_backend and not once" "$folder"/test_parallel_{operations,gather_scatter}.py)
+  brief=(-m "depends_on_backend and not once" "$folder"/operations/test_{operations,gather_scatter}.py)
 }
 # Integrations are tested only if their framework is installed.
 jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)
-# The files that depend on PyTorch's version: those of hora.torch, and those of torch.distributed.
-api_files='test_(torch_(data|operators|private_names|runtime)|resumed_data|parallel_(operations|optimizer|state))'
-backend_files='test_(.*(distributed|gloo|backend).*|torch_(patches|sources)|parallel_(compile|futures|groups|manual)|subgroups|recovery|exact_recovery|error_attributes|dist_errors)'
 
 # NAME ARGUMENT...: runs pytest without a launcher.
 run_here() {
@@ -127,31 +127,18 @@ run_basic() {
 }
 
 run_extended() {
-  local -a on_newest=()
-  if [ -n "${HORA_SKIP_REPEATS:-}" ]; then
-    # The groups of older releases are other classes, and run_release tests a part of the manual.
-    mapfile -t on_newest < <(
-      { test_files "$api_files|$backend_files" tests/python/{unit,parallel} &&
-        release_jobs "$backend_files"; } |
-        sed -E '/test_parallel_(distributed|groups|gloo_parity|manual)\.py/d; s/^/--ignore=/'
-    )
-  fi
-  extended+=("${on_newest[@]}") jobs+=("${on_newest[@]}")
-  # shellcheck disable=SC2034  # used by name
-  local on_four_ranks=("${size_dependent[@]}" "${on_newest[@]}")
-
   # A single rank needs one core, so run the remaining tests of one process at the same time.
   set -m # start a process group, so that one kill stops all of its processes
   run_over_memory np1 1 size_dependent &
   set +m
   single=$!
   trap 'kill -- "-$single" 2>/dev/null || true' EXIT
-  run_here unit_extended -m extended tests/python/unit tests/python/launch "${on_newest[@]}"
+  run_here unit_extended -m extended tests/python/unit tests/python/launch
   run_here gpu tests/gpu # skipped without a GPU; make test-gpu runs them on ranks
   wait "$single"
   trap - EXIT
   run_over_memory np2_extended 2 extended
-  run_over_memory np4 4 on_four_ranks
+  run_over_memory np4 4 size_dependent
   run_over flat-tcp backend_dependent
   if has_plugin hora_gloo; then
     run_over flat-gloo brief
@@ -166,13 +153,38 @@ run_extended() {
     -m "not smoke and cpu_bound" "${jobs[@]}"
 }
 
-# RELEASE: runs the tests that depend on PyTorch's version in the environment build/torch/RELEASE.
-run_release() {
-  local pattern=$api_files expected found
-  if [ "$1" != oldest_api ]; then pattern+="|$backend_files"; fi
+# MARKER: runs the tests that have this marker. It continues after a failed part, to show all that a
+# release has broken.
+run_marked() {
+  local code=0 selected=$1 selected_jobs=$1
+  local -a unit on_ranks whole_jobs
+  if [ -z "$release" ]; then selected+=" and extended" selected_jobs+=" and not smoke"; fi
+  mapfile -t unit < <(files_with "$1" tests/python/unit)
+  mapfile -t on_ranks < <(files_with "$1" "$folder")
+  mapfile -t whole_jobs < <(files_with "$1" tests/python/{integration,ecosystem} tests/chaos)
+  # shellcheck disable=SC2034  # used by name
+  local on_two_ranks=(-m "$selected" "${on_ranks[@]}") \
+    on_four_ranks=(-m "$1 and depends_on_size and not once" "${on_ranks[@]}")
+  run_over_memory "$1-np2" 2 on_two_ranks || code=$?
+  if [ -n "$release" ]; then
+    run_over_memory "$1-np4" 4 on_four_ranks || code=$?
+    run_here "$1-unit" -n "$cores" --maxprocesses 4 -m "$1" "${unit[@]}" || code=$?
+  fi
+  if [ "${#whole_jobs[@]}" -gt 0 ]; then
+    run_here "$1-jobs" -n "$cores" --maxprocesses 4 --timeout 330 --dist loadfile \
+      -m "$selected_jobs" "${whole_jobs[@]}" || code=$?
+  fi
+  return "$code"
+}
+
+# MARKER FOLDER...: prints the files that use the marker. An old PyTorch cannot import all others.
+files_with() { grep -rl --include='test_*.py' "pytest\.mark\.$1\b" "${@:2}" | sort || true; }
+
+# RELEASE: installs that PyTorch, and selects its environment for all later commands.
+use_release() {
+  local expected found
   tools/install_torch.sh "$1"
   PATH=$PWD/build/torch/$1/bin:$PATH logs+=/$1
-  mkdir -p "$logs"
   expected=$(sed -n 's/^torch==//p' "tools/torch_releases/$1/requirements.txt")
   found=$(horarun -np 1 --no-prefix python -c 'import torch; print(torch.__version__)')
   if [ "${found%+*}" != "$expected" ]; then
@@ -180,34 +192,16 @@ run_release() {
     return 1
   fi
   echo "run_python_tests: testing PyTorch $found"
-
-  local -a on_ranks others
-  mapfile -t on_ranks < <(test_files "$pattern" "$folder")
-  mapfile -t others < <(test_files "$pattern" tests/python/unit && release_jobs "$pattern")
-  on_ranks+=(-k "not test_parallel_manual or torch-distributed")
-  # shellcheck disable=SC2034  # used by name
-  local on_four_ranks=(-m "depends_on_size and not once" "${on_ranks[@]}")
-  local code=0 # run every part, to show all that a release has broken
-  run_over_memory np2 2 on_ranks || code=$?
-  run_over_memory np4 4 on_four_ranks || code=$?
-  run_here unit_and_jobs -n "$cores" --maxprocesses 4 --timeout 330 --dist loadfile \
-    "${others[@]}" || code=$?
-  return "$code"
 }
 
-# PATTERN PATH...: prints the test files whose names match the regular expression.
-test_files() { find "${@:2}" -name 'test_*.py' | grep -E "/($1)\.py$" | sort; }
-
-# PATTERN: prints the files of whole jobs that run_release selects.
-release_jobs() {
-  test_files "$1" tests/python/{integration,ecosystem} tests/chaos/test_exact_recovery.py || true
-}
-
-export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
-mkdir -p "$logs"
-case ${1:-} in
-basic | extended) "run_$1" ;;
-newest | oldest | oldest_api) run_release "$1" ;;
-*) echo "usage: $0 basic|extended|newest|oldest|oldest_api" >&2 && exit 2 ;;
+suite=${1:-} release=${2:-}
+case $suite in
+basic | extended) run_suite=("run_$suite") ;;
+torch_version | torch_api) run_suite=(run_marked "$suite") ;;
+*) echo "usage: $0 basic|extended|torch_version|torch_api [newest|oldest|oldest_api]" >&2 && exit 2 ;;
 esac
-echo "run_python_tests: the $1 tests took $SECONDS s"
+export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
+if [ -n "$release" ]; then use_release "$release"; fi
+mkdir -p "$logs"
+"${run_suite[@]}"
+echo "run_python_tests: the $suite tests took $SECONDS s"

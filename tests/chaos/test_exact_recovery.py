@@ -14,7 +14,7 @@ from hora._internal.torch_releases import release_of
 from recipes import ALGORITHMS, Kill, Recipe
 from scenarios import run_job
 
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
 TORCH = release_of(importlib.metadata.version("torch"))
 RESIZED_DDP = str(Path(__file__).with_name("resized_ddp_rank.py"))
 ELASTIC_STATE = str(Path(__file__).with_name("elastic_state_rank.py"))

@@ -8,7 +8,7 @@ import pytest
 from regression import HORARUN, needs, run
 
 pytestmark = needs("jax")
-ARRAYS = Path(__file__).parents[1] / "parallel" / "test_parallel_arrays.py"
+ARRAYS = Path(__file__).parents[1] / "parallel/operations/test_arrays.py"
 
 
 def test_operations(tmp_path):

@@ -1,7 +1,7 @@
 """Writes the compatibility test data in this directory. It was run with release 0.1 installed:
 
 ``horarun -np N python tests/python/release_0_1/make.py`` for N = 1 and 2. Each case trains, saves
-and continues. Later releases must reach the same parameters (``test_parallel_release_0_1.py``).
+and continues. Later releases must reach the same parameters (``test_release_0_1.py``).
 
 Gradients are fixed sums of a few powers of two, so the results do not depend on the processor's
 rounding. Only 16-bit compression rounds.

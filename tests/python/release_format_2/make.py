@@ -3,7 +3,7 @@
     cd tests/python && horarun -np 2 python -m release_format_2.make
 
 Each case trains for a few steps, saves its state, continues, and records the final result.
-``test_parallel_release_format_2.py`` checks that later versions load the saved state and reach the
+``test_release_format_2.py`` checks that later versions load the saved state and reach the
 same result. Do not regenerate the data with a later version.
 
 Gradients are fixed 14-bit numbers, so most results do not depend on the processor's rounding.

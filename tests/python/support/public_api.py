@@ -1,6 +1,6 @@
 """Lists the public API of the installed hora, one entry per line.
 
-public_api.txt is the output for the last release, and unit/test_public_api.py checks that the
+public_api.txt is the output for the last release, and test_public_api.py checks that the
 current tree still offers all of it. To record a release, run with that release's interpreter:
 
     python tests/python/support/public_api.py > tests/python/support/public_api.txt

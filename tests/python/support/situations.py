@@ -27,7 +27,7 @@ from hora.cli.status.processes import own_processes
 from hora.diagnosis.collect import RankReport
 
 PROGRAMS = Path(__file__).with_name("situation_ranks.py")
-RECORDINGS = Path(__file__).parents[1] / "unit" / "situations"
+RECORDINGS = Path(__file__).parents[1] / "unit/diagnosis/situations"
 
 
 class Situation(NamedTuple):

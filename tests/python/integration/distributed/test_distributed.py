@@ -1,0 +1,247 @@
+"""``init_process_group("hora")`` under launchers, without an import of hora."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+from fork_server import forked_python
+from hosts import Hosts
+
+pytest.importorskip("torch")
+pytest.importorskip("hora._core")
+
+
+DEADLINE_S = 300
+pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
+TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
+LAUNCHERS = {
+    "torchrun": (*TORCHRUN, "--standalone", "--nproc-per-node", "2"),
+    "horarun": (sys.executable, "-m", "hora.launch", "-np", "2", sys.executable),
+    "three ranks": (sys.executable, "-m", "hora.launch", "-np", "3", sys.executable),
+}
+_PREAMBLE = """
+import os, sys
+import torch
+import torch.distributed as dist
+dist.init_process_group("hora")
+rank = dist.get_rank()
+"""
+_SUM = """
+values = torch.full((3,), rank + 1.0)
+dist.all_reduce(values)
+os.write(1, f"{rank} of {dist.get_world_size()}: {values[0]:g}\\n".encode())  # one write
+"""
+
+
+def run(launcher, tmp_path, text, is_forked=False, **environ):
+    (tmp_path / "script.py").write_text(_PREAMBLE + text)
+    python, *command = LAUNCHERS[launcher]
+    return subprocess.run(
+        [forked_python() if is_forked else python, *command, str(tmp_path / "script.py")],
+        env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
+        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("launcher", ["torchrun", "horarun"])
+@pytest.mark.smoke
+def test_backend_works_without_importing_hora(tmp_path, launcher):
+    """The script also exits without calling destroy_process_group."""
+    done = run(launcher, tmp_path, _SUM)
+    assert done.returncode == 0, done.stderr
+    assert sorted(re.findall(r"\d of 2: 3", done.stdout)) == ["0 of 2: 3", "1 of 2: 3"]
+    assert "hora: " not in done.stderr
+
+
+@pytest.mark.parametrize("launcher", ["torchrun", "horarun"])
+def test_store_holds_a_key_only_without_a_job_key(tmp_path, launcher):
+    text = """
+dist.destroy_process_group()
+where = {"init_method": f"file://{sys.argv[0]}.store", "rank": rank, "world_size": 2}
+dist.init_process_group("hora", **where)
+dist.barrier()
+if rank == 0:
+    print(open(f"{sys.argv[0]}.store", "rb").read())
+"""
+    done = run(launcher, tmp_path, text)
+    assert '"job_id": "' in done.stdout, done.stderr
+    assert ('"key": "' in done.stdout) == (launcher == "torchrun")
+
+
+def test_peers_receive_the_invalid_variable_of_a_rank(tmp_path):
+    text = """
+import datetime, hora.errors
+dist.destroy_process_group()
+where = {"init_method": f"file://{sys.argv[0]}.store", "rank": rank, "world_size": 3}
+os.environ["HORA_LOG_LEVEL"] = " Warning "  # valid, although the engine needs another spelling
+if rank == 1:
+    os.environ["HORA_THREADS"] = "x"
+try:
+    dist.init_process_group("hora", timeout=datetime.timedelta(seconds=30), **where)
+except hora.errors.HoraError as error:
+    os.write(1, f"{error}\\n".encode())
+"""
+    done = run("three ranks", tmp_path, text, is_forked=True)
+    assert len(re.findall("rank 1 on .* cannot join: HORA_THREADS", done.stdout)) == 2, done.stdout
+
+
+def test_peers_receive_the_exception_of_a_failed_rank(tmp_path):
+    text = """
+dist.barrier()
+if rank == 1:
+    raise ValueError("no data on this rank")
+try:
+    dist.all_reduce(torch.ones(1))
+except RuntimeError as error:
+    print("error:", error, flush=True)
+"""
+    done = run("horarun", tmp_path, text)
+    assert done.returncode == 1
+    assert re.search(r"error: .*rank 1 .*ValueError: no data on this rank", done.stdout), (
+        done.stdout
+    )
+
+
+@pytest.mark.parametrize("backend", ["tcp", "flat-tcp"])
+def test_call_that_a_rank_has_finished_succeeds_after_that_rank_exits(tmp_path, backend):
+    """Rank 1 is stopped while it waits in a barrier, and continues after the exit of rank 0."""
+    text = """
+import datetime, psutil, signal, subprocess, time
+pids = [None, None]
+dist.all_gather_object(pids, os.getpid())
+if rank == 0:
+    while psutil.Process(pids[1]).status() != psutil.STATUS_STOPPED:
+        time.sleep(0.01)
+    dist.barrier()
+    resume = subprocess.Popen(["sh", "-c", f"cat; kill -CONT {pids[1]}"], stdin=subprocess.PIPE)
+    os._exit(0)
+work = dist.barrier(async_op=True)
+try:
+    work.wait(datetime.timedelta(seconds=0.1))
+except Exception:
+    os.kill(os.getpid(), signal.SIGSTOP)
+work.wait()
+print("passed the barrier")
+"""
+    done = run("torchrun", tmp_path, text, HORA_BACKEND=backend)
+    assert "passed the barrier" in done.stdout, done.stderr
+
+
+def test_deferred_call_succeeds_after_its_sender_exits(tmp_path):
+    """Rank 1 is stopped with two broadcasts into one tensor, and rank 0 sends both and exits."""
+    text = """
+import datetime, psutil, signal, subprocess, time
+pids, values = [None, None], torch.zeros(1)
+dist.all_gather_object(pids, os.getpid())
+if rank == 0:
+    while psutil.Process(pids[1]).status() != psutil.STATUS_STOPPED:
+        time.sleep(0.01)
+    for _ in range(2):
+        dist.broadcast(values.add_(1), 0)
+    resume = subprocess.Popen(["sh", "-c", f"cat; kill -CONT {pids[1]}"], stdin=subprocess.PIPE)
+    os._exit(0)
+works = [dist.broadcast(values, 0, async_op=True) for _ in range(2)]
+try:
+    works[1].wait(datetime.timedelta(seconds=0.1))
+except Exception:
+    os.kill(os.getpid(), signal.SIGSTOP)
+works[1].wait()
+print("received", values.item())
+"""
+    done = run("torchrun", tmp_path, text, HORA_BACKEND="flat-tcp")
+    assert "received 2.0" in done.stdout, done.stderr
+
+
+def test_dead_rank_is_reported_by_global_rank(tmp_path):
+    text = """
+import signal
+last = dist.new_group([1, 2])
+if rank == 2:
+    os.kill(os.getpid(), signal.SIGKILL)
+try:
+    dist.all_reduce(torch.ones(1), group=last if rank == 1 else None)
+except RuntimeError as error:
+    print("error:", error, flush=True)
+"""
+    done = run("three ranks", tmp_path, text, is_forked=True)
+    assert done.returncode == 128 + 9
+    assert len(re.findall(r"error: rank 2 \(pid \d+\) died", done.stdout)) == 2, done.stdout
+
+
+def test_allreduce_across_two_hosts(tmp_path):
+    script = tmp_path / "script.py"
+    script.write_text(_PREAMBLE + _SUM)
+    with Hosts(2, tmp_path, names_resolve=False) as two:
+        argv = (
+            *TORCHRUN, "--nnodes", "2", "--nproc-per-node", "1", "--master-port", "29500",
+            "--master-addr", two.address("h1"), "--node-rank",
+        )  # fmt: skip
+        env = {"OMP_NUM_THREADS": "1"}
+        second = two.start("h2", [*argv, "1", str(script)], env)
+        try:
+            code, out, err = two.run("h1", [*argv, "0", str(script)], DEADLINE_S, env)
+            second_out, second_err = second.communicate(timeout=DEADLINE_S)
+        finally:
+            second.kill()
+    assert (code, second.returncode) == (0, 0), err + second_err
+    assert (out, second_out) == ("0 of 2: 3\n", "1 of 2: 3\n")
+
+
+_FORKS = """
+import multiprocessing, sys, threading
+import torch
+import torch.distributed as dist
+import hora.torch.distributed
+from hora.errors import NotInitializedError, PeerFailedError
+
+def run_rank(rank, name, exit_code):
+    try:
+        dist.all_reduce(torch.ones(1))
+        sys.exit("the child has used its parent's group")
+    except NotInitializedError:
+        dist.destroy_process_group()
+    where = f"file://{sys.argv[1]}/{name}"
+    dist.init_process_group("hora", init_method=where, rank=rank, world_size=2)
+    if rank == 0:
+        def send():
+            if name == "thread":  # outlives the function
+                threading.main_thread().join()
+            dist.send(torch.ones(1), 1)
+
+        threading.Thread(target=send).start() if name == "thread" else send()
+        return None if exit_code is None else sys.exit(exit_code)
+    sender_has_exited.wait()
+    message = torch.zeros(1)
+    try:
+        if exit_code:
+            dist.barrier()
+        dist.recv(message, 0)
+        print(name, message.item(), flush=True)
+    except PeerFailedError:
+        print(name, "peer failed", flush=True)
+
+dist.init_process_group("hora", store=dist.HashStore(), rank=0, world_size=1)
+fork = multiprocessing.get_context("fork")
+for case in (("returns", None), ("exits", 0), ("thread", None), ("fails", 3)):
+    sender_has_exited = fork.Event()
+    sender, receiver = (fork.Process(target=run_rank, args=(rank, *case)) for rank in range(2))
+    sender.start(), receiver.start()
+    sender.join()
+    sender_has_exited.set()
+    receiver.join()
+dist.all_reduce(torch.ones(1))
+"""
+
+
+def test_forked_ranks_form_a_group_and_leave_it_when_they_return(tmp_path):
+    """The parent has a group of its own, and no rank calls destroy_process_group at its end."""
+    done = subprocess.run(
+        [sys.executable, "-c", _FORKS, str(tmp_path)],
+        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
+    )  # fmt: skip
+    assert done.stdout == "returns 1.0\nexits 1.0\nthread 1.0\nfails peer failed\n", done.stderr
+    assert done.returncode == 0, done.stderr

@@ -1,0 +1,290 @@
+"""What installing hora changes in a PyTorch program, also if hora cannot support that PyTorch."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+torch = pytest.importorskip("torch")
+pytest.importorskip("hora._core")
+
+from process_groups import IS_LEGACY, legacy_only, needs_backend_base  # noqa: E402
+
+ROOT = Path(__file__).resolve().parents[4]
+MANUAL = ROOT / "docs/concepts/patches.md"
+HORARUN = (sys.executable, "-m", "hora.launch")
+pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
+
+# The programs load the entry point themselves, after they have changed or recorded PyTorch.
+_PRELUDE = """
+import importlib.metadata, os, sys, torch, torch.distributed as dist
+
+def autoload():
+    for entry in importlib.metadata.entry_points(group="torch.backends"):
+        entry.load()()
+"""
+
+
+def run(*argv, cwd=None, **environ):
+    done = subprocess.run(
+        list(map(str, argv)), cwd=cwd, capture_output=True, text=True, timeout=300, check=False,
+        env=os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"} | environ,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done
+
+
+def run_program(text, *launcher, **environ):
+    argv = *launcher, sys.executable, "-c", _PRELUDE + text
+    return run(*argv, TORCH_DEVICE_BACKEND_AUTOLOAD="0", **environ)
+
+
+def test_manual_has_a_row_for_each_module_of_patches():
+    folders = "torch_patches", "legacy_c10d/patches"
+    modules = {x.stem for each in folders for x in (ROOT / "python/hora" / each).glob("[a-z]*.py")}
+    rows = re.findall(r"^\| \[(\w+)\]\(\S+patches/", MANUAL.read_text(), re.MULTILINE)
+    without_patch = {"private_names", "dynamo", "replace_gloo", "gloo_switch", "gloo_joining"}
+    assert set(rows) == modules - without_patch
+
+
+_CHANGES = """
+import pickle
+from torch.distributed.fsdp import fully_shard
+
+def train():
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+    for each in (model, fully_shard(torch.nn.Linear(2, 2))):
+        each(torch.ones(2)).sum().backward()
+        torch.optim.SGD(each.parameters()).step()
+    dist.barrier()
+
+def kernels():
+    names = [name for name in torch._C._dispatch_get_all_op_names() if "c10d" in name]
+    return {name: torch._C._dispatch_dump(name) for name in names}
+
+def snapshot():
+    found = {}
+    for name, module in list(sys.modules.items()):
+        if name.partition(".")[0] in ("torch", "os", "sys", "threading", "multiprocessing"):
+            for key, value in vars(module).items():
+                found[name, key] = value
+                if issubclass(type(value), type):
+                    found.update({(value, each): one for each, one in vars(value).items()})
+    for scheme, handler in sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers.items():
+        found[scheme, "_rendezvous_handlers"] = handler
+    found[dist.ProcessGroupGloo._Options, "_devices"] = dist.ProcessGroupGloo._Options._devices
+    return {
+        key: (value, value.__code__ if type(value) is type(snapshot) else None)
+        for key, value in found.items()
+        if type(value).__name__ in ("function", "builtin_function_or_method", "instancemethod",
+                                    "type", "pybind11_type", "staticmethod", "classmethod",
+                                    "property", "_RoutedAttribute")
+    }
+
+# The same job on Gloo makes PyTorch import its modules, and apply its own patches.
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+train()
+dist.destroy_process_group()
+before, kernels_before = snapshot(), kernels()
+autoload()
+dist.init_process_group(os.environ["BACKEND"], store=dist.HashStore(), rank=0, world_size=1)
+train()
+backend = dist.group.WORLD._get_backend(torch.device("cpu"))
+assert type(backend).__module__.startswith("hora.")
+assert pickle.loads(pickle.dumps(os._exit)) is before["os", "_exit"][0]
+after = snapshot()
+classes = {owner for owner, _ in before if isinstance(owner, type)}
+for owner, name in before.keys() | {key for key in after if key[0] in classes}:
+    (value, code), (new_value, new_code) = (x.get((owner, name), (0, 0)) for x in (before, after))
+    if new_value is not value:
+        print(f"{owner.__name__}.{name}" if isinstance(owner, type) else name)
+    elif new_code is not code:
+        print(code.co_name)
+if kernels() != kernels_before:
+    print("torch.ops.c10d")
+if hasattr(dist, "BackendBase"):
+    assert type(dist.group.WORLD) is dist.ProcessGroup and isinstance(backend, dist.BackendBase)
+    assert "hora.legacy_c10d" not in sys.modules
+"""
+
+
+def changes_of_a_job(backend):
+    """Returns the functions that differ after a DDP and an FSDP2 step on hora."""
+    done = run_program(_CHANGES, BACKEND=backend, HORA_REPLACE_GLOO="1" * (backend == "gloo"))
+    return set(done.stdout.split()) - {"excepthook"}  # init_process_group sets that
+
+
+@legacy_only
+def test_manual_names_every_function_and_class_that_changes():
+    changed = changes_of_a_job("gloo") - {"_Options._devices"}  # the manual has its full name
+    assert {"_new_process_group_helper", "monitored_barrier"} <= changed
+    assert changed <= set(re.findall(r"`([\w.]+)`", MANUAL.read_text()))
+
+
+@needs_backend_base
+def test_job_on_backend_hora_wraps_only_the_rendezvous_handlers():
+    assert changes_of_a_job("hora") == {"_rendezvous_handlers"}
+
+
+@needs_backend_base
+def test_job_that_replaces_gloo_has_two_more_patches():
+    constructor = {
+        "ProcessGroupGloo.__new__",
+        "ProcessGroupGloo.create_device",
+        "_Options._devices",
+    }
+    logger = {"Reducer.__init__", "Logger.set_construction_data_and_log"}
+    assert changes_of_a_job("gloo") == constructor | logger | {"_rendezvous_handlers"}
+
+
+_ON_A_NEW_RELEASE = """
+import hora._internal.torch_releases as releases
+releases.NEWEST = (2, 10)
+os.environ["HORA_REPLACE_GLOO"] = "1"
+autoload()
+from hora.torch.distributed import HoraProcessGroup, factory
+rank, c10d = int(os.environ["RANK"]), dist.distributed_c10d
+register, find_spec = c10d._register_process_group, factory._group_spec
+
+def serves(group):
+    total = torch.ones(1)
+    dist.all_reduce(total, group=group)
+    assert total.item() == 2
+    return "hora" if isinstance(group, HoraProcessGroup) else "gloo"
+
+def fail(*_):
+    raise TypeError("the interface has changed")
+
+def break_hora(when, ranks):
+    c10d._register_process_group, factory._group_spec = register, find_spec
+    if rank in ranks and when == "before the rendezvous":
+        factory._group_spec = fail
+    elif rank in ranks:
+        c10d._register_process_group = lambda name, group: (
+            fail if isinstance(group, HoraProcessGroup) else register
+        )(name, group)
+"""
+_FAILURES = [
+    (when, ranks) for when in ("before the rendezvous", "after it") for ranks in ([0, 1], [0], [1])
+]
+
+
+def test_all_members_of_a_subgroup_use_gloo_if_hora_fails_on_an_untested_release():
+    text = f"""
+dist.init_process_group("gloo")
+results = [serves(dist.group.WORLD)]
+for when, ranks in {[*_FAILURES, ("never", [])]}:
+    break_hora(when, ranks)
+    results.append(serves(dist.new_group()))
+try:
+    dist.new_group(timeout=3)
+except TypeError:
+    results.append("TypeError")
+print(*results)
+dist.destroy_process_group()
+"""
+    done = run_program(_ON_A_NEW_RELEASE + text, *HORARUN, "-np", "2")
+    assert done.stdout.count(f"hora {'gloo ' * len(_FAILURES)}hora TypeError") == 2
+
+
+@pytest.mark.parametrize(("when", "ranks"), [_FAILURES[2], _FAILURES[3], _FAILURES[5]])
+def test_all_ranks_stay_on_gloo_with_one_warning_if_hora_fails_on_an_untested_release(when, ranks):
+    text = f"""
+break_hora({when!r}, {ranks})
+dist.init_process_group("gloo")
+print(serves(dist.group.WORLD), serves(dist.new_group()))
+dist.destroy_process_group()
+"""
+    done = run_program(_ON_A_NEW_RELEASE + text, *HORARUN, "-np", "2")
+    assert done.stdout.count("gloo gloo") == 2
+    (warning,) = re.findall("hora: .*", done.stderr)
+    assert re.fullmatch(
+        r"hora: all process groups stay on Gloo because .* with PyTorch 2\S+ \(rank [01]: "
+        r"TypeError: the interface has changed\)\. Upgrade hora",
+        warning,
+    )
+
+
+_WITHOUT_NAMES = """
+plugin_class = dist.Backend._BackendPlugin
+del torch._C._dynamo.eval_frame._FrameExecStrategy, dist.Backend._BackendPlugin
+del dist.distributed_c10d._cleanup_process_group_global_state
+os.environ["HORA_REPLACE_GLOO"] = "1"
+autoload()
+dist.Backend._BackendPlugin = plugin_class  # PyTorch 2.14 needs it to register Gloo
+for backend in ("hora", "cpu:hora"):
+    try:
+        dist.init_process_group(backend)
+    except ValueError as error:
+        print(error)
+dist.init_process_group("gloo")
+alone = dist.new_group([1])
+total = torch.ones(1)
+dist.all_reduce(total)
+print(type(dist.group.WORLD).__name__, total.item(), "hora._core" in sys.modules)
+dist.destroy_process_group()
+"""
+
+
+def test_all_ranks_stay_on_gloo_with_one_warning_if_pytorch_lacks_a_name():
+    done = run_program(_WITHOUT_NAMES, *HORARUN, "-np", "2")
+    reason = (
+        f"PyTorch {torch.__version__} lacks torch._C._dynamo.eval_frame._FrameExecStrategy and "
+        f"{1 + IS_LEGACY} more private name(s), which this version of hora needs. Upgrade hora"
+    )
+    assert done.stdout.count("ProcessGroup 2.0 False") == 2
+    assert done.stdout.count(reason) == 4
+    (warning,) = re.findall("hora: .*", done.stderr)
+    assert warning.startswith(f"hora: all process groups stay on Gloo because {reason}")
+
+
+@pytest.mark.parametrize(
+    ("name", "environ"),
+    [
+        ("torch._C._increment_version", {}),
+        (
+            "torch.nn.parallel.distributed._sync_module_states",
+            {"HORA_ELASTIC_TIMEOUT_SECONDS": "9"},
+        ),
+    ],
+)
+def test_backend_hora_raises_an_error_that_names_the_missing_name(name, environ):
+    text = f"""
+del {name}
+autoload()
+try:
+    dist.init_process_group("hora", store=dist.HashStore(), rank=0, world_size=1)
+except ValueError as error:
+    print(type(error).__name__, error)
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+"""
+    done = run_program(text, HORA_REPLACE_GLOO="1", **environ)
+    assert done.stdout.startswith(f"UsageError PyTorch {torch.__version__} lacks {name}, which")
+    assert done.stderr.count("stay on Gloo") == 1
+    assert "cannot recover" not in done.stderr
+
+
+def test_import_torch_does_not_run_a_script_named_hora(tmp_path):
+    (tmp_path / "hora.py").write_text("print('started')\nimport torch\n")
+    done = run(sys.executable, "hora.py", cwd=tmp_path, HORA_REPLACE_GLOO="1")
+    assert done.stdout == "started\n"
+    assert f"{tmp_path / 'hora.py'} hides the package hora. Rename it" in done.stderr
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "sys.modules['hora'] = type(sys)('hora')",
+        "sys.modules['hora'] = None",
+        "sys.modules['hora.c10d_backend'] = None",
+        "sys.modules['torch.distributed'] = None",
+    ],
+)
+def test_entry_point_is_silent_if_it_cannot_load_hora(setup):
+    program = f"import sys, _hora_autoload\n{setup}\n_hora_autoload.register()"
+    assert run(sys.executable, "-c", program).stderr == ""

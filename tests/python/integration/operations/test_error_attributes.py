@@ -1,0 +1,87 @@
+"""The reason and the ranks of an error reach Python on every rank that raises it."""
+
+import os
+import pickle
+import subprocess
+import sys
+
+import pytest
+from fork_server import forked_python
+from hora.errors import ErrorReason, StallError
+
+pytest.importorskip("torch")
+pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
+
+_HOROVOD_API = """
+import os, pytest, torch
+import hora.torch as hvd
+from hora.errors import ErrorReason, MismatchError, StallError
+hvd.init()
+
+with pytest.raises(MismatchError) as mismatch:
+    hvd.allreduce(torch.ones(1 + hvd.rank() % 2), name="shape")
+assert (mismatch.value.reason, mismatch.value.ranks) == (ErrorReason.SHAPE_MISMATCH, (0, 1, 2, 3))
+
+with pytest.raises(StallError, match="ranks 1, 3 never submitted") as stall:
+    if hvd.rank() % 2 == 0:
+        hvd.allreduce(torch.ones(1), name="late")
+    else:  # Waits for the abort, without an operation that could stall by itself.
+        from hora import _core
+        _core.receive(torch.ones(1), 0, 0, 0).wait(100)
+assert (stall.value.reason, stall.value.ranks) == (ErrorReason.NEVER_SUBMITTED, (1, 3))
+assert stall.value.late_rank == 1
+"""
+
+_SUBGROUP = """
+import os, pytest, torch
+import torch.distributed as dist
+from datetime import timedelta
+from hora.errors import ErrorReason, PeerFailedError, StallError
+dist.init_process_group("hora")
+rank = dist.get_rank()
+stalling, dying = dist.new_group([1, 2]), dist.new_group([1, 2])
+
+if rank == 1:
+    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=1), stalling)
+    expected = "rank 2 never submitted .* rank 1 has waited .* give the group a longer timeout"
+    with pytest.raises(StallError, match=expected) as stall:
+        dist.all_reduce(torch.ones(1), group=stalling)
+    assert stall.value.late_rank == 2
+dist.barrier()
+
+if rank == 2:
+    for peer in (0, 1):  # an earlier exit could fail their barrier
+        dist.recv(torch.ones(1), peer)
+    os._exit(0)
+dist.send(torch.ones(1), 2)
+if rank == 1:
+    with pytest.raises(PeerFailedError, match=r"rank 2 \\(pid \\d+\\) died") as death:
+        dist.all_reduce(torch.ones(1), group=dying)
+    assert (death.value.reason, death.value.ranks) == (ErrorReason.PEER_EXITED, (2,))
+"""
+
+
+def run_on_ranks(ranks, script, **environ):
+    """Runs the script and asserts that every rank passes its own assertions."""
+    result = subprocess.run(
+        [forked_python(), "-m", "hora.launch", "-np", str(ranks), sys.executable, "-c", script],
+        env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
+        capture_output=True, text=True, timeout=300, check=False,
+    )  # fmt: skip
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_stall_and_mismatch_carry_all_their_ranks():
+    run_on_ranks(4, _HOROVOD_API, HORA_STALL_ABORT_SECONDS="5")
+
+
+def test_errors_of_a_torch_distributed_subgroup_use_global_ranks():
+    run_on_ranks(3, _SUBGROUP)
+
+
+def test_attributes_do_not_depend_on_the_message_and_survive_pickling():
+    error = StallError("any text", reason=ErrorReason.NEVER_SUBMITTED, ranks=[3, 1])
+    copy = pickle.loads(pickle.dumps(error))
+    assert (str(copy), copy.reason, copy.ranks) == ("any text", ErrorReason.NEVER_SUBMITTED, (1, 3))
+    assert copy.late_rank == 1
+    assert StallError("rank 2 never submitted x").late_rank is None

@@ -1,0 +1,40 @@
+"""Runs the parallel tests that depend on the size or the backend with ranks on two hosts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from fork_server import forked_python
+from hosts import Hosts
+
+pytest.importorskip("torch")
+
+DEADLINE_S = 300  # the tests use every core
+pytestmark = pytest.mark.cpu_bound
+PARALLEL = Path(__file__).parents[2] / "parallel"
+FLAT_TESTS = ("operations/test_operations.py", "operations/test_gather_scatter.py")
+LAYERED_TESTS = (
+    "operations/test_process_sets.py",
+    "optimizer/test_optimizer.py",
+    "algorithms/test_adasum.py",
+    "algorithms/test_sharded_update.py",
+)
+
+
+@pytest.mark.timeout(330)
+@pytest.mark.parametrize(
+    ("hosts", "names"), [("h1:1,h2:1", FLAT_TESTS), ("h1:2,h2:2", LAYERED_TESTS)]
+)
+def test_the_whole_api_over_hosts(tmp_path, hosts, names):
+    files = [str(PARALLEL / name) for name in names]
+    with Hosts(2, tmp_path) as network:
+        argv = ("-H", hosts, "-x", "OMP_NUM_THREADS=1", "--output-dir", str(tmp_path / "out"))
+        # 16-bit sums differ, because each host's sum is rounded before the hosts are combined.
+        program = (
+            forked_python(), "-m", "pytest", "-q", "-p", "no:cacheprovider",
+            "-m", "(depends_on_size or depends_on_backend) and not once",
+            "-k", "not 16_bit_sums", *files,
+        )  # fmt: skip
+        code, out, err = network.run("h1", network.horarun(*argv, "--", *program), DEADLINE_S)
+    assert code == 0, out[-4000:] + err[-4000:]

@@ -1,0 +1,235 @@
+"""Ranks that srun starts, on one and on two nodes of a real Slurm."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from pathlib import Path
+
+import checksum_job
+import manual
+import pytest
+from bare import BARE
+from manual_commands import check, prepare, shell
+from pmi_ranks import WITHOUT_HOME, steps
+from ranks import check_ranks, rank_words
+from slurm import Slurm, unavailable_reason
+
+pytest.importorskip("torch")
+pytest.importorskip("hora._core")
+if reason := unavailable_reason():
+    pytest.skip(reason, allow_module_level=True)
+
+
+@pytest.fixture(scope="module")
+def slurm(tmp_path_factory):
+    with Slurm(tmp_path_factory.mktemp("cluster")) as running:
+        yield running
+
+
+@pytest.fixture
+def rank_env(tmp_path):
+    """The ranks' environment, with a private rendezvous directory."""
+    return {"HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs"), "OMP_NUM_THREADS": "1"}
+
+
+@pytest.mark.parametrize(
+    ("options", "sizes"),
+    [
+        (("-N", "1", "-n", "2"), [2]),
+        (("-N", "2", "-n", "3", "-m", "block"), [2, 1]),
+    ],
+    ids=["one node", "two nodes"],
+)
+@pytest.mark.smoke
+def test_srun_ranks_rendezvous(slurm, tmp_path, rank_env, options, sizes):
+    argv = ("srun", "--overcommit", *options, *rank_words(tmp_path))
+    code, out, err = slurm.run(*argv, env=rank_env)
+    assert code == 0, out + err
+    check_ranks(tmp_path, sizes, "slurm")
+    assert list((tmp_path / "jobs").iterdir()) == []
+
+
+@pytest.mark.parametrize("plugin", ["none", "pmi2"])
+def test_srun_ranks_need_no_directory(slurm, tmp_path, plugin):
+    options = ("--overcommit", "-N", "2", "-n", "3", "-m", "block", f"--mpi={plugin}")
+    code, out, err = slurm.run("srun", *options, *WITHOUT_HOME, *rank_words(tmp_path))
+    assert code == 0, out + err
+    check_ranks(tmp_path, [2, 1], "slurm")
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_error_reaches_all_ranks_without_a_directory(slurm, rank):
+    program = steps(f"{rank}=HORA_SECRET_FILE=/proc/no-key", "failing init")
+    code, out, err = slurm.run("srun", "--overcommit", "-N", "2", "-n", "3", *program)
+    assert (code, out.count("/proc/no-key")) == (0, 3), out + err
+
+
+def test_missing_task_causes_a_timeout_without_a_directory(slurm):
+    program = steps("all=HORA_START_TIMEOUT_SECONDS=1", "lose rank 1", "init")
+    code, out, err = slurm.run("srun", "--overcommit", "-K", "-N", "2", "-n", "2", *program)
+    assert code != 0
+    assert "rank 0 has arrived at the launcher's barrier, but not all 2" in out, out + err
+
+
+_WITH_INVALID_VARIABLE = f"""
+import os, sys, time
+{BARE}
+if os.environ["SLURM_PROCID"] == "3":
+    name, _, value = sys.argv[2].partition("=")
+    del os.environ[name]
+    if value:
+        os.environ[name] = value
+number, start = os.environ["SLURM_LOCALID"] + os.environ["SLURM_NODEID"], time.monotonic()
+try:
+    hvd.init()
+except hvd.HoraError as error:
+    with open(f"{{sys.argv[1]}}/error.{{number}}", "w") as out:
+        out.write(f"{{time.monotonic() - start}} {{error}}")
+"""
+
+
+@pytest.mark.parametrize(
+    "setting",
+    ["SLURM_STEP_NUM_TASKS=many", "SLURM_PROCID=x", "SLURM_PROCID", "HORA_HEARTBEAT_SECONDS=soon",
+     "another key"],
+)  # fmt: skip
+def test_invalid_variable_is_reported_to_all_ranks(slurm, tmp_path, rank_env, setting):
+    rank_env |= {"HORA_HEARTBEAT_SECONDS": "3"}
+    if setting == "another key":
+        for name, digits in (("key", "7b"), ("other", "7c")):
+            (tmp_path / name).touch(0o600)
+            (tmp_path / name).write_text(digits * 32)
+        rank_env |= {"HORA_SECRET_FILE": str(tmp_path / "key")}
+        setting = f"HORA_SECRET_FILE={tmp_path / 'other'}"
+    program = (sys.executable, "-c", _WITH_INVALID_VARIABLE, str(tmp_path), setting)
+    options = ("--overcommit", "-N", "2", "-n", "4", "-m", "block")
+    slurm.run("srun", *options, *program, env=rank_env)
+    found = [path.read_text().partition(" ") for path in tmp_path.glob("error.*")]
+    print(found)
+    assert len(found) == 4
+    assert max(float(seconds) for seconds, _, _ in found) < 5
+    name, _, value = setting.partition("=")
+    expected = "the key of rank 3 on" if name == "HORA_SECRET_FILE" else value
+    assert all(name in text and expected in text for _, _, text in found)
+
+
+def test_cyclic_distribution_works(slurm, tmp_path, rank_env):
+    """The nodes of this cluster have one address, so hora finds that the ranks share a host."""
+    options = ("--overcommit", "-N", "2", "-n", "4", "-m", "cyclic")
+    code, out, err = slurm.run("srun", *options, *rank_words(tmp_path), env=rank_env)
+    assert code == 0, out + err
+    check_ranks(tmp_path, [4], "slurm")
+
+
+@pytest.mark.cpu_bound
+def test_the_batch_script_of_the_examples(slurm, tmp_path, rank_env):
+    pytest.importorskip("sklearn")
+    output, root = tmp_path / "output", Path(__file__).parents[4]
+    rank_env |= {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    argv = ("sbatch", "--parsable", "--overcommit", f"--chdir={root}", f"--output={output}")
+    code, out, err = slurm.run(*argv, "examples/slurm.sbatch", "--epochs", "1", env=rank_env)
+    assert code == 0, out + err
+    state = slurm.wait_for_job(out.strip(), limit_s=300)
+    printed = output.read_text()
+    assert state == "COMPLETED", printed
+    assert "0: 4 ranks against 1 process" in printed
+    assert float(re.search(r"largest parameter difference (\S+),", printed)[1]) <= 1e-5
+
+
+def test_horarun_returns_a_ranks_exit_code(slurm, rank_env):
+    launcher = (sys.executable, "-m", "hora.launch", "--slurm", "-np", "1")
+    code, _, err = slurm.run("salloc", "-n", "1", *launcher, "sh", "-c", "exit 7", env=rank_env)
+    assert code == 7, err
+
+
+def test_commands_of_the_manual(slurm, tmp_path):
+    for page, commands in manual.commands("slurm").items():
+        env = prepare(tmp_path, page)
+        for command in commands:
+            # These commands are meant for a batch script, so they need an allocation.
+            allocated = ("salloc", "-n", "8", "-c", "4") if command.startswith("horarun") else ()
+            code, out, err = slurm.run(*allocated, *shell(command, tmp_path), env=env)
+            assert code == 0, command + out + err
+            check(command, out)
+
+
+_CANCEL = "run sh -c 'scancel --signal={} $SLURM_JOB_ID.$SLURM_STEP_ID'"
+
+
+@pytest.mark.parametrize(
+    ("fault", "slots"),
+    [("kill", [0, 1, 2, 3]), (_CANCEL.format("TERM"), [2, 3]), (_CANCEL.format("KILL"), [2, 3])],
+    ids=["a rank", "a node is taken back", "a node is lost"],
+)
+def test_elastic_job_survives_failures(slurm, tmp_path, fault, slots):
+    launcher = (sys.executable, "-m", "hora.launch", "--slurm", "--min-np", "2", "--no-prefix")
+    argv = checksum_job.program(tmp_path, len(slots), {"0 5": fault})
+    code, out, err = slurm.run("salloc", "-N2", "--ntasks-per-node=2", *launcher, *argv)
+    assert code == 0, err
+    assert checksum_job.check(out, slots, len(slots))[-1]["groups"][0] == 4
+
+
+def test_nodes_of_a_cancelled_job_are_not_reported_as_lost(slurm):
+    launcher = (sys.executable, "-m", "hora.launch", "--slurm", "--min-np", "2")
+    script = "if [ $RANK = 0 ]; then sleep 1; scancel $SLURM_JOB_ID; fi; exec sleep 60"
+    code, _, err = slurm.run("salloc", "-N2", "--ntasks-per-node=1", *launcher, "sh", "-c", script)
+    assert code != 0
+    assert "hora: ranks 0-1: cancelled" in err, err
+    assert "lost" not in err
+
+
+@pytest.mark.slow
+def test_all_ranks_restart_after_the_loss_of_a_step(slurm):
+    launcher = (sys.executable, "-m", "hora.launch", "--slurm", "--max-restarts", "1")
+    script = """[ $TORCHELASTIC_RESTART_COUNT = 0 ] || exec echo $SLURM_PROCID
+    [ $RANK = 0 ] || kill -9 $PPID; exec sleep 60"""
+    code, out, err = slurm.run(
+        "salloc", "-N2", "--ntasks-per-node=1", *launcher, "sh", "-c", script
+    )
+    assert (code, sorted(out.splitlines())) == (0, ["[0] 0", "[1] 1"]), err
+
+
+ELASTIC = ("salloc", "--no-kill", "-N2", "--ntasks-per-node=2", "-c2")
+_LAUNCHER = f"{sys.executable} -m hora.launch --slurm --min-np 2 --no-prefix"
+_NUMBERS = "sh -c 'echo $SLURM_PROCID $SLURM_LOCALID $SLURM_NTASKS $SLURM_CPUS_PER_TASK'"
+
+
+def test_elastic_ranks_get_slurm_task_variables(slurm):
+    _, out, err = slurm.run(*ELASTIC, "sh", "-c", f"{_LAUNCHER} {_NUMBERS}")
+    assert sorted(out.splitlines()) == [f"{rank} {rank % 2} 4 2" for rank in range(4)], err
+
+
+def test_an_elastic_job_begins_without_a_node_that_has_failed(tmp_path):
+    line = f"scontrol update nodename=n2 state=down reason=test; {_LAUNCHER} {_NUMBERS}"
+    with Slurm(tmp_path) as own:
+        _, out, err = own.run(*ELASTIC, "sh", "-c", line)
+    assert sorted(out.splitlines()) == ["0 0 2 2", "1 1 2 2"], err
+
+
+@pytest.mark.parametrize(
+    ("option", "expected"),
+    [("--slurm-options=--bogus", "'--bogus'"), ("--slurm-options=-l", "labels the output itself"),
+     ("--host-discovery-script=/bin/true", "cannot be combined with --host-discovery-script")],
+)  # fmt: skip
+def test_unsupported_elastic_option_is_named(slurm, option, expected):
+    code, _, err = slurm.run(*ELASTIC, "sh", "-c", f"{_LAUNCHER} {option} true")
+    assert code != 0 and expected in err, err
+
+
+def test_ranks_get_one_sigterm_when_the_launcher_and_its_agent_do(slurm, tmp_path):
+    (tmp_path / "rank.py").write_text("""
+import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGUSR1})
+os.kill(int(sys.argv[1]), signal.SIGTERM)
+print(signal.sigwait({signal.SIGTERM}).name)
+for signum in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR1):  # Lets the agent's loop run once.
+    os.kill(os.getppid(), signum)
+    if signum == signal.SIGUSR1:
+        signal.sigwait({signum})
+print(len(signal.sigpending()), "more")
+""")
+    line = f"exec {_LAUNCHER} -np 1 --min-np 1 --grace-period 60 {tmp_path}/rank.py $$"
+    _, out, err = slurm.run(*ELASTIC, "sh", "-c", line)
+    assert out == "SIGTERM\n0 more\n", err

@@ -1,0 +1,111 @@
+"""Short runs of ``hora bench`` and of the goals of ``make bench`` on real ranks."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from unittest import mock
+
+import manual
+import psutil
+import pytest
+
+pytest.importorskip("torch")
+
+from benchmarks.cluster.network import unavailable_reason
+from benchmarks.goals import collectives, jobs, models, peers, training_steps
+from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.scaling_goals import FORKED, t1
+
+TIMEOUT_S = 300
+pytestmark = pytest.mark.cpu_bound
+ROOT = Path(__file__).resolve().parents[4]
+GOALS = [sys.executable, "-m", "benchmarks.goals"]
+ENVIRONMENT = os.environ | {"OMP_NUM_THREADS": "1"}
+# The commands from the documentation. The tests append arguments that shorten the runs.
+COMMANDS = [shlex.split(line) for lines in manual.commands("benchmark").values() for line in lines]
+HORA_ARGS = [args[2:] for args in COMMANDS if args[0] == "hora"]
+
+
+@pytest.mark.parametrize("args", HORA_ARGS, ids=" ".join)
+def test_bench_reports_times_and_correct_results(tmp_path, args):
+    target = tmp_path / "figures.jsonl"
+    short_run = ["-np", "2", "-b", "8", "-e", "8K", "-f", "1024", "-n", "2"]
+    result = subprocess.run(
+        [sys.executable, "-m", "hora.cli", "bench", *args, *short_run, "--json", str(target)],
+        env=ENVIRONMENT,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
+    )
+    assert result.returncode == 0, result.stderr
+    records = [json.loads(line) for line in target.read_text().splitlines()]
+    libraries = {"hora", "gloo"} if "gloo" in args else {"hora"}
+    assert len(records) == (5 if "all" in args else 1) * 2 * len(libraries)  # two sizes
+    assert {record["library"] for record in records} == libraries
+    timings = [r[form] for r in records for form in ("in_place", "out_of_place") if form in r]
+    assert all(f["wrong"] == 0 and f["time_us"] > 0 for f in timings)
+    assert "# Out of bounds values : 0 OK" in result.stdout
+
+
+def test_interrupted_run_keeps_finished_goals_and_stops_all_ranks(tmp_path):
+    target = tmp_path / "comparisons.json"
+    earlier = {"case": {"values": {"hora": 1.0}, "unit": "s", "run": "earlier"}}
+    target.write_text(json.dumps({"steps": earlier}))
+    command = [*GOALS, "H3", "H3", "H1", "--quick", "--output", str(target)]
+    command = ["env", "--default-signal=INT", *command]  # a shell's background job ignores SIGINT
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as run:
+        try:
+            assert any(line.startswith(("H3 holds", "H3 MISSED")) for line in run.stdout)
+            assert any("speedup" in line for line in run.stdout)  # the next job is running
+            children = psutil.Process(run.pid).children(recursive=True)
+            run.send_signal(signal.SIGINT)
+            assert run.wait(timeout=60) == 130
+        finally:
+            run.kill()
+    assert len(children) >= 3  # the launcher and two ranks
+    assert not psutil.wait_procs(children, timeout=10)[1]
+    saved = json.loads(target.read_text())
+    assert saved["steps"] == earlier and len(saved["small-calls"]) == 5
+    assert all(min(row["values"].values()) > 0 for row in saved["small-calls"].values())
+
+
+def test_timed_calls_pass_their_checks_and_a_failure_is_reported(capfd):
+    calls = [(training_steps.hvd_step, models.DIGITS, is_sharded) for is_sharded in (False, True)]
+    calls += [(training_steps.torch_step, models.DIGITS, x, "hora") for x in ("DDP", "FSDP2")]
+    calls += [(training_steps.one_process_step, models.DIGITS)]
+    calls += [(collectives.hvd_collective, op, 64) for op in ("allreduce", "alltoall")]
+    variants = [Variant("call", function, tuple(args)) for function, *args in calls]
+
+    def goal(bench):
+        assert bench.times(variants, seconds=0)["call"] > 0
+        bench.times([Variant("invalid", collectives.hvd_collective, ("sort", 64))], seconds=0)
+
+    assert Bench(is_quick=True).measure(goal).status == "FAILED"
+    assert "FAILED      KeyError on rank" in capfd.readouterr().out
+
+
+def test_scaling_goal_measures_each_library_that_needs_no_installation(monkeypatch):
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    monkeypatch.setattr(jobs, "launch_horovod", mock.Mock(side_effect=peers.UnavailableError))
+    bench = Bench(is_quick=True)
+    traffic = bench.measure(t1).tables["step-traffic"]["ResNet-50, 4 hosts"].values
+    assert not bench.has_failed and traffic.keys() == FORKED.keys()
+    assert all(1.1 < each < 2 for each in traffic.values())  # 1.5 times the gradients' 0.8 MB
+
+
+def test_cluster_goals_run_on_a_few_hosts():
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    command = [*GOALS, "C2", "C7", "N2", "N5", "--quick"]
+    result = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+    )
+    assert result.returncode == 0 and "incomplete" not in result.stdout, result.stdout

@@ -1,0 +1,171 @@
+"""Runs each Python example of the manual in a fresh environment and checks its result."""
+
+from __future__ import annotations
+
+import importlib
+import re
+from types import SimpleNamespace
+
+import manual
+import numpy
+import pytest
+import torch
+import torch.distributed as dist
+from example_env import ExampleEnv
+from torch.nn.parallel import DistributedDataParallel
+
+pytestmark = pytest.mark.torch_version
+
+CPU = pytest.mark.cpu_only("the manual's tensors are on the CPU")
+
+
+NEEDS_GPU = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
+
+
+def example(block):
+    """Returns the block as a test parameter, marked with its device and number of ranks."""
+    needs_four = "add_process_set([0, 1])" in block.text or "ring_allreduce" in block.text
+    ranks = pytest.mark.ranks(4) if needs_four else pytest.mark.ranks(2)
+    where = NEEDS_GPU if block.needs == "gpu" else CPU
+    return pytest.param(block, marks=[where, ranks], id=str(block))
+
+
+@pytest.fixture
+def run_block(hvd, servers, tmp_path, monkeypatch):
+    """Returns a function that runs a block in a new group and returns its ExampleEnv."""
+    monkeypatch.chdir(tmp_path)
+
+    def join(backend):
+        # Use a file store, because an earlier block's store may still hold MASTER_PORT.
+        folder = hvd.broadcast_object(str(tmp_path), 0)
+        where = {"rank": hvd.rank(), "world_size": hvd.size()}
+        dist.init_process_group(backend, init_method=f"file://{folder}/store", **where)
+
+    def run_block(block):
+        hvd.shutdown()
+        hvd.init()
+        if "mesh" in block.text:
+            # DTensor caches by mesh, and the mesh of a destroyed group compares equal.
+            importlib.import_module("torch.distributed.tensor.debug")._clear_sharding_prop_cache()
+        with torch.device("cpu"):
+            env = ExampleEnv(hvd, block.text, tmp_path)
+        if block.needs == "gpu":
+            env.move_to_gpu()
+        text = re.sub(r"^( *)\.\.\.", r"\1train_step()", block.text, flags=re.MULTILINE)
+        if "DistributedDataParallel" in text or "ring_allreduce" in text:
+            join("hora")
+        env.names["dist"] = SimpleNamespace(**{**vars(dist), "init_process_group": join})
+        if "_reconfigure" in text:  # passes a store of its own
+            store = dist.FileStore(hvd.broadcast_object(f"{tmp_path}/store", 0))
+            env.names |= {"dist": dist, "store": store, "rank": hvd.rank(), "size": hvd.size()}
+        block.run(env.names, text.replace("/data/", f"{tmp_path}/").replace("< 90", "< 2"))
+        if text.strip() in ('dist.init_process_group("hora")', 'dist.init_process_group("gloo")'):
+            env.names["model"] = DistributedDataParallel(env.names["model"])
+        return env
+
+    yield run_block
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    hvd.barrier()
+    hvd.shutdown()  # removes the block's process sets
+    hvd.init()
+
+
+@pytest.mark.parametrize(
+    "block", [example(block) for needs in ("", "gpu") for block in manual.python(needs)]
+)
+def test_example(hvd, run_block, block):
+    if "_reconfigure" in block.text and not hasattr(dist, "_reconfigure"):
+        pytest.skip("needs PyTorch 2.14")
+    names = (env := run_block(block)).names
+    for marker, holds in EXPECTATIONS.items():
+        if marker in block.text:
+            assert holds(names), marker
+    if "_reconfigure" in block.text:
+        names["form"](1, range(hvd.size()))
+        dist.all_reduce(total := torch.ones(1))
+        assert total == hvd.size()
+    elif "inference_mode" in block.text:
+        torch.testing.assert_close(names["outputs"] + 0, names["original"](names["inputs"]))
+    elif "mesh" in block.text or "PipelineStage" in block.text:
+        check_as_one_process(names)
+    elif "optimizer" in block.text and "remove_process_set" not in block.text:
+        check_training(hvd, env, block.text)
+
+
+def check_training(hvd, env, text):
+    """Asserts that ranks with different data have equal parameters after a step and flush()."""
+    optimizer = env.names["optimizer"]
+    if "backward()" in text and "step()" not in text:
+        optimizer.step()
+    before = env.parameters()
+    if not any(marker in text for marker in ("Shards", "parts", "graph")):  # already stepped
+        env.train_step()
+        assert not torch.equal(env.parameters(), before)
+    if hasattr(optimizer, "flush"):
+        optimizer.flush()
+    everyone = hvd.allgather(env.parameters()[None])
+    other = 2 if "parts" in text else 1  # has the same half of the model, or is in rank 0's set
+    assert torch.equal(everyone[0], everyone[other])
+
+
+def check_as_one_process(names):
+    """Asserts that the sharded model matches the unsharded model after one step."""
+    whole, part = names["original"], names.get("part")
+    names["loss_of"](whole(names["inputs"]), names["targets"]).backward()
+    torch.optim.SGD(whole.parameters(), lr=0.1).step()
+    if part is None:
+        ours, expected = [each.full_tensor() for each in names["model"].parameters()], whole
+    else:
+        ours, expected = part.parameters(), [whole[:2], whole[2:]][names["rank"]]
+    for found, wanted in zip(ours, expected.parameters(), strict=True):
+        torch.testing.assert_close(found, wanted, rtol=0, atol=1e-6)
+
+
+def every_class(names):
+    """Returns whether a batch has the class frequencies of the dataset, within two samples."""
+    batch = next(iter(names["loader"]))[1]
+    return (torch.bincount(batch) - len(batch) / 3).abs().max() <= 2
+
+
+def weighs_samples(names):
+    """Returns whether the last weight is the number of samples in the last batch."""
+    batch = names["batch"]
+    return names["optimizer"]._reducer.weight == (0 if batch is None else len(batch[0]))
+
+
+# Maps a substring of a block to a check of the result that the manual describes.
+EXPECTATIONS = {
+    "stratify=labels": every_class,
+    "set_weight(0 if": weighs_samples,
+    "set_weight(len(": weighs_samples,
+    "count=": lambda names: set(names["averages"]._counts.values()) <= {len(names["inputs"])},
+    'print_rank0("loss:"': lambda names: (
+        round(names["hvd"].metric_average(names["loss"].item()), 4) == 0.5141
+        or 64 % names["hvd"].size()
+    ),
+    "ring_allreduce": lambda names: names["values"][-1] == sum(range(1, names["hvd"].size() + 1)),
+    "total = ": lambda names: torch.equal(
+        names["total"], names["hvd"].allreduce(names["tensor"], op=names["hvd"].Sum)
+    ),
+    "use(handle": lambda names: names["used"][0].tolist() == [1.0] * 3,
+    "symmetric_empty": lambda names: names["buffer"][0] == (names["hvd"].size() + 1) / 2,
+    "numpy.full": lambda names: (
+        numpy.all(names["mean"] == (names["hora"].size() - 1) / 2)
+        and len(names["rows"]) == sum(range(1, names["hora"].size() + 1))
+    ),
+    "convert_sync_batchnorm": lambda names: any(
+        isinstance(layer, names["hvd"].SyncBatchNorm) for layer in names["model"].modules()
+    ),
+    'handles["ones"]': lambda names: names["count"].tolist() == [names["hvd"].size()] * 3,
+    "count, total = ": lambda names: names["count"] == names["hvd"].size(),
+}
+
+
+@CPU
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(
+    "block", [block for block in manual.BEFORE if "horovod" not in block.text], ids=str
+)
+def test_old_side_of_diff_trains(run_block, block):
+    run_block(block).train_step()

@@ -1,0 +1,54 @@
+"""The manual: every block can be tested, and the generated reference is current and complete."""
+
+from __future__ import annotations
+
+import importlib
+import re
+import subprocess
+import sys
+
+import manual
+import pytest
+
+# Python runs in parallel/package/test_manual.py, or in {integration,ecosystem}/test_manual*.py if
+# it has other requirements. Commands and C++ run in integration/.
+LANGUAGES = {"python", "console", "diff", "ini", "yaml", "text", "cpp", "cmake"}
+COMMANDS = ("$ ", "horarun ", "hora ", "python ", "pip ", "make ", "import ", "torchrun ")
+MAX_WORDS = 32_000  # in the README and docs/, without the generated reference
+
+
+@pytest.mark.parametrize("block", manual.ALL, ids=str)
+def test_block(block):
+    assert block.language in LANGUAGES, "use a fenced block with a language, such as ```python"
+    if block.language == "console":
+        assert all(line.startswith("$ ") for line in block.text.splitlines() if line)
+    if block.language == "text":
+        assert not block.text.startswith(COMMANDS), "commands in a text block are not tested"
+
+
+def test_examples_page_links_every_example():
+    page = (manual.ROOT / "docs/guides/examples.md").read_text()
+    programs = [path.name for path in (manual.ROOT / "examples").iterdir() if path.is_file()]
+    assert len(programs) >= 16
+    assert [name for name in programs if f"(../../examples/{name})" not in page] == []
+
+
+def test_generated_reference_is_current():
+    pytest.importorskip("griffe", reason="griffelib needs Python 3.11")
+    command = [sys.executable, manual.ROOT / "tools/write_reference.py", "--check"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"{done.stdout}{done.stderr}run: python tools/write_reference.py"
+
+
+@pytest.mark.parametrize("package", ["hora", "hora.data", "hora.torch", "hora.torch.elastic"])
+def test_reference_shows_every_function_and_class(package):
+    text = "".join(path.read_text() for path in (manual.ROOT / "docs/reference").glob("*.md"))
+    shown = set(re.findall(r"^### `hora[\w.]*\.(\w+)`$", text, re.M))
+    module = importlib.import_module(package)
+    values = [getattr(module, name) for name in module.__all__]
+    assert {value.__name__ for value in values if callable(value)} - shown == set()
+
+
+def test_english_manual_is_short():
+    pages = [page for page in manual.PAGES if page.parent.name != "zh"]
+    assert sum(len(page.read_text().split()) for page in pages) <= MAX_WORDS
