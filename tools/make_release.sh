@@ -38,7 +38,7 @@ checkout=$PWD venv=$(realpath "$1") torch=$2 machine=$(uname -m) work=build/whee
 staging=$PWD/build/staging
 release=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' python/hora/version.py)
 [ "${HORA_CUDA:-}" = OFF ] || HORA_CUDA=REQUIRED
-grep -qxF "## $release" CHANGELOG.md || fail "CHANGELOG.md has no heading '## $release'. Add it"
+grep -qF "## $release (" CHANGELOG.md || fail "CHANGELOG.md has no heading '## $release (DATE)'. Add it"
 git diff --quiet HEAD || fail "the checkout has uncommitted changes. Commit them first"
 pythons=$(find_pythons "${@:3}")
 
