@@ -249,8 +249,9 @@ wheels-arm: $(RUN_SETUP) ## Build aarch64 wheels and test them under qemu (insta
 release: $(RUN_SETUP) ## Build, check and test the source archive and the wheels, in dist/VERSION; uploads nothing
 	HORA_CUDA=$(HORA_CUDA) tools/make_release.sh "$(VENV)" "$(TORCH)" $(PYTHONS)
 
-bench: $(INSTALL) ## Measure and publish the performance goals (an hour); GOALS="C1 H3" selects some
-	$(BIN)/python -m benchmarks.goals --publish --reference-python="$(REFERENCE_PYTHON)" $(GOALS)
+bench: $(INSTALL) install-newest-torch ## Measure and publish every table on the newest PyTorch (an hour); GOALS="C1 H3" selects some
+	PATH=$(CURDIR)/build/torch/newest/bin:$$PATH \
+	  python -m benchmarks.goals --publish --reference-python="$(REFERENCE_PYTHON)" $(GOALS)
 
 bench-codecs: $(INSTALL) ## Measure codecs between two hosts on a slow network link (needs root)
 	$(BIN)/python -m benchmarks.goals B2 S1 S2
