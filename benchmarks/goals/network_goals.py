@@ -6,6 +6,7 @@ TCP keeps the kernel's settings. hora runs with ``HORA_REPLACE_GLOO=1``, and get
 
 from __future__ import annotations
 
+import functools
 import json
 import sys
 import tempfile
@@ -14,6 +15,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
+
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.cluster.network import Network
 from benchmarks.cluster.ranks import JobError, Ranks, fork_ranks, run_script
@@ -29,7 +34,7 @@ from benchmarks.goals.jobs import (
 )
 from benchmarks.goals.measure import Bench
 from benchmarks.goals.network_calls import OPERATIONS
-from benchmarks.goals.results import KIB, MIB, TRIPS, format_size
+from benchmarks.goals.results import GLOO_FP16, KIB, MIB, TRIPS, format_size
 
 CONGESTION_CONTROLS = ("cubic", "bbr")
 MODEL = "google/bert_uncased_L-2_H-128_A-2"
@@ -243,12 +248,26 @@ def add_to_path(folders: Sequence[str]) -> None:
     sys.path += folders
 
 
+def add_fp16_hook() -> None:
+    """Registers PyTorch's float16 hook on every DDP model that this rank creates."""
+    create = DistributedDataParallel.__init__
+
+    @functools.wraps(create)
+    def create_with_hook(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+        create(model, *args, **kwargs)
+        model.register_comm_hook(None, fp16_compress_hook)
+
+    DistributedDataParallel.__init__ = create_with_hook
+
+
 def fine_tune(network: Network, library: str, arguments: Sequence[str], **variables: str) -> dict:
     model, *rest = arguments
     with (
         tempfile.NamedTemporaryFile("r") as result,
         torch_job(network, library, **variables) as job,
     ):
+        if library == GLOO_FP16:
+            job.call(add_fp16_hook)
         job.call(add_to_path, [str(peers.site_packages(x)) for x in ("Transformers", "Accelerate")])
         job.call(
             run_script, str(Path(__file__).with_name("fine_tune.py")), model, result.name, *rest
@@ -276,7 +295,7 @@ def fine_tuning_seconds(bench: Bench, case: str, setup: Setup) -> dict[str, floa
             # Other rounding must not cost an evaluation interval.
             target = 1.01 * runs["Gloo"]["loss"]
             arguments = [model, str(3 * steps), str(target)]
-            runs["hora"] = fine_tune(network, "hora", arguments)
+            runs |= {name: fine_tune(network, name, arguments) for name in (GLOO_FP16, "hora")}
             runs[CODEC] = fine_tune(network, "hora", arguments, HORA_COMPRESS=CODEC)
         for name, run in runs.items():
             print(f"{'':14}{name}: loss {run['loss']:.3f} after {run['steps']} steps")

@@ -14,6 +14,7 @@ from benchmarks.goals import plot
 from benchmarks.goals.results import (
     DDP_ON_GLOO,
     DDP_ON_HORA,
+    GLOO_FP16,
     NO_COMMUNICATION,
     ONE_PROCESS,
     ROOT,
@@ -100,11 +101,13 @@ def comparison(heading: str, rows: dict[str, Row]) -> str:
 
 def fine_tuning(tables: Tables) -> str:
     """Returns the time to reach one validation loss, with the speedup over Gloo."""
+    columns = {GLOO_FP16: GLOO_FP16, "hora": "hora", "int8": "hora with `--compress int8`"}
     lines = []
     for case, row in tables.get("fine-tuning", {}).items():
-        gloo, *others = (row.values[name] for name in ("Gloo", "hora", "int8"))
-        lines.append([case, f"{gloo:.1f} s", *(f"{x:.1f} s ({gloo / x:.1f}×)" for x in others)])
-    return table(["Network", "Gloo", "hora", "hora with `--compress int8`"], lines) if lines else ""
+        gloo, others = row.values["Gloo"], map(row.values.get, columns)
+        cells = (f"{x:.1f} s ({gloo / x:.1f}×)" if x else "–" for x in others)
+        lines.append([case, f"{gloo:.1f} s", *cells])
+    return table(["Network", "Gloo", *columns.values()], lines) if lines else ""
 
 
 def efficiency(tables: Tables) -> str:
