@@ -69,11 +69,6 @@ Status FrameConnection::HandlePosition(const TransportFrame& frame) {
   return InvalidFrame(frame, "a position that is out of range");
 }
 
-bool FrameConnection::is_reset() const {
-  return read_error_.reason() == ErrorReason::kConnectionReset ||
-         write_error_.reason() == ErrorReason::kConnectionReset;
-}
-
 void FrameConnection::HandleEvents(std::uint32_t epoll_events) {
   if ((epoll_events & (EPOLLIN | EPOLLERR | EPOLLHUP)) != 0) is_readable_ = true;
   if ((epoll_events & (EPOLLOUT | EPOLLERR | EPOLLHUP)) != 0) is_blocked_ = false;
@@ -155,7 +150,9 @@ void FrameConnection::Read() {
   }
   const Result<std::size_t> got = channel_->Read(into);
   if (!got) {
-    read_error_ = got.error();
+    // The kernel reports a reset once. If a write has received it, a read sees an orderly close.
+    read_error_ =
+        write_error_.reason() == ErrorReason::kConnectionReset ? write_error_ : got.error();
     return;
   }
   if (direct_in_.empty()) {

@@ -63,7 +63,7 @@ class FrameConnection {
   // Input.
   const Status& read_error() const { return read_error_; }
   // Returns whether the network has caused the read error, and not the peer or corrupted data.
-  bool is_reset() const;
+  bool is_reset() const { return read_error_.reason() == ErrorReason::kConnectionReset; }
   bool TakeHasReceived() { return std::exchange(has_received_, false); }
   bool is_reading() const { return channel_ && is_reading_; }
   void SetReading(bool is_reading);
