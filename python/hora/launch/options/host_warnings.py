@@ -9,6 +9,7 @@ import socket
 from collections.abc import Mapping, Sequence
 
 from hora._internal.message_text import escape
+from hora.config.parsers import did_you_mean
 from hora.errors import UsageError
 from hora.launch.options.hosts import Host
 from hora.membership import native
@@ -28,12 +29,8 @@ def check_hosts(
         used = [Host("localhost", 1, is_local=True)]
     warnings = _hostfile_warnings(args, hosts, environ, len(layout.sizes))
     if len(layout.sizes) > 1 or args.script:
-        unlisted = [host.address for host in used if rack_of(host, environ) is None]
-        if unlisted and args.dry_run:
-            warnings.append(
-                f"--racks ({RACKS}) does not list these hosts exactly once, so the job fails "
-                f"unless it has the names that `hostname` prints there: {', '.join(unlisted)}"
-            )
+        unplaced = [host.address for host in used if rack_of(host, environ) is None]
+        warnings += _rack_warnings(unplaced, environ[RACKS]) if unplaced and args.dry_run else []
     if args.slurm or args.mpi or args.script:  # the hosts come from there, or the ranks warn
         return warnings
     outer = {name: value for name, value in os.environ.items() if name != "WORLD_SIZE"}
@@ -41,6 +38,24 @@ def check_hosts(
         unused_process_warnings(outer, int(args.nnodes or 1))
         or unused_allocation_warnings(outer, layout.size, len(layout.sizes))
     )
+
+
+def _rack_warnings(hosts: Sequence[str], racks: str) -> list[str]:
+    """Explains why ``racks`` gives no rack to these hosts."""
+    unlisted, repeated = [], []
+    for host in hosts:
+        try:  # one more entry helps only a host that has none
+            native.rack_in_list(host, f"{racks}/{host}")
+            unlisted.append(host)
+        except UsageError:
+            repeated.append(host)
+    warnings = [f"--racks ({RACKS}) repeats the host {host}. List it once" for host in repeated]
+    if unlisted:
+        warnings.append(
+            f"--racks ({RACKS}) does not list these hosts exactly once, so the job fails unless it "
+            f"has the names that `hostname` prints there: {', '.join(unlisted)}{_rack_hint(racks)}"
+        )
+    return warnings
 
 
 def _hostfile_warnings(
@@ -77,9 +92,22 @@ def rack_of(host: Host, environ: Mapping[str, str]) -> str | None:
     if not (racks := environ.get(RACKS, "").strip()):
         return host.rack and f"rack {host.rack}"
     try:
-        label = native.rack_in_list(socket.gethostname() if host.is_local else host.address, racks)
+        label = rack_in_list(socket.gethostname() if host.is_local else host.address, racks)
     except UsageError:
         if host.is_local:
             raise
         return None
     return "" if label == "none" else label
+
+
+def rack_in_list(host: str, racks: str) -> str:
+    """Returns the label that ``--racks`` gives to a host's own name. Raises UsageError."""
+    try:
+        return native.rack_in_list(host, racks)
+    except UsageError as error:
+        raise UsageError(f"{error}{_rack_hint(racks)}") from None
+
+
+def _rack_hint(racks: str) -> str:
+    hint = did_you_mean(racks, ["measure"])
+    return hint and f". The value is {racks!r}{hint}"

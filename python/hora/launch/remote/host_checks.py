@@ -12,7 +12,7 @@ from typing import Any
 
 from hora._internal.ports import reserve_port
 from hora.errors import HoraError
-from hora.membership import native
+from hora.launch.options.host_warnings import rack_in_list
 from hora.membership.store import LOOPBACK, RACKS, choose_address, endpoint, split_endpoint
 from hora.probes.offers import Listeners, candidates, offer_of, reach
 
@@ -76,7 +76,7 @@ def check_host(fields: Mapping[str, Any]) -> HostCheckResult:
     if fields["store"]:
         try:
             if racks := {**os.environ, **fields["env"], **fields["settings"]}.get(RACKS):
-                native.rack_in_list(socket.gethostname(), racks)
+                rack_in_list(socket.gethostname(), racks)
             _check_network(fields["interfaces"], fields["store"], fields["timeout_s"], result)
         except HoraError as error:
             result.errors.append(str(error))
