@@ -94,7 +94,7 @@ def _check_options(parser: ArgumentParser, args: argparse.Namespace) -> None:
 
 
 def _default_variables(args: argparse.Namespace) -> list[str]:
-    settings = []
+    settings = ["HORA_REPLACE_GLOO=1"] if args.replace_gloo else []
     if args.kind != "mpijob":  # there horarun reads the quota and the topology in each pod
         settings.append(f"OMP_NUM_THREADS={max(1, args.cpus // 1000)}")
     if args.per_pod == 1 and args.kind in ("job", "pytorchjob"):
@@ -168,6 +168,7 @@ def _parser() -> ArgumentParser:
     add("--env", action="append", default=[], metavar="NAME=VALUE",
         help="set an environment variable; repeatable")  # fmt: skip
     add("--horovod", action="store_true", help="as horarun --horovod")
+    add("--replace-gloo", action="store_true", help="as horarun --replace-gloo")
     add("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     return parser
 

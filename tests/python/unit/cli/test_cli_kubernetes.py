@@ -58,6 +58,15 @@ def test_horovod_option_reaches_the_ranks(capsys, kind):
     assert json.dumps([*wrapper, *COMMAND[1:]])[1:] in text
 
 
+@pytest.mark.parametrize("kind", ["job", "trainjob", "pytorchjob", "mpijob"])
+def test_replace_gloo_option_sets_the_variable_of_the_ranks(capsys, kind):
+    options = "-np", "2", "--kind", kind
+    text = json.dumps(manifests(capsys, *options, "--replace-gloo"))
+    assert '{"name": "HORA_REPLACE_GLOO", "value": "1"}' in text
+    assert kind != "mpijob" or '"-x", "HORA_REPLACE_GLOO"' in text
+    assert "HORA_REPLACE_GLOO" not in json.dumps(manifests(capsys, *options))
+
+
 def test_several_ranks_in_a_pod_are_started_by_torchrun(capsys):
     *_, job = manifests(capsys, "-np", "4", "--per-pod", "2", "--cpus", "500m", "--gpus", "1")
     (container,) = job["spec"]["template"]["spec"]["containers"]
