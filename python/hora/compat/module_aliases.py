@@ -19,6 +19,7 @@ _REMOVED_PACKAGES = ("hora.frameworks.stages", "hora.launch.servers", "hora.star
 # Each current module with its old paths, which are relative to hora and separated by spaces.
 _OLD_PATHS = {
     # The launcher.
+    "hora.launch.elastic.generations": "launch.elastic.rank_order",
     "hora.launch.external_launcher": "launch.handover launch.mpi launch.slurm",
     "hora.launch.options.command": "launch.command",
     "hora.launch.options.config_file": "launch.config_file",
@@ -41,26 +42,28 @@ _OLD_PATHS = {
     "hora.launch.ranks.rank_process": "launch.rank_process",
     "hora.launch.ranks.shutdown_schedule": "launch.escalation launch.ranks.escalation",
     "hora.launch.ranks.signals": "launch.signals",
-    "hora.launch.ranks.worker_group": "launch.crew launch.ranks.crew",
+    "hora.launch.ranks.spares": "launch.ranks.affinity",
+    "hora.launch.ranks.worker_group": "launch.crew launch.ranks.crew launch.ranks.exit_report",
     "hora.launch.remote.agent": "launch.agent",
     "hora.launch.remote.agent_host": "launch.agent_host",
     "hora.launch.remote.agent_link": "launch.agent_link",
     "hora.launch.remote.agent_protocol": "launch.messages launch.remote.messages",
     "hora.launch.remote.host_checks": "launch.host_checks",
-    "hora.launch.remote.multi_host_group": "launch.hosts_crew launch.remote.hosts_crew",
+    "hora.launch.remote.multi_host_group": (
+        "launch.hosts_crew launch.remote.host_replacement launch.remote.hosts_crew"
+    ),
     "hora.launch.remote.preflight": "launch.preflight",
     "hora.launch.remote.ssh": "launch.ssh",
     "hora.launch.single_host_group": "launch.one_host launch.ranks.one_host",
     "hora.launch.supervisor.supervisor": "launch.guardian launch.ranks.guardian",
     # Rank discovery and rendezvous.
-    "hora.membership.detect": "bootstrap",
+    "hora.membership.detect": "bootstrap membership.spare_preload",
     "hora.membership.launchers.horarun": "launch.bootstrap_pipe membership.horarun starters.pipe",
     "hora.membership.launchers.launcher": (
         "membership.launchers.file_launcher membership.launchers.mpi membership.launchers.slurm "
         "membership.mpi membership.slurm starters.mpi starters.slurm "
         "membership.launchers.torchrun membership.torchrun starters.torchrun"
     ),
-    "hora.membership.processes": "starters.ancestors",
     "hora.membership.rendezvous.rendezvous": (
         "membership.local_notices membership.meeting membership.notice_files "
         "membership.problem_watch membership.rendezvous.error_watcher "
@@ -171,7 +174,7 @@ _OLD_PATHS = {
     "hora.probes.gpu_probe": "gpu_probe",
     "hora.probes.gpus": "gpus",
     "hora.probes.plugins": "plugins",
-    "hora.core.worker_topology": "place",
+    "hora.core.worker_topology": "membership.processes place starters.ancestors",
 }  # fmt: skip
 
 # Modules that moved into a subpackage and kept their names.

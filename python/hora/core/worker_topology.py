@@ -14,13 +14,13 @@ import os
 import re
 import struct
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from multiprocessing import current_process, parent_process
+from typing import NamedTuple
 
 from hora import _core
 from hora.errors import HoraError
 from hora.membership.launchers import horarun
-from hora.membership.processes import ancestors
 
 _MEMFD_NAME = "hora-place"
 _MFD_CLOEXEC = 1
@@ -97,6 +97,19 @@ def _new_memory() -> mmap.mmap:
         return mmap.mmap(file, _LAYOUT.size)  # mmap duplicates the descriptor.
     finally:
         os.close(file)
+
+
+class Ancestor(NamedTuple):
+    """An ancestor process. The kernel truncates ``name`` to 15 characters."""
+
+    pid: int
+    name: str
+    argv: tuple[str, ...]
+
+
+def ancestors() -> Iterator[Ancestor]:
+    """Yields the parent and then its ancestors. Stops before process 1 or an unreadable process."""
+    return map(Ancestor._make, _core.ancestors(os.getppid()))
 
 
 def _memory_of_parent() -> mmap.mmap | None:

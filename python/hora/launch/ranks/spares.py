@@ -11,15 +11,15 @@ its own spare, which has that rank's variables from the start and can thus impor
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
 import socket
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from hora.config.env_vars import get_value
-from hora.launch.ranks.affinity import bind_process, children_bound_to
 from hora.launch.ranks.checkpoint_memory import MemoryFds, all_fds
 from hora.launch.ranks.environment import rank_environment
 from hora.launch.ranks.rank_process import RankProcess, spawn
@@ -165,3 +165,28 @@ def _argv_of(pid: int) -> list[str]:
         return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")[:-1]
     except OSError:
         return []
+
+
+@contextlib.contextmanager
+def children_bound_to(cpus: set[int] | None) -> Iterator[None]:
+    """Binds the processes that this thread starts meanwhile, unless ``cpus`` is None.
+
+    A child inherits the mask, so it is bound before it allocates memory. Raises OSError.
+    """
+    if cpus is None:
+        yield
+        return
+    allowed = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, cpus)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, allowed)
+
+
+def bind_process(pid: int, cpus: set[int]) -> None:
+    """Binds all threads of a running process. Raises OSError."""
+    os.sched_setaffinity(pid, cpus)  # first, so that the threads that it starts meanwhile inherit
+    for thread in os.listdir(f"/proc/{pid}/task"):
+        with contextlib.suppress(ProcessLookupError):  # the thread has exited
+            os.sched_setaffinity(int(thread), cpus)

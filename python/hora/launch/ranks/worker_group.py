@@ -7,7 +7,19 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from hora.launch.ranks.exit_report import ExitReport
+from hora.errors import ErrorReason
+
+
+@dataclass
+class ExitReport:
+    """A rank's own account of its failure, which may arrive long before its process exits."""
+
+    exit_code: int | None = None  # announced by a rank that is itself at fault
+    is_secondary: bool = False  # another rank caused the failure
+    reason: ErrorReason = ErrorReason.UNSPECIFIED
+    ranks: tuple[int, ...] = ()  # the ranks (current generation) that caused a secondary failure
+    made_progress: bool = False  # a replacement would resume from a later commit
+    eviction_reason: str = ""  # set if the launcher killed the rank because its peers waited
 
 
 @dataclass(eq=False)

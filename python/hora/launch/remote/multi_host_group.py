@@ -6,7 +6,8 @@ import base64
 import os
 import selectors
 import signal
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -30,7 +31,6 @@ from hora.launch.remote.agent_host import AgentHost, Stage
 from hora.launch.remote.agent_link import AgentLink
 from hora.launch.remote.agent_protocol import SERVERS_FLAG, HeartbeatTimeouts
 from hora.launch.remote.function_transfer import CALL, append_chunk, file_chunks, result_file_name
-from hora.launch.remote.host_replacement import HostReplacement
 from hora.launch.remote.partitions import PartitionDetector
 from hora.launch.remote.preflight import Preflight
 from hora.launch.remote.ssh import agent_argv
@@ -598,3 +598,26 @@ class MultiHostGroup:
             if agent.link:
                 agent.link.kill()
         self._preflight.close()
+
+
+class HostReplacement:
+    """Chooses a host for the ranks of a lost one, in a job that restarts all ranks.
+
+    Tries the listed ``hosts`` in turn, including the lost ones. Main thread only; no I/O.
+    """
+
+    def __init__(self, hosts: Sequence[Host], backoff: HostBackoff) -> None:
+        self._hosts = hosts
+        self._backoff = backoff
+        self._tries: Counter[str] = Counter()
+
+    def choose(self, slots: int, used: Collection[str]) -> Host | None:
+        """Returns a host with ``slots`` whose name is not in ``used``, or None for now."""
+        free = [host for host in self._hosts if host.name not in used and host.slots >= slots]
+        ready = [host for host in free if self._backoff.may_start(host.name)]
+        if not ready:
+            return None
+        failures = self._backoff.failures
+        host = min(ready, key=lambda host: (self._tries[host.name], failures[host.name]))
+        self._tries[host.name] += 1
+        return host

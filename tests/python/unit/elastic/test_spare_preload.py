@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-SHOW = "from hora.membership.spare_preload import preloadable_modules; print(preloadable_modules())"
+SHOW = "from hora.membership.detect import preloadable_modules; print(preloadable_modules())"
 
 
 @pytest.mark.parametrize(

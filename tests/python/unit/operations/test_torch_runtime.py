@@ -124,7 +124,7 @@ def test_forked_child_does_not_shut_down_the_group(hvd):
 
 def test_worker_reports_an_unreadable_parent(hvd, monkeypatch):
     import hora.core.worker_topology
-    from hora.membership.processes import Ancestor
+    from hora.core.worker_topology import Ancestor
 
     def deny(folder):
         raise PermissionError(13, "Permission denied", folder)
