@@ -248,11 +248,8 @@ def _as_numpy(array: Any, op_name: str) -> numpy.ndarray[Any, Any]:
     except Exception as error:  # the array's library can raise any type
         kind = type(array).__name__
         raise UsageError(f"{op_name}: cannot convert {kind} to a NumPy array: {error}") from error
-    return (
-        converted
-        if converted.dtype.isnative
-        else converted.astype(converted.dtype.newbyteorder("="))
-    )
+    dtype = converted.dtype
+    return converted if dtype.isnative else converted.astype(dtype.newbyteorder("="))
 
 
 def _as_tensor(array: Any) -> Any:

@@ -52,7 +52,7 @@ def collect() -> dict[str, str]:
         "numpy": package_version("numpy") or "not installed",
         "platform": platform.platform(),
         "libc": " ".join(platform.libc_ver()),
-        "CPU": _cpu_model(),
+        "CPU": _cpu_fields().get("model name") or platform.processor() or platform.machine(),
         "CPU features": " ".join(cpu_flags()) or "unknown",
         "cores usable": f"{len(os.sched_getaffinity(0))} of {os.cpu_count()}",
         "memory": mebibytes(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")),
@@ -125,10 +125,6 @@ def _cpu_fields() -> dict[str, str]:
     except OSError:
         pass
     return fields
-
-
-def _cpu_model() -> str:
-    return _cpu_fields().get("model name") or platform.processor() or platform.machine()
 
 
 def mebibytes(count: int) -> str:

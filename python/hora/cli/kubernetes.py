@@ -241,7 +241,6 @@ def _pod(args: argparse.Namespace, container: Manifest) -> Manifest:
         for number, claim in enumerate(_claims(args))
     ]
     return {
-        "restartPolicy": "Never",
         **({"securityContext": _pod_security(args)} if args.user else {}),
         "containers": [container],
         "volumes": [{"name": "shm", "emptyDir": memory}, *claims],
@@ -262,11 +261,8 @@ def _pod_security(args: argparse.Namespace) -> Manifest:
 
 def _job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
     """Returns an Indexed Job, a Service that names pod 0, and a policy that isolates the pods."""
-    pod_index = {
-        "fieldRef": {
-            "fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"
-        }
-    }
+    index_path = "metadata.annotations['batch.kubernetes.io/job-completion-index']"
+    pod_index = {"fieldRef": {"fieldPath": index_path}}
     master = {"MASTER_ADDR": f"{args.name}-0.{args.name}", "MASTER_PORT": str(_PORT)}
     if args.per_pod == 1:
         ranks, variables = ["RANK", *_EQUAL_TO_RANK], {"WORLD_SIZE": str(args.pods)} | master
@@ -285,7 +281,7 @@ def _job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
     }  # fmt: skip
     peers = {"podSelector": {"matchLabels": labels}}
     policy = {**peers, "policyTypes": ["Ingress"], "ingress": [{"from": [peers]}]}
-    pod = {"subdomain": args.name, **_pod(args, container)}
+    pod = {"subdomain": args.name, "restartPolicy": "Never", **_pod(args, container)}
     job = {
         "completionMode": "Indexed",
         "completions": args.pods,
@@ -325,7 +321,6 @@ def _pytorch_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manif
     if args.per_pod == 1:  # The operator appends RANK to env, so only the command can refer to it.
         container["command"][:0] = ["env", *(f"{name}=$(RANK)" for name in _EQUAL_TO_RANK)]
     pod = _pod(args, container)
-    del pod["restartPolicy"]
     restart = "OnFailure" if args.restarts else "Never"
 
     def replicas(count: int) -> Manifest:
@@ -368,7 +363,6 @@ def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]
 
     def replicas(count: int, container: Manifest) -> Manifest:
         pod = _pod(args, container)
-        del pod["restartPolicy"]
         template = _with_passwd(pod, args.user) if args.user else {"spec": pod}
         return {"replicas": count, "restartPolicy": "Never", "template": template}
 

@@ -29,11 +29,9 @@ def read_events(path: Path) -> Iterator[Event]:
     """
     found = False
     with path.open(encoding="utf-8", errors="replace") as file:
-        for line in file:
-            event = _parse_event(line)
-            if event is not None:
-                found = True
-                yield event
+        for event in filter(None, map(_parse_event, file)):
+            found = True
+            yield event
     if not found:
         yield from _read_whole_trace(path)
 

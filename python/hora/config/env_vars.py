@@ -41,23 +41,6 @@ from hora.membership.store import (
     parse_interfaces,
 )
 
-__all__ = [
-    "COMPRESS",
-    "REPLACE_GLOO",
-    "TOPICS",
-    "VARIABLES",
-    "Variable",
-    "first_invalid_variable",
-    "format_size",
-    "get_seconds",
-    "get_value",
-    "horovod_parser",
-    "normalize_env",
-    "normalized_env",
-    "suggest_variable",
-    "unknown_variable_warnings",
-]
-
 
 class IntegerSpec(NamedTuple):
     """An integer from ``low`` to ``high`` that is a multiple of ``step``."""
@@ -278,9 +261,8 @@ def _descriptors(text: str) -> str:
 
 def _addresses(text: str) -> str:
     addresses = [part.strip() for part in text.split(",")]
-    if not all(
-        re.fullmatch(r"\S+:\d{1,5}", part) for part in re.split("[,+]", ",".join(addresses))
-    ):
+    parts = re.split("[,+]", ",".join(addresses))
+    if not all(re.fullmatch(r"\S+:\d{1,5}", part) for part in parts):
         raise ValueError(f"{text!r} is not a list as in 10.0.0.1:4000,10.0.0.2:4000")
     return ",".join(addresses)
 

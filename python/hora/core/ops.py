@@ -11,20 +11,6 @@ from typing import Any, ClassVar
 from hora import _core
 from hora.errors import UsageError
 
-__all__ = [
-    "Adasum",
-    "Average",
-    "Max",
-    "Min",
-    "Product",
-    "ReduceOp",
-    "SequenceCounter",
-    "Sum",
-    "forget_names",
-    "reset_sequence_counters",
-    "save_sequence_counters",
-]  # fmt: skip
-
 # Gradients of all sizes take the bulk lane. The small ones are then fused with the large ones,
 # instead of interrupting their transfer.
 GRADIENT_PRIORITY = -1

@@ -34,7 +34,6 @@ class Hang:
     conclusion: str  # the state of the root, or the cycle, and a remedy
     roots: list[int]  # the ranks at the end of the chain; empty for a cycle
     deadlock: list[int]  # the ranks of the cycle, if it is certain that none of them can continue
-    waited_s: float  # the age of the first wait
     cause: str  # equal for all chains with the same root at the same place, or the same cycle
     is_fault: bool  # a deadlock, or a root that cannot run
 
@@ -144,8 +143,7 @@ class WaitGraph:
             steps.insert(len(steps) - (not cycle), gap)
         conclusion, roots, cause, is_fault = self._ending(link.last)
         deadlock = self._deadlocks.get(link.last, [])
-        age_s = self.waits[rank].age_s
-        return Hang(tuple(steps), conclusion, roots, deadlock, age_s, cause, is_fault)
+        return Hang(tuple(steps), conclusion, roots, deadlock, cause, is_fault)
 
     def _state(self, rank: int) -> str:
         return self._reports[rank].state if rank in self._reports else "unresponsive"

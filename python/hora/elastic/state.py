@@ -14,8 +14,6 @@ from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
 from hora.frameworks import objects
 from hora.membership import detect
 
-__all__ = ["BaseObjectState", "BaseState", "commits_lost_error", "wait_for_device"]
-
 
 def commits_lost_error() -> UsageError:
     """Returns the error for a job that would have to start over."""

@@ -130,7 +130,8 @@ def mpirun_command(
         argv += _open_mpi_ssh_options(args)
     else:
         _reject_options(args, SSH_FLAGS, "--mpi and MPICH; configure ssh in ~/.ssh/config")
-        argv += _mpich_options(hosts, not args.no_prefix)
+        argv += ["-hosts", _host_list(hosts)] if hosts else []
+        argv += [] if args.no_prefix else ["-prepend-rank"]  # MPICH forwards the environment itself
     layout = HostLayout.fill([host.slots for host in hosts] or [size], size)
     warnings = check_hosts(args, hosts, environment, layout)
     if ":" in (*given, *command):  # mpirun starts several commands, and hora knows only one
@@ -194,7 +195,7 @@ def _open_mpi_options(
     for option, default in (("--bind-to", "none"), ("--map-by", "slot")):
         argv += [] if option in given else [option, default]
     if hosts:
-        argv += ["--host", ",".join(f"{host.name}:{host.slots}" for host in hosts)]
+        argv += ["--host", _host_list(hosts)]
     else:
         argv.append("--oversubscribe")  # allow more ranks than cores
     if label:
@@ -221,14 +222,8 @@ def _open_mpi_ssh_options(args: argparse.Namespace) -> list[str]:
     return ["--mca", "plm_rsh_args", ssh_args] if ssh_args else []
 
 
-def _mpich_options(hosts: Sequence[Host], label: bool) -> list[str]:
-    """Returns MPICH's options. MPICH forwards the environment by default."""
-    argv = []
-    if hosts:
-        argv += ["-hosts", ",".join(f"{host.name}:{host.slots}" for host in hosts)]
-    if label:
-        argv.append("-prepend-rank")
-    return argv
+def _host_list(hosts: Sequence[Host]) -> str:
+    return ",".join(f"{host.name}:{host.slots}" for host in hosts)
 
 
 def _is_open_mpi(mpirun: str) -> bool:

@@ -15,11 +15,7 @@ from hora.launch.options.job_spec import JobSpec, NodeSpec
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import Terminal
 from hora.launch.ranks.checkpoint_memory import CheckpointMemory
-from hora.launch.ranks.environment import (
-    HostEnvironment,
-    job_environment,
-    terminal_variables,
-)
+from hora.launch.ranks.environment import HostEnvironment, job_environment, terminal_variables
 from hora.launch.ranks.local_ranks import LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.worker_group import WorkerGroupListener

@@ -7,7 +7,6 @@ import contextlib
 import copy
 import enum
 import pickle
-import random
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -17,6 +16,7 @@ from torch import nn
 
 from hora.recovery.attributes import is_library_class
 from hora.recovery.fingerprints import trainable_names
+from hora.recovery.loader_state import GENERATORS
 from hora.torch.elastic.storage.replication import digest_of
 
 _MAX_VALUES = 200_000  # in one attribute
@@ -24,7 +24,6 @@ _MAX_DEPTH = 3  # of the objects that a model or a callback holds
 _SCALARS = (type(None), bool, int, float, str, bytes, numpy.number, numpy.bool_, enum.Enum)
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
 _MAPPINGS = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
-_GENERATORS = (random.Random, numpy.random.Generator, numpy.random.RandomState)
 _STATEFUL = (torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler)
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 
@@ -223,7 +222,7 @@ def _fingerprint(root: Any, weights: set[int | None]) -> list[Any] | None:
 def _digest(value: Any) -> str | None:
     if isinstance(value, torch.Generator):
         value = value.get_state()
-    elif isinstance(value, _GENERATORS):
+    elif isinstance(value, GENERATORS):
         return repr(pickle.dumps(value))
     try:
         if isinstance(value, numpy.ndarray):

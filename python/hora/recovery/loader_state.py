@@ -13,7 +13,7 @@ from torch.utils.data import IterableDataset
 
 from hora.torch.elastic.state.random_state import get_random_state, set_random_state
 
-_GENERATORS = (random.Random, numpy.random.Generator, numpy.random.RandomState, torch.Generator)
+GENERATORS = (random.Random, numpy.random.Generator, numpy.random.RandomState, torch.Generator)
 
 
 def samplers_of(loader: Any) -> list[Any]:
@@ -42,7 +42,7 @@ def get_state(loaders: Sequence[Any]) -> dict[str, Any]:
             (path, name): copy.deepcopy(value)
             for path, holder in _generator_holders(loaders).items()
             for name, value in vars(holder).items()
-            if isinstance(value, _GENERATORS) and not isinstance(value, random.SystemRandom)
+            if isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom)
         },
         "numbers": [{k: v for k, v in each if isinstance(v, int | float)} for each in attributes],
     }

@@ -64,11 +64,9 @@ def _read_records(process: subprocess.Popen[str]) -> Iterator[dict[str, Any]]:
     assert process.stdout is not None
     for line in process.stdout:
         try:
-            record = json.loads(line)
+            yield json.loads(line)
         except ValueError:
             print(line, end="", file=sys.stderr)  # Output of a library.
-            continue
-        yield record
 
 
 def _print_rows(records: Iterator[dict[str, Any]], total: int) -> list[dict[str, Any]]:

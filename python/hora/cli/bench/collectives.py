@@ -14,7 +14,13 @@ import torch.distributed as dist
 
 import hora.torch as hvd
 
-_IN_PLACE_OPS = ("allreduce", "broadcast")
+_REDUCTIONS: dict[str, Callable[[torch.Tensor, int], torch.Tensor]] = {
+    "sum": torch.sum,
+    "average": torch.mean,
+    "min": torch.amin,
+    "max": torch.amax,
+    "product": torch.prod,
+}
 
 Call = Callable[[], Any]
 
@@ -53,7 +59,7 @@ class Collective:
     @property
     def can_be_in_place(self) -> bool:
         """Whether input and output may be the same tensor."""
-        return self.op in _IN_PLACE_OPS
+        return self.op in ("allreduce", "broadcast")
 
     def source(self, rank: int, size: int) -> torch.Tensor:
         """Returns the input of ``rank``: small integers, so that sums are exact."""
@@ -76,19 +82,8 @@ class Collective:
             return torch.cat(inputs)
         if self.op == "alltoall":
             return torch.cat([values[own_rows] for values in inputs])
-        total = self._reduced(inputs)
+        total = _REDUCTIONS[self.reduction](torch.stack(inputs).double(), 0).to(self.dtype)
         return total if self.op == "allreduce" else total[own_rows]
-
-    def _reduced(self, inputs: list[torch.Tensor]) -> torch.Tensor:
-        stacked = torch.stack(inputs).to(torch.float64)
-        total = {
-            "sum": lambda: stacked.sum(0),
-            "average": lambda: stacked.mean(0),
-            "min": lambda: stacked.amin(0),
-            "max": lambda: stacked.amax(0),
-            "product": lambda: stacked.prod(0),
-        }[self.reduction]()
-        return total.to(self.dtype)
 
     def count_wrong(self, result: torch.Tensor, rank: int, size: int) -> int:
         """Returns the number of wrong elements. Averages and products get a rounding tolerance."""

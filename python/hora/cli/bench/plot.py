@@ -79,10 +79,7 @@ def _parse_int(text: str, decimal_mark: str) -> int:
 
     Raises ValueError for a fraction, which would be a thousands separator of another locale.
     """
-    if text.count(decimal_mark) == 1:
-        whole, _, fraction = text.partition(decimal_mark)
-    else:
-        whole, fraction = text, ""
+    whole, fraction = text.split(decimal_mark) if text.count(decimal_mark) == 1 else (text, "")
     if not _GROUPED_DIGITS.fullmatch(whole):
         raise ValueError(text)
     value = float(re.sub(r"\D", "", whole) + "." + fraction)

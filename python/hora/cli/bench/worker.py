@@ -124,9 +124,8 @@ def run_benchmarks(options: dict[str, Any]) -> Iterator[dict[str, Any]]:
                 yield {"skipped": f"{op} of {nbytes} bytes: fewer elements than ranks"}
                 continue
             collective = Collective(op, count, dtype, options["op"])
-            for name, row in measure(
-                libraries, collective, options["iters"], options["warmup"]
-            ).items():
+            rows = measure(libraries, collective, options["iters"], options["warmup"])
+            for name, row in rows.items():
                 yield _make_record(collective, name, row)
     if "gloo" in libraries:
         torch.distributed.destroy_process_group()
@@ -146,7 +145,7 @@ def _make_record(collective: Collective, library: str, row: dict[str, Any]) -> d
     }
 
 
-def main() -> int:
+def main() -> None:
     """Runs one rank."""
     torch.set_num_threads(1)
     hvd.init()
@@ -154,8 +153,7 @@ def main() -> int:
         if hvd.rank() == 0:
             print(json.dumps(record), flush=True)
     hvd.shutdown()
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

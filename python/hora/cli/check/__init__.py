@@ -14,6 +14,7 @@ See ``Finding`` for the states.
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import sys
@@ -62,12 +63,8 @@ class Report:
     @property
     def failed(self) -> list[Finding]:
         """The findings that prevent a job from running on this host."""
-        return [
-            finding
-            for findings in self.sections.values()
-            for finding in findings
-            if finding.state == "failed"
-        ]
+        findings = itertools.chain.from_iterable(self.sections.values())
+        return [finding for finding in findings if finding.state == "failed"]
 
     def to_json(self) -> dict[str, Any]:
         """Returns the object that ``--json`` prints."""

@@ -46,9 +46,7 @@ def gpu_findings(environ: Mapping[str, str]) -> list[Finding]:
         *_check_devices(info, has_driver),
         _check_torch(info, has_driver),
         _check_nccl(info, has_driver),
-        _check_backend(
-            environ.get("HORA_GPU_BACKEND") or get_value("HORA_GPU_BACKEND", environ), info
-        ),
+        _check_backend(environ, info),
     ]
 
 
@@ -154,9 +152,10 @@ def _check_nccl(info: GpuInfo, has_driver: bool) -> Finding:
     return Finding(key, part, state, f"not found: {info.nccl_problem}", advice)
 
 
-def _check_backend(backend: str, info: GpuInfo) -> Finding:
+def _check_backend(environ: Mapping[str, str], info: GpuInfo) -> Finding:
     """Describes HORA_GPU_BACKEND. ``setting_findings`` validates the value."""
     key, part = "gpu_backend", "GPU backend"
+    backend = environ.get("HORA_GPU_BACKEND") or get_value("HORA_GPU_BACKEND", environ)
     detail = f"{backend}: {_BACKENDS.get(backend, 'not one of ' + ', '.join(_BACKENDS))}"
     if not info.gpus:
         return Finding(key, part, "absent", f"{detail} (no usable GPU on this host)")

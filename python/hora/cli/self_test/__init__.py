@@ -148,18 +148,15 @@ def _flags(args: argparse.Namespace, others: Sequence[str]) -> list[str]:
 
 def _with_default_size(flags: list[str], on_gpu: bool = False) -> list[str]:
     """Adds a default number of ranks if the flags do not determine one. Raises UsageError."""
-    command = ["--", sys.executable]
     try:
-        parse([*flags, *command], "hora test")
+        parse([*flags, "--", sys.executable], "hora test")
     except UsageError:
+        if any(flag.startswith("--num-proc=") for flag in flags):
+            raise
         size = max(2, min(_MAX_DEFAULT_RANKS, len(os.sched_getaffinity(0))))
         if on_gpu:
             size = max(1, len(probe_gpus().gpus))
-        sized = [*flags, f"--num-proc={size}"]
-        if not any(flag.startswith("--num-proc=") for flag in flags):
-            parse([*sized, *command], "hora test")
-            return sized
-        raise
+        return [*flags, f"--num-proc={size}"]
     return flags
 
 

@@ -50,7 +50,6 @@ class CheckCounts:
         self.part = part
         self._checks = 0
         self._wrong = 0
-        self._details: list[str] = []
 
     def check(self, label: object, failure: str) -> None:
         """Counts a check, which fails if ``failure`` is not empty. Reports the first failures."""
@@ -60,15 +59,9 @@ class CheckCounts:
             if self._wrong <= _MAX_ERRORS_PER_PART:
                 send(kind="wrong", part=self.part, text=f"{label}: {failure}")
 
-    def note(self, detail: str) -> None:
-        """Adds a detail to show if the part passes. Ignores duplicates."""
-        if detail not in self._details:
-            self._details.append(detail)
-
-    def done(self) -> None:
-        """Reports the totals."""
-        send(kind="part", part=self.part, checks=self._checks, wrong=self._wrong,
-            notes=self._details)  # fmt: skip
+    def done(self, *notes: str) -> None:
+        """Reports the totals, with the details to show if the part passes."""
+        send(kind="part", part=self.part, checks=self._checks, wrong=self._wrong, notes=notes)
 
 
 class Clock:
@@ -108,9 +101,7 @@ def check_collectives(seconds: float, device: torch.device) -> None:
         largest[case.part] = max(largest[case.part], case.count * case.dtype.itemsize)
         dtypes[case.part].add(case.dtype)
     for part, counts in counts_by_part.items():
-        counts.note(f"{len(dtypes[part])} dtypes")
-        counts.note(f"up to {_format_bytes(largest[part])}")
-        counts.done()
+        counts.done(f"{len(dtypes[part])} dtypes", f"up to {_format_bytes(largest[part])}")
 
 
 def check_process_sets(device: torch.device) -> None:
@@ -137,8 +128,7 @@ def check_process_sets(device: torch.device) -> None:
         counts.check("allreduce of all ranks", difference(gathered, torch.full((3,), float(size))))
     for process_set in sets:
         hvd.remove_process_set(process_set)
-    counts.note(f"{len(members)} sets" if members else "none with one rank")
-    counts.done()
+    counts.done(f"{len(members)} sets" if members else "none with one rank")
 
 
 def check_join(device: torch.device) -> None:
@@ -187,8 +177,7 @@ def check_optimizer(device: torch.device) -> None:
         counts.check(f"parameters of rank {other}", difference(gathered[other], flat))
     decreased = losses[-1] < losses[0]
     counts.check("the loss", "" if decreased else f"went from {losses[0]:.4g} to {losses[-1]:.4g}")
-    counts.note(f"{_STEPS} steps, {flat.numel()} bitwise identical parameters")
-    counts.done()
+    counts.done(f"{_STEPS} steps, {flat.numel()} bitwise identical parameters")
 
 
 def check_side_streams(device: torch.device) -> None:
@@ -294,7 +283,6 @@ def _work(seconds: float, device: torch.device) -> None:
     for part, step in steps.items():
         send_from_rank_0("progress", part=part)
         step(device)
-    send(kind="bye")
 
 
 def main() -> int:

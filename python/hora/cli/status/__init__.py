@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from hora._core import start_ticks
 from hora.cli.arguments import ArgumentParser
@@ -75,20 +76,9 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     add("--all", action="store_true", help="show every rank, stack and frame instead of a summary")
     add("--json", action="store_true", help="print one JSON object per query")
     add("--watch", action="store_true", help="refresh until the job ends")
-    add(
-        "--interval",
-        type=_seconds,
-        default=2.0,
-        metavar="SECONDS",
-        help="the pause between refreshes (default: 2)",
-    )
-    add(
-        "--timeout",
-        type=_seconds,
-        default=2.0,
-        metavar="SECONDS",
-        help="how long to wait for a rank that does not answer (default: 2)",
-    )
+    duration = partial(add, type=_seconds, default=2.0, metavar="SECONDS")
+    duration("--interval", help="the pause between refreshes (default: 2)")
+    duration("--timeout", help="how long to wait for a rank that does not answer (default: 2)")
     return parser.parse_args(argv)
 
 

@@ -89,9 +89,8 @@ class ElasticController:
     def on_ranks_exited(self, ranks: Iterable[Rank]) -> None:
         """Removes exited or lost processes. The caller must then call ``generations.advance``."""
         for rank in ranks:
-            if rank.slot in self.generations.members and (
-                rank.exit_code != 0 or not rank.has_joined
-            ):
+            may_be_awaited = rank.exit_code != 0 or not rank.has_joined
+            if rank.slot in self.generations.members and may_be_awaited:
                 self._notify_peers(rank)
             self.generations.remove(rank)
 

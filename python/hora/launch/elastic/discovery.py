@@ -38,9 +38,7 @@ class Discovery:
         self._warn = warn
         self._process: subprocess.Popen[bytes] | None = None
         self._output = bytearray()
-        self._due = (
-            time.monotonic() + _INTERVAL_S
-        )  # the next start, or the running script's deadline
+        self._due = time.monotonic() + _INTERVAL_S  # the next start, or the script's deadline
         self._last_error = ""
 
     def seconds_left(self) -> float:

@@ -6,6 +6,7 @@ Without the option, all ranks see the same GPUs, and hora selects one by the loc
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import takewhile
 
 from hora.config.env_vars import VARIABLES
 from hora.errors import UsageError
@@ -37,9 +38,7 @@ def gpu_environments(environ: Mapping[str, str], local_size: int) -> list[dict[s
             f"{per_rank * local_size} GPUs, but it has {len(visible)} ({source}). Start fewer "
             "ranks, or remove the option to let ranks share GPUs"
         )
-    slices = [
-        visible[first : first + per_rank] for first in range(0, per_rank * local_size, per_rank)
-    ]
+    slices = [visible[rank * per_rank : (rank + 1) * per_rank] for rank in range(local_size)]
     for gpus in slices:
         if len(gpus) > 1 and any(name.startswith("MIG-") for name in gpus):
             raise UsageError(
@@ -58,10 +57,5 @@ def visible_gpus(environ: Mapping[str, str]) -> list[str]:
     value = environ.get(_VISIBLE)
     if value is None:
         return listed_gpus()
-    names: list[str] = []
-    for entry in value.split(","):
-        name = entry.strip()
-        if not name.isdigit() and not name.startswith(("GPU-", "MIG-")):
-            break
-        names.append(name)
-    return names
+    names = (entry.strip() for entry in value.split(","))
+    return list(takewhile(lambda name: name.isdigit() or name.startswith(("GPU-", "MIG-")), names))

@@ -80,9 +80,7 @@ class RankStream:
         fd: int,
         style: OutputStyle,
         terminal: Terminal,
-        *,
-        tracebacks: Tracebacks,
-        interrupts: Interrupts,
+        filters: tuple[InterruptFilter, TracebackFilter],
     ) -> None:
         self.is_open = True
         self.tail: deque[bytes] = deque(maxlen=_TAIL_LINES)
@@ -95,8 +93,7 @@ class RankStream:
         self._overwritten = b""
         self.prompt_due: float | None = None  # when to call show_prompt
         self._prompt_stamp = b""  # the line of a prompt keeps its timestamp
-        self._interrupts = InterruptFilter(rank, interrupts)
-        self._tracebacks = TracebackFilter(rank, tracebacks)
+        self._interrupts, self._tracebacks = filters
         self._file: BinaryIO | None = None
 
     def record_to(self, path: Path, *, append: bool) -> None:
@@ -203,14 +200,8 @@ class RankOutputs:
         self._pipes.finish_rank(rank)
         for fd in _NAMES:
             self.close(rank, fd)
-            self._streams[rank, fd] = RankStream(
-                rank,
-                fd,
-                self._style,
-                self._terminal,
-                tracebacks=self.tracebacks,
-                interrupts=self.interrupts,
-            )
+            filters = InterruptFilter(rank, self.interrupts), TracebackFilter(rank, self.tracebacks)
+            self._streams[rank, fd] = RankStream(rank, fd, self._style, self._terminal, filters)
         if pipes:
             self._pipes.add(rank, *pipes)
         if self._style.directory:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from types import FrameType
 
 TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 FORWARDED_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
@@ -31,13 +30,12 @@ class SignalPipe:
     """Owns the process's wakeup descriptor; main thread only; ``read`` never blocks."""
 
     def __init__(self) -> None:
-        self._read_end, self._write_end = os.pipe()
-        os.set_blocking(self._read_end, False)
-        os.set_blocking(self._write_end, False)
+        self._read_end, self._write_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(self._write_end, warn_on_full_buffer=False)
         watched = launcher_signals()
         for signum in watched:
-            signal.signal(signum, _noop_handler)
+            # Python writes to the wakeup descriptor only for signals with a handler.
+            signal.signal(signum, lambda *_: None)
         # The supervisor blocked these signals before the fork, so that none is lost.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, watched)
 
@@ -51,7 +49,3 @@ class SignalPipe:
             return list(os.read(self._read_end, 4096))
         except BlockingIOError:
             return []
-
-
-def _noop_handler(_signum: int, _frame: FrameType | None) -> None:
-    """Does nothing. Python writes to the wakeup descriptor only for signals with a handler."""

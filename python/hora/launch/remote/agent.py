@@ -108,9 +108,7 @@ class Agent:
         self._heartbeats = HeartbeatTimeouts()  # until "check" sets them
         self._clock = RunningClock(self._heartbeats.interval_s)
         self._probe: ConnectivityProbe | None = None
-        self._store: native.StoreServer | None = (
-            None  # only if the launcher has moved the store here
-        )
+        self._store: native.StoreServer | None = None  # only if the launcher has moved it here
         self._oom_kills_at_start = count_oom_kills()
         self._has_started = self._has_terminated = self._is_in_slurm_job = False
         self._is_launcher_lost = self._is_abandoned = False

@@ -265,9 +265,8 @@ class Preflight:
             return dict(self._spec.local_settings)
         settings = {name: v for name, v in self._spec.settings.items() if name != ADVERTISE_ADDRESS}
         for name, value in ((ADVERTISE_ADDRESS, host.advertise), (RACK, host.rack)):
-            if value or (
-                host.srun and name not in settings
-            ):  # srun passes on the launcher's environment
+            # srun passes on the launcher's environment.
+            if value or (host.srun and name not in settings):
                 settings[name] = value
         return settings
 
