@@ -105,6 +105,8 @@ PAGES = {
 }  # fmt: skip
 # The base classes of these classes are private, so the reference shows their members here.
 SHOWS_INHERITED = ("State",)
+# The reference describes the hooks of these classes once, and omits their subclasses' overrides.
+INTERFACES = ("Strategy",)
 
 
 def pages(sources: Path) -> dict[str, tuple[str, str]]:
@@ -133,8 +135,9 @@ def _section(loader: griffe.GriffeLoader, title: str, path: str, names: str) -> 
 
 def _members(owner: griffe.Class) -> Iterator[str]:
     members = owner.all_members if owner.name in SHOWS_INHERITED else owner.members
+    hooks = {name for base in owner.mro() if base.name in INTERFACES for name in base.members}
     for name, member in members.items():
-        if not name.startswith("_") and member.docstring:
+        if not name.startswith("_") and member.docstring and name not in hooks:
             yield f"#### `{owner.name}.{name}`"
             yield from _describe(member)
 
