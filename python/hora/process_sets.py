@@ -257,11 +257,15 @@ def id_of(process_set: ProcessSet) -> int:
     return set_id
 
 
+def is_on_this_host(rank: int) -> bool:
+    """Returns whether a global rank shares this rank's memory, as a host's consecutive ranks do."""
+    topology = _core.topology()
+    return 0 <= rank - (topology.rank - topology.local_rank) < topology.local_size
+
+
 def spans_hosts(process_set_id: int) -> bool:
     """Returns whether a process set has a member on another host than this rank's."""
-    topology, members = _core.topology(), _core.process_sets().get(process_set_id, ())
-    first = topology.rank - topology.local_rank  # the ranks of a host are consecutive
-    return not all(first <= rank < first + topology.local_size for rank in members)
+    return not all(map(is_on_this_host, _core.process_sets().get(process_set_id, ())))
 
 
 def rank_in_set(process_set: ProcessSet) -> tuple[int, int]:

@@ -23,7 +23,7 @@ import numpy
 import psutil
 import torch
 import torch.distributed as dist
-from hora.torch.algorithms import shared_tensor
+from hora.torch.algorithms.sharded import shared_tensor
 from recipe_loaders import make_data
 from recipes import EPOCHS, STEPS_PER_EPOCH, Kill, Recipe
 from torch import nn

@@ -81,6 +81,7 @@ _OLD_PATHS = {
     "hora.torch.algorithms.neighbor_exchange": "torch.algorithms.neighbours",
     "hora.torch.algorithms.parameter_client": "torch.algorithms.served_parameters",
     "hora.torch.algorithms.server_update_rules": "torch.algorithms.server_rules",
+    "hora.torch.algorithms.sharded.sharded_update": "torch.algorithms.shard_obstacles",
     "hora.torch.algorithms.synced_parameters": "torch.algorithms.shared_parameters",
     "hora.torch.batch_statistics_eager": "torch.uncompiled",
     "hora.torch.compat.operations_0_1": (
@@ -181,6 +182,10 @@ _OLD_PATHS = {
 _SUBPACKAGES = {
     "hora.core": "exit_hooks numpy_ops ops plain_data worker_topology",
     "hora.frameworks": "basics gradients objects replica_check",
+    "hora.torch.algorithms.sharded": (
+        "frozen_parameters host_group mapped_checkpoints retired_storages shard_layout "
+        "sharded_update shared_gradients shared_state shared_tensor"
+    ),
     "hora.torch.elastic.distributed": "ddp ddp_state elastic_group fsdp process_groups",
     "hora.torch.elastic.state": (
         "broadcasts contents entries in_place loader_passes module_entry optimizer_entry "

@@ -122,7 +122,7 @@ if TYPE_CHECKING:
     from hora.torch.algorithms.local_sgd import LocalSGD
     from hora.torch.algorithms.parameter_server import ParameterServer
     from hora.torch.algorithms.power_sgd import PowerSGD
-    from hora.torch.algorithms.sharded_update import ShardedUpdate
+    from hora.torch.algorithms.sharded.sharded_update import ShardedUpdate
     from hora.torch.objects import allgather_object, broadcast_object, metric_average
     from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
     from hora.torch.optimizer.learning_rate import scale_lr, warmup
@@ -268,7 +268,7 @@ _MODULES = {
     "hora.torch.algorithms.local_sgd": ("LocalSGD",),
     "hora.torch.algorithms.parameter_server": ("ParameterServer",),
     "hora.torch.algorithms.power_sgd": ("PowerSGD",),
-    "hora.torch.algorithms.sharded_update": ("ShardedUpdate",),
+    "hora.torch.algorithms.sharded.sharded_update": ("ShardedUpdate",),
     "hora.torch.objects": ("allgather_object", "broadcast_object", "metric_average"),
     "hora.torch.optimizer.distributed_optimizer": ("DistributedOptimizer",),
     "hora.torch.optimizer.learning_rate": ("scale_lr", "warmup"),

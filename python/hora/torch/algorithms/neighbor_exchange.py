@@ -14,9 +14,8 @@ from hora.codecs import Codec
 from hora.config.env_vars import get_seconds
 from hora.core.ops import SequenceCounter
 from hora.errors import MismatchError, StallError, WaitTimeoutError
-from hora.process_sets import ProcessSet, id_of, rank_in_set
+from hora.process_sets import ProcessSet, id_of, is_on_this_host, rank_in_set
 from hora.torch.algorithms.delta_codec import DeltaCodec
-from hora.torch.algorithms.host_group import is_on_this_host
 
 # Gives each optimizer a message tag. All ranks make their first exchanges in the same order.
 _tags = SequenceCounter("neighbor tags")

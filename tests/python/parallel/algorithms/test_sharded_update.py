@@ -80,10 +80,10 @@ OPTIMIZERS = {
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch):
-    monkeypatch.setattr("hora.torch.algorithms.shard_layout._CHUNK", 128)
-    monkeypatch.setattr("hora.torch.algorithms.shard_layout._CHUNKS_PER_BATCH", 2)
+    monkeypatch.setattr("hora.torch.algorithms.sharded.shard_layout._CHUNK", 128)
+    monkeypatch.setattr("hora.torch.algorithms.sharded.shard_layout._CHUNKS_PER_BATCH", 2)
     # The matrices of a Network are mapped, and its vectors are copied.
-    monkeypatch.setattr("hora.torch.algorithms.shared_tensor._MIN_MAPPED_BYTES", 256)
+    monkeypatch.setattr("hora.torch.algorithms.sharded.shared_tensor._MIN_MAPPED_BYTES", 256)
 
 
 class Network(nn.Module):
@@ -235,7 +235,7 @@ def test_each_element_is_updated_by_one_rank_of_each_host(name, monkeypatch):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64])
 def test_number_of_threads_does_not_change_the_result(dtype, monkeypatch):
-    monkeypatch.setattr("hora.torch.algorithms.shared_gradients._NONTEMPORAL_MIN_BYTES", 0)
+    monkeypatch.setattr("hora.torch.algorithms.sharded.shared_gradients._NONTEMPORAL_MIN_BYTES", 0)
 
     def train(threads):
         monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
@@ -940,7 +940,7 @@ def other_thread():
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("is_sleeping", [True, False])
 def test_replaced_storage_stays_readable_for_other_threads(monkeypatch, is_sleeping):
-    grace_period = "hora.torch.algorithms.retired_storages._GRACE_PERIOD_S"
+    grace_period = "hora.torch.algorithms.sharded.retired_storages._GRACE_PERIOD_S"
     training = Training()
     weight = training.model.second.weight
     storage = weakref.ref(weight.untyped_storage())
@@ -1031,7 +1031,9 @@ class TestMisuse:
         training = Training()
         with monkeypatch.context() as patch:
             if hvd.rank() == 1:
-                patch.setattr("hora.torch.algorithms.shared_tensor.HostMemory.reserve", fail)
+                patch.setattr(
+                    "hora.torch.algorithms.sharded.shared_tensor.HostMemory.reserve", fail
+                )
             with pytest.raises(hvd.ResourceError, match=r"rank 1 cannot map \d+ bytes"):
                 training.run(1)
         training.steps = 0

@@ -27,7 +27,7 @@ both_strategies = pytest.mark.parametrize(
 
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch):
-    monkeypatch.setattr("hora.torch.algorithms.shard_layout._CHUNK", 192)
+    monkeypatch.setattr("hora.torch.algorithms.sharded.shard_layout._CHUNK", 192)
     monkeypatch.setattr("hora.torch.optimizer.in_backward._BUCKET_BYTES", 256)
 
 

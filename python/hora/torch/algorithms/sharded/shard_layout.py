@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import torch
 
-from hora.torch.algorithms.host_group import HostGroup
-from hora.torch.algorithms.shared_gradients import SharedGradients
+from hora.torch.algorithms.sharded.host_group import HostGroup
+from hora.torch.algorithms.sharded.shared_gradients import SharedGradients
 from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
 
 # Parameters are cut at multiples of this, so that each element takes the same vectorized code path,

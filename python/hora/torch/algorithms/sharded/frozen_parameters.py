@@ -8,8 +8,8 @@ from collections.abc import Mapping
 import torch
 from torch.nn.parameter import is_lazy
 
-from hora.torch.algorithms.host_group import HostGroup
-from hora.torch.algorithms.shared_tensor import HostMemory, is_shareable
+from hora.torch.algorithms.sharded.host_group import HostGroup
+from hora.torch.algorithms.sharded.shared_tensor import HostMemory, is_shareable
 from hora.torch.operations.tensors import bytes_of
 
 

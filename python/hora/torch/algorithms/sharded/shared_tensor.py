@@ -19,7 +19,7 @@ import torch
 from torch import nn
 
 from hora import _core
-from hora.torch.algorithms.retired_storages import set_data
+from hora.torch.algorithms.sharded.retired_storages import set_data
 
 # Smaller tensors are copied, because a mapping costs system calls and whole pages.
 _MIN_MAPPED_BYTES = 32 << 10

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import torch
 
-from hora.torch.algorithms.retired_storages import set_data
-from hora.torch.algorithms.shared_tensor import has_aliases
+from hora.torch.algorithms.sharded.retired_storages import set_data
+from hora.torch.algorithms.sharded.shared_tensor import has_aliases
 
 # In /proc/self/maps: a private, writable mapping that starts at offset 0 of a file.
 _FILE_MAPPING = re.compile(rb"^(\w+)-(\w+) rw-p 0+ \S+ [1-9]", re.MULTILINE)

@@ -6,7 +6,7 @@ import threading
 import warnings
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -18,15 +18,20 @@ from hora import _core
 from hora._internal.stopwatch import stopwatch
 from hora.core.ops import ReduceOp, reset_count
 from hora.errors import DivergenceWarning, MismatchError, UsageError
-from hora.torch.algorithms.frozen_parameters import FrozenParameters
-from hora.torch.algorithms.host_group import HostGroup, is_on_this_host
-from hora.torch.algorithms.mapped_checkpoints import copy_from_mapped_checkpoints
-from hora.torch.algorithms.retired_storages import release_retired_storages
-from hora.torch.algorithms.shard_layout import Piece, ShardLayout, Share
-from hora.torch.algorithms.shard_obstacles import checksum_of, describe_overlap
-from hora.torch.algorithms.shared_state import SharedState, State, has_other_values
-from hora.torch.algorithms.shared_tensor import HostMemory, release_exited_children, trim_heap
+from hora.process_sets import is_on_this_host
+from hora.torch.algorithms.sharded.frozen_parameters import FrozenParameters
+from hora.torch.algorithms.sharded.host_group import HostGroup
+from hora.torch.algorithms.sharded.mapped_checkpoints import copy_from_mapped_checkpoints
+from hora.torch.algorithms.sharded.retired_storages import release_retired_storages
+from hora.torch.algorithms.sharded.shard_layout import Piece, ShardLayout, Share
+from hora.torch.algorithms.sharded.shared_state import SharedState, State, has_other_values
+from hora.torch.algorithms.sharded.shared_tensor import (
+    HostMemory,
+    release_exited_children,
+    trim_heap,
+)
 from hora.torch.operations.allreduces import allreduce_
+from hora.torch.optimizer.aliases import find_overlap, state_tensors
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer.partial_step import (
@@ -418,6 +423,46 @@ class ShardedUpdate(Strategy):
         # A name that keeps its shape is negotiated from the cache.
         name, process_set = f"{self._op_name()}.{len(numbers)}", self._process_set
         return allreduce_(tensor, name=name, op=ReduceOp.SUM, process_set=process_set).tolist()
+
+
+def describe_overlap(
+    optimizer: torch.optim.Optimizer, sharded: list[torch.Tensor], names: Mapping[torch.Tensor, str]
+) -> str:
+    """Names a sharded tensor and another tensor of the step in the same memory; "" if none.
+
+    An ordinary step updates such memory twice, in the order of the parameters.
+    """
+    known = set(sharded)
+    updated = [p for p in parameters_of(optimizer) if p.grad is not None]
+    replicated = [p for p in updated if p not in known]
+    gradients = [p.grad for p in updated if p.grad is not None]
+    others = replicated + state_tensors(optimizer, replicated) + gradients
+    pair = find_overlap(sharded + state_tensors(optimizer, sharded), others)
+    if pair is None:
+        return ""
+    roles = []
+    for parameter in sharded + replicated:
+        name = f"parameter '{names[parameter]}'"
+        roles += [(parameter, name), (parameter.grad, f"the gradient of {name}")]
+        state = optimizer.state.get(parameter, {})
+        roles += [(value, f"state '{key}' of {name}") for key, value in state.items()]
+    first, second, *_ = (role for value, role in roles if value is pair[0] or value is pair[1])
+    return f"{first} shares memory with {second}"
+
+
+def checksum_of(values: Iterable[object]) -> int:
+    """Returns the sum, modulo 2**32, of the CRCs of tensors and plain data. Ignores other types."""
+    tensors, total = [], 0
+    for value in values:
+        if isinstance(value, torch.Tensor):
+            if value.layout is torch.strided:
+                plain = value if type(value) is torch.Tensor else value.as_subclass(torch.Tensor)
+                tensors.append(plain.contiguous())
+        elif isinstance(value, (bool, int, float, str)):
+            total += zlib.crc32(repr(value).encode())
+        elif isinstance(value, (dict, list, tuple)):
+            total += checksum_of(value.values() if isinstance(value, dict) else value)
+    return (total + _core.checksum(tensors)) % (1 << 32)
 
 
 def _has_step_pre_hooks(optimizer: torch.optim.Optimizer) -> bool:

@@ -11,8 +11,8 @@ from typing import Any
 import torch
 
 from hora.errors import UsageError
-from hora.torch.algorithms.shard_layout import Piece, ShardLayout
-from hora.torch.algorithms.shared_tensor import HostMemory, SharedTensor, is_plain
+from hora.torch.algorithms.sharded.shard_layout import Piece, ShardLayout
+from hora.torch.algorithms.sharded.shared_tensor import HostMemory, SharedTensor, is_plain
 from hora.torch.optimizer.aliases import state_tensors
 from hora.torch.optimizer.parameter_names import parameters_of
 

@@ -9,21 +9,14 @@ from itertools import accumulate
 
 import torch
 
-from hora import _core
 from hora.core.ops import ReduceOp
 from hora.errors import ResourceError
-from hora.process_sets import ProcessSet, rank_in_set
-from hora.torch.algorithms.shared_tensor import HostMemory, SharedTensor, offsets_of
+from hora.process_sets import ProcessSet, is_on_this_host, rank_in_set
+from hora.torch.algorithms.sharded.shared_tensor import HostMemory, SharedTensor, offsets_of
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.optimizer.replica_check import allreduce_max
 
 _KEY_BIT = 1 << 62  # not set in the keys of process sets
-
-
-def is_on_this_host(rank: int) -> bool:
-    """Returns whether a global rank shares this rank's memory, as a host's consecutive ranks do."""
-    topology = _core.topology()
-    return 0 <= rank - (topology.rank - topology.local_rank) < topology.local_size
 
 
 class HostGroup:

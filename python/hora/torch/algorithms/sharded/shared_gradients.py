@@ -11,9 +11,9 @@ from collections.abc import Sequence
 import torch
 
 from hora import _core
-from hora.torch.algorithms.host_group import HostGroup
-from hora.torch.algorithms.retired_storages import possible_readers
-from hora.torch.algorithms.shared_tensor import (
+from hora.torch.algorithms.sharded.host_group import HostGroup
+from hora.torch.algorithms.sharded.retired_storages import possible_readers
+from hora.torch.algorithms.sharded.shared_tensor import (
     Mapping,
     SharedTensor,
     form_of,

@@ -1,0 +1,1 @@
+"""``ShardedUpdate``, and the memory that the ranks of a host share for it."""
