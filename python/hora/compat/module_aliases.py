@@ -127,26 +127,35 @@ _OLD_PATHS = {
         "torch.optimizer.timed_finish"
     ),
     "hora.torch.optimizer.learning_rate": "torch.learning_rate",
-    "hora.torch.optimizer.optimizer_settings": "torch.optimizer_settings",
+    "hora.torch.optimizer.optimizer_settings": (
+        "torch.gradient_groups torch.optimizer.gradient_groups torch.optimizer.reducer.groups "
+        "torch.optimizer_settings"
+    ),
     "hora.torch.optimizer.parameter_names": "torch.parameter_names",
-    "hora.torch.optimizer.reducer.bucket_views": (
-        "torch.gradient_views torch.optimizer.gradient_views"
+    "hora.torch.optimizer.partial_step": "torch.optimizer.independence torch.optimizer.step_hooks",
+    "hora.torch.optimizer.reducer.encoding": (
+        "torch.gradient_forms torch.optimizer.gradient_forms torch.optimizer.masks "
+        "torch.optimizer.reducer.pruning_masks"
     ),
-    "hora.torch.optimizer.reducer.encoding": "torch.gradient_forms torch.optimizer.gradient_forms",
     "hora.torch.optimizer.reducer.error_feedback": "torch.optimizer.compression_errors",
-    "hora.torch.optimizer.reducer.groups": "torch.gradient_groups torch.optimizer.gradient_groups",
     "hora.torch.optimizer.reducer.parameter_state": (
-        "torch.gradient_slots torch.optimizer.gradient_slots"
+        "torch.gradient_slots torch.gradient_views torch.optimizer.gradient_slots "
+        "torch.optimizer.gradient_views torch.optimizer.reducer.bucket_views"
     ),
-    "hora.torch.optimizer.reducer.pruning_masks": "torch.optimizer.masks",
     "hora.torch.optimizer.reducer.reducer": (
         "torch.gradients torch.optimizer.gradients torch.optimizer.sending "
         "torch.optimizer.weak_method"
     ),
     "hora.torch.optimizer.reducer.usage_errors": "torch.optimizer.gradient_troubles",
-    "hora.torch.optimizer.reducer.weighted_average": "torch.optimizer.weights",
-    "hora.torch.optimizer.verify_parameters": "torch.optimizer.same_parameters",
-    "hora.torch.optimizer.wrapped_optimizer": "torch.wrapped_optimizer",
+    "hora.torch.optimizer.reducer.weighted_average": (
+        "torch.optimizer.reducer.send_policy torch.optimizer.weights"
+    ),
+    "hora.torch.optimizer.replica_check": (
+        "torch.optimizer.same_parameters torch.optimizer.verify_parameters"
+    ),
+    "hora.torch.optimizer.wrapped_optimizer": (
+        "torch.optimizer.group_parameters torch.wrapped_optimizer"
+    ),
     "hora.torch.serialization": "torch.plain_data",
     "hora.torch_patches.dynamo": "torch.distributed.dynamo",
     "hora.legacy_c10d.patches.functional_ops": "torch.distributed.functional_ops",

@@ -38,7 +38,7 @@ def submitted_in_backward(kind, is_weighted):
     parameters, optimizer = _make(kind)
 
     def wait_for_weights(_):
-        if (mean := optimizer._reducer.send_policy._mean) is not None:
+        if (mean := optimizer._reducer._factor._mean) is not None:
             mean.wait()
 
     counts = []

@@ -24,10 +24,9 @@ from hora.torch.algorithms.server_update_rules import ADD_RULE, check_server_set
 from hora.torch.algorithms.tensor_values import is_finite
 from hora.torch.operations.barriers import before_join_hooks
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
-from hora.torch.optimizer.partial_step import has_original_step
+from hora.torch.optimizer.partial_step import has_original_step, has_step_hooks
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
-from hora.torch.optimizer.step_hooks import has_step_hooks
 from hora.torch.optimizer.strategy import Strategy, reject_synchronize
 
 _attached: weakref.WeakSet[ParameterServer] = weakref.WeakSet()

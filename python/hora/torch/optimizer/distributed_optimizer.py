@@ -36,12 +36,14 @@ from hora.torch.operations.default_codec import default_codec, report_compressio
 from hora.torch.operations.residual_guard import guard_for
 from hora.torch.operations.validation import resolve_op
 from hora.torch.optimizer.adasum import Adasum
-from hora.torch.optimizer.group_parameters import GuardedParameters
 from hora.torch.optimizer.in_backward import InBackward
 from hora.torch.optimizer.optimizer_settings import (
+    Groups,
     OptimizerSettings,
     checked_passes,
     compression_or_default,
+    group_indices,
+    resolve_groups,
 )
 from hora.torch.optimizer.parameter_names import (
     default_names,
@@ -53,14 +55,11 @@ from hora.torch.optimizer.partial_step import VERIFIED, eager, is_compiling
 from hora.torch.optimizer.reducer import votes
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch.optimizer.reducer.encoding import CompressionOption
-from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
-from hora.torch.optimizer.reducer.groups import Groups, group_indices, resolve_groups
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import averaged_loss
-from hora.torch.optimizer.replica_check import ReplicaCheck
+from hora.torch.optimizer.replica_check import ReplicaCheck, verify_same_parameters
 from hora.torch.optimizer.strategy import AllReduce, Strategy
-from hora.torch.optimizer.verify_parameters import verify_same_parameters
-from hora.torch.optimizer.wrapped_optimizer import WrappedOptimizer
+from hora.torch.optimizer.wrapped_optimizer import GuardedParameters, WrappedOptimizer
 
 __all__ = ["DistributedOptimizer"]
 
@@ -248,31 +247,28 @@ class DistributedOptimizer(WrappedOptimizer):
         self._replica_check = None
         process_set = settings.process_set
         self._joins, self._follows_join = JoinWatcher(process_set), False
-        op_options, encoding = settings.op_options(), settings.encoding(names)
-        self._is_member = op_options.process_set == 0 or process_set.included()
-        self._set_id, self._initial_groups = op_options.process_set, len(self._inner.param_groups)
+        encoding, parameters = settings.encoding(names), parameters_of(self._inner)
+        set_id = self._set_id = encoding.op_options.process_set
+        self._is_member = set_id == 0 or process_set.included()
+        self._initial_groups = len(self._inner.param_groups)
         self._views_in = _verified.reset_count
         has_listener = type(strategy).grad_ready is not Strategy.grad_ready
         is_custom = type(strategy).custom_reduce is not Strategy.custom_reduce
         self._reducer = GradientReducer(
-            lambda: prefix or f"DistributedOptimizer.{_constructed.next(op_options.process_set)}.",
-            op_options,
+            lambda: prefix or f"DistributedOptimizer.{_constructed.next(set_id)}.",
             encoding,
-            ErrorFeedback(process_set, encoding.sent),
             checked_passes(settings.passes),
             active=self._is_member and (strategy.reduces_gradients or has_listener),
             overlaps=settings.overlap,
-            views_set=process_set if settings.views else None,
+            has_views=settings.views,
             listener=self._strategy.grad_ready if has_listener else None,
             custom=self._strategy.custom_reduce if is_custom else None,
         )
         if strategy.reduces_gradients:
-            self._reducer.feedback.guard = guard_for(
-                settings.compression, parameters_of(self._inner)
-            )
+            self._reducer.feedback.guard = guard_for(settings.compression, parameters)
         # SparseAdam's gradients are sparse, even on a rank that never looks up a row.
         sparse_dim = int(isinstance(self._inner, torch.optim.SparseAdam))
-        for name, parameter in zip(names, parameters_of(self._inner), strict=True):
+        for name, parameter in zip(names, parameters, strict=True):
             self._reducer.add(name, parameter, sparse_dim)
         self._reducer.group(settings.groups)
         self._strategy.attach(self._inner, self._reducer, settings)
@@ -723,12 +719,12 @@ class DistributedOptimizer(WrappedOptimizer):
         self._sync_param_groups()
         feedback = self._reducer.feedback
         more = {"hvd": self._strategy.state_dict(), "hvd_errors": feedback.state_dict()}
-        return super().state_dict() | {name: state for name, state in more.items() if state}
+        return self._inner.state_dict() | {name: state for name, state in more.items() if state}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Loads the state of the wrapped optimizer, the strategy and the error feedback."""
         self._sync_param_groups()
-        super().load_state_dict(state_dict)
+        self._inner.load_state_dict(state_dict)
         if "hvd" in state_dict:
             self._strategy.load_state_dict(state_dict["hvd"])
         elif self._strategy_has_state():
@@ -764,10 +760,8 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _load_step_state(self, saved: dict[str, Any]) -> None:
         self.set_backward_passes_per_step(saved["passes_per_step"])
-        self._flags.was_synchronized, self._follows_join = (
-            saved["synchronized"],
-            saved["follows_join"],
-        )
+        self._flags.was_synchronized = saved["synchronized"]
+        self._follows_join = saved["follows_join"]
         if self._settings.compression == "auto":
             name, self._codec_size = saved["codec"]
             self._reducer.set_codec(codec_named(name))

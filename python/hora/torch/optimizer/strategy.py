@@ -93,7 +93,6 @@ class Strategy:
         settings: OptimizerSettings,
     ) -> None:
         """Binds the strategy to an optimizer. Raises ``UsageError`` for unsupported settings."""
-        del settings
         self.optimizer = optimizer
         self.reducer = reducer
 
@@ -123,7 +122,6 @@ class Strategy:
         With ``updates_parameters``, it is called on all ranks before each reduction. ``is_allowed``
         is False if this rank needs the reduced gradients when this method returns.
         """
-        del is_allowed
         return False
 
     def is_interrupted(self) -> bool:

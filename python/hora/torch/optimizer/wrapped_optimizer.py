@@ -10,6 +10,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections import defaultdict
+from collections.abc import Callable
 from functools import cache
 from typing import Any, ClassVar
 
@@ -20,6 +21,10 @@ from hora.torch.optimizer.parameter_names import parameters_of
 
 # Attributes that GradScaler sets on an optimizer for one step; see DistributedOptimizer.
 _GRAD_SCALER_ATTRIBUTES = frozenset({"found_inf", "grad_scale"})
+
+# The methods that GuardedParameters forwards.
+_READS = "__iter__ __reversed__ __getitem__ __add__ copy"
+_OTHERS = "__len__ __setitem__ __delitem__ __iadd__ append extend insert pop remove clear sort"
 
 
 class WrappedOptimizer(torch.optim.Optimizer):
@@ -135,14 +140,6 @@ class WrappedOptimizer(torch.optim.Optimizer):
                 if parameter.grad is not None:
                     parameter.grad.div_(scale)
 
-    def state_dict(self) -> dict[str, Any]:
-        """Returns the wrapped optimizer's ``state_dict``."""
-        return self._inner.state_dict()
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Loads the wrapped optimizer's state."""
-        self._inner.load_state_dict(state_dict)
-
 
 def _new(kind: type[WrappedOptimizer]) -> WrappedOptimizer:
     """Creates an empty instance for unpickling. Pickles refer to this function by name."""
@@ -152,3 +149,33 @@ def _new(kind: type[WrappedOptimizer]) -> WrappedOptimizer:
 @cache
 def _proxy_class(inner: type[torch.optim.Optimizer]) -> type:
     return type(inner.__name__, (inner,), {"__module__": "horovod.torch.optimizer"})
+
+
+class GuardedParameters(list[torch.Tensor]):
+    """A stand-in for the "params" of a parameter group, which detects that a script iterates them.
+
+    Forwards to the ``original`` list, and calls ``before_read`` before returning parameters.
+    """
+
+    def __init__(self, original: list[torch.Tensor], before_read: Callable[[], None]) -> None:
+        super().__init__(original)
+        self.original, self.before_read = original, before_read
+
+    def __radd__(self, other: list[torch.Tensor]) -> list[torch.Tensor]:
+        return other + self.copy()
+
+    def __reduce_ex__(self, _protocol: Any) -> tuple[Any, ...]:
+        return list, (self.original,)
+
+
+def _forwarding(name: str) -> Callable[..., Any]:
+    def method(self: GuardedParameters, *args: Any, **kwargs: Any) -> Any:
+        if name in _READS.split():
+            self.before_read()
+        return getattr(self.original, name)(*args, **kwargs)
+
+    return method
+
+
+for _name in f"{_READS} {_OTHERS}".split():
+    setattr(GuardedParameters, _name, _forwarding(_name))

@@ -31,6 +31,7 @@ from hora.torch.algorithms.sharded.shared_tensor import (
     trim_heap,
 )
 from hora.torch.operations.allreduces import allreduce_
+from hora.torch.operations.checksums import checksum
 from hora.torch.optimizer.aliases import find_overlap, state_tensors
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
@@ -43,7 +44,7 @@ from hora.torch.optimizer.partial_step import (
     step_on_all,
 )
 from hora.torch.optimizer.reducer.reducer import GradientReducer
-from hora.torch.optimizer.replica_check import allreduce_max, checksum
+from hora.torch.optimizer.replica_check import allreduce_max
 from hora.torch.optimizer.strategy import Strategy
 
 __all__ = ["ShardedUpdate"]
@@ -104,7 +105,7 @@ class ShardedUpdate(Strategy):
         self._is_deferred = False  # the gradients of this step are still local
         self._step_thread = self._backward_thread = threading.get_ident()
         if self.updates_parameters and _core.is_initialized() and self._reduces_in_update():
-            reducer.send_policy.overlaps = False
+            reducer.overlaps = False
 
     def defer_reduction(self, is_allowed: bool) -> bool:
         """Returns whether the ranks reduce in shared memory: in the update if possible, or now."""

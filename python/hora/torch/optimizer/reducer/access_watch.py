@@ -21,13 +21,13 @@ class AccessWatch:
     A version counter reveals neither reads nor changes through ``.data``.
 
     Attributes:
+        before_access: If set, runs before the first access. A backward pass cancels it.
         tracks_data: If True, the watch continues after an access, and every write through ``.data``
             increments the version.
     """
 
-    def __init__(self, before_access: Callable[[], None] | None = None) -> None:
-        """``before_access`` runs before the first access. A backward pass cancels it."""
-        self._before_access = before_access
+    def __init__(self) -> None:
+        self.before_access: Callable[[], None] | None = None
         self._tensors: list[torch.Tensor] = []
         self._was_accessed = self.tracks_data = False
         methods = {"__slots__": (), "__torch_function__": staticmethod(self._call)}
@@ -50,10 +50,10 @@ class AccessWatch:
     def _call(
         self, function: Callable[..., Any], _: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        if self._before_access is not None:
+        if self.before_access is not None:
             self.stop()
             if not is_in_backward():
-                self._before_access()
+                self.before_access()
         elif not is_in_backward():
             if not self.tracks_data:
                 self.stop()

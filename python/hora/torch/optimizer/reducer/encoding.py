@@ -5,9 +5,11 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Literal
+from hashlib import blake2b
+from typing import Literal, NamedTuple
 
 import torch
+from torch import nn
 
 from hora.codecs import Codec, CodecsByName
 from hora.core.ops import ReduceOp
@@ -15,16 +17,72 @@ from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations.codec_policy import CodecPolicy
-from hora.torch.operations.handle import Handle
-from hora.torch.operations.sparse import start_sparse
-from hora.torch.operations.submission import Options, start_group_in_place
-from hora.torch.optimizer.reducer.pruning_masks import PruningMasks, UnprunedIndices
+from hora.torch.operations.submission import Options
 
 # The type of the ``compression`` argument.
 CompressionOption = type[Compressor] | Codec | Mapping[str, Codec | None] | Literal["auto"] | None
 
 # Decodes the result into the gradient. Called once, after the operation has completed.
 Restore = Callable[[], torch.Tensor]
+
+
+class UnprunedIndices(NamedTuple):
+    """The elements of a parameter that are not pruned."""
+
+    mask: torch.Tensor  # boolean
+    # An empty tensor whose shape is a hash of the mask. It is sent before the values, so that the
+    # engine's shape check detects ranks with different masks.
+    fingerprint: torch.Tensor
+
+    def select(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Returns the unpruned values. Keeps the dimension count, because codecs skip vectors."""
+        return gradient[self.mask].view([1] * (gradient.dim() - 1) + [-1])
+
+    def scatter(self, values: torch.Tensor) -> torch.Tensor:
+        """Returns a tensor with ``values`` at the unpruned elements and zeros elsewhere."""
+        return values.new_zeros(self.mask.shape).masked_scatter_(self.mask, values)
+
+
+class PruningMasks:
+    """Looks up a model's current masks of ``torch.nn.utils.prune``, which any step may change."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._owners: dict[torch.Tensor, list[tuple[nn.Module, str]]] = {}  # by parameter
+        # By parameter: the last mask, its version, and the indices derived from it.
+        self._cache: dict[torch.Tensor, tuple[torch.Tensor, int, UnprunedIndices]] = {}
+
+    def get(self, parameter: torch.Tensor) -> UnprunedIndices | None:
+        """Returns None if the parameter is not pruned or belongs to several modules."""
+        if parameter not in self._owners:
+            self._find_owners()
+        owners = self._owners.setdefault(parameter, [])
+        if len(owners) != 1:
+            return None
+        ((module, name),) = owners
+        mask = module._buffers.get(f"{name}_mask")
+        if mask is None or module._parameters.get(f"{name}_orig") is not parameter:
+            return None
+        cached_mask, version, unpruned = self._cache.get(parameter, (None, 0, None))
+        if unpruned is None or cached_mask is not mask or version != mask._version:
+            unpruned = _unpruned_indices(mask, parameter)
+            self._cache[parameter] = mask, mask._version, unpruned
+        return unpruned
+
+    def _find_owners(self) -> None:
+        found: dict[torch.Tensor, list[tuple[nn.Module, str]]] = {}
+        for module in self._model.modules():
+            for name, parameter in module._parameters.items():
+                if parameter is not None:
+                    found.setdefault(parameter, []).append((module, name.removesuffix("_orig")))
+        self._owners |= found
+
+
+def _unpruned_indices(mask: torch.Tensor, parameter: torch.Tensor) -> UnprunedIndices:
+    mask = mask.detach() != 0
+    digest = blake2b(mask.cpu().contiguous().numpy().data, digest_size=7).digest()
+    shape = 0, int.from_bytes(digest, "big")
+    return UnprunedIndices(mask, parameter.detach().new_empty(shape))
 
 
 class GradientEncoding:
@@ -45,7 +103,7 @@ class GradientEncoding:
         process_set: ProcessSet = global_process_set,
         *,
         names: Collection[str] = (),
-        pruned: torch.nn.Module | None = None,
+        pruned: nn.Module | None = None,
     ) -> None:
         self.sent: Counter[str] = Counter()
         codec = compression if isinstance(compression, Codec) else None
@@ -64,10 +122,10 @@ class GradientEncoding:
                     "Compression.fp16, Compression.bf16, a subclass of Compressor, a codec such as "
                     'hvd.Int8(), a dict of codecs by regular expression, or "auto"'
                 )
-        self._op_options = op_options
+        self.op_options = op_options
         self._compression = None if compression is Compression.none else compression
         self._sparse_as_dense = sparse_as_dense
-        self._process_set = process_set
+        self.process_set = process_set
 
     def for_parameter(self, name: str, parameter: torch.Tensor) -> GradientEncoding:
         """Returns the encoding for one parameter's gradients."""
@@ -76,7 +134,7 @@ class GradientEncoding:
         encoding = copy.copy(self)
         encoding._parameter = parameter
         if self._by_name is not None:
-            encoding._policy = CodecPolicy(self._op_options, self._by_name.of(name), self.sent)
+            encoding._policy = CodecPolicy(self.op_options, self._by_name.of(name), self.sent)
         return encoding
 
     def set_codec(self, codec: Codec | None) -> None:
@@ -111,15 +169,6 @@ class GradientEncoding:
         """Returns whether the gradient is gathered as sparse rows instead of allreduced."""
         return gradient.is_sparse and not self._sparse_as_dense
 
-    def start(self, name: str, gradient: torch.Tensor) -> tuple[Handle[Any], Restore | None]:
-        """Starts the reduction of one gradient. The caller runs ``Restore`` after waiting."""
-        if self.is_gathered(gradient):
-            # Coalescing merges duplicate rows, so that fewer are sent.
-            handle = start_sparse(name, gradient.coalesce(), self._op_options, self._process_set)
-            return handle, handle.wait
-        payloads, restore = self.pack(gradient)
-        return start_group_in_place(name, payloads, self.options_for(name, payloads)), restore
-
     def pack(self, gradient: torch.Tensor) -> tuple[list[torch.Tensor], Restore | None]:
         """Returns the tensors to allreduce in place, and their ``Restore`` if they need one."""
         payload, context = gradient.to_dense() if gradient.is_sparse else gradient, None
@@ -151,7 +200,7 @@ class GradientEncoding:
 
     @property
     def _needs_real_values(self) -> bool:
-        return self.codec is not None or self._op_options.reduce_op == ReduceOp.ADASUM
+        return self.codec is not None or self.op_options.reduce_op == ReduceOp.ADASUM
 
     def _unpruned(self) -> UnprunedIndices | None:
         if self._masks is None or self._parameter is None:

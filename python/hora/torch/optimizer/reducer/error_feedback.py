@@ -13,17 +13,17 @@ import torch
 
 from hora import _core
 from hora.process_sets import ProcessSet, id_of
-from hora.torch.operations.allreduces import Max, allreduce_
+from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.codec_policy import LossScale, scale_residuals
 from hora.torch.operations.residual_guard import ResidualGuard
+from hora.torch.optimizer.replica_check import allreduce_max
 
 _MAX_STACK_DEPTH = 6  # training frameworks add wrappers between a scaler and its optimizer
 
 
 def average_residuals(residuals: Sequence[torch.Tensor], process_set: ProcessSet) -> None:
     """Averages the tensors in place, unless a rank lacks some because it called ``join()``."""
-    counts = torch.tensor([len(residuals), -len(residuals)], device="cpu")
-    most, fewest = allreduce_(counts, op=Max, process_set=process_set).tolist()
+    most, fewest = allreduce_max([len(residuals), -len(residuals)], process_set, None)
     for residual in residuals if most == -fewest else ():
         allreduce_(residual, process_set=process_set)
 

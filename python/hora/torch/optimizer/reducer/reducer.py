@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -23,20 +24,20 @@ from hora.errors import (
     ShutDownError,
     UsageError,
 )
-from hora.process_sets import ProcessSet
+from hora.process_sets import spans_hosts
 from hora.torch.operations import race_check
+from hora.torch.operations.checksums import checksum
 from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.reducer import votes
 from hora.torch.optimizer.reducer.access_watch import AccessWatch, is_in_backward
-from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
-from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
+from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.parameter_state import (
     GradientGroup,
     ParameterState,
+    allocate_gradient_views,
     in_memory_order,
 )
-from hora.torch.optimizer.reducer.send_policy import SendPolicy
 from hora.torch.optimizer.reducer.usage_errors import (
     SHARED_CAUSE,
     corrupted_gradient_error,
@@ -45,12 +46,11 @@ from hora.torch.optimizer.reducer.usage_errors import (
     modified_gradient_error,
 )
 from hora.torch.optimizer.reducer.weighted_average import (
+    WeightFactor,
     add_mismatch_hint,
     start_each,
     start_group,
-    start_one,
 )
-from hora.torch.optimizer.replica_check import checksum
 
 _UNUSUAL = votes.IRREGULAR | votes.INVALID | votes.OVERRUN | votes.ACCESSED
 
@@ -65,7 +65,7 @@ class GradientReducer:
     """Owns the parameters' gradient hooks and the reductions in flight.
 
     A gradient is reduced in place after autograd has accumulated it ``passes`` times: immediately
-    if ``SendPolicy`` overlaps, otherwise in ``finish``. ``finish`` also submits zeros for missing
+    if the reducer overlaps, otherwise in ``finish``. ``finish`` also submits zeros for missing
     gradients, which another rank may have, and waits for all reductions. Hooks run on autograd's
     threads and other methods on the caller's thread; backward passes of one model must not overlap.
     Destroying the reducer removes the hooks. An inactive reducer has no hooks and reduces nothing.
@@ -85,6 +85,8 @@ class GradientReducer:
     Attributes:
         matches: Returns whether some ``param_groups`` hold exactly these parameters, in order.
         arrived: Whether the last ``agree`` found all ranks at this rank's place, or further.
+        prefix: The prefix of the operation names; empty until ``assign_names``.
+        overlaps: Whether the hooks submit gradients; None selects the default.
         weight: This rank's weight in averages; None while all ranks count equally.
     """
 
@@ -93,33 +95,30 @@ class GradientReducer:
     def __init__(
         self,
         next_prefix: Callable[[], str],
-        op_options: Options,
         encoding: GradientEncoding,
-        feedback: ErrorFeedback,
         passes: int,
         *,
         active: bool = True,
         overlaps: bool | None = None,
-        views_set: ProcessSet | None = None,
+        has_views: bool = False,
         listener: Listener | None = None,
         custom: CustomReduction | None = None,
     ) -> None:
         self._next_prefix = next_prefix
-        self._prefix = ""
-        self._is_named = False  # the prefix is assigned, and the collector has the keys
-        self._encoding = encoding
-        self.feedback = feedback
+        self.prefix = ""
+        self.overlaps = overlaps
+        self._encoding, op_options = encoding, encoding.op_options
+        self.feedback = ErrorFeedback(encoding.process_set, encoding.sent)
         self._active = active
-        self._views_set = views_set if active else None  # the ranks that allocate gradient views
+        self._has_views = has_views and active
         self._listener = None if listener is None else _weak_callback(listener)
         self._custom = None if custom is None else _weak_callback(custom)
         self.is_custom = custom is not None
         self._all_direct = listener is None  # the collector may submit every gradient itself
         self.weight: float | None = None
         self._without_view: list[ParameterState] = []  # gradient views not yet allocated
-        self._with_view: list[ParameterState] = []
         self._states: list[ParameterState] = []
-        self.send_policy = SendPolicy(self._states, op_options, feedback, overlaps)
+        self._factor = WeightFactor(self._states, op_options, self.feedback)
         self._without_hook: list[ParameterState] = []  # frozen or lazy so far
         self._groups: list[GradientGroup] = []
         self._layouts_differ = False  # between the ranks' gradients
@@ -176,11 +175,6 @@ class GradientReducer:
         """The name of each parameter."""
         return {state.parameter: state.name for state in self._states}
 
-    @property
-    def prefix(self) -> str:
-        """The prefix of the operation names; empty until ``assign_names``."""
-        return self._prefix
-
     @classmethod
     def all_parameters(cls) -> list[torch.Tensor]:
         """Returns the parameters of all reducers in this process."""
@@ -226,7 +220,7 @@ class GradientReducer:
                     gradient.data = parameter.grad  # the script already holds this tensor
 
         self._reads.stop()
-        self._reads = AccessWatch(reduce_in_place)
+        self._reads.before_access = reduce_in_place
         self._reads.start(gradients)
 
     def add(self, name: str, parameter: torch.Tensor, sparse_dim: int = 0) -> None:
@@ -240,11 +234,11 @@ class GradientReducer:
         state = ParameterState(len(self._states), name, parameter, sparse_dim, encoding, is_direct)
         self._collector.add(parameter, is_direct and not self._copies)
         self._all_direct &= is_direct
-        if self._is_named:
+        if self.prefix:
             self._collector.set_key(state.index, self._key(state.name))
         self._states.append(state)
         self._without_hook.append(state)
-        if self._views_set is not None and sparse_dim == 0:
+        if self._has_views and sparse_dim == 0:
             self._without_view.append(state)
 
     def replace(self, index: int, parameter: torch.Tensor) -> None:
@@ -265,7 +259,7 @@ class GradientReducer:
         state.encoding = self._encoding.for_parameter(state.name, parameter)
         state.parameter = parameter
         self._collector.exchange(index, parameter)
-        if self._views_set is not None and state not in self._without_view:
+        if self._has_views and state not in self._without_view:
             self._without_view.append(state)
 
     def group(self, groups: Iterable[Sequence[int]]) -> list[GradientGroup]:
@@ -309,12 +303,11 @@ class GradientReducer:
 
     def assign_names(self) -> None:
         """Assigns the prefix of the operation names, which otherwise happens at first use."""
-        if not self._is_named:
-            self._prefix = self._next_prefix()
+        if not self.prefix:
+            self.prefix = self._next_prefix()
             for state in self._states:
                 self._collector.set_key(state.index, self._key(state.name))
-            self._is_named = True
-            self.feedback.set_prefix(self._prefix)
+            self.feedback.set_prefix(self.prefix)
             self.update_overlap()
             self._collector.remember()
 
@@ -322,7 +315,7 @@ class GradientReducer:
         """Decides whether the hooks submit gradients. Nothing may be in flight."""
         if self._listener is not None or self.is_custom:
             return
-        self._collector.early, is_watched = self.send_policy.overlap()
+        self._collector.early, is_watched = self._choose_overlap()
         if is_watched and self._watch is None:
             self._watch = AccessWatch()
             self._collector.on_gradient = _weak_callback(self._after_accumulation)
@@ -335,12 +328,9 @@ class GradientReducer:
         # Symmetric memory is CPU memory.
         ready = [s for s in self._without_view if s.can_train and s.parameter.is_cpu]
         self._without_view = [state for state in self._without_view if not state.parameter.is_cuda]
-        if self._views_set is None or not ready:
-            return
-        for state, view in allocate_gradient_views(ready, self._views_set):
+        for state, view in allocate_gradient_views(ready, self._encoding.process_set):
             self._collector.set_view(state.index, view)
             self._without_view.remove(state)
-            self._with_view.append(state)
 
     def set_gradient_callback(self, method: Callable[[torch.Tensor], None]) -> None:
         """Passes each parameter to a weakly held method after its backward pass.
@@ -352,8 +342,8 @@ class GradientReducer:
 
     def renew_views(self) -> None:
         """Makes ``allocate_views`` replace all views; symmetric memory belongs to one group."""
-        states = {state.index: state for state in self._with_view + self._without_view}
-        self._with_view, self._without_view = [], [states[index] for index in sorted(states)]
+        missing, view = set(self._without_view), self._collector.view
+        self._without_view = [s for s in self._states if s in missing or view(s.index) is not None]
 
     def discard(self) -> None:
         """Waits for the reductions in flight, ignores their errors and starts a new step."""
@@ -405,7 +395,7 @@ class GradientReducer:
         self.assign_names()
         _remove_hooks(self._hooks)
         self._instances.discard(self)
-        return self._prefix
+        return self.prefix
 
     def set_passes(self, passes: int) -> None:
         """Sets the number of backward passes per reduction, effective immediately."""
@@ -416,7 +406,7 @@ class GradientReducer:
 
     def set_weight(self, weight: float) -> None:
         """Sets ``weight``. An invalid value raises on all ranks during the next average."""
-        if self._encoding.options_for("", []).reduce_op != ReduceOp.AVERAGE:
+        if not self._is_average:
             raise UsageError("set_weight() requires op=Average")
         if self.pending:
             raise UsageError("set_weight() must be called before the backward pass, not after it")
@@ -458,7 +448,7 @@ class GradientReducer:
             if any(x.pending or (x._active and not self._is_average) for x in self._rivals()):
                 raise UsageError(f"a gradient cannot be reduced: {SHARED_CAUSE}")
             self.claim()
-        if not self._is_named:
+        if not self.prefix:
             self.assign_names()
         collector, frozen = self._collector, self._collector.frozen()
         is_due = not collector.reduced or (self._is_consumed and not is_synchronized)
@@ -471,7 +461,7 @@ class GradientReducer:
             own |= votes.IN_PLACE
         try:
             bits = own.to_bytes(votes.VOTE_BITS // 8, "little")
-            vote = _core.Vote(f"{self._prefix}step()", bits, self._vote_options)
+            vote = _core.Vote(f"{self.prefix}step()", bits, self._vote_options)
             if submits:
                 collector.submit()
             self._votes = result = int.from_bytes(vote.wait(), "little")
@@ -487,7 +477,7 @@ class GradientReducer:
         """Blocks until all reductions have ended, then raises the first error, if any."""
         if not self._active:
             return
-        if self._without_hook or self._without_view or self._watch or not self._is_named:
+        if self._without_hook or self._without_view or self._watch or not self.prefix:
             self.register_hooks()
             self.assign_names()
             self._stop_watching()
@@ -546,9 +536,9 @@ class GradientReducer:
         """Starts ``combine`` and returns a function that waits. ``exact`` disables compression."""
         self.assign_names()
         weight = self.weight if weight is None else weight
-        weight = self.send_policy.factor(self._prefix, weight, None)
+        weight = self._factor.factor(self.prefix, weight, None)
         if exact:
-            plain = GradientEncoding(self.send_policy.op_options)
+            plain = GradientEncoding(self._encoding.op_options)
             return start_each(tensors, lambda _: plain, weight)
         encodings = {self._key(state.name): state.encoding for state in self._states}
         return start_each(tensors, lambda name: encodings.get(name, self._encoding), weight)
@@ -605,6 +595,21 @@ class GradientReducer:
         others = (other for other in self._instances if other is not self)
         return [other for other in others if not ids.isdisjoint(map(id, other.parameters))]
 
+    def _choose_overlap(self) -> tuple[bool, bool]:
+        """Returns whether the hooks submit gradients, and whether the network is the only reason.
+
+        A background thread then reduces them. On one host whose cores are all busy, that thread
+        would compete with the backward pass, so submitting all gradients in step() is cheaper.
+        """
+        if self.overlaps is not None or not _core.is_initialized():
+            return bool(self.overlaps), False
+        if any(state.parameter.is_cuda for state in self._states):
+            return True, False  # the backward pass leaves the CPU cores idle
+        if spans_hosts(self._encoding.op_options.process_set):
+            return True, True
+        threads = _core.ranks_sharing_cores() * torch.get_num_threads()
+        return len(os.sched_getaffinity(0)) > threads, False
+
     def _inspect(self, frozen: list[int]) -> int:
         """Returns this rank's vote on its unreduced gradients."""
         was_accessed = self._watch and (self._stop_watching() or self._has_hidden_access())
@@ -614,7 +619,7 @@ class GradientReducer:
         self._invalid = [index for index in modified if self._is_owned(self._states[index])]
         vote = votes.INVALID * bool(self._invalid) | votes.OVERRUN * bool(self._overrun)
         if self._watch is not None and (was_accessed or modified) and not self._invalid:
-            self.send_policy.overlaps = False
+            self.overlaps = False
             vote |= votes.ACCESSED * self._copies
         if modified and not self._invalid:
             warnings.warn(
@@ -703,7 +708,7 @@ class GradientReducer:
             self._summed = next((weakref.ref(x) for x in gradients if x is not None), None)
         if self._copies:
             self._send_copies(False)
-        if self._watch is not None and self.send_policy.overlaps is False:
+        if self._watch is not None and self.overlaps is False:
             self._collector.early = False
 
     def _send_copies(self, copies: bool) -> None:
@@ -723,7 +728,7 @@ class GradientReducer:
             if restore is not None:
                 restore()
         self._collector.forget()
-        self.send_policy.end_step()
+        self._factor.end_step()
         self.feedback.load_state_dict(self._residuals or {})
         self._sent_early = set()
 
@@ -762,7 +767,7 @@ class GradientReducer:
 
     def _key(self, name: str) -> str:
         """Returns the operation name of a parameter's gradient, or of another operation."""
-        return f"{self._prefix}{name}"
+        return f"{self.prefix}{name}"
 
     def _gradient_of(self, state: ParameterState) -> torch.Tensor:
         return state.gradient_to_reduce(self._collector.view(state.index))
@@ -788,7 +793,7 @@ class GradientReducer:
                 return self._listener(state.name, state.parameter)
             if state.group is None or self.completes(state.group):
                 self._unsent.append(state)
-            while self.send_policy.has_step_factor(self._prefix, self.weight) and self._unsent:
+            while self._factor.has_step_factor(self.prefix, self.weight) and self._unsent:
                 state = self._unsent.pop(0)
                 self.submit_group(state.group) if state.group else self._submit(state)
         except HoraError:
@@ -829,14 +834,10 @@ class GradientReducer:
             self._copied.update(zip((s.index for s in states), map(checksum, sent), strict=True))
         key, encodings = self._key((group or states[0]).name), [s.encoding for s in states]
         try:
-            factor = self.send_policy.step_factor(self._prefix, self.weight)
+            factor = self._factor.step_factor(self.prefix, self.weight)
             if not self._copies and all(map(self._keeps_layout, states)):
                 sent = list(map(in_memory_order, sent))
-            if group is None:
-                handle, restore = start_one(key, sent[0], encodings[0], factor)
-                restores: Sequence[Restore | None] = [restore]
-            else:
-                handle, restores = start_group(key, sent, encodings, factor)
+            handle, restores = start_group(key, sent, encodings, factor)
         except (PeerFailedError, ShutDownError, NotInitializedError):
             self._reset()  # the process group and all its operations have failed
             raise
@@ -898,7 +899,7 @@ class GradientReducer:
 
     def _reset(self) -> None:
         self._collector.forget()
-        self.send_policy.end_step()
+        self._factor.end_step()
         self._included, self._sent_early, self._copied, self._votes = set(), set(), {}, 0
         self._invalid = []
         self._start_over()

@@ -9,17 +9,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
 
 from hora import _core
-from hora.errors import ErrorReason, MismatchError, UsageError
+from hora.errors import ErrorReason, HoraError, MismatchError, UsageError
 from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.handle import Handle, wait_all
+from hora.torch.operations.sparse import start_sparse
 from hora.torch.operations.submission import Options, start_group_in_place
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
+from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
+from hora.torch.optimizer.reducer.parameter_state import ParameterState, gradient_dtype
 
 # An operation in flight, and the function that decodes each of its tensors afterwards.
 Started = tuple[Handle[Any], list[Restore | None]]
@@ -31,14 +35,16 @@ def start_group(
     encodings: Sequence[GradientEncoding],
     weight: float | None,
 ) -> Started:
-    """Starts an in-place reduction of dense tensors whose encodings share one codec."""
+    """Starts the reduction of one sparse tensor, or of dense ones in place and with one codec."""
+    if encodings[0].is_gathered(tensors[0]):
+        return _gather_rows(name, tensors[0], encodings[0], weight)
     if weight is not None:
         for tensor in tensors:
             multiply(tensor, weight)
     packed = [each.pack(tensor) for each, tensor in zip(encodings, tensors, strict=True)]
     payloads = [payload for parts, _ in packed for payload in parts]
     restores = [restore for _, restore in packed]
-    op_options, plain = encodings[0].options_for(name, payloads), encodings[0].options_for(name, [])
+    op_options, plain = encodings[0].options_for(name, payloads), encodings[0].op_options
     if weight is None:
         return start_group_in_place(name, payloads, op_options), restores
     weights = _Weights(weight, plain)
@@ -60,19 +66,14 @@ def start_group(
     return handle, [with_division(*pair) for pair in zip(tensors, restores, strict=True)]
 
 
-def start_one(
-    name: str, tensor: torch.Tensor, encoding: GradientEncoding, weight: float | None
-) -> tuple[Handle[Any], Restore | None]:
-    """Starts the reduction of one tensor, which may be sparse."""
-    if weight is None:
-        return encoding.start(name, tensor)
-    if not encoding.is_gathered(tensor):
-        handle, (restore,) = start_group(name, [tensor], [encoding], weight)
-        return handle, restore
-    weights = _Weights(weight, encoding.options_for("", []))
-    handle, gathered = encoding.start(name, weights.append_rows(tensor))
-    assert gathered is not None  # gathered rows are returned in a new tensor
-    return handle, lambda: weights.strip_rows(gathered())
+def _gather_rows(
+    name: str, gradient: torch.Tensor, encoding: GradientEncoding, weight: float | None
+) -> Started:
+    gradient = gradient.coalesce()  # merges duplicate rows, so that fewer are sent
+    weights = None if weight is None else _Weights(weight, encoding.op_options)
+    rows = weights.append_rows(gradient) if weights else gradient
+    handle = start_sparse(name, rows, encoding.op_options, encoding.process_set)
+    return handle, [lambda: weights.strip_rows(handle.wait()) if weights else handle.wait()]
 
 
 def start_each(
@@ -81,7 +82,7 @@ def start_each(
     weight: float | None,
 ) -> Callable[[], None]:
     """Starts in-place reductions of named tensors. Call the result once to wait for all."""
-    in_flight: list[tuple[Handle[Any], Restore | None]] = []
+    in_flight: list[Started] = []
     encodings: list[GradientEncoding] = []
 
     def finish() -> None:
@@ -89,14 +90,14 @@ def start_each(
             wait_all(handle for handle, _ in in_flight)
         except MismatchError as error:
             raise add_mismatch_hint(error, encodings) from None
-        for _, restore in in_flight:
+        for _, (restore,) in in_flight:
             if restore is not None:
                 restore()
 
     try:
         for name, tensor in tensors:
             encodings.append(encoding_of(name))
-            in_flight.append(start_one(name, tensor.detach(), encodings[-1], weight))
+            in_flight.append(start_group(name, [tensor.detach()], encodings[-1:], weight))
     except BaseException:  # the engine writes to the tensors until their operations complete
         wait_all(handle for handle, _ in in_flight)
         raise
@@ -119,6 +120,57 @@ class MeanWeight:
         """Returns the mean weight. Raises ``UsageError`` for invalid weights."""
         self.handle.wait()
         return self._weights.mean(self._weights.tensor)
+
+
+class WeightFactor:
+    """Owns the factor by which a reducer multiplies the gradients of a step. Not thread-safe."""
+
+    def __init__(
+        self, states: Sequence[ParameterState], op_options: Options, feedback: ErrorFeedback
+    ) -> None:
+        self._states = states  # shared with the reducer, which may append
+        self._op_options, self._feedback = op_options, feedback
+        self._step_factor: list[float | None] = []
+        self._mean: MeanWeight | None = None  # started by a hook of this step
+
+    def factor(self, prefix: str, weight: float | None, mean: MeanWeight | None) -> float | None:
+        """Returns the multiplier for this weight, or None if unweighted. May wait for peers."""
+        if not self._needs_normalization():
+            return weight
+        if weight is None:
+            self._feedback.rescale(1.0)
+            return None
+        value = (mean or MeanWeight(prefix, weight, self._op_options)).wait()
+        self._feedback.rescale(value)
+        return weight / value
+
+    def step_factor(self, prefix: str, weight: float | None) -> float | None:
+        """Returns ``factor``, computed once until ``end_step``."""
+        self._step_factor = self._step_factor or [self.factor(prefix, weight, self._mean)]
+        return self._step_factor[0]
+
+    def has_step_factor(self, prefix: str, weight: float | None) -> bool:
+        """Returns whether ``step_factor`` can return at once. Starts the exchange that it needs."""
+        if self._step_factor or weight is None or not (self._mean or self._needs_normalization()):
+            return True
+        self._mean = self._mean or MeanWeight(prefix, weight, self._op_options)
+        if self._mean.handle.done():
+            with suppress(HoraError):  # step() raises it on all ranks
+                self.step_factor(prefix, weight)
+        return bool(self._step_factor)
+
+    def end_step(self) -> None:
+        """Drops the factor: the next step may have another weight or loss scale."""
+        mean, self._mean, self._step_factor = self._mean, None, []
+        if mean is not None:
+            with suppress(HoraError):
+                mean.wait()
+
+    def _needs_normalization(self) -> bool:
+        return any(
+            state.encoding.is_lossy or gradient_dtype(state.parameter) == torch.half
+            for state in self._states
+        )
 
 
 def averaged_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> Any:
@@ -190,8 +242,7 @@ class _Weights:
         )
 
     def append_rows(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Returns the weighted sparse gradient with one extra row per rank, for its weight."""
-        gradient = gradient.coalesce()
+        """Returns the weighted coalesced gradient with one extra row per rank, for its weight."""
         indices, values = gradient.indices(), gradient.values()
         multiply(values, self._weight)
         index = indices.new_zeros((len(indices), 1))
