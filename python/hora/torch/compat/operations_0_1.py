@@ -142,14 +142,7 @@ def is_linear(terms: Options) -> bool:
 
 def no_gradient(what: str, terms: Options) -> autograd.Gradient:
     """Returns a gradient function that raises ``UsageError`` in the backward pass."""
-
-    def raise_no_gradient(_: list[torch.Tensor]) -> list[torch.Tensor]:
-        op = ReduceOp(terms.reduce_op).name.title()
-        raise UsageError(
-            f"{what} with op={op} has no gradient; pass tensor.detach() if none is needed"
-        )
-
-    return raise_no_gradient
+    return lambda _: autograd.raise_no_gradient(what, terms.reduce_op)
 
 
 def mark_changed(tensor: torch.Tensor) -> None:

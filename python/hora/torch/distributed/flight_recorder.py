@@ -152,11 +152,8 @@ def _entry(
         "thread_name": "",
         "frames": [],
     }
-    inputs, outputs = (
-        record["tensors"][: record["input_count"]],
-        record["tensors"][record["input_count"] :],
-    )
-    for side, tensors in (("input", inputs), ("output", outputs)):
+    operands, count = record["tensors"], record["input_count"]
+    for side, tensors in (("input", operands[:count]), ("output", operands[count:])):
         listed = _stacked(tensors) if operation in ("all_gather", "reduce_scatter") else tensors
         entry[f"{side}_sizes"] = [shape for shape, _ in listed]
         entry[f"{side}_dtypes"] = [dtype for _, dtype in listed]

@@ -9,7 +9,7 @@ were added. The gradients of allgather and broadcast are averaged, as if the los
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
@@ -55,12 +55,12 @@ def linear_grad_or_error(options: Options, gradient: Gradient) -> Gradient:
     """Returns ``gradient`` for Sum and Average, else a function that raises in backward."""
     if options.reduce_op in (ReduceOp.AVERAGE, ReduceOp.SUM):
         return gradient
+    return lambda _: raise_no_gradient(op_label(options.kind, None), options.reduce_op)
 
-    def raise_no_gradient(_: list[torch.Tensor]) -> list[torch.Tensor]:
-        op = ReduceOp(options.reduce_op).name.title()
-        raise UsageError(
-            f"{op_label(options.kind, None)} with op={op} has no gradient; pass tensor.detach() if "
-            "none is needed"
-        )
 
-    return raise_no_gradient
+def raise_no_gradient(label: str, op: int) -> NoReturn:
+    """Raises the ``UsageError`` for a backward pass through a reduction that is not linear."""
+    raise UsageError(
+        f"{label} with op={ReduceOp(op).name.title()} has no gradient; pass tensor.detach() if "
+        "none is needed"
+    )

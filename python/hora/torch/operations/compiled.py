@@ -40,6 +40,8 @@ __all__ = [
 ]
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
+# Marks a function whose result is fixed for the lifetime of a group as a graph constant.
+_constant: Callable[[_Function], _Function] = torch.compiler.assume_constant_result
 
 available = unavailable_reason is None  # whether the functions below can be traced
 
@@ -173,12 +175,6 @@ def _id_of(process_set: ProcessSet) -> int:
     if set_id is None:
         raise UsageError("the process set is not registered; call hvd.add_process_set first")
     return set_id
-
-
-def _constant(function: _Function) -> _Function:
-    """Marks a function whose result is fixed for the lifetime of a group as a graph constant."""
-    mark: Callable[[_Function], _Function] = torch.compiler.assume_constant_result
-    return mark(function)
 
 
 @_constant

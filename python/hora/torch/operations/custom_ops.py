@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from torch.fx.node import has_side_effect
 
 from hora import _core
 from hora.core.ops import ReduceOp
-from hora.errors import UsageError
+from hora.torch.operations.autograd import raise_no_gradient
 
 _LIBRARY = Path(_core.__file__).with_name("_torch_ops.so")
 _LINEAR = (ReduceOp.AVERAGE, ReduceOp.SUM)
@@ -62,11 +63,7 @@ def _grad_name(name: str) -> str:
 
 def _require_linear(kind: str, name: str, op: int) -> None:
     if op not in _LINEAR:
-        label = f"{kind} '{name}'" if name else kind
-        raise UsageError(
-            f"{label} with op={ReduceOp(op).name.title()} has no gradient; pass tensor.detach() if "
-            "none is needed"
-        )
+        raise_no_gradient(f"{kind} '{name}'" if name else kind, op)
 
 
 # --- Fake implementations ---
@@ -99,17 +96,10 @@ def _save_args(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:
     ctx.args = inputs[1:]
 
 
-def _allreduce_gradient(ctx: Any, gradient: torch.Tensor) -> tuple[Any, ...]:
+def _reduce_gradient(kind: str, ctx: Any, gradient: Any) -> tuple[Any, ...]:
     name, op, *rest = ctx.args
-    _require_linear("allreduce", name, op)
-    reduced = torch.ops.hora.allreduce(gradient, _grad_name(name), op, *rest)
-    return (reduced, *[None] * len(ctx.args))
-
-
-def _grouped_gradient(ctx: Any, gradients: list[torch.Tensor]) -> tuple[Any, ...]:
-    name, op, *rest = ctx.args
-    _require_linear("grouped_allreduce", name, op)
-    reduced = torch.ops.hora.grouped_allreduce(gradients, _grad_name(name), op, *rest)
+    _require_linear(kind, name, op)
+    reduced = getattr(torch.ops.hora, kind)(gradient, _grad_name(name), op, *rest)
     return (reduced, *[None] * len(ctx.args))
 
 
@@ -196,8 +186,8 @@ def _register() -> None:
         "alltoall": _fake_alltoall,
     }
     gradients: dict[str, tuple[Callable[..., Any], Callable[..., Any]]] = {
-        "allreduce": (_save_args, _allreduce_gradient),
-        "grouped_allreduce": (_save_args, _grouped_gradient),
+        "allreduce": (_save_args, partial(_reduce_gradient, "allreduce")),
+        "grouped_allreduce": (_save_args, partial(_reduce_gradient, "grouped_allreduce")),
         "broadcast": (_save_args, _broadcast_gradient),
         "allgather": (_allgather_context, _allgather_gradient),
         "reducescatter": (_reducescatter_context, _reducescatter_gradient),

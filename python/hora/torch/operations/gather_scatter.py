@@ -38,6 +38,7 @@ __all__ = [
 ]
 
 _Splits = torch.Tensor | Sequence[int]
+_first = operator.itemgetter(0)
 _INTEGERS = (torch.int32, torch.int64, torch.int16, torch.int8, torch.uint8)
 
 
@@ -262,10 +263,6 @@ def reducescatter_async(  # noqa: PLR0917 - Horovod's signature
     return grouped_reducescatter_async(
         [tensor], name, op, process_set, prescale_factor, postscale_factor, priority=priority
     ).then(_first)
-
-
-def _first(tensors: list[torch.Tensor]) -> torch.Tensor:
-    return tensors[0]
 
 
 def _parse_splits(label: str, splits: _Splits, rows: int, size: int) -> list[int]:

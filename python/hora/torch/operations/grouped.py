@@ -24,7 +24,6 @@ from hora.torch.operations.autograd import (
 from hora.torch.operations.eager_fallback import eager_fallback
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.submission import (
-    GatherResult,
     as_group,
     start_gathering,
     start_group,
@@ -79,7 +78,7 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
     if isinstance(compression, Codec):
         options, compression = with_codec(options, compression, name), Compression.none
     pairs = [compression.compress(t) for t in as_group(tensors, "grouped_allreduce")]
-    reduced = _allreduce_group(name, [payload for payload, _ in pairs], options, process_set)
+    reduced = _allreduce_group(name, [payload for payload, _ in pairs], options)
     return [
         compression.decompress(tensor, context)
         for tensor, (_, context) in zip(reduced, pairs, strict=True)
@@ -152,14 +151,12 @@ def grouped_allgather(
 ) -> list[torch.Tensor]:
     """Runs ``allgather`` on a list of tensors and returns the results in the same order."""
     group = as_group(tensors, "grouped_allgather")
+    options = Options(ALLGATHER, process_set=process_set, priority=priority)
     if not needs_grad(*group):
-        return [
-            part.tensor
-            for part in _start_allgather(name, group, process_set, priority, blocking=True).wait()
-        ]
+        return [part.tensor for part in start_gathering(name, group, options, blocking=True).wait()]
 
     def forward() -> tuple[list[torch.Tensor], Gradient]:
-        handle = _start_allgather(name, group, process_set, priority, blocking=True)
+        handle = start_gathering(name, group, options, blocking=True)
         grad_name = f"{handle.name}.grad"
         gathered = handle.wait()
         rank, _ = rank_in_set(process_set)
@@ -188,7 +185,8 @@ def grouped_allgather_async(
     priority: int = 0,
 ) -> Handle[list[torch.Tensor]]:
     """Starts ``grouped_allgather``. The handle's result is the list of detached results."""
-    handle = _start_allgather(name, as_group(tensors, "grouped_allgather"), process_set, priority)
+    options = Options(ALLGATHER, process_set=process_set, priority=priority)
+    handle = start_gathering(name, as_group(tensors, "grouped_allgather"), options)
     return handle.then(lambda gathered: [part.tensor for part in gathered])
 
 
@@ -204,14 +202,7 @@ def grouped_reducescatter(  # noqa: PLR0917 - Horovod's signature
     priority: int = 0,
 ) -> list[torch.Tensor]:
     """Runs ``reducescatter`` on a list of tensors and returns this rank's block of each."""
-    options = Options(
-        REDUCESCATTER,
-        reduce_op=op,
-        prescale=prescale_factor,
-        postscale=postscale_factor,
-        process_set=process_set,
-        priority=priority,
-    )
+    options = _scatter_options(op, prescale_factor, postscale_factor, process_set, priority)
     pairs = [compression.compress(t) for t in as_group(tensors, "grouped_reducescatter")]
     blocks = _reducescatter_group(name, [payload for payload, _ in pairs], options, process_set)
     return [
@@ -231,14 +222,7 @@ def grouped_reducescatter_async(  # noqa: PLR0917 - Horovod's signature
     priority: int = 0,
 ) -> Handle[list[torch.Tensor]]:
     """Starts ``grouped_reducescatter``. The handle's result is the list of detached blocks."""
-    options = Options(
-        REDUCESCATTER,
-        reduce_op=op,
-        prescale=prescale_factor,
-        postscale=postscale_factor,
-        process_set=process_set,
-        priority=priority,
-    )
+    options = _scatter_options(op, prescale_factor, postscale_factor, process_set, priority)
     group = as_group(tensors, "grouped_reducescatter")
     rank_in_set(process_set)  # raises on a non-member
     return start_group(name, group, options)
@@ -253,8 +237,19 @@ def _allreduce_options(  # noqa: PLR0917 - the order of Horovod's signatures
     )
 
 
+def _scatter_options(op: int, pre: float, post: float, ranks: ProcessSet, priority: int) -> Options:
+    return Options(
+        REDUCESCATTER,
+        reduce_op=op,
+        prescale=pre,
+        postscale=post,
+        process_set=ranks,
+        priority=priority,
+    )
+
+
 def _allreduce_group(
-    name: str | None, group: list[torch.Tensor], options: Options, process_set: ProcessSet
+    name: str | None, group: list[torch.Tensor], options: Options
 ) -> list[torch.Tensor]:
     if not needs_grad(*group):
         return start_group(name, group, options, blocking=True).wait()
@@ -264,23 +259,11 @@ def _allreduce_group(
         grad_name = f"{handle.name}.grad"
 
         def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
-            return _allreduce_group(grad_name, gradients, options, process_set)
+            return _allreduce_group(grad_name, gradients, options)
 
         return handle.wait(), linear_grad_or_error(options, gradient)
 
     return differentiable(forward, group)
-
-
-def _start_allgather(
-    name: str | None,
-    group: list[torch.Tensor],
-    process_set: ProcessSet,
-    priority: int,
-    *,
-    blocking: bool = False,
-) -> Handle[list[GatherResult]]:
-    options = Options(ALLGATHER, process_set=process_set, priority=priority)
-    return start_gathering(name, group, options, blocking=blocking)
 
 
 def _reducescatter_group(

@@ -84,18 +84,14 @@ class _CheckedHandle(Handle[Any]):
         """See ``Handle.done``."""
         if not self._inner.done():
             return False
-        if not self._has_failed():
-            self.wait()
+        try:
+            self._inner.wait()
+        except HoraError:  # wait() raises it again
+            return True
+        self.wait()
         return True
 
     poll = done
-
-    def _has_failed(self) -> bool:
-        try:
-            self._inner.wait()
-        except HoraError:
-            return True
-        return False
 
     def _take_borrows(self) -> list[_Borrow]:
         with _lock:

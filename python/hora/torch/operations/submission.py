@@ -13,6 +13,7 @@ which saves waking the background thread.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -63,7 +64,7 @@ def start(
     handle: Handle | None = race_check.submit(name, tensor, None, options, False, blocking)
     if handle is not None:
         return handle
-    return _start_out_of_place_slow(name, [tensor], options, blocking).then(_first)
+    return _start_out_of_place_slow(name, [tensor], options, blocking).then(itemgetter(0))
 
 
 def start_in_place(
@@ -73,7 +74,7 @@ def start_in_place(
     handle: Handle | None = race_check.submit(name, tensor, tensor, options, False, blocking)
     if handle is not None:
         return handle
-    return _start_in_place_slow(name, [tensor], options, blocking).then(_first)
+    return _start_in_place_slow(name, [tensor], options, blocking).then(itemgetter(0))
 
 
 def start_group(
@@ -243,7 +244,3 @@ def _writable_buffer(name: str | None, tensor: torch.Tensor, options: Options) -
 
 def _as_subclass_of(result: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
     return result if type(tensor) in PLAIN_TYPES else result.as_subclass(type(tensor))
-
-
-def _first(tensors: list[torch.Tensor]) -> torch.Tensor:
-    return tensors[0]

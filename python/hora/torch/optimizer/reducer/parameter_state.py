@@ -90,6 +90,7 @@ class GradientGroup:
 
     def __init__(self, states: list[ParameterState]) -> None:
         self.states = states
+        self._remaining = 0
         for state in states:
             state.group = self
         self.reset()
