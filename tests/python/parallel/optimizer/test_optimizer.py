@@ -16,6 +16,7 @@ from hora.errors import PeerFailedError, UsageError
 from rank_values import assert_same_everywhere, same_bits, seeded
 from small_model import small_loss, small_model, wrapped
 from torch import nn
+from waiting import wait_until
 
 pytestmark = [pytest.mark.torch_version, pytest.mark.torch_api]
 
@@ -295,6 +296,19 @@ def test_extra_backward_pass_raises_and_training_recovers(hvd, overlap):
         optimizer.step()  # the second pass modified gradients in flight
     optimizer.zero_grad()
     train(model, optimizer, list(batches(hvd.rank(), hvd.size()))[:2])
+
+
+@pytest.mark.ranks(2)
+def test_step_rejects_an_extra_pass_that_was_added_after_the_reduction(hvd):
+    weight = nn.Parameter(torch.zeros(4))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1), overlap=True)
+    (weight.sum() * hvd.rank()).backward()
+    wait_until(lambda: weight.grad[-1].item() == (hvd.size() - 1) / 2, "the reduced gradient")
+    with pytest.raises(UsageError, match="more than backward_passes_per_step=1"):
+        (weight.sum() * hvd.rank()).backward()
+    optimizer.synchronize()
+    with pytest.raises(UsageError, match="beyond backward_passes_per_step=1"):
+        optimizer.step()  # the ranks' gradients differ, and averaging them again does not help
 
 
 # --- The wrapper, with the same gradients on every rank ---

@@ -497,7 +497,8 @@ class GradientReducer:
             if result & votes.INVALID:
                 raise self._modified_error(invalid[0] if invalid else None)
         other = "a parameter on another rank" if result & votes.OVERRUN else ""
-        self._end_reduction(self._overrun or other)
+        is_repeated = result & (votes.DUE | votes.KEPT) == votes.KEPT
+        self._end_reduction(self._overrun or other or (self._corrupted if is_repeated else ""))
 
     def has_plain_gradients(self) -> bool:
         """Returns whether ``finish`` would only allreduce dense gradients that are still local.
