@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import weakref
 import zlib
 from collections.abc import Callable, Collection, Mapping
@@ -14,7 +15,7 @@ import torch
 from hora import _core
 from hora.codecs import BF16, FP16, Int4, Int8
 from hora.core.ops import ReduceOp
-from hora.errors import UsageError, WaitTimeoutError
+from hora.errors import ShutDownError, UsageError, WaitTimeoutError
 from hora.process_sets import ProcessSet, rank_in_set
 from hora.torch.algorithms.neighbor_exchange import NeighborExchange
 from hora.torch.operations.allreduces import allreduce_
@@ -261,6 +262,8 @@ def _gossip_during_join(set_id: int, join: _core.Handle) -> None:
     process_set = next((each for each in _process_sets if each.process_set_id == set_id), None)
     if process_set is None or process_set.size() == 1:
         return
+    if _attached:
+        gc.collect()  # an optimizer that the script has dropped must not change the parameters
     by_name = {
         zlib.crc32(each.reducer.prefix.encode()): each
         for each in _attached
@@ -268,8 +271,11 @@ def _gossip_during_join(set_id: int, join: _core.Handle) -> None:
     }
     counts = {name: each._begin_join() for name, each in by_name.items()}
     while not join.completed():
-        for each in by_name.values():
-            each._advance_while_joined()
+        for name, each in list(by_name.items()):
+            try:
+                each._advance_while_joined()
+            except ShutDownError:  # of an earlier group; otherwise the join fails too
+                by_name.pop(name).undo_step()
         with suppress(WaitTimeoutError):
             join.wait(_JOIN_POLL_S)
     join.wait()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 import torch
 from hora.errors import MismatchError, UsageError
@@ -199,3 +201,31 @@ def test_invalid_arguments_are_rejected(hvd):
         hvd.DistributedOptimizer(sgd, algorithm=hvd.Gossip(), op=hvd.Sum)
     with pytest.raises(UsageError, match="the topology sets the weights"):
         wrapped(hvd, weight).set_weight(2)
+
+
+@pytest.mark.once
+def test_join_ignores_a_round_of_an_earlier_group(hvd):
+    weight = nn.Parameter(torch.zeros(4))
+    optimizer = wrapped(hvd, weight)
+    step(optimizer, weight)
+    if hvd.rank() == 0:
+        del optimizer
+    gc.collect()
+    for _ in range(2):
+        if hvd.rank() == 0:  # an average over rank 0 alone shows that rank 1 has joined
+            hvd.allreduce(torch.zeros(1))
+        hvd.join()  # rank 1 starts a round that nobody answers
+        hvd.shutdown()
+        hvd.init()
+
+
+@pytest.mark.once
+def test_join_ignores_a_dropped_optimizer_in_a_reference_cycle(hvd):
+    weight = nn.Parameter(torch.full((4,), float(hvd.rank())))
+    cycle = [wrapped(hvd, weight, every=2)]
+    cycle.append(cycle)
+    step(cycle[0], weight)
+    gc.collect()  # moves the cycle to the oldest generation, which is rarely collected
+    del cycle
+    hvd.join()
+    assert weight.tolist() == [hvd.rank()] * 4

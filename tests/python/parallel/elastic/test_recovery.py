@@ -7,7 +7,6 @@ objects again, and keeps only the commit memory, as it does under horarun.
 from __future__ import annotations
 
 import contextlib
-import gc
 import random
 from collections import deque
 
@@ -293,8 +292,6 @@ def test_commit_between_backward_and_step_keeps_the_reduced_gradients(hvd):
 
 
 def test_commit_after_a_join_realigns_the_algorithm_when_it_is_restored(hvd):
-    gc.collect()  # the Gossip optimizer of an earlier test would take part in the joins
-
     def train(*, fails):
         def build():
             return Counter(hvd, algorithm=hvd.LocalSGD(every=3))
