@@ -37,9 +37,7 @@ using namespace hora::bootstrap;  // NOLINT(google-build-using-namespace)
 
 // Variables, paths and the messages that quote them need not be valid UTF-8.
 std::string BytesOf(py::handle text) {
-  const auto bytes = py::reinterpret_steal<py::bytes>(PyUnicode_EncodeFSDefault(text.ptr()));
-  if (!bytes) throw py::error_already_set();
-  return bytes;
+  return py::bytes(StealOrRaise(PyUnicode_EncodeFSDefault(text.ptr())));
 }
 
 std::string MessageOf(const py::str& text) {
@@ -59,18 +57,6 @@ Environment EnvironmentOf(py::handle mapping) {
 Duration DurationOf(double seconds) {
   const std::chrono::duration<double> duration(seconds);
   return duration < kNever ? std::chrono::duration_cast<Duration>(duration) : kNever;
-}
-
-template <class T>
-T ValueOrRaise(Result<T> result) {
-  if (!result) Raise(result.error());
-  return std::move(*result);
-}
-
-template <class Function>
-auto WithoutGil(const Function& function) {
-  const GilRelease release;
-  return function();
 }
 
 py::bytes KeyToBytes(const JobKey& key) {

@@ -7,7 +7,6 @@
 #include <optional>
 #include <string>
 #include <system_error>
-#include <thread>
 #include <tuple>
 #include <utility>
 #include <vector>
@@ -20,6 +19,7 @@
 #include "hora/bindings/c10d/flight_recorder.h"
 #include "hora/bindings/c10d/group_calls.h"
 #include "hora/bindings/ops/bound_handle.h"
+#include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/fastcall.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/engine/stall_log.h"
@@ -65,9 +65,7 @@ py::object CallFunctionOf(CallsPtr calls) {
                                    "Starts a method of the process group."};
   const py::capsule self(new CallsPtr(std::move(calls)),
                          [](void* owner) { delete static_cast<CallsPtr*>(owner); });
-  PyObject* function = PyCFunction_New(&definition, self.ptr());
-  if (function == nullptr) throw py::error_already_set();
-  return py::reinterpret_steal<py::object>(function);
+  return StealOrRaise(PyCFunction_New(&definition, self.ptr()));
 }
 
 // Dumps from a new thread, because a late rank may never call into the group again.

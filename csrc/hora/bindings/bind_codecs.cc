@@ -34,10 +34,7 @@ void Decode(const py::object& codec, const py::object& from, const py::object& v
   const Compression compression = CompressionOf(codec);
   const std::span<const std::byte> bytes = HostBytesOf(from, DType::kUInt8);
   const std::span<float> floats = FloatsOf(values);
-  const bool ok = [&] {
-    const GilRelease release;
-    return DecodeTensor(compression, bytes, floats);
-  }();
+  const bool ok = WithoutGil([&] { return DecodeTensor(compression, bytes, floats); });
   if (!ok) throw py::value_error("decode: invalid message for this codec and element count");
 }
 

@@ -22,25 +22,16 @@ namespace py = pybind11;
 
 void Select(int index) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  const Status status = [&] {
-    const GilRelease release;
-    return engine->device().Select(index);
-  }();
-  RaiseIfError(status);
+  RaiseIfError(WithoutGil([&] { return engine->device().Select(index); }));
 }
 
 // The launches of PyTorch's NCCL backend on one GPU. See ExternalLaunches in _core.pyi.
 class ExternalLaunches {
  public:
-  ExternalLaunches(const std::string& plugin_directory, int device) {
-    Result<std::shared_ptr<DeviceRuntime>> runtime = OpenCuda(plugin_directory);
-    if (!runtime) Raise(runtime.error());
-    runtime_ = std::move(*runtime);
-    const Result<DeviceProperties> properties = runtime_->GetProperties(device);
-    if (!properties) Raise(properties.error());
-    lock_ = LaunchLock::Of(properties->uuid);
-    events_ = std::make_shared<EventPool>(runtime_, device);
-  }
+  ExternalLaunches(const std::string& plugin_directory, int device)
+      : runtime_(ValueOrRaise(OpenCuda(plugin_directory))),
+        lock_(LaunchLock::Of(ValueOrRaise(runtime_->GetProperties(device)).uuid)),
+        events_(std::make_shared<EventPool>(runtime_, device)) {}
 
   // The wait is bounded, because every wait of the lock's holder has a deadline.
   void Begin(std::uintptr_t stream) {
@@ -90,7 +81,7 @@ void BindDevice(py::module_& module) {
          py::object launch_needs) {
         GetCudaCallbacks() = {std::move(current_stream), std::move(allocate), std::move(record),
                               std::move(empty_cache), std::move(launch_needs)};
-        if (HasEngine()) CurrentEngine()->device().SetAllocator(ResultAllocator(), EmptyCache);
+        if (HasEngine()) UseTorchAllocator(CurrentEngine()->device());
       },
       py::arg("current_stream"), py::arg("allocate"), py::arg("record"),
       py::arg("empty_cache") = py::none(), py::arg("launch_needs") = py::none());

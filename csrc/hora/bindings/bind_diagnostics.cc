@@ -1,7 +1,6 @@
 // Bindings for metrics, pending operations, logging and the timeline.
 #include <pybind11/stl.h>
 
-#include <chrono>
 #include <memory>
 #include <optional>
 #include <string>
@@ -29,11 +28,6 @@ py::dict MetricValues() {
   for (const auto& [name, value] : SumOfCounters())
     values[py::str(name.data(), name.size())] = value;
   return values;
-}
-
-std::string ReportText(bool is_complete) {
-  const GilRelease release;
-  return ReportOfThisRank(is_complete);
 }
 
 void SetGroupLabels(int group, std::string name, std::string desc) {
@@ -83,20 +77,12 @@ void SetLevel(const std::string& name) {
 
 void StartTimeline(const std::string& path, bool mark_cycles, int process_set) {
   const std::shared_ptr<Engine> engine = EngineOf(process_set);
-  const Status status = [&] {
-    const GilRelease release;
-    return engine->timeline().Start(path, mark_cycles);
-  }();
-  RaiseIfError(status);
+  RaiseIfError(WithoutGil([&] { return engine->timeline().Start(path, mark_cycles); }));
 }
 
 void StopTimeline() {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  const Status status = [&] {
-    const GilRelease release;
-    return engine->timeline().Stop();
-  }();
-  RaiseIfError(status);
+  RaiseIfError(WithoutGil([&] { return engine->timeline().Stop(); }));
 }
 
 }  // namespace
@@ -104,7 +90,8 @@ void StopTimeline() {
 void BindDiagnostics(py::module_& module) {
   SetStallCallback(&LogExplainedStall);
   module.def("metrics", &MetricValues);
-  module.def("rank_report", &ReportText, py::arg("is_complete") = false);
+  module.def("rank_report", &ReportOfThisRank, py::arg("is_complete") = false,
+             py::call_guard<GilRelease>());
   module.def("set_group_labels", &SetGroupLabels, py::arg("group"), py::arg("name"),
              py::arg("desc"));
   module.def("processor", &Processor);

@@ -1,7 +1,6 @@
 // Bindings that start, abort and shut down the job's engine and the engines of standalone groups.
 #include <pybind11/stl.h>
 
-#include <chrono>
 #include <cstdlib>
 #include <map>
 #include <memory>
@@ -30,59 +29,48 @@ namespace {
 
 namespace py = pybind11;
 
-// The parameters of a standalone group.
-struct GroupArgs {
-  double timeout_seconds = 0;  // overrides the configured start and stall timeouts
-  std::vector<int> global_ranks;
-  std::map<std::string, std::string> defaults;  // for environment variables that are not set
-};
+using Variables = std::map<std::string, std::string>;
 
-Result<Config> ConfigOfGroup(GroupArgs group) {
-  Result<Config> config = Config::From([&](const char* name) -> std::optional<std::string> {
+// `timeout_s` overrides the configured start and stall timeouts of the standalone group. `defaults`
+// has values for the environment variables that are not set.
+Config ConfigOfGroup(double timeout_s, std::vector<int> ranks, const Variables& defaults) {
+  Config config = ValueOrRaise(Config::From([&](const char* name) -> std::optional<std::string> {
     if (const char* value = std::getenv(name); value != nullptr && *value != '\0') return value;
-    const auto found = group.defaults.find(name);
-    if (found == group.defaults.end()) return std::nullopt;
+    const auto found = defaults.find(name);
+    if (found == defaults.end()) return std::nullopt;
     return found->second;
-  });
-  if (!config) return config;
-  config->stall_abort = config->start_timeout = FromSeconds(group.timeout_seconds);
-  std::vector<int>& ranks = group.global_ranks;
+  }));
+  config.stall_abort = config.start_timeout = FromSeconds(timeout_s);
   if (ranks == RankSet::AllOf(static_cast<int>(ranks.size())).ranks()) ranks.clear();
-  config->group = {.global_ranks = std::move(ranks), .is_torch_group = true};
-  config->group.timeout_advice =
+  config.group = {.global_ranks = std::move(ranks), .is_torch_group = true};
+  config.group.timeout_advice =
       "give the group a longer timeout (timeout= of init_process_group or new_group)";
   return config;
 }
 
 // Blocks until the rendezvous completes. `check` is called meanwhile, and raises to cancel it.
-Engine::Owner Start(StartOptions options, Result<Config> config, py::handle check) {
-  if (!config) Raise(config.error());
+Engine::Owner Start(StartOptions options, Config config, py::handle check) {
   options.stack = MainThreadStack;
   const CancellationScope cancellation([&] { return CheckPythonSignals(check); });
-  Result<Engine::Owner> engine = [&] {
-    const GilRelease release;
-    return StartEngine(options, std::move(*config));
-  }();
+  Result<Engine::Owner> engine =
+      WithoutGil([&] { return StartEngine(options, std::move(config)); });
   if (PyErr_Occurred() != nullptr) throw py::error_already_set();  // even if the engine has started
   if (!engine) Raise(engine.error());
-  if (GetCudaCallbacks().allocate) (*engine)->device().SetAllocator(ResultAllocator(), EmptyCache);
+  UseTorchAllocator((*engine)->device());
   return std::move(*engine);
 }
 
-int DeriveGroup(int parent, std::uint64_t key, const std::vector<int>& job_ranks, GroupArgs args) {
-  if (args.global_ranks.size() != job_ranks.size()) {
+int DeriveGroup(int parent, std::uint64_t key, const std::vector<int>& job_ranks, double timeout_s,
+                std::vector<int> global_ranks, const Variables& defaults) {
+  if (global_ranks.size() != job_ranks.size()) {
     throw py::value_error("derive_group: global_ranks needs one entry per rank");
   }
-  Result<Config> config = ConfigOfGroup(std::move(args));
-  if (!config) Raise(config.error());
+  Config config = ConfigOfGroup(timeout_s, std::move(global_ranks), defaults);
   const std::shared_ptr<Engine> source = EngineOf(parent);
-  Result<Engine::Owner> engine = [&] {
-    const GilRelease release;
-    return source->Derive(key, job_ranks, std::move(*config));
-  }();
-  if (!engine) Raise(engine.error());
-  if (GetCudaCallbacks().allocate) (*engine)->device().SetAllocator(ResultAllocator(), EmptyCache);
-  return InstallGroup(std::move(*engine));
+  Engine::Owner engine =
+      ValueOrRaise(WithoutGil([&] { return source->Derive(key, job_ranks, std::move(config)); }));
+  UseTorchAllocator(engine->device());
+  return InstallGroup(std::move(engine));
 }
 
 std::vector<int> HostsOfJob(int group) {
@@ -115,11 +103,7 @@ Status WaitForDevice(Engine& engine) {
   if (!engine.device().index()) return Status::Ok();
   Status lost;
   for (const std::shared_ptr<ProcessSet>& set : engine.Sets()) {
-    const auto wait = [&] {
-      const GilRelease release;
-      return set->WaitForDevice(Now() + kSignalCheckInterval);
-    };
-    while (!wait()) {
+    while (!WithoutGil([&] { return set->WaitForDevice(Now() + kSignalCheckInterval); })) {
       if (PyErr_CheckSignals() != 0) throw py::error_already_set();
     }
     if (lost.ok()) lost = set->lost_results();
@@ -155,11 +139,8 @@ void WaitForReturnedCalls(int group, double seconds) {
 bool WaitForGpu(int group, double seconds) {
   const std::shared_ptr<Engine> engine = EngineOf(group);
   if (!engine->device().index()) return true;
-  Status status;
-  {
-    const GilRelease release;
-    status = engine->Find(0).value()->WaitUntilIdle(Now() + FromSeconds(seconds));
-  }
+  const Status status =
+      WithoutGil([&] { return engine->global().WaitUntilIdle(Now() + FromSeconds(seconds)); });
   if (status.code() == StatusCode::kTimeout) return false;
   RaiseIfError(status);
   return true;
@@ -172,8 +153,7 @@ void BindGroups(py::module_& module) {
       "join_group",
       [](const Topology& topology, std::string rendezvous, py::bytes key, int listen_fd,
          std::string store, std::string job_id, std::vector<std::string> interfaces, double timeout,
-         std::vector<int> global_ranks, std::map<std::string, std::string> defaults,
-         py::object check) {
+         std::vector<int> global_ranks, const Variables& defaults, py::object check) {
         if (std::ssize(global_ranks) != topology.size)
           throw py::value_error("join_group: global_ranks needs one entry per rank");
         // Programs create many groups that carry little or no data, hence kOnAccess.
@@ -185,26 +165,14 @@ void BindGroups(py::module_& module) {
             .listen_fd = listen_fd,
             .interfaces = std::move(interfaces),
             .commit = Commit::kOnAccess};
-        Result<Config> config = ConfigOfGroup({.timeout_seconds = timeout,
-                                               .global_ranks = std::move(global_ranks),
-                                               .defaults = std::move(defaults)});
+        Config config = ConfigOfGroup(timeout, std::move(global_ranks), defaults);
         return InstallGroup(Start(std::move(options), std::move(config), check));
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("timeout"),
-      py::arg("global_ranks"), py::arg("defaults") = std::map<std::string, std::string>(),
-      py::arg("check") = py::none());
-  module.def(
-      "derive_group",
-      [](int parent, std::uint64_t key, const std::vector<int>& job_ranks, double timeout,
-         std::vector<int> global_ranks, std::map<std::string, std::string> defaults) {
-        return DeriveGroup(parent, key, job_ranks,
-                           {.timeout_seconds = timeout,
-                            .global_ranks = std::move(global_ranks),
-                            .defaults = std::move(defaults)});
-      },
-      py::arg("parent"), py::arg("key"), py::arg("job_ranks"), py::arg("timeout"),
-      py::arg("global_ranks"), py::arg("defaults"));
+      py::arg("global_ranks"), py::arg("defaults") = Variables(), py::arg("check") = py::none());
+  module.def("derive_group", &DeriveGroup, py::arg("parent"), py::arg("key"), py::arg("job_ranks"),
+             py::arg("timeout"), py::arg("global_ranks"), py::arg("defaults"));
   module.def("hosts_of_job", &HostsOfJob, py::arg("group"));
   module.def(
       "ranks_sharing_cores", [](int group) { return EngineOf(group)->ranks_sharing_cores(); },
@@ -260,7 +228,7 @@ void BindEngine(py::module_& module) {
             .listen_fd = listen_fd,
             .interfaces = std::move(interfaces),
             .is_recovery = is_recovery};
-        InstallEngine(Start(std::move(options), Config::FromEnvironment(), check));
+        InstallEngine(Start(std::move(options), ValueOrRaise(Config::FromEnvironment()), check));
         SetPythonJob({.engine = CurrentEngine(), .hosts = std::move(hosts)});
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),

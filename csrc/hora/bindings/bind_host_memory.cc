@@ -29,39 +29,28 @@ HostMapping::Mode MappingMode(bool is_shared) {
 }
 
 std::shared_ptr<HostMemory> OpenHostMemory(std::uint64_t key, std::size_t bytes, int members) {
-  const auto directory = CurrentEngine()->host_regions();
-  if (!directory) Raise(directory.error());
-  Result<std::shared_ptr<HostMemory>> memory = HostMemory::Open(**directory, key, bytes, members);
-  if (!memory) Raise(memory.error());
-  return std::move(*memory);
+  const auto directory = ValueOrRaise(CurrentEngine()->host_regions());
+  return ValueOrRaise(HostMemory::Open(*directory, key, bytes, members));
 }
 
 void ReserveHostMemory(const HostMemory& memory, std::size_t part, std::size_t parts) {
   if (part >= parts) throw py::value_error("part must be less than parts");
-  const Status status = [&] {
-    const GilRelease release;
-    return memory.Reserve(part, parts);
-  }();
-  if (!status.ok()) Raise(status);
+  RaiseIfError(WithoutGil([&] { return memory.Reserve(part, parts); }));
 }
 
 std::unique_ptr<HostMapping> CreateHostMapping(std::shared_ptr<HostMemory> memory,
                                                std::size_t offset, std::size_t bytes,
                                                bool is_shared) {
-  auto mapping = HostMapping::Create(std::move(memory), offset, bytes, MappingMode(is_shared));
-  if (!mapping) Raise(mapping.error());
-  return std::move(*mapping);
+  return ValueOrRaise(
+      HostMapping::Create(std::move(memory), offset, bytes, MappingMode(is_shared)));
 }
 
 void RemapHostMapping(HostMapping& mapping, std::shared_ptr<HostMemory> memory, std::size_t offset,
                       bool is_shared) {
-  const Status status = mapping.Remap(std::move(memory), offset, MappingMode(is_shared));
-  if (!status.ok()) Raise(status);
+  RaiseIfError(mapping.Remap(std::move(memory), offset, MappingMode(is_shared)));
 }
 
-void DetachHostMapping(HostMapping& mapping) {
-  if (const Status status = mapping.Detach(); !status.ok()) Raise(status);
-}
+void DetachHostMapping(HostMapping& mapping) { RaiseIfError(mapping.Detach()); }
 
 }  // namespace
 

@@ -1,8 +1,8 @@
 // Bindings for the store server, network interfaces, plugins and reports of init failures.
 #include <pybind11/stl.h>
 
-#include <algorithm>
 #include <memory>
+#include <span>
 #include <string>
 #include <string_view>
 #include <utility>
@@ -27,9 +27,7 @@ namespace {
 namespace py = pybind11;
 
 SocketAddress AddressFrom(const std::string& text) {
-  Result<SocketAddress> address = SocketAddress::Parse(text);
-  if (!address) Raise(address.error());
-  return *address;
+  return ValueOrRaise(SocketAddress::Parse(text));
 }
 
 // Owns the job's store server. Python may close it before it is garbage collected.
@@ -37,10 +35,8 @@ class Server {
  public:
   Server(const std::string& address, std::string job_id, const py::bytes& key,
          const std::vector<std::string>& interfaces) {
-    auto server = bootstrap::HostedStore::Start(
-        AddressFrom(address), {.job_id = std::move(job_id), .key = KeyFrom(key)}, interfaces);
-    if (!server) Raise(server.error());
-    server_ = std::move(*server);
+    server_ = ValueOrRaise(bootstrap::HostedStore::Start(
+        AddressFrom(address), {.job_id = std::move(job_id), .key = KeyFrom(key)}, interfaces));
     address_ = server_->address();
   }
 
@@ -58,20 +54,13 @@ class Server {
 };
 
 std::string ChooseAddress(const std::vector<std::string>& wanted, const std::string& towards) {
-  Result<SocketAddress> address = ChooseAddress(wanted, AddressFrom(towards));
-  if (!address) Raise(address.error());
-  return address->ToString();
+  return ValueOrRaise(ChooseAddress(wanted, AddressFrom(towards))).ToString();
 }
 
 // Runs `call`, which may block, without the GIL. Returns its value or raises its error.
 template <class Call>
 auto ValueWithoutGil(Call call) {
-  auto result = [&] {
-    const GilRelease release;
-    return call();
-  }();
-  if (!result) Raise(result.error());
-  return std::move(*result);
+  return ValueOrRaise(WithoutGil(call));
 }
 
 std::vector<std::string> AddressTexts(const std::vector<SocketAddress>& addresses) {
@@ -112,8 +101,7 @@ void BindOffers(py::module_& module) {
   module.def(
       "reach",
       [](const std::string& offer, double timeout_s) {
-        const TimePoint deadline =
-            Now() + std::chrono::duration_cast<Duration>(std::chrono::duration<double>(timeout_s));
+        const TimePoint deadline = Now() + FromSeconds(timeout_s);
         auto addresses = ValueWithoutGil([&] { return ReadOffer(offer); });
         ValueWithoutGil([&] { return DialAny(addresses, deadline, /*retry_refused=*/false); });
         return addresses.front().ToString();
@@ -122,10 +110,8 @@ void BindOffers(py::module_& module) {
 }
 
 py::list Interfaces() {
-  Result<std::vector<NetworkInterface>> interfaces = NetworkInterfaces();
-  if (!interfaces) Raise(interfaces.error());
   py::list list;
-  for (const NetworkInterface& each : *interfaces) {
+  for (const NetworkInterface& each : ValueOrRaise(NetworkInterfaces())) {
     list.append(
         py::make_tuple(each.name, each.address.HostToString(), each.prefix_length, each.is_up));
   }
@@ -133,29 +119,18 @@ py::list Interfaces() {
 }
 
 std::string DescribePlugin(const std::string& name, const std::string& directory) {
-  Result<Plugin> plugin = Fail(Status());
-  {
-    const GilRelease release;
-    plugin = OpenPlugin(name, directory);
-  }
-  if (!plugin) Raise(plugin.error());
-  return plugin->description;
+  return ValueWithoutGil([&] { return OpenPlugin(name, directory); }).description;
 }
 
 }  // namespace
 
 JobKey KeyFrom(const py::bytes& bytes) {
   const auto text = static_cast<std::string_view>(bytes);
-  KeyBytes key;
-  if (text.size() != key.size()) {
+  if (text.size() != sizeof(KeyBytes)) {
     Raise(Error(StatusCode::kInvalidArgument, "invalid job key: got {} bytes, expected {}",
-                text.size(), key.size()));
+                text.size(), sizeof(KeyBytes)));
   }
-  std::transform(text.begin(), text.end(), key.begin(),
-                 [](char c) { return static_cast<std::byte>(c); });
-  const JobKey job_key(key);
-  explicit_bzero(key.data(), key.size());
-  return job_key;
+  return JobKey(std::as_bytes(std::span(text)).first<sizeof(KeyBytes)>());
 }
 
 void BindNetwork(py::module_& module) {

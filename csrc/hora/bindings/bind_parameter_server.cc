@@ -35,22 +35,17 @@ using TensorTuple =
     std::tuple<std::string, py::object, py::object, RuleTuple, std::vector<py::object>, int>;
 
 std::optional<SecurityMode> ConfiguredSecurityMode() {
-  const Result<Config> config = Config::FromEnvironment();
-  if (!config) Raise(config.error());
-  return DataSecurityMode(*config);
+  return DataSecurityMode(ValueOrRaise(Config::FromEnvironment()));
 }
 
 // The time that servers and workers wait for each other's first connection.
 Duration ConfiguredConnectTimeout() {
-  const Result<Config> config = Config::FromEnvironment();
-  if (!config) Raise(config.error());
-  return std::max<Duration>(config->start_timeout, env::kStartTimeoutSeconds.default_value());
+  const Config config = ValueOrRaise(Config::FromEnvironment());
+  return std::max<Duration>(config.start_timeout, env::kStartTimeoutSeconds.default_value());
 }
 
 SocketAddress ServerAddress(const std::string& text) {
-  Result<SocketAddress> address = SocketAddress::Parse(text);
-  if (!address) Raise(address.error());
-  return *address;
+  return ValueOrRaise(SocketAddress::Parse(text));
 }
 
 UpdateRule RuleOf(const RuleTuple& rule_tuple) {
@@ -130,14 +125,8 @@ class PyParameterClient {
     }
     Call([&] { return client_.Edit(revision, tensors); });
   }
-  void Resume() {
-    const GilRelease release;
-    client_.Resume();
-  }
-  void Pause() {
-    const GilRelease release;
-    client_.Pause();
-  }
+  void Resume() { client_.Resume(); }
+  void Pause() { client_.Pause(); }
   std::uint64_t staleness() const { return client_.staleness(); }
 
  private:
@@ -153,11 +142,7 @@ class PyParameterClient {
     return number < kMax ? static_cast<std::uint32_t>(number) : kMax;
   }
   static void Call(auto&& call) {
-    Status status;
-    {
-      const GilRelease release;
-      status = call();
-    }
+    const Status status = WithoutGil(call);
     if (PyErr_Occurred() != nullptr) throw py::error_already_set();
     RaiseIfError(status);
     ProcessAccount::Instance().AddCalls(1, Now());  // `hora status` counts it as progress
@@ -179,9 +164,7 @@ class PyParameterServer {
         .join_timeout = ConfiguredConnectTimeout()};
     for (const std::string& other : also_bind) options.also_bind.push_back(ServerAddress(other));
     options.security_mode = ConfiguredSecurityMode().value_or(DefaultSecurityMode(options.address));
-    auto server = ParameterServer::Start(options);
-    if (!server) Raise(server.error());
-    server_ = std::move(*server);
+    server_ = ValueOrRaise(ParameterServer::Start(options));
     address_ = server_->address().ToString();
   }
   ~PyParameterServer() { Close(); }
@@ -221,8 +204,8 @@ void BindParameterServer(py::module_& module) {
            py::arg("residuals") = std::vector<py::object>())
       .def("edit", &PyParameterClient::Edit, py::arg("revision"), py::arg("tensors"))
       .def("read", &PyParameterClient::Read, py::arg("tensors"))
-      .def("pause", &PyParameterClient::Pause)
-      .def("resume", &PyParameterClient::Resume)
+      .def("pause", &PyParameterClient::Pause, py::call_guard<GilRelease>())
+      .def("resume", &PyParameterClient::Resume, py::call_guard<GilRelease>())
       .def_property_readonly("staleness", &PyParameterClient::staleness);
 }
 

@@ -20,39 +20,22 @@ namespace py = pybind11;
 
 std::vector<Engine::SetPlan> Plan(const std::vector<std::vector<int>>& sets) {
   CurrentEngine()->global().ReleaseBucket();  // its reservations would block the new sets
-  Result<std::vector<Engine::SetPlan>> plans = CurrentEngine()->PlanProcessSets(sets);
-  if (!plans) Raise(plans.error());
-  return std::move(*plans);
+  return ValueOrRaise(CurrentEngine()->PlanProcessSets(sets));
 }
 
 int Add(const Engine::SetPlan& plan) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  const Result<int> id = [&] {
-    const GilRelease release;
-    return engine->AddProcessSet(plan);
-  }();
-  if (!id) Raise(id.error());
-  return *id;
+  return ValueOrRaise(WithoutGil([&] { return engine->AddProcessSet(plan); }));
 }
 
 void Remove(int id) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  const Status status = [&] {
-    const GilRelease release;
-    return engine->RemoveProcessSet(id);
-  }();
-  RaiseIfError(status);
-}
-
-std::shared_ptr<ProcessSet> Find(int id) {
-  Result<std::shared_ptr<ProcessSet>> set = FindSet(id);
-  if (!set) Raise(set.error());
-  return std::move(*set);
+  RaiseIfError(WithoutGil([&] { return engine->RemoveProcessSet(id); }));
 }
 
 py::list GetResiduals(int id, const std::string& prefix) {
   py::list all;
-  Find(id)->error_feedback().ForEach(
+  SetOrRaise(id)->error_feedback().ForEach(
       [&](const std::string& name, std::uint32_t tensor, std::span<float> residual) {
         if (!name.starts_with(prefix)) return;
         all.append(py::make_tuple(
@@ -66,7 +49,7 @@ void SetResidual(int id, const std::string& name, std::uint32_t tensor, const py
   const py::buffer_info info = values.request();
   const auto bytes = static_cast<std::size_t>(info.size * info.itemsize);
   const std::span<float> residual =
-      Find(id)->error_feedback().Of(name, tensor, bytes / sizeof(float));
+      SetOrRaise(id)->error_feedback().Of(name, tensor, bytes / sizeof(float));
   std::memcpy(residual.data(), info.ptr, residual.size_bytes());
 }
 
@@ -78,7 +61,7 @@ void BindProcessSets(py::module_& module) {
   module.def("add_process_set", &Add, py::arg("plan"));
   module.def("remove_process_set", &Remove, py::arg("process_set"));
   module.def(
-      "flush", [](int id) { Find(id)->Flush(); }, py::arg("process_set") = 0);
+      "flush", [](int id) { SetOrRaise(id)->Flush(); }, py::arg("process_set") = 0);
   module.def("compression_errors", &GetResiduals, py::arg("process_set"), py::arg("prefix"));
   module.def("set_compression_errors", &SetResidual, py::arg("process_set"), py::arg("name"),
              py::arg("tensor"), py::arg("values"));

@@ -1,7 +1,6 @@
 // Bindings that collect the reports of the ranks of a job.
 #include <pybind11/stl.h>
 
-#include <chrono>
 #include <optional>
 #include <string>
 #include <utility>
@@ -21,10 +20,8 @@ namespace py = pybind11;
 py::list CollectReportTuples(double timeout_s, bool stacks,
                              const std::optional<std::vector<std::string>>& sockets) {
   const CollectOptions options{.timeout = FromSeconds(timeout_s), .with_stacks = stacks};
-  const Result<std::vector<CollectedReport>> reports = [&] {
-    const GilRelease release;
-    return sockets ? CollectReports(*sockets, options) : CollectReports(options);
-  }();
+  const Result<std::vector<CollectedReport>> reports = WithoutGil(
+      [&] { return sockets ? CollectReports(*sockets, options) : CollectReports(options); });
   py::list tuples;
   if (!reports && sockets) Raise(reports.error());
   if (!reports) return tuples;

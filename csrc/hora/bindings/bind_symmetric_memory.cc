@@ -19,12 +19,8 @@ namespace py = pybind11;
 std::shared_ptr<SymmetricMemory> Allocate(int process_set, std::size_t bytes,
                                           const std::string& description) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  Result<std::shared_ptr<SymmetricMemory>> memory = [&] {
-    const GilRelease release;
-    return engine->AllocateSymmetric(process_set, bytes, description);
-  }();
-  if (!memory) Raise(memory.error());
-  return std::move(*memory);
+  return ValueOrRaise(
+      WithoutGil([&] { return engine->AllocateSymmetric(process_set, bytes, description); }));
 }
 
 }  // namespace

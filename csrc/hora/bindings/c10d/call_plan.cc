@@ -9,7 +9,6 @@
 #include <functional>
 #include <numeric>
 #include <span>
-#include <string>
 #include <utility>
 
 #include "hora/base/format.h"
@@ -211,9 +210,7 @@ class Planner {
   }
 
   py::object Option(PyObject* name) const {
-    PyObject* value = PyObject_GetAttr(OptionsObject(), name);
-    if (value == nullptr) throw py::error_already_set();
-    return py::reinterpret_steal<py::object>(value);
+    return StealOrRaise(PyObject_GetAttr(OptionsObject(), name));
   }
 
   // Returns the item of a list argument that PyTorch once used for several GPUs of a process.

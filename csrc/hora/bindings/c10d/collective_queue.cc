@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <chrono>
 #include <ranges>
-#include <string>
 #include <thread>
 #include <utility>
 #include <vector>

@@ -6,6 +6,7 @@
 
 #include "hora/base/format.h"
 #include "hora/bindings/ops/engine_registry.h"
+#include "hora/bindings/python/exceptions.h"
 
 namespace hora::bindings::c10d {
 
@@ -46,11 +47,6 @@ std::int32_t ReadInteger(const Method& method, const char* role, py::handle valu
 } catch (const py::cast_error&) {
   throw py::type_error(fmt::format("{}: the {} {} is not a 32-bit integer", method.call, role,
                                    static_cast<std::string>(py::repr(value))));
-}
-
-py::object StealOrRaise(PyObject* result) {
-  if (result == nullptr) throw py::error_already_set();
-  return py::reinterpret_steal<py::object>(result);
 }
 
 }  // namespace

@@ -1,7 +1,5 @@
 #include "hora/bindings/c10d/operation.h"
 
-#include <utility>
-
 #include "hora/bindings/c10d/dist_errors.h"
 #include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/python/fastcall.h"

@@ -1,7 +1,6 @@
 #include "hora/bindings/c10d/point_to_point.h"
 
 #include <algorithm>
-#include <chrono>
 #include <limits>
 #include <span>
 #include <string>

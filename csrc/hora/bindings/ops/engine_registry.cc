@@ -120,9 +120,7 @@ Result<std::shared_ptr<ProcessSet>> FindSet(int process_set) {
 }
 
 std::shared_ptr<ProcessSet> SetOrRaise(int process_set) {
-  Result<std::shared_ptr<ProcessSet>> set = FindSet(process_set);
-  if (!set) Raise(set.error());
-  return std::move(*set);
+  return ValueOrRaise(FindSet(process_set));
 }
 
 }  // namespace hora::bindings

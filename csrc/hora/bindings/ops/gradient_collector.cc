@@ -21,9 +21,7 @@ namespace py = pybind11;
 PyObject* Name(const char* text) { return PyUnicode_InternFromString(text); }
 
 py::object Attribute(py::handle object, PyObject* name) {
-  PyObject* value = PyObject_GetAttr(object.ptr(), name);
-  if (value == nullptr) throw py::error_already_set();
-  return py::reinterpret_steal<py::object>(value);
+  return StealOrRaise(PyObject_GetAttr(object.ptr(), name));
 }
 
 py::object GradientOf(py::handle parameter) {
@@ -265,13 +263,9 @@ std::vector<std::size_t> GradientCollector::Modified() const {
   for (std::size_t index = 0; index < slots_.size(); ++index) {
     if (slots_[index].gradient && !IsUnmodified(slots_[index])) modified.push_back(index);
   }
-  if (incomplete_ && slots_[*incomplete_].state == State::kNotReady) {
-    const Slot& last = slots_[*incomplete_];
-    const py::object gradient = GradientOf(last.parameter);
-    if (last.remembered.gradient && !gradient.is_none() &&
-        last.remembered.gradient().is(gradient) && VersionOf(gradient) != last.remembered.version) {
-      modified.push_back(*incomplete_);
-    }
+  if (incomplete_ && slots_[*incomplete_].state == State::kNotReady &&
+      ChangeOf(slots_[*incomplete_]) == Change::kModified) {
+    modified.push_back(*incomplete_);
   }
   return modified;
 }
@@ -287,16 +281,19 @@ void GradientCollector::RememberOne(Slot& slot) {
   slot.remembered = {py::weakref(py::handle(gradient)), VersionOf(gradient)};
 }
 
+GradientCollector::Change GradientCollector::ChangeOf(const Slot& slot) {
+  const py::object gradient = GradientOf(slot.parameter);
+  const Remembered& before = slot.remembered;
+  if (gradient.is_none()) return before.gradient ? Change::kReplaced : Change::kNone;
+  if (!before.gradient || !before.gradient().is(gradient)) return Change::kReplaced;
+  return VersionOf(gradient) == before.version ? Change::kNone : Change::kModified;
+}
+
 std::vector<std::pair<std::size_t, bool>> GradientCollector::Changes() const {
   std::vector<std::pair<std::size_t, bool>> changes;
   for (std::size_t index = 0; index < slots_.size(); ++index) {
-    const py::object gradient = GradientOf(slots_[index].parameter);
-    const Remembered& before = slots_[index].remembered;
-    const bool is_other = gradient.is_none() ? !!before.gradient
-                                             : !before.gradient || !before.gradient().is(gradient);
-    if (is_other || (before.gradient && VersionOf(gradient) != before.version)) {
-      changes.emplace_back(index, is_other);
-    }
+    const Change change = ChangeOf(slots_[index]);
+    if (change != Change::kNone) changes.emplace_back(index, change == Change::kReplaced);
   }
   return changes;
 }
@@ -387,7 +384,7 @@ void GradientCollector::SetState(Slot& slot, State state) {
 }
 
 // Guesses that the backward pass is over once it has produced as many gradients as in the previous
-// step, and skips the batching delay. A wrong guess costs a few microseconds.
+// step. Then releases the open bucket and skips the batching delay. A wrong guess splits a batch.
 void GradientCollector::FlushIfLast() {
   if (pending_ != last_pending_ || set_ == nullptr) return;
   set_->ReleaseBucket();

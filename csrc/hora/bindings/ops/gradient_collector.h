@@ -102,6 +102,7 @@ class GradientCollector {
 
  private:
   enum class State : std::uint8_t { kNotReady, kReady, kInFlight, kExternal };
+  enum class Change : std::uint8_t { kNone, kModified, kReplaced };
 
   struct Remembered {
     pybind11::object gradient;  // a weak reference; null if the gradient was None
@@ -126,6 +127,7 @@ class GradientCollector {
   Slot& slot(std::size_t index) { return slots_.at(index); }
   bool MarkReady(Slot& slot);
   static void RememberOne(Slot& slot);
+  static Change ChangeOf(const Slot& slot);  // since RememberOne
   static void RecordGradient(Slot& slot, pybind11::object gradient);
   void CopyIntoView(std::size_t index);
   bool FindSet();

@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "hora/base/format.h"
+#include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/bindings/tensor/torch_callbacks.h"
 #include "hora/fusion/fusion_plan.h"
@@ -49,9 +50,7 @@ py::object NewOutput(py::handle input, const Shape& shape, OpKind kind, const Pr
     dims[0] = RowsOfRank(dims[0], set.rank(), set.size()).count;
     return input.attr("new_empty")(dims);
   }
-  PyObject* made = PyObject_CallOneArg(GetTorchCallbacks().empty_like.ptr(), input.ptr());
-  if (made == nullptr) throw py::error_already_set();
-  return py::reinterpret_steal<py::object>(made);
+  return StealOrRaise(PyObject_CallOneArg(GetTorchCallbacks().empty_like.ptr(), input.ptr()));
 }
 
 // Allocates the output if needed. Returns false if a tensor needs conversion or is invalid.

@@ -3,7 +3,9 @@
 
 #include <pybind11/pybind11.h>
 
-#include "hora/base/status.h"
+#include <utility>
+
+#include "hora/base/result.h"
 
 namespace hora::bindings {
 
@@ -18,6 +20,18 @@ Status CheckPythonSignals(pybind11::handle check);
 inline void RaiseIfError(const Status& status) {
   if (!status.ok()) [[unlikely]]
     Raise(status);
+}
+
+template <class T>
+T ValueOrRaise(Result<T> result) {
+  if (!result) Raise(result.error());
+  return std::move(*result);
+}
+
+// Takes the new reference that a CPython function has returned, or throws its error if it is null.
+inline pybind11::object StealOrRaise(PyObject* result) {
+  if (result == nullptr) throw pybind11::error_already_set();
+  return pybind11::reinterpret_steal<pybind11::object>(result);
 }
 
 }  // namespace hora::bindings

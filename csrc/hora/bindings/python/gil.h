@@ -49,4 +49,11 @@ class GilRelease {
   PyThreadState* const state_;
 };
 
+// Returns the result of `function`, which may block and must not use Python.
+template <class Function>
+auto WithoutGil(const Function& function) {
+  const GilRelease release;
+  return function();
+}
+
 }  // namespace hora::bindings

@@ -13,7 +13,6 @@
 #include <exception>
 #include <future>
 #include <memory>
-#include <thread>
 #include <utility>
 #include <vector>
 

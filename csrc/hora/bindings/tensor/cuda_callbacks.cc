@@ -42,6 +42,22 @@ Result<std::shared_ptr<std::byte>> AllocateTensor(int device, std::size_t bytes,
   }
 }
 
+// Makes PyTorch's allocator release its cached memory, and logs a failure. Takes the GIL and may
+// wait for the device, so the caller must hold no locks.
+void EmptyCache(int device) {
+  const GilAcquire gil;
+  if (!gil.ok()) return;
+  const py::object& empty_cache = GetCudaCallbacks().empty_cache;
+  if (!empty_cache || empty_cache.is_none()) return;
+  try {
+    empty_cache(device);
+  } catch (const std::exception& failure) {
+    Log(LogLevel::kWarning, -1,
+        fmt::format("PyTorch could not release its cached memory on cuda:{}: {}", device,
+                    failure.what()));
+  }
+}
+
 }  // namespace
 
 CudaCallbacks& GetCudaCallbacks() {
@@ -63,20 +79,8 @@ DeviceStream CurrentStream(StreamQuery query, int device) {
   return {reinterpret_cast<void*>(current_stream(device).cast<std::uintptr_t>())};
 }
 
-DeviceContext::Allocate ResultAllocator() { return AllocateTensor; }
-
-void EmptyCache(int device) {
-  const GilAcquire gil;
-  if (!gil.ok()) return;
-  const py::object& empty_cache = GetCudaCallbacks().empty_cache;
-  if (!empty_cache || empty_cache.is_none()) return;
-  try {
-    empty_cache(device);
-  } catch (const std::exception& failure) {
-    Log(LogLevel::kWarning, -1,
-        fmt::format("PyTorch could not release its cached memory on cuda:{}: {}", device,
-                    failure.what()));
-  }
+void UseTorchAllocator(DeviceContext& device) {
+  if (GetCudaCallbacks().allocate) device.SetAllocator(AllocateTensor, EmptyCache);
 }
 
 py::handle TensorOf(const std::shared_ptr<std::byte>& memory) {

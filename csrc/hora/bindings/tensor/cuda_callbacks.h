@@ -27,16 +27,11 @@ CudaCallbacks& GetCudaCallbacks();
 // Requires the GIL; raises on failure.
 DeviceStream CurrentStream(StreamQuery query, int device);
 
-// Returns an allocator that creates outputs as PyTorch tensors, or fails with kResource. The
+// Makes `device` create outputs as PyTorch tensors, unless the callbacks are still empty. The
 // allocator takes the GIL for a few microseconds, so engine threads call it without holding locks.
-DeviceContext::Allocate ResultAllocator();
+void UseTorchAllocator(DeviceContext& device);
 
-// Makes PyTorch's allocator release its cached memory, and logs a failure. Takes the GIL and may
-// wait for the device, so the caller must hold no locks.
-void EmptyCache(int device);
-
-// Returns the tensor behind memory from ResultAllocator, or null for other memory. Requires the
-// GIL.
+// Returns the tensor behind memory from that allocator, or null for other memory. Requires the GIL.
 pybind11::handle TensorOf(const std::shared_ptr<std::byte>& memory);
 
 }  // namespace hora::bindings

@@ -12,8 +12,6 @@
 namespace hora::bindings {
 namespace {
 
-namespace py = pybind11;
-
 // Call before other CUDA calls: a call that fails during graph capture invalidates the capture.
 Status CheckNotCapturing(DeviceRuntime& runtime, DeviceStream stream, std::string_view reason) {
   const Result<bool> capturing = runtime.IsCapturing(stream);

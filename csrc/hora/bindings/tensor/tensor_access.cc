@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "hora/base/format.h"
+#include "hora/bindings/python/exceptions.h"
 
 namespace hora::bindings {
 namespace {
@@ -164,10 +165,7 @@ CachedTensorMethods& TensorMethods() {
 }
 
 bool CallPredicate(py::handle tensor, const py::object& method) {
-  const auto result =
-      py::reinterpret_steal<py::object>(PyObject_CallOneArg(method.ptr(), tensor.ptr()));
-  if (!result) throw py::error_already_set();
-  return result.ptr() != Py_False;
+  return StealOrRaise(PyObject_CallOneArg(method.ptr(), tensor.ptr())).ptr() != Py_False;
 }
 
 // Returns false for a view such as x.conj().imag, whose memory holds the negated values. Neither

@@ -1,5 +1,7 @@
 #include "hora/bindings/tensor/torch_callbacks.h"
 
+#include "hora/bindings/python/exceptions.h"
+
 namespace hora::bindings {
 
 namespace py = pybind11;
@@ -12,19 +14,14 @@ TorchCallbacks& GetTorchCallbacks() {
 void MarkChanged(PyObject* tensors, bool is_group) {
   PyObject* mark = GetTorchCallbacks().mark_changed.ptr();
   if (mark == nullptr) return;
-  const auto all = py::reinterpret_steal<py::object>(is_group ? PySequence_Tuple(tensors)
-                                                              : PyTuple_Pack(1, tensors));
-  if (!all) throw py::error_already_set();
-  const auto done = py::reinterpret_steal<py::object>(PyObject_CallOneArg(mark, all.ptr()));
-  if (!done) throw py::error_already_set();
+  const auto all = StealOrRaise(is_group ? PySequence_Tuple(tensors) : PyTuple_Pack(1, tensors));
+  StealOrRaise(PyObject_CallOneArg(mark, all.ptr()));
 }
 
 bool ProfilerRange::IsRecorded() {
   PyObject* is_profiling = GetTorchCallbacks().is_profiling.ptr();
   if (is_profiling == nullptr) return false;
-  const auto result = py::reinterpret_steal<py::object>(PyObject_CallNoArgs(is_profiling));
-  if (!result) throw py::error_already_set();
-  return result.ptr() != Py_False;
+  return StealOrRaise(PyObject_CallNoArgs(is_profiling)).ptr() != Py_False;
 }
 
 ProfilerRange::ProfilerRange(std::string_view kind, std::string_view name) {
