@@ -32,9 +32,7 @@ class CudaRuntime final : public DeviceRuntime {
 
   Result<DeviceProperties> GetProperties(int device) override {
     hora_cuda_properties properties{};
-    Status status = Call([&](hora_cuda_error* error) {
-      return functions_.get_properties(device, &properties, error);
-    });
+    Status status = Call(functions_.get_properties, device, &properties);
     if (!status.ok()) return Fail(std::move(status));
     return DeviceProperties{.name = properties.name,
                             .uuid = properties.uuid,
@@ -43,22 +41,17 @@ class CudaRuntime final : public DeviceRuntime {
                             .memory_bytes = properties.memory_bytes};
   }
 
-  Status MakeCurrent(int device) override {
-    return Call([&](hora_cuda_error* error) { return functions_.make_current(device, error); });
-  }
+  Status MakeCurrent(int device) override { return Call(functions_.make_current, device); }
   Result<int> Current() override {
     std::int32_t device = -1;
-    Status status =
-        Call([&](hora_cuda_error* error) { return functions_.current(&device, error); });
+    Status status = Call(functions_.current, &device);
     if (!status.ok()) return Fail(std::move(status));
     return device;
   }
 
   Result<DeviceStream> CreateStream(int device, bool urgent) override {
     DeviceStream stream;
-    Status status = Call([&](hora_cuda_error* error) {
-      return functions_.create_stream(device, urgent ? 1 : 0, &stream.native, error);
-    });
+    Status status = Call(functions_.create_stream, device, urgent ? 1 : 0, &stream.native);
     if (!status.ok()) return Fail(std::move(status));
     return stream;
   }
@@ -66,30 +59,22 @@ class CudaRuntime final : public DeviceRuntime {
 
   Result<DeviceEvent> CreateEvent(int device) override {
     DeviceEvent event;
-    Status status = Call([&](hora_cuda_error* error) {
-      return functions_.create_event(device, &event.native, error);
-    });
+    Status status = Call(functions_.create_event, device, &event.native);
     if (!status.ok()) return Fail(std::move(status));
     return event;
   }
   void Destroy(DeviceEvent event) noexcept override { functions_.destroy_event(event.native); }
 
   Status Record(DeviceEvent event, DeviceStream stream) override {
-    return Call([&](hora_cuda_error* error) {
-      return functions_.record(event.native, stream.native, error);
-    });
+    return Call(functions_.record, event.native, stream.native);
   }
   Status Wait(DeviceStream stream, DeviceEvent event) override {
-    return Call([&](hora_cuda_error* error) {
-      return functions_.wait(stream.native, event.native, error);
-    });
+    return Call(functions_.wait, stream.native, event.native);
   }
 
   Result<bool> IsCapturing(DeviceStream stream) override {
     std::int32_t capturing = 0;
-    Status status = Call([&](hora_cuda_error* error) {
-      return functions_.is_capturing(stream.native, &capturing, error);
-    });
+    Status status = Call(functions_.is_capturing, stream.native, &capturing);
     if (!status.ok()) return Fail(std::move(status));
     return capturing != 0;
   }
@@ -101,8 +86,7 @@ class CudaRuntime final : public DeviceRuntime {
 
   Result<bool> IsDone(DeviceEvent event) override {
     std::int32_t done = 0;
-    Status status = Call(
-        [&](hora_cuda_error* error) { return functions_.is_done(event.native, &done, error); });
+    Status status = Call(functions_.is_done, event.native, &done);
     if (!status.ok()) return Fail(std::move(status));
     return done != 0;
   }
@@ -131,9 +115,7 @@ class CudaRuntime final : public DeviceRuntime {
 
   Result<std::byte*> AllocateDevice(int device, std::size_t bytes) override {
     void* memory = nullptr;
-    Status status = Call([&](hora_cuda_error* error) {
-      return functions_.allocate_device(device, bytes, &memory, error);
-    });
+    Status status = Call(functions_.allocate_device, device, bytes, &memory);
     if (!status.ok()) return Fail(WithSize(std::move(status), bytes));
     return static_cast<std::byte*>(memory);
   }
@@ -141,8 +123,7 @@ class CudaRuntime final : public DeviceRuntime {
 
   Result<std::byte*> AllocatePinned(std::size_t bytes) override {
     void* memory = nullptr;
-    Status status = Call(
-        [&](hora_cuda_error* error) { return functions_.allocate_pinned(bytes, &memory, error); });
+    Status status = Call(functions_.allocate_pinned, bytes, &memory);
     if (!status.ok()) return Fail(WithSize(std::move(status), bytes));
     return static_cast<std::byte*>(memory);
   }
@@ -150,9 +131,7 @@ class CudaRuntime final : public DeviceRuntime {
 
   Status Copy(std::byte* to, const std::byte* from, std::size_t bytes,
               DeviceStream stream) override {
-    return Call([&](hora_cuda_error* error) {
-      return functions_.copy(to, from, bytes, stream.native, error);
-    });
+    return Call(functions_.copy, to, from, bytes, stream.native);
   }
 
   Status CopyMany(std::span<const SegmentCopy> segments, const ElementCopy& element,
@@ -162,23 +141,20 @@ class CudaRuntime final : public DeviceRuntime {
                                       .divisor = element.divisor,
                                       .scale = element.scale};
     const auto* const list = reinterpret_cast<const hora_cuda_segment*>(segments.data());
-    return Call([&](hora_cuda_error* error) {
-      return functions_.copy_many(list, segments.size(), &c_element, stream.native, error);
-    });
+    return Call(functions_.copy_many, list, segments.size(), &c_element, stream.native);
   }
 
   Status Fill(std::byte* to, std::span<const std::byte> element, std::uint64_t count,
               DeviceStream stream) override {
-    return Call([&](hora_cuda_error* error) {
-      return functions_.fill(to, element.data(), element.size(), count, stream.native, error);
-    });
+    return Call(functions_.fill, to, element.data(), element.size(), count, stream.native);
   }
 
  private:
-  template <class Function>
-  static Status Call(Function&& function) {
+  // Calls a function of the plugin, whose last parameter receives the error.
+  template <class Function, class... Args>
+  static Status Call(Function function, Args... args) {
     hora_cuda_error error;  // uninitialized: read only after a failure
-    if (function(&error) == 0) return Status::Ok();
+    if (function(args..., &error) == 0) return Status::Ok();
     if (error.lost == 0) return Error(StatusCode::kResource, "CUDA: {}", error.text);
     return Error(StatusCode::kInternal,
                  "CUDA: {}; this process cannot use the device any more. Restart the process",

@@ -1,7 +1,6 @@
 #include "hora/engine/start_engine.h"
 
 #include <dlfcn.h>
-#include <sys/utsname.h>
 
 #include <algorithm>
 #include <atomic>
@@ -97,9 +96,7 @@ ReportingJob ReportingJobOf(const JobGroup& group, const StartOptions& options,
     // Processes in different containers can have the same pid, so a single rank does not use it.
     id = group.layout.size() > 1 ? HashCombine(job.board->generation(), options.endpoint.rendezvous)
                                  : SecureRandom();
-    utsname system{};
-    uname(&system);
-    job.host_names = {system.nodename};
+    job.host_names = {HostName()};
   }
   job.id = static_cast<std::uint32_t>(id);
   return job;

@@ -1,7 +1,6 @@
 #include "hora/observe/timeline.h"
 
 #include <fcntl.h>
-#include <unistd.h>
 
 #include <cerrno>
 #include <chrono>
@@ -11,6 +10,8 @@
 
 #include "hora/base/format.h"
 #include "hora/base/service_thread.h"
+#include "hora/base/unique_fd.h"
+#include "hora/base/write_all.h"
 #include "hora/observe/timeline_format.h"
 
 namespace hora {
@@ -29,26 +30,14 @@ WallClockAnchor AnchorNow(const Clock& clock) {
 
 struct Timeline::File {
   std::string path;
-  int descriptor = -1;
+  UniqueFd descriptor;
   TimelineFormat format;
   Status status;  // the first write error
 
-  File(std::string file_path, int fd, TimelineFormat text)
-      : path(std::move(file_path)), descriptor(fd), format(std::move(text)) {}
-  ~File() { close(descriptor); }
-  File(const File&) = delete;
-  File& operator=(const File&) = delete;
-
   void Write(std::string_view text) {
-    while (status.ok() && !text.empty()) {
-      const ssize_t written = write(descriptor, text.data(), text.size());
-      if (written >= 0) {
-        text.remove_prefix(static_cast<std::size_t>(written));
-      } else if (errno != EINTR) {
-        status = Error(StatusCode::kResource, "the timeline '{}' is incomplete: write: {}", path,
-                       std::strerror(errno));
-      }
-    }
+    if (!status.ok() || WriteAll(descriptor.get(), std::as_bytes(std::span(text)))) return;
+    status = Error(StatusCode::kResource, "the timeline '{}' is incomplete: write: {}", path,
+                   std::strerror(errno));
   }
 };
 
@@ -61,13 +50,14 @@ Timeline::~Timeline() {
 Status Timeline::Start(const std::string& path, bool mark_cycles) {
   const std::lock_guard lock(control_mutex_);
   const Status completed = FinishFile();  // first, because `path` may be the same file
-  const int descriptor = open(path.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0644);
-  if (descriptor < 0) {
+  UniqueFd descriptor(open(path.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0644));
+  if (!descriptor.valid()) {
     return Error(StatusCode::kResource, "the timeline '{}' cannot be written: {}", path,
                  std::strerror(errno));
   }
-  file_ = std::make_unique<File>(path, descriptor,
-                                 TimelineFormat(rank_, mark_cycles, AnchorNow(clock_)));
+  file_ =
+      std::make_unique<File>(path, std::move(descriptor),
+                             TimelineFormat(rank_, mark_cycles, AnchorNow(clock_)), Status::Ok());
   queue_.Open();
   try {
     writer_ = StartServiceThread("hora-timeline", [this] { Write(*file_); });

@@ -15,6 +15,7 @@
 #include <vector>
 
 #include "hora/base/format.h"
+#include "hora/base/write_all.h"
 #include "hora/kernels/crc32c.h"
 #include "hora/net/socket/byte_order.h"
 
@@ -107,18 +108,8 @@ Status SnapshotWriter::Finish() {
 Status SnapshotWriter::WriteRecord(std::span<const std::byte> frame) {
   std::array<std::byte, kChecksumBytes> checksum;
   StoreLittle(checksum, Crc32c(frame));
-  if (Status status = Write(frame); !status.ok()) return status;
-  return Write(checksum);
-}
-
-Status SnapshotWriter::Write(std::span<const std::byte> bytes) {
-  while (!bytes.empty()) {
-    const ssize_t written = write(file_.get(), bytes.data(), bytes.size());
-    if (written < 0 && errno == EINTR) continue;
-    if (written < 0) return IoError("write");
-    bytes = bytes.subspan(static_cast<std::size_t>(written));
-  }
-  return Status::Ok();
+  const bool is_written = WriteAll(file_.get(), frame) && WriteAll(file_.get(), checksum);
+  return is_written ? Status::Ok() : IoError("write");
 }
 
 Status SnapshotWriter::IoError(const char* what) const {

@@ -23,7 +23,6 @@ class SnapshotWriter {
 
  private:
   Status WriteRecord(std::span<const std::byte> frame);
-  Status Write(std::span<const std::byte> bytes);
   Status IoError(const char* what) const;
 
   std::string path_;

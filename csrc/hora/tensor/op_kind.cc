@@ -3,23 +3,11 @@
 namespace hora {
 
 std::string_view ToString(OpKind kind) {
-  switch (kind) {
-    case OpKind::kAllreduce:
-      return "allreduce";
-    case OpKind::kAllgather:
-      return "allgather";
-    case OpKind::kBroadcast:
-      return "broadcast";
-    case OpKind::kBarrier:
-      return "barrier";
-    case OpKind::kAlltoall:
-      return "alltoall";
-    case OpKind::kReducescatter:
-      return "reducescatter";
-    case OpKind::kJoin:
-      return "join";
-  }
-  return "unknown operation";
+  static constexpr std::string_view kNames[] = {
+      "allreduce", "allgather", "broadcast", "barrier", "alltoall", "reducescatter", "join"};
+  static_assert(std::size(kNames) == kOpKindCount);
+  const int index = static_cast<int>(kind);
+  return index < kOpKindCount ? kNames[index] : "unknown operation";
 }
 
 }  // namespace hora

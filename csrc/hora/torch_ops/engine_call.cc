@@ -21,51 +21,33 @@ const HoraEngineApi& Api() {
 }
 
 DType ToDType(ScalarType type) {
-  switch (type) {
-    case ScalarType::Byte:
-      return DType::kUInt8;
-    case ScalarType::Char:
-      return DType::kInt8;
-    case ScalarType::UInt16:
-      return DType::kUInt16;
-    case ScalarType::Short:
-      return DType::kInt16;
-    case ScalarType::UInt32:
-      return DType::kUInt32;
-    case ScalarType::Int:
-      return DType::kInt32;
-    case ScalarType::UInt64:
-      return DType::kUInt64;
-    case ScalarType::Long:
-      return DType::kInt64;
-    case ScalarType::Half:
-      return DType::kFloat16;
-    case ScalarType::BFloat16:
-      return DType::kBFloat16;
-    case ScalarType::Float:
-      return DType::kFloat32;
-    case ScalarType::Double:
-      return DType::kFloat64;
-    case ScalarType::Bool:
-      return DType::kBool;
-    case ScalarType::ComplexHalf:
-      return DType::kComplex32;
-    case ScalarType::ComplexFloat:
-      return DType::kComplex64;
-    case ScalarType::ComplexDouble:
-      return DType::kComplex128;
-    case ScalarType::Float8_e4m3fn:
-      return DType::kFloat8E4M3FN;
-    case ScalarType::Float8_e4m3fnuz:
-      return DType::kFloat8E4M3FNUZ;
-    case ScalarType::Float8_e5m2:
-      return DType::kFloat8E5M2;
-    case ScalarType::Float8_e5m2fnuz:
-      return DType::kFloat8E5M2FNUZ;
-    default:
-      throw std::runtime_error(
-          fmt::format("hora does not support tensors of {}", torch::headeronly::toString(type)));
+  static constexpr std::pair<ScalarType, DType> kDTypes[] = {
+      {ScalarType::Byte, DType::kUInt8},
+      {ScalarType::Char, DType::kInt8},
+      {ScalarType::UInt16, DType::kUInt16},
+      {ScalarType::Short, DType::kInt16},
+      {ScalarType::UInt32, DType::kUInt32},
+      {ScalarType::Int, DType::kInt32},
+      {ScalarType::UInt64, DType::kUInt64},
+      {ScalarType::Long, DType::kInt64},
+      {ScalarType::Half, DType::kFloat16},
+      {ScalarType::BFloat16, DType::kBFloat16},
+      {ScalarType::Float, DType::kFloat32},
+      {ScalarType::Double, DType::kFloat64},
+      {ScalarType::Bool, DType::kBool},
+      {ScalarType::ComplexHalf, DType::kComplex32},
+      {ScalarType::ComplexFloat, DType::kComplex64},
+      {ScalarType::ComplexDouble, DType::kComplex128},
+      {ScalarType::Float8_e4m3fn, DType::kFloat8E4M3FN},
+      {ScalarType::Float8_e4m3fnuz, DType::kFloat8E4M3FNUZ},
+      {ScalarType::Float8_e5m2, DType::kFloat8E5M2},
+      {ScalarType::Float8_e5m2fnuz, DType::kFloat8E5M2FNUZ},
+  };
+  for (const auto& [scalar_type, dtype] : kDTypes) {
+    if (scalar_type == type) return dtype;
   }
+  throw std::runtime_error(
+      fmt::format("hora does not support tensors of {}", torch::headeronly::toString(type)));
 }
 
 // The view borrows from `tensor`.

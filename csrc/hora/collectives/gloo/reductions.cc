@@ -1,6 +1,7 @@
 #include "hora/collectives/gloo/reductions.h"
 
 #include <algorithm>
+#include <functional>
 #include <type_traits>
 
 #include "hora/tensor/dtype.h"
@@ -9,62 +10,29 @@
 namespace hora::gloo_plugin {
 namespace {
 
-struct Sum {
-  template <class T>
-  static T Of(T a, T b) {
-    return static_cast<T>(a + b);
-  }
-};
-struct Product {
-  template <class T>
-  static T Of(T a, T b) {
-    return static_cast<T>(a * b);
-  }
-};
-struct Min {
-  template <class T>
-  static T Of(T a, T b) {
-    return std::min(a, b);
-  }
-};
-struct Max {
-  template <class T>
-  static T Of(T a, T b) {
-    return std::max(a, b);
-  }
-};
+using Min = decltype([](auto a, auto b) { return std::min(a, b); });
+using Max = decltype([](auto a, auto b) { return std::max(a, b); });
 
 template <class T, class Op>
 void Apply(void* to, const void* a, const void* b, std::size_t count) {
   T* const out = static_cast<T*>(to);
   const T* const x = static_cast<const T*>(a);
   const T* const y = static_cast<const T*>(b);
-  for (std::size_t i = 0; i < count; ++i) out[i] = Op::template Of<T>(x[i], y[i]);
+  for (std::size_t i = 0; i < count; ++i) out[i] = static_cast<T>(Op()(x[i], y[i]));
 }
 
 // Integer sums and products wrap around, so they are computed in the unsigned type.
 template <class T>
-struct WrappingOf {
-  using Type = std::make_unsigned_t<T>;
-};
-template <>
-struct WrappingOf<float> {
-  using Type = float;
-};
-template <>
-struct WrappingOf<double> {
-  using Type = double;
-};
-template <class T>
-using Wrapping = typename WrappingOf<T>::Type;
+using Wrapping = typename std::conditional_t<std::is_integral_v<T>, std::make_unsigned<T>,
+                                             std::type_identity<T>>::type;
 
 template <class T>
 Reduction ForOp(ReduceOp op) {
   switch (op) {
     case ReduceOp::kSum:
-      return Apply<Wrapping<T>, Sum>;
+      return Apply<Wrapping<T>, std::plus<>>;
     case ReduceOp::kProduct:
-      return Apply<Wrapping<T>, Product>;
+      return Apply<Wrapping<T>, std::multiplies<>>;
     case ReduceOp::kMin:
       return std::is_floating_point_v<T> ? nullptr : Apply<T, Min>;
     case ReduceOp::kMax:

@@ -2,10 +2,12 @@
 #pragma once
 
 #include <memory>
+#include <optional>
 #include <string_view>
 
 #include "hora/collectives/collective_backend.h"
 #include "hora/collectives/nccl/nccl_communicator.h"
+#include "hora/collectives/nccl/nccl_ops.h"
 #include "hora/cuda/device_memory.h"
 
 namespace hora {
@@ -30,25 +32,33 @@ struct NcclBackendOptions {
 class NcclBackend final : public CollectiveBackend {
  public:
   NcclBackend(std::shared_ptr<DeviceRuntime> runtime, int device,
-              std::unique_ptr<NcclCommunicator> communicator, NcclBackendOptions options = {});
-  ~NcclBackend() override;
+              std::unique_ptr<NcclCommunicator> communicator,
+              const NcclBackendOptions& options = {});
 
   std::string_view name() const override { return "nccl"; }
   bool Supports(const OpParams& params) const override;
-  void Retune(const Tuning& tuning) override;
+  void Retune(const Tuning&) override {}  // NCCL tunes itself
   Status Execute(CollectiveCall& call) override;
 
   // Both are thread-safe. Abort, or a non-OK Check, fails the group and unblocks its streams.
-  Status Check();
-  void Abort(const Status& cause);
+  Status Check() { return communicator_->Check(); }
+  void Abort(const Status& cause) { communicator_->Abort(cause); }
   // See NcclCommunicator. If Shutdown returns false, NCCL hangs and the backend must be leaked.
-  void BeginShutdown();
-  void AwaitShutdown(TimePoint until);
-  bool Shutdown(TimePoint deadline);
+  void BeginShutdown() { communicator_->BeginShutdown(); }
+  void AwaitShutdown(TimePoint until) { communicator_->AwaitShutdown(until); }
+  bool Shutdown(TimePoint deadline) { return communicator_->Shutdown(deadline); }
 
  private:
-  class State;
-  std::unique_ptr<State> state_;
+  std::optional<NcclReduction> ReductionOf(const OpParams& params) const;
+  Status Enqueue(CollectiveCall& call);
+
+  const std::shared_ptr<DeviceRuntime> runtime_;
+  const int device_;
+  const bool call_for_single_rank_;
+  NcclFusionMemory memory_;
+  // Destroyed before memory_, so that no work that uses the memory remains on a stream.
+  const std::unique_ptr<NcclCommunicator> communicator_;
+  int compute_major_ = 0;
 };
 
 }  // namespace hora

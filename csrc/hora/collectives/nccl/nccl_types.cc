@@ -126,7 +126,7 @@ std::optional<NcclReduction> NcclReductionOf(DType dtype, ReduceOp op, int versi
       (!adds || version < kMinFloat8Version || compute_major < kMinFloat8ComputeMajor)) {
     return std::nullopt;
   }
-  return NcclReduction{*type, OpOf(dtype, op), SizeOf(dtype) / SizeOf(ComponentOf(dtype))};
+  return NcclReduction{*type, OpOf(dtype, op)};
 }
 
 NeutralElement::NeutralElement(DType dtype, ReduceOp op) : size_(SizeOf(ComponentOf(dtype))) {

@@ -15,7 +15,6 @@ namespace hora {
 struct NcclReduction {
   nccl::DataType type = nccl::DataType::kFloat32;
   nccl::RedOp op = nccl::RedOp::kSum;
-  std::size_t elements = 1;  // NCCL elements per tensor element; 2 for complex dtypes
 };
 
 // Returns nullopt if this NCCL version and compute capability lack the reduction, or if NCCL's

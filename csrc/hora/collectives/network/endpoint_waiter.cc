@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <optional>
-#include <utility>
 
 #include "hora/base/format.h"
 #include "hora/base/stop_detection.h"

@@ -56,10 +56,7 @@ class ChunkedAllreduce {
 
  private:
   // The library sees a complex number as two floats.
-  DType LibraryType() const {
-    if (spec_.dtype == DType::kComplex64) return DType::kFloat32;
-    return spec_.dtype == DType::kComplex128 ? DType::kFloat64 : spec_.dtype;
-  }
+  DType LibraryType() const { return ComponentOf(spec_.dtype); }
 
   ReduceOp LibraryOp() const { return spec_.op == ReduceOp::kAverage ? ReduceOp::kSum : spec_.op; }
 

@@ -5,7 +5,6 @@
 #include <utility>
 #include <vector>
 
-#include "hora/base/check.h"
 #include "hora/base/format.h"
 #include "hora/collectives/adasum.h"
 #include "hora/collectives/check_call.h"

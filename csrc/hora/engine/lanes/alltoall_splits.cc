@@ -1,7 +1,6 @@
 #include "hora/engine/lanes/alltoall_splits.h"
 
 #include <algorithm>
-#include <functional>
 #include <limits>
 #include <utility>
 

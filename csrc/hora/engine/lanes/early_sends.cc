@@ -1,7 +1,5 @@
 #include "hora/engine/lanes/early_sends.h"
 
-#include <algorithm>
-
 #include "hora/engine/lanes/device_lane.h"
 
 namespace hora {

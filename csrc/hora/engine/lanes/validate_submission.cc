@@ -77,22 +77,6 @@ Status CheckDevices(const TensorEntry& entry) {
   return Status::Ok();
 }
 
-bool IsKnown(ReduceOp op) {
-  switch (op) {
-    case ReduceOp::kAverage:
-    case ReduceOp::kSum:
-    case ReduceOp::kAdasum:
-    case ReduceOp::kMin:
-    case ReduceOp::kMax:
-    case ReduceOp::kProduct:
-    case ReduceOp::kBitwiseAnd:
-    case ReduceOp::kBitwiseOr:
-    case ReduceOp::kBitwiseXor:
-      return true;
-  }
-  return false;
-}
-
 std::string_view ReducibleHint(DType dtype, ReduceOp op) {
   if (op == ReduceOp::kAdasum) return "Adasum takes float16, bfloat16, float32 and float64";
   if (IsBitwise(op)) return "a bitwise operator needs an integer or bool dtype";
@@ -119,7 +103,7 @@ Status CheckCompression(const Request& request) {
 Status CheckReduction(const TensorEntry& entry) {
   const Request& request = entry.request;
   const ReduceOp op = request.params.reduce_op;
-  if (!IsKnown(op)) {
+  if (op > ReduceOp::kBitwiseXor) {
     return Invalid(
         request,
         fmt::format("invalid reduce op {}; expected average, sum, adasum, min, max or product",

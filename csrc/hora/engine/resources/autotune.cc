@@ -1,7 +1,6 @@
 #include "hora/engine/resources/autotune.h"
 
 #include <fcntl.h>
-#include <unistd.h>
 
 #include <cerrno>
 #include <cstring>
@@ -9,6 +8,7 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/base/wait.h"
+#include "hora/base/write_all.h"
 
 namespace hora {
 namespace {
@@ -30,12 +30,8 @@ Autotune::Autotune(const Config& config, const Tunables& tunables, int ranks)
               .max_samples = config.autotune.max_samples}),
       log_path_(config.autotune.log) {
   if (log_path_.empty()) return;
-  log_ = open(log_path_.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0644);
+  log_ = UniqueFd(open(log_path_.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0644));
   Write(tuner_.TakeLog());
-}
-
-Autotune::~Autotune() {
-  if (log_ >= 0) close(log_);
 }
 
 std::optional<Tuning> Autotune::Step(std::uint64_t bytes, TimePoint began, TimePoint ended) {
@@ -46,20 +42,11 @@ std::optional<Tuning> Autotune::Step(std::uint64_t bytes, TimePoint began, TimeP
 
 // Writes whole lines, so that the file can be read while the job runs.
 void Autotune::Write(const std::string& lines) {
-  const char* next = lines.data();
-  const char* const end = next + lines.size();
-  while (log_ >= 0 && next < end) {
-    const ssize_t written = write(log_, next, static_cast<std::size_t>(end - next));
-    if (written < 0 && errno == EINTR) continue;
-    if (written <= 0) break;
-    next += written;
-  }
-  if (log_ >= 0 && next == end) return;
+  if (log_.valid() && WriteAll(log_.get(), std::as_bytes(std::span(lines)))) return;
   Log(LogLevel::kWarning, 0,
       fmt::format("HORA_AUTOTUNE_LOG='{}' cannot be written: {}; tuning continues without a log",
                   log_path_, std::strerror(errno)));
-  if (log_ >= 0) close(log_);
-  log_ = -1;
+  log_ = UniqueFd();
   log_path_.clear();
 }
 

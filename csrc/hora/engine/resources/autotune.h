@@ -8,6 +8,7 @@
 #include "hora/autotune/tuner.h"
 #include "hora/base/clock.h"
 #include "hora/base/config.h"
+#include "hora/base/unique_fd.h"
 #include "hora/wire/tunables.h"
 
 namespace hora {
@@ -18,9 +19,6 @@ class Autotune {
  public:
   // `ranks` is the number of the job's ranks on this host.
   Autotune(const Config& config, const Tunables& tunables, int ranks);
-  ~Autotune();
-  Autotune(const Autotune&) = delete;
-  Autotune& operator=(const Autotune&) = delete;
 
   // Records that the operations of one agreement, `bytes` in total, ran from `began` to `ended`.
   // Returns the new tuning if it changed.
@@ -31,7 +29,7 @@ class Autotune {
 
   Tuner tuner_;
   std::string log_path_;
-  int log_ = -1;
+  UniqueFd log_;
 };
 
 }  // namespace hora

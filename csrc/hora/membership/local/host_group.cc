@@ -2,7 +2,6 @@
 
 #include <fcntl.h>
 #include <sys/socket.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <atomic>
@@ -43,26 +42,16 @@ Status CheckOptions(const HostGroupOptions& options) {
   return Status::Ok();
 }
 
-Result<HostGroup> FormSingleRank(const HostGroupOptions& options) {
-  Result<std::shared_ptr<Board>> board =
-      Board::Create({.size = 1,
-                     .window_bytes = options.tunables.window_bytes,
-                     .generation = NextGeneration(),
-                     .commit = options.commit});
-  if (!board) return Fail(std::move(board.error()));
-  (*board)->RecordCores(0, AllowedCores());
-  return HostGroup{.board = std::move(*board), .tunables = options.tunables, .peers = {}};
-}
-
 }  // namespace
 
 Result<HostGroup> FormHostGroup(const HostGroupOptions& options) {
   if (Status status = CheckOptions(options); !status.ok()) return Fail(std::move(status));
-  if (options.size == 1) return FormSingleRank(options);
   const TimePoint deadline = Now() + std::clamp(options.timeout, Duration::zero(), kMaxTimeout);
   if (options.rank != 0) return JoinRendezvous(options, deadline);
   // accept must not block if a connection is closed between poll and accept.
-  fcntl(options.listen_fd, F_SETFL, fcntl(options.listen_fd, F_GETFL) | O_NONBLOCK);
+  if (options.size > 1) {
+    fcntl(options.listen_fd, F_SETFL, fcntl(options.listen_fd, F_GETFL) | O_NONBLOCK);
+  }
   return RendezvousServer(options, NextGeneration()).Form(deadline);
 }
 

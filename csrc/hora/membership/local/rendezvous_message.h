@@ -7,7 +7,6 @@
 #include <cstddef>
 #include <cstdint>
 #include <span>
-#include <string>
 
 #include "hora/base/result.h"
 #include "hora/base/status_record.h"

@@ -7,7 +7,6 @@
 #include <vector>
 
 #include "hora/base/clock.h"
-#include "hora/base/rank_set.h"
 #include "hora/base/result.h"
 #include "hora/base/unique_fd.h"
 #include "hora/membership/local/host_group.h"

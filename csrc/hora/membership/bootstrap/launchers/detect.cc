@@ -1,6 +1,5 @@
 #include "hora/membership/bootstrap/launchers/detect.h"
 
-#include <algorithm>
 #include <cstdint>
 #include <utility>
 

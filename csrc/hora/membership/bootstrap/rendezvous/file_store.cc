@@ -18,6 +18,7 @@
 
 #include "hora/base/format.h"
 #include "hora/base/unique_fd.h"
+#include "hora/base/write_all.h"
 #include "hora/membership/bootstrap/endpoint.h"
 #include "hora/membership/bootstrap/files.h"
 #include "hora/membership/bootstrap/json_object.h"
@@ -128,11 +129,7 @@ Status WriteFailed(const std::string& path) {
 Status CreatePrivateFile(const std::string& path, std::string_view content) {
   UniqueFd file(open(path.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_NOFOLLOW | O_CLOEXEC, 0600));
   if (!file.valid()) return WriteFailed(path);
-  while (!content.empty()) {
-    const ssize_t count = write(file.get(), content.data(), content.size());
-    if (count < 0 && errno != EINTR) return WriteFailed(path);
-    if (count > 0) content.remove_prefix(static_cast<std::size_t>(count));
-  }
+  if (!WriteAll(file.get(), std::as_bytes(std::span(content)))) return WriteFailed(path);
   return close(file.Release()) == 0 ? Status::Ok() : WriteFailed(path);
 }
 
@@ -275,11 +272,9 @@ void FileStore::PublishError(const std::string& message) {
 }
 
 Status FileStore::Set(const std::string& key, const std::string& value) {
-  if (Status status = WriteEntry(options_.directory, PathOf(key), value); !status.ok()) {
-    return status;
-  }
-  written_.push_back(PathOf(key));
-  return Status::Ok();
+  Status status = WriteEntry(options_.directory, PathOf(key), value);
+  if (status.ok()) written_.push_back(PathOf(key));
+  return status;
 }
 
 Status FileStore::CheckForError() const {
