@@ -6,6 +6,8 @@
 #include <memory>
 #include <span>
 #include <string>
+#include <tuple>
+#include <utility>
 #include <vector>
 
 #include "hora/bindings/bind.h"
@@ -33,15 +35,19 @@ void Remove(int id) {
   RaiseIfError(WithoutGil([&] { return engine->RemoveProcessSet(id); }));
 }
 
+// Creates no Python object under the store's lock: a garbage collection could free other residuals.
 py::list GetResiduals(int id, const std::string& prefix) {
-  py::list all;
+  std::vector<std::tuple<std::string, std::uint32_t, std::string>> copies;
   SetOrRaise(id)->error_feedback().ForEach(
       [&](const std::string& name, std::uint32_t tensor, std::span<float> residual) {
         if (!name.starts_with(prefix)) return;
-        all.append(py::make_tuple(
-            name, tensor,
-            py::bytes(reinterpret_cast<const char*>(residual.data()), residual.size_bytes())));
+        const auto* bytes = reinterpret_cast<const char*>(residual.data());
+        copies.emplace_back(name, tensor, std::string(bytes, bytes + residual.size_bytes()));
       });
+  py::list all;
+  for (auto& [name, tensor, bytes] : copies) {
+    all.append(py::make_tuple(name, tensor, py::bytes(std::string(std::move(bytes)))));
+  }
   return all;
 }
 

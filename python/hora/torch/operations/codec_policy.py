@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections import Counter
 from collections.abc import Sequence
 
@@ -64,7 +63,7 @@ def scale_residuals(process_set: int, prefix: str, factor: float) -> None:
 
 def free_residuals(process_set: int, prefix: str) -> None:
     """Frees the residuals of the operations named ``prefix*``, of which none may be in flight."""
-    for name, index, _ in _copy_residuals(process_set, prefix):
+    for name, index, _ in _core.compression_errors(process_set, prefix):
         _core.set_compression_errors(process_set, name, index, b"")
 
 
@@ -72,17 +71,6 @@ def residuals_of(process_set: int, prefix: str) -> list[tuple[str, int, torch.Te
     """Returns the operation name, the tensor index and a copy of each residual that has values."""
     return [
         (name, index, torch.frombuffer(bytearray(values), dtype=torch.float32))
-        for name, index, values in _copy_residuals(process_set, prefix)
+        for name, index, values in _core.compression_errors(process_set, prefix)
         if values
     ]
-
-
-def _copy_residuals(process_set: int, prefix: str) -> list[tuple[str, int, bytes]]:
-    # The engine holds a lock while it builds the list, and a collected model would take it again.
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        return _core.compression_errors(process_set, prefix)
-    finally:
-        if was_enabled:
-            gc.enable()
