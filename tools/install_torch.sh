@@ -25,7 +25,8 @@ if [[ $base_packages == "$PWD"/build/torch/* ]]; then
   exit 2
 fi
 
-mkdir -p build/torch
+mkdir -p "$venv"
+ln -sfn "$(python -c 'import sys; print(sys.prefix)')/mpi" "$venv/mpi" # see tools/setup_python.sh
 exec 9>"$venv.lock"
 flock 9
 state=$(echo "$base_packages" && cat "$requirements")

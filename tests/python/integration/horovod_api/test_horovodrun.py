@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.metadata
 import os
-import site
 import subprocess
 import sys
 import venv
@@ -89,7 +88,7 @@ def test_command_of_another_program_is_kept(run, tmp_path):
 
 def test_removing_hora_cannot_remove_horovod():
     """pip removes the files that a distribution records, and the scripts of its entry points."""
-    (hora,) = importlib.metadata.distributions(name="hora", path=site.getsitepackages())
+    hora = importlib.metadata.distribution("hora")
     names = {point.name for point in hora.entry_points} | {path.name for path in hora.files}
     assert "horarun" in names and "horovodrun" not in names
     assert not [path for path in hora.files if path.parts[0].startswith("horovod")]
