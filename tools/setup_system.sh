@@ -20,7 +20,7 @@ fi
 # For the Slurm tests, which start the daemons themselves. Opt-in, because these install daemons
 # too.
 if [ -n "${HORA_SETUP_ALL:-}" ]; then optional+=(slurmctld slurmd slurm-client munge); fi
-# For the fuzz targets (make fuzz) and faster sanitizer builds.
+# For the fuzz targets (make fuzz), make check-locks and faster sanitizer builds.
 if [ -n "${HORA_SETUP_ALL:-}${HORA_SETUP_FUZZ:-}" ]; then
   optional+=(clang-16 libclang-rt-16-dev)
 fi

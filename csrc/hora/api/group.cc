@@ -192,7 +192,7 @@ Result<std::shared_ptr<Group>> Group::Derive(int color, const std::vector<int>& 
   config.stall_abort = Duration(config.stall_abort);  // a copy would share its value
   config.group.global_ranks = job_ranks;
 
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (job_ == nullptr) return Fail(Error(StatusCode::kShutDown, "Split: this rank has shut down"));
   const std::uint64_t key =
       HashCombine(HashCombine(key_, ++splits_), static_cast<std::uint64_t>(color));
@@ -219,7 +219,7 @@ Result<std::shared_ptr<Handle>> Group::Submit(const Collective& call, bool will_
     return Fail(Error(entry.error(), "{}{}: {}", ToString(call.kind),
                       call.name.empty() ? "" : " " + Quoted(call.name), entry.error().message()));
   }
-  std::unique_lock lock(names_mutex_, std::defer_lock);
+  MutexLock lock(names_mutex_, std::defer_lock);
   std::optional<AutoName> auto_name;
   if (call.name.empty()) {
     lock.lock();
@@ -265,7 +265,7 @@ std::unique_ptr<Operation> Group::Start(const Transfer& transfer, const v1::Cons
 
 Status Group::Shutdown() {
   if (Status status = CheckNotForked(); !status.ok()) return status;
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   Status status = engine_->Shutdown();
   if (status.ok()) job_.reset();
   return status;

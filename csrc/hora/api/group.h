@@ -4,14 +4,13 @@
 #include <cstdint>
 #include <map>
 #include <memory>
-#include <mutex>
 #include <optional>
 #include <vector>
 
 #include "hora/api/collective.h"
 #include "hora/api/job.h"
 #include "hora/api/public_headers.h"
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
 #include "hora/engine/engine.h"
 #include "hora/engine/name_ring.h"
 
@@ -92,11 +91,11 @@ class Group : public std::enable_shared_from_this<Group> {
   const bootstrap::RankTopology place_;
   const ExceptionCounter uncaught_exceptions_;
 
-  std::mutex mutex_;
+  Mutex mutex_;
   std::shared_ptr<Job> job_ HORA_GUARDED_BY(mutex_);  // null after Shutdown
   std::uint64_t splits_ HORA_GUARDED_BY(mutex_) = 0;
 
-  std::mutex names_mutex_;
+  Mutex names_mutex_;
   std::map<Collective::Kind, std::shared_ptr<NameRing>> names_ HORA_GUARDED_BY(names_mutex_);
 };
 

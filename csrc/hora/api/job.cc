@@ -5,12 +5,12 @@
 #include <algorithm>
 #include <atomic>
 #include <cstdlib>
-#include <mutex>
 #include <string>
 #include <utility>
 
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
+#include "hora/base/mutex.h"
 #include "hora/engine/rank_report.h"
 #include "hora/engine/start_engine.h"
 #include "hora/membership/bootstrap/launchers/detect.h"
@@ -21,19 +21,19 @@
 namespace hora::api {
 namespace {
 
-std::mutex launcher_mutex;
-bool has_launcher_job = false;  // guarded by launcher_mutex
-std::mutex jobs_mutex;          // locked during a fork
+Mutex launcher_mutex;
+bool has_launcher_job HORA_GUARDED_BY(launcher_mutex) = false;
+Mutex jobs_mutex;  // locked during a fork
 std::atomic<bool> is_forked{false};
 
-// Requires jobs_mutex. Never destroyed, because a global Communicator may outlive it.
-std::vector<JobResources*>& RunningJobs() {
+// Never destroyed, because a global Communicator may outlive it.
+std::vector<JobResources*>& RunningJobs() HORA_REQUIRES(jobs_mutex) {
   static auto* const jobs = new std::vector<JobResources*>();
   return *jobs;
 }
 
-// Requires launcher_mutex. Never destroyed, for the same reason.
-bootstrap::Launcher& ProcessLauncher() {
+// Never destroyed, for the same reason.
+bootstrap::Launcher& ProcessLauncher() HORA_REQUIRES(launcher_mutex) {
   // Python reads horarun's assignment also for a torch.distributed group.
   if (auto* const reader = bootstrap::HorarunLauncher::Reader()) return *reader;
   static bootstrap::Launcher* const launcher = bootstrap::CreateLauncher().release();
@@ -42,12 +42,13 @@ bootstrap::Launcher& ProcessLauncher() {
 
 // Runs at exit, and not when Init fails, because another call of Init continues the rendezvous.
 void FinishRendezvousAtExit() {
-  const std::unique_lock lock(launcher_mutex, std::try_to_lock);  // a thread may wait in Init
-  if (lock.owns_lock()) ProcessLauncher().FinishRendezvous();
+  if (!launcher_mutex.try_lock()) return;  // a thread may wait in Init
+  const MutexLock lock(launcher_mutex, std::adopt_lock);
+  ProcessLauncher().FinishRendezvous();
 }
 
 // The other ranks detect the death of this rank only if no child keeps its sockets open.
-void AfterForkInChild() {
+void AfterForkInChild() HORA_RELEASE(jobs_mutex) {
   is_forked.store(true);
   for (JobResources* const job : RunningJobs()) job->CloseInForkedChild();
   RunningJobs().clear();
@@ -96,7 +97,7 @@ Result<std::shared_ptr<Job>> Job::Join() {
     if (Status status = job->DeriveFrom(*engine); !status.ok()) return Fail(std::move(status));
     return job;
   }
-  const std::lock_guard lock(launcher_mutex);
+  const MutexLock lock(launcher_mutex);
   if (has_launcher_job) {
     return Fail(Error(StatusCode::kInvalidArgument,
                       "Init: this process has already joined the job. Copy the communicator, or "
@@ -183,20 +184,21 @@ Status Job::DeriveFrom(const Engine& python_engine) {
 
 void Job::Adopt(Engine::Owner engine, bool is_derived) {
   [[maybe_unused]] static const int registered =
-      pthread_atfork([] { jobs_mutex.lock(); }, [] { jobs_mutex.unlock(); }, AfterForkInChild);
+      pthread_atfork([]() HORA_ACQUIRE(jobs_mutex) { jobs_mutex.lock(); },
+                     []() HORA_RELEASE(jobs_mutex) { jobs_mutex.unlock(); }, AfterForkInChild);
   AddToReport(*engine, /*is_group=*/is_derived || own_launcher_ != nullptr);
   engine_ = std::move(engine);
-  const std::lock_guard lock(jobs_mutex);
+  const MutexLock lock(jobs_mutex);
   if (!is_derived) RunningJobs().push_back(&engine_->job());  // Python closes its own sockets
 }
 
 Job::~Job() {
   if (engine_ != nullptr) {
-    const std::lock_guard lock(jobs_mutex);
+    const MutexLock lock(jobs_mutex);
     std::erase(RunningJobs(), &engine_->job());
   }
   if (!is_launcher_job_) return;
-  const std::lock_guard lock(launcher_mutex);
+  const MutexLock lock(launcher_mutex);
   has_launcher_job = false;
   ProcessLauncher().OnGroupLeft();
 }

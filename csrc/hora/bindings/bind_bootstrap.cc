@@ -6,7 +6,6 @@
 #include <exception>
 #include <functional>
 #include <memory>
-#include <mutex>
 #include <optional>
 #include <string>
 #include <tuple>
@@ -15,6 +14,7 @@
 
 #include "hora/base/cancellation.h"
 #include "hora/base/config.h"
+#include "hora/base/mutex.h"
 #include "hora/bindings/bind.h"
 #include "hora/bindings/job_key.h"
 #include "hora/bindings/python/exceptions.h"
@@ -180,12 +180,12 @@ class PythonMonitor {
   ~PythonMonitor() { Close(); }
 
   bool HasQuestion() {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     return has_question_;
   }
 
   void Answer(const std::vector<int>& missing) {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     missing_ = RankSet();
     for (const int rank : missing) missing_.Add(rank);
     has_question_ = false;
@@ -194,7 +194,7 @@ class PythonMonitor {
 
   void Close() {
     {
-      const std::lock_guard lock(mutex_);
+      const MutexLock lock(mutex_);
       is_closed_ = true;
     }
     Answer({});
@@ -203,18 +203,19 @@ class PythonMonitor {
 
  private:
   MissingRanks Ask() {
-    std::unique_lock lock(mutex_);
+    MutexLock lock(mutex_);
     has_question_ = !is_closed_;
-    if (changed_.wait_for(lock, kMissingRanksTimeout, [&] { return !has_question_; }))
+    if (changed_.wait_for(lock, kMissingRanksTimeout,
+                          [&]() HORA_REQUIRES(mutex_) { return !has_question_; }))
       return missing_;
     return Fail(Status(StatusCode::kTimeout, "the store does not answer"));
   }
 
-  std::mutex mutex_;
+  Mutex mutex_;
   std::condition_variable changed_;
-  bool has_question_ = false;
-  bool is_closed_ = false;
-  RankSet missing_;
+  bool has_question_ HORA_GUARDED_BY(mutex_) = false;
+  bool is_closed_ HORA_GUARDED_BY(mutex_) = false;
+  RankSet missing_ HORA_GUARDED_BY(mutex_);
   std::optional<RendezvousMonitor> monitor_;
 };
 

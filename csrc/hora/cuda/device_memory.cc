@@ -44,7 +44,7 @@ EventPool::~EventPool() {
 Result<EventPool::Lease> EventPool::Take() {
   DeviceEvent event;
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     if (!free_.empty()) {
       event = free_.back();
       free_.pop_back();
@@ -54,11 +54,11 @@ Result<EventPool::Lease> EventPool::Take() {
     const Result<DeviceEvent> created = runtime_->CreateEvent(device_);
     if (!created) return Fail(created.error());
     event = *created;
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     free_.reserve(++created_);  // so that returning an event never allocates
   }
   return Lease(new DeviceEvent(event), [pool = shared_from_this()](const DeviceEvent* lease) {
-    const std::lock_guard lock(pool->mutex_);
+    const MutexLock lock(pool->mutex_);
     pool->free_.push_back(*lease);
     delete lease;
   });
@@ -86,7 +86,7 @@ Result<PinnedPool::Buffer> PinnedPool::Take(std::size_t bytes) {
   }
   const std::size_t size = std::bit_ceil(std::max(bytes, kMinPinnedBytes));
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     if (const auto found = free_.find(size); found != free_.end()) {
       cached_bytes_ -= size;
       return Buffer(free_.extract(found).mapped(), Deleter{shared_from_this(), size});
@@ -107,7 +107,7 @@ void PinnedPool::Deleter::operator()(std::byte* memory) const noexcept {
 
 void PinnedPool::Release(std::byte* memory, std::size_t bytes) noexcept {
   try {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     if (bytes <= max_cached_bytes_ - cached_bytes_) {
       free_.emplace(bytes, memory);
       cached_bytes_ += bytes;
@@ -121,7 +121,7 @@ void PinnedPool::Release(std::byte* memory, std::size_t bytes) noexcept {
 void PinnedPool::EmptyCache() noexcept {
   std::multimap<std::size_t, std::byte*> dropped;
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     dropped.swap(free_);
     cached_bytes_ = 0;
   }
@@ -129,7 +129,7 @@ void PinnedPool::EmptyCache() noexcept {
 }
 
 std::size_t PinnedPool::kept_bytes() const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return cached_bytes_;
 }
 

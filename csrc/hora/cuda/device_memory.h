@@ -5,12 +5,11 @@
 #include <functional>
 #include <map>
 #include <memory>
-#include <mutex>
 #include <span>
 #include <utility>
 #include <vector>
 
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
 #include "hora/cuda/device_runtime.h"
 
 namespace hora {
@@ -47,7 +46,7 @@ class EventPool : public std::enable_shared_from_this<EventPool> {
  private:
   const std::shared_ptr<DeviceRuntime> runtime_;
   const int device_;
-  std::mutex mutex_;
+  Mutex mutex_;
   std::vector<DeviceEvent> free_ HORA_GUARDED_BY(mutex_);
   std::size_t created_ HORA_GUARDED_BY(mutex_) = 0;
 };
@@ -76,7 +75,7 @@ class PinnedPool : public std::enable_shared_from_this<PinnedPool> {
 
   const std::shared_ptr<DeviceRuntime> runtime_;
   const std::size_t max_cached_bytes_;
-  mutable std::mutex mutex_;
+  mutable Mutex mutex_;
   std::multimap<std::size_t, std::byte*> free_ HORA_GUARDED_BY(mutex_);
   std::size_t cached_bytes_ HORA_GUARDED_BY(mutex_) = 0;
 };

@@ -7,16 +7,18 @@ namespace hora {
 
 std::shared_ptr<LaunchLock> LaunchLock::Of(const std::string& uuid) {
   static auto* const locks = new std::map<std::string, std::weak_ptr<LaunchLock>>();  // never freed
-  static std::mutex mutex;
-  const std::lock_guard lock(mutex);
+  static Mutex mutex;
+  const MutexLock lock(mutex);
   std::shared_ptr<LaunchLock> found = (*locks)[uuid].lock();
   if (found == nullptr) (*locks)[uuid] = found = std::make_shared<LaunchLock>();
   return found;
 }
 
 Status LaunchLock::AwaitAvailable(DeviceRuntime& runtime, TimePoint deadline) {
-  std::unique_lock lock(mutex_);
-  const auto is_unlocked = [this] { return !holder_ && external_launches_ == 0; };
+  MutexLock lock(mutex_);
+  const auto is_unlocked = [this]() HORA_REQUIRES(mutex_) {
+    return !holder_ && external_launches_ == 0;
+  };
   while (changed_.wait_until(lock, deadline, is_unlocked) && !external_events_.empty()) {
     const EventPool::Lease oldest = external_events_.front();
     lock.unlock();
@@ -29,8 +31,8 @@ Status LaunchLock::AwaitAvailable(DeviceRuntime& runtime, TimePoint deadline) {
 }
 
 LaunchLock::State LaunchLock::Acquire(std::uint64_t priority, TimePoint deadline) {
-  std::unique_lock lock(mutex_);
-  changed_.wait_until(lock, deadline, [&] {
+  MutexLock lock(mutex_);
+  changed_.wait_until(lock, deadline, [&]() HORA_REQUIRES(mutex_) {
     return holder_ ? *holder_ >= priority : !IsReservedAgainst(priority);
   });
   if (holder_ || IsReservedAgainst(priority)) return State::kHeld;
@@ -41,7 +43,7 @@ LaunchLock::State LaunchLock::Acquire(std::uint64_t priority, TimePoint deadline
 }
 
 void LaunchLock::Release(EventPool::Lease last) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (last != nullptr) last_ = std::move(last);
   holder_.reset();
   changed_.notify_all();
@@ -52,29 +54,29 @@ bool LaunchLock::IsReservedAgainst(std::uint64_t priority) const {
 }
 
 std::shared_ptr<void> LaunchLock::Reserve(std::uint64_t priority) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (has_external_user_ || holder_.value_or(priority) != priority || IsReservedAgainst(priority)) {
     return nullptr;
   }
   reserved_for_ = priority;
   ++reservations_;
   return {this, [self = shared_from_this()](void*) {
-            const std::lock_guard release(self->mutex_);
+            const MutexLock release(self->mutex_);
             if (--self->reservations_ == 0) self->changed_.notify_all();
           }};
 }
 
 bool LaunchLock::BeginExternal(TimePoint deadline) {
-  std::unique_lock lock(mutex_);
+  MutexLock lock(mutex_);
   has_external_user_ = true;
-  const auto is_free = [this] { return !holder_ && reservations_ == 0; };
+  const auto is_free = [this]() HORA_REQUIRES(mutex_) { return !holder_ && reservations_ == 0; };
   if (!changed_.wait_until(lock, deadline, is_free)) return false;
   ++external_launches_;
   return true;
 }
 
 void LaunchLock::EndExternal(DeviceRuntime& runtime, EventPool::Lease done) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   // Bounds the list in a program whose process sets never use the GPU.
   while (!external_events_.empty() && runtime.IsDone(*external_events_.front()).value_or(true)) {
     external_events_.pop_front();
@@ -85,7 +87,7 @@ void LaunchLock::EndExternal(DeviceRuntime& runtime, EventPool::Lease done) {
 }
 
 Status LaunchLock::OrderAfterLastLaunch(DeviceRuntime& runtime, DeviceStream stream) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return last_ == nullptr ? Status::Ok() : runtime.Wait(stream, *last_);
 }
 

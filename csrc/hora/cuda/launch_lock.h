@@ -5,13 +5,12 @@
 #include <cstdint>
 #include <deque>
 #include <memory>
-#include <mutex>
 #include <optional>
 #include <string>
 
 #include "hora/base/clock.h"
+#include "hora/base/mutex.h"
 #include "hora/base/result.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/cuda/device_memory.h"
 #include "hora/cuda/device_runtime.h"
 
@@ -50,9 +49,9 @@ class LaunchLock : public std::enable_shared_from_this<LaunchLock> {
   Status OrderAfterLastLaunch(DeviceRuntime& runtime, DeviceStream stream);
 
  private:
-  bool IsReservedAgainst(std::uint64_t priority) const;  // requires mutex_
+  bool IsReservedAgainst(std::uint64_t priority) const HORA_REQUIRES(mutex_);
 
-  std::mutex mutex_;
+  Mutex mutex_;
   std::condition_variable changed_;
   std::optional<std::uint64_t> holder_ HORA_GUARDED_BY(mutex_);  // its priority
   std::uint64_t reserved_for_ HORA_GUARDED_BY(mutex_) = 0;

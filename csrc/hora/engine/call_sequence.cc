@@ -23,7 +23,7 @@ const std::string& CallSequence::NameOf(std::uint64_t number) {
 std::uint64_t CallSequence::Add(const char* call) {
   const std::uint64_t number = last() + 1;
   if (number > released_.load(std::memory_order_relaxed) + kNames) {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     // Keeps an existing element, which a canceled call with this number has added.
     displaced_.emplace(number - kNames, calls_[number % kNames].load());
   }
@@ -41,13 +41,13 @@ void CallSequence::Release(std::uint64_t number) {
   if (number <= before) return;
   released_.store(number, std::memory_order_relaxed);
   if (last() < before + kNames) return;
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   displaced_.erase(displaced_.begin(), displaced_.upper_bound(number));
 }
 
 const char* CallSequence::CallOf(std::uint64_t number) const {
   if (number > last_.load(std::memory_order_acquire)) return "collective";
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   const auto found = displaced_.find(number);
   return found == displaced_.end() ? calls_[number % kNames].load() : found->second;
 }

@@ -5,12 +5,11 @@
 #include <atomic>
 #include <cstdint>
 #include <map>
-#include <mutex>
 #include <string>
 #include <string_view>
 
+#include "hora/base/mutex.h"
 #include "hora/base/status.h"
-#include "hora/base/thread_annotations.h"
 
 namespace hora {
 
@@ -50,7 +49,7 @@ class CallSequence {
   std::atomic<std::uint64_t> last_{0};
   std::atomic<std::uint64_t> released_{0};
   std::array<std::atomic<const char*>, kNames> calls_{};  // indexed by number % kNames
-  mutable std::mutex mutex_;
+  mutable Mutex mutex_;
   // The unreleased calls whose element of calls_ a later call has taken, by number.
   std::map<std::uint64_t, const char*> displaced_ HORA_GUARDED_BY(mutex_);
 };

@@ -135,7 +135,7 @@ Engine::Engine(const Topology& topology, const Config& config, std::shared_ptr<J
   }
   global_ = MakeSet(0, plan, RankMap(config.group.global_ranks), std::move(network));
   {
-    const std::lock_guard lock(sets_mutex_);
+    const MutexLock lock(sets_mutex_);
     sets_[0] = {
         .ranks = AllRanks(topology.size), .set = global_, .symmetric = MakeAllocator(global_)};
   }
@@ -233,7 +233,7 @@ Result<std::shared_ptr<ProcessSet>> Engine::Find(int id) const {
 }
 
 Result<Engine::Entry> Engine::EntryOf(int id) const {
-  const std::lock_guard lock(sets_mutex_);
+  const MutexLock lock(sets_mutex_);
   const auto found = sets_.find(id);
   if (found == sets_.end()) {
     std::string ids;
@@ -249,7 +249,7 @@ Result<Engine::Entry> Engine::EntryOf(int id) const {
 
 std::vector<std::shared_ptr<ProcessSet>> Engine::Sets() const {
   std::vector<std::shared_ptr<ProcessSet>> sets;
-  const std::lock_guard lock(sets_mutex_);
+  const MutexLock lock(sets_mutex_);
   for (const auto& [id, entry] : sets_) {
     if (entry.set != nullptr) sets.push_back(entry.set);
   }
@@ -258,7 +258,7 @@ std::vector<std::shared_ptr<ProcessSet>> Engine::Sets() const {
 
 std::map<int, std::vector<int>> Engine::RanksOfSets() const {
   std::map<int, std::vector<int>> ranks;
-  const std::lock_guard lock(sets_mutex_);
+  const MutexLock lock(sets_mutex_);
   for (const auto& [id, entry] : sets_) ranks[id] = entry.ranks;
   return ranks;
 }
@@ -314,7 +314,7 @@ Result<int> Engine::AddProcessSet(const SetPlan& plan) {
   }
   const std::shared_ptr<ProcessSet> added = entry.set;
   {
-    const std::lock_guard lock(sets_mutex_);
+    const MutexLock lock(sets_mutex_);
     sets_[id] = std::move(entry);
   }
   if (added == nullptr) return id;
@@ -330,7 +330,7 @@ Status Engine::RemoveProcessSet(int id) {
   }
   std::shared_ptr<ProcessSet> set;
   {
-    const std::lock_guard lock(sets_mutex_);
+    const MutexLock lock(sets_mutex_);
     const auto found = sets_.find(id);
     if (found == sets_.end()) {
       return Error(StatusCode::kInvalidArgument, "process set {} does not exist", id);
@@ -342,7 +342,7 @@ Status Engine::RemoveProcessSet(int id) {
     if (Status status = set->Leave(config_.stall_abort); !status.ok()) return status;
     job_->watcher.Remove(set);
   }
-  const std::lock_guard lock(sets_mutex_);
+  const MutexLock lock(sets_mutex_);
   sets_.erase(id);
   return board_->abort_status();
 }

@@ -6,14 +6,13 @@
 #include <cstdint>
 #include <map>
 #include <memory>
-#include <mutex>
 #include <string>
 #include <string_view>
 #include <vector>
 
 #include "hora/base/config.h"
+#include "hora/base/mutex.h"
 #include "hora/base/result.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/engine/job_resources.h"
 #include "hora/engine/process_set.h"
 #include "hora/engine/resources/autotune.h"
@@ -168,7 +167,7 @@ class Engine {
 
   std::atomic<bool> contains_failures_{true};
 
-  mutable std::mutex sets_mutex_;
+  mutable Mutex sets_mutex_;
   std::map<int, Entry> sets_ HORA_GUARDED_BY(sets_mutex_);
   bool is_in_job_ = true;  // JobResources counts this engine
   bool is_shut_down_ = false;

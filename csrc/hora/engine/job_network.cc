@@ -1,7 +1,6 @@
 #include "hora/engine/job_network.h"
 
 #include <algorithm>
-#include <mutex>
 #include <utility>
 
 #include "hora/base/cancellation.h"
@@ -10,6 +9,7 @@
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
 #include "hora/base/logging.h"
+#include "hora/base/mutex.h"
 #include "hora/engine/rack_probe.h"
 #include "hora/negotiation/tree_position.h"
 
@@ -36,13 +36,13 @@ std::string_view LibraryOf(std::string_view id) { return id.substr(id.find('\n')
 // The value of HORA_RACKS that this process has measured or received. A recovery may form the job
 // at a new store, so the surviving ranks keep it too.
 struct KnownRacks {
-  std::mutex mutex;
-  std::string list;
+  Mutex mutex;
+  std::string list HORA_GUARDED_BY(mutex);
 };
 
 std::string RememberRacks(const std::string& list = "") {
   static KnownRacks* const known = new KnownRacks();
-  const std::lock_guard lock(known->mutex);
+  const MutexLock lock(known->mutex);
   if (!list.empty()) known->list = list;
   return known->list;
 }

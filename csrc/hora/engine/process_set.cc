@@ -112,7 +112,7 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
 
 void ProcessSet::StartOnce() {
   {
-    const std::lock_guard lock(start_mutex_);
+    const MutexLock lock(start_mutex_);
     if (is_started_.load() || state_.load() == State::kLeft) return;
     background_ = StartServiceThread(
         "hora-progress", [this](std::stop_token stop) { RunInBackground(std::move(stop)); });
@@ -136,17 +136,17 @@ ProcessSet::~ProcessSet() {
 }
 
 Tuning ProcessSet::tuning() const {
-  const std::lock_guard lock(tuning_mutex_);
+  const MutexLock lock(tuning_mutex_);
   return tuning_;
 }
 
 GroupLabels ProcessSet::labels() const {
-  const std::lock_guard lock(labels_mutex_);
+  const MutexLock lock(labels_mutex_);
   return labels_;
 }
 
 void ProcessSet::SetLabels(GroupLabels labels) {
-  const std::lock_guard lock(labels_mutex_);
+  const MutexLock lock(labels_mutex_);
   labels_ = std::move(labels);
 }
 
@@ -213,7 +213,7 @@ Status ProcessSet::ScheduleP2pProgress(Status submitted) {
 }
 
 bool ProcessSet::DetachCollective(const Handle& handle) {
-  const std::lock_guard lock(progress_mutex_);  // excludes agreements
+  const MutexLock lock(progress_mutex_);  // excludes agreements
   return !handle.times().is_agreed.load() && queue_.Detach(handle);
 }
 
@@ -488,7 +488,7 @@ void ProcessSet::FinishLastCalls() {
 // The root of a broadcast may also exit before this rank has made the call.
 bool ProcessSet::ReceiveAfterFailure(const TensorEntry& entry) {
   if (!IsLossOfOtherRanks(status(), global_rank())) return false;
-  const std::lock_guard lock(progress_mutex_);
+  const MutexLock lock(progress_mutex_);
   if (state_.load() != State::kFailed || !call_path_->ReceiveAfterFailure(entry)) return false;
   options_.observer->OnComplete({options_.id, entry.request.params.kind, entry.request.name}, {});
   entry.handle->Complete(Status::Ok());
@@ -658,7 +658,7 @@ Status ProcessSet::FlushResponsesToChildren() {
 void ProcessSet::ApplyTuning(const Tuning& tuning) {
   urgent_.Retune(tuning);
   bulk_.Add({.agreed = {}, .tuning = tuning});
-  const std::lock_guard lock(tuning_mutex_);
+  const MutexLock lock(tuning_mutex_);
   tuning_ = tuning;
 }
 

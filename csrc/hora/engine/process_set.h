@@ -5,7 +5,6 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
-#include <mutex>
 #include <optional>
 #include <span>
 #include <stop_token>
@@ -13,8 +12,8 @@
 #include <thread>
 #include <vector>
 
+#include "hora/base/mutex.h"
 #include "hora/base/status.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/engine/call_sequence.h"
 #include "hora/engine/control_plane.h"
 #include "hora/engine/lanes/bulk_lane.h"
@@ -188,44 +187,48 @@ class ProcessSet {
   bool TryProgress(const Waiter* waiter = nullptr);
   void RunBulk(const std::function<bool()>& should_stop);
   Status YieldToUrgent();  // called between the chunks of a bulk collective
-  bool ReceiveAfterFailure(const TensorEntry& entry);  // the caller must hold no lock
+  bool ReceiveAfterFailure(const TensorEntry& entry) HORA_EXCLUDES(progress_mutex_);
   Status ScheduleP2pProgress(Status submitted);
   bool PollNetwork() const { return transport_ != nullptr && transport_->Progress(); }
-  // The methods from Progress through ApplyTuning require progress_mutex_.
-  Status Progress(const Waiter* waiter);
-  void FinishLastCalls();
-  std::optional<ReadyOp> TryFastAgreement(const Waiter* waiter);
-  void CloseFastAgreement();
-  std::uint64_t round() const { return negotiator_.agreement_count() + fast_agreements_; }
-  Status Negotiate(TimePoint now, bool is_tick);
-  void ReportProblems();
-  void RunTimers(TimePoint now, bool is_tick);
-  void ScheduleTick();
+  Status Progress(const Waiter* waiter) HORA_REQUIRES(progress_mutex_);
+  void FinishLastCalls() HORA_REQUIRES(progress_mutex_);
+  std::optional<ReadyOp> TryFastAgreement(const Waiter* waiter) HORA_REQUIRES(progress_mutex_);
+  void CloseFastAgreement() HORA_REQUIRES(progress_mutex_);
+  std::uint64_t round() const HORA_REQUIRES(progress_mutex_) {
+    return negotiator_.agreement_count() + fast_agreements_;
+  }
+  Status Negotiate(TimePoint now, bool is_tick) HORA_REQUIRES(progress_mutex_);
+  void ReportProblems() HORA_REQUIRES(progress_mutex_);
+  void RunTimers(TimePoint now, bool is_tick) HORA_REQUIRES(progress_mutex_);
+  void ScheduleTick() HORA_REQUIRES(progress_mutex_);
   void LogLateError(const TensorEntry& entry, const Status& error) const;
-  void RecordArrivals(std::span<const ReadyOp> agreed, const LastArrival& last, TimePoint now);
-  std::span<ReadyOp> ConfirmCalls(std::span<ReadyOp> agreed);
-  bool PeerShutDown() const;
-  bool AbortArrivesSoon() const;
-  Status Execute(TimePoint now);
-  Status ExecuteLanes(std::span<ReadyOp> agreed);
-  void AnnounceSymmetricMemory(std::span<const ReadyOp> agreed);
-  Status FlushResponsesToChildren();
-  void ApplyTuning(const Tuning& tuning);
+  void RecordArrivals(std::span<const ReadyOp> agreed, const LastArrival& last, TimePoint now)
+      HORA_REQUIRES(progress_mutex_);
+  std::span<ReadyOp> ConfirmCalls(std::span<ReadyOp> agreed) HORA_REQUIRES(progress_mutex_);
+  bool PeerShutDown() const HORA_REQUIRES(progress_mutex_);
+  bool AbortArrivesSoon() const HORA_REQUIRES(progress_mutex_);
+  Status Execute(TimePoint now) HORA_REQUIRES(progress_mutex_);
+  Status ExecuteLanes(std::span<ReadyOp> agreed) HORA_REQUIRES(progress_mutex_);
+  void AnnounceSymmetricMemory(std::span<const ReadyOp> agreed) HORA_REQUIRES(progress_mutex_);
+  Status FlushResponsesToChildren() HORA_REQUIRES(progress_mutex_);
+  void ApplyTuning(const Tuning& tuning) HORA_REQUIRES(progress_mutex_);
   void WatchDevice();  // background thread only
-  void FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint ended);
-  void Fail(const Status& cause);             // thread-safe
-  void CloseIfFailed();                       // the caller must hold no lock
-  void FailCollectives(const Status& cause);  // requires the progress and bulk locks
-  void ProgressAfterFailure();                // requires progress_mutex_
+  void FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint ended)
+      HORA_REQUIRES(progress_mutex_);
+  void Fail(const Status& cause);  // thread-safe
+  void CloseIfFailed() HORA_EXCLUDES(progress_mutex_, bulk_.mutex());
+  void FailCollectives(const Status& cause) HORA_REQUIRES(progress_mutex_, bulk_.mutex());
+  void ProgressAfterFailure() HORA_REQUIRES(progress_mutex_);
   Status JobFailureOr(const Status& shutdown) const;
   void WakeWaiters() const;
   void WakeBackgroundThread();
   void RunInBackground(std::stop_token stop);
   void CollectSubmissions(const std::stop_token& stop);
   Status LeaveGroup(Duration timeout);
+  bool LockBefore(Mutex& mutex, TimePoint deadline) HORA_TRY_ACQUIRE(true, mutex);
   void FinishWork(TimePoint deadline);
   Status ReportStuckThread(const Status& cause);
-  void SendShutdown();
+  void SendShutdown() HORA_REQUIRES(progress_mutex_);
   int global_rank() const { return options_.global_ranks.Of(options_.rank); }
 
   Doorbell& bell() const { return board_->flags(local_).doorbell; }
@@ -243,7 +246,7 @@ class ProcessSet {
   const std::shared_ptr<ErrorFeedbackStore> error_feedback_ =
       std::make_shared<ErrorFeedbackStore>();
 
-  std::mutex progress_mutex_;
+  Mutex progress_mutex_;
   ControlPlane control_;  // guarded by progress_mutex_, except for NeedsAttention
   Negotiator negotiator_ HORA_GUARDED_BY(progress_mutex_);
   Executor urgent_ HORA_GUARDED_BY(progress_mutex_);
@@ -261,10 +264,10 @@ class ProcessSet {
   std::shared_ptr<const SymmetricHeap> symmetric_;  // constant while symmetric_is_new_
   std::atomic<bool> symmetric_is_new_{false};       // the lanes do not have symmetric_ yet
 
-  mutable std::mutex labels_mutex_;
+  mutable Mutex labels_mutex_;
   GroupLabels labels_ HORA_GUARDED_BY(labels_mutex_);
 
-  mutable std::mutex tuning_mutex_;
+  mutable Mutex tuning_mutex_;
   Tuning tuning_;  // written with both progress_mutex_ and tuning_mutex_; read with either
 
   std::atomic<bool> progressing_{false};  // a thread is in TryProgress
@@ -280,9 +283,9 @@ class ProcessSet {
   std::atomic<TimePoint> last_progress_{};             // when Progress last drained the queue
   std::atomic<Duration::rep> background_wakes_at_{0};  // the tick that its sleep lasts until
   TimePoint next_device_poll_{};                       // background thread only
-  std::mutex start_mutex_;                             // guards background_
+  Mutex start_mutex_;
   std::atomic<bool> is_started_{false};
-  std::jthread background_;  // declared last: uses all fields above
+  std::jthread background_ HORA_GUARDED_BY(start_mutex_);  // declared last: uses all fields above
 };
 
 }  // namespace hora

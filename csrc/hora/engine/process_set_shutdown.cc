@@ -1,10 +1,10 @@
 // The failure and shutdown paths of ProcessSet.
 #include <algorithm>
-#include <mutex>
 
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
+#include "hora/base/mutex.h"
 #include "hora/engine/process_set.h"
 #include "hora/engine/stall_log.h"
 #include "hora/negotiation/error_format.h"
@@ -35,11 +35,11 @@ void ProcessSet::Fail(const Status& cause) {
 // Fails the pending handles once no lane uses their memory; an abort makes threads leave the lanes
 // soon. Every thread calls this function after leaving a lane.
 void ProcessSet::CloseIfFailed() {
+  if (state_.load() != State::kFailing || !progress_mutex_.try_lock()) return;
+  const MutexLock progress(progress_mutex_, std::adopt_lock);
+  if (!bulk_.mutex().try_lock()) return;
+  const MutexLock bulk(bulk_.mutex(), std::adopt_lock);
   if (state_.load() != State::kFailing) return;
-  const std::unique_lock progress(progress_mutex_, std::try_to_lock);
-  if (!progress.owns_lock()) return;
-  const std::unique_lock bulk = bulk_.TryLock();
-  if (!bulk.owns_lock() || state_.load() != State::kFailing) return;
   const Status cause = board_->abort_status();
   if (cause.code() == StatusCode::kStalled) NotifyTimeoutRecorder(*this);
   p2p_.Fail(cause);
@@ -123,7 +123,7 @@ Status ProcessSet::Leave(Duration timeout) {
   if (Status status = LeaveGroup(timeout); !status.ok()) return status;
   state_.store(State::kLeft);
   if (options_.network != nullptr) options_.network->OnFirstMessage(nullptr);
-  std::unique_lock lock(start_mutex_);
+  MutexLock lock(start_mutex_);
   const std::jthread stopped = std::move(background_);
   lock.unlock();  // the thread may call Start before it stops
   return Status::Ok();
@@ -142,24 +142,24 @@ Status ProcessSet::LeaveGroup(Duration timeout) {
   }
   // The abort releases the threads that hold these locks, unless they are stuck in CUDA or NCCL.
   const TimePoint deadline = Now() + kLaneExitTimeout;
-  const auto acquire = [&](const auto& try_lock) {
-    while (!SpinUntil(wait_policy_, try_lock)) {
-      if (Now() >= deadline) return false;
-      bell().SleepUnless([] { return false; }, Sleep::kWaiting, Now() + kShutdownPollInterval);
-    }
-    return true;
-  };
-  std::unique_lock progress(progress_mutex_, std::defer_lock);
-  std::unique_lock<std::mutex> bulk;
-  const bool acquired = acquire([&] { return progress.try_lock(); }) &&
-                        acquire([&] { return (bulk = bulk_.TryLock()).owns_lock(); });
-  if (!acquired) return ReportStuckThread(cause);
+  if (!LockBefore(progress_mutex_, deadline)) return ReportStuckThread(cause);
+  const MutexLock progress(progress_mutex_, std::adopt_lock);
+  if (!LockBefore(bulk_.mutex(), deadline)) return ReportStuckThread(cause);
+  const MutexLock bulk(bulk_.mutex(), std::adopt_lock);
   if (is_running() && !board_->aborted()) SendShutdown();
   p2p_.Close(cause);
   FailCollectives(cause);
   state_.store(State::kLeaving);
   bulk_.CloseDevice();
   return Status::Ok();
+}
+
+bool ProcessSet::LockBefore(Mutex& mutex, TimePoint deadline) {
+  while (!SpinUntil(wait_policy_, [&] { return mutex.try_lock(); })) {
+    if (Now() >= deadline) return false;
+    bell().SleepUnless([] { return false; }, Sleep::kWaiting, Now() + kShutdownPollInterval);
+  }
+  return true;
 }
 
 bool ProcessSet::IsBusy() const {

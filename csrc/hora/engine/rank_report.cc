@@ -8,13 +8,13 @@
 #include <deque>
 #include <map>
 #include <memory>
-#include <mutex>
 #include <string_view>
 #include <utility>
 #include <vector>
 
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
+#include "hora/base/mutex.h"
 #include "hora/engine/engine.h"
 #include "hora/engine/stall_log.h"
 #include "hora/membership/job_group.h"
@@ -78,18 +78,18 @@ struct ReportedEngines {
     return *instance;
   }
 
-  std::mutex mutex;  // held while an engine is read
-  std::vector<Entry> entries;
-  TimeTotals start;
-  std::mutex timeouts_mutex;  // acquired last
-  std::vector<TimeoutRecord> timeouts;
+  Mutex mutex;  // held while an engine is read
+  std::vector<Entry> entries HORA_GUARDED_BY(mutex);
+  TimeTotals start HORA_GUARDED_BY(mutex);
+  Mutex timeouts_mutex;  // acquired last
+  std::vector<TimeoutRecord> timeouts HORA_GUARDED_BY(timeouts_mutex);
 };
 
 // Runs on a thread that has waited for an operation, and therefore does not wait for a report.
 void SampleLinks() {
   ReportedEngines& engines = ReportedEngines::Instance();
-  const std::unique_lock lock(engines.mutex, std::try_to_lock);
-  if (!lock.owns_lock()) return ProcessAccount::Instance().is_sample_due.store(true);
+  if (!engines.mutex.try_lock()) return ProcessAccount::Instance().is_sample_due.store(true);
+  const MutexLock lock(engines.mutex, std::adopt_lock);
   for (auto& [engine, is_group, samples] : engines.entries) {
     if (engine->own_network() == nullptr) continue;
     samples.push_back({ProcessAccount::Instance().history.interval(),
@@ -121,7 +121,7 @@ std::string JsonRanges(const RankSet& ranks, const RankMap& global_ranks) {
 
 std::string TimedOutOperations(const ProcessSet& set, TimePoint now) {
   ReportedEngines& engines = ReportedEngines::Instance();
-  const std::lock_guard lock(engines.timeouts_mutex);
+  const MutexLock lock(engines.timeouts_mutex);
   const auto found = std::ranges::find(engines.timeouts, &set, &TimeoutRecord::set);
   const bool is_recent =
       found != engines.timeouts.end() && now < found->time + kTimeoutRecordLifetime;
@@ -351,7 +351,7 @@ std::string MainThreadOf(TimePoint now) {
 
 void RemoveFromReport(const Engine& engine) {
   ReportedEngines& engines = ReportedEngines::Instance();
-  const std::lock_guard lock(engines.mutex);
+  const MutexLock lock(engines.mutex);
   std::erase_if(engines.entries, [&](const auto& entry) { return entry.engine == &engine; });
 }
 
@@ -361,14 +361,14 @@ void AddToReport(Engine& engine, bool is_group) {
   engine.OnDelete(&RemoveFromReport);
   SetTimeoutRecorder([](ProcessSet& set) { RecordTimeout(set); });
   ReportedEngines& engines = ReportedEngines::Instance();
-  const std::lock_guard lock(engines.mutex);
+  const MutexLock lock(engines.mutex);
   if (engines.entries.empty()) {
     engines.start = TimeTotals::Read();
     ProcessAccount& account = ProcessAccount::Instance();
     account.history.Start(engines.start.now, engines.start.blocked, engines.start.waiting);
     MainThreadCalls::Instance().Start(engines.start.now);
     account.sampler.store(SampleLinks);
-    const std::lock_guard timeouts_lock(engines.timeouts_mutex);
+    const MutexLock timeouts_lock(engines.timeouts_mutex);
     engines.timeouts.clear();
   }
   engines.entries.push_back({&engine, is_group, {}});
@@ -378,7 +378,7 @@ void RecordTimeout(ProcessSet& set, const Handle* message) {
   const TimePoint now = Now();
   std::string operations = ReportWriter(now, false).PendingOf(set, message).first;
   ReportedEngines& engines = ReportedEngines::Instance();
-  const std::lock_guard lock(engines.timeouts_mutex);
+  const MutexLock lock(engines.timeouts_mutex);
   std::erase_if(engines.timeouts, [&](const TimeoutRecord& each) {
     return each.set == &set || each.time + kTimeoutRecordLifetime <= now;
   });
@@ -387,7 +387,7 @@ void RecordTimeout(ProcessSet& set, const Handle* message) {
 
 std::string ReportOfThisRank(bool is_complete) {
   ReportedEngines& engines = ReportedEngines::Instance();
-  const std::lock_guard lock(engines.mutex);
+  const MutexLock lock(engines.mutex);
   const TimeTotals end = TimeTotals::Read();
   const TimeTotals start = engines.entries.empty() ? end : engines.start;
   const CallHistory::Summary calls = ProcessAccount::Instance().history.Read(end.now);

@@ -23,13 +23,13 @@ std::function<void()> SetWatcher::StartNotifier(Members members) const {
 }
 
 void SetWatcher::Add(std::shared_ptr<ProcessSet> set, Members members) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   const auto added = sets_.emplace(std::move(set), std::move(members)).first;
   Update(*added->first, added->second);  // the other members may be ahead of this rank
 }
 
 void SetWatcher::Remove(const std::shared_ptr<ProcessSet>& set) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   const auto removed = sets_.extract(set);
   if (removed.empty()) return;
   const Members& members = removed.mapped();
@@ -44,7 +44,7 @@ void SetWatcher::Run(const std::stop_token& stop) {
     const std::uint32_t seen = own.events.load();
     if (stop.stop_requested()) return;
     {
-      const std::lock_guard lock(mutex_);
+      const MutexLock lock(mutex_);
       for (const auto& [set, members] : sets_) Update(*set, members);
     }
     FutexWait(own.events, seen, Now() + std::chrono::minutes(1));

@@ -4,12 +4,11 @@
 #include <functional>
 #include <map>
 #include <memory>
-#include <mutex>
 #include <stop_token>
 #include <thread>
 #include <vector>
 
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
 #include "hora/engine/process_set.h"
 #include "hora/shm/board.h"
 
@@ -46,7 +45,7 @@ class SetWatcher {
 
   const std::shared_ptr<Board> host_;
   const int self_;
-  std::mutex mutex_;
+  Mutex mutex_;
   std::map<std::shared_ptr<ProcessSet>, Members> sets_ HORA_GUARDED_BY(mutex_);
   std::jthread thread_;  // declared last; absent if this rank is alone on its host
 };

@@ -6,12 +6,12 @@
 #include <atomic>
 #include <filesystem>
 #include <limits>
-#include <mutex>
 #include <utility>
 
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
 #include "hora/base/logging.h"
+#include "hora/base/mutex.h"
 #include "hora/base/random.h"
 #include "hora/engine/job_config.h"
 #include "hora/engine/rank_report.h"
@@ -24,10 +24,10 @@
 namespace hora {
 namespace {
 
-std::mutex python_job_mutex;
+Mutex python_job_mutex;
 
-// Requires python_job_mutex. Never destroyed, because Python may shut down at exit.
-PythonJob& PythonJobSlot() {
+// Never destroyed, because Python may shut down at exit.
+PythonJob& PythonJobSlot() HORA_REQUIRES(python_job_mutex) {
   static PythonJob* const job = new PythonJob();
   return *job;
 }
@@ -140,12 +140,12 @@ Result<Engine::Owner> StartEngine(const StartOptions& options, Config config) {
 }
 
 void SetPythonJob(PythonJob job) {
-  const std::lock_guard lock(python_job_mutex);
+  const MutexLock lock(python_job_mutex);
   PythonJobSlot() = std::move(job);
 }
 
 PythonJob GetPythonJob() {
-  const std::lock_guard lock(python_job_mutex);
+  const MutexLock lock(python_job_mutex);
   return PythonJobSlot();
 }
 

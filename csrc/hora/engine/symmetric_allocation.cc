@@ -12,7 +12,7 @@ namespace hora {
 
 Result<std::shared_ptr<SymmetricMemory>> SymmetricAllocator::Allocate(
     std::size_t bytes, std::string_view description) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   const std::string name = fmt::format("hora.symmetric_memory.{}", count_++);
   if (set_->size() == 1) return nullptr;
   Status status = CheckSameRequest(name + ".wish", bytes, description);

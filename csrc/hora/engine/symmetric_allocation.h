@@ -4,11 +4,10 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
-#include <mutex>
 #include <string_view>
 
+#include "hora/base/mutex.h"
 #include "hora/base/result.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/engine/process_set.h"
 #include "hora/shm/board.h"
 #include "hora/shm/symmetric_memory.h"
@@ -35,7 +34,7 @@ class SymmetricAllocator {
   const std::shared_ptr<Board> host_;
   const std::shared_ptr<ProcessSet> set_;
   const Duration timeout_;
-  std::mutex mutex_;                                 // held for a whole allocation
+  Mutex mutex_;                                      // held for a whole allocation
   std::uint64_t count_ HORA_GUARDED_BY(mutex_) = 0;  // allocations so far, equal on all ranks
   std::shared_ptr<SymmetricHeap> heap_ HORA_GUARDED_BY(mutex_);  // created on first use
   bool announced_ HORA_GUARDED_BY(mutex_) = false;               // the set uses the heap

@@ -60,7 +60,7 @@ std::optional<RecentSteps> FindSteps(std::span<const PausedInterval> intervals) 
 }  // namespace
 
 void CallHistory::Start(TimePoint now, Duration blocked, Duration waiting) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   calls_.store(0);
   last_call_.store(now);
   interval_pause_.store(Duration::zero());
@@ -80,7 +80,8 @@ bool CallHistory::Add(std::uint64_t calls, TimePoint now) {
   // The calls before a long pause end the previous step or the setup. A period that begins with
   // them would otherwise count the calls of one more step than it lasts.
   if (pause >= kMinInterval) [[unlikely]] {
-    if (const std::unique_lock lock(mutex_, std::try_to_lock); lock.owns_lock()) {
+    if (mutex_.try_lock()) {
+      const MutexLock lock(mutex_, std::adopt_lock);
       intervals_[interval() % kIntervals].start.calls = earlier_calls;
       if (first_.interval == interval()) first_.calls = earlier_calls;
     }
@@ -90,8 +91,9 @@ bool CallHistory::Add(std::uint64_t calls, TimePoint now) {
 }
 
 void CallHistory::EndInterval(TimePoint now, Duration blocked, Duration waiting) {
-  const std::unique_lock lock(mutex_, std::try_to_lock);
-  if (!lock.owns_lock() || now < interval_end_.load()) return;
+  if (!mutex_.try_lock()) return;
+  const MutexLock lock(mutex_, std::adopt_lock);
+  if (now < interval_end_.load()) return;
   const Duration pause = interval_pause_.exchange(Duration::zero());
   intervals_[interval() % kIntervals].longest_pause = pause;
   BeginInterval(now, blocked, waiting);
@@ -112,7 +114,7 @@ CallHistory::Summary CallHistory::Read(TimePoint now) const {
   Summary summary;
   std::vector<Interval> kept;
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     const std::uint64_t last = interval();
     const std::uint64_t count = std::min<std::uint64_t>(last - first_.interval + 1, kIntervals);
     for (std::uint64_t i = 1; i <= count; ++i) {

@@ -6,9 +6,9 @@
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
-#include <mutex>
 
 #include "hora/base/clock.h"
+#include "hora/base/mutex.h"
 
 namespace hora {
 
@@ -58,7 +58,7 @@ class CallHistory {
     Duration longest_pause{};
   };
 
-  void BeginInterval(TimePoint now, Duration blocked, Duration waiting);  // requires mutex_
+  void BeginInterval(TimePoint now, Duration blocked, Duration waiting) HORA_REQUIRES(mutex_);
 
   std::atomic<std::uint64_t> interval_{0};
   std::atomic<std::uint64_t> calls_{0};
@@ -66,10 +66,11 @@ class CallHistory {
   std::atomic<TimePoint> interval_end_{TimePoint::max()};
   std::atomic<Duration> interval_pause_{Duration::zero()};  // the longest of the present interval
 
-  mutable std::mutex mutex_;  // guards the rest
-  Mark first_;
-  Duration longest_pause_{};
-  std::array<Interval, kIntervals> intervals_{};  // indexed by number % kIntervals
+  mutable Mutex mutex_;
+  Mark first_ HORA_GUARDED_BY(mutex_);
+  Duration longest_pause_ HORA_GUARDED_BY(mutex_){};
+  // Indexed by number % kIntervals.
+  std::array<Interval, kIntervals> intervals_ HORA_GUARDED_BY(mutex_){};
 };
 
 }  // namespace hora

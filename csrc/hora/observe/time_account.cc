@@ -96,7 +96,7 @@ void WaitTable::Add(int rank, std::uint64_t operations, Duration waited) {
 }
 
 void WaitTable::BeginInterval(std::uint64_t interval) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   std::vector<Row> by_rank(cells_.size());
   AddCellsTo(by_rank);
   const auto [count, rows] = SortedRows(std::move(by_rank));
@@ -122,7 +122,7 @@ void WaitTable::AddCellsTo(std::vector<Row>& by_rank) const {
 }
 
 std::vector<WaitTable::Row> WaitTable::Rows() const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   std::vector<Row> by_rank = earlier_;
   by_rank.resize(cells_.size());
   AddCellsTo(by_rank);
@@ -130,7 +130,7 @@ std::vector<WaitTable::Row> WaitTable::Rows() const {
 }
 
 WaitTable::Recent WaitTable::Since(std::uint64_t interval) const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   std::vector<Row> by_rank(cells_.size());
   if (interval_ >= interval) AddCellsTo(by_rank);
   std::uint64_t omitted = 0;

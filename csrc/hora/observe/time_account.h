@@ -4,10 +4,10 @@
 #include <atomic>
 #include <cstdint>
 #include <deque>
-#include <mutex>
 #include <vector>
 
 #include "hora/base/clock.h"
+#include "hora/base/mutex.h"
 #include "hora/observe/call_history.h"
 
 namespace hora {
@@ -86,11 +86,12 @@ class WaitTable {
   void BeginInterval(std::uint64_t interval);
   void AddCellsTo(std::vector<Row>& by_rank) const;
 
-  std::vector<Cell> cells_;   // the waits of interval_
-  mutable std::mutex mutex_;  // guards changes of the rest
-  std::uint64_t interval_;
-  std::vector<Row> earlier_;  // by rank, the sums before interval_; empty if there are none
-  std::deque<Past> past_;
+  std::vector<Cell> cells_;  // the waits of interval_
+  mutable Mutex mutex_;
+  std::uint64_t interval_;  // written under mutex_; its only writer may read it without the lock
+  // By rank, the sums before interval_; empty if there are none.
+  std::vector<Row> earlier_ HORA_GUARDED_BY(mutex_);
+  std::deque<Past> past_ HORA_GUARDED_BY(mutex_);
 };
 
 // The figures of one group on one rank. A blocked thread is *waiting* until the last rank has

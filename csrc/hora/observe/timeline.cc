@@ -48,7 +48,7 @@ Timeline::~Timeline() {
 }
 
 Status Timeline::Start(const std::string& path, bool mark_cycles) {
-  const std::lock_guard lock(control_mutex_);
+  const MutexLock lock(control_mutex_);
   const Status completed = FinishFile();  // first, because `path` may be the same file
   UniqueFd descriptor(open(path.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0644));
   if (!descriptor.valid()) {
@@ -60,7 +60,7 @@ Status Timeline::Start(const std::string& path, bool mark_cycles) {
                              TimelineFormat(rank_, mark_cycles, AnchorNow(clock_)), Status::Ok());
   queue_.Open();
   try {
-    writer_ = StartServiceThread("hora-timeline", [this] { Write(*file_); });
+    writer_ = StartServiceThread("hora-timeline", [this, file = file_.get()] { Write(*file); });
   } catch (const std::system_error& failure) {
     queue_.Close();
     file_ = nullptr;
@@ -72,7 +72,7 @@ Status Timeline::Start(const std::string& path, bool mark_cycles) {
 }
 
 Status Timeline::Stop() {
-  const std::lock_guard lock(control_mutex_);
+  const MutexLock lock(control_mutex_);
   if (file_ == nullptr) {
     return Error(StatusCode::kInvalidArgument, "no timeline is being written; start one first");
   }

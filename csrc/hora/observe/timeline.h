@@ -3,13 +3,12 @@
 
 #include <atomic>
 #include <memory>
-#include <mutex>
 #include <string>
 #include <thread>
 
 #include "hora/base/clock.h"
+#include "hora/base/mutex.h"
 #include "hora/base/status.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/observe/observer.h"
 #include "hora/observe/timeline_queue.h"
 
@@ -47,15 +46,15 @@ class Timeline final : public Observer {
   struct File;
 
   void Record(TraceEvent event, const OpLabel& label, const Status* status);
-  void Write(File& file);  // body of the writer thread
-  Status FinishFile();     // finishes the current file, if any; requires control_mutex_
+  void Write(File& file);                             // body of the writer thread
+  Status FinishFile() HORA_REQUIRES(control_mutex_);  // finishes the current file, if any
 
   const int rank_;
   const Clock& clock_;
   std::atomic<bool> on_{false};
   TraceQueue queue_;
 
-  std::mutex control_mutex_;  // held for the duration of Start and Stop
+  Mutex control_mutex_;  // held for the duration of Start and Stop
   std::unique_ptr<File> file_ HORA_GUARDED_BY(control_mutex_);
   std::jthread writer_ HORA_GUARDED_BY(control_mutex_);  // uses *file_ until it is joined
 };

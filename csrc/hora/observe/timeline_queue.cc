@@ -11,14 +11,14 @@ void TraceBatch::Clear() {
 }
 
 void TraceQueue::Open() {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   batch_.Clear();
   open_ = true;
 }
 
 void TraceQueue::Close() {
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     open_ = false;
   }
   half_full_or_closed_.notify_all();
@@ -26,7 +26,7 @@ void TraceQueue::Close() {
 
 void TraceQueue::Push(TraceEvent event, std::string_view name, std::string_view error,
                       const Clock& clock) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (!open_) return;
   if (batch_.events.size() >= kMaxEvents ||
       batch_.text.size() + name.size() + error.size() > kMaxText) {
@@ -42,9 +42,10 @@ void TraceQueue::Push(TraceEvent event, std::string_view name, std::string_view 
 }
 
 bool TraceQueue::Take(TraceBatch& batch, Duration timeout) {
-  std::unique_lock lock(mutex_);
-  half_full_or_closed_.wait_for(
-      lock, timeout, [this] { return !open_ || batch_.events.size() >= kMaxEvents / 2; });
+  MutexLock lock(mutex_);
+  half_full_or_closed_.wait_for(lock, timeout, [this]() HORA_REQUIRES(mutex_) {
+    return !open_ || batch_.events.size() >= kMaxEvents / 2;
+  });
   std::swap(batch, batch_);
   return open_ || !batch.events.empty() || batch.dropped > 0;
 }

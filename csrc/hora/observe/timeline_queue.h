@@ -3,13 +3,12 @@
 
 #include <condition_variable>
 #include <cstdint>
-#include <mutex>
 #include <string>
 #include <string_view>
 #include <vector>
 
 #include "hora/base/clock.h"
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
 #include "hora/tensor/op_kind.h"
 
 namespace hora {
@@ -55,7 +54,7 @@ class TraceQueue {
   bool Take(TraceBatch& batch, Duration timeout);
 
  private:
-  std::mutex mutex_;
+  Mutex mutex_;
   std::condition_variable half_full_or_closed_;
   bool open_ HORA_GUARDED_BY(mutex_) = false;
   TraceBatch batch_ HORA_GUARDED_BY(mutex_);

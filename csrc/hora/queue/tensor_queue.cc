@@ -69,7 +69,7 @@ Status TensorQueue::Push(TensorEntry&& entry, bool in_bucket) {
   const TimePoint now = CoarseNow();
   const bool is_call = entry.call.number != 0;
   if (is_call) entry.call.footprint = FootprintOf(entry);
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (!closed_.ok()) return closed_;
   const Request& request = entry.request;
   if (joined_) {
@@ -138,7 +138,7 @@ void TensorQueue::MakeFresh(std::span<TensorEntry* const> entries) {
 
 bool TensorQueue::ReleaseBucket(const Handle* handle) {
   if (!has_bucket_.load(kRelaxed)) return false;
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   const auto matches = [&](const TensorEntry* entry) {
     return handle == nullptr || entry->handle.get() == handle;
   };
@@ -191,7 +191,7 @@ void TensorQueue::ReleaseMemory(const TensorEntry& entry) {
 
 void TensorQueue::Drain(std::vector<TensorEntry*>& fresh) {
   if (!has_fresh()) return;
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (fresh.empty()) {
     fresh.swap(fresh_);
   } else {
@@ -204,12 +204,12 @@ void TensorQueue::Drain(std::vector<TensorEntry*>& fresh) {
 }
 
 TensorEntry* TensorQueue::Find(std::string_view name) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return FindLocked(std::string(name));
 }
 
 void TensorQueue::SetMissing(std::string_view name, const RankSet& missing) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (TensorEntry* const entry = FindLocked(std::string(name))) entry->missing = missing;
 }
 
@@ -223,7 +223,7 @@ std::shared_ptr<Handle> TensorQueue::RemoveLocked(TensorEntry* entry) {
 }
 
 std::shared_ptr<Handle> TensorQueue::Remove(TensorEntry* entry) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   std::shared_ptr<Handle> handle = RemoveLocked(entry);
   InsertDeferred();
   pending_count_.store(entries_.size());
@@ -233,7 +233,7 @@ std::shared_ptr<Handle> TensorQueue::Remove(TensorEntry* entry) {
 void TensorQueue::Remove(std::span<TensorEntry* const> entries,
                          std::vector<std::shared_ptr<Handle>>& handles) {
   handles.reserve(handles.size() + entries.size());  // so that bad_alloc cannot lose a handle
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   for (TensorEntry* const entry : entries) handles.push_back(RemoveLocked(entry));
   InsertDeferred();
   pending_count_.store(entries_.size());
@@ -242,7 +242,7 @@ void TensorQueue::Remove(std::span<TensorEntry* const> entries,
 void TensorQueue::CompleteEarly(TensorEntry& entry, Status status) {
   const auto confirmation = std::make_shared<Handle>(entry.request.name);
   confirmation->set_bulk(entry.handle->is_bulk());
-  std::unique_lock lock(mutex_);
+  MutexLock lock(mutex_);
   const std::shared_ptr<Handle> handle = std::exchange(entry.handle, confirmation);
   ReleaseMemory(entry);
   entry.call.is_early = true;
@@ -253,7 +253,7 @@ void TensorQueue::CompleteEarly(TensorEntry& entry, Status status) {
 }
 
 bool TensorQueue::Detach(const Handle& handle) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   TensorEntry* entry = FindLocked(handle.name());
   if (const auto found = successors_.find(handle.name()); found != successors_.end()) {
     for (TensorEntry& each : found->second) {
@@ -266,13 +266,13 @@ bool TensorQueue::Detach(const Handle& handle) {
 }
 
 void TensorQueue::RejectNew(Status status) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (closed_.ok()) closed_ = std::move(status);
 }
 
 std::vector<std::shared_ptr<Handle>> TensorQueue::Close(Status status) {
   std::vector<std::shared_ptr<Handle>> open;
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (closed_.ok()) closed_ = std::move(status);
   for (const auto& [name, entry] : entries_) open.push_back(entry.handle);
   for (const TensorEntry& entry : deferred_) open.push_back(entry.handle);
@@ -299,7 +299,7 @@ std::vector<std::shared_ptr<Handle>> TensorQueue::Close(Status status) {
 std::vector<PendingOperation> TensorQueue::Pending() const {
   std::vector<PendingOperation> pending;
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     pending.reserve(entries_.size());
     for (const auto& [name, entry] : entries_) {
       pending.push_back({entry.request.params.kind, entry.request.name, entry.since,

@@ -7,7 +7,6 @@
 #include <deque>
 #include <list>
 #include <memory>
-#include <mutex>
 #include <optional>
 #include <span>
 #include <string>
@@ -16,9 +15,9 @@
 #include <vector>
 
 #include "hora/base/clock.h"
+#include "hora/base/mutex.h"
 #include "hora/base/rank_set.h"
 #include "hora/base/status.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/queue/tensor_entry.h"
 
 namespace hora {
@@ -102,19 +101,18 @@ class TensorQueue {
   const std::atomic<std::uint64_t>& last_named_call() const { return last_named_call_; }
 
  private:
-  // These methods require mutex_. TryInsert leaves `entry` unchanged if its name or, for a call,
-  // its memory is in use.
-  TensorEntry* FindLocked(const std::string& name);
-  bool TryInsert(TensorEntry& entry, bool in_bucket = false);
-  void MakeFresh(std::span<TensorEntry* const> entries);
-  void ReleaseBucketLocked();
-  bool TryDeferByName(TensorEntry& entry);
-  void InsertSuccessorOf(const TensorEntry& removed);
-  void InsertDeferred();
-  void ReleaseMemory(const TensorEntry& entry);
-  std::shared_ptr<Handle> RemoveLocked(TensorEntry* entry);
+  // TryInsert leaves `entry` unchanged if its name or, for a call, its memory is in use.
+  TensorEntry* FindLocked(const std::string& name) HORA_REQUIRES(mutex_);
+  bool TryInsert(TensorEntry& entry, bool in_bucket = false) HORA_REQUIRES(mutex_);
+  void MakeFresh(std::span<TensorEntry* const> entries) HORA_REQUIRES(mutex_);
+  void ReleaseBucketLocked() HORA_REQUIRES(mutex_);
+  bool TryDeferByName(TensorEntry& entry) HORA_REQUIRES(mutex_);
+  void InsertSuccessorOf(const TensorEntry& removed) HORA_REQUIRES(mutex_);
+  void InsertDeferred() HORA_REQUIRES(mutex_);
+  void ReleaseMemory(const TensorEntry& entry) HORA_REQUIRES(mutex_);
+  std::shared_ptr<Handle> RemoveLocked(TensorEntry* entry) HORA_REQUIRES(mutex_);
 
-  mutable std::mutex mutex_;
+  mutable Mutex mutex_;
   std::unordered_map<std::string, TensorEntry> entries_ HORA_GUARDED_BY(mutex_);  // by name
   std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(mutex_);
   std::vector<TensorEntry*> bucket_ HORA_GUARDED_BY(mutex_);  // in entries_, and not yet fresh

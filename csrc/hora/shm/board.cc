@@ -162,7 +162,7 @@ Result<std::shared_ptr<Board>> Board::OpenWithin(const Board& host, std::uint64_
 
 Result<std::shared_ptr<RegionDirectory>> Board::regions() const {
   Check(segment_.has_value(), "only the board of a host has regions");
-  const std::lock_guard lock(regions_mutex_);
+  const MutexLock lock(regions_mutex_);
   if (regions_ != nullptr) return regions_;
   const auto page = static_cast<std::size_t>(sysconf(_SC_PAGESIZE));
   auto directory = RegionDirectory::Attach(fd(), RoundUp(Layout(options_).total, page));

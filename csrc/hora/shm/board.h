@@ -7,12 +7,12 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
-#include <mutex>
 #include <optional>
 #include <span>
 
 #include "hora/base/check.h"
 #include "hora/base/cpu_affinity.h"
+#include "hora/base/mutex.h"
 #include "hora/base/result.h"
 #include "hora/shm/byte_ring.h"
 #include "hora/shm/doorbell.h"
@@ -164,9 +164,10 @@ class Board {
   std::optional<Segment> segment_;
   std::shared_ptr<SharedRegion> region_;
   std::span<std::byte> bytes_;
-  mutable std::mutex regions_mutex_;
-  mutable std::shared_ptr<RegionDirectory> regions_;  // mapped on first use
-  int online_cores_ = 0;                              // see Header::cores
+  mutable Mutex regions_mutex_;
+  mutable std::shared_ptr<RegionDirectory> regions_
+      HORA_GUARDED_BY(regions_mutex_);  // mapped on first use
+  int online_cores_ = 0;                // see Header::cores
   BoardOptions options_;
   Header* header_;
   RankFlags* flags_;            // by rank

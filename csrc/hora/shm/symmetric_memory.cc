@@ -2,12 +2,12 @@
 
 #include <algorithm>
 #include <iterator>
-#include <mutex>
 #include <utility>
 
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
 #include "hora/base/int_math.h"
+#include "hora/base/mutex.h"
 
 namespace hora {
 
@@ -35,7 +35,7 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricHeap::Map(const RegionDirector
   if (!memory) return Fail(std::move(memory.error()));
   std::shared_ptr<SymmetricMemory> region(new SymmetricMemory(
       std::move(*memory), number, static_cast<std::size_t>(rank_), stride, bytes));
-  const std::unique_lock lock(mutex_);
+  const MutexLock lock(mutex_);
   // The new region may cover the addresses of released ones.
   std::erase_if(regions_, [](const auto& entry) { return entry.second.expired(); });
   regions_.emplace(region->slice().data(), region);
@@ -44,7 +44,7 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricHeap::Map(const RegionDirector
 
 std::shared_ptr<const SymmetricMemory> SymmetricHeap::Find(const std::byte* data,
                                                            std::size_t bytes) const {
-  const std::shared_lock lock(mutex_);
+  const MutexLock lock(mutex_);
   const auto after = regions_.upper_bound(data);
   auto region = after == regions_.begin() ? nullptr : std::prev(after)->second.lock();
   if (region == nullptr) return nullptr;

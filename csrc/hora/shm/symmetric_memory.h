@@ -6,11 +6,10 @@
 #include <cstdint>
 #include <map>
 #include <memory>
-#include <shared_mutex>
 #include <span>
 
+#include "hora/base/mutex.h"
 #include "hora/base/result.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/shm/host_memory.h"
 
 namespace hora {
@@ -63,7 +62,7 @@ class SymmetricHeap {
   const int set_;
   const int rank_;
   const int size_;
-  mutable std::shared_mutex mutex_;
+  mutable Mutex mutex_;
   // By the address of the local slice.
   std::map<const std::byte*, std::weak_ptr<SymmetricMemory>> regions_ HORA_GUARDED_BY(mutex_);
 };

@@ -73,15 +73,15 @@ void OutputPool::PoolDeleter::operator()(std::byte* data) const noexcept {
 }
 
 std::size_t OutputPool::kept_bytes() const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return cached_bytes_;
 }
 
 // Removes and returns the smallest cached mapping that fits and wastes at most a quarter of
 // `bytes`. Ties go to the newest mapping, which is most likely to be in a CPU cache.
 OutputPool::Mapping OutputPool::Take(std::size_t bytes) noexcept {
-  const std::unique_lock lock(mutex_, std::try_to_lock);
-  if (!lock.owns_lock()) return {};
+  if (!mutex_.try_lock()) return {};
+  const MutexLock lock(mutex_, std::adopt_lock);
   auto best = cached_.end();
   for (auto mapping = cached_.begin(); mapping != cached_.end(); ++mapping) {
     const bool fits = mapping->bytes >= bytes && mapping->bytes - bytes <= bytes / 4 + kPage;
@@ -95,8 +95,9 @@ OutputPool::Mapping OutputPool::Take(std::size_t bytes) noexcept {
 }
 
 bool OutputPool::TryCache(Mapping mapping) noexcept {
-  const std::unique_lock lock(mutex_, std::try_to_lock);
-  if (!lock.owns_lock() || mapping.bytes > limit_bytes_ || cached_.capacity() == 0) return false;
+  if (!mutex_.try_lock()) return false;
+  const MutexLock lock(mutex_, std::adopt_lock);
+  if (mapping.bytes > limit_bytes_ || cached_.capacity() == 0) return false;
   while (cached_bytes_ + mapping.bytes > limit_bytes_ || cached_.size() == cached_.capacity())
     EvictOldest();
   cached_.push_back(mapping);

@@ -3,11 +3,10 @@
 
 #include <cstddef>
 #include <memory>
-#include <mutex>
 #include <span>
 #include <vector>
 
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
 
 namespace hora {
 
@@ -48,10 +47,10 @@ class OutputPool {
 
   Mapping Take(std::size_t bytes) noexcept;
   bool TryCache(Mapping mapping) noexcept;
-  void EvictOldest() noexcept;
+  void EvictOldest() noexcept HORA_REQUIRES(mutex_);
 
   const std::size_t limit_bytes_;
-  mutable std::mutex mutex_;
+  mutable Mutex mutex_;
   std::vector<Mapping> cached_ HORA_GUARDED_BY(mutex_);  // oldest first; capacity is reserved
   std::size_t cached_bytes_ HORA_GUARDED_BY(mutex_) = 0;
 };

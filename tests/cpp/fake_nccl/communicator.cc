@@ -71,7 +71,7 @@ NcclResult Communicator::Poll() {
   if (error_ != NcclResult::kSuccess) return error_;
   std::function<void()> due;
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     if (!region_.complete() || (Control().faults.creation_hangs && IsFaulty())) {
       return NcclResult::kInProgress;
     }
@@ -102,7 +102,7 @@ NcclResult Communicator::Launch(std::vector<Operation> group, void* stream) {
     Enqueue(std::move(group), stream);
     return error_;
   }
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (due_) ++Control().late;  // the caller did not wait for the previous call
   polls_left_ = Control().polls;
   due_ = [this, group = std::move(group), stream] { Enqueue(group, stream); };
@@ -130,7 +130,7 @@ void Communicator::HangWhile(const std::atomic<bool>& fault) {
 
 void Communicator::Finalize() {
   HangWhile(Control().faults.end.finalize_hangs);
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   finalizing_ = true;
 }
 
@@ -139,13 +139,13 @@ void Communicator::Abort() {
   HangWhile(Control().faults.end.abort_hangs);
   aborted_ = true;
   region_.Wake();
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   due_ = {};
   if (on_created_) std::exchange(on_created_, nullptr)();
 }
 
 void* Communicator::Register(const void* memory, std::size_t bytes) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   ++Control().registrations;
   void* const handle = std::malloc(1);
   registered_[handle] = {static_cast<const std::byte*>(memory), bytes};
@@ -153,8 +153,8 @@ void* Communicator::Register(const void* memory, std::size_t bytes) {
 }
 
 bool Communicator::IsRegistered(const Operation& operation) {
-  const std::lock_guard lock(mutex_);
-  const auto is_registered = [this](const void* memory) {
+  const MutexLock lock(mutex_);
+  const auto is_registered = [this](const void* memory) HORA_REQUIRES(mutex_) {
     const auto* const at = static_cast<const std::byte*>(memory);
     return std::ranges::any_of(registered_, [at](const auto& each) {
       const auto& [begin, bytes] = each.second;
@@ -165,7 +165,7 @@ bool Communicator::IsRegistered(const Operation& operation) {
 }
 
 bool Communicator::Deregister(void* handle) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (registered_.erase(handle) == 0) return false;
   std::free(handle);
   --Control().registrations;
@@ -173,7 +173,7 @@ bool Communicator::Deregister(void* handle) {
 }
 
 void Communicator::OnCreated(std::function<void()> done) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   on_created_ = std::move(done);
 }
 

@@ -6,14 +6,13 @@
 #include <functional>
 #include <map>
 #include <memory>
-#include <mutex>
 #include <string>
 #include <utility>
 #include <vector>
 
 #include "fake_nccl/exchange.h"
 #include "fake_nccl/fake_nccl.h"
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
 
 namespace hora::fake_nccl {
 
@@ -89,7 +88,7 @@ class Communicator : public std::enable_shared_from_this<Communicator> {
   std::atomic<int> on_streams_{0};
   std::atomic<int> launched_{0};
 
-  std::mutex mutex_;
+  Mutex mutex_;
   int polls_left_ HORA_GUARDED_BY(mutex_) = 0;
   std::function<void()> due_ HORA_GUARDED_BY(mutex_);  // runs once no polls are left
   bool finalizing_ HORA_GUARDED_BY(mutex_) = false;

@@ -20,7 +20,7 @@ thread_local CaptureMode capture_mode = CaptureMode::kGlobal;
 
 // All live SimulatedDevices, for fake libraries that have no pointer to one.
 struct Registry {
-  std::mutex mutex;
+  Mutex mutex;
   std::set<SimulatedDevice*> devices HORA_GUARDED_BY(mutex);
 };
 Registry& GetRegistry() {
@@ -57,14 +57,14 @@ void CopySegment(const SegmentCopy& segment, const ElementCopy& element) {
 
 SimulatedDevice::SimulatedDevice(int devices) : devices_(devices) {
   Registry& registry = GetRegistry();
-  const std::lock_guard lock(registry.mutex);
+  const MutexLock lock(registry.mutex);
   registry.devices.insert(this);
 }
 
 SimulatedDevice::~SimulatedDevice() {
   {
     Registry& registry = GetRegistry();
-    const std::lock_guard lock(registry.mutex);
+    const MutexLock lock(registry.mutex);
     registry.devices.erase(this);
   }
   Check(alive_ == 0, "streams and events must be destroyed before the device");
@@ -196,7 +196,7 @@ Status SimulatedDevice::CheckMemoryLimit(int device, std::size_t bytes) const {
 Status SimulatedDevice::CheckCaptures(const char* what) {
   if (capture_mode == CaptureMode::kRelaxed) return Status::Ok();
   Status status;
-  const std::lock_guard lock(captures_mutex_);
+  const MutexLock lock(captures_mutex_);
   for (const auto& [stream, capture] : captures_) {
     const bool is_own = capture.thread == std::this_thread::get_id();
     const bool conflicts =
@@ -258,14 +258,14 @@ void SimulatedDevice::BeginCapture(DeviceStream stream, CaptureMode mode) {
   Check(At(stream).capture() == nullptr, "the stream must not already be captured");
   auto capture = std::make_shared<SimulatedCapture>();
   At(stream).SetCapture(capture);
-  const std::lock_guard lock(captures_mutex_);
+  const MutexLock lock(captures_mutex_);
   captures_[stream.native] = {std::move(capture), mode, std::this_thread::get_id()};
 }
 
 Result<SimulatedGraph> SimulatedDevice::EndCapture(DeviceStream stream) {
   CaptureRef capture;
   {
-    const std::lock_guard lock(captures_mutex_);
+    const MutexLock lock(captures_mutex_);
     Check(captures_.contains(stream.native), "the capture must have begun on this stream");
     capture = std::move(captures_.extract(stream.native).mapped().recorded);
   }
@@ -283,7 +283,7 @@ void SimulatedDevice::Replay(const SimulatedGraph& graph, DeviceStream stream) {
 
 extern "C" bool simulated_memory_permits(std::size_t bytes) {
   hora::Registry& registry = hora::GetRegistry();
-  const std::lock_guard lock(registry.mutex);
+  const hora::MutexLock lock(registry.mutex);
   bool permits = true;
   for (hora::SimulatedDevice* const device : registry.devices) {
     if (!device->CheckUnguardedAllocation(bytes).ok()) permits = false;

@@ -4,10 +4,10 @@
 #include <atomic>
 #include <map>
 #include <memory>
-#include <mutex>
 #include <string>
 #include <thread>
 
+#include "hora/base/mutex.h"
 #include "hora/cuda/device_runtime.h"
 #include "simulated_device/simulated_stream.h"
 
@@ -99,7 +99,7 @@ class SimulatedDevice final : public DeviceRuntime {
   std::atomic<std::size_t> allocated_device_{0};
   std::atomic<std::size_t> allocated_pinned_{0};
   std::atomic<int> alive_{0};  // streams and events
-  std::mutex captures_mutex_;
+  Mutex captures_mutex_;
   std::map<void*, Capture> captures_ HORA_GUARDED_BY(captures_mutex_);  // by origin stream
 };
 

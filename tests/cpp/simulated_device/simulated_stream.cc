@@ -10,29 +10,29 @@ namespace hora {
 // --- SimulatedCapture ----------------------------------------------------------------------------
 
 void SimulatedCapture::Add(const SimulatedStream* stream, SimulatedWork work) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   work_.push_back(std::move(work));
   ++streams_[stream].works;
 }
 
 std::uint64_t SimulatedCapture::CountOf(const SimulatedStream* stream) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return streams_[stream].works;
 }
 
 void SimulatedCapture::Join(const SimulatedStream* stream, std::uint64_t count) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   Recorded& recorded = streams_[stream];
   recorded.joined = std::max(recorded.joined, count);
 }
 
 void SimulatedCapture::Invalidate(std::string why) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (invalid_.empty()) invalid_ = std::move(why);
 }
 
 Result<SimulatedGraph> SimulatedCapture::End(const SimulatedStream* origin) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   for (const auto& [stream, recorded] : streams_) {
     if (stream != origin && recorded.joined < recorded.works && invalid_.empty()) {
       invalid_ = "another stream has work that was never joined";
@@ -50,7 +50,7 @@ SimulatedStream::SimulatedStream(int device) : device_(device), thread_([this] {
 
 SimulatedStream::~SimulatedStream() {
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     ended_ = true;
     held_ = false;
   }
@@ -60,7 +60,7 @@ SimulatedStream::~SimulatedStream() {
 
 void SimulatedStream::Enqueue(SimulatedWork work) {
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     if (const CaptureRef capture = capture_.lock()) return capture->Add(this, std::move(work));
     work_.push_back(std::move(work));
   }
@@ -69,26 +69,28 @@ void SimulatedStream::Enqueue(SimulatedWork work) {
 
 void SimulatedStream::SetHeld(bool held) {
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     held_ = held;
   }
   changed_.notify_all();
 }
 
 void SimulatedStream::SetCapture(CaptureRef capture) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   capture_ = std::move(capture);
 }
 
 CaptureRef SimulatedStream::capture() {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return capture_.lock();
 }
 
 void SimulatedStream::Work() {
-  std::unique_lock lock(mutex_);
+  MutexLock lock(mutex_);
   while (true) {
-    changed_.wait(lock, [this] { return (!held_ && !work_.empty()) || (ended_ && work_.empty()); });
+    changed_.wait(lock, [this]() HORA_REQUIRES(mutex_) {
+      return (!held_ && !work_.empty()) || (ended_ && work_.empty());
+    });
     if (work_.empty()) return;
     SimulatedWork next = std::move(work_.front());
     work_.pop_front();
@@ -103,7 +105,7 @@ void SimulatedStream::Work() {
 
 void SimulatedEvent::Record(SimulatedStream& stream) {
   const CaptureRef capture = stream.capture();
-  std::unique_lock lock(state_->mutex);
+  MutexLock lock(state_->mutex);
   state_->captured = capture != nullptr;
   state_->capture = capture;
   state_->stream = &stream;
@@ -114,7 +116,7 @@ void SimulatedEvent::Record(SimulatedStream& stream) {
   const std::uint64_t record = ++state_->recorded;
   lock.unlock();
   stream.Enqueue([state = state_, record] {
-    const std::lock_guard reaching(state->mutex);
+    const MutexLock reaching(state->mutex);
     state->reached = std::max(state->reached, record);
     state->changed.notify_all();
   });
@@ -122,7 +124,7 @@ void SimulatedEvent::Record(SimulatedStream& stream) {
 
 Status SimulatedEvent::EnqueueWait(SimulatedStream& stream) const {
   const CaptureRef stream_capture = stream.capture();
-  std::unique_lock lock(state_->mutex);
+  MutexLock lock(state_->mutex);
   if (state_->captured) {
     const CaptureRef event_capture = state_->capture.lock();
     if (event_capture == nullptr ||
@@ -143,7 +145,7 @@ Status SimulatedEvent::EnqueueWait(SimulatedStream& stream) const {
   }
   lock.unlock();
   stream.Enqueue([state = state_, record] {
-    std::unique_lock waiting(state->mutex);
+    MutexLock waiting(state->mutex);
     state->changed.wait(waiting, [&] { return state->reached >= record; });
   });
   return Status::Ok();
@@ -158,13 +160,13 @@ Status SimulatedEvent::CheckNotCaptured() const {
 }
 
 Result<bool> SimulatedEvent::IsDone() const {
-  const std::lock_guard lock(state_->mutex);
+  const MutexLock lock(state_->mutex);
   if (Status status = CheckNotCaptured(); !status.ok()) return Fail(status);
   return state_->reached >= state_->recorded;
 }
 
 Result<bool> SimulatedEvent::AwaitUntil(TimePoint deadline) const {
-  std::unique_lock lock(state_->mutex);
+  MutexLock lock(state_->mutex);
   if (Status status = CheckNotCaptured(); !status.ok()) return Fail(status);
   return state_->changed.wait_until(lock, deadline,
                                     [&] { return state_->reached >= state_->recorded; });

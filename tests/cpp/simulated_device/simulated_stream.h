@@ -7,14 +7,13 @@
 #include <functional>
 #include <map>
 #include <memory>
-#include <mutex>
 #include <string>
 #include <thread>
 #include <vector>
 
 #include "hora/base/clock.h"
+#include "hora/base/mutex.h"
 #include "hora/base/result.h"
-#include "hora/base/thread_annotations.h"
 
 namespace hora {
 
@@ -41,7 +40,7 @@ class SimulatedCapture {
   struct Recorded {
     std::uint64_t works = 0, joined = 0;
   };
-  std::mutex mutex_;
+  Mutex mutex_;
   std::vector<SimulatedWork> work_ HORA_GUARDED_BY(mutex_);
   std::map<const SimulatedStream*, Recorded> streams_ HORA_GUARDED_BY(mutex_);
   std::string invalid_ HORA_GUARDED_BY(mutex_);
@@ -65,7 +64,7 @@ class SimulatedStream {
   void Work();
 
   const int device_;
-  std::mutex mutex_;
+  Mutex mutex_;
   std::condition_variable changed_;
   std::deque<SimulatedWork> work_ HORA_GUARDED_BY(mutex_);
   std::weak_ptr<SimulatedCapture> capture_ HORA_GUARDED_BY(mutex_);
@@ -87,7 +86,7 @@ class SimulatedEvent {
 
  private:
   struct State {
-    std::mutex mutex;
+    Mutex mutex;
     std::condition_variable changed;
     std::uint64_t recorded = 0;
     std::uint64_t reached = 0;
@@ -97,7 +96,7 @@ class SimulatedEvent {
     const SimulatedStream* stream = nullptr;
     std::uint64_t works = 0;  // captured work items of `stream`
   };
-  Status CheckNotCaptured() const;  // requires state_->mutex
+  Status CheckNotCaptured() const HORA_REQUIRES(state_->mutex);
 
   const int device_;
   std::shared_ptr<State> state_ = std::make_shared<State>();  // shared with enqueued work

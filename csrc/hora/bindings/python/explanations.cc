@@ -7,13 +7,13 @@
 #include <exception>
 #include <future>
 #include <memory>
-#include <mutex>
 #include <set>
 #include <system_error>
 #include <thread>
 #include <utility>
 
 #include "hora/base/logging.h"
+#include "hora/base/mutex.h"
 #include "hora/base/service_thread.h"
 #include "hora/bindings/python/gil.h"
 
@@ -44,8 +44,8 @@ std::string Explain(const char* function, const std::string& fallback, const Arg
 
 // The causes whose warning is being explained. A late rank may stall hundreds of operations.
 struct CausesInProgress {
-  std::mutex mutex;
-  std::set<std::string> causes;
+  Mutex mutex;
+  std::set<std::string> causes HORA_GUARDED_BY(mutex);
 
   static CausesInProgress& Instance() {
     static auto* const instance = new CausesInProgress();  // detached threads use it during exit
@@ -63,7 +63,7 @@ void ExplainAndLog(const StallWarning& warning) {
       log_once(Explain("explain_stall", warning.Unexplained(), warning.text, warning.cause,
                        warning.advice, warning.only_faults));
     }
-    const std::lock_guard lock(CausesInProgress::Instance().mutex);
+    const MutexLock lock(CausesInProgress::Instance().mutex);
     CausesInProgress::Instance().causes.erase(warning.cause);
   });
   const std::future<void> done = task.get_future();
@@ -79,7 +79,7 @@ void ExplainAndLog(const StallWarning& warning) {
 
 void LogExplainedStall(StallWarning warning) {
   CausesInProgress& in_progress = CausesInProgress::Instance();
-  const std::lock_guard lock(in_progress.mutex);
+  const MutexLock lock(in_progress.mutex);
   if (!in_progress.causes.insert(warning.cause).second) return;
   try {
     StartServiceThread("hora-explain", [warning] { ExplainAndLog(warning); }).detach();

@@ -3,17 +3,16 @@
 #include <pybind11/pybind11.h>
 
 #include <atomic>
-#include <mutex>
 #include <utility>
 
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
 #include "hora/bindings/python/exceptions.h"
 
 namespace hora::bindings {
 namespace {
 
 struct ScheduledError {
-  std::mutex mutex;
+  Mutex mutex;
   Status error HORA_GUARDED_BY(mutex);
   std::atomic<bool> is_suppressed = false;
 };
@@ -25,7 +24,7 @@ ScheduledError& Scheduled() {
 
 Status ExchangeScheduledError(Status error) {
   ScheduledError& scheduled = Scheduled();
-  const std::lock_guard lock(scheduled.mutex);
+  const MutexLock lock(scheduled.mutex);
   return std::exchange(scheduled.error, std::move(error));
 }
 

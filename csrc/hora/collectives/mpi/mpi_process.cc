@@ -103,14 +103,14 @@ void MpiProcess::Initialize() {
 
 void MpiProcess::AdjustGroupCount(int change) {
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     groups_ += change;
   }
   posted_.notify_one();
 }
 
 void MpiProcess::KeepUntilExit(std::vector<std::byte> buffer) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   kept_buffers_.push_back(std::move(buffer));
 }
 
@@ -125,7 +125,7 @@ void MpiProcess::Run(Step step) {
 void MpiProcess::RunOnThread(Step step) {
   std::future<void> done;
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     jobs_.push_back({std::move(step), {}});
     done = jobs_.back().done.get_future();
   }
@@ -134,9 +134,10 @@ void MpiProcess::RunOnThread(Step step) {
 }
 
 void MpiProcess::AwaitJob(std::chrono::milliseconds pause) {
-  std::unique_lock lock(mutex_);
-  const auto has_job = [&] { return !jobs_.empty(); };
-  if (groups_ == 0) return posted_.wait(lock, [&] { return has_job() || groups_ > 0; });
+  MutexLock lock(mutex_);
+  const auto has_job = [&]() HORA_REQUIRES(mutex_) { return !jobs_.empty(); };
+  const auto has_work = [&]() HORA_REQUIRES(mutex_) { return !jobs_.empty() || groups_ > 0; };
+  if (groups_ == 0) return posted_.wait(lock, has_work);
   if (posted_.wait_for(lock, pause, has_job)) return;
   lock.unlock();
   int ignored = 0;
@@ -159,7 +160,7 @@ void MpiProcess::Serve() {
       }
     }
     {
-      const std::lock_guard lock(mutex_);
+      const MutexLock lock(mutex_);
       active.splice(active.end(), jobs_);
     }
     const std::size_t before = active.size();
@@ -185,7 +186,7 @@ void MpiProcess::FinalizeAtExit() {
   auto finalized = std::make_shared<std::promise<void>>();
   std::future<void> done = finalized->get_future();
   {
-    const std::lock_guard lock(instance->mutex_);
+    const MutexLock lock(instance->mutex_);
     instance->jobs_.push_back({[finalized] {
                                  MPI_Finalize();
                                  finalized->set_value();

@@ -8,12 +8,11 @@
 #include <functional>
 #include <future>
 #include <list>
-#include <mutex>
 #include <string>
 #include <thread>
 #include <vector>
 
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
 
 namespace hora::mpi_plugin {
 
@@ -66,10 +65,10 @@ class MpiProcess {
   void AwaitJob(std::chrono::milliseconds pause);
   static void FinalizeAtExit();
 
-  std::mutex mutex_;
+  Mutex mutex_;
   std::condition_variable posted_;
   std::list<Job> jobs_ HORA_GUARDED_BY(mutex_);  // not yet taken by the thread
-  std::vector<std::vector<std::byte>> kept_buffers_;
+  std::vector<std::vector<std::byte>> kept_buffers_ HORA_GUARDED_BY(mutex_);
   bool thread_multiple_ = false;
   int groups_ HORA_GUARDED_BY(mutex_) = 0;
   std::atomic<std::uint32_t> runs_{0};

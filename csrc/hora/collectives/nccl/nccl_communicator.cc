@@ -4,12 +4,12 @@
 #include <atomic>
 #include <cstdint>
 #include <cstring>
-#include <mutex>
 #include <optional>
 #include <utility>
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
+#include "hora/base/mutex.h"
 #include "hora/base/wait.h"
 
 namespace hora {
@@ -90,7 +90,7 @@ struct NcclCommunicator::PendingCall {
     FutexWakeAll(done);
   }
 
-  std::mutex mutex;
+  Mutex mutex;
   const Start* start HORA_GUARDED_BY(mutex) = nullptr;  // the caller's; null once abandoned
   nccl::Result result = nccl::Result::kSuccess;
   std::string detail;
@@ -118,9 +118,11 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Create(
         Error(status, "{} {}: {}", created->ErrorPrefix(), kErrorContext, status.message()));
   }
   const auto call = std::make_shared<PendingCall>();
-  created->comm_->Post(
-      [call, handle = created->comm_.get(), id = *id, size = own_options.size,
-       rank = own_options.rank] { call->Complete(handle->api(), handle->Create(size, id, rank)); });
+  NcclHandle* const handle = created->comm_.get();
+  handle->Post([call, handle, id = *id, size = own_options.size, rank = own_options.rank]()
+                   HORA_REQUIRES(handle->call_mutex()) {
+                     call->Complete(handle->api(), handle->Create(size, id, rank));
+                   });
   if (Status status = created->AwaitCall(*call, kErrorContext, own_options.timeout, deadline);
       !status.ok()) {
     return Fail(status);
@@ -218,15 +220,14 @@ Status NcclCommunicator::AwaitCall(PendingCall& call, std::string_view op_name, 
   }
   // NCCL_COMM_BLOCKING=0 has made the communicator non-blocking.
   while (true) {
-    if (std::optional<Status> state = QueryState(op_name, comm_->LockForCall())) return *state;
+    if (const MutexLock lock(comm_->call_mutex()); auto state = QueryState(op_name)) return *state;
     comm_->SleepUnlessAborted(Now() + kNcclPollInterval);
     AbortIfDue(op_name, timeout, deadline);
   }
 }
 
-std::optional<Status> NcclCommunicator::QueryState(std::string_view op_name,
-                                                   const NcclHandle::CallLock& call_lock) {
-  const nccl::Comm comm = call_lock.owns_lock() ? comm_->get() : nullptr;
+std::optional<Status> NcclCommunicator::QueryState(std::string_view op_name) {
+  const nccl::Comm comm = comm_->get();
   if (comm == nullptr) return comm_->failure();
   const nccl::Api& api = library_->api();
   nccl::Result state = nccl::Result::kSuccess;
@@ -240,7 +241,7 @@ std::optional<Status> NcclCommunicator::QueryState(std::string_view op_name,
 // Runs on the call thread.
 nccl::Result NcclCommunicator::Launch(NcclHandle& handle, PendingCall& call) {
   const nccl::Api& api = handle.api();
-  std::unique_lock lock(call.mutex);
+  MutexLock lock(call.mutex);
   const nccl::Comm comm = handle.get();
   if (comm == nullptr || call.start == nullptr) return nccl::Result::kInvalidUsage;  // aborted
   nccl::Result result = api.group_start();
@@ -254,11 +255,13 @@ nccl::Result NcclCommunicator::Launch(NcclHandle& handle, PendingCall& call) {
 
 Status NcclCommunicator::Enqueue(std::string_view op_name, const Start& start) {
   const auto call = std::make_shared<PendingCall>();
-  std::unique_lock lock(call->mutex);
+  MutexLock lock(call->mutex);
   call->start = &start;
   lock.unlock();
-  const bool is_posted = comm_->Post(
-      [call, handle = comm_.get()] { call->Complete(handle->api(), Launch(*handle, *call)); });
+  NcclHandle* const handle = comm_.get();
+  const bool is_posted = handle->Post([call, handle]() HORA_REQUIRES(handle->call_mutex()) {
+    call->Complete(handle->api(), Launch(*handle, *call));
+  });
   if (!is_posted) return comm_->failure();
   const Duration timeout = options_.call_timeout.value_or(options_.timeout);
   Status status = AwaitCall(*call, op_name, timeout, Now() + timeout);
@@ -274,14 +277,15 @@ Status NcclCommunicator::Enqueue(std::string_view op_name, const Start& start) {
 Status NcclCommunicator::Check() {
   const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
   if (!abort_reason.ok()) Abort(abort_reason);
-  if (comm_->is_aborted()) return comm_->failure();
-  return QueryState("asynchronous error", comm_->TryLockForCall()).value_or(Status::Ok());
+  if (comm_->is_aborted() || !comm_->call_mutex().try_lock()) return comm_->failure();
+  const MutexLock call_lock(comm_->call_mutex(), std::adopt_lock);
+  return QueryState("asynchronous error").value_or(Status::Ok());
 }
 
 Result<std::shared_ptr<void>> NcclCommunicator::Register(std::byte* memory, std::size_t bytes) {
   const nccl::Api& api = library_->api();
   if (api.register_buffer == nullptr || api.deregister_buffer == nullptr) return nullptr;
-  const NcclHandle::CallLock call_lock = comm_->LockForCall();
+  const MutexLock call_lock(comm_->call_mutex());
   const nccl::Comm comm = comm_->get();
   if (comm == nullptr) return Fail(comm_->failure());
   void* registration = nullptr;
@@ -293,7 +297,7 @@ Result<std::shared_ptr<void>> NcclCommunicator::Register(std::byte* memory, std:
   if (registration == nullptr) return nullptr;
   return std::shared_ptr<void>(registration, [handle = comm_](void* nccl_registration) {
     if (handle->is_closed()) return;  // teardown releases all registrations
-    const NcclHandle::CallLock lock = handle->LockForCall();
+    const MutexLock lock(handle->call_mutex());
     if (handle->get() != nullptr) handle->api().deregister_buffer(handle->get(), nccl_registration);
   });
 }

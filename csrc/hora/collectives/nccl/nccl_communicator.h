@@ -83,12 +83,13 @@ class NcclCommunicator {
   struct PendingCall;
 
   NcclCommunicator(std::shared_ptr<const NcclLibrary> library, NcclCommunicatorOptions options);
-  static nccl::Result Launch(NcclHandle& handle, PendingCall& call);
+  static nccl::Result Launch(NcclHandle& handle, PendingCall& call)
+      HORA_REQUIRES(handle.call_mutex());
   Status AwaitCall(PendingCall& call, std::string_view op_name, Duration timeout,
                    TimePoint deadline);
   void AbortIfDue(std::string_view op_name, Duration timeout, TimePoint deadline);
   // Returns nullopt while a non-blocking call is in progress.
-  std::optional<Status> QueryState(std::string_view op_name, const NcclHandle::CallLock& call_lock);
+  std::optional<Status> QueryState(std::string_view op_name) HORA_REQUIRES(comm_->call_mutex());
   Status AbortWithError(std::string_view op_name, nccl::Result result, std::string_view detail);
   void BeginAbort(const Status& cause);
   std::string ErrorPrefix() const;

@@ -10,7 +10,7 @@
 namespace hora {
 
 Status NcclHandle::Start() {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (StartThread(&NcclHandle::ServeCalls)) return Status::Ok();
   return Status(StatusCode::kResource, "cannot start a thread; check `ulimit -u`");
 }
@@ -32,7 +32,7 @@ bool NcclHandle::StartThread(void (NcclHandle::*body)()) {
 // Releases the library and the callback before it signals completion. The thread is never joined,
 // so releasing them later could race with static destructors at process exit.
 void NcclHandle::ExitThread() {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (--threads_ != 0) return;
   library_ = nullptr;
   set_device_ = nullptr;
@@ -40,8 +40,9 @@ void NcclHandle::ExitThread() {
 }
 
 bool NcclHandle::Post(std::function<void()> call) {
-  std::unique_lock lock(mutex_);
-  changed_.wait(lock, [this] { return !call_ || is_closed(); });  // a returned call is cleared soon
+  MutexLock lock(mutex_);
+  // A call that has returned is cleared soon.
+  changed_.wait(lock, [this]() HORA_REQUIRES(mutex_) { return !call_ || is_closed(); });
   if (is_closed()) return false;
   call_ = std::move(call);
   changed_.notify_all();
@@ -49,15 +50,15 @@ bool NcclHandle::Post(std::function<void()> call) {
 }
 
 void NcclHandle::ServeCalls() {
-  std::unique_lock lock(mutex_);
+  MutexLock lock(mutex_);
   while (true) {
-    changed_.wait(lock, [this] { return call_ || is_closed(); });
+    changed_.wait(lock, [this]() HORA_REQUIRES(mutex_) { return call_ || is_closed(); });
     if (!call_) break;
-    const std::function<void()>& call = call_;  // only this thread changes it now
+    const std::function<void()>* const call = &call_;  // only this thread changes it now
     lock.unlock();
     {
-      const CallLock call_lock = LockForCall();
-      call();
+      const MutexLock call_lock(call_mutex_);
+      (*call)();
     }
     lock.lock();
     call_ = nullptr;
@@ -67,7 +68,8 @@ void NcclHandle::ServeCalls() {
   Finalize();
   // Waits for a call of another thread; later ones see a closed handle. NCCL may hang in Destroy,
   // which therefore must not hold the lock.
-  LockForCall().unlock();
+  call_mutex_.lock();
+  call_mutex_.unlock();
   Destroy(is_aborted() ? api().abort : api().destroy);
 }
 
@@ -82,7 +84,7 @@ nccl::Result NcclHandle::Create(int size, const nccl::UniqueId& id, int rank) {
              .net_name = nullptr,
              .split_share = nccl::kUndefined};
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     is_creating_.store(true);
     changed_.notify_all();
   }
@@ -98,12 +100,12 @@ void NcclHandle::SleepUnlessAborted(TimePoint deadline) {
 }
 
 Status NcclHandle::failure() const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return failure_;
 }
 
 void NcclHandle::BeginAbort(const Status& cause) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (!failure_.ok()) return;
   failure_ = cause;
   aborted_.store(1);
@@ -114,22 +116,25 @@ void NcclHandle::BeginAbort(const Status& cause) {
 }
 
 void NcclHandle::InterruptCall() {
-  std::unique_lock lock(mutex_);
-  if (changed_.wait_for(lock, kNcclAbortGracePeriod, [this] { return !call_; })) return;
+  MutexLock lock(mutex_);
+  if (changed_.wait_for(lock, kNcclAbortGracePeriod,
+                        [this]() HORA_REQUIRES(mutex_) { return !call_; }))
+    return;
   lock.unlock();
   Destroy(api().abort);
 }
 
 void NcclHandle::BeginFinalize() {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   finalizing_.store(true);
   changed_.notify_all();
 }
 
 bool NcclHandle::AwaitShutdown(TimePoint deadline) {
-  std::unique_lock lock(mutex_);
-  return changed_.wait_until(lock, deadline,
-                             [this] { return threads_ == 0 || is_creating_.load(); });
+  MutexLock lock(mutex_);
+  return changed_.wait_until(lock, deadline, [this]() HORA_REQUIRES(mutex_) {
+    return threads_ == 0 || is_creating_.load();
+  });
 }
 
 // Aborts the handle if finalization fails.
@@ -137,7 +142,7 @@ void NcclHandle::Finalize() {
   nccl::Result state = nccl::Result::kInProgress;
   for (bool started = false; state == nccl::Result::kInProgress; started = true) {
     if (started) SleepUnlessAborted(Now() + kNcclPollInterval);
-    const CallLock call_lock = LockForCall();
+    const MutexLock call_lock(call_mutex_);
     const nccl::Comm comm = comm_.load();
     if (is_aborted() || comm == nullptr) return;
     if (!started) {

@@ -7,11 +7,10 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
-#include <mutex>
 
 #include "hora/base/clock.h"
+#include "hora/base/mutex.h"
 #include "hora/base/status.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/collectives/nccl/nccl_library.h"
 
 namespace hora {
@@ -30,7 +29,7 @@ inline constexpr Duration kNcclAbortGracePeriod = std::chrono::seconds(1);
 // forever for a dead rank, so ncclCommAbort interrupts it after kNcclAbortGracePeriod, as in
 // PyTorch's watchdog. Creation and finalization are never interrupted.
 //
-// Thread-safe. Only LockForCall and AwaitShutdown block.
+// Thread-safe. Only the call lock and AwaitShutdown block.
 class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
  public:
   // Each thread of the handle first calls `set_device`, unless it is empty.
@@ -45,13 +44,11 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
   // Returns false if the handle is closed.
   bool Post(std::function<void()> call);
 
-  using CallLock = std::unique_lock<std::mutex>;
-  CallLock LockForCall() { return CallLock(call_mutex_); }
-  CallLock TryLockForCall() { return CallLock(call_mutex_, std::try_to_lock); }
+  Mutex& call_mutex() HORA_RETURNS_MUTEX(call_mutex_) { return call_mutex_; }
 
-  // The next two methods require the call lock.
-  nccl::Comm get() const { return is_closed() ? nullptr : comm_.load(); }  // null once closed
-  nccl::Result Create(int size, const nccl::UniqueId& id, int rank);
+  // Returns null once the handle is closed.
+  nccl::Comm get() const HORA_REQUIRES(call_mutex_) { return is_closed() ? nullptr : comm_.load(); }
+  nccl::Result Create(int size, const nccl::UniqueId& id, int rank) HORA_REQUIRES(call_mutex_);
 
   // Closes the handle and aborts the communicator, if it still exists. Keeps the first cause.
   void BeginAbort(const Status& cause);
@@ -66,7 +63,7 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
   bool AwaitShutdown(TimePoint deadline);
 
  private:
-  bool StartThread(void (NcclHandle::*body)());  // requires mutex_
+  bool StartThread(void (NcclHandle::*body)()) HORA_REQUIRES(mutex_);
   void ExitThread();
   void ServeCalls();
   void InterruptCall();
@@ -78,13 +75,13 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
   std::shared_ptr<const NcclLibrary> library_;
   std::function<void()> set_device_;
 
-  mutable std::mutex mutex_;
+  mutable Mutex mutex_;
   std::condition_variable changed_;
   std::function<void()> call_ HORA_GUARDED_BY(mutex_);  // posted or running
   int threads_ HORA_GUARDED_BY(mutex_) = 0;
   Status failure_ HORA_GUARDED_BY(mutex_);
 
-  std::mutex call_mutex_;
+  Mutex call_mutex_;
   std::atomic<nccl::Comm> comm_{nullptr};
   // With NCCL_COMM_BLOCKING=0, NCCL accesses these two after ncclCommInitRankConfig has returned.
   nccl::Comm created_ = nullptr;

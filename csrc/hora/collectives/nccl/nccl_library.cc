@@ -2,9 +2,8 @@
 
 #include <dlfcn.h>
 
-#include <mutex>
-
 #include "hora/base/format.h"
+#include "hora/base/mutex.h"
 
 namespace hora {
 namespace {
@@ -60,8 +59,8 @@ Result<std::shared_ptr<const NcclLibrary>> NcclLibrary::Open(
     const std::vector<std::string>& candidates, const std::string& loaded) {
   // PathOf reads a name that the first dlopen allocates. The loader's own lock orders the two, but
   // ThreadSanitizer cannot see that lock.
-  static std::mutex mutex;
-  const std::scoped_lock lock(mutex);
+  static Mutex mutex;
+  const MutexLock lock(mutex);
   std::string name = loaded;
   std::string tried;
   void* opened = dlopen(loaded.c_str(), RTLD_NOW | RTLD_NOLOAD);

@@ -14,20 +14,23 @@ constexpr int kMaxStepsInCallback = 4;
 }  // namespace
 
 // Holds the mutex, and records the thread that does.
-class ConcurrentRunner::Access {
+class HORA_SCOPED_LOCK ConcurrentRunner::Access {
  public:
-  explicit Access(ConcurrentRunner& runner) : Access(runner, std::unique_lock(runner.mutex_)) {}
-  Access(ConcurrentRunner& runner, std::unique_lock<std::mutex> lock)
-      : holder_(runner.holder_), lock_(std::move(lock)) {
+  explicit Access(ConcurrentRunner& runner) HORA_ACQUIRE(runner.mutex_)
+      : holder_(runner.holder_), lock_(runner.mutex_) {
     holder_.store(std::this_thread::get_id(), std::memory_order_relaxed);
   }
-  ~Access() { holder_.store({}, std::memory_order_relaxed); }
+  Access(ConcurrentRunner& runner, std::adopt_lock_t tag) HORA_REQUIRES(runner.mutex_)
+      : holder_(runner.holder_), lock_(runner.mutex_, tag) {
+    holder_.store(std::this_thread::get_id(), std::memory_order_relaxed);
+  }
+  ~Access() HORA_RELEASE() { holder_.store({}, std::memory_order_relaxed); }
   Access(const Access&) = delete;
   Access& operator=(const Access&) = delete;
 
  private:
   std::atomic<std::thread::id>& holder_;
-  const std::unique_lock<std::mutex> lock_;
+  const MutexLock lock_;
 };
 
 ConcurrentRunner::ConcurrentRunner(Transport& transport, std::uint64_t context,
@@ -92,9 +95,8 @@ void ConcurrentRunner::Step() {
 bool ConcurrentRunner::AdvanceInCallback() {
   // A step of this thread has caused the completions, and its caller looks for them afterwards.
   if (holder_.load(std::memory_order_relaxed) == std::this_thread::get_id()) return false;
-  std::unique_lock lock(mutex_, std::try_to_lock);
-  if (!lock.owns_lock()) return true;
-  const Access access(*this, std::move(lock));
+  if (!mutex_.try_lock()) return true;
+  const Access access(*this, std::adopt_lock);
   if (!runner_) return false;
   try {
     for (int i = 0; i < kMaxStepsInCallback && !exception_ && runner_->NeedsAttention(); ++i)

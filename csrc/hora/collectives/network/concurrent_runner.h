@@ -6,13 +6,12 @@
 #include <exception>
 #include <functional>
 #include <memory>
-#include <mutex>
 #include <optional>
 #include <thread>
 #include <vector>
 
 #include "hora/base/clock.h"
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
 #include "hora/collectives/network/collective_runner.h"
 #include "hora/net/transport/transport.h"
 
@@ -47,10 +46,10 @@ class ConcurrentRunner {
  private:
   class Access;
 
-  void Step();               // requires an Access
+  void Step() HORA_REQUIRES(mutex_);
   bool AdvanceInCallback();  // returns whether the owner is needed
 
-  std::mutex mutex_;
+  Mutex mutex_;
   std::atomic<std::thread::id> holder_;  // of mutex_; the endpoint's callback may run inside a step
   std::vector<FinishedCall> finished_ HORA_GUARDED_BY(mutex_);
   std::exception_ptr exception_ HORA_GUARDED_BY(mutex_);

@@ -29,7 +29,7 @@ Mailbox::Mailbox(int rank, int size, RankMap global_ranks, std::function<Status(
       peers_(static_cast<std::size_t>(size)) {}
 
 void Mailbox::Connect(int peer, std::unique_ptr<MessageStream> stream) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   At(peer).stream = std::move(stream);
   At(peer).is_connected.store(true);
   UpdatePollFlags(peer);
@@ -37,7 +37,7 @@ void Mailbox::Connect(int peer, std::unique_ptr<MessageStream> stream) {
 
 void Mailbox::Send(int to, std::int32_t tag, std::span<const std::byte> bytes, Done done,
                    OperationTimes* times) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (!closed_.ok()) return done(closed_, to);
   if (to == rank_) {
     SendToSelf(tag, bytes);
@@ -80,7 +80,7 @@ void Mailbox::SendToSelf(std::int32_t tag, std::span<const std::byte> bytes) {
 
 void Mailbox::Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done, Fit fit,
                       OperationTimes* times) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (!closed_.ok()) return done(closed_, from);
   pending_.fetch_add(1);
   PostedReceive posted{
@@ -96,7 +96,7 @@ void Mailbox::Receive(int from, std::int32_t tag, std::span<std::byte> into, Don
 }
 
 bool Mailbox::CancelReceive(const OperationTimes& times, const Status& cause) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   const auto found = std::ranges::find(posted_, &times, &PostedReceive::times);
   if (found == posted_.end()) return false;
   const PostedReceive receive = std::move(*found);
@@ -107,7 +107,7 @@ bool Mailbox::CancelReceive(const OperationTimes& times, const Status& cause) {
 }
 
 void Mailbox::DetachSend(int to, const OperationTimes& times) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   for (std::list<Outgoing>* sends : {&At(to).flow.offered, &At(to).outgoing}) {
     const auto found = std::ranges::find(*sends, &times, &Outgoing::times);
     if (found == sends->end()) continue;
@@ -117,7 +117,7 @@ void Mailbox::DetachSend(int to, const OperationTimes& times) {
 }
 
 void Mailbox::CancelReceives(int from, std::int32_t tag, const Status& cause) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   std::deque<PostedReceive> remaining;
   for (PostedReceive& op : posted_) {
     if (op.tag == tag && (op.from == from || op.from == kAnyRank || from == kAnyRank)) {
@@ -133,7 +133,7 @@ void Mailbox::CancelReceives(int from, std::int32_t tag, const Status& cause) {
       Complete(std::exchange(begun, std::nullopt)->done, cause, peer);
       DisconnectLocked(peer, cause);
     }
-    const auto cancel = [&](const PostedReceive& op) {
+    const auto cancel = [&](const PostedReceive& op) HORA_REQUIRES(mutex_) {
       const bool matches = op.from == from && op.tag == tag;
       if (matches) Complete(op.done, cause, peer);
       return matches;
@@ -144,7 +144,7 @@ void Mailbox::CancelReceives(int from, std::int32_t tag, const Status& cause) {
 }
 
 void Mailbox::Disconnect(int peer, const Status& cause) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   DisconnectLocked(peer, cause);
   UpdatePollFlags(peer);
 }
@@ -506,7 +506,7 @@ void Mailbox::UpdatePollFlagsOf(int from) {
 
 Status Mailbox::Progress() {
   if (pending_.load() == 0) return Status::Ok();
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   for (int peer = 0; peer < static_cast<int>(peers_.size()); ++peer) {
     if (!At(peer).sends.load() && !At(peer).receives.load()) continue;
     if (Status status = ProgressPeer(peer); !status.ok()) return status;
@@ -517,7 +517,7 @@ Status Mailbox::Progress() {
 
 void Mailbox::ForEachPending(const Visit& visit) const {
   if (pending_.load() == 0) return;
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   for (const PostedReceive& op : posted_) {
     if (op.times != nullptr) visit(false, op.from, op.tag, *op.times);
   }
@@ -545,7 +545,7 @@ bool Mailbox::NeedsAttention() const {
 }
 
 void Mailbox::BeginShutdown() {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   is_shutting_down_ = true;
   for (int peer = 0; peer < static_cast<int>(peers_.size()); ++peer) {
     if (!At(peer).is_closed || At(peer).has_left) continue;
@@ -555,7 +555,7 @@ void Mailbox::BeginShutdown() {
 }
 
 void Mailbox::FailPeer(int rank, const Status& cause) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   Peer& peer = At(rank);
   if (peer.failure.ok()) peer.failure = cause;
   peer.has_left = true;
@@ -564,7 +564,7 @@ void Mailbox::FailPeer(int rank, const Status& cause) {
 }
 
 void Mailbox::Close(const Status& cause) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (!closed_.ok()) return;
   closed_ = cause;
   for (int rank = 0; rank < static_cast<int>(peers_.size()); ++rank) {

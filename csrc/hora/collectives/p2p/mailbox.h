@@ -8,15 +8,14 @@
 #include <functional>
 #include <list>
 #include <memory>
-#include <mutex>
 #include <optional>
 #include <span>
 #include <string_view>
 #include <vector>
 
+#include "hora/base/mutex.h"
 #include "hora/base/operation_times.h"
 #include "hora/base/status.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/collectives/p2p/message_stream.h"
 #include "hora/tensor/rank_map.h"
 
@@ -174,35 +173,37 @@ class Mailbox {
 
   Peer& At(int peer) { return peers_[static_cast<std::size_t>(peer)]; }
   const Peer& At(int peer) const { return peers_[static_cast<std::size_t>(peer)]; }
-  bool NeedsInput(int peer) const;  // whether a transfer waits for something in the stream
+  // Returns whether a transfer waits for something in the stream.
+  bool NeedsInput(int peer) const HORA_REQUIRES(mutex_);
 
-  // These methods require mutex_. ReadIncoming and ReadPayload return whether to keep reading.
-  void SendToSelf(std::int32_t tag, std::span<const std::byte> bytes);
-  Status ProgressPeer(int peer);
-  Status WriteOutgoing(int peer);
-  Result<bool> WriteFirst(Peer& peer, std::uint64_t& turn_bytes);
-  void SendControl(int peer, Kind kind, std::uint64_t value);
-  void ReturnCredit(int peer, const Header& header);
-  Result<bool> ReadIncoming(int peer);
-  Status HandleHeader(int peer);
-  Result<bool> ReadPayload(int peer);
-  std::optional<PostedReceive> TakePostedReceive(int peer, std::int32_t tag);
-  bool MatchPostedReceive(int peer);
-  bool MatchUnexpected(PostedReceive& posted);
-  void Deliver(const PostedReceive& receive, const Header& header, int peer);
-  void DisconnectLocked(int peer, const Status& cause);
-  void FailSends(int peer);
-  void FailReceives(int peer);
-  Status PeerLeftError(std::string_view action, std::int32_t tag, int peer) const;
+  // ReadIncoming and ReadPayload return whether to keep reading.
+  void SendToSelf(std::int32_t tag, std::span<const std::byte> bytes) HORA_REQUIRES(mutex_);
+  Status ProgressPeer(int peer) HORA_REQUIRES(mutex_);
+  Status WriteOutgoing(int peer) HORA_REQUIRES(mutex_);
+  Result<bool> WriteFirst(Peer& peer, std::uint64_t& turn_bytes) HORA_REQUIRES(mutex_);
+  void SendControl(int peer, Kind kind, std::uint64_t value) HORA_REQUIRES(mutex_);
+  void ReturnCredit(int peer, const Header& header) HORA_REQUIRES(mutex_);
+  Result<bool> ReadIncoming(int peer) HORA_REQUIRES(mutex_);
+  Status HandleHeader(int peer) HORA_REQUIRES(mutex_);
+  Result<bool> ReadPayload(int peer) HORA_REQUIRES(mutex_);
+  std::optional<PostedReceive> TakePostedReceive(int peer, std::int32_t tag) HORA_REQUIRES(mutex_);
+  bool MatchPostedReceive(int peer) HORA_REQUIRES(mutex_);
+  bool MatchUnexpected(PostedReceive& posted) HORA_REQUIRES(mutex_);
+  void Deliver(const PostedReceive& receive, const Header& header, int peer) HORA_REQUIRES(mutex_);
+  void DisconnectLocked(int peer, const Status& cause) HORA_REQUIRES(mutex_);
+  void FailSends(int peer) HORA_REQUIRES(mutex_);
+  void FailReceives(int peer) HORA_REQUIRES(mutex_);
+  Status PeerLeftError(std::string_view action, std::int32_t tag, int peer) const
+      HORA_REQUIRES(mutex_);
   void Complete(const Done& done, Status status, int peer,
-                std::atomic<std::size_t>* extra_counter = nullptr);
-  void UpdatePollFlags(int peer);
-  void UpdatePollFlagsOf(int from);  // `from` may be kAnyRank
+                std::atomic<std::size_t>* extra_counter = nullptr) HORA_REQUIRES(mutex_);
+  void UpdatePollFlags(int peer) HORA_REQUIRES(mutex_);
+  void UpdatePollFlagsOf(int from) HORA_REQUIRES(mutex_);  // `from` may be kAnyRank
 
   const int rank_;
   const RankMap global_ranks_;
   const std::function<Status()> group_status_;
-  mutable std::mutex mutex_;
+  mutable Mutex mutex_;
   std::vector<Peer> peers_;  // the non-atomic members of Peer are guarded by mutex_
   std::deque<PostedReceive> posted_ HORA_GUARDED_BY(mutex_);  // in posting order
   std::uint64_t next_sequence_ HORA_GUARDED_BY(mutex_) = 0;

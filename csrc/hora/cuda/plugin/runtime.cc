@@ -3,10 +3,9 @@
 
 #include <algorithm>
 #include <cstdio>
-#include <mutex>
 #include <vector>
 
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
 #include "hora/cuda/plugin/architectures.h"
 #include "hora/cuda/plugin/device_guard.h"
 #include "hora/cuda/plugin/entry_points.h"
@@ -111,7 +110,7 @@ class StreamPool {
  public:
   // Returns a free stream of this kind, or null.
   void* Take(std::int32_t device, bool urgent) {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     const auto found = std::find_if(streams_.begin(), streams_.end(), [&](const Stream& stream) {
       return stream.is_free && stream.device == device && stream.urgent == urgent;
     });
@@ -120,11 +119,11 @@ class StreamPool {
     return found->native;
   }
   void Add(void* native, std::int32_t device, bool urgent) {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     streams_.push_back({native, device, urgent, false});
   }
   void Release(void* native) {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     for (Stream& stream : streams_) stream.is_free = stream.is_free || stream.native == native;
   }
 
@@ -135,7 +134,7 @@ class StreamPool {
     bool urgent;
     bool is_free;
   };
-  std::mutex mutex_;
+  Mutex mutex_;
   std::vector<Stream> streams_ HORA_GUARDED_BY(mutex_);
 };
 

@@ -49,13 +49,13 @@ bool IsBulk(const Response& response, int size, const Tuning& tuning) {
 }
 
 void BulkLane::Add(Work work) {
-  const std::lock_guard lock(backlog_mutex_);
+  const MutexLock lock(backlog_mutex_);
   backlog_.push_back(std::move(work));
   pending_.fetch_add(1);
 }
 
 std::optional<BulkLane::Work> BulkLane::Next() {
-  const std::lock_guard lock(backlog_mutex_);
+  const MutexLock lock(backlog_mutex_);
   if (backlog_.empty()) return std::nullopt;
   std::optional<Work> work = std::move(backlog_.front());
   backlog_.pop_front();
@@ -66,8 +66,8 @@ Status BulkLane::Run(const std::function<bool()>& should_stop,
                      const std::function<void()>& notify) {
   // Recheck after unlocking: adding work wakes no thread while another thread runs the lane.
   while (needs_runner() && !should_stop()) {
-    const std::unique_lock lock = TryLock();
-    if (!lock.owns_lock()) break;
+    if (!running_mutex_.try_lock()) break;
+    const MutexLock lock(running_mutex_, std::adopt_lock);
     running_.store(true);
     Status status;
     while (status.ok() && !should_stop()) {
@@ -101,7 +101,7 @@ Status BulkLane::CompleteFinished(Duration wait) {
 
 void BulkLane::Drop() {
   awaits_device_.store(false);
-  const std::lock_guard lock(backlog_mutex_);
+  const MutexLock lock(backlog_mutex_);
   pending_.fetch_sub(backlog_.size());
   backlog_.clear();
 }
@@ -117,14 +117,14 @@ Status BulkLane::Execute(Work& work) {
   const std::uint64_t before = executor_->moved_bytes();
   Status status = executor_->Execute(work.agreed);
   if (timed && status.ok()) {
-    const std::lock_guard lock(backlog_mutex_);
+    const MutexLock lock(backlog_mutex_);
     timings_.push_back({executor_->moved_bytes() - before, began, Now()});
   }
   return status;
 }
 
 std::vector<BulkLane::Timing> BulkLane::TakeTimings() {
-  const std::lock_guard lock(backlog_mutex_);
+  const MutexLock lock(backlog_mutex_);
   return std::exchange(timings_, {});
 }
 

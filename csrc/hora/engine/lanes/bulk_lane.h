@@ -6,13 +6,12 @@
 #include <deque>
 #include <functional>
 #include <memory>
-#include <mutex>
 #include <optional>
 #include <vector>
 
 #include "hora/base/clock.h"
+#include "hora/base/mutex.h"
 #include "hora/base/status.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/engine/lanes/executor.h"
 #include "hora/negotiation/ready_op.h"
 #include "hora/wire/request.h"
@@ -61,31 +60,29 @@ class BulkLane {
   // failed; the handles are then still pending.
   Status Run(const std::function<bool()>& should_stop, const std::function<void()>& notify);
 
-  // No thread runs the lane while the returned lock is held.
-  std::unique_lock<std::mutex> TryLock() {
-    return std::unique_lock(running_mutex_, std::try_to_lock);
-  }
+  // The thread that runs the lane holds this mutex.
+  Mutex& mutex() HORA_RETURNS_MUTEX(running_mutex_) { return running_mutex_; }
 
-  // Discards the queued work, so that its entries may be destroyed. Requires TryLock's lock.
-  void Drop();
+  // Discards the queued work, so that its entries may be destroyed.
+  void Drop() HORA_REQUIRES(running_mutex_);
 
   std::vector<Timing> TakeTimings();  // since the last call; excludes GPU operations
 
   DeviceLane& device() const { return *executor_->device(); }
-  void CloseDevice() { executor_->CloseDevice(); }  // requires TryLock's lock
+  void CloseDevice() HORA_REQUIRES(running_mutex_) { executor_->CloseDevice(); }
 
  private:
   std::optional<Work> Next();
-  Status Execute(Work& work);
-  Status CompleteFinished(Duration wait);
+  Status Execute(Work& work) HORA_REQUIRES(running_mutex_);
+  Status CompleteFinished(Duration wait) HORA_REQUIRES(running_mutex_);
 
-  std::mutex running_mutex_;  // held by the thread that runs the executor
+  Mutex running_mutex_;
   const std::unique_ptr<Executor> executor_;
   const bool timed_;
   std::atomic<bool> running_{false};
   std::atomic<bool> awaits_device_{false};  // written with running_mutex_
 
-  std::mutex backlog_mutex_;
+  Mutex backlog_mutex_;
   std::deque<Work> backlog_ HORA_GUARDED_BY(backlog_mutex_);
   std::vector<Timing> timings_ HORA_GUARDED_BY(backlog_mutex_);
   std::atomic<std::size_t> pending_{0};  // queued or running items

@@ -46,8 +46,8 @@ LaunchGroup LaunchGroupOf(const DeviceLaneOptions& options) {
 
 void LeakUntilExit(std::shared_ptr<void> what) {
   static auto* const leaked = new std::vector<std::shared_ptr<void>>();  // never destroyed
-  static std::mutex mutex;
-  const std::lock_guard lock(mutex);
+  static Mutex mutex;
+  const MutexLock lock(mutex);
   leaked->push_back(std::move(what));
 }
 
@@ -67,7 +67,7 @@ struct DeviceLane::Opened {
 
   const std::shared_ptr<DeviceRuntime> runtime;
   const int index;
-  std::mutex mutex;
+  Mutex mutex;
   std::deque<Pending> marks HORA_GUARDED_BY(mutex);
   Status nccl_failure HORA_GUARDED_BY(mutex);
   Status lost_results HORA_GUARDED_BY(mutex);
@@ -106,7 +106,7 @@ bool DeviceLane::Close() {
   const bool is_counted = !std::exchange(is_closed_, true) && launch_group_.size > 1;
   if (device_ != nullptr && is_counted) --device_->communicators();
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     launch_lock_.reset();
   }
   std::shared_ptr<Opened> opened = this->opened();
@@ -124,7 +124,7 @@ bool DeviceLane::Close() {
     opened->nccl->AwaitShutdown(abort_at);
   }
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     opened_.reset();
   }
   const bool is_idle = is_idle_by(deadline);
@@ -169,7 +169,7 @@ Status DeviceLane::Open() {
   opening.registers_buffers = std::ranges::all_of(all_caps, &GpuCapabilities::registers_buffers);
   if (opening.selection.backend != GpuBackend::kStaged) {
     {
-      const std::lock_guard lock(mutex_);
+      const MutexLock lock(mutex_);
       launch_lock_ = LaunchLock::Of(local.uuid);
     }
     // Creation synchronizes the device and the ranks, so it needs a place in the launch order too.
@@ -181,7 +181,7 @@ Status DeviceLane::Open() {
   MakeBackends(opening);
   LogSelection(opening);
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     opened_ = std::move(opening.opened);
   }
   // An Abort that ran during Open had no communicator to abort, so check for an abort again.
@@ -365,7 +365,7 @@ Status DeviceLane::StartAfter(const EventPool::Lease& ready) {
 }
 
 std::shared_ptr<void> DeviceLane::ReserveLaunch() const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (opened_ == nullptr || launch_lock_ == nullptr || device_->communicators() > 1) return nullptr;
   return launch_group_.size == 1 ? nullptr : launch_lock_->Reserve(launch_group_.priority);
 }
@@ -414,13 +414,26 @@ bool DeviceLane::RoundsByPosition(const OpParams& params) {
          &BackendFor(params) != opened_->staged.get();
 }
 
+// Events of one stream complete in order.
+Status DeviceLane::DropDone(Opened& opened) HORA_REQUIRES(opened.mutex) {
+  while (!opened.marks.empty()) {
+    const Result<bool> done = opened.runtime->IsDone(*opened.marks.front().mark.event);
+    if (!done) return done.error();
+    if (!*done) break;
+    opened.marks.pop_front();
+    if (!opened.marks.empty()) opened.marks.front().since = Now();
+  }
+  marked_.store(opened.marks.size());
+  return Status::Ok();
+}
+
 Result<DeviceLane::Marked> DeviceLane::Mark() {
   if (opened_ == nullptr) return Fail(ClosedError());
   Result<EventPool::Lease> event = device_->Mark(stream());
   if (!event) return Fail(std::move(event.error()));
   Opened& opened = *opened_;
   const Marked mark{std::move(*event), opened.nccl != nullptr && !device_->CanReportLostResults()};
-  const std::lock_guard lock(opened.mutex);
+  const MutexLock lock(opened.mutex);
   if (opened.nccl != nullptr && !opened.nccl_failure.ok()) return Fail(opened.nccl_failure);
   if (Status status = DropDone(opened); !status.ok()) return Fail(std::move(status));
   opened.marks.push_back({mark, Now()});
@@ -460,26 +473,13 @@ Result<std::shared_ptr<std::byte>> DeviceLane::AllocateResult(std::size_t bytes)
 }
 
 std::shared_ptr<DeviceLane::Opened> DeviceLane::opened() const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return opened_;
-}
-
-// Events of one stream complete in order.
-Status DeviceLane::DropDone(Opened& opened) {
-  while (!opened.marks.empty()) {
-    const Result<bool> done = opened.runtime->IsDone(*opened.marks.front().mark.event);
-    if (!done) return done.error();
-    if (!*done) break;
-    opened.marks.pop_front();
-    if (!opened.marks.empty()) opened.marks.front().since = Now();
-  }
-  marked_.store(opened.marks.size());
-  return Status::Ok();
 }
 
 // The mutex makes a second aborting thread wait until the loss is reported.
 void DeviceLane::RecordAbort(Opened& opened, const Status& cause) {
-  const std::lock_guard lock(opened.mutex);
+  const MutexLock lock(opened.mutex);
   if (!opened.nccl_failure.ok()) return;
   opened.nccl_failure = cause;
   static_cast<void>(DropDone(opened));  // a failed device completes nothing
@@ -497,14 +497,14 @@ void DeviceLane::RecordAbort(Opened& opened, const Status& cause) {
 Status DeviceLane::lost_results() const {
   const std::shared_ptr<Opened> opened = this->opened();
   if (opened == nullptr) return Status::Ok();
-  const std::lock_guard lock(opened->mutex);
+  const MutexLock lock(opened->mutex);
   return opened->lost_results;
 }
 
 void DeviceLane::AwaitLastMark(TimePoint deadline) const {
   const std::shared_ptr<Opened> opened = this->opened();
   if (opened == nullptr) return;
-  std::unique_lock lock(opened->mutex);
+  MutexLock lock(opened->mutex);
   if (opened->marks.empty()) return;
   const EventPool::Lease last = opened->marks.back().mark.event;
   lock.unlock();
@@ -517,7 +517,7 @@ Status DeviceLane::Check() {
   Status status;
   std::optional<TimePoint> since;  // nullopt if no event is pending
   {
-    const std::lock_guard lock(opened->mutex);
+    const MutexLock lock(opened->mutex);
     status = DropDone(*opened);
     if (status.ok() && !is_busy()) return status;
     if (status.ok() && !opened->marks.empty()) since = opened->marks.front().since;

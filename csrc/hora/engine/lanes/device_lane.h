@@ -5,16 +5,15 @@
 #include <cstddef>
 #include <functional>
 #include <memory>
-#include <mutex>
 #include <string>
 #include <string_view>
 #include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/config.h"
+#include "hora/base/mutex.h"
 #include "hora/base/result.h"
 #include "hora/base/status.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/collectives/collective_backend.h"
 #include "hora/collectives/nccl/launch_order.h"
 #include "hora/collectives/nccl/nccl_backend.h"
@@ -160,7 +159,7 @@ class DeviceLane {
   std::atomic<std::size_t> marked_{0};
   // The thread that runs the lane is the only writer of the fields below and reads them without the
   // mutex. All other threads must lock.
-  mutable std::mutex mutex_;
+  mutable Mutex mutex_;
   std::shared_ptr<Opened> opened_;           // null before Open and after Close
   std::shared_ptr<LaunchLock> launch_lock_;  // null unless the lane is open and has selected NCCL
 };

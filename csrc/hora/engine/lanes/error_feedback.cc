@@ -9,7 +9,7 @@ void ErrorFeedbackStore::Free::operator()(float* memory) const { std::free(memor
 
 std::span<float> ErrorFeedbackStore::Of(std::string_view name, std::uint32_t tensor,
                                         std::size_t elements) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   auto found = residuals_.find(name);
   if (found == residuals_.end()) found = residuals_.try_emplace(std::string(name)).first;
   if (found->second.size() <= tensor) found->second.resize(tensor + 1);
@@ -26,7 +26,7 @@ std::span<float> ErrorFeedbackStore::Of(std::string_view name, std::uint32_t ten
 
 void ErrorFeedbackStore::ForEach(
     const std::function<void(const std::string&, std::uint32_t, std::span<float>)>& visit) const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   for (const auto& [name, tensors] : residuals_) {
     for (std::uint32_t tensor = 0; tensor < tensors.size(); ++tensor) {
       visit(name, tensor, {tensors[tensor].memory.get(), tensors[tensor].elements});

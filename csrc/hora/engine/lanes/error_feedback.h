@@ -6,13 +6,13 @@
 #include <functional>
 #include <map>
 #include <memory>
-#include <mutex>
 #include <span>
 #include <string>
 #include <string_view>
 #include <vector>
 
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
+
 namespace hora {
 
 // Owns the residuals; untouched pages use no memory. Thread-safe. Only the pending operation with
@@ -36,7 +36,7 @@ class ErrorFeedbackStore {
     std::size_t elements = 0;
   };
 
-  mutable std::mutex mutex_;
+  mutable Mutex mutex_;
   // Keyed by operation name, then indexed by tensor.
   std::map<std::string, std::vector<Residual>, std::less<>> residuals_ HORA_GUARDED_BY(mutex_);
 };

@@ -100,7 +100,7 @@ Status P2pLane::CancelReceives(int from, std::int32_t tag, const Status& cause) 
 
 void P2pLane::EnsureStream(int peer) {
   if (network_ == nullptr || peer == rank_ || mailbox_.is_connected(peer)) return;
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (streams_.contains(peer)) return;
   std::unique_ptr<NetworkStream> stream = network_->MakeStream(peer);
   if (has_left_rank_ended_ && peer == left_rank_) stream->EndIfUnused();
@@ -128,7 +128,7 @@ void P2pLane::Fail(const Status& cause) {
 void P2pLane::Tick(TimePoint now) {
   if (now < left_rank_ends_at_) return;
   left_rank_ends_at_ = TimePoint::max();
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   has_left_rank_ended_ = true;
   if (const auto found = streams_.find(left_rank_); found != streams_.end()) {
     found->second->EndIfUnused();

@@ -4,12 +4,11 @@
 #include <cstdint>
 #include <map>
 #include <memory>
-#include <mutex>
 #include <span>
 
 #include "hora/base/clock.h"
+#include "hora/base/mutex.h"
 #include "hora/base/status.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/collectives/p2p/mailbox.h"
 #include "hora/engine/resources/process_set_options.h"
 #include "hora/observe/time_account.h"
@@ -71,7 +70,7 @@ class P2pLane {
   GroupAccount& account_;
   Mailbox mailbox_;
 
-  std::mutex mutex_;
+  Mutex mutex_;
   std::map<int, NetworkStream*> streams_ HORA_GUARDED_BY(mutex_);  // the mailbox owns them
   int left_rank_ = -1;  // the first rank that has left the set
   TimePoint left_rank_ends_at_ = TimePoint::max();

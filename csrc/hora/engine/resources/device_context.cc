@@ -31,7 +31,7 @@ Status DeviceContext::OpenOnce() {
 }
 
 Status DeviceContext::Select(int index) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return SelectLocked(index);
 }
 
@@ -58,7 +58,7 @@ Status DeviceContext::SelectLocked(int index) {
 }
 
 Result<int> DeviceContext::SelectedOrDefault() {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (index_) return *index_;
   if (Status status = OpenOnce(); !status.ok()) return Fail(std::move(status));
   const int index = local_rank_ % runtime_->device_count();
@@ -67,18 +67,18 @@ Result<int> DeviceContext::SelectedOrDefault() {
 }
 
 std::optional<int> DeviceContext::index() const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return index_;
 }
 
 Result<std::shared_ptr<DeviceRuntime>> DeviceContext::runtime() {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (Status status = OpenOnce(); !status.ok()) return Fail(std::move(status));
   return runtime_;
 }
 
 std::shared_ptr<PinnedPool> DeviceContext::pinned() const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return pinned_;
 }
 
@@ -87,7 +87,7 @@ Result<EventPool::Lease> DeviceContext::Mark(DeviceStream stream) {
   std::shared_ptr<EventPool> events;
   std::shared_ptr<DeviceRuntime> runtime;
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     events = events_;
     runtime = runtime_;
   }
@@ -100,7 +100,7 @@ Result<EventPool::Lease> DeviceContext::Mark(DeviceStream stream) {
 }
 
 void DeviceContext::SetAllocator(Allocate allocate, EmptyCacheFn empty_cache) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   allocate_ = std::move(allocate);
   empty_cache_ = std::move(empty_cache);
 }
@@ -110,7 +110,7 @@ void DeviceContext::EmptyAllocatorCache() {
   std::optional<int> device;
   std::shared_ptr<DeviceRuntime> runtime;
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     empty_cache = empty_cache_;
     device = index_;
     runtime = runtime_;
@@ -121,17 +121,17 @@ void DeviceContext::EmptyAllocatorCache() {
 }
 
 void DeviceContext::SetLostResultsHandler(LostResultsHandler handler) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   on_lost_results_ = std::move(handler);
 }
 
 bool DeviceContext::CanReportLostResults() const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return on_lost_results_.is_active && on_lost_results_.is_active();
 }
 
 void DeviceContext::ReportLostResults(const Status& error) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (on_lost_results_.report) on_lost_results_.report(error);
 }
 
@@ -142,7 +142,7 @@ Result<std::shared_ptr<std::byte>> DeviceContext::AllocateResult(std::size_t byt
   Allocate allocate;
   std::shared_ptr<DeviceRuntime> runtime;
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     allocate = allocate_;
     runtime = runtime_;
   }

@@ -5,12 +5,11 @@
 #include <cstddef>
 #include <functional>
 #include <memory>
-#include <mutex>
 #include <optional>
 
+#include "hora/base/mutex.h"
 #include "hora/base/result.h"
 #include "hora/base/status.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/cuda/device_memory.h"
 #include "hora/cuda/device_runtime.h"
 
@@ -67,15 +66,15 @@ class DeviceContext {
   void ReportLostResults(const Status& error);
 
  private:
-  Status OpenOnce();               // requires mutex_
-  Status SelectLocked(int index);  // requires mutex_
+  Status OpenOnce() HORA_REQUIRES(mutex_);
+  Status SelectLocked(int index) HORA_REQUIRES(mutex_);
 
   const int rank_;
   const int local_rank_;
   const std::size_t pinned_bytes_;
   const Open open_;
   std::atomic<int> communicators_{0};
-  mutable std::mutex mutex_;
+  mutable Mutex mutex_;
   std::optional<Status> opened_ HORA_GUARDED_BY(mutex_);  // nullopt before the first attempt
   std::shared_ptr<DeviceRuntime> runtime_ HORA_GUARDED_BY(mutex_);
   std::optional<int> index_ HORA_GUARDED_BY(mutex_);

@@ -78,7 +78,7 @@ void ProcessSetNetwork::Start() {
 }
 
 void ProcessSetNetwork::OnFirstMessage(std::function<void()> start) {
-  const std::lock_guard lock(start_mutex_);
+  const MutexLock lock(start_mutex_);
   start_ = std::move(start);
   has_start_.store(start_ != nullptr);
 }
@@ -86,7 +86,7 @@ void ProcessSetNetwork::OnFirstMessage(std::function<void()> start) {
 // A polling thread finds the work itself, so the background thread may then stay asleep.
 void ProcessSetNetwork::Wake() {
   if (has_start_.load() && has_start_.exchange(false)) {
-    const std::lock_guard lock(start_mutex_);
+    const MutexLock lock(start_mutex_);
     if (start_ != nullptr) start_();
   }
   bell_->Ring(/*urgent=*/!bell_->is_polled());

@@ -7,14 +7,13 @@
 #include <functional>
 #include <map>
 #include <memory>
-#include <mutex>
 #include <string>
 #include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/config.h"
+#include "hora/base/mutex.h"
 #include "hora/base/result.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/collectives/network/concurrent_runner.h"
 #include "hora/collectives/network/endpoint_waiter.h"
 #include "hora/collectives/p2p/network_stream.h"
@@ -120,7 +119,7 @@ class ProcessSetNetwork {
   const std::shared_ptr<Doorbell> bell_;
   std::array<LaneState, kLaneCount> lanes_;
 
-  std::mutex start_mutex_;
+  Mutex start_mutex_;
   std::function<void()> start_ HORA_GUARDED_BY(start_mutex_);
   std::atomic<bool> has_start_{false};
 

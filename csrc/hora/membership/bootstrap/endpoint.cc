@@ -3,11 +3,11 @@
 #include <pthread.h>
 
 #include <chrono>
-#include <mutex>
 #include <utility>
 #include <vector>
 
 #include "hora/base/format.h"
+#include "hora/base/mutex.h"
 #include "hora/membership/job_group.h"
 #include "hora/membership/local/rendezvous_client.h"
 #include "hora/membership/store/client.h"
@@ -19,9 +19,9 @@ namespace {
 
 constexpr Duration kBroadcastTimeout = std::chrono::seconds(1);
 
-std::mutex hosted_stores_mutex;  // locked during a fork
+Mutex hosted_stores_mutex;  // locked during a fork
 
-std::vector<HostedStore*>& HostedStores() {
+std::vector<HostedStore*>& HostedStores() HORA_REQUIRES(hosted_stores_mutex) {
   static auto* stores = new std::vector<HostedStore*>();
   return *stores;
 }
@@ -49,17 +49,18 @@ Result<std::unique_ptr<HostedStore>> HostedStore::Start(
 HostedStore::HostedStore(std::unique_ptr<StoreServer> server, std::string address)
     : server_(std::move(server)), address_(std::move(address)) {
   [[maybe_unused]] static const int registered = pthread_atfork(
-      [] { hosted_stores_mutex.lock(); }, [] { hosted_stores_mutex.unlock(); }, AfterForkInChild);
-  const std::lock_guard lock(hosted_stores_mutex);
+      []() HORA_ACQUIRE(hosted_stores_mutex) { hosted_stores_mutex.lock(); },
+      []() HORA_RELEASE(hosted_stores_mutex) { hosted_stores_mutex.unlock(); }, AfterForkInChild);
+  const MutexLock lock(hosted_stores_mutex);
   HostedStores().push_back(this);
 }
 
 HostedStore::~HostedStore() {
-  const std::lock_guard lock(hosted_stores_mutex);
+  const MutexLock lock(hosted_stores_mutex);
   std::erase(HostedStores(), this);
 }
 
-void HostedStore::AfterForkInChild() {
+void HostedStore::AfterForkInChild() HORA_RELEASE(hosted_stores_mutex) {
   // Leak the servers: their destructors would join threads that exist only in the parent.
   for (HostedStore* store : HostedStores()) store->server_.release()->CloseInForkedChild();
   HostedStores().clear();

@@ -72,7 +72,7 @@ void AbortRelay::AbortBoard(int origin, const Status& cause) {
 void AbortRelay::BroadcastAbort() {
   if (has_sent_.load()) return;
   has_begun_sending_.store(true);
-  if (const std::lock_guard lock(message_mutex_); message_.empty()) {
+  if (const MutexLock lock(message_mutex_); message_.empty()) {
     message_ = Encode(AbortMessage{board_->abort_origin(), board_->abort_status()});
   }
   for (const Neighbor& each : neighbors_) {

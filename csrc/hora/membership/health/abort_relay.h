@@ -6,10 +6,10 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
-#include <mutex>
 #include <string>
 #include <vector>
 
+#include "hora/base/mutex.h"
 #include "hora/net/transport/transport.h"
 #include "hora/shm/board.h"
 
@@ -49,7 +49,7 @@ class AbortRelay {
   const std::function<void()> on_abort_;
   std::atomic<bool> has_begun_sending_{false};
   std::atomic<bool> has_sent_{false};
-  std::mutex message_mutex_;
+  Mutex message_mutex_;
   std::vector<std::byte> message_;  // written once, under message_mutex_
   // The callbacks use this pointer, because they may run until the owner's destructor returns.
   Endpoint* endpoint_ = nullptr;

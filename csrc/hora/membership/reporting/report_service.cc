@@ -7,7 +7,6 @@
 #include <algorithm>
 #include <cerrno>
 #include <exception>
-#include <mutex>
 #include <optional>
 #include <set>
 #include <span>
@@ -16,6 +15,7 @@
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
 #include "hora/base/logging.h"
+#include "hora/base/mutex.h"
 #include "hora/net/socket/io.h"
 
 namespace hora {
@@ -29,8 +29,8 @@ constexpr Duration kAcceptBackoff = std::chrono::milliseconds(100);
 // The jobs of the running services of this process.
 struct ServedJobs {
   const pid_t pid = getpid();
-  std::mutex mutex;
-  std::vector<const ReportingJob*> jobs;
+  Mutex mutex;
+  std::vector<const ReportingJob*> jobs HORA_GUARDED_BY(mutex);
 };
 
 // A forked child gets a new list, because it has neither the threads nor an unlocked mutex.
@@ -65,7 +65,7 @@ Result<std::unique_ptr<ReportService>> ReportService::Start(ReportingJob job, Re
   self->has_started_.store(true);
   self->thread_.Wake();
   ServedJobs& served = OwnServedJobs();
-  const std::lock_guard lock(served.mutex);
+  const MutexLock lock(served.mutex);
   served.jobs.push_back(&self->job_);
   return service;
 }
@@ -73,13 +73,13 @@ Result<std::unique_ptr<ReportService>> ReportService::Start(ReportingJob job, Re
 ReportService::~ReportService() {
   thread_.Stop();
   ServedJobs& served = OwnServedJobs();
-  const std::lock_guard lock(served.mutex);
+  const MutexLock lock(served.mutex);
   std::erase(served.jobs, &job_);
 }
 
 std::vector<std::string> ReportService::SocketNamesOfOwnJob() {
   ServedJobs& served = OwnServedJobs();
-  const std::lock_guard lock(served.mutex);
+  const MutexLock lock(served.mutex);
   if (served.jobs.empty()) return {};
   const ReportingJob& job = **std::ranges::max_element(
       served.jobs, {}, [](const ReportingJob* each) { return each->layout.size(); });

@@ -5,7 +5,6 @@
 #include <algorithm>
 #include <condition_variable>
 #include <limits>
-#include <mutex>
 #include <optional>
 #include <utility>
 #include <variant>
@@ -14,9 +13,9 @@
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
+#include "hora/base/mutex.h"
 #include "hora/base/random.h"
 #include "hora/base/stop_detection.h"
-#include "hora/base/thread_annotations.h"
 #include "hora/membership/store/job_attempt.h"
 #include "hora/membership/store/message.h"
 #include "hora/net/connect.h"
@@ -85,7 +84,7 @@ class StoreClient final : public Store {
   const Duration set_timeout_;
   const Handshake::Options handshake_;
   const std::uint64_t client_ = SecureRandom();
-  std::mutex mutex_;
+  Mutex mutex_;
   std::condition_variable idle_;
   bool busy_ HORA_GUARDED_BY(mutex_) = false;
   // Only the thread that set busy_ uses the following members.
@@ -173,8 +172,8 @@ Result<std::string> StoreClient::Get(const std::string& key, TimePoint deadline)
 template <class Reply, class MakeRequest>
 Result<Reply> StoreClient::Call(const std::string& what, TimePoint deadline, MakeRequest request) {
   {
-    std::unique_lock lock(mutex_);
-    if (!idle_.wait_until(lock, deadline, [&] { return !busy_; })) {
+    MutexLock lock(mutex_);
+    if (!idle_.wait_until(lock, deadline, [&]() HORA_REQUIRES(mutex_) { return !busy_; })) {
       return Fail(
           StoreError(Error(StatusCode::kTimeout,
                            "{}: timed out waiting for another thread's request to finish", what)));
@@ -191,7 +190,7 @@ Result<Reply> StoreClient::Call(const std::string& what, TimePoint deadline, Mak
   // Close, or a late reply would answer the next request. Closing also leaves the rendezvous.
   if (!reply) stream_.reset();
   {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     busy_ = false;
   }
   idle_.notify_one();

@@ -75,8 +75,9 @@ struct TlsSession::Callbacks {
   }
 
   // The BIO only accesses the buffers. OpenSSL's socket BIO would raise SIGPIPE, and its buffering
-  // BIO cannot grow with the transfers.
-  static int WriteToBuffer(BIO* bio, const char* bytes, std::size_t count, std::size_t* taken) {
+  // BIO cannot grow with the transfers. The caller of OpenSSL holds the mutex.
+  static int WriteToBuffer(BIO* bio, const char* bytes, std::size_t count,
+                           std::size_t* taken) HORA_NO_THREAD_SAFETY_ANALYSIS {
     FixedBuffer& out = static_cast<TlsSession*>(BIO_get_data(bio))->out_;
     if (out.room() < count) {
       FixedBuffer larger(std::bit_ceil(out.held().size() + count));
@@ -88,7 +89,8 @@ struct TlsSession::Callbacks {
     return 1;
   }
 
-  static int ReadFromBuffer(BIO* bio, char* into, std::size_t count, std::size_t* got) {
+  static int ReadFromBuffer(BIO* bio, char* into, std::size_t count,
+                            std::size_t* got) HORA_NO_THREAD_SAFETY_ANALYSIS {
     BIO_clear_retry_flags(bio);
     FixedBuffer& in = static_cast<TlsSession*>(BIO_get_data(bio))->in_;
     *got = std::min(count, in.held().size());
@@ -169,6 +171,7 @@ Result<std::unique_ptr<TlsSession>> TlsSession::Open(Handshake::Role role, Secre
   std::unique_ptr<TlsSession> session(new TlsSession(std::move(key), records_per_key));
   SSL_CTX* const context = Callbacks::Context();
   BIO_METHOD* const method = Callbacks::Method();
+  const MutexLock lock(session->mutex_);
   session->ssl_ = context != nullptr ? SSL_new(context) : nullptr;
   BIO* const bio = method != nullptr ? BIO_new(method) : nullptr;
   if (session->ssl_ == nullptr || bio == nullptr) {
@@ -191,7 +194,7 @@ Result<std::unique_ptr<TlsSession>> TlsSession::Open(Handshake::Role role, Secre
 }
 
 Result<Handshake::Progress> TlsSession::Advance(int fd) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   for (;;) {
     ERR_clear_error();
     const int reason = SSL_get_error(ssl_, SSL_do_handshake(ssl_));
@@ -215,7 +218,7 @@ Result<Handshake::Progress> TlsSession::Advance(int fd) {
 }
 
 Result<std::size_t> TlsSession::Write(int fd, std::span<const std::byte> bytes, bool continues) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   std::size_t taken = 0;
   // A batch starts only in an empty buffer, which bounds the size of the buffer.
   Result<bool> sent = Send(fd);
@@ -231,12 +234,12 @@ Result<std::size_t> TlsSession::Write(int fd, std::span<const std::byte> bytes, 
 }
 
 Result<bool> TlsSession::Flush(int fd) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   return Send(fd);
 }
 
 Result<std::size_t> TlsSession::Read(int fd, std::span<std::byte> into) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   std::span<std::byte> rest = into;
   bool drained = false;  // the socket had less data than the buffer could take
   while (!rest.empty() && read_failure_.ok()) {

@@ -7,8 +7,8 @@
 #include <atomic>
 #include <cstdint>
 #include <memory>
-#include <mutex>
 
+#include "hora/base/mutex.h"
 #include "hora/net/secure/crypto.h"
 #include "hora/net/secure/handshake.h"
 #include "hora/net/secure/records.h"
@@ -48,10 +48,10 @@ class TlsSession final : public Channel::Records {
 
   TlsSession(SecretKey key, std::uint64_t records_per_key);
 
-  Result<bool> Send(int fd, bool continues = false);
-  Result<std::size_t> Receive(int fd);
-  Status Encrypt(std::span<const std::byte> bytes);
-  std::size_t Decrypt(int fd, std::span<std::byte> into);
+  Result<bool> Send(int fd, bool continues = false) HORA_REQUIRES(mutex_);
+  Result<std::size_t> Receive(int fd) HORA_REQUIRES(mutex_);
+  Status Encrypt(std::span<const std::byte> bytes) HORA_REQUIRES(mutex_);
+  std::size_t Decrypt(int fd, std::span<std::byte> into) HORA_REQUIRES(mutex_);
 
   const pid_t process_;
   const std::uint64_t records_per_key_;
@@ -59,14 +59,14 @@ class TlsSession final : public Channel::Records {
   int connected_fd_ = -1;  // set when the handshake is complete
   std::atomic<bool> has_unread_{false};
 
-  std::mutex mutex_;    // protects the members below
-  SSL* ssl_ = nullptr;  // owned
-  FixedBuffer in_;      // received records that OpenSSL has not read yet
-  FixedBuffer out_;     // records that are not sent yet
-  bool in_was_full_ = false;
-  std::uint64_t records_with_key_ = 0;
-  Status read_failure_;
-  Status write_failure_;
+  Mutex mutex_;
+  SSL* ssl_ HORA_GUARDED_BY(mutex_) = nullptr;  // owned
+  FixedBuffer in_ HORA_GUARDED_BY(mutex_);      // received records that OpenSSL has not read yet
+  FixedBuffer out_ HORA_GUARDED_BY(mutex_);     // records that are not sent yet
+  bool in_was_full_ HORA_GUARDED_BY(mutex_) = false;
+  std::uint64_t records_with_key_ HORA_GUARDED_BY(mutex_) = 0;
+  Status read_failure_ HORA_GUARDED_BY(mutex_);
+  Status write_failure_ HORA_GUARDED_BY(mutex_);
 };
 
 }  // namespace hora

@@ -5,14 +5,14 @@
 namespace hora {
 
 void CompletionQueue::Push(Completion completion) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   completions_.push_back(std::move(completion));
   has_completions_.store(true);
 }
 
 void CompletionQueue::Take(std::vector<Completion>& completions) {
   if (!has_completions()) return;
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   for (Completion& completion : completions_) completions.push_back(std::move(completion));
   completions_.clear();
   has_completions_.store(false);

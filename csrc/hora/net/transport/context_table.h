@@ -6,11 +6,10 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
-#include <mutex>
 #include <unordered_map>
 #include <vector>
 
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
 #include "hora/net/transport/transport.h"
 
 namespace hora {
@@ -26,7 +25,7 @@ class CompletionQueue {
   void Take(std::vector<Completion>& completions);
 
  private:
-  std::mutex mutex_;
+  Mutex mutex_;
   std::vector<Completion> completions_ HORA_GUARDED_BY(mutex_);
   std::atomic<bool> has_completions_{false};
 };

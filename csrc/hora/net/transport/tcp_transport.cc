@@ -9,12 +9,11 @@
 #include <cerrno>
 #include <condition_variable>
 #include <cstring>
-#include <mutex>
 #include <utility>
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
-#include "hora/base/thread_annotations.h"
+#include "hora/base/mutex.h"
 #include "hora/base/wait.h"
 #include "hora/net/network_thread.h"
 #include "hora/net/socket/io.h"
@@ -55,9 +54,8 @@ class TcpTransport::Loop {
   // Calls use(links) under the lock, and then runs the callbacks that have become due.
   template <class Use>
   void WithLinks(const Use& use) {
-    std::unique_lock lock = Lock();
-    use(links_);
-    Unlock(std::move(lock));
+    Lock();
+    UseAndUnlock(use);
   }
   // The same, and then starts the transfers.
   template <class Use>
@@ -77,8 +75,11 @@ class TcpTransport::Loop {
   void ChangePollers(int change);
 
  private:
-  std::unique_lock<std::mutex> Lock();
-  void Unlock(std::unique_lock<std::mutex> lock);
+  void Lock() HORA_ACQUIRE(mutex_);
+  bool TryLock() HORA_TRY_ACQUIRE(true, mutex_);
+  template <class Use>
+  void UseAndUnlock(const Use& use) HORA_RELEASE(mutex_);
+  void PublishState() HORA_REQUIRES(mutex_);
   bool Listen(int operation, int fd, LoopEvent event, std::uint32_t events = EPOLLIN) const;
 
   // These methods run on the transport's thread.
@@ -94,8 +95,8 @@ class TcpTransport::Loop {
 
   // A thread that waits for mutex_ holds this, so that a thread that unlocks and locks in a loop
   // cannot starve it.
-  std::mutex turnstile_;
-  std::mutex mutex_;
+  Mutex turnstile_;
+  Mutex mutex_;
   LinkTable links_ HORA_GUARDED_BY(mutex_);
   bool is_closing_ HORA_GUARDED_BY(mutex_) = false;
   bool have_links_ended_ HORA_GUARDED_BY(mutex_) = false;
@@ -104,12 +105,12 @@ class TcpTransport::Loop {
   std::atomic<bool> has_requests_{false};
   std::atomic<std::uint64_t> window_bytes_{0};
 
-  std::mutex polling_mutex_;
+  Mutex polling_mutex_;
   int pollers_ HORA_GUARDED_BY(polling_mutex_) = 0;
   bool ignores_pollers_ HORA_GUARDED_BY(polling_mutex_) = false;
   std::atomic<bool> does_thread_transfer_{true};
 
-  std::mutex close_mutex_;  // held during Close; acquired first
+  Mutex close_mutex_;  // held during Close; acquired first
 
   Duration tick_period_{};  // only the thread uses these
   TimePoint next_tick_ = TimePoint::max();
@@ -138,9 +139,10 @@ void TcpTransport::Loop::Begin(std::uint64_t generation,
                                std::vector<std::vector<SocketAddress>> addresses_by_rank,
                                std::vector<std::string> hosts_by_rank,
                                std::vector<std::vector<SocketAddress>> alternatives_by_rank) {
-  WithLinks([&](LinkTable& links) {
-    Check(generation != 0 && !has_begun_.load() && !is_closing_,
-          "Begin must be called once, with a nonzero generation");
+  Lock();
+  const bool is_new = !has_begun_.load() && !is_closing_;
+  UseAndUnlock([&](LinkTable& links) {
+    Check(generation != 0 && is_new, "Begin must be called once, with a nonzero generation");
     links.SetAddresses(addresses_by_rank, std::move(hosts_by_rank));
     connector_->Begin(generation, std::move(addresses_by_rank), std::move(alternatives_by_rank));
     has_begun_.store(true);
@@ -148,18 +150,31 @@ void TcpTransport::Loop::Begin(std::uint64_t generation,
   thread_.Wake();
 }
 
-std::unique_lock<std::mutex> TcpTransport::Loop::Lock() {
-  const std::lock_guard turn(turnstile_);
-  return std::unique_lock(mutex_);
+void TcpTransport::Loop::Lock() {
+  const MutexLock turn(turnstile_);
+  mutex_.lock();
 }
 
-void TcpTransport::Loop::Unlock(std::unique_lock<std::mutex> lock) {
+bool TcpTransport::Loop::TryLock() {
+  if (!turnstile_.try_lock()) return false;
+  const MutexLock turn(turnstile_, std::adopt_lock);
+  return mutex_.try_lock();
+}
+
+void TcpTransport::Loop::PublishState() {
   if (is_closing_ && links_.AdvanceClose()) {
     have_links_ended_ = true;
     links_ended_.notify_all();
   }
   if (has_work_.load() != links_.has_work()) has_work_.store(links_.has_work());
   window_bytes_.store(links_.WindowBytes(), std::memory_order_relaxed);
+}
+
+template <class Use>
+void TcpTransport::Loop::UseAndUnlock(const Use& use) {
+  MutexLock lock(mutex_, std::adopt_lock);
+  use(links_);
+  PublishState();
   const bool needs_thread = std::exchange(links_.resources().needs_thread, false);
   const auto callbacks = links_.resources().contexts.TakeCallbacks();
   lock.unlock();
@@ -172,18 +187,18 @@ bool TcpTransport::Loop::Progress(bool waits_for_lock) {
   std::array<epoll_event, 32> events;
   const int count = epoll_wait(data_epoll_, events.data(), static_cast<int>(events.size()), 0);
   if (count <= 0 && !has_work_.load()) return false;
-  std::unique_lock<std::mutex> lock;
   if (waits_for_lock) {
-    lock = Lock();
-  } else if (const std::unique_lock turn(turnstile_, std::try_to_lock); turn) {
-    lock = std::unique_lock(mutex_, std::try_to_lock);
+    Lock();
+  } else if (!TryLock()) {
+    return false;
   }
-  if (!lock) return false;
-  for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
-    links_.HandleEvents(FromEventData(event.data.u64), event.events);
-  }
-  const bool has_moved = links_.Transfer();
-  Unlock(std::move(lock));
+  bool has_moved = false;
+  UseAndUnlock([&](LinkTable& links) {
+    for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
+      links.HandleEvents(FromEventData(event.data.u64), event.events);
+    }
+    has_moved = links.Transfer();
+  });
   return has_moved;
 }
 
@@ -193,7 +208,7 @@ void TcpTransport::Loop::HandOverWork() {
 }
 
 void TcpTransport::Loop::ChangePollers(int change) {
-  const std::lock_guard lock(polling_mutex_);
+  const MutexLock lock(polling_mutex_);
   pollers_ += change;
   const bool transfers = pollers_ == 0 || ignores_pollers_;
   if (does_thread_transfer_.exchange(transfers) == transfers) return;
@@ -258,23 +273,28 @@ void TcpTransport::Loop::TickIfDue() {
 }
 
 void TcpTransport::Loop::Close(Duration timeout, Duration linger) {
-  const std::lock_guard closing(close_mutex_);
+  const MutexLock closing(close_mutex_);
   if (connector_ == nullptr) return;
   connector_->StopRetryingRefusals();
   const TimePoint deadline = Now() + std::min<Duration>(timeout, std::chrono::hours(24));
   {
-    const std::lock_guard lock(polling_mutex_);
+    const MutexLock lock(polling_mutex_);
     ignores_pollers_ = true;  // the caller may be one of them
   }
   ChangePollers(0);
-  WithLinksAndFlush([&](LinkTable& links) {
-    is_closing_ = true;
+  Lock();
+  is_closing_ = true;
+  UseAndUnlock([](LinkTable& links) {
     links.BeginClose();
     links.AdvanceClose();
+    links.Transfer();
   });
+  HandOverWork();
   {
-    std::unique_lock lock = Lock();
-    links_ended_.wait_until(lock, deadline, [&] { return have_links_ended_; });
+    Lock();
+    MutexLock lock(mutex_, std::adopt_lock);
+    links_ended_.wait_until(lock, deadline,
+                            [&]() HORA_REQUIRES(mutex_) { return have_links_ended_; });
     // No event signals an acknowledgment.
     while (!have_links_ended_ && Now() < deadline + linger && links_.HasUndeliveredData()) {
       links_ended_.wait_for(lock, kLingerPollInterval);
@@ -285,7 +305,8 @@ void TcpTransport::Loop::Close(Duration timeout, Duration linger) {
   const std::unique_ptr<Connector> closed = std::move(connector_);
 }
 
-void TcpTransport::Loop::CloseInForkedChild() noexcept {
+// Does not lock: the child has no other thread, and the mutex may have been held at the fork.
+void TcpTransport::Loop::CloseInForkedChild() noexcept HORA_NO_THREAD_SAFETY_ANALYSIS {
   if (connector_ != nullptr) connector_->CloseInForkedChild();
   links_.resources().close_on_fork.CloseAll();
   close(data_epoll_);
