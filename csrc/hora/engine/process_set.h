@@ -5,7 +5,6 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
-#include <optional>
 #include <span>
 #include <stop_token>
 #include <string>
@@ -15,25 +14,22 @@
 #include "hora/base/mutex.h"
 #include "hora/base/status.h"
 #include "hora/engine/call_sequence.h"
-#include "hora/engine/control_plane.h"
 #include "hora/engine/lanes/bulk_lane.h"
-#include "hora/engine/lanes/call_path.h"
 #include "hora/engine/lanes/executor.h"
 #include "hora/engine/lanes/p2p_lane.h"
+#include "hora/engine/progress_loop.h"
 #include "hora/engine/resources/process_set_options.h"
 #include "hora/engine/stall_log.h"
-#include "hora/negotiation/negotiator.h"
 #include "hora/observe/time_account.h"
 #include "hora/queue/tensor_queue.h"
 #include "hora/shm/board.h"
-#include "hora/shm/fast_agreement.h"
 #include "hora/shm/symmetric_memory.h"
 #include "hora/tensor/rank_map.h"
 
 namespace hora {
 
-// Owns the set's queue, negotiator, lanes and background thread, and shares its board. Each set has
-// its own locks, so overlapping sets may run their collectives in different orders on different
+// Owns the set's queue, progress loop, lanes and background thread, and shares its board. Each set
+// has its own locks, so overlapping sets may run their collectives in different orders on different
 // ranks. Public methods are thread-safe unless noted. Ranks are group ranks, except in messages.
 //
 // Waiting threads do the work: Wait takes the progress lock, negotiates, and runs urgent (non-bulk)
@@ -59,7 +55,7 @@ class ProcessSet {
   ErrorFeedbackStore& error_feedback() const { return *error_feedback_; }
   CallSequence& calls() { return calls_; }
   Status status() const { return board_->aborted() ? board_->abort_status() : Status::Ok(); }
-  Tuning tuning() const;  // the current tuning
+  Tuning tuning() const { return loop_.tuning(); }  // the current tuning
   const GroupAccount& account() const { return account_; }
   const P2pLane& p2p() const { return p2p_; }
   GroupLabels labels() const;
@@ -94,8 +90,7 @@ class ProcessSet {
                  std::shared_ptr<Handle> handle, Mailbox::Fit fit = Mailbox::Fit::kExact);
   // See SendReceipts::StartOfTimeout.
   TimePoint StartOfTimeout(TimePoint began) const {
-    const std::shared_ptr<SendReceipts>& receipts = options_.resources.receipts;
-    return receipts == nullptr ? began : receipts->StartOfTimeout(began);
+    return options_.resources.StartOfTimeout(began);
   }
   // Both methods fail pending transfers with `cause`, which releases their memory. CancelSend also
   // closes the connection to `to`; see Mailbox for the details.
@@ -119,7 +114,9 @@ class ProcessSet {
 
   // Returns a barrier that the caller must submit. It enables the in-place allreduce of tensors in
   // `heap`, starting at the same operation on every rank. Must be called only once.
-  TensorEntry PrepareSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap);
+  TensorEntry PrepareSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap) {
+    return loop_.PrepareSymmetricMemory(std::move(heap));
+  }
 
   // Aborts the set on all of its ranks because of the global rank `origin`. Point-to-point
   // transfers may outlive the abort; see P2pLane::Fail.
@@ -129,7 +126,7 @@ class ProcessSet {
   void FailTransfersWith(int peer, const Status& cause);
   void FailTransfers(const Status& cause);
   // Returns the global rank that shut down while this rank waited for it, or -1.
-  int shut_down_peer() const { return shut_down_peer_.load(); }
+  int shut_down_peer() const { return loop_.shut_down_peer(); }
 
   // Waits until this rank's operations have finished, also on the GPU. Returns kTimeout at the
   // deadline, and the cause if the set fails meanwhile. A set that has already failed returns OK.
@@ -155,6 +152,8 @@ class ProcessSet {
   Status Leave(Duration timeout = kShutdownTimeout);
 
  private:
+  using Waiter = ProgressLoop::Waiter;
+
   static constexpr Duration kDevicePollInterval = std::chrono::milliseconds(100);
 
   // Transitions go only to a later state in this list.
@@ -165,61 +164,30 @@ class ProcessSet {
     kLeaving,  // all handles are completed, and the GPU resources are being freed
     kLeft
   };
-  // A thread in Wait.
-  struct Waiter {
-    const Handle& handle;
-    TimePoint deadline;
-  };
 
   bool is_running() const { return state_.load() == State::kRunning; }
   bool has_open_handles() const { return state_.load() < State::kFailed; }
 
   void StartOnce();
   void AddLaunchNeeds(TensorEntry& entry);
-  bool HasWork() const;  // true if Progress has work to do
-  bool DefersSubmissions() const;
+  bool HasWork() const;  // true if TryProgress has work to do
   bool NeedsBulkRunner() const;
   bool IsBusy() const;
   bool NeedsDeviceWatch() const;
   WakeReason WorkUntilDone(const Handle& handle, TimePoint deadline);
   void Work(const Waiter& waiter);
-  // Returns false if another thread holds progress_mutex_. `waiter` describes the calling thread.
+  // Returns false if another thread holds the progress lock. `waiter` describes the calling thread.
   bool TryProgress(const Waiter* waiter = nullptr);
   void RunBulk(const std::function<bool()>& should_stop);
   Status YieldToUrgent();  // called between the chunks of a bulk collective
-  bool ReceiveAfterFailure(const TensorEntry& entry) HORA_EXCLUDES(progress_mutex_);
+  bool ReceiveAfterFailure(const TensorEntry& entry) HORA_EXCLUDES(loop_.mutex());
   Status ScheduleP2pProgress(Status submitted);
   bool PollNetwork() const { return transport_ != nullptr && transport_->Progress(); }
-  Status Progress(const Waiter* waiter) HORA_REQUIRES(progress_mutex_);
-  void FinishLastCalls() HORA_REQUIRES(progress_mutex_);
-  std::optional<ReadyOp> TryFastAgreement(const Waiter* waiter) HORA_REQUIRES(progress_mutex_);
-  void CloseFastAgreement() HORA_REQUIRES(progress_mutex_);
-  std::uint64_t round() const HORA_REQUIRES(progress_mutex_) {
-    return negotiator_.agreement_count() + fast_agreements_;
-  }
-  Status Negotiate(TimePoint now, bool is_tick) HORA_REQUIRES(progress_mutex_);
-  void ReportProblems() HORA_REQUIRES(progress_mutex_);
-  void RunTimers(TimePoint now, bool is_tick) HORA_REQUIRES(progress_mutex_);
-  void ScheduleTick() HORA_REQUIRES(progress_mutex_);
-  void LogLateError(const TensorEntry& entry, const Status& error) const;
-  void RecordArrivals(std::span<const ReadyOp> agreed, const LastArrival& last, TimePoint now)
-      HORA_REQUIRES(progress_mutex_);
-  std::span<ReadyOp> ConfirmCalls(std::span<ReadyOp> agreed) HORA_REQUIRES(progress_mutex_);
-  bool PeerShutDown() const HORA_REQUIRES(progress_mutex_);
-  bool AbortArrivesSoon() const HORA_REQUIRES(progress_mutex_);
-  Status Execute(TimePoint now) HORA_REQUIRES(progress_mutex_);
-  Status ExecuteLanes(std::span<ReadyOp> agreed) HORA_REQUIRES(progress_mutex_);
-  void AnnounceSymmetricMemory(std::span<const ReadyOp> agreed) HORA_REQUIRES(progress_mutex_);
-  Status FlushResponsesToChildren() HORA_REQUIRES(progress_mutex_);
-  void ApplyTuning(const Tuning& tuning) HORA_REQUIRES(progress_mutex_);
-  void WatchDevice();  // background thread only
-  void FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint ended)
-      HORA_REQUIRES(progress_mutex_);
+  void WatchDevice();              // background thread only
   void Fail(const Status& cause);  // thread-safe
-  void CloseIfFailed() HORA_EXCLUDES(progress_mutex_, bulk_.mutex());
-  void FailCollectives(const Status& cause) HORA_REQUIRES(progress_mutex_, bulk_.mutex());
-  void ProgressAfterFailure() HORA_REQUIRES(progress_mutex_);
-  Status JobFailureOr(const Status& shutdown) const;
+  void CloseIfFailed() HORA_EXCLUDES(loop_.mutex(), bulk_.mutex());
+  void FailCollectives(const Status& cause) HORA_REQUIRES(loop_.mutex(), bulk_.mutex());
+  void ProgressAfterFailure() HORA_REQUIRES(loop_.mutex());
   void WakeWaiters() const;
   void WakeBackgroundThread();
   void RunInBackground(std::stop_token stop);
@@ -228,7 +196,6 @@ class ProcessSet {
   bool LockBefore(Mutex& mutex, TimePoint deadline) HORA_TRY_ACQUIRE(true, mutex);
   void FinishWork(TimePoint deadline);
   Status ReportStuckThread(const Status& cause);
-  void SendShutdown() HORA_REQUIRES(progress_mutex_);
   int global_rank() const { return options_.global_ranks.Of(options_.rank); }
 
   Doorbell& bell() const { return board_->flags(local_).doorbell; }
@@ -246,43 +213,21 @@ class ProcessSet {
   const std::shared_ptr<ErrorFeedbackStore> error_feedback_ =
       std::make_shared<ErrorFeedbackStore>();
 
-  Mutex progress_mutex_;
-  ControlPlane control_;  // guarded by progress_mutex_, except for NeedsAttention
-  Negotiator negotiator_ HORA_GUARDED_BY(progress_mutex_);
-  Executor urgent_ HORA_GUARDED_BY(progress_mutex_);
-  std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(progress_mutex_);
-  NegotiatorActions actions_ HORA_GUARDED_BY(progress_mutex_);
-  const std::unique_ptr<CallPath> call_path_;
-
-  std::optional<FastAgreement> fast_agreement_;  // set if all ranks are on one small board
-  std::uint64_t fast_agreements_ HORA_GUARDED_BY(progress_mutex_) = 0;
-  std::uint64_t closed_round_ HORA_GUARDED_BY(progress_mutex_) = 0;
-
+  ProgressLoop loop_;
   BulkLane bulk_;
   P2pLane p2p_;
-
-  std::shared_ptr<const SymmetricHeap> symmetric_;  // constant while symmetric_is_new_
-  std::atomic<bool> symmetric_is_new_{false};       // the lanes do not have symmetric_ yet
 
   mutable Mutex labels_mutex_;
   GroupLabels labels_ HORA_GUARDED_BY(labels_mutex_);
 
-  mutable Mutex tuning_mutex_;
-  Tuning tuning_;  // written with both progress_mutex_ and tuning_mutex_; read with either
-
   std::atomic<bool> progressing_{false};  // a thread is in TryProgress
   std::atomic<State> state_{State::kRunning};
-  std::atomic<int> urgent_waiters_{0};  // threads in Wait, by lane
-  std::atomic<int> bulk_waiters_{0};
-  std::atomic<bool> collecting_{false};  // the background thread is in the batching delay
-  std::atomic<bool> flushed_{false};     // Flush has ended the batching delay
-  std::atomic<bool> watching_{false};    // the background thread polls the device
-  std::atomic<int> shut_down_peer_{-1};
-  std::atomic<bool> backed_up_{false};                 // the control plane has unsent data
-  std::atomic<Duration::rep> next_tick_;               // since the clock's epoch
-  std::atomic<TimePoint> last_progress_{};             // when Progress last drained the queue
-  std::atomic<Duration::rep> background_wakes_at_{0};  // the tick that its sleep lasts until
-  TimePoint next_device_poll_{};                       // background thread only
+  std::atomic<int> urgent_waiters_{0};            // threads that wait for an urgent operation
+  std::atomic<bool> collecting_{false};           // the background thread is in the batching delay
+  std::atomic<bool> flushed_{false};              // Flush has ended the batching delay
+  std::atomic<bool> watching_{false};             // the background thread polls the device
+  std::atomic<TimePoint> background_wakes_at_{};  // the tick that its sleep lasts until
+  TimePoint next_device_poll_{};                  // background thread only
   Mutex start_mutex_;
   std::atomic<bool> is_started_{false};
   std::jthread background_ HORA_GUARDED_BY(start_mutex_);  // declared last: uses all fields above

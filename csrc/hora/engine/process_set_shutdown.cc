@@ -5,6 +5,7 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/base/mutex.h"
+#include "hora/base/rank_loss.h"
 #include "hora/engine/process_set.h"
 #include "hora/engine/stall_log.h"
 #include "hora/negotiation/error_format.h"
@@ -27,7 +28,7 @@ void ProcessSet::Fail(const Status& cause) {
   State expected = State::kRunning;
   // A thread that sees the new state reads the cause from the board.
   if (!state_.compare_exchange_strong(expected, State::kFailing)) return;
-  next_tick_.store(TimePoint::max().time_since_epoch().count());
+  loop_.CancelTick();
   if (options_.network != nullptr) options_.network->Abort();
   bulk_.device().Abort(cause);  // its stream would wait for the failed rank
 }
@@ -35,8 +36,8 @@ void ProcessSet::Fail(const Status& cause) {
 // Fails the pending handles once no lane uses their memory; an abort makes threads leave the lanes
 // soon. Every thread calls this function after leaving a lane.
 void ProcessSet::CloseIfFailed() {
-  if (state_.load() != State::kFailing || !progress_mutex_.try_lock()) return;
-  const MutexLock progress(progress_mutex_, std::adopt_lock);
+  if (state_.load() != State::kFailing || !loop_.mutex().try_lock()) return;
+  const MutexLock progress(loop_.mutex(), std::adopt_lock);
   if (!bulk_.mutex().try_lock()) return;
   const MutexLock bulk(bulk_.mutex(), std::adopt_lock);
   if (state_.load() != State::kFailing) return;
@@ -57,9 +58,20 @@ void ProcessSet::CloseIfFailed() {
 // Part of a failed operation may already be enqueued on the device, so each handle gets an event.
 void ProcessSet::FailCollectives(const Status& cause) {
   bulk_.Drop();
-  call_path_->Drop();
+  loop_.call_path().Drop();
   const EventPool::Lease event = bulk_.device().MarkPending();
   for (const auto& handle : queue_.Close(cause)) handle->Complete(cause, {.on_device = event});
+}
+
+// The root of a broadcast may also exit before this rank has made the call.
+bool ProcessSet::ReceiveAfterFailure(const TensorEntry& entry) {
+  if (!IsLossOfOtherRanks(status(), global_rank())) return false;
+  const MutexLock lock(loop_.mutex());
+  if (state_.load() != State::kFailed || !loop_.call_path().ReceiveAfterFailure(entry))
+    return false;
+  options_.observer->OnComplete({options_.id, entry.request.params.kind, entry.request.name}, {});
+  entry.handle->Complete(Status::Ok());
+  return true;
 }
 
 void ProcessSet::ProgressAfterFailure() {
@@ -74,13 +86,6 @@ void ProcessSet::FailTransfersWith(int peer, const Status& cause) {
 void ProcessSet::FailTransfers(const Status& cause) {
   p2p_.Close(cause);
   WakeWaiters();
-}
-
-// A rank that shuts down after the job has lost another rank is not the root cause.
-Status ProcessSet::JobFailureOr(const Status& shutdown) const {
-  if (shutdown.code() != StatusCode::kShutDown || !options_.resources.job_status) return shutdown;
-  const Status failure = options_.resources.job_status();
-  return failure.ok() ? shutdown : failure;
 }
 
 void ProcessSet::Abort(int origin, const Status& cause) {
@@ -138,15 +143,15 @@ Status ProcessSet::LeaveGroup(Duration timeout) {
                          global_rank(), options_.id == 0 ? "shut down" : "left", queue_.pending()));
   if (IsBusy()) {
     const Status loss = cause.WithReason(ErrorReason::kPeerExited, RankSet::Of(global_rank()));
-    Abort(global_rank(), JobFailureOr(loss));
+    Abort(global_rank(), options_.resources.JobFailureOr(loss));
   }
   // The abort releases the threads that hold these locks, unless they are stuck in CUDA or NCCL.
   const TimePoint deadline = Now() + kLaneExitTimeout;
-  if (!LockBefore(progress_mutex_, deadline)) return ReportStuckThread(cause);
-  const MutexLock progress(progress_mutex_, std::adopt_lock);
+  if (!LockBefore(loop_.mutex(), deadline)) return ReportStuckThread(cause);
+  const MutexLock progress(loop_.mutex(), std::adopt_lock);
   if (!LockBefore(bulk_.mutex(), deadline)) return ReportStuckThread(cause);
   const MutexLock bulk(bulk_.mutex(), std::adopt_lock);
-  if (is_running() && !board_->aborted()) SendShutdown();
+  if (is_running() && !board_->aborted()) loop_.SendShutdown(kShutdownTimeout);
   p2p_.Close(cause);
   FailCollectives(cause);
   state_.store(State::kLeaving);
@@ -198,15 +203,6 @@ Status ProcessSet::ReportStuckThread(const Status& cause) {
             global_rank(), Seconds(kLaneExitTimeout)));
   Log(LogLevel::kError, global_rank(), stuck.message());
   return stuck;
-}
-
-void ProcessSet::SendShutdown() {
-  negotiator_.Leave();
-  actions_.clear();
-  negotiator_.Take(actions_);
-  const Status sent = control_.Send(actions_.send);
-  const TimePoint flushed_by = Now() + kShutdownTimeout;
-  while (sent.ok() && !control_.IsDrained() && Now() < flushed_by) YieldCore();
 }
 
 }  // namespace hora

@@ -53,6 +53,7 @@ class BulkLane {
   bool needs_runner() const { return !idle() && !running_.load(); }
   bool idle() const { return pending_.load() == 0 && !awaits_device_.load(); }
   std::size_t pending() const { return pending_.load(); }  // includes the running work
+  std::atomic<int>& waiters() const { return waiters_; }   // threads that wait for a bulk operation
 
   // Runs work until `should_stop()` or none is left; returns at once if another thread is in Run.
   // Also returns after a short wait for the GPU, so that the caller can negotiate. Calls `notify`
@@ -80,6 +81,7 @@ class BulkLane {
   const std::unique_ptr<Executor> executor_;
   const bool timed_;
   std::atomic<bool> running_{false};
+  mutable std::atomic<int> waiters_{0};
   std::atomic<bool> awaits_device_{false};  // written with running_mutex_
 
   Mutex backlog_mutex_;

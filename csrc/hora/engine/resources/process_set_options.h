@@ -30,6 +30,17 @@ struct RankResources {
   std::shared_ptr<SendReceipts> receipts;  // null unless the set is a torch.distributed group
   // Returns the failure of the engine's global set, which another set may outlive. May be empty.
   std::function<Status()> job_status;
+
+  // See SendReceipts::StartOfTimeout.
+  TimePoint StartOfTimeout(TimePoint began) const {
+    return receipts == nullptr ? began : receipts->StartOfTimeout(began);
+  }
+  // A rank that shuts down after the job has lost another rank is not the root cause.
+  Status JobFailureOr(const Status& shutdown) const {
+    if (shutdown.code() != StatusCode::kShutDown || !job_status) return shutdown;
+    const Status failure = job_status();
+    return failure.ok() ? shutdown : failure;
+  }
 };
 
 struct ProcessSetOptions {
