@@ -52,7 +52,7 @@ REPEATED_CTESTS := (Tcp|Staged)Conformance[.].*/[4-9]|Layouts[.]Conforms/. ([3-9
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
 .PHONY: help run setup build install install-newest-torch test test-all test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
-  bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm release bench bench-codecs \
+  bench-gpu asan asan-ci build-asan-ci tsan tsan-ci build-tsan-ci check-locks fuzz tidy test-arm wheels wheels-arm release bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
 help: ## List the targets
@@ -198,6 +198,10 @@ check: $(SETUP) ## Check layers, sizes and names
 	$(BIN)/python tools/check_layers.py
 	$(BIN)/python tools/check_tidy.py
 
+check-locks: $(INSTALL) ## Check the lock annotations with clang (installs it as root; fails without)
+	@HORA_SETUP_FUZZ=1 tools/setup_system.sh test "$(PYTHON)"
+	$(BIN)/python tools/check_locks.py
+
 lint: $(SETUP) ## Check style and types: ruff, clang-format, codespell, mypy
 	tools/lint.sh
 
@@ -205,7 +209,7 @@ format: $(SETUP) ## Format the sources
 	tools/lint.sh --fix
 
 asan: $(SETUP) ## Run the C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
-	tools/configure_asan.sh
+	tools/configure_sanitizer.sh asan
 	cmake --build --preset asan
 	ctest --preset asan
 
@@ -216,7 +220,7 @@ asan-ci: build-asan-ci ## Run only the network and device tests of asan, without
 	  -R '^(wire|net|control|membership|cuda|parameter_server)/|^collectives/.*(Tcp|NetworkBackend|$(DEVICES))|^engine/.*(Hosts|DirectCalls|Unauthenticated|$(DEVICES))'
 
 build-asan-ci: $(SETUP)
-	tools/configure_asan.sh
+	tools/configure_sanitizer.sh asan
 	cmake --build --preset asan --target \
 	  $(addsuffix _test,wire net control membership cuda parameter_server collectives engine)
 
@@ -224,6 +228,18 @@ tsan: $(SETUP) ## Run the C++ tests under ThreadSanitizer
 	cmake --preset tsan
 	cmake --build --preset tsan
 	$(FIXED_LAYOUT) ctest --preset tsan
+
+# Covers each path on one layout. Omits the tests that need a fast machine, and those that break a
+# connection through its descriptor, which ThreadSanitizer reports as a race.
+tsan-ci: ONE_HOST := (EngineOnRanks|FastAgreementInEngine)[.].*/2|/(Lanes|BulkLane)[.]|/Engine[.].*(Abort|Shutdown|Asynchronous|ManyThreads)|/ProcessSet[.].*(Abort|Member)
+tsan-ci: HOSTS := EngineOnHosts[.].*/. 2, 1|PointToPoint[.].*/On2|DirectCallsOn[.](Calls|Mismatch).*/. 1, 1, 1|DeviceOperations[.](Grouped|Broadcast).*/(NcclOfTwo|StagedOverTwoHosts)
+tsan-ci: TRANSPORT := TcpTransportTest[.](Messages|Canceled|Retired|Close|Disconnected|RandomTrafficWith).*/TlsAndChecksum
+tsan-ci: build-tsan-ci ## Run only the quick tests of the engine and the transport under ThreadSanitizer
+	$(FIXED_LAYOUT) ctest --preset tsan-ci -R '$(ONE_HOST)|$(HOSTS)|$(TRANSPORT)'
+
+build-tsan-ci: $(SETUP)
+	tools/configure_sanitizer.sh tsan-ci
+	cmake --build --preset tsan-ci --target engine_test net_test
 
 fuzz: $(SETUP) ## Fuzz every decoder, SECONDS=60 each (installs clang as root; skipped without)
 	@HORA_SETUP_FUZZ=1 tools/setup_system.sh test "$(PYTHON)"

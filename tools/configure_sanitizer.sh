@@ -1,11 +1,14 @@
 #!/usr/bin/env bash
-# Configures build/asan: the tests under AddressSanitizer and UndefinedBehaviorSanitizer, and the
-# fuzz targets, which share their libraries. Prefers a clang with libFuzzer, which also compiles in
-# half of gcc's time. Without such a clang, only the tests are built.
+# Configures build/PRESET with a clang that has libFuzzer, which compiles in half of gcc's time, or
+# else with the default compiler. With clang, the preset asan also builds the fuzz targets, which
+# share the libraries of its tests.
+#
+# Usage: tools/configure_sanitizer.sh asan|tsan-ci
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-build=build/asan
+preset=$1
+build=build/$preset
 mkdir -p "$build"
 
 # clang 14 and older cannot read the <source_location> of libstdc++.
@@ -26,14 +29,12 @@ CODE
 }
 
 compiler=$(find_clang)
-if [ -n "$compiler" ]; then
-  options=(-DCMAKE_CXX_COMPILER="$compiler" -DHORA_BUILD_FUZZERS=ON)
-else
-  options=(-DHORA_BUILD_FUZZERS=OFF)
-fi
+fuzzers=OFF
+if [ -n "$compiler" ] && [ "$preset" = asan ]; then fuzzers=ON; fi
+options=(-DHORA_BUILD_FUZZERS="$fuzzers" ${compiler:+-DCMAKE_CXX_COMPILER="$compiler"})
 # Changing the compiler requires a new CMake cache.
 if ! grep -qs "^CMAKE_CXX_COMPILER:[A-Z]*=${compiler:-.*/c++}$" "$build/CMakeCache.txt"; then
   rm -rf "$build/CMakeCache.txt" "$build/CMakeFiles"
 fi
-cmake --preset asan "${options[@]}" >"$build/configure.log" ||
+cmake --preset "$preset" "${options[@]}" >"$build/configure.log" ||
   { cat "$build/configure.log"; exit 1; }

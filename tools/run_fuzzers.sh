@@ -12,7 +12,7 @@ if [ $# -gt 0 ]; then shift; fi
 build=build/asan fuzz=build/fuzz
 mkdir -p "$fuzz/findings"
 
-tools/configure_asan.sh
+tools/configure_sanitizer.sh asan
 if ! grep -q '^HORA_BUILD_FUZZERS:BOOL=ON' "$build/CMakeCache.txt"; then
   echo "fuzz: skipped: no clang++ 15 or newer with libFuzzer is installed" \
     "(Debian: apt-get install clang-16 libclang-rt-16-dev)"
