@@ -65,7 +65,7 @@ def test_rack_of_a_table_reaches_its_host_as_text(ssh, launch, tmp_path):
         (["--slots-per-host=4"], "n1\nn2\n", "has no effect without --host-discovery-script"),
         (["--racks=n1/n3"], "n1\nn2\n", "that `hostname` prints there: n2"),
         (["--racks=n1,n2/n2"], "n1\nn2\n", "repeats the host n2. List it once"),
-        (["--racks=mesure"], "n1\nn2\n", "The value is 'mesure': did you mean measure?"),
+        (["--racks=measre"], "n1\nn2\n", "The value is 'mesure': did you mean measure?"),
     ],
 )
 def test_nothing_is_dropped_without_a_note(dry_run, tmp_path, monkeypatch, options, text, note):
@@ -113,8 +113,8 @@ def test_host_outside_the_racks_fails_before_any_rank_starts(ssh, launch):
 
 @pytest.mark.parametrize(("hosts", "status"), [("localhost,one", 2), ("one,two", 126)])
 def test_misspelled_measure_gets_a_suggestion(ssh, launch, hosts, status):
-    code, _, err = launch("-H", hosts, "--racks", "mesure", "true")
-    assert code == status and "The value is 'mesure': did you mean measure?" in err
+    code, _, err = launch("-H", hosts, "--racks", "measre", "true")
+    assert code == status and "The value is 'measre': did you mean measure?" in err
 
 
 def test_size_of_a_hostfile_is_limited(dry_run):
