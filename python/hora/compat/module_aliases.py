@@ -77,14 +77,10 @@ _OLD_PATHS = {
     "hora.membership.store": "launch.store",
     "hora.membership.topology": "launch.placement membership.place starters.place",
     # PyTorch.
-    "hora.torch.algorithms.gossip": "torch.algorithms.topologies",
-    "hora.torch.algorithms.neighbor_exchange": (
-        "torch.algorithms.delta_codec torch.algorithms.links torch.algorithms.neighbours"
-    ),
+    "hora.torch.algorithms.delta_codec": "torch.algorithms.links",
+    "hora.torch.algorithms.neighbor_exchange": "torch.algorithms.neighbours",
     "hora.torch.algorithms.parameter_client": "torch.algorithms.served_parameters",
-    "hora.torch.algorithms.parameter_server": (
-        "torch.algorithms.server_rules torch.algorithms.server_update_rules"
-    ),
+    "hora.torch.algorithms.server_update_rules": "torch.algorithms.server_rules",
     "hora.torch.algorithms.sharded.sharded_update": "torch.algorithms.shard_obstacles",
     "hora.torch.algorithms.synced_parameters": "torch.algorithms.shared_parameters",
     "hora.torch.batch_statistics_eager": "torch.uncompiled",
@@ -95,33 +91,22 @@ _OLD_PATHS = {
     "hora.torch.compat.optimizers_0_1": (
         "torch.adasum_optimizer torch.in_backward_optimizer torch.optimizer.by_strategy"
     ),
-    "hora.legacy_c10d.c10d_functions": (
-        "legacy_c10d.split torch.distributed.offered torch.distributed.split "
-        "torch.distributed.torch_patches"
-    ),
-    "hora.legacy_c10d.tracing": "legacy_c10d.operators torch.distributed.operators",
+    "hora.legacy_c10d.c10d_functions": "torch.distributed.offered torch.distributed.torch_patches",
     "hora.torch.distributed.communicator": "torch.distributed.members",
     "hora.torch.distributed.ddp_hooks": "torch.distributed.compressed_gradients",
     "hora.torch.distributed.factory": "torch.distributed.joining",
     "hora.torch.distributed.methods": "torch.distributed.call_forms",
     "hora.torch.distributed.p2p": (
         "torch.distributed.device_messages torch.distributed.messages torch.distributed.monitored "
-        "torch.distributed.monitored_barrier torch.distributed.p2p_cuda"
+        "torch.distributed.p2p_cuda"
     ),
     "hora.torch.distributed.reconfigurable_group": "torch.distributed.reconfiguring",
     "hora.torch.distributed.routing_group": "torch.distributed.nccl_group",
-    "hora.torch.distributed.staging": "torch.distributed.reductions",
     "hora.torch.elastic.storage.disk_checkpoint": "torch.state_files",
     "hora.torch.elastic.storage.mapped_memory": "torch.mapped_memory",
     "hora.torch.elastic.storage.replication": "torch.mirrors",
     "hora.torch.elastic.stages": "torch.elastic.final_state",
-    "hora.torch.elastic.state.iterator_checks": (
-        "torch.elastic.outdated_iterators torch.elastic.state.outdated_iterators "
-        "torch.elastic.state.unfinished_passes"
-    ),
-    "hora.torch.elastic.state.loader_passes": "torch.elastic.state.recovery_warnings",
     "hora.torch.elastic.state.shards": "torch.shards",
-    "hora.torch.elastic.state.value_encoding": "torch.elastic.state.parts",
     "hora.torch.elastic.storage.shared_snapshot": "torch.host_copies",
     "hora.torch.elastic.storage.snapshot": "torch.snapshot",
     "hora.torch.operations.auto_codec": "torch.operations.fastest_codec",
@@ -136,28 +121,24 @@ _OLD_PATHS = {
     "hora.torch.operations.race_check": "torch.operations.checks",
     "hora.torch.operations.sparse": "torch.sparse",
     "hora.torch.operations.symmetric_memory": "torch.symmetric_memory",
-    "hora.torch.operations.tensors": "torch.algorithms.tensor_values",
     "hora.torch.operations.validation": "torch.operations.kinds",
     "hora.torch.optimizer.distributed_optimizer": (
         "torch.optimizer.chosen_strategy torch.optimizer.exchanged_parameters "
         "torch.optimizer.timed_finish"
     ),
     "hora.torch.optimizer.learning_rate": "torch.learning_rate",
-    "hora.torch.optimizer.optimizer_settings": (
-        "torch.gradient_groups torch.optimizer.gradient_groups torch.optimizer.reducer.groups "
-        "torch.optimizer_settings"
-    ),
+    "hora.torch.optimizer.optimizer_settings": "torch.optimizer_settings",
     "hora.torch.optimizer.parameter_names": "torch.parameter_names",
-    "hora.torch.optimizer.partial_step": "torch.optimizer.independence torch.optimizer.step_hooks",
-    "hora.torch.optimizer.reducer.encoding": (
-        "torch.gradient_forms torch.optimizer.gradient_forms torch.optimizer.masks "
-        "torch.optimizer.reducer.pruning_masks"
+    "hora.torch.optimizer.reducer.bucket_views": (
+        "torch.gradient_views torch.optimizer.gradient_views"
     ),
+    "hora.torch.optimizer.reducer.encoding": "torch.gradient_forms torch.optimizer.gradient_forms",
     "hora.torch.optimizer.reducer.error_feedback": "torch.optimizer.compression_errors",
+    "hora.torch.optimizer.reducer.groups": "torch.gradient_groups torch.optimizer.gradient_groups",
     "hora.torch.optimizer.reducer.parameter_state": (
-        "torch.gradient_slots torch.gradient_views torch.optimizer.gradient_slots "
-        "torch.optimizer.gradient_views torch.optimizer.reducer.bucket_views"
+        "torch.gradient_slots torch.optimizer.gradient_slots"
     ),
+    "hora.torch.optimizer.reducer.pruning_masks": "torch.optimizer.masks",
     "hora.torch.optimizer.reducer.reducer": (
         "torch.gradients torch.optimizer.gradients torch.optimizer.sending "
         "torch.optimizer.weak_method"
@@ -173,7 +154,6 @@ _OLD_PATHS = {
         "torch.optimizer.group_parameters torch.wrapped_optimizer"
     ),
     "hora.torch.serialization": "torch.plain_data",
-    "hora.torch.state": "torch.optimizer_state",
     "hora.torch_patches.dynamo": "torch.distributed.dynamo",
     "hora.legacy_c10d.patches.functional_ops": "torch.distributed.functional_ops",
     "hora.torch_patches.replace_gloo": "replace_gloo",
@@ -215,7 +195,7 @@ _SUBPACKAGES = {
     "hora.torch.elastic.distributed": "ddp ddp_state elastic_group fsdp process_groups",
     "hora.torch.elastic.state": (
         "broadcasts contents entries in_place loader_passes module_entry optimizer_entry "
-        "positions random_state replicated_tensors shards value_encoding"
+        "outdated_iterators positions random_state replicated_tensors shards value_encoding"
     ),
     "hora.torch.elastic.storage": (
         "commit_memory directory_lock disk_checkpoint frozen_parameters mapped_memory replication "
@@ -230,7 +210,7 @@ MOVED = {f"hora.{old}": new for new, paths in _OLD_PATHS.items() for old in path
 }
 _LEGACY = {
     ("hora.torch.distributed", "hora.legacy_c10d"): (
-        "c10d_functions gloo_backend mixed_group process_group tracing"
+        "c10d_functions gloo_backend mixed_group operators process_group split tracing"
     ),
     ("hora.torch_patches", "hora.legacy_c10d.patches"): (
         "c10d_functions c10d_operators ddp_builtin_hook ddp_reducer functional_ops group_methods "

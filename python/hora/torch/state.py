@@ -1,4 +1,4 @@
-"""Broadcast and loading of model and optimizer state before training starts or resumes."""
+"""Broadcast of model and optimizer state before training starts or resumes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hora.torch.operations.broadcasts import broadcast_async, broadcast_async_
 from hora.torch.operations.handle import Handle, wait_all
 from hora.torch.operations.tensors import may_overlap
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
-from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer_state import load_optimizer_state
 
 __all__ = ["broadcast_optimizer_state", "broadcast_parameters"]
 
@@ -112,45 +112,6 @@ def broadcast_optimizer_state(
         load_optimizer_state(optimizer, received)
     if isinstance(optimizer, DistributedOptimizer):
         optimizer.fill_in_gradients()
-
-
-def has_rank_local_state(optimizer: object) -> bool:
-    """Returns whether parameters, optimizer state or residuals differ between the ranks."""
-    if not isinstance(optimizer, DistributedOptimizer):
-        return False
-    strategy = optimizer._strategy
-    return strategy.trains_apart or bool(strategy.own) or optimizer._settings.is_compressed
-
-
-def load_optimizer_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
-    """Calls ``optimizer.load_state_dict(state)`` and restores the format of each state tensor."""
-    optimizer.load_state_dict(state)
-    _restore_formats(optimizer, state.get("state", {}))
-
-
-def _restore_formats(optimizer: torch.optim.Optimizer, received: Mapping[Any, Any]) -> None:
-    """Undoes the cast to the parameter's dtype that ``load_state_dict`` applies to tensors.
-
-    Also gives them the parameter's strides, which serialization drops and fused optimizers need.
-    """
-    parameters = parameters_of(optimizer)
-    for index, entries in received.items():
-        if not (isinstance(index, int) and isinstance(entries, dict)):
-            continue
-        parameter = parameters[index]
-        state = optimizer.state[parameter]
-        for key, value in entries.items():
-            loaded = state.get(key)
-            both = isinstance(value, torch.Tensor) and isinstance(loaded, torch.Tensor)
-            if both and loaded.dtype != value.dtype:
-                loaded = state[key] = value.to(loaded.device)
-            if both and _needs_strides(loaded, parameter):
-                state[key] = torch.empty_like(parameter, dtype=loaded.dtype).copy_(loaded)
-
-
-def _needs_strides(tensor: torch.Tensor, parameter: torch.Tensor) -> bool:
-    is_dense = tensor.layout is torch.strided and parameter.layout is torch.strided
-    return is_dense and not parameter.is_contiguous() and tensor.shape == parameter.shape
 
 
 def _named_entries(params: Any) -> Iterator[tuple[str, Any]]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import weakref
 import zlib
-from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from operator import itemgetter
 from typing import Any, NoReturn
@@ -13,15 +12,16 @@ from typing import Any, NoReturn
 import torch
 
 from hora import _core
-from hora.codecs import BF16, FP16, Int4, Int8
 from hora.core.ops import ReduceOp
 from hora.errors import ShutDownError, UsageError, WaitTimeoutError
 from hora.process_sets import ProcessSet, rank_in_set
+from hora.torch.algorithms.delta_codec import check_delta_codec
 from hora.torch.algorithms.neighbor_exchange import NeighborExchange
+from hora.torch.algorithms.tensor_values import real_view
+from hora.torch.algorithms.topologies import Topology, resolve_topology
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.barriers import during_join_hooks
 from hora.torch.operations.gather_scatter import allgather
-from hora.torch.operations.tensors import real_view
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.reducer import GradientReducer
@@ -31,15 +31,9 @@ from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options, rej
 __all__ = ["Gossip"]
 
 _JOIN_POLL_S = 0.001
-_DELTA_CODECS = BF16, FP16, Int8, Int4  # precise enough for the deltas to converge to zero
 
 _process_sets: list[ProcessSet] = []  # every set on which this process has attached a Gossip
 _attached: weakref.WeakKeyDictionary[Gossip, None] = weakref.WeakKeyDictionary()  # an ordered set
-
-# A function (rank in the set, size, round) -> (send, receive). Both results map a peer to the
-# weight that the receiver gives to the sender's parameters. A rank's own weight is 1 minus its send
-# weights.
-Topology = Callable[[int, int, int], tuple[Mapping[int, float], Mapping[int, float]]]
 
 
 class Gossip(Strategy):
@@ -85,11 +79,8 @@ class Gossip(Strategy):
         refuse_gradient_options(settings, "Gossip exchanges parameters")
         if settings.op != ReduceOp.AVERAGE:
             raise UsageError("Gossip averages parameters and requires op=Average")
-        if settings.is_compressed and not isinstance(settings.compression, _DELTA_CODECS):
-            raise UsageError(
-                "Gossip sends parameters and supports only BF16(), FP16(), Int8() and Int4(), not "
-                f"compression={settings.compression!r}"
-            )
+        if settings.is_compressed:
+            check_delta_codec(settings.compression)
         super().attach(optimizer, reducer, settings)
         self._exact = GradientEncoding(settings.op_options())
         self._process_set = settings.process_set
@@ -289,45 +280,3 @@ def _gossip_during_join(set_id: int, join: _core.Handle) -> None:
 
 
 during_join_hooks.append(_gossip_during_join)
-
-
-def _by_distance(distances: Callable[[int, int], Collection[int]]) -> Topology:
-    """Returns a topology that sends to the ranks at these ring distances, with uniform weights."""
-
-    def topology(
-        rank: int, size: int, round_index: int
-    ) -> tuple[dict[int, float], dict[int, float]]:
-        steps = {distance % size for distance in distances(size, round_index)} - {0}
-        weight = 1 / (len(steps) + 1)
-        send = {(rank + step) % size: weight for step in sorted(steps)}
-        return send, {(rank - step) % size: weight for step in sorted(steps)}
-
-    return topology
-
-
-def _powers_of_two(size: int) -> list[int]:
-    return [1 << power for power in range((size - 1).bit_length())]
-
-
-_TOPOLOGIES = {
-    "ring": _by_distance(lambda size, round_index: (1, -1)),
-    "exp2": _by_distance(lambda size, round_index: _powers_of_two(size)),
-    "one-peer exp2": _by_distance(
-        lambda size, round_index: [1 << round_index % max(1, (size - 1).bit_length())]
-    ),
-    "full": _by_distance(lambda size, round_index: range(1, size)),
-}
-
-
-def resolve_topology(topology: str | Topology) -> Topology:
-    """Returns the topology with this name, or the argument itself if it is a function."""
-    if callable(topology):
-        return topology
-    if topology not in _TOPOLOGIES:
-        names = ", ".join(map(repr, _TOPOLOGIES))
-        raise UsageError(
-            f"Gossip(topology={topology!r}): expected one of {names}, or a function of (rank, "
-            "size, round) that returns two {rank: weight} dicts: the ranks to send to and "
-            "to receive from"
-        )
-    return _TOPOLOGIES[topology]

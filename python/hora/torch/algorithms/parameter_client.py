@@ -21,17 +21,14 @@ from hora.membership.secret_file import read_secret
 from hora.membership.store import split_endpoint
 from hora.probes.offers import candidates, offer_of_name, reach
 from hora.process_sets import ProcessSet, id_of, rank_in_set
-from hora.torch.operations.tensors import real_view
+from hora.torch.algorithms.server_update_rules import ADD_RULE, Rule
+from hora.torch.algorithms.tensor_values import real_view
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
 
 _SERVERS = "HORA_SERVERS"
 _PROCESS_TOKEN = os.urandom(8).hex()  # identifies the job if horarun did not start it
-
-Rule = tuple[int, float, float, float, float, float]  # see _core.ParameterClient
-
-ADD_RULE: Rule = (0, 1.0, 0.0, 0.0, 0.0, 0.0)  # adds the push to the parameter
 
 # The server-side optimizer state by parameter name: the update count and the moments.
 ServerState = dict[str, tuple[int, list[torch.Tensor]]]

@@ -4,32 +4,31 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, Literal, NoReturn
 
 import torch
 
 from hora import _core
-from hora.codecs import Codec
-from hora.core.ops import ReduceOp, reset_count
+from hora.core.ops import reset_count
 from hora.errors import UsageError
 from hora.torch.algorithms.catch_up import adopt_leader
 from hora.torch.algorithms.parameter_client import (
-    ADD_RULE,
     ParameterClient,
     ParameterDelta,
-    Rule,
     ServerState,
     as_float32,
     server_addresses,
 )
+from hora.torch.algorithms.server_update_rules import ADD_RULE, check_server_settings, rules_of
+from hora.torch.algorithms.tensor_values import is_finite
 from hora.torch.operations.barriers import before_join_hooks
-from hora.torch.operations.tensors import is_finite
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
-from hora.torch.optimizer.partial_step import has_original_step, has_step_hooks
+from hora.torch.optimizer.partial_step import has_original_step
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
-from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options, reject_synchronize
+from hora.torch.optimizer.step_hooks import has_step_hooks
+from hora.torch.optimizer.strategy import Strategy, reject_synchronize
 
 _attached: weakref.WeakSet[ParameterServer] = weakref.WeakSet()
 
@@ -81,14 +80,7 @@ class ParameterServer(Strategy):
         settings: OptimizerSettings,
     ) -> None:
         """Validates the settings and initializes the state."""
-        refuse_gradient_options(settings, "ParameterServer sends each parameter by itself")
-        if settings.op != ReduceOp.AVERAGE:
-            raise UsageError("ParameterServer averages pushes and requires op=Average")
-        if settings.is_compressed and not isinstance(settings.compression, (Codec, Mapping)):
-            raise UsageError(
-                "ParameterServer compresses only with codecs, such as hvd.BF16(), not "
-                f"compression={settings.compression!r}"
-            )
+        check_server_settings(settings)
         super().attach(optimizer, reducer, settings)
         self._process_set = settings.process_set
         self._encoding = settings.encoding(reducer.names)
@@ -214,51 +206,6 @@ class ParameterServer(Strategy):
             return self._server_state
         rules = rules_of(self.optimizer).values() if self.push == "grad" else [ADD_RULE]
         return self._client.read_state(max(map(_core.num_moments, rules)))
-
-
-def rules_of(optimizer: torch.optim.Optimizer) -> dict[torch.Tensor, Rule]:
-    """Returns each parameter's current update rule. Raises UsageError if it is unsupported."""
-    make = _RULE_BUILDERS.get(type(optimizer))
-    if make is None:
-        known = ", ".join(kind.__name__ for kind in _RULE_BUILDERS)
-        raise UsageError(
-            f"parameter servers can run {known}, but not {type(optimizer).__name__}. Use "
-            'ParameterServer(push="delta") to run it on the ranks'
-        )
-    for group in optimizer.param_groups:
-        for option in ("amsgrad", "maximize", "differentiable"):
-            if group.get(option):
-                raise UsageError(
-                    f'parameter servers do not support {option}. Use ParameterServer(push="delta")'
-                )
-    return {
-        parameter: make(group) for group in optimizer.param_groups for parameter in group["params"]
-    }
-
-
-def _sgd(group: Mapping[str, Any]) -> Rule:
-    kind = 2 if group["nesterov"] else 1
-    names = "lr", "weight_decay", "momentum", "dampening"
-    rate, decay, momentum, dampening = (float(group[name]) for name in names)
-    return kind, rate, decay, momentum, dampening, 0.0
-
-
-def _adam(group: Mapping[str, Any]) -> Rule:
-    kind = 4 if group.get("decoupled_weight_decay") else 3
-    beta1, beta2 = map(float, group["betas"])
-    rate, decay, epsilon = (float(group[name]) for name in ("lr", "weight_decay", "eps"))
-    return kind, rate, decay, beta1, beta2, epsilon
-
-
-def _adamw(group: Mapping[str, Any]) -> Rule:
-    return 4, *_adam(group)[1:]
-
-
-_RULE_BUILDERS: dict[type[torch.optim.Optimizer], Callable[[Mapping[str, Any]], Rule]] = {
-    torch.optim.SGD: _sgd,
-    torch.optim.Adam: _adam,
-    torch.optim.AdamW: _adamw,
-}
 
 
 def _first_not_finite(

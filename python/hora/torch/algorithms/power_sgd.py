@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import torch
 
 from hora.errors import UsageError
+from hora.torch.algorithms.tensor_values import is_finite, real_view
 from hora.torch.operations.allreduces import Average, Sum
-from hora.torch.operations.tensors import is_finite, real_view
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.error_feedback import average_residuals
 from hora.torch.optimizer.reducer.reducer import GradientReducer

@@ -11,9 +11,9 @@ from typing import Any
 import torch
 
 from hora.errors import HoraError
+from hora.torch.algorithms.tensor_values import real_view
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.checksums import checksum
-from hora.torch.operations.tensors import real_view
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max

@@ -26,7 +26,8 @@ from hora.torch.distributed.communicator import Communicator, GroupSpec
 from hora.torch.distributed.dist_errors import add_dist_class
 from hora.torch.distributed.host_only_calls import HostOnlyCalls
 from hora.torch.distributed.methods import METHODS, Method, long_form
-from hora.torch.distributed.p2p import ANY_RANK, PointToPoint, monitored_barrier
+from hora.torch.distributed.monitored_barrier import monitored_barrier
+from hora.torch.distributed.p2p import ANY_RANK, PointToPoint
 from hora.torch.distributed.profiler import begin_event, start_timeline
 from hora.torch.distributed.work import (
     CombinedWork,

@@ -26,7 +26,7 @@ from hora.torch.distributed.device_group import routes_by_device, start_batch, s
 from hora.torch.distributed.dist_errors import add_dist_class, raising_dist_errors
 from hora.torch.distributed.nccl_groups import PairGroup, create_nccl_group
 from hora.torch.distributed.p2p import GPU_IDENTITY_TAG, GPU_ROUTE_TAG, PointToPoint
-from hora.torch.distributed.staging import BITWISE
+from hora.torch.distributed.reductions import BITWISE
 from hora.torch.distributed.work import CombinedWork, CompletionThread, Work
 from hora.torch.nccl_order import order_torch_launches
 

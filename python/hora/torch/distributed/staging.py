@@ -5,8 +5,7 @@ Each becomes one or more native calls on staging buffers, followed by a copy int
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,27 +18,13 @@ from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.host_only_calls import HostOnlyCalls
 from hora.torch.distributed.methods import METHODS, inputs_of, outputs_of, tensors_in
 from hora.torch.distributed.output_copy import OutputCopy, fill, hidden_from_torch
+from hora.torch.distributed.reductions import combine, op_of
 from hora.torch.distributed.work import CombinedWork, CompletionThread, EngineWork, Work
 from hora.torch.operations.submission import gathered_tensor
 from hora.torch.operations.tensors import may_overlap
 
 Tensors = list[torch.Tensor]
 _MAX_SIGNATURE = 1000  # the sizes in a longer signature are replaced by their hash
-
-_Function = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
-BITWISE: dict[Any, _Function] = {
-    ReduceOp.BAND: torch.bitwise_and,
-    ReduceOp.BOR: torch.bitwise_or,
-    ReduceOp.BXOR: torch.bitwise_xor,
-}
-_FUNCTIONS: dict[Any, _Function] = BITWISE | {
-    ReduceOp.SUM: torch.add,
-    ReduceOp.AVG: torch.add,  # the engine applies the factor of AVG and PREMUL_SUM
-    ReduceOp.PREMUL_SUM: torch.add,
-    ReduceOp.PRODUCT: torch.mul,
-    ReduceOp.MIN: torch.minimum,
-    ReduceOp.MAX: torch.maximum,
-}
 
 
 class StagedCall:
@@ -307,19 +292,6 @@ class StagedCall:
                 f"elements of {whole.dtype}, but {size} ranks with {part.numel()} elements each "
                 f"need {part.numel() * size} elements of {part.dtype}"
             )
-
-
-def op_of(opts: Any) -> Any:
-    """Returns the operator in an options object. Raises ``UsageError`` if it is unsupported."""
-    op = opts.reduceOp.op
-    if op not in _FUNCTIONS:
-        raise UsageError(f"the hora backend does not support {op}; use SUM, AVG, PRODUCT, …")
-    return op
-
-
-def combine(op: Any, tensors: Iterable[torch.Tensor]) -> torch.Tensor:
-    """Returns the elementwise reduction of ``tensors`` on this rank."""
-    return functools.reduce(_FUNCTIONS[op], tensors)
 
 
 def _map(function: Callable[[torch.Tensor], torch.Tensor], operand: Any) -> Any:

@@ -6,7 +6,7 @@ from typing import Any
 
 from hora.elastic.state import BaseObjectState, BaseState
 from hora.membership import detect
-from hora.torch.elastic.state.iterator_checks import watch_samplers
+from hora.torch.elastic.state.stale_samplers import watch_samplers
 from hora.torch.objects import broadcast_object
 
 

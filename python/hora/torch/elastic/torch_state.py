@@ -29,14 +29,14 @@ from hora.torch.elastic.state.broadcasts import (
     has_subsets,
 )
 from hora.torch.elastic.state.contents import EXTRA, RANDOM, Contents, Positions
-from hora.torch.elastic.state.iterator_checks import check_iterator, check_saved_pass
 from hora.torch.elastic.state.loader_passes import (
-    WARNINGS,
-    causes_at_recovery,
     find_started_loaders,
     start_pass,
 )
+from hora.torch.elastic.state.outdated_iterators import check_iterator
+from hora.torch.elastic.state.recovery_warnings import WARNINGS, causes_at_recovery
 from hora.torch.elastic.state.replicated_tensors import ReplicatedTensors
+from hora.torch.elastic.state.unfinished_passes import check_saved_pass
 from hora.torch.elastic.storage.commit_memory import CommitMemory
 from hora.torch.elastic.storage.directory_lock import directory_locks
 from hora.torch.elastic.storage.disk_checkpoint import COMMIT, RANKS, DiskCheckpoint
@@ -44,7 +44,7 @@ from hora.torch.elastic.storage.frozen_parameters import FrozenParameters, Uncha
 from hora.torch.elastic.storage.replication import gather_states, replicate_state
 from hora.torch.elastic.storage.resume_plan import Commit
 from hora.torch.operations.barriers import barrier
-from hora.torch.state import has_rank_local_state
+from hora.torch.optimizer_state import has_rank_local_state
 from hora.torch_patches.loader_iterator import patch_loader_iterator
 
 

@@ -38,12 +38,9 @@ from hora.torch.operations.validation import resolve_op
 from hora.torch.optimizer.adasum import Adasum
 from hora.torch.optimizer.in_backward import InBackward
 from hora.torch.optimizer.optimizer_settings import (
-    Groups,
     OptimizerSettings,
     checked_passes,
     compression_or_default,
-    group_indices,
-    resolve_groups,
 )
 from hora.torch.optimizer.parameter_names import (
     default_names,
@@ -55,6 +52,7 @@ from hora.torch.optimizer.partial_step import VERIFIED, eager, is_compiling
 from hora.torch.optimizer.reducer import votes
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch.optimizer.reducer.encoding import CompressionOption
+from hora.torch.optimizer.reducer.groups import Groups, group_indices, resolve_groups
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import averaged_loss
 from hora.torch.optimizer.replica_check import ReplicaCheck, verify_same_parameters

@@ -50,7 +50,7 @@ def initial_values(hvd):
 @pytest.mark.depends_on_size
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_round_applies_the_mixing_matrix(hvd, name):
-    from hora.torch.algorithms.gossip import resolve_topology
+    from hora.torch.algorithms.topologies import resolve_topology
 
     weight = nn.Parameter(torch.full((2, 3), hvd.rank() + 1.0))
     optimizer = wrapped(hvd, weight, topology=name, every=2)

@@ -13,7 +13,7 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("torchdata")
 
-from hora.torch.elastic.state import iterator_checks, loader_passes  # noqa: E402
+from hora.torch.elastic.state import loader_passes, unfinished_passes  # noqa: E402
 from torch.utils.data import DataLoader, Dataset, IterableDataset  # noqa: E402
 from torchdata.stateful_dataloader import StatefulDataLoader  # noqa: E402
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler  # noqa: E402
@@ -304,7 +304,7 @@ def test_commit_after_a_pass_warns_if_the_script_keeps_the_iterator(hvd, ending,
     loader = StatefulDataLoader(DATA)
     state = hvd.elastic.TorchState(loader=loader)
     with (
-        mock.patch.object(iterator_checks, "_known_call_sites", set()),
+        mock.patch.object(unfinished_passes, "_known_call_sites", set()),
         warnings.catch_warnings(record=True) as caught,
     ):
         warnings.simplefilter("always")

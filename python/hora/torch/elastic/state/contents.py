@@ -29,16 +29,16 @@ from hora.torch.elastic.state.entries import (
     ShardsEntry,
 )
 from hora.torch.elastic.state.in_place import differ_only_in_arrays, overwrite
-from hora.torch.elastic.state.iterator_checks import record_load
-from hora.torch.elastic.state.loader_passes import find_causes
 from hora.torch.elastic.state.module_entry import ModuleEntry
 from hora.torch.elastic.state.optimizer_entry import (
     DistributedOptimizerEntry,
     OptimizerEntry,
     SchedulerEntry,
 )
+from hora.torch.elastic.state.outdated_iterators import record_load
 from hora.torch.elastic.state.positions import PositionEntry, StatefulLoaderEntry
 from hora.torch.elastic.state.random_state import get_random_state, make_seed_undo, set_random_state
+from hora.torch.elastic.state.recovery_warnings import find_causes
 from hora.torch.elastic.state.value_encoding import ValueEncoding
 from hora.torch.elastic.storage.replication import digest_of
 

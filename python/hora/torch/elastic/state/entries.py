@@ -36,12 +36,10 @@ class Entry:
         value: The object.
         objects: All objects of the state, by name.
         order: Entries are loaded in ascending order.
-        types: If not empty, ``accepts`` tests for these types.
         is_per_rank: Whether each rank keeps its own state, from the first synchronization on.
     """
 
     order: ClassVar[int] = 2
-    types: ClassVar[tuple[type, ...]] = ()
     is_per_rank = False
 
     def __init__(self, name: str, value: Any, objects: Mapping[str, Any]) -> None:
@@ -52,8 +50,6 @@ class Entry:
     @classmethod
     def accepts(cls, value: Any) -> bool:
         """Returns whether this class can save and load the object."""
-        if cls.types:
-            return isinstance(value, cls.types)
         return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
 
     @property
@@ -78,6 +74,7 @@ class Entry:
 
     def load(self, state: Any, extra: Extra | None) -> None:
         """Loads a result of ``capture``. Raises ``UsageError`` if it does not fit the object."""
+        del extra
         self.value.load_state_dict(state)
 
     def adopt(self, state: Any, extra: Extra) -> None:
@@ -86,6 +83,7 @@ class Entry:
 
     def broadcast(self, root: int, process_set: ProcessSet, share: Share) -> None:
         """Copies the root's state to the other ranks of the set before training. Collective."""
+        del root, process_set
         self.load(share(lambda: self.capture()[0]), None)
 
     def align(self, share: Share) -> None:
@@ -149,6 +147,7 @@ class ParameterEntry(RankLocalEntry):
 
     def broadcast(self, root: int, process_set: ProcessSet, share: Share) -> None:
         """Broadcasts the values in place."""
+        del share
         broadcast_(self.value.detach(), root, f"hora.elastic.{self.name}", process_set)
 
     def parameters(self) -> Iterable[torch.Tensor]:
@@ -176,6 +175,7 @@ class GeneratorEntry(PerRankEntry):
 
     def load(self, state: Any, extra: Extra | None) -> None:
         """Sets the generator's state."""
+        del extra
         if isinstance(self.value, numpy.random.Generator):
             self.value.bit_generator.state = state
         elif isinstance(self.value, random.Random):
@@ -251,7 +251,10 @@ class _ResumableEntry(Entry):
 class SamplerEntry(_ResumableEntry):
     """A sampler or data loader of hora, which can resume a pass."""
 
-    types = (DistributedSampler, DistributedDataLoader)
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Accepts ``DistributedSampler``, its subclasses and ``DistributedDataLoader``."""
+        return isinstance(value, (DistributedSampler, DistributedDataLoader))
 
     @property
     def sampler(self) -> DistributedSampler:
@@ -275,7 +278,10 @@ class SamplerEntry(_ResumableEntry):
 class ShardsEntry(_ResumableEntry):
     """``Shards``, an iterable whose position is equal on all ranks and valid for any size."""
 
-    types = (Shards,)
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Accepts ``Shards``."""
+        return isinstance(value, Shards)
 
     @property
     def sampler(self) -> DistributedSampler:
@@ -306,8 +312,9 @@ def load_gradients(parameters: Mapping[str, torch.Tensor], extra: Extra) -> None
         elif parameter.grad is not None and can_overwrite(parameter.grad, saved):
             parameter.grad.copy_(saved)  # the gradient may be a view of a bucket
         else:
-            gradient = torch.empty_like(parameter, dtype=gradient_dtype(parameter))
-            parameter.grad = gradient.copy_(saved)
+            parameter.grad = torch.empty_like(parameter, dtype=gradient_dtype(parameter)).copy_(
+                saved
+            )
 
 
 def load_parameter(name: str, parameter: torch.Tensor, saved: Any) -> None:

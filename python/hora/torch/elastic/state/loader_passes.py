@@ -1,4 +1,4 @@
-"""Tracks the passes and the workers of data loaders, and finds what a commit cannot restore."""
+"""Tracks the passes of data loaders, and the workers that have their own random numbers."""
 
 from __future__ import annotations
 
@@ -7,38 +7,14 @@ import gc
 import multiprocessing
 import sys
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
-from hora.data.async_loader import is_reading_ahead
-from hora.torch.elastic.state.iterator_checks import record_iterator
+from hora.torch.elastic.state.outdated_iterators import record_iterator
 from hora.torch.elastic.state.random_state import preserving_random_state
-
-# The keys are stored in commits, beside the states of the random number generators.
-WARNINGS = {
-    "has_workers": (
-        "cannot restore the random number generators of DataLoader workers. If the dataset draws "
-        "random numbers, as in data augmentation, they now differ from those of an uninterrupted "
-        "run and may repeat earlier ones. To prevent this, seed them from the epoch and the "
-        "sample's index, use num_workers=0, or commit only between passes with "
-        "persistent_workers=False"
-    ),
-    "reads_ahead": (
-        "a background thread had loaded batches ahead of the commit. If the dataset draws random "
-        "numbers, as in data augmentation, all later ones now differ from those of an "
-        "uninterrupted run. To prevent this, seed them from the epoch and the sample's index, use "
-        "read_ahead=0, or commit only between passes"
-    ),
-    "has_unsaved_pass": (
-        "the commit was made within a pass of a DataLoader whose position is not in the state. "
-        "Unless the script skips the batches that it has read, samples are now repeated or "
-        "skipped. Put an ElasticSampler, a DistributedDataLoader or a StatefulDataLoader in the "
-        "state, or commit only between passes"
-    ),
-}
 
 
 class _Pass(NamedTuple):
@@ -144,18 +120,3 @@ def set_interrupted(source: Any, is_interrupted: bool) -> None:
 def _passes_over(source: Any) -> list[_Pass]:
     plain = (item for item in _passes.values() if not item.is_stateful)
     return [item for item in plain if id(source) in map(id, item.sources)]
-
-
-def find_causes(objects: Iterable[Any]) -> dict[str, bool]:
-    """Returns which of ``WARNINGS`` apply to a commit that saves these objects now."""
-    return {
-        "has_workers": has_active_workers(),
-        "reads_ahead": is_reading_ahead(),
-        "has_unsaved_pass": has_unsaved_pass(objects),
-    }
-
-
-def causes_at_recovery(saved: Mapping[str, Any]) -> list[bool]:
-    """Returns whether each of ``WARNINGS`` applies, given a stored result of ``find_causes``."""
-    found = {**saved, "has_workers": True} if has_persistent_workers() else saved
-    return [bool(found.get(cause)) for cause in WARNINGS]

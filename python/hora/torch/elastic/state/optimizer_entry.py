@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 
@@ -21,7 +21,7 @@ from hora.torch.elastic.state.entries import (
 )
 from hora.torch.optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import parameters_in, parameters_of
-from hora.torch.state import load_optimizer_state
+from hora.torch.optimizer_state import load_optimizer_state
 
 
 def _torch_class_name(value: Any) -> str:
@@ -43,7 +43,10 @@ def _check_class(value: Any, extra: Extra | None) -> None:
 class SchedulerEntry(Entry):
     """A learning rate scheduler."""
 
-    types = (torch.optim.lr_scheduler.LRScheduler,)
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Accepts PyTorch's schedulers and their subclasses."""
+        return isinstance(value, torch.optim.lr_scheduler.LRScheduler)
 
     def capture(self) -> tuple[Any, Extra]:
         """Returns the ``state_dict`` and the class."""
@@ -59,7 +62,11 @@ class OptimizerEntry(Entry):
     """An optimizer with its parameter groups, and the parameters that no other entry saves."""
 
     order = 1
-    types: ClassVar[tuple[type, ...]] = (torch.optim.Optimizer,)
+
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Accepts optimizers."""
+        return isinstance(value, torch.optim.Optimizer)
 
     def capture(self) -> tuple[Any, Extra]:
         """Returns the ``state_dict``, the names in each group and its own parameters."""
@@ -119,6 +126,7 @@ class OptimizerEntry(Entry):
 
     def broadcast(self, root: int, process_set: ProcessSet, share: Share) -> None:
         """Broadcasts the ``state_dict``."""
+        del process_set
         state = share(self.value.state_dict)
         # Loading restarts a strategy's exchanges, which the root must do together with the others.
         if runtime.rank() != root or "hvd" in state:
@@ -139,7 +147,10 @@ class OptimizerEntry(Entry):
 class DistributedOptimizerEntry(OptimizerEntry):
     """A ``DistributedOptimizer`` with its process set and its progress within a step."""
 
-    types = (DistributedOptimizer,)
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Accepts distributed optimizers."""
+        return isinstance(value, DistributedOptimizer)
 
     def before_capture(self) -> None:
         """Waits for the gradients that are being reduced."""

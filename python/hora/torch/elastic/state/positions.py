@@ -17,8 +17,8 @@ from torch.utils.data import IterableDataset
 from hora.data import DistributedSampler
 from hora.torch.elastic.state import loader_passes
 from hora.torch.elastic.state.entries import Entry, Extra, PerRankEntry
-from hora.torch.elastic.state.iterator_checks import record_saved_pass
 from hora.torch.elastic.state.random_state import preserving_random_state
+from hora.torch.elastic.state.unfinished_passes import record_saved_pass
 
 # In the state of a StatefulDataLoader: the sampler's state, and the number of samples read from it.
 _BATCHED_KEYS = "sampler_state", "samples_yielded"

@@ -13,7 +13,7 @@ from hora.torch.elastic.distributed.ddp_state import synchronized_parameters
 from hora.torch.elastic.state.shards import Shards
 from hora.torch.optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import parameters_of
-from hora.torch.state import has_rank_local_state
+from hora.torch.optimizer_state import has_rank_local_state
 
 _SAMPLED_PARAMETERS = 4
 

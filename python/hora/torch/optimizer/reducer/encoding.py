@@ -5,11 +5,9 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from hashlib import blake2b
-from typing import Literal, NamedTuple
+from typing import Literal
 
 import torch
-from torch import nn
 
 from hora.codecs import Codec, CodecsByName
 from hora.core.ops import ReduceOp
@@ -18,71 +16,13 @@ from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations.codec_policy import CodecPolicy
 from hora.torch.operations.submission import Options
+from hora.torch.optimizer.reducer.pruning_masks import PruningMasks, UnprunedIndices
 
 # The type of the ``compression`` argument.
 CompressionOption = type[Compressor] | Codec | Mapping[str, Codec | None] | Literal["auto"] | None
 
 # Decodes the result into the gradient. Called once, after the operation has completed.
 Restore = Callable[[], torch.Tensor]
-
-
-class UnprunedIndices(NamedTuple):
-    """The elements of a parameter that are not pruned."""
-
-    mask: torch.Tensor  # boolean
-    # An empty tensor whose shape is a hash of the mask. It is sent before the values, so that the
-    # engine's shape check detects ranks with different masks.
-    fingerprint: torch.Tensor
-
-    def select(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Returns the unpruned values. Keeps the dimension count, because codecs skip vectors."""
-        return gradient[self.mask].view([1] * (gradient.dim() - 1) + [-1])
-
-    def scatter(self, values: torch.Tensor) -> torch.Tensor:
-        """Returns a tensor with ``values`` at the unpruned elements and zeros elsewhere."""
-        return values.new_zeros(self.mask.shape).masked_scatter_(self.mask, values)
-
-
-class PruningMasks:
-    """Looks up a model's current masks of ``torch.nn.utils.prune``, which any step may change."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self._model = model
-        self._owners: dict[torch.Tensor, list[tuple[nn.Module, str]]] = {}  # by parameter
-        # By parameter: the last mask, its version, and the indices derived from it.
-        self._cache: dict[torch.Tensor, tuple[torch.Tensor, int, UnprunedIndices]] = {}
-
-    def get(self, parameter: torch.Tensor) -> UnprunedIndices | None:
-        """Returns None if the parameter is not pruned or belongs to several modules."""
-        if parameter not in self._owners:
-            self._find_owners()
-        owners = self._owners.setdefault(parameter, [])
-        if len(owners) != 1:
-            return None
-        ((module, name),) = owners
-        mask = module._buffers.get(f"{name}_mask")
-        if mask is None or module._parameters.get(f"{name}_orig") is not parameter:
-            return None
-        cached_mask, version, unpruned = self._cache.get(parameter, (None, 0, None))
-        if unpruned is None or cached_mask is not mask or version != mask._version:
-            unpruned = _unpruned_indices(mask, parameter)
-            self._cache[parameter] = mask, mask._version, unpruned
-        return unpruned
-
-    def _find_owners(self) -> None:
-        found: dict[torch.Tensor, list[tuple[nn.Module, str]]] = {}
-        for module in self._model.modules():
-            for name, parameter in module._parameters.items():
-                if parameter is not None:
-                    found.setdefault(parameter, []).append((module, name.removesuffix("_orig")))
-        self._owners |= found
-
-
-def _unpruned_indices(mask: torch.Tensor, parameter: torch.Tensor) -> UnprunedIndices:
-    mask = mask.detach() != 0
-    digest = blake2b(mask.cpu().contiguous().numpy().data, digest_size=7).digest()
-    shape = 0, int.from_bytes(digest, "big")
-    return UnprunedIndices(mask, parameter.detach().new_empty(shape))
 
 
 class GradientEncoding:
@@ -103,7 +43,7 @@ class GradientEncoding:
         process_set: ProcessSet = global_process_set,
         *,
         names: Collection[str] = (),
-        pruned: nn.Module | None = None,
+        pruned: torch.nn.Module | None = None,
     ) -> None:
         self.sent: Counter[str] = Counter()
         codec = compression if isinstance(compression, Codec) else None

@@ -30,12 +30,12 @@ from hora.torch.operations.checksums import checksum
 from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.reducer import votes
 from hora.torch.optimizer.reducer.access_watch import AccessWatch, is_in_backward
+from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.parameter_state import (
     GradientGroup,
     ParameterState,
-    allocate_gradient_views,
     in_memory_order,
 )
 from hora.torch.optimizer.reducer.usage_errors import (

@@ -1,0 +1,17 @@
+"""Access to the values of real, complex and sparse tensors."""
+
+from __future__ import annotations
+
+import torch
+
+
+def real_view(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a detached alias of the tensor, in which a complex value is two real values."""
+    return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
+
+
+def is_finite(tensor: torch.Tensor) -> bool:
+    """Returns whether a tensor has neither infinities nor NaN."""
+    values = tensor._values() if tensor.is_sparse else tensor
+    # The sum is much faster than the exact test, but it can overflow.
+    return bool(values.sum().isfinite() or values.isfinite().all())
