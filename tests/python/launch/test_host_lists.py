@@ -65,7 +65,7 @@ def test_rack_of_a_table_reaches_its_host_as_text(ssh, launch, tmp_path):
         (["--slots-per-host=4"], "n1\nn2\n", "has no effect without --host-discovery-script"),
         (["--racks=n1/n3"], "n1\nn2\n", "that `hostname` prints there: n2"),
         (["--racks=n1,n2/n2"], "n1\nn2\n", "repeats the host n2. List it once"),
-        (["--racks=measre"], "n1\nn2\n", "The value is 'mesure': did you mean measure?"),
+        (["--racks=measre"], "n1\nn2\n", "The value is 'measre': did you mean measure?"),
     ],
 )
 def test_nothing_is_dropped_without_a_note(dry_run, tmp_path, monkeypatch, options, text, note):
