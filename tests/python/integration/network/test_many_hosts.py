@@ -101,7 +101,13 @@ def test_delay_applies_in_both_directions():
     ],
 )
 def test_every_listed_interface_carries_data(backend, variables):
-    with job(2, backend, variables, interfaces=2) as ranks:
+    # The shares follow the rates. Without a limit, those depend on how the ranks are scheduled.
+    with (
+        Network(2, interfaces=2) as network,
+        network.limited(300),
+        fork_ranks(network, [1, 1], variables) as ranks,
+    ):
+        ranks.call(dist.init_process_group, backend)
         ranks.call(on_rank.allreduce_buckets, 8, 1 << 20)  # each host sends 32 MiB
         for sent in ranks.call(sent_bytes):
             assert min(sent["eth0"], sent["eth1"]) > 8 << 20, sent
