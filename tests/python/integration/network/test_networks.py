@@ -101,7 +101,8 @@ def test_racks_are_measured_only_on_request_and_only_once():
         ranks.call(dist.init_process_group, "hora")
 
     expected = [{"label": None, "hosts": x} for x in (["h1", "h3"], ["h2", "h4"])]
-    with job([1] * 4, second_rack=(1, 3), uplink_mbit=80) as (network, ranks):
+    # The uplink is so slow that a rank that waits for a core is still faster.
+    with job([1] * 4, second_rack=(1, 3), uplink_mbit=20) as (network, ranks):
         ranks.call(on_faulty_rank.capture_log)
         assert racks() == []
         form_again("19000")
