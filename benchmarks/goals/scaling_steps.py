@@ -104,9 +104,11 @@ def init(library: str) -> None:
     if library == "DDP":
         dist.init_process_group("gloo")
         worker.rank, worker.size = dist.get_rank(), dist.get_world_size()
-        is_hora = type(dist.group.WORLD).__module__.startswith("hora")
-        if is_hora != (os.environ["HORA_REPLACE_GLOO"] == "1"):
-            raise AssertionError(f"the default group is a {type(dist.group.WORLD).__name__}")
+        backend = dist.group.WORLD  # up to PyTorch 2.15, hora replaces the whole group
+        if type(backend) is dist.ProcessGroup:
+            backend = backend._get_backend(torch.device("cpu"))
+        if type(backend).__module__.startswith("hora") != (os.environ["HORA_REPLACE_GLOO"] == "1"):
+            raise AssertionError(f"the default group's backend is a {type(backend).__name__}")
     elif library:
         worker.init(library)
 
