@@ -177,12 +177,18 @@ def commits(tables: Tables) -> str:
 
 
 def runs(tables: Tables) -> str:
-    """Returns the date and commit of each run, by machine."""
-    machines: dict[str, list[str]] = {}
-    for run in sorted({row.run for rows in tables.values() for row in rows.values()}):
-        when, _, machine = run.partition(", on ")
-        machines.setdefault(machine, []).append(when)
-    items = [f"- {', '.join(times)}, on {machine}" for machine, times in machines.items()]
+    """Returns the date and commit of each run by machine, and the tables of a rare machine."""
+    times: dict[str, set[str]] = {}
+    names: dict[str, list[str]] = {}  # the table of each row
+    for name, rows in tables.items():
+        for row in rows.values():
+            when, _, machine = row.run.partition(", on ")
+            times.setdefault(machine, set()).add(when)
+            names.setdefault(machine, []).append(name)
+    items: list[str] = []
+    for machine in sorted(names, key=lambda each: -len(names[each])):
+        which = f": {', '.join(dict.fromkeys(names[machine]))}" if items else ""
+        items.append(f"- {', '.join(sorted(times[machine]))}, on {machine}{which}")
     return "\n".join(["`make bench` measured the figures on:", "", *items])
 
 
