@@ -214,7 +214,7 @@ def test_join_ignores_a_round_of_an_earlier_group(hvd):
     for _ in range(2):
         if hvd.rank() == 0:  # an average over rank 0 alone shows that rank 1 has joined
             hvd.allreduce(torch.zeros(1))
-        hvd.join()  # rank 1 starts a round that nobody answers
+        hvd.join()  # rank 1 starts a round in which rank 0 does not take part
         hvd.shutdown()
         hvd.init()
 
