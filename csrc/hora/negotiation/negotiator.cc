@@ -459,9 +459,8 @@ void Negotiator::CloseBy(int rank) {
   if (failed()) return;
   Broadcast(hora::Leave{rank}, true);
   closed_by_ = rank;
-  for (const auto* record = pending_.oldest(); record != nullptr;
-       record = pending_.NewerThan(*record)) {
-    Reject(record->name, OpText(record->kind, record->name, record->call), record->entry);
+  for (const auto& record : pending_.records()) {
+    Reject(record.name, OpText(record.kind, record.name, record.call), record.entry);
   }
   pending_.Clear();
   table_.Clear();

@@ -76,9 +76,9 @@ void Negotiator::Tick(TimePoint now) {
   if (first != nullptr && OwnReportTime(*first) <= now) ReportStall(*first, 0, now);
   last_tick_ = now;
   if (next_reminder_ <= now) {
-    for (const auto* record = pending_.oldest(); record != pending_.oldest_unreported();
-         record = pending_.NewerThan(*record)) {
-      ReportStall(*record, 0, now);
+    for (const auto& record : pending_.records()) {
+      if (&record == pending_.oldest_unreported()) break;
+      ReportStall(record, 0, now);
     }
     next_reminder_ = now + limits_.warning();
   }
@@ -93,12 +93,9 @@ void Negotiator::Tick(TimePoint now) {
 }
 
 const PendingSubmissions::Record* Negotiator::FirstToTimeOut() const {
-  const auto* first = pending_.oldest();
-  if (!pending_.has_timeouts()) return first;
-  for (const auto* record = first; record != nullptr; record = pending_.NewerThan(*record)) {
-    if (RootAbortDeadline(*record) < RootAbortDeadline(*first)) first = record;
-  }
-  return first;
+  if (!pending_.has_timeouts()) return pending_.oldest();
+  const auto deadline = [this](const auto& record) { return RootAbortDeadline(record); };
+  return &*std::ranges::min_element(pending_.records(), {}, deadline);
 }
 
 // Returns the time by which the root must abort the group if the operation is still pending.

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstddef>
+#include <list>
 #include <string>
 #include <string_view>
 #include <unordered_map>
@@ -26,55 +27,54 @@ class PendingSubmissions {
     TimePoint since;
     Duration timeout{};            // zero: the stall timeout applies
     TensorEntry* entry = nullptr;  // opaque; returned by Take
-
-   private:
-    friend class PendingSubmissions;
-    int slot = -1;
-    int older = -1;
-    int newer = -1;
+    int slot = -1;                 // -1 if the record is indexed by name
   };
+
+  PendingSubmissions() = default;
+  PendingSubmissions(const PendingSubmissions&) = delete;
+  PendingSubmissions& operator=(const PendingSubmissions&) = delete;
 
   // `slot` is -1 if the name is not cached.
   void Add(const Request& request, int slot, TimePoint now, TensorEntry* entry = nullptr);
   // TakeSlot and Take remove a record and return its entry, or null if there is no record.
-  TensorEntry* TakeSlot(int slot);
-  TensorEntry* Take(const std::string& name, int slot);  // slot: current cache slot, or -1
-  void SlotEvicted(int slot);                            // indexes the record by name instead
+  // `slot` is the name's current cache slot, or -1.
+  TensorEntry* TakeSlot(int slot) { return TakeRecord(InSlot(slot)); }
+  TensorEntry* Take(const std::string& name, int slot) { return TakeRecord(Locate(name, slot)); }
+  void SlotEvicted(int slot);  // indexes the record by name instead
   // Resets the submission time of an uncached operation to `now`, if it is pending.
   void Renew(const std::string& name, TimePoint now);
   // Does the same for all operations whose name has the prefix, except for very recent ones.
   void RenewWithPrefix(std::string_view prefix, TimePoint now);
   void Postpone(Duration delay);  // adds to all submission times
-  const Record* Find(const std::string& name, int slot) const;
+  const Record* Find(const std::string& name, int slot) const { return At(Locate(name, slot)); }
   void Clear();
 
-  std::size_t size() const { return size_; }
+  std::size_t size() const { return records_.size(); }
   bool has_timeouts() const { return timeouts_ != 0; }  // some record has a timeout
-  const Record* oldest() const { return At(oldest_); }
-  const Record* NewerThan(const Record& record) const { return At(record.newer); }
+  const Record* oldest() const { return records_.empty() ? nullptr : &records_.front(); }
+  const std::list<Record>& records() const { return records_; }
 
   // Returns the oldest record that has not been reported as stalled. All older records have been.
   const Record* oldest_unreported() const { return At(unreported_); }
-  void MarkReported() { unreported_ = records_[Index(unreported_)].newer; }
+  void MarkReported() { ++unreported_; }
 
  private:
-  static std::size_t Index(int record) { return static_cast<std::size_t>(record); }
-  const Record* At(int record) const { return record < 0 ? nullptr : &records_[Index(record)]; }
-  int InSlot(int slot) const;
-  int IndexOf(const std::string& name, int slot) const;
-  TensorEntry* TakeRecord(int index);
-  void Append(int index, TimePoint now);
-  void Unlink(int index);
+  using Position = std::list<Record>::iterator;
 
-  std::vector<Record> records_;
-  std::vector<int> free_;
-  std::vector<int> by_slot_;
-  std::unordered_map<std::string, int> by_name_;
-  std::size_t size_ = 0;
+  const Record* At(Position record) const { return record == none_ ? nullptr : &*record; }
+  Position InSlot(int slot) const;
+  Position Locate(const std::string& name, int slot) const;
+  TensorEntry* TakeRecord(Position record);
+  void Append(Position record, TimePoint now);  // moves the record from free_ to records_
+  void Unlink(Position record);                 // moves it back
+
+  std::list<Record> records_;
+  std::list<Record> free_;
+  const Position none_ = records_.end();
+  Position unreported_ = none_;
+  std::vector<Position> by_slot_;
+  std::unordered_map<std::string, Position> by_name_;
   std::size_t timeouts_ = 0;  // the number of records with a timeout
-  int oldest_ = -1;
-  int newest_ = -1;
-  int unreported_ = -1;
 };
 
 }  // namespace hora

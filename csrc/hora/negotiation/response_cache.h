@@ -3,6 +3,7 @@
 
 #include <cstdint>
 #include <functional>
+#include <list>
 #include <queue>
 #include <string_view>
 #include <unordered_map>
@@ -23,9 +24,11 @@ class ResponseCache {
   };
 
   explicit ResponseCache(std::uint32_t capacity) : capacity_(capacity) {}
+  ResponseCache(const ResponseCache&) = delete;
+  ResponseCache& operator=(const ResponseCache&) = delete;
 
   int Find(std::string_view name) const;  // the slot, or -1
-  bool Contains(int slot) const;
+  bool Contains(int slot) const { return used_.Contains(slot); }
   bool ContainsAll(const SlotSet& slots) const;
   const Response& at(int slot) const { return *shared(slot); }  // slot must be in use
   const SharedResponse& shared(int slot) const {
@@ -36,7 +39,8 @@ class ResponseCache {
   // Returns whether the response in `slot` matches this request of `rank`.
   bool Matches(int slot, const Request& request, int rank) const;
 
-  void Touch(int slot);  // marks the slot as the most recently used
+  // Marks the slot as the most recently used.
+  void Touch(int slot) { lru_.splice(lru_.end(), lru_, entry(slot).position); }
 
   // Stores the response in its name's slot. A new name gets the lowest free slot, or the LRU slot
   // if the cache is full.
@@ -46,24 +50,18 @@ class ResponseCache {
  private:
   struct Entry {
     SharedResponse response;
-    int older = -1;  // links of the LRU list
-    int newer = -1;
+    std::list<int>::iterator position;  // in lru_
   };
 
   Entry& entry(int slot) { return entries_[static_cast<std::size_t>(slot)]; }
   int TakeFreeSlot();
-  void Fill(int slot, SharedResponse response);
-  void Link(int slot);
-  void Unlink(int slot);
-  void SetUsed(int slot, bool used);
 
   std::uint32_t capacity_;
   std::vector<Entry> entries_;
-  std::vector<std::uint64_t> used_;                  // a bit per slot
+  SlotSet used_;
+  std::list<int> lru_;                               // the used slots, least recently used first
   std::unordered_map<std::string_view, int> slots_;  // refers to the names in the responses
   std::priority_queue<int, std::vector<int>, std::greater<>> free_;
-  int oldest_ = -1;
-  int newest_ = -1;
 };
 
 }  // namespace hora

@@ -2,6 +2,8 @@
 
 #include <gtest/gtest.h>
 
+#include <iterator>
+
 namespace hora {
 namespace {
 
@@ -61,7 +63,7 @@ TEST(PendingSubmissions, TracksSubmissionOrderAndOldestUnreported) {
   EXPECT_EQ(pending.oldest_unreported(), nullptr);
   pending.Add({"4"}, 0, At(4));
   EXPECT_EQ(pending.oldest_unreported()->name, "4");
-  EXPECT_EQ(pending.NewerThan(*pending.oldest())->name, "3");
+  EXPECT_EQ(std::next(pending.records().begin())->name, "3");
   pending.Add({"5"}, 1, At(0));  // a clock that went back
   EXPECT_EQ(pending.Find("5", 1)->since, At(4));
 }
