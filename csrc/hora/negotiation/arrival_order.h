@@ -1,6 +1,7 @@
 // Finds the rank that arrived last in a subtree of the control tree.
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <vector>
@@ -31,14 +32,11 @@ class ArrivalOrder {
 
   // Returns the arrival with the shortest call, and the latest of several.
   LastArrival Last() const {
-    const Entry* last = latest_.data();
-    for (const Entry& each : latest_) {
-      const bool is_tie = each.arrival.call_us == last->arrival.call_us;
-      if (is_tie ? each.order > last->order : each.arrival.call_us < last->arrival.call_us) {
-        last = &each;
-      }
-    }
-    return last->arrival;
+    const auto is_later = [](const Entry& a, const Entry& b) {
+      if (a.arrival.call_us == b.arrival.call_us) return a.order > b.order;
+      return a.arrival.call_us < b.arrival.call_us;
+    };
+    return std::ranges::min(latest_, is_later).arrival;
   }
 
  private:

@@ -89,12 +89,13 @@ bool HasRowsOf(const RequestVariant& variant) {
   return true;
 }
 
-Status Violation(std::string_view description) {
-  return Status(StatusCode::kInternal, std::string(description));
+template <class... Args>
+Status Violation(fmt::format_string<Args...> format, Args&&... args) {
+  return Error(StatusCode::kInternal, format, std::forward<Args>(args)...);
 }
 
 Status UnknownLastRank(const LastArrival& last) {
-  return Violation(fmt::format("unknown rank {} arrived last", last.rank));
+  return Violation("unknown rank {} arrived last", last.rank);
 }
 
 }  // namespace
@@ -191,8 +192,8 @@ void Negotiator::Receive(int neighbor, ControlMessage message, TimePoint now) {
         constexpr bool both = std::is_same_v<Body, hora::Leave> || std::is_same_v<Body, Abort>;
         if (!both && up == from_parent) {
           return FailOnViolation(
-              neighbor, Violation(up ? "a parent sent a message that only a child may send"
-                                     : "a child sent a message that only a parent may send"));
+              neighbor, Violation("{}", up ? "a parent sent a message that only a child may send"
+                                           : "a child sent a message that only a parent may send"));
         }
         // After shutdown only an abort still matters.
         if (closed() && !std::is_same_v<Body, Abort>) return;
@@ -205,9 +206,8 @@ void Negotiator::On(int child, Readiness readiness, TimePoint) {
   const int contributor = ContributorOf(child);
   std::uint64_t& seen = seen_by_[static_cast<std::size_t>(contributor)];
   if (readiness.agreements_seen < seen || readiness.agreements_seen > sequence_) {
-    return FailOnViolation(child,
-                           Violation(fmt::format("it reports {} agreements seen; expected {} to {}",
-                                                 readiness.agreements_seen, seen, sequence_)));
+    return FailOnViolation(child, Violation("it reports {} agreements seen; expected {} to {}",
+                                            readiness.agreements_seen, seen, sequence_));
   }
   if (readiness.last.rank >= position_.size)
     return FailOnViolation(child, UnknownLastRank(readiness.last));
@@ -226,8 +226,8 @@ void Negotiator::On(int child, Readiness readiness, TimePoint) {
 
 void Negotiator::On(int parent, Agreement agreement, TimePoint) {
   if (agreement.sequence != sequence_ + 1) {
-    return FailOnViolation(parent, Violation(fmt::format("agreement {} follows agreement {}",
-                                                         agreement.sequence, sequence_)));
+    return FailOnViolation(
+        parent, Violation("agreement {} follows agreement {}", agreement.sequence, sequence_));
   }
   if (agreement.last.rank >= position_.size)
     return FailOnViolation(parent, UnknownLastRank(agreement.last));
@@ -238,16 +238,14 @@ void Negotiator::On(int parent, Agreement agreement, TimePoint) {
 void Negotiator::On(int neighbor, hora::Leave leave, TimePoint) {
   if (neighbor == position_.parent) {
     if (leave.rank >= position_.size) {
-      return FailOnViolation(neighbor,
-                             Violation(fmt::format("shutdown of unknown rank {}", leave.rank)));
+      return FailOnViolation(neighbor, Violation("shutdown of unknown rank {}", leave.rank));
     }
     return CloseBy(leave.rank);
   }
   const auto contributor = static_cast<std::size_t>(ContributorOf(neighbor));
   if (!contributors_[contributor].Contains(leave.rank)) {
-    return FailOnViolation(neighbor,
-                           Violation(fmt::format("shutdown of rank {}, outside its subtree",
-                                                 ToGlobalRank(leave.rank, global_ranks_))));
+    return FailOnViolation(neighbor, Violation("shutdown of rank {}, outside its subtree",
+                                               ToGlobalRank(leave.rank, global_ranks_)));
   }
   if (is_root()) return CloseBy(leave.rank);
   ReportReadiness();
@@ -261,20 +259,16 @@ void Negotiator::On(int neighbor, Abort abort, TimePoint) {
 Status Negotiator::CollectSlots(int contributor, const SlotSet& slots,
                                 std::uint64_t agreements_seen) {
   const auto& words = slots.words();
-  const auto& expanded = table_.expanded();
+  const auto& expanded = table_.expanded().words();
   bool is_fast_path = agreements_seen >= history_.last_change() && cache_.ContainsAll(slots) &&
                       table_.joined().empty();
   for (std::size_t i = 0; is_fast_path && i < std::min(words.size(), expanded.size()); ++i) {
     is_fast_path = (words[i] & expanded[i]) == 0;
   }
   if (is_fast_path) return table_.AddSlots(contributor, slots);
-  for (std::size_t i = 0; i < words.size(); ++i) {
-    for (std::uint64_t rest = words[i]; rest != 0; rest &= rest - 1) {
-      const int slot = static_cast<int>(i) * 64 + std::countr_zero(rest);
-      if (Status status = CollectSlot(contributor, slot, agreements_seen); !status.ok()) {
-        return status;
-      }
-    }
+  for (const int slot : slots.ranks()) {
+    Status status = CollectSlot(contributor, slot, agreements_seen);
+    if (!status.ok()) return status;
   }
   return Status::Ok();
 }
@@ -285,8 +279,7 @@ Status Negotiator::CollectSlot(int contributor, int slot, std::uint64_t agreemen
     return CollectRequest(contributor, table_.Repeat(contributor, *evicted));
   }
   if (meaning == SlotHistory::Meaning::kNone || !cache_.Contains(slot)) {
-    return Violation(
-        fmt::format("cache slot {} is empty after {} agreements", slot, agreements_seen));
+    return Violation("cache slot {} is empty after {} agreements", slot, agreements_seen);
   }
   if (table_.IsExpanded(slot) || !table_.joined().empty()) {
     return CollectRequest(contributor, table_.Repeat(contributor, cache_.at(slot)));
@@ -311,7 +304,7 @@ Status Negotiator::CollectSubtree(int contributor, SubtreeRequest request,
     ranks.Add(variant.ranks);
     count += variant.ranks.count();
     if (!HasRowsOf(variant) || (variant.params.kind == OpKind::kJoin) != joins) {
-      return Violation(fmt::format("invalid first dimensions or kind of {}", Quoted(request.name)));
+      return Violation("invalid first dimensions or kind of {}", Quoted(request.name));
     }
   }
   const bool is_complete = count == ranks.count() && ranks == subtree;
@@ -326,15 +319,13 @@ Status Negotiator::CollectSubtree(int contributor, SubtreeRequest request,
   const bool is_valid =
       is_complete || (!ranks.empty() && count == ranks.count() && outside.empty() && may_omit);
   if (!is_valid) {
-    return Violation(fmt::format("{} is requested for {}, not once for each of {}",
-                                 Quoted(request.name), RanksText(ranks, global_ranks_),
-                                 RanksText(subtree, global_ranks_)));
+    return Violation("{} is requested for {}, not once for each of {}", Quoted(request.name),
+                     RanksText(ranks, global_ranks_), RanksText(subtree, global_ranks_));
   }
   RankSet unannounced = subtree;
   unannounced.Remove(table_.joined());
   if (joins && !unannounced.empty()) {
-    return Violation(
-        fmt::format("no join was announced for {}", RanksText(unannounced, global_ranks_)));
+    return Violation("no join was announced for {}", RanksText(unannounced, global_ranks_));
   }
   // The child will withdraw this request when it receives the end of the join.
   if (outdated) return Status::Ok();
@@ -400,7 +391,7 @@ Status Negotiator::Apply(Response response) {
       (kind == OpKind::kAllgather || (kind == OpKind::kAlltoall && !response.first_dims.empty()));
   const auto size = static_cast<std::size_t>(position_.size);
   if (response.first_dims.size() != (has_rows ? size * response.params.tensor_count() : 0)) {
-    return Violation(fmt::format("invalid first dimensions of {}", Quoted(response.name)));
+    return Violation("invalid first dimensions of {}", Quoted(response.name));
   }
   const bool joins = kind == OpKind::kJoin;
   const bool has_valid_root =
@@ -408,12 +399,11 @@ Status Negotiator::Apply(Response response) {
   RankSet unknown_ranks = response.absent;
   if (!unknown_ranks.empty()) unknown_ranks.Remove(RankSet::AllOf(position_.size));
   if (!unknown_ranks.empty() || (joins && !has_valid_root)) {
-    return Violation(fmt::format("invalid ranks of {}", Quoted(response.name)));
+    return Violation("invalid ranks of {}", Quoted(response.name));
   }
   const int slot = cache_.Find(response.name);
   if (!table_.AgreeName(response.name, slot, response.absent)) {
-    return Violation(
-        fmt::format("it agrees on {}, which was not reported ready", Quoted(response.name)));
+    return Violation("it agrees on {}, which was not reported ready", Quoted(response.name));
   }
   const auto shared = std::make_shared<const Response>(std::move(response));
   const bool takes_part = !shared->absent.Contains(position_.rank);
@@ -421,7 +411,9 @@ Status Negotiator::Apply(Response response) {
   actions_.execute.push_back({shared, entry});
   stalls_.CloseCase(shared->name);
   if (joins) {
-    EndJoin();
+    // The root agrees on a join last, so no operation follows it in its agreement.
+    join_ended_at_ = sequence_;
+    table_.EndJoin();
   } else if (!shared->absent.empty()) {
     // A response with absent ranks is not cached, because it will not repeat.
   } else if (shared->error.ok()) {
@@ -489,7 +481,8 @@ void Negotiator::Take(NegotiatorActions& actions) {
       Decide();
     } else {
       ReportReadiness();
-      SendStallReports();
+      for (StallReport& report : stall_reports_) ToParent(std::move(report), true);
+      stall_reports_.clear();
     }
   }
   arrivals_.EndRound();

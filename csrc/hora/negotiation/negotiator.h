@@ -138,6 +138,7 @@ class Negotiator {
   const ResponseCache& cache() const { return cache_; }
 
  private:
+  // The root passes its own stall probes and summaries to these methods too.
   void On(int child, Readiness readiness, TimePoint now);
   void On(int parent, Agreement agreement, TimePoint now);
   void On(int child, StallReport report, TimePoint now);
@@ -161,7 +162,6 @@ class Negotiator {
   void CacheResponse(const SharedResponse& response);
 
   void AddJoined(int rank);
-  void EndJoin();
   void RenewJoin();
 
   void RenewCalls(std::span<const ReadyOp> agreed);
@@ -173,7 +173,6 @@ class Negotiator {
   TimePoint OwnReportTime(const PendingSubmissions::Record& record) const;
   TimePoint RootReplyDeadline() const;
   void WarnRootUnresponsive(TimePoint now);
-  void SendStallReports();
 
   void CloseBy(int rank);
   void Reject(const std::string& name, std::string_view op_text, TensorEntry* entry);

@@ -35,12 +35,6 @@ void Negotiator::AddJoined(int rank) {
   }
 }
 
-// The root agrees on a join last, so no operation follows it in its agreement.
-void Negotiator::EndJoin() {
-  join_ended_at_ = sequence_;
-  table_.EndJoin();
-}
-
 // Restarts the join's stall timer: waiting in a join while other ranks progress is not a stall.
 void Negotiator::RenewJoin() {
   const std::string name(kJoinName);

@@ -14,9 +14,8 @@ void Negotiator::On(int child, StallReport report, TimePoint now) {
   outside.Remove(contributors_[static_cast<std::size_t>(ContributorOf(child))].ToSet());
   if (!outside.empty()) {
     return FailOnViolation(
-        child, Status(StatusCode::kInternal,
-                      fmt::format("stall report for {} and {}, outside its subtree",
-                                  Quoted(report.name), RanksText(outside, global_ranks_))));
+        child, Error(StatusCode::kInternal, "stall report for {} and {}, outside its subtree",
+                     Quoted(report.name), RanksText(outside, global_ranks_)));
   }
   HandleStallReport(std::move(report), now);
 }
@@ -125,12 +124,11 @@ TimePoint Negotiator::RootReplyDeadline() const {
 
 void Negotiator::WarnRootUnresponsive(TimePoint now) {
   const auto* oldest = pending_.oldest();
-  const auto waited = std::chrono::duration_cast<std::chrono::milliseconds>(now - oldest->since);
   actions_.stalled.push_back({.name = oldest->name,
                               .kind = oldest->kind,
                               .submitted = RankSet::Of(position_.rank),
                               .missing = RankSet::Of({0, position_.parent}),
-                              .waited_ms = static_cast<std::uint32_t>(waited.count()),
+                              .waited_ms = ToWireMilliseconds(now - oldest->since),
                               .call = oldest->call});
   root_replied_at_ = now;  // warn only once
 }
@@ -150,45 +148,30 @@ TimePoint Negotiator::NextDeadline() const {
 
 void Negotiator::ReportStall(const PendingSubmissions::Record& record, std::uint32_t probe,
                              TimePoint now) {
-  const auto waited = std::chrono::duration_cast<std::chrono::milliseconds>(now - record.since);
   const auto timeout = std::chrono::ceil<std::chrono::milliseconds>(record.timeout);
-  HandleStallReport(
-      {.name = record.name,
-       .kind = record.kind,
-       .ranks = RankSet::Of(position_.rank),
-       .waited_ms = static_cast<std::uint32_t>(std::max<std::int64_t>(waited.count(), 0)),
-       .probe = probe,
-       .timeout_ms =
-           static_cast<std::uint32_t>(std::min<std::int64_t>(timeout.count(), UINT32_MAX)),
-       .call = record.call},
-      now);
+  HandleStallReport({.name = record.name,
+                     .kind = record.kind,
+                     .ranks = RankSet::Of(position_.rank),
+                     .waited_ms = ToWireMilliseconds(now - record.since),
+                     .probe = probe,
+                     .timeout_ms = ToWireMilliseconds(timeout),
+                     .call = record.call},
+                    now);
 }
 
 void Negotiator::HandleStallReport(StallReport report, TimePoint now) {
   if (is_root()) {
-    const auto probe = stalls_.HandleReport(report, now);
-    if (!probe) return;
-    Broadcast(*probe, true);
-    const auto* own = pending_.Find(probe->name, cache_.Find(probe->name));
-    if (own != nullptr) ReportStall(*own, probe->probe, now);
+    if (const auto probe = stalls_.HandleReport(report, now)) On(position_.rank, *probe, now);
     return;
   }
   // The ranks of a subtree report at about the same time. Merge their reports until the next Take.
   const auto same = std::find_if(stall_reports_.begin(), stall_reports_.end(), [&](const auto& r) {
     return r.name == report.name && r.probe == report.probe;
   });
-  if (same == stall_reports_.end()) {
-    stall_reports_.push_back(std::move(report));
-    return;
-  }
+  if (same == stall_reports_.end()) return stall_reports_.push_back(std::move(report));
   same->ranks.Add(report.ranks);
   same->timeout_ms = MergeTimeouts(same->timeout_ms, report.timeout_ms);
   same->waited_ms = std::max(same->waited_ms, report.waited_ms);
-}
-
-void Negotiator::SendStallReports() {
-  for (StallReport& report : stall_reports_) ToParent(std::move(report), true);
-  stall_reports_.clear();
 }
 
 void Negotiator::AdvanceStalls(TimePoint now) {
@@ -196,23 +179,18 @@ void Negotiator::AdvanceStalls(TimePoint now) {
   RankSet active_ranks = RankSet::AllOf(position_.size);
   active_ranks.Remove(table_.joined());  // a rank that has joined is never missing
   for (const std::string& name : stalls_.Due(now)) {
-    const int slot = cache_.Find(name);
-    RankSet submitted = table_.SubmittedRanks(name, slot);
+    RankSet submitted = table_.SubmittedRanks(name, cache_.Find(name));
     if (name == kJoinName) submitted.Add(table_.joined());
     auto [step, probe, summary] = stalls_.Advance(name, submitted, active_ranks, now);
     switch (step) {
       case StallDetector::Step::kNothing:
         break;
       case StallDetector::Step::kSummarize:
-        Broadcast(summary, true);
-        actions_.stalled.push_back(std::move(summary));
+        On(position_.rank, std::move(summary), now);
         break;
-      case StallDetector::Step::kConfirm: {
-        Broadcast(probe, true);
-        const auto* own = pending_.Find(name, slot);
-        if (own != nullptr) ReportStall(*own, probe.probe, now);
+      case StallDetector::Step::kConfirm:
+        On(position_.rank, std::move(probe), now);
         break;
-      }
       case StallDetector::Step::kAbort:
         return Fail(
             Status(StatusCode::kStalled,

@@ -15,24 +15,11 @@ constexpr int kBits = 64;
 std::size_t WordOf(int slot) { return static_cast<std::size_t>(slot / kBits); }
 std::uint64_t MaskOf(int slot) { return std::uint64_t{1} << (slot % kBits); }
 
-int LowestRank(const RankSet& set) {
-  const auto& words = set.words();
-  for (std::size_t i = 0; i < words.size(); ++i) {
-    if (words[i] != 0) return static_cast<int>(i) * kBits + std::countr_zero(words[i]);
-  }
-  return -1;
-}
-
 bool ByRank(const RankRows& a, const RankRows& b) { return a.rank < b.rank; }
 
 void Merge(std::vector<RequestVariant>& into, RequestVariant variant) {
-  const auto same = std::find_if(into.begin(), into.end(), [&](const RequestVariant& known) {
-    return known.params == variant.params;
-  });
-  if (same == into.end()) {
-    into.push_back(std::move(variant));
-    return;
-  }
+  const auto same = std::ranges::find(into, variant.params, &RequestVariant::params);
+  if (same == into.end()) return into.push_back(std::move(variant));
   same->ranks.Add(variant.ranks);
   same->needs.Add(variant.needs);
   auto& rows = same->first_dims;
@@ -125,7 +112,10 @@ Status ReadinessTable::AddRequest(int contributor, SubtreeRequest request) {
   }
   Collect(named, contributor, std::move(request.variants));
   if (collected.stage == Stage::kCollecting && IsComplete(named)) Ready(named);
-  if (name == kJoinName) Excuse(contributor);
+  if (name == kJoinName) {
+    excused_.Add(contributor);
+    ReadyCompleteNames();
+  }
   return Status::Ok();
 }
 
@@ -153,24 +143,21 @@ void ReadinessTable::Ready(Named::value_type& named) {
   }
 }
 
-void ReadinessTable::Excuse(int contributor) {
-  excused_.Add(contributor);
+void ReadinessTable::ReadyCompleteNames() {
   std::vector<Named::value_type*> complete;
   for (auto& named : named_) {
     const bool waits = named.second.stage == Stage::kCollecting;
     if (waits && IsComplete(named)) complete.push_back(&named);
   }
-  std::sort(complete.begin(), complete.end(),
-            [](const auto* a, const auto* b) { return a->first < b->first; });
+  std::ranges::sort(complete, {}, &Named::value_type::first);
   for (auto* named : complete) Ready(*named);
 }
 
 // Defers an excused contributor's submission to the next round, because the name is already taken.
 Status ReadinessTable::AddLate(Named::value_type& named, int contributor, Variants variants) {
   auto& [name, collected] = named;
-  const bool is_duplicate =
-      std::any_of(collected.late.begin(), collected.late.end(),
-                  [&](const auto& late) { return late.first == contributor; });
+  const bool is_duplicate = std::ranges::any_of(
+      collected.late, [&](const auto& late) { return late.first == contributor; });
   if (is_duplicate || !excused_.Contains(contributor)) {
     return Error(StatusCode::kInternal, "{} is reported ready twice", Quoted(name));
   }
@@ -202,20 +189,9 @@ void ReadinessTable::EndJoin() {
   joined_ = {};
   excused_ = {};
   ready_requests_.clear();
-  std::vector<Named::value_type*> complete;
-  for (auto named = named_.begin(); named != named_.end();) {
-    WithdrawPartial(*named);
-    const Collected& collected = named->second;
-    if (collected.count == 0) {
-      named = named_.erase(named);
-      continue;
-    }
-    if (collected.stage != Stage::kTaken && IsComplete(*named)) complete.push_back(&*named);
-    ++named;
-  }
-  std::sort(complete.begin(), complete.end(),
-            [](const auto* a, const auto* b) { return a->first < b->first; });
-  for (auto* named : complete) Ready(*named);
+  for (auto& named : named_) WithdrawPartial(named);
+  std::erase_if(named_, [](const auto& named) { return named.second.count == 0; });
+  ReadyCompleteNames();
 }
 
 // Withdraws the contributions that cover only part of a subtree. The parent discards the same ones;
@@ -262,7 +238,7 @@ SubtreeRequest ReadinessTable::Repeat(int contributor, const Response& cached) c
 
 void ReadinessTable::Expand(int slot, const Response& cached) {
   Grow(WordOf(slot) + 1);
-  expanded_[WordOf(slot)] |= MaskOf(slot);
+  expanded_.Add(slot);
   if (count_[static_cast<std::size_t>(slot)] == 0) return;
   auto& named = *named_.try_emplace(cached.name).first;
   const bool taken = Has(taken_slots_, slot);
@@ -279,10 +255,6 @@ void ReadinessTable::Expand(int slot, const Response& cached) {
     Ready(named);
   }
   DropSlot(slot);
-}
-
-void ReadinessTable::ForgetSlot(int slot) {
-  if (WordOf(slot) < expanded_.size()) expanded_[WordOf(slot)] &= ~MaskOf(slot);
 }
 
 SlotSet ReadinessTable::TakeSlots() {
@@ -302,10 +274,7 @@ std::vector<SubtreeRequest> ReadinessTable::TakeRequests(std::size_t max_bytes) 
     auto& [name, collected] = *ready_requests_[taken.size()];
     collected.stage = Stage::kTaken;
     // Sort, so that the result does not depend on the order of arrival.
-    std::sort(collected.variants.begin(), collected.variants.end(),
-              [](const RequestVariant& a, const RequestVariant& b) {
-                return LowestRank(a.ranks) < LowestRank(b.ranks);
-              });
+    std::ranges::sort(collected.variants, {}, [](const auto& each) { return each.ranks.ranks(); });
     // While some ranks have joined, keep the variants: AgreeName checks which ranks were taken.
     taken.push_back(
         {name, joined_.empty() ? std::exchange(collected.variants, {}) : collected.variants});
@@ -377,7 +346,6 @@ void ReadinessTable::Grow(std::size_t words) {
   for (Words& own : slots_of_) own.resize(words);
   ready_slots_.resize(words);
   taken_slots_.resize(words);
-  expanded_.resize(words);
   count_.resize(words * kBits);
 }
 

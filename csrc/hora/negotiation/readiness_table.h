@@ -44,9 +44,9 @@ class ReadinessTable {
 
   // Switches the name in `slot` from cache bits to full requests. `cached` is the slot's response.
   void Expand(int slot, const Response& cached);
-  bool IsExpanded(int slot) const { return Has(expanded_, slot); }
-  const std::vector<std::uint64_t>& expanded() const { return expanded_; }
-  void ForgetSlot(int slot);  // call when the slot holds another name
+  bool IsExpanded(int slot) const { return expanded_.Contains(slot); }
+  const SlotSet& expanded() const { return expanded_; }
+  void ForgetSlot(int slot) { expanded_.Remove(slot); }  // call when the slot holds another name
 
   // Returns the full request that a contributor's cache bit represents.
   SubtreeRequest Repeat(int contributor, const Response& cached) const;
@@ -89,7 +89,7 @@ class ReadinessTable {
   void Collect(Named::value_type& named, int contributor, Variants variants);
   bool IsComplete(const Named::value_type& named) const;
   void Ready(Named::value_type& named);
-  void Excuse(int contributor);
+  void ReadyCompleteNames();  // in alphabetical order, so that the output is deterministic
   Status AddLate(Named::value_type& named, int contributor, Variants variants);
   void BeginNextRound(Named::iterator named);  // starts from the late contributions
   void WithdrawPartial(Named::value_type& named);
@@ -102,7 +102,7 @@ class ReadinessTable {
   std::vector<std::uint32_t> count_;  // per slot: the number of contributors that have it
   Words ready_slots_;
   Words taken_slots_;
-  Words expanded_;
+  SlotSet expanded_;
   std::size_t ready_slots_count_ = 0;
   Named named_;
   std::vector<Named::value_type*> ready_requests_;

@@ -1,7 +1,6 @@
 #include "hora/negotiation/stall_detector.h"
 
 #include <algorithm>
-#include <limits>
 
 #include "hora/base/format.h"
 #include "hora/negotiation/error_format.h"
@@ -11,12 +10,6 @@ namespace {
 
 constexpr std::size_t kMaxCases = 4096;  // further stalls are reported again later
 constexpr Duration kLongest = std::chrono::hours(24 * 365 * 10);  // prevents overflow
-
-std::uint32_t Milliseconds(Duration waited) {
-  const auto ms = std::chrono::duration_cast<std::chrono::milliseconds>(waited).count();
-  return static_cast<std::uint32_t>(
-      std::clamp<std::int64_t>(ms, 0, std::numeric_limits<std::uint32_t>::max()));
-}
 
 }  // namespace
 
@@ -30,6 +23,11 @@ Duration StallLimits::warning() const { return std::min(warning_, abort() - 2 * 
 Duration StallLimits::abort() const { return std::min<Duration>(abort_, kLongest); }
 Duration StallLimits::grace() const {
   return std::min<Duration>(std::min(warning_, abort()) / 4, std::chrono::milliseconds(250));
+}
+
+std::uint32_t ToWireMilliseconds(Duration duration) {
+  const std::int64_t ms = duration / std::chrono::milliseconds(1);
+  return static_cast<std::uint32_t>(std::clamp<std::int64_t>(ms, 0, UINT32_MAX));
 }
 
 std::uint32_t MergeTimeouts(std::uint32_t a_ms, std::uint32_t b_ms) {
@@ -105,7 +103,7 @@ StallDetector::Verdict StallDetector::Advance(const std::string& name, const Ran
       .step = stall.stage == Stage::kProbing ? Step::kSummarize : Step::kAbort,
       .summary = {
           .name = name, .kind = stall.kind, .submitted = stall.answered, .call = stall.call}};
-  verdict.summary.waited_ms = Milliseconds(now - stall.since);
+  verdict.summary.waited_ms = ToWireMilliseconds(now - stall.since);
   verdict.summary.submitted.Add(submitted);
   verdict.summary.missing = all;
   verdict.summary.missing.Remove(verdict.summary.submitted);

@@ -94,6 +94,9 @@ class StallDetector {
   std::map<std::string, Case> cases_;  // ordered, so that the output is deterministic
 };
 
+// Converts a duration for a stall message: rounds it down, and clamps it to the field's range.
+std::uint32_t ToWireMilliseconds(Duration duration);
+
 // Returns the timeout of two merged stall reports: the shorter one, ignoring zeros.
 std::uint32_t MergeTimeouts(std::uint32_t a_ms, std::uint32_t b_ms);
 
