@@ -156,9 +156,9 @@ void Negotiator::SubmitUncached(Request request, int slot, TimePoint now, Tensor
   Status status = CheckRequest(request);
   if (status.ok() &&
       request.first_dims.size() * static_cast<std::size_t>(position_.size) > kMaxRows) {
-    status = Error(StatusCode::kInvalidArgument,
-                   "{}: {} tensors on each of {} ranks are too many for one group; split it",
-                   OpText(request), request.params.tensor_count(), position_.size);
+    status =
+        BadRequest(request, "{} tensors on each of {} ranks are too many for one group; split it",
+                   request.params.tensor_count(), position_.size);
   }
   if (!status.ok()) {
     return actions_.reject.push_back({std::move(request.name), std::move(status), entry});

@@ -94,9 +94,8 @@ constexpr std::array<ComparedField, 7> kOperationFields = {{
 }};
 
 bool Applies(const ComparedField& field, Variants variants) {
-  return field.applies == nullptr ||
-         std::all_of(variants.begin(), variants.end(),
-                     [&](const RequestVariant& v) { return field.applies(v.params.kind); });
+  const auto applies = [&](const RequestVariant& each) { return field.applies(each.params.kind); };
+  return field.applies == nullptr || std::ranges::all_of(variants, applies);
 }
 
 struct Group {
@@ -159,8 +158,7 @@ class Comparison {
     RankSet others;
     for (const RequestVariant& variant : variants_) {
       std::string value = field.text({variant.params, tensor, global_ranks_});
-      const auto same = std::find_if(groups.begin(), groups.end(),
-                                     [&](const Group& group) { return group.value == value; });
+      const auto same = std::ranges::find(groups, value, &Group::value);
       if (same != groups.end()) {
         same->ranks.Add(variant.ranks);
       } else if (groups.size() < kMaxGroups) {
@@ -183,29 +181,21 @@ class Comparison {
 // Returns why the operation does not support this tensor, or "" if it does.
 std::string UnsupportedReason(const OpParams& params, std::size_t tensor) {
   const DType dtype = params.dtype_of(tensor);
-  const int dimensions = params.shape_of(tensor).rank();
-  switch (params.kind) {
-    case OpKind::kAllreduce:
-    case OpKind::kReducescatter:
-      if (!IsReducible(dtype, params.reduce_op)) {
-        return fmt::format("dtype {} cannot be reduced by {}; convert the tensor first",
-                           ToString(dtype), ToString(params.reduce_op));
-      }
-      if (params.kind == OpKind::kAllreduce) return "";
-      if (params.reduce_op == ReduceOp::kAdasum) return "Adasum is supported by allreduce only";
-      if (dimensions > 0) return "";
-      return "a tensor without dimensions has no rows to scatter; use allreduce";
-    case OpKind::kAllgather:
-      if (dimensions > 0) return "";
-      return "a tensor without dimensions cannot be gathered along the first one; reshape it to "
-             "[1]";
-    case OpKind::kAlltoall:
-      if (dimensions > 0) return "";
-      return "a tensor without dimensions has no rows to send; reshape it to [1]";
-    case OpKind::kBroadcast:
-    case OpKind::kBarrier:
-    case OpKind::kJoin:
-      break;
+  const bool scatters = params.kind == OpKind::kReducescatter;
+  if (Reduces(params.kind) && !IsReducible(dtype, params.reduce_op)) {
+    return fmt::format("dtype {} cannot be reduced by {}; convert the tensor first",
+                       ToString(dtype), ToString(params.reduce_op));
+  }
+  if (scatters && params.reduce_op == ReduceOp::kAdasum) {
+    return "Adasum is supported by allreduce only";
+  }
+  if (params.shape_of(tensor).rank() > 0) return "";
+  if (scatters) return "a tensor without dimensions has no rows to scatter; use allreduce";
+  if (params.kind == OpKind::kAllgather) {
+    return "a tensor without dimensions cannot be gathered along the first one; reshape it to [1]";
+  }
+  if (params.kind == OpKind::kAlltoall) {
+    return "a tensor without dimensions has no rows to send; reshape it to [1]";
   }
   return "";
 }
@@ -249,22 +239,17 @@ std::string InvalidShapeReason(const Shape& shape) {
   if (dims.size() > kMaxDimensions) {
     return fmt::format("{} dimensions, at most {}", dims.size(), kMaxDimensions);
   }
-  for (const std::int64_t extent : dims) {
-    if (extent < 0) return fmt::format("shape {}", shape.ToString());
-  }
-  return {};
+  if (std::ranges::all_of(dims, [](std::int64_t extent) { return extent >= 0; })) return "";
+  return fmt::format("shape {}", shape.ToString());
 }
 
 // Validates the number and the shapes of the request's tensors.
 Status CheckTensors(const Request& request) {
   const OpParams& params = request.params;
-  const auto invalid = [&](std::string_view fault) {
-    return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(request), fault);
-  };
   const bool groups = Reduces(params.kind) || params.kind == OpKind::kAllgather;
-  if (!params.rest.empty() && !groups) return invalid("it takes one tensor");
+  if (!params.rest.empty() && !groups) return BadRequest(request, "it takes one tensor");
   if (params.tensor_count() > kMaxGroupTensors) {
-    return invalid(fmt::format("{} tensors, at most {}", params.tensor_count(), kMaxGroupTensors));
+    return BadRequest(request, "{} tensors, at most {}", params.tensor_count(), kMaxGroupTensors);
   }
   for (std::size_t tensor = 0; tensor < params.tensor_count(); ++tensor) {
     if (const std::string fault = InvalidShapeReason(params.shape_of(tensor)); !fault.empty()) {
@@ -276,10 +261,10 @@ Status CheckTensors(const Request& request) {
   const bool has_rows = params.kind == OpKind::kAllgather || has_split;
   const std::size_t rows = has_rows ? params.tensor_count() : 0;
   if (request.first_dims.size() != rows) {
-    return invalid(fmt::format("{} first dimensions, not {}", request.first_dims.size(), rows));
+    return BadRequest(request, "{} first dimensions, not {}", request.first_dims.size(), rows);
   }
   for (const std::int64_t first_dim : request.first_dims) {
-    if (first_dim < 0) return invalid(fmt::format("first dimension {}", first_dim));
+    if (first_dim < 0) return BadRequest(request, "first dimension {}", first_dim);
   }
   return Status::Ok();
 }
@@ -307,23 +292,20 @@ Status FillFirstDims(const RequestVariant& agreed, int size, Response& response)
 
 Status CheckRequest(const Request& request) {
   const OpParams& params = request.params;
-  const auto invalid = [&](std::string_view fault) {
-    return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(request), fault);
-  };
   if (request.name.size() > kMaxNameBytes) {
-    return invalid(
-        fmt::format("the name has {} bytes, at most {}", request.name.size(), kMaxNameBytes));
+    return BadRequest(request, "the name has {} bytes, at most {}", request.name.size(),
+                      kMaxNameBytes);
   }
   if ((params.kind == OpKind::kJoin) != (request.name == kJoinName)) {
-    return invalid(fmt::format("the name {} is reserved for join", Quoted(kJoinName)));
+    return BadRequest(request, "the name {} is reserved for join", Quoted(kJoinName));
   }
   if (params.call.size() > kMaxNameBytes) {
-    return invalid(
-        fmt::format("the call has {} bytes, at most {}", params.call.size(), kMaxNameBytes));
+    return BadRequest(request, "the call has {} bytes, at most {}", params.call.size(),
+                      kMaxNameBytes);
   }
   if (!std::isfinite(params.prescale) || !std::isfinite(params.postscale)) {
-    return invalid(fmt::format("prescale {} and postscale {} must be finite", params.prescale,
-                               params.postscale));
+    return BadRequest(request, "prescale {} and postscale {} must be finite", params.prescale,
+                      params.postscale);
   }
   return CheckTensors(request);
 }

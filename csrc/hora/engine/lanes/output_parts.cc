@@ -6,25 +6,17 @@
 #include "hora/negotiation/error_format.h"
 
 namespace hora {
-namespace {
-
-Status PartError(const TensorEntry& entry, std::size_t rank, std::uint64_t sent_bytes,
-                 const RankMap& global_ranks, std::string_view totals) {
-  const OpParams& params = entry.request.params;
-  const int sender = global_ranks.Of(static_cast<int>(rank));
-  return Error(StatusCode::kInvalidArgument,
-               "{}: {}rank {} sent {} element(s), but its part of the output holds {}. Pass the "
-               "output sizes that the other ranks send.",
-               OpText(entry.request), totals, sender, sent_bytes / SizeOf(params.dtype),
-               entry.output_parts[rank].size() / SizeOf(params.dtype))
-      .WithReason(ErrorReason::kShapeMismatch, RankSet::Of(sender));
-}
-
-}  // namespace
 
 Status OutputPartError(const TensorEntry& entry, int rank, std::uint64_t sent_bytes,
-                       const RankMap& global_ranks) {
-  return PartError(entry, static_cast<std::size_t>(rank), sent_bytes, global_ranks, "");
+                       const RankMap& global_ranks, std::string_view totals) {
+  const std::size_t element = SizeOf(entry.request.params.dtype);
+  const std::size_t held = entry.output_parts[static_cast<std::size_t>(rank)].size() / element;
+  const int sender = global_ranks.Of(rank);
+  return BadRequest(entry.request,
+                    "{}rank {} sent {} element(s), but its part of the output holds {}. Pass the "
+                    "output sizes that the other ranks send.",
+                    totals, sender, sent_bytes / element, held)
+      .WithReason(ErrorReason::kShapeMismatch, RankSet::Of(sender));
 }
 
 Status CheckOutputParts(const TensorEntry& entry, std::span<const std::uint64_t> sent_bytes,
@@ -44,7 +36,7 @@ Status CheckOutputParts(const TensorEntry& entry, std::span<const std::uint64_t>
   const std::string totals =
       sent == held ? ""
                    : fmt::format("received {} elements, but the outputs hold {}: ", sent, held);
-  return PartError(entry, wrong, sent_bytes[wrong], global_ranks, totals);
+  return OutputPartError(entry, static_cast<int>(wrong), sent_bytes[wrong], global_ranks, totals);
 }
 
 }  // namespace hora

@@ -1,6 +1,8 @@
 #include "hora/engine/lanes/validate_submission.h"
 
+#include <algorithm>
 #include <limits>
+#include <span>
 #include <string>
 #include <string_view>
 
@@ -11,10 +13,6 @@
 
 namespace hora {
 namespace {
-
-Status Invalid(const Request& request, std::string_view message) {
-  return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(request), message);
-}
 
 const TensorView& InputOf(const TensorEntry& entry, std::size_t tensor) {
   return tensor == 0 ? entry.input : entry.rest[tensor - 1].input;
@@ -32,9 +30,8 @@ std::string TensorLabel(const Request& request, std::size_t tensor) {
 
 Status CheckName(const Request& request) {
   if ((request.params.kind == OpKind::kJoin) != (request.name == kJoinName)) {
-    return Invalid(
-        request,
-        fmt::format("the name '{}' is reserved for joins, and every join must use it", kJoinName));
+    return BadRequest(request, "the name '{}' is reserved for joins, and every join must use it",
+                      kJoinName);
   }
   if (!request.name.empty() && request.name.size() <= kMaxNameBytes) return Status::Ok();
   return Error(StatusCode::kInvalidArgument,
@@ -54,9 +51,10 @@ Status CheckParts(const TensorEntry& entry) {
                  OpText(request), 1 + entry.rest.size(), request.params.tensor_count());
   }
   if (request.params.rest.empty() || MayBeGrouped(request.params.kind)) return Status::Ok();
-  return Invalid(request, fmt::format("got {} tensors, but this operation takes one tensor; only "
-                                      "allreduce, allgather and reducescatter can be grouped",
-                                      request.params.tensor_count()));
+  return BadRequest(request,
+                    "got {} tensors, but this operation takes one tensor; only "
+                    "allreduce, allgather and reducescatter can be grouped",
+                    request.params.tensor_count());
 }
 
 // A tensor without memory may be on any device.
@@ -67,11 +65,11 @@ Status CheckDevices(const TensorEntry& entry) {
     for (const TensorView* view : {&InputOf(entry, i), &OutputOf(entry, i)}) {
       if (view->data == nullptr || view->device == needed) continue;
       const bool is_output = view == &OutputOf(entry, i);
-      return Invalid(request,
-                     fmt::format("{}{} is on {}, but the operation is on {}; all inputs "
-                                 "and outputs must be on one device",
-                                 is_output ? "the output of " : "", TensorLabel(request, i),
-                                 view->device.ToString(), needed.ToString()));
+      return BadRequest(request,
+                        "{}{} is on {}, but the operation is on {}; all inputs "
+                        "and outputs must be on one device",
+                        is_output ? "the output of " : "", TensorLabel(request, i),
+                        view->device.ToString(), needed.ToString());
     }
   }
   return Status::Ok();
@@ -90,12 +88,12 @@ Status CheckCompression(const Request& request) {
   if (!params.compression.is_on()) return Status::Ok();
   if (params.kind != OpKind::kAllreduce ||
       (params.reduce_op != ReduceOp::kSum && params.reduce_op != ReduceOp::kAverage)) {
-    return Invalid(request, "only an allreduce by sum or average can be compressed");
+    return BadRequest(request, "only an allreduce by sum or average can be compressed");
   }
   for (std::size_t i = 0; i < params.tensor_count(); ++i) {
     if (IsCompressible(params.dtype_of(i))) continue;
-    return Invalid(request, fmt::format("{} is {}; float16, bfloat16 and float32 can be compressed",
-                                        TensorLabel(request, i), ToString(params.dtype_of(i))));
+    return BadRequest(request, "{} is {}; float16, bfloat16 and float32 can be compressed",
+                      TensorLabel(request, i), ToString(params.dtype_of(i)));
   }
   return Status::Ok();
 }
@@ -104,17 +102,15 @@ Status CheckReduction(const TensorEntry& entry) {
   const Request& request = entry.request;
   const ReduceOp op = request.params.reduce_op;
   if (op > ReduceOp::kBitwiseXor) {
-    return Invalid(
-        request,
-        fmt::format("invalid reduce op {}; expected average, sum, adasum, min, max or product",
-                    static_cast<int>(op)));
+    return BadRequest(request,
+                      "invalid reduce op {}; expected average, sum, adasum, min, max or product",
+                      static_cast<int>(op));
   }
   for (std::size_t i = 0; i < request.params.tensor_count(); ++i) {
     const DType dtype = request.params.dtype_of(i);
     if (IsReducible(dtype, op)) continue;
-    return Invalid(request,
-                   fmt::format("{} is {}, which does not support {}; {}", TensorLabel(request, i),
-                               ToString(dtype), ToString(op), ReducibleHint(dtype, op)));
+    return BadRequest(request, "{} is {}, which does not support {}; {}", TensorLabel(request, i),
+                      ToString(dtype), ToString(op), ReducibleHint(dtype, op));
   }
   return CheckCompression(request);
 }
@@ -125,10 +121,9 @@ Status CheckOutput(const TensorEntry& entry, std::size_t tensor, const Shape& ex
   const TensorView& output = OutputOf(entry, tensor);
   const DType dtype = request.params.dtype_of(tensor);
   if (output.dtype == dtype && output.shape == expected) return Status::Ok();
-  return Invalid(request,
-                 fmt::format("the output of {} is {} of shape {}; expected {} of shape {}",
-                             TensorLabel(request, tensor), ToString(output.dtype),
-                             output.shape.ToString(), ToString(dtype), expected.ToString()));
+  return BadRequest(request, "the output of {} is {} of shape {}; expected {} of shape {}",
+                    TensorLabel(request, tensor), ToString(output.dtype), output.shape.ToString(),
+                    ToString(dtype), expected.ToString());
 }
 
 Status CheckAllreduce(const TensorEntry& entry) {
@@ -144,9 +139,8 @@ Status CheckAllgather(const TensorEntry& entry) {
   const Request& request = entry.request;
   for (std::size_t i = 0; i < request.params.tensor_count(); ++i) {
     if (request.params.shape_of(i).rank() > 0) continue;
-    return Invalid(request, fmt::format("{} has no dimensions and cannot be concatenated; reshape "
-                                        "it to [1]",
-                                        TensorLabel(request, i)));
+    return BadRequest(request, "{} has no dimensions and cannot be concatenated; reshape it to [1]",
+                      TensorLabel(request, i));
   }
   if (request.first_dims.size() == request.params.tensor_count()) return Status::Ok();
   return Error(StatusCode::kInternal, "{}: the request has {} row counts for {} tensors",
@@ -156,17 +150,17 @@ Status CheckAllgather(const TensorEntry& entry) {
 Status CheckReducescatter(const TensorEntry& entry, int rank, int size) {
   const Request& request = entry.request;
   if (request.params.reduce_op == ReduceOp::kAdasum) {
-    return Invalid(request,
-                   "Adasum needs whole tensors on every rank and works for allreduce only; "
-                   "use average, sum, min, max or product");
+    return BadRequest(request,
+                      "Adasum needs whole tensors on every rank and works for allreduce only; "
+                      "use average, sum, min, max or product");
   }
   if (Status status = CheckReduction(entry); !status.ok()) return status;
   for (std::size_t i = 0; i < request.params.tensor_count(); ++i) {
     const Shape& shape = request.params.shape_of(i);
     if (shape.rank() == 0) {
-      return Invalid(request, fmt::format("{} has no dimensions and cannot be scattered by rows; "
-                                          "use allreduce",
-                                          TensorLabel(request, i)));
+      return BadRequest(request,
+                        "{} has no dimensions and cannot be scattered by rows; use allreduce",
+                        TensorLabel(request, i));
     }
     const RowRange rows = RowsOfRank(shape.dim(0), rank, size);
     Status status = CheckOutput(entry, i, shape.WithFirstDim(rows.count));
@@ -178,53 +172,43 @@ Status CheckReducescatter(const TensorEntry& entry, int rank, int size) {
 Status CheckBroadcast(const TensorEntry& entry, int size, const RankMap& global_ranks) {
   const Request& request = entry.request;
   const int root = request.params.root_rank;
-  if (root < 0 || root >= size) {
-    const std::string text =
-        global_ranks.is_global()
-            ? fmt::format("root_rank {} is not a rank of this job, which has 0 to {}", root,
-                          size - 1)
-            : fmt::format("the root has group rank {} in a process set of {} ranks", root, size);
-    return Invalid(request, text);
+  if (root >= 0 && root < size) return CheckOutput(entry, 0, request.params.shape);
+  if (global_ranks.is_global()) {
+    return BadRequest(request, "root_rank {} is not a rank of this job, which has 0 to {}", root,
+                      size - 1);
   }
-  return CheckOutput(entry, 0, request.params.shape);
+  return BadRequest(request, "the root has group rank {} in a process set of {} ranks", root, size);
 }
 
 std::string SplitsText(const std::vector<std::int64_t>& splits) {
   constexpr std::size_t kMaxShown = 16;
-  std::string text = Shape(splits).ToString();
-  if (splits.size() <= kMaxShown) return text;
-  text = Shape(std::vector(splits.begin(), splits.begin() + kMaxShown)).ToString();
-  text.pop_back();
-  return text + ", …]";
+  const auto shown = std::span(splits).first(std::min(splits.size(), kMaxShown));
+  return fmt::format("[{}{}]", StrJoin(shown), splits.size() > kMaxShown ? ", …" : "");
 }
 
 Status CheckAlltoall(const TensorEntry& entry, int size, const RankMap& global_ranks) {
   const Request& request = entry.request;
   const Shape& shape = entry.input.shape;
   if (shape.rank() == 0) {
-    return Invalid(request, "the tensor has no dimensions and cannot be split by rows; reshape it");
+    return BadRequest(request,
+                      "the tensor has no dimensions and cannot be split by rows; reshape it");
   }
   if (entry.splits.size() != static_cast<std::size_t>(size)) {
-    return Invalid(request,
-                   fmt::format("splits {} has {} numbers; expected one for each of {} ranks",
-                               SplitsText(entry.splits), entry.splits.size(), size));
+    return BadRequest(request, "splits {} has {} numbers; expected one for each of {} ranks",
+                      SplitsText(entry.splits), entry.splits.size(), size);
   }
   std::int64_t sum = 0;
   for (std::size_t i = 0; i < entry.splits.size(); ++i) {
     const std::int64_t rows = entry.splits[i];
     if (rows < 0) {
-      return Invalid(
-          request,
-          fmt::format("splits {} sends {} rows to rank {}; splits must not be negative",
-                      SplitsText(entry.splits), rows, global_ranks.Of(static_cast<int>(i))));
+      return BadRequest(request, "splits {} sends {} rows to rank {}; splits must not be negative",
+                        SplitsText(entry.splits), rows, global_ranks.Of(static_cast<int>(i)));
     }
     if (__builtin_add_overflow(sum, rows, &sum)) sum = std::numeric_limits<std::int64_t>::max();
   }
   if (sum == shape.dim(0)) return Status::Ok();
-  return Invalid(request,
-                 fmt::format("splits {} adds up to {}, but the tensor of shape {} has {} "
-                             "rows",
-                             SplitsText(entry.splits), sum, shape.ToString(), shape.dim(0)));
+  return BadRequest(request, "splits {} adds up to {}, but the tensor of shape {} has {} rows",
+                    SplitsText(entry.splits), sum, shape.ToString(), shape.dim(0));
 }
 
 }  // namespace
@@ -248,13 +232,13 @@ Status CheckSubmission(const TensorEntry& entry, int rank, int size, const RankM
     case OpKind::kJoin:
       return Status::Ok();
   }
-  return Invalid(entry.request, "unknown operation kind");
+  return BadRequest(entry.request, "unknown operation kind");
 }
 
 Status SelectDevice(const Request& request, DeviceContext& device) {
   Status status = device.Select(request.params.device.index);
   if (status.code() != StatusCode::kInvalidArgument) return Status::Ok();
-  return Invalid(request, status.message());
+  return BadRequest(request, "{}", status.message());
 }
 
 }  // namespace hora
