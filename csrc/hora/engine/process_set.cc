@@ -42,16 +42,6 @@ WaitPolicy PolicyOf(const ProcessSetOptions& options) {
   return policy;
 }
 
-std::unique_ptr<Executor> MakeExecutor(const ProcessSetOptions& options, Lane lane,
-                                       const WaitPolicy& wait, const PreemptionHooks& preemption,
-                                       TensorQueue& queue,
-                                       std::shared_ptr<ErrorFeedbackStore> error_feedback) {
-  std::unique_ptr<CollectiveBackend> host = MakeBackend(options, lane, wait, preemption);
-  std::unique_ptr<DeviceLane> device = MakeDeviceLane(options, lane, *host, preemption);
-  return std::make_unique<Executor>(MakeExecutorOptions(options, lane, std::move(error_feedback)),
-                                    std::move(host), std::move(device), queue, *options.observer);
-}
-
 }  // namespace
 
 ProcessSet::ProcessSet(ProcessSetOptions options)
@@ -65,10 +55,9 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
       account_(options_.rank, size_),
       loop_(options_, wait_policy_, error_feedback_,
             {queue_, account_, calls_, bulk_, p2p_, [this] { return labels(); }}),
-      bulk_(MakeExecutor(options_, Lane::kBulk, wait_policy_,
+      bulk_(MakeExecutor(options_, Lane::kBulk, wait_policy_, queue_, error_feedback_,
                          {.requested = [this] { return HasWork() || urgent_waiters_ != 0; },
-                          .yield = [this] { return YieldToUrgent(); }},
-                         queue_, error_feedback_),
+                          .yield = [this] { return YieldToUrgent(); }}),
             /*timed=*/options_.autotune != nullptr),
       p2p_(options_, account_) {
   if (options_.on_lazy_start && options_.network != nullptr) {

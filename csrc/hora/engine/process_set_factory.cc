@@ -5,9 +5,11 @@
 #include <vector>
 
 #include "hora/base/format.h"
+#include "hora/collectives/collective_backend.h"
 #include "hora/collectives/compressed_backend.h"
 #include "hora/collectives/shm/shm_backend.h"
 #include "hora/control/shm_link.h"
+#include "hora/engine/lanes/device_lane.h"
 #include "hora/engine/lanes/direct_calls.h"
 #include "hora/engine/lanes/early_sends.h"
 #include "hora/negotiation/tree_position.h"
@@ -27,8 +29,7 @@ RankMap GlobalRanksOnBoard(const ProcessSetOptions& options) {
 
 // Returns a function that yields the set's abort reason, or OK.
 std::function<Status()> AbortReasonOf(const ProcessSetOptions& options) {
-  return
-      [board = options.board] { return board->aborted() ? board->abort_status() : Status::Ok(); };
+  return [board = options.board] { return board->abort_status(); };
 }
 
 // Returns a shared-memory link to a neighbor on this host, or else a network link.
@@ -41,6 +42,52 @@ std::unique_ptr<Link> LinkTo(int neighbor, bool to_child, const ProcessSetOption
   const int other = neighbor - layout.first_of(host);
   return to_child ? ShmLink::ToChild(board, self, other, GlobalRanksOnBoard(options))
                   : ShmLink::ToParent(board, self, other, GlobalRanksOnBoard(options));
+}
+
+// Creates a lane's host-memory backend for the set.
+std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options, Lane lane,
+                                               const WaitPolicy& wait, PreemptionHooks preemption) {
+  std::unique_ptr<CollectiveBackend> intra_host = std::make_unique<ShmBackend>(
+      options.board, ShmLaneOptions{.lane = lane,
+                                    .rank = options.layout.local_of(options.rank),
+                                    .wait = wait,
+                                    .timeout = options.config.stall_abort,
+                                    .global_ranks = GlobalRanksOnBoard(options),
+                                    .preemption = preemption,
+                                    .threads = options.resources.threads,
+                                    .min_own_cores = options.resources.min_own_cores});
+  if (options.layout.hosts() == 1) {
+    intra_host = std::make_unique<CompressedBackend>(std::move(intra_host), options.rank,
+                                                     /*inside_host=*/true);
+  }
+  if (options.network == nullptr) return intra_host;
+  return options.network->MakeBackend(lane, std::move(intra_host),
+                                      {.wait = wait,
+                                       .timeout = options.config.stall_abort,
+                                       .abort_reason = AbortReasonOf(options),
+                                       .preemption = std::move(preemption)});
+}
+
+// Creates the GPU side of the same lane. `host` is the result of MakeBackend.
+std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lane lane,
+                                           CollectiveBackend& host, PreemptionHooks preemption) {
+  const bool single_host = options.network == nullptr;
+  const std::string name = single_host ? fmt::format("0.{}", options.id) : options.network->name();
+  return std::make_unique<DeviceLane>(
+      host, options.resources.device,
+      DeviceLaneOptions{.rank = options.rank,
+                        .global_ranks = options.global_ranks,
+                        .layout = options.layout,
+                        .name = fmt::format("process set {}", options.id),
+                        .key = fmt::format("{}.{}", name, static_cast<int>(lane)),
+                        .config = options.config.device,
+                        .timeout = options.config.stall_abort,
+                        .abort_reason = AbortReasonOf(options),
+                        .preemption = std::move(preemption),
+                        .store = single_host ? nullptr : options.network->store(),
+                        .flat = !single_host && options.network->flat(),
+                        .across = single_host ? std::vector<CollectiveBackend*>()
+                                              : options.network->across(lane)});
 }
 
 }  // namespace
@@ -68,42 +115,25 @@ NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options) {
   return result;
 }
 
-ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
-                                    std::shared_ptr<ErrorFeedbackStore> residuals) {
-  return {.process_set = options.id,
-          .rank = options.rank,
-          .size = options.layout.size(),
-          .global_ranks = options.global_ranks,
-          .tuning = options.tunables.tuning,
-          .join_divides_by_size = options.tunables.join_divides_by_size != 0,
-          .bulk = lane == Lane::kBulk,
-          .result_memory = options.resources.result_memory,
-          .residuals = std::move(residuals),
-          .over_network = options.network != nullptr &&
-                          (options.layout.hosts() > 1 || options.network->flat())};
-}
-
-std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options, Lane lane,
-                                               const WaitPolicy& wait, PreemptionHooks preemption) {
-  std::unique_ptr<CollectiveBackend> intra_host = std::make_unique<ShmBackend>(
-      options.board, ShmLaneOptions{.lane = lane,
-                                    .rank = options.layout.local_of(options.rank),
-                                    .wait = wait,
-                                    .timeout = options.config.stall_abort,
-                                    .global_ranks = GlobalRanksOnBoard(options),
-                                    .preemption = preemption,
-                                    .threads = options.resources.threads,
-                                    .min_own_cores = options.resources.min_own_cores});
-  if (options.layout.hosts() == 1) {
-    intra_host = std::make_unique<CompressedBackend>(std::move(intra_host), options.rank,
-                                                     /*inside_host=*/true);
-  }
-  if (options.network == nullptr) return intra_host;
-  return options.network->MakeBackend(lane, std::move(intra_host),
-                                      {.wait = wait,
-                                       .timeout = options.config.stall_abort,
-                                       .abort_reason = AbortReasonOf(options),
-                                       .preemption = std::move(preemption)});
+std::unique_ptr<Executor> MakeExecutor(const ProcessSetOptions& options, Lane lane,
+                                       const WaitPolicy& wait, TensorQueue& queue,
+                                       std::shared_ptr<ErrorFeedbackStore> residuals,
+                                       const PreemptionHooks& preemption) {
+  auto host = MakeBackend(options, lane, wait, preemption);
+  auto device = lane == Lane::kBulk ? MakeDeviceLane(options, lane, *host, preemption) : nullptr;
+  ExecutorOptions executor{.process_set = options.id,
+                           .rank = options.rank,
+                           .size = options.layout.size(),
+                           .global_ranks = options.global_ranks,
+                           .tuning = options.tunables.tuning,
+                           .join_divides_by_size = options.tunables.join_divides_by_size != 0,
+                           .bulk = lane == Lane::kBulk,
+                           .result_memory = options.resources.result_memory,
+                           .residuals = std::move(residuals),
+                           .over_network = options.network != nullptr &&
+                                           (options.layout.hosts() > 1 || options.network->flat())};
+  return std::make_unique<Executor>(std::move(executor), std::move(host), std::move(device), queue,
+                                    *options.observer);
 }
 
 std::unique_ptr<CallPath> MakeCallPath(const ProcessSetOptions& options, TensorQueue& queue,
@@ -119,27 +149,6 @@ std::unique_ptr<CallPath> MakeCallPath(const ProcessSetOptions& options, TensorQ
                             .timeout = options.config.stall_abort,
                             .abort_reason = AbortReasonOf(options)},
       queue, *options.observer, account);
-}
-
-std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lane lane,
-                                           CollectiveBackend& host, PreemptionHooks preemption) {
-  const bool single_host = options.network == nullptr;
-  const std::string name = single_host ? fmt::format("0.{}", options.id) : options.network->name();
-  return std::make_unique<DeviceLane>(
-      host, options.resources.device,
-      DeviceLaneOptions{.rank = options.rank,
-                        .global_ranks = options.global_ranks,
-                        .layout = options.layout,
-                        .name = fmt::format("process set {}", options.id),
-                        .key = fmt::format("{}.{}", name, static_cast<int>(lane)),
-                        .config = options.config.device,
-                        .timeout = options.config.stall_abort,
-                        .abort_reason = AbortReasonOf(options),
-                        .preemption = std::move(preemption),
-                        .store = single_host ? nullptr : options.network->store(),
-                        .flat = !single_host && options.network->flat(),
-                        .across = single_host ? std::vector<CollectiveBackend*>()
-                                              : options.network->across(lane)});
 }
 
 }  // namespace hora

@@ -4,11 +4,9 @@
 #include <memory>
 
 #include "hora/base/wait.h"
-#include "hora/collectives/collective_backend.h"
 #include "hora/collectives/preemption.h"
 #include "hora/engine/control_plane.h"
 #include "hora/engine/lanes/call_path.h"
-#include "hora/engine/lanes/device_lane.h"
 #include "hora/engine/lanes/executor.h"
 #include "hora/engine/resources/process_set_options.h"
 #include "hora/negotiation/negotiator.h"
@@ -21,20 +19,14 @@ namespace hora {
 ControlPlane Connect(const ProcessSetOptions& options);
 
 NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options);
-ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
-                                    std::shared_ptr<ErrorFeedbackStore> residuals);
 
-// Creates a lane's host-memory backend for the set.
-std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options, Lane lane,
-                                               const WaitPolicy& wait,
-                                               PreemptionHooks preemption = {});
+// Creates a lane's executor with its backends. Only the bulk lane has a GPU side.
+std::unique_ptr<Executor> MakeExecutor(const ProcessSetOptions& options, Lane lane,
+                                       const WaitPolicy& wait, TensorQueue& queue,
+                                       std::shared_ptr<ErrorFeedbackStore> residuals,
+                                       const PreemptionHooks& preemption = {});
 
 std::unique_ptr<CallPath> MakeCallPath(const ProcessSetOptions& options, TensorQueue& queue,
                                        GroupAccount& account);
-
-// Creates the GPU side of the same lane. `host` is the result of MakeBackend.
-std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lane lane,
-                                           CollectiveBackend& host,
-                                           PreemptionHooks preemption = {});
 
 }  // namespace hora

@@ -48,9 +48,7 @@ ProgressLoop::ProgressLoop(const ProcessSetOptions& options, const WaitPolicy& w
       shared_(std::move(shared)),
       control_(Connect(options)),
       negotiator_(MakeNegotiatorOptions(options)),
-      urgent_(MakeExecutorOptions(options, Lane::kUrgent, error_feedback),
-              MakeBackend(options, Lane::kUrgent, wait_policy_), nullptr, shared_.queue,
-              *options.observer),
+      urgent_(MakeExecutor(options, Lane::kUrgent, wait_policy_, shared_.queue, error_feedback)),
       call_path_(MakeCallPath(options, shared_.queue, shared_.account)),
       fast_agreement_(FastAgreementOf(options)),
       tuning_(options.tunables.tuning) {}
@@ -171,7 +169,7 @@ void ProgressLoop::ReportProblems() {
     const bool is_direct = call_path_->Executes(*entry);
     if (is_direct) LogLateError(*entry, status);
     call_path_->Reject(*entry, status);
-    if (!is_direct) urgent_.Reject(entry, options_.resources.JobFailureOr(status));
+    if (!is_direct) urgent_->Reject(entry, options_.resources.JobFailureOr(status));
   }
   if (PeerShutDown()) shut_down_peer_.store(options_.global_ranks.Of(negotiator_.closed_by()));
   if (negotiator_.closed() && negotiator_.closed_by() != rank()) {
@@ -307,7 +305,7 @@ void ProgressLoop::AnnounceSymmetricMemory(std::span<const ReadyOp> agreed) {
            each->error.ok();
   };
   if (std::ranges::none_of(agreed, announces)) return;
-  urgent_.EnableSymmetricMemory(symmetric_);
+  urgent_->EnableSymmetricMemory(symmetric_);
   shared_.bulk.Add({.symmetric = symmetric_});
   symmetric_is_new_.store(false);
 }
@@ -338,9 +336,9 @@ Status ProgressLoop::ExecuteLanes(std::span<ReadyOp> agreed) {
   }
   const bool timed = options_.autotune != nullptr;
   const TimePoint began = timed ? Now() : TimePoint{};
-  const std::uint64_t before = urgent_.moved_bytes();
-  Status status = urgent_.Execute(agreed);
-  if (timed && status.ok()) FeedAutotune(urgent_.moved_bytes() - before, began, Now());
+  const std::uint64_t before = urgent_->moved_bytes();
+  Status status = urgent_->Execute(agreed);
+  if (timed && status.ok()) FeedAutotune(urgent_->moved_bytes() - before, began, Now());
   return status;
 }
 
@@ -372,7 +370,7 @@ Status ProgressLoop::FlushResponsesToChildren() {
 }
 
 void ProgressLoop::ApplyTuning(const Tuning& tuning) {
-  urgent_.Retune(tuning);
+  urgent_->Retune(tuning);
   shared_.bulk.Add({.agreed = {}, .tuning = tuning});
   const MutexLock lock(tuning_mutex_);
   tuning_ = tuning;

@@ -112,7 +112,7 @@ class ProgressLoop {
   Mutex mutex_;
   ControlPlane control_ HORA_GUARDED_BY(mutex_);
   Negotiator negotiator_ HORA_GUARDED_BY(mutex_);
-  Executor urgent_ HORA_GUARDED_BY(mutex_);
+  const std::unique_ptr<Executor> urgent_ HORA_GUARDED_BY(mutex_);
   std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(mutex_);
   NegotiatorActions actions_ HORA_GUARDED_BY(mutex_);
   const std::unique_ptr<CallPath> call_path_;  // see CallPath for the methods that need no lock
