@@ -18,7 +18,7 @@ std::uint64_t BytesOf(const Response& response, int size) {
   std::uint64_t bytes = 0;
   for (std::size_t tensor = 0; tensor < params.tensor_count(); ++tensor) {
     const Shape& shape = params.shape_of(tensor);
-    std::uint64_t elements = 0;
+    auto elements = static_cast<std::uint64_t>(shape.num_elements());
     if (params.kind == OpKind::kAllgather) {
       std::uint64_t rows = 0;
       for (std::size_t i = tensor; i < response.first_dims.size(); i += params.tensor_count()) {
@@ -26,8 +26,6 @@ std::uint64_t BytesOf(const Response& response, int size) {
       }
       elements = rows * static_cast<std::uint64_t>(shape.elements_per_row()) /
                  static_cast<std::uint64_t>(size);
-    } else {
-      elements = static_cast<std::uint64_t>(shape.num_elements());
     }
     bytes += elements * SizeOf(params.dtype_of(tensor));
   }

@@ -293,10 +293,8 @@ Status DeviceLane::CreateNccl(Opening& opening) {
     group.global_ranks = options_.global_ranks.Subset(layout.ranks_of(host));
     key += fmt::format(".{}", host);
   }
-  UniqueIdExchange exchange = [this](const std::string& local, TimePoint) -> Result<std::string> {
-    Result<std::vector<std::string>> ids = Exchange(local);
-    if (!ids) return Fail(std::move(ids.error()));
-    return std::move(ids->front());
+  UniqueIdExchange exchange = [this](const std::string& local, TimePoint) {
+    return Exchange(local).map([](const std::vector<std::string>& ids) { return ids.front(); });
   };
   if (options_.store != nullptr) {
     exchange =

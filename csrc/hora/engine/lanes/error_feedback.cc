@@ -5,8 +5,6 @@
 
 namespace hora {
 
-void ErrorFeedbackStore::Free::operator()(float* memory) const { std::free(memory); }
-
 std::span<float> ErrorFeedbackStore::Of(std::string_view name, std::uint32_t tensor,
                                         std::size_t elements) {
   const MutexLock lock(mutex_);

@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <cstdlib>
 #include <functional>
 #include <map>
 #include <memory>
@@ -28,11 +29,8 @@ class ErrorFeedbackStore {
                                         std::span<float> residual)>& visit) const;
 
  private:
-  struct Free {
-    void operator()(float* memory) const;
-  };
   struct Residual {
-    std::unique_ptr<float[], Free> memory;
+    std::unique_ptr<float[], void (*)(void*)> memory{nullptr, std::free};
     std::size_t elements = 0;
   };
 

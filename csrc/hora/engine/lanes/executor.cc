@@ -6,6 +6,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
+#include "hora/base/int_math.h"
 #include "hora/collectives/adasum.h"
 #include "hora/engine/lanes/alltoall_splits.h"
 #include "hora/engine/lanes/output_parts.h"
@@ -24,7 +25,7 @@ TensorView ViewOf(const OpParams& params, std::size_t tensor) {
 }
 
 std::size_t AlignedBytes(const TensorView& view) {
-  return (view.nbytes() + kScratchAlignment - 1) / kScratchAlignment * kScratchAlignment;
+  return RoundUp(view.nbytes(), kScratchAlignment);
 }
 
 // Returns each rank's number of rows for one tensor of an allgather.
@@ -117,24 +118,17 @@ Status Executor::ExecuteBatch(const Batch& batch) {
   mark_ = {};
   Result<DeviceLane::LaunchGuard> launch_guard;
   if (IsOnDevice(batch.params)) {
-    bool rejected = false;
-    status = OpenDevice(batch, rejected);
-    if (!status.ok() || rejected) return status;
+    status = OpenDevice(batch);
+    if (!status.ok() || !device_->unusable_reason().ok()) return status;
     const LaunchNeeds needs = NeedsOf(batch);
     launch_guard = device_->LockLaunchesFor(batch.params, /*is_reserved=*/!needs.order);
     if (!launch_guard) return launch_guard.error();
     if (needs.fixed_rounding && device_->RoundsByPosition(batch.params))
       return RunEachResponse(batch);
   }
-  switch (batch.params.kind) {
-    case OpKind::kBarrier:  // negotiation has already synchronized all ranks
-    case OpKind::kJoin:
-      break;
-    case OpKind::kAlltoall:
-      status = Alltoall(batch, first);
-      break;
-    default:
-      status = RunFused(batch);
+  // Negotiation has already synchronized all ranks for a barrier or a join.
+  if (const OpKind kind = batch.params.kind; kind != OpKind::kBarrier && kind != OpKind::kJoin) {
+    status = kind == OpKind::kAlltoall ? Alltoall(batch, first) : RunFused(batch);
   }
   if (status.ok()) BatchDone(batch);
   return status;
@@ -202,16 +196,15 @@ bool Executor::ShouldPlanInPlace(const CollectiveCall& call) const {
          call.absent.empty() && call.bytes_per_rank[0] > options_.tuning.small_allreduce_bytes;
 }
 
-// If the set cannot use GPU tensors, sets `rejected` on all ranks, which fails only this batch.
-Status Executor::OpenDevice(const Batch& batch, bool& rejected) {
+// If the set cannot use GPU tensors, rejects this batch on all ranks, and returns OK.
+Status Executor::OpenDevice(const Batch& batch) {
   Check(device_ != nullptr, "GPU operations run on the lane that has a device");
   if (Status status = device_->Open(); !status.ok()) return status;
-  rejected = !device_->unusable_reason().ok();
   EventPool::Lease awaited;
   for (const Batch::Member& member : batch.members) {
     TensorEntry*& entry = in_flight_[member.response].entry;
     if (entry == nullptr) continue;
-    if (rejected) {
+    if (!device_->unusable_reason().ok()) {
       Reject(std::exchange(entry, nullptr), device_->unusable_reason());
     } else if (awaited != entry->ready) {
       awaited = entry->ready;
@@ -297,23 +290,16 @@ Status Executor::MakeScratch(const Batch& batch) {
     buffers_.push_back({view, view});
     needed += AlignedBytes(view);
   }
-  Result<std::byte*> next = Scratch(needed, batch.params.device);
-  if (!next) return next.error();
+  const bool is_on_host = batch.params.device.type == DeviceType::kCpu;
+  if (is_on_host && needed > scratch_.size()) scratch_.resize(needed);
+  const auto memory = is_on_host ? std::span(scratch_) : device_->Scratch(needed);
+  if (!memory) return memory.error();
+  std::byte* next = memory->data();
   for (MemberBuffers& each : buffers_) {
-    each.input.data = each.output.data = *next;
-    *next += AlignedBytes(each.input);
+    each.input.data = each.output.data = next;
+    next += AlignedBytes(each.input);
   }
   return Status::Ok();
-}
-
-Result<std::byte*> Executor::Scratch(std::size_t bytes, const Device& device) {
-  if (device.type == DeviceType::kCpu) {
-    if (bytes > scratch_.size()) scratch_.resize(bytes);
-    return scratch_.data();
-  }
-  const Result<std::span<std::byte>> memory = device_->Scratch(bytes);
-  if (!memory) return Fail(memory.error());
-  return memory->data();
 }
 
 Status Executor::Alltoall(const Batch& batch, const Response& response) {

@@ -92,13 +92,12 @@ class Executor {
   Status RunEachResponse(const Batch& batch);
   Status RunFused(const Batch& batch);
   Status Alltoall(const Batch& batch, const Response& response);
-  Status OpenDevice(const Batch& batch, bool& rejected);
+  Status OpenDevice(const Batch& batch);
   Status Dispatch(CollectiveCall& call);
   Status Run(CollectiveCall& call, const Batch& batch, const Response& first);
   Status FindBuffers(const Batch& batch);
   bool FitsOutputParts(InFlight& in_flight, std::span<const std::int64_t> rows);
   Status MakeScratch(const Batch& batch);
-  Result<std::byte*> Scratch(std::size_t bytes, const Device& device);
   // Allocates an output whose number of rows is known only after negotiation.
   Result<std::shared_ptr<Gathered>> AllocateOutput(const OpParams& params, std::size_t tensor,
                                                    std::vector<std::int64_t> rows,

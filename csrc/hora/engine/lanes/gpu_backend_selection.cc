@@ -3,11 +3,12 @@
 #include <algorithm>
 #include <array>
 #include <atomic>
-#include <charconv>
+#include <optional>
 #include <utility>
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
+#include "hora/base/parse_number.h"
 #include "hora/collectives/nccl/nccl_library.h"
 #include "hora/negotiation/error_format.h"
 
@@ -22,10 +23,6 @@ constexpr std::size_t kMaxNameFieldBytes = 100;
 std::string ToLine(std::string text, std::size_t max_bytes) {
   std::ranges::replace(text, '\n', ' ');
   return Shortened(text, max_bytes);
-}
-
-std::string RankText(int rank, const RankMap& global_ranks) {
-  return fmt::format("rank {}", global_ranks.Of(rank));
 }
 
 // Groups the ranks by value, in order of first occurrence.
@@ -63,11 +60,11 @@ Status CheckGpus(std::span<const GpuCapabilities> all_caps, const RankMap& globa
   without.Remove(first);
   const std::string others =
       without.empty() ? "" : fmt::format(" (nor can {})", RanksText(without, global_ranks));
-  return Error(StatusCode::kResource,
-               "{} cannot use GPU tensors{}: {}. Until that is fixed, move the tensors to the CPU "
-               "on all ranks",
-               RankText(first, global_ranks), others,
-               all_caps[static_cast<std::size_t>(first)].error);
+  return Error(
+      StatusCode::kResource,
+      "rank {} cannot use GPU tensors{}: {}. Until that is fixed, move the tensors to the CPU "
+      "on all ranks",
+      global_ranks.Of(first), others, all_caps[static_cast<std::size_t>(first)].error);
 }
 
 // Returns the reason why NCCL cannot be used, or "" if it can.
@@ -79,7 +76,7 @@ std::string WhyNcclIsUnusable(std::span<const GpuCapabilities> all_caps,
   }
   for (std::size_t rank = 0; rank < all_caps.size(); ++rank) {
     if (all_caps[rank].nccl_version != 0) continue;
-    return fmt::format("{} has no NCCL: {}", RankText(static_cast<int>(rank), global_ranks),
+    return fmt::format("rank {} has no NCCL: {}", global_ranks.Of(static_cast<int>(rank)),
                        all_caps[rank].nccl_error);
   }
   const auto versions = GroupRanksBy(
@@ -108,16 +105,17 @@ Result<GpuCapabilities> GpuCapabilities::FromText(std::string_view text) {
     field = text.substr(0, end);
     text.remove_prefix(end + 1);
   }
-  GpuCapabilities caps{.requested = std::string(fields[0]),
-                       .uuid = std::string(fields[1]),
-                       .nccl_error = std::string(fields[3]),
-                       .error = std::string(fields[4]),
-                       .registers_buffers = fields[5] == "1"};
-  const char* const end = fields[2].data() + fields[2].size();
-  const auto [stopped, error] = std::from_chars(fields[2].data(), end, caps.nccl_version);
-  if (error == std::errc() && stopped == end && text.empty()) return caps;
-  return Fail(
-      Error(StatusCode::kInternal, "invalid GPU capabilities: NCCL version '{}'", fields[2]));
+  const std::optional<int> version = ParseNumber<int>(fields[2]);
+  if (!version || !text.empty()) {
+    return Fail(
+        Error(StatusCode::kInternal, "invalid GPU capabilities: NCCL version '{}'", fields[2]));
+  }
+  return GpuCapabilities{.requested = std::string(fields[0]),
+                         .uuid = std::string(fields[1]),
+                         .nccl_version = *version,
+                         .nccl_error = std::string(fields[3]),
+                         .error = std::string(fields[4]),
+                         .registers_buffers = fields[5] == "1"};
 }
 
 Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> all_caps,
@@ -133,27 +131,19 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> al
   }
   const std::string& requested = requests.front().first;
   if (requested == "staged") return GpuBackendSelection{};
-  std::string fallback_reason = WhyNcclIsUnusable(all_caps, global_ranks);
-  if (requested == "nccl") {
-    if (fallback_reason.empty())
-      return GpuBackendSelection{.backend = GpuBackend::kNccl, .fallback_reason = {}};
+  const std::string fallback_reason = WhyNcclIsUnusable(all_caps, global_ranks);
+  if (!fallback_reason.empty()) {
+    if (requested != "nccl") return GpuBackendSelection{GpuBackend::kStaged, fallback_reason};
     return Fail(Error(StatusCode::kResource,
                       "HORA_GPU_BACKEND=nccl is set, but NCCL cannot be used: {}. Set "
                       "HORA_GPU_BACKEND=auto to stage through host memory instead",
                       fallback_reason));
   }
-  if (requested == "prefer-nccl" && fallback_reason.empty()) {
-    return GpuBackendSelection{.backend = GpuBackend::kNccl, .fallback_reason = {}};
+  if (requested == "nccl" || requested == "prefer-nccl" || layout.hosts() == 1) {
+    return GpuBackendSelection{GpuBackend::kNccl};
   }
-  const bool has_local_peers = layout.size() > layout.hosts();
-  if (fallback_reason.empty() && layout.hosts() > 1 && has_local_peers && !flat) {
-    return GpuBackendSelection{.backend = GpuBackend::kHierarchical, .fallback_reason = {}};
-  }
-  if (!fallback_reason.empty() || layout.hosts() > 1) {
-    return GpuBackendSelection{.backend = GpuBackend::kStaged,
-                               .fallback_reason = std::move(fallback_reason)};
-  }
-  return GpuBackendSelection{.backend = GpuBackend::kNccl, .fallback_reason = {}};
+  const bool is_hierarchical = layout.size() > layout.hosts() && !flat;
+  return GpuBackendSelection{is_hierarchical ? GpuBackend::kHierarchical : GpuBackend::kStaged};
 }
 
 void LogNcclBetweenHosts(int global_rank) {

@@ -17,16 +17,14 @@ Status DeviceContext::OpenOnce() {
   Result<std::shared_ptr<DeviceRuntime>> runtime = open_();
   if (!runtime) {
     opened_ = Error(runtime.error(), "rank {}: {}", rank_, runtime.error().message());
-    return *opened_;
-  }
-  if ((*runtime)->device_count() < 1) {
+  } else if ((*runtime)->device_count() < 1) {
     opened_ = Error(StatusCode::kResource, "rank {}: there is no GPU for this process ({})", rank_,
                     (*runtime)->description());
-    return *opened_;
+  } else {
+    runtime_ = std::move(*runtime);
+    pinned_ = std::make_shared<PinnedPool>(runtime_, pinned_bytes_);
+    opened_ = Status::Ok();
   }
-  runtime_ = std::move(*runtime);
-  pinned_ = std::make_shared<PinnedPool>(runtime_, pinned_bytes_);
-  opened_ = Status::Ok();
   return *opened_;
 }
 
@@ -84,13 +82,10 @@ std::shared_ptr<PinnedPool> DeviceContext::pinned() const {
 
 Result<EventPool::Lease> DeviceContext::Mark(DeviceStream stream) {
   if (const Result<int> chosen = SelectedOrDefault(); !chosen) return Fail(chosen.error());
-  std::shared_ptr<EventPool> events;
-  std::shared_ptr<DeviceRuntime> runtime;
-  {
-    const MutexLock lock(mutex_);
-    events = events_;
-    runtime = runtime_;
-  }
+  MutexLock lock(mutex_);
+  const std::shared_ptr<EventPool> events = events_;
+  const std::shared_ptr<DeviceRuntime> runtime = runtime_;
+  lock.unlock();
   Result<EventPool::Lease> mark = events->Take();
   if (!mark) return mark;
   if (Status status = runtime->Record(**mark, stream); !status.ok()) {
@@ -106,15 +101,11 @@ void DeviceContext::SetAllocator(Allocate allocate, EmptyCacheFn empty_cache) {
 }
 
 void DeviceContext::EmptyAllocatorCache() {
-  EmptyCacheFn empty_cache;
-  std::optional<int> device;
-  std::shared_ptr<DeviceRuntime> runtime;
-  {
-    const MutexLock lock(mutex_);
-    empty_cache = empty_cache_;
-    device = index_;
-    runtime = runtime_;
-  }
+  MutexLock lock(mutex_);
+  const EmptyCacheFn empty_cache = empty_cache_;
+  const std::optional<int> device = index_;
+  const std::shared_ptr<DeviceRuntime> runtime = runtime_;
+  lock.unlock();
   if (!empty_cache || !device) return;
   const CaptureModeGuard guard(*runtime);
   empty_cache(*device);
@@ -139,13 +130,10 @@ Result<std::shared_ptr<std::byte>> DeviceContext::AllocateResult(std::size_t byt
                                                                  DeviceStream stream) {
   const Result<int> device = SelectedOrDefault();
   if (!device) return Fail(device.error());
-  Allocate allocate;
-  std::shared_ptr<DeviceRuntime> runtime;
-  {
-    const MutexLock lock(mutex_);
-    allocate = allocate_;
-    runtime = runtime_;
-  }
+  MutexLock lock(mutex_);
+  const Allocate allocate = allocate_;
+  const std::shared_ptr<DeviceRuntime> runtime = runtime_;
+  lock.unlock();
   if (allocate) {
     const CaptureModeGuard guard(*runtime);  // PyTorch detects captures on its own streams only
     return allocate(*device, bytes, stream);
