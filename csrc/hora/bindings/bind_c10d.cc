@@ -130,7 +130,7 @@ void BindC10d(py::module_& module) {
     if (method == nullptr) throw py::key_error(name.cast<std::string>());
     return std::pair(method->call, method->family);
   });
-  SetGroupTimeoutCallback(&DumpFlightRecorderAsync);
+  StallCallbacks::Instance().on_group_timeout.store(&DumpFlightRecorderAsync);
   module.def(
       "configure_flight_recorder",
       [](std::size_t capacity, py::object dump) {

@@ -88,7 +88,7 @@ void StopTimeline() {
 }  // namespace
 
 void BindDiagnostics(py::module_& module) {
-  SetStallCallback(&LogExplainedStall);
+  StallCallbacks::Instance().on_warning.store(&LogExplainedStall);
   module.def("metrics", &MetricValues);
   module.def("rank_report", &ReportOfThisRank, py::arg("is_complete") = false,
              py::call_guard<GilRelease>());

@@ -10,8 +10,7 @@
 namespace hora {
 
 bool ControlPlane::NeedsAttention() const {
-  return std::any_of(edges_.begin(), edges_.end(),
-                     [](const Edge& edge) { return edge.link->NeedsAttention(); });
+  return std::ranges::any_of(edges_, [](const Edge& edge) { return edge.link->NeedsAttention(); });
 }
 
 Status ControlPlane::Receive(Negotiator& negotiator, TimePoint now) {
@@ -31,19 +30,12 @@ Status ControlPlane::Receive(Negotiator& negotiator, TimePoint now) {
 
 Status ControlPlane::Send(std::span<const NegotiatorActions::Outgoing> outgoing) {
   for (const auto& [neighbor, message, urgent] : outgoing) {
-    const auto edge = std::find_if(edges_.begin(), edges_.end(),
-                                   [to = neighbor](const Edge& e) { return e.neighbor == to; });
+    const auto edge = std::ranges::find(edges_, neighbor, &Edge::neighbor);
     Check(edge != edges_.end(), "the negotiator sends only to its tree neighbors");
     if (Status status = Encode(message, frame_); !status.ok()) return status;
     if (Status status = edge->link->Send(frame_, urgent); !status.ok()) return status;
   }
   return Status::Ok();
-}
-
-bool ControlPlane::FlushToChildren() {
-  bool flushed = true;
-  for (Edge& edge : edges_) flushed = (!edge.to_child || edge.link->Flush()) && flushed;
-  return flushed;
 }
 
 RankSet ControlPlane::BlockedChildren() {

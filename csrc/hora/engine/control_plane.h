@@ -37,7 +37,7 @@ class ControlPlane {
   Status Send(std::span<const NegotiatorActions::Outgoing> outgoing);
   bool Flush();      // returns true if nothing is left to send
   bool IsDrained();  // see Link
-  bool FlushToChildren();
+  bool FlushToChildren() { return BlockedChildren().empty(); }
   RankSet BlockedChildren();  // global ranks of the children whose links are full
 
  private:

@@ -56,11 +56,6 @@ DeviceContext::Open OrCudaPlugin(DeviceContext::Open open, const Config& config)
 
 }  // namespace
 
-Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& config, HostGroup group,
-                                    DeviceContext::Open open) {
-  return Start(topology, config, JobGroup::OnOneHost(std::move(group)), std::move(open));
-}
-
 Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& config, JobGroup group,
                                     DeviceContext::Open open) {
   try {
@@ -227,20 +222,18 @@ std::shared_ptr<SymmetricAllocator> Engine::MakeAllocator(std::shared_ptr<Proces
 
 Result<std::shared_ptr<ProcessSet>> Engine::Find(int id) const {
   if (id == 0) return global_;
-  Result<Entry> entry = EntryOf(id);
-  if (!entry) return Fail(std::move(entry.error()));
-  return std::move(entry->set);
+  return EntryOf(id).map([](const Entry& entry) { return entry.set; });
 }
 
 Result<Engine::Entry> Engine::EntryOf(int id) const {
   const MutexLock lock(sets_mutex_);
   const auto found = sets_.find(id);
   if (found == sets_.end()) {
-    std::string ids;
-    for (const auto& [each, entry] : sets_)
-      ids += fmt::format("{}{}", ids.empty() ? "" : ", ", each);
+    std::vector<int> ids;
+    for (const auto& [each, entry] : sets_) ids.push_back(each);
     return Fail(Error(StatusCode::kInvalidArgument,
-                      "process set {} does not exist; existing process sets: {}", id, ids));
+                      "process set {} does not exist; existing process sets: {}", id,
+                      StrJoin(ids)));
   }
   if (found->second.set != nullptr) return found->second;
   return Fail(Error(StatusCode::kInvalidArgument, "rank {} is not in process set {} ({})",

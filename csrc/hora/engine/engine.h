@@ -48,12 +48,9 @@ class Engine {
 
   static constexpr std::uint64_t kDerivedKeyBit = std::uint64_t{1} << 63;
 
-  // Takes ownership of `group`, from FormJobGroup or FormHostGroup, even on failure. Blocks until
-  // this rank is connected to its peers on other hosts. `open` opens the GPU runtime; if empty, the
-  // CUDA plugin is used.
+  // Takes ownership of `group`, even on failure. Blocks until this rank is connected to its peers
+  // on other hosts. `open` opens the GPU runtime; if empty, the CUDA plugin is used.
   static Result<Owner> Start(const Topology& topology, const Config& config, JobGroup group,
-                             DeviceContext::Open open = {});
-  static Result<Owner> Start(const Topology& topology, const Config& config, HostGroup group,
                              DeviceContext::Open open = {});
   // Returns an engine for a subgroup of this engine's job, without communication. The new engine
   // has its own timeout, failure state and lifetime, and no thread until a member uses it. Each

@@ -32,9 +32,6 @@ class JobNetwork {
 
   const JobGroup& group() const { return group_; }
   const std::shared_ptr<ProcessSetNetwork>& global_set() const { return global_set_; }
-  void UseThreads(std::shared_ptr<ThreadPool> threads) const {
-    group_.transport->UseThreads(std::move(threads));
-  }
 
   // Returns a set's view of the network. Sends nothing, unless a plugin has to form its groups.
   Result<std::shared_ptr<ProcessSetNetwork>> Connect(ProcessSetNetworkOptions options) const;

@@ -45,7 +45,7 @@ JobResources::JobResources(int job_rank, HostLayout job_layout, const Config& jo
       receipts(std::make_shared<SendReceipts>(
           rank, layout, board, network == nullptr ? nullptr : network->global_set()->transport())),
       watcher(board, layout.local_of(rank)) {
-  if (network != nullptr) network->UseThreads(threads);
+  if (network != nullptr) network->group().transport->UseThreads(threads);
 }
 
 JobResources::~JobResources() = default;

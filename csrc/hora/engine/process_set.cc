@@ -262,7 +262,9 @@ bool ProcessSet::TryProgress(const Waiter* waiter) {
   try {
     const Status status = is_running() ? loop_.Step(waiter) : Status::Ok();
     if (!status.ok()) Fail(status);
-    if (!has_open_handles()) ProgressAfterFailure();
+    if (!has_open_handles()) {  // transfers may outlive a failure
+      if (Status transfers = p2p_.Progress(); !transfers.ok()) p2p_.Close(transfers);
+    }
   } catch (const std::exception& failure) {
     Fail(Error(StatusCode::kInternal, "rank {}: {}", global_rank(), failure.what()));
   }

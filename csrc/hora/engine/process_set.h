@@ -54,7 +54,7 @@ class ProcessSet {
   const TensorQueue& queue() const { return queue_; }
   ErrorFeedbackStore& error_feedback() const { return *error_feedback_; }
   CallSequence& calls() { return calls_; }
-  Status status() const { return board_->aborted() ? board_->abort_status() : Status::Ok(); }
+  Status status() const { return board_->abort_status(); }
   Tuning tuning() const { return loop_.tuning(); }  // the current tuning
   const GroupAccount& account() const { return account_; }
   const P2pLane& p2p() const { return p2p_; }
@@ -187,7 +187,6 @@ class ProcessSet {
   void Fail(const Status& cause);  // thread-safe
   void CloseIfFailed() HORA_EXCLUDES(loop_.mutex(), bulk_.mutex());
   void FailCollectives(const Status& cause) HORA_REQUIRES(loop_.mutex(), bulk_.mutex());
-  void ProgressAfterFailure() HORA_REQUIRES(loop_.mutex());
   void WakeWaiters() const;
   void WakeBackgroundThread();
   void RunInBackground(std::stop_token stop);

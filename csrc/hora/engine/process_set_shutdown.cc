@@ -42,7 +42,8 @@ void ProcessSet::CloseIfFailed() {
   const MutexLock bulk(bulk_.mutex(), std::adopt_lock);
   if (state_.load() != State::kFailing) return;
   const Status cause = board_->abort_status();
-  if (cause.code() == StatusCode::kStalled) NotifyTimeoutRecorder(*this);
+  const auto before_timeout = StallCallbacks::Instance().before_timeout.load();
+  if (cause.code() == StatusCode::kStalled && before_timeout != nullptr) before_timeout(*this);
   p2p_.Fail(cause);
   FailCollectives(cause);
   Log(LogLevel::kDebug, global_rank(),
@@ -50,7 +51,7 @@ void ProcessSet::CloseIfFailed() {
   state_.store(State::kFailed);
   WakeWaiters();
   if (options_.config.group.is_torch_group && cause.code() == StatusCode::kStalled) {
-    NotifyGroupTimeout();
+    if (const auto callback = StallCallbacks::Instance().on_group_timeout.load()) callback();
   }
   if (options_.on_failure) options_.on_failure(cause);
 }
@@ -72,10 +73,6 @@ bool ProcessSet::ReceiveAfterFailure(const TensorEntry& entry) {
   options_.observer->OnComplete({options_.id, entry.request.params.kind, entry.request.name}, {});
   entry.handle->Complete(Status::Ok());
   return true;
-}
-
-void ProcessSet::ProgressAfterFailure() {
-  if (Status status = p2p_.Progress(); !status.ok()) p2p_.Close(status);
 }
 
 void ProcessSet::FailTransfersWith(int peer, const Status& cause) {

@@ -359,7 +359,7 @@ void RemoveFromReport(const Engine& engine) {
 
 void AddToReport(Engine& engine, bool is_group) {
   engine.OnDelete(&RemoveFromReport);
-  SetTimeoutRecorder([](ProcessSet& set) { RecordTimeout(set); });
+  StallCallbacks::Instance().before_timeout.store([](ProcessSet& set) { RecordTimeout(set); });
   ReportedEngines& engines = ReportedEngines::Instance();
   const MutexLock lock(engines.mutex);
   if (engines.entries.empty()) {

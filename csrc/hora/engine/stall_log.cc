@@ -1,7 +1,6 @@
 #include "hora/engine/stall_log.h"
 
 #include <algorithm>
-#include <atomic>
 #include <string>
 #include <utility>
 
@@ -14,10 +13,6 @@ namespace hora {
 namespace {
 
 constexpr std::size_t kMaxLabelBytes = 80;
-
-std::atomic<void (*)(StallWarning)> stall_callback{nullptr};
-std::atomic<void (*)()> group_timeout_callback{nullptr};
-std::atomic<void (*)(ProcessSet&)> timeout_recorder{nullptr};
 
 std::string TimeoutAdvice(const Config& config) {
   const Duration abort = config.stall_abort;
@@ -68,22 +63,14 @@ std::vector<StallWarning> StallWarningsOf(int process_set, int rank, const RankM
 
 void LogStall(StallWarning warning) {
   if (!LogEnabled(LogLevel::kWarning)) return;
-  if (const auto callback = stall_callback.load()) return callback(std::move(warning));
+  const auto callback = StallCallbacks::Instance().on_warning.load();
+  if (callback != nullptr) return callback(std::move(warning));
   if (!warning.only_faults) Log(LogLevel::kWarning, warning.rank, warning.Unexplained());
 }
 
-void SetStallCallback(void (*callback)(StallWarning)) { stall_callback.store(callback); }
-
-void SetGroupTimeoutCallback(void (*callback)()) { group_timeout_callback.store(callback); }
-
-void NotifyGroupTimeout() {
-  if (const auto callback = group_timeout_callback.load()) callback();
-}
-
-void SetTimeoutRecorder(void (*callback)(ProcessSet&)) { timeout_recorder.store(callback); }
-
-void NotifyTimeoutRecorder(ProcessSet& set) {
-  if (const auto callback = timeout_recorder.load()) callback(set);
+StallCallbacks& StallCallbacks::Instance() {
+  static constinit StallCallbacks callbacks;
+  return callbacks;
 }
 
 }  // namespace hora

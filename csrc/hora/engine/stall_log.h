@@ -1,6 +1,7 @@
 // Log warnings about stalled operations.
 #pragma once
 
+#include <atomic>
 #include <span>
 #include <string>
 #include <vector>
@@ -42,20 +43,20 @@ std::vector<StallWarning> StallWarningsOf(int process_set, int rank, const RankM
                                           std::span<const StallSummary> stalls,
                                           const CallSequence& calls = {});
 
-// Passes the warning to the stall callback, or else logs it.
+// Passes the warning to StallCallbacks::on_warning, or else logs it.
 void LogStall(StallWarning warning);
 
-// Sets the process-wide callback that explains and logs stall warnings; null removes it. The
-// callback must not block.
-void SetStallCallback(void (*callback)(StallWarning));
+// The process-wide callbacks. Each may be null.
+struct StallCallbacks {
+  static StallCallbacks& Instance();
 
-// Sets the process-wide callback for a torch.distributed group that has timed out; null removes it.
-// Every rank of the group calls it once, including the late ranks. The callback must not block.
-void SetGroupTimeoutCallback(void (*callback)());
-void NotifyGroupTimeout();
-
-// Sets the process-wide callback that sees a set before a timeout fails its pending operations.
-void SetTimeoutRecorder(void (*callback)(ProcessSet&));
-void NotifyTimeoutRecorder(ProcessSet& set);
+  // Explains and logs a stall warning. Must not block.
+  std::atomic<void (*)(StallWarning)> on_warning{nullptr};
+  // Sees a set before a timeout fails its pending operations.
+  std::atomic<void (*)(ProcessSet&)> before_timeout{nullptr};
+  // Every rank of a torch.distributed group that has timed out calls it once, including the late
+  // ranks. Must not block.
+  std::atomic<void (*)()> on_group_timeout{nullptr};
+};
 
 }  // namespace hora
