@@ -25,28 +25,17 @@ void ForEachCount(const Response& response, std::uint32_t tensor, int size, Add&
   const OpParams& params = response.params;
   const Shape& shape = params.shape_of(tensor);
   const std::uint64_t element = SizeOf(params.dtype_of(tensor));
-  switch (params.kind) {
-    case OpKind::kBarrier:
-    case OpKind::kJoin:
-    case OpKind::kAlltoall:
-      return;
-    case OpKind::kAllreduce:
-    case OpKind::kBroadcast:
-      return add(0, static_cast<std::uint64_t>(shape.num_elements()) * element);
-    case OpKind::kAllgather:
-    case OpKind::kReducescatter:
-      break;
+  if (params.kind == OpKind::kAllreduce || params.kind == OpKind::kBroadcast) {
+    return add(0, static_cast<std::uint64_t>(shape.num_elements()) * element);
   }
+  const bool gathers = params.kind == OpKind::kAllgather;
+  if (!gathers && params.kind != OpKind::kReducescatter) return;
   const std::uint64_t row = static_cast<std::uint64_t>(shape.elements_per_row()) * element;
   const std::size_t tensors = params.tensor_count();
-  const bool gathers = params.kind == OpKind::kAllgather;
   Check(!gathers || response.first_dims.size() == static_cast<std::size_t>(size) * tensors,
         "an allgather response must have the rows of every rank");
   for (int rank = 0; rank < size; ++rank) {
-    const std::int64_t rows =
-        gathers ? response.first_dims[static_cast<std::size_t>(rank) * tensors + tensor]
-                : RowsOfRank(shape.dim(0), rank, size).count;
-    add(rank, static_cast<std::uint64_t>(rows) * row);
+    add(rank, static_cast<std::uint64_t>(RowCountOf(response, tensor, rank, size)) * row);
   }
 }
 
@@ -176,6 +165,14 @@ RowRange RowsOfRank(std::int64_t rows, int rank, int size) {
   const std::int64_t share = rows / size;
   const std::int64_t longer = rows % size;  // number of ranks that get an extra row
   return {rank * share + std::min<std::int64_t>(rank, longer), share + (rank < longer ? 1 : 0)};
+}
+
+std::int64_t RowCountOf(const Response& response, std::uint32_t tensor, int rank, int size) {
+  const OpParams& params = response.params;
+  if (params.kind == OpKind::kReducescatter) {
+    return RowsOfRank(params.shape_of(tensor).dim(0), rank, size).count;
+  }
+  return response.first_dims[static_cast<std::size_t>(rank) * params.tensor_count() + tensor];
 }
 
 // Next-fit packing: each set of parameters has one open batch, which closes when a unit does not

@@ -34,6 +34,9 @@ struct RowRange {
 };
 RowRange RowsOfRank(std::int64_t rows, int rank, int size);
 
+// Returns the rows of a tensor that a rank sends in an allgather, or receives in a reducescatter.
+std::int64_t RowCountOf(const Response& response, std::uint32_t tensor, int rank, int size);
+
 // Groups tensors into batches, ordered by their first member. Skips responses with an error.
 //
 // The members of a batch have the same absent ranks and the same parameters, except for the shape

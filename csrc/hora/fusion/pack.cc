@@ -1,5 +1,6 @@
 #include "hora/fusion/pack.h"
 
+#include <iterator>
 #include <utility>
 
 #include "hora/base/check.h"
@@ -32,13 +33,6 @@ std::size_t RowBytes(const Shape& shape, DType dtype) {
   return static_cast<std::size_t>(shape.elements_per_row()) * SizeOf(dtype);
 }
 
-std::vector<ByteStream> StreamsOver(std::vector<Segments> segments) {
-  std::vector<ByteStream> streams;
-  streams.reserve(segments.size());
-  for (Segments& stream : segments) streams.emplace_back(std::move(stream));
-  return streams;
-}
-
 // Returns one stream over the inputs or the outputs of all members.
 std::vector<ByteStream> OneStream(std::span<const MemberBuffers> buffers,
                                   TensorView MemberBuffers::*view) {
@@ -50,11 +44,10 @@ std::vector<ByteStream> OneStream(std::span<const MemberBuffers> buffers,
   return streams;
 }
 
-// Returns one stream per rank, over rows_of(response, tensor, rank) rows of each member.
-template <class RowsOf>
+// Returns one stream per rank, over that rank's rows of each member.
 std::vector<ByteStream> StreamPerRank(const Batch& batch, std::span<const SharedResponse> agreed,
                                       std::span<const MemberBuffers> buffers,
-                                      TensorView MemberBuffers::*view, int size, RowsOf&& rows_of) {
+                                      TensorView MemberBuffers::*view, int size) {
   std::vector<Segments> segments(static_cast<std::size_t>(size));
   for (Segments& stream : segments) stream.reserve(buffers.size());
   for (std::size_t i = 0; i < buffers.size(); ++i) {
@@ -69,10 +62,10 @@ std::vector<ByteStream> StreamPerRank(const Batch& batch, std::span<const Shared
                      RowBytes(response.params.shape_of(tensor), response.params.dtype_of(tensor)));
     for (int rank = 0; rank < size; ++rank) {
       segments[static_cast<std::size_t>(rank)].push_back(
-          cursor.Next(rows_of(response, tensor, rank)));
+          cursor.Next(RowCountOf(response, tensor, rank, size)));
     }
   }
-  return StreamsOver(std::move(segments));
+  return {std::move_iterator(segments.begin()), std::move_iterator(segments.end())};
 }
 
 void CheckBuffers(const Batch& batch, std::span<const MemberBuffers> buffers) {
@@ -86,23 +79,14 @@ std::vector<ByteStream> InputStreams(const Batch& batch, std::span<const SharedR
                                      std::span<const MemberBuffers> buffers, int size) {
   CheckBuffers(batch, buffers);
   if (batch.params.kind != OpKind::kReducescatter) return OneStream(buffers, &MemberBuffers::input);
-  return StreamPerRank(batch, agreed, buffers, &MemberBuffers::input, size,
-                       [size](const Response& response, std::uint32_t tensor, int rank) {
-                         const std::int64_t rows = response.params.shape_of(tensor).dim(0);
-                         return RowsOfRank(rows, rank, size).count;
-                       });
+  return StreamPerRank(batch, agreed, buffers, &MemberBuffers::input, size);
 }
 
 std::vector<ByteStream> OutputStreams(const Batch& batch, std::span<const SharedResponse> agreed,
                                       std::span<const MemberBuffers> buffers, int size) {
   CheckBuffers(batch, buffers);
   if (batch.params.kind != OpKind::kAllgather) return OneStream(buffers, &MemberBuffers::output);
-  return StreamPerRank(batch, agreed, buffers, &MemberBuffers::output, size,
-                       [](const Response& response, std::uint32_t tensor, int rank) {
-                         const std::size_t tensors = response.params.tensor_count();
-                         const std::size_t first = static_cast<std::size_t>(rank) * tensors;
-                         return response.first_dims[first + tensor];
-                       });
+  return StreamPerRank(batch, agreed, buffers, &MemberBuffers::output, size);
 }
 
 std::vector<ByteStream> SplitByRows(const TensorView& view, std::span<const std::int64_t> rows) {
