@@ -1,6 +1,7 @@
 #include "hora/autotune/pattern_search.h"
 
 #include <algorithm>
+#include <set>
 #include <utility>
 
 #include "hora/base/int_math.h"
@@ -13,25 +14,15 @@ constexpr std::size_t kDuelScores = 5;
 // The most pairs a candidate may lose; tolerates one outlier.
 constexpr std::size_t kDuelLosses = 5;
 
-std::array<std::uint64_t, 4> AsArray(const Tuning& tuning) {
-  return {tuning.chunk_bytes, tuning.small_allreduce_bytes, tuning.fusion_threshold_bytes,
-          tuning.urgent_bytes};
-}
-
-Tuning FromArray(const std::array<std::uint64_t, 4>& values) {
-  return {.fusion_threshold_bytes = values[2],
-          .chunk_bytes = values[0],
-          .small_allreduce_bytes = values[1],
-          .urgent_bytes = values[3]};
-}
+// The parameters, in the order of PatternSearch::grid_.
+constexpr std::array kTunedFields = {&Tuning::chunk_bytes, &Tuning::small_allreduce_bytes,
+                                     &Tuning::fusion_threshold_bytes, &Tuning::urgent_bytes};
 
 // Returns the powers of two from `low` to `high`, plus `start`, sorted.
 std::vector<std::uint64_t> Grid(std::uint64_t low, std::uint64_t high, std::uint64_t start) {
-  std::vector<std::uint64_t> values = {start};
-  for (std::uint64_t value = low; value <= high; value *= 2) values.push_back(value);
-  std::sort(values.begin(), values.end());
-  values.erase(std::unique(values.begin(), values.end()), values.end());
-  return values;
+  std::set<std::uint64_t> values = {start};
+  for (std::uint64_t value = low; value <= high; value *= 2) values.insert(value);
+  return {values.begin(), values.end()};
 }
 
 double Median(std::vector<double> scores) {
@@ -63,7 +54,7 @@ PatternSearch::PatternSearch(const Tuning& start, std::uint64_t window_bytes,
       candidate_(start),
       next_(start) {
   if (grid_[1].front() != 0) grid_[1].insert(grid_[1].begin(), 0);
-  tried_.insert(AsArray(start));
+  tried_.push_back(start);
 }
 
 double PatternSearch::best_score() const { return latest_.empty() ? 0 : Median(latest_); }
@@ -95,11 +86,8 @@ void PatternSearch::ReportScore(double score) {
 void PatternSearch::TryNextCandidate() {
   best_scores_.clear();
   candidate_scores_.clear();
-  if (!FindCandidate()) {
-    CheckAgainstStart();
-    return;
-  }
-  tried_.insert(AsArray(candidate_));
+  if (!FindCandidate()) return CheckAgainstStart();
+  tried_.push_back(candidate_);
   phase_ = Phase::kScreen;
   next_ = candidate_;
 }
@@ -107,15 +95,15 @@ void PatternSearch::TryNextCandidate() {
 bool PatternSearch::FindCandidate() {
   for (; step_ > 0; --step_, failures_ = 0) {
     for (; failures_ < 2 * kParameters; Advance()) {
-      std::array<std::uint64_t, kParameters> values = AsArray(best_);
+      candidate_ = best_;
+      std::uint64_t& value = candidate_.*kTunedFields[parameter_];
       const std::vector<std::uint64_t>& grid = grid_[parameter_];
-      const auto at = std::lower_bound(grid.begin(), grid.end(), values[parameter_]);
+      const auto at = std::lower_bound(grid.begin(), grid.end(), value);
       const std::ptrdiff_t last = static_cast<std::ptrdiff_t>(grid.size()) - 1;
       const std::ptrdiff_t to =
           (at - grid.begin()) + direction_ * static_cast<std::ptrdiff_t>(step_);
-      values[parameter_] = grid[static_cast<std::size_t>(std::clamp<std::ptrdiff_t>(to, 0, last))];
-      candidate_ = FromArray(values);
-      if (!tried_.contains(values)) return true;
+      value = grid[static_cast<std::size_t>(std::clamp<std::ptrdiff_t>(to, 0, last))];
+      if (std::ranges::find(tried_, candidate_) == tried_.end()) return true;
     }
   }
   return false;
@@ -147,10 +135,7 @@ void PatternSearch::Accept() {
 }
 
 void PatternSearch::CheckAgainstStart() {
-  if (best_ == start_) {
-    Settle(start_, latest_);
-    return;
-  }
+  if (best_ == start_) return Settle(start_, latest_);
   phase_ = Phase::kCheck;
   best_scores_.clear();
   candidate_scores_.clear();

@@ -4,7 +4,6 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
-#include <set>
 #include <vector>
 
 #include "hora/wire/tunables.h"
@@ -60,7 +59,7 @@ class PatternSearch {
   Tuning best_;
   Tuning candidate_;  // equals start_ during the final check
   Tuning next_;
-  std::set<std::array<std::uint64_t, kParameters>> tried_;
+  std::vector<Tuning> tried_;
 
   Scores latest_;       // recent scores of the best tuning, from any phase
   Scores best_scores_;  // the best tuning's scores in the current duel or final check
