@@ -105,36 +105,33 @@ void Timeline::Write(File& file) {
   file.Write(text);
 }
 
-void Timeline::Record(TraceEvent event, const OpLabel& label, const Status* status) {
+void Timeline::Record(TraceEvent event, const OpLabel& label, std::string_view error) {
   event.op = label.kind;
   event.process_set = label.process_set;
   event.bulk = label.bulk;
-  const bool failed = status != nullptr && !status->ok();
-  queue_.Push(event, label.name, failed ? std::string_view(status->message()) : "", clock_);
+  queue_.Push(event, label.name, error, clock_);
 }
 
 void Timeline::OnSubmit(const OpLabel& label, std::uint64_t bytes) {
-  if (on()) Record({.point = TracePoint::kSubmit, .bytes = bytes}, label, nullptr);
+  if (on()) Record({.point = TracePoint::kSubmit, .bytes = bytes}, label);
 }
 
 void Timeline::OnAgreed(const OpLabel& label) {
-  if (on()) Record({.point = TracePoint::kAgreed}, label, nullptr);
+  if (on()) Record({.point = TracePoint::kAgreed}, label);
 }
 
 void Timeline::OnBatchBegin(const OpLabel& label, std::size_t members, std::uint64_t bytes) {
   if (!on()) return;
-  Record({.point = TracePoint::kBatchBegin,
-          .bytes = bytes,
-          .members = static_cast<std::uint32_t>(members)},
-         label, nullptr);
+  const auto count = static_cast<std::uint32_t>(members);
+  Record({.point = TracePoint::kBatchBegin, .bytes = bytes, .members = count}, label);
 }
 
 void Timeline::OnBatchEnd(const OpLabel& label, const Status& status) {
-  if (on()) Record({.point = TracePoint::kBatchEnd}, label, &status);
+  if (on()) Record({.point = TracePoint::kBatchEnd}, label, status.message());
 }
 
 void Timeline::OnComplete(const OpLabel& label, const Status& status) {
-  if (on()) Record({.point = TracePoint::kComplete}, label, &status);
+  if (on()) Record({.point = TracePoint::kComplete}, label, status.message());
 }
 
 }  // namespace hora

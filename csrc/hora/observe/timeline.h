@@ -4,6 +4,7 @@
 #include <atomic>
 #include <memory>
 #include <string>
+#include <string_view>
 #include <thread>
 
 #include "hora/base/clock.h"
@@ -45,7 +46,7 @@ class Timeline final : public Observer {
  private:
   struct File;
 
-  void Record(TraceEvent event, const OpLabel& label, const Status* status);
+  void Record(TraceEvent event, const OpLabel& label, std::string_view error = "");
   void Write(File& file);                             // body of the writer thread
   Status FinishFile() HORA_REQUIRES(control_mutex_);  // finishes the current file, if any
 

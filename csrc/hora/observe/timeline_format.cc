@@ -11,9 +11,7 @@ namespace {
 
 std::string Upper(std::string_view text) {
   std::string upper(text);
-  std::transform(upper.begin(), upper.end(), upper.begin(), [](char c) {
-    return c >= 'a' && c <= 'z' ? static_cast<char>(c - 'a' + 'A') : c;
-  });
+  for (char& c : upper) c = c >= 'a' && c <= 'z' ? static_cast<char>(c - 'a' + 'A') : c;
   return upper;
 }
 
@@ -26,11 +24,6 @@ std::string WithSetPrefix(const TraceEvent& event, std::string_view label) {
 std::string TrackLabel(const TraceEvent& event, std::string_view name) {
   const std::string prefix = fmt::format("{}.", ToString(event.op));
   return WithSetPrefix(event, fmt::format("{}{}", name.starts_with(prefix) ? "" : prefix, name));
-}
-
-std::string ErrorArgs(std::string_view error) {
-  if (error.empty()) return "{}";
-  return fmt::format(R"({{"error":"{}"}})", JsonEscaped(error));
 }
 
 // Returns the length of the UTF-8 sequence at the start of `text`, or 0 if it is invalid.
@@ -110,20 +103,11 @@ void TimelineFormat::Append(const TraceBatch& batch, std::string& out) {
 
 void TimelineFormat::Write(const TraceEvent& event, std::string_view name, std::string_view error,
                            std::string& out) {
-  switch (event.point) {
-    case TracePoint::kBatchBegin:
-    case TracePoint::kBatchEnd:
-      WriteBatch(event, SetOf(event, out), error, out);
-      break;
-    case TracePoint::kAgreed:
-      if (mark_cycles_) WriteCycle(event, SetOf(event, out), out);
-      WritePhase(event, TrackOf(event, name, out), error, out);
-      break;
-    case TracePoint::kSubmit:
-    case TracePoint::kComplete:
-      WritePhase(event, TrackOf(event, name, out), error, out);
-      break;
+  if (event.point == TracePoint::kBatchBegin || event.point == TracePoint::kBatchEnd) {
+    return WriteBatch(event, SetOf(event, out), error, out);
   }
+  if (event.point == TracePoint::kAgreed && mark_cycles_) WriteCycle(event, SetOf(event, out), out);
+  WritePhase(event, TrackOf(event, name, out), error, out);
 }
 
 // The operations of one agreement are reported consecutively, before its first batch.
@@ -137,13 +121,9 @@ void TimelineFormat::WriteBatch(const TraceEvent& event, Set& set, std::string_v
                                 std::string& out) {
   set.agreeing = false;
   Track& batches = BatchesOf(event, set, out);
-  const Phase after = event.point == TracePoint::kBatchBegin ? Phase::kRunning : Phase::kNone;
-  if (batches.phase == Phase::kRunning) {
-    out += Head('E', "", batches.id, event.time);
-    fmt::format_to(std::back_inserter(out), R"(,"args":{}}})", ErrorArgs(error));
-  }
-  batches.phase = after;
-  if (after == Phase::kNone) return;
+  EndPhase(batches, event.time, error, out);
+  if (event.point == TracePoint::kBatchEnd) return;
+  batches.phase = Phase::kRunning;
   out += Head('B', Upper(ToString(event.op)), batches.id, event.time);
   fmt::format_to(std::back_inserter(out),
                  R"(,"args":{{"members":{},"bytes":{},"process_set":{}}}}})", event.members,
@@ -152,11 +132,7 @@ void TimelineFormat::WriteBatch(const TraceEvent& event, Set& set, std::string_v
 
 void TimelineFormat::WritePhase(const TraceEvent& event, Track& track, std::string_view error,
                                 std::string& out) {
-  if (track.phase != Phase::kNone) {
-    out += Head('E', "", track.id, event.time);
-    fmt::format_to(std::back_inserter(out), R"(,"args":{}}})", ErrorArgs(error));
-  }
-  track.phase = Phase::kNone;
+  EndPhase(track, event.time, error, out);
   if (event.point == TracePoint::kComplete) return;
   const bool negotiating = event.point == TracePoint::kSubmit;
   track.phase = negotiating ? Phase::kNegotiating : Phase::kRunning;
@@ -167,24 +143,25 @@ void TimelineFormat::WritePhase(const TraceEvent& event, Track& track, std::stri
                  track.bytes, event.process_set);
 }
 
+void TimelineFormat::EndPhase(Track& track, TimePoint time, std::string_view error,
+                              std::string& out) const {
+  if (std::exchange(track.phase, Phase::kNone) == Phase::kNone) return;
+  const std::string args = error.empty() ? "" : fmt::format(R"("error":"{}")", JsonEscaped(error));
+  out += Head('E', "", track.id, time);
+  fmt::format_to(std::back_inserter(out), R"(,"args":{{{}}}}})", args);
+}
+
 TimelineFormat::Track& TimelineFormat::TrackOf(const TraceEvent& event, std::string_view name,
                                                std::string& out) {
-  TrackKey key(event.process_set, event.op, name);
-  auto found = tracks_.find(key);
-  if (found == tracks_.end()) {
-    const Track track = NewTrack(TrackLabel(event, name), out);
-    found = tracks_.emplace(std::move(key), track).first;
-  }
-  return found->second;
+  Track& track = tracks_[TrackKey(event.process_set, event.op, name)];
+  if (track.id == 0) track = NewTrack(TrackLabel(event, name), out);
+  return track;
 }
 
 TimelineFormat::Set& TimelineFormat::SetOf(const TraceEvent& event, std::string& out) {
-  auto found = sets_.find(event.process_set);
-  if (found == sets_.end()) {
-    Set set{.batches = NewTrack(WithSetPrefix(event, "batches"), out), .bulk_batches = {}};
-    found = sets_.emplace(event.process_set, set).first;
-  }
-  return found->second;
+  Set& set = sets_[event.process_set];
+  if (set.batches.id == 0) set.batches = NewTrack(WithSetPrefix(event, "batches"), out);
+  return set;
 }
 
 TimelineFormat::Track& TimelineFormat::BatchesOf(const TraceEvent& event, Set& set,

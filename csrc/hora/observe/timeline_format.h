@@ -34,13 +34,13 @@ class TimelineFormat {
  private:
   enum class Phase : std::uint8_t { kNone, kNegotiating, kRunning };
   struct Track {
-    int id = 0;
+    int id = 0;  // 0 until the track's first event
     Phase phase = Phase::kNone;
     std::uint64_t bytes = 0;
   };
   struct Set {
     Track batches;
-    Track bulk_batches;     // its id is 0 until the first bulk batch
+    Track bulk_batches;
     bool agreeing = false;  // the last event was an operation of the current agreement
   };
   using TrackKey = std::tuple<std::int32_t, OpKind, std::string>;
@@ -51,6 +51,7 @@ class TimelineFormat {
   void WriteBatch(const TraceEvent& event, Set& set, std::string_view error, std::string& out);
   void WritePhase(const TraceEvent& event, Track& track, std::string_view error, std::string& out);
 
+  void EndPhase(Track& track, TimePoint time, std::string_view error, std::string& out) const;
   Track& TrackOf(const TraceEvent& event, std::string_view name, std::string& out);
   Set& SetOf(const TraceEvent& event, std::string& out);
   Track& BatchesOf(const TraceEvent& event, Set& set, std::string& out);
