@@ -22,7 +22,7 @@ namespace py = pybind11;
 
 void Select(int index) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  RaiseIfError(WithoutGil([&] { return engine->device().Select(index); }));
+  CallWithoutGil([&] { return engine->device().Select(index); });
 }
 
 // The launches of PyTorch's NCCL backend on one GPU. See ExternalLaunches in _core.pyi.

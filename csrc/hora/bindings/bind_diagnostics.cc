@@ -77,12 +77,12 @@ void SetLevel(const std::string& name) {
 
 void StartTimeline(const std::string& path, bool mark_cycles, int process_set) {
   const std::shared_ptr<Engine> engine = EngineOf(process_set);
-  RaiseIfError(WithoutGil([&] { return engine->timeline().Start(path, mark_cycles); }));
+  CallWithoutGil([&] { return engine->timeline().Start(path, mark_cycles); });
 }
 
 void StopTimeline() {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  RaiseIfError(WithoutGil([&] { return engine->timeline().Stop(); }));
+  CallWithoutGil([&] { return engine->timeline().Stop(); });
 }
 
 }  // namespace

@@ -68,7 +68,7 @@ int DeriveGroup(int parent, std::uint64_t key, const std::vector<int>& job_ranks
   Config config = ConfigOfGroup(timeout_s, std::move(global_ranks), defaults);
   const std::shared_ptr<Engine> source = EngineOf(parent);
   Engine::Owner engine =
-      ValueOrRaise(WithoutGil([&] { return source->Derive(key, job_ranks, std::move(config)); }));
+      CallWithoutGil([&] { return source->Derive(key, job_ranks, std::move(config)); });
   UseTorchAllocator(engine->device());
   return InstallGroup(std::move(engine));
 }

@@ -35,7 +35,7 @@ std::shared_ptr<HostMemory> OpenHostMemory(std::uint64_t key, std::size_t bytes,
 
 void ReserveHostMemory(const HostMemory& memory, std::size_t part, std::size_t parts) {
   if (part >= parts) throw py::value_error("part must be less than parts");
-  RaiseIfError(WithoutGil([&] { return memory.Reserve(part, parts); }));
+  CallWithoutGil([&] { return memory.Reserve(part, parts); });
 }
 
 std::unique_ptr<HostMapping> CreateHostMapping(std::shared_ptr<HostMemory> memory,

@@ -57,12 +57,6 @@ std::string ChooseAddress(const std::vector<std::string>& wanted, const std::str
   return ValueOrRaise(ChooseAddress(wanted, AddressFrom(towards))).ToString();
 }
 
-// Runs `call`, which may block, without the GIL. Returns its value or raises its error.
-template <class Call>
-auto ValueWithoutGil(Call call) {
-  return ValueOrRaise(WithoutGil(call));
-}
-
 std::vector<std::string> AddressTexts(const std::vector<SocketAddress>& addresses) {
   std::vector<std::string> texts;
   for (const SocketAddress& address : addresses) texts.push_back(address.ToString());
@@ -74,7 +68,7 @@ void BindOffers(py::module_& module) {
   module.def(
       "choose_server_address",
       [](const Names& wanted, const std::string& peer) {
-        return ValueWithoutGil([&] { return ChooseServerAddress(wanted, peer); }).ToString();
+        return CallWithoutGil([&] { return ChooseServerAddress(wanted, peer); }).ToString();
       },
       py::arg("wanted"), py::arg("peer"));
   module.def(
@@ -89,21 +83,21 @@ void BindOffers(py::module_& module) {
         if (listening.empty()) throw py::value_error("an offer needs at least one address");
         std::vector<SocketAddress> addresses;
         for (const std::string& text : listening) addresses.push_back(AddressFrom(text));
-        return ValueWithoutGil([&] { return MakeOffer(addresses); });
+        return CallWithoutGil([&] { return MakeOffer(addresses); });
       },
       py::arg("listening"));
   module.def(
       "read_offer",
       [](const std::string& offer) {
-        return AddressTexts(ValueWithoutGil([&] { return ReadOffer(offer); }));
+        return AddressTexts(CallWithoutGil([&] { return ReadOffer(offer); }));
       },
       py::arg("offer"));
   module.def(
       "reach",
       [](const std::string& offer, double timeout_s) {
         const TimePoint deadline = Now() + FromSeconds(timeout_s);
-        auto addresses = ValueWithoutGil([&] { return ReadOffer(offer); });
-        ValueWithoutGil([&] { return DialAny(addresses, deadline, /*retry_refused=*/false); });
+        auto addresses = CallWithoutGil([&] { return ReadOffer(offer); });
+        CallWithoutGil([&] { return DialAny(addresses, deadline, /*retry_refused=*/false); });
         return addresses.front().ToString();
       },
       py::arg("offer"), py::arg("timeout_s"));
@@ -119,7 +113,7 @@ py::list Interfaces() {
 }
 
 std::string DescribePlugin(const std::string& name, const std::string& directory) {
-  return ValueWithoutGil([&] { return OpenPlugin(name, directory); }).description;
+  return CallWithoutGil([&] { return OpenPlugin(name, directory); }).description;
 }
 
 }  // namespace

@@ -27,12 +27,12 @@ std::vector<Engine::SetPlan> Plan(const std::vector<std::vector<int>>& sets) {
 
 int Add(const Engine::SetPlan& plan) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  return ValueOrRaise(WithoutGil([&] { return engine->AddProcessSet(plan); }));
+  return CallWithoutGil([&] { return engine->AddProcessSet(plan); });
 }
 
 void Remove(int id) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  RaiseIfError(WithoutGil([&] { return engine->RemoveProcessSet(id); }));
+  CallWithoutGil([&] { return engine->RemoveProcessSet(id); });
 }
 
 // Creates no Python object under the store's lock: a garbage collection could free other residuals.

@@ -19,8 +19,7 @@ namespace py = pybind11;
 std::shared_ptr<SymmetricMemory> Allocate(int process_set, std::size_t bytes,
                                           const std::string& description) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  return ValueOrRaise(
-      WithoutGil([&] { return engine->AllocateSymmetric(process_set, bytes, description); }));
+  return CallWithoutGil([&] { return engine->AllocateSymmetric(process_set, bytes, description); });
 }
 
 }  // namespace

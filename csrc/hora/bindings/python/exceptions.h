@@ -3,9 +3,11 @@
 
 #include <pybind11/pybind11.h>
 
+#include <type_traits>
 #include <utility>
 
 #include "hora/base/result.h"
+#include "hora/bindings/python/gil.h"
 
 namespace hora::bindings {
 
@@ -26,6 +28,16 @@ template <class T>
 T ValueOrRaise(Result<T> result) {
   if (!result) Raise(result.error());
   return std::move(*result);
+}
+
+// Runs WithoutGil(function). Raises the error of its Status or Result, or returns the value.
+template <class Function>
+auto CallWithoutGil(const Function& function) {
+  if constexpr (std::is_same_v<decltype(function()), Status>) {
+    RaiseIfError(WithoutGil(function));
+  } else {
+    return ValueOrRaise(WithoutGil(function));
+  }
 }
 
 // Takes the new reference that a CPython function has returned, or throws its error if it is null.
