@@ -48,21 +48,17 @@ py::list Pending() {
 
 py::dict TuningValues() {
   const Tuning tuning = CurrentEngine()->global().tuning();
-  py::dict values;
-  values["fusion_threshold_bytes"] = tuning.fusion_threshold_bytes;
-  values["chunk_bytes"] = tuning.chunk_bytes;
-  values["small_allreduce_bytes"] = tuning.small_allreduce_bytes;
-  values["urgent_bytes"] = tuning.urgent_bytes;
-  return values;
+  return py::dict(py::arg("fusion_threshold_bytes") = tuning.fusion_threshold_bytes,
+                  py::arg("chunk_bytes") = tuning.chunk_bytes,
+                  py::arg("small_allreduce_bytes") = tuning.small_allreduce_bytes,
+                  py::arg("urgent_bytes") = tuning.urgent_bytes);
 }
 
 // Returns the kernels and the copy strategy selected for this CPU.
 py::dict Processor() {
   const bool interleaved = FasterLineOrder() == LineOrder::kInterleavedPages;
-  py::dict chosen;
-  chosen["kernels"] = ToString(ActiveCpuLevel());
-  chosen["copies"] = interleaved ? "interleaved pages" : "sequential";
-  return chosen;
+  return py::dict(py::arg("kernels") = ToString(ActiveCpuLevel()),
+                  py::arg("copies") = interleaved ? "interleaved pages" : "sequential");
 }
 
 void SetLevel(const std::string& name) {

@@ -40,17 +40,7 @@ std::shared_ptr<ProcessSet> SetOf(const Options& options, py::handle name) {
       Error(set.error(), "{}{}: {}", ToString(options.params.kind), label, set.error().message()));
 }
 
-// The positional arguments of submit() and run().
-struct Arguments {
-  PyObject* name;
-  PyObject* input;
-  PyObject* output;
-  const Options& options;
-  bool is_group;
-  bool will_wait;
-
-  bool is_in_place() const { return input == output && input != Py_None; }
-};
+bool IsInPlace(py::handle input, py::handle output) { return input.is(output) && !input.is_none(); }
 
 struct Started {
   BoundHandle operation;
@@ -59,31 +49,32 @@ struct Started {
 
 // Submits the operation. Returns nullopt and does nothing if Python must first convert a tensor.
 // Opens `range` while the PyTorch profiler records.
-std::optional<Started> Start(const Arguments& call, std::optional<ProfilerRange>& range) {
-  const OpKind kind = call.options.params.kind;
-  std::shared_ptr<ProcessSet> set = SetOf(call.options, call.name);
+std::optional<Started> Start(py::handle name, py::handle input, py::handle output,
+                             const Options& options, bool is_group, bool will_wait,
+                             std::optional<ProfilerRange>& range) {
+  const OpKind kind = options.params.kind;
+  std::shared_ptr<ProcessSet> set = SetOf(options, name);
   TensorEntry entry;
-  entry.request.params = call.options.params;
-  std::optional<Operands> operands = call.is_group
-                                         ? ReadGroup(call.input, call.output, *set, entry)
-                                         : ReadOperands(call.input, call.output, *set, entry);
+  entry.request.params = options.params;
+  std::optional<Operands> operands =
+      is_group ? ReadGroup(input, output, *set, entry) : ReadOperands(input, output, *set, entry);
   if (!operands) return std::nullopt;
 
   std::string_view auto_name_tag;
-  if (call.name != Py_None) {
-    entry.request.name = TextOf(call.name, kind);
+  if (!name.is_none()) {
+    entry.request.name = TextOf(name.ptr(), kind);
   } else if (kind == OpKind::kJoin) {
     entry.request.name = kJoinName;
   } else {
     auto_name_tag = "noname";
   }
-  const bool has_input = call.input != Py_None;
+  const bool has_input = !input.is_none();
   Result<Submission> submission =
       SubmitOperation(*set, std::move(entry),
-                      {.options = call.options,
+                      {.options = options,
                        .operand = has_input ? operands->input.ptr() : operands->output.ptr(),
                        .has_input = has_input,
-                       .will_wait = call.will_wait,
+                       .will_wait = will_wait,
                        .auto_name_tag = auto_name_tag,
                        .range = &range});
   if (!submission) Raise(submission.error());
@@ -95,14 +86,12 @@ std::optional<Started> Start(const Arguments& call, std::optional<ProfilerRange>
 
 py::object Submit(py::handle name, py::handle input, py::handle output, py::handle options,
                   bool is_group, bool will_wait) {
-  const Arguments call{name.ptr(),         input.ptr(), output.ptr(),
-                       OptionsOf(options), is_group,    will_wait};
   std::optional<ProfilerRange> range;
-  std::optional<Started> started = Start(call, range);
+  auto started = Start(name, input, output, OptionsOf(options), is_group, will_wait, range);
   if (!started) return py::none();
   // If the caller waits next, one profiler range covers submission and wait, as in Run.
   if (range && will_wait) started->operation.Wait(std::nullopt);
-  if (call.is_in_place()) MarkChanged(call.input, is_group);
+  if (IsInPlace(input, output)) MarkChanged(input.ptr(), is_group);
   return MakeHandle(std::move(started->operation), std::move(started->result),
                     /*is_profiled=*/range && !will_wait);
 }
@@ -110,12 +99,12 @@ py::object Submit(py::handle name, py::handle input, py::handle output, py::hand
 // Submits an operation and waits for it, without the cost of creating a Python handle.
 py::object Run(py::handle name, py::handle input, py::handle output, py::handle options,
                bool is_group) {
-  const Arguments call{name.ptr(), input.ptr(), output.ptr(), OptionsOf(options), is_group, true};
   std::optional<ProfilerRange> range;
-  std::optional<Started> started = Start(call, range);
+  auto started =
+      Start(name, input, output, OptionsOf(options), is_group, /*will_wait=*/true, range);
   if (!started) return py::none();
   started->operation.Wait(std::nullopt);
-  if (call.is_in_place()) MarkChanged(call.input, is_group);
+  if (IsInPlace(input, output)) MarkChanged(input.ptr(), is_group);
   const auto& gathered = started->operation.handle().gathered();
   return gathered.empty() ? std::move(started->result) : py::cast(gathered.front());
 }

@@ -64,13 +64,10 @@ void ReadTensors(const HoraCall& call, TensorEntry& entry) {
   }
 }
 
-// Returns the process set, or null after setting operation.error. Requires the GIL.
-std::shared_ptr<ProcessSet> Submit(const HoraCall& call, Operation& operation) {
+// Requires the GIL.
+Result<std::shared_ptr<ProcessSet>> Submit(const HoraCall& call, Operation& operation) {
   Result<std::shared_ptr<ProcessSet>> set = CurrentEngine()->Find(call.process_set);
-  if (!set) {
-    operation.error = set.error().message();
-    return nullptr;
-  }
+  if (!set) return set;
   const Options options = OptionsFrom(call);
   TensorEntry entry;
   entry.request.name = call.name;
@@ -79,13 +76,10 @@ std::shared_ptr<ProcessSet> Submit(const HoraCall& call, Operation& operation) {
   const std::string_view tag = *call.name == '\0' ? "compiled" : "";
   Result<Submission> submission = SubmitOperation(
       **set, std::move(entry), {.options = options, .will_wait = true, .auto_name_tag = tag});
-  if (!submission) {
-    operation.error = submission.error().message();
-    return nullptr;
-  }
+  if (!submission) return Fail(std::move(submission.error()));
   operation.handle = std::move(submission->handle);
   operation.device = std::move(submission->stream_sync);
-  return std::move(*set);
+  return set;
 }
 
 // Returns early if a signal handler raises. The exception cannot propagate through LibTorch, so it
@@ -109,8 +103,10 @@ void Run(const HoraCall* call, HoraResult* result) {
   const py::gil_scoped_acquire gil;
   auto operation = std::make_unique<Operation>();
   try {
-    if (const std::shared_ptr<ProcessSet> set = Submit(*call, *operation)) {
-      WaitFor(*set, *operation);
+    if (const Result<std::shared_ptr<ProcessSet>> set = Submit(*call, *operation)) {
+      WaitFor(**set, *operation);
+    } else {
+      operation->error = set.error().message();
     }
   } catch (const std::exception& failure) {  // for example, not initialized
     operation->error = failure.what();

@@ -3,7 +3,6 @@
 #include <time.h>
 
 #include <algorithm>
-#include <tuple>
 #include <utility>
 
 #include "hora/base/format.h"
@@ -306,9 +305,7 @@ std::vector<PendingOperation> TensorQueue::Pending() const {
                          entry.call.number, entry.missing, entry.handle});
     }
   }
-  std::sort(pending.begin(), pending.end(), [](const auto& a, const auto& b) {
-    return std::tie(a.since, a.name) < std::tie(b.since, b.name);
-  });
+  std::ranges::sort(pending, {}, &PendingOperation::since);  // no two times are equal
   return pending;
 }
 

@@ -45,15 +45,9 @@ void RecordOnStream(py::handle operand) {
 // until the engine shuts down, which waits for the GPU. A rejected operation never reached the GPU.
 bool InUseUntilShutdown(const Handle& handle) {
   if (handle.outcome().on_device != nullptr || !HasEngine()) return false;
-  switch (handle.status().code()) {
-    case StatusCode::kOk:
-    case StatusCode::kInvalidArgument:
-    case StatusCode::kMismatch:
-    case StatusCode::kResource:
-      return false;
-    default:
-      return true;
-  }
+  const StatusCode code = handle.status().code();
+  return code != StatusCode::kOk && code != StatusCode::kInvalidArgument &&
+         code != StatusCode::kMismatch && code != StatusCode::kResource;
 }
 
 // Returns true if the GPU no longer uses the operation's memory. The handle must be done.

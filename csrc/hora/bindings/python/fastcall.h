@@ -33,9 +33,8 @@ PyCFunction AsCFunction(Function* function) {
 
 // Creates a Python type whose instances are `Object`s. `name` and `slots` must outlive the type.
 template <class Object>
-PyTypeObject* MakeType(const char* name, PyType_Slot* slots,
-                       unsigned int flags = Py_TPFLAGS_DISALLOW_INSTANTIATION) {
-  PyType_Spec spec{name, sizeof(Object), 0, static_cast<unsigned int>(Py_TPFLAGS_DEFAULT | flags),
+PyTypeObject* MakeType(const char* name, PyType_Slot* slots) {
+  PyType_Spec spec{name, sizeof(Object), 0, Py_TPFLAGS_DEFAULT | Py_TPFLAGS_DISALLOW_INSTANTIATION,
                    slots};
   PyObject* type = PyType_FromSpec(&spec);
   if (type == nullptr) throw pybind11::error_already_set();

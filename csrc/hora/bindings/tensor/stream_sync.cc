@@ -61,9 +61,8 @@ Result<StreamSync::Order> StreamSync::Follow(const EventPool::Lease& event, Devi
 }
 
 bool StreamSync::IsPast(const EventPool::Lease& event) const {
-  if (event == nullptr) return true;
-  const Result<bool> done = runtime_->IsDone(*event);
-  return !done || *done;  // a failed device runs nothing
+  // A failed device runs nothing.
+  return event == nullptr || runtime_->IsDone(*event).value_or(true);
 }
 
 }  // namespace hora::bindings

@@ -63,9 +63,7 @@ std::optional<DType> ToDType(std::string_view torch_name) {  // "torch.float32"
 
 bool IsDense(const dlpack::Tensor& tensor) {
   // An empty tensor is dense with any strides; from_numpy() produces unusual ones.
-  for (int axis = 0; axis < tensor.ndim; ++axis) {
-    if (tensor.shape[axis] == 0) return true;
-  }
+  if (std::count(tensor.shape, tensor.shape + tensor.ndim, 0) != 0) return true;
   std::int64_t expected = 1;
   for (int axis = tensor.ndim; axis-- > 0;) {
     const std::int64_t dim = tensor.shape[axis];
@@ -124,10 +122,18 @@ struct TensorClass {
   bool is_derived = false;  // a subclass of a PyTorch class
 };
 
+// The classes that SetTensorTypes has registered.
+struct TorchClasses {
+  std::vector<PyTypeObject*> types;
+  // Cached because looking up a method costs as much as calling it.
+  py::object is_neg;
+  py::object is_conj;
+};
+
 // The state below is guarded by the GIL and never destroyed.
-std::vector<PyTypeObject*>& PyTorchTypes() {
-  static auto* types = new std::vector<PyTypeObject*>();
-  return *types;
+TorchClasses& GetTorchClasses() {
+  static auto* classes = new TorchClasses();
+  return *classes;
 }
 
 // A small cache: most programs use only Tensor and Parameter.
@@ -139,29 +145,16 @@ const TensorClass& ClassOf(py::handle tensor) {
     if (seen.type == type) return seen;
   }
   const dlpack::ExchangeApi* api = FindExchangeApi(reinterpret_cast<PyObject*>(type));
-  const std::vector<PyTypeObject*>& types = PyTorchTypes();
-  const bool is_pytorch = std::find(types.begin(), types.end(), type) != types.end();
-  const bool is_derived =
-      !is_pytorch && std::any_of(types.begin(), types.end(), [&](PyTypeObject* base) {
-        return PyType_IsSubtype(type, base) != 0;
-      });
+  const std::vector<PyTypeObject*>& types = GetTorchClasses().types;
+  const bool is_pytorch = std::ranges::find(types, type) != types.end();
+  const auto is_base = [&](PyTypeObject* base) { return PyType_IsSubtype(type, base) != 0; };
+  const bool is_derived = !is_pytorch && std::ranges::any_of(types, is_base);
   static std::size_t next = 0;
   TensorClass& slot = seen_classes[next++ % seen_classes.size()];
   Py_INCREF(type);
   const TensorClass before = std::exchange(slot, {type, api, is_pytorch, is_derived});
   Py_XDECREF(before.type);
   return slot;
-}
-
-// Cached because looking up a method costs as much as calling it.
-struct CachedTensorMethods {
-  py::object is_neg;
-  py::object is_conj;
-};
-
-CachedTensorMethods& TensorMethods() {
-  static auto* methods = new CachedTensorMethods();
-  return *methods;
 }
 
 bool CallPredicate(py::handle tensor, const py::object& method) {
@@ -171,23 +164,24 @@ bool CallPredicate(py::handle tensor, const py::object& method) {
 // Returns false for a view such as x.conj().imag, whose memory holds the negated values. Neither
 // DLPack nor the attributes above reveal that.
 bool StoresPlainValues(py::handle tensor, DType dtype) {
-  if (CallPredicate(tensor, TensorMethods().is_neg)) return false;
+  if (CallPredicate(tensor, GetTorchClasses().is_neg)) return false;
   const bool is_complex =
       dtype == DType::kComplex32 || dtype == DType::kComplex64 || dtype == DType::kComplex128;
-  return !is_complex || !CallPredicate(tensor, TensorMethods().is_conj);
+  return !is_complex || !CallPredicate(tensor, GetTorchClasses().is_conj);
 }
 
 }  // namespace
 
 void SetTensorTypes(py::handle types) {
-  PyTorchTypes().clear();
+  GetTorchClasses().types.clear();
   for (const py::handle type : types) {
     if (!PyType_Check(type.ptr())) throw py::type_error("set_tensor_types() takes only classes");
-    PyTorchTypes().push_back(reinterpret_cast<PyTypeObject*>(type.inc_ref().ptr()));
+    GetTorchClasses().types.push_back(reinterpret_cast<PyTypeObject*>(type.inc_ref().ptr()));
   }
   for (TensorClass& seen : seen_classes) Py_XDECREF(std::exchange(seen, {}).type);
-  const py::handle first = reinterpret_cast<PyObject*>(PyTorchTypes().at(0));
-  TensorMethods() = {first.attr("is_neg"), first.attr("is_conj")};
+  const py::handle first = reinterpret_cast<PyObject*>(GetTorchClasses().types.at(0));
+  GetTorchClasses().is_neg = first.attr("is_neg");
+  GetTorchClasses().is_conj = first.attr("is_conj");
 }
 
 bool ReadTensor(py::handle tensor, TensorView& view, bool is_new) try {
@@ -226,9 +220,9 @@ StreamQuery StreamQueryOf(py::handle tensor) {
 }
 
 StreamQuery StreamQueryOfPyTorch() {
-  if (PyTorchTypes().empty()) return nullptr;
+  if (GetTorchClasses().types.empty()) return nullptr;
   const dlpack::ExchangeApi* api =
-      FindExchangeApi(reinterpret_cast<PyObject*>(PyTorchTypes().front()));
+      FindExchangeApi(reinterpret_cast<PyObject*>(GetTorchClasses().types.front()));
   return api == nullptr ? nullptr : api->current_work_stream;
 }
 
