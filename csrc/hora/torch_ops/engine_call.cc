@@ -3,6 +3,7 @@
 #include <torch/csrc/stable/ops.h>
 
 #include <atomic>
+#include <numeric>
 #include <stdexcept>
 #include <utility>
 
@@ -66,61 +67,44 @@ std::vector<HoraTensor> Views(const std::vector<Tensor>& tensors) {
   return views;
 }
 
-// One engine call and the memory that must outlive it.
-class Call {
- public:
-  Call(const OpArgs& args, std::vector<Tensor> inputs, std::vector<Tensor> outputs)
-      : inputs_(std::move(inputs)), outputs_(std::move(outputs)) {
-    for (Tensor& input : inputs_) {
-      if (!input.is_contiguous()) input = torch::stable::contiguous(input);
-    }
-    input_views_ = Views(inputs_);
-    output_views_ = Views(outputs_);
-    call_ = {.name = args.name.c_str(),
-             .kind = static_cast<std::int32_t>(args.kind),
-             .reduce_op = static_cast<std::int32_t>(args.reduce_op),
-             .root_rank = static_cast<std::int32_t>(args.root_rank),
-             .process_set = static_cast<std::int32_t>(args.process_set),
-             .prescale = args.prescale,
-             .postscale = args.postscale,
-             .inputs = input_views_.data(),
-             .outputs = outputs_.empty() ? nullptr : output_views_.data(),
-             .tensor_count = input_views_.size()};
+// A HoraResult that releases itself.
+struct OwnedResult : HoraResult {
+  OwnedResult() : HoraResult{} {}
+  ~OwnedResult() {
+    if (owner != nullptr) Api().release(this);
   }
-  ~Call() {
-    if (result_.owner != nullptr) Api().release(&result_);
-  }
-  Call(const Call&) = delete;
-  Call& operator=(const Call&) = delete;
-
-  const HoraResult& Run(std::span<const std::int64_t> splits = {}) {
-    call_.splits = splits.data();
-    call_.split_count = splits.size();
-    Api().run(&call_, &result_);
-    if (result_.in_use) {
-      using Tensors = std::pair<std::vector<Tensor>, std::vector<Tensor>>;
-      const auto drop = [](void* tensors) { delete static_cast<Tensors*>(tensors); };
-      Api().keep(&result_, new Tensors(inputs_, outputs_), drop);
-    }
-    if (result_.error != nullptr) throw std::runtime_error(result_.error);
-    return result_;
-  }
-
-  void FetchInto(const Tensor& tensor) {
-    if (result_.bytes == 0 || Api().fetch(&result_, tensor.data_ptr())) return;
-    throw std::runtime_error(result_.error);
-  }
-
-  std::vector<Tensor> TakeOutputs() { return std::move(outputs_); }
-
- private:
-  std::vector<Tensor> inputs_;
-  std::vector<Tensor> outputs_;
-  std::vector<HoraTensor> input_views_;
-  std::vector<HoraTensor> output_views_;
-  HoraCall call_{};
-  HoraResult result_{};
+  OwnedResult(const OwnedResult&) = delete;
+  OwnedResult& operator=(const OwnedResult&) = delete;
 };
+
+// Runs one engine call. Passes the tensors to the engine if it still uses them afterward.
+void RunCall(const OpArgs& args, std::vector<Tensor>& inputs, const std::vector<Tensor>& outputs,
+             std::span<const std::int64_t> splits, OwnedResult& result) {
+  for (Tensor& input : inputs) {
+    if (!input.is_contiguous()) input = torch::stable::contiguous(input);
+  }
+  const std::vector<HoraTensor> input_views = Views(inputs);
+  const std::vector<HoraTensor> output_views = Views(outputs);
+  const HoraCall call{.name = args.name.c_str(),
+                      .kind = static_cast<std::int32_t>(args.kind),
+                      .reduce_op = static_cast<std::int32_t>(args.reduce_op),
+                      .root_rank = static_cast<std::int32_t>(args.root_rank),
+                      .process_set = static_cast<std::int32_t>(args.process_set),
+                      .prescale = args.prescale,
+                      .postscale = args.postscale,
+                      .inputs = input_views.data(),
+                      .outputs = outputs.empty() ? nullptr : output_views.data(),
+                      .tensor_count = input_views.size(),
+                      .splits = splits.data(),
+                      .split_count = splits.size()};
+  Api().run(&call, &result);
+  if (result.in_use) {
+    using Tensors = std::pair<std::vector<Tensor>, std::vector<Tensor>>;
+    const auto drop = [](void* tensors) { delete static_cast<Tensors*>(tensors); };
+    Api().keep(&result, new Tensors(inputs, outputs), drop);
+  }
+  if (result.error != nullptr) throw std::runtime_error(result.error);
+}
 
 }  // namespace
 
@@ -138,20 +122,21 @@ SetRank RankInSet(std::int64_t process_set) {
 
 std::vector<Tensor> RunInto(const OpArgs& args, std::vector<Tensor> inputs,
                             std::vector<Tensor> outputs) {
-  Call call(args, std::move(inputs), std::move(outputs));
-  call.Run();
-  return call.TakeOutputs();
+  OwnedResult result;
+  RunCall(args, inputs, outputs, {}, result);
+  return outputs;
 }
 
 Gathered RunGather(const OpArgs& args, const Tensor& input, std::span<const std::int64_t> splits) {
-  Call call(args, {input}, {});
-  const HoraResult& result = call.Run(splits);
+  std::vector<Tensor> inputs = {input};
+  OwnedResult result;
+  RunCall(args, inputs, {}, splits, result);
   Gathered gathered;
   gathered.rows.assign(result.rows, result.rows + result.row_count);
-  std::int64_t rows = 0;
-  for (const std::int64_t each : gathered.rows) rows += each;
-  gathered.tensor = EmptyRows(input, rows);
-  call.FetchInto(gathered.tensor);
+  gathered.tensor = EmptyRows(input, std::reduce(gathered.rows.begin(), gathered.rows.end()));
+  if (result.bytes != 0 && !Api().fetch(&result, gathered.tensor.data_ptr())) {
+    throw std::runtime_error(result.error);
+  }
   return gathered;
 }
 
