@@ -176,8 +176,7 @@ void Encode(const Compression& compression, std::span<const float> chunk, std::b
       return EncodeEach<FloatToHalf>(chunk.data(), to, chunk.size());
     case Codec::kInt8:
     case Codec::kInt4:
-      return Quantize(FormatOf(compression.codec), DType::kFloat32, std::as_bytes(chunk).data(), to,
-                      chunk.size());
+      return Quantize(FormatOf(compression.codec), chunk, to);
     case Codec::kOneBit:
       return EncodeSigns(compression, chunk, to);
     case Codec::kTopK:
@@ -198,8 +197,7 @@ bool Decode(const Compression& compression, const std::byte* from, std::span<flo
       break;
     case Codec::kInt8:
     case Codec::kInt4:
-      Dequantize(FormatOf(compression.codec), DType::kFloat32, from,
-                 std::as_writable_bytes(chunk).data(), chunk.size());
+      Dequantize(FormatOf(compression.codec), from, chunk);
       break;
     case Codec::kOneBit:
       DecodeSigns(from, chunk);
@@ -247,8 +245,7 @@ void LoadFloats(DType dtype, const std::byte* from, float factor, std::span<floa
     default:
       Check(false, "LoadFloats requires a compressible dtype");
   }
-  if (factor == 1.0f) return;
-  Multiply(to, factor);
+  if (factor != 1.0f) Multiply(to, factor);
 }
 
 HORA_TARGET_CLONES void Add(std::span<const float> values, std::span<float> sum) {

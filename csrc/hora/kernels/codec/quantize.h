@@ -2,8 +2,7 @@
 #pragma once
 
 #include <cstddef>
-
-#include "hora/tensor/dtype.h"
+#include <span>
 
 namespace hora {
 
@@ -18,14 +17,11 @@ inline constexpr QuantizedFormat kInt8Blocks{8, 256};
 inline constexpr QuantizedFormat kInt4Blocks{4, 64};
 
 // s = max|v| / m, rounded to bfloat16, where m is 127 or 7. q = v / s, rounded to nearest even and
-// clamped to [-m, m]. Dequantization returns q * s, within s / 2 of v, and saturates at the dtype's
-// largest finite value. A block of values below 2^-100 gets scale 0 and decodes as zeros. A block
-// with an infinity or NaN gets scale NaN and decodes as NaNs.
-// Supports float16, bfloat16 and float32. Results are bitwise identical on all CPUs.
+// clamped to [-m, m]. Dequantization returns q * s, within s / 2 of v, and saturates at the largest
+// finite float. A block of values below 2^-100 gets scale 0 and decodes as zeros. A block with an
+// infinity or NaN gets scale NaN and decodes as NaNs. Results are bitwise identical on all CPUs.
 std::size_t QuantizedBytes(const QuantizedFormat& format, std::size_t elements);
-void Quantize(const QuantizedFormat& format, DType dtype, const std::byte* from, std::byte* to,
-              std::size_t elements);
-void Dequantize(const QuantizedFormat& format, DType dtype, const std::byte* from, std::byte* to,
-                std::size_t elements);
+void Quantize(const QuantizedFormat& format, std::span<const float> values, std::byte* to);
+void Dequantize(const QuantizedFormat& format, const std::byte* from, std::span<float> values);
 
 }  // namespace hora

@@ -5,9 +5,12 @@
 #include <cstdint>
 #include <limits>
 
+#include "hora/tensor/half.h"
+
 namespace hora {
 
 inline constexpr std::uint16_t kQuantizedNan = 0x7FC0;  // a bfloat16 NaN
+inline constexpr float kLargestFloat = std::numeric_limits<float>::max();
 
 // Returns the bits of |x|. As integers, they sort by magnitude, with infinity and NaN last.
 constexpr std::uint32_t MagnitudeBits(float x) {
@@ -22,13 +25,8 @@ constexpr std::uint16_t ScaleOf(std::uint32_t largest, int bits) {
   constexpr std::uint32_t kTooSmall = (127u - 100u) << 23;  // 2^-100
   if (largest >= kInfinity) return kQuantizedNan;
   if (largest < kTooSmall) return 0;
-  const float scale = std::bit_cast<float>(largest) / static_cast<float>(LargestQuantized(bits));
-  const auto scale_bits = std::bit_cast<std::uint32_t>(scale);
-  return static_cast<std::uint16_t>((scale_bits + 0x7FFFu + (scale_bits >> 16 & 1u)) >> 16);
-}
-
-constexpr float ScaleValue(std::uint16_t scale) {
-  return std::bit_cast<float>(static_cast<std::uint32_t>(scale) << 16);
+  return FloatToBFloat16(std::bit_cast<float>(largest) /
+                         static_cast<float>(LargestQuantized(bits)));
 }
 
 // Rounds to nearest even. Returns 0 if the scale is 0 or NaN.
@@ -36,18 +34,17 @@ constexpr int QuantizedValue(float x, std::uint16_t scale, int bits) {
   if (scale == 0 || scale == kQuantizedNan) return 0;
   // The ulp of the sum is 1, so the addition rounds. The quotient is at most about 127.
   constexpr float kRoundingBias = 12582912.0f;  // 1.5 · 2^23
-  const float sum = x / ScaleValue(scale) + kRoundingBias;
+  const float sum = x / BFloat16ToFloat(scale) + kRoundingBias;
   const int rounded = static_cast<int>(sum - kRoundingBias);
   const int limit = LargestQuantized(bits);
   return rounded > limit ? limit : rounded < -limit ? -limit : rounded;
 }
 
-// Saturates at `largest`, the output type's largest finite value, so that a scale that was rounded
-// up cannot produce an infinity.
-constexpr float DequantizedValue(int quantized, std::uint16_t scale, float largest) {
+// Saturates, so that a scale that was rounded up cannot produce an infinity.
+constexpr float DequantizedValue(int quantized, std::uint16_t scale) {
   if (scale == kQuantizedNan) return std::numeric_limits<float>::quiet_NaN();
-  const float value = static_cast<float>(quantized) * ScaleValue(scale);
-  return value > largest ? largest : value < -largest ? -largest : value;
+  const float value = static_cast<float>(quantized) * BFloat16ToFloat(scale);
+  return value > kLargestFloat ? kLargestFloat : value < -kLargestFloat ? -kLargestFloat : value;
 }
 
 }  // namespace hora
