@@ -1,6 +1,7 @@
 #include "hora/kernels/cpu_features.h"
 
 #include <algorithm>
+#include <array>
 #include <atomic>
 
 #if defined(__x86_64__)
@@ -59,17 +60,9 @@ void SetCpuLevel(CpuLevel level) {
 }
 
 std::string_view ToString(CpuLevel level) {
-  switch (level) {
-    case CpuLevel::kScalar:
-      return "scalar";
-    case CpuLevel::kNeon:
-      return "neon";
-    case CpuLevel::kAvx2:
-      return "avx2";
-    case CpuLevel::kAvx512:
-      return "avx512";
-  }
-  return "unknown";
+  static constexpr std::array kNames = {"scalar", "neon", "avx2", "avx512"};
+  const auto index = static_cast<std::size_t>(level);
+  return index < kNames.size() ? kNames[index] : "unknown";
 }
 
 }  // namespace hora

@@ -159,21 +159,14 @@ bool UseInstruction() {
   return has_instruction && ActiveCpuLevel() != CpuLevel::kScalar;
 }
 
-#else
-
-bool UseInstruction() { return false; }
-std::uint32_t ByInstruction(std::uint32_t state, std::span<const std::byte> bytes) {
-  return ByTables(state, bytes);
-}
-
 #endif
+
+#if defined(HORA_FOLD_TARGET)
 
 // Folding: carry-less multiplication shifts a block, modulo the generator, onto the next block.
 // Only the last block needs the CRC instruction, which makes this about three times as fast.
 constexpr std::size_t kFoldBytes = 256;
 constexpr std::size_t kMinFoldingBytes = 4 * kFoldBytes;
-
-#if defined(HORA_FOLD_TARGET)
 
 // The factors for the two halves of 16 bytes. Bit 63 of a half is the coefficient of x^0. A
 // carry-less product of reflected words is shifted by one bit, which the exponents compensate for.
@@ -227,21 +220,19 @@ std::uint32_t ByFolding(std::uint32_t state, std::span<const std::byte> bytes) {
   return ByInstruction(ByInstruction(0, last), bytes);
 }
 
-#else
-
-bool UseFolding() { return false; }
-std::uint32_t ByFolding(std::uint32_t state, std::span<const std::byte> bytes) {
-  return ByInstruction(state, bytes);
-}
-
 #endif
 
 }  // namespace
 
 std::uint32_t Crc32c(std::span<const std::byte> bytes, std::uint32_t previous) {
   const std::uint32_t state = ~previous;
+#if defined(HORA_FOLD_TARGET)
   if (bytes.size() >= kMinFoldingBytes && UseFolding()) return ~ByFolding(state, bytes);
-  return ~(UseInstruction() ? ByInstruction(state, bytes) : ByTables(state, bytes));
+#endif
+#if defined(HORA_CRC_TARGET)
+  if (UseInstruction()) return ~ByInstruction(state, bytes);
+#endif
+  return ~ByTables(state, bytes);
 }
 
 }  // namespace hora

@@ -49,6 +49,8 @@ std::size_t SizeOf(DType dtype) { return TraitsOf(dtype).bytes; }
 
 std::string_view ToString(DType dtype) { return TraitsOf(dtype).name; }
 
+bool IsInteger(DType dtype) { return dtype <= DType::kInt64; }
+
 bool IsFloatingPoint(DType dtype) { return dtype >= DType::kFloat16 && dtype <= DType::kFloat64; }
 
 bool IsReducible(DType dtype) { return dtype <= DType::kBool; }

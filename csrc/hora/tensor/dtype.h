@@ -35,6 +35,7 @@ inline constexpr int kDTypeCount = 21;
 
 std::size_t SizeOf(DType dtype);         // bytes per element
 std::string_view ToString(DType dtype);  // PyTorch's spelling: "float32", "bfloat16", "int64"
+bool IsInteger(DType dtype);             // signed or unsigned, but not bool
 bool IsFloatingPoint(DType dtype);       // fp16, bf16, fp32, fp64
 bool IsReducible(DType dtype);           // integers, fp16 to fp64, bool; see also reduce_op.h
 

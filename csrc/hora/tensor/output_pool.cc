@@ -98,17 +98,15 @@ bool OutputPool::TryCache(Mapping mapping) noexcept {
   if (!mutex_.try_lock()) return false;
   const MutexLock lock(mutex_, std::adopt_lock);
   if (mapping.bytes > limit_bytes_ || cached_.capacity() == 0) return false;
-  while (cached_bytes_ + mapping.bytes > limit_bytes_ || cached_.size() == cached_.capacity())
-    EvictOldest();
+  while (cached_bytes_ + mapping.bytes > limit_bytes_ || cached_.size() == cached_.capacity()) {
+    const Mapping oldest = cached_.front();
+    munmap(oldest.data, oldest.bytes);
+    cached_bytes_ -= oldest.bytes;
+    cached_.erase(cached_.begin());
+  }
   cached_.push_back(mapping);
   cached_bytes_ += mapping.bytes;
   return true;
-}
-
-void OutputPool::EvictOldest() noexcept {
-  munmap(cached_.front().data, cached_.front().bytes);
-  cached_bytes_ -= cached_.front().bytes;
-  cached_.erase(cached_.begin());
 }
 
 }  // namespace hora

@@ -47,7 +47,6 @@ class OutputPool {
 
   Mapping Take(std::size_t bytes) noexcept;
   bool TryCache(Mapping mapping) noexcept;
-  void EvictOldest() noexcept HORA_REQUIRES(mutex_);
 
   const std::size_t limit_bytes_;
   mutable Mutex mutex_;

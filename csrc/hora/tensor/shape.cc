@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "hora/base/format.h"
+
 namespace hora {
 namespace {
 
@@ -45,13 +47,6 @@ std::int64_t Shape::elements_per_row() const {
   return Shape(dims().subspan(1)).num_elements();
 }
 
-std::string Shape::ToString() const {
-  std::string text = "[";
-  for (const std::int64_t dim : dims()) {
-    if (text.size() > 1) text += ", ";
-    text += std::to_string(dim);
-  }
-  return text + "]";
-}
+std::string Shape::ToString() const { return fmt::format("[{}]", StrJoin(dims())); }
 
 }  // namespace hora

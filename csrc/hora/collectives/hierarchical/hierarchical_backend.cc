@@ -35,31 +35,15 @@ bool NeedsExactReduction(const CollectiveCall& call) {
   if (!call.absent.empty()) return true;
   const ReduceOp op = call.params.reduce_op;
   const bool scales = call.params.prescale != 1.0 || call.params.postscale != 1.0;
-  switch (call.params.dtype) {
-    // Rounding a per-host sum costs half an ulp, which is acceptable. A scaled or multiplied
-    // intermediate value may overflow or lose more.
-    case DType::kFloat16:
-    case DType::kBFloat16:
-      if (op == ReduceOp::kMin || op == ReduceOp::kMax) return scales;
-      return op == ReduceOp::kProduct;
-    case DType::kFloat32:
-    case DType::kFloat64:
-    case DType::kComplex64:
-    case DType::kComplex128:
-    case DType::kBool:
-      return false;
-    case DType::kUInt8:
-    case DType::kInt8:
-    case DType::kUInt16:
-    case DType::kInt16:
-    case DType::kUInt32:
-    case DType::kInt32:
-    case DType::kUInt64:
-    case DType::kInt64:
-      return op == ReduceOp::kAverage || scales;
-    default:
-      return true;
+  const DType dtype = ComponentOf(call.params.dtype);
+  // Rounding a per-host sum costs half an ulp, which is acceptable. A scaled or multiplied
+  // intermediate value may overflow or lose more.
+  if (dtype == DType::kFloat16 || dtype == DType::kBFloat16) {
+    if (op == ReduceOp::kMin || op == ReduceOp::kMax) return scales;
+    return op == ReduceOp::kProduct;
   }
+  if (IsInteger(dtype)) return op == ReduceOp::kAverage || scales;
+  return !IsFloatingPoint(dtype) && dtype != DType::kBool;
 }
 
 HierarchicalBackend::HierarchicalBackend(HostLayout layout, int rank,
@@ -73,8 +57,7 @@ HierarchicalBackend::HierarchicalBackend(HostLayout layout, int rank,
       scope_(scope),
       inside_(std::move(inside)),
       across_(std::move(across)),
-      whole_(std::move(whole)),
-      small_bytes_(kDefaultSmallBytes) {
+      whole_(std::move(whole)) {
   Check(inside_ != nullptr && whole_ != nullptr, "the backends are set");
   Check(across_.size() == ColumnsOf(local_, columns_).size(),
         "each column of the rank has an inter-host backend");

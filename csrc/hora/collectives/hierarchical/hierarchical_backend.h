@@ -83,7 +83,7 @@ class HierarchicalBackend final : public CollectiveBackend {
   std::unique_ptr<CollectiveBackend> inside_;
   Backends across_;
   std::shared_ptr<CollectiveBackend> whole_;
-  std::uint64_t small_bytes_ = 0;
+  std::uint64_t small_bytes_ = kDefaultSmallBytes;
   std::vector<std::byte> scratch_;  // for one chunk; reused across calls
   Status failure_;
 };

@@ -25,12 +25,9 @@ std::optional<NcclReduction> NcclBackend::ReductionOf(const OpParams& params) co
   const bool averages = params.reduce_op == ReduceOp::kAverage;
   const bool adds = averages || params.reduce_op == ReduceOp::kSum;
   const bool scales = params.prescale != 1.0 || params.postscale != 1.0;
-  const bool is_integer = SizeOf(component) > 1
-                              ? !IsFloatingPoint(component)
-                              : component == DType::kInt8 || component == DType::kUInt8;
   // Averaging or scaling integers needs exact sums, which would overflow in NCCL. A scaled min,
   // max or product must be rounded once, but would be rounded twice here.
-  if (is_integer && (averages || scales)) return std::nullopt;
+  if (IsInteger(component) && (averages || scales)) return std::nullopt;
   if (scales && !adds && component != DType::kBool) return std::nullopt;
   return NcclReductionOf(params.dtype, params.reduce_op, communicator_->library().version(),
                          compute_major_);

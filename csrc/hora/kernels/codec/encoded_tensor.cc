@@ -6,18 +6,6 @@
 #include "hora/kernels/codec/codec.h"
 
 namespace hora {
-namespace {
-
-// Calls visit(first, count) for each chunk. Stops and returns false if a call returns false.
-template <class Visit>
-bool ForEachChunk(std::size_t elements, Visit&& visit) {
-  for (std::size_t first = 0; first < elements; first += kChunkElements) {
-    if (!visit(first, std::min(kChunkElements, elements - first))) return false;
-  }
-  return true;
-}
-
-}  // namespace
 
 std::size_t EncodedTensorBytes(const Compression& compression, std::size_t elements) {
   return elements / kChunkElements * EncodedBytes(compression, kChunkElements) +
@@ -27,7 +15,8 @@ std::size_t EncodedTensorBytes(const Compression& compression, std::size_t eleme
 void EncodeTensor(const Compression& compression, std::span<const float> values,
                   std::span<float> residual, std::byte* to) {
   std::array<float, kChunkElements> sent;  // NOLINT(*-member-init): written below
-  ForEachChunk(values.size(), [&](std::size_t first, std::size_t count) {
+  for (std::size_t first = 0; first < values.size(); first += kChunkElements) {
+    const std::size_t count = std::min(kChunkElements, values.size() - first);
     const std::span<const float> chunk = values.subspan(first, count);
     if (residual.empty()) {
       Encode(compression, chunk, to);
@@ -39,18 +28,18 @@ void EncodeTensor(const Compression& compression, std::span<const float> values,
       StoreResidual(wanted, std::span(sent).first(count), wanted);
     }
     to += EncodedBytes(compression, count);
-    return true;
-  });
+  }
 }
 
 bool DecodeTensor(const Compression& compression, std::span<const std::byte> from,
                   std::span<float> values) {
   if (from.size() != EncodedTensorBytes(compression, values.size())) return false;
-  return ForEachChunk(values.size(), [&](std::size_t first, std::size_t count) {
-    const std::span<const std::byte> chunk = from.first(EncodedBytes(compression, count));
-    from = from.subspan(chunk.size());
-    return Decode(compression, chunk.data(), values.subspan(first, count));
-  });
+  for (std::size_t first = 0; first < values.size(); first += kChunkElements) {
+    const std::size_t count = std::min(kChunkElements, values.size() - first);
+    if (!Decode(compression, from.data(), values.subspan(first, count))) return false;
+    from = from.subspan(EncodedBytes(compression, count));
+  }
+  return true;
 }
 
 }  // namespace hora

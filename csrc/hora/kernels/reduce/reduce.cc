@@ -41,9 +41,8 @@ Combine CombineOf(ReduceOp op) {
     case ReduceOp::kProduct:
       return Combine::kProduct;
     default:
-      break;
+      InvariantFailed("Reduce requires an element-wise operator", std::source_location::current());
   }
-  InvariantFailed("Reduce requires an element-wise operator", std::source_location::current());
 }
 
 bool IsFloat8(DType dtype) {
@@ -104,7 +103,7 @@ void Reduce(const ReduceSpec& spec, std::span<const std::byte* const> sources,
                         .prescale = spec.prescale,
                         .postscale = postscale};
   if (IsFloat8(dtype)) return ReduceFloat8(dtype, combine, call);
-  if (scaled && !IsFloatingPoint(dtype) && dtype != DType::kBool) {
+  if (scaled && IsInteger(dtype)) {
     const IntegerScale scale{spec.prescale, spec.postscale, divisor};
     return ReduceScaledIntegers(dtype, combine, scale, call);
   }

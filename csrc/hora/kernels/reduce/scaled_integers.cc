@@ -69,26 +69,11 @@ void Run(Combine combine, const IntegerScale& scale, const ReduceCall& call) {
 
 void ReduceScaledIntegers(DType dtype, Combine combine, const IntegerScale& scale,
                           const ReduceCall& call) {
-  switch (dtype) {
-    case DType::kUInt8:
-      return Run<std::uint8_t>(combine, scale, call);
-    case DType::kInt8:
-      return Run<std::int8_t>(combine, scale, call);
-    case DType::kUInt16:
-      return Run<std::uint16_t>(combine, scale, call);
-    case DType::kInt16:
-      return Run<std::int16_t>(combine, scale, call);
-    case DType::kUInt32:
-      return Run<std::uint32_t>(combine, scale, call);
-    case DType::kInt32:
-      return Run<std::int32_t>(combine, scale, call);
-    case DType::kUInt64:
-      return Run<std::uint64_t>(combine, scale, call);
-    case DType::kInt64:
-      return Run<std::int64_t>(combine, scale, call);
-    default:
-      Check(false, "ReduceScaledIntegers requires an integer dtype");
-  }
+  static constexpr void (*kByDType[])(Combine, const IntegerScale&, const ReduceCall&) = {
+      &Run<std::uint8_t>,  &Run<std::int8_t>,  &Run<std::uint16_t>, &Run<std::int16_t>,
+      &Run<std::uint32_t>, &Run<std::int32_t>, &Run<std::uint64_t>, &Run<std::int64_t>};
+  Check(IsInteger(dtype), "ReduceScaledIntegers requires an integer dtype");
+  kByDType[static_cast<std::size_t>(dtype)](combine, scale, call);
 }
 
 }  // namespace hora
