@@ -161,11 +161,14 @@ Status NcclOps::Pack(std::vector<ByteStream>& from, std::byte* to, const Element
   return CopyBatched(copies, element);
 }
 
-Status NcclOps::Unpack(std::byte* from, std::vector<ByteStream>& to, const ElementCopy& element) {
+Status NcclOps::Unpack(std::byte* from, std::vector<ByteStream>& to, const ElementCopy& element,
+                       const ByteStream* skipped) {
   std::vector<SegmentCopy> copies;
   for (ByteStream& stream : to) {
     stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> segment) {
-      copies.push_back({from, segment.data(), segment.size() / SizeOf(element.dtype)});
+      if (&stream != skipped) {
+        copies.push_back({from, segment.data(), segment.size() / SizeOf(element.dtype)});
+      }
       from += segment.size();
     });
   }
@@ -178,8 +181,10 @@ Status NcclOps::ScaleInPlace(std::byte* data, std::uint64_t bytes, const Element
 }
 
 Status NcclOps::FillNeutral(std::byte* to, std::uint64_t bytes) {
-  const NeutralElement neutral(call_.params.dtype, call_.params.reduce_op);
-  return runtime_.Fill(to, neutral.bytes(), bytes / neutral.bytes().size(), call_.stream);
+  const std::uint64_t bits = NeutralBits(call_.params.dtype, call_.params.reduce_op);
+  const std::size_t size = SizeOf(ComponentOf(call_.params.dtype));
+  const auto element = std::as_bytes(std::span(&bits, 1)).first(size);  // hosts are little-endian
+  return runtime_.Fill(to, element, bytes / size, call_.stream);
 }
 
 Status NcclOps::RunSingleRank() {
@@ -203,25 +208,20 @@ Status NcclOps::Allreduce(const NcclReduction& reduction) {
   const Scaling scaling = ScalingOf();
   const std::size_t size = SizeOf(scaling.before.dtype);
   std::byte* const direct = DirectPointer(call_.outputs[0], bytes, size);
-  std::byte* work = direct;
-  if (work == nullptr) {
-    const Result<std::byte*> memory = ReserveScratch(bytes);
-    if (!memory) return memory.error();
-    work = *memory;
-  }
+  const Result<std::byte*> work = direct != nullptr ? direct : ReserveScratch(bytes);
+  if (!work) return work.error();
   const bool contributes = !call_.absent.Contains(communicator_->options().rank);
   std::byte* from = nullptr;
   if (contributes && !IsScaled(scaling.before)) from = DirectPointer(call_.inputs[0], bytes, size);
   Status status;
   if (from == nullptr) {
-    from = work;
-    status = contributes ? Pack(call_.inputs, work, scaling.before) : FillNeutral(work, bytes);
+    from = *work;
+    status = contributes ? Pack(call_.inputs, *work, scaling.before) : FillNeutral(*work, bytes);
   }
+  if (status.ok()) status = EnqueueAllreduce(from, *work, bytes, reduction);
   if (!status.ok()) return status;
-  status = EnqueueAllreduce(from, work, bytes, reduction);
-  if (!status.ok()) return status;
-  return direct == nullptr ? Unpack(work, call_.outputs, scaling.after)
-                           : ScaleInPlace(work, bytes, scaling.after);
+  return direct == nullptr ? Unpack(*work, call_.outputs, scaling.after)
+                           : ScaleInPlace(*work, bytes, scaling.after);
 }
 
 // Aligns each tensor in the fusion buffer. Otherwise one tensor of an odd size would keep the copy
@@ -342,12 +342,9 @@ Status NcclOps::Broadcast() {
   // NCCL broadcasts in place from the root's input, so the root copies its own output.
   std::vector<ByteStream>& streams = is_root ? call_.inputs : call_.outputs;
   std::byte* const direct = DirectPointer(streams[0], bytes, 1);
-  std::byte* data = direct;
-  if (data == nullptr) {
-    const Result<std::byte*> memory = ReserveScratch(bytes);
-    if (!memory) return memory.error();
-    data = *memory;
-  }
+  const Result<std::byte*> memory = direct != nullptr ? direct : ReserveScratch(bytes);
+  if (!memory) return memory.error();
+  std::byte* const data = *memory;
   Status status = is_root && direct == nullptr ? Pack(streams, data, ByteCopy()) : Status::Ok();
   if (!status.ok()) return status;
   status = communicator_->Enqueue("broadcast", [&](const Api& api, Comm comm) {
@@ -376,8 +373,7 @@ Status NcclOps::Alltoall() {
   }
   Status status;
   if (call_.size != 1) status = Copy(call_.inputs[self], call_.outputs[self], ByteCopy());
-  if (!status.ok()) return status;
-  if (packs) status = Pack(call_.inputs, from, ByteCopy());
+  if (status.ok() && packs) status = Pack(call_.inputs, from, ByteCopy());
   if (!status.ok()) return status;
   void* const stream = call_.stream.native;
   status = communicator_->Enqueue("alltoall", [&](const Api& api, Comm comm) {
@@ -399,16 +395,7 @@ Status NcclOps::Alltoall() {
   });
   if (!status.ok() || !unpacks) return status;
   // Skip this rank's own part: it is already copied, and its slot in the buffer is uninitialized.
-  std::byte* part = to;
-  std::vector<SegmentCopy> copies;
-  for (std::size_t peer = 0; peer < call_.outputs.size(); ++peer) {
-    ByteStream& output = call_.outputs[peer];
-    output.ForEachSegment(0, output.size(), [&](std::span<std::byte> segment) {
-      if (peer != self) copies.push_back({part, segment.data(), segment.size()});
-      part += segment.size();
-    });
-  }
-  return CopyBatched(copies, ByteCopy());
+  return Unpack(to, call_.outputs, ByteCopy(), call_.outputs.data() + self);
 }
 
 }  // namespace hora

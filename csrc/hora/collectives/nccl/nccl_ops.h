@@ -73,7 +73,8 @@ class NcclOps {
 
   Status Copy(ByteStream& from, ByteStream& to, const ElementCopy& element);
   Status Pack(std::vector<ByteStream>& from, std::byte* to, const ElementCopy& element);
-  Status Unpack(std::byte* from, std::vector<ByteStream>& to, const ElementCopy& element);
+  Status Unpack(std::byte* from, std::vector<ByteStream>& to, const ElementCopy& element,
+                const ByteStream* skipped = nullptr);
   Status ScaleInPlace(std::byte* data, std::uint64_t bytes, const ElementCopy& element);
   Status FillNeutral(std::byte* to, std::uint64_t bytes);
   Status CopyBatched(const std::vector<SegmentCopy>& copies, const ElementCopy& element);

@@ -1,7 +1,7 @@
 #include "hora/collectives/nccl/nccl_types.h"
 
-#include <cstring>
-#include <limits>
+#include <algorithm>
+#include <iterator>
 
 #include "hora/base/check.h"
 
@@ -11,38 +11,35 @@ namespace {
 constexpr int kMinFloat8Version = 22400;
 constexpr int kMinFloat8ComputeMajor = 9;  // compute capability
 
-std::optional<nccl::DataType> TypeOf(DType dtype) {
-  switch (dtype) {
-    case DType::kInt8:
-      return nccl::DataType::kInt8;
-    case DType::kUInt8:
-    case DType::kBool:
-      return nccl::DataType::kUint8;
-    case DType::kInt32:
-      return nccl::DataType::kInt32;
-    case DType::kUInt32:
-      return nccl::DataType::kUint32;
-    case DType::kInt64:
-      return nccl::DataType::kInt64;
-    case DType::kUInt64:
-      return nccl::DataType::kUint64;
-    case DType::kFloat16:
-      return nccl::DataType::kFloat16;
-    case DType::kBFloat16:
-      return nccl::DataType::kBfloat16;
-    case DType::kFloat32:
-    case DType::kComplex64:
-      return nccl::DataType::kFloat32;
-    case DType::kFloat64:
-    case DType::kComplex128:
-      return nccl::DataType::kFloat64;
-    case DType::kFloat8E4M3FN:
-      return nccl::DataType::kFloat8e4m3;
-    case DType::kFloat8E5M2:
-      return nccl::DataType::kFloat8e5m2;
-    default:
-      return std::nullopt;
-  }
+// A dtype that NCCL reduces.
+struct NcclElement {
+  DType dtype;
+  nccl::DataType type;
+  // Bit patterns of 1 and of the highest and lowest values (infinities for floats).
+  std::uint64_t one, highest, lowest;
+};
+
+constexpr NcclElement kNcclElements[] = {
+    {DType::kBool, nccl::DataType::kUint8, 1, 1, 0},
+    {DType::kInt8, nccl::DataType::kInt8, 1, INT8_MAX, 1ULL << 7},
+    {DType::kUInt8, nccl::DataType::kUint8, 1, UINT8_MAX, 0},
+    {DType::kInt32, nccl::DataType::kInt32, 1, INT32_MAX, 1ULL << 31},
+    {DType::kUInt32, nccl::DataType::kUint32, 1, UINT32_MAX, 0},
+    {DType::kInt64, nccl::DataType::kInt64, 1, INT64_MAX, 1ULL << 63},
+    {DType::kUInt64, nccl::DataType::kUint64, 1, UINT64_MAX, 0},
+    {DType::kFloat16, nccl::DataType::kFloat16, 0x3C00, 0x7C00, 0xFC00},
+    {DType::kBFloat16, nccl::DataType::kBfloat16, 0x3F80, 0x7F80, 0xFF80},
+    {DType::kFloat32, nccl::DataType::kFloat32, 0x3F800000, 0x7F800000, 0xFF800000},
+    {DType::kFloat64, nccl::DataType::kFloat64, 0x3FFULL << 52, 0x7FFULL << 52, 0xFFFULL << 52},
+    // The remaining dtypes support only sums.
+    {DType::kFloat8E4M3FN, nccl::DataType::kFloat8e4m3, 0, 0, 0},
+    {DType::kFloat8E5M2, nccl::DataType::kFloat8e5m2, 0, 0, 0},
+};
+
+const NcclElement* FindNcclElement(DType dtype) {
+  const auto* const found =
+      std::ranges::find(kNcclElements, ComponentOf(dtype), &NcclElement::dtype);
+  return found == std::end(kNcclElements) ? nullptr : found;
 }
 
 // For bool, logical OR maps to max, and logical AND maps to min.
@@ -60,83 +57,31 @@ nccl::RedOp OpOf(DType dtype, ReduceOp op) {
   }
 }
 
-// Bit patterns of 1 and of the highest and lowest values (infinities for floats).
-struct Values {
-  std::uint64_t one, highest, lowest;
-};
-
-template <class T>
-Values ValuesOf() {
-  using Limits = std::numeric_limits<T>;
-  const auto bits = [](T value) {
-    std::uint64_t all = 0;
-    std::memcpy(&all, &value, sizeof(value));
-    return all;
-  };
-  if constexpr (Limits::has_infinity) {
-    return {bits(T{1}), bits(Limits::infinity()), bits(-Limits::infinity())};
-  } else {
-    return {bits(T{1}), bits(Limits::max()), bits(Limits::lowest())};
-  }
-}
-
-Values ValuesOf(DType dtype) {
-  switch (dtype) {
-    case DType::kInt8:
-      return ValuesOf<std::int8_t>();
-    case DType::kUInt8:
-      return ValuesOf<std::uint8_t>();
-    case DType::kInt32:
-      return ValuesOf<std::int32_t>();
-    case DType::kUInt32:
-      return ValuesOf<std::uint32_t>();
-    case DType::kInt64:
-      return ValuesOf<std::int64_t>();
-    case DType::kUInt64:
-      return ValuesOf<std::uint64_t>();
-    case DType::kFloat16:
-      return {0x3C00, 0x7C00, 0xFC00};
-    case DType::kBFloat16:
-      return {0x3F80, 0x7F80, 0xFF80};
-    case DType::kFloat32:
-      return ValuesOf<float>();
-    case DType::kFloat64:
-      return ValuesOf<double>();
-    case DType::kBool:
-      return {1, 1, 0};
-    default:
-      return {};  // the remaining dtypes support only sums
-  }
-}
-
 }  // namespace
 
 std::optional<NcclReduction> NcclReductionOf(DType dtype, ReduceOp op, int version,
                                              int compute_major) {
-  const std::optional<nccl::DataType> type = TypeOf(dtype);
-  if (!type || !IsReducible(dtype, op)) return std::nullopt;
+  const NcclElement* const element = FindNcclElement(dtype);
+  if (element == nullptr || !IsReducible(dtype, op)) return std::nullopt;
   const bool adds = op == ReduceOp::kSum || op == ReduceOp::kAverage;
   if (!adds && op != ReduceOp::kMin && op != ReduceOp::kMax && op != ReduceOp::kProduct) {
     return std::nullopt;
   }
   // NCCL rounds 8-bit floats at every step, and hora only once. That is tolerable only for sums.
-  const bool is_float8 =
-      *type == nccl::DataType::kFloat8e4m3 || *type == nccl::DataType::kFloat8e5m2;
+  const bool is_float8 = dtype == DType::kFloat8E4M3FN || dtype == DType::kFloat8E5M2;
   if (is_float8 &&
       (!adds || version < kMinFloat8Version || compute_major < kMinFloat8ComputeMajor)) {
     return std::nullopt;
   }
-  return NcclReduction{*type, OpOf(dtype, op)};
+  return NcclReduction{element->type, OpOf(dtype, op)};
 }
 
-NeutralElement::NeutralElement(DType dtype, ReduceOp op) : size_(SizeOf(ComponentOf(dtype))) {
-  Check(size_ <= bytes_.size(), "a reduced component has at most 8 bytes");
-  const Values values = ValuesOf(ComponentOf(dtype));
-  std::uint64_t bits = 0;
-  if (op == ReduceOp::kProduct) bits = values.one;
-  if (op == ReduceOp::kMin) bits = values.highest;
-  if (op == ReduceOp::kMax) bits = values.lowest;
-  std::memcpy(bytes_.data(), &bits, size_);  // all GPU hosts are little-endian
+std::uint64_t NeutralBits(DType dtype, ReduceOp op) {
+  const NcclElement* const element = FindNcclElement(dtype);
+  Check(element != nullptr, "NCCL supports the reduction");
+  if (op == ReduceOp::kProduct) return element->one;
+  if (op == ReduceOp::kMin) return element->highest;
+  return op == ReduceOp::kMax ? element->lowest : 0;
 }
 
 }  // namespace hora

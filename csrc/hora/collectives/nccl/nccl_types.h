@@ -1,10 +1,8 @@
 // Maps hora's dtypes and reduce ops to NCCL's.
 #pragma once
 
-#include <array>
-#include <cstddef>
+#include <cstdint>
 #include <optional>
-#include <span>
 
 #include "hora/collectives/nccl/nccl_api.h"
 #include "hora/tensor/dtype.h"
@@ -22,15 +20,7 @@ struct NcclReduction {
 std::optional<NcclReduction> NcclReductionOf(DType dtype, ReduceOp op, int version,
                                              int compute_major);
 
-// The identity element of a reduction, SizeOf(ComponentOf(dtype)) bytes long.
-class NeutralElement {
- public:
-  NeutralElement(DType dtype, ReduceOp op);
-  std::span<const std::byte> bytes() const { return std::span(bytes_).first(size_); }
-
- private:
-  std::array<std::byte, 8> bytes_{};
-  std::size_t size_ = 0;
-};
+// Returns the bits of a reduction's identity element, which has the type ComponentOf(dtype).
+std::uint64_t NeutralBits(DType dtype, ReduceOp op);
 
 }  // namespace hora
