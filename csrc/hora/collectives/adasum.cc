@@ -70,12 +70,8 @@ class Adasum {
   }
 
   CollectiveCall MakeCall(OpKind kind) const {
-    CollectiveCall call;
-    call.params.kind = kind;
-    call.params.dtype = call_.params.dtype;
-    call.params.device = call_.params.device;
-    call.size = call_.size;
-    return call;
+    return {.params = {.kind = kind, .dtype = call_.params.dtype, .device = call_.params.device},
+            .size = call_.size};
   }
 
   // Fills vectors_ with this rank's slice of every present rank's batch, prescaled.

@@ -1,4 +1,4 @@
-// Contiguity checks, pairwise iteration and copies for ByteStreams.
+// Sizes, contiguity checks, pairwise iteration and copies for ByteStreams.
 #pragma once
 
 #include <cstddef>
@@ -10,6 +10,12 @@
 #include "hora/tensor/byte_stream.h"
 
 namespace hora {
+
+inline std::size_t TotalBytes(const std::vector<ByteStream>& streams) {
+  std::size_t bytes = 0;
+  for (const ByteStream& stream : streams) bytes += stream.size();
+  return bytes;
+}
 
 // Returns the address of [offset, offset + count) if that range is non-empty, contiguous and
 // aligned to `alignment`; otherwise null.

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <numeric>
 #include <string_view>
 #include <vector>
 
@@ -48,6 +49,10 @@ struct CollectiveCall {
   // Device memory only: the collective runs after the work already on this stream, and before any
   // work enqueued later.
   DeviceStream stream;
+
+  std::uint64_t total_bytes() const {
+    return std::reduce(bytes_per_rank.begin(), bytes_per_rank.end());
+  }
 };
 
 // Up to this size, reducing the whole batch on every rank is cheaper than a second synchronization.

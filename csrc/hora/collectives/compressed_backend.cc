@@ -162,11 +162,7 @@ class CompressedBackend::Exchange {
   }
 
   CollectiveCall MakeByteCall(OpKind kind) const {
-    CollectiveCall call;
-    call.params.kind = kind;
-    call.params.dtype = DType::kUInt8;
-    call.size = call_.size;
-    return call;
+    return {.params = {.kind = kind, .dtype = DType::kUInt8}, .size = call_.size};
   }
 
   static ByteStream StreamOf(std::byte* memory, std::size_t bytes) {

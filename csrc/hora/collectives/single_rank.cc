@@ -14,19 +14,16 @@ ReduceSpec SpecOf(const CollectiveCall& call) {
           .divisor = call.divisor};
 }
 
-void ReduceSingleRank(ByteStream& input, ByteStream& output, const ReduceSpec& spec) {
-  const std::size_t element_bytes = SizeOf(spec.dtype);
-  const auto reduce = [&](const std::byte* from, std::byte* to, std::size_t bytes) {
-    Reduce(spec, {&from, 1}, {&to, 1}, bytes / element_bytes);
-  };
-  ForEachSegmentPair(input, output, 0, input.size(), reduce);
-}
-
 void RunSingleRank(CollectiveCall& call) {
+  // Reducing a single operand scales or copies it.
+  const auto reduce = [spec = SpecOf(call)](const std::byte* from, std::byte* to,
+                                            std::size_t bytes) {
+    Reduce(spec, {&from, 1}, {&to, 1}, bytes / SizeOf(spec.dtype));
+  };
   switch (call.params.kind) {
     case OpKind::kAllreduce:
     case OpKind::kReducescatter:
-      return ReduceSingleRank(call.inputs[0], call.outputs[0], SpecOf(call));
+      return ForEachSegmentPair(call.inputs[0], call.outputs[0], 0, call.inputs[0].size(), reduce);
     case OpKind::kAllgather:
     case OpKind::kAlltoall:
     case OpKind::kBroadcast:

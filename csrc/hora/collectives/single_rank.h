@@ -8,8 +8,6 @@ namespace hora {
 
 // Returns the element-wise reduction that `call` specifies.
 ReduceSpec SpecOf(const CollectiveCall& call);
-// Reduces a single operand, that is, scales or copies it.
-void ReduceSingleRank(ByteStream& input, ByteStream& output, const ReduceSpec& spec);
 void RunSingleRank(CollectiveCall& call);
 
 }  // namespace hora

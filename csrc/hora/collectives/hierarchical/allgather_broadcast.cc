@@ -1,6 +1,4 @@
 // The allgather and broadcast of HierarchicalBackend.
-#include <numeric>
-
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/hierarchical/partition.h"
 
@@ -18,8 +16,7 @@ Status HierarchicalBackend::Allgather(CollectiveCall& call) {
   }
   if (Status status = inside_->Execute(own); !status.ok()) return status;
 
-  const int columns = ColumnsFor(
-      std::accumulate(call.bytes_per_rank.begin(), call.bytes_per_rank.end(), std::uint64_t{0}));
+  const int columns = ColumnsFor(call.total_bytes());
   std::vector<CollectiveCall> column_calls(ColumnsOf(local_, columns).size(),
                                            MakeSubCall(call, OpKind::kAllgather, layout_.hosts()));
   std::vector<ByteStreamBuilder> remote(static_cast<std::size_t>(local_size()));

@@ -83,16 +83,14 @@ inline ByteRange ResidualRangeOf(ByteRange part, DType dtype) {
 
 // Returns a call for one stage of `call` over `size` ranks, without scale factors and divisor.
 inline CollectiveCall MakeSubCall(const CollectiveCall& call, OpKind kind, int size) {
-  CollectiveCall part;
-  part.params.kind = kind;
-  part.params.dtype = call.params.dtype;
-  part.params.device = call.params.device;
-  part.params.reduce_op =
-      call.params.reduce_op == ReduceOp::kAverage ? ReduceOp::kSum : call.params.reduce_op;
-  part.size = size;
-  part.fused = call.fused;
-  part.stream = call.stream;
-  return part;
+  const ReduceOp op = call.params.reduce_op;
+  return {.params = {.kind = kind,
+                     .dtype = call.params.dtype,
+                     .reduce_op = op == ReduceOp::kAverage ? ReduceOp::kSum : op,
+                     .device = call.params.device},
+          .size = size,
+          .fused = call.fused,
+          .stream = call.stream};
 }
 
 // Assigns the scale factors and divisor of `call` to its intra-host and inter-host stages. Sums are

@@ -1,6 +1,4 @@
 // The reducescatter algorithms of HierarchicalBackend.
-#include <numeric>
-
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/hierarchical/partition.h"
 
@@ -56,8 +54,7 @@ CollectiveCall MakeDistribution(CollectiveCall& call, const HostBlocks& own,
 // The blocks for each host are split among the columns. Column l reduces its part of them locally,
 // reducescatters it across hosts, and sends the result to the local ranks that own the blocks.
 Status HierarchicalBackend::Reducescatter(CollectiveCall& call) {
-  const std::uint64_t total =
-      std::accumulate(call.bytes_per_rank.begin(), call.bytes_per_rank.end(), std::uint64_t{0});
+  const std::uint64_t total = call.total_bytes();
   const int columns = ColumnsFor(total);
   const std::vector<int> own_columns = ColumnsOf(local_, columns);
   const std::uint64_t steps =

@@ -1,7 +1,6 @@
 #include "hora/collectives/nccl/nccl_ops.h"
 
 #include <algorithm>
-#include <numeric>
 #include <utility>
 
 #include "hora/base/format.h"
@@ -24,18 +23,8 @@ void Accumulate(nccl::Result& all, nccl::Result result) {
   if (all == nccl::Result::kSuccess || all == nccl::Result::kInProgress) all = result;
 }
 
-std::uint64_t TotalOf(const std::vector<std::uint64_t>& bytes) {
-  return std::accumulate(bytes.begin(), bytes.end(), std::uint64_t{0});
-}
-
 bool AreEqual(const std::vector<std::uint64_t>& bytes) {
   return std::adjacent_find(bytes.begin(), bytes.end(), std::not_equal_to<>()) == bytes.end();
-}
-
-std::uint64_t SizeOfAll(const std::vector<ByteStream>& streams) {
-  std::uint64_t bytes = 0;
-  for (const ByteStream& stream : streams) bytes += stream.size();
-  return bytes;
 }
 
 // Rounds up to 256 bytes, because kernels are faster on aligned addresses.
@@ -256,7 +245,7 @@ Status NcclOps::EnqueueAllreduce(const std::byte* from, std::byte* to, std::uint
 
 Status NcclOps::Reducescatter(const NcclReduction& reduction) {
   const std::vector<std::uint64_t>& sizes = call_.bytes_per_rank;
-  const std::uint64_t total = TotalOf(sizes);
+  const std::uint64_t total = call_.total_bytes();
   if (total == 0) return Status::Ok();
   const int self = communicator_->options().rank;
   const std::uint64_t own = sizes[static_cast<std::size_t>(self)];
@@ -299,7 +288,7 @@ Status NcclOps::Reducescatter(const NcclReduction& reduction) {
 
 Status NcclOps::Allgather() {
   const std::vector<std::uint64_t>& sizes = call_.bytes_per_rank;
-  const std::uint64_t total = TotalOf(sizes);
+  const std::uint64_t total = call_.total_bytes();
   if (total == 0) return Status::Ok();
   const std::uint64_t own = sizes[static_cast<std::size_t>(communicator_->options().rank)];
   std::byte* from = DirectPointer(call_.inputs[0], own, 1);
@@ -356,7 +345,7 @@ Status NcclOps::Broadcast() {
 }
 
 Status NcclOps::Alltoall() {
-  if (TotalOf(call_.bytes_per_rank) == 0) return Status::Ok();
+  if (call_.total_bytes() == 0) return Status::Ok();
   // This rank copies its own part, except in a group of one, where the purpose is to test NCCL.
   const std::size_t self = call_.size == 1
                                ? call_.inputs.size()
@@ -365,8 +354,8 @@ Status NcclOps::Alltoall() {
   std::byte* to = DirectPointer(call_.outputs, 1);
   const bool packs = from == nullptr, unpacks = to == nullptr;
   if (packs || unpacks) {
-    const std::uint64_t sent = AlignUp256(SizeOfAll(call_.inputs));
-    const Result<std::byte*> memory = ReserveScratch(sent + SizeOfAll(call_.outputs));
+    const std::uint64_t sent = AlignUp256(TotalBytes(call_.inputs));
+    const Result<std::byte*> memory = ReserveScratch(sent + TotalBytes(call_.outputs));
     if (!memory) return memory.error();
     if (packs) from = *memory;
     if (unpacks) to = *memory + sent;

@@ -54,7 +54,6 @@ void Mailbox::Send(int to, std::int32_t tag, std::span<const std::byte> bytes, D
   unsent_.fetch_add(1);
   At(to).outgoing.push_back({.header = {.bytes = bytes.size(), .tag = tag, .kind = Kind::kMessage},
                              .bytes = bytes,
-                             .written = 0,
                              .done = std::move(done),
                              .times = times});
   // A stream error is reported by the next Progress.
@@ -118,15 +117,12 @@ void Mailbox::DetachSend(int to, const OperationTimes& times) {
 
 void Mailbox::CancelReceives(int from, std::int32_t tag, const Status& cause) {
   const MutexLock lock(mutex_);
-  std::deque<PostedReceive> remaining;
-  for (PostedReceive& op : posted_) {
-    if (op.tag == tag && (op.from == from || op.from == kAnyRank || from == kAnyRank)) {
-      Complete(op.done, cause, op.from);
-    } else {
-      remaining.push_back(std::move(op));
-    }
-  }
-  posted_ = std::move(remaining);
+  std::erase_if(posted_, [&](const PostedReceive& op) HORA_REQUIRES(mutex_) {
+    const bool matches =
+        op.tag == tag && (op.from == from || op.from == kAnyRank || from == kAnyRank);
+    if (matches) Complete(op.done, cause, op.from);
+    return matches;
+  });
   for (int peer = 0; peer < static_cast<int>(peers_.size()); ++peer) {
     std::optional<PostedReceive>& begun = At(peer).incoming.receive;
     if (begun && begun->from == from && begun->tag == tag) {
@@ -317,11 +313,7 @@ Result<bool> Mailbox::WriteFirst(Peer& peer, std::uint64_t& turn_bytes) {
 
 void Mailbox::SendControl(int rank, Kind kind, std::uint64_t value) {
   if (At(rank).is_closed) return;
-  At(rank).outgoing.push_back({.header = {.bytes = value, .tag = 0, .kind = kind},
-                               .bytes = {},
-                               .written = 0,
-                               .done = nullptr,
-                               .times = nullptr});
+  At(rank).outgoing.push_back({.header = {.bytes = value, .tag = 0, .kind = kind}});
 }
 
 void Mailbox::ReturnCredit(int rank, const Header& header) {
@@ -349,8 +341,7 @@ Result<bool> Mailbox::ReadIncoming(int rank) {
     ReturnCredit(rank, message.header);
   } else {
     if (!NeedsInput(rank)) return false;
-    peer.unexpected.push_back(
-        {.header = message.header, .sequence = next_sequence_++, .bytes = {}});
+    peer.unexpected.push_back({.header = message.header, .sequence = next_sequence_++});
     message.is_buffered = true;
   }
   return ReadPayload(rank);
@@ -451,15 +442,11 @@ void Mailbox::FailReceives(int rank) {
   peer.unexpected.remove_if([](const auto& each) { return each.header.kind == Kind::kOffer; });
   const bool is_last = std::ranges::all_of(
       peers_, [&](const Peer& other) { return &other == &At(rank_) || other.is_closed; });
-  std::deque<PostedReceive> remaining;
-  for (PostedReceive& op : posted_) {
-    if (op.from == rank || (op.from == kAnyRank && is_last)) {
-      Complete(op.done, PeerLeftError("receive its message", op.tag, rank), rank);
-    } else {
-      remaining.push_back(std::move(op));
-    }
-  }
-  posted_ = std::move(remaining);
+  std::erase_if(posted_, [&](const PostedReceive& op) HORA_REQUIRES(mutex_) {
+    const bool fails = op.from == rank || (op.from == kAnyRank && is_last);
+    if (fails) Complete(op.done, PeerLeftError("receive its message", op.tag, rank), rank);
+    return fails;
+  });
 }
 
 Status Mailbox::PeerLeftError(std::string_view action, std::int32_t tag, int rank) const {

@@ -109,9 +109,9 @@ class Mailbox {
   struct Outgoing {
     Header header;
     std::span<const std::byte> bytes;
-    std::uint64_t written;  // bytes of header and payload written so far
-    Done done;              // empty for a control header
-    OperationTimes* times;
+    std::uint64_t written = 0;  // bytes of header and payload written so far
+    Done done;                  // empty for a control header
+    OperationTimes* times = nullptr;
     bool was_blocked = false;  // the stream was full
     std::uint64_t offer = 0;
     std::vector<std::byte> copy = {};  // see DetachSend

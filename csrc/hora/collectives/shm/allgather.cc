@@ -1,6 +1,5 @@
 // Allgather over shared memory.
 #include <algorithm>
-#include <numeric>
 #include <span>
 
 #include "hora/collectives/chunks.h"
@@ -15,7 +14,7 @@ class Allgather {
       : windows_(windows),
         call_(call),
         longest_(windows.Split(*std::ranges::max_element(call.bytes_per_rank))),
-        stores_(StoresFor(std::reduce(call.bytes_per_rank.begin(), call.bytes_per_rank.end()))),
+        stores_(StoresFor(call.total_bytes())),
         first_step_(windows.Begin("allgather", longest_.count)) {}
 
   // Every rank advances its `copied` flag at every step, even with no data left, which releases the

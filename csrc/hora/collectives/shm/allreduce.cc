@@ -143,8 +143,8 @@ class Allreduce {
       const std::size_t bytes = in_window.size();
       const auto next = InputToPrefetch(offset + kPrefetchDistance * chunks_.bytes, bytes);
       ranges.ForEachPiece(output_, output_, offset, bytes, 1, [&](int, const Piece& piece) {
-        Prefetcher prefetcher(next.subspan(std::min(piece.offset, next.size())));
-        CopyWithPrefetch(piece.to, in_window.data() + piece.offset, piece.bytes, prefetcher);
+        CopyWithPrefetch(piece.to, in_window.data() + piece.offset, piece.bytes,
+                         next.subspan(std::min(piece.offset, next.size())));
       });
     });
     return Status::Ok();

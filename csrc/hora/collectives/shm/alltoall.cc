@@ -3,6 +3,7 @@
 #include <numeric>
 #include <span>
 
+#include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/chunks.h"
 #include "hora/collectives/shm/algorithms.h"
 
@@ -32,7 +33,7 @@ class Alltoall {
         call_(call),
         size_(windows.size()),
         chunks_(windows.Split(MaxSendBytes(call))),
-        stores_(StoresFor(Received())),
+        stores_(StoresFor(TotalBytes(call.outputs))),
         first_step_(windows.Begin("alltoall", chunks_.count)) {
     for (int distance = 1; distance < size_; ++distance) {
       begins_.push_back(BeginAt(SourceAt(distance), distance));
@@ -61,11 +62,6 @@ class Alltoall {
   std::uint64_t BytesFromTo(int from, int to) const {
     return call_.bytes_per_rank[static_cast<std::size_t>(from) * static_cast<std::size_t>(size_) +
                                 static_cast<std::size_t>(to)];
-  }
-  std::uint64_t Received() const {
-    std::uint64_t bytes = 0;
-    for (const ByteStream& output : call_.outputs) bytes += output.size();
-    return bytes;
   }
   int SourceAt(int distance) const { return (windows_.self() + size_ - distance) % size_; }
   int TargetAt(int distance) const { return (windows_.self() + distance) % size_; }

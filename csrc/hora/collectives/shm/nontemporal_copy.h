@@ -29,30 +29,17 @@ LineOrder FasterLineOrder();
 void CopyNonTemporal(LineOrder order, std::byte* to, const std::byte* from, std::size_t count);
 void CopyNonTemporal(std::byte* to, const std::byte* from, std::size_t count);
 
-// A cursor over bytes that will be read soon. Fetching past the end is a no-op.
-class Prefetcher {
- public:
-  Prefetcher() = default;
-  explicit Prefetcher(std::span<const std::byte> bytes) : bytes_(bytes) {}
-
-  // Starts loading the next `count` bytes into the L2 cache.
-  void Fetch(std::size_t count) {
-    count = std::min(count, bytes_.size());
-    for (std::size_t at = 0; at < count; at += 64) __builtin_prefetch(bytes_.data() + at, 0, 2);
-    bytes_ = bytes_.subspan(count);
-  }
-
- private:
-  std::span<const std::byte> bytes_;
-};
-
-// Copies bytes written by other cores and prefetches the same number of bytes with `prefetcher`.
+// Copies bytes written by other cores, and starts loading at most as many bytes of `next` into the
+// L2 cache.
 inline void CopyWithPrefetch(std::byte* to, const std::byte* from, std::size_t count,
-                             Prefetcher& prefetcher) {
+                             std::span<const std::byte> next) {
   constexpr std::size_t kBlock = 256;
   std::size_t at = 0;
   for (; at + kBlock <= count; at += kBlock) {
-    prefetcher.Fetch(kBlock);
+    const std::size_t end = std::min(at + kBlock, next.size());
+    for (std::size_t line = at; line < end; line += 64) {
+      __builtin_prefetch(next.data() + line, 0, 2);
+    }
     std::memcpy(to + at, from + at, kBlock);
   }
   std::memcpy(to + at, from + at, count - at);

@@ -10,12 +10,6 @@ namespace {
 // Shorter copies into a window are not worth timing, and always use cached stores.
 constexpr std::size_t kMinTimedBytes = 16u << 10;
 
-std::size_t TotalBytes(const std::vector<ByteStream>& streams) {
-  std::size_t bytes = 0;
-  for (const ByteStream& stream : streams) bytes += stream.size();
-  return bytes;
-}
-
 // Returns a function like memcpy.
 auto CopyFunction(Stores stores, LineOrder order) {
   return [stores, order](std::byte* to, const std::byte* from, std::size_t bytes) {

@@ -69,12 +69,9 @@ bool IsSameMemory(ByteStream& a, ByteStream& b) {
 
 // Returns a host call with the parameters of `call`, but without its streams and sizes.
 CollectiveCall MakeHostCall(const CollectiveCall& call) {
-  CollectiveCall host;
-  host.params = call.params;
+  CollectiveCall host{
+      .params = call.params, .size = call.size, .absent = call.absent, .divisor = call.divisor};
   host.params.device = Device{};
-  host.size = call.size;
-  host.absent = call.absent;
-  host.divisor = call.divisor;
   return host;
 }
 

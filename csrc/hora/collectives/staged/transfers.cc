@@ -119,19 +119,15 @@ Result<StagingArea*> Transfers::Take(std::size_t bytes) {
 
 Status Transfers::CopyToHost(std::span<const SegmentCopy> copies, StagingArea& area) {
   if (copies.empty()) return Status::Ok();
-  if (area.used) {
-    if (Status status = runtime_->Wait(to_host_->get(), *area.used); !status.ok()) {
-      return WithContext(status);
-    }
-  }
-  return Copy(copies, area, to_host_->get());
+  const Status status = area.used ? runtime_->Wait(to_host_->get(), *area.used) : Status::Ok();
+  return WithContext(status.ok() ? Copy(copies, area, to_host_->get()) : status);
 }
 
 Status Transfers::CopyToDevice(std::span<const SegmentCopy> copies, StagingArea& area) {
   if (copies.empty()) return Status::Ok();
   Status status = Copy(copies, area, to_device_->get());
   if (status.ok()) last_to_device_ = area.used;
-  return status;
+  return WithContext(status);
 }
 
 Status Transfers::Copy(std::span<const SegmentCopy> copies, StagingArea& area,
@@ -143,19 +139,16 @@ Status Transfers::Copy(std::span<const SegmentCopy> copies, StagingArea& area,
       small_.push_back(copy);
       continue;
     }
-    if (Status status = runtime_->Copy(copy.to, copy.from, copy.elements, stream); !status.ok()) {
-      return WithContext(status);
-    }
+    Status status = runtime_->Copy(copy.to, copy.from, copy.elements, stream);
+    if (!status.ok()) return status;
   }
   if (!small_.empty()) {
-    const ElementCopy bytes{.dtype = DType::kUInt8};
-    if (Status status = runtime_->CopyMany(small_, bytes, stream); !status.ok()) {
-      return WithContext(status);
-    }
+    Status status = runtime_->CopyMany(small_, {.dtype = DType::kUInt8}, stream);
+    if (!status.ok()) return status;
   }
   Result<EventPool::Lease> used = events_->Take();
-  if (!used) return WithContext(used.error());
-  if (Status status = runtime_->Record(**used, stream); !status.ok()) return WithContext(status);
+  if (!used) return used.error();
+  if (Status status = runtime_->Record(**used, stream); !status.ok()) return status;
   area.used = std::move(*used);
   return Status::Ok();
 }
