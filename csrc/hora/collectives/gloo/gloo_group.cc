@@ -27,20 +27,21 @@ plugin::Description GlooGroup::Describe() {
 }
 
 bool GlooGroup::Reduces(hora_plugin_element element) noexcept {
-  return ReductionFor(element) != nullptr;
+  return ReductionFor(element).apply != nullptr;
 }
 
 GlooGroup::GlooGroup(const hora_plugin_group& group) : context_(ContextOverLinks(group)) {}
 
 void GlooGroup::Allreduce(void* buffer, std::uint64_t count, hora_plugin_element element) {
-  const std::size_t bytes = BytesOf(element);
+  const Reduction reduction = ReductionFor(element);
+  const std::size_t bytes = reduction.element_bytes;
   gloo::AllreduceOptions options(context_);
   // Gloo needs the element size to split the buffer at element boundaries.
   const auto set_output = [&]<class T>(T* elements) { options.setOutput(elements, count); };
   if (bytes == 1) set_output(static_cast<std::uint8_t*>(buffer));
   if (bytes == 4) set_output(static_cast<std::uint32_t*>(buffer));
   if (bytes == 8) set_output(static_cast<std::uint64_t*>(buffer));
-  options.setReduceFunction(ReductionFor(element));
+  options.setReduceFunction(reduction.apply);
   using Algorithm = gloo::AllreduceOptions::Algorithm;
   options.setAlgorithm(bytes * count <= kSmallBytes ? Algorithm::BCUBE : Algorithm::RING);
   gloo::allreduce(options);

@@ -30,15 +30,15 @@ template <class T>
 Reduction ForOp(ReduceOp op) {
   switch (op) {
     case ReduceOp::kSum:
-      return Apply<Wrapping<T>, std::plus<>>;
+      return {Apply<Wrapping<T>, std::plus<>>, sizeof(T)};
     case ReduceOp::kProduct:
-      return Apply<Wrapping<T>, std::multiplies<>>;
+      return {Apply<Wrapping<T>, std::multiplies<>>, sizeof(T)};
     case ReduceOp::kMin:
-      return std::is_floating_point_v<T> ? nullptr : Apply<T, Min>;
+      return {std::is_floating_point_v<T> ? nullptr : Apply<T, Min>, sizeof(T)};
     case ReduceOp::kMax:
-      return std::is_floating_point_v<T> ? nullptr : Apply<T, Max>;
+      return {std::is_floating_point_v<T> ? nullptr : Apply<T, Max>, sizeof(T)};
     default:
-      return nullptr;
+      return {};
   }
 }
 
@@ -64,21 +64,7 @@ Reduction ReductionFor(hora_plugin_element element) {
     case DType::kFloat64:
       return ForOp<double>(op);
     default:
-      return nullptr;
-  }
-}
-
-std::size_t BytesOf(hora_plugin_element element) {
-  switch (static_cast<DType>(element.dtype)) {
-    case DType::kUInt8:
-    case DType::kInt8:
-      return 1;
-    case DType::kInt32:
-    case DType::kUInt32:
-    case DType::kFloat32:
-      return 4;
-    default:
-      return 8;
+      return {};
   }
 }
 

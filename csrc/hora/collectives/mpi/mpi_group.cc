@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cstring>
+#include <numeric>
 #include <stdexcept>
 #include <string>
 #include <utility>
@@ -114,15 +115,9 @@ MpiGroup::MpiGroup(const hora_plugin_group& group)
       rank_(group.rank),
       size_(group.size),
       process_(MpiProcess::Instance()) {
-  process_.Run([&] {
-    CheckRanks(group);
-    return true;
-  });
+  process_.Run(Once([&] { CheckRanks(group); }));
   StoreBarrier(group);
-  process_.Run([&] {
-    CreateCommunicator(group);
-    return true;
-  });
+  process_.Run(Once([&] { CreateCommunicator(group); }));
   process_.AdjustGroupCount(1);
 }
 
@@ -130,10 +125,7 @@ MpiGroup::~MpiGroup() {
   process_.AdjustGroupCount(-1);
   if (failed_) process_.KeepUntilExit(std::move(operand_));
   if (failed_ || aborted_) return;  // peers may have exited
-  process_.Run([this] {
-    MPI_Comm_free(&communicator_);
-    return true;
-  });
+  process_.Run(Once([this] { MPI_Comm_free(&communicator_); }));
 }
 
 void MpiGroup::CreateCommunicator(const hora_plugin_group& group) {
@@ -210,35 +202,30 @@ void MpiGroup::AllreducePair(std::byte* data, std::uint64_t count, MPI_Datatype 
       Transfer(operand_.data(), bytes, 1 - rank_, /*receives=*/true, requests);
       Transfer(data, bytes, 1 - rank_, /*receives=*/false, requests);
     });
-    process_.Run([&] {
+    process_.Run(Once([&] {
       Require(MPI_Reduce_local(operand_.data(), data, static_cast<int>(part), type, op),
               "MPI_Reduce_local");
-      return true;
-    });
+    }));
     data += bytes;
     count -= part;
   }
 }
 
 void MpiGroup::Broadcast(void* buffer, std::uint64_t bytes, int root) {
-  auto* next = static_cast<std::byte*>(buffer);
-  while (bytes > 0) {
-    const int part = static_cast<int>(std::min(bytes, kMaxBytes));
+  for (std::uint64_t offset = 0; offset < bytes; offset += kMaxBytes) {
+    std::byte* const next = static_cast<std::byte*>(buffer) + offset;
+    const int part = static_cast<int>(std::min(bytes - offset, kMaxBytes));
     Complete([&](std::vector<MPI_Request>& requests) {
       Require(MPI_Ibcast(next, part, MPI_BYTE, root, communicator_, &requests.emplace_back()),
               "MPI_Ibcast");
     });
-    next += part;
-    bytes -= static_cast<std::uint64_t>(part);
   }
 }
 
 void MpiGroup::Allgather(const void* input, void* output, const std::uint64_t* bytes_by_rank) {
   const auto size = static_cast<std::size_t>(size_);
   std::vector<std::uint64_t> begins(size + 1, 0);
-  for (std::size_t rank = 0; rank < size; ++rank) {
-    begins[rank + 1] = begins[rank] + bytes_by_rank[rank];
-  }
+  std::partial_sum(bytes_by_rank, bytes_by_rank + size, begins.begin() + 1);
   auto* const out = static_cast<std::byte*>(output);
   const std::uint64_t own = bytes_by_rank[rank_];
   if (begins[size] > kMaxBytes) {
@@ -289,11 +276,8 @@ void MpiGroup::Alltoall(const void* input, const std::uint64_t* bytes_to, void* 
       sent += bytes_to[peer];
     }
   });
-  std::uint64_t from = 0, to = 0;
-  for (int peer = 0; peer < rank_; ++peer) {
-    from += bytes_to[peer];
-    to += bytes_from[peer];
-  }
+  const std::uint64_t from = std::reduce(bytes_to, bytes_to + rank_);
+  const std::uint64_t to = std::reduce(bytes_from, bytes_from + rank_);
   if (bytes_to[rank_] > 0) std::memcpy(out + to, in + from, bytes_to[rank_]);
 }
 

@@ -24,7 +24,6 @@ constexpr std::chrono::milliseconds kShortestPause{1};  // between idle calls in
 constexpr std::chrono::milliseconds kLongestPause{64};  // limit of the exponential backoff
 
 std::atomic<bool> failed{false};
-MpiProcess* instance = nullptr;  // for exit handlers
 
 bool IsInitialized() {
   int flag = 0;
@@ -49,6 +48,13 @@ void RequireThreadMultiple() {
 }
 
 }  // namespace
+
+Step Once(std::function<void()> call) {
+  return [call = std::move(call)] {
+    call();
+    return true;
+  };
+}
 
 MpiProcess& MpiProcess::Instance() {
   // Never destroyed: operations may be in flight on the thread when the process exits.
@@ -85,11 +91,7 @@ MpiProcess::MpiProcess() {
   thread_multiple_ = was_initialized;
   StartServiceThread("hora-mpi", [this] { Serve(); }).detach();
   if (was_initialized) return;
-  RunOnThread([this] {
-    Initialize();
-    return true;
-  });
-  instance = this;
+  Post(Once([this] { Initialize(); })).get();
   std::atexit(FinalizeAtExit);
 }
 
@@ -116,21 +118,19 @@ void MpiProcess::KeepUntilExit(std::vector<std::byte> buffer) {
 
 void MpiProcess::Run(Step step) {
   ++runs_;
-  if (!thread_multiple_) return RunOnThread(std::move(step));
+  if (!thread_multiple_) return Post(std::move(step)).get();  // the step has its own deadline
   for (int polls = 0; !step(); ++polls) {
     if (polls > kSpinPolls) sched_yield();
   }
 }
 
-void MpiProcess::RunOnThread(Step step) {
-  std::future<void> done;
-  {
-    const MutexLock lock(mutex_);
-    jobs_.push_back({std::move(step), {}});
-    done = jobs_.back().done.get_future();
-  }
+std::future<void> MpiProcess::Post(Step step) {
+  MutexLock lock(mutex_);
+  jobs_.push_back({std::move(step), {}});
+  std::future<void> done = jobs_.back().done.get_future();
+  lock.unlock();
   posted_.notify_one();
-  done.get();  // each step enforces its own deadline
+  return done;
 }
 
 void MpiProcess::AwaitJob(std::chrono::milliseconds pause) {
@@ -183,18 +183,7 @@ void MpiProcess::Serve() {
 
 void MpiProcess::FinalizeAtExit() {
   if (failed || IsFinalized()) return;
-  auto finalized = std::make_shared<std::promise<void>>();
-  std::future<void> done = finalized->get_future();
-  {
-    const MutexLock lock(instance->mutex_);
-    instance->jobs_.push_back({[finalized] {
-                                 MPI_Finalize();
-                                 finalized->set_value();
-                                 return true;
-                               },
-                               {}});
-  }
-  instance->posted_.notify_one();
+  const std::future<void> done = Instance().Post(Once([] { MPI_Finalize(); }));
   if (done.wait_for(kFinalizeTimeout) != std::future_status::ready) {
     std::fputs("hora: MPI_Finalize timed out after 10 s; exiting anyway\n", stderr);
   }

@@ -19,6 +19,9 @@ namespace hora::mpi_plugin {
 // Makes progress on an operation without blocking. Returns true when done; throws on failure.
 using Step = std::function<bool()>;
 
+// Returns a step that is done after one call of `call`.
+Step Once(std::function<void()> call);
+
 // A singleton that lives until the process exits. Thread-safe.
 //
 // Initializes MPI on a dedicated thread. If the program has already initialized MPI, it must have
@@ -59,7 +62,7 @@ class MpiProcess {
 
   MpiProcess();
   void Initialize();
-  void RunOnThread(Step step);
+  std::future<void> Post(Step step);  // to the thread
   void Serve();
   // Waits for a job. If none arrives within `pause`, calls into MPI to let it make progress.
   void AwaitJob(std::chrono::milliseconds pause);

@@ -39,9 +39,7 @@ std::uint64_t BytesOfStep(const std::vector<EvenSplit>& splits, std::uint64_t st
 
 Status PluginAllgather(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call) {
   const auto self = static_cast<std::size_t>(group.rank());
-  std::uint64_t total = 0;
-  for (const std::uint64_t bytes : call.bytes_per_rank) total += bytes;
-  const std::uint64_t steps = CeilDivide(total, staging.chunk_bytes);
+  const std::uint64_t steps = CeilDivide(call.total_bytes(), staging.chunk_bytes);
   std::vector<EvenSplit> splits;
   for (const std::uint64_t bytes : call.bytes_per_rank) splits.emplace_back(bytes, steps);
   std::vector<std::uint64_t> bytes(splits.size());

@@ -3,37 +3,18 @@
 #include <dlfcn.h>
 
 #include <array>
-#include <vector>
+#include <utility>
 
 #include "hora/base/format.h"
 
 namespace hora {
 namespace {
 
-constexpr const char* kOpenMpiNames[] = {"libmpi.so.40"};
-// The MPICH wheel, Intel MPI and other derivatives use the first name. Debian uses the second.
-constexpr const char* kMpichNames[] = {"libmpi.so.12", "libmpich.so.12"};
-
-struct Candidate {
-  std::filesystem::path library;
-  MpiFamily family;
+constexpr std::pair<const char*, MpiFamily> kMpiLibraries[] = {
+    {"libmpi.so.40", MpiFamily::kOpenMpi},
+    {"libmpi.so.12", MpiFamily::kMpich},    // the MPICH wheel, Intel MPI and other derivatives
+    {"libmpich.so.12", MpiFamily::kMpich},  // Debian
 };
-
-std::vector<Candidate> CandidatesOf(const std::optional<MpiFamily>& family,
-                                    const std::filesystem::path& folder) {
-  std::vector<Candidate> candidates;
-  if (family != MpiFamily::kMpich) {
-    for (const char* name : kOpenMpiNames) {
-      candidates.push_back({folder / name, MpiFamily::kOpenMpi});
-    }
-  }
-  if (family != MpiFamily::kOpenMpi) {
-    for (const char* name : kMpichNames) {
-      candidates.push_back({folder / name, MpiFamily::kMpich});
-    }
-  }
-  return candidates;
-}
 
 bool OpenGlobally(const std::filesystem::path& library, int extra_flags, std::string& failures) {
   dlerror();
@@ -101,8 +82,8 @@ Result<MpiFamily> OpenMpiLibrary(const MpiChoice& choice, const std::filesystem:
                       choice.reason, failures));
   }
   std::string ignored;
-  for (const Candidate& candidate : CandidatesOf({}, "")) {
-    if (OpenGlobally(candidate.library, RTLD_NOLOAD, ignored)) return candidate.family;
+  for (const auto& [name, family] : kMpiLibraries) {
+    if (OpenGlobally(name, RTLD_NOLOAD, ignored)) return family;
   }
   if (const auto family = LoadedFamily()) return *family;
   // The package is at <environment>/lib/python3.11/site-packages/hora.
@@ -110,9 +91,10 @@ Result<MpiFamily> OpenMpiLibrary(const MpiChoice& choice, const std::filesystem:
   const auto package = std::filesystem::weakly_canonical(directory, error);
   const auto environment_lib = package.parent_path().parent_path().parent_path();
   for (const std::filesystem::path& folder : {environment_lib, std::filesystem::path()}) {
-    for (const Candidate& candidate : CandidatesOf(choice.family, folder)) {
-      if (!folder.empty() && !std::filesystem::exists(candidate.library, error)) continue;
-      if (OpenGlobally(candidate.library, 0, failures)) return candidate.family;
+    for (const auto& [name, family] : kMpiLibraries) {
+      if (choice.family && choice.family != family) continue;
+      if (!folder.empty() && !std::filesystem::exists(folder / name, error)) continue;
+      if (OpenGlobally(folder / name, 0, failures)) return family;
     }
   }
   const std::string selected_by =

@@ -112,8 +112,6 @@ PluginBackend::~PluginBackend() {
 
 bool PluginBackend::Supports(const OpParams& params) const { return SupportedOnCpu(params); }
 
-void PluginBackend::Retune(const Tuning&) {}  // the library tunes itself
-
 void PluginBackend::Connect(EndpointWaiterOptions options) {
   if (plugin_->uses_links != 0) return links_.Connect(std::move(options));
   abort_reason_ = std::move(options.abort_reason);

@@ -50,7 +50,7 @@ class PluginBackend final : public CollectiveBackend {
 
   std::string_view name() const override { return plugin_->name; }
   bool Supports(const OpParams& params) const override;
-  void Retune(const Tuning& tuning) override;
+  void Retune(const Tuning&) override {}  // the library tunes itself
   Status Execute(CollectiveCall& call) override;
 
   // Call before the first operation. A library with its own connections uses only the abort reason.

@@ -37,7 +37,9 @@ class PluginCommunicator {
                   std::byte* output, std::span<const std::uint64_t> bytes_from);
 
  private:
-  Status ToStatus(int code, const hora_plugin_error& error, std::string_view operation) const;
+  // Calls a function of the plugin with the group, `args` and the error.
+  template <class Function, class... Args>
+  Status Call(std::string_view operation, Function function, Args... args) const;
 
   const hora_plugin* plugin_;
   void* group_;

@@ -1,4 +1,6 @@
 // Reducescatter through a plugin library (Gloo or MPI).
+#include <algorithm>
+
 #include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/chunks.h"
 #include "hora/collectives/plugin/plugin_communicator.h"
@@ -11,19 +13,13 @@ namespace hora {
 Status PluginReducescatter(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call) {
   const auto size = static_cast<std::size_t>(group.size());
   const auto self = static_cast<std::size_t>(group.rank());
-  std::uint64_t sent = 0;  // the bytes that each rank sends
-  std::uint64_t longest = 0;
-  for (const std::uint64_t bytes : call.bytes_per_rank) {
-    sent += bytes;
-    longest = std::max(longest, bytes);
-  }
+  const std::uint64_t sent = call.total_bytes();  // by each rank
+  const std::uint64_t longest = std::ranges::max(call.bytes_per_rank);
   const std::uint64_t received = longest * size;  // the most that any rank receives
   const std::uint64_t steps = CeilDivide(std::max(sent, received), staging.chunk_bytes);
   const ReduceSpec spec = SpecOf(call);
-  std::vector<EvenSplit> splits(size);
-  for (std::size_t rank = 0; rank < size; ++rank) {
-    splits[rank] = EvenSplit(call.bytes_per_rank[rank], steps);
-  }
+  std::vector<EvenSplit> splits;
+  for (const std::uint64_t bytes : call.bytes_per_rank) splits.emplace_back(bytes, steps);
   std::vector<std::uint64_t> sends(size);
   std::vector<const std::byte*> sources(size);
   for (std::uint64_t step = 0; step < steps; ++step) {
