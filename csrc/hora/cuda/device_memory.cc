@@ -19,19 +19,6 @@ Result<OwnedStream> OwnedStream::Create(std::shared_ptr<DeviceRuntime> runtime, 
   return OwnedStream(std::move(runtime), *stream);
 }
 
-OwnedStream::OwnedStream(OwnedStream&& other) noexcept
-    : runtime_(std::move(other.runtime_)), stream_(std::exchange(other.stream_, {})) {}
-
-OwnedStream& OwnedStream::operator=(OwnedStream&& other) noexcept {
-  std::swap(runtime_, other.runtime_);
-  std::swap(stream_, other.stream_);
-  return *this;
-}
-
-OwnedStream::~OwnedStream() {
-  if (runtime_ != nullptr) runtime_->Destroy(stream_);
-}
-
 // --- EventPool -----------------------------------------------------------------------------------
 
 EventPool::EventPool(std::shared_ptr<DeviceRuntime> runtime, int device)
@@ -102,20 +89,17 @@ Result<PinnedPool::Buffer> PinnedPool::Take(std::size_t bytes) {
 }
 
 void PinnedPool::Deleter::operator()(std::byte* memory) const noexcept {
-  pool->Release(memory, bytes);
-}
-
-void PinnedPool::Release(std::byte* memory, std::size_t bytes) noexcept {
+  PinnedPool& owner = *pool;
   try {
-    const MutexLock lock(mutex_);
-    if (bytes <= max_cached_bytes_ - cached_bytes_) {
-      free_.emplace(bytes, memory);
-      cached_bytes_ += bytes;
+    const MutexLock lock(owner.mutex_);
+    if (bytes <= owner.max_cached_bytes_ - owner.cached_bytes_) {
+      owner.free_.emplace(bytes, memory);
+      owner.cached_bytes_ += bytes;
       return;
     }
   } catch (const std::bad_alloc&) {  // free the buffer instead
   }
-  runtime_->FreePinned(memory);
+  owner.runtime_->FreePinned(memory);
 }
 
 void PinnedPool::EmptyCache() noexcept {

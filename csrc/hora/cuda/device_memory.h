@@ -19,17 +19,19 @@ class OwnedStream {
  public:
   static Result<OwnedStream> Create(std::shared_ptr<DeviceRuntime> runtime, int device,
                                     bool urgent);
-  OwnedStream(OwnedStream&& other) noexcept;
-  OwnedStream& operator=(OwnedStream&& other) noexcept;
-  ~OwnedStream();
 
-  DeviceStream get() const { return stream_; }
+  DeviceStream get() const { return {native_.get()}; }
 
  private:
+  struct Deleter {
+    std::shared_ptr<DeviceRuntime> runtime;
+    void operator()(void* native) const noexcept { runtime->Destroy(DeviceStream{native}); }
+  };
+
   OwnedStream(std::shared_ptr<DeviceRuntime> runtime, DeviceStream stream)
-      : runtime_(std::move(runtime)), stream_(stream) {}
-  std::shared_ptr<DeviceRuntime> runtime_;  // null: moved from
-  DeviceStream stream_;
+      : native_(stream.native, Deleter{std::move(runtime)}) {}
+
+  std::unique_ptr<void, Deleter> native_;
 };
 
 // Recycles the events of one device, because creating an event costs more than recording it.
@@ -70,7 +72,6 @@ class PinnedPool : public std::enable_shared_from_this<PinnedPool> {
   std::size_t kept_bytes() const;  // cached, not in use
 
  private:
-  void Release(std::byte* memory, std::size_t bytes) noexcept;
   void EmptyCache() noexcept;
 
   const std::shared_ptr<DeviceRuntime> runtime_;

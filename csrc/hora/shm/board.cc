@@ -141,7 +141,33 @@ Result<std::shared_ptr<Board>> Board::Create(const BoardOptions& options) {
 Result<std::shared_ptr<Board>> Board::Attach(int fd, const BoardOptions& expected) {
   Result<Segment> segment = Segment::Attach(fd, expected.commit);
   if (!segment) return Fail(std::move(segment.error()));
-  return Validate(std::move(*segment), expected);
+  if (Status status = CheckOptions(expected); !status.ok()) return Fail(std::move(status));
+  const std::size_t total = Layout(expected).total;
+  const std::size_t mapped = segment->bytes().size();
+  if (mapped < sizeof(Header)) {
+    return Fail(Error(StatusCode::kInternal, "a segment of {} bytes is not a board", mapped));
+  }
+  const Header& header = *reinterpret_cast<const Header*>(segment->bytes().data());
+  if (header.magic != kMagic || header.layout_version != kLayoutVersion) {
+    return Fail(
+        Error(StatusCode::kInternal,
+              "the segment is not a board of layout {} (magic {:#x}, layout {}). Check that all "
+              "ranks use the same hora version",
+              kLayoutVersion, header.magic, header.layout_version));
+  }
+  // The mapping may be larger: the regions follow the board.
+  if (header.size != expected.size || header.window_bytes != expected.window_bytes ||
+      header.generation != expected.generation || header.total_bytes != total || mapped < total) {
+    return Fail(Error(
+        StatusCode::kInternal,
+        "board mismatch: found {} ranks, windows of {} bytes, generation {}, {} bytes in total "
+        "({} mapped); expected {}, {}, {}, {}",
+        header.size, header.window_bytes, header.generation, header.total_bytes, mapped,
+        expected.size, expected.window_bytes, expected.generation, total));
+  }
+  std::shared_ptr<Board> board(new Board(std::move(*segment), nullptr, expected));
+  board->online_cores_ = header.cores;
+  return board;
 }
 
 // The directory checks the size, so the header's description of the board stays unused.
@@ -168,36 +194,6 @@ Result<std::shared_ptr<RegionDirectory>> Board::regions() const {
   auto directory = RegionDirectory::Attach(fd(), RoundUp(Layout(options_).total, page));
   if (directory) regions_ = *directory;
   return directory;
-}
-
-Result<std::shared_ptr<Board>> Board::Validate(Segment segment, const BoardOptions& expected) {
-  if (Status status = CheckOptions(expected); !status.ok()) return Fail(std::move(status));
-  const std::size_t total = Layout(expected).total;
-  const std::size_t mapped = segment.bytes().size();
-  if (mapped < sizeof(Header)) {
-    return Fail(Error(StatusCode::kInternal, "a segment of {} bytes is not a board", mapped));
-  }
-  const Header& header = *reinterpret_cast<const Header*>(segment.bytes().data());
-  if (header.magic != kMagic || header.layout_version != kLayoutVersion) {
-    return Fail(
-        Error(StatusCode::kInternal,
-              "the segment is not a board of layout {} (magic {:#x}, layout {}). Check that all "
-              "ranks use the same hora version",
-              kLayoutVersion, header.magic, header.layout_version));
-  }
-  // The mapping may be larger: the regions follow the board.
-  if (header.size != expected.size || header.window_bytes != expected.window_bytes ||
-      header.generation != expected.generation || header.total_bytes != total || mapped < total) {
-    return Fail(Error(
-        StatusCode::kInternal,
-        "board mismatch: found {} ranks, windows of {} bytes, generation {}, {} bytes in total "
-        "({} mapped); expected {}, {}, {}, {}",
-        header.size, header.window_bytes, header.generation, header.total_bytes, mapped,
-        expected.size, expected.window_bytes, expected.generation, total));
-  }
-  std::shared_ptr<Board> board(new Board(std::move(segment), nullptr, expected));
-  board->online_cores_ = header.cores;
-  return board;
 }
 
 std::size_t Board::window_bytes(Lane lane) const { return WindowBytes(options_, lane); }

@@ -157,7 +157,6 @@ class Board {
   struct Layout;
   Board(std::optional<Segment> segment, std::shared_ptr<SharedRegion> region,
         const BoardOptions& options);
-  static Result<std::shared_ptr<Board>> Validate(Segment segment, const BoardOptions& expected);
   ByteRing Ring(std::size_t index) const;
 
   // Exactly one of segment_ and region_ holds the memory.

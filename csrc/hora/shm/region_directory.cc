@@ -83,14 +83,12 @@ SharedRegion::~SharedRegion() {
   if (getpid() == owner_) directory_->Release(number_);
 }
 
-int SharedRegion::fd() const { return directory_->fd_; }
+int SharedRegion::fd() const { return directory_->fd_.get(); }
 
 std::size_t SharedRegion::offset() const { return directory_->RangeOf(number_).offset; }
 
 RegionDirectory::RegionDirectory(int fd, std::size_t first_offset, Segment table)
     : fd_(fd), first_offset_(first_offset), table_(std::move(table)) {}
-
-RegionDirectory::~RegionDirectory() { close(fd_); }
 
 Result<std::shared_ptr<RegionDirectory>> RegionDirectory::Attach(int fd, std::size_t offset) {
   const std::size_t bytes = WholePages(sizeof(Table));
@@ -125,7 +123,7 @@ Result<std::shared_ptr<SharedRegion>> RegionDirectory::Open(std::uint64_t key, s
                       key, entry.bytes, entry.members, bytes, members));
   }
   ChooseRange(*number, contents);
-  Result<Segment> part = table().memory_check.CreatePart(fd_, RangeOf(*number).offset, bytes);
+  Result<Segment> part = table().memory_check.CreatePart(fd_.get(), RangeOf(*number).offset, bytes);
   if (!part) {
     Release(*number);
     return Fail(std::move(part.error()));
@@ -203,7 +201,7 @@ void RegionDirectory::Release(int number) const {
   Entry& entry = table().entries[number];
   if (entry.releases.fetch_add(1) + 1 != entry.members) return;
   Entry& range = RangeOf(number);
-  if (!Segment::FreePart(fd_, range.offset, WholePages(range.bytes))) {
+  if (!Segment::FreePart(fd_.get(), range.offset, WholePages(range.bytes))) {
     range.claimant.store(kVacantRange);
   }
 }

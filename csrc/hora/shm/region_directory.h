@@ -9,6 +9,7 @@
 #include <span>
 
 #include "hora/base/result.h"
+#include "hora/base/unique_fd.h"
 #include "hora/shm/segment.h"
 
 namespace hora {
@@ -56,9 +57,6 @@ class RegionDirectory : public std::enable_shared_from_this<RegionDirectory> {
 
   // Maps the directory at the page-aligned `offset` of `fd`. The caller keeps ownership of `fd`.
   static Result<std::shared_ptr<RegionDirectory>> Attach(int fd, std::size_t offset);
-  ~RegionDirectory();
-  RegionDirectory(const RegionDirectory&) = delete;
-  RegionDirectory& operator=(const RegionDirectory&) = delete;
 
   // Finds or creates the region with `key`. The pages of a new region are allocated on first
   // access. Each of the `members` opens the region once, with the same arguments, and a key is
@@ -79,7 +77,7 @@ class RegionDirectory : public std::enable_shared_from_this<RegionDirectory> {
   Entry& RangeOf(int number) const;
   void Release(int number) const;
 
-  const int fd_;
+  const UniqueFd fd_;
   const std::size_t first_offset_;  // of the first region
   const Segment table_;
 };

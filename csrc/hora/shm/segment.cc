@@ -14,6 +14,7 @@
 
 #include "hora/base/format.h"
 #include "hora/base/int_math.h"
+#include "hora/base/unique_fd.h"
 #include "hora/shm/available_memory.h"
 
 namespace hora {
@@ -41,24 +42,6 @@ Status CheckFileSize(std::size_t offset, std::size_t bytes) {
         StatusCode::kResource,
         "shared memory: need {} bytes, but the file size limit is {}; raise it (ulimit -f)",
         offset + bytes, limit);
-  }
-  return Status::Ok();
-}
-
-Status Allocate(int fd, std::size_t offset, std::size_t bytes) {
-  for (std::size_t done = 0; done < bytes;) {
-    const std::size_t chunk = std::min(kReserveChunkBytes, bytes - done);
-    const int error =
-        posix_fallocate(fd, static_cast<off_t>(offset + done), static_cast<off_t>(chunk));
-    if (error == EINTR) continue;
-    if (error != 0) {
-      return Error(StatusCode::kResource,
-                   "shared memory: need {:.1f} MiB, got {:.1f} MiB: {}. Free memory or lower "
-                   "HORA_WINDOW_BYTES",
-                   static_cast<double>(bytes) / kMiB, static_cast<double>(done) / kMiB,
-                   std::strerror(error));
-    }
-    done += chunk;
   }
   return Status::Ok();
 }
@@ -98,13 +81,6 @@ Result<std::span<std::byte>> MapAt(void* address, int fd, std::size_t offset, st
   return std::span<std::byte>(static_cast<std::byte*>(start), bytes);
 }
 
-// Maps the whole memfd. Prefaulting it speeds up the first collective.
-Result<std::span<std::byte>> Map(int fd, std::size_t bytes, Commit commit) {
-  Result<std::span<std::byte>> mapped = MapAt(nullptr, fd, 0, bytes);
-  if (mapped && commit == Commit::kUpFront && bytes <= kPopulateLimit) Segment::Populate(*mapped);
-  return mapped;
-}
-
 // Returns the size of a memfd, or an error unless it is sealed against shrinking.
 Result<std::size_t> SealedSize(int fd) {
   const int seals = fcntl(fd, F_GET_SEALS);
@@ -134,29 +110,28 @@ Result<Segment> Segment::Create(std::size_t bytes, Commit commit) {
     return Fail(
         Error(StatusCode::kResource, "shared memory: memfd_create: {}", std::strerror(errno)));
   }
-  Segment segment(fd, {});
+  UniqueFd owner(fd);
   Status reserved = CheckCapacity(0, bytes);
   if (reserved.ok()) {
-    reserved = commit == Commit::kUpFront ? Allocate(fd, 0, bytes) : Extend(fd, bytes);
+    reserved = commit == Commit::kUpFront ? ReservePart(fd, 0, bytes) : Extend(fd, bytes);
   }
   if (!reserved.ok()) return Fail(std::move(reserved));
   if (fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK) != 0) {
     return Fail(
         Error(StatusCode::kResource, "shared memory: cannot seal: {}", std::strerror(errno)));
   }
-  Result<std::span<std::byte>> mapped = Map(fd, bytes, commit);
-  if (!mapped) return Fail(std::move(mapped.error()));
-  segment.bytes_ = *mapped;
-  return segment;
+  return Attach(owner.Release(), commit);
 }
 
 Result<Segment> Segment::Attach(int fd, Commit commit) {
   Segment segment(fd, {});
   const Result<std::size_t> size = SealedSize(fd);
   if (!size) return Fail(size.error());
-  Result<std::span<std::byte>> mapped = Map(fd, *size, commit);
+  Result<std::span<std::byte>> mapped = MapAt(nullptr, fd, 0, *size);
   if (!mapped) return Fail(std::move(mapped.error()));
   segment.bytes_ = *mapped;
+  // Prefaulting speeds up the first collective.
+  if (commit == Commit::kUpFront && *size <= kPopulateLimit) Populate(*mapped);
   return segment;
 }
 
@@ -210,7 +185,21 @@ Result<Segment> Segment::MapPart(int fd, std::size_t offset, std::size_t bytes) 
 }
 
 Status Segment::ReservePart(int fd, std::size_t offset, std::size_t bytes) {
-  return Allocate(fd, offset, bytes);
+  for (std::size_t done = 0; done < bytes;) {
+    const std::size_t chunk = std::min(kReserveChunkBytes, bytes - done);
+    const int error =
+        posix_fallocate(fd, static_cast<off_t>(offset + done), static_cast<off_t>(chunk));
+    if (error == EINTR) continue;
+    if (error != 0) {
+      return Error(StatusCode::kResource,
+                   "shared memory: need {:.1f} MiB, got {:.1f} MiB: {}. Free memory or lower "
+                   "HORA_WINDOW_BYTES",
+                   static_cast<double>(bytes) / kMiB, static_cast<double>(done) / kMiB,
+                   std::strerror(error));
+    }
+    done += chunk;
+  }
+  return Status::Ok();
 }
 
 void Segment::Populate([[maybe_unused]] std::span<std::byte> bytes) {
