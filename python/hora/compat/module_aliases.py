@@ -21,39 +21,22 @@ _OLD_PATHS = {
     # The launcher.
     "hora.launch.elastic.generations": "launch.elastic.rank_order",
     "hora.launch.external_launcher": "launch.handover launch.mpi launch.slurm",
-    "hora.launch.options.command": "launch.command",
-    "hora.launch.options.config_file": "launch.config_file",
-    "hora.launch.options.flags": "launch.flags",
-    "hora.launch.options.gpu_slices": "launch.gpu_slices",
     "hora.launch.options.horovod_variables": "horovod.variables",
-    "hora.launch.options.host_options": "launch.host_options",
-    "hora.launch.options.hosts": "launch.hosts",
-    "hora.launch.options.job_spec": "launch.job_spec",
     "hora.launch.options.parser": "launch.spelling",
     "hora.launch.output.pipes": "launch.output_pipes",
     "hora.launch.output.streams": "launch.lines",
     "hora.launch.output.terminal": "launch.terminal",
     "hora.launch.parameter_servers.monitor": "launch.servers.keeper",
     "hora.launch.parameter_servers.start": "launch.servers.beside",
-    "hora.launch.ranks.environment": "launch.environment",
     "hora.launch.ranks.exit_status": "launch.fates launch.ranks.fates",
     "hora.launch.ranks.local_ranks": "launch.local_ranks launch.peer_notice",
-    "hora.launch.ranks.process_tree": "launch.process_tree",
-    "hora.launch.ranks.rank_process": "launch.rank_process",
     "hora.launch.ranks.shutdown_schedule": "launch.escalation launch.ranks.escalation",
-    "hora.launch.ranks.signals": "launch.signals",
     "hora.launch.ranks.spares": "launch.ranks.affinity",
     "hora.launch.ranks.worker_group": "launch.crew launch.ranks.crew launch.ranks.exit_report",
-    "hora.launch.remote.agent": "launch.agent",
-    "hora.launch.remote.agent_host": "launch.agent_host",
-    "hora.launch.remote.agent_link": "launch.agent_link",
     "hora.launch.remote.agent_protocol": "launch.messages launch.remote.messages",
-    "hora.launch.remote.host_checks": "launch.host_checks",
     "hora.launch.remote.multi_host_group": (
         "launch.hosts_crew launch.remote.host_replacement launch.remote.hosts_crew"
     ),
-    "hora.launch.remote.preflight": "launch.preflight",
-    "hora.launch.remote.ssh": "launch.ssh",
     "hora.launch.single_host_group": "launch.one_host launch.ranks.one_host",
     "hora.launch.supervisor.supervisor": "launch.guardian launch.ranks.guardian",
     # Rank discovery and rendezvous.
@@ -110,25 +93,15 @@ _OLD_PATHS = {
     "hora.torch.elastic.storage.shared_snapshot": "torch.host_copies",
     "hora.torch.elastic.storage.snapshot": "torch.snapshot",
     "hora.torch.operations.auto_codec": "torch.operations.fastest_codec",
-    "hora.torch.operations.barriers": "torch.barriers",
-    "hora.torch.operations.broadcasts": "torch.broadcasts",
     "hora.torch.operations.codec_policy": "torch.operations.coding",
-    "hora.torch.operations.compiled": "torch.compiled",
     "hora.torch.operations.custom_ops": "torch.operations.operators torch.operators",
-    "hora.torch.operations.devices": "torch.devices",
     "hora.torch.operations.gather_scatter": "torch.exchanges torch.operations.exchanges",
-    "hora.torch.operations.grouped": "torch.grouped",
     "hora.torch.operations.race_check": "torch.operations.checks",
-    "hora.torch.operations.sparse": "torch.sparse",
-    "hora.torch.operations.symmetric_memory": "torch.symmetric_memory",
     "hora.torch.operations.validation": "torch.operations.kinds",
     "hora.torch.optimizer.distributed_optimizer": (
         "torch.optimizer.chosen_strategy torch.optimizer.exchanged_parameters "
         "torch.optimizer.timed_finish"
     ),
-    "hora.torch.optimizer.learning_rate": "torch.learning_rate",
-    "hora.torch.optimizer.optimizer_settings": "torch.optimizer_settings",
-    "hora.torch.optimizer.parameter_names": "torch.parameter_names",
     "hora.torch.optimizer.reducer.bucket_views": (
         "torch.gradient_views torch.optimizer.gradient_views"
     ),
@@ -178,50 +151,56 @@ _OLD_PATHS = {
     "hora.integrations.cluster_task": "integrations.called_ranks",
     "hora.integrations.lightning_base": "integrations.launched_ranks",
     "hora.probes.cgroup": "cli.check.cgroup",
-    "hora.probes.gpu_probe": "gpu_probe",
-    "hora.probes.gpus": "gpus",
-    "hora.probes.plugins": "plugins",
     "hora.core.worker_topology": "membership.processes place starters.ancestors",
 }  # fmt: skip
 
-# Modules that moved into a subpackage and kept their names.
-_SUBPACKAGES = {
-    "hora.core": "exit_hooks numpy_ops ops plain_data worker_topology",
-    "hora.frameworks": "basics gradients objects replica_check",
-    "hora.torch.algorithms.sharded": (
+# Modules that kept their names, by their old and their current package.
+_PACKAGE_MOVES = {
+    ("hora", "hora.core"): "exit_hooks numpy_ops ops plain_data worker_topology",
+    ("hora", "hora.frameworks"): "basics gradients objects replica_check",
+    ("hora", "hora.probes"): "gpu_probe gpus plugins",
+    ("hora.frameworks.stages", "hora.elastic.stages"): "log plan replay signature",
+    ("hora.launch", "hora.launch.options"): (
+        "command config_file flags gpu_slices host_options hosts job_spec"
+    ),
+    ("hora.launch", "hora.launch.ranks"): "environment process_tree rank_process signals",
+    ("hora.launch", "hora.launch.remote"): "agent agent_host agent_link host_checks preflight ssh",
+    ("hora.tensorflow", "hora.frameworks.tensorflow"): (
+        "collectives completion errors execution gradients normalization ordering"
+    ),
+    ("hora.torch", "hora.torch.operations"): (
+        "barriers broadcasts compiled devices grouped sparse symmetric_memory"
+    ),
+    ("hora.torch", "hora.torch.optimizer"): "learning_rate optimizer_settings parameter_names",
+    ("hora.torch.algorithms", "hora.torch.algorithms.sharded"): (
         "frozen_parameters host_group mapped_checkpoints retired_storages shard_layout "
         "sharded_update shared_gradients shared_state shared_tensor"
     ),
-    "hora.torch.elastic.distributed": "ddp ddp_state elastic_group fsdp process_groups",
-    "hora.torch.elastic.state": (
+    ("hora.torch.distributed", "hora.legacy_c10d"): (
+        "c10d_functions gloo_backend mixed_group operators process_group split tracing"
+    ),
+    ("hora.torch.elastic", "hora.torch.elastic.distributed"): (
+        "ddp ddp_state elastic_group fsdp process_groups"
+    ),
+    ("hora.torch.elastic", "hora.torch.elastic.state"): (
         "broadcasts contents entries in_place loader_passes module_entry optimizer_entry "
         "outdated_iterators positions random_state replicated_tensors shards value_encoding"
     ),
-    "hora.torch.elastic.storage": (
+    ("hora.torch.elastic", "hora.torch.elastic.storage"): (
         "commit_memory directory_lock disk_checkpoint frozen_parameters mapped_memory replication "
         "resume_plan shared_snapshot snapshot"
-    ),
-}
-
-MOVED = {f"hora.{old}": new for new, paths in _OLD_PATHS.items() for old in paths.split()} | {
-    f"{package.rpartition('.')[0]}.{name}": f"{package}.{name}"
-    for package, names in _SUBPACKAGES.items()
-    for name in names.split()
-}
-_LEGACY = {
-    ("hora.torch.distributed", "hora.legacy_c10d"): (
-        "c10d_functions gloo_backend mixed_group operators process_group split tracing"
     ),
     ("hora.torch_patches", "hora.legacy_c10d.patches"): (
         "c10d_functions c10d_operators ddp_builtin_hook ddp_reducer functional_ops group_methods "
         "plugin_table"
     ),
 }
-MOVED |= {f"{old}.{x}": f"{new}.{x}" for (old, new), xs in _LEGACY.items() for x in xs.split()}
-_STAGES = "log plan replay signature"
-MOVED |= {f"hora.frameworks.stages.{x}": f"hora.elastic.stages.{x}" for x in _STAGES.split()}
-_TENSORFLOW = "collectives completion errors execution gradients normalization ordering"
-MOVED |= {f"hora.tensorflow.{x}": f"hora.frameworks.tensorflow.{x}" for x in _TENSORFLOW.split()}
+
+MOVED = {f"hora.{old}": new for new, paths in _OLD_PATHS.items() for old in paths.split()} | {
+    f"{old}.{name}": f"{new}.{name}"
+    for (old, new), names in _PACKAGE_MOVES.items()
+    for name in names.split()
+}
 
 
 class Finder:
