@@ -155,7 +155,7 @@ class GradientListReducer:
         present = [index for index, gradient in enumerate(results) if gradient is not None]
         if present and self._is_member():
             flag = self._zero_or_nan([results[index] for index in present])
-            (flag,) = self._allreduce([flag], f"{self._name}.overflow", contextlib.nullcontext)
+            (flag,) = self._allreduce([flag], f"{self._name}.overflow", contextlib.nullcontext, ())
             results[present[0]] = self.scale(results[present[0]], 1 + flag)
         return results
 
@@ -208,18 +208,14 @@ class GradientListReducer:
         raise NotImplementedError
 
     def _allreduce(
-        self,
-        tensors: list[Any],
-        name: str,
-        error_context: ErrorContext,
-        variables: Sequence[Any] = (),
+        self, tensors: list[Any], name: str, error_context: ErrorContext, variables: Sequence[Any]
     ) -> list[Any]:
         """Reduces the tensors, of which the first ones are the gradients of ``variables``."""
         raise NotImplementedError
 
     def _size(self) -> Any:
         """Returns the size of the process set."""
-        raise NotImplementedError
+        return len(self.options.process_set.ranks)
 
     def _zero_or_nan(self, gradients: list[Any]) -> Any:
         """Returns a float32 scalar: 0 if all gradients are finite, else NaN."""

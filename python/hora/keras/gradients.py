@@ -45,11 +45,7 @@ class ArrayReducer(GradientListReducer):
         return keras.ops.zeros((0,), dtype)
 
     def _allreduce(
-        self,
-        tensors: list[Any],
-        name: str,
-        error_context: ErrorContext,
-        variables: Sequence[Any] = (),
+        self, tensors: list[Any], name: str, error_context: ErrorContext, variables: Sequence[Any]
     ) -> list[Any]:
         op, process_set = self.options.op, self.options.process_set
         bucketed = BucketedAllreduce(name, op, process_set, plan_buckets(variables, op))
@@ -81,9 +77,6 @@ class ArrayReducer(GradientListReducer):
             weights = [variable.value for variable in variables]
             self._owner.backward_hooks = torch_overlap.BackwardHooks(allreduce, weights, encode)
         return allreduce.run(tensors)
-
-    def _size(self) -> int:
-        return len(self.options.process_set.ranks)
 
     def _zero_or_nan(self, gradients: list[Any]) -> Any:
         sums = (keras.ops.cast(keras.ops.sum(each * 0), "float32") for each in gradients)

@@ -35,23 +35,15 @@ class TensorFlowReducer(GradientListReducer):
         return tf.zeros([0], dtype if tf.as_dtype(dtype).is_floating else tf.float32)
 
     def _allreduce(
-        self,
-        tensors: list[Any],
-        name: str,
-        error_context: ErrorContext,
-        variables: Sequence[Any] = (),
+        self, tensors: list[Any], name: str, error_context: ErrorContext, variables: Sequence[Any]
     ) -> list[Any]:
-        options = self.options
-        reduction = Reduction(
-            options.process_set,
-            options.op,
-            error_context=error_context,
-            buckets=plan_buckets(variables, options.op),
-        )
+        op, process_set = self.options.op, self.options.process_set
+        buckets = plan_buckets(variables, op)
+        reduction = Reduction(process_set, op, error_context=error_context, buckets=buckets)
         return reduce_group(tensors, reduction, name)
 
     def _size(self) -> Any:
-        return query("the scaling of local gradients", lambda: len(self.options.process_set.ranks))
+        return query("the scaling of local gradients", super()._size)
 
     def _zero_or_nan(self, gradients: list[Any]) -> Any:
         values = [each.values if isinstance(each, tf.IndexedSlices) else each for each in gradients]
