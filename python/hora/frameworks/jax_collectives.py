@@ -30,6 +30,7 @@ from hora.frameworks.buckets import BucketedAllreduce
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 
 _Function = Callable[[list[Any]], Sequence[Any]]
+_Gradient = Callable[[Any], Any] | None  # maps the result's gradient to the input's, if it has one
 
 
 @dataclass(frozen=True, eq=False)
@@ -221,12 +222,8 @@ class TracedCollectives:
 
     def allreduce(self, array: Any, *, op: int = ReduceOp.AVERAGE, **options: Any) -> Any:
         """Traces ``hora.allreduce``."""
-
-        def transpose(gradients: list[Any]) -> list[Any]:
-            return [self.allreduce(gradients[0], op=op, **options)]
-
-        linear = transpose if _is_linear(op) else None
-        return self._bind("allreduce", array, array.shape, linear, op=op, **options)
+        gradient = functools.partial(self.allreduce, op=op, **options) if _is_linear(op) else None
+        return self._bind("allreduce", array, array.shape, gradient, op=op, **options)
 
     def grouped_allreduce(
         self, arrays: Sequence[Any], *, name: str | None, op: int, **options: Any
@@ -244,13 +241,11 @@ class TracedCollectives:
     def broadcast(self, array: Any, root_rank: int = 0, **options: Any) -> Any:
         """Traces ``hora.broadcast``."""
 
-        def transpose(gradients: list[Any]) -> list[Any]:
-            total = self.allreduce(gradients[0], op=ReduceOp.SUM, **options)
-            return [total if runtime.rank() == root_rank else jax.numpy.zeros_like(total)]
+        def gradient(upstream: Any) -> Any:
+            total = self.allreduce(upstream, op=ReduceOp.SUM, **options)
+            return total if runtime.rank() == root_rank else jax.numpy.zeros_like(total)
 
-        return self._bind(
-            "broadcast", array, array.shape, transpose, root_rank=root_rank, **options
-        )
+        return self._bind("broadcast", array, array.shape, gradient, root_rank=root_rank, **options)
 
     def allgather(self, array: Any, **options: Any) -> Any:
         """Traces ``hora.allgather``. All ranks must pass the same number of rows."""
@@ -266,11 +261,11 @@ class TracedCollectives:
         total = len(array)
         shape = ((total + size - 1 - rank) // size, *array.shape[1:])
 
-        def transpose(gradients: list[Any]) -> list[Any]:
-            gathered = self._gather(gradients[0], total, options)
-            return [gathered / size if op == ReduceOp.AVERAGE else gathered]
+        def gradient(upstream: Any) -> Any:
+            gathered = self._gather(upstream, total, options)
+            return gathered / size if op == ReduceOp.AVERAGE else gathered
 
-        linear = transpose if _is_linear(op) else None
+        linear = gradient if _is_linear(op) else None
         return self._bind("reducescatter", array, shape, linear, op=op, **options)
 
     def alltoall(self, array: Any, splits: Sequence[int] | None = None, **options: Any) -> Any:
@@ -280,29 +275,20 @@ class TracedCollectives:
                 "alltoall: JAX cannot trace splits, because the shape of the result depends on the "
                 "other ranks; pad the blocks to the same size"
             )
-
-        def transpose(gradients: list[Any]) -> list[Any]:
-            return [self.alltoall(gradients[0], **options)]
-
-        return self._bind("alltoall", array, array.shape, transpose, **options)
+        gradient = functools.partial(self.alltoall, **options)
+        return self._bind("alltoall", array, array.shape, gradient, **options)
 
     def _gather(self, array: Any, rows: int, options: dict[str, Any]) -> Any:
-        def transpose(gradients: list[Any]) -> list[Any]:
-            return [self.reducescatter(gradients[0], op=ReduceOp.SUM, **options)]
-
-        return self._bind("allgather", array, (rows, *array.shape[1:]), transpose, **options)
+        gradient = functools.partial(self.reducescatter, op=ReduceOp.SUM, **options)
+        return self._bind("allgather", array, (rows, *array.shape[1:]), gradient, **options)
 
     def _bind(
-        self,
-        op_name: str,
-        array: Any,
-        shape: tuple[int, ...],
-        transpose: _Function | None,
-        *,
-        name: str | None = None,
-        **options: Any,
+        self, op_name: str, array: Any, shape: tuple[int, ...], gradient: _Gradient, **options: Any
     ) -> Any:
-        def run(arrays: list[Any]) -> list[Any]:
-            return [getattr(self._eager, op_name)(arrays[0], name=name or "jax", **options)]
-
-        return _Collective(op_name, run, [shape], transpose)(array)[0]
+        options["name"] = options.get("name") or "jax"
+        return _Collective(
+            op_name,
+            lambda group: [getattr(self._eager, op_name)(group[0], **options)],
+            [shape],
+            None if gradient is None else lambda group: [gradient(group[0])],
+        )(array)[0]
