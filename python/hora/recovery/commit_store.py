@@ -67,12 +67,12 @@ class CommitStore:
         hosts = self.allgather(os.environ["GROUP_RANK"])
         self.size = len(hosts)
         self._leaders = sorted({hosts.index(host) for host in hosts})
-        self._leader = leader = hosts.index(hosts[self.rank])
+        leader = hosts.index(hosts[self.rank])
         self._host = self._leaders.index(leader)
         self._is_leader = leader == self.rank
-        self._scratch: Path | None = None
-        self._scratch_error = ""
-        self._make_scratch()
+        self._previous_host = (self._host - 1) % len(self._leaders)
+        self._scratch: Path | None
+        self._scratch, self._scratch_error = self.allgather(self._make_scratch())[leader]
         self._number = 0  # the highest number that any commit has had
         self._has_commit = False  # this store has written or restored the newest commit
 
@@ -84,15 +84,12 @@ class CommitStore:
         dist.all_gather_object(values, value, self._group)
         return values
 
-    def _make_scratch(self) -> None:
-        """Creates the scratch directory of each host, if its disk has room."""
-        if self._is_leader:
-            try:
-                self._scratch = make_scratch_directory()
-            except OSError as error:
-                self._scratch_error = str(error)
-        own = self._scratch, self._scratch_error
-        self._scratch, self._scratch_error = self.allgather(own)[self._leader]
+    def _make_scratch(self) -> tuple[Path | None, str]:
+        """Creates the scratch directory on a leader, if its disk has room, or returns the error."""
+        try:
+            return make_scratch_directory() if self._is_leader else None, ""
+        except OSError as error:
+            return None, str(error)
 
     def _directory(self, name: str) -> Path:
         if self._scratch is None:
@@ -166,14 +163,12 @@ class CommitStore:
     def _collect(self, commit: StoredCommit, held: dict[str, Files]) -> list[Files]:
         """Returns all parts on each leader. The leaders transfer them in the same order."""
         parts = []
-        for host, (listing, holders) in enumerate(
-            zip(commit.listings, commit.holders, strict=True)
-        ):
+        for host, holders in enumerate(commit.holders):
             if self.rank == holders[0]:
                 for leader in set(self._leaders) - set(holders):
                     for work in self._send(held[str(host)], leader):
                         work.wait()
-            is_held = self.rank in holders
+            is_held, listing = self.rank in holders, commit.listings[host]
             parts.append(held[str(host)] if is_held else self._receive(listing, holders[0]))
         return parts
 
@@ -223,10 +218,6 @@ class CommitStore:
         self._remove("")
         if self._group is not None:
             dist.destroy_process_group(self._group)
-
-    @property
-    def _previous_host(self) -> int:
-        return (self._host - 1) % len(self._leaders)
 
     def _send(self, files: Files, rank: int) -> list[Any]:
         contents = [files[name] for name in sorted(files)]

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy
 import torch
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from hora.recovery.attributes import attributes_digest
 from hora.torch.elastic.storage.replication import digest_of
@@ -81,36 +81,30 @@ def _samples_digest(dataset: Any) -> str | None:
     """
     if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
         return None
+    items: Any = [dataset]  # the worker passes the only item to collate_fn
     try:
         (digest,) = DataLoader(
-            _DatasetDigest(dataset), batch_size=None, num_workers=1, timeout=_READ_TIMEOUT_S,
-            multiprocessing_context="fork", generator=torch.Generator(),
+            items, batch_size=None, collate_fn=_reproducible_digest, num_workers=1,
+            timeout=_READ_TIMEOUT_S, multiprocessing_context="fork", generator=torch.Generator(),
         )  # fmt: skip
     except Exception:  # for example, a forked process cannot read CUDA tensors
         return None
     return str(digest) or None
 
 
-class _DatasetDigest(Dataset[str]):
-    """A dataset whose only item is the digest of another one, or "" if two readings differ."""
+def _reproducible_digest(dataset: Any) -> str:
+    """Returns the digest of a dataset, or "" if two readings differ."""
+    first, second = _read_digest(dataset), _read_digest(dataset)
+    return first if first == second else ""
 
-    def __init__(self, dataset: Any) -> None:
-        self._dataset = dataset
 
-    def __len__(self) -> int:
-        return 1
-
-    def __getitem__(self, index: int) -> str:
-        first, second = self._read(), self._read()
-        return first if first == second else ""
-
-    def _read(self) -> str:
-        random.seed(0)
-        numpy.random.seed(0)
-        torch.default_generator.manual_seed(0)
-        size = len(self._dataset)
-        indices = sorted({size * index // _SAMPLES for index in range(_SAMPLES)})
-        return digest_of([size, *(_plain(self._dataset[index]) for index in indices)])
+def _read_digest(dataset: Any) -> str:
+    random.seed(0)
+    numpy.random.seed(0)
+    torch.default_generator.manual_seed(0)
+    size = len(dataset)
+    indices = sorted({size * index // _SAMPLES for index in range(_SAMPLES)})
+    return digest_of([size, *(_plain(dataset[index]) for index in indices)])
 
 
 def _plain(value: Any) -> Any:

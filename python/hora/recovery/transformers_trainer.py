@@ -273,20 +273,11 @@ def _save_model(trainer: Any, directory: Path) -> None:
         and type(trainer)._load_from_checkpoint is transformers.Trainer._load_from_checkpoint
     )
     if not is_plain:
-        with _without_progress_bars():
+        logging = transformers.utils.logging
+        with contextlib.ExitStack() as stack:
+            if logging.is_progress_bar_enabled():
+                logging.disable_progress_bar()
+                stack.callback(logging.enable_progress_bar)
             trainer.save_model(str(directory), _internal_call=True)
     elif trainer.args.process_index == 0:
         torch.save(trainer.model.state_dict(), directory / transformers.utils.WEIGHTS_NAME)
-
-
-@contextlib.contextmanager
-def _without_progress_bars() -> Iterator[None]:
-    logging = transformers.utils.logging
-    was_enabled = logging.is_progress_bar_enabled()
-    if was_enabled:
-        logging.disable_progress_bar()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            logging.enable_progress_bar()
