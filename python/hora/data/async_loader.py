@@ -136,8 +136,7 @@ class _Prefetcher:
 
     def take(self) -> Any:
         with self._changed:
-            while not (self._queue or self._ended or self._stopped):
-                self._changed.wait()
+            self._changed.wait_for(lambda: self._queue or self._ended or self._stopped)
             if self._queue:
                 self._changed.notify_all()
                 return self._queue.popleft()
@@ -182,8 +181,7 @@ class _Prefetcher:
     def _put(self, batch: Any) -> bool:
         """Queues a batch, blocking while the queue is full. Returns False after ``stop``."""
         with self._changed:
-            while len(self._queue) >= self._capacity and not self._stopped:
-                self._changed.wait()
+            self._changed.wait_for(lambda: len(self._queue) < self._capacity or self._stopped)
             if not self._stopped:
                 self._queue.append(batch)
                 self._changed.notify_all()

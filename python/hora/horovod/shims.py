@@ -8,7 +8,7 @@ import os
 import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from importlib.util import find_spec
 from typing import Any, TypeVar
 
@@ -67,11 +67,8 @@ def in_thread(
         raise ValueError(f"args must be a tuple, e.g. (arg,), not {type(args).__name__}")
 
     def quiet(*values: Any) -> None:
-        try:
+        with suppress(BaseException) if silent else nullcontext():
             target(*values)
-        except BaseException:
-            if not silent:
-                raise
 
     thread = threading.Thread(target=quiet, args=tuple(args), name=name, daemon=daemon)
     thread.start()

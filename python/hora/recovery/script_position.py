@@ -10,6 +10,7 @@ import linecache
 import numbers
 import os
 import sys
+import traceback
 from collections.abc import Iterator
 from pathlib import PurePath
 from types import FrameType
@@ -81,12 +82,10 @@ def _creation() -> tuple[str, int | None]:
 
 def _frames() -> Iterator[FrameType]:
     """Yields the frames of this thread, up to the top level of the main module."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
+    for frame, _ in traceback.walk_stack(sys._getframe(1)):
         yield frame
         if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
             return
-        frame = frame.f_back
 
 
 def _loop_values(frame: FrameType) -> Iterator[list[str]]:

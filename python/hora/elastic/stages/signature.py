@@ -10,6 +10,7 @@ import dis
 import functools
 import inspect
 import itertools
+import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from types import CodeType, FrameType
 from typing import Any
@@ -39,8 +40,7 @@ def _describe(value: Any) -> str:
 
 
 def _loop_variables(caller: FrameType) -> Iterator[str]:
-    frame: FrameType | None = caller
-    while frame is not None:
+    for frame, _ in traceback.walk_stack(caller):
         code = frame.f_code
         is_same_file = code.co_filename == caller.f_code.co_filename
         if is_same_file and (names := _loop_targets(code, frame.f_lasti)):
@@ -48,7 +48,6 @@ def _loop_variables(caller: FrameType) -> Iterator[str]:
             yield from [f"{name}={_describe(values[name])}" for name in names if name in values]
             if code.co_flags & inspect.CO_OPTIMIZED and isinstance(values, dict):
                 values.clear()  # before Python 3.13, this copy would keep deleted objects alive
-        frame = frame.f_back
 
 
 @functools.lru_cache
