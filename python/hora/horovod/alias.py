@@ -98,11 +98,9 @@ class AliasFinder(MetaPathFinder):
         if not fullname.startswith("horovod."):
             return None
         if fullname not in MODULES:
-            if message := _unsupported_message(fullname):
-                # With name=, "from horovod.spark import keras" would replace the message.
-                raise ModuleNotFoundError(message)
-            raise ModuleNotFoundError(_not_found_message(fullname), name=fullname)
-        return spec_from_loader(fullname, _ViewLoader(), is_package=bool(_children(fullname)))
+            raise _import_error(fullname)
+        is_package = any(module.startswith(f"{fullname}.") for module in MODULES)
+        return spec_from_loader(fullname, _ViewLoader(), is_package=is_package)
 
 
 class _ViewLoader(Loader):
@@ -110,8 +108,9 @@ class _ViewLoader(Loader):
         return _View(spec.name, f"Horovod's {spec.name}: names of {MODULES[spec.name][-1]}.")
 
     def exec_module(self, module: ModuleType) -> None:
-        assert isinstance(module, _View)
-        module.set_targets(MODULES[module.__name__])
+        targets = tuple(map(importlib.import_module, MODULES[module.__name__]))
+        names = [name for target in targets for name in target.__all__]
+        vars(module).update(_targets=targets, __all__=names)
 
     def get_code(self, fullname: str) -> CodeType:
         """Returns the code for ``python -m``, which runs the module's target."""
@@ -122,11 +121,8 @@ class _ViewLoader(Loader):
 class _View(ModuleType):
     """A module that forwards attribute access to its targets."""
 
+    __all__: list[str]
     _targets: tuple[ModuleType, ...] = ()
-
-    def set_targets(self, targets: Sequence[str]) -> None:
-        self._targets = tuple(importlib.import_module(name) for name in targets)
-        self.__all__ = [name for module in self._targets for name in module.__all__]
 
     def __getattr__(self, name: str) -> object:
         if name == "__file__" and self._targets:  # spark-submit needs the path of a program
@@ -167,23 +163,16 @@ def install() -> None:
         sys.meta_path.insert(0, AliasFinder())
 
 
-def _children(name: str) -> list[str]:
-    return [module for module in MODULES if module.startswith(f"{name}.")]
-
-
-def _unsupported_message(name: str) -> str | None:
-    part = name.split(".")[1]
-    if part in ABSENT:
-        return f"horovod.{part}: hora does not support {part}; use horovod.torch"
+def _import_error(name: str) -> ModuleNotFoundError:
+    # With name=, "from horovod.spark import keras" would replace the first two messages.
+    if (part := name.split(".")[1]) in ABSENT:
+        message = f"horovod.{part}: hora does not support {part}; use horovod.torch"
+        return ModuleNotFoundError(message)
     if name in _ESTIMATOR_MODULES:
-        return (
+        return ModuleNotFoundError(
             f"{name}: hora does not support Spark estimators and their stores; train in a function "
             "and start it with horovod.spark.run"
         )
-    return None
-
-
-def _not_found_message(name: str) -> str:
     close = difflib.get_close_matches(name, MODULES, n=1, cutoff=0.8)
     hint = f"; did you mean {close[0]}?" if close else f" (it has {', '.join(MODULES)})"
-    return f"hora has no module {name}{hint}"
+    return ModuleNotFoundError(f"hora has no module {name}{hint}", name=name)
