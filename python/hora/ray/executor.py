@@ -150,7 +150,7 @@ class RayExecutor:
     ) -> list[Any]:
         """Like ``run``, but returns ObjectRefs at once. Not available in an elastic job."""
         group = self._require_fixed_group("run_remote")
-        return group.execute_remote(lambda _: fn(*args or (), **kwargs or {}))
+        return group.submit(lambda _: fn(*args or (), **kwargs or {}))
 
     def shutdown(self) -> None:
         """Kills the actors."""
@@ -232,19 +232,17 @@ class HorovodRayExecutor(RayExecutor):
             raise UsageError(f"pass one of {', '.join(sizes)} as a positive number; got {given}")
         if max_workers is not None and not (min_workers and min_workers <= max_workers):
             raise UsageError(f"max_workers={max_workers} needs a min_workers that is no larger")
+        if gpus_per_worker is not None and bool(gpus_per_worker) != use_gpu:
+            raise UsageError(
+                f"use_gpu={use_gpu} contradicts a request for {gpus_per_worker} GPUs per worker; "
+                "pass use_gpu=True with a positive number, or neither"
+            )
+        gpus, strategy = gpus_per_worker or int(use_gpu), "STRICT_SPREAD" if num_hosts else "PACK"
         timeout_s = elastic_timeout if min_workers else settings.placement_group_timeout_s
-        spec = ActorSpec.for_horovod(cpus_per_worker, use_gpu, gpus_per_worker, timeout_s)
-        env = job_variables(
-            None,
-            settings.nics,
-            settings.timeout_s,
-            min_workers and elastic_timeout,
-            settings.verbose,
-        )
+        elastic_s = min_workers and elastic_timeout
+        env = job_variables(None, settings.nics, settings.timeout_s, elastic_s, settings.verbose)
         self.settings = settings
-        self._spec = dataclasses.replace(
-            spec, strategy="STRICT_SPREAD" if num_hosts else "PACK", env=env
-        )
+        self._spec = ActorSpec(cpus_per_worker, gpus, strategy, use_gpu, timeout_s, env)
         if min_workers is None:
             per_bundle = num_workers_per_host if num_hosts else 1
             size = (num_hosts or num_workers or 0) * per_bundle
@@ -252,7 +250,7 @@ class HorovodRayExecutor(RayExecutor):
             self._group.keeps_session = True
             return
         if override_discovery:
-            settings.discovery = RayHostDiscovery(use_gpu, spec.cpus, spec.gpus)
+            settings.discovery = RayHostDiscovery(use_gpu, cpus_per_worker, gpus)
         elif settings.discovery is None:
             raise UsageError("override_discovery=False needs settings.discovery")
         limits = ElasticSpec(min_workers, reset_limit, max_size=max_workers)

@@ -108,15 +108,21 @@ class FixedGroup:
             self._node_gpus[host] = list(dict.fromkeys([*self._node_gpus.get(host, ()), *gpus]))
         if make_executable:
             self.keeps_session = True
-            self._gather(self._submit(lambda _: make_executable(), self._size, True))
+            self._gather(self.submit(lambda _: make_executable(), becomes_executable=True))
 
     def execute(self, function: Callable[[Any], Any], count: int | None = None) -> list[Any]:
         """Returns the results of the first ``count`` ranks or of all, or raises the root cause."""
-        return self._gather(self._submit(function, count or self._size))
+        return self._gather(self.submit(function, count))
 
-    def execute_remote(self, function: Callable[[Any], Any]) -> list[Any]:
-        """Starts the function on every rank, and returns the ObjectRefs of the results."""
-        return self._submit(function, self._size)
+    def submit(
+        self,
+        function: Callable[[Any], Any],
+        count: int | None = None,
+        becomes_executable: bool = False,
+    ) -> list[Any]:
+        """Starts the function on the first ``count`` ranks or on all. Returns the ObjectRefs."""
+        self._begin_session()
+        return [actor.call.remote(function, becomes_executable) for actor in self._actors[:count]]
 
     def shutdown(self) -> None:
         """Kills the actors."""
@@ -141,12 +147,6 @@ class FixedGroup:
     def _end_session(self) -> list[Any]:
         self._in_session = False
         return [actor.end.remote() for actor in self._actors]
-
-    def _submit(
-        self, function: Callable[[Any], Any], count: int, becomes_executable: bool = False
-    ) -> list[Any]:
-        self._begin_session()
-        return [actor.call.remote(function, becomes_executable) for actor in self._actors[:count]]
 
     def _gather(self, refs: Sequence[Any]) -> list[Any]:
         # Each actor ends its session right after its call, so that no peer waits for it.

@@ -6,8 +6,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from hora.errors import UsageError
-
 
 @dataclass
 class Settings:
@@ -34,18 +32,6 @@ class ActorSpec:
     sees_node_gpus: bool = False  # as in Horovod, so that the local rank is a device index
     timeout_s: float | None = None  # for scheduling
     env: dict[str, str] = field(default_factory=dict)
-
-    @classmethod
-    def for_horovod(
-        cls, cpus: float, use_gpu: bool, gpus: float | None, timeout_s: float
-    ) -> ActorSpec:
-        """Returns the spec for Horovod's arguments. Raises UsageError if they contradict."""
-        if gpus is not None and bool(gpus) != use_gpu:
-            raise UsageError(
-                f"use_gpu={use_gpu} contradicts a request for {gpus} GPUs per worker; "
-                "pass use_gpu=True with a positive number, or neither"
-            )
-        return cls(cpus, gpus or int(use_gpu), sees_node_gpus=use_gpu, timeout_s=timeout_s)
 
     @property
     def resources(self) -> dict[str, float]:
