@@ -40,6 +40,18 @@ __all__ = [
 _GLOBAL = 0
 
 
+def _parse_ranks(ranks: Any) -> tuple[int, ...]:
+    if hasattr(ranks, "Get_group"):  # an mpi4py communicator
+        ranks = ranks.allgather(_core.topology().rank)
+    try:
+        sorted_ranks = sorted(operator.index(rank) for rank in ranks)
+    except TypeError:
+        raise UsageError(f"process set: expected a list or range of ranks, got {ranks!r}") from None
+    if len(set(sorted_ranks)) != len(sorted_ranks):
+        raise UsageError(f"process set {sorted_ranks} has duplicate ranks")
+    return tuple(sorted_ranks)
+
+
 class ProcessSet:
     """A subset of the ranks, ordered by global rank.
 
@@ -59,13 +71,6 @@ class ProcessSet:
     def __init__(self, ranks: Iterable[int] | Any) -> None:
         self.process_set_id: int | None = None
         self._ranks = _parse_ranks(ranks)
-
-    @classmethod
-    def _make_global(cls) -> ProcessSet:
-        item = cls.__new__(cls)
-        item.process_set_id = _GLOBAL
-        item._ranks = ()
-        return item
 
     @property
     def ranks(self) -> list[int]:
@@ -133,8 +138,9 @@ class _Registration(NamedTuple):
     objects: list[ProcessSet]  # all objects for the set, starting with the registered one
 
 
-global_process_set = ProcessSet._make_global()
+global_process_set = ProcessSet(())
 """The set of all ranks, which is the default of every operation."""
+global_process_set.process_set_id = _GLOBAL
 
 _lock = threading.RLock()  # reentrant because a signal handler may call shutdown()
 # By ID, in order of registration. A set stays registered when the script drops its own object.
@@ -285,18 +291,6 @@ def _restored(ranks: tuple[int, ...] | None) -> ProcessSet:
     with _lock:
         known = [objects[0] for _, objects in _registered.values() if objects[0]._ranks == ranks]
     return known[0] if known else ProcessSet(ranks)
-
-
-def _parse_ranks(ranks: Any) -> tuple[int, ...]:
-    if hasattr(ranks, "Get_group"):  # an mpi4py communicator
-        ranks = ranks.allgather(_core.topology().rank)
-    try:
-        sorted_ranks = sorted(operator.index(rank) for rank in ranks)
-    except TypeError:
-        raise UsageError(f"process set: expected a list or range of ranks, got {ranks!r}") from None
-    if len(set(sorted_ranks)) != len(sorted_ranks):
-        raise UsageError(f"process set {sorted_ranks} has duplicate ranks")
-    return tuple(sorted_ranks)
 
 
 def _check_new(item: ProcessSet, taken: dict[tuple[int, ...], int]) -> None:

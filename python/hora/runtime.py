@@ -117,7 +117,7 @@ def init(
                 add_process_sets(new_sets)
         except BaseException:
             if is_new:
-                _leave_group()
+                shutdown()
             raise
 
 
@@ -245,17 +245,6 @@ def _check_comm(comm: Iterable[int] | Any, size: int) -> None:
     )
 
 
-def _leave_group() -> None:
-    clear_topology()
-    if _core.is_initialized():
-        reset_sequence_counters()
-        session.on_group_left()
-    try:
-        _core.shutdown()
-    finally:
-        unregister_all_process_sets()
-
-
 def shutdown() -> None:
     """Leaves the group. This rank's pending operations fail with ``ShutDownError``.
 
@@ -264,7 +253,14 @@ def shutdown() -> None:
     ``HoraError`` if they fail meanwhile.
     """
     with _lock:
-        _leave_group()
+        clear_topology()
+        if _core.is_initialized():
+            reset_sequence_counters()
+            session.on_group_left()
+        try:
+            _core.shutdown()
+        finally:
+            unregister_all_process_sets()
 
 
 def is_initialized() -> bool:

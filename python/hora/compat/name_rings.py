@@ -38,8 +38,10 @@ class NameRing:
     def claim(self) -> int:
         """Returns the next slot, an index into ``names``. May wait for its previous operation."""
         slot = next(self._numbers) & 255
-        if self._open[slot] is not None:
-            self._wait_for(slot)
+        if (handle := self._open[slot]) is not None:
+            with contextlib.suppress(HoraError):  # the handle's owner gets the error
+                handle.wait()
+            self._open[slot] = None
         return slot
 
     def occupy(self, slot: int, handle: Handle) -> None:
@@ -65,13 +67,6 @@ class NameRing:
         """Restarts the numbering, as every rank does when a new group forms."""
         self._numbers = itertools.count()
         self._open = [None] * self.SLOTS
-
-    def _wait_for(self, slot: int) -> None:
-        handle = self._open[slot]
-        if handle is not None:
-            with contextlib.suppress(HoraError):  # the handle's owner gets the error
-                handle.wait()
-            self._open[slot] = None
 
 
 class NameRings(dict[int, NameRing]):
