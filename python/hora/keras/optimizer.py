@@ -62,7 +62,6 @@ def DistributedOptimizer(  # noqa: PLR0917 - Horovod's signature
         check_replicas: Whether to compare checksums of the weights across the ranks after steps 1,
             2, 4, 8 and so on, and issue a ``DivergenceWarning`` if they differ.
     """
-    del device_dense, device_sparse
     check_groups(groups, num_groups)
     options = GradientOptions(
         name, compression, sparse_as_dense, op, gradient_predivide_factor, backward_passes_per_step,

@@ -45,7 +45,6 @@ class DistributedGradientTape:
         process_set: ProcessSet = global_process_set,
         scale_local_gradients: bool = True,
     ) -> None:
-        del device_dense, device_sparse
         tape = gradtape if tape is None else tape
         if not hasattr(tape, "gradient"):
             raise usage_error(f"DistributedGradientTape: expected a tf.GradientTape, got {tape!r}")

@@ -77,7 +77,6 @@ def grouped_allreduce(
     name: str | None = None,
 ) -> list[Any]:
     """Reduces several tensors in one operation. ``IndexedSlices`` need a second operation."""
-    del device_dense, device_sparse, ignore_name_scope
     with as_tensorflow_errors():
         op = choose_op(op, average)
     reduction = Reduction(process_set, op, prescale_factor, postscale_factor)
@@ -122,7 +121,6 @@ def reducescatter(
     postscale_factor: float = 1.0,
 ) -> Any:
     """Reduces over all ranks and returns this rank's share of the rows."""
-    del ignore_name_scope
     return grouped_reducescatter(
         [tensor], device_dense, compression, op, process_set, prescale_factor, postscale_factor,
         name,
@@ -141,7 +139,6 @@ def grouped_reducescatter(
     name: str | None = None,
 ) -> list[Any]:
     """Runs ``reducescatter`` on several tensors in one operation."""
-    del device_dense
     reduction = Reduction(process_set, op, prescale_factor, postscale_factor)
     return _compressed(
         lambda compressed: collectives.reducescatter(compressed, reduction, name),
@@ -169,7 +166,6 @@ def grouped_allgather(
     process_set: ProcessSet = global_process_set,
 ) -> list[Any]:
     """Runs ``allgather`` on several tensors in one operation."""
-    del ignore_name_scope
     operands = _as_tensors(tensors)
     return collectives.allgather(operands, process_set, name)[0] if operands else []
 
@@ -183,7 +179,6 @@ def alltoall(
     process_set: ProcessSet = global_process_set,
 ) -> Any:
     """Scatters rows to all ranks. With ``splits``, also returns the received row counts."""
-    del ignore_name_scope
     counts = None if splits is None else tf.convert_to_tensor(splits)
     results = collectives.alltoall(tf.convert_to_tensor(tensor), counts, process_set, name)
     return results[0] if splits is None else tuple(results)
@@ -198,7 +193,6 @@ def broadcast(
     process_set: ProcessSet = global_process_set,
 ) -> Any:
     """Returns the tensor of ``root_rank``, a global rank."""
-    del ignore_name_scope
     return collectives.broadcast(_as_tensors([tensor]), root_rank, process_set, name)[0]
 
 
@@ -228,7 +222,6 @@ def broadcast_variables(
     inplace: bool = False,
 ) -> None:
     """Assigns the values that the variables have on ``root_rank``."""
-    del inplace
     broadcast_(variables, root_rank, "variable", process_set)
 
 

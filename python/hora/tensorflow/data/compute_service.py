@@ -57,7 +57,6 @@ class TfDataServiceConfig:
 
     def compute_client(self, verbose: int = 1) -> RegistryClient:
         """Returns a client whose ``shutdown()`` ends the service. ``verbose`` has no effect."""
-        del verbose
         return RegistryClient(self.address, self.key)
 
     def to_dict(self) -> dict[str, Any]:
