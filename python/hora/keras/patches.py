@@ -50,14 +50,10 @@ def _version_of(optimizer: Any) -> Any:
     if isinstance(optimizer, keras.optimizers.Optimizer):
         return keras_3
     if any(base.__module__.startswith("tf_keras.src.optim") for base in type(optimizer).__mro__):
-        return _keras_2()
+        from hora.keras import keras_2  # It imports TensorFlow.
+
+        return keras_2
     raise UsageError(f"DistributedOptimizer: expected a Keras optimizer, got {optimizer!r}")
-
-
-def _keras_2() -> Any:
-    from hora.keras import keras_2  # It imports TensorFlow.
-
-    return keras_2
 
 
 def _get_config(optimizer: Any) -> dict[str, Any]:
@@ -79,12 +75,14 @@ def _patch_keras_3() -> None:
 
 @functools.cache
 def _patch_keras_2() -> None:
+    from hora.keras import keras_2
+
     optimizers = sys.modules["tf_keras"].optimizers
     wrappers = import_module("tf_keras.src.mixed_precision.loss_scale_optimizer")
     for base in (optimizers.Optimizer, optimizers.legacy.Optimizer):
         _patch_constructor(base)
     for wrapper in (wrappers.LossScaleOptimizer, wrappers.LossScaleOptimizerV3):
-        _patch_loss_scale(wrapper, _keras_2())
+        _patch_loss_scale(wrapper, keras_2)
 
 
 def _patch_constructor(base: Any) -> None:

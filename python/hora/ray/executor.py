@@ -17,7 +17,7 @@ from hora.ray.discovery import RayHostDiscovery
 from hora.ray.job_spec import ActorSpec, Settings
 from hora.ray.ray_logger import logging_to
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # The groups import Ray, which must not be needed to import this module.
     from hora.ray.elastic_group import ElasticGroup
     from hora.ray.fixed_group import FixedGroup
 
@@ -60,10 +60,14 @@ class RayExecutor:
             raise UsageError(f"strategy={strategy!r}: with min_workers it must be PACK or SPREAD")
         self._spec = ActorSpec(cpus_per_worker, gpus_per_worker, strategy)
         if min_workers is None:
-            self._group = _fixed_group(num_workers)
+            from hora.ray.fixed_group import FixedGroup
+
+            self._group = FixedGroup(num_workers)
         else:
+            from hora.ray.elastic_group import ElasticGroup
+
             limits = ElasticSpec(min_workers, max_size=num_workers)
-            self._group = _elastic_group(limits, lambda: {None: num_workers})
+            self._group = ElasticGroup(limits, lambda: {None: num_workers})
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         """Selects the class by the arguments."""
@@ -244,17 +248,21 @@ class HorovodRayExecutor(RayExecutor):
         self.settings = settings
         self._spec = ActorSpec(cpus_per_worker, gpus, strategy, use_gpu, timeout_s, env)
         if min_workers is None:
+            from hora.ray.fixed_group import FixedGroup
+
             per_bundle = num_workers_per_host if num_hosts else 1
             size = (num_hosts or num_workers or 0) * per_bundle
-            self._group = _fixed_group(size, per_bundle, use_current_placement_group)
+            self._group = FixedGroup(size, per_bundle, use_current_placement_group)
             self._group.keeps_session = True
             return
         if override_discovery:
             settings.discovery = RayHostDiscovery(use_gpu, cpus_per_worker, gpus)
         elif settings.discovery is None:
             raise UsageError("override_discovery=False needs settings.discovery")
+        from hora.ray.elastic_group import ElasticGroup
+
         limits = ElasticSpec(min_workers, reset_limit, max_size=max_workers)
-        self._group = _elastic_group(limits, settings.discovery.find_available_hosts_and_slots)
+        self._group = ElasticGroup(limits, settings.discovery.find_available_hosts_and_slots)
 
 
 class ElasticRayExecutor(HorovodRayExecutor):
@@ -333,18 +341,3 @@ def _needs_no_arguments(function: Callable[..., Any]) -> bool:
     except (TypeError, ValueError):  # ValueError: a built-in function without a signature
         return False
     return True
-
-
-# The groups import Ray, which must not be needed to import this module.
-
-
-def _fixed_group(size: int, per_bundle: int = 1, inherits_placement: bool = False) -> FixedGroup:
-    from hora.ray.fixed_group import FixedGroup
-
-    return FixedGroup(size, per_bundle, inherits_placement)
-
-
-def _elastic_group(limits: ElasticSpec, discover: Callable[[], Mapping[Any, int]]) -> ElasticGroup:
-    from hora.ray.elastic_group import ElasticGroup
-
-    return ElasticGroup(limits, discover)

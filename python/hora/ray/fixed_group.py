@@ -70,7 +70,7 @@ class FixedGroup:
     If ``keeps_session``, hora stays initialized from one call to the next, until a call fails.
     """
 
-    def __init__(self, size: int, per_bundle: int, inherits_placement: bool) -> None:
+    def __init__(self, size: int, per_bundle: int = 1, inherits_placement: bool = False) -> None:
         self.keeps_session = False
         self._size = size
         self._per_bundle = per_bundle
