@@ -108,7 +108,7 @@ Answer BroadcastByPmi(const Environment& environment, const PmiBroadcast& own,
 
 // PMIx, of Open MPI and srun --mpi=pmix. These types have the same layout in PMIx 2 to 6.
 
-constexpr std::size_t kNone = 0, kOne = 1;  // the lengths of arrays
+constexpr std::size_t kZero = 0, kOne = 1;  // the lengths of arrays
 
 struct PmixProcess {
   char name_space[256];
@@ -169,8 +169,8 @@ std::string ExchangeByPmix(void* library, PmixProcess process, const PmiBroadcas
     return TextOf(&published.value);
   process.rank = 0;
   PmixValue* found = nullptr;
-  if (CallSymbol(library, "PMIx_Fence", nullptr, kNone, &collect, kOne) == 0)
-    CallSymbol(library, "PMIx_Get", &process, entry.key, nullptr, kNone, &found);
+  if (CallSymbol(library, "PMIx_Fence", nullptr, kZero, &collect, kOne) == 0)
+    CallSymbol(library, "PMIx_Get", &process, entry.key, nullptr, kZero, &found);
   return TextOf(found);
 }
 
@@ -179,11 +179,11 @@ Answer AskPmix(RunningDeadline& deadline,
                const std::function<std::string(void* library, PmixProcess self)>& request) {
   const auto ask = [request](void* each) {
     PmixProcess self{};
-    return CallSymbol(each, "PMIx_Init", &self, nullptr, kNone) == 0 ? request(each, self) : "";
+    return CallSymbol(each, "PMIx_Init", &self, nullptr, kZero) == 0 ? request(each, self) : "";
   };
   const Names names{"libpmix.so", "mca_pmix_pmix"};  // Open MPI 4 may embed PMIx in a component
   void* library = LoadedLibrary(names);
-  const auto finalize = [](void* each) { CallSymbol(each, "PMIx_Finalize", nullptr, kNone); };
+  const auto finalize = [](void* each) { CallSymbol(each, "PMIx_Finalize", nullptr, kZero); };
   if (CallSymbol(library, "PMIx_Initialized") == 1) {  // shares the connection of MPI
     return RunIsolated(false, deadline, [=] {
       const std::string value = ask(library);
