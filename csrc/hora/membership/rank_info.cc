@@ -27,16 +27,12 @@ std::string Encode(const RankInfo& info) {
 
 Result<RankInfo> DecodeRankInfo(std::string_view bytes) {
   // FlatBuffers reads in place and requires aligned data.
-  if (reinterpret_cast<std::uintptr_t>(bytes.data()) % alignof(std::uint64_t) != 0) {
-    const std::vector<char> aligned(bytes.begin(), bytes.end());
-    return DecodeRankInfo({aligned.data(), aligned.size()});
-  }
-  const auto* const data = reinterpret_cast<const std::uint8_t*>(bytes.data());
-  flatbuffers::Verifier verifier(data, bytes.size());
+  const std::vector<std::uint8_t> aligned(bytes.begin(), bytes.end());
+  flatbuffers::Verifier verifier(aligned.data(), aligned.size());
   if (bytes.empty() || !membership::info::VerifyRankInfoBuffer(verifier)) {
     return Fail(Status(StatusCode::kInternal, "malformed rank info"));
   }
-  const membership::info::RankInfo& info = *membership::info::GetRankInfo(data);
+  const membership::info::RankInfo& info = *membership::info::GetRankInfo(aligned.data());
   if (info.local_rank() < 0 || info.local_rank() >= info.local_size()) {
     return Fail(Error(StatusCode::kInternal, "malformed rank info: local rank {} of {}",
                       info.local_rank(), info.local_size()));

@@ -1,4 +1,5 @@
 // Deserializes and validates control messages.
+#include <bit>
 #include <cmath>
 #include <cstdint>
 #include <string_view>
@@ -36,10 +37,7 @@ class Reader {
     Agreement to{.sequence = from.sequence(), .cached = Set(from.cached(), "cached")};
     ReadAll(from.responses(), to.responses);
     to.last = {Rank(from.last_rank(), "last rank"), from.last_call_us()};
-    if (const wire::Tuning* tuning = from.tuning(); tuning != nullptr) {
-      to.tuning = {tuning->fusion_threshold_bytes(), tuning->chunk_bytes(),
-                   tuning->small_allreduce_bytes(), tuning->urgent_bytes()};
-    }
+    if (from.tuning() != nullptr) to.tuning = std::bit_cast<Tuning>(*from.tuning());
     return to;
   }
 
@@ -74,9 +72,7 @@ class Reader {
   }
 
   RequestVariant Read(const wire::RequestVariant& from) {
-    RequestVariant to{
-        .params = Params(*from.scalars(), from.shape(), from.rest(), from.compression()),
-        .ranks = Set(from.ranks(), "ranks")};
+    RequestVariant to{.params = Params(from), .ranks = Set(from.ranks(), "ranks")};
     to.params.call = Call(from.call());
     to.needs = {from.needs_fixed_rounding(), from.needs_order()};
     if (!Consume(from.first_dims(), "first_dims", kMaxRows)) return to;
@@ -89,8 +85,7 @@ class Reader {
   }
 
   Response Read(const wire::Response& from) {
-    Response to{.name = Name(from.name()),
-                .params = Params(*from.scalars(), from.shape(), from.rest(), from.compression())};
+    Response to{.name = Name(from.name()), .params = Params(from)};
     to.params.call = Call(from.call());
     to.first_dims = Extents(from.first_dims(), "first_dims", kMaxRows);
     to.needs = {from.needs_fixed_rounding(), from.needs_order()};
@@ -100,14 +95,9 @@ class Reader {
   }
 
   Status Read(const wire::Status& from) {
-    if (!IsErrorCode(from.code())) {
-      Fail("status code", fmt::format("is {}", from.code()));
-      return {};
-    }
-    if (!IsErrorReason(from.reason())) {
-      Fail("status reason", fmt::format("is {}", from.reason()));
-      return {};
-    }
+    if (!IsErrorCode(from.code())) Fail("status code", fmt::format("is {}", from.code()));
+    if (!IsErrorReason(from.reason())) Fail("status reason", fmt::format("is {}", from.reason()));
+    if (!status_.ok()) return {};
     return {static_cast<StatusCode>(from.code()), Text(from.message(), "message", kMaxMessageBytes),
             static_cast<ErrorReason>(from.reason()), Set(from.ranks(), "ranks")};
   }
@@ -127,9 +117,9 @@ class Reader {
     return to;
   }
 
-  OpParams Params(const wire::OpScalars& from, const Vector<std::int64_t>* shape,
-                  const Vector<flatbuffers::Offset<wire::TensorSpec>>* rest,
-                  const wire::Compression* compression) {
+  // `table` is a request variant or a response.
+  OpParams Params(const auto& table) {
+    const wire::OpScalars& from = *table.scalars();
     if (from.reduce_op() > static_cast<std::uint8_t>(ReduceOp::kBitwiseXor)) {
       Fail("reduce_op", fmt::format("is {}", from.reduce_op()));
     }
@@ -147,10 +137,10 @@ class Reader {
                 .priority = from.priority(),
                 .prescale = from.prescale(),
                 .postscale = from.postscale(),
-                .compression = Read(compression),
+                .compression = Read(table.compression()),
                 .device = {static_cast<DeviceType>(from.device_type()), from.device_index()},
-                .shape = Shape(Extents(shape, "shape", kMaxDimensions))};
-    ReadAll(rest, to.rest, kMaxGroupTensors - 1);
+                .shape = Shape(Extents(table.shape(), "shape", kMaxDimensions))};
+    ReadAll(table.rest(), to.rest, kMaxGroupTensors - 1);
     return to;
   }
 

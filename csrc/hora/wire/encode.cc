@@ -1,7 +1,6 @@
 // Serializes control messages.
+#include <bit>
 #include <span>
-#include <string_view>
-#include <utility>
 
 #include "hora/base/format.h"
 #include "hora/wire/control_generated.h"
@@ -19,13 +18,13 @@ constexpr std::size_t kInitialBytes = 1024;
 constexpr std::size_t kMaxRetainedBytes = 1u << 20;  // a larger builder is freed after use
 
 Offset<wire::TensorSpec> Write(FlatBufferBuilder& to, const TensorSpec& tensor);
-Offset<flatbuffers::String> Call(FlatBufferBuilder& to, const std::string& call) {
-  return call.empty() ? 0 : to.CreateString(call);
-}
-
 Offset<wire::RequestVariant> Write(FlatBufferBuilder& to, const RequestVariant& variant);
 Offset<wire::SubtreeRequest> Write(FlatBufferBuilder& to, const SubtreeRequest& request);
 Offset<wire::Response> Write(FlatBufferBuilder& to, const Response& response);
+
+Offset<flatbuffers::String> Call(FlatBufferBuilder& to, const std::string& call) {
+  return call.empty() ? 0 : to.CreateString(call);
+}
 
 // Serializes a set. An empty set is omitted from the frame.
 Items<std::uint64_t> Words(FlatBufferBuilder& to, const RankSet& set) {
@@ -49,9 +48,8 @@ wire::Compression Write(const Compression& compression) {
 }
 
 Offset<wire::Status> Write(FlatBufferBuilder& to, const Status& status) {
-  const std::string_view text = std::string_view(status.message()).substr(0, kMaxMessageBytes);
-  const auto message = to.CreateString(text.data(), text.size());
-  const auto ranks = status.ranks().empty() ? 0 : to.CreateVector(status.ranks().words());
+  const auto message = to.CreateString(status.message().substr(0, kMaxMessageBytes));
+  const auto ranks = Words(to, status.ranks());
   return wire::CreateStatus(to, static_cast<std::uint8_t>(status.code()), message,
                             static_cast<std::uint8_t>(status.reason()), ranks);
 }
@@ -68,13 +66,14 @@ auto WriteAll(FlatBufferBuilder& to, const std::vector<T>& items) {
   return to.CreateVector(offsets);
 }
 
+template <class T>
+auto WriteUnlessEmpty(FlatBufferBuilder& to, const std::vector<T>& items) {
+  return items.empty() ? 0 : WriteAll(to, items);
+}
+
 Offset<wire::TensorSpec> Write(FlatBufferBuilder& to, const TensorSpec& tensor) {
   const auto shape = Dims(to, tensor.shape.dims());
   return wire::CreateTensorSpec(to, static_cast<std::uint8_t>(tensor.dtype), shape);
-}
-
-Items<Offset<wire::TensorSpec>> Rest(FlatBufferBuilder& to, const OpParams& params) {
-  return params.rest.empty() ? 0 : WriteAll(to, params.rest);
 }
 
 Offset<wire::RequestVariant> Write(FlatBufferBuilder& to, const RequestVariant& variant) {
@@ -89,7 +88,7 @@ Offset<wire::RequestVariant> Write(FlatBufferBuilder& to, const RequestVariant& 
     for (const RankRows& entry : variant.first_dims)
       *rows++ = wire::RankRows(entry.rank, entry.rows);
   }
-  const auto rest = Rest(to, variant.params);
+  const auto rest = WriteUnlessEmpty(to, variant.params.rest);
   const auto call = Call(to, variant.params.call);
   return wire::CreateRequestVariant(to, &scalars, shape, ranks, first_dims, rest,
                                     variant.params.compression.is_on() ? &compression : nullptr,
@@ -108,9 +107,8 @@ Offset<wire::Response> Write(FlatBufferBuilder& to, const Response& response) {
   const auto name = to.CreateString(response.name);
   const auto shape = Dims(to, response.params.shape.dims());
   const auto first_dims = Dims(to, response.first_dims);
-  Offset<wire::Status> error;
-  if (!response.error.ok()) error = Write(to, response.error);
-  const auto rest = Rest(to, response.params);
+  const auto error = response.error.ok() ? 0 : Write(to, response.error);
+  const auto rest = WriteUnlessEmpty(to, response.params.rest);
   const auto absent = Words(to, response.absent);
   const auto call = Call(to, response.params.call);
   return wire::CreateResponse(to, name, &scalars, shape, first_dims, error, rest, absent,
@@ -118,79 +116,66 @@ Offset<wire::Response> Write(FlatBufferBuilder& to, const Response& response) {
                               response.needs.fixed_rounding, response.needs.order);
 }
 
-struct BodyWriter {
-  FlatBufferBuilder& to;
+Offset<wire::Readiness> Write(FlatBufferBuilder& to, const Readiness& readiness) {
+  const auto cached = Words(to, readiness.cached);
+  const auto requests = WriteUnlessEmpty(to, readiness.requests);
+  return wire::CreateReadiness(to, readiness.agreements_seen, cached, requests, readiness.last.rank,
+                               readiness.last.call_us);
+}
 
-  std::pair<wire::Body, Offset<void>> operator()(const Readiness& readiness) const {
-    const auto cached = Words(to, readiness.cached);
-    Items<Offset<wire::SubtreeRequest>> requests;
-    if (!readiness.requests.empty()) requests = WriteAll(to, readiness.requests);
-    const auto body = wire::CreateReadiness(to, readiness.agreements_seen, cached, requests,
-                                            readiness.last.rank, readiness.last.call_us);
-    return {wire::Body::Readiness, body.Union()};
-  }
+Offset<wire::Agreement> Write(FlatBufferBuilder& to, const Agreement& agreement) {
+  const auto cached = Words(to, agreement.cached);
+  const auto responses = WriteUnlessEmpty(to, agreement.responses);
+  const auto tuning = std::bit_cast<wire::Tuning>(agreement.tuning.value_or(Tuning{}));
+  return wire::CreateAgreement(to, agreement.sequence, cached, responses,
+                               agreement.tuning ? &tuning : nullptr, agreement.last.rank,
+                               agreement.last.call_us);
+}
 
-  std::pair<wire::Body, Offset<void>> operator()(const Agreement& agreement) const {
-    const auto cached = Words(to, agreement.cached);
-    Items<Offset<wire::Response>> responses;
-    if (!agreement.responses.empty()) responses = WriteAll(to, agreement.responses);
-    wire::Tuning tuning;
-    if (agreement.tuning) {
-      tuning =
-          wire::Tuning(agreement.tuning->fusion_threshold_bytes, agreement.tuning->chunk_bytes,
-                       agreement.tuning->small_allreduce_bytes, agreement.tuning->urgent_bytes);
-    }
-    const auto body = wire::CreateAgreement(to, agreement.sequence, cached, responses,
-                                            agreement.tuning ? &tuning : nullptr,
-                                            agreement.last.rank, agreement.last.call_us);
-    return {wire::Body::Agreement, body.Union()};
-  }
+Offset<wire::StallReport> Write(FlatBufferBuilder& to, const StallReport& report) {
+  const auto name = to.CreateString(report.name);
+  const auto ranks = Words(to, report.ranks);
+  return wire::CreateStallReport(to, name, static_cast<std::uint8_t>(report.kind), ranks,
+                                 report.waited_ms, report.probe, report.timeout_ms,
+                                 Call(to, report.call));
+}
 
-  std::pair<wire::Body, Offset<void>> operator()(const StallReport& report) const {
-    const auto name = to.CreateString(report.name);
-    const auto ranks = Words(to, report.ranks);
-    const auto body = wire::CreateStallReport(to, name, static_cast<std::uint8_t>(report.kind),
-                                              ranks, report.waited_ms, report.probe,
-                                              report.timeout_ms, Call(to, report.call));
-    return {wire::Body::StallReport, body.Union()};
-  }
+Offset<wire::StallProbe> Write(FlatBufferBuilder& to, const StallProbe& probe) {
+  return wire::CreateStallProbe(to, to.CreateString(probe.name), probe.probe);
+}
 
-  std::pair<wire::Body, Offset<void>> operator()(const StallProbe& probe) const {
-    const auto name = to.CreateString(probe.name);
-    return {wire::Body::StallProbe, wire::CreateStallProbe(to, name, probe.probe).Union()};
-  }
+Offset<wire::StallSummary> Write(FlatBufferBuilder& to, const StallSummary& summary) {
+  const auto name = to.CreateString(summary.name);
+  const auto submitted = Words(to, summary.submitted);
+  const auto missing = Words(to, summary.missing);
+  return wire::CreateStallSummary(to, name, static_cast<std::uint8_t>(summary.kind), submitted,
+                                  missing, summary.waited_ms, Call(to, summary.call));
+}
 
-  std::pair<wire::Body, Offset<void>> operator()(const StallSummary& summary) const {
-    const auto name = to.CreateString(summary.name);
-    const auto submitted = Words(to, summary.submitted);
-    const auto missing = Words(to, summary.missing);
-    const auto body =
-        wire::CreateStallSummary(to, name, static_cast<std::uint8_t>(summary.kind), submitted,
-                                 missing, summary.waited_ms, Call(to, summary.call));
-    return {wire::Body::StallSummary, body.Union()};
-  }
+Offset<wire::Leave> Write(FlatBufferBuilder& to, const Leave& leave) {
+  return wire::CreateLeave(to, leave.rank);
+}
 
-  std::pair<wire::Body, Offset<void>> operator()(const Leave& leave) const {
-    return {wire::Body::Leave, wire::CreateLeave(to, leave.rank).Union()};
-  }
+Offset<wire::Joined> Write(FlatBufferBuilder& to, const Joined& joined) {
+  return wire::CreateJoined(to, joined.rank);
+}
 
-  std::pair<wire::Body, Offset<void>> operator()(const Joined& joined) const {
-    return {wire::Body::Joined, wire::CreateJoined(to, joined.rank).Union()};
-  }
+Offset<wire::Abort> Write(FlatBufferBuilder& to, const Abort& abort) {
+  return wire::CreateAbort(to, abort.origin, Write(to, abort.status));
+}
 
-  std::pair<wire::Body, Offset<void>> operator()(const Abort& abort) const {
-    const auto status = Write(to, abort.status);
-    return {wire::Body::Abort, wire::CreateAbort(to, abort.origin, status).Union()};
-  }
-};
+template <class Body>
+void FinishFrame(FlatBufferBuilder& to, Offset<Body> body) {
+  const wire::Body type = wire::BodyTraits<Body>::enum_value;
+  wire::FinishFrameBuffer(to, wire::CreateFrame(to, type, body.Union()));
+}
 
 }  // namespace
 
 Status Encode(const ControlMessage& message, std::vector<std::byte>& frame) {
   static thread_local FlatBufferBuilder builder(kInitialBytes);
   builder.Clear();
-  const auto [type, body] = std::visit(BodyWriter{builder}, message);
-  wire::FinishFrameBuffer(builder, wire::CreateFrame(builder, type, body));
+  std::visit([](const auto& body) { FinishFrame(builder, Write(builder, body)); }, message);
   const std::size_t size = builder.GetSize();
   if (size <= kMaxFrameBytes) {
     const auto* bytes = reinterpret_cast<const std::byte*>(builder.GetBufferPointer());

@@ -13,59 +13,52 @@ namespace {
 namespace schema = membership::store;
 using flatbuffers::FlatBufferBuilder;
 
-constexpr std::size_t kInitialBytes = 1024;
 constexpr std::int32_t kMaxStoreRanks = static_cast<std::int32_t>(kMaxSetWords * 64);
 
-// Visitor that serializes the body of a message.
-struct BodyWriter {
-  FlatBufferBuilder& to;
-  using Written = std::pair<schema::Body, flatbuffers::Offset<void>>;
+// Each function serializes the body of one type of message.
 
-  Written operator()(const RendezvousRequest& from) const {
-    const auto payload = to.CreateString(from.payload);
-    return {schema::Body::RendezvousRequest,
-            schema::CreateRendezvousRequest(to, from.rank, from.size, from.client, from.timeout_ms,
-                                            payload)
-                .Union()};
+auto WriteBody(FlatBufferBuilder& to, const RendezvousRequest& from) {
+  return schema::CreateRendezvousRequest(to, from.rank, from.size, from.client, from.timeout_ms,
+                                         to.CreateString(from.payload));
+}
+
+auto WriteBody(FlatBufferBuilder& to, const SetRequest& from) {
+  const auto key = to.CreateString(from.key);
+  return schema::CreateSetRequest(to, key, to.CreateString(from.value));
+}
+
+auto WriteBody(FlatBufferBuilder& to, const GetRequest& from) {
+  return schema::CreateGetRequest(to, to.CreateString(from.key), from.timeout_ms);
+}
+
+auto WriteBody(FlatBufferBuilder& to, const RendezvousReply& from) {
+  std::vector<flatbuffers::Offset<flatbuffers::String>> payloads;
+  payloads.reserve(from.payloads.size());
+  for (const std::string& payload : from.payloads) {
+    // EncodeStoreMessage rejects the message anyway; stop before the builder overflows.
+    if (to.GetSize() > kMaxStoreReplyBytes) break;
+    payloads.push_back(to.CreateString(payload));
   }
-  Written operator()(const SetRequest& from) const {
-    const auto key = to.CreateString(from.key);
-    const auto value = to.CreateString(from.value);
-    return {schema::Body::SetRequest, schema::CreateSetRequest(to, key, value).Union()};
-  }
-  Written operator()(const GetRequest& from) const {
-    const auto key = to.CreateString(from.key);
-    return {schema::Body::GetRequest, schema::CreateGetRequest(to, key, from.timeout_ms).Union()};
-  }
-  Written operator()(const RendezvousReply& from) const {
-    std::vector<flatbuffers::Offset<flatbuffers::String>> payloads;
-    payloads.reserve(from.payloads.size());
-    for (const std::string& payload : from.payloads) {
-      // EncodeStoreMessage rejects the message anyway; stop before the builder overflows.
-      if (to.GetSize() > kMaxStoreReplyBytes) break;
-      payloads.push_back(to.CreateString(payload));
-    }
-    const auto all = to.CreateVector(payloads);
-    return {schema::Body::RendezvousReply,
-            schema::CreateRendezvousReply(to, from.generation, all).Union()};
-  }
-  Written operator()(const SetReply&) const {
-    return {schema::Body::SetReply, schema::CreateSetReply(to).Union()};
-  }
-  Written operator()(const GetReply& from) const {
-    const auto value = to.CreateString(from.value);
-    return {schema::Body::GetReply, schema::CreateGetReply(to, value).Union()};
-  }
-  Written operator()(const ErrorReply& from) const {
-    const std::string_view text =
-        std::string_view(from.status.message()).substr(0, kMaxMessageBytes);
-    const auto message = to.CreateString(text.data(), text.size());
-    return {schema::Body::ErrorReply,
-            schema::CreateErrorReply(to, static_cast<std::uint8_t>(from.status.code()), message,
-                                     static_cast<std::uint8_t>(from.status.reason()))
-                .Union()};
-  }
-};
+  return schema::CreateRendezvousReply(to, from.generation, to.CreateVector(payloads));
+}
+
+auto WriteBody(FlatBufferBuilder& to, const SetReply&) { return schema::CreateSetReply(to); }
+
+auto WriteBody(FlatBufferBuilder& to, const GetReply& from) {
+  return schema::CreateGetReply(to, to.CreateString(from.value));
+}
+
+auto WriteBody(FlatBufferBuilder& to, const ErrorReply& from) {
+  const auto message = to.CreateString(from.status.message().substr(0, kMaxMessageBytes));
+  return schema::CreateErrorReply(to, static_cast<std::uint8_t>(from.status.code()), message,
+                                  static_cast<std::uint8_t>(from.status.reason()));
+}
+
+template <class Body>
+void FinishMessage(FlatBufferBuilder& to, flatbuffers::Offset<Body> body) {
+  const schema::Body type = schema::BodyTraits<Body>::enum_value;
+  schema::FinishMessageBuffer(to, schema::CreateMessage(to, type, body.Union()));
+}
 
 Result<StoreMessage> FieldError(std::string_view field, int value) {
   return Fail(Error(StatusCode::kInternal, "malformed store message: {} is {}", field, value));
@@ -121,9 +114,8 @@ std::size_t SizeLimit(const StoreMessage& message) {
 }  // namespace
 
 Result<Frame> EncodeStoreMessage(const StoreMessage& message) {
-  FlatBufferBuilder builder(kInitialBytes);
-  const auto [type, body] = std::visit(BodyWriter{builder}, message);
-  schema::FinishMessageBuffer(builder, schema::CreateMessage(builder, type, body));
+  FlatBufferBuilder builder;
+  std::visit([&](const auto& body) { FinishMessage(builder, WriteBody(builder, body)); }, message);
   if (builder.GetSize() > SizeLimit(message)) {
     return Fail(Error(StatusCode::kResource, "a store message of {} bytes exceeds the limit of {}",
                       builder.GetSize(), SizeLimit(message)));
