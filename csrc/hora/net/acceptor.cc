@@ -33,11 +33,6 @@ constexpr Duration kMemberHandshakeTimeout = std::chrono::minutes(2);
 constexpr Duration kPauseWhenFull = std::chrono::milliseconds(10);
 constexpr Duration kLogInterval = std::chrono::seconds(10);
 
-bool EpollControl(int epoll, int operation, int fd, std::uint32_t events, std::uint64_t id) {
-  epoll_event event{.events = events, .data = {.u64 = id}};
-  return epoll_ctl(epoll, operation, fd, &event) == 0;
-}
-
 }  // namespace
 
 Result<std::unique_ptr<Acceptor>> Acceptor::Open(Result<std::vector<TcpListener>> listeners,
@@ -91,10 +86,9 @@ std::vector<AcceptedConnection> Acceptor::Poll() {
   std::vector<epoll_event> events(pending_.size() + listeners_.size());
   const int count = epoll_wait(epoll_.get(), events.data(), static_cast<int>(events.size()), 0);
   bool listener_ready = false;
-  for (int i = 0; i < count; ++i) {
-    const std::uint64_t id = events[static_cast<std::size_t>(i)].data.u64;
-    if (id == kListenerId) listener_ready = true;
-    if (id != kListenerId) Advance(id, completed);
+  for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
+    if (event.data.u64 == kListenerId) listener_ready = true;
+    if (event.data.u64 != kListenerId) Advance(event.data.u64, completed);
   }
   for (auto next = pending_.begin(); next != pending_.end();) {
     const auto entry = next++;
@@ -131,7 +125,7 @@ bool Acceptor::EvictPending() {
     return now - entry.second.since >=
            (entry.second.has_sent ? kEvictSlowAfter : kEvictSilentAfter);
   };
-  const auto found = std::find_if(pending_.begin(), pending_.end(), is_evictable);
+  const auto found = std::ranges::find_if(pending_, is_evictable);
   if (found == pending_.end()) return false;
   Reject(found, found->second.MakeError(StatusCode::kTimeout,
                                         "evicted while idle to admit new connections"));
@@ -191,36 +185,31 @@ void Acceptor::Advance(std::uint64_t id, std::vector<AcceptedConnection>& comple
   const auto found = pending_.find(id);
   if (found == pending_.end()) return;
   PendingConnection& connection = found->second;
-  char first = 0;
-  if (!connection.has_sent && recv(connection.fd, &first, 1, MSG_PEEK) == 0) {
+  const auto reject_closed = [&](bool is_logged) {
+    Reject(found,
+           connection.MakeError(StatusCode::kPeerFailed, "connection closed before the hello"),
+           is_logged);
+  };
+  if (char first = 0; !connection.has_sent && recv(connection.fd, &first, 1, MSG_PEEK) == 0) {
     // Not logged: launchers and schedulers probe ports by connecting and closing at once.
-    return Reject(
-        found,
-        found->second.MakeError(StatusCode::kPeerFailed, "connection closed before the hello"),
-        /*is_logged=*/false);
+    return reject_closed(/*is_logged=*/false);
   }
   connection.has_sent = true;
   if (connection.handshake == nullptr && !BeginHandshake(connection)) {
     // With SO_RCVLOWAT set, only end of stream or an error wakes epoll before a complete hello.
-    return Reject(found, found->second.MakeError(StatusCode::kPeerFailed,
-                                                 "connection closed before the hello"));
+    return reject_closed(/*is_logged=*/true);
   }
   const Handshake::Progress progress = connection.handshake->Advance();
-  switch (progress) {
-    case Handshake::Progress::kWantsRead:
-    case Handshake::Progress::kWantsWrite: {
-      const bool wants_write = progress == Handshake::Progress::kWantsWrite;
-      if (wants_write == std::exchange(connection.wants_write, wants_write)) return;
-      EpollControl(epoll_.get(), EPOLL_CTL_MOD, connection.fd, wants_write ? EPOLLOUT : EPOLLIN,
-                   id);
-      return;
-    }
-    case Handshake::Progress::kFailed:
-      // Not logged: a member abandons its dial when it accepts a connection from this process.
-      return Reject(found, connection.handshake->failure(),
-                    /*is_logged=*/!connection.has_valid_hello() || !HasClosed(connection.fd));
-    case Handshake::Progress::kDone:
-      break;
+  if (progress == Handshake::Progress::kFailed) {
+    // Not logged: a member abandons its dial when it accepts a connection from this process.
+    return Reject(found, connection.handshake->failure(),
+                  /*is_logged=*/!connection.has_valid_hello() || !HasClosed(connection.fd));
+  }
+  if (progress != Handshake::Progress::kDone) {
+    const bool wants_write = progress == Handshake::Progress::kWantsWrite;
+    if (wants_write == std::exchange(connection.wants_write, wants_write)) return;
+    EpollControl(epoll_.get(), EPOLL_CTL_MOD, connection.fd, wants_write ? EPOLLOUT : EPOLLIN, id);
+    return;
   }
   EpollControl(epoll_.get(), EPOLL_CTL_DEL, connection.fd, 0, id);
   close_on_fork_.Remove(connection.fd);

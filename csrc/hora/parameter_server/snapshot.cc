@@ -43,8 +43,7 @@ bool IsMarker(std::span<const std::byte> body, std::string_view marker) {
 std::size_t ReadSome(int file, std::span<std::byte> into) {
   std::size_t have = 0;
   while (have < into.size()) {
-    const ssize_t got = read(file, into.data() + have, into.size() - have);
-    if (got < 0 && errno == EINTR) continue;
+    const ssize_t got = TEMP_FAILURE_RETRY(read(file, into.data() + have, into.size() - have));
     if (got <= 0) break;
     have += static_cast<std::size_t>(got);
   }

@@ -1,7 +1,6 @@
 #include "hora/membership/local/host_group.h"
 
 #include <fcntl.h>
-#include <sys/socket.h>
 
 #include <algorithm>
 #include <atomic>
@@ -10,6 +9,7 @@
 #include "hora/base/format.h"
 #include "hora/membership/local/rendezvous_client.h"
 #include "hora/membership/local/rendezvous_server.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 namespace {
@@ -22,19 +22,12 @@ std::uint64_t NextGeneration() {
   return last.fetch_add(1) + 1;
 }
 
-bool IsListening(int fd) {
-  int listening = 0;
-  socklen_t length = sizeof(listening);
-  return getsockopt(fd, SOL_SOCKET, SO_ACCEPTCONN, &listening, &length) == 0 && listening != 0;
-}
-
 Status CheckOptions(const HostGroupOptions& options) {
   if (options.size < 1 || options.rank < 0 || options.rank >= options.size) {
     return Error(StatusCode::kInvalidArgument, "invalid local rank {} of {} ranks on this host",
                  options.rank, options.size);
   }
-  if (options.size == 1) return Status::Ok();
-  if (options.rank == 0 && !IsListening(options.listen_fd)) {
+  if (options.size > 1 && options.rank == 0 && !IsListening(options.listen_fd)) {
     return Error(StatusCode::kInvalidArgument,
                  "rank 0: descriptor {} is not the listening socket of the rendezvous",
                  options.listen_fd);

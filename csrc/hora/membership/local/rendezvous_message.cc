@@ -18,9 +18,7 @@ Status LocalRendezvousMessage::cause() const { return error.ToStatus(); }
 
 Status SendMessage(int fd, std::span<const std::byte> message, int passed_fd) {
   iovec buffer{const_cast<std::byte*>(message.data()), message.size()};
-  msghdr header{};
-  header.msg_iov = &buffer;
-  header.msg_iovlen = 1;
+  msghdr header{.msg_iov = &buffer, .msg_iovlen = 1};
   alignas(cmsghdr) std::array<char, CMSG_SPACE(sizeof(int))> control{};
   if (passed_fd >= 0) {
     header.msg_control = control.data();
@@ -31,10 +29,7 @@ Status SendMessage(int fd, std::span<const std::byte> message, int passed_fd) {
     rights->cmsg_len = CMSG_LEN(sizeof(int));
     std::memcpy(CMSG_DATA(rights), &passed_fd, sizeof(int));
   }
-  ssize_t sent = -1;
-  do {
-    sent = sendmsg(fd, &header, MSG_NOSIGNAL | MSG_DONTWAIT);
-  } while (sent < 0 && errno == EINTR);
+  const ssize_t sent = TEMP_FAILURE_RETRY(sendmsg(fd, &header, MSG_NOSIGNAL | MSG_DONTWAIT));
   if (sent == static_cast<ssize_t>(message.size())) return Status::Ok();
   const char* const reason = sent < 0 ? std::strerror(errno) : "short write";
   shutdown(fd, SHUT_WR);  // otherwise the peer would wait for the rest of the message
@@ -45,13 +40,10 @@ Progress MessageReader::Read(int fd, std::span<std::byte> message) {
   while (received_ < message.size()) {
     iovec buffer{message.data() + received_, message.size() - received_};
     alignas(cmsghdr) std::array<char, CMSG_SPACE(sizeof(int))> control{};
-    msghdr header{};
-    header.msg_iov = &buffer;
-    header.msg_iovlen = 1;
+    msghdr header{.msg_iov = &buffer, .msg_iovlen = 1};
     header.msg_control = control.data();
     header.msg_controllen = control.size();
-    const ssize_t got = recvmsg(fd, &header, MSG_DONTWAIT | MSG_CMSG_CLOEXEC);
-    if (got < 0 && errno == EINTR) continue;
+    const ssize_t got = TEMP_FAILURE_RETRY(recvmsg(fd, &header, MSG_DONTWAIT | MSG_CMSG_CLOEXEC));
     if (got < 0 && errno == EAGAIN) return Progress::kIncomplete;
     if (got <= 0) return Progress::kClosed;
     // The control buffer holds one descriptor; the kernel closes any others.

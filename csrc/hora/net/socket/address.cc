@@ -25,27 +25,20 @@ const sockaddr_in6& AsIpv6(const sockaddr_storage& storage) {
 }
 
 std::optional<sockaddr_in> ParseIpv4(std::string_view host, std::uint16_t port) {
-  sockaddr_in address{};
-  address.sin_family = AF_INET;
-  address.sin_port = htons(port);
+  sockaddr_in address{.sin_family = AF_INET, .sin_port = htons(port)};
   if (inet_pton(AF_INET, std::string(host).c_str(), &address.sin_addr) != 1) return std::nullopt;
   return address;
 }
 
 // "fe80::1%eth0": the zone is the name or the number of an interface.
 std::optional<sockaddr_in6> ParseIpv6(std::string_view host, std::uint16_t port) {
-  sockaddr_in6 address{};
-  address.sin6_family = AF_INET6;
-  address.sin6_port = htons(port);
+  sockaddr_in6 address{.sin6_family = AF_INET6, .sin6_port = htons(port)};
   const std::size_t percent = host.find('%');
   if (percent != std::string_view::npos) {
     const std::string zone(host.substr(percent + 1));
     address.sin6_scope_id = if_nametoindex(zone.c_str());
-    if (address.sin6_scope_id == 0) {
-      const auto number = ParseNumber<std::uint32_t>(zone);
-      if (!number || *number == 0) return std::nullopt;
-      address.sin6_scope_id = *number;
-    }
+    if (address.sin6_scope_id == 0) address.sin6_scope_id = ParseNumber<unsigned>(zone).value_or(0);
+    if (address.sin6_scope_id == 0) return std::nullopt;
     host = host.substr(0, percent);
   }
   if (inet_pton(AF_INET6, std::string(host).c_str(), &address.sin6_addr) != 1) return std::nullopt;
@@ -144,16 +137,13 @@ std::string SocketAddress::ToString() const {
 }
 
 Result<std::vector<SocketAddress>> ResolveHost(const std::string& host) {
-  addrinfo hints{};
-  hints.ai_socktype = SOCK_STREAM;
+  const addrinfo hints{.ai_socktype = SOCK_STREAM};
   addrinfo* found = nullptr;
   std::vector<SocketAddress> addresses;
   const int error = getaddrinfo(host.c_str(), nullptr, &hints, &found);
   for (const addrinfo* each = found; each != nullptr; each = each->ai_next) {
-    if (const Result<SocketAddress> address =
-            SocketAddress::From(each->ai_addr, each->ai_addrlen)) {
-      addresses.push_back(*address);
-    }
+    const Result<SocketAddress> address = SocketAddress::From(each->ai_addr, each->ai_addrlen);
+    if (address) addresses.push_back(*address);
   }
   if (found != nullptr) freeaddrinfo(found);
   if (!addresses.empty()) return addresses;

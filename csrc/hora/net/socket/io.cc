@@ -1,8 +1,10 @@
 #include "hora/net/socket/io.h"
 
 #include <poll.h>
+#include <sys/epoll.h>
 #include <sys/socket.h>
 #include <sys/un.h>
+#include <unistd.h>
 
 #include <cerrno>
 #include <cstring>
@@ -18,17 +20,10 @@ bool IsTransient(int error) { return error == EAGAIN || error == ENOMEM || error
 
 template <class Call>
 Result<std::size_t> Transfer(Call call, std::span<const iovec> buffers) {
-  msghdr message{};
-  message.msg_iov = const_cast<iovec*>(buffers.data());
-  message.msg_iovlen = buffers.size();
-  ssize_t done = -1;
-  do {
-    done = call(message);
-  } while (done < 0 && errno == EINTR);
+  msghdr message{.msg_iov = const_cast<iovec*>(buffers.data()), .msg_iovlen = buffers.size()};
+  const ssize_t done = TEMP_FAILURE_RETRY(call(message));
   if (done > 0) return static_cast<std::size_t>(done);
-  if (done == 0) {
-    return Fail(Status(StatusCode::kPeerFailed, "connection closed by peer"));
-  }
+  if (done == 0) return Fail(Status(StatusCode::kPeerFailed, "connection closed by peer"));
   if (IsTransient(errno)) return 0;
   // EPIPE follows the peer's orderly close, or an error that has been reported.
   const auto reason = errno == EPIPE ? ErrorReason::kUnspecified : ErrorReason::kConnectionReset;
@@ -90,6 +85,17 @@ bool HasClosed(int fd) {
   return poll(&entry, 1, 0) > 0 && (entry.revents & (POLLRDHUP | POLLHUP | POLLERR)) != 0;
 }
 
+bool IsListening(int fd) {
+  int listening = 0;
+  socklen_t length = sizeof(listening);
+  return getsockopt(fd, SOL_SOCKET, SO_ACCEPTCONN, &listening, &length) == 0 && listening != 0;
+}
+
+bool EpollControl(int epoll, int operation, int fd, std::uint32_t events, std::uint64_t id) {
+  epoll_event event{.events = events, .data = {.u64 = id}};
+  return epoll_ctl(epoll, operation, fd, &event) == 0;
+}
+
 Status WithPeerName(const std::string& peer, const Status& cause) {
   return Error(cause, "{}: {}", peer, cause.message());
 }
@@ -101,8 +107,7 @@ void ResetOnClose(int fd) {
 
 UniqueFd OpenAbstractSocket(const std::string& name,
                             int (*attach)(int, const sockaddr*, socklen_t)) {
-  sockaddr_un address{};
-  address.sun_family = AF_UNIX;
+  sockaddr_un address{.sun_family = AF_UNIX};
   const std::size_t length = name.copy(address.sun_path + 1, sizeof(address.sun_path) - 1);
   UniqueFd fd(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
   const auto bytes = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + length);

@@ -5,6 +5,7 @@
 #include <sys/uio.h>
 
 #include <cstddef>
+#include <cstdint>
 #include <span>
 #include <string>
 
@@ -35,6 +36,11 @@ bool IsReady(int fd, short events);  // the same check, without waiting
 
 // Returns true if the peer has closed the connection, even if unread data remains.
 bool HasClosed(int fd);
+
+bool IsListening(int fd);  // false unless `fd` is a listening socket
+
+// Calls epoll_ctl, with `id` as the data of the events. On failure, returns false and sets errno.
+bool EpollControl(int epoll, int operation, int fd, std::uint32_t events, std::uint64_t id);
 
 // Prefixes the message of `cause` with the peer's address: "10.0.0.1:4000: connection closed ...".
 //

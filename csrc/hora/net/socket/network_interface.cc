@@ -93,17 +93,17 @@ bool IsLinkLocal(const SocketAddress& address) {
   return IN6_IS_ADDR_LINKLOCAL(&AsIpv6(address).sin6_addr);
 }
 
-// Prefers an address of `family`, then one that is not loopback, then one that is not link-local.
-const NetworkInterface* BestOf(const std::vector<const NetworkInterface*>& candidates, int family) {
-  const auto penalty = [family](const NetworkInterface* candidate) {
-    const SocketAddress& address = candidate->address;
-    return std::tuple(family != AF_UNSPEC && address.family() != family, address.IsLoopback(),
-                      IsLinkLocal(address));
+// Returns the best of the interfaces that satisfy `is_candidate`, or null. Prefers an address of
+// `family`, then one that is not loopback, then one that is not link-local.
+const NetworkInterface* BestOf(const std::vector<NetworkInterface>& interfaces, int family,
+                               const auto& is_candidate) {
+  const auto penalty = [&](const NetworkInterface& interface) {
+    const SocketAddress& address = interface.address;
+    return std::tuple(!is_candidate(interface), family != AF_UNSPEC && address.family() != family,
+                      address.IsLoopback(), IsLinkLocal(address));
   };
-  const auto best = std::min_element(
-      candidates.begin(), candidates.end(),
-      [&penalty](const auto* a, const auto* b) { return penalty(a) < penalty(b); });
-  return best == candidates.end() ? nullptr : *best;
+  const auto best = std::ranges::min_element(interfaces, {}, penalty);
+  return best != interfaces.end() && is_candidate(*best) ? &*best : nullptr;
 }
 
 std::string FormatInterfaces(const std::vector<NetworkInterface>& interfaces) {
@@ -195,9 +195,7 @@ Result<std::vector<NetworkInterface>> NetworkInterfaces() {
   std::vector<NetworkInterface> interfaces;
   std::vector<std::string> order;  // interface names in the kernel's order
   for (const ifaddrs* entry = first; entry != nullptr; entry = entry->ifa_next) {
-    if (std::find(order.begin(), order.end(), entry->ifa_name) == order.end()) {
-      order.emplace_back(entry->ifa_name);
-    }
+    if (std::ranges::count(order, entry->ifa_name) == 0) order.emplace_back(entry->ifa_name);
     if (entry->ifa_addr == nullptr) continue;
     const int family = entry->ifa_addr->sa_family;
     const Result<SocketAddress> address = SocketAddress::From(
@@ -212,8 +210,7 @@ Result<std::vector<NetworkInterface>> NetworkInterfaces() {
     return std::tuple(std::find(order.begin(), order.end(), interface.name) - order.begin(),
                       interface.address.family() == AF_INET6);
   };
-  std::stable_sort(interfaces.begin(), interfaces.end(),
-                   [&sort_key](const auto& a, const auto& b) { return sort_key(a) < sort_key(b); });
+  std::ranges::stable_sort(interfaces, {}, sort_key);
   return interfaces;
 }
 
@@ -227,11 +224,8 @@ Result<SocketAddress> ChooseAddress(const std::vector<std::string>& wanted,
   const Result<std::vector<NetworkInterface>> interfaces = NetworkInterfaces();
   if (!interfaces) return Fail(interfaces.error());
   for (const std::string& name : wanted) {
-    std::vector<const NetworkInterface*> candidates;
-    for (const NetworkInterface& interface : *interfaces) {
-      if (Matches(name, interface)) candidates.push_back(&interface);
-    }
-    const NetworkInterface* const best = BestOf(candidates, destination.family());
+    const auto matches = [&](const NetworkInterface& each) { return Matches(name, each); };
+    const NetworkInterface* const best = BestOf(*interfaces, destination.family(), matches);
     if (best != nullptr) return best->address;
   }
   return Fail(Error(StatusCode::kInvalidArgument,
@@ -250,11 +244,10 @@ Result<std::vector<SocketAddress>> ChooseAddresses(const std::vector<std::string
   for (const std::string& name : wanted) {
     // A network may contain several interfaces. Each contributes its best address.
     for (const NetworkInterface& interface : *interfaces) {
-      std::vector<const NetworkInterface*> candidates;
-      for (const NetworkInterface& each : *interfaces) {
-        if (each.name == interface.name && Matches(name, each)) candidates.push_back(&each);
-      }
-      if (BestOf(candidates, destination.family()) == &interface &&
+      const auto matches = [&](const NetworkInterface& each) {
+        return each.name == interface.name && Matches(name, each);
+      };
+      if (BestOf(*interfaces, destination.family(), matches) == &interface &&
           !interface.address.IsLoopback() &&
           std::ranges::count(addresses, interface.address) == 0) {
         addresses.push_back(interface.address);

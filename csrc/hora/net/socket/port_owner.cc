@@ -15,9 +15,7 @@ constexpr int kListening = 0x0a;  // TCP_LISTEN in /proc/net/tcp
 // Returns the inode of a socket that listens on `port`, on any address.
 std::optional<unsigned long> ListeningInode(const char* table, std::uint16_t port) {
   std::ifstream lines(table);
-  std::string line;
-  std::getline(lines, line);  // skip the header
-  while (std::getline(lines, line)) {
+  for (std::string line; std::getline(lines, line);) {  // the header does not match the format
     unsigned local_port = 0;
     unsigned state = 0;
     unsigned long inode = 0;

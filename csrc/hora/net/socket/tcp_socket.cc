@@ -31,17 +31,16 @@ constexpr int kBindAttempts = 32;
 constexpr Duration kMinDialBackoff = std::chrono::milliseconds(10);  // between connection attempts
 constexpr Duration kMaxDialBackoff = std::chrono::milliseconds(200);
 
-void SetOption(int fd, int level, int option) {
-  const int on = 1;
-  setsockopt(fd, level, option, &on, sizeof(on));
+void SetOption(int fd, int level, int option, int value = 1) {
+  setsockopt(fd, level, option, &value, sizeof(value));
 }
 
 // By default, Linux closes a connection after 15 minutes of retransmissions.
 void ConfigureConnection(int fd) {
   constexpr int kUserTimeoutMs = 24 * 3600 * 1000;
-  setsockopt(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, &kUserTimeoutMs, sizeof(kUserTimeoutMs));
+  SetOption(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, kUserTimeoutMs);
   constexpr int kKeepaliveSeconds = 60;
-  setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &kKeepaliveSeconds, sizeof(kKeepaliveSeconds));
+  SetOption(fd, IPPROTO_TCP, TCP_KEEPIDLE, kKeepaliveSeconds);
   SetOption(fd, SOL_SOCKET, SO_KEEPALIVE);
   SetOption(fd, IPPROTO_TCP, TCP_NODELAY);
 }
@@ -58,22 +57,21 @@ Info InfoOf(int fd) {
   return info;
 }
 
+// Returns an unset address on failure.
 template <class Query>
-Result<SocketAddress> QueryAddress(Query query, int fd) {
-  sockaddr_storage address{};
-  socklen_t bytes = sizeof(address);
-  if (query(fd, reinterpret_cast<sockaddr*>(&address), &bytes) != 0) {
-    return Fail(Error(StatusCode::kPeerFailed, "not connected: {}", std::strerror(errno)));
-  }
-  return SocketAddress::From(reinterpret_cast<const sockaddr*>(&address), bytes);
+SocketAddress QueryAddress(Query query, int fd) {
+  sockaddr_storage storage{};
+  auto* const address = reinterpret_cast<sockaddr*>(&storage);
+  socklen_t bytes = sizeof(storage);
+  if (query(fd, address, &bytes) != 0) return {};
+  return SocketAddress::From(address, bytes).value_or(SocketAddress());
 }
 
 // Detects a TCP self-connection, which occurs when nothing listens on the target port and the
 // kernel picks that port as the source port.
 bool IsConnectedToItself(int fd) {
-  const Result<SocketAddress> own = QueryAddress(getsockname, fd);
-  const Result<SocketAddress> other = QueryAddress(getpeername, fd);
-  return own && other && *own == *other;
+  const SocketAddress own = LocalAddressOf(fd);
+  return own.IsSet() && own == QueryAddress(getpeername, fd);
 }
 
 // Runs `race`, whose sockets are `sockets`, until it ends, is cancelled or reaches the deadline.
@@ -88,20 +86,15 @@ UniqueFd AwaitWinner(DialRace& race, std::vector<pollfd>& sockets, TimePoint dea
   return winner;
 }
 
+bool IsOutOfResources(int error) {
+  return error == EMFILE || error == ENFILE || error == ENOBUFS || error == ENOMEM;
+}
+
 // Returns true for errors that go away when an interface, a route or the peer host comes back.
 bool IsRetryable(int error) {
-  switch (error) {
-    case ENETDOWN:
-    case ENETUNREACH:
-    case EHOSTDOWN:
-    case EHOSTUNREACH:
-    case EADDRNOTAVAIL:
-    case ECONNRESET:
-    case ETIMEDOUT:
-      return true;
-    default:
-      return false;
-  }
+  constexpr int kErrors[] = {ENETDOWN,      ENETUNREACH, EHOSTDOWN, EHOSTUNREACH,
+                             EADDRNOTAVAIL, ECONNRESET,  ETIMEDOUT};
+  return std::ranges::count(kErrors, error) > 0;
 }
 
 }  // namespace
@@ -123,9 +116,9 @@ auto TcpListener::Bind(const SocketAddress& address) -> tl::expected<TcpListener
   SetOption(fd.get(), IPPROTO_TCP, TCP_NODELAY);
   if (bind(fd.get(), address.data(), address.bytes()) != 0) return failed("bind");
   if (listen(fd.get(), kBacklog) != 0) return failed("listen on");
-  const Result<SocketAddress> bound = QueryAddress(getsockname, fd.get());
-  if (!bound) return failed("find the port of");
-  return TcpListener(std::move(fd), *bound);
+  const SocketAddress bound = LocalAddressOf(fd.get());
+  if (!bound.IsSet()) return failed("find the port of");
+  return TcpListener(std::move(fd), bound);
 }
 
 auto TcpListener::BindAll(const std::vector<SocketAddress>& required,
@@ -193,21 +186,12 @@ Result<UniqueFd> TcpListener::Accept() {
       SetCongestionControl(accepted.get());
       return accepted;
     }
-    switch (errno) {
-      case EAGAIN:
-        return UniqueFd();
-      case EMFILE:
-      case ENFILE:
-      case ENOBUFS:
-      case ENOMEM:
-      case EBADF:
-      case EINVAL:
-      case ENOTSOCK:
-        return Fail(Error(StatusCode::kResource, "cannot accept a connection on {}: {}",
-                          address_.ToString(), std::strerror(errno)));
-      default:  // the connection failed before it was accepted; try the next one
-        continue;
+    if (errno == EAGAIN) return UniqueFd();
+    if (IsOutOfResources(errno) || errno == EBADF || errno == EINVAL || errno == ENOTSOCK) {
+      return Fail(Error(StatusCode::kResource, "cannot accept a connection on {}: {}",
+                        address_.ToString(), std::strerror(errno)));
     }
+    // The connection failed before it was accepted; try the next one.
   }
 }
 
@@ -297,8 +281,7 @@ Duration MinRoundTrip(int fd) {
 }
 
 void SetLowWatermark(int fd, std::size_t bytes) {
-  const auto value = static_cast<int>(bytes);
-  setsockopt(fd, SOL_SOCKET, SO_RCVLOWAT, &value, sizeof(value));
+  SetOption(fd, SOL_SOCKET, SO_RCVLOWAT, static_cast<int>(bytes));
 }
 
 std::size_t MaxLowWatermark(int fd) {
@@ -311,7 +294,7 @@ std::size_t MaxLowWatermark(int fd) {
 void PrepareForBursts(int fd) {
   // Unsent bytes delay later frames, and cannot move to a faster connection.
   constexpr int kMaxUnsentBytes = 256 << 10;
-  setsockopt(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, &kMaxUnsentBytes, sizeof(kMaxUnsentBytes));
+  SetOption(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, kMaxUnsentBytes);
   // Linux enlarges the receive buffer by the bytes read per round trip, which lags behind a burst.
   // It also enlarges it to hold the low watermark. SO_RCVBUF would end all tuning, and its usual
   // limit is 208 KiB.
@@ -328,7 +311,7 @@ void RetransmitWithin(int fd, Duration timeout) {
   const auto interval = std::chrono::ceil<milliseconds>(timeout / 8);
   const auto interval_ms =
       static_cast<int>(std::clamp(interval, milliseconds(1000), milliseconds(120'000)).count());
-  setsockopt(fd, IPPROTO_TCP, kTcpRtoMaxMs, &interval_ms, sizeof(interval_ms));
+  SetOption(fd, IPPROTO_TCP, kTcpRtoMaxMs, interval_ms);
 }
 
 Duration UnacknowledgedTime(int fd) {
@@ -352,35 +335,30 @@ SendTotals SendTotalsOf(int fd) {
 }
 
 Status DialError(const SocketAddress& to, int error) {
-  switch (error) {
-    case ECONNREFUSED:
-      return Error(StatusCode::kPeerFailed,
-                   "{}: connection refused; no process listens there, or a firewall rejects it",
-                   to.ToString());
-    case ETIMEDOUT:
-      return Error(
-          StatusCode::kTimeout,
-          "{}: connection timed out; the host is down or unreachable, or a firewall drops packets",
-          to.ToString());
-    case EMFILE:
-    case ENFILE:
-    case ENOBUFS:
-    case ENOMEM:
-      return Error(StatusCode::kResource, "{}: cannot open a socket: {} (see `ulimit -n`)",
-                   to.ToString(), std::strerror(error));
-    default:
-      return Error(IsRetryable(error) ? StatusCode::kTimeout : StatusCode::kPeerFailed,
-                   "{}: cannot connect: {}", to.ToString(), std::strerror(error));
+  if (error == ECONNREFUSED) {
+    return Error(StatusCode::kPeerFailed,
+                 "{}: connection refused; no process listens there, or a firewall rejects it",
+                 to.ToString());
   }
+  if (error == ETIMEDOUT) {
+    return Error(
+        StatusCode::kTimeout,
+        "{}: connection timed out; the host is down or unreachable, or a firewall drops packets",
+        to.ToString());
+  }
+  if (IsOutOfResources(error)) {
+    return Error(StatusCode::kResource, "{}: cannot open a socket: {} (see `ulimit -n`)",
+                 to.ToString(), std::strerror(error));
+  }
+  return Error(IsRetryable(error) ? StatusCode::kTimeout : StatusCode::kPeerFailed,
+               "{}: cannot connect: {}", to.ToString(), std::strerror(error));
 }
 
-SocketAddress LocalAddressOf(int fd) {
-  return QueryAddress(getsockname, fd).value_or(SocketAddress());
-}
+SocketAddress LocalAddressOf(int fd) { return QueryAddress(getsockname, fd); }
 
 std::string PeerName(int fd) {
-  const Result<SocketAddress> peer = QueryAddress(getpeername, fd);
-  return peer ? peer->ToString() : "?";
+  const SocketAddress peer = QueryAddress(getpeername, fd);
+  return peer.IsSet() ? peer.ToString() : "?";
 }
 
 }  // namespace hora

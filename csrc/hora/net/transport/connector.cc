@@ -42,8 +42,7 @@ Result<std::unique_ptr<Connector>> Connector::Listen(const TcpTransportOptions& 
                                   .data = options.data});
   if (!acceptor) return Fail(std::move(acceptor.error()));
   UniqueFd epoll(epoll_create1(EPOLL_CLOEXEC));
-  epoll_event event{.events = EPOLLIN, .data = {.u64 = kAcceptorEvent}};
-  if (epoll_ctl(epoll.get(), EPOLL_CTL_ADD, (*acceptor)->fd(), &event) != 0) {
+  if (!EpollControl(epoll.get(), EPOLL_CTL_ADD, (*acceptor)->fd(), EPOLLIN, kAcceptorEvent)) {
     return Fail(Error(StatusCode::kResource, "cannot watch the listener at {}: {}",
                       (*acceptor)->address().ToString(), std::strerror(errno)));
   }
@@ -169,20 +168,10 @@ Connector::Results Connector::Poll() {
     }
     const bool is_first = !dial.race && dial.retries.last_error.empty();
     const bool connects = dial.fd < 0 && (now < dial.deadline.time() || is_first);
-    Settle(key, connects ? Connect(key, dial) : Fail(TimeoutError(dial)), results);
+    Settle(key, connects ? Race(key, dial) : Fail(TimeoutError(dial)), results);
   }
   if (has_connections || acceptor_->deadline() <= now) PollAcceptor(results);
   return results;
-}
-
-Result<bool> Connector::Connect(const ConnectionKey& key, PendingDial& dial) {
-  if (!dial.race) {
-    dial.race = std::make_unique<DialRace>(dial.routes, [this, key](int fd, bool is_new) {
-      if (!is_new) Unwatch(fd);
-      return !is_new || Watch(key, fd);
-    });
-  }
-  return ContinueRace(key, dial);
 }
 
 // Returns the error of the attempt. Without a new stripe, the job continues.
@@ -213,7 +202,13 @@ Status Connector::HandleFailedRace(const ConnectionKey& key, PendingDial& dial) 
   return error;
 }
 
-Result<bool> Connector::ContinueRace(const ConnectionKey& key, PendingDial& dial) {
+Result<bool> Connector::Race(const ConnectionKey& key, PendingDial& dial) {
+  if (!dial.race) {
+    dial.race = std::make_unique<DialRace>(dial.routes, [this, key](int fd, bool is_new) {
+      if (!is_new) Unwatch(fd);
+      return !is_new || Watch(key, fd);
+    });
+  }
   UniqueFd socket = dial.race->Advance();
   dial.timer = dial.race->deadline();
   if (!socket.valid()) {
@@ -244,7 +239,7 @@ Result<bool> Connector::ContinueRace(const ConnectionKey& key, PendingDial& dial
 }
 
 Result<bool> Connector::Continue(const ConnectionKey& key, PendingDial& dial) {
-  if (dial.race) return ContinueRace(key, dial);
+  if (dial.race) return Race(key, dial);
   if (dial.handshake) {
     const Handshake::Progress progress = dial.handshake->Advance();
     if (progress == Handshake::Progress::kFailed) {
@@ -255,7 +250,8 @@ Result<bool> Connector::Continue(const ConnectionKey& key, PendingDial& dial) {
       if (!dial.handshake->has_valid_hello()) std::rotate(route, route + 1, dial.routes.end());
       return Retry(failure.message());
     }
-    Await(key, dial, progress == Handshake::Progress::kWantsWrite ? EPOLLOUT : EPOLLIN);
+    const std::uint32_t events = progress == Handshake::Progress::kWantsWrite ? EPOLLOUT : EPOLLIN;
+    EpollControl(epoll_.get(), EPOLL_CTL_MOD, dial.fd, events, ToEventData(key));
     if (progress != Handshake::Progress::kDone) return false;
     if (Status status = CheckListener(key, dial); !status.ok()) {
       // Hosts in separate private networks may have the same address and port.
@@ -322,10 +318,8 @@ Result<bool> Connector::ReadAdmission(const ConnectionKey& key, PendingDial& dia
 }
 
 Status Connector::TimeoutError(const PendingDial& dial) const {
-  if (dial.race && dial.retries.last_error.empty()) {
-    return {StatusCode::kTimeout, dial.race->ToStatus().message()};
-  }
   if (!dial.retries.last_error.empty()) return {StatusCode::kTimeout, dial.retries.last_error};
+  if (dial.race) return {StatusCode::kTimeout, dial.race->ToStatus().message()};
   return Error(StatusCode::kTimeout,
                "{}: the handshake timed out; the peer has not completed the rendezvous, is stopped "
                "or overloaded, or is not a member of job '{}'",
@@ -357,15 +351,8 @@ void Connector::Settle(const ConnectionKey& key, Result<bool> outcome, Results& 
   CancelDial(key);
 }
 
-void Connector::Await(const ConnectionKey& key, const PendingDial& dial,
-                      std::uint32_t events) const {
-  epoll_event event{.events = events, .data = {.u64 = ToEventData(key)}};
-  epoll_ctl(epoll_.get(), EPOLL_CTL_MOD, dial.fd, &event);
-}
-
 bool Connector::Watch(const ConnectionKey& key, int fd) {
-  epoll_event event{.events = EPOLLOUT, .data = {.u64 = ToEventData(key)}};
-  if (epoll_ctl(epoll_.get(), EPOLL_CTL_ADD, fd, &event) != 0) return false;
+  if (!EpollControl(epoll_.get(), EPOLL_CTL_ADD, fd, EPOLLOUT, ToEventData(key))) return false;
   close_on_fork_.Add(fd);
   return true;
 }

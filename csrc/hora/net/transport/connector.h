@@ -125,15 +125,13 @@ class Connector {
   DialRace::Route PreferredRoute(const ConnectionKey& key) const;
   void ReportRoute(const ConnectionKey& key, const std::string& used);
   // These return true once the channel is admitted. An error with the code kTimeout is retried.
-  Result<bool> Connect(const ConnectionKey& key, PendingDial& dial);
   Result<bool> Continue(const ConnectionKey& key, PendingDial& dial);
-  Result<bool> ContinueRace(const ConnectionKey& key, PendingDial& dial);
+  Result<bool> Race(const ConnectionKey& key, PendingDial& dial);  // starts or continues the race
   Status HandleFailedRace(const ConnectionKey& key, PendingDial& dial);
   Result<bool> ReadAdmission(const ConnectionKey& key, PendingDial& dial);
   Status CheckListener(const ConnectionKey& key, const PendingDial& dial) const;
   Status TimeoutError(const PendingDial& dial) const;
   void Settle(const ConnectionKey& key, Result<bool> outcome, Results& results);
-  void Await(const ConnectionKey& key, const PendingDial& dial, std::uint32_t events) const;
   bool Watch(const ConnectionKey& key, int fd);
   void Unwatch(int fd);
   void EndAttempt(PendingDial& dial);

@@ -8,6 +8,7 @@
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
+#include "hora/net/socket/io.h"
 #include "hora/net/socket/tcp_socket.h"
 #include "hora/net/transport/peer_link.h"
 
@@ -221,8 +222,8 @@ void PeerLink::UpdateEvents(Stripe& stripe, std::uint32_t events) {
                         : stripe.events == 0 ? EPOLL_CTL_ADD
                                              : EPOLL_CTL_MOD;
   stripe.events = events;
-  epoll_event event{.events = events, .data = {.u64 = ToEventData(KeyOf(stripe))}};
-  if (epoll_ctl(resources_.epoll.get(), operation, stripe.channel()->fd(), &event) != 0) {
+  const int fd = stripe.channel()->fd();
+  if (!EpollControl(resources_.epoll.get(), operation, fd, events, ToEventData(KeyOf(stripe)))) {
     SetOutcome(Error(StatusCode::kPeerFailed, "{}: cannot watch the connection: {}", address_,
                      std::strerror(errno)));
   }

@@ -271,10 +271,7 @@ Result<std::optional<HorarunLauncher::Received>> HorarunLauncher::Receive() cons
   std::string packet(kMaxPacketBytes, '\0');
   iovec buffer{packet.data(), packet.size()};
   alignas(cmsghdr) char control[CMSG_SPACE(sizeof(int))];
-  msghdr header{};
-  header.msg_iov = &buffer;
-  header.msg_iovlen = 1;
-  header.msg_control = control;
+  msghdr header{.msg_iov = &buffer, .msg_iovlen = 1, .msg_control = control};
   header.msg_controllen = CMSG_LEN(sizeof(int));  // the kernel discards further descriptors
   const ssize_t bytes = recvmsg(socket_, &header, MSG_DONTWAIT | MSG_CMSG_CLOEXEC);
   if (bytes < 0 && errno == EAGAIN) return std::nullopt;

@@ -216,10 +216,7 @@ void KeyValueServer::Run() {
 bool ThisProcessListensOn(int port) {
   return std::ranges::any_of(ListDirectory("/proc/self/fd", "*"), [&](const std::string& path) {
     const int fd = ParseNumber<int>(BaseName(path)).value_or(-1);
-    int is_listening = 0;
-    socklen_t bytes = sizeof is_listening;
-    getsockopt(fd, SOL_SOCKET, SO_ACCEPTCONN, &is_listening, &bytes);
-    return is_listening != 0 && LocalAddressOf(fd).port() == port;
+    return IsListening(fd) && LocalAddressOf(fd).port() == port;
   });
 }
 
