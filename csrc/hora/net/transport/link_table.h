@@ -54,6 +54,7 @@ class LinkTable {
   void Tick();
 
   void BeginClose() { is_closing_ = true; }
+  bool is_closing() const { return is_closing_; }
   // Says goodbye to the peers whose messages have left. Returns true once all links have ended.
   bool AdvanceClose();
   bool HasUndeliveredData() const;

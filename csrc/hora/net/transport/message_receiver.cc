@@ -33,13 +33,9 @@ MessageReceiver::Queue& MessageReceiver::QueueOf(TransportContext& context) {
   return queue;
 }
 
-void MessageReceiver::Post(TransportContext& context, const MessageTag& tag,
-                           PostedReceive receive) {
-  Post(QueueOf(context), tag, std::move(receive), /*is_oldest=*/false);
-}
-
-void MessageReceiver::Post(Queue& queue, const MessageTag& tag, PostedReceive receive,
+void MessageReceiver::Post(TransportContext& context, const MessageTag& tag, PostedReceive receive,
                            bool is_oldest) {
+  Queue& queue = QueueOf(context);
   const auto first = queue.unmatched.lower_bound(tag);
   if (first != queue.unmatched.end() && first->first == tag) {
     Match(queue, *TakeUnmatched(queue, first), std::move(receive));
@@ -215,7 +211,7 @@ Status MessageReceiver::Withdraw(const TransportFrame& frame) {
     receive.into = std::move(message->into);
     Drop(*message);
     if (!queue.context->options.receives_all) {
-      Post(queue, tag, std::move(receive), /*is_oldest=*/true);
+      Post(*queue.context, tag, std::move(receive), /*is_oldest=*/true);
     }
     return Status::Ok();
   }
@@ -237,10 +233,8 @@ void MessageReceiver::Cancel(TransportContext& context, std::uint64_t operation)
   const auto found = queues_.find(context.id);
   if (found == queues_.end()) return;
   Queue& queue = found->second;
-  auto entry = queue.posted.lower_bound({.operation = operation});
-  while (entry != queue.posted.end() && entry->first.operation == operation) {
-    entry = queue.posted.erase(entry);
-  }
+  queue.posted.erase(queue.posted.lower_bound({operation, 0, 0}),
+                     queue.posted.upper_bound({operation, UINT64_MAX, UINT64_MAX}));
   // A message that is still arriving remains available, so that a later receive skips none.
   for (const MessagePtr& message : MatchedMessages()) {
     if (message->context != &context || message->announcement.tag.operation != operation) continue;

@@ -55,7 +55,8 @@ class MessageReceiver {
       : peer_(peer), plane_(plane), contexts_(contexts), replies_(replies), meter_(peer) {}
 
   // These methods implement those of Endpoint.
-  void Post(TransportContext& context, const MessageTag& tag, PostedReceive receive);
+  void Post(TransportContext& context, const MessageTag& tag, PostedReceive receive,
+            bool is_oldest = false);
   void Cancel(TransportContext& context, std::uint64_t operation);
   void DropRetired(TransportContext& context);
   void CloseContext(TransportContext& context);
@@ -87,7 +88,6 @@ class MessageReceiver {
   using Unmatched = std::multimap<MessageTag, MessagePtr>::iterator;
 
   Queue& QueueOf(TransportContext& context);
-  void Post(Queue& queue, const MessageTag& tag, PostedReceive receive, bool is_oldest);
   void Match(Queue& queue, IncomingMessage& message, PostedReceive receive);
   void Keep(Queue& queue, const MessagePtr& message, bool is_oldest);
   MessagePtr TakeUnmatched(Queue& queue, Unmatched entry);

@@ -138,17 +138,14 @@ void MessageSender::Cancel(TransportContext& context, std::optional<std::uint64_
     return message.context == &context && (!operation || message.tag.operation == *operation);
   };
   std::erase_if(queue.unannounced, is_canceled);
-  for (auto entry = announced_.begin(); entry != announced_.end();) {
-    OutgoingMessage& message = *entry->second;
-    if (!is_canceled(message)) {
-      ++entry;
-      continue;
-    }
+  std::erase_if(announced_, [&](const auto& entry) {
+    OutgoingMessage& message = *entry.second;
+    if (!is_canceled(message)) return false;
     if (!message.awaits_ready) backlog_ -= message.bytes.size() - message.assigned;
     message.context = nullptr;
     frames_.push_back({.kind = TransportFrame::Kind::kWithdraw, .message = message.number});
-    entry = announced_.erase(entry);
-  }
+    return true;
+  });
   std::erase_if(queue.sending, [](const MessagePtr& sent) { return sent->context == nullptr; });
   if (queue.unannounced.empty()) std::erase(announcing_, &queue);
   if (queue.sending.empty()) std::erase(sending_, &queue);

@@ -200,8 +200,7 @@ bool PeerLink::AssignSharedChunk(FrameConnection& primary) {
 void PeerLink::Finish() {
   // Any frame can redirect a message, so the bytes that were read directly are counted first.
   for (Stripe& stripe : stripes_) {
-    if (stripe.connection == nullptr) continue;
-    stripe.connection->AdvancePayload(receiver_);
+    if (stripe.connection != nullptr) stripe.connection->AdvancePayload(receiver_);
   }
   bool is_open = !is_connected();  // the primary connection is yet to come
   for (Stripe& stripe : stripes_) {

@@ -117,15 +117,13 @@ Admission PeerLink::Admit(std::size_t index, bool resumes) const {
 void PeerLink::HandleAccepted(std::uint16_t index, Channel channel, bool resumes) {
   const Admission admission = Admit(index, resumes);
   const bool has_replied = Connector::Reply(channel, admission);
-  if (admission == Admission::kDuplicate) {
-    // The dialer may have lost this connection before its admission. A frame provokes the reset.
-    Stripe& stripe = stripes_[index];
-    if (stripe.connection != nullptr && !stripe.has_said_goodbye) {
-      stripe.connection->Append({.kind = TransportFrame::Kind::kHeartbeat});
-    }
+  if (admission == Admission::kInvalidChannel) return;
+  Stripe& stripe = stripes_[index];
+  // The dialer may have lost this connection before its admission. A frame provokes the reset.
+  if (admission == Admission::kDuplicate && stripe.connection && !stripe.has_said_goodbye) {
+    stripe.connection->Append({.kind = TransportFrame::Kind::kHeartbeat});
   }
   if (!has_replied || admission != Admission::kAccepted) return;
-  Stripe& stripe = stripes_[index];
   StopDialing(stripe);
   Attach(stripe, std::move(channel), resumes);
   stripe.is_confirmed = index == 0 || resumes;

@@ -27,13 +27,13 @@ constexpr Duration kDestructorCloseTimeout = std::chrono::seconds(2);
 constexpr Duration kLingerPollInterval = std::chrono::milliseconds(100);
 
 // The descriptors for which the transport's thread waits.
-enum class LoopEvent : std::uint32_t { kWake, kConnector, kData };
+constexpr std::uint64_t kWakeEvent = 0, kConnectorEvent = 1, kDataEvent = 2;
 
 }  // namespace
 
 // The transport's thread, and the lock under which any thread uses the links. Handshakes run on the
 // transport's thread without the lock.
-class TcpTransport::Loop {
+class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_from_this<Loop> {
  public:
   Loop(const TcpTransportOptions& options, std::unique_ptr<Connector> connector, UniqueFd epoll,
        UniqueFd data_epoll)
@@ -42,14 +42,41 @@ class TcpTransport::Loop {
         data_epoll_(data_epoll.get()),
         connector_(std::move(connector)),
         links_(options, std::move(data_epoll)) {}
+  ~Loop() override { Close(kDestructorCloseTimeout, /*linger=*/{}); }
 
   Status Start();
-  const std::vector<SocketAddress>& addresses() const { return addresses_; }
+  const std::vector<SocketAddress>& addresses() const override { return addresses_; }
   void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank,
              std::vector<std::string> hosts_by_rank,
-             std::vector<std::vector<SocketAddress>> alternatives_by_rank);
-  void Close(Duration timeout, Duration linger);
-  void CloseInForkedChild() noexcept;
+             std::vector<std::vector<SocketAddress>> alternatives_by_rank) override;
+  void EndStartup() override {
+    WithLinks([](LinkTable& links) { links.EndStartup(); });
+  }
+  void UseThreads(std::shared_ptr<ThreadPool> pool) override {
+    WithLinks([&](LinkTable& links) { links.UseThreads(std::move(pool)); });
+  }
+  void UseSharedMemory(SharedOutboxes outboxes) override;
+  void OpenSentinel(int peer) override {
+    WithLinks([&](LinkTable& links) { links.OpenSentinel(peer); });
+  }
+  std::vector<LinkTotals> Received() override {
+    std::vector<LinkTotals> totals;
+    WithLinks([&](LinkTable& links) { totals = links.Received(); });
+    return totals;
+  }
+  Duration RoundTripTo(int peer) override {
+    Duration round_trip{};
+    WithLinks([&](LinkTable& links) { round_trip = links.RoundTripTo(peer); });
+    return round_trip;
+  }
+  void Close(Duration timeout, Duration linger) override;
+  void CloseInForkedChild() noexcept override;
+  std::unique_ptr<Endpoint> Open(EndpointOptions options) override;
+  bool Progress() override {
+    const bool has_moved = Transfer(/*waits_for_lock=*/false);
+    HandOverWork();
+    return has_moved;
+  }
 
   // Calls use(links) under the lock, and then runs the callbacks that have become due.
   template <class Use>
@@ -70,17 +97,18 @@ class TcpTransport::Loop {
     if (has_work_.load()) WithLinksAndFlush([](LinkTable&) {});
   }
   std::uint64_t window_bytes() const { return window_bytes_.load(std::memory_order_relaxed); }
-  bool Progress(bool waits_for_lock);
-  void HandOverWork();
-  void ChangePollers(int change);
 
  private:
+  void BeginPolling() override { ChangePollers(1); }
+  void EndPolling() override { ChangePollers(-1); }
+  void ChangePollers(int change);
+  bool Transfer(bool waits_for_lock);
+  void HandOverWork();
   void Lock() HORA_ACQUIRE(mutex_);
   bool TryLock() HORA_TRY_ACQUIRE(true, mutex_);
   template <class Use>
   void UseAndUnlock(const Use& use) HORA_RELEASE(mutex_);
   void PublishState() HORA_REQUIRES(mutex_);
-  bool Listen(int operation, int fd, LoopEvent event, std::uint32_t events = EPOLLIN) const;
 
   // These methods run on the transport's thread.
   void Run();
@@ -98,7 +126,6 @@ class TcpTransport::Loop {
   Mutex turnstile_;
   Mutex mutex_;
   LinkTable links_ HORA_GUARDED_BY(mutex_);
-  bool is_closing_ HORA_GUARDED_BY(mutex_) = false;
   bool have_links_ended_ HORA_GUARDED_BY(mutex_) = false;
   std::condition_variable links_ended_;
   std::atomic<bool> has_work_{false};
@@ -118,17 +145,11 @@ class TcpTransport::Loop {
   NetworkThread thread_;  // declared last because it uses all other members
 };
 
-bool TcpTransport::Loop::Listen(int operation, int fd, LoopEvent event,
-                                std::uint32_t events) const {
-  epoll_event entry{.events = events, .data = {.u32 = static_cast<std::uint32_t>(event)}};
-  return epoll_ctl(epoll_.get(), operation, fd, &entry) == 0;
-}
-
 Status TcpTransport::Loop::Start() {
   if (Status status = thread_.Start("hora-network", [this] { Run(); }); !status.ok()) return status;
-  if (Listen(EPOLL_CTL_ADD, thread_.wake_fd(), LoopEvent::kWake) &&
-      Listen(EPOLL_CTL_ADD, data_epoll_, LoopEvent::kData) &&
-      Listen(EPOLL_CTL_ADD, connector_->fd(), LoopEvent::kConnector)) {
+  if (EpollControl(epoll_.get(), EPOLL_CTL_ADD, thread_.wake_fd(), EPOLLIN, kWakeEvent) &&
+      EpollControl(epoll_.get(), EPOLL_CTL_ADD, data_epoll_, EPOLLIN, kDataEvent) &&
+      EpollControl(epoll_.get(), EPOLL_CTL_ADD, connector_->fd(), EPOLLIN, kConnectorEvent)) {
     return Status::Ok();
   }
   return Error(StatusCode::kResource, "cannot watch the network: {} (see `ulimit -n`)",
@@ -139,15 +160,25 @@ void TcpTransport::Loop::Begin(std::uint64_t generation,
                                std::vector<std::vector<SocketAddress>> addresses_by_rank,
                                std::vector<std::string> hosts_by_rank,
                                std::vector<std::vector<SocketAddress>> alternatives_by_rank) {
-  Lock();
-  const bool is_new = !has_begun_.load() && !is_closing_;
-  UseAndUnlock([&](LinkTable& links) {
+  WithLinks([&](LinkTable& links) {
+    const bool is_new = !has_begun_.load() && !links.is_closing();
     Check(generation != 0 && is_new, "Begin must be called once, with a nonzero generation");
     links.SetAddresses(addresses_by_rank, std::move(hosts_by_rank));
     connector_->Begin(generation, std::move(addresses_by_rank), std::move(alternatives_by_rank));
     has_begun_.store(true);
   });
   thread_.Wake();
+}
+
+void TcpTransport::Loop::UseSharedMemory(SharedOutboxes outboxes) {
+  for (const std::span<std::byte> outbox : outboxes.by_local_rank) {
+    Check(outbox.size() >= kOutboxBytes, "an outbox must have kOutboxBytes bytes");
+  }
+  WithLinks([&](LinkTable& links) {
+    Outboxes shared(std::move(outboxes));
+    Check(shared.Contains(links.resources().rank), "this rank must have an outbox");
+    links.resources().outboxes = std::move(shared);
+  });
 }
 
 void TcpTransport::Loop::Lock() {
@@ -162,7 +193,7 @@ bool TcpTransport::Loop::TryLock() {
 }
 
 void TcpTransport::Loop::PublishState() {
-  if (is_closing_ && links_.AdvanceClose()) {
+  if (links_.is_closing() && links_.AdvanceClose()) {
     have_links_ended_ = true;
     links_ended_.notify_all();
   }
@@ -182,7 +213,7 @@ void TcpTransport::Loop::UseAndUnlock(const Use& use) {
   ContextTable::Run(callbacks);
 }
 
-bool TcpTransport::Loop::Progress(bool waits_for_lock) {
+bool TcpTransport::Loop::Transfer(bool waits_for_lock) {
   // An event that another thread has handled in the meantime only costs a system call.
   std::array<epoll_event, 32> events;
   const int count = epoll_wait(data_epoll_, events.data(), static_cast<int>(events.size()), 0);
@@ -212,7 +243,8 @@ void TcpTransport::Loop::ChangePollers(int change) {
   pollers_ += change;
   const bool transfers = pollers_ == 0 || ignores_pollers_;
   if (does_thread_transfer_.exchange(transfers) == transfers) return;
-  Listen(EPOLL_CTL_MOD, data_epoll_, LoopEvent::kData, transfers ? std::uint32_t{EPOLLIN} : 0);
+  const std::uint32_t events = transfers ? std::uint32_t{EPOLLIN} : 0;
+  EpollControl(epoll_.get(), EPOLL_CTL_MOD, data_epoll_, events, kDataEvent);
   HandOverWork();
 }
 
@@ -229,9 +261,8 @@ void TcpTransport::Loop::Run() {
                    is_busy ? 0 : PollTimeoutMs(std::min(next_tick_, connector_deadline)));
     bool polls_connector = connector_deadline <= Now();
     for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
-      const auto source = static_cast<LoopEvent>(event.data.u32);
-      if (source == LoopEvent::kWake) thread_.ClearWake();
-      if (source == LoopEvent::kConnector) polls_connector = true;
+      if (event.data.u64 == kWakeEvent) thread_.ClearWake();
+      if (event.data.u64 == kConnectorEvent) polls_connector = true;
     }
     if (has_requests_.exchange(false)) {
       TakeRequests();
@@ -244,7 +275,7 @@ void TcpTransport::Loop::Run() {
         WithLinksAndFlush([&](LinkTable& links) { links.HandleConnections(std::move(results)); });
       }
     }
-    if (does_thread_transfer_.load()) Progress(/*waits_for_lock=*/true);
+    if (does_thread_transfer_.load()) Transfer(/*waits_for_lock=*/true);
     TickIfDue();
   }
 }
@@ -282,14 +313,10 @@ void TcpTransport::Loop::Close(Duration timeout, Duration linger) {
     ignores_pollers_ = true;  // the caller may be one of them
   }
   ChangePollers(0);
-  Lock();
-  is_closing_ = true;
-  UseAndUnlock([](LinkTable& links) {
+  WithLinksAndFlush([](LinkTable& links) {
     links.BeginClose();
     links.AdvanceClose();
-    links.Transfer();
   });
-  HandOverWork();
   {
     Lock();
     MutexLock lock(mutex_, std::adopt_lock);
@@ -316,39 +343,38 @@ void TcpTransport::Loop::CloseInForkedChild() noexcept HORA_NO_THREAD_SAFETY_ANA
 
 class TcpTransport::TcpEndpoint final : public Endpoint {
  public:
-  TcpEndpoint(std::shared_ptr<TcpTransport> transport, EndpointOptions options)
-      : transport_(std::move(transport)), loop_(*transport_->loop_) {
-    loop_.WithLinks([&](LinkTable& links) { context_ = &links.OpenContext(std::move(options)); });
+  TcpEndpoint(std::shared_ptr<Loop> loop, EndpointOptions options) : loop_(std::move(loop)) {
+    loop_->WithLinks([&](LinkTable& links) { context_ = &links.OpenContext(std::move(options)); });
   }
 
   ~TcpEndpoint() override {
     std::unique_ptr<TransportContext> context;
-    loop_.WithLinksAndFlush([&](LinkTable& links) { context = links.CloseContext(*context_); });
+    loop_->WithLinksAndFlush([&](LinkTable& links) { context = links.CloseContext(*context_); });
     while (context->running_callbacks.load() > 0) YieldCore();  // callbacks do not block
   }
 
   void Send(int peer, const MessageTag& tag, ByteStream bytes, std::uint64_t id) override {
-    loop_.WithLinks([&](LinkTable& links) {
+    loop_->WithLinks([&](LinkTable& links) {
       links.Send(peer, {.context = context_, .id = id, .tag = tag, .bytes = std::move(bytes)});
     });
   }
   void Receive(int peer, const MessageTag& tag, ByteStream into, std::uint64_t id) override {
-    loop_.WithLinks([&](LinkTable& links) {
+    loop_->WithLinks([&](LinkTable& links) {
       links.Receive(*context_, peer, tag, {.id = id, .into = std::move(into)});
     });
   }
   void ReceiveAnySize(int peer, const MessageTag& tag, std::uint64_t id) override {
-    loop_.WithLinks([&](LinkTable& links) {
+    loop_->WithLinks([&](LinkTable& links) {
       links.Receive(*context_, peer, tag, {.id = id, .is_any_size = true});
     });
   }
-  void Flush() override { loop_.Flush(); }
+  void Flush() override { loop_->Flush(); }
 
   void Cancel(std::uint64_t operation) override {
-    loop_.WithLinksAndFlush([&](LinkTable& links) { links.Cancel(*context_, operation); });
+    loop_->WithLinksAndFlush([&](LinkTable& links) { links.Cancel(*context_, operation); });
   }
   void Retire(std::uint64_t operation) override {
-    loop_.WithLinksAndFlush([&](LinkTable& links) { links.Retire(*context_, operation); });
+    loop_->WithLinksAndFlush([&](LinkTable& links) { links.Retire(*context_, operation); });
   }
 
   bool has_completions() const override { return context_->completions.has_completions(); }
@@ -356,19 +382,22 @@ class TcpTransport::TcpEndpoint final : public Endpoint {
     context_->completions.Take(completions);
   }
 
-  std::uint64_t window_bytes() const override { return loop_.window_bytes(); }
+  std::uint64_t window_bytes() const override { return loop_->window_bytes(); }
 
   void Watch(int peer) override {
-    loop_.WithLinksAndFlush([&](LinkTable& links) { links.Watch(*context_, peer); });
+    loop_->WithLinksAndFlush([&](LinkTable& links) { links.Watch(*context_, peer); });
   }
 
  private:
-  const std::shared_ptr<TcpTransport> transport_;
-  Loop& loop_;
+  const std::shared_ptr<Loop> loop_;
   TransportContext* context_ = nullptr;
 };
 
-Result<std::shared_ptr<TcpTransport>> TcpTransport::Listen(TcpTransportOptions options) {
+std::unique_ptr<Endpoint> TcpTransport::Loop::Open(EndpointOptions options) {
+  return std::make_unique<TcpEndpoint>(shared_from_this(), std::move(options));
+}
+
+Result<std::shared_ptr<TcpTransport>> TcpTransport::Listen(const TcpTransportOptions& options) {
   Result<std::unique_ptr<Connector>> connector = Connector::Listen(options);
   if (!connector) return Fail(std::move(connector.error()));
   UniqueFd epoll(epoll_create1(EPOLL_CLOEXEC));
@@ -377,74 +406,10 @@ Result<std::shared_ptr<TcpTransport>> TcpTransport::Listen(TcpTransportOptions o
     return Fail(Error(StatusCode::kResource, "cannot watch the network: {} (see `ulimit -n`)",
                       std::strerror(errno)));
   }
-  auto loop = std::make_unique<Loop>(options, std::move(*connector), std::move(epoll),
+  auto loop = std::make_shared<Loop>(options, std::move(*connector), std::move(epoll),
                                      std::move(data_epoll));
   if (Status status = loop->Start(); !status.ok()) return Fail(std::move(status));
-  return std::shared_ptr<TcpTransport>(new TcpTransport(std::move(loop)));
+  return loop;
 }
-
-TcpTransport::TcpTransport(std::unique_ptr<Loop> loop) : loop_(std::move(loop)) {}
-TcpTransport::~TcpTransport() { Close(kDestructorCloseTimeout); }
-
-const std::vector<SocketAddress>& TcpTransport::addresses() const { return loop_->addresses(); }
-
-void TcpTransport::Begin(std::uint64_t generation,
-                         std::vector<std::vector<SocketAddress>> addresses_by_rank,
-                         std::vector<std::string> hosts_by_rank,
-                         std::vector<std::vector<SocketAddress>> alternatives_by_rank) {
-  loop_->Begin(generation, std::move(addresses_by_rank), std::move(hosts_by_rank),
-               std::move(alternatives_by_rank));
-}
-
-void TcpTransport::EndStartup() {
-  loop_->WithLinks([](LinkTable& links) { links.EndStartup(); });
-}
-
-void TcpTransport::UseThreads(std::shared_ptr<ThreadPool> pool) {
-  loop_->WithLinks([&](LinkTable& links) { links.UseThreads(std::move(pool)); });
-}
-
-std::vector<LinkTotals> TcpTransport::Received() {
-  std::vector<LinkTotals> totals;
-  loop_->WithLinks([&](LinkTable& links) { totals = links.Received(); });
-  return totals;
-}
-
-void TcpTransport::OpenSentinel(int peer) {
-  loop_->WithLinks([&](LinkTable& links) { links.OpenSentinel(peer); });
-}
-
-Duration TcpTransport::RoundTripTo(int peer) {
-  Duration round_trip{};
-  loop_->WithLinks([&](LinkTable& links) { round_trip = links.RoundTripTo(peer); });
-  return round_trip;
-}
-
-void TcpTransport::UseSharedMemory(SharedOutboxes outboxes) {
-  for (const std::span<std::byte> outbox : outboxes.by_local_rank) {
-    Check(outbox.size() >= kOutboxBytes, "an outbox must have kOutboxBytes bytes");
-  }
-  loop_->WithLinks([&](LinkTable& links) {
-    Outboxes shared(std::move(outboxes));
-    Check(shared.Contains(links.resources().rank), "this rank must have an outbox");
-    links.resources().outboxes = std::move(shared);
-  });
-}
-
-void TcpTransport::Close(Duration timeout, Duration linger) { loop_->Close(timeout, linger); }
-void TcpTransport::CloseInForkedChild() noexcept { loop_->CloseInForkedChild(); }
-
-std::unique_ptr<Endpoint> TcpTransport::Open(EndpointOptions options) {
-  return std::make_unique<TcpEndpoint>(shared_from_this(), std::move(options));
-}
-
-bool TcpTransport::Progress() {
-  const bool has_moved = loop_->Progress(/*waits_for_lock=*/false);
-  loop_->HandOverWork();
-  return has_moved;
-}
-
-void TcpTransport::BeginPolling() { loop_->ChangePollers(1); }
-void TcpTransport::EndPolling() { loop_->ChangePollers(-1); }
 
 }  // namespace hora

@@ -49,59 +49,52 @@ struct SharedOutboxes {
 // data while no caller polls. Thread-safe. Only Close and the destructor block. A connection that
 // ends or stalls is replaced without loss. A peer that fails stays failed, but the messages
 // that arrived from it before can still be received.
-class TcpTransport final : public Transport, public std::enable_shared_from_this<TcpTransport> {
+class TcpTransport : public Transport {
  public:
   static constexpr std::size_t kOutboxBytes = (4u << 20) + 4096;
 
-  static Result<std::shared_ptr<TcpTransport>> Listen(TcpTransportOptions options);
-  ~TcpTransport() override;  // calls Close with a short timeout
+  // The destructor of the transport calls Close with a short timeout.
+  static Result<std::shared_ptr<TcpTransport>> Listen(const TcpTransportOptions& options);
 
-  const std::vector<SocketAddress>& addresses() const;  // of the listeners; `bind` comes first
+  // Returns the addresses of the listeners; `bind` comes first.
+  virtual const std::vector<SocketAddress>& addresses() const = 0;
 
   // Sets the addresses of all ranks. Call once, with a nonzero generation, before any message.
   // Connections from other generations are rejected. The host names are for warnings. A
   // connection that an interface cannot carry goes to the first of the alternatives that answers.
-  void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank,
-             std::vector<std::string> hosts_by_rank = {},
-             std::vector<std::vector<SocketAddress>> alternatives_by_rank = {});
+  virtual void Begin(std::uint64_t generation,
+                     std::vector<std::vector<SocketAddress>> addresses_by_rank,
+                     std::vector<std::string> hosts_by_rank = {},
+                     std::vector<std::vector<SocketAddress>> alternatives_by_rank = {}) = 0;
   // Call once the job has started. Without a heartbeat timeout, a dial that reaches the connect
   // timeout then logs a warning and continues, so that each operation waits for its own timeout.
-  void EndStartup();
+  virtual void EndStartup() = 0;
   // Lets the pool's available threads read and write different connections at the same time.
-  void UseThreads(std::shared_ptr<ThreadPool> pool);
+  virtual void UseThreads(std::shared_ptr<ThreadPool> pool) = 0;
   // Call on all ranks of the host before any of them sends a message to another.
-  void UseSharedMemory(SharedOutboxes outboxes);
+  virtual void UseSharedMemory(SharedOutboxes outboxes) = 0;
 
   // The kernel resets the connections of a killed process that have unread data, which looks like a
   // fault of the network until the refusal timeout. This opens a connection that stays empty and
   // therefore ends normally, so that each of the two ranks detects the other's exit at once.
-  void OpenSentinel(int peer);
+  virtual void OpenSentinel(int peer) = 0;
 
   // Returns what has arrived from each peer that has sent data.
-  std::vector<LinkTotals> Received();
+  virtual std::vector<LinkTotals> Received() = 0;
   // Returns the shortest round trip of the control connection to `peer`; zero if there is none.
-  Duration RoundTripTo(int peer);
+  virtual Duration RoundTripTo(int peer) = 0;
 
   // Delivers the messages that have been sent, and waits until the peers have read them, for at
   // most `timeout`. Pending and later operations then fail with kShutDown, here and at the peers.
   // Waits up to `linger` longer while data has not reached the host of its peer, as in an outage.
-  void Close(Duration timeout, Duration linger = {});
+  virtual void Close(Duration timeout, Duration linger = {}) = 0;
   // Closes the descriptors that a forked child shares with its parent. Async-signal-safe. The child
   // must neither use nor destroy the transport.
-  void CloseInForkedChild() noexcept;
-
-  std::unique_ptr<Endpoint> Open(EndpointOptions options) override;
-  bool Progress() override;
+  virtual void CloseInForkedChild() noexcept = 0;
 
  private:
   class Loop;
   class TcpEndpoint;
-
-  explicit TcpTransport(std::unique_ptr<Loop> loop);
-  void BeginPolling() override;
-  void EndPolling() override;
-
-  const std::unique_ptr<Loop> loop_;
 };
 
 }  // namespace hora

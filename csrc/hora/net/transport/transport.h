@@ -104,12 +104,10 @@ class Transport {
   // not wake for messages. That saves a thread handoff per message.
   class PollingScope {
    public:
-    explicit PollingScope(Transport* transport) : transport_(transport) {  // may be null
-      if (transport_ != nullptr) transport_->BeginPolling();
+    explicit PollingScope(Transport* transport) : transport_(transport) {
+      transport->BeginPolling();
     }
-    ~PollingScope() {
-      if (transport_ != nullptr) transport_->EndPolling();
-    }
+    ~PollingScope() { transport_->EndPolling(); }
     PollingScope(const PollingScope&) = delete;
     PollingScope& operator=(const PollingScope&) = delete;
 
