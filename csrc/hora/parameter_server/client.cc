@@ -234,8 +234,7 @@ Status ParameterClient::HandleReply(Link& link, const ShardMessage& message) {
   if (message.data.size() != shard.length * (message.moments + 1)) {
     return Error(StatusCode::kMismatch,
                  "size mismatch: the parameter server at {} has {} elements where this worker has "
-                 "{}. Check that all "
-                 "ranks have the same parameters",
+                 "{}. Check that all ranks have the same parameters",
                  link.address.ToString(), message.data.size() / (message.moments + 1),
                  shard.length);
   }
@@ -287,10 +286,8 @@ Frame ParameterClient::EncodeSeed(const Link& link, std::uint64_t key) const {
     data.insert(data.end(), part.begin(), part.end());
   };
   add(tensor.values);
-  const bool has_moments = push_ != nullptr;  // a worker that only reads has no moments yet
-  for (const std::span<float> moment : tensor.moments) {
-    if (has_moments) add(moment);
-  }
+  // A worker that only reads has no moments yet.
+  if (push_ != nullptr) std::ranges::for_each(tensor.moments, add);
   return EncodeServerMessage(
       ShardMessage{.key = key,
                    .updates = tensor.updates,
@@ -327,9 +324,7 @@ void ParameterClient::Notify(const ServerMessage& message) {
 
 Status ParameterClient::Exchange(std::uint64_t step, double weight,
                                  std::span<SharedTensor> tensors) {
-  PushMessage push;
-  push.step = step;
-  push.weight = weight;
+  const PushMessage push{.step = step, .weight = weight};
   return Run(&push, 0, tensors);
 }
 

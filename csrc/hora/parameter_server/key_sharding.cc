@@ -22,10 +22,8 @@ KeySharding::KeySharding(std::span<const std::string> names) {
 }
 
 std::size_t KeySharding::ServerOf(std::uint64_t key) const {
-  const auto highest =
-      std::max_element(servers_.begin(), servers_.end(), [key](std::uint64_t a, std::uint64_t b) {
-        return CombineHashes(a, key) < CombineHashes(b, key);
-      });
+  const auto score = [key](std::uint64_t server) { return CombineHashes(server, key); };
+  const auto highest = std::ranges::max_element(servers_, {}, score);
   return static_cast<std::size_t>(highest - servers_.begin());
 }
 

@@ -16,7 +16,10 @@ concept ScalarField = std::is_arithmetic_v<Field> || std::is_enum_v<Field>;
 // Appends fields to `bytes`. A list or a text starts with its number of elements in 32 bits.
 class FieldWriter {
  public:
-  void operator()(const auto&... fields) { (Put(fields), ...); }
+  void operator()(const auto&... fields) {
+    static_assert(((sizeof(fields) % 4 == 0) && ...), "floats must stay aligned");
+    (Put(fields), ...);
+  }
 
   std::vector<std::byte> bytes;
 
@@ -74,7 +77,7 @@ template <std::size_t... kinds>
 bool Read(FieldReader& reader, std::uint32_t kind, ServerMessage& message,
           std::index_sequence<kinds...> /*all*/) {
   const auto read = [&](auto& body) {
-    std::remove_reference_t<decltype(body)>::ForEachField(body, reader);
+    body.ForEachField(body, reader);
     return true;
   };
   return ((kind == kinds && read(message.emplace<kinds>())) || ...);
@@ -109,13 +112,7 @@ bool HasValidFields(const auto&) { return true; }
 Frame EncodeServerMessage(const ServerMessage& message) {
   FieldWriter writer{std::vector<std::byte>(kFrameLengthBytes)};
   writer(static_cast<std::uint32_t>(message.index()));
-  const auto write = [&](const auto&... fields) {
-    static_assert(((sizeof(fields) % 4 == 0) && ...), "floats must stay aligned");
-    writer(fields...);
-  };
-  std::visit(
-      [&](const auto& body) { std::remove_cvref_t<decltype(body)>::ForEachField(body, write); },
-      message);
+  std::visit([&](const auto& body) { body.ForEachField(body, writer); }, message);
   return MakeFrame(std::move(writer.bytes));
 }
 

@@ -48,10 +48,10 @@ class ParameterServer::Impl final : public ParameterServer, public FrameServer::
   using ClientId = FrameServer::ClientId;
   using Key = WorkerGroup::Key;
 
+  enum class ReplyKind : std::uint8_t { kValues, kFullState, kMissing };
   // Replies are encoded only when sent, which saves memory and gives slow workers fresh values.
   struct QueuedReply {
-    enum class Kind : std::uint8_t { kValues, kFullState, kMissing };
-    Kind kind;
+    ReplyKind kind;
     WorkerGroup::Reply reply;
   };
   // A client that has joined a group.
@@ -85,10 +85,6 @@ class ParameterServer::Impl final : public ParameterServer, public FrameServer::
 
   Status Join(ClientId id, const JoinMessage& join);
   Status Handle(Worker& worker, Group& group, const PushMessage& push);
-  Status Handle(Worker& worker, Group& group, const ShardMessage& shard);
-  Status Handle(Worker& worker, Group& group, const ReadMessage& read);
-  Status Handle(Worker& worker, Group& group, const PauseMessage& pause);
-  Status Handle(Worker& worker, Group& group, const ResumeMessage& resume);
   Status Handle(Worker& worker, Group& group, const EditMessage& edit);
   void Enqueue(Worker& worker, const QueuedReply& reply);
   void Deliver(const Group& group, const std::vector<WorkerGroup::Reply>& replies);
@@ -121,15 +117,22 @@ Status ParameterServer::Impl::OnMessage(ClientId id, std::span<const std::byte> 
   if (found == workers_.end()) return Status(StatusCode::kInternal, "the worker has not joined");
   Worker& worker = found->second;
   Group& group = groups_.at(worker.join.group);
-  return std::visit(
-      [&](const auto& body) -> Status {
-        if constexpr (requires { Handle(worker, group, body); }) {
-          return Handle(worker, group, body);
-        } else {
-          return Status(StatusCode::kInternal, "the worker sent an unexpected kind of message");
-        }
-      },
-      *decoded);
+  if (const auto* push = std::get_if<PushMessage>(&*decoded)) return Handle(worker, group, *push);
+  if (const auto* edit = std::get_if<EditMessage>(&*decoded)) return Handle(worker, group, *edit);
+  if (const auto* shard = std::get_if<ShardMessage>(&*decoded)) {
+    group.shards.Seed(*shard);
+  } else if (const auto* read = std::get_if<ReadMessage>(&*decoded)) {
+    const ReplyKind kind =
+        group.shards.Has(read->key) ? ReplyKind::kFullState : ReplyKind::kMissing;
+    Enqueue(worker, {kind, {read->key, {}}});
+  } else if (std::holds_alternative<PauseMessage>(*decoded)) {
+    Deliver(group, group.shards.Release(worker.join.worker));
+  } else if (std::holds_alternative<ResumeMessage>(*decoded)) {
+    group.shards.Await(worker.join.worker);
+  } else {
+    return Status(StatusCode::kInternal, "the worker sent an unexpected kind of message");
+  }
+  return Status::Ok();
 }
 
 Frame ParameterServer::Impl::NextFrame(ClientId id) {
@@ -139,8 +142,8 @@ Frame ParameterServer::Impl::NextFrame(ClientId id) {
   const QueuedReply next = worker.outbox.front();
   worker.outbox.pop_front();
   WorkerGroup& shards = groups_.at(worker.join.group).shards;
-  if (next.kind == QueuedReply::Kind::kValues) return shards.EncodeReply(next.reply);
-  if (next.kind == QueuedReply::Kind::kFullState) return shards.EncodeState(next.reply.key);
+  if (next.kind == ReplyKind::kValues) return shards.EncodeReply(next.reply);
+  if (next.kind == ReplyKind::kFullState) return shards.EncodeState(next.reply.key);
   return EncodeServerMessage(MissingMessage{next.reply.key});
 }
 
@@ -207,7 +210,7 @@ Status ParameterServer::Impl::Join(ClientId id, const JoinMessage& join) {
 
 Status ParameterServer::Impl::Handle(Worker& worker, Group& group, const PushMessage& push) {
   if (!group.shards.Has(push.key)) {
-    Enqueue(worker, {QueuedReply::Kind::kMissing, {push.key, {}}});
+    Enqueue(worker, {ReplyKind::kMissing, {push.key, {}}});
     return Status::Ok();
   }
   worker.unanswered_pushes += 1;
@@ -219,37 +222,14 @@ Status ParameterServer::Impl::Handle(Worker& worker, Group& group, const PushMes
   return Status::Ok();
 }
 
-Status ParameterServer::Impl::Handle(Worker& /*worker*/, Group& group, const ShardMessage& shard) {
-  group.shards.Seed(shard);
-  return Status::Ok();
-}
-
-Status ParameterServer::Impl::Handle(Worker& worker, Group& group, const ReadMessage& read) {
-  using Kind = QueuedReply::Kind;
-  Enqueue(worker, {group.shards.Has(read.key) ? Kind::kFullState : Kind::kMissing, {read.key, {}}});
-  return Status::Ok();
-}
-
-Status ParameterServer::Impl::Handle(Worker& worker, Group& group, const PauseMessage& /*pause*/) {
-  Deliver(group, group.shards.Release(worker.join.worker));
-  return Status::Ok();
-}
-
-Status ParameterServer::Impl::Handle(Worker& worker, Group& group,
-                                     const ResumeMessage& /*resume*/) {
-  group.shards.Await(worker.join.worker);
-  return Status::Ok();
-}
-
 Status ParameterServer::Impl::Handle(Worker& worker, Group& group, const EditMessage& edit) {
-  using Kind = QueuedReply::Kind;
-  const bool has_shard = group.shards.Has(edit.key);
-  if (has_shard) {
-    if (Status status = group.shards.Edit(worker.join.worker, edit); !status.ok()) return status;
+  if (!group.shards.Has(edit.key)) {
+    Enqueue(worker, {ReplyKind::kMissing, {edit.key, {}}});
+    return Status::Ok();
   }
-  Enqueue(worker,
-          {has_shard ? Kind::kValues : Kind::kMissing, {edit.key, {worker.join.worker, 0}}});
-  return Status::Ok();
+  Status status = group.shards.Edit(worker.join.worker, edit);
+  if (status.ok()) Enqueue(worker, {ReplyKind::kValues, {edit.key, {worker.join.worker, 0}}});
+  return status;
 }
 
 void ParameterServer::Impl::Enqueue(Worker& worker, const QueuedReply& reply) {
@@ -265,7 +245,7 @@ void ParameterServer::Impl::Deliver(const Group& group,
     Worker& worker = workers_.at(entry->second);
     worker.unanswered_pushes -= 1;
     worker.last_activity = Now();
-    Enqueue(worker, {QueuedReply::Kind::kValues, reply});
+    Enqueue(worker, {ReplyKind::kValues, reply});
   }
 }
 

@@ -55,17 +55,8 @@ void StepAdam(const UpdateRule& rule, double lr, std::span<const float> push, Ru
 }  // namespace
 
 std::size_t UpdateRule::moments() const {
-  switch (kind) {
-    case Kind::kAdd:
-      return 0;
-    case Kind::kSgd:
-    case Kind::kNesterov:
-      return beta1 != 0 ? 1 : 0;
-    case Kind::kAdam:
-    case Kind::kAdamW:
-      return 2;
-  }
-  return 0;
+  if (kind == Kind::kAdam || kind == Kind::kAdamW) return 2;
+  return (kind == Kind::kSgd || kind == Kind::kNesterov) && beta1 != 0 ? 1 : 0;
 }
 
 void Update(const UpdateRule& rule, double scale, std::span<const float> push, RuleState& state) {

@@ -104,9 +104,7 @@ void WorkerGroup::CancelWaits(std::uint32_t worker) {
 }
 
 void WorkerGroup::CollectReplies(Key key, Shard& shard, std::vector<Reply>& replies) {
-  for (const Shard::Waiting& ready : shard.TakeReady(workers_)) {
-    replies.push_back({key, ready});
-  }
+  for (const Shard::Waiting& ready : shard.TakeReady(workers_)) replies.push_back({key, ready});
 }
 
 void WorkerGroup::Seed(const ShardMessage& shard) {
