@@ -31,7 +31,6 @@ class UnsentBytes {
 
   void Append(std::span<const std::byte> bytes);
   void Drop(std::size_t sent);  // removes the first `sent` bytes
-  void Clear() { Drop(bytes_.size() - head_); }
 
  private:
   std::vector<std::byte> bytes_;  // the queue starts at head_

@@ -39,7 +39,7 @@ Status ShmLink::Send(std::span<const std::byte> frame, bool urgent) {
   const FramePrefix prefix = PrefixOf(frame);
   std::size_t sent = 0;
   if (Flush()) sent = outgoing_.Write(prefix, frame);
-  CheckOutgoing();
+  CheckRing(outgoing_, "to");
   if (!status_.ok()) return status_;
   if (sent < prefix.size() + frame.size()) {
     unsent_.Append(std::span(prefix).subspan(std::min(sent, prefix.size())));
@@ -55,7 +55,7 @@ Status ShmLink::Send(std::span<const std::byte> frame, bool urgent) {
 bool ShmLink::Flush() {
   if (unsent_.empty()) return true;
   const std::size_t sent = outgoing_.Write(unsent_.bytes());
-  CheckOutgoing();
+  CheckRing(outgoing_, "to");
   if (sent == 0) return false;
   unsent_.Drop(sent);
   board_->flags(neighbor_).doorbell.Ring(unsent_urgent_);
@@ -73,20 +73,15 @@ bool ShmLink::Receive(std::vector<std::byte>& frame) {
 std::size_t ShmLink::ReadSome(std::span<std::byte> to) {
   const std::size_t count = incoming_.Read(to);
   if (incoming_.writer_may_wait()) board_->flags(neighbor_).doorbell.Ring(/*urgent=*/true);
-  if (incoming_.broken() && status_.ok()) {
-    status_ = Error(StatusCode::kInternal,
-                    "the control ring from rank {} is broken: its positions are out of range",
-                    neighbor_rank_);
-  }
+  CheckRing(incoming_, "from");
   return count;
 }
 
-void ShmLink::CheckOutgoing() {
-  if (outgoing_.broken() && status_.ok()) {
-    status_ = Error(StatusCode::kInternal,
-                    "the control ring to rank {} is broken: its positions are out of range",
-                    neighbor_rank_);
-  }
+void ShmLink::CheckRing(const ByteRing& ring, const char* direction) {
+  if (!ring.broken() || !status_.ok()) return;
+  status_ = Error(StatusCode::kInternal,
+                  "the control ring {} rank {} is broken: its positions are out of range",
+                  direction, neighbor_rank_);
 }
 
 bool ShmLink::NeedsAttention() const {

@@ -34,7 +34,7 @@ class ShmLink final : public Link {
           ByteRing incoming);
 
   std::size_t ReadSome(std::span<std::byte> to);
-  void CheckOutgoing();
+  void CheckRing(const ByteRing& ring, const char* direction);
 
   std::shared_ptr<Board> board_;
   int neighbor_;       // local rank

@@ -46,8 +46,7 @@ Status CheckDataPlane(const RankInfo& info, std::size_t rank) {
 }
 
 Status CheckRankInfos(const std::vector<RankInfo>& infos) {
-  const auto hosts = std::count_if(infos.begin(), infos.end(),
-                                   [](const RankInfo& info) { return info.local_rank == 0; });
+  const auto hosts = std::ranges::count(infos, 0, &RankInfo::local_rank);
   for (std::size_t rank = 0; rank < infos.size(); ++rank) {
     const RankInfo& info = infos[rank];
     if (info.version != infos[0].version) {
@@ -56,11 +55,14 @@ Status CheckRankInfos(const std::vector<RankInfo>& infos) {
                    "all hosts",
                    rank, info.host, info.version, infos[0].host, infos[0].version);
     }
+    const auto differs = [&](const char* variable, const auto& value, const auto& first_value) {
+      return Error(
+          StatusCode::kMismatch,
+          "rank {} on {} was started with {}={}, rank 0 on {} with {}: set the same for all ranks",
+          rank, info.host, variable, value, infos[0].host, first_value);
+    };
     if (info.backend != infos[0].backend) {
-      return Error(StatusCode::kMismatch,
-                   "rank {} on {} was started with HORA_BACKEND={}, rank 0 on {} with {}: set the "
-                   "same for all ranks",
-                   rank, info.host, info.backend, infos[0].host, infos[0].backend);
+      return differs("HORA_BACKEND", info.backend, infos[0].backend);
     }
     if (info.racks_hash != infos[0].racks_hash) {
       return Error(StatusCode::kMismatch,
@@ -70,18 +72,11 @@ Status CheckRankInfos(const std::vector<RankInfo>& infos) {
     }
     // A rank that omits zeros also reveals those of the sums that it forwards for the others.
     if (info.omits_zeros != infos[0].omits_zeros) {
-      return Error(
-          StatusCode::kMismatch,
-          "rank {} on {} was started with HORA_OMIT_ZEROS={:d}, rank 0 on {} with {:d}: set "
-          "the same for all ranks",
-          rank, info.host, info.omits_zeros, infos[0].host, infos[0].omits_zeros);
+      return differs("HORA_OMIT_ZEROS", int{info.omits_zeros}, int{infos[0].omits_zeros});
     }
     if (Status status = CheckDataPlane(info, rank); hosts > 1 && !status.ok()) return status;
     if (info.data_plane != infos[0].data_plane) {
-      return Error(StatusCode::kMismatch,
-                   "rank {} on {} was started with HORA_DATA_PLANE={}, rank 0 on {} with {}: set "
-                   "the same for all ranks",
-                   rank, info.host, info.data_plane, infos[0].host, infos[0].data_plane);
+      return differs("HORA_DATA_PLANE", info.data_plane, infos[0].data_plane);
     }
     const bool first = info.local_rank == 0;
     const bool follows = rank > 0 && info.local_rank == infos[rank - 1].local_rank + 1 &&

@@ -143,12 +143,7 @@ Result<RendezvousResult> StoreClient::Rendezvous(int rank, int size, const std::
 }
 
 Status StoreClient::Set(const std::string& key, const std::string& value) {
-  if (key.size() > kMaxStoreKeyBytes || value.size() > kMaxStoreValueBytes) {
-    return Error(
-        StatusCode::kInvalidArgument,
-        "store entry too large: the key has {} bytes (at most {}), the value {} bytes (at most {})",
-        key.size(), kMaxStoreKeyBytes, value.size(), kMaxStoreValueBytes);
-  }
+  if (Status status = CheckEntrySize(key, value); !status.ok()) return status;
   const Result<SetReply> reply =
       Call<SetReply>(fmt::format("setting '{}'", key), Now() + set_timeout_, [&](std::uint32_t) {
         return SetRequest{key, value};
@@ -194,9 +189,7 @@ Result<Reply> StoreClient::Call(const std::string& what, TimePoint deadline, Mak
     busy_ = false;
   }
   idle_.notify_one();
-  if (!reply) {
-    return Fail(reply.error().WithMessage(what + ": " + reply.error().message()));
-  }
+  if (!reply) return Fail(Error(reply.error(), "{}: {}", what, reply.error().message()));
   if (ErrorReply* error = std::get_if<ErrorReply>(&*reply)) return Fail(std::move(error->status));
   if (Reply* expected = std::get_if<Reply>(&*reply)) return std::move(*expected);
   return Fail(StoreError(Error(StatusCode::kInternal, "{}: unexpected reply type", what)));

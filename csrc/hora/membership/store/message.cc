@@ -113,6 +113,14 @@ std::size_t SizeLimit(const StoreMessage& message) {
 
 }  // namespace
 
+Status CheckEntrySize(std::string_view key, std::string_view value) {
+  if (key.size() <= kMaxStoreKeyBytes && value.size() <= kMaxStoreValueBytes) return Status::Ok();
+  return Error(
+      StatusCode::kInvalidArgument,
+      "store entry too large: the key has {} bytes (at most {}), the value {} bytes (at most {})",
+      key.size(), kMaxStoreKeyBytes, value.size(), kMaxStoreValueBytes);
+}
+
 Result<Frame> EncodeStoreMessage(const StoreMessage& message) {
   FlatBufferBuilder builder;
   std::visit([&](const auto& body) { FinishMessage(builder, WriteBody(builder, body)); }, message);

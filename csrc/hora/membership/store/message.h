@@ -70,6 +70,9 @@ struct ErrorReply {
 using StoreMessage = std::variant<RendezvousRequest, SetRequest, GetRequest, RendezvousReply,
                                   SetReply, GetReply, ErrorReply>;
 
+// Returns kInvalidArgument if the key or the value is too large for the store.
+Status CheckEntrySize(std::string_view key, std::string_view value);
+
 // Returns kResource if the message exceeds its size limit.
 Result<Frame> EncodeStoreMessage(const StoreMessage& message);
 

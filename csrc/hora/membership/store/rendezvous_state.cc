@@ -28,32 +28,34 @@ std::optional<RendezvousState::Outcome> RendezvousState::Arrive(MemberId member,
     size_ = request.size;
     size_from_ = fmt::format("rank {} ({})", rank, address);
   }
-  if (request.size != size_) {
-    return FailAll(member, rank,
-                   Error(StatusCode::kMismatch,
-                         "rank {} ({}) was started for {} ranks, {} for {}: start all ranks of a "
-                         "job with the same size",
-                         rank, address, request.size, size_from_, size_),
-                   now);
-  }
-  if (rank >= size_) {
-    return FailAll(member, rank,
-                   Error(StatusCode::kMismatch, "{} claims rank {} of {} ranks; expected 0 to {}",
-                         address, rank, size_, size_ - 1),
-                   now);
-  }
-  const auto claimed = present_.find(rank);
-  if (claimed != present_.end() && claimed->second.client != request.client) {
-    return FailAll(
-        member, rank,
-        Error(StatusCode::kMismatch, "rank {} is claimed by two processes: one at {} and one at {}",
-              rank, claimed->second.address, address),
-        now);
+  if (Status status = CheckArrival(request, address); !status.ok()) {
+    Outcome outcome = FailPresent(std::move(status), RankSet::Of(rank), now + kFailureRetention);
+    outcome.members.insert(outcome.members.begin(), member);
+    return outcome;
   }
   present_[rank] = {member, request.client, std::move(request.payload), address, now};
   left_.erase(rank);
   if (present_.size() < static_cast<std::size_t>(size_)) return std::nullopt;
   return Complete();
+}
+
+Status RendezvousState::CheckArrival(const RendezvousRequest& request,
+                                     const std::string& address) const {
+  if (request.size != size_) {
+    return Error(StatusCode::kMismatch,
+                 "rank {} ({}) was started for {} ranks, {} for {}: start all ranks of a job with "
+                 "the same size",
+                 request.rank, address, request.size, size_from_, size_);
+  }
+  if (request.rank >= size_) {
+    return Error(StatusCode::kMismatch, "{} claims rank {} of {} ranks; expected 0 to {}", address,
+                 request.rank, size_, size_ - 1);
+  }
+  const auto claimed = present_.find(request.rank);
+  if (claimed == present_.end() || claimed->second.client == request.client) return Status::Ok();
+  return Error(StatusCode::kMismatch,
+               "rank {} is claimed by two processes: one at {} and one at {}", request.rank,
+               claimed->second.address, address);
 }
 
 RendezvousState::Outcome RendezvousState::Complete() {
@@ -67,13 +69,6 @@ RendezvousState::Outcome RendezvousState::Complete() {
   present_.clear();
   left_.clear();
   has_completed_ = true;
-  return outcome;
-}
-
-RendezvousState::Outcome RendezvousState::FailAll(MemberId member, int rank, Status status,
-                                                  TimePoint now) {
-  Outcome outcome = FailPresent(std::move(status), RankSet::Of(rank), now + kFailureRetention);
-  outcome.members.insert(outcome.members.begin(), member);
   return outcome;
 }
 
@@ -139,8 +134,8 @@ Status RendezvousState::Expire(MemberId member, TimePoint now) {
   const double waited = Seconds(now - entry_it->second.since);
   Status status = Error(StatusCode::kTimeout,
                         "rendezvous timed out: the {} ranks did not all join within {:.3g} s: "
-                        "{}. If ranks may be this "
-                        "late, raise HORA_START_TIMEOUT_SECONDS (horarun --start-timeout)",
+                        "{}. If ranks may be this late, raise "
+                        "HORA_START_TIMEOUT_SECONDS (horarun --start-timeout)",
                         size_, waited, text);
   left_[entry_it->first] = "";
   present_.erase(entry_it);

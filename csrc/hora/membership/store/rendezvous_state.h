@@ -66,7 +66,7 @@ class RendezvousState {
 
   Outcome Complete();
   RankSet NotifiedRanks(TimePoint now) const;
-  Outcome FailAll(MemberId member, int rank, Status status, TimePoint now);
+  Status CheckArrival(const RendezvousRequest& request, const std::string& address) const;
   Outcome FailPresent(Status status, RankSet notified, TimePoint until);
   std::string DescribeMissing(const RankSet& missing) const;
 

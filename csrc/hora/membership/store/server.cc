@@ -153,12 +153,7 @@ Status StoreServer::Impl::Handle(ClientId id, RendezvousRequest request) {
 }
 
 Status StoreServer::Impl::Handle(ClientId id, SetRequest request) {
-  if (request.key.size() > kMaxStoreKeyBytes || request.value.size() > kMaxStoreValueBytes) {
-    return Error(
-        StatusCode::kInvalidArgument,
-        "store entry too large: the key has {} bytes (at most {}), the value {} bytes (at most {})",
-        request.key.size(), kMaxStoreKeyBytes, request.value.size(), kMaxStoreValueBytes);
-  }
+  if (Status status = CheckEntrySize(request.key, request.value); !status.ok()) return status;
   if (request.key == kErrorKey || request.key == kPeerExitKey) {
     const ErrorReason reason =
         request.key == kPeerExitKey ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed;
