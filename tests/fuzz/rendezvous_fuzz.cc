@@ -13,7 +13,6 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   if (reader.Read(own.get(), std::as_writable_bytes(std::span(&hello, 1))) != Progress::kComplete) {
     return 0;
   }
-  reader.Reset();
   LocalRendezvousMessage message;
   if (reader.Read(own.get(), std::as_writable_bytes(std::span(&message, 1))) ==
       Progress::kComplete) {

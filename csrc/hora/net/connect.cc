@@ -46,9 +46,7 @@ Result<Channel> ConnectAuthenticated(const std::function<Result<UniqueFd>()>& di
         Now() + (is_busy ? RandomBackoff(deadline) : kHandshakeRetryInterval);
     while (CheckCancelled().ok() && Now() < retry_at)
       poll(nullptr, 0, PollTimeoutMs(NextCancellationCheck(retry_at)));
-    if (Status status = CheckCancelled(); !status.ok()) {
-      return Fail(WithPeerName(peer, status));
-    }
+    if (Status status = CheckCancelled(); !status.ok()) return Fail(WithPeerName(peer, status));
   }
 }
 

@@ -81,12 +81,10 @@ Status FrameServer::Flush(ClientId id, FrameStream& stream) {
 }
 
 void FrameServer::Send(ClientId id, Frame frame) {
-  [[maybe_unused]] const Status sent = clients_.at(id).stream.Send(std::move(frame));
+  (void)clients_.at(id).stream.Send(std::move(frame));
 }
 
-void FrameServer::SendQueued(ClientId id) {
-  [[maybe_unused]] const Status sent = Flush(id, clients_.at(id).stream);
-}
+void FrameServer::SendQueued(ClientId id) { (void)Flush(id, clients_.at(id).stream); }
 
 void FrameServer::Close(ClientId id, const Status& cause) {
   Close(id, cause, WithPeerName(client(id).stream.peer_name(), cause));

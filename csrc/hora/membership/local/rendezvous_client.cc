@@ -58,15 +58,13 @@ Result<HostGroup> RendezvousClient::Join() {
   Result<std::shared_ptr<Board>> board = AttachBoard(welcome);
   if (!board) {
     // Rank 0 forwards the error, so that the other ranks do not wait for this one.
-    [[maybe_unused]] const Status sent =
-        SendMessage(fd_.get(), LocalRendezvousMessage::FromError(board.error()));
+    (void)SendMessage(fd_.get(), LocalRendezvousMessage::FromError(board.error()));
     return Fail(std::move(board.error()));
   }
   (*board)->RecordCores(options_.rank, AllowedCores());
   LocalRendezvousMessage go;
   // If sending fails, rank 0 has disconnected, but Receive may still return rank 0's error.
-  [[maybe_unused]] const Status sent =
-      SendMessage(fd_.get(), LocalRendezvousMessage{.kind = LocalMessageKind::kReady});
+  (void)SendMessage(fd_.get(), LocalRendezvousMessage{.kind = LocalMessageKind::kReady});
   Status status = Receive(go);
   if (status.ok() && go.kind != LocalMessageKind::kGo) {
     status = Error(StatusCode::kInternal,
@@ -136,7 +134,7 @@ void RendezvousClient::SendHello() {
   hello.size = options_.size;
   hello.pid = getpid();
   // If sending fails, rank 0 has disconnected, which Receive reports.
-  [[maybe_unused]] const Status sent = SendMessage(fd_.get(), hello);
+  (void)SendMessage(fd_.get(), hello);
   explicit_bzero(&hello, sizeof(hello));
 }
 
@@ -148,8 +146,7 @@ Status RendezvousClient::Receive(LocalRendezvousMessage& message) {
     if (progress == Progress::kClosed && server_pid_ == 0) {
       return Error(StatusCode::kPeerFailed,
                    "rank 0 at '{}' closed the connection to rank {} without a reply: it has "
-                   "exited, or the two have "
-                   "the keys of different jobs",
+                   "exited, or the two have the keys of different jobs",
                    options_.rendezvous, options_.rank);
     }
     if (progress == Progress::kClosed) {
@@ -160,7 +157,6 @@ Status RendezvousClient::Receive(LocalRendezvousMessage& message) {
     }
     if (!AwaitSocket(fd_.get(), POLLIN, deadline_)) return TimeoutError();
   }
-  reader_.Reset();
   return message.kind == LocalMessageKind::kError ? message.cause() : Status::Ok();
 }
 

@@ -57,6 +57,7 @@ Progress MessageReader::Read(int fd, std::span<std::byte> message) {
     }
     received_ += static_cast<std::size_t>(got);
   }
+  received_ = 0;
   return Progress::kComplete;
 }
 

@@ -69,9 +69,9 @@ enum class Progress : std::uint8_t { kIncomplete, kComplete, kClosed };
 // Assembles one message from a non-blocking socket.
 class MessageReader {
  public:
-  // Reads the available bytes into `message`. A connection error is also kClosed.
+  // Reads the available bytes into `message`. A connection error is also kClosed. After kComplete,
+  // the next call starts a new message.
   Progress Read(int fd, std::span<std::byte> message);
-  void Reset() { received_ = 0; }
   UniqueFd TakePassedFd() { return std::move(passed_fd_); }
   bool descriptor_lost() const { return descriptor_lost_; }  // this process is out of descriptors
 

@@ -50,10 +50,10 @@ Status RendezvousServer::Serve(TimePoint deadline) {
     if (Status status = CheckCancelled(); !status.ok()) return status;
     if (running.HasPassed()) return TimeoutError();
     const bool listener_ready = Wait(running.next_check());
-    for (const auto& connection : connections_) {
-      if (Status status = Advance(*connection); !status.ok()) return status;
+    for (Connection& connection : connections_) {
+      if (Status status = Advance(connection); !status.ok()) return status;
     }
-    std::erase_if(connections_, [](const auto& each) { return each->stage == Stage::kClosed; });
+    std::erase_if(connections_, [](const auto& each) { return each.stage == Stage::kClosed; });
     if (!listener_ready) continue;
     if (Status status = Accept(); !status.ok()) return status;
   }
@@ -69,10 +69,10 @@ bool RendezvousServer::Wait(TimePoint deadline) {
   const bool has_capacity = HasCapacity();
   std::vector<pollfd> watched;
   watched.push_back({has_capacity ? options_.listen_fd : -1, POLLIN, 0});
-  for (const auto& connection : connections_) {
-    watched.push_back({connection->fd.get(), POLLIN | POLLRDHUP, 0});
-    if (!has_capacity && connection->stage == Stage::kUnauthenticated) {
-      deadline = std::min(deadline, connection->hello_deadline);
+  for (const Connection& connection : connections_) {
+    watched.push_back({connection.fd.get(), POLLIN | POLLRDHUP, 0});
+    if (!has_capacity && connection.stage == Stage::kUnauthenticated) {
+      deadline = std::min(deadline, connection.hello_deadline);
     }
   }
   poll(watched.data(), watched.size(), PollTimeoutMs(NextCancellationCheck(deadline)));
@@ -94,11 +94,8 @@ Status RendezvousServer::Accept() {
     ++rejected_;
     return Status::Ok();
   }
-  auto connection = std::make_unique<Connection>();
-  connection->fd = std::move(fd);
-  connection->identity = identity;
-  connection->hello_deadline = Now() + kHelloTimeout;
-  connections_.push_back(std::move(connection));
+  connections_.push_back(
+      {.fd = std::move(fd), .identity = identity, .hello_deadline = Now() + kHelloTimeout});
   return Status::Ok();
 }
 
@@ -115,7 +112,6 @@ Status RendezvousServer::Advance(Connection& connection) {
     return Status::Ok();
   }
   const bool complete = progress == Progress::kComplete;
-  connection.reader.Reset();
   if (complete && awaits_hello) return HandleHello(connection);
   if (complete && connection.stage == Stage::kErrorReporter) return connection.message.cause();
   if (complete && connection.stage == Stage::kWelcomed) {
@@ -167,8 +163,7 @@ Status RendezvousServer::CheckAdmission(const Connection& connection) const {
   if (connection.hello.version != kRendezvousVersion) {
     return Error(StatusCode::kInvalidArgument,
                  "version mismatch: pid {} uses version {} of the rendezvous, rank 0 (pid {}) "
-                 "version {}: install the "
-                 "same hora for all ranks",
+                 "version {}: install the same hora for all ranks",
                  pid, connection.hello.version, getpid(), kRendezvousVersion);
   }
   if (connection.hello.size != options_.size) {
@@ -189,15 +184,15 @@ Status RendezvousServer::CheckAdmission(const Connection& connection) const {
 
 // A rank that retries replaces its closed connection. Two live claims indicate a launch error.
 Status RendezvousServer::CheckUnclaimed(const Connection& connection) {
-  for (const auto& other : connections_) {
-    const bool same_claim = other->is_member() && other->rank == connection.rank;
-    if (!same_claim || other.get() == &connection) continue;
-    if (!HasClosed(other->fd.get())) {
+  for (Connection& other : connections_) {
+    const bool same_claim = other.is_member() && other.rank == connection.rank;
+    if (!same_claim || &other == &connection) continue;
+    if (!HasClosed(other.fd.get())) {
       return Error(StatusCode::kInvalidArgument,
                    "rank {} is claimed by two processes: pid {} and pid {}", connection.rank,
-                   other->pid(), connection.pid());
+                   other.pid(), connection.pid());
     }
-    other->stage = Stage::kClosed;
+    other.stage = Stage::kClosed;
   }
   return Status::Ok();
 }
@@ -214,27 +209,27 @@ void RendezvousServer::SendWelcome(Connection& connection) {
 
 void RendezvousServer::FailAll(const Status& cause) {
   const LocalRendezvousMessage error = LocalRendezvousMessage::FromError(cause);
-  for (const auto& connection : connections_) {
-    if (!connection->is_member()) continue;
+  for (const Connection& connection : connections_) {
+    if (!connection.is_member()) continue;
     // If sending fails, the rank still sees the connection close.
-    [[maybe_unused]] const Status sent = SendMessage(connection->fd.get(), error);
+    (void)SendMessage(connection.fd.get(), error);
   }
   connections_.clear();
 }
 
 bool RendezvousServer::AllRanksReady() const {
-  const auto is_ready = [](const auto& c) { return c->stage == Stage::kReady; };
-  const auto has_left = [&](const auto& c) { return is_ready(c) && HasClosed(c->fd.get()); };
-  return std::count_if(connections_.begin(), connections_.end(), is_ready) == options_.size - 1 &&
-         std::none_of(connections_.begin(), connections_.end(), has_left);
+  const auto is_ready = [](const Connection& c) { return c.stage == Stage::kReady; };
+  const auto has_left = [&](const Connection& c) { return is_ready(c) && HasClosed(c.fd.get()); };
+  return std::ranges::count_if(connections_, is_ready) == options_.size - 1 &&
+         std::ranges::none_of(connections_, has_left);
 }
 
 Status RendezvousServer::TimeoutError() const {
   RankSet have = RankSet::Of(0);
   RankSet unready;
-  for (const auto& connection : connections_) {
-    if (connection->is_member()) have.Add(connection->rank);
-    if (connection->stage == Stage::kWelcomed) unready.Add(connection->rank);
+  for (const Connection& connection : connections_) {
+    if (connection.is_member()) have.Add(connection.rank);
+    if (connection.stage == Stage::kWelcomed) unready.Add(connection.rank);
   }
   RankSet missing = RankSet::AllOf(options_.size);
   missing.Remove(have);
@@ -257,13 +252,12 @@ Status RendezvousServer::TimeoutError() const {
 HostGroup RendezvousServer::Complete() {
   HostGroup group{.board = board_, .tunables = options_.tunables, .peers = {}};
   const LocalRendezvousMessage go{.kind = LocalMessageKind::kGo};
-  for (const auto& connection : connections_) {
-    if (connection->stage != Stage::kReady) continue;
-    [[maybe_unused]] const Status sent = SendMessage(connection->fd.get(), go);
-    group.peers.push_back({connection->rank, connection->pid(), connection->fd.Release()});
+  for (Connection& connection : connections_) {
+    if (connection.stage != Stage::kReady) continue;
+    (void)SendMessage(connection.fd.get(), go);
+    group.peers.push_back({connection.rank, connection.pid(), connection.fd.Release()});
   }
-  std::sort(group.peers.begin(), group.peers.end(),
-            [](const PeerSocket& a, const PeerSocket& b) { return a.rank < b.rank; });
+  std::ranges::sort(group.peers, {}, &PeerSocket::rank);
   return group;
 }
 

@@ -58,7 +58,7 @@ class RendezvousServer {
   const HostGroupOptions& options_;
   const std::uint64_t generation_;
   std::shared_ptr<Board> board_;
-  std::vector<std::unique_ptr<Connection>> connections_;
+  std::vector<Connection> connections_;
   int rejected_ = 0;             // connections without the key
   std::string last_disconnect_;  // describes the last rank that left before the group was complete
 };

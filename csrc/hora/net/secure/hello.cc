@@ -1,7 +1,6 @@
 #include "hora/net/secure/hello.h"
 
 #include <algorithm>
-#include <cctype>
 #include <cstring>
 
 #include "hora/base/format.h"
@@ -21,27 +20,20 @@ constexpr std::size_t kTagAt = kNonceAt + sizeof(Nonce);
 constexpr std::size_t kTagBytes = kHelloBytes - kTagAt;
 static_assert(kTagBytes == 16);
 
-Result<std::array<std::byte, kTagBytes>> TagOf(const HelloBytes& hello, const JobKey& key) {
+// The tag is the first kTagBytes of this digest.
+Result<Digest> DigestOf(const HelloBytes& hello, const JobKey& key) {
   const Result<SecretKey> tag_key =
       DeriveKey(key.bytes(), std::as_bytes(std::span(kMagic)), "hora hello");
   if (!tag_key) return Fail(tag_key.error());
-  const Result<Digest> digest = Hmac(tag_key->bytes(), std::span(hello).first(kTagAt));
-  if (!digest) return Fail(digest.error());
-  std::array<std::byte, kTagBytes> tag;
-  std::copy_n(digest->begin(), tag.size(), tag.begin());
-  return tag;
+  return Hmac(tag_key->bytes(), std::span(hello).first(kTagAt));
 }
 
 // The job id is untrusted and appears in messages, so unprintable characters become '?'.
 std::string JobIdOf(const HelloBytes& hello) {
   const auto length = std::min(std::to_integer<std::size_t>(hello[kIdLengthAt]), kMaxJobIdBytes);
-  std::string id(length, '\0');
-  std::transform(hello.begin() + kIdAt, hello.begin() + kIdAt + static_cast<std::ptrdiff_t>(length),
-                 id.begin(), [](std::byte byte) {
-                   const int character = std::to_integer<unsigned char>(byte);
-                   return static_cast<char>(
-                       character < 0x7f && std::isprint(character) != 0 ? character : '?');
-                 });
+  std::string id(reinterpret_cast<const char*>(hello.data() + kIdAt), length);
+  std::ranges::replace_if(
+      id, [](char each) { return each < ' ' || each > '~'; }, '?');
   return id;
 }
 
@@ -83,9 +75,9 @@ Result<HelloBytes> EncodeHello(const NetworkHello& hello, const JobKey& key) {
   bytes[kIdLengthAt] = static_cast<std::byte>(hello.job_id.size());
   std::memcpy(bytes.data() + kIdAt, hello.job_id.data(), hello.job_id.size());
   std::copy(hello.nonce.begin(), hello.nonce.end(), bytes.begin() + kNonceAt);
-  const auto tag = TagOf(bytes, key);
-  if (!tag) return Fail(tag.error());
-  std::copy(tag->begin(), tag->end(), bytes.begin() + kTagAt);
+  const Result<Digest> digest = DigestOf(bytes, key);
+  if (!digest) return Fail(digest.error());
+  std::copy_n(digest->begin(), kTagBytes, bytes.begin() + kTagAt);
   return bytes;
 }
 
@@ -99,15 +91,15 @@ Result<NetworkHello> CheckHello(const HelloBytes& received, const NetworkHello& 
   if (!MayBeHello(received)) {
     return Fail(Status(StatusCode::kPeerFailed, "the peer does not use hora's protocol"));
   }
-  const auto tag = TagOf(received, key);
-  if (!tag) return Fail(tag.error());
+  const Result<Digest> digest = DigestOf(received, key);
+  if (!digest) return Fail(digest.error());
   NetworkHello hello{.version = LoadLittle<std::uint32_t>(std::span(received).subspan(kVersionAt)),
                      .security_mode = static_cast<SecurityMode>(received[kSecurityModeAt]),
                      .role = static_cast<Handshake::Role>(received[kRoleAt]),
                      .job_id = JobIdOf(received),
                      .nonce = {}};
   std::copy_n(received.begin() + kNonceAt, hello.nonce.size(), hello.nonce.begin());
-  if (!SameBytes(*tag, std::span(received).subspan(kTagAt))) {
+  if (!SameBytes(std::span(*digest).first(kTagBytes), std::span(received).subspan(kTagAt))) {
     return Fail(WrongJobError(hello.job_id, local.job_id));
   }
   if (hello.version != local.version) {

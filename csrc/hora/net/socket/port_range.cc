@@ -36,8 +36,7 @@ Result<std::optional<PortRange>> PortRange::FromEnvironment() {
 Status PortRange::ExhaustedError() const {
   return Error(StatusCode::kResource,
                "no port of HORA_PORT_RANGE={}-{} (--port-range) is free. Allow {} ports per rank "
-               "of a host, 1 per parameter "
-               "server, and {} more",
+               "of a host, 1 per parameter server, and {} more",
                low, high, kPortsPerRank, kPortsPerHost);
 }
 

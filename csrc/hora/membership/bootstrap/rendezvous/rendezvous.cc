@@ -174,7 +174,9 @@ Result<JobDescription> Rendezvous::GatherAndReply(const RankRecord& own,
   JobDescription job;
   job.job_id = RandomName();
   const std::vector<RankRecord> runs = FindRuns(*records, job);
-  const bool is_local = runs.size() == 1 && !NeedsStoreServer();
+  // With a flat backend, the ranks use the network even on a single host.
+  const bool is_flat = ValueOf(options_.environment, "HORA_BACKEND").starts_with("flat-");
+  const bool is_local = runs.size() == 1 && !is_flat;
   // The members of a torch.distributed group may have the keys of different jobs. A new key is
   // safe, because the Unix socket admits only processes of the same user.
   const bool may_replace_key = is_local && options_.launcher == "c10d" && SecretFile().empty();
@@ -222,8 +224,7 @@ Status Rendezvous::OpenStoreServer(const std::vector<RankRecord>& hosts, const J
   if (!job.key.empty() && options_.launcher == "torchrun" && hosts.size() > 1) {
     std::fputs(
         "hora: the job key is sent through the store at MASTER_PORT, where anyone who can reach "
-        "that "
-        "port can read it; set HORA_SECRET_FILE on all hosts to use your own key\n",
+        "that port can read it; set HORA_SECRET_FILE on all hosts to use your own key\n",
         stderr);
   }
   if (options_.launcher != "c10d") {  // a script may create many c10d groups
@@ -273,11 +274,6 @@ Result<Bootstrap> Rendezvous::MakeBootstrap(const RankTopology& topology, const 
 
 std::string Rendezvous::SecretFile() const {
   return ValueOf(options_.environment, kSecretFileVariable);
-}
-
-// Returns whether the ranks use the network even on a single host.
-bool Rendezvous::NeedsStoreServer() const {
-  return ValueOf(options_.environment, "HORA_BACKEND").starts_with("flat-");
 }
 
 }  // namespace hora::bootstrap

@@ -83,7 +83,6 @@ class Rendezvous {
   Result<Bootstrap> MakeBootstrap(const RankTopology& topology, const JobDescription& job,
                                   const std::optional<JobKey>& key) const;
   std::string SecretFile() const;
-  bool NeedsStoreServer() const;
 
   const RendezvousOptions options_;
   std::unique_ptr<HostedStore> server_;
