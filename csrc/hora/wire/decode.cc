@@ -228,26 +228,14 @@ class Reader {
 };
 
 Result<ControlMessage> ReadBody(Reader& reader, const wire::Frame& frame) {
-  switch (frame.body_type()) {
-    case wire::Body::Readiness:
-      return reader.Read(*frame.body_as_Readiness());
-    case wire::Body::Agreement:
-      return reader.Read(*frame.body_as_Agreement());
-    case wire::Body::StallReport:
-      return reader.Read(*frame.body_as_StallReport());
-    case wire::Body::StallProbe:
-      return reader.Read(*frame.body_as_StallProbe());
-    case wire::Body::StallSummary:
-      return reader.Read(*frame.body_as_StallSummary());
-    case wire::Body::Leave:
-      return reader.Read(*frame.body_as_Leave());
-    case wire::Body::Abort:
-      return reader.Read(*frame.body_as_Abort());
-    case wire::Body::Joined:
-      return reader.Read(*frame.body_as_Joined());
-    case wire::Body::NONE:
-      break;
-  }
+  if (const auto* body = frame.body_as_Readiness()) return reader.Read(*body);
+  if (const auto* body = frame.body_as_Agreement()) return reader.Read(*body);
+  if (const auto* body = frame.body_as_StallReport()) return reader.Read(*body);
+  if (const auto* body = frame.body_as_StallProbe()) return reader.Read(*body);
+  if (const auto* body = frame.body_as_StallSummary()) return reader.Read(*body);
+  if (const auto* body = frame.body_as_Leave()) return reader.Read(*body);
+  if (const auto* body = frame.body_as_Abort()) return reader.Read(*body);
+  if (const auto* body = frame.body_as_Joined()) return reader.Read(*body);
   return Fail(Error(StatusCode::kInternal, "malformed frame: unknown message type {}",
                     static_cast<int>(frame.body_type())));
 }
