@@ -34,8 +34,8 @@ class BootstrapFiles : public testing::Test {
   }
   ~BootstrapFiles() override { std::filesystem::remove_all(root_); }
 
-  std::shared_ptr<FileStore> OpenStore(Duration timeout = std::chrono::seconds(30)) const {
-    return FileStore::Open({.job = "job", .directory = directory_, .timeout = timeout}).value();
+  std::shared_ptr<BootstrapStore> OpenStore(Duration timeout = std::chrono::seconds(30)) const {
+    return OpenFileStore({.job = "job", .directory = directory_, .timeout = timeout}).value();
   }
 
   std::set<std::string> FileNames() const {

@@ -34,10 +34,10 @@ TEST_F(FileStoreTest, WaitForRank0TimesOut) {
 }
 
 TEST_F(FileStoreTest, LongWaitPrintsOneWarning) {
-  const auto store = FileStore::Open({.job = "job",
-                                      .directory = directory_,
-                                      .timeout = std::chrono::milliseconds(500),
-                                      .warn_after = {}});
+  const auto store = OpenFileStore({.job = "job",
+                                    .directory = directory_,
+                                    .timeout = std::chrono::milliseconds(500),
+                                    .warn_after = {}});
   testing::internal::CaptureStderr();
   EXPECT_FALSE((*store)->Request(second_));
   const std::string output = testing::internal::GetCapturedStderr();
@@ -120,7 +120,7 @@ TEST_F(FileStoreTest, DuplicateJobIdIsRejected) {
 TEST_F(FileStoreTest, DirectoryOrFileOpenToOtherUsersIsRejected) {
   const auto store = OpenStore();
   chmod(directory_.c_str(), 0755);
-  EXPECT_TRUE(FailsWith(FileStore::Open({.job = "job", .directory = directory_}),
+  EXPECT_TRUE(FailsWith(OpenFileStore({.job = "job", .directory = directory_}),
                         "has mode 0755: other users can access it"));
   const std::string reply = directory_ + "/job.meet";
   std::ofstream(reply) << "{}";
@@ -139,7 +139,7 @@ TEST_F(FileStoreTest, SymbolicLinksAreRejected) {
   EXPECT_TRUE(FailsWith(store->Request(second_), "job.meet"));
   ASSERT_EQ(symlink(directory_.c_str(), (root_ + "/link").c_str()), 0);
   const std::string link = RendezvousDirectory({{kRendezvousDirVariable, root_ + "/link/./"}});
-  EXPECT_TRUE(FailsWith(FileStore::Open({.job = "job", .directory = link}), "is not a directory"));
+  EXPECT_TRUE(FailsWith(OpenFileStore({.job = "job", .directory = link}), "is not a directory"));
 }
 
 }  // namespace

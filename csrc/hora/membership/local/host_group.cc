@@ -45,7 +45,7 @@ Result<HostGroup> FormHostGroup(const HostGroupOptions& options) {
   if (options.size > 1) {
     fcntl(options.listen_fd, F_SETFL, fcntl(options.listen_fd, F_GETFL) | O_NONBLOCK);
   }
-  return RendezvousServer(options, NextGeneration()).Form(deadline);
+  return ServeRendezvous(options, NextGeneration(), deadline);
 }
 
 }  // namespace hora

@@ -89,11 +89,11 @@ Result<std::shared_ptr<BootstrapStore>> VariableLauncher::OpenStore(Duration tim
   if (!job) return Fail(job.error());
   FileStoreOptions options{
       .job = *job, .directory = RendezvousDirectory(environment_), .timeout = timeout};
-  const Result<std::shared_ptr<FileStore>> store = FileStore::Open(options);
+  const Result<std::shared_ptr<BootstrapStore>> store = OpenFileStore(options);
   if (store || !topology || !topology->IsSingleHost() || !has_default_directory) return store;
   // A container may have no home directory.
   options.directory = fmt::format("/tmp/hora-{}", geteuid());
-  return FileStore::Open(options);
+  return OpenFileStore(options);
 }
 
 }  // namespace hora::bootstrap

@@ -13,16 +13,20 @@
 #include <cstdlib>
 #include <cstring>
 #include <ctime>
+#include <functional>
 #include <set>
 #include <utility>
+#include <vector>
 
 #include "hora/base/format.h"
+#include "hora/base/stop_detection.h"
 #include "hora/base/unique_fd.h"
 #include "hora/base/write_all.h"
 #include "hora/membership/bootstrap/endpoint.h"
 #include "hora/membership/bootstrap/files.h"
 #include "hora/membership/bootstrap/json_object.h"
 #include "hora/membership/bootstrap/processes.h"
+#include "hora/membership/bootstrap/rendezvous/monitor.h"
 #include "hora/membership/bootstrap/secrets.h"
 
 namespace hora::bootstrap {
@@ -183,6 +187,143 @@ void RemoveStaleFiles(const std::string& directory) {
   }
 }
 
+class FileStore final : public BootstrapStore {
+ public:
+  explicit FileStore(FileStoreOptions options) : options_(std::move(options)) {}
+  ~FileStore() override { Clear(); }
+
+  Result<std::vector<RankRecord>> Gather(const RankRecord& own) override {
+    std::vector<RankRecord> records{own};
+    const RendezvousMonitor monitor(MonitorOptions(own));
+    // Only the monitors of the other ranks read this file.
+    const bool has_own_file = WriteEntry(options_.directory, PathOf("rank-0"), own.ToJson()).ok();
+    std::set<std::string> read{PathOf("rank-0")};
+    std::set<int> arrived{own.rank};
+    const auto is_done = [&]() -> Result<bool> {
+      for (const std::string& path : ListDirectory(options_.directory, options_.job + ".rank-*")) {
+        if (read.contains(path)) continue;
+        const Result<std::optional<FileEntry>> entry = ReadLiveEntry(path);
+        if (!entry) return Fail(entry.error());
+        if (!*entry) continue;
+        const Result<RankRecord> record = RankRecord::FromJson((*entry)->words);
+        if (!record) return Fail(record.error());
+        read.insert(path);
+        arrived.insert(record->rank);
+        records.push_back(*record);
+        if (record->size != own.size) return true;
+      }
+      return std::ssize(records) >= own.size;
+    };
+    const Status status =
+        WaitUntil(own, is_done, [&] { return DescribeMissingRanks(arrived, own.size); });
+    if (has_own_file) unlink(PathOf("rank-0").c_str());
+    if (!status.ok()) return Fail(status);
+    std::ranges::sort(records, {}, &RankRecord::rank);
+    return records;
+  }
+
+  Status Reply(const std::string& text) override { return Set(kReplyKey, text); }
+
+  Result<std::string> Request(const RankRecord& own) override {
+    const RendezvousMonitor monitor(MonitorOptions(own));
+    Status status = Set(fmt::format("rank-{}", own.rank), own.ToJson());
+    Result<std::optional<FileEntry>> reply;
+    const auto is_done = [&]() -> Result<bool> {
+      ListDirectory(options_.directory, "");  // without this, NFS serves its cached lookup for 30 s
+      reply = ReadLiveEntry(PathOf(kReplyKey));
+      if (!reply) return Fail(reply.error());
+      return reply->has_value();
+    };
+    if (status.ok())
+      status = WaitUntil(own, is_done, [] { return "rank 0 has not published an address"; });
+    if (!status.ok()) return Fail(status);
+    return (*reply)->words;
+  }
+
+  // Does nothing in a forked child.
+  void Clear() override {
+    if (getpid() != owner_pid_) return;
+    for (const std::string& path : written_) unlink(path.c_str());
+    written_.clear();
+  }
+
+  // Writes a file that is valid for a minute. Later jobs on this host ignore it.
+  void PublishError(const std::string& message) override {
+    (void)WriteEntry(options_.directory, PathOf("problem-" + RandomName()), message);
+  }
+
+ private:
+  // Fails if a live process on this host has written the file.
+  Status Set(const std::string& key, const std::string& value) {
+    Status status = WriteEntry(options_.directory, PathOf(key), value);
+    if (status.ok()) written_.push_back(PathOf(key));
+    return status;
+  }
+
+  Status CheckForError() const {
+    for (const std::string& path : ListDirectory(options_.directory, options_.job + ".problem-*")) {
+      const Result<std::optional<FileEntry>> entry = ReadEntry(path);
+      if (!entry) return entry.error();
+      if (*entry && !(*entry)->IsFromEarlierJob()) return PeerReportedError((*entry)->words);
+    }
+    return Status::Ok();
+  }
+
+  RendezvousMonitorOptions MonitorOptions(const RankRecord& own) const {
+    const auto find_missing = [this, size = own.size]() -> MissingRanks {
+      std::string arrived;
+      for (const std::string& path : ListDirectory(options_.directory, options_.job + ".rank-*")) {
+        if (ReadLiveEntry(path).value_or(std::nullopt))
+          arrived += " " + path.substr(path.rfind('-') + 1);
+      }
+      return RanksMissingFrom(arrived, size);
+    };
+    return {.rank = own.rank,
+            .size = own.size,
+            .local_size = own.local_size,
+            .address = "the directory " + options_.directory,
+            .identity = options_.job,
+            .find_missing = find_missing};
+  }
+
+  // Polls until `is_done` returns true. `pending` describes the wait.
+  Status WaitUntil(const RankRecord& own, const std::function<Result<bool>()>& is_done,
+                   const std::function<std::string()>& pending) {
+    bool has_warned = false;
+    for (Duration interval = kFirstPoll;; interval = std::min(2 * interval, kMaxPoll)) {
+      const Result<bool> done = is_done();
+      if (!done) return done.error();
+      if (*done) return Status::Ok();
+      if (Status status = CheckForError(); !status.ok()) return status;
+      if (deadline_.HasPassed()) {
+        const std::string sharing =
+            fmt::format(". Ranks on different hosts must share the directory {}; {}",
+                        options_.directory, kUseAnother);
+        return Error(StatusCode::kTimeout, "rendezvous timed out after {:g} s: {}. {}{}",
+                     Seconds(options_.timeout), pending(), kLateRankAdvice,
+                     own.local_size == own.size ? "" : sharing);
+      }
+      const Duration remaining = deadline_.time() - Now();
+      if (options_.timeout - remaining > options_.warn_after && !std::exchange(has_warned, true)) {
+        std::fprintf(stderr, "hora: still waiting: %s; timing out in %.0f s\n", pending().c_str(),
+                     Seconds(remaining));
+      }
+      if (Status status = SleepUnlessCancelled(std::min(interval, remaining)); !status.ok()) {
+        return status;
+      }
+    }
+  }
+
+  std::string PathOf(const std::string& key) const {
+    return fmt::format("{}/{}.{}", options_.directory, options_.job, key);
+  }
+
+  const FileStoreOptions options_;
+  const int owner_pid_ = getpid();
+  RunningDeadline deadline_{Now() + options_.timeout};
+  std::vector<std::string> written_;
+};
+
 }  // namespace
 
 std::string RendezvousDirectory(const Environment& environment) {
@@ -202,136 +343,10 @@ std::string RendezvousDirectory(const Environment& environment) {
   return home + "/.cache/hora/jobs";
 }
 
-Result<std::shared_ptr<FileStore>> FileStore::Open(FileStoreOptions options) {
+Result<std::shared_ptr<BootstrapStore>> OpenFileStore(FileStoreOptions options) {
   if (Status status = MakePrivateDirectory(options.directory); !status.ok()) return Fail(status);
   RemoveStaleFiles(options.directory);
-  return std::shared_ptr<FileStore>(new FileStore(std::move(options)));
-}
-
-FileStore::FileStore(FileStoreOptions options)
-    : options_(std::move(options)), owner_pid_(getpid()), deadline_(Now() + options_.timeout) {}
-
-FileStore::~FileStore() { Clear(); }
-
-Result<std::vector<RankRecord>> FileStore::Gather(const RankRecord& own) {
-  std::vector<RankRecord> records{own};
-  const RendezvousMonitor monitor(MonitorOptions(own));
-  // Only the monitors of the other ranks read this file.
-  const bool has_own_file = WriteEntry(options_.directory, PathOf("rank-0"), own.ToJson()).ok();
-  std::set<std::string> read{PathOf("rank-0")};
-  std::set<int> arrived{own.rank};
-  const auto is_done = [&]() -> Result<bool> {
-    for (const std::string& path : ListDirectory(options_.directory, options_.job + ".rank-*")) {
-      if (read.contains(path)) continue;
-      const Result<std::optional<FileEntry>> entry = ReadLiveEntry(path);
-      if (!entry) return Fail(entry.error());
-      if (!*entry) continue;
-      const Result<RankRecord> record = RankRecord::FromJson((*entry)->words);
-      if (!record) return Fail(record.error());
-      read.insert(path);
-      arrived.insert(record->rank);
-      records.push_back(*record);
-      if (record->size != own.size) return true;
-    }
-    return std::ssize(records) >= own.size;
-  };
-  const Status status =
-      WaitUntil(own, is_done, [&] { return DescribeMissingRanks(arrived, own.size); });
-  if (has_own_file) unlink(PathOf("rank-0").c_str());
-  if (!status.ok()) return Fail(status);
-  std::ranges::sort(records, {}, &RankRecord::rank);
-  return records;
-}
-
-Status FileStore::Reply(const std::string& text) { return Set(kReplyKey, text); }
-
-Result<std::string> FileStore::Request(const RankRecord& own) {
-  const RendezvousMonitor monitor(MonitorOptions(own));
-  Status status = Set(fmt::format("rank-{}", own.rank), own.ToJson());
-  Result<std::optional<FileEntry>> reply;
-  const auto is_done = [&]() -> Result<bool> {
-    ListDirectory(options_.directory, "");  // without this, NFS serves its cached lookup for 30 s
-    reply = ReadLiveEntry(PathOf(kReplyKey));
-    if (!reply) return Fail(reply.error());
-    return reply->has_value();
-  };
-  if (status.ok())
-    status = WaitUntil(own, is_done, [] { return "rank 0 has not published an address"; });
-  if (!status.ok()) return Fail(status);
-  return (*reply)->words;
-}
-
-void FileStore::Clear() {
-  if (getpid() != owner_pid_) return;
-  for (const std::string& path : written_) unlink(path.c_str());
-  written_.clear();
-}
-
-void FileStore::PublishError(const std::string& message) {
-  (void)WriteEntry(options_.directory, PathOf("problem-" + RandomName()), message);
-}
-
-Status FileStore::Set(const std::string& key, const std::string& value) {
-  Status status = WriteEntry(options_.directory, PathOf(key), value);
-  if (status.ok()) written_.push_back(PathOf(key));
-  return status;
-}
-
-Status FileStore::CheckForError() const {
-  for (const std::string& path : ListDirectory(options_.directory, options_.job + ".problem-*")) {
-    const Result<std::optional<FileEntry>> entry = ReadEntry(path);
-    if (!entry) return entry.error();
-    if (*entry && !(*entry)->IsFromEarlierJob()) return PeerReportedError((*entry)->words);
-  }
-  return Status::Ok();
-}
-
-RendezvousMonitorOptions FileStore::MonitorOptions(const RankRecord& own) const {
-  const auto find_missing = [this, size = own.size]() -> MissingRanks {
-    std::string arrived;
-    for (const std::string& path : ListDirectory(options_.directory, options_.job + ".rank-*")) {
-      if (ReadLiveEntry(path).value_or(std::nullopt))
-        arrived += " " + path.substr(path.rfind('-') + 1);
-    }
-    return RanksMissingFrom(arrived, size);
-  };
-  return {.rank = own.rank,
-          .size = own.size,
-          .local_size = own.local_size,
-          .address = "the directory " + options_.directory,
-          .identity = options_.job,
-          .find_missing = find_missing};
-}
-
-Status FileStore::WaitUntil(const RankRecord& own, const std::function<Result<bool>()>& is_done,
-                            const std::function<std::string()>& pending) {
-  bool has_warned = false;
-  for (Duration interval = kFirstPoll;; interval = std::min(2 * interval, kMaxPoll)) {
-    const Result<bool> done = is_done();
-    if (!done) return done.error();
-    if (*done) return Status::Ok();
-    if (Status status = CheckForError(); !status.ok()) return status;
-    if (deadline_.HasPassed()) {
-      const std::string sharing =
-          fmt::format(". Ranks on different hosts must share the directory {}; {}",
-                      options_.directory, kUseAnother);
-      return Error(StatusCode::kTimeout, "rendezvous timed out after {:g} s: {}. {}{}",
-                   Seconds(options_.timeout), pending(), kLateRankAdvice,
-                   own.local_size == own.size ? "" : sharing);
-    }
-    const Duration remaining = deadline_.time() - Now();
-    if (options_.timeout - remaining > options_.warn_after && !std::exchange(has_warned, true)) {
-      std::fprintf(stderr, "hora: still waiting: %s; timing out in %.0f s\n", pending().c_str(),
-                   Seconds(remaining));
-    }
-    if (Status status = SleepUnlessCancelled(std::min(interval, remaining)); !status.ok()) {
-      return status;
-    }
-  }
-}
-
-std::string FileStore::PathOf(const std::string& key) const {
-  return fmt::format("{}/{}.{}", options_.directory, options_.job, key);
+  return std::make_shared<FileStore>(std::move(options));
 }
 
 }  // namespace hora::bootstrap
