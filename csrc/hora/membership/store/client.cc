@@ -62,20 +62,143 @@ class StoreClient final : public Store {
                             .channel_id = {}}} {}
 
   const SocketAddress& address() const { return addresses_.front(); }
-  Status Connect(TimePoint deadline, bool wait_for_server);
+
+  Status Connect(TimePoint deadline, bool wait_for_server) {
+    const auto dial = [&, is_retry = false]() mutable {
+      if (!wait_for_server) return Dial(address(), deadline, /*retry_refused=*/false);
+      // The address whose handshake has failed may belong to another host.
+      if (std::exchange(is_retry, true)) std::ranges::rotate(addresses_, addresses_.begin() + 1);
+      return DialWithWarning(deadline);
+    };
+    Result<Channel> channel = ConnectAuthenticated(dial, handshake_, deadline, kRetryAfterCloseFor,
+                                                   kStoreHandshakeTimeout);
+    if (!channel) return WithStorePrefix(channel.error());
+    stream_.emplace(std::move(*channel), kMaxStoreReplyBytes);
+    return Status::Ok();
+  }
 
   Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& payload,
-                                      TimePoint deadline) override;
-  Status Set(const std::string& key, const std::string& value) override;
-  Result<std::string> Get(const std::string& key, TimePoint deadline) override;
+                                      TimePoint deadline) override {
+    if (rank < 0 || rank >= size || payload.size() > kMaxStoreValueBytes) {
+      return Fail(Error(StatusCode::kInvalidArgument,
+                        "invalid rendezvous request: rank {} of {} with a payload of {} bytes; "
+                        "expected a rank from 0 to {} and at most {} bytes",
+                        rank, size, payload.size(), size - 1, kMaxStoreValueBytes));
+    }
+    Result<RendezvousReply> reply = Call<RendezvousReply>(
+        fmt::format("rendezvous of rank {}", rank), deadline, [&](std::uint32_t timeout_ms) {
+          return RendezvousRequest{rank, size, client_, timeout_ms, payload};
+        });
+    if (!reply) return Fail(std::move(reply.error()));
+    if (reply->payloads.size() != static_cast<std::size_t>(size)) {
+      return Fail(StoreError(Error(StatusCode::kInternal, "the reply has {} payloads, expected {}",
+                                   reply->payloads.size(), size)));
+    }
+    return reply;
+  }
+
+  Status Set(const std::string& key, const std::string& value) override {
+    if (Status status = CheckEntrySize(key, value); !status.ok()) return status;
+    const Result<SetReply> reply =
+        Call<SetReply>(fmt::format("setting '{}'", key), Now() + set_timeout_, [&](std::uint32_t) {
+          return SetRequest{key, value};
+        });
+    return reply ? Status::Ok() : reply.error();
+  }
+
+  Result<std::string> Get(const std::string& key, TimePoint deadline) override {
+    if (key.size() > kMaxStoreKeyBytes) {
+      return Fail(Error(StatusCode::kInvalidArgument, "store key too long: {} bytes (at most {})",
+                        key.size(), kMaxStoreKeyBytes));
+    }
+    Result<GetReply> reply = Call<GetReply>(fmt::format("waiting for '{}'", key), deadline,
+                                            [&](std::uint32_t timeout_ms) {
+                                              return GetRequest{key, timeout_ms};
+                                            });
+    if (!reply) return Fail(std::move(reply.error()));
+    return std::move(reply->value);
+  }
 
  private:
   // Sends `request(timeout_ms)` and waits for a reply of type Reply. `what` prefixes errors.
   template <class Reply, class MakeRequest>
-  Result<Reply> Call(const std::string& what, TimePoint deadline, MakeRequest request);
-  Result<StoreMessage> RoundTrip(const StoreMessage& request, TimePoint deadline);
-  Result<StoreMessage> AwaitReply(TimePoint deadline);
-  Result<UniqueFd> DialWithWarning(TimePoint deadline);
+  Result<Reply> Call(const std::string& what, TimePoint deadline, MakeRequest request) {
+    {
+      MutexLock lock(mutex_);
+      if (!idle_.wait_until(lock, deadline, [&]() HORA_REQUIRES(mutex_) { return !busy_; })) {
+        return Fail(StoreError(Error(StatusCode::kTimeout,
+                                     "{}: timed out waiting for another thread's request to finish",
+                                     what)));
+      }
+      busy_ = true;
+    }
+    Status status;
+    // The idle connection may have closed because the store was restarted.
+    if (stream_ && HasClosed(stream_->fd())) stream_.reset();
+    if (!stream_) status = Connect(deadline, /*wait_for_server=*/false);
+    Result<StoreMessage> reply =
+        status.ok() ? RoundTrip(request(RequestTimeoutMs(deadline)), deadline + kReplyGracePeriod)
+                    : Fail(std::move(status));
+    // Close, or a late reply would answer the next request. Closing also leaves the rendezvous.
+    if (!reply) stream_.reset();
+    {
+      const MutexLock lock(mutex_);
+      busy_ = false;
+    }
+    idle_.notify_one();
+    if (!reply) return Fail(Error(reply.error(), "{}: {}", what, reply.error().message()));
+    if (ErrorReply* error = std::get_if<ErrorReply>(&*reply)) return Fail(std::move(error->status));
+    if (Reply* expected = std::get_if<Reply>(&*reply)) return std::move(*expected);
+    return Fail(StoreError(Error(StatusCode::kInternal, "{}: unexpected reply type", what)));
+  }
+
+  Result<StoreMessage> RoundTrip(const StoreMessage& request, TimePoint deadline) {
+    Result<Frame> frame = EncodeStoreMessage(request);
+    if (!frame) return Fail(std::move(frame.error()));
+    // Even if sending fails, the store may have sent an error before it closed the connection.
+    const Status sent = stream_->Send(std::move(*frame));
+    Result<StoreMessage> reply = AwaitReply(deadline);
+    if (!reply && !sent.ok()) return Fail(WithStorePrefix(sent));
+    return reply;
+  }
+
+  Result<StoreMessage> AwaitReply(TimePoint deadline) {
+    for (RunningDeadline running(deadline);;) {
+      const auto frame = stream_->Receive();
+      if (!frame) return Fail(WithStorePrefix(frame.error()));
+      if (frame->has_value()) {
+        Result<StoreMessage> reply = DecodeStoreMessage(**frame);
+        if (reply) return reply;
+        return Fail(WithStorePrefix(WithPeerName(stream_->peer_name(), reply.error())));
+      }
+      const Result<bool> flushed = stream_->Flush();
+      const bool is_sending = flushed && !*flushed;
+      if (!AwaitSocket(stream_->fd(), is_sending ? POLLIN | POLLOUT : POLLIN, running)) {
+        if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
+        return Fail(StoreError(
+            Error(StatusCode::kTimeout,
+                  "timed out waiting for a reply; its host may be overloaded or "
+                  "unreachable, or the network may drop large packets (check the MTU)")));
+      }
+    }
+  }
+
+  Result<UniqueFd> DialWithWarning(TimePoint deadline) {
+    const TimePoint warn_at = has_warned_ ? deadline : std::min(deadline, Now() + kWarnAfter);
+    Result<UniqueFd> socket = DialAny(addresses_, warn_at);
+    const bool still_waits = !socket && warn_at < deadline && Now() >= warn_at;
+    if (!still_waits) return socket;
+    has_warned_ = true;
+    const int rank = handshake_.self.rank;
+    Log(LogLevel::kWarning, rank,
+        fmt::format(
+            "rank {} is still waiting for the job's store: {}; times out in {:.0f} s. Check that "
+            "the launcher of the first host is running and listens at this address "
+            "(--master-addr, --master-port)",
+            rank, socket.error().message(), Seconds(deadline - Now())));
+    return DialAny(addresses_, deadline);
+  }
+
   Status StoreError(const Status& cause) const {
     return WithStorePrefix(WithPeerName(address().ToString(), cause));
   }
@@ -91,140 +214,6 @@ class StoreClient final : public Store {
   bool has_warned_ = false;
   std::optional<FrameStream> stream_;
 };
-
-Status StoreClient::Connect(TimePoint deadline, bool wait_for_server) {
-  const auto dial = [&, is_retry = false]() mutable {
-    if (!wait_for_server) return Dial(address(), deadline, /*retry_refused=*/false);
-    // The address whose handshake has failed may belong to another host.
-    if (std::exchange(is_retry, true)) std::ranges::rotate(addresses_, addresses_.begin() + 1);
-    return DialWithWarning(deadline);
-  };
-  Result<Channel> channel =
-      ConnectAuthenticated(dial, handshake_, deadline, kRetryAfterCloseFor, kStoreHandshakeTimeout);
-  if (!channel) return WithStorePrefix(channel.error());
-  stream_.emplace(std::move(*channel), kMaxStoreReplyBytes);
-  return Status::Ok();
-}
-
-Result<UniqueFd> StoreClient::DialWithWarning(TimePoint deadline) {
-  const TimePoint warn_at = has_warned_ ? deadline : std::min(deadline, Now() + kWarnAfter);
-  Result<UniqueFd> socket = DialAny(addresses_, warn_at);
-  const bool still_waits = !socket && warn_at < deadline && Now() >= warn_at;
-  if (!still_waits) return socket;
-  has_warned_ = true;
-  const int rank = handshake_.self.rank;
-  Log(LogLevel::kWarning, rank,
-      fmt::format(
-          "rank {} is still waiting for the job's store: {}; times out in {:.0f} s. Check that "
-          "the launcher of the first host is running and listens at this address "
-          "(--master-addr, --master-port)",
-          rank, socket.error().message(), Seconds(deadline - Now())));
-  return DialAny(addresses_, deadline);
-}
-
-Result<RendezvousResult> StoreClient::Rendezvous(int rank, int size, const std::string& payload,
-                                                 TimePoint deadline) {
-  if (rank < 0 || rank >= size || payload.size() > kMaxStoreValueBytes) {
-    return Fail(Error(StatusCode::kInvalidArgument,
-                      "invalid rendezvous request: rank {} of {} with a payload of {} bytes; "
-                      "expected a rank from 0 to {} and at most {} bytes",
-                      rank, size, payload.size(), size - 1, kMaxStoreValueBytes));
-  }
-  Result<RendezvousReply> reply = Call<RendezvousReply>(
-      fmt::format("rendezvous of rank {}", rank), deadline, [&](std::uint32_t timeout_ms) {
-        return RendezvousRequest{rank, size, client_, timeout_ms, payload};
-      });
-  if (!reply) return Fail(std::move(reply.error()));
-  if (reply->payloads.size() != static_cast<std::size_t>(size)) {
-    return Fail(StoreError(Error(StatusCode::kInternal, "the reply has {} payloads, expected {}",
-                                 reply->payloads.size(), size)));
-  }
-  return reply;
-}
-
-Status StoreClient::Set(const std::string& key, const std::string& value) {
-  if (Status status = CheckEntrySize(key, value); !status.ok()) return status;
-  const Result<SetReply> reply =
-      Call<SetReply>(fmt::format("setting '{}'", key), Now() + set_timeout_, [&](std::uint32_t) {
-        return SetRequest{key, value};
-      });
-  return reply ? Status::Ok() : reply.error();
-}
-
-Result<std::string> StoreClient::Get(const std::string& key, TimePoint deadline) {
-  if (key.size() > kMaxStoreKeyBytes) {
-    return Fail(Error(StatusCode::kInvalidArgument, "store key too long: {} bytes (at most {})",
-                      key.size(), kMaxStoreKeyBytes));
-  }
-  Result<GetReply> reply =
-      Call<GetReply>(fmt::format("waiting for '{}'", key), deadline, [&](std::uint32_t timeout_ms) {
-        return GetRequest{key, timeout_ms};
-      });
-  if (!reply) return Fail(std::move(reply.error()));
-  return std::move(reply->value);
-}
-
-template <class Reply, class MakeRequest>
-Result<Reply> StoreClient::Call(const std::string& what, TimePoint deadline, MakeRequest request) {
-  {
-    MutexLock lock(mutex_);
-    if (!idle_.wait_until(lock, deadline, [&]() HORA_REQUIRES(mutex_) { return !busy_; })) {
-      return Fail(
-          StoreError(Error(StatusCode::kTimeout,
-                           "{}: timed out waiting for another thread's request to finish", what)));
-    }
-    busy_ = true;
-  }
-  Status status;
-  // The idle connection may have closed because the store was restarted.
-  if (stream_ && HasClosed(stream_->fd())) stream_.reset();
-  if (!stream_) status = Connect(deadline, /*wait_for_server=*/false);
-  Result<StoreMessage> reply =
-      status.ok() ? RoundTrip(request(RequestTimeoutMs(deadline)), deadline + kReplyGracePeriod)
-                  : Fail(std::move(status));
-  // Close, or a late reply would answer the next request. Closing also leaves the rendezvous.
-  if (!reply) stream_.reset();
-  {
-    const MutexLock lock(mutex_);
-    busy_ = false;
-  }
-  idle_.notify_one();
-  if (!reply) return Fail(Error(reply.error(), "{}: {}", what, reply.error().message()));
-  if (ErrorReply* error = std::get_if<ErrorReply>(&*reply)) return Fail(std::move(error->status));
-  if (Reply* expected = std::get_if<Reply>(&*reply)) return std::move(*expected);
-  return Fail(StoreError(Error(StatusCode::kInternal, "{}: unexpected reply type", what)));
-}
-
-Result<StoreMessage> StoreClient::RoundTrip(const StoreMessage& request, TimePoint deadline) {
-  Result<Frame> frame = EncodeStoreMessage(request);
-  if (!frame) return Fail(std::move(frame.error()));
-  // Even if sending fails, the store may have sent an error before it closed the connection.
-  const Status sent = stream_->Send(std::move(*frame));
-  Result<StoreMessage> reply = AwaitReply(deadline);
-  if (!reply && !sent.ok()) return Fail(WithStorePrefix(sent));
-  return reply;
-}
-
-Result<StoreMessage> StoreClient::AwaitReply(TimePoint deadline) {
-  for (RunningDeadline running(deadline);;) {
-    const auto frame = stream_->Receive();
-    if (!frame) return Fail(WithStorePrefix(frame.error()));
-    if (frame->has_value()) {
-      Result<StoreMessage> reply = DecodeStoreMessage(**frame);
-      if (reply) return reply;
-      return Fail(WithStorePrefix(WithPeerName(stream_->peer_name(), reply.error())));
-    }
-    const Result<bool> flushed = stream_->Flush();
-    const bool is_sending = flushed && !*flushed;
-    if (!AwaitSocket(stream_->fd(), is_sending ? POLLIN | POLLOUT : POLLIN, running)) {
-      if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
-      return Fail(
-          StoreError(Error(StatusCode::kTimeout,
-                           "timed out waiting for a reply; its host may be overloaded or "
-                           "unreachable, or the network may drop large packets (check the MTU)")));
-    }
-  }
-}
 
 }  // namespace
 

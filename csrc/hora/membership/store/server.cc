@@ -65,21 +65,174 @@ class StoreServer::Impl final : public StoreServer, public FrameServer::Handler 
     TimePoint received = Now();
   };
 
-  Status OnMessage(ClientId id, std::span<const std::byte> message) override;
-  void OnClose(ClientId id, const Status& cause) override;
-  TimePoint NextDeadline() const override;
-  void OnPoll(TimePoint now) override;
-  void OnStop() override;
+  Status OnMessage(ClientId id, std::span<const std::byte> message) override {
+    Result<StoreMessage> decoded = DecodeStoreMessage(message);
+    if (!decoded) return decoded.error();
+    const FrameServer::Client& client = server_.client(id);
+    if (pending_.contains(id) || client.stream.is_sending()) {
+      return Error(StatusCode::kInternal,
+                   "the client sent a request before receiving its last reply");
+    }
+    Status status = EnterAttempt(client.info.generation);
+    if (status.ok()) {
+      status = std::visit(
+          [&]<class Message>(Message& request) -> Status {
+            if constexpr (requires { Handle(id, std::move(request)); }) {
+              return Handle(id, std::move(request));
+            } else {
+              return Error(StatusCode::kInternal, "the client sent a reply instead of a request");
+            }
+          },
+          *decoded);
+    }
+    if (!status.ok()) Reply(id, ErrorReply{status});
+    return Status::Ok();
+  }
 
-  Status Handle(ClientId id, RendezvousRequest request);
-  Status Handle(ClientId id, SetRequest request);
-  Status Handle(ClientId id, GetRequest request);
-  Status EnterAttempt(std::uint64_t attempt);
-  void ReportIncompatiblePeer();
-  void ExpireTimeouts(TimePoint now);
-  void FailPending(const Status& error);
+  void OnClose(ClientId id, const Status& /*cause*/) override {
+    rendezvous_.Leave(id);
+    pending_.erase(id);
+  }
+
+  TimePoint NextDeadline() const override {
+    TimePoint deadline = TimePoint::max();
+    for (const auto& [id, request] : pending_)
+      deadline = std::min(deadline, request.deadline.next_check());
+    return deadline;
+  }
+
+  void OnPoll(TimePoint now) override {
+    ReportIncompatiblePeer();
+    ExpireTimeouts(now);
+  }
+
+  void OnStop() override {
+    FailPending(Error(StatusCode::kPeerFailed, "the store at {} was shut down by its process",
+                      server_.address().ToString()));
+  }
+
+  Status Handle(ClientId id, RendezvousRequest request) {
+    if (request.payload.size() > kMaxStoreValueBytes) {
+      return Error(StatusCode::kInvalidArgument,
+                   "rendezvous payload of rank {} too large: {} bytes (at most {})", request.rank,
+                   request.payload.size(), kMaxStoreValueBytes);
+    }
+    // An earlier connection of this rank may have closed without the server noticing yet.
+    const std::optional<ClientId> earlier = rendezvous_.WaitingAs(request.rank);
+    if (earlier && HasClosed(server_.client(*earlier).stream.fd())) rendezvous_.Leave(*earlier);
+    pending_.insert_or_assign(id, PendingRequest{.deadline = ReplyDeadline(request.timeout_ms)});
+    server_.acceptor().SetJobSize(request.size);
+    const std::string& peer = server_.client(id).stream.peer_name();
+    const auto outcome = rendezvous_.Arrive(id, std::move(request), peer, Now());
+    if (outcome) Deliver(*outcome);
+    return Status::Ok();
+  }
+
+  Status Handle(ClientId id, SetRequest request) {
+    if (Status status = CheckEntrySize(request.key, request.value); !status.ok()) return status;
+    if (request.key == kErrorKey || request.key == kPeerExitKey) {
+      const ErrorReason reason =
+          request.key == kPeerExitKey ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed;
+      const Status error(StatusCode::kInvalidArgument, std::move(request.value), reason);
+      Deliver(rendezvous_.ReportError(server_.client(id).info.rank, error, Now()));
+      Reply(id, SetReply{});
+      return Status::Ok();
+    }
+    const auto found = values_.find(request.key);
+    const std::size_t replaced = found == values_.end() ? 0 : found->second.size();
+    const std::size_t bytes = value_bytes_ - replaced + request.value.size();
+    if ((found == values_.end() && values_.size() >= kMaxKeys) || bytes > kMaxTotalValueBytes) {
+      return Error(StatusCode::kResource,
+                   "the store is full: it holds {} keys (limit {}) and {} bytes (limit {})",
+                   values_.size(), kMaxKeys, value_bytes_, kMaxTotalValueBytes);
+    }
+    value_bytes_ = bytes;
+    RendezvousState::Outcome outcome{{}, GetReply{request.value}};
+    for (const auto& [waiter, pending] : pending_) {
+      if (pending.key == request.key) outcome.members.push_back(waiter);
+    }
+    values_.insert_or_assign(std::move(request.key), std::move(request.value));
+    Deliver(outcome);
+    Reply(id, SetReply{});
+    return Status::Ok();
+  }
+
+  Status Handle(ClientId id, GetRequest request) {
+    if (request.key == kWaitingRanksKey) {
+      GetReply reply;
+      for (const auto& [waiter, pending] : pending_) {
+        reply.value += fmt::format(" {}", server_.client(waiter).info.rank);
+      }
+      Reply(id, reply);
+    } else if (const auto found = values_.find(request.key); found != values_.end()) {
+      Reply(id, GetReply{found->second});
+    } else {
+      pending_.insert_or_assign(id, PendingRequest{.deadline = ReplyDeadline(request.timeout_ms),
+                                                   .key = std::move(request.key)});
+    }
+    return Status::Ok();
+  }
+
+  // The first request of a later attempt discards all state of the current attempt but the racks.
+  Status EnterAttempt(std::uint64_t attempt) {
+    if (attempt == attempt_) return Status::Ok();
+    const Status stale =
+        Error(StatusCode::kShutDown,
+              "attempt {} of this job is over, because attempt {} has begun: a process "
+              "that was started for the old attempt cannot join",
+              std::min(attempt, attempt_), std::max(attempt, attempt_));
+    if (attempt < attempt_) return stale;
+    FailPending(stale);
+    attempt_ = attempt;
+    rendezvous_ = RendezvousState(rendezvous_.generation());
+    std::erase_if(values_, [](const auto& entry) { return entry.first != kMeasuredRacksKey; });
+    value_bytes_ = values_.empty() ? 0 : values_.begin()->second.size();
+    return Status::Ok();
+  }
+
+  // A rejected rank can never arrive, so the other ranks should not wait for their timeout.
+  void ReportIncompatiblePeer() {
+    const std::optional<Status> cause = server_.acceptor().TakeIncompatiblePeerError();
+    if (!cause) return;
+    const Status error = Error(*cause, "the store at {} rejected a process of this job: {}",
+                               server_.address().ToString(), cause->message());
+    Deliver(rendezvous_.FailBeforeStart(error, Now()));
+  }
+
+  void ExpireTimeouts(TimePoint now) {
+    for (auto next = pending_.begin(); next != pending_.end();) {
+      auto& [id, request] = *next++;  // Reply erases this entry
+      if (!request.deadline.HasPassed(now)) continue;
+      Status error;
+      if (request.key) {
+        const double waited = Seconds(now - request.received);
+        error = Error(StatusCode::kTimeout, "timed out: the key '{}' was not set within {:.3g} s",
+                      *request.key, waited);
+      } else {
+        error = rendezvous_.Expire(id, now);
+        error = error.WithMessage(error.message() + server_.acceptor().RejectionSummary());
+      }
+      Reply(id, ErrorReply{error});
+    }
+  }
+
+  void FailPending(const Status& error) {
+    RendezvousState::Outcome outcome{{}, ErrorReply{error}};
+    for (const auto& [id, request] : pending_) outcome.members.push_back(id);
+    Deliver(outcome);
+  }
+
   void Reply(ClientId id, const StoreMessage& reply) { Deliver({{id}, reply}); }
-  void Deliver(const RendezvousState::Outcome& outcome);
+
+  void Deliver(const RendezvousState::Outcome& outcome) {
+    if (outcome.members.empty()) return;
+    Result<Frame> frame = EncodeStoreMessage(outcome.reply);
+    if (!frame) frame = EncodeStoreMessage(ErrorReply{frame.error()});
+    for (const ClientId id : outcome.members) {
+      pending_.erase(id);
+      server_.Send(id, *frame);
+    }
+  }
 
   std::map<ClientId, PendingRequest> pending_;
   std::uint64_t attempt_ = 0;  // the latest JobAttempt seen; the next three members belong to it
@@ -88,173 +241,6 @@ class StoreServer::Impl final : public StoreServer, public FrameServer::Handler 
   std::size_t value_bytes_ = 0;
   FrameServer server_;
 };
-
-Status StoreServer::Impl::OnMessage(ClientId id, std::span<const std::byte> message) {
-  Result<StoreMessage> decoded = DecodeStoreMessage(message);
-  if (!decoded) return decoded.error();
-  const FrameServer::Client& client = server_.client(id);
-  if (pending_.contains(id) || client.stream.is_sending()) {
-    return Error(StatusCode::kInternal,
-                 "the client sent a request before receiving its last reply");
-  }
-  Status status = EnterAttempt(client.info.generation);
-  if (status.ok()) {
-    status = std::visit(
-        [&]<class Message>(Message& request) -> Status {
-          if constexpr (requires { Handle(id, std::move(request)); }) {
-            return Handle(id, std::move(request));
-          } else {
-            return Error(StatusCode::kInternal, "the client sent a reply instead of a request");
-          }
-        },
-        *decoded);
-  }
-  if (!status.ok()) Reply(id, ErrorReply{status});
-  return Status::Ok();
-}
-
-void StoreServer::Impl::OnClose(ClientId id, const Status& /*cause*/) {
-  rendezvous_.Leave(id);
-  pending_.erase(id);
-}
-
-TimePoint StoreServer::Impl::NextDeadline() const {
-  TimePoint deadline = TimePoint::max();
-  for (const auto& [id, request] : pending_)
-    deadline = std::min(deadline, request.deadline.next_check());
-  return deadline;
-}
-
-void StoreServer::Impl::OnPoll(TimePoint now) {
-  ReportIncompatiblePeer();
-  ExpireTimeouts(now);
-}
-
-void StoreServer::Impl::OnStop() {
-  FailPending(Error(StatusCode::kPeerFailed, "the store at {} was shut down by its process",
-                    server_.address().ToString()));
-}
-
-Status StoreServer::Impl::Handle(ClientId id, RendezvousRequest request) {
-  if (request.payload.size() > kMaxStoreValueBytes) {
-    return Error(StatusCode::kInvalidArgument,
-                 "rendezvous payload of rank {} too large: {} bytes (at most {})", request.rank,
-                 request.payload.size(), kMaxStoreValueBytes);
-  }
-  // An earlier connection of this rank may have closed without the server noticing yet.
-  const std::optional<ClientId> earlier = rendezvous_.WaitingAs(request.rank);
-  if (earlier && HasClosed(server_.client(*earlier).stream.fd())) rendezvous_.Leave(*earlier);
-  pending_.insert_or_assign(id, PendingRequest{.deadline = ReplyDeadline(request.timeout_ms)});
-  server_.acceptor().SetJobSize(request.size);
-  const std::string& peer = server_.client(id).stream.peer_name();
-  const auto outcome = rendezvous_.Arrive(id, std::move(request), peer, Now());
-  if (outcome) Deliver(*outcome);
-  return Status::Ok();
-}
-
-Status StoreServer::Impl::Handle(ClientId id, SetRequest request) {
-  if (Status status = CheckEntrySize(request.key, request.value); !status.ok()) return status;
-  if (request.key == kErrorKey || request.key == kPeerExitKey) {
-    const ErrorReason reason =
-        request.key == kPeerExitKey ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed;
-    const Status error(StatusCode::kInvalidArgument, std::move(request.value), reason);
-    Deliver(rendezvous_.ReportError(server_.client(id).info.rank, error, Now()));
-    Reply(id, SetReply{});
-    return Status::Ok();
-  }
-  const auto found = values_.find(request.key);
-  const std::size_t replaced = found == values_.end() ? 0 : found->second.size();
-  const std::size_t bytes = value_bytes_ - replaced + request.value.size();
-  if ((found == values_.end() && values_.size() >= kMaxKeys) || bytes > kMaxTotalValueBytes) {
-    return Error(StatusCode::kResource,
-                 "the store is full: it holds {} keys (limit {}) and {} bytes (limit {})",
-                 values_.size(), kMaxKeys, value_bytes_, kMaxTotalValueBytes);
-  }
-  value_bytes_ = bytes;
-  RendezvousState::Outcome outcome{{}, GetReply{request.value}};
-  for (const auto& [waiter, pending] : pending_) {
-    if (pending.key == request.key) outcome.members.push_back(waiter);
-  }
-  values_.insert_or_assign(std::move(request.key), std::move(request.value));
-  Deliver(outcome);
-  Reply(id, SetReply{});
-  return Status::Ok();
-}
-
-Status StoreServer::Impl::Handle(ClientId id, GetRequest request) {
-  if (request.key == kWaitingRanksKey) {
-    GetReply reply;
-    for (const auto& [waiter, pending] : pending_) {
-      reply.value += fmt::format(" {}", server_.client(waiter).info.rank);
-    }
-    Reply(id, reply);
-  } else if (const auto found = values_.find(request.key); found != values_.end()) {
-    Reply(id, GetReply{found->second});
-  } else {
-    pending_.insert_or_assign(id, PendingRequest{.deadline = ReplyDeadline(request.timeout_ms),
-                                                 .key = std::move(request.key)});
-  }
-  return Status::Ok();
-}
-
-// The first request of a later attempt discards all state of the current attempt but the racks.
-Status StoreServer::Impl::EnterAttempt(std::uint64_t attempt) {
-  if (attempt == attempt_) return Status::Ok();
-  const Status stale =
-      Error(StatusCode::kShutDown,
-            "attempt {} of this job is over, because attempt {} has begun: a process "
-            "that was started for the old attempt cannot join",
-            std::min(attempt, attempt_), std::max(attempt, attempt_));
-  if (attempt < attempt_) return stale;
-  FailPending(stale);
-  attempt_ = attempt;
-  rendezvous_ = RendezvousState(rendezvous_.generation());
-  std::erase_if(values_, [](const auto& entry) { return entry.first != kMeasuredRacksKey; });
-  value_bytes_ = values_.empty() ? 0 : values_.begin()->second.size();
-  return Status::Ok();
-}
-
-// A rejected rank can never arrive, so the other ranks should not wait for their timeout.
-void StoreServer::Impl::ReportIncompatiblePeer() {
-  const std::optional<Status> cause = server_.acceptor().TakeIncompatiblePeerError();
-  if (!cause) return;
-  const Status error = Error(*cause, "the store at {} rejected a process of this job: {}",
-                             server_.address().ToString(), cause->message());
-  Deliver(rendezvous_.FailBeforeStart(error, Now()));
-}
-
-void StoreServer::Impl::ExpireTimeouts(TimePoint now) {
-  for (auto next = pending_.begin(); next != pending_.end();) {
-    auto& [id, request] = *next++;  // Reply erases this entry
-    if (!request.deadline.HasPassed(now)) continue;
-    Status error;
-    if (request.key) {
-      const double waited = Seconds(now - request.received);
-      error = Error(StatusCode::kTimeout, "timed out: the key '{}' was not set within {:.3g} s",
-                    *request.key, waited);
-    } else {
-      error = rendezvous_.Expire(id, now);
-      error = error.WithMessage(error.message() + server_.acceptor().RejectionSummary());
-    }
-    Reply(id, ErrorReply{error});
-  }
-}
-
-void StoreServer::Impl::FailPending(const Status& error) {
-  RendezvousState::Outcome outcome{{}, ErrorReply{error}};
-  for (const auto& [id, request] : pending_) outcome.members.push_back(id);
-  Deliver(outcome);
-}
-
-void StoreServer::Impl::Deliver(const RendezvousState::Outcome& outcome) {
-  if (outcome.members.empty()) return;
-  Result<Frame> frame = EncodeStoreMessage(outcome.reply);
-  if (!frame) frame = EncodeStoreMessage(ErrorReply{frame.error()});
-  for (const ClientId id : outcome.members) {
-    pending_.erase(id);
-    server_.Send(id, *frame);
-  }
-}
 
 Result<std::unique_ptr<StoreServer>> StoreServer::Start(const SocketAddress& address,
                                                         const JobCredentials& credentials,

@@ -44,18 +44,51 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
         links_(options, std::move(data_epoll)) {}
   ~Loop() override { Close(kDestructorCloseTimeout, /*linger=*/{}); }
 
-  Status Start();
+  Status Start() {
+    if (Status status = thread_.Start("hora-network", [this] { Run(); }); !status.ok())
+      return status;
+    if (EpollControl(epoll_.get(), EPOLL_CTL_ADD, thread_.wake_fd(), EPOLLIN, kWakeEvent) &&
+        EpollControl(epoll_.get(), EPOLL_CTL_ADD, data_epoll_, EPOLLIN, kDataEvent) &&
+        EpollControl(epoll_.get(), EPOLL_CTL_ADD, connector_->fd(), EPOLLIN, kConnectorEvent)) {
+      return Status::Ok();
+    }
+    return Error(StatusCode::kResource, "cannot watch the network: {} (see `ulimit -n`)",
+                 std::strerror(errno));
+  }
+
   const std::vector<SocketAddress>& addresses() const override { return addresses_; }
+
   void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank,
              std::vector<std::string> hosts_by_rank,
-             std::vector<std::vector<SocketAddress>> alternatives_by_rank) override;
+             std::vector<std::vector<SocketAddress>> alternatives_by_rank) override {
+    WithLinks([&](LinkTable& links) {
+      const bool is_new = !has_begun_.load() && !links.is_closing();
+      Check(generation != 0 && is_new, "Begin must be called once, with a nonzero generation");
+      links.SetAddresses(addresses_by_rank, std::move(hosts_by_rank));
+      connector_->Begin(generation, std::move(addresses_by_rank), std::move(alternatives_by_rank));
+      has_begun_.store(true);
+    });
+    thread_.Wake();
+  }
+
   void EndStartup() override {
     WithLinks([](LinkTable& links) { links.EndStartup(); });
   }
   void UseThreads(std::shared_ptr<ThreadPool> pool) override {
     WithLinks([&](LinkTable& links) { links.UseThreads(std::move(pool)); });
   }
-  void UseSharedMemory(SharedOutboxes outboxes) override;
+
+  void UseSharedMemory(SharedOutboxes outboxes) override {
+    for (const std::span<std::byte> outbox : outboxes.by_local_rank) {
+      Check(outbox.size() >= kOutboxBytes, "an outbox must have kOutboxBytes bytes");
+    }
+    WithLinks([&](LinkTable& links) {
+      Outboxes shared(std::move(outboxes));
+      Check(shared.Contains(links.resources().rank), "this rank must have an outbox");
+      links.resources().outboxes = std::move(shared);
+    });
+  }
+
   void OpenSentinel(int peer) override {
     WithLinks([&](LinkTable& links) { links.OpenSentinel(peer); });
   }
@@ -69,8 +102,45 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
     WithLinks([&](LinkTable& links) { round_trip = links.RoundTripTo(peer); });
     return round_trip;
   }
-  void Close(Duration timeout, Duration linger) override;
-  void CloseInForkedChild() noexcept override;
+
+  void Close(Duration timeout, Duration linger) override {
+    const MutexLock closing(close_mutex_);
+    if (connector_ == nullptr) return;
+    connector_->StopRetryingRefusals();
+    const TimePoint deadline = Now() + std::min<Duration>(timeout, std::chrono::hours(24));
+    {
+      const MutexLock lock(polling_mutex_);
+      ignores_pollers_ = true;  // the caller may be one of them
+    }
+    ChangePollers(0);
+    WithLinksAndFlush([](LinkTable& links) {
+      links.BeginClose();
+      links.AdvanceClose();
+    });
+    {
+      Lock();
+      MutexLock lock(mutex_, std::adopt_lock);
+      links_ended_.wait_until(lock, deadline,
+                              [&]() HORA_REQUIRES(mutex_) { return have_links_ended_; });
+      // No event signals an acknowledgment.
+      while (!have_links_ended_ && Now() < deadline + linger && links_.HasUndeliveredData()) {
+        links_ended_.wait_for(lock, kLingerPollInterval);
+      }
+    }
+    thread_.Stop();
+    WithLinks([](LinkTable& links) { links.EndClose(); });
+    const std::unique_ptr<Connector> closed = std::move(connector_);
+  }
+
+  // Does not lock: the child has no other thread, and the mutex may have been held at the fork.
+  void CloseInForkedChild() noexcept override HORA_NO_THREAD_SAFETY_ANALYSIS {
+    if (connector_ != nullptr) connector_->CloseInForkedChild();
+    links_.resources().close_on_fork.CloseAll();
+    close(data_epoll_);
+    close(epoll_.get());
+    thread_.CloseInForkedChild();
+  }
+
   std::unique_ptr<Endpoint> Open(EndpointOptions options) override;
   bool Progress() override {
     const bool has_moved = Transfer(/*waits_for_lock=*/false);
@@ -101,19 +171,130 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
  private:
   void BeginPolling() override { ChangePollers(1); }
   void EndPolling() override { ChangePollers(-1); }
-  void ChangePollers(int change);
-  bool Transfer(bool waits_for_lock);
-  void HandOverWork();
-  void Lock() HORA_ACQUIRE(mutex_);
-  bool TryLock() HORA_TRY_ACQUIRE(true, mutex_);
-  template <class Use>
-  void UseAndUnlock(const Use& use) HORA_RELEASE(mutex_);
-  void PublishState() HORA_REQUIRES(mutex_);
 
-  // These methods run on the transport's thread.
-  void Run();
-  void TakeRequests();
-  void TickIfDue();
+  void ChangePollers(int change) {
+    const MutexLock lock(polling_mutex_);
+    pollers_ += change;
+    const bool transfers = pollers_ == 0 || ignores_pollers_;
+    if (does_thread_transfer_.exchange(transfers) == transfers) return;
+    const std::uint32_t events = transfers ? std::uint32_t{EPOLLIN} : 0;
+    EpollControl(epoll_.get(), EPOLL_CTL_MOD, data_epoll_, events, kDataEvent);
+    HandOverWork();
+  }
+
+  bool Transfer(bool waits_for_lock) {
+    // An event that another thread has handled in the meantime only costs a system call.
+    std::array<epoll_event, 32> events;
+    const int count = epoll_wait(data_epoll_, events.data(), static_cast<int>(events.size()), 0);
+    if (count <= 0 && !has_work_.load()) return false;
+    if (waits_for_lock) {
+      Lock();
+    } else if (!TryLock()) {
+      return false;
+    }
+    bool has_moved = false;
+    UseAndUnlock([&](LinkTable& links) {
+      for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
+        links.HandleEvents(FromEventData(event.data.u64), event.events);
+      }
+      has_moved = links.Transfer();
+    });
+    return has_moved;
+  }
+
+  // Lets the thread continue what a caller has left unfinished, unless a caller is polling.
+  void HandOverWork() {
+    if (has_work_.load() && does_thread_transfer_.load()) thread_.Wake();
+  }
+
+  void Lock() HORA_ACQUIRE(mutex_) {
+    const MutexLock turn(turnstile_);
+    mutex_.lock();
+  }
+
+  bool TryLock() HORA_TRY_ACQUIRE(true, mutex_) {
+    if (!turnstile_.try_lock()) return false;
+    const MutexLock turn(turnstile_, std::adopt_lock);
+    return mutex_.try_lock();
+  }
+
+  template <class Use>
+  void UseAndUnlock(const Use& use) HORA_RELEASE(mutex_) {
+    MutexLock lock(mutex_, std::adopt_lock);
+    use(links_);
+    PublishState();
+    const bool needs_thread = std::exchange(links_.resources().needs_thread, false);
+    const auto callbacks = links_.resources().contexts.TakeCallbacks();
+    lock.unlock();
+    if (needs_thread && !has_requests_.exchange(true)) thread_.Wake();
+    ContextTable::Run(callbacks);
+  }
+
+  void PublishState() HORA_REQUIRES(mutex_) {
+    if (links_.is_closing() && links_.AdvanceClose()) {
+      have_links_ended_ = true;
+      links_ended_.notify_all();
+    }
+    if (has_work_.load() != links_.has_work()) has_work_.store(links_.has_work());
+    window_bytes_.store(links_.WindowBytes(), std::memory_order_relaxed);
+  }
+
+  // This method and the following ones run on the transport's thread.
+  void Run() {
+    while (!thread_.stopping() && !has_begun_.load()) {
+      if (AwaitSocket(thread_.wake_fd(), POLLIN, TimePoint::max())) thread_.ClearWake();
+    }
+    TimePoint connector_deadline = TimePoint::max();
+    while (!thread_.stopping()) {
+      const bool is_busy =
+          has_requests_.load() || (has_work_.load() && does_thread_transfer_.load());
+      std::array<epoll_event, 3> events;
+      const int count =
+          epoll_wait(epoll_.get(), events.data(), static_cast<int>(events.size()),
+                     is_busy ? 0 : PollTimeoutMs(std::min(next_tick_, connector_deadline)));
+      bool polls_connector = connector_deadline <= Now();
+      for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
+        if (event.data.u64 == kWakeEvent) thread_.ClearWake();
+        if (event.data.u64 == kConnectorEvent) polls_connector = true;
+      }
+      if (has_requests_.exchange(false)) {
+        TakeRequests();
+        polls_connector = true;
+      }
+      if (polls_connector) {
+        Connector::Results results = connector_->Poll();
+        connector_deadline = connector_->deadline();
+        if (!results.dialed.empty() || !results.accepted.empty()) {
+          WithLinksAndFlush([&](LinkTable& links) { links.HandleConnections(std::move(results)); });
+        }
+      }
+      if (does_thread_transfer_.load()) Transfer(/*waits_for_lock=*/true);
+      TickIfDue();
+    }
+  }
+
+  void TakeRequests() {
+    std::vector<DialRequest> requests;
+    WithLinks([&](LinkTable& links) {
+      requests.swap(links.resources().dial_requests);
+      tick_period_ = links.HeartbeatPeriod();
+    });
+    next_tick_ = tick_period_ == Duration::zero() ? TimePoint::max()
+                                                  : std::min(next_tick_, Now() + tick_period_);
+    for (const auto& [key, kind, cancels] : requests) {
+      if (cancels) {
+        connector_->CancelDial(key);
+      } else {
+        connector_->StartDial(key, kind);
+      }
+    }
+  }
+
+  void TickIfDue() {
+    if (next_tick_ == TimePoint::max() || Now() < next_tick_) return;
+    WithLinksAndFlush([&](LinkTable& links) { links.Tick(); });
+    next_tick_ = Now() + tick_period_;
+  }
 
   const std::vector<SocketAddress> addresses_;
   const UniqueFd epoll_;
@@ -144,202 +325,6 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
 
   NetworkThread thread_;  // declared last because it uses all other members
 };
-
-Status TcpTransport::Loop::Start() {
-  if (Status status = thread_.Start("hora-network", [this] { Run(); }); !status.ok()) return status;
-  if (EpollControl(epoll_.get(), EPOLL_CTL_ADD, thread_.wake_fd(), EPOLLIN, kWakeEvent) &&
-      EpollControl(epoll_.get(), EPOLL_CTL_ADD, data_epoll_, EPOLLIN, kDataEvent) &&
-      EpollControl(epoll_.get(), EPOLL_CTL_ADD, connector_->fd(), EPOLLIN, kConnectorEvent)) {
-    return Status::Ok();
-  }
-  return Error(StatusCode::kResource, "cannot watch the network: {} (see `ulimit -n`)",
-               std::strerror(errno));
-}
-
-void TcpTransport::Loop::Begin(std::uint64_t generation,
-                               std::vector<std::vector<SocketAddress>> addresses_by_rank,
-                               std::vector<std::string> hosts_by_rank,
-                               std::vector<std::vector<SocketAddress>> alternatives_by_rank) {
-  WithLinks([&](LinkTable& links) {
-    const bool is_new = !has_begun_.load() && !links.is_closing();
-    Check(generation != 0 && is_new, "Begin must be called once, with a nonzero generation");
-    links.SetAddresses(addresses_by_rank, std::move(hosts_by_rank));
-    connector_->Begin(generation, std::move(addresses_by_rank), std::move(alternatives_by_rank));
-    has_begun_.store(true);
-  });
-  thread_.Wake();
-}
-
-void TcpTransport::Loop::UseSharedMemory(SharedOutboxes outboxes) {
-  for (const std::span<std::byte> outbox : outboxes.by_local_rank) {
-    Check(outbox.size() >= kOutboxBytes, "an outbox must have kOutboxBytes bytes");
-  }
-  WithLinks([&](LinkTable& links) {
-    Outboxes shared(std::move(outboxes));
-    Check(shared.Contains(links.resources().rank), "this rank must have an outbox");
-    links.resources().outboxes = std::move(shared);
-  });
-}
-
-void TcpTransport::Loop::Lock() {
-  const MutexLock turn(turnstile_);
-  mutex_.lock();
-}
-
-bool TcpTransport::Loop::TryLock() {
-  if (!turnstile_.try_lock()) return false;
-  const MutexLock turn(turnstile_, std::adopt_lock);
-  return mutex_.try_lock();
-}
-
-void TcpTransport::Loop::PublishState() {
-  if (links_.is_closing() && links_.AdvanceClose()) {
-    have_links_ended_ = true;
-    links_ended_.notify_all();
-  }
-  if (has_work_.load() != links_.has_work()) has_work_.store(links_.has_work());
-  window_bytes_.store(links_.WindowBytes(), std::memory_order_relaxed);
-}
-
-template <class Use>
-void TcpTransport::Loop::UseAndUnlock(const Use& use) {
-  MutexLock lock(mutex_, std::adopt_lock);
-  use(links_);
-  PublishState();
-  const bool needs_thread = std::exchange(links_.resources().needs_thread, false);
-  const auto callbacks = links_.resources().contexts.TakeCallbacks();
-  lock.unlock();
-  if (needs_thread && !has_requests_.exchange(true)) thread_.Wake();
-  ContextTable::Run(callbacks);
-}
-
-bool TcpTransport::Loop::Transfer(bool waits_for_lock) {
-  // An event that another thread has handled in the meantime only costs a system call.
-  std::array<epoll_event, 32> events;
-  const int count = epoll_wait(data_epoll_, events.data(), static_cast<int>(events.size()), 0);
-  if (count <= 0 && !has_work_.load()) return false;
-  if (waits_for_lock) {
-    Lock();
-  } else if (!TryLock()) {
-    return false;
-  }
-  bool has_moved = false;
-  UseAndUnlock([&](LinkTable& links) {
-    for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
-      links.HandleEvents(FromEventData(event.data.u64), event.events);
-    }
-    has_moved = links.Transfer();
-  });
-  return has_moved;
-}
-
-// Lets the thread continue what a caller has left unfinished, unless a caller is polling.
-void TcpTransport::Loop::HandOverWork() {
-  if (has_work_.load() && does_thread_transfer_.load()) thread_.Wake();
-}
-
-void TcpTransport::Loop::ChangePollers(int change) {
-  const MutexLock lock(polling_mutex_);
-  pollers_ += change;
-  const bool transfers = pollers_ == 0 || ignores_pollers_;
-  if (does_thread_transfer_.exchange(transfers) == transfers) return;
-  const std::uint32_t events = transfers ? std::uint32_t{EPOLLIN} : 0;
-  EpollControl(epoll_.get(), EPOLL_CTL_MOD, data_epoll_, events, kDataEvent);
-  HandOverWork();
-}
-
-void TcpTransport::Loop::Run() {
-  while (!thread_.stopping() && !has_begun_.load()) {
-    if (AwaitSocket(thread_.wake_fd(), POLLIN, TimePoint::max())) thread_.ClearWake();
-  }
-  TimePoint connector_deadline = TimePoint::max();
-  while (!thread_.stopping()) {
-    const bool is_busy = has_requests_.load() || (has_work_.load() && does_thread_transfer_.load());
-    std::array<epoll_event, 3> events;
-    const int count =
-        epoll_wait(epoll_.get(), events.data(), static_cast<int>(events.size()),
-                   is_busy ? 0 : PollTimeoutMs(std::min(next_tick_, connector_deadline)));
-    bool polls_connector = connector_deadline <= Now();
-    for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
-      if (event.data.u64 == kWakeEvent) thread_.ClearWake();
-      if (event.data.u64 == kConnectorEvent) polls_connector = true;
-    }
-    if (has_requests_.exchange(false)) {
-      TakeRequests();
-      polls_connector = true;
-    }
-    if (polls_connector) {
-      Connector::Results results = connector_->Poll();
-      connector_deadline = connector_->deadline();
-      if (!results.dialed.empty() || !results.accepted.empty()) {
-        WithLinksAndFlush([&](LinkTable& links) { links.HandleConnections(std::move(results)); });
-      }
-    }
-    if (does_thread_transfer_.load()) Transfer(/*waits_for_lock=*/true);
-    TickIfDue();
-  }
-}
-
-void TcpTransport::Loop::TakeRequests() {
-  std::vector<DialRequest> requests;
-  WithLinks([&](LinkTable& links) {
-    requests.swap(links.resources().dial_requests);
-    tick_period_ = links.HeartbeatPeriod();
-  });
-  next_tick_ = tick_period_ == Duration::zero() ? TimePoint::max()
-                                                : std::min(next_tick_, Now() + tick_period_);
-  for (const auto& [key, kind, cancels] : requests) {
-    if (cancels) {
-      connector_->CancelDial(key);
-    } else {
-      connector_->StartDial(key, kind);
-    }
-  }
-}
-
-void TcpTransport::Loop::TickIfDue() {
-  if (next_tick_ == TimePoint::max() || Now() < next_tick_) return;
-  WithLinksAndFlush([&](LinkTable& links) { links.Tick(); });
-  next_tick_ = Now() + tick_period_;
-}
-
-void TcpTransport::Loop::Close(Duration timeout, Duration linger) {
-  const MutexLock closing(close_mutex_);
-  if (connector_ == nullptr) return;
-  connector_->StopRetryingRefusals();
-  const TimePoint deadline = Now() + std::min<Duration>(timeout, std::chrono::hours(24));
-  {
-    const MutexLock lock(polling_mutex_);
-    ignores_pollers_ = true;  // the caller may be one of them
-  }
-  ChangePollers(0);
-  WithLinksAndFlush([](LinkTable& links) {
-    links.BeginClose();
-    links.AdvanceClose();
-  });
-  {
-    Lock();
-    MutexLock lock(mutex_, std::adopt_lock);
-    links_ended_.wait_until(lock, deadline,
-                            [&]() HORA_REQUIRES(mutex_) { return have_links_ended_; });
-    // No event signals an acknowledgment.
-    while (!have_links_ended_ && Now() < deadline + linger && links_.HasUndeliveredData()) {
-      links_ended_.wait_for(lock, kLingerPollInterval);
-    }
-  }
-  thread_.Stop();
-  WithLinks([](LinkTable& links) { links.EndClose(); });
-  const std::unique_ptr<Connector> closed = std::move(connector_);
-}
-
-// Does not lock: the child has no other thread, and the mutex may have been held at the fork.
-void TcpTransport::Loop::CloseInForkedChild() noexcept HORA_NO_THREAD_SAFETY_ANALYSIS {
-  if (connector_ != nullptr) connector_->CloseInForkedChild();
-  links_.resources().close_on_fork.CloseAll();
-  close(data_epoll_);
-  close(epoll_.get());
-  thread_.CloseInForkedChild();
-}
 
 class TcpTransport::TcpEndpoint final : public Endpoint {
  public:
