@@ -12,16 +12,11 @@ namespace hora {
 std::string Encode(const RankInfo& info) {
   flatbuffers::FlatBufferBuilder builder;
   const auto tunables = std::bit_cast<membership::info::Tunables>(info.tunables);
-  const auto version = builder.CreateString(info.version);
-  const auto host = builder.CreateString(info.host);
-  const auto address = builder.CreateString(info.address);
-  const auto rendezvous = builder.CreateString(info.rendezvous);
-  const auto backend = builder.CreateString(info.backend);
-  const auto data_plane = builder.CreateString(info.data_plane);
-  const auto rack = builder.CreateString(info.rack);
+  const auto text = [&](const std::string& value) { return builder.CreateString(value); };
   builder.Finish(membership::info::CreateRankInfo(
-      builder, version, info.local_rank, info.local_size, host, address, rendezvous, backend,
-      data_plane, &tunables, rack, info.racks_hash, info.omits_zeros));
+      builder, text(info.version), info.local_rank, info.local_size, text(info.host),
+      text(info.address), text(info.rendezvous), text(info.backend), text(info.data_plane),
+      &tunables, text(info.rack), info.racks_hash, info.omits_zeros));
   return {reinterpret_cast<const char*>(builder.GetBufferPointer()), builder.GetSize()};
 }
 

@@ -264,12 +264,11 @@ class ParameterServer::Impl final : public ParameterServer, public FrameServer::
     const auto [entry, is_new] =
         groups_.emplace(config.group, Group{.shards = WorkerGroup(config)});
     Group& group = entry->second;
-    if (is_new) {
-      for (std::uint32_t worker = 0; worker < config.workers; ++worker) {
-        group.absent[worker] = Now() + join_timeout_;
-      }
-      group.expires = Now() + kEmptyGroupLifetime;
+    if (!is_new) return group;
+    for (std::uint32_t worker = 0; worker < config.workers; ++worker) {
+      group.absent[worker] = Now() + join_timeout_;
     }
+    group.expires = Now() + kEmptyGroupLifetime;
     return group;
   }
 

@@ -19,12 +19,11 @@ Shard::Clocks Shard::clocks() const {
 }
 
 std::uint64_t Shard::Slowest(const WorkerSet& workers) const {
-  std::uint64_t slowest = std::numeric_limits<std::uint64_t>::max();
+  std::uint64_t slowest = std::ranges::max(clocks_.next);
   for (std::size_t worker = 0; worker < clocks_.next.size(); ++worker) {
     if (workers.is_awaited[worker]) slowest = std::min(slowest, clocks_.next[worker]);
   }
-  const std::uint64_t furthest = *std::max_element(clocks_.next.begin(), clocks_.next.end());
-  return std::min(slowest, furthest);
+  return slowest;
 }
 
 std::vector<std::uint32_t> Shard::Behind(const WorkerSet& workers, std::uint64_t step) const {

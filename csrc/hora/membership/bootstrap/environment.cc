@@ -58,9 +58,8 @@ Result<std::int64_t> ParseVariable(std::string_view name, std::string_view value
 }
 
 Result<int> ReadInt(const Environment& environment, std::string_view name, int low, int high) {
-  const Result<std::int64_t> number = ParseVariable(name, ValueOf(environment, name), low, high);
-  if (!number) return Fail(number.error());
-  return static_cast<int>(*number);
+  const auto narrow = [](std::int64_t number) { return static_cast<int>(number); };
+  return ParseVariable(name, ValueOf(environment, name), low, high).map(narrow);
 }
 
 std::vector<std::string> ConfiguredInterfaces(const Environment& environment) {

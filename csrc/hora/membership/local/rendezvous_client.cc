@@ -111,12 +111,8 @@ class RendezvousClient {
   }
 
   void SendHello() {
-    Hello hello;
-    const auto key = options_.key.bytes();
-    std::copy(key.begin(), key.end(), hello.key.begin());
-    hello.rank = options_.rank;
-    hello.size = options_.size;
-    hello.pid = getpid();
+    Hello hello{.rank = options_.rank, .size = options_.size, .pid = getpid()};
+    std::ranges::copy(options_.key.bytes(), hello.key.begin());
     // If sending fails, rank 0 has disconnected, which Receive reports.
     (void)SendMessage(fd_.get(), hello);
     explicit_bzero(&hello, sizeof(hello));

@@ -87,8 +87,7 @@ class RendezvousServer {
   // the listener is readable.
   bool Wait(TimePoint deadline) {
     const bool has_capacity = HasCapacity();
-    std::vector<pollfd> watched;
-    watched.push_back({has_capacity ? options_.listen_fd : -1, POLLIN, 0});
+    std::vector<pollfd> watched{{has_capacity ? options_.listen_fd : -1, POLLIN, 0}};
     for (const Connection& connection : connections_) {
       watched.push_back({connection.fd.get(), POLLIN | POLLRDHUP, 0});
       if (!has_capacity && connection.stage == Stage::kUnauthenticated) {
@@ -234,9 +233,8 @@ class RendezvousServer {
   void FailAll(const Status& cause) {
     const LocalRendezvousMessage error = LocalRendezvousMessage::FromError(cause);
     for (const Connection& connection : connections_) {
-      if (!connection.is_member()) continue;
       // If sending fails, the rank still sees the connection close.
-      (void)SendMessage(connection.fd.get(), error);
+      if (connection.is_member()) (void)SendMessage(connection.fd.get(), error);
     }
     connections_.clear();
   }

@@ -99,10 +99,9 @@ class StoreClient final : public Store {
 
   Status Set(const std::string& key, const std::string& value) override {
     if (Status status = CheckEntrySize(key, value); !status.ok()) return status;
-    const Result<SetReply> reply =
-        Call<SetReply>(fmt::format("setting '{}'", key), Now() + set_timeout_, [&](std::uint32_t) {
-          return SetRequest{key, value};
-        });
+    const auto request = [&](std::uint32_t /*timeout_ms*/) { return SetRequest{key, value}; };
+    const auto reply =
+        Call<SetReply>(fmt::format("setting '{}'", key), Now() + set_timeout_, request);
     return reply ? Status::Ok() : reply.error();
   }
 
@@ -111,10 +110,8 @@ class StoreClient final : public Store {
       return Fail(Error(StatusCode::kInvalidArgument, "store key too long: {} bytes (at most {})",
                         key.size(), kMaxStoreKeyBytes));
     }
-    Result<GetReply> reply = Call<GetReply>(fmt::format("waiting for '{}'", key), deadline,
-                                            [&](std::uint32_t timeout_ms) {
-                                              return GetRequest{key, timeout_ms};
-                                            });
+    const auto request = [&](std::uint32_t timeout_ms) { return GetRequest{key, timeout_ms}; };
+    auto reply = Call<GetReply>(fmt::format("waiting for '{}'", key), deadline, request);
     if (!reply) return Fail(std::move(reply.error()));
     return std::move(reply->value);
   }

@@ -74,17 +74,7 @@ class StoreServer::Impl final : public StoreServer, public FrameServer::Handler 
                    "the client sent a request before receiving its last reply");
     }
     Status status = EnterAttempt(client.info.generation);
-    if (status.ok()) {
-      status = std::visit(
-          [&]<class Message>(Message& request) -> Status {
-            if constexpr (requires { Handle(id, std::move(request)); }) {
-              return Handle(id, std::move(request));
-            } else {
-              return Error(StatusCode::kInternal, "the client sent a reply instead of a request");
-            }
-          },
-          *decoded);
-    }
+    if (status.ok()) status = Dispatch(id, *decoded);
     if (!status.ok()) Reply(id, ErrorReply{status});
     return Status::Ok();
   }
@@ -109,6 +99,13 @@ class StoreServer::Impl final : public StoreServer, public FrameServer::Handler 
   void OnStop() override {
     FailPending(Error(StatusCode::kPeerFailed, "the store at {} was shut down by its process",
                       server_.address().ToString()));
+  }
+
+  Status Dispatch(ClientId id, StoreMessage& message) {
+    if (auto* join = std::get_if<RendezvousRequest>(&message)) return Handle(id, std::move(*join));
+    if (auto* set = std::get_if<SetRequest>(&message)) return Handle(id, std::move(*set));
+    if (auto* get = std::get_if<GetRequest>(&message)) return Handle(id, std::move(*get));
+    return Error(StatusCode::kInternal, "the client sent a reply instead of a request");
   }
 
   Status Handle(ClientId id, RendezvousRequest request) {

@@ -32,8 +32,8 @@ Result<Digest> DigestOf(const HelloBytes& hello, const JobKey& key) {
 std::string JobIdOf(const HelloBytes& hello) {
   const auto length = std::min(std::to_integer<std::size_t>(hello[kIdLengthAt]), kMaxJobIdBytes);
   std::string id(reinterpret_cast<const char*>(hello.data() + kIdAt), length);
-  std::ranges::replace_if(
-      id, [](char each) { return each < ' ' || each > '~'; }, '?');
+  const auto is_unprintable = [](char each) { return each < ' ' || each > '~'; };
+  std::ranges::replace_if(id, is_unprintable, '?');
   return id;
 }
 

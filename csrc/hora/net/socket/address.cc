@@ -76,8 +76,7 @@ Result<SocketAddress> SocketAddress::Parse(std::string_view text) {
   const bool has_host = text.size() <= kMaxAddressLength && colon != std::string_view::npos &&
                         text.find('\0') == std::string_view::npos &&
                         (!is_ipv6 || (colon >= 2 && text[colon - 1] == ']'));
-  const auto port = has_host ? ParseNumber<std::uint16_t>(text.substr(colon + 1))
-                             : std::optional<std::uint16_t>();
+  const auto port = has_host ? ParseNumber<std::uint16_t>(text.substr(colon + 1)) : std::nullopt;
   if (!port) {
     return Fail(Error(StatusCode::kInvalidArgument,
                       "invalid address '{}': expected a numeric HOST:PORT, such as "

@@ -117,12 +117,6 @@ std::string FormatInterfaces(const std::vector<NetworkInterface>& interfaces) {
 }
 
 Result<SocketAddress> SourceAddressFor(const SocketAddress& destination) {
-  const auto failed = [&destination] {
-    return Fail(Error(StatusCode::kInvalidArgument,
-                      "this host has no route to {}: {}; name an interface that has one with "
-                      "HORA_NETWORK_INTERFACES",
-                      destination.HostToString(), std::strerror(errno)));
-  };
   // Connecting a datagram socket sends nothing; it only selects a route.
   const UniqueFd probe(socket(destination.family(), SOCK_DGRAM | SOCK_CLOEXEC, 0));
   if (!probe.valid()) {
@@ -130,10 +124,13 @@ Result<SocketAddress> SourceAddressFor(const SocketAddress& destination) {
                       destination.HostToString(), std::strerror(errno)));
   }
   const SocketAddress target = destination.WithPort(kAnyPort);
-  if (connect(probe.get(), target.data(), target.bytes()) != 0) return failed();
-  const SocketAddress own = LocalAddressOf(probe.get());
-  if (!own.IsSet()) return failed();
-  return own.WithPort(0);
+  const bool has_route = connect(probe.get(), target.data(), target.bytes()) == 0;
+  const SocketAddress own = has_route ? LocalAddressOf(probe.get()) : SocketAddress();
+  if (own.IsSet()) return own.WithPort(0);
+  return Fail(Error(StatusCode::kInvalidArgument,
+                    "this host has no route to {}: {}; name an interface that has one with "
+                    "HORA_NETWORK_INTERFACES",
+                    destination.HostToString(), std::strerror(errno)));
 }
 
 // Returns the interface that `ip route get TO from FROM` names, or "". `from` may be unset.

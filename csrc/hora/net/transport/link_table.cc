@@ -137,7 +137,10 @@ void LinkTable::Receive(TransportContext& context, int peer, const MessageTag& t
 
 void LinkTable::Cancel(TransportContext& context, std::uint64_t operation) {
   for (PeerLink* const link : links_) {
-    if (link->plane() == context.plane) link->Cancel(context, operation);
+    if (link->plane() == context.plane) {
+      link->sender().Cancel(context, operation);
+      link->receiver().Cancel(context, operation);
+    }
     if (link->has_frames()) Activate(*link);
   }
 }

@@ -36,11 +36,6 @@ PeerLink::PeerLink(int peer, Plane plane, std::string address, std::size_t inter
       receiver_(peer, plane, resources.contexts, frames_),
       stripes_(plane == Plane::kControl ? 2 : 2 + std::max(kMinStripes, interfaces)) {}
 
-void PeerLink::Cancel(TransportContext& context, std::uint64_t operation) {
-  sender_.Cancel(context, operation);
-  receiver_.Cancel(context, operation);
-}
-
 void PeerLink::CloseContext(TransportContext& context) {
   if (std::erase(watchers_, &context) > 0 && watchers_.empty()) {
     frames_.push_back({.kind = FrameKind::kWatch});

@@ -63,7 +63,6 @@ class PeerLink {
   Plane plane() const { return plane_; }
   MessageSender& sender() { return sender_; }
   MessageReceiver& receiver() { return receiver_; }
-  void Cancel(TransportContext& context, std::uint64_t operation);
   void CloseContext(TransportContext& context);
 
   bool is_unused() const { return !has_ended() && !is_connected() && !stripes_[0].is_dialing; }

@@ -45,8 +45,8 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
   ~Loop() override { Close(kDestructorCloseTimeout, /*linger=*/{}); }
 
   Status Start() {
-    if (Status status = thread_.Start("hora-network", [this] { Run(); }); !status.ok())
-      return status;
+    Status status = thread_.Start("hora-network", [this] { Run(); });
+    if (!status.ok()) return status;
     if (EpollControl(epoll_.get(), EPOLL_CTL_ADD, thread_.wake_fd(), EPOLLIN, kWakeEvent) &&
         EpollControl(epoll_.get(), EPOLL_CTL_ADD, data_epoll_, EPOLLIN, kDataEvent) &&
         EpollControl(epoll_.get(), EPOLL_CTL_ADD, connector_->fd(), EPOLLIN, kConnectorEvent)) {

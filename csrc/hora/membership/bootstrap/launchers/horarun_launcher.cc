@@ -235,9 +235,8 @@ Result<HorarunLauncher::Received> HorarunLauncher::WaitForReply(Duration timeout
           fmt::format("timed out after {:g} s: horarun does not answer", Seconds(reply_timeout_))));
     } else {
       // horarun replies with the reason for the timeout.
-      if (Status status = Send(MessageOfType("CancelJoin").ToString()); !status.ok()) {
-        return Fail(status);
-      }
+      const Status status = Send(MessageOfType("CancelJoin").ToString());
+      if (!status.ok()) return Fail(status);
       deadline = RunningDeadline(Now() + reply_timeout_);
     }
   }

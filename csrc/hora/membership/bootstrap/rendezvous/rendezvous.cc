@@ -31,9 +31,7 @@ Result<std::string> KeyCheckOf(const JobKey& key) { return Fingerprint(key, "hor
 // As in Gloo, this host resolves its own name, which in a container only it can do. Returns "" if
 // the name has no address that other hosts can reach.
 std::string AddressOfThisHost() {
-  const Result<std::vector<SocketAddress>> addresses = ResolveHost(HostName());
-  if (!addresses) return "";
-  for (const SocketAddress& address : *addresses) {
+  for (const auto& address : ResolveHost(HostName()).value_or(std::vector<SocketAddress>())) {
     if (IsUsableByOtherHosts(address)) return address.HostToString();
   }
   return "";
