@@ -65,6 +65,10 @@ def test_rack_of_a_table_reaches_its_host_as_text(ssh, launch, tmp_path):
         (["--slots-per-host=4"], "n1\nn2\n", "has no effect without --host-discovery-script"),
         (["--racks=n1/n3"], "n1\nn2\n", "that `hostname` prints there: n2"),
         (["--racks=n1,n2/n2"], "n1\nn2\n", "repeats the host n2. List it once"),
+        (["--racks=n1, N2.example/n2"], "n1\nn2\n", "repeats the host n2. List it once"),
+        (["--racks=n1,n2/n2"], "n1\nn2.example\n", "repeats the host n2.example. List it once"),
+        (["--racks=n1,n20/n20"], "n1\nn2\n", "that `hostname` prints there: n2"),
+        (["--racks=n1,*/*"], "n1\nn2\n", "that `hostname` prints there: n2"),
         (["--racks=measre"], "n1\nn2\n", "The value is 'measre': did you mean measure?"),
     ],
 )

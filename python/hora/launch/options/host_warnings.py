@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
+import re
 import socket
 from collections.abc import Mapping, Sequence
 
@@ -42,20 +43,21 @@ def check_hosts(
 
 def _rack_warnings(hosts: Sequence[str], racks: str) -> list[str]:
     """Explains why ``racks`` gives no rack to these hosts."""
-    unlisted, repeated = [], []
-    for host in hosts:
-        try:  # one more entry helps only a host that has none
-            native.rack_in_list(host, f"{racks}/{host}")
-            unlisted.append(host)
-        except UsageError:
-            repeated.append(host)
+    repeated = [host for host in hosts if _is_listed(host, racks)]
     warnings = [f"--racks ({RACKS}) repeats the host {host}. List it once" for host in repeated]
-    if unlisted:
+    if unlisted := [host for host in hosts if host not in repeated]:
         warnings.append(
             f"--racks ({RACKS}) does not list these hosts exactly once, so the job fails unless it "
             f"has the names that `hostname` prints there: {', '.join(unlisted)}{_rack_hint(racks)}"
         )
     return warnings
+
+
+def _is_listed(host: str, racks: str) -> bool:
+    """Returns whether an entry names the host. Like the core, ignores case and a missing domain."""
+    own = f"{host.lower()}."
+    names = (f"{name.strip().lower()}." for name in re.split("[,/]", racks))
+    return any(own.startswith(name) or name.startswith(own) for name in names)
 
 
 def _hostfile_warnings(
