@@ -145,7 +145,7 @@ def _job_spec(
             settings["HORA_SPARES"] = "1"
     return JobSpec(
         layout, command, settings, style, float(args.grace_period), args.verbose, warnings,
-        horovod=args.horovod, cluster=cluster, elastic=elastic, servers=int(args.servers or 0),
+        horovod=args.horovod, cluster=cluster, elastic=elastic, servers=args.servers,
         adoption_timeout_s=get_seconds(ELASTIC_TIMEOUT, environ) if args.adopt else None,
     )  # fmt: skip
 

@@ -6,9 +6,9 @@ import argparse
 import os
 import shlex
 
-from hora.config.parsers import expanded_path, int_in_range
+from hora.config.parsers import expanded_path
 from hora.errors import UsageError
-from hora.launch.options.flags import Setting, add_settings, argparse_type
+from hora.launch.options.flags import Option, Setting, integer
 from hora.launch.options.hosts import HostScript
 from hora.launch.options.job_spec import ElasticSpec
 from hora.membership.detect import ELASTIC_TIMEOUT
@@ -18,7 +18,32 @@ _ELASTIC_ONLY = {
     "min_size": "--min-np", "max_size": "--max-np", "reset_limit": "--reset-limit",
     "host_failures": "--host-failures", "script": "--host-discovery-script",
 }  # fmt: skip
-_SETTINGS = (
+ELASTIC = (
+    Option(("--max-restarts",),
+           "restart all ranks, up to N times, if a rank fails or a host is lost (like torchrun)",
+           "N", type=integer(0, _MAX_COUNT)),
+    Option(("--min-np", "--min-num-proc"),
+           "make the job elastic: restart failed ranks, and keep training while at least N ranks "
+           "are running", "N", dest="min_size", type=integer(1, _MAX_COUNT)),
+    Option(("--max-np", "--max-num-proc"),
+           "maximum number of ranks, even if the hosts have more slots",
+           "N", dest="max_size", type=integer(1, _MAX_COUNT)),
+    Option(("--reset-limit",),
+           "end the job if its membership changes more than N times (default: no limit)",
+           "N", type=integer(0, _MAX_COUNT)),
+    Option(("--host-failures",),
+           "stop using a host, including its healthy ranks, after N ranks have failed on it",
+           "N", type=integer(1, _MAX_COUNT)),
+    Option(("--host-discovery-script",),
+           "executable or shell command that prints the available hosts in hostfile format (up to "
+           "1 MiB); it runs every second, and ranks are added and removed to match",
+           "COMMAND", dest="script", type=expanded_path),
+    Option(("--slots-per-host",),
+           "slots of a host that the discovery script lists without a number (default: 1)",
+           "N", type=integer(1, _MAX_COUNT), default=1),
+    Option(("--adopt",),
+           "keep the ranks running for --elastic-timeout if horarun is killed; running the same "
+           "command in the same directory reattaches to them and their output"),
     Setting(("--elastic-timeout",), ELASTIC_TIMEOUT,
             "time to wait for the minimum number of ranks, or for the hosts of a restart", "SEC"),
     Setting(("--spares",), "HORA_SPARES",
@@ -31,52 +56,6 @@ _SETTINGS = (
             "steps between two commits of a trainer that imports hora.recovery (default: commits "
             "take about a twentieth of the time)"),
 )  # fmt: skip
-
-
-def add_elastic_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the option group for elastic jobs."""
-    group = parser.add_argument_group(
-        "fault-tolerant (elastic) jobs",
-        "--max-restarts works with any program. With --min-np, the script must train\n"
-        "inside hvd.elastic.run.",
-    )
-    positive = argparse_type(int_in_range(1, _MAX_COUNT))
-    group.add_argument(
-        "--max-restarts", type=argparse_type(int_in_range(0, _MAX_COUNT)), metavar="N",
-        help="restart all ranks, up to N times, if a rank fails or a host is lost (like torchrun)",
-    )  # fmt: skip
-    group.add_argument(
-        "--min-np", "--min-num-proc", dest="min_size", type=positive, metavar="N",
-        help="make the job elastic: restart failed ranks, and keep training while at least N "
-        "ranks are running",
-    )  # fmt: skip
-    group.add_argument(
-        "--max-np", "--max-num-proc", dest="max_size", type=positive, metavar="N",
-        help="maximum number of ranks, even if the hosts have more slots",
-    )  # fmt: skip
-    group.add_argument(
-        "--reset-limit", type=argparse_type(int_in_range(0, _MAX_COUNT)), metavar="N",
-        help="end the job if its membership changes more than N times (default: no limit)",
-    )  # fmt: skip
-    group.add_argument(
-        "--host-failures", type=positive, metavar="N",
-        help="stop using a host, including its healthy ranks, after N ranks have failed on it",
-    )  # fmt: skip
-    group.add_argument(
-        "--host-discovery-script", dest="script", type=expanded_path, metavar="COMMAND",
-        help="executable or shell command that prints the available hosts in hostfile format (up "
-        "to 1 MiB); it runs every second, and ranks are added and removed to match",
-    )  # fmt: skip
-    group.add_argument(
-        "--slots-per-host", type=positive, default="1", metavar="N",
-        help="slots of a host that the discovery script lists without a number (default: 1)",
-    )  # fmt: skip
-    group.add_argument(
-        "--adopt", action="store_true",
-        help="keep the ranks running for --elastic-timeout if horarun is killed; running the same "
-        "command in the same directory reattaches to them and their output",
-    )  # fmt: skip
-    add_settings(group, _SETTINGS)
 
 
 def validate_adopt_option(args: argparse.Namespace) -> None:
@@ -93,7 +72,7 @@ def validate_adopt_option(args: argparse.Namespace) -> None:
 
 def restart_limit(args: argparse.Namespace) -> int:
     """Returns the value of ``--max-restarts``. Raises UsageError if another option conflicts."""
-    limit = int(args.max_restarts or 0)
+    limit = args.max_restarts or 0
     elastic = [flag for name, flag in _ELASTIC_ONLY.items() if getattr(args, name) is not None]
     conflict = ""
     if elastic:
@@ -101,7 +80,7 @@ def restart_limit(args: argparse.Namespace) -> int:
             f"{elastic[0]}: an elastic job replaces single ranks, whereas --max-restarts restarts "
             "all. Remove one of the two; --reset-limit limits the recoveries of an elastic job"
         )
-    elif int(args.nnodes or 1) > 1:
+    elif args.nnodes and args.nnodes > 1:
         conflict = "--nnodes: one horarun must start all ranks. Use --hosts or --slurm instead"
     elif args.mpi:
         conflict = "--mpi: mpirun ends the job when a rank fails. Remove --mpi"
@@ -117,7 +96,7 @@ def restart_limit(args: argparse.Namespace) -> int:
 
 def needs_agents(args: argparse.Namespace) -> bool:
     """Returns whether the job outlives a failure, so that srun must start agents, not ranks."""
-    return bool(args.min_size or int(args.max_restarts or 0))
+    return bool(args.min_size or args.max_restarts)
 
 
 def external_launcher_warnings(args: argparse.Namespace) -> list[str]:
@@ -138,7 +117,7 @@ def discovery_script(args: argparse.Namespace) -> HostScript | None:
         raise UsageError("--host-discovery-script cannot be combined with --hosts or --hostfile")
     # A shell runs the text, as in Horovod, but must not interpret the name of a file.
     command = shlex.quote(args.script) if os.path.exists(args.script) else args.script
-    return HostScript(command, int(args.slots_per_host))
+    return HostScript(command, args.slots_per_host)
 
 
 def elastic_spec(args: argparse.Namespace, size: int) -> ElasticSpec | None:
@@ -146,23 +125,17 @@ def elastic_spec(args: argparse.Namespace, size: int) -> ElasticSpec | None:
 
     Raises UsageError for contradictory options.
     """
-    if args.max_size and int(args.max_size) < size:
+    if args.max_size and args.max_size < size:
         raise UsageError(f"--max-np {args.max_size}, but the job starts with {size} ranks")
     script = discovery_script(args)
     if args.min_size is None and script is None:
         return None
-    min_size = int(args.min_size or args.size or 1)
+    min_size = args.min_size or args.size or 1
     if min_size > size:
         raise UsageError(f"--min-np {min_size}, but the job starts with {size} ranks")
-    if args.nnodes is not None and int(args.nnodes) > 1:
+    if args.nnodes and args.nnodes > 1:
         raise UsageError(
             "--min-np cannot be combined with --nnodes: an elastic job needs one horarun that "
             "starts all ranks. Use --hosts instead"
         )
-    return ElasticSpec(
-        min_size,
-        None if args.reset_limit is None else int(args.reset_limit),
-        script,
-        int(args.max_size) if args.max_size else None,
-        int(args.host_failures) if args.host_failures else None,
-    )
+    return ElasticSpec(min_size, args.reset_limit, script, args.max_size, args.host_failures)

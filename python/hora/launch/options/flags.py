@@ -1,6 +1,6 @@
-"""The flags that set environment variables, and horovodrun's flags that hora ignores.
+"""The declaration of flags, those that set variables, and horovodrun's flags that hora ignores.
 
-The argparse destination of such a flag is the name of its variable, so collecting the settings
+The argparse destination of a ``Setting`` is the name of its variable, so collecting the settings
 needs no second table. Only this module and ``config_file`` know about horovodrun's options.
 """
 
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import argparse
 import textwrap
-from collections.abc import Container, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -20,20 +20,54 @@ from hora.config.parsers import (
     int_in_range,
     number,
     output_file,
+    seconds,
     switch,
 )
 from hora.errors import UsageError
 
 
-@dataclass(frozen=True)
-class Setting:
-    """A flag, with its aliases, whose value becomes the value of ``variable``."""
+def argparse_type(read: Callable[[str], object]) -> Any:
+    """Wraps a parser so that argparse shows its error message after the name of the flag."""
 
-    flags: tuple[str, ...]
-    variable: str
-    help: str
-    metavar: str = "N"
-    read: ValueParser | None = None  # overrides the variable's parser
+    def convert(text: str) -> object:
+        try:
+            return read(text.strip())
+        except ValueError as error:
+            raise argparse.ArgumentTypeError(str(error)) from None
+
+    return convert
+
+
+def integer(low: int, high: int) -> Any:
+    """Returns the argparse type of a whole number from ``low`` to ``high``."""
+    return argparse_type(lambda text: int(int_in_range(low, high)(text)))
+
+
+class Option:
+    """A flag with its aliases and help. It is a switch unless it has a ``metavar``."""
+
+    def __init__(self, flags: tuple[str, ...], text: str, metavar: str = "", **others: Any) -> None:
+        kind = {"metavar": metavar} if metavar else {"action": "store_true"}
+        self.flags = flags
+        self.keywords: dict[str, Any] = {"help": text, **kind, **others}  # of add_argument
+
+
+class Setting(Option):
+    """A flag that sets the variable ``name``. ``read`` overrides the variable's parser."""
+
+    def __init__(
+        self,
+        flags: tuple[str, ...],
+        name: str,
+        text: str,
+        metavar: str = "N",
+        read: ValueParser | None = None,
+    ) -> None:
+        variable = VARIABLES[name]
+        if variable.spec and not read and "(default" not in text:
+            text += f" (default: {variable.default})"
+        convert = argparse_type(read or variable.read)
+        super().__init__(flags, f"{text} [{name}]", metavar, dest=name, type=convert)
 
 
 @dataclass(frozen=True)
@@ -45,7 +79,14 @@ class IgnoredFlag:
 
     flags: tuple[str, ...]
     reason: str
-    values: Sequence[ValueParser] = field(default_factory=tuple)
+    values: Sequence[ValueParser] = ()
+
+
+def _on_and_off(flag: str, name: str, text: str) -> tuple[Option, Option]:
+    """Returns a flag that turns a variable on, and the flag with "--no-" that turns it off."""
+    switch_to = partial(Option, dest=name, action="store_const")
+    on = switch_to((flag,), f"{text} [{name}]", const="1")
+    return on, switch_to((f"--no-{flag[2:]}",), argparse.SUPPRESS, const="0")
 
 
 TIMEOUTS = (
@@ -60,6 +101,9 @@ TIMEOUTS = (
             "consider a host lost after this much silence; horarun and its agents then wait ten "
             "times as long for each other. Unless it is set, only an elastic job has a limit",
             "SEC"),
+    Option(("--grace-period",),
+           "time from a failure to SIGTERM, and from SIGTERM to SIGKILL (default: 5)",
+           "SEC", type=argparse_type(seconds(1e9, low=0)), default="5"),
 )  # fmt: skip
 NETWORK = (
     Setting(("--backend",), "HORA_BACKEND",
@@ -99,12 +143,8 @@ GPUS = (
             "transport for GPU tensors: prefer-nccl (NCCL where possible), auto (only within "
             "hosts), nccl (or fail) or staged (through host memory)", "NAME"),
 )  # fmt: skip
-DIAGNOSTICS = (
-    Setting(("--log-level",), "HORA_LOG_LEVEL",
-            "trace, debug, info, warning, error or off", "LEVEL"),
-)  # fmt: skip
 
-HOROVOD_SETTINGS = (
+_HOROVOD = (
     Setting(("--fusion-threshold-mb",), "HORA_FUSION_THRESHOLD_BYTES",
             "maximum size of a fused batch in MiB; 0 disables fusion", "MIB",
             read=int_in_range(0, 1 << 20, 1 << 20)),
@@ -125,12 +165,16 @@ HOROVOD_SETTINGS = (
             "same as --stall-warning", "SEC", read=horovod_parser("STALL_CHECK_TIME_SECONDS")),
     Setting(("--stall-check-shutdown-time-seconds",), "HORA_STALL_ABORT_SECONDS",
             "same as --stall-abort", "SEC", read=horovod_parser("STALL_SHUTDOWN_TIME_SECONDS")),
+    *_on_and_off("--autotune", "HORA_AUTOTUNE", "search for the fastest settings"),
+    *_on_and_off("--timeline-mark-cycles", "HORA_TIMELINE_MARK_CYCLES",
+                 "mark every batch in the timeline"),
+    Option(("--no-stall-check",), "disable both --stall-warning and --stall-abort",
+           dest="stall_check", action="store_false"),
+    Option(("--stall-check",), argparse.SUPPRESS),
+    # These flags request hora's fixed behavior, so they cause no warning.
+    Option(("--log-without-timestamp",), argparse.SUPPRESS),
+    Option(("--log-hide-timestamp",), argparse.SUPPRESS),
 )  # fmt: skip
-# Each flag turns its variable on, and the same flag with the prefix "--no-" turns it off.
-_SWITCHES = (
-    ("--autotune", "HORA_AUTOTUNE", "search for the fastest settings"),
-    ("--timeline-mark-cycles", "HORA_TIMELINE_MARK_CYCLES", "mark every batch in the timeline"),
-)
 # By argparse destination. Of the external launchers, only Open MPI passes these options to ssh.
 SSH_FLAGS = {
     "ssh_port": "--ssh-port", "ssh_identity_file": "--ssh-identity-file",
@@ -166,21 +210,7 @@ IGNORED_FLAGS = (
     IgnoredFlag(("--log-with-timestamp", "--no-log-hide-timestamp"),
                 "the engine's log has no timestamps; --prefix-timestamp adds one to every line"),
 )  # fmt: skip
-# These flags request hora's fixed behavior, so they cause no warning.
-_SILENT = ("--log-without-timestamp", "--log-hide-timestamp")
 _OPPOSITES = {"--log-with-timestamp": "--log-without-timestamp"}
-
-
-def argparse_type(read: ValueParser) -> Any:
-    """Wraps a parser so that argparse shows its error message after the name of the flag."""
-
-    def convert(text: str) -> str:
-        try:
-            return read(text.strip())
-        except ValueError as error:
-            raise argparse.ArgumentTypeError(str(error)) from None
-
-    return convert
 
 
 def switch_argv(flag: str, text: str, options: Container[str]) -> list[str]:
@@ -196,39 +226,20 @@ def switch_argv(flag: str, text: str, options: Container[str]) -> list[str]:
     return [flag] if is_on else [opposite] if opposite in options else []
 
 
-def add_settings(group: argparse._ArgumentGroup, settings: Sequence[Setting]) -> None:
-    """Adds flags that set variables. The help shows the variable and its default."""
-    for setting in settings:
-        variable, text = VARIABLES[setting.variable], setting.help
-        if variable.spec and not setting.read and "(default" not in text:
-            text += f" (default: {variable.default})"
-        group.add_argument(
-            *setting.flags, dest=variable.name, type=argparse_type(setting.read or variable.read),
-            metavar=setting.metavar, help=f"{text} [{variable.name}]",
-        )  # fmt: skip
+def add_options(group: argparse._ActionsContainer, options: Sequence[Option]) -> None:
+    """Adds ``options`` to a group of a parser."""
+    for option in options:
+        group.add_argument(*option.flags, **option.keywords)
 
 
 def add_horovod_flags(parser: argparse.ArgumentParser) -> None:
     """Adds the horovodrun flags that belong to no other option group."""
     group = parser.add_argument_group("Horovod's options")
-    add_settings(group, HOROVOD_SETTINGS)
-    for flag, variable, text in _SWITCHES:
-        add = partial(group.add_argument, dest=variable, action="store_const")
-        add(flag, const="1", help=f"{text} [{variable}]")
-        add(f"--no-{flag[2:]}", const="0", help=argparse.SUPPRESS)
-    group.add_argument(
-        "--no-stall-check", dest="stall_check", action="store_false", default=True,
-        help="disable both --stall-warning and --stall-abort",
-    )  # fmt: skip
-    group.add_argument(
-        "--stall-check", dest="stall_check", action="store_true", help=argparse.SUPPRESS
-    )
-    for flag in _SILENT:
-        group.add_argument(flag, action="store_true", help=argparse.SUPPRESS)
+    add_options(group, _HOROVOD)
     for ignored in IGNORED_FLAGS:
         group.add_argument(
-            *ignored.flags, dest="ignored", action=_IgnoredFlagAction, ignored=ignored,
-            help=argparse.SUPPRESS,
+            *ignored.flags, dest="ignored", action=_IgnoredFlagAction, const=ignored,
+            nargs=len(ignored.values), help=argparse.SUPPRESS,
         )  # fmt: skip
     names = ", ".join(ignored.flags[0] for ignored in IGNORED_FLAGS)
     text = f"Accepted for compatibility, but ignored: {names}."
@@ -257,11 +268,7 @@ def ignored_flag_warnings(args: argparse.Namespace) -> list[str]:
 
 
 class _IgnoredFlagAction(argparse.Action):
-    """Validates the values of an ignored flag, and records the flag with its reason."""
-
-    def __init__(self, *, ignored: IgnoredFlag, **kwargs: Any) -> None:
-        super().__init__(nargs=len(ignored.values), **kwargs)
-        self._ignored = ignored
+    """Validates the values of the ``IgnoredFlag`` in ``const``, and records it with its reason."""
 
     def __call__(
         self,
@@ -270,10 +277,10 @@ class _IgnoredFlagAction(argparse.Action):
         values: Any,
         option_string: str | None = None,
     ) -> None:
-        for read, text in zip(self._ignored.values, values, strict=True):
+        for read, text in zip(self.const.values, values, strict=True):
             try:
                 read(text)
             except ValueError as error:
                 raise UsageError(f"argument {option_string}: {error}") from None
         earlier = getattr(namespace, self.dest) or []
-        setattr(namespace, self.dest, [*earlier, (option_string, self._ignored.reason)])
+        setattr(namespace, self.dest, [*earlier, (option_string, self.const.reason)])

@@ -15,7 +15,7 @@ from hora.config.env_vars import get_seconds
 from hora.config.parsers import expanded_path, int_in_range, seconds
 from hora.errors import ResourceError, UsageError
 from hora.launch.options.elastic_options import discovery_script
-from hora.launch.options.flags import Setting, add_settings, argparse_type, settings_from_args
+from hora.launch.options.flags import Option, Setting, argparse_type, integer, settings_from_args
 from hora.launch.options.gpu_slices import visible_gpus
 from hora.launch.options.hosts import Host, read_hosts
 from hora.launch.options.job_spec import MultiHostSpec, NodeSpec, SshOptions
@@ -31,94 +31,12 @@ _DEVICE_KEYWORDS = ("gpu", "cpu", "auto")
 _SIZE_OPTION = re.compile(
     r"(-np?|-H|--(np|num.proc|nproc.per.node|hosts|hostfile|min.np|slurm))(=.*)?"
 )
-_SECRET = (
-    Setting(("--secret-file",), SECRET_FILE,
-            "file with the job key: 64 hexadecimal digits, mode 0600, the same on all nodes",
-            "FILE"),
-)  # fmt: skip
 # The flags that have no effect on a single host, keyed by argparse destination.
 _MULTI_HOST_ONLY = {
     "ssh_port": "--ssh-port", "ssh_identity_file": "--ssh-identity-file", INTERFACES:
     "--network-interfaces", "ssh_options": "--ssh-option", "remote_python": "--remote-python",
     "host_failures": "--host-failures",
 }  # fmt: skip
-
-
-def add_host_options(parser: argparse.ArgumentParser) -> None:
-    """Adds one option group for each way of running on several hosts."""
-    _add_ssh_options(parser.add_argument_group("several hosts, over ssh"))
-    _add_node_options(
-        parser.add_argument_group("several hosts, with one horarun on each (like torchrun)")
-    )
-    group = parser.add_argument_group("Slurm and MPI")
-    launcher = group.add_mutually_exclusive_group()
-    launcher.add_argument(
-        "--slurm", action="store_true",
-        help="start the ranks with srun, inside an sbatch or salloc allocation; with --min-np, the "
-        "job survives the loss of ranks and nodes",
-    )  # fmt: skip
-    launcher.add_argument(
-        "--mpi", action="store_true",
-        help="start the ranks with the mpirun on PATH (Open MPI or MPICH); works with --hosts",
-    )  # fmt: skip
-    group.add_argument("--slurm-options", metavar="ARGS", help="extra srun arguments, in quotes")
-    group.add_argument("--mpi-args", metavar="ARGS", help="extra mpirun arguments, in quotes")
-
-
-def _add_ssh_options(group: argparse._ArgumentGroup) -> None:
-    group.add_argument(
-        "--hosts", "-H", metavar="HOST:N,...",
-        help="hosts and their slots (the maximum number of ranks on each)",
-    )  # fmt: skip
-    group.add_argument(
-        "--hostfile", "-hostfile", type=expanded_path, metavar="FILE",
-        help="file with one 'HOST slots=N' or 'HOST:N' per line (up to 1 MiB); # starts a comment",
-    )  # fmt: skip
-    group.add_argument(
-        "--wait-for-hosts", type=argparse_type(seconds(86400, 0)), metavar="S",
-        help="retry for up to S seconds while a host's name does not resolve or its sshd is not up",
-    )  # fmt: skip
-    group.add_argument(
-        "--ssh-port", "-p", type=argparse_type(int_in_range(1, 65535)), metavar="PORT",
-        help="ssh port of the hosts",
-    )  # fmt: skip
-    group.add_argument(
-        "--ssh-identity-file", "-i", type=expanded_path, metavar="FILE", help="ssh private key"
-    )
-    group.add_argument(
-        "--ssh-option", dest="ssh_options", action="append", default=[], metavar="OPTION",
-        help="passed to ssh as -o OPTION, in addition to ~/.ssh/config (repeatable)",
-    )  # fmt: skip
-    group.add_argument(
-        "--remote-python", default="", metavar="PATH",
-        help="Python interpreter on the other hosts (default: the same path as here)",
-    )  # fmt: skip
-    group.add_argument(
-        "--connect-timeout", type=argparse_type(seconds(3600, low=0.1)), metavar="SEC",
-        help="time for a host's sshd to answer; the login may take 6 s more "
-        "(default: the start timeout)",
-    )  # fmt: skip
-
-
-def _add_node_options(group: argparse._ArgumentGroup) -> None:
-    group.add_argument("--nnodes", type=_parse_nnodes, metavar="N", help="number of nodes")
-    group.add_argument(
-        "--nproc-per-node", dest="per_node", type=argparse_type(_parse_per_node), metavar="N",
-        help="ranks per node: a number, gpu (one per GPU), cpu (one per CPU) or auto (gpu if "
-        "there is a GPU, otherwise cpu)",
-    )  # fmt: skip
-    group.add_argument(
-        "--node-rank", type=argparse_type(int_in_range(0, _MAX_NODES)), metavar="N",
-        help="index of this node, starting at 0",
-    )  # fmt: skip
-    group.add_argument("--master-addr", metavar="ADDRESS", help="name or address of node 0")
-    group.add_argument(
-        "--master-port", type=argparse_type(int_in_range(1, 65534)), metavar="PORT",
-        help="rendezvous port on node 0; the ranks get PORT + 1 as MASTER_PORT "
-        f"(default: the first port of --port-range, or {_MASTER_PORT})",
-    )  # fmt: skip
-    add_settings(group, _SECRET)
-    group.add_argument("--standalone", action="store_true", help="run on this host only")
 
 
 def place_ranks(
@@ -131,7 +49,7 @@ def place_ranks(
     """
     if args.standalone:
         _validate_standalone(args)
-    if args.nnodes is not None and int(args.nnodes) > 1:
+    if args.nnodes and args.nnodes > 1:
         return *_place_node(args, environ), ()
     for flag in ("node_rank", "master_addr", "master_port"):
         value = getattr(args, flag)
@@ -147,7 +65,7 @@ def place_ranks(
         return layout, None, hosts
     environ = {**os.environ, **settings_from_args(args)}
     ssh = SshOptions(
-        int(args.ssh_port) if args.ssh_port else None,
+        args.ssh_port,
         args.ssh_identity_file,
         tuple(args.ssh_options),
         args.remote_python,
@@ -172,7 +90,7 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
         hosts = allocated_hosts(split_option_value("--slurm-options", args.slurm_options))
     elif script:
         timeout_s = get_seconds(ELASTIC_TIMEOUT, {**os.environ, **settings_from_args(args)})
-        hosts = script.wait_for(int(args.min_size or args.size or 1), timeout_s)
+        hosts = script.wait_for(args.min_size or args.size or 1, timeout_s)
     else:
         hosts = read_hosts(args.hosts, args.hostfile)
     per_node = _count_per_node(args.per_node)
@@ -204,15 +122,14 @@ def _job_size(args: argparse.Namespace, hosts: tuple[Host, ...], per_node: int |
     """Returns the number of ranks: -np, or the number that the other options imply."""
     slots = sum(host.slots for host in hosts) or None
     per_node = None if slots else per_node
-    size = args.size or slots or per_node or args.max_size or args.min_size
+    size: int | None = args.size or slots or per_node or args.max_size or args.min_size
     if slots and (args.max_size or args.script):
-        size = min(slots, int(args.max_size or size))
+        size = min(slots, args.max_size or args.size or slots)
     if size is None:
         late = [each for each in args.arguments if _SIZE_OPTION.fullmatch(each)]
         fix = f"Put {late[0].partition('=')[0]} before the command" if late else "Give -np N"
         reason = ", which gets all the arguments after it" if late else ""
         raise UsageError(f"the number of ranks is missing. {fix}{reason}")
-    size = int(size)
     if per_node and per_node != size:
         raise UsageError(f"-np {size} with --nproc-per-node {per_node} on one host: give one")
     if slots is not None and size > slots:
@@ -224,7 +141,7 @@ def _job_size(args: argparse.Namespace, hosts: tuple[Host, ...], per_node: int |
 def _place_node(
     args: argparse.Namespace, environ: Mapping[str, str]
 ) -> tuple[HostLayout, NodeSpec]:
-    count = int(args.nnodes)
+    count, size = args.nnodes, args.size
     if args.hosts or args.hostfile:
         raise UsageError(f"--nnodes {count} cannot be combined with --hosts or --hostfile")
     if args.node_rank is None or args.master_addr is None:
@@ -233,7 +150,6 @@ def _place_node(
     node = int(args.node_rank)
     if node >= count:
         raise UsageError(f"--node-rank {node} is not below --nnodes {count}")
-    size = args.size and int(args.size)
     if args.per_node is None and (size is None or size % count):
         raise UsageError(f"--nnodes {count} needs --nproc-per-node, the ranks on each host")
     per_node = _count_per_node(args.per_node) or size // count
@@ -245,7 +161,7 @@ def _place_node(
             f"--nnodes {count} needs --secret-file (or {SECRET_FILE}): the same file on all nodes, "
             "made with (umask 077; openssl rand -hex 32 > FILE)"
         )
-    port = int(args.master_port or _default_master_port(environ, int(args.servers or 0)))
+    port = args.master_port or _default_master_port(environ, args.servers)
     return HostLayout((per_node,) * count), NodeSpec(node, args.master_addr, port, Path(secret))
 
 
@@ -260,15 +176,15 @@ def _default_master_port(environ: Mapping[str, str], servers: int) -> int:
 def _validate_standalone(args: argparse.Namespace) -> None:
     given = [flag for flag, value in (("--hosts", args.hosts), ("--hostfile", args.hostfile),
                                       ("--master-addr", args.master_addr)) if value]  # fmt: skip
-    given += [f"--nnodes {args.nnodes}"] if int(args.nnodes or 1) > 1 else []
+    given += [f"--nnodes {args.nnodes}"] if args.nnodes and args.nnodes > 1 else []
     if given:
         raise UsageError(f"--standalone is for this host alone: drop it, or {', '.join(given)}")
 
 
 def _parse_per_node(text: str) -> str:
     """Accepts a number or one of torchrun's keywords. Raises ValueError."""
-    if text.strip().lower() in _DEVICE_KEYWORDS:
-        return text.strip().lower()
+    if text.lower() in _DEVICE_KEYWORDS:
+        return text.lower()
     try:
         return int_in_range(1, 1 << 20)(text)
     except ValueError as error:
@@ -290,10 +206,60 @@ def _count_per_node(text: str | None) -> int | None:
     return gpus or len(os.sched_getaffinity(0))
 
 
-def _parse_nnodes(text: str) -> str:
+def _parse_nnodes(text: str) -> int:
     min_size, colon, max_size = text.partition(":")
     if colon and min_size != max_size:
         raise argparse.ArgumentTypeError(
             f"{text!r}: the number of nodes is fixed (for an elastic job, see --min-np)"
         )
-    return str(argparse_type(int_in_range(1, _MAX_NODES))(min_size))
+    return int(integer(1, _MAX_NODES)(min_size))
+
+
+SSH = (
+    Option(("--hosts", "-H"), "hosts and their slots (the maximum number of ranks on each)",
+           "HOST:N,..."),
+    Option(("--hostfile", "-hostfile"),
+           "file with one 'HOST slots=N' or 'HOST:N' per line (up to 1 MiB); # starts a comment",
+           "FILE", type=expanded_path),
+    Option(("--wait-for-hosts",),
+           "retry for up to S seconds while a host's name does not resolve or its sshd is not up",
+           "S", type=argparse_type(seconds(86400, 0))),
+    Option(("--ssh-port", "-p"), "ssh port of the hosts", "PORT", type=integer(1, 65535)),
+    Option(("--ssh-identity-file", "-i"), "ssh private key", "FILE", type=expanded_path),
+    Option(("--ssh-option",),
+           "passed to ssh as -o OPTION, in addition to ~/.ssh/config (repeatable)",
+           "OPTION", dest="ssh_options", action="append", default=[]),
+    Option(("--remote-python",),
+           "Python interpreter on the other hosts (default: the same path as here)",
+           "PATH", default=""),
+    Option(("--connect-timeout",),
+           "time for a host's sshd to answer; the login may take 6 s more (default: the start "
+           "timeout)", "SEC", type=argparse_type(seconds(3600, low=0.1))),
+)  # fmt: skip
+NODES = (
+    Option(("--nnodes",), "number of nodes", "N", type=_parse_nnodes),
+    Option(("--nproc-per-node",),
+           "ranks per node: a number, gpu (one per GPU), cpu (one per CPU) or auto (gpu if there "
+           "is a GPU, otherwise cpu)", "N", dest="per_node", type=argparse_type(_parse_per_node)),
+    Option(("--node-rank",), "index of this node, starting at 0",
+           "N", type=argparse_type(int_in_range(0, _MAX_NODES))),  # as text, 0 counts as given
+    Option(("--master-addr",), "name or address of node 0", "ADDRESS"),
+    Option(("--master-port",),
+           "rendezvous port on node 0; the ranks get PORT + 1 as MASTER_PORT (default: the first "
+           f"port of --port-range, or {_MASTER_PORT})", "PORT", type=integer(1, 65534)),
+    Setting(("--secret-file",), SECRET_FILE,
+            "file with the job key: 64 hexadecimal digits, mode 0600, the same on all nodes",
+            "FILE"),
+    Option(("--standalone",), "run on this host only"),
+)  # fmt: skip
+LAUNCHERS = (
+    Option(("--slurm",),
+           "start the ranks with srun, inside an sbatch or salloc allocation; with --min-np, the "
+           "job survives the loss of ranks and nodes"),
+    Option(("--mpi",),
+           "start the ranks with the mpirun on PATH (Open MPI or MPICH); works with --hosts"),
+)  # fmt: skip
+LAUNCHER_ARGUMENTS = (
+    Option(("--slurm-options",), "extra srun arguments, in quotes", "ARGS"),
+    Option(("--mpi-args",), "extra mpirun arguments, in quotes", "ARGS"),
+)

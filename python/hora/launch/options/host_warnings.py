@@ -26,7 +26,7 @@ def check_hosts(
 ) -> list[str]:
     """Returns the warnings about ``hosts``, which may be empty. Raises UsageError like rack_of."""
     used = hosts[: len(layout.sizes)]
-    if int(args.nnodes or 1) > 1:
+    if args.nnodes and args.nnodes > 1:
         used = [Host("localhost", 1, is_local=True)]
     warnings = _hostfile_warnings(args, hosts, environ, len(layout.sizes))
     if len(layout.sizes) > 1 or args.script:
@@ -36,7 +36,7 @@ def check_hosts(
         return warnings
     outer = {name: value for name, value in os.environ.items() if name != "WORLD_SIZE"}
     return warnings + (
-        unused_process_warnings(outer, int(args.nnodes or 1))
+        unused_process_warnings(outer, args.nnodes or 1)
         or unused_allocation_warnings(outer, layout.size, len(layout.sizes))
     )
 
@@ -68,7 +68,7 @@ def _hostfile_warnings(
     if ignored := dict.fromkeys(each for host in hosts for each in host.ignored):
         shown = [*itertools.islice(ignored, _MAX_SHOWN), *["..."] * (len(ignored) > _MAX_SHOWN)]
         warnings.append(f"the list of hosts has entries without effect: {', '.join(shown)}")
-    if args.slots_per_host != "1" and not args.script:
+    if args.slots_per_host != 1 and not args.script:
         warnings.append("--slots-per-host has no effect without --host-discovery-script")
     rack_cause = advertise_cause = ""
     if host_count == 1 and not args.script:

@@ -8,21 +8,12 @@ from functools import partial
 from pathlib import Path
 
 from hora.config.env_vars import REPLACE_GLOO
-from hora.config.parsers import did_you_mean, expanded_path, int_in_range, seconds
+from hora.config.parsers import did_you_mean, expanded_path, int_in_range
 from hora.errors import UsageError
-from hora.launch.options.elastic_options import add_elastic_options
-from hora.launch.options.flags import (
-    CPUS,
-    DIAGNOSTICS,
-    GPUS,
-    NETWORK,
-    TIMEOUTS,
-    add_horovod_flags,
-    add_settings,
-    argparse_type,
-    switch_argv,
-)
-from hora.launch.options.host_options import add_host_options
+from hora.launch.options import flags
+from hora.launch.options.elastic_options import ELASTIC
+from hora.launch.options.flags import Option, Setting, add_options, integer
+from hora.launch.options.host_options import LAUNCHER_ARGUMENTS, LAUNCHERS, NODES, SSH
 
 MAX_RANKS = 1 << 20
 # The prefixes of torchrun's options that horarun lacks, with what replaces them.
@@ -48,6 +39,9 @@ examples:
   salloc -n 4 horarun --slurm train.py  inside a Slurm allocation
   horarun -np 2 --horovod train.py      an unmodified Horovod script
 """
+_ELASTIC_DESCRIPTION = """\
+--max-restarts works with any program. With --min-np, the script must train
+inside hvd.elastic.run."""
 _EPILOG = """\
 environment:
   An option marked [NAME] sets that variable for the ranks. Options override
@@ -102,78 +96,22 @@ def build_parser(program: str) -> OptionParser:
         allow_abbrev=False,
         add_help=False,
     )
-    _add_job_options(parser.add_argument_group("job"))
-    _add_output_options(parser.add_argument_group("output"))
-    add_settings(parser.add_argument_group("CPUs"), CPUS)
-    add_settings(parser.add_argument_group("GPUs"), GPUS)
-    add_host_options(parser)
-    add_settings(parser.add_argument_group("network"), NETWORK)
-    add_elastic_options(parser)
-    timeouts = parser.add_argument_group("timeouts, in seconds")
-    add_settings(timeouts, TIMEOUTS)
-    timeouts.add_argument(
-        "--grace-period", type=argparse_type(seconds(1e9, low=0)), default="5", metavar="SEC",
-        help="time from a failure to SIGTERM, and from SIGTERM to SIGKILL (default: 5)",
-    )  # fmt: skip
-    _add_diagnostic_options(parser.add_argument_group("diagnostics"))
-    add_horovod_flags(parser)
+    group = parser.add_argument_group
+    add_options(group("job"), _JOB)
+    add_options(group("output"), _OUTPUT)
+    add_options(group("CPUs"), flags.CPUS)
+    add_options(group("GPUs"), flags.GPUS)
+    add_options(group("several hosts, over ssh"), SSH)
+    add_options(group("several hosts, with one horarun on each (like torchrun)"), NODES)
+    launchers = group("Slurm and MPI")
+    add_options(launchers.add_mutually_exclusive_group(), LAUNCHERS)
+    add_options(launchers, LAUNCHER_ARGUMENTS)
+    add_options(group("network"), flags.NETWORK)
+    add_options(group("fault-tolerant (elastic) jobs", _ELASTIC_DESCRIPTION), ELASTIC)
+    add_options(group("timeouts, in seconds"), flags.TIMEOUTS)
+    add_options(group("diagnostics"), _DIAGNOSTICS)
+    flags.add_horovod_flags(parser)
     return parser
-
-
-def _add_job_options(group: argparse._ArgumentGroup) -> None:
-    group.add_argument(
-        "-np", "-n", "--num-proc", dest="size", type=_parse_size, metavar="N",
-        help="number of ranks (default with a list of hosts: all their slots)",
-    )  # fmt: skip
-    group.add_argument(
-        "-m", "--module", action="store_true", help="run the command as a module, like python -m"
-    )
-    group.add_argument(
-        "-x", "--env", dest="variables", action="append", default=[], metavar="NAME[=VALUE]",
-        help="set an environment variable for the ranks; without VALUE, pass on its current value "
-        "(repeatable)",
-    )  # fmt: skip
-    group.add_argument(
-        "--replace-gloo", dest=REPLACE_GLOO, action="store_const", const="1",
-        help=f"serve the torch.distributed groups that would use Gloo with hora [{REPLACE_GLOO}]",
-    )  # fmt: skip
-    group.add_argument(
-        "--horovod", action="store_true",
-        help="make 'import horovod.torch' load hora, and apply HOROVOD_* variables",
-    )  # fmt: skip
-    group.add_argument(
-        "--servers", type=argparse_type(int_in_range(1, 1024)), metavar="N",
-        help="also start N parameter servers, for hvd.ParameterServer()",
-    )  # fmt: skip
-    group.add_argument(
-        "--config-file", type=expanded_path, metavar="FILE", help="read options from a YAML file"
-    )
-
-
-def _add_output_options(group: argparse._ArgumentGroup) -> None:
-    group.add_argument(
-        "--output-dir", "--output-filename", dest="directory", type=_path, metavar="DIR",
-        help="also save each rank's raw output as DIR/rank.<N>/stdout and stderr",
-    )  # fmt: skip
-    group.add_argument(
-        "--quiet", action="store_true",
-        help="hide the ranks' output, except the end of a failed rank's stderr",
-    )  # fmt: skip
-    group.add_argument("--no-prefix", action="store_true", help="do not prefix lines with the rank")
-    group.add_argument(
-        "--prefix-timestamp", "-prefix-timestamp", "--prefix-output-with-timestamp",
-        action="store_true", help="prefix lines with the local time",
-    )  # fmt: skip
-
-
-def _add_diagnostic_options(group: argparse._ArgumentGroup) -> None:
-    add = partial(group.add_argument, action="store_true")
-    add("--dry-run", help="print the command, hosts, ranks and variables, and start nothing")
-    add("--verbose", help="print the command, the process ids and the tracebacks of Ctrl-C")
-    add_settings(group, DIAGNOSTICS)
-    add("--check-build", "-cb", help="print the available frameworks and backends, and exit")
-    add("--version", "-v", help="print the version and exit")
-    group.add_argument("--help", "-h", action="help", help="print this help and exit")
 
 
 def split_command(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list[str], list[str]]:
@@ -215,13 +153,9 @@ def split_command(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list
 
 def _switch_argv(name: str, value: str, options: Mapping[str, int]) -> list[str]:
     try:
-        return switch_argv(name, value, options) if value.strip() else []
+        return flags.switch_argv(name, value, options) if value.strip() else []
     except ValueError as error:
         raise UsageError(f"argument {name}: {error}") from None
-
-
-def _path(argument: str) -> Path:
-    return Path(expanded_path(argument))
 
 
 def _parse_size(argument: str) -> int:
@@ -230,3 +164,39 @@ def _parse_size(argument: str) -> int:
     except ValueError:
         message = f"{argument!r} is not a whole number of ranks from 1 to {MAX_RANKS:,}"
         raise argparse.ArgumentTypeError(message) from None
+
+
+_JOB = (
+    Option(("-np", "-n", "--num-proc"),
+           "number of ranks (default with a list of hosts: all their slots)",
+           "N", dest="size", type=_parse_size),
+    Option(("-m", "--module"), "run the command as a module, like python -m"),
+    Option(("-x", "--env"),
+           "set an environment variable for the ranks; without VALUE, pass on its current value "
+           "(repeatable)", "NAME[=VALUE]", dest="variables", action="append", default=[]),
+    Option(("--replace-gloo",),
+           f"serve the torch.distributed groups that would use Gloo with hora [{REPLACE_GLOO}]",
+           dest=REPLACE_GLOO, action="store_const", const="1"),
+    Option(("--horovod",), "make 'import horovod.torch' load hora, and apply HOROVOD_* variables"),
+    Option(("--servers",), "also start N parameter servers, for hvd.ParameterServer()",
+           "N", type=integer(1, 1024), default=0),
+    Option(("--config-file",), "read options from a YAML file", "FILE", type=expanded_path),
+)  # fmt: skip
+_OUTPUT = (
+    Option(("--output-dir", "--output-filename"),
+           "also save each rank's raw output as DIR/rank.<N>/stdout and stderr",
+           "DIR", dest="directory", type=lambda text: Path(expanded_path(text))),
+    Option(("--quiet",), "hide the ranks' output, except the end of a failed rank's stderr"),
+    Option(("--no-prefix",), "do not prefix lines with the rank"),
+    Option(("--prefix-timestamp", "-prefix-timestamp", "--prefix-output-with-timestamp"),
+           "prefix lines with the local time"),
+)  # fmt: skip
+_DIAGNOSTICS = (
+    Option(("--dry-run",), "print the command, hosts, ranks and variables, and start nothing"),
+    Option(("--verbose",), "print the command, the process ids and the tracebacks of Ctrl-C"),
+    Setting(("--log-level",), "HORA_LOG_LEVEL",
+            "trace, debug, info, warning, error or off", "LEVEL"),
+    Option(("--check-build", "-cb"), "print the available frameworks and backends, and exit"),
+    Option(("--version", "-v"), "print the version and exit"),
+    Option(("--help", "-h"), "print this help and exit", action="help"),
+)  # fmt: skip
