@@ -22,7 +22,7 @@ from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora._internal.running_clock import RunningClock
 from hora.errors import HoraError
 from hora.launch.elastic.generations import Generation
-from hora.launch.output.pipes import BACKLOG_LIMIT_BYTES, OutputPipes
+from hora.launch.output.pipes import BACKLOG_LIMIT_BYTES, OutputPipes, PipeReader
 from hora.launch.output.terminal import STDOUT, DescriptorWriter
 from hora.launch.parameter_servers.monitor import ServerMonitor
 from hora.launch.parameter_servers.start import SERVERS, format_servers
@@ -122,7 +122,7 @@ class Agent:
         self._selector.register(self._signals, selectors.EVENT_READ, self._handle_signals)
         self._selector.register(parent_fd, selectors.EVENT_READ, self._on_parent_lost)
         if monitor:
-            self._selector.register(monitor.log_fd, selectors.EVENT_READ, self._forward_server_log)
+            self._server_log = PipeReader(monitor.log_fd, self._selector, self._forward_server_log)
 
     def run(self) -> int:
         """Runs until shutdown. Returns 0 if the launcher has received every rank's exit status."""
@@ -179,12 +179,8 @@ class Agent:
     def _forward_message(self, rank: RankProcess, message: protocol.Message) -> None:
         self._send("rank_message", slot=rank.slot, message=protocol.encode(message).decode())
 
-    def _forward_server_log(self) -> None:
-        assert self._monitor
-        if text := os.read(self._monitor.log_fd, _READ_BYTES):
-            self._send("log", text=text.decode(errors="replace"))
-        else:
-            self._selector.unregister(self._monitor.log_fd)
+    def _forward_server_log(self, data: bytes) -> None:
+        self._send("log", text=data.decode(errors="replace"))
 
     # --- from the launcher -----------------------------------------------------------------------
 

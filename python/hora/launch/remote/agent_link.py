@@ -12,12 +12,12 @@ from functools import partial
 from typing import Any
 
 from hora._internal.running_clock import RunningClock
+from hora.launch.output.pipes import PipeReader
 from hora.launch.output.terminal import DescriptorWriter
 from hora.launch.ranks.exit_status import signal_name
 from hora.launch.ranks.process_tree import die_with_parent
 from hora.launch.remote.agent_protocol import MessageReader, ProtocolError, encode
 
-_READ_BYTES = 256 << 10
 _STDERR_BYTES = 4096
 # ssh and the remote Python report these errors only as text on stderr.
 _HINTS = {
@@ -58,21 +58,15 @@ class AgentLink:
         self.error = ""
         self.is_running = True
         self._program = os.path.basename(argv[0])
-        self._selector = selector
         self._on_message = on_message
         self._reader = MessageReader("hello")
         # The exit of the process will explain a write error.
         self._stdin = DescriptorWriter(self._process.stdin.fileno(), selector, lambda *_: None)
-        self._stdout = self._process.stdout.fileno()
-        self._stderr = self._process.stderr.fileno()
+        self._stdout = PipeReader(self._process.stdout.fileno(), selector, self._on_stdout)
+        self._stderr = PipeReader(self._process.stderr.fileno(), selector, self._on_stderr)
         self._stderr_tail = b""
-        self._is_reading = self._stdout_ended = self._stderr_ended = False
         self._last_sent = time.monotonic()
         self._last_received = self._clock.now()
-        for fd in (self._stdout, self._stderr):
-            os.set_blocking(fd, False)
-        selector.register(self._stderr, selectors.EVENT_READ, self._read_stderr)
-        self.set_reading(True)
 
     def send(self, kind: str, **fields: Any) -> None:
         """Queues a message and writes what can be written now."""
@@ -82,19 +76,14 @@ class AgentLink:
 
     def set_reading(self, enabled: bool) -> None:
         """Resumes or pauses reading. A full pipe applies backpressure to the ranks' output."""
-        if enabled == self._is_reading or (enabled and self._stdout_ended):
-            return
-        self._is_reading = enabled
-        if enabled:
+        if enabled and not self._stdout.is_reading:
             self.reset_silence()
-            self._selector.register(self._stdout, selectors.EVENT_READ, self._read)
-        else:
-            self._selector.unregister(self._stdout)
+        self._stdout.set_reading(enabled)
 
     @property
     def silence_s(self) -> float:
         """The time for which the launcher has run and listened without hearing from the agent."""
-        return self._clock.now() - self._last_received if self._is_reading else 0.0
+        return self._clock.now() - self._last_received if self._stdout.is_reading else 0.0
 
     def reset_silence(self) -> None:
         """Discards the silence so far."""
@@ -129,12 +118,8 @@ class AgentLink:
     def on_reaped(self, status: int) -> None:
         """Handles the exit of the process: reads the rest of its output and closes the pipes."""
         code = self._process.returncode = os.waitstatus_to_exitcode(status)
-        while self._read():
-            pass
-        self._end_stdout()
-        while self._read_stderr():
-            pass
-        self._end_stderr()
+        self._stdout.finish()
+        self._stderr.finish()
         self.is_running = False
         self._stdin.abandon()
         for pipe in (self._process.stdin, self._process.stdout, self._process.stderr):
@@ -155,43 +140,15 @@ class AgentLink:
         status = f"exit {code}" if code >= 0 else f"was killed by {signal_name(-code)}"
         return f"{program} {status}" + f": {reason}" * bool(reason) + f" ({hint})" * bool(hint)
 
-    def _read(self) -> bool:
-        """Reads once. Returns whether more data may be available."""
-        if self._stdout_ended:
-            return False
+    def _on_stdout(self, data: bytes) -> None:
         try:
-            data = os.read(self._stdout, _READ_BYTES)
             for message in self._reader.feed(data):
                 self._on_message(message)
-        except BlockingIOError:
-            return False
         except (ProtocolError, LookupError, TypeError, ValueError) as error:
             detail = str(error) if isinstance(error, ProtocolError) else "an invalid message"
-            self._end_stdout()
+            self._stdout.stop()
             self.fail(f"the agent's output is garbled: {detail}")
-            return False
         self.reset_silence()
-        if not data:
-            self._end_stdout()  # the process is about to exit
-        return bool(data)
 
-    def _end_stdout(self) -> None:
-        self._stdout_ended = True
-        self.set_reading(False)
-
-    def _read_stderr(self) -> bool:
-        if self._stderr_ended:
-            return False
-        try:
-            data = os.read(self._stderr, _STDERR_BYTES)
-        except BlockingIOError:
-            return False
+    def _on_stderr(self, data: bytes) -> None:
         self._stderr_tail = (self._stderr_tail + data)[-_STDERR_BYTES:]
-        if not data:
-            self._end_stderr()
-        return bool(data)
-
-    def _end_stderr(self) -> None:
-        if not self._stderr_ended:
-            self._stderr_ended = True
-            self._selector.unregister(self._stderr)
