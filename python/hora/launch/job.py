@@ -366,7 +366,7 @@ class Job:
             for line in stderr_tail:
                 self._terminal.line(STDERR, f"[{self._root_cause_slot}]! ".encode() + line)
         if self._group.ranks:
-            self._terminal.note(summarize(self._group.ranks, self._group.expected_slots))
+            self._terminal.note(summarize(self._group.ranks, self._spec.own_slots))
         # The launcher can detect a rank's failed import only from its traceback.
         if b"No module named 'horovod" in b"".join(stderr_tail) and not self._spec.horovod:
             self._terminal.note("horarun --horovod runs scripts that import horovod")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import selectors
 import socket
-from collections.abc import Iterable
 
 from hora._internal.ports import port_range, reserve_port
 from hora.errors import HoraError
@@ -53,11 +52,6 @@ class SingleHostGroup(LocalRanks):
         self._master_port: socket.socket | None = None  # keeps MASTER_PORT reserved
         self._store: native.StoreServer | None = None
         self._is_restarting = False
-
-    @property
-    def expected_slots(self) -> Iterable[int]:
-        """The slots of this launcher's node."""
-        return self._spec.layout.ranks_of(self._node.node if self._node else 0)
 
     @property
     def is_finished(self) -> bool:

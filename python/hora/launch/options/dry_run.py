@@ -39,7 +39,7 @@ def _describe_binding(spec: JobSpec) -> list[str]:
     """Lists the CPUs of the bound ranks that this process would start. Raises UsageError."""
     if isinstance(spec.cluster, MultiHostSpec):
         return []  # each agent reads the topology of its own host
-    ranks = spec.layout.ranks_of(spec.cluster.node if spec.cluster else 0)
+    ranks = spec.own_slots
     bound = zip(ranks, rank_cpus({**os.environ, **spec.settings}, len(ranks)), strict=True)
     return [f"CPUs of rank {rank}: {ranges_text(cpus)}" for rank, cpus in bound if cpus]
 

@@ -107,6 +107,13 @@ class JobSpec:
         """The number of ranks of the whole job."""
         return self.layout.size
 
+    @property
+    def own_slots(self) -> range:
+        """The slots with which this launcher starts."""
+        if isinstance(self.cluster, NodeSpec):
+            return self.layout.ranks_of(self.cluster.node)
+        return range(self.size)
+
     def servers_on_host(self, host: int) -> int:
         """Returns the number of parameter servers that the agent on ``host`` starts.
 

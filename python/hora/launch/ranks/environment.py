@@ -33,6 +33,10 @@ _FORWARDED_PREFIXES = (
     "HORA_", "HOROVOD_", "PYTHON", "OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "NUMEXPR_",
     "TORCH_", "PYTORCH_", "CUDA_", "NCCL_", "GLOO_", "UCX_", "FI_", "LC_",
 )  # fmt: skip
+_HOROVOD_TOPOLOGY = (  # in the order of RankTopology.as_tuple
+    "HOROVOD_RANK", "HOROVOD_SIZE", "HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE",
+    "HOROVOD_CROSS_RANK", "HOROVOD_CROSS_SIZE",
+)  # fmt: skip
 # Variables of an enclosing launcher. A rank that inherited them would take the wrong rank number,
 # or wait for a store that does not belong to its job.
 _OUTER_LAUNCHER = (
@@ -41,8 +45,7 @@ _OUTER_LAUNCHER = (
     ELASTIC_TIMEOUT, "TORCHELASTIC_USE_AGENT_STORE", RUN_ID, MAX_RESTARTS, RESTART_COUNT,
     "RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE",
     "ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT",
-    "HOROVOD_RANK", "HOROVOD_SIZE", "HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE",
-    "HOROVOD_CROSS_RANK", "HOROVOD_CROSS_SIZE", "HOROVOD_HOSTNAME",
+    *_HOROVOD_TOPOLOGY, "HOROVOD_HOSTNAME",
 )  # fmt: skip
 
 
@@ -95,14 +98,7 @@ def _rank_variables(topology: RankTopology, horovod: bool) -> dict[str, str]:
     """Returns the launcher variables that ``_host_variables`` omits."""
     values = {"RANK": topology.rank, "LOCAL_RANK": topology.local_rank, "ROLE_RANK": topology.rank}
     if horovod:
-        values.update(
-            HOROVOD_RANK=topology.rank,
-            HOROVOD_SIZE=topology.size,
-            HOROVOD_LOCAL_RANK=topology.local_rank,
-            HOROVOD_LOCAL_SIZE=topology.local_size,
-            HOROVOD_CROSS_RANK=topology.cross_rank,
-            HOROVOD_CROSS_SIZE=topology.cross_size,
-        )
+        values.update(zip(_HOROVOD_TOPOLOGY, topology.as_tuple(), strict=True))
     return {name: str(value) for name, value in values.items()}
 
 

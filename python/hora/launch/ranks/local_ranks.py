@@ -25,7 +25,7 @@ from hora.launch.ranks.process_tree import (
     reap_children,
     signal_processes,
 )
-from hora.launch.ranks.rank_process import RankProcess
+from hora.launch.ranks.rank_process import RankProcess, RankSetup
 from hora.launch.ranks.spares import SparePool
 from hora.launch.ranks.stopped_ranks import StoppedRankDetector
 from hora.membership import launcher_protocol as protocol
@@ -108,11 +108,8 @@ class LocalRanks:
             if outlives_failures and self._memory is None:
                 self._memory = CheckpointMemory(slots)
             memory_fds = self._memory.fds_for(slot) if self._memory else {}
-            rank = self._spares.start_rank(
-                topology, rank_env, endpoint,
-                inherit_stdin=slot == stdin_slot, memory_fds=memory_fds,
-                cpus=cpus[topology.local_rank],
-            )  # fmt: skip
+            setup = RankSetup(topology, rank_env, endpoint, memory_fds, slot == stdin_slot)
+            rank = self._spares.start_rank(setup, cpus[topology.local_rank])
             receive = partial(self._receive, rank)
             self._selector.register(rank.channel, selectors.EVENT_READ, receive)
             return rank

@@ -7,6 +7,7 @@ import socket
 import subprocess
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from hora.launch.ranks.checkpoint_memory import MemoryFds, all_fds
 from hora.launch.ranks.environment import rank_environment
@@ -14,6 +15,16 @@ from hora.launch.ranks.process_tree import die_with_parent
 from hora.launch.ranks.worker_group import Rank
 from hora.membership.launcher_protocol import Assignment, RendezvousEndpoint, send_message
 from hora.membership.topology import RankTopology
+
+
+class RankSetup(NamedTuple):
+    """What a new process or a spare needs to become a rank."""
+
+    topology: RankTopology
+    env: Mapping[str, str]
+    endpoint: RendezvousEndpoint
+    memory_fds: MemoryFds  # of its checkpoint memory, which outlives the process
+    inherit_stdin: bool
 
 
 def spawn(
@@ -41,46 +52,30 @@ class RankProcess(Rank):
     """A started child process. ``LocalRanks`` reaps it and closes its ``channel``."""
 
     def __init__(
-        self,
-        slot: int,
-        process: subprocess.Popen[bytes],
-        channel: socket.socket,
-        *,
-        is_member: bool,
+        self, setup: RankSetup, process: subprocess.Popen[bytes], channel: socket.socket
     ) -> None:
-        super().__init__(slot, f"pid {process.pid}", is_member)
+        is_member = setup.endpoint.generation > 0
+        super().__init__(setup.topology.rank, f"pid {process.pid}", is_member)
         self.channel = channel
         self.pid = process.pid
         self._process = process
 
     @classmethod
-    def start(
-        cls,
-        topology: RankTopology,
-        command: Sequence[str],
-        job_env: Mapping[str, str],
-        endpoint: RendezvousEndpoint,
-        *,
-        inherit_stdin: bool,
-        memory_fds: MemoryFds,
-    ) -> RankProcess:
-        """Starts the rank with its ``Assignment`` already in the channel. Raises OSError.
-
-        ``memory_fds`` are the descriptors of its checkpoint memory, which outlives the process.
-        """
+    def start(cls, command: Sequence[str], setup: RankSetup) -> RankProcess:
+        """Starts the rank with its ``Assignment`` already in the channel. Raises OSError."""
         channel, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             channel.setblocking(False)
-            send_message(channel, Assignment(endpoint.bootstrap_for(topology)))
-            env = rank_environment(job_env, topology, child_end.fileno(), memory_fds)
-            fds = [child_end.fileno(), *all_fds(memory_fds)]
-            process = spawn(command, env, fds, inherit_stdin=inherit_stdin)
+            send_message(channel, Assignment(setup.endpoint.bootstrap_for(setup.topology)))
+            env = rank_environment(setup.env, setup.topology, child_end.fileno(), setup.memory_fds)
+            fds = [child_end.fileno(), *all_fds(setup.memory_fds)]
+            process = spawn(command, env, fds, inherit_stdin=setup.inherit_stdin)
         except BaseException:
             channel.close()
             raise
         finally:
             child_end.close()
-        return cls(topology.rank, process, channel, is_member=endpoint.generation > 0)
+        return cls(setup, process, channel)
 
     @property
     def full_location(self) -> str:

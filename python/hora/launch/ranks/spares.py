@@ -20,12 +20,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from hora.config.env_vars import get_value
-from hora.launch.ranks.checkpoint_memory import MemoryFds, all_fds
+from hora.launch.ranks.checkpoint_memory import all_fds
 from hora.launch.ranks.environment import rank_environment
-from hora.launch.ranks.rank_process import RankProcess, spawn
+from hora.launch.ranks.rank_process import RankProcess, RankSetup, spawn
 from hora.membership import launcher_protocol as protocol
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
-from hora.membership.topology import RankTopology
 
 _SITE_DIRECTORY = Path(__file__).parent / "spare_site"
 _PRELOAD = "HORA_PRELOAD"
@@ -79,32 +78,20 @@ class SparePool:
             self._idle.remove(spare)
         return spare
 
-    def start_rank(
-        self,
-        topology: RankTopology,
-        env: Mapping[str, str],
-        endpoint: protocol.RendezvousEndpoint,
-        *,
-        inherit_stdin: bool,
-        memory_fds: MemoryFds,
-        cpus: set[int] | None = None,
-    ) -> RankProcess:
+    def start_rank(self, setup: RankSetup, cpus: set[int] | None) -> RankProcess:
         """Starts a rank like ``RankProcess.start``, from a spare if possible. Raises OSError.
 
         The rank is bound to ``cpus``, unless that is None.
         """
-        while memory_fds and (spare := self._take(topology.rank)):
+        while setup.memory_fds and (spare := self._take(setup.topology.rank)):
             try:
                 if cpus:
                     bind_process(spare.pid, cpus)
-                return spare.assign(topology, env, endpoint, memory_fds, inherit_stdin)
+                return spare.assign(setup)
             except OSError:  # the spare has exited
                 spare.kill()
         with children_bound_to(cpus):
-            return RankProcess.start(
-                topology, self._command, env, endpoint,
-                inherit_stdin=inherit_stdin, memory_fds=memory_fds,
-            )  # fmt: skip
+            return RankProcess.start(self._command, setup)
 
     def on_reaped(self, pids: Iterable[int]) -> None:
         """Removes the spares that have exited."""
@@ -135,15 +122,9 @@ class Spare:
             self._process = spawn(command, self._env, [self._fd], inherit_stdin=False)
         self.pid = self._process.pid
 
-    def assign(
-        self,
-        topology: RankTopology,
-        env: Mapping[str, str],
-        endpoint: protocol.RendezvousEndpoint,
-        memory_fds: MemoryFds,
-        inherit_stdin: bool,
-    ) -> RankProcess:
-        """Turns the spare into a rank with the environment ``env``. Raises OSError if it exited."""
+    def assign(self, setup: RankSetup) -> RankProcess:
+        """Turns the spare into a rank. Raises OSError if it has exited."""
+        topology, env, endpoint, memory_fds, inherit_stdin = setup
         env = rank_environment(env, topology, self._fd, memory_fds)
         names = [name for name in {**self._env, **env} if self._env.get(name) != env.get(name)]
         changes = {name: env.get(name) for name in names}
@@ -151,8 +132,7 @@ class Spare:
         packet = json.dumps([changes, counts]).encode()
         socket.send_fds(self._channel, [packet], [*all_fds(memory_fds), *[0] * inherit_stdin])
         protocol.send_message(self._channel, protocol.Assignment(endpoint.bootstrap_for(topology)))
-        is_member = endpoint.generation > 0
-        return RankProcess(topology.rank, self._process, self._channel, is_member=is_member)
+        return RankProcess(setup, self._process, self._channel)
 
     def kill(self) -> None:
         """Kills the spare and its process group."""

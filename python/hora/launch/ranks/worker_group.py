@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -82,10 +82,6 @@ class WorkerGroup(Protocol):
     @property
     def ranks(self) -> Sequence[Rank]:
         """The started ranks, ordered by slot."""
-
-    @property
-    def expected_slots(self) -> Iterable[int]:
-        """The slots that this launcher is to start."""
 
     @property
     def is_finished(self) -> bool:

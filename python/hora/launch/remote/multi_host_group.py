@@ -7,7 +7,7 @@ import os
 import selectors
 import signal
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -98,11 +98,6 @@ class MultiHostGroup:
         """The started ranks, ordered by slot."""
         ranks = [rank for agent in self._agents for rank in agent.ranks.values()]
         return sorted(ranks, key=lambda rank: rank.slot)
-
-    @property
-    def expected_slots(self) -> Iterable[int]:
-        """The slots with which the job starts."""
-        return range(self._spec.size)
 
     @property
     def is_finished(self) -> bool:
