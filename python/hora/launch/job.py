@@ -117,11 +117,11 @@ class Job:
 
     def _poll_once(self) -> None:
         generations = self._controller.generations
-        timers = self._schedule, self._group, self._parent, self._outputs
+        timers = self._schedule, self._group, self._parent.schedule, self._outputs
         timeouts = [timer.seconds_left() for timer in timers]
         timeouts.append(self._clock.limit(generations.seconds_left()))
         handle_ready(self._selector, min_timeout(*timeouts))
-        self._parent.tick()
+        self._parent.schedule.tick()
         generations.advance()
         self._group.tick()
         self._schedule.tick()

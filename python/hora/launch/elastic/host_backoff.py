@@ -1,10 +1,12 @@
-"""The policy that decides which hosts a job may use, and how long it waits for new hosts."""
+"""The policy that decides which hosts a job may use."""
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Set
+from collections.abc import Iterable, Set
+
+from hora.launch.options.hosts import Host
 
 _INITIAL_DELAY_S = 1.0
 _MAX_DELAY_S = 60.0
@@ -14,18 +16,16 @@ class HostBackoff:
     """Tracks the failures of hosts by name. The delay before a retry doubles with every loss.
 
     A host is excluded for the rest of the job after ``max_failures`` failed ranks (None: never).
-    ``timeout_s`` limits the wait for new hosts once no rank is left.
     """
 
-    def __init__(self, timeout_s: float, max_failures: int | None = None) -> None:
-        self.timeout_s = timeout_s
+    def __init__(self, max_failures: int | None) -> None:
         self._max_failures = max_failures
         self.failures: Counter[str] = Counter()
         self.excluded: set[str] = set()
         self._finished: set[str] = set()
         self._delays: dict[str, float] = {}
         self._retry_times: dict[str, float] = {}
-        self._deadline: float | None = None
+        self._tries: Counter[str] = Counter()  # as the replacement of a lost host
 
     def record_loss(self, host: str) -> None:
         """Delays the next attempt on a host that was lost or could not be started."""
@@ -56,14 +56,11 @@ class HostBackoff:
         is_blocked = host in self._finished or host in self.excluded
         return not is_blocked and time.monotonic() >= self._retry_times.get(host, 0.0)
 
-    def start_waiting(self) -> None:
-        """Starts the wait for new hosts, unless it has already started."""
-        self._deadline = self._deadline or time.monotonic() + self.timeout_s
-
-    def stop_waiting(self) -> None:
-        """Ends the wait for new hosts."""
-        self._deadline = None
-
-    def seconds_left(self) -> float | None:
-        """Returns the time until the wait for new hosts times out, or None if there is no wait."""
-        return None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+    def choose_replacement(self, hosts: Iterable[Host]) -> Host | None:
+        """Returns each of ``hosts`` in turn, including the lost ones, or None for now."""
+        ready = [host for host in hosts if self.may_start(host.name)]
+        if not ready:
+            return None
+        host = min(ready, key=lambda host: (self._tries[host.name], self.failures[host.name]))
+        self._tries[host.name] += 1
+        return host

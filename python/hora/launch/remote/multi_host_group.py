@@ -6,8 +6,7 @@ import base64
 import os
 import selectors
 import signal
-from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -25,6 +24,7 @@ from hora.launch.ranks.event_loop import min_timeout
 from hora.launch.ranks.exit_status import format_ranks
 from hora.launch.ranks.peer_failure_notifier import PeerFailureNotifier
 from hora.launch.ranks.process_tree import reap_children
+from hora.launch.ranks.shutdown_schedule import ShutdownSchedule
 from hora.launch.ranks.signals import FORWARDED_SIGNALS, JOB_CONTROL
 from hora.launch.ranks.worker_group import Rank, WorkerGroupListener
 from hora.launch.remote.agent_host import AgentHost, Stage
@@ -81,13 +81,13 @@ class MultiHostGroup:
         self._discovery: Discovery | None = None
         if elastic and elastic.script:
             self._discovery = Discovery(elastic.script, selector, self._update_hosts, terminal.note)
-        max_failures = elastic.host_failures if elastic else None
-        self._backoff = HostBackoff(get_seconds(ELASTIC_TIMEOUT, environ), max_failures)
+        self._backoff = HostBackoff(elastic.host_failures if elastic else None)
+        self._host_wait = ShutdownSchedule()  # ends the wait for new hosts once no rank is left
+        self._host_timeout_s = get_seconds(ELASTIC_TIMEOUT, environ)
         self._notifier: PeerFailureNotifier | None = None  # None unless the store is here
         self._has_started = self._is_killing = self._is_restarting = False
         self._attempt = 0
-        listed = (*spec.cluster.standby, *spec.cluster.hosts)
-        self._replacement = HostReplacement(listed, self._backoff)
+        self._listed_hosts = (*spec.cluster.standby, *spec.cluster.hosts)
 
     @property
     def _generations(self) -> Generations:
@@ -113,7 +113,7 @@ class MultiHostGroup:
     @property
     def is_waiting_for_hosts(self) -> bool:
         """Whether all members were lost with their hosts and discovery may find new ones."""
-        return self._backoff.seconds_left() is not None
+        return self._host_wait.seconds_left() is not None
 
     # --- startup ---------------------------------------------------------------------------------
 
@@ -188,7 +188,9 @@ class MultiHostGroup:
                 self._terminal.note("; ".join(agent.errors))
                 agent.fail("not used")
             used = {other.name for other in self._agents if other.is_running}
-            if not agent.is_running and (host := self._replacement.choose(len(agent.slots), used)):
+            size = len(agent.slots)
+            free = (h for h in self._listed_hosts if h.name not in used and h.slots >= size)
+            if not agent.is_running and (host := self._backoff.choose_replacement(free)):
                 self._terminal.note(f"trying {host.name} for {format_ranks(agent.slots)}")
                 self._agents[agent.index] = AgentHost(host, agent.index, agent.slots)
                 self._connect(self._agents[agent.index])
@@ -274,10 +276,16 @@ class MultiHostGroup:
         self._connect(agent)
 
     def _stop_discovery(self) -> None:
-        self._backoff.stop_waiting()
+        self._host_wait.plan()
         if self._discovery:
             self._discovery.close()
         self._discovery = None
+
+    def _wait_for_hosts(self) -> None:
+        timeout_s = self._host_timeout_s
+        reason = f"timed out after {timeout_s:g} s waiting for hosts (--elastic-timeout)"
+        if not self.is_waiting_for_hosts:
+            self._host_wait.plan((timeout_s, partial(self._stop_waiting_for_hosts, reason)))
 
     def _stop_waiting_for_hosts(self, reason: str) -> None:
         self._stop_discovery()
@@ -423,7 +431,7 @@ class MultiHostGroup:
 
     def start_generation(self, generation: Generation) -> None:
         """Restarts the store with a new key and sends the generation to all agents."""
-        self._backoff.stop_waiting()
+        self._host_wait.plan()
         self._listener.on_new_generation(generation.size)
         hosts = [self._agents[index] for index, slots in enumerate(generation.hosts) if slots]
         try:
@@ -494,9 +502,9 @@ class MultiHostGroup:
         may_wait = may_return and self._accepts_hosts
         self.controller.on_ranks_exited(agent.unfinished_ranks)
         if may_wait and not self._generations.members:
-            self._backoff.start_waiting()
+            self._wait_for_hosts()
             self._terminal.note(agent.describe_loss())
-            self._terminal.note(_NO_RANK_LEFT.format(self._backoff.timeout_s))
+            self._terminal.note(_NO_RANK_LEFT.format(self._host_timeout_s))
         elif self._spec.restarts and agent.have_ranks_exited:  # only a restart needs this host
             self._terminal.note(agent.describe_loss())
         else:
@@ -504,7 +512,7 @@ class MultiHostGroup:
 
     def seconds_left(self) -> float | None:
         """Returns the time until the next heartbeat or timeout, or None if there is none."""
-        timeouts = [self._backoff.seconds_left(), _RETRY_S if self._is_restarting else None]
+        timeouts = [self._host_wait.seconds_left(), _RETRY_S if self._is_restarting else None]
         if self._discovery and self._accepts_hosts:
             timeouts.append(self._discovery.seconds_left())
         for agent in self._agents:
@@ -514,11 +522,7 @@ class MultiHostGroup:
 
     def tick(self) -> None:
         """Sends heartbeats, runs discovery and handles the hosts that have timed out."""
-        if self._backoff.seconds_left() == 0:
-            self._stop_waiting_for_hosts(
-                f"timed out after {self._backoff.timeout_s:g} s waiting for hosts "
-                "(--elastic-timeout)"
-            )
+        self._host_wait.tick()
         if self._discovery and self._accepts_hosts:
             self._discovery.tick()
         if self._is_restarting:
@@ -593,26 +597,3 @@ class MultiHostGroup:
             if agent.link:
                 agent.link.kill()
         self._preflight.close()
-
-
-class HostReplacement:
-    """Chooses a host for the ranks of a lost one, in a job that restarts all ranks.
-
-    Tries the listed ``hosts`` in turn, including the lost ones. Main thread only; no I/O.
-    """
-
-    def __init__(self, hosts: Sequence[Host], backoff: HostBackoff) -> None:
-        self._hosts = hosts
-        self._backoff = backoff
-        self._tries: Counter[str] = Counter()
-
-    def choose(self, slots: int, used: Collection[str]) -> Host | None:
-        """Returns a host with ``slots`` whose name is not in ``used``, or None for now."""
-        free = [host for host in self._hosts if host.name not in used and host.slots >= slots]
-        ready = [host for host in free if self._backoff.may_start(host.name)]
-        if not ready:
-            return None
-        failures = self._backoff.failures
-        host = min(ready, key=lambda host: (self._tries[host.name], failures[host.name]))
-        self._tries[host.name] += 1
-        return host
