@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import hora
+from hora._internal.kernel_files import read_kernel_file
 from hora.cli.arguments import ArgumentParser
 from hora.config.env_vars import TOPICS
 
@@ -118,12 +119,9 @@ def _module_path(name: str) -> str:
 
 def _cpu_fields() -> dict[str, str]:
     fields: dict[str, str] = {}
-    try:
-        for line in Path("/proc/cpuinfo").read_text().splitlines():
-            name, _, value = line.partition(":")
-            fields.setdefault(name.strip(), value.strip())
-    except OSError:
-        pass
+    for line in read_kernel_file("/proc/cpuinfo").splitlines():
+        name, _, value = line.partition(":")
+        fields.setdefault(name.strip(), value.strip())
     return fields
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from hora._internal.kernel_files import read_kernel_file
+
 _ROOT = Path("/")
 _NO_LIMIT = 1 << 60  # cgroup v1 reports "unlimited" as a value above this.
 # For v2 and v1: the controller, the files of the limit and the usage, the prefix in memory.stat.
@@ -37,7 +39,7 @@ def core_limit(root: Path = _ROOT) -> float | None:
     """Returns the lowest CPU quota in cores, or None if there is no limit."""
     limits = []
     for group in _groups(root, ""):
-        quota, _, period = _text(group / "cpu.max").partition(" ")
+        quota, _, period = read_kernel_file(group / "cpu.max").strip().partition(" ")
         if quota.isdigit() and period.isdigit():
             limits.append(int(quota) / int(period))
     for group in _groups(root, "cpu"):
@@ -49,7 +51,7 @@ def core_limit(root: Path = _ROOT) -> float | None:
 
 def read_numbers(path: Path) -> dict[str, int]:
     """Parses a kernel file with lines of a name and a number. Returns {} if it is unreadable."""
-    rows = (line.split() for line in _text(path).splitlines())
+    rows = (line.split() for line in read_kernel_file(path).splitlines())
     return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdigit()}
 
 
@@ -58,23 +60,14 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
 
     ``controller`` is "" for cgroup v2. A container may see only its own group, at the root.
     """
-    for line in _text(root / "proc/self/cgroup").splitlines():
+    for line in read_kernel_file(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if controller in controllers.split(","):
             top = root / "sys/fs/cgroup" / controller
-            directory = top / path.lstrip("/")
-            yield from [
-                path for path in (directory, *directory.parents) if path.is_relative_to(top)
-            ]
-
-
-def _text(path: Path) -> str:
-    try:
-        return path.read_text().strip()
-    except OSError:
-        return ""
+            own = top / path.lstrip("/")
+            yield from (group for group in (own, *own.parents) if group.is_relative_to(top))
 
 
 def _number(path: Path) -> int | None:
-    text = _text(path)
+    text = read_kernel_file(path).strip()
     return int(text) if text.lstrip("-").isdigit() else None

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from hora._internal.kernel_files import read_kernel_file
 from hora.errors import ResourceError
 from hora.probes.plugins import CUDA_FILE, first_line, plugin_folder, run_probe
 
@@ -126,10 +127,7 @@ def torch_cuda_version() -> str | None:
 
 def driver_version() -> str | None:
     """Returns the NVIDIA driver's version, such as "580.95.05", or None if it is not loaded."""
-    try:
-        text = Path("/proc/driver/nvidia/version").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        text = ""
+    text = read_kernel_file("/proc/driver/nvidia/version")
     found = re.search(r"Kernel Module(?: for \S+)?\s+(\d+(?:\.\d+)+)", text)
     if found:
         return found[1]

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from hora._internal.kernel_files import read_kernel_file
 from hora.cli.check.components import Finding
 from hora.cli.environment import cpu_flags, mebibytes
 from hora.errors import HoraError, UsageError
@@ -128,10 +129,7 @@ def _check_memfd() -> Finding:
 
 def _check_overcommit() -> Finding:
     key, part = "overcommit", "overcommit"
-    try:
-        policy = Path("/proc/sys/vm/overcommit_memory").read_text().strip()
-    except OSError:
-        return Finding(key, part, "ok", "unknown")
+    policy = read_kernel_file("/proc/sys/vm/overcommit_memory").strip() or "unknown"
     if policy == _STRICT_OVERCOMMIT:
         detail = "strict (2): shared segments count in full as soon as they are created"
         advice = "sysctl vm.overcommit_memory=0 if jobs fail with 'Cannot allocate memory'"

@@ -13,6 +13,8 @@ import time
 from collections import defaultdict
 from collections.abc import Collection
 
+from hora._internal.kernel_files import read_kernel_file
+
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 # Loaded at import time, because only async-signal-safe calls are safe between fork and exec.
@@ -31,18 +33,18 @@ def die_with_parent(parent: int, signum: signal.Signals = signal.SIGKILL) -> Non
         os._exit(128 + signum)
 
 
+def stat_fields(pid: int) -> list[str]:
+    """Returns the fields of /proc/PID/stat from the state on, or [] if the process has exited."""
+    # They follow the command name, which may contain ")".
+    return read_kernel_file(f"/proc/{pid}/stat").rpartition(")")[2].split()
+
+
 def descendants(root: int, excluded: Collection[int] = ()) -> list[int]:
     """Returns the pids below ``root``, parents first, without the subtrees of ``excluded``."""
     children = defaultdict(list)
-    for entry in os.listdir("/proc"):
-        if entry.isdigit():
-            try:
-                with open(f"/proc/{entry}/stat", "rb") as file:
-                    # ppid is the second field after the command name, which may contain ")".
-                    parent = int(file.read().rpartition(b")")[2].split()[1])
-            except (OSError, IndexError, ValueError):
-                continue  # the process has just exited
-            children[parent].append(int(entry))
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        if fields := stat_fields(pid):
+            children[int(fields[1])].append(pid)
     found: list[int] = []
     frontier = [root]
     while frontier:
@@ -53,14 +55,10 @@ def descendants(root: int, excluded: Collection[int] = ()) -> list[int]:
 
 def frees_shared_memory(pid: int) -> bool:
     """Returns whether a process waits for its clients to exit, to delete their shared memory."""
-    try:
-        with open(f"/proc/{pid}/cmdline", "rb") as file:
-            program, *arguments = file.read().split(b"\0")
-    except OSError:
-        return False
-    if os.path.basename(program) == b"torch_shm_manager":
+    program, *arguments = read_kernel_file(f"/proc/{pid}/cmdline").split("\0")
+    if os.path.basename(program) == "torch_shm_manager":
         return True
-    return any(item.startswith(b"from multiprocessing.resource_tracker ") for item in arguments)
+    return any(item.startswith("from multiprocessing.resource_tracker ") for item in arguments)
 
 
 def signal_processes(pids: Collection[int], signum: int) -> None:

@@ -19,6 +19,7 @@ import socket
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from hora._internal.kernel_files import read_kernel_file
 from hora.config.env_vars import get_value
 from hora.launch.ranks.checkpoint_memory import all_fds
 from hora.launch.ranks.environment import rank_environment
@@ -54,7 +55,8 @@ class SparePool:
 
         With ``own_env``, starts one spare with that environment, for the slot of ``rank`` only.
         """
-        if message.pid != rank.pid or _argv_of(rank.pid) != list(self._command):
+        argv = read_kernel_file(f"/proc/{rank.pid}/cmdline").split("\0")[:-1]
+        if message.pid != rank.pid or argv != list(self._command):
             return
         modules = ",".join(filter(None, [message.modules, self._env.get(_PRELOAD, "")]))
         slot = None if own_env is None else rank.slot
@@ -138,13 +140,6 @@ class Spare:
         """Kills the spare and its process group."""
         self._channel.close()
         os.killpg(self.pid, signal.SIGKILL)
-
-
-def _argv_of(pid: int) -> list[str]:
-    try:
-        return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")[:-1]
-    except OSError:
-        return []
 
 
 @contextlib.contextmanager

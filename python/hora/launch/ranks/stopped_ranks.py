@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from pathlib import Path
 
 from hora._internal.running_clock import RunningClock
+from hora.launch.ranks.process_tree import stat_fields
 from hora.launch.ranks.rank_process import RankProcess
 
 
@@ -41,7 +41,4 @@ class StoppedRankDetector:
 
 def _is_stopped(pid: int) -> bool:
     """Returns whether a signal has stopped the process. A debugger's stop does not count."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
-    except (OSError, IndexError):
-        return False
+    return stat_fields(pid)[:1] == ["T"]
