@@ -134,10 +134,9 @@ def mpirun_command(
         argv += [] if args.no_prefix else ["-prepend-rank"]  # MPICH forwards the environment itself
     layout = HostLayout.fill([host.slots for host in hosts] or [size], size)
     warnings = check_hosts(args, hosts, environment, layout)
-    if ":" in (*given, *command):  # mpirun starts several commands, and hora knows only one
-        found = _without_hora_exec([*argv, *given, *command], environment, args, "':' is used")
-    else:
-        found = _with_hora_exec([*argv, *given], command, environment, args)
+    # With ":", mpirun starts several commands, and hora knows only one.
+    obstacle = "':' is used" if ":" in (*given, *command) else ""
+    found = _with_hora_exec([*argv, *given], command, environment, args, obstacle)
     return replace(found, warnings=[*warnings, *found.warnings])
 
 
@@ -146,36 +145,32 @@ def _with_hora_exec(
     command: Sequence[str],
     environment: Mapping[str, str],
     args: argparse.Namespace,
+    obstacle: str = "",
 ) -> ExecCommand:
     """Returns the command with which ``launcher`` runs ``command`` through ``hora exec``.
 
     Either all tasks run ``hora exec`` or none, because they join one group. Unless ``command``
     itself starts this Python, a host may lack it, so this function blocks while it checks that.
+    ``obstacle`` is a known reason for which they cannot run it.
     """
-    if (name := Path(command[0]).name) in _CONTAINER_RUNTIMES:
-        return _without_hora_exec([*launcher, *command], environment, args, f"{name} starts them")
+    if not obstacle and (name := Path(command[0]).name) in _CONTAINER_RUNTIMES:
+        obstacle = f"{name} starts them"
     python = command[0] if _is_this_python(command[0]) else sys.executable
-    wrapper = [python, "-m", "hora.cli", "exec", *["--horovod"] * args.horovod, "--"]
-    if python != command[0] and not args.dry_run:
+    if not obstacle and python != command[0] and not args.dry_run:
         # No timeout: srun waits for resources, as it does for the job itself.
         check = subprocess.run(
             [*launcher, python, "-c", "import hora.cli.exec_task"], env=environment,
             stdin=subprocess.DEVNULL, capture_output=True, check=False,
         )  # fmt: skip
-        if check.returncode:
-            cause = f"{python} could not import hora on all hosts"
-            return _without_hora_exec([*launcher, *command], environment, args, cause)
+        obstacle = f"{python} could not import hora on all hosts" if check.returncode else ""
+    if obstacle:
+        warning = (
+            f"the ranks do not get RANK and torchrun's other variables, because {obstacle}. If "
+            "they need them, put 'hora exec' directly before the program"
+        )
+        return ExecCommand([*launcher, *command], environment, args.verbose, [warning])
+    wrapper = [python, "-m", "hora.cli", "exec", *["--horovod"] * args.horovod, "--"]
     return ExecCommand([*launcher, *wrapper, *command], environment, args.verbose)
-
-
-def _without_hora_exec(
-    argv: Sequence[str], environment: Mapping[str, str], args: argparse.Namespace, cause: str
-) -> ExecCommand:
-    warning = (
-        f"the ranks do not get RANK and torchrun's other variables, because {cause}. If they need "
-        "them, put 'hora exec' directly before the program"
-    )
-    return ExecCommand(argv, environment, args.verbose, [warning])
 
 
 def _is_this_python(name: str) -> bool:

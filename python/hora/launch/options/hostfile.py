@@ -68,6 +68,18 @@ class Entry(NamedTuple):
     comment: str = ""  # only if it may be meant as data
 
 
+def split_entries(text: str, source: str) -> list[Entry]:
+    """Returns one entry per host of a list. Raises UsageError for a heading or an unclear table."""
+    lines = {f"{source}:{at}": line for at, line in enumerate(text.split("\n"), 1)}
+    entries = _normalize_lines([(at, _without_comment(line)) for at, line in lines.items()])
+    if len(entries) > 1 and _TITLE.fullmatch(entries[0].text):
+        raise UsageError(
+            f"{entries[0].location}: {entries[0].text!r} looks like a title: put # before it, or, "
+            "for a host, :1 after it"
+        )
+    return [each._replace(comment=_doubtful_comment(lines[each.location])) for each in entries]
+
+
 def parse_host(
     entry: Entry, slots: int = 1, min_slots: int = 1
 ) -> tuple[str, int, str, str, tuple[str, ...]]:
@@ -116,14 +128,6 @@ def parse_host(
     return name, int(number), advertise, rack, tuple(ignored)
 
 
-def reject_heading(location: str, text: str) -> None:
-    """Raises UsageError if the first line of a list is a heading rather than a host."""
-    if _TITLE.fullmatch(text):
-        raise UsageError(
-            f"{location}: {text!r} looks like a title: put # before it, or, for a host, :1 after it"
-        )
-
-
 def _syntax_hint(name: str, settings: dict[str, str]) -> str:
     """Returns the fix for an ambiguous or unsupported form, or "" if the form is neither."""
     if match := _NAME_AND_NUMBER.fullmatch(name):
@@ -140,20 +144,20 @@ def _syntax_hint(name: str, settings: dict[str, str]) -> str:
 # --- spreadsheet exports: quotes, empty columns and a heading row ---------------------------------
 
 
-def without_comment(line: str) -> str:
+def _without_comment(line: str) -> str:
     """Returns the line up to the first # outside quotes."""
     return _COMMENT.sub(r"\1", line)
 
 
-def doubtful_comment(line: str) -> str:
+def _doubtful_comment(line: str) -> str:
     """Returns the comment of a line if it may be part of a value, as in "Rack #3" or "row#b"."""
-    text = without_comment(line)
+    text = _without_comment(line)
     comment = line[len(text) :]
     is_attached = text[-1:].strip() and comment[1:2].strip()
     return comment if is_attached or comment[1:2].isdigit() else ""
 
 
-def normalize_lines(lines: Sequence[Line]) -> list[Entry]:
+def _normalize_lines(lines: Sequence[Line]) -> list[Entry]:
     """Rewrites spreadsheet rows as ``HOST slots=N`` or ``HOST:N``, one host per line.
 
     Other lines are unchanged. Raises UsageError if a table is ambiguous.

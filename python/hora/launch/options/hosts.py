@@ -18,14 +18,7 @@ from typing import Any
 from hora._internal.message_text import escape
 from hora._internal.text_decoding import decode
 from hora.errors import UsageError
-from hora.launch.options.hostfile import (
-    Entry,
-    doubtful_comment,
-    normalize_lines,
-    parse_host,
-    reject_heading,
-    without_comment,
-)
+from hora.launch.options.hostfile import Entry, parse_host, split_entries
 
 MAX_LIST_BYTES = 1 << 20  # of a hostfile, and of the output of a discovery script
 _RESOLVER_TIMEOUT_S = 3.0
@@ -74,7 +67,7 @@ def read_hosts(hosts: str | None, hostfile: str | None) -> tuple[Host, ...]:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise UsageError(f"--hostfile {hostfile}: {reason}") from None
-    if found := _merge_duplicates(map(_host, _entries(text, hostfile))):
+    if found := _merge_duplicates(map(_host, split_entries(text, hostfile))):
         return found
     raise UsageError(f"--hostfile {hostfile}: the file lists no host")
 
@@ -149,7 +142,7 @@ class HostScript:
             status = f"exited with code {exit_code}{_SHELL_EXIT_CODES.get(exit_code, '')}"
             raise UsageError(status if exit_code > 0 else f"ended by signal {-exit_code}")
         try:
-            entries = _entries(_decode(output), "its output")
+            entries = split_entries(_decode(output), "its output")
         except ValueError as error:
             raise UsageError(f"its output: {error}") from None
         found: dict[str, Host] = {}
@@ -173,14 +166,6 @@ def _decode(data: bytes) -> str:
     if len(data) > MAX_LIST_BYTES:
         raise ValueError(f"larger than {MAX_LIST_BYTES >> 20} MiB, the limit for a list of hosts")
     return decode(data, with_unknown=True)
-
-
-def _entries(text: str, source: str) -> list[Entry]:
-    lines = {f"{source}:{at}": line for at, line in enumerate(text.split("\n"), 1)}
-    entries = normalize_lines([(at, without_comment(line)) for at, line in lines.items()])
-    if len(entries) > 1:
-        reject_heading(entries[0].location, entries[0].text)
-    return [each._replace(comment=doubtful_comment(lines[each.location])) for each in entries]
 
 
 def _host(entry: Entry, slots: int = 1, min_slots: int = 1) -> Host:
