@@ -63,7 +63,11 @@ def main(argv: Sequence[str]) -> int:
     if args.horovod and args.kind != "mpijob":
         command = ["hora", "exec", "--horovod", "--", *command]
     args.pods = args.num_proc // args.per_pod
-    args.env = [*_default_variables(args), *args.env]
+    args.env = dict(setting.split("=", 1) for setting in [*_default_variables(args), *args.env])
+    args.mounts = [volume.split("=", 1) for volume in dict.fromkeys(args.volume)]
+    # One claim may be mounted at several paths.
+    claims = dict.fromkeys(claim for claim, _ in args.mounts)
+    args.volume_names = {claim: f"volume-{number}" for number, claim in enumerate(claims)}
     print(_to_yaml(_WRITERS[args.kind](args, command)), end="")
     return 0
 
@@ -81,8 +85,7 @@ def _check_options(parser: ArgumentParser, args: argparse.Namespace) -> None:
     for setting in args.env:
         if setting.find("=") < 1:
             parser.error(f"--env {setting}: expected NAME=VALUE")
-    if message := _volume_error(args):
-        parser.error(f"--volume {message}")
+    _check_volumes(parser, args)
     if args.kind == "trainjob" and (args.restarts or args.shm != _SHM or args.user != _USER):
         parser.error(
             "--restarts, --shm, --user: a trainjob takes these from its runtime; set them there"
@@ -91,6 +94,17 @@ def _check_options(parser: ArgumentParser, args: argparse.Namespace) -> None:
         parser.error(f"--min-np needs --kind mpijob: a {args.kind} has a fixed number of ranks")
     if args.min_np is not None and not 1 <= args.min_np <= args.num_proc:
         parser.error(f"--min-np {args.min_np}: must be from 1 to {args.num_proc} (-np)")
+
+
+def _check_volumes(parser: ArgumentParser, args: argparse.Namespace) -> None:
+    for volume in args.volume:
+        if not re.fullmatch(r"[^=]+=/.+", volume):
+            parser.error(f"--volume {volume}: expected CLAIM=/PATH")
+    if len(set(args.volume)) > len({volume.partition("=")[2] for volume in args.volume}):
+        parser.error(f"--volume {' '.join(args.volume)}: only one claim can be mounted at a path")
+    if args.volume and args.kind == "trainjob":
+        fault = "a trainjob takes its volumes from its runtime; add it there"
+        parser.error(f"--volume {args.volume[0]}: {fault}")
 
 
 def _default_variables(args: argparse.Namespace) -> list[str]:
@@ -125,17 +139,6 @@ def _to_yaml(manifests: list[Manifest]) -> str:
 def _escape(text: str) -> str:
     """Keeps the kubelet from expanding ``$(NAME)`` and ``$$`` in a command or a variable."""
     return text.replace("$", "$$")
-
-
-def _volume_error(args: argparse.Namespace) -> str:
-    for volume in args.volume:
-        if not re.fullmatch(r"[^=]+=/.+", volume):
-            return f"{volume}: expected CLAIM=/PATH"
-    if len(set(args.volume)) > len(_claims_by_path(args)):
-        return f"{' '.join(args.volume)}: only one claim can be mounted at a path"
-    if args.volume and args.kind == "trainjob":
-        return f"{args.volume[0]}: a trainjob takes its volumes from its runtime; add it there"
-    return ""
 
 
 def _parser() -> ArgumentParser:
@@ -181,42 +184,20 @@ def _container(args: argparse.Namespace, name: str, command: Sequence[str]) -> M
     resources: Manifest = {"cpu": f"{args.cpus * args.per_pod}m", "memory": args.memory}
     if args.gpus:
         resources["nvidia.com/gpu"] = args.gpus * args.per_pod
-    claims = _claims(args)
-    mounts = [
-        {"name": f"volume-{claims.index(claim)}", "mountPath": path}
-        for path, claim in _claims_by_path(args).items()
-    ]
+    mounts = [{"name": args.volume_names[claim], "mountPath": path} for claim, path in args.mounts]
     container: Manifest = {
         "name": name,
         "image": args.image,
         "command": [_escape(argument) for argument in command],
-        "env": [
-            {"name": name, "value": _escape(value)}
-            for name, value in _parse_variables(args.env).items()
-        ],
+        "env": [{"name": name, "value": _escape(value)} for name, value in args.env.items()],
         "resources": {"limits": resources, "requests": dict(resources)},
         "volumeMounts": [{"name": "shm", "mountPath": "/dev/shm"}, *mounts],
     }
-    if "HORA_RACK" not in _parse_variables(args.env):  # The value is empty without that label.
+    if "HORA_RACK" not in args.env:  # The value is empty without that label.
         zone = {"fieldRef": {"fieldPath": "metadata.labels['topology.kubernetes.io/zone']"}}
         container["env"].append({"name": "HORA_RACK", "valueFrom": zone})
     security = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
     return container | ({"securityContext": security} if args.user else {})
-
-
-def _parse_variables(settings: Sequence[str]) -> dict[str, str]:
-    parts = (setting.partition("=") for setting in settings)
-    return {name: value for name, _, value in parts}
-
-
-def _claims_by_path(args: argparse.Namespace) -> dict[str, str]:
-    parts = (volume.partition("=") for volume in args.volume)
-    return {path: claim for claim, _, path in parts}
-
-
-def _claims(args: argparse.Namespace) -> list[str]:
-    """Returns the distinct claims. One claim may be mounted at several paths."""
-    return list(dict.fromkeys(_claims_by_path(args).values()))
 
 
 def _parse_millicores(cpus: str) -> int:
@@ -237,8 +218,8 @@ def _parse_memory(amount: str) -> str:
 def _pod(args: argparse.Namespace, container: Manifest) -> Manifest:
     memory = {"medium": "Memory", "sizeLimit": args.shm}
     claims = [
-        {"name": f"volume-{number}", "persistentVolumeClaim": {"claimName": claim}}
-        for number, claim in enumerate(_claims(args))
+        {"name": name, "persistentVolumeClaim": {"claimName": claim}}
+        for claim, name in args.volume_names.items()
     ]
     return {
         **({"securityContext": _pod_security(args)} if args.user else {}),
@@ -337,7 +318,7 @@ def _pytorch_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manif
 
 
 def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
-    forwarded = [arg for name in _parse_variables(args.env) for arg in ("-x", name)]
+    forwarded = [arg for name in args.env for arg in ("-x", name)]
     hosts = ["--hostfile", _ALL_HOSTS]
     if args.min_np is not None:
         hosts = ["--min-np", str(args.min_np), "--max-np", str(args.num_proc)]
