@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import signal
@@ -44,20 +43,6 @@ def _format_metrics(metrics: dict[str, float] | None) -> str:
         f"{time_us:>9.{digits}f} {metrics['algbw_GBps']:>7.2f} {metrics['busbw_GBps']:>7.2f} "
         f"{metrics['wrong']:>6}"
     )
-
-
-def _parse_arguments(argv: Sequence[str]) -> tuple[argparse.Namespace, dict[str, Any]]:
-    """Returns the arguments and the workers' options. Exits with status 2 on a usage error."""
-    parser = bench_options.make_parser()
-    args = parser.parse_args(argv)
-    try:
-        sizes = bench_options.sizes_between(args.min_bytes, args.max_bytes, args.step_factor)
-        operations = bench_options.select_operations(args.collectives)
-    except ValueError as error:
-        parser.error(str(error))
-    keys = "op", "dtype", "iters", "warmup", "peers", "zero_copy"
-    worker_options = {key: getattr(args, key) for key in keys}
-    return args, worker_options | {"sizes": sizes, "operations": operations}
 
 
 def _read_records(process: subprocess.Popen[str]) -> Iterator[dict[str, Any]]:
@@ -111,7 +96,16 @@ def main(argv: Sequence[str]) -> int:
         from hora.cli.bench.plot import main as plot
 
         return plot(argv[1:])
-    args, worker_options = _parse_arguments(argv)
+    parser = bench_options.make_parser()
+    args = parser.parse_args(argv)
+    try:
+        sizes = bench_options.sizes_between(args.min_bytes, args.max_bytes, args.step_factor)
+        operations = bench_options.select_operations(args.collectives)
+    except ValueError as error:
+        parser.error(str(error))
+    keys = "op", "dtype", "iters", "warmup", "peers", "zero_copy"
+    worker_options = {key: getattr(args, key) for key in keys}
+    worker_options |= {"sizes": sizes, "operations": operations}
     launch = (sys.executable, "-m", "hora.launch", "-np", str(args.num_proc), "--no-prefix", "--")
     process = subprocess.Popen(
         [*launch, sys.executable, "-m", "hora.cli.bench.worker", json.dumps(worker_options)],
@@ -121,10 +115,7 @@ def main(argv: Sequence[str]) -> int:
     )
     libraries = 2 if args.peers else 1
     try:
-        rows = _print_rows(
-            _read_records(process),
-            len(worker_options["sizes"]) * len(worker_options["operations"]) * libraries,
-        )
+        rows = _print_rows(_read_records(process), len(sizes) * len(operations) * libraries)
         code = process.wait()
     except KeyboardInterrupt:
         process.send_signal(signal.SIGINT)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import astuple, dataclass
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -22,7 +22,7 @@ _REDUCTIONS: dict[str, Callable[[torch.Tensor, int], torch.Tensor]] = {
     "product": torch.prod,
 }
 
-Call = Callable[[], Any]
+Call = Callable[[], Any]  # Returns the result, or fills the target tensor.
 
 
 def bus_factor(op: str, ranks: int) -> float:
@@ -94,21 +94,6 @@ class Collective:
         return int((~torch.isclose(result, expected, rtol=tolerance, atol=0)).sum())
 
 
-class Library(Protocol):
-    """One rank's interface to a library under test."""
-
-    def barrier(self) -> None:
-        """Blocks until all ranks have called it."""
-
-    def empty(self, count: int, dtype: torch.dtype) -> torch.Tensor:
-        """Allocates a tensor for an in-place collective."""
-
-    def call(
-        self, collective: Collective, source: torch.Tensor, target: torch.Tensor, in_place: bool
-    ) -> Call | None:
-        """Returns a callable that returns the result or fills ``target``; None if unsupported."""
-
-
 class HoraLibrary:
     """hora's blocking, named collectives."""
 
@@ -128,7 +113,7 @@ class HoraLibrary:
     def call(
         self, collective: Collective, source: torch.Tensor, target: torch.Tensor, in_place: bool
     ) -> Call | None:
-        """Returns the call. Only allreduce and broadcast have an in-place variant."""
+        """Returns the call or None. Only allreduce and broadcast have an in-place variant."""
         reduction = getattr(hvd, collective.reduction.capitalize())
         name = ".".join(map(str, ("bench", *astuple(collective), in_place)))
         if in_place:
@@ -160,7 +145,7 @@ class GlooLibrary:
     def call(
         self, collective: Collective, source: torch.Tensor, target: torch.Tensor, in_place: bool
     ) -> Call | None:
-        """Returns the call. Allreduce and broadcast are in place only, and there is no average."""
+        """Returns the call, or None for an average and an out-of-place allreduce or broadcast."""
         is_average = collective.reduces and collective.reduction == "average"
         if in_place != collective.can_be_in_place or is_average:
             return None
@@ -173,3 +158,6 @@ class GlooLibrary:
             "alltoall": lambda: dist.all_to_all_single(target, source),
         }
         return calls[collective.op]
+
+
+Library = HoraLibrary | GlooLibrary

@@ -95,24 +95,15 @@ def plot(samples: Sequence[Sample], target: Path) -> None:
     and ``ValueError`` for an unknown suffix.
     """
     try:
-        canvas = importlib.import_module("matplotlib.backends.backend_agg").FigureCanvasAgg
-        figure = importlib.import_module("matplotlib.figure").Figure(
-            figsize=(9, 7), layout="constrained"
-        )
+        figures = importlib.import_module("matplotlib.figure")
     except ImportError:
         raise ImportError("plots need matplotlib: pip install matplotlib") from None
-    canvas(figure)
+    figure = figures.Figure(figsize=(9, 7), layout="constrained")
     numbers = [sample.number for sample in samples]
     speed, tuning = figure.subplots(2, 1, sharex=True)
     for phase in dict.fromkeys(sample.phase for sample in samples):
-        in_phase = [sample for sample in samples if sample.phase == phase]
-        marker = "*" if phase == "settled" else "o"
-        speed.plot(
-            [sample.number for sample in in_phase],
-            [sample.relative_speed for sample in in_phase],
-            marker,
-            label=phase,
-        )
+        points = [(each.number, each.relative_speed) for each in samples if each.phase == phase]
+        speed.plot(*zip(*points, strict=True), "*" if phase == "settled" else "o", label=phase)
     speed.plot(numbers, _best_so_far(samples), drawstyle="steps-post", label="best so far")
     speed.set_ylabel("speed, relative to steps of the same size")
     speed.legend(loc="lower right", ncols=2)

@@ -31,18 +31,13 @@ class BenchCase:
         if in_place:
             self._target = library.empty(collective.count, collective.dtype)
             self._target.copy_(self._source)
-        self._call = library.call(collective, self._source, self._target, in_place)
+        self.call = library.call(collective, self._source, self._target, in_place)
         self.times_us: list[float] = []  # One per round.
         self.wrong = 0
 
-    @property
-    def exists(self) -> bool:
-        """Whether the library supports this call."""
-        return self._call is not None
-
     def check(self) -> None:
         """Runs the call once and counts the wrong elements."""
-        result = self._call() if self._call else None
+        result = self.call() if self.call else None
         output = self._target if result is None else result
         self.wrong = self._collective.count_wrong(output, hvd.rank(), hvd.size())
         # The transport omits zeros. Ones stay ones, or become infinite in repeated sums of floats.
@@ -51,7 +46,7 @@ class BenchCase:
 
     def run(self, iterations: int, keep: bool) -> None:
         """Times back-to-back calls after a barrier, and records the mean if ``keep`` is true."""
-        call = self._call or (lambda: None)
+        call = self.call or (lambda: None)
         # Repeated sums of integers wrap around to zero, so each starts from ones again.
         refills = self._in_place and self._collective.sums_integers
         spent_s = 0.0
@@ -88,11 +83,9 @@ def measure(
     """Returns each library's ``out_of_place`` and ``in_place`` metrics, where supported."""
     cases: dict[tuple[str, bool], BenchCase] = {}
     for name, library in libraries.items():
-        for in_place in (False, True):
-            if in_place and not collective.can_be_in_place:
-                continue
+        for in_place in (False, True) if collective.can_be_in_place else (False,):
             case = BenchCase(library, collective, in_place)
-            if case.exists:
+            if case.call:  # The library supports it.
                 cases[name, in_place] = case
     for case in cases.values():
         case.check()

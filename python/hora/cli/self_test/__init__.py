@@ -62,11 +62,7 @@ MessageHandler = Callable[[dict[str, Any]], None]
 
 
 class _Interrupted(BaseException):
-    """Raised by the handler of a terminating signal."""
-
-    def __init__(self, signum: int) -> None:
-        super().__init__(signum)
-        self.signum = signum
+    """Raised by the handler of a terminating signal. Its argument is the signal's number."""
 
 
 def main(argv: Sequence[str]) -> int:
@@ -88,7 +84,7 @@ def main(argv: Sequence[str]) -> int:
             report = _run(flags, float(args.seconds), spec.size, args.json, args.gpu)
         except _Interrupted as error:
             print("hora test: interrupted; all ranks have exited", file=sys.stderr)
-            return 128 + error.signum
+            return 128 + int(error.args[0])
     if args.json:
         print(json.dumps(_to_json(report, time.monotonic() - begin, spec.settings), indent=2))
         return 0 if report.passed else 1
@@ -96,11 +92,8 @@ def main(argv: Sequence[str]) -> int:
         for warning in report.warnings:
             print(f"warning  {warning}")
         print(f"\n{environment.format_fields(_gpu_environment(spec.settings))}\n")
-    if report.passed:
-        print("All parts passed.")
-    else:
-        failed = [verdict.part for verdict in report.verdicts if verdict.state == FAILED]
-        print(f"FAILED: {', '.join(failed)}")
+    failed = [verdict.part for verdict in report.verdicts if verdict.state == FAILED]
+    print(f"FAILED: {', '.join(failed)}" if failed else "All parts passed.")
     return 0 if report.passed else 1
 
 
@@ -138,12 +131,8 @@ def _parser() -> ArgumentParser:
 
 def _flags(args: argparse.Namespace, others: Sequence[str]) -> list[str]:
     flags = [] if others[:1] == ["--"] else list(others)
-    for flag in ("hosts", "hostfile"):
-        if getattr(args, flag) is not None:
-            flags.append(f"--{flag}={getattr(args, flag)}")
-    if args.size is not None:
-        flags.append(f"--num-proc={args.size}")
-    return flags
+    values = {"--hosts": args.hosts, "--hostfile": args.hostfile, "--num-proc": args.size}
+    return flags + [f"{flag}={value}" for flag, value in values.items() if value is not None]
 
 
 def _with_default_size(flags: list[str], on_gpu: bool = False) -> list[str]:
@@ -161,32 +150,22 @@ def _with_default_size(flags: list[str], on_gpu: bool = False) -> list[str]:
 
 
 def _run(flags: list[str], limit_s: float, size: int, as_json: bool, on_gpu: bool) -> Report:
-    report = Report(on_gpu)
+    report = Report(on_gpu, None if as_json else _print_verdict)
     with _progress(limit_s) as show:
-        printed = 0
 
         def on_message(message: dict[str, Any]) -> None:
             if message.get("kind") == "progress":
                 show(str(message["part"]))
-                return
-            report.handle(message)
-            print_new_verdicts()
-
-        def print_new_verdicts() -> None:
-            nonlocal printed
-            for verdict in [] if as_json else report.verdicts[printed:]:
-                print(_line(verdict), flush=True)
-            printed = len(report.verdicts)
+            else:
+                report.handle(message)
 
         _check_installation(report)
-        print_new_verdicts()
         if not report.passed:
             return report
         work_s = limit_s * (1 - _FAILURE_TEST_SHARE)
         task = {"part": "work", "seconds": work_s, "gpu": on_gpu}
         reason, report.warnings = _run_job(flags, task, limit_s, on_message)
         report.end_work(reason)
-        print_new_verdicts()
         if size == 1:
             report.add(FAILURE_DETECTION, SKIPPED, "needs two ranks")
         elif not report.size:
@@ -196,7 +175,6 @@ def _run(flags: list[str], limit_s: float, size: int, as_json: bool, on_gpu: boo
             task = {"part": "death", "gpu": on_gpu}
             reason, _ = _run_job(flags, task, limit_s, on_message, expects_failure=True)
             report.end_failure_test(reason)
-        print_new_verdicts()
     return report
 
 
@@ -262,7 +240,8 @@ def _run_job(
             other_output = _read_messages(process, handle)
             code = process.wait()
         except BaseException as error:
-            process.send_signal(error.signum if isinstance(error, _Interrupted) else signal.SIGTERM)
+            signum = error.args[0] if isinstance(error, _Interrupted) else signal.SIGTERM
+            process.send_signal(signum)
             process.communicate()
             raise
         finally:
@@ -295,8 +274,7 @@ def _read_messages(process: subprocess.Popen[str], handle: MessageHandler) -> li
 def _raise_on_signal() -> Iterator[None]:
     """Turns the first terminating signal into an exception, and ignores further ones."""
 
-    def interrupt(signum: int, frame: object) -> None:
-        del frame
+    def interrupt(signum: int, _frame: object) -> None:
         for ignored in TERMINATION_SIGNALS:
             signal.signal(ignored, signal.SIG_IGN)
         raise _Interrupted(signum)
@@ -332,11 +310,11 @@ def _progress(total_s: float) -> Iterator[Callable[[str], None]]:
         yield show
 
 
-def _line(verdict: Verdict) -> str:
+def _print_verdict(verdict: Verdict) -> None:
     state = f"{verdict.state.upper() if verdict.state == FAILED else verdict.state:8}"
     if sys.stdout.isatty():
         state = f"{_COLORS[verdict.state]}{state}\x1b[0m"
-    return f"{state} {verdict.part:17} {verdict.detail}"
+    print(f"{state} {verdict.part:17} {verdict.detail}", flush=True)
 
 
 def _to_json(report: Report, spent_s: float, settings: Mapping[str, str]) -> dict[str, Any]:

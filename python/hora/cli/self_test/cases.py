@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 
@@ -22,6 +23,8 @@ _SMALL = (1, 1000, 65_537)  # In elements.
 _LARGE = (1 << 20, 8 << 20, MAX_BYTES)  # In bytes.
 _REDUCTIONS = {"sum": hvd.Sum, "average": hvd.Average, "min": hvd.Min, "max": hvd.Max,
                "product": hvd.Product}  # fmt: skip
+# The other reductions add. For booleans, PyTorch's sum is "or" and its product "and".
+_OPERATORS: dict[str, Any] = {"min": torch.minimum, "max": torch.maximum, "product": torch.mul}
 _NARROW = (torch.float16, torch.bfloat16)
 # Each kind of call: its part in the report, and its reduction.
 _KINDS = (
@@ -136,20 +139,9 @@ def _root(case: Case, size: int) -> int:
 
 def _reduced(case: Case, size: int) -> torch.Tensor:
     wide = torch.float32 if case.dtype in _NARROW else case.dtype
-    total = case.source(0, size).to(wide)
+    total, combine = case.source(0, size).to(wide), _OPERATORS.get(case.reduction, torch.add)
     for rank in range(1, size):
-        other = case.source(rank, size).to(wide)
-        if case.dtype is torch.bool:
-            either = case.reduction in ("sum", "max")
-            total = total | other if either else total & other
-        elif case.reduction == "min":
-            total = torch.minimum(total, other)
-        elif case.reduction == "max":
-            total = torch.maximum(total, other)
-        elif case.reduction == "product":
-            total *= other
-        else:
-            total += other
+        combine(total, case.source(rank, size).to(wide), out=total)
     if case.reduction == "average":
         # Scale the real view: multiplying by a Python number would be a complex multiplication.
         real = torch.view_as_real(total) if total.is_complex() else total

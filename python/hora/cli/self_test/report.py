@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -45,11 +45,12 @@ class _PartResults:
 class Report:
     """Collects messages and gives a part its verdict once all ranks report. Not thread-safe.
 
-    An invalid message raises LookupError, TypeError or ValueError.
+    An invalid message raises LookupError, TypeError or ValueError. ``show`` gets each verdict.
     """
 
-    def __init__(self, on_gpu: bool = False) -> None:
+    def __init__(self, on_gpu: bool = False, show: Callable[[Verdict], None] | None = None) -> None:
         self.on_gpu = on_gpu
+        self._show = show
         self.verdicts: list[Verdict] = []
         self.figures: dict[str, float] = {}
         self.warnings: list[str] = []  # What the ranks logged, such as a fallback from NCCL.
@@ -82,9 +83,8 @@ class Report:
                 self._gpus.add(str(message["gpu"]))
             if len(self._started_ranks) == self.size:
                 hosts = f" on {self.hosts} hosts" if self.hosts > 1 else ""
-                self.add(
-                    START, PASSED, ", ".join([f"{self.size} ranks{hosts}", *sorted(self._gpus)])
-                )
+                ranks = f"{self.size} ranks{hosts}"
+                self.add(START, PASSED, ", ".join([ranks, *sorted(self._gpus)]))
         elif kind == "skipped":
             self.add(str(message["part"]), SKIPPED, str(message["text"]))
         elif kind == "wrong":
@@ -107,6 +107,8 @@ class Report:
     def add(self, part: str, state: str, detail: str) -> None:
         """Adds a verdict."""
         self.verdicts.append(Verdict(part, state, detail))
+        if self._show:
+            self._show(self.verdicts[-1])
 
     def end_work(self, reason: str) -> None:
         """Ends the first job: the first undecided part fails, and the later ones are skipped.

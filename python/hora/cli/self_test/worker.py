@@ -70,20 +70,12 @@ class Clock:
     def __init__(self, seconds: float) -> None:
         self._begin = time.monotonic()
         self._seconds = seconds
-        self._last_report = 0.0
 
     def is_over(self) -> bool:
         """Returns whether the time is up. This is a collective, so all ranks agree."""
         used = time.monotonic() - self._begin
         flag = torch.tensor([used > self._seconds], dtype=torch.uint8)
         return bool(hvd.broadcast(flag, root_rank=0, name="self_test.clock").item())
-
-    def report_progress(self, part: str) -> None:
-        """Updates the progress bar, at most ten times per second."""
-        now = time.monotonic()
-        if hvd.rank() == 0 and now - self._last_report > 0.1:
-            self._last_report = now
-            send(kind="progress", part=part)
 
 
 def check_collectives(seconds: float, device: torch.device) -> None:
@@ -92,9 +84,11 @@ def check_collectives(seconds: float, device: torch.device) -> None:
     counts_by_part = {part: CheckCounts(part) for part in PARTS}
     largest = dict.fromkeys(PARTS, 0)
     dtypes: dict[str, set[torch.dtype]] = {part: set() for part in PARTS}
-    clock = Clock(seconds)
+    clock, last_progress = Clock(seconds), 0.0
     for case in itertools.chain.from_iterable(map(cases, itertools.count())):
-        clock.report_progress(case.part)
+        if time.monotonic() - last_progress > 0.1:  # At most ten updates per second.
+            last_progress = time.monotonic()
+            send_from_rank_0("progress", part=case.part)
         if not case.is_required and clock.is_over():
             break
         counts_by_part[case.part].check(case, check(case, rank, size, device))
