@@ -7,6 +7,7 @@ import importlib.util
 import json
 import os
 import platform
+import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -132,8 +133,7 @@ def mebibytes(count: int) -> str:
 
 def _shared_memory() -> str:
     try:
-        status = os.statvfs("/dev/shm")
+        total, _, free = shutil.disk_usage("/dev/shm")
     except OSError as error:
         return f"unusable: {error.strerror}"
-    free, total = status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize
     return f"{mebibytes(free)} free of {mebibytes(total)}"

@@ -184,13 +184,8 @@ def _gather_tasks() -> tuple[Bootstrap, list[dict[str, Any]]]:
     runtime.init()
     try:
         bootstrap = detect(timeout=0)
-        record: dict[str, Any] = {
-            "cpus": [os.uname().nodename, *sorted(os.sched_getaffinity(0))],
-            "topology": [
-                runtime.rank(), runtime.size(), runtime.local_rank(), runtime.local_size(),
-                runtime.cross_rank(), runtime.cross_size(),
-            ],
-        }  # fmt: skip
+        cpus = [os.uname().nodename, *sorted(os.sched_getaffinity(0))]
+        record: dict[str, Any] = {"cpus": cpus, "topology": bootstrap.placement()}
         if bootstrap.rank == 0:
             record["port"] = _reserve_master_port(bootstrap)
         return bootstrap, allgather_serialized(

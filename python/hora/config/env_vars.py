@@ -27,7 +27,7 @@ from hora.config.parsers import (
     seconds_or_never,
     switch,
 )
-from hora.errors import HoraError, UsageError
+from hora.errors import UsageError
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY, STAGE_LOG
 from hora.membership.launchers import cluster_task
 from hora.membership.secret_file import read_secret
@@ -75,7 +75,7 @@ class Variable(NamedTuple):
     values: str
     meaning: str
     read: ValueParser  # raises ValueError for an invalid value
-    # Raises ValueError if this host lacks the file, folder or interface.
+    # Raises ValueError or HoraError if this host lacks the file, folder or interface.
     check_on_host: ValueParser = str
     spec: IntegerSpec | SecondsSpec | ChoiceSpec | None = None  # None: free text
     in_engine: bool = False  # the C++ engine reads the variable
@@ -293,16 +293,11 @@ def _check_interfaces(text: str) -> str:
         choose_address(configured_interfaces({INTERFACES: text}), DEFAULT_ROUTE_TARGET)
     except UsageError:
         pass  # the installed core cannot list interfaces
-    except HoraError as error:
-        raise ValueError(str(error)) from None
     return text
 
 
 def _check_secret_file(text: str) -> str:
-    try:
-        read_secret(Path(text))
-    except HoraError as error:
-        raise ValueError(str(error)) from None
+    read_secret(Path(text))
     return text
 
 

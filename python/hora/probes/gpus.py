@@ -151,16 +151,10 @@ def listed_gpus() -> list[str]:
     if code != 0:
         raise ResourceError(f"the GPUs cannot be listed: {program} -L: {first_line(text)}")
     found: list[str] = []
-    parent_gpu: str | None = None  # The GPU that the following slices belong to.
-    for line in text.splitlines():
-        match = _LISTED.match(line)
-        if match is None:
-            continue
-        if match["indent"]:
-            if parent_gpu is not None:
-                found.remove(parent_gpu)
-            parent_gpu = None
-        else:
-            parent_gpu = match["uuid"]
+    is_after_gpu = False
+    for match in filter(None, map(_LISTED.match, text.splitlines())):
+        if match["indent"] and is_after_gpu:  # The first slice of that GPU.
+            found.pop()
+        is_after_gpu = not match["indent"]
         found.append(match["uuid"])
     return found

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from hora.cli.check.components import Finding
 from hora.config.env_vars import VARIABLES, suggest_variable
+from hora.errors import HoraError
 from hora.probes.plugins import is_usable
 
 _NON_FATAL = ("HORA_AUTOTUNE_LOG",)  # If the file cannot be written, a job only warns.
@@ -21,16 +22,11 @@ def _finding(name: str, value: str) -> Finding:
     if name not in VARIABLES:
         detail = f"{value!r}: unknown variable{suggest_variable(name)}"
         return Finding(name, name, "warning", detail, f"unset {name}")
-    advice = f"correct it, or unset {name}"
     try:
-        value = VARIABLES[name].read(value)
-    except ValueError as error:
-        return Finding(name, name, "failed", str(error), advice)
-    try:
-        value = VARIABLES[name].check_on_host(value)
-    except ValueError as error:
+        value = VARIABLES[name].check_on_host(VARIABLES[name].read(value))
+    except (ValueError, HoraError) as error:
         state = "warning" if name in _NON_FATAL else "failed"
-        return Finding(name, name, state, str(error), advice)
+        return Finding(name, name, state, str(error), f"correct it, or unset {name}")
     library = value.removeprefix("flat-")
     if name == "HORA_BACKEND" and library != "tcp" and not is_usable(library):
         # A single-host job needs the plugin only for the flat-* backends.

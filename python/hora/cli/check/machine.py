@@ -7,6 +7,7 @@ import importlib
 import os
 import platform
 import resource
+import shutil
 import socket
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import Any
 from hora._internal.kernel_files import read_kernel_file
 from hora.cli.check.components import Finding
 from hora.cli.environment import cpu_flags, mebibytes
-from hora.errors import HoraError, UsageError
+from hora.errors import HoraError
 from hora.membership.store import DEFAULT_ROUTE_TARGET, choose_address, configured_interfaces
 from hora.probes.cgroup import core_limit, memory_limit, read_numbers
 
@@ -56,7 +57,7 @@ def network_findings(environ: Mapping[str, str]) -> tuple[Finding, list[dict[str
     chosen, failure = "", ""
     try:
         chosen = choose_address(configured, DEFAULT_ROUTE_TARGET)
-    except (HoraError, UsageError) as error:
+    except HoraError as error:
         failure = str(error)
     interfaces = [
         {"name": name, "address": address, "prefix_length": length, "is_up": is_up,
@@ -142,10 +143,9 @@ def _check_dev_shm() -> Finding:
     key, part = "dev_shm", "/dev/shm"
     use = "DataLoader workers and MPI need it, hora does not"
     try:
-        status = os.statvfs("/dev/shm")
+        total, _, free = shutil.disk_usage("/dev/shm")
     except OSError as error:
         return Finding(key, part, "warning", f"{error.strerror}; {use}", "mount a tmpfs there")
-    free, total = status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize
     detail = f"{mebibytes(free)} free of {mebibytes(total)}"
     if total <= _SMALL_SHM_BYTES:
         return Finding(key, part, "warning", f"{detail}; {use}", "docker run --shm-size=1g")
@@ -177,11 +177,9 @@ def _check_open_files() -> Finding:
 
 def _check_locked_memory() -> Finding:
     """Reports the locked-memory limit, which matters for MPI over InfiniBand."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
-    sizes = [_limit(limit) if limit < 0 else mebibytes(limit) for limit in (soft, hard)]
-    return Finding(
-        "memlock", "locked memory", "ok", f"soft limit {sizes[0]}, hard limit {sizes[1]}"
-    )
+    limits = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    soft, hard = (_limit(limit) if limit < 0 else mebibytes(limit) for limit in limits)
+    return Finding("memlock", "locked memory", "ok", f"soft limit {soft}, hard limit {hard}")
 
 
 def _limit(value: int) -> str:

@@ -96,11 +96,7 @@ def _summarized(snapshot: Snapshot) -> list[list[RankStatus]]:
 
 def _row(ranks: Sequence[RankStatus]) -> list[str]:
     numbers = ranks_text(each.rank for each in ranks).partition(" ")[2]
-    shares = [
-        [each.computing for each in ranks],
-        [each.waiting for each in ranks],
-        [each.transferring for each in ranks],
-    ]
+    shares = zip(*((r.computing, r.waiting, r.transferring) for r in ranks), strict=True)
     known = [[share for share in column if share is not None] for column in shares]
     ages = [each.operation.age_s for each in ranks if each.operation]
     activities = {_activity(each) for each in ranks}
