@@ -21,7 +21,7 @@ from hora._internal.stack_trace import frames_of_main_thread
 from hora.diagnosis.advice import DDP_FORWARD_REMEDY, uneven_batches
 from hora.diagnosis.call_site import is_in_ddp_forward, reduces_gradients
 from hora.diagnosis.collect import collect_reports
-from hora.diagnosis.report import Pending, own_report
+from hora.diagnosis.report import Pending, Report, own_report
 from hora.diagnosis.wait_graph import WaitGraph
 
 _TIMEOUT_S = 2.0  # limits the delay of an error
@@ -53,36 +53,19 @@ class _Explanation(NamedTuple):
         return f"{message.removesuffix('.')}. {escape(text)}"
 
 
-class _Rank(NamedTuple):
-    """This rank, according to its own report."""
-
-    rank: int
-    size: int
-    operations: set[str]  # the names of the operations that are pending or have just timed out
-    timed_out: list[Pending]
-
-    @classmethod
-    def current(cls) -> _Rank:
-        """Reads the report."""
-        report = own_report()
-        groups = report["groups"]
-        names = {each["name"] for g in groups for each in g["pending"] + g["timed_out"]}
-        timed_out = [each for group in groups for each in group["timed_out"]]
-        return cls(report["rank"], report["size"], names, timed_out)
-
-
 # One timeout fails many operations, whose errors share the explanation.
-_last_timeout: tuple[_Rank, _Explanation | None] | None = None
+_last_timeout: tuple[list[Pending], _Explanation | None] | None = None
 
 
 def explain_timeout(message: str) -> str:
     """Returns the message of a ``StallError`` with its explanation, if there is one in time."""
     global _last_timeout  # noqa: PLW0603
-    own = _Rank.current()
-    if not own.timed_out:  # this rank was late, or the timeout is long past
+    own = own_report()
+    timed_out = [each for group in own["groups"] for each in group["timed_out"]]
+    if not timed_out:  # this rank was late, or the timeout is long past
         return message
-    if _last_timeout is None or _last_timeout[0].timed_out != own.timed_out:
-        _last_timeout = own, _explain(own)[0]
+    if _last_timeout is None or _last_timeout[0] != timed_out:
+        _last_timeout = timed_out, _explain(own)[0]
     explanation = _last_timeout[1]
     return explanation.after(message) if explanation else message
 
@@ -92,7 +75,7 @@ def explain_stall(message: str, cause: str, advice: str, only_faults: bool) -> s
 
     ``cause`` applies if there is no explanation. ``advice`` applies unless the cause is a fault.
     """
-    explanation, arbiter = _explain(_Rank.current())
+    explanation, arbiter = _explain(own_report())
     is_fault = explanation is not None and explanation.is_fault
     if only_faults and not is_fault:
         return ""
@@ -123,12 +106,12 @@ def explain_failure(message: str, is_mismatch: bool) -> str:
     return f"{message.removesuffix('.')}. {advice}{f' {DDP_FORWARD_REMEDY}' * is_forward}"
 
 
-def _explain(own: _Rank) -> tuple[_Explanation | None, _SetDefault | None]:
+def _explain(own: Report) -> tuple[_Explanation | None, _SetDefault | None]:
     """Returns this rank's explanation, and the arbiter that has answered."""
     deadline = time.monotonic() + _TIMEOUT_S
-    candidates = [0, own.size - 1, own.size // 2]
-    if own.size <= _MAX_RANKS_WITHOUT_ARBITER:
-        candidates.append(own.rank)
+    candidates = [0, own["size"] - 1, own["size"] // 2]
+    if own["size"] <= _MAX_RANKS_WITHOUT_ARBITER:
+        candidates.append(own["rank"])
     for candidate in dict.fromkeys(candidates):
         arbiter = partial(_core.status_setdefault, candidate, timeout_s=_ARBITER_TIMEOUT_S)
         if arbiter("collection", "", 0.0) is not None:
@@ -136,7 +119,8 @@ def _explain(own: _Rank) -> tuple[_Explanation | None, _SetDefault | None]:
     return None, None
 
 
-def _explain_through(arbiter: _SetDefault, own: _Rank, deadline: float) -> _Explanation | None:
+def _explain_through(arbiter: _SetDefault, own: Report, deadline: float) -> _Explanation | None:
+    operations = {each["name"] for g in own["groups"] for each in g["pending"] + g["timed_out"]}
     collection: str | None = ""
     for _ in range(2):  # the first collection may be older than this rank's wait
         if deadline - time.monotonic() < _COLLECT_TIMEOUT_S:
@@ -144,14 +128,14 @@ def _explain_through(arbiter: _SetDefault, own: _Rank, deadline: float) -> _Expl
         token = secrets.token_hex(8)
         collection = arbiter(f"collection {collection}", token, _COLLECTION_TTL_S)
         if collection == token:
-            return _collect(arbiter, token, deadline).get(own.rank)
-        key = f"{collection} {own.rank // _RANKS_PER_VALUE}"
+            return _collect(arbiter, token, deadline).get(own["rank"])
+        key = f"{collection} {own['rank'] // _RANKS_PER_VALUE}"
         while (value := collection and arbiter(key, "", 0.0)) == "" and time.monotonic() < deadline:
             time.sleep(_POLL_INTERVAL_S)
         if not value:
             break
-        fields = json.loads(value).get(str(own.rank))
-        if fields and (explanation := _Explanation(*fields)).operation in own.operations:
+        fields = json.loads(value).get(str(own["rank"]))
+        if fields and (explanation := _Explanation(*fields)).operation in operations:
             return explanation
     return None
 

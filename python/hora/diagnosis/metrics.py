@@ -6,6 +6,7 @@ import importlib
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from hora.diagnosis.report import Report
@@ -73,12 +74,5 @@ def prometheus_text(values: Mapping[Series, float], rank: int) -> str:
     for (name, labels), value in values.items():
         family = families.setdefault(name, counter_family(f"hora_{name}", f"hora: {name}"))
         family.add_sample(f"hora_{name}_total", {"rank": str(rank), **dict(labels)}, value)
-
-    class Counters:
-        def collect(self) -> list[Any]:
-            return list(families.values())
-
-    registry = prometheus.CollectorRegistry()
-    registry.register(Counters())
-    text: str = prometheus.generate_latest(registry).decode()
+    text: str = prometheus.generate_latest(SimpleNamespace(collect=families.values)).decode()
     return text

@@ -161,11 +161,6 @@ def is_monitored_barrier(pending: Pending) -> bool:
     return pending["tag"] == MONITORED_BARRIER_TAG
 
 
-def expand(ranges: Ranges) -> list[int]:
-    """Returns the ranks in ``ranges``."""
-    return [rank for begin, end in ranges for rank in range(begin, end)]
-
-
 def ranks_of(group: Group) -> list[int]:
     """Returns the group's members, in group order."""
-    return expand(group["ranks"])
+    return [rank for begin, end in group["ranks"] for rank in range(begin, end)]

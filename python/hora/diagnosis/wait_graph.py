@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from hora._internal.message_text import ranks_text
@@ -43,15 +43,6 @@ class Hang:
         return " ".join([*self.steps, self.conclusion])
 
 
-class _Ending(NamedTuple):
-    """The fields of ``Hang`` that all chains with the same end share."""
-
-    conclusion: str
-    roots: list[int]
-    cause: str
-    is_fault: bool
-
-
 class _Link(NamedTuple):
     """The place of a waiting rank in its chain."""
 
@@ -84,7 +75,7 @@ class WaitGraph:
         self._cycles: dict[int, list[int]] = {}  # by their first rank
         self._deadlocks: dict[int, list[int]] = {}  # by the first rank of their cycle
         self._steps: dict[Operation, str] = {}
-        self._endings: dict[object, _Ending] = {}
+        self._endings: dict[object, Hang] = {}  # without steps; chains with one end share them
         # A chain leads to the most serious of its ends.
         roots = sorted(rank for rank in self._awaited_in if rank not in self.waits)
         self._link_cycles(self._stuck(filter(self._is_certain, self.waits)), is_certain=True)
@@ -141,9 +132,7 @@ class WaitGraph:
         if omitted := total - len(shown):
             gap = f"The chain continues through {omitted} more rank{'s' * (omitted > 1)}."
             steps.insert(len(steps) - (not cycle), gap)
-        conclusion, roots, cause, is_fault = self._ending(link.last)
-        deadlock = self._deadlocks.get(link.last, [])
-        return Hang(tuple(steps), conclusion, roots, deadlock, cause, is_fault)
+        return replace(self._ending(link.last), steps=tuple(steps))
 
     def _state(self, rank: int) -> str:
         return self._reports[rank].state if rank in self._reports else "unresponsive"
@@ -242,26 +231,26 @@ class WaitGraph:
             )
         return self._steps[operation]
 
-    def _ending(self, last: int) -> _Ending:
+    def _ending(self, last: int) -> Hang:
         is_cycle = last in self._cycles
         key = last if is_cycle else self.waits[last].operation
         if key not in self._endings:
             self._endings[key] = self._end_in_cycle(last) if is_cycle else self._end_at_root(last)
         return self._endings[key]
 
-    def _end_in_cycle(self, first: int) -> _Ending:
-        cycle = self._cycles[first]
-        ranks = ranks_text(self._deadlocks.get(first, cycle))
-        if first in self._deadlocks:
+    def _end_in_cycle(self, first: int) -> Hang:
+        cycle, deadlock = self._cycles[first], self._deadlocks.get(first, [])
+        ranks = ranks_text(deadlock or cycle)
+        if deadlock:
             text = f"This is a deadlock: {ranks} wait for each other."
         else:
             text = f"{ranks.capitalize()} appear to wait for each other."
         advice = (self._advice(rank, is_cycle=True) for rank in cycle[:_MAX_STEPS])
         default = "Issue the operations in the same order on every rank."
         text += f" {next(filter(None, advice), default)}"
-        return _Ending(text, [], f"cycle of {ranks}", first in self._deadlocks)
+        return Hang((), text, [], deadlock, f"cycle of {ranks}", bool(deadlock))
 
-    def _end_at_root(self, last: int) -> _Ending:
+    def _end_at_root(self, last: int) -> Hang:
         root = self._links[last].next
         state = self._state(root)
         missing = self.waits[last].operation.missing
@@ -277,7 +266,7 @@ class WaitGraph:
             text += f" {ranks_text(others).capitalize()} {'are' if others[1:] else 'is'} {same}."
         if state == "ok" and (advice := self._advice(last, is_cycle=False)):
             text += f" {advice}"
-        return _Ending(text, roots, f"rank {root} {state} {site.place}", state != "ok")
+        return Hang((), text, roots, [], f"rank {root} {state} {site.place}", state != "ok")
 
     def _advice(self, rank: int, *, is_cycle: bool) -> str:
         waiter, late = self._reports[rank], self._reports[self._links[rank].next]

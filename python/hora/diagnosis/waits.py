@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from hora.diagnosis.report import Group, Pending, Report, expand, is_monitored_barrier
+from hora.diagnosis.report import Group, Pending, Report, is_monitored_barrier, ranks_of
 
 if TYPE_CHECKING:
     from hora.diagnosis.collect import RankReport
@@ -136,7 +136,7 @@ def _missing_ranks(
 ) -> frozenset[int]:
     """A rank without a report counts as missing, even after the transfer has started."""
     waiting = members[rank][key]
-    peers = expand(waiting.group["ranks"]) if pending["peer"] is None else [pending["peer"]]
+    peers = ranks_of(waiting.group) if pending["peer"] is None else [pending["peer"]]
     peers = [peer for peer in peers if peer != rank]
     absent = [peer for peer in peers if peer not in members]
     if pending["has_started"]:
