@@ -47,6 +47,8 @@ class PipeReader:
             data = b"" if self._has_ended else os.read(self._pipe, _READ_BYTES)
         except BlockingIOError:
             return False
+        except OSError:  # sshd may pass a socket, which its peer can reset
+            data = b""
         if data:
             self._on_data(data)
         else:

@@ -58,7 +58,6 @@ from hora.probes.offers import export_network_settings, first_routable
 from hora.version import __version__
 
 _STDIN = 0
-_READ_BYTES = 64 << 10
 _KILL_TIMEOUT_S = 10.0
 _EXIT_LAUNCHER_LOST = 1
 
@@ -117,8 +116,7 @@ class Agent:
         self._cancel_signal = 0  # the signal that removes this host from a job that continues
         self._last_sent = time.monotonic()
         self._last_received = self._clock.now()
-        os.set_blocking(_STDIN, False)
-        self._selector.register(_STDIN, selectors.EVENT_READ, self._read)
+        self._stdin = PipeReader(_STDIN, self._selector, self._on_stdin, self._on_launcher_lost)
         self._selector.register(self._signals, selectors.EVENT_READ, self._handle_signals)
         self._selector.register(parent_fd, selectors.EVENT_READ, self._on_parent_lost)
         if monitor:
@@ -184,20 +182,13 @@ class Agent:
 
     # --- from the launcher -----------------------------------------------------------------------
 
-    def _read(self) -> None:
-        try:
-            data = os.read(_STDIN, _READ_BYTES)
-            messages = self._reader.feed(data)
-        except BlockingIOError:
-            return
-        except (OSError, ProtocolError):
-            data, messages = b"", []
+    def _on_stdin(self, data: bytes) -> None:
         self._last_received = self._clock.now()
-        for message in messages:
-            self._handle_message(message)
-        if not data:
-            self._selector.unregister(_STDIN)
-            self._on_launcher_lost()
+        try:
+            for message in self._reader.feed(data):
+                self._handle_message(message)
+        except ProtocolError:
+            self._stdin.stop()
 
     def _handle_message(self, message: dict[str, Any]) -> None:
         match message["kind"]:

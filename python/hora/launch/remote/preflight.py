@@ -56,6 +56,7 @@ class Preflight:
             spec.start_timeout_s + _CHECK_MARGIN_S, self._ssh.connect_timeout_s
         )
         self._agents = agents
+        self._needs_store = len(agents) > 1 or bool(spec.elastic and spec.elastic.script)
         self._job_id = spec.job_id
         self._key = new_job_key()
         self._heartbeats = heartbeats
@@ -222,11 +223,6 @@ class Preflight:
         for resource in (self._placeholder, self._store):
             if resource:
                 resource.close()
-
-    @property
-    def _needs_store(self) -> bool:
-        may_grow = self._spec.elastic is not None and self._spec.elastic.script is not None
-        return len(self._agents) > 1 or may_grow
 
     def _choose_store_address(self, other: AgentHost | None) -> None:
         """Listens on the store's future address, so that agents can test their connection."""

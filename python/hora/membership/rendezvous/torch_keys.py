@@ -28,9 +28,10 @@ class Keys:
     exists, because ``get`` blocks on a missing key. Errors of the store are RuntimeError.
     """
 
+    _has_check: bool | None = None  # None until the store has been asked
+
     def __init__(self, store: Any) -> None:
         self._store = store
-        self._has_check: bool | None = None
 
     def add(self, key: str, amount: int) -> int:
         """Adds ``amount`` to a counter and returns the sum."""
@@ -98,9 +99,7 @@ class Keys:
 class BlockingKeys(Keys):
     """The keys of a store that notifies its waiters, such as ``HashStore``."""
 
-    def __init__(self, store: Any) -> None:
-        super().__init__(store)
-        self._has_check = True
+    _has_check = True
 
     def wait(self, event: str, rank: int, check: Callable[[], None]) -> None:
         """Blocks in the store. Short timeouts let ``check`` and signal handlers run."""
