@@ -155,6 +155,13 @@ def report_failure(owner_pid: int) -> None:
             _core.abort(f"rank {_rank} ended with {failure.description}")
 
 
+def report_exception(error: BaseException, rank: int) -> None:
+    """Tells horarun whether ``rank`` has caused its uncaught exception, if it has no exit hooks."""
+    if not _is_installed:
+        with contextlib.suppress(HoraError):  # horarun has exited
+            session.send_to_launcher(_secondary_failure(error, rank) or Failure(1))
+
+
 def shutdown_engine(owner_pid: int) -> None:
     """Shuts the engine down. Does nothing in a forked child, which inherits the exit hooks."""
     if os.getpid() != owner_pid:
@@ -167,7 +174,7 @@ def shutdown_engine(owner_pid: int) -> None:
 
 def _abnormal_exit() -> _Exit | None:
     if error := uncaught_exception():
-        return _Exit(describe_exception(error), 1, _secondary_failure(error))
+        return _Exit(describe_exception(error), 1, _secondary_failure(error, _rank))
     if _exit and _ended_by_exception(_exit[1]):
         return _exit[0]
     return None
@@ -190,7 +197,7 @@ def _record_exit(status: Any) -> None:
     description = f"exit code {code}"
     if not isinstance(status, int):
         description += f": {_one_line(status)}"
-    secondary = _failed_peer() or _secondary_failure(sys.exc_info()[1])
+    secondary = _failed_peer() or _secondary_failure(sys.exc_info()[1], _rank)
     script = sys._getframe()
     while script.f_back:
         script = script.f_back
@@ -203,9 +210,9 @@ def _failed_peer() -> SecondaryFailure | None:
     return None if rank in (_NO_RANK, _rank) else SecondaryFailure((rank,), ErrorReason.PEER_EXITED)
 
 
-def _secondary_failure(error: BaseException | None) -> SecondaryFailure | None:
-    """Returns a report if other ranks have caused ``error``, or None if this rank has."""
-    failure = classify_error(error, _rank)
+def _secondary_failure(error: BaseException | None, rank: int) -> SecondaryFailure | None:
+    """Returns a report if other ranks have caused ``error``, or None if ``rank`` has."""
+    failure = classify_error(error, rank)
     if not failure.is_secondary:
         # PyTorch turns the error of a future, as in DDP's backward pass, into a plain RuntimeError.
         is_wrapped = type(error) is RuntimeError

@@ -26,6 +26,7 @@ from hora.config.compress_report import report_at_exit_if_unused
 from hora.config.env_vars import COMPRESS, get_value, normalize_env
 from hora.core.exit_hooks import (
     describe_exception,
+    report_exception,
     uncaught_exception,
     when_forked_child_returns,
     when_main_thread_ends,
@@ -35,7 +36,7 @@ from hora.diagnosis.summary import start_summary
 from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError, UsageError
 from hora.membership.rendezvous.rendezvous import Declined, DecliningStore, Rendezvous
 from hora.membership.topology import Bootstrap, single_rank_bootstrap
-from hora.torch.distributed.dist_errors import raising_dist_errors, store_error
+from hora.torch.distributed.dist_errors import raising_dist_errors, store_error, unwrap_error
 from hora.torch.distributed.gloo_peers import GlooDetector, incompatibility
 from hora.torch.distributed.host_only_calls import count_missing_plugin, is_plugin_missing
 
@@ -160,6 +161,7 @@ class Communicator:
     """This rank's membership in an engine group, whose ID for ``Options`` is ``number``."""
 
     _active: ClassVar[weakref.WeakSet[Communicator]] = weakref.WeakSet()
+    _horarun_rank: ClassVar[int | None] = None  # set if horarun uses the same global ranks
     before_leaving: Callable[[], object] | None = None  # starts the calls that are still deferred
 
     @raising_dist_errors()
@@ -173,6 +175,8 @@ class Communicator:
         else:
             self.number, job = _form_job(spec)
             spec.lineage = spec.lineage and Lineage(name, job)
+        if spec.key is not None and spec.lineage is not None:
+            Communicator._horarun_rank = spec.ranks[spec.rank]
         self._job = job
         self.is_on_one_host = len(job.hosts_of(spec.ranks)) == 1
         self.is_host_only = spec.backend == "gloo" and job.lacks_cuda_plugin
@@ -376,8 +380,10 @@ def group_environ(interfaces: Sequence[str] = ()) -> Mapping[str, str]:
 
 
 def _abort_on_uncaught_exception() -> None:
-    """Aborts all groups with the main thread's uncaught exception, if there is one."""
+    """Reports the main thread's uncaught exception, if any, and aborts all groups with it."""
     error = uncaught_exception()
+    if error is not None and Communicator._horarun_rank is not None:
+        report_exception(unwrap_error(error), Communicator._horarun_rank)
     if error is None or isinstance(error, (PeerFailedError, ShutDownError)):
         return
     deadline = time.monotonic() + _LAST_CALLS_S

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import copyreg
 import functools
+import weakref
 from collections.abc import Iterator
 from typing import Any, TypeVar
 
@@ -17,6 +18,7 @@ from torch.distributed import DistBackendError, DistError, DistNetworkError, Dis
 from hora.errors import ErrorReason, HoraError, PeerFailedError
 
 _Error = TypeVar("_Error", bound=BaseException)
+_last_future_error: weakref.ref[HoraError] | None = None  # its group keeps it alive
 
 
 def add_dist_class(error: _Error, dist_class: type | None = None) -> _Error:
@@ -47,6 +49,19 @@ def raising_dist_errors() -> Iterator[None]:
     except HoraError as error:
         add_dist_class(error)
         raise
+
+
+def record_future_error(error: Exception) -> None:
+    """Records the error of a future for ``unwrap_error``."""
+    global _last_future_error  # noqa: PLW0603
+    if isinstance(error, HoraError):
+        _last_future_error = weakref.ref(error)
+
+
+def unwrap_error(error: BaseException) -> BaseException:
+    """Returns the error of a future that PyTorch has reraised as a plain RuntimeError, if any."""
+    cause = _last_future_error and _last_future_error()
+    return cause if cause and type(error) is RuntimeError else error
 
 
 def _dist_class_for(error: HoraError) -> type | None:

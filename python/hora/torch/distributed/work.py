@@ -16,7 +16,7 @@ from torch._C._distributed_c10d import Work as TorchWork
 from hora import _core
 from hora.errors import HoraError, StallError, WaitTimeoutError
 from hora.torch.distributed import flight_recorder
-from hora.torch.distributed.dist_errors import add_dist_class
+from hora.torch.distributed.dist_errors import add_dist_class, record_future_error
 from hora.torch.distributed.methods import METHODS, gloo_value, tensors_in
 from hora.torch.distributed.output_copy import OutputCopy, use_stream
 
@@ -353,6 +353,7 @@ class CompletionThread:
             except Exception as error:
                 work._notify()
                 self.last_error = error
+                record_future_error(error)
                 if (promise := self._promises.pop(id(work), None)) is not None:
                     promise.set_exception(error)
                 return False

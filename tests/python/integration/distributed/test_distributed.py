@@ -22,7 +22,10 @@ LAUNCHERS = {
     "torchrun": (*TORCHRUN, "--standalone", "--nproc-per-node", "2"),
     "horarun": (sys.executable, "-m", "hora.launch", "-np", "2", sys.executable),
     "three ranks": (sys.executable, "-m", "hora.launch", "-np", "3", sys.executable),
-}
+    "short grace period": (
+        sys.executable, "-m", "hora.launch", "-np", "2", "--grace-period=0.5", sys.executable
+    ),
+}  # fmt: skip
 _PREAMBLE = """
 import os, sys
 import torch
@@ -104,6 +107,39 @@ except RuntimeError as error:
     assert re.search(r"error: .*rank 1 .*ValueError: no data on this rank", done.stdout), (
         done.stdout
     )
+
+
+_LOSES_RANK_1 = {
+    "ddp": """
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 2))
+loss = model(torch.ones(4)).sum()
+if rank == 1:
+    raise ValueError("no data")
+loss.backward()
+""",
+    # The future exists before rank 1 fails, so PyTorch raises a plain RuntimeError.
+    "future": """
+store = dist.distributed_c10d._get_default_store()
+try:
+    if rank == 1:
+        store.wait(["started"])
+        raise ValueError("no data")
+    future = dist.all_reduce(torch.ones(1), async_op=True).get_future()
+    store.set("started", "")
+    future.wait()
+finally:
+    dist.destroy_process_group()
+""",
+}
+
+
+@pytest.mark.parametrize("program", _LOSES_RANK_1)
+def test_failed_rank_is_the_root_cause_even_if_it_exits_last(tmp_path, program):
+    hang = "import atexit, threading\nif rank == 1: atexit.register(threading.Event().wait)"
+    done = run("short grace period", tmp_path, hang + _LOSES_RANK_1[program])
+    assert done.returncode == 1, done.stderr
+    assert re.search(r"hora: rank 1 \(pid \d+\) failed with exit code 1", done.stderr), done.stderr
+    assert not re.search(r"hora: rank 0 \(pid \d+\)", done.stderr), done.stderr
 
 
 @pytest.mark.parametrize("backend", ["tcp", "flat-tcp"])
