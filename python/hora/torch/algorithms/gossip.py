@@ -24,7 +24,6 @@ from hora.torch.operations.barriers import during_join_hooks
 from hora.torch.operations.gather_scatter import allgather
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
-from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import start_each
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options, reject_synchronize
 
@@ -69,19 +68,13 @@ class Gossip(Strategy):
             raise UsageError(f"Gossip(every={every!r}): expected a positive integer")
         self.topology, self.every, self.overlap = topology, every, overlap
 
-    def attach(
-        self,
-        optimizer: torch.optim.Optimizer,
-        reducer: GradientReducer,
-        settings: OptimizerSettings,
-    ) -> None:
+    def _on_attach(self, settings: OptimizerSettings) -> None:
         """Validates the settings and initializes the state."""
         refuse_gradient_options(settings, "Gossip exchanges parameters")
         if settings.op != ReduceOp.AVERAGE:
             raise UsageError("Gossip averages parameters and requires op=Average")
         if settings.is_compressed:
             check_delta_codec(settings.compression)
-        super().attach(optimizer, reducer, settings)
         self._exact = GradientEncoding(settings.op_options())
         self._process_set = settings.process_set
         self._exchange = NeighborExchange(settings.process_set)

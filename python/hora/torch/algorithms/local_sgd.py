@@ -12,7 +12,6 @@ from hora.errors import UsageError
 from hora.torch.algorithms.catch_up import adopt_leader
 from hora.torch.algorithms.synced_parameters import MakeOptimizer, SyncedParameters
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
-from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options, reject_synchronize
 
 __all__ = ["LocalSGD"]
@@ -70,18 +69,12 @@ class LocalSGD(Strategy):
 
     own = frozenset({"weights", "local"})
 
-    def attach(
-        self,
-        optimizer: torch.optim.Optimizer,
-        reducer: GradientReducer,
-        settings: OptimizerSettings,
-    ) -> None:
+    def _on_attach(self, settings: OptimizerSettings) -> None:
         """Validates the settings and initializes the state."""
         refuse_gradient_options(settings, "LocalSGD exchanges parameters")
-        super().attach(optimizer, reducer, settings)
         self._process_set = settings.process_set
         self._steps = 0
-        self._synced = SyncedParameters(reducer, self.outer, settings)
+        self._synced = SyncedParameters(self.reducer, self.outer, settings)
         self._weights = [0.0] * self.fragments  # summed since each fragment's last exchange
         self._in_flight: deque[tuple[int, list[str]]] = deque()  # (last step, parameter names)
         self._exchanged: list[str] = []  # the parameters whose exchange ended in the last step

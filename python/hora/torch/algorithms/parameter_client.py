@@ -156,27 +156,22 @@ class ParameterClient:
 
     def read(self) -> None:
         """Replaces the parameters with the servers' current values."""
-        values = {parameter: as_float32(parameter).clone() for parameter in self._names()}
-        self._read(values, 0)
+        values, _ = self._read(0)
         self._pulled |= values
         for parameter, value in values.items():
             real_view(parameter).copy_(value)
 
     def read_state(self, moments: int) -> ServerState:
         """Returns the servers' optimizer state, with ``moments`` tensors for each parameter."""
-        if moments == 0:
-            return {}
-        return self._read({p: as_float32(p).clone() for p in self._names()}, moments)
+        return self._read(moments)[1] if moments else {}
 
-    def _read(self, values: dict[torch.Tensor, torch.Tensor], moments: int) -> ServerState:
+    def _read(self, moments: int) -> tuple[dict[torch.Tensor, torch.Tensor], ServerState]:
         names = self._names()
+        values = {parameter: as_float32(parameter).clone() for parameter in names}
         buffers = [[torch.zeros_like(value) for _ in range(moments)] for value in values.values()]
-        tensors = [
-            (names[parameter], value, None, ADD_RULE, buffer, 0)
-            for (parameter, value), buffer in zip(values.items(), buffers, strict=True)
-        ]
-        updates = self._client.read(tensors)
-        return dict(zip(names.values(), zip(updates, buffers, strict=True), strict=True))
+        rows = zip(names.values(), values.values(), buffers, strict=True)
+        updates = self._client.read([(name, v, None, ADD_RULE, own, 0) for name, v, own in rows])
+        return values, dict(zip(names.values(), zip(updates, buffers, strict=True), strict=True))
 
     def _names(self) -> dict[torch.Tensor, str]:
         """Returns the names of the trainable parameters."""

@@ -25,7 +25,6 @@ from hora.torch.algorithms.tensor_values import is_finite
 from hora.torch.operations.barriers import before_join_hooks
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.partial_step import has_original_step
-from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
 from hora.torch.optimizer.step_hooks import has_step_hooks
 from hora.torch.optimizer.strategy import Strategy, reject_synchronize
@@ -73,17 +72,11 @@ class ParameterServer(Strategy):
         self.servers, self.staleness, self.push, self.damp = servers, staleness, push, damp
         server_addresses(servers)
 
-    def attach(
-        self,
-        optimizer: torch.optim.Optimizer,
-        reducer: GradientReducer,
-        settings: OptimizerSettings,
-    ) -> None:
+    def _on_attach(self, settings: OptimizerSettings) -> None:
         """Validates the settings and initializes the state."""
         check_server_settings(settings)
-        super().attach(optimizer, reducer, settings)
         self._process_set = settings.process_set
-        self._encoding = settings.encoding(reducer.names)
+        self._encoding = settings.encoding(self.reducer.names)
         self._steps = 0
         self._client: ParameterClient | None = None
         self._reset_count = -1

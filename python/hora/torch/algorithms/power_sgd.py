@@ -13,7 +13,6 @@ from hora.torch.algorithms.tensor_values import is_finite, real_view
 from hora.torch.operations.allreduces import Average, Sum
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.error_feedback import average_residuals
-from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import MeanWeight, multiply
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
 
@@ -55,17 +54,11 @@ class PowerSGD(Strategy):
             raise UsageError(f"PowerSGD(rank={rank!r}): expected a positive integer")
         self.rank, self.min_rate, self.warmup = rank, min_rate, warmup
 
-    def attach(
-        self,
-        optimizer: torch.optim.Optimizer,
-        reducer: GradientReducer,
-        settings: OptimizerSettings,
-    ) -> None:
+    def _on_attach(self, settings: OptimizerSettings) -> None:
         """Validates the settings and initializes the state."""
         refuse_gradient_options(settings, "PowerSGD sends each gradient by itself")
         if settings.op not in (Average, Sum):
             raise UsageError("PowerSGD requires op=Average or op=Sum")
-        super().attach(optimizer, reducer, settings)
         self._settings, self._op_options, self._steps = settings, settings.op_options(), 0
         self._rights: dict[str, torch.Tensor] = {}  # by parameter, the same on all ranks
         self._residuals: dict[str, torch.Tensor] = {}

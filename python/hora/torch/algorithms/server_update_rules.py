@@ -32,8 +32,7 @@ def check_server_settings(settings: OptimizerSettings) -> None:
 
 def rules_of(optimizer: torch.optim.Optimizer) -> dict[torch.Tensor, Rule]:
     """Returns each parameter's current update rule. Raises UsageError if it is unsupported."""
-    make = _RULE_BUILDERS.get(type(optimizer))
-    if make is None:
+    if (make := _RULE_BUILDERS.get(type(optimizer))) is None:
         known = ", ".join(kind.__name__ for kind in _RULE_BUILDERS)
         raise UsageError(
             f"parameter servers can run {known}, but not {type(optimizer).__name__}. Use "
@@ -64,12 +63,8 @@ def _adam(group: Mapping[str, Any]) -> Rule:
     return kind, rate, decay, beta1, beta2, epsilon
 
 
-def _adamw(group: Mapping[str, Any]) -> Rule:
-    return 4, *_adam(group)[1:]
-
-
 _RULE_BUILDERS: dict[type[torch.optim.Optimizer], Callable[[Mapping[str, Any]], Rule]] = {
     torch.optim.SGD: _sgd,
     torch.optim.Adam: _adam,
-    torch.optim.AdamW: _adamw,
+    torch.optim.AdamW: lambda group: _adam({**group, "decoupled_weight_decay": True}),
 }

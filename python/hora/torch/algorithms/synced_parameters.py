@@ -88,10 +88,8 @@ class SyncedParameters:
             if not distance <= 2 * self._distances[parameter]:  # also true for NaN
                 self._copies[parameter].copy_(parameter.detach())
                 self._distances[parameter] = 0.0
-                is_in_flight = parameter in self._deltas
-                self._overwritten[parameter] = (
-                    _DURING_EXCHANGE if is_in_flight else _BEFORE_EXCHANGE
-                )
+                when = _DURING_EXCHANGE if parameter in self._deltas else _BEFORE_EXCHANGE
+                self._overwritten[parameter] = when
 
     def start(
         self, part: slice, weight: float | None, *, keeps_training: bool, exact: bool = False

@@ -5,7 +5,6 @@ from __future__ import annotations
 import torch
 
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
-from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
 
 
@@ -24,15 +23,9 @@ class Adasum(Strategy):
     copy of the parameters, and restores them if it fails.
     """
 
-    def attach(
-        self,
-        optimizer: torch.optim.Optimizer,
-        reducer: GradientReducer,
-        settings: OptimizerSettings,
-    ) -> None:
+    def _on_attach(self, settings: OptimizerSettings) -> None:
         """Rejects options that apply only to gradients."""
         refuse_gradient_options(settings, "op=Adasum combines updates")
-        super().attach(optimizer, reducer, settings)
         self._process_set = settings.process_set
         self._before: list[tuple[str, torch.Tensor, torch.Tensor]] = []
 

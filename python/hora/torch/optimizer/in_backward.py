@@ -14,7 +14,6 @@ from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer.partial_step import SplitCheck, eager, global_state, restricted_copy
 from hora.torch.optimizer.reducer.parameter_state import GradientGroup
-from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy
 
 _BUCKET_BYTES = 4 << 20  # amortizes the cost of an operation, yet is small relative to a model
@@ -43,23 +42,17 @@ class InBackward(Strategy):
     frees_gradients = "step_in_backward=True"
     has_local_state = False
 
-    def attach(
-        self,
-        optimizer: torch.optim.Optimizer,
-        reducer: GradientReducer,
-        settings: OptimizerSettings,
-    ) -> None:
+    def _on_attach(self, settings: OptimizerSettings) -> None:
         """Assigns the parameters to buckets."""
         if settings.groups or settings.views:
             raise UsageError(
                 "step_in_backward=True frees gradients bucket by bucket and cannot be combined "
                 "with groups or gradient_as_bucket_view"
             )
-        if isinstance(optimizer, torch.optim.LBFGS):
+        if isinstance(self.optimizer, torch.optim.LBFGS):
             raise UsageError("step_in_backward=True does not work with LBFGS, which needs closures")
-        super().attach(optimizer, reducer, settings)
         fallback = "step_in_backward=True keeps all gradients until step()"
-        self._check = SplitCheck(optimizer, settings, fallback)
+        self._check = SplitCheck(self.optimizer, settings, fallback)
         self._is_safe_class = self._check.accepts_class()
         self._kept: dict[torch.Tensor, torch.Tensor] = {}  # reduced gradients for step()
         self._buckets: list[GradientGroup] = []
@@ -68,7 +61,7 @@ class InBackward(Strategy):
         self._complete: set[int] = set()  # buckets that have all their gradients
         self._next = 0  # the first bucket that has not been submitted
         self._in_flight: deque[GradientGroup] = deque()
-        self._add_buckets(_buckets(parameters_of(optimizer)))
+        self._add_buckets(_buckets(parameters_of(self.optimizer)))
 
     def parameters_added(self, indices: range) -> None:
         """Adds one bucket for the new parameters."""

@@ -41,12 +41,8 @@ def names_from_pairs(
     """
     pairs = list(named_parameters)
     for pair in pairs:
-        if not (
-            isinstance(pair, tuple)
-            and len(pair) == 2
-            and isinstance(pair[0], str)
-            and isinstance(pair[1], torch.Tensor)
-        ):
+        is_pair = isinstance(pair, tuple) and len(pair) == 2
+        if not (is_pair and isinstance(pair[0], str) and isinstance(pair[1], torch.Tensor)):
             raise UsageError(
                 "named_parameters takes (name, parameter) pairs, such as model.named_parameters(), "
                 f"not {type(pair).__name__}"

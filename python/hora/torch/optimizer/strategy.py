@@ -95,6 +95,10 @@ class Strategy:
         """Binds the strategy to an optimizer. Raises ``UsageError`` for unsupported settings."""
         self.optimizer = optimizer
         self.reducer = reducer
+        self._on_attach(settings)
+
+    def _on_attach(self, settings: OptimizerSettings) -> None:
+        """Completes ``attach`` in hora's own strategies."""
 
     def parameters_added(self, indices: range) -> None:
         """Handles new parameters, at these indices of ``reducer.parameters``."""

@@ -23,7 +23,7 @@ from hora.torch.algorithms.sharded.frozen_parameters import FrozenParameters
 from hora.torch.algorithms.sharded.host_group import HostGroup
 from hora.torch.algorithms.sharded.mapped_checkpoints import copy_from_mapped_checkpoints
 from hora.torch.algorithms.sharded.retired_storages import release_retired_storages
-from hora.torch.algorithms.sharded.shard_layout import Piece, ShardLayout, Share
+from hora.torch.algorithms.sharded.shard_layout import Piece, ShardLayout
 from hora.torch.algorithms.sharded.shared_state import SharedState, State, has_other_values
 from hora.torch.algorithms.sharded.shared_tensor import (
     HostMemory,
@@ -43,7 +43,6 @@ from hora.torch.optimizer.partial_step import (
     step_on,
     step_on_all,
 )
-from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
 from hora.torch.optimizer.strategy import Strategy
 
@@ -77,26 +76,20 @@ class ShardedUpdate(Strategy):
     calls_closure = True
     has_local_state = False
 
-    def attach(
-        self,
-        optimizer: torch.optim.Optimizer,
-        reducer: GradientReducer,
-        settings: OptimizerSettings,
-    ) -> None:
+    def _on_attach(self, settings: OptimizerSettings) -> None:
         """Validates the parameters. The first step allocates the shared memory."""
-        super().attach(optimizer, reducer, settings)
-        self._check_devices(parameters_of(optimizer))
+        self._check_devices(parameters_of(self.optimizer))
         self._process_set, self._op = settings.process_set, settings.op
         self._settings = settings
         fallback = "ShardedUpdate falls back to AllReduce()"
-        self._check = SplitCheck(optimizer, settings, fallback, moves_state=True)
+        self._check = SplitCheck(self.optimizer, settings, fallback, moves_state=True)
         self.updates_parameters = self._check.accepts_class()
         self._may_reduce = self._op in (ReduceOp.AVERAGE, ReduceOp.SUM) and not (
             settings.is_compressed or settings.views or settings.overlap
         )
         if self.updates_parameters:  # a wrapper may not support the hooks
-            self._state = SharedState(optimizer)
-            reducer.set_gradient_callback(self._move_gradient)
+            self._state = SharedState(self.optimizer)
+            self.reducer.set_gradient_callback(self._move_gradient)
         self._layout: ShardLayout | None = None
         self._replaced: list[HostMemory] = []  # of earlier layouts, until the next update
         self._frozen = FrozenParameters()
@@ -105,7 +98,7 @@ class ShardedUpdate(Strategy):
         self._is_deferred = False  # the gradients of this step are still local
         self._step_thread = self._backward_thread = threading.get_ident()
         if self.updates_parameters and _core.is_initialized() and self._reduces_in_update():
-            reducer.overlaps = False
+            self.reducer.overlaps = False
 
     def defer_reduction(self, is_allowed: bool) -> bool:
         """Returns whether the ranks reduce in shared memory: in the update if possible, or now."""
@@ -302,9 +295,8 @@ class ShardedUpdate(Strategy):
         """Returns a description of an overlap, and the checksum of the values that may be new."""
         layout.inspect()
         self._state.inspect(self.optimizer)
-        overlap = describe_overlap(
-            self.optimizer, layout.parameters, self.reducer.names_by_parameter
-        )
+        names = self.reducer.names_by_parameter
+        overlap = describe_overlap(self.optimizer, layout.parameters, names)
         values = [*layout.modified()[0], *self._state.modified(self.optimizer, layout)[0]]
         return overlap, checksum_of(values)
 
@@ -358,15 +350,17 @@ class ShardedUpdate(Strategy):
         sharded = set(layout.parameters)
         replicated = [p for p in parameters_of(optimizer) if p not in sharded]
         fits, updated = self._state.covers(layout), []
+        gradient: torch.Tensor | None  # of one share, averaged
         for batch in layout.batches:
             states = [(each.piece, self._state.state_of(optimizer, each.piece)) for each in batch]
             with ExitStack() as stack:
                 work = []
                 for share, (piece, state) in zip(batch, states, strict=True):
-                    tensor = layout.open(
-                        share, self._gradient_of(layout, share, is_deferred), stack
-                    )
-                    work.append((piece.parameter, tensor, state))
+                    if is_deferred:
+                        gradient = layout.reduce(share, self._divisor(layout))
+                    elif (gradient := piece.parameter.grad) is not None:
+                        gradient = piece.of(gradient)
+                    work.append((piece.parameter, layout.open(share, gradient, stack), state))
                 if batch is layout.batches[-1]:
                     work += [(p, p, optimizer.state[p]) for p in replicated if p.grad is not None]
                 step_on(optimizer, work)
@@ -374,15 +368,6 @@ class ShardedUpdate(Strategy):
                 fits &= self._state.store(piece, state)
             updated += states
         return fits, updated
-
-    def _gradient_of(
-        self, layout: ShardLayout, share: Share, is_deferred: bool
-    ) -> torch.Tensor | None:
-        """Returns the averaged gradient of a share."""
-        if is_deferred:
-            return layout.reduce(share, self._divisor(layout))
-        gradient = share.piece.parameter.grad
-        return None if gradient is None else share.piece.of(gradient)
 
     def _share_frozen_parameters(self, host: HostGroup) -> None:
         named = {name: p for p, name in self.reducer.names_by_parameter.items()}

@@ -6,7 +6,7 @@ import io
 import pickle
 import weakref
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 
@@ -181,18 +181,16 @@ def _storages_of(optimizer: torch.optim.Optimizer) -> list[torch.UntypedStorage]
     return [tensor.untyped_storage() for tensor in tensors if is_plain(tensor)]
 
 
+def _is_strided(value: object) -> TypeGuard[torch.Tensor]:
+    return isinstance(value, torch.Tensor) and value.layout is torch.strided
+
+
 def _tensors_of(state: State) -> State:
-    return {
-        key: value
-        for key, value in state.items()
-        if isinstance(value, torch.Tensor) and value.layout is torch.strided
-    }
+    return {key: value for key, value in state.items() if _is_strided(value)}
 
 
 def _is_like(value: object, tensor: torch.Tensor) -> bool:
-    if not (isinstance(value, torch.Tensor) and value.layout is torch.strided):
-        return False
-    return (value.shape, value.dtype) == (tensor.shape, tensor.dtype)
+    return _is_strided(value) and (value.shape, value.dtype) == (tensor.shape, tensor.dtype)
 
 
 def _describe(piece: Piece, state: State) -> tuple[State, State]:

@@ -14,6 +14,7 @@ import os
 import select
 import threading
 import weakref
+from typing import Any
 
 import torch
 from torch import nn
@@ -102,17 +103,13 @@ class SharedTensor:
         self._address = 0  # of the mapping that the script got last
         self._modified_steps = 0  # consecutive ones
 
-    def inspect(self, own: object) -> None:
+    def inspect(self, own: Any) -> None:
         """Sets ``is_current``. Keeps the update from changing a tensor that ``own`` replaced."""
         self.is_current = False
         mapping = _mappings.get(self._address) if self._address else None
         if mapping is None or not mapping.maps(self):
             return
-        if (
-            isinstance(own, torch.Tensor)
-            and self._has_form(own)
-            and own.data_ptr() == self._address
-        ):
+        if self._has_form(own) and own.data_ptr() == self._address:
             self.is_current = not mapping.is_modified()
         else:
             mapping.detach()
@@ -143,8 +140,8 @@ class SharedTensor:
         self._address = mapping.address
         return True
 
-    def _has_form(self, own: torch.Tensor) -> bool:
-        return is_plain(own) and form_of(own) == self.form
+    def _has_form(self, own: object) -> bool:
+        return isinstance(own, torch.Tensor) and is_plain(own) and form_of(own) == self.form
 
     def _mapping_of(self, own: torch.Tensor) -> Mapping | None:
         mapping = _mappings.get(own.data_ptr()) if self._has_form(own) else None

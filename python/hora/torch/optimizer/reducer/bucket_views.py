@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import accumulate
 
 import torch
 
@@ -27,9 +28,9 @@ def allocate_gradient_views(
         by_dtype.setdefault(gradient_dtype(state.parameter), []).append(state)
     views: list[tuple[ParameterState, torch.Tensor]] = []
     for dtype, same_dtype in by_dtype.items():
-        offsets = [0]  # in elements
-        for state in same_dtype:
-            offsets.append(_aligned(offsets[-1] + state.parameter.numel(), dtype))
+        unit = max(1, _ALIGNMENT_BYTES // dtype.itemsize)  # in elements, like the offsets
+        sizes = (-(-state.parameter.numel() // unit) * unit for state in same_dtype)
+        offsets = [0, *accumulate(sizes)]
         memory = symmetric_empty(offsets[-1], dtype=dtype, process_set=process_set)
         for state, offset in zip(same_dtype, offsets, strict=False):  # the last offset is the end
             # Slices of a tensor would share a version counter; each gradient needs its own.
@@ -38,8 +39,3 @@ def allocate_gradient_views(
             view.set_(memory.untyped_storage(), offset, (shape.numel(),), (1,))
             views.append((state, view.view(shape)))
     return views
-
-
-def _aligned(elements: int, dtype: torch.dtype) -> int:
-    unit = max(1, _ALIGNMENT_BYTES // dtype.itemsize)
-    return -(-elements // unit) * unit

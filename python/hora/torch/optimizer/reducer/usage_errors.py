@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
+import traceback
 
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -73,13 +74,9 @@ def modified_gradient_error(
 
 
 def _in_reentrant_checkpoint() -> bool:
-    frame = sys._getframe()
-    while frame.f_back is not None:
-        frame = frame.f_back
-        name = frame.f_code.co_filename.replace("\\", "/")
-        if frame.f_code.co_name == "backward" and name.endswith("torch/utils/checkpoint.py"):
-            return True
-    return False
+    codes = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
+    files = (code.co_filename.replace("\\", "/") for code in codes if code.co_name == "backward")
+    return any(file.endswith("torch/utils/checkpoint.py") for file in files)
 
 
 def _is_in_ddp(parameter: torch.Tensor) -> bool:
