@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -45,3 +46,12 @@ class Compression:
     none = NoneCompressor
     fp16 = FP16Compressor
     bf16 = BF16Compressor
+
+
+def run_compressed(
+    compression: Any, tensors: Iterable[torch.Tensor], run: Callable[[list[torch.Tensor]], Any]
+) -> list[torch.Tensor]:
+    """Calls ``run`` with the compressed tensors, and decompresses its result for each of them."""
+    pairs = [compression.compress(tensor) for tensor in tensors]
+    results = zip(run([payload for payload, _ in pairs]), pairs, strict=True)
+    return [compression.decompress(result, context) for result, (_, context) in results]

@@ -192,7 +192,6 @@ def start_group_scatter(
     blocking: bool = False,
 ) -> Handle[list[torch.Tensor]]:
     """Starts a reducescatter. ``place`` and ``size`` are ignored; the engine knows both."""
-    del place, size
     return submission.start_group(
         name, group, _options_for(REDUCESCATTER, terms), blocking=blocking
     )

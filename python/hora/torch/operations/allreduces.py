@@ -20,8 +20,6 @@ Every operation can raise:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import torch
 from torch.compiler import is_dynamo_compiling
 
@@ -30,12 +28,7 @@ from hora.core.ops import Adasum, Average, Max, Min, Product, Sum
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations import race_check
-from hora.torch.operations.autograd import (
-    Gradient,
-    differentiable,
-    linear_grad_or_error,
-    needs_grad,
-)
+from hora.torch.operations.autograd import needs_grad, run_differentiable
 from hora.torch.operations.eager_fallback import eager_fallback
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.sparse import is_sparse, start_sparse, start_sparse_in_place
@@ -92,19 +85,9 @@ def allreduce_(  # noqa: PLR0917 - Horovod's signature
             under ``torch.compile``.
     """
     if is_dynamo_compiling():
+        arguments = average, name, _no_compression, op, prescale_factor, postscale_factor
         with torch.no_grad():
-            return tensor.copy_(
-                allreduce(
-                    tensor,
-                    average,
-                    name,
-                    op=op,
-                    prescale_factor=prescale_factor,
-                    postscale_factor=postscale_factor,
-                    process_set=process_set,
-                    priority=priority,
-                )
-            )
+            return tensor.copy_(allreduce(tensor, *arguments, process_set, priority=priority))
     options = Options(
         ALLREDUCE,
         reduce_op=op if average is None else resolve_op(op, average),
@@ -236,16 +219,7 @@ def _allreduce_slow_path(
     if not needs_grad(tensor):
         return start(name, tensor, options, blocking=True).wait()
 
-    def forward() -> tuple[list[torch.Tensor], Gradient]:
-        handle = start(name, tensor, options, blocking=True)
-        grad_name = f"{handle.name}.grad"
+    def gradient(grad_name: str, gradients: list[torch.Tensor]) -> list[torch.Tensor]:
+        return [_allreduce_slow_path(gradients[0], grad_name, compression, options, process_set)]
 
-        def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
-            none = _no_compression
-            return [
-                _allreduce_slow_path(g, grad_name, none, options, process_set) for g in gradients
-            ]
-
-        return [handle.wait()], linear_grad_or_error(options, gradient)
-
-    return differentiable(forward, [tensor])[0]
+    return run_differentiable(name, [tensor], options, gradient)[0]

@@ -36,9 +36,8 @@ def fastest_codec(options: Options) -> Codec | None:
     if topology.local_size == topology.size or not is_sum:
         return None
     select = codec_of_job if default_codec() == "auto" else measure_codecs
-    return select(
-        options.process_set, topology.rank == _core.process_sets()[options.process_set][0]
-    )
+    is_first = topology.rank == _core.process_sets()[options.process_set][0]
+    return select(options.process_set, is_first)
 
 
 def codec_of_job(process_set: int, logs: bool) -> Codec | None:

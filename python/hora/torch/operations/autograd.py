@@ -9,17 +9,21 @@ were added. The gradients of allgather and broadcast are averaged, as if the los
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NoReturn
 
 import torch
 
 from hora.core.ops import ReduceOp
 from hora.errors import UsageError
+from hora.torch.operations.submission import start_group
 from hora.torch.operations.validation import Options, op_label
 
 __all__ = ["Gradient", "differentiable", "linear_grad_or_error", "needs_grad"]
 
 Gradient = Callable[[list[torch.Tensor]], Sequence[torch.Tensor]]
+# Also takes the name for the collective of the backward pass.
+_NamedGradient = Callable[[str, list[torch.Tensor]], Sequence[torch.Tensor]]
 _Forward = Callable[[], tuple[Sequence[torch.Tensor], Gradient]]
 
 
@@ -49,6 +53,21 @@ def differentiable(forward: _Forward, tensors: Sequence[torch.Tensor]) -> list[t
     ``forward`` returns the new tensors and a function that maps their gradients to input gradients.
     """
     return list(_Collective.apply(forward, *tensors))  # type: ignore[no-untyped-call]
+
+
+def run_differentiable(
+    name: str | None, group: list[torch.Tensor], options: Options, gradient: _NamedGradient
+) -> list[torch.Tensor]:
+    """Runs an operation with one new tensor per input, and records it if autograd needs that."""
+    if not needs_grad(*group):
+        return start_group(name, group, options, blocking=True).wait()
+
+    def forward() -> tuple[list[torch.Tensor], Gradient]:
+        handle = start_group(name, group, options, blocking=True)
+        backward = partial(gradient, f"{handle.name}.grad")
+        return handle.wait(), linear_grad_or_error(options, backward)
+
+    return differentiable(forward, group)
 
 
 def linear_grad_or_error(options: Options, gradient: Gradient) -> Gradient:

@@ -36,7 +36,6 @@ def join(device: int = -1, process_set: ProcessSet = global_process_set) -> int:
     Returns:
         The rank that joined last.
     """
-    del device
     call = Join(process_set)
     set_id = call.set_id
     for before in before_join_hooks:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import torch
 from torch.compiler import is_dynamo_compiling
 
@@ -11,7 +9,7 @@ from hora import _core
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.operations import race_check
 from hora.torch.operations.allreduces import allreduce
-from hora.torch.operations.autograd import Gradient, differentiable, needs_grad
+from hora.torch.operations.autograd import needs_grad, run_differentiable
 from hora.torch.operations.eager_fallback import eager_fallback
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.submission import start, start_in_place
@@ -62,22 +60,13 @@ def broadcast(
     if not needs_grad(tensor):
         return start(name, tensor, options, blocking=True).wait()
 
-    def forward() -> tuple[list[torch.Tensor], Gradient]:
-        handle = start(name, tensor, options, blocking=True)
-        grad_name = f"{handle.name}.grad"
-        is_root = _core.topology().rank == root_rank
+    def gradient(grad_name: str, gradients: list[torch.Tensor]) -> list[torch.Tensor]:
+        mean = allreduce(gradients[0], name=grad_name, process_set=process_set, priority=priority)
+        # zeros_like() would detach this rank from the collective of a second derivative.
+        mask = torch.tensor(True, device=mean.device)
+        return [mean if _core.topology().rank == root_rank else mean.masked_fill(mask, 0)]
 
-        def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
-            mean = allreduce(
-                gradients[0], name=grad_name, process_set=process_set, priority=priority
-            )
-            # zeros_like() would detach this rank from the collective of a second derivative.
-            mask = torch.tensor(True, device=mean.device)
-            return [mean if is_root else mean.masked_fill(mask, 0)]
-
-        return [handle.wait()], gradient
-
-    return differentiable(forward, [tensor])[0]
+    return run_differentiable(name, [tensor], options, gradient)[0]
 
 
 def broadcast_async_(

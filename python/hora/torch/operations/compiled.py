@@ -25,7 +25,7 @@ from hora.codecs import Codec
 from hora.core.ops import ReduceOp, choose_op
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set
-from hora.torch.compression import Compression, Compressor
+from hora.torch.compression import Compression, Compressor, run_compressed
 from hora.torch.operations.custom_ops import unavailable_reason
 from hora.torch.operations.eager_fallback import EAGER_OPERATIONS
 
@@ -58,14 +58,8 @@ def allreduce(  # noqa: PLR0917 - Horovod's signature
 ) -> torch.Tensor:
     """Traces ``hora.torch.allreduce``."""
     payload, context = compression.compress(tensor)
-    reduced: torch.Tensor = torch.ops.hora.allreduce(
-        payload,
-        name or "",
-        int(choose_op(op, average)),
-        float(prescale_factor),
-        float(postscale_factor),
-        _id_of(process_set),
-    )
+    reduction = _reduction(name, choose_op(op, average), prescale_factor, postscale_factor)
+    reduced = torch.ops.hora.allreduce(payload, *reduction, _id_of(process_set))
     result: torch.Tensor = compression.decompress(reduced, context)
     return result
 
@@ -81,19 +75,9 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
     process_set: ProcessSet = global_process_set,
 ) -> list[torch.Tensor]:
     """Traces ``hora.torch.grouped_allreduce``."""
-    pairs = [compression.compress(tensor) for tensor in tensors]
-    reduced = torch.ops.hora.grouped_allreduce(
-        [payload for payload, _ in pairs],
-        name or "",
-        int(choose_op(op, average)),
-        float(prescale_factor),
-        float(postscale_factor),
-        _id_of(process_set),
-    )
-    return [
-        compression.decompress(tensor, context)
-        for tensor, (_, context) in zip(reduced, pairs, strict=True)
-    ]
+    reduction = _reduction(name, choose_op(op, average), prescale_factor, postscale_factor)
+    operator, set_id = torch.ops.hora.grouped_allreduce, _id_of(process_set)
+    return run_compressed(compression, tensors, lambda group: operator(group, *reduction, set_id))
 
 
 def broadcast(
@@ -138,16 +122,8 @@ def reducescatter(  # noqa: PLR0917 - Horovod's signature
     payload, context = compression.compress(tensor)
     # The first (rows modulo size) ranks get one extra row.
     rows = (payload.shape[0] + size - 1 - _rank_in(set_id)) // size
-    block: torch.Tensor = torch.ops.hora.reducescatter(
-        payload,
-        rows,
-        size,
-        name or "",
-        int(choose_op(op, None)),
-        float(prescale_factor),
-        float(postscale_factor),
-        set_id,
-    )
+    reduction = _reduction(name, choose_op(op, None), prescale_factor, postscale_factor)
+    block = torch.ops.hora.reducescatter(payload, rows, size, *reduction, set_id)
     result: torch.Tensor = compression.decompress(block, context)
     return result
 
@@ -168,6 +144,11 @@ def alltoall(
         return torch.ops.hora.alltoall(tensor, even, tensor.shape[0], False, name or "", set_id)[0]
     counts = torch.as_tensor(splits, device="cpu")
     return torch.ops.hora.alltoall(tensor, counts, -1, False, name or "", set_id)
+
+
+def _reduction(name: str | None, op: int, prescale: float, postscale: float) -> tuple[Any, ...]:
+    """Converts the arguments of a reduction to the types of the operators' schemas."""
+    return name or "", int(op), float(prescale), float(postscale)
 
 
 def _id_of(process_set: ProcessSet) -> int:

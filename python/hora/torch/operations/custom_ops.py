@@ -8,7 +8,6 @@ operator's arguments, never on the rank, so a cached graph is valid on every ran
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -119,16 +118,8 @@ def _allgather_context(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:
 def _allgather_gradient(ctx: Any, gradient: torch.Tensor) -> tuple[Any, ...]:
     # All ranks contributed equally many rows, so a reducescatter yields this rank's rows of the
     # mean.
-    block = torch.ops.hora.reducescatter(
-        gradient,
-        ctx.rows,
-        ctx.size,
-        _grad_name(ctx.name),
-        int(ReduceOp.AVERAGE),
-        1.0,
-        1.0,
-        ctx.process_set,
-    )
+    reduction = _grad_name(ctx.name), int(ReduceOp.AVERAGE), 1.0, 1.0, ctx.process_set
+    block = torch.ops.hora.reducescatter(gradient, ctx.rows, ctx.size, *reduction)
     return block, None, None, None, None
 
 
@@ -175,29 +166,11 @@ def _define() -> torch.library.Library:
     return library
 
 
-def _register() -> None:
-    fakes: dict[str, Callable[..., Any]] = {
-        "allreduce": _fake_like_input,
-        "grouped_allreduce": _fake_like_inputs,
-        "broadcast": _fake_like_input,
-        "broadcast_gradient": _fake_like_input,
-        "allgather": _fake_with_rows,
-        "reducescatter": _fake_with_rows,
-        "alltoall": _fake_alltoall,
-    }
-    gradients: dict[str, tuple[Callable[..., Any], Callable[..., Any]]] = {
-        "allreduce": (_save_args, partial(_reduce_gradient, "allreduce")),
-        "grouped_allreduce": (_save_args, partial(_reduce_gradient, "grouped_allreduce")),
-        "broadcast": (_save_args, _broadcast_gradient),
-        "allgather": (_allgather_context, _allgather_gradient),
-        "reducescatter": (_reducescatter_context, _reducescatter_gradient),
-        "alltoall": (_alltoall_context, _alltoall_gradient),
-    }
-    for name, fake in fakes.items():
-        torch.library.register_fake(f"hora::{name}", fake)
-        # The other ranks wait for the operation even if this rank does not use its result.
-        has_side_effect(getattr(torch.ops.hora, name).default)
-    for name, (context, gradient) in gradients.items():
+def _register(name: str, fake: Any, gradient: Any = None, context: Any = _save_args) -> None:
+    torch.library.register_fake(f"hora::{name}", fake)
+    # The other ranks wait for the operation even if this rank does not use its result.
+    has_side_effect(getattr(torch.ops.hora, name).default)
+    if gradient is not None:
         torch.library.register_autograd(f"hora::{name}", gradient, setup_context=context)
 
 
@@ -205,4 +178,12 @@ def _register() -> None:
 unavailable_reason = _load()
 if unavailable_reason is None:
     _definitions = _define()
-    _register()
+    _register("allreduce", _fake_like_input, partial(_reduce_gradient, "allreduce"))
+    _register(
+        "grouped_allreduce", _fake_like_inputs, partial(_reduce_gradient, "grouped_allreduce")
+    )
+    _register("broadcast", _fake_like_input, _broadcast_gradient)
+    _register("broadcast_gradient", _fake_like_input)
+    _register("allgather", _fake_with_rows, _allgather_gradient, _allgather_context)
+    _register("reducescatter", _fake_with_rows, _reducescatter_gradient, _reducescatter_context)
+    _register("alltoall", _fake_alltoall, _alltoall_gradient, _alltoall_context)

@@ -18,7 +18,12 @@ def device() -> torch.device:
     The GPU is the one selected by ``set_device`` or by the first operation on a CUDA tensor. Until
     then it is the local rank modulo the number of GPUs, so ranks share GPUs if there are too few.
     """
-    return _default_device()
+    if not torch.cuda.is_available():
+        return torch.device("cpu")
+    chosen = _core.chosen_device() if runtime.is_initialized() else None
+    if chosen is None:
+        chosen = runtime.local_rank() % torch.cuda.device_count()
+    return torch.device("cuda", chosen)
 
 
 def set_device(device: int | str | torch.device | None = None) -> torch.device:
@@ -35,7 +40,7 @@ def set_device(device: int | str | torch.device | None = None) -> torch.device:
         UsageError: The process has no such GPU, or a different GPU is already selected.
         ResourceError: hora cannot use GPUs. The message names the missing component.
     """
-    chosen = _default_device() if device is None else _parse_device(device)
+    chosen = _parse_device(device)
     if chosen.type == "cpu":
         return chosen
     _check_cuda_device(chosen)
@@ -50,16 +55,9 @@ def record_current_stream(tensor: torch.Tensor) -> None:
         tensor.record_stream(torch.cuda.current_stream(tensor.device))
 
 
-def _default_device() -> torch.device:
-    if not torch.cuda.is_available():
-        return torch.device("cpu")
-    chosen = _core.chosen_device() if runtime.is_initialized() else None
-    if chosen is None:
-        chosen = runtime.local_rank() % torch.cuda.device_count()
-    return torch.device("cuda", chosen)
-
-
-def _parse_device(spec: int | str | torch.device) -> torch.device:
+def _parse_device(spec: int | str | torch.device | None) -> torch.device:
+    if spec is None:
+        return device()
     try:
         if isinstance(spec, bool):
             raise TypeError

@@ -123,10 +123,7 @@ def alltoall(
     if is_dynamo_compiling():
         from hora.torch.operations import compiled
 
-        result: torch.Tensor | tuple[torch.Tensor, torch.Tensor] = compiled.alltoall(
-            tensor, splits, name, process_set
-        )
-        return result
+        return compiled.alltoall(tensor, splits, name, process_set)  # type: ignore[no-any-return]
     sent, options = _prepare_alltoall(tensor, splits, name, process_set, priority)
     if not needs_grad(tensor):
         gathered = run_gathering(name, sent, options)
@@ -237,16 +234,8 @@ def reducescatter(  # noqa: PLR0917 - Horovod's signature
         result: torch.Tensor | None = race_check.run(name, tensor, None, options)
         if result is not None:
             return result
-    return grouped_reducescatter(
-        [tensor],
-        name,
-        compression,
-        op,
-        process_set,
-        prescale_factor,
-        postscale_factor,
-        priority=priority,
-    )[0]
+    arguments = name, compression, op, process_set, prescale_factor, postscale_factor
+    return grouped_reducescatter([tensor], *arguments, priority=priority)[0]
 
 
 def reducescatter_async(  # noqa: PLR0917 - Horovod's signature

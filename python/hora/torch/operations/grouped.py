@@ -7,6 +7,7 @@ is negotiated as one operation with one name and one handle, and may exceed the 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 import torch
 from torch.compiler import is_dynamo_compiling
@@ -14,13 +15,8 @@ from torch.compiler import is_dynamo_compiling
 from hora.codecs import Codec
 from hora.core.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
-from hora.torch.compression import Compression, Compressor
-from hora.torch.operations.autograd import (
-    Gradient,
-    differentiable,
-    linear_grad_or_error,
-    needs_grad,
-)
+from hora.torch.compression import Compression, Compressor, run_compressed
+from hora.torch.operations.autograd import Gradient, differentiable, needs_grad, run_differentiable
 from hora.torch.operations.eager_fallback import eager_fallback
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.submission import (
@@ -77,12 +73,8 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
     )
     if isinstance(compression, Codec):
         options, compression = with_codec(options, compression, name), Compression.none
-    pairs = [compression.compress(t) for t in as_group(tensors, "grouped_allreduce")]
-    reduced = _allreduce_group(name, [payload for payload, _ in pairs], options)
-    return [
-        compression.decompress(tensor, context)
-        for tensor, (_, context) in zip(reduced, pairs, strict=True)
-    ]
+    group = as_group(tensors, "grouped_allreduce")
+    return run_compressed(compression, group, partial(_allreduce_group, options, name))
 
 
 def grouped_allreduce_async(  # noqa: PLR0917 - Horovod's signature
@@ -203,12 +195,9 @@ def grouped_reducescatter(  # noqa: PLR0917 - Horovod's signature
 ) -> list[torch.Tensor]:
     """Runs ``reducescatter`` on a list of tensors and returns this rank's block of each."""
     options = _scatter_options(op, prescale_factor, postscale_factor, process_set, priority)
-    pairs = [compression.compress(t) for t in as_group(tensors, "grouped_reducescatter")]
-    blocks = _reducescatter_group(name, [payload for payload, _ in pairs], options, process_set)
-    return [
-        compression.decompress(tensor, context)
-        for tensor, (_, context) in zip(blocks, pairs, strict=True)
-    ]
+    group = as_group(tensors, "grouped_reducescatter")
+    run = partial(_reducescatter_group, options, process_set, name)
+    return run_compressed(compression, group, run)
 
 
 def grouped_reducescatter_async(  # noqa: PLR0917 - Horovod's signature
@@ -249,42 +238,22 @@ def _scatter_options(op: int, pre: float, post: float, ranks: ProcessSet, priori
 
 
 def _allreduce_group(
-    name: str | None, group: list[torch.Tensor], options: Options
+    options: Options, name: str | None, group: list[torch.Tensor]
 ) -> list[torch.Tensor]:
-    if not needs_grad(*group):
-        return start_group(name, group, options, blocking=True).wait()
-
-    def forward() -> tuple[list[torch.Tensor], Gradient]:
-        handle = start_group(name, group, options, blocking=True)
-        grad_name = f"{handle.name}.grad"
-
-        def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
-            return _allreduce_group(grad_name, gradients, options)
-
-        return handle.wait(), linear_grad_or_error(options, gradient)
-
-    return differentiable(forward, group)
+    return run_differentiable(name, group, options, partial(_allreduce_group, options))
 
 
 def _reducescatter_group(
-    name: str | None, group: list[torch.Tensor], options: Options, process_set: ProcessSet
+    options: Options, process_set: ProcessSet, name: str | None, group: list[torch.Tensor]
 ) -> list[torch.Tensor]:
     _, size = rank_in_set(process_set)
-    if not needs_grad(*group):
-        return start_group(name, group, options, blocking=True).wait()
+    # As in Horovod: Average passes each row's gradient back unscaled; Sum scales it by size.
+    factor = options.prescale * options.postscale
+    if options.reduce_op == ReduceOp.SUM:
+        factor *= size
 
-    def forward() -> tuple[list[torch.Tensor], Gradient]:
-        handle = start_group(name, group, options, blocking=True)
-        grad_name = f"{handle.name}.grad"
-        # As in Horovod: Average passes each row's gradient back unscaled; Sum scales it by size.
-        factor = options.prescale * options.postscale
-        if options.reduce_op == ReduceOp.SUM:
-            factor *= size
+    def gradient(grad_name: str, gradients: list[torch.Tensor]) -> list[torch.Tensor]:
+        scaled = gradients if factor == 1.0 else [factor * part for part in gradients]
+        return grouped_allgather(scaled, grad_name, process_set, priority=options.priority)
 
-        def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
-            scaled = gradients if factor == 1.0 else [factor * part for part in gradients]
-            return grouped_allgather(scaled, grad_name, process_set, priority=options.priority)
-
-        return handle.wait(), linear_grad_or_error(options, gradient)
-
-    return differentiable(forward, group)
+    return run_differentiable(name, group, options, gradient)

@@ -60,10 +60,33 @@ def start_sparse(
     tensor = tensor.detach()
     shape = torch.tensor([tensor.shape], dtype=torch.int64, device=tensor.device)
     parts = [tensor._indices().t(), _scaled(tensor._values(), options.prescale), shape]
-    handle = start_gathering(name, parts, Options(ALLGATHER, process_set=process_set))
-    return handle.then(
-        lambda gathered: _reduce_gathered(label, tensor, gathered, options, process_set)
-    )
+
+    def reduce(gathered: list[GatherResult]) -> torch.Tensor:
+        indices, values, shapes = (part.tensor for part in gathered)
+        if bool((shapes != shapes[0]).any()):
+            per_rank = ", ".join(
+                f"rank {rank} has {shape}"
+                for rank, shape in zip(process_set.ranks, shapes.tolist(), strict=True)
+            )
+            raise MismatchError(f"{label}: the shapes differ: {per_rank}")
+        # Check the invariants, because the indices come from other ranks.
+        total = torch.sparse_coo_tensor(
+            indices.t(), values, tensor.shape, check_invariants=True
+        ).coalesce()
+        summed = total.values()
+        if options.reduce_op == ReduceOp.AVERAGE:
+            size = len(gathered[0].rows)
+            integral = not (summed.is_floating_point() or summed.is_complex())
+            summed = torch.div(summed, size, rounding_mode="trunc" if integral else None)
+        return torch.sparse_coo_tensor(
+            total.indices(),
+            _scaled(summed, options.postscale),
+            tensor.shape,
+            check_invariants=False,
+            is_coalesced=True,
+        )
+
+    return start_gathering(name, parts, Options(ALLGATHER, process_set=process_set)).then(reduce)
 
 
 def start_sparse_in_place(
@@ -76,38 +99,6 @@ def start_sparse_in_place(
             return tensor.copy_(result)
 
     return start_sparse(name, tensor, options, process_set).then(write_back)
-
-
-def _reduce_gathered(
-    label: str,
-    tensor: torch.Tensor,
-    parts: list[GatherResult],
-    options: Options,
-    process_set: ProcessSet,
-) -> torch.Tensor:
-    indices, values, shapes = (part.tensor for part in parts)
-    if bool((shapes != shapes[0]).any()):
-        per_rank = ", ".join(
-            f"rank {rank} has {shape}"
-            for rank, shape in zip(process_set.ranks, shapes.tolist(), strict=True)
-        )
-        raise MismatchError(f"{label}: the shapes differ: {per_rank}")
-    # Check the invariants, because the indices come from other ranks.
-    total = torch.sparse_coo_tensor(
-        indices.t(), values, tensor.shape, check_invariants=True
-    ).coalesce()
-    summed = total.values()
-    if options.reduce_op == ReduceOp.AVERAGE:
-        size = len(parts[0].rows)
-        integral = not (summed.is_floating_point() or summed.is_complex())
-        summed = torch.div(summed, size, rounding_mode="trunc" if integral else None)
-    return torch.sparse_coo_tensor(
-        total.indices(),
-        _scaled(summed, options.postscale),
-        tensor.shape,
-        check_invariants=False,
-        is_coalesced=True,
-    )
 
 
 def _scaled(values: torch.Tensor, factor: float) -> torch.Tensor:

@@ -81,17 +81,15 @@ def start_group(
     name: str | None, tensors: list[torch.Tensor], options: Options, *, blocking: bool = False
 ) -> Handle[list[torch.Tensor]]:
     """Like ``start``, for several tensors."""
-    handle = _try_submit(name, tensors, None, options, blocking)
-    return (
-        handle if handle is not None else _start_out_of_place_slow(name, tensors, options, blocking)
-    )
+    handle = race_check.submit(name, tensors, None, options, True, blocking)
+    return _start_out_of_place_slow(name, tensors, options, blocking) if handle is None else handle
 
 
 def start_group_in_place(
     name: str | None, tensors: list[torch.Tensor], options: Options, *, blocking: bool = False
 ) -> Handle[list[torch.Tensor]]:
     """Like ``start_in_place``, for several tensors. The result is the same list."""
-    handle = _try_submit(name, tensors, tensors, options, blocking)
+    handle = race_check.submit(name, tensors, tensors, options, True, blocking)
     return handle if handle is not None else _start_in_place_slow(name, tensors, options, blocking)
 
 
@@ -99,17 +97,16 @@ def start_gathering(
     name: str | None, tensors: list[torch.Tensor], options: Options, *, blocking: bool = False
 ) -> Handle[list[GatherResult]]:
     """Starts an allgather or alltoall; a 0-dim tensor counts as one row."""
-    handle = _try_submit(name, tensors, None, options, blocking)
+    handle: Handle[Any] = race_check.submit(name, tensors, None, options, True, blocking)
     if handle is None:
         sources = _prepare(name, tensors, options, _dense_rows)
         handle = _submit_prepared(name, sources, None, options, blocking)
-    core_handle = handle
     specs = [(tensor.dtype, tuple(tensor.shape[1:]), tensor.device) for tensor in tensors]
 
     def finish(_: Any) -> list[GatherResult]:
         return [
             GatherResult(gathered_tensor(gathered, *spec), gathered.first_dims)
-            for gathered, spec in zip(core_handle.gathered(), specs, strict=True)
+            for gathered, spec in zip(handle.gathered(), specs, strict=True)
         ]
 
     return handle.then(finish)
@@ -145,16 +142,15 @@ def gathered_tensor(
 ) -> torch.Tensor:
     """Wraps the engine's output, without a copy, as a tensor of shape [total rows, *row]."""
     shape = (sum(gathered.first_dims), *row)
-    result = torch.empty(shape if gathered.nbytes == 0 else 0, dtype=dtype, device=device)
     if gathered.nbytes == 0:
-        return result
+        return torch.empty(shape, dtype=dtype, device=device)
     memory: torch.Tensor | None = gathered.memory
     if memory is None:
         memory = from_dlpack(gathered)
     else:
         record_current_stream(memory)  # the memory was allocated on the engine's stream
     # set_() instead of view(): autograd forbids in-place changes to a view that a Function returns.
-    result.set_(memory.untyped_storage())
+    result = torch.empty(0, dtype=dtype, device=device).set_(memory.untyped_storage())
     return result.resize_(shape)  # the storage has this size, so nothing is copied
 
 
@@ -186,18 +182,6 @@ def _start_in_place_slow(
     return _submit_prepared(name, buffers, buffers, options, blocking).then(write_back)
 
 
-def _try_submit(
-    name: str | None,
-    sources: list[torch.Tensor],
-    targets: list[torch.Tensor] | None,
-    options: Options,
-    blocking: bool,
-) -> Handle[Any] | None:
-    """Submits a group. Returns None without submitting if a tensor needs preparation."""
-    handle: Handle[Any] | None = race_check.submit(name, sources, targets, options, True, blocking)
-    return handle
-
-
 def _submit_prepared(
     name: str | None,
     sources: list[torch.Tensor],
@@ -205,7 +189,7 @@ def _submit_prepared(
     options: Options,
     blocking: bool,
 ) -> Handle[Any]:
-    handle = _try_submit(name, sources, targets, options, blocking)
+    handle: Handle[Any] | None = race_check.submit(name, sources, targets, options, True, blocking)
     if handle is None:
         raise UsageError(f"{op_label(options.kind, name)}: a tensor has no memory that can be read")
     return handle

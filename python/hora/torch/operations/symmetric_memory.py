@@ -63,11 +63,10 @@ def symmetric_empty(
     nbytes = math.prod(shape) * dtype.itemsize
     description = f"{str(dtype).removeprefix('torch.')} {list(shape)}"
     memory = _core.symmetric_memory(set_id, nbytes, description)
-    result = torch.empty(shape if memory is None else 0, dtype=dtype, device="cpu")
     if memory is None:
-        return result
+        return torch.empty(shape, dtype=dtype, device="cpu")
     # set_() instead of view(): the result must be a base tensor, like that of torch.empty().
-    result.set_(from_dlpack(memory).untyped_storage())
+    result = torch.empty(0, dtype=dtype, device="cpu").set_(from_dlpack(memory).untyped_storage())
     return result.resize_(shape)  # the storage has this size, so nothing is copied
 
 
