@@ -11,7 +11,8 @@ Its ``batch_norm_gather_stats_with_counts`` is not used: the host must first rem
 
 from __future__ import annotations
 
-from typing import Any, cast
+from collections.abc import Callable
+from typing import Any
 
 import torch
 from torch.autograd.function import once_differentiable
@@ -25,14 +26,14 @@ from hora.torch.operations.gather_scatter import allgather
 _FUSED_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 # batch_norm_stats returns 1 / sqrt(variance + eps). With this eps that is finite and invertible.
 _NEGLIGIBLE_EPS = 1e-30
+# This rank's sums, and a function that returns the input's gradient once they are reduced in place.
+# That function takes each rank's count and the weight.
+_Backward = tuple[torch.Tensor, Callable[[torch.Tensor, torch.Tensor | None], torch.Tensor]]
 
 
 def sync_normalize(*arguments: Any) -> tuple[torch.Tensor, ...]:
     """Applies ``_SyncNormalize`` and returns (output, mean, variance, count)."""
-    return cast(
-        tuple[torch.Tensor, ...],
-        _SyncNormalize.apply(*arguments),  # type: ignore[no-untyped-call]
-    )
+    return tuple(_SyncNormalize.apply(*arguments))  # type: ignore[no-untyped-call]
 
 
 class _SyncNormalize(torch.autograd.Function):
@@ -69,73 +70,47 @@ class _SyncNormalize(torch.autograd.Function):
         input, weight, center, inv_std, counts = ctx.saved_tensors
         if gradient is None:
             gradient = torch.zeros_like(input)
-        kind = _FusedGradients if _is_fused(input) else _Gradients
-        gradients = kind(gradient, input, center, inv_std)
-        sums = gradients.local_sums()
+        start = _start_fused_backward if _is_fused(input) else _start_backward
+        sums, finish = start(gradient, input, center, inv_std)
         grad_bias, grad_weight = sums.clone()  # autograd casts them to the parameters' dtypes
-        needs_input, needs_weight, needs_bias = ctx.needs_input_grad[:3]
         grad_input = None
-        if needs_input:
+        if ctx.needs_input_grad[0]:
             allreduce_(sums, name=f"{ctx.name}.grad", op=ReduceOp.SUM, process_set=ctx.process_set)
-            grad_input = gradients.of_input(sums, counts, _cast(weight, center.dtype))
-        return (
-            grad_input,
-            grad_weight if needs_weight else None,
-            grad_bias if needs_bias else None,
-            None,
-            None,
-            None,
-        )
+            grad_input = finish(counts, _cast(weight, center.dtype))
+        found = grad_input, grad_weight, grad_bias
+        return tuple(found[i] if needs else None for i, needs in enumerate(ctx.needs_input_grad))
 
 
-class _Gradients:
-    """The backward pass of one batch, before and after the allreduce."""
+def _start_backward(
+    gradient: torch.Tensor, input: torch.Tensor, mean: torch.Tensor, inv_std: torch.Tensor
+) -> _Backward:
+    """Computes the sums of the gradient and of its product with the normalized input."""
+    per_channel = [1, -1, *[1] * (input.dim() - 2)]  # a shape that broadcasts against the input
+    normalized = (_upcast(input) - mean.reshape(per_channel)) * inv_std.reshape(per_channel)
+    wide, axes = _upcast(gradient), _reduced_dims(gradient)
+    sums = torch.stack([wide.sum(axes), (wide * normalized).sum(axes)])
 
-    def __init__(
-        self, gradient: torch.Tensor, input: torch.Tensor, mean: torch.Tensor, inv_std: torch.Tensor
-    ) -> None:
-        self._per_channel = _channel_broadcaster(input)
-        self._normalized = (_upcast(input) - self._per_channel(mean)) * self._per_channel(inv_std)
-        self._wide, self._inv_std, self._dtype = _upcast(gradient), inv_std, input.dtype
+    def finish(counts: torch.Tensor, weight: torch.Tensor | None) -> torch.Tensor:
+        means = [each.reshape(per_channel) for each in sums / counts.sum()]
+        scale = inv_std if weight is None else inv_std * weight
+        centered: torch.Tensor = wide - means[0] - normalized * means[1]
+        return (centered * scale.reshape(per_channel)).to(input.dtype)
 
-    def local_sums(self) -> torch.Tensor:
-        """Returns the sums of the gradient and of its product with the normalized input."""
-        wide, axes = self._wide, _reduced_dims(self._wide)
-        return torch.stack([wide.sum(axes), (wide * self._normalized).sum(axes)])
-
-    def of_input(
-        self, sums: torch.Tensor, counts: torch.Tensor, weight: torch.Tensor | None
-    ) -> torch.Tensor:
-        """Returns the input's gradient, given the sums over all ranks and the count of each."""
-        per_channel, means = self._per_channel, sums / counts.sum()
-        scale = self._inv_std if weight is None else self._inv_std * weight
-        centered = self._wide - per_channel(means[0]) - self._normalized * per_channel(means[1])
-        result: torch.Tensor = centered * per_channel(scale)
-        return result.to(self._dtype)
+    return sums, finish
 
 
-class _FusedGradients:
-    """Like ``_Gradients``, with PyTorch's CUDA operators."""
-
-    def __init__(
-        self, gradient: torch.Tensor, input: torch.Tensor, mean: torch.Tensor, inv_std: torch.Tensor
-    ) -> None:
-        self._operands, self._inv_std = (_dense(gradient), input, mean, inv_std), inv_std
-
-    def local_sums(self) -> torch.Tensor:
-        """See ``_Gradients``."""
-        total, centered, _, _ = torch.batch_norm_backward_reduce(
-            *self._operands, None, input_g=True, weight_g=False, bias_g=False
-        )
-        return torch.stack([total, centered * self._inv_std])
-
-    def of_input(
-        self, sums: torch.Tensor, counts: torch.Tensor, weight: torch.Tensor | None
-    ) -> torch.Tensor:
-        """See ``_Gradients``."""
-        return torch.batch_norm_backward_elemt(
-            *self._operands, weight, sums[0], sums[1] / self._inv_std, counts.int().flatten()
-        )
+def _start_fused_backward(
+    gradient: torch.Tensor, input: torch.Tensor, mean: torch.Tensor, inv_std: torch.Tensor
+) -> _Backward:
+    """Like ``_start_backward``, with PyTorch's CUDA operators."""
+    operands = _dense(gradient), input, mean, inv_std
+    total, centered, _, _ = torch.batch_norm_backward_reduce(
+        *operands, None, input_g=True, weight_g=False, bias_g=False
+    )
+    sums = torch.stack([total, centered * inv_std])
+    return sums, lambda counts, weight: torch.batch_norm_backward_elemt(
+        *operands, weight, sums[0], sums[1] / inv_std, counts.int().flatten()
+    )
 
 
 def _gather_statistics(
@@ -193,9 +168,3 @@ def _cast(parameter: torch.Tensor | None, dtype: torch.dtype) -> torch.Tensor | 
 
 def _reduced_dims(tensor: torch.Tensor) -> list[int]:
     return [axis for axis in range(tensor.dim()) if axis != 1]
-
-
-def _channel_broadcaster(tensor: torch.Tensor) -> Any:
-    """Returns a function that reshapes [C] to [1, C, 1, …] for broadcasting against ``tensor``."""
-    shape = [1, -1, *[1] * (tensor.dim() - 2)]
-    return lambda values: values.reshape(shape)

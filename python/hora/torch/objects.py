@@ -116,17 +116,12 @@ def broadcast_plain(
     text = broadcast_bytes(packed, root_rank, name, process_set)
     is_root = runtime.rank() == root_rank
     data, specs = decode(text)
-    tensors = (
-        [dense(tensor).cpu() for tensor in sources] if is_root else [s.allocate() for s in specs]
-    )
-    wait_all(
-        [
-            broadcast_async_(
-                tensor, root_rank, None if name is None else f"{name}.{index}", process_set
-            )
-            for index, tensor in enumerate(tensors)
-        ]
-    )
+    tensors = [dense(t).cpu() for t in sources] if is_root else [spec.allocate() for spec in specs]
+    handles = [
+        broadcast_async_(tensor, root_rank, None if name is None else f"{name}.{i}", process_set)
+        for i, tensor in enumerate(tensors)
+    ]
+    wait_all(handles)
     return original if is_root else fill(data, tensors)
 
 

@@ -47,17 +47,13 @@ def broadcast_parameters(
                 f"'{name}' is of type {type(value).__name__}; only tensors can be overwritten in "
                 "place. Leave it out and send it with broadcast_object"
             )
-    wait_all(
-        [
-            _start_broadcast(value, root_rank, f"broadcast.parameters.{name}", process_set)
-            for name, value in pairs
-        ]
-    )
+    wait_all([_start_broadcast(name, value, root_rank, process_set) for name, value in pairs])
 
 
 def _start_broadcast(
-    tensor: torch.Tensor, root_rank: int, name: str, process_set: ProcessSet
+    key: str, tensor: torch.Tensor, root_rank: int, process_set: ProcessSet
 ) -> Handle:
+    name = f"broadcast.parameters.{key}"
     if tensor.layout is not torch.strided or is_lazy(tensor) or not may_overlap(tensor):
         return broadcast_async_(tensor, root_rank, name, process_set)
 
@@ -96,7 +92,6 @@ def broadcast_optimizer_state(
         allow_pickle: Pass True on all ranks if the state holds more than plain data and tensors.
             Otherwise such state raises ``UsageError`` on every rank.
     """
-    del model
     if isinstance(optimizer, DistributedOptimizer):
         optimizer._finish_pending()  # reductions in flight still change the residuals
     if allow_pickle:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copyreg
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from types import MethodType
 from typing import Any
 
@@ -168,19 +168,14 @@ class _SyncBatchNormMode(TorchFunctionMode):
         return result
 
 
-_synchronized_classes: dict[type[_BatchNorm], type[SyncBatchNorm]] = {}  # by original class
-
-
-def _synchronized_class(kind: type[_BatchNorm]) -> type[SyncBatchNorm]:
+@cache
+def _synchronized_class(kind: type) -> type[SyncBatchNorm]:
     if kind.__module__ == _BatchNorm.__module__:
         return SyncBatchNorm
-    if kind not in _synchronized_classes:
-        bases = (_CustomForwardMixin, kind, SyncBatchNorm)
-        _synchronized_classes[kind] = type(f"Sync{kind.__name__}", bases, {})
-    return _synchronized_classes[kind]
+    return type(f"Sync{kind.__name__}", (_CustomForwardMixin, kind, SyncBatchNorm), {})
 
 
-def _unpickled(kind: type[_BatchNorm]) -> SyncBatchNorm:
+def _unpickled(kind: type) -> SyncBatchNorm:
     return copyreg.__newobj__(_synchronized_class(kind))  # type: ignore[attr-defined,no-any-return]
 
 
@@ -221,7 +216,8 @@ def _convert_tree(
 def _convert_layer(module: _BatchNorm, process_set: ProcessSet) -> SyncBatchNorm:
     if any(is_lazy(value) for value in (*module.parameters(), *module.buffers())):
         raise UsageError("a lazy BatchNorm has no parameters yet; run one forward pass first")
-    kind = _synchronized_class(type(module))
+    original: type = type(module)
+    kind = _synchronized_class(original)
     result = kind.__new__(kind)
     # The hook dictionaries are shared with the original, so existing handles can remove hooks.
     result.__dict__.update(module.__dict__)
