@@ -106,9 +106,8 @@ def resume(
     if found is not None and RESULT in found.base:
         result = (found.base[RESULT],)
     elif found is not None:
-        stage = stage._replace(
-            returns=max(stage.returns, Stage(*found.base.get(STAGE, ())).returns)
-        )
+        stored = Stage(*found.base.get(STAGE, ()))
+        stage = stage._replace(returns=max(stage.returns, stored.returns))
     if found is not None and (result is None or EXTRA in found.base):
         commit, plan, data = _distribute_checkpoint(found, layouts)
         result = result and ((data or {}).pop(RESULT, result[0]),)
@@ -130,22 +129,18 @@ def resume(
 def _gather_reports(commits: list[Commit], status: Status) -> list[_Report]:
     follows = detect.session.follows_commits()
     own = _Report(status, commits, follows, directory_locks.job, new_job_offset())
-    reports = [
-        _Report(_status(*item[0]), [Commit(*commit) for commit in item[1]], *item[2:])
-        for item in allgather_object(own, "hora.elastic.reports", allow_pickle=False)
-    ]
-    for rank, report in enumerate(reports):
-        if names := set(reports[0].status.names) ^ set(report.status.names):
+    gathered = allgather_object(own, "hora.elastic.reports", allow_pickle=False)
+    reports = []
+    for rank, (fields, held, *rest) in enumerate(gathered):
+        other = Status(*fields)
+        other = other._replace(stage=Stage(*other.stage))
+        reports.append(_Report(other, [Commit(*commit) for commit in held], *rest))
+        if names := set(reports[0].status.names) ^ set(other.names):
             raise UsageError(
                 f"the states of rank 0 and rank {rank} differ: only one of them has "
                 f"{', '.join(sorted(names))}"
             )
     return reports
-
-
-def _status(*fields: Any) -> Status:
-    status = Status(*fields)
-    return status._replace(stage=Stage(*status.stage))
 
 
 def _read_memory(

@@ -29,10 +29,7 @@ from hora.torch.elastic.state.broadcasts import (
     has_subsets,
 )
 from hora.torch.elastic.state.contents import EXTRA, RANDOM, Contents, Positions
-from hora.torch.elastic.state.loader_passes import (
-    find_started_loaders,
-    start_pass,
-)
+from hora.torch.elastic.state.loader_passes import find_started_loaders, start_pass
 from hora.torch.elastic.state.outdated_iterators import check_iterator
 from hora.torch.elastic.state.recovery_warnings import WARNINGS, causes_at_recovery
 from hora.torch.elastic.state.replicated_tensors import ReplicatedTensors

@@ -40,6 +40,7 @@ class Entry:
     """
 
     order: ClassVar[int] = 2
+    types: ClassVar[type | tuple[type, ...]] = ()  # if set, ``accepts`` takes only their instances
     is_per_rank = False
 
     def __init__(self, name: str, value: Any, objects: Mapping[str, Any]) -> None:
@@ -50,6 +51,8 @@ class Entry:
     @classmethod
     def accepts(cls, value: Any) -> bool:
         """Returns whether this class can save and load the object."""
+        if cls.types:
+            return isinstance(value, cls.types)
         return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
 
     @property
@@ -74,7 +77,6 @@ class Entry:
 
     def load(self, state: Any, extra: Extra | None) -> None:
         """Loads a result of ``capture``. Raises ``UsageError`` if it does not fit the object."""
-        del extra
         self.value.load_state_dict(state)
 
     def adopt(self, state: Any, extra: Extra) -> None:
@@ -83,7 +85,6 @@ class Entry:
 
     def broadcast(self, root: int, process_set: ProcessSet, share: Share) -> None:
         """Copies the root's state to the other ranks of the set before training. Collective."""
-        del root, process_set
         self.load(share(lambda: self.capture()[0]), None)
 
     def align(self, share: Share) -> None:
@@ -147,7 +148,6 @@ class ParameterEntry(RankLocalEntry):
 
     def broadcast(self, root: int, process_set: ProcessSet, share: Share) -> None:
         """Broadcasts the values in place."""
-        del share
         broadcast_(self.value.detach(), root, f"hora.elastic.{self.name}", process_set)
 
     def parameters(self) -> Iterable[torch.Tensor]:
@@ -175,7 +175,6 @@ class GeneratorEntry(PerRankEntry):
 
     def load(self, state: Any, extra: Extra | None) -> None:
         """Sets the generator's state."""
-        del extra
         if isinstance(self.value, numpy.random.Generator):
             self.value.bit_generator.state = state
         elif isinstance(self.value, random.Random):
@@ -231,7 +230,10 @@ class _ResumableEntry(Entry):
     @property
     def sampler(self) -> DistributedSampler:
         """The sampler that holds the position."""
-        raise NotImplementedError
+        value = self.value
+        if isinstance(value, Shards):
+            return value._sampler
+        return value._order if isinstance(value, DistributedDataLoader) else value
 
     def capture(self) -> tuple[Any, Extra]:
         """Returns the position, and whether ``set_epoch`` resumes at it."""
@@ -251,17 +253,7 @@ class _ResumableEntry(Entry):
 class SamplerEntry(_ResumableEntry):
     """A sampler or data loader of hora, which can resume a pass."""
 
-    @classmethod
-    def accepts(cls, value: Any) -> bool:
-        """Accepts ``DistributedSampler``, its subclasses and ``DistributedDataLoader``."""
-        return isinstance(value, (DistributedSampler, DistributedDataLoader))
-
-    @property
-    def sampler(self) -> DistributedSampler:
-        """The object itself, or the loader's sampler."""
-        is_loader = isinstance(self.value, DistributedDataLoader)
-        sampler: DistributedSampler = self.value._order if is_loader else self.value
-        return sampler
+    types = DistributedSampler, DistributedDataLoader
 
     def capture(self) -> tuple[Any, Extra]:
         """Also returns whether a pass has started."""
@@ -278,16 +270,7 @@ class SamplerEntry(_ResumableEntry):
 class ShardsEntry(_ResumableEntry):
     """``Shards``, an iterable whose position is equal on all ranks and valid for any size."""
 
-    @classmethod
-    def accepts(cls, value: Any) -> bool:
-        """Accepts ``Shards``."""
-        return isinstance(value, Shards)
-
-    @property
-    def sampler(self) -> DistributedSampler:
-        """The sampler that orders the samples of all shards."""
-        sampler: DistributedSampler = self.value._sampler
-        return sampler
+    types = Shards
 
 
 def capture_gradients(parameters: Mapping[str, torch.Tensor]) -> Extra:
@@ -312,9 +295,8 @@ def load_gradients(parameters: Mapping[str, torch.Tensor], extra: Extra) -> None
         elif parameter.grad is not None and can_overwrite(parameter.grad, saved):
             parameter.grad.copy_(saved)  # the gradient may be a view of a bucket
         else:
-            parameter.grad = torch.empty_like(parameter, dtype=gradient_dtype(parameter)).copy_(
-                saved
-            )
+            gradient = torch.empty_like(parameter, dtype=gradient_dtype(parameter))
+            parameter.grad = gradient.copy_(saved)
 
 
 def load_parameter(name: str, parameter: torch.Tensor, saved: Any) -> None:

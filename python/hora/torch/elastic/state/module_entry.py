@@ -29,11 +29,7 @@ class ModuleEntry(RankLocalEntry):
     """A module with its gradients, training modes, ``requires_grad`` flags and all buffers."""
 
     order = 0
-
-    @classmethod
-    def accepts(cls, value: Any) -> bool:
-        """Accepts modules."""
-        return isinstance(value, torch.nn.Module)
+    types = torch.nn.Module
 
     def before_capture(self) -> None:
         """Rejects gradients that FSDP2 holds outside the parameters."""

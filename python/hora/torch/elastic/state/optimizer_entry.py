@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 
@@ -43,10 +43,7 @@ def _check_class(value: Any, extra: Extra | None) -> None:
 class SchedulerEntry(Entry):
     """A learning rate scheduler."""
 
-    @classmethod
-    def accepts(cls, value: Any) -> bool:
-        """Accepts PyTorch's schedulers and their subclasses."""
-        return isinstance(value, torch.optim.lr_scheduler.LRScheduler)
+    types = torch.optim.lr_scheduler.LRScheduler
 
     def capture(self) -> tuple[Any, Extra]:
         """Returns the ``state_dict`` and the class."""
@@ -62,11 +59,7 @@ class OptimizerEntry(Entry):
     """An optimizer with its parameter groups, and the parameters that no other entry saves."""
 
     order = 1
-
-    @classmethod
-    def accepts(cls, value: Any) -> bool:
-        """Accepts optimizers."""
-        return isinstance(value, torch.optim.Optimizer)
+    types: ClassVar[type] = torch.optim.Optimizer
 
     def capture(self) -> tuple[Any, Extra]:
         """Returns the ``state_dict``, the names in each group and its own parameters."""
@@ -126,7 +119,6 @@ class OptimizerEntry(Entry):
 
     def broadcast(self, root: int, process_set: ProcessSet, share: Share) -> None:
         """Broadcasts the ``state_dict``."""
-        del process_set
         state = share(self.value.state_dict)
         # Loading restarts a strategy's exchanges, which the root must do together with the others.
         if runtime.rank() != root or "hvd" in state:
@@ -147,10 +139,7 @@ class OptimizerEntry(Entry):
 class DistributedOptimizerEntry(OptimizerEntry):
     """A ``DistributedOptimizer`` with its process set and its progress within a step."""
 
-    @classmethod
-    def accepts(cls, value: Any) -> bool:
-        """Accepts distributed optimizers."""
-        return isinstance(value, DistributedOptimizer)
+    types = DistributedOptimizer
 
     def before_capture(self) -> None:
         """Waits for the gradients that are being reduced."""

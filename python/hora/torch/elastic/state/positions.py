@@ -111,10 +111,8 @@ class StatefulLoaderEntry(PositionEntry):
     def capture(self) -> tuple[Any, Extra]:
         """Returns the position, and the epoch and the generators that it omits."""
         loader, sampler = self.value, self._sampler
-        extra: Extra = {
-            "generators": [item.get_state() for item in self._generators()],
-            "parts": {},
-        }
+        generators = [item.get_state() for item in self._generators()]
+        extra: Extra = {"generators": generators, "parts": {}}
         if isinstance(sampler, TorchSampler):
             extra["epoch"] = sampler.epoch
         if not self.has_fixed_shard:  # the loader's copy is from the time of prefetching

@@ -35,10 +35,6 @@ def bytes_to_tensor(content: bytes) -> torch.Tensor:
     return torch.from_numpy(numpy.frombuffer(bytearray(content), dtype=numpy.uint8))
 
 
-def _array_parts(array: Any) -> list[Any]:
-    return [dtype_to_descr(array.dtype), array.shape, array.tobytes()]
-
-
 def _make_array(parts: list[Any]) -> Any:
     descr, shape, content = parts
     return numpy.frombuffer(bytearray(content), descr_to_dtype(descr)).reshape(shape)
@@ -213,7 +209,8 @@ def _split(value: Any) -> tuple[str, Any] | None:
         return "defaultdict", [repr(value.default_factory), dict(value)]
     if (kind is numpy.ndarray or isinstance(value, numpy.generic)) and not value.dtype.hasobject:
         tag = "ndarray" if kind is numpy.ndarray else "numpy scalar"
-        return tag, _array_parts(numpy.asarray(value))
+        array = numpy.asarray(value)
+        return tag, [dtype_to_descr(array.dtype), array.shape, array.tobytes()]
     name = f"{kind.__module__}:{kind.__qualname__}"
     if _lookup(name) is kind and isinstance(value, enum.Enum):
         return "enum", [name, value.value]

@@ -88,9 +88,7 @@ class DiskCheckpoint:
         Raises OSError if a file cannot be read: it may be intact, so it must not be skipped.
         """
         self.damaged = []
-        for number in sorted(self._numbers(), reverse=True):
-            if number <= after:
-                break
+        for number in sorted((item for item in self._numbers() if item > after), reverse=True):
             path = self.path(number)
             try:
                 state = _read(path)
@@ -172,17 +170,14 @@ class DiskCheckpoint:
                 if content is None:
                     self._writer = None
                     return
+            path = self.path(content.number)
             try:
-                self._write(content)
+                is_unloadable = path.exists() and not self._check(content.number)
+                self._write_file(path, content, keeps_existing=is_unloadable)
+                self._is_loadable[content.number] = True
                 self._remove_old(content.number)
             except Exception as error:  # the thread must stay able to write later checkpoints
-                self._errors.append(f"{self.path(content.number)}: {error}")
-
-    def _write(self, content: _Content) -> None:
-        path = self.path(content.number)
-        is_unloadable = path.exists() and not self._check(content.number)
-        self._write_file(path, content, keeps_existing=is_unloadable)
-        self._is_loadable[content.number] = True
+                self._errors.append(f"{path}: {error}")
 
     def _write_file(self, path: Path, content: _Content, *, keeps_existing: bool) -> None:
         for pattern in _TEMPORARY_FILES:

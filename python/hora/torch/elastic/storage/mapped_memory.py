@@ -21,9 +21,8 @@ def aligned(size: int) -> int:
 
 def copy_nontemporal(destination: torch.Tensor, tensor: torch.Tensor) -> None:
     """Copies a tensor to memory that will not be read soon, bypassing the caches if large."""
-    if destination.nbytes < _NONTEMPORAL_MIN_BYTES or not _core.copy_nontemporal(
-        destination, tensor
-    ):
+    is_large = destination.nbytes >= _NONTEMPORAL_MIN_BYTES
+    if not (is_large and _core.copy_nontemporal(destination, tensor)):
         destination.copy_(tensor.detach())
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import struct
 import zlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -79,7 +79,6 @@ class SharedSnapshot:
 
     def restore_tensors(self, data: Any, key: StateKey) -> Any:
         """Replaces the placeholders with their tensors. Returns None if the state is incomplete."""
-        entries = dict(_find_placeholders(data))
         found = self.read(key, _specs_of(data))
         if found is None:
             return None
@@ -89,7 +88,7 @@ class SharedSnapshot:
                 return {key: restore(item) for key, item in value.items()}
             if not _is_placeholder(value):
                 return value
-            name, _, _, on_gpu = entries[value]
+            name, _, on_gpu = _parse_placeholder(value)
             return found[name].to("cuda") if on_gpu and torch.cuda.is_available() else found[name]
 
         return restore(data)
@@ -116,31 +115,25 @@ def extract_tensors(data: Any, addresses: Collection[int]) -> tuple[Any, dict[st
         if not isinstance(value, torch.Tensor) or value.data_ptr() not in addresses:
             return value
         found[name] = value
-        return _placeholder_for(name, value)
+        # A single string is the fastest to encode in each step.
+        shape = ",".join(map(str, value.shape))
+        return f"{_PLACEHOLDER} {value.dtype} {shape} {int(value.is_cuda)} {name}"
 
     return replace(data, ""), found
 
 
 def _specs_of(data: Any) -> _Specs:
-    entries = (entry for _, entry in _find_placeholders(data))
-    return {name: (getattr(torch, dtype), shape) for name, dtype, shape, _ in entries}
-
-
-def _placeholder_for(name: str, tensor: torch.Tensor) -> str:
-    """Returns a tensor's placeholder: one string, which is the fastest to encode in each step."""
-    shape = ",".join(map(str, tensor.shape))
-    return f"{_PLACEHOLDER} {tensor.dtype} {shape} {int(tensor.is_cuda)} {name}"
-
-
-def _find_placeholders(data: Any) -> Iterator[tuple[str, tuple[str, str, tuple[int, ...], bool]]]:
-    """Yields each placeholder with its tensor's name, dtype, shape and whether it was on CUDA."""
+    """Returns the dtype and shape for each placeholder in nested dicts, by the tensor's name."""
     if isinstance(data, dict):
-        for value in data.values():
-            yield from _find_placeholders(value)
-    elif _is_placeholder(data):
-        dtype, shape, on_gpu, name = data.removeprefix(f"{_PLACEHOLDER} ").split(" ", 3)
-        lengths = tuple(map(int, filter(None, shape.split(","))))
-        yield data, (name, dtype.removeprefix("torch."), lengths, on_gpu == "1")
+        return {name: spec for item in data.values() for name, spec in _specs_of(item).items()}
+    return dict([_parse_placeholder(data)[:2]]) if _is_placeholder(data) else {}
+
+
+def _parse_placeholder(text: str) -> tuple[str, tuple[torch.dtype, tuple[int, ...]], bool]:
+    """Returns the tensor's name, its dtype and shape, and whether it was on a GPU."""
+    dtype, shape, on_gpu, name = text.removeprefix(f"{_PLACEHOLDER} torch.").split(" ", 3)
+    lengths = tuple(map(int, filter(None, shape.split(","))))
+    return name, (getattr(torch, dtype), lengths), on_gpu == "1"
 
 
 def _is_placeholder(value: Any) -> bool:

@@ -101,6 +101,5 @@ class Snapshot:
     def _set_number(self, index: int, number: int) -> None:
         _NUMBER.pack_into(self._memory.bytes, index * _RECORD.size, number)
 
-    def _record(self, index: int) -> tuple[int, int, int, int]:
-        number, start, length, size = _RECORD.unpack_from(self._memory.bytes, index * _RECORD.size)
-        return number, start, length, size
+    def _record(self, index: int) -> tuple[int, ...]:
+        return _RECORD.unpack_from(self._memory.bytes, index * _RECORD.size)
