@@ -75,8 +75,7 @@ class Collectives:
 
     def _connect(self, spec: GroupSpec) -> None:
         """Blocks until all ranks have joined. Raises ``HoraError`` on failure."""
-        communicator = Communicator(spec)
-        self._communicator = communicator
+        communicator = self._communicator = Communicator(spec)
         self._attach(spec, communicator.number)
         start_timeline(communicator.number, spec.ranks[spec.rank])
 

@@ -65,11 +65,8 @@ def register_codecs(
 ) -> None:
     """Registers the hook. ``number`` identifies the model on all ranks of its group."""
     named = dict(model.module.named_parameters())
-    if isinstance(codec, Mapping):
-        by_name = CodecsByName(codec, named)
-        codecs = {parameter: (name, by_name.of(name)) for name, parameter in named.items()}
-    else:
-        codecs = {parameter: (name, codec) for name, parameter in named.items()}
+    codec_of = CodecsByName(codec, named).of if isinstance(codec, Mapping) else lambda _: codec
+    codecs = {parameter: (name, codec_of(name)) for name, parameter in named.items()}
     state = _HookState(backend_of(model.process_group), f"model.{number}.", codecs, scaler, guard)
     model.register_comm_hook(state, _compression_hook)
 

@@ -128,12 +128,8 @@ class StagedCall:
         if len(tensors) < 2 or len({(tensor.shape, tensor.dtype) for tensor in tensors}) > 1:
             self._method = "allreduce" if len(tensors) == 1 else "allreduce_coalesced"
             return None
-
-        def write(result: torch.Tensor) -> None:
-            for tensor in tensors:
-                fill(tensor, result)
-
-        return self._reduce_copy("all_reduce", [combine(op_of(self._opts), tensors)], write)
+        total = combine(op_of(self._opts), tensors)
+        return self._reduce_copy("all_reduce", [total], lambda result: _fill_all(tensors, result))
 
     def _reduce_scatter(self) -> Work | None:
         (parts,) = self._arguments[1]
@@ -205,12 +201,7 @@ class StagedCall:
         if not 0 <= index < len(tensors):
             raise UsageError(f"broadcast: invalid root tensor {index} of {len(tensors)} tensors")
         buffer = self._empty_like(tensors[index]).copy_(tensors[index])
-
-        def write(_: Any) -> None:
-            for tensor in tensors:
-                fill(tensor, buffer)
-
-        return self._call("broadcast", ([buffer], self._opts), write)
+        return self._call("broadcast", ([buffer], self._opts), lambda _: _fill_all(tensors, buffer))
 
     def _allgather(self) -> Work | None:
         """As on Gloo, with several inputs each output list receives all inputs of all ranks."""
@@ -241,8 +232,14 @@ class StagedCall:
         if opts.rootRank != self._spec.rank:  # the output is ignored on other ranks
             self._outputs = []
             return self._call("gather", ([], [self._readable(part)], opts), lambda _: None)
-        self._check_whole(whole, part)
-        rows = self._empty_like(whole, self._spec.size, part.numel())
+        size = self._spec.size
+        if whole.numel() != part.numel() * size or whole.dtype != part.dtype:
+            raise UsageError(
+                f"{self._name}: size or dtype mismatch: the full tensor has {whole.numel()} "
+                f"elements of {whole.dtype}, but {size} ranks with {part.numel()} elements each "
+                f"need {part.numel() * size} elements of {part.dtype}"
+            )
+        rows = self._empty_like(whole, size, part.numel())
         arguments = ([list(rows)], [self._readable(part)], opts)
         return self._call("gather", arguments, lambda _: fill(whole, rows))
 
@@ -284,14 +281,10 @@ class StagedCall:
                 "Make a separate call for each kind"
             )
 
-    def _check_whole(self, whole: torch.Tensor, part: torch.Tensor) -> None:
-        size = self._spec.size
-        if whole.numel() != part.numel() * size or whole.dtype != part.dtype:
-            raise UsageError(
-                f"{self._name}: size or dtype mismatch: the full tensor has {whole.numel()} "
-                f"elements of {whole.dtype}, but {size} ranks with {part.numel()} elements each "
-                f"need {part.numel() * size} elements of {part.dtype}"
-            )
+
+def _fill_all(outputs: Tensors, result: torch.Tensor) -> None:
+    for output in outputs:
+        fill(output, result)
 
 
 def _map(function: Callable[[torch.Tensor], torch.Tensor], operand: Any) -> Any:
