@@ -2,6 +2,6 @@
 
 from hora._internal.lazy_import import lazy_getattr
 from hora.torch.operations.allreduces import *  # noqa: F403
-from hora.torch.operations.allreduces import __all__ as __all__  # noqa: PLC0414
+from hora.torch.operations.allreduces import __all__ as __all__
 
 __getattr__ = lazy_getattr(__name__, {})

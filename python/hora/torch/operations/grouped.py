@@ -30,6 +30,7 @@ from hora.torch.operations.validation import (
     ALLREDUCE,
     REDUCESCATTER,
     Options,
+    reduction_options,
     resolve_op,
     with_codec,
 )
@@ -46,6 +47,7 @@ __all__ = [
 ]
 
 _Tensors = Sequence[torch.Tensor]
+_scatter_options = partial(reduction_options, REDUCESCATTER)
 
 
 @eager_fallback
@@ -221,20 +223,7 @@ def _allreduce_options(  # noqa: PLR0917 - the order of Horovod's signatures
     op: int | None, average: bool | None, pre: float, post: float, group: ProcessSet, priority: int
 ) -> Options:
     op = op if average is None else resolve_op(op, average)
-    return Options(
-        ALLREDUCE, reduce_op=op, prescale=pre, postscale=post, process_set=group, priority=priority
-    )
-
-
-def _scatter_options(op: int, pre: float, post: float, ranks: ProcessSet, priority: int) -> Options:
-    return Options(
-        REDUCESCATTER,
-        reduce_op=op,
-        prescale=pre,
-        postscale=post,
-        process_set=ranks,
-        priority=priority,
-    )
+    return reduction_options(ALLREDUCE, op, pre, post, group, priority)
 
 
 def _allreduce_group(
