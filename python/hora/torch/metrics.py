@@ -81,26 +81,23 @@ class DistributedLossReducer:
             return self._value
         self._until_next = self._every
         is_first = self._value is None
-        self._wait_pending()
+        self.finish()
         mean = torch.tensor(self._sum / self._count, dtype=torch.float64, device="cpu")
         self._sum, self._count = 0.0, 0
         self._under_way = allreduce_async_(
             mean, name=self._name, op=self._op, process_set=self._process_set
         )
         if is_first or not self._async:
-            self._wait_pending()
+            self.finish()
         assert self._value is not None
         return self._value
 
     def finish(self) -> float | None:
         """Waits for any pending reduction and returns the most recent result."""
-        self._wait_pending()
-        return self._value
-
-    def _wait_pending(self) -> None:
         handle, self._under_way = self._under_way, None
         if handle is not None:
             self._value = float(handle.wait())
+        return self._value
 
 
 class MetricAverager:

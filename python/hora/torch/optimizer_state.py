@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -19,19 +18,15 @@ def has_rank_local_state(optimizer: object) -> bool:
     return strategy.trains_apart or bool(strategy.own) or optimizer._settings.is_compressed
 
 
-def load_optimizer_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
-    """Calls ``optimizer.load_state_dict(state)`` and restores the format of each state tensor."""
-    optimizer.load_state_dict(state)
-    _restore_formats(optimizer, state.get("state", {}))
+def load_optimizer_state(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
+    """Calls ``optimizer.load_state_dict(saved)`` and restores the format of each state tensor.
 
-
-def _restore_formats(optimizer: torch.optim.Optimizer, received: Mapping[Any, Any]) -> None:
-    """Undoes the cast to the parameter's dtype that ``load_state_dict`` applies to tensors.
-
-    Also gives them the parameter's strides, which serialization drops and fused optimizers need.
+    That undoes the cast to the parameter's dtype that ``load_state_dict`` applies to tensors, and
+    gives them the parameter's strides, which serialization drops and fused optimizers need.
     """
+    optimizer.load_state_dict(saved)
     parameters = parameters_of(optimizer)
-    for index, entries in received.items():
+    for index, entries in saved.get("state", {}).items():
         if not (isinstance(index, int) and isinstance(entries, dict)):
             continue
         parameter = parameters[index]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
 
 from hora.errors import UsageError
 
@@ -12,31 +13,21 @@ from hora.errors import UsageError
 Topology = Callable[[int, int, int], tuple[Mapping[int, float], Mapping[int, float]]]
 
 
-def _by_distance(distances: Callable[[int, int], Collection[int]]) -> Topology:
-    """Returns a topology that sends to the ranks at these ring distances, with uniform weights."""
-
-    def topology(
-        rank: int, size: int, round_index: int
-    ) -> tuple[dict[int, float], dict[int, float]]:
-        steps = {distance % size for distance in distances(size, round_index)} - {0}
-        weight = 1 / (len(steps) + 1)
-        send = {(rank + step) % size: weight for step in sorted(steps)}
-        return send, {(rank - step) % size: weight for step in sorted(steps)}
-
-    return topology
+def _by_distance(
+    distances: Callable[[int, int], Collection[int]], rank: int, size: int, round_index: int
+) -> tuple[dict[int, float], dict[int, float]]:
+    """A topology that sends to the ranks at these ring distances, with uniform weights."""
+    steps = {distance % size for distance in distances(size, round_index)} - {0}
+    weight = 1 / (len(steps) + 1)
+    send = {(rank + step) % size: weight for step in sorted(steps)}
+    return send, {(rank - step) % size: weight for step in sorted(steps)}
 
 
-def _powers_of_two(size: int) -> list[int]:
-    return [1 << power for power in range((size - 1).bit_length())]
-
-
-_TOPOLOGIES = {
-    "ring": _by_distance(lambda size, round_index: (1, -1)),
-    "exp2": _by_distance(lambda size, round_index: _powers_of_two(size)),
-    "one-peer exp2": _by_distance(
-        lambda size, round_index: [1 << round_index % max(1, (size - 1).bit_length())]
-    ),
-    "full": _by_distance(lambda size, round_index: range(1, size)),
+_DISTANCES: dict[str, Callable[[int, int], Collection[int]]] = {
+    "ring": lambda size, round_index: (1, -1),
+    "exp2": lambda size, round_index: [1 << power for power in range((size - 1).bit_length())],
+    "one-peer exp2": lambda size, round_index: [1 << round_index % max(1, (size - 1).bit_length())],
+    "full": lambda size, round_index: range(1, size),
 }
 
 
@@ -44,11 +35,11 @@ def resolve_topology(topology: str | Topology) -> Topology:
     """Returns the topology with this name, or the argument itself if it is a function."""
     if callable(topology):
         return topology
-    if topology not in _TOPOLOGIES:
-        names = ", ".join(map(repr, _TOPOLOGIES))
+    if topology not in _DISTANCES:
+        names = ", ".join(map(repr, _DISTANCES))
         raise UsageError(
             f"Gossip(topology={topology!r}): expected one of {names}, or a function of (rank, "
             "size, round) that returns two {rank: weight} dicts: the ranks to send to and "
             "to receive from"
         )
-    return _TOPOLOGIES[topology]
+    return partial(_by_distance, _DISTANCES[topology])

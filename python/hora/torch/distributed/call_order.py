@@ -42,7 +42,7 @@ class CallOrder:
         self, spec: GroupSpec, calls: _core.GroupCalls, completions: CompletionThread
     ) -> None:
         self._group = spec, calls, completions
-        self._calls, self._completions = calls, completions
+        self._calls, self.completions = calls, completions
         self._deferred: deque[DeferredWork] = deque()
         self._lock = threading.RLock()  # guards changes of _deferred
 
@@ -84,11 +84,11 @@ class CallOrder:
             self._calls.set_has_deferred_calls(bool(self._deferred))
 
     def _defer(self, method: str, arguments: tuple[Any, ...], ranges: Ranges) -> Work:
-        work = DeferredWork(self, self._completions, method, arguments, ranges)
+        work = DeferredWork(self, method, arguments, ranges)
         with self._lock:
             self._deferred.append(work)
             self._calls.set_has_deferred_calls(True)
-        self._completions.drive(work)
+        self.completions.drive(work)
         return work
 
     def _start_now(self, method: str, arguments: tuple[Any, ...], ranges: Ranges) -> Work:
@@ -106,14 +106,9 @@ class DeferredWork(Work):
     """
 
     def __init__(
-        self,
-        order: CallOrder,
-        completions: CompletionThread,
-        method: str,
-        arguments: tuple[Any, ...],
-        ranges: Ranges,
+        self, order: CallOrder, method: str, arguments: tuple[Any, ...], ranges: Ranges
     ) -> None:
-        super().__init__(completions, outputs_of(method, arguments))
+        super().__init__(order.completions, outputs_of(method, arguments))
         self.method, self.ranges, self.is_deferred = method, ranges, True
         self._order, self._arguments = order, arguments
         devices = [each.device for each in _tensors_of(method, arguments) if each.is_cuda]

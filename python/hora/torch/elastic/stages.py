@@ -14,7 +14,6 @@ from hora.torch.elastic.resharding import has_encoded_shards
 from hora.torch.elastic.state.broadcasts import has_subsets
 from hora.torch.elastic.state.contents import EXTRA, Contents
 from hora.torch.elastic.state.value_encoding import ValueEncoding
-from hora.torch.elastic.storage.commit_memory import CommitMemory
 from hora.torch.elastic.storage.disk_checkpoint import COMMIT, RANKS, CheckpointFile
 from hora.torch.elastic.storage.replication import (
     complete,
@@ -151,10 +150,39 @@ class TorchStageRecorder(StageRecorder):
 
     def load_state(self, content: bytes, *, is_own: bool) -> bool:
         """Loads a result of ``dump_state``, which also replaces the checkpoints before it."""
-        state = self._state
-        self.loaded, is_exact = _load_final(self._contents, state._snapshot, content, is_own=is_own)
-        state._commits, state._must_resume = self.loaded, False
+        data, commits, key, unchanged = from_bytes(content)
+        if is_own:
+            self._contents.load(data, "the final state")
+        is_exact = is_own or self._load_from_peer(data, key, unchanged)
+        self.loaded = self._state._commits = commits
+        self._state._must_resume = False
         return is_exact
+
+    def _load_from_peer(self, data: Any, key: Any, unchanged: list[str]) -> bool:
+        """Loads the final state of another rank, and returns whether the result is exact.
+
+        This rank loads its own last commit where it has one, and takes only the later changes.
+        """
+        contents, memory = self._contents, self._state._snapshot
+        commit = next((item for item in memory.commits() if item.key == key), None)
+        if own := memory.load(commit) if commit else None:
+            changes = without_paths(data, set(unchanged))
+        else:
+            own, changes = contents.capture(), data
+        has_tensors = bool(encode(changes, "the state")[1])
+        if has_encoded_shards(changes) or (has_tensors and has_subsets(contents)):
+            raise UsageError(
+                "the ranks hold different parts of the model, and this rank's part was lost. "
+                "Commit at the end of the function, and use keep_in() to survive the loss of a host"
+            )
+        merged = dict(complete(changes, own))
+        merged[EXTRA] = dict(merged[EXTRA])
+        for name in contents.per_rank_keys():
+            merged[name] = own[name]
+            if name in own[EXTRA]:
+                merged[EXTRA][name] = own[EXTRA][name]
+        contents.load(merged, "the final state", is_from_peer=changes is data)
+        return not has_tensors
 
     def dump_result(self, result: Any) -> bytes | memoryview:
         """Serializes a return value, which may also refer to parts of the state's modules."""
@@ -193,36 +221,3 @@ def select_stage(
         f"{stored.signature}, and the job cannot skip call {own.returns + 1}, {own.signature}: "
         f"{reason}. Use an empty directory to start over"
     )
-
-
-def _load_final(
-    contents: Contents, memory: CommitMemory, content: bytes, *, is_own: bool
-) -> tuple[int, bool]:
-    """Loads a result of ``dump_state``. Returns its number of commits, and whether it is exact.
-
-    If the result is from another rank, this rank loads its own last commit where it has one, and
-    takes only the later changes from that rank.
-    """
-    data, commits, key, unchanged = from_bytes(content)
-    if is_own:
-        contents.load(data, "the final state")
-        return commits, True
-    commit = next((item for item in memory.commits() if item.key == key), None)
-    if own := memory.load(commit) if commit else None:
-        changes = without_paths(data, set(unchanged))
-    else:
-        own, changes = contents.capture(), data
-    has_tensors = bool(encode(changes, "the state")[1])
-    if has_encoded_shards(changes) or (has_tensors and has_subsets(contents)):
-        raise UsageError(
-            "the ranks hold different parts of the model, and this rank's part was lost. Commit at "
-            "the end of the function, and use keep_in() to survive the loss of a host"
-        )
-    merged = dict(complete(changes, own))
-    merged[EXTRA] = dict(merged[EXTRA])
-    for name in contents.per_rank_keys():
-        merged[name] = own[name]
-        if name in own[EXTRA]:
-            merged[EXTRA][name] = own[EXTRA][name]
-    contents.load(merged, "the final state", is_from_peer=changes is data)
-    return commits, not has_tensors

@@ -26,9 +26,8 @@ class _Pass(NamedTuple):
 
 _passes: weakref.WeakKeyDictionary[Any, _Pass] = weakref.WeakKeyDictionary()  # by iterator
 _interrupted: dict[int, Any] = {}  # by id: the datasets and samplers whose next pass is resumed
-# The loaders with workers, by id, and their iterators.
+# The loaders with workers, by id.
 _loaders: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-_iterators: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def start_pass(iterator: Any, loader: Any) -> AbstractContextManager[None]:
@@ -45,7 +44,6 @@ def start_pass(iterator: Any, loader: Any) -> AbstractContextManager[None]:
     _passes[iterator] = _Pass(sources, has_workers, weakref.ref(loader), is_stateful)
     if loader.num_workers:
         _loaders[id(loader)] = loader
-        _iterators.add(iterator)
     if loader.persistent_workers or any(resumed):
         return preserving_random_state(loader.generator)
     return contextlib.nullcontext()
@@ -80,9 +78,9 @@ def has_active_workers() -> bool:
     """Returns whether running workers will load later batches, with their own generators."""
     abandoned = {id(item._iterator) for item in _loaders.values() if is_abandoned(item)}
     return has_persistent_workers() or any(
-        getattr(item, "_rcvd_idx", 0) < getattr(item, "_send_idx", 0)
-        for item in _iterators
-        if id(item) not in abandoned
+        getattr(iterator, "_rcvd_idx", 0) < getattr(iterator, "_send_idx", 0)
+        for iterator, item in _passes.items()
+        if item.has_workers and id(iterator) not in abandoned
     )
 
 

@@ -12,6 +12,7 @@ from hora import _core, runtime
 from hora.torch.elastic.distributed.ddp_state import synchronized_parameters
 from hora.torch.elastic.state.shards import Shards
 from hora.torch.optimizer import DistributedOptimizer
+from hora.torch.optimizer.aliases import state_tensors
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer_state import has_rank_local_state
 
@@ -33,7 +34,7 @@ class ReplicatedTensors:
         for optimizer in _synchronous_optimizers(list(objects.values())):
             own = parameters_of(optimizer)
             parameters += own
-            states += [_tensors(optimizer.state.get(parameter, {})) for parameter in own]
+            states += [state_tensors(optimizer, [parameter]) for parameter in own]
         self._weights = [*parameters, *(tensor for state in states for tensor in state)]
         self.digest = _core.checksum([item for item in parameters if id(item) not in known])
         self.digest = (self.digest + sum(known.get(id(item), 0) for item in parameters)) % 2**32
@@ -76,10 +77,6 @@ def _is_synchronous(value: Any, in_ddp: set[int]) -> bool:
         return value.process_set.size() == runtime.size()
     is_optimizer = isinstance(value, torch.optim.Optimizer)
     return is_optimizer and in_ddp.issuperset(map(id, parameters_of(value)))
-
-
-def _tensors(state: Mapping[str, Any]) -> list[torch.Tensor]:
-    return [value for value in state.values() if isinstance(value, torch.Tensor)]
 
 
 def _can_compare(gradient: torch.Tensor | None) -> bool:
