@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
 import hora
@@ -14,13 +16,23 @@ _PACKAGE = Path(hora.__file__).parent
 _DEADLINE_S = 200
 
 
-def compile_program(name: str, folder: Path, *options: str) -> str:
-    """Returns the path of the program. The installed headers must cause no warning."""
+def compile_program(name: str, folder: Path, *options: str, link: Sequence[str] = ()) -> str:
+    """Returns the path of the program. The installed headers must cause no warning.
+
+    ``options`` go to the compiler and ``link`` to the linker. The steps are separate, because
+    ccache caches only the first.
+    """
     if not shutil.which("c++"):
         pytest.skip("no C++ compiler")
-    warnings = ("-Wall", "-Wextra", "-Wpedantic", "-Wshadow", "-Werror")
     source, program = manual.ROOT / f"tests/cpp_api/{name}.cc", str(folder / name)
-    library = (f"-I{_PACKAGE}/include", f"-L{_PACKAGE}", f"-Wl,-rpath,{_PACKAGE}", "-lhora")
-    argv = ["c++", "-std=c++20", "-pthread", *warnings, source, "-o", program, *library, *options]
-    subprocess.run(argv, timeout=_DEADLINE_S, check=True)
+    compiler = ("ccache", "c++") if shutil.which("ccache") else ("c++",)
+    warnings = ("-Wall", "-Wextra", "-Wpedantic", "-Wshadow", "-Werror")
+    flags = ("-std=c++20", "-pthread", *warnings, f"-I{_PACKAGE}/include", *options)
+    library = (f"-L{_PACKAGE}", f"-Wl,-rpath,{_PACKAGE}", "-lhora")
+    env = os.environ | {"CCACHE_BASEDIR": str(manual.ROOT)}  # clones share the cached objects
+    for argv in (
+        [*compiler, *flags, "-c", source, "-o", f"{program}.o"],
+        ["c++", "-pthread", f"{program}.o", "-o", program, *library, *link],
+    ):
+        subprocess.run(argv, cwd=manual.ROOT, env=env, timeout=_DEADLINE_S, check=True)
     return program

@@ -175,7 +175,7 @@ _TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--n
 
 @pytest.fixture(scope="module")
 def library(tmp_path_factory):
-    return compile_program("ranks", tmp_path_factory.mktemp("library"), "-shared", "-fPIC")
+    return compile_program("ranks", tmp_path_factory.mktemp("library"), "-fPIC", link=["-shared"])
 
 
 @pytest.mark.cpu_bound
@@ -202,7 +202,7 @@ def test_libtorch(tmp_path):
     torch = Path(spec.origin).parent
     includes = [f"-isystem{torch}/include{folder}" for folder in ("", "/torch/csrc/api/include")]
     libraries = [f"-L{torch}/lib", f"-Wl,-rpath,{torch}/lib", "-ltorch_cpu", "-lc10"]
-    program = compile_program("torch_ranks", tmp_path, *includes, *libraries)
+    program = compile_program("torch_ranks", tmp_path, *includes, link=libraries)
     check_passed(run(*HORARUN, "-np", "2", program, "tensors", "optimizer"), 2)
 
 
