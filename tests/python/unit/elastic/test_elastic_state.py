@@ -162,20 +162,21 @@ def test_host_discovery_script_output_is_parsed(tmp_path):
 
     path = tmp_path / "hosts.sh"
 
-    def ask(text):
+    def ask(text, timeout_s=5):
         path.write_text(f"#!/bin/sh\n{text}\n")
         path.chmod(0o755)
-        return [(host.name, host.slots) for host in HostScript(str(path), slots=4).ask(5)]
+        return [(host.name, host.slots) for host in HostScript(str(path), slots=4).ask(timeout_s)]
 
     assert ask("printf 'a:2\\r\\n\\nb # new\\nc slots=3'") == [("a", 2), ("b", 4), ("c", 3)]
     assert ask("true") == []
     for text, message in (
         ("echo a:b:c", "its output:1"),
         ("exit 3", "hosts.sh: exited with code 3"),
-        ("exec sleep 60", "timed out after 5 s"),
     ):
         with pytest.raises(UsageError, match=message):
             ask(text)
+    with pytest.raises(UsageError, match="timed out after 1 s"):
+        ask("exec sleep 60", timeout_s=1)
     with pytest.raises(UsageError, match=r"127 \(command not found"):
         HostScript("/no/such").ask()
 
