@@ -19,6 +19,7 @@ cores=$(nproc) # nproc honors OMP_NUM_THREADS, so call it first
 export OMP_NUM_THREADS=1
 # Otherwise each of about forty processes compiles the tests again.
 unset PYTHONDONTWRITEBYTECODE
+export TEST_DEFER_FULL_GC=1 # see tools/setup_python.sh
 pytest=(python -m pytest -p no:cacheprovider --durations=0 --durations-min=1)
 if [ -n "${HORA_SKIP_REPEATS:-}" ]; then
   mapfile -t -O "${#pytest[@]}" pytest < <(sed -n 's/^tests/--deselect=&/p' tools/slow_repeats.txt)

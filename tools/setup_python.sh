@@ -33,6 +33,14 @@ else
   fi
 fi
 
+# A tenth of the time of `import torch` goes into full garbage collections. The scripts that run the
+# tests set this variable, which makes those collections 20 times rarer in every process.
+if [ "$purpose" = test ]; then
+  packages=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
+  echo 'import gc, os; "TEST_DEFER_FULL_GC" in os.environ and' \
+    'gc.set_threshold(*gc.get_threshold()[:2], 200)' >"$packages/defer_full_gc.pth"
+fi
+
 # Without a CUDA Toolkit, install nvcc where cmake/build_backend.py looks for it.
 if [ "$purpose" = test ] && [ ! -e "$venv/nvcc/nvidia/cu13/bin/nvcc" ]; then
   mapfile -t compiler < <("$venv/bin/python" cmake/build_backend.py --requirements)

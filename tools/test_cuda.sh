@@ -10,9 +10,11 @@ tools/install_torch.sh newest
 logs=build/cuda/logs
 
 unset PYTHONDONTWRITEBYTECODE # otherwise every rank compiles PyTorch's modules again
+export TEST_DEFER_FULL_GC=1   # see tools/setup_python.sh
 rm -rf "$logs"
 mkdir -p "$logs"
-pytest=("$PWD/build/torch/newest/bin/pytest" -p no:cacheprovider -q --maxfail 5)
+pytest=("$PWD/build/torch/newest/bin/pytest" -p no:cacheprovider -q --maxfail 5
+  --durations=0 --durations-min=1)
 if [ -n "${HORA_SKIP_REPEATS:-}" ]; then
   mapfile -t -O "${#pytest[@]}" pytest < <(sed -n 's/^tests/--deselect=&/p' tools/slow_repeats.txt)
 fi
