@@ -10,10 +10,12 @@
 #   torch_version   the tests with this marker. Without RELEASE, only those that basic omits
 #   torch_api       the tests with this marker
 # RELEASE is a folder of tools/torch_releases. The default is the PyTorch of the python on PATH.
-# HORA_SKIP_REPEATS=1 omits the tests of tools/slow_repeats.txt.
+# HORA_SKIP_REPEATS=1 omits the tests of tools/slow_repeats.txt. With RELEASE, it also omits the
+# launcher tests that import no PyTorch, because `make test` runs them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+suite=${1:-} release=${2:-}
 cores=$(nproc) # nproc honors OMP_NUM_THREADS, so call it first
 # Test processes share few cores, and reductions must not depend on how many threads torch takes.
 export OMP_NUM_THREADS=1
@@ -22,7 +24,8 @@ unset PYTHONDONTWRITEBYTECODE
 export TEST_DEFER_FULL_GC=1 # see tools/setup_python.sh
 pytest=(python -m pytest -p no:cacheprovider --durations=0 --durations-min=1)
 if [ -n "${HORA_SKIP_REPEATS:-}" ]; then
-  mapfile -t -O "${#pytest[@]}" pytest < <(sed -n 's/^tests/--deselect=&/p' tools/slow_repeats.txt)
+  mapfile -t -O "${#pytest[@]}" pytest < \
+    <(sed -nE "s/^($suite: )?tests/--deselect=tests/p" tools/slow_repeats.txt)
 fi
 logs=build/test-logs
 # Selections of the parallel tests: the two halves of all tests; those that depend on the number of
@@ -121,8 +124,12 @@ has_plugin() {
 
 run_basic() {
   run_here unit -n "$cores" -m "not extended" tests/python/unit
-  # The launcher tests and the whole jobs spend much of their time waiting.
-  run_here launch -n "$((cores + 1))" --maxprocesses 12 -m "not extended" tests/python/launch
+  if [ -n "$release" ] && [ -n "${HORA_SKIP_REPEATS:-}" ]; then
+    run_here launch -m "torch_version and not extended" tests/python/launch
+  else
+    # The launcher tests and the whole jobs spend much of their time waiting.
+    run_here launch -n "$((cores + 1))" --maxprocesses 12 -m "not extended" tests/python/launch
+  fi
   run_over_memory np2 2 basic
   run_here smoke_jobs -n 3 --timeout 330 -m smoke "${jobs[@]}"
 }
@@ -160,7 +167,7 @@ run_marked() {
   local code=0 selected=$1 selected_jobs=$1
   local -a unit on_ranks whole_jobs
   if [ -z "$release" ]; then selected+=" and extended" selected_jobs+=" and not smoke"; fi
-  mapfile -t unit < <(files_with "$1" tests/python/unit)
+  mapfile -t unit < <(files_with "$1" tests/python/{unit,launch})
   mapfile -t on_ranks < <(files_with "$1" "$folder")
   mapfile -t whole_jobs < <(files_with "$1" tests/python/{integration,ecosystem} tests/chaos)
   # shellcheck disable=SC2034  # used by name
@@ -195,7 +202,6 @@ use_release() {
   echo "run_python_tests: testing PyTorch $found"
 }
 
-suite=${1:-} release=${2:-}
 case $suite in
 basic | extended) run_suite=("run_$suite") ;;
 torch_version | torch_api) run_suite=(run_marked "$suite") ;;

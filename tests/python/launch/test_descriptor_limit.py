@@ -57,6 +57,7 @@ def test_rank_of_horarun_raises_its_limit(launch):
     assert (code, sorted(out)) == (0, ["[0] joined", "[1] joined"]), err
 
 
+@pytest.mark.torch_version
 @pytest.mark.parametrize(
     "join", ["hora.runtime.init()", "dist.init_process_group('hora', store=store, **position)"]
 )

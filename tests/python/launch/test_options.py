@@ -178,6 +178,7 @@ def test_misspelled_subcommand_gets_a_suggestion():
     assert "unknown command 'rnu': did you mean run?" in done.stderr
 
 
+@pytest.mark.torch_version
 def test_hora_env_and_check_report_in_both_forms():
     import json
 
