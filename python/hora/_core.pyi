@@ -658,6 +658,9 @@ def compression_errors(process_set: int, prefix: str) -> list[tuple[str, int, by
 def set_compression_errors(process_set: int, name: str, tensor: int, values: Any) -> None:
     """Replaces one residual with ``values``, a buffer of float32."""
 
+def free_compression_errors(process_set: int, prefix: str) -> None:
+    """Makes each residual with this name prefix empty."""
+
 def flush(process_set: int = 0) -> None:
     """Skips the batching delay for the operations submitted so far."""
 

@@ -71,6 +71,10 @@ void BindProcessSets(py::module_& module) {
   module.def("compression_errors", &GetResiduals, py::arg("process_set"), py::arg("prefix"));
   module.def("set_compression_errors", &SetResidual, py::arg("process_set"), py::arg("name"),
              py::arg("tensor"), py::arg("values"));
+  module.def(
+      "free_compression_errors",
+      [](int id, const std::string& prefix) { SetOrRaise(id)->error_feedback().Free(prefix); },
+      py::arg("process_set"), py::arg("prefix"));
   module.def("process_sets", [] { return CurrentEngine()->RanksOfSets(); });
 }
 

@@ -32,4 +32,11 @@ void ErrorFeedbackStore::ForEach(
   }
 }
 
+void ErrorFeedbackStore::Free(std::string_view prefix) {
+  const MutexLock lock(mutex_);
+  for (auto& [name, tensors] : residuals_) {
+    if (name.starts_with(prefix)) tensors = std::vector<Residual>(tensors.size());
+  }
+}
+
 }  // namespace hora

@@ -28,6 +28,9 @@ class ErrorFeedbackStore {
   void ForEach(const std::function<void(const std::string& name, std::uint32_t tensor,
                                         std::span<float> residual)>& visit) const;
 
+  // Frees the residuals of the operations whose name has the prefix, and invalidates their spans.
+  void Free(std::string_view prefix);
+
  private:
   struct Residual {
     std::unique_ptr<float[], void (*)(void*)> memory{nullptr, std::free};

@@ -63,8 +63,7 @@ def scale_residuals(process_set: int, prefix: str, factor: float) -> None:
 
 def free_residuals(process_set: int, prefix: str) -> None:
     """Frees the residuals of the operations named ``prefix*``, of which none may be in flight."""
-    for name, index, _ in _core.compression_errors(process_set, prefix):
-        _core.set_compression_errors(process_set, name, index, b"")
+    _core.free_compression_errors(process_set, prefix)
 
 
 def residuals_of(process_set: int, prefix: str) -> list[tuple[str, int, torch.Tensor]]:
