@@ -10,7 +10,6 @@
 #include "hora/bindings/bind.h"
 #include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
-#include "hora/bindings/python/gil.h"
 #include "hora/shm/host_memory.h"
 
 namespace hora::bindings {

@@ -13,7 +13,6 @@
 #include "hora/bindings/bind.h"
 #include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
-#include "hora/bindings/python/gil.h"
 
 namespace hora::bindings {
 namespace {

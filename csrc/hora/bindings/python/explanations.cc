@@ -9,7 +9,6 @@
 #include <memory>
 #include <set>
 #include <system_error>
-#include <thread>
 #include <utility>
 
 #include "hora/base/logging.h"
