@@ -154,12 +154,13 @@ def one_host_collectives(bench: Bench, python: str) -> None:
 
 
 def training_step_times(bench: Bench, python: str, limit: float) -> None:
+    # A single turn varies by about 5 %, so a row needs dozens of turns to resolve the limit.
     for wrapper, workload, seconds in (
-        ("`DistributedOptimizer`", models.DIGITS, 4),
-        ("DDP", models.DIGITS, 4),
-        ("DDP", models.GPT, 8),
-        ("DDP", models.WIDE, 10),
-        ("FSDP2", models.WIDE, 10),
+        ("`DistributedOptimizer`", models.DIGITS, 12),
+        ("DDP", models.DIGITS, 12),
+        ("DDP", models.GPT, 30),
+        ("DDP", models.WIDE, 30),
+        ("FSDP2", models.WIDE, 30),
     ):
         case = f"{wrapper}, {workload.name}"
         if wrapper in ("DDP", "FSDP2"):

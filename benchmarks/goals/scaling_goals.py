@@ -224,7 +224,7 @@ def t5(bench: Bench) -> None:
             case = f"two hosts, {data_plane}, allreduce of {format_size(nbytes)}"
             variant = Variant("hora", hvd_collective, ("allreduce", bench.size(nbytes)), job)
             with bench.part():
-                host_goals.compare(bench, python, case, [variant], 4, limit=MAX_SLOWDOWN)
+                host_goals.compare(bench, python, case, [variant], 12, limit=MAX_SLOWDOWN)
 
 
 def run_horovod_script(network: Network, prefix: Path, arguments: Sequence[str], *env: str) -> dict:
