@@ -101,8 +101,12 @@ def main(argv: Sequence[str]) -> int:
     try:
         sizes = bench_options.sizes_between(args.min_bytes, args.max_bytes, args.step_factor)
         operations = bench_options.select_operations(args.collectives)
+        if args.json:
+            args.json.open("a").close()  # An unwritable file must fail before the measurement.
     except ValueError as error:
         parser.error(str(error))
+    except OSError as error:
+        parser.error(f"--json {args.json}: {error.strerror}")
     keys = "op", "dtype", "iters", "warmup", "peers", "zero_copy"
     worker_options = {key: getattr(args, key) for key in keys}
     worker_options |= {"sizes": sizes, "operations": operations}

@@ -54,6 +54,14 @@ def test_bench_reports_times_and_correct_results(tmp_path, args):
     assert "# Out of bounds values : 0 OK" in result.stdout
 
 
+def test_bench_rejects_an_unwritable_json_file_before_it_measures(tmp_path):
+    target = tmp_path / "missing" / "figures.jsonl"
+    command = [sys.executable, "-m", "hora.cli", "bench", "-np", "1", "-e", "8", "--json", target]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    assert (result.returncode, result.stdout) == (2, "")
+    assert f"--json {target}: No such file or directory" in result.stderr
+
+
 def test_interrupted_run_keeps_finished_goals_and_stops_all_ranks(tmp_path):
     target = tmp_path / "comparisons.json"
     earlier = {"case": {"values": {"hora": 1.0}, "unit": "s", "run": "earlier"}}
