@@ -70,6 +70,7 @@ def test_rack_of_a_table_reaches_its_host_as_text(ssh, launch, tmp_path):
         (["--racks=n1,n20/n20"], "n1\nn2\n", "that `hostname` prints there: n2"),
         (["--racks=n1,*/*"], "n1\nn2\n", "that `hostname` prints there: n2"),
         (["--racks=measre"], "n1\nn2\n", "The value is 'measre': did you mean measure?"),
+        (["--racks=measure"], "n1\nn2\n", "it needs 4 to 32 hosts, and this job has 2"),
     ],
 )
 def test_nothing_is_dropped_without_a_note(dry_run, tmp_path, monkeypatch, options, text, note):

@@ -19,6 +19,7 @@ from hora.membership.topology import HostLayout
 from hora.membership.unused_resources import unused_allocation_warnings, unused_process_warnings
 
 _MAX_SHOWN = 20
+_MEASURED = range(4, 33)  # the numbers of hosts whose racks the core can measure
 
 
 def check_hosts(
@@ -32,6 +33,10 @@ def check_hosts(
     if len(layout.sizes) > 1 or args.script:
         unplaced = [host.address for host in used if rack_of(host, environ) is None]
         warnings += _rack_warnings(unplaced, environ[RACKS]) if unplaced and args.dry_run else []
+    is_measured = environ.get(RACKS, "").strip() == "measure" and not args.script
+    if is_measured and args.dry_run and len(layout.sizes) not in _MEASURED:
+        needed = f"{_MEASURED[0]} to {_MEASURED[-1]} hosts, and this job has {len(layout.sizes)}"
+        warnings.append(f"--racks measure has no effect: it needs {needed}")
     if args.slurm or args.mpi or args.script:  # the hosts come from there, or the ranks warn
         return warnings
     outer = {name: value for name, value in os.environ.items() if name != "WORLD_SIZE"}
