@@ -8,7 +8,8 @@ error in code, use its class and its ``reason`` and ``ranks`` attributes.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 __all__ = [
     "DivergenceWarning",
@@ -39,6 +40,17 @@ def core_import_fix(error: ImportError) -> str:
 def core_import_message(error: ImportError) -> str:
     """Returns a full message, with the remedy, for an ``ImportError`` of the C++ extension."""
     return f"hora's C++ engine cannot be loaded ({error}); {core_import_fix(error)}"
+
+
+@contextmanager
+def reraising(
+    caught: type[Exception] | tuple[type[Exception], ...], raised: type[Exception], prefix: str = ""
+) -> Iterator[None]:
+    """Replaces a ``caught`` exception with a ``raised`` one whose message follows ``prefix``."""
+    try:
+        yield
+    except caught as error:
+        raise raised(f"{prefix}{error}") from None
 
 
 # The values are those of ErrorReason in csrc/hora/base/status.h.

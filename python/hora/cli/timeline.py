@@ -11,6 +11,7 @@ from typing import Any
 
 from hora._internal.text_decoding import read_text
 from hora.cli.arguments import ArgumentParser
+from hora.errors import reraising
 
 Event = dict[str, Any]
 
@@ -96,10 +97,8 @@ def _parse_event(line: str) -> Event | None:
 
 
 def _read_whole_trace(path: Path) -> Iterator[Event]:
-    try:
+    with reraising((ValueError, RecursionError), NotATimelineError, f"{path} is not a timeline: "):
         trace = json.loads(read_text(path))
-    except (ValueError, RecursionError) as error:
-        raise NotATimelineError(f"{path} is not a timeline: {error}") from None
     events = trace.get("traceEvents") if isinstance(trace, dict) else trace
     if not isinstance(events, list):
         raise NotATimelineError(f"{path} is not a timeline: it has no list of events")

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
-from hora.errors import UsageError
+from hora.errors import UsageError, reraising
 
 # Converts user input to its canonical form. Raises ValueError with a message for the user.
 ValueParser = Callable[[str], str]
@@ -144,10 +144,8 @@ def rank_path(path: Path, rank: int) -> Path:
 def marks_cycles(environ: Mapping[str, str]) -> bool:
     """Returns whether HORA_TIMELINE_MARK_CYCLES is on. Raises UsageError if it is invalid."""
     text = environ.get("HORA_TIMELINE_MARK_CYCLES") or "0"
-    try:
+    with reraising(ValueError, UsageError, "HORA_TIMELINE_MARK_CYCLES="):
         return switch(text) == "1"
-    except ValueError as error:
-        raise UsageError(f"HORA_TIMELINE_MARK_CYCLES={error}") from None
 
 
 def host_address(text: str) -> str:

@@ -6,7 +6,7 @@ import os
 import socket
 from collections.abc import Mapping, Sequence
 
-from hora.errors import HoraError
+from hora.errors import HoraError, reraising
 from hora.membership import native
 
 INTERFACES = "HORA_NETWORK_INTERFACES"
@@ -33,10 +33,8 @@ def start_store(
     export_settings(settings)
     local = endpoint(resolve(address), port)
     server, interfaces = native.StoreServer, list(configured_interfaces(os.environ))
-    try:
+    with reraising((RuntimeError, OSError), HoraError):
         return server(local, job_id, bytes.fromhex(key), interfaces)
-    except (RuntimeError, OSError) as error:
-        raise HoraError(str(error)) from None
 
 
 def export_settings(settings: Mapping[str, str]) -> None:
@@ -51,10 +49,8 @@ def choose_address(interfaces: Sequence[str], towards: str) -> str:
     Raises HoraError with the requested and the available interfaces.
     """
     choose = native.choose_address
-    try:
+    with reraising(RuntimeError, HoraError):
         return str(choose(list(interfaces), endpoint(towards, 0))).rsplit(":", 1)[0].strip("[]")
-    except RuntimeError as error:
-        raise HoraError(str(error)) from None
 
 
 def endpoint(address: str, port: int) -> str:

@@ -10,11 +10,11 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from hora._internal.ports import PORT_RANGE, reserve_port
-from hora.errors import HoraError
+from hora.errors import HoraError, reraising
 from hora.membership import native
 from hora.membership.store import (
     ADVERTISE_ADDRESS,
@@ -48,7 +48,7 @@ class Listeners:
             with contextlib.suppress(OSError):  # the address is tentative, or its port is in use
                 self.sockets.append(_listen(other))
                 listening.append(other)
-        with _core_errors():
+        with reraising(RuntimeError, HoraError):
             self.offer = native.make_offer(listening)
 
     def take_first(self) -> socket.socket:
@@ -91,7 +91,7 @@ def other_addresses(local: str) -> list[str]:
 
 def offer_of(local: str) -> str:
     """Returns the offer of a server that will listen at ``local`` and its ``other_addresses``."""
-    with _core_errors():
+    with reraising(RuntimeError, HoraError):
         return native.make_offer([local, *other_addresses(local)])
 
 
@@ -117,14 +117,14 @@ def local_address_for(host: str) -> str:
 
 def server_address(peer: str) -> str:
     """Returns the preferred local address of a server whose clients include the host ``peer``."""
-    with _core_errors():
+    with reraising(RuntimeError, HoraError):
         chosen = native.choose_server_address(list(configured_interfaces(os.environ)), peer)
     return split_endpoint(chosen)[0]
 
 
 def candidates(offer: str) -> list[str]:
     """Returns the "ip:port" entries of ``offer`` that this host should try, at least one."""
-    with _core_errors():
+    with reraising(RuntimeError, HoraError):
         return native.read_offer(offer)
 
 
@@ -150,7 +150,7 @@ def reach(offer: str, timeout_s: float, *, waits_for_server: bool = False) -> st
     while True:
         try:
             limit_s = _ATTEMPT_TIMEOUT_S if waits_for_server else timeout_s
-            with _core_errors():
+            with reraising(RuntimeError, HoraError):
                 return native.reach(offer, min(limit_s, timeout_s))
         except HoraError:
             if not waits_for_server or time.monotonic() >= deadline:
@@ -171,11 +171,3 @@ def _family(address: str) -> socket.AddressFamily:
 def _socket_address(address: str, port: int) -> tuple[Any, ...]:
     """Returns the argument of ``bind``, with the zone of a link-local address."""
     return socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0][4]
-
-
-@contextlib.contextmanager
-def _core_errors() -> Iterator[None]:
-    try:
-        yield
-    except RuntimeError as error:
-        raise HoraError(str(error)) from None

@@ -23,17 +23,15 @@ from hora.config.parsers import (
     seconds,
     switch,
 )
-from hora.errors import UsageError
+from hora.errors import UsageError, reraising
 
 
 def argparse_type(read: Callable[[str], object]) -> Any:
     """Wraps a parser so that argparse shows its error message after the name of the flag."""
 
     def convert(text: str) -> object:
-        try:
+        with reraising(ValueError, argparse.ArgumentTypeError):
             return read(text.strip())
-        except ValueError as error:
-            raise argparse.ArgumentTypeError(str(error)) from None
 
     return convert
 
@@ -278,9 +276,7 @@ class _IgnoredFlagAction(argparse.Action):
         option_string: str | None = None,
     ) -> None:
         for read, text in zip(self.const.values, values, strict=True):
-            try:
+            with reraising(ValueError, UsageError, f"argument {option_string}: "):
                 read(text)
-            except ValueError as error:
-                raise UsageError(f"argument {option_string}: {error}") from None
         earlier = getattr(namespace, self.dest) or []
         setattr(namespace, self.dest, [*earlier, (option_string, self.const.reason)])

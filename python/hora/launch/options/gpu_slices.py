@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from itertools import takewhile
 
 from hora.config.env_vars import VARIABLES
-from hora.errors import UsageError
+from hora.errors import UsageError, reraising
 from hora.probes.gpus import listed_gpus
 
 VARIABLE = "HORA_GPUS_PER_RANK"
@@ -25,10 +25,8 @@ def gpu_environments(environ: Mapping[str, str], local_size: int) -> list[dict[s
     requested = environ.get(VARIABLE)
     if not requested:
         return [{} for _ in range(local_size)]
-    try:
+    with reraising(ValueError, UsageError, "--gpus-per-rank: "):
         per_rank = int(VARIABLES[VARIABLE].read(requested))
-    except ValueError as error:
-        raise UsageError(f"--gpus-per-rank: {error}") from None
     visible = visible_gpus(environ)
     if len(visible) < per_rank * local_size:
         value = environ.get(_VISIBLE)

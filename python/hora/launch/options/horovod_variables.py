@@ -10,8 +10,8 @@ from pathlib import Path
 
 from hora.config.env_vars import horovod_parser
 from hora.config.horovod_env_vars import COUNTERPARTS
-from hora.config.parsers import STALL_CHECKS_DISABLED, ValueParser, switch
-from hora.errors import UsageError
+from hora.config.parsers import STALL_CHECKS_DISABLED, switch
+from hora.errors import UsageError, reraising
 
 # Defaults that restore Horovod's behavior where hora deliberately differs.
 HOROVOD_DEFAULTS: Mapping[str, str] = {
@@ -68,14 +68,16 @@ def translate(environ: Mapping[str, str]) -> Translation:
         if key == name or not environ[name].strip():
             continue
         if key in COUNTERPARTS:
-            settings[COUNTERPARTS[key]] = _parse(name, environ[name], horovod_parser(key))
+            with reraising(ValueError, UsageError, f"{name}: "):
+                settings[COUNTERPARTS[key]] = horovod_parser(key)(environ[name])
         elif key == "STALL_CHECK_DISABLE":
             continue  # handled below, because it overrides the timeouts
         elif key not in FULFILLED and not key.startswith(_BUILD):
             unmatched.append(name)
     off = f"{_PREFIX}STALL_CHECK_DISABLE"
-    if environ.get(off, "").strip() and _parse(off, environ[off], switch) == "1":
-        settings.update(STALL_CHECKS_DISABLED)
+    with reraising(ValueError, UsageError, f"{off}: "):
+        if environ.get(off, "").strip() and switch(environ[off]) == "1":
+            settings.update(STALL_CHECKS_DISABLED)
     return Translation({k: v for k, v in settings.items() if not environ.get(k)}, unmatched)
 
 
@@ -85,10 +87,3 @@ def horovod_settings(environ: Mapping[str, str]) -> tuple[dict[str, str], list[s
     names = ", ".join(translation.unmatched)
     warning = f"these variables of Horovod have no effect in hora: {names}"
     return translation.settings, [warning] if names else []
-
-
-def _parse(name: str, text: str, read: ValueParser) -> str:
-    try:
-        return read(text)
-    except ValueError as error:
-        raise UsageError(f"{name}: {error}") from None

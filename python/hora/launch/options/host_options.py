@@ -13,7 +13,7 @@ from pathlib import Path
 from hora._internal.ports import exhausted_error, port_range
 from hora.config.env_vars import get_seconds
 from hora.config.parsers import expanded_path, int_in_range, seconds
-from hora.errors import ResourceError, UsageError
+from hora.errors import ResourceError, UsageError, reraising
 from hora.launch.options.elastic_options import discovery_script
 from hora.launch.options.flags import Option, Setting, argparse_type, integer, settings_from_args
 from hora.launch.options.gpu_slices import visible_gpus
@@ -101,10 +101,8 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
 
 def split_option_value(flag: str, text: str | None) -> list[str]:
     """Splits an option's value like a shell. Raises UsageError for an unclosed quote."""
-    try:
+    with reraising(ValueError, UsageError, f"{flag} {text!r}: "):
         return shlex.split(text or "")
-    except ValueError as error:
-        raise UsageError(f"{flag} {text!r}: {error}") from None
 
 
 def single_host_warnings(given: argparse.Namespace, uses_network: bool = False) -> list[str]:

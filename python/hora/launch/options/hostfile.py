@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from hora._internal.text_decoding import UNKNOWN
 from hora.config.parsers import host_address
-from hora.errors import UsageError
+from hora.errors import UsageError, reraising
 
 # Excludes every character that is special to a shell, to ssh or in a path.
 _NAME = re.compile(
@@ -98,10 +98,8 @@ def parse_host(
     if repeated := [key for key, value in pairs if settings[key] != value]:
         raise UsageError(f"{location}: {text!r} has two values for {repeated[0]}; keep one of them")
     name, number = " ".join(tokens), settings.pop("slots", None)
-    try:
+    with reraising(ValueError, UsageError, f"{location}: advertise="):
         advertise = host_address(settings.pop("advertise")) if "advertise" in settings else ""
-    except ValueError as error:
-        raise UsageError(f"{location}: advertise={error}") from None
     rack = settings.pop("rack", "")
     if _INVALID_IN_RACK.search(rack) or len(rack.encode(errors="replace")) > _MAX_RACK_BYTES:
         raise UsageError(

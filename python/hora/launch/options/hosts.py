@@ -17,7 +17,7 @@ from typing import Any
 
 from hora._internal.message_text import escape
 from hora._internal.text_decoding import decode
-from hora.errors import UsageError
+from hora.errors import UsageError, reraising
 from hora.launch.options.hostfile import Entry, parse_host, split_entries
 
 MAX_LIST_BYTES = 1 << 20  # of a hostfile, and of the output of a discovery script
@@ -117,7 +117,7 @@ class HostScript:
     def ask(self, timeout_s: float = 60.0) -> tuple[Host, ...]:
         """Runs the script once and returns the hosts. Raises UsageError."""
         deadline, output = time.monotonic() + timeout_s, bytearray()
-        try:
+        with reraising((OSError, UsageError), UsageError, f"{self.label}: "):
             with self.start() as process:
                 try:
                     # A process that the script leaves behind may keep the pipe open.
@@ -130,8 +130,6 @@ class HostScript:
                     if process.returncode is None:
                         os.killpg(process.pid, signal.SIGKILL)
             return self.parse_output(bytes(output), process.returncode)
-        except (OSError, UsageError) as error:
-            raise UsageError(f"{self.label}: {error}") from None
 
     def parse_output(self, output: bytes, exit_code: int = 0) -> tuple[Host, ...]:
         """Returns the hosts in the script's output, possibly none. Raises UsageError.
@@ -141,10 +139,8 @@ class HostScript:
         if exit_code and len(output) <= MAX_LIST_BYTES:
             status = f"exited with code {exit_code}{_SHELL_EXIT_CODES.get(exit_code, '')}"
             raise UsageError(status if exit_code > 0 else f"ended by signal {-exit_code}")
-        try:
+        with reraising(ValueError, UsageError, "its output: "):
             entries = split_entries(_decode(output), "its output")
-        except ValueError as error:
-            raise UsageError(f"its output: {error}") from None
         found: dict[str, Host] = {}
         for host in (_host(entry, self.slots, min_slots=0) for entry in entries):
             known = found.get(host.name, host)

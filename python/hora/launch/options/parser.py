@@ -9,7 +9,7 @@ from pathlib import Path
 
 from hora.config.env_vars import REPLACE_GLOO
 from hora.config.parsers import did_you_mean, expanded_path, int_in_range
-from hora.errors import UsageError
+from hora.errors import UsageError, reraising
 from hora.launch.options import flags
 from hora.launch.options.elastic_options import ELASTIC
 from hora.launch.options.flags import Option, Setting, add_options, integer
@@ -135,7 +135,8 @@ def split_command(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list
             raise UsageError(f"unknown option {name}{did_you_mean(name, options)}")
         count = options[name]
         if equals and count == 0:
-            own_argv += _switch_argv(name, value, options)
+            with reraising(ValueError, UsageError, f"argument {name}: "):
+                own_argv += flags.switch_argv(name, value, options) if value.strip() else []
             continue
         if equals:
             rest.insert(0, value)
@@ -149,13 +150,6 @@ def split_command(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list
         elif values[0].strip():
             own_argv.append(f"{name}={values[0]}")
     return own_argv, rest
-
-
-def _switch_argv(name: str, value: str, options: Mapping[str, int]) -> list[str]:
-    try:
-        return flags.switch_argv(name, value, options) if value.strip() else []
-    except ValueError as error:
-        raise UsageError(f"argument {name}: {error}") from None
 
 
 def _parse_size(argument: str) -> int:

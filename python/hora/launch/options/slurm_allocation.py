@@ -8,7 +8,7 @@ import shutil
 import subprocess
 from collections.abc import Sequence
 
-from hora.errors import UsageError
+from hora.errors import UsageError, reraising
 from hora.launch.options.elastic_options import needs_agents
 from hora.launch.options.flags import SSH_FLAGS
 from hora.launch.options.hosts import Host
@@ -74,12 +74,10 @@ def allocated_hosts(options: Sequence[str]) -> tuple[Host, ...]:
 
 def _query(program: str, *arguments: str) -> list[str]:
     argv = [slurm_program(program), *arguments]
-    try:
+    with reraising((OSError, subprocess.TimeoutExpired), UsageError, "--slurm: "):
         result = subprocess.run(
             argv, capture_output=True, text=True, timeout=_QUERY_TIMEOUT_S, check=False
         )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise UsageError(f"--slurm: {error}") from None
     if result.returncode or not result.stdout.strip():
         raise UsageError(f"--slurm: {program} names no node: {result.stderr.strip()}")
     return result.stdout.split()
