@@ -26,6 +26,11 @@ class ArgumentParser(argparse.ArgumentParser):
             self.error(f"unknown option {name}{did_you_mean(name, known)}")
         return super().parse_known_args(argv, namespace)
 
+    def fail(self, error: object) -> int:
+        """Prints an error that is not a usage error, and returns the exit status 1."""
+        print(f"{self.prog}: {error}", file=sys.stderr)
+        return 1
+
     def _first_unknown_option(self, argv: Sequence[str]) -> str | None:
         # The arguments after the name of a command or subcommand belong to that command.
         has_command = any(a.nargs in (argparse.REMAINDER, argparse.PARSER) for a in self._actions)

@@ -88,8 +88,7 @@ def main(argv: Sequence[str]) -> int:
         if HORARUN_SOCKET not in environ:  # horarun has set all variables
             environ = _task_environment(environ | nccl_variables(environ), args.horovod)
     except (HoraError, OSError) as error:
-        print(f"hora exec: {error}", file=sys.stderr)
-        return 1
+        return parser.fail(error)
     try:
         return ExecCommand(command, environ, warnings=warnings * (environ["RANK"] == "0")).run()
     except OSError as error:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import os
 import signal
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -62,15 +61,10 @@ def main(argv: Sequence[str]) -> int:
         others = other_addresses(server.address) if args.all_addresses else []
         offer = _core.make_offer([server.address, *others])
     except ImportError as error:
-        return _fail(core_import_message(error))
+        return parser.fail(core_import_message(error))
     except (HoraError, ValueError) as error:
-        return _fail(str(error))
+        return parser.fail(error)
     print(f"HORA_SERVERS={format_servers([offer])}", flush=True)
     signal.sigwait(stop_signals)
     server.close()
     return 0
-
-
-def _fail(message: str) -> int:
-    print(f"hora server: {message}", file=sys.stderr)
-    return 1

@@ -130,8 +130,7 @@ def main(argv: Sequence[str]) -> int:
     try:
         warnings = merge(args.out, args.files)
     except (NotATimelineError, OSError) as error:
-        print(f"hora timeline: {error}", file=sys.stderr)
-        return 1
+        return parser.fail(error)
     for warning in warnings:
         print(f"hora timeline: {warning}", file=sys.stderr)
     print(f"{args.out}: {len(args.files)} timelines; open it in https://ui.perfetto.dev")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import importlib
 import re
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -146,7 +145,6 @@ def main(argv: Sequence[str]) -> int:
         samples = read_log(args.log)
         plot(samples, args.output)
     except (ImportError, OSError, ValueError) as error:
-        print(f"hora bench plot: {error}", file=sys.stderr)
-        return 1
+        return parser.fail(error)
     print(f"{args.output}: {len(samples)} samples, {samples[-1].phase}")
     return 0
