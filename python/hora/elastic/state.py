@@ -39,7 +39,6 @@ class BaseState:
     _is_stale = False  # the state lacks the result of an earlier stage until it is synchronized
 
     def __init__(self, bcast_object: Any = None, get_rank: Any = None) -> None:
-        del bcast_object, get_rank
         self._commits = 0
         self._reset_callbacks: list[Callable[[], Any]] = []
 
@@ -158,8 +157,7 @@ class BaseObjectState(BaseState):
     def __init__(self, bcast_object: Any = None, get_rank: Any = None, **kwargs: Any) -> None:
         super().__init__(bcast_object, get_rank)
         self._names = list(kwargs)
-        for name, value in kwargs.items():
-            setattr(self, name, value)
+        self._set_values(kwargs)
         self._saved = self._copy(kwargs)
         self._saved_commits = 0
 

@@ -55,7 +55,7 @@ def is_enabled() -> bool:
         raise UsageError(message)
     is_on = get_value(REPLACE_GLOO, os.environ) == "1"
     if not is_on and os.environ.get("HORA_BACKEND") == "hora":
-        _log_once(first_invalid_variable({"HORA_BACKEND": "hora"}))
+        log_once(first_invalid_variable({"HORA_BACKEND": "hora"}))
     return is_on
 
 
@@ -80,13 +80,14 @@ def holding_messages() -> Iterator[list[str]]:
 
 def _log(message: str) -> None:
     if (messages := _held_messages.get()) is None:
-        _log_once(message)
+        log_once(message)
     else:
         messages.append(message)
 
 
 @functools.cache
-def _log_once(message: str) -> None:
+def log_once(message: str) -> None:
+    """Prints a message the first time, unless the log level hides warnings."""
     if get_value("HORA_LOG_LEVEL", os.environ) not in ("error", "off"):
         sys.stderr.write(f"hora: {message}\n")  # one write, so that ranks do not interleave
         sys.stderr.flush()

@@ -15,6 +15,7 @@ from typing import Any
 
 from hora.config.env_vars import REPLACE_GLOO, get_value
 from hora.errors import UsageError
+from hora.torch_patches.gloo_switch import log_once
 
 
 @functools.cache
@@ -24,16 +25,12 @@ def warn_on_first_gloo_group(reason: str) -> None:
     if not dist.is_gloo_available():
         return
     initialize = dist.ProcessGroupGloo.__init__
-    has_warned = False
 
     def initialize_and_warn(self: Any, *args: Any, **kwargs: Any) -> None:
-        nonlocal has_warned
         initialize(self, *args, **kwargs)
         rank = dist.get_rank() if dist.is_initialized() else self.rank()
-        is_silenced = get_value("HORA_LOG_LEVEL", os.environ) in ("error", "off")
-        if rank == 0 and not has_warned and not is_silenced and asks_to_replace_gloo():
-            has_warned = True
-            sys.stderr.write(f"hora: all process groups stay on Gloo because {reason}\n")
+        if rank == 0 and asks_to_replace_gloo():
+            log_once(f"all process groups stay on Gloo because {reason}")
 
     dist.ProcessGroupGloo.__init__ = initialize_and_warn
 

@@ -6,15 +6,15 @@ import ctypes
 import mmap
 import re
 from collections.abc import Sequence
-from pathlib import Path
 
 import torch
 
+from hora._internal.kernel_files import read_kernel_file
 from hora.torch.algorithms.sharded.retired_storages import set_data
 from hora.torch.algorithms.sharded.shared_tensor import has_aliases
 
 # In /proc/self/maps: a private, writable mapping that starts at offset 0 of a file.
-_FILE_MAPPING = re.compile(rb"^(\w+)-(\w+) rw-p 0+ \S+ [1-9]", re.MULTILINE)
+_FILE_MAPPING = re.compile(r"^(\w+)-(\w+) rw-p 0+ \S+ [1-9]", re.MULTILINE)
 # The start of a file of torch.save (a ZIP archive) or of safetensors (a length, then JSON).
 _CHECKPOINT_HEADER = re.compile(rb'PK\x03\x04|.{4}\0{4}\{"', re.DOTALL)
 _HEADER_BYTES = 10
@@ -41,10 +41,7 @@ def copy_from_mapped_checkpoints(parameters: Sequence[torch.Tensor]) -> None:
 
 def _mapped_files() -> list[tuple[int, int]]:
     """Returns the address ranges of the files that this process maps copy-on-write."""
-    try:
-        text = Path("/proc/self/maps").read_bytes()
-    except OSError:
-        return []
+    text = read_kernel_file("/proc/self/maps")
     return [(int(first, 16), int(end, 16)) for first, end in _FILE_MAPPING.findall(text)]
 
 

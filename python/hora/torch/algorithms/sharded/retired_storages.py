@@ -9,12 +9,12 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from contextlib import suppress
-from pathlib import Path
 from types import CodeType
 from typing import NamedTuple
 
 import torch
+
+from hora._internal.kernel_files import read_kernel_file
 
 _Position = tuple[CodeType, int]  # a function, and the offset of an instruction
 
@@ -65,8 +65,7 @@ def release_retired_storages() -> bool:
 def _running_threads() -> set[int | None]:
     running = set()
     for thread in threading.enumerate():
-        with suppress(OSError):  # the thread has ended
-            fields = Path(f"/proc/self/task/{thread.native_id}/stat").read_bytes()
-            if not fields.rpartition(b") ")[2].startswith(b"S"):
-                running.add(thread.ident)
+        fields = read_kernel_file(f"/proc/self/task/{thread.native_id}/stat")  # empty once it ends
+        if fields and not fields.rpartition(") ")[2].startswith("S"):
+            running.add(thread.ident)
     return running
