@@ -1,4 +1,7 @@
-"""Horovod's public names outside of ``horovod.torch`` that scripts and test suites import."""
+"""Horovod's public names outside of ``horovod.torch`` that scripts and test suites import.
+
+The argument ``verbose`` of these functions has no effect.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +88,6 @@ def check_installed_version(*_args: Any, **_kwargs: Any) -> None:
 
 def extension_available(name: str, verbose: bool = False) -> bool:
     """Returns whether ``name`` is "torch" or "tensorflow", and that package is installed."""
-    del verbose
     return name in ("torch", "tensorflow") and find_spec(name) is not None
 
 
@@ -112,13 +114,11 @@ def gpu_available(name: str, verbose: bool = False) -> bool:
     """Returns whether ``name`` is PyTorch and hora was built with CUDA."""
     from hora.probes.gpus import has_cuda_plugin
 
-    del verbose
     return "torch" in name and has_cuda_plugin()
 
 
 def _not_built(verbose: bool = False) -> bool:
     """Returns False, because hora does not support this library."""
-    del verbose
     return False
 
 
@@ -129,13 +129,11 @@ def nccl_built(verbose: bool = False) -> bool:
     """Returns whether NCCL is available. See ``hora.torch.nccl_built``."""
     from hora.introspection import nccl_built as built
 
-    del verbose
     return built() > 0
 
 
 def mpi_built(verbose: bool = False) -> bool:
     """Returns whether the MPI plugin is available. See ``hora.torch.mpi_built``."""
-    del verbose
     from hora.introspection import mpi_built as built  # Imported late because it loads the core.
 
     return built()
@@ -143,7 +141,6 @@ def mpi_built(verbose: bool = False) -> bool:
 
 def gloo_built(verbose: bool = False) -> bool:
     """Returns whether the Gloo plugin is available. See ``hora.torch.gloo_built``."""
-    del verbose
     from hora.introspection import gloo_built as built
 
     return built()

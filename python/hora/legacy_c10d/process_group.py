@@ -150,8 +150,7 @@ class HoraProcessGroup(DeviceForwarding, _Base, metaclass=_GroupType):  # type: 
             raise RuntimeError(f"No backend type associated with device type {kind}")  # as PyTorch
         return GlooBackend.of(self) if self._spec.backend == "gloo" else self
 
-    def _get_backend(self, device: torch.device | str) -> Any:
-        return self.get_backend(device)
+    _get_backend = get_backend
 
     def _backend_id(self, backend_type: Any) -> int:
         return int(self._id())

@@ -57,7 +57,6 @@ class StageRecorder:
 
     def dump_state(self, limit: int) -> bytes | memoryview | None:
         """Serializes the state at the end of a stage. May return None if it exceeds ``limit``."""
-        del limit
         raise UsageError(
             "hora cannot copy a state that has its own save(). Use one state for all calls, or "
             "pass all values to the constructor of one of hora's states"

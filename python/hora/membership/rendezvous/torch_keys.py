@@ -118,9 +118,7 @@ class TcpKeys(BlockingKeys):
     and a second connection. Each rank waits for a key of its own, which it sets to cancel the wait.
     """
 
-    def __init__(self, store: Any) -> None:
-        super().__init__(store)
-        self._second_connection: Any = None
+    _second_connection: Any = None
 
     def read(self, key: str) -> str:
         """Uses ``compare_set``, because ``get`` takes two round trips and needs an existing key."""

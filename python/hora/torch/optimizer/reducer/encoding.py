@@ -118,7 +118,7 @@ class GradientEncoding:
         if self._compression is not None:
             payload, context = self._compression.compress(payload)
         sent = payload
-        if payload.is_complex() and self._needs_real_values:
+        if payload.is_complex() and (self.codec or self.op_options.reduce_op == ReduceOp.ADASUM):
             payload = payload.resolve_conj().contiguous()
             sent = torch.view_as_real(payload).flatten(max(0, payload.dim() - 1))
         if payload is gradient:
@@ -137,10 +137,6 @@ class GradientEncoding:
                 return gradient.copy_(result)
 
         return [sent] if unpruned is None else [unpruned.fingerprint, sent], restore
-
-    @property
-    def _needs_real_values(self) -> bool:
-        return self.codec is not None or self.op_options.reduce_op == ReduceOp.ADASUM
 
     def _unpruned(self) -> UnprunedIndices | None:
         if self._masks is None or self._parameter is None:
