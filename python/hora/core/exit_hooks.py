@@ -156,7 +156,10 @@ def report_failure(owner_pid: int) -> None:
 
 
 def report_exception(error: BaseException, rank: int) -> None:
-    """Tells horarun whether ``rank`` has caused its uncaught exception, if it has no exit hooks."""
+    """Tells horarun whether this process, ``rank``, or a peer has caused the uncaught ``error``.
+
+    Does nothing if the exit hooks are installed, because they send that report.
+    """
     if not _is_installed:
         with contextlib.suppress(HoraError):  # horarun has exited
             session.send_to_launcher(_secondary_failure(error, rank) or Failure(1))

@@ -7,9 +7,10 @@ raises a plain ``RuntimeError``, which is the base of every ``DistError``.
 from __future__ import annotations
 
 import contextlib
+import copy
 import copyreg
 import functools
-import weakref
+from collections import deque
 from collections.abc import Iterator
 from typing import Any, TypeVar
 
@@ -18,7 +19,8 @@ from torch.distributed import DistBackendError, DistError, DistNetworkError, Dis
 from hora.errors import ErrorReason, HoraError, PeerFailedError
 
 _Error = TypeVar("_Error", bound=BaseException)
-_last_future_error: weakref.ref[HoraError] | None = None  # its group keeps it alive
+# DDP raises the error of its first bucket, after each later bucket has failed with its own message.
+_future_errors: deque[HoraError] = deque(maxlen=4096)
 
 
 def add_dist_class(error: _Error, dist_class: type | None = None) -> _Error:
@@ -53,15 +55,14 @@ def raising_dist_errors() -> Iterator[None]:
 
 def record_future_error(error: Exception) -> None:
     """Records the error of a future for ``unwrap_error``."""
-    global _last_future_error  # noqa: PLW0603
     if isinstance(error, HoraError):
-        _last_future_error = weakref.ref(error)
+        _future_errors.append(copy.copy(error))  # without the traceback, which holds tensors
 
 
 def unwrap_error(error: BaseException) -> BaseException:
-    """Returns the error of a future that PyTorch has reraised as a plain RuntimeError, if any."""
-    cause = _last_future_error and _last_future_error()
-    return cause if cause and type(error) is RuntimeError else error
+    """Returns the error of a future that PyTorch has quoted in a plain RuntimeError, if any."""
+    causes = list(_future_errors) if type(error) is RuntimeError else []
+    return next((cause for cause in causes if str(cause) in str(error)), error)
 
 
 def _dist_class_for(error: HoraError) -> type | None:

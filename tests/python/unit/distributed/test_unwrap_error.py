@@ -1,0 +1,46 @@
+"""An uncaught RuntimeError stands for the error of a future only if it quotes that error."""
+
+from collections import deque
+
+import pytest
+from hora.errors import ErrorReason, PeerFailedError
+
+pytestmark = pytest.mark.torch_version
+
+torch = pytest.importorskip("torch")
+
+
+@pytest.fixture
+def dist_errors(monkeypatch):
+    from hora.torch.distributed import dist_errors
+
+    monkeypatch.setattr(dist_errors, "_future_errors", deque())
+    return dist_errors
+
+
+def fail_future(dist_errors, call, rank):
+    """Fails a future as a process group does, and returns the error that PyTorch raises."""
+    message = f"rank {rank} has exited [in all_reduce #{call}]"
+    error = PeerFailedError(message, reason=ErrorReason.PEER_EXITED, ranks=[rank])
+    promise = torch.futures.Future()
+    future = promise.then(lambda done: done.value())
+    dist_errors.record_future_error(dist_errors.add_dist_class(error))
+    promise.set_exception(error)
+    with pytest.raises(RuntimeError) as raised:
+        future.wait()
+    assert raised.type is RuntimeError
+    return raised.value
+
+
+def test_error_of_any_failed_future_is_unwrapped(dist_errors):
+    wrapped = {rank: fail_future(dist_errors, 10 + rank, rank) for rank in (1, 2, 3)}
+    for rank, error in wrapped.items():
+        cause = dist_errors.unwrap_error(error)
+        assert isinstance(cause, PeerFailedError)
+        assert (cause.reason, cause.ranks) == (ErrorReason.PEER_EXITED, (rank,))
+
+
+def test_own_error_after_a_caught_failure_is_not_unwrapped(dist_errors):
+    caught = fail_future(dist_errors, 1, rank=1)
+    for own in (RuntimeError("the loss is NaN"), ValueError(str(caught))):
+        assert dist_errors.unwrap_error(own) is own
