@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, NoReturn
 
-from hora.errors import UsageError
+from hora.errors import UsageError, reraising
 
 __all__ = ["BF16", "FP16", "Codec", "CodecsByName", "Int4", "Int8", "OneBit", "TopK"]
 
@@ -148,12 +148,9 @@ class CodecsByName:
                     f"compression: invalid codec {codec!r} for {pattern!r}. Pass a codec, such as "
                     "hvd.Int8(), or None"
                 )
-            try:
+            prefix = f"compression: invalid regular expression {pattern!r}: "
+            with reraising((re.error, TypeError), UsageError, prefix):
                 self._patterns.append((re.compile(pattern), codec))
-            except (re.error, TypeError) as error:
-                raise UsageError(
-                    f"compression: invalid regular expression {pattern!r}: {error}"
-                ) from None
         used = {self._first_match(name) for name in names}
         for index, pattern in enumerate(patterns):
             if index not in used:

@@ -27,7 +27,7 @@ from hora.config.parsers import (
     seconds_or_never,
     switch,
 )
-from hora.errors import UsageError
+from hora.errors import UsageError, reraising
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY, STAGE_LOG
 from hora.membership.launchers import cluster_task
 from hora.membership.secret_file import read_secret
@@ -133,6 +133,12 @@ def get_value(name: str, environ: Mapping[str, str]) -> str:
         return variable.read(environ.get(name) or ("auto" if is_encrypted else variable.default))
     except ValueError:
         return variable.default
+
+
+def checked_value(name: str, environ: Mapping[str, str]) -> str:
+    """Returns a variable's value, or its default if unset. Raises UsageError if it is invalid."""
+    with reraising(ValueError, UsageError, f"{name}="):
+        return VARIABLES[name].read(environ.get(name) or VARIABLES[name].default)
 
 
 def unknown_variable_warnings(environ: Mapping[str, str]) -> list[str]:

@@ -1,6 +1,6 @@
 """Horovod's public names outside of ``horovod.torch`` that scripts and test suites import.
 
-The argument ``verbose`` of these functions has no effect.
+The argument ``verbose`` of the feature queries has no effect.
 """
 
 from __future__ import annotations

@@ -10,8 +10,7 @@ import sys
 import threading
 from collections.abc import Iterator
 
-from hora.config.env_vars import REPLACE_GLOO, first_invalid_variable, get_value
-from hora.errors import UsageError
+from hora.config.env_vars import REPLACE_GLOO, checked_value, first_invalid_variable, get_value
 
 _is_disabled = threading.Event()
 _keeps_gloo = contextvars.ContextVar("keeps_gloo", default=False)
@@ -50,10 +49,7 @@ def is_enabled() -> bool:
     """Returns whether hora replaces Gloo. Raises ``UsageError`` if the variable is invalid."""
     if _keeps_gloo.get() or _is_disabled.is_set():
         return False
-    value = os.environ.get(REPLACE_GLOO) or "0"
-    if message := first_invalid_variable({REPLACE_GLOO: value}):
-        raise UsageError(message)
-    is_on = get_value(REPLACE_GLOO, os.environ) == "1"
+    is_on = checked_value(REPLACE_GLOO, os.environ) == "1"
     if not is_on and os.environ.get("HORA_BACKEND") == "hora":
         log_once(first_invalid_variable({"HORA_BACKEND": "hora"}))
     return is_on

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 from hora._internal.message_text import ranges_text
-from hora.config.env_vars import first_invalid_variable, get_value
+from hora.config.env_vars import checked_value, get_value
 from hora.errors import UsageError
 from hora.probes.cgroup import core_limit
 from hora.probes.cpus import Core, Socket, cpu_sockets
@@ -27,9 +27,7 @@ def rank_cpus(environ: Mapping[str, str], local_size: int) -> Sequence[set[int] 
 
     Raises UsageError if the mode is invalid or the host has too few CPUs.
     """
-    if error := first_invalid_variable({VARIABLE: environ.get(VARIABLE) or "none"}):
-        raise UsageError(error)
-    mode = get_value(VARIABLE, environ)
+    mode = checked_value(VARIABLE, environ)
     if mode == "none":
         return [None] * local_size
     return assign_cpus(mode, _sockets_for(local_size), local_size)

@@ -11,8 +11,7 @@ from torch.nn.parameter import is_lazy
 
 from hora.codecs import BF16, FP16, Codec, Int4, Int8, OneBit, TopK
 from hora.config.compress_report import report
-from hora.config.env_vars import COMPRESS, first_invalid_variable, get_value
-from hora.errors import UsageError
+from hora.config.env_vars import COMPRESS, checked_value
 
 _CODECS = {kind.__name__.lower(): kind for kind in (BF16, FP16, Int8, Int4, OneBit, TopK)}
 
@@ -21,9 +20,7 @@ def default_codec() -> Codec | Literal["auto"] | None:
     """Returns the value of ``HORA_COMPRESS``. Raises ``UsageError`` if it is invalid."""
     if not (value := os.environ.get(COMPRESS, "").strip()):
         return None
-    if message := first_invalid_variable({COMPRESS: value}):
-        raise UsageError(message)
-    name = get_value(COMPRESS, os.environ)
+    name = checked_value(COMPRESS, {COMPRESS: value})
     return None if name == "none" else "auto" if name == "auto" else _CODECS[name]()
 
 
