@@ -12,28 +12,21 @@ import functools
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch._C import _distributed_c10d as c10d
 
 from hora.torch_patches.dynamo import never_compile
 
+if TYPE_CHECKING:
+    from hora._core import ExternalLaunches as LaunchLock
+
 # Typed as Any because PyTorch's stubs omit ``unbox``, and to allow the patches.
 _ProcessGroup: Any = c10d.ProcessGroup
 _Work: Any = c10d.Work
 # A backend of hora takes the lock in its engine, or passes the call to a group of NCCL.
 _BACKENDS_WITHOUT_NCCL = ("fake", "gloo", "hora", "mpi")
-
-
-class LaunchLock(Protocol):
-    """The lock of one GPU. Launches may nest, and come from any thread."""
-
-    def begin(self, stream: int) -> None:
-        """Called before a launch, which will run after the work on ``stream``."""
-
-    def end(self, stream: int) -> None:
-        """Called after a launch, whose operation later work on ``stream`` runs after."""
 
 
 def lock_nccl_launches(lock_of: Callable[[int], LaunchLock | None]) -> object:
