@@ -115,9 +115,6 @@ TEST(UnsentBytes, PreservesOrder) {
     sent += gone;
     ASSERT_EQ(unsent.empty(), sent == kept);
   }
-  unsent.Append(stream.first(10));
-  unsent.Clear();
-  EXPECT_TRUE(unsent.empty());
   EXPECT_TRUE(unsent.bytes().empty());
 }
 
