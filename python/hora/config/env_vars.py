@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, MutableMapping
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -295,10 +296,8 @@ def _check_folder(text: str) -> str:
 
 def _check_interfaces(text: str) -> str:
     """Checks that one of the interfaces is up on this host."""
-    try:
+    with suppress(UsageError):  # the installed core cannot list interfaces
         choose_address(configured_interfaces({INTERFACES: text}), DEFAULT_ROUTE_TARGET)
-    except UsageError:
-        pass  # the installed core cannot list interfaces
     return text
 
 

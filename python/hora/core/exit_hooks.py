@@ -156,10 +156,7 @@ def report_failure(owner_pid: int) -> None:
 
 
 def report_exception(error: BaseException, rank: int) -> None:
-    """Tells horarun whether this process, ``rank``, or a peer has caused the uncaught ``error``.
-
-    Does nothing if the exit hooks are installed, because they send that report.
-    """
+    """Tells horarun whether ``rank`` or a peer has caused ``error``, unless the exit hooks will."""
     if not _is_installed:
         with contextlib.suppress(HoraError):  # horarun has exited
             session.send_to_launcher(_secondary_failure(error, rank) or Failure(1))

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from hora.errors import UsageError
+from hora.errors import UsageError, reraising
 from hora.launch.batch_step import run_srun
 from hora.launch.options.flags import SSH_FLAGS
 from hora.launch.options.host_options import hosts_and_size, split_option_value
@@ -222,13 +222,12 @@ def _host_list(hosts: Sequence[Host]) -> str:
 
 
 def _is_open_mpi(mpirun: str) -> bool:
-    try:
+    prefix = f"--mpi: {mpirun} --version failed: "
+    with reraising((OSError, subprocess.TimeoutExpired), UsageError, prefix):
         result = subprocess.run(
             [mpirun, "--version"], capture_output=True, text=True, timeout=_VERSION_TIMEOUT_S,
             stdin=subprocess.DEVNULL, check=False,
         )  # fmt: skip
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise UsageError(f"--mpi: {mpirun} --version failed: {error}") from None
     output = result.stdout + result.stderr
     if "Open MPI" in output or "OpenRTE" in output or "PRTE" in output.upper():
         return True

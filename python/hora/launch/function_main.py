@@ -16,6 +16,7 @@ import traceback
 from pathlib import Path
 from typing import Any
 
+from hora.errors import reraising
 from hora.membership.root_cause import classify_error
 
 
@@ -62,11 +63,9 @@ def _last_rank(slot: int) -> int:
 def _pickled(value: object) -> bytes:
     from hora._internal.pickling import dumps  # sys.path now includes the caller's entries
 
-    try:
+    prefix = f"the result, a {type(value).__name__}, cannot be pickled: "
+    with reraising(Exception, TypeError, prefix):  # a __reduce__ method may raise anything
         return dumps(value)
-    except Exception as error:  # a __reduce__ method may raise anything
-        kind = type(value).__name__
-        raise TypeError(f"the result, a {kind}, cannot be pickled: {error}") from None
 
 
 def _failure_outcome(error: BaseException, rank: int) -> dict[str, Any]:

@@ -12,6 +12,7 @@ import signal
 import time
 from collections import defaultdict
 from collections.abc import Collection
+from contextlib import suppress
 
 from hora._internal.kernel_files import read_kernel_file
 
@@ -64,10 +65,8 @@ def frees_shared_memory(pid: int) -> bool:
 def signal_processes(pids: Collection[int], signum: int) -> None:
     """Sends ``signum`` to each process that still exists."""
     for pid in pids:
-        try:
+        with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, signum)
-        except (ProcessLookupError, PermissionError):
-            pass
 
 
 def reap_children() -> tuple[list[tuple[int, int]], bool]:

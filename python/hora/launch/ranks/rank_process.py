@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -97,7 +98,5 @@ class RankProcess(Rank):
     def signal_group(self, signum: int) -> None:
         """Signals the rank's process group. Skips a reaped rank, whose pid may have been reused."""
         if self.is_running:
-            try:
+            with suppress(ProcessLookupError):  # it has exited but is not reaped yet
                 os.killpg(self.pid, signum)
-            except ProcessLookupError:
-                pass  # it has exited but is not reaped yet
