@@ -156,6 +156,7 @@ def test_the_mpi_of_a_wheel_is_found_and_used(wheel, tmp_path, rank_env):
     program[2] += 'print([line for line in open("/proc/self/maps") if "libmpi" in line])\n'
     argv = [str(tmp_path / "env" / "bin" / "mpirun"), *OPTIONS[family], "-np", "2", *program]
     env = {**rank_env, "HORA_BACKEND": "flat-mpi", "PYTHONPATH": str(inside)}
+    env["TMPDIR"] = str(tmp_path)  # Open MPI 5 cannot reuse the session folder of a killed process
     done = run(argv, env)
     assert done.returncode == 0, done.stdout + done.stderr
     check_ranks(tmp_path, [2], family, is_flat=True)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -51,6 +52,9 @@ def mpirun(
         options = ["-launcher", "ssh", "-launcher-exec", ssh, "-iface", "eth0", "-hosts"]
     else:
         options = ["--allow-run-as-root", "--oversubscribe", "--bind-to", "none"]
+        # Open MPI 5 cannot start if a killed process with the same PID has left its session folder.
+        sessions = tempfile.mkdtemp(dir=Path(ssh).parent)
+        options += ["--mca", "prte_tmpdir_base", sessions] if mpi == "openmpi-5" else []
         options += ["--mca", "plm_rsh_agent", ssh, "--mca", "mpi_yield_when_idle", "1", "--host"]
     code, out, err = hosts.run("h1", [command, *options, places, "-np", "3", *program], 100)
     return code, out + err
