@@ -214,10 +214,10 @@ asan: $(SETUP) ## Run the C++ tests under AddressSanitizer and UndefinedBehavior
 	ctest --preset asan
 
 # Covers the code that parses network input and the code that copies between host and device.
-# Omits the slow repeats of a path: on one rank, and with further security modes. GpuLayouts covers
-# staging over TCP.
+# Omits the slow repeats of a path: on one rank, on many, and with further security modes. GpuLayouts
+# covers staging over TCP.
 asan-ci: DEVICES := Nccl|Staged|Device|Gpu
-asan-ci: REPEATS := (Tcp|Staged)Conformance[.].*/1|Tcp(Conformance|Loss)[.].*/[23]Checksum|PassesOverTcp|TcpTransport(Dial)?Test[.].*/Tls([^A]|$$)|UnauthenticatedPeers.*(/auth|tlsAndauth)
+asan-ci: REPEATS := (Tcp|Staged)Conformance[.].*/1|Tcp(Conformance|Loss)[.].*/[23]Checksum|PassesOverTcp|TcpTransport(Dial)?Test[.].*/Tls([^A]|$$)|UnauthenticatedPeers.*(/auth|tlsAndauth)|TcpLoss[.].*/5|ConformsInALargeGroup
 asan-ci: build-asan-ci ## Run only the network and device tests of asan, without the slow repeats
 	ctest --preset asan -E '$(MANY_RANKS)|$(REPEATS)' \
 	  -R '^(wire|net|control|membership|cuda|parameter_server)/|^collectives/.*(Tcp|NetworkBackend|$(DEVICES))|^engine/.*(Hosts|DirectCalls|Unauthenticated|$(DEVICES))'
