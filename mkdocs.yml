@@ -50,6 +50,7 @@ nav:
   - Benchmarks: guides/benchmarks.md
   - Concepts:
       - Data parallelism: concepts/data-parallelism.md
+      - The optimizer's step: concepts/optimizer-step.md
       - Hierarchical allreduce: concepts/hierarchical.md
       - Imbalanced data: concepts/imbalanced-data.md
       - Compression: concepts/compression.md

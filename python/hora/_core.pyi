@@ -661,6 +661,14 @@ def set_compression_errors(process_set: int, name: str, tensor: int, values: Any
 def free_compression_errors(process_set: int, prefix: str) -> None:
     """Makes each residual with this name prefix empty."""
 
+class SavedResiduals:
+    """A copy of one operation's residuals, with which the operation can be undone."""
+
+    def save(self, process_set: int, name: str) -> None: ...  # before the operation starts
+    def restore(self) -> None: ...  # after it has completed
+    def zero(self) -> None: ...
+    def values(self) -> list[bytes]: ...  # float32, by index in the group
+
 def flush(process_set: int = 0) -> None:
     """Skips the batching delay for the operations submitted so far."""
 
@@ -779,63 +787,72 @@ class Vote:
     def __init__(self, name: str, bits: bytes, options: Options) -> None: ...
     def wait(self) -> bytes: ...
 
-class GradientCollector:
-    """Submits an optimizer's gradients from autograd hooks without running Python code.
+class GradientRecords:
+    """Detects changes to an optimizer's gradients by their identity and their version counter."""
 
-    Counts backward passes and submits dense floating-point gradients on the CPU or a GPU: from each
-    hook if ``early``, else all in ``submit``. Other gradients are left to the caller: ``submit``
-    skips them, and with ``early`` the hook calls ``on_ready(index)``. More than ``passes`` backward
-    passes call ``on_overrun(index)``, which raises. A gradient that cannot be copied into the
-    parameter's view calls ``on_foreign(index)``.
-    """
+    def holds(self, groups: Any) -> bool: ...  # whether the param_groups match ours, in order
+    def frozen(self) -> list[int]: ...  # the parameters that do not require grad
+    def find_modified(self) -> int | None: ...  # a gradient that has changed since its hook
+    def remember(self) -> None: ...  # records the identity and the version of every gradient
+    def changes(self) -> list[tuple[int, bool]]:
+        """Returns (index, is another tensor) per gradient that has changed since ``remember``."""
 
-    early: bool
-    uses_buckets: bool  # GPU gradients start in buckets of 25 MiB
-    reduced: bool  # set by the caller; cleared by the next gradient
-    accumulates_only: bool  # backward passes are not counted
-    on_gradient: Callable[[int], None] | None  # called after every pass; may replace the gradient
-    has_pending: bool  # a gradient has arrived since the last reset
-    passes: int  # backward passes per optimizer step
+class Overlap:
+    """What the hook of a gradient sends: nothing, a private copy, or the gradient itself."""
+
+    NONE: Overlap
+    COPY: Overlap
+    IN_PLACE: Overlap
+
+class GradientSender:
+    """Owns the memory in which gradients are reduced. See ``gradient_sender.h``."""
+
     def __init__(
         self,
+        records: GradientRecords,
         options: Options,
-        passes: int,
+        checksum: Callable[[Any], int],
+        has_aliases: Callable[[Any], bool],
+        can_exchange: Callable[[Any, Any], bool],
+    ) -> None: ...
+    def set_route(self, index: int, key: str, is_direct: bool, overlap: Overlap) -> None: ...
+    def send_remaining(self) -> bool:
+        """Submits the plain gradients. Returns False if the caller must submit others."""
+    def take(self, index: int, overlap: Overlap) -> Any:
+        """Marks a gradient as sent by the caller, and returns the tensor to reduce in place."""
+    def flush(self) -> None: ...  # starts the open bucket, and skips the batching delay
+    def separate(self) -> None: ...  # gives new memory to each gradient that overlaps another
+    def is_sent(self, index: int) -> bool: ...
+    def changed(self, overlap: Overlap) -> list[int]:
+        """Returns the gradients in flight that were sent in this way, and have changed since."""
+    def deliver(self, indices: Sequence[int] | None) -> dict[int, HoraError]:
+        """Waits for these gradients or all, gives them their results, and returns the errors."""
+    def discard(self, indices: Sequence[int]) -> None:
+        """Waits for these gradients, ignores their results, and marks them as unsent."""
+
+class GradientCollector:
+    """The autograd hook, which counts backward passes. See ``gradient_collector.h``."""
+
+    def __init__(
+        self,
+        records: GradientRecords,
+        sender: GradientSender,
+        *,
+        on_pass: Callable[[bool], None],
         on_ready: Callable[[int], None],
         on_overrun: Callable[[int], None],
         on_foreign: Callable[[int], None],
     ) -> None: ...
-    def add(self, parameter: Any, direct: bool) -> None:
-        """Adds a parameter; with ``direct``, this class may submit its gradient unmodified."""
+    def configure(
+        self,
+        passes: int,
+        counts_passes: bool,
+        uses_buckets: bool,
+        on_gradient: Callable[[int], None] | None,
+    ) -> None: ...
+    def set_parameter(self, index: int, parameter: Any) -> None: ...  # replaces or appends it
+    def set_view(self, index: int, view: Any) -> None: ...  # stores its gradients in ``view``
     def hook(self, index: int) -> Callable[[Any], None]:
         """Returns the hook for ``register_post_accumulate_grad_hook``."""
-    def exchange(self, index: int, parameter: Any) -> None: ...  # replaces the parameter
-    def holds(self, groups: Any) -> bool: ...  # whether the param_groups match ours, in order
-    def set_key(self, index: int, key: str) -> None: ...
-    def set_direct(self, index: int, direct: bool) -> None: ...
-    def set_view(self, index: int, view: Any | None) -> None:
-        """Stores this parameter's gradients in ``view`` from now on; None removes the view."""
-    def view(self, index: int) -> Any | None: ...
-    def set_passes(self, passes: int) -> None: ...
-    def submit(self) -> int:
-        """Submits ready gradients; returns the number in flight, including the caller's."""
-    def wait(self) -> None:
-        """Blocks until all submitted operations complete, and makes the current stream wait."""
-    def reduce_all(self) -> bool:
-        """Submits, waits and resets. Returns False early if the caller must handle a gradient."""
-    def failures(self) -> list[tuple[int, HoraError | None]]:
-        """Returns (index, error) per failed gradient; None if it was modified in flight."""
-    def modified(self) -> list[int]: ...  # the ready or submitted gradients that have changed
-    def remember(self) -> None: ...  # records the identity and the version of every gradient
-    def changes(self) -> list[tuple[int, bool]]:
-        """Returns (index, is another tensor) per gradient that has changed since ``remember``."""
-    def frozen(self) -> list[int]: ...  # the parameters that do not require grad
-    def mark_changed(self) -> None: ...  # bumps the versions of the submitted gradients
-    def expect(self, index: int, gradient: Any, reduction: Any) -> None:
-        """Records that the caller is reducing this gradient and needs ``reduction`` to finish."""
-    def reclaim(self, indices: Sequence[int] | None = None) -> list[tuple[int, bool, Any]]:
-        """Removes and returns the ``expect`` records as (index, is unmodified, reduction)."""
-    def is_in_flight(self, index: int) -> bool: ...
     def passes_left(self, index: int) -> int: ...
-    def forget(self) -> None: ...  # resets all gradients for the next step
-    def reset_unsubmitted(self) -> None:
-        """Resets the gradients that are not in flight."""
+    def reset(self) -> None: ...  # also resets the records and the sender

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from hora import _core
+from bare_collector import collector_for
 from hora.errors import UsageError
 
 pytestmark = pytest.mark.filterwarnings("ignore:The CUDA Graph is empty")
@@ -75,14 +75,10 @@ def test_wait_is_rejected_during_capture_and_works_later(hvd):
 
 @pytest.mark.parametrize("early", [True, False])
 def test_collector_leaves_captured_gradients_to_python(hvd, early):
-    parameter, callbacks = SimpleNamespace(grad=torch.ones(3, device="cuda")), []
-    options = _core.Options(_core.ALLREDUCE, reduce_op=_core.SUM)
-    collector = _core.GradientCollector(options, 1, *[callbacks.append] * 3)
-    collector.early = early
-    collector.add(parameter, True)
-    collector.set_key(0, "captured gradient")
+    parameter = SimpleNamespace(grad=torch.ones(3, device="cuda"), requires_grad=True)
+    collector, sender, callbacks = collector_for([parameter], early)
     with capture():
         collector.hook(0)(parameter)
-        assert early or collector.submit() == 0
+        assert early or not sender.send_remaining()
     assert callbacks == ([0] if early else [])
     assert group_works(hvd)

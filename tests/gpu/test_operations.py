@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from bare_collector import collector_for
 from hora import _core
 from hora.errors import InternalError, ResourceError, UsageError
 from hora.torch.operations.tensors import PLAIN_TYPES
@@ -152,21 +153,14 @@ def test_gathered_rows_use_the_caching_allocator(hvd):
 
 @pytest.mark.parametrize("early", [True, False])
 def test_collector_submits_gradients_without_python(hvd, early):
-    callbacks = []
-    options = _core.Options(_core.ALLREDUCE, reduce_op=_core.SUM)
-    collector = _core.GradientCollector(options, 1, *[callbacks.append] * 3)
-    collector.early = early
-    parameters = [SimpleNamespace(grad=None) for _ in range(20)]
-    for index, parameter in enumerate(parameters):
-        collector.add(parameter, True)
-        collector.set_key(index, f"gradient.{index}")
+    parameters = [SimpleNamespace(grad=None, requires_grad=True) for _ in range(20)]
+    collector, sender, callbacks = collector_for(parameters, early)
     for index, parameter in enumerate(parameters):
         parameter.grad = index * ones()
         collector.hook(index)(parameter)
-    assert collector.submit() == len(parameters)
-    collector.wait()
-    assert callbacks == collector.failures() == []
-    collector.forget()
+    assert sender.send_remaining()
+    assert sender.deliver(None) == {}
+    assert callbacks == []
     assert [each.grad[0].item() for each in parameters] == [i * hvd.size() for i in range(20)]
 
 

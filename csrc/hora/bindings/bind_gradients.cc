@@ -1,4 +1,4 @@
-// Bindings for GradientCollector, its autograd hook, and Vote.
+// Bindings for the classes that track and send an optimizer's gradients, and for Vote.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
@@ -9,7 +9,9 @@
 #include <utility>
 
 #include "hora/bindings/bind.h"
-#include "hora/bindings/ops/gradient_collector.h"
+#include "hora/bindings/gradients/gradient_collector.h"
+#include "hora/bindings/gradients/gradient_records.h"
+#include "hora/bindings/gradients/gradient_sender.h"
 #include "hora/bindings/ops/vote.h"
 
 namespace hora::bindings {
@@ -23,54 +25,79 @@ py::cpp_function MakeHook(const std::shared_ptr<GradientCollector>& collector, s
                           py::name("gradient_hook"));
 }
 
-std::shared_ptr<GradientCollector> MakeCollector(py::handle options, int passes,
-                                                 py::object on_ready, py::object on_overrun,
-                                                 py::object on_foreign) {
-  return std::make_shared<GradientCollector>(CollectorOptions{.op = OptionsOf(options),
-                                                              .passes = passes,
-                                                              .on_ready = std::move(on_ready),
-                                                              .on_overrun = std::move(on_overrun),
-                                                              .on_foreign = std::move(on_foreign)});
+void BindRecords(py::module_& module) {
+  py::class_<GradientRecords, std::shared_ptr<GradientRecords>>(module, "GradientRecords")
+      .def(py::init())
+      .def("holds", &GradientRecords::Holds)
+      .def("frozen", &GradientRecords::Frozen)
+      .def("find_modified", &GradientRecords::FindModified)
+      .def("remember", &GradientRecords::Remember)
+      .def("changes", &GradientRecords::Changes);
+}
+
+void BindSender(py::module_& module) {
+  py::enum_<Overlap>(module, "Overlap")
+      .value("NONE", Overlap::kNone)
+      .value("COPY", Overlap::kCopy)
+      .value("IN_PLACE", Overlap::kInPlace);
+  const auto make = [](std::shared_ptr<GradientRecords> records, py::handle options,
+                       py::object checksum, py::object has_aliases, py::object can_exchange) {
+    return std::make_shared<GradientSender>(
+        std::move(records), OptionsOf(options),
+        GradientQueries{.checksum = std::move(checksum),
+                        .has_aliases = std::move(has_aliases),
+                        .can_exchange = std::move(can_exchange)});
+  };
+  py::class_<GradientSender, std::shared_ptr<GradientSender>>(module, "GradientSender")
+      .def(py::init(make), py::arg("records"), py::arg("options"), py::arg("checksum"),
+           py::arg("has_aliases"), py::arg("can_exchange"))
+      .def("set_route", &GradientSender::SetRoute)
+      .def("send_remaining", &GradientSender::SendRemaining)
+      .def("take", &GradientSender::Take)
+      .def("flush", &GradientSender::Flush)
+      .def("separate", &GradientSender::Separate)
+      .def("is_sent", &GradientSender::IsSent)
+      .def("changed", &GradientSender::Changed)
+      .def("deliver", &GradientSender::Deliver)
+      .def("discard", &GradientSender::Discard);
+}
+
+void BindCollector(py::module_& module) {
+  const auto make = [](std::shared_ptr<GradientRecords> records,
+                       std::shared_ptr<GradientSender> sender, py::object on_pass,
+                       py::object on_ready, py::object on_overrun, py::object on_foreign) {
+    return std::make_shared<GradientCollector>(
+        std::move(records), std::move(sender),
+        CollectorCallbacks{.on_pass = std::move(on_pass),
+                           .on_ready = std::move(on_ready),
+                           .on_overrun = std::move(on_overrun),
+                           .on_foreign = std::move(on_foreign)});
+  };
+  const auto configure = [](GradientCollector& collector, int passes, bool counts_passes,
+                            bool uses_buckets, py::object on_gradient) {
+    collector.Configure({.passes = passes,
+                         .counts_passes = counts_passes,
+                         .uses_buckets = uses_buckets,
+                         .on_gradient = std::move(on_gradient)});
+  };
+  py::class_<GradientCollector, std::shared_ptr<GradientCollector>>(module, "GradientCollector")
+      .def(py::init(make), py::arg("records"), py::arg("sender"), py::arg("on_pass"),
+           py::arg("on_ready"), py::arg("on_overrun"), py::arg("on_foreign"))
+      .def("configure", configure, py::arg("passes"), py::arg("counts_passes"),
+           py::arg("uses_buckets"), py::arg("on_gradient"))
+      .def("set_parameter", &GradientCollector::SetParameter)
+      .def("set_view", &GradientCollector::SetView)
+      .def("hook", &MakeHook)
+      .def("passes_left", &GradientCollector::PassesLeft)
+      .def("reset", &GradientCollector::Reset);
 }
 
 }  // namespace
 
 void BindGradients(py::module_& module) {
-  using Collector = GradientCollector;
-  py::class_<Collector, std::shared_ptr<Collector>>(module, "GradientCollector")
-      .def(py::init(&MakeCollector), py::arg("options"), py::arg("passes"), py::arg("on_ready"),
-           py::arg("on_overrun"), py::arg("on_foreign"))
-      .def("add", &Collector::Add)
-      .def("hook", &MakeHook)
-      .def("exchange", &Collector::Exchange)
-      .def("holds", &Collector::Holds)
-      .def("set_key", &Collector::SetKey)
-      .def("set_direct", &Collector::SetDirect)
-      .def("set_view", &Collector::SetView)
-      .def("view", &Collector::ViewOf)
-      .def("set_passes", &Collector::SetPasses)
-      .def("submit", &Collector::Submit)
-      .def("wait", &Collector::Wait)
-      .def("reduce_all", &Collector::ReduceAll)
-      .def("failures", &Collector::Failures)
-      .def("modified", &Collector::Modified)
-      .def("remember", &Collector::Remember)
-      .def("changes", &Collector::Changes)
-      .def("frozen", &Collector::Frozen)
-      .def("mark_changed", &Collector::MarkReduced)
-      .def("expect", &Collector::Expect)
-      .def("reclaim", &Collector::Reclaim, py::arg("indices") = py::none())
-      .def("is_in_flight", &Collector::IsInFlight)
-      .def("passes_left", &Collector::PassesLeft)
-      .def("forget", &Collector::Forget)
-      .def("reset_unsubmitted", &Collector::ResetUnsubmitted)
-      .def_property_readonly("passes", &Collector::passes)
-      .def_property_readonly("has_pending", &Collector::has_pending)
-      .def_readwrite("reduced", &Collector::reduced)
-      .def_readwrite("early", &Collector::early)
-      .def_readwrite("uses_buckets", &Collector::uses_buckets)
-      .def_readwrite("accumulates_only", &Collector::accumulates_only)
-      .def_readwrite("on_gradient", &Collector::on_gradient);
+  BindRecords(module);
+  BindSender(module);
+  BindCollector(module);
   py::class_<Vote>(module, "Vote")
       .def(py::init([](std::string name, std::string_view bits, py::handle options) {
         return std::make_unique<Vote>(std::move(name), bits, OptionsOf(options));

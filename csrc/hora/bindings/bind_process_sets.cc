@@ -58,6 +58,39 @@ void SetResidual(int id, const std::string& name, std::uint32_t tensor, const py
   std::memcpy(residual.data(), info.ptr, residual.size_bytes());
 }
 
+// A copy of one operation's residuals, with which the operation can be undone.
+class SavedResiduals {
+ public:
+  void Save(int id, std::string name) {
+    const std::shared_ptr<ProcessSet> set = SetOrRaise(id);
+    set->error_feedback().Save(name, snapshot_);
+    set_ = set;
+    name_ = std::move(name);
+  }
+
+  void Restore() const {
+    if (const auto set = set_.lock()) set->error_feedback().Restore(name_, snapshot_);
+  }
+
+  void Zero() {
+    for (std::vector<float>& residual : snapshot_) residual.assign(residual.size(), 0.0F);
+  }
+
+  py::list Values() const {
+    py::list values;
+    for (const std::span<const float> residual : snapshot_) {
+      const auto* bytes = reinterpret_cast<const char*>(residual.data());
+      values.append(py::bytes(bytes, residual.size_bytes()));
+    }
+    return values;
+  }
+
+ private:
+  std::weak_ptr<ProcessSet> set_;
+  std::string name_;
+  ErrorFeedbackStore::Snapshot snapshot_;
+};
+
 }  // namespace
 
 void BindProcessSets(py::module_& module) {
@@ -74,6 +107,12 @@ void BindProcessSets(py::module_& module) {
       "free_compression_errors",
       [](int id, const std::string& prefix) { SetOrRaise(id)->error_feedback().Free(prefix); },
       py::arg("process_set"), py::arg("prefix"));
+  py::class_<SavedResiduals>(module, "SavedResiduals")
+      .def(py::init())
+      .def("save", &SavedResiduals::Save, py::arg("process_set"), py::arg("name"))
+      .def("restore", &SavedResiduals::Restore)
+      .def("zero", &SavedResiduals::Zero)
+      .def("values", &SavedResiduals::Values);
   module.def("process_sets", [] { return CurrentEngine()->RanksOfSets(); });
 }
 

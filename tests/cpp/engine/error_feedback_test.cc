@@ -31,5 +31,19 @@ TEST(ErrorFeedbackStore, ResetsTheResidualWhenTheSizeChanges) {
   EXPECT_TRUE(store.Of("empty", 0, 0).empty());
 }
 
+TEST(ErrorFeedbackStore, RestoreUndoesOnlyTheSavedOperation) {
+  ErrorFeedbackStore store;
+  ErrorFeedbackStore::Snapshot snapshot;
+  store.Of("weight", 0, 3)[1] = 5;
+  store.Save("weight", snapshot);
+  store.Of("weight", 0, 3)[1] = 6;
+  store.Of("weight", 1, 2)[0] = 7;
+  store.Of("weight2", 0, 1)[0] = 8;
+  store.Restore("weight", snapshot);
+  EXPECT_EQ(store.Of("weight", 0, 3)[1], 5);
+  EXPECT_EQ(store.Of("weight", 1, 2)[0], 0);
+  EXPECT_EQ(store.Of("weight2", 0, 1)[0], 8);
+}
+
 }  // namespace
 }  // namespace hora

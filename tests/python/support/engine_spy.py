@@ -69,40 +69,44 @@ def _is_vote(name):
     return name.startswith("DistributedOptimizer.") and name.endswith((".step()", ".gradients()"))
 
 
-class _CollectorSpy(_core.GradientCollector):
-    """Records the gradients that the hooks submit without calling Python code."""
+class _SenderSpy(_core.GradientSender):
+    """Records the gradients that are submitted without calling Python code."""
 
-    def __init__(self, spy, options, *rest):
-        super().__init__(options, *rest)
-        self._spy, self._options, self._keys, self._idle = spy, options, {}, {}
+    def __init__(self, spy, records, options, *rest):
+        super().__init__(records, options, *rest)
+        self._spy, self._options, self._routes, self._idle = spy, options, {}, {}
 
-    def set_key(self, index, key):
-        super().set_key(index, key)
-        self._keys[index] = key
+    def set_route(self, index, key, is_direct, overlap):
+        super().set_route(index, key, is_direct, overlap)
+        self._routes[index] = key, overlap
 
-    def expect(self, index, *rest):
-        self._idle.pop(index, None)  # Python has submitted it
-        super().expect(index, *rest)
+    def take(self, index, overlap):
+        self._idle.pop(index, None)  # Python submits it
+        return super().take(index, overlap)
 
-    def hook(self, index):
-        return partial(self._record, super().hook(index))
+    def send_remaining(self):
+        return self.record(super().send_remaining)
 
-    def submit(self):
-        return self._record(super().submit)
-
-    def reduce_all(self):
-        self.submit()
-        return super().reduce_all()
-
-    def _record(self, function, *arguments):
-        self._idle = {i: key for i, key in self._keys.items() if not self.is_in_flight(i)}
+    def record(self, function, *arguments):
+        self._idle = {i: route for i, route in self._routes.items() if not self.is_sent(i)}
         if self._spy.failure is not None:  # a rejected gradient is submitted again by Python
-            for index in self._idle:
-                self.set_direct(index, False)
+            for index, (key, overlap) in self._idle.items():
+                self.set_route(index, key, False, overlap)
         result = function(*arguments)
-        keys = [key for index, key in self._idle.items() if self.is_in_flight(index)]
+        keys = [key for index, (key, _) in self._idle.items() if self.is_sent(index)]
         self._spy.calls += [Call(key, None, self._options) for key in keys]
         return result
+
+
+class _CollectorSpy(_core.GradientCollector):
+    """Lets a ``_SenderSpy`` record what the hooks submit."""
+
+    def __init__(self, records, sender, **callbacks):
+        super().__init__(records, sender, **callbacks)
+        self._sender = sender
+
+    def hook(self, index):
+        return partial(self._sender.record, super().hook(index))
 
 
 def _rebind(old: object, new: object) -> None:
@@ -115,7 +119,8 @@ def _rebind(old: object, new: object) -> None:
 def spy_on_engine() -> Iterator[EngineSpy]:
     spy = EngineSpy()
     replacements = {each: partial(spy._submit, each) for each in (_core.submit, _core.run)}
-    replacements[_core.GradientCollector] = partial(_CollectorSpy, spy)
+    replacements[_core.GradientSender] = partial(_SenderSpy, spy)
+    replacements[_core.GradientCollector] = _CollectorSpy
     callbacks = Handle, torch.empty_like, submission._bump_versions
     _core.set_torch_callbacks(*callbacks, lambda: True, spy._profiled)
     for original, replacement in replacements.items():

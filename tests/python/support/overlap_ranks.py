@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import warnings
+import io
+from contextlib import redirect_stderr
 
 import hora.torch as hvd
 import torch
@@ -38,7 +39,7 @@ def submitted_in_backward(kind, is_weighted):
     parameters, optimizer = _make(kind)
 
     def wait_for_weights(_):
-        if (mean := optimizer._reducer._factor._mean) is not None:
+        if (mean := optimizer._reducer._reductions._factor._mean) is not None:
             mean.wait()
 
     counts = []
@@ -108,35 +109,55 @@ def clip_unseen(kind, how, first_step=0):
             alias.clamp_(-1, 1)
         elif how == "after a read" and step >= first_step and parameter.grad.numel():
             clip(parameter)
-        try:
-            optimizer.step()
-        except hvd.UsageError as error:
-            return str(error)
+        optimizer.step()
     return parameter.detach().unique().tolist()
 
 
-def access(kind, how, overlap, first_step=0):
-    """Returns what a script sees that accesses gradients before the step, on rank 1 only."""
-    parameters, optimizer = _make(kind, overlap=overlap)
-    generator, seen = torch.Generator().manual_seed(hvd.rank()), []
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        for step in range(STEPS):
+def log_gradients(logged_steps, steps):
+    """Returns rank 0's logged norms, and the gradients submitted in each pass and each step."""
+    parameters, optimizer = _make("plain")
+    norms, counts = [], []
+    for step in range(steps):
+        optimizer.zero_grad()
+        in_backward = _count_submitted(_loss(parameters).backward)
+        if step in logged_steps and hvd.rank() == 0:
+            norms.append(parameters[0].grad.norm().item())
+        counts.append((in_backward, _count_submitted(optimizer.step)))
+    return norms, counts
+
+
+def change_gradients(changed_steps, steps):
+    """Returns what the rank prints, and the gradients submitted in each pass and each step."""
+    parameters, optimizer = _make("plain")
+    counts = []
+    with redirect_stderr(io.StringIO()) as printed:
+        for step in range(steps):
             optimizer.zero_grad()
-            sum((p * torch.randn(NUMEL, generator=generator)).sum() for p in parameters).backward()
-            hvd.barrier()
-            for parameter in parameters if hvd.rank() == 1 and step >= first_step else ():
-                if how == "read":
-                    seen.append(parameter.grad.sum().item())
-                elif how == "data":
-                    parameter.grad.data.clamp_(-0.5, 0.5)
-                elif how == "in place":
-                    parameter.grad.mul_(0.5)
-                else:
-                    parameter.grad = parameter.grad / 2
-            try:
-                optimizer.step()
-            except hvd.UsageError as error:
-                return str(error)
-    assert all(type(parameter.grad) is torch.Tensor for parameter in parameters)
-    return torch.cat(parameters).tolist(), seen, {str(each.message) for each in caught}
+            in_backward = _count_submitted(_loss(parameters).backward)
+            if step in changed_steps and hvd.rank() == 1:
+                parameters[2].grad.data.mul_(2)
+            counts.append((in_backward, _count_submitted(optimizer.step)))
+    return printed.getvalue(), counts
+
+
+def compress_with_state():
+    """Returns how often a user-defined compressor runs in a step that changes a gradient."""
+    calls = []
+
+    class Counting(hvd.Compression.fp16):
+        @staticmethod
+        def compress(tensor):
+            calls.append(None)
+            return tensor, None
+
+    parameters, optimizer = _make("plain", compression=Counting)
+    _loss(parameters).backward()
+    parameters[0].grad.data.mul_(2)
+    optimizer.step()
+    return len(calls)
+
+
+def _count_submitted(call):
+    before = hvd.metrics()["submitted_bytes"]
+    call()
+    return (hvd.metrics()["submitted_bytes"] - before) // (4 * NUMEL)

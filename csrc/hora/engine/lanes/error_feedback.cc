@@ -1,5 +1,6 @@
 #include "hora/engine/lanes/error_feedback.h"
 
+#include <algorithm>
 #include <cstdlib>
 #include <new>
 
@@ -36,6 +37,26 @@ void ErrorFeedbackStore::Free(std::string_view prefix) {
   const MutexLock lock(mutex_);
   for (auto& [name, tensors] : residuals_) {
     if (name.starts_with(prefix)) tensors = std::vector<Residual>(tensors.size());
+  }
+}
+
+void ErrorFeedbackStore::Save(std::string_view name, Snapshot& snapshot) const {
+  const MutexLock lock(mutex_);
+  const auto found = residuals_.find(name);
+  snapshot.resize(found == residuals_.end() ? 0 : found->second.size());
+  for (std::size_t tensor = 0; tensor < snapshot.size(); ++tensor) {
+    const Residual& residual = found->second[tensor];
+    snapshot[tensor].assign(residual.memory.get(), residual.memory.get() + residual.elements);
+  }
+}
+
+void ErrorFeedbackStore::Restore(const std::string& name, const Snapshot& snapshot) {
+  {
+    const MutexLock lock(mutex_);
+    residuals_.erase(name);
+  }
+  for (std::uint32_t tensor = 0; tensor < snapshot.size(); ++tensor) {
+    std::ranges::copy(snapshot[tensor], Of(name, tensor, snapshot[tensor].size()).begin());
   }
 }
 

@@ -31,6 +31,11 @@ class ErrorFeedbackStore {
   // Frees the residuals of the operations whose name has the prefix, and invalidates their spans.
   void Free(std::string_view prefix);
 
+  // The residuals of one operation, by tensor. The operation must not be pending in the two calls.
+  using Snapshot = std::vector<std::vector<float>>;
+  void Save(std::string_view name, Snapshot& snapshot) const;  // reuses the snapshot's memory
+  void Restore(const std::string& name, const Snapshot& snapshot);
+
  private:
   struct Residual {
     std::unique_ptr<float[], void (*)(void*)> memory{nullptr, std::free};

@@ -101,3 +101,19 @@ def may_overlap(tensor: torch.Tensor) -> bool:
             return True
         extent += stride * (dim - 1)
     return False
+
+
+def has_aliases(tensor: torch.Tensor) -> bool:
+    """Returns whether another tensor has the same storage."""
+    storage = tensor.untyped_storage()  # holds one reference
+    return bool(torch._C._storage_Use_Count(storage._cdata) > 2)
+
+
+def is_movable(tensor: torch.Tensor, *, is_loaded: bool = False) -> bool:
+    """Returns whether the script could not tell if the tensor got another storage.
+
+    A storage that cannot be resized may belong to a NumPy array, for example, unless it
+    ``is_loaded`` from a checkpoint.
+    """
+    storage = tensor.untyped_storage()
+    return (is_loaded or storage.resizable()) and not (storage.is_shared() or has_aliases(tensor))

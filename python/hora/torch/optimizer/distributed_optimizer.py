@@ -17,7 +17,7 @@ import copy
 import re
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -49,11 +49,12 @@ from hora.torch.optimizer.parameter_names import (
     parameters_of,
 )
 from hora.torch.optimizer.partial_step import VERIFIED, eager, is_compiling
-from hora.torch.optimizer.reducer import votes
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch.optimizer.reducer.encoding import CompressionOption
 from hora.torch.optimizer.reducer.groups import Groups, group_indices, resolve_groups
+from hora.torch.optimizer.reducer.phase import Phase
 from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.reducer.votes import Place
 from hora.torch.optimizer.reducer.weighted_average import averaged_loss
 from hora.torch.optimizer.replica_check import ReplicaCheck, verify_same_parameters
 from hora.torch.optimizer.strategy import AllReduce, Strategy
@@ -69,13 +70,12 @@ before_join_hooks.append(_verified.restart)  # a rank may join before its first 
 
 
 @dataclass(slots=True)
-class _StepFlags:
-    """Flags that change in every step. Assigning an attribute of the proxy is much slower."""
+class _CallFlags:
+    """The context of the current call. Assigning an attribute of the proxy is much slower."""
 
     step_reduces: bool = True  # False inside skip_synchronize()
     is_reducing: bool = False  # _finish_reduction is running
     is_guarded: bool = False  # the groups hold GuardedParameters
-    was_synchronized: bool = False  # synchronize() was called since the last step
 
 
 class DistributedOptimizer(WrappedOptimizer):
@@ -85,13 +85,12 @@ class DistributedOptimizer(WrappedOptimizer):
     parameters under the same names. Parameters that all ranks replace, add or remove in
     ``param_groups`` are tracked from the next step on.
 
-    A gradient that has changed since its last reduction is reduced before anything applies it,
-    also if the script has assigned it or has frozen its parameter. ``synchronize()``,
-    ``GradScaler`` and iterating over a group's "params" reduce it earlier, and wait for all
-    ranks. During an accumulation, the iteration waits only once it uses a gradient, unless one is
-    None. Reading "lr" never communicates. A change that all ranks make alike to reduced gradients,
-    such as clipping, needs no second reduction. Of optimizers that share a parameter, the one last
-    created or zeroed reduces it.
+    On CPUs, ``.grad`` is the local gradient and belongs to the script until it is reduced: by
+    ``step()``, or earlier by ``synchronize()``, ``GradScaler`` or iterating over a group's
+    "params". These calls wait for all ranks; reading "lr" never communicates. A gradient is also
+    reduced if the script has assigned it or has frozen its parameter. A change that all ranks make
+    alike to reduced gradients, such as clipping, needs no second reduction. Of optimizers that
+    share a parameter, the one last created or zeroed reduces it.
 
     A parameter that requires grad but has no gradient on this rank contributes zeros, because
     another rank may have used it. As in Horovod, the parameter has a gradient afterwards, so weight
@@ -126,12 +125,13 @@ class DistributedOptimizer(WrappedOptimizer):
             without a copy. The memory lives as long as the optimizer, and the constructor becomes a
             collective call, except in elastic jobs. CUDA gradients are not moved.
         step_in_backward: Update buckets of parameters during the backward pass and free their
-            gradients. ``GradScaler``, closures, groups and Adasum are rejected, and clipping has no
-            effect. An exception in the backward pass leaves the parameters partly updated.
+            gradients. ``GradScaler``, closures, groups, Adasum and clipping are rejected. An
+            exception in the backward pass leaves the parameters partly updated.
         overlap: True reduces gradients on a background thread during the backward pass; False
-            reduces them in ``step`` or ``synchronize``. The default is True between hosts, for CUDA
-            parameters, and on a host with an idle core. Between hosts, the default ends if the
-            script accesses gradients before their reduction. May differ between ranks.
+            reduces them in ``step`` or ``synchronize``. The default is True between hosts and for
+            CUDA parameters. On CPUs, overlap needs a copy of the gradients, and never changes a
+            result. CUDA gradients and bucket views are reduced in place, so the script must call
+            ``synchronize()`` before it accesses them. May differ between ranks.
         algorithm: The ``Strategy`` that synchronizes the ranks, such as ``ShardedUpdate()``,
             ``LocalSGD(...)`` or a user-defined one. The default is ``AllReduce()``.
         pruned: A model that is or will be pruned with ``torch.nn.utils.prune``. Gradients of pruned
@@ -157,7 +157,7 @@ class DistributedOptimizer(WrappedOptimizer):
     _views_in: int  # the reset_count of the group that the gradient views belong to
     _codec_size: int | None  # the number of ranks for which "auto" has selected the codec
     _keeps_codec: bool  # "auto" uses the codec of a commit instead of selecting one
-    _flags: _StepFlags
+    _flags: _CallFlags
     _verified_in: int  # the reset_count at which the ranks' parameters were last verified
     _replica_check: ReplicaCheck | None  # set by the verification
     _joins: JoinWatcher
@@ -239,7 +239,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._settings = settings
         self._strategy_spec = strategy
         self._strategy = copy.copy(strategy)
-        self._flags = _StepFlags()
+        self._flags = _CallFlags()
         self._verified_in = -1
         self._codec_size, self._keeps_codec = None, False
         self._replica_check = None
@@ -337,7 +337,7 @@ class DistributedOptimizer(WrappedOptimizer):
         if reducer is None or not self._may_reduce():
             return
         if reducer.feedback.find_scaler():
-            self._finish_reduction(votes.IN_SCALER)
+            self._finish_reduction(Place.SCALER)
         elif method and reducer.pending and not re.search("(^|_)lrs?($|_)|learning_rate", method):
             self._finish_reduction()  # the method may find the parameters in another way
         elif not self._flags.is_guarded and reducer.has_local_gradients():
@@ -367,7 +367,7 @@ class DistributedOptimizer(WrappedOptimizer):
             self._finish_reduction()
 
     @eager
-    def _finish_reduction(self, place: int = votes.IN_READ, *, for_step: bool = False) -> None:
+    def _finish_reduction(self, place: Place = Place.READ, *, for_step: bool = False) -> None:
         """Blocks until the gradients are reduced. The first call verifies the parameters.
 
         With ``for_step``, the step follows at once, so a strategy may reduce them as part of it.
@@ -388,7 +388,6 @@ class DistributedOptimizer(WrappedOptimizer):
                     reducer.feedback.guard.observe(p.grad for p in parameters_of(self._inner))
                 if is_first:
                     is_first = False
-                    reducer.update_overlap()  # the ranks may be on other hosts now
                     self._select_codec()
                 if is_due and strategy.reduces_gradients:
                     self._check_replicas()
@@ -397,7 +396,7 @@ class DistributedOptimizer(WrappedOptimizer):
         finally:
             self._flags.is_reducing = False
 
-    def _reduce(self, place: int, for_step: bool) -> bool:
+    def _reduce(self, place: Place, for_step: bool) -> bool:
         """Reduces the gradients if that is due on any rank, and returns whether it was."""
         reducer, strategy = self._reducer, self._strategy
         may_defer = self._is_member and strategy.updates_parameters
@@ -421,13 +420,13 @@ class DistributedOptimizer(WrappedOptimizer):
         self._verified_in = _verified.reset_count
         name = f"DistributedOptimizer.{_verified.next(self._settings.op_options().process_set)}"
         parameters = self._reducer.named_parameters(), self._reducer.all_parameters()
+        self._reducer.update_overlap()  # the ranks may be on other hosts now
         steps = self._replica_check.steps if self._replica_check else 0
         try:
             self._replica_check = verify_same_parameters(name, *parameters, self.process_set, steps)
         except PeerFailedError:
             # Otherwise restoring the optimizer would wait for the reductions and fail again.
-            with suppress(HoraError):
-                self._reducer.finish()
+            self._reducer.discard()
             raise
         return True
 
@@ -540,8 +539,8 @@ class DistributedOptimizer(WrappedOptimizer):
         self._require_gradients("synchronize()")
         if not self._strategy.reduces_gradients:
             self._strategy.on_synchronize()
-        self._finish_reduction(votes.IN_SYNCHRONIZE)
-        self._flags.was_synchronized = True
+        self._finish_reduction(Place.SYNCHRONIZE)
+        self._reducer.mark_synchronized()
 
     def skip_synchronize(self) -> AbstractContextManager[None]:
         """Returns a context for a ``step`` after ``synchronize()`` and changes such as clipping."""
@@ -605,14 +604,13 @@ class DistributedOptimizer(WrappedOptimizer):
 
     @eager
     def _reduce_for_step(self, *, for_step: bool) -> None:
-        already_reduced = self._flags.was_synchronized and self._reducer.is_reduced
+        already_reduced = self._reducer.phase is Phase.SYNCHRONIZED
         if not self._flags.step_reduces and self._reducer.pending:
             raise UsageError(
                 "step() inside skip_synchronize(), but the gradients are still being reduced: call "
                 "optimizer.synchronize() first"
             )
-        self._finish_reduction(votes.IN_STEP, for_step=for_step)
-        self._flags.was_synchronized = False
+        self._finish_reduction(Place.STEP, for_step=for_step)
         self._reducer.check_overrun()
         if already_reduced and self._flags.step_reduces:
             warnings.warn(
@@ -641,7 +639,7 @@ class DistributedOptimizer(WrappedOptimizer):
         """Calls the closure, reduces the gradients and returns the averaged loss."""
         self._reducer.start_next_step()
         loss = closure()
-        self._finish_reduction(votes.IN_STEP, for_step=not is_compiling())
+        self._finish_reduction(Place.STEP, for_step=not is_compiling())
         if not self._is_member:
             return loss
         return averaged_loss(loss, self._reducer.weight, self.process_set)
@@ -744,7 +742,6 @@ class DistributedOptimizer(WrappedOptimizer):
         # GradScaler removes these only if step() returns, and would multiply by a leftover scale.
         for name in ("grad_scale", "found_inf"):
             self._attributes.pop(name, None)
-        self._flags.was_synchronized = False
 
     def _step_state(self) -> dict[str, Any]:
         """Returns the progress within a step, which ``state_dict`` omits."""
@@ -752,13 +749,11 @@ class DistributedOptimizer(WrappedOptimizer):
         return self._reducer.step_state() | {
             "follows_join": self._follows_join,
             "passes_per_step": self._settings.passes,
-            "synchronized": self._flags.was_synchronized,
             "codec": [type(self._reducer.codec).__name__, self._codec_size],
         }
 
     def _load_step_state(self, saved: dict[str, Any]) -> None:
         self.set_backward_passes_per_step(saved["passes_per_step"])
-        self._flags.was_synchronized = saved["synchronized"]
         self._follows_join = saved["follows_join"]
         if self._settings.compression == "auto":
             name, self._codec_size = saved["codec"]

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import gradient_loops
 import hora.torch as hvd
 import overlap_ranks as on_rank
 import pytest
+from training_loops import COUNT, FIRST
 
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
+
+LOOPS_PER_TEST = 50
 
 
 @pytest.fixture(scope="module")
@@ -40,13 +44,24 @@ def test_incomplete_accumulation_can_be_restored(ranks):
     assert ranks.call(on_rank.restore_in_accumulation) == pytest.approx([-4] * 3)
 
 
-@pytest.mark.parametrize("how", ["read", "data", "in place", "assign"])
-@pytest.mark.parametrize("kind", ["plain", "groups", "Int8", "ShardedUpdate"])
-def test_script_that_accesses_gradients_behaves_as_without_overlap(ranks, kind, how):
-    results = ranks.call(on_rank.access, kind, how, None)
-    assert results == ranks.call(on_rank.access, kind, how, False)
-    is_rejected = kind in ("plain", "ShardedUpdate") and how in ("in place", "assign")
-    assert all(isinstance(result, str) == is_rejected for result in results)
+@pytest.mark.parametrize("first", range(FIRST, FIRST + COUNT, LOOPS_PER_TEST))
+def test_random_loops_behave_as_without_overlap(ranks, first):
+    repeating, raising = 0, 0
+    seeds = range(first, min(first + LOOPS_PER_TEST, FIRST + COUNT))
+    for seed in seeds:
+        print(f"seed {seed}")
+        expected = ranks.call(gradient_loops.run, seed, [False] * 3)
+        default = ranks.call(gradient_loops.run, seed, [None] * 3)
+        mixed = ranks.call(gradient_loops.run, seed, [rank != seed % 3 for rank in range(3)])
+        for results in zip(expected, default, mixed, strict=True):
+            without_overlap, *others = (result.observations for result in results)
+            for observations in others:
+                assert observations == without_overlap, gradient_loops.generate(seed)
+        repeating += default[0].submitted_bytes > expected[0].submitted_bytes
+        raising += expected[0].has_raised
+    # The loops must reach the repetition, and raising an error is not the way to pass.
+    assert repeating >= len(seeds) // 4
+    assert len(seeds) - raising >= len(seeds) // 4
 
 
 @pytest.mark.parametrize("how", ["hook", "alias", "after a read"])
@@ -56,13 +71,29 @@ def test_change_that_no_version_counter_shows_is_applied(ranks, kind, how):
 
 
 @pytest.mark.parametrize("kind", ["plain", "fp16"])
-def test_change_after_a_read_in_a_later_step_is_an_error(ranks, kind):
-    for error in ranks.call(on_rank.clip_unseen, kind, "after a read", 1):
-        assert "was changed between backward() and step()" in error
+def test_change_that_begins_in_a_later_step_is_applied(ranks, kind):
+    assert ranks.call(on_rank.clip_unseen, kind, "after a read", 1) == [[-20 - 1 - 1]] * 3
 
 
-def test_first_access_in_a_later_step_is_reported(ranks):
-    for error in ranks.call(on_rank.access, "plain", "data", None, 1):
-        assert "was changed between backward() and step()" in error
-    (warning,) = ranks.call(on_rank.access, "plain", "read", None, 1)[1][2]
-    assert "accessed during their reduction" in warning
+def test_logging_gradients_in_steps_0_and_3_keeps_the_overlap(ranks):
+    results = ranks.call(on_rank.log_gradients, [0, 3], 6)
+    assert results[0][0] == [on_rank.NUMEL**0.5] * 2  # of rank 0's local gradient
+    assert [counts for _, counts in results] == [[(4, 0)] * 6] * 3
+
+
+def test_occasional_change_repeats_only_its_reduction(ranks):
+    changed = [0, 1, 2, 3, 5, 6]
+    expected = [(4, int(step in changed)) for step in range(8)]
+    assert ranks.call(on_rank.change_gradients, changed, 8) == [("", expected)] * 3
+
+
+def test_change_in_every_step_stops_the_overlap_with_one_notice(ranks):
+    printed, counts = zip(*ranks.call(on_rank.change_gradients, range(12), 12), strict=True)
+    assert counts == ([(4, 1)] * 5 + [(0, 4)] * 7,) * 3
+    (notice,) = "".join(printed).splitlines()
+    assert "'group0.param2'" in notice
+    assert "To regain the overlap, change gradients after optimizer.synchronize()" in notice
+
+
+def test_user_defined_compressor_runs_once_per_gradient(ranks):
+    assert ranks.call(on_rank.compress_with_state) == [4] * 3

@@ -493,9 +493,9 @@ def test_sparse_gradient_is_reduced_outside_its_group(engine, hvd):
 @pytest.mark.once
 def test_sparse_gradients_reject_max(hvd):
     table, optimizer = table_and_optimizer(hvd, op=hvd.Max)
+    table(torch.tensor([1])).sum().backward()
     with pytest.raises(UsageError, match=r"weight.*op=Max"):
-        table(torch.tensor([1])).sum().backward()
-    del optimizer
+        optimizer.step()
 
 
 def test_no_sync_accumulates(engine, hvd, model):
@@ -537,8 +537,9 @@ def test_extra_backward_pass_raises_inside_no_sync(engine, hvd, model):
 @pytest.mark.filterwarnings("ignore:Using backward.. with create_graph")
 def test_gradient_with_a_graph_is_rejected(engine, hvd, model):
     optimizer = wrapped(hvd, model)
+    small_loss(model).backward(create_graph=True)
     with pytest.raises(UsageError, match=r"has an autograd graph.*torch\.autograd\.grad"):
-        small_loss(model).backward(create_graph=True)
+        optimizer.step()
     assert engine.calls == []
     for parameter in model.parameters():
         parameter.grad = None

@@ -301,7 +301,8 @@ def test_extra_backward_pass_raises_and_training_recovers(hvd, overlap):
 @pytest.mark.ranks(2)
 def test_step_rejects_an_extra_pass_that_was_added_after_the_reduction(hvd):
     weight = nn.Parameter(torch.zeros(4))
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1), overlap=True)
+    sgd = torch.optim.SGD([weight], lr=1)
+    optimizer = hvd.DistributedOptimizer(sgd, overlap=True, gradient_as_bucket_view=True)
     (weight.sum() * hvd.rank()).backward()
     wait_until(lambda: weight.grad[-1].item() == (hvd.size() - 1) / 2, "the reduced gradient")
     with pytest.raises(UsageError, match="more than backward_passes_per_step=1"):
@@ -541,9 +542,11 @@ def test_skip_synchronize_requires_synchronize(engine, model, optimizer):
         lambda model: torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-3),
         lambda model: model.zero_grad(),
         lambda model: setattr(model[0].bias, "grad", torch.zeros(3)),
+        lambda model: setattr(model[0].bias.grad, "data", torch.zeros(3)),
     ],
 )
-def test_modifying_gradients_in_flight_raises(engine, model, optimizer, change):
+def test_modifying_gradients_that_are_reduced_in_place_raises(engine, hvd, model, change):
+    optimizer = wrapped(hvd, model, gradient_as_bucket_view=True)
     small_loss(model).backward()
     change(model)
     with pytest.raises(UsageError, match="changed between"):

@@ -334,7 +334,7 @@ def test_error_names_reentrant_checkpointing(hvd):
 
 def test_error_names_a_hook_registered_late(hvd):
     model = network()
-    optimizer = wrapped(hvd, model)
+    optimizer = wrapped(hvd, model, overlap=True, gradient_as_bucket_view=True)
 
     def halve(parameter):
         parameter.grad.mul_(0.5)
@@ -345,15 +345,17 @@ def test_error_names_a_hook_registered_late(hvd):
         optimizer.step()
 
 
-def test_error_names_ddp(hvd, tmp_path):
+@pytest.mark.parametrize("is_in_place", [False, True])
+def test_message_names_ddp(hvd, tmp_path, is_in_place):
     torch.distributed.init_process_group(
         "gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1
     )
     try:
         model = nn.parallel.DistributedDataParallel(network())
-        optimizer = wrapped(hvd, model)
+        optimizer = wrapped(hvd, model, overlap=is_in_place, gradient_as_bucket_view=is_in_place)
         loss_of(model, hvd).backward()
-        with pytest.raises(UsageError, match="the model is in DistributedDataParallel"):
+        cause = "the model is in DistributedDataParallel"
+        with pytest.raises(UsageError, match=cause) if is_in_place else pytest.warns(match=cause):
             optimizer.step()
     finally:
         torch.distributed.destroy_process_group()

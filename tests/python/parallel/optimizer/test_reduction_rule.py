@@ -114,7 +114,7 @@ def test_equal_changes_to_a_sum_are_not_summed_again(hvd):
 
 @pytest.mark.parametrize("is_reduced", [False, True])
 def test_change_on_one_rank_raises_on_all(hvd, is_reduced):
-    parameters, optimizer = make(hvd, "overlap")
+    parameters, optimizer = make(hvd, "overlap", gradient_as_bucket_view=not is_reduced)
     loss_of(hvd, parameters).backward()
     if is_reduced:
         optimizer.synchronize()

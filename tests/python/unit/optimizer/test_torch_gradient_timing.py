@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 import torch
 from hora.errors import UsageError
@@ -21,13 +19,11 @@ def deferred(hvd, model):
     return wrapped(hvd, model, overlap=False)
 
 
-@pytest.mark.parametrize(("cores", "early"), [(1, False), (2, False), (3, True)])
-def test_overlap_requires_an_idle_core(engine, hvd, model, monkeypatch, cores, early):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(cores))
-    monkeypatch.setattr(torch, "get_num_threads", lambda: 2)
-    optimizer = wrapped(hvd, model, overlap=None)  # one rank of two threads
+@pytest.mark.parametrize("overlap", [None, False, True])
+def test_one_host_overlaps_only_on_request(engine, hvd, model, overlap):
+    optimizer = wrapped(hvd, model, overlap=overlap)
     small_loss(model).backward()
-    assert len(engine.calls) == (4 if early else 0)
+    assert len(engine.calls) == (4 if overlap else 0)
     optimizer.step()
     assert len(engine.calls) == 4
 
@@ -55,7 +51,7 @@ def test_misuse_is_detected_without_overlap(engine, model, deferred):
     deferred.zero_grad()
     small_loss(model).backward()
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
-    with pytest.raises(UsageError, match="changed between"):
+    with pytest.warns(RuntimeWarning, match="changed after backward"):
         deferred.step()
     deferred.zero_grad()
     small_loss(model).backward()

@@ -11,7 +11,7 @@ import torch
 
 from hora._internal.kernel_files import read_kernel_file
 from hora.torch.algorithms.sharded.retired_storages import set_data
-from hora.torch.algorithms.sharded.shared_tensor import has_aliases
+from hora.torch.operations.tensors import has_aliases
 
 # In /proc/self/maps: a private, writable mapping that starts at offset 0 of a file.
 _FILE_MAPPING = re.compile(r"^(\w+)-(\w+) rw-p 0+ \S+ [1-9]", re.MULTILINE)

@@ -17,12 +17,11 @@ from hora.torch.algorithms.sharded.shared_tensor import (
     Mapping,
     SharedTensor,
     form_of,
-    has_aliases,
     has_room,
-    is_movable,
     is_plain,
     tensor_over,
 )
+from hora.torch.operations.tensors import has_aliases, is_movable
 from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
 
 # Gradients of this total size leave the cache before the step reads them.

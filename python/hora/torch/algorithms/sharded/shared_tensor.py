@@ -21,6 +21,7 @@ from torch import nn
 
 from hora import _core
 from hora.torch.algorithms.sharded.retired_storages import set_data
+from hora.torch.operations.tensors import is_movable
 
 # Smaller tensors are copied, because a mapping costs system calls and whole pages.
 _MIN_MAPPED_BYTES = 32 << 10
@@ -189,22 +190,6 @@ def trim_heap() -> None:
 def has_room() -> bool:
     """Returns whether this process may create another mapping."""
     return len(_mappings) < _MAX_MAPPINGS
-
-
-def has_aliases(tensor: torch.Tensor) -> bool:
-    """Returns whether another tensor has the same storage."""
-    storage = tensor.untyped_storage()  # holds one reference
-    return bool(torch._C._storage_Use_Count(storage._cdata) > 2)
-
-
-def is_movable(tensor: torch.Tensor, *, is_loaded: bool = False) -> bool:
-    """Returns whether the script could not tell if the tensor got another storage.
-
-    A storage that cannot be resized may belong to a NumPy array, for example, unless it
-    ``is_loaded`` from a checkpoint.
-    """
-    storage = tensor.untyped_storage()
-    return (is_loaded or storage.resizable()) and not (storage.is_shared() or has_aliases(tensor))
 
 
 def is_shareable(tensor: torch.Tensor) -> bool:

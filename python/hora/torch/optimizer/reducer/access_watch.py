@@ -1,4 +1,4 @@
-"""Detection of scripts that access gradients between the backward pass and the reduction."""
+"""Delays the reduction of an incomplete sum until a reader of ``param_groups`` uses a gradient."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ from typing import Any
 
 import torch
 
-_DATA: Any = torch.Tensor.data  # a descriptor
-
 
 def is_in_backward() -> bool:
     """Returns whether the caller runs inside a backward pass."""
@@ -16,51 +14,35 @@ def is_in_backward() -> bool:
 
 
 class AccessWatch:
-    """Records an access to some tensors, by changing their class.
-
-    A version counter reveals neither reads nor changes through ``.data``.
-
-    Attributes:
-        before_access: If set, runs before the first access. A backward pass cancels it.
-        tracks_data: If True, the watch continues after an access, and every write through ``.data``
-            increments the version.
-    """
+    """Calls a function before the first access to some tensors. Changes their class until then."""
 
     def __init__(self) -> None:
-        self.before_access: Callable[[], None] | None = None
+        self._before_access: Callable[[], None] | None = None
         self._tensors: list[torch.Tensor] = []
-        self._was_accessed = self.tracks_data = False
         methods = {"__slots__": (), "__torch_function__": staticmethod(self._call)}
         self._class = type("Tensor", (torch.Tensor,), methods)
 
-    def start(self, tensors: Iterable[torch.Tensor | None]) -> None:
-        """Watches more tensors. Ignores subclasses."""
+    def start(self, tensors: Iterable[torch.Tensor], before_access: Callable[[], None]) -> None:
+        """Watches these tensors, except for subclasses. A backward pass cancels the call."""
+        self.stop()
+        self._before_access = before_access
         for tensor in tensors:
             if type(tensor) is torch.Tensor:
                 tensor.__class__ = self._class
                 self._tensors.append(tensor)
 
-    def stop(self) -> bool:
-        """Restores the tensors, and returns whether one was accessed since the last call."""
+    def stop(self) -> None:
+        """Restores the tensors."""
+        self._before_access = None
         while self._tensors:
             self._tensors.pop().__class__ = torch.Tensor
-        was_accessed, self._was_accessed = self._was_accessed, False
-        return was_accessed
 
     def _call(
         self, function: Callable[..., Any], _: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        if self.before_access is not None:
-            self.stop()
-            if not is_in_backward():
-                self.before_access()
-        elif not is_in_backward():
-            if not self.tracks_data:
-                self.stop()
-            self._was_accessed = True
+        before_access = self._before_access
+        self.stop()
+        if before_access is not None and not is_in_backward():
+            before_access()
         with torch._C.DisableTorchFunctionSubclass():
-            if self.tracks_data and function == _DATA.__get__:
-                return args[0].detach()  # shares the version counter
-            if self.tracks_data and function == _DATA.__set__:
-                torch.autograd.graph.increment_version(args[0])
             return function(*args, **(kwargs or {}))

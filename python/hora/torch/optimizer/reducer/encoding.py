@@ -63,8 +63,9 @@ class GradientEncoding:
                     'hvd.Int8(), a dict of codecs by regular expression, or "auto"'
                 )
         self.op_options = op_options
+        self.is_average = op_options.reduce_op == ReduceOp.AVERAGE
         self._compression = None if compression is Compression.none else compression
-        self._sparse_as_dense = sparse_as_dense
+        self.sparse_as_dense = sparse_as_dense
         self.process_set = process_set
 
     def for_parameter(self, name: str, parameter: torch.Tensor) -> GradientEncoding:
@@ -94,12 +95,17 @@ class GradientEncoding:
     @property
     def is_pruned(self) -> bool:
         """Whether the parameter has a pruning mask."""
-        return self._unpruned() is not None
+        return self.unpruned() is not None
 
     @property
     def is_lossy(self) -> bool:
         """Whether values are sent with reduced precision."""
         return self._compression is not None or self.codec is not None
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether an encoding can be undone. A user-defined compressor may have state."""
+        return self._compression in (None, Compression.fp16, Compression.bf16)
 
     def options_for(self, name: str, payloads: Sequence[torch.Tensor]) -> Options:
         """Returns the allreduce options for the tensors of one operation."""
@@ -107,12 +113,12 @@ class GradientEncoding:
 
     def is_gathered(self, gradient: torch.Tensor) -> bool:
         """Returns whether the gradient is gathered as sparse rows instead of allreduced."""
-        return gradient.is_sparse and not self._sparse_as_dense
+        return gradient.is_sparse and not self.sparse_as_dense
 
     def pack(self, gradient: torch.Tensor) -> tuple[list[torch.Tensor], Restore | None]:
         """Returns the tensors to allreduce in place, and their ``Restore`` if they need one."""
         payload, context = gradient.to_dense() if gradient.is_sparse else gradient, None
-        unpruned = self._unpruned()
+        unpruned = self.unpruned()
         if unpruned is not None:
             payload = unpruned.select(payload)
         if self._compression is not None:
@@ -138,7 +144,8 @@ class GradientEncoding:
 
         return [sent] if unpruned is None else [unpruned.fingerprint, sent], restore
 
-    def _unpruned(self) -> UnprunedIndices | None:
+    def unpruned(self) -> UnprunedIndices | None:
+        """Returns the parameter's pruning mask: the same object until the mask changes."""
         if self._masks is None or self._parameter is None:
             return None
         return self._masks.get(self._parameter)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 import traceback
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any
 
@@ -33,6 +33,9 @@ class ErrorFeedback:
 
     The engine stores the residuals by operation name, and the first step assigns those names.
     ``sent``, the count of uncompressed warmup gradients, is also part of the state.
+
+    An operation on the copy of a gradient may have to be undone. From ``save`` until ``restore`` or
+    ``drop_saved``, the other methods therefore behave as if that operation had not started.
     """
 
     def __init__(self, process_set: ProcessSet, sent: Counter[str]) -> None:
@@ -45,6 +48,10 @@ class ErrorFeedback:
         self.guard: ResidualGuard | None = None  # only for the codec of --compress
         self._scale: LossScale | None = None
         self._is_relative = True  # False if loaded residuals still include the mean weight
+        self._is_scaled = False  # whether the residuals include the scale of ``scaler``
+        self._saved: dict[str, int] = {}  # the count in ``sent`` of each saved operation
+        self._copies: dict[str, _core.SavedResiduals] = defaultdict(_core.SavedResiduals)
+        self._replacement: dict[str, Any] | None = None  # loaded while operations were saved
 
     def set_prefix(self, prefix: str) -> None:
         """Sets the prefix of the operation names and passes loaded residuals to the engine."""
@@ -69,15 +76,15 @@ class ErrorFeedback:
             if "step" not in frame.f_code.co_name and "unscale" not in frame.f_code.co_name:
                 continue  # reading f_locals is slow, and keeps the frame's variables alive
             if isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):
-                self.scaler = scaler
-                if scales_residuals and self._scale is None and self._has_sent:
-                    self._scale = LossScale(scaler, id_of(self._process_set), str(self._prefix))
+                self.scaler, self._is_scaled = scaler, scales_residuals
+                self._track_scale()
                 return True
         return False
 
     def rescale(self, mean_weight: float) -> None:
         """Rescales the residuals to match the gradients that are about to be sent."""
         self._has_sent = True
+        self._track_scale()
         if self._scale is not None:
             self._scale.update()
         if self.guard is not None and self.guard.poll():
@@ -85,6 +92,32 @@ class ErrorFeedback:
         if not self._is_relative:
             self._is_relative = True
             scale_residuals(id_of(self._process_set), str(self._prefix), 1 / mean_weight)
+
+    def save(self, name: str) -> None:
+        """Copies the state of an operation that is about to start."""
+        full_name = f"{self._prefix}{name}"
+        self._copies[name].save(id_of(self._process_set), full_name)
+        self._saved[name] = self._sent[full_name]
+
+    def restore(self, names: Iterable[str]) -> None:
+        """Undoes those of the operations that were saved. They must have completed."""
+        for name in self._saved.keys() & names:
+            self._copies[name].restore()
+            self._sent[f"{self._prefix}{name}"] = self._saved.pop(name)
+        if not self._saved:
+            self.drop_saved()
+
+    def drop_saved(self) -> None:
+        """Makes the saved operations final. Their copies are reused in the next step."""
+        self._saved.clear()
+        if self._replacement is not None:
+            replacement, self._replacement = self._replacement, None
+            self.load_state_dict(replacement)
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether a state was loaded after ``save``, so that all saved operations are stale."""
+        return self._replacement is not None
 
     def average(self) -> None:
         """Averages the residuals over the ranks, which preserves their sum. Collective.
@@ -98,26 +131,38 @@ class ErrorFeedback:
 
     def clear(self, name: str) -> None:
         """Zeroes the residuals of one operation, whose parameter was replaced."""
+        if name in self._saved:
+            self._copies[name].zero()
+            return
         for op_name, index, residual in self._residuals(name):
             if op_name == name:
                 self._store(name, index, torch.zeros_like(residual))
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's residuals; empty without compression."""
+        if self._replacement is not None:
+            return self._replacement
         if self._scale is not None and _core.is_initialized():
             self._scale.update()
         residuals: dict[str, list[torch.Tensor]] = {}
         for name, _, residual in self._residuals():
             residuals.setdefault(name, []).append(residual)
-        if not residuals and not self._sent:
-            return {}
+        for name in self._saved:
+            residuals[name] = list(map(_as_tensor, self._copies[name].values()))
+        residuals = {name: tensors for name, tensors in residuals.items() if tensors}
         sent = {name.removeprefix(self._prefix or ""): n for name, n in self._sent.items()}
+        sent = {name: count for name, count in (sent | self._saved).items() if count}
+        if not residuals and not sent:
+            return {}
         ranks = self._process_set.size() if residuals else 1
         state = {"ranks": ranks, "errors": residuals, "sent": sent, "relative": self._is_relative}
         return state if self.guard is None else state | {"guard": self.guard.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Loads a ``state_dict``, which may be another rank's if taken after ``average``."""
+        if self._saved:
+            self._replacement = state
+            return
         for name, index, residual in self._residuals():
             self._store(name, index, torch.zeros_like(residual))
         self._sent.clear()
@@ -128,16 +173,23 @@ class ErrorFeedback:
         if self._prefix is not None:
             self.set_prefix(self._prefix)
 
+    def _track_scale(self) -> None:
+        if self._scale is None and self.scaler and self._is_scaled and self._has_sent:
+            self._scale = LossScale(self.scaler, id_of(self._process_set), str(self._prefix))
+
     def _residuals(self, name_prefix: str = "") -> Iterator[tuple[str, int, torch.Tensor]]:
         if self._prefix is None or not _core.is_initialized() or not self._process_set.included():
             return
         set_id = id_of(self._process_set)
         for name, index, values in _core.compression_errors(set_id, self._prefix + name_prefix):
-            residual = torch.empty(0)  # frombuffer rejects empty buffers
-            if values:
-                residual = torch.frombuffer(bytearray(values), dtype=torch.float32)
-            yield name.removeprefix(self._prefix), index, residual
+            yield name.removeprefix(self._prefix), index, _as_tensor(values)
 
     def _store(self, name: str, index: int, residual: torch.Tensor) -> None:
         values, full_name = residual.contiguous().numpy(), f"{self._prefix}{name}"
         _core.set_compression_errors(id_of(self._process_set), full_name, index, values)
+
+
+def _as_tensor(values: bytes) -> torch.Tensor:
+    if not values:
+        return torch.empty(0)  # frombuffer rejects empty buffers
+    return torch.frombuffer(bytearray(values), dtype=torch.float32)

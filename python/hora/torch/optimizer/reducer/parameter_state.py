@@ -8,32 +8,42 @@ from dataclasses import dataclass
 import torch
 from torch.nn.parameter import is_lazy
 
+from hora._core import Overlap
 from hora.errors import UsageError
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 
 
 @dataclass(eq=False, slots=True)
 class ParameterState:
-    """The state of one parameter. The C++ collector tracks its gradient under ``index``."""
+    """The state of one parameter. The C++ classes track its gradient under ``index``."""
 
     index: int
     name: str
     parameter: torch.Tensor
     sparse_dim: int  # sparse dimensions of the gradient; 0 if dense or unknown
     encoding: GradientEncoding
-    is_direct: bool  # the collector may submit the gradient without Python
+    is_direct: bool  # the sender may submit the gradient without Python
     group: GradientGroup | None = None
+    view: torch.Tensor | None = None  # stores the gradient; the script gets only aliases of it
+    overlap: Overlap = Overlap.NONE  # what its hook sends
 
     @property
     def can_train(self) -> bool:
         """Whether the parameter requires grad and is materialized."""
         return self.parameter.requires_grad and not is_lazy(self.parameter)
 
-    def gradient_to_reduce(self, view: torch.Tensor | None) -> torch.Tensor:
-        """Returns the gradient, creating zeros if this rank has none; another rank may have one.
+    @property
+    def group_members(self) -> list[ParameterState]:
+        """The members of the parameter's group, or only the parameter."""
+        return [self] if self.group is None else self.group.states
 
-        ``view``, if given, is the storage for dense zeros.
-        """
+    @property
+    def is_gathered(self) -> bool:
+        """Whether the last gradient was gathered as sparse rows instead of allreduced."""
+        return self.sparse_dim > 0 and not self.encoding.sparse_as_dense
+
+    def gradient_to_reduce(self) -> torch.Tensor:
+        """Returns the gradient, creating zeros if this rank has none; another rank may have one."""
         gradient = self.parameter.grad
         if gradient is None:
             if is_lazy(self.parameter):
@@ -41,7 +51,7 @@ class ParameterState:
                     f"'{self.name}' is a lazy parameter that is not materialized yet. Run one "
                     "forward pass before the first step"
                 )
-            gradient = self.parameter.grad = self._zeros(view)
+            gradient = self.parameter.grad = self.new_zeros()
             return gradient
         if gradient.requires_grad:
             raise UsageError(
@@ -53,23 +63,24 @@ class ParameterState:
         self.sparse_dim = gradient.sparse_dim() if gradient.is_sparse else 0
         return gradient
 
-    def move_into(self, view: torch.Tensor) -> None:
+    def move_into_view(self) -> None:
         """Moves a dense CPU gradient with any strides into ``view``. Ignores other gradients."""
-        gradient = self.parameter.grad
-        if gradient is None or gradient is view:
+        gradient, view = self.parameter.grad, self.view
+        if gradient is None or view is None:
             return
         is_dense_cpu = gradient.layout is torch.strided and gradient.is_cpu
         fits = (gradient.shape, gradient.dtype) == (view.shape, view.dtype)
-        if is_dense_cpu and fits and not gradient.requires_grad:
-            with torch.no_grad():
-                self.parameter.grad = view.copy_(gradient)
+        if is_dense_cpu and fits and not gradient.requires_grad and not gradient.is_set_to(view):
+            self.parameter.grad = view.detach().copy_(gradient)
 
-    def _zeros(self, view: torch.Tensor | None) -> torch.Tensor:
+    def new_zeros(self) -> torch.Tensor:
+        """Returns zeros in the form of the last gradient, stored in ``view`` if it fits."""
+        view = self.view
         parameter, dtype = self.parameter.detach(), gradient_dtype(self.parameter)
         if self.sparse_dim == 0:
             form = parameter.shape, dtype, parameter.device  # the script may have changed it
             if view is not None and (view.shape, view.dtype, view.device) == form:
-                return view.zero_()
+                return view.detach().zero_()
             return torch.zeros_like(parameter, dtype=dtype)
         return torch.sparse_coo_tensor(
             torch.empty((self.sparse_dim, 0), dtype=torch.int64, device=parameter.device),
@@ -96,6 +107,10 @@ class GradientGroup:
         """The first parameter's name and the number of others."""
         more = f" and {len(self.states) - 1} more" if len(self.states) > 1 else ""
         return f"{self.states[0].name}{more}"
+
+    def trainable(self) -> list[ParameterState]:
+        """Returns the members that require grad."""
+        return [state for state in self.states if state.parameter.requires_grad]
 
     def is_complete(self, passes_left: Callable[[int], int]) -> bool:
         """Counts one more ready gradient and returns whether the group is complete.

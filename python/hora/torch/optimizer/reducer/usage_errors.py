@@ -15,6 +15,7 @@ SHARED_CAUSE = (
     "it belongs to two distributed optimizers, and the other one reduces it. Use one optimizer "
     "with two parameter groups, or call this optimizer's zero_grad() last before the backward pass"
 )
+DDP_CAUSE = "the model is in DistributedDataParallel, which also reduces gradients. Use only one"
 
 
 def extra_backward_error(name: str, passes: int) -> UsageError:
@@ -38,31 +39,40 @@ def extra_backward_error(name: str, passes: int) -> UsageError:
 def corrupted_gradient_error(owner: str, passes: int) -> UsageError:
     """Returns the error for a step that would use a gradient with an extra backward pass."""
     return UsageError(
-        f"the gradient of {owner} holds a backward pass beyond backward_passes_per_step={passes}, "
-        "added while it was being reduced. Call synchronize() and zero_grad(), and recompute the "
-        "gradients"
+        f"the gradient of {owner} holds a backward pass beyond backward_passes_per_step={passes}. "
+        "Call synchronize() and zero_grad(), and recompute the gradients"
     )
 
 
-def has_later_hook(parameter: torch.Tensor | None, hook: RemovableHandle | None) -> bool:
-    """Returns whether another hook receives the accumulated gradient after ``hook``."""
-    hook_ids = list(getattr(parameter, "_post_accumulate_grad_hooks", None) or ())
-    return hook is not None and hook_ids[-1:] not in ([], [hook.id])
+def diverged_gradients_error() -> UsageError:
+    """Returns the error for reduced gradients that differ and cannot be reduced again."""
+    return UsageError(
+        "the script has changed the reduced gradients in different ways on the ranks. Call "
+        "optimizer.synchronize() on all ranks, also on those without data, and then make the same "
+        "changes on all of them"
+    )
+
+
+def modified_bucket_error(name: str) -> UsageError:
+    """Returns the error for a modified gradient that is applied during the backward pass."""
+    return UsageError(
+        f"the gradient of '{name}' was changed between backward() and step(), but "
+        "step_in_backward=True reduces and applies gradients during the backward pass. Remove that "
+        "option, or change each gradient in a hook from parameter.register_hook()"
+    )
 
 
 def modified_gradient_error(
     owner: str, parameter: torch.Tensor | None, hook: RemovableHandle | None
 ) -> UsageError:
-    """Returns the error for a gradient modified in flight. ``hook`` is the reducer's own."""
+    """Returns the error for a modified gradient that is reduced in place by its ``hook``."""
     cause = (
         "call optimizer.synchronize() first, then change gradients, then step() inside "
         "optimizer.skip_synchronize()"
     )
-    if parameter is not None and _is_in_ddp(parameter):
-        cause = (
-            "the model is in DistributedDataParallel, which also reduces gradients. Use only one"
-        )
-    elif has_later_hook(parameter, hook):
+    if parameter is not None and is_in_ddp(parameter):
+        cause = DDP_CAUSE
+    elif _has_later_hook(parameter, hook):
         cause = (
             "a hook that was registered after the optimizer was made runs after the gradient has "
             "been taken: register hooks before you call DistributedOptimizer"
@@ -79,7 +89,14 @@ def _in_reentrant_checkpoint() -> bool:
     return any(file.endswith("torch/utils/checkpoint.py") for file in files)
 
 
-def _is_in_ddp(parameter: torch.Tensor) -> bool:
+def _has_later_hook(parameter: torch.Tensor | None, hook: RemovableHandle | None) -> bool:
+    """Returns whether another hook receives the accumulated gradient after ``hook``."""
+    hook_ids = list(getattr(parameter, "_post_accumulate_grad_hooks", None) or ())
+    return hook is not None and hook_ids[-1:] not in ([], [hook.id])
+
+
+def is_in_ddp(parameter: torch.Tensor) -> bool:
+    """Returns whether a DistributedDataParallel model has the parameter. Slow."""
     ddp = torch.nn.parallel.DistributedDataParallel
     models: list[torch.nn.Module] = [model for model in gc.get_objects() if type(model) is ddp]
     return any(parameter is other for model in models for other in model.parameters())

@@ -1,28 +1,123 @@
-"""The bits of the ``_core.Vote`` by which the ranks decide together what to reduce."""
+"""The vote by which the ranks decide together what to reduce. Nothing here communicates."""
 
-# The place at which a rank votes. A rank votes again until no other rank is at an earlier place,
-# because some ranks may read gradients or call synchronize() while the others are in step().
-IN_READ, IN_SYNCHRONIZE, IN_SCALER, IN_STEP = 1, 2, 4, 8
-DUE = 1 << 4  # a backward pass or a step has run since the last reduction
-CHANGED, UNCHANGED = 1 << 5, 1 << 6  # whether the script has changed the reduced gradients
-KEPT = 1 << 7  # the script has not replaced all of the reduced gradients
-IRREGULAR = 1 << 8  # requires_grad does not tell which gradients take part
-INVALID = 1 << 9  # the script has changed a gradient that the reducer owns
-OVERRUN = 1 << 10  # a gradient has had an extra backward pass
-ACCESSED = 1 << 11  # the script has accessed gradients of which copies are in flight
-IN_PLACE = 1 << 12  # gradients are reduced in place, so their reduction cannot be repeated
-_FLAG_BITS, _CHECKSUM_BITS = 16, 32
-_CHECKSUM_MASK = (1 << _CHECKSUM_BITS) - 1
-VOTE_BITS = _FLAG_BITS + 2 * _CHECKSUM_BITS
+from __future__ import annotations
+
+from enum import IntEnum, auto
+from functools import lru_cache
+from struct import Struct
+from typing import NamedTuple
+
+_FORMAT = Struct("<HII")  # one bit for each place and each flag; the two checksum fields
+_CHECKSUM_MASK = (1 << 32) - 1
+VOTE_BITS = 8 * _FORMAT.size
 
 
-def vote_for(checksum: int) -> int:
-    """Returns the bits of a vote that hold a checksum and its complement."""
-    return (
-        (checksum & _CHECKSUM_MASK) << _CHECKSUM_BITS | ~checksum & _CHECKSUM_MASK
-    ) << _FLAG_BITS
+class Place(IntEnum):
+    """The call in which a rank votes, in the order in which a step reaches them.
+
+    A rank votes again until no other rank is at an earlier place, because some ranks may read
+    gradients or call synchronize() while the others are in step().
+    """
+
+    READ = 0
+    SYNCHRONIZE = 1
+    SCALER = 2
+    STEP = 3
 
 
-def checksums_differ(votes: int) -> bool:
-    """Returns whether a bit is set in one rank's checksum and clear in another's."""
-    return bool(votes >> _FLAG_BITS & votes >> _FLAG_BITS + _CHECKSUM_BITS)
+class Vote(NamedTuple):
+    """The vote of one rank, or the combined vote: the earliest place, and the OR of the rest."""
+
+    place: Place = Place.STEP
+    overlaps: bool = False  # the hooks send gradients
+    is_irregular: bool = False  # requires_grad does not tell which gradients take part
+
+    # The fields of a rank with local gradients.
+    is_due: bool = False  # the gradients need a reduction
+    is_stale: bool = False  # a gradient differs from the copy in flight
+    is_invalid: bool = False  # the script has changed a gradient that is being reduced in place
+    is_overrun: bool = False  # a gradient has had an extra backward pass
+
+    # The fields of a rank with reduced gradients.
+    is_changed: bool = False  # an identity or a version counter shows a change
+    is_unchanged: bool = False  # none does
+    is_kept: bool = False  # the script has not replaced all gradients
+    is_unread: bool = False  # the checksum omits some gradients
+    checksum_ones: int = 0  # the bits that are set in the checksum
+    checksum_zeros: int = 0  # the bits that are clear in it
+
+    def with_checksum(self, checksum: int) -> Vote:
+        """Returns this vote with the low 32 bits of ``checksum``."""
+        ones, zeros = checksum & _CHECKSUM_MASK, ~checksum & _CHECKSUM_MASK
+        return self._replace(checksum_ones=ones, checksum_zeros=zeros)
+
+    @property
+    def checksums_differ(self) -> bool:
+        """Whether a bit is set in one rank's checksum and clear in another's."""
+        return bool(self.checksum_ones & self.checksum_zeros)
+
+
+_FLAGS = [name for name, default in Vote()._asdict().items() if default is False]
+_FLAG_BITS = {name: 1 << position for position, name in enumerate(_FLAGS, len(Place))}
+
+
+@lru_cache(maxsize=16)  # most steps repeat the same vote
+def encode(vote: Vote) -> bytes:
+    """Returns bytes whose bitwise OR over the ranks encodes the combined vote."""
+    flags = sum(bit for name, bit in _FLAG_BITS.items() if getattr(vote, name))
+    return _FORMAT.pack(flags | (1 << vote.place), vote.checksum_ones, vote.checksum_zeros)
+
+
+@lru_cache(maxsize=16)
+def decode(data: bytes) -> Vote:
+    """Inverts ``encode``."""
+    bits, ones, zeros = _FORMAT.unpack(data)
+    place = next(place for place in Place if bits & (1 << place))
+    flags = {name: bool(bits & bit) for name, bit in _FLAG_BITS.items()}
+    return Vote(place, checksum_ones=ones, checksum_zeros=zeros, **flags)
+
+
+class Decision(IntEnum):
+    """What all ranks do after a vote."""
+
+    SKIP = auto()  # the ranks have the same reduced gradients
+    REDUCE = auto()
+    REPEAT = auto()  # discard the stale reductions, and then reduce
+    COMPARE_ALL = auto()  # vote again, with the checksums of all gradients
+    RAISE_INVALID = auto()  # complete the reductions, and then raise
+    RAISE_DIVERGED = auto()
+
+
+def decide(combined: Vote, is_average: bool) -> Decision:
+    """Returns the decision. Only an average may be reduced again, which leaves it unchanged."""
+    if combined.is_invalid:
+        return Decision.RAISE_INVALID
+    if combined.is_due:
+        return Decision.REPEAT if combined.is_stale else Decision.REDUCE
+    is_partial = combined.is_changed and combined.is_unchanged
+    if is_partial and combined.is_unread:
+        return Decision.COMPARE_ALL
+    if not combined.checksums_differ:
+        return Decision.SKIP
+    if is_partial or (combined.is_kept and not is_average):
+        return Decision.RAISE_DIVERGED
+    return Decision.REDUCE
+
+
+class ParameterVote(NamedTuple):
+    """The further vote after ``is_stale`` or ``is_irregular``: sets of parameter indices."""
+
+    with_gradient: frozenset[int] = frozenset()
+    sent: frozenset[int] = frozenset()
+    stale: frozenset[int] = frozenset()
+
+    def encode(self, order: list[int]) -> bytes:
+        """Returns one byte per parameter, with one bit per field."""
+        return bytes(sum(1 << bit for bit, field in enumerate(self) if i in field) for i in order)
+
+    @classmethod
+    def decode(cls, data: bytes, order: list[int]) -> ParameterVote:
+        """Inverts ``encode``."""
+        pairs = list(zip(order, data, strict=True))
+        masks = (1 << bit for bit in range(len(cls._fields)))
+        return cls(*(frozenset(i for i, bits in pairs if bits & mask) for mask in masks))

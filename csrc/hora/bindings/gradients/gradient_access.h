@@ -1,0 +1,42 @@
+// Reads the attributes of parameters and gradients. All functions require the GIL.
+#pragma once
+
+#include <pybind11/pybind11.h>
+
+#include <cstdint>
+#include <optional>
+
+#include "hora/tensor/tensor_view.h"
+
+namespace hora::bindings {
+
+// Python functions for the questions about a gradient that only PyTorch can answer.
+struct GradientQueries {
+  pybind11::object checksum;      // (gradient) -> 32 bits, for any layout
+  pybind11::object has_aliases;   // (gradient) -> whether another tensor shares its storage
+  pybind11::object can_exchange;  // (gradient, buffer) -> whether they may exchange their memory
+};
+
+pybind11::object GradientOf(pybind11::handle parameter);
+void SetGradient(pybind11::handle parameter, pybind11::handle gradient);
+long VersionOf(pybind11::handle tensor);
+bool RequiresGrad(pybind11::handle tensor);
+bool IsSparse(pybind11::handle tensor);
+
+// Returns `tensor.data`, which keeps the memory alive even if the script rebinds the tensor's.
+pybind11::object AliasOf(pybind11::handle tensor);
+
+// Returns the gradient's memory, or nullopt if only Python can submit the gradient.
+std::optional<TensorView> PlainMemory(pybind11::handle gradient);
+
+struct AddressRange {
+  std::uintptr_t begin = 0;
+  std::uintptr_t end = 0;
+
+  auto operator<=>(const AddressRange&) const = default;
+};
+
+// Returns the addresses of a tensor without gaps. Empty if the tensor has no dense memory.
+AddressRange AddressesOf(pybind11::handle tensor);
+
+}  // namespace hora::bindings

@@ -1,0 +1,97 @@
+#include "hora/bindings/gradients/gradient_collector.h"
+
+#include <cstring>
+#include <optional>
+
+#include "hora/bindings/gradients/gradient_access.h"
+#include "hora/bindings/ops/submit.h"
+#include "hora/bindings/tensor/tensor_access.h"
+#include "hora/collectives/shm/nontemporal_copy.h"
+
+namespace hora::bindings {
+
+namespace py = pybind11;
+
+GradientCollector::GradientCollector(std::shared_ptr<GradientRecords> records,
+                                     std::shared_ptr<GradientSender> sender,
+                                     CollectorCallbacks callbacks)
+    : records_(std::move(records)), sender_(std::move(sender)), callbacks_(std::move(callbacks)) {}
+
+void GradientCollector::SetParameter(std::size_t index, py::object parameter) {
+  records_->SetParameter(index, std::move(parameter));
+  slots_.resize(records_->size());
+  Slot& slot = slots_.at(index);
+  if (slot.view) viewed_bytes_ -= slot.view_memory.nbytes();
+  slot = {};
+}
+
+void GradientCollector::SetView(std::size_t index, py::object view) {
+  TensorView memory;
+  if (!ReadTensor(view, memory)) throw py::type_error("a view must be a dense tensor");
+  Slot& slot = slots_.at(index);
+  if (slot.view) viewed_bytes_ -= slot.view_memory.nbytes();
+  viewed_bytes_ += memory.nbytes();
+  slot.view = std::move(view);
+  slot.view_memory = std::move(memory);
+  if (PassesLeft(index) == 0 && !sender_->IsSent(index)) MoveIntoView(index);
+}
+
+void GradientCollector::OnGradient(std::size_t index) {
+  if (PassesLeft(index) == 0) {
+    callbacks_.on_overrun(index);
+    return;
+  }
+  if (!settings_.on_gradient.is_none()) settings_.on_gradient(index);
+  Slot& slot = slots_.at(index);
+  const bool is_in_view = slot.view && MoveIntoView(index);
+  if (settings_.counts_passes) ++slot.passes;
+  py::object gradient = GradientOf(records_->parameter(index));
+  if (PassesLeft(index) > 0 || gradient.is_none()) {
+    records_->RecordIncomplete(index);
+    if (!std::exchange(has_incomplete_, true)) callbacks_.on_pass(false);
+    return;
+  }
+  records_->RecordReady(index, std::move(gradient), is_in_view);
+  if (++ready_ == 1) callbacks_.on_pass(true);
+  if (sender_->overlap(index) == Overlap::kNone) return;
+  const BucketScope buckets(settings_.uses_buckets);
+  if (!sender_->SendFromHook(index)) callbacks_.on_ready(index);
+  // The backward pass is probably over once it has produced as many gradients as the previous one.
+  // A wrong guess only splits a batch.
+  if (ready_ == last_ready_) sender_->Flush();
+}
+
+void GradientCollector::Reset() {
+  for (Slot& slot : slots_) slot.passes = 0;
+  if (ready_ != 0) last_ready_ = std::exchange(ready_, 0);
+  has_incomplete_ = false;
+  sender_->Reset();
+  records_->Reset();
+}
+
+// Copies once, while the gradient is still in the cache; autograd then accumulates into the view.
+// Returns true if the gradient is in the view afterward.
+bool GradientCollector::MoveIntoView(std::size_t index) {
+  const Slot& slot = slots_.at(index);
+  const py::object& parameter = records_->parameter(index);
+  const py::object gradient = GradientOf(parameter);
+  const std::optional<TensorView> memory = PlainMemory(gradient);
+  const TensorView& view = slot.view_memory;
+  if (!memory || memory->device != view.device || memory->dtype != view.dtype ||
+      memory->shape != view.shape) {
+    callbacks_.on_foreign(index);
+    return AddressesOf(GradientOf(parameter)) == AddressesOf(slot.view);
+  }
+  if (memory->data == view.data) return true;
+  // Bypass the cache if the other gradients would evict this one before it is read again.
+  if (viewed_bytes_ >= kNonTemporalMinBytes && sender_->overlap(index) == Overlap::kNone) {
+    CopyNonTemporal(view.data, memory->data, memory->nbytes());
+  } else {
+    std::memcpy(view.data, memory->data, memory->nbytes());
+  }
+  // The script gets another tensor, because it may rebind the gradient's `.data`.
+  SetGradient(parameter, slot.view.attr("detach")());
+  return true;
+}
+
+}  // namespace hora::bindings

@@ -1,0 +1,71 @@
+// The autograd hook of an optimizer's parameters.
+#pragma once
+
+#include <pybind11/pybind11.h>
+
+#include <cstddef>
+#include <deque>
+#include <memory>
+#include <utility>
+
+#include "hora/bindings/gradients/gradient_records.h"
+#include "hora/bindings/gradients/gradient_sender.h"
+#include "hora/tensor/tensor_view.h"
+
+namespace hora::bindings {
+
+struct CollectorCallbacks {
+  pybind11::object on_pass;     // (is last): the first incomplete or ready gradient since Reset
+  pybind11::object on_ready;    // (index): a gradient overlaps, and Python must submit it
+  pybind11::object on_overrun;  // (index): raises, because a ready gradient got another pass
+  pybind11::object on_foreign;  // (index): only Python can copy a gradient into its view
+};
+
+struct CollectorSettings {
+  int passes = 1;             // backward passes per optimizer step
+  bool counts_passes = true;  // if false, no gradient becomes ready
+  bool uses_buckets = true;   // GPU gradients start in buckets, in the order of their hooks
+  // Unless None, called with the index after every backward pass. It may replace the gradient.
+  pybind11::object on_gradient = pybind11::none();
+};
+
+// Counts each parameter's backward passes. After the last one, it records the gradient as ready
+// and, if the gradient overlaps, passes it to the sender. All methods require the GIL.
+class GradientCollector {
+ public:
+  GradientCollector(std::shared_ptr<GradientRecords> records,
+                    std::shared_ptr<GradientSender> sender, CollectorCallbacks callbacks);
+  GradientCollector(const GradientCollector&) = delete;
+  GradientCollector& operator=(const GradientCollector&) = delete;
+
+  void Configure(CollectorSettings settings) { settings_ = std::move(settings); }
+  // Replaces or appends a parameter, which then has no view and no backward pass.
+  void SetParameter(std::size_t index, pybind11::object parameter);
+  // Stores the parameter's gradients in `view`, a dense tensor of the same shape and dtype.
+  void SetView(std::size_t index, pybind11::object view);
+
+  void OnGradient(std::size_t index);  // called after autograd accumulates the gradient
+  int PassesLeft(std::size_t index) const { return settings_.passes - slots_.at(index).passes; }
+  void Reset();  // forgets all backward passes, and resets the records and the sender
+
+ private:
+  struct Slot {
+    int passes = 0;
+    pybind11::object view;  // null if there is none
+    TensorView view_memory;
+  };
+
+  bool MoveIntoView(std::size_t index);
+
+  const std::shared_ptr<GradientRecords> records_;
+  const std::shared_ptr<GradientSender> sender_;
+  const CollectorCallbacks callbacks_;
+  CollectorSettings settings_;
+  std::deque<Slot> slots_;        // a callback may append while a method holds a reference
+  std::size_t viewed_bytes_ = 0;  // total size of all views
+  bool has_incomplete_ = false;
+  std::size_t ready_ = 0;       // the number of ready gradients
+  std::size_t last_ready_ = 0;  // the same in the last step that had any
+};
+
+}  // namespace hora::bindings

@@ -1,0 +1,66 @@
+// Detects changes to an optimizer's gradients by their identity and their version counter.
+#pragma once
+
+#include <pybind11/pybind11.h>
+
+#include <cstddef>
+#include <deque>
+#include <optional>
+#include <utility>
+#include <vector>
+
+namespace hora::bindings {
+
+// Holds the parameters, and each ready gradient until Release or Reset. A write through `.data` or
+// NumPy changes no version counter, so this class misses it. All methods require the GIL.
+class GradientRecords {
+ public:
+  // Replaces the parameter at `index`, or appends it if `index` is size().
+  void SetParameter(std::size_t index, pybind11::object parameter);
+  const pybind11::object& parameter(std::size_t index) const { return slots_.at(index).parameter; }
+  std::size_t size() const { return slots_.size(); }
+  // Returns true if an optimizer's `param_groups` contain exactly these parameters, in order.
+  bool Holds(pybind11::handle groups) const;
+  std::vector<std::size_t> Frozen() const;  // the parameters that do not require grad
+
+  // Records a gradient that awaits more backward passes.
+  void RecordIncomplete(std::size_t index);
+  // Records a complete gradient. `is_in_view` means that it is stored in a bucket view.
+  void RecordReady(std::size_t index, pybind11::object gradient, bool is_in_view);
+  bool is_in_view(std::size_t index) const { return slots_.at(index).is_in_view; }
+  // Returns true if the gradient is ready, and was neither modified nor replaced since.
+  bool IsUnmodified(std::size_t index) const;
+  // Returns a recorded gradient that was modified or replaced. Of the incomplete sums, it checks
+  // only the last: gradients may share a version counter, which a later accumulation increments.
+  std::optional<std::size_t> FindModified() const;
+  void Release(std::size_t index);  // drops the record of a ready gradient
+  void Reset();                     // drops the records of all backward passes
+
+  // Records the identity and the version of every gradient, without keeping it alive.
+  void Remember();
+  // Returns (index, is another tensor) for each gradient that has changed since Remember.
+  std::vector<std::pair<std::size_t, bool>> Changes() const;
+
+ private:
+  enum class Change { kNone, kModified, kReplaced };
+
+  struct Record {
+    pybind11::object gradient;  // null if there is none
+    long version = 0;
+  };
+
+  struct Slot {
+    pybind11::object parameter;
+    Record ready;
+    bool is_in_view = false;
+    Record remembered;  // holds a weak reference
+  };
+
+  static void RememberOne(Slot& slot);
+  static Change ChangeOf(const Slot& slot);  // since RememberOne
+
+  std::deque<Slot> slots_;
+  std::optional<std::size_t> incomplete_;  // the last slot with a pass, unless that made it ready
+};
+
+}  // namespace hora::bindings

@@ -1,0 +1,106 @@
+// Owns the memory in which an optimizer's gradients are reduced, and submits the plain ones.
+#pragma once
+
+#include <pybind11/pybind11.h>
+
+#include <cstddef>
+#include <cstdint>
+#include <deque>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "hora/bindings/gradients/gradient_access.h"
+#include "hora/bindings/gradients/gradient_copy.h"
+#include "hora/bindings/gradients/gradient_records.h"
+#include "hora/bindings/ops/bound_handle.h"
+#include "hora/bindings/ops/options_object.h"
+#include "hora/engine/process_set.h"
+
+namespace hora::bindings {
+
+// What the hook of a gradient sends.
+enum class Overlap : std::uint8_t {
+  kNone,     // nothing: the gradient is reduced in place later, while the script waits
+  kCopy,     // a GradientCopy; the script keeps the gradient
+  kInPlace,  // the gradient, which the script must then leave alone
+};
+
+// Submits dense, row-major floating-point gradients without running Python code. The caller submits
+// all others, with the tensor that Take returns, and waits for them before Deliver or Discard.
+// All methods require the GIL; those that wait release it, and propagate the exceptions of signal
+// handlers.
+class GradientSender {
+ public:
+  using Indices = std::vector<std::size_t>;
+
+  GradientSender(std::shared_ptr<GradientRecords> records, Options options,
+                 GradientQueries queries);
+  GradientSender(const GradientSender&) = delete;
+  GradientSender& operator=(const GradientSender&) = delete;
+
+  // Sets how a gradient is sent from now on. `key` names its operation. With `is_direct`, it is
+  // reduced unmodified and ungrouped, so this class may submit it.
+  void SetRoute(std::size_t index, std::string key, bool is_direct, Overlap overlap);
+  Overlap overlap(std::size_t index) const { return slots_.at(index).overlap; }
+
+  // Submits a gradient from its hook. Returns false if the caller must handle it.
+  bool SendFromHook(std::size_t index);
+  // Submits the remaining gradients of trainable parameters, in place. The next waiting thread does
+  // the work. Returns false if the caller must handle some of them.
+  bool SendRemaining();
+  // Marks a gradient as sent by the caller, and returns the tensor to reduce in place.
+  pybind11::object Take(std::size_t index, Overlap overlap);
+  // Starts the open bucket of GPU gradients, and skips the batching delay.
+  void Flush();
+  // Gives new memory to each gradient that overlaps another, so that each can hold its own result.
+  void Separate();
+
+  bool IsSent(std::size_t index) const { return slots_.at(index).state != State::kUnsent; }
+  // Returns the gradients in flight that were sent in this way, and have changed since.
+  Indices Changed(Overlap overlap) const;
+
+  // Waits for these gradients, or for all, and gives them their results. Makes the current CUDA
+  // stream wait. Returns the exception of each failed operation of this class, by index.
+  pybind11::dict Deliver(const std::optional<Indices>& indices);
+  // Waits for these gradients, ignores their results and errors, and marks them as unsent.
+  void Discard(const Indices& indices);
+  // Marks all gradients as unsent, without waiting.
+  void Reset();
+
+ private:
+  enum class State : std::uint8_t { kUnsent, kInFlight, kDelivered };
+
+  struct Flight {
+    Overlap overlap = Overlap::kNone;
+    pybind11::object operand;  // the tensor that is being reduced
+    AddressRange addresses;    // of the gradient, with kInPlace
+    bool is_clone = false;     // with kInPlace: another tensor shares the gradient's storage
+  };
+
+  struct Slot {
+    std::string key;
+    bool is_direct = false;
+    Overlap overlap = Overlap::kNone;
+    State state = State::kUnsent;
+    Flight flight;                      // set in kInFlight
+    std::optional<BoundHandle> handle;  // set in kInFlight if this class has submitted the operand
+    GradientCopy copy;
+  };
+
+  bool FindSet();
+  bool Submit(std::size_t index, Overlap overlap);
+  Flight Prepare(std::size_t index, const pybind11::object& gradient, Overlap overlap);
+  void Wait(Slot& slot, DeviceEvent& followed);
+  void WriteResult(Slot& slot, pybind11::handle gradient);
+  static void EndFlight(Slot& slot, State state);
+
+  const std::shared_ptr<GradientRecords> records_;
+  const Options options_;
+  const GradientQueries queries_;
+  std::deque<Slot> slots_;           // Python code may append while a method holds a reference
+  std::shared_ptr<ProcessSet> set_;  // cached until Reset
+};
+
+}  // namespace hora::bindings

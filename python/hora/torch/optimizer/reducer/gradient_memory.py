@@ -1,0 +1,42 @@
+"""Queries about the memory of a gradient, for ``_core.GradientSender`` and the vote."""
+
+from __future__ import annotations
+
+from zlib import crc32
+
+import torch
+
+from hora.torch.operations.checksums import checksum
+from hora.torch.operations.tensors import is_movable
+
+
+def gradient_checksum(gradient: torch.Tensor) -> int:
+    """Returns 32 bits that depend on the values of a gradient, but not on its layout."""
+    if gradient.is_sparse:
+        gradient = gradient.coalesce()
+        return (checksum(gradient.indices()) + checksum(gradient.values())) % (1 << 32)
+    with torch._C.DisableTorchFunctionSubclass():
+        return checksum(gradient.detach().resolve_conj().resolve_neg())
+
+
+def memory_checksum(gradient: torch.Tensor) -> int:
+    """Returns 32 bits that depend on the values and the layout. Does not reorder the values."""
+    if gradient.is_sparse:
+        return (checksum(gradient._indices()) + checksum(gradient._values())) % (1 << 32)
+    order = sorted(range(gradient.dim()), key=gradient.stride, reverse=True)
+    return crc32(bytes(order), gradient_checksum(gradient.permute(order)))
+
+
+def can_exchange(gradient: torch.Tensor, buffer: torch.Tensor) -> bool:
+    """Returns whether the script could not tell if the gradient got the memory of the buffer."""
+    fills_storage = gradient.untyped_storage().nbytes() == gradient.nbytes
+    # The parameter and the Python object hold the tensor. A DLPack export would be a third owner.
+    is_private = gradient._use_count() <= 2 and is_movable(gradient)
+    return fills_storage and is_private and gradient.stride() == buffer.stride()
+
+
+def can_copy(gradient: torch.Tensor | None) -> bool:
+    """Returns whether a hook may send a copy of the gradient. The reduction handles the others."""
+    if type(gradient) is not torch.Tensor or gradient.requires_grad:
+        return False
+    return gradient.is_cpu and gradient.layout in (torch.strided, torch.sparse_coo)

@@ -1,0 +1,311 @@
+"""The reductions of an optimizer's gradients that are in flight."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import torch
+
+from hora._core import Overlap
+from hora.errors import ErrorReason, HoraError, MismatchError
+from hora.torch.operations.handle import Handle
+from hora.torch.operations.tensors import has_aliases
+from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
+from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
+from hora.torch.optimizer.reducer.gradient_memory import can_copy
+from hora.torch.optimizer.reducer.parameter_state import (
+    GradientGroup,
+    ParameterState,
+    in_memory_order,
+)
+from hora.torch.optimizer.reducer.pruning_masks import UnprunedIndices
+from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
+from hora.torch.optimizer.reducer.votes import ParameterVote
+from hora.torch.optimizer.reducer.weighted_average import (
+    Started,
+    WeightFactor,
+    add_mismatch_hint,
+    start_each,
+    start_group,
+)
+
+_REGULAR = ParameterVote()
+
+
+class _Encoded(NamedTuple):
+    """A gradient that Python has submitted."""
+
+    handle: Handle[Any]
+    restore: Restore | None
+    is_copy: bool
+    unpruned: UnprunedIndices | None  # the mask with which it was sent
+
+
+class Reductions:
+    """Starts reductions, checks that their gradients are unchanged, and delivers or discards them.
+
+    ``_core.GradientSender`` owns the memory of all of them, and submits the plain gradients. This
+    class submits the rest: sparse, compressed, weighted, grouped and missing gradients.
+
+    Attributes:
+        weight: This rank's weight in averages; None while all ranks count equally.
+    """
+
+    def __init__(
+        self,
+        parameters: TrackedParameters,
+        encoding: GradientEncoding,
+        feedback: ErrorFeedback,
+        *,
+        keeps_layouts: bool,
+    ) -> None:
+        """With ``keeps_layouts``, GPU gradients are sent in memory order, if the ranks agree."""
+        self._parameters, self._sender = parameters, parameters.sender
+        self._encoding, self._feedback = encoding, feedback
+        self._keeps_layouts = keeps_layouts
+        self.weight: float | None = None
+        self._factor = WeightFactor(parameters.states, encoding.op_options, feedback)
+        self._encoded: dict[int, _Encoded] = {}  # by parameter index
+        self._unsent: list[ParameterState] = []  # ready, and waiting for the ranks' weights
+        self._agreed = _REGULAR  # what the ranks have found out about single parameters
+
+    # --- start -----------------------------------------------------------------------------------
+
+    def start_from_hook(self, state: ParameterState) -> None:
+        """Starts the reduction of a ready gradient, or of the group that it completes."""
+        if state.group is None or state.group.is_complete(self._parameters.collector.passes_left):
+            self._unsent.append(state)
+        while self._factor.has_step_factor(self._parameters.prefix, self.weight) and self._unsent:
+            state = self._unsent.pop(0)
+            members = state.group.trainable() if state.group else [state]
+            if self.is_any_sent(state.group_members):
+                continue
+            if state.overlap != Overlap.COPY or all(can_copy(s.parameter.grad) for s in members):
+                self._start(members, state.group, state.overlap)
+
+    def start_bucket(self, bucket: GradientGroup) -> None:
+        """Starts a group in place, for a caller that may wait for it during the backward pass."""
+        members = list(filter(self._is_missing, bucket.states))
+        for state in members:
+            # The backward pass may still need the memory when the result is delivered.
+            gradient = state.gradient_to_reduce()
+            if gradient.layout is torch.strided and has_aliases(gradient):
+                state.parameter.grad = gradient.clone()
+        self._start(members, bucket, Overlap.IN_PLACE)
+
+    def start_remaining(self) -> None:
+        """Starts all missing reductions, with zeros for gradients that only other ranks have."""
+        if self._sender.send_remaining() and self._agreed is _REGULAR:
+            return
+        self._step_factor()  # another rank's hook may have started the exchange of the weights
+        for group in self._parameters.groups:
+            self.start_group(group)
+        for state in self._parameters.states:
+            self.start_single(state)
+
+    def start_group(self, group: GradientGroup) -> None:
+        """Starts the reduction of a group, unless a hook has done so."""
+        if not self.is_any_sent(group.states):
+            # If a hook has sent the group on any rank, the other ranks must send the same members.
+            sent = [state for state in group.states if state.index in self._agreed.sent]
+            self._start(sent or group.trainable(), group, Overlap.NONE)
+
+    def start_single(self, state: ParameterState) -> None:
+        """Starts the reduction of one gradient, if it takes part and was not sent yet."""
+        if self._is_missing(state):
+            self._start([state], None, Overlap.NONE)
+
+    def start_sparse(self) -> list[tuple[str, torch.Tensor]]:
+        """Starts the sparse gradients, and returns the other parameters by operation name."""
+        dense = []
+        for state in filter(self._is_missing, self._parameters.states):
+            if state.gradient_to_reduce().is_sparse:
+                self.start_single(state)
+            else:
+                dense.append((self._parameters.key(state.name), state.parameter))
+        return dense
+
+    def start_tensors(
+        self, tensors: Iterable[tuple[str, torch.Tensor]], weight: float | None, exact: bool
+    ) -> Callable[[], None]:
+        """Starts to reduce other tensors like gradients, and returns a function that waits."""
+        parameters = self._parameters
+        weight = self.weight if weight is None else weight
+        factor = self._factor.factor(parameters.prefix, weight, None)
+        if exact:
+            plain = GradientEncoding(self._encoding.op_options)
+            return start_each(tensors, lambda _: plain, factor)
+        encodings = {parameters.key(state.name): state.encoding for state in parameters.states}
+        return start_each(tensors, lambda name: encodings.get(name, self._encoding), factor)
+
+    # --- check -----------------------------------------------------------------------------------
+
+    def is_any_sent(self, states: Iterable[ParameterState]) -> bool:
+        """Returns whether this step has started the reduction of one of the gradients."""
+        return any(self._sender.is_sent(state.index) for state in states)
+
+    def takes_part(self, state: ParameterState) -> bool:
+        """Returns whether the parameter's gradient is reduced in this step."""
+        if state.parameter.requires_grad or state.parameter.grad is not None:
+            return True
+        return state.index in self._agreed.with_gradient or state.index in self._agreed.sent
+
+    def find_stale(self) -> list[int]:
+        """Returns the copies in flight that differ from what this rank would send now."""
+        stale = self._sender.changed(Overlap.COPY)
+        copied_groups = set()
+        for index, encoded in self._encoded.items():
+            state = self._parameters.states[index]
+            if not encoded.is_copy:
+                continue
+            if encoded.unpruned is not state.encoding.unpruned() or self._feedback.is_replaced:
+                stale.append(index)
+            if state.group is not None:
+                copied_groups.add(state.group)
+        for group in copied_groups:
+            sent = [state for state in group.states if state.index in self._encoded]
+            if sent != group.trainable():  # the script has frozen or unfrozen a member
+                stale += [state.index for state in sent]
+        return stale
+
+    # --- deliver or discard ----------------------------------------------------------------------
+
+    def apply_vote(self, combined: ParameterVote) -> None:
+        """Discards the reductions that are stale on any rank. Collective.
+
+        An operation completes only if all ranks submit it, so a rank that has not sends zeros.
+        """
+        states = self._parameters.states
+        groups = {states[index].group or index: states[index] for index in sorted(combined.stale)}
+        discarded: list[ParameterState] = []
+        fillers: list[Started] = []
+        for state in groups.values():
+            members = [each for each in state.group_members if each.index in combined.sent]
+            discarded += members
+            for name, parts in _operations(members, state.group):
+                if not self.is_any_sent(parts):
+                    zeros = [part.new_zeros() for part in parts]
+                    fillers.append(self._submit(name, parts, zeros, is_copy=True))
+        for handle, restores in fillers:
+            _drain(handle, restores[0])
+        self.discard(discarded)
+        self._agreed = combined._replace(sent=combined.sent - {s.index for s in discarded})
+
+    def discard(self, states: Sequence[ParameterState]) -> None:
+        """Waits for these reductions, ignores their results, and restores their residuals."""
+        for state in states:
+            if encoded := self._encoded.get(state.index):
+                _drain(encoded.handle, encoded.restore)
+                del self._encoded[state.index]
+        self._sender.discard([state.index for state in states])
+        groups = {state.group for state in states if state.group is not None}
+        self._feedback.restore([s.name for s in states] + [group.name for group in groups])
+
+    def deliver(self, indices: Sequence[int] | None = None) -> None:
+        """Gives these gradients, or all, their results. Blocks, and then raises the first error."""
+        errors: dict[int, HoraError] = {}
+        for index in list(self._encoded) if indices is None else indices:
+            if (encoded := self._encoded.get(index)) is None:
+                continue
+            try:
+                encoded.handle.wait()
+                if encoded.restore is not None and (result := encoded.restore()).is_sparse:
+                    self._parameters.states[index].parameter.grad = result
+            except HoraError as error:
+                errors[index] = error
+            del self._encoded[index]
+        errors |= self._sender.deliver(indices)
+        if errors:
+            self._handle_errors(errors)
+
+    def reset(self) -> None:
+        """Forgets the backward passes and the reductions of this step, without waiting."""
+        self._parameters.collector.reset()
+        self._factor.end_step()
+        self._feedback.drop_saved()
+        self._encoded.clear()
+        self._unsent.clear()
+        self._agreed = _REGULAR
+        for group in self._parameters.groups:
+            group.reset()
+
+    def _is_missing(self, state: ParameterState) -> bool:
+        return self.takes_part(state) and not self._sender.is_sent(state.index)
+
+    def _step_factor(self) -> float | None:
+        return self._factor.step_factor(self._parameters.prefix, self.weight)
+
+    def _start(
+        self, states: list[ParameterState], group: GradientGroup | None, overlap: Overlap
+    ) -> None:
+        for state in states:
+            state.gradient_to_reduce()
+        is_copy = overlap == Overlap.COPY
+        for name, parts in _operations(states, group):
+            try:
+                tensors = [self._sender.take(part.index, overlap) for part in parts]
+                handle, restores = self._submit(name, parts, tensors, is_copy=is_copy)
+            except BaseException:
+                self._sender.discard([part.index for part in parts])
+                self._feedback.restore([name])
+                raise
+            for part, restore in zip(parts, restores, strict=True):
+                unpruned = part.encoding.unpruned()
+                self._encoded[part.index] = _Encoded(handle, restore, is_copy, unpruned)
+
+    def _submit(
+        self, name: str, states: list[ParameterState], tensors: list[torch.Tensor], *, is_copy: bool
+    ) -> Started:
+        """Starts one operation, which reduces the tensors in place."""
+        factor = self._step_factor()  # may rescale the residuals, so it precedes their copy
+        if is_copy and states[0].encoding.codec is not None:
+            self._feedback.save(name)
+        if all(map(self._keeps_layout, states)):
+            tensors = list(map(in_memory_order, tensors))
+        encodings = [state.encoding for state in states]
+        return start_group(self._parameters.key(name), tensors, encodings, factor)
+
+    def _keeps_layout(self, state: ParameterState) -> bool:
+        """Returns whether a gradient is sent in its memory order, which saves a GPU two copies."""
+        is_plain = state.encoding.is_plain and self.weight is None
+        return state.parameter.is_cuda and is_plain and self._keeps_layouts
+
+    def _handle_errors(self, errors: dict[int, HoraError]) -> None:
+        """Repeats the reductions that failed for their layout, and raises the first other error."""
+        failed = {self._parameters.states[index]: errors[index] for index in sorted(errors)}
+        # If the ranks' memory layouts differ, so do the shapes, and all ranks get this error.
+        mismatched = (s for s in failed if failed[s].reason is ErrorReason.SHAPE_MISMATCH)
+        if repeated := list(filter(self._keeps_layout, mismatched)):
+            self._keeps_layouts = False
+            named = ((self._parameters.key(s.name), s.gradient_to_reduce()) for s in repeated)
+            self.start_tensors(named, weight=None, exact=False)()
+        for state, error in failed.items():
+            if state in repeated:
+                continue
+            if isinstance(error, MismatchError):
+                raise add_mismatch_hint(error, [each.encoding for each in state.group_members])
+            raise error
+
+
+def _operations(
+    states: list[ParameterState], group: GradientGroup | None
+) -> Iterator[tuple[str, list[ParameterState]]]:
+    """Yields the name and the members of each operation. Sparse rows are gathered separately."""
+    dense = []
+    for state in states:
+        if group is None or state.is_gathered:
+            yield state.name, [state]
+        else:
+            dense.append(state)
+    if group is not None and dense:
+        yield group.name, dense
+
+
+def _drain(handle: Handle[Any], restore: Restore | None) -> None:
+    """Waits for an operation, and for the exchange of weights that ``restore`` may need."""
+    with suppress(HoraError):
+        handle.wait()
+        if restore is not None:
+            restore()

@@ -1,0 +1,227 @@
+"""The parameters of a reducer, with their names, hooks, groups and views."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from hora import _core
+from hora.codecs import Codec
+from hora.errors import UsageError
+from hora.torch.operations.tensors import has_aliases
+from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
+from hora.torch.optimizer.reducer.encoding import GradientEncoding
+from hora.torch.optimizer.reducer.gradient_memory import can_exchange, memory_checksum
+from hora.torch.optimizer.reducer.overlap import OverlapPolicy
+from hora.torch.optimizer.reducer.parameter_state import GradientGroup, ParameterState
+from hora.torch.optimizer.reducer.phase import PENDING_PHASES, StepPhase
+from hora.torch.optimizer.reducer.usage_errors import SHARED_CAUSE
+
+
+@dataclass(slots=True)
+class HookSettings:
+    """What the hooks do. The callbacks take a parameter's index, and hold the reducer weakly."""
+
+    is_active: bool  # if False, there are no hooks
+    passes: int
+    counts_passes: bool
+    uses_buckets: bool
+    has_views: bool
+    on_ready: Callable[[int], None]
+    on_overrun: Callable[[int], None]
+    on_gradient: Callable[[int], None] | None = None
+
+
+class TrackedParameters:
+    """Owns the parameters' hooks, which its destruction removes, and their C++ state.
+
+    Attributes:
+        prefix: The prefix of the operation names; empty until ``set_prefix``.
+        settings: ``configure`` applies changes to them.
+        are_direct: Whether the sender may submit every gradient without Python.
+        without_view: The parameters whose gradient view is not allocated yet.
+    """
+
+    instances: ClassVar[weakref.WeakSet[TrackedParameters]] = weakref.WeakSet()
+
+    def __init__(
+        self,
+        encoding: GradientEncoding,
+        step: StepPhase,
+        overlap: OverlapPolicy,
+        settings: HookSettings,
+    ) -> None:
+        self._encoding, self._step, self._overlap = encoding, step, overlap
+        self.settings = settings
+        self.prefix = ""
+        self.states: list[ParameterState] = []
+        self.groups: list[GradientGroup] = []
+        self.are_direct = True
+        self.hooks: dict[int, RemovableHandle] = {}  # by parameter index
+        self.without_view: list[ParameterState] = []
+        self._without_hook: list[ParameterState] = []  # frozen or lazy so far
+        self.is_suspended = False  # the hooks have been removed in favor of another reducer
+        self.records = _core.GradientRecords()
+        self.sender = _core.GradientSender(
+            self.records, encoding.op_options, memory_checksum, has_aliases, can_exchange
+        )
+        self.collector = _core.GradientCollector(
+            self.records,
+            self.sender,
+            on_pass=step.on_pass,
+            on_ready=settings.on_ready,
+            on_overrun=settings.on_overrun,
+            on_foreign=weak_callback(self._move_into_view),
+        )
+        self.configure()
+        weakref.finalize(self, _remove_hooks, self.hooks).atexit = False
+        self.instances.add(self)
+
+    def configure(self) -> None:
+        """Passes ``settings`` to the hooks."""
+        settings = self.settings
+        self.collector.configure(
+            settings.passes, settings.counts_passes, settings.uses_buckets, settings.on_gradient
+        )
+
+    def add(self, name: str, parameter: torch.Tensor, sparse_dim: int, may_be_direct: bool) -> None:
+        """Adds a parameter, without a hook so far."""
+        encoding = self._encoding.for_parameter(name, parameter)
+        is_direct = may_be_direct and encoding.is_plain
+        state = ParameterState(len(self.states), name, parameter, sparse_dim, encoding, is_direct)
+        self.states.append(state)
+        self.are_direct &= is_direct
+        self.collector.set_parameter(state.index, parameter)
+        self.update_routes([state])
+        self._without_hook.append(state)
+        if self.settings.has_views and sparse_dim == 0:
+            self.without_view.append(state)
+
+    def replace(self, state: ParameterState, parameter: torch.Tensor) -> None:
+        """Replaces a parameter, and keeps its name and its group."""
+        if state.index in self.hooks:
+            self.hooks.pop(state.index).remove()
+            self._without_hook.append(state)
+        state.encoding = self._encoding.for_parameter(state.name, parameter)
+        state.parameter, state.view = parameter, None
+        self.collector.set_parameter(state.index, parameter)
+        self.update_routes([state])
+        if self.settings.has_views and state not in self.without_view:
+            self.without_view.append(state)
+
+    def group(self, groups: Iterable[Sequence[int]]) -> list[GradientGroup]:
+        """Adds groups of parameter indices, split by codec, and returns them."""
+        added: list[GradientGroup] = []
+        for indices in groups:
+            by_codec: dict[Codec | None, list[ParameterState]] = {}
+            for state in (self.states[index] for index in indices):
+                by_codec.setdefault(state.encoding.codec, []).append(state)
+            added += map(GradientGroup, by_codec.values())
+        self.disable_direct_path([state for group in added for state in group.states])
+        self.groups += added
+        return added
+
+    def set_prefix(self, prefix: str) -> None:
+        """Names the operations."""
+        self.prefix = prefix
+        self.update_routes(self.states)
+
+    def key(self, name: str) -> str:
+        """Returns the operation name of a parameter's gradient, or of another operation."""
+        return f"{self.prefix}{name}"
+
+    def update_routes(self, states: Sequence[ParameterState]) -> None:
+        """Tells the sender the names of these gradients, and how to send them."""
+        for state in states:
+            state.overlap = self._overlap.overlap_of(state)
+            self.sender.set_route(state.index, self.key(state.name), state.is_direct, state.overlap)
+
+    def disable_direct_path(self, states: Sequence[ParameterState]) -> None:
+        """Routes these gradients through Python from now on."""
+        for state in states:
+            self.are_direct = state.is_direct = False
+        self.update_routes(states)
+
+    def claim(self) -> None:
+        """Suspends the hooks of the reducers that share a parameter, and registers its own.
+
+        The script may have dropped the other optimizer, which a reference cycle keeps alive.
+        """
+        for other in self._rivals():
+            _remove_hooks(other.hooks)
+            other._without_hook, other.is_suspended = list(other.states), True
+        self.is_suspended = False
+        self.register_hooks()
+
+    def claim_gradients(self) -> None:
+        """Like ``claim``, but raises ``UsageError`` if a gradient would be reduced twice."""
+        for other in self._rivals():
+            may_have_summed = other.settings.is_active and not self._encoding.is_average
+            if may_have_summed or other._step.phase in PENDING_PHASES:
+                raise UsageError(f"a gradient cannot be reduced: {SHARED_CAUSE}")
+        self.claim()
+
+    def register_hooks(self) -> None:
+        """Hooks the trainable parameters that have no hook yet, such as newly unfrozen ones."""
+        if not self._without_hook or self.is_suspended or not self.settings.is_active:
+            return
+        candidates, self._without_hook = self._without_hook, []
+        for state in candidates:
+            if not state.can_train:
+                self._without_hook.append(state)
+                continue
+            register = state.parameter.register_post_accumulate_grad_hook
+            hook = self.collector.hook(state.index)
+            self.hooks[state.index] = register(hook)  # type: ignore[no-untyped-call]
+
+    def close(self) -> None:
+        """Removes the hooks."""
+        _remove_hooks(self.hooks)
+        self.instances.discard(self)
+
+    def allocate_views(self) -> None:
+        """Allocates the missing gradient views. Collective if there are any."""
+        if not self.without_view:
+            return
+        # Symmetric memory is CPU memory.
+        ready = [s for s in self.without_view if s.can_train and s.parameter.is_cpu]
+        self.without_view = [state for state in self.without_view if not state.parameter.is_cuda]
+        for state, view in allocate_gradient_views(ready, self._encoding.process_set):
+            state.view = view
+            self.collector.set_view(state.index, view)
+            self.without_view.remove(state)
+
+    def renew_views(self) -> None:
+        """Makes ``allocate_views`` replace all views; symmetric memory belongs to one group."""
+        missing = set(self.without_view)
+        self.without_view = [s for s in self.states if s in missing or s.view is not None]
+
+    def _move_into_view(self, index: int) -> None:
+        self.states[index].move_into_view()
+
+    def _rivals(self) -> list[TrackedParameters]:
+        """Returns the other instances that have one of these parameters."""
+        ids = {id(state.parameter) for state in self.states}
+        others = (other for other in self.instances if other is not self)
+        return [other for other in others if any(id(s.parameter) in ids for s in other.states)]
+
+
+def weak_callback(method: Callable[..., None]) -> Callable[..., None]:
+    """Wraps a bound method weakly, so that a model does not keep its old optimizers alive."""
+    reference = weakref.WeakMethod(method)
+
+    def call(*args: Any) -> None:
+        if (bound := reference()) is not None:
+            bound(*args)
+
+    return call
+
+
+def _remove_hooks(hooks: dict[int, RemovableHandle]) -> None:
+    while hooks:
+        hooks.popitem()[1].remove()

@@ -1,0 +1,102 @@
+"""Derives a rank's vote from its gradients, and exchanges it with the other ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from zlib import crc32
+
+from hora import _core
+from hora.torch.operations.validation import ALLREDUCE, Options
+from hora.torch.optimizer.reducer.gradient_memory import gradient_checksum
+from hora.torch.optimizer.reducer.reductions import Reductions
+from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
+from hora.torch.optimizer.reducer.votes import ParameterVote, Place, Vote, decode, encode
+
+
+class Voter:
+    """Votes for one reducer. It reads the gradients, and changes none.
+
+    Attributes:
+        invalid: The gradients for which this rank has last voted ``is_invalid``.
+    """
+
+    def __init__(
+        self, parameters: TrackedParameters, reductions: Reductions, op_options: Options
+    ) -> None:
+        self._parameters, self._reductions = parameters, reductions
+        self._options = Options(
+            ALLREDUCE, process_set=op_options.process_set, priority=op_options.priority
+        )
+        self._stale: list[int] = []
+        self.invalid: list[int] = []
+
+    def on_local_gradients(self, place: Place, overlaps: bool, is_overrun: bool) -> Vote:
+        """Returns the vote of a rank whose gradients need a reduction."""
+        self._stale = self._reductions.find_stale()
+        # An extra pass modifies its gradient, and the hook has already raised an error for that.
+        self.invalid = [] if is_overrun else self._parameters.sender.changed(_core.Overlap.IN_PLACE)
+        return Vote(
+            place,
+            overlaps,
+            is_irregular=self._is_irregular(),
+            is_due=True,
+            is_stale=bool(self._stale),
+            is_invalid=bool(self.invalid),
+            is_overrun=is_overrun,
+        )
+
+    def on_reduced_gradients(self, place: Place, overlaps: bool, *, reads_all: bool) -> Vote:
+        """Returns the vote of a rank whose reduced gradients the script may have changed."""
+        self._stale, self.invalid = [], []
+        states = self._parameters.states
+        is_replaced = dict(self._parameters.records.changes())  # has each changed gradient
+        checksum, is_unread = 0, False
+        for state in states:
+            if (gradient := state.parameter.grad) is None:
+                continue
+            # A write through .data leaves the version unchanged, so every CPU gradient is read.
+            # Reading a GPU's gradients would make the host wait, for example after every clipping.
+            if gradient.is_cpu or reads_all or is_replaced.get(state.index):
+                checksum += crc32(state.name.encode(), gradient_checksum(gradient))
+            else:
+                is_unread = True
+        return Vote(
+            place,
+            overlaps,
+            is_irregular=self._is_irregular(),
+            is_changed=bool(is_replaced),
+            is_unchanged=not is_replaced,
+            is_kept=not all(is_replaced.get(state.index) for state in states if state.can_train),
+            is_unread=is_unread,
+        ).with_checksum(checksum)
+
+    def exchange(self, own: Vote, meanwhile: Callable[[], object] | None = None) -> Vote:
+        """Returns the combined vote. Collective. ``meanwhile`` may submit further operations."""
+        operation = _core.Vote(self._parameters.key("step()"), encode(own), self._options)
+        if meanwhile is not None:
+            meanwhile()
+        return decode(operation.wait())
+
+    def exchange_parameters(self) -> ParameterVote:
+        """Returns the combined vote on each parameter. Collective."""
+        parameters = self._parameters
+        states = sorted(parameters.states, key=lambda state: state.name)
+        order = [state.index for state in states]
+        own = ParameterVote(
+            with_gradient=frozenset(s.index for s in states if s.parameter.grad is not None),
+            sent=frozenset(filter(parameters.sender.is_sent, order)),
+            stale=frozenset(self._stale),
+        )
+        operation = _core.Vote(parameters.key("gradients()"), own.encode(order), self._options)
+        return ParameterVote.decode(operation.wait(), order)
+
+    def _is_irregular(self) -> bool:
+        parameters = self._parameters
+        is_sent = parameters.sender.is_sent
+        for index in parameters.records.frozen():
+            if parameters.states[index].parameter.grad is not None or is_sent(index):
+                return True
+        for group in parameters.groups:
+            if len({is_sent(state.index) for state in group.states if state.can_train}) > 1:
+                return True
+        return False

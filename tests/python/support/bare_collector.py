@@ -1,0 +1,20 @@
+"""The C++ gradient hooks, without an optimizer."""
+
+from __future__ import annotations
+
+from hora import _core
+from hora.torch.operations.tensors import has_aliases
+from hora.torch.optimizer.reducer.gradient_memory import can_exchange, memory_checksum
+
+
+def collector_for(parameters, overlaps):
+    """Returns a collector that sums in place, its sender, and the indices left to Python."""
+    records, callbacks = _core.GradientRecords(), []
+    options = _core.Options(_core.ALLREDUCE, reduce_op=_core.SUM)
+    sender = _core.GradientSender(records, options, memory_checksum, has_aliases, can_exchange)
+    collector = _core.GradientCollector(records, sender, lambda _: None, *[callbacks.append] * 3)
+    overlap = _core.Overlap.IN_PLACE if overlaps else _core.Overlap.NONE
+    for index, parameter in enumerate(parameters):
+        collector.set_parameter(index, parameter)
+        sender.set_route(index, f"gradient.{index}", True, overlap)
+    return collector, sender, callbacks

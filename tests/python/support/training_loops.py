@@ -1,0 +1,208 @@
+"""Generates random training loops, and runs them with and without hora.
+
+``HORA_TEST_LOOPS=first:count`` selects other seeds, for example ``0:5000``.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+
+import torch
+from rank_values import seeded
+from torch import nn
+
+FIRST, COUNT = map(int, os.environ.get("HORA_TEST_LOOPS", "0:200").split(":"))
+LAYERS = 3
+
+
+def generate(seed, most_steps=4):
+    """Returns the options of an optimizer, and the actions of a loop as (name, argument)."""
+    rng = random.Random(seed)
+    options = {
+        "kind": rng.choice(["AllReduce", "groups", "ShardedUpdate"]),
+        "overlap": rng.choice([None, False, True]),
+        "passes": rng.choice([1, 1, 2, 3]),
+        "is_scaled": rng.random() < 0.3,
+    }
+    actions = []
+    for _ in range(rng.randint(2, most_steps)):
+        step = [("zero_grad", rng.random() < 0.7)] * (rng.random() < 0.9)
+        step += [("no_sync", None)] * rng.choice([0, 0, 1, 2])
+        step += [("backward", None)] * rng.randint(not step[1:], options["passes"])
+        step += [("synchronize", None)] * (rng.random() < 0.3)
+        step += [("clip", rng.random() < 0.7)] * (rng.random() < 0.4)
+        for _ in range(rng.choice([0, 1, 1, 2, 3])):
+            step.insert(rng.randint(0, len(step)), _unusual_action(rng))
+        ending = rng.choices(["step", "skip_synchronize", "skipped step"], [8, 1, 1])[0]
+        actions += [*step, (ending, None)]
+    return options, actions
+
+
+def _unusual_action(rng):
+    layer = rng.randrange(LAYERS)
+    weighted = {
+        ("freeze", layer): 4,
+        ("unfreeze", layer): 3,
+        ("assign", layer): 2,
+        ("assign", None): 1,
+        ("overflow", None): 1,
+        ("read lr", layer): 3,
+        ("read gradients", layer): 2,
+        ("synchronize", None): 1,
+        ("backward", None): 0.5,
+        ("zero_grad", True): 0.5,
+        ("second optimizer", None): 1,
+    }
+    return rng.choices(list(weighted), list(weighted.values()))[0]
+
+
+class OneProcess:
+    """Runs the actions without hora, on the data of all ranks."""
+
+    def __init__(self, hvd, options):
+        self.hvd, self.options, self.ranks = hvd, options, range(hvd.size())
+        self.layers = self.make_layers(seeded(0))
+        self.parameters = [parameter for layer in self.layers for parameter in layer]
+        self.scaler = torch.amp.GradScaler("cpu", 16.0, enabled=options["is_scaled"])
+        self.scaler.scale(torch.zeros(1))
+        self.time, self.overflows, self.is_unscaled = 0, False, False
+        self.optimizers = []
+        self.second_optimizer(None)
+
+    def make_layers(self, generator):
+        """Each layer has a parameter that all ranks use, and one that only the last rank uses."""
+        return [
+            [nn.Parameter(torch.randn(size, generator=generator)) for size in (70, 3)]
+            for _ in range(LAYERS)
+        ]
+
+    def run(self, name, argument):
+        self.time += 1
+        getattr(self, name.replace(" ", "_"))(argument)
+
+    def data(self, rank, like):
+        return torch.randn(like.shape, generator=seeded(100 * self.time + rank))
+
+    def second_optimizer(self, _):
+        self.optimizer = torch.optim.SGD(self.parameters, lr=0.1)
+        self.optimizers.append(self.optimizer)  # the earlier ones stay alive
+        self.is_unscaled = False
+
+    def zero_grad(self, set_to_none):
+        self.optimizer.zero_grad(set_to_none)
+
+    def backward(self, _):
+        loss = torch.zeros((), requires_grad=True)
+        for rank in self.ranks:
+            is_last = rank == self.hvd.size() - 1
+            factor = (torch.inf if self.overflows and is_last else 1) / len(self.ranks)
+            for value in self.used_values(is_last):
+                loss = loss + factor * (value * self.data(rank, value)).sin().sum()
+        self.scaler.scale(loss).backward()
+        self.overflows = False
+
+    def used_values(self, is_last_rank):
+        return [parameter for layer in self.layers for parameter in layer[: 1 + is_last_rank]]
+
+    def no_sync(self, _):
+        self.backward(None)
+
+    def overflow(self, _):
+        self.overflows = self.options["is_scaled"]
+
+    def freeze(self, layer):
+        for parameter in self.layers[layer]:
+            parameter.requires_grad_(False)
+
+    def unfreeze(self, layer):
+        for parameter in self.layers[layer]:
+            parameter.requires_grad_(True)
+
+    def assign(self, layer):
+        for parameter in self.parameters if layer is None else self.layers[layer]:
+            parameter.grad = sum(self.data(r, parameter) for r in self.ranks) / len(self.ranks)
+
+    def synchronize(self, _):
+        pass
+
+    def read_lr(self, _):
+        pass
+
+    def read_gradients(self, _):
+        pass
+
+    def clip(self, through_groups):
+        if not self.is_unscaled:
+            self.scaler.unscale_(self.optimizer)
+        self.is_unscaled = True
+        if not through_groups:
+            self.synchronize(None)
+        parameters = self.optimizer.param_groups[0]["params"] if through_groups else self.parameters
+        if all(p.grad is None or p.grad.isfinite().all() for p in parameters):
+            nn.utils.clip_grad_norm_(parameters, 2.0)
+
+    def step(self, _):
+        try:
+            self.scaler.step(self.optimizer)
+            self.scaler.update()
+        except AssertionError:  # GradScaler has found no gradients, so none has overflowed
+            self.optimizer.step()
+        self.end_iteration()
+
+    def end_iteration(self):
+        vars(self.scaler).get("_per_optimizer_states", {}).clear()
+        self.is_unscaled = False
+
+    def skip_synchronize(self, _):
+        self.step(None)
+
+    def skipped_step(self, _):
+        self.synchronize(None)
+        self.zero_grad(True)
+        self.end_iteration()
+
+
+class Distributed(OneProcess):
+    """Runs the actions on this rank's data."""
+
+    def __init__(self, hvd, options):
+        super().__init__(hvd, options)
+        self.ranks = [hvd.rank()]
+
+    def second_optimizer(self, _):
+        if self.optimizers:
+            self.optimizer.synchronize()
+        super().second_optimizer(None)
+        kind = self.options["kind"]
+        self.optimizer = self.hvd.DistributedOptimizer(
+            self.optimizer,
+            backward_passes_per_step=self.options["passes"],
+            groups=[self.parameters[:4], self.parameters[4:]] if kind == "groups" else None,
+            compression=self.options.get("compression"),
+            overlap=self.options["overlap"],
+            algorithm=self.hvd.ShardedUpdate() if kind == "ShardedUpdate" else None,
+        )
+        self.optimizers.append(self.optimizer)
+
+    def no_sync(self, _):
+        with self.optimizer.no_sync():
+            self.backward(None)
+
+    def synchronize(self, _):
+        self.optimizer.synchronize()
+
+    def read_lr(self, rank):
+        if self.hvd.rank() == rank % self.hvd.size():
+            assert self.optimizer.param_groups[0]["lr"] == 0.1
+        self.hvd.barrier()  # would stall if the read had started a reduction
+
+    def read_gradients(self, rank):
+        if self.hvd.rank() == rank % self.hvd.size():
+            [p.grad.norm() for p in self.optimizer.param_groups[0]["params"] if p.grad is not None]
+        self.optimizer.synchronize()
+
+    def skip_synchronize(self, _):
+        self.optimizer.synchronize()
+        with self.optimizer.skip_synchronize():
+            self.step(None)
