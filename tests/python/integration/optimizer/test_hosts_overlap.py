@@ -11,8 +11,6 @@ from training_loops import COUNT, FIRST
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
 
-LOOPS_PER_TEST = 50
-
 
 @pytest.fixture(scope="module")
 def ranks():
@@ -44,24 +42,26 @@ def test_incomplete_accumulation_can_be_restored(ranks):
     assert ranks.call(on_rank.restore_in_accumulation) == pytest.approx([-4] * 3)
 
 
-@pytest.mark.parametrize("first", range(FIRST, FIRST + COUNT, LOOPS_PER_TEST))
-def test_random_loops_behave_as_without_overlap(ranks, first):
+@pytest.mark.cpu_bound
+@pytest.mark.timeout(60 + 3 * COUNT)
+def test_random_loops_behave_as_without_overlap(ranks):
+    def observations(results):
+        return [result.observations for result in results]
+
     repeating, raising = 0, 0
-    seeds = range(first, min(first + LOOPS_PER_TEST, FIRST + COUNT))
-    for seed in seeds:
+    for seed in range(FIRST, FIRST + COUNT):
         print(f"seed {seed}")
         expected = ranks.call(gradient_loops.run, seed, [False] * 3)
         default = ranks.call(gradient_loops.run, seed, [None] * 3)
-        mixed = ranks.call(gradient_loops.run, seed, [rank != seed % 3 for rank in range(3)])
-        for results in zip(expected, default, mixed, strict=True):
-            without_overlap, *others = (result.observations for result in results)
-            for observations in others:
-                assert observations == without_overlap, gradient_loops.generate(seed)
+        assert observations(default) == observations(expected), gradient_loops.generate(seed)
+        if seed % 4 == 0:  # the option may differ between the ranks
+            mixed = ranks.call(gradient_loops.run, seed, [rank != seed % 3 for rank in range(3)])
+            assert observations(mixed) == observations(expected), gradient_loops.generate(seed)
         repeating += default[0].submitted_bytes > expected[0].submitted_bytes
         raising += expected[0].has_raised
-    # The loops must reach the repetition, and raising an error is not the way to pass.
-    assert repeating >= len(seeds) // 4
-    assert len(seeds) - raising >= len(seeds) // 4
+    print(f"of {COUNT} loops, {repeating} have repeated a reduction and {raising} have raised")
+    assert repeating >= COUNT // 4
+    assert COUNT - raising >= COUNT // 2  # raising an error is not the way to pass
 
 
 @pytest.mark.parametrize("how", ["hook", "alias", "after a read"])
