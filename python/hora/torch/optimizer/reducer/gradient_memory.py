@@ -31,7 +31,8 @@ def can_exchange(gradient: torch.Tensor, buffer: torch.Tensor) -> bool:
     """Returns whether the script could not tell if the gradient got the memory of the buffer."""
     fills_storage = gradient.untyped_storage().nbytes() == gradient.nbytes
     # The parameter and the Python object hold the tensor. A DLPack export would be a third owner.
-    is_private = gradient._use_count() <= 2 and is_movable(gradient)
+    owners: int = gradient._use_count()  # type: ignore[attr-defined]
+    is_private = owners <= 2 and is_movable(gradient)
     return fills_storage and is_private and gradient.stride() == buffer.stride()
 
 
