@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -62,12 +61,12 @@ class _SleepingLayer(torch.autograd.Function):
     def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         seconds, is_embedding, sizes = context.layer
         end = time.monotonic() + seconds
-        arrays = [np.full(size, worker.rank + 1, np.float32) for size in sizes]
+        gradients = [torch.full((size,), worker.rank + 1.0) for size in sizes]
         if is_embedding:
             period = USED_ROWS * EMBEDDING_WIDTH
-            arrays[0][: sizes[0] // period * period].reshape(-1, period)[:, EMBEDDING_WIDTH:] = 0
+            gradients[0][: sizes[0] // period * period].reshape(-1, period)[:, EMBEDDING_WIDTH:] = 0
         time.sleep(max(0, end - time.monotonic()))
-        return (gradient, None, None, *map(torch.from_numpy, arrays))
+        return (gradient, None, None, *gradients)
 
 
 class _SleepingModel(nn.Module):
