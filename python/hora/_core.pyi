@@ -804,6 +804,11 @@ class Overlap:
     COPY: Overlap
     IN_PLACE: Overlap
 
+class CopyTask:
+    """Copies a gradient to its buffer, unless the engine's thread has done so."""
+
+    def __call__(self) -> int: ...  # returns the checksum
+
 class GradientSender:
     """Owns the memory in which gradients are reduced. See ``gradient_sender.h``."""
 
@@ -814,6 +819,7 @@ class GradientSender:
         checksum: Callable[[Any], int],
         has_aliases: Callable[[Any], bool],
         can_exchange: Callable[[Any, Any], bool],
+        defer_copy: Callable[[Any, CopyTask], bool],
     ) -> None: ...
     def set_route(self, index: int, key: str, is_direct: bool, overlap: Overlap) -> None: ...
     def send_remaining(self) -> bool:

@@ -36,21 +36,24 @@ void BindRecords(py::module_& module) {
 }
 
 void BindSender(py::module_& module) {
+  py::class_<CopyTask, std::shared_ptr<CopyTask>>(module, "CopyTask")
+      .def("__call__", &CopyTask::Finish);
   py::enum_<Overlap>(module, "Overlap")
       .value("NONE", Overlap::kNone)
       .value("COPY", Overlap::kCopy)
       .value("IN_PLACE", Overlap::kInPlace);
   const auto make = [](std::shared_ptr<GradientRecords> records, py::handle options,
-                       py::object checksum, py::object has_aliases, py::object can_exchange) {
-    return std::make_shared<GradientSender>(
-        std::move(records), OptionsOf(options),
-        GradientQueries{.checksum = std::move(checksum),
-                        .has_aliases = std::move(has_aliases),
-                        .can_exchange = std::move(can_exchange)});
+                       py::object checksum, py::object has_aliases, py::object can_exchange,
+                       py::object defer_copy) {
+    return std::make_shared<GradientSender>(std::move(records), OptionsOf(options),
+                                            GradientQueries{.checksum = std::move(checksum),
+                                                            .has_aliases = std::move(has_aliases),
+                                                            .can_exchange = std::move(can_exchange),
+                                                            .defer_copy = std::move(defer_copy)});
   };
   py::class_<GradientSender, std::shared_ptr<GradientSender>>(module, "GradientSender")
       .def(py::init(make), py::arg("records"), py::arg("options"), py::arg("checksum"),
-           py::arg("has_aliases"), py::arg("can_exchange"))
+           py::arg("has_aliases"), py::arg("can_exchange"), py::arg("defer_copy"))
       .def("set_route", &GradientSender::SetRoute)
       .def("send_remaining", &GradientSender::SendRemaining)
       .def("take", &GradientSender::Take)

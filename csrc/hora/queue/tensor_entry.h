@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <span>
 #include <vector>
@@ -37,6 +38,12 @@ struct GroupCall {
   Footprint footprint;                                 // set by the queue
 };
 
+// What the queue records about an entry for stall warnings and reports.
+struct PendingInfo {
+  TimePoint since{};  // submission time, accurate to a few milliseconds
+  RankSet missing;    // see TensorQueue::SetMissing
+};
+
 // The submitter must keep the tensors alive until the handle is done, and device tensors until the
 // device has reached Outcome::on_device.
 struct TensorEntry {
@@ -54,8 +61,10 @@ struct TensorEntry {
   GroupCall call;
   EventPool::Lease ready;  // device work waits for this event; may be null
   std::shared_ptr<Handle> handle;
-  TimePoint since{};  // submission time, accurate to a few milliseconds; set by the queue
-  RankSet missing;    // see TensorQueue::SetMissing
+  // If set, TensorQueue::Drain calls it, before the engine reads the input. The submitter can thus
+  // leave the writing of the input to the engine's thread. It must not throw.
+  std::function<void()> write_input;
+  PendingInfo pending;
 
   std::size_t input_bytes() const {
     std::size_t bytes = input.nbytes();

@@ -77,7 +77,7 @@ Status TensorQueue::Push(TensorEntry&& entry, bool in_bucket) {
                  "first",
                  CalledOperation(request.params.kind, request.params.call), request.name);
   }
-  entry.since = newest_ = std::max(now, newest_ + Duration(1));
+  entry.pending.since = newest_ = std::max(now, newest_ + Duration(1));
   if (request.params.kind == OpKind::kJoin) ReleaseBucketLocked();
   if (request.params.kind == OpKind::kJoin && !successors_.empty()) {
     deferred_join_ = std::move(entry);
@@ -190,6 +190,14 @@ void TensorQueue::ReleaseMemory(const TensorEntry& entry) {
 
 void TensorQueue::Drain(std::vector<TensorEntry*>& fresh) {
   if (!has_fresh()) return;
+  const std::size_t known = fresh.size();
+  TakeFresh(fresh);
+  for (const TensorEntry* entry : std::span(fresh).subspan(known)) {
+    if (entry->write_input) entry->write_input();
+  }
+}
+
+void TensorQueue::TakeFresh(std::vector<TensorEntry*>& fresh) {
   const MutexLock lock(mutex_);
   if (fresh.empty()) {
     fresh.swap(fresh_);
@@ -209,7 +217,7 @@ TensorEntry* TensorQueue::Find(std::string_view name) {
 
 void TensorQueue::SetMissing(std::string_view name, const RankSet& missing) {
   const MutexLock lock(mutex_);
-  if (TensorEntry* const entry = FindLocked(std::string(name))) entry->missing = missing;
+  if (TensorEntry* const entry = FindLocked(std::string(name))) entry->pending.missing = missing;
 }
 
 std::shared_ptr<Handle> TensorQueue::RemoveLocked(TensorEntry* entry) {
@@ -301,8 +309,8 @@ std::vector<PendingOperation> TensorQueue::Pending() const {
     const MutexLock lock(mutex_);
     pending.reserve(entries_.size());
     for (const auto& [name, entry] : entries_) {
-      pending.push_back({entry.request.params.kind, entry.request.name, entry.since,
-                         entry.call.number, entry.missing, entry.handle});
+      pending.push_back({entry.request.params.kind, entry.request.name, entry.pending.since,
+                         entry.call.number, entry.pending.missing, entry.handle});
     }
   }
   std::ranges::sort(pending, {}, &PendingOperation::since);  // no two times are equal

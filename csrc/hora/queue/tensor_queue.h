@@ -34,7 +34,7 @@ struct PendingOperation {
 
 // Owns the entries; the engine's stages pass them on by pointer. Any thread may call Push, Pending
 // and the counters. The negotiating and executing threads call the other methods, each for its own
-// entries. No call but Detach blocks for longer than a lookup.
+// entries. No call but Detach and Drain blocks for longer than a lookup.
 class TensorQueue {
  public:
   static constexpr std::size_t kBucketBytes = 25u << 20;  // the default of DistributedDataParallel
@@ -60,7 +60,7 @@ class TensorQueue {
   bool ReleaseBucket(const Handle* handle = nullptr);
 
   // Appends the entries pushed since the last call to `fresh`. They stay valid and unchanged until
-  // they are removed.
+  // they are removed. Calls their `write_input` without the lock.
   void Drain(std::vector<TensorEntry*>& fresh);
 
   // Returns the pending entry with that name, or null.
@@ -101,6 +101,7 @@ class TensorQueue {
   const std::atomic<std::uint64_t>& last_named_call() const { return last_named_call_; }
 
  private:
+  void TakeFresh(std::vector<TensorEntry*>& fresh);
   // TryInsert leaves `entry` unchanged if its name or, for a call, its memory is in use.
   TensorEntry* FindLocked(const std::string& name) HORA_REQUIRES(mutex_);
   bool TryInsert(TensorEntry& entry, bool in_bucket = false) HORA_REQUIRES(mutex_);

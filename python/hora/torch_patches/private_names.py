@@ -115,6 +115,7 @@ NAMES = {
         "torch.Tensor": "_post_accumulate_grad_hooks _use_count",
         "torch.UntypedStorage": "_cdata",
         "torch.amp.GradScaler()": "_lazy_init_scale_growth_tracker _per_optimizer_states _scale",
+        "torch.autograd.Variable": "_execution_engine.queue_callback",
         "torch.nn.Module()": "_buffers _compiled_call_impl _metadata _modules _parameters",
         "torch.nn.modules.batchnorm": "_BatchNorm _NormBase",
         "torch.optim.Optimizer()": """

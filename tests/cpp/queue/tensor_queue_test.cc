@@ -46,6 +46,23 @@ TEST(TensorQueue, DrainsInOrderOfSubmissionOnce) {
   EXPECT_EQ(NamesOf(fresh), (std::vector<std::string>{"b", "a", "c"}));
 }
 
+TEST(TensorQueue, DrainWritesEachInputOnceAndWithoutTheLock) {
+  TensorQueue queue;
+  int writes = 0;
+  TensorEntry entry = Entry("a");
+  entry.write_input = [&] {
+    ++writes;
+    EXPECT_TRUE(queue.Push(Entry("b")).ok());
+  };
+  ASSERT_TRUE(queue.Push(std::move(entry)).ok());
+  EXPECT_EQ(writes, 0);
+  std::vector<TensorEntry*> fresh;
+  queue.Drain(fresh);
+  queue.Drain(fresh);
+  EXPECT_EQ(writes, 1);
+  EXPECT_EQ(NamesOf(fresh), (std::vector<std::string>{"a", "b"}));
+}
+
 TensorEntry Gradient(const std::string& name, std::size_t bytes) {
   TensorEntry entry = Entry(name);
   entry.input.dtype = DType::kUInt8;

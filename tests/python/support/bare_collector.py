@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from hora import _core
-from hora.torch.operations.tensors import has_aliases
-from hora.torch.optimizer.reducer.gradient_memory import can_exchange, memory_checksum
+from hora.torch.optimizer.reducer.gradient_memory import make_sender
 
 
 def collector_for(parameters, overlaps):
     """Returns a collector that sums in place, its sender, and the indices left to Python."""
     records, callbacks = _core.GradientRecords(), []
     options = _core.Options(_core.ALLREDUCE, reduce_op=_core.SUM)
-    sender = _core.GradientSender(records, options, memory_checksum, has_aliases, can_exchange)
+    sender = make_sender(records, options)
     collector = _core.GradientCollector(records, sender, lambda _: None, *[callbacks.append] * 3)
     overlap = _core.Overlap.IN_PLACE if overlaps else _core.Overlap.NONE
     for index, parameter in enumerate(parameters):

@@ -13,18 +13,17 @@ namespace {
 
 namespace py = pybind11;
 
-// A block stays in a core's private cache between its checksum and its copy.
+// A block stays in a core's private cache between its copy and its checksum.
 constexpr std::size_t kCopyBlockBytes = 128u << 10;
-// A smaller gradient is copied faster than PyTorch can check and exchange its storage.
-constexpr std::size_t kMinExchangeBytes = 64u << 10;
+// Copying a smaller gradient is faster than deferring the copy, or than exchanging its storage.
+constexpr std::size_t kMinLargeBytes = 64u << 10;
 
 std::uint32_t CopyWithChecksum(std::span<const std::byte> from, std::byte* to) {
   std::uint32_t checksum = 0;
-  while (!from.empty()) {
-    const std::span<const std::byte> block = from.first(std::min(from.size(), kCopyBlockBytes));
-    checksum = Crc32c(block, checksum);
-    to = std::copy(block.begin(), block.end(), to);
-    from = from.subspan(block.size());
+  for (std::size_t at = 0; at < from.size(); at += kCopyBlockBytes) {
+    const std::size_t count = std::min(from.size() - at, kCopyBlockBytes);
+    std::copy_n(from.data() + at, count, to + at);
+    checksum = Crc32c({to + at, count}, checksum);
   }
   return checksum;
 }
@@ -39,23 +38,49 @@ bool ReadAlike(py::handle first, TensorView& first_view, py::handle second,
 
 }  // namespace
 
-py::object GradientCopy::Take(py::handle gradient, const GradientQueries& queries) {
+std::uint32_t CopyTask::Finish() {
+  const MutexLock lock(mutex_);
+  if (!checksum_) checksum_ = CopyWithChecksum(from_, to_);
+  return *checksum_;
+}
+
+py::object GradientCopy::Begin(py::handle gradient, const GradientQueries& queries) {
+  Finish();
   if (IsSparse(gradient)) {
     buffer_ = gradient.attr("clone")();
     checksum_ = queries.checksum(gradient).cast<std::uint32_t>();
     return buffer_;
   }
   if (!Fits(gradient)) buffer_ = gradient.attr("new_empty")(gradient.attr("shape"));
-  if (TensorView from, to; ReadAlike(gradient, from, buffer_, to)) {
-    checksum_ = CopyWithChecksum(from.bytes(), to.data);
-  } else {
+  if (TensorView from, to; !ReadAlike(gradient, from, buffer_, to)) {
     buffer_.attr("copy_")(gradient);
     checksum_ = queries.checksum(gradient).cast<std::uint32_t>();
+  } else if (from.nbytes() < kMinLargeBytes) {
+    checksum_ = CopyWithChecksum(from.bytes(), to.data);
+  } else {
+    source_ = AliasOf(gradient);
+    task_ = std::make_shared<CopyTask>(from.bytes(), to.data);
   }
   return buffer_;
 }
 
-bool GradientCopy::Matches(py::handle gradient, const GradientQueries& queries) const {
+void GradientCopy::Finish() {
+  if (task_ == nullptr) return;
+  checksum_ = std::exchange(task_, nullptr)->Finish();
+  source_ = {};
+}
+
+std::function<void()> GradientCopy::Defer(py::handle parameter, const GradientQueries& queries) {
+  const std::shared_ptr<CopyTask> task = task_;
+  if (task != nullptr && queries.defer_copy(parameter, task).cast<bool>()) {
+    return [task] { task->Finish(); };
+  }
+  Finish();
+  return nullptr;
+}
+
+bool GradientCopy::Matches(py::handle gradient, const GradientQueries& queries) {
+  Finish();
   if (RequiresGrad(gradient)) return false;
   if (TensorView memory, copy; ReadAlike(gradient, memory, buffer_, copy)) {
     return Crc32c(memory.bytes()) == checksum_;
@@ -68,12 +93,17 @@ void GradientCopy::Deliver(py::handle gradient, const GradientQueries& queries) 
   TensorView to;
   if (!ReadAlike(buffer_, from, gradient, to)) {
     AliasOf(gradient).attr("copy_")(buffer_);
-  } else if (to.nbytes() >= kMinExchangeBytes &&
+  } else if (to.nbytes() >= kMinLargeBytes &&
              queries.can_exchange(gradient, buffer_).cast<bool>()) {
     gradient.attr("data") = std::exchange(buffer_, AliasOf(gradient));
   } else {
     std::copy_n(from.data, from.nbytes(), to.data);
   }
+}
+
+void GradientCopy::Free() {
+  Finish();
+  buffer_ = {};
 }
 
 bool GradientCopy::Fits(py::handle gradient) const {

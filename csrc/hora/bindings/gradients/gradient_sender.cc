@@ -28,7 +28,7 @@ GradientSender::GradientSender(std::shared_ptr<GradientRecords> records, Options
     : records_(std::move(records)), options_(std::move(options)), queries_(std::move(queries)) {}
 
 void GradientSender::SetRoute(std::size_t index, std::string key, bool is_direct, Overlap overlap) {
-  slots_.resize(records_->size());
+  if (index == slots_.size()) slots_.emplace_back();
   Slot& slot = slots_.at(index);
   slot.key = std::move(key);
   slot.is_direct = is_direct;
@@ -60,6 +60,7 @@ py::object GradientSender::Take(std::size_t index, Overlap overlap) {
   }
   Slot& slot = slots_.at(index);
   slot.flight = Prepare(index, gradient, overlap);
+  slot.copy.Finish();
   slot.state = State::kInFlight;
   return slot.flight.operand;
 }
@@ -89,10 +90,10 @@ void GradientSender::Separate() {
   }
 }
 
-GradientSender::Indices GradientSender::Changed(Overlap overlap) const {
+GradientSender::Indices GradientSender::Changed(Overlap overlap) {
   Indices changed;
   for (std::size_t index = 0; index < slots_.size(); ++index) {
-    const Slot& slot = slots_[index];
+    Slot& slot = slots_[index];
     if (slot.state != State::kInFlight || slot.flight.overlap != overlap) continue;
     const py::object gradient = GradientOf(records_->parameter(index));
     const bool is_same =
@@ -172,6 +173,7 @@ bool GradientSender::Submit(std::size_t index, Overlap overlap) {
   entry.request.params = options_.params;
   entry.input = *memory;
   entry.output = std::move(*memory);
+  entry.write_input = slot.copy.Defer(records_->parameter(index), queries_);
   Result<Submission> submission = SubmitOperation(
       *set_, std::move(entry),
       {.options = options_, .operand = flight.operand, .will_wait = overlap == Overlap::kNone});
@@ -191,7 +193,7 @@ GradientSender::Flight GradientSender::Prepare(std::size_t index, const py::obje
       flight.operand = gradient;
       break;
     case Overlap::kCopy:
-      flight.operand = slots_[index].copy.Take(gradient, queries_);
+      flight.operand = slots_[index].copy.Begin(gradient, queries_);
       break;
     case Overlap::kInPlace:
       flight.addresses = AddressesOf(gradient);
@@ -221,6 +223,7 @@ void GradientSender::WriteResult(Slot& slot, py::handle gradient) {
 }
 
 void GradientSender::EndFlight(Slot& slot, State state) {
+  slot.copy.Finish();
   slot.handle.reset();
   slot.flight = {};
   slot.state = state;

@@ -59,7 +59,7 @@ class GradientSender {
 
   bool IsSent(std::size_t index) const { return slots_.at(index).state != State::kUnsent; }
   // Returns the gradients in flight that were sent in this way, and have changed since.
-  Indices Changed(Overlap overlap) const;
+  Indices Changed(Overlap overlap);
 
   // Waits for these gradients, or for all, and gives them their results. Makes the current CUDA
   // stream wait. Returns the exception of each failed operation of this class, by index.

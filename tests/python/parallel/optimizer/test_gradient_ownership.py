@@ -153,6 +153,27 @@ def test_mask_from_after_the_backward_pass_is_applied(hvd, overlap):
 
 
 @on_cpu
+@pytest.mark.parametrize("in_hook", [False, True])
+def test_script_may_reallocate_the_storage_of_a_large_gradient(hvd, in_hook):
+    """The allocator unmaps memory of this size, so a late copy would crash."""
+    weight = nn.Parameter(torch.zeros(9 << 20))
+    optimizer = wrapped(hvd, nn.ParameterList([weight]), op=hvd.Sum)
+
+    def reallocate(parameter):
+        storage = parameter.grad.untyped_storage()
+        storage.resize_(0).resize_(2 * parameter.nbytes)
+        parameter.grad.data.fill_(2)
+
+    if in_hook:
+        weight.register_post_accumulate_grad_hook(reallocate)
+    weight.sum().backward()
+    if not in_hook:
+        reallocate(weight)
+    optimizer.step()
+    assert weight.min() == weight.max() == -2 * hvd.size()
+
+
+@on_cpu
 def test_large_gradient_and_its_buffer_take_turns(hvd):
     weight = nn.Parameter(torch.zeros(1 << 15))
     optimizer = wrapped(hvd, nn.ParameterList([weight]), op=hvd.Sum)

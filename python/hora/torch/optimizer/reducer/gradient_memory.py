@@ -6,8 +6,17 @@ from zlib import crc32
 
 import torch
 
+from hora import _core
 from hora.torch.operations.checksums import checksum
-from hora.torch.operations.tensors import is_movable
+from hora.torch.operations.tensors import has_aliases, is_movable
+from hora.torch.optimizer.reducer.access_watch import is_in_backward
+
+
+def make_sender(records: _core.GradientRecords, options: _core.Options) -> _core.GradientSender:
+    """Returns a sender that uses the functions of this module."""
+    return _core.GradientSender(
+        records, options, _memory_checksum, has_aliases, _can_exchange, _defer_copy
+    )
 
 
 def gradient_checksum(gradient: torch.Tensor) -> int:
@@ -19,7 +28,14 @@ def gradient_checksum(gradient: torch.Tensor) -> int:
         return checksum(gradient.detach().resolve_conj().resolve_neg())
 
 
-def memory_checksum(gradient: torch.Tensor) -> int:
+def can_copy(gradient: torch.Tensor | None) -> bool:
+    """Returns whether a hook may send a copy of the gradient. The reduction handles the others."""
+    if type(gradient) is not torch.Tensor or gradient.requires_grad:
+        return False
+    return gradient.is_cpu and gradient.layout in (torch.strided, torch.sparse_coo)
+
+
+def _memory_checksum(gradient: torch.Tensor) -> int:
     """Returns 32 bits that depend on the values and the layout. Does not reorder the values."""
     if gradient.is_sparse:
         return (checksum(gradient._indices()) + checksum(gradient._values())) % (1 << 32)
@@ -27,7 +43,7 @@ def memory_checksum(gradient: torch.Tensor) -> int:
     return crc32(bytes(order), gradient_checksum(gradient.permute(order)))
 
 
-def can_exchange(gradient: torch.Tensor, buffer: torch.Tensor) -> bool:
+def _can_exchange(gradient: torch.Tensor, buffer: torch.Tensor) -> bool:
     """Returns whether the script could not tell if the gradient got the memory of the buffer."""
     fills_storage = gradient.untyped_storage().nbytes() == gradient.nbytes
     # The parameter and the Python object hold the tensor. A DLPack export would be a third owner.
@@ -36,8 +52,13 @@ def can_exchange(gradient: torch.Tensor, buffer: torch.Tensor) -> bool:
     return fills_storage and is_private and gradient.stride() == buffer.stride()
 
 
-def can_copy(gradient: torch.Tensor | None) -> bool:
-    """Returns whether a hook may send a copy of the gradient. The reduction handles the others."""
-    if type(gradient) is not torch.Tensor or gradient.requires_grad:
+def _defer_copy(parameter: torch.Tensor, task: _core.CopyTask) -> bool:
+    """Makes the backward pass complete the copy at its end. Returns False if that is too late.
+
+    The copy must be complete when the script gets the gradient, whose storage it may reallocate.
+    """
+    has_other_hooks = len(parameter._post_accumulate_grad_hooks or ()) > 1
+    if has_other_hooks or not is_in_backward():
         return False
-    return gradient.is_cpu and gradient.layout in (torch.strided, torch.sparse_coo)
+    torch.autograd.Variable._execution_engine.queue_callback(task)  # type: ignore[arg-type]
+    return True

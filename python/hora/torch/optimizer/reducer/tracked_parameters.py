@@ -13,10 +13,9 @@ from torch.utils.hooks import RemovableHandle
 from hora import _core
 from hora.codecs import Codec
 from hora.errors import UsageError
-from hora.torch.operations.tensors import has_aliases
 from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
-from hora.torch.optimizer.reducer.gradient_memory import can_exchange, memory_checksum
+from hora.torch.optimizer.reducer.gradient_memory import make_sender
 from hora.torch.optimizer.reducer.overlap import OverlapPolicy
 from hora.torch.optimizer.reducer.parameter_state import GradientGroup, ParameterState
 from hora.torch.optimizer.reducer.phase import PENDING_PHASES, StepPhase
@@ -67,9 +66,7 @@ class TrackedParameters:
         self._without_hook: list[ParameterState] = []  # frozen or lazy so far
         self.is_suspended = False  # the hooks have been removed in favor of another reducer
         self.records = _core.GradientRecords()
-        self.sender = _core.GradientSender(
-            self.records, encoding.op_options, memory_checksum, has_aliases, can_exchange
-        )
+        self.sender = make_sender(self.records, encoding.op_options)
         self.collector = _core.GradientCollector(
             self.records,
             self.sender,
