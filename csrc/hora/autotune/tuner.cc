@@ -1,7 +1,6 @@
 #include "hora/autotune/tuner.h"
 
 #include <algorithm>
-#include <array>
 #include <bit>
 #include <iterator>
 #include <utility>
@@ -20,8 +19,19 @@ Tuning WithWholeWindows(Tuning tuning, std::uint64_t window_bytes) {
 }
 
 const char* Name(PatternSearch::Phase phase) {
-  static constexpr std::array kNames = {"start", "screen", "duel", "check", "settled"};
-  return kNames.at(static_cast<std::size_t>(phase));
+  switch (phase) {
+    case PatternSearch::Phase::kStart:
+      return "start";
+    case PatternSearch::Phase::kScreen:
+      return "screen";
+    case PatternSearch::Phase::kDuel:
+      return "duel";
+    case PatternSearch::Phase::kCheck:
+      return "check";
+    case PatternSearch::Phase::kSettled:
+      break;
+  }
+  return "settled";
 }
 
 }  // namespace

@@ -1,6 +1,5 @@
 #include "hora/base/status.h"
 
-#include <iterator>
 #include <utility>
 
 namespace hora {
@@ -23,11 +22,29 @@ Status Status::WithReason(ErrorReason reason, RankSet ranks) const {
 }
 
 std::string_view ToString(StatusCode code) {
-  static constexpr std::string_view kCodeNames[] = {
-      "OK",        "INVALID_ARGUMENT", "MISMATCH", "PEER_FAILED", "STALLED",
-      "SHUT_DOWN", "NOT_INITIALIZED",  "TIMEOUT",  "RESOURCE",    "INTERNAL"};
-  const auto index = static_cast<std::size_t>(code);
-  return index < std::size(kCodeNames) ? kCodeNames[index] : "UNKNOWN";
+  switch (code) {
+    case StatusCode::kOk:
+      return "OK";
+    case StatusCode::kInvalidArgument:
+      return "INVALID_ARGUMENT";
+    case StatusCode::kMismatch:
+      return "MISMATCH";
+    case StatusCode::kPeerFailed:
+      return "PEER_FAILED";
+    case StatusCode::kStalled:
+      return "STALLED";
+    case StatusCode::kShutDown:
+      return "SHUT_DOWN";
+    case StatusCode::kNotInitialized:
+      return "NOT_INITIALIZED";
+    case StatusCode::kTimeout:
+      return "TIMEOUT";
+    case StatusCode::kResource:
+      return "RESOURCE";
+    case StatusCode::kInternal:
+      return "INTERNAL";
+  }
+  return "UNKNOWN";
 }
 
 std::string Status::ToString() const {

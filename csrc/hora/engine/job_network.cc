@@ -35,12 +35,16 @@ std::string_view LibraryOf(std::string_view id) { return id.substr(id.find('\n')
 
 // The value of HORA_RACKS that this process has measured or received. A recovery may form the job
 // at a new store, so the surviving ranks keep it too.
+struct KnownRacks {
+  Mutex mutex;
+  std::string list HORA_GUARDED_BY(mutex);
+};
+
 std::string RememberRacks(const std::string& list = "") {
-  static auto* const known = new std::string();  // never destroyed
-  static Mutex mutex;
-  const MutexLock lock(mutex);
-  if (!list.empty()) *known = list;
-  return *known;
+  static KnownRacks* const known = new KnownRacks();  // never destroyed
+  const MutexLock lock(known->mutex);
+  if (!list.empty()) known->list = list;
+  return known->list;
 }
 
 // Returns the racks that `list`, as the value of HORA_RACKS, gives to the hosts, without names.

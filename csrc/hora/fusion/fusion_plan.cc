@@ -25,13 +25,21 @@ void ForEachCount(const Response& response, std::uint32_t tensor, int size, Add&
   const OpParams& params = response.params;
   const Shape& shape = params.shape_of(tensor);
   const std::uint64_t element = SizeOf(params.dtype_of(tensor));
-  if (params.kind == OpKind::kAllreduce || params.kind == OpKind::kBroadcast) {
-    return add(0, static_cast<std::uint64_t>(shape.num_elements()) * element);
+  switch (params.kind) {
+    case OpKind::kBarrier:
+    case OpKind::kJoin:
+    case OpKind::kAlltoall:
+      return;
+    case OpKind::kAllreduce:
+    case OpKind::kBroadcast:
+      return add(0, static_cast<std::uint64_t>(shape.num_elements()) * element);
+    case OpKind::kAllgather:
+    case OpKind::kReducescatter:
+      break;
   }
-  const bool gathers = params.kind == OpKind::kAllgather;
-  if (!gathers && params.kind != OpKind::kReducescatter) return;
   const std::uint64_t row = static_cast<std::uint64_t>(shape.elements_per_row()) * element;
   const std::size_t tensors = params.tensor_count();
+  const bool gathers = params.kind == OpKind::kAllgather;
   Check(!gathers || response.first_dims.size() == static_cast<std::size_t>(size) * tensors,
         "an allgather response must have the rows of every rank");
   for (int rank = 0; rank < size; ++rank) {

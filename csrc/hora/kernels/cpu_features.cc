@@ -1,7 +1,6 @@
 #include "hora/kernels/cpu_features.h"
 
 #include <algorithm>
-#include <array>
 #include <atomic>
 
 #if defined(__x86_64__)
@@ -60,9 +59,17 @@ void SetCpuLevel(CpuLevel level) {
 }
 
 std::string_view ToString(CpuLevel level) {
-  static constexpr std::array kNames = {"scalar", "neon", "avx2", "avx512"};
-  const auto index = static_cast<std::size_t>(level);
-  return index < kNames.size() ? kNames[index] : "unknown";
+  switch (level) {
+    case CpuLevel::kScalar:
+      return "scalar";
+    case CpuLevel::kNeon:
+      return "neon";
+    case CpuLevel::kAvx2:
+      return "avx2";
+    case CpuLevel::kAvx512:
+      return "avx512";
+  }
+  return "unknown";
 }
 
 }  // namespace hora

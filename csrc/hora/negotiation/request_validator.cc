@@ -181,21 +181,29 @@ class Comparison {
 // Returns why the operation does not support this tensor, or "" if it does.
 std::string UnsupportedReason(const OpParams& params, std::size_t tensor) {
   const DType dtype = params.dtype_of(tensor);
-  const bool scatters = params.kind == OpKind::kReducescatter;
-  if (Reduces(params.kind) && !IsReducible(dtype, params.reduce_op)) {
-    return fmt::format("dtype {} cannot be reduced by {}; convert the tensor first",
-                       ToString(dtype), ToString(params.reduce_op));
-  }
-  if (scatters && params.reduce_op == ReduceOp::kAdasum) {
-    return "Adasum is supported by allreduce only";
-  }
-  if (params.shape_of(tensor).rank() > 0) return "";
-  if (scatters) return "a tensor without dimensions has no rows to scatter; use allreduce";
-  if (params.kind == OpKind::kAllgather) {
-    return "a tensor without dimensions cannot be gathered along the first one; reshape it to [1]";
-  }
-  if (params.kind == OpKind::kAlltoall) {
-    return "a tensor without dimensions has no rows to send; reshape it to [1]";
+  const int dimensions = params.shape_of(tensor).rank();
+  switch (params.kind) {
+    case OpKind::kAllreduce:
+    case OpKind::kReducescatter:
+      if (!IsReducible(dtype, params.reduce_op)) {
+        return fmt::format("dtype {} cannot be reduced by {}; convert the tensor first",
+                           ToString(dtype), ToString(params.reduce_op));
+      }
+      if (params.kind == OpKind::kAllreduce) return "";
+      if (params.reduce_op == ReduceOp::kAdasum) return "Adasum is supported by allreduce only";
+      if (dimensions > 0) return "";
+      return "a tensor without dimensions has no rows to scatter; use allreduce";
+    case OpKind::kAllgather:
+      if (dimensions > 0) return "";
+      return "a tensor without dimensions cannot be gathered along the first one; reshape it to "
+             "[1]";
+    case OpKind::kAlltoall:
+      if (dimensions > 0) return "";
+      return "a tensor without dimensions has no rows to send; reshape it to [1]";
+    case OpKind::kBroadcast:
+    case OpKind::kBarrier:
+    case OpKind::kJoin:
+      break;
   }
   return "";
 }

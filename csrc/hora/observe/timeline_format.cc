@@ -103,11 +103,20 @@ void TimelineFormat::Append(const TraceBatch& batch, std::string& out) {
 
 void TimelineFormat::Write(const TraceEvent& event, std::string_view name, std::string_view error,
                            std::string& out) {
-  if (event.point == TracePoint::kBatchBegin || event.point == TracePoint::kBatchEnd) {
-    return WriteBatch(event, SetOf(event, out), error, out);
+  switch (event.point) {
+    case TracePoint::kBatchBegin:
+    case TracePoint::kBatchEnd:
+      WriteBatch(event, SetOf(event, out), error, out);
+      break;
+    case TracePoint::kAgreed:
+      if (mark_cycles_) WriteCycle(event, SetOf(event, out), out);
+      WritePhase(event, TrackOf(event, name, out), error, out);
+      break;
+    case TracePoint::kSubmit:
+    case TracePoint::kComplete:
+      WritePhase(event, TrackOf(event, name, out), error, out);
+      break;
   }
-  if (event.point == TracePoint::kAgreed && mark_cycles_) WriteCycle(event, SetOf(event, out), out);
-  WritePhase(event, TrackOf(event, name, out), error, out);
 }
 
 // The operations of one agreement are reported consecutively, before its first batch.

@@ -5,6 +5,10 @@
 namespace hora {
 namespace {
 
+void Add(float scale, std::span<const float> push, std::vector<float>& values) {
+  for (std::size_t i = 0; i < values.size(); ++i) values[i] += scale * push[i];
+}
+
 void StepSgd(const UpdateRule& rule, float lr, std::span<const float> push, RuleState& state) {
   const auto weight_decay = static_cast<float>(rule.weight_decay);
   const auto momentum = static_cast<float>(rule.beta1);
@@ -50,16 +54,35 @@ void StepAdam(const UpdateRule& rule, double lr, std::span<const float> push, Ru
 
 }  // namespace
 
+std::size_t UpdateRule::moments() const {
+  switch (kind) {
+    case Kind::kAdd:
+      return 0;
+    case Kind::kSgd:
+    case Kind::kNesterov:
+      return beta1 != 0 ? 1 : 0;
+    case Kind::kAdam:
+    case Kind::kAdamW:
+      return 2;
+  }
+  return 0;
+}
+
 void Update(const UpdateRule& rule, double scale, std::span<const float> push, RuleState& state) {
   while (state.moments.size() < rule.moments()) state.moments.emplace_back(state.values.size());
   const double lr = rule.lr * scale;
-  if (rule.kind == UpdateRule::Kind::kAdd) {
-    const auto factor = static_cast<float>(lr);
-    for (std::size_t i = 0; i < state.values.size(); ++i) state.values[i] += factor * push[i];
-  } else if (rule.is_sgd()) {
-    StepSgd(rule, static_cast<float>(lr), push, state);
-  } else if (rule.is_adam()) {
-    StepAdam(rule, lr, push, state);
+  switch (rule.kind) {
+    case UpdateRule::Kind::kAdd:
+      Add(static_cast<float>(lr), push, state.values);
+      break;
+    case UpdateRule::Kind::kSgd:
+    case UpdateRule::Kind::kNesterov:
+      StepSgd(rule, static_cast<float>(lr), push, state);
+      break;
+    case UpdateRule::Kind::kAdam:
+    case UpdateRule::Kind::kAdamW:
+      StepAdam(rule, lr, push, state);
+      break;
   }
   ++state.updates;
 }

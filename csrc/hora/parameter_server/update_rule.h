@@ -26,10 +26,8 @@ struct UpdateRule {
   double epsilon = 0;
 
   bool IsKnown() const { return kind <= Kind::kAdamW; }
-  bool is_sgd() const { return kind == Kind::kSgd || kind == Kind::kNesterov; }
-  bool is_adam() const { return kind == Kind::kAdam || kind == Kind::kAdamW; }
   // Returns the number of state vectors: 0, 1 (momentum) or 2 (Adam's mean and variance).
-  std::size_t moments() const { return is_adam() ? 2 : is_sgd() && beta1 != 0 ? 1 : 0; }
+  std::size_t moments() const;
 };
 
 // The parameters and optimizer state that a rule updates. All vectors have the same length.

@@ -1,14 +1,29 @@
 #include "hora/tensor/reduce_op.h"
 
-#include <array>
-
 namespace hora {
 
 std::string_view ToString(ReduceOp op) {
-  static constexpr std::array kNames = {"average", "sum",  "adasum", "min", "max",
-                                        "product", "BAND", "BOR",    "BXOR"};
-  const auto index = static_cast<std::size_t>(op);
-  return index < kNames.size() ? kNames[index] : "unknown reduction";
+  switch (op) {
+    case ReduceOp::kAverage:
+      return "average";
+    case ReduceOp::kSum:
+      return "sum";
+    case ReduceOp::kAdasum:
+      return "adasum";
+    case ReduceOp::kMin:
+      return "min";
+    case ReduceOp::kMax:
+      return "max";
+    case ReduceOp::kProduct:
+      return "product";
+    case ReduceOp::kBitwiseAnd:
+      return "BAND";
+    case ReduceOp::kBitwiseOr:
+      return "BOR";
+    case ReduceOp::kBitwiseXor:
+      return "BXOR";
+  }
+  return "unknown reduction";
 }
 
 bool IsReducible(DType dtype, ReduceOp op) {

@@ -1,5 +1,4 @@
 // Deserializes and validates control messages.
-#include <bit>
 #include <cmath>
 #include <cstdint>
 #include <string_view>
@@ -37,7 +36,12 @@ class Reader {
     Agreement to{.sequence = from.sequence(), .cached = Set(from.cached(), "cached")};
     ReadAll(from.responses(), to.responses);
     to.last = {Rank(from.last_rank(), "last rank"), from.last_call_us()};
-    if (from.tuning() != nullptr) to.tuning = std::bit_cast<Tuning>(*from.tuning());
+    if (const wire::Tuning* tuning = from.tuning(); tuning != nullptr) {
+      to.tuning = Tuning{.fusion_threshold_bytes = tuning->fusion_threshold_bytes(),
+                         .chunk_bytes = tuning->chunk_bytes(),
+                         .small_allreduce_bytes = tuning->small_allreduce_bytes(),
+                         .urgent_bytes = tuning->urgent_bytes()};
+    }
     return to;
   }
 
@@ -228,14 +232,26 @@ class Reader {
 };
 
 Result<ControlMessage> ReadBody(Reader& reader, const wire::Frame& frame) {
-  if (const auto* body = frame.body_as_Readiness()) return reader.Read(*body);
-  if (const auto* body = frame.body_as_Agreement()) return reader.Read(*body);
-  if (const auto* body = frame.body_as_StallReport()) return reader.Read(*body);
-  if (const auto* body = frame.body_as_StallProbe()) return reader.Read(*body);
-  if (const auto* body = frame.body_as_StallSummary()) return reader.Read(*body);
-  if (const auto* body = frame.body_as_Leave()) return reader.Read(*body);
-  if (const auto* body = frame.body_as_Abort()) return reader.Read(*body);
-  if (const auto* body = frame.body_as_Joined()) return reader.Read(*body);
+  switch (frame.body_type()) {
+    case wire::Body::Readiness:
+      return reader.Read(*frame.body_as_Readiness());
+    case wire::Body::Agreement:
+      return reader.Read(*frame.body_as_Agreement());
+    case wire::Body::StallReport:
+      return reader.Read(*frame.body_as_StallReport());
+    case wire::Body::StallProbe:
+      return reader.Read(*frame.body_as_StallProbe());
+    case wire::Body::StallSummary:
+      return reader.Read(*frame.body_as_StallSummary());
+    case wire::Body::Leave:
+      return reader.Read(*frame.body_as_Leave());
+    case wire::Body::Abort:
+      return reader.Read(*frame.body_as_Abort());
+    case wire::Body::Joined:
+      return reader.Read(*frame.body_as_Joined());
+    case wire::Body::NONE:
+      break;
+  }
   return Fail(Error(StatusCode::kInternal, "malformed frame: unknown message type {}",
                     static_cast<int>(frame.body_type())));
 }

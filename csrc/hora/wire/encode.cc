@@ -1,5 +1,4 @@
 // Serializes control messages.
-#include <bit>
 #include <span>
 
 #include "hora/base/format.h"
@@ -126,7 +125,9 @@ Offset<wire::Readiness> Write(FlatBufferBuilder& to, const Readiness& readiness)
 Offset<wire::Agreement> Write(FlatBufferBuilder& to, const Agreement& agreement) {
   const auto cached = Words(to, agreement.cached);
   const auto responses = WriteUnlessEmpty(to, agreement.responses);
-  const auto tuning = std::bit_cast<wire::Tuning>(agreement.tuning.value_or(Tuning{}));
+  const Tuning agreed = agreement.tuning.value_or(Tuning{});
+  const wire::Tuning tuning(agreed.fusion_threshold_bytes, agreed.chunk_bytes,
+                            agreed.small_allreduce_bytes, agreed.urgent_bytes);
   return wire::CreateAgreement(to, agreement.sequence, cached, responses,
                                agreement.tuning ? &tuning : nullptr, agreement.last.rank,
                                agreement.last.call_us);

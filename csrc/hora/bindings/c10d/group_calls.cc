@@ -66,11 +66,21 @@ py::object GroupCalls::Call(PyObject* name, PyObject* arguments, const Staging& 
   if (is_collective && staging.method == nullptr && collectives_->NeedsOrderingInPython()) {
     return py::none();
   }
-  using enum Method::Kind;
-  if (method->kind == kStagedOnly) return py::none();
-  Started started = method->kind == kCollective  ? StartCollective(*method, arguments, staging)
-                    : method->kind == kCoalesced ? StartCoalesced(*method, arguments)
-                                                 : StartMessage(*method, arguments, staging);
+  Started started;
+  switch (method->kind) {
+    case Method::Kind::kCollective:
+      started = StartCollective(*method, arguments, staging);
+      break;
+    case Method::Kind::kCoalesced:
+      started = StartCoalesced(*method, arguments);
+      break;
+    case Method::Kind::kSend:
+    case Method::Kind::kReceive:
+      started = StartMessage(*method, arguments, staging);
+      break;
+    case Method::Kind::kStagedOnly:
+      break;
+  }
   if (started.is_done) return works_.done;
   if (started.operation == nullptr) return py::none();
   return MakeWork(*method, name, arguments, std::move(started));

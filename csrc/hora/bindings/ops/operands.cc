@@ -23,12 +23,21 @@ bool IsGroup(py::handle tensors) {
 
 // hora.torch produces the error message for inputs that are rejected here.
 bool SupportsInput(const OpParams& params, const TensorView& input) {
-  const OpKind kind = params.kind;
-  if (kind == OpKind::kAllgather || kind == OpKind::kAlltoall) return input.shape.rank() > 0;
-  if (kind == OpKind::kAllreduce) return IsReducible(input.dtype, params.reduce_op);
-  if (kind != OpKind::kReducescatter) return true;
-  return input.shape.rank() > 0 && params.reduce_op != ReduceOp::kAdasum &&
-         IsReducible(input.dtype, params.reduce_op);
+  switch (params.kind) {
+    case OpKind::kAllreduce:
+      return IsReducible(input.dtype, params.reduce_op);
+    case OpKind::kReducescatter:
+      return input.shape.rank() > 0 && params.reduce_op != ReduceOp::kAdasum &&
+             IsReducible(input.dtype, params.reduce_op);
+    case OpKind::kAllgather:
+    case OpKind::kAlltoall:
+      return input.shape.rank() > 0;
+    case OpKind::kBroadcast:
+    case OpKind::kBarrier:
+    case OpKind::kJoin:
+      return true;
+  }
+  return false;
 }
 
 bool HasOutput(OpKind kind) {

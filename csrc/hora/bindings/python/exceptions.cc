@@ -3,8 +3,6 @@
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
-#include <array>
-
 #include "hora/bindings/python/explanations.h"
 #include "hora/bindings/python/lost_results.h"
 
@@ -14,12 +12,28 @@ namespace {
 namespace py = pybind11;
 
 const char* ExceptionFor(StatusCode code) {
-  // Indexed by the code, whose values never change. Raising kOk is a bug.
-  static constexpr std::array kNames = {"InternalError",       "UsageError",       "MismatchError",
-                                        "PeerFailedError",     "StallError",       "ShutDownError",
-                                        "NotInitializedError", "WaitTimeoutError", "ResourceError"};
-  const auto index = static_cast<std::size_t>(code);
-  return index < kNames.size() ? kNames[index] : "InternalError";
+  switch (code) {
+    case StatusCode::kInvalidArgument:
+      return "UsageError";
+    case StatusCode::kMismatch:
+      return "MismatchError";
+    case StatusCode::kPeerFailed:
+      return "PeerFailedError";
+    case StatusCode::kStalled:
+      return "StallError";
+    case StatusCode::kShutDown:
+      return "ShutDownError";
+    case StatusCode::kNotInitialized:
+      return "NotInitializedError";
+    case StatusCode::kTimeout:
+      return "WaitTimeoutError";
+    case StatusCode::kResource:
+      return "ResourceError";
+    case StatusCode::kOk:
+    case StatusCode::kInternal:
+      break;
+  }
+  return "InternalError";
 }
 
 bool MayFailGroup(StatusCode code) {

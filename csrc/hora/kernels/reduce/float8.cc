@@ -57,10 +57,16 @@ void Run(const ReduceCall& call) {
 
 template <const Float8Format& format>
 void Run(Combine combine, const ReduceCall& call) {
-  static constexpr ReduceKernel kByCombine[kCombineCount] = {
-      &Run<format, Combine::kSum>, &Run<format, Combine::kMin>, &Run<format, Combine::kMax>,
-      &Run<format, Combine::kProduct>};
-  kByCombine[static_cast<std::size_t>(combine)](call);
+  switch (combine) {
+    case Combine::kSum:
+      return Run<format, Combine::kSum>(call);
+    case Combine::kMin:
+      return Run<format, Combine::kMin>(call);
+    case Combine::kMax:
+      return Run<format, Combine::kMax>(call);
+    case Combine::kProduct:
+      return Run<format, Combine::kProduct>(call);
+  }
 }
 
 }  // namespace

@@ -69,11 +69,39 @@ void Run(Combine combine, const IntegerScale& scale, const ReduceCall& call) {
 
 void ReduceScaledIntegers(DType dtype, Combine combine, const IntegerScale& scale,
                           const ReduceCall& call) {
-  static constexpr void (*kByDType[])(Combine, const IntegerScale&, const ReduceCall&) = {
-      &Run<std::uint8_t>,  &Run<std::int8_t>,  &Run<std::uint16_t>, &Run<std::int16_t>,
-      &Run<std::uint32_t>, &Run<std::int32_t>, &Run<std::uint64_t>, &Run<std::int64_t>};
-  Check(IsInteger(dtype), "ReduceScaledIntegers requires an integer dtype");
-  kByDType[static_cast<std::size_t>(dtype)](combine, scale, call);
+  switch (dtype) {
+    case DType::kUInt8:
+      return Run<std::uint8_t>(combine, scale, call);
+    case DType::kInt8:
+      return Run<std::int8_t>(combine, scale, call);
+    case DType::kUInt16:
+      return Run<std::uint16_t>(combine, scale, call);
+    case DType::kInt16:
+      return Run<std::int16_t>(combine, scale, call);
+    case DType::kUInt32:
+      return Run<std::uint32_t>(combine, scale, call);
+    case DType::kInt32:
+      return Run<std::int32_t>(combine, scale, call);
+    case DType::kUInt64:
+      return Run<std::uint64_t>(combine, scale, call);
+    case DType::kInt64:
+      return Run<std::int64_t>(combine, scale, call);
+    case DType::kFloat16:
+    case DType::kBFloat16:
+    case DType::kFloat32:
+    case DType::kFloat64:
+    case DType::kBool:
+    case DType::kComplex64:
+    case DType::kComplex128:
+    case DType::kFloat8E4M3FN:
+    case DType::kFloat8E4M3FNUZ:
+    case DType::kFloat8E5M2:
+    case DType::kFloat8E5M2FNUZ:
+    case DType::kFloat8E8M0FNU:
+    case DType::kComplex32:
+      break;
+  }
+  Check(false, "ReduceScaledIntegers requires an integer dtype");
 }
 
 }  // namespace hora
