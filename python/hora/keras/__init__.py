@@ -7,8 +7,6 @@ model.compile(optimizer=hvd.DistributedOptimizer(keras.optimizers.Adam()), loss=
 model.fit(…, callbacks=[hvd.callbacks.BroadcastGlobalVariablesCallback(0)])
 """
 
-# ruff: noqa: F405 - star imports provide some names of __all__
-
 from __future__ import annotations
 
 from hora.compression import Compression, Compressor
@@ -17,7 +15,15 @@ from hora.frameworks import basics
 from hora.frameworks.basics import *  # noqa: F403
 from hora.frameworks.objects import allgather_object, broadcast_object
 from hora.keras import callbacks, elastic
-from hora.keras.operations import *  # noqa: F403
+from hora.keras.operations import (
+    allgather,
+    allreduce,
+    barrier,
+    broadcast,
+    broadcast_global_variables,
+    join,
+    reducescatter,
+)
 from hora.keras.optimizer import DistributedOptimizer, PartialDistributedOptimizer, load_model
 
 __all__ = [

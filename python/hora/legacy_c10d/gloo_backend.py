@@ -111,15 +111,15 @@ class GlooBackend:
     def register_on(self, plain_group: Any, device: torch.device) -> None:
         """Implements ``plain_group._register_backend`` for this backend."""
         router = router_of(plain_group)
-        if router is None:
-            router = Router(plain_group)
+        if not isinstance(router, _Router):
+            router = _Router(plain_group)
             set_router(plain_group, router, _ROUTED)
             install_operator_kernels()  # for C++ callers, such as DDP
         router.backends[device.type] = self
 
 
-class Router:
-    """Routes a plain ``ProcessGroup``, which it holds weakly, to hora's and its C++ backends."""
+class _Router:
+    """Routes the calls of a plain ``ProcessGroup`` to hora's backends and to its C++ backends."""
 
     def __init__(self, plain_group: Any) -> None:
         self.backends: dict[str, GlooBackend] = {}  # by device type

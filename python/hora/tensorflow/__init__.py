@@ -8,8 +8,6 @@
 For ``model.fit``, use ``hora.tensorflow.keras``.
 """
 
-# ruff: noqa: F405 - star imports provide some names of __all__
-
 from __future__ import annotations
 
 from hora.compression import Compression, Compressor
@@ -18,12 +16,31 @@ from hora.frameworks import basics
 from hora.frameworks.basics import *  # noqa: F403
 from hora.tensorflow import elastic
 from hora.tensorflow.objects import allgather_object, broadcast_object, broadcast_object_fn
-from hora.tensorflow.operations import *  # noqa: F403
+from hora.tensorflow.operations import (
+    allgather,
+    allreduce,
+    alltoall,
+    barrier,
+    broadcast,
+    broadcast_,
+    broadcast_variables,
+    grouped_allgather,
+    grouped_allreduce,
+    grouped_reducescatter,
+    join,
+    reducescatter,
+)
 from hora.tensorflow.optimizer import DistributedOptimizer
 from hora.tensorflow.sessions import BroadcastGlobalVariablesHook, broadcast_global_variables
 from hora.tensorflow.sync_batch_norm import SyncBatchNormalization
 from hora.tensorflow.tape import DistributedGradientTape, PartialDistributedGradientTape
-from hora.tensorflow.topology import *  # noqa: F403
+from hora.tensorflow.topology import (
+    local_rank_op,
+    local_size_op,
+    process_set_included_op,
+    rank_op,
+    size_op,
+)
 
 __all__ = [
     "Adasum", "Average", "BroadcastGlobalVariablesHook", "Compression", "Compressor",

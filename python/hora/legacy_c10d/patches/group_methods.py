@@ -10,14 +10,22 @@ from __future__ import annotations
 import functools
 import importlib
 import weakref
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from hora.legacy_c10d.gloo_backend import Router
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol
 
 # This module is imported while ``import torch`` is still running.
 _c10d: Any = importlib.import_module("torch.distributed.distributed_c10d")
+
+
+class Router(Protocol):
+    """Decides which calls of one plain group go to hora. Does not keep that group alive."""
+
+    def attribute(self, name: str, original: Callable[[], Any]) -> Any:
+        """Returns the group's attribute ``name``. ``original`` returns PyTorch's value."""
+
+    def group_for(self, arguments: Iterable[Any]) -> Any:
+        """Returns hora's group if it serves the tensors in ``arguments``, else None."""
+
 
 _routers: dict[int, Router] = {}  # by the id() of a plain group
 

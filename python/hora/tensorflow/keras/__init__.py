@@ -3,17 +3,31 @@
 It also supports Keras 2, which TensorFlow uses if ``TF_USE_LEGACY_KERAS=1`` is set.
 """
 
-# ruff: noqa: F405 - star imports provide some names of __all__
-
 from __future__ import annotations
 
-from hora.compression import Compression, Compressor
-from hora.core.ops import Adasum, Average, Max, Min, Product, Sum
 from hora.frameworks import basics
 from hora.frameworks.basics import *  # noqa: F403
-from hora.frameworks.objects import allgather_object, broadcast_object
-from hora.keras.operations import *  # noqa: F403
-from hora.keras.optimizer import DistributedOptimizer, PartialDistributedOptimizer
+from hora.keras import (
+    Adasum,
+    Average,
+    Compression,
+    Compressor,
+    DistributedOptimizer,
+    Max,
+    Min,
+    PartialDistributedOptimizer,
+    Product,
+    Sum,
+    allgather,
+    allgather_object,
+    allreduce,
+    barrier,
+    broadcast,
+    broadcast_global_variables,
+    broadcast_object,
+    join,
+    reducescatter,
+)
 from hora.tensorflow.keras import callbacks, elastic
 from hora.tensorflow.keras.optimizer import load_model
 

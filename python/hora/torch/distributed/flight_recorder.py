@@ -11,31 +11,36 @@ import threading
 import weakref
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from hora import _core
 from hora.errors import UsageError
 from hora.torch.distributed.communicator import GroupSpec
 
-if TYPE_CHECKING:
-    from hora.torch.distributed.collectives import Collectives
-
 _FORMAT_VERSION = "2.10"
 _DEFAULT_CAPACITY = 2000
 _NS_PER_S = 10**9
 
-_groups: weakref.WeakValueDictionary[int, Collectives] = weakref.WeakValueDictionary()
+
+class RecordedGroup(Protocol):
+    """A process group. It may also have ``group_name`` and ``group_desc``."""
+
+    _spec: GroupSpec
+    _calls: _core.GroupCalls
+
+
+_groups: weakref.WeakValueDictionary[int, RecordedGroup] = weakref.WeakValueDictionary()
 _dump_lock = threading.Lock()
 _dumped_ids: set[int] = set()  # the ID of the last record in each dump
 
 
-def add_group(number: int, group: Collectives) -> None:
+def add_group(number: int, group: RecordedGroup) -> None:
     """Includes the operations of the engine's group ``number`` in the trace."""
     _start_recording()
     _groups[number] = group
 
 
-def _live_groups() -> dict[int, Collectives]:
+def _live_groups() -> dict[int, RecordedGroup]:
     """Copies ``_groups``. Iterating over it fails if another thread creates or frees a group."""
     references: list[Any] = _groups.valuerefs()  # one atomic copy
     return {each.key: group for each in references if (group := each()) is not None}
@@ -111,7 +116,7 @@ def _dump_path(rank: int) -> Path:
     return Path(f"{prefix}{rank}")
 
 
-def _labels(group: Collectives) -> tuple[str, str]:
+def _labels(group: RecordedGroup) -> tuple[str, str]:
     name = getattr(group, "group_name", "") or str(list(group._spec.ranks))
     return name, getattr(group, "group_desc", "") or "undefined"
 
