@@ -43,7 +43,7 @@ NOT_SHARDABLE = {
 # DistributedOptimizer rejects these with any algorithm.
 REJECTED = {
     "AdaHessian": "create_graph=True",
-    "AdaLOMO": "was changed between backward() and step()",
+    "AdaLOMO": "all gradients were freed before their reduction",
     "LOMO": "was computed more than backward_passes_per_step=1 times",
     "SafeFP16Optimizer": "has no param_groups",
     "SophiaH": "create_graph=True",

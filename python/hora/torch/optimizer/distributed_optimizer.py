@@ -339,11 +339,22 @@ class DistributedOptimizer(WrappedOptimizer):
         if reducer.feedback.find_scaler():
             self._finish_reduction(Place.SCALER)
         elif method and reducer.pending and not re.search("(^|_)lrs?($|_)|learning_rate", method):
-            self._finish_reduction()  # the method may find the parameters in another way
+            self._reduce_for_method(method)
         elif not self._flags.is_guarded and reducer.has_local_gradients():
             self._flags.is_guarded = True
             for group in self._inner.param_groups:
                 group["params"] = GuardedParameters(parameters_in(group), self._before_iteration)
+
+    def _reduce_for_method(self, method: str) -> None:
+        """Reduces for a method of the wrapped class, which need not use ``param_groups``."""
+        are_freed = all(parameter.grad is None for parameter in self._reducer.parameters)
+        self._finish_reduction()
+        if are_freed:
+            raise UsageError(
+                f"{method}(): all gradients were freed before their reduction. If "
+                f"{type(self._inner).__name__} applies them during the backward pass, each rank "
+                "trains its own model. Use an ordinary optimizer with step_in_backward=True"
+            )
 
     def _may_reduce(self) -> bool:
         """Returns whether a read may reduce gradients. A signal handler or a hook may not."""

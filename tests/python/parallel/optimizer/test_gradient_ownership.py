@@ -97,6 +97,23 @@ def test_clipping_error_names_step_in_backward(hvd):
         optimizer.step()
 
 
+@on_cpu
+@pytest.mark.filterwarnings("ignore:.*changed after backward")
+@pytest.mark.parametrize("overlap", [False, True])
+def test_optimizer_that_applies_local_gradients_is_rejected(hvd, overlap):
+    class Fused(torch.optim.SGD):
+        def fused_backward(self, loss):
+            loss.backward()
+            self.step()
+            self.zero_grad()
+
+    model = small_model()
+    optimizer = hvd.DistributedOptimizer(Fused(model.parameters()), overlap=overlap)
+    optimizer.fused_backward(small_loss(model))
+    with pytest.raises(UsageError, match="all gradients were freed before their reduction"):
+        optimizer.fused_backward(small_loss(model))
+
+
 def test_rebinding_data_does_not_disturb_the_view(hvd):
     weight = nn.Parameter(torch.zeros(4))
     model = nn.ParameterList([weight])
