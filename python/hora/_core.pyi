@@ -827,7 +827,10 @@ class GradientSender:
     def take(self, index: int, overlap: Overlap) -> Any:
         """Marks a gradient as sent by the caller, and returns the tensor to reduce in place."""
     def flush(self) -> None: ...  # starts the open bucket, and skips the batching delay
-    def separate(self) -> None: ...  # gives new memory to each gradient that overlaps another
+    def separate(self, others: Sequence[GradientRecords]) -> None:
+        """Gives new memory to each gradient that overlaps another, here or in ``others``."""
+    def copies(self) -> list[int]: ...  # the gradients whose copies are in flight
+    def lost_copies(self) -> list[int]: ...  # those of them whose process set has ended
     def is_sent(self, index: int) -> bool: ...
     def changed(self, overlap: Overlap) -> list[int]:
         """Returns the gradients in flight that were sent in this way, and have changed since."""

@@ -60,6 +60,8 @@ void BindSender(py::module_& module) {
       .def("flush", &GradientSender::Flush)
       .def("separate", &GradientSender::Separate)
       .def("is_sent", &GradientSender::IsSent)
+      .def("copies", &GradientSender::Copies)
+      .def("lost_copies", &GradientSender::LostCopies)
       .def("changed", &GradientSender::Changed)
       .def("deliver", &GradientSender::Deliver)
       .def("discard", &GradientSender::Discard);

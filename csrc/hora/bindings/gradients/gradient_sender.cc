@@ -21,6 +21,27 @@ py::object ExceptionOf(const Status& status) {
   }
 }
 
+std::shared_ptr<ProcessSet> SetOrNull(int id) {
+  if (!HasEngine()) return nullptr;
+  Result<std::shared_ptr<ProcessSet>> found = CurrentEngine()->Find(id);
+  return found ? std::move(*found) : nullptr;
+}
+
+struct MemoryUser {
+  AddressRange range;
+  bool is_own = false;
+  std::size_t index = 0;
+
+  auto operator<=>(const MemoryUser&) const = default;
+};
+
+void AppendUsers(const GradientRecords& records, bool is_own, std::vector<MemoryUser>& users) {
+  for (std::size_t index = 0; index < records.size(); ++index) {
+    const AddressRange range = AddressesOf(GradientOf(records.parameter(index)));
+    if (range.begin != range.end) users.push_back({range, is_own, index});
+  }
+}
+
 }  // namespace
 
 GradientSender::GradientSender(std::shared_ptr<GradientRecords> records, Options options,
@@ -59,6 +80,7 @@ py::object GradientSender::Take(std::size_t index, Overlap overlap) {
     records_->RecordReady(index, gradient, records_->is_in_view(index));
   }
   Slot& slot = slots_.at(index);
+  slot.set = set_;
   slot.flight = Prepare(index, gradient, overlap);
   slot.copy.Finish();
   slot.state = State::kInFlight;
@@ -71,23 +93,42 @@ void GradientSender::Flush() {
   set_->Flush();
 }
 
-void GradientSender::Separate() {
-  std::vector<std::pair<AddressRange, std::size_t>> ranges;
-  ranges.reserve(slots_.size());
-  for (std::size_t index = 0; index < slots_.size(); ++index) {
-    const AddressRange range = AddressesOf(GradientOf(records_->parameter(index)));
-    if (range.begin != range.end) ranges.emplace_back(range, index);
-  }
-  std::ranges::sort(ranges);
-  std::uintptr_t used_until = 0;
-  for (const auto& [range, index] : ranges) {
-    if (range.begin >= used_until) {
-      used_until = range.end;
-      continue;
-    }
-    const py::object& parameter = records_->parameter(index);
+void GradientSender::Separate(const std::vector<std::shared_ptr<GradientRecords>>& others) {
+  std::vector<MemoryUser> users;
+  users.reserve(slots_.size());
+  AppendUsers(*records_, /*is_own=*/true, users);
+  for (const auto& other : others) AppendUsers(*other, /*is_own=*/false, users);
+  std::ranges::sort(users);
+  const auto give_new_memory = [&](const MemoryUser& user) {
+    const py::object& parameter = records_->parameter(user.index);
     SetGradient(parameter, GradientOf(parameter).attr("clone")());
+  };
+  MemoryUser last;  // of the earlier gradients that keep their memory, the one that ends last
+  for (const MemoryUser& user : users) {
+    const bool overlaps = user.range.begin < last.range.end;
+    if (overlaps && user.is_own) {
+      give_new_memory(user);
+    } else if (overlaps && last.is_own) {
+      give_new_memory(std::exchange(last, user));
+    } else if (user.range.end > last.range.end) {
+      last = user;
+    }
   }
+}
+
+GradientSender::Indices GradientSender::Copies() const {
+  Indices copies;
+  for (std::size_t index = 0; index < slots_.size(); ++index) {
+    if (slots_[index].has_copy_in_flight()) copies.push_back(index);
+  }
+  return copies;
+}
+
+GradientSender::Indices GradientSender::LostCopies() const {
+  const std::shared_ptr<ProcessSet> current = SetOrNull(options_.process_set);
+  Indices lost = Copies();
+  std::erase_if(lost, [&](std::size_t index) { return slots_[index].set == current; });
+  return lost;
 }
 
 GradientSender::Indices GradientSender::Changed(Overlap overlap) {
@@ -141,8 +182,8 @@ void GradientSender::Discard(const Indices& indices) {
 
 void GradientSender::Reset() {
   for (Slot& slot : slots_) {
-    // The engine may still write to a copy in flight, which its handle keeps alive.
-    if (slot.state == State::kInFlight || slot.overlap != Overlap::kCopy) slot.copy.Free();
+    if (slot.has_copy_in_flight()) continue;
+    if (slot.overlap != Overlap::kCopy) slot.copy.Free();
     EndFlight(slot, State::kUnsent);
   }
   set_.reset();
@@ -150,10 +191,7 @@ void GradientSender::Reset() {
 
 // Returns false if the process set does not exist.
 bool GradientSender::FindSet() {
-  if (set_ != nullptr) return true;
-  if (!HasEngine()) return false;
-  Result<std::shared_ptr<ProcessSet>> found = CurrentEngine()->Find(options_.process_set);
-  if (found) set_ = std::move(*found);
+  if (set_ == nullptr) set_ = SetOrNull(options_.process_set);
   return set_ != nullptr;
 }
 
@@ -180,6 +218,7 @@ bool GradientSender::Submit(std::size_t index, Overlap overlap) {
   if (!submission) return false;  // Python submits the gradient again and raises the error
   slot.handle.emplace(set_, std::move(submission->handle), flight.operand, py::none(),
                       std::move(submission->stream_sync));
+  slot.set = set_;
   slot.flight = std::move(flight);
   slot.state = State::kInFlight;
   return true;
@@ -209,7 +248,7 @@ GradientSender::Flight GradientSender::Prepare(std::size_t index, const py::obje
 // `followed` is an event that the stream already waits for: the gradients of a batch share one.
 void GradientSender::Wait(Slot& slot, DeviceEvent& followed) {
   if (!slot.handle) return;
-  WaitUntilDone(*set_, slot.handle->handle());
+  WaitUntilDone(*slot.set, slot.handle->handle());
   followed = slot.handle->FollowOnStream(followed);
 }
 
@@ -225,6 +264,7 @@ void GradientSender::WriteResult(Slot& slot, py::handle gradient) {
 void GradientSender::EndFlight(Slot& slot, State state) {
   slot.copy.Finish();
   slot.handle.reset();
+  slot.set.reset();
   slot.flight = {};
   slot.state = state;
 }

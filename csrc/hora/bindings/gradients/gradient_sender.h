@@ -55,9 +55,12 @@ class GradientSender {
   // Starts the open bucket of GPU gradients, and skips the batching delay.
   void Flush();
   // Gives new memory to each gradient that overlaps another, so that each can hold its own result.
-  void Separate();
+  // `others` have the unreduced gradients of other optimizers, which keep their memory.
+  void Separate(const std::vector<std::shared_ptr<GradientRecords>>& others);
 
   bool IsSent(std::size_t index) const { return slots_.at(index).state != State::kUnsent; }
+  Indices Copies() const;      // the gradients whose copies are in flight
+  Indices LostCopies() const;  // those of them whose process set has ended
   // Returns the gradients in flight that were sent in this way, and have changed since.
   Indices Changed(Overlap overlap);
 
@@ -66,7 +69,7 @@ class GradientSender {
   pybind11::dict Deliver(const std::optional<Indices>& indices);
   // Waits for these gradients, ignores their results and errors, and marks them as unsent.
   void Discard(const Indices& indices);
-  // Marks all gradients as unsent, without waiting.
+  // Marks all gradients as unsent, without waiting. Copies stay in flight until Discard.
   void Reset();
 
  private:
@@ -86,13 +89,18 @@ class GradientSender {
     State state = State::kUnsent;
     Flight flight;                      // set in kInFlight
     std::optional<BoundHandle> handle;  // set in kInFlight if this class has submitted the operand
+    std::shared_ptr<ProcessSet> set;    // of the operation
     GradientCopy copy;
+
+    bool has_copy_in_flight() const {
+      return state == State::kInFlight && flight.overlap == Overlap::kCopy;
+    }
   };
 
   bool FindSet();
   bool Submit(std::size_t index, Overlap overlap);
   Flight Prepare(std::size_t index, const pybind11::object& gradient, Overlap overlap);
-  void Wait(Slot& slot, DeviceEvent& followed);
+  static void Wait(Slot& slot, DeviceEvent& followed);
   void WriteResult(Slot& slot, pybind11::handle gradient);
   static void EndFlight(Slot& slot, State state);
 

@@ -14,6 +14,8 @@ __all__ = ["barrier", "join"]
 before_join_hooks: list[Callable[[int], None]] = []
 # Called with the ID of the process set and the pending join. They may block until it completes.
 during_join_hooks: list[Callable[[int, _core.Handle], None]] = []
+# Called with the ID of the process set after the join, which has completed all earlier operations.
+after_join_hooks: list[Callable[[int], None]] = []
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
@@ -43,4 +45,7 @@ def join(device: int = -1, process_set: ProcessSet = global_process_set) -> int:
     handle = call.submit()
     for during in during_join_hooks:
         during(set_id, handle)
-    return call.wait()
+    last_rank = call.wait()
+    for after in after_join_hooks:
+        after(set_id)
+    return last_rank

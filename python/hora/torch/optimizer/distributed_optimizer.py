@@ -651,6 +651,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._reducer.start_next_step()
         loss = closure()
         self._finish_reduction(Place.STEP, for_step=not is_compiling())
+        self._reducer.check_overrun()
         if not self._is_member:
             return loss
         return averaged_loss(loss, self._reducer.weight, self.process_set)

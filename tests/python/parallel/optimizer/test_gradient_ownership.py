@@ -114,6 +114,88 @@ def test_optimizer_that_applies_local_gradients_is_rejected(hvd, overlap):
         optimizer.fused_backward(small_loss(model))
 
 
+@pytest.mark.parametrize("overlap", [False, True])
+def test_gradients_of_two_optimizers_may_share_memory(hvd, overlap):
+    first, second = (nn.ParameterList([torch.zeros(4)]) for _ in range(2))
+    optimizers = [wrapped(hvd, each, op=hvd.Sum, overlap=overlap) for each in (first, second)]
+    (first[0][None] + second[0][None]).exp().sum().backward()
+    for optimizer in optimizers:
+        optimizer.step()
+    assert first[0].tolist() == second[0].tolist() == [-hvd.size()] * 4
+
+
+@on_cpu
+@pytest.mark.parametrize("has_codec", [False, True])
+def test_restore_discards_a_gradient_that_only_one_rank_has_sent(hvd, has_codec):
+    model = nn.ParameterList([torch.zeros(2, 2) for _ in range(2)])
+    codec = hvd.TopK(share=1.0, min_numel=1, inside_hosts=True) if has_codec else None
+    optimizer = wrapped(hvd, model, op=hvd.Sum, compression=codec)
+    state = hvd.elastic.TorchState(model, optimizer)
+    state.save()
+    (sum(model[: 2 if hvd.rank() == 0 else 1]).sum() * math.nan).backward()
+    state.restore()
+    for _ in range(2):
+        optimizer.zero_grad()
+        sum(model).sum().backward()
+        optimizer.step()
+    assert torch.cat([*model]).unique().tolist() == [-2 * hvd.size()]
+
+
+@on_cpu
+def test_step_after_a_join_includes_an_earlier_backward_pass(hvd):
+    model = nn.ParameterList([torch.zeros(2)])
+    optimizer = wrapped(hvd, model)
+    if hvd.rank() == 0:
+        (model[0].sum() * hvd.size()).backward()
+    hvd.join()
+    optimizer.step()
+    assert model[0].tolist() == [-1, -1]
+
+
+@on_cpu
+@pytest.mark.parametrize("groups", [None, 1])
+def test_script_may_make_a_sparse_gradient_dense(hvd, groups):
+    table = nn.Embedding.from_pretrained(torch.zeros(2, 1), freeze=False, sparse=True)
+    table.bias = nn.Parameter(torch.zeros(1))
+    optimizer = wrapped(hvd, table, op=hvd.Sum, groups=groups)
+
+    def step(row, has_data):
+        optimizer.zero_grad()
+        if has_data:
+            (table(torch.tensor([row])) + table.bias).backward()
+            table.weight.grad = table.weight.grad.to_dense()
+        optimizer.step()
+
+    with pytest.warns(match="changed after backward"):
+        step(0, has_data=True)
+    step(1, has_data=hvd.rank() == 0)
+    assert table.weight.flatten().tolist() == [-hvd.size(), -1]
+
+
+@on_cpu
+@pytest.mark.parametrize("keep", [torch.Tensor.untyped_storage, torch.from_dlpack, torch.detach])
+def test_gradient_keeps_memory_that_the_script_refers_to(hvd, keep):
+    model = nn.ParameterList([torch.zeros(1 << 15)])
+    optimizer = wrapped(hvd, model)
+    model[0].sum().backward()
+    kept = keep(model[0].grad)
+    optimizer.step()
+    assert kept.data_ptr() == model[0].grad.data_ptr()
+
+
+def test_step_rejects_an_extra_pass_in_a_closure(hvd):
+    model = small_model()
+    optimizer = wrapped(hvd, model, overlap=False)
+
+    def closure():
+        small_loss(model).backward()
+        with pytest.raises(UsageError, match="more than backward_passes_per_step"):
+            small_loss(model).backward()
+
+    with pytest.raises(UsageError, match="beyond backward_passes_per_step"):
+        optimizer.step(closure)
+
+
 def test_rebinding_data_does_not_disturb_the_view(hvd):
     weight = nn.Parameter(torch.zeros(4))
     model = nn.ParameterList([weight])

@@ -84,4 +84,9 @@ def test_decision_follows_from_the_combined_vote(first, second, for_average, for
 def test_parameter_votes_combine_although_the_ranks_have_different_indices():
     first = ParameterVote(with_gradient={0, 1}, sent={0}).encode([0, 1, 2])
     second = ParameterVote(sent={0}, stale={0}).encode([2, 1, 0])
-    assert ParameterVote.decode(bitwise_or(first, second), [0, 1, 2]) == ({0, 1}, {0, 2}, {2})
+    assert ParameterVote.decode(bitwise_or(first, second), [0, 1, 2]) == (
+        {0, 1},
+        {0, 2},
+        set(),
+        {2},
+    )

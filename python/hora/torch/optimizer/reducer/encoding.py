@@ -65,7 +65,7 @@ class GradientEncoding:
         self.op_options = op_options
         self.is_average = op_options.reduce_op == ReduceOp.AVERAGE
         self._compression = None if compression is Compression.none else compression
-        self.sparse_as_dense = sparse_as_dense
+        self._sparse_as_dense = sparse_as_dense
         self.process_set = process_set
 
     def for_parameter(self, name: str, parameter: torch.Tensor) -> GradientEncoding:
@@ -113,7 +113,7 @@ class GradientEncoding:
 
     def is_gathered(self, gradient: torch.Tensor) -> bool:
         """Returns whether the gradient is gathered as sparse rows instead of allreduced."""
-        return gradient.is_sparse and not self.sparse_as_dense
+        return gradient.is_sparse and not self._sparse_as_dense
 
     def pack(self, gradient: torch.Tensor) -> tuple[list[torch.Tensor], Restore | None]:
         """Returns the tensors to allreduce in place, and their ``Restore`` if they need one."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import sys
 import traceback
 from collections import Counter, defaultdict
@@ -161,7 +162,7 @@ class ErrorFeedback:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Loads a ``state_dict``, which may be another rank's if taken after ``average``."""
         if self._saved:
-            self._replacement = state
+            self._replacement = copy.deepcopy(state)
             return
         for name, index, residual in self._residuals():
             self._store(name, index, torch.zeros_like(residual))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from sys import getrefcount
 from zlib import crc32
 
 import torch
@@ -49,6 +50,8 @@ def _can_exchange(gradient: torch.Tensor, buffer: torch.Tensor) -> bool:
     # The parameter and the Python object hold the tensor. A DLPack export would be a third owner.
     owners: int = gradient._use_count()  # type: ignore[attr-defined]
     is_private = owners <= 2 and is_movable(gradient)
+    # The script may also hold the storage object. It cannot hold that of the buffer.
+    is_private &= getrefcount(gradient.untyped_storage()) == getrefcount(buffer.untyped_storage())
     return fills_storage and is_private and gradient.stride() == buffer.stride()
 
 

@@ -55,10 +55,14 @@ class OverlapPolicy:
             return _core.Overlap.NONE
         if self.is_in_place(state):
             return _core.Overlap.IN_PLACE
-        may_repeat = self._encoding.is_repeatable or self.requested
-        if may_repeat and self._repetitions < MAX_REPETITIONS:
-            return _core.Overlap.COPY
-        return _core.Overlap.NONE
+        return _core.Overlap.COPY if self.may_send_copies else _core.Overlap.NONE
+
+    @property
+    def may_send_copies(self) -> bool:
+        """Whether the hooks of CPU parameters, including those added later, send copies."""
+        if not self.is_enabled or self._is_in_place or self._repetitions >= MAX_REPETITIONS:
+            return False
+        return self._encoding.is_repeatable or bool(self.requested)
 
     def count_success(self) -> None:
         """Counts a reduction without a repetition."""

@@ -37,11 +37,6 @@ class ParameterState:
         """The members of the parameter's group, or only the parameter."""
         return [self] if self.group is None else self.group.states
 
-    @property
-    def is_gathered(self) -> bool:
-        """Whether the last gradient was gathered as sparse rows instead of allreduced."""
-        return self.sparse_dim > 0 and not self.encoding.sparse_as_dense
-
     def gradient_to_reduce(self) -> torch.Tensor:
         """Returns the gradient, creating zeros if this rank has none; another rank may have one."""
         gradient = self.parameter.grad
@@ -51,7 +46,7 @@ class ParameterState:
                     f"'{self.name}' is a lazy parameter that is not materialized yet. Run one "
                     "forward pass before the first step"
                 )
-            gradient = self.parameter.grad = self.new_zeros()
+            gradient = self.parameter.grad = self.new_zeros(self.sparse_dim)
             return gradient
         if gradient.requires_grad:
             raise UsageError(
@@ -73,18 +68,18 @@ class ParameterState:
         if is_dense_cpu and fits and not gradient.requires_grad and not gradient.is_set_to(view):
             self.parameter.grad = view.detach().copy_(gradient)
 
-    def new_zeros(self) -> torch.Tensor:
-        """Returns zeros in the form of the last gradient, stored in ``view`` if it fits."""
+    def new_zeros(self, sparse_dim: int) -> torch.Tensor:
+        """Returns a gradient of zeros. A dense one is stored in ``view`` if it fits."""
         view = self.view
         parameter, dtype = self.parameter.detach(), gradient_dtype(self.parameter)
-        if self.sparse_dim == 0:
+        if sparse_dim == 0:
             form = parameter.shape, dtype, parameter.device  # the script may have changed it
             if view is not None and (view.shape, view.dtype, view.device) == form:
                 return view.detach().zero_()
             return torch.zeros_like(parameter, dtype=dtype)
         return torch.sparse_coo_tensor(
-            torch.empty((self.sparse_dim, 0), dtype=torch.int64, device=parameter.device),
-            parameter.new_empty((0, *parameter.shape[self.sparse_dim :]), dtype=dtype),
+            torch.empty((sparse_dim, 0), dtype=torch.int64, device=parameter.device),
+            parameter.new_empty((0, *parameter.shape[sparse_dim:]), dtype=dtype),
             parameter.shape,
             check_invariants=False,  # explicit, to avoid PyTorch's warning about the default
         )

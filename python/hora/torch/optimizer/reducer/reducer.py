@@ -48,7 +48,7 @@ Listener = Callable[[str, torch.Tensor], None]
 # Reduces the dense gradients of these parameters in place. The names are those of the operations.
 CustomReduction = Callable[[list[tuple[str, torch.Tensor]]], None]
 
-_BEFORE_FIRST_VOTE = Vote(overlaps=True, is_due=True)  # another rank's hooks may send gradients
+_BEFORE_FIRST_VOTE = Vote(may_send_copies=True, is_due=True)
 _GROUP_FAILURES = (PeerFailedError, ShutDownError, NotInitializedError)
 _OTHER_RANK = "a parameter on another rank"
 
@@ -105,7 +105,7 @@ class GradientReducer:
         self._reductions = Reductions(
             self._tracked, encoding, self.feedback, keeps_layouts=listener is None
         )
-        self._voter = Voter(self._tracked, self._reductions, encoding.op_options)
+        self._voter = Voter(self._tracked, self._reductions, self._overlap, encoding.op_options)
         self._vote = _BEFORE_FIRST_VOTE  # the last combined vote
         self.arrived = True
         self._warnings = UsageWarnings(self._tracked, encoding.is_average)
@@ -208,6 +208,7 @@ class GradientReducer:
     def close(self) -> str:
         """Removes the hooks, and returns the prefix of the operation names for a successor."""
         self.assign_names()
+        self._reductions.discard_copies()  # the successor reuses their names
         self._tracked.close()
         return self.prefix
 
@@ -380,11 +381,11 @@ class GradientReducer:
             self._tracked.records.remember()
 
     def discard(self) -> None:
-        """Waits for the reductions in flight, ignores their errors and starts a new step."""
+        """Ignores the results and errors of the reductions in flight, and starts a new step."""
         self._reads.stop()
+        self._reductions.abandon()
         with suppress(HoraError):
-            self._tracked.sender.flush()
-            self._reductions.discard(self._tracked.states)
+            self._reductions.discard_in_place()
         self._reductions.reset()
         self._step.advance(Event.DISCARD)
 
@@ -432,6 +433,7 @@ class GradientReducer:
             decision = self._decide(place, may_submit, is_synchronized)
         except HoraError:
             self.discard()
+            self._reductions.discard_copies()  # they have failed with the vote
             raise
         self.arrived = self._vote.place == place
         if decision is Decision.SKIP:
@@ -449,7 +451,7 @@ class GradientReducer:
         """Blocks until all reductions have ended, then raises the first error, if any."""
         if self._tracked.settings.is_active:
             self._complete()
-            self.skip()
+            self._end_reduction()
 
     def has_plain_gradients(self) -> bool:
         """Returns whether ``finish`` would only allreduce dense gradients that are still local.
@@ -457,7 +459,7 @@ class GradientReducer:
         Sets missing gradients to zeros.
         """
         vote, states = self._vote, self._tracked.states
-        if vote.overlaps or vote.is_irregular or vote.is_overrun or not self._tracked.are_direct:
+        if vote.is_irregular or vote.is_overrun or not self._tracked.are_direct:
             return False
         if self._reductions.is_any_sent(states):
             return False
@@ -465,7 +467,10 @@ class GradientReducer:
         return not any(state.gradient_to_reduce().is_sparse for state in taking_part)
 
     def skip(self) -> None:
-        """Ends the reduction like ``finish``, but leaves the gradients as they are."""
+        """Ends a reduction that the strategy performs itself, instead of ``finish``."""
+        self._end_reduction()
+
+    def _end_reduction(self) -> None:
         vote, phase = self._vote, self._step.phase
         # Reducing corrupted gradients again does not remove the extra pass.
         stays_corrupted = phase is Phase.CORRUPTED and vote.is_kept and not vote.is_due
@@ -493,7 +498,7 @@ class GradientReducer:
         if decision in (Decision.SKIP, Decision.RAISE_DIVERGED):
             return decision
         if not is_due:
-            self._tracked.sender.separate()
+            self._tracked.separate_gradients()
         if self._vote.is_stale or self._vote.is_irregular:
             self._vote_on_parameters()
         if decision is Decision.REDUCE and self._vote.is_due:
@@ -504,17 +509,17 @@ class GradientReducer:
         tracked, sender = self._tracked, self._tracked.sender
         is_overrun = self._step.phase is Phase.OVERRUN
         sender.flush()
-        own = self._voter.on_local_gradients(place, self._overlap.is_enabled, is_overrun)
+        own = self._voter.on_local_gradients(place, is_overrun)
         if not (own.is_overrun or own.is_invalid):
             self._warnings.before_reduction()
-        sender.separate()
+        tracked.separate_gradients()
         submits = may_submit and tracked.are_direct and not tracked.without_view
         # A reduction in place cannot be repeated, so it must not include another rank's copy.
-        submits = submits and not self._vote.overlaps
+        submits = submits and not self._vote.may_send_copies
         self._vote = self._voter.exchange(own, sender.send_remaining if submits else None)
 
     def _vote_on_reduced_gradients(self, place: Place, *, reads_all: bool) -> None:
-        own = self._voter.on_reduced_gradients(place, self._overlap.is_enabled, reads_all=reads_all)
+        own = self._voter.on_reduced_gradients(place, reads_all=reads_all)
         self._vote = self._voter.exchange(own)
 
     def _vote_on_parameters(self) -> None:
@@ -549,6 +554,7 @@ class GradientReducer:
         return modified_gradient_error(f"'{state.name}'", state.parameter, hook)
 
     def _fail(self) -> None:
+        self._reductions.abandon()
         self._reductions.reset()
         self._tracked.register_hooks()
         self._step.advance(Event.FAILURE)

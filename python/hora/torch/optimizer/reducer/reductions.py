@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import weakref
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 
 from hora._core import Overlap
 from hora.errors import ErrorReason, HoraError, MismatchError
+from hora.torch.operations.barriers import after_join_hooks
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.tensors import has_aliases
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
@@ -40,6 +42,7 @@ class _Encoded(NamedTuple):
     handle: Handle[Any]
     restore: Restore | None
     is_copy: bool
+    is_gathered: bool
     unpruned: UnprunedIndices | None  # the mask with which it was sent
 
 
@@ -52,6 +55,8 @@ class Reductions:
     Attributes:
         weight: This rank's weight in averages; None while all ranks count equally.
     """
+
+    _instances: ClassVar[weakref.WeakSet[Reductions]] = weakref.WeakSet()
 
     def __init__(
         self,
@@ -70,6 +75,8 @@ class Reductions:
         self._encoded: dict[int, _Encoded] = {}  # by parameter index
         self._unsent: list[ParameterState] = []  # ready, and waiting for the ranks' weights
         self._agreed = _REGULAR  # what the ranks have found out about single parameters
+        self._abandoned: set[int] = set()  # the copies of a discarded step
+        self._instances.add(self)
 
     # --- start -----------------------------------------------------------------------------------
 
@@ -152,9 +159,14 @@ class Reductions:
             return True
         return state.index in self._agreed.with_gradient or state.index in self._agreed.sent
 
+    def gathered(self) -> frozenset[int]:
+        """Returns the gradients that are in flight as sparse rows."""
+        return frozenset(index for index, encoded in self._encoded.items() if encoded.is_gathered)
+
     def find_stale(self) -> list[int]:
         """Returns the copies in flight that differ from what this rank would send now."""
-        stale = self._sender.changed(Overlap.COPY)
+        self._discard_lost_copies()
+        stale = [*self._abandoned, *self._sender.changed(Overlap.COPY)]
         copied_groups = set()
         for index, encoded in self._encoded.items():
             state = self._parameters.states[index]
@@ -184,9 +196,9 @@ class Reductions:
         for state in groups.values():
             members = [each for each in state.group_members if each.index in combined.sent]
             discarded += members
-            for name, parts in _operations(members, state.group):
+            for name, parts in _operations(members, state.group, combined.gathered):
                 if not self.is_any_sent(parts):
-                    zeros = [part.new_zeros() for part in parts]
+                    zeros = [part.new_zeros(int(part.index in combined.gathered)) for part in parts]
                     fillers.append(self._submit(name, parts, zeros, is_copy=True))
         for handle, restores in fillers:
             _drain(handle, restores[0])
@@ -200,8 +212,35 @@ class Reductions:
                 _drain(encoded.handle, encoded.restore)
                 del self._encoded[state.index]
         self._sender.discard([state.index for state in states])
+        self._abandoned -= {state.index for state in states}
         groups = {state.group for state in states if state.group is not None}
         self._feedback.restore([s.name for s in states] + [group.name for group in groups])
+
+    def abandon(self) -> None:
+        """Makes the copies in flight stale, so that the next vote discards them.
+
+        Waiting for them would not do: on a rank that lacked such a gradient in this step, the
+        operation would match that of the next step.
+        """
+        self._abandoned = set(self._sender.copies())
+        self._discard_lost_copies()
+
+    def discard_in_place(self) -> None:
+        """Discards the reductions other than the abandoned ones, which write to the gradients."""
+        self._sender.flush()
+        self.discard([s for s in self._parameters.states if s.index not in self._abandoned])
+
+    def discard_copies(self) -> None:
+        """Discards the copies in flight. They must complete without further submissions."""
+        self.discard([self._parameters.states[index] for index in self._sender.copies()])
+
+    @classmethod
+    def after_join(cls, process_set: int) -> None:
+        """Discards the copies and the weights that the join has completed without some ranks."""
+        for each in cls._instances:
+            if each._encoding.op_options.process_set == process_set:
+                each.discard_copies()
+                each._factor.end_step()
 
     def deliver(self, indices: Sequence[int] | None = None) -> None:
         """Gives these gradients, or all, their results. Blocks, and then raises the first error."""
@@ -209,27 +248,36 @@ class Reductions:
         for index in list(self._encoded) if indices is None else indices:
             if (encoded := self._encoded.get(index)) is None:
                 continue
+            state = self._parameters.states[index]
+            if encoded.is_copy:
+                state.gradient_to_reduce()  # records the layout, now that it is final
             try:
                 encoded.handle.wait()
                 if encoded.restore is not None and (result := encoded.restore()).is_sparse:
-                    self._parameters.states[index].parameter.grad = result
+                    state.parameter.grad = result
             except HoraError as error:
                 errors[index] = error
             del self._encoded[index]
         errors |= self._sender.deliver(indices)
+        self._feedback.drop_saved()
         if errors:
             self._handle_errors(errors)
 
     def reset(self) -> None:
-        """Forgets the backward passes and the reductions of this step, without waiting."""
+        """Forgets the backward passes and all but the abandoned reductions, without waiting."""
         self._parameters.collector.reset()
         self._factor.end_step()
-        self._feedback.drop_saved()
-        self._encoded.clear()
+        if self._encoded:
+            self._encoded = {i: each for i, each in self._encoded.items() if i in self._abandoned}
         self._unsent.clear()
         self._agreed = _REGULAR
         for group in self._parameters.groups:
             group.reset()
+
+    def _discard_lost_copies(self) -> None:
+        """Discards the abandoned copies of an earlier group, which no other rank will submit."""
+        if self._abandoned:
+            self.discard([self._parameters.states[index] for index in self._sender.lost_copies()])
 
     def _is_missing(self, state: ParameterState) -> bool:
         return self.takes_part(state) and not self._sender.is_sent(state.index)
@@ -240,10 +288,13 @@ class Reductions:
     def _start(
         self, states: list[ParameterState], group: GradientGroup | None, overlap: Overlap
     ) -> None:
-        for state in states:
-            state.gradient_to_reduce()
         is_copy = overlap == Overlap.COPY
-        for name, parts in _operations(states, group):
+        gathered = set()
+        for state in states:
+            gradient: Any = state.parameter.grad if is_copy else state.gradient_to_reduce()
+            if state.encoding.is_gathered(gradient):
+                gathered.add(state.index)
+        for name, parts in _operations(states, group, gathered):
             try:
                 tensors = [self._sender.take(part.index, overlap) for part in parts]
                 handle, restores = self._submit(name, parts, tensors, is_copy=is_copy)
@@ -252,8 +303,9 @@ class Reductions:
                 self._feedback.restore([name])
                 raise
             for part, restore in zip(parts, restores, strict=True):
-                unpruned = part.encoding.unpruned()
-                self._encoded[part.index] = _Encoded(handle, restore, is_copy, unpruned)
+                self._encoded[part.index] = _Encoded(
+                    handle, restore, is_copy, part.index in gathered, part.encoding.unpruned()
+                )
 
     def _submit(
         self, name: str, states: list[ParameterState], tensors: list[torch.Tensor], *, is_copy: bool
@@ -289,13 +341,16 @@ class Reductions:
             raise error
 
 
+after_join_hooks.append(Reductions.after_join)
+
+
 def _operations(
-    states: list[ParameterState], group: GradientGroup | None
+    states: list[ParameterState], group: GradientGroup | None, gathered: Container[int]
 ) -> Iterator[tuple[str, list[ParameterState]]]:
     """Yields the name and the members of each operation. Sparse rows are gathered separately."""
     dense = []
     for state in states:
-        if group is None or state.is_gathered:
+        if group is None or state.index in gathered:
             yield state.name, [state]
         else:
             dense.append(state)

@@ -198,6 +198,12 @@ class TrackedParameters:
         missing = set(self.without_view)
         self.without_view = [s for s in self.states if s in missing or s.view is not None]
 
+    def separate_gradients(self) -> None:
+        """Gives new memory to each gradient that overlaps another one that awaits its reduction."""
+        others = self.instances if len(self.instances) > 1 else ()
+        pending = [x.records for x in others if x is not self and x._step.phase in PENDING_PHASES]
+        self.sender.separate(pending)
+
     def _move_into_view(self, index: int) -> None:
         self.states[index].move_into_view()
 

@@ -8,6 +8,7 @@ from zlib import crc32
 from hora import _core
 from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.reducer.gradient_memory import gradient_checksum
+from hora.torch.optimizer.reducer.overlap import OverlapPolicy
 from hora.torch.optimizer.reducer.reductions import Reductions
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.reducer.votes import ParameterVote, Place, Vote, decode, encode
@@ -21,23 +22,27 @@ class Voter:
     """
 
     def __init__(
-        self, parameters: TrackedParameters, reductions: Reductions, op_options: Options
+        self,
+        parameters: TrackedParameters,
+        reductions: Reductions,
+        overlap: OverlapPolicy,
+        op_options: Options,
     ) -> None:
-        self._parameters, self._reductions = parameters, reductions
+        self._parameters, self._reductions, self._overlap = parameters, reductions, overlap
         self._options = Options(
             ALLREDUCE, process_set=op_options.process_set, priority=op_options.priority
         )
         self._stale: list[int] = []
         self.invalid: list[int] = []
 
-    def on_local_gradients(self, place: Place, overlaps: bool, is_overrun: bool) -> Vote:
+    def on_local_gradients(self, place: Place, is_overrun: bool) -> Vote:
         """Returns the vote of a rank whose gradients need a reduction."""
         self._stale = self._reductions.find_stale()
         # An extra pass modifies its gradient, and the hook has already raised an error for that.
         self.invalid = [] if is_overrun else self._parameters.sender.changed(_core.Overlap.IN_PLACE)
         return Vote(
             place,
-            overlaps,
+            self._overlap.may_send_copies,
             is_irregular=self._is_irregular(),
             is_due=True,
             is_stale=bool(self._stale),
@@ -45,9 +50,9 @@ class Voter:
             is_overrun=is_overrun,
         )
 
-    def on_reduced_gradients(self, place: Place, overlaps: bool, *, reads_all: bool) -> Vote:
+    def on_reduced_gradients(self, place: Place, *, reads_all: bool) -> Vote:
         """Returns the vote of a rank whose reduced gradients the script may have changed."""
-        self._stale, self.invalid = [], []
+        self._stale, self.invalid = self._reductions.find_stale(), []
         states = self._parameters.states
         is_replaced = dict(self._parameters.records.changes())  # has each changed gradient
         checksum, is_unread = 0, False
@@ -62,8 +67,9 @@ class Voter:
                 is_unread = True
         return Vote(
             place,
-            overlaps,
+            self._overlap.may_send_copies,
             is_irregular=self._is_irregular(),
+            is_stale=bool(self._stale),
             is_changed=bool(is_replaced),
             is_unchanged=not is_replaced,
             is_kept=not all(is_replaced.get(state.index) for state in states if state.can_train),
@@ -85,6 +91,7 @@ class Voter:
         own = ParameterVote(
             with_gradient=frozenset(s.index for s in states if s.parameter.grad is not None),
             sent=frozenset(filter(parameters.sender.is_sent, order)),
+            gathered=self._reductions.gathered(),
             stale=frozenset(self._stale),
         )
         operation = _core.Vote(parameters.key("gradients()"), own.encode(order), self._options)

@@ -29,12 +29,12 @@ class Vote(NamedTuple):
     """The vote of one rank, or the combined vote: the earliest place, and the OR of the rest."""
 
     place: Place = Place.STEP
-    overlaps: bool = False  # the hooks send gradients
+    may_send_copies: bool = False  # the hooks send copies of CPU gradients
     is_irregular: bool = False  # requires_grad does not tell which gradients take part
+    is_stale: bool = False  # a copy in flight is not what the rank would send now
 
     # The fields of a rank with local gradients.
     is_due: bool = False  # the gradients need a reduction
-    is_stale: bool = False  # a gradient differs from the copy in flight
     is_invalid: bool = False  # the script has changed a gradient that is being reduced in place
     is_overrun: bool = False  # a gradient has had an extra backward pass
 
@@ -109,6 +109,7 @@ class ParameterVote(NamedTuple):
 
     with_gradient: frozenset[int] = frozenset()
     sent: frozenset[int] = frozenset()
+    gathered: frozenset[int] = frozenset()  # sent as sparse rows
     stale: frozenset[int] = frozenset()
 
     def encode(self, order: list[int]) -> bytes:
