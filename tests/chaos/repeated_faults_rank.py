@@ -22,7 +22,8 @@ import checksum_job
 from hora.elastic import run
 from hora.errors import HostsUpdatedInterrupt
 
-COUNT = 1_250_000  # int64 elements
+BATCHES = 5
+COUNT = 250_000  # int64 elements of each batch
 
 
 def report(**fields: Any) -> None:
@@ -31,10 +32,17 @@ def report(**fields: Any) -> None:
 
 
 def step(state: checksum_job.State) -> None:
-    """Runs a step of ``checksum_job`` with 10 MB of gradients."""
-    gradients = hvd.Tensor(array("q", [state.done + hvd.rank() + 1]) * COUNT)
-    sums = hvd.allreduce_(gradients, "gradients").values
-    assert sums == sums[:1] * COUNT, "the sums differ"
+    """Runs a step of ``checksum_job`` with 10 MB of gradients, in batches that overlap over TCP."""
+    value = array("q", [state.done + hvd.rank() + 1])
+    gradients = [hvd.Tensor(value * COUNT) for _ in range(BATCHES)]
+    handles = [  # different priorities prevent fusion
+        hvd.allreduce_async_(each, f"gradients.{index}", hvd.Sum, priority=-index)
+        for index, each in enumerate(gradients)
+    ]
+    for handle in handles:
+        hvd.synchronize(handle)
+    sums = gradients[0].values[:1] * COUNT
+    assert all(each.values == sums for each in gradients), "the sums differ"
     state.total += sums[0]
     state.done += hvd.size()
     assert state.total == state.done * (state.done + 1) // 2, "a sample was lost or duplicated"

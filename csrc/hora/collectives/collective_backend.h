@@ -58,6 +58,8 @@ struct CollectiveCall {
 // Up to this size, reducing the whole batch on every rank is cheaper than a second synchronization.
 inline constexpr std::size_t kDefaultSmallBytes = 4u << 10;
 
+class CallPipeline;
+
 class CollectiveBackend {
  public:
   virtual ~CollectiveBackend() = default;
@@ -76,6 +78,11 @@ class CollectiveBackend {
   // the order of call.stream). A non-OK status is fatal for the group, because the ranks are out of
   // sync; its message names the ranks that this rank waited for.
   virtual Status Execute(CollectiveCall& call) = 0;
+
+  // Starts the batch as one chain of pipeline(), instead of executing it. Returns false if the
+  // batch needs Execute, which requires an empty pipeline. The answer is the same on all ranks.
+  virtual bool TryStart(const CollectiveCall& /*call*/) { return false; }
+  virtual CallPipeline* pipeline() { return nullptr; }  // null if all batches need Execute
 };
 
 }  // namespace hora

@@ -5,11 +5,13 @@
 #include <cstdint>
 #include <functional>
 #include <numeric>
+#include <optional>
 #include <ranges>
 #include <span>
 #include <utility>
 
 #include "hora/base/check.h"
+#include "hora/collectives/call_pipeline.h"
 #include "hora/collectives/check_call.h"
 #include "hora/collectives/chunks.h"
 #include "hora/collectives/tensor_sections.h"
@@ -33,15 +35,14 @@ Compression CompressionForSum(Compression compression, int ranks) {
 
 }  // namespace
 
-// Runs one call in steps. A step has one slice per rank, which consists of that rank's part of each
-// section. A part is encoded in chunks.
+// Turns one call into a chain of calls that only move bytes, and works in steps. A step has one
+// slice per rank, which consists of that rank's part of each section. A part is encoded in chunks.
 class CompressedBackend::Exchange {
  public:
-  Exchange(CompressedBackend& group, CollectiveCall& call)
+  Exchange(CompressedBackend& group, const CollectiveCall& call)
       : group_(group),
-        backend_(*group.backend_),
         rank_(group.rank_),
-        memory_(group.memory_),
+        memory_(std::exchange(group.spare_memory_, {})),
         call_(call),
         operand_compression_(call.params.compression),
         sum_compression_(CompressionForSum(operand_compression_, call.size)),
@@ -50,20 +51,26 @@ class CompressedBackend::Exchange {
         factor_(
             static_cast<float>(call.params.prescale * call.params.postscale /
                                (call.params.reduce_op == ReduceOp::kAverage ? call.divisor : 1))),
+        steps_(GroupSections(call_, kStepElements * element_bytes_)),
         slices_(static_cast<std::size_t>(call.size)) {}
 
-  Status Run() {
-    for (const SectionGroup& step : GroupSections(call_, kStepElements * element_bytes_)) {
-      Partition(step);
-      if (Status status = CollectOperands(); !status.ok()) return status;
-      if (Status status = ForwardRackSums(); !status.ok()) return status;
-      if (Status status = GatherSums(); !status.ok()) return status;
-      DecodeResults(step.section_bytes.size());
+  CollectiveCall FirstCall() { return BeginStep(); }
+
+  // Processes the bytes that the previous call has received. See CallPipeline::NextCall.
+  std::optional<CollectiveCall> NextCall() {
+    if (stage_ == Stage::kGatherSums) return EndStep();
+    if (stage_ == Stage::kForwardRackSums) {
+      AddReceived(RackSumsHop());
+      return GatherSums();
     }
-    return Status::Ok();
+    AddReceived(OperandsHop());
+    return group_.racks_.empty() ? GatherSums() : ForwardRackSums();
   }
 
  private:
+  // The calls of a step, in order.
+  enum class Stage : std::uint8_t { kCollectOperands, kForwardRackSums, kGatherSums };
+
   // An offset or size, in elements, in bytes of encoded operands, and in bytes of encoded sums.
   struct Extent {
     std::size_t elements = 0;
@@ -97,6 +104,19 @@ class CompressedBackend::Exchange {
   };
 
   Slice& own() { return slices_[static_cast<std::size_t>(rank_)]; }
+
+  CollectiveCall BeginStep() {
+    Partition(steps_[step_]);
+    return CollectOperands();
+  }
+
+  std::optional<CollectiveCall> EndStep() {
+    DecodeResults(steps_[step_].section_bytes.size());
+    if (++step_ < steps_.size()) return BeginStep();
+    Memory& spare = group_.spare_memory_;
+    if (memory_.sent.size() >= spare.sent.size()) spare = std::move(memory_);
+    return std::nullopt;
+  }
 
   // Splits each section of `step` among the ranks.
   void Partition(const SectionGroup& step) {
@@ -175,7 +195,19 @@ class CompressedBackend::Exchange {
     return std::span(memory_.sum).subspan(offset, chunk.elements);
   }
 
-  Status CollectOperands() {
+  Hop OperandsHop() {
+    return {operand_compression_, &Extent::operands, memory_.sent.data(),
+            [this](int rank, int owner) { return group_.CollectorOf(rank, owner); }};
+  }
+
+  Hop RackSumsHop() {
+    return {sum_compression_, &Extent::sums, memory_.forwarded.data(), [this](int rank, int owner) {
+              return group_.CollectorOf(rank, owner) == rank ? owner : rank;
+            }};
+  }
+
+  CollectiveCall CollectOperands() {
+    stage_ = Stage::kCollectOperands;
     for (const Slice& slice : slices_) {
       for (const Chunk& chunk : slice.chunks) {
         if (slice.is_collected) {
@@ -186,22 +218,18 @@ class CompressedBackend::Exchange {
         }
       }
     }
-    return SendAndAdd({operand_compression_, &Extent::operands, memory_.sent.data(),
-                       [&](int rank, int owner) { return group_.CollectorOf(rank, owner); }});
+    return AlltoallOf(OperandsHop());
   }
 
-  Status ForwardRackSums() {
-    if (group_.racks_.empty()) return Status::Ok();
+  CollectiveCall ForwardRackSums() {
+    stage_ = Stage::kForwardRackSums;
     for (const Slice& slice : slices_) {
       if (!slice.is_collected || slice.owner == rank_) continue;
       for (const Chunk& chunk : slice.chunks) {
         Encode(sum_compression_, SumOf(slice, chunk), memory_.forwarded.data() + chunk.begin.sums);
       }
     }
-    return SendAndAdd(
-        {sum_compression_, &Extent::sums, memory_.forwarded.data(), [&](int rank, int owner) {
-           return group_.CollectorOf(rank, owner) == rank ? owner : rank;
-         }});
+    return AlltoallOf(RackSumsHop());
   }
 
   // Returns the bytes that each rank sends to each rank.
@@ -217,10 +245,10 @@ class CompressedBackend::Exchange {
     return table;
   }
 
-  // Runs a hop, and adds the received slices to this rank's sums, in the order of their senders.
-  Status SendAndAdd(const Hop& hop) {
+  // Returns the call of a hop, and records the slices that it receives.
+  CollectiveCall AlltoallOf(const Hop& hop) {
     std::vector<std::vector<std::span<std::byte>>> sent(slices_.size());
-    std::vector<std::vector<const Slice*>> received(slices_.size());
+    received_.assign(slices_.size(), {});
     std::vector<std::size_t> received_bytes(slices_.size());
     for (const Slice& slice : slices_) {
       const std::size_t bytes = slice.size.*hop.bytes;
@@ -232,32 +260,35 @@ class CompressedBackend::Exchange {
       }
       for (int from = 0; slice.is_collected && from < call_.size; ++from) {
         if (from == rank_ || hop.target(from, slice.owner) != rank_) continue;
-        received[static_cast<std::size_t>(from)].push_back(&slice);
+        received_[static_cast<std::size_t>(from)].push_back(&slice);
         received_bytes[static_cast<std::size_t>(from)] += bytes;
       }
     }
     CollectiveCall alltoall = MakeByteCall(OpKind::kAlltoall);
-    if (backend_.NeedsAlltoallTable()) alltoall.bytes_per_rank = TableOf(hop);
+    if (group_.NeedsAlltoallTable()) alltoall.bytes_per_rank = TableOf(hop);
     const std::size_t total = std::reduce(received_bytes.begin(), received_bytes.end());
     std::byte* next = EnsureCapacity(memory_.received, total).data();
     for (std::size_t peer = 0; peer < slices_.size(); next += received_bytes[peer++]) {
       alltoall.inputs.emplace_back(std::move(sent[peer]));
       alltoall.outputs.push_back(StreamOf(next, received_bytes[peer]));
     }
-    if (Status status = backend_.Execute(alltoall); !status.ok()) return status;
+    return alltoall;
+  }
 
-    next = memory_.received.data();
-    for (const Slice* const slice : received | std::views::join) {
+  // Adds the slices that a hop has received to this rank's sums, in the order of their senders.
+  void AddReceived(const Hop& hop) {
+    const std::byte* next = memory_.received.data();
+    for (const Slice* const slice : received_ | std::views::join) {
       for (const Chunk& chunk : slice->chunks) {
         const std::byte* const encoded = next + (chunk.begin.*hop.bytes - slice->begin.*hop.bytes);
         Add(Decoded(hop.compression, encoded, chunk.elements), SumOf(*slice, chunk));
       }
       next += slice->size.*hop.bytes;
     }
-    return Status::Ok();
   }
 
-  Status GatherSums() {
+  CollectiveCall GatherSums() {
+    stage_ = Stage::kGatherSums;
     for (const Chunk& chunk : own().chunks) {
       Encode(sum_compression_, SumOf(own(), chunk), memory_.results.data() + chunk.begin.sums);
     }
@@ -268,7 +299,7 @@ class CompressedBackend::Exchange {
           StreamOf(memory_.results.data() + slice.begin.sums, slice.size.sums));
     }
     gather.inputs = {gather.outputs[static_cast<std::size_t>(rank_)]};
-    return backend_.Execute(gather);
+    return gather;
   }
 
   // Stores the error of the one encoding that this rank has made of `chunk`.
@@ -310,17 +341,20 @@ class CompressedBackend::Exchange {
     return finite;
   }
 
-  const CompressedBackend& group_;
-  CollectiveBackend& backend_;
+  CompressedBackend& group_;
   const int rank_;
-  Memory& memory_;
-  CollectiveCall& call_;
+  Memory memory_;
+  CollectiveCall call_;
   const Compression operand_compression_;
   const Compression sum_compression_;
   const DType dtype_;
   const std::size_t element_bytes_;
   const float factor_;
-  std::vector<Slice> slices_;  // indexed by owning rank
+  const std::vector<SectionGroup> steps_;
+  std::size_t step_ = 0;
+  Stage stage_ = Stage::kCollectOperands;
+  std::vector<Slice> slices_;                        // indexed by owning rank
+  std::vector<std::vector<const Slice*>> received_;  // in the current hop, indexed by sender
   std::array<float, kChunkElements> operand_;
   std::array<float, kChunkElements> decoded_;
 };
@@ -357,7 +391,20 @@ bool CompressedBackend::Compresses(const CollectiveCall& call) const {
 Status CompressedBackend::Execute(CollectiveCall& call) {
   if (!Compresses(call)) return backend_->Execute(call);
   CheckCall(call, rank_, call.size);
-  return Exchange(*this, call).Run();
+  Exchange exchange(*this, call);
+  for (std::optional next = exchange.FirstCall(); next; next = exchange.NextCall()) {
+    if (Status status = backend_->Execute(*next); !status.ok()) return status;
+  }
+  return Status::Ok();
+}
+
+bool CompressedBackend::TryStart(const CollectiveCall& call) {
+  if (!Compresses(call)) return backend_->TryStart(call);
+  if (pipeline() == nullptr) return false;
+  CheckCall(call, rank_, call.size);
+  const auto exchange = std::make_shared<Exchange>(*this, call);
+  pipeline()->Start(exchange->FirstCall(), [exchange] { return exchange->NextCall(); });
+  return true;
 }
 
 }  // namespace hora

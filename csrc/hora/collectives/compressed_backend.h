@@ -40,9 +40,11 @@ class CompressedBackend final : public CollectiveBackend {
   bool NeedsAlltoallTable() const override { return backend_->NeedsAlltoallTable(); }
   void Retune(const Tuning& tuning) override { backend_->Retune(tuning); }
   Status Execute(CollectiveCall& call) override;
+  bool TryStart(const CollectiveCall& call) override;
+  CallPipeline* pipeline() override { return backend_->pipeline(); }
 
  private:
-  // Scratch buffers, reused across calls.
+  // The scratch buffers of one call.
   struct Memory {
     std::vector<std::byte> sent, forwarded, received, results;
     std::vector<float> sum;
@@ -59,7 +61,7 @@ class CompressedBackend final : public CollectiveBackend {
   // Both are empty unless there are several racks, and one has several ranks.
   std::vector<int> racks_;                      // by rank
   std::map<int, std::vector<int>> collectors_;  // by rack and owner
-  Memory memory_;
+  Memory spare_memory_;                         // of a finished call, for the next one
 };
 
 }  // namespace hora

@@ -58,7 +58,7 @@ void ProcessSet::CloseIfFailed() {
 
 // Part of a failed operation may already be enqueued on the device, so each handle gets an event.
 void ProcessSet::FailCollectives(const Status& cause) {
-  bulk_.Drop();
+  bulk_.Drop(cause);
   loop_.call_path().Drop();
   const EventPool::Lease event = bulk_.device().MarkPending();
   for (const auto& handle : queue_.Close(cause)) handle->Complete(cause, {.on_device = event});

@@ -35,6 +35,18 @@ std::optional<FastAgreement> FastAgreementOf(const ProcessSetOptions& options) {
   return FastAgreement(options.board->agreement_word(), size);
 }
 
+// Makes each priority an item of work, so that its operations are not fused with less urgent ones,
+// and their waiter returns before those have finished. `agreed` is sorted by priority.
+void AddByPriority(std::span<ReadyOp> agreed, BulkLane& lane) {
+  for (auto begin = agreed.begin(); begin != agreed.end();) {
+    const auto end = std::find_if(begin, agreed.end(), [&](const ReadyOp& each) {
+      return each->params.priority != (*begin)->params.priority;
+    });
+    lane.Add({.agreed = {std::move_iterator(begin), std::move_iterator(end)}});
+    begin = end;
+  }
+}
+
 }  // namespace
 
 ProgressLoop::ProgressLoop(const ProcessSetOptions& options, const WaitPolicy& wait_policy,
@@ -64,16 +76,16 @@ bool ProgressLoop::HasWork() const HORA_NO_THREAD_SAFETY_ANALYSIS {
          shared_.p2p.NeedsAttention() || board_->aborted() || call_path_->NeedsAttention();
 }
 
-// While the bulk lane sends a batch between hosts, new bulk operations could not start anyway. They
-// accumulate, and are negotiated as one batch as soon as that batch is large and would be the next.
-// The link then stays busy, and a backward pass needs few negotiations. The lane's thread checks
-// this condition after each batch, and at least at every timeout of its sleep.
+// While the bulk lane sends batches between hosts, new bulk operations accumulate. They are
+// negotiated as one batch as soon as that batch is large and would be the next to start. The link
+// then stays busy, and a backward pass needs few negotiations. The lane's thread checks this
+// condition after each batch, and at least at every timeout of its sleep.
 bool ProgressLoop::DefersSubmissions() const {
   if (!has_transport_ || shared_.queue.has_fresh_urgent() || shared_.bulk.waiters().load() != 0)
     return false;
-  const std::size_t batches = shared_.bulk.pending();
-  const bool is_needed =
-      batches == 0 || (batches == 1 && shared_.queue.fresh_bytes() >= kNetworkBatchBytes);
+  const std::size_t pending = shared_.bulk.pending();
+  const bool is_needed = (pending == 0 && !shared_.bulk.is_transferring()) ||
+                         (pending <= 1 && shared_.queue.fresh_bytes() >= kNetworkBatchBytes);
   return !is_needed && Now() < last_progress_.load(std::memory_order_relaxed) + kMaxDeferral;
 }
 
@@ -322,8 +334,7 @@ Status ProgressLoop::ExecuteLanes(std::span<ReadyOp> agreed) {
   const auto is_urgent = [&](const ReadyOp& each) { return !IsBulk(*each, size_, tuning_); };
   if (!std::ranges::all_of(agreed, is_urgent)) {
     const auto bulk = std::ranges::stable_partition(agreed, is_urgent);
-    shared_.bulk.Add(
-        {.agreed = {std::move_iterator(bulk.begin()), std::move_iterator(bulk.end())}});
+    AddByPriority(bulk, shared_.bulk);
     agreed = agreed.first(agreed.size() - bulk.size());
   }
   if (agreed.empty()) return Status::Ok();

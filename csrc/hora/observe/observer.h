@@ -23,7 +23,7 @@ class Observer {
   virtual ~Observer() = default;
   virtual void OnSubmit(const OpLabel&, std::uint64_t /*bytes*/) {}
   virtual void OnAgreed(const OpLabel&) {}
-  // `label` identifies the first member. Each lane of a process set runs one batch at a time.
+  // `label` identifies the first member. Batches of a bulk lane may overlap, and end in order.
   virtual void OnBatchBegin(const OpLabel&, std::size_t /*members*/, std::uint64_t /*bytes*/) {}
   // Reports the bytes of the current batch that were reduced in place in symmetric memory.
   virtual void OnInPlace(const OpLabel&, std::uint64_t /*bytes*/) {}

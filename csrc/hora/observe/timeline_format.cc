@@ -96,6 +96,10 @@ void TimelineFormat::Append(const TraceBatch& batch, std::string& out) {
     Write(event, name, error, out);
   }
   if (batch.dropped > 0) {
+    // A batch whose end was dropped would occupy its track forever.
+    for (auto& [id, set] : sets_) {
+      for (BulkTrack& each : set.bulk_batches) EndPhase(each.track, last_, "", out);
+    }
     out += Head('i', fmt::format("{} events dropped", batch.dropped), 0, last_);
     fmt::format_to(std::back_inserter(out), R"(,"s":"p","args":{{"dropped":{}}}}})", batch.dropped);
   }
@@ -106,7 +110,7 @@ void TimelineFormat::Write(const TraceEvent& event, std::string_view name, std::
   switch (event.point) {
     case TracePoint::kBatchBegin:
     case TracePoint::kBatchEnd:
-      WriteBatch(event, SetOf(event, out), error, out);
+      WriteBatch(event, SetOf(event, out), name, error, out);
       break;
     case TracePoint::kAgreed:
       if (mark_cycles_) WriteCycle(event, SetOf(event, out), out);
@@ -126,10 +130,10 @@ void TimelineFormat::WriteCycle(const TraceEvent& event, Set& set, std::string& 
   out += R"(,"s":"p"})";
 }
 
-void TimelineFormat::WriteBatch(const TraceEvent& event, Set& set, std::string_view error,
-                                std::string& out) {
+void TimelineFormat::WriteBatch(const TraceEvent& event, Set& set, std::string_view name,
+                                std::string_view error, std::string& out) {
   set.agreeing = false;
-  Track& batches = BatchesOf(event, set, out);
+  Track& batches = BatchesOf(event, set, name, out);
   EndPhase(batches, event.time, error, out);
   if (event.point == TracePoint::kBatchEnd) return;
   batches.phase = Phase::kRunning;
@@ -173,12 +177,25 @@ TimelineFormat::Set& TimelineFormat::SetOf(const TraceEvent& event, std::string&
   return set;
 }
 
+// Returns the track on which the event's batch has begun, or else a free one.
 TimelineFormat::Track& TimelineFormat::BatchesOf(const TraceEvent& event, Set& set,
-                                                 std::string& out) {
+                                                 std::string_view name, std::string& out) {
   if (!event.bulk) return set.batches;
-  if (set.bulk_batches.id == 0)
-    set.bulk_batches = NewTrack(WithSetPrefix(event, "bulk batches"), out);
-  return set.bulk_batches;
+  std::vector<BulkTrack>& tracks = set.bulk_batches;
+  const auto is_free = [](const BulkTrack& each) { return each.track.phase == Phase::kNone; };
+  if (event.point == TracePoint::kBatchEnd) {
+    for (BulkTrack& each : tracks) {
+      if (!is_free(each) && each.first_member == name) return each.track;
+    }
+  }
+  auto found = std::ranges::find_if(tracks, is_free);
+  if (found == tracks.end()) {
+    const std::string suffix = tracks.empty() ? "" : fmt::format(" {}", tracks.size() + 1);
+    found = tracks.insert(found,
+                          {.track = NewTrack(WithSetPrefix(event, "bulk batches" + suffix), out)});
+  }
+  found->first_member = name;
+  return found->track;
 }
 
 TimelineFormat::Track TimelineFormat::NewTrack(std::string_view label, std::string& out) {

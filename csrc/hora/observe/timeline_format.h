@@ -6,6 +6,7 @@
 #include <string>
 #include <string_view>
 #include <tuple>
+#include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/observe/timeline_queue.h"
@@ -19,8 +20,9 @@ struct WallClockAnchor {
 };
 
 // Each rank is a trace process, with one track per tensor for the phases of its operations, and one
-// track per process set and lane for batches. Begin and end events stay balanced even if events are
-// missing because the trace started late or the queue dropped some.
+// track per process set and lane for batches. Bulk batches that overlap get further tracks. Begin
+// and end events stay balanced even if events are missing because the trace started late or the
+// queue dropped some.
 //
 // Performs no I/O. Not thread-safe. Keeps every tensor name that it has seen.
 class TimelineFormat {
@@ -38,9 +40,13 @@ class TimelineFormat {
     Phase phase = Phase::kNone;
     std::uint64_t bytes = 0;
   };
+  struct BulkTrack {
+    Track track;
+    std::string first_member;  // of the last batch
+  };
   struct Set {
     Track batches;
-    Track bulk_batches;
+    std::vector<BulkTrack> bulk_batches;
     bool agreeing = false;  // the last event was an operation of the current agreement
   };
   using TrackKey = std::tuple<std::int32_t, OpKind, std::string>;
@@ -48,13 +54,14 @@ class TimelineFormat {
   void Write(const TraceEvent& event, std::string_view name, std::string_view error,
              std::string& out);
   void WriteCycle(const TraceEvent& event, Set& set, std::string& out);
-  void WriteBatch(const TraceEvent& event, Set& set, std::string_view error, std::string& out);
+  void WriteBatch(const TraceEvent& event, Set& set, std::string_view name, std::string_view error,
+                  std::string& out);
   void WritePhase(const TraceEvent& event, Track& track, std::string_view error, std::string& out);
 
   void EndPhase(Track& track, TimePoint time, std::string_view error, std::string& out) const;
   Track& TrackOf(const TraceEvent& event, std::string_view name, std::string& out);
   Set& SetOf(const TraceEvent& event, std::string& out);
-  Track& BatchesOf(const TraceEvent& event, Set& set, std::string& out);
+  Track& BatchesOf(const TraceEvent& event, Set& set, std::string_view name, std::string& out);
   Track NewTrack(std::string_view label, std::string& out);
   std::string Head(char phase, std::string_view name, int track, TimePoint time) const;
 

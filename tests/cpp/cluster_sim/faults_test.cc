@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <array>
+#include <map>
 #include <span>
 
 #include "cluster_sim/simulated_job.h"
@@ -198,6 +199,73 @@ TEST(ClusterSimulation, KilledRankIsNamedWithinASecondAndTheOthersRecover) {
     SimulatedJob job(scheduler, {}, /*min_hosts=*/1);
     StartEndlessTraining(scheduler, job);
     Worker* const victim = scheduler.random().Pick(job.Select());
+    const Workers others = job.Select([&](const Worker& each) { return &each != victim; });
+    job.Kill(victim->process);
+    const TimePoint now = scheduler.now();
+    ExpectFailure(scheduler, job, others, now, now + kSpreadTime, {victim});
+    ExpectRecovery(job, others);
+  });
+}
+
+// Runs asynchronous allreduces, some of them compressed. Each has its own priority, and thus batch.
+Status ReduceSeveralBatches(Scheduler& scheduler, ProcessSet& set) {
+  constexpr int kBatches = 5;
+  constexpr std::int64_t kCount = 4000;
+  std::vector<std::vector<float>> tensors(kBatches);
+  std::vector<std::shared_ptr<Handle>> handles;
+  Status status;
+  for (int i = 0; i < kBatches && status.ok(); ++i) {
+    tensors[i].assign(kCount, static_cast<float>(i + 1));
+    TensorEntry entry;
+    entry.request = {.name = fmt::format("batch {}", i),
+                     .params = {.priority = -1 - i, .shape = Shape{kCount}}};
+    if (i >= 3) entry.request.params.compression.codec = Codec::kFloat16;
+    entry.input = entry.output = {reinterpret_cast<std::byte*>(tensors[i].data()), DType::kFloat32,
+                                  Device(), Shape{kCount}};
+    const auto handle = entry.handle = std::make_shared<Handle>(entry.request.name);
+    status = set.Submit(std::move(entry), /*will_wait=*/false);
+    if (status.ok()) handles.push_back(handle);
+  }
+  for (int i = 0; i < std::ssize(handles); ++i) {
+    // The background thread runs the lane meanwhile.
+    if (scheduler.random().OneIn(3)) scheduler.Sleep(std::chrono::milliseconds(1));
+    while (!handles[i]->done()) set.Wait(*handles[i], Now() + kForever);
+    if (!handles[i]->status().ok()) {
+      status = handles[i]->status();
+      continue;
+    }
+    const auto sum = static_cast<float>((i + 1) * set.size());
+    scheduler.Expect(std::ranges::count(tensors[i], sum) == kCount, "batch {} is wrong", i);
+  }
+  return status;
+}
+
+// Requires that every batch has one operation.
+bool HasSeveralBatchesInFlight(const Engine& engine) {
+  const auto values = engine.metrics().Values();
+  const std::map metrics(values.begin(), values.end());
+  return metrics.at("batches") >= metrics.at("completed") + 2;
+}
+
+TEST(ClusterSimulation, RankKilledWithSeveralBatchesInFlightIsNamedAndTheOthersRecover) {
+  RunSeeds(30, [](Scheduler& scheduler) {
+    SimulatedJob job(scheduler, {}, /*min_hosts=*/2);
+    Worker* const victim = scheduler.random().Pick(job.Select());
+    const Engine* victims_engine = nullptr;
+    const auto body = [&](Worker& worker, Engine& engine) {
+      if (&worker == victim) victims_engine = &engine;
+      Status status;
+      for (; status.ok(); ++worker.steps) status = ReduceSeveralBatches(scheduler, engine.global());
+      return status;
+    };
+    job.StartGeneration(job.Select(), body, /*is_last=*/false);
+    const TimePoint deadline = scheduler.now() + seconds(10);
+    while (victim->outcomes.empty() &&
+           (victim->steps < 2 || !HasSeveralBatchesInFlight(*victims_engine))) {
+      scheduler.Expect(scheduler.now() < deadline, "the batches do not overlap");
+      scheduler.Sleep(scheduler.RandomDuration({}, std::chrono::milliseconds(1)));
+    }
+    scheduler.Expect(victim->outcomes.empty(), "the job has failed without a fault");
     const Workers others = job.Select([&](const Worker& each) { return &each != victim; });
     job.Kill(victim->process);
     const TimePoint now = scheduler.now();

@@ -204,6 +204,20 @@ TEST_F(Lanes, OperationsOfOneAgreementRunByPriority) {
             (std::vector<std::string>{"first", "priority 3", "priority 2", "priority 1"}));
 }
 
+TEST_F(Lanes, BulkOperationsOfDifferentPrioritiesAreNotFused) {
+  Gate held("first");
+  Make({&held});
+  std::vector<std::vector<float>> values(5, std::vector<float>(kLarge, 1.0f));
+  const auto first = Allreduce(0, "first", values[0], 1);
+  held.AwaitReached();  // the next submissions form one agreement
+  const std::vector handles{Allreduce(0, "low", values[1], -2), Allreduce(0, "high", values[2], 0),
+                            Allreduce(0, "also low", values[3], -2),
+                            Allreduce(0, "middle", values[4], -1)};
+  held.Open();
+  for (const auto& handle : handles) EXPECT_TRUE(Wait(0, *handle).ok());
+  EXPECT_EQ(held.batches(), (std::vector<std::string>{"first", "high", "middle", "low"}));
+}
+
 TEST_F(Lanes, AbortFailsEveryHandleOfBothLanes) {
   Gate free, held("large");
   Make({&free, &held});

@@ -26,6 +26,7 @@ class TraceBuilder {
                             .members = 2,
                             .name_size = static_cast<std::uint32_t>(name.size()),
                             .error_size = static_cast<std::uint32_t>(error.size())});
+    batch.events.back().bulk = bulk;
     batch.text.append(name).append(error);
     format_.Append(batch, out_);
     return *this;
@@ -40,6 +41,7 @@ class TraceBuilder {
   const std::string& out() const { return out_; }
 
   std::int32_t set = 0;
+  bool bulk = false;
 
  private:
   TimelineFormat format_;
@@ -67,6 +69,22 @@ TEST(TimelineFormat, IncludesTheErrorOfAFailedOperation) {
   text.Add(TracePoint::kSubmit, OpKind::kBroadcast, "w")
       .Add(TracePoint::kComplete, OpKind::kBroadcast, "w", "rank 1 has \"[3]\"");
   EXPECT_NE(text.out().find(R"("args":{"error":"rank 1 has \"[3]\""}})"), std::string::npos);
+}
+
+TEST(TimelineFormat, OverlappingBatchesGetSeparateTracks) {
+  TraceBuilder text;
+  text.bulk = true;
+  text.Add(TracePoint::kBatchBegin, OpKind::kAllreduce, "a")
+      .Add(TracePoint::kBatchBegin, OpKind::kAllreduce, "b")
+      .Add(TracePoint::kBatchEnd, OpKind::kAllreduce, "a")
+      .Add(TracePoint::kBatchBegin, OpKind::kAllreduce, "c")
+      .Add(TracePoint::kBatchEnd, OpKind::kAllreduce, "b");
+  for (const char* event : {R"("tid":3,"args":{"name":"bulk batches 2"})",
+                            R"("ph":"E","pid":2,"tid":2,"ts":1700000000000003)",
+                            R"("ph":"B","pid":2,"tid":2,"ts":1700000000000004)",
+                            R"("ph":"E","pid":2,"tid":3,"ts":1700000000000005)"}) {
+    EXPECT_NE(text.out().find(event), std::string::npos) << event << text.out();
+  }
 }
 
 TEST(TimelineFormat, OmitsAnEndWithoutABegin) {

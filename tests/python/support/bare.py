@@ -92,9 +92,13 @@ def ones(count: int) -> Tensor:
     return full(count, 1.0)
 
 
-def allreduce_async_(tensor: Tensor, name: str, op: ReduceOp, process_set: int = 0) -> _core.Handle:
+def allreduce_async_(
+    tensor: Tensor, name: str, op: ReduceOp, process_set: int = 0, priority: int = 0
+) -> _core.Handle:
     """Works like the function in ``hora.torch``, but takes the id of the process set."""
-    options = _core.Options(_core.ALLREDUCE, reduce_op=op, process_set=process_set)
+    options = _core.Options(
+        _core.ALLREDUCE, reduce_op=op, process_set=process_set, priority=priority
+    )
     return _core.submit(name, tensor, tensor, options)
 
 

@@ -129,6 +129,11 @@ Status HierarchicalBackend::Execute(CollectiveCall& call) {
   return failure_;
 }
 
+// The stages within a host block, so calls that use the columns cannot overlap.
+bool HierarchicalBackend::TryStart(const CollectiveCall& call) {
+  return failure_.ok() && !UsesColumns(call) && whole_->TryStart(call);
+}
+
 Status HierarchicalBackend::RunInColumns(CollectiveCall& call) {
   CheckCall(call, rank_, layout_.size());
   const OpKind kind = call.params.kind;

@@ -56,6 +56,8 @@ class HierarchicalBackend final : public CollectiveBackend {
   bool NeedsAlltoallTable() const override { return whole_->NeedsAlltoallTable(); }
   void Retune(const Tuning& tuning) override;
   Status Execute(CollectiveCall& call) override;
+  bool TryStart(const CollectiveCall& call) override;
+  CallPipeline* pipeline() override { return whole_->pipeline(); }
 
  private:
   bool UsesColumns(const CollectiveCall& call) const;

@@ -5,6 +5,7 @@
 #include "hora/base/check.h"
 #include "hora/collectives/check_call.h"
 #include "hora/collectives/single_rank.h"
+#include "hora/net/transport/thread_polling.h"
 
 namespace hora {
 
@@ -12,44 +13,99 @@ bool NetworkBackend::Supports(const OpParams& params) const { return SupportedOn
 
 Status NetworkBackend::Execute(CollectiveCall& call) {
   if (!failure_.ok()) return failure_;
+  Check(chains_.empty(), "the pipeline is empty during a blocking call");
   const OpKind kind = call.params.kind;
   if (kind == OpKind::kBarrier || kind == OpKind::kJoin) return Status::Ok();  // already negotiated
   if (kind != OpKind::kAlltoall) CheckCall(call, options_.rank, layout_.size());
-  if (call.size > 1) return failure_ = Run(call);
-  RunSingleRank(call);
-  return Status::Ok();
+  if (call.size == 1) {
+    RunSingleRank(call);
+    return Status::Ok();
+  }
+  Start(call, nullptr);
+  const Result<bool> is_finished = AwaitOldest([] { return false; });
+  return is_finished ? Status::Ok() : is_finished.error();
 }
 
-Status NetworkBackend::Run(const CollectiveCall& call) {
+bool NetworkBackend::TryStart(const CollectiveCall& call) {
+  if (call.size == 1) return false;
+  Start(call, nullptr);
+  return true;
+}
+
+void NetworkBackend::Start(CollectiveCall first, NextCall next) {
+  if (!failure_.ok()) return;  // AwaitOldest reports it
   if (!runner_) {
     runner_.emplace(*options_.transport, options_.context,
                     NetworkGroup{options_.rank, layout_, options_.peers, racks_},
                     WakeCallback(options_));
   }
-  finished_.clear();
-  runner_->Start({.operation = ++calls_, .call = call});
+  chains_.push_back({.operation = ++last_operation_, .next = std::move(next)});
+  StartCall(chains_.back(), std::move(first));
+}
+
+void NetworkBackend::StartCall(Chain& chain, CollectiveCall call) {
+  chain.kind = call.params.kind;
+  runner_->Start(
+      {.operation = chain.operation, .signature = chain.started_calls++, .call = std::move(call)});
+}
+
+Result<bool> NetworkBackend::AwaitOldest(const std::function<bool()>& should_return) {
+  if (!failure_.ok()) return Fail(failure_);
+  Check(!chains_.empty(), "a chain has started");
+  if (Status status = AdvanceUntil(should_return); failure_.ok()) failure_ = std::move(status);
+  if (!failure_.ok()) {
+    Cancel();
+    return Fail(failure_);
+  }
+  if (!chains_.front().is_finished) return false;
+  chains_.erase(chains_.begin());
+  return true;
+}
+
+// Also returns once the oldest chain has finished, or Advance has set failure_.
+Status NetworkBackend::AdvanceUntil(const std::function<bool()>& should_return) {
+  const Chain& oldest = chains_.front();
+  if (oldest.is_finished) return Status::Ok();
   TimePoint seen_transfer = runner_->last_transfer();
-  const auto has_work = [this] { return runner_->NeedsAttention(); };
-  Status status = AwaitEndpoint(options_, has_work, [this, &seen_transfer] {
+  const auto has_work = [&] { return runner_->NeedsAttention() || should_return(); };
+  const auto step = [&] {
     using enum WaitStep;
     const TimePoint transfer = runner_->last_transfer();
     const bool has_advanced = std::exchange(seen_transfer, transfer) != transfer;
-    if (!runner_->NeedsAttention()) return has_advanced ? kProgress : kIdle;
-    runner_->Progress(finished_);
-    return finished_.empty() ? kProgress : kDone;
-  });
-  const std::string_view op_name = ToString(call.params.kind);
-  if (status.code() == StatusCode::kTimeout) {
-    status = TransferTimeoutError(options_, op_name, runner_->AwaitedRanks(calls_));
+    const bool needs_attention = runner_->NeedsAttention();
+    if (needs_attention) Advance();
+    if (oldest.is_finished || !failure_.ok() || should_return()) return kDone;
+    return needs_attention || has_advanced ? kProgress : kIdle;
+  };
+  Status status = AwaitEndpoint(options_, has_work, std::cref(step));
+  if (status.code() != StatusCode::kTimeout) return status;
+  return TransferTimeoutError(options_, ToString(oldest.kind),
+                              runner_->AwaitedRanks(oldest.operation));
+}
+
+void NetworkBackend::Advance() {
+  finished_.clear();
+  runner_->Progress(finished_);
+  for (const FinishedCall& call : finished_) {
+    Chain& chain = chains_[call.operation - chains_.front().operation];
+    Check(call.status.code() != StatusCode::kMismatch, "the ranks have agreed on all sizes");
+    if (!call.status.ok()) {
+      failure_ = ConnectionError(options_, ToString(chain.kind), call.peer, call.status);
+      return;
+    }
+    std::optional<CollectiveCall> next;
+    if (chain.next) {
+      const ThreadPolling::Pause pause;  // the other chains' data moves while a codec computes
+      next = chain.next();
+    }
+    chain.is_finished = !next;
+    if (next) StartCall(chain, std::move(*next));
   }
-  if (!status.ok()) {
-    runner_->Cancel(calls_);
-    return status;
-  }
-  const FinishedCall& result = finished_.front();
-  Check(result.status.code() != StatusCode::kMismatch, "the ranks have agreed on all sizes");
-  return result.status.ok() ? status
-                            : ConnectionError(options_, op_name, result.peer, result.status);
+}
+
+void NetworkBackend::Cancel() {
+  for (const Chain& chain : chains_) runner_->Cancel(chain.operation);
+  chains_.clear();
 }
 
 }  // namespace hora

@@ -70,10 +70,12 @@ Status BulkLane::Run(const std::function<bool()>& should_stop,
     Status status;
     while (status.ok() && !should_stop()) {
       std::optional<Work> work = Next();
-      if (!work) break;
-      status = Execute(*work);
+      if (!work && !is_transferring()) break;
+      status = work ? Execute(*work) : CompleteOldest();
+      is_transferring_.store(executor_->has_started_batches());
       awaits_device_.store(executor_->awaits_device());
-      pending_.fetch_sub(1);
+      if (work) pending_.fetch_sub(1);
+      if (status.ok() && !is_transferring()) EndTiming();
       if (status.ok() && awaits_device_.load()) status = CompleteFinished(Duration{});
       notify();
     }
@@ -97,7 +99,14 @@ Status BulkLane::CompleteFinished(Duration wait) {
   return status;
 }
 
-void BulkLane::Drop() {
+// New work ends the wait, so that its batches start at once.
+Status BulkLane::CompleteOldest() {
+  return executor_->CompleteOldest([this] { return pending_.load() != 0; });
+}
+
+void BulkLane::Drop(const Status& cause) {
+  executor_->CancelStarted(cause);
+  is_transferring_.store(false);
   awaits_device_.store(false);
   const MutexLock lock(backlog_mutex_);
   pending_.fetch_sub(backlog_.size());
@@ -111,14 +120,23 @@ Status BulkLane::Execute(Work& work) {
   // GPU operations are not timed, because the timer would measure only the time to enqueue them.
   const auto is_on_device = [](const ReadyOp& each) { return IsOnDevice(each->params); };
   const bool timed = timed_ && std::ranges::none_of(work.agreed, is_on_device);
-  const TimePoint began = timed ? Now() : TimePoint{};
+  if (!timed) {
+    open_timing_.reset();
+    return executor_->Execute(work.agreed);
+  }
+  if (!open_timing_) open_timing_ = Timing{.began = Now()};
   const std::uint64_t before = executor_->moved_bytes();
   Status status = executor_->Execute(work.agreed);
-  if (timed && status.ok()) {
-    const MutexLock lock(backlog_mutex_);
-    timings_.push_back({executor_->moved_bytes() - before, began, Now()});
-  }
+  open_timing_->bytes += executor_->moved_bytes() - before;
   return status;
+}
+
+void BulkLane::EndTiming() {
+  if (!open_timing_) return;
+  open_timing_->ended = Now();
+  const MutexLock lock(backlog_mutex_);
+  timings_.push_back(*open_timing_);
+  open_timing_.reset();
 }
 
 std::vector<BulkLane::Timing> BulkLane::TakeTimings() {

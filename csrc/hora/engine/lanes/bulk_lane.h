@@ -28,16 +28,17 @@ bool WillBeBulk(const OpParams& params, std::uint64_t bytes, const Tuning& tunin
 
 // Owns the lane's executor and has its own lock, so that negotiation and urgent operations continue
 // during a large collective. The thread that calls Run does the work, in agreement order on every
-// rank. Thread-safe.
+// rank. Between hosts, it starts new work while earlier batches are in flight. Thread-safe.
 class BulkLane {
  public:
-  // The bulk part of one agreement.
+  // The bulk operations of one agreement that have the same priority.
   struct Work {
     std::vector<ReadyOp> agreed;  // may be empty
     // Applied before the operations run:
     std::optional<Tuning> tuning;
     std::shared_ptr<const SymmetricHeap> symmetric;
   };
+  // One item of work, or several whose batches have overlapped.
   struct Timing {
     std::uint64_t bytes = 0;
     TimePoint began, ended;
@@ -51,21 +52,23 @@ class BulkLane {
 
   // Returns true if there is work and no thread is in Run.
   bool needs_runner() const { return !idle() && !running_.load(); }
-  bool idle() const { return pending_.load() == 0 && !awaits_device_.load(); }
+  bool idle() const { return pending_.load() == 0 && !is_transferring() && !awaits_device_.load(); }
+  // Returns true if work that no longer counts as pending has batches in flight.
+  bool is_transferring() const { return is_transferring_.load(); }
   std::size_t pending() const { return pending_.load(); }  // includes the running work
   std::atomic<int>& waiters() const { return waiters_; }   // threads that wait for a bulk operation
 
   // Runs work until `should_stop()` or none is left; returns at once if another thread is in Run.
   // Also returns after a short wait for the GPU, so that the caller can negotiate. Calls `notify`
-  // after each item, and before returning with work left. An error means that the data plane has
-  // failed; the handles are then still pending.
+  // after each item or batch, and before returning with work left. An error means that the data
+  // plane has failed; the handles are then still pending.
   Status Run(const std::function<bool()>& should_stop, const std::function<void()>& notify);
 
   // The thread that runs the lane holds this mutex.
   Mutex& mutex() HORA_RETURNS_MUTEX(running_mutex_) { return running_mutex_; }
 
-  // Discards the queued work, so that its entries may be destroyed.
-  void Drop() HORA_REQUIRES(running_mutex_);
+  // Discards the queued work and the batches in flight, so that their entries may be destroyed.
+  void Drop(const Status& cause) HORA_REQUIRES(running_mutex_);
 
   std::vector<Timing> TakeTimings();  // since the last call; excludes GPU operations
 
@@ -75,6 +78,8 @@ class BulkLane {
  private:
   std::optional<Work> Next();
   Status Execute(Work& work) HORA_REQUIRES(running_mutex_);
+  Status CompleteOldest() HORA_REQUIRES(running_mutex_);
+  void EndTiming() HORA_REQUIRES(running_mutex_);
   Status CompleteFinished(Duration wait) HORA_REQUIRES(running_mutex_);
 
   Mutex running_mutex_;
@@ -82,7 +87,9 @@ class BulkLane {
   const bool timed_;
   std::atomic<bool> running_{false};
   mutable std::atomic<int> waiters_{0};
-  std::atomic<bool> awaits_device_{false};  // written with running_mutex_
+  std::atomic<bool> awaits_device_{false};    // written with running_mutex_
+  std::atomic<bool> is_transferring_{false};  // written with running_mutex_
+  std::optional<Timing> open_timing_ HORA_GUARDED_BY(running_mutex_);
 
   Mutex backlog_mutex_;
   std::deque<Work> backlog_ HORA_GUARDED_BY(backlog_mutex_);

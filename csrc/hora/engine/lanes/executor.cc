@@ -8,6 +8,7 @@
 #include "hora/base/format.h"
 #include "hora/base/int_math.h"
 #include "hora/collectives/adasum.h"
+#include "hora/collectives/call_pipeline.h"
 #include "hora/engine/lanes/alltoall_splits.h"
 #include "hora/engine/lanes/output_parts.h"
 #include "hora/negotiation/error_format.h"
@@ -53,6 +54,18 @@ bool CanWriteToOutput(const MemberBuffers& given, const TensorView& result, OpKi
   return precedes(input.data + input.nbytes(), output.data) ||
          precedes(output.data + output.nbytes(), input.data) ||
          (kind == OpKind::kAllgather && input.data == output.data + own);
+}
+
+Footprint FootprintOfCall(CollectiveCall& call) {
+  std::vector<Footprint::Range> ranges;
+  for (const bool is_written : {false, true}) {
+    for (ByteStream& stream : is_written ? call.outputs : call.inputs) {
+      stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> segment) {
+        ranges.push_back(Footprint::Range::Of(segment, is_written));
+      });
+    }
+  }
+  return Footprint(std::move(ranges));
 }
 
 }  // namespace
@@ -114,7 +127,8 @@ void Executor::Begin(std::span<ReadyOp> agreed) {
 
 Status Executor::ExecuteBatch(const Batch& batch) {
   const Response& first = *agreed_[batch.members.front().response];
-  Status status;
+  Status status = MayOverlap(batch) ? Status::Ok() : CompleteStarted();
+  if (!status.ok()) return status;
   mark_ = {};
   Result<DeviceLane::LaunchGuard> launch_guard;
   if (IsOnDevice(batch.params)) {
@@ -173,7 +187,7 @@ Status Executor::RunFused(const Batch& batch) {
   if (!batch.params.is_adasum() && in_place_planner_ && ShouldPlanInPlace(call)) {
     call.in_place = &in_place_planner_->Plan(buffers_);
   }
-  return Run(call, batch, first);
+  return Run(call, batch);
 }
 
 ByteStream Executor::ResidualsOf(const Batch& batch) const {
@@ -327,7 +341,7 @@ Status Executor::Alltoall(const Batch& batch, const Response& response) {
   const std::vector<std::int64_t>& received = sizes->received_rows;
   if (FitsOutputParts(in_flight, received)) {
     call.outputs = StreamPerBuffer(entry.output_parts);
-    return Run(call, batch, response);
+    return Run(call, batch);
   }
   MemberBuffers buffers{input, entry.output};
   Result<std::shared_ptr<Gathered>> gathered =
@@ -335,14 +349,83 @@ Status Executor::Alltoall(const Batch& batch, const Response& response) {
   if (!gathered) return gathered.error();
   in_flight.gathered.push_back(std::move(*gathered));
   call.outputs = SplitByRows(buffers.output, received);
-  return Run(call, batch, response);
+  return Run(call, batch);
 }
 
-Status Executor::Run(CollectiveCall& call, const Batch& batch, const Response& first) {
-  const OpLabel label{options_.process_set, batch.params.kind, first.name, options_.bulk};
+OpLabel Executor::LabelOf(const Response& first) const {
+  return {options_.process_set, first.params.kind, first.name, options_.bulk};
+}
+
+// An alltoall, Adasum and the GPU backends make blocking calls of their own. A rank that has joined
+// uses the same scratch memory for all batches.
+bool Executor::MayOverlap(const Batch& batch) const {
+  const OpParams& params = batch.params;
+  return options_.bulk && backend_->pipeline() != nullptr && params.kind != OpKind::kAlltoall &&
+         !params.is_adasum() && !IsOnDevice(params) &&
+         agreed_[batch.members.front().response]->absent.empty();
+}
+
+bool Executor::HasRoomFor(const Footprint& footprint) const {
+  std::uint64_t bytes = 0;
+  for (const Started& each : started_) {
+    if (each.footprint.ConflictsWith(footprint)) return false;
+    bytes += each.bytes;
+  }
+  return started_.size() < 2 || (started_.size() < kMaxStartedBatches && bytes < kMaxStartedBytes);
+}
+
+// Advances the started batches at least once, so that their data leaves before a codec encodes the
+// next batch. Ranks may wait for different batches, because no batch depends on a later one.
+Status Executor::MakeRoomFor(const Footprint& footprint) {
+  for (bool has_room = false; !has_room && has_started_batches();) {
+    has_room = HasRoomFor(footprint);
+    if (Status status = CompleteOldest([has_room] { return has_room; }); !status.ok())
+      return status;
+  }
+  return Status::Ok();
+}
+
+Status Executor::CompleteStarted() {
+  while (has_started_batches()) {
+    if (Status status = CompleteOldest([] { return false; }); !status.ok()) return status;
+  }
+  return Status::Ok();
+}
+
+Status Executor::CompleteOldest(const std::function<bool()>& should_return) {
+  const Result<bool> is_finished = backend_->pipeline()->AwaitOldest(should_return);
+  if (!is_finished) return is_finished.error();
+  if (!*is_finished) return Status::Ok();
+  Started oldest = std::move(started_.front());
+  started_.pop_front();
+  observer_.OnBatchEnd(LabelOf(*oldest.first), Status::Ok());
+  Complete(oldest.launched);
+  return Status::Ok();
+}
+
+void Executor::CancelStarted(const Status& cause) {
+  if (CallPipeline* const pipeline = backend_->pipeline()) pipeline->Cancel();
+  for (const Started& each : started_) observer_.OnBatchEnd(LabelOf(*each.first), cause);
+  started_.clear();
+}
+
+// On success, the batch is either the last of started_, or it has finished and started_ is empty.
+Status Executor::Run(CollectiveCall& call, const Batch& batch) {
+  const SharedResponse& first = agreed_[batch.members.front().response];
+  const OpLabel label = LabelOf(*first);
   std::uint64_t bytes = 0;
   for (const ByteStream& input : call.inputs) bytes += input.size();
   moved_bytes_ += bytes;
+  if (MayOverlap(batch)) {
+    Footprint footprint = FootprintOfCall(call);
+    if (Status status = MakeRoomFor(footprint); !status.ok()) return status;
+    if (backend_->TryStart(call)) {
+      started_.push_back({.first = first, .bytes = bytes, .footprint = std::move(footprint)});
+      observer_.OnBatchBegin(label, batch.members.size(), bytes);
+      return Status::Ok();
+    }
+    if (Status status = CompleteStarted(); !status.ok()) return status;
+  }
   observer_.OnBatchBegin(label, batch.members.size(), bytes);
   const Status status = Dispatch(call);
   if (call.in_place != nullptr && call.in_place->done) {
@@ -377,7 +460,11 @@ void Executor::BatchDone(const Batch& batch) {
   const bool is_join = batch.params.kind == OpKind::kJoin;
   done_.last_joined = is_join ? options_.global_ranks.Of(batch.params.root_rank) : -1;
   if (mark_.needs_confirmation) return unfinished_.push_back(std::exchange(done_, {}));
-  Complete(done_);
+  if (has_started_batches()) {
+    started_.back().launched = std::exchange(done_, {});
+  } else {
+    Complete(done_);
+  }
 }
 
 Status Executor::CompleteFinished(TimePoint deadline) {

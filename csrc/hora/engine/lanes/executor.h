@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <deque>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <span>
@@ -18,6 +19,7 @@
 #include "hora/fusion/pack.h"
 #include "hora/negotiation/ready_op.h"
 #include "hora/observe/observer.h"
+#include "hora/queue/footprint.h"
 #include "hora/queue/tensor_queue.h"
 #include "hora/tensor/output_pool.h"
 #include "hora/tensor/rank_map.h"
@@ -32,7 +34,7 @@ struct ExecutorOptions {
   RankMap global_ranks;
   Tuning tuning;
   bool join_divides_by_size = false;
-  bool bulk = false;                              // true on the bulk lane; for the observer
+  bool bulk = false;                              // true on the bulk lane, whose batches overlap
   std::shared_ptr<OutputPool> result_memory;      // may be null
   std::shared_ptr<ErrorFeedbackStore> residuals;  // null disables error feedback
   bool over_network = false;                      // if true, codecs apply without inside_hosts
@@ -42,8 +44,16 @@ struct ExecutorOptions {
 // Blocks while data moves, but never until a GPU has finished. The handle of a GPU operation
 // completes once it is enqueued on the stream or, if the DeviceLane requires that, in
 // CompleteFinished.
+//
+// On the bulk lane, Execute only *starts* the batches that the backend can overlap, and
+// CompleteOldest completes them in the same order. Any other batch waits for the started ones.
 class Executor {
  public:
+  // A batch waits while this many batches have started, or several with this many input bytes. The
+  // limits bound the scratch memory of the codecs; the backend's window bounds the rest.
+  static constexpr std::size_t kMaxStartedBatches = 16;
+  static constexpr std::uint64_t kMaxStartedBytes = 64u << 20;
+
   // `device` runs GPU operations and may use the backend. Null if the lane runs no GPU operations.
   Executor(ExecutorOptions options, std::unique_ptr<CollectiveBackend> backend,
            std::unique_ptr<DeviceLane> device, TensorQueue& queue, Observer& observer);
@@ -56,6 +66,13 @@ class Executor {
   // the deadline. Fails like Execute.
   Status CompleteFinished(TimePoint deadline);
   bool awaits_device() const { return !unfinished_.empty(); }
+
+  // Waits for the oldest started batch and completes its handles, unless `should_return` ends the
+  // wait as in CallPipeline::AwaitOldest. Fails like Execute.
+  Status CompleteOldest(const std::function<bool()>& should_return);
+  bool has_started_batches() const { return !started_.empty(); }
+  // Stops the started batches, so that their entries may be destroyed. The handles stay pending.
+  void CancelStarted(const Status& cause);
 
   // Completes the handle of `entry`, which may be null, with an error.
   void Reject(TensorEntry* entry, const Status& error);
@@ -87,6 +104,14 @@ class Executor {
     int last_joined = -1;
   };
 
+  // A batch in the backend's pipeline.
+  struct Started {
+    SharedResponse first;
+    std::uint64_t bytes = 0;
+    Footprint footprint;
+    Launched launched;
+  };
+
   void Begin(std::span<ReadyOp> agreed);
   Status ExecuteBatch(const Batch& batch);
   Status RunEachResponse(const Batch& batch);
@@ -94,7 +119,12 @@ class Executor {
   Status Alltoall(const Batch& batch, const Response& response);
   Status OpenDevice(const Batch& batch);
   Status Dispatch(CollectiveCall& call);
-  Status Run(CollectiveCall& call, const Batch& batch, const Response& first);
+  Status Run(CollectiveCall& call, const Batch& batch);
+  bool MayOverlap(const Batch& batch) const;
+  bool HasRoomFor(const Footprint& footprint) const;
+  Status MakeRoomFor(const Footprint& footprint);
+  Status CompleteStarted();
+  OpLabel LabelOf(const Response& first) const;
   Status FindBuffers(const Batch& batch);
   bool FitsOutputParts(InFlight& in_flight, std::span<const std::int64_t> rows);
   Status MakeScratch(const Batch& batch);
@@ -122,6 +152,7 @@ class Executor {
   std::uint64_t moved_bytes_ = 0;
   std::vector<std::uint64_t> sent_bytes_;  // used only by FitsOutputParts
   std::deque<Launched> unfinished_;        // batches that wait for confirmation, oldest first
+  std::deque<Started> started_;            // oldest first
   // Used only by BatchDone and Complete; members so that their capacity is reused.
   Launched done_;
   std::vector<TensorEntry*> entries_;

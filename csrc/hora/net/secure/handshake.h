@@ -19,7 +19,7 @@ namespace hora {
 struct NetworkHello;
 class TlsSession;
 
-inline constexpr std::uint32_t kNetworkVersion = 9;
+inline constexpr std::uint32_t kNetworkVersion = 10;
 // The time in which a new connection must send its hello.
 inline constexpr Duration kHandshakeTimeout = std::chrono::seconds(2);
 

@@ -80,9 +80,10 @@ def allreduce_(  # noqa: PLR0917 - Horovod's signature
         prescale_factor: Multiplies the inputs. Scaled integers are truncated toward zero.
         postscale_factor: Multiplies the result, with the same truncation.
         process_set: The ranks that take part.
-        priority: Operations that become ready together run in descending priority. A positive
-            priority also preempts large operations in flight. Must be equal on all ranks. Ignored
-            under ``torch.compile``.
+        priority: Operations with a positive priority, and small ones with priority 0, preempt the
+            others, and are fused regardless of their priorities. The others finish in descending
+            priority if they become ready together, so order large operations with 0, -1, -2 and so
+            on. Must be equal on all ranks. Ignored under ``torch.compile``.
     """
     if is_dynamo_compiling():
         arguments = average, name, _no_compression, op, prescale_factor, postscale_factor
