@@ -206,12 +206,12 @@ def login_shell(
 
 @contextmanager
 def launch_horovod(
-    network: Network, *, divides_cores: bool = False, sleeps: bool = True
+    network: Network, *, ranks_per_host: int = 1, divides_cores: bool = False
 ) -> Iterator[Ranks]:
-    """Yields one rank on each host, which has the interpreter of the real Horovod."""
-    size = len(network.names)
-    command = peers.horovod_variables(sleeps=sleeps)
-    command += _horovod_command("-hosts", ",".join(network.names), "-n", str(size))
+    """Yields ranks on each host, which have the interpreter of the real Horovod."""
+    size = ranks_per_host * len(network.names)
+    hosts = ",".join(f"{name}:{ranks_per_host}" for name in network.names)
+    command = peers.horovod_variables() + _horovod_command("-hosts", hosts, "-n", str(size))
     with (
         login_shell(network, divides_cores=divides_cores) as on_h1,
         _launch([*on_h1, *command], size, SuspendedRanks()) as ranks,

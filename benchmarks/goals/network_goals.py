@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import json
+import math
 import sys
 import tempfile
 import time
@@ -39,12 +40,13 @@ from benchmarks.goals.results import GLOO_FP16, KIB, MIB, TRIPS, format_size
 CONGESTION_CONTROLS = ("cubic", "bbr")
 MODEL = "google/bert_uncased_L-2_H-128_A-2"
 TRAINING_STEPS = 30
+TIED_TRAINING_STEPS = 15
 CODEC = "int8"
 
 
 @dataclass(frozen=True)
 class Setup:
-    """An emulated network. Each host has one rank."""
+    """An emulated network."""
 
     hosts: int = 8
     mbit: int = 0  # of each host's link
@@ -60,13 +62,14 @@ class Setup:
 
 
 SWITCH, RACKS, DISTANT = Setup(mbit=500), Setup(uplink_mbit=400), Setup(delay_ms=12)
+NETWORKS = {"Switch": SWITCH, "Racks": RACKS, "Distant": DISTANT}
 
 
 @contextmanager
 def emulated(bench: Bench, setup: Setup) -> Iterator[Network]:
     """Yields the hosts of a setup."""
     require_hosts()
-    hosts = 4 if bench.is_quick else setup.hosts
+    hosts = min(4, setup.hosts) if bench.is_quick else setup.hosts
     second = range(1, hosts, 2) if setup.is_alternating else range(hosts // 2, hosts)
     with ExitStack() as stack:
         network = Network(
@@ -291,10 +294,10 @@ def fine_tuning_seconds(bench: Bench, case: str, setup: Setup) -> dict[str, floa
     if (key := ("fine-tuning", case)) not in bench.shared:
         model, steps = download_model(MODEL), 1 if bench.is_quick else TRAINING_STEPS
         with emulated(bench, setup) as network:
-            runs = {"Gloo": fine_tune(network, "Gloo", [model, str(steps)])}
+            runs = {"Gloo": fine_tune(network, "Gloo", [model, "classify", str(steps)])}
             # Other rounding must not cost an evaluation interval.
             target = 1.01 * runs["Gloo"]["loss"]
-            arguments = [model, str(3 * steps), str(target)]
+            arguments = [model, "classify", str(3 * steps), str(target)]
             runs |= {name: fine_tune(network, name, arguments) for name in (GLOO_FP16, "hora")}
             runs[CODEC] = fine_tune(network, "hora", arguments, HORA_COMPRESS=CODEC)
         for name, run in runs.items():
@@ -308,7 +311,7 @@ def fine_tuning_seconds(bench: Bench, case: str, setup: Setup) -> dict[str, floa
 
 def n6(bench: Bench) -> None:
     """An unedited Trainer fine-tunes a small BERT until it reaches Gloo's validation loss."""
-    for case, setup in (("Switch", SWITCH), ("Racks", RACKS), ("Distant", DISTANT)):
+    for case, setup in NETWORKS.items():
         with bench.part():
             seconds = fine_tuning_seconds(bench, case, setup)
             bench.at_least(f"{case}, speedup with {CODEC}", seconds["Gloo"] / seconds[CODEC], 3)
@@ -329,3 +332,19 @@ def n7(bench: Bench) -> None:
         }
         for name, trips in cluster_goals.round_trips(bench, (8, 1), "hora", list(limits)).items():
             bench.at_most(name, trips, limits[name], TRIPS)
+
+
+def n8(bench: Bench) -> None:
+    """The model of N6 as a masked language model, whose tied embeddings leave no zeros to omit."""
+    require_hosts()
+    steps = 1 if bench.is_quick else TIED_TRAINING_STEPS
+    arguments = [download_model(MODEL), "fill-mask", str(steps)]
+    for case, setup in NETWORKS.items():
+        with bench.part(), emulated(bench, setup) as network:
+            runs = {name: fine_tune(network, name, arguments) for name in ("Gloo", "hora")}
+            losses = {name: run["loss"] for name, run in runs.items()}
+            if not math.isclose(losses["hora"], losses["Gloo"], rel_tol=0.01):
+                raise JobError(f"the validation losses differ: {losses}")
+            seconds = {name: run["seconds"] for name, run in runs.items()}
+            bench.record("tied-fine-tuning", case, seconds)
+            bench.at_least(f"{case}, speedup", seconds["Gloo"] / seconds["hora"], 0.97)

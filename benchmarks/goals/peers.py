@@ -87,6 +87,7 @@ def _install_from_conda_forge(name: str, folder: str, *packages: str) -> Path:
 
 def preload(*names: str) -> str:
     """Compiles files of benchmarks/cluster, if necessary, and returns the variable to load them."""
+    FOLDER.mkdir(parents=True, exist_ok=True)
     libraries = [FOLDER / f"{name}.so" for name in names]
     for library in libraries:
         if not library.exists():
@@ -112,13 +113,13 @@ def install_horovod(*, has_transformers: bool = False) -> Path:
     return prefix
 
 
-def horovod_variables(*, sleeps: bool = True) -> list[str]:
+def horovod_variables() -> list[str]:
     """Returns the variables with which Horovod uses TCP between hosts.
 
-    Horovod's MPI waits by spinning. With ``sleeps``, it sleeps instead, for hosts that share cores.
+    Horovod's MPI waits by spinning. These variables make it sleep instead, which is faster if it
+    shares its cores with other hosts or with the backward pass.
     """
-    preloaded = [preload("sleeping_poll", "sleeping_yield")] if sleeps else []
-    return [*MPICH_TCP, *preloaded, HOROVOD_WARNINGS]
+    return [*MPICH_TCP, preload("sleeping_poll", "sleeping_yield"), HOROVOD_WARNINGS]
 
 
 def _create_environment(folder: Path, *more_packages: Path) -> None:

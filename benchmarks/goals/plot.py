@@ -6,7 +6,7 @@ import math
 from pathlib import Path
 from typing import Any
 
-from benchmarks.goals.results import DDP_ON_GLOO, Row, Tables
+from benchmarks.goals.results import DDP_ON_GLOO, DDP_ON_HORA, Row, Tables
 
 # The title, axis label and scale factor of each table that is plotted.
 PANELS = {
@@ -22,15 +22,25 @@ STYLES = {
     "UCC": {"color": "#d55e00", "marker": "P"},
     "DeepSpeed": {"color": "#cc79a7", "marker": "D"},
 }
+SECONDS = "seconds (lower is better)"
 # The title and axis label of each table in the chart, and its libraries.
 CHART = {
     "efficiency": (
-        "Scaling efficiency", "percent (higher is better)", ("hora", "Horovod", DDP_ON_GLOO)
+        "Scaling efficiency",
+        "percent (higher is better)",
+        ("hora", "Horovod", DDP_ON_HORA, DDP_ON_GLOO),
     ),
-    "fine-tuning": ("Fine-tuning BERT, 8 hosts", "seconds (lower is better)", ("hora", "Gloo")),
-    "restarts": ("Restart after a failure", "seconds (lower is better)", ("hora", "torchrun")),
-}  # fmt: skip
-CHART_COLORS = {"hora": "#0072b2", "Horovod": "#777777", "torchrun": "#009e73"}  # others are Gloo
+    "fine-tuning": ("BERT-Tiny classifier: 89 % zeros", SECONDS, ("hora", "Gloo")),
+    "tied-fine-tuning": ("BERT-Tiny, tied embeddings: no zeros", SECONDS, ("hora", "Gloo")),
+    "restarts": ("Restart after a failure", SECONDS, ("hora", "torchrun")),
+}
+# The other libraries have the color of Gloo.
+CHART_COLORS = {
+    "hora": "#0072b2",
+    DDP_ON_HORA: "#56b4e9",
+    "Horovod": "#777777",
+    "torchrun": "#009e73",
+}
 OMITTED_CASES = ("6 hosts", "BBR")
 
 
@@ -65,13 +75,13 @@ def draw(tables: Tables, target: Path) -> None:
 
 
 def draw_chart(tables: Tables, target: Path) -> None:
-    """Writes the chart: one group of bars for each case."""
+    """Writes the chart: one group of bars for each case, and the efficiency in the left half."""
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(11, 3.8), layout="constrained")
-    for axes, (name, (title, label, libraries)) in zip(
-        figure.subplots(ncols=len(CHART)), CHART.items(), strict=True
-    ):
+    mosaic = [["efficiency", name] for name in CHART if name != "efficiency" and tables.get(name)]
+    figure = Figure(figsize=(11, 2.7 * max(2, len(mosaic))), layout="constrained")
+    for name, axes in figure.subplot_mosaic(mosaic or [["efficiency"]]).items():
+        title, label, libraries = CHART[name]
         rows, height = _shown_rows(tables, name), 0.8 / len(libraries)
         for index, library in enumerate(libraries):
             values = [row.values.get(library, math.nan) for row in rows.values()]
@@ -83,7 +93,7 @@ def draw_chart(tables: Tables, target: Path) -> None:
         axes.set(xlabel=label, ylim=(max(1, len(rows)) - 0.5, -0.5), xmargin=0.15, axisbelow=True)
         axes.set_title(title, pad=24, weight="bold")
         style = {"frameon": False, "handlelength": 0.8, "columnspacing": 1, "handletextpad": 0.4}
-        axes.legend(loc="lower center", bbox_to_anchor=(0.5, 0.98), ncols=3, **style)
+        axes.legend(loc="lower center", bbox_to_anchor=(0.5, 0.98), ncols=4, **style)
     save(figure, target)
 
 

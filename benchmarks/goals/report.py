@@ -18,7 +18,6 @@ from benchmarks.goals.results import (
     NO_COMMUNICATION,
     ONE_PROCESS,
     ROOT,
-    SLEEPING_HOROVOD,
     TRIPS,
     WITHOUT_TLS,
     Row,
@@ -35,6 +34,7 @@ PEERS = ("Gloo", "Horovod", "MPI", "Open MPI", "UCC", "DeepSpeed", "torchrun")
 
 # The heading of the first column of each table that has a column for each library.
 TABLES = {
+    "tied-fine-tuning": "Tied embeddings",
     "switch": "Switch, 16 MiB",
     "racks": "Racks, 16 MiB",
     "distant": "Distant, 4 MiB, in round trips",
@@ -112,12 +112,8 @@ def fine_tuning(tables: Tables) -> str:
 
 def efficiency(tables: Tables) -> str:
     """Returns the scaling efficiency of each way to average the gradients."""
-    lines = []
-    for case, row in tables.get("efficiency", {}).items():
-        cells = cells_of(row, STEP_COLUMNS)
-        if SLEEPING_HOROVOD in row.values:
-            cells[STEP_COLUMNS.index("Horovod")] += f" ({cells_of(row, [SLEEPING_HOROVOD])[0]})"
-        lines.append([case, *cells])
+    rows = tables.get("efficiency", {})
+    lines = [[case, *cells_of(row, STEP_COLUMNS)] for case, row in rows.items()]
     return table(["Efficiency", *STEP_COLUMNS], lines) if lines else ""
 
 
@@ -130,7 +126,8 @@ def horovod_script(tables: Tables) -> str:
         "An [unedited Horovod script](benchmarks/goals/horovod_fine_tune.py) fine-tunes MiniLM on "
         f"4 hosts with links of 500 Mbit/s. A step takes **{step['hora']:.2f} s on hora and "
         f"{step['Horovod']:.2f} s on Horovod**; without communication, {local['hora']:.2f} s and, "
-        f"on Horovod's older PyTorch, {local['Horovod']:.2f} s."
+        f"on Horovod's older PyTorch, {local['Horovod']:.2f} s. Half of this model's gradient "
+        "is zeros, which hora omits."
     )
 
 

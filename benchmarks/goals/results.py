@@ -17,7 +17,6 @@ TRIPS = "round trips"
 ONE_PROCESS = "One process"  # the column of a program that is not distributed
 # The columns of the training steps between hosts, beside "hora" and "Horovod".
 WITHOUT_TLS, DDP_ON_HORA, DDP_ON_GLOO = "hora without TLS", "DDP on hora", "DDP on Gloo"
-SLEEPING_HOROVOD = "Horovod without spinning"
 GLOO_FP16 = "Gloo with `fp16_compress_hook`"
 NO_COMMUNICATION = "no communication"
 

@@ -23,12 +23,11 @@ from benchmarks.cluster.ranks import JobError, Ranks, fork_ranks
 from benchmarks.goals import host_goals, jobs, models, network_goals, peers, scaling_steps
 from benchmarks.goals.collectives import hvd_collective
 from benchmarks.goals.measure import Bench, Variant
-from benchmarks.goals.network_goals import RACKS, SWITCH, emulated
+from benchmarks.goals.network_goals import DISTANT, RACKS, SWITCH, Setup, emulated
 from benchmarks.goals.results import (
     DDP_ON_GLOO,
     DDP_ON_HORA,
     NO_COMMUNICATION,
-    SLEEPING_HOROVOD,
     WITHOUT_TLS,
     format_size,
 )
@@ -45,6 +44,7 @@ FORKED = {
     DDP_ON_GLOO: ("DDP", {"HORA_REPLACE_GLOO": "0"}),
 }
 WARMUP_STEPS = 2  # DDP rebuilds its buckets after the first step
+QUICK_STEP_S = 0.05
 MAX_SLOWDOWN = 1.03
 HOROVOD_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 HOROVOD_STEPS = 10
@@ -75,27 +75,29 @@ def emulated_gradients() -> list[Gradients]:
 
 @contextmanager
 def training_jobs(
-    bench: Bench, network: Network, *, is_real: bool = False
+    bench: Bench, network: Network, *, ranks_per_host: int = 1, is_real: bool = False
 ) -> Iterator[dict[str, Ranks]]:
     """Yields an initialized job for each library that is available.
 
     For real computation, each host has its own cores, and each release of PyTorch also gets a job
-    without communication. Horovod then runs both unmodified and without spinning.
+    without communication.
     """
     forked = FORKED | ({NO_COMMUNICATION: ("", {})} if is_real else {})
     horovod = {"Horovod": "horovod"}
     if is_real:
-        horovod |= {SLEEPING_HOROVOD: "horovod", f"Horovod, {NO_COMMUNICATION}": ""}
-    layout, started = [1] * len(network.names), {}
+        horovod[f"Horovod, {NO_COMMUNICATION}"] = ""
+    layout, started = [ranks_per_host] * len(network.names), {}
+    shared = jobs.QUIET | {"HORA_RACKS": network.racks()}
     with ExitStack() as stack:
         for name, (library, variables) in forked.items():
-            ranks = fork_ranks(network, layout, jobs.QUIET | variables, divides_cores=is_real)
+            ranks = fork_ranks(network, layout, shared | variables, divides_cores=is_real)
             started[name] = stack.enter_context(ranks)
             started[name].call(scaling_steps.init, library)
         with bench.part():
             for name, library in horovod.items():
-                sleeps = name == SLEEPING_HOROVOD or not is_real
-                ranks = jobs.launch_horovod(network, divides_cores=is_real, sleeps=sleeps)
+                ranks = jobs.launch_horovod(
+                    network, ranks_per_host=ranks_per_host, divides_cores=is_real
+                )
                 job = stack.enter_context(ranks)
                 job.call(scaling_steps.init, library)
                 started[name] = job
@@ -135,6 +137,16 @@ def check_efficiency(bench: Bench, case: str, percent: dict[str, float], limit: 
     bench.at_least(f"{case}, efficiency over that of {best}", percent["hora"] / percent[best], 1)
 
 
+def time_emulated(
+    bench: Bench, started: dict[str, Ranks], gradients: Gradients, step_s: float
+) -> dict[str, Step]:
+    """Times the steps of a model that sleeps for ``step_s`` instead of computing."""
+    scaled = replace(gradients, divisor=128) if bench.is_quick else gradients
+    for job in started.values():
+        job.call(scaling_steps.prepare_emulated, scaled, step_s)
+    return time_steps(bench, started, rounds=5)
+
+
 def emulated_steps(bench: Bench, hosts: int) -> tuple[float, dict[str, dict[str, Step]]]:
     """Returns the time of a step without communication, and the steps of each case and library.
 
@@ -142,14 +154,12 @@ def emulated_steps(bench: Bench, hosts: int) -> tuple[float, dict[str, dict[str,
     """
     if (key := ("emulated steps", hosts)) not in bench.shared:
         # The backward pass lasts about as long as the transfer of dense gradients.
-        step_s, cases = 0.05 if bench.is_quick else 4 / 3 * (hosts - 1) / hosts, {}
+        step_s, cases = QUICK_STEP_S if bench.is_quick else 4 / 3 * (hosts - 1) / hosts, {}
         setup = replace(SWITCH, hosts=hosts)
         with emulated(bench, setup) as network, training_jobs(bench, network) as started:
             for gradients in emulated_gradients():
-                scaled = replace(gradients, divisor=128) if bench.is_quick else gradients
-                for job in started.values():
-                    job.call(scaling_steps.prepare_emulated, scaled, step_s)
-                cases[f"{gradients.name}, {hosts} hosts"] = time_steps(bench, started, rounds=5)
+                case = f"{gradients.name}, {hosts} hosts"
+                cases[case] = time_emulated(bench, started, gradients, step_s)
         bench.shared[key] = step_s, cases
     return bench.shared[key]
 
@@ -184,7 +194,7 @@ def t2(bench: Bench) -> None:
             job.call(scaling_steps.prepare_real, workload)
         seconds = {name: x.seconds for name, x in time_steps(bench, started, rounds=25).items()}
     bench.record("step-time", case, seconds)
-    baselines = dict.fromkeys(("Horovod", SLEEPING_HOROVOD), f"Horovod, {NO_COMMUNICATION}")
+    baselines = {"Horovod": f"Horovod, {NO_COMMUNICATION}"}
     percent = {
         name: 100 * seconds[baselines.get(name, NO_COMMUNICATION)] / each
         for name, each in seconds.items()
@@ -263,3 +273,45 @@ def t6(bench: Bench) -> None:
     for case, key in (("step", "step"), (NO_COMMUNICATION, "local")):
         bench.record("horovod-script", case, {name: run[key] for name, run in runs.items()})
     bench.at_least("speedup", runs["Horovod"]["step"] / runs["hora"]["step"], 1)
+
+
+def emulated_efficiency(
+    bench: Bench, setup: Setup, gradients: Gradients, step_s: float, *, ranks_per_host: int = 1
+) -> dict[str, float]:
+    """Returns the efficiency of each library in percent, for one model on one network."""
+    step_s = QUICK_STEP_S if bench.is_quick else step_s
+    with (
+        emulated(bench, setup) as network,
+        training_jobs(bench, network, ranks_per_host=ranks_per_host) as started,
+    ):
+        steps = time_emulated(bench, started, gradients, step_s)
+    return {name: 100 * step_s / step.seconds for name, step in steps.items()}
+
+
+def t7(bench: Bench) -> None:
+    """Scaling efficiency on distant hosts, with emulated computation."""
+    resnet, bert = emulated_gradients()
+    for gradients, hosts, round_trip_ms, step_s in ((resnet, 4, 24, 0.6), (bert, 6, 40, 0.9)):
+        case = f"{gradients.name}, {hosts} distant hosts ({round_trip_ms} ms)"
+        setup = replace(DISTANT, hosts=hosts, delay_ms=round_trip_ms / 2)
+        with bench.part():
+            percent = emulated_efficiency(bench, setup, gradients, step_s)
+            check_efficiency(bench, case, percent, 90)
+            ratio = percent["hora"] / percent[DDP_ON_HORA]
+            bench.at_least(f"{case}, efficiency over that of {DDP_ON_HORA}", ratio, 1)
+
+
+def t8(bench: Bench) -> None:
+    """Scaling efficiency with several ranks per host, with emulated computation."""
+    resnet, _ = emulated_gradients()
+    # As in T1, the backward pass lasts about as long as the transfer.
+    percent = emulated_efficiency(bench, replace(SWITCH, hosts=2), resnet, 2 / 3, ranks_per_host=3)
+    check_efficiency(bench, f"{resnet.name}, 2 hosts of 3 ranks", percent, 95)
+
+
+def t9(bench: Bench) -> None:
+    """Scaling efficiency across two racks, with emulated computation."""
+    resnet, _ = emulated_gradients()
+    # The backward pass lasts about as long as the uplink needs to carry the gradients once.
+    percent = emulated_efficiency(bench, RACKS, resnet, 5 / 6)
+    check_efficiency(bench, f"{resnet.name}, 2 racks of 4 hosts", percent, 95)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import multiprocessing
 import os
 import re
@@ -93,6 +94,28 @@ def test_chart_shows_the_saved_figures(tmp_path):
         {"restarts": {"Lost rank": Row({"hora": 1.5, "torchrun": 7.5})}}, tmp_path / "a.svg"
     )
     assert all(f">{x}<" in (tmp_path / "a.svg").read_text() for x in ("Lost rank", "1.5", "7.5"))
+
+
+def test_every_network_and_the_tied_embeddings_reach_the_page_and_the_chart(monkeypatch, tmp_path):
+    percent = {"hora": 96, "Horovod": 61, "DDP on Gloo": 78, "DDP on hora": 87}
+    runs = {"hora": {"seconds": 12.3, "loss": 3.0}, "Gloo": {"seconds": 24.6, "loss": 3.0}}
+    monkeypatch.setattr(scaling_goals, "emulated_efficiency", lambda *_, **__: percent)
+    monkeypatch.setattr(network_goals, "fine_tune", lambda network, name, arguments: runs[name])
+    monkeypatch.setattr(network_goals, "emulated", lambda *_: contextlib.nullcontext())
+    for name in ("require_hosts", "download_model"):
+        monkeypatch.setattr(network_goals, name, mock.Mock())
+    path = tmp_path / "comparisons.json"
+    for name in ("T7", "T8", "T9", "N8"):
+        results.save(path, Bench().measure(GOALS[name]).tables, RUN.format("abc1234"))
+    page, _ = report.render(results.load(path)).values()
+    plot.draw_chart(results.load(path), tmp_path / "chart.svg")
+    chart = (tmp_path / "chart.svg").read_text()
+    for hosts in ("6 distant hosts (40 ms)", "2 hosts of 3 ranks", "2 racks of 4 hosts"):
+        assert f"{hosts} | 96% | – | 61% | 78% | 87% |" in page and f">{hosts}<" in chart
+    assert "| Racks | 12,300 ms | 24,600 ms | 2.0× Gloo |" in page
+    assert all(f">{text}<" in chart for text in (*percent, "87", "12.3"))
+    runs["hora"]["loss"] = 3.1
+    assert Bench().measure(GOALS["N8"]).status == "FAILED"
 
 
 def test_pages_name_no_goals():
