@@ -351,16 +351,28 @@ void ProcessSet::CollectSubmissions(const std::stop_token& stop) {
   flushed_.store(false);
 }
 
-bool ProcessSet::NeedsDeviceWatch() const {
-  return bulk_.device().is_busy() && !watching_.load() && is_running();
+// A rank that leaves waits inside NCCL until the other ranks of its host finalize the communicator.
+// They can start no further collective, so they finalize it without waiting for their own shutdown.
+bool ProcessSet::NeedsNcclFinalization() const {
+  return loop_.has_peer_left() && bulk_.device().has_active_nccl();
 }
+
+bool ProcessSet::HasDeviceWork() const {
+  return (bulk_.device().is_busy() || NeedsNcclFinalization()) && is_running();
+}
+
+bool ProcessSet::NeedsDeviceWatch() const { return HasDeviceWork() && !watching_.load(); }
 
 // Handles complete before the device finishes, so only this poll detects asynchronous GPU errors.
 void ProcessSet::WatchDevice() {
-  watching_.store(bulk_.device().is_busy() && is_running());
-  if (!watching_.load() || Now() < next_device_poll_) return;
+  watching_.store(HasDeviceWork());
+  if (!watching_.load()) return;
+  const bool finalizes = NeedsNcclFinalization() && bulk_.idle();
+  if (!finalizes && Now() < next_device_poll_) return;
   next_device_poll_ = Now() + kDevicePollInterval;
-  if (Status status = bulk_.device().Check(); !status.ok()) Fail(status);
+  DeviceLane& device = bulk_.device();
+  if (Status status = device.Check(); !status.ok()) return Fail(status);
+  if (finalizes && !device.is_busy()) device.FinalizeNccl();
 }
 
 }  // namespace hora

@@ -173,6 +173,8 @@ class ProcessSet {
   bool HasWork() const;  // true if TryProgress has work to do
   bool NeedsBulkRunner() const;
   bool IsBusy() const;
+  bool NeedsNcclFinalization() const;
+  bool HasDeviceWork() const;
   bool NeedsDeviceWatch() const;
   WakeReason WorkUntilDone(const Handle& handle, TimePoint deadline);
   void Work(const Waiter& waiter);

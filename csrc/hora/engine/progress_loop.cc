@@ -187,6 +187,8 @@ void ProgressLoop::ReportProblems() {
   if (negotiator_.closed() && negotiator_.closed_by() != rank()) {
     shared_.p2p.Leave(negotiator_.closed_by());
     ScheduleTick();
+    // The background thread finalizes NCCL.
+    if (!has_peer_left_.exchange(true)) board_->flags(local_).doorbell.Wake();
   }
 }
 

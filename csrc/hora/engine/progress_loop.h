@@ -67,6 +67,8 @@ class ProgressLoop {
   bool DefersSubmissions() const;
   bool IsDirect(const TensorEntry& entry) const { return call_path_->Executes(entry); }
   bool is_backed_up() const { return backed_up_.load(); }
+  // Returns true once another rank has left, and the lanes have received the last agreement.
+  bool has_peer_left() const { return has_peer_left_.load(); }
   TimePoint next_tick() const { return next_tick_.load(); }  // Step must be called by then
   void CancelTick() { next_tick_.store(TimePoint::max()); }
 
@@ -129,6 +131,7 @@ class ProgressLoop {
   Tuning tuning_;  // written with both mutex_ and tuning_mutex_; read with either
 
   std::atomic<int> shut_down_peer_{-1};
+  std::atomic<bool> has_peer_left_{false};
   std::atomic<bool> backed_up_{false};  // the control plane has unsent data
   std::atomic<TimePoint> next_tick_{TimePoint::max()};
   std::atomic<TimePoint> last_progress_{};  // when Step last drained the queue

@@ -256,6 +256,27 @@ TEST_F(DeviceLaneTest, ShutdownWaitsForTheDeviceWithoutAborting) {
   for (const auto& each : values) EXPECT_EQ(each, std::vector<float>(1000, 2.0f));
 }
 
+TEST_F(DeviceLaneTest, RanksFinalizeNcclOnceAnyPeerHasShutDown) {
+  FakeNccl().delay_us = 50'000;
+  const int aborts = FakeNccl().aborts;
+  for (const int first : {0, 2}) {
+    DeviceJob job(3, 3, "nccl");
+    job.Run([&](RankContext& self) {
+      RankContext gpu = self.OnDevice();
+      std::vector<float> values(10, 1.0f);
+      const auto handle = gpu.Allreduce("gpu", values);
+      EXPECT_TRUE(gpu.WaitForHandle(handle).ok());
+      if (self.rank() == first) {
+        EXPECT_TRUE(self.engine().Shutdown().ok());
+      }
+      EXPECT_TRUE(Eventually([] { return FakeNccl().communicators == 0; }));
+      EXPECT_EQ(values, std::vector<float>(10, 3.0f));
+      EXPECT_EQ(gpu.WaitForHandle(gpu.Allreduce("late", values)).code(), StatusCode::kShutDown);
+    });
+  }
+  EXPECT_EQ(FakeNccl().aborts, aborts);
+}
+
 TEST_F(DeviceLaneTest, LeaveWaitsForTheDeviceBeyondItsTimeout) {
   FakeNccl().delay_us = 200'000;
   DeviceJob job(2, 2, "nccl");

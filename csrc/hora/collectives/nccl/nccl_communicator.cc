@@ -153,7 +153,9 @@ void NcclCommunicator::AwaitShutdown(TimePoint until) {
     if (!abort_reason.ok()) {
       Abort(abort_reason);
     } else if (Now() >= until) {
-      Abort(Status(StatusCode::kTimeout, "shutdown timed out with operations still on a stream"));
+      Abort(Status(StatusCode::kTimeout,
+                   "shutdown timed out waiting for the GPU or for the other ranks of this host; "
+                   "check whether they are stopped or stuck"));
     }
   }
 }

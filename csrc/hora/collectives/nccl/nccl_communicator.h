@@ -33,9 +33,9 @@ struct NcclCommunicatorOptions {
 };
 
 // Owns an NCCL communicator. Every wait has a deadline and ends soon after the group is aborted.
-// Check, Abort and releasing a registration are thread-safe; other methods need external
-// synchronization. A failure is visible to all callers immediately and starts an asynchronous
-// abort. Only Shutdown waits for that abort.
+// Check, Abort, BeginShutdown and releasing a registration are thread-safe; other methods need
+// external synchronization. A failure is visible to all callers immediately and starts an
+// asynchronous abort. Only Shutdown waits for that abort.
 class NcclCommunicator {
  public:
   // Collective. `exchange_id` distributes the unique ID, or rank 0's error. Returns kTimeout after
@@ -62,11 +62,11 @@ class NcclCommunicator {
   Status Check();
   void Abort(const Status& cause);
 
-  // Shutdown in phases, so that several communicators can shut down concurrently. No other method
-  // may be called afterwards. BeginShutdown starts finalizing, which an abort cannot interrupt, so
-  // first wait for the streams or call Abort. AwaitShutdown waits until `until`,
-  // then starts an abort. Shutdown returns false if NCCL still hangs at `deadline`; the
-  // communicator is then leaked, and NCCL may keep using the memory passed to it.
+  // Shutdown in phases, so that several communicators can shut down concurrently. Enqueue and
+  // Register must not be called afterwards. BeginShutdown starts finalizing, which waits for all
+  // ranks of the host. An abort cannot interrupt that, so first wait for the streams or call Abort.
+  // AwaitShutdown waits until `until`, then starts an abort. Shutdown returns false if NCCL still
+  // hangs at `deadline`; the communicator is then leaked, and NCCL may keep using its memory.
   void BeginShutdown();
   void AwaitShutdown(TimePoint until);
   bool Shutdown(TimePoint deadline);

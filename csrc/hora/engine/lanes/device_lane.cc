@@ -19,7 +19,7 @@
 namespace hora {
 namespace {
 
-// The longest time that Close waits for the device.
+// The longest time that Close waits for the device after an abort.
 constexpr Duration kMaxShutdownTimeout = std::chrono::seconds(5);
 
 Result<std::shared_ptr<const NcclLibrary>> OpenNccl(const std::string& file) {
@@ -111,31 +111,32 @@ bool DeviceLane::Close() {
   }
   std::shared_ptr<Opened> opened = this->opened();
   if (opened == nullptr) return true;
-  const TimePoint deadline = Now() + shutdown_timeout();
   const auto is_idle_by = [&](TimePoint until) {
     const Status status = DrainStream(*opened->runtime, opened->index, opened->stream.get(),
                                       until - Now(), [] { return Status::Ok(); });
     return status.ok() || status.code() == StatusCode::kInternal;  // a failed device runs nothing
   };
   if (opened->nccl != nullptr) {
-    const TimePoint abort_at = deadline - shutdown_timeout() / 2;
-    if (!is_idle_by(abort_at)) opened->nccl->Abort(ClosedError());
-    opened->nccl->BeginShutdown();
-    opened->nccl->AwaitShutdown(abort_at);
+    if (!is_idle_by(Now() + shutdown_timeout() / 2)) opened->nccl->Abort(ClosedError());
+    FinalizeNccl();
+    opened->nccl->AwaitShutdown(Now() + options_.timeout);  // the GPU of a peer may lag behind
   }
   {
     const MutexLock lock(mutex_);
     opened_.reset();
   }
+  const TimePoint deadline = Now() + shutdown_timeout();
   const bool is_idle = is_idle_by(deadline);
   const bool nccl_done = opened->nccl == nullptr || opened->nccl->Shutdown(deadline);
   marked_.store(0);
   if (is_idle && nccl_done) return true;
-  // The device may still write to this memory, so it must never be reused.
-  Log(LogLevel::kWarning, options_.global_ranks.Of(options_.rank),
-      fmt::format("timed out waiting for cuda:{} to finish the operations of {}; their memory is "
-                  "not freed",
-                  opened->index, options_.name));
+  if (!is_idle) {
+    Log(LogLevel::kWarning, options_.global_ranks.Of(options_.rank),
+        fmt::format("timed out waiting for cuda:{} to finish the operations of {}; their memory is "
+                    "not freed",
+                    opened->index, options_.name));
+  }
+  // The device or NCCL may still write to this memory, so it must never be reused.
   LeakUntilExit(std::move(opened));
   return false;
 }
@@ -184,6 +185,7 @@ Status DeviceLane::Open() {
     const MutexLock lock(mutex_);
     opened_ = std::move(opening.opened);
   }
+  has_active_nccl_.store(opened_->nccl != nullptr);
   // An Abort that ran during Open had no communicator to abort, so check for an abort again.
   const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
   if (!abort_reason.ok()) Abort(abort_reason);
@@ -532,6 +534,12 @@ Status DeviceLane::Check() {
   }
   if (!status.ok()) Abort(status);
   return status;
+}
+
+void DeviceLane::FinalizeNccl() {
+  const std::shared_ptr<Opened> opened = this->opened();
+  if (opened != nullptr && opened->nccl != nullptr) opened->nccl->BeginShutdown();
+  has_active_nccl_.store(false);
 }
 
 void DeviceLane::Abort(const Status& cause) {

@@ -123,11 +123,18 @@ class DeviceLane {
   // the timeout. A failure is fatal to the set and aborts NCCL, which unblocks the stream if
   // possible.
   Status Check();
+  // Returns true if the lane has a communicator for which FinalizeNccl has not been called.
+  bool has_active_nccl() const { return has_active_nccl_.load(); }
+  // Starts to finalize and destroy the communicator, and does not block. The lane must not be busy,
+  // and must run no further operation.
+  void FinalizeNccl();
   void Abort(const Status& cause);
 
-  // Waits for the device for at most shutdown_timeout(), aborting NCCL after half of that, and
-  // frees the stream, buffers and communicator. If the device is still running, leaks them, logs a
-  // warning and returns false. Afterwards, Open and methods that require Open fail with kShutDown.
+  // Frees the stream, buffers and communicator. Aborts NCCL if the device is still busy after half
+  // of shutdown_timeout(). Otherwise waits, for at most options.timeout, until the other ranks of
+  // the host have finalized NCCL too. If the device or NCCL is still running shutdown_timeout()
+  // later, leaks the resources, logs a warning and returns false. Afterwards, Open and methods that
+  // require Open fail with kShutDown.
   bool Close();
 
  private:
@@ -157,6 +164,7 @@ class DeviceLane {
   Status unusable_reason_;
   bool is_closed_ = false;
   std::atomic<std::size_t> marked_{0};
+  std::atomic<bool> has_active_nccl_{false};
   // The thread that runs the lane is the only writer of the fields below and reads them without the
   // mutex. All other threads must lock.
   mutable Mutex mutex_;
