@@ -79,6 +79,11 @@ def limit_allocations(nbytes: int | None) -> None:
     _library().simulator_limit_allocations(ctypes.c_size_t(-1 if nbytes is None else nbytes))
 
 
+def block_queries() -> None:
+    """Turns each query of unfinished work into a host wait, as a lock of the driver can."""
+    _library().simulator_block_queries()
+
+
 def fail_nccl_start() -> None:
     """Makes this process fail to create NCCL communicators, so that its peers wait for it."""
     ctypes.CDLL("libnccl.so.2").simulator_fail_nccl_start()

@@ -41,6 +41,10 @@ void simulator_limit_allocations(std::size_t bytes) {
   Simulator::Call(__func__, [&](Simulator& simulator) { simulator.max_allocation_bytes = bytes; });
 }
 
+void simulator_block_queries() {
+  Simulator::Call(__func__, [](Simulator& simulator) { simulator.blocks_queries = true; });
+}
+
 void simulator_count_work(std::uint64_t* host_waits, std::uint64_t* bytes_to_host) {
   Simulator::Call(__func__, [&](Simulator& simulator) {
     *host_waits = simulator.host_waits;

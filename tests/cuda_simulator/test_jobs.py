@@ -161,6 +161,33 @@ def test_training_with_a_killed_rank_equals_an_uninterrupted_run(tmp_path, ranks
     torch.testing.assert_close(weights, train_in_one_process(ranks))
 
 
+def test_killed_rank_aborts_nccl_while_all_threads_are_blocked_in_the_driver():
+    script = """
+import os, signal, time, torch, cuda_simulator, hora.torch as hvd
+
+hvd.init()
+values = torch.ones(4, device=hvd.set_device())
+pids = hvd.allgather_object(os.getpid())
+hvd.allreduce_(values).tolist()
+if hvd.rank() == 1:
+    cuda_simulator.hold(torch.cuda.current_stream())
+hvd.allreduce_(values)
+if hvd.rank() == 1:
+    signal.pause()
+waits = cuda_simulator.count_work()["host_waits"]
+cuda_simulator.block_queries()
+while cuda_simulator.count_work()["host_waits"] == waits:  # until the progress thread is blocked
+    time.sleep(0.01)
+try:
+    os.kill(pids[1], signal.SIGKILL)
+    torch.cuda.synchronize()
+except hvd.PeerFailedError as error:
+    print("raised:", error)
+"""
+    result = run(script, "horarun", "-np", "2", "--grace-period", "30")
+    assert re.search("raised: .*rank 1.* may be invalid", result.stdout), result.stderr
+
+
 def train_in_one_process(ranks: int, steps: int = 4) -> torch.Tensor:
     torch.manual_seed(0)
     model = torch.nn.Linear(4, 4)
@@ -252,7 +279,7 @@ def test_rank_raises_instead_of_saving_the_result_of_an_aborted_allreduce(tmp_pa
     result = run(script, "horarun", "-np", "2", FILE=str(tmp_path / "weight"))
     assert not (tmp_path / "weight").exists()
     assert result.returncode != 0
-    assert re.search("PeerFailedError: .*rank 1.* are invalid", result.stderr), result.stderr
+    assert re.search("PeerFailedError: .*rank 1.* may be invalid", result.stderr), result.stderr
 
 
 def test_elastic_job_neither_saves_nor_commits_a_step_whose_allreduce_was_aborted(tmp_path):

@@ -82,6 +82,15 @@ TEST_F(NcclBlockingTest, DeadRankInterruptsBlockedLaunchAndUnblocksStream) {
   EXPECT_TRUE(HaveAborted(1));
 }
 
+TEST_F(NcclBlockingTest, DeadRankUnblocksStreamWithoutACaller) {
+  CreateGroup(1);
+  control_.faults.hang_at = 1;
+  EXPECT_TRUE(EnqueueSum(0).ok());
+  peer_died_ = true;
+  EXPECT_TRUE(HaveAborted(1));
+  EXPECT_TRUE(AwaitStream(0).ok());
+}
+
 TEST_F(NcclBlockingTest, BlockedCreationIsAbandoned) {
   control_.faults.rank = 1;
   control_.faults.creation = nccl::Result::kSystemError;

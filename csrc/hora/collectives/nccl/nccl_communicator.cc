@@ -113,7 +113,9 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Create(
     return Fail(Error(id.error(), "{} {}: {}", created->ErrorPrefix(), kErrorContext,
                       id.error().message()));
   }
-  if (Status status = created->comm_->Start(); !status.ok()) {
+  // All other threads may be blocked inside the driver until the abort ends a kernel.
+  const auto poll = [self = created.get()] { self->AbortIfGroupFailed(); };
+  if (Status status = created->comm_->Start(poll); !status.ok()) {
     return Fail(
         Error(status, "{} {}: {}", created->ErrorPrefix(), kErrorContext, status.message()));
   }
@@ -149,10 +151,7 @@ void NcclCommunicator::BeginShutdown() { comm_->BeginFinalize(); }
 void NcclCommunicator::AwaitShutdown(TimePoint until) {
   while (!is_leaked_ && !comm_->is_aborted() &&
          !comm_->AwaitShutdown(std::min(until, Now() + kAbortReasonInterval))) {
-    const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
-    if (!abort_reason.ok()) {
-      Abort(abort_reason);
-    } else if (Now() >= until) {
+    if (!AbortIfGroupFailed() && Now() >= until) {
       Abort(Status(StatusCode::kTimeout,
                    "shutdown timed out waiting for the GPU or for the other ranks of this host; "
                    "check whether they are stopped or stuck"));
@@ -195,11 +194,14 @@ void NcclCommunicator::BeginAbort(const Status& cause) {
   comm_->BeginAbort(cause);
 }
 
-void NcclCommunicator::AbortIfDue(std::string_view op_name, Duration timeout, TimePoint deadline) {
+bool NcclCommunicator::AbortIfGroupFailed() {
   const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
-  if (!abort_reason.ok()) {
-    Abort(abort_reason);
-  } else if (Now() >= deadline) {
+  if (!abort_reason.ok()) Abort(abort_reason);
+  return !abort_reason.ok();
+}
+
+void NcclCommunicator::AbortIfDue(std::string_view op_name, Duration timeout, TimePoint deadline) {
+  if (!AbortIfGroupFailed() && Now() >= deadline) {
     Abort(Error(StatusCode::kTimeout,
                 "{}: timed out after {} s; a rank has not joined or is unreachable "
                 "(NCCL_DEBUG=INFO shows the interface in use, NCCL_SOCKET_IFNAME selects one)",
@@ -277,8 +279,7 @@ Status NcclCommunicator::Enqueue(std::string_view op_name, const Start& start) {
 }
 
 Status NcclCommunicator::Check() {
-  const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
-  if (!abort_reason.ok()) Abort(abort_reason);
+  AbortIfGroupFailed();
   if (comm_->is_aborted() || !comm_->call_mutex().try_lock()) return comm_->failure();
   const MutexLock call_lock(comm_->call_mutex(), std::adopt_lock);
   return QueryState("asynchronous error").value_or(Status::Ok());

@@ -87,6 +87,7 @@ class NcclCommunicator {
       HORA_REQUIRES(handle.call_mutex());
   Status AwaitCall(PendingCall& call, std::string_view op_name, Duration timeout,
                    TimePoint deadline);
+  bool AbortIfGroupFailed();  // returns true if options.abort_reason is an error
   void AbortIfDue(std::string_view op_name, Duration timeout, TimePoint deadline);
   // Returns nullopt while a non-blocking call is in progress.
   std::optional<Status> QueryState(std::string_view op_name) HORA_REQUIRES(comm_->call_mutex());

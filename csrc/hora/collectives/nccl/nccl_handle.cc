@@ -8,8 +8,15 @@
 #include "hora/base/wait.h"
 
 namespace hora {
+namespace {
 
-Status NcclHandle::Start() {
+constexpr Duration kIdlePollInterval = std::chrono::milliseconds(100);
+
+}  // namespace
+
+Status NcclHandle::Start(std::function<void()> poll) {
+  const MutexLock poll_lock(poll_mutex_);
+  poll_ = std::move(poll);
   const MutexLock lock(mutex_);
   if (StartThread(&NcclHandle::ServeCalls)) return Status::Ok();
   return Status(StatusCode::kResource, "cannot start a thread; check `ulimit -u`");
@@ -49,10 +56,20 @@ bool NcclHandle::Post(std::function<void()> call) {
   return true;
 }
 
+void NcclHandle::Poll() {
+  const MutexLock lock(poll_mutex_);
+  if (poll_) poll_();
+}
+
 void NcclHandle::ServeCalls() {
+  const auto has_work = [this]() HORA_REQUIRES(mutex_) { return call_ || is_closed(); };
   MutexLock lock(mutex_);
   while (true) {
-    changed_.wait(lock, [this]() HORA_REQUIRES(mutex_) { return call_ || is_closed(); });
+    while (!changed_.wait_for(lock, kIdlePollInterval, has_work)) {
+      lock.unlock();
+      Poll();
+      lock.lock();
+    }
     if (!call_) break;
     const std::function<void()>* const call = &call_;  // only this thread changes it now
     lock.unlock();
@@ -125,6 +142,8 @@ void NcclHandle::InterruptCall() {
 }
 
 void NcclHandle::BeginFinalize() {
+  const MutexLock poll_lock(poll_mutex_);
+  poll_ = nullptr;
   const MutexLock lock(mutex_);
   finalizing_.store(true);
   changed_.notify_all();

@@ -38,8 +38,10 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
 
   const nccl::Api& api() const { return library_->api(); }
 
-  // Starts the call thread, which runs until the handle is closed. Fails with kResource.
-  Status Start();
+  // Starts the call thread, which runs until the handle is closed. Fails with kResource. The idle
+  // thread calls `poll` periodically, but not after BeginFinalize. `poll` may call BeginAbort, and
+  // must not block.
+  Status Start(std::function<void()> poll);
   // Runs `call` on the call thread, with the call lock. The previous call must have returned.
   // Returns false if the handle is closed.
   bool Post(std::function<void()> call);
@@ -66,6 +68,7 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
   bool StartThread(void (NcclHandle::*body)()) HORA_REQUIRES(mutex_);
   void ExitThread();
   void ServeCalls();
+  void Poll();
   void InterruptCall();
   void Finalize();
   void Destroy(nccl::Result (*destroy)(nccl::Comm));  // only the first call has an effect
@@ -74,6 +77,9 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
   // them only if it holds the call lock and get() is not null.
   std::shared_ptr<const NcclLibrary> library_;
   std::function<void()> set_device_;
+
+  Mutex poll_mutex_;  // locked before mutex_
+  std::function<void()> poll_ HORA_GUARDED_BY(poll_mutex_);
 
   mutable Mutex mutex_;
   std::condition_variable changed_;

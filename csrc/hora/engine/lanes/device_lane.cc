@@ -414,12 +414,18 @@ bool DeviceLane::RoundsByPosition(const OpParams& params) {
          &BackendFor(params) != opened_->staged.get();
 }
 
-// Events of one stream complete in order.
-Status DeviceLane::DropDone(Opened& opened) HORA_REQUIRES(opened.mutex) {
+// Events of one stream complete in order. A query runs without the mutex; see RecordAbort.
+Status DeviceLane::DropDone(Opened& opened) {
+  MutexLock lock(opened.mutex);
   while (!opened.marks.empty()) {
-    const Result<bool> done = opened.runtime->IsDone(*opened.marks.front().mark.event);
+    const EventPool::Lease oldest = opened.marks.front().mark.event;
+    lock.unlock();
+    const Result<bool> done = opened.runtime->IsDone(*oldest);
+    lock.lock();
     if (!done) return done.error();
     if (!*done) break;
+    // Another thread may have removed the event meanwhile.
+    if (opened.marks.empty() || opened.marks.front().mark.event != oldest) continue;
     opened.marks.pop_front();
     if (!opened.marks.empty()) opened.marks.front().since = Now();
   }
@@ -433,9 +439,10 @@ Result<DeviceLane::Marked> DeviceLane::Mark() {
   if (!event) return Fail(std::move(event.error()));
   Opened& opened = *opened_;
   const Marked mark{std::move(*event), opened.nccl != nullptr && !device_->CanReportLostResults()};
+  const Status queried = DropDone(opened);
   const MutexLock lock(opened.mutex);
   if (opened.nccl != nullptr && !opened.nccl_failure.ok()) return Fail(opened.nccl_failure);
-  if (Status status = DropDone(opened); !status.ok()) return Fail(std::move(status));
+  if (!queried.ok()) return Fail(queried);
   opened.marks.push_back({mark, Now()});
   marked_.store(opened.marks.size());
   return mark;
@@ -477,18 +484,19 @@ std::shared_ptr<DeviceLane::Opened> DeviceLane::opened() const {
   return opened_;
 }
 
+// Makes no CUDA call. Even a query can block while another thread waits inside the driver for the
+// kernel that only the abort ends, so all events that were pending at the last poll count as lost.
 // The mutex makes a second aborting thread wait until the loss is reported.
 void DeviceLane::RecordAbort(Opened& opened, const Status& cause) {
   const MutexLock lock(opened.mutex);
   if (!opened.nccl_failure.ok()) return;
   opened.nccl_failure = cause;
-  static_cast<void>(DropDone(opened));  // a failed device completes nothing
   const auto is_withheld = [](const Opened::Pending& each) { return each.mark.needs_confirmation; };
   if (std::ranges::all_of(opened.marks, is_withheld)) return;
   opened.lost_results =
       Error(cause,
-            "{}. The GPU had not finished operations that had already returned, so their results "
-            "and all values computed from them are invalid",
+            "{}. The GPU had not confirmed operations that had already returned, so their results "
+            "and all values computed from them may be invalid",
             cause.message());
   Log(LogLevel::kWarning, options_.global_ranks.Of(options_.rank), opened.lost_results.message());
   device_->ReportLostResults(opened.lost_results);
@@ -514,11 +522,10 @@ void DeviceLane::AwaitLastMark(TimePoint deadline) const {
 Status DeviceLane::Check() {
   const std::shared_ptr<Opened> opened = this->opened();
   if (opened == nullptr) return Status::Ok();
-  Status status;
+  Status status = DropDone(*opened);
   std::optional<TimePoint> since;  // nullopt if no event is pending
   {
     const MutexLock lock(opened->mutex);
-    status = DropDone(*opened);
     if (status.ok() && !is_busy()) return status;
     if (status.ok() && !opened->marks.empty()) since = opened->marks.front().since;
   }

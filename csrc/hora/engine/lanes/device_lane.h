@@ -116,8 +116,8 @@ class DeviceLane {
   bool is_busy() const { return marked_.load() != 0; }
   // Blocks until the newest event from Mark completes, the device fails or the deadline passes.
   void AwaitLastMark(TimePoint deadline) const;
-  // Returns an error if NCCL was aborted before the device had finished operations whose handles
-  // have reported success. Their results are invalid.
+  // Returns an error if NCCL was aborted before the lane saw the device finish operations whose
+  // handles have reported success. Their results may be invalid.
   Status lost_results() const;
   // Polls the device. Fails if NCCL reports an error, the set is aborted, or an operation exceeds
   // the timeout. A failure is fatal to the set and aborts NCCL, which unblocks the stream if
@@ -151,7 +151,7 @@ class DeviceLane {
   void LogSelection(const Opening& opening) const;
   Result<std::vector<std::string>> Exchange(std::string_view local);
   std::shared_ptr<Opened> opened() const;
-  Status DropDone(Opened& opened);  // removes completed events; requires opened.mutex
+  Status DropDone(Opened& opened);  // removes completed events; locks opened.mutex
   void RecordAbort(Opened& opened, const Status& cause);
   Status ClosedError() const;
   Duration shutdown_timeout() const;
