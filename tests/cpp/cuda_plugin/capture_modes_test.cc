@@ -18,6 +18,8 @@ struct FakeCuda {
   std::vector<std::string> unsafe_calls;  // calls that invalidated the capture
   int exchanges = 0;
   int streams = 0;  // number created
+  int runtime_version = 13000;
+  int driver_version = 13000;
 } cuda;
 
 // A call that CUDA's documentation lists as potentially unsafe during a capture.
@@ -76,8 +78,12 @@ cudaError_t cudaHostAlloc(void** memory, size_t, unsigned) {
 }
 cudaError_t cudaFreeHost(void*) { return Unsafe("cudaFreeHost"); }
 
-cudaError_t cudaRuntimeGetVersion(int* version) { return *version = 13000, cudaSuccess; }
-cudaError_t cudaDriverGetVersion(int* version) { return *version = 13000, cudaSuccess; }
+cudaError_t cudaRuntimeGetVersion(int* version) {
+  return *version = cuda.runtime_version, cudaSuccess;
+}
+cudaError_t cudaDriverGetVersion(int* version) {
+  return *version = cuda.driver_version, cudaSuccess;
+}
 cudaError_t cudaGetDeviceCount(int* count) { return *count = 1, cudaSuccess; }
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
   constexpr int kMajors[] = {9, 9, 9, 9, 9, 9, 7, 6};  // the kernels are built for 8.0
@@ -210,6 +216,25 @@ TEST_F(CaptureModes, AStreamIsCapturedUntilItsCaptureHasEnded) {
       EXPECT_EQ(result, 0) << "the default stream is never captured";
     }
   }
+}
+
+TEST(PluginDriver, ErrorForAnOldDriverNamesTheRemedy) {
+  const auto error_for = [](int runtime, int driver) {
+    cuda.runtime_version = runtime;
+    cuda.driver_version = driver;
+    char text[64];
+    std::int32_t devices = 0;
+    hora_cuda_error error{};
+    hora_cuda_get()->describe(text, sizeof(text), &devices, &error);
+    return std::string(error.text);
+  };
+  for (const int driver : {12000, 12080}) {
+    EXPECT_NE(error_for(13000, driver).find("driver 580 or newer"), std::string::npos);
+    EXPECT_NE(error_for(13000, driver).find("reinstall hora with nvcc 12.8"), std::string::npos);
+  }
+  EXPECT_EQ(error_for(12080, 12000), "hora needs NVIDIA driver 530 or newer");
+  EXPECT_EQ(error_for(12080, 12020), "");
+  EXPECT_EQ(error_for(13000, 13000), "");
 }
 
 TEST(PluginArchitectures, GpuWithoutKernelsIsRejected) {

@@ -64,6 +64,13 @@ int Describe(char* text, std::size_t bytes, std::int32_t* devices, hora_cuda_err
                 driver / 1000, driver / 10 % 100);
   *devices = 0;
   if (driver == 0) return ReportInvalidArgument("there is no NVIDIA driver on this host", error);
+  if (runtime >= 13000 && driver < 13000) {
+    return ReportInvalidArgument(
+        "hora was built for CUDA 13, which needs NVIDIA driver 580 or newer. Update the driver or, "
+        "with driver 530 or newer, reinstall hora with nvcc 12.8 or 12.9 on the PATH or in "
+        "CUDA_HOME",
+        error);
+  }
   if (driver < 12010) {  // earlier drivers limit the arguments of a kernel to 4 KB
     return ReportInvalidArgument("hora needs NVIDIA driver 530 or newer", error);
   }

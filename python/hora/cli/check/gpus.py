@@ -78,14 +78,11 @@ def _advice_for_devices(info: GpuInfo) -> str:
     versions = _versions(info)
     if versions is None:  # The plugin does not load.
         return "reinstall hora on this host"
-    (built, _), (supported, supported_minor) = versions
-    if (supported, supported_minor) == (12, 0):
+    (built, _), supported = versions
+    if (0, 0) < supported < (12, 1):
         return f"install {_newer_driver(built)}"
-    if 0 < supported < built:
-        return (
-            f"install {_newer_driver(built)}, or reinstall hora with the nvcc of CUDA "
-            f"{supported}.{supported_minor} or older (12.8 at least)"
-        )
+    if 0 < supported[0] < built:
+        return f"install {_newer_driver(built)}, or reinstall hora with nvcc 12.8 or 12.9"
     if info.problem.startswith(KERNEL_FAILURE):
         return "check with nvidia-smi that the GPU is free, and update the driver if it is"
     return "check nvidia-smi and CUDA_VISIBLE_DEVICES; a container needs --gpus all"

@@ -282,9 +282,8 @@ def test_check_warns_about_an_unusable_gpu(monkeypatch):
     [
         ("CUDA 12.8, driver 12.0", "driver 530", "install a driver for CUDA 12 (530 or newer)"),
         (
-            "CUDA 13.0, driver 12.8", "cudaErrorInsufficientDriver",
-            "install a driver for CUDA 13 (580 or newer), or reinstall hora with the nvcc of "
-            "CUDA 12.8",
+            "CUDA 13.0, driver 12.4", "cudaErrorInsufficientDriver",
+            "install a driver for CUDA 13 (580 or newer), or reinstall hora with nvcc 12.8 or 12.9",
         ),
         ("CUDA 12.8, driver 13.0", "no device", "check nvidia-smi and CUDA_VISIBLE_DEVICES"),
         ("CUDA 13.0, driver 0.0", "no driver", "check nvidia-smi and CUDA_VISIBLE_DEVICES"),
