@@ -1,4 +1,4 @@
-"""The NCCL library of PyTorch's wheels, as far as it runs without a GPU."""
+"""The NCCL library of PyTorch's wheels, without stand-ins, so that it finds no GPU."""
 
 from __future__ import annotations
 
@@ -44,10 +44,13 @@ def output(tmp_path_factory) -> str:
     if not shutil.which("ip") or subprocess.call([*unshare, "true"]) != 0:
         pytest.skip("needs iproute2 and user namespaces")
     package = importlib.metadata.distribution("nvidia-nccl-cu13")
+    logs = tmp_path_factory.mktemp("logs")
     variables = {
         "HORA_NCCL_LIBRARY": str(package.locate_file("nvidia/nccl/lib/libnccl.so.2")),
         "HORA_STALL_ABORT_SECONDS": "0",
         "NCCL_DEBUG": "INFO",
+        # On stdout, the log of NCCL's bootstrap thread would split the lines of the script.
+        "NCCL_DEBUG_FILE": str(logs / "nccl.%p"),
         # NCCL's search for a driver is no violation of the enclosing simulation.
         "CUDA_SIMULATOR_DIRECTORY": str(tmp_path_factory.mktemp("simulation")),
     }
@@ -58,7 +61,8 @@ def output(tmp_path_factory) -> str:
         capture_output=True, text=True, timeout=100, check=False,
     )  # fmt: skip
     assert result.returncode == 0, result.stdout + result.stderr
-    return result.stdout + result.stderr
+    assert "NCCL INFO" not in result.stdout
+    return result.stdout + result.stderr + "".join(log.read_text() for log in logs.iterdir())
 
 
 def test_library_has_the_required_symbols(output):
