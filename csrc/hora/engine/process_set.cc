@@ -239,8 +239,9 @@ void ProcessSet::Work(const Waiter& waiter) {
 
 // Hands the remaining work to the background thread when a waiter leaves.
 void ProcessSet::WakeBackgroundThread() {
-  if (queue_.pending() == 0 && !p2p_.is_pending() && transport_ == nullptr) return;
   const bool is_pending = queue_.pending() != 0 || p2p_.is_pending();
+  // With NCCL, a peer that leaves waits until this rank has read its message.
+  if (!is_pending && transport_ == nullptr && !bulk_.device().has_active_nccl()) return;
   const bool has_work = HasWork() || loop_.next_tick() < background_wakes_at_.load() ||
                         (is_pending && bell().sleepers(Sleep::kIdle) != 0);
   // A thread that polls for an urgent operation does not run the bulk lane.
