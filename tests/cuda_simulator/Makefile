@@ -15,7 +15,8 @@ LINK = $(CXX) -shared -Wl,-soname,$(@F) -o $@ $^
 objects = $(addprefix $(OUT)/,$(addsuffix .o,$(1)))
 
 .DELETE_ON_ERROR:
-all: $(addprefix $(OUT)/,operators.so hora_cuda.so libnccl.so.2 cuda_simulator-0.dist-info)
+all: $(addprefix $(OUT)/,operators.so hora_cuda.so libnccl.so.2 cuda_simulator-0.dist-info) \
+  $(addprefix $(OUT)/real_nccl/,libnvidia-ml.so.1 copy.so symbols.txt topology.xml)
 
 $(OUT)/libcuda.so.1: $(call objects,controls cuda_api doorbell memory report simulator cuda_stubs)
 	$(LINK)
@@ -45,8 +46,23 @@ $(OUT)/cuda_stubs.o: stubs.sh $(VENV)/state
 $(OUT)/nccl_stubs.o: stubs.sh $(VENV)/state
 	./stubs.sh 3 nccl $(NCCL)/../lib/libnccl.so.2 | $(CC) -fPIC -x c -c - -o $@
 
+# The real NCCL; see README.md.
+REAL_NCCL_OBJECTS := $(call objects,$(basename $(wildcard real_nccl/*.cc)))
+$(REAL_NCCL_OBJECTS): | $(OUT)/real_nccl
+$(OUT)/real_nccl:
+	mkdir -p $@
+$(OUT)/real_nccl/libnvidia-ml.so.1: $(REAL_NCCL_OBJECTS) $(OUT)/libcuda.so.1
+	$(LINK) -Wl,-Bsymbolic
+# PyTorch may load the original, whose calls of its own functions then reach the simulated NCCL.
+$(OUT)/real_nccl/copy.so: $(VENV)/state | $(OUT)/real_nccl
+	cp $(NCCL)/../lib/libnccl.so.2 $@
+$(OUT)/real_nccl/symbols.txt: $(OUT)/real_nccl/copy.so
+	nm $< | sed -nE '/ [tT] cuda[A-Z]\w*$$/p' >$@
+$(OUT)/real_nccl/topology.xml: real_nccl/topology.sh | $(OUT)/real_nccl
+	$< >$@
+
 # Makes `import torch` and pytest load the simulator's Python modules.
 $(OUT)/cuda_simulator-0.dist-info: entry_points.txt
 	mkdir -p $@ && cp $< $@ && printf 'Name: cuda_simulator\nVersion: 0\n' >$@/METADATA && touch $@
 
--include $(wildcard $(OUT)/*.d)
+-include $(wildcard $(OUT)/*.d $(OUT)/real_nccl/*.d)

@@ -84,6 +84,11 @@ def block_queries() -> None:
     _library().simulator_block_queries()
 
 
+def delay_nccl_start(seconds: int) -> None:
+    """Delays the next creation of an NCCL communicator, in any process of the simulation."""
+    Path(os.environ["CUDA_SIMULATOR_DIRECTORY"], "nccl_start_delay").write_text(str(seconds))
+
+
 def fail_nccl_start() -> None:
     """Makes this process fail to create NCCL communicators, so that its peers wait for it."""
     ctypes.CDLL("libnccl.so.2").simulator_fail_nccl_start()

@@ -16,6 +16,10 @@ class Exchange {
 
   const std::string& key() const { return key_; }
   const std::string& signature() const { return signature_; }
+  // Returns another exchange among the same participants.
+  Exchange Derive(const std::string& name) const {
+    return {key_ + "." + name, name, self_, static_cast<int>(payloads_.size())};
+  }
 
   void Send(std::string payload);
   // Returns true once all messages have arrived. Reports the signatures that differ.

@@ -1,7 +1,8 @@
 // The functions of NCCL that the simulator implements. stubs.sh generates all others.
 //
 // Every operation blocks its stream until all of its participants have reached it, or until the
-// communicator is aborted. A dead rank is never detected, as within one host.
+// communicator is aborted. A dead rank is never detected, as within one host. The calls block the
+// host where those of the real NCCL do; test_life_cycle.py compares the two.
 #include <dlfcn.h>
 #include <nccl.h>
 #include <unistd.h>
@@ -10,6 +11,7 @@
 #include <atomic>
 #include <cstdio>
 #include <cstring>
+#include <fstream>
 #include <map>
 #include <random>
 #include <utility>
@@ -25,7 +27,9 @@ struct ncclComm {
   int rank, size, device;
   bool is_blocking;
   bool is_of_pytorch = false;
+  bool is_finalized = false;
   bool is_destroyed = false;
+  std::vector<std::uint64_t> gpus;  // the Simulator::GpuId of each rank
   ncclResult_t error = ncclSuccess;
   std::map<std::pair<std::string, int>, int> calls;  // by channel and participant
   cuda_simulator::Marker last_launch;
@@ -157,6 +161,17 @@ void Launch(Simulator& simulator, ncclComm_t comm, std::vector<Transfer> transfe
   comm->last_launch = simulator.Mark(stream);
 }
 
+// NCCL connects ranks at their first collective, and at their first message in each direction. That
+// call blocks the host until the peers have made it too.
+std::vector<Exchange> StartConnections(const std::vector<Transfer>& transfers) {
+  std::vector<Exchange> connections;
+  for (const Transfer& transfer : transfers) {
+    const bool is_first = transfer.exchange.key().ends_with(".0");  // see NextExchange
+    if (is_first) connections.emplace_back(transfer.exchange.Derive("connect")).Send("");
+  }
+  return connections;
+}
+
 ncclResult_t LaunchGroup(Simulator& simulator) {
   std::vector<Transfer> remaining = std::exchange(grouped_transfers, {});
   ncclResult_t result = ncclSuccess;
@@ -166,7 +181,9 @@ ncclResult_t LaunchGroup(Simulator& simulator) {
         remaining, [&](const Transfer& transfer) { return transfer.comm != comm; });
     const std::vector<Transfer> transfers(own.begin(), own.end());
     remaining.erase(own.begin(), own.end());
-    const ncclResult_t own_result = Complete(simulator, comm, [&simulator, comm, transfers] {
+    std::vector<Exchange> connections = StartConnections(transfers);
+    const ncclResult_t own_result = Complete(simulator, comm, [=, &simulator]() mutable {
+      if (!std::ranges::all_of(connections, &Exchange::Receive)) return false;
       Launch(simulator, comm, transfers);
       return true;
     });
@@ -292,6 +309,30 @@ bool Flush(Simulator& simulator, ncclComm_t comm) {
   return true;
 }
 
+// Returns the step that waits for the communicator's kernels, and then for all ranks of the host.
+std::function<bool()> Finalization(Simulator& simulator, ncclComm_t comm) {
+  comm->is_finalized = true;
+  const std::uint64_t host = Simulator::HostOf(comm->gpus[comm->rank]);
+  const auto is_local = [host](std::uint64_t gpu) { return Simulator::HostOf(gpu) == host; };
+  const int local_rank =
+      std::count_if(comm->gpus.begin(), comm->gpus.begin() + comm->rank, is_local);
+  const int local_size = std::ranges::count_if(comm->gpus, is_local);
+  Exchange barrier =
+      NextExchange(comm, Concat("finalize", host), "ncclCommFinalize", local_rank, local_size);
+  return [&simulator, comm, barrier, has_arrived = false]() mutable {
+    if (!has_arrived && !Flush(simulator, comm)) return false;
+    if (!std::exchange(has_arrived, true)) barrier.Send("");
+    return barrier.Receive();
+  };
+}
+
+// Sleeps for the time that delay_nccl_start has set, in the first process that gets here.
+void DelayStart() {
+  const std::string path = SharedPath("nccl_start_delay");
+  unsigned seconds = 0;
+  if (std::ifstream(path) >> seconds && std::remove(path.c_str()) == 0) sleep(seconds);
+}
+
 }  // namespace
 
 extern "C" {
@@ -327,6 +368,7 @@ ncclResult_t ncclCommInitRank(ncclComm_t* created, int size, ncclUniqueId id, in
 ncclResult_t ncclCommInitRankConfig(ncclComm_t* created, int size, ncclUniqueId id, int rank,
                                     ncclConfig_t* config) {
   if (is_start_failing) return ncclSystemError;
+  DelayStart();
   Dl_info caller{};
   dladdr(__builtin_return_address(0), &caller);
   return Call(__func__, [&](Simulator& simulator) {
@@ -340,8 +382,10 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* created, int size, ncclUniqueId 
     exchange.Send(Concat(simulator.GpuId(device)));
     return Complete(simulator, comm, [comm, exchange]() mutable {
       if (!exchange.Receive()) return false;
-      std::set<std::string> gpus;
-      for (int peer = 0; peer < comm->size; ++peer) gpus.insert(exchange.payload(peer));
+      for (int peer = 0; peer < comm->size; ++peer) {
+        comm->gpus.push_back(std::stoull(exchange.payload(peer)));
+      }
+      const std::set<std::uint64_t> gpus(comm->gpus.begin(), comm->gpus.end());
       if (std::ssize(gpus) != comm->size) comm->error = ncclInvalidUsage;  // a duplicate GPU
       return true;
     });
@@ -357,19 +401,22 @@ ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* cr
     exchange.Send(Concat(color, " ", key));
     simulator.BlockUntil([&] { return parent->is_destroyed || exchange.Receive(); });
     if (parent->is_destroyed) return ncclInternalError;
-    int rank = 0, size = 0;
+    int rank = 0;
+    std::multimap<int, std::uint64_t> gpus;  // by key
     for (int peer = 0; peer < parent->size; ++peer) {
       int peer_color = 0, peer_key = 0;
       std::istringstream(exchange.payload(peer)) >> peer_color >> peer_key;
       if (peer_color != color) continue;
-      ++size;
+      gpus.emplace(peer_key, parent->gpus[peer]);
       rank += std::pair(peer_key, peer) < std::pair(key, parent->rank);
     }
     *created = nullptr;
     if (color == NCCL_SPLIT_NOCOLOR) return ncclSuccess;
-    *created = NewCommunicator(Concat(exchange.key(), ".", color), rank, size, parent->device,
-                               config ? config->blocking != 0 : parent->is_blocking);
+    *created =
+        NewCommunicator(Concat(exchange.key(), ".", color), rank, std::ssize(gpus), parent->device,
+                        config ? config->blocking != 0 : parent->is_blocking);
     (*created)->is_of_pytorch = parent->is_of_pytorch;
+    for (const auto& [peer_key, gpu] : gpus) (*created)->gpus.push_back(gpu);
     return ncclSuccess;
   });
 }
@@ -388,7 +435,7 @@ ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* error) {
 ncclResult_t ncclCommFinalize(ncclComm_t comm) {
   return Call(__func__, [&](Simulator& simulator) {
     CheckReady(comm);
-    return Complete(simulator, comm, [&simulator, comm] { return Flush(simulator, comm); });
+    return Complete(simulator, comm, Finalization(simulator, comm));
   });
 }
 
@@ -396,7 +443,7 @@ ncclResult_t ncclCommDestroy(ncclComm_t comm) {
   return Call(__func__, [&](Simulator& simulator) {
     CheckReady(comm);
     simulator.CheckUnsafeCall();
-    simulator.Synchronize(comm->last_launch);
+    if (!comm->is_finalized) simulator.BlockUntil(Finalization(simulator, comm));
     comm->is_destroyed = true;
     return ncclSuccess;
   });

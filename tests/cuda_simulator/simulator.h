@@ -94,6 +94,7 @@ class Simulator {
   int device_count() const { return static_cast<int>(devices_.size()); }
   // Returns a number that identifies the GPU among those of all hosts.
   std::uint64_t GpuId(int device) const;
+  static std::uint64_t HostOf(std::uint64_t gpu_id) { return gpu_id >> 8; }
   bool HasContext(int device) const { return contexts_.contains(device); }
   // Makes the context of `device` current on this thread, and creates it if necessary.
   void SetDevice(int device);

@@ -33,6 +33,7 @@ api.cudaSetDevice(rank)
 a, b = (create(api.ncclCommInitRank, 2, UniqueId(name), rank) for name in (b"a", b"b"))
 streams = [create(api.cudaStreamCreateWithFlags, 1) for _ in range(2)]
 buffers = [create(api.cudaMalloc, c_size_t(64)) for _ in range(2)]
+allreduce(a), allreduce(b), api.cudaDeviceSynchronize()  # the first calls wait for the peer
 """
 EPILOGUE = """
 api.cudaDeviceSynchronize()
