@@ -46,7 +46,6 @@ HORA_DATA_PLANE=tls part two-hosts-tls "${cluster[@]}" 2x2 "${backend_dependent[
 # NCCL between hosts differs from np2 only in the selection of the backend and in its rendezvous.
 part two-hosts-nccl "${cluster[@]}" 2x1 "${pytest[@]}" tests/gpu \
   -k 'results_equal or not_through_the_host or process_sets or route or messages or bound_device'
-part self-test hora test --gpu -np 2 --seconds 1
 if [ $# -gt 0 ]; then
   # With one GPU per rank, the suite skips the tests in which a rank uses two, which hora rejects.
   for ranks in 2 4; do

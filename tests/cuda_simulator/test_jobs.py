@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 import torch
 
+import cuda_simulator
+
 DEADLINE_S = 300
 pytestmark = pytest.mark.timeout(DEADLINE_S + 30)
 
@@ -103,6 +105,21 @@ except hvd.HorovodInternalError as error:
     result = run(script, "horarun", "--horovod", "-np", "2")
     assert result.returncode == 0, result.stderr
     assert result.stdout.count("raised: NCCL, rank 1 (cuda:1)") == 2, result.stdout
+
+
+# --- hora test ---
+
+
+def test_self_test_passes_although_nccl_starts_slowly():
+    cuda_simulator.delay_nccl_start(12)
+    result = subprocess.run(
+        ["hora", "test", "--gpu", "-np", "2", "--seconds", "1", "--json"],
+        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
+    )  # fmt: skip
+    assert result.returncode == 0, result.stdout + result.stderr
+    parts = json.loads(result.stdout)["parts"]
+    assert {part["state"] for part in parts.values()} == {"passed"}
+    assert parts.keys() >= {"mixed precision", "a late rank"}
 
 
 # --- Killed ranks ---

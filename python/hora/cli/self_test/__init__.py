@@ -53,6 +53,7 @@ _MAX_DEFAULT_RANKS = 4
 _FAILURE_TEST_SHARE = 0.2  # The share of the progress bar for the failure test.
 # A job may exceed --seconds by this much, to start up and to finish its current part.
 _GRACE_S = 60.0
+_GPU_GRACE_S = 600.0  # NCCL can take a minute to create each communicator.
 _KILL_AFTER_S = 20.0
 _STALL_ABORT_S = "20"
 _LOGGED_WARNING = re.compile(r"hora(?:\[rank \d+\])? warning: (.*)")
@@ -121,8 +122,8 @@ def _parser() -> ArgumentParser:
     )  # fmt: skip
     parser.add_argument(
         "--gpu", action="store_true",
-        help="test CUDA tensors, side streams and PyTorch's NCCL backend, by default on one rank "
-        "per GPU, and describe the host for a bug report",
+        help="test CUDA tensors, side streams, mixed-precision training, PyTorch's NCCL backend "
+        "and a late rank, by default on one rank per GPU, and describe the host for a bug report",
     )  # fmt: skip
     parser.add_argument("--json", action="store_true", help="print the report as one JSON object")
     parser.other_options = build_parser("hora test").options()
@@ -219,16 +220,18 @@ def _run_job(
     """
     worker = [sys.executable, "-m", "hora.cli.self_test.worker", json.dumps(task)]
     argv = [sys.executable, "-m", "hora.launch", *flags, "--no-prefix", "--", *worker]
-    defaults = {"OMP_NUM_THREADS": "1", "HORA_STALL_ABORT_SECONDS": _STALL_ABORT_S}
+    defaults = {"OMP_NUM_THREADS": "1"}
     if task["gpu"]:
         defaults["HORA_NCCL_SINGLE_RANK"] = "1"  # Even a single GPU then tests NCCL.
+    else:  # On GPUs, this timeout would also limit the start of NCCL.
+        defaults["HORA_STALL_ABORT_SECONDS"] = _STALL_ABORT_S
     with tempfile.TemporaryFile("w+") as errors:
         # In a new session, so that Ctrl-C reaches the ranks only once, through this process.
         process = subprocess.Popen(
             argv, env={**defaults, **os.environ}, stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=errors, text=True, start_new_session=True,
         )  # fmt: skip
-        timeout_s = limit_s + _GRACE_S
+        timeout_s = limit_s + (_GPU_GRACE_S if task["gpu"] else _GRACE_S)
         timers = [
             threading.Timer(timeout_s, process.send_signal, [signal.SIGTERM]),
             threading.Timer(timeout_s + _KILL_AFTER_S, process.kill),

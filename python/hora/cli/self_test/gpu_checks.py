@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import copy
+import os
+import re
+import sys
+import tempfile
+import time
 from collections.abc import Iterator
-from datetime import timedelta
 
 import torch
 import torch.distributed as dist
+from torch import nn
 
 import hora.torch as hvd
 from hora.cli.self_test.cases import difference
@@ -16,7 +22,14 @@ Checks = Iterator[tuple[str, str]]  # a label, and a failure or ""
 _ELEMENTS = 1 << 18
 _PRODUCER_KERNELS = 20
 _ROUNDS = 5
-_TORCH_TIMEOUT = timedelta(seconds=30)
+_LAYERS = 3
+_WIDTH = 2048  # A layer has 16 MiB of gradients, so two layers fill a bucket.
+_BATCH_SIZE = 2
+_TRAINING_STEPS = 3
+_LOSS_SCALE = 1024.0
+_LAG_CYCLES = 40_000_000  # about 20 ms
+_TOLERANCE = 0.01  # relative to a parameter's update; float16 rounds to about 0.001
+_LOGGED_PROBLEM = re.compile(r"hora(?:\[rank \d+\])? (?:warning|error): (.*)")
 
 
 def check_side_streams(device: torch.device) -> Checks:
@@ -36,6 +49,68 @@ def check_side_streams(device: torch.device) -> Checks:
         yield f"allreduce {step} between two streams", difference(total, reference)
 
 
+def check_mixed_precision(device: torch.device) -> Checks:
+    """Trains on a side stream, and compares the result with one process that has all batches."""
+    torch.manual_seed(0)
+    layers = (nn.Sequential(nn.Linear(_WIDTH, _WIDTH), nn.Tanh()) for _ in range(_LAYERS))
+    initial = nn.Sequential(*layers)
+    inputs = torch.randn(_TRAINING_STEPS, hvd.size(), _BATCH_SIZE, _WIDTH)
+    with torch.cuda.stream(torch.cuda.Stream()):  # type: ignore[no-untyped-call]
+        inputs = inputs.to(device)
+        actual = _train(initial, inputs, is_distributed=True)
+        expected = _train(initial, inputs, is_distributed=False)
+    for name, before in initial.state_dict().items():
+        error = float((actual[name] - expected[name]).norm() / (expected[name] - before).norm())
+        failure = f"differs by {error:.1%} from that of one process"
+        yield f"the update of {name}", "" if error <= _TOLERANCE else failure
+
+
+def _train(
+    initial: nn.Module, inputs: torch.Tensor, is_distributed: bool
+) -> dict[str, torch.Tensor]:
+    """Returns the weights of a trained copy. ``inputs`` has a batch for each step and rank."""
+    model = copy.deepcopy(initial).to(inputs.device)
+    optimizer: torch.optim.Optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    if is_distributed:
+        optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters("mixed_precision"))
+    scaler = torch.amp.GradScaler("cuda", init_scale=_LOSS_SCALE)
+    for batches in inputs:
+        batch = batches[hvd.rank()] if is_distributed else batches.flatten(0, 1)
+        optimizer.zero_grad()
+        with torch.autocast("cuda", torch.float16):
+            loss = nn.functional.mse_loss(model(batch), batch)
+        # A reduction that does not wait for this stream then reads gradients before they exist.
+        torch.cuda._sleep(_LAG_CYCLES)  # type: ignore[no-untyped-call]
+        torch.autograd.backward(scaler.scale(loss))
+        scaler.step(optimizer)
+        scaler.update()
+    return {name: weight.cpu() for name, weight in model.state_dict().items()}
+
+
+def check_late_rank(device: torch.device, delay_s: float) -> Checks:
+    """Shuts hora down. Rank 0 uses its GPU for ``delay_s`` longer, as if it saved a checkpoint."""
+    total = hvd.allreduce(torch.ones(_ELEMENTS, device=device), name="self_test.last", op=hvd.Sum)
+    if hvd.rank() == 0:
+        time.sleep(delay_s)
+    yield "the last allreduce", difference(total, torch.full((_ELEMENTS,), float(hvd.size())))
+    yield "shutdown", "; ".join(_LOGGED_PROBLEM.findall(_log_of_shutdown()))
+
+
+def _log_of_shutdown() -> str:
+    """Shuts hora down, and returns what the process has written to stderr meanwhile."""
+    descriptor = sys.stderr.fileno()
+    with tempfile.TemporaryFile("w+") as log:
+        original = os.dup(descriptor)
+        os.dup2(log.fileno(), descriptor)
+        try:
+            hvd.shutdown()
+        finally:
+            os.dup2(original, descriptor)
+            os.close(original)
+        log.seek(0)
+        return log.read()
+
+
 def start_torch_nccl(device: torch.device) -> str:
     """Creates a default group of PyTorch's NCCL backend. Returns why that is impossible, or ""."""
     uuid = str(torch.cuda.get_device_properties(device).uuid)
@@ -44,7 +119,7 @@ def start_torch_nccl(device: torch.device) -> str:
         return "PyTorch has no NCCL"
     if len({gpu for gpu, _ in ranks}) < len(ranks):
         return "ranks share a GPU"
-    dist.init_process_group("nccl", timeout=_TORCH_TIMEOUT, device_id=device)
+    dist.init_process_group("nccl", device_id=device)
     return ""
 
 

@@ -13,7 +13,8 @@ WORK = (
     "process sets", "join", "optimizer",
 )  # fmt: skip
 SIDE_STREAMS, TORCH_NCCL = "side streams", "PyTorch's NCCL"
-GPU_WORK = (*WORK, SIDE_STREAMS, TORCH_NCCL)
+MIXED_PRECISION, LATE_RANK = "mixed precision", "a late rank"
+GPU_WORK = (*WORK, SIDE_STREAMS, MIXED_PRECISION, TORCH_NCCL)
 PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
 _DETECTION_LIMIT_S = 1.0
 _GPU_DETECTION_LIMIT_S = 5.0  # Interrupting a blocked NCCL call takes a second.
@@ -58,7 +59,8 @@ class Report:
         self.hosts = 0
         self._started_ranks: set[int] = set()
         self._gpus: set[str] = set()  # Their model names.
-        self._results = {part: _PartResults() for part in (GPU_WORK if on_gpu else WORK)}
+        parts = (*GPU_WORK, SPEED, LATE_RANK) if on_gpu else (*WORK, SPEED)
+        self._results = {part: _PartResults() for part in parts}
         self._errors: list[tuple[bool, int, str]] = []  # (is secondary, rank, message)
         self._survivors: dict[int, tuple[float, str, bool]] = {}  # (latency, error, is correct)
 
@@ -100,6 +102,7 @@ class Report:
             self._errors.append((message["type"] in _SECONDARY_ERRORS, rank, text))
         elif kind == "figure":
             self.figures[str(message["name"])] = float(message["value"])
+            self._decide_speed()
         elif kind == "survivor":
             is_correct = message["victim"] in message["failed_ranks"]
             self._survivors[rank] = (float(message["seconds"]), message["text"], is_correct)
@@ -128,12 +131,6 @@ class Report:
                 cause = ""
             else:
                 self.add(part, SKIPPED, "not reached")
-        if self.figures.keys() >= _FIGURES:
-            has_reference = "torch_nccl_allreduce_64MiB_busbw_GBps" in self.figures
-            reference = f"; {TORCH_NCCL}: {self._speed('torch_nccl_')}" if has_reference else ""
-            self.add(SPEED, PASSED, self._speed() + reference)
-        else:
-            self.add(SPEED, FAILED if cause else SKIPPED, cause or "not reached")
         if reason and self.passed:
             self.add("end", FAILED, reason)
 
@@ -168,6 +165,12 @@ class Report:
             self.add(part, FAILED, f"{wrong} of {checks} checks: {details}")
         else:
             self.add(part, PASSED, ", ".join([f"{checks} checks", *results.notes]))
+
+    def _decide_speed(self) -> None:
+        if self.figures.keys() >= _FIGURES:  # Those of PyTorch's NCCL backend arrive earlier.
+            has_reference = "torch_nccl_allreduce_64MiB_busbw_GBps" in self.figures
+            reference = f"; {TORCH_NCCL}: {self._speed('torch_nccl_')}" if has_reference else ""
+            self.add(SPEED, PASSED, self._speed() + reference)
 
     def _speed(self, prefix: str = "") -> str:
         figures = {name: self.figures[prefix + name] for name in _FIGURES}

@@ -5,6 +5,7 @@ Usage: python -m hora.cli.self_test.worker '{"part": "work" or "death", "seconds
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import os
@@ -23,9 +24,11 @@ import hora.torch as hvd
 from hora.cli.bench.collectives import bus_factor
 from hora.cli.self_test import gpu_checks
 from hora.cli.self_test.cases import MAX_BYTES, PARTS, cases, check, difference
-from hora.cli.self_test.report import SIDE_STREAMS, TORCH_NCCL
+from hora.cli.self_test.report import LATE_RANK, MIXED_PRECISION, SIDE_STREAMS, TORCH_NCCL
 
 _COLLECTIVES_SHARE = 0.6  # The share of the time for the collectives.
+_LATE_RANK_SHARE = 0.4
+_MAX_LATE_RANK_S = 10.0
 _MAX_ERRORS_PER_PART = 3
 _STEPS = 20
 _SMALL_CALLS = 500
@@ -37,9 +40,20 @@ _DEATH_LIMIT_S = 30.0
 _Allreduce = Callable[[torch.Tensor], object]
 
 
+@functools.cache
+def _rank() -> int:
+    """Returns the rank. After the first call, this also works once hora has shut down."""
+    return hvd.rank()
+
+
 def send(**message: Any) -> None:
-    """Sends one message to the parent, in a single write."""
-    sys.stdout.write(json.dumps({"rank": hvd.rank(), **message}) + "\n")
+    """Sends one message to the parent."""
+    _write_line({"rank": _rank(), **message})
+
+
+def _write_line(message: dict[str, Any]) -> None:
+    """Makes a single write, because NCCL's threads may log to stdout at the same time."""
+    sys.stdout.write(json.dumps(message) + "\n")
     sys.stdout.flush()
 
 
@@ -84,6 +98,8 @@ def check_collectives(seconds: float, device: torch.device) -> None:
     counts_by_part = {part: CheckCounts(part) for part in PARTS}
     largest = dict.fromkeys(PARTS, 0)
     dtypes: dict[str, set[torch.dtype]] = {part: set() for part in PARTS}
+    # NCCL starts at the first call, which must not use up the time.
+    hvd.allreduce(torch.ones(1, device=device), name="self_test.first")
     clock, last_progress = Clock(seconds), 0.0
     for case in itertools.chain.from_iterable(map(cases, itertools.count())):
         if time.monotonic() - last_progress > 0.1:  # At most ten updates per second.
@@ -179,6 +195,17 @@ def check_side_streams(device: torch.device) -> None:
     _report_checks(SIDE_STREAMS, gpu_checks.check_side_streams(device))
 
 
+def check_mixed_precision(device: torch.device) -> None:
+    """Checks that training with several buckets of gradients matches one process."""
+    _report_checks(MIXED_PRECISION, gpu_checks.check_mixed_precision(device), "matches one process")
+
+
+def check_late_rank(delay_s: float, device: torch.device) -> None:
+    """Checks that all ranks shut down without a warning, although rank 0 is late."""
+    checks = gpu_checks.check_late_rank(device, delay_s)
+    _report_checks(LATE_RANK, checks, f"rank 0 ended {delay_s:.1f} s late")
+
+
 def check_torch_nccl(device: torch.device) -> None:
     """Checks hora beside PyTorch's NCCL backend, and measures that backend."""
     if reason := gpu_checks.start_torch_nccl(device):
@@ -189,11 +216,11 @@ def check_torch_nccl(device: torch.device) -> None:
     dist.destroy_process_group()
 
 
-def _report_checks(part: str, checks: gpu_checks.Checks) -> None:
+def _report_checks(part: str, checks: gpu_checks.Checks, *notes: str) -> None:
     counts = CheckCounts(part)
     for label, failure in checks:
         counts.check(label, failure)
-    counts.done()
+    counts.done(*notes)
 
 
 def measure(device: torch.device) -> None:
@@ -241,13 +268,14 @@ def check_failure_detection(device: torch.device) -> None:
     """Kills the last rank with SIGKILL. The others report their error and its latency."""
     victim = hvd.size() - 1
     tensor = torch.ones(1000, device=device)
-    for _ in range(_CALLS_BEFORE_DEATH):
-        hvd.allreduce_(tensor, name="self_test.death", op=hvd.Max)
-    if hvd.rank() == victim:
-        os.kill(os.getpid(), signal.SIGKILL)
-    # The latency counts from the last call that succeeded.
-    begin = last = time.monotonic()
-    try:
+    last = time.monotonic()  # The latency counts from the last call that succeeded.
+    try:  # On a GPU, the error can also interrupt the calls that the victim has made.
+        for _ in range(_CALLS_BEFORE_DEATH):
+            hvd.allreduce_(tensor, name="self_test.death", op=hvd.Max)
+            last = time.monotonic()
+        if hvd.rank() == victim:
+            os.kill(os.getpid(), signal.SIGKILL)
+        begin = last
         while last - begin < _DEATH_LIMIT_S:
             hvd.allreduce_(tensor, name="self_test.death", op=hvd.Max)
             last = time.monotonic()
@@ -269,8 +297,15 @@ def _work(seconds: float, device: torch.device) -> None:
         "optimizer": check_optimizer,
     }
     if device.type == "cuda":
-        steps |= {SIDE_STREAMS: check_side_streams, TORCH_NCCL: check_torch_nccl}
+        steps |= {
+            SIDE_STREAMS: check_side_streams,
+            MIXED_PRECISION: check_mixed_precision,
+            TORCH_NCCL: check_torch_nccl,
+        }
     steps["speed"] = measure
+    if device.type == "cuda":
+        delay_s = min(seconds * _LATE_RANK_SHARE, _MAX_LATE_RANK_S)
+        steps[LATE_RANK] = functools.partial(check_late_rank, delay_s)
     gpu = torch.cuda.get_device_name(device) if device.type == "cuda" else ""
     send(kind="hello", size=hvd.size(), hosts=hvd.cross_size(), gpu=gpu)
     check_collectives(seconds * _COLLECTIVES_SHARE, device)
@@ -296,7 +331,7 @@ def main() -> int:
     except hvd.HoraError as error:
         rank = int(os.environ.get("RANK", "-1"))
         line = {"kind": "error", "rank": rank, "type": type(error).__name__, "text": str(error)}
-        print(json.dumps(line), flush=True)
+        _write_line(line)
         return 1
     return 0
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 from hora.cli import self_test
 from hora.cli.main import main
-from hora.cli.self_test.report import GPU_WORK, TORCH_NCCL, WORK, Report
+from hora.cli.self_test.report import GPU_WORK, LATE_RANK, TORCH_NCCL, WORK, Report
 
 torch = pytest.importorskip("torch")
 cases = pytest.importorskip("hora.cli.self_test.cases", exc_type=ImportError)
@@ -122,11 +122,11 @@ def test_gpu_report_compares_with_torch_nccl_where_possible(has_torch_nccl):
         feed(report, *done(TORCH_NCCL), *of_torch)
     else:
         feed(report, {"kind": "skipped", "rank": 0, "part": TORCH_NCCL, "text": "no NCCL"})
-    feed(report, *figures())
+    feed(report, *figures(), *done(LATE_RANK))
     report.end_work("")
     assert report.passed and report.verdicts[0].detail == "2 ranks, NVIDIA T4"
     assert states(report)[TORCH_NCCL] == ("passed" if has_torch_nccl else "skipped")
-    assert (TORCH_NCCL in report.verdicts[-1].detail) is has_torch_nccl
+    assert (TORCH_NCCL in report.verdicts[-2].detail) is has_torch_nccl
 
 
 @pytest.mark.parametrize("as_json", [False, True])
