@@ -93,7 +93,8 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
     settings, warnings = _settings(
         args, settings_from_args(given), settings_from_args(parser.parse_args(from_file))
     )
-    command = resolve_command(arguments, args.module)
+    follows_hosts = bool(options) and options[-1].startswith(("-H=", "--hosts="))
+    command = resolve_command(arguments, args.module, follows_hosts=follows_hosts)
     args.arguments = arguments[1:]
     if args.servers and (args.slurm or args.mpi):
         raise UsageError(
@@ -146,6 +147,7 @@ def _job_spec(
     return JobSpec(
         layout, command, settings, style, float(args.grace_period), args.verbose, warnings,
         horovod=args.horovod, cluster=cluster, elastic=elastic, servers=args.servers,
+        master_port=args.master_port or 0,
         adoption_timeout_s=get_seconds(ELASTIC_TIMEOUT, environ) if args.adopt else None,
     )  # fmt: skip
 

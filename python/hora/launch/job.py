@@ -38,6 +38,8 @@ _KILL_TIMEOUT_S = 10.0
 # A killed process closes its sockets before its parent is notified. On a busy host, the peers that
 # notice this may be reaped before the killed process.
 _ROOT_CAUSE_DELAY_S = 0.5
+# The exceptions of breakpoint() and input() at the end of stdin.
+_STDIN_ERRORS = (b"bdb.BdbQuit", b"EOFError: EOF when reading a line")
 
 
 class Job:
@@ -370,3 +372,17 @@ class Job:
         # The launcher can detect a rank's failed import only from its traceback.
         if b"No module named 'horovod" in b"".join(stderr_tail) and not self._spec.horovod:
             self._terminal.note("horarun --horovod runs scripts that import horovod")
+        if any(line.endswith(_STDIN_ERRORS) for line in stderr_tail):
+            self._explain_missing_stdin(self._root_cause_slot or 0)
+
+    def _explain_missing_stdin(self, slot: int) -> None:
+        if isinstance(self._spec.cluster, MultiHostSpec):
+            self._terminal.note(
+                f"rank {slot} has no stdin for breakpoint() or input(), because the job has a list "
+                "of hosts. Run it on one host, where rank 0 reads stdin"
+            )
+        elif slot > 0:
+            self._terminal.note(
+                f"rank {slot} has no stdin for breakpoint() or input(), because only rank 0 reads "
+                "it. Call them there: if hvd.rank() == 0: breakpoint()"
+            )

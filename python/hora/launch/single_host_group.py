@@ -96,10 +96,18 @@ class SingleHostGroup(LocalRanks):
 
     def _set_up_job(self, attempt: int) -> tuple[HostEnvironment, RendezvousEndpoint]:
         spec = self._spec
-        self._master_port = self._master_port or reserve_port()
+        self._master_port = self._master_port or self._reserve_master_port()
         address, port = self._master_port.getsockname()[:2]
         host = HostEnvironment(spec.layout, 0, "localhost", address, port, horovod=spec.horovod)
         return host, self._open_endpoint(spec.size, new_job_id() if attempt else spec.job_id, 1)
+
+    def _reserve_master_port(self) -> socket.socket:
+        try:
+            return reserve_port(port=self._spec.master_port)
+        except OSError as error:
+            if not self._spec.master_port:
+                raise
+            raise OSError(f"--master-port: {error}. Omit the option to get a free port") from None
 
     def _set_up_node(self, node: NodeSpec) -> tuple[HostEnvironment, RendezvousEndpoint]:
         """Starts the store on node 0. The ranks' MASTER_PORT is the port after the store's."""

@@ -164,3 +164,11 @@ def test_running_job_keeps_its_hosts_after_endless_output(start, tmp_path):
     assert b"its output: larger than 1 MiB, the limit for a list of hosts; keeping" in line
     (tmp_path / "log").write_bytes(line)
     assert job.end()[0] == 0
+
+
+@pytest.mark.parametrize(
+    "words", [["n1:1", "n2:1"], ["n1:1,", "n2:1"], ["n1", ",", "n2"], ["n1:1 n2:1"]], ids=str
+)
+def test_space_between_hosts_is_explained(dry_run, words):
+    with pytest.raises(UsageError, match="commas"):
+        dry_run("-H", *words)

@@ -364,3 +364,12 @@ def test_ctrl_z_stops_the_ranks_and_fg_resumes_them(start):
     wait_for_state(pids, stopped=False)
     job.process.send_signal(signal.SIGINT)
     assert job.end()[0] == 128 + signal.SIGINT
+
+
+@pytest.mark.parametrize("call", ["breakpoint()", "input()"])
+@pytest.mark.parametrize("rank", [0, 1])
+def test_reading_stdin_on_a_rank_without_it_is_explained(launch, call, rank):
+    script = f"import os\nif os.environ['RANK'] == '{rank}':\n    {call}\n    print('done')"
+    code, _, err = launch("-np", "2", sys.executable, "-c", script)
+    assert code == 1
+    assert (f"hora: rank {rank} has no stdin for breakpoint() or input()" in err) == (rank == 1)

@@ -10,6 +10,7 @@ import sys
 import tempfile
 
 import pytest
+from hora._internal.ports import reserve_port
 from hora.errors import UsageError
 from hora.launch.cli import parse
 from hora.launch.options.job_spec import NodeSpec
@@ -126,6 +127,30 @@ def test_inconsistent_node_options_are_rejected(argv, message, monkeypatch):
     with pytest.raises(UsageError) as caught:
         nodes(*argv)
     assert message in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "others", [[], ["--nnodes=1"], ["--master_addr=localhost", "--node_rank=0"]], ids=str
+)
+def test_master_port_reaches_the_ranks_of_one_host(launch, others):
+    with reserve_port() as reserved:
+        port = reserved.getsockname()[1]
+        options = "--nproc_per_node=2", f"--master_port={port}", *others
+        code, lines, err = launch(*options, "printenv", "MASTER_PORT")
+    assert (code, sorted(lines)) == (0, [f"[0] {port}", f"[1] {port}"]), err
+
+
+def test_master_port_that_is_in_use_is_reported(launch):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        code, _, err = launch("-np=1", f"--master-port={port}", "true")
+    assert code == 126
+    assert f"--master-port: cannot reserve port {port}: Address already in use. Omit" in err
+
+
+def test_master_port_is_rejected_with_a_list_of_hosts():
+    with pytest.raises(UsageError, match="--master-port 2950 has no effect with a list of hosts"):
+        parse(["--host-discovery-script=echo localhost", "-np=1", "--master-port=2950", "true"])
 
 
 def test_node_rank_requires_nnodes():

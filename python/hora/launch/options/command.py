@@ -19,12 +19,14 @@ HORA_COMMANDS = (
 )  # fmt: skip
 
 
-def resolve_command(argv: Sequence[str], as_module: bool) -> list[str]:
+def resolve_command(
+    argv: Sequence[str], as_module: bool, *, follows_hosts: bool = False
+) -> list[str]:
     """Returns the argument vector for every rank.
 
     With ``as_module``, or for a file ending in .py, the command runs in the launcher's Python. Any
     other command must be an executable, on PATH or given as a path. Raises UsageError if the
-    command does not exist.
+    command does not exist. With ``follows_hosts``, it may then be the rest of the value of ``-H``.
     """
     if argv and not argv[0].strip():
         raise UsageError("the command is empty ('')")
@@ -44,7 +46,10 @@ def resolve_command(argv: Sequence[str], as_module: bool) -> list[str]:
         return [sys.executable, name, *arguments]
     if shutil.which(name):
         return [name, *arguments]
-    raise UsageError(_describe_missing(name))
+    message = _describe_missing(name)
+    if follows_hosts and arguments and not os.path.exists(name):
+        message += ". If it is a host, separate the hosts by commas without spaces: -H h1:2,h2:2"
+    raise UsageError(message)
 
 
 def _describe_missing(name: str) -> str:

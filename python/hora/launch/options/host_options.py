@@ -51,11 +51,9 @@ def place_ranks(
         _validate_standalone(args)
     if args.nnodes and args.nnodes > 1:
         return *_place_node(args, environ), ()
-    for flag in ("node_rank", "master_addr", "master_port"):
-        value = getattr(args, flag)
-        if value is not None and args.nnodes is None:
-            raise UsageError(f"--{flag.replace('_', '-')} {value} needs --nnodes")
     node = int(args.node_rank or 0)
+    if node > 0 and args.nnodes is None:
+        raise UsageError(f"--node-rank {node} needs --nnodes")
     if node > 0:
         raise UsageError(f"--node-rank {node} is not below --nnodes {args.nnodes}")
     hosts, size = hosts_and_size(args)
@@ -63,6 +61,13 @@ def place_ranks(
     used = hosts[: len(layout.sizes)]
     if not args.script and (not used or (len(used) == 1 and used[0].is_local)):
         return layout, None, hosts
+    for flag in ("node_rank", "master_addr", "master_port"):
+        value = getattr(args, flag)
+        if value is not None and args.nnodes is None:
+            raise UsageError(
+                f"--{flag.replace('_', '-')} {value} has no effect with a list of hosts. Remove "
+                "it, or start one horarun on each host with --nnodes"
+            )
     environ = {**os.environ, **settings_from_args(args)}
     ssh = SshOptions(
         args.ssh_port,
@@ -244,7 +249,8 @@ NODES = (
     Option(("--master-addr",), "name or address of node 0", "ADDRESS"),
     Option(("--master-port",),
            "rendezvous port on node 0; the ranks get PORT + 1 as MASTER_PORT (default: the first "
-           f"port of --port-range, or {_MASTER_PORT})", "PORT", type=integer(1, 65534)),
+           f"port of --port-range, or {_MASTER_PORT}); on one host, the ranks get PORT itself",
+           "PORT", type=integer(1, 65534)),
     Setting(("--secret-file",), SECRET_FILE,
             "file with the job key: 64 hexadecimal digits, mode 0600, the same on all nodes",
             "FILE"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -23,6 +24,7 @@ from hora.launch.options.hostfile import Entry, parse_host, split_entries
 MAX_LIST_BYTES = 1 << 20  # of a hostfile, and of the output of a discovery script
 _RESOLVER_TIMEOUT_S = 3.0
 _MAX_RESOLVER_THREADS = 256
+_SEVERAL_HOSTS = re.compile(r"[\w.@-]+(:\d+)?( +(?!\d+$)[\w.@-]+(:\d+)?)+")
 _SHELL_EXIT_CODES = {126: " (not executable; use chmod +x)", 127: " (command not found)"}
 
 
@@ -58,7 +60,7 @@ def read_hosts(hosts: str | None, hostfile: str | None) -> tuple[Host, ...]:
     if hosts is not None and hostfile is not None:
         raise UsageError("give either --hosts or --hostfile, not both")
     if hosts is not None:
-        return _merge_duplicates(_host(Entry("--hosts", each.strip())) for each in hosts.split(","))
+        return _merge_duplicates(_host_of_option(each.strip()) for each in hosts.split(","))
     if hostfile is None:
         return ()
     try:
@@ -167,6 +169,13 @@ def _decode(data: bytes) -> str:
 def _host(entry: Entry, slots: int = 1, min_slots: int = 1) -> Host:
     name, slots, advertise, rack, ignored = parse_host(entry, slots, min_slots)
     return Host(name, slots, advertise=advertise, rack=rack, ignored=ignored)
+
+
+def _host_of_option(text: str) -> Host:
+    """Parses one item of ``--hosts``. Raises UsageError."""
+    if _SEVERAL_HOSTS.fullmatch(text):
+        raise UsageError(f"--hosts: {text!r} has a space. Separate the hosts by commas")
+    return _host(Entry("--hosts", text))
 
 
 def _merge_duplicates(hosts: Iterable[Host]) -> tuple[Host, ...]:

@@ -95,6 +95,7 @@ class JobSpec:
     servers: int = 0  # the number of parameter servers
     horovod: bool = False  # also set HOROVOD_RANK and the other topology variables
     cluster: MultiHostSpec | NodeSpec | None = None  # None: all ranks run on this host
+    master_port: int = 0  # MASTER_PORT if all ranks run on this host; 0 selects a free port
     elastic: ElasticSpec | None = None  # None: the first failure ends or restarts all ranks
     restarts: RestartSpec | None = None  # None in an elastic job
     job_id: str = field(default_factory=new_job_id)
