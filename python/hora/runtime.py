@@ -29,7 +29,7 @@ from hora.errors import (
 )
 from hora.membership.detect import detect, is_elastic, session
 from hora.membership.launcher_protocol import PeerUnreachable
-from hora.membership.launchers.horarun import NoNextGroupError
+from hora.membership.launchers.horarun import NoNextGroupError, ReleasedError
 
 try:
     from hora import _core
@@ -85,7 +85,7 @@ def init(
     Without a launcher, the group is this process alone. In a ``multiprocessing`` child of a rank,
     such as a DataLoader worker, ``init`` does nothing. If hora is already initialized, it only
     registers the ``process_sets`` that are new. Waits at most ``HORA_START_TIMEOUT_SECONDS``
-    (default 30).
+    (default 30). If host discovery has removed this process's slot, it exits with status 0.
 
     Args:
         comm: None, or all ranks, as a list or an mpi4py communicator. To use a subset of the
@@ -137,7 +137,10 @@ def _join(comm: Iterable[int] | Any) -> None:
     if message := first_invalid_variable(os.environ) or _core.config_error():
         session.report_init_failure(message)
         raise UsageError(message)
-    bootstrap = detect(os.environ, timeout=float(os.environ.get(_START_TIMEOUT, "30")))
+    try:
+        bootstrap = detect(os.environ, timeout=float(os.environ.get(_START_TIMEOUT, "30")))
+    except ReleasedError:
+        sys.exit(0)
     _check_comm(comm, bootstrap.size)
     if not _last_topology:
         _warn_about_unused_resources(bootstrap)

@@ -25,8 +25,8 @@ from hora.errors import (
     UsageError,
 )
 from hora.membership import detect
-from hora.membership.launcher_protocol import KeepRanks
-from hora.membership.launchers.horarun import NoNextGroupError, ReleasedError
+from hora.membership.launcher_protocol import KeepRanks, Message, TrainingFinished, TrainingStarted
+from hora.membership.launchers.horarun import NoNextGroupError
 from hora.process_sets import (
     ProcessSet,
     add_process_sets,
@@ -117,7 +117,9 @@ def run(
         detect.session.report_preload_modules()
         save_sequence_counters()
         with stages.enter(state, signature := signature_of(func, args, kwargs, sys._getframe(1))):
+            _report_outermost_call(TrainingStarted())
             result: _Result = _Call(state, signature).run(lambda: func(state, *args, **kwargs))
+            _report_outermost_call(TrainingFinished())
             return result
 
     functools.update_wrapper(call, func)
@@ -221,6 +223,11 @@ def allows_new_root(state: Recoverable) -> bool:
     return str(getattr(state.sync, "__module__", "")).startswith("hora.")
 
 
+def _report_outermost_call(message: Message) -> None:
+    if detect.is_elastic() and not stages.is_nested:
+        detect.session.send_to_launcher(message)
+
+
 def _warn_of_new_rank(first_rank: int) -> None:
     warnings.warn(
         f"hvd.elastic.run: the job has {runtime.size()} ranks again, but rank {first_rank} is now "
@@ -240,8 +247,6 @@ def _is_fatal(error: HoraError) -> bool:
 def _init() -> None:
     try:
         runtime.init()
-    except ReleasedError:
-        sys.exit(0)
     except (PeerFailedError, ShutDownError):  # a peer failed during initialization
         if not detect.is_elastic():
             raise
@@ -260,10 +265,7 @@ def _form_new_group(sets: list[list[ProcessSet]]) -> None:
         runtime.init()
         _register(sets)
 
-    try:
-        runtime.retry_on_peer_failure(rejoin)
-    except ReleasedError:
-        sys.exit(0)
+    runtime.retry_on_peer_failure(rejoin)
 
 
 def _register(sets: list[list[ProcessSet]]) -> None:

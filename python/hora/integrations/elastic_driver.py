@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 from hora.errors import HoraError
 from hora.integrations.cluster_task import ClusterTask, assign_ranks_by_host
-from hora.integrations.elastic_rank import generation_key
+from hora.integrations.elastic_rank import Exited, generation_key
 from hora.launch.elastic.controller import ElasticController
 from hora.launch.elastic.generations import Generation
 from hora.launch.options.job_spec import ElasticSpec
@@ -63,7 +63,6 @@ class _Worker(Rank):
     node: str = ""  # the address of its host, once it is scheduled
     result: Future[Any] = field(default_factory=Future)  # the result of ``call``
     group_rank: int = 0  # the rank in its latest generation
-    is_released: bool = False  # the job continues without it
 
 
 class ElasticDriver:
@@ -119,7 +118,7 @@ class ElasticDriver:
         self._controller = ElasticController(HostLayout(()), self, self._spec)
         self._nodes: list[str] = []
         self._master: tuple[str, int] | None = None  # MASTER_ADDR and MASTER_PORT
-        self._results: list[tuple[int, Any]] = []  # (rank in the last generation, result)
+        self._results: dict[_Worker, Any] = {}
         self._notifier: PeerFailureNotifier | None = None  # None before the first generation
         self._callbacks = {}
         for worker in self._starting.values():
@@ -140,7 +139,8 @@ class ElasticDriver:
         for worker in [worker for worker in self.ranks if worker.is_running]:  # too late to join
             worker.remote.kill()
             self.ranks.remove(worker)
-        return [result for _, result in sorted(self._results, key=lambda pair: pair[0])]
+        finished = sorted(self._results, key=lambda worker: worker.group_rank)
+        return [self._results[worker] for worker in finished]
 
     def shutdown(self) -> None:
         """Kills the workers."""
@@ -166,6 +166,7 @@ class ElasticDriver:
                 self._on_scheduled(self._starting.pop(future), future)
             else:
                 self._callbacks.pop(future)(future)
+        self._replace_preempted_workers()
         if not self._results:
             self._update_slots()
         generations.advance()
@@ -257,14 +258,26 @@ class ElasticDriver:
         except Exception as error:
             cause = self._find_root_cause(worker, error)
             raise cause from cause.__cause__
-        # The result may arrive before the rank's RendezvousComplete.
+        # The result may arrive before the rank's messages.
         worker.exit_code, worker.has_joined = 0, True
+        worker.exit_report.is_training = has_exited = isinstance(result, Exited)
         self._controller.on_ranks_exited([worker])
         if worker.is_released:
             worker.remote.kill()
             self.ranks.remove(worker)
         else:
-            self._results.append((worker.group_rank, result))
+            self._results[worker] = None if has_exited else result
+
+    def _replace_preempted_workers(self) -> None:
+        preempted = self._controller.take_preempted()
+        for worker in [worker for worker in self.ranks if worker in preempted]:
+            self._logger.warning(
+                "rank %d (%s) has exited while the other ranks train", worker.slot, worker.location
+            )
+            worker.remote.kill()
+            self.ranks.remove(worker)
+            del self._results[worker]
+            self._controller.restart_failed([worker])
 
     def _find_root_cause(self, failed: _Worker, error: BaseException) -> BaseException:
         """Returns ``error``, or the exception of another rank that has caused it."""
@@ -294,7 +307,6 @@ class ElasticDriver:
         """Sends a message to a rank through its worker."""
         for worker in self.ranks:
             if worker.slot == slot:
-                worker.is_released |= isinstance(message, protocol.Released)
                 worker.remote.invoke("send", protocol.encode(message).decode())
 
     def start_generation(self, generation: Generation) -> None:

@@ -28,6 +28,10 @@ def generation_key(key: str, job_id: str) -> str:
     return hmac.new(bytes.fromhex(key), f"generation {job_id}".encode(), "sha256").hexdigest()
 
 
+class Exited:
+    """The result of a function that has called ``sys.exit(0)``, as a released rank does."""
+
+
 class ElasticRank:
     """Runs one rank, and relays the launcher protocol between that rank and the driver.
 
@@ -57,7 +61,7 @@ class ElasticRank:
         return int(self._master_port.getsockname()[1])
 
     def call(self, task: ClusterTask, launcher_variables: Mapping[str, str]) -> Any:
-        """Returns the result of the task's function, or None if the job has released this rank."""
+        """Returns the result of the task's function, or an ``Exited``."""
         variables = {
             **launcher_variables, "HOROVOD_HOSTNAME": os.uname().nodename,
             CHANNEL: str(self._fd), LAUNCHER: "horarun",
@@ -69,7 +73,7 @@ class ElasticRank:
         except SystemExit as exit_request:
             if exit_request.code:
                 raise
-            return None
+            return Exited()
         finally:
             self._channel.shutdown(socket.SHUT_RDWR)
 

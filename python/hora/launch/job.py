@@ -124,6 +124,7 @@ class Job:
         timeouts.append(self._clock.limit(generations.seconds_left()))
         handle_ready(self._selector, min_timeout(*timeouts))
         self._parent.schedule.tick()
+        self._replace_preempted_ranks()
         generations.advance()
         self._group.tick()
         self._schedule.tick()
@@ -199,6 +200,22 @@ class Job:
         if self._controller.is_recovering:
             self._terminate_unneeded_ranks()
         return fatal
+
+    def _replace_preempted_ranks(self) -> None:
+        """Restarts the ranks that exited with status 0 although their peers still train."""
+        ranks = self._controller.take_preempted()
+        if not ranks or not self._controller.is_recovering or self._exit_code is not None:
+            return
+        for rank in ranks:
+            self._terminal.note(f"{describe_failure(rank, 0)} while the other ranks train")
+        self._controller.restart_failed(ranks)
+        if not self._controller.has_enough_ranks:
+            self._terminal.note(
+                "too few ranks are left for --min-np after the exit of "
+                f"{format_ranks(rank.slot for rank in ranks)}. To end the training, return from "
+                "the function of hvd.elastic.run on all ranks"
+            )
+            self._shut_down(1, *self._terminate_after(0))
 
     def _terminate_unneeded_ranks(self) -> None:
         """Terminates the processes that wait to join after all members have finished."""

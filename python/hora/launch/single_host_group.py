@@ -15,7 +15,7 @@ from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import Terminal
 from hora.launch.ranks.checkpoint_memory import CheckpointMemory
 from hora.launch.ranks.environment import HostEnvironment, job_environment, terminal_variables
-from hora.launch.ranks.local_ranks import LocalRanks
+from hora.launch.ranks.local_ranks import HostSlots, LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.worker_group import WorkerGroupListener
 from hora.membership import native
@@ -69,7 +69,7 @@ class SingleHostGroup(LocalRanks):
         inherited = {**terminal_variables(spec.size), **os.environ}
         env = job_environment(inherited, spec.settings, host)
         if failure := self.start_ranks(
-            spec.layout, host.index, spec.command, env, rendezvous,
+            HostSlots(spec.layout, host.index, spec.own_slots), spec.command, env, rendezvous,
             stdin_slot=0, on_started=self._on_rank_started, attempt=attempt,
         ):  # fmt: skip
             self._listener.on_start_failed([failure])

@@ -127,6 +127,14 @@ class MadeProgress(_Message):
     """The sender committed twice in one generation, so a restart would resume at a later step."""
 
 
+class TrainingStarted(_Message):
+    """The sender has entered ``elastic.run``, so exit status 0 does not mean that it finished."""
+
+
+class TrainingFinished(_Message):
+    """The sender's ``elastic.run`` has returned."""
+
+
 @dataclass(repr=False, eq=False)
 class KeepRanks(_Message):
     """Requests that survivors keep their ranks, even if a new process then becomes rank 0."""
@@ -182,7 +190,7 @@ class RetryRendezvous(_Message):
 
 
 class Released(_Message):
-    """A reply to ``JoinRequest``: the job continues without the receiver's host."""
+    """A reply to ``JoinRequest``: the job continues without the receiver."""
 
 
 @dataclass(repr=False, eq=False)
@@ -223,6 +231,7 @@ Message = (
     JoinRequest | CancelJoin | RendezvousComplete | MadeProgress | KeepRanks | PreloadModules
     | PeerUnreachable | Failure | SecondaryFailure | Assignment | RetryRendezvous | Released
     | JobFailed | RanksMissing | TooFewRanks | MembershipChanged | PeerExited | Committed
+    | TrainingStarted | TrainingFinished
 )  # fmt: skip
 
 _CLASSES = {cls.__name__: cls for cls in Message.__args__}

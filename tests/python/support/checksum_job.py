@@ -79,6 +79,14 @@ class Plan:
             os.kill(os.getpid(), signal.Signals[f"SIG{action.upper()}"])
         elif action == "exit":
             os._exit(3)
+        elif action == "sys.exit(0)":
+            sys.exit(0)
+        elif action == "os._exit(0)":
+            os._exit(0)
+        elif action == "preempt host":
+            signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+            os.kill(os.getppid(), signal.SIGTERM)
+            time.sleep(100)
         elif action == "raise":
             raise RuntimeError("planned")
         elif action == "limit":  # to fewer descriptors than the engine watches

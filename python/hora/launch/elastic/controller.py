@@ -41,6 +41,9 @@ class ElasticController:
         self._is_elastic = elastic is not None
         self._sees_all_ranks = sees_all_ranks
         self._has_commits = False
+        # The ranks that exited with status 0 before the end of their training, as a preemption
+        # handler does, and the generation in which each did.
+        self.preempted: dict[Rank, int] = {}
         self._policy = RestartPolicy(elastic) if elastic else None  # None once recovery has failed
 
     # --- events from the transport ---------------------------------------------------------------
@@ -57,7 +60,6 @@ class ElasticController:
 
     def handle_message(self, rank: Rank, message: protocol.Message) -> None:
         """Handles a message from a rank. Ignores the messages that concern only the transport."""
-        report = rank.exit_report
         match message:
             case protocol.JoinRequest() if self._sees_all_ranks:
                 if self._has_commits and not rank.is_member:
@@ -77,6 +79,16 @@ class ElasticController:
                 for other in self._transport.ranks:
                     if other.is_running and not other.is_member:
                         self._transport.send(other.slot, protocol.Committed())
+            case _:
+                self._update_exit_report(rank, message)
+
+    def _update_exit_report(self, rank: Rank, message: protocol.Message) -> None:
+        report = rank.exit_report
+        match message:
+            case protocol.TrainingStarted():
+                report.is_training = True
+            case protocol.TrainingFinished():
+                report.is_training = False
             case protocol.MadeProgress():
                 report.made_progress = True
             case protocol.Failure(exit_code):
@@ -93,6 +105,10 @@ class ElasticController:
             if rank.slot in self.generations.members and may_be_awaited:
                 self._notify_peers(rank)
             self.generations.remove(rank)
+            if rank.exit_code == 0 and rank.has_work_left:
+                self.preempted[rank] = self.generations.number
+        if not self.generations.members:
+            self.preempted.clear()
 
     def _notify_peers(self, rank: Rank) -> None:
         """Reports an exited member to the peers that may wait for it in a rendezvous."""
@@ -136,7 +152,19 @@ class ElasticController:
         assert self._policy
         eligible = [rank for rank in failed if self._policy.record_failure(rank)]
         for rank in eligible if self.can_continue else ():
-            self._transport.restart(rank.slot)
+            if not self.generations.is_unneeded(rank.slot):
+                self._transport.restart(rank.slot)
+
+    def take_preempted(self) -> list[Rank]:
+        """Removes and returns the preempted ranks whose peers have continued to train.
+
+        Until a peer asks for a new group, the script may as well be exiting on all ranks.
+        """
+        continues_after = self.generations.continues_after
+        ranks = [rank for rank, number in self.preempted.items() if continues_after(number)]
+        for rank in ranks:
+            del self.preempted[rank]
+        return [rank for rank in ranks if rank in self._transport.ranks]  # a slot may be reused
 
     def recover(self, failed: Sequence[Rank]) -> list[Rank]:
         """Restarts failed ranks. If the job cannot continue, returns ``stop_recovery()``."""

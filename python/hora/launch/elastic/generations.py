@@ -118,7 +118,7 @@ class Generations:
         self._waiting: set[int] = set()  # members that asked to join the next generation
         self._retrying: set[int] = set()  # members that retry the current rendezvous
         self._pending_joins: set[int] = set()  # non-members that asked to join
-        self._released: set[int] = set()  # slots whose host is being removed
+        self._released: set[int] = set()  # slots that discovery no longer lists
         self._failure = ""  # the first failure of a job that is not elastic
         self._transport = transport
         self._min_size = min_size
@@ -183,6 +183,23 @@ class Generations:
         self._released |= set(slots)
         self._notify_of_release()
 
+    def retain(self, slots: Iterable[int]) -> None:
+        """Reverses ``release``, except for the processes that were already told to exit."""
+        self._released -= set(slots)
+
+    def is_unneeded(self, slot: int) -> bool:
+        """Returns whether a slot is released, and the members can train without a process there."""
+        return slot in self._released and len(self.members) >= (self._min_size or 1)
+
+    @property
+    def number(self) -> int:
+        """The number of the current generation."""
+        return self._current.number
+
+    def continues_after(self, number: int) -> bool:
+        """Returns whether members have asked for a later generation than ``number``."""
+        return bool(self._waiting) or self._current.number > number
+
     def is_waiting_for(self, slots: Iterable[int]) -> bool:
         """Returns whether members of an elastic job wait for a join request from ``slots``."""
         late = self.members - self._waiting
@@ -208,6 +225,7 @@ class Generations:
             for slot in self._candidates:
                 self._transport.send(slot, protocol.JobFailed(self._failure))
             self._waiting, self._pending_joins = set(), set()
+        self._dismiss(set(filter(self.is_unneeded, self._pending_joins)))
         self._notify_of_pending_joins()
         if self._until_eviction() == 0:
             reason = f"it did not rejoin the other ranks within {self._timeout_s:g} s"
@@ -284,7 +302,7 @@ class Generations:
             self._pending_since = None
         if self._pending_since is None:
             return
-        are_all_ready = self._pending_joins >= self._non_members()
+        are_all_ready = self._pending_joins >= self._non_members() - self._released
         if are_all_ready or self._until_timeout(self._pending_since) == 0:
             self._pending_since = None
             self._notify_members()
@@ -300,9 +318,17 @@ class Generations:
         leaving = self._released & self._candidates
         remaining = self._candidates - leaving
         if remaining & self._waiting and len(remaining) >= (self._min_size or 0):
-            for slot in sorted(leaving):
-                self._transport.send(slot, protocol.Released())
-            self._discard(leaving)
+            self._dismiss(leaving)
+
+    def _dismiss(self, slots: set[int]) -> None:
+        """Tells processes that have asked to join to exit instead."""
+        if not slots:
+            return
+        for rank in self._transport.ranks:
+            if rank.slot in slots:
+                rank.is_released = True
+                self._transport.send(rank.slot, protocol.Released())
+        self._discard(slots)
 
 
 # Rank numbers for a job that returns to an earlier size. The ranks of a host are consecutive, so

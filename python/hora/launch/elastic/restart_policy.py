@@ -31,7 +31,7 @@ class RestartPolicy:
 
     def record_failure(self, rank: Rank) -> bool:
         """Records a failure. Returns whether the slot should be restarted."""
-        if rank.is_member:
+        if rank.is_member and rank.exit_code != 0:
             self.unrecovered.append(rank)
         lifetime_s = time.monotonic() - self._start_times[rank.slot]
         if rank.exit_report.made_progress or lifetime_s > _EARLY_EXIT_S:

@@ -77,7 +77,8 @@ def place_ranks(
         float(args.connect_timeout or get_seconds("HORA_START_TIMEOUT_SECONDS", environ)),
         float(args.wait_for_hosts or 0),
     )
-    return layout, MultiHostSpec(used, ssh, hosts[len(used) :]), hosts
+    ranks_per_host = hosts[0].slots if args.per_node else None
+    return layout, MultiHostSpec(used, ssh, hosts[len(used) :], ranks_per_host), hosts
 
 
 def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:

@@ -46,6 +46,7 @@ class MultiHostSpec:
     hosts: tuple[Host, ...]
     ssh: SshOptions = field(default_factory=SshOptions)
     standby: tuple[Host, ...] = ()  # the listed hosts that get no rank at the start
+    ranks_per_host: int | None = None  # replaces the slots of every discovered host
 
 
 @dataclass(frozen=True)

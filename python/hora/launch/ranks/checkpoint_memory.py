@@ -20,14 +20,22 @@ class CheckpointMemory:
 
     def __init__(self, ranks: Iterable[int]) -> None:
         """Creates the files for all ``ranks`` of the host. Raises OSError."""
-        self._own = {rank: os.memfd_create("hora-snapshot") for rank in ranks}
-        self._stages = {rank: os.memfd_create("hora-stages") for rank in self._own}
+        self._own: dict[int, int] = {}
+        self._stages: dict[int, int] = {}
+        for rank in ranks:
+            self._add(rank)
         # Two files hold frozen parameters, and two more the other tensors that ranks share.
         count = 4 if len(self._own) > 1 else 2
         self._shared = [os.memfd_create("hora-copy") for _ in range(count)]
 
+    def _add(self, rank: int) -> None:
+        self._own[rank] = os.memfd_create("hora-snapshot")
+        self._stages[rank] = os.memfd_create("hora-stages")
+
     def fds_for(self, rank: int) -> MemoryFds:
         """Returns the descriptors of the rank's own and shared commits, and of its stage log."""
+        if rank not in self._own:  # the host has gained a slot
+            self._add(rank)
         return {MEMORY: [self._own[rank], *self._shared], STAGE_LOG: [self._stages[rank]]}
 
     @property

@@ -80,13 +80,20 @@ class HostEnvironment:
     horovod: bool = False
 
 
+def size_variables(layout: HostLayout, host: int, size: int) -> dict[str, str]:
+    """Returns the launcher variables that count ranks and hosts."""
+    values = {
+        "WORLD_SIZE": size, "ROLE_WORLD_SIZE": size, "LOCAL_WORLD_SIZE": layout.sizes[host],
+        "GROUP_WORLD_SIZE": len(layout.sizes),
+    }  # fmt: skip
+    return {name: str(value) for name, value in values.items()}
+
+
 def _host_variables(host: HostEnvironment, size: int) -> dict[str, str]:
     """Returns the launcher variables that are equal on all ranks of a host."""
-    layout = host.layout
     values = {
-        "WORLD_SIZE": size, "LOCAL_WORLD_SIZE": layout.sizes[host.index],
-        "GROUP_RANK": host.index, "GROUP_WORLD_SIZE": len(layout.sizes),
-        "ROLE_NAME": "default", "ROLE_WORLD_SIZE": size,
+        **size_variables(host.layout, host.index, size),
+        "GROUP_RANK": host.index, "ROLE_NAME": "default",
         "MASTER_ADDR": host.master_address, "MASTER_PORT": host.master_port,
     }  # fmt: skip
     if host.horovod:

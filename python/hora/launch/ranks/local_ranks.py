@@ -8,6 +8,7 @@ import selectors
 import signal
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 
 from hora._internal.descriptor_limit import raise_descriptor_limit
@@ -16,7 +17,7 @@ from hora.errors import HoraError
 from hora.launch.options.cpu_binding import rank_cpus
 from hora.launch.options.gpu_slices import gpu_environments
 from hora.launch.ranks.checkpoint_memory import CheckpointMemory
-from hora.launch.ranks.environment import rank_environment, slurm_task_environment
+from hora.launch.ranks.environment import rank_environment, size_variables, slurm_task_environment
 from hora.launch.ranks.event_loop import min_timeout
 from hora.launch.ranks.peer_failure_notifier import PeerFailureNotifier
 from hora.launch.ranks.process_tree import (
@@ -26,7 +27,7 @@ from hora.launch.ranks.process_tree import (
     signal_processes,
 )
 from hora.launch.ranks.rank_process import RankProcess, RankSetup
-from hora.launch.ranks.spares import SparePool
+from hora.launch.ranks.spares import SparePool, bind_process
 from hora.launch.ranks.stopped_ranks import StoppedRankDetector
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
@@ -38,6 +39,20 @@ from hora.membership.restarts import (
     remove_scratch_directories,
 )
 from hora.membership.topology import HostLayout, RankTopology
+
+
+@dataclass(frozen=True)
+class HostSlots:
+    """The slots of the host with this ``index``, by local rank. They need not be consecutive."""
+
+    layout: HostLayout
+    index: int
+    slots: Sequence[int]
+
+    def topology_of(self, slot: int) -> RankTopology:
+        """Returns the topology with which a process starts. Its rank is its slot."""
+        position = self.layout.ranks_of(self.index)[self.slots.index(slot)]
+        return replace(self.layout.place(position), rank=slot)
 
 
 class LocalRanks:
@@ -58,6 +73,9 @@ class LocalRanks:
         self._on_message = on_message
         self._start: Callable[[int, RendezvousEndpoint], RankProcess] | None = None
         self._env: Mapping[str, str] = {}
+        self._host = HostSlots(HostLayout(()), 0, ())
+        self._cpus: Sequence[set[int] | None] = ()  # by local rank
+        self._gpus: Sequence[Mapping[str, str]] = ()  # the variables of each local rank
         self._notifier: PeerFailureNotifier | None = None
         self._has_children = True
         self._is_killing = False
@@ -72,8 +90,7 @@ class LocalRanks:
 
     def start_ranks(
         self,
-        layout: HostLayout,
-        host: int,
+        host: HostSlots,
         command: Sequence[str],
         env: Mapping[str, str],
         endpoint: RendezvousEndpoint,
@@ -87,7 +104,6 @@ class LocalRanks:
 
         After ``stop_attempt``, a further call starts the next ``attempt``.
         """
-        slots = layout.ranks_of(host)
         outlives_failures = ELASTIC_TIMEOUT in env or allows_restarts(env)
         if self._start is None:
             self._spares = SparePool(command, env)
@@ -99,17 +115,17 @@ class LocalRanks:
             self._next_envs = {}
 
         def start(slot: int, endpoint: RendezvousEndpoint) -> RankProcess:
-            topology = layout.place(slot)
-            rank_env = {**env, **gpus[topology.local_rank]}
+            topology = self._host.topology_of(slot)
+            rank_env = {**self._env, **self._gpus[topology.local_rank]}
             rank_env |= slurm_task_environment(env, topology) if as_slurm_tasks else {}
             if allows_restarts(env) and not is_last_attempt:
                 next_env = {**rank_env, RESTART_COUNT: str(attempt + 1)}
                 self._next_envs[slot] = rank_environment(next_env, topology, bootstrap_fd=-1)
             if outlives_failures and self._memory is None:
-                self._memory = CheckpointMemory(slots)
+                self._memory = CheckpointMemory(host.slots)
             memory_fds = self._memory.fds_for(slot) if self._memory else {}
             setup = RankSetup(topology, rank_env, endpoint, memory_fds, slot == stdin_slot)
-            rank = self._spares.start_rank(setup, cpus[topology.local_rank])
+            rank = self._spares.start_rank(setup, self._cpus[topology.local_rank])
             receive = partial(self._receive, rank)
             self._selector.register(rank.channel, selectors.EVENT_READ, receive)
             return rank
@@ -117,20 +133,40 @@ class LocalRanks:
         self._start, self._on_started = start, on_started
         if outlives_failures:
             self._stopped_ranks = StoppedRankDetector(get_seconds("HORA_HEARTBEAT_SECONDS", env))
-        self._notifier = PeerFailureNotifier(endpoint, layout.size, env)
-        raise_descriptor_limit(layout.size)  # also for the store that PyTorch starts in rank 0
+        self._notifier = PeerFailureNotifier(endpoint, host.layout.size, env)
+        raise_descriptor_limit(host.layout.size)  # also for the store that PyTorch starts in rank 0
         with endpoint.closing():
+            return self._start_slots(host, host.slots, endpoint)
+
+    def add_slots(self, layout: HostLayout, slots: Sequence[int]) -> str | None:
+        """Starts further ranks, which join the next generation. Returns the first error or None."""
+        host = HostSlots(layout, self._host.index, [*self._host.slots, *slots])
+        self._env = {**self._env, **size_variables(layout, host.index, layout.size)}
+        self._has_children = True
+        raise_descriptor_limit(layout.size)
+        return self._start_slots(host, slots, RendezvousEndpoint.for_late_join())
+
+    def _start_slots(
+        self, host: HostSlots, slots: Sequence[int], endpoint: RendezvousEndpoint
+    ) -> str | None:
+        """Divides the CPUs and GPUs among all slots of ``host``, and starts ranks in ``slots``."""
+        assert self._start
+        try:
+            self._cpus = rank_cpus(self._env, len(host.slots))
+            self._gpus = gpu_environments(self._env, len(host.slots))
+        except HoraError as error:
+            return str(error)
+        self._host = host
+        for rank, cpus in zip(self.ranks, self._cpus, strict=False):
+            if cpus and rank.is_running:
+                with contextlib.suppress(OSError):  # it is exiting
+                    bind_process(rank.pid, cpus)
+        for slot in slots:
             try:
-                cpus = rank_cpus(env, len(slots))
-                gpus = gpu_environments(env, len(slots))
-            except HoraError as error:
-                return str(error)
-            for slot in slots:
-                try:
-                    self.ranks.append(start(slot, endpoint))
-                    on_started(self.ranks[-1])
-                except OSError as error:
-                    return f"rank {slot} could not be started: {error}"
+                self.ranks.append(self._start(slot, endpoint))
+                self._on_started(self.ranks[-1])
+            except OSError as error:
+                return f"rank {slot} could not be started: {error}"
         return None
 
     @property

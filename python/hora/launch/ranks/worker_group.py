@@ -19,6 +19,7 @@ class ExitReport:
     reason: ErrorReason = ErrorReason.UNSPECIFIED
     ranks: tuple[int, ...] = ()  # the ranks (current generation) that caused a secondary failure
     made_progress: bool = False  # a replacement would resume from a later commit
+    is_training: bool = False  # it has entered hvd.elastic.run, and that call has not returned
     eviction_reason: str = ""  # set if the launcher killed the rank because its peers waited
 
 
@@ -34,6 +35,7 @@ class Rank:
     location: str  # for messages, such as "pid 7 on h2"
     is_member: bool = True  # False for a late process until it is assigned to a generation
     has_joined: bool = False  # it completed the rendezvous of its latest generation
+    is_released: bool = False  # it was told that the job continues without it
     exit_code: int | None = None  # None while it runs; negative for a signal
     sent_signal: signal.Signals | None = None  # the launcher's last signal to terminate it
     is_lost: bool = False  # its host is gone, so its exit status will never be known
@@ -45,6 +47,12 @@ class Rank:
     def is_running(self) -> bool:
         """Whether the process has neither exited nor been lost."""
         return self.exit_code is None and not self.is_lost
+
+    @property
+    def has_work_left(self) -> bool:
+        """Whether the process trains in an elastic job or is to join one, and was not dismissed."""
+        is_unfinished = self.exit_report.is_training or not self.is_member
+        return is_unfinished and not self.is_released and not self.sent_signal
 
     @property
     def was_killed(self) -> bool:

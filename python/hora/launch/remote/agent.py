@@ -29,7 +29,7 @@ from hora.launch.parameter_servers.start import SERVERS, format_servers
 from hora.launch.ranks.environment import HostEnvironment, job_environment
 from hora.launch.ranks.event_loop import handle_ready, min_timeout
 from hora.launch.ranks.exit_status import count_oom_kills
-from hora.launch.ranks.local_ranks import LocalRanks
+from hora.launch.ranks.local_ranks import HostSlots, LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.shutdown_schedule import ShutdownSchedule
 from hora.launch.ranks.signals import FORWARDED_SIGNALS, JOB_CONTROL, SignalPipe
@@ -217,6 +217,10 @@ class Agent:
         match message["kind"]:
             case "restart":
                 self._restart(message["slot"])
+            case "add_slots":
+                layout = HostLayout(tuple(message["sizes"]))
+                if error := self._ranks.add_slots(layout, message["slots"]):
+                    self._send("start_failed", reason=error)
             case "stop":
                 self._is_stopping = True
                 self._ranks.stop_attempt(self._grace_s)
@@ -277,7 +281,7 @@ class Agent:
         if self._function:  # the last argument is the launcher's own directory
             command = [*command[:-1], str(self._function.path)]
         if error := self._ranks.start_ranks(
-            layout, host.index, command, env, endpoint,
+            HostSlots(layout, host.index, message["slots"]), command, env, endpoint,
             stdin_slot=None, on_started=self._on_rank_started, as_slurm_tasks=SRUN_FLAG in sys.argv,
             attempt=int(message["attempt"]),
         ):  # fmt: skip

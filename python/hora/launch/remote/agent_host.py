@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import IntEnum
 from typing import Any
 
@@ -31,12 +31,14 @@ class Stage(IntEnum):
 class AgentHost:
     """The state of one host. ``MultiHostGroup`` and ``Preflight`` update it."""
 
-    def __init__(self, host: Host, index: int, slots: range, *, is_late: bool = False) -> None:
+    def __init__(
+        self, host: Host, index: int, slots: Iterable[int], *, is_late: bool = False
+    ) -> None:
         self.host = host
         self.index = index
-        self.slots = slots
+        self.slots = list(slots)  # in the order of LOCAL_RANK; discovery may append more
+        self.size = len(self.slots)  # the job uses this many slots, and has released the others
         self.is_late = is_late  # it was discovered after the job started
-        self.is_released = False  # discovery no longer lists it
         self.is_cancelled = False  # a scheduler is terminating its agent
         self.stage = Stage.CONNECTING
         self.link: AgentLink | None = None
@@ -68,6 +70,18 @@ class AgentHost:
     def is_running(self) -> bool:
         """Whether the local process (ssh, srun or the agent itself) is running."""
         return self.link is not None and self.link.is_running
+
+    @property
+    def is_released(self) -> bool:
+        """Whether discovery no longer lists the host."""
+        return self.size == 0
+
+    @property
+    def can_grow(self) -> bool:
+        """Whether the agent accepts more ranks: its first have started, and none is exiting."""
+        has_started = self.stage is Stage.RUNNING and len(self.ranks) == len(self.slots)
+        is_shrinking = any(rank.is_released for rank in self.unfinished_ranks)
+        return has_started and not (is_shrinking or self.is_dismissed or self.is_cancelled)
 
     @property
     def is_used(self) -> bool:
@@ -117,6 +131,12 @@ class AgentHost:
         """Sends a message to the agent if it is running."""
         if self.link and self.link.is_running:
             self.link.send(kind, **fields)
+
+    def dismiss(self) -> None:
+        """Tells the agent, once, that it will start no more ranks."""
+        if not self.is_dismissed:
+            self.is_dismissed = True
+            self.send("shut_down")
 
     def fail(self, error: str) -> None:
         """Records why the host cannot be used and kills its agent."""

@@ -23,6 +23,7 @@ From the launcher:
     generation: number, hosts (the slots on each), job_id, key, store, hosts_store
     probe: number, targets (the address for each name), timeout_s
     abort_rendezvous: message (an encoded ``PeerExited``)
+    add_slots: slots (in which to start ranks), sizes (the number of slots of each host)
     restart: slot; evict: slot, reason
     signal: number; terminate; kill
     shut_down: no rank will be restarted

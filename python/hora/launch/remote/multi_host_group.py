@@ -48,8 +48,9 @@ _NO_RANK_LEFT = (
 class MultiHostGroup:
     """The ``WorkerGroup`` and ``RankTransport`` that owns the agents and the store.
 
-    Slots are numbered host by host. No rank starts until all hosts have passed their checks. The
-    initial agents are forked before the store starts, because the store has its own thread.
+    Slots are numbered in the order in which the job gets them. No rank starts until all hosts have
+    passed their checks. The initial agents are forked before the store starts, because the store
+    has its own thread.
     """
 
     has_only_orphans = False  # each agent terminates the orphans on its host
@@ -67,6 +68,7 @@ class MultiHostGroup:
         self.controller = ElasticController(spec.layout, self, elastic, spec.start_timeout_s)
         self._spec = spec
         self._ssh = spec.cluster.ssh
+        self._ranks_per_host = spec.cluster.ranks_per_host
         self._selector = selector
         self._outputs = outputs
         self._terminal = terminal
@@ -163,7 +165,7 @@ class MultiHostGroup:
 
     def _start_late_hosts(self) -> None:
         for agent in self._agents:
-            if agent.stage is Stage.CHECKED and agent.is_late and not agent.errors:
+            if agent.stage is Stage.CHECKED and agent.is_late and agent.is_used:
                 self._start_ranks(agent)
             elif agent.is_late and agent.errors and agent.is_running:
                 self._terminal.note(f"{'; '.join(agent.errors)}; the job continues without it")
@@ -229,9 +231,14 @@ class MultiHostGroup:
         """Keeps the agents and their commits until no rank of any host can fail any more."""
         if all(agent.have_ranks_exited or not agent.is_running for agent in self._agents):
             for agent in self._agents:
-                if not agent.is_dismissed:
-                    agent.is_dismissed = True
-                    agent.send("shut_down")
+                agent.dismiss()
+
+    def _dismiss_idle_agents(self) -> None:
+        """Ends the agents whose ranks have all exited and will not be replaced."""
+        for agent in self._agents:
+            may_restart = any(rank.slot in agent.slots for rank in self.controller.preempted)
+            if agent.have_ranks_exited and not may_restart:
+                agent.dismiss()
 
     # --- host discovery --------------------------------------------------------------------------
 
@@ -242,25 +249,64 @@ class MultiHostGroup:
         return self._has_started and is_training
 
     def _update_hosts(self, hosts: Sequence[Host]) -> None:
-        """Starts agents on new hosts, and releases the ranks of hosts that are no longer listed."""
+        """Releases and adds ranks, so that each host has as many as it has slots."""
         if not self._accepts_hosts:
             return
-        used = {agent.name: agent for agent in self._agents if agent.is_used}
-        listed = {host.name for host in hosts}
-        for name in used.keys() - listed:
-            self._terminal.note(f"{name} is no longer listed and will be released")
-            used[name].is_released = True
-            self._generations.release(used[name].slots)
-        max_size = self._spec.elastic.max_size if self._spec.elastic else None
-        running = {agent.name for agent in self._agents if agent.is_running}
-        self._backoff.record_discovered(listed)
+        listed = {host.name: self._ranks_per_host or host.slots for host in hosts}
+        running = {agent.name: agent for agent in self._agents if agent.is_running}
+        for name, agent in running.items():
+            if agent.is_used and listed.get(name, 0) < agent.size:
+                self._shrink(agent, listed.get(name, 0))
+        self._backoff.record_discovered(listed.keys())
         for host in hosts:
-            if host.name in running or not self._backoff.may_start(host.name):
+            if not self._backoff.may_start(host.name):
                 continue
-            size = sum(len(agent.slots) for agent in self._agents if agent.is_used)
-            count = host.slots if max_size is None else min(host.slots, max_size - size)
-            if count > 0:
+            known = running.get(host.name)
+            count = self._limit_growth(listed[host.name] - (known.size if known else 0))
+            if count > 0 and known is None:
                 self._add_host(host, count)
+            elif count > 0 and known and known.can_grow:
+                self._grow(known, count)
+
+    def _limit_growth(self, count: int) -> int:
+        """Returns how many of ``count`` further ranks ``--max-np`` allows."""
+        max_size = self._spec.elastic.max_size if self._spec.elastic else None
+        if max_size is None or count <= 0:
+            return count
+        return min(count, max_size - sum(agent.size for agent in self._agents if agent.is_used))
+
+    def _shrink(self, agent: AgentHost, size: int) -> None:
+        """Releases the last slots of a host, so that the others keep their GPUs."""
+        slots = agent.slots[size : agent.size]
+        agent.size = size
+        self._generations.release(slots)
+        if size:
+            self._terminal.note(f"{agent.name} has fewer slots; releasing {format_ranks(slots)}")
+            return
+        self._terminal.note(f"{agent.name} is no longer listed and will be released")
+        if agent.link and agent.stage < Stage.RUNNING:
+            agent.link.kill()
+
+    def _grow(self, agent: AgentHost, count: int) -> None:
+        """Adds ``count`` ranks to a running host, first in the slots that it has released."""
+        reused = agent.slots[agent.size : agent.size + count]
+        agent.size += count
+        self._generations.retain(reused)
+        for slot in reused:
+            if not agent.ranks[slot].is_running:
+                self.restart(slot)
+        if slots := self._new_slots(count - len(reused), agent.index):
+            agent.slots += slots
+            for slot in slots:
+                agent.add_rank(slot, 0, is_member=False)
+            agent.send("add_slots", slots=slots, sizes=[len(each.slots) for each in self._agents])
+
+    def _new_slots(self, count: int, host: int) -> list[int]:
+        """Numbers further slots, which the caller must give to the agent with index ``host``."""
+        first = sum(len(agent.slots) for agent in self._agents)
+        slots = list(range(first, first + count))
+        self._generations.place(slots, host)
+        return slots
 
     def _add_host(self, host: Host, count: int) -> None:
         """Starts an agent with ``count`` slots. Reuses the slots of a failed start on ``host``."""
@@ -268,11 +314,11 @@ class MultiHostGroup:
         if last := next((attempt for attempt in attempts if len(attempt.slots) == count), None):
             agent = AgentHost(host, last.index, last.slots, is_late=True)
             self._agents[agent.index] = agent
+            self._generations.retain(agent.slots)
         else:
-            first = sum(len(agent.slots) for agent in self._agents)
-            agent = AgentHost(host, len(self._agents), range(first, first + count), is_late=True)
+            index = len(self._agents)
+            agent = AgentHost(host, index, self._new_slots(count, index), is_late=True)
             self._agents.append(agent)
-            self._generations.place(agent.slots, agent.index)
         self._connect(agent)
 
     def _stop_discovery(self) -> None:
@@ -358,6 +404,8 @@ class MultiHostGroup:
         exited = []
         for slot, exit_code, oom_kills, eviction_reason in exits:
             rank = agent.ranks[slot]
+            if agent.is_cancelled and rank.has_work_left and exit_code == 0:
+                continue  # it was preempted, and is lost with its host
             rank.exit_code, rank.oom_kills = int(exit_code), int(oom_kills)
             rank.exit_report.eviction_reason = str(eviction_reason)
             exited.append(rank)
@@ -367,8 +415,6 @@ class MultiHostGroup:
             total = self._backoff.failures[agent.name]
             self._exclude(agent, f"{total} ranks have failed there (--host-failures)")
         self._listener.on_ranks_exited(exited)
-        if not agent.unfinished_ranks and not self._spec.restarts:  # no rank was restarted
-            agent.send("shut_down")
 
     # --- network partitions ----------------------------------------------------------------------
 
@@ -418,6 +464,8 @@ class MultiHostGroup:
     def restart(self, slot: int) -> None:
         """Asks the agent to start a replacement. The pid is 0 until the agent reports it."""
         agent = self._agent_of(slot)
+        if not agent.is_running:  # the host of a preempted rank may be gone by now
+            return
         agent.add_rank(slot, 0, is_member=False)
         agent.send("restart", slot=slot)
 
@@ -529,6 +577,8 @@ class MultiHostGroup:
             self._replace_lost_hosts()
         elif self._spec.restarts and self._has_started:
             self._dismiss_agents_after_last_attempt()
+        else:
+            self._dismiss_idle_agents()
         for agent in self._agents:
             if agent.link is None or not agent.is_running:
                 continue

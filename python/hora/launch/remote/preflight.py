@@ -139,6 +139,7 @@ class Preflight:
             "job_id": self._job_id,
             "sizes": [len(other.slots) for other in self._agents],
             "index": agent.index,
+            "slots": agent.slots,
             "is_late": agent.is_late,
             "name": agent.host.address,
             "master": self._agents[0].master,

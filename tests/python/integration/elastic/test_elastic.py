@@ -58,6 +58,49 @@ def test_every_sample_counts_once_despite_failures(tmp_path, faults):
     checksum_job.check(out, [0, 1, 2], 3)
 
 
+@pytest.mark.parametrize(
+    ("min_size", "faults"),
+    [
+        ("2", {"1 5": "sys.exit(0)"}),
+        ("1", {"0 5": "os._exit(0)"}),
+        ("2", {"1 5": "kill", "1 again": "sys.exit(0)"}),
+    ],
+    ids=str,
+)
+def test_rank_that_exits_with_status_0_is_replaced(tmp_path, min_size, faults):
+    argv = checksum_job.program(tmp_path, 2, faults)
+    code, out, err = horarun("-np", "2", "--min-np", min_size, *argv)
+    assert code == 0, err
+    checksum_job.check(out, [0, 1], 2)
+    assert err.count("exited with code 0 while the other ranks train") == 1
+
+
+_ENDING = f"""{BARE}
+import os, types
+from hora.elastic import run
+print("starts", flush=True)
+@run
+def train(_):
+    if os.environ["RANK"] in sys.argv[2:]:
+        return sys.exit(0) if sys.argv[1] == "exit" else None
+    hvd.allreduce_(ones(1), "x")
+train(types.SimpleNamespace(sync=int, restore=int, on_reset=int))
+"""
+
+
+@pytest.mark.parametrize("ending", [("exit", "0", "1"), ("return", "1")], ids=str)
+def test_rank_that_has_ended_its_training_is_not_replaced(ending):
+    code, out, err = horarun("-np", "2", "--min-np", "1", sys.executable, "-c", _ENDING, *ending)
+    assert (code, out) == (0, "starts\n" * 2), err
+    assert "exited with code 0" not in err
+
+
+def test_rank_that_always_exits_with_status_0_fails_the_job():
+    code, out, err = horarun("-np=2", "--min-np=2", sys.executable, "-c", _ENDING, "exit", "1")
+    assert (code, out) == (1, "starts\n" * 4), err
+    assert "too few ranks are left for --min-np after the exit of rank 1" in err
+
+
 def test_replacement_of_only_rank_reads_its_checkpoint_memory():
     text = f"""{BARE}
 import os, signal
@@ -188,6 +231,7 @@ while True:
         ("h1:2,h2:2", {"0 5": "kill", "3 9": "raise"}, [0, 1, 2, 3]),
         ("h1:2,h2:2", {"2 5": "lose host"}, [0, 1]),
         ("h1:1,h2:1", {"1 5": "kill"}, [0, 1]),
+        ("h1:1,h2:1", {"1 5": "sys.exit(0)"}, [0, 1]),
     ],
     ids=str,
 )
@@ -203,7 +247,7 @@ def run_with_discovery(two, folder, hosts, *argv):
     """Runs a job whose discovery script prints the file "hosts", which starts as ``hosts``."""
     (folder / "hosts").write_text(hosts)
     script = folder / "discover"
-    script.write_text(f"#!/bin/sh\ncat {folder}/hosts\n")
+    script.write_text(f"#!/bin/sh\necho >>{folder}/runs\ncat {folder}/hosts\n")
     script.chmod(0o755)
     options = ("--min-np", "1", "--max-np", "4", "--network-interfaces", "10.0.0.0/8")
     line = two.horarun("--no-prefix", "--host-discovery-script", str(script), *options, *argv)
@@ -267,8 +311,9 @@ def test_waiting_for_hosts_times_out(two, tmp_path):
     assert "timed out after 2 s waiting for hosts (--elastic-timeout)" in err
 
 
-def test_terminated_agent_counts_as_lost_host(two, tmp_path):
-    argv = checksum_job.program(tmp_path, 1, {"0 5": "end host"})
+@pytest.mark.parametrize("fault", ["end host", "preempt host"])
+def test_terminated_agent_counts_as_lost_host(two, tmp_path, fault):
+    argv = checksum_job.program(tmp_path, 1, {"0 5": fault})
     code, out, err = run_with_discovery(two, tmp_path, "h2:1", *argv)
     assert code == 0, err
     checksum_job.check(out, [1], 1)
@@ -295,6 +340,94 @@ def test_group_size_follows_host_discovery(two, tmp_path):
     assert code == 0, err
     checksum_job.check(out, [0, 1], 2)
     assert json.loads(out.splitlines()[0])["groups"] == [2, 3, 2]
+
+
+_LIST_HOSTS = """
+import json, os, socket, sys
+from pathlib import Path
+import hora, hora.elastic
+from hora.elastic.state import BaseObjectState
+folder = Path(sys.argv[1])
+def list_hosts(text):
+    (folder / "next").write_text(text.replace(" ", "\\n"))
+    (folder / "next").rename(folder / "hosts")
+"""
+# Each argument is a list of hosts, and the group that the job then waits for.
+_FOLLOW_SLOTS = f"""{_LIST_HOSTS}
+from hora.frameworks.objects import allgather_object
+place = socket.gethostname() + "/" + os.environ["LOCAL_RANK"]
+assert int(os.environ["LOCAL_RANK"]) < int(os.environ["LOCAL_WORLD_SIZE"])
+assert int(os.environ["RANK"]) < int(os.environ["WORLD_SIZE"])
+assert os.environ["CUDA_VISIBLE_DEVICES"] == os.environ["LOCAL_RANK"]
+print("starts", place, flush=True)
+@hora.elastic.run
+def train(state):
+    group = sorted(allgather_object(place))
+    while state.changes:
+        hosts, expected = state.changes[0].split(" -> ")
+        if hora.rank() == 0:
+            list_hosts(hosts)
+        while group != expected.split():
+            state.commit()
+        state.changes = state.changes[1:]
+        state.commit()
+train(BaseObjectState(changes=sys.argv[2:]))
+"""
+
+
+@pytest.mark.parametrize(
+    ("hosts", "options", "changes", "starts"),
+    [
+        pytest.param(
+            "h1:1\nh2:1", [],
+            ["h1:2 h2:1 -> h1/0 h1/1 h2/0", "h1:1 -> h1/0", "h1:3 h2:1 -> h1/0 h1/1 h1/2 h2/0"], 6,
+            id="more and fewer",
+        ),
+        pytest.param(
+            "h2:2\nh1:4", ["--max-np=3", "--min-np=3"], ["h1:4 -> h1/0 h1/1 h1/2"], 5,
+            id="filled in part",
+        ),
+        pytest.param(
+            "h1:1", ["--nproc-per-node=2"], ["h1:1 h2:1 -> h1/0 h1/1 h2/0 h2/1"], 4,
+            id="fixed number per host",
+        ),
+    ],
+)  # fmt: skip
+def test_ranks_follow_the_slots_of_each_host(two, tmp_path, hosts, options, changes, starts):
+    gpus = "--gpus-per-rank=1", "-x", "CUDA_VISIBLE_DEVICES=0,1,2"
+    argv = sys.executable, "-c", _FOLLOW_SLOTS, str(tmp_path), *changes
+    code, out, err = run_with_discovery(two, tmp_path, hosts, *options, *gpus, *argv)
+    assert (code, out.count("starts")) == (0, starts), out + err
+
+
+# The rank on h2 unlists its host, and continues once the launcher has read that list.
+_UNLISTED = f"""{_LIST_HOSTS}
+import atexit, time
+if socket.gethostname() == "h2":
+    print("starts", flush=True)
+    atexit.register((folder / "exited").touch)
+    list_hosts("h1:1")
+    runs = (folder / "runs").stat().st_size
+    while (folder / "runs").stat().st_size < runs + 2:
+        time.sleep(0.01)
+hora.init()
+@hora.elastic.run
+def train(state):
+    print("trains", flush=True)
+    if not (folder / "listed").exists():
+        (folder / "listed").touch()
+        list_hosts("h1:1 h2:1")
+    while not (folder / "exited").exists():
+        state.commit()
+train(BaseObjectState())
+"""
+
+
+def test_host_that_is_unlisted_during_its_start_leaves_quietly(two, tmp_path):
+    argv = sys.executable, "-c", _UNLISTED, str(tmp_path)
+    code, out, err = run_with_discovery(two, tmp_path, "h1:1", *argv)
+    assert (code, out) == (0, "trains\nstarts\n"), err
+    assert err.splitlines()[1:] == ["hora: h2 is no longer listed and will be released"]
 
 
 def test_run_returns_results_of_surviving_ranks():

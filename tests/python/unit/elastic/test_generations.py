@@ -367,3 +367,21 @@ def test_failures_are_unrecovered_until_the_next_reset():
     assert [policy.is_enough(size) for size in (1, 2)] == [False, True]
     with_discovery = RestartPolicy(ElasticSpec(2, script=HostScript("hosts.sh")))
     assert with_discovery.is_enough(1)
+
+
+@pytest.mark.parametrize(("min_size", "is_restarted"), [(1, False), (2, True)])
+def test_released_rank_is_restarted_only_if_the_job_needs_it(min_size, is_restarted):
+    job = FakeTransport(2, min_size=min_size)
+    job.controller.on_rank_started(job.ranks[1])
+    job.generations.release([1])
+    job.exit(1, -9)
+    job.controller.restart_failed([job.ranks[1]])
+    assert job.ranks[1].is_running == is_restarted
+
+
+def test_slot_that_is_listed_again_in_time_keeps_its_process():
+    job = FakeTransport(2, min_size=1)
+    job.generations.release([1])
+    job.generations.retain([1])
+    job.join(0, 1)
+    assert [generation.slots for generation in job.started] == [[0, 1]]
