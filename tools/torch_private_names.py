@@ -14,6 +14,8 @@ from pathlib import Path
 from source_tree import Problem, SourceFile
 
 LIST = Path("python/hora/torch_patches/private_names.py")
+TRAINER_LIST = Path("python/hora/_internal/framework_support.py")
+_RECOVERY = Path("python/hora/recovery")
 # These paths use PyTorch's objects without importing it. Other files may use other frameworks.
 _USES_TORCH = re.compile(r"python/hora/(torch|c10d|legacy_c10d|data/|membership/rendezvous/torch)")
 _STANDARD_LIBRARY = {
@@ -25,16 +27,7 @@ _STANDARD_LIBRARY = {
     "_make",
     "_replace",
 }
-# The private names of Lightning and Transformers that hora.recovery uses.
-_TRAINERS = {
-    "_DataFetcher", "_checkpoint_connector", "_load_from_checkpoint", "_load_state_dicts",
-    "_loaded_checkpoint", "_restarting", "_sampler", "_save_optimizer_and_scheduler",
-    "_save_rng_state", "_save_scaler", "_combined_loader", "_load_combined_loader_states",
-    "_callback_metrics", "_logger_connector", "_strict_loading", "_call_callback_hooks",
-    "_call_lightning_module_hook", "_ckpt_path", "_use_lottery_ticket_hypothesis", "_fs",
-    "_signal_connector", "_last_global_step_saved", "_load_optimizer_and_scheduler", "_experiment",
-    "_strip_protocol", "_version",
-}  # fmt: skip
+_FSSPEC = {"_strip_protocol"}  # documented, despite its underscore
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")
 
 
@@ -44,11 +37,15 @@ def check_private_names(root: Path, files: list[SourceFile]) -> Iterator[Problem
         return
     namespace = runpy.run_path(str(root / LIST))
     listed = [name.replace("()", "") for name in namespace["names_of"](*namespace["NAMES"])]
-    sources = [source for source in files if source.path != LIST]
+    sources = [source for source in files if source.path not in (LIST, TRAINER_LIST)]
     trees = [ast.parse(source.text) for source in sources]
-    known = {name for tree in trees for name in _definitions(tree)} | _STANDARD_LIBRARY | _TRAINERS
+    known = {name for tree in trees for name in _definitions(tree)} | _STANDARD_LIBRARY | _FSSPEC
     known |= {name.rpartition(".")[2] for name in listed}
+    trainer_names = _trainer_names(root)
+    known |= trainer_names
     for source, tree in zip(sources, trees, strict=True):
+        if source.path.parent == _RECOVERY and re.match("lightning|transformers", source.path.name):
+            yield from _check_trainer_source(source, tree, trainer_names)
         aliases = _aliases(tree)
         uses_torch = bool(aliases or _USES_TORCH.match(str(source.path)))
         missing = {
@@ -62,6 +59,26 @@ def check_private_names(root: Path, files: list[SourceFile]) -> Iterator[Problem
     for name in listed:
         if name.rpartition(".")[2] not in words:
             yield Problem(LIST, 1, f"no source uses {name}; remove it")
+
+
+def _trainer_names(root: Path) -> set[str]:
+    """Returns the last component of each listed name of Lightning and Transformers."""
+    if not (root / TRAINER_LIST).exists():
+        return set()
+    names_of = runpy.run_path(str(root / TRAINER_LIST))["names_of"]
+    paths = names_of("lightning.pytorch") + names_of("transformers")
+    return {path.rpartition(".")[2] for path in paths}
+
+
+def _check_trainer_source(source: SourceFile, tree: ast.AST, listed: set[str]) -> Iterator[Problem]:
+    """Yields the unlisted private names of a file that patches a trainer, also those in strings."""
+    known = listed | _FSSPEC | set(_definitions(tree)) | {"_mask", "_orig"}  # suffixes of pruning
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(attr=name) | ast.Constant(str(name)) | ast.keyword(str(name)):
+                if _PRIVATE.fullmatch(name) and name not in known:
+                    message = f"{name} is private to a trainer; add it to {TRAINER_LIST}"
+                    yield source.problem(node.lineno, message)
 
 
 def _is_listed(path: str, listed: list[str]) -> bool:

@@ -14,6 +14,7 @@ from typing import Any
 
 import keras
 
+from hora._internal.framework_support import require
 from hora.errors import UsageError
 from hora.keras import keras_3
 from hora.keras.distribution import Distribution, decode_name
@@ -69,6 +70,7 @@ def _register_local_var(optimizer: Any, var: Any) -> None:
 
 @functools.cache
 def _patch_keras_3() -> None:
+    require("keras")
     _patch_constructor(keras.optimizers.Optimizer)
     _patch_loss_scale(keras.optimizers.LossScaleOptimizer, keras_3)
 
@@ -77,6 +79,7 @@ def _patch_keras_3() -> None:
 def _patch_keras_2() -> None:
     from hora.keras import keras_2
 
+    require("tf_keras")
     optimizers = sys.modules["tf_keras"].optimizers
     wrappers = import_module("tf_keras.src.mixed_precision.loss_scale_optimizer")
     for base in (optimizers.Optimizer, optimizers.legacy.Optimizer):

@@ -1,10 +1,15 @@
-"""Decides whether the import of a trainer's module patches that trainer. Imports no framework."""
+"""Decides whether the import of a trainer's module patches that trainer."""
 
 from __future__ import annotations
 
 import os
 import sys
 
+from hora._internal.framework_support import (
+    describe_missing_names,
+    describe_old_release,
+    print_on_each_host,
+)
 from hora.membership.detect import session
 from hora.membership.restarts import is_restartable
 
@@ -15,11 +20,19 @@ def notify(text: str) -> None:
         print(f"hora: {text}", file=sys.stderr)
 
 
-def activate(module: str) -> bool:
-    """Returns whether this job can recover a trainer. ``module`` is the one that was imported."""
-    if is_restartable():
-        session.defers_spare = True
-        return True
-    if os.environ.get("HORA_LAUNCHER") == "horarun":
-        notify(f"{module} has no effect without horarun --max-restarts")
-    return False
+def activate(module: str, package: str) -> bool:
+    """Returns whether this job can recover the trainer of ``package``, and otherwise says why not.
+
+    ``module`` is the one that was imported. Only a job that restarts imports the package.
+    """
+    if not is_restartable():
+        if os.environ.get("HORA_LAUNCHER") == "horarun":
+            notify(f"{module} has no effect without horarun --max-restarts")
+        return False
+    if reason := describe_old_release(package) or describe_missing_names(package):
+        print_on_each_host(
+            f"{module} has no effect, so a restart needs the script's own checkpoints: {reason}"
+        )
+        return False
+    session.defers_spare = True
+    return True

@@ -108,7 +108,7 @@ class _FitRecovery:
 
     def _hook(self, owner: Any, name: str, function: Any) -> Any:
         """Replaces a method until ``close``, and returns the original."""
-        original = getattr(owner, name, None)
+        original = getattr(owner, name)
         self._hooks.append((owner, name))
         setattr(owner, name, function)
         return original

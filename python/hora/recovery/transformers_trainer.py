@@ -83,7 +83,7 @@ def _can_recover(trainer: Any, trial: Any) -> bool:
         raise sharding_error("DeepSpeed")
     if trainer.is_fsdp_enabled or trainer.is_fsdp_xla_enabled:
         raise sharding_error("FSDP")
-    if getattr(trainer, "is_distributed_loading_by_transformers", False):
+    if trainer.is_distributed_loading_by_transformers:
         raise sharding_error("a model that from_pretrained has sharded")
     if trial is not None:
         notify("the trials of a hyperparameter search make no commits")
@@ -136,12 +136,12 @@ class _CommitCallback(transformers.TrainerCallback):
         ]
         with contextlib.ExitStack() as stack:
             for owner, name, hook in hooks:
-                if original := getattr(owner, name, None):
-                    if name in vars(owner):
-                        stack.callback(setattr, owner, name, original)
-                    else:
-                        stack.callback(delattr, owner, name)
-                    setattr(owner, name, functools.partial(hook, original))
+                original = getattr(owner, name)
+                if name in vars(owner):
+                    stack.callback(setattr, owner, name, original)
+                else:
+                    stack.callback(delattr, owner, name)
+                setattr(owner, name, functools.partial(hook, original))
             handler.callbacks.insert(0, self)  # it commits before the others start a step
             stack.callback(lambda: handler.callbacks.remove(self))
             stack.callback(setattr, trainer.args, "eval_on_start", self._eval_on_start)
@@ -242,7 +242,7 @@ class _CommitCallback(transformers.TrainerCallback):
             "callbacks": [callback.state() for callback in self._stateful()],
             "attributes": self._attributes.dump([trainer.optimizer]),
             "batches": self._batches.dump(),
-            "losses": {name: item for name, item in vars(trainer).items() if name in _LOSS_FIELDS},
+            "losses": {name: getattr(trainer, name) for name in _LOSS_FIELDS},
             "seconds": self._earlier_s + time.monotonic() - self._start_time,
             "trained": self._trained,
             "weights": self._digest_weights(),

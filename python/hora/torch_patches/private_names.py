@@ -6,11 +6,7 @@ file without the package, so its top level imports only the standard library.
 
 from __future__ import annotations
 
-import importlib
-import inspect
 import sys
-from collections.abc import Iterator
-from typing import Any
 
 _C10D = "torch._C._distributed_c10d"
 _DIST = "torch.distributed.distributed_c10d"
@@ -155,7 +151,9 @@ def names_of(*features: str) -> list[str]:
 
 def missing_names(*features: str) -> list[str]:
     """Returns the names that ``features`` need and the installed PyTorch lacks."""
-    return [name for name in names_of(*features) if not _exists(name)]
+    from hora._internal.name_lookup import exists
+
+    return [name for name in names_of(*features) if not exists(name)]
 
 
 def incompatibility(*features: str) -> str:
@@ -186,33 +184,3 @@ def require(*features: str) -> None:
         from hora.errors import UsageError
 
         raise UsageError(reason)
-
-
-def _exists(name: str) -> bool:
-    path, _, member = name.partition("().")
-    try:
-        owner = _resolve(path)
-        if not member:
-            return True
-        if inspect.isclass(owner):
-            return hasattr(owner, member) or member in _names_in_methods(owner)
-        return member in inspect.signature(owner).parameters
-    except Exception:  # torch.ops and imports raise errors of several types
-        return False
-
-
-def _resolve(path: str) -> Any:
-    """Returns the object at a dotted path, and imports the modules on the path."""
-    parent, _, name = path.rpartition(".")
-    if not parent:
-        return importlib.import_module(path)
-    owner = _resolve(parent)
-    return getattr(owner, name) if hasattr(owner, name) else importlib.import_module(path)
-
-
-def _names_in_methods(cls: type) -> Iterator[object]:
-    """Yields the attribute names and constants in the code of the methods of ``cls``."""
-    for base in cls.__mro__:
-        for method in filter(inspect.isfunction, vars(base).values()):
-            code = inspect.unwrap(method).__code__
-            yield from (*code.co_names, *code.co_consts)
