@@ -123,7 +123,8 @@ class AttributeState:
         structure = _structure(self._model)
         changed = [name for name, each in saved["structure"].items() if structure.get(name) != each]
         return [
-            f"an earlier epoch has replaced {name or 'the model'}, or has changed its hooks"
+            f"an earlier epoch has replaced {name or 'the model'}, or has changed its hooks. "
+            "Make that change at the start of every epoch that lacks it"
             for name in changed[:1]
         ]
 

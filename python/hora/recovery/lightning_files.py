@@ -25,7 +25,7 @@ class TrainerFiles:
         self.savers = [item for item in trainer.callbacks if isinstance(item, kind)]
         loggers = trainer.loggers if trainer.is_global_zero else []
         self._logs = [item for item in loggers if isinstance(item, lightning.loggers.CSVLogger)]
-        self._other_logs = [item for item in loggers if item not in self._logs]
+        self.other_loggers = [item for item in loggers if item not in self._logs]
         self._leftovers: set[str] = set()  # written after the commit, and not again since then
         self._changed: dict[str, Any] = {}  # the stamps of files that differ from the commit's
 
@@ -57,8 +57,8 @@ class TrainerFiles:
                     _ = logger.experiment
         self.restore_logs(saved)  # opening a log has deleted its rows
 
-    def restore_logs(self, saved: dict[str, Any]) -> list[str]:
-        """Gives each CSV log the rows that it had at the commit. Names the other loggers."""
+    def restore_logs(self, saved: dict[str, Any]) -> None:
+        """Gives each CSV log the rows that it had at the commit."""
         for logger, log in zip(self._logs, saved["logs"], strict=False):
             writer = logger.experiment
             writer.metrics, writer.metrics_keys = list(log["pending"]), list(log["keys"])
@@ -66,8 +66,6 @@ class TrainerFiles:
                 writer._fs.pipe_file(writer.metrics_file_path, log["content"])
             elif writer._fs.isfile(writer.metrics_file_path):
                 writer._fs.rm_file(writer.metrics_file_path)
-        names = [type(item).__name__ for item in self._other_logs]
-        return [f"{name} starts a new log, or logs some steps twice" for name in names]
 
     def outdated(self) -> list[str]:
         """Returns the best checkpoints that the failure has changed or lost for good."""

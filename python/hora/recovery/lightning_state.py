@@ -153,11 +153,17 @@ class TrainingState:
             results = references.loads(saved["results"], self._shared().__getitem__)
             trainer.fit_loop.epoch_loop._results.update(results)
         except Exception:
-            reasons.append("the averages of training metrics lack the epoch's earlier batches")
+            reasons.append(
+                "the averages of training metrics, which a scheduler or callback may monitor, lack "
+                "the epoch's earlier batches. Log only metrics that can be pickled"
+            )
         for callback in self._callbacks("ModelPruning"):
             if callback._use_lottery_ticket_hypothesis:  # on a CPU, it trains its own copy too
                 name = type(callback).__name__
-                reasons.append(f"{name} does not save the weights of its lottery ticket")
+                reasons.append(
+                    f"{name} does not save the weights of its lottery ticket. Set "
+                    "use_lottery_ticket_hypothesis=False"
+                )
         return reasons
 
     def _load_weights(self, weights: dict[str, Any]) -> list[str]:
@@ -167,7 +173,10 @@ class TrainingState:
                 module = self._module.get_submodule(path)
                 prune.identity(module, name)  # type: ignore[no-untyped-call]
         lost = self._module.load_state_dict(weights, strict=False).unexpected_keys
-        return [f"the model lacks {name}, which the training had added" for name in lost[:1]]
+        return [
+            f"the model lacks {name}, which the training had added. Create it in the constructor"
+            for name in lost[:1]
+        ]
 
     def _load_optimizers(self, checkpoint: dict[str, Any], saved: dict[str, Any]) -> list[str]:
         """Also restores the parameter groups that earlier epochs have added."""
@@ -181,4 +190,8 @@ class TrainingState:
         with self._loading(checkpoint):
             self._connector.restore_optimizers_and_schedulers()
         lost = set(saved["kinds"]) - set(self._optimizer_kinds())
-        return [f"the trainer lacks the {name} that an earlier epoch had set" for name in lost]
+        return [
+            f"the trainer lacks the {name} that an earlier epoch had set. Create it in "
+            "configure_optimizers"
+            for name in lost
+        ]

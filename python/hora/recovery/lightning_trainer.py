@@ -30,7 +30,12 @@ from hora.recovery.loader_state import (
     worker_reason,
 )
 from hora.recovery.script_position import position_of, record_creations
-from hora.recovery.training_call import CommitRejectedError, TrainingCall, sharding_error
+from hora.recovery.training_call import (
+    CommitRejectedError,
+    TrainingCall,
+    report_interrupted_logs,
+    sharding_error,
+)
 
 _CHECKPOINT = "trainer.ckpt"
 _SETTINGS = ("max_steps", "max_epochs", "accumulate_grad_batches", "gradient_clip_val")
@@ -73,7 +78,7 @@ def _can_recover(trainer: Any, lightning: Any) -> bool:
     if not is_replicated or isinstance(strategy, strategies.DeepSpeedStrategy):
         raise sharding_error(type(strategy).__name__)
     if trainer.world_size != int(os.environ["WORLD_SIZE"]):
-        notify("this Trainer does not use all ranks, so it makes no commits")
+        notify("this Trainer does not use all ranks, so it makes no commits. Set its devices")
         return False
     return True
 
@@ -127,7 +132,10 @@ class _FitRecovery:
             return
         self._call.finish(self._trainer.lightning_module)
         for path in self._files.outdated():
-            notify(f"{path} was changed or lost in a failed attempt, and does not match its score")
+            notify(
+                f"{path} was changed or lost in a failed attempt, and does not match its score. "
+                "Validate it again before you use it"
+            )
 
     @property
     def _loaders(self) -> list[Any]:
@@ -213,9 +221,9 @@ class _FitRecovery:
         if is_first:
             call.begin(step)
             if not can_commit:
-                notify("a training_step that takes dataloader_iter makes no commits")
+                notify("a training_step that takes dataloader_iter makes no commits. Take a batch")
             elif self._saved:
-                call.report_differences(self._restore(fetcher))
+                call.report_differences(self._restore(fetcher), self._trainer.strategy.model)
             elif self._files.savers and not step:  # a restart must know which files are its own
                 call.commit_start(save)
         saves = [saver._last_global_step_saved for saver in self._files.savers]
@@ -250,7 +258,8 @@ class _FitRecovery:
         saved, checkpoint, self._saved, self._checkpoint = self._saved, self._checkpoint, {}, {}
         self._state.start_epoch(saved["state"])
         reasons = self._state.load(checkpoint, saved["state"])
-        reasons += self._files.restore_logs(saved["files"])
+        self._files.restore_logs(saved["files"])
+        report_interrupted_logs(self._files.other_loggers)
         reasons += self._restore_position(fetcher, saved)
         # Nothing of the last batch is pending. A restarting loop would skip a scheduler's step.
         self._loop.restarting = self._trainer.fit_loop._restarting = False
@@ -258,7 +267,9 @@ class _FitRecovery:
         for loader in (*self._loaders, *validation):
             is_continued = saved["loaders"] and getattr(loader, "num_workers", 0)
             if getattr(loader, "persistent_workers", False):
-                reasons.append("a loader with persistent_workers changes the random numbers")
+                reasons.append(
+                    "a loader with persistent_workers changes the random numbers. Set it to False"
+                )
             elif is_continued and hasattr(loader, "state_dict"):
                 reasons.append(worker_reason(loader))
         return reasons

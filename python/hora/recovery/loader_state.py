@@ -79,7 +79,10 @@ def _set_generator(holder: Any, name: str, saved: Any) -> None:
 def worker_reason(loader: Any) -> str:
     """Returns the text for a loader whose workers do not continue their random numbers."""
     dataset = type(getattr(loader, "dataset", loader)).__name__
-    return f"the workers that load {dataset} draw other random numbers, if they draw any"
+    return (
+        f"the workers that load {dataset} draw other random numbers, if they draw any. Seed them "
+        "from the index of each sample, or load without workers"
+    )
 
 
 def stream_reasons(loaders: Sequence[Any], before: dict[str, Any]) -> list[str]:

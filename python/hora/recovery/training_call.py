@@ -143,7 +143,7 @@ class TrainingCall:
         if self._own_step is not None:
             start = (
                 f"resumes from the script's checkpoint of step {self._own_step}, so its result may "
-                "differ from that of an uninterrupted run"
+                "differ from that of an uninterrupted run. If it must not, train from the start"
             )
         notify(f"not using the commit of step {step}: {reason}. The trainer {start}")
 
@@ -241,11 +241,14 @@ class TrainingCall:
         self._last_step, self._last_time = step, time.monotonic()
         self._next_step = step + (self._fixed_interval or 1)
 
-    def report_differences(self, reasons: Iterable[str]) -> None:
-        """Prints the reasons, of any rank, why the training may not continue exactly."""
+    def report_differences(self, reasons: Iterable[str], wrapped_model: torch.nn.Module) -> None:
+        """Prints the reasons, of any rank, why the weights may differ. Each must include a fix."""
         own = list(reasons)
-        if self._store.size > 2:
-            own.append("DDP rearranges its buckets again, which can change the last bits of a sum")
+        if self._store.size > 2 and _rearranges_buckets(wrapped_model):
+            own.append(
+                "DDP rearranges its buckets again, which can change the last bits of a sum. Set "
+                "find_unused_parameters=True without static_graph, which keeps the buckets"
+            )
         for reason in dict.fromkeys(item for each in self._store.allgather(own) for item in each):
             notify(f"the result may differ from that of an uninterrupted run: {reason}")
 
@@ -323,6 +326,21 @@ class TrainingCall:
         if self._found and self.checkpoint and isinstance(error, Exception):
             outcome = Outcome.RAISED_LATER if self._has_stepped else Outcome.RAISED
             self._store.set_outcome(self._found, outcome)
+
+
+def report_interrupted_logs(loggers: Iterable[Any]) -> None:
+    """Names the loggers that hora cannot return to a commit."""
+    for logger in loggers:
+        notify(
+            f"{type(logger).__name__} starts a new log, or logs some steps twice, which does not "
+            "change the weights. To continue one log, give it a fixed directory, version or run id"
+        )
+
+
+def _rearranges_buckets(model: torch.nn.Module) -> bool:
+    kind = torch.nn.parallel.DistributedDataParallel
+    wrappers = [module for module in model.modules() if isinstance(module, kind)]
+    return any(each.static_graph or not each.find_unused_parameters for each in wrappers)
 
 
 def sharding_error(kind: str) -> UsageError:

@@ -65,11 +65,11 @@ class Batches:
         trainer = self._trainer
         step, reasons = trainer.state.global_step - saved["first step"], []
         if (saved["epoch"], step) != self._trainer_position():
-            cause = "an epoch has ended early"
+            cause = "an epoch has ended early. Let each epoch read all its batches"
             if trainer.args.ignore_data_skip:
-                cause = "ignore_data_skip is set"
+                cause = "ignore_data_skip is set. Remove that argument"
             elif not isinstance(trainer.train_dataset, Sized):
-                cause = f"{type(trainer.train_dataset).__name__} has no length"
+                cause = f"{type(trainer.train_dataset).__name__} has no length. Give it __len__"
             reasons.append(f"Trainer resumes at another position in its epochs, because {cause}")
         if self._loader.num_workers and (step or self._loader.persistent_workers):
             reasons.append(worker_reason(self._loader))

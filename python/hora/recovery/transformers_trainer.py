@@ -34,7 +34,12 @@ from hora.recovery.fingerprints import (
     weights_digest,
 )
 from hora.recovery.script_position import position_of, record_creations
-from hora.recovery.training_call import CommitRejectedError, TrainingCall, sharding_error
+from hora.recovery.training_call import (
+    CommitRejectedError,
+    TrainingCall,
+    report_interrupted_logs,
+    sharding_error,
+)
 from hora.recovery.transformers_batches import Batches
 
 _STATE_FILE = "trainer_state.json"
@@ -175,7 +180,7 @@ class _CommitCallback(transformers.TrainerCallback):
         control = original(*args, **kwargs)
         self._batches.begin_epoch()
         if saved:
-            self._call.report_differences(self._restore(saved))
+            self._call.report_differences(self._restore(saved), self._trainer.model_wrapped)
         return control
 
     def _restore(self, saved: dict[str, Any]) -> list[str]:
@@ -187,11 +192,12 @@ class _CommitCallback(transformers.TrainerCallback):
             trainer._load_optimizer_and_scheduler(path)
             self._load_callbacks(saved["callbacks"])
         vars(trainer).update(saved["losses"])
-        reasons = self._attributes.load(saved["attributes"]) + self._batches.load(saved["batches"])
-        for kind in map(type, trainer.callback_handler.callbacks):
-            if kind.__module__.startswith("transformers.integrations."):
-                reasons.append(f"{kind.__name__} starts a new log, or logs some steps twice")
-        return reasons
+        report_interrupted_logs(
+            callback
+            for callback in trainer.callback_handler.callbacks
+            if type(callback).__module__.startswith("transformers.integrations.")
+        )
+        return self._attributes.load(saved["attributes"]) + self._batches.load(saved["batches"])
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._call.on_step_boundary(state.global_step, self._save)

@@ -26,15 +26,14 @@ from safetensors.torch import load_file  # noqa: E402
 PROGRAM = str(Path(__file__).with_name("restart_program.py"))
 MODULES = "lightning", "transformers.trainer", "torchmetrics.wrappers", "rich.progress"
 DIFFERS = "hora: the result may differ from that of an uninterrupted run: "
+FIX = r"\. (Give|Remove|Save|Seed|Set) "
 MEASURED = re.compile("runtime|second|time|DeviceStatsMonitor|per_sec|train/(batches|samples)")
 
 # The cases in which the restart names a reason, with that reason.
 REASONS = {
     "ModelPruning, lottery ticket": "ModelPruning does not save the weights of its lottery ticket",
-    "TensorBoardLogger": "TensorBoardLogger starts a new log",
     "callback with an iterator": "hora cannot restore Unsaved.numbers",
     "persistent workers": "a loader with persistent_workers",
-    "TensorBoardCallback": "TensorBoardCallback starts a new log",
     "ignore_data_skip": "because ignore_data_skip is set",
     "workers": "the workers that load list draw other random numbers",
     "random stream": "RandomStream draws global random numbers",
@@ -48,6 +47,7 @@ TABLE = [
     ("transformers", "group_by_length, random collator", 2),
     ("transformers", "batch_rebalance", 2),
     ("transformers", "random", 2),
+    ("transformers", "random", 3),  # by default, its DDP keeps the buckets
 ]
 
 
@@ -88,6 +88,10 @@ def read(path):
     return torch.load(path, weights_only=False) if path.suffix in (".pt", ".pth") else None
 
 
+def result_of(folder):
+    return plain(read(folder / "result-0.pt"))
+
+
 def assert_same_files(folder, reference):
     def files(root):
         return sorted(path.relative_to(root) for path in root.rglob("*") if not path.is_dir())
@@ -106,11 +110,20 @@ def test_restart_is_exact_or_names_the_reason(tmp_path, library, case, size):
     output = run(tmp_path / "job", library, case, *kills, size=size, interval=interval)
     assert output.count("hora: resuming from the commit") == 2, output
     if case in REASONS:
-        assert re.search(f"{DIFFERS}.*{REASONS[case]}", output), output
+        assert re.search(f"{DIFFERS}.*{REASONS[case]}.*{FIX}", output), output
+        return
+    assert DIFFERS not in output
+    run(tmp_path / "reference", library, case, size=size)
+    if case.startswith("TensorBoard"):
+        assert f"hora: {case} starts a new log" in output
+        assert result_of(tmp_path / "job") == result_of(tmp_path / "reference")
     else:
-        assert DIFFERS not in output
-        run(tmp_path / "reference", library, case, size=size)
         assert_same_files(tmp_path / "job", tmp_path / "reference")
+
+
+def test_rearranged_buckets_are_reported_on_three_ranks(tmp_path):
+    output = run(tmp_path / "job", "transformers", "rearranged buckets", 5, size=3)
+    assert re.search(f"{DIFFERS}DDP rearranges its buckets.*{FIX}", output), output
 
 
 def test_table_has_every_built_in_callback_and_sampling_strategy():

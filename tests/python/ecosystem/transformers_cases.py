@@ -112,6 +112,7 @@ CASES = {
     "stream": lambda: {"data": Stream(64), "max_steps": 16},
     "stream, several passes": lambda: {"data": Stream(16), "max_steps": 16},
     "random stream": lambda: {"data": RandomStream(64), "max_steps": 16},
+    "rearranged buckets": lambda: {"ddp_find_unused_parameters": False},
     "own checkpoint": lambda: {"resumes": True},
 }  # fmt: skip
 
