@@ -12,12 +12,13 @@ from hora.integrations.cluster_task import ClusterTask, job_variables
 from hora.launch.options.job_spec import ElasticSpec
 from hora.spark.barrier_job import run_barrier_job
 from hora.spark.elastic_job import run_elastic_job
+from hora.spark.ordinary_job import run_ordinary_job
 from hora.spark.output import OutputWriter
 
 __all__ = ["run", "run_elastic"]
 
 _START_TIMEOUT = "HOROVOD_SPARK_START_TIMEOUT"
-_DEFAULT_START_TIMEOUT_S = 600.0  # the default of an elastic job
+_DEFAULT_START_TIMEOUT_S = 600.0  # except in a barrier stage
 
 
 def run(  # noqa: PLR0917 - Horovod's signature
@@ -42,7 +43,8 @@ def run(  # noqa: PLR0917 - Horovod's signature
     """Calls the function on each of ``num_proc`` ranks, and returns their results in rank order.
 
     The ranks are the tasks of one barrier stage, which Spark starts all at once; this also works on
-    YARN. Their output goes to the executors' logs, unless ``stdout``, ``stderr`` or
+    YARN. With dynamic allocation, they are the tasks of an ordinary stage, and wait for each other.
+    Their output goes to the executors' logs, unless ``stdout``, ``stderr`` or
     ``prefix_output_with_timestamp`` is given.
 
     Args:
@@ -51,7 +53,8 @@ def run(  # noqa: PLR0917 - Horovod's signature
         kwargs: Its keyword arguments.
         num_proc: The number of ranks; Spark's default parallelism by default.
         start_timeout: The seconds to wait for Spark to start the tasks. The default is
-            ``HOROVOD_SPARK_START_TIMEOUT``, or else no limit.
+            ``HOROVOD_SPARK_START_TIMEOUT``, or else 600 with dynamic allocation and no limit
+            without it.
         use_mpi: Ignored, because hora needs neither MPI nor Gloo.
         use_gloo: Ignored, like ``use_mpi``.
         extra_mpi_args: Ignored with a warning.
@@ -71,14 +74,16 @@ def run(  # noqa: PLR0917 - Horovod's signature
             message = f"hora.spark.run ignores {name}: the ranks run in Spark's Python workers"
             warnings.warn(message, stacklevel=2)
     context = _active_context()
-    return run_barrier_job(
-        context,
-        ClusterTask.create(fn, args, kwargs or {}, num_proc or context.defaultParallelism),
-        job_variables(env, nics, None, verbose=verbose),
-        OutputWriter(stdout, stderr, prefix_output_with_timestamp),
-        start_timeout_s=_start_timeout(start_timeout),
-        retry=retry,
-    )
+    task = ClusterTask.create(fn, args, kwargs or {}, num_proc or context.defaultParallelism)
+    variables = job_variables(env, nics, None, verbose=verbose)
+    output = OutputWriter(stdout, stderr, prefix_output_with_timestamp)
+    timeout_s = _start_timeout(start_timeout)
+    if _has_dynamic_allocation(context):
+        timeout_s = timeout_s or _DEFAULT_START_TIMEOUT_S
+        return run_ordinary_job(
+            context, task, variables, output, start_timeout_s=timeout_s, retry=retry
+        )
+    return run_barrier_job(context, task, variables, output, start_timeout_s=timeout_s, retry=retry)
 
 
 def run_elastic(  # noqa: PLR0917 - Horovod's signature
@@ -132,6 +137,11 @@ def _active_context() -> Any:
     if SparkContext._active_spark_context is None:
         raise UsageError("hora.spark needs a session. Call SparkSession.builder.getOrCreate()")
     return SparkContext._active_spark_context
+
+
+def _has_dynamic_allocation(context: Any) -> bool:
+    setting: str = context.getConf().get("spark.dynamicAllocation.enabled", "false")
+    return setting.strip().lower() == "true"
 
 
 def _start_timeout(argument: float | None) -> float | None:

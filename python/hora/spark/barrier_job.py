@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, InvalidStateError, wait
 from contextlib import ExitStack, closing, suppress
 from functools import partial
@@ -39,7 +39,7 @@ def run_barrier_job(
         return ranks.partitionBy(1) if retry else ranks
 
     if not output.is_enabled and start_timeout_s is None:
-        return _in_rank_order(stage(None).collect())
+        return in_rank_order(stage(None).collect())
     started: Future[Any] = Future()
 
     def serve(link: Link) -> None:
@@ -53,7 +53,7 @@ def run_barrier_job(
         try:
             if not wait([started, job.result], start_timeout_s, FIRST_COMPLETED).done:
                 raise start_timeout_error(task.size, start_timeout_s)
-            return _in_rank_order(job.result.result())
+            return in_rank_order(job.result.result())
         finally:
             job.cancel()
 
@@ -66,7 +66,8 @@ def start_timeout_error(size: int, timeout_s: float | None) -> WaitTimeoutError:
     )
 
 
-def _in_rank_order(results: list[tuple[int, Any]]) -> list[Any]:
+def in_rank_order(results: list[tuple[int, Any]]) -> list[Any]:
+    """Returns the values of pairs of a rank and its result."""
     return [result for _, result in sorted(results, key=lambda pair: pair[0])]
 
 
@@ -92,9 +93,17 @@ def _run_rank(
             stack.callback(link.send, "finished")
             if forwards_output:
                 stack.enter_context(forward_output(link, rank))
+        result = call_as_rank(task, rank, hosts, barrier.allGather)
+    yield rank, result
+
+
+def call_as_rank(
+    task: ClusterTask, rank: int, hosts: Sequence[str], allgather: Callable[[str], list[str]]
+) -> Any:
+    """Shares the rendezvous endpoint of rank 0 among the tasks, and calls the function."""
+    with ExitStack() as stack:
         endpoint = ""
         if rank == 0:
             rendezvous = stack.enter_context(closing(RendezvousHost(task.key, hosts)))
             endpoint = json.dumps(rendezvous.variables)
-        result = task.run_as_rank(rank, json.loads("".join(barrier.allGather(endpoint))))
-    yield rank, result
+        return task.run_as_rank(rank, json.loads("".join(allgather(endpoint))))

@@ -168,3 +168,44 @@ def follow_sizes(sizes):
     state = hvd.elastic.ObjectState(sizes=[])
     train(state)
     return state.sizes
+
+
+def die():
+    import os
+    import signal
+
+    if os.environ["RANK"] == "1":
+        os._exit(1)
+    signal.pause()
+
+
+def sum_over_gloo():
+    """Returns a sum over a "gloo" group, and whether hora has served that group."""
+    import torch
+    import torch.distributed as dist
+    from hora.torch.distributed.collectives import backend_of
+
+    dist.init_process_group("gloo")
+    total = torch.tensor(dist.get_rank() + 1)
+    dist.all_reduce(total)
+    is_hora = backend_of(dist.group.WORLD) is not None
+    dist.destroy_process_group()
+    return int(total), is_hora
+
+
+def survive_preemption(folder):
+    """Rank 1 exits with status 0 once. Returns the sum of 1 over the last group."""
+    import sys
+    from pathlib import Path
+
+    import hora.elastic
+    from hora.elastic.state import BaseObjectState
+
+    @hora.elastic.run
+    def train(state):
+        if hora.rank() == 1 and not Path(folder, "preempted").exists():
+            Path(folder, "preempted").touch()
+            sys.exit(0)
+        return int(hora.allreduce(1, op=hora.Sum))
+
+    return train(BaseObjectState())

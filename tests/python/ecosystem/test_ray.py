@@ -17,7 +17,9 @@ from cluster_functions import (
     fail,
     follow_sizes,
     report,
+    sum_over_gloo,
     survive_killed_rank,
+    survive_preemption,
     work,
 )
 from regression import ALONE, EXAMPLES, needs, run
@@ -25,7 +27,7 @@ from regression import ALONE, EXAMPLES, needs, run
 pytestmark = [needs("ray"), pytest.mark.usefixtures("local_ray"), pytest.mark.timeout(300)]
 
 
-def start_cluster() -> None:
+def start_cluster(**options) -> None:
     import ray
 
     # Like the nodes of a real cluster, the workers do not have the Horovod alias on their path.
@@ -33,7 +35,7 @@ def start_cluster() -> None:
     os.environ["PYTHONPATH"] = ":".join(paths)
     ray.init(
         num_cpus=2, num_gpus=2, include_dashboard=False, object_store_memory=10**8,
-        _node_ip_address="127.0.0.1",
+        _node_ip_address="127.0.0.1", **options,
     )  # fmt: skip
 
 
@@ -165,6 +167,18 @@ def test_executor_runs_functions_and_survives_a_lost_actor(tmp_path):
     run(ALONE, __file__, tmp_path, deadline_s=280)
 
 
+def check_replaced_gloo_and_preemption(folder: str) -> None:
+    import hora.ray
+
+    assert hora.ray.run(sum_over_gloo, num_proc=2) == [(3, True)] * 2
+    assert hora.ray.run(survive_preemption, [folder], num_proc=2, min_workers=2) == [2, 2]
+
+
+@pytest.mark.smoke
+def test_runtime_env_replaces_gloo_and_a_preempted_rank_is_replaced(tmp_path):
+    run(ALONE, __file__, tmp_path, "gloo", deadline_s=280)
+
+
 def test_stages_recover_in_consecutive_jobs(tmp_path):
     run(ALONE, __file__, tmp_path, "stages", deadline_s=280)
 
@@ -183,6 +197,10 @@ def test_example(tmp_path):
 
 if __name__ == "__main__":
     sys.path.append(str(Path(__file__).parent))
+    if sys.argv[2:] == ["gloo"]:
+        start_cluster(runtime_env={"env_vars": {"HORA_REPLACE_GLOO": "1"}})
+        check_replaced_gloo_and_preemption(sys.argv[1])
+        sys.exit()
     start_cluster()
     if sys.argv[2:] == ["horovod"]:
         check_horovod_executor()

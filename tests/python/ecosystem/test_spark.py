@@ -1,4 +1,4 @@
-"""``hora.spark``: functions on ranks that are the tasks of a barrier stage."""
+"""``hora.spark``: functions on ranks that are Spark tasks."""
 
 from __future__ import annotations
 
@@ -8,10 +8,24 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster_functions import check_folds, fail, report, resume, survive_killed_rank, work
+from cluster_functions import (
+    check_folds,
+    die,
+    fail,
+    report,
+    resume,
+    sum_over_gloo,
+    survive_killed_rank,
+    survive_preemption,
+    work,
+)
 from regression import EXAMPLES, run
 
 pytestmark = pytest.mark.timeout(300)
+_DYNAMIC_ALLOCATION = (
+    "--conf", "spark.dynamicAllocation.enabled=true",
+    "--conf", "spark.dynamicAllocation.shuffleTracking.enabled=true",
+)  # fmt: skip
 
 
 def main(folder: str) -> None:
@@ -24,6 +38,8 @@ def main(folder: str) -> None:
         assert hora.spark.run(work, [scale]) == expected
     with pytest.raises(Exception, match="no more data"):
         hora.spark.run(fail, num_proc=2)
+    with pytest.raises(Exception, match=r"task 1 on \S+ was lost|worker exited unexpectedly"):
+        hora.spark.run(die, num_proc=2)
     (first, *result), other = hora.spark.run(resume, [folder], num_proc=2, retry=True)
     assert 0 < first <= 20
     assert result == [40, 820]
@@ -59,6 +75,7 @@ def check_elastic(folder: str) -> None:
     assert total == done * (done + 1) // 2
     assert sizes[0] == sizes[-1] == 2
     assert len(list(Path(folder).glob("killed *"))) == 1
+    assert hora.spark.run_elastic(survive_preemption, [folder]) == [2, 2]
     with pytest.raises(ValueError, match="no more data") as raised:
         hora.spark.run_elastic(fail)
     assert "in fail" in str(raised.value.__cause__)
@@ -75,8 +92,24 @@ def check_stages(folder: str) -> None:
         check_folds(hora.spark.run_elastic, folder)
 
 
-def test_run_and_run_elastic(tmp_path, spark_submit):
-    run(spark_submit, __file__, tmp_path, deadline_s=280)
+def check_replaced_gloo(_folder: str) -> None:
+    import hora.spark
+    from pyspark.sql import SparkSession
+
+    with SparkSession.builder.config("spark.executorEnv.HORA_REPLACE_GLOO", "1").getOrCreate():
+        assert hora.spark.run(sum_over_gloo, num_proc=2) == [(3, True)] * 2
+        assert hora.spark.run(work, [1], num_proc=2) == [(rank, 2, [3, 3]) for rank in range(2)]
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("options", [(), _DYNAMIC_ALLOCATION], ids=["static", "dynamic"])
+def test_executor_variable_replaces_gloo(tmp_path, spark_submit, options):
+    run((*spark_submit, *options), __file__, tmp_path, "gloo", deadline_s=280)
+
+
+@pytest.mark.parametrize("options", [(), _DYNAMIC_ALLOCATION], ids=["static", "dynamic"])
+def test_run_and_run_elastic(tmp_path, spark_submit, options):
+    run((*spark_submit, *options), __file__, tmp_path, "main", deadline_s=280)
 
 
 def test_stages_recover_in_consecutive_jobs(tmp_path, spark_submit):
@@ -90,4 +123,4 @@ def test_example(tmp_path, spark_submit):
 
 
 if __name__ == "__main__":
-    (check_stages if sys.argv[2:] else main)(sys.argv[1])
+    {"main": main, "stages": check_stages, "gloo": check_replaced_gloo}[sys.argv[2]](sys.argv[1])
