@@ -51,7 +51,7 @@ REPEATED_CTESTS := (Tcp|Staged)Conformance[.].*/[4-9]|Layouts[.]Conforms/. ([3-9
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help run setup build install install-newest-torch test test-all test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
+.PHONY: help run setup build install install-newest-torch test test-all test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem test-ecosystem-ci check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
   bench-gpu asan asan-ci build-asan-ci tsan tsan-ci build-tsan-ci check-locks fuzz tidy test-arm wheels wheels-arm release bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
@@ -179,7 +179,11 @@ test-cuda: $(INSTALL) ## Install PyTorch's CUDA build (3 GB) and test on simulat
 	tools/test_cuda.sh $(HOROVOD)
 
 test-ecosystem: $(INSTALL) ## Install and test the integrations: Lightning, Ray Train and others
-	tools/test_ecosystem.sh "$(VENV)"
+	tools/test_ecosystem.sh "$(VENV)" all
+	tools/test_ecosystem.sh "$(VENV)" oldest
+
+test-ecosystem-ci: $(INSTALL) ## Run one job each of Transformers, Lightning, Keras, TensorFlow, Ray and Spark (needs Java)
+	tools/test_ecosystem.sh "$(VENV)" smoke
 
 # The GPU targets install nothing, and download nothing if the libraries are installed.
 build-gpu test-gpu bench-gpu: export HORA_PYTHON := $(HORA_PYTHON)

@@ -12,6 +12,8 @@ if [ "$purpose" = test ]; then wanted+=(libgtest-dev libbenchmark-dev); fi
 # For the multi-host tests on one machine, which are skipped without these packages. Opt-in, because
 # openssh-server also starts a login daemon.
 if [ -n "${HORA_SETUP_ALL:-}" ]; then wanted+=(openssh-server openssh-client iproute2 nftables strace); fi
+# For Spark (make test-ecosystem-ci).
+if [ -n "${HORA_SETUP_ALL:-}" ] && ! command -v java >/dev/null; then wanted+=(default-jre-headless); fi
 # Optional packages. A plugin is built only if its library is installed.
 optional=()
 if [ "$purpose" = test ]; then

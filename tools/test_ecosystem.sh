@@ -2,21 +2,73 @@
 # Runs the integration tests with the third-party frameworks of tools/pins_ecosystem.txt. The
 # frameworks are installed in a separate environment that can import the packages of VENV.
 #
-# Usage: tools/test_ecosystem.sh VENV
+# Usage: tools/test_ecosystem.sh VENV smoke|all|oldest
+#   smoke   one job of each integration; a skipped test is a failure
+#   all     every test
+#   oldest  the restart tests and one Keras job, with tools/pins_ecosystem_oldest.txt
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-python=$1/bin/python own=$1/ecosystem
-pins=tools/pins_ecosystem.txt
-if ! cmp --quiet "$pins" "$own/pins.txt"; then
-  echo "test_ecosystem: installing trainers into $own"
+python=$1/bin/python own=$1/ecosystem suite=$2
+pins=$(cat tools/pins_ecosystem.txt)
+if [ "$suite" != all ]; then # omit the unused packages that are slow to install or import
+  own=$1/ecosystem-small
+  pins=$(grep -vE '^(deepspeed|jax|kernels|kube|libclang|pandas|pyarrow|torchao)' <<<"$pins")
+fi
+
+# COMMAND ARGUMENT...: runs a command of pip on the named packages only.
+pip() { "$own/bin/python" -m pip --disable-pip-version-check "$@" --quiet --no-deps --use-pep517; }
+
+# The timeout allows for the first import of a framework, which compiles its modules.
+run_tests() { "$own/bin/python" -m pytest -p no:cacheprovider -v --durations=0 --timeout 300 "$@"; }
+
+# FILE...: runs the smoke tests of these files, and prints the output in one piece.
+run_smoke_tests() {
+  local output code=0
+  output=$(run_tests -m smoke "$@" 2>&1) || code=$?
+  echo "$output"
+  if [[ $output == *SKIPPED* ]]; then
+    echo "test_ecosystem: an integration was not tested; see the skipped tests above" >&2
+    return 1
+  fi
+  return "$code"
+}
+
+if [ "$pins" != "$(cat "$own/pins.txt" 2>/dev/null)" ]; then
+  echo "test_ecosystem: installing the frameworks into $own"
   "$python" -m venv --clear "$own"
   packages='import sysconfig; print(sysconfig.get_path("purelib"))'
   "$python" -c "$packages" >"$("$own/bin/python" -c "$packages")/hora.pth"
-  "$own/bin/python" -m pip --disable-pip-version-check install --quiet --no-compile --no-deps \
-    --use-pep517 --requirement "$pins"
-  cp "$pins" "$own/pins.txt"
+  # PySpark has no wheel, and building one takes as long as installing the other packages.
+  pip wheel --wheel-dir "$own/wheels" --requirement <(grep ^pyspark <<<"$pins") &
+  build_pid=$!
+  pip install --no-compile --requirement <(grep -v ^pyspark <<<"$pins")
+  wait "$build_pid"
+  pip install --no-compile "$own"/wheels/*.whl
+  rm -r "$own/wheels"
+  echo "$pins" >"$own/pins.txt"
 fi
 
 export OMP_NUM_THREADS=1
-"$own/bin/python" -m pytest -p no:cacheprovider -v --durations=0 tests/python/ecosystem
+tests=tests/python/ecosystem
+case $suite in
+  smoke) # two processes, each of which imports only its own frameworks
+    run_smoke_tests "$tests"/test_{trainer_restarts,unsupported_releases,lightning,ray}.py &
+    code=0
+    run_smoke_tests "$tests"/test_{keras,tensorflow,spark}.py || code=$?
+    wait $!
+    exit "$code"
+    ;;
+  all) run_tests "$tests" ;;
+  oldest)
+    oldest=$(realpath "$own")/oldest/site-packages # hora recognizes libraries by this folder name
+    rm -rf "$oldest"
+    pip install --no-compile --target "$oldest" --requirement tools/pins_ecosystem_oldest.txt
+    PYTHONPATH=$oldest run_tests "$tests/test_trainer_restarts.py" \
+      "$tests/test_keras.py::test_ranks_match_single_process[tensorflow]"
+    ;;
+  *)
+    echo "usage: $0 VENV smoke|all|oldest" >&2
+    exit 2
+    ;;
+esac

@@ -175,7 +175,9 @@ def test_broadcast_copies_optimizer_state_built_only_on_root(tmp_path, monkeypat
 
 @needs("keras")
 @pytest.mark.timeout(900)  # five processes import a framework
-@pytest.mark.parametrize("backend", ["tensorflow", "jax", "torch"])
+@pytest.mark.parametrize(
+    "backend", [pytest.param("tensorflow", marks=pytest.mark.smoke), "jax", "torch"]
+)
 def test_ranks_match_single_process(tmp_path, monkeypatch, backend):
     if find_spec(backend) is None:
         pytest.skip(f"{backend} is not installed")

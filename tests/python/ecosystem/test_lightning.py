@@ -59,7 +59,7 @@ def train(folder: str, package: str, strategy: str, **options) -> None:
 @pytest.mark.parametrize(
     ("launcher", "argv"),
     [
-        (HORARUN, ("lightning.pytorch", "hora")),
+        pytest.param(HORARUN, ("lightning.pytorch", "hora"), marks=pytest.mark.smoke),
         (TORCHRUN, ("pytorch_lightning", "hora")),
         (ALONE, ("lightning.pytorch", "hora", "devices=2")),
         (ALONE, ("lightning.pytorch", "ddp", "devices=2")),

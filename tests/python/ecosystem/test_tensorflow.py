@@ -112,6 +112,7 @@ for weights in model.get_weights():
 """
 
 
+@pytest.mark.smoke
 def test_operations_and_a_tape(tmp_path):
     run(HORARUN, str(Path(__file__).with_name("tensorflow_program.py")), tmp_path)
 

@@ -49,6 +49,11 @@ TABLE = [
     ("transformers", "random", 2),
     ("transformers", "random", 3),  # by default, its DDP keeps the buckets
 ]
+SMOKE = [
+    ("lightning", "ModelCheckpoint", 2),
+    ("lightning", "TensorBoardLogger", 1),
+    ("transformers", "random", 2),
+]
 
 
 def run(folder, library, case, *events, size=1, interval=1):
@@ -101,7 +106,10 @@ def assert_same_files(folder, reference):
         assert plain(read(folder / name)) == plain(read(reference / name)), name
 
 
-@pytest.mark.parametrize(("library", "case", "size"), TABLE)
+@pytest.mark.parametrize(
+    ("library", "case", "size"),
+    [pytest.param(*row, marks=pytest.mark.smoke) if row in SMOKE else row for row in TABLE],
+)
 def test_restart_is_exact_or_names_the_reason(tmp_path, library, case, size):
     generator = random.Random(f"{library} {case} {size}")
     interval = generator.choice([1, 3])
