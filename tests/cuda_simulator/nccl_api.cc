@@ -130,10 +130,12 @@ std::vector<ncclComm_t>& Communicators() {
 }
 
 // Kernels of different communicators can deadlock unless stream dependencies order them. PyTorch
-// does not order its own communicators, so such pairs are exempt.
+// does not order its own communicators, so such pairs are exempt. So is a communicator of one rank,
+// which waits for no other GPU.
 void CheckOrderedAfterOthers(Simulator& simulator, ncclComm_t comm, const Stream& stream,
                              const std::string& name) {
   for (const ncclComm_t other : Communicators()) {
+    if (comm->size == 1 || other->size == 1) continue;
     if (other->device != comm->device || (other->is_of_pytorch && comm->is_of_pytorch)) continue;
     if (other->is_destroyed || simulator.IsOrderedAfter(stream, other->last_launch)) continue;
     ReportViolation("launch order", name + " can run concurrently with another communicator");

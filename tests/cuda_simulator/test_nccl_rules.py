@@ -99,6 +99,14 @@ def test_ordered_communicators_pass():
     assert (result.returncode, result.stderr) == (0, "")
 
 
+def test_communicator_of_one_rank_needs_no_order():
+    result = run(
+        "own = create(api.ncclCommInitRank, 1, UniqueId(b'own%d' % rank), 0)\n"
+        "allreduce(a); allreduce(own, stream=1); allreduce(a)"
+    )
+    assert (result.returncode, result.stderr) == (0, "")
+
+
 def test_rounding_of_an_allreduce_depends_on_the_position():
     script = """
 from ctypes import c_float
