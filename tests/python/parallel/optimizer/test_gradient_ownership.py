@@ -128,7 +128,7 @@ def test_gradients_of_two_optimizers_may_share_memory(hvd, overlap):
 @pytest.mark.parametrize("has_codec", [False, True])
 def test_restore_discards_a_gradient_that_only_one_rank_has_sent(hvd, has_codec):
     model = nn.ParameterList([torch.zeros(2, 2) for _ in range(2)])
-    codec = hvd.TopK(share=1.0, min_numel=1, inside_hosts=True) if has_codec else None
+    codec = hvd.OneBit(min_numel=1, inside_hosts=True) if has_codec else None
     optimizer = wrapped(hvd, model, op=hvd.Sum, compression=codec)
     state = hvd.elastic.TorchState(model, optimizer)
     state.save()
