@@ -334,7 +334,7 @@ ELSEWHERE = {
     "B41 a tensor that is resized in flight: only with HORA_CHECK_TENSORS": """
         test_race_check.py::test_modifying_a_tensor_in_flight_is_reported""",
     "B42 a gradient that is modified in flight": """
-        test_optimizer.py::test_modifying_gradients_in_flight_raises""",
+        test_optimizer.py::test_modifying_gradients_that_are_reduced_in_place_raises""",
     "B44 a call before init and after shutdown": """
         test_lifecycle.py::test_shutdown_twice
         test_lifecycle.py::test_failed_init_can_be_retried""",

@@ -991,12 +991,12 @@ def test_parameters_on_another_device_and_step_arguments_are_rejected():
 
 @pytest.mark.ranks(2)
 class TestMisuse:
-    def test_clipping_without_synchronize_is_rejected(self):
+    def test_clipping_without_synchronize_warns(self):
         training = Training().run(2)
         training.optimizer.zero_grad()
         training.backward()
         nn.utils.clip_grad_norm_(training.model.parameters(), 0.1)
-        with pytest.raises(hvd.UsageError, match=r"synchronize\(\)"):
+        with pytest.warns(RuntimeWarning, match=r"synchronize\(\)"):
             training.optimizer.step()
 
     @pytest.mark.parametrize(
