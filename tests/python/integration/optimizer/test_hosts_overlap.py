@@ -11,6 +11,8 @@ from training_loops import COUNT, FIRST
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
 
+RELOAD_WITH_OVERFLOW = 1982  # a seed that loads residuals in a step that lowers the loss scale
+
 
 @pytest.fixture(scope="module")
 def ranks():
@@ -49,7 +51,7 @@ def test_random_loops_behave_as_without_overlap(ranks):
         return [result.observations for result in results]
 
     repeating, raising = 0, 0
-    for seed in range(FIRST, FIRST + COUNT):
+    for seed in [*range(FIRST, FIRST + COUNT), RELOAD_WITH_OVERFLOW]:
         print(f"seed {seed}")
         expected = ranks.call(gradient_loops.run, seed, [False] * 3)
         default = ranks.call(gradient_loops.run, seed, [None] * 3)

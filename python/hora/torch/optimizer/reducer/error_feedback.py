@@ -114,6 +114,7 @@ class ErrorFeedback:
         if self._replacement is not None:
             replacement, self._replacement = self._replacement, None
             self.load_state_dict(replacement)
+            self._track_scale()  # this step's rescale() has run before the state was loaded
 
     @property
     def is_replaced(self) -> bool:
