@@ -84,7 +84,9 @@ std::uint32_t ByTables(std::uint32_t state, std::span<const std::byte> bytes) {
 
 // The CRC instruction has a latency of three cycles and a throughput of one per cycle. The thirds
 // of a block are therefore processed in parallel, and combined with a shift table for their length.
-constexpr std::size_t kLongThird = 4096;
+// Data outside the cache needs thirds of many pages, so that the processor prefetches all three.
+constexpr std::size_t kLongThird = 32768;
+constexpr std::size_t kMediumThird = 4096;
 constexpr std::size_t kShortThird = 256;
 
 using ShiftTable = std::array<std::array<std::uint32_t, 256>, 4>;
@@ -146,6 +148,7 @@ HORA_CRC_TARGET std::uint32_t ByThirds(std::uint32_t state, std::span<const std:
 
 HORA_CRC_TARGET std::uint32_t ByInstruction(std::uint32_t state, std::span<const std::byte> bytes) {
   state = ByThirds<kLongThird>(state, bytes);
+  state = ByThirds<kMediumThird>(state, bytes);
   state = ByThirds<kShortThird>(state, bytes);
   std::uint64_t wide = state;
   for (; bytes.size() >= 8; bytes = bytes.subspan(8)) wide = AddWord(wide, LoadWord(bytes.data()));
