@@ -169,7 +169,8 @@ bool ProcessSet::DetachCollective(const Handle& handle) {
 }
 
 void ProcessSet::Flush() {
-  if (!has_spare_cores_ || !queue_.has_fresh() || loop_.DefersSubmissions()) return;
+  if (!queue_.has_fresh() || (!has_spare_cores_ && transport_ == nullptr)) return;
+  loop_.EndDeferral();
   flushed_.store(true);
   bell().Wake();
 }

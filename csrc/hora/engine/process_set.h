@@ -73,8 +73,8 @@ class ProcessSet {
   Status Submit(TensorEntry&& entry, bool will_wait, bool in_bucket = false);
   void ReleaseBucket();
 
-  // Ends the batching delay, so that submitted operations start at once. Does nothing if no core is
-  // idle, because the next waiting thread then does the work more cheaply.
+  // Ends the batching delay, so that submitted operations start at once. On one host, does nothing
+  // if no core is idle, because the next waiting thread then does the work more cheaply.
   void Flush();
 
   // Makes progress until the handle is done (kWoken), the deadline passes (kDeadline), or a signal

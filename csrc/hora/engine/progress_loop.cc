@@ -83,6 +83,7 @@ bool ProgressLoop::HasWork() const HORA_NO_THREAD_SAFETY_ANALYSIS {
 bool ProgressLoop::DefersSubmissions() const {
   if (!has_transport_ || shared_.queue.has_fresh_urgent() || shared_.bulk.waiters().load() != 0)
     return false;
+  if (is_deferral_ended_.load()) return false;
   const std::size_t pending = shared_.bulk.pending();
   const bool is_needed = (pending == 0 && !shared_.bulk.is_transferring()) ||
                          (pending <= 1 && shared_.queue.fresh_bytes() >= kNetworkBatchBytes);
@@ -96,6 +97,7 @@ Status ProgressLoop::Step(const Waiter* waiter) {
     return board_->abort_status();
   }
   if (Status status = shared_.p2p.Progress(); !status.ok()) return status;
+  if (is_deferral_ended_.load()) is_deferral_ended_.store(false);
   shared_.queue.Drain(fresh_);
   if (auto agreed = TryFastAgreement(waiter)) return ExecuteLanes({&*agreed, 1});
   const TimePoint now = Now();

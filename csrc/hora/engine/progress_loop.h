@@ -65,6 +65,7 @@ class ProgressLoop {
 
   bool HasWork() const;  // true if Step has work to do
   bool DefersSubmissions() const;
+  void EndDeferral() { is_deferral_ended_.store(true); }  // until Step has taken the submissions
   bool IsDirect(const TensorEntry& entry) const { return call_path_->Executes(entry); }
   bool is_backed_up() const { return backed_up_.load(); }
   // Returns true once another rank has left, and the lanes have received the last agreement.
@@ -132,6 +133,7 @@ class ProgressLoop {
 
   std::atomic<int> shut_down_peer_{-1};
   std::atomic<bool> has_peer_left_{false};
+  std::atomic<bool> is_deferral_ended_{false};
   std::atomic<bool> backed_up_{false};  // the control plane has unsent data
   std::atomic<TimePoint> next_tick_{TimePoint::max()};
   std::atomic<TimePoint> last_progress_{};  // when Step last drained the queue
