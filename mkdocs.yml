@@ -17,7 +17,8 @@ strict: true
 validation:
   links: { anchors: warn }
   nav: { omitted_files: ignore }
-hooks: [tools/site_sources.py, tools/site_search.py]
+extra_css: [site.css]
+hooks: [tools/site_home.py, tools/site_sources.py, tools/site_search.py]
 markdown_extensions: [pymdownx.highlight, pymdownx.superfences, toc: { permalink: true }]
 plugins:
   - search:
@@ -92,4 +93,4 @@ nav:
       - 从 Horovod 迁移: zh/migrating-from-horovod.md
       - 多机训练: zh/several-hosts.md
       - 容错训练: zh/elastic.md
-      - 基本概念: zh/concepts.md
+      - 数据并行: zh/concepts.md
