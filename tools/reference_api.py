@@ -107,6 +107,11 @@ PAGES = {
 SHOWS_INHERITED = ("State",)
 # The reference describes the hooks of these classes once, and omits their subclasses' overrides.
 INTERFACES = ("Strategy",)
+# The hooks that a user's strategy overrides. The others serve hora's own strategies.
+STRATEGY_HOOKS = (
+    "attach", "grad_ready", "custom_reduce", "before_step", "run_step", "after_step", "set_weight",
+    "flush", "state_dict", "load_state_dict",
+)  # fmt: skip
 
 
 def pages(sources: Path) -> dict[str, tuple[str, str]]:
@@ -137,9 +142,17 @@ def _members(owner: griffe.Class) -> Iterator[str]:
     members = owner.all_members if owner.name in SHOWS_INHERITED else owner.members
     hooks = {name for base in owner.mro() if base.name in INTERFACES for name in base.members}
     for name, member in members.items():
-        if not name.startswith("_") and member.docstring and name not in hooks:
+        if _is_for_users(owner, name) and member.docstring and name not in hooks:
             yield f"#### `{owner.name}.{name}`"
             yield from _describe(member)
+
+
+def _is_for_users(owner: griffe.Class, name: str) -> bool:
+    """Returns whether a script calls or overrides this member."""
+    if owner.name == "Strategy":
+        return name in STRATEGY_HOOKS
+    is_keras_hook = owner.name.endswith("Callback") and name.startswith(("on_", "set_model"))
+    return not name.startswith("_") and not is_keras_hook
 
 
 def _describe(member: griffe.Object) -> Iterator[str]:

@@ -10,6 +10,10 @@ from unittest import mock
 
 # The commands that have subcommands.
 NESTED_COMMANDS = {"bench": ["bench", "bench plot"], "timeline": ["timeline merge"]}
+# The groups of options that follow this one are its subsections.
+ADVANCED_GROUP = "advanced options"
+# The description of this group names the ignored options, which have their own section here.
+HOROVOD_GROUP = "Horovod's options"
 
 
 def page() -> str:
@@ -37,11 +41,16 @@ def _command(command: str) -> Iterator[str]:
     if parser.usage:
         yield f"```text\n{parser.usage % {'prog': parser.prog}}\n```"
     yield _text(parser.description)
+    heading = "###"
     for group in parser._action_groups:
         actions = [each for each in group._group_actions if _is_listed(each)]
-        if actions and group not in (parser._positionals, parser._optionals):
-            yield f"### {group.title[0].upper()}{group.title[1:]}"
-            yield _text(group.description)
+        is_default_group = group in (parser._positionals, parser._optionals)
+        if (actions or group.description) and not is_default_group:
+            yield f"{heading} {group.title[0].upper()}{group.title[1:]}"
+            if group.title != HOROVOD_GROUP:
+                yield _text(group.description)
+        if group.title == ADVANCED_GROUP:
+            heading = "####"
         yield "\n".join(_option(parser, action) for action in actions)
     if command == "run":
         yield from _ignored_flags()
@@ -65,7 +74,7 @@ def _option(parser: argparse.ArgumentParser, action: argparse.Action) -> str:
 
 def _ignored_flags() -> Iterator[str]:
     flags = importlib.import_module("hora.launch.options.flags").IGNORED_FLAGS
-    yield "### Ignored options of Horovod"
+    yield "#### Ignored options of Horovod"
     yield "\n".join(f"- `{', '.join(each.flags)}`: {_escaped(each.reason)}" for each in flags)
 
 

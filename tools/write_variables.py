@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "python"))
 
 from hora.config import env_vars  # noqa: E402
-from hora.config.env_vars import TOPICS, VARIABLES, Variable  # noqa: E402
+from hora.config.env_vars import COMMON_VARIABLES, VARIABLES, Variable, advanced_topics  # noqa: E402
 from hora.config.horovod_env_vars import COUNTERPARTS  # noqa: E402
 
 PAGE = ROOT / "docs" / "variables.md"
@@ -35,6 +35,11 @@ hora reads these environment variables. `hora env --variables` prints them, and
 ignored; `yes`, `true` and `on` mean 1, and `no`, `false` and `off` mean 0. Flags and configuration
 files accept the same values. An invalid value is an error even if the job does not use it.
 A C++ program that `horarun` has not started accepts only the spellings in the tables.
+"""
+ADVANCED = """\
+## Advanced variables
+
+Most jobs need none of these. They serve special networks and launchers, tuning and debugging.
 """
 HOROVOD = """\
 ## Horovod's variables
@@ -116,9 +121,11 @@ DEFAULTS = {
 
 def page(root: Path = ROOT) -> str:
     """Returns the text of docs/variables.md."""
-    topics = [f"## {topic}\n\n{table(variables)}" for topic, variables in TOPICS.items()]
+    common = f"## Common variables\n\n{table(COMMON_VARIABLES)}"
+    topics = [f"### {topic}\n\n{table(each)}" for topic, each in advanced_topics().items()]
     horovod = "".join(row((f"`HOROVOD_{key}`", f"`{name}`")) for key, name in COUNTERPARTS.items())
-    return "\n".join([INTRODUCTION, *topics, HOROVOD + horovod, BUILDING + options(root)])
+    parts = [INTRODUCTION, common, ADVANCED, *topics, HOROVOD + horovod, BUILDING + options(root)]
+    return "\n".join(parts)
 
 
 def cpp_constant(variable: Variable) -> str:

@@ -107,8 +107,9 @@ class Int4(Codec):
 
 @_same_fields
 class OneBit(Codec):
-    """Sends only the signs, with one mean magnitude per 128 values: 1/28 of the bytes.
+    """Sends only the signs, with one scale per 128 values: 1/28 of the bytes.
 
+    The scale is the root mean square of the values, or their mean magnitude without ``feedback``.
     With Adam, set ``warmup`` to about a tenth of the training steps.
     """
 

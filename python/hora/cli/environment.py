@@ -15,7 +15,7 @@ from pathlib import Path
 import hora
 from hora._internal.kernel_files import read_kernel_file
 from hora.cli.arguments import ArgumentParser
-from hora.config.env_vars import TOPICS
+from hora.config.env_vars import COMMON_VARIABLES, advanced_topics
 
 _CPU_FLAGS = (
     "avx", "f16c", "fma", "avx2", "avx512f", "avx512bw", "avx512vl", "avx512dq", "avx512_bf16",
@@ -96,7 +96,7 @@ def format_fields(fields: dict[str, str]) -> str:
 
 def _all_variables() -> str:
     lines = []
-    for topic, variables in TOPICS.items():
+    for topic, variables in {"Common variables": COMMON_VARIABLES, **advanced_topics()}.items():
         lines.append(f"{topic}:".replace("`", ""))
         for variable in variables:
             default = f" (default: {variable.default})" if variable.default else ""

@@ -330,7 +330,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                          "fail a stalled operation on all ranks after this long")),
         _engine(_seconds("HORA_HEARTBEAT_SECONDS", SecondsSpec(15, 0.2, 3600),
                          "fail a host after this much silence. The default applies only to "
-                         "elastic jobs; other jobs warn and wait")),
+                         "elastic jobs and with `--max-restarts`; other jobs warn and wait")),
         _engine(_switch("HORA_JOIN_DIVIDES_BY_SIZE",
                         "averages also count ranks that have called `join`, as in Horovod")),
     ),
@@ -491,3 +491,24 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
 VARIABLES: Mapping[str, Variable] = {
     variable.name: variable for topic in TOPICS.values() for variable in topic
 }
+
+# The manual and `hora env --variables` list these variables first, and then the others by topic.
+COMMON_VARIABLES = (
+    VARIABLES["HORA_REPLACE_GLOO"],
+    VARIABLES["HORA_NETWORK_INTERFACES"],
+    VARIABLES["HORA_DATA_PLANE"],
+    VARIABLES["HORA_COMPRESS"],
+    VARIABLES["HORA_START_TIMEOUT_SECONDS"],
+    VARIABLES["HORA_STALL_ABORT_SECONDS"],
+    VARIABLES["HORA_LOG_LEVEL"],
+    VARIABLES["HORA_TIMELINE"],
+)
+
+
+def advanced_topics() -> dict[str, tuple[Variable, ...]]:
+    """Returns ``TOPICS`` without the common variables, and without topics that have no others."""
+    return {
+        topic: advanced
+        for topic, variables in TOPICS.items()
+        if (advanced := tuple(each for each in variables if each not in COMMON_VARIABLES))
+    }

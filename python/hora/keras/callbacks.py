@@ -39,7 +39,8 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
 
     If the model is not built yet, such as a TensorFlow model without an ``Input``, the broadcast
     happens after the first step. Each rank keeps its random seeds, its ``local_variables``, and the
-    local variables of the optimizer. ``device`` has no effect.
+    local variables of the optimizer. ``device`` has no effect. On TensorFlow, the callback
+    also disables XLA, which cannot compile the collectives.
 
     If the optimizer is not distributed, the callback compares the weights after one more step, and
     issues a ``DivergenceWarning`` if they differ.

@@ -143,6 +143,14 @@ def test_version_and_help(launch):
         assert option in text
 
 
+def test_help_lists_the_common_options_first(launch):
+    common, advanced = "\n".join(launch("--help")[1]).split("advanced options:")
+    for option in ("-np", "--hosts", "--replace-gloo", "--max-restarts"):
+        assert f"\n  {option} " in common.replace(",", " ")
+    assert "\n  --control-plane " in advanced
+    assert "--control-plane" not in common
+
+
 def test_help_fits_80_columns_and_shows_defaults(launch):
     code, out, _ = launch("--help", env={"COLUMNS": "80"})
     assert code == 0

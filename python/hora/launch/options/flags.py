@@ -97,8 +97,8 @@ TIMEOUTS = (
             "fail such an operation on all ranks after this time; 0 disables", "SEC"),
     Setting(("--heartbeat",), "HORA_HEARTBEAT_SECONDS",
             "consider a host lost after this much silence; horarun and its agents then wait ten "
-            "times as long for each other. Unless it is set, only an elastic job has a limit",
-            "SEC"),
+            "times as long for each other. Unless it is set, only jobs that are elastic or have "
+            "--max-restarts have a limit", "SEC"),
     Option(("--grace-period",),
            "time from a failure to SIGTERM, and from SIGTERM to SIGKILL (default: 5)",
            "SEC", type=argparse_type(seconds(1e9, low=0)), default="5"),

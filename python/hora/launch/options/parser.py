@@ -39,6 +39,12 @@ examples:
   salloc -n 4 horarun --slurm train.py  inside a Slurm allocation
   horarun -np 2 --horovod train.py      an unmodified Horovod script
 """
+# The help lists these options first, and omits them from the groups of their topics.
+_COMMON_FLAGS = (
+    "-np", "-x", "--replace-gloo", "--horovod", "--output-dir", "--hosts", "--hostfile",
+    "--network-interfaces", "--compress", "--max-restarts", "--min-np", "--dry-run", "--help",
+)  # fmt: skip
+_ADVANCED_DESCRIPTION = "Most jobs need none of the options in the following groups."
 _ELASTIC_DESCRIPTION = """\
 --max-restarts works with any program. With --min-np, the script must train
 inside hvd.elastic.run."""
@@ -96,20 +102,27 @@ def build_parser(program: str) -> OptionParser:
         allow_abbrev=False,
         add_help=False,
     )
-    group = parser.add_argument_group
-    add_options(group("job"), _JOB)
-    add_options(group("output"), _OUTPUT)
-    add_options(group("CPUs"), flags.CPUS)
-    add_options(group("GPUs"), flags.GPUS)
-    add_options(group("several hosts, over ssh"), SSH)
-    add_options(group("several hosts, with one horarun on each (like torchrun)"), NODES)
-    launchers = group("Slurm and MPI")
+    common = parser.add_argument_group("common options")
+    parser.add_argument_group("advanced options", _ADVANCED_DESCRIPTION)
+
+    def add_topic(title: str, options: Sequence[Option], description: str | None = None) -> None:
+        topic = parser.add_argument_group(title, description)
+        for option in options:
+            add_options(common if option.flags[0] in _COMMON_FLAGS else topic, [option])
+
+    add_topic("job", _JOB)
+    add_topic("output", _OUTPUT)
+    add_topic("CPUs", flags.CPUS)
+    add_topic("GPUs", flags.GPUS)
+    add_topic("several hosts, over ssh", SSH)
+    add_topic("several hosts, with one horarun on each (like torchrun)", NODES)
+    launchers = parser.add_argument_group("Slurm and MPI")
     add_options(launchers.add_mutually_exclusive_group(), LAUNCHERS)
     add_options(launchers, LAUNCHER_ARGUMENTS)
-    add_options(group("network"), flags.NETWORK)
-    add_options(group("fault-tolerant (elastic) jobs", _ELASTIC_DESCRIPTION), ELASTIC)
-    add_options(group("timeouts, in seconds"), flags.TIMEOUTS)
-    add_options(group("diagnostics"), _DIAGNOSTICS)
+    add_topic("network", flags.NETWORK)
+    add_topic("fault-tolerant (elastic) jobs", ELASTIC, _ELASTIC_DESCRIPTION)
+    add_topic("timeouts, in seconds", flags.TIMEOUTS)
+    add_topic("diagnostics", _DIAGNOSTICS)
     flags.add_horovod_flags(parser)
     return parser
 

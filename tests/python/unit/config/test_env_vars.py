@@ -36,7 +36,8 @@ def test_table_lists_exactly_the_variables_that_are_read():
 def test_hora_env_lists_every_variable(capsys):
     assert main(["env", "--variables"]) == 0
     out = capsys.readouterr().out
-    assert all(f"  {name}=" in out for name in VARIABLES)
+    assert all(out.count(f"  {name}=") == 1 for name in VARIABLES)
+    assert out.startswith("Common variables:\n  HORA_REPLACE_GLOO=")
 
 
 VALUES = (
