@@ -24,7 +24,7 @@ NEEDS_GPU = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GP
 
 def example(block):
     """Returns the block as a test parameter, marked with its device and number of ranks."""
-    needs_four = "add_process_set([0, 1])" in block.text or "ring_allreduce" in block.text
+    needs_four = "add_process_set([0, 1])" in block.text
     ranks = pytest.mark.ranks(4) if needs_four else pytest.mark.ranks(2)
     where = NEEDS_GPU if block.needs == "gpu" else CPU
     return pytest.param(block, marks=[where, ranks], id=str(block))
@@ -52,7 +52,7 @@ def run_block(hvd, servers, tmp_path, monkeypatch):
         if block.needs == "gpu":
             env.move_to_gpu()
         text = re.sub(r"^( *)\.\.\.", r"\1train_step()", block.text, flags=re.MULTILINE)
-        if "DistributedDataParallel" in text or "ring_allreduce" in text:
+        if "DistributedDataParallel" in text:
             join("hora")
         env.names["dist"] = SimpleNamespace(**{**vars(dist), "init_process_group": join})
         if "_reconfigure" in text:  # passes a store of its own
@@ -138,13 +138,11 @@ def weighs_samples(names):
 EXPECTATIONS = {
     "stratify=labels": every_class,
     "set_weight(0 if": weighs_samples,
-    "set_weight(len(": weighs_samples,
     "count=": lambda names: set(names["averages"]._counts.values()) <= {len(names["inputs"])},
     'print_rank0("loss:"': lambda names: (
         round(names["hvd"].metric_average(names["loss"].item()), 4) == 0.5141
         or 64 % names["hvd"].size()
     ),
-    "ring_allreduce": lambda names: names["values"][-1] == sum(range(1, names["hvd"].size() + 1)),
     "total = ": lambda names: torch.equal(
         names["total"], names["hvd"].allreduce(names["tensor"], op=names["hvd"].Sum)
     ),
