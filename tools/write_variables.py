@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "python"))
 
 from hora.config import env_vars  # noqa: E402
-from hora.config.env_vars import COMMON_VARIABLES, VARIABLES, Variable, advanced_topics  # noqa: E402
+from hora.config.env_vars import COMMON_VARIABLES, VARIABLES, Variable  # noqa: E402
 from hora.config.horovod_env_vars import COUNTERPARTS  # noqa: E402
 
 PAGE = ROOT / "docs" / "variables.md"
@@ -122,7 +122,8 @@ DEFAULTS = {
 def page(root: Path = ROOT) -> str:
     """Returns the text of docs/variables.md."""
     common = f"## Common variables\n\n{table(COMMON_VARIABLES)}"
-    topics = [f"### {topic}\n\n{table(each)}" for topic, each in advanced_topics().items()]
+    advanced = env_vars.advanced_topics()
+    topics = [f"### {topic}\n\n{table(each)}" for topic, each in advanced.items()]
     horovod = "".join(row((f"`HOROVOD_{key}`", f"`{name}`")) for key, name in COUNTERPARTS.items())
     parts = [INTRODUCTION, common, ADVANCED, *topics, HOROVOD + horovod, BUILDING + options(root)]
     return "\n".join(parts)
