@@ -1,18 +1,30 @@
 """Trains a small MLP on handwritten digits, on any number of ranks.
 
     horarun -np 2 python examples/02_digits_mlp.py
+    horarun -np 2 python examples/02_digits_mlp.py --dataset mnist
 
-The dataset (1797 images of 8 x 8 pixels) ships with scikit-learn, so nothing is downloaded. The
-global batch size does not depend on the number of ranks, so the result does not either. To verify
-this, rank 0 repeats the training in a single process and compares the two models. This model is
-too small to train much faster on a second rank.
+The default dataset (1797 images of 8 x 8 pixels) ships with scikit-learn, so nothing is downloaded.
+MNIST (70,000 images of 28 x 28 pixels) is by Yann LeCun, Corinna Cortes and Christopher Burges.
+Each host reads its four IDX files from --data-dir, and downloads the missing ones (12 MB).
+
+The global batch size does not depend on the number of ranks, so the results differ only by rounding
+errors, which grow in a long run. To verify this, rank 0 repeats the training in a single process
+and compares the two models. This model is too small to train much faster on a second rank.
 """
 
 import argparse
+import gzip
+import math
 import os
+import struct
+import tempfile
 import time
+import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from http.client import HTTPException
+from pathlib import Path
+from urllib.request import urlopen
 
 import hora.torch as hvd
 import torch
@@ -20,7 +32,21 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
-SIZES = (64, 128, 64, 10)
+HIDDEN_SIZES, CLASSES = (128, 64), 10
+MNIST_URL = "https://ossci-datasets.s3.amazonaws.com/mnist"  # the mirror that torchvision uses
+MNIST_FILES = {  # with the shape of one sample
+    "train-images-idx3-ubyte": (28, 28),
+    "train-labels-idx1-ubyte": (),
+    "t10k-images-idx3-ubyte": (28, 28),
+    "t10k-labels-idx1-ubyte": (),
+}
+IDX_UINT8 = 0x0800  # the magic number of an IDX file, without its number of dimensions
+
+Splits = tuple[TensorDataset, TensorDataset]  # the training set and the test set
+
+
+class DatasetError(Exception):
+    """A file of MNIST is unavailable or invalid."""
 
 
 @dataclass
@@ -59,11 +85,26 @@ def parse_arguments() -> argparse.Namespace:
         default=True,
         help="compare the result with single-process training (default)",
     )
-    return parser.parse_args()
+    parser.add_argument(
+        "--dataset", choices=["digits", "mnist"], default="digits", help="dataset (%(default)s)"
+    )
+    parser.add_argument(
+        "--data-dir",
+        default="~/.cache/hora/mnist",
+        help="directory of MNIST's IDX files, plain or with .gz (%(default)s)",
+    )
+    parser.add_argument(
+        "--data-url", default=MNIST_URL, help="source of the missing files (%(default)s)"
+    )
+    args = parser.parse_args()
+    defaults = parser.get_default("data_dir"), parser.get_default("data_url")
+    if args.dataset != "mnist" and (args.data_dir, args.data_url) != defaults:
+        parser.error("--data-dir and --data-url need --dataset mnist")
+    return args
 
 
-def load_data() -> tuple[TensorDataset, TensorDataset]:
-    """Returns the training and test sets, with pixels scaled to [0, 1]."""
+def load_data() -> Splits:
+    """Returns scikit-learn's digits, with pixels scaled to [0, 1]."""
     digits = load_digits()
     pixels = torch.tensor(digits.data / 16.0, dtype=torch.float32)
     labels = torch.tensor(digits.target)
@@ -72,14 +113,97 @@ def load_data() -> tuple[TensorDataset, TensorDataset]:
     return TensorDataset(pixels[train], labels[train]), TensorDataset(pixels[test], labels[test])
 
 
-def make_model(seed: int) -> nn.Module:
+def read_idx(path: Path, sample_shape: tuple[int, ...]) -> torch.Tensor:
+    """Returns the samples of an IDX file. Raises ValueError if its content is invalid."""
+    content = path.read_bytes()
+    header = struct.Struct(f">{2 + len(sample_shape)}I")
+    try:
+        if path.suffix == ".gz":
+            content = gzip.decompress(content)
+        magic, *shape = header.unpack_from(content)
+    except (gzip.BadGzipFile, EOFError, zlib.error, struct.error) as error:
+        raise ValueError(f"the file is truncated or has another format ({error})") from None
+    if magic != IDX_UINT8 + len(shape) or tuple(shape[1:]) != sample_shape or shape[0] == 0:
+        raise ValueError("the file does not have MNIST's IDX header")
+    values = bytearray(content[header.size :])
+    if len(values) != math.prod(shape):
+        raise ValueError(f"the file has {len(values)} values instead of {math.prod(shape)}")
+    return torch.frombuffer(values, dtype=torch.uint8).view(shape)
+
+
+def mnist_path(directory: Path, name: str) -> Path:
+    """Returns the path of the plain file if it exists, and otherwise that of the compressed one."""
+    return directory / (name if os.path.exists(directory / name) else f"{name}.gz")
+
+
+def download_mnist(directory: Path, base_url: str) -> None:
+    """Downloads the missing files. A file gets its final name only if it is complete and valid."""
+    for name, sample_shape in MNIST_FILES.items():
+        path = mnist_path(directory, name)
+        if os.path.exists(path):
+            continue
+        url = f"{base_url.rstrip('/')}/{path.name}"
+        print(f"downloading {url}", flush=True)
+        try:
+            directory.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=directory) as temporary:
+                download = Path(temporary, path.name)
+                with urlopen(url, timeout=30) as response:
+                    download.write_bytes(response.read())
+                read_idx(download, sample_shape)
+                download.replace(path)
+        except (OSError, HTTPException, ValueError) as error:
+            raise DatasetError(
+                f"cannot download {url} to {directory}: {error}. "
+                "Pass another --data-url, or a --data-dir that has MNIST's four files."
+            ) from None
+
+
+def read_mnist(directory: Path) -> Splits:
+    """Returns MNIST, with flattened images and pixels scaled to [0, 1]."""
+
+    def read(name: str) -> torch.Tensor:
+        path = mnist_path(directory, name)
+        try:
+            return read_idx(path, MNIST_FILES[name])
+        except (OSError, ValueError) as error:
+            message = f"cannot read {path}: {error}. Delete the file to download it again."
+            raise DatasetError(message) from None
+
+    def split(prefix: str) -> TensorDataset:
+        images, labels = read(f"{prefix}-images-idx3-ubyte"), read(f"{prefix}-labels-idx1-ubyte")
+        if len(images) != len(labels) or labels.max() >= CLASSES:
+            raise DatasetError(
+                f"{directory / prefix}-*: expected one label from 0 to 9 for each of "
+                f"{len(images)} images, but found {len(labels)} labels up to {int(labels.max())}"
+            )
+        return TensorDataset(images.flatten(1) / 255, labels.long())
+
+    return split("train"), split("t10k")
+
+
+def load_mnist(directory: Path, base_url: str) -> Splits:
+    """Downloads MNIST on one rank of each host, and reads it on all ranks."""
+    message = ""
+    if hvd.local_rank() == 0:
+        try:
+            download_mnist(directory, base_url)
+        except DatasetError as error:
+            message = str(error)
+    # The other ranks wait for the download here, and learn whether it has failed.
+    if failures := [each for each in hvd.allgather_object(message) if each]:
+        raise DatasetError(failures[0])
+    return read_mnist(directory)
+
+
+def make_model(seed: int, pixels: int = 64) -> nn.Module:
     torch.manual_seed(seed)
     return nn.Sequential(
-        nn.Linear(SIZES[0], SIZES[1]),
+        nn.Linear(pixels, HIDDEN_SIZES[0]),
         nn.ReLU(),
-        nn.Linear(SIZES[1], SIZES[2]),
+        nn.Linear(HIDDEN_SIZES[0], HIDDEN_SIZES[1]),
         nn.ReLU(),
-        nn.Linear(SIZES[2], SIZES[3]),
+        nn.Linear(HIDDEN_SIZES[1], CLASSES),
         nn.LogSoftmax(dim=1),
     )
 
@@ -108,9 +232,9 @@ def count_correct(model: nn.Module, data: Iterable[list[torch.Tensor]]) -> int:
     return sum(int((model(pixels).argmax(dim=1) == labels).sum()) for pixels, labels in data)
 
 
-def train_together(args: argparse.Namespace) -> TrainingResult:
-    """Trains on all ranks."""
-    train_set, test_set = load_data()
+def train_together(args: argparse.Namespace, data: Splits | None = None) -> TrainingResult:
+    """Trains on all ranks, by default on scikit-learn's digits."""
+    train_set, test_set = data or load_data()
     loader = hvd.DistributedDataLoader(
         train_set, args.batch_size // hvd.size(), seed=args.seed, drop_last=True
     )
@@ -118,7 +242,8 @@ def train_together(args: argparse.Namespace) -> TrainingResult:
     test_sampler = hvd.DistributedSampler(test_set, shuffle=False, even=False)
     test_loader = DataLoader(test_set, batch_size=512, sampler=test_sampler)
 
-    model = make_model(args.seed + hvd.rank())  # differs between ranks until the broadcast
+    # The model differs between the ranks until the broadcast.
+    model = make_model(args.seed + hvd.rank(), pixels=train_set.tensors[0].shape[1])
     optimizer = hvd.DistributedOptimizer(
         make_optimizer(model, args), named_parameters=model.named_parameters()
     )
@@ -139,15 +264,15 @@ def train_together(args: argparse.Namespace) -> TrainingResult:
     return TrainingResult(model, loss, accuracy, samples * args.epochs / seconds)
 
 
-def train_alone(args: argparse.Namespace) -> TrainingResult:
+def train_alone(args: argparse.Namespace, data: Splits | None = None) -> TrainingResult:
     """Trains in this process only, on the same global batches in the same order."""
-    train_set, test_set = load_data()
+    train_set, test_set = data or load_data()
     batch_size = args.batch_size // hvd.size() * hvd.size()
     sampler = hvd.DistributedSampler(
         train_set, num_replicas=1, rank=0, seed=args.seed, drop_last=True
     )
     batches_per_epoch = len(train_set) // hvd.size() // (batch_size // hvd.size())
-    model = make_model(args.seed)
+    model = make_model(args.seed, pixels=train_set.tensors[0].shape[1])
     optimizer = make_optimizer(model, args)
     seconds = 0.0
     for epoch in range(args.epochs):
@@ -226,10 +351,18 @@ def main() -> None:
     hvd.init()
     if not 0 < hvd.size() <= args.batch_size:
         raise SystemExit(f"--batch-size {args.batch_size} is less than one sample per rank")
-    distributed = train_together(args)
+    directory = Path(os.path.expanduser(args.data_dir))
+    try:
+        data = load_mnist(directory, args.data_url) if args.dataset == "mnist" else load_data()
+    except DatasetError as error:
+        raise SystemExit(str(error)) from None
+    samples = len(data[0])
+    if args.batch_size // hvd.size() > samples // hvd.size():
+        raise SystemExit(f"--batch-size {args.batch_size} exceeds the {samples} training samples")
+    distributed = train_together(args, data)
     # The other ranks have finished, so they do not affect the timing of the baseline.
     if args.check and hvd.rank() == 0:
-        print(compare(distributed, train_alone(args), hvd.size()), flush=True)
+        print(compare(distributed, train_alone(args, data), hvd.size()), flush=True)
 
 
 if __name__ == "__main__":
