@@ -1,13 +1,20 @@
-"""Trains a small BERT to predict which standard library package a code snippet comes from.
+"""Trains BERT to predict which standard library package a code snippet comes from.
 
     pip install transformers scikit-learn
     horarun -np 2 python examples/09_text_classifier.py
+    horarun -np 2 python examples/09_text_classifier.py --model bert-base-cased
 
-The data is the source of Python's standard library and the model starts from random weights, so
-nothing is downloaded. Evaluation is distributed too: each rank classifies part of the test set, and
-the predictions are gathered into one report. The last line is a bag-of-words baseline.
+The data is the source of Python's standard library. By default, a small BERT starts from random
+weights, so nothing is downloaded. --model fine-tunes a pretrained model from the Hugging Face Hub
+or from a directory instead. bert-base-cased has 440 MB, and a step takes seconds on a CPU.
+Add --samples 128 to try a few steps, which are too few for a useful accuracy.
+
+Evaluation is distributed too: each rank classifies part of the test set, and the predictions are
+gathered into one report. The last line is a bag-of-words baseline.
 """
 
+import argparse
+import math
 import random
 import re
 import sysconfig
@@ -16,12 +23,13 @@ from pathlib import Path
 
 import hora.torch as hvd
 import torch
+from safetensors import SafetensorError
 from sklearn.feature_extraction.text import CountVectorizer
 from sklearn.metrics import classification_report
 from sklearn.naive_bayes import MultinomialNB
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
-from transformers import BertConfig, BertModel
+from transformers import AutoModelForSequenceClassification, AutoTokenizer, BertConfig, BertModel
 
 PACKAGES = (
     "asyncio", "ctypes", "email", "http", "idlelib", "importlib",
@@ -30,6 +38,7 @@ PACKAGES = (
 LINES, MAX_SAMPLES = 3, 1500  # lines per sample; samples per package
 VOCAB_SIZE, MAX_LENGTH = 10_000, 24  # vocabulary size; tokens per sample
 EPOCHS, BATCH_SIZE, LR = 2, 64, 5e-3
+PRETRAINED_MAX_LENGTH, PRETRAINED_LR = 48, 5e-5  # a pretrained tokenizer splits words into pieces
 
 Texts = list[tuple[str, int]]
 
@@ -51,6 +60,65 @@ class Classifier(nn.Module):
         mask = tokens > 0
         output = self.bert(tokens, attention_mask=mask).last_hidden_state * mask[..., None]
         return self.head(output.sum(1) / mask.sum(1, keepdim=True))
+
+
+class PretrainedClassifier(nn.Module):
+    """A pretrained model with a new classification head, and its tokenizer."""
+
+    def __init__(self, name: str, packages: int) -> None:
+        super().__init__()
+        self.model = AutoModelForSequenceClassification.from_pretrained(
+            name, num_labels=packages, ignore_mismatched_sizes=True
+        ).float()
+        self.tokenizer = AutoTokenizer.from_pretrained(name)
+        # Without the tokenizer's files, Transformers creates one that has only special tokens.
+        if len(self.tokenizer) <= len(self.tokenizer.all_special_tokens):
+            raise ValueError("the tokenizer has no vocabulary")
+        if self.tokenizer.pad_token_id is None:
+            raise ValueError("the tokenizer has no padding token")
+
+    def encode(self, texts: Texts) -> TensorDataset:
+        tokens = self.tokenizer(
+            [text for text, _ in texts],
+            padding=True, truncation=True, max_length=PRETRAINED_MAX_LENGTH, return_tensors="pt",
+        )  # fmt: skip
+        return TensorDataset(tokens.input_ids, torch.tensor([package for _, package in texts]))
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        return self.model(tokens, attention_mask=tokens != self.tokenizer.pad_token_id).logits
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
+    parser.add_argument("--model", help="name or directory of a pretrained model to fine-tune")
+    parser.add_argument("--epochs", type=int, default=EPOCHS, help="number of epochs (%(default)s)")
+    parser.add_argument(
+        "--batch-size", type=int, default=BATCH_SIZE, help="global batch size (%(default)s)"
+    )
+    parser.add_argument(
+        "--lr", type=float, help=f"peak learning rate ({LR}, or {PRETRAINED_LR} with --model)"
+    )
+    parser.add_argument("--samples", type=int, help="limit of the training and test sets (none)")
+    args = parser.parse_args()
+    if args.lr is None:
+        args.lr = LR if args.model is None else PRETRAINED_LR
+    for name in ("epochs", "batch_size", "lr", "samples"):
+        value = getattr(args, name)
+        if value is not None and not 0 < value < math.inf:
+            parser.error(f"argument --{name.replace('_', '-')}: {value} is not a positive number")
+    return args
+
+
+def load_pretrained(name: str, packages: int) -> PretrainedClassifier:
+    try:
+        return PretrainedClassifier(name, packages)
+    except (OSError, ValueError, SafetensorError) as error:
+        reason = str(error).strip().partition("\n")[0]
+        raise SystemExit(
+            f"cannot load --model {name!r}: {reason}\n"
+            "Pass the name of a text encoder on the Hugging Face Hub, such as bert-base-cased, "
+            "or a directory with a model and its tokenizer."
+        ) from None
 
 
 def load_texts() -> tuple[list[str], Texts, Texts]:
@@ -86,15 +154,15 @@ def encode(texts: Texts, vocab: dict[str, int]) -> TensorDataset:
     return TensorDataset(tokens, torch.tensor([package for _, package in texts]))
 
 
-def train(training: TensorDataset, packages: int) -> nn.Module:
-    torch.manual_seed(1)
-    model = Classifier(packages)
+def train(model: nn.Module, training: TensorDataset, args: argparse.Namespace) -> None:
     optimizer = hvd.DistributedOptimizer(
-        torch.optim.AdamW(model.parameters(), LR, fused=True), model.named_parameters()
+        torch.optim.AdamW(model.parameters(), args.lr, fused=True), model.named_parameters()
     )
-    loader = hvd.DistributedDataLoader(training, BATCH_SIZE // hvd.size(), drop_last=True)
-    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, LR, EPOCHS * len(loader))
-    for epoch in range(1, EPOCHS + 1):
+    hvd.broadcast_parameters(model, root_rank=0)
+    loader = hvd.DistributedDataLoader(training, args.batch_size // hvd.size(), drop_last=True)
+    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, args.lr, args.epochs * len(loader))
+    model.train()
+    for epoch in range(1, args.epochs + 1):
         for tokens, labels in loader:
             optimizer.zero_grad()
             loss = nn.functional.cross_entropy(model(tokens), labels)
@@ -102,12 +170,12 @@ def train(training: TensorDataset, packages: int) -> nn.Module:
             optimizer.step()
             scheduler.step()
         hvd.print_rank0(f"epoch {epoch}: loss {hvd.metric_average(loss):.3f}")
-    return model.eval()
 
 
 @torch.no_grad()
 def classify(model: nn.Module, test: TensorDataset) -> torch.Tensor:
     """Classifies this rank's shard and returns the (label, prediction) rows of all ranks."""
+    model.eval()
     sampler = hvd.DistributedSampler(test, shuffle=False, even=False)
     output = [
         torch.stack([labels, model(tokens).argmax(1)], dim=1)
@@ -128,14 +196,31 @@ def naive_bayes_accuracy(training: Texts, test: Texts) -> float:
 
 
 def main() -> None:
+    args = parse_arguments()
     hvd.init()
     names, training, test = load_texts()
-    counts = Counter(word for text, _ in training for word in tokenize(text))
-    vocab = {word: 2 + index for index, (word, _) in enumerate(counts.most_common(VOCAB_SIZE))}
-    model = train(encode(training, vocab), len(names))
-    labels, output = classify(model, encode(test, vocab)).T
+    training, test = training[: args.samples], test[: args.samples]
+    if not hvd.size() <= args.batch_size <= len(training):
+        raise SystemExit(
+            f"--batch-size {args.batch_size} must be between the number of ranks ({hvd.size()}) "
+            f"and the number of training samples ({len(training)})"
+        )
+    torch.manual_seed(1 + hvd.rank())  # gives each rank its own dropout masks
+    if args.model is None:
+        counts = Counter(word for text, _ in training for word in tokenize(text))
+        vocab = {word: 2 + index for index, (word, _) in enumerate(counts.most_common(VOCAB_SIZE))}
+        model = Classifier(len(names))
+        train_set, test_set = encode(training, vocab), encode(test, vocab)
+    else:
+        model = load_pretrained(args.model, len(names))
+        train_set, test_set = model.encode(training), model.encode(test)
+    train(model, train_set, args)
+    labels, output = classify(model, test_set).T
     if hvd.rank() == 0:
-        print(classification_report(labels, output, target_names=names, digits=3))
+        report = classification_report(
+            labels, output, labels=range(len(names)), target_names=names, digits=3, zero_division=0
+        )
+        print(report)
         print(f"counting words: {naive_bayes_accuracy(training, test):.3f}")
 
 

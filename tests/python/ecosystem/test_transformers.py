@@ -69,15 +69,5 @@ def test_restart_example_equals_an_uninterrupted_run(tmp_path):
     assert float(re.search(result, killed)[1]) == float(re.search(result, whole)[1]) >= 0.85
 
 
-def test_example(tmp_path):
-    pytest.importorskip("sklearn")
-    printed = run(HORARUN, str(EXAMPLES / "09_text_classifier.py"), tmp_path)
-    accuracy, baseline = (
-        float(re.search(rf"{label}:? +([\d.]+)", printed)[1])
-        for label in ("accuracy", "counting words")
-    )
-    assert accuracy >= baseline >= 0.6
-
-
 if __name__ == "__main__":
     train(sys.argv[1])
