@@ -1,4 +1,30 @@
 // Starts the threads of hora, which leave signals to the application's threads.
+//
+// A rank may run these threads, some of which Python starts. Their names begin with "hora-".
+//   progress    runs the operations that have no waiter; one per process set in use
+//   sets        starts a set that another local rank has started
+//   liveness    watches the sockets of local ranks
+//   network     connects, sends heartbeats, and moves and reduces data while no caller polls
+//   helper      shares large copies, reductions and transfers
+//   column      runs a further column of a small host
+//   nccl, mpi   make that library's blocking calls; nccl aborts its communicator if the set fails
+//   futures, profiler, graphs
+//               complete PyTorch's futures, its profiler's events, and TensorFlow's operations
+//   rendezvous  serves or awaits keys at the start
+//   start       warns about missing ranks
+//   pmi         calls the launcher
+//   racks       measures the links
+//   store       serves the job's store
+//   reports     answers `hora status`
+//   stack       reads the main thread's stack
+//   explain     explains a stall
+//   recorder    dumps the flight recorder
+//   summary     analyzes the reports at growing intervals, on rank 0
+//   timeline    writes the trace
+//   loader      prefetches data
+//   parameters  runs a parameter server
+// Unnamed threads write elastic checkpoints, run a forked child's exit hooks, or serve Ray, Spark
+// or tf.data.
 #pragma once
 
 #include <pthread.h>

@@ -7,6 +7,9 @@ of one host also count together.
 
 A link is slow if it has less than a third of the typical host's rate. The receiver measures the
 rate, so a late sender does not count. The cost of a cause omits its longest single wait.
+The comparison misses equally slow links and constant latency, and does not cover messages below
+2 KiB or the data of Gloo, MPI and NCCL. A thread that always waits in ``recv`` makes its rank look
+blocked.
 """
 
 from __future__ import annotations

@@ -6,7 +6,11 @@ that length recur; csrc/hora/observe/call_history.h finds them.
 Background threads are those that a Python program starts itself; the threads of autograd,
 TensorFlow and hora count as the main thread. Their calls stop counting as progress when the main
 thread pauses unusually long, provided that it has alternated with them twice and does not wait for
-a thread's end or result.
+a thread's end or result. Without such alternation, a background thread may be the one that trains,
+so the job counts as advancing. In a C++ program, the calls of all threads count.
+
+Only hora's calls count as progress, not those of other backends or replays of CUDA graphs. A
+transfer that hangs although all ranks respond looks like a long transfer.
 """
 
 from __future__ import annotations
