@@ -58,7 +58,7 @@ class RayExecutor:
             raise UsageError(f"min_workers={min_workers} is not a number from 1 to {num_workers}")
         if min_workers is not None and strategy not in ("PACK", "SPREAD"):
             raise UsageError(f"strategy={strategy!r}: with min_workers it must be PACK or SPREAD")
-        self._spec = ActorSpec(cpus_per_worker, gpus_per_worker, strategy)
+        self._spec = ActorSpec(cpus=cpus_per_worker, gpus=gpus_per_worker, strategy=strategy)
         if min_workers is None:
             from hora.ray.fixed_group import FixedGroup
 
@@ -241,12 +241,24 @@ class HorovodRayExecutor(RayExecutor):
                 f"use_gpu={use_gpu} contradicts a request for {gpus_per_worker} GPUs per worker; "
                 "pass use_gpu=True with a positive number, or neither"
             )
-        gpus, strategy = gpus_per_worker or int(use_gpu), "STRICT_SPREAD" if num_hosts else "PACK"
+        gpus = gpus_per_worker or int(use_gpu)
         timeout_s = elastic_timeout if min_workers else settings.placement_group_timeout_s
-        elastic_s = min_workers and elastic_timeout
-        env = job_variables(None, settings.nics, settings.timeout_s, elastic_s, settings.verbose)
+        env = job_variables(
+            env=None,
+            nics=settings.nics,
+            start_timeout_s=settings.timeout_s,
+            elastic_timeout_s=min_workers and elastic_timeout,
+            verbose=settings.verbose,
+        )
         self.settings = settings
-        self._spec = ActorSpec(cpus_per_worker, gpus, strategy, use_gpu, timeout_s, env)
+        self._spec = ActorSpec(
+            cpus=cpus_per_worker,
+            gpus=gpus,
+            strategy="STRICT_SPREAD" if num_hosts else "PACK",
+            sees_node_gpus=use_gpu,
+            timeout_s=timeout_s,
+            env=env,
+        )
         if min_workers is None:
             from hora.ray.fixed_group import FixedGroup
 

@@ -86,9 +86,18 @@ def allreduce_(  # noqa: PLR0917 - Horovod's signature
             on. Must be equal on all ranks. Ignored under ``torch.compile``.
     """
     if is_dynamo_compiling():
-        arguments = average, name, _no_compression, op, prescale_factor, postscale_factor
         with torch.no_grad():
-            return tensor.copy_(allreduce(tensor, *arguments, process_set, priority=priority))
+            result = allreduce(
+                tensor,
+                average=average,
+                name=name,
+                op=op,
+                prescale_factor=prescale_factor,
+                postscale_factor=postscale_factor,
+                process_set=process_set,
+                priority=priority,
+            )
+            return tensor.copy_(result)
     options = Options(
         ALLREDUCE,
         reduce_op=op if average is None else resolve_op(op, average),

@@ -30,7 +30,6 @@ from hora.torch.operations.validation import (
     ALLREDUCE,
     REDUCESCATTER,
     Options,
-    reduction_options,
     resolve_op,
     with_codec,
 )
@@ -47,7 +46,6 @@ __all__ = [
 ]
 
 _Tensors = Sequence[torch.Tensor]
-_scatter_options = partial(reduction_options, REDUCESCATTER)
 
 
 @eager_fallback
@@ -71,7 +69,12 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
             tensors, average, name, compression, op, prescale_factor, postscale_factor, process_set
         )
     options = _allreduce_options(
-        op, average, prescale_factor, postscale_factor, process_set, priority
+        op,
+        average,
+        prescale=prescale_factor,
+        postscale=postscale_factor,
+        process_set=process_set,
+        priority=priority,
     )
     if isinstance(compression, Codec):
         options, compression = with_codec(options, compression, name), Compression.none
@@ -92,7 +95,12 @@ def grouped_allreduce_async(  # noqa: PLR0917 - Horovod's signature
 ) -> Handle[list[torch.Tensor]]:
     """Starts ``grouped_allreduce``. The handle's result is the list of new, detached tensors."""
     options = _allreduce_options(
-        op, average, prescale_factor, postscale_factor, process_set, priority
+        op,
+        average,
+        prescale=prescale_factor,
+        postscale=postscale_factor,
+        process_set=process_set,
+        priority=priority,
     )
     group = as_group(tensors, "grouped_allreduce")
     return start_group(name, group, options)
@@ -111,7 +119,12 @@ def grouped_allreduce_(  # noqa: PLR0917 - Horovod's signature
 ) -> list[torch.Tensor]:
     """Runs ``allreduce_`` on a list of tensors and returns the same tensors."""
     options = _allreduce_options(
-        op, average, prescale_factor, postscale_factor, process_set, priority
+        op,
+        average,
+        prescale=prescale_factor,
+        postscale=postscale_factor,
+        process_set=process_set,
+        priority=priority,
     )
     group = as_group(tensors, "grouped_allreduce_")
     return start_group_in_place(name, group, options, blocking=True).wait()
@@ -130,7 +143,12 @@ def grouped_allreduce_async_(  # noqa: PLR0917 - Horovod's signature
 ) -> Handle[list[torch.Tensor]]:
     """Starts ``grouped_allreduce_``. The handle's result is the list of input tensors."""
     options = _allreduce_options(
-        op, average, prescale_factor, postscale_factor, process_set, priority
+        op,
+        average,
+        prescale=prescale_factor,
+        postscale=postscale_factor,
+        process_set=process_set,
+        priority=priority,
     )
     group = as_group(tensors, "grouped_allreduce_")
     return start_group_in_place(name, group, options)
@@ -196,7 +214,14 @@ def grouped_reducescatter(  # noqa: PLR0917 - Horovod's signature
     priority: int = 0,
 ) -> list[torch.Tensor]:
     """Runs ``reducescatter`` on a list of tensors and returns this rank's block of each."""
-    options = _scatter_options(op, prescale_factor, postscale_factor, process_set, priority)
+    options = Options(
+        REDUCESCATTER,
+        reduce_op=op,
+        prescale=prescale_factor,
+        postscale=postscale_factor,
+        process_set=process_set,
+        priority=priority,
+    )
     group = as_group(tensors, "grouped_reducescatter")
     run = partial(_reducescatter_group, options, process_set, name)
     return run_compressed(compression, group, run)
@@ -213,17 +238,37 @@ def grouped_reducescatter_async(  # noqa: PLR0917 - Horovod's signature
     priority: int = 0,
 ) -> Handle[list[torch.Tensor]]:
     """Starts ``grouped_reducescatter``. The handle's result is the list of detached blocks."""
-    options = _scatter_options(op, prescale_factor, postscale_factor, process_set, priority)
+    options = Options(
+        REDUCESCATTER,
+        reduce_op=op,
+        prescale=prescale_factor,
+        postscale=postscale_factor,
+        process_set=process_set,
+        priority=priority,
+    )
     group = as_group(tensors, "grouped_reducescatter")
     rank_in_set(process_set)  # raises on a non-member
     return start_group(name, group, options)
 
 
-def _allreduce_options(  # noqa: PLR0917 - the order of Horovod's signatures
-    op: int | None, average: bool | None, pre: float, post: float, group: ProcessSet, priority: int
+def _allreduce_options(
+    op: int | None,
+    average: bool | None,
+    *,
+    prescale: float,
+    postscale: float,
+    process_set: ProcessSet,
+    priority: int,
 ) -> Options:
     op = op if average is None else resolve_op(op, average)
-    return reduction_options(ALLREDUCE, op, pre, post, group, priority)
+    return Options(
+        ALLREDUCE,
+        reduce_op=op,
+        prescale=prescale,
+        postscale=postscale,
+        process_set=process_set,
+        priority=priority,
+    )
 
 
 def _allreduce_group(

@@ -13,7 +13,7 @@ from hora.errors import MismatchError, UsageError
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.submission import GatherResult, start_gathering
-from hora.torch.operations.validation import ALLGATHER, ALLREDUCE, Options, reduction_options
+from hora.torch.operations.validation import ALLGATHER, ALLREDUCE, Options
 
 __all__ = ["is_sparse", "sparse_allreduce_async", "start_sparse", "start_sparse_in_place"]
 
@@ -34,7 +34,13 @@ def sparse_allreduce_async(  # noqa: PLR0917 - Horovod's signature
     """
     if not is_sparse(tensor):
         raise UsageError("sparse_allreduce_async takes a sparse COO tensor; use allreduce_async")
-    options = reduction_options(ALLREDUCE, op, prescale_factor, postscale_factor, process_set)
+    options = Options(
+        ALLREDUCE,
+        reduce_op=op,
+        prescale=prescale_factor,
+        postscale=postscale_factor,
+        process_set=process_set,
+    )
     return start_sparse(name, tensor, options, process_set)
 
 

@@ -81,7 +81,7 @@ def start_group(
     name: str | None, tensors: list[torch.Tensor], options: Options, *, blocking: bool = False
 ) -> Handle[list[torch.Tensor]]:
     """Like ``start``, for several tensors."""
-    handle = race_check.submit(name, tensors, None, options, True, blocking)
+    handle = _try_submit(name, tensors, None, options, blocking)
     return _start_out_of_place_slow(name, tensors, options, blocking) if handle is None else handle
 
 
@@ -89,7 +89,7 @@ def start_group_in_place(
     name: str | None, tensors: list[torch.Tensor], options: Options, *, blocking: bool = False
 ) -> Handle[list[torch.Tensor]]:
     """Like ``start_in_place``, for several tensors. The result is the same list."""
-    handle = race_check.submit(name, tensors, tensors, options, True, blocking)
+    handle = _try_submit(name, tensors, tensors, options, blocking)
     return handle if handle is not None else _start_in_place_slow(name, tensors, options, blocking)
 
 
@@ -97,7 +97,7 @@ def start_gathering(
     name: str | None, tensors: list[torch.Tensor], options: Options, *, blocking: bool = False
 ) -> Handle[list[GatherResult]]:
     """Starts an allgather or alltoall; a 0-dim tensor counts as one row."""
-    handle: Handle[Any] = race_check.submit(name, tensors, None, options, True, blocking)
+    handle = _try_submit(name, tensors, None, options, blocking)
     if handle is None:
         sources = _prepare(name, tensors, options, _dense_rows)
         handle = _submit_prepared(name, sources, None, options, blocking)
@@ -182,6 +182,18 @@ def _start_in_place_slow(
     return _submit_prepared(name, buffers, buffers, options, blocking).then(write_back)
 
 
+def _try_submit(
+    name: str | None,
+    sources: list[torch.Tensor],
+    targets: list[torch.Tensor] | None,
+    options: Options,
+    blocking: bool,
+) -> Handle[Any] | None:
+    """Submits a group. Returns None without submitting if a tensor needs preparation."""
+    handle: Handle[Any] | None = race_check.submit(name, sources, targets, options, True, blocking)
+    return handle
+
+
 def _submit_prepared(
     name: str | None,
     sources: list[torch.Tensor],
@@ -189,7 +201,7 @@ def _submit_prepared(
     options: Options,
     blocking: bool,
 ) -> Handle[Any]:
-    handle: Handle[Any] | None = race_check.submit(name, sources, targets, options, True, blocking)
+    handle = _try_submit(name, sources, targets, options, blocking)
     if handle is None:
         raise UsageError(f"{op_label(options.kind, name)}: a tensor has no memory that can be read")
     return handle

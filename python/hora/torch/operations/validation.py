@@ -10,7 +10,6 @@ from hora._core import ALLGATHER, ALLREDUCE, ALLTOALL, BROADCAST, REDUCESCATTER,
 from hora.codecs import Codec
 from hora.core.ops import ReduceOp, choose_op
 from hora.errors import UsageError
-from hora.process_sets import ProcessSet
 from hora.torch.operations.tensors import MOVABLE, REDUCIBLE, check_tensor
 
 __all__ = [
@@ -45,15 +44,6 @@ def resolve_op(op: int | None, average: bool | None = None) -> int:
             stacklevel=3,
         )
     return Options(ALLREDUCE, reduce_op=choose_op(op, average)).reduce_op
-
-
-def reduction_options(  # noqa: PLR0917 - the order of Horovod's signatures
-    kind: int, op: int | None, pre: float, post: float, group: ProcessSet, priority: int = 0
-) -> Options:
-    """Returns the options of an allreduce or reducescatter. The fast paths avoid this call."""
-    return Options(
-        kind, reduce_op=op, prescale=pre, postscale=post, process_set=group, priority=priority
-    )
 
 
 def with_codec(options: Options, codec: Codec, name: str | None = "") -> Options:

@@ -14,7 +14,7 @@ from hora.membership import detect
 from hora.process_sets import ProcessSet
 from hora.torch.compression import Compression
 from hora.torch.operations.default_codec import default_codec, dtype_obstacle, report_compression
-from hora.torch.operations.validation import ALLREDUCE, Options, reduction_options
+from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.reducer.encoding import CompressionOption, GradientEncoding
 
 
@@ -41,8 +41,14 @@ class OptimizerSettings(NamedTuple):
             raise UsageError(f"gradient_predivide_factor={predivide!r} must be a positive number")
         if predivide != 1.0 and self.op != ReduceOp.AVERAGE:
             raise UsageError("gradient_predivide_factor requires op=Average")
-        factors = 1.0 / predivide, float(predivide)
-        return reduction_options(ALLREDUCE, self.op, *factors, self.process_set, GRADIENT_PRIORITY)
+        return Options(
+            ALLREDUCE,
+            reduce_op=self.op,
+            prescale=1.0 / predivide,
+            postscale=float(predivide),
+            process_set=self.process_set,
+            priority=GRADIENT_PRIORITY,
+        )
 
     @property
     def is_compressed(self) -> bool:
