@@ -52,11 +52,15 @@ class Codec:
     @property
     def terms(self) -> tuple[int, bool, bool, float]:
         """The codec's parameters in the form that the engine accepts."""
-        return self._id, self.feedback, self.inside_hosts, float(getattr(self, "share", 0.0))
+        return self._id, self.feedback, self.inside_hosts, self._share
 
     def takes(self, gradient: Any) -> bool:
         """Returns whether ``gradient`` is large enough to be compressed."""
         return bool(gradient.dim() > 1 and gradient.numel() >= self.min_numel)
+
+    @property
+    def _share(self) -> float:
+        return 0.0
 
     def _raise_not_a_compressor(self, *_: Any) -> NoReturn:
         raise UsageError(
@@ -132,6 +136,10 @@ class TopK(Codec):
         super().__post_init__()
         if not (isinstance(self.share, (int, float)) and 0 < self.share <= 0.5):
             raise UsageError(f"TopK(share={self.share!r}): must be a number in (0, 0.5]")
+
+    @property
+    def _share(self) -> float:
+        return float(self.share)
 
 
 class CodecsByName:

@@ -73,12 +73,19 @@ class _SyncNormalize(torch.autograd.Function):
         start = _start_fused_backward if _is_fused(input) else _start_backward
         sums, finish = start(gradient, input, center, inv_std)
         grad_bias, grad_weight = sums.clone()  # autograd casts them to the parameters' dtypes
+        needs_input, needs_weight, needs_bias = ctx.needs_input_grad[:3]
         grad_input = None
-        if ctx.needs_input_grad[0]:
+        if needs_input:
             allreduce_(sums, name=f"{ctx.name}.grad", op=ReduceOp.SUM, process_set=ctx.process_set)
             grad_input = finish(counts, _cast(weight, center.dtype))
-        found = grad_input, grad_weight, grad_bias
-        return tuple(found[i] if needs else None for i, needs in enumerate(ctx.needs_input_grad))
+        return (
+            grad_input,
+            grad_weight if needs_weight else None,
+            grad_bias if needs_bias else None,
+            None,
+            None,
+            None,
+        )
 
 
 def _start_backward(

@@ -6,7 +6,6 @@ import contextlib
 import weakref
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any, Literal
 
 import torch
@@ -72,7 +71,6 @@ def register_codecs(
     model.register_comm_hook(state, _compression_hook)
 
 
-@dataclass(eq=False, repr=False)
 class _HookState:
     """The state of the hook, which DDP calls for one bucket at a time.
 
@@ -80,16 +78,22 @@ class _HookState:
     loaded state is passed to the engine only at the next backward pass.
     """
 
-    group: Any
-    _prefix: str
-    _codecs: Mapping[torch.Tensor, tuple[str, Codec | None]]  # (parameter name, codec)
-    _scaler: torch.amp.GradScaler | None
-    _guard: ResidualGuard | None
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        group: Any,
+        prefix: str,
+        codecs: Mapping[torch.Tensor, tuple[str, Codec | None]],
+        scaler: torch.amp.GradScaler | None,
+        guard: ResidualGuard | None,
+    ) -> None:
+        self.group = group
         self.policies: dict[torch.Tensor, tuple[str, CodecPolicy]] = {}  # (operation name, policy)
+        self._guard = guard
         self._last_bucket = 0  # the index of the last bucket that was sent
+        self._codecs = codecs  # (parameter name, codec)
+        self._scaler = scaler
         self._scale: LossScale | None = None
+        self._prefix = prefix
         self._sent: Counter[str] = Counter()
         self._engine: int | None = None  # the group ID that the policies refer to
         self._loaded: list[tuple[str, int, torch.Tensor]] = []

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 from hora._core import RankRecord
@@ -18,7 +17,6 @@ class MemberUsesGloo(Declined):
     """A member has started Gloo's rendezvous and will not join hora's."""
 
 
-@dataclass(eq=False)
 class GlooDetector:
     """Looks for members that use Gloo while this rank waits in the rendezvous.
 
@@ -26,12 +24,19 @@ class GlooDetector:
     for either of two keys, and cancelling a separate wait would require setting Gloo's key.
     """
 
-    _store: Any
-    _rank: int
-    _global_ranks: Sequence[int]
-    _missing_ranks: Callable[[], list[int]]
-    _interval_s: float = _FIRST_CHECK_S
-    _next_check: float = field(default_factory=lambda: time.monotonic() + _FIRST_CHECK_S)
+    def __init__(
+        self,
+        store: Any,
+        rank: int,
+        global_ranks: Sequence[int],
+        missing_ranks: Callable[[], list[int]],
+    ) -> None:
+        self._store = store
+        self._rank = rank
+        self._global_ranks = global_ranks
+        self._missing_ranks = missing_ranks
+        self._interval_s = _FIRST_CHECK_S
+        self._next_check = time.monotonic() + self._interval_s
 
     def check(self) -> None:
         """Raises MemberUsesGloo if a check is due and the first missing rank has started Gloo."""
