@@ -110,7 +110,10 @@ class Job:
             self._report_root_cause()  # the remaining ranks were lost with their hosts
         self._outputs.finish()
         self._print_summary()
-        self._schedule.plan(*[(self._spec.grace_s, self._abandon)] * self._is_interrupted)
+        if self._is_interrupted:
+            self._schedule.plan((self._spec.grace_s, self._abandon))
+        else:
+            self._schedule.cancel()
         self._terminal.flush()
         while (self._terminal.backlog_bytes or self._parent.is_orphaned) and not self._is_abandoned:
             self._poll_once()
@@ -119,11 +122,11 @@ class Job:
 
     def _poll_once(self) -> None:
         generations = self._controller.generations
-        timers = self._schedule, self._group, self._parent.schedule, self._outputs
+        timers = self._schedule, self._group, self._parent, self._outputs
         timeouts = [timer.seconds_left() for timer in timers]
         timeouts.append(self._clock.limit(generations.seconds_left()))
         handle_ready(self._selector, min_timeout(*timeouts))
-        self._parent.schedule.tick()
+        self._parent.tick()
         self._replace_preempted_ranks()
         generations.advance()
         self._group.tick()
@@ -287,7 +290,7 @@ class Job:
         self._attempt += 1
         self._reported = []
         self._oom_kills_at_start = count_oom_kills()
-        self._schedule.plan()
+        self._schedule.cancel()
         self._group.finish_restart(self._attempt)
 
     def _give_up_restart(self) -> None:

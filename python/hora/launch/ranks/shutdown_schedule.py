@@ -23,6 +23,15 @@ class ShutdownSchedule:
             due += delay_s
             self._steps.append((due, action))
 
+    def cancel(self) -> None:
+        """Removes the pending steps."""
+        self._steps.clear()
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether a step has yet to run."""
+        return bool(self._steps)
+
     def seconds_left(self) -> float | None:
         """Returns the time until the next step, or None if there is none."""
         return max(0.0, self._steps[0][0] - time.monotonic()) if self._steps else None

@@ -115,7 +115,7 @@ class MultiHostGroup:
     @property
     def is_waiting_for_hosts(self) -> bool:
         """Whether all members were lost with their hosts and discovery may find new ones."""
-        return self._host_wait.seconds_left() is not None
+        return self._host_wait.is_pending
 
     # --- startup ---------------------------------------------------------------------------------
 
@@ -322,7 +322,7 @@ class MultiHostGroup:
         self._connect(agent)
 
     def _stop_discovery(self) -> None:
-        self._host_wait.plan()
+        self._host_wait.cancel()
         if self._discovery:
             self._discovery.close()
         self._discovery = None
@@ -479,7 +479,7 @@ class MultiHostGroup:
 
     def start_generation(self, generation: Generation) -> None:
         """Restarts the store with a new key and sends the generation to all agents."""
-        self._host_wait.plan()
+        self._host_wait.cancel()
         self._listener.on_new_generation(generation.size)
         hosts = [self._agents[index] for index, slots in enumerate(generation.hosts) if slots]
         try:

@@ -7,18 +7,18 @@ import os
 import selectors
 import signal
 import socket
+import time
 from collections.abc import Callable
 from functools import partial
 
 from hora.launch.output.terminal import Terminal
-from hora.launch.ranks.shutdown_schedule import ShutdownSchedule
 from hora.launch.supervisor.adoption import ACCEPTED, is_same_user
 
 
 class ParentWatch:
     """Owns a descriptor that reaches EOF when the launcher exits. Main thread only; never blocks.
 
-    ``schedule`` calls ``on_lost`` if the launcher exits and no other one adopts the job in time.
+    ``on_lost`` is called once the launcher has exited and no other one has adopted the job in time.
     """
 
     def __init__(
@@ -35,7 +35,7 @@ class ParentWatch:
         self._timeout_s = 0.0
         self._is_adopted = False
         self._fd: int | None = None
-        self.schedule = ShutdownSchedule()  # has a step while the job has no launcher
+        self._deadline: float | None = None  # set while the job has no launcher
         self._watch(fd)
 
     def allow_adoption(self, listener: socket.socket, timeout_s: float) -> None:
@@ -46,7 +46,17 @@ class ParentWatch:
     @property
     def is_orphaned(self) -> bool:
         """Whether the job waits for another launcher."""
-        return self.schedule.seconds_left() is not None
+        return self._deadline is not None
+
+    def seconds_left(self) -> float | None:
+        """Returns the time left for an adoption, or None while the job has a launcher."""
+        return None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+
+    def tick(self) -> None:
+        """Calls ``on_lost`` if the time for an adoption has expired."""
+        if self.seconds_left() == 0:
+            self._deadline = None
+            self._on_lost()
 
     def close(self, exit_code: int) -> None:
         """Sends the exit code to an adopting launcher, which cannot get it from waitpid."""
@@ -57,8 +67,7 @@ class ParentWatch:
                 os.write(self._fd, str(exit_code).encode())
 
     def _watch(self, fd: int) -> None:
-        self._fd = fd
-        self.schedule.plan()
+        self._fd, self._deadline = fd, None
         self._selector.register(fd, selectors.EVENT_READ, partial(self._read, fd))
 
     def _read(self, fd: int) -> None:
@@ -69,7 +78,7 @@ class ParentWatch:
         self._selector.unregister(fd)
         os.close(fd)
         self._fd = None
-        self.schedule.plan((self._timeout_s, self._on_lost))
+        self._deadline = time.monotonic() + self._timeout_s
         if self._listener:
             self._terminal.detach_output()
 
