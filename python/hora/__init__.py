@@ -31,7 +31,13 @@ from hora.compat.module_aliases import Finder
 from hora.version import __version__ as __version__
 
 if TYPE_CHECKING:
-    from hora.arrays import *  # noqa: F403
+    from hora.arrays import allgather as allgather
+    from hora.arrays import allreduce as allreduce
+    from hora.arrays import alltoall as alltoall
+    from hora.arrays import barrier as barrier
+    from hora.arrays import broadcast as broadcast
+    from hora.arrays import grouped_allreduce as grouped_allreduce
+    from hora.arrays import reducescatter as reducescatter
     from hora.core.ops import Adasum as Adasum
     from hora.core.ops import Average as Average
     from hora.core.ops import Max as Max
@@ -45,7 +51,15 @@ if TYPE_CHECKING:
     from hora.process_sets import add_process_set as add_process_set
     from hora.process_sets import global_process_set as global_process_set
     from hora.process_sets import remove_process_set as remove_process_set
-    from hora.runtime import *  # noqa: F403
+    from hora.runtime import cross_rank as cross_rank
+    from hora.runtime import cross_size as cross_size
+    from hora.runtime import init as init
+    from hora.runtime import is_initialized as is_initialized
+    from hora.runtime import local_rank as local_rank
+    from hora.runtime import local_size as local_size
+    from hora.runtime import rank as rank
+    from hora.runtime import shutdown as shutdown
+    from hora.runtime import size as size
 
 
 def _check_main_interpreter() -> None:

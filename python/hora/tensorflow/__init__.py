@@ -12,8 +12,43 @@ from __future__ import annotations
 
 from hora.compression import Compression, Compressor
 from hora.core.ops import Adasum, Average, Max, Min, Product, Sum
-from hora.frameworks import basics
-from hora.frameworks.basics import *  # noqa: F403
+from hora.frameworks.basics import (
+    DebugState,
+    HoraError,
+    HorovodInternalError,
+    HostsUpdatedInterrupt,
+    MismatchError,
+    ProcessSet,
+    UsageError,
+    add_process_set,
+    ccl_built,
+    cross_rank,
+    cross_size,
+    cuda_built,
+    ddl_built,
+    debug_state,
+    global_process_set,
+    gloo_built,
+    gloo_enabled,
+    init,
+    is_homogeneous,
+    is_initialized,
+    local_rank,
+    local_size,
+    metrics,
+    mpi_built,
+    mpi_enabled,
+    mpi_threads_supported,
+    nccl_built,
+    rank,
+    remove_process_set,
+    rocm_built,
+    set_log_level,
+    shutdown,
+    size,
+    start_timeline,
+    stop_timeline,
+)
 from hora.tensorflow import elastic
 from hora.tensorflow.objects import allgather_object, broadcast_object, broadcast_object_fn
 from hora.tensorflow.operations import (
@@ -43,13 +78,17 @@ from hora.tensorflow.topology import (
 )
 
 __all__ = [
-    "Adasum", "Average", "BroadcastGlobalVariablesHook", "Compression", "Compressor",
-    "DistributedGradientTape", "DistributedOptimizer", "Max", "Min",
-    "PartialDistributedGradientTape", "Product", "Sum", "SyncBatchNormalization", "allgather",
-    "allgather_object", "allreduce", "alltoall", "barrier", "broadcast", "broadcast_",
+    "Adasum", "Average", "BroadcastGlobalVariablesHook", "Compression", "Compressor", "DebugState",
+    "DistributedGradientTape", "DistributedOptimizer", "HoraError", "HorovodInternalError",
+    "HostsUpdatedInterrupt", "Max", "Min", "MismatchError", "PartialDistributedGradientTape",
+    "ProcessSet", "Product", "Sum", "SyncBatchNormalization", "UsageError", "add_process_set",
+    "allgather", "allgather_object", "allreduce", "alltoall", "barrier", "broadcast", "broadcast_",
     "broadcast_global_variables", "broadcast_object", "broadcast_object_fn", "broadcast_variables",
-    "elastic", "grouped_allgather", "grouped_allreduce", "grouped_reducescatter", "join",
-    "local_rank_op", "local_size_op", "process_set_included_op", "rank_op", "reducescatter",
-    "size_op",
+    "ccl_built", "cross_rank", "cross_size", "cuda_built", "ddl_built", "debug_state", "elastic",
+    "global_process_set", "gloo_built", "gloo_enabled", "grouped_allgather", "grouped_allreduce",
+    "grouped_reducescatter", "init", "is_homogeneous", "is_initialized", "join", "local_rank",
+    "local_rank_op", "local_size", "local_size_op", "metrics", "mpi_built", "mpi_enabled",
+    "mpi_threads_supported", "nccl_built", "process_set_included_op", "rank", "rank_op",
+    "reducescatter", "remove_process_set", "rocm_built", "set_log_level", "shutdown", "size",
+    "size_op", "start_timeline", "stop_timeline",
 ]  # fmt: skip
-__all__ += basics.__all__
