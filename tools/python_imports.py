@@ -1,7 +1,7 @@
 """The part of check_layers.py that sees ``import_module("hora…")``, which import-linter does not.
 
 Such a call must respect the layers of .importlinter unless UPWARD_IMPORTS lists it. No import of
-either kind may close a cycle between files.
+either kind may close a cycle between files, even under ``TYPE_CHECKING``.
 """
 
 import ast
@@ -26,7 +26,7 @@ UPWARD_IMPORTS = {
 
 def check_python_imports(contracts: Path, files: list[SourceFile]) -> Iterator[Problem]:
     """Yields the calls of import_module that go upward, and the imports of one cycle."""
-    sources = {_module_name(file.path): file for file in files if file.path.suffix == ".py"}
+    sources = {_module_name(file.path): file for file in files if not file.is_cpp}
     config = configparser.ConfigParser()
     config.read(contracts)
     graph: dict[str, dict[str, int]] = {name: {} for name in sources}
@@ -53,7 +53,7 @@ def _module_name(path: Path) -> str:
 
 
 def _imports(node: ast.AST) -> Iterator[tuple[int, list[str], bool]]:
-    """Yields the line of each import at run time, the modules it may mean, and if it is a call."""
+    """Yields the line of each import, the modules it may mean, and if it is a call."""
     if isinstance(node, ast.Import):
         yield from ((node.lineno, [alias.name], False) for alias in node.names)
     elif isinstance(node, ast.ImportFrom) and node.module:
@@ -62,8 +62,7 @@ def _imports(node: ast.AST) -> Iterator[tuple[int, list[str], bool]]:
     elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module"):
         names = [str(each.value) for each in node.args[:1] if isinstance(each, ast.Constant)]
         yield node.lineno, names, True
-    is_for_types = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
-    for child in node.orelse if is_for_types else ast.iter_child_nodes(node):
+    for child in ast.iter_child_nodes(node):
         yield from _imports(child)
 
 

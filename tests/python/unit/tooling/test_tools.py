@@ -104,6 +104,7 @@ def test_import_linter_reports_layers_cycles_and_unlisted_folders(tmp_path: Path
     shutil.copy(ROOT / ".importlinter", tmp_path)
     files = {
         "launch/new.py": "def f():\n    from hora import runtime\n",
+        "probes/new.py": "if TYPE_CHECKING:\n    from hora import runtime\n",
         "cli/a/__init__.py": "",
         "cli/a/low.py": "",
         "cli/a/high.py": "import hora.cli.b\n",
@@ -113,6 +114,7 @@ def test_import_linter_reports_layers_cycles_and_unlisted_folders(tmp_path: Path
     write(tmp_path / "python/hora", files)
     (problem,) = check_layers.check_imports(tmp_path)
     assert "hora.launch is not allowed to import hora.runtime" in problem.message
+    assert "hora.probes is not allowed to import hora.runtime" in problem.message
     assert "No cycles are allowed in hora.cli." in problem.message
     assert "- hora.newcomer" in problem.message
 
@@ -129,7 +131,9 @@ def test_import_linter_reports_layers_cycles_and_unlisted_folders(tmp_path: Path
           "core/b.py": "from hora.core import a"},
          [f"the import of hora.core.{name} is in a cycle" for name in "ab"]),
         ({"core/a.py": "if TYPE_CHECKING: import hora.core.b", "core/b.py": "import hora.core.a"},
-         []),
+         [f"the import of hora.core.{name} is in a cycle" for name in "ab"]),
+        ({"__init__.py": "if TYPE_CHECKING: import hora.runtime", "_core.pyi": "",
+          "runtime.py": "from hora import _core"}, []),
         ({"torch/distributed/design.py": "import_module('hora.legacy_c10d.backend')",
           "legacy_c10d/backend.py": "from hora.torch.distributed.design import design"},
          [f"the import of hora.{name} is in a cycle"
