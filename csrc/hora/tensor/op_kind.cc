@@ -1,13 +1,35 @@
 #include "hora/tensor/op_kind.h"
 
 namespace hora {
+namespace {
 
-std::string_view ToString(OpKind kind) {
-  static constexpr std::string_view kNames[] = {
-      "allreduce", "allgather", "broadcast", "barrier", "alltoall", "reducescatter", "join"};
-  static_assert(std::size(kNames) == kOpKindCount);
-  const int index = static_cast<int>(kind);
-  return index < kOpKindCount ? kNames[index] : "unknown operation";
+constexpr std::string_view kUnknownOperation = "unknown operation";
+
+constexpr std::string_view NameOf(OpKind kind) {
+  switch (kind) {
+    case OpKind::kAllreduce:
+      return "allreduce";
+    case OpKind::kAllgather:
+      return "allgather";
+    case OpKind::kBroadcast:
+      return "broadcast";
+    case OpKind::kBarrier:
+      return "barrier";
+    case OpKind::kAlltoall:
+      return "alltoall";
+    case OpKind::kReducescatter:
+      return "reducescatter";
+    case OpKind::kJoin:
+      return "join";
+  }
+  return kUnknownOperation;
 }
+
+static_assert(NameOf(static_cast<OpKind>(kOpKindCount)) == kUnknownOperation,
+              "kOpKindCount must count every OpKind");
+
+}  // namespace
+
+std::string_view ToString(OpKind kind) { return NameOf(kind); }
 
 }  // namespace hora

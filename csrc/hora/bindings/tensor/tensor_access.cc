@@ -24,7 +24,7 @@ std::optional<DType> ToDType(dlpack::DataType type) {
     std::uint8_t bits;
     DType dtype;
   };
-  static constexpr std::array<Row, kDTypeCount> kRows = {{
+  static constexpr auto kRows = std::to_array<Row>({
       {dlpack::kUInt, 8, DType::kUInt8},
       {dlpack::kInt, 8, DType::kInt8},
       {dlpack::kUInt, 16, DType::kUInt16},
@@ -46,7 +46,8 @@ std::optional<DType> ToDType(dlpack::DataType type) {
       {dlpack::kFloat8E5M2FNUZ, 8, DType::kFloat8E5M2FNUZ},
       {dlpack::kFloat8E8M0FNU, 8, DType::kFloat8E8M0FNU},
       {dlpack::kComplex, 32, DType::kComplex32},
-  }};
+  });
+  static_assert(kRows.size() == kDTypeCount, "every DType needs a row");
   for (const Row& row : kRows) {
     if (row.code == type.code && row.bits == type.bits && type.lanes == 1) return row.dtype;
   }
