@@ -19,6 +19,7 @@
 #include "hora/bindings/job_key.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
+#include "hora/engine/rack_probe.h"
 #include "hora/membership/bootstrap/launchers/detect.h"
 #include "hora/membership/bootstrap/launchers/horarun_launcher.h"
 #include "hora/membership/bootstrap/launchers/job_variables.h"
@@ -260,6 +261,16 @@ void BindEnvironment(py::module_& module) {
     return ValueOrRaise(RackLabelOf(BytesOf(host), [&](std::string_view name) {
       return name == "HORA_RACKS" ? BytesOf(racks) : "";
     }));
+  });
+  module.def("is_in_rack_list", [](const py::str& host, const py::str& racks) {
+    return IsInRackList(BytesOf(host), BytesOf(racks));
+  });
+  module.def("measurable_host_counts", [] {
+    std::vector<int> counts;
+    for (int hosts = 1; hosts <= kMaxMeasuredHosts; ++hosts) {
+      if (RackProbe::IsUseful(hosts)) counts.push_back(hosts);
+    }
+    return counts;
   });
   module.def("read_secret_file", [](const py::str& path) {
     return KeyToBytes(ValueOrRaise(ReadSecretFile(BytesOf(path))));

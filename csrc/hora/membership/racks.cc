@@ -29,21 +29,32 @@ bool NamesHost(std::string name, std::string host) {
   return name == host || host.starts_with(name + '.') || name.starts_with(host + '.');
 }
 
-// The labels sort in the order of the list. `*` stands for all hosts that the list does not name.
-Result<std::string> LabelInList(const std::string& list, const std::string& host) {
-  if (list == "none") return list;
-  std::vector<std::string> labels, others;
+// The label of each entry of HORA_RACKS that applies to a host. Labels sort in the list's order.
+struct MatchingLabels {
+  std::vector<std::string> by_name;
+  std::vector<std::string> by_wildcard;
+};
+
+MatchingLabels FindLabels(const std::string& list, const std::string& host) {
+  MatchingLabels found;
   std::istringstream racks(list);
   int number = 0;
   for (std::string rack; std::getline(racks, rack, '/');) {
     std::istringstream names(rack);
     const std::string label = fmt::format("rack {:03}", ++number);
     for (std::string name; std::getline(names, name, ',');) {
-      if (NamesHost(Trimmed(name), host)) labels.push_back(label);
-      if (Trimmed(name) == "*") others.push_back(label);
+      if (NamesHost(Trimmed(name), host)) found.by_name.push_back(label);
+      if (Trimmed(name) == "*") found.by_wildcard.push_back(label);
     }
   }
-  if (labels.empty()) labels = others;
+  return found;
+}
+
+// `*` stands for all hosts that the list does not name.
+Result<std::string> LabelInList(const std::string& list, const std::string& host) {
+  if (list == "none") return list;
+  const MatchingLabels found = FindLabels(list, host);
+  const auto& labels = found.by_name.empty() ? found.by_wildcard : found.by_name;
   if (labels.size() == 1) return labels.front();
   return Fail(Error(StatusCode::kInvalidArgument,
                     "HORA_RACKS (--racks) {} the host {}. Give `none`, `measure`, or each host's "
@@ -74,6 +85,10 @@ std::vector<int> Racks::Of(const std::vector<int>& hosts) const {
 }
 
 bool AsksForMeasurement(const std::string& list) { return Trimmed(list) == "measure"; }
+
+bool IsInRackList(const std::string& host, const std::string& list) {
+  return !FindLabels(list, host).by_name.empty();
+}
 
 Result<std::string> RackLabelOf(
     const std::string& host, const std::function<std::optional<std::string>(const char*)>& lookup) {

@@ -18,9 +18,11 @@ if TYPE_CHECKING:
     from hora._core import choose_server_address as choose_server_address
     from hora._core import host_identity as host_identity
     from hora._core import init_failure_message as init_failure_message
+    from hora._core import is_in_rack_list as is_in_rack_list
     from hora._core import job_id_of_key as job_id_of_key
     from hora._core import launcher_variables as launcher_variables
     from hora._core import make_offer as make_offer
+    from hora._core import measurable_host_counts as measurable_host_counts
     from hora._core import network_interfaces as network_interfaces
     from hora._core import other_addresses as other_addresses
     from hora._core import parse_slurm_counts as parse_slurm_counts

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
-import re
 import socket
 from collections.abc import Mapping, Sequence
 
@@ -19,7 +18,6 @@ from hora.membership.topology import HostLayout
 from hora.membership.unused_resources import unused_allocation_warnings, unused_process_warnings
 
 _MAX_SHOWN = 20
-_MEASURED = range(4, 33)  # the numbers of hosts whose racks the core can measure
 
 
 def check_hosts(
@@ -34,9 +32,8 @@ def check_hosts(
         unplaced = [host.address for host in used if rack_of(host, environ) is None]
         warnings += _rack_warnings(unplaced, environ[RACKS]) if unplaced and args.dry_run else []
     is_measured = environ.get(RACKS, "").strip() == "measure" and not args.script
-    if is_measured and args.dry_run and len(layout.sizes) not in _MEASURED:
-        needed = f"{_MEASURED[0]} to {_MEASURED[-1]} hosts, and this job has {len(layout.sizes)}"
-        warnings.append(f"--racks measure has no effect: it needs {needed}")
+    if is_measured and args.dry_run:
+        warnings += _measurement_warnings(len(layout.sizes))
     if args.slurm or args.mpi or args.script:  # the hosts come from there, or the ranks warn
         return warnings
     outer = {name: value for name, value in os.environ.items() if name != "WORLD_SIZE"}
@@ -48,7 +45,7 @@ def check_hosts(
 
 def _rack_warnings(hosts: Sequence[str], racks: str) -> list[str]:
     """Explains why ``racks`` gives no rack to these hosts."""
-    repeated = [host for host in hosts if _is_listed(host, racks)]
+    repeated = [host for host in hosts if native.is_in_rack_list(host, racks)]
     warnings = [f"--racks ({RACKS}) repeats the host {host}. List it once" for host in repeated]
     if unlisted := [host for host in hosts if host not in repeated]:
         warnings.append(
@@ -58,11 +55,13 @@ def _rack_warnings(hosts: Sequence[str], racks: str) -> list[str]:
     return warnings
 
 
-def _is_listed(host: str, racks: str) -> bool:
-    """Returns whether an entry names the host. Like the core, ignores case and a missing domain."""
-    own = f"{host.lower()}."
-    names = (f"{name.strip().lower()}." for name in re.split("[,/]", racks))
-    return any(own.startswith(name) or name.startswith(own) for name in names)
+def _measurement_warnings(host_count: int) -> list[str]:
+    """Returns a warning if the core does not measure the racks of this many hosts."""
+    counts = native.measurable_host_counts()
+    if host_count in counts:
+        return []
+    needed = f"{counts[0]} to {counts[-1]} hosts, and this job has {host_count}"
+    return [f"--racks measure has no effect: it needs {needed}"]
 
 
 def _hostfile_warnings(
