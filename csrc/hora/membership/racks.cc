@@ -7,6 +7,7 @@
 #include <string_view>
 
 #include "hora/base/format.h"
+#include "hora/membership/rack_list.h"
 
 namespace hora {
 namespace {

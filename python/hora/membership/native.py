@@ -8,30 +8,41 @@ from typing import TYPE_CHECKING
 from hora.errors import UsageError, core_import_message
 
 if TYPE_CHECKING:
-    from hora._core import HorarunLauncher as HorarunLauncher
-    from hora._core import Launcher as Launcher
-    from hora._core import RankRecord as RankRecord
-    from hora._core import Rendezvous as Rendezvous
-    from hora._core import RendezvousMonitor as RendezvousMonitor
-    from hora._core import StoreServer as StoreServer
-    from hora._core import choose_address as choose_address
-    from hora._core import choose_server_address as choose_server_address
-    from hora._core import host_identity as host_identity
-    from hora._core import init_failure_message as init_failure_message
-    from hora._core import is_in_rack_list as is_in_rack_list
-    from hora._core import job_id_of_key as job_id_of_key
-    from hora._core import launcher_variables as launcher_variables
-    from hora._core import make_offer as make_offer
-    from hora._core import measurable_host_counts as measurable_host_counts
-    from hora._core import network_interfaces as network_interfaces
-    from hora._core import other_addresses as other_addresses
-    from hora._core import parse_slurm_counts as parse_slurm_counts
-    from hora._core import place_rank as place_rank
-    from hora._core import rack_in_list as rack_in_list
-    from hora._core import reach as reach
-    from hora._core import read_offer as read_offer
-    from hora._core import read_secret_file as read_secret_file
-    from hora._core import report_init_failure as report_init_failure
+    from hora._core import (
+        HorarunLauncher,
+        Launcher,
+        RankRecord,
+        Rendezvous,
+        RendezvousMonitor,
+        StoreServer,
+        choose_address,
+        choose_server_address,
+        host_identity,
+        init_failure_message,
+        is_in_rack_list,
+        job_id_of_key,
+        launcher_variables,
+        make_offer,
+        measurable_host_counts,
+        network_interfaces,
+        other_addresses,
+        parse_slurm_counts,
+        place_rank,
+        rack_in_list,
+        reach,
+        read_offer,
+        read_secret_file,
+        report_init_failure,
+    )
+
+    __all__ = [
+        "HorarunLauncher", "Launcher", "RankRecord", "Rendezvous", "RendezvousMonitor",
+        "StoreServer", "choose_address", "choose_server_address", "host_identity",
+        "init_failure_message", "is_in_rack_list", "job_id_of_key", "launcher_variables",
+        "make_offer", "measurable_host_counts", "network_interfaces", "other_addresses",
+        "parse_slurm_counts", "place_rank", "rack_in_list", "reach", "read_offer",
+        "read_secret_file", "report_init_failure",
+    ]  # fmt: skip
 else:
 
     def __getattr__(name: str) -> object:
