@@ -21,6 +21,7 @@ from hora.launch.ranks.exit_status import (
     describe_running_failure,
     format_ranks,
     shell_code,
+    signal_hint,
     signal_name,
     summarize,
 )
@@ -77,6 +78,7 @@ class Job:
         self._exit_code: int | None = None  # None until an event ends the job
         self._failed: list[Rank] = []  # exited ranks whose root cause is not reported yet
         self._reported: list[Rank] = []
+        self._hints: list[str] = []  # about the reported failures; not printed yet
         self._root_cause_slot: int | None = None
         self._running_root_cause: Rank | None = None
         self._is_interrupted = self._is_killing = self._is_abandoned = False
@@ -110,6 +112,7 @@ class Job:
             self._report_root_cause()  # the remaining ranks were lost with their hosts
         self._outputs.finish()
         self._print_summary()
+        self._print_hints()
         if self._is_interrupted:
             self._schedule.plan((self._spec.grace_s, self._abandon))
         else:
@@ -201,6 +204,7 @@ class Job:
                 self._report_failure(rank)
         fatal = self._controller.recover(failed)
         if self._controller.is_recovering:
+            self._print_hints()
             self._terminate_unneeded_ranks()
         return fatal
 
@@ -210,7 +214,7 @@ class Job:
         if not ranks or not self._controller.is_recovering or self._exit_code is not None:
             return
         for rank in ranks:
-            self._terminal.note(f"{describe_failure(rank, 0)} while the other ranks train")
+            self._terminal.note(f"{describe_failure(rank)} while the other ranks train")
         self._controller.restart_failed(ranks)
         if not self._controller.has_enough_ranks:
             self._terminal.note(
@@ -259,8 +263,16 @@ class Job:
             oom_kills = rank.oom_kills
             if oom_kills is None:
                 oom_kills = count_oom_kills() - self._oom_kills_at_start
-            self._terminal.note(describe_failure(rank, oom_kills))
+            self._terminal.note(describe_failure(rank))
+            if hint := signal_hint(rank, oom_kills):
+                self._hints.append(f"rank {rank.slot} ({rank.location}): {hint}")
         return shell_code(rank.exit_code or 0)
+
+    def _print_hints(self) -> None:
+        """Prints the likely causes of the failures, once no traceback of a peer can follow."""
+        for hint in self._hints:
+            self._terminal.note(hint)
+        self._hints.clear()
 
     def _on_root_cause_exited(self, rank: Rank) -> None:
         """Uses the rank's exit code for the job, unless the rank announced one and was killed."""
@@ -286,6 +298,9 @@ class Job:
         return True
 
     def _finish_restart(self) -> None:
+        for rank in self._group.ranks:
+            self._outputs.drain(rank.slot)
+        self._print_hints()
         self._is_restarting = False
         self._attempt += 1
         self._reported = []

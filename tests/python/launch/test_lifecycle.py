@@ -61,6 +61,42 @@ def test_killed_rank_is_named_and_the_others_are_terminated(start):
     wait_until_gone(pids)
 
 
+# Rank 1 dies of a signal in the first attempt. Rank 0 prints its error only when the launcher
+# terminates it, which is after the launcher has reported rank 1.
+LATE_ERROR = """
+import os, resource, signal, sys
+if os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0":
+    sys.exit(0)
+if os.environ["RANK"] == "1":
+    open("go").read()
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    signal.raise_signal(signal.Signals[sys.argv[1]])
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+open("go", "w").close()
+signal.sigwait([signal.SIGTERM])
+raise ValueError("the peer is gone")
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "hint", "flags"),
+    [
+        ("SIGKILL", "memory", []),
+        ("SIGBUS", "full /dev/shm", []),
+        ("SIGKILL", "memory", ["--max-restarts=1"]),
+    ],
+)
+def test_hint_about_a_signal_follows_the_tracebacks(launch, fifo_folder, name, hint, flags):
+    _, _, err = launch(
+        "-np", "2", "--grace-period", "2", *flags, *python(LATE_ERROR), name, cwd=fifo_folder
+    )
+    before, after = err.split("ValueError: the peer is gone")
+    assert f"was killed by {name}" in before
+    assert hint not in before
+    assert after.count(hint) == 1
+    assert after.splitlines()[-1].startswith("hora: rank 1 (pid ")
+
+
 def test_other_ranks_get_the_grace_period_to_print_their_errors(launch, tmp_path):
     code = """
 import os, select, sys

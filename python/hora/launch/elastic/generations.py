@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from hora.launch.ranks.event_loop import min_timeout
-from hora.launch.ranks.exit_status import describe_failure
+from hora.launch.ranks.exit_status import describe_failure, signal_hint
 from hora.launch.ranks.worker_group import Rank
 from hora.membership import launcher_protocol as protocol
 from hora.membership.topology import HostLayout, RankTopology
@@ -169,7 +169,9 @@ class Generations:
         if self._min_size is not None:
             self.has_ended |= rank.slot in self.members
         elif rank.exit_code and not self._failure:
-            self._failure = describe_failure(rank, 0)
+            self._failure = describe_failure(rank)
+            if hint := signal_hint(rank, oom_kills=0):
+                self._failure += f"; {hint}"
         self._discard({rank.slot})
 
     def place(self, slots: Iterable[int], host: int) -> None:

@@ -33,21 +33,25 @@ def describe_exit(exit_code: int | None) -> str:
     return f"exited with code {exit_code}"
 
 
-def describe_failure(rank: Rank, oom_kills: int) -> str:
-    """Returns one sentence about a failed rank, with a hint at the cause if there is one."""
+def describe_failure(rank: Rank) -> str:
+    """Returns one sentence about a failed rank."""
     subject = f"rank {rank.slot} ({rank.location})"
     if rank.exit_report.eviction_reason:
         return f"{subject} was evicted: {rank.exit_report.eviction_reason}"
-    sentence = f"{subject} {describe_exit(rank.exit_code)}"
+    return f"{subject} {describe_exit(rank.exit_code)}"
+
+
+def signal_hint(rank: Rank, oom_kills: int) -> str:
+    """Returns the likely cause of the signal that killed a rank, or "" if none is known."""
+    if rank.exit_report.eviction_reason:
+        return ""
+    if rank.exit_code == -signal.SIGKILL and oom_kills > 0:
+        return "the kernel's out-of-memory killer ran during the job and probably chose this rank"
     if rank.exit_code == -signal.SIGKILL:
-        sentence += (
-            "; the kernel's out-of-memory killer ran during the job and probably chose this rank"
-            if oom_kills > 0
-            else "; unless you sent it, the host probably ran out of memory (see dmesg)"
-        )
-    elif rank.exit_code == -signal.SIGBUS:
-        sentence += "; a usual cause is a full /dev/shm (see df /dev/shm)"
-    return sentence
+        return "unless you sent SIGKILL, the host probably ran out of memory (see dmesg)"
+    if rank.exit_code == -signal.SIGBUS:
+        return "a usual cause of SIGBUS is a full /dev/shm (see df /dev/shm)"
+    return ""
 
 
 def describe_running_failure(rank: Rank, grace_s: float) -> str:
