@@ -101,6 +101,7 @@ def main(argv: Sequence[str]) -> int:
     try:
         sizes = bench_options.sizes_between(args.min_bytes, args.max_bytes, args.step_factor)
         operations = bench_options.select_operations(args.collectives)
+        bench_options.check_measurable(args.max_bytes, operations, args.dtype, args.num_proc)
         if args.json:
             args.json.open("a").close()  # An unwritable file must fail before the measurement.
     except ValueError as error:
@@ -128,5 +129,8 @@ def main(argv: Sequence[str]) -> int:
     if args.json:
         lines = (json.dumps(row, sort_keys=True) + "\n" for row in rows)
         args.json.write_text("".join(lines), encoding="utf-8")
+    if code:
+        print(f"# FAILED: the job ended with exit status {code}")
+        return code
     print(_summary(rows))
-    return code or int(any(metrics["wrong"] for metrics in _all_metrics(rows)))
+    return int(any(metrics["wrong"] for metrics in _all_metrics(rows)))

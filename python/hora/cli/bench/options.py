@@ -12,7 +12,18 @@ from hora.cli.arguments import ArgumentParser
 
 OPERATIONS = ("allreduce", "allgather", "broadcast", "reducescatter", "alltoall")
 REDUCTIONS = ("sum", "average", "min", "max", "product")
-_DTYPES = ("float32", "float64", "float16", "bfloat16", "uint8", "int8", "int16", "int32", "int64")
+_ITEM_BYTES = {
+    "float32": 4,
+    "float64": 8,
+    "float16": 2,
+    "bfloat16": 2,
+    "uint8": 1,
+    "int8": 1,
+    "int16": 2,
+    "int32": 4,
+    "int64": 8,
+}
+_DTYPES = tuple(_ITEM_BYTES)
 _UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
 
 
@@ -88,3 +99,18 @@ def select_operations(collectives: Sequence[str]) -> list[str]:
                 f"unknown collective {name!r}; choose from {', '.join(OPERATIONS)}, all"
             )
     return list(collectives)
+
+
+def min_elements(operation: str, ranks: int) -> int:
+    """Returns the smallest element count of a collective. Every count is a multiple of it."""
+    return 1 if operation in ("allreduce", "broadcast") else ranks
+
+
+def check_measurable(max_bytes: int, operations: Sequence[str], dtype: str, ranks: int) -> None:
+    """Raises ``ValueError`` if ``max_bytes`` is too small for all of the collectives."""
+    needed = _ITEM_BYTES[dtype] * min(min_elements(each, ranks) for each in operations)
+    if max_bytes < needed:
+        raise ValueError(
+            f"--max-bytes {max_bytes} is too small to measure {', '.join(operations)} of {dtype}. "
+            f"Pass at least {needed}"
+        )

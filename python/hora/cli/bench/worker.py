@@ -17,6 +17,7 @@ import torch
 
 import hora.torch as hvd
 from hora.cli.bench.collectives import Collective, GlooLibrary, HoraLibrary, Library, bus_factor
+from hora.cli.bench.options import min_elements
 
 ROUNDS = 5  # The libraries are interleaved in each round.
 
@@ -109,12 +110,12 @@ def run_benchmarks(options: dict[str, Any]) -> Iterator[dict[str, Any]]:
         libraries["gloo"] = GlooLibrary()
     dtype: torch.dtype = getattr(torch, options["dtype"])
     for op in options["operations"]:
+        unit = min_elements(op, hvd.size())
         for nbytes in options["sizes"]:
             count = nbytes // dtype.itemsize
-            if op not in ("allreduce", "broadcast"):
-                count -= count % hvd.size()
+            count -= count % unit
             if count == 0:
-                yield {"skipped": f"{op} of {nbytes} bytes: fewer elements than ranks"}
+                yield {"skipped": f"{op} of {nbytes} bytes: the minimum is {unit * dtype.itemsize}"}
                 continue
             collective = Collective(op, count, dtype, options["op"])
             rows = measure(libraries, collective, options["iters"], options["warmup"])

@@ -48,6 +48,31 @@ def test_usage_errors_end_with_code_2(argv, capsys):
     assert "hora bench: error:" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("arguments", "needed"),
+    [
+        ("-b 3 -e 3", 4),
+        ("-b 1 -e 1 -d bfloat16", 2),
+        ("all -b 1 -e 7 -d int64", 8),
+        ("allgather alltoall -np 3 -e 11", 12),
+    ],
+)
+def test_sizes_that_measure_nothing_are_rejected(arguments, needed, monkeypatch, capsys):
+    monkeypatch.setattr(bench.subprocess, "Popen", lambda *_, **__: pytest.fail("ranks started"))
+    with pytest.raises(SystemExit) as error:
+        main(["bench", *arguments.split()])
+    assert error.value.code == 2
+    assert f"Pass at least {needed}" in capsys.readouterr().err
+
+
+def test_failed_job_does_not_print_ok(monkeypatch, capsys):
+    job = mock.Mock(stdout=[], wait=lambda: 137)
+    monkeypatch.setattr(bench.subprocess, "Popen", lambda *_, **__: job)
+    assert main(["bench", "-b", "4", "-e", "4"]) == 137
+    output = capsys.readouterr().out
+    assert "FAILED" in output and "OK" not in output
+
+
 def test_expected_results():
     def results(op, reduction="sum"):
         collective = Collective(op, 4, torch.float32, reduction)
