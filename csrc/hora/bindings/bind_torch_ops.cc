@@ -12,6 +12,7 @@
 #include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/ops/submit.h"
+#include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/explanations.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/bindings/tensor/stream_sync.h"
@@ -82,6 +83,18 @@ Result<std::shared_ptr<ProcessSet>> Submit(const HoraCall& call, Operation& oper
   return set;
 }
 
+// LibTorch raises `message` as a plain RuntimeError. Records the exception for `status`, so that
+// unwrap_error can recover its class and its ranks. Requires the GIL.
+void RecordWrappedError(const Status& status, const std::string& message) {
+  try {
+    RaiseIfError(status);
+  } catch (const py::error_already_set& raised) {
+    raised.value().attr("args") =
+        py::make_tuple(py::bytes(message).attr("decode")("utf-8", "replace"));
+    py::module_::import("hora.membership.root_cause").attr("record_wrapped_error")(raised.value());
+  }
+}
+
 // Returns early if a signal handler raises. The exception cannot propagate through LibTorch, so it
 // becomes the error message; a KeyboardInterrupt is raised again when Python resumes.
 void WaitFor(ProcessSet& set, Operation& operation) {
@@ -89,6 +102,7 @@ void WaitFor(ProcessSet& set, Operation& operation) {
   try {
     WaitUntilDone(set, handle);
     operation.error = ExplainedMessage(handle.status());
+    RecordWrappedError(handle.status(), operation.error);
   } catch (const py::error_already_set& raised) {
     operation.error = fmt::format("'{}' was interrupted: {}", handle.name(), raised.what());
     if (raised.matches(PyExc_KeyboardInterrupt)) PyErr_SetInterrupt();
@@ -96,7 +110,10 @@ void WaitFor(ProcessSet& set, Operation& operation) {
   }
   if (operation.device == nullptr) return;
   const auto followed = operation.device->Follow(handle.outcome().on_device);
-  if (!followed && operation.error.empty()) operation.error = followed.error().message();
+  if (!followed && operation.error.empty()) {
+    operation.error = followed.error().message();
+    RecordWrappedError(followed.error(), operation.error);
+  }
 }
 
 void Run(const HoraCall* call, HoraResult* result) {
@@ -107,6 +124,7 @@ void Run(const HoraCall* call, HoraResult* result) {
       WaitFor(**set, *operation);
     } else {
       operation->error = set.error().message();
+      RecordWrappedError(set.error(), operation->error);
     }
   } catch (const std::exception& failure) {  // for example, not initialized
     operation->error = failure.what();

@@ -214,9 +214,7 @@ def _secondary_failure(error: BaseException | None, rank: int) -> SecondaryFailu
     """Returns a report if other ranks have caused ``error``, or None if ``rank`` has."""
     failure = classify_error(error, rank)
     if not failure.is_secondary:
-        # PyTorch turns the error of a future, as in DDP's backward pass, into a plain RuntimeError.
-        is_wrapped = type(error) is RuntimeError
-        return _failed_peer() if is_wrapped else None
+        return None
     report = SecondaryFailure(failure.ranks, failure.reason)
     return report if failure.ranks else _failed_peer() or report
 

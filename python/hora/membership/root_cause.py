@@ -6,7 +6,9 @@ all use this module, so that they report the same rank.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import copy
+from collections import deque
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -20,6 +22,8 @@ from hora.errors import (
 )
 
 _Key = TypeVar("_Key")
+# DDP raises the error of its first bucket, after each later bucket has failed with its own message.
+_wrapped_errors: deque[HoraError] = deque(maxlen=4096)
 
 
 @dataclass(frozen=True)
@@ -33,16 +37,48 @@ class FailureInfo:
     was_killed: bool = False  # a signal killed the process
 
 
+def record_wrapped_error(error: BaseException) -> None:
+    """Records the error of a future or of ``torch.ops.hora`` for ``unwrap_error``.
+
+    PyTorch's C++ code raises such an error as a plain ``RuntimeError`` that quotes its message.
+    """
+    if isinstance(error, HoraError):
+        _wrapped_errors.append(copy.copy(error))  # without the traceback, which holds tensors
+
+
+def unwrap_error(error: BaseException) -> BaseException:
+    """Returns a copy of the recorded error that ``error`` or its causes quote, or ``error``."""
+    for cause in _causes(error):
+        if isinstance(cause, HoraError):
+            break
+        if type(cause) is RuntimeError:
+            for recorded in reversed(list(_wrapped_errors)):  # another thread may append
+                if str(recorded) in str(cause):
+                    return copy.copy(recorded)
+    return error
+
+
+def _causes(error: BaseException) -> Iterator[BaseException]:
+    """Yields ``error`` and its ``raise ... from`` chain, which may be circular."""
+    visited = set()
+    cause: BaseException | None = error
+    while cause is not None and id(cause) not in visited:
+        visited.add(id(cause))
+        yield cause
+        cause = cause.__cause__
+
+
 def classify_error(error: BaseException | None, rank: int) -> FailureInfo:
     """Classifies the exception that ended ``rank``, following ``raise ... from`` chains."""
-    cause = error
-    while cause is not None:
+    if error is None:
+        return FailureInfo()
+    error = unwrap_error(error)
+    for cause in _causes(error):
         if isinstance(cause, StallError):  # raised on the waiting ranks and on the late ones
             has_waited = cause.late_rank is not None and rank not in cause.ranks
             return FailureInfo(has_waited, cause.reason, cause.ranks)
         if isinstance(cause, PeerFailedError | ShutDownError):
             return FailureInfo(True, cause.reason, cause.ranks)
-        cause = cause.__cause__
     if isinstance(error, HoraError):
         return FailureInfo(False, error.reason, error.ranks, isinstance(error, WaitTimeoutError))
     return FailureInfo()

@@ -36,7 +36,7 @@ from hora.diagnosis.summary import start_summary
 from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError, UsageError
 from hora.membership.rendezvous.rendezvous import Declined, DecliningStore, Rendezvous
 from hora.membership.topology import Bootstrap, single_rank_bootstrap
-from hora.torch.distributed.dist_errors import raising_dist_errors, store_error, unwrap_error
+from hora.torch.distributed.dist_errors import raising_dist_errors, store_error
 from hora.torch.distributed.gloo_peers import GlooDetector, incompatibility
 from hora.torch.distributed.host_only_calls import count_missing_plugin, is_plugin_missing
 
@@ -383,7 +383,7 @@ def _abort_on_uncaught_exception() -> None:
     """Reports the main thread's uncaught exception, if any, and aborts all groups with it."""
     error = uncaught_exception()
     if error is not None and Communicator._horarun_rank is not None:
-        report_exception(unwrap_error(error), Communicator._horarun_rank)
+        report_exception(error, Communicator._horarun_rank)
     if error is None or isinstance(error, (PeerFailedError, ShutDownError)):
         return
     deadline = time.monotonic() + _LAST_CALLS_S

@@ -7,10 +7,8 @@ raises a plain ``RuntimeError``, which is the base of every ``DistError``.
 from __future__ import annotations
 
 import contextlib
-import copy
 import copyreg
 import functools
-from collections import deque
 from collections.abc import Iterator
 from typing import Any, TypeVar
 
@@ -19,8 +17,6 @@ from torch.distributed import DistBackendError, DistError, DistNetworkError, Dis
 from hora.errors import ErrorReason, HoraError, PeerFailedError
 
 _Error = TypeVar("_Error", bound=BaseException)
-# DDP raises the error of its first bucket, after each later bucket has failed with its own message.
-_future_errors: deque[HoraError] = deque(maxlen=4096)
 
 
 def add_dist_class(error: _Error, dist_class: type | None = None) -> _Error:
@@ -51,18 +47,6 @@ def raising_dist_errors() -> Iterator[None]:
     except HoraError as error:
         add_dist_class(error)
         raise
-
-
-def record_future_error(error: Exception) -> None:
-    """Records the error of a future for ``unwrap_error``."""
-    if isinstance(error, HoraError):
-        _future_errors.append(copy.copy(error))  # without the traceback, which holds tensors
-
-
-def unwrap_error(error: BaseException) -> BaseException:
-    """Returns the error of a future that PyTorch has quoted in a plain RuntimeError, if any."""
-    causes = list(_future_errors) if type(error) is RuntimeError else []
-    return next((cause for cause in causes if str(cause) in str(error)), error)
 
 
 def _dist_class_for(error: HoraError) -> type | None:

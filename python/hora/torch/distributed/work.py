@@ -15,8 +15,9 @@ from torch._C._distributed_c10d import Work as TorchWork
 
 from hora import _core
 from hora.errors import HoraError, StallError, WaitTimeoutError
+from hora.membership.root_cause import record_wrapped_error
 from hora.torch.distributed import flight_recorder
-from hora.torch.distributed.dist_errors import add_dist_class, record_future_error
+from hora.torch.distributed.dist_errors import add_dist_class
 from hora.torch.distributed.methods import METHODS, gloo_value, tensors_in
 from hora.torch.distributed.output_copy import OutputCopy, use_stream
 
@@ -294,7 +295,6 @@ class CompletionThread:
         """Without ``is_ordered`` each work gets a thread, so that none delays another."""
         self.gloo_size = gloo_size  # the size of a group whose futures have the values of Gloo's
         self.prefers_inline = prefers_inline  # communication cannot overlap with computation
-        self.last_error: Exception | None = None  # the last error that was set on a future
         self._is_ordered = is_ordered
         self._tasks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -352,8 +352,7 @@ class CompletionThread:
                 work._wait(None)
             except Exception as error:
                 work._notify()
-                self.last_error = error
-                record_future_error(error)
+                record_wrapped_error(error)
                 if (promise := self._promises.pop(id(work), None)) is not None:
                     promise.set_exception(error)
                 return False

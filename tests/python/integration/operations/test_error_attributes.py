@@ -60,6 +60,32 @@ if rank == 1:
     assert (death.value.reason, death.value.ranks) == (ErrorReason.PEER_EXITED, (2,))
 """
 
+_WRAPPED_ERRORS = """
+import os, pytest, torch
+import torch.distributed as dist
+import hora.torch as hvd
+import hora.torch.operations.custom_ops
+from hora.membership.root_cause import classify_error
+hvd.init()
+dist.init_process_group("hora")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+loss = model(torch.ones(1)).sum()
+if hvd.rank() == 1:
+    dist.recv(torch.ones(1), 0)  # an earlier exit could fail the constructor on rank 0
+    os._exit(0)
+dist.send(torch.ones(1), 1)
+
+def call_operator():
+    torch.ops.hora.allreduce(torch.ones(1), "x", int(hvd.Sum), 1.0, 1.0, 0)
+
+for call in (call_operator, call_operator, loss.backward):  # the engine has failed after the first
+    with pytest.raises(RuntimeError) as raised:
+        call()
+    failure = classify_error(raised.value, 0)
+    assert (failure.is_secondary, failure.ranks) == (True, (1,)), raised.value
+assert not classify_error(RuntimeError("the loss is NaN"), 0).is_secondary
+"""
+
 
 def run_on_ranks(ranks, script, **environ):
     """Runs the script and asserts that every rank passes its own assertions."""
@@ -69,6 +95,10 @@ def run_on_ranks(ranks, script, **environ):
         capture_output=True, text=True, timeout=300, check=False,
     )  # fmt: skip
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_lost_rank_is_recognized_in_the_errors_of_ddp_and_of_custom_operators():
+    run_on_ranks(2, _WRAPPED_ERRORS)
 
 
 def test_stall_and_mismatch_carry_all_their_ranks():

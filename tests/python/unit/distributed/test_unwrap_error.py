@@ -4,6 +4,7 @@ from collections import deque
 
 import pytest
 from hora.errors import ErrorReason, PeerFailedError
+from hora.membership import root_cause
 
 pytestmark = pytest.mark.torch_version
 
@@ -14,7 +15,7 @@ torch = pytest.importorskip("torch")
 def dist_errors(monkeypatch):
     from hora.torch.distributed import dist_errors
 
-    monkeypatch.setattr(dist_errors, "_future_errors", deque())
+    monkeypatch.setattr(root_cause, "_wrapped_errors", deque())
     return dist_errors
 
 
@@ -24,7 +25,7 @@ def fail_future(dist_errors, call, rank):
     error = PeerFailedError(message, reason=ErrorReason.PEER_EXITED, ranks=[rank])
     promise = torch.futures.Future()
     future = promise.then(lambda done: done.value())
-    dist_errors.record_future_error(dist_errors.add_dist_class(error))
+    root_cause.record_wrapped_error(dist_errors.add_dist_class(error))
     promise.set_exception(error)
     with pytest.raises(RuntimeError) as raised:
         future.wait()
@@ -35,7 +36,7 @@ def fail_future(dist_errors, call, rank):
 def test_error_of_any_failed_future_is_unwrapped(dist_errors):
     wrapped = {rank: fail_future(dist_errors, 10 + rank, rank) for rank in (1, 2, 3)}
     for rank, error in wrapped.items():
-        cause = dist_errors.unwrap_error(error)
+        cause = root_cause.unwrap_error(error)
         assert isinstance(cause, PeerFailedError)
         assert (cause.reason, cause.ranks) == (ErrorReason.PEER_EXITED, (rank,))
 
@@ -43,4 +44,17 @@ def test_error_of_any_failed_future_is_unwrapped(dist_errors):
 def test_own_error_after_a_caught_failure_is_not_unwrapped(dist_errors):
     caught = fail_future(dist_errors, 1, rank=1)
     for own in (RuntimeError("the loss is NaN"), ValueError(str(caught))):
-        assert dist_errors.unwrap_error(own) is own
+        assert root_cause.unwrap_error(own) is own
+
+
+def test_error_that_is_raised_from_a_wrapped_one_is_secondary(dist_errors):
+    error = RuntimeError("the pipeline stage has failed")
+    error.__cause__ = fail_future(dist_errors, 1, rank=2)
+    failure = root_cause.classify_error(error, rank=0)
+    assert (failure.is_secondary, failure.ranks) == (True, (2,))
+
+
+def test_error_that_is_its_own_cause_is_classified():
+    error = RuntimeError("the loss is NaN")
+    error.__cause__ = error
+    assert not root_cause.classify_error(error, rank=0).is_secondary

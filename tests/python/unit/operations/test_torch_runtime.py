@@ -113,6 +113,12 @@ def test_secondary_failure_does_not_abort_the_group(end_with, error, ranks):
     assert end_with(error) == ranks
 
 
+def test_own_runtime_error_after_a_lost_rank_is_not_secondary(end_with, monkeypatch):
+    monkeypatch.setattr(_core, "failed_rank", lambda: 1)
+    reports = end_with(RuntimeError("the loss is NaN"))
+    assert reports == ["rank 0 ended with RuntimeError: the loss is NaN", "code 1"]
+
+
 def test_late_rank_reports_its_own_failure(end_with):
     assert "code 1" in end_with(stall_by(0, 1))
 

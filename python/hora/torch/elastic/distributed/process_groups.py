@@ -36,6 +36,7 @@ from hora.errors import (
     UsageError,
 )
 from hora.membership import detect, launcher_protocol
+from hora.membership.root_cause import unwrap_error
 from hora.membership.store import LOOPBACK, choose_address, split_endpoint
 from hora.membership.topology import Bootstrap
 from hora.probes.offers import Listeners, first_routable, reach
@@ -160,7 +161,8 @@ class GroupRecovery:
                     "or after the function"
                 )
         except RuntimeError as error:
-            cause = _cause_of(error)
+            unwrapped = unwrap_error(error)
+            cause = unwrapped if isinstance(unwrapped, _RANK_LOST) else error
             is_fatal = isinstance(cause, (UsageError, MismatchError))
             if isinstance(cause, (HoraError, HostsUpdatedInterrupt)) and not is_fatal:
                 self._disconnect()
@@ -305,14 +307,6 @@ def _raise_if_rank_lost() -> None:
             reason=ErrorReason.PEER_EXITED,
             ranks=[rank],
         )
-
-
-def _cause_of(error: RuntimeError) -> BaseException:
-    """Returns the loss of a rank that PyTorch has reraised as ``error``, or else ``error``."""
-    if isinstance(error, (HoraError, HostsUpdatedInterrupt)):
-        return error
-    errors = (group.last_error for group in _groups())
-    return next((cause for cause in errors if isinstance(cause, _RANK_LOST)), error)
 
 
 def _destroy_groups_except(kept: list[dist.ProcessGroup]) -> None:
