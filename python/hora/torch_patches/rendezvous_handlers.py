@@ -14,10 +14,10 @@ import importlib
 import os
 import sys
 from collections.abc import Callable, Iterator
-from types import FrameType
 from typing import Any
 
 from hora.errors import UsageError
+from hora.torch_patches import callers
 
 _Handler = Callable[..., Iterator[Any]]
 
@@ -34,7 +34,7 @@ def _wrap(original: _Handler) -> _Handler:
     @functools.wraps(original)
     def handler(url: str, *args: Any, **kwargs: Any) -> Iterator[Any]:
         results = original(url, *args, **kwargs)  # a generator, which has not started
-        if not _is_for_hora(sys._getframe(1)):
+        if not _is_for_hora(callers.requested_backend()):
             if os.environ.get("HORA_COMPRESS") and os.environ.get("RANK") == "0":
                 importlib.import_module("hora.config.compress_report").report_at_exit_if_unused(0)
             return results
@@ -44,12 +44,9 @@ def _wrap(original: _Handler) -> _Handler:
     return handler
 
 
-def _is_for_hora(frame: FrameType | None) -> bool:
-    """Reads the argument of ``init_process_group``, which PyTorch does not pass to a handler."""
-    while frame is not None and frame.f_code.co_name != "init_process_group":
-        frame = frame.f_back
-    backend = None if frame is None else frame.f_locals.get("backend")
-    if not isinstance(backend, str):
+def _is_for_hora(backend: str | None) -> bool:
+    """Returns whether this argument of ``init_process_group`` leads to a group of hora."""
+    if backend is None:
         return False
     if "hora" in backend:
         return True

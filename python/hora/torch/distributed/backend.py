@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Sequence
-from types import FrameType
 from typing import Any
 
 import torch
@@ -16,15 +14,11 @@ from hora.torch.distributed.collectives import backend_of
 from hora.torch.distributed.communicator import GroupSpec, rendezvous_in_place_of_gloo
 from hora.torch.distributed.device_group import DeviceForwarding
 from hora.torch.distributed.work import Work
+from hora.torch_patches import callers
 from hora.torch_patches.ddp_logger import patch_ddp_logger
 from hora.torch_patches.gloo_switch import StayOnGloo, keeping_gloo
 
 dist: Any = torch.distributed  # typed as Any because older stubs lack BackendBase
-# The modules that call DDP's reducer: in a backward pass, and on a rank that has joined.
-_REDUCER_CALLERS = ("torch.autograd.graph", "torch.nn.parallel.distributed")
-# The modules that call the operators of an FX graph in place of its generated code.
-_GRAPH_RUNNERS = ("torch.fx.interpreter", "torch._higher_order_ops.effects")
-_OWN_PACKAGES = (__package__, "hora.torch_patches")  # a patch may wrap the CUDA kernel
 _GLOO_CLASS_MEMBERS = ("Device", "_Options", "create_device", "create_default_device")
 
 
@@ -90,7 +84,11 @@ class HoraBackend(DeviceForwarding, dist.BackendBase):  # type: ignore[misc]
         ``TensorList``. Python can create such a future only in the completed state.
         """
         work = self._dispatch("allreduce", (tensors, opts, *more), named)
-        if work._outputs and work._outputs[0].dtype is torch.float16 and _is_called_by_reducer():
+        if (
+            work._outputs
+            and work._outputs[0].dtype is torch.float16
+            and callers.is_called_by_reducer()
+        ):
             work.wait()
             state: Any = torch._C
             work._future = state.fork(lambda: work._outputs)
@@ -108,7 +106,7 @@ class HoraBackend(DeviceForwarding, dist.BackendBase):  # type: ignore[misc]
 
     def _track(self, work: Work) -> Work:
         """Waits for a call of a traced graph, which lacks the program's ``wait()``."""
-        if _is_called_by_graph(4):
+        if callers.is_called_by_graph(4):
             work.wait()
         return super()._track(work)
 
@@ -137,36 +135,9 @@ class HoraBackend(DeviceForwarding, dist.BackendBase):  # type: ignore[misc]
 Group = HoraBackend
 
 
-def _caller(depth: int) -> FrameType | None:
-    """Returns the frame that has called the backend. The first ``depth`` frames must be hora's."""
-    frame: FrameType | None = sys._getframe(depth)
-    while frame is not None and frame.f_globals.get("__package__") in _OWN_PACKAGES:
-        frame = frame.f_back
-    return frame
-
-
-def _is_called_by_reducer() -> bool:
-    """Returns whether DDP's C++ code has called hora without a Python hook in between."""
-    frame = _caller(2)
-    return frame is None or frame.f_globals.get("__name__") in _REDUCER_CALLERS  # None on a GPU
-
-
-def _is_called_by_graph(depth: int) -> bool:
-    """Returns whether an FX graph has called an operator of ``torch.ops.c10d``.
-
-    Such a graph discards the work. Functional collectives have their own operators, and a wait.
-    """
-    frame = _caller(depth)
-    if frame is None or frame.f_globals.get("__name__") != "torch._ops" or frame.f_back is None:
-        return False
-    names = frame.f_back.f_globals
-    is_graph = "fx_pytree" in names or names.get("__name__") in _GRAPH_RUNNERS
-    return is_graph and getattr(frame.f_locals.get("self"), "namespace", None) == "c10d"
-
-
 def _reject_receive_in_graph() -> None:
     """Raises ``UsageError`` in a graph. An immediate wait could deadlock an exchange."""
-    if _is_called_by_graph(3):
+    if callers.is_called_by_graph(3):
         raise UsageError(
             "recv: a graph of make_fx or AOTAutograd would not wait for this message. Use "
             "torch.compile, or move the call out of the traced function"

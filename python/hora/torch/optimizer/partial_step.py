@@ -28,6 +28,7 @@ from hora.torch.optimizer.independence import combines_parameters, creates_alias
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer.step_hooks import has_step_hooks, without_step_hooks
+from hora.torch_patches import callers
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -144,7 +145,7 @@ class SplitCheck:
         """Issues the warning if it is due, and returns False."""
         if not self._has_warned and self._is_first_rank():
             message = f"{self._fallback}, because {reason}. {advice}"
-            warnings.warn(message, stacklevel=_stacklevel_of_script())
+            warnings.warn(message, stacklevel=callers.stacklevel_of_script())
         self._has_warned = True
         return False
 
@@ -305,11 +306,3 @@ def _layers(function: Any) -> Iterator[Any]:
         function = function.__func__ if inspect.ismethod(function) else function
         yield function
         function = getattr(function, "__wrapped__", None)
-
-
-def _stacklevel_of_script() -> int:
-    """Returns the ``stacklevel`` of the innermost frame outside of hora and PyTorch."""
-    frame, level = inspect.currentframe(), 0
-    while frame and frame.f_globals.get("__name__", "").startswith(("hora.", "torch.")):
-        frame, level = frame.f_back, level + 1
-    return level

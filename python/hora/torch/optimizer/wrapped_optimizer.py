@@ -8,7 +8,6 @@ an optimizer twice.
 from __future__ import annotations
 
 import inspect
-import sys
 from collections import defaultdict
 from collections.abc import Callable
 from functools import cache
@@ -18,6 +17,7 @@ import torch
 
 from hora.errors import UsageError
 from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch_patches import callers
 
 # Attributes that GradScaler sets on an optimizer for one step; see DistributedOptimizer.
 _GRAD_SCALER_ATTRIBUTES = frozenset({"found_inf", "grad_scale"})
@@ -65,7 +65,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         """The wrapped optimizer's attributes, which libraries copy to build their own wrappers."""
         inner = self._attributes.get("_inner")
         # The guards of torch.compile bypass this property, so its tracer must see the same dict.
-        is_tracer = sys._getframe(1).f_globals.get("__name__", "").startswith("torch._dynamo")
+        is_tracer = callers.is_called_by_dynamo()
         return self._attributes if inner is None or is_tracer else inner.__dict__
 
     @property

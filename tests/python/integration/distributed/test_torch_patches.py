@@ -48,7 +48,14 @@ def test_manual_has_a_row_for_each_module_of_patches():
     folders = "torch_patches", "legacy_c10d/patches"
     modules = {x.stem for each in folders for x in (ROOT / "python/hora" / each).glob("[a-z]*.py")}
     rows = re.findall(r"^\| \[(\w+)\]\(\S+patches/", MANUAL.read_text(), re.MULTILINE)
-    without_patch = {"private_names", "dynamo", "replace_gloo", "gloo_switch", "gloo_joining"}
+    without_patch = {
+        "callers",
+        "private_names",
+        "dynamo",
+        "replace_gloo",
+        "gloo_switch",
+        "gloo_joining",
+    }
     assert set(rows) == modules - without_patch
 
 

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import copy
-import sys
-import traceback
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
 from typing import Any
 
 import torch
@@ -18,8 +15,7 @@ from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.codec_policy import LossScale, scale_residuals
 from hora.torch.operations.residual_guard import ResidualGuard
 from hora.torch.optimizer.replica_check import allreduce_max
-
-_MAX_STACK_DEPTH = 6  # training frameworks add wrappers between a scaler and its optimizer
+from hora.torch_patches import callers
 
 
 def average_residuals(residuals: Sequence[torch.Tensor], process_set: ProcessSet) -> None:
@@ -73,14 +69,12 @@ class ErrorFeedback:
         There is no other way to learn the loss scale, which a scaler hides from its optimizer.
         ``scales_residuals`` means that the values sent, and so the residuals, include that scale.
         """
-        for frame, _ in islice(traceback.walk_stack(sys._getframe(1)), _MAX_STACK_DEPTH):
-            if "step" not in frame.f_code.co_name and "unscale" not in frame.f_code.co_name:
-                continue  # reading f_locals is slow, and keeps the frame's variables alive
-            if isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):
-                self.scaler, self._is_scaled = scaler, scales_residuals
-                self._track_scale()
-                return True
-        return False
+        scaler = callers.calling_scaler()
+        if scaler is None:
+            return False
+        self.scaler, self._is_scaled = scaler, scales_residuals
+        self._track_scale()
+        return True
 
     def rescale(self, mean_weight: float) -> None:
         """Rescales the residuals to match the gradients that are about to be sent."""

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import gc
-import sys
-import traceback
 
 import torch
 from torch.utils.hooks import RemovableHandle
 
 from hora.errors import UsageError
+from hora.torch_patches import callers
 
 SHARED_CAUSE = (
     "it belongs to two distributed optimizers, and the other one reduces it. Use one optimizer "
@@ -23,7 +22,7 @@ def extra_backward_error(name: str, passes: int) -> UsageError:
     cause = (
         "a layer that is used more than once in checkpoint(…, use_reentrant=True) gets a "
         "gradient each time: pass use_reentrant=False"
-        if _in_reentrant_checkpoint()
+        if callers.is_in_reentrant_checkpoint()
         else "call step() (or synchronize()) in between, set backward_passes_per_step to the "
         f"number of backward passes ({passes} now), or put all but the last into "
         "optimizer.no_sync(). An optimizer that computes gradients twice for a step (SAM) goes "
@@ -81,12 +80,6 @@ def modified_gradient_error(
         f"the gradient of {owner} was changed between backward() and step(), while it was being "
         f"reduced: {cause}"
     )
-
-
-def _in_reentrant_checkpoint() -> bool:
-    codes = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
-    files = (code.co_filename.replace("\\", "/") for code in codes if code.co_name == "backward")
-    return any(file.endswith("torch/utils/checkpoint.py") for file in files)
 
 
 def _has_later_hook(parameter: torch.Tensor | None, hook: RemovableHandle | None) -> bool:
