@@ -43,6 +43,32 @@ UNBOUNDED_WAIT = re.compile(
 
 THREAD_START = re.compile(r"\bstd::(j?thread( \w+)?[({]|async\()|\bpthread_create\(")
 
+# The functions and modules that read stack frames, bytecode or the garbage collector's objects.
+INSPECTION = re.compile(
+    r"sys\.(_getframe|_current_frames)"
+    r"|inspect\.(currentframe|stack|getouterframes)"
+    r"|traceback\.(walk_stack|extract_stack)"
+    r"|gc\.(get_objects|get_referents|get_referrers)"
+    r"|(dis|opcode)(\.\w+)?"
+)
+# The files of python/hora that may use them, each with its test in tests/python.
+INSPECTING_FILES = {
+    # These match PyTorch's code or objects. The test has the marker torch_version.
+    "torch_patches/callers.py": "unit/distributed/test_callers.py",
+    "torch/elastic/state/loader_passes.py": "unit/distributed/test_callers.py",
+    "torch/elastic/state/unfinished_passes.py": "unit/distributed/test_callers.py",
+    "torch/optimizer/reducer/usage_errors.py": "unit/distributed/test_callers.py",
+    # These depend on Python or on the script, and match no name in PyTorch's frames.
+    "_internal/stack_trace.py": "unit/diagnosis/test_situations.py",
+    "core/exit_hooks.py": "integration/distributed/test_distributed.py",
+    "elastic/retry_loop.py": "integration/elastic/test_elastic_stages.py",
+    "elastic/stages/signature.py": "unit/elastic/test_stage_records.py",
+    "recovery/attributes.py": "unit/recovery/test_trainer_identity.py",
+    "recovery/script_position.py": "unit/recovery/test_trainer_identity.py",
+    "torch/algorithms/sharded/retired_storages.py": "parallel/algorithms/test_sharded_update.py",
+    "torch/optimizer/aliases.py": "parallel/optimizer/test_partial_step.py",
+}
+
 FileRule = Callable[[SourceFile], Iterator[Problem]]
 
 
@@ -181,6 +207,38 @@ def untested_sources(root: Path, sources: list[SourceFile]) -> Iterator[Problem]
             yield Problem(TESTED_ELSEWHERE, number, f"tests/{test} does not exist")
 
 
+def confined_inspection(root: Path, sources: list[SourceFile]) -> Iterator[Problem]:
+    """Rejects INSPECTION outside of INSPECTING_FILES, and outdated entries of that list."""
+    for source in sources:
+        if source.is_cpp or source.path.parts[0] != "python":
+            continue
+        uses = [(line, name) for line, name in _used_names(source) if INSPECTION.fullmatch(name)]
+        test = INSPECTING_FILES.get(source.path.as_posix().removeprefix("python/hora/"))
+        if test is None:
+            advice = "use torch_patches/callers.py, or list the file in INSPECTING_FILES"
+            yield from (source.problem(line, f"{name}: {advice}") for line, name in uses)
+        elif not uses:
+            yield source.problem(1, "the file inspects nothing: remove it from INSPECTING_FILES")
+        elif not (root / "tests/python" / test).exists():
+            yield source.problem(1, f"its test tests/python/{test} does not exist")
+
+
+def _used_names(source: SourceFile) -> Iterator[tuple[int, str]]:
+    """Yields the line and the dotted name of each import, and of each attribute of a module."""
+    nodes = list(ast.walk(ast.parse(source.text)))
+    modules = {}
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            modules.update({alias.asname or alias.name: alias.name for alias in node.names})
+            yield from ((node.lineno, alias.name) for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield from ((node.lineno, f"{node.module}.{alias.name}") for alias in node.names)
+    for node in nodes:
+        match node:
+            case ast.Attribute(ast.Name(name), attribute) if name in modules:
+                yield node.lineno, f"{modules[name]}.{attribute}"
+
+
 def readme_size(root: Path) -> Iterator[Problem]:
     """Limits the length of the README; details belong in docs/."""
     readme = root / "README.md"
@@ -207,6 +265,7 @@ def check(root: Path) -> tuple[int, list[Problem]]:
     problems = [p for source in sources for rule in FILE_RULES for p in rule(source)]
     problems += dead_headers(sources)
     problems += untested_sources(root, sources)
+    problems += confined_inspection(root, sources)
     problems += readme_size(root)
     problems += folder_lists(root)
     problems += check_links(root)

@@ -5,10 +5,12 @@ Reading a stream, even in a forked process, could consume a file, pipe or queue 
 
 from __future__ import annotations
 
+import dis
 import enum
 import functools
 import gc
 import hashlib
+import inspect
 import numbers
 import re
 import sys
@@ -96,6 +98,17 @@ def is_library_class(kind: type) -> bool:
     module = str(kind.__module__)
     file = str(getattr(sys.modules.get(module), "__file__", ""))
     return module.partition(".")[0] in sys.stdlib_module_names or "-packages/" in file
+
+
+def library_attributes(kind: type) -> set[str]:
+    """Returns the names that the library's base classes of a script's trainer define or assign."""
+    names: set[str] = set()
+    for base in filter(is_library_class, kind.__mro__):
+        names.update(vars(base))
+        for method in filter(inspect.isfunction, vars(base).values()):
+            instructions = dis.get_instructions(inspect.unwrap(method))
+            names.update(each.argval for each in instructions if each.opname == "STORE_ATTR")
+    return names
 
 
 def _stride(length: int) -> int:

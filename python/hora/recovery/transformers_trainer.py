@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import dis
 import functools
-import inspect
 import json
 import os
 import time
@@ -25,7 +23,7 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from hora.recovery.activation import notify
 from hora.recovery.attribute_state import AttributeState, Owner
-from hora.recovery.attributes import is_library_class
+from hora.recovery.attributes import is_library_class, library_attributes
 from hora.recovery.fingerprints import (
     data_digest,
     model_settings,
@@ -161,7 +159,7 @@ class _CommitCallback(transformers.TrainerCallback):
             name += f"[{len(owners)}]" if name in owners else ""
             owners[name] = Owner(callback, has_own_state=isinstance(callback, ExportableState))
         if not is_library_class(kind := type(self._trainer)):
-            owners[kind.__name__] = Owner(self._trainer, ignored=_library_attributes(kind))
+            owners[kind.__name__] = Owner(self._trainer, ignored=library_attributes(kind))
         self._attributes = AttributeState(model, owners)
         self._batches.begin_training()
         self._trained.update(() if self._saved else trainable_names(model))
@@ -254,17 +252,6 @@ class _CommitCallback(transformers.TrainerCallback):
             "weights": self._digest_weights(),
         }
         torch.save(saved, directory / self._file)
-
-
-def _library_attributes(kind: type) -> set[str]:
-    """Returns the names that the library's base classes of a script's trainer define or assign."""
-    names: set[str] = set()
-    for base in filter(is_library_class, kind.__mro__):
-        names.update(vars(base))
-        for method in filter(inspect.isfunction, vars(base).values()):
-            instructions = dis.get_instructions(inspect.unwrap(method))
-            names.update(each.argval for each in instructions if each.opname == "STORE_ATTR")
-    return names
 
 
 def _save_model(trainer: Any, directory: Path) -> None:

@@ -7,6 +7,7 @@ import os
 import re
 import runpy
 import textwrap
+import threading
 from pathlib import Path
 
 import numpy
@@ -16,7 +17,7 @@ torch = pytest.importorskip("torch")
 
 from hora.errors import UsageError  # noqa: E402
 from hora.recovery import commit_store  # noqa: E402
-from hora.recovery.attributes import attributes_digest  # noqa: E402
+from hora.recovery.attributes import attributes_digest, library_attributes  # noqa: E402
 from hora.recovery.fingerprints import DataDigest  # noqa: E402
 from hora.recovery.script_position import Position  # noqa: E402
 from hora.recovery.training_call import TrainingCall  # noqa: E402
@@ -230,3 +231,13 @@ def test_digest_reads_no_file_and_ignores_what_differs_between_processes():
     with open(read_end) as file:
         assert digest(file) == digest(file)
         assert file.read() == "sample"
+
+
+def test_attributes_that_a_library_class_assigns_are_found():
+    class Worker(threading.Thread):
+        def run(self):
+            self.steps = 1
+
+    names = library_attributes(Worker)
+    assert {"start", "_target"} <= names
+    assert "steps" not in names

@@ -171,6 +171,7 @@ ACCEPTED = {
     "wall clock in the timeline": ("csrc/hora/observe/timeline.cc", "system_clock::now();\n"),
     "wall clock in a comment": ("csrc/hora/base/a.cc", "// not system_clock\n"),
     "wall clock in a string": ("python/hora/a.py", "words = 'time.time()'  # time.time()\n"),
+    "stack frame in a test": ("tests/a.py", "import sys\nsys._getframe()\n"),
     "poll with a timeout": ("csrc/hora/base/a.cc", "int n = poll(fds, 1, timeout_ms);\n"),
     "futex with a timeout": ("csrc/hora/base/a.cc", "Futex(word, FUTEX_WAIT, old, &timeout);\n"),
 }
@@ -206,6 +207,12 @@ REJECTED = {
         "a.cc:2: wait without a deadline",
     ),
     "plain thread": ("csrc/hora/base/a.cc", "std::thread(Run).detach();\n", "StartServiceThread"),
+    "stack frame": ("python/hora/a.py", "import sys\nsys._getframe()\n", "2: sys._getframe: use"),
+    "frames of threads": ("python/hora/a.py", "from sys import _current_frames\n", "callers.py"),
+    "bytecode": ("python/hora/a.py", "import dis\n", "1: dis: use"),
+    "all objects": ("python/hora/a.py", "import gc as g\ng.get_objects()\n", "gc.get_objects: use"),
+    "listed file that inspects nothing": ("python/hora/core/exit_hooks.py", "", "remove it from"),
+    "listed file without a test": ("python/hora/core/exit_hooks.py", "import dis\n", "not exist"),
     "README of 151 lines": ("README.md", "line\n" * 151, "151 lines, at most 150"),
 }
 
