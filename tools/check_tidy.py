@@ -54,12 +54,12 @@ INSPECTION = re.compile(
 # The files of python/hora that may use them, each with its test in tests/python.
 INSPECTING_FILES = {
     # These match PyTorch's code or objects. The test has the marker torch_version.
+    "_internal/stack_trace.py": "unit/distributed/test_callers.py",
     "torch_patches/callers.py": "unit/distributed/test_callers.py",
     "torch/elastic/state/loader_passes.py": "unit/distributed/test_callers.py",
     "torch/elastic/state/unfinished_passes.py": "unit/distributed/test_callers.py",
     "torch/optimizer/reducer/usage_errors.py": "unit/distributed/test_callers.py",
     # These depend on Python or on the script, and match no name in PyTorch's frames.
-    "_internal/stack_trace.py": "unit/diagnosis/test_situations.py",
     "core/exit_hooks.py": "integration/distributed/test_distributed.py",
     "elastic/retry_loop.py": "integration/elastic/test_elastic_stages.py",
     "elastic/stages/signature.py": "unit/elastic/test_stage_records.py",

@@ -11,7 +11,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from hora._internal.stack_trace import frames_of_main_thread, is_background_thread
+from hora._internal.stack_trace import is_background_thread
 from hora.cli.status.snapshot import take_snapshot
 from hora.diagnosis import explanations
 from hora.diagnosis.report import MONITORED_BARRIER_TAG
@@ -177,9 +177,3 @@ def test_long_transfer_is_not_called_stalled(has_started):
     snapshot = snapshot_of([waiter, replace(waiter, rank=1, report=waiter.report | {"rank": 1})])
     assert snapshot.conclusion[0].endswith("have arrived and are transferring data.")
     assert snapshot.progress.state == "paused"
-
-
-def test_stack_of_the_main_thread_starts_with_the_innermost_frame():
-    own, caller, *_ = frames_of_main_thread().splitlines()
-    assert own.endswith(" in frames_of_main_thread")
-    assert caller.endswith(" in test_stack_of_the_main_thread_starts_with_the_innermost_frame")

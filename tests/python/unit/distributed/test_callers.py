@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import sys
 import warnings
 from collections.abc import Iterator
@@ -12,7 +13,9 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import torch.distributed as dist  # noqa: E402
+from hora._internal.stack_trace import frames_of_main_thread  # noqa: E402
 from hora._internal.torch_releases import needs_legacy_backend  # noqa: E402
+from hora.diagnosis import call_site  # noqa: E402
 from hora.torch.elastic.state import loader_passes  # noqa: E402
 from hora.torch.optimizer.reducer.usage_errors import is_in_ddp  # noqa: E402
 from hora.torch_patches import callers  # noqa: E402
@@ -152,3 +155,35 @@ def test_warning_about_an_unfinished_pass_names_the_commit() -> None:
     loader._iterator = iter(loader)
     with pytest.warns(UserWarning, match=r"the commit at [^,]*test_callers\.py:\d+, called from"):
         check_saved_pass(loader._iterator)
+
+
+def stacks_during(action: Any) -> list[str]:
+    """Returns the main thread's stack at each call of a Python function during ``action``."""
+    stacks: list[str] = []
+    previous = sys.gettrace()
+    sys.settrace(lambda *_: stacks.append(frames_of_main_thread()))
+    try:
+        action()
+    finally:
+        sys.settrace(previous)
+    return stacks
+
+
+def test_diagnosis_recognizes_the_passes_of_ddp(group: None) -> None:
+    model, tensor = DistributedDataParallel(torch.nn.Linear(1, 1)), torch.ones(1)
+    assert any(map(call_site.reduces_gradients, stacks_during(model(tensor).backward)))
+    assert any(map(call_site.is_in_ddp_forward, stacks_during(lambda: model(tensor))))
+    assert not any(map(call_site.is_in_ddp_forward, stacks_during(lambda: model.module(tensor))))
+
+
+def test_diagnosis_recognizes_blocking_calls_of_pytorch(group: None) -> None:
+    file = io.BytesIO()
+    actions = {
+        call_site.DATA_LOADER: lambda: list(torch.utils.data.DataLoader([0])),
+        call_site.NEW_GROUP: dist.new_group,
+        "torch.save": lambda: torch.save(0, file),
+        "torch.load": lambda: torch.load(io.BytesIO(file.getvalue())),
+    }
+    for name, action in actions.items():
+        frames = (frame for stack in stacks_during(action) for frame in call_site._frames(stack))
+        assert name in map(call_site._name_of, frames)
