@@ -2,10 +2,9 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from hora.errors import HoraError
-from hora.process_sets import ProcessSet
 
 _H = TypeVar("_H", bound="Handle")
 
@@ -33,6 +32,11 @@ PRODUCT: int
 
 __version__: str
 
+class _ProcessSet(Protocol):
+    """The part of ``hora.ProcessSet`` that the core reads."""
+
+    process_set_id: int | None
+
 class Options:
     """The immutable parameters of an operation, other than its name and tensors.
 
@@ -57,7 +61,7 @@ class Options:
         root_rank: int = -1,
         prescale: float = 1.0,
         postscale: float = 1.0,
-        process_set: ProcessSet | int = 0,
+        process_set: _ProcessSet | int = 0,
         splits: list[int] | None = None,
         priority: int = 0,
         compression: CodecParams = ...,
