@@ -72,7 +72,7 @@ py::tuple TupleOf(const RankTopology& topology) {
 
 // Returns the arguments of Bootstrap.from_native.
 py::tuple TupleOf(const Bootstrap& from) {
-  const Endpoint& endpoint = from.endpoint;
+  const bootstrap::Endpoint& endpoint = from.endpoint;
   return py::make_tuple(TupleOf(from.topology), endpoint.rendezvous,
                         KeyToBytes(endpoint.credentials.key), from.listen_fd, from.launcher,
                         endpoint.credentials.job_id, endpoint.store, from.interfaces,

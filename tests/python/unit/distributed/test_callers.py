@@ -58,7 +58,8 @@ def test_reducer_is_recognized(group: None) -> None:
     function = callers.is_called_by_reducer
     assert results_of(function, model(torch.ones(1)).sum().backward) == {True}
     assert results_of(function, model._match_all_reduce_for_bwd_pass) == {True}  # after a join
-    assert results_of(function, lambda: dist.all_reduce(torch.ones(1).half())) == {False}
+    tensor = torch.ones(1).half()
+    assert results_of(function, lambda: dist.all_reduce(tensor, async_op=True).wait()) == {False}
 
 
 @needs_backend_base
