@@ -47,14 +47,18 @@ def record_wrapped_error(error: BaseException) -> None:
 
 
 def unwrap_error(error: BaseException) -> BaseException:
-    """Returns a copy of the recorded error that ``error`` or its causes quote, or ``error``."""
+    """Returns a copy of the ``HoraError`` that ``error`` or its causes quote, or ``error``.
+
+    A plain ``RuntimeError`` may quote a recorded error, or the one in whose handler it was raised.
+    """
     for cause in _causes(error):
         if isinstance(cause, HoraError):
             break
         if type(cause) is RuntimeError:
-            for recorded in reversed(list(_wrapped_errors)):  # another thread may append
-                if str(recorded) in str(cause):
-                    return copy.copy(recorded)
+            candidates = [*_wrapped_errors, cause.__context__]
+            for candidate in reversed(candidates):
+                if isinstance(candidate, HoraError) and str(candidate) in str(cause):
+                    return copy.copy(candidate)
     return error
 
 
