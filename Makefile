@@ -42,12 +42,6 @@ GOALS ?=
 ROWS ?=
 # An interpreter with the earlier version that `make bench` compares with. Empty means build it.
 REFERENCE_PYTHON ?=
-# The C++ tests that `make test` omits: most tests on three or more ranks, and the longest tests.
-MANY_RANKS := (Conformance|GlooPlugin)[.].*/[3-9]|Layouts[.]Conforms/. ([3-9]|2, 2|1, 3)|MpiLaunch.*4|UnevenHosts|1024Hosts|NearlyEmptyHost
-LONGEST := Stress|Simulation[.](AbortOutlives|JobSurvives|OnlyJoinedRanks|BoundedLinks)|Lockstep[.].*AtAnySize|UnauthenticatedPeers.*Andauth
-EXTENDED_CTESTS := $(MANY_RANKS)|$(LONGEST)
-# The conformance tests that HORA_SKIP_REPEATS=1 omits, because they also run on fewer ranks.
-REPEATED_CTESTS := (Tcp|Staged)Conformance[.].*/[4-9]|Layouts[.]Conforms/. ([3-9]|1, 3)|MpiLaunch.*4|UnevenHosts
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
@@ -99,7 +93,7 @@ test-extended: test-cpp-extended ## Run the tests that test omits: more rank cou
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh extended
 
 test-cpp-extended: build-tests
-	ctest --preset release -R '$(EXTENDED_CTESTS)' $(if $(HORA_SKIP_REPEATS),-E '$(REPEATED_CTESTS)')
+	ctest --preset release -L extended
 
 test-torch-version: $(INSTALL) ## Run the tests that depend on PyTorch's release and that test omits
 	tools/run_python_tests.sh torch_version
@@ -121,7 +115,7 @@ test-versions: ## Test with the oldest and the newest PyTorch (3 GB each); RELEA
 	$(MAKE) $(addprefix test-,$(RELEASES))
 
 test-cpp: build-tests
-	ctest --preset release -E '$(EXTENDED_CTESTS)'
+	ctest --preset release -LE extended
 
 build-tests: $(INSTALL)
 	cmake --build build/release --target all checkheaders
@@ -217,14 +211,9 @@ asan: $(SETUP) ## Run the C++ tests under AddressSanitizer and UndefinedBehavior
 	cmake --build --preset asan
 	ctest --preset asan
 
-# Covers the code that parses network input and the code that copies between host and device.
-# Omits the slow repeats of a path: on one rank, on many, and with further security modes. GpuLayouts
-# covers staging over TCP.
-asan-ci: DEVICES := Nccl|Staged|Device|Gpu
-asan-ci: REPEATS := (Tcp|Staged)Conformance[.].*/1|Tcp(Conformance|Loss)[.].*/[23]Checksum|PassesOverTcp|TcpTransport(Dial)?Test[.].*/Tls([^A]|$$)|UnauthenticatedPeers.*(/auth|tlsAndauth)|TcpLoss[.].*/5|ConformsInALargeGroup
-asan-ci: build-asan-ci ## Run only the network and device tests of asan, without the slow repeats
-	ctest --preset asan -E '$(MANY_RANKS)|$(REPEATS)' \
-	  -R '^(wire|net|control|membership|cuda|parameter_server)/|^collectives/.*(Tcp|NetworkBackend|$(DEVICES))|^engine/.*(Hosts|DirectCalls|Unauthenticated|$(DEVICES))'
+# tests/cpp/labels.cmake defines the labels.
+asan-ci: build-asan-ci ## Run only the basic network and device tests of asan
+	ctest --preset asan -L asan-ci -LE extended
 
 build-asan-ci: $(SETUP)
 	tools/configure_sanitizer.sh asan
@@ -236,13 +225,8 @@ tsan: $(SETUP) ## Run the C++ tests under ThreadSanitizer
 	cmake --build --preset tsan
 	$(FIXED_LAYOUT) ctest --preset tsan
 
-# Covers each path on one layout. Omits the tests that need a fast machine, and those that break a
-# connection through its descriptor, which ThreadSanitizer reports as a race.
-tsan-ci: ONE_HOST := (EngineOnRanks|FastAgreementInEngine)[.].*/2|/(Lanes|BulkLane)[.]|/Engine[.].*(Abort|Shutdown|Asynchronous|ManyThreads)|/ProcessSet[.].*(Abort|Member)
-tsan-ci: HOSTS := EngineOnHosts[.].*/. 2, 1|PointToPoint[.].*/On2|DirectCallsOn[.](Calls|Mismatch).*/. 1, 1, 1|DeviceOperations[.](Grouped|Broadcast).*/(NcclOfTwo|StagedOverTwoHosts)
-tsan-ci: TRANSPORT := TcpTransportTest[.](Messages|Canceled|Retired|Close|Disconnected|RandomTrafficWith).*/TlsAndChecksum
 tsan-ci: build-tsan-ci ## Run only the quick tests of the engine and the transport under ThreadSanitizer
-	$(FIXED_LAYOUT) ctest --preset tsan-ci -R '$(ONE_HOST)|$(HOSTS)|$(TRANSPORT)'
+	$(FIXED_LAYOUT) ctest --preset tsan-ci -L tsan-ci
 
 build-tsan-ci: $(SETUP)
 	tools/configure_sanitizer.sh tsan-ci

@@ -133,6 +133,7 @@ foreach(folder IN LISTS folders)
     hora_test_folder(${folder})
   endif()
 endforeach()
+set_property(DIRECTORY APPEND PROPERTY TEST_INCLUDE_FILES "${CMAKE_CURRENT_SOURCE_DIR}/labels.cmake")
 
 # This file computes the expected results byte by byte, which is too slow at -O0.
 set_source_files_properties(collectives/backend_conformance.cc

@@ -87,10 +87,10 @@ void SurviveDisturbances(Scheduler& scheduler) {
 }
 
 // The disturbances also hit the startup and the shutdown.
-TEST(ClusterSimulation, JobSurvivesPausesAndOutages) { RunSeeds(100, SurviveDisturbances); }
+TEST(ClusterSimulationExtended, JobSurvivesPausesAndOutages) { RunSeeds(100, SurviveDisturbances); }
 
 // The faults also hit connections that are opening or resuming.
-TEST(ClusterSimulation, JobSurvivesResetsAndFirewalls) {
+TEST(ClusterSimulationExtended, JobSurvivesResetsAndFirewalls) {
   RunSeeds(150, [](Scheduler& scheduler) {
     SimulatedJob job(scheduler, {{"HORA_START_TIMEOUT_SECONDS", "300"}}, /*min_hosts=*/2);
     job.StartGeneration(job.Select(), job.Training(2 * kSteps), /*is_last=*/true);
@@ -323,7 +323,7 @@ TEST(ClusterSimulation, GroupsAndTransfersWithoutAKilledRankKeepWorking) {
 }
 
 // The rank that detects the failure shuts down while its transport's thread may still be sending.
-TEST(ClusterSimulation, AbortOutlivesTheRankThatSendsIt) {
+TEST(ClusterSimulationExtended, AbortOutlivesTheRankThatSendsIt) {
   RunSeeds(200, [](Scheduler& scheduler) {
     SimulatedJob job(scheduler, {{"HORA_HEARTBEAT_SECONDS", "0.4"}}, /*min_hosts=*/3);
     StartEndlessTraining(scheduler, job);

@@ -33,7 +33,9 @@ TEST_P(ShmConformance, MatchesReferenceBitwise) {
   ExpectConformance(group, {.in_rank_order = true, .edges = {1024}});
 }
 
-INSTANTIATE_TEST_SUITE_P(Ranks, ShmConformance, testing::Values(1, 2, 3, 4),
+INSTANTIATE_TEST_SUITE_P(Ranks, ShmConformance, testing::Values(1, 2),
+                         testing::PrintToStringParamName());
+INSTANTIATE_TEST_SUITE_P(RanksExtended, ShmConformance, testing::Values(3, 4),
                          testing::PrintToStringParamName());
 
 }  // namespace

@@ -64,7 +64,7 @@ TEST(CollectiveRunnerCost, SmallAllreduceConnectsOnlyTheFirstRankOfEachHost) {
   EXPECT_EQ(group.Check(Allreduce(6, 100)).peers, (std::vector{2, 0, 0, 2, 0, 2}));
 }
 
-TEST(CollectiveRunnerCost, RunsOn1024Hosts) {
+TEST(CollectiveRunnerCostExtended, RunsOn1024Hosts) {
   Group group(EqualHosts(1024));
   EXPECT_EQ(CheckSmallCalls(group, 3), 7 + 7 + 15);
   constexpr std::size_t kCount = 16 * 1024;

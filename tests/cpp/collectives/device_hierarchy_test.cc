@@ -149,7 +149,8 @@ TEST_P(GpuLayouts, Conforms) {
   ExpectConformance(group, {.in_rank_order = false, .edges = {4096, 40000}});
 }
 
-INSTANTIATE_TEST_SUITE_P(Hosts, GpuLayouts, testing::Values(std::vector{2, 2}, std::vector{2, 1}));
+INSTANTIATE_TEST_SUITE_P(Hosts, GpuLayouts, testing::Values(std::vector{2, 1}));
+INSTANTIATE_TEST_SUITE_P(HostsExtended, GpuLayouts, testing::Values(std::vector{2, 2}));
 
 TEST(DeviceHierarchy, StagesSeveralColumnsOnOneRank) {
   GpuHosts group{HostLayout({3, 1})};

@@ -29,7 +29,9 @@ TEST_P(GlooPlugin, Conforms) {
   ExpectConformance(group, {.in_rank_order = GetParam() != 2, .edges = {kGlooChunkBytes}});
 }
 
-INSTANTIATE_TEST_SUITE_P(Ranks, GlooPlugin, testing::Values(1, 2, 3, 4),
+INSTANTIATE_TEST_SUITE_P(Ranks, GlooPlugin, testing::Values(1, 2),
+                         testing::PrintToStringParamName());
+INSTANTIATE_TEST_SUITE_P(RanksExtended, GlooPlugin, testing::Values(3, 4),
                          testing::PrintToStringParamName());
 
 // With two ranks, both directions of the ring share one link.

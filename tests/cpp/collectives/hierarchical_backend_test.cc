@@ -161,9 +161,9 @@ TEST_P(Layouts, ChunksLargeOperations) {
   ExpectMixedOps(group, conformance, 12);
 }
 
-INSTANTIATE_TEST_SUITE_P(Hosts, Layouts,
-                         testing::Values(std::vector{2, 2}, std::vector{2, 1}, std::vector{3, 2, 1},
-
+INSTANTIATE_TEST_SUITE_P(Hosts, Layouts, testing::Values(std::vector{2, 1}));
+INSTANTIATE_TEST_SUITE_P(HostsExtended, Layouts,
+                         testing::Values(std::vector{2, 2}, std::vector{3, 2, 1},
                                          std::vector{1, 3}));
 
 TEST(Columns, CarryOnlyTheCallsOfTheirScope) {
@@ -201,7 +201,7 @@ TEST(Columns, FollowTheLargestHostInMultiplesOfTheSmallest) {
 }
 
 // Rank 4 has all four columns. On the last host, rank 5 has two and the others have one.
-TEST(NearlyEmptyHost, LeavesAllColumnsToTheOtherHosts) {
+TEST(NearlyEmptyHostExtended, LeavesAllColumnsToTheOtherHosts) {
   const Conformance conformance{.in_rank_order = false,
                                 .edges = {5 * HierarchicalBackend::kMinColumnBytes}};
   for (const auto expect : {ExpectReducescatters, ExpectAllgathers, ExpectBroadcasts}) {
@@ -211,7 +211,7 @@ TEST(NearlyEmptyHost, LeavesAllColumnsToTheOtherHosts) {
   }
 }
 
-TEST(NearlyEmptyHost, SplitsALargeAllreduceEquallyOnTheOtherHosts) {
+TEST(NearlyEmptyHostExtended, SplitsALargeAllreduceEquallyOnTheOtherHosts) {
   HostRanks group(HostLayout({4, 1, 3}), 256 * kKiB);
   group.RunOk([&](int, CollectiveBackend& backend) {
     std::vector<float> values(3 * kMiB / sizeof(float), 1);

@@ -230,15 +230,24 @@ TEST_P(MpiLaunch, TimesOutOnMissingRank) {
   ExpectRanksToPass("TimeOutOnMissingRank", false);
 }
 
+std::string NameOfLaunch(const ::testing::TestParamInfo<Launch>& tested) {
+  return tested.param.family + std::to_string(tested.param.ranks);
+}
+
 INSTANTIATE_TEST_SUITE_P(Families, MpiLaunch,
                          testing::Values(Launch{"OpenMpi", "mpirun.openmpi", "hora_mpi_ompi.so", 2},
-                                         Launch{"OpenMpi", "mpirun.openmpi", "hora_mpi_ompi.so", 4},
-                                         Launch{"Mpich", "mpirun.mpich", "hora_mpi_mpich.so", 2},
+                                         Launch{"Mpich", "mpirun.mpich", "hora_mpi_mpich.so", 2}),
+                         NameOfLaunch);
+
+// More than two ranks use another reduction algorithm.
+using MpiLaunchExtended = MpiLaunch;
+
+TEST_P(MpiLaunchExtended, Conforms) { ExpectRanksToPass("Conform"); }
+
+INSTANTIATE_TEST_SUITE_P(Families, MpiLaunchExtended,
+                         testing::Values(Launch{"OpenMpi", "mpirun.openmpi", "hora_mpi_ompi.so", 4},
                                          Launch{"Mpich", "mpirun.mpich", "hora_mpi_mpich.so", 4}),
-                         [](const auto& launch) {
-                           return std::string(launch.param.family) +
-                                  std::to_string(launch.param.ranks);
-                         });
+                         NameOfLaunch);
 
 TEST(MpiPlugin, RequiresMpiLauncher) {
   for (const char* plugin : {"hora_mpi_ompi.so", "hora_mpi_mpich.so"}) {

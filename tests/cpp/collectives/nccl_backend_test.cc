@@ -36,7 +36,8 @@ TEST_P(NcclConformance, Conforms) {
   ExpectAllButAdasum(group);
 }
 
-INSTANTIATE_TEST_SUITE_P(Ranks, NcclConformance, testing::Values(1, 2, 3, 5));
+INSTANTIATE_TEST_SUITE_P(Ranks, NcclConformance, testing::Values(1, 2));
+INSTANTIATE_TEST_SUITE_P(RanksExtended, NcclConformance, testing::Values(3, 5));
 
 OpParams OnDevice(DType dtype, ReduceOp op, double prescale = 1) {
   OpParams params = Params(dtype, op, prescale);

@@ -29,9 +29,11 @@ TEST_P(TcpConformance, Conforms) {
                     {.in_rank_order = GetParam().size <= 3, .edges = {10 * kKiB, 130 * kKiB}});
 }
 
-INSTANTIATE_TEST_SUITE_P(Ranks, TcpConformance,
+INSTANTIATE_TEST_SUITE_P(Ranks, TcpConformance, testing::Values(Case{2, SecurityMode::kTls}),
+                         NameOfCase);
+INSTANTIATE_TEST_SUITE_P(RanksExtended, TcpConformance,
                          testing::Values(Case{1}, Case{2}, Case{3}, Case{4}, Case{5},
-                                         Case{2, SecurityMode::kTls}, Case{3, SecurityMode::kTls}),
+                                         Case{3, SecurityMode::kTls}),
                          NameOfCase);
 
 std::vector<float> Ones(std::size_t bytes) { return std::vector<float>(bytes / sizeof(float), 1); }
@@ -41,12 +43,12 @@ CollectiveCall InPlaceSum(std::vector<float>& values, int size) {
   return AllreduceCall(Params(DType::kFloat32, ReduceOp::kSum), size, stream, stream);
 }
 
-TEST(NetworkBackend, ConformsOnUnevenHosts) {
+TEST(NetworkBackendExtended, ConformsOnUnevenHosts) {
   TcpRanks group(HostLayout({2, 1, 3}));
   ExpectConformance(group, {.in_rank_order = false, .edges = {4 * kKiB, 40 * kKiB}});
 }
 
-TEST(NetworkBackend, ConformsInALargeGroup) {
+TEST(NetworkBackendExtended, ConformsInALargeGroup) {
   TcpRanks group(11);
   const Conformance small{.in_rank_order = false, .edges = {256}};
   ExpectAllreduces(group, small);
@@ -125,8 +127,8 @@ TEST_P(TcpLoss, PeerDisconnectFailsAllRanksPromptly) {
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(Ranks, TcpLoss,
-                         testing::Values(Case{2}, Case{3}, Case{5}, Case{3, SecurityMode::kTls}),
+INSTANTIATE_TEST_SUITE_P(Ranks, TcpLoss, testing::Values(Case{3, SecurityMode::kTls}), NameOfCase);
+INSTANTIATE_TEST_SUITE_P(RanksExtended, TcpLoss, testing::Values(Case{2}, Case{3}, Case{5}),
                          NameOfCase);
 
 TEST(NetworkBackend, ReportsAbortReasonInsteadOfSocketError) {

@@ -193,7 +193,7 @@ TEST_P(ShmStress, TenThousandMixedOpsBackToBack) {
   });
 }
 
-INSTANTIATE_TEST_SUITE_P(Ranks, ShmStress, testing::Values(2, 3, 4),
+INSTANTIATE_TEST_SUITE_P(RanksExtended, ShmStress, testing::Values(2, 3, 4),
                          testing::PrintToStringParamName());
 
 TEST(ShmBackendSupports, CpuTensorsWithAvailableKernels) {

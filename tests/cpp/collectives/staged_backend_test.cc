@@ -14,12 +14,20 @@ TEST_P(StagedConformance, PassesOverSharedMemory) {
   ExpectConformance(group, {.in_rank_order = true, .edges = {kStagedChunk}});
 }
 
-TEST_P(StagedConformance, PassesOverTcp) {
+INSTANTIATE_TEST_SUITE_P(Ranks, StagedConformance, testing::Values(2),
+                         testing::PrintToStringParamName());
+INSTANTIATE_TEST_SUITE_P(RanksExtended, StagedConformance, testing::Values(1, 3),
+                         testing::PrintToStringParamName());
+
+// In the basic tier, GpuLayouts covers staging over TCP.
+using StagedConformanceExtended = StagedConformance;
+
+TEST_P(StagedConformanceExtended, PassesOverTcp) {
   StagedRanks group(TcpBackends(GetParam()), kStagedChunk);
   ExpectConformance(group, {.in_rank_order = true, .edges = {kStagedChunk, 3 * kStagedChunk}});
 }
 
-INSTANTIATE_TEST_SUITE_P(Ranks, StagedConformance, testing::Values(1, 2, 3),
+INSTANTIATE_TEST_SUITE_P(Ranks, StagedConformanceExtended, testing::Values(1, 2, 3),
                          testing::PrintToStringParamName());
 
 TEST(StagedBackend, SupportsInnerOperationsAndAdasum) {

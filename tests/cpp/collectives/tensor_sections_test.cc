@@ -179,7 +179,7 @@ TEST_P(FusionAcrossHosts, DoesNotSpreadAnOverflowToOtherResiduals) {
 }
 
 // Both layouts have three columns, and the additional ranks contribute zeros.
-TEST(TensorSections, NearlyEmptyHostKeepsTheBlocksOfFullHosts) {
+TEST(TensorSectionsExtended, NearlyEmptyHostKeepsTheBlocksOfFullHosts) {
   const std::vector<std::size_t> sizes = {20'000, 700};
   CodecHosts uneven(HostLayout({3, 1}), sizes, {}), even(HostLayout({3, 3}), sizes, {});
   uneven.Fill(DType::kFloat32, 1);

@@ -117,6 +117,7 @@ class Lanes : public ::testing::Test {
   std::vector<std::shared_ptr<ProcessSet>> sets_;
 };
 
+// CTest label: tsan-ci
 TEST_F(Lanes, ASmallOperationOvertakesALargeOne) {
   Gate free, held("large");
   Make({&free, &held});
@@ -144,6 +145,7 @@ TEST_F(Lanes, ASmallOperationOvertakesALargeOne) {
   EXPECT_EQ(small[1], std::vector<float>(kSmall, 4.0f));
 }
 
+// CTest label: tsan-ci
 TEST_F(Lanes, PriorityOverridesSize) {
   Gate free, held("large");
   Make({&free, &held});
@@ -169,6 +171,7 @@ TEST_F(Lanes, PriorityOverridesSize) {
   EXPECT_EQ(urgent[0], std::vector<float>(kLarge, 4.0f));
 }
 
+// CTest label: tsan-ci
 TEST_F(Lanes, OperationsOfOneAgreementRunByPriority) {
   Gate held("first");
   Make({&held});
@@ -204,6 +207,7 @@ TEST_F(Lanes, OperationsOfOneAgreementRunByPriority) {
             (std::vector<std::string>{"first", "priority 3", "priority 2", "priority 1"}));
 }
 
+// CTest label: tsan-ci
 TEST_F(Lanes, BulkOperationsOfDifferentPrioritiesAreNotFused) {
   Gate held("first");
   Make({&held});
@@ -218,6 +222,7 @@ TEST_F(Lanes, BulkOperationsOfDifferentPrioritiesAreNotFused) {
   EXPECT_EQ(held.batches(), (std::vector<std::string>{"first", "high", "middle", "low"}));
 }
 
+// CTest label: tsan-ci
 TEST_F(Lanes, AbortFailsEveryHandleOfBothLanes) {
   Gate free, held("large");
   Make({&free, &held});
@@ -279,6 +284,7 @@ TEST(LanesOfEngines, RandomMixturesAreExact) {
 }
 
 // The background thread leaves the lane to a waiter, which may have gone to sleep meanwhile.
+// CTest label: tsan-ci
 TEST(BulkLane, NotifiesWhenItStopsWithWorkLeft) {
   TensorQueue queue;
   Observer observer;

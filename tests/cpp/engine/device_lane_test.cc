@@ -43,6 +43,7 @@ class DeviceLaneTest : public ::testing::Test {
   }
 };
 
+// CTest label: tsan-ci
 TEST(BulkLane, TakesEveryGpuOperation) {
   OpParams params{.priority = 5, .device = {DeviceType::kCuda, 0}};
   EXPECT_TRUE(WillBeBulk(params, 4, {})) << "even a small one of high priority";

@@ -25,13 +25,16 @@ struct GpuJobSpec {
 };
 
 const GpuJobSpec kSpecs[] = {
-    {"NcclSingleRank", "auto", 1, 1},
     {"NcclOfTwo", "auto", 2, 2},
+    {"StagedOverTwoHosts", "staged", 3, 3, {2, 1}},
+};
+
+const GpuJobSpec kOtherSpecs[] = {
+    {"NcclSingleRank", "auto", 1, 1},
     {"NcclOfFour", "nccl", 4, 4},
     {"StagedSingleRank", "staged", 1, 1},
     {"StagedOnOneDevice", "auto", 3, 1},
     {"StagedOnSeparateDevices", "staged", 2, 2},
-    {"StagedOverTwoHosts", "staged", 3, 3, {2, 1}},
     {"HierarchicalOverTwoHosts", "auto", 3, 3, {2, 1}},
     {"NcclOverTwoHosts", "nccl", 3, 3, {2, 1}},
 };
@@ -59,7 +62,10 @@ class DeviceOperations : public ::testing::TestWithParam<GpuJobSpec> {
   }
 };
 
+// CTest label: tsan-ci
 INSTANTIATE_TEST_SUITE_P(Backends, DeviceOperations, ::testing::ValuesIn(kSpecs),
+                         [](const auto& test) { return std::string(test.param.name); });
+INSTANTIATE_TEST_SUITE_P(OtherBackends, DeviceOperations, ::testing::ValuesIn(kOtherSpecs),
                          [](const auto& test) { return std::string(test.param.name); });
 
 // Returns small integers, whose sums are exact in any order.
@@ -130,6 +136,7 @@ TEST_P(DeviceOperations, AllreduceOfOtherTypesAndScales) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(DeviceOperations, GroupedAndConcurrentAllreduces) {
   Run([](RankContext& cpu, RankContext& gpu) {
     std::vector<std::vector<float>> expected;
@@ -151,6 +158,7 @@ TEST_P(DeviceOperations, GroupedAndConcurrentAllreduces) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(DeviceOperations, Broadcast) {
   Run([](RankContext& cpu, RankContext& gpu) {
     const int root = cpu.size() - 1;

@@ -97,8 +97,11 @@ class DirectCallsOn : public ::testing::TestWithParam<std::vector<int>> {
   }
 };
 
-INSTANTIATE_TEST_SUITE_P(Hosts, DirectCallsOn,
-                         ::testing::Values(std::vector{3}, std::vector{1, 1, 1}, std::vector{2, 2}),
+// CTest label: tsan-ci
+INSTANTIATE_TEST_SUITE_P(Hosts, DirectCallsOn, ::testing::Values(std::vector{1, 1, 1}),
+                         [](const auto& hosts) { return std::to_string(hosts.param.size()); });
+INSTANTIATE_TEST_SUITE_P(OtherHosts, DirectCallsOn,
+                         ::testing::Values(std::vector{3}, std::vector{2, 2}),
                          [](const auto& hosts) { return std::to_string(hosts.param.size()); });
 
 TEST_P(DirectCallsOn, SenderOfAGatherDoesNotWaitForOtherSenders) {
@@ -114,6 +117,7 @@ TEST_P(DirectCallsOn, SenderOfAGatherDoesNotWaitForOtherSenders) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(DirectCallsOn, MismatchLeavesTheTensorsUnchangedAndTheGroupUsable) {
   Run([&](RankContext& rank, GroupMember& member) {
     for (const std::size_t count : {3u, 900'000u}) {
@@ -169,6 +173,7 @@ TEST_P(DirectCallsOn, ReceiverOfABroadcastDoesNotWaitForALateRank) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(DirectCallsOn, CallsOnOneTensorRunInOrder) {
   Run([&](RankContext& rank, GroupMember& member) {
     Floats values(100'000, 1);
@@ -178,6 +183,7 @@ TEST_P(DirectCallsOn, CallsOnOneTensorRunInOrder) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(DirectCallsOn, CallsMayOverlapOnOneRankOnly) {
   Run([&](RankContext& rank, GroupMember& member) {
     const auto ranks = static_cast<float>(size());

@@ -27,9 +27,15 @@ float SumOverRanks(int size, auto&& value) {
 
 class EngineOnRanks : public ::testing::TestWithParam<int> {};
 
-INSTANTIATE_TEST_SUITE_P(Sizes, EngineOnRanks, ::testing::Values(1, 2, 3, 4, 7),
-                         [](const auto& test) { return std::to_string(test.param) + "ranks"; });
+std::string NameOfSize(const ::testing::TestParamInfo<int>& tested) {
+  return std::to_string(tested.param) + "ranks";
+}
 
+// CTest label: tsan-ci
+INSTANTIATE_TEST_SUITE_P(Sizes, EngineOnRanks, ::testing::Values(2), NameOfSize);
+INSTANTIATE_TEST_SUITE_P(OtherSizes, EngineOnRanks, ::testing::Values(1, 3, 4, 7), NameOfSize);
+
+// CTest label: tsan-ci
 TEST_P(EngineOnRanks, AllreduceSumsOnEveryRank) {
   RunRanks(GetParam(), [](RankContext& self) {
     for (const std::size_t count : {0u, 1u, 5u, 4096u, 300'000u}) {
@@ -42,6 +48,7 @@ TEST_P(EngineOnRanks, AllreduceSumsOnEveryRank) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(EngineOnRanks, NamesMayBeSubmittedInAnyOrder) {
   RunRanks(GetParam(), [](RankContext& self) {
     constexpr int kTensors = 100;
@@ -70,6 +77,7 @@ TEST_P(EngineOnRanks, NamesMayBeSubmittedInAnyOrder) {
 
 // The names overflow the control rings in both directions. Rank 0 submits last, so all are agreed
 // at once.
+// CTest label: tsan-ci
 TEST_P(EngineOnRanks, ManyLongNamesAreAgreedAtOnce) {
   RunRanks(GetParam(), [](RankContext& self) {
     constexpr int kTensors = 1500;
@@ -97,6 +105,7 @@ TEST_P(EngineOnRanks, ManyLongNamesAreAgreedAtOnce) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(EngineOnRanks, AllgatherConcatenatesUnevenRows) {
   RunRanks(GetParam(), [](RankContext& self) {
     for (int round = 0; round < 3; ++round) {
@@ -116,6 +125,7 @@ TEST_P(EngineOnRanks, AllgatherConcatenatesUnevenRows) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(EngineOnRanks, BroadcastCopiesTheRootsValues) {
   RunRanks(GetParam(), [](RankContext& self) {
     for (int root = 0; root < self.size(); ++root) {
@@ -126,6 +136,7 @@ TEST_P(EngineOnRanks, BroadcastCopiesTheRootsValues) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(EngineOnRanks, MismatchIsAnErrorEverywhereAndTheEngineStaysUsable) {
   if (GetParam() == 1) GTEST_SKIP() << "one rank cannot disagree";
   RunRanks(GetParam(), [](RankContext& self) {
@@ -141,6 +152,7 @@ TEST_P(EngineOnRanks, MismatchIsAnErrorEverywhereAndTheEngineStaysUsable) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(EngineOnRanks, NoRankPassesABarrierEarly) {
   std::atomic<int> arrived{0};
   RunRanks(GetParam(), [&](RankContext& self) {
@@ -190,6 +202,7 @@ TEST(Engine, MissingSubmissionIsAStallErrorOnAllRanks) {
   });
 }
 
+// CTest label: tsan-ci
 TEST(Engine, AnAbortReachesRanksThatWait) {
   RunRanks(3, [](RankContext& self) {
     std::vector<float> values{1.0f};
@@ -201,6 +214,7 @@ TEST(Engine, AnAbortReachesRanksThatWait) {
   });
 }
 
+// CTest label: tsan-ci
 TEST(Engine, FailedRankIsTheOriginOfTheAbort) {
   RunRanks(3, [](RankContext& self) {
     std::vector<float> values{1.0f};
@@ -210,6 +224,7 @@ TEST(Engine, FailedRankIsTheOriginOfTheAbort) {
   });
 }
 
+// CTest label: tsan-ci
 TEST(Engine, ShutdownOfOneRankFailsOperationsThatNeedIt) {
   RunRanks(3, [](RankContext& self) {
     std::vector<float> values{1.0f};
@@ -224,6 +239,7 @@ TEST(Engine, ShutdownOfOneRankFailsOperationsThatNeedIt) {
   });
 }
 
+// CTest label: tsan-ci
 TEST(Engine, AsynchronousOperationCompletesWithoutAWaiter) {
   RunRanks(2, [](RankContext& self) {
     std::vector<float> values(1000, 1.0f);
@@ -235,6 +251,7 @@ TEST(Engine, AsynchronousOperationCompletesWithoutAWaiter) {
   });
 }
 
+// CTest label: tsan-ci
 TEST(Engine, ManyThreadsOfARankMaySubmitAndWait) {
   RunRanks(2, [](RankContext& self) {
     std::vector<std::jthread> threads;

@@ -14,6 +14,7 @@ class FastAgreementInEngine : public ::testing::TestWithParam<int> {};
 
 // In each step, the ranks reduce one or two names. Each rank chooses the order and its delay, so
 // that rounds are agreed, closed by other names, and abandoned.
+// CTest label: tsan-ci
 TEST_P(FastAgreementInEngine, MatchesNamesWhateverTheOrderAndTiming) {
   testing::RunRanks(GetParam(), [](testing::RankContext& self) {
     Random shared(38);
@@ -41,6 +42,7 @@ TEST_P(FastAgreementInEngine, MatchesNamesWhateverTheOrderAndTiming) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(FastAgreementInEngine, ChangedShapeOnOneRankIsAMismatch) {
   testing::RunRanks(GetParam(), [](testing::RankContext& self) {
     for (int step = 0; step < 40; ++step) {
@@ -53,7 +55,10 @@ TEST_P(FastAgreementInEngine, ChangedShapeOnOneRankIsAMismatch) {
   });
 }
 
-INSTANTIATE_TEST_SUITE_P(Ranks, FastAgreementInEngine, ::testing::Values(2, 3),
+// CTest label: tsan-ci
+INSTANTIATE_TEST_SUITE_P(Ranks, FastAgreementInEngine, ::testing::Values(2),
+                         ::testing::PrintToStringParamName());
+INSTANTIATE_TEST_SUITE_P(OtherRanks, FastAgreementInEngine, ::testing::Values(3),
                          ::testing::PrintToStringParamName());
 
 }  // namespace

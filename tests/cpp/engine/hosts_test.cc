@@ -31,15 +31,21 @@ void ExpectAllreduce(RankContext& rank, const std::string& name, std::size_t cou
 
 class EngineOnHosts : public ::testing::TestWithParam<std::vector<int>> {};
 
-INSTANTIATE_TEST_SUITE_P(Layouts, EngineOnHosts,
-                         ::testing::Values(std::vector<int>{1, 1}, std::vector<int>{2, 2},
-                                           std::vector<int>{2, 1}, std::vector<int>{3, 1, 2}),
-                         [](const auto& layout) {
-                           std::string name;
-                           for (const int ranks : layout.param) name += std::to_string(ranks);
-                           return name;
-                         });
+std::string NameOfLayout(const ::testing::TestParamInfo<std::vector<int>>& tested) {
+  std::string name;
+  for (const int ranks : tested.param) name += std::to_string(ranks);
+  return name;
+}
 
+// CTest label: tsan-ci
+INSTANTIATE_TEST_SUITE_P(Layouts, EngineOnHosts, ::testing::Values(std::vector{2, 1}),
+                         NameOfLayout);
+INSTANTIATE_TEST_SUITE_P(OtherLayouts, EngineOnHosts,
+                         ::testing::Values(std::vector{1, 1}, std::vector{2, 2},
+                                           std::vector{3, 1, 2}),
+                         NameOfLayout);
+
+// CTest label: tsan-ci
 TEST_P(EngineOnHosts, ReducesSmallAndLargeTensorsRepeatedly) {
   RunRanks(OnHosts(GetParam()), [](RankContext& rank) {
     for (int round = 0; round < 3; ++round) {
@@ -50,6 +56,7 @@ TEST_P(EngineOnHosts, ReducesSmallAndLargeTensorsRepeatedly) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(EngineOnHosts, RunsEveryOperation) {
   RunRanks(OnHosts(GetParam()), [](RankContext& rank) {
     const int size = rank.size();
@@ -83,6 +90,7 @@ TEST_P(EngineOnHosts, RunsEveryOperation) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(EngineOnHosts, ProcessSetsWorkIndependently) {
   RunRanks(OnHosts(GetParam()), [](RankContext& rank) {
     const int last = rank.size() - 1;
@@ -118,6 +126,7 @@ TEST(EngineOnGloo, TlsDataPlaneLogsNoWarning) {
   EXPECT_EQ(log, "");
 }
 
+// CTest label: tsan-ci
 TEST_P(EngineOnHosts, JoinsAreAgreedByAllHosts) {
   RunRanks(OnHosts(GetParam()), [](RankContext& rank) {
     const int last = rank.size() - 1;
@@ -130,6 +139,7 @@ TEST_P(EngineOnHosts, JoinsAreAgreedByAllHosts) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(EngineOnHosts, AnAbortReachesEveryHostWithItsCause) {
   RunRanks(OnHosts(GetParam()), [](RankContext& rank) {
     const int last = rank.size() - 1;
@@ -143,6 +153,7 @@ TEST_P(EngineOnHosts, AnAbortReachesEveryHostWithItsCause) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(EngineOnHosts, MismatchIsReportedOnAllHosts) {
   RunRanks(OnHosts(GetParam()), [](RankContext& rank) {
     std::vector<float> values(rank.rank() == 0 ? 10 : 11, 1.0f);

@@ -41,14 +41,16 @@ class PointToPoint : public ::testing::TestWithParam<std::vector<int>> {
   }
 };
 
-INSTANTIATE_TEST_SUITE_P(Hosts, PointToPoint,
-                         ::testing::Values(std::vector<int>{}, std::vector<int>{2, 1},
-                                           std::vector<int>{1, 1, 1}),
-                         [](const auto& hosts) {
-                           return "On" +
-                                  std::to_string(std::max<std::size_t>(hosts.param.size(), 1));
-                         });
+std::string NameOfHosts(const ::testing::TestParamInfo<std::vector<int>>& tested) {
+  return "On" + std::to_string(std::max<std::size_t>(tested.param.size(), 1));
+}
 
+// CTest label: tsan-ci
+INSTANTIATE_TEST_SUITE_P(Hosts, PointToPoint, ::testing::Values(std::vector{2, 1}), NameOfHosts);
+INSTANTIATE_TEST_SUITE_P(OtherHosts, PointToPoint,
+                         ::testing::Values(std::vector<int>{}, std::vector{1, 1, 1}), NameOfHosts);
+
+// CTest label: tsan-ci
 TEST_P(PointToPoint, RingExchangeRunsAlongsideACollective) {
   Run([](RankContext& self) {
     const int next = (self.rank() + 1) % 3, before = (self.rank() + 2) % 3;
@@ -68,6 +70,7 @@ TEST_P(PointToPoint, RingExchangeRunsAlongsideACollective) {
 }
 
 // The receiver has posted its receive but does not call Wait.
+// CTest label: tsan-ci
 TEST_P(PointToPoint, ReceiveCompletesWithoutAWaiter) {
   Run([](RankContext& self) {
     std::vector<float> values(300'000, 7.0f);
@@ -84,6 +87,7 @@ TEST_P(PointToPoint, ReceiveCompletesWithoutAWaiter) {
   });
 }
 
+// CTest label: tsan-ci
 TEST_P(PointToPoint, ReceiveFailsWhenThePeerShutsDown) {
   Run([](RankContext& self) {
     std::vector<float> value(1);

@@ -198,6 +198,7 @@ TEST(ProcessSet, OutOfMemoryAddsNoSetAndMayBeRetried) {
   });
 }
 
+// CTest label: tsan-ci
 TEST(ProcessSet, JobAbortWakesWaitersInASet) {
   std::atomic<int> waiting{0};
   RunRanks(3, [&](RankContext& self) {
@@ -221,6 +222,7 @@ TEST(ProcessSet, JobAbortWakesWaitersInASet) {
   });
 }
 
+// CTest label: tsan-ci
 TEST(ProcessSet, FailureOfASetAbortsTheJob) {
   RankGroupOptions options{.size = 3, .config = {}};
   options.config.stall_warning = std::chrono::milliseconds(400);
@@ -272,6 +274,7 @@ TEST(ProcessSet, ShutdownLeavesOpenSets) {
   }
 }
 
+// CTest label: tsan-ci
 TEST(ProcessSet, ShutdownOfAMemberFailsPendingOperations) {
   RunRanks(3, [](RankContext& self) {
     const int id = self.AddSet({1, 2});

@@ -29,7 +29,9 @@ class UnauthenticatedPeers : public ::testing::TestWithParam<const char*> {
   }
 };
 
-INSTANTIATE_TEST_SUITE_P(Planes, UnauthenticatedPeers, ::testing::Values("tls", "auth"),
+INSTANTIATE_TEST_SUITE_P(Planes, UnauthenticatedPeers, ::testing::Values("tls"),
+                         [](const auto& data) { return std::string(data.param); });
+INSTANTIATE_TEST_SUITE_P(PlanesExtended, UnauthenticatedPeers, ::testing::Values("auth"),
                          [](const auto& data) { return std::string(data.param); });
 
 // Sums of small integers are exact in any order.

@@ -226,14 +226,25 @@ void WriteFrame(Channel& channel, const TransportFrame& frame, const Bytes& payl
   ASSERT_TRUE(channel.Flush().value());
 }
 
-INSTANTIATE_TEST_SUITE_P(
-    Settings, TcpTransportTest,
-    ::testing::Values(Setting{"Tls", SecurityMode::kTls, SecurityMode::kTls},
-                      Setting{"TlsAndChecksum", SecurityMode::kTls, SecurityMode::kChecksum},
-                      Setting{"SharedMemory", SecurityMode::kTls, SecurityMode::kChecksum, true},
-                      Setting{"Wide", SecurityMode::kTls, SecurityMode::kTls, false, true}),
-    [](const auto& tested) { return std::string(tested.param.name); });
+std::string NameOfSetting(const ::testing::TestParamInfo<Setting>& tested) {
+  return tested.param.name;
+}
 
+// CTest label: tsan-ci
+INSTANTIATE_TEST_SUITE_P(Settings, TcpTransportTest,
+                         ::testing::Values(Setting{"TlsAndChecksum", SecurityMode::kTls,
+                                                   SecurityMode::kChecksum}),
+                         NameOfSetting);
+INSTANTIATE_TEST_SUITE_P(
+    OtherSettings, TcpTransportTest,
+    ::testing::Values(Setting{"SharedMemory", SecurityMode::kTls, SecurityMode::kChecksum, true},
+                      Setting{"Wide", SecurityMode::kTls, SecurityMode::kTls, false, true}),
+    NameOfSetting);
+INSTANTIATE_TEST_SUITE_P(SettingsExtended, TcpTransportTest,
+                         ::testing::Values(Setting{"Tls", SecurityMode::kTls, SecurityMode::kTls}),
+                         NameOfSetting);
+
+// CTest label: tsan-ci
 TEST_P(TcpTransportTest, MessagesOfEverySizeArrive) {
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1);
@@ -276,6 +287,7 @@ TEST_P(TcpTransportTest, ZerosAreSentOnlyOnRequest) {
   }
 }
 
+// CTest label: tsan-ci
 TEST_P(TcpTransportTest, MessagesWaitForTheirContextAndMatchInOrder) {
   Start(2);
   Port a(Rank(0), 1, /*is_control=*/true);
@@ -355,6 +367,7 @@ TEST_P(TcpTransportTest, SmallMessageOvertakesALargeTransferOfAnotherContext) {
   poll_until(b, large_receive);
 }
 
+// CTest label: tsan-ci
 TEST_P(TcpTransportTest, CanceledSendIsNeverDeliveredInPart) {
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1);
@@ -376,6 +389,7 @@ TEST_P(TcpTransportTest, CanceledSendIsNeverDeliveredInPart) {
   EXPECT_TRUE(got == second);
 }
 
+// CTest label: tsan-ci
 TEST_P(TcpTransportTest, CanceledReceiveFreesItsMemoryAndLosesNoMessage) {
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1);
@@ -396,6 +410,7 @@ TEST_P(TcpTransportTest, CanceledReceiveFreesItsMemoryAndLosesNoMessage) {
   EXPECT_TRUE(got == Bytes(got.size()));
 }
 
+// CTest label: tsan-ci
 TEST_P(TcpTransportTest, RetiredOperationsAndClosedContextsDropTheirMessages) {
   Start(2);
   Port a(Rank(0), 1);
@@ -505,6 +520,7 @@ TEST_P(TcpTransportTest, ReceiverSleepsUntilTheRestOfAChunkHasArrived) {
   port.ExpectOk(port.Receive(1, kOtherTag));
 }
 
+// CTest label: tsan-ci
 TEST_P(TcpTransportTest, CloseDeliversSentMessagesAndThenReportsShutDown) {
   Start(2);
   Port b(Rank(1), 1), control_b(Rank(1), 2, /*is_control=*/true);
@@ -541,6 +557,7 @@ TEST_P(TcpTransportTest, PassiveReceiveLearnsOfAShutDownFromTheControlPlane) {
   EXPECT_EQ(completions[0].status.code(), StatusCode::kShutDown);
 }
 
+// CTest label: tsan-ci
 TEST_P(TcpTransportTest, DisconnectedPeerFailsButItsMessagesRemain) {
   Start(2);
   Port port(Rank(0), 1);
@@ -722,10 +739,12 @@ class TcpTransportDialTest : public TcpTransportTest {
 };
 
 INSTANTIATE_TEST_SUITE_P(Settings, TcpTransportDialTest,
-                         ::testing::Values(Setting{"Tls", SecurityMode::kTls, SecurityMode::kTls},
-                                           Setting{"TlsAndChecksum", SecurityMode::kTls,
+                         ::testing::Values(Setting{"TlsAndChecksum", SecurityMode::kTls,
                                                    SecurityMode::kChecksum}),
-                         [](const auto& tested) { return std::string(tested.param.name); });
+                         NameOfSetting);
+INSTANTIATE_TEST_SUITE_P(SettingsExtended, TcpTransportDialTest,
+                         ::testing::Values(Setting{"Tls", SecurityMode::kTls, SecurityMode::kTls}),
+                         NameOfSetting);
 
 TEST_P(TcpTransportDialTest, PeerThatNeverBeginsTimesOut) {
   options_.connect_timeout = milliseconds(100);
@@ -999,6 +1018,7 @@ void ExchangeOnThreeRanks(std::vector<std::shared_ptr<TcpTransport>>& transports
   OnThreads(kRanks, [&](int rank) { transports[static_cast<std::size_t>(rank)].reset(); });
 }
 
+// CTest label: tsan-ci
 TEST_P(TcpTransportTest, RandomTrafficWithCancellationsArrivesIntact) {
   Start(3);
   ExchangeOnThreeRanks(transports_, /*resets=*/false);

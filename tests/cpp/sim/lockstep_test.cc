@@ -22,7 +22,7 @@ void ExpectBounded(const Lockstep& world, int fan_out, const std::string& label)
   EXPECT_LE(world.decision_us(), world.LimitUs(2 * world.depth())) << label;
 }
 
-TEST(Lockstep, SendsOneMessagePerEdgeAndDirectionAtAnySize) {
+TEST(LockstepExtended, SendsOneMessagePerEdgeAndDirectionAtAnySize) {
   for (const int size : {1, 2, 9, 64, 4096}) {
     for (const int fan_out : {2, 8, 64}) {
       Lockstep world(size, fan_out, 40);

@@ -40,9 +40,11 @@ TEST(Simulation, StallReportsMissingRanksAndFailsEveryRank) {
   RunWorlds(kWorlds / 4, WorldOptions::StallFromSeed);
 }
 
-TEST(Simulation, OnlyJoinedRanksAreAbsent) { RunWorlds(kWorlds, WorldOptions::JoinFromSeed); }
+TEST(SimulationExtended, OnlyJoinedRanksAreAbsent) {
+  RunWorlds(kWorlds, WorldOptions::JoinFromSeed);
+}
 
-TEST(Simulation, BoundedLinksDoNotDeadlock) {
+TEST(SimulationExtended, BoundedLinksDoNotDeadlock) {
   RunWorlds(kWorlds,
             [](std::uint64_t seed, int) { return WorldOptions::BoundedFromSeed(seed, 33); });
 }
