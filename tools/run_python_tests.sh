@@ -5,13 +5,14 @@
 #
 # Usage: tools/run_python_tests.sh SUITE [RELEASE]
 # SUITE is one of:
+#   quick           the unit tests and the parallel tests of basic
 #   basic           the tests of `make test`
 #   extended        all other tests
 #   torch_version   the tests with this marker. Without RELEASE, only those that basic omits
 #   torch_api       the tests with this marker
 # RELEASE is a folder of tools/torch_releases. The default is the PyTorch of the python on PATH.
-# HORA_SKIP_REPEATS=1 omits the tests of tools/slow_repeats.txt. With RELEASE, it also omits the
-# launcher tests that import no PyTorch, because `make test` runs them.
+# With RELEASE, basic omits the tests that do not use PyTorch, because `make test` runs them: those
+# marked torch_independent, and the launcher tests that are not marked torch_version.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -23,11 +24,8 @@ export OMP_NUM_THREADS=1
 unset PYTHONDONTWRITEBYTECODE
 export TEST_DEFER_FULL_GC=1 # see tools/setup_python.sh
 pytest=(python -m pytest -p no:cacheprovider --durations=0 --durations-min=1)
-if [ -n "${HORA_SKIP_REPEATS:-}" ]; then
-  mapfile -t -O "${#pytest[@]}" pytest < \
-    <(sed -nE "s/^($suite: )?tests/--deselect=tests/p" tools/slow_repeats.txt)
-fi
 logs=build/test-logs
+release_filter=${release:+ and not torch_independent}
 # Selections of the parallel tests: the two halves of all tests; those that depend on the number of
 # ranks; those that depend on the backend; and a brief subset for the plugin backends, which the C++
 # tests cover in detail.
@@ -122,16 +120,20 @@ has_plugin() {
 (pathlib.Path(hora.__file__).parent / sys.argv[1]).stat()' "$1.so" 2>/dev/null
 }
 
+run_quick() {
+  run_here unit -n "$cores" -m "not extended$release_filter" tests/python/unit
+  run_over_memory np2 2 basic
+}
+
 run_basic() {
-  run_here unit -n "$cores" -m "not extended" tests/python/unit
-  if [ -n "$release" ] && [ -n "${HORA_SKIP_REPEATS:-}" ]; then
+  run_quick
+  if [ -n "$release" ]; then
     run_here launch -m "torch_version and not extended" tests/python/launch
   else
     # The launcher tests and the whole jobs spend much of their time waiting.
     run_here launch -n "$((cores + 1))" --maxprocesses 12 -m "not extended" tests/python/launch
   fi
-  run_over_memory np2 2 basic
-  run_here smoke_jobs -n 3 --timeout 330 -m smoke "${jobs[@]}"
+  run_here smoke_jobs -n 3 --timeout 330 -m "smoke$release_filter" "${jobs[@]}"
 }
 
 run_extended() {
@@ -203,9 +205,9 @@ use_release() {
 }
 
 case $suite in
-basic | extended) run_suite=("run_$suite") ;;
+quick | basic | extended) run_suite=("run_$suite") ;;
 torch_version | torch_api) run_suite=(run_marked "$suite") ;;
-*) echo "usage: $0 basic|extended|torch_version|torch_api [newest|oldest|oldest_api]" >&2 && exit 2 ;;
+*) echo "usage: $0 quick|basic|extended|torch_version|torch_api [newest|oldest|oldest_api]" >&2 && exit 2 ;;
 esac
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
 if [ -n "$release" ]; then use_release "$release"; fi

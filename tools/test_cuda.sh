@@ -15,9 +15,6 @@ rm -rf "$logs"
 mkdir -p "$logs"
 pytest=("$PWD/build/torch/newest/bin/pytest" -p no:cacheprovider -q --maxfail 5
   --durations=0 --durations-min=1)
-if [ -n "${HORA_SKIP_REPEATS:-}" ]; then
-  mapfile -t -O "${#pytest[@]}" pytest < <(sed -n 's/^tests/--deselect=&/p' tools/slow_repeats.txt)
-fi
 
 # NAME COMMAND...: runs the command on simulated GPUs.
 part() {

@@ -263,6 +263,7 @@ def idle_job():
 
 
 @pytest.mark.smoke
+@pytest.mark.torch_independent
 def test_single_host_job_opens_no_tcp_port():
     with idle_job() as launcher:
         for each in Status(launcher.pid).json()["ranks"]:

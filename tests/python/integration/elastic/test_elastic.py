@@ -144,6 +144,7 @@ if not committed:
 
 
 @pytest.mark.smoke
+@pytest.mark.torch_independent
 def test_init_survives_rank_killed_before_init(tmp_path):
     text = f"""{BARE}
 import checksum_job

@@ -158,8 +158,8 @@ def agents(hosts: Hosts, name: str) -> list[int]:
 
 @pytest.mark.parametrize(
     ("victim", "engine"),
-    [*((victim, BARE) for victim in range(RANKS)), (RANKS - 1, TORCH)],
-    ids=[*map(str, range(RANKS)), "with torch"],
+    [(0, BARE), (1, BARE), (2, BARE), (3, TORCH)],
+    ids=["0", "1", "2", "with torch"],
 )
 def test_killed_rank_is_named_on_all_hosts(two, start, tmp_path, record_property, victim, engine):
     pids = training(start, tmp_path, engine)

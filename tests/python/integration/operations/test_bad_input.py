@@ -412,11 +412,13 @@ def names() -> frozenset[str]:
 
 @pytest.mark.parametrize("case", ELSEWHERE)
 @pytest.mark.smoke
+@pytest.mark.torch_independent
 def test_has_a_test(case):
     assert not set(ELSEWHERE[case].split()) - names()
 
 
 @pytest.mark.smoke
+@pytest.mark.torch_independent
 def test_no_number_is_missing():
     text = "".join((TESTS / name).read_text() for name in HERE)
     numbers = re.findall(r'"B(\d\d) ', text)

@@ -207,6 +207,7 @@ def test_libtorch(tmp_path):
 
 
 @pytest.mark.smoke
+@pytest.mark.torch_independent
 def test_the_guide_builds_and_runs_its_program(tmp_path):
     examples = "".join(path.read_text() for path in (manual.ROOT / "examples/cpp").glob("*.cc"))
     for block in manual.ALL:

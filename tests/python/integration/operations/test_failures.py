@@ -48,6 +48,7 @@ def run(script: str, ranks: int, *options: str) -> tuple[int, str]:
 
 @pytest.mark.parametrize("attempt", range(16))
 @pytest.mark.smoke
+@pytest.mark.torch_independent
 def test_killed_rank_is_named_by_every_survivor(attempt: int, tmp_path: Path) -> None:
     """Sends SIGKILL to a random rank at a random time."""
     rng = random.Random(attempt)

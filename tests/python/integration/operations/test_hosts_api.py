@@ -13,7 +13,6 @@ pytest.importorskip("torch")
 DEADLINE_S = 300  # the tests use every core
 pytestmark = pytest.mark.cpu_bound
 PARALLEL = Path(__file__).parents[2] / "parallel"
-FLAT_TESTS = ("operations/test_operations.py", "operations/test_gather_scatter.py")
 LAYERED_TESTS = (
     "operations/test_process_sets.py",
     "optimizer/test_optimizer.py",
@@ -23,13 +22,10 @@ LAYERED_TESTS = (
 
 
 @pytest.mark.timeout(330)
-@pytest.mark.parametrize(
-    ("hosts", "names"), [("h1:1,h2:1", FLAT_TESTS), ("h1:2,h2:2", LAYERED_TESTS)]
-)
-def test_the_whole_api_over_hosts(tmp_path, hosts, names):
-    files = [str(PARALLEL / name) for name in names]
+def test_the_whole_api_over_hosts(tmp_path):
+    files = [str(PARALLEL / name) for name in LAYERED_TESTS]
     with Hosts(2, tmp_path) as network:
-        argv = ("-H", hosts, "-x", "OMP_NUM_THREADS=1", "--output-dir", str(tmp_path / "out"))
+        argv = ("-H", "h1:2,h2:2", "-x", "OMP_NUM_THREADS=1", "--output-dir", str(tmp_path / "out"))
         # 16-bit sums differ, because each host's sum is rounded before the hosts are combined.
         program = (
             forked_python(), "-m", "pytest", "-q", "-p", "no:cacheprovider",

@@ -73,6 +73,7 @@ def fail_on_rank_1():
 
 
 @pytest.mark.smoke
+@pytest.mark.torch_independent
 def test_ranks_need_no_torch(call):
     assert [future.result() for future in call(add_up_without_torch)] == [
         ("hora", [[3.0, 3.0]] * 2)

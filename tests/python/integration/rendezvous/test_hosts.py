@@ -90,6 +90,7 @@ def check_topology(received: list[dict], sizes: list[int]) -> None:
 
 
 @pytest.mark.smoke
+@pytest.mark.torch_independent
 def test_ranks_of_two_hosts_get_their_topology(two):
     code, out, err = two.run("h1", two.horarun("-H", "h1:2,h2:2", *python(REPORT)))
     assert code == 0, err

@@ -44,6 +44,7 @@ def run(argv, env):
 
 
 @pytest.mark.smoke
+@pytest.mark.torch_independent
 def test_mpirun_ranks_rendezvous(family, tmp_path, rank_env):
     argv = [f"mpirun.{family}", *OPTIONS[family], "-np", "4", *rank_words(tmp_path)]
     done = run(argv, rank_env)

@@ -43,6 +43,7 @@ def rank_env(tmp_path):
     ids=["one node", "two nodes"],
 )
 @pytest.mark.smoke
+@pytest.mark.torch_independent
 def test_srun_ranks_rendezvous(slurm, tmp_path, rank_env, options, sizes):
     argv = ("srun", "--overcommit", *options, *rank_words(tmp_path))
     code, out, err = slurm.run(*argv, env=rank_env)

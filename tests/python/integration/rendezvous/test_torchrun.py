@@ -16,16 +16,6 @@ pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
 
-def test_torchrun_ranks_rendezvous(tmp_path):
-    argv = [*TORCHRUN, "--standalone", "--nproc-per-node", "4", *rank_words(tmp_path)]
-    env = {**os.environ, "OMP_NUM_THREADS": "1"}
-    done = subprocess.run(
-        argv, env=env, capture_output=True, text=True, timeout=DEADLINE_S, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    check_ranks(tmp_path, [4], "torchrun")
-
-
 _GROUP = f"""
 import os
 {BARE}

@@ -15,6 +15,8 @@ from hora.cli.status.render import render
 from hora.cli.status.snapshot import Operation, RankStatus, Snapshot, take_snapshot
 from hora.diagnosis.collect import RankReport
 
+pytestmark = pytest.mark.torch_independent
+
 WAIT = Operation("all_reduce #7", "allreduce", "0", "default_pg", 12.0)
 
 

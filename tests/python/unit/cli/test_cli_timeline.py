@@ -9,6 +9,8 @@ import pytest
 from hora.cli.bench import plot as bench_plot
 from hora.cli.main import main
 
+pytestmark = pytest.mark.torch_independent
+
 # The engine's tests check that it writes this header.
 HEADER = (
     "sample,phase,seconds,bytes,gigabytes_per_second,relative_speed,"

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
 from hora.probes.cgroup import available_memory, core_limit, memory_limit
+
+pytestmark = pytest.mark.torch_independent
 
 
 def write(root, files):

@@ -19,6 +19,8 @@ from hora.errors import UsageError
 from hora.launch.cli import parse
 from hora.launch.options.parser import build_parser, split_command
 
+pytestmark = pytest.mark.torch_independent
+
 ROOT = Path(__file__).resolve().parents[4]
 TABLE = ROOT / "python/hora/config/env_vars.py"
 ENGINE_VARIABLES = {name for name, variable in VARIABLES.items() if variable.in_engine}

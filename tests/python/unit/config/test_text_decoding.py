@@ -10,6 +10,8 @@ from hora.launch.cli import parse
 from hora.launch.options.hosts import read_hosts
 from hora.membership.secret_file import read_secret
 
+pytestmark = pytest.mark.torch_independent
+
 LOG = (
     "sample,phase,seconds,bytes,gigabytes_per_second,relative_speed,"
     "fusion_threshold_bytes,chunk_bytes,small_allreduce_bytes,urgent_bytes\n"

@@ -6,6 +6,8 @@ import pytest
 from hora.diagnosis.call_site import Frame
 from hora.diagnosis.control_flow import exception_handler, has_left_loop, skipped_condition
 
+pytestmark = pytest.mark.torch_independent
+
 PROGRAM = """\
 def epoch():
     for batch in loader:

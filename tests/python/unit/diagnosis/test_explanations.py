@@ -9,6 +9,8 @@ import pytest
 from hora.diagnosis import explanations
 from test_wait_graph import group, job, recv
 
+pytestmark = pytest.mark.torch_independent
+
 SIZE = 1000
 
 

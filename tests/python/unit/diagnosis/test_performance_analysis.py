@@ -16,6 +16,8 @@ from hora.diagnosis.performance import Conclusion, analyze, describe_blocked_tim
 from hora.diagnosis.report import recent_part
 from hora.diagnosis.summary import Summary
 
+pytestmark = pytest.mark.torch_independent
+
 LINES = Path(__file__).with_name("recorded_reports.jsonl").read_text().splitlines()
 RECORDED = {each["case"]: each["reports"] for each in map(json.loads, LINES)}
 

@@ -15,6 +15,8 @@ from hora.launch.ranks.worker_group import Rank
 from hora.membership import launcher_protocol as protocol
 from hora.membership.topology import HostLayout
 
+pytestmark = pytest.mark.torch_independent
+
 CHANGED = protocol.MembershipChanged()
 
 

@@ -17,6 +17,8 @@ from hora.launch.ranks.worker_group import Rank
 from hora.membership import launcher_protocol as protocol
 from hora.membership.topology import HostLayout
 
+pytestmark = pytest.mark.torch_independent
+
 SEEDS = range(int(os.environ.get("SEEDS", "500")))  # per test case
 if chosen := os.environ.get("HORA_SIM_SEED"):
     SEEDS = range(int(chosen), int(chosen) + 1)

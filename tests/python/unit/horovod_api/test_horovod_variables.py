@@ -15,6 +15,8 @@ from hora.launch.options.horovod_variables import (
     translate,
 )
 
+pytestmark = pytest.mark.torch_independent
+
 PAGE = Path(__file__).resolve().parents[4] / "docs" / "variables.md"
 READ_BY_PYTHON = {"HORA_GPU_ASYNC_COMPLETION", "HORA_TIMELINE", "HORA_TIMELINE_MARK_CYCLES"}
 

@@ -18,6 +18,8 @@ from hora.errors import HoraError, PeerFailedError, UsageError, WaitTimeoutError
 from hora.membership import detect as detection
 from hora.membership.detect import Bootstrap, Session, detect
 
+pytestmark = pytest.mark.torch_independent
+
 KEY = "ab" * 32
 ASSIGNMENT = {
     "type": "Assignment", "version": 4, "generation": 1, "job_id": "0123456789abcdef",

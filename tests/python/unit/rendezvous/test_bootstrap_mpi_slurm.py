@@ -13,6 +13,8 @@ from hora.errors import HoraError, UsageError
 from hora.membership import detect as detection
 from hora.membership.detect import Session, detect
 
+pytestmark = pytest.mark.torch_independent
+
 OPEN_MPI = {
     "OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_RANK": "0",
     "OMPI_COMM_WORLD_LOCAL_SIZE": "4",

@@ -9,6 +9,8 @@ import pytest
 from hora.errors import HoraError
 from hora.spark.driver_link import Link, LinkServer
 
+pytestmark = pytest.mark.torch_independent
+
 KEY = "ab" * 32
 
 

@@ -11,6 +11,8 @@ sys.path.insert(0, str(ROOT / "tools"))
 
 import check_locks  # noqa: E402
 
+pytestmark = pytest.mark.torch_independent
+
 SOURCE = """\
 #include "hora/base/mutex.h"
 hora::Mutex mutex;

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 from hora.probes.plugins import CUDA_FILE, plugin_folder
 
+pytestmark = pytest.mark.torch_independent
+
 ROOT = Path(__file__).resolve().parents[4]
 PROJECT = f"""
 cmake_minimum_required(VERSION 3.24)

@@ -17,6 +17,8 @@ sys.path.insert(0, str(ROOT / "tools"))
 import compute_sanitizer  # noqa: E402
 from compute_sanitizer import errors  # noqa: E402
 
+pytestmark = pytest.mark.torch_independent
+
 CLEAN = "========= COMPUTE-SANITIZER\n[  PASSED  ]\n========= ERROR SUMMARY: 0 errors\n"
 # The output formats of two compute-sanitizer versions.
 WRITE = """\

@@ -13,6 +13,8 @@ from unittest import mock
 import loopback_namespace
 import pytest
 
+pytestmark = pytest.mark.torch_independent
+
 ECOSYSTEM = Path(__file__).parents[2] / "ecosystem"
 pyfunc_call = runpy.run_path(str(ECOSYSTEM / "conftest.py"))["pytest_pyfunc_call"]
 GUARDED = mock.Mock(fixturenames=["loopback_only"], nodeid="test_ray.py::test_example")

@@ -6,6 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.torch_independent
+
 SCRIPT = Path(__file__).resolve().parents[4] / "tools" / "print_failures.sh"
 TESTS = """
 import pytest

@@ -12,6 +12,8 @@ sys.path.insert(0, str(ROOT / "tools"))
 import check_layers  # noqa: E402
 import check_tidy  # noqa: E402
 
+pytestmark = pytest.mark.torch_independent
+
 TABLE = """\
 hora_library(base)
 hora_library(tensor      DEPENDS base)
