@@ -1,5 +1,5 @@
 # Top-level build file. csrc/hora/CMakeLists.txt defines the libraries, CMakePresets.json the build
-# configurations, and `make help` lists the developer commands.
+# configurations, and `make help-all` lists the developer commands.
 cmake_minimum_required(VERSION 3.24)
 
 # The version is defined once, in the Python package.

@@ -1,4 +1,4 @@
-# Developer commands; `make` lists them. Each target wraps CMake presets, ctest, pip or pytest.
+# Developer commands; `make help-all` lists them. Each wraps CMake presets, ctest, pip or pytest.
 PYTHON ?= python3
 VENV   ?= .venv
 TORCH  ?= torch==2.13.0
@@ -45,12 +45,19 @@ REFERENCE_PYTHON ?=
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help run setup build install install-newest-torch test test-all test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem test-ecosystem-ci check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
+.PHONY: help help-all run setup build install install-newest-torch install-ecosystem-ci test-quick test test-all test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem test-ecosystem-ci check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
   bench-gpu asan asan-ci build-asan-ci tsan tsan-ci build-tsan-ci check-locks fuzz tidy test-arm wheels wheels-arm release bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
-help: ## List the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
+MAIN_TARGETS := run install test-quick test test-all check lint format docs clean
+FORMAT_HELP := sed -E 's/:.*\#\# /\t/' | expand -t 22
+
+help: ## List the main targets
+	@for target in $(MAIN_TARGETS); do grep -h "^$$target:" $(MAKEFILE_LIST); done | $(FORMAT_HELP)
+	@printf '\nRun `make help-all` to list all targets.\n'
+
+help-all: ## List all targets
+	@grep -hE '^[a-z_-]+:.*## ' $(MAKEFILE_LIST) | $(FORMAT_HELP)
 
 run: $(RUN_INSTALL) ## Set up, build and run the demo: hora on 2 ranks compared with one process and Gloo
 	$(BIN)/horarun -np 2 --no-prefix $(BIN)/python examples/00_demo.py
@@ -77,7 +84,10 @@ $(INSTALL): $(SETUP) $(SOURCES)
 	@tools/install.sh $(BIN)/python HORA_PLUGINS=ON HORA_CUDA=$(HORA_CUDA) HORA_WERROR=ON HORA_BUILD_TESTS=ON
 	@touch $@
 
-test: $(SETUP) ## Run the checks, the linters and the tests of every component (10 minutes on 2 cores)
+test-quick: $(INSTALL) ## Run the Python unit tests, and the parallel tests on 2 ranks (TBD minutes on 2 cores)
+	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh quick
+
+test: $(SETUP) ## Run the checks, the linters and the tests of every component (TBD minutes on 2 cores)
 	$(MAKE) -j 2 check lint test-cpp
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh basic
 	@sed 's/^/make test: not tested: /' build/release/left_out.txt
@@ -92,32 +102,32 @@ test-launchers: $(INSTALL) ## Run every kind of program under every launcher on 
 test-extended: test-cpp-extended ## Run the tests that test omits: more rank counts and backends, and long jobs
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh extended
 
-test-cpp-extended: build-tests
+test-cpp-extended: build-tests ## Run the extended C++ tests
 	ctest --preset release -L extended
 
 test-torch-version: $(INSTALL) ## Run the tests that depend on PyTorch's release and that test omits
 	tools/run_python_tests.sh torch_version
 
-install-newest-torch: $(SETUP)
+install-newest-torch: $(SETUP) ## Install the newest PyTorch into build/torch/newest (3 GB)
 	tools/install_torch.sh newest
 
-test-newest: $(INSTALL) ## Run the whole Python suite on the newest PyTorch (3 GB)
+test-newest: $(INSTALL) ## Run the Python suite on the newest PyTorch (3 GB), except the basic tests that use no PyTorch
 	for suite in basic extended; do HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh $$suite newest; done
 
-test-oldest: $(INSTALL)
+test-oldest: $(INSTALL) ## Run the tests marked torch_version on the oldest PyTorch that the backend supports
 	tools/run_python_tests.sh torch_version oldest
 
-test-oldest_api: $(INSTALL)
+test-oldest_api: $(INSTALL) ## Run the tests marked torch_api on the oldest PyTorch that hora.torch supports
 	tools/run_python_tests.sh torch_api oldest_api
 
 test-versions: RELEASES := oldest_api oldest newest
 test-versions: ## Test with the oldest and the newest PyTorch (3 GB each); RELEASES=oldest selects one
 	$(MAKE) $(addprefix test-,$(RELEASES))
 
-test-cpp: build-tests
+test-cpp: build-tests ## Run the basic C++ tests
 	ctest --preset release -LE extended
 
-build-tests: $(INSTALL)
+build-tests: $(INSTALL) ## Build the C++ tests in build/release
 	cmake --build build/release --target all checkheaders
 
 # Tests the packaging, so it compiles without optimization.
@@ -165,7 +175,7 @@ soak: MINUTES := 60
 soak: $(INSTALL) ## Run chaos with every fault type, such as failing system calls and lost hosts (MINUTES=60)
 	OMP_NUM_THREADS=1 $(BIN)/python tests/chaos/chaos.py --minutes $(MINUTES)
 
-build-cuda-simulator: install-newest-torch
+build-cuda-simulator: install-newest-torch ## Build the simulated CUDA runtime for test-cuda
 	mkdir -p build/cuda/simulator
 	$(MAKE) -s -C tests/cuda_simulator
 
@@ -175,6 +185,9 @@ test-cuda: $(INSTALL) ## Install PyTorch's CUDA build (3 GB) and test on simulat
 test-ecosystem: $(INSTALL) ## Install and test the integrations: Lightning, Ray Train and others
 	tools/test_ecosystem.sh "$(VENV)" all
 	tools/test_ecosystem.sh "$(VENV)" oldest
+
+install-ecosystem-ci: $(SETUP) ## Install the frameworks of test-ecosystem-ci
+	tools/test_ecosystem.sh "$(VENV)" install
 
 test-ecosystem-ci: $(INSTALL) ## Run one job each of Transformers, Lightning, Keras, TensorFlow, Ray and Spark (needs Java)
 	tools/test_ecosystem.sh "$(VENV)" smoke
@@ -215,7 +228,7 @@ asan: $(SETUP) ## Run the C++ tests under AddressSanitizer and UndefinedBehavior
 asan-ci: build-asan-ci ## Run only the basic network and device tests of asan
 	ctest --preset asan -L asan-ci -LE extended
 
-build-asan-ci: $(SETUP)
+build-asan-ci: $(SETUP) ## Build the tests of asan-ci
 	tools/configure_sanitizer.sh asan
 	cmake --build --preset asan --target \
 	  $(addsuffix _test,wire net control membership cuda parameter_server collectives engine)
@@ -228,7 +241,7 @@ tsan: $(SETUP) ## Run the C++ tests under ThreadSanitizer
 tsan-ci: build-tsan-ci ## Run only the quick tests of the engine and the transport under ThreadSanitizer
 	$(FIXED_LAYOUT) ctest --preset tsan-ci -L tsan-ci
 
-build-tsan-ci: $(SETUP)
+build-tsan-ci: $(SETUP) ## Build the tests of tsan-ci
 	tools/configure_sanitizer.sh tsan-ci
 	cmake --build --preset tsan-ci --target engine_test net_test
 
@@ -268,7 +281,7 @@ bench-algorithms: $(INSTALL) ## Measure the algorithm and codec goals; ROWS="A4 
 	cmake --build build/release --target codec_bench
 	$(BIN)/python -m benchmarks.goals $(or $(ROWS),algorithms)
 
-bench-ways: bench-curves
+bench-ways: bench-curves ## Run bench-curves (an earlier name)
 bench-curves: $(INSTALL) ## Plot accuracy against traffic for each algorithm and codec, in docs/ (needs root)
 	$(BIN)/python -m pip install --quiet matplotlib
 	$(BIN)/python -m benchmarks.algorithms.learning_curves

@@ -2,7 +2,8 @@
 # Runs the integration tests with the third-party frameworks of tools/pins_ecosystem.txt. The
 # frameworks are installed in a separate environment that can import the packages of VENV.
 #
-# Usage: tools/test_ecosystem.sh VENV smoke|all|oldest
+# Usage: tools/test_ecosystem.sh VENV install|smoke|all|oldest
+#   install no test; only installs the frameworks of smoke
 #   smoke   one job of each integration; a skipped test is a failure
 #   all     every test
 #   oldest  the restart tests and one Keras job, with tools/pins_ecosystem_oldest.txt
@@ -52,6 +53,7 @@ fi
 export OMP_NUM_THREADS=1
 tests=tests/python/ecosystem
 case $suite in
+  install) ;;
   smoke) # two processes, each of which imports only its own frameworks
     run_smoke_tests "$tests"/test_{trainer_restarts,unsupported_releases,lightning,ray}.py &
     code=0
@@ -68,7 +70,7 @@ case $suite in
       "$tests/test_keras.py::test_ranks_match_single_process[tensorflow]"
     ;;
   *)
-    echo "usage: $0 VENV smoke|all|oldest" >&2
+    echo "usage: $0 VENV install|smoke|all|oldest" >&2
     exit 2
     ;;
 esac
