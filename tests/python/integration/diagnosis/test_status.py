@@ -66,8 +66,8 @@ def states(status):
 
 
 @contextmanager
-def horarun(*argv):
-    command = [sys.executable, "-m", "hora.launch", *map(str, argv)]
+def horarun(*argv, python=sys.executable):
+    command = [python, "-m", "hora.launch", *map(str, argv)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as launcher:
         try:
             yield launcher
@@ -92,11 +92,12 @@ def three_ranks(api, folder):
         pool = stack.enter_context(ThreadPoolExecutor())
         listeners = [stack.enter_context(Listener(str(folder / str(rank)))) for rank in range(3)]
         script = [sys.executable, on_rank.__file__, folder]
-        launcher = stack.enter_context(horarun("-np", 3, *options, *script))
+        stack.enter_context(horarun("-np", 3, *options, *script, python=forked_python()))
         ranks = Ranks(3 * DEADLINE_S)
         ranks.connections += [listener.accept() for listener in listeners]
         ranks.call(on_rank.initialize, api)
-        yield ranks, Status(launcher.pid), lambda *call: pool.submit(ranks.call_on, *call)
+        launcher_pid = ranks.call(os.getppid)[0]
+        yield ranks, Status(launcher_pid), lambda *call: pool.submit(ranks.call_on, *call)
 
 
 def check_healthy_job(status, start, stop_file):

@@ -4,10 +4,10 @@ import json
 import os
 import pickle
 import subprocess
-import sys
 import traceback
 
 import pytest
+from fork_server import forked_python
 from hora import errors
 
 pytestmark = pytest.mark.torch_version
@@ -129,7 +129,7 @@ def error_classes(backend):
     """Returns the classes of the error of each case."""
     environ = {"GLOO_SOCKET_IFNAME": "lo", "HORA_REPLACE_GLOO": "0", "OMP_NUM_THREADS": "1"}
     result = subprocess.run(
-        [sys.executable, "-c", _CASES, backend],
+        [forked_python(), "-c", _CASES, backend],
         env=os.environ | environ,
         capture_output=True, text=True, timeout=300, check=False,
     )  # fmt: skip

@@ -70,7 +70,7 @@ dist.barrier()
 if rank == 0:
     print(open(f"{sys.argv[0]}.store", "rb").read())
 """
-    done = run(launcher, tmp_path, text)
+    done = run(launcher, tmp_path, text, is_forked=launcher == "horarun")
     assert '"job_id": "' in done.stdout, done.stderr
     assert ('"key": "' in done.stdout) == (launcher == "torchrun")
 

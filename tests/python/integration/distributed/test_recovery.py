@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 
 import pytest
+from fork_server import forked_python
 
 pytest.importorskip("torch")
 pytest.importorskip("hora._core")
@@ -73,7 +73,7 @@ print([os.waitstatus_to_exitcode(os.waitpid(rank, 0)[1]) for rank in ranks])
 
 @pytest.mark.smoke
 def test_group_reconfigures_without_killed_rank_and_admits_replacement(tmp_path):
-    argv = [sys.executable, "-c", _RANKS, str(tmp_path / "store")]
+    argv = [forked_python(), "-c", _RANKS, str(tmp_path / "store")]
     result = subprocess.run(
         argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )  # fmt: skip

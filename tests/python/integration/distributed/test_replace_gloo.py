@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from fork_server import forked_python
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("hora._core")
@@ -193,7 +194,7 @@ def on_two_hosts(two):
         "WORLD_SIZE": "3", "GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1",
     }  # fmt: skip
     ranks = [
-        two.start(host, [sys.executable, "-c", _ON_TWO_HOSTS], environ | {"RANK": str(rank)})
+        two.start(host, [forked_python(), "-c", _ON_TWO_HOSTS], environ | {"RANK": str(rank)})
         for rank, host in enumerate(("h1", "h2", "h1"))
     ]
     outputs = [rank.communicate(timeout=DEADLINE_S) for rank in ranks]
@@ -250,7 +251,7 @@ add_up(dist.group.WORLD)
 
 def test_hosts_that_cannot_resolve_each_other_meet_through_a_file(two, tmp_path):
     environ = {"HORA_REPLACE_GLOO": "1", "GLOO_SOCKET_IFNAME": "", "OMP_NUM_THREADS": "1"}
-    command = [sys.executable, "-c", _IN_A_CONTAINER, str(tmp_path)]
+    command = [forked_python(), "-c", _IN_A_CONTAINER, str(tmp_path)]
     ranks = [
         two.start(host, [*command, str(rank), two.address(host)], environ)
         for rank, host in enumerate(("h1", "h2"))

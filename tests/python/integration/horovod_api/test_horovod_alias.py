@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from fork_server import forked_python
 
 pytest.importorskip("torch")
 
@@ -152,11 +153,13 @@ print("all there")
 """
 
 
-def run(*argv: str, cwd: Path, **variables: str) -> subprocess.CompletedProcess[str]:
+def run(
+    *argv: str, cwd: Path, python: str = sys.executable, **variables: str
+) -> subprocess.CompletedProcess[str]:
     dropped = ("HOROVOD_", "HORA_")
     environ = {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
     return subprocess.run(
-        [sys.executable, "-m", *argv],
+        [python, "-m", *argv],
         cwd=cwd,
         env=environ | {"OMP_NUM_THREADS": "1"} | variables,
         capture_output=True,
@@ -188,7 +191,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
     (folder / "train.py").write_text(MNIST)
     options = ("--timeline-filename", "trace.json", "--timeline-mark-cycles")
     argv = ("--horovod", "-np", "2", *options, "train.py", "--epochs", "2")
-    done = run("hora.launch", *argv, cwd=folder)
+    done = run("hora.launch", *argv, cwd=folder, python=forked_python())
     assert (done.returncode, done.stderr) == (0, "")
     return folder, done.stdout
 
@@ -287,7 +290,7 @@ except ValueError as error:
 
 def test_each_init_reads_the_current_horovod_variables(folder: Path) -> None:
     (folder / "set.py").write_text(VARIABLES)
-    done = run("hora.launch", "--horovod", "-np", "2", "set.py", cwd=folder)
+    done = run("hora.launch", "--horovod", "-np", "2", "set.py", cwd=folder, python=forked_python())
     lines = [line for line in done.stdout.splitlines() if "refused: " not in line]
     expected = [f"[{rank}] {text}" for rank in "01" for text in ("2 4096", "2 8192", "[]")]
     assert sorted(lines) == expected, done.stderr

@@ -159,7 +159,7 @@ def test_elastic_job_recovers_behind_firewalls_and_a_translation(firewalled, tmp
 def test_elastic_ddp_and_a_parameter_server_work_behind_a_translation(firewalled, tmp_path):
     options = hostfile(tmp_path, "localhost:1", "h1:1")
     options += ("--advertise-address", PUBLIC, "--servers", "1", "--min-np", "2")
-    argv = firewalled.horarun(*options, sys.executable, "-c", _ELASTIC_DDP, f"{tmp_path}/failed")
+    argv = firewalled.horarun(*options, forked_python(), "-c", _ELASTIC_DDP, f"{tmp_path}/failed")
     code, out, err = firewalled.run("h3", argv, DEADLINE_S)
     assert (code, out.splitlines()) == (0, ["1.5 -1.5"] * 2), err
     assert (tmp_path / "failed").exists()

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
+from fork_server import forked_python
 from hosts import Hosts
 from waiting import wait_until
 
@@ -86,7 +87,8 @@ def start(two: Hosts) -> Iterator[Start]:
     def start(code: str, *arguments: str, options: tuple[str, ...] = ()) -> subprocess.Popen[str]:
         argv = ("-H", "h1:2,h2:2", *options, "-x", "OMP_NUM_THREADS=1")
         argv += ("-x", "CUDA_VISIBLE_DEVICES=")
-        program = ("--", sys.executable, "-c", code, *arguments)
+        python = forked_python() if code.startswith(TORCH) else sys.executable
+        program = ("--", python, "-c", code, *arguments)
         running.append(two.start("h1", two.horarun(*argv, *program)))
         return running[-1]
 
