@@ -348,3 +348,23 @@ def n8(bench: Bench) -> None:
             seconds = {name: run["seconds"] for name, run in runs.items()}
             bench.record("tied-fine-tuning", case, seconds)
             bench.at_least(f"{case}, speedup", seconds["Gloo"] / seconds["hora"], 0.97)
+
+
+def first_calls(bench: Bench, library: str, op: str) -> list[float]:
+    """Returns the seconds of a job's first two calls, on new hosts without cached TCP metrics."""
+    with emulated(bench, replace(DISTANT, hosts=13)) as network, torch_job(network, library) as job:
+        cluster_goals.time_call(job, INIT, 1)
+        job.call(network_calls.prepare, False, op, bench.size(4 * MIB))
+        seconds = [time_once(job, pause_s=0) for _ in range(2)]
+        job.call(network_calls.check)
+    return seconds
+
+
+def n9(bench: Bench) -> None:
+    """The first calls of 4 MiB on 13 distant hosts, whose connections have small windows."""
+    for op in ("allreduce", "broadcast"):
+        with bench.part():
+            calls = {name: first_calls(bench, name, op) for name in ("hora", "Gloo")}
+            for index, ordinal in enumerate(("first", "second")):
+                timing = Timing({name: seconds[index] for name, seconds in calls.items()}, 0)
+                record_round_trips(bench, "first-calls", f"{ordinal} {op}", timing)

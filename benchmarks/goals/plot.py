@@ -56,9 +56,11 @@ def draw(tables: Tables, target: Path) -> None:
 
     names, legend = panels(tables), {}
     tables = {name: _shown_rows(tables, name) for name in names}
-    height = 1.4 + 0.21 * max(len(tables[name]) for name in names)
-    figure = Figure(figsize=(2 + 4.2 * len(names), height), layout="constrained")
-    for axes, name in zip(figure.subplots(ncols=len(names), squeeze=False)[0], names, strict=True):
+    # The panels are stacked, so that the text keeps its size at the width of a page.
+    heights = [1.2 + 0.21 * len(tables[name]) for name in names]
+    figure = Figure(figsize=(7, 0.5 + sum(heights)), layout="constrained")
+    grid = figure.subplots(nrows=len(names), squeeze=False, height_ratios=heights)
+    for axes, name in zip(grid.flat, names, strict=True):
         (title, label, factor), rows = PANELS[name], list(tables[name].values())
         for library, style in STYLES.items():
             lines = [line for line, row in enumerate(rows) if library in row.values]
@@ -70,7 +72,7 @@ def draw(tables: Tables, target: Path) -> None:
         axes.xaxis.set_major_formatter("{x:,g}")
         low, high = axes.get_xlim()
         axes.xaxis.set_major_locator(LogLocator(subs=(1,) if high > 100 * low else (1, 2, 5)))
-    figure.legend(legend.values(), legend, loc="outside upper center", ncols=7, frameon=False)
+    figure.legend(legend.values(), legend, loc="outside upper center", ncols=4, frameon=False)
     save(figure, target)
 
 

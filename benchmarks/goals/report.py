@@ -38,6 +38,7 @@ TABLES = {
     "switch": "Switch, 16 MiB",
     "racks": "Racks, 16 MiB",
     "distant": "Distant, 4 MiB, in round trips",
+    "first-calls": "13 distant hosts, 4 MiB, in round trips",
     "after-pause": "Distant, after a pause, in round trips",
     "small-distant": "Distant, 8 hosts, in round trips",
     "two-hosts": "Allreduce",
@@ -118,17 +119,14 @@ def efficiency(tables: Tables) -> str:
 
 
 def horovod_script(tables: Tables) -> str:
-    """Returns the README's paragraph about the step of the unedited Horovod script."""
+    """Returns the step times of the unedited Horovod script."""
     if not (rows := tables.get("horovod-script")):
         return ""
-    step, local = rows["step"].values, rows[NO_COMMUNICATION].values
-    return (
-        "An [unedited Horovod script](benchmarks/goals/horovod_fine_tune.py) fine-tunes MiniLM on "
-        f"4 hosts with links of 500 Mbit/s. A step takes **{step['hora']:.2f} s on hora and "
-        f"{step['Horovod']:.2f} s on Horovod**; without communication, {local['hora']:.2f} s and, "
-        f"on Horovod's older PyTorch, {local['Horovod']:.2f} s. Half of this model's gradient "
-        "is zeros, which hora omits."
-    )
+    lines = [
+        [name, *(f"{rows[case].values[name]:.2f} s" for case in ("step", NO_COMMUNICATION))]
+        for name in ("hora", "Horovod")
+    ]
+    return table(["MiniLM", "Step", "Step without communication"], lines)
 
 
 def sharded_update(tables: Tables) -> str:
@@ -174,18 +172,16 @@ def commits(tables: Tables) -> str:
 
 
 def runs(tables: Tables) -> str:
-    """Returns the date and commit of each run by machine, and the tables of a rare machine."""
-    times: dict[str, set[str]] = {}
+    """Returns the machines of the runs, and the tables of a rare machine."""
     names: dict[str, list[str]] = {}  # the table of each row
     for name, rows in tables.items():
         for row in rows.values():
-            when, _, machine = row.run.partition(", on ")
-            times.setdefault(machine, set()).add(when)
+            machine = row.run.partition(", on ")[2]
             names.setdefault(machine, []).append(name)
     items: list[str] = []
     for machine in sorted(names, key=lambda each: -len(names[each])):
         which = f": {', '.join(dict.fromkeys(names[machine]))}" if items else ""
-        items.append(f"- {', '.join(sorted(times[machine]))}, on {machine}{which}")
+        items.append(f"- {machine}{which}")
     return "\n".join(["`make bench` measured the figures on:", "", *items])
 
 
@@ -216,6 +212,7 @@ def render(tables: Tables) -> dict[Path, str]:
     blocks["fine-tuning"] = fine_tuning(tables)
     blocks["efficiency"] = efficiency(tables)
     readme = {"horovod-script": horovod_script(tables)}
+    blocks |= readme
     for path, contents in ((PAGE, blocks), (README, readme)):
         pages[path] = path.read_text(encoding="utf-8")
         for name, content in contents.items():

@@ -44,6 +44,7 @@ FORKED = {
     DDP_ON_GLOO: ("DDP", {"HORA_REPLACE_GLOO": "0"}),
 }
 WARMUP_STEPS = 2  # DDP rebuilds its buckets after the first step
+DISTANT_WARMUP_STEPS = 5  # TCP's windows grow during the first steps
 QUICK_STEP_S = 0.05
 MAX_SLOWDOWN = 1.03
 HOROVOD_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
@@ -114,13 +115,22 @@ def time_step(job: Ranks) -> Step:
     )
 
 
-def time_steps(bench: Bench, started: dict[str, Ranks], rounds: int) -> dict[str, Step]:
-    """Lets the jobs take turns with their prepared step, and checks the results."""
+def time_steps(
+    bench: Bench, started: dict[str, Ranks], rounds: int, *, is_distant: bool = False
+) -> dict[str, Step]:
+    """Lets the jobs take turns with their prepared step, and checks the results.
+
+    On distant hosts, the steps of a job are consecutive, as in training. TCP would otherwise repeat
+    its slow start after the turns of the other jobs.
+    """
     steps: dict[str, list[Step]] = {name: [] for name in started}
-    warmup, rounds = (0, 1) if bench.is_quick else (WARMUP_STEPS, rounds)
-    for index in range(warmup + rounds):
-        for name in list(started)[:: -1 if index % 2 else 1]:
-            steps[name].append(time_step(started[name]))
+    warmup = DISTANT_WARMUP_STEPS if is_distant else WARMUP_STEPS
+    if bench.is_quick:
+        warmup, rounds = 0, 1
+    turns, steps_per_turn = (1, warmup + rounds) if is_distant else (warmup + rounds, 1)
+    for turn in range(turns):
+        for name in list(started)[:: -1 if turn % 2 else 1]:
+            steps[name] += [time_step(started[name]) for _ in range(steps_per_turn)]
     for name, job in started.items():
         if NO_COMMUNICATION not in name and len(set(job.call(scaling_steps.checksum))) > 1:
             raise JobError(f"the ranks of {name} have different parameters")
@@ -138,13 +148,18 @@ def check_efficiency(bench: Bench, case: str, percent: dict[str, float], limit: 
 
 
 def time_emulated(
-    bench: Bench, started: dict[str, Ranks], gradients: Gradients, step_s: float
+    bench: Bench,
+    started: dict[str, Ranks],
+    gradients: Gradients,
+    step_s: float,
+    *,
+    is_distant: bool = False,
 ) -> dict[str, Step]:
     """Times the steps of a model that sleeps for ``step_s`` instead of computing."""
     scaled = replace(gradients, divisor=128) if bench.is_quick else gradients
     for job in started.values():
         job.call(scaling_steps.prepare_emulated, scaled, step_s)
-    return time_steps(bench, started, rounds=5)
+    return time_steps(bench, started, rounds=5, is_distant=is_distant)
 
 
 def emulated_steps(bench: Bench, hosts: int) -> tuple[float, dict[str, dict[str, Step]]]:
@@ -284,7 +299,7 @@ def emulated_efficiency(
         emulated(bench, setup) as network,
         training_jobs(bench, network, ranks_per_host=ranks_per_host) as started,
     ):
-        steps = time_emulated(bench, started, gradients, step_s)
+        steps = time_emulated(bench, started, gradients, step_s, is_distant=setup.delay_ms > 0)
     return {name: 100 * step_s / step.seconds for name, step in steps.items()}
 
 

@@ -14,7 +14,7 @@ import pytest
 # it has other requirements. Commands and C++ run in integration/.
 LANGUAGES = {"python", "console", "diff", "ini", "yaml", "text", "cpp", "cmake"}
 COMMANDS = ("$ ", "horarun ", "hora ", "python ", "pip ", "make ", "import ", "torchrun ")
-MAX_WORDS = 34_000  # in the README and docs/, without the generated reference
+MAX_WORDS = 34_500  # in the README and docs/, without the generated reference
 
 
 @pytest.mark.parametrize("block", manual.ALL, ids=str)

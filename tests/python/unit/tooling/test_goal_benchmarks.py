@@ -69,7 +69,7 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     assert "| MLP | 0.75× | 1.50× |" in page
     assert "| `ShardedUpdate`, MLP | 3,000 ms | 6,000 ms | 1,000 ms | 2.0× Gloo |" in page
     assert "| sum |" in page and "| gather, BBR |" in page and "| sum, BBR |" not in page
-    assert f"- 2026-01-02 at commit `abc1234`, {RUN.format('def5678')}\n" in page
+    assert f"- {RUN.partition(', on ')[2]}\n" in page and "abc1234" not in page
     assert "| Generation |" not in page
     plot.draw(results.load(path), tmp_path / "plot.svg")
     assert all(x in (tmp_path / "plot.svg").read_text() for x in (">broadcast, 1 MiB<", ">MPI<"))
@@ -86,7 +86,8 @@ def test_pages_show_horovod_beside_hora():
     page, readme = report.render(tables).values()
     assert "| allreduce, 1 MiB | 1,000 ms | 3,000 ms | 2,500 ms | 2.5× Horovod |" in page
     assert "| BERT | 96% | – | 84% | 85% | – |" in page
-    assert "**1.00 s on hora and 2.50 s on Horovod**; without communication, 0.50 s" in readme
+    for text in (page, readme):
+        assert "| hora | 1.00 s | 0.50 s |\n| Horovod | 2.50 s | 0.50 s |" in text
 
 
 def test_chart_shows_the_saved_figures(tmp_path):
@@ -116,6 +117,17 @@ def test_every_network_and_the_tied_embeddings_reach_the_page_and_the_chart(monk
     assert all(f">{text}<" in chart for text in (*percent, "87", "12.3"))
     runs["hora"]["loss"] = 3.1
     assert Bench().measure(GOALS["N8"]).status == "FAILED"
+
+
+@pytest.mark.parametrize("is_distant", [False, True])
+def test_libraries_take_turns_except_on_distant_hosts(monkeypatch, is_distant):
+    started = {name: mock.Mock(**{"call.return_value": [0.0]}) for name in ("hora", "Horovod")}
+    time_step = mock.Mock(return_value=scaling_goals.Step(1, 1, 1))
+    monkeypatch.setattr(scaling_goals, "time_step", time_step)
+    scaling_goals.time_steps(Bench(), started, rounds=3, is_distant=is_distant)
+    is_second_job = [call.args[0] is started["Horovod"] for call in time_step.call_args_list]
+    assert 2 * sum(is_second_job) == len(is_second_job) > 6
+    assert (is_second_job == sorted(is_second_job)) == is_distant
 
 
 def test_pages_name_no_goals():
