@@ -161,8 +161,7 @@ class GroupRecovery:
                     "or after the function"
                 )
         except RuntimeError as error:
-            unwrapped = unwrap_error(error)
-            cause = unwrapped if isinstance(unwrapped, _RANK_LOST) else error
+            cause = _rank_loss_behind(error) or error
             is_fatal = isinstance(cause, (UsageError, MismatchError))
             if isinstance(cause, (HoraError, HostsUpdatedInterrupt)) and not is_fatal:
                 self._disconnect()
@@ -307,6 +306,19 @@ def _raise_if_rank_lost() -> None:
             reason=ErrorReason.PEER_EXITED,
             ranks=[rank],
         )
+
+
+def _rank_loss_behind(error: RuntimeError) -> BaseException | None:
+    """Returns the loss of a rank that PyTorch has wrapped in ``error`` or in its context.
+
+    A script's handler or ``finally`` block may raise an error of its own after the failed step.
+    """
+    handled: BaseException | None = error
+    while handled is not None and not isinstance(handled, (HoraError, HostsUpdatedInterrupt)):
+        if isinstance(cause := unwrap_error(handled), _RANK_LOST):
+            return cause
+        handled = handled.__context__
+    return None
 
 
 def _destroy_groups_except(kept: list[dist.ProcessGroup]) -> None:
