@@ -1,6 +1,6 @@
 """Trains a small vision transformer with Hugging Face's Trainer, and survives a killed rank.
 
-    pip install transformers accelerate scikit-learn
+    pip install "transformers>=5.20" accelerate scikit-learn
     horarun -np 2 --replace-gloo --max-restarts 3 python examples/18_trainer_restarts.py output
 
 The first import is the only line that is specific to hora. With it, a restarted job continues from

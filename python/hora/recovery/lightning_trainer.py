@@ -78,7 +78,10 @@ def _can_recover(trainer: Any, lightning: Any) -> bool:
     if not is_replicated or isinstance(strategy, strategies.DeepSpeedStrategy):
         raise sharding_error(type(strategy).__name__)
     if trainer.world_size != int(os.environ["WORLD_SIZE"]):
-        notify("this Trainer does not use all ranks, so it makes no commits. Set its devices")
+        notify(
+            "this Trainer does not use all ranks, so it makes no commits. Set devices and "
+            f"num_nodes so that their product is {os.environ['WORLD_SIZE']}"
+        )
         return False
     return True
 
@@ -221,7 +224,10 @@ class _FitRecovery:
         if is_first:
             call.begin(step)
             if not can_commit:
-                notify("a training_step that takes dataloader_iter makes no commits. Take a batch")
+                notify(
+                    "a training_step that takes dataloader_iter makes no commits. Define "
+                    "training_step(self, batch, batch_idx) instead"
+                )
             elif self._saved:
                 call.report_differences(self._restore(fetcher), self._trainer.strategy.model)
             elif self._files.savers and not step:  # a restart must know which files are its own

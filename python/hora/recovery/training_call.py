@@ -143,7 +143,8 @@ class TrainingCall:
         if self._own_step is not None:
             start = (
                 f"resumes from the script's checkpoint of step {self._own_step}, so its result may "
-                "differ from that of an uninterrupted run. If it must not, train from the start"
+                "differ from that of an uninterrupted run. For an identical result, train again "
+                "without that checkpoint"
             )
         notify(f"not using the commit of step {step}: {reason}. The trainer {start}")
 
